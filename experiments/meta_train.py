@@ -263,7 +263,8 @@ def run(config: ml_collections.ConfigDict, workdir: str) -> dict[str, Any]:
   folder = os.path.join(workdir, 'checkpoints')
   with metrics.locked(workdir), checkpoint.Checkpoints(folder) as checkpoints:
     metrics.save(workdir, metrics.CONFIG, settings)
-    start = checkpoints.latest_step() or 0
+    with base.config_errors():
+      start = checkpoints.latest_step() or 0
     with metrics.Writer(
       workdir, start=start, steps=settings['steps'], title=_title(settings)
     ) as writer:

@@ -76,7 +76,8 @@ def _run(
   with checkpoint.Checkpoints(
     os.path.join(workdir, 'checkpoints')
   ) as checkpoints:
-    start = checkpoints.latest_step() or 0
+    with base.config_errors():
+      start = checkpoints.latest_step() or 0
     if start > steps:
       raise base.ConfigError(
         f'config.steps must be >= {start}, the step that {workdir} is at, got {steps}'

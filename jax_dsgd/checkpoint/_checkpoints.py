@@ -8,7 +8,7 @@ import json
 import os
 import pathlib
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -27,6 +27,9 @@ class Checkpoints:
   Saving is asynchronous: the state may be donated to the next step as soon as
   `save` returns. A checkpoint gets its final name only when it is complete. Use
   the object as a context manager, or call `close`.
+
+  You may put files of your own into the folder of a step. They are not verified,
+  and are removed with it once it is no longer among the newest `keep`.
 
   >>> import tempfile
   >>> state = {'x': jnp.arange(3.0), 'key': jax.random.key(7), 'none': None}
@@ -62,6 +65,7 @@ class Checkpoints:
     self._whole: dict[int, bool] = {}  # By step, for those that were checked
     directory = os.path.abspath(directory)
     self._shared = jax.process_count() > 1 and not alone
+    self._is_primary = not self._shared or jax.process_index() == 0
     options = ocp.CheckpointManagerOptions(max_to_keep=keep)
     if self._shared:
       _files.require_shared(directory)
@@ -73,6 +77,7 @@ class Checkpoints:
         primary_host=index, active_processes={index}
       )
     self._manager = ocp.CheckpointManager(directory, options=options)
+    self._steps = _files.steps(directory)  # Found here, or saved since
     # It would ask JAX at which step to stop, by the same counter as
     # `processes.Watch`, which then would never be told.
     self._manager.reached_preemption = lambda step: False
@@ -93,9 +98,7 @@ class Checkpoints:
         f'step must be after the newest checkpoint in {self._manager.directory}, of step {newest}, '
         f'got {step}'
       )
-    for damaged in self._manager.all_steps():
-      if newest is None or damaged > newest:
-        self._manager.delete(damaged)
+    self._move_damaged_aside()
 
     items = self._ocp.args.Composite(
       state=self._ocp.args.StandardSave(_by_name(state)),
@@ -109,12 +112,22 @@ class Checkpoints:
     """Returns the step of the newest complete checkpoint, or None if there is none.
 
     A checkpoint whose files have changed since they were written does not
-    count. A warning names it.
+    count. A warning names it, and the next `save` moves it into the folder
+    `damaged`.
+
+    Raises:
+      OSError: a checkpoint cannot be read. The call may be repeated.
+      ValueError: there are checkpoints, and all are damaged.
     """
     self._seal()
-    for step in sorted(self._manager.all_steps(), reverse=True):
+    for step in sorted(self._steps, reverse=True):
       if self._is_whole(step):
         return step
+    if self._steps:
+      raise ValueError(
+        f'all checkpoints in {self._manager.directory} are damaged (steps {sorted(self._steps)}): '
+        'restore one from a backup, or move them away to start from step 0'
+      )
     return None
 
   def restore(
@@ -130,15 +143,21 @@ class Checkpoints:
         They are resized, see `resize_workers`.
 
     Raises:
-      ValueError: no such checkpoint, or a leaf that is missing, unexpected, or
-        of another shape or dtype. Values are never cast.
+      ValueError: no such checkpoint, a damaged one, or a leaf that is missing,
+        unexpected, or of another shape or dtype. Values are never cast.
+      OSError: the checkpoint cannot be read.
     """
+    self._seal()
     step = self.latest_step() if step is None else step
     steps = list(self._manager.all_steps())
     if step is None or step not in steps:
       raise ValueError(
         f'there is no checkpoint of step {step} in {self._manager.directory}: step must be one of '
         f'{steps}'
+      )
+    if not self._is_whole(step):
+      raise ValueError(
+        f'the checkpoint of step {step} in {self._manager.directory} is damaged: restore another'
       )
 
     saved = self._saved_leaves(step)
@@ -202,11 +221,12 @@ class Checkpoints:
     self._unsealed = None
     with self._disk_errors(step):
       self._manager.wait_until_finished()
-      if jax.process_index() == 0:
+      if self._is_primary:
         folder = self._folder(step)
         new = folder / f'{_files.CHECKSUMS}.new'
         new.write_text(json.dumps(_files.checksums(folder), indent=1))
         new.replace(folder / _files.CHECKSUMS)
+    self._steps.add(step)
     self._whole[step] = True
 
   @contextlib.contextmanager
@@ -228,9 +248,7 @@ class Checkpoints:
   def _is_whole(self, step: int) -> bool:
     """Whether the files of a checkpoint are as they were written. Process 0 reads them."""
     if step not in self._whole:
-      whole = jax.process_index() > 0 or _files.is_unchanged(self._folder(step))
-      if self._shared:
-        whole = bool(multihost_utils.broadcast_one_to_all(np.array(whole)))
+      whole = self._on_primary(_files.is_unchanged, step, 'read')
       if not whole:
         warnings.warn(
           f'the checkpoint of step {step} in {self._manager.directory} is damaged, and not used',
@@ -238,6 +256,36 @@ class Checkpoints:
         )
       self._whole[step] = whole
     return self._whole[step]
+
+  def _move_damaged_aside(self) -> None:
+    """Frees the steps of damaged checkpoints, and keeps Orbax from deleting them."""
+    for step in [step for step, whole in self._whole.items() if not whole]:
+      self._on_primary(_files.move_aside, step, 'moved aside')
+      self._steps.discard(step)
+      del self._whole[step]
+      self._manager.reload()
+
+  def _on_primary(
+    self, function: Callable[[pathlib.Path], bool | None], step: int, verb: str
+  ) -> bool:
+    """Calls a function of a step's folder on one process; all get its result or its OSError."""
+    result = False
+    code = 0
+    if self._is_primary:
+      try:
+        result = bool(function(self._folder(step)))
+      except OSError as error:
+        code = error.errno or errno.EIO
+    if self._shared:
+      outcome = np.array([result, code], np.int32)
+      result, code = multihost_utils.broadcast_one_to_all(outcome).tolist()
+    if code:
+      raise OSError(
+        code,
+        f'{os.strerror(code)}: the checkpoint of step {step} cannot be {verb}, and is unchanged',
+        str(self._manager.directory),
+      )
+    return bool(result)
 
   def _folder(self, step: int) -> pathlib.Path:
     return pathlib.Path(self._manager.directory) / str(step)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
+import os
 import pathlib
 import time
 
@@ -12,6 +14,9 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 CHECKSUMS = 'checksums.json'
+DAMAGED = 'damaged'
+# What Orbax writes into the folder of a step. Other files there are the user's.
+_OWN = ('_CHECKPOINT_METADATA', 'commit_success.txt', 'leaves', 'state')
 
 
 def require_shared(directory: str) -> None:
@@ -36,23 +41,52 @@ def require_shared(directory: str) -> None:
     )
 
 
+def steps(directory: str) -> set[int]:
+  """Returns the steps that have a folder. Unlike Orbax's glob, it raises on read errors."""
+  with os.scandir(directory) as entries:
+    names = [entry.name for entry in entries if entry.is_dir()]
+  return {int(x) for x in names if x.isdecimal() and x == str(int(x))}
+
+
 def checksums(folder: pathlib.Path) -> dict[str, str]:
   """Returns the checksum of every file of a checkpoint, by its path."""
-  digests = {}
-  for path in sorted(folder.rglob('*')):
-    if path.is_file() and path.name != CHECKSUMS:
-      with path.open('rb') as file:
-        digest = hashlib.file_digest(file, 'sha1')  # Reads piece by piece
-      digests[str(path.relative_to(folder))] = digest.hexdigest()
-  return digests
+  files = sorted(path for path in folder.rglob('*') if path.is_file())
+  names = (str(path.relative_to(folder)) for path in files)
+  return {name: _checksum(folder / name) for name in filter(_is_own, names)}
 
 
 def is_unchanged(folder: pathlib.Path) -> bool:
-  """Whether a checkpoint has its checksums, or none because its run was killed before."""
-  path = folder / CHECKSUMS
+  """Whether the listed files have their checksums; True if a killed run left no list.
+
+  Raises:
+    OSError: a file exists but cannot be read, which is no sign of damage.
+  """
   try:
-    return not path.exists() or json.loads(path.read_text()) == checksums(
-      folder
-    )
-  except (OSError, ValueError):
+    listed = dict(json.loads((folder / CHECKSUMS).read_bytes()))
+  except FileNotFoundError:
+    return True
+  except (TypeError, ValueError):
     return False
+  try:
+    names = filter(_is_own, listed)
+    return all(_checksum(folder / name) == listed[name] for name in names)
+  except FileNotFoundError:
+    return False
+
+
+def move_aside(folder: pathlib.Path) -> None:
+  """Moves a checkpoint to `damaged/STEP`, or to `damaged/STEP.N` if that exists."""
+  first = folder.parent / DAMAGED / folder.name
+  first.parent.mkdir(exist_ok=True)
+  numbered = (first.with_suffix(f'.{n}') for n in itertools.count(1))
+  targets = itertools.chain([first], numbered)
+  folder.rename(next(target for target in targets if not target.exists()))
+
+
+def _is_own(name: str) -> bool:
+  return name.partition(os.sep)[0] in _OWN
+
+
+def _checksum(path: pathlib.Path) -> str:
+  with path.open('rb') as file:
+    return hashlib.file_digest(file, 'sha1').hexdigest()

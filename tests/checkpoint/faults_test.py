@@ -1,0 +1,192 @@
+"""No read error, damage or foreign file costs a checkpoint."""
+
+import errno
+import io
+import itertools
+import json
+import os
+import subprocess
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+from jax_dsgd import checkpoint
+
+LIKE = {'x': np.zeros((4, 100), np.float32)}
+
+
+def contents(folder):
+  files = (path for path in folder.rglob('*') if path.is_file())
+  return {path.relative_to(folder): path.read_bytes() for path in files}
+
+
+def save_steps(folder, *steps):
+  with checkpoint.Checkpoints(folder, keep=5) as checkpoints:
+    for step in steps:
+      checkpoints.save(step, {'x': jnp.full((4, 100), float(step))})
+  return checkpoint.Checkpoints(folder, keep=5)
+
+
+def largest_file(folder):
+  files = [path for path in folder.rglob('state/**/*') if path.is_file()]
+  return max(files, key=lambda path: path.stat().st_size)
+
+
+def flip_a_byte(folder):
+  file = largest_file(folder)
+  content = bytearray(file.read_bytes())
+  content[len(content) // 2] ^= 255
+  file.write_bytes(content)
+
+
+def cut_a_file(folder):
+  file = largest_file(folder)
+  file.write_bytes(file.read_bytes()[:-3])
+
+
+def lose_a_file(folder):
+  largest_file(folder).unlink()
+
+
+def empty_all_files(folder):
+  for path in folder.rglob('*'):
+    if path.is_file():
+      path.write_bytes(b'')
+
+
+@pytest.mark.parametrize(
+  'damage', [flip_a_byte, cut_a_file, lose_a_file, empty_all_files]
+)
+def test_a_damaged_checkpoint_gives_way_to_the_one_before(tmp_path, damage):
+  save_steps(tmp_path, 3, 7).close()
+  damage(tmp_path / '7')
+  with checkpoint.Checkpoints(tmp_path, keep=5) as checkpoints:
+    with pytest.warns(UserWarning, match='of step 7 in .* is damaged'):
+      assert checkpoints.latest_step() == 3
+    like = {'x': jnp.zeros((4, 100))}
+    assert float(checkpoints.restore(like)['x'].mean()) == 3.0
+    # The run goes on, and replaces the damaged one.
+    checkpoints.save(7, {'x': jnp.full((4, 100), 8.0)})
+    assert float(checkpoints.restore(like)['x'].mean()) == 8.0
+
+
+def test_a_full_disk_leaves_the_checkpoints_before(tmp_path):
+  command = ['mount', '-t', 'tmpfs', '-o', 'size=1m', 'tmpfs', str(tmp_path)]
+  if subprocess.run(command, capture_output=True, check=False).returncode:
+    pytest.skip('mounting a small disk is not permitted here')
+  noise = np.random.default_rng(0).normal(size=(4, 10_000)).astype(np.float32)
+  state = {'x': jnp.asarray(noise)}
+  try:
+    other_file = tmp_path / 'other'
+    checkpoints = checkpoint.Checkpoints(tmp_path / 'run')
+    checkpoints.save(1, state)
+    assert checkpoints.latest_step() == 1
+    other_file.write_bytes(bytes(750_000))
+    checkpoints.save(2, state)
+    with pytest.raises(OSError, match='the checkpoint of step 2 is not saved'):
+      checkpoints.latest_step()
+    checkpoints.close()
+
+    other_file.unlink()
+    with checkpoint.Checkpoints(tmp_path / 'run') as checkpoints:
+      assert checkpoints.latest_step() == 1
+      restored = checkpoints.restore(state)
+      np.testing.assert_array_equal(restored['x'], noise)
+      checkpoints.save(2, state)
+      assert checkpoints.latest_step() == 2
+  finally:
+    subprocess.run(['umount', str(tmp_path)], check=True)
+
+
+def fail_from(patch, folder, first):
+  """Makes Python's reads in a folder fail with EIO from the `first` on; returns those that did."""
+  numbers = itertools.count()
+  failed = []
+
+  def failing(function):
+    def call(path='.', *args, **kwargs):
+      if str(path).startswith(str(folder)) and next(numbers) >= first:
+        failed.append(path)
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+      return function(path, *args, **kwargs)
+
+    return call
+
+  patch.setattr('builtins.open', failing(open))
+  for module, name in (
+    (io, 'open'),
+    (os, 'scandir'),
+    (os, 'listdir'),
+    (os, 'stat'),
+  ):
+    patch.setattr(module, name, failing(getattr(module, name)))
+  return failed
+
+
+def test_a_read_error_at_any_point_is_raised_and_changes_nothing(tmp_path):
+  save_steps(tmp_path, 9000, 9500).close()
+  before = contents(tmp_path)
+  for first in itertools.count():
+    with pytest.MonkeyPatch.context() as patch:
+      failed = fail_from(patch, tmp_path, first)
+      try:
+        with checkpoint.Checkpoints(tmp_path) as checkpoints:
+          assert checkpoints.latest_step() == 9500
+      except (OSError, ValueError):
+        assert failed
+    assert contents(tmp_path) == before
+    if not failed:
+      break
+  assert first > 10
+
+
+def test_a_run_goes_on_when_reads_work_again(tmp_path):
+  with save_steps(tmp_path, 9000, 9500) as checkpoints:
+    with pytest.MonkeyPatch.context() as patch:
+      fail_from(patch, tmp_path, 0)
+      with pytest.raises(OSError, match='step 9500 cannot be read'):
+        checkpoints.save(100, LIKE)
+    assert checkpoints.restore(LIKE)['x'].mean() == 9500
+
+
+def test_files_of_the_user_are_not_verified(tmp_path):
+  save_steps(tmp_path, 9000, 9500).close()
+  (tmp_path / '9500' / 'eval.json').write_text('{}')
+  (tmp_path / '9500' / 'samples').mkdir()
+  # Release 838597a listed what a user had written before the checksums were.
+  listed = tmp_path / '9500' / 'checksums.json'
+  listed.write_text(
+    json.dumps(json.loads(listed.read_text()) | {'notes.txt': '0'})
+  )
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    assert checkpoints.restore(LIKE)['x'].mean() == 9500
+    checkpoints.save(10000, LIKE)
+  assert (tmp_path / '9500' / 'eval.json').exists()
+
+
+@pytest.mark.filterwarnings('ignore:.*is damaged')
+def test_damaged_checkpoints_are_moved_aside_whole(tmp_path):
+  save_steps(tmp_path, 3, 7).close()
+  for name in ('7', '7.1'):
+    flip_a_byte(tmp_path / '7')
+    damaged = contents(tmp_path / '7')
+    with checkpoint.Checkpoints(tmp_path) as checkpoints:
+      with pytest.raises(ValueError, match='step 7 in .* is damaged'):
+        checkpoints.restore(LIKE, 7)
+      checkpoints.save(7, LIKE)
+    assert contents(tmp_path / 'damaged' / name) == damaged
+
+
+@pytest.mark.filterwarnings('ignore:.*is damaged')
+def test_a_run_does_not_start_over_when_all_are_damaged(tmp_path):
+  save_steps(tmp_path, 3, 7).close()
+  cut_a_file(tmp_path / '3')
+  cut_a_file(tmp_path / '7')
+  before = contents(tmp_path)
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    with pytest.raises(ValueError, match=r'are damaged \(steps \[3, 7\]\)'):
+      checkpoints.latest_step()
+    with pytest.raises(ValueError, match='are damaged'):
+      checkpoints.save(1, LIKE)
+  assert contents(tmp_path) == before
