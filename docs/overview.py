@@ -58,7 +58,8 @@ def main(folder: str) -> None:
       label: runs[name].column(measure, along=along)
       for name, label in names.items()
     }
-    plots.curves(axes, lines, along=unit, measure='test loss')
+    whose = "worst worker's " if measure.endswith('_worst') else ''
+    plots.curves(axes, lines, along=unit, measure=f'{whose}test loss')
     axes.set_xlabel(text)
     axes.set_title(title, loc='left', fontsize=14, pad=22)
     axes.text(0, 1.03, subtitle, transform=axes.transAxes, color='#555555')
