@@ -1,0 +1,147 @@
+"""A user's program that runs on every release: each algorithm on a small problem.
+
+The stored checkpoints are of this program, so its numbers must not change.
+"""
+
+import inspect
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import jax_dsgd as dsgd
+
+W = 8
+SAVED = 7  # The step of the checkpoint, in the middle of a round
+MORE = 6  # The steps after it
+ARGUMENTS = {
+  'learning_rate': 0.05,
+  'inner': optax.sgd(0.05, momentum=0.5),
+  'outer': optax.sgd(0.7, momentum=0.5),
+  'axis_name': 'workers',
+  'inner_axis_name': 'chips',
+  'topology': dsgd.topologies.from_matrix(
+    (np.eye(W) + dsgd.topologies.ring(W).matrix()) / 2
+  ),
+  'pairs': dsgd.topologies.one_peer_hypercube(W),
+  'compressor': dsgd.compressors.top_k(0.25),
+  'fraction': 0.25,
+  'period': 4,
+  'refresh': lambda step: step % 4 == 0,
+  'block': lambda round_: round_ % 2,
+  'blocks': 2,
+  'fragment': lambda path, x: [len(x.shape) - 1],
+  'fragments': 2,
+  'phases': lambda path, x: [1, 3],
+  'units': lambda path, x: [f'{path}{axis}' for axis in range(len(x.shape))],
+  'tables': 'kernel',
+  'budget': 0.5,
+  'consensus_rate': 0.3,
+  'convexity': 0.5,
+  'smoothness': 2.0,
+  'group_size': 2,
+  'moment_scale': W,
+  'scale': 2.0,
+  'stage': 2,
+  'strength': 1.0,
+  'weight': 1.0,
+}
+# Their defaults do not suit a tiny model and a few steps.
+ALWAYS = ('period', 'fraction', 'fragments', 'tables')
+
+
+def algorithm(name):
+  make = getattr(dsgd.algorithms, name)
+  arguments = {
+    key: ARGUMENTS[key]
+    for key, parameter in inspect.signature(make).parameters.items()
+    if parameter.default is parameter.empty or key in ALWAYS
+  }
+  if name in ('d_qsgd', 'diana'):
+    arguments['compressor'] = dsgd.compressors.qsgd(7)
+  if name == 'wagma_sgd':
+    arguments['topology'] = ARGUMENTS['pairs']
+  return optax.with_extra_args_support(make(**arguments))
+
+
+def _on_workers(function):
+  """Maps over workers that have one chip each."""
+
+  def on_chip(*arguments):
+    chips = jax.tree.map(lambda x: x[None], arguments)
+    result = jax.vmap(function, axis_name='chips')(*chips)
+    return jax.tree.map(lambda x: x[0], result)
+
+  return jax.jit(jax.vmap(on_chip, axis_name='workers'))
+
+
+def _targets():
+  values = np.sin(np.arange(W * 36) ** 2).astype(np.float32).reshape(W, 9, 4)
+  return {'kernel': values[:, 1:], 'bias': values[:, 0]}
+
+
+def init(name):
+  params = jax.tree.map(lambda x: np.stack([x[0] / 3] * W), _targets())
+  return {'params': params, 'state': _on_workers(algorithm(name).init)(params)}
+
+
+def train(name, rows, steps):
+  tx = algorithm(name)
+
+  @_on_workers
+  def step(rows, target):
+    def grad_fn(params):
+      return jax.tree.map(jnp.subtract, params, target)
+
+    params = rows['params']
+    gradients = grad_fn(params)
+    extra = {'grad_fn': grad_fn}
+    if hasattr(dsgd.transforms, 'gradients_of'):
+      gradients, extra['grad_fn'] = dsgd.transforms.gradients_of(
+        grad_fn, params
+      )
+    if name == 'prague_sgd':
+      group = jax.lax.axis_index('workers') // 2 * 2
+      extra['control'] = dsgd.transforms.Control(active=True, group=group)
+    updates, state = tx.update(gradients, rows['state'], params, **extra)
+    return {'params': optax.apply_updates(params, updates), 'state': state}
+
+  for _ in range(steps):
+    rows = step(rows, _targets())
+  return rows
+
+
+def outcome(rows):
+  """The parameters of each worker, and then the bytes that it has sent: [W, 37]."""
+  sent = np.broadcast_to(dsgd.ledger.bytes_sent(rows['state']), W)
+  columns = [*jax.tree.leaves(rows['params']), sent]
+  return np.hstack([np.reshape(x, (W, -1)) for x in columns]).astype(np.float32)
+
+
+def traces():
+  cluster = dsgd.clusters.with_stragglers(W, fraction=0.25, factor=3)
+  simulation = dsgd.simulation
+  return {
+    'events': simulation.simulate_events(cluster, simulation.ssp(2), events=20),
+    'rounds': simulation.simulate_rounds(
+      cluster, simulation.fastest(3), rounds=5
+    ),
+  }
+
+
+# Workdirs: the config file and variant, and overrides that keep two small checkpoints
+_SHORT = {
+  'workers': 4,
+  'steps': 8,
+  'log_every': 2,
+  'eval_every': 4,
+  'checkpoint_every': 4,
+}
+_SMALL = {'model': {'name': 'mlp', 'hidden': (4,)}}
+WORKDIRS = {
+  'digits:topk': _SHORT | _SMALL,
+  'adds:smoke': _SHORT,
+  'stragglers:smoke': _SMALL,
+  'asynchronous:smoke': _SMALL,
+}
