@@ -10,8 +10,8 @@ BIN := .venv/bin
 TRAIN := experiments.sweep --config=configs/digits.py --workdir=runs/digits --seeds=5
 PYTEST := -m pytest -n 2 --max-worker-restart=0 --dist=loadfile --doctest-modules
 # What depends on JAX's own interfaces; every example of the library is a test too.
-NEWEST := tests/colabs tests/programs_test.py tests/global_batch_test.py tests/runtime_test.py \
-  tests/collectives tests/checkpoint_test.py tests/multihost_test.py jax_dsgd \
+NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py tests/runtime/workers_test.py \
+  tests/collectives tests/checkpoint/checkpoints_test.py tests/system/multihost_test.py jax_dsgd \
   tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 
 .PHONY: install train test docs lint format types core-newest notebooks wheel clean
@@ -31,7 +31,7 @@ train: install
 
 # The notebooks run on Python 3.13, as in Colab, if there is one.
 test: install
-	$(BIN)/python $(PYTEST) tests jax_dsgd experiments configs $(if $(PYTHON313),--ignore=tests/colabs)
+	$(BIN)/python $(PYTEST) tests jax_dsgd experiments configs $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
 
 docs: .venv/docs
 	@rm -rf docs/_build

@@ -152,13 +152,8 @@ def algorithm_pages() -> Iterator[tuple[str, str]]:
 
 def module_pages() -> Iterator[tuple[str, str]]:
   """Yields a page for each other module, and the page that lists them."""
-  public = {
-    name
-    for name in dir(jax_dsgd)
-    if not name.startswith('_') and inspect.ismodule(getattr(jax_dsgd, name))
-  }
   summaries = {}
-  for name in sorted({*public, *PARTS} - {'algorithms', 'checks', 'leaves'}):
+  for name in sorted({*jax_dsgd.__all__, *PARTS} - {'algorithms'}):
     module = importlib.import_module(f'jax_dsgd.{name}')
     summaries[name] = summary_of(module.__doc__)
     text = [heading(name), f'.. automodule:: {module.__name__}', '']
@@ -180,10 +175,9 @@ def families(module: ModuleType) -> dict[str, list[str]]:
   """Returns the public members by family, as the list in the docstring of the module has them."""
   left = [
     name
-    for name, value in vars(module).items()
-    if not name.startswith('_')
-    and (inspect.isfunction(value) or inspect.isclass(value))
-    and value.__module__.startswith(module.__name__)
+    for name in module.__all__
+    if inspect.isfunction(getattr(module, name))
+    or inspect.isclass(getattr(module, name))
   ]
   found: dict[str, list[str]] = {}
   items = re.findall(r'^\* (.*?)(?=^\* |^$)', module.__doc__ or '', re.M | re.S)

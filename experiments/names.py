@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
 from typing import Any, get_origin
 
@@ -174,12 +174,17 @@ def candidates(kind: str) -> dict[str, Function]:
   return {
     name: value
     for module, return_type in _NAMESPACES[kind].items()
-    for name, value in vars(module).items()
-    if inspect.isfunction(value)
-    and not name.startswith('_')
-    and value.__module__.startswith(module.__name__)
+    for name in _public_names(module)
+    if inspect.isfunction(value := getattr(module, name))
     and _return_type(value) == return_type
   }
+
+
+def _public_names(module: ModuleType) -> Sequence[str]:
+  # A package holds only what it exports, and the `__all__` of optax omits some.
+  if hasattr(module, '__path__'):
+    return [name for name in dir(module) if not name.startswith('_')]
+  return module.__all__
 
 
 def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:

@@ -23,6 +23,18 @@ from numpy import typing as npt
 
 from jax_dsgd import checks
 
+__all__ = (
+  'DecodeTable',
+  'GradientCode',
+  'TreeCode',
+  'TreeWeights',
+  'decode_table',
+  'gradient_code',
+  'tree_code',
+  'tree_weights',
+)
+
+
 _CANDIDATES = 32  # random codes, of which the best is taken
 _PATTERNS = 64  # random patterns of stragglers by which they are compared
 _MOST_ROWS = 200_000  # of a table

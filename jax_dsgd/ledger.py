@@ -31,6 +31,17 @@ import numpy as np
 
 from jax_dsgd.leaves import PyTree
 
+__all__ = (
+  'Collective',
+  'add',
+  'bytes_on_link',
+  'bytes_sent',
+  'collectives',
+  'new_meter',
+  'payload_bytes',
+)
+
+
 _WORD = 1 << 32
 
 

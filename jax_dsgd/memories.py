@@ -37,6 +37,13 @@ import jax.numpy as jnp
 from jax_dsgd import checks, leaves
 from jax_dsgd.leaves import PyTree
 
+__all__ = (
+  'Memory', 'MomentumCorrectionState', 'MomentumResidualState',
+  'ReferenceState', 'ResidualState', 'State', 'StepSize', 'momentum_correction',
+  'momentum_residual', 'none', 'reference', 'require_memory', 'residual',
+)  # fmt: skip
+
+
 State = Any
 StepSize = float | Callable[[str, jax.ShapeDtypeStruct], float]
 

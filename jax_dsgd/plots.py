@@ -22,6 +22,15 @@ import numpy as np
 
 from jax_dsgd import planning, topologies
 
+__all__ = (
+  'curves',
+  'network',
+  'pipelines',
+  'plus_minus',
+  'styles',
+)
+
+
 if TYPE_CHECKING:
   from matplotlib.axes import Axes
   from matplotlib.axis import Axis

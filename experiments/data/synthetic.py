@@ -8,6 +8,13 @@ import numpy as np
 
 from experiments.data import datasets
 
+__all__ = (
+  'clicks',
+  'logistic',
+  'quadratics',
+  'teacher',
+)
+
 
 def quadratics(
   *,

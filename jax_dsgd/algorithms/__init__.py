@@ -46,87 +46,146 @@ the method finds the minimum of the mean loss.
 [1.5 1.5 1.5 1.5]
 """
 
-from jax_dsgd.algorithms._adaptive import cd_adam as cd_adam
-from jax_dsgd.algorithms._adaptive import one_bit_adam as one_bit_adam
-from jax_dsgd.algorithms._adaptive import quantized_adam as quantized_adam
-from jax_dsgd.algorithms._cyclic_data import mc_psgd as mc_psgd
-from jax_dsgd.algorithms._cyclic_data import mm_psgd as mm_psgd
-from jax_dsgd.algorithms._differences import diana as diana
-from jax_dsgd.algorithms._differences import (
-  ef21_momentum_sgd as ef21_momentum_sgd,
+from jax_dsgd.algorithms._adaptive import cd_adam, one_bit_adam, quantized_adam
+from jax_dsgd.algorithms._cyclic_data import mc_psgd, mm_psgd
+from jax_dsgd.algorithms._differences import diana, ef21_momentum_sgd, ef21_sgd
+from jax_dsgd.algorithms._embeddings import sparse_2d
+from jax_dsgd.algorithms._error_feedback import (
+  d_ef_sgd,
+  ef_sign_sgd,
+  linear_ef_sgd,
+  saef_sgd,
+  sasg,
+  topk_sgd,
 )
-from jax_dsgd.algorithms._differences import ef21_sgd as ef21_sgd
-from jax_dsgd.algorithms._embeddings import sparse_2d as sparse_2d
-from jax_dsgd.algorithms._error_feedback import d_ef_sgd as d_ef_sgd
-from jax_dsgd.algorithms._error_feedback import ef_sign_sgd as ef_sign_sgd
-from jax_dsgd.algorithms._error_feedback import linear_ef_sgd as linear_ef_sgd
-from jax_dsgd.algorithms._error_feedback import saef_sgd as saef_sgd
-from jax_dsgd.algorithms._error_feedback import sasg as sasg
-from jax_dsgd.algorithms._error_feedback import topk_sgd as topk_sgd
-from jax_dsgd.algorithms._error_feedback_slow_links import (
-  cocktail_sgd as cocktail_sgd,
+from jax_dsgd.algorithms._error_feedback_slow_links import cocktail_sgd, demo
+from jax_dsgd.algorithms._federated import (
+  bvr_l_sgd,
+  fed_avg,
+  fed_opt,
+  fed_prox,
+  scaffold,
 )
-from jax_dsgd.algorithms._error_feedback_slow_links import demo as demo
-from jax_dsgd.algorithms._federated import bvr_l_sgd as bvr_l_sgd
-from jax_dsgd.algorithms._federated import fed_avg as fed_avg
-from jax_dsgd.algorithms._federated import fed_opt as fed_opt
-from jax_dsgd.algorithms._federated import fed_prox as fed_prox
-from jax_dsgd.algorithms._federated import scaffold as scaffold
-from jax_dsgd.algorithms._federated_subnets import adds as adds
-from jax_dsgd.algorithms._gossip import d_psgd as d_psgd
-from jax_dsgd.algorithms._gossip import dsgd as dsgd
-from jax_dsgd.algorithms._gossip import hierarchical_dsgd as hierarchical_dsgd
-from jax_dsgd.algorithms._gossip import prague_sgd as prague_sgd
+from jax_dsgd.algorithms._federated_subnets import adds
 from jax_dsgd.algorithms._gossip import (
-  stochastic_gradient_push as stochastic_gradient_push,
+  d_psgd,
+  dsgd,
+  hierarchical_dsgd,
+  prague_sgd,
+  stochastic_gradient_push,
+  wagma_sgd,
 )
-from jax_dsgd.algorithms._gossip import wagma_sgd as wagma_sgd
-from jax_dsgd.algorithms._gossip_compressed import choco_sgd as choco_sgd
-from jax_dsgd.algorithms._gossip_compressed import deep_squeeze as deep_squeeze
-from jax_dsgd.algorithms._gossip_compressed import squarm_sgd as squarm_sgd
-from jax_dsgd.algorithms._large_batches import (
-  large_batch_sgd as large_batch_sgd,
+from jax_dsgd.algorithms._gossip_compressed import (
+  choco_sgd,
+  deep_squeeze,
+  squarm_sgd,
 )
-from jax_dsgd.algorithms._learned import lagg_a as lagg_a
-from jax_dsgd.algorithms._learned import lopt_a as lopt_a
-from jax_dsgd.algorithms._local_steps import diloco as diloco
+from jax_dsgd.algorithms._large_batches import large_batch_sgd
+from jax_dsgd.algorithms._learned import lagg_a, lopt_a
 from jax_dsgd.algorithms._local_steps import (
-  distributed_sign_momentum as distributed_sign_momentum,
+  diloco,
+  distributed_sign_momentum,
+  local_sgd,
+  muloco,
+  slow_mo,
 )
-from jax_dsgd.algorithms._local_steps import local_sgd as local_sgd
-from jax_dsgd.algorithms._local_steps import muloco as muloco
-from jax_dsgd.algorithms._local_steps import slow_mo as slow_mo
-from jax_dsgd.algorithms._local_steps_decoupled import (
-  decoupled_diloco as decoupled_diloco,
-)
-from jax_dsgd.algorithms._local_steps_overlapped import dream_ddp as dream_ddp
+from jax_dsgd.algorithms._local_steps_decoupled import decoupled_diloco
 from jax_dsgd.algorithms._local_steps_overlapped import (
-  overlap_local_sgd as overlap_local_sgd,
+  dream_ddp,
+  overlap_local_sgd,
+  streaming_diloco,
 )
-from jax_dsgd.algorithms._local_steps_overlapped import (
-  streaming_diloco as streaming_diloco,
-)
-from jax_dsgd.algorithms._local_steps_slow_links import geo_mesh as geo_mesh
-from jax_dsgd.algorithms._local_steps_slow_links import no_loco as no_loco
 from jax_dsgd.algorithms._local_steps_slow_links import (
-  sparse_loco as sparse_loco,
+  geo_mesh,
+  no_loco,
+  sparse_loco,
 )
-from jax_dsgd.algorithms._momentum import dgc_sgd as dgc_sgd
 from jax_dsgd.algorithms._momentum import (
-  scaled_momentum_sgd as scaled_momentum_sgd,
+  dgc_sgd,
+  scaled_momentum_sgd,
+  synchronous_dgs,
 )
-from jax_dsgd.algorithms._momentum import synchronous_dgs as synchronous_dgs
-from jax_dsgd.algorithms._orthonormal import dion as dion
-from jax_dsgd.algorithms._orthonormal import dion2 as dion2
-from jax_dsgd.algorithms._sharded import distributed_muon as distributed_muon
-from jax_dsgd.algorithms._synchronous import allreduce_sgd as allreduce_sgd
-from jax_dsgd.algorithms._synchronous import d_qsgd as d_qsgd
-from jax_dsgd.algorithms._synchronous import lsgd as lsgd
-from jax_dsgd.algorithms._synchronous import power_sgd as power_sgd
-from jax_dsgd.algorithms._synchronous import signum as signum
-from jax_dsgd.algorithms._tracking import decent_lam as decent_lam
-from jax_dsgd.algorithms._tracking import exact_diffusion as exact_diffusion
-from jax_dsgd.algorithms._tracking import gradient_tracking as gradient_tracking
-from jax_dsgd.algorithms._tracking import lazy_dual_ascent as lazy_dual_ascent
-from jax_dsgd.algorithms._tracking import momentum_tracking as momentum_tracking
-from jax_dsgd.algorithms._tracking import qg_dsgdm as qg_dsgdm
+from jax_dsgd.algorithms._orthonormal import dion, dion2
+from jax_dsgd.algorithms._sharded import distributed_muon
+from jax_dsgd.algorithms._synchronous import (
+  allreduce_sgd,
+  d_qsgd,
+  lsgd,
+  power_sgd,
+  signum,
+)
+from jax_dsgd.algorithms._tracking import (
+  decent_lam,
+  exact_diffusion,
+  gradient_tracking,
+  lazy_dual_ascent,
+  momentum_tracking,
+  qg_dsgdm,
+)
+
+__all__ = (
+  'adds',
+  'allreduce_sgd',
+  'bvr_l_sgd',
+  'cd_adam',
+  'choco_sgd',
+  'cocktail_sgd',
+  'd_ef_sgd',
+  'd_psgd',
+  'd_qsgd',
+  'decent_lam',
+  'decoupled_diloco',
+  'deep_squeeze',
+  'demo',
+  'dgc_sgd',
+  'diana',
+  'diloco',
+  'dion',
+  'dion2',
+  'distributed_muon',
+  'distributed_sign_momentum',
+  'dream_ddp',
+  'dsgd',
+  'ef21_momentum_sgd',
+  'ef21_sgd',
+  'ef_sign_sgd',
+  'exact_diffusion',
+  'fed_avg',
+  'fed_opt',
+  'fed_prox',
+  'geo_mesh',
+  'gradient_tracking',
+  'hierarchical_dsgd',
+  'lagg_a',
+  'large_batch_sgd',
+  'lazy_dual_ascent',
+  'linear_ef_sgd',
+  'local_sgd',
+  'lopt_a',
+  'lsgd',
+  'mc_psgd',
+  'mm_psgd',
+  'momentum_tracking',
+  'muloco',
+  'no_loco',
+  'one_bit_adam',
+  'overlap_local_sgd',
+  'power_sgd',
+  'prague_sgd',
+  'qg_dsgdm',
+  'quantized_adam',
+  'saef_sgd',
+  'sasg',
+  'scaffold',
+  'scaled_momentum_sgd',
+  'signum',
+  'slow_mo',
+  'sparse_2d',
+  'sparse_loco',
+  'squarm_sgd',
+  'stochastic_gradient_push',
+  'streaming_diloco',
+  'synchronous_dgs',
+  'topk_sgd',
+  'wagma_sgd',
+)

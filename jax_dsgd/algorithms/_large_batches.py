@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, planning, transforms
+from jax_dsgd import checks, collectives, costs, transforms
 
 # From the number of an update, from 0
 _OfUpdate = Callable[[jax.Array], jax.Array]
@@ -19,7 +19,7 @@ def large_batch_sgd(
   batches: Sequence[tuple[int, int]] = ((0, 1),),
   *,
   axis_name: collectives.Axes,
-  program: planning.Program | None = None,
+  program: costs.Program | None = None,
   momentum: float = 0.9,
   weight_decay: float = 0.0,
   trust_coefficient: float = 0.01,

@@ -5,5 +5,10 @@ run that is saved, restored in a new process and continued is bit for bit the
 run that was never interrupted.
 """
 
-from jax_dsgd.checkpoint._checkpoints import Checkpoints as Checkpoints
-from jax_dsgd.checkpoint._resize import resize_workers as resize_workers
+from jax_dsgd.checkpoint._checkpoints import Checkpoints
+from jax_dsgd.checkpoint._resize import resize_workers
+
+__all__ = (
+  'Checkpoints',
+  'resize_workers',
+)

@@ -25,42 +25,70 @@ the compressor of one leaf. `with_check`, `require_compressor`,
 `require_contractive` and `require_unbiased` check both kinds.
 """
 
-from jax_dsgd.compressors._block_top_k import block_top_k as block_top_k
-from jax_dsgd.compressors._compose import then as then
-from jax_dsgd.compressors._compressor import Compressor as Compressor
-from jax_dsgd.compressors._dense import cast as cast
-from jax_dsgd.compressors._dense import identity as identity
-from jax_dsgd.compressors._features import scaled_features as scaled_features
-from jax_dsgd.compressors._microscaled import microscaled as microscaled
+from jax_dsgd.compressors._block_top_k import block_top_k
+from jax_dsgd.compressors._compose import then
+from jax_dsgd.compressors._compressor import Compressor
+from jax_dsgd.compressors._dense import cast, identity
+from jax_dsgd.compressors._features import scaled_features
+from jax_dsgd.compressors._microscaled import microscaled
 from jax_dsgd.compressors._policy import (
-  CompressorOrPolicy as CompressorOrPolicy,
+  CompressorOrPolicy,
+  Policy,
+  by_leaf,
+  require_compressor,
+  require_contractive,
+  require_unbiased,
+  with_check,
 )
-from jax_dsgd.compressors._policy import Policy as Policy
-from jax_dsgd.compressors._policy import by_leaf as by_leaf
-from jax_dsgd.compressors._policy import (
-  require_compressor as require_compressor,
+from jax_dsgd.compressors._quantize import natural, qsgd, scaled_blocks, ternary
+from jax_dsgd.compressors._sign import (
+  mean_magnitude,
+  scaled_sign,
+  unit_magnitude,
 )
-from jax_dsgd.compressors._policy import (
-  require_contractive as require_contractive,
-)
-from jax_dsgd.compressors._policy import require_unbiased as require_unbiased
-from jax_dsgd.compressors._policy import with_check as with_check
-from jax_dsgd.compressors._quantize import natural as natural
-from jax_dsgd.compressors._quantize import qsgd as qsgd
-from jax_dsgd.compressors._quantize import scaled_blocks as scaled_blocks
-from jax_dsgd.compressors._quantize import ternary as ternary
-from jax_dsgd.compressors._sign import mean_magnitude as mean_magnitude
-from jax_dsgd.compressors._sign import scaled_sign as scaled_sign
-from jax_dsgd.compressors._sign import unit_magnitude as unit_magnitude
-from jax_dsgd.compressors._sparsify import random_k as random_k
-from jax_dsgd.compressors._sparsify import sign_top_k as sign_top_k
-from jax_dsgd.compressors._sparsify import top_k as top_k
+from jax_dsgd.compressors._sparsify import random_k, sign_top_k, top_k
 from jax_dsgd.compressors._threshold import (
-  importance_sampling as importance_sampling,
+  importance_sampling,
+  sampled_top_k,
+  threshold,
 )
-from jax_dsgd.compressors._threshold import sampled_top_k as sampled_top_k
-from jax_dsgd.compressors._threshold import threshold as threshold
-from jax_dsgd.compressors._tree import LeafCoder as LeafCoder
-from jax_dsgd.compressors._tree import TreeCoder as TreeCoder
-from jax_dsgd.compressors._tree import compressor_of as compressor_of
-from jax_dsgd.compressors._tree import for_tree as for_tree
+from jax_dsgd.compressors._tree import (
+  LeafCoder,
+  TreeCoder,
+  compressor_of,
+  for_tree,
+)
+
+__all__ = (
+  'Compressor',
+  'CompressorOrPolicy',
+  'LeafCoder',
+  'Policy',
+  'TreeCoder',
+  'block_top_k',
+  'by_leaf',
+  'cast',
+  'compressor_of',
+  'for_tree',
+  'identity',
+  'importance_sampling',
+  'mean_magnitude',
+  'microscaled',
+  'natural',
+  'qsgd',
+  'random_k',
+  'require_compressor',
+  'require_contractive',
+  'require_unbiased',
+  'sampled_top_k',
+  'scaled_blocks',
+  'scaled_features',
+  'scaled_sign',
+  'sign_top_k',
+  'ternary',
+  'then',
+  'threshold',
+  'top_k',
+  'unit_magnitude',
+  'with_check',
+)

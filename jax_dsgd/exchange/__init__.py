@@ -12,30 +12,52 @@ two ways of a mean, for what happens between them. `count_messages`,
 channel.
 """
 
-from jax_dsgd.exchange._channels import Channel as Channel
-from jax_dsgd.exchange._channels import Delivery as Delivery
-from jax_dsgd.exchange._channels import has_compressor as has_compressor
-from jax_dsgd.exchange._channels import mean_channel as mean_channel
-from jax_dsgd.exchange._channels import mixing_channel as mixing_channel
 from jax_dsgd.exchange._channels import (
-  senders_mean_channel as senders_mean_channel,
+  Channel,
+  Delivery,
+  has_compressor,
+  mean_channel,
+  mixing_channel,
+  senders_mean_channel,
 )
-from jax_dsgd.exchange._counting import Traffic as Traffic
-from jax_dsgd.exchange._counting import count_all_reduce as count_all_reduce
-from jax_dsgd.exchange._counting import count_held as count_held
-from jax_dsgd.exchange._counting import count_messages as count_messages
-from jax_dsgd.exchange._exchange import ExchangeState as ExchangeState
-from jax_dsgd.exchange._exchange import Trigger as Trigger
-from jax_dsgd.exchange._exchange import init as init
-from jax_dsgd.exchange._exchange import select_sent as select_sent
-from jax_dsgd.exchange._exchange import update as update
-from jax_dsgd.exchange._two_phase import (
-  all_chunks_channel as all_chunks_channel,
+from jax_dsgd.exchange._counting import (
+  Traffic,
+  count_all_reduce,
+  count_held,
+  count_messages,
+)
+from jax_dsgd.exchange._exchange import (
+  ExchangeState,
+  Trigger,
+  init,
+  select_sent,
+  update,
 )
 from jax_dsgd.exchange._two_phase import (
-  chunk_mean_channel as chunk_mean_channel,
+  all_chunks_channel,
+  chunk_mean_channel,
+  own_chunks,
+  two_phase_mean_channel,
 )
-from jax_dsgd.exchange._two_phase import own_chunks as own_chunks
-from jax_dsgd.exchange._two_phase import (
-  two_phase_mean_channel as two_phase_mean_channel,
+
+__all__ = (
+  'Channel',
+  'Delivery',
+  'ExchangeState',
+  'Traffic',
+  'Trigger',
+  'all_chunks_channel',
+  'chunk_mean_channel',
+  'count_all_reduce',
+  'count_held',
+  'count_messages',
+  'has_compressor',
+  'init',
+  'mean_channel',
+  'mixing_channel',
+  'own_chunks',
+  'select_sent',
+  'senders_mean_channel',
+  'two_phase_mean_channel',
+  'update',
 )

@@ -13,9 +13,9 @@ import numpy as np
 from jax_dsgd import (
   collectives,
   compressors,
+  costs,
   leaves,
   ledger,
-  planning,
   topologies,
 )
 from jax_dsgd.leaves import PyTree
@@ -133,10 +133,10 @@ def mean_channel(
       received=collectives.vary(coder.unflatten(received), axis_name),
       state=state,
       nbytes=ledger.payload_bytes((payloads, filler)) if workers > 1 else 0,
-      on_link=planning.link_bytes(
+      on_link=costs.link_bytes(
         'all-reduce', ledger.payload_bytes(to_average), workers
       )
-      + planning.link_bytes(
+      + costs.link_bytes(
         'all-gather', ledger.payload_bytes((to_gather, filler)), workers
       ),
     )
@@ -179,7 +179,7 @@ def senders_mean_channel(
       received=collectives.vary(coder.unflatten(received), axis_name),
       state=state,
       nbytes=nbytes,
-      on_link=planning.link_bytes('all-gather', nbytes, workers),
+      on_link=costs.link_bytes('all-gather', nbytes, workers),
     )
 
   return Channel(
@@ -299,8 +299,8 @@ def _warn_of_costly_gather(
     if not leaf.compressor.summable:
       gathered_bytes += ledger.payload_bytes(payload)
       dense_bytes += ledger.payload_bytes(leaf.shape)
-  gather_cost = planning.link_bytes('all-gather', gathered_bytes, workers)
-  dense_cost = planning.link_bytes('all-reduce', dense_bytes, workers)
+  gather_cost = costs.link_bytes('all-gather', gathered_bytes, workers)
+  dense_cost = costs.link_bytes('all-reduce', dense_bytes, workers)
   if dense_bytes >= _SMALL_BYTES and gather_cost > dense_cost:
     warnings.warn(
       f'gathering {gathered_bytes} bytes from each of {workers} workers puts more on every link '

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import collectives, ledger, planning
+from jax_dsgd import collectives, costs, ledger
 from jax_dsgd.leaves import PyTree
 
 # The kind of a collective, the bytes of one worker, and the size of the group
@@ -20,7 +20,7 @@ def count_messages(meter: jax.Array, messages: Sequence[Traffic]) -> jax.Array:
   return ledger.add(
     meter,
     sum(nbytes for _, nbytes, _ in sent),
-    on_link=sum(planning.link_bytes(*message) for message in sent),
+    on_link=sum(costs.link_bytes(*message) for message in sent),
   )
 
 

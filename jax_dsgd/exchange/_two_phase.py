@@ -11,10 +11,10 @@ import jax.numpy as jnp
 from jax_dsgd import (
   collectives,
   compressors,
+  costs,
   leaves,
   ledger,
   memories,
-  planning,
 )
 from jax_dsgd.exchange._channels import (
   Channel,
@@ -184,7 +184,7 @@ def _send_to_owners(
     received=coder.unflatten([x / workers for x in sums]),
     state=(),
     nbytes=nbytes if workers > 1 else 0,
-    on_link=planning.link_bytes('all-to-all', nbytes, workers),
+    on_link=costs.link_bytes('all-to-all', nbytes, workers),
   )
 
 
@@ -219,7 +219,7 @@ def _send_to_all(
     received=collectives.vary(received, axis_name),
     state=(),
     nbytes=nbytes if workers > 1 else 0,
-    on_link=planning.link_bytes('all-gather', nbytes, workers),
+    on_link=costs.link_bytes('all-gather', nbytes, workers),
     lost=lost,
   )
 

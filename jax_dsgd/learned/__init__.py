@@ -8,11 +8,22 @@
   `start_evolution`. `experiments.meta_train` is the whole program.
 """
 
-from jax_dsgd.learned._evolution import EvolutionGradient as EvolutionGradient
-from jax_dsgd.learned._evolution import EvolutionState as EvolutionState
-from jax_dsgd.learned._evolution import evolution_gradient as evolution_gradient
-from jax_dsgd.learned._evolution import start_evolution as start_evolution
-from jax_dsgd.learned._outer import learned_outer as learned_outer
-from jax_dsgd.learned._theta import initial_theta as initial_theta
-from jax_dsgd.learned._theta import save_theta as save_theta
-from jax_dsgd.learned._theta import trained_theta as trained_theta
+from jax_dsgd.learned._evolution import (
+  EvolutionGradient,
+  EvolutionState,
+  evolution_gradient,
+  start_evolution,
+)
+from jax_dsgd.learned._outer import learned_outer
+from jax_dsgd.learned._theta import initial_theta, save_theta, trained_theta
+
+__all__ = (
+  'EvolutionGradient',
+  'EvolutionState',
+  'evolution_gradient',
+  'initial_theta',
+  'learned_outer',
+  'save_theta',
+  'start_evolution',
+  'trained_theta',
+)

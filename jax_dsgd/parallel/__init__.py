@@ -10,23 +10,37 @@
   and `needed_capacity` choose sizes.
 """
 
-from jax_dsgd.parallel._embedding_lookup import look_up as look_up
-from jax_dsgd.parallel._embedding_shards import group_sizes as group_sizes
-from jax_dsgd.parallel._embedding_shards import join_tables as join_tables
+from jax_dsgd.parallel._embedding_lookup import look_up
 from jax_dsgd.parallel._embedding_shards import (
-  needed_capacity as needed_capacity,
+  group_sizes,
+  join_tables,
+  needed_capacity,
+  shard_tables,
 )
-from jax_dsgd.parallel._embedding_shards import shard_tables as shard_tables
-from jax_dsgd.parallel._pipeline import gpipe as gpipe
-from jax_dsgd.parallel._pipeline_1f1b import (
-  one_forward_one_backward as one_forward_one_backward,
-)
-from jax_dsgd.parallel._pipeline_boundary import Boundary as Boundary
-from jax_dsgd.parallel._pipeline_boundary import BoundaryState as BoundaryState
+from jax_dsgd.parallel._pipeline import gpipe
+from jax_dsgd.parallel._pipeline_1f1b import one_forward_one_backward
 from jax_dsgd.parallel._pipeline_boundary import (
-  compressed_boundary as compressed_boundary,
+  Boundary,
+  BoundaryState,
+  compressed_boundary,
 )
-from jax_dsgd.parallel._pipeline_parts import StagedModel as StagedModel
-from jax_dsgd.parallel._pipeline_samples import Visit as Visit
-from jax_dsgd.parallel._pipeline_stages import join_stages as join_stages
-from jax_dsgd.parallel._pipeline_stages import split_stages as split_stages
+from jax_dsgd.parallel._pipeline_parts import StagedModel
+from jax_dsgd.parallel._pipeline_samples import Visit
+from jax_dsgd.parallel._pipeline_stages import join_stages, split_stages
+
+__all__ = (
+  'Boundary',
+  'BoundaryState',
+  'StagedModel',
+  'Visit',
+  'compressed_boundary',
+  'gpipe',
+  'group_sizes',
+  'join_stages',
+  'join_tables',
+  'look_up',
+  'needed_capacity',
+  'one_forward_one_backward',
+  'shard_tables',
+  'split_stages',
+)

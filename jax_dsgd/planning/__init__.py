@@ -30,72 +30,139 @@ the network.
 Times are seconds, sizes bytes, and bandwidths bytes per second.
 """
 
-from jax_dsgd.planning._algorithms import AlgorithmPlan as AlgorithmPlan
-from jax_dsgd.planning._algorithms import (
-  collective_seconds as collective_seconds,
+from jax_dsgd.costs import (
+  Instruction,
+  Placement,
+  Program,
+  devices_in_order,
+  enumerate_placements,
+  enumerate_programs,
+  link_bytes,
+  ring_seconds,
 )
-from jax_dsgd.planning._algorithms import plan_algorithm as plan_algorithm
-from jax_dsgd.planning._calibrate import Machine as Machine
-from jax_dsgd.planning._calibrate import calibrate as calibrate
-from jax_dsgd.planning._calibrate import devices_in_order as devices_in_order
-from jax_dsgd.planning._calibrate import measure_program as measure_program
-from jax_dsgd.planning._consistency import elastic_constant as elastic_constant
-from jax_dsgd.planning._consistency import (
-  error_feedback_bound as error_feedback_bound,
+from jax_dsgd.planning._model.algorithms import (
+  AlgorithmPlan,
+  collective_seconds,
+  plan_algorithm,
 )
-from jax_dsgd.planning._consistency import staleness_bound as staleness_bound
-from jax_dsgd.planning._costs import dap_throughput as dap_throughput
-from jax_dsgd.planning._costs import layered_seconds as layered_seconds
-from jax_dsgd.planning._costs import link_bytes as link_bytes
-from jax_dsgd.planning._costs import overlapped_seconds as overlapped_seconds
-from jax_dsgd.planning._costs import ring_seconds as ring_seconds
-from jax_dsgd.planning._costs import tap_throughput as tap_throughput
-from jax_dsgd.planning._hierarchy import Hierarchy as Hierarchy
-from jax_dsgd.planning._hierarchy import hierarchy_of as hierarchy_of
-from jax_dsgd.planning._meshes import MeshPlan as MeshPlan
-from jax_dsgd.planning._meshes import plan_mesh as plan_mesh
-from jax_dsgd.planning._phases import PhasesPlan as PhasesPlan
-from jax_dsgd.planning._phases import plan_phases as plan_phases
-from jax_dsgd.planning._pipelines import Pipeline as Pipeline
-from jax_dsgd.planning._pipelines import PipelinePlan as PipelinePlan
-from jax_dsgd.planning._pipelines import Stage as Stage
-from jax_dsgd.planning._pipelines import plan_pipelines as plan_pipelines
-from jax_dsgd.planning._pipelines_passes import Pass as Pass
-from jax_dsgd.planning._pipelines_passes import (
-  pipeline_passes as pipeline_passes,
+from jax_dsgd.planning._model.calibrate import (
+  Machine,
+  calibrate,
+  measure_program,
 )
-from jax_dsgd.planning._placements import Placement as Placement
-from jax_dsgd.planning._placements import (
-  enumerate_placements as enumerate_placements,
+from jax_dsgd.planning._model.formulas import (
+  dap_throughput,
+  layered_seconds,
+  overlapped_seconds,
+  tap_throughput,
 )
-from jax_dsgd.planning._programs import Instruction as Instruction
-from jax_dsgd.planning._programs import Program as Program
-from jax_dsgd.planning._programs import enumerate_programs as enumerate_programs
-from jax_dsgd.planning._recovery import RecoveryPlan as RecoveryPlan
-from jax_dsgd.planning._recovery import Transfer as Transfer
-from jax_dsgd.planning._recovery import plan_recovery as plan_recovery
-from jax_dsgd.planning._reductions import ProgramPlan as ProgramPlan
-from jax_dsgd.planning._reductions import TorusPlan as TorusPlan
-from jax_dsgd.planning._reductions import plan_program as plan_program
-from jax_dsgd.planning._reductions import plan_torus as plan_torus
-from jax_dsgd.planning._reductions import program_seconds as program_seconds
-from jax_dsgd.planning._reductions import torus as torus
-from jax_dsgd.planning._schedules import Message as Message
-from jax_dsgd.planning._schedules import SchedulePlan as SchedulePlan
-from jax_dsgd.planning._schedules import plan_schedule as plan_schedule
-from jax_dsgd.planning._shardings import PlannedCollective as PlannedCollective
-from jax_dsgd.planning._shardings import ShardingPlan as ShardingPlan
-from jax_dsgd.planning._shardings import plan_shardings as plan_shardings
-from jax_dsgd.planning._staleness import best_step as best_step
-from jax_dsgd.planning._staleness import best_worker_count as best_worker_count
-from jax_dsgd.planning._staleness import contraction as contraction
-from jax_dsgd.planning._staleness import dominant_root as dominant_root
-from jax_dsgd.planning._staleness import (
-  stability_threshold as stability_threshold,
+from jax_dsgd.planning._model.hierarchy import Hierarchy, hierarchy_of
+from jax_dsgd.planning._overlap.phases import PhasesPlan, plan_phases
+from jax_dsgd.planning._overlap.schedules import (
+  Message,
+  SchedulePlan,
+  plan_schedule,
 )
-from jax_dsgd.planning._tiers import TiersPlan as TiersPlan
-from jax_dsgd.planning._tiers import plan_tiers as plan_tiers
-from jax_dsgd.planning._topologies import TopologyPlan as TopologyPlan
-from jax_dsgd.planning._topologies import plan_topology as plan_topology
-from jax_dsgd.planning._trees import TreePlan as TreePlan
-from jax_dsgd.planning._trees import plan_tree as plan_tree
+from jax_dsgd.planning._pipelines.passes import Pass, pipeline_passes
+from jax_dsgd.planning._pipelines.plan import (
+  Pipeline,
+  PipelinePlan,
+  Stage,
+  plan_pipelines,
+)
+from jax_dsgd.planning._pipelines.recovery import (
+  RecoveryPlan,
+  Transfer,
+  plan_recovery,
+)
+from jax_dsgd.planning._reductions.meshes import MeshPlan, plan_mesh
+from jax_dsgd.planning._reductions.plan import (
+  ProgramPlan,
+  TorusPlan,
+  plan_program,
+  plan_torus,
+  program_seconds,
+  torus,
+)
+from jax_dsgd.planning._reductions.trees import TreePlan, plan_tree
+from jax_dsgd.planning._shardings.plan import (
+  PlannedCollective,
+  ShardingPlan,
+  plan_shardings,
+)
+from jax_dsgd.planning._theory.consistency import (
+  elastic_constant,
+  error_feedback_bound,
+  staleness_bound,
+)
+from jax_dsgd.planning._theory.staleness import (
+  best_step,
+  best_worker_count,
+  contraction,
+  dominant_root,
+  stability_threshold,
+)
+from jax_dsgd.planning._tiers import TiersPlan, plan_tiers
+from jax_dsgd.planning._topologies import TopologyPlan, plan_topology
+
+__all__ = (
+  'AlgorithmPlan',
+  'Hierarchy',
+  'Instruction',
+  'Machine',
+  'MeshPlan',
+  'Message',
+  'Pass',
+  'PhasesPlan',
+  'Pipeline',
+  'PipelinePlan',
+  'Placement',
+  'PlannedCollective',
+  'Program',
+  'ProgramPlan',
+  'RecoveryPlan',
+  'SchedulePlan',
+  'ShardingPlan',
+  'Stage',
+  'TiersPlan',
+  'TopologyPlan',
+  'TorusPlan',
+  'Transfer',
+  'TreePlan',
+  'best_step',
+  'best_worker_count',
+  'calibrate',
+  'collective_seconds',
+  'contraction',
+  'dap_throughput',
+  'devices_in_order',
+  'dominant_root',
+  'elastic_constant',
+  'enumerate_placements',
+  'enumerate_programs',
+  'error_feedback_bound',
+  'hierarchy_of',
+  'layered_seconds',
+  'link_bytes',
+  'measure_program',
+  'overlapped_seconds',
+  'pipeline_passes',
+  'plan_algorithm',
+  'plan_mesh',
+  'plan_phases',
+  'plan_pipelines',
+  'plan_program',
+  'plan_recovery',
+  'plan_schedule',
+  'plan_shardings',
+  'plan_tiers',
+  'plan_topology',
+  'plan_torus',
+  'plan_tree',
+  'program_seconds',
+  'ring_seconds',
+  'stability_threshold',
+  'staleness_bound',
+  'tap_throughput',
+  'torus',
+)

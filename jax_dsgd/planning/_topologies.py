@@ -12,7 +12,7 @@ from numpy import typing as npt
 from scipy.sparse import csgraph
 
 from jax_dsgd import checks, topologies
-from jax_dsgd.planning._costs import consensus_seconds, gossip_seconds
+from jax_dsgd.planning._model.formulas import consensus_seconds, gossip_seconds
 
 _BATCH = 64  # graphs whose cost is computed together in the search
 # Restarts in a row without improvement after which the search ends

@@ -22,7 +22,14 @@ runs everywhere, in a single process too:
 `until_shortest` ends uneven data at the same step.
 """
 
-from jax_dsgd.processes._data import until_shortest as until_shortest
-from jax_dsgd.processes._elastic import elastic_steps as elastic_steps
-from jax_dsgd.processes._start import start as start
-from jax_dsgd.processes._watch import Watch as Watch
+from jax_dsgd.processes._data import until_shortest
+from jax_dsgd.processes._elastic import elastic_steps
+from jax_dsgd.processes._start import start
+from jax_dsgd.processes._watch import Watch
+
+__all__ = (
+  'Watch',
+  'elastic_steps',
+  'start',
+  'until_shortest',
+)

@@ -40,12 +40,20 @@ communicates and is chosen by the values of one worker, as in
 [0.75, 0.75, 0.75, 0.75]
 """
 
-from jax_dsgd.runtime._make import emulate as emulate
-from jax_dsgd.runtime._make import make_mesh as make_mesh
-from jax_dsgd.runtime._make import make_placed_mesh as make_placed_mesh
-from jax_dsgd.runtime._make import on_mesh as on_mesh
-from jax_dsgd.runtime._round import one_round as one_round
-from jax_dsgd.runtime._rows import average as average
-from jax_dsgd.runtime._rows import consensus_distance as consensus_distance
-from jax_dsgd.runtime._shards import fsdp_specs as fsdp_specs
-from jax_dsgd.runtime._workers import Workers as Workers
+from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
+from jax_dsgd.runtime._round import one_round
+from jax_dsgd.runtime._rows import average, consensus_distance
+from jax_dsgd.runtime._shards import fsdp_specs
+from jax_dsgd.runtime._workers import Workers
+
+__all__ = (
+  'Workers',
+  'average',
+  'consensus_distance',
+  'emulate',
+  'fsdp_specs',
+  'make_mesh',
+  'make_placed_mesh',
+  'on_mesh',
+  'one_round',
+)

@@ -11,7 +11,7 @@ import numpy as np
 from jax.experimental import mesh_utils
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jax_dsgd import checks, collectives, leaves, planning
+from jax_dsgd import checks, collectives, costs, leaves
 from jax_dsgd.runtime._workers import Workers
 
 
@@ -92,7 +92,7 @@ def on_mesh(mesh: Mesh, axis_name: str | Sequence[str]) -> Workers:
 
 
 def make_placed_mesh(
-  placement: planning.Placement, *, devices: Sequence[Any] | None = None
+  placement: costs.Placement, *, devices: Sequence[Any] | None = None
 ) -> Mesh:
   """Makes the mesh of a plan, on which each axis connects the planned devices.
 
@@ -104,6 +104,7 @@ def make_placed_mesh(
   Raises:
     ValueError: another number of devices than the placement has.
 
+  >>> from jax_dsgd import planning
   >>> nodes = planning.Hierarchy((2, 4), bandwidth=(1e9, 1e11))
   >>> plan = planning.plan_mesh(nodes, {'workers': 8}, {'workers': 4e8})
   >>> dict(make_placed_mesh(plan.placement).shape)
@@ -111,7 +112,7 @@ def make_placed_mesh(
   """
   order = placement.devices()
   if devices is None:
-    devices = planning.devices_in_order()
+    devices = costs.devices_in_order()
   if len(devices) != order.size:
     raise ValueError(
       f'make_placed_mesh: devices must be {order.size}, as the placement has, got {len(devices)}'

@@ -12,27 +12,54 @@ in one program, and the experiments run it on real processes.
   `message_bytes` counts what they send.
 """
 
-from jax_dsgd.servers._decoupled import (
-  async_decoupled_diloco as async_decoupled_diloco,
+from jax_dsgd.servers._decoupled import async_decoupled_diloco
+from jax_dsgd.servers._methods import (
+  async_local_sgd,
+  async_sgd,
+  dap_sgd,
+  dc_asgd,
+  dgs,
+  fed_buff,
+  tap_sgd,
 )
-from jax_dsgd.servers._methods import async_local_sgd as async_local_sgd
-from jax_dsgd.servers._methods import async_sgd as async_sgd
-from jax_dsgd.servers._methods import dap_sgd as dap_sgd
-from jax_dsgd.servers._methods import dc_asgd as dc_asgd
-from jax_dsgd.servers._methods import dgs as dgs
-from jax_dsgd.servers._methods import fed_buff as fed_buff
-from jax_dsgd.servers._methods import tap_sgd as tap_sgd
-from jax_dsgd.servers._server import Gradient as Gradient
-from jax_dsgd.servers._server import ParameterServer as ParameterServer
-from jax_dsgd.servers._server import ServerState as ServerState
-from jax_dsgd.servers._server import ShardState as ShardState
-from jax_dsgd.servers._server import Work as Work
-from jax_dsgd.servers._server import WorkerState as WorkerState
-from jax_dsgd.servers._server import answer as answer
-from jax_dsgd.servers._server import apply as apply
-from jax_dsgd.servers._server import compute as compute
-from jax_dsgd.servers._server import init_server as init_server
-from jax_dsgd.servers._server import init_shard as init_shard
-from jax_dsgd.servers._server import init_worker as init_worker
-from jax_dsgd.servers._server import message_bytes as message_bytes
-from jax_dsgd.servers._server import receive as receive
+from jax_dsgd.servers._server import (
+  Gradient,
+  ParameterServer,
+  ServerState,
+  ShardState,
+  Work,
+  WorkerState,
+  answer,
+  apply,
+  compute,
+  init_server,
+  init_shard,
+  init_worker,
+  message_bytes,
+  receive,
+)
+
+__all__ = (
+  'Gradient',
+  'ParameterServer',
+  'ServerState',
+  'ShardState',
+  'Work',
+  'WorkerState',
+  'answer',
+  'apply',
+  'async_decoupled_diloco',
+  'async_local_sgd',
+  'async_sgd',
+  'compute',
+  'dap_sgd',
+  'dc_asgd',
+  'dgs',
+  'fed_buff',
+  'init_server',
+  'init_shard',
+  'init_worker',
+  'message_bytes',
+  'receive',
+  'tap_sgd',
+)

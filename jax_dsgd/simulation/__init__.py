@@ -27,54 +27,92 @@ as its loss.
   `replay_rounds` a transform, which receives the rows of `controls`.
 """
 
-from jax_dsgd.simulation._amounts import adaptive_hogbatch as adaptive_hogbatch
-from jax_dsgd.simulation._amounts import dynamic_batching as dynamic_batching
-from jax_dsgd.simulation._amounts import (
-  dynamic_local_updates as dynamic_local_updates,
+from jax_dsgd.simulation._clocks.events import simulate_events
+from jax_dsgd.simulation._clocks.rounds import simulate_rounds
+from jax_dsgd.simulation._clocks.tree import TreeTrace, simulate_tree
+from jax_dsgd.simulation._messages import message_bytes
+from jax_dsgd.simulation._policies.amounts import (
+  adaptive_hogbatch,
+  dynamic_batching,
+  dynamic_local_updates,
 )
-from jax_dsgd.simulation._arrivals import adaptive_fastest as adaptive_fastest
-from jax_dsgd.simulation._arrivals import bulk as bulk
-from jax_dsgd.simulation._arrivals import elastic_norm as elastic_norm
-from jax_dsgd.simulation._arrivals import elastic_variance as elastic_variance
-from jax_dsgd.simulation._arrivals import fastest as fastest
-from jax_dsgd.simulation._arrivals import quorum as quorum
-from jax_dsgd.simulation._barriers import asp as asp
-from jax_dsgd.simulation._barriers import bsp as bsp
-from jax_dsgd.simulation._barriers import psp as psp
-from jax_dsgd.simulation._barriers import ssp as ssp
-from jax_dsgd.simulation._event_trace import EventTrace as EventTrace
-from jax_dsgd.simulation._events import simulate_events as simulate_events
-from jax_dsgd.simulation._groups import group_generator as group_generator
-from jax_dsgd.simulation._groups import static_groups as static_groups
-from jax_dsgd.simulation._groups import (
-  wait_avoiding_groups as wait_avoiding_groups,
+from jax_dsgd.simulation._policies.arrivals import (
+  adaptive_fastest,
+  bulk,
+  elastic_norm,
+  elastic_variance,
+  fastest,
+  quorum,
 )
-from jax_dsgd.simulation._messages import message_bytes as message_bytes
-from jax_dsgd.simulation._policy import Groups as Groups
-from jax_dsgd.simulation._policy import Policy as Policy
-from jax_dsgd.simulation._policy import Split as Split
-from jax_dsgd.simulation._policy import Task as Task
-from jax_dsgd.simulation._policy import View as View
-from jax_dsgd.simulation._replay import Replayed as Replayed
-from jax_dsgd.simulation._replay import batch_sizes as batch_sizes
-from jax_dsgd.simulation._replay import controls as controls
-from jax_dsgd.simulation._replay import replay_events as replay_events
-from jax_dsgd.simulation._replay import replay_rounds as replay_rounds
-from jax_dsgd.simulation._round_trace import RoundTrace as RoundTrace
-from jax_dsgd.simulation._rounds import simulate_rounds as simulate_rounds
-from jax_dsgd.simulation._selection import at_random as at_random
-from jax_dsgd.simulation._selection import (
-  availability_and_freshness as availability_and_freshness,
+from jax_dsgd.simulation._policies.barriers import asp, bsp, psp, ssp
+from jax_dsgd.simulation._policies.groups import (
+  group_generator,
+  static_groups,
+  wait_avoiding_groups,
 )
-from jax_dsgd.simulation._selection import (
-  availability_only as availability_only,
+from jax_dsgd.simulation._policies.policy import (
+  Groups,
+  Policy,
+  Split,
+  Task,
+  View,
 )
-from jax_dsgd.simulation._selection import (
-  availability_weighted as availability_weighted,
+from jax_dsgd.simulation._policies.selection import (
+  at_random,
+  availability_and_freshness,
+  availability_only,
+  availability_weighted,
+  inverse_availability,
 )
-from jax_dsgd.simulation._selection import (
-  inverse_availability as inverse_availability,
+from jax_dsgd.simulation._policies.tiers import dynamic_tiers
+from jax_dsgd.simulation._replay import (
+  Replayed,
+  batch_sizes,
+  controls,
+  replay_events,
+  replay_rounds,
 )
-from jax_dsgd.simulation._tiers import dynamic_tiers as dynamic_tiers
-from jax_dsgd.simulation._tree import TreeTrace as TreeTrace
-from jax_dsgd.simulation._tree import simulate_tree as simulate_tree
+from jax_dsgd.simulation._traces.event_trace import EventTrace
+from jax_dsgd.simulation._traces.round_trace import RoundTrace
+
+__all__ = (
+  'EventTrace',
+  'Groups',
+  'Policy',
+  'Replayed',
+  'RoundTrace',
+  'Split',
+  'Task',
+  'TreeTrace',
+  'View',
+  'adaptive_fastest',
+  'adaptive_hogbatch',
+  'asp',
+  'at_random',
+  'availability_and_freshness',
+  'availability_only',
+  'availability_weighted',
+  'batch_sizes',
+  'bsp',
+  'bulk',
+  'controls',
+  'dynamic_batching',
+  'dynamic_local_updates',
+  'dynamic_tiers',
+  'elastic_norm',
+  'elastic_variance',
+  'fastest',
+  'group_generator',
+  'inverse_availability',
+  'message_bytes',
+  'psp',
+  'quorum',
+  'replay_events',
+  'replay_rounds',
+  'simulate_events',
+  'simulate_rounds',
+  'simulate_tree',
+  'ssp',
+  'static_groups',
+  'wait_avoiding_groups',
+)

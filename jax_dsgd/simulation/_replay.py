@@ -12,9 +12,9 @@ import optax
 
 from jax_dsgd import checks, runtime, servers, transforms
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.simulation._event_trace import EventTrace
 from jax_dsgd.simulation._messages import check_rounds
-from jax_dsgd.simulation._round_trace import RoundTrace
+from jax_dsgd.simulation._traces.event_trace import EventTrace
+from jax_dsgd.simulation._traces.round_trace import RoundTrace
 
 
 def _record_nothing(params: PyTree) -> PyTree:

@@ -22,32 +22,56 @@ topologies. Fixed undirected graphs have a symmetric W. All sizes are integers
 >= 1, and constructors raise a ValueError for anything else.
 """
 
-from jax_dsgd.topologies._edges_and_matrices import from_arrows as from_arrows
-from jax_dsgd.topologies._edges_and_matrices import from_edges as from_edges
-from jax_dsgd.topologies._edges_and_matrices import from_matrix as from_matrix
-from jax_dsgd.topologies._graphs import complete as complete
-from jax_dsgd.topologies._graphs import directed_ring as directed_ring
-from jax_dsgd.topologies._graphs import exponential as exponential
-from jax_dsgd.topologies._graphs import hypercube as hypercube
-from jax_dsgd.topologies._graphs import random_regular as random_regular
-from jax_dsgd.topologies._graphs import ring as ring
-from jax_dsgd.topologies._graphs import star as star
-from jax_dsgd.topologies._graphs import torus as torus
-from jax_dsgd.topologies._rates import (
-  expected_consensus_rate as expected_consensus_rate,
+from jax_dsgd.topologies._edges_and_matrices import (
+  from_arrows,
+  from_edges,
+  from_matrix,
 )
-from jax_dsgd.topologies._schedules import butterfly_groups as butterfly_groups
-from jax_dsgd.topologies._schedules import concatenate as concatenate
-from jax_dsgd.topologies._schedules import inter_intra as inter_intra
+from jax_dsgd.topologies._graphs import (
+  complete,
+  directed_ring,
+  exponential,
+  hypercube,
+  random_regular,
+  ring,
+  star,
+  torus,
+)
+from jax_dsgd.topologies._rates import expected_consensus_rate
 from jax_dsgd.topologies._schedules import (
-  one_peer_exponential as one_peer_exponential,
+  butterfly_groups,
+  concatenate,
+  inter_intra,
+  one_peer_exponential,
+  one_peer_hypercube,
+  random_groups,
+  random_pairs,
+  then_mean_every,
 )
-from jax_dsgd.topologies._schedules import (
-  one_peer_hypercube as one_peer_hypercube,
+from jax_dsgd.topologies._topology import Round, Topology, require_topology
+
+__all__ = (
+  'Round',
+  'Topology',
+  'butterfly_groups',
+  'complete',
+  'concatenate',
+  'directed_ring',
+  'expected_consensus_rate',
+  'exponential',
+  'from_arrows',
+  'from_edges',
+  'from_matrix',
+  'hypercube',
+  'inter_intra',
+  'one_peer_exponential',
+  'one_peer_hypercube',
+  'random_groups',
+  'random_pairs',
+  'random_regular',
+  'require_topology',
+  'ring',
+  'star',
+  'then_mean_every',
+  'torus',
 )
-from jax_dsgd.topologies._schedules import random_groups as random_groups
-from jax_dsgd.topologies._schedules import random_pairs as random_pairs
-from jax_dsgd.topologies._schedules import then_mean_every as then_mean_every
-from jax_dsgd.topologies._topology import Round as Round
-from jax_dsgd.topologies._topology import Topology as Topology
-from jax_dsgd.topologies._topology import require_topology as require_topology

@@ -41,152 +41,180 @@ States are named tuples; `optax.tree.get(state, 'skipped')` reads a field by its
 name.
 """
 
-from jax_dsgd.transforms._gossip import mix_compressed as mix_compressed
-from jax_dsgd.transforms._gossip import mix_neighbors as mix_neighbors
-from jax_dsgd.transforms._gossip_dual import ascend_dual as ascend_dual
-from jax_dsgd.transforms._gossip_dual import chebyshev as chebyshev
-from jax_dsgd.transforms._gossip_push_sum import mix_push_sum as mix_push_sum
-from jax_dsgd.transforms._gossip_tracking import before_step as before_step
-from jax_dsgd.transforms._gossip_tracking import (
-  correct_diffusion as correct_diffusion,
+from jax_dsgd.transforms._base.active import only_when_active, skip_empty
+from jax_dsgd.transforms._base.control import Control, limit_local_steps
+from jax_dsgd.transforms._base.grad_fn import (
+  GradFn,
+  gradients_of,
+  transform_gradients,
 )
-from jax_dsgd.transforms._gossip_tracking import (
-  quasi_global_momentum as quasi_global_momentum,
+from jax_dsgd.transforms._base.schedule import Period, Phases
+from jax_dsgd.transforms._gossip.dual import ascend_dual, chebyshev
+from jax_dsgd.transforms._gossip.mix import mix_compressed, mix_neighbors
+from jax_dsgd.transforms._gossip.push_sum import mix_push_sum
+from jax_dsgd.transforms._gossip.tracking import (
+  before_step,
+  correct_diffusion,
+  quasi_global_momentum,
+  track_gradients,
 )
-from jax_dsgd.transforms._gossip_tracking import (
-  track_gradients as track_gradients,
+from jax_dsgd.transforms._gossip.wait_avoiding import mix_without_waiting
+from jax_dsgd.transforms._gradients.accumulate import accumulate
+from jax_dsgd.transforms._gradients.momentum import (
+  momentum_from_learning_rate,
+  sign_momentum,
 )
-from jax_dsgd.transforms._gossip_wait_avoiding import (
-  mix_without_waiting as mix_without_waiting,
+from jax_dsgd.transforms._gradients.nonfinite import skip_nonfinite
+from jax_dsgd.transforms._gradients.orthogonalize import orthogonalize
+from jax_dsgd.transforms._gradients.proximal import (
+  Prox,
+  proximal,
+  reduce_variance,
+  soft_threshold,
 )
-from jax_dsgd.transforms._gradients_accumulate import accumulate as accumulate
-from jax_dsgd.transforms._gradients_drift import correct_drift as correct_drift
-from jax_dsgd.transforms._gradients_drift import pull_to_start as pull_to_start
-from jax_dsgd.transforms._gradients_drift import (
-  recursive_gradients as recursive_gradients,
+from jax_dsgd.transforms._gradients.rowwise_adagrad import (
+  scale_by_rowwise_adagrad,
 )
-from jax_dsgd.transforms._gradients_drift import (
-  renew_drift_correction as renew_drift_correction,
+from jax_dsgd.transforms._gradients.stages import stages
+from jax_dsgd.transforms._local.blocks import (
+  average_by_block,
+  choose_chain_by_block,
 )
-from jax_dsgd.transforms._gradients_drift import (
-  renew_recursion as renew_recursion,
+from jax_dsgd.transforms._local.copies import average_copies
+from jax_dsgd.transforms._local.drift import (
+  correct_drift,
+  pull_to_start,
+  recursive_gradients,
+  renew_drift_correction,
+  renew_recursion,
+  renew_start,
 )
-from jax_dsgd.transforms._gradients_drift import renew_start as renew_start
-from jax_dsgd.transforms._gradients_momentum import (
-  momentum_from_learning_rate as momentum_from_learning_rate,
+from jax_dsgd.transforms._local.periods import (
+  growing_period,
+  listed_period,
+  post_local_period,
 )
-from jax_dsgd.transforms._gradients_momentum import (
-  sign_momentum as sign_momentum,
+from jax_dsgd.transforms._local.state import OnSync, average_state, reset_state
+from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
+from jax_dsgd.transforms._local.subnets import Units, sample_subnets
+from jax_dsgd.transforms._local.units import in_local_units
+from jax_dsgd.transforms._mean.compressed import (
+  compressed_mean,
+  mean_of_senders,
 )
-from jax_dsgd.transforms._gradients_nonfinite import (
-  skip_nonfinite as skip_nonfinite,
+from jax_dsgd.transforms._mean.dense import mean_over, vote_majority
+from jax_dsgd.transforms._mean.frozen_adam import scale_by_frozen_adam
+from jax_dsgd.transforms._mean.in_basis import cosine_basis, in_basis
+from jax_dsgd.transforms._mean.lazy import lazy_mean
+from jax_dsgd.transforms._mean.low_rank import Rank, low_rank_mean
+from jax_dsgd.transforms._mean.orthonormal import (
+  orthonormal_low_rank_mean,
+  orthonormal_rows_mean,
 )
-from jax_dsgd.transforms._gradients_orthogonalize import (
-  orthogonalize as orthogonalize,
+from jax_dsgd.transforms._mean.radial import radial_mean
+from jax_dsgd.transforms._mean.recompress import recompress
+from jax_dsgd.transforms._mean.residual import average_residual, step_ahead
+from jax_dsgd.transforms._mean.robust import (
+  RobustRule,
+  centered_clipping,
+  coordinate_median,
+  geometric_median,
+  norm_clipping,
+  robust_mean,
+  trimmed_mean,
 )
-from jax_dsgd.transforms._gradients_proximal import Prox as Prox
-from jax_dsgd.transforms._gradients_proximal import proximal as proximal
-from jax_dsgd.transforms._gradients_proximal import (
-  reduce_variance as reduce_variance,
+from jax_dsgd.transforms._mean.sharded import clip_sharded, sharded
+from jax_dsgd.transforms._uneven.coded import coded_sum, weighted_sum
+from jax_dsgd.transforms._uneven.groups import mix_groups
+from jax_dsgd.transforms._uneven.late import fold_late, substitute_missing
+from jax_dsgd.transforms._uneven.staleness import (
+  compensate_delay,
+  delayed_nesterov,
+  discount_staleness,
 )
-from jax_dsgd.transforms._gradients_proximal import (
-  soft_threshold as soft_threshold,
+
+__all__ = (
+  'Control',
+  'GradFn',
+  'LocalStepsState',
+  'OnSync',
+  'Period',
+  'Phases',
+  'Prox',
+  'Rank',
+  'RobustRule',
+  'Units',
+  'accumulate',
+  'ascend_dual',
+  'average_by_block',
+  'average_copies',
+  'average_residual',
+  'average_state',
+  'before_step',
+  'centered_clipping',
+  'chebyshev',
+  'choose_chain_by_block',
+  'clip_sharded',
+  'coded_sum',
+  'compensate_delay',
+  'compressed_mean',
+  'coordinate_median',
+  'correct_diffusion',
+  'correct_drift',
+  'cosine_basis',
+  'delayed_nesterov',
+  'discount_staleness',
+  'fold_late',
+  'geometric_median',
+  'gradients_of',
+  'growing_period',
+  'in_basis',
+  'in_local_units',
+  'lazy_mean',
+  'limit_local_steps',
+  'listed_period',
+  'local_steps',
+  'low_rank_mean',
+  'mean_of_senders',
+  'mean_over',
+  'mix_compressed',
+  'mix_groups',
+  'mix_neighbors',
+  'mix_push_sum',
+  'mix_without_waiting',
+  'momentum_from_learning_rate',
+  'norm_clipping',
+  'only_when_active',
+  'orthogonalize',
+  'orthonormal_low_rank_mean',
+  'orthonormal_rows_mean',
+  'post_local_period',
+  'proximal',
+  'pull_to_start',
+  'quasi_global_momentum',
+  'radial_mean',
+  'recompress',
+  'recursive_gradients',
+  'reduce_variance',
+  'renew_drift_correction',
+  'renew_recursion',
+  'renew_start',
+  'reset_state',
+  'robust_mean',
+  'sample_subnets',
+  'scale_by_frozen_adam',
+  'scale_by_rowwise_adagrad',
+  'sharded',
+  'sign_momentum',
+  'skip_empty',
+  'skip_nonfinite',
+  'soft_threshold',
+  'stages',
+  'step_ahead',
+  'substitute_missing',
+  'track_gradients',
+  'transform_gradients',
+  'trimmed_mean',
+  'vote_majority',
+  'weighted_sum',
 )
-from jax_dsgd.transforms._gradients_rowwise_adagrad import (
-  scale_by_rowwise_adagrad as scale_by_rowwise_adagrad,
-)
-from jax_dsgd.transforms._gradients_stages import stages as stages
-from jax_dsgd.transforms._gradients_taken import GradFn as GradFn
-from jax_dsgd.transforms._gradients_taken import gradients_of as gradients_of
-from jax_dsgd.transforms._gradients_taken import (
-  transform_gradients as transform_gradients,
-)
-from jax_dsgd.transforms._local_copies import average_copies as average_copies
-from jax_dsgd.transforms._local_periods import growing_period as growing_period
-from jax_dsgd.transforms._local_periods import listed_period as listed_period
-from jax_dsgd.transforms._local_periods import (
-  post_local_period as post_local_period,
-)
-from jax_dsgd.transforms._local_schedule import Period as Period
-from jax_dsgd.transforms._local_schedule import Phases as Phases
-from jax_dsgd.transforms._local_state import OnSync as OnSync
-from jax_dsgd.transforms._local_state import average_state as average_state
-from jax_dsgd.transforms._local_state import reset_state as reset_state
-from jax_dsgd.transforms._local_steps import LocalStepsState as LocalStepsState
-from jax_dsgd.transforms._local_steps import local_steps as local_steps
-from jax_dsgd.transforms._local_units import in_local_units as in_local_units
-from jax_dsgd.transforms._mean import mean_over as mean_over
-from jax_dsgd.transforms._mean import vote_majority as vote_majority
-from jax_dsgd.transforms._mean_compressed import (
-  compressed_mean as compressed_mean,
-)
-from jax_dsgd.transforms._mean_compressed import (
-  mean_of_senders as mean_of_senders,
-)
-from jax_dsgd.transforms._mean_frozen_adam import (
-  scale_by_frozen_adam as scale_by_frozen_adam,
-)
-from jax_dsgd.transforms._mean_in_basis import cosine_basis as cosine_basis
-from jax_dsgd.transforms._mean_in_basis import in_basis as in_basis
-from jax_dsgd.transforms._mean_lazy import lazy_mean as lazy_mean
-from jax_dsgd.transforms._mean_low_rank import Rank as Rank
-from jax_dsgd.transforms._mean_low_rank import low_rank_mean as low_rank_mean
-from jax_dsgd.transforms._mean_orthonormal import (
-  orthonormal_low_rank_mean as orthonormal_low_rank_mean,
-)
-from jax_dsgd.transforms._mean_orthonormal import (
-  orthonormal_rows_mean as orthonormal_rows_mean,
-)
-from jax_dsgd.transforms._mean_radial import radial_mean as radial_mean
-from jax_dsgd.transforms._mean_recompress import recompress as recompress
-from jax_dsgd.transforms._mean_residual import (
-  average_residual as average_residual,
-)
-from jax_dsgd.transforms._mean_residual import step_ahead as step_ahead
-from jax_dsgd.transforms._mean_robust import RobustRule as RobustRule
-from jax_dsgd.transforms._mean_robust import (
-  centered_clipping as centered_clipping,
-)
-from jax_dsgd.transforms._mean_robust import (
-  coordinate_median as coordinate_median,
-)
-from jax_dsgd.transforms._mean_robust import (
-  geometric_median as geometric_median,
-)
-from jax_dsgd.transforms._mean_robust import norm_clipping as norm_clipping
-from jax_dsgd.transforms._mean_robust import robust_mean as robust_mean
-from jax_dsgd.transforms._mean_robust import trimmed_mean as trimmed_mean
-from jax_dsgd.transforms._mean_sharded import clip_sharded as clip_sharded
-from jax_dsgd.transforms._mean_sharded import sharded as sharded
-from jax_dsgd.transforms._uneven_blocks import (
-  average_by_block as average_by_block,
-)
-from jax_dsgd.transforms._uneven_blocks import (
-  choose_chain_by_block as choose_chain_by_block,
-)
-from jax_dsgd.transforms._uneven_coded import coded_sum as coded_sum
-from jax_dsgd.transforms._uneven_coded import weighted_sum as weighted_sum
-from jax_dsgd.transforms._uneven_control import Control as Control
-from jax_dsgd.transforms._uneven_control import (
-  limit_local_steps as limit_local_steps,
-)
-from jax_dsgd.transforms._uneven_groups import mix_groups as mix_groups
-from jax_dsgd.transforms._uneven_groups import (
-  only_when_active as only_when_active,
-)
-from jax_dsgd.transforms._uneven_groups import skip_empty as skip_empty
-from jax_dsgd.transforms._uneven_late import fold_late as fold_late
-from jax_dsgd.transforms._uneven_late import (
-  substitute_missing as substitute_missing,
-)
-from jax_dsgd.transforms._uneven_staleness import (
-  compensate_delay as compensate_delay,
-)
-from jax_dsgd.transforms._uneven_staleness import (
-  delayed_nesterov as delayed_nesterov,
-)
-from jax_dsgd.transforms._uneven_staleness import (
-  discount_staleness as discount_staleness,
-)
-from jax_dsgd.transforms._uneven_subnets import Units as Units
-from jax_dsgd.transforms._uneven_subnets import sample_subnets as sample_subnets

@@ -94,7 +94,7 @@ def test_every_memory_has_an_example(require_examples, memory_examples):
 
 @pytest.mark.parametrize('reduction', REDUCTIONS)
 def test_the_table(memory, family, reduction):
-  """The rows of the table in DESIGN.md, and that nothing is lost in the reduction."""
+  """The recurrence of each memory, and that nothing is lost in the reduction."""
   own, received, state = exchanges(memory, family)[reduction]
   x, matrix = inputs(), REDUCTIONS[reduction][1]
   # Whatever the memory, what arrives is the reduction of what is believed of

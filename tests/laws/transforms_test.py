@@ -406,7 +406,7 @@ def test_the_order_of_a_dict_does_not_matter(name):
 
 @every_communicating
 def test_gradients_that_were_summed_already_are_refused(row, make, eight):
-  """Inside shard_map the gradient of a replicated value is a sum over workers: fact 2."""
+  """Inside shard_map the gradient of a replicated value is a sum over workers."""
   tx = make(W)
 
   def step(params, target):

@@ -11,8 +11,9 @@ import pytest
 from jax.sharding import AbstractMesh, NamedSharding
 
 from jax_dsgd import algorithms, ledger, planning, runtime
-from jax_dsgd.planning import _choices, _shardings_layouts, _shardings_splits
-from jax_dsgd.planning._shardings_layouts import SUM, WHOLE, Axis
+from jax_dsgd.planning._shardings import choices, layouts
+from jax_dsgd.planning._shardings import splits as splits_lib
+from jax_dsgd.planning._shardings.layouts import SUM, WHOLE, Axis
 
 DEVICES = 8
 LAYERS = 6
@@ -83,7 +84,7 @@ def chain(seed, signatures):
     )
 
     def prices(a, b, nbytes=nbytes):
-      _, per_byte = _shardings_layouts.prices(
+      _, per_byte = layouts.prices(
         tuple((x,) for x in a), tuple((x,) for x in b), axes
       )
       to_sum = (np.array(a)[:, None] != SUM) & (np.array(b) == SUM)
@@ -113,7 +114,7 @@ def test_dynamic_programming_equals_brute_force_on_chains():
   gains = []
   for seed in range(CHAINS):
     costs, by_table, by_planner = chain(seed, tuple(SIGNATURES))
-    choice = _choices.choose(costs, by_planner, starts=[])
+    choice = choices.choose(costs, by_planner, starts=[])
     every = total(costs, by_table, assignments(5))
     np.testing.assert_allclose(
       total(costs, by_table, choice), every.min(), rtol=1e-12
@@ -130,9 +131,9 @@ def test_coordinate_descent_finds_the_optimum_of_chains(signatures, restarts):
     names = tuple(SIGNATURES)[:signatures]
     costs, by_table, by_planner = chain(seed, names)
     data_parallel = np.zeros(LAYERS, int)
-    choice = _choices.descend(
+    choice = choices.descend(
       costs,
-      _choices._neighbors(LAYERS, by_planner),
+      choices._neighbors(LAYERS, by_planner),
       starts=[data_parallel],
       restarts=restarts,
     )
@@ -347,7 +348,7 @@ def one_operation(function, *operands):
   program = jax.make_jaxpr(function)(*operands)
   eqn = program.jaxpr.eqns[-1]
   assert len(program.jaxpr.eqns) == 1, program
-  splits = _shardings_splits.splits_of(
+  splits = splits_lib.splits_of(
     eqn.primitive.name,
     eqn.params,
     [x.aval.shape for x in eqn.invars],

@@ -27,8 +27,7 @@ def test_the_filter_carries_prague():
   plain = [updates(sim.group_generator(4), k) for k in factors]
   filtered = [updates(sim.group_generator(4, threshold=4), k) for k in factors]
   assert bulk == [8000, 3200, 1600]
-  # The specification's simulation, whose machines and sizes of groups are not
-  # known.
+  # Counts of an independent simulation, whose machines and group sizes may differ.
   assert plain == pytest.approx([8104, 8056, 8012], rel=0.3)
   assert filtered == pytest.approx([13381, 11964, 9588], rel=0.3)
   for b, p, f in zip(bulk, plain, filtered, strict=True):

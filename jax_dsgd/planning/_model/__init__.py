@@ -1,0 +1,1 @@
+"""The cost model: formulas, hierarchies of links, and their calibration."""

@@ -1,0 +1,1 @@
+"""Plans the overlap of communication with computation."""

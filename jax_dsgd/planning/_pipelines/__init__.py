@@ -1,0 +1,1 @@
+"""Plans pipelines over heterogeneous machines, and their recovery."""

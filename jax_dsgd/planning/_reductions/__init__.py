@@ -1,0 +1,1 @@
+"""Plans meshes, reduction programs and trees."""

@@ -1,0 +1,1 @@
+"""Plans the shardings of a training step."""

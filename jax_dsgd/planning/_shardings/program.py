@@ -1,0 +1,280 @@
+"""A traced function as a list of operations, with the values that pass between them."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jax_dsgd.planning._shardings import splits as splits_lib
+from jax_dsgd.planning._shardings.splits import Shape, Split
+
+# Primitives that run another program once, and the parameter that has it. Those
+# with derivatives of their own are evaluated as a whole.
+_CALLS = {
+  'jit': 'jaxpr',
+  'closed_call': 'call_jaxpr',
+  'remat2': 'jaxpr',
+  'checkpoint': 'jaxpr',
+  'custom_jvp_call': 'call_jaxpr',
+  'custom_vjp_call': 'call_jaxpr',
+}
+INLINED = ('jit', 'closed_call')
+RECOMPUTED = ('remat2', 'checkpoint')
+# Marks that exist only inside of `jax.shard_map`
+MARKS = ('pvary', 'pcast')
+
+
+@dataclasses.dataclass(eq=False)
+class Value:
+  """An array of the program."""
+
+  shape: Shape
+  itemsize: int
+  is_float: bool
+  # Whether it depends on an argument, and whether the step needs its gradient
+  varies: bool = False
+  has_gradient: bool = False
+
+  @property
+  def nbytes(self) -> int:
+    """The bytes of the whole array."""
+    return math.prod(self.shape) * self.itemsize
+
+
+@dataclasses.dataclass(eq=False)
+class Operation:
+  """An operation of the program; an argument is one without operands."""
+
+  name: str
+  operands: list[Value]
+  results: list[Value]
+  splits: list[Split]
+  flops: float = 0.0
+  times: int = 1  # per step, in a loop
+  is_recomputed: bool = False  # in the backward pass
+  # Its place in the order of evaluation, after the arguments; ~i for result i of
+  # the program. None for copies, and inside of what is evaluated as a whole.
+  place: int | None = None
+
+
+def copy_of(value: Value, name: str = 'copy', **fields: Any) -> Operation:
+  """Returns an operation that changes nothing but the layout."""
+  splits = [Split((d,), d) for d in range(len(value.shape))]
+  return Operation(
+    name, [value], [dataclasses.replace(value)], splits, **fields
+  )
+
+
+def trace(program: Any, parameters: int) -> tuple[list[Operation], list[Value]]:
+  """Lists the operations of a program.
+
+  Args:
+    program: a closed jaxpr.
+    parameters: how many arguments, from the first, need gradients.
+
+  Returns:
+    The operations that the results depend on, after one for each argument; and
+    the results.
+  """
+  arguments = []
+  for place, variable in enumerate(program.jaxpr.invars):
+    value = _value_of(variable)
+    value.varies = True
+    value.has_gradient = value.is_float and place < parameters
+    splits = [Split((), d) for d in range(len(value.shape))]
+    arguments.append(Operation('argument', [], [value], splits, place=place))
+  inputs = [operation.results[0] for operation in arguments]
+  body: list[Operation] = []
+  results = _walk(program.jaxpr, inputs, body, len(inputs))
+  return _needed(arguments + body, results), results
+
+
+def places(eqn: Any) -> int:
+  """Returns how many places an equation has in the order of evaluation."""
+  name = eqn.primitive.name
+  if name in MARKS:
+    return 0
+  if name == 'scan':
+    inner = eqn.params['jaxpr'].jaxpr
+    return len(eqn.invars) + len(eqn.outvars) + sum(map(places, inner.eqns))
+  if name in INLINED + RECOMPUTED:
+    return sum(map(places, inner_program(eqn)[0].eqns))
+  return 1
+
+
+def inner_program(eqn: Any) -> tuple[Any, list[Any]]:
+  """Returns the program that an equation calls, and its constants."""
+  inner = eqn.params[_CALLS[eqn.primitive.name]]
+  return getattr(inner, 'jaxpr', inner), getattr(inner, 'consts', [])
+
+
+def loop_counts(eqn: Any) -> tuple[int, int]:
+  """Returns the numbers of constants and of carried values of a `jax.lax.scan`.
+
+  Sliced operands and stacked results have one more dimension than in the body.
+  """
+  body = eqn.params['jaxpr'].jaxpr
+
+  def count_same(outside: list[Any], inside: list[Any]) -> int:
+    return sum(
+      x.aval.ndim == y.aval.ndim for x, y in zip(outside, inside, strict=True)
+    )
+
+  carried = count_same(eqn.outvars, body.outvars)
+  return count_same(eqn.invars, body.invars) - carried, carried
+
+
+def _value_of(variable: Any) -> Value:
+  aval = variable.aval
+  is_key = jnp.issubdtype(aval.dtype, jax.dtypes.extended)
+  return Value(
+    shape=aval.shape,
+    itemsize=8 if is_key else aval.dtype.itemsize,
+    is_float=jnp.issubdtype(aval.dtype, jnp.inexact),
+  )
+
+
+def _walk(
+  jaxpr: Any,
+  inputs: list[Value],
+  body: list[Operation],
+  place: int | None,
+) -> list[Value]:
+  """Adds the operations of a program to the body, and returns its results."""
+  values = dict(zip(jaxpr.invars, inputs, strict=True))
+
+  def read(variable: Any) -> Value:
+    # Literals and constants do not vary, and are on all devices.
+    if hasattr(variable, 'val') or variable not in values:
+      return _value_of(variable)
+    return values[variable]
+
+  for eqn in jaxpr.eqns:
+    name = eqn.primitive.name
+    operands = [read(variable) for variable in eqn.invars]
+    first = len(body)
+    if name == 'scan' and place is not None:
+      results = _walk_loop(eqn, operands, body, place)
+    elif name in _CALLS:
+      is_visible = name in INLINED + RECOMPUTED
+      results = _walk(
+        inner_program(eqn)[0], operands, body, place if is_visible else None
+      )
+      for operation in body[first:]:
+        operation.is_recomputed |= name in RECOMPUTED
+    else:
+      operation = _operation(eqn, operands, place)
+      results = operation.results
+      body.append(operation)
+    values |= dict(zip(eqn.outvars, results, strict=True))
+    if place is not None:
+      place += places(eqn)
+  return [read(variable) for variable in jaxpr.outvars]
+
+
+def _walk_loop(
+  eqn: Any, operands: list[Value], body: list[Operation], place: int
+) -> list[Value]:
+  """Adds the operations of a `jax.lax.scan`, once for all iterations.
+
+  What the iterations hand on has one layout: that of an operation whose second
+  operand is the result of the iteration before.
+  """
+  consts, carried = loop_counts(eqn)
+  depends = any(value.varies for value in operands)
+  has_gradient = any(value.has_gradient for value in operands)
+  entries = []
+  for i, value in enumerate(operands):
+    entry = copy_of(value, place=place + i)
+    (result,) = entry.results
+    if i >= consts + carried:
+      # One slice of each iteration.
+      result.shape = value.shape[1:]
+      entry.splits = [Split((d + 1,), d) for d in range(len(result.shape))]
+    elif i >= consts:
+      result.varies = depends
+      result.has_gradient = has_gradient and value.is_float
+      entry.splits = [Split((d, d), d) for d in range(len(value.shape))]
+    entries.append(entry)
+  body += entries
+
+  first = len(body)
+  inner = eqn.params['jaxpr'].jaxpr
+  inputs = [entry.results[0] for entry in entries]
+  exits = place + len(operands)
+  results = _walk(inner, inputs, body, exits + len(eqn.outvars))
+  length = eqn.params['length']
+  for operation in body[first:]:
+    operation.times *= length
+
+  outputs = []
+  for i, value in enumerate(results):
+    if i < carried:
+      entries[consts + i].operands.append(value)
+      outputs.append(entries[consts + i].results[0])
+    else:
+      stack = copy_of(value, place=exits + i)
+      stack.results[0].shape = (length, *value.shape)
+      stack.splits = [Split((d,), d + 1) for d in range(len(value.shape))]
+      body.append(stack)
+      outputs.append(stack.results[0])
+  return outputs
+
+
+def _operation(eqn: Any, operands: list[Value], place: int | None) -> Operation:
+  """Returns an operation with its splits and its work."""
+  name = eqn.primitive.name
+  results = [_value_of(variable) for variable in eqn.outvars]
+  for value in results:
+    value.varies = any(x.varies for x in operands)
+    value.has_gradient = (
+      value.is_float
+      and name != 'stop_gradient'
+      and any(x.has_gradient for x in operands)
+    )
+
+  shapes = [value.shape for value in operands]
+  result_shapes = [value.shape for value in results]
+  splits = []
+  if len(set(result_shapes)) == 1:
+    splits = splits_lib.splits_of(name, eqn.params, shapes, result_shapes[0])
+
+  # Each entry of a product or a convolution is a sum of products.
+  flops = float(sum(math.prod(shape) for shape in result_shapes))
+  if name == 'dot_general':
+    (sums, _), _ = eqn.params['dimension_numbers']
+    flops *= 2 * math.prod(shapes[0][d] for d in sums)
+  elif name == 'conv_general_dilated':
+    channels = eqn.params['dimension_numbers'].rhs_spec[0]
+    flops *= 2 * math.prod(shapes[1]) // shapes[1][channels]
+  return Operation(name, operands, results, splits, flops, place=place)
+
+
+def _needed(
+  operations: list[Operation], results: list[Value]
+) -> list[Operation]:
+  """Returns the operations that the results need, and unmarks gradients that do not reach them."""
+  # A loop needs the results of its last operations at its beginning.
+  roots = set(results)
+  for operation in operations:
+    if operation.name == 'copy':
+      roots |= set(operation.operands[1:])
+  needed = set(roots)
+  reached = {value for value in roots if value.has_gradient}
+  kept = []
+  for operation in reversed(operations):
+    is_argument = not operation.operands and operation.name == 'argument'
+    if not is_argument and needed.isdisjoint(operation.results):
+      continue
+    needed |= set(operation.operands)
+    for value in operation.results:
+      value.has_gradient &= value in reached
+    if any(value.has_gradient for value in operation.results):
+      reached |= {value for value in operation.operands if value.has_gradient}
+    if any(value.varies for value in operation.results):
+      kept.append(operation)
+  return kept[::-1]

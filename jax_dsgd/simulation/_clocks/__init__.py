@@ -1,0 +1,1 @@
+"""Simulators that turn a cluster and a policy into a trace."""

@@ -1,0 +1,1 @@
+"""Policies: who waits for whom, and who computes what."""

@@ -1,0 +1,1 @@
+"""Traces of events and of rounds, and their files."""

@@ -1,0 +1,1 @@
+"""Gossip: mixing with neighbors, gradient tracking, push-sum and dual ascent."""

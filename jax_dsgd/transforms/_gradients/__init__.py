@@ -1,0 +1,1 @@
+"""Transforms of gradients: accumulation, momentum, proximal steps, non-finite values."""

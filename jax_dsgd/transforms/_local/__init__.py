@@ -1,0 +1,1 @@
+"""Local steps, their synchronization, and corrections of client drift."""

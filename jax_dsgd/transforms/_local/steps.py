@@ -1,0 +1,220 @@
+"""Local steps: workers train alone, and are synchronized once per round.
+
+`_local_schedule` says at which steps, and `_local_sync` how.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jax_dsgd import checks, collectives, leaves
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._base.schedule import Period, Phases, Schedule
+from jax_dsgd.transforms._base.updates import apply_updates, run_if
+from jax_dsgd.transforms._local.state import OnSync
+from jax_dsgd.transforms._local.sync import SharedState, Synchronization
+
+
+class LocalStepsState(NamedTuple):
+  """The state of `local_steps`.
+
+  Attributes:
+    step: local steps done in this round, int32.
+    round: rounds done, int32.
+    anchor: the parameters after the last synchronization; None at leaves that
+      are not communicated.
+    pending: with a delay, the outer updates that have not arrived yet, else ().
+    inner: the state of the inner transform; its counts are steps.
+    outer: the state of the outer transform; its counts are synchronizations.
+      With phases, a tuple: one state for all leaves of equal phases, sorted by
+      these.
+  """
+
+  step: jax.Array
+  round: jax.Array
+  anchor: PyTree
+  pending: PyTree
+  inner: Any
+  outer: Any
+
+
+def local_steps(
+  inner: optax.GradientTransformation,
+  outer: optax.GradientTransformation,
+  period: Period,
+  *,
+  delay: int = 0,
+  pull: float = 1.0,
+  phases: Phases | None = None,
+  sync_before_step: bool = False,
+  on_sync: OnSync | None = None,
+) -> optax.GradientTransformationExtraArgs:
+  """Takes local steps, and synchronizes the workers at the end of each round.
+
+      every step       u, inner' = inner.update(g, inner, params);   y = params + u
+      end of a round   delta = anchor - y                            the pseudo-gradient
+                       v, outer' = outer.update(delta, outer, anchor)
+                       anchor' = anchor + v
+                       params' = y + pull (anchor' - y)
+
+  The outer transform defines the method. It averages the pseudo-gradients, and
+  may also compress them or add momentum:
+
+      outer                                                 method
+      mean_over, sgd(1)                                     local SGD; with period 1 synchronous SGD
+      mean_over, sgd(0.7, momentum=0.9, nesterov=True)      DiLoCo
+      mean_over, in_local_units(momentum)                   SlowMo
+      in_local_units(momentum), mean_over; delay = period   Overlap-Local-SGD, with pull < 1
+
+  With a mean as outer, all workers must start from the same parameters, because
+  displacements are averaged and not parameters.
+
+  With a delay of d steps, v is computed at the end of a round, and added to the
+  anchor d steps later. Only then are the parameters pulled to the anchor. If
+  the next round ends at that step, the parameters are pulled first, and delta
+  is computed from the result. Nothing reads v before it arrives. To send it
+  while the workers train, run the steps with `runtime.one_round`: in other
+  loops XLA waits for it.
+
+  With phases, each leaf is synchronized after its own steps of the round,
+  instead of at the end.
+
+  `control.steps` limits a worker to that many steps per round, the first ones.
+  In the other steps its parameters and its inner state do not change.
+
+  Args:
+    inner: the local optimizer.
+    outer: applied to delta at each synchronization; its `params` are the
+      anchor.
+    period: steps per round: an integer >= 1, or a schedule from the round
+      (int32, from 0) to its number of steps (values below 1 count as 1).
+    delay: steps until v arrives, from 0 to the period.
+    pull: how far workers move to the anchor, in (0, 1]; below 1 if the delay is
+      a whole period.
+    phases: from a leaf's path and shape to the steps of the round (from 0)
+      after which the leaf is synchronized.
+    sync_before_step: whether workers are synchronized before u is applied:
+      delta = anchor - params and params' = params + pull (anchor' - params) +
+      u.
+    on_sync: what happens to the inner state at the end of a round: None if each
+      worker keeps its own, `average_state(axis_name)`, `reset_state(inner)`, or
+      a function `(inner_state, params') -> inner_state`.
+
+  Returns:
+    A transform that needs `params`. It sends what outer sends, at
+    synchronizations; in all other steps the compiled program runs no collective
+    and nothing of outer. It cannot be differentiated in reverse mode. State: a
+    copy of the parameters, a second one with a delay, and the states of inner
+    and outer.
+
+  Raises:
+    ValueError: an argument outside the ranges above; a delay or phases together
+      with a schedule as period; a leaf without phases or with a phase outside
+      the round (at init, naming the leaf); no params.
+
+  >>> from jax_dsgd import transforms
+  >>> outer = optax.chain(transforms.mean_over('workers'), optax.sgd(1.0))
+  >>> tx = local_steps(optax.sgd(0.5), outer, 2)
+  >>> params = jnp.zeros(2)
+  >>> state = jax.vmap(tx.init)(params)
+  >>> for _ in range(2):  # worker w minimizes (x - w)^2 / 2 from 0
+  ...   gradients = params - jnp.arange(2.0)
+  ...   updates, state = jax.vmap(tx.update, axis_name='workers')(gradients, state, params)
+  ...   params = params + updates
+  >>> params.tolist()
+  [0.375, 0.375]
+  """
+  inner = optax.with_extra_args_support(
+    checks.transform('local_steps: inner', inner)
+  )
+  schedule = Schedule(period, delay, phases)
+  synchronization = Synchronization(
+    optax.with_extra_args_support(
+      checks.transform('local_steps: outer', outer)
+    ),
+    schedule,
+    pull=_checked_pull(pull, delay, period),
+    before_step=sync_before_step,
+  )
+
+  def init(params):
+    state = LocalStepsState(
+      step=jnp.zeros((), jnp.int32),
+      round=jnp.zeros((), jnp.int32),
+      **synchronization.init(params)._asdict(),
+      inner=inner.init(params),
+    )
+    return collectives.vary_like_any(state, params)
+
+  def update(updates, state, params=None, *, round_step=None, **extra):
+    require_params('local_steps', params)
+    collectives.require_varying_like(params, state.anchor)
+
+    # Local step.
+    updates, inner_state = local_step(inner, updates, state, params, extra)
+
+    # Synchronization of the leaves that are due.
+    shared = SharedState(
+      anchor=state.anchor, pending=state.pending, outer=state.outer
+    )
+    step = schedule.step_of(round_step, state.step)
+    updates, shared = synchronization.update(
+      updates, shared, params, step=step, round_=state.round, extra=extra
+    )
+
+    # End of the round.
+    round_ends = schedule.round_ends(step, state.round)
+    sync_state = on_sync
+    if sync_state is not None:
+      new_params = apply_updates(params, updates)
+      inner_state = run_if(
+        round_ends, lambda state: sync_state(state, new_params), inner_state
+      )
+    new_state = LocalStepsState(
+      step=jnp.where(round_ends, 0, state.step + 1),
+      round=state.round + round_ends,
+      **shared._asdict(),
+      inner=inner_state,
+    )
+    return updates, new_state
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def local_step(
+  inner: optax.GradientTransformationExtraArgs,
+  updates: PyTree,
+  state: LocalStepsState,
+  params: PyTree,
+  extra: dict[str, Any],
+) -> tuple[PyTree, Any]:
+  """Returns the updates and the new state of the inner transform.
+
+  If `control` gives this worker fewer steps per round, the updates are zeros,
+  and the state is the old one.
+  """
+  new_updates, inner_state = inner.update(updates, state.inner, params, **extra)
+  steps = control_field(extra, 'steps')
+  if steps is None:
+    return new_updates, inner_state
+  return leaves.step_if(
+    state.step < steps, new_updates, inner_state, state.inner
+  )
+
+
+def _checked_pull(pull: float, delay: int, period: Period) -> float:
+  pull = checks.number(
+    'local_steps: pull', pull, above=0, at_most=1, static=True
+  )
+  if pull == 1 and delay == period:
+    raise ValueError(
+      f'local_steps: pull must be < 1 where delay is the whole period, got {pull}: workers would '
+      'return to where the round began'
+    )
+  return pull

@@ -1,0 +1,295 @@
+"""Clients that hold a part of the model, and learn which part suits their data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import checks, collectives, leaves
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base.control import Control
+from jax_dsgd.transforms._base.grad_fn import require_grad_fn
+from jax_dsgd.transforms._local.steps import LocalStepsState
+
+Units = Callable[[str, jax.ShapeDtypeStruct], Sequence[str | None]]
+
+
+class SubnetState(NamedTuple):
+  """The state of `sample_subnets`.
+
+  Attributes:
+    logits: the logits a of the units of each layer, float32, by its name. They
+      stay with the client.
+    start: the logits at the start of the round, from which its subnet is drawn.
+    inner: the state of the wrapped transform.
+  """
+
+  logits: dict[str, jax.Array]
+  start: dict[str, jax.Array]
+  inner: Any
+
+
+def sample_subnets(
+  local: optax.GradientTransformation,
+  units: Units,
+  *,
+  axis_name: str,
+  budget: float | Sequence[float],
+  learning_rate: float = 0.0,
+  temperature: float = 0.5,
+  seed: int = 0,
+) -> optax.GradientTransformationExtraArgs:
+  """Lets each client train a subnet of the model, drawn anew in each round.
+
+      start of a round   s = a + logistic noise;   m = 1 for the largest s within the budget
+      local step         g = gradient at m x;   `local` takes m g
+                         a <- a - lr d loss / d a,   with d m / d a = d sigmoid((s - tau) / T) / d a
+
+  Here tau is the least s in the subnet. So units are relaxed Bernoulli
+  variables, and their gradient goes straight through the rounding to 0 or 1.
+  The logits begin at 0. With `learning_rate` 0 all subnets are equally likely.
+
+  The mean inside `local` receives the masks as `control.mask`: `mean_over`
+  averages each entry over the clients that hold it.
+
+  Args:
+    local: a `local_steps` transform.
+    units: from a leaf's path and shape to one name per axis: the layer whose
+      units the axis counts, or None if all clients hold the whole axis. An entry
+      belongs to a subnet if the units of all its axes do. Axes of one name have
+      one length.
+    axis_name: the clients' axis.
+    budget: the fraction of the parameters that a client may hold, in (0, 1]; one
+      number, or one per client. Each layer keeps one unit at least.
+    learning_rate: lr of the logits.
+    temperature: T > 0.
+    seed: the seed of the noise.
+
+  Returns:
+    A transform that needs `params` and `grad_fn`. It takes one more gradient per
+    step, and sends what `local` does. State: that of `local`, and 8 bytes per
+    unit.
+
+  Raises:
+    ValueError: a number outside its range, a budget that no subnet meets, a
+      wrong number of names, a layer with axes of unequal length, or a `local`
+      that is not `local_steps` (at init).
+
+  >>> from jax_dsgd import algorithms, transforms
+  >>> local = algorithms.fed_avg(1.0, 1, axis_name='workers')
+  >>> tx = sample_subnets(
+  ...   local, lambda path, x: ['layer'], axis_name='workers', budget=0.5, seed=1)
+  >>> x = jnp.zeros((2, 4))
+  >>> def step(x, state, target):
+  ...   gradients, grad_fn = transforms.gradients_of(lambda x: x - target, x)
+  ...   return tx.update(gradients, state, x, grad_fn=grad_fn)[0]
+  >>> step = jax.vmap(step, axis_name='workers')
+  >>> step(x, jax.vmap(tx.init)(x), jnp.array([1.0, 3.0])).tolist()[0]
+  [0.0, 1.0, 2.0, 3.0]
+
+  Reference: after Gong, Gao, Wu, Qin, "ADDS: Adaptive Differentiable Sampling
+    for Robust Multi-Party Learning", arXiv 2110.15522. We did not find its
+    equations: these are a reconstruction from the abstract.
+  """
+  budgets = _check_budget(budget)
+  learning_rate = checks.number(
+    'sample_subnets: learning_rate', learning_rate, at_least=0
+  )
+  temperature = checks.number(
+    'sample_subnets: temperature', temperature, above=0
+  )
+  local = optax.with_extra_args_support(
+    checks.transform('sample_subnets: local', local)
+  )
+
+  def init(params):
+    inner: Any = local.init(params)
+    if not isinstance(inner, LocalStepsState):
+      raise ValueError(
+        'sample_subnets: local must be a local_steps transform, got one with '
+        f'{type(inner).__name__}'
+      )
+    layers = _Layers(units, params)
+    layers.require_subnet(budgets.min())
+    zeros = {name: jnp.zeros(n) for name, n in layers.lengths.items()}
+    zeros = collectives.vary_like_any(zeros, params)
+    return SubnetState(logits=zeros, start=zeros, inner=inner)
+
+  def update(updates, state, params=None, *, grad_fn=None, **extra):
+    collectives.require_varying(updates, axis_name, params)
+    grad_fn = require_grad_fn('sample_subnets', updates, params, grad_fn)
+    layers = _Layers(units, params)
+
+    # The subnet of this round.
+    key = jax.random.fold_in(jax.random.key(seed), state.inner.round)
+    noise = _logistic(collectives.worker_key(key, axis_name), state.start)
+    scores = jax.tree.map(jnp.add, state.start, noise)
+    own_budget = (
+      collectives.worker_entry(budgets, axis_name)
+      if budgets.ndim
+      else float(budgets)
+    )
+    held, threshold = layers.largest(scores, own_budget)
+
+    def subnet(x, logits):
+      """Returns the parameters of the subnet, as a function that has gradients."""
+
+      def unit(held, logits, noise):
+        relaxed = jax.nn.sigmoid((logits + noise - threshold) / temperature)
+        return held + (relaxed - jax.lax.stop_gradient(relaxed))
+
+      mask = layers.mask(jax.tree.map(unit, held, logits, noise))
+      return jax.tree.map(lambda x, m: x * m.astype(x.dtype), x, mask)
+
+    # The gradients of its parameters, and of the logits.
+    x = leaves.communicated(params)
+    masked, pull_back = jax.vjp(subnet, x, state.logits)
+    gradients = grad_fn(leaves.merge(masked, params))
+    gradients = optax.tree.cast_like(leaves.communicated(gradients, params), x)
+    gradients, of_logits = pull_back(gradients)
+    logits = jax.tree.map(
+      lambda a, g: a - learning_rate * g, state.logits, of_logits
+    )
+
+    # The local step, and at its end the mean over holders.
+    control = (extra.pop('control', None) or Control())._replace(
+      mask=jax.tree.map(lambda m: m > 0, layers.mask(held))
+    )
+    inner: Any
+    updates, inner = local.update(
+      leaves.merge(gradients, updates),
+      state.inner,
+      params,
+      control=control,
+      **extra,
+    )
+    round_ends = inner.round > state.inner.round
+    start = leaves.select(round_ends, logits, state.start)
+    return updates, SubnetState(logits=logits, start=start, inner=inner)
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+class _Layers:
+  """The layers whose units may be left out, and the axes of the parameters that count them.
+
+  Args:
+    units: see `sample_subnets`.
+    params: the parameters of one client.
+  """
+
+  def __init__(self, units: Units, params: PyTree):
+    self.lengths: dict[str, int] = {}
+    # For each leaf, the layer of each axis
+    self.axes: list[tuple[str | None, ...]] = []
+    self.shapes: list[tuple[int, ...]] = []
+    x, self.treedef = jax.tree_util.tree_flatten_with_path(
+      leaves.communicated(params)
+    )
+    for path, leaf in x:
+      name = leaves.leaf_name(path)
+      layers = tuple(units(name, leaves.shape_of(leaf)))
+      if len(layers) != leaf.ndim:
+        raise ValueError(
+          f'sample_subnets: units must return one name per axis of {name!r} of shape '
+          f'{leaf.shape}, got {layers}'
+        )
+      for layer, length in zip(layers, leaf.shape, strict=True):
+        if layer and self.lengths.setdefault(layer, length) != length:
+          raise ValueError(
+            f'sample_subnets: layer {layer!r} must have {self.lengths[layer]} units on all axes, '
+            f'got {length} in {name!r}'
+          )
+      self.axes.append(layers)
+      self.shapes.append(leaf.shape)
+
+  def entries(self, counts: dict[str, Any]) -> Any:
+    """Returns how many parameters a subnet has that holds this many units of each layer."""
+    return sum(
+      math.prod(
+        counts[layer] if layer else length
+        for layer, length in zip(layers, shape, strict=True)
+      )
+      for layers, shape in zip(self.axes, self.shapes, strict=True)
+    )
+
+  def require_subnet(self, budget: float) -> None:
+    """Refuses parameters without subnets, and a budget below the smallest one."""
+    if not self.lengths:
+      raise ValueError(
+        'sample_subnets: units must name a layer of at least one leaf, got None for all'
+      )
+    least = self.entries(dict.fromkeys(self.lengths, 1))
+    fraction = least / self.entries(self.lengths)
+    if budget < fraction:
+      raise ValueError(
+        f'sample_subnets: budget must be at least {fraction:.3g}, the fraction of the smallest '
+        f'subnet, got {budget:g}'
+      )
+
+  def largest(
+    self, scores: dict[str, jax.Array], budget: jax.Array | float
+  ) -> tuple[dict[str, jax.Array], jax.Array]:
+    """Returns the units with the largest scores within the budget, and the least of these scores.
+
+    Each layer keeps its best unit.
+    """
+    flat = jnp.concatenate([scores[layer] for layer in self.lengths])
+    is_best = jnp.concatenate(
+      [
+        jnp.arange(n) == jnp.argmax(scores[layer])
+        for layer, n in self.lengths.items()
+      ]
+    )
+    order = jnp.argsort(-jnp.where(is_best, jnp.inf, flat))
+
+    # How many parameters the first units in this order have.
+    layer_of = np.repeat(np.arange(len(self.lengths)), [*self.lengths.values()])
+    is_of = layer_of[:, None] == np.arange(len(self.lengths))
+    counts = jnp.cumsum(jnp.asarray(is_of, jnp.float32)[order], axis=0)
+    entries = self.entries(dict(zip(self.lengths, counts.T, strict=True)))
+    # Sums of float32 are not exact.
+    most = budget * self.entries(self.lengths) * (1 + 1e-6)
+    count = jnp.sum(entries <= most)
+
+    held = jnp.zeros(flat.size).at[order].set(jnp.arange(flat.size) < count)
+    cuts = np.cumsum([*self.lengths.values()])[:-1]
+    by_layer = dict(zip(self.lengths, jnp.split(held, cuts), strict=True))
+    return by_layer, flat[order[count - 1]]
+
+  def mask(self, units: dict[str, jax.Array]) -> PyTree:
+    """Returns the mask of the parameters, from that of the units."""
+    masks = []
+    for layers, shape in zip(self.axes, self.shapes, strict=True):
+      mask = jnp.ones(shape)
+      for axis, layer in enumerate(layers):
+        if layer:
+          column = [1] * len(shape)
+          column[axis] = -1
+          mask = mask * units[layer].reshape(column)
+      masks.append(mask)
+    return jax.tree.unflatten(self.treedef, masks)
+
+
+def _logistic(
+  key: jax.Array, like: dict[str, jax.Array]
+) -> dict[str, jax.Array]:
+  """Returns logistic noise for each layer."""
+  keys = jax.random.split(key, len(like))
+  return {
+    layer: jax.random.logistic(key, x.shape)
+    for key, (layer, x) in zip(keys, sorted(like.items()), strict=True)
+  }
+
+
+def _check_budget(budget: float | Sequence[float]) -> np.ndarray:
+  """Returns the budgets as an array, [clients] or []."""
+  budgets = checks.array('sample_subnets: budget', budget, np.shape(budget))
+  checks.entries('sample_subnets: budget', budgets, budgets > 1, 'be at most 1')
+  return budgets

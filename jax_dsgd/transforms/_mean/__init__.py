@@ -1,0 +1,1 @@
+"""Means over workers: dense, compressed, low-rank, robust and sharded."""

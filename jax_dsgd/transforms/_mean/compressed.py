@@ -1,0 +1,250 @@
+"""The compressed mean of updates over workers."""
+
+from __future__ import annotations
+
+import warnings
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jax_dsgd import collectives, compressors, exchange, leaves, memories
+from jax_dsgd.transforms._base.control import control_field
+
+
+def compressed_mean(
+  compressor: compressors.CompressorOrPolicy,
+  *,
+  axis_name: str,
+  memory: memories.Memory,
+  server: memories.Memory | None = None,
+  seed: int = 0,
+) -> optax.GradientTransformationExtraArgs:
+  """Averages updates over workers, compressed with error feedback or another memory.
+
+      p = u + e;   u' = mean_w C(p_w);   e' = p - C(p)
+
+  These are the formulas with `memories.residual()`; with any memory, u' is its
+  `received`. Use this transform where `mean_over` would send too much.
+
+  After the learning rate, the memory holds updates: a change of the rate does
+  not affect what is held back. Before the learning rate, it holds gradients,
+  which are scaled by the rate at which they are finally sent.
+
+  With `control`, a worker that is not active sends nothing, its memory does not
+  change, and the mean is that of the active workers. With a reference memory it
+  is the mean of all workers' references. If no worker is active, the updates are
+  zeros, and nothing changes.
+
+  Args:
+    compressor: the compressor of all leaves, or a policy
+      (`compressors.by_leaf`).
+    axis_name: the workers' axis.
+    memory: `memories.none()`, `memories.residual()` or `memories.reference()`;
+      with a sparsifier also `memories.momentum_residual(momentum)` or
+      `memories.momentum_correction(momentum)`.
+    server: None, or the memory (none or residual) with which the mean is
+      compressed a second time before it is sent back. Then `init` must run
+      where the axis is bound, as in `Workers.spmd(tx.init)`.
+    seed: the seed of random compressors.
+
+  Returns:
+    A transform whose updates keep their dtype. Sends each payload once per
+    step. Payloads that can be summed need one all-reduce per dtype; the others
+    need one all-gather per word size, which puts W - 1 times their bytes on a
+    link. With a server, each worker sends the payload of each chunk to the
+    worker that owns the chunk, which sends its own payload to all (two
+    all-to-all and gather per word size): about twice the bytes of the payload
+    on a link, however many workers there are. State: that of the memory.
+    Temporary memory: at most twice the gathered payloads, and up to six buffers
+    of a leaf's size; never a dense buffer per worker.
+
+  Raises:
+    ValueError: a complex leaf, a tree that changed between calls, updates that
+      are already summed; a residual memory with a compressor that is unbiased
+      and not contractive.
+
+  Warns:
+    UserWarning: a biased compressor that drops more than 1 % without memory; a
+      gather that puts more on a link than the dense mean would, for a tree of
+      64 KiB or more (when first called).
+
+  >>> from jax_dsgd import compressors, memories
+  >>> tx = compressed_mean(compressors.top_k(k=1), axis_name='workers', memory=memories.residual())
+  >>> state = jax.vmap(tx.init)(jnp.zeros((2, 3)))
+  >>> gradients = jnp.array([[1.0, 2.0, 0.0], [4.0, 0.0, 3.0]])
+  >>> updates, state = jax.vmap(tx.update, axis_name='workers')(gradients, state)
+  >>> updates[0].tolist(), state.memory.residual.tolist()
+  ([2.0, 1.0, 0.0], [[1.0, 0.0, 0.0], [0.0, 0.0, 3.0]])
+  """
+  checked = with_memory('compressed_mean', compressor, memory)
+  channel = mean_channel(checked, server, axis_name=axis_name)
+  return mean_through(channel, memory, axis_name=axis_name, seed=seed)
+
+
+def mean_channel(
+  compressor: compressors.CompressorOrPolicy,
+  server: memories.Memory | None,
+  *,
+  axis_name: str,
+) -> exchange.Channel:
+  """Returns the channel of a mean, which is compressed both ways if there is a server."""
+  if server is None:
+    return exchange.mean_channel(compressor, axis_name=axis_name)
+  memories.require_memory('server', server)
+  return exchange.two_phase_mean_channel(
+    compressor, axis_name=axis_name, server=server
+  )
+
+
+def mean_of_senders(
+  compressor: compressors.CompressorOrPolicy,
+  *,
+  axis_name: str,
+  memory: memories.Memory,
+  seed: int = 0,
+) -> optax.GradientTransformationExtraArgs:
+  """Averages each entry over the workers that sent it, compressed with a memory.
+
+      u'_i = sum_w C(p_w)_i / (number of workers that sent entry i)
+
+  With few entries, workers rarely choose the same ones, and a mean over all
+  workers (`compressed_mean`) makes each of them W times smaller. Use this one if
+  a step shall not depend on W, as in SparseLoCo. If all workers send all
+  entries, both are equal.
+
+  Args:
+    compressor: the compressor of all leaves, or a policy; sparse ones are
+      `top_k`, `block_top_k`, and `then` with one of them.
+    axis_name: the workers' axis.
+    memory: `memories.none()` or `memories.residual()`.
+    seed: the seed of random compressors.
+
+  Returns:
+    A transform. Sends each payload and 4 bytes once per step, in one all-gather
+    per word size. A worker whose whole message is zero does not count. State:
+    that of the memory.
+
+  Raises:
+    ValueError: as `compressed_mean`; a reference memory.
+
+  >>> from jax_dsgd import compressors, memories
+  >>> tx = mean_of_senders(compressors.top_k(k=1), axis_name='workers', memory=memories.residual())
+  >>> gradients = jnp.array([[0.0, 2.0, 1.0], [0.0, 4.0, 3.0], [6.0, 0.0, 1.0]])
+  >>> state = jax.vmap(tx.init)(gradients)
+  >>> jax.vmap(tx.update, axis_name='workers')(gradients, state)[0][0].tolist()
+  [6.0, 3.0, 0.0]
+
+  Reference: the code of SparseLoCo, see `algorithms.sparse_loco`.
+  """
+  refuse_reference('mean_of_senders', memory)
+  channel = exchange.senders_mean_channel(
+    with_memory('mean_of_senders', compressor, memory), axis_name=axis_name
+  )
+  return mean_through(channel, memory, axis_name=axis_name, seed=seed)
+
+
+def refuse_reference(function: str, memory: memories.Memory) -> None:
+  """Refuses a memory that adds to what it receives."""
+  memories.require_memory(f'{function}: memory', memory)
+  if memory.kind == 'reference':
+    raise ValueError(
+      f'{function}: memory must be none() or a residual, got {memory!r}'
+    )
+
+
+def with_memory(
+  name: str, compressor: compressors.CompressorOrPolicy, memory: memories.Memory
+) -> compressors.CompressorOrPolicy:
+  """Refuses compressors whose error grows in the memory; warns if what they drop is lost.
+
+  Args:
+    name: the transform, for the message.
+    compressor: a compressor or a policy.
+    memory: what is remembered.
+
+  Returns:
+    The compressor, or a policy that checks its choices.
+  """
+  memories.require_memory(f'{name}: memory', memory)
+
+  def check(compressor):
+    is_amplifying = compressor.omega is not None and compressor.delta is None
+    if memory.kind == 'residual' and is_amplifying:
+      raise ValueError(
+        f'{name}: compressor must be contractive with memory {memory!r}, got {compressor!r}'
+      )
+    keeps_most = (
+      compressor.delta is not None and compressor.delta(10**6) >= 0.99
+    )
+    if memory.kind == 'none' and compressor.omega is None and not keeps_most:
+      warnings.warn(
+        f'{compressor!r} is biased: without memory, what it drops is lost',
+        stacklevel=5,
+      )
+
+  return compressors.with_check(compressor, check)
+
+
+def mean_through(
+  channel: exchange.Channel,
+  memory: memories.Memory,
+  *,
+  axis_name: str,
+  seed: int,
+) -> optax.GradientTransformationExtraArgs:
+  """Replaces updates by what a memory receives through a channel whose reduction is a mean.
+
+  Args:
+    channel: how updates are sent.
+    memory: what is remembered.
+    axis_name: the workers' axis.
+    seed: the seed of the channel's keys.
+
+  Returns:
+    A transform whose updates keep their dtype.
+  """
+
+  def init(params):
+    return exchange.init(params, memory=memory, channel=channel, seed=seed)
+
+  def update(updates, state, params=None, **extra):
+    collectives.require_varying(updates, axis_name, params)
+    active = control_field(extra, 'active')
+    if active is None:
+      _, received, new_state = exchange.update(
+        updates, state, memory=memory, channel=channel
+      )
+      return optax.tree.cast_like(received, updates), new_state
+
+    # A worker that is not active contributes zeros, which do not count as sent.
+    sent = exchange.select_sent(channel, updates)
+    contribution = jax.tree.map(lambda u: jnp.where(active, u, 0), sent)
+    _, received, new_state = exchange.update(
+      leaves.merge(contribution, updates),
+      state,
+      memory=memory,
+      channel=channel,
+      trigger=lambda squared_norm, count: active,
+    )
+
+    # Turn the mean over all workers into the mean over the active ones.
+    active_count = collectives.sum(jnp.asarray(active, jnp.float32), axis_name)
+    if memory.kind == 'reference' or channel.counts_senders:
+      scale = jnp.ones(())
+    else:
+      scale = collectives.worker_count(axis_name) / jnp.maximum(active_count, 1)
+      new_state = new_state._replace(
+        memory=leaves.select(active, new_state.memory, state.memory)
+      )
+
+    # If no worker is active, a server's memory must not move the model either.
+    is_empty = active_count == 0
+    scale = jnp.where(is_empty, 0, scale)
+    received = jax.tree.map(
+      lambda r, u: r if u is None else scale * r, received, sent
+    )
+    new_state = leaves.select(is_empty, state, new_state)
+    return optax.tree.cast_like(received, updates), new_state
+
+  return optax.GradientTransformationExtraArgs(init, update)

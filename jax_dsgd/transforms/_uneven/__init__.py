@@ -1,0 +1,1 @@
+"""Heterogeneous workers: groups, gradient codes, late and stale gradients."""

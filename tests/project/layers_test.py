@@ -1,0 +1,480 @@
+"""The layers of the library and of the application, and the forms of files and docstrings.
+
+The rules are those of docs/architecture.md:
+a file imports only from lower layers or its
+own folder, only `collectives` calls a collective of JAX, and private files
+inside a folder are named once, in its `__init__`.
+"""
+
+import ast
+import graphlib
+import importlib
+import inspect
+import pathlib
+import sys
+
+import pytest
+
+import jax_dsgd
+from tests.project.releases import interface
+
+ROOT = pathlib.Path(jax_dsgd.__file__).parent
+FILES = sorted(ROOT.rglob('*.py'))
+# From the bottom up; a file imports its own folder and lower layers.
+LAYERS = {
+  'checks': 0,
+  'leaves': 0,
+  'topologies': 1,
+  'clusters': 1,
+  'codes': 1,
+  'ledger': 1,
+  'compressors': 2,
+  'collectives': 2,
+  'costs': 3,
+  'runtime': 4,
+  'checkpoint': 4,
+  'processes': 5,
+  'memories': 4,
+  'exchange': 5,
+  'transforms': 6,
+  'planning': 7,
+  'servers': 8,
+  'learned': 8,
+  'parallel': 8,
+  'simulation': 9,
+  'algorithms': 9,
+  'plots': 9,
+}
+# The layers of experiments/, which is above the library. `configs.base` is
+# below all of them.
+APPLICATION = {
+  'command': 0,
+  'metrics': 0,
+  'data': 0,
+  'models': 1,
+  'traces': 1,
+  'report': 1,
+  'task': 2,
+  'timeline': 2,
+  'evaluation': 3,
+  'names': 4,
+  'fields': 5,
+  'build': 6,
+  'rounds': 5,
+  'loop': 7,
+  'replay': 7,
+  'servers': 7,
+  'clients': 8,
+  'launch': 8,
+  'plan': 8,
+  'train': 8,
+  'meta_train': 8,
+  'meta_compare': 8,
+  'sweep': 9,
+  'benchmarks': 9,
+}
+# What the top `__init__` does not show: helpers, and the parts that transforms
+# are built of.
+INTERNAL = {'checks', 'leaves', 'collectives', 'costs', 'exchange'}
+PLAIN = {'checks', 'topologies', 'clusters', 'codes'}  # without jax
+COLLECTIVES = {
+  'all_gather',
+  'all_gather_invariant',
+  'all_to_all',
+  'axis_index',
+  'axis_size',
+  'pall_to_all',
+  'pbroadcast',
+  'pcast',
+  'pmax',
+  'pmean',
+  'pmin',
+  'ppermute',
+  'pshuffle',
+  'psum',
+  'psum_scatter',
+  'pswapaxes',
+  'pvary',
+  'ragged_all_to_all',
+}
+
+every_file = pytest.mark.parametrize(
+  'file', FILES, ids=lambda f: str(f.relative_to(ROOT))
+)
+
+
+def unit(file, root=ROOT):
+  """The module or the folder that a file belongs to; None for the top `__init__`."""
+  first = file.relative_to(root).parts[0].removesuffix('.py')
+  return None if first == '__init__' else first
+
+
+def tree_of(file):
+  return ast.parse(file.read_text(), str(file))
+
+
+def imports(file, nodes=ast.walk):
+  """Every module or name that a file imports, dotted: `from a import b` is a.b."""
+  for node in nodes(tree_of(file)):
+    if isinstance(node, ast.Import):
+      yield from (name.name for name in node.names)
+    elif isinstance(node, ast.ImportFrom):
+      assert node.level == 0, f'{file}:{node.lineno}: a relative import'
+      yield from (f'{node.module}.{name.name}' for name in node.names)
+
+
+def test_every_unit_has_a_layer():
+  assert {unit(file) for file in FILES} - {None} <= LAYERS.keys()
+
+
+@every_file
+def test_a_file_imports_lower_layers_or_its_own_folder(file):
+  own = unit(file)
+  for name in imports(file):
+    parts = name.split('.')
+    if parts[0] == 'jax_dsgd' and own is not None:
+      other = parts[1]
+      assert other in LAYERS, f'{file}: imports {name}'
+      below = LAYERS[other] < LAYERS[own]
+      assert other == own or below, (
+        f'{file}: {own} imports {name} of a layer that is not lower'
+      )
+      # What is private to another folder is taken from its __init__.
+      assert other == own or not any(
+        part.startswith('_') for part in parts[1:]
+      ), name
+
+
+@every_file
+def test_a_file_imports_only_the_packages_of_its_layer(file):
+  own = unit(file)
+  allowed = {'jax', 'jax_dsgd', 'numpy', 'optax'}
+  extra = {
+    'topologies': {'scipy'},
+    'planning': {'scipy'},
+    'clusters': {'yaml'},
+    'checkpoint': {'orbax'},
+    'plots': {'matplotlib'},
+  }
+  allowed |= extra.get(own, set())
+  if own in PLAIN:
+    allowed -= {'jax', 'optax'}
+  tops = {name.split('.')[0] for name in imports(file)} - set(
+    sys.stdlib_module_names
+  )
+  assert tops <= allowed, f'{file} imports {tops - allowed}'
+
+
+def test_the_library_does_not_import_the_application():
+  for file in FILES:
+    tops = {name.split('.')[0] for name in imports(file)}
+    assert not tops & {'experiments', 'configs', 'tests'}, file
+
+
+@every_file
+def test_only_collectives_names_a_collective(file):
+  if unit(file) == 'collectives':
+    return
+  for node in ast.walk(tree_of(file)):
+    if isinstance(node, ast.Attribute) and node.attr in COLLECTIVES:
+      owner = ast.unparse(node.value)
+      # Methods and modules of others may share a name; jax.lax's may not be
+      # reached by any path.
+      assert owner.split('.')[-1] != 'lax', (
+        f'{file}:{node.lineno}: {ast.unparse(node)}'
+      )
+  for name in imports(file):
+    assert not f'{name}.'.startswith('jax.lax.'), (
+      f'{file} imports {name}: say jax.lax.name, so that a collective is seen'
+    )
+
+
+def test_collectives_is_seen_by_that_rule():
+  """The rule would fail on the one file that it spares."""
+  named = {
+    node.attr
+    for file in FILES
+    if unit(file) == 'collectives'
+    for node in ast.walk(tree_of(file))
+    if isinstance(node, ast.Attribute) and ast.unparse(node.value) == 'jax.lax'
+  }
+  assert {'psum', 'ppermute', 'all_gather', 'axis_index'} <= named & COLLECTIVES
+
+
+INITS = sorted(ROOT.rglob('__init__.py'))
+
+
+@pytest.mark.parametrize('file', INITS, ids=lambda f: str(f.relative_to(ROOT)))
+def test_an_init_holds_a_docstring_and_explicit_reexports(file):
+  docstring, *body = tree_of(file).body
+  assert isinstance(docstring, ast.Expr) and ast.get_docstring(tree_of(file)), (
+    file
+  )
+  package = '.'.join(['jax_dsgd', *file.parent.relative_to(ROOT).parts])
+  names = []
+  for node in body:
+    if isinstance(node, ast.Assign):
+      assert ast.unparse(node.targets[0]) in ('__all__', '__version__')
+      continue
+    assert isinstance(node, ast.ImportFrom), (
+      f'{file}:{node.lineno}: {ast.unparse(node)}'
+    )
+    names += [name.asname or name.name for name in node.names]
+    if package == 'jax_dsgd':
+      assert node.module == package
+    elif (package, node.module) != ('jax_dsgd.planning', 'jax_dsgd.costs'):
+      assert node.module.startswith(f'{package}._'), f'{file}: {node.module}'
+  listed = getattr(importlib.import_module(package), '__all__', ())
+  assert sorted(names) == sorted(set(listed))
+
+
+@pytest.mark.parametrize('name', ['codes', 'ledger', 'memories', 'plots'])
+def test_a_module_lists_what_it_defines(name):
+  defined = interface.defined((ROOT / f'{name}.py').read_text())
+  assert defined == sorted(getattr(jax_dsgd, name).__all__)
+
+
+def test_the_top_reexports_every_public_unit():
+  units = {unit(file) for file in FILES} - {None}
+  names = {name.split('.')[-1] for name in imports(ROOT / '__init__.py')}
+  assert names == units - INTERNAL
+
+
+@every_file
+def test_names_and_lengths_of_files(file):
+  assert file.stem.strip('_') not in {
+    'utils',
+    'util',
+    'helpers',
+    'helper',
+    'common',
+    'misc',
+  }
+  assert len(file.read_text().splitlines()) <= 400
+
+
+def lines_of_code(function, text):
+  """The lines of a body without comments, blank lines and inner functions."""
+  statements = (
+    function.body[1:] if ast.get_docstring(function) else function.body
+  )
+  if not statements:
+    return 0
+  lines = set(range(statements[0].lineno, function.end_lineno + 1))
+  for node in ast.walk(function):
+    if isinstance(node, ast.FunctionDef) and node is not function:
+      lines -= set(range(node.lineno, node.end_lineno + 1))
+  return sum(bool(text[i - 1].split('#')[0].strip()) for i in lines)
+
+
+@every_file
+def test_functions_are_short_and_take_few_arguments(file):
+  text = file.read_text().splitlines()
+  for node in ast.walk(tree_of(file)):
+    if isinstance(node, ast.FunctionDef):
+      lines = lines_of_code(node, text)
+      assert lines <= 50, f'{file}:{node.lineno}: {node.name} has {lines} lines'
+      own = [
+        arg
+        for arg in node.args.posonlyargs + node.args.args
+        if arg.arg not in ('self', 'cls')
+      ]
+      assert len(own) + len(node.args.kwonlyargs) <= 8, (
+        f'{file}:{node.lineno}: {node.name}'
+      )
+
+
+# The application
+
+EXPERIMENTS = ROOT.parent / 'experiments'
+EXPERIMENT_FILES = sorted(EXPERIMENTS.rglob('*.py'))
+CONFIG_FILES = sorted((ROOT.parent / 'configs').glob('*.py'))
+
+every_experiment_file = pytest.mark.parametrize(
+  'file', EXPERIMENT_FILES, ids=lambda f: str(f.relative_to(ROOT.parent))
+)
+
+
+def test_every_unit_of_the_application_has_a_layer():
+  units = {unit(file, EXPERIMENTS) for file in EXPERIMENT_FILES} - {None}
+  assert units == APPLICATION.keys()
+
+
+@every_experiment_file
+def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
+  own = unit(file, EXPERIMENTS)
+  for name in imports(file):
+    parts = name.split('.')
+    if parts[0] == 'configs':
+      assert parts[1] == 'base', (
+        f'{file} imports {name}: a config is loaded by its path'
+      )
+    if parts[0] == 'experiments':
+      assert parts[1] == own or APPLICATION[parts[1]] < APPLICATION[own], (
+        f'{file}: {own} imports {name} of a layer that is not lower'
+      )
+    if parts[0] == 'jax_dsgd':
+      assert parts[1] not in {'collectives', 'exchange'}, (
+        f'{file} imports {name}'
+      )
+      assert not any(part.startswith('_') for part in parts), (
+        f'{file} imports {name}'
+      )
+
+
+@pytest.mark.parametrize('file', CONFIG_FILES, ids=lambda f: f.name)
+def test_a_config_imports_only_the_base(file):
+  allowed = {'jax_dsgd.checks'} if file.stem == 'base' else {'configs.base'}
+  others = {
+    name
+    for name in imports(file)
+    if name.split('.')[0] not in sys.stdlib_module_names
+  }
+  assert others <= allowed | {'ml_collections'}
+
+
+@every_experiment_file
+def test_experiment_files_keep_the_rules_of_length(file):
+  test_names_and_lengths_of_files(file)
+  test_functions_are_short_and_take_few_arguments(file)
+
+
+# Cycles
+
+
+def outside_functions(tree):
+  """The nodes that run when a module is imported."""
+  for node in ast.iter_child_nodes(tree):
+    if not isinstance(node, ast.FunctionDef):
+      yield node
+      yield from outside_functions(node)
+
+
+def module_graph():
+  """From each module of the repository to those that it needs while it is imported."""
+  modules = {}
+  for file in [*FILES, *EXPERIMENT_FILES, *CONFIG_FILES]:
+    parts = file.relative_to(ROOT.parent).with_suffix('').parts
+    modules['.'.join(parts).removesuffix('.__init__')] = file
+
+  graph = {}
+  for module, file in modules.items():
+    needed = set()
+    for name in imports(file, outside_functions):
+      parts = name.split('.')
+      # Importing a.b.c runs a and a.b first. Those that hold the module itself
+      # are running already, and matter only if a name is taken from them.
+      folders = {'.'.join(parts[:i]) for i in range(1, len(parts))}
+      needed |= {
+        folder
+        for folder in folders
+        if not f'{module}.'.startswith(f'{folder}.')
+      }
+      needed.add(name if name in modules else '.'.join(parts[:-1]))
+    graph[module] = needed & modules.keys()
+  return graph
+
+
+def test_no_import_cycle():
+  graph = module_graph()
+  assert 'experiments.build' in graph['experiments.train']
+  assert 'jax_dsgd.collectives' in graph['jax_dsgd.runtime._axis']
+  graphlib.TopologicalSorter(graph).prepare()  # names the modules of a cycle
+
+
+# Docstrings
+
+
+def public_members():
+  """Public functions, classes and methods of public classes, by dotted name, with their owner."""
+  for name in jax_dsgd.__all__:
+    module = getattr(jax_dsgd, name)
+    for member in module.__all__:
+      value = getattr(module, member)
+      if inspect.isfunction(value) or inspect.isclass(value):
+        yield f'{name}.{member}', value
+      if inspect.isclass(value):
+        for method, function in vars(value).items():
+          if not method.startswith('_') and inspect.isfunction(function):
+            yield f'{name}.{member}.{method}', function
+
+
+MEMBERS = dict(public_members())
+
+
+def arguments_of(function):
+  return [
+    name
+    for name in inspect.signature(function).parameters
+    if name not in ('self', 'cls')
+  ]
+
+
+def test_the_members_of_every_unit_are_seen():
+  assert {name.split('.')[0] for name in MEMBERS} == {
+    unit(file) for file in FILES
+  } - {None} - INTERNAL
+  assert {
+    'runtime.Workers.spmd',
+    'compressors.top_k',
+    'memories.residual',
+    'planning.link_bytes',
+  } <= MEMBERS.keys()
+
+
+@pytest.mark.parametrize('name', MEMBERS)
+def test_a_public_member_has_a_docstring(name):
+  value = MEMBERS[name]
+  text = value.__doc__ or ''
+  # NamedTuple and dataclass write one of their own, which says nothing.
+  assert text and not text.startswith(f'{value.__name__}('), (
+    f'{name} has no docstring'
+  )
+
+
+FUNCTIONS = [
+  name for name, value in MEMBERS.items() if inspect.isfunction(value)
+]
+
+
+@pytest.mark.parametrize('name', FUNCTIONS)
+def test_a_docstring_that_lists_arguments_lists_them_all(name):
+  text = inspect.getdoc(MEMBERS[name])
+  if 'Args:' in text:
+    listed = text.split('Args:')[1]
+    for argument in arguments_of(MEMBERS[name]):
+      assert f'\n  {argument}: ' in listed, (
+        f'{name} does not describe {argument}'
+      )
+
+
+# Where a user composes a method: what it sends and keeps is part of what it
+# returns.
+COMPOSED = [
+  name
+  for name in FUNCTIONS
+  if name.split('.')[0] in ('compressors', 'transforms', 'algorithms')
+  and inspect.signature(MEMBERS[name]).return_annotation
+  in (
+    'Compressor',
+    'optax.GradientTransformation',
+    'optax.GradientTransformationExtraArgs',
+  )
+]
+
+
+def test_what_users_compose_is_seen():
+  assert {
+    'compressors.top_k',
+    'transforms.mean_over',
+    'algorithms.dsgd',
+  } <= set(COMPOSED)
+
+
+@pytest.mark.parametrize(
+  'name', [n for n in COMPOSED if arguments_of(MEMBERS[n])]
+)
+def test_what_users_compose_describes_its_arguments_and_what_it_returns(name):
+  text = inspect.getdoc(MEMBERS[name])
+  for section in ('Args:', 'Returns:'):
+    assert f'\n{section}\n' in text, f'{name} has no {section}'
