@@ -97,7 +97,8 @@ def install_library(folder: pathlib.Path) -> pathlib.Path:
   """Builds a wheel, installs it into an empty folder, and returns the wheel."""
   # A copy, since the build leaves files beside its source.
   source = folder / 'source'
-  shutil.copytree(ROOT / 'jax_dsgd', source / 'jax_dsgd')
+  for name in ('jax_dsgd', 'configs'):
+    shutil.copytree(ROOT / name, source / name)
   for name in ('setup.cfg', 'pyproject.toml', 'README.md', 'LICENSE'):
     shutil.copy(ROOT / name, source)
 

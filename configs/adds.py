@@ -27,8 +27,8 @@ which they are learned, so the comparison favors whole models.
 Time: 3 minutes per run of FedAvg and 10 minutes per run of the others, on one
 core, and an hour for all on two.
 
-Command: `python -m experiments.sweep --config=configs/adds.py --workdir=runs/adds`
-with `--seeds=5`, then `python -m experiments.report --target=0.45 runs/adds/0*` for
+Command: `jax-dsgd sweep --config=adds --workdir=runs/adds`
+with `--seeds=5`, then `jax-dsgd report --target=0.45 runs/adds/0*` for
 the steps, 20 per round.
 """
 
@@ -39,7 +39,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'adds') -> ml_collections.ConfigDict:
@@ -71,7 +71,7 @@ def get_config(variant: str = 'adds') -> ml_collections.ConfigDict:
   # Subnets of half of the model take twice the rounds for the same bytes.
   subnets = {
     'algorithm': 'adds',
-    'units': {'name': 'experiments.models:hidden_units', 'layers': 1},
+    'units': {'name': 'jax_dsgd.trainer.models:hidden_units', 'layers': 1},
     'budget': 0.5,
   }
   variants: dict[str, dict[str, Any]] = {

@@ -25,7 +25,7 @@ of the masks from 0.1 to 10: `fed_avg` ended between 65 and 68 %, `random` at
 
 Time: 10 s per run on one core, and 3 minutes for all.
 
-Command: `python -m experiments.sweep --config=configs/adds_label_skew.py --workdir=runs/skew`
+Command: `jax-dsgd sweep --config=adds_label_skew --workdir=runs/skew`
 with `--seeds=5`.
 """
 
@@ -36,7 +36,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'adds') -> ml_collections.ConfigDict:
@@ -63,7 +63,7 @@ def get_config(variant: str = 'adds') -> ml_collections.ConfigDict:
   # Subnets of half of the model take twice the rounds for the same bytes.
   subnets = {
     'algorithm': 'adds',
-    'units': {'name': 'experiments.models:hidden_units', 'layers': 1},
+    'units': {'name': 'jax_dsgd.trainer.models:hidden_units', 'layers': 1},
     'budget': 0.5,
   }
   variants: dict[str, dict[str, Any]] = {

@@ -36,9 +36,9 @@ examples, that of DiLoCo on all.
 
 Time: 15 s to 25 s per run on 2 cores.
 
-Command: `python -m experiments.sweep --config=configs/async_local_sgd.py --workdir=runs/async`
+Command: `jax-dsgd sweep --config=async_local_sgd --workdir=runs/async`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/async_local_sgd.py:delayed --workdir=runs/d`.
+`jax-dsgd train --config=async_local_sgd:delayed --workdir=runs/d`.
 
 Reference: Liu et al., "Asynchronous Local-SGD Training for Language Modeling",
 arXiv 2401.09135.
@@ -52,7 +52,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:

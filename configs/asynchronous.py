@@ -14,7 +14,7 @@ Each variant is a method:
 * `dgs`: 2 % of the entries in both directions.
 
 Command:
-`python -m experiments.servers.run --config=configs/asynchronous.py:dgs --workdir=runs/dgs`,
+`jax-dsgd serve --config=asynchronous:dgs --workdir=runs/dgs`,
 then the same with `--replay`. It needs `pip install '.[async]'`.
 """
 
@@ -24,28 +24,11 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'async_local_sgd') -> ml_collections.ConfigDict:
-  config = ml_collections.ConfigDict({
-    'seed': 0,  # seeds the initial model, the split and the batches
-    'workers': 4,  # processes, each with its own part of the data
-    'steps': 400,  # pushes that the server applies
-    'batch_size': 32,  # examples per local step
-    'local_steps': (1, 1, 1, 1),  # steps of each worker between two pushes
-    # Seconds that each worker sleeps per local step
-    'delays': (0.0, 0.005, 0.01, 0.02),
-    'checkpoint_every': 100,  # pushes between checkpoints
-    # Seconds without an answer after which a process counts as lost
-    'patience': 120.0,
-    'restarts': 10,  # how often a worker may be restarted
-    'dataset': {'name': 'digits'},
-    'split': {'name': 'iid'},
-    'model': {'name': 'mlp', 'hidden': (64,)},
-    'method': {'name': 'async_sgd', 'learning_rate': 0.1},
-  })  # fmt: skip
-
+  config = base.get_ray_base()
   inner = {'name': 'sgd', 'learning_rate': 0.1}
   prox = {'name': 'soft_threshold', 'strength': 1e-4}
   variants: dict[str, dict[str, Any]] = {

@@ -17,7 +17,7 @@ The variants `pod` and `pod_compressed` have the full size: 20 layers of width
 2,048, sharded over the 16 chips of each slice. They are there to be compiled for
 TPUs that you do not have:
 
-  python -m experiments.launch.aot --topology=v5e:4x4 --slices=4 --config=configs/billion.py:pod
+  jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=billion:pod
 
 This takes less than two minutes of one core. Each of the 64 chips holds 1.3 GB of
 its 16, needs 2.3 GB more for a step, and sends 252 MB to the other slices, once
@@ -31,9 +31,9 @@ For the memory with other compressors:
 
 Time: about 10 s per run on two busy cores, and 20 s for compilation.
 
-Command: `python -m experiments.sweep --config=configs/billion.py --workdir=runs/billion`
+Command: `jax-dsgd sweep --config=billion --workdir=runs/billion`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/billion.py --workdir=runs/diloco`.
+`jax-dsgd train --config=billion --workdir=runs/diloco`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'diloco') -> ml_collections.ConfigDict:

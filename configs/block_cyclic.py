@@ -20,9 +20,9 @@ classes, not ten.
 
 Time: 1 s per run on 2 cores, and 4 s per method for compilation.
 
-Command: `python -m experiments.sweep --config=configs/block_cyclic.py --workdir=runs/blocks`
+Command: `jax-dsgd sweep --config=block_cyclic --workdir=runs/blocks`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/block_cyclic.py:mm_psgd --workdir=runs/mm`.
+`jax-dsgd train --config=block_cyclic:mm_psgd --workdir=runs/mm`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'mm_psgd') -> ml_collections.ConfigDict:

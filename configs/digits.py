@@ -26,9 +26,9 @@ Two variants are not in the sweep: `signum_iid`, without the skew, has 97.7 ±
 Time: 2 s per run on 2 cores, and 4 s per method for compilation; two minutes
 for the sweep with 5 seeds.
 
-Command: `python -m experiments.sweep --config=configs/digits.py --workdir=runs/digits`
+Command: `jax-dsgd sweep --config=digits --workdir=runs/digits`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/digits.py:topk --workdir=runs/topk`.
+`jax-dsgd train --config=digits:topk --workdir=runs/topk`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'topk') -> ml_collections.ConfigDict:

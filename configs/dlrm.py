@@ -22,9 +22,9 @@ all runs a group is one emulated worker. Several workers that share its tables
 
 Time: 2 s per run on 2 cores, and 5 s per method for compilation.
 
-Command: `python -m experiments.sweep --config=configs/dlrm.py --workdir=runs/dlrm`
+Command: `jax-dsgd sweep --config=dlrm --workdir=runs/dlrm`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/dlrm.py:four_groups --workdir=runs/four`.
+`jax-dsgd train --config=dlrm:four_groups --workdir=runs/four`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'four_groups') -> ml_collections.ConfigDict:

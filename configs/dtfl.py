@@ -48,10 +48,10 @@ step.
 
 Time: 5 s per run on one core, 4 minutes for all 45.
 
-Command: `python -m experiments.sweep --config=configs/dtfl.py --workdir=runs/dtfl`
-with `--seeds=5`, then `python -m experiments.report --target=0.9 runs/dtfl/0*` for
+Command: `jax-dsgd sweep --config=dtfl --workdir=runs/dtfl`
+with `--seeds=5`, then `jax-dsgd report --target=0.9 runs/dtfl/0*` for
 the steps (9 per round) and simulated seconds to 90 %, and
-`python -m experiments.clients runs/dtfl/00*/seed=0` for who holds which digits.
+`jax-dsgd clients runs/dtfl/00*/seed=0` for who holds which digits.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 # ResNet-56 in six tiers, and whole: seconds per batch of 100 images at the
 # client and at the server, and MiB that the client sends.
@@ -90,7 +90,7 @@ def get_config(variant: str = 'dtfl') -> ml_collections.ConfigDict:
     'name': 'fed_avg',
     'learning_rate': 0.1,
     'period': period,
-    'own': {'name': 'experiments.models:heads_of_clients'},
+    'own': {'name': 'jax_dsgd.trainer.models:heads_of_clients'},
   }
   machines = pathlib.Path(__file__).with_suffix('.yaml')
   config.cluster = {'name': 'from_yaml', 'path': str(machines)}

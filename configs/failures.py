@@ -41,9 +41,9 @@ have the rate of the latter.
 
 Time: 4 minutes of one core for the 25 runs.
 
-Command: `python -m experiments.sweep --config=configs/failures.py --workdir=runs/failures`
+Command: `jax-dsgd sweep --config=failures --workdir=runs/failures`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/failures.py:first --workdir=runs/first`.
+`jax-dsgd train --config=failures:first --workdir=runs/first`.
 
 Reference: Douillard et al., "Decoupled DiLoCo for Resilient Distributed
 Pre-training", arXiv 2604.21428.
@@ -56,7 +56,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'first_with_grace') -> ml_collections.ConfigDict:

@@ -19,9 +19,9 @@ Data: the Debian package `dataset-fashion-mnist`, or the four files in
 Time: about 30 s per run on 2 cores, half of it for two evaluations of nine
 models on 10,000 images.
 
-Command: `python -m experiments.sweep --config=configs/fashion.py --workdir=runs/fashion`
+Command: `jax-dsgd sweep --config=fashion --workdir=runs/fashion`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/fashion.py:topk --workdir=runs/topk`.
+`jax-dsgd train --config=fashion:topk --workdir=runs/topk`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'topk') -> ml_collections.ConfigDict:

@@ -22,9 +22,9 @@ of them twice if a client has fewer.
 Time: about a minute per run on 2 cores, and 15 minutes for the sweep with 5
 seeds.
 
-Command: `python -m experiments.sweep --config=configs/fed_avg.py --workdir=runs/fed_avg`
+Command: `jax-dsgd sweep --config=fed_avg --workdir=runs/fed_avg`
 with `--seeds=5`,
-then `python -m experiments.report --target=2.5 runs/fed_avg/0*`
+then `jax-dsgd report --target=2.5 runs/fed_avg/0*`
 for the numbers of steps (1, 25 and 125 per round).
 """
 
@@ -35,7 +35,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'fed_avg_5') -> ml_collections.ConfigDict:

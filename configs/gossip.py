@@ -35,9 +35,9 @@ the consensus rate is 0.8, the models diverge. The rates were hardly tuned.
 Time: 10 s per run on 2 cores; about two minutes for the twelve runs of the
 sweep.
 
-Command: `python -m experiments.sweep --config=configs/gossip.py --workdir=runs/gossip`
+Command: `jax-dsgd sweep --config=gossip --workdir=runs/gossip`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/gossip.py:dsgdm --workdir=runs/dsgdm`.
+`jax-dsgd train --config=gossip:dsgdm --workdir=runs/dsgdm`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'momentum_tracking') -> ml_collections.ConfigDict:

@@ -22,9 +22,9 @@ Data: the Debian package `dataset-fashion-mnist`, or the four files in
 Time: about 20 s per run on two busy cores, and 10 minutes for the sweep with 5
 seeds.
 
-Command: `python -m experiments.sweep --config=configs/large_batch.py --workdir=runs/large_batch`
+Command: `jax-dsgd sweep --config=large_batch --workdir=runs/large_batch`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/large_batch.py:growing --workdir=runs/growing`.
+`jax-dsgd train --config=large_batch:growing --workdir=runs/growing`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 _EPOCH = 234  # steps in which 256 examples each make 60,000
 

@@ -30,9 +30,9 @@ batches and local AdamW only one rate was tried.
 
 Time: 15 to 20 s per run on 2 cores.
 
-Command: `python -m experiments.sweep --config=configs/local_updates.py --workdir=runs/local`
+Command: `jax-dsgd sweep --config=local_updates --workdir=runs/local`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/local_updates.py:diloco --workdir=runs/d`.
+`jax-dsgd train --config=local_updates:diloco --workdir=runs/d`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'sign_momentum') -> ml_collections.ConfigDict:

@@ -35,9 +35,9 @@ each link, so its rows are not at equal communication.
 Time: two minutes of one core for each network, half of them to compile; five
 minutes for the comparison.
 
-Command: `python -m experiments.meta_train --config=configs/lopt_a.py --workdir=runs/lopt_a`,
+Command: `python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`,
 and with `configs/lopt_a.py:lagg_a` for LAgg-A. The comparison is
-`python -m experiments.meta_compare --config=configs/lopt_a.py:compare --workdir=runs/compare`.
+`python -m experiments.meta_compare --config=lopt_a:compare --workdir=runs/compare`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:

@@ -31,9 +31,9 @@ Where bits and steps can be traded, a few other periods were tried too.
 
 Time: 10 to 15 s per run on 2 cores, and up to 25 s to compile.
 
-Command: `python -m experiments.sweep --config=configs/low_communication.py --workdir=runs/low`
+Command: `jax-dsgd sweep --config=low_communication --workdir=runs/low`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/low_communication.py:muloco --workdir=runs/muloco`.
+`jax-dsgd train --config=low_communication:muloco --workdir=runs/muloco`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'muloco') -> ml_collections.ConfigDict:

@@ -22,9 +22,9 @@ With 4 bits, the test loss does not show a difference between the two.
 
 Time: 10 s to 30 s per run on one core, mostly for compilation.
 
-Command: `python -m experiments.sweep --config=configs/pipeline.py --workdir=runs/pipeline`
+Command: `jax-dsgd sweep --config=pipeline --workdir=runs/pipeline`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/pipeline.py:changes_2 --workdir=runs/changes`.
+`jax-dsgd train --config=pipeline:changes_2 --workdir=runs/changes`.
 
 Reference: Wang et al., "Fine-tuning Language Models over Slow Networks using
 Activation Compression with Guarantees", arXiv 2206.01299.
@@ -37,7 +37,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'changes_2') -> ml_collections.ConfigDict:

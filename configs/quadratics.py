@@ -23,9 +23,9 @@ The learning rate is the reason: with `--config.algorithm.learning_rate=0.01
 
 Time: 1 s per run on 2 cores, and 3 s per method for compilation.
 
-Command: `python -m experiments.sweep --config=configs/quadratics.py --workdir=runs/quadratics`
+Command: `jax-dsgd sweep --config=quadratics --workdir=runs/quadratics`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/quadratics.py:topk --workdir=runs/topk`.
+`jax-dsgd train --config=quadratics:topk --workdir=runs/topk`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'topk') -> ml_collections.ConfigDict:

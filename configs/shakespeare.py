@@ -31,9 +31,9 @@ per step and 600 steps, `topk` was 7 % and `powersgd` 12 % above `allreduce`.
 
 Time: about 15 s per run on 2 cores, and ten minutes for the sweep with 5 seeds.
 
-Command: `python -m experiments.sweep --config=configs/shakespeare.py --workdir=runs/shakespeare`
+Command: `jax-dsgd sweep --config=shakespeare --workdir=runs/shakespeare`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/shakespeare.py:topk --workdir=runs/topk`.
+`jax-dsgd train --config=shakespeare:topk --workdir=runs/topk`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'topk') -> ml_collections.ConfigDict:

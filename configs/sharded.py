@@ -18,8 +18,8 @@ Time: half a minute per run on 2 cores with `--config.runtime=emulate
 --config.shards=1`, which gives the same numbers. The mesh itself needs 8
 devices; on CPU, `JAX_NUM_CPU_DEVICES=8` makes them.
 
-Command: `python -m experiments.sweep --config=configs/sharded.py --workdir=runs/sharded`,
-or one run: `python -m experiments.train --config=configs/sharded.py --workdir=runs/diloco`.
+Command: `jax-dsgd sweep --config=sharded --workdir=runs/sharded`,
+or one run: `jax-dsgd train --config=sharded --workdir=runs/diloco`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'diloco') -> ml_collections.ConfigDict:

@@ -34,9 +34,9 @@ a step of `partial_allreduce` is the averaging step of one group.
 Time: 5 s to 10 s per run on 2 shared cores; one minute for the six runs of the
 sweep.
 
-Command: `python -m experiments.sweep --config=configs/stragglers.py --workdir=runs/stragglers`
+Command: `jax-dsgd sweep --config=stragglers --workdir=runs/stragglers`
 with `--seeds=5`, or one run:
-`python -m experiments.train --config=configs/stragglers.py:psp --workdir=runs/psp`.
+`jax-dsgd train --config=stragglers:psp --workdir=runs/psp`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from typing import Any
 
 import ml_collections
 
-from configs import base
+from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'psp') -> ml_collections.ConfigDict:

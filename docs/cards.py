@@ -19,8 +19,8 @@ import numpy as np
 import optax
 from matplotlib.figure import Figure
 
-from experiments import sweep
 from jax_dsgd import algorithms, compressors, plots, simulation, topologies
+from jax_dsgd.trainer import sweeps
 from tests import conftest  # noqa: F401, the devices and the cache of the tests
 from tests.laws import algorithms_test as laws
 
@@ -94,7 +94,7 @@ def configs() -> dict[str, list[str]]:
   """Returns for each algorithm the runs of configs/ that use it."""
   found: dict[str, list[str]] = {}
   for file in config_files():
-    for run in sweep.settings(str(file)):
+    for run in sweeps.settings(str(file)):
       variant = f'{file.stem}:{run.variant}'
       runs = found.setdefault(run.config.to_dict()['algorithm']['name'], [])
       if variant not in runs:

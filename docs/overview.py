@@ -11,11 +11,10 @@ import sys
 
 import matplotlib.figure
 
-DOCS = pathlib.Path(__file__).parent
-sys.path.append(str(DOCS.parent))
+from jax_dsgd import plots
+from jax_dsgd.trainer.results import report
 
-from experiments import report  # noqa: E402
-from jax_dsgd import plots  # noqa: E402
+DOCS = pathlib.Path(__file__).parent
 
 # Sweep, title and subtitle; the measure, what it is drawn against, its unit, and
 # the text of its axis; then the runs and their names.

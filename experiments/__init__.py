@@ -1,1 +1,9 @@
-"""The experiment application of jax_dsgd: data, models, training and measurement."""
+"""Entry points of a checkout, benchmarks and studies. Runs are made by `jax_dsgd.trainer`."""
+
+import importlib.util
+
+# The PyTorch side of a benchmark may run in an environment without JAX.
+if importlib.util.find_spec('optax'):
+  from jax_dsgd.compat import modules
+
+  modules.install(__name__)

@@ -1,6 +1,6 @@
 """Compares learned outer optimizers with methods that are tuned on the test tasks.
 
-`python -m experiments.meta_compare --config=configs/lopt_a.py:compare --workdir=runs/compare`
+`python -m experiments.meta_compare --config=lopt_a:compare --workdir=runs/compare`
 trains on new tasks, with every combination of the values that the config lists
 for a method. It prints the best, and writes them to `table.txt`.
 """
@@ -17,8 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 from absl import flags
 
-from experiments import command, metrics, names, report, rounds
+from experiments import rounds
 from jax_dsgd import ledger, plots
+from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import metrics, report
 
 _HELD_OUT = 1000  # Seeds of tasks that meta-training does not use
 _FINAL = 5  # rounds over which the final loss is a mean

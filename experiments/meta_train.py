@@ -1,6 +1,6 @@
 """Trains a learned outer optimizer on many small trainings.
 
-`python -m experiments.meta_train --config=configs/lopt_a.py --workdir=runs/lopt_a`;
+`python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`;
 the same command again continues the run, or finds it finished. The workdir then
 holds `theta.npz`, for `learned.learned_outer`, and the figure `report.png`.
 """
@@ -20,8 +20,7 @@ import optax
 from absl import flags, logging
 from matplotlib.figure import Figure
 
-from configs import base
-from experiments import command, metrics, names, rounds
+from experiments import rounds
 from jax_dsgd import (
   checkpoint,
   checks,
@@ -33,6 +32,10 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.results import metrics
 
 _COUNTS = (
   'workers',
@@ -79,9 +82,9 @@ def program(settings: Mapping[str, Any]) -> Program:
   """Builds the tasks and the meta-step of a config.
 
   Raises:
-    base.ConfigError: a wrong field.
+    errors.ConfigError: a wrong field.
   """
-  with base.config_errors():
+  with errors.config_errors():
     for field in _COUNTS:
       checks.integer(f'config.{field}', settings[field])
   families = {
@@ -253,7 +256,7 @@ def run(config: ml_collections.ConfigDict, workdir: str) -> dict[str, Any]:
     The summary, as in `summary.json`.
 
   Raises:
-    base.ConfigError: a wrong field, or a workdir of another config.
+    errors.ConfigError: a wrong field, or a workdir of another config.
   """
   settings = config.to_dict()
   summary = metrics.finished(workdir, settings)
@@ -263,7 +266,7 @@ def run(config: ml_collections.ConfigDict, workdir: str) -> dict[str, Any]:
   folder = os.path.join(workdir, 'checkpoints')
   with metrics.locked(workdir), checkpoint.Checkpoints(folder) as checkpoints:
     metrics.save(workdir, metrics.CONFIG, settings)
-    with base.config_errors():
+    with errors.config_errors():
       start = checkpoints.latest_step() or 0
     with metrics.Writer(
       workdir, start=start, steps=settings['steps'], title=_title(settings)

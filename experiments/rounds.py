@@ -15,10 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from experiments import names
-from experiments.task import Task, supervised_task
 from jax_dsgd import runtime, transforms
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.tasks.task import Task, supervised_task
 
 AXIS = 'workers'
 # Workers share the anchor and what is computed from it. So the outer step runs
@@ -70,7 +70,7 @@ def family(
     models: how many initial models to draw from.
 
   Raises:
-    base.ConfigError: a wrong name or argument.
+    errors.ConfigError: a wrong name or argument.
   """
   made = []
   for seed in seeds:

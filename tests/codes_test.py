@@ -4,6 +4,8 @@ import itertools
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from jax_dsgd import codes
 
@@ -245,3 +247,18 @@ def test_an_ill_conditioned_code_is_refused_and_not_decoded_wrongly():
   matrix = np.array([[1, 1e-9, 0], [0, 1, 1e-9], [1e-9, 0, 1]])
   with pytest.raises(ValueError, match='too ill-conditioned'):
     codes.decode_table(codes.GradientCode(matrix, 1))
+
+
+@given(st.integers(2, 5), st.integers(1, 2), st.integers(0, 2**16), st.data())
+@settings(max_examples=25)
+def test_any_tolerated_stragglers_leave_the_whole_sum(n, depth, seed, data):
+  stragglers = data.draw(st.integers(0, n - 1))
+  code = codes.tree_code(n, depth, stragglers, seed=seed)
+  alive = np.ones(len(code.weights), bool)
+  for children in alive.reshape(-1, n):
+    children[
+      data.draw(st.lists(st.integers(0, n - 1), max_size=stragglers))
+    ] = False
+  weights = codes.tree_weights(code, alive).in_total
+  assert not weights[~alive].any()
+  np.testing.assert_allclose(weights @ code.weights, 1, atol=1e-8)

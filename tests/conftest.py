@@ -2,8 +2,11 @@
 
 import os
 import pathlib
+import types
 
+import hypothesis
 import jax
+import pytest
 
 # Processes that a test starts inherit the platform. A test run on an
 # accelerator names it.
@@ -42,3 +45,41 @@ for _name, _value in {
 }.items():
   jax.config.update(_name, _value)
   os.environ[_name.upper()] = str(_value)
+
+# The same examples in every run, and no test fails for its time.
+hypothesis.settings.register_profile(
+  'seeded',
+  derandomize=True,
+  database=None,
+  deadline=None,
+  max_examples=50,
+  suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+hypothesis.settings.load_profile('seeded')
+
+
+@pytest.fixture
+def ray_on_loopback(tmp_path_factory, monkeypatch):
+  """Keeps the traffic of a local Ray on this machine."""
+  # Without this file Ray asks the metadata servers of three clouds where it
+  # runs, even if usage statistics are off.
+  home = tmp_path_factory.mktemp('home')
+  (home / 'ray_bootstrap_config.yaml').write_text('{}')
+  monkeypatch.setenv('HOME', str(home))
+  monkeypatch.setenv('RAY_USAGE_STATS_ENABLED', '0')
+  monkeypatch.setenv('RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER', '0')  # Binds loopback
+
+
+@pytest.fixture
+def clock(monkeypatch):
+  """`clock(module, durations)` scripts the intervals that a module times."""
+
+  def script(module, durations):
+    readings = (
+      time for duration in durations for time in (1.0, 1.0 + duration)
+    )
+    monkeypatch.setattr(
+      module, 'time', types.SimpleNamespace(perf_counter=readings.__next__)
+    )
+
+  return script

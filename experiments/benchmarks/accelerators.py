@@ -55,8 +55,8 @@ import jax
 import jax.numpy as jnp
 from absl import app, flags
 
-from experiments.launch import pods
 from jax_dsgd import compressors
+from jax_dsgd.trainer.aot import pods
 
 _PAYLOADS = 4  # the payloads that `receive` averages
 MEMBERS: tuple[compressors.Compressor, ...] = (

@@ -30,9 +30,9 @@ import jax.numpy as jnp
 from absl import app, flags
 from ml_collections import config_flags
 
-from experiments import build
 from experiments.benchmarks import compressors as benchmark
 from jax_dsgd import compressors, planning
+from jax_dsgd.trainer.assembly import build
 
 
 def link_speed(

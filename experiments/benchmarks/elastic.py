@@ -13,16 +13,16 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import tempfile
 import time
 
-from absl import app, flags
+from absl import flags
 
-from configs import base
-from experiments import build, loop
-from experiments.launch import local
 from jax_dsgd import processes
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.cli import command, launch
+from jax_dsgd.trainer.config import loading
+from jax_dsgd.trainer.engines import spmd
 
 _WORKER = flags.DEFINE_bool('worker', False, 'Run one of the processes.')
 _WORKERS = 4
@@ -36,7 +36,7 @@ def train() -> None:
 
   def build_program(workers):
     print(f'{time.time()} builds for {workers.count} workers', flush=True)
-    config = base.load('configs/digits.py').get_config('local_sgd')
+    config = loading.load('configs/digits.py').get_config('local_sgd')
     config.update(
       runtime='mesh',
       workers=workers.count,
@@ -44,9 +44,9 @@ def train() -> None:
       log_every=_STEPS,
       steps=10**6,
     )
-    base.override(config, {'algorithm.learning_rate': 0.05})
+    loading.override(config, {'algorithm.learning_rate': 0.05})
     experiment = build.experiment(config, devices=[*workers.mesh.devices.flat])
-    program = loop.program(experiment)
+    program = spmd.program(experiment)
 
     def advance(number, rows):
       batches = program.feed(number * _STEPS)
@@ -85,7 +85,7 @@ def main(_: list[str]) -> None:
     os.environ['JAX_COMPILATION_CACHE_DIR'] = folder
     os.environ['JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS'] = '0.1'
     command = ['experiments.benchmarks.elastic', '--worker']
-    starts = local.commands(command, processes=_WORKERS, devices=1)
+    starts = launch.commands(command, processes=_WORKERS, devices=1)
     children = [start() for start in starts]
     try:
       print('four processes start')
@@ -102,4 +102,4 @@ def main(_: list[str]) -> None:
 
 
 if __name__ == '__main__':
-  sys.exit(app.run(main))
+  command.run_plain(main)

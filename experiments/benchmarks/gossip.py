@@ -34,11 +34,11 @@ import optax
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments import models
-from experiments.data import datasets
-from experiments.models import losses
 from jax_dsgd import algorithms, runtime, topologies, transforms
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.models import losses
 
 
 def _square_torus(n: int) -> topologies.Topology:

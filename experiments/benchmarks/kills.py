@@ -28,12 +28,14 @@ import time
 
 import jax
 import numpy as np
-from absl import app, flags, logging
+from absl import flags, logging
 
-from configs import base
-from experiments import build, loop, metrics
-from experiments.launch import local
 from jax_dsgd import checkpoint
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.cli import command, launch
+from jax_dsgd.trainer.config import loading
+from jax_dsgd.trainer.engines import spmd
+from jax_dsgd.trainer.results import metrics
 
 _KILLS = flags.DEFINE_integer('kills', 20, 'How often a process is killed.')
 _CONFIG = 'configs/digits.py'
@@ -58,14 +60,14 @@ def start(workdir: str) -> list[subprocess.Popen[str]]:
     '--patience=60',
     *(f'--config.{name}={value}' for name, value in _FIELDS.items()),
   ]
-  return local.start(words, processes=2, devices=1)
+  return launch.start(words, processes=2, devices=1)
 
 
 def last_parameters(workdir: str) -> list[np.ndarray]:
   """Returns the parameters of all workers after the last step."""
-  config = base.load(_CONFIG).get_config('smoke')
+  config = loading.load(_CONFIG).get_config('smoke')
   config.update(_FIELDS)
-  like = loop.program(build.experiment(config)).init()
+  like = spmd.program(build.experiment(config)).init()
   folder = os.path.join(workdir, 'checkpoints')
   with checkpoint.Checkpoints(folder) as checkpoints:
     rows = checkpoints.restore(like, _STEPS)
@@ -132,4 +134,4 @@ def main(_: list[str]) -> None:
 
 
 if __name__ == '__main__':
-  app.run(main)
+  command.run_plain(main)

@@ -19,11 +19,11 @@ import jax
 import optax
 from absl import app, flags
 
-from configs import base
-from experiments import build
 from experiments.benchmarks import accelerators
-from experiments.launch import pods
 from jax_dsgd import algorithms, compressors, ledger, memories, transforms
+from jax_dsgd.trainer.aot import pods
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import loading
 
 
 class Cost(NamedTuple):
@@ -85,8 +85,8 @@ def main(argv: Sequence[str]) -> None:
   """Prints one line for each compressor whose name matches a regular expression."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  config = base.load('configs/billion.py').get_config('pod_compressed')
-  base.override(config, {'model.depth': flags.FLAGS.depth})
+  config = loading.load('configs/billion.py').get_config('pod_compressed')
+  loading.override(config, {'model.depth': flags.FLAGS.depth})
   chips = pods.devices('v5e:4x4', 4)
   experiment = build.experiment(config, devices=chips)
   print(

@@ -42,12 +42,12 @@ import numpy as np
 import optax
 from absl import app, flags
 
-from experiments import models
 from experiments.benchmarks import overhead
-from experiments.data import datasets
-from experiments.models import losses
 from jax_dsgd import algorithms, runtime, transforms
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.models import losses
 
 # a period that no measurement reaches: local steps never synchronize
 _NEVER = 2**30

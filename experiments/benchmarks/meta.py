@@ -30,10 +30,11 @@ import jax.numpy as jnp
 import optax
 from absl import app
 
-from configs import base
 from experiments import meta_train
 from experiments.benchmarks import timing
 from jax_dsgd import learned
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import loading
 
 
 def print_steps(width: int, *, repeats: int) -> None:
@@ -82,7 +83,7 @@ def print_meta_steps(
     f'{"pairs":>5} {"rounds":>6} {"seconds":>8} {"ms per round and pair":>21}'
   )
   for count in counts:
-    settings = base.load('configs/lopt_a.py').get_config().to_dict()
+    settings = loading.load('configs/lopt_a.py').get_config().to_dict()
     digits = settings['tasks']['digits'] | {
       'trainings': count,
       'model': {'name': 'mlp', 'hidden': (hidden,)},
@@ -107,4 +108,4 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  app.run(main)
+  command.run_plain(main)

@@ -27,9 +27,11 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments import build, report
 from experiments.benchmarks import hosts, network_tasks
 from jax_dsgd import plots
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import report
 
 HOSTS = 4
 LIBRARY = 'jax_dsgd'
@@ -308,4 +310,4 @@ if __name__ == '__main__':
   flags.DEFINE_list('rates', list(map(str, CALLS)), 'Speeds in Mbit/s.')
   flags.DEFINE_integer('seeds', 3, 'How many runs of each.')
   flags.mark_flag_as_required('workdir')
-  app.run(main)
+  command.run_plain(main)

@@ -19,9 +19,9 @@ import numpy as np
 import optax
 from jax.experimental import multihost_utils
 
-from experiments import build
 from experiments.benchmarks import hosts, network_tasks
 from jax_dsgd import ledger, processes
+from jax_dsgd.trainer.assembly import build
 
 PERIOD = network_tasks.PERIOD
 

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import ml_collections
 import optax
 
-from configs import base
 from jax_dsgd import compressors, memories, topologies, transforms
+from jax_dsgd.trainer.config import base
 
 # Steps per round of the methods with local steps, and per compiled call
 PERIOD = 8

@@ -25,9 +25,10 @@ import jax.numpy as jnp
 import optax
 from absl import app
 
-from experiments import report
 from jax_dsgd import algorithms, ledger, parallel, runtime
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import report
 
 _DEVICES = 8
 
@@ -148,4 +149,4 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  app.run(main)
+  command.run_plain(main)

@@ -31,9 +31,10 @@ import jax.numpy as jnp
 import numpy as np
 from absl import app, flags
 
-from experiments import report
 from experiments.benchmarks import timing
 from jax_dsgd import compressors, memories, parallel, runtime
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import report
 
 _LAYERS = 8
 _BATCH = 64  # examples of a micro-batch
@@ -167,4 +168,4 @@ if __name__ == '__main__':
   flags.DEFINE_integer(
     'stages', 2, 'The number of stages, which divides 8.', lower_bound=2
   )
-  app.run(main)
+  command.run_plain(main)

@@ -26,12 +26,10 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments import (
-  command,  # noqa: F401, the flags of several processes
-  report,
-)
 from experiments.benchmarks import hosts, reductions
 from jax_dsgd import planning, processes
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import report
 
 RATES = (100, 1000)  # megabits per second
 LEVELS = (2, 2)  # programs treat the four hosts as two pairs
@@ -131,4 +129,4 @@ def main(argv: Sequence[str]) -> None:
 
 if __name__ == '__main__':
   flags.DEFINE_string('figure', 'predictions.png', 'The file of the figure.')
-  app.run(main)
+  command.run_plain(main)

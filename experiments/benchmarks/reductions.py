@@ -1,6 +1,6 @@
 """Predicted and measured seconds and bytes of reduction programs, on several processes.
 
-  python -m experiments.launch.local --processes=2 --devices=2 experiments.benchmarks.reductions
+  jax-dsgd launch --processes=2 --devices=2 experiments.benchmarks.reductions
 
 It measures the links inside and between the processes with plain all-reduces,
 predicts from them what each program takes, and runs it. Bytes are those of all
@@ -23,8 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 from absl import app, flags
 
-from experiments import command  # noqa: F401, the flags of several processes
 from jax_dsgd import ledger, planning, processes, runtime, transforms
+from jax_dsgd.trainer.cli import command
 
 SIZES = (10_000, 300_000, 10_000_000)
 
@@ -128,4 +128,4 @@ def main(argv: Sequence[str]) -> None:
 
 if __name__ == '__main__':
   jax.config.config_with_absl()
-  app.run(main)
+  command.run_plain(main)

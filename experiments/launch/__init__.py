@@ -1,5 +1,1 @@
-"""Starts a command on several processes. `local` does so on one machine.
-
-On clusters the same command runs on every host: see docs/cluster.md. `aot`
-compiles a config for machines that are not there.
-"""
+"""Entry points of `jax-dsgd launch` and `jax-dsgd aot`."""

@@ -1,1 +1,1 @@
-"""Parameter servers on real processes that never wait for each other. Needs Ray."""
+"""The entry point of `jax-dsgd serve`."""

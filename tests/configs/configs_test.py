@@ -5,8 +5,10 @@ import re
 import numpy as np
 import pytest
 
-from configs import base
-from experiments import build, metrics, sweep, train
+from jax_dsgd.trainer import sweeps, training
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import base, errors, loading
+from jax_dsgd.trainer.results import metrics
 
 ROOT = pathlib.Path(__file__).parents[2]
 NAMES = sorted(
@@ -63,10 +65,10 @@ def test_all_are_found():
 
 @pytest.mark.parametrize('name', NAMES)
 def test_smoke_variant_runs(name, tmp_path, fashion):
-  config = base.load(_path(name)).get_config('smoke')
+  config = loading.load(_path(name)).get_config('smoke')
   if config.dataset.name == 'fashion_mnist':
     config.dataset.directory = fashion
-  summary = train.run(config, str(tmp_path))
+  summary = training.run(config, str(tmp_path))
   assert summary['steps'] == config.steps
   assert np.isfinite(summary['test_loss'])
   assert summary['bytes_sent'] > 0
@@ -76,7 +78,7 @@ def test_smoke_variant_runs(name, tmp_path, fashion):
 
 @pytest.mark.parametrize('name', NAMES)
 def test_every_setting_of_the_sweep_builds(name, fashion):
-  runs = sweep.settings(_path(name))
+  runs = sweeps.settings(_path(name))
   assert len({run.name for run in runs}) == len(runs) >= 3
   for run in runs:
     if run.config.dataset.name == 'fashion_mnist':
@@ -85,7 +87,7 @@ def test_every_setting_of_the_sweep_builds(name, fashion):
 
 
 def test_digits_sweeps_every_kind_of_method():
-  runs = sweep.settings(_path('digits'))
+  runs = sweeps.settings(_path('digits'))
   variants = 'allreduce topk ef_sign signum choco dsgd local_sgd'.split()
   assert [run.variant for run in runs] == variants
   assert len({run.config.algorithm.name for run in runs}) == 7
@@ -95,20 +97,20 @@ def test_digits_sweeps_every_kind_of_method():
 
 @pytest.mark.parametrize('name', NAMES)
 def test_docstring_says_what_to_expect_and_how(name):
-  text = base.load(_path(name)).__doc__
+  text = loading.load(_path(name)).__doc__
   assert text is not None
   for word in ('Claim:', 'Expected', 'Time:', 'Command:'):
     assert word in text
   command = re.search(
-    r'Command: `python -m experiments.sweep --config=(\S+) --workdir=\S+`', text
+    r'Command: `jax-dsgd sweep --config=(\S+) --workdir=\S+`', text
   )
   assert command is not None
-  assert command[1] == f'configs/{name}.py'
+  assert command[1] == name
 
 
 @pytest.mark.parametrize('name', NAMES)
 def test_schedules_follow_the_number_of_steps(name):
-  config = base.load(_path(name)).get_config()
+  config = loading.load(_path(name)).get_config()
   config.steps = 77
   algorithm = config.to_dict()['algorithm']
   rate = algorithm.get('inner', algorithm)['learning_rate']
@@ -117,10 +119,10 @@ def test_schedules_follow_the_number_of_steps(name):
 
 @pytest.mark.parametrize('name', NAMES)
 def test_an_unknown_variant_is_refused_with_the_list(name):
-  variant = sweep.settings(_path(name))[0].variant
+  variant = sweeps.settings(_path(name))[0].variant
   message = f"the config's variant must be .*got '{variant}x' .*'{variant}'"
-  with pytest.raises(base.ConfigError, match=message):
-    base.load(_path(name)).get_config(f'{variant}x')
+  with pytest.raises(errors.ConfigError, match=message):
+    loading.load(_path(name)).get_config(f'{variant}x')
 
 
 def test_base_is_locked_and_its_objects_are_open():
@@ -141,8 +143,8 @@ def test_base_is_locked_and_its_objects_are_open():
 )
 def test_a_wrong_get_config_is_refused(tmp_path, text, variant, message):
   (tmp_path / 'mine.py').write_text(text)
-  with pytest.raises(base.ConfigError, match=message):
-    base.read(base.load(str(tmp_path / 'mine.py')), variant)
+  with pytest.raises(errors.ConfigError, match=message):
+    loading.read(loading.load(str(tmp_path / 'mine.py')), variant)
 
 
 @pytest.mark.parametrize(
@@ -153,20 +155,20 @@ def test_a_wrong_get_config_is_refused(tmp_path, text, variant, message):
   ],
 )
 def test_overrides_are_checked(values, message):
-  with pytest.raises(base.ConfigError, match=message):
-    base.override(base.get_base(), values)
+  with pytest.raises(errors.ConfigError, match=message):
+    loading.override(base.get_base(), values)
 
 
 def test_overrides_set_fields_of_any_type():
   config = base.get_base()
   schedule = {'algorithm.learning_rate': base.decaying(config, 0.1)}
-  base.override(config, schedule)
+  loading.override(config, schedule)
   values = {'steps': 3, 'split.name': 'dirichlet', 'cluster.name': 'uniform'}
-  base.override(config, values)
+  loading.override(config, values)
   assert (config.steps, config.split.name) == (3, 'dirichlet')
   assert config.cluster.name == 'uniform'  # there was none
   assert config.algorithm.learning_rate.decay_steps == 3
-  base.override(config, {'algorithm.learning_rate.decay_steps': 7})
+  loading.override(config, {'algorithm.learning_rate.decay_steps': 7})
   assert config.steps == 3
-  base.override(config, {'algorithm.learning_rate': 0.5})
+  loading.override(config, {'algorithm.learning_rate': 0.5})
   assert config.algorithm.learning_rate == 0.5

@@ -7,9 +7,10 @@ import shutil
 import jax
 import numpy as np
 
-from configs import base
-from experiments import meta_compare, meta_train, metrics, rounds
-from experiments.data import synthetic
+from experiments import meta_compare, meta_train, rounds
+from jax_dsgd.trainer.config import loading
+from jax_dsgd.trainer.data import synthetic
+from jax_dsgd.trainer.results import metrics
 
 CONFIG = str(pathlib.Path(__file__).parents[2] / 'configs' / 'lopt_a.py')
 
@@ -22,7 +23,7 @@ def broken_if_odd(seed):
 
 
 def test_continues_and_drops_what_is_not_finite(tmp_path):
-  config = base.load(CONFIG).get_config('smoke')
+  config = loading.load(CONFIG).get_config('smoke')
   name = f'{broken_if_odd.__module__}:{broken_if_odd.__name__}'
   config.tasks.quadratics.dataset = {'name': name}
   summary = meta_train.run(config, str(tmp_path))
@@ -78,7 +79,7 @@ def test_comparison_tries_every_setting():
 
 def test_images_and_text_are_tasks_too():
   """Their meta-step is traced, not run."""
-  settings = base.load(CONFIG).get_config('images_and_text').to_dict()
+  settings = loading.load(CONFIG).get_config('images_and_text').to_dict()
   for task in ('clothes', 'convolutions'):
     settings['tasks'][task]['dataset'] = {'name': 'digits'}
   made = meta_train.program(settings)

@@ -7,6 +7,7 @@ inside a folder are named once, in its `__init__`.
 """
 
 import ast
+import configparser
 import graphlib
 import importlib
 import inspect
@@ -19,10 +20,13 @@ import jax_dsgd
 from tests.project.releases import interface
 
 ROOT = pathlib.Path(jax_dsgd.__file__).parent
-FILES = sorted(ROOT.rglob('*.py'))
+TRAINER = ROOT / 'trainer'
+TRAINER_FILES = sorted(TRAINER.rglob('*.py'))
+FILES = sorted(set(ROOT.rglob('*.py')) - set(TRAINER_FILES))
 # From the bottom up; a file imports its own folder and lower layers.
 LAYERS = {
   'checks': 0,
+  'compat': 0,
   'leaves': 0,
   'topologies': 1,
   'clusters': 1,
@@ -45,37 +49,20 @@ LAYERS = {
   'algorithms': 9,
   'plots': 9,
 }
-# The layers of experiments/, which is above the library. `configs.base` is
-# below all of them.
+# The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {
-  'command': 0,
-  'metrics': 0,
-  'data': 0,
-  'models': 1,
-  'traces': 1,
-  'report': 1,
-  'task': 2,
-  'timeline': 2,
-  'evaluation': 3,
-  'names': 4,
-  'fields': 5,
-  'build': 6,
-  'rounds': 5,
-  'loop': 7,
-  'replay': 7,
-  'servers': 7,
-  'clients': 8,
-  'launch': 8,
-  'plan': 8,
-  'train': 8,
-  'meta_train': 8,
-  'meta_compare': 8,
-  'sweep': 9,
-  'benchmarks': 9,
-}
+  'jax_dsgd.trainer': [
+    'extras', 'config', 'data', 'models', 'tasks', 'aot', 'results', 'assembly', 'engines',
+    'training', 'sweeps', 'cli', '__main__',
+  ],
+  'experiments': [
+    'rounds', 'meta_train', 'meta_compare', 'benchmarks',
+    'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
+  ],
+}  # fmt: skip
 # What the top `__init__` does not show: helpers, and the parts that transforms
 # are built of.
-INTERNAL = {'checks', 'leaves', 'collectives', 'costs', 'exchange'}
+INTERNAL = {'checks', 'leaves', 'collectives', 'compat', 'costs', 'exchange'}
 PLAIN = {'checks', 'topologies', 'clusters', 'codes'}  # without jax
 COLLECTIVES = {
   'all_gather',
@@ -166,7 +153,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
 
 
 def test_the_library_does_not_import_the_application():
-  for file in FILES:
+  for file in FILES + TRAINER_FILES:
     tops = {name.split('.')[0] for name in imports(file)}
     assert not tops & {'experiments', 'configs', 'tests'}, file
 
@@ -201,7 +188,7 @@ def test_collectives_is_seen_by_that_rule():
   assert {'psum', 'ppermute', 'all_gather', 'axis_index'} <= named & COLLECTIVES
 
 
-INITS = sorted(ROOT.rglob('__init__.py'))
+INITS = [file for file in FILES if file.name == '__init__.py']
 
 
 @pytest.mark.parametrize('file', INITS, ids=lambda f: str(f.relative_to(ROOT)))
@@ -287,33 +274,66 @@ def test_functions_are_short_and_take_few_arguments(file):
 # The application
 
 EXPERIMENTS = ROOT.parent / 'experiments'
-EXPERIMENT_FILES = sorted(EXPERIMENTS.rglob('*.py'))
-CONFIG_FILES = sorted((ROOT.parent / 'configs').glob('*.py'))
+EXPERIMENT_FILES = TRAINER_FILES + sorted(EXPERIMENTS.rglob('*.py'))
+CONFIG_FILES = sorted((ROOT.parent / 'configs').glob('[!_]*.py'))
 
 every_experiment_file = pytest.mark.parametrize(
   'file', EXPERIMENT_FILES, ids=lambda f: str(f.relative_to(ROOT.parent))
 )
 
 
-def test_every_unit_of_the_application_has_a_layer():
-  units = {unit(file, EXPERIMENTS) for file in EXPERIMENT_FILES} - {None}
-  assert units == APPLICATION.keys()
+@pytest.mark.parametrize('package', APPLICATION)
+def test_every_unit_of_the_application_has_a_layer(package):
+  root = ROOT.parent / package.replace('.', '/')
+  units = {unit(file, root) for file in root.rglob('*.py')} - {None}
+  assert units == set(APPLICATION[package])
+
+
+def test_setup_lists_every_package():
+  setup = configparser.ConfigParser()
+  setup.read(ROOT.parent / 'setup.cfg')
+  folders = {
+    file.parent.relative_to(ROOT.parent) for file in ROOT.rglob('*.py')
+  }
+  packages = {'.'.join(folder.parts) for folder in folders}
+  listed = set(setup['options']['packages'].split())
+  assert listed == packages | {'jax_dsgd.trainer.recipes'}
+
+
+def test_only_the_command_line_has_flags():
+  users = {
+    unit(file, TRAINER)
+    for file in TRAINER_FILES
+    if {'absl.flags', 'absl.app'} & set(imports(file))
+  }
+  assert users == {'cli'}
+
+
+def test_engines_do_not_index_the_data():
+  named = {
+    node.attr
+    for file in (TRAINER / 'engines').rglob('*.py')
+    for node in ast.walk(tree_of(file))
+    if isinstance(node, ast.Attribute)
+  }
+  assert 'stream' in named
+  assert not named & {'inputs', 'targets', 'test_inputs', 'indices'}
 
 
 @every_experiment_file
 def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
-  own = unit(file, EXPERIMENTS)
+  package = 'jax_dsgd.trainer' if file in TRAINER_FILES else 'experiments'
+  layers = [*APPLICATION[package], None]
+  own = unit(file, ROOT.parent / package.replace('.', '/'))
   for name in imports(file):
     parts = name.split('.')
-    if parts[0] == 'configs':
-      assert parts[1] == 'base', (
-        f'{file} imports {name}: a config is loaded by its path'
-      )
-    if parts[0] == 'experiments':
-      assert parts[1] == own or APPLICATION[parts[1]] < APPLICATION[own], (
+    assert parts[0] != 'configs', f'{file} must load {name} by its name'
+    if name.startswith(f'{package}.'):
+      other = name.removeprefix(f'{package}.').split('.')[0]
+      assert layers.index(other) <= layers.index(own), (
         f'{file}: {own} imports {name} of a layer that is not lower'
       )
-    if parts[0] == 'jax_dsgd':
+    elif parts[0] == 'jax_dsgd' and parts[1:]:
       assert parts[1] not in {'collectives', 'exchange'}, (
         f'{file} imports {name}'
       )
@@ -324,7 +344,7 @@ def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
 
 @pytest.mark.parametrize('file', CONFIG_FILES, ids=lambda f: f.name)
 def test_a_config_imports_only_the_base(file):
-  allowed = {'jax_dsgd.checks'} if file.stem == 'base' else {'configs.base'}
+  allowed = {'jax_dsgd.trainer.config.base'}
   others = {
     name
     for name in imports(file)
@@ -345,7 +365,10 @@ def test_experiment_files_keep_the_rules_of_length(file):
 def outside_functions(tree):
   """The nodes that run when a module is imported."""
   for node in ast.iter_child_nodes(tree):
-    if not isinstance(node, ast.FunctionDef):
+    for_types = (
+      isinstance(node, ast.If) and ast.unparse(node.test) == 'TYPE_CHECKING'
+    )
+    if not isinstance(node, ast.FunctionDef) and not for_types:
       yield node
       yield from outside_functions(node)
 
@@ -377,7 +400,7 @@ def module_graph():
 
 def test_no_import_cycle():
   graph = module_graph()
-  assert 'experiments.build' in graph['experiments.train']
+  assert 'jax_dsgd.trainer.training' in graph['jax_dsgd.trainer.sweeps']
   assert 'jax_dsgd.collectives' in graph['jax_dsgd.runtime._axis']
   graphlib.TopologicalSorter(graph).prepare()  # names the modules of a cycle
 

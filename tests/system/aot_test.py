@@ -15,7 +15,6 @@ import pytest
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from experiments.benchmarks import accelerators
-from experiments.launch import pods, schedule
 from jax_dsgd import (
   algorithms,
   clusters,
@@ -28,6 +27,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from jax_dsgd.trainer.aot import pods, schedule
 
 pytestmark = [
   pytest.mark.aot,

@@ -1,6 +1,6 @@
 """Local steps: workers train alone, and are synchronized once per round.
 
-`_local_schedule` says at which steps, and `_local_sync` how.
+`_base.schedule` says at which steps, and `sync` how.
 """
 
 from __future__ import annotations

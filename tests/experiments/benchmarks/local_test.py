@@ -1,19 +1,30 @@
-"""The benchmark of local steps runs; its times are not tested."""
+"""The benchmark of local steps compares equal computations, and leaves compilation out."""
 
-from experiments.benchmarks import local
+import optax
+import pytest
 
-
-def test_a_local_step_is_timed_beside_a_plain_one():
-  for problem in (local.one_pass(leaves=2, entries=100), local.text()):
-    assert min(local.compare(problem, rounds=1)) > 0
+from experiments.benchmarks import local, timing
 
 
-def test_a_round_is_timed_beside_a_loop_of_plain_steps():
-  problem = local.one_pass(leaves=2, entries=100)
-  assert min(local.compare(problem, rounds=1, period=3)) > 0
+@pytest.mark.parametrize(
+  ('is_text', 'period'), [(False, None), (False, 3), (True, None)]
+)
+def test_the_fastest_call_of_each_side_counts(is_text, period, clock):
+  problem = local.text() if is_text else local.one_pass(leaves=2, entries=100)
+  clock(timing, [1, 1, 4, 6, 2, 8])  # They take turns; the first calls compile.
+  assert local.compare(problem, rounds=2, period=period) == (2, 6, 3)
 
 
-def test_a_round_of_clients_is_timed():
-  found = local.federated_round(clients=3, steps=2, rounds=1)
-  assert found['seconds'] > 0
+def test_sides_that_compute_different_models_are_not_timed(monkeypatch):
+  monkeypatch.setattr(
+    local.transforms, 'local_steps', lambda *_: optax.sgd(0.5)
+  )
+  with pytest.raises(AssertionError):
+    local.compare(local.one_pass(leaves=2, entries=100), rounds=1)
+
+
+def test_the_fastest_round_of_clients_counts(clock):
+  clock(local, [1, 5, 3])
+  found = local.federated_round(clients=3, steps=2, rounds=2)
+  assert found['seconds'] == 3
   assert 0.01 < found['gib'] < 64

@@ -1,0 +1,1 @@
+"""Internal: keeps the programs and stored files of earlier releases working."""

@@ -1,0 +1,1 @@
+"""Compiles ahead of time for described accelerators, and reads the programs."""

@@ -1,0 +1,290 @@
+"""Builds the objects of a run from its config, and checks them before anything is written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import ml_collections
+import numpy as np
+import optax
+
+from jax_dsgd import clusters, runtime, servers, simulation, transforms
+from jax_dsgd.trainer.assembly import fields, names
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.data import batches, feeds, streams
+from jax_dsgd.trainer.tasks import evaluation, traces
+from jax_dsgd.trainer.tasks.task import Task, supervised_task
+
+Devices = Sequence[Any]
+
+
+class Experiment(NamedTuple):
+  """The objects of a run.
+
+  Attributes:
+    config: every field, as plain Python values.
+    workers: the runtime.
+    task: the loss and its data.
+    feed: which examples each worker sees at each step.
+    tx: the algorithm; for a parameter server, the optimizer of its workers.
+    evaluation: which model is evaluated on the test set.
+    round: the rounds that are compiled as one program each; None for single
+      steps.
+    server: the algorithm, if it is a parameter server.
+    trace: the schedule of events on a simulated cluster; None without a
+      cluster.
+  """
+
+  config: dict[str, Any]
+  workers: runtime.Workers
+  task: Task
+  feed: feeds.Feed
+  tx: optax.GradientTransformationExtraArgs
+  evaluation: evaluation.Evaluation
+  round: fields.Round | None = None
+  server: servers.ParameterServer | None = None
+  trace: traces.Trace | None = None
+
+  @property
+  def stream(self) -> streams.Stream:
+    """The batches of the run."""
+    return streams.from_feed(self.task.data, self.feed)
+
+  @property
+  def shapes(self) -> Any:
+    """The shapes of the parameters of one model."""
+    return jax.eval_shape(self.task.init, jax.random.key(0))
+
+  @property
+  def specs(self) -> Any:
+    """How each worker shards its model; None if it does not."""
+    return _specs(self.config, self.workers, self.task)
+
+  @property
+  def entries(self) -> int:
+    """The number of parameters of one model."""
+    return sum(leaf.size for leaf in jax.tree.leaves(self.shapes))
+
+
+def _specs(
+  settings: Mapping[str, Any], workers: runtime.Workers, task: Task
+) -> Any:
+  """See `Experiment.specs`."""
+  if settings['shards'] == 1:
+    return None
+  assert workers.mesh is not None
+  shapes = jax.eval_shape(task.init, jax.random.key(0))
+  return runtime.fsdp_specs(shapes, workers.mesh, 'model')
+
+
+def experiment(
+  config: ml_collections.ConfigDict, *, devices: Devices | None = None
+) -> Experiment:
+  """Builds the objects that a config names.
+
+  Args:
+    config: a config with the fields of `config.schema`.
+    devices: those of the workers; None for the devices of this program.
+
+  Raises:
+    errors.ConfigError: the first error of the config, in one line that begins
+      with its field.
+
+  >>> built = experiment(base.get_base())
+  >>> built.workers.count, built.task.data.name, built.feed.indices(0).shape
+  (8, 'digits', (1, 8, 32))
+  """
+  settings = config.to_dict()
+  fields.check(settings)
+  count = settings['workers']
+  with errors.config_errors('config.runtime'):
+    workers = _workers(settings, devices or jax.devices())
+  with errors.config_errors('config.batch_size'):
+    worker_batch = batches.worker_batch(settings['batch_size'], count)
+
+  task, parts = task_and_parts(settings, clients=settings['clients'])
+  context = {
+    'seed': settings['seed'],
+    'dataset': task.data,
+    'parts': parts,
+    'batch_size': worker_batch,
+    'workers': count,
+    'axis_name': workers.axis_name,
+    'n': count,
+    # The weights of the workers; a feed that samples clients gives weights
+    # itself.
+    'examples': [part.size for part in parts] if len(parts) == count else None,
+  }
+
+  def construct(field):
+    return names.construct(
+      field, settings[field], field=f'config.{field}', context=context
+    )
+
+  tx = construct('algorithm')
+  server = None
+  if isinstance(tx, servers.ParameterServer):
+    fields.check_server(settings)
+    require_no_batch_stats(task, settings['algorithm']['name'])
+    server = tx
+    tx = server.inner
+  tx = _wrapped(tx, settings, workers, task)
+
+  built = Experiment(
+    config=settings,
+    workers=workers,
+    task=task,
+    feed=construct('feed'),
+    tx=optax.with_extra_args_support(tx),
+    evaluation=construct('evaluation'),
+    round=fields.whole_rounds(settings),
+    server=server,
+  )
+  if settings['cluster'] is None:
+    return built
+
+  # On a cluster, the trace decides who takes part, and on how many examples.
+  trace = _simulate(
+    built, construct('cluster'), construct('policy'), batch=worker_batch
+  )
+  context['batch_size'] = int(trace.examples.max())
+  feed = construct('feed')
+  if isinstance(trace, simulation.RoundTrace):
+    with errors.config_errors('config.feed'):
+      feed = traces.follow(feed, trace, local_steps=settings['local_steps'])
+  return built._replace(trace=trace, feed=feed)
+
+
+def _workers(settings: Mapping[str, Any], devices: Devices) -> runtime.Workers:
+  """Returns the workers of a run."""
+  count = settings['workers']
+  if settings['runtime'] == 'emulate':
+    return runtime.emulate(count)
+  if settings['runtime'] == 'emulate_on_mesh':
+    mesh = runtime.make_mesh(devices=devices, all=len(devices))
+    return runtime.emulate(count, mesh=mesh)
+  axes = {'workers': count}
+  if settings['shards'] > 1:
+    axes['model'] = settings['shards']
+  return runtime.on_mesh(runtime.make_mesh(devices=devices, **axes), 'workers')
+
+
+def _wrapped(
+  tx: optax.GradientTransformation,
+  settings: Mapping[str, Any],
+  workers: runtime.Workers,
+  task: Task,
+) -> optax.GradientTransformation:
+  """Returns the algorithm with what other fields of the config put around it."""
+  if settings['per_shard']:
+    with errors.config_errors('config.per_shard'):
+      tx = workers.per_shard(tx, _specs(settings, workers, task))
+  if settings['skip_nonfinite']:
+    tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
+  return tx
+
+
+def task_and_parts(
+  settings: Mapping[str, Any], *, clients: int
+) -> tuple[Task, list[np.ndarray]]:
+  """Builds the task of a config, and splits its training set over clients.
+
+  Args:
+    settings: a config with `seed`, `dataset`, `model` and `split`.
+    clients: the number of parts.
+
+  Returns:
+    The task, and the examples of each client.
+
+  Raises:
+    errors.ConfigError: the first error of these fields.
+  """
+  context: dict[str, Any] = {'seed': settings['seed'], 'workers': clients}
+
+  def construct(field):
+    return names.construct(
+      field, settings[field], field=f'config.{field}', context=context
+    )
+
+  context['dataset'] = construct('dataset')
+  parts = construct('split')
+  task = supervised_task(
+    construct('model'),
+    context['dataset'],
+    label_smoothing=settings.get('label_smoothing', 0.0),
+  )
+  return task, parts
+
+
+def _simulate(
+  built: Experiment,
+  cluster: clusters.Cluster,
+  policy: simulation.Policy,
+  *,
+  batch: int,
+) -> traces.Trace:
+  """Simulates the run on a cluster, with the messages of its algorithm."""
+  if cluster.size != built.workers.count:
+    raise errors.ConfigError(
+      f'config.cluster must have config.workers={built.workers.count} workers, '
+      f'got {cluster!r} with {cluster.size}'
+    )
+  steps = built.config['steps']
+  seed = built.config['seed']
+  local_steps = built.config['local_steps']
+  policy = policy.with_steps(local_steps)
+
+  # Events of a parameter server: the trace ends with the last push of the run.
+  if built.server is not None:
+    with errors.config_errors('config.policy'):
+      return traces.of_pushes(
+        cluster,
+        policy,
+        built.server,
+        params=built.shapes,
+        pushes=steps,
+        batch=batch,
+        seed=seed,
+      )
+
+  # Rounds of any other algorithm.
+  rounds = -(-steps // local_steps)
+  with errors.config_errors('config.algorithm'):
+    message_bytes = simulation.message_bytes(
+      built.tx,
+      built.shapes,
+      built.workers,
+      rounds=rounds,
+      local_steps=local_steps,
+    )
+  with errors.config_errors('config.policy'):
+    trace = simulation.simulate_rounds(
+      cluster,
+      policy,
+      rounds=rounds,
+      message_bytes=message_bytes,
+      batch=batch,
+      seed=seed,
+    )
+  largest_tier = trace.tier.max(initial=0)
+  if largest_tier > built.task.tiers:
+    raise errors.ConfigError(
+      f'config.model must have tier {largest_tier}, which config.policy gives to a client, got '
+      f'{built.config["model"]["name"]} with {built.task.tiers} tiers'
+    )
+  return trace
+
+
+def require_no_batch_stats(task: Task, server: str) -> None:
+  """Refuses a model with batch statistics, which a parameter server does not keep.
+
+  Raises:
+    errors.ConfigError: the model has some.
+  """
+  if jax.eval_shape(task.init_stats):
+    raise errors.ConfigError(
+      f'config.model must have no batch normalization with the parameter server {server}: use '
+      'layer normalization, or another algorithm'
+    )

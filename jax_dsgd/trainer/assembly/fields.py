@@ -1,0 +1,93 @@
+"""Checks a config without building it: its fields, how they combine, and its names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.config import errors, schema
+
+
+class Round(NamedTuple):
+  """A round of an algorithm's local steps, see `runtime.one_round`."""
+
+  period: int
+  delay: int
+
+
+def check(settings: Mapping[str, Any]) -> None:
+  """Checks the fields, the plain values, and the names of objects and of their arguments.
+
+  It builds nothing, so that a sweep can check all runs before the first one.
+
+  Raises:
+    errors.ConfigError: the first error, in one line that names the field.
+  """
+  schema.check(settings, schema.FIELDS)
+  if settings['shards'] > 1 and settings['runtime'] != 'mesh':
+    raise errors.ConfigError(
+      f"config.runtime must be 'mesh' with config.shards={settings['shards']}, "
+      f'got {settings["runtime"]!r}'
+    )
+  if (settings['cluster'] is None) != (settings['policy'] is None):
+    missing = 'cluster' if settings['cluster'] is None else 'policy'
+    other = 'policy' if missing == 'cluster' else 'cluster'
+    raise errors.ConfigError(
+      f'config.{missing} must be set if config.{other} is, got None'
+    )
+
+  # The objects.
+  for name, field in schema.FIELDS.items():
+    if field.type is schema.OBJECT and settings[name] is not None:
+      names.check(name, settings[name], field=f'config.{name}')
+  whole_rounds(settings)
+
+
+def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
+  """Returns the rounds that are compiled as one program each; None for single steps.
+
+  Raises:
+    errors.ConfigError: an algorithm without such rounds, or a field that would cut
+      one.
+  """
+  if not settings['whole_rounds']:
+    return None
+  name = settings['algorithm']['name']
+  arguments = names.arguments(
+    'algorithm', settings['algorithm'], field='config.algorithm'
+  )
+  period = arguments.get('period')
+  if not isinstance(period, int) or arguments.keys() & {'phases', 'fragments'}:
+    raise errors.ConfigError(
+      'config.whole_rounds must be False unless all leaves are synchronized every `period` steps, '
+      f'got True with {name}'
+    )
+  if settings['skip_nonfinite']:
+    raise errors.ConfigError(
+      'config.skip_nonfinite must be False with config.whole_rounds, got True'
+    )
+  for field in ('steps', 'log_every', 'eval_every', 'checkpoint_every'):
+    if settings[field] % period:
+      raise errors.ConfigError(
+        f'config.{field} must be a multiple of config.algorithm.period={period} with '
+        f'config.whole_rounds, got {settings[field]}'
+      )
+  return Round(period=period, delay=arguments.get('delay', 0))
+
+
+def check_server(settings: Mapping[str, Any]) -> None:
+  """Refuses fields that a replayed parameter server cannot follow."""
+  with_server = f'with the parameter server {settings["algorithm"]["name"]}'
+  if settings['cluster'] is None:
+    raise errors.ConfigError(
+      f'config.cluster must be a cluster {with_server}, got None'
+    )
+  if settings['runtime'] != 'emulate':
+    raise errors.ConfigError(
+      f"config.runtime must be 'emulate' {with_server}, got {settings['runtime']!r}"
+    )
+  if settings['skip_nonfinite']:
+    raise errors.ConfigError(
+      f'config.skip_nonfinite must be False {with_server}, got True'
+    )

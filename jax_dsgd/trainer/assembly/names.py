@@ -1,0 +1,270 @@
+"""Builds the objects that a config names.
+
+A name is a public function of a namespace, or `'package.module:function'` of
+the user's own. Nothing is registered: a new function of the library can be used
+at once.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from types import ModuleType
+from typing import Any, get_origin
+
+import numpy as np
+import optax
+
+from jax_dsgd import (
+  algorithms,
+  checks,
+  clusters,
+  compressors,
+  memories,
+  servers,
+  simulation,
+  topologies,
+  transforms,
+)
+from jax_dsgd.compat import modules
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data import (
+  blocks,
+  datasets,
+  feeds,
+  readers,
+  splits,
+  synthetic,
+)
+from jax_dsgd.trainer.tasks import evaluation
+
+Function = Callable[..., Any]
+
+_TRANSFORM = optax.GradientTransformationExtraArgs
+# Kind of object -> the modules that hold its functions, each with the return
+# type that marks them.
+_NAMESPACES: dict[str, dict[ModuleType, Any]] = {
+  'dataset': {
+    datasets: datasets.Dataset,
+    readers: datasets.Dataset,
+    synthetic: datasets.Dataset,
+  },
+  'split': {splits: list[np.ndarray]},
+  'feed': {feeds: feeds.Feed},
+  'model': {models: models.Model},
+  'algorithm': {algorithms: _TRANSFORM, servers: servers.ParameterServer},
+  'server': {servers: servers.ParameterServer},
+  'topology': {topologies: topologies.Topology},
+  'compressor': {compressors: compressors.Compressor},
+  'memory': {memories: memories.Memory},
+  'learning_rate': {optax: optax.Schedule},
+  'period': {optax: optax.Schedule},
+  'inner': {optax: _TRANSFORM},
+  'outer': {optax: _TRANSFORM},
+  'mean': {transforms: _TRANSFORM},
+  'prox': {transforms: transforms.Prox},
+  'cluster': {clusters: clusters.Cluster},
+  'law': {clusters: clusters.Law},
+  'policy': {simulation: simulation.Policy},
+  'block': {blocks: blocks.Block},
+  'evaluation': {evaluation: evaluation.Evaluation},
+}
+# Arguments whose name is not that of their kind
+_KINDS = {'server': 'memory', 'pairs': 'topology', 'rest': 'inner'}
+# Arguments that the run determines, and a config does not.
+_OF_THE_RUN = ('axis_name', 'dataset', 'workers', 'parts', 'batch_size')
+
+
+def construct(
+  kind: str, spec: Any, *, field: str, context: Mapping[str, Any]
+) -> Any:
+  """Calls the function that a nested dict of a config names.
+
+  Args:
+    kind: the kind of object, e.g. 'topology'.
+    spec: `{'name': ..., argument: value, ...}`. Values of this form are
+      constructed first.
+    field: the dotted place of `spec` in the config, for messages.
+    context: values for parameters of the function that the config does not set.
+
+  Raises:
+    errors.ConfigError: an unknown name or argument, a missing argument, or a
+      value that the function refuses.
+
+  >>> construct('topology', {'name': 'ring'}, field='config.x', context={'n': 4}).size
+  4
+  >>> construct('topology', {'name': 'jax_dsgd.topologies:ring'}, field='x', context={'n': 4}).size
+  4
+  """
+  function, given = _read(kind, spec, field)
+  parameters = inspect.signature(function).parameters
+
+  # Arguments of the config take precedence over those of the context.
+  arguments = {
+    key: value for key, value in context.items() if key in parameters
+  }
+  for key, value in given.items():
+    if _is_object(key, value):
+      value = construct(
+        _KINDS.get(key, key), value, field=f'{field}.{key}', context=context
+      )
+    arguments[key] = value
+  for key, parameter in parameters.items():
+    required = parameter.default is parameter.empty and parameter.kind in (
+      parameter.POSITIONAL_OR_KEYWORD,
+      parameter.KEYWORD_ONLY,
+    )
+    if required and key not in arguments:
+      raise errors.ConfigError(
+        f'{field} must set the argument {key!r} of {spec["name"]}'
+      )
+
+  if _is_own(spec['name']):
+    # Errors keep their traceback, which shows the place in the user's file.
+    built = function(**arguments)
+    _require_type(kind, built, spec['name'], field)
+  else:
+    with errors.config_errors(field):
+      built = function(**arguments)
+  if isinstance(built, topologies.Topology) and built.size != context['n']:
+    raise errors.ConfigError(
+      f'{field} must have config.workers={context["n"]} nodes, got {built!r} with {built.size}'
+    )
+  return built
+
+
+def check(kind: str, spec: Any, *, field: str) -> None:
+  """Checks the names in a nested dict and their arguments, without calling a function.
+
+  Raises:
+    errors.ConfigError: an unknown name or argument.
+  """
+  _, given = _read(kind, spec, field)
+  for key, value in given.items():
+    if _is_object(key, value):
+      check(_KINDS.get(key, key), value, field=f'{field}.{key}')
+
+
+def arguments(kind: str, spec: Any, *, field: str) -> dict[str, Any]:
+  """Returns the arguments that a nested dict sets, and the defaults of the others.
+
+  Raises:
+    errors.ConfigError: an unknown name or argument.
+
+  >>> arguments('compressor', {'name': 'scaled_blocks', 'bits': 4}, field='config.x')
+  {'bits': 4, 'block': 256, 'stochastic': False}
+  """
+  function, given = _read(kind, spec, field)
+  defaults = {
+    key: parameter.default
+    for key, parameter in inspect.signature(function).parameters.items()
+    if parameter.default is not parameter.empty
+  }
+  return defaults | given
+
+
+@functools.cache
+def candidates(kind: str) -> dict[str, Function]:
+  """Returns the public functions that construct a kind of object, by name.
+
+  >>> sorted(candidates('memory'))
+  ['momentum_correction', 'momentum_residual', 'none', 'reference', 'residual']
+  """
+  return {
+    name: value
+    for module, return_type in _NAMESPACES[kind].items()
+    for name in _public_names(module)
+    if inspect.isfunction(value := getattr(module, name))
+    and _return_type(value) == return_type
+  }
+
+
+def _public_names(module: ModuleType) -> Sequence[str]:
+  # A package holds only what it exports, and the `__all__` of optax omits some.
+  if hasattr(module, '__path__'):
+    return [name for name in dir(module) if not name.startswith('_')]
+  return module.__all__
+
+
+def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
+  """Returns the function that a nested dict names, and the arguments that it sets."""
+  with errors.config_errors():
+    schema.check_object(field, spec)
+  name = spec['name']
+  function = _find(kind, name, f'{field}.name')
+  given = {key: value for key, value in spec.items() if key != 'name'}
+  parameters = inspect.signature(function).parameters.values()
+  if any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
+    return function, given
+  accepted = [x.name for x in parameters if x.name not in _OF_THE_RUN]
+  for key in given:
+    if not accepted:
+      raise errors.ConfigError(f'{field}.{key}: {name} has no arguments')
+    with errors.config_errors(f'{field}.{key}'):
+      checks.choice(f'an argument of {name}', key, accepted)
+  return function, given
+
+
+def _find(kind: str, name: Any, field: str) -> Function:
+  """Returns the function of a name: of a namespace, or the user's own."""
+  if _is_own(name):
+    try:
+      return _import(name)
+    except (ImportError, AttributeError, ValueError) as error:
+      raise errors.ConfigError(
+        f"{field} must be 'package.module:function', got {name!r}: {error}"
+      ) from error
+  functions = candidates(kind)
+  with errors.config_errors():
+    checks.choice(field, name, sorted(functions))
+  return functions[name]
+
+
+def _import(name: str) -> Function:
+  """Imports `'module:function'`. A stored config may have a path of an earlier release."""
+  module, _, attribute = name.partition(':')
+  try:
+    return getattr(importlib.import_module(module), attribute)
+  except ModuleNotFoundError as error:
+    is_absent = f'{module}.'.startswith(f'{error.name}.')
+    if not is_absent or modules.current_name(name) == name:
+      raise
+    return _import(modules.current_name(name))
+
+
+def _is_own(name: Any) -> bool:
+  """Tells whether a name is that of a function of the user's."""
+  return isinstance(name, str) and ':' in name
+
+
+def _is_object(key: str, value: Any) -> bool:
+  """Tells whether an argument is an object to construct: of a known kind, or the user's own."""
+  if _KINDS.get(key, key) in _NAMESPACES:
+    return isinstance(value, Mapping | str)
+  return isinstance(value, Mapping) and _is_own(value.get('name'))
+
+
+def _require_type(kind: str, built: Any, name: str, field: str) -> None:
+  """Refuses what a function of the user's returned, if it is no object of this kind."""
+  if kind not in _NAMESPACES:
+    return
+  types = list(_NAMESPACES[kind].values())
+  if _TRANSFORM in types:
+    types.append(optax.GradientTransformation)
+  if not isinstance(built, tuple(get_origin(x) or x for x in types)):
+    raise errors.ConfigError(
+      f'{field}: {name} must return a {types[0].__name__}, '
+      f'got {type(built).__name__}'
+    )
+
+
+def _return_type(function: Function) -> Any:
+  """Returns the return annotation of a function, evaluated if it is a string."""
+  function = inspect.unwrap(function)
+  annotation = inspect.get_annotations(function).get('return')
+  if isinstance(annotation, str):
+    return eval(annotation, function.__globals__)
+  return annotation

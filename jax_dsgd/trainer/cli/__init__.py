@@ -1,0 +1,1 @@
+"""The command `jax-dsgd`. Only this package defines flags."""

@@ -1,0 +1,107 @@
+"""Compiles the training steps of a config for TPU pods and GPUs that are not there.
+
+`jax-dsgd aot --topology=v5e:4x4 --slices=4
+--config=billion:pod` shows what one device needs and does in a step:
+memory, work, messages, and how much is computed while these are on their way. It
+needs libtpu (`pip install '.[aot]'`), runs on any machine, and computes nothing.
+
+`--topology=h100:8 --slices=4` stands for four hosts with eight GPUs each. It
+needs JAX's CUDA plugin (`pip install '.[cuda]'`), and shows memory and messages.
+"""
+
+from __future__ import annotations
+
+import collections
+from typing import Any
+
+import jax
+from absl import flags
+
+from jax_dsgd import ledger
+from jax_dsgd.trainer.aot import pods, schedule, traffic, work
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.engines import spmd
+from jax_dsgd.trainer.results import metrics
+
+flags.DEFINE_string(
+  'topology',
+  'v5e:4x4',
+  'The chips of a slice, such as v5e:16x16 or v6e:4x4, or the GPUs of a host: h100:8.',
+)
+flags.DEFINE_integer(
+  'slices', 1, 'How many slices or hosts there are.', lower_bound=1
+)
+
+
+def describe(traced: jax.stages.Traced, devices: int) -> str:
+  """Compiles a program, and returns what one device needs, does and sends, as text.
+
+  Messages in a loop count as often as it runs.
+
+  Args:
+    traced: the program.
+    devices: the number of its devices.
+  """
+  compiled = traced.lower().compile()
+  text = compiled.as_text() or ''
+  program = schedule.read(text)
+  memory: Any = compiled.memory_analysis()
+  held = (
+    memory.argument_size_in_bytes
+    + memory.output_size_in_bytes
+    - memory.alias_size_in_bytes
+  )
+  flops = work.flops(traced.jaxpr.jaxpr) // devices
+  lines = [
+    'On one device:',
+    f'  memory            {metrics.quantity(held)}B held, '
+    f'{metrics.quantity(memory.temp_size_in_bytes)}B temporary',
+    f'  matrix products   {metrics.quantity(flops)}FLOP',
+  ]
+  inside = 'between GPUs'
+  # Only the compiler for TPUs says where arrays are, and how long work takes.
+  if program.cycles:
+    inside = 'inside the slice'
+    nbytes = metrics.quantity(traffic.total(program))
+    lines.append(f'  memory traffic    {nbytes}B')
+  groups = collections.defaultdict(list)
+  for collective in ledger.collectives(text):
+    dtypes = {operand.partition('[')[0] for operand in collective.operands}
+    key = (collective.between_slices, collective.kind, ' '.join(sorted(dtypes)))
+    groups[key].append(collective)
+  for (between_slices, kind, dtypes), members in sorted(groups.items()):
+    place = 'between slices' if between_slices else inside
+    runs = [program.runs[member.computation] for member in members]
+    nbytes = sum(
+      n * member.nbytes for n, member in zip(runs, members, strict=True)
+    )
+    line = (
+      f'  {place:16}  {kind:18} {sum(runs):5} x {dtypes:9} '
+      f'{metrics.quantity(nbytes)}B'
+    )
+    if program.cycles:
+      share = program.share_during({member.name for member in members})
+      line = f'{line:66} during {share:.0%} of the computation'
+    lines.append(line)
+  return '\n'.join(lines)
+
+
+def main(choice: command.Choice) -> None:
+  """Compiles the steps of a config and prints what they cost."""
+  chips = pods.devices(flags.FLAGS.topology, flags.FLAGS.slices)
+  config = choice.config()
+  with errors.config_errors('config.runtime'):
+    experiment = build.experiment(config, devices=chips)
+  if experiment.workers.sharding is None:
+    raise errors.ConfigError(
+      "config.runtime must be 'mesh' or 'emulate_on_mesh' to use the chips of "
+      f'--topology, got {config.runtime!r}'
+    )
+  print(describe(spmd.trace(experiment), devices=len(chips)))
+
+
+def execute() -> None:
+  """Parses the command line, and runs `main`."""
+  command.run(main, needs_workdir=False)

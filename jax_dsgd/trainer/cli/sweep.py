@@ -1,0 +1,75 @@
+"""Runs every setting of a config's `sweep(add)`, and compares them.
+
+  jax-dsgd sweep --config=digits --workdir=runs/digits --seeds=5
+
+It makes one folder per setting (`00_variant=allreduce`, ...) with one folder per
+seed (`seed=0`, ...), a table of means and standard deviations, and a figure.
+The same command again does the runs that are missing, also with more seeds.
+`--dry_run` and `--index` are for job arrays.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import jax
+from absl import flags, logging
+
+from jax_dsgd.trainer import sweeps, training
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.results import report
+
+flags.DEFINE_integer(
+  'seeds',
+  1,
+  'How many seeds each setting runs with, from config.seed on.',
+  lower_bound=1,
+)
+flags.DEFINE_integer(
+  'index', None, 'Do only this run, counted from 0.', lower_bound=0
+)
+flags.DEFINE_bool(
+  'dry_run', False, 'Print the commands of the runs, and run nothing.'
+)
+
+
+def _cache_compilations(folder: str) -> None:
+  """Lets JAX keep compiled programs, which are the same for all seeds of a setting."""
+  settings: Any = jax.config  # type checkers do not know its attributes
+  if settings.jax_compilation_cache_dir is None:
+    settings.update('jax_compilation_cache_dir', folder)
+    settings.update('jax_persistent_cache_min_compile_time_secs', 0.1)
+
+
+def main(choice: command.Choice) -> None:
+  """Does all runs of a sweep or one of them, or prints their commands."""
+  path, variant, overrides = choice
+  workdir = flags.FLAGS.workdir
+  runs = sweeps.settings(path, overrides, variant, seeds=flags.FLAGS.seeds)
+  index = flags.FLAGS.index
+  if index is not None and index >= len(runs):
+    raise errors.ConfigError(
+      f'--index must be from 0 to {len(runs) - 1} for {path}, got {index}'
+    )
+  chosen = runs if index is None else [runs[index]]
+
+  if flags.FLAGS.dry_run:
+    for setting in chosen:
+      print(setting.command(path, workdir, command.train_words()))
+  elif index is None:
+    command.log_from(logging.WARNING)
+    _cache_compilations(os.path.join(workdir, 'compiled'))
+    sweeps.run(chosen, workdir)
+  else:
+    command.log_from(logging.INFO)
+    summary = training.run(
+      runs[index].config, os.path.join(workdir, runs[index].name)
+    )
+    print(report.sentence(summary))
+
+
+def execute() -> None:
+  """Parses the command line, and runs `main`."""
+  command.run(main)

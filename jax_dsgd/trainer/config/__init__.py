@@ -1,0 +1,1 @@
+"""The fields of a config, and how config files are written and loaded."""

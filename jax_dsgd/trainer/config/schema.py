@@ -1,0 +1,237 @@
+"""The fields of a config. Defaults, validation, resuming and the docs read these tables."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from jax_dsgd import checks
+from jax_dsgd.trainer.config import errors
+
+
+class Type(NamedTuple):
+  """The values of a field.
+
+  Attributes:
+    text: describes them in the docs.
+    check: `(where, value)`, raises `ValueError` for any other value.
+    per_worker: whether the field holds one such value for each worker.
+  """
+
+  text: str
+  check: Callable[[str, Any], object]
+  per_worker: bool = False
+
+
+class Field(NamedTuple):
+  """A field of a config.
+
+  Attributes:
+    type: its values.
+    default: its value unless set, also in workdirs that are older than the field.
+    meaning: what it does.
+    may_change: whether a run may resume with another value.
+  """
+
+  type: Type
+  default: Any
+  meaning: str
+  may_change: bool = False
+
+
+def _check_bool(where: str, value: Any) -> None:
+  checks.instance(where, value, bool, 'True or False')
+
+
+def check_object(where: str, value: Any) -> None:
+  """Raises `ValueError` unless the value is a dict with a name."""
+  if not isinstance(value, Mapping) or 'name' not in value:
+    raise ValueError(
+      f"{where} must be {{'name': ..., argument: value}}, got {value!r}"
+    )
+
+
+OBJECT = Type('object', check_object)
+_BOOL = Type('bool', _check_bool)
+_COUNT = Type('int >= 1', checks.integer)
+_NATURAL = Type('int >= 0', functools.partial(checks.integer, at_least=0))
+_FRACTION = Type(
+  'float in [0, 1)', functools.partial(checks.number, at_least=0, below=1)
+)
+_POSITIVE = Type('float > 0', functools.partial(checks.number, above=0))
+_DELAYS = Type(
+  'float >= 0', functools.partial(checks.number, at_least=0), per_worker=True
+)
+_RUNTIME = Type(
+  'str',
+  functools.partial(
+    checks.choice, choices=('emulate', 'mesh', 'emulate_on_mesh')
+  ),
+)
+
+FIELDS = {
+  'seed': Field(
+    _NATURAL,
+    0,
+    'Seeds the initial model, the split, the batches and the algorithm.',
+  ),
+  'workers': Field(_COUNT, 8, 'The number of workers.', may_change=True),
+  'clients': Field(
+    _COUNT,
+    8,
+    'The number of parts of the data. It follows `workers`; set it if the feed samples clients.',
+    may_change=True,
+  ),
+  'runtime': Field(
+    _RUNTIME,
+    'emulate',
+    '`emulate`: all workers on one device. `mesh`: one device per worker. '
+    '`emulate_on_mesh`: emulated workers, spread over all devices.',
+    may_change=True,
+  ),
+  'shards': Field(
+    _COUNT,
+    1,
+    "Devices per worker on a mesh. Each holds a shard of the worker's model.",
+    may_change=True,
+  ),
+  'per_shard': Field(
+    _BOOL,
+    False,
+    'Each device runs the algorithm on its own shard, as compressors need (`Workers.per_shard`).',
+  ),
+  'steps': Field(
+    _COUNT,
+    100,
+    'Training steps; for a parameter server, pushes.',
+    may_change=True,
+  ),
+  'batch_size': Field(_COUNT, 256, 'Examples per step, over all workers.'),
+  'label_smoothing': Field(
+    _FRACTION, 0.0, 'The label smoothing of the training loss.'
+  ),
+  'log_every': Field(
+    _COUNT,
+    10,
+    'Steps per line of `metrics.jsonl`, which has their mean loss.',
+    may_change=True,
+  ),
+  'eval_every': Field(
+    _COUNT,
+    50,
+    'Steps between evaluations on the test set. The last step is evaluated too.',
+    may_change=True,
+  ),
+  'checkpoint_every': Field(
+    _COUNT,
+    100,
+    'Steps between checkpoints. The last step is saved too.',
+    may_change=True,
+  ),
+  'whole_rounds': Field(
+    _BOOL,
+    False,
+    'Compiles each round of local steps as one program, so that communication can overlap with '
+    'training (`runtime.one_round`). `steps` and all intervals must be multiples of the period.',
+  ),
+  'skip_nonfinite': Field(
+    _BOOL, False, 'All workers skip a step in which any gradient is not finite.'
+  ),
+  'dataset': Field(OBJECT, {'name': 'digits'}, 'The training and test data.'),
+  'split': Field(
+    OBJECT, {'name': 'iid'}, 'How the data is partitioned over clients.'
+  ),
+  'feed': Field(
+    OBJECT,
+    {'name': 'own_parts'},
+    'Which examples each worker gets at each step.',
+  ),
+  'model': Field(OBJECT, {'name': 'mlp'}, 'The model.'),
+  'algorithm': Field(
+    OBJECT,
+    {'name': 'allreduce_sgd', 'learning_rate': 0.1},
+    'A method of `algorithms`, or with a cluster one of `servers`.',
+  ),
+  'evaluation': Field(
+    OBJECT,
+    {'name': 'trained_model'},
+    'Which model is evaluated on the test set.',
+  ),
+  'cluster': Field(OBJECT, None, 'The machines on which time is simulated.'),
+  'policy': Field(OBJECT, None, 'Who waits for whom on the cluster.'),
+  'local_steps': Field(
+    _COUNT,
+    1,
+    'Steps per round or push on the cluster, unless the policy decides.',
+  ),
+}
+
+# A parameter server on Ray shares some of these, and has `method` for `algorithm`.
+RAY_FIELDS = {
+  **{
+    name: FIELDS[name]
+    for name in ('seed', 'checkpoint_every', 'dataset', 'split')
+  },
+  'workers': FIELDS['workers']._replace(default=4),
+  'steps': FIELDS['steps']._replace(default=400),
+  'model': FIELDS['model']._replace(default={'name': 'mlp', 'hidden': (64,)}),
+  'method': Field(
+    OBJECT,
+    {'name': 'async_sgd', 'learning_rate': 0.1},
+    'A method of `servers`.',
+  ),
+  'batch_size': Field(_COUNT, 32, 'Examples per local step of one worker.'),
+  'local_steps': Field(
+    _COUNT._replace(per_worker=True), (1, 1, 1, 1), 'Steps between two pushes.'
+  ),
+  'delays': Field(
+    _DELAYS, (0.0, 0.005, 0.01, 0.02), 'Seconds of sleep per local step.'
+  ),
+  'patience': Field(
+    _POSITIVE,
+    120.0,
+    'The timeout in seconds after which a process counts as lost.',
+  ),
+  'restarts': Field(_NATURAL, 10, 'How often a worker may be restarted.'),
+}
+
+
+def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
+  """Returns the table that applies to a config."""
+  is_ray = 'method' in settings and 'algorithm' not in settings
+  return RAY_FIELDS if is_ray else FIELDS
+
+
+def defaults(table: Mapping[str, Field]) -> dict[str, Any]:
+  """Returns a copy of the default of each field."""
+  return {name: copy.deepcopy(field.default) for name, field in table.items()}
+
+
+def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:
+  """Checks that a config has exactly the fields of a table, with values of their types.
+
+  Raises:
+    errors.ConfigError: the first error, in one line that names the field.
+  """
+  with errors.config_errors():
+    for name in settings:
+      checks.choice('a field of config', name, sorted(table))
+    for name, field in table.items():
+      if name not in settings:
+        raise ValueError(f'config must have the field {name!r}')
+      value = settings[name]
+      if field.type.per_worker:
+        _check_each(f'config.{name}', value, field.type, settings['workers'])
+      elif value is not None or field.default is not None:
+        field.type.check(f'config.{name}', value)
+
+
+def _check_each(where: str, values: Any, kind: Type, workers: int) -> None:
+  if not hasattr(values, '__len__') or len(values) != workers:
+    raise ValueError(
+      f'{where} must have one number per worker, {workers}, got {values}'
+    )
+  for worker, value in enumerate(values):
+    kind.check(f'{where}[{worker}]', value)

@@ -1,0 +1,127 @@
+"""Streams: the one interface through which engines get training data.
+
+The batch of a worker is a pure function of the step. So a run resumes without
+any state of its input, and each process reads only for its own workers.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import transforms
+from jax_dsgd.trainer.data import datasets, feeds
+
+Batch = tuple[Any, ...]  # inputs and targets
+BatchAt = Callable[[jax.Array, jax.Array], Batch]
+
+
+class Steps(NamedTuple):
+  """The input of consecutive steps, each leaf [workers, steps, ...].
+
+  Attributes:
+    batch: inputs and targets.
+    examples: how many examples of each batch count, the first ones; None for all.
+    control: the extra argument `control` of the algorithm, or None.
+  """
+
+  batch: Batch
+  examples: np.ndarray | None
+  control: transforms.Control | None
+
+
+class Stream(NamedTuple):
+  """The batches of a run, for the host and for compiled programs.
+
+  Attributes:
+    read: `(step, steps, workers) -> Steps`, from `step` on, for the workers with
+      these indices.
+    on_device: `steps -> batch_at`. `batch_at(step, worker)` is the same batch as
+      that of `read`, for traced arguments and `step < steps`. It is for
+      asynchronous workers, each of which is at a step of its own.
+  """
+
+  read: Callable[[int, int, np.ndarray], Steps]
+  on_device: Callable[[int], BatchAt]
+
+
+def from_feed(dataset: datasets.Dataset, feed: feeds.Feed) -> Stream:
+  """Returns the stream of the examples that a feed selects.
+
+  >>> feed = feeds.own_parts([np.arange(8), np.arange(8, 16)], 4, workers=2)
+  >>> from_feed(datasets.digits(), feed).read(10, 3, np.array([1])).batch[1].shape
+  (1, 3, 4)
+  """
+
+  def read(step, steps, workers):
+    by_step = (
+      feed.indices(step, steps),
+      feed.examples(step, steps),
+      feed.control(step, steps),
+    )
+    indices, examples, control = jax.tree.map(
+      lambda x: np.swapaxes(x, 0, 1)[workers], by_step
+    )
+    batch = (dataset.inputs[indices], dataset.targets[indices])
+    return Steps(batch=batch, examples=examples, control=control)
+
+  def on_device(steps):
+    indices = jnp.asarray(feed.indices(0, steps))  # [steps, workers, batch]
+    return _gather(dataset, lambda step, worker: indices[step, worker])
+
+  return Stream(read=read, on_device=on_device)
+
+
+def with_replacement(
+  dataset: datasets.Dataset,
+  parts: Sequence[np.ndarray],
+  batch_size: int,
+  *,
+  seed: int,
+) -> Stream:
+  """Returns a stream in which each worker samples from its part with replacement."""
+  sizes = jnp.array([part.size for part in parts])
+  # [workers, examples]: shorter parts are padded, and padding is never drawn.
+  longest = max(part.size for part in parts)
+  padded = jnp.array([np.resize(part, longest) for part in parts])
+
+  @functools.partial(jnp.vectorize, signature='(),()->(batch)')
+  def indices_at(step, worker):
+    key = key_at(seed, step, worker)
+    return padded[
+      worker, jax.random.randint(key, (batch_size,), 0, sizes[worker])
+    ]
+
+  def indices(step, steps=1):
+    return np.asarray(indices_at(*np.mgrid[step : step + steps, : len(parts)]))
+
+  return Stream(
+    read=from_feed(dataset, feeds.Feed(indices)).read,
+    on_device=lambda steps: _gather(dataset, indices_at),
+  )
+
+
+def key_at(seed: int, step: jax.Array, worker: jax.Array) -> jax.Array:
+  """Returns the random key of one step of an asynchronous worker."""
+  return jax.random.fold_in(
+    jax.random.fold_in(jax.random.key(seed), worker), step
+  )
+
+
+def _gather(
+  dataset: datasets.Dataset, indices_at: Callable[..., jax.Array]
+) -> BatchAt:
+  """Puts the training set on the device, and returns the function that gathers batches."""
+  inputs = jnp.asarray(dataset.inputs)
+  targets = jnp.asarray(dataset.targets)
+
+  def batch_at(step, worker):
+    indices = indices_at(step, worker)
+    return inputs[indices], targets[indices]
+
+  return batch_at

@@ -1,0 +1,1 @@
+"""What executes a run: one SPMD program, a replayed trace, or Ray actors."""

@@ -1,0 +1,1 @@
+"""Parameter servers on real processes that never wait for each other. Needs Ray."""

@@ -1,0 +1,32 @@
+"""Says what to install when an optional dependency is missing."""
+
+from __future__ import annotations
+
+import importlib.util
+
+# The modules that each extra of setup.cfg adds to the library's dependencies
+_MODULES = {
+  'experiments': (
+    'flax',
+    'matplotlib',
+    'ml_collections',
+    'tensorboardX',
+    'tqdm',
+  ),
+  'async': ('ray',),
+  'aot': ('libtpu',),
+}
+
+
+class MissingExtraError(ModuleNotFoundError):
+  """A module of an extra is not installed."""
+
+
+def require(extra: str) -> None:
+  """Raises `MissingExtraError` unless all modules of an extra are installed."""
+  for module in _MODULES[extra]:
+    if importlib.util.find_spec(module) is None:
+      raise MissingExtraError(
+        f"{module} is not installed: pip install 'jax-dsgd[{extra}]'",
+        name=module,
+      )

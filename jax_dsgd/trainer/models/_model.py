@@ -1,0 +1,158 @@
+"""A model is two pure functions over a plain dict of arrays."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+
+from jax_dsgd import checks
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.data import datasets
+
+Array = jax.Array | np.ndarray
+
+
+class Model(NamedTuple):
+  """A model as pure functions.
+
+  The first two are enough for a model that has only parameters, and computes
+  the same in training and in evaluation.
+
+  Attributes:
+    init: key -> params, nested dicts with string keys and float32 leaves.
+    apply: (params, inputs [B, ...]) -> logits [B, outputs] or [B, T, outputs],
+      or values [B] if the data set has one output. If there are batch
+      statistics, they are its third argument.
+    train: (params, inputs, batch_stats, key) -> (outputs, batch_stats), used in
+      training; None for `apply`.
+    init_stats: () -> batch_stats, the running statistics before training; None
+      if the model has none.
+    split: (params, inputs, tier) -> (outputs, client_outputs), for a model that
+      a client and a server train together. The client has the first `tier`
+      modules, and a head of its own that makes `client_outputs` of what they
+      return. No gradient of `outputs` reaches the client's modules. In tier 0
+      the client has the whole model. None if the model cannot be split.
+    tiers: the largest tier of `split`.
+  """
+
+  init: Callable[[jax.Array], PyTree]
+  apply: Callable[..., jax.Array]
+  train: Callable[..., tuple[jax.Array, PyTree]] | None = None
+  init_stats: Callable[[], PyTree] | None = None
+  split: Callable[..., tuple[jax.Array, jax.Array]] | None = None
+  tiers: int = 0
+
+
+def from_module(
+  build: Callable[[nnx.Rngs], nnx.Module], *, outputs: int
+) -> Model:
+  """Returns the `Model` of a Flax NNX module, also with batch normalization and dropout.
+
+  In training, layers are in the mode of `module.train()`, with a new key for
+  each step and worker; in evaluation in that of `module.eval()`.
+
+  Args:
+    build: makes the module. Its sub-modules must be attributes, not lists: a
+      list puts integers into the paths of the parameters, and checkpoints need
+      strings.
+    outputs: the size of the last axis that the module returns. If it is 1, the
+      axis is removed.
+
+  Returns:
+    The model. Its functions work under `jit`, `grad`, `vmap` and `eval_shape`.
+    Inputs that are a tuple are the arguments of the module.
+
+  >>> model = from_module(lambda rngs: nnx.Linear(3, 2, rngs=rngs), outputs=2)
+  >>> params = model.init(jax.random.key(0))
+  >>> jax.tree.map(jax.numpy.shape, params), model.apply(params, jax.numpy.ones((5, 3))).shape
+  ({'bias': (2,), 'kernel': (3, 2)}, (5, 2))
+  """
+  # All that is neither a parameter nor a key counts as batch statistics.
+  kinds = (nnx.Param, nnx.RngState, ...)
+  graphdef, _, rng_state, stats = nnx.split(
+    nnx.eval_shape(lambda: build(nnx.Rngs(0))), *kinds
+  )
+
+  def init(key: jax.Array) -> PyTree:
+    _, params, _, _ = nnx.split(build(nnx.Rngs(key)), *kinds)
+    return nnx.to_pure_dict(params)
+
+  # Compiled, because the parameters are then left out.
+  @jax.jit
+  def init_stats() -> PyTree:
+    _, _, _, stats = nnx.split(build(nnx.Rngs(0)), *kinds)
+    return nnx.to_pure_dict(stats)
+
+  def module_of(params: PyTree, batch_stats: PyTree, key: jax.Array) -> Any:
+    states = (nnx.State(params), _keys(rng_state, key), nnx.State(batch_stats))
+    return nnx.merge(graphdef, *states, copy=True)
+
+  def call(module: Any, inputs: Any) -> jax.Array:
+    result = module(*inputs) if isinstance(inputs, tuple) else module(inputs)
+    return result[..., 0] if outputs == 1 else result
+
+  def apply(
+    params: PyTree, inputs: Array, batch_stats: PyTree | None = None
+  ) -> jax.Array:
+    module = module_of(params, batch_stats or {}, jax.random.key(0))
+    module.eval()
+    return call(module, inputs)
+
+  def train(
+    params: PyTree, inputs: Array, batch_stats: PyTree, key: jax.Array
+  ) -> tuple[jax.Array, PyTree]:
+    module = module_of(params, batch_stats, key)
+    module.train()
+    result = call(module, inputs)
+    _, _, _, stats = nnx.split(module, *kinds)
+    return result, nnx.to_pure_dict(stats)
+
+  return Model(
+    init,
+    apply,
+    train=train if rng_state or stats else None,
+    init_stats=init_stats if stats else None,
+  )
+
+
+def _keys(rng_state: Any, key: jax.Array) -> Any:
+  """Returns the state of a module's random streams, started anew from a key."""
+  leaves, structure = jax.tree.flatten(rng_state)
+  started = [
+    jax.random.split(jax.random.fold_in(key, i), x.shape)
+    if jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    else jnp.zeros(x.shape, x.dtype)
+    for i, x in enumerate(leaves)
+  ]
+  return jax.tree.unflatten(structure, started)
+
+
+def layer_sizes(where: str, values: Sequence[int]) -> tuple[int, ...]:
+  """Returns layer sizes as a tuple of ints, and refuses anything else.
+
+  >>> layer_sizes('mlp: hidden', [64, 0])
+  Traceback (most recent call last):
+  ValueError: mlp: hidden[1] must be an integer >= 1, got 0
+  """
+  if not isinstance(values, (tuple, list)):
+    raise ValueError(
+      f'{where} must be a tuple of integers >= 1, got {values!r}'
+    )
+  return tuple(
+    checks.integer(f'{where}[{i}]', value) for i, value in enumerate(values)
+  )
+
+
+def feature_count(model: str, dataset: datasets.Dataset) -> int:
+  """Returns the number of features per example of a data set; the model refuses tokens."""
+  if not np.issubdtype(dataset.inputs.dtype, np.floating):
+    raise ValueError(
+      f'{model} needs float features; data set {dataset.name!r} has {dataset.inputs.dtype} inputs'
+    )
+  return math.prod(dataset.inputs.shape[1:])

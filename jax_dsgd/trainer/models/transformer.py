@@ -1,0 +1,239 @@
+"""Decoder-only transformer language models: a small one, and one for billions of parameters."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+from jax.sharding import AxisType, PartitionSpec
+
+from jax_dsgd import checks
+from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.models import _model
+
+
+class _Block(nnx.Module):
+  """Causal attention and an MLP of four times the width, both pre-norm and residual."""
+
+  def __init__(
+    self,
+    width: int,
+    depth: int,
+    heads: int,
+    *,
+    dtype: jax.typing.DTypeLike,
+    rngs: nnx.Rngs,
+  ):
+    # Each block adds two terms: this scale keeps the variance of the residual
+    # stream independent of the depth.
+    scaled = nnx.initializers.variance_scaling(
+      1 / (2 * depth), 'fan_in', 'truncated_normal'
+    )
+    linear = functools.partial(
+      nnx.Linear, use_bias=False, dtype=dtype, rngs=rngs
+    )
+    self.heads = heads
+    self.norm_0 = nnx.RMSNorm(width, dtype=dtype, rngs=rngs)
+    self.query_key_value = linear(width, 3 * width)
+    self.attention_out = linear(width, width, kernel_init=scaled)
+    self.norm_1 = nnx.RMSNorm(width, dtype=dtype, rngs=rngs)
+    self.mlp_in = linear(width, 4 * width)
+    self.mlp_out = linear(4 * width, width, kernel_init=scaled)
+
+  def __call__(self, x: jax.Array) -> jax.Array:
+    batch, length, width = x.shape
+    projected = self.query_key_value(self.norm_0(x))
+    projected = projected.reshape(
+      batch, length, 3, self.heads, width // self.heads
+    )
+    query, key, value = (projected[:, :, i] for i in range(3))
+    attended = jax.nn.dot_product_attention(query, key, value, is_causal=True)
+    x = x + self.attention_out(attended.reshape(x.shape))
+    return x + self.mlp_out(jax.nn.gelu(self.mlp_in(self.norm_1(x))))
+
+
+class Transformer(nnx.Module):
+  """Blocks between an embedding and an output layer that is not tied to it."""
+
+  dtype = jnp.float32  # of activations; parameters are always float32
+
+  def __init__(
+    self,
+    vocabulary: int,
+    length: int,
+    width: int,
+    depth: int,
+    heads: int,
+    *,
+    rngs: nnx.Rngs,
+  ):
+    small = nnx.initializers.normal(0.02)
+    self.depth = depth
+    self.embed = nnx.Embed(vocabulary, width, embedding_init=small, rngs=rngs)
+    self.positions = nnx.Param(
+      small(rngs.params(), (length, width), jnp.float32)
+    )
+    self._make_blocks(
+      lambda rngs: _Block(width, depth, heads, dtype=self.dtype, rngs=rngs),
+      rngs,
+    )
+    self.norm = nnx.RMSNorm(width, rngs=rngs)
+    self.head = nnx.Linear(
+      width, vocabulary, use_bias=False, kernel_init=small, rngs=rngs
+    )
+
+  def __call__(self, tokens: jax.Array) -> jax.Array:
+    """Returns the logits of every next token."""
+    x = self.embed(tokens) + self.positions[None, : tokens.shape[1]]
+    x = self._run_blocks(x.astype(self.dtype))
+    return self.head(self.norm(x))
+
+  def _make_blocks(
+    self, make: Callable[[nnx.Rngs], _Block], rngs: nnx.Rngs
+  ) -> None:
+    for i in range(self.depth):
+      setattr(self, f'block_{i}', make(rngs))
+
+  def _run_blocks(self, x: jax.Array) -> jax.Array:
+    for i in range(self.depth):
+      x = getattr(self, f'block_{i}')(x)
+    return x
+
+
+class LargeTransformer(Transformer):
+  """One program for all blocks, whose parameters are stacked along a first axis."""
+
+  dtype = jnp.bfloat16
+
+  def _make_blocks(
+    self, make: Callable[[nnx.Rngs], _Block], rngs: nnx.Rngs
+  ) -> None:
+    self.blocks = nnx.split_rngs(splits=self.depth)(nnx.vmap(make))(rngs)
+
+  def _run_blocks(self, x: jax.Array) -> jax.Array:
+    # The backward pass computes the activations inside of a block again.
+    @nnx.scan(in_axes=(0, nnx.Carry), out_axes=nnx.Carry)
+    @nnx.remat
+    def run(block, x):
+      return block(_spread_batch(x))
+
+    return run(self.blocks, x)
+
+
+def _spread_batch(x: jax.Array) -> jax.Array:
+  """Keeps each example on one device, where a worker has several.
+
+  Otherwise XLA may cut activations along their width, as the parameters are,
+  and send more.
+  """
+  mesh = jax.sharding.get_abstract_mesh()
+  inner_axes = [
+    name
+    for name, kind in zip(mesh.axis_names, mesh.axis_types, strict=True)
+    if kind == AxisType.Auto
+  ]
+  devices = math.prod(mesh.shape[name] for name in inner_axes)
+  if devices == 1 or x.shape[0] % devices:
+    return x
+  return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(inner_axes)))
+
+
+def transformer(
+  dataset: datasets.Dataset, *, width: int = 64, depth: int = 2, heads: int = 4
+) -> _model.Model:
+  """Returns a decoder-only transformer: pre-norm (RMSNorm), learned positions, GELU, no biases.
+
+  The output layer is not tied to the embedding. It starts small, so that the
+  first loss is about log(symbols).
+
+  Args:
+    dataset: tokens [N, T] with one target each; they determine T and the number
+      of symbols.
+    width: the width of the residual stream.
+    depth: the number of blocks.
+    heads: the number of attention heads; must divide `width`.
+
+  Returns:
+    The model. It takes sequences of up to T tokens.
+
+  Raises:
+    ValueError: if the data set does not consist of tokens, or if `heads` does
+      not divide `width`.
+
+  >>> model = transformer(datasets.shakespeare(roles=1), width=16, depth=1)
+  >>> params = model.init(jax.random.key(0))
+  >>> jax.eval_shape(model.apply, params, jnp.zeros((2, 64), int)).shape
+  (2, 64, 79)
+  """
+  return language_model(
+    Transformer, dataset, width=width, depth=depth, heads=heads
+  )
+
+
+def large_transformer(
+  dataset: datasets.Dataset, *, width: int = 64, depth: int = 2, heads: int = 4
+) -> _model.Model:
+  """Returns the model of `transformer` for billions of parameters.
+
+  Layers are scanned, so that the time to compile does not depend on their
+  number, and rematerialized, so that the backward pass keeps one activation per
+  layer. Activations are bfloat16, and parameters float32.
+
+  Args:
+    dataset: as for `transformer`.
+    width: as for `transformer`.
+    depth: as for `transformer`.
+    heads: as for `transformer`.
+
+  Returns:
+    The model. Each parameter of the blocks has a first axis of size `depth`.
+
+  Raises:
+    ValueError: as `transformer` does.
+
+  >>> model = large_transformer(datasets.shakespeare(roles=1), width=16, depth=3)
+  >>> params = jax.eval_shape(model.init, jax.random.key(0))
+  >>> params['blocks']['mlp_in']['kernel'].shape
+  (3, 16, 64)
+  """
+  return language_model(
+    LargeTransformer, dataset, width=width, depth=depth, heads=heads
+  )
+
+
+def language_model(
+  module: Callable[..., nnx.Module],
+  dataset: datasets.Dataset,
+  *,
+  width: int,
+  depth: int,
+  heads: int,
+) -> _model.Model:
+  """Checks the arguments of a transformer, and returns its model."""
+  inputs = dataset.inputs
+  if (
+    not np.issubdtype(inputs.dtype, np.integer)
+    or not inputs.ndim == dataset.targets.ndim == 2
+  ):
+    raise ValueError(
+      f'transformer needs tokens [N, T] with one target each; data set {dataset.name!r} has inputs '
+      f'of shape {inputs.shape} and type {inputs.dtype}, targets of shape {dataset.targets.shape}'
+    )
+  width = checks.integer('transformer: width', width)
+  depth = checks.integer('transformer: depth', depth)
+  heads = checks.integer('transformer: heads', heads)
+  if width % heads:
+    raise ValueError(
+      f'transformer: heads must divide width {width}, got {heads}'
+    )
+  length = inputs.shape[1]
+  vocabulary = dataset.outputs
+  return _model.from_module(
+    lambda rngs: module(vocabulary, length, width, depth, heads, rngs=rngs),
+    outputs=vocabulary,
+  )

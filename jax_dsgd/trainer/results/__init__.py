@@ -1,0 +1,1 @@
+"""The files of a workdir, and tables and figures of them."""

@@ -1,0 +1,311 @@
+"""The files of a run: `config.json`, `metrics.jsonl`, TensorBoard events and `summary.json`.
+
+The same workdir continues a run. `metrics.jsonl` then has every step once:
+lines after the checkpoint from which the run continues are dropped. Its
+`seconds` include `compile_seconds`, those in which JAX compiled.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from absl import logging
+from jax.experimental import multihost_utils
+
+from jax_dsgd.compat import modules
+from jax_dsgd.trainer.config import errors, schema
+
+CONFIG = 'config.json'
+LINES = 'metrics.jsonl'
+SUMMARY = 'summary.json'
+_LOCK = 'lock'
+# What JAX reports after it lowered a function, and after XLA compiled it
+_COMPILE_EVENTS = (
+  '/jax/core/compile/jaxpr_to_mlir_module_duration',
+  '/jax/core/compile/backend_compile_duration',
+)
+
+
+@contextlib.contextmanager
+def locked(workdir: str) -> Iterator[None]:
+  """Creates a workdir, and keeps other runs out of it until the end of the block.
+
+  The operating system holds the lock, and releases it if the process dies.
+
+  Raises:
+    errors.ConfigError: another run writes to the workdir, or it is not a folder
+      that this one can write to.
+  """
+  with contextlib.ExitStack() as stack:
+    is_free = True
+    with errors.config_errors(f'--workdir={workdir}'):
+      os.makedirs(workdir, exist_ok=True)
+      if jax.process_index() == 0:
+        file = open(os.path.join(workdir, _LOCK), 'w', encoding='utf-8')
+        stack.enter_context(file)
+        try:
+          fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+          is_free = False
+    if jax.process_count() > 1:  # All end with the same line.
+      is_free = multihost_utils.broadcast_one_to_all(np.array(is_free))
+    if not is_free:
+      raise errors.ConfigError(
+        f'--workdir={workdir}: another run writes to this folder now; wait for it, or take another'
+      )
+    yield
+
+
+def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
+  """Returns the summary of a run that is finished, else None. Only reads.
+
+  Raises:
+    errors.ConfigError: the workdir holds a run of another config. To continue a
+      run, `steps` may differ, the workers and their runtime, and how often it
+      logs, evaluates and saves.
+  """
+  saved = _load(os.path.join(workdir, CONFIG))
+  if saved is None:
+    return None
+  table = schema.table_of(config)
+  # A field that is newer than the workdir had its default there.
+  defaults = {
+    name: table[name].default for name in table.keys() & config.keys()
+  }
+  old = _comparable(defaults | saved)
+  new = _comparable(config)
+  may_change = [name for name, field in table.items() if field.may_change]
+  summary = _load(os.path.join(workdir, SUMMARY))
+  others = sorted((old.keys() | new.keys()) - set(may_change))
+  if summary and summary['steps'] == config['steps']:
+    _require_same(workdir, old, new, [*may_change, *others])
+    return summary
+  _require_same(workdir, old, new, others)
+  return None
+
+
+def _comparable(config: Mapping[str, Any]) -> dict[str, Any]:
+  """Returns the dotted fields as JSON stores them, with today's paths of moved functions."""
+  return {
+    field: modules.current_name(value) if field.endswith('.name') else value
+    for field, value in _flatten(json.loads(json.dumps(config)))
+  }
+
+
+def _require_same(
+  workdir: str,
+  old: Mapping[str, Any],
+  new: Mapping[str, Any],
+  fields: Sequence[str],
+) -> None:
+  """Refuses a config that differs in these fields from the run in a workdir."""
+  for field in fields:
+    before = old.get(field, _UNSET)
+    after = new.get(field, _UNSET)
+    if before == after:
+      continue
+    reason = ''
+    steps = (old['steps'], new['steps'])
+    if field != 'steps' and (before, after) == steps:
+      # The user changed the steps, and a schedule follows them.
+      reason = f', since config.{field} follows it'
+      field = 'steps'
+    raise errors.ConfigError(
+      f'config.{field} must be {_describe(before)} as in the run that {workdir} '
+      f'holds{reason}, got {_describe(after)}; or take another --workdir'
+    )
+
+
+def read(workdir: str) -> list[dict[str, Any]]:
+  """Returns the lines of a run so far, without a last line that was cut off."""
+  lines = []
+  try:
+    with open(os.path.join(workdir, LINES), encoding='utf-8') as file:
+      for text in file:
+        lines.append(json.loads(text))
+  except (FileNotFoundError, json.JSONDecodeError):
+    pass
+  return lines
+
+
+def save(workdir: str, name: str, value: Any) -> None:
+  """Writes a JSON file completely or not at all, from the first process."""
+  if jax.process_index() != 0:
+    return
+  path = os.path.join(workdir, name)
+  with open(f'{path}.new', 'w', encoding='utf-8') as file:
+    json.dump(value, file, indent=2)
+    file.write('\n')
+  os.replace(f'{path}.new', path)
+
+
+class Writer:
+  """Writes lines and events, and shows the progress: a bar on a terminal, else log lines.
+
+  Args:
+    workdir: the folder of the run.
+    start: the step from which the run continues; later lines are dropped.
+    steps: the last step of the run.
+    title: describes the run; printed with the bytes per step once these are
+      known.
+  """
+
+  def __init__(self, workdir: str, *, start: int, steps: int, title: str):
+    lines = [line for line in read(workdir) if line['step'] <= start]
+    self._start = start
+    self._steps = steps
+    self._title = title
+
+    # The last line, and the time when the run began; a continued run adds its
+    # earlier seconds.
+    self._last_step = start
+    last = lines[-1] if lines else {}
+    self._earlier_seconds = last.get('seconds', 0.0)
+    self._compile_seconds = last.get('compile_seconds', 0.0)
+    self._last_bytes = last.get('bytes_on_link', 0.0)
+    self._start_time = time.monotonic()
+    self._earlier_compile_seconds = self._compile_seconds
+
+    self._file = None
+    self._events = None
+    self._bar = None
+    if jax.process_index() == 0:
+      self._open(workdir, lines)
+
+  def _open(self, workdir: str, lines: list[dict[str, Any]]) -> None:
+    import tensorboardX  # an extra of the experiments
+
+    path = os.path.join(workdir, LINES)
+    with open(f'{path}.new', 'w', encoding='utf-8') as file:
+      file.writelines(json.dumps(line) + '\n' for line in lines)
+    os.replace(f'{path}.new', path)
+    self._file = open(path, 'a', encoding='utf-8')
+    self._events = tensorboardX.SummaryWriter(
+      workdir, purge_step=self._start + 1
+    )
+    if sys.stderr.isatty():
+      import tqdm
+
+      self._bar = tqdm.tqdm(
+        initial=self._start, total=self._steps, unit='step', leave=False
+      )
+
+  def __enter__(self) -> Writer:
+    jax.monitoring.register_event_duration_secs_listener(self._add_compilation)
+    return self
+
+  def __exit__(self, *exception: object) -> None:
+    jax.monitoring.unregister_event_duration_listener(self._add_compilation)
+    for resource in (self._file, self._events, self._bar):
+      if resource is not None:
+        resource.close()
+
+  def _add_compilation(
+    self, event: str, duration_secs: float, **kwargs: Any
+  ) -> None:
+    if event in _COMPILE_EVENTS:
+      self._compile_seconds += duration_secs
+
+  def describe(self, text: str) -> None:
+    """Adds to the title what is known only once the run has begun."""
+    self._title = f'{self._title}, {text}'
+
+  def write(self, step: int, values: Mapping[str, float]) -> None:
+    """Writes one line. Numbers that are not finite become null, since JSON cannot express them."""
+    if self._file is None or self._events is None:
+      return
+    seconds = self._earlier_seconds + time.monotonic() - self._start_time
+    line = {
+      'step': step,
+      'seconds': seconds,
+      'compile_seconds': self._compile_seconds,
+      **values,
+    }
+    line = {
+      name: value if math.isfinite(value) else None
+      for name, value in line.items()
+    }
+    self._file.write(json.dumps(line) + '\n')
+    self._file.flush()
+    for name, value in values.items():
+      self._events.add_scalar(name, value, step)
+    self._show(step, values)
+
+  def _show(self, step: int, values: Mapping[str, float]) -> None:
+    if self._last_step == self._start:
+      rate = (values['bytes_on_link'] - self._last_bytes) / (step - self._start)
+      print(f'{self._title}, {quantity(rate)}B on a link per step', flush=True)
+    # Compilation says nothing about the speed.
+    seconds = time.monotonic() - self._start_time
+    seconds -= self._compile_seconds - self._earlier_compile_seconds
+    speed = (step - self._start) / max(seconds, 1e-9)
+    remaining = (self._steps - step) / speed
+
+    if self._bar is not None:
+      self._bar.set_postfix_str(f'loss {values["loss"]:.4g}', refresh=False)
+      self._bar.update(step - self._last_step)
+    else:
+      accuracy = (
+        f'  accuracy {values["accuracy"]:.4f}' if 'accuracy' in values else ''
+      )
+      logging.info(
+        'step %d/%d  loss %.4g%s  %sB on a link  %.3g steps/s  %.0f s left',
+        step,
+        self._steps,
+        values['loss'],
+        accuracy,
+        quantity(values['bytes_on_link']),
+        speed,
+        remaining,
+      )
+    self._last_step = step
+
+
+def quantity(value: float) -> str:
+  """Formats a number with its decimal prefix, to three digits.
+
+  >>> quantity(0), quantity(38440), quantity(1.5e9)
+  ('0 ', '38.4 k', '1.5 G')
+  """
+  power = min(int(math.log10(abs(value)) // 3), 4) if abs(value) >= 1 else 0
+  return f'{value / 1000**power:.3g} {["", "k", "M", "G", "T"][power]}'
+
+
+_UNSET = object()
+
+
+def _describe(value: Any) -> str:
+  return 'unset' if value is _UNSET else repr(value)
+
+
+def _load(path: str) -> Any:
+  try:
+    with open(path, encoding='utf-8') as file:
+      return json.load(file)
+  except (FileNotFoundError, NotADirectoryError):
+    return None
+  except json.JSONDecodeError as error:
+    raise errors.ConfigError(
+      f'{path} must be JSON: {error}; take another --workdir'
+    ) from error
+
+
+def _flatten(
+  tree: Mapping[str, Any], prefix: str = ''
+) -> Iterator[tuple[str, Any]]:
+  """Yields the dotted names of a nested dict with their values."""
+  for key, value in tree.items():
+    if isinstance(value, dict):
+      yield from _flatten(value, f'{prefix}{key}.')
+    else:
+      yield f'{prefix}{key}', value

@@ -1,0 +1,383 @@
+"""Figures and tables of runs, from the files in their workdirs."""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from matplotlib import ticker
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from jax_dsgd import plots
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.results import metrics
+
+# A sweep puts each seed of a setting into a folder of this name and the seed.
+SEED_FOLDER = 'seed='
+_MEASURES = {'accuracy': 'test accuracy', 'test_loss': 'test loss'}
+_ALONG = {
+  'step': 'steps',
+  'bytes_on_link': 'bytes',
+  'simulated_seconds': 'seconds',
+}
+
+
+class Run(NamedTuple):
+  """One setting, with the workdir of each of its seeds.
+
+  Attributes:
+    name: that of its folder without the number, or its path if not unique.
+    config: `config.json` of the first seed.
+    seeds: `metrics.jsonl` by seed.
+  """
+
+  name: str
+  config: dict[str, Any]
+  seeds: dict[int, list[dict[str, Any]]]
+
+  def column(
+    self, name: str, *, along: str = 'step'
+  ) -> tuple[np.ndarray, np.ndarray]:
+    """Returns one measure against another, from the lines that have it.
+
+    Returns:
+      x [points] of the first seed, and y [seeds, points]. Null becomes nan.
+    """
+    columns = []
+    for lines in self.seeds.values():
+      lines = [line for line in lines if name in line]
+      x = np.array([line[along] for line in lines], float)
+      columns.append((x, np.array([line[name] for line in lines], float)))
+    first = columns[0][0]
+    # Seeds may differ in x, such as simulated seconds.
+    rows = [
+      y if np.array_equal(x, first) else np.interp(first, x, y, right=np.nan)
+      for x, y in columns
+    ]
+    return first, np.stack(rows)
+
+  def last(self, name: str) -> np.ndarray:
+    """Returns a measure in the last line of each seed, [seeds]."""
+    return np.array([x[-1].get(name) for x in self.seeds.values()], float)
+
+  def reached(self, name: str, target: float) -> np.ndarray | None:
+    """Returns a column, [seeds], when each first reached a target; None if a seed never did."""
+    sign = 1 if self.measure == 'accuracy' else -1
+    found = []
+    for lines in self.seeds.values():
+      measured = [x for x in lines if x.get(self.measure) is not None]
+      good = [x for x in measured if sign * x[self.measure] >= sign * target]
+      if not good:
+        return None
+      found.append(good[0][name])
+    return np.array(found)
+
+  @property
+  def measure(self) -> str:
+    """The measure by which such runs are compared: 'accuracy' if they have it, else 'test_loss'."""
+    lines = next(iter(self.seeds.values()))
+    return 'accuracy' if 'accuracy' in lines[-1] else 'test_loss'
+
+
+def load(workdirs: Sequence[str]) -> list[Run]:
+  """Reads workdirs, and puts the seeds of one setting together.
+
+  Args:
+    workdirs: folders of runs, or of a sweep, whose finished seeds count.
+
+  Raises:
+    errors.ConfigError: a folder without a run, or without an evaluation yet.
+  """
+  runs: dict[str, Run] = {}
+  for workdir in workdirs:
+    pattern = f'{glob.escape(workdir)}/{SEED_FOLDER}*/{metrics.SUMMARY}'
+    finished = map(os.path.dirname, glob.glob(pattern))
+    seeds = sorted(finished, key=lambda x: (len(x), x))
+    for folder in seeds or [workdir]:
+      folder = os.path.normpath(folder)
+      config, lines = _read(folder)
+      if os.path.basename(folder).startswith(SEED_FOLDER):
+        folder = os.path.dirname(folder)
+      name = re.sub(r'^\d+_', '', os.path.basename(folder))
+      name = name.replace('variant=', '').replace(',', ', ')
+      run = runs.setdefault(folder, Run(name=name, config=config, seeds={}))
+      run.seeds[config['seed']] = lines
+
+  # Settings of several sweeps may have the same name.
+  names = [run.name for run in runs.values()]
+  for folder, run in runs.items():
+    if names.count(run.name) > 1:
+      shared = os.path.commonpath(map(os.path.abspath, runs))
+      runs[folder] = run._replace(name=os.path.relpath(folder, shared))
+  return list(runs.values())
+
+
+def _read(workdir: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+  """Returns the config of a run, and its lines up to the last evaluation."""
+  lines = metrics.read(workdir)
+  while lines and 'test_loss' not in lines[-1]:
+    lines.pop()
+  path = os.path.join(workdir, metrics.CONFIG)
+  if not lines or not os.path.isfile(path):
+    raise errors.ConfigError(f'{workdir} must hold a run with an evaluation')
+  with open(path, encoding='utf-8') as file:
+    return json.load(file), lines
+
+
+def describe_workers(config: Mapping[str, Any]) -> str:
+  """Describes the workers of a config.
+
+  >>> describe_workers({'workers': 8, 'runtime': 'emulate'})
+  '8 emulated workers'
+  """
+  if config['runtime'] == 'mesh':
+    return f'{config["workers"]} workers on a mesh'
+  return f'{config["workers"]} emulated workers'
+
+
+def figure(run: Run) -> Figure:
+  """Returns the report of one run.
+
+  It shows the training loss against steps and bytes, the measure of the
+  averaged and of the worst model, and the consensus distance.
+  """
+  canvas = Figure(figsize=(10, 7.2), layout='constrained', dpi=120)
+  (loss_by_step, loss_by_bytes), (test, consensus) = canvas.subplots(2, 2)
+  config = run.config
+  canvas.suptitle(
+    f'{config["algorithm"]["name"]} on {config["dataset"]["name"]}, '
+    f'{describe_workers(config)}, {config["split"]["name"]} split',
+    fontsize=13,
+  )
+  for axes, along in ((loss_by_step, 'step'), (loss_by_bytes, 'bytes_on_link')):
+    losses = {'mean of the workers': run.column('loss', along=along)}
+    draw(axes, losses, along=along, label='training loss')
+  models = {
+    'averaged model': run.column(run.measure),
+    'worst local model': run.column(f'{run.measure}_worst'),
+  }
+  draw(test, models, along='step', label=_MEASURES[run.measure])
+  test.legend(frameon=False)
+  distance = {'distance': run.column('consensus_distance')}
+  label = 'distance of the models from their mean'
+  draw(consensus, distance, along='step', label=label)
+  return canvas
+
+
+def draw(
+  axes: Axes,
+  columns: Mapping[str, tuple[np.ndarray, np.ndarray]],
+  *,
+  along: str,
+  label: str,
+) -> None:
+  """Draws one line per name, with a band over seeds. Losses have a log scale.
+
+  Args:
+    axes: where to draw.
+    columns: by name, what `Run.column` returns.
+    along: the measure on the x axis.
+    label: the text beside the y axis.
+  """
+  values = np.concatenate([y.ravel() for _, y in columns.values()])
+  highest = np.nanmax(values, initial=0)
+  log = highest > 0 and 'accuracy' not in label
+  if log and np.nanmin(values) <= 0:
+    # Zero, up to rounding, has no place on a log scale: draw it below the rest.
+    floor = values[values > 1e-6 * highest].min() / 2
+    columns = {
+      name: (x, np.maximum(y, floor)) for name, (x, y) in columns.items()
+    }
+  plots.curves(
+    axes, columns, along=_ALONG[along], measure=label, log=log, labels=False
+  )
+  if along == 'bytes_on_link':
+    axes.set_xlabel('sent on a link')
+    low, high = axes.get_xlim()
+    if high < 5 * low:  # Without a power of 10, the labels would overlap.
+      axes.xaxis.set_major_locator(ticker.MaxNLocator(4))
+
+
+def save_figure(workdir: str) -> None:
+  """Writes `report.png` into a workdir, from the first process."""
+  if jax.process_index() == 0:
+    (run,) = load([workdir])
+    figure(run).savefig(os.path.join(workdir, 'report.png'))
+
+
+def compare(workdirs: Sequence[str], output: str) -> None:
+  """Draws runs on one problem into one figure, one line per setting.
+
+  It shows the averaged model against steps and against bytes, and the worst
+  local model, which lags behind in gossip, against steps. Instead of an
+  accuracy it shows the error, on a log scale, where good models differ.
+
+  Args:
+    workdirs: runs that have the same measure.
+    output: the file; matplotlib takes the format from its ending.
+  """
+  runs = _load_comparable(workdirs)
+  measure = runs[0].measure
+  canvas = Figure(figsize=(15, 5.4), layout='constrained', dpi=100)
+  averaged, worst, by_bytes = canvas.subplots(1, 3, sharey=True)
+  for axes, title, along, name in (
+    (averaged, 'averaged model', 'step', measure),
+    (worst, 'worst local model', 'step', f'{measure}_worst'),
+    (by_bytes, 'averaged model', 'bytes_on_link', measure),
+  ):
+    columns = {run.name: run.column(name, along=along) for run in runs}
+    label = _MEASURES[measure]
+    if measure == 'accuracy':
+      label = 'test error (%)'
+      columns = {name: (x, 100 - 100 * y) for name, (x, y) in columns.items()}
+    draw(axes, columns, along=along, label=label)
+    axes.set_title(title)
+    axes.label_outer()
+
+  datasets = sorted({run.config['dataset']['name'] for run in runs})
+  workers = sorted({describe_workers(run.config) for run in runs})
+  title = f'{", ".join(datasets)}: {" or ".join(workers)}'
+  add_legend(canvas, averaged, runs, title=title)
+  canvas.savefig(output)
+
+
+def add_legend(
+  canvas: Figure, axes: Axes, runs: Sequence[Run], *, title: str
+) -> None:
+  """Adds the title, and one legend for all axes."""
+  seeds = max(len(run.seeds) for run in runs)
+  if seeds > 1:
+    title += f'; mean and range of {seeds} seeds'
+  canvas.suptitle(title, fontsize=13)
+  handles, labels = axes.get_legend_handles_labels()
+  canvas.legend(handles, labels, loc='outside right center', frameon=False)
+
+
+def table(workdirs: Sequence[str], target: float | None = None) -> str:
+  """Returns a table with one row per setting: its last measures, and the bytes on a worker's link.
+
+  With several seeds it shows the mean ± the standard deviation: rows whose
+  difference is smaller cannot be ranked. `seconds` are without compilation;
+  `compile s` is that of the seed with the longest, as others may find their
+  programs compiled.
+
+  Args:
+    workdirs: runs that have the same measure. `fewer` compares their bytes to
+      those of the first.
+    target: adds when each run first reached it.
+  """
+  runs = _load_comparable(workdirs)
+  measure = runs[0].measure
+  lines = next(iter(runs[0].seeds.values()))
+  pattern = rf'{measure}_part\d+|normalized_entropy'
+  others = [name for name in lines[-1] if re.fullmatch(pattern, name)]
+  first_bytes = runs[0].last('bytes_on_link').mean()
+
+  rows = []
+  for run in runs:
+    on_link = run.last('bytes_on_link').mean()
+    compilation = run.last('compile_seconds')
+    row = {
+      'run': run.name,
+      _MEASURES[measure]: spread(measure, run.last(measure)),
+      'worst local': spread(measure, run.last(f'{measure}_worst')),
+      'MB on a link': f'{on_link / 1e6:.3f}',
+      'fewer': f'{first_bytes / on_link:.1f} x' if on_link else '-',
+      'steps': f'{run.last("step")[0]:.0f}',
+      'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
+      'compile s': f'{compilation.max():.1f}',
+      'seeds': str(len(run.seeds)),
+    }
+    # Columns that only some runs have.
+    for name in others:
+      row[name.removeprefix(f'{measure}_')] = spread(name, run.last(name))
+    if target is not None:
+      steps = run.reached('step', target)
+      sent = run.reached('bytes_on_link', target)
+      row[f'steps to {target:g}'] = '-' if steps is None else spread('', steps)
+      row['MB'] = '-' if sent is None else f'{sent.mean() / 1e6:.3f}'
+      if 'simulated_seconds' in lines[-1]:
+        seconds = run.reached('simulated_seconds', target)
+        row['sim. s'] = '-' if seconds is None else spread('', seconds)
+    rows.append(row)
+  return align(rows)
+
+
+def spread(measure: str, values: np.ndarray) -> str:
+  """Returns the mean of several seeds ± their standard deviation; in percent for an accuracy.
+
+  >>> spread('accuracy', np.array([0.95, 0.97])), spread('test_loss', np.array([0.25]))
+  ('96 ± 1 %', '0.25')
+  """
+  if not np.isfinite(values).all():
+    return 'not finite'
+  if measure.startswith('accuracy'):
+    return f'{plots.plus_minus(100 * values)} %'
+  return plots.plus_minus(values)
+
+
+def align(rows: Sequence[Mapping[str, str]]) -> str:
+  """Returns rows as a table: names on the left, numbers on the right.
+
+  >>> print(align([{'run': 'a', 'steps': '10'}, {'run': 'long', 'steps': '5'}]))
+  run   steps
+  -----------
+  a        10
+  long      5
+  """
+  titles = list(rows[0])
+  widths = [
+    max(len(title), *(len(row[title]) for row in rows)) for title in titles
+  ]
+
+  def line(cells: Sequence[str]) -> str:
+    padded = [x.rjust(width) for x, width in zip(cells, widths, strict=True)]
+    padded[0] = cells[0].ljust(widths[0])
+    return '  '.join(padded)
+
+  head = line(titles)
+  body = [line(list(row.values())) for row in rows]
+  return '\n'.join([head, '-' * len(head), *body])
+
+
+def sentence(summary: Mapping[str, Any]) -> str:
+  """Returns a summary in one line.
+
+  >>> summary = {'test_loss': 0.25, 'bytes_on_link': 2.5e6, 'steps': 10, 'seconds': 3.5}
+  >>> sentence(summary | {'compile_seconds': 2.0})
+  'test loss 0.25, 2.5 MB on a link, 10 steps in 1.5 s, after 2.0 s of compilation'
+  """
+  loss = np.array([summary['test_loss']], float)
+  measures = f'test loss {spread("test_loss", loss)}'
+  if 'accuracy' in summary:
+    measures = f'accuracy {summary["accuracy"]:.2%}'
+  if 'accuracy_worst' in summary:
+    measures += f', worst {summary["accuracy_worst"]:.2%}'
+  if 'restarts' in summary:  # A run on Ray
+    return (
+      f'{summary["steps"]} pushes in {summary["seconds"]:.1f} s, '
+      f'mean staleness {summary["staleness"]:.2f}, {measures}, {summary["restarts"]} restarts'
+    )
+  sent = f'{metrics.quantity(summary["bytes_on_link"])}B on a link'
+  compilation = summary['compile_seconds']
+  seconds = summary['seconds'] - compilation
+  return (
+    f'{measures}, {sent}, {summary["steps"]} steps in {seconds:.1f} s, '
+    f'after {compilation:.1f} s of compilation'
+  )
+
+
+def _load_comparable(workdirs: Sequence[str]) -> list[Run]:
+  runs = load(workdirs)
+  if len({run.measure for run in runs}) > 1:
+    raise errors.ConfigError(
+      'runs with an accuracy and runs without one cannot be compared'
+    )
+  return runs

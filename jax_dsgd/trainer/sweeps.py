@@ -1,0 +1,164 @@
+"""Runs every setting of a config's `sweep(add)`, and compares them."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import ml_collections
+
+from jax_dsgd.trainer import training
+from jax_dsgd.trainer.assembly import build, fields
+from jax_dsgd.trainer.config import errors, loading
+from jax_dsgd.trainer.results import metrics, report, timeline
+
+# Longer names of folders are cut; file systems take up to 255 bytes.
+_LONGEST_NAME = 80
+
+
+class Setting(NamedTuple):
+  """One run of a sweep.
+
+  Attributes:
+    name: the name of its folder, `SETTING/seed=SEED`.
+    variant: the variant of the config; None for the default.
+    overrides: values of fields, by their dotted names.
+    config: the config with these values.
+  """
+
+  name: str
+  variant: str | None
+  overrides: dict[str, Any]
+  config: ml_collections.ConfigDict
+
+  def command(
+    self, path: str, workdir: str, train: Sequence[str] = ('jax-dsgd', 'train')
+  ) -> str:
+    """Returns the command that does only this run."""
+    words = [*train, *loading.as_flags(path, self.variant, self.overrides)]
+    words.append(f'--workdir={os.path.join(workdir, self.name)}')
+    return shlex.join(words)
+
+
+def settings(
+  path: str,
+  common: Mapping[str, Any] | None = None,
+  default_variant: str | None = None,
+  *,
+  seeds: int = 1,
+) -> list[Setting]:
+  """Returns the runs that the `sweep(add)` of a config file adds, in order.
+
+  All settings run with their first seed, then all with their second, ...
+
+  Args:
+    path: the config file. In it, `add(variant='topk', **{'split.name': 'iid'})`
+      adds a run; both parts may be left out.
+    common: overrides for every run.
+    default_variant: the variant of runs that name none.
+    seeds: how many seeds each setting runs with: `config.seed` and those after
+      it.
+
+  Raises:
+    errors.ConfigError: a file without `sweep`, an unknown variant or field in it,
+      or a default variant that no run uses.
+  """
+  module = loading.load(path)
+  if not hasattr(module, 'sweep'):
+    raise errors.ConfigError(
+      f'--config={path}: the file must define sweep(add)'
+    )
+  runs: list[Setting] = []
+  named: list[str | None] = []
+
+  def add(variant: str | None = None, **overrides: Any) -> None:
+    named.append(variant)
+    variant = variant or default_variant
+    config = loading.read(module, variant)
+    parts = [f'variant={variant}'] if variant else []
+    parts += [f'{name}={value}' for name, value in overrides.items()]
+    name = _folder(f'{len(runs):02d}_{",".join(parts) or "default"}')
+    overrides = {**(common or {}), **overrides}
+    loading.override(config, overrides)
+    fields.check(config.to_dict())
+    runs.append(
+      Setting(name=name, variant=variant, overrides=overrides, config=config)
+    )
+
+  module.sweep(add)
+  if default_variant and all(named):
+    raise errors.ConfigError(
+      f'--config={path}: must have no variant, as every run of its sweep names one, '
+      f'got {default_variant!r}'
+    )
+  return [_with_seed(run, k) for k in range(seeds) for run in runs]
+
+
+def _folder(name: str) -> str:
+  """Returns the name of a setting's folder; the end of a long one becomes a hash."""
+  name = name.replace(os.sep, '-')
+  if len(name) <= _LONGEST_NAME:
+    return name
+  return f'{name[:_LONGEST_NAME]}..{zlib.crc32(name.encode()):08x}'
+
+
+def _with_seed(run: Setting, number: int) -> Setting:
+  """Returns the run with the seed that comes `number` after that of its config."""
+  seed = run.config.to_dict()['seed'] + number
+  config = run.config.copy_and_resolve_references()
+  config.seed = seed
+  name = os.path.join(run.name, f'{report.SEED_FOLDER}{seed}')
+  overrides = run.overrides | ({'seed': seed} if number else {})
+  return run._replace(name=name, config=config, overrides=overrides)
+
+
+def run(runs: Sequence[Setting], workdir: str) -> None:
+  """Does the runs one after the other, then writes `table.txt` and `compare.png`.
+
+  A run that diverges is reported, and left out of both.
+
+  Raises:
+    errors.ConfigError: a wrong value in any setting; then nothing is run. Or no
+      run reached its last step.
+  """
+  _check(runs, workdir)
+  finished = []
+  for i, setting in enumerate(runs):
+    print(f'[{i + 1}/{len(runs)}] {setting.name}', flush=True)
+    folder = os.path.join(workdir, setting.name)
+    try:
+      summary = training.run(setting.config, folder)
+    except FloatingPointError as error:
+      print(f'stopped: {error}', flush=True)
+      continue
+    print(report.sentence(summary), flush=True)
+    finished.append(folder)
+  if not finished:
+    raise errors.ConfigError(
+      f'none of the {len(runs)} runs reached its last step'
+    )
+
+  # Runs on a cluster are compared by simulated time.
+  module = report if runs[0].config.cluster is None else timeline
+  table = module.table(finished)
+  figure = os.path.join(workdir, 'compare.png')
+  module.compare(finished, figure)
+  with open(os.path.join(workdir, 'table.txt'), 'w', encoding='utf-8') as file:
+    file.write(table + '\n')
+  print(f'\n{table}\n\n{figure}')
+
+
+def _check(runs: Sequence[Setting], workdir: str) -> None:
+  """Checks the workdir of every run, and builds each setting with its first seed."""
+  checked = set()
+  for run in runs:
+    folder = os.path.join(workdir, run.name)
+    if metrics.finished(folder, run.config.to_dict()) is not None:
+      continue
+    setting = os.path.dirname(run.name)
+    if setting not in checked:
+      build.experiment(run.config)
+    checked.add(setting)

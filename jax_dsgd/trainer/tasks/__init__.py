@@ -1,0 +1,1 @@
+"""What a run minimizes, how it is evaluated, and its schedule on a cluster."""

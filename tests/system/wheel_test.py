@@ -1,0 +1,146 @@
+"""The wheel trains in an empty folder, in an environment that cannot see this checkout."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import sysconfig
+import time
+import venv
+import zipfile
+
+import numpy as np
+import pytest
+
+from colabs import build
+from jax_dsgd.trainer.results import metrics
+
+pytestmark = pytest.mark.slow
+
+MODEL = """
+from flax import nnx
+from jax_dsgd.trainer import models
+
+def network():
+  return models.from_module(lambda rngs: nnx.Linear(2, 2, rngs=rngs), outputs=2)
+"""
+CONFIG = """
+from jax_dsgd.trainer.config import base
+
+def get_config():
+  config = base.get_base()
+  config.update(workers=2, runtime='mesh', batch_size=16)
+  config.dataset = {'name': 'arrays', 'path': 'table.csv'}
+  config.model = {'name': 'my_model:network'}
+  return config
+"""
+PROGRAM = """
+import importlib.util, pathlib
+from absl import flags
+for name in 'config', 'workdir', 'seeds', 'output':
+  flags.DEFINE_string(name, None, 'Mine.')
+from jax_dsgd import trainer
+from jax_dsgd.trainer import sweeps
+import configs
+
+assert configs.MINE and not importlib.util.find_spec('experiments')
+# It reads a shipped YAML file, and names a function by its path in 838597a.
+own = {'algorithm.own.name': 'experiments.models:heads_of_clients'}
+summary = trainer.run(trainer.load_config('dtfl:smoke', own), pathlib.Path('run'))
+assert not [x for x in flags.FLAGS.flags_by_module_dict() if 'jax_dsgd' in x]
+print('step', summary['step'])
+"""
+
+
+@pytest.fixture(scope='module')
+def wheel(tmp_path_factory):
+  return build.install_library(tmp_path_factory.mktemp('wheel'))
+
+
+@pytest.fixture(scope='module')
+def scripts(wheel, tmp_path_factory):
+  """The `bin` of a new environment. It borrows our dependencies, but not our .pth files."""
+  folder = tmp_path_factory.mktemp('environment')
+  venv.create(folder, symlinks=True)
+  pip = [sys.executable, '-m', 'pip', '--python', folder / 'bin' / 'python']
+  subprocess.run(
+    [*pip, 'install', '-q', '--no-deps', wheel], check=True, cwd=folder
+  )
+  (packages,) = folder.glob('lib/*/site-packages')
+  (packages / 'dependencies.pth').write_text(sysconfig.get_path('purelib'))
+  return folder / 'bin'
+
+
+@pytest.fixture(autouse=True)
+def _empty_folder(scripts, tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  monkeypatch.delenv('PYTHONPATH', raising=False)
+  monkeypatch.setenv('PATH', str(scripts), prepend=os.pathsep)
+
+
+def start(*words):
+  return subprocess.Popen(
+    words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+  )
+
+
+def output(process):
+  text = process.communicate(timeout=200)[0]
+  assert process.returncode == 0, text
+  return text
+
+
+def interrupt_and_resume(command, number):
+  """Sends a signal to a long run, resumes it for 50 steps, and returns its summary."""
+  words = [*command.split(), '--workdir=run']
+  process = start(*words, '--config.steps=1000000')
+  while not metrics.read('run'):
+    assert process.poll() is None, output(process)
+    time.sleep(0.1)
+  process.send_signal(number)
+  step = int(re.search(r'stopped at step (\d+)', output(process))[1])
+  before = metrics.read('run')
+
+  output(start(*words, f'--config.steps={step + 50}'))
+  assert metrics.read('run')[: len(before)] == before
+  with open('run/summary.json') as file:
+    summary = json.load(file)
+  assert summary['step'] == step + 50
+  return summary
+
+
+def test_the_wheel_has_one_package(wheel):
+  with zipfile.ZipFile(wheel) as archive:
+    tops = {name.split('/')[0] for name in archive.namelist()}
+  assert {top for top in tops if not top.endswith('.dist-info')} == {'jax_dsgd'}
+
+
+def test_a_shipped_config_trains_on_the_text_and_resumes():
+  command = (
+    'jax-dsgd train --config=shakespeare '
+    '--config.algorithm.learning_rate=0.3 --config.model.width=16'
+  )
+  assert (
+    interrupt_and_resume(command, signal.SIGINT)['test_loss'] < 3.5
+  )  # from 4.4
+
+
+@pytest.mark.multihost
+def test_an_own_model_and_table_train_on_two_processes_and_resume(tmp_path):
+  (tmp_path / 'my_model.py').write_text(MODEL)
+  (tmp_path / 'configs').mkdir()
+  (tmp_path / 'configs' / 'mine.py').write_text(CONFIG)
+  points = np.random.default_rng(0).normal(size=(200, 2))
+  rows = (f'{a},{b},{"up" if a > b else "down"}\n' for a, b in points)
+  (tmp_path / 'table.csv').write_text('a,b,side\n' + ''.join(rows))
+  command = 'jax-dsgd launch --processes=2 train --config=configs/mine.py'
+  assert interrupt_and_resume(command, signal.SIGTERM)['accuracy'] > 0.85
+
+
+def test_the_trainer_runs_beside_the_flags_and_configs_of_a_program(tmp_path):
+  (tmp_path / 'configs').mkdir()
+  (tmp_path / 'configs' / '__init__.py').write_text('MINE = True')
+  text = output(start('python', '-c', PROGRAM))
+  assert f'step {metrics.read("run")[-1]["step"]}\n' in text

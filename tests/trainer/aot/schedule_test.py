@@ -1,0 +1,61 @@
+"""What runs while messages are on their way, read from the text of a program."""
+
+from jax_dsgd.trainer.aot import schedule, traffic
+
+PROGRAM = """
+%layer (x: f32[8]) -> f32[8] {
+  %x = f32[8]{0} parameter(0)
+  %collective-permute-start.1 = (f32[8]{0}, f32[8]{0}) collective-permute-start(%x), channel_id=1
+  %fusion.1 = f32[8]{0} fusion(%x), kind=kLoop, calls=%f, backend_config={"estimated_cycles":"30"}
+  %collective-permute-done.1 = f32[8]{0} collective-permute-done(%collective-permute-start.1)
+  ROOT %fusion.2 = f32[8]{0} fusion(%fusion.1), kind=kLoop, calls=%f, backend_config={"estimated_cycles":"10"}
+}
+
+%condition (x: f32[8]) -> pred[] {
+  %constant.1 = s32[]{:T(128)} constant(5)
+  ROOT %compare = pred[] compare(%i, %constant.1), direction=LT
+}
+
+ENTRY %main (x: f32[8]) -> f32[8] {
+  %x = f32[8]{0} parameter(0)
+  %send.2 = (f32[8]{0}, u32[], token[]) send(%x, %t), attributes={_xla_host_transfer_rendezvous="mean"}
+  %recv.2 = (f32[8]{0}, u32[], token[]) recv(%t), attributes={_xla_host_transfer_rendezvous="mean"}
+  %while.3 = (f32[8]{0}, s32[]) while(%x), condition=%condition, body=%layer
+  %recv-done.2 = (f32[8]{0}, token[]) recv-done(%recv.2), channel_id=2
+  ROOT %fusion.4 = f32[8]{0} fusion(%while.3), kind=kLoop, calls=%f, backend_config={"estimated_cycles":"50"}
+}
+"""  # noqa: E501
+
+
+def test_loops_count_as_often_as_they_run():
+  program = schedule.read(PROGRAM)
+  assert program.runs == {'layer': 5, 'condition': 0, 'main': 1}
+  assert program.cycles == 5 * (30 + 10) + 50
+
+
+def test_share_of_the_computation_during_messages():
+  program = schedule.read(PROGRAM)
+  permute = 'collective-permute-start.1'
+  assert program.share_during({permute}) == 5 * 30 / 250
+  assert program.share_during({'send.2'}) == 5 * (30 + 10) / 250
+  # What runs during both counts once.
+  assert program.share_during({permute, 'send.2'}) == 5 * (30 + 10) / 250
+  assert program.share_during(()) == 0
+
+
+def test_memory_traffic_counts_slices_and_not_the_fast_memory():
+  program = schedule.read("""
+%fused (p0: f32[9,8], p1: s32[]) -> f32[8] {
+  %p0 = f32[9,8]{1,0} parameter(0)
+  %p1 = s32[] parameter(1)
+  ROOT %dynamic-slice.1 = f32[1,8]{1,0} dynamic-slice(%p0, %p1), dynamic_slice_sizes={1,8}
+}
+
+ENTRY %main (x: f32[9,8], i: s32[]) -> f32[8] {
+  %x = f32[9,8]{1,0} parameter(0)
+  %i = s32[]{:S(6)} parameter(1)
+  %fusion.1 = f32[8]{0:T(8)S(1)} fusion(%x, %i), kind=kLoop, calls=%fused
+  ROOT %copy.1 = f32[8]{0:T(8)} copy(%fusion.1), backend_config={}
+}
+""")
+  assert traffic.total(program) == 4 * 8 + 4 * 8

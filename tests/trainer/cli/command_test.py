@@ -1,0 +1,87 @@
+import pathlib
+import subprocess
+import sys
+
+import pytest
+from absl import flags
+
+from jax_dsgd.trainer.assembly import fields
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import errors
+
+ROOT = pathlib.Path(__file__).parents[3]
+
+
+@pytest.mark.parametrize(
+  ('path', 'word', 'message'),
+  [
+    ('digits.py', '--config.algorithm.learning_rte=1', 'an argument of topk_'),
+    ('digits.py', '--config.steps=abc', "must be an integer >= 1, got 'abc'"),
+    ('digits.py', '--config.steps', 'must have a value: --config.steps=VALUE'),
+    ('digits.py', '--config.seed.x=1', 'config.seed must be an object'),
+    ('nope.py', '--config.steps=1', 'must be a Python file that exists'),
+  ],
+)
+def test_a_wrong_command_is_refused_in_one_line(path, word, message):
+  with pytest.raises(errors.ConfigError) as caught:
+    _, overrides = command.take_overrides([word])
+    choice = command.Choice(str(ROOT / 'configs' / path), None, overrides)
+    fields.check(choice.config().to_dict())
+  assert message in str(caught.value)
+  assert '\n' not in str(caught.value)
+
+
+def test_an_unknown_flag_is_refused_in_one_line():
+  with pytest.raises(
+    errors.ConfigError, match="^Unknown command line flag 'nop'"
+  ):
+    command.parse_flags(['train', '--nop=1'])
+  with pytest.raises(
+    errors.ConfigError, match='workdir=gs://b.* mount a bucket'
+  ):
+    command.parse_flags(['train', '--workdir=gs://bucket/run'])
+  flags.FLAGS['workdir'].unparse()
+  flags.FLAGS.unparse_flags()
+
+
+def test_a_command_sets_what_the_file_does_not_name():
+  words = ['--config.algorithm.learning_rate=0.1', '--config.workers=4']
+  words += ['--config.algorithm.momentum=0.9', '--config.skip_nonfinite=true']
+  _, overrides = command.take_overrides(words)
+  path = str(ROOT / 'configs' / 'digits.py')
+  config = command.Choice(path, 'dsgd', overrides).config().to_dict()
+  algorithm = {'name': 'dsgd', 'topology': {'name': 'ring'}}
+  algorithm |= {'learning_rate': 0.1, 'momentum': 0.9}
+  assert config['algorithm'] == algorithm
+  assert config['clients'] == 4  # still follows the workers
+  assert config['skip_nonfinite'] is True
+
+
+def run_training(*flags):
+  command = [sys.executable, '-m', 'experiments.train']
+  command += ['--config=configs/digits.py:smoke', *flags]
+  return subprocess.run(
+    command, cwd=ROOT, capture_output=True, text=True, timeout=120
+  )
+
+
+def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
+  done = run_training('--config.nope=1', f'--workdir={tmp_path / "new"}')
+  assert done.returncode == 1
+  last = done.stderr.strip().splitlines()[-1]
+  assert last.startswith(
+    "error: a field of config must be 'algorithm', 'batch_size', "
+  )
+  assert 'Traceback' not in done.stderr
+  assert not (tmp_path / 'new').exists()
+
+
+def test_the_program_trains(tmp_path):
+  done = run_training('--config.seed=1', f'--workdir={tmp_path}')
+  assert done.returncode == 0, done.stderr
+  first, last = done.stdout.splitlines()
+  assert first.startswith('8 emulated workers, a model with ')
+  assert first.endswith('B on a link per step')
+  assert last.startswith('accuracy ')
+  assert 'steps/s' in done.stderr
+  assert 'checkpoint_manager' not in done.stderr

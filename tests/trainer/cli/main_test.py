@@ -1,0 +1,73 @@
+"""The console command: help, version, the list of configs, and missing extras."""
+
+import subprocess
+import sys
+
+import pytest
+
+import jax_dsgd
+from jax_dsgd.trainer.cli import configs, main
+from jax_dsgd.trainer.config import loading
+
+
+@pytest.fixture
+def console(monkeypatch, capsys):
+  def run(*words):
+    monkeypatch.setattr(sys, 'argv', ['jax-dsgd', *words])
+    monkeypatch.setattr(sys, 'path', list(sys.path))
+    main.main()
+    return capsys.readouterr().out
+
+  return run
+
+
+def test_help_and_version(console):
+  assert console('--version') == f'jax-dsgd {jax_dsgd.__version__}\n'
+  assert console() == console('--help')
+  for name in 'train sweep report plan aot launch configs'.split():
+    assert f'\n  {name} ' in console()
+  assert '--seeds (default: 1)' in console('sweep', '--help')
+  assert '--workdir' not in console('report', '--help')
+
+
+@pytest.mark.parametrize('name', sorted(main.COMMANDS.keys() - {'launch'}))
+def test_the_help_of_a_command_has_an_example(console, name):
+  assert f'jax-dsgd {name}' in console(name, '--help')
+
+
+@pytest.mark.parametrize(
+  ('words', 'message'),
+  [
+    (['trian'], "did you mean 'train'"),
+    (['launch'], 'needs a command'),
+    (['launch', '--processes=0', 'train'], 'at least 1'),
+  ],
+)
+def test_a_wrong_command_gets_one_line(console, words, message):
+  with pytest.raises(SystemExit, match=f'^error: .*{message}.*$'):
+    console(*words)
+
+
+def test_configs_are_listed_and_described(capsys):
+  configs.main([''])
+  listed = [line.split(' ')[0] for line in capsys.readouterr().out.splitlines()]
+  assert set(listed) >= loading.shipped().keys() >= {'digits', 'shakespeare'}
+  configs.main(['', 'digits'])
+  assert 'Variants: allreduce, topk,' in capsys.readouterr().out
+
+
+def test_a_missing_extra_is_named_in_one_line():
+  code = """
+import sys
+sys.modules.update(flax=None, ml_collections=None, matplotlib=None)
+from jax_dsgd.trainer.cli import main
+main.main()
+"""
+  done = subprocess.run(
+    [sys.executable, '-c', code, 'train'], capture_output=True, text=True
+  )
+  assert done.returncode == 1
+  assert (
+    done.stderr
+    == "error: flax is not installed: pip install 'jax-dsgd[experiments]'\n"
+  )

@@ -1,0 +1,71 @@
+"""Configs by name, overrides, and the table of fields."""
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from jax_dsgd import trainer
+from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import base, loading, schema
+from jax_dsgd.trainer.results import metrics
+
+SCALARS = (
+  st.none()
+  | st.booleans()
+  | st.integers()
+  | st.floats(allow_nan=False, allow_infinity=False)
+  | st.text()
+  | st.text('01e.,_-[]{}()\'" ')
+)
+VALUES = SCALARS | st.lists(SCALARS) | st.tuples(SCALARS, SCALARS)
+
+
+@given(VALUES)
+@example('2020')
+@example('true')
+@example('{[]}')
+def test_a_printed_flag_gives_its_value_back(value):
+  flags = loading.as_flags('digits', None, {'dataset.path': value})
+  _, overrides = command.take_overrides(flags)
+  assert repr(overrides) == repr({'dataset.path': value})
+
+
+@given(st.lists(st.text('abc', min_size=1), min_size=1, max_size=3), VALUES)
+def test_an_override_sets_its_field_and_no_other(path, value):
+  config = base.get_base()
+  expected = config.to_dict()
+  loading.override(config, {'.'.join(['model', *path]): value})
+  for key in reversed(path):
+    value = {key: value}
+  expected['model'] |= value
+  assert config.to_dict() == expected
+
+
+def test_a_name_is_the_shipped_file_from_any_folder(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  by_path = trainer.load_config(f'{loading.shipped()["digits"]}:signum')
+  assert trainer.load_config('digits:signum').to_dict() == by_path.to_dict()
+  with pytest.raises(trainer.ConfigError, match="did you mean 'digits'"):
+    trainer.load_config('digit')
+
+
+@pytest.mark.parametrize(
+  'table', [schema.FIELDS, schema.RAY_FIELDS], ids=['spmd', 'ray']
+)
+def test_the_table_decides_what_is_valid_and_what_resumes(table, tmp_path):
+  defaults = schema.defaults(table)
+  schema.check(defaults, table)
+  for name, field in table.items():
+    changed = defaults | {name: -1}
+    with pytest.raises(trainer.ConfigError, match=f'^config.{name} must'):
+      schema.check(changed, table)
+
+    # A workdir that is older than the field has its default.
+    older = {key: value for key, value in defaults.items() if key != name}
+    metrics.save(tmp_path, metrics.CONFIG, older)
+    assert metrics.finished(tmp_path, defaults) is None
+    if field.may_change:
+      assert metrics.finished(tmp_path, changed) is None
+    else:
+      with pytest.raises(trainer.ConfigError, match=f'^config.{name} must'):
+        metrics.finished(tmp_path, changed)
