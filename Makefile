@@ -7,14 +7,17 @@ PINS := constraints/py$(if $(filter 3.11,$(shell $(PYTHON) -c \
   'import sys; print("%d.%d" % sys.version_info[:2])')),311,313).txt
 
 BIN := .venv/bin
-TRAIN := experiments.sweep --config=configs/digits.py --workdir=runs/digits --seeds=5
 PYTEST := -m pytest -n 2 --max-worker-restart=0 --dist=loadfile --doctest-modules
+ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces; every example of the library is a test too.
-NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py tests/runtime/workers_test.py \
-  tests/collectives tests/checkpoint/checkpoints_test.py tests/system/multihost_test.py jax_dsgd \
-  tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
+NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
+  tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
+  tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan \
+  jax_dsgd --ignore=jax_dsgd/trainer
+# Tests start many processes, each of which would compile the sources again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install train test docs lint format types core-newest notebooks wheel clean
+.PHONY: install environments train test test-slow docs lint format types core-newest notebooks wheel clean
 
 # The .pth file lets `python -m experiments.train` run in every folder.
 install: .venv/installed
@@ -26,12 +29,17 @@ install: .venv/installed
 	@echo '$(CURDIR)' > "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/experiments.pth"
 	@touch $@
 
-train: install
-	$(BIN)/python -m $(TRAIN)
+environments: .venv/docs $(if $(PYTHON313),.venv313/installed)
 
-# The notebooks run on Python 3.13, as in Colab, if there is one.
+train: install
+	$(BIN)/jax-dsgd sweep --config=digits --workdir=runs/digits --seeds=5
+
 test: install
-	$(BIN)/python $(PYTEST) tests jax_dsgd experiments configs $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
+	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'
+
+# The notebooks run on Python 3.13, as in Colab, if there is one: see core-newest.
+test-slow: install
+	$(BIN)/python $(PYTEST) $(ALL) -m slow $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
 
 docs: .venv/docs
 	@rm -rf docs/_build

@@ -1,6 +1,9 @@
-"""Names that examples in docstrings use without importing them."""
+"""Which tests are left to `make test-slow`, and the names that doctests use without imports."""
 
+import collections
+import hashlib
 import importlib.util
+import math
 
 import jax
 import jax.numpy as jnp
@@ -15,3 +18,23 @@ if importlib.util.find_spec('torch') is None:
 @pytest.fixture(autouse=True, scope='session')
 def _imported_names(doctest_namespace):
   doctest_namespace.update(jax=jax, jnp=jnp, optax=optax)
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects
+def pytest_collection_modifyitems(items):
+  """Marks all but a fixed eighth of the cases of each `sampled` test, and of doctests, as slow.
+
+  Each test gets another eighth. Tests that share a cached result pass the same
+  argument to the marker, and so get the same cases.
+  """
+  cases = collections.defaultdict(list)
+  for item in items:
+    if isinstance(item, pytest.DoctestItem):
+      cases['doctests'].append((item.name, item))
+    elif marker := item.get_closest_marker('sampled'):
+      key = f'{marker.args or item.originalname}{item.callspec.id}'
+      cases[item.function].append((key, item))
+  for group in cases.values():
+    group.sort(key=lambda case: hashlib.sha1(case[0].encode()).digest())
+    for _, item in group[math.ceil(len(group) / 8) :]:
+      item.add_marker('slow')

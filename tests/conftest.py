@@ -1,5 +1,6 @@
 """One set-up for every test: eight virtual CPU devices, no silent rank promotion, a warm cache."""
 
+import gc
 import os
 import pathlib
 import types
@@ -45,6 +46,9 @@ for _name, _value in {
 }.items():
   jax.config.update(_name, _value)
   os.environ[_name.upper()] = str(_value)
+
+# Tracing makes millions of objects, over which the collector would pass too often.
+gc.set_threshold(50_000, 20, 20)
 
 # The same examples in every run, and no test fails for its time.
 hypothesis.settings.register_profile(

@@ -102,6 +102,7 @@ def test_other_leaves_than_before_are_refused_by_name(tree, message):
   assert str(error.value) == f'leaves must not change between calls: {message}'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('whole_axes', [0, 2])
 @pytest.mark.parametrize('shape', [(), (1,), (7,), (2, 5), (3, 2, 2)], ids=str)
 def test_a_state_of_chunks_is_cut_again_as_its_leaf_would_be(shape, whole_axes):

@@ -9,6 +9,7 @@ from matplotlib.figure import Figure
 from jax_dsgd import clusters, planning, plots, topologies
 
 
+@pytest.mark.slow
 def test_import_is_free_of_matplotlib():
   code = 'import sys, jax_dsgd.plots; sys.exit("matplotlib" in sys.modules)'
   subprocess.run([sys.executable, '-c', code], check=True)

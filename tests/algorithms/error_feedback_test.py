@@ -160,6 +160,7 @@ def test_no_step_ahead_is_error_feedback(quadratics):
   )
 
 
+@pytest.mark.slow
 def test_heterogeneity_stalls_quantized_sgd_and_error_feedback_only(quadratics):
   """|x - x*|^2 after 8000 steps with full gradients and a tenth sent, the table of Stich."""
   coarse = compressors.qsgd(1, block=D)  # omega is the root of 20

@@ -144,6 +144,7 @@ def two_levels(A, c, steps):
   return x
 
 
+@pytest.mark.slow
 def test_hierarchical_gossip_under_nested_vmap_and_on_a_mesh_of_two_axes():
   rng = np.random.default_rng(0)
   A, c = rng.uniform(1, 3, size=(4, 2, 3)), rng.normal(size=(4, 2, 3))
@@ -280,6 +281,7 @@ def noisy():
   return run
 
 
+@pytest.mark.slow
 def test_messages_fall_with_the_threshold_at_the_same_error(noisy):
   """The published counts: 19 200 without a threshold, ever fewer with one, 96 000 with neither.
 

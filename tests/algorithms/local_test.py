@@ -401,6 +401,7 @@ def noisy(schedules, slope, steps, replicas=512):
   )
 
 
+@pytest.mark.slow
 def test_how_often_workers_must_synchronize():
   """As many means as workers are enough; one is, if the Hessian is smooth at the optimum.
 

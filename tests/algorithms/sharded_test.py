@@ -146,6 +146,7 @@ def test_a_slow_release_is_no_better_than_plain_error_feedback(quadratics):
   assert error(memories.none()) > 0.1
 
 
+@pytest.mark.slow
 def test_muon_with_owners_is_muon_on_every_worker():
   """Bit for bit, with the matrices of one worker instead of all.
 

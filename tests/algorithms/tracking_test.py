@@ -154,6 +154,7 @@ def test_the_mean_of_momentum_tracking_is_centralized_heavy_ball(
   np.testing.assert_allclose(correction.sum(0), 0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_on_the_full_graph_all_methods_coincide(quadratics):
   """At the optimum, and with the published first c and equal curvatures at every step."""
   problem, full = quadratics(3.0), topologies.complete(W)

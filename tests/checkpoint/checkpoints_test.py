@@ -326,6 +326,7 @@ def resume(directory):
     checkpoints.save(20, train(state, checkpoints.latest_step(), 20))
 
 
+@pytest.mark.slow
 def test_a_run_that_is_continued_in_a_fresh_process_is_bit_identical(tmp_path):
   seven = train(begin(), 0, 7)
   # Nothing is at its initial value, so nothing comes back by luck.
@@ -377,6 +378,7 @@ def rows_of(count, seed=0):
   }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('old', 'new'), [(4, 2), (4, 8), (3, 5), (4, 1), (1, 3), (5, 3), (4, 4)]
 )
@@ -496,6 +498,7 @@ def gossip_step(size):
   return tx, run
 
 
+@pytest.mark.slow
 def test_choco_continues_on_another_number_of_workers(tmp_path):
   """Four emulated workers become six on a mesh, with data of the same mean."""
   targets = {

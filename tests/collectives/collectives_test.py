@@ -118,6 +118,7 @@ def test_a_tree_without_communicated_leaves(run):
     assert result['count'].tolist() == [0, 1]
 
 
+@pytest.mark.sampled
 @every_runtime
 @pytest.mark.parametrize('dtype', ['float32', 'bfloat16', 'float16'])
 @pytest.mark.parametrize(
@@ -275,6 +276,7 @@ FAMILIES = [
 ]
 
 
+@pytest.mark.sampled
 @both
 @pytest.mark.parametrize(
   'topology', FAMILIES, ids=lambda t: f'{t.name}-{t.size}'

@@ -63,6 +63,7 @@ REDUCED = {
 }
 
 
+@pytest.mark.sampled
 @both
 @pytest.mark.parametrize('name', REDUCED)
 def test_results_fit_carries_and_branches_beside_per_worker_state(run, name):

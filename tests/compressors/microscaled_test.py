@@ -82,6 +82,7 @@ def test_formats_by_hand(name):
   np.testing.assert_allclose(decoded, expected, rtol=1e-6)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('compressor', ERRORS, ids=repr)
 def test_errors_and_bits(compressor):
   """At 8 bits a plain scale per 256 entries is better by far."""
@@ -101,6 +102,7 @@ def test_errors_and_bits(compressor):
   assert 8 * ledger.payload_bytes(payload) / n == pytest.approx(bits, abs=1e-3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', FORMATS)
 @pytest.mark.parametrize('shape', [(1024,), (32, 32)])
 def test_a_block_that_is_not_finite_spoils_no_other(name, shape):
@@ -152,6 +154,7 @@ def relative_error(x, best):
   return np.square(x - best).sum() / np.square(best).sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('name', ['mxfp4', 'mxfp8'])
 def test_two_phases_round_twice_and_a_ring_at_each_hop(name):
   """A ring adds a worker's values to a message that was rounded at every worker before."""

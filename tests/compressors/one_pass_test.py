@@ -26,6 +26,7 @@ def interpreted(monkeypatch):
   monkeypatch.setattr(_one_pass, 'can_run', lambda shape, groups=1: True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'compressor',
   [
@@ -97,6 +98,7 @@ def choose_tpu(monkeypatch):
   monkeypatch.setattr(jax.lax, 'platform_dependent', choose)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'shape', [(288, 128), (2, 64, 128), (50, 40), (5000,)], ids=str
 )

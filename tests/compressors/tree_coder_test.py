@@ -64,6 +64,7 @@ def test_keys_differ_by_leaf_and_by_worker_unless_they_must_be_shared():
   assert len(set(first)) == 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'compressor',
   [
@@ -89,19 +90,23 @@ def test_some_leaves_are_encoded_as_other_matrices(compressor, shape, matrix):
   coder = compressors.for_tree(compressor, x, KEY)
   expected = compressors.for_tree(compressor, longer, KEY)
 
-  payloads, lost = coder.encode_with_error(x)
-  jax.tree.map(np.testing.assert_array_equal, payloads, expected.encode(longer))
-  decoded = coder.decode(payloads)
-  all_decoded = np.asarray(expected.decode(payloads))
+  payloads, lost = jax.jit(coder.encode_with_error)(x)
+  jax.tree.map(
+    np.testing.assert_array_equal, payloads, jax.jit(expected.encode)(longer)
+  )
+  decoded = jax.jit(coder.decode)(payloads)
+  all_decoded = np.asarray(jax.jit(expected.decode)(payloads))
   np.testing.assert_array_equal(
     decoded, all_decoded.flat[: x.size].reshape(shape)
   )
   np.testing.assert_allclose(lost, x - decoded, atol=1e-6)
 
   (leaf,) = coder.leaves
-  twice = jax.tree.map(lambda x: jnp.stack([x] * 2), payloads[0])
-  np.testing.assert_allclose(leaf.decode_sum(twice), 2 * decoded, rtol=1e-6)
-  assert leaf.senders(twice, jnp.ones(2)).shape == x.shape
+  twice = jax.tree.map(lambda x: np.stack([x] * 2), payloads[0])
+  np.testing.assert_allclose(
+    jax.jit(leaf.decode_sum)(twice), 2 * decoded, rtol=1e-6
+  )
+  assert jax.jit(leaf.senders)(twice, jnp.ones(2)).shape == x.shape
 
 
 def test_features_keep_their_axis():

@@ -63,6 +63,7 @@ def test_all_are_found():
   ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', NAMES)
 def test_smoke_variant_runs(name, tmp_path, fashion):
   config = loading.load(_path(name)).get_config('smoke')
@@ -76,6 +77,7 @@ def test_smoke_variant_runs(name, tmp_path, fashion):
   assert metrics.read(str(tmp_path))[-1]['step'] == config.steps
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', NAMES)
 def test_every_setting_of_the_sweep_builds(name, fashion):
   runs = sweeps.settings(_path(name))
@@ -83,7 +85,11 @@ def test_every_setting_of_the_sweep_builds(name, fashion):
   for run in runs:
     if run.config.dataset.name == 'fashion_mnist':
       run.config.dataset.directory = fashion
-    build.experiment(run.config)
+    # The fields are checked at full size above. Few steps keep simulations short.
+    config = run.config.copy_and_resolve_references()
+    if config.cluster is not None:
+      config.steps = 2 * config.local_steps
+    assert build.experiment(config).workers.count == config.workers
 
 
 def test_digits_sweeps_every_kind_of_method():

@@ -55,6 +55,7 @@ def test_break_even_prints_bytes(few, capsys):
   assert lines[3].split()[:3] == ['random_k(fraction=0.01)', '120', '210']
 
 
+@pytest.mark.slow
 def test_gossip_times_workers_and_counts_the_predicted_rounds(
   monkeypatch, capsys
 ):
@@ -77,6 +78,7 @@ def test_gossip_times_workers_and_counts_the_predicted_rounds(
   assert right.get_lines()[0].get_xdata().tolist() == [4, 16]
 
 
+@pytest.mark.slow
 def test_reductions_send_the_bytes_that_are_counted(capsys):
   slow = planning.Hierarchy((2, 4), latency=1.0)
   reductions.table(slow, [400])

@@ -6,6 +6,7 @@ import shutil
 
 import jax
 import numpy as np
+import pytest
 
 from experiments import meta_compare, meta_train, rounds
 from jax_dsgd.trainer.config import loading
@@ -22,6 +23,7 @@ def broken_if_odd(seed):
   return dataclasses.replace(data, targets=targets)
 
 
+@pytest.mark.slow
 def test_continues_and_drops_what_is_not_finite(tmp_path):
   config = loading.load(CONFIG).get_config('smoke')
   name = f'{broken_if_odd.__module__}:{broken_if_odd.__name__}'
@@ -77,6 +79,7 @@ def test_comparison_tries_every_setting():
       np.testing.assert_allclose(result.losses[i, seed], expected, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_images_and_text_are_tasks_too():
   """Their meta-step is traced, not run."""
   settings = loading.load(CONFIG).get_config('images_and_text').to_dict()

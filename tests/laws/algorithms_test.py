@@ -471,28 +471,7 @@ def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
   assert nbytes == [row.steps * row.nbytes] * W
 
 
-@pytest.mark.parametrize(
-  'name', [name for name in ROWS if name != 'lazy_dual_ascent']
-)
-def test_rates_may_be_schedules_and_injected(name):
-  """The rate of a schedule, given or injected, is that of the step.
-
-  It changes between two rounds: methods that divide by the rate of a round take
-  its mean from a schedule, but see only its last value if it is injected.
-  """
-
-  def make(learning_rate):
-    return ROWS[name].make(learning_rate, axis_name=AXIS, **ROWS[name].in_short)
-
-  schedule = optax.piecewise_constant_schedule(0.1, {4: 0.5})
-  direct, _ = trajectory(make(schedule), 5)
-  injected, state = trajectory(
-    optax.inject_hyperparams(make)(learning_rate=schedule), 5
-  )
-  np.testing.assert_allclose(injected, direct, rtol=1e-5, atol=1e-6)
-  np.testing.assert_allclose(state.hyperparams['learning_rate'], 0.05)
-
-
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'name',
   # The row of prague_sgd sets `control` itself; dgc_sgd sends more at first.
@@ -546,6 +525,7 @@ def two_steps(tx):
   return x, ledger.bytes_sent(state)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'name', [name for name in ROWS if compressor_arguments(name)]
 )

@@ -62,6 +62,7 @@ def test_every_compressor_has_an_example(require_examples, compressor_examples):
   require_examples(compressors, compressors.Compressor, compressor_examples)
 
 
+@pytest.mark.sampled
 def test_round_trip_on_awkward_leaves(compressor):
   inputs = [*leaves(), leaves()[3].astype(jnp.bfloat16)]
   # a block of zeros in a leaf that is not zero
@@ -72,7 +73,7 @@ def test_round_trip_on_awkward_leaves(compressor):
     return [through(compressor, jax.random.key(0), x) for x in xs]
 
   for x, (y, zeros) in zip(
-    inputs, jax.jit(jax.vmap(round_trip))(rows), strict=True
+    inputs, jax.device_get(jax.jit(jax.vmap(round_trip))(rows)), strict=True
   ):
     assert y.shape == x.shape
     assert y.dtype in (jnp.float32, x.dtype)
@@ -103,6 +104,7 @@ def test_padding_enters_neither_scale_nor_bytes():
   assert ledger.payload_bytes(sign.encode(jax.random.key(0), x)) == 6
 
 
+@pytest.mark.sampled
 def test_payload_bytes_are_those_of_the_docstring(
   compressor, compressor_examples
 ):
@@ -169,6 +171,7 @@ def test_scale_equivariance(compressor):
     np.testing.assert_array_equal(y, expected)
 
 
+@pytest.mark.sampled
 def test_jit_is_eager_and_vmap_is_a_loop(compressor):
   rng = np.random.default_rng(6)
   x = rng.normal(size=(3, 4, 5)).astype(np.float32)
@@ -184,6 +187,7 @@ def test_jit_is_eager_and_vmap_is_a_loop(compressor):
   np.testing.assert_allclose(jax.jit(jax.vmap(one))(keys, x), loop, rtol=1e-6)
 
 
+@pytest.mark.sampled
 def test_sums_of_payloads(compressor):
   """The sum of decoded payloads: by `decode_sum` and, for summable ones, from their sum."""
   rng = np.random.default_rng(7)
@@ -217,6 +221,7 @@ def test_sums_of_payloads(compressor):
   np.testing.assert_allclose(of_the_sum, decoded, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.sampled
 def test_a_matrix_of_32_rows_obeys_the_same_laws(compressor):
   """Its entries are packed and scaled along columns, see `_tiles`."""
   x = np.random.default_rng(8).normal(size=(64, 8)).astype(np.float32)
@@ -245,10 +250,11 @@ def test_a_matrix_of_32_rows_obeys_the_same_laws(compressor):
   total, parts = jax.jit(sums)(np.stack([x, -2 * x, 3 * x]))
   assert total.shape == x.shape
   np.testing.assert_allclose(total, parts.sum(0), rtol=1e-5, atol=1e-4)
-  whole = np.full_like(x, np.nan)
-  assert np.isnan(through(compressor, keys[0], jnp.asarray(whole))).any()
+  _, parts = jax.jit(sums)(np.full((3, *x.shape), np.nan, np.float32))
+  assert np.isnan(parts).any((1, 2)).all()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'shape', [(32, 8), (96, 40), (784, 128), (264, 64), (3, 3, 64, 64), (2048, 3)]
 )
@@ -264,6 +270,7 @@ def test_matrices_send_at_most_two_percent_more_than_vectors(compressor, shape):
   assert nbytes(shape) <= 1.02 * nbytes((int(np.prod(shape)),)) + scales
 
 
+@pytest.mark.sampled
 def test_keys_are_not_sent(compressor):
   """No key is in a payload; who does not declare a shared key decodes without one."""
   x = jnp.asarray(leaves()[3])
@@ -424,6 +431,7 @@ def test_leaves_beyond_the_indices_are_refused(make):
     jax.eval_shape(make(k=1).encode, jax.random.key(0), shape)
 
 
+@pytest.mark.sampled
 def test_nan_in_a_large_leaf_is_visible(family, compressor_examples):
   _, votes = compressor_examples['scaled_sign']
   x = np.random.default_rng(0).normal(size=40_000).astype(np.float32)
@@ -489,6 +497,7 @@ def test_the_largest_of_rows_in_two_steps(n, k):
   assert place == np.abs(rows[0]).argmax()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('n', [1, 31, 70, 520, 1300])
 @pytest.mark.parametrize('block', [16, 100, 256, 512, 10**6])
 def test_reductions_of_blocks(n, block):
@@ -527,7 +536,7 @@ def test_marked_places_fill_the_slots():
   where = set(np.flatnonzero(marks).tolist())
   for seed in range(5):
     for slots in (10, len(where), 200):
-      places, filled = _selection.marked_indices(
+      places, filled = jax.jit(_selection.marked_indices, static_argnums=1)(
         jnp.asarray(marks), slots, jax.random.key(seed)
       )
       found = np.asarray(places)[np.asarray(filled)].tolist()
@@ -544,7 +553,7 @@ def test_the_places_of_ranks_are_those_of_a_repeated_range(size, ranks):
   expected = np.repeat(np.arange(size), counts)[:ranks]
   within = np.concatenate([np.arange(count) for count in counts])[:ranks]
   for find in (_selection.place_of_ranks, _selection.place_in_tree):
-    place, rank = find(jnp.asarray(counts), ranks)
+    place, rank = jax.device_get(jax.jit(find, static_argnums=1)(counts, ranks))
     assert place.shape == rank.shape == (ranks,)
     assert 0 <= place.min() <= place.max() < size
     np.testing.assert_array_equal(place[: len(expected)], expected)
@@ -576,9 +585,15 @@ def test_draws_by_importance_send_large_entries_always_and_zeros_never():
 def test_words_are_packed_by_a_product_as_by_a_sum(n, bits):
   """TPU computes the product, everybody else the sum."""
   words = np.random.default_rng(n).integers(0, 2**bits, n).astype(np.uint8)
-  packed = _bits.pack(jnp.asarray(words), bits)
-  np.testing.assert_array_equal(
-    _bits.pack_by_product(jnp.asarray(words), bits), packed
-  )
-  for unpack in (_bits.unpack, _bits.unpack_by_product):
-    np.testing.assert_array_equal(unpack(packed, bits, n), words)
+
+  @jax.jit
+  def both_ways(words):
+    packed = _bits.pack(words, bits)
+    unpacked = [
+      f(packed, bits, n) for f in (_bits.unpack, _bits.unpack_by_product)
+    ]
+    return packed, _bits.pack_by_product(words, bits), unpacked
+
+  packed, by_product, unpacked = both_ways(words)
+  np.testing.assert_array_equal(by_product, packed)
+  np.testing.assert_array_equal(unpacked, [words, words])

@@ -43,6 +43,7 @@ TWO_CYCLES = optax.join_schedules(
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', RATED)
 def test_a_rate_of_zero_neither_divides_nor_stores_a_jump(name):
   """In a warm-up from 0, after the end of a decay, and in a restart."""
@@ -78,6 +79,7 @@ def only_in_the_first(steps, tx):
   return optax.GradientTransformationExtraArgs(init, update)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', SHARED_MODEL)
 def test_steps_in_which_nobody_takes_part_keep_the_shared_model(name):
   tx = only_in_the_first(8, ROWS[name].make(0.05, axis_name=AXIS))
@@ -104,6 +106,7 @@ def step_of(name, wrap=optax.with_extra_args_support):
   return WORKERS.spmd(tx.init), WORKERS.spmd(step)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', RATED)
 def test_integer_and_boolean_parameters_stay(name):
   """As in plain optax: their gradients are zeros, and optax turns these into floats."""
@@ -122,6 +125,7 @@ def test_integer_and_boolean_parameters_stay(name):
   assert (new_params['kernel'] != 0).any()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', RATED)
 def test_states_and_updates_keep_their_dtypes(name):
   """So that steps fit into a scan: a step whose types stay has these types in every step.
@@ -154,6 +158,36 @@ def test_states_and_updates_keep_their_dtypes(name):
   assert dtypes(new_state) == dtypes(state)
 
 
+HALVED = optax.piecewise_constant_schedule(0.1, {4: 0.5})
+
+
+@functools.cache
+def scheduled(name):
+  """The models of five steps with the learning rate `HALVED`: the reference of two laws."""
+  return trajectory(
+    ROWS[name].make(HALVED, axis_name=AXIS, **ROWS[name].in_short), 5
+  )[0]
+
+
+@pytest.mark.sampled('scheduled')
+@pytest.mark.parametrize('name', RATED)
+def test_rates_may_be_schedules_and_injected(name):
+  """The rate of a schedule, given or injected, is that of the step.
+
+  It changes between two rounds: methods that divide by the rate of a round take
+  its mean from a schedule, but see only its last value if it is injected.
+  """
+
+  def make(learning_rate):
+    return ROWS[name].make(learning_rate, axis_name=AXIS, **ROWS[name].in_short)
+
+  models, state = trajectory(
+    optax.inject_hyperparams(make)(learning_rate=HALVED), 5
+  )
+  np.testing.assert_allclose(models, scheduled(name), rtol=1e-5, atol=1e-6)
+  np.testing.assert_allclose(state.hyperparams['learning_rate'], 0.05)
+
+
 def injected(name, static_args=None):
   """Returns a method with its learning rate and all other numbers injected, as optax documents it.
 
@@ -162,7 +196,6 @@ def injected(name, static_args=None):
     static_args: those of `optax.inject_hyperparams`; None for no injection.
   """
   method = getattr(algorithms, name)
-  rate = optax.piecewise_constant_schedule(0.1, {4: 0.5})
 
   def make(learning_rate, **arguments):
     parameters = inspect.signature(method).parameters
@@ -183,7 +216,7 @@ def injected(name, static_args=None):
     make_injected = functools.partial(make_injected, topology=RING)
   if 'inner_axis_name' in inspect.signature(method).parameters:
     make_injected = on_one_chip(make_injected)
-  return make_injected(rate, axis_name=AXIS)
+  return make_injected(HALVED, axis_name=AXIS)
 
 
 def arguments_that_shape_the_program(name):
@@ -201,6 +234,7 @@ def arguments_that_shape_the_program(name):
   }
 
 
+@pytest.mark.sampled('scheduled')
 @pytest.mark.parametrize(
   # prague_sgd needs groups, which its row adds
   'name',
@@ -208,7 +242,9 @@ def arguments_that_shape_the_program(name):
 )
 def test_injected_numbers_are_those_that_were_given(name):
   static_args = arguments_that_shape_the_program(name)
-  expected, _ = trajectory(injected(name), 5)
+  # The rows of these fold the parameters, or set more than `injected` sees.
+  differs = name in ('dion', 'dion2', 'distributed_sign_momentum')
+  expected = trajectory(injected(name), 5)[0] if differs else scheduled(name)
   models, _ = trajectory(injected(name, static_args), 5)
   np.testing.assert_allclose(models, expected, rtol=1e-4, atol=1e-5)
 

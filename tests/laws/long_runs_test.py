@@ -113,6 +113,7 @@ def updates_that_cancel():
   return jnp.asarray(updates, jnp.float32)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(('tx', 'limit'), CASES.values(), ids=CASES)
 def test_the_mean_stays(tx, limit):
   start = np.random.default_rng(1).normal(size=(W, D)).astype(np.float32)
@@ -125,6 +126,7 @@ def test_the_mean_stays(tx, limit):
   assert runtime.consensus_distance(params) < 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'compressor', [eight_bits, compressors.scaled_sign()], ids=repr
 )
@@ -137,6 +139,7 @@ def test_sender_and_receivers_remember_the_same(compressor):
   np.testing.assert_allclose(received[0], references.mean(0), atol=5e-7)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'name', ['scaffold', 'bvr_l_sgd', 'gradient_tracking', 'diana']
 )

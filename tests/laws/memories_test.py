@@ -18,6 +18,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from tests.laws.conftest import COMPRESSORS, MEMORIES, flat
 
 W, STEPS = 4, 3
 FOUR = runtime.emulate(W)
@@ -32,26 +33,19 @@ def inputs():
   )
 
 
-@functools.cache
-def exchanges(memory, compressor):
-  """(own, received, memory's state) after each step by reduction, leaves [STEPS, W, 3, 5]."""
-  channels = {name: make(compressor) for name, (make, _) in REDUCTIONS.items()}
+def exchanges(memory, compressor, reduction):
+  """(own, received, memory's state) after each step, leaves [STEPS, W, 3, 5]."""
+  channel = REDUCTIONS[reduction][0](compressor)
   xs = inputs()
 
   def begin(x):
-    return {
-      name: exchange.init(x, memory=memory, channel=channel, seed=1)
-      for name, channel in channels.items()
-    }
+    return exchange.init(x, memory=memory, channel=channel, seed=1)
 
-  def step(states, x):
-    outputs = {}
-    for name, channel in channels.items():
-      own, received, states[name] = exchange.update(
-        x, states[name], memory=memory, channel=channel
-      )
-      outputs[name] = own, received, states[name].memory
-    return states, outputs
+  def step(state, x):
+    own, received, state = exchange.update(
+      x, state, memory=memory, channel=channel
+    )
+    return state, (own, received, state.memory)
 
   @jax.jit
   def run(xs):
@@ -92,10 +86,19 @@ def test_every_memory_has_an_example(require_examples, memory_examples):
   require_examples(memories, memories.Memory, memory_examples)
 
 
-@pytest.mark.parametrize('reduction', REDUCTIONS)
+# A Latin square: each memory, compressor and reduction meets all of the other two.
+PAIRWISE = [
+  (memory, next(iter(examples)), list(REDUCTIONS)[(i + j) % len(REDUCTIONS)])
+  for i, memory in enumerate(flat(MEMORIES))
+  for j, examples in enumerate(COMPRESSORS.values())
+]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(('memory', 'family', 'reduction'), PAIRWISE, ids=str)
 def test_the_table(memory, family, reduction):
   """The recurrence of each memory, and that nothing is lost in the reduction."""
-  own, received, state = exchanges(memory, family)[reduction]
+  own, received, state = exchanges(memory, family, reduction)
   x, matrix = inputs(), REDUCTIONS[reduction][1]
   # Whatever the memory, what arrives is the reduction of what is believed of
   # each worker.
@@ -130,9 +133,10 @@ def test_the_table(memory, family, reduction):
     assert state == ()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('reduction', REDUCTIONS)
 def test_the_identity_compressor_is_no_compressor(memory, reduction):
-  own, received, _ = exchanges(memory, compressors.identity())[reduction]
+  own, received, _ = exchanges(memory, compressors.identity(), reduction)
   expected = inputs()
   # Of which heavy-ball momentum is left
   if memory.name.startswith('momentum_residual'):
@@ -161,6 +165,7 @@ def test_gossip_keeps_the_mean(memory, run):
   np.testing.assert_allclose(after.mean(0), params.mean(0), atol=1e-6)
 
 
+@pytest.mark.sampled
 def test_consensus_is_a_fixed_point_of_choco(family):
   tx = transforms.mix_compressed(
     RING, family, axis_name='workers', consensus_rate=0.5

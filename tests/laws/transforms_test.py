@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import types
 
 import jax
@@ -102,13 +103,12 @@ def test_one_worker_is_plain_optax(name, run):
   assert_close((new_params, updates), (expected_params, expected))
 
 
-@every_transform
-def test_a_scan_on_a_mesh_is_a_loop_of_emulated_workers(row, make, eight, run):
+@functools.cache
+def emulated(make):
+  """The last params and state, and all updates, of a loop of emulated workers."""
   tx = make(W)
   gradients = random_tree(STEPS, W)
   params = random_tree(W, seed=1)
-  on_mesh = run(tx, eight, params, gradients)
-
   workers = runtime.emulate(W)
   state = jax.jit(workers.spmd(tx.init))(params)
   update = jax.jit(workers.spmd(tx.update))
@@ -121,15 +121,21 @@ def test_a_scan_on_a_mesh_is_a_loop_of_emulated_workers(row, make, eight, run):
     state = new_state
     params = jax.tree.map(np.add, params, updates)
     history.append(updates)
-  assert_close(
-    on_mesh, (params, state, jax.tree.map(lambda *x: np.stack(x), *history))
-  )
+  return params, state, jax.tree.map(lambda *x: np.stack(x), *history)
+
+
+@pytest.mark.sampled('emulated')
+@every_transform
+def test_a_scan_on_a_mesh_is_a_loop_of_emulated_workers(row, make, eight, run):
+  on_mesh = run(make(W), eight, random_tree(W, seed=1), random_tree(STEPS, W))
+  assert_close(on_mesh, emulated(make))
 
 
 def shapes_and_dtypes(tree):
   return jax.tree.map(lambda x: (x.shape, x.dtype), tree)
 
 
+@pytest.mark.sampled
 @every_transform
 def test_a_state_made_inside_shard_map_fits_a_scan(row, make, eight):
   """With check_vma=True too: `init` returns values of the same types as `update`."""
@@ -145,19 +151,23 @@ def test_a_state_made_inside_shard_map_fits_a_scan(row, make, eight):
   jax.eval_shape(eight.spmd(worker), random_tree(W), random_tree(W, 3))
 
 
-@pytest.mark.parametrize('name', TRANSFORMS)
+@pytest.mark.sampled('emulated')
+@pytest.mark.parametrize('name', TRANSFORMS, ids='{}-0'.format)
 def test_pmap_gives_the_same_as_vmap(name):
-  tx = TRANSFORMS[name].examples[0](W)
-  gradients = random_tree(W)
+  make = TRANSFORMS[name].examples[0]
+  tx = make(W)
+  gradients, expected = jax.tree.map(
+    lambda x: x[0], (random_tree(STEPS, W), emulated(make)[2])
+  )
   params = random_tree(W, seed=1)
 
   def step(updates, params):
     return tx.update(updates, tx.init(params), params)[0]
 
-  expected = jax.jit(jax.vmap(step, axis_name=AXIS))(gradients, params)
   assert_close(jax.pmap(step, axis_name=AXIS)(gradients, params), expected)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', WITH_COMPRESSOR)
 def test_a_policy_equals_its_compressors_leaf_by_leaf(name, run, eight):
   make = WITH_COMPRESSOR[name]
@@ -212,6 +222,7 @@ DTYPES = [
 ]
 
 
+@pytest.mark.sampled
 @every_transform
 @pytest.mark.parametrize('dtypes', DTYPES, ids='-'.join)
 def test_state_and_updates_keep_their_types(row, make, dtypes):
@@ -238,6 +249,7 @@ def test_state_and_updates_keep_their_types(row, make, dtypes):
       assert leaf.dtype == jnp.float32
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', TRANSFORMS)
 def test_composes_with_optax(name):
   """Inside a chain, a partition by labels and injected hyperparameters, for three steps."""
@@ -298,6 +310,7 @@ def mixed_tree(count):
   }
 
 
+@pytest.mark.sampled
 @every_communicating
 def test_leaves_that_are_not_communicated_stay_and_cost_nothing(row, make):
   tx = row.for_integers or make(2)
@@ -321,6 +334,7 @@ def test_leaves_that_are_not_communicated_stay_and_cost_nothing(row, make):
   np.testing.assert_allclose(updates['w'], expected['w'], rtol=1e-6)
 
 
+@pytest.mark.sampled
 @every_communicating
 def test_gradients_of_integers_pass(row, make):
   """`jax.grad(allow_int=True)` gives float0 for integers, and optax makes floats of zeros."""
@@ -442,6 +456,7 @@ def test_an_axis_that_is_not_bound_is_refused(name):
     jax.eval_shape(lambda x: tx.update(x, tx.init(x), x), random_tree())
 
 
+@pytest.mark.sampled
 @every_transform
 def test_extra_arguments_are_accepted(row, make):
   tx = optax.with_extra_args_support(make(2))

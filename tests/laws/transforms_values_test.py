@@ -80,6 +80,7 @@ def test_refused_number_of_weights():
     mean_of([1, 2, 3], (1, 2))
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings('ignore:.* is biased')
 def test_every_compressor_takes_the_step_of_the_mean(compressor, run):
   """With gradients 1.0 on 4 workers the average step is -lr, not -4 lr or -lr / 4."""

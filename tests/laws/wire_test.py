@@ -77,6 +77,7 @@ def by_worker(counted):
   return np.broadcast_to(counted, (W,)).tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('kind', ['mean', 'ring'])
 def test_bytes_of_the_program_are_those_of_the_ledger(kind, compressor, eight):
   found, state = compiled(
@@ -92,6 +93,7 @@ def test_bytes_of_the_program_are_those_of_the_ledger(kind, compressor, eight):
   assert kinds == ({expected} if kind == 'mean' else {'collective-permute'})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('kind', ['mean', 'ring'])
 def test_many_leaves_are_sent_in_one_collective_per_dtype(kind, family, eight):
   summed = kind == 'mean' and family.summable  # XLA combines these
@@ -225,6 +227,7 @@ def test_between_rounds_nothing_is_sent(eight, run):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'server', [None, memories.residual()], ids=['gathered', 'two-phase']
 )
@@ -253,6 +256,7 @@ def test_no_dense_copy_of_every_worker(family, server, eight):
   assert step.memory_analysis().temp_size_in_bytes < 2 * gathered + 6 * 4 * n
 
 
+@pytest.mark.sampled
 def test_a_matrix_is_averaged_alike_on_a_mesh_and_emulated(family, eight):
   """Also where its entries are packed along columns."""
   memory = memories.residual() if family.delta else memories.none()

@@ -254,6 +254,7 @@ def run(theta, order=(0, 1, 2, 3)):
   return np.concatenate([x[0].ravel() for x in jax.tree.leaves(last)]), state
 
 
+@pytest.mark.slow
 def test_permuted_workers():
   """LOpt-A does not see the order, and LAgg-A only by the weights of its first layer."""
   mixed = (2, 0, 3, 1)

@@ -131,6 +131,7 @@ def row_moments(state):
   return np.asarray(moments['tables'])
 
 
+@pytest.mark.slow
 def test_a_checkpoint_continues_on_another_number_of_groups(tmp_path):
   """From two groups of two devices: the next step is that of the new groups with the same v."""
   whole = train(2, (model(),), seed=0, steps=1)

@@ -91,6 +91,7 @@ def require_whole_gradient(losses, gradients):
   )
 
 
+@pytest.mark.slow
 def test_loss_and_gradients_are_those_of_one_device():
   """Also with another number of layers on each stage, and none on one."""
   stages = runtime.on_mesh(runtime.make_mesh(stage=3), AXIS)
@@ -191,6 +192,7 @@ def by_hand(first, last, data, epochs):
   return first, last, references
 
 
+@pytest.mark.slow
 def test_aq_sgd_by_hand_and_on_the_wire():
   """Also its references, its bytes, and what the compiled program sends."""
   stages = runtime.on_mesh(runtime.make_mesh(stage=2), AXIS)
@@ -240,6 +242,7 @@ def test_aq_sgd_by_hand_and_on_the_wire():
   assert sizes == [forward, backward, full, full]
 
 
+@pytest.mark.slow
 def test_changes_need_fewer_bits_than_activations():
   """The change is 2 bits per entry, and what is remembered 8."""
   stages = runtime.emulate(2, axis_name=AXIS)
@@ -376,6 +379,7 @@ def test_the_backward_pass_keeps_one_copy_of_the_parameters():
   assert kept < 8 * examples * width * 4 * 8 < width**2 * 4
 
 
+@pytest.mark.slow
 def test_both_schedules_send_the_same():
   """With references, in the second epoch: losses, gradients and the new state."""
   stages = runtime.emulate(2, axis_name=AXIS)

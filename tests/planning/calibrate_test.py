@@ -7,6 +7,7 @@ from jax_dsgd import planning
 from jax_dsgd.planning._model import calibrate
 
 
+@pytest.mark.slow
 def test_the_machine_at_hand_becomes_a_hierarchy(clock):
   # Eight devices take 6 steps and send 7/4 of the data; then a product of 256^3.
   sizes = 2.0 ** np.array([10, 16, 20, 22])

@@ -126,6 +126,7 @@ def test_the_torus_is_one_collective_along_each_axis():
   assert ledger.bytes_sent(state).tolist() == [288 + half_bytes] * 8
 
 
+@pytest.mark.slow
 def test_from_a_cluster_to_a_mean():
   """The same lines on a mesh and for emulated workers, also with one model and weights."""
   nodes = planning.hierarchy_of(clusters.tpu_pod(2, 4), (2, 4))

@@ -65,6 +65,7 @@ def test_a_larger_part_is_not_always_slower():
   np.testing.assert_allclose(np.diff(trace.seconds), 363.9, atol=0.05)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('seed', range(20))
 def test_no_assignment_has_a_shorter_round(seed):
   """Six clients and six tiers, by the paper's own formulas."""

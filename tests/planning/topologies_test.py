@@ -55,6 +55,7 @@ def edges_of(topology):
   ]
 
 
+@pytest.mark.slow
 def test_plans_are_as_good_as_the_best_of_all_graphs():
   missed = []
   cases = [

@@ -38,6 +38,7 @@ def test_a_stored_notebook_is_made_from_its_script_and_shows_a_figure(script):
   assert path.stat().st_size < 300e3
 
 
+@pytest.mark.slow
 @every_script
 @ignore_warnings
 def test_a_notebook_runs_without_warnings(script, installed):
@@ -47,6 +48,7 @@ def test_a_notebook_runs_without_warnings(script, installed):
   assert not any('Warning' in message for message in messages), messages
 
 
+@pytest.mark.slow
 @ignore_warnings
 def test_the_first_cell_installs_an_uploaded_wheel(
   installed, tmp_path, monkeypatch

@@ -25,13 +25,10 @@ def test_pages_with_code_are_found():
   assert {'README.md', 'concepts.md'} <= {page.name for page in PAGES}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('page', PAGES, ids=lambda page: page.name)
 def test_the_blocks_of_a_page_run_in_order(page):
   text = page.read_text()
-  # Python 3.13 has the library alone.
-  for module, package in (('flax', 'flax'), ('configs', 'ml_collections')):
-    if f'from {module} import' in text:
-      pytest.importorskip(package)
   names = {}
   for code, expected in BLOCKS.findall(text):
     printed = io.StringIO()

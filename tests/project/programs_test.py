@@ -68,6 +68,7 @@ def test_the_library_adds_few_lines(name):
   assert 3 < len(added) <= limit, '\n'.join(added)
 
 
+@pytest.mark.slow
 @every_program
 def test_both_programs_learn(name):
   changed, _ = PROGRAMS[name]

@@ -96,6 +96,7 @@ def start(workers, tx):
   return params, tx.init(params), batch
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('runtime_name', RUNTIMES)
 def test_a_mean_equals_the_gradient_of_the_global_batch(runtime_name):
   workers = RUNTIMES[runtime_name]()
@@ -116,6 +117,7 @@ def test_a_mean_equals_the_gradient_of_the_global_batch(runtime_name):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('mean', MEANS)
 def test_all_runtimes_give_the_same_numbers_and_one_model(mean):
   results = []
@@ -138,6 +140,7 @@ def test_all_runtimes_give_the_same_numbers_and_one_model(mean):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('make', [auto, explicit])
 def test_only_payloads_are_sent(make):
   workers = make()
@@ -159,6 +162,7 @@ def test_only_payloads_are_sent(make):
   assert optax.tree.get(state, 'mu')['kernel'].shape == (8, 3)
 
 
+@pytest.mark.slow
 def test_aux_has_one_row_per_worker():
   def loss_and_aux(x, batch, scale):
     return scale * jnp.mean(x * batch), {'seen': batch.sum()}
@@ -209,6 +213,7 @@ def test_a_batch_that_workers_cannot_share_evenly_is_refused():
     workers.split({'x': np.zeros((6, 2))})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('make', RUNTIMES.values(), ids=RUNTIMES)
 @pytest.mark.parametrize('dtype', [None, 'bfloat16'])
 def test_a_mean_inside_the_backward_pass_equals_the_mean_after_it(make, dtype):

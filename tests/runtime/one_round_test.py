@@ -60,6 +60,7 @@ def make_step(tx, control=None):
   return step
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('outer', 'options', 'control'),
   [

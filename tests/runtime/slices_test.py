@@ -133,6 +133,7 @@ def devices_sends(hlo):
   return sorted((x.kind, x.nbytes) for x in ledger.collectives(hlo))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', SHARDED)
 def test_each_device_sends_only_its_own_shards_payload(sharded_runs, name):
   hlo, _, state = sharded_runs(name)
@@ -148,6 +149,7 @@ def test_each_device_sends_only_its_own_shards_payload(sharded_runs, name):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', SHARDED)
 def test_shards_are_trained_as_leaves_of_their_own(sharded_runs, name):
   _, params, _ = sharded_runs(name)
@@ -183,6 +185,7 @@ RANDOM = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', [*SHARDED, *RANDOM])
 def test_a_replicated_leaf_agrees_on_all_devices_of_a_worker(
   sharded_runs, name

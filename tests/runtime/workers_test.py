@@ -77,6 +77,7 @@ def assert_close(a, b):
 # Simulated, on a mesh, in a user's own pmap
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('method', METHODS)
 def test_emulated_workers_equal_those_on_a_mesh(method):
   targets = problem(4)
@@ -196,6 +197,7 @@ def test_a_mean_over_spread_workers_is_an_all_reduce():
   ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('make', [runtime.emulate, mesh_workers])
 def test_a_scanned_round_is_as_many_steps(make):
   workers, tx = make(4), algorithms.local_sgd(0.1, 3, axis_name=AXIS)
@@ -226,6 +228,7 @@ def explicit_spread(count):
   return runtime.emulate(count, mesh=jax.make_mesh((2,), ('chips',)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('make', [explicit_workers, explicit_spread])
 @pytest.mark.parametrize('method', METHODS)
 def test_explicit_meshes_give_the_same_numbers(make, method):

@@ -74,6 +74,7 @@ def delayed(rate):
   return servers.async_local_sgd(SGD, 4, outer_rate=rate)
 
 
+@pytest.mark.slow
 def test_delayed_nesterov_with_fewer_steps_of_the_slow_is_flat_in_the_rate():
   free, fewer = local_updates(least=50), local_updates()
   assert fewer.pushes.sum() > 1.5 * free.pushes.sum()
@@ -207,6 +208,7 @@ def gaps(method, workers, pushes=2000):
   return (objective(models) - objective(optimum(L1))).mean(axis=0)[workers:]
 
 
+@pytest.mark.slow
 def test_decoupling_costs_nothing_an_update():
   """The same method without delay; with a delay of 16 some 10 % apart."""
   np.testing.assert_allclose(
@@ -238,6 +240,7 @@ def svrg(workers, prox, pushes, rate=0.05):
     return np.asarray(done.history)
 
 
+@pytest.mark.slow
 def test_variance_reduction_is_linear_for_a_smooth_term_and_a_constant_rate_stalls():
   best = optimum(0.0)
   for workers in (1, 5):
@@ -256,6 +259,7 @@ def test_variance_reduction_is_linear_for_a_smooth_term_and_a_constant_rate_stal
   assert error.mean() > 1e-2
 
 
+@pytest.mark.slow
 def test_variance_reduction_on_the_lasso_has_a_floor_with_delay_that_falls_with_the_rate():
   """Linear without delay only: zeroing entries with a constant delay keeps it from the optimum."""
   best = optimum(L1)

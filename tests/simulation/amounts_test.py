@@ -87,6 +87,7 @@ def hogbatch(alpha):
   return sim.simulate_events(HOG, policy, until=4000.0)
 
 
+@pytest.mark.slow
 def test_static_hogbatch_starves_the_gpu_and_the_adaptive_one_balances():
   static = hogbatch(1.0)
   updates = np.bincount(static.worker[static.pushes])

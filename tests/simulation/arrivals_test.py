@@ -156,6 +156,7 @@ def test_adapting_the_load_too_saves_time_and_computation_for_messages():
   assert both[2] > messages  # the price
 
 
+@pytest.mark.slow
 def test_order_statistics_of_exponentials():
   """E of the k-th of n arrivals is H_n - H_{n-k}: the mean end of rounds of the k fastest."""
   cluster = clusters.uniform(10, law=clusters.shifted_exponential(0.0, 1.0))

@@ -19,6 +19,7 @@ def pushes(policy, cluster=FORTY, until=100.0):
   return np.bincount(trace.worker[trace.pushes], minlength=cluster.size)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'psp, end',
   [
@@ -107,6 +108,7 @@ def by_hand(sample, slack, until, seed):
   return counts
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(('sample', 'slack'), [(1, 0), (4, 0), (12, 0), (4, 2)])
 def test_draws_at_every_push_have_the_law_of_draws_one_by_one(sample, slack):
   right = [by_hand(sample, slack, 30.0, seed) for seed in range(6)]

@@ -21,6 +21,7 @@ def updates(policy, factor):
   )
 
 
+@pytest.mark.slow
 def test_the_filter_carries_prague():
   factors = (2, 5, 10)
   bulk = [updates(sim.bulk(), k) for k in factors]

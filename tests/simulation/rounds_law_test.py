@@ -91,6 +91,7 @@ METHODS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('k', [W, 3])
 @pytest.mark.parametrize('name', METHODS)
 def test_a_trace_is_that_of_an_event_loop(name, k):

@@ -36,6 +36,7 @@ def measured(score):
   return labels, active[:, RARE].sum() / active.sum(), gini
 
 
+@pytest.mark.slow
 def test_the_rule_helps_modestly():
   psp, rule = measured(sim.at_random), measured(sim.availability_and_freshness)
   assert rule[0] > psp[0]

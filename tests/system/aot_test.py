@@ -31,6 +31,7 @@ from jax_dsgd.trainer.aot import pods, schedule
 
 pytestmark = [
   pytest.mark.aot,
+  pytest.mark.slow,
   pytest.mark.skipif(
     importlib.util.find_spec('libtpu') is None, reason='libtpu is missing'
   ),

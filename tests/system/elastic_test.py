@@ -67,6 +67,7 @@ def main(port, index):
     time.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_a_worker_dies_and_comes_back(tmp_path):
   with socket.socket() as free:
     free.bind(('localhost', 0))

@@ -63,6 +63,7 @@ def main(process, port):
   jax.distributed.shutdown()
 
 
+@pytest.mark.slow
 def test_no_bytes_are_sent_inside_a_round():
   with socket.socket() as free:
     free.bind(('localhost', 0))

@@ -205,6 +205,7 @@ def test_the_slowest_of_three_is_named_once(count, monkeypatch, capsys):
   assert capsys.readouterr().err == (warning if count == 3 else '')
 
 
+@pytest.mark.slow
 @pytest.mark.multihost
 def test_a_process_that_hangs_is_named_by_all(tmp_path):
   started = start_main(tmp_path, 'hangs')
@@ -217,6 +218,7 @@ def test_a_process_that_hangs_is_named_by_all(tmp_path):
     ) in text
 
 
+@pytest.mark.slow
 @pytest.mark.multihost
 def test_a_death_is_noticed_where_nothing_fails(tmp_path):
   started = start_main(tmp_path, 'dies')
@@ -246,6 +248,7 @@ def under_open_mpi(index):
   }
 
 
+@pytest.mark.slow
 @pytest.mark.multihost
 def test_a_program_of_ones_own_survives_a_kill_and_stops_after_sigterm(
   tmp_path,

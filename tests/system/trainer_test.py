@@ -50,6 +50,7 @@ def expected(tmp_path):
   return training.run(config, str(tmp_path / 'one'))
 
 
+@pytest.mark.slow
 def test_two_processes_equal_one_also_after_a_signal(tmp_path):
   summary = expected(tmp_path)
   whole = tmp_path / 'whole'

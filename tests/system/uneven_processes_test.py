@@ -157,7 +157,7 @@ def recorded(tmp_path_factory):
   return loaded, np.stack([file['params'] for file in files])
 
 
-pytestmark = pytest.mark.multihost
+pytestmark = [pytest.mark.multihost, pytest.mark.slow]
 
 
 def test_the_trace_shows_the_slow_worker(recorded):

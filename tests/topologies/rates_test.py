@@ -50,6 +50,7 @@ def test_all_partitions_give_the_rate_of_the_theorem(n, size, count):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(('n', 'size'), [(8, 2), (8, 4), (16, 4), (12, 3)])
 def test_random_groups_come_near_the_theorem(n, size):
   expected = (n - size) / (size * (n - 1))

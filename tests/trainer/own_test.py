@@ -72,6 +72,7 @@ def get_config():
 """
 
 
+@pytest.mark.slow
 def test_every_object_may_be_the_users_from_another_folder(tmp_path):
   (tmp_path / 'parts.py').write_text(PARTS)
   (tmp_path / 'mine.py').write_text(CONFIG)

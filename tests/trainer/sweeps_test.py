@@ -141,6 +141,7 @@ def test_a_missing_file_is_refused():
     sweeps.settings('configs/nope.py')
 
 
+@pytest.mark.slow
 def test_runs_are_done_compared_and_not_done_again(
   path, tmp_path, capsys, monkeypatch
 ):
@@ -158,6 +159,7 @@ def test_runs_are_done_compared_and_not_done_again(
   assert (workdir / 'table.txt').read_text() == table
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_does_not_stop_the_others(path, tmp_path, capsys):
   runs = (
     sweeps.settings(path, {'algorithm.learning_rate': 1e30})[:1]
@@ -186,6 +188,7 @@ def test_a_wrong_value_ends_a_sweep_before_its_first_run(tmp_path):
   assert not (tmp_path / 'runs').exists()
 
 
+@pytest.mark.slow
 def test_dry_run_prints_commands_that_do_the_same(path, tmp_path):
   command = [
     sys.executable,

@@ -93,6 +93,7 @@ def test_a_run_writes_everything(tmp_path):
   assert summary['entries'] == 64 * 8 + 8 + 8 * 10 + 10
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_not_run_again(tmp_path, monkeypatch, capsys):
   summary = training.run(_config(steps=5), str(tmp_path))
   monkeypatch.setattr(spmd, 'train', None)
@@ -140,6 +141,7 @@ def test_an_interrupted_run_continues_to_the_same_bits(tmp_path, monkeypatch):
   )
 
 
+@pytest.mark.slow
 def test_a_longer_run_continues_a_finished_one_to_the_same_bits(tmp_path):
   for name, lengths in (('whole', [17]), ('longer', [7, 17])):
     for steps in lengths:
@@ -153,6 +155,7 @@ def test_a_longer_run_continues_a_finished_one_to_the_same_bits(tmp_path):
     training.run(_config(steps=7), str(tmp_path / 'longer'))
 
 
+@pytest.mark.slow
 def test_emulated_workers_and_a_mesh_give_the_same_numbers(tmp_path):
   for name in ('emulate', 'mesh', 'emulate_on_mesh'):
     config = _config(
@@ -279,6 +282,7 @@ def digits_with_a_broken_image() -> datasets.Dataset:
   return dataset
 
 
+@pytest.mark.slow
 def test_skipped_steps_are_counted(tmp_path):
   config = _config(
     dataset={'name': f'{__name__}:digits_with_a_broken_image'},
@@ -364,6 +368,7 @@ def test_a_workdir_that_is_a_file_is_refused(tmp_path):
       pass
 
 
+@pytest.mark.slow
 def test_regression_reports_the_loss_above_its_floor(tmp_path):
   config = _config(
     dataset={'name': 'quadratics', 'clients': 4, 'dimension': 3, 'examples': 8},
@@ -389,6 +394,7 @@ def test_a_second_run_in_a_workdir_is_refused(tmp_path):
     pass
 
 
+@pytest.mark.slow
 def test_a_run_continues_with_other_numbers_of_workers(tmp_path):
   runs = ((4, 10, 'emulate'), (2, 20, 'mesh'), (3, 30, 'emulate'))
   for workers, steps, runtime in runs:

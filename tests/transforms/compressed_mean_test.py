@@ -61,6 +61,7 @@ def test_two_phases_of_whole_values_are_the_mean():
     np.testing.assert_allclose(updates[name], expected, atol=1e-6)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'compressor',
   [
@@ -99,6 +100,7 @@ def test_two_phases_lose_nothing(compressor, memory):
     assert agree < 1e-6
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('new', [1, 3, 9])
 def test_another_number_of_workers_keeps_what_chunk_owners_hold_back(new):
   tx = mean(
@@ -153,6 +155,7 @@ def test_bytes_of_two_phases_hardly_grow_with_the_number_of_workers():
   assert sent == [4096 // 8 * (c + 1) // c + 4 * (c + 1) for c in (2, 8, 32)]
 
 
+@pytest.mark.slow
 def test_two_phases_on_a_mesh_send_what_the_ledger_says():
   workers = runtime.on_mesh(runtime.make_mesh(workers=8), 'workers')
   tx = mean(

@@ -110,6 +110,7 @@ def test_chebyshev_rounds_need_fewer_dual_steps():
   assert ((0.98 * every_step <= sent) & (sent <= every_step)).all()
 
 
+@pytest.mark.slow
 def test_lazy_zero_equals_always_sending_bit_by_bit(monkeypatch):
   """Operation by operation: XLA fuses, and so rounds, two programs differently."""
   update = exchange.update

@@ -81,6 +81,7 @@ KEEPS_THE_MEAN = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', KEEPS_THE_MEAN)
 def test_the_mean_over_workers_is_kept_at_every_round(walk, name):
   start, updates = rows(W, 40), rows(6, W, 40, seed=1)
@@ -184,6 +185,7 @@ def test_a_hypercube_of_pairs_is_the_exact_mean(walk):
   assert history[2].max() == 1 / 8
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('n', 'size'), [(8, 2), (8, 4), (16, 4), (12, 3), (6, 6)]
 )
@@ -267,6 +269,7 @@ STEPS = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', STEPS)
 def test_a_step_permutes_each_dtype_once_for_each_message(name):
   tx, permutations, rounds, messages = STEPS[name]

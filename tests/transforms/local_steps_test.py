@@ -89,6 +89,7 @@ def averaged(*outer):
 # ---- outer transforms
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('compressor', 'memory', 'scale'),
   [
@@ -148,6 +149,7 @@ GOSSIPED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', GOSSIPED)
 def test_gossip_instead_of_a_mean_preserves_the_mean(descend, name):
   """After a round, the mean is that of unmixed workers, and the workers are closer together."""
@@ -264,6 +266,7 @@ RESTORED = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', ['streaming', 'post-local'])
 def test_a_run_restored_inside_a_round_is_bit_identical(
   descend, tmp_path, name

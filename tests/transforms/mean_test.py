@@ -25,6 +25,7 @@ def workers(request):
   return runtime.on_mesh(runtime.make_mesh(workers=WORKERS), AXIS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('dtype', 'precision'), [('bfloat16', 2**-9), ('float16', 2**-12)]
 )

@@ -66,6 +66,7 @@ def published_dion(gradients, Q):
 # Dion
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('shape', 'rank'),
   [((12, 20), 3), ((20, 12), 3), ((12, 12), 6), ((12, 20), 12)],
@@ -248,6 +249,7 @@ def test_workers_that_are_not_active_do_not_shrink_a_step(tx):
   assert (state.memory.residual[:2] != before[:2]).any()
 
 
+@pytest.mark.slow
 def test_what_a_program_sends():
   """Two all-reduces of factors; rows in words of 2 bytes. Whatever the number of leaves."""
   workers = runtime.on_mesh(runtime.make_mesh(workers=8), AXIS)

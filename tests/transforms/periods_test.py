@@ -35,6 +35,7 @@ def synchronizations(schedule, steps):
   return (np.flatnonzero(positions[0] == positions[1]) + 1).tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('growth', [0.5, 1, 1.5, 2, 7 / 3, 5 + 1 / 64, 40.25])
 def test_growing_rounds_end_on_time(growth):
   """Round i ends after ceil(a i (i + 1) / 2) steps, up to 2^31 steps."""

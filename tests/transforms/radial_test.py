@@ -114,6 +114,7 @@ def squared_errors(workers, *, spread):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(('workers', 'ratio'), [(8, 3.0), (16, 4.5)])
 def test_near_a_minimum_it_keeps_noise_that_a_mean_removes(workers, ratio):
   plain, radial = squared_errors(workers, spread=0.0)

@@ -205,6 +205,7 @@ def test_a_leaf_must_be_sent_both_ways():
     jax.eval_shape(WORKERS.spmd(tx.init), same_start())
 
 
+@pytest.mark.slow
 def test_it_works_in_a_program_with_one_copy_of_the_parameters(workers):
   tx = workers.reduce(
     sharded(optax.sgd(0.5), identity, memory=nothing, server=nothing)
@@ -238,6 +239,7 @@ def test_a_checkpoint_continues_the_run(tmp_path):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'method',
   [

@@ -100,6 +100,7 @@ def network():
   return params, jnp.asarray([1.0, -1.0, 3.0])
 
 
+@pytest.mark.slow
 def test_with_whole_models_it_is_fed_avg(network):
   params, targets = network
   examples = [1, 2, 4]
@@ -115,6 +116,7 @@ def test_with_whole_models_it_is_fed_avg(network):
     jax.tree.map(np.testing.assert_array_equal, x, y)
 
 
+@pytest.mark.slow
 def test_only_holders_change_an_entry_and_budgets_hold(network):
   """Three clients with other budgets: 0.21 of 40 entries are two units of four."""
   params, targets = network
@@ -163,6 +165,7 @@ def test_the_gradient_of_the_logits_goes_straight_through():
   )
 
 
+@pytest.mark.slow
 def test_clients_learn_to_hold_what_they_need():
   """Client k needs two of eight entries; with two units at random it holds them 1 in 4 times."""
   needed = np.zeros((4, 8), np.float32)

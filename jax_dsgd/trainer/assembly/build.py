@@ -92,6 +92,7 @@ def experiment(
     errors.ConfigError: the first error of the config, in one line that begins
       with its field.
 
+  >>> from jax_dsgd.trainer.config import base
   >>> built = experiment(base.get_base())
   >>> built.workers.count, built.task.data.name, built.feed.indices(0).shape
   (8, 'digits', (1, 8, 32))

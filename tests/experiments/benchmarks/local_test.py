@@ -6,6 +6,7 @@ import pytest
 from experiments.benchmarks import local, timing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('is_text', 'period'), [(False, None), (False, 3), (True, None)]
 )

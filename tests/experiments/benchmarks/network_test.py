@@ -124,6 +124,7 @@ def two():
     pytest.skip(str(error))
 
 
+@pytest.mark.slow
 @pytest.mark.multihost
 def test_two_hosts_send_what_the_ledger_counts(two, monkeypatch):
   """A real run at 100 Mbit/s, whose time is that of its bytes."""

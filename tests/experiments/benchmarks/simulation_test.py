@@ -1,8 +1,11 @@
 """The benchmark of simulations prints a line per policy and per method; no times are tested."""
 
+import pytest
+
 from experiments.benchmarks import simulation as benchmark
 
 
+@pytest.mark.slow
 def test_one_line_per_policy_and_per_method(capsys):
   benchmark.print_simulations(8, 200)
   first, header, *lines = capsys.readouterr().out.splitlines()

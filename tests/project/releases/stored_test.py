@@ -30,6 +30,7 @@ def stored(tmp_path_factory):
   return folder
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', OUTCOMES)
 def test_a_checkpoint_resumes(stored, name):
   with dsgd.checkpoint.Checkpoints(stored / 'checkpoints' / name) as saved:

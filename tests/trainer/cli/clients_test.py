@@ -8,6 +8,7 @@ from jax_dsgd.trainer.cli import clients
 from jax_dsgd.trainer.config import base, errors
 
 
+@pytest.mark.slow
 def test_clients_are_judged_by_the_labels_that_they_have(tmp_path):
   """Two clients with five digits each: the mean over them is the accuracy on the test set."""
   config = base.get_base()

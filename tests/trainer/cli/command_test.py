@@ -65,6 +65,7 @@ def run_training(*flags):
   )
 
 
+@pytest.mark.slow
 def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
   done = run_training('--config.nope=1', f'--workdir={tmp_path / "new"}')
   assert done.returncode == 1
@@ -76,6 +77,7 @@ def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
   assert not (tmp_path / 'new').exists()
 
 
+@pytest.mark.slow
 def test_the_program_trains(tmp_path):
   done = run_training('--config.seed=1', f'--workdir={tmp_path}')
   assert done.returncode == 0, done.stderr

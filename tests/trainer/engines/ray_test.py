@@ -71,6 +71,7 @@ def played(request, tmp_path_factory):
   return settings, second.server.state, second.server.trace()
 
 
+@pytest.mark.sampled('played')
 def test_the_replay_is_bitwise(played):
   settings, server, trace = played
   again = program.replay(settings, trace)
@@ -85,6 +86,7 @@ def test_the_replay_is_bitwise(played):
   assert min(moved) > 1e-3
 
 
+@pytest.mark.sampled('played')
 def test_the_replay_in_one_scan_is_equal_to_rounding(played):
   settings, server, trace = played
   part = program.program(settings)
@@ -96,6 +98,7 @@ def test_the_replay_in_one_scan_is_equal_to_rounding(played):
     np.testing.assert_allclose(x, kept, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.sampled('played')
 def test_the_trace_says_who_pushed_and_forgets_pulls_of_which_nothing_came(
   played,
 ):

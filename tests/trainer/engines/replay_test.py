@@ -79,6 +79,7 @@ def test_lines_are_those_of_a_run_by_hand(tmp_path):
   assert trace.pushes.sum() == 7
 
 
+@pytest.mark.slow
 def test_bsp_at_a_server_is_synchronous_sgd(tmp_path):
   common = {
     'workers': 4,

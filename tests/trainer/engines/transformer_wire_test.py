@@ -28,6 +28,7 @@ def params():
   return params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('tx', 'kinds'),
   [

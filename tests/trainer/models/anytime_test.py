@@ -38,6 +38,7 @@ def test_each_exit_is_a_perceptron_on_shared_blocks():
   np.testing.assert_allclose(values, chosen, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_an_exit_does_not_depend_on_later_blocks():
   exits = models.anytime(DIGITS, hidden=(5, 4))
   rows = jax.jacrev(lambda p: models.exit_losses(exits, p, X[:6], Y[:6]))(
@@ -89,6 +90,7 @@ def _train(exits, combine, seed, steps=300):
   return jnp.stack([r.mean() for r in right]), along
 
 
+@pytest.mark.slow
 def test_the_digits_by_the_plain_sum_and_orthogonalized():
   """Three exits, 300 steps of 64 examples, three seeds.
 

@@ -62,6 +62,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('make', 'data', 'arguments', 'shape'), CASES.values(), ids=CASES
 )
@@ -289,6 +290,7 @@ def test_scanned_layers_compute_the_same_function(transformer):
   np.testing.assert_allclose(rounded, exact, atol=0.02 * np.abs(exact).max())
 
 
+@pytest.mark.slow
 def test_a_pipelined_transformer_trains_the_model_that_it_evaluates():
   text = datasets.shakespeare(sequence_length=8, roles=1, numbered=True)
   model = models.pipelined_transformer(

@@ -47,6 +47,7 @@ def assert_equal(tree, other):
   jax.tree.map(np.testing.assert_array_equal, tree, other)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('tier', [1, 2, 3])
 def test_each_part_has_the_gradient_of_its_own_loss(tier, params):
   """By hand: a small network for the client, and one on its outputs for the server."""
@@ -132,6 +133,7 @@ def in_tier(tier, *client):
   }
 
 
+@pytest.mark.slow
 def test_clients_share_the_model_and_with_an_empty_server_part_it_is_fed_avg():
   plain, _ = train(config_of('mlp', {'name': 'bulk'}))
   tiered, tiers = train(config_of('tiered_mlp', in_tier(1, 1.0)))
@@ -149,6 +151,7 @@ def test_clients_share_the_model_and_with_an_empty_server_part_it_is_fed_avg():
   assert moved > 0.01
 
 
+@pytest.mark.slow
 def test_a_tier_that_the_model_does_not_have_is_refused():
   policy = in_tier(4, 0.2, 0.4, 0.6, 0.8, 1.0)
   with pytest.raises(errors.ConfigError, match='must have tier 4.* 3 tiers'):

@@ -220,6 +220,7 @@ def test_a_server_without_a_cluster_is_refused():
     build.experiment(config)
 
 
+@pytest.mark.slow
 def test_bulk_rounds_train_as_without_a_cluster_and_say_when(tmp_path):
   plain = training.run(_config(cluster=None), str(tmp_path / 'plain'))
   config = _config(
