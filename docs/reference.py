@@ -14,6 +14,9 @@ import cards
 import docstrings
 
 import jax_dsgd
+from jax_dsgd import trainer
+from jax_dsgd.trainer.cli import main as cli
+from jax_dsgd.trainer.config import schema
 
 DOCS = pathlib.Path(__file__).parent
 ROOT = DOCS.parent
@@ -161,7 +164,39 @@ def module_pages() -> Iterator[tuple[str, str]]:
       text.append(heading(family, '-'))
       text += [describe(module, member) for member in names]
     yield f'reference/{name}.rst', '\n'.join(text)
+  summaries['trainer'] = (
+    'The commands, config fields and functions of the trainer.'
+  )
+  yield 'reference/trainer.md', '\n'.join(trainer_page())
   yield 'reference/index.rst', index('Modules', MODULES, summaries)
+
+
+def trainer_page() -> Iterator[str]:
+  """Yields the lines of the trainer's reference, from its tables of commands and fields."""
+  yield '# trainer\n\n## Commands\n\n`jax-dsgd COMMAND --help` lists the flags.\n'
+  yield '| Command | What it does |\n|---|---|'
+  yield from (f'| `{name}` | {x.summary} |' for name, x in cli.COMMANDS.items())
+  for title, text, table in (
+    (
+      'Config fields',
+      "An object is `{'name': function, argument: value, ...}`.",
+      schema.FIELDS,
+    ),
+    (
+      'Config fields on Ray',
+      'A config from `base.get_ray_base()` runs on Ray.',
+      schema.RAY_FIELDS,
+    ),
+  ):
+    yield f'\n## {title}\n\n{text} A run may resume with other values of fields marked †.\n'
+    yield '| Field | Type | Default | Meaning |\n|---|---|---|---|'
+    for name, field in table.items():
+      mark = ' †' if field.may_change else ''
+      kind = field.type.text + (' per worker' if field.type.per_worker else '')
+      yield f'| `{name}`{mark} | {kind} | `{field.default!r}` | {field.meaning} |'
+  yield '\n## Functions\n\n```{eval-rst}'
+  yield from (describe(trainer, name) for name in reversed(trainer.__all__))
+  yield '```\n'
 
 
 def describe(module: ModuleType, name: str) -> str:
