@@ -26,6 +26,7 @@ FILES = sorted(set(ROOT.rglob('*.py')) - set(TRAINER_FILES))
 # From the bottom up; a file imports its own folder and lower layers.
 LAYERS = {
   'checks': 0,
+  'paths': 0,
   'compat': 0,
   'leaves': 0,
   'topologies': 1,
@@ -62,7 +63,15 @@ APPLICATION = {
 }  # fmt: skip
 # What the top `__init__` does not show: helpers, and the parts that transforms
 # are built of.
-INTERNAL = {'checks', 'leaves', 'collectives', 'compat', 'costs', 'exchange'}
+INTERNAL = {
+  'checks',
+  'leaves',
+  'paths',
+  'collectives',
+  'compat',
+  'costs',
+  'exchange',
+}
 PLAIN = {'checks', 'topologies', 'clusters', 'codes'}  # without jax
 COLLECTIVES = {
   'all_gather',
@@ -140,6 +149,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
     'topologies': {'scipy'},
     'planning': {'scipy'},
     'clusters': {'yaml'},
+    'paths': {'etils', 'fsspec'},
     'checkpoint': {'orbax'},
     'plots': {'matplotlib'},
   }

@@ -15,7 +15,7 @@ import ml_collections
 from absl import app, flags, logging
 
 import jax_dsgd
-from jax_dsgd import processes, trainer
+from jax_dsgd import paths, processes, trainer
 from jax_dsgd.trainer.config import errors, loading
 
 flags.DEFINE_string(
@@ -26,7 +26,9 @@ flags.DEFINE_string(
   '--config.steps=500 or --config.algorithm.learning_rate=0.1.',
 )
 flags.DEFINE_string(
-  'workdir', None, 'The folder that the run writes to, and resumes from.'
+  'workdir',
+  None,
+  'The folder or gs:// URL that the run writes to, and resumes from.',
 )
 # Several processes. On TPU pods, under SLURM and on Kubernetes JAX finds the
 # first three itself.
@@ -36,10 +38,12 @@ flags.DEFINE_integer('process', None, 'Which one this is, from 0.')
 flags.DEFINE_float(
   'patience', 1800, 'End after so many seconds if a process hangs.'
 )
-flags.register_validator(
-  'workdir',
-  lambda workdir: '://' not in (workdir or ''),
-  message='must be a local folder; mount a bucket to write to it',
+_STORAGE_ERRORS = (
+  errno.ENOSPC,
+  errno.EDQUOT,
+  errno.EIO,
+  errno.ESTALE,
+  errno.EROFS,
 )
 _PROCESS_FLAGS = ('coordinator', 'processes', 'process', 'patience')
 
@@ -80,6 +84,8 @@ def run(main: Callable[[Choice], None], *, needs_workdir: bool = True) -> None:
   def call_main(_):
     path, _, variant = flags.FLAGS.config.partition(':')
     choice = Choice(path=path, variant=variant or None, overrides=overrides)
+    with errors.config_errors('--workdir'):
+      paths.of(flags.FLAGS.workdir or '')
     _start_processes(choice)
     main(choice)
 
@@ -143,7 +149,8 @@ def _commit() -> str:
 def take_overrides(argv: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
   """Returns the command line without `--config.FIELD=VALUE`, and these values.
 
-  A value is a Python literal, `true` or `false`; anything else is a string.
+  A value is a Python literal, `true` or `false`; anything else is a string. A
+  space may stand for the `=`.
 
   Raises:
     errors.ConfigError: a field without a value.
@@ -153,12 +160,15 @@ def take_overrides(argv: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
   """
   rest = []
   overrides = {}
-  for word in argv:
+  words = iter(argv)
+  for word in words:
     field = re.match(r'--?config\.([^=]*)(=?)', word)
     if field is None:
       rest.append(word)
     elif field[2]:
       overrides[field[1]] = loading.parse_value(word[field.end() :])
+    elif not (value := next(words, '--')).startswith('--'):
+      overrides[field[1]] = loading.parse_value(value)
     else:
       raise errors.ConfigError(f'{word} must have a value: {word}=VALUE')
   return rest, overrides
@@ -199,7 +209,7 @@ def in_one_line(function: Callable[..., Any]) -> Callable[..., Any]:
       logging.debug('the command ends with an error', exc_info=True)
       sys.exit(f'error: {error}')
     except OSError as error:
-      if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+      if error.errno not in _STORAGE_ERRORS:
         raise
       sys.exit(f'error: {error}')
 

@@ -36,11 +36,6 @@ def test_an_unknown_flag_is_refused_in_one_line():
     errors.ConfigError, match="^Unknown command line flag 'nop'"
   ):
     command.parse_flags(['train', '--nop=1'])
-  with pytest.raises(
-    errors.ConfigError, match='workdir=gs://b.* mount a bucket'
-  ):
-    command.parse_flags(['train', '--workdir=gs://bucket/run'])
-  flags.FLAGS['workdir'].unparse()
   flags.FLAGS.unparse_flags()
 
 
@@ -87,3 +82,8 @@ def test_the_program_trains(tmp_path):
   assert last.startswith('accuracy ')
   assert 'steps/s' in done.stderr
   assert 'checkpoint_manager' not in done.stderr
+
+
+def test_a_space_may_stand_for_the_equals_sign():
+  words = ['--config.dataset.target', '-2', '--workdir', 'a']
+  assert command.take_overrides(words) == (words[2:], {'dataset.target': -2})
