@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -105,7 +106,8 @@ def array(
 ) -> np.ndarray:
   """Returns a read-only float64 array of finite numbers; a scalar is broadcast to the shape.
 
-  Entries must be > `above`, or >= `at_least` where that is given.
+  Entries must be > `above`, or >= `at_least` where that is given. A matrix
+  that is broadcast takes only the memory of the value.
 
   >>> array('Cluster: speeds', 2, (3,)).tolist()
   [2.0, 2.0, 2.0]
@@ -117,18 +119,39 @@ def array(
   try:
     if np.asarray(value).dtype == bool:
       raise TypeError('booleans are not numbers')
-    result = np.array(np.broadcast_to(np.asarray(value, np.float64), shape))
-  except (TypeError, ValueError):
+    view = np.broadcast_to(np.asarray(value, np.float64), shape)
+  except (TypeError, ValueError, OverflowError):
     raise ValueError(
-      f'{where} must be numbers of shape {list(shape)}, got {value!r}'
+      f'{where} must be numbers of shape {list(shape)}, got {brief(value)}'
     ) from None
+  if view.ndim > 1:
+    view = view[tuple(slice(None if step else 1) for step in view.strides)]
+  result = np.array(view)
   in_range = result > above if at_least is None else result >= at_least
   bound = f'> {above:g}' if at_least is None else f'>= {at_least:g}'
   entries(
     where, result, ~(np.isfinite(result) & in_range), f'be finite and {bound}'
   )
   result.setflags(write=False)
-  return result
+  return np.broadcast_to(result, shape)
+
+
+def brief(value: Any) -> str:
+  """Returns the `repr` of a value, cut to fit in a message."""
+  text = repr(value)
+  return text if len(text) <= 200 else f'{text[:150]} ... {text[-45:]}'
+
+
+def fits_in_memory(what: str, nbytes: float) -> None:
+  """Refuses a job that needs more than the physical memory, before it allocates any."""
+  if not hasattr(os, 'sysconf'):  # Windows
+    return
+  memory = os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE')
+  if nbytes > memory:
+    raise ValueError(
+      f'{what} must fit in the {memory / 1e9:,.1f} GB of memory, '
+      f'but would take {nbytes / 1e9:,.1f} GB'
+    )
 
 
 def entries(

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd import checks, paths
 from jax_dsgd.clusters import _laws
 from jax_dsgd.clusters._cluster import Availability, Cluster
 
+_MAX_WORKERS = 1_000_000
 _LAWS = {
   name: law
   for name, law in vars(_laws).items()
@@ -41,7 +41,7 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
   with. A law is the name of a function of `clusters` with its arguments.
   `links` and `server` have a `latency` in seconds and a `bandwidth` in bytes
   per second, as numbers or as arrays of the shapes in `Cluster`. `availability`
-  has the fields of `Availability`. Unknown keys are errors.
+  has the fields of `Availability`. Unknown and repeated keys are errors.
 
       name: lab
       workers:
@@ -53,7 +53,8 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
       failures_per_hour: 0.01
 
   Args:
-    path: the file.
+    path: the file, local or `gs://...`. It may have 16 MiB, 20 levels of
+      nesting, 5,000,000 values with aliases expanded, and 1,000,000 workers.
 
   Returns:
     The cluster. Its name is the path if the file has no `name`.
@@ -62,64 +63,64 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
     ValueError: the file does not have this form; the message names the file and
       the field.
   """
+  from jax_dsgd.clusters import _yaml_loader
+
+  with paths.of(path).open('rb') as file:
+    content = file.read(_yaml_loader.MAX_BYTES + 1)
+  try:
+    fields, places = _yaml_loader.load(content)
+    return _read_cluster(fields, places, default_name=str(path))
+  except (ValueError, OverflowError) as error:
+    problem = str(error).removeprefix(f'{path}: ')
+    raise ValueError(f'{path}: {problem[:500]}') from None
+
+
+def _read_cluster(
+  value: Any, places: list[str], *, default_name: str
+) -> Cluster:
+  """Returns the cluster of a file, in which the kinds of workers are at `places`."""
   # Workers, one entry per worker.
-  fields = _check_mapping(str(path), _read(path), _CLUSTER_KEYS)
+  fields = _check_mapping('the file', value, _CLUSTER_KEYS)
   kinds = fields.get('workers')
   if not isinstance(kinds, list) or not kinds:
     raise ValueError(
-      f'{path}: workers must be a list of kinds of workers, got {kinds!r}'
+      f'workers must be a list of kinds of workers, got {kinds!r}'
     )
   laws = []
   memory = []
   groups = []
   for k, kind in enumerate(kinds):
-    where = f'{path}: workers[{k}]'
+    where = f'{places[k]}: workers[{k}]'
     kind = _check_mapping(where, kind, _WORKERS_KEYS)
     count = checks.integer(f'{where}: count', kind.get('count', 1))
+    if len(laws) + count > _MAX_WORKERS:
+      raise ValueError(
+        f'{where}: counts must sum to at most {_MAX_WORKERS:,}, got {len(laws) + count:,}'
+      )
+    group = kind.get('group')
+    if isinstance(group, list | dict | set) or len(str(group)) > 100:
+      raise ValueError(
+        f'{where}: group must be a name of at most 100 characters, got {group!r}'
+      )
+    nbytes = checks.array(f'{where}: memory', kind.get('memory', 16e9), (1,))
     laws += [_read_law(f'{where}: law', kind.get('law'))] * count
-    memory += [kind.get('memory', 16e9)] * count
-    groups += [kind.get('group')] * count
+    memory += [nbytes.item()] * count
+    groups += [group] * count
 
   # The fields that describe the whole cluster.
-  links = _check_mapping(f'{path}: links', fields.get('links', {}), _LINK_KEYS)
-  server = _check_mapping(
-    f'{path}: server', fields.get('server', {}), _LINK_KEYS
-  )
-  failures_per_hour = fields.get('failures_per_hour')
-  if failures_per_hour is not None:
-    checks.number(f'{path}: failures_per_hour', failures_per_hour, at_least=0)
+  links = _check_mapping('links', fields.get('links', {}), _LINK_KEYS)
+  server = _check_mapping('server', fields.get('server', {}), _LINK_KEYS)
   return Cluster(
-    name=str(fields.get('name', path)),
+    name=str(fields.get('name') or default_name),
     laws=tuple(laws),
     memory=memory,
     availability=_read_availability(
-      f'{path}: availability', fields.get('availability'), groups
+      'availability', fields.get('availability'), groups
     ),
-    failures_per_hour=failures_per_hour,
+    failures_per_hour=fields.get('failures_per_hour'),
     **links,
     **{f'server_{key}': value for key, value in server.items()},
   )
-
-
-def _read(path: str | os.PathLike[str]) -> Any:
-  """Returns the content of a YAML file, in which 1e9 is a number as in YAML 1.2."""
-  import yaml
-
-  class Loader(yaml.SafeLoader):
-    pass
-
-  # YAML 1.1, which PyYAML reads, requires a point and a sign: 1.0e+9.
-  exponent = re.compile(r'[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)[eE][-+]?[0-9]+$')
-  Loader.add_implicit_resolver(
-    'tag:yaml.org,2002:float', exponent, list('-+.0123456789')
-  )
-  with open(path, encoding='utf-8') as file:
-    try:
-      return yaml.load(file, Loader)
-    except yaml.YAMLError as error:
-      raise ValueError(
-        f'{path} must be YAML: {" ".join(str(error).split())}'
-      ) from None
 
 
 def _check_mapping(
@@ -150,7 +151,10 @@ def _read_law(where: str, value: Any) -> _laws.Law:
       raise ValueError(
         f'{where}: {name} must have {key}, got only {sorted(arguments)}'
       )
-  return _LAWS[name](**arguments)
+  try:
+    return _LAWS[name](**arguments)
+  except ValueError as error:
+    raise ValueError(f'{where}: {error}') from None
 
 
 def _read_availability(
@@ -170,7 +174,8 @@ def _read_availability(
   # all need a group.
   if not all(has_group):
     raise ValueError(
-      f'{where}: every kind of workers must have a group, or none, got {groups!r}'
+      f'{where}: every kind of workers must have a group, or none, '
+      f'got {list(dict.fromkeys(groups))}'
     )
   _, numbers = np.unique(groups, return_inverse=True)
   return Availability(groups=numbers, **fields)

@@ -50,7 +50,8 @@ class Law(NamedTuple):
 def _in_blocks(draw: Callable[[int], np.ndarray]) -> Iterator[float]:
   """Yields numbers without end, drawn in blocks."""
   while True:
-    yield from draw(_BLOCK).tolist()
+    # Python floats, in a quarter of the memory of a list
+    yield from draw(_BLOCK).data
 
 
 def constant(seconds: float, *, overhead: float = 0.0) -> Law:

@@ -103,6 +103,7 @@ def tpu_pod(slices: int, per_slice: int, *, law: Law | None = None) -> Cluster:
   """
   slices = checks.integer('tpu_pod: slices', slices)
   per_slice = checks.integer('tpu_pod: per_slice', per_slice)
+  _require_links_fit('tpu_pod', slices * per_slice)
   place = np.repeat(np.arange(slices), per_slice)
   is_near = place[:, None] == place
   return Cluster(
@@ -114,6 +115,11 @@ def tpu_pod(slices: int, per_slice: int, *, law: Law | None = None) -> Cluster:
     server_bandwidth=6e9,
     memory=32e9,
   )
+
+
+def _require_links_fit(name: str, n: int) -> None:
+  """Checks the memory of two [n, n] float64 arrays and the cluster's copies of them."""
+  checks.fits_in_memory(f'{name}: the links between {n:,} workers', 32 * n * n)
 
 
 def gpu_rack(counts: Mapping[str, int], *, seconds: float = 1.0) -> Cluster:
@@ -172,6 +178,7 @@ def data_centers(
   1.05
   """
   sizes = [checks.integer('data_centers: sizes', size) for size in sizes]
+  _require_links_fit('data_centers', sum(sizes))
   place = np.repeat(np.arange(len(sizes)), sizes)
   is_near = place[:, None] == place
   is_near_server = place == 0

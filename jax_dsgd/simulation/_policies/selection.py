@@ -115,11 +115,7 @@ def availability_weighted(
   def memory(view: View) -> _History:
     n = view.workers
     checks.integer('availability_weighted: size', size, at_most=n)
-    # a device is not its neighbor
-    latency = view.cluster.latency + np.diag(np.full(n, np.inf))
-    nearest = np.argsort(latency, axis=1, kind='stable')[
-      :, : min(neighbors, n - 1)
-    ]
+    nearest = _nearest(view.cluster.latency, min(neighbors, n - 1))
     return _History(
       recently_up=collections.deque(maxlen=window),
       last_selected=np.full(n, -1),
@@ -190,3 +186,18 @@ def _without_pairs(
     if not pairs[device, selected].any():
       selected.append(device)
   return np.array(selected, int)
+
+
+def _nearest(latency: np.ndarray, count: int) -> np.ndarray:
+  """Returns the other devices of least latency from each one, [n, count].
+
+  >>> _nearest(np.array([[0, 2, 1], [1, 0, 1], [3, 2, 9]]), 1).tolist()
+  [[2], [0], [1]]
+  """
+  nearest = np.empty((len(latency), count), int)
+  order = None
+  for device, row in enumerate(latency):
+    if order is None or latency.strides[0]:  # Broadcast rows are sorted once.
+      order = np.argsort(row, kind='stable')[: count + 1]
+    nearest[device] = order[order != device][:count]
+  return nearest
