@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 
-# The modules that each extra of setup.cfg adds to the library's dependencies
+# The modules that each extra of setup.cfg adds to the library's dependencies.
+# pandas is required only when a table is read.
 _MODULES = {
   'experiments': (
     'flax',
@@ -25,8 +26,12 @@ class MissingExtraError(ModuleNotFoundError):
 def require(extra: str) -> None:
   """Raises `MissingExtraError` unless all modules of an extra are installed."""
   for module in _MODULES[extra]:
-    if importlib.util.find_spec(module) is None:
-      raise MissingExtraError(
-        f"{module} is not installed: pip install 'jax-dsgd[{extra}]'",
-        name=module,
-      )
+    require_module(module, extra)
+
+
+def require_module(module: str, extra: str) -> None:
+  """Raises `MissingExtraError` unless one module of an extra is installed."""
+  if importlib.util.find_spec(module) is None:
+    raise MissingExtraError(
+      f"{module} is not installed: pip install 'jax-dsgd[{extra}]'", name=module
+    )

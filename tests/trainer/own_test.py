@@ -212,9 +212,9 @@ def test_an_npz_file_is_a_data_set(tmp_path):
     (
       'a,b\n1,2\n3,x\n4,5\n',
       {'target': 'a'},
-      "column 'b' of example 2 must be",
+      "line 3, column 'b': 'x' is text",
     ),
-    ('a,b\n1,2\n3\n', {}, 'example 2 must have 2 columns, got 1'),
+    ('a,b\n1,2\n3\n', {}, 'line 3 must have 2 columns .* got 1'),
     ('a,b\n1,2\n3,4\n', {'target': 'c'}, r"one of \['a', 'b'\], got 'c'"),
     ('1,2\n', {}, 'must have several lines, got 1'),
     (
@@ -222,7 +222,7 @@ def test_an_npz_file_is_a_data_set(tmp_path):
       {'test_fraction': 0.1},
       'examples in both sets, got 0.1 of 2',
     ),
-    ('nan,2\n3,4\n', {}, 'inputs must be finite, got nan in example 0'),
+    ('nan,2\n3,4\n', {}, "line 1, column 0: 'nan' is a missing value"),
   ],
 )
 def test_a_wrong_csv_file_is_refused(tmp_path, text, arguments, message):
@@ -233,8 +233,8 @@ def test_a_wrong_csv_file_is_refused(tmp_path, text, arguments, message):
 
 
 def test_a_wrong_path_is_refused(tmp_path):
-  with pytest.raises(ValueError, match=r'end in .npz or .csv, got .*x.txt'):
-    readers.arrays('x.txt')
+  with pytest.raises(ValueError, match=r'end in .npz, .csv.* got .*x.xlsx'):
+    readers.arrays('x.xlsx')
   with pytest.raises(
     FileNotFoundError, match=r'a file that exists, got .*x.csv'
   ):

@@ -32,6 +32,7 @@ def from_arrays(
     inputs: features [N, ...]; or tokens [N, T], if the targets are too.
     targets: [N], floats for regression, or classes: integers or strings, which
       are numbered in sorted order. Or [N, T], the next token at each position.
+      A column [N, 1] and one-hot classes [N, K] count as [N].
     test: inputs and targets for testing; None to hold out random examples.
     clients: [N], whose example each one is, for the split `by_client`; None if
       there are no clients.
@@ -48,7 +49,7 @@ def from_arrays(
   ([0, 1, 0], [1], 2)
   """
   x = np.asarray(inputs)
-  y = np.asarray(targets)
+  y = _targets(name, x, np.asarray(targets))
   owners = np.zeros(len(x), int) if clients is None else np.asarray(clients)
   if not len(x) == len(y) == len(owners):
     raise ValueError(
@@ -66,8 +67,9 @@ def from_arrays(
     owners = owners[~held_out]
   else:
     test_x = np.asarray(test[0])
-    test_y = np.asarray(test[1])
-    if x.shape[1:] != test_x.shape[1:] or len(test_x) != len(test_y):
+    test_y = _targets(name, test_x, np.asarray(test[1]))
+    alike = x.shape[1:] == test_x.shape[1:] and y.ndim == test_y.ndim
+    if not alike or len(test_x) != len(test_y):
       raise ValueError(
         f'{name}: test must be like inputs {x.shape} and targets {y.shape}, '
         f'got {test_x.shape} and {test_y.shape}'
@@ -119,6 +121,37 @@ def standardized(dataset: datasets.Dataset) -> datasets.Dataset:
   )
 
 
+def is_whole(array: np.ndarray) -> bool:
+  """Tells whether all entries are integers, whatever their dtype."""
+  if array.dtype.kind == 'f':
+    in_range = np.abs(array) < np.float64(2**63)
+    return bool(np.all(in_range & (array == np.round(array))))
+  return array.dtype.kind in 'biu'
+
+
+def _targets(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:
+  """Returns the targets as [N], unless they are tokens."""
+  if not x.ndim or not y.ndim or not x.size:
+    raise ValueError(
+      f'{name}: inputs and targets must hold examples, got shapes {x.shape} and {y.shape}'
+    )
+  if y.ndim != 2:
+    return y
+  may_be_tokens = is_whole(y) and is_whole(x)
+  if may_be_tokens and x.shape == y.shape:
+    return y
+  if y.shape[1] == 1:
+    return y[:, 0]
+  if np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
+    return y.argmax(1)
+  if not may_be_tokens:
+    raise ValueError(
+      f'{name}: targets must be one per example, one-hot, or integer tokens like the '
+      f'inputs, got {y.dtype} {y.shape} for inputs {x.dtype} {x.shape}'
+    )
+  return y
+
+
 def _held_out(name: str, count: int, fraction: float, seed: int) -> np.ndarray:
   """Returns which examples are for testing, [count] booleans."""
   size = round(fraction * count)
@@ -133,11 +166,15 @@ def _held_out(name: str, count: int, fraction: float, seed: int) -> np.ndarray:
 
 
 def _numbers(where: str, array: np.ndarray, kind: Any) -> np.ndarray:
-  if not np.issubdtype(array.dtype, np.number) and array.dtype != bool:
+  if array.dtype.kind not in 'biuf':
     raise ValueError(f'{where} must be numbers, got {array.dtype}')
-  bad = np.argwhere(~np.isfinite(array))
+  with np.errstate(over='ignore', invalid='ignore'):
+    result = np.ascontiguousarray(array, kind)
+  bad = np.argwhere(
+    result != array if kind == np.int32 else ~np.isfinite(result)
+  )
   if bad.size:
-    raise ValueError(
-      f'{where} must be finite, got {array[tuple(bad[0])]} in example {bad[0][0]}'
-    )
-  return np.ascontiguousarray(array, kind)
+    value = array[tuple(bad[0])]
+    rule = f'fit in {result.dtype}' if np.isfinite(value) else 'be finite'
+    raise ValueError(f'{where} must {rule}, got {value} in example {bad[0][0]}')
+  return result

@@ -15,6 +15,7 @@ import pathlib
 
 import numpy as np
 
+from jax_dsgd import paths
 from jax_dsgd.trainer.data import idx
 
 __all__ = (
@@ -213,7 +214,7 @@ def fashion_mnist(*, directory: str = '') -> Dataset:
   `/usr/share/datasets/fashion-mnist`, `~/.keras/datasets/fashion-mnist`.
 
   Args:
-    directory: the first folder to try.
+    directory: the first folder to try, local or `gs://...`.
 
   Returns:
     float32 images [N, 28, 28, 1] and int32 classes [N].
@@ -319,9 +320,9 @@ def _fashion_folder(directory: str) -> pathlib.Path:
     _FASHION_SYSTEM,
     keras,
   )
-  folders = [pathlib.Path(folder) for folder in candidates if folder]
+  folders = [paths.of(folder) for folder in candidates if folder]
   for folder in folders:
-    if all((folder / name).is_file() for name in _FASHION_NAMES):
+    if all((folder / name).exists() for name in _FASHION_NAMES):
       return folder
   raise FileNotFoundError(
     f'Fashion-MNIST is in none of {", ".join(map(str, folders))}: install the Debian package '

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-import csv
+import dataclasses
+import functools
+import math
 import os
-from typing import Any
+import pathlib
+import sys
+import zipfile
+import zlib
+from typing import IO, Any
 
 import numpy as np
 
+from jax_dsgd import checks, paths
 from jax_dsgd.trainer.data import arrays as own_arrays
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data import datasets, tables
 
 __all__ = ('arrays',)
 
@@ -26,127 +33,160 @@ def arrays(
   path: str,
   *,
   target: str | int = -1,
-  regression: bool = False,
+  regression: bool | None = None,
   standardize: bool = True,
   test_fraction: float = 0.2,
   seed: int = 0,
+  **options: Any,
 ) -> datasets.Dataset:
-  """Reads a data set from an `.npz` or a `.csv` file.
+  """Reads a data set from a table or an `.npz` file, and prints what it found.
 
   An `.npz` file has the arrays `inputs` and `targets`, or `x_train` and
   `y_train` as those of Keras. It may have `test_inputs` and `test_targets`
-  (`x_test`, `y_test`), and `clients`; see `from_arrays`. A `.csv` file has one
-  example per line: numbers, and a target. Its first line may hold names.
+  (`x_test`, `y_test`), and `clients`; see `from_arrays`. A table (`.csv`,
+  `.tsv`, `.txt`) has one example per line. Columns of text are one-hot encoded.
 
   Args:
-    path: the file.
-    target: the column of a `.csv` file to predict, by name or number. The
+    path: the file, local or `gs://...`.
+    target: the column of a table to predict, by name or by number from 0. The
       default is the last one.
-    regression: whether integer targets are values, not classes.
+    regression: whether targets that are whole numbers are values, not classes.
+      By default `1` is a class and `1.0` a value.
     standardize: whether to scale the features, see `standardized`.
     test_fraction: the fraction of examples that is held out for testing, if the
       file has no test set.
     seed: the seed of their choice.
+    **options: for tables. `features`, `drop` and `categorical` list columns.
+      `missing='drop'` skips incomplete rows, and `skip_lines` the first lines.
+      `header`, `delimiter` and `decimal` are detected unless they are set.
 
   Raises:
-    ValueError: a file of another kind, a missing array or column, or a cell
-      that is not a number.
+    ValueError: a file that is damaged, ambiguous or too large. The message
+      names the place, and the option that resolves it.
     FileNotFoundError: if there is no such file.
   """
-  kind = os.path.splitext(path)[1]
-  if kind not in ('.npz', '.csv'):
-    raise ValueError(f'arrays: path must end in .npz or .csv, got {path!r}')
-  if not os.path.isfile(path):
-    raise FileNotFoundError(
-      f'arrays: path must be a file that exists, got {path!r} in {os.getcwd()}'
+  file = _existing(path)
+  for key in options:
+    known = [field.name for field in dataclasses.fields(tables.Options)]
+    checks.choice(
+      'an argument of arrays', key, [*(arrays.__kwdefaults__ or ()), *known]
     )
-  content = _read_npz(path) if kind == '.npz' else _read_csv(path, target)
+  if regression not in (True, False, None):
+    raise ValueError(
+      f'arrays: regression must be True, False or None, got {regression!r}'
+    )
+  try:
+    with file.open('rb') as stream:
+      if file.suffix.lower() != '.npz':
+        checks.fits_in_memory('the table', 6 * stream.seek(0, os.SEEK_END))
+        stream.seek(0)
+        inputs, targets, notes = tables.read(
+          stream.read(),
+          tables.Options(**options),
+          target=target,
+          regression=regression,
+        )
+        found = {'inputs': inputs, 'targets': targets}
+      elif options:
+        raise ValueError(f'only tables take {", ".join(options)}')
+      else:
+        found, notes = _read_npz(stream)
+  except ValueError as error:
+    raise ValueError(f'arrays: {path}: {error}') from None
+
+  labels = found.keys() & {'targets', 'test_targets'}
+  if regression is False and all(own_arrays.is_whole(found[x]) for x in labels):
+    found |= {x: found[x].astype(np.int64) for x in labels}
+  has_test = 'test_inputs' in found and 'test_targets' in found
   dataset = own_arrays.from_arrays(
-    **content,
-    name=os.path.basename(path),
-    regression=regression,
+    found['inputs'],
+    found['targets'],
+    test=(found['test_inputs'], found['test_targets']) if has_test else None,
+    clients=found.get('clients'),
+    name=file.name,
+    regression=bool(regression),
     test_fraction=test_fraction,
     seed=seed,
   )
+  _print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
   return own_arrays.standardized(dataset) if standardize else dataset
 
 
-def _read_npz(path: str) -> dict[str, Any]:
-  """Returns the arguments of `from_arrays` that a file holds."""
-  with np.load(path) as file:
-    found = {
-      name: file[key]
-      for name, keras in _KERAS.items()
-      for key in (name, keras)
-      if key in file
-    }
-    clients = file['clients'] if 'clients' in file else None
-    names = sorted(file)
-  for name in ('inputs', 'targets'):
-    if name not in found:
-      raise ValueError(
-        f'arrays: {path} must have the array {name!r}, got {names}'
-      )
-  test = found.get('test_inputs'), found.get('test_targets')
-  return {
-    'inputs': found['inputs'],
-    'targets': found['targets'],
-    'test': None if test[0] is None or test[1] is None else test,
-    'clients': clients,
-  }
-
-
-def _read_csv(path: str, target: str | int) -> dict[str, Any]:
-  """Returns the arguments of `from_arrays` that a file holds."""
-  with open(path, encoding='utf-8-sig', newline='') as file:
-    delimiter = max(',;\t', key=file.readline().count)
-    file.seek(0)
-    lines = [line for line in csv.reader(file, delimiter=delimiter) if line]
-  if len(lines) < 2:
+def _existing(path: str) -> pathlib.Path:
+  """Returns the path of a file of a known kind."""
+  file = paths.of(path)
+  if file.suffix.lower() not in ('.npz', '.csv', '.tsv', '.txt'):
     raise ValueError(
-      f'arrays: {path} must have several lines, got {len(lines)}'
+      f'arrays: path must end in .npz, .csv, .tsv or .txt, got {path!r}'
     )
-
-  # The first line holds names if it has no number.
-  names = [str(i) for i in range(len(lines[0]))]
-  if not any(_is_number(cell) for cell in lines[0]):
-    names = [name.strip() for name in lines.pop(0)]
-  column = names.index(target) if target in names else target
-  if not isinstance(column, int) or not -len(names) <= column < len(names):
-    raise ValueError(f'arrays: target must be one of {names}, got {target!r}')
-  column %= len(names)
-
-  inputs = []
-  for number, line in enumerate(lines, start=1):
-    if len(line) != len(names):
-      raise ValueError(
-        f'arrays: {path}: example {number} must have {len(names)} columns, got {len(line)}'
-      )
-    for i, (name, cell) in enumerate(zip(names, line, strict=True)):
-      if i != column and not _is_number(cell):
-        raise ValueError(
-          f'arrays: {path}: column {name!r} of example {number} must be a number, got {cell!r}'
-        )
-    inputs.append([float(x) for i, x in enumerate(line) if i != column])
-  return {
-    'inputs': np.array(inputs),
-    'targets': _parse([line[column].strip() for line in lines]),
-  }
+  if not file.exists() or file.is_dir():
+    folder = '' if paths.is_bucket(path) else f' in {os.getcwd()}'
+    raise FileNotFoundError(
+      f'arrays: path must be a file that exists, got {path!r}{folder}'
+    )
+  return file
 
 
-def _parse(cells: list[str]) -> np.ndarray:
-  """Returns integers or floats if all cells are such numbers, else strings."""
-  for kind in (int, float):
-    try:
-      return np.array([kind(cell) for cell in cells])
-    except ValueError:
-      continue
-  return np.array(cells)
+def _describe(dataset: datasets.Dataset) -> str:
+  """Returns the numbers of examples and features, and the kind of target."""
+  sizes = f'{len(dataset.inputs):,} training and {len(dataset.test_inputs):,} test examples'
+  shape = ' x '.join(map(str, dataset.inputs.shape[1:])) or '1'
+  if dataset.targets.ndim == 2:
+    return f'{sizes}, {shape} tokens each, a vocabulary of {dataset.outputs:,}'
+  kind = f'{dataset.outputs:,} classes'
+  if dataset.outputs == 1:
+    kind = 'regression'
+    if own_arrays.is_whole(dataset.targets):
+      kind += ' on whole numbers (regression=False makes them classes)'
+  return f'{sizes}, {shape} feature{"" if shape == "1" else "s"}, {kind}'
 
 
-def _is_number(cell: str) -> bool:
+@functools.cache
+def _print_once(line: str) -> None:
+  """A sweep reads its file for every run, and its standard output may be a script."""
+  print(line, file=sys.stderr, flush=True)
+
+
+def _read_npz(stream: IO[bytes]) -> tuple[dict[str, np.ndarray], list[str]]:
+  """Returns the arrays of a file by our names, and a note on those that are not used."""
   try:
-    float(cell)
-  except ValueError:
-    return False
-  return True
+    with zipfile.ZipFile(stream) as archive:
+      members = {x.removesuffix('.npy'): x for x in archive.namelist()}
+      keys = {
+        name: key
+        for name in (*_KERAS, 'clients')
+        for key in (name, _KERAS.get(name, name))
+        if key in members
+      }
+      for name in ('inputs', 'targets'):
+        if name not in keys:
+          raise ValueError(
+            f'the file must have the array {name!r}, got {checks.brief(sorted(members))}'
+          )
+      if not {'test_inputs', 'test_targets'} <= keys.keys():
+        keys = {x: key for x, key in keys.items() if not x.startswith('test_')}
+      checks.fits_in_memory(
+        'the arrays', sum(_nbytes(archive, members[x]) for x in keys.values())
+      )
+      found = {}
+      for name, key in keys.items():
+        with archive.open(members[key]) as member:
+          found[name] = np.lib.format.read_array(member)
+  except (zipfile.BadZipFile, zlib.error, EOFError) as error:
+    raise ValueError(f'damaged, or not written by np.savez ({error})') from None
+  unused = sorted(members.keys() - keys.values())
+  return found, [f'not used: {checks.brief(unused)}'] if unused else []
+
+
+def _nbytes(archive: zipfile.ZipFile, name: str) -> int:
+  """Returns the bytes of an array and its float32 copy, from its header alone."""
+  with archive.open(name) as member:
+    if np.lib.format.read_magic(member) == (1, 0):
+      shape, _, dtype = np.lib.format.read_array_header_1_0(member)
+    else:
+      shape, _, dtype = np.lib.format.read_array_header_2_0(member)
+  if dtype.hasobject:
+    raise ValueError(
+      f'{name} holds Python objects: save it with .astype(float) or .astype(str)'
+    )
+  return math.prod(shape) * (dtype.itemsize + 4)

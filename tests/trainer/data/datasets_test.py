@@ -9,6 +9,7 @@ import struct
 import numpy as np
 import pytest
 
+from jax_dsgd import paths
 from jax_dsgd.trainer.data import datasets, synthetic
 
 FILES = pathlib.Path(datasets.__file__).parent / 'files'
@@ -287,6 +288,12 @@ def test_fashion_mnist_prefers_the_directory_given(nowhere):
   assert datasets.fashion_mnist(
     directory=str(nowhere / 'here')
   ).targets.tolist() == [7, 9]
+
+
+def test_fashion_mnist_in_a_bucket(nowhere, bucket):
+  _write_fashion(paths.of(f'{bucket}/fashion'))
+  data = datasets.fashion_mnist(directory=f'{bucket}/fashion')
+  assert data.targets.tolist() == [7, 9]
 
 
 def test_fashion_mnist_missing(nowhere):
