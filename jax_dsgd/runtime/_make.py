@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -128,7 +129,7 @@ def make_mesh(*, devices: Sequence[Any] | None = None, **sizes: int) -> Mesh:
 
   If the devices belong to several slices of a TPU, the first axes lie between
   slices: with `make_mesh(workers=4, model=16)` on four slices, each worker is a
-  slice.
+  slice. The same holds for hosts with GPUs. `jax.make_mesh` refuses both.
 
   On virtual CPU devices, wait for the result of one program before you call the
   next (`jax.block_until_ready`). With many programs in flight XLA may run out
@@ -143,6 +144,8 @@ def make_mesh(*, devices: Sequence[Any] | None = None, **sizes: int) -> Mesh:
       not divide the slices.
   """
   available = jax.devices() if devices is None else list(devices)
+  for name, size in sizes.items():
+    checks.integer(f'make_mesh: {name}', size)
   needed = math.prod(sizes.values())
   if needed > len(available):
     raise ValueError(
@@ -158,19 +161,36 @@ def make_mesh(*, devices: Sequence[Any] | None = None, **sizes: int) -> Mesh:
 
 def _arrange(devices: list[Any], sizes: Mapping[str, int]) -> np.ndarray:
   """Returns the devices as an array with the given axes, slices along the first ones."""
-  slices = len({getattr(device, 'slice_index', 0) for device in devices})
+  by_slice = collections.defaultdict(list)
+  for device in devices:
+    by_slice[getattr(device, 'slice_index', 0)].append(device)
+  slices = [by_slice[index] for index in sorted(by_slice)]
   shape = tuple(sizes.values())
-  if slices == 1:
-    return mesh_utils.create_device_mesh(shape, devices)
+  if len(slices) == 1:
+    return _arrange_slice(devices, shape)
+  counts = [len(x) for x in slices]
+  if len(set(counts)) > 1:
+    raise ValueError(
+      f'make_mesh: the first axes must divide into {len(slices)} slices of equal size, got '
+      f'{dict(sizes)}, which takes {counts} devices of them'
+    )
   between = []
-  rest = slices
+  rest = len(slices)
   for size in shape:
     between.append(math.gcd(size, rest))
     rest //= between[-1]
-  if rest > 1:
-    raise ValueError(
-      f'make_mesh: the first axes must divide into {slices} slices of '
-      f'{len(devices) // slices} devices, got {dict(sizes)}'
-    )
   inside = [size // n for size, n in zip(shape, between, strict=True)]
-  return mesh_utils.create_hybrid_device_mesh(inside, between, devices)
+  blocks = np.empty(between, object)
+  for place, members in zip(np.ndindex(*between), slices, strict=True):
+    blocks[place] = _arrange_slice(members, inside)
+  return np.block(blocks.tolist())
+
+
+def _arrange_slice(devices: list[Any], shape: Sequence[int]) -> np.ndarray:
+  """Lays axes along the links of one slice, as far as its chips allow."""
+  try:
+    return mesh_utils.create_device_mesh(
+      shape, devices, allow_split_physical_axes=True
+    )
+  except AssertionError:  # The chips form no cuboid, as 3 of 2 x 2 do not.
+    return np.array(devices).reshape(shape)

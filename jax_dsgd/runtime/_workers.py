@@ -193,6 +193,8 @@ class Workers(WorkerAxis):
     """
     init = self.spmd(tx.init)
     if self.mesh is None:
+      if _shards.is_described(params):
+        return _shards.describe(jax.eval_shape(init, params), self.sharding)
       return init(params)
     shapes = jax.eval_shape(init, params)
     shardings = _shards.like_params(shapes, params)

@@ -32,7 +32,7 @@ def batches(seed=0):
 
 
 def main():
-  mesh = jax.make_mesh((jax.device_count(),), ('data',))
+  mesh = jax.sharding.Mesh(jax.devices(), ('data',))
   jax.set_mesh(mesh)
   graphdef, params, stats = nnx.split(Model(nnx.Rngs(0)), nnx.Param, ...)
   tx = optax.adamw(3e-3)

@@ -37,7 +37,7 @@ def batches(seed=0):
 
 
 def main():
-  mesh = jax.make_mesh((jax.device_count(),), ('data',))
+  mesh = dsgd.runtime.make_mesh(data=jax.device_count())
   jax.set_mesh(mesh)
   params = jax.device_put(
     init(jax.random.key(0)), NamedSharding(mesh, PartitionSpec())

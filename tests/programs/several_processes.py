@@ -10,7 +10,7 @@ import jax_dsgd as dsgd
 STEPS = 20_000
 
 dsgd.processes.start()
-mesh = jax.make_mesh((jax.device_count(),), ('workers',))
+mesh = dsgd.runtime.make_mesh(workers=jax.device_count())
 workers = dsgd.runtime.on_mesh(mesh, 'workers')
 tx = dsgd.algorithms.diloco(optax.adamw(0.01), 10, axis_name='workers')
 

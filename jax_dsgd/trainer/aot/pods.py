@@ -75,8 +75,10 @@ def devices(topology: str, slices: int) -> list[Any]:
         '', 'cuda', target_config=_H100, topology=f'{slices}x1x{count}'
       )
     else:
+      # One device per chip, as on a real v4.
+      options = {'chip_config_name': 'megacore'} if kind == 'v4' else {}
       described = topologies.get_topology_desc(
-        topology, 'tpu', num_slices=slices
+        topology, 'tpu', num_slices=slices, **options
       )
   except (RuntimeError, ValueError) as error:
     raise errors.ConfigError(

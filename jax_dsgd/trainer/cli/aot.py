@@ -99,7 +99,10 @@ def main(choice: command.Choice) -> None:
       "config.runtime must be 'mesh' or 'emulate_on_mesh' to use the chips of "
       f'--topology, got {config.runtime!r}'
     )
-  print(describe(spmd.trace(experiment), devices=len(chips)))
+  used = experiment.workers.sharding.num_devices
+  if used < len(chips):
+    print(f'The config uses only {used} of {len(chips)} devices.')
+  print(describe(spmd.trace(experiment), devices=used))
 
 
 def execute() -> None:
