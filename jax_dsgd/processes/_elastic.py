@@ -16,6 +16,7 @@ from jax.sharding import AxisType, Mesh
 
 from jax_dsgd import checkpoint, checks, leaves, runtime
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.processes import _cluster
 
 _TIMES = 'jax_dsgd/elastic/times'
 # `(number, rows) -> (rows, output)`
@@ -71,7 +72,7 @@ def elastic_steps(
   train: Step
   with contextlib.ExitStack() as stack:
     checkpoints = None
-    if directory is not None and jax.process_index() == 0:
+    if directory is not None and _cluster.process_id() == 0:
       checkpoints = checkpoint.Checkpoints(directory, alone=True)
       stack.enter_context(checkpoints)
 
@@ -163,7 +164,7 @@ def _times_connected(devices: list[Any]) -> int:
   incarnations = multihost_utils.live_devices.devices
   assert incarnations is not None
   key = f'{_TIMES}/{"-".join(str(incarnations[x]) for x in devices)}'
-  if jax.process_index() == 0:
+  if _cluster.process_id() == 0:
     ids = tuple(device.id for device in devices)
     client.key_value_set(key, str(_CONNECTED[ids]), allow_overwrite=True)
     _CONNECTED[ids] += 1
@@ -244,7 +245,7 @@ def _words(x: jax.Array) -> jax.Array:
 
 def _wait_for_others() -> None:
   """Process 0 connects the others, and so ends last."""
-  if jax.process_index() == 0:
+  if _cluster.process_id() == 0:
     with contextlib.suppress(multihost_utils.ProcessFailureError):
       with _alive():
         pass

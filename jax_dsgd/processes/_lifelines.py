@@ -1,77 +1,34 @@
 """Connections that show process 0 which of the others have died.
 
 The system closes the connection of a process that ends, however it ends. A
-process that is only busy stays connected, even if it does not answer.
+process that is only busy stays connected, even if it does not answer. These are
+the connections of the roll call, so they need no port of their own.
 """
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import socket
+from collections.abc import Mapping
+
+_CONNECTIONS: dict[int, socket.socket] = {}
 
 
-class Lifelines:
-  """The end of process 0."""
-
-  def __init__(self):
-    self._server = socket.create_server(('', 0), backlog=1024)
-    self._server.setblocking(False)
-    self._connections: dict[int, socket.socket] = {}
-
-  @property
-  def port(self) -> int:
-    """Where the others connect."""
-    return self._server.getsockname()[1]
-
-  def closed(self) -> set[int]:
-    """Returns the processes that were connected, and are not any more."""
-    self._accept()
-    closed = set()
-    for index, connection in self._connections.items():
-      try:
-        if not connection.recv(1):
-          closed.add(index)
-      except BlockingIOError:
-        pass  # It is open, and silent as always.
-      except OSError:
-        closed.add(index)
-    return closed
-
-  def _accept(self) -> None:
-    with contextlib.suppress(BlockingIOError):
-      while True:
-        connection, _ = self._server.accept()
-        connection.settimeout(5)
-        # Somebody else, such as a port scanner, says something else.
-        with contextlib.suppress(OSError, ValueError):
-          index = int(connection.makefile().readline())
-          connection.setblocking(False)
-          self._connections[index] = connection
+def keep(connections: Mapping[int, socket.socket]) -> None:
+  """Keeps connections, by the index of their other end, until the program ends."""
+  for index, connection in connections.items():
+    connection.setblocking(False)
+    _CONNECTIONS[index] = connection
 
 
-@functools.cache
-def listen() -> Lifelines:
-  """Returns the connections of process 0, which last as long as the program."""
-  return Lifelines()
+def closed() -> set[int]:
+  """Returns the processes that were connected, and are not any more."""
+  return {index for index, x in _CONNECTIONS.items() if _is_closed(x)}
 
 
-@functools.cache
-def connect(coordinator: str, port: int, index: int) -> socket.socket | None:
-  """Connects this process to process 0, for as long as the program lasts.
-
-  Args:
-    coordinator: host:port of process 0, where JAX connects.
-    port: the port of `Lifelines`.
-    index: of this process.
-
-  Returns:
-    The connection; None where a firewall does not allow it.
-  """
-  host = coordinator.rpartition(':')[0].strip('[]')
+def _is_closed(connection: socket.socket) -> bool:
   try:
-    connection = socket.create_connection((host, port), timeout=5)
-    connection.sendall(f'{index}\n'.encode())
+    return not connection.recv(1)
+  except BlockingIOError:
+    return False  # It is open, and silent as always.
   except OSError:
-    return None
-  return connection
+    return True

@@ -2,17 +2,43 @@
 
 Process 0 listens at the coordinator's address. Each of the others connects,
 sends one line of JSON about itself, and receives another with the verdict: an
-error, which is the same on all processes, or an empty text.
+error, which is the same on all processes, or an empty text. Then process 0
+leaves the port to JAX. Other connections, such as health checks, are ignored.
 """
 
 from __future__ import annotations
 
 import collections
 import contextlib
+import itertools
 import json
+import selectors
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+
+_MAX_LINE = 2**24  # bytes
+_Address = tuple[str, int]
+
+
+def split(name: str, address: str) -> _Address:
+  """Returns the host and the port of an address.
+
+  >>> split('coordinator', '[::1]:1234')
+  ('::1', 1234)
+  """
+  host, _, port = str(address).rpartition(':')
+  if not (host and port.isdecimal() and 0 < int(port) < 2**16):
+    raise ValueError(
+      f'start: {name} must be HOST:PORT or [IPV6]:PORT, got {address!r}'
+    )
+  return host.strip('[]'), int(port)
+
+
+def join(address: _Address) -> str:
+  """Returns an address as JAX needs it, with an IPv6 host in brackets."""
+  host, port = address
+  return f'[{host}]:{port}' if ':' in host else f'{host}:{port}'
 
 
 def call(
@@ -23,7 +49,8 @@ def call(
   seconds: float,
   *,
   rejoins: bool = False,
-) -> None:
+  bind: str | None = None,
+) -> dict[int, socket.socket]:
   """Returns when all processes are there and agree.
 
   Args:
@@ -33,83 +60,147 @@ def call(
     facts: what must be equal on all processes, by name.
     seconds: how long to wait.
     rejoins: whether to return as well if the program has already started.
+    bind: host:port where process 0 listens; None for all interfaces.
+
+  Returns:
+    The open connections, by the index of the process at their other end.
 
   Raises:
     RuntimeError: saying who is missing, who was started twice, or who differs.
   """
-  host, _, port = coordinator.rpartition(':')
-  address = (host.strip('[]'), int(port))
-  me = {'index': index, 'host': socket.gethostname(), 'facts': dict(facts)}
-  deadline = time.monotonic() + seconds
-  if index == 0:
-    error = _listen(address[1], count, me, deadline, seconds)
-  else:
-    error = _report(address, me, deadline, seconds, rejoins)
-  if error:
-    raise RuntimeError(error)
+  address = split('coordinator', coordinator)
+  me = {
+    'index': index,
+    'host': socket.gethostname(),
+    'facts': {name: str(value) for name, value in facts.items()},
+  }
+  if index != 0:
+    return _report(address, me, seconds, rejoins)
+  address = ('::', address[1])
+  if bind:
+    address = split('JAX_COORDINATOR_BIND_ADDRESS', bind)
+  try:
+    return _listen(address, count, me, seconds)
+  except OSError as error:
+    raise RuntimeError(
+      f'process 0 cannot listen at {join(address)}: {error.strerror}'
+    ) from error
+
+
+def _bind(address: _Address) -> socket.socket:
+  """Returns a listening socket. As in JAX, `::` includes IPv4."""
+  host, port = address
+  dualstack = host == '::' and socket.has_dualstack_ipv6()
+  if host == '::' and not dualstack:
+    host = '0.0.0.0'
+  # IPv4 first: names have IPv6 addresses also where IPv6 is turned off.
+  family, *_, place = min(
+    socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), key=lambda x: x[0]
+  )
+  return socket.create_server(
+    place, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=dualstack
+  )
 
 
 def _listen(
-  port: int, count: int, me: dict, deadline: float, seconds: float
-) -> str:
+  address: _Address, count: int, me: dict, seconds: float
+) -> dict[int, socket.socket]:
   """Process 0: collects the reports, and sends the verdict to all."""
-  reports = [me]
+  reports = {}
   with contextlib.ExitStack() as stack:
-    server = stack.enter_context(
-      socket.create_server(('', port), backlog=count, reuse_port=False)
-    )
-    connections = []
-    while len(reports) < count:
-      server.settimeout(max(deadline - time.monotonic(), 0.01))
-      try:
-        connection, _ = server.accept()
-        stack.enter_context(connection)
-        connection.settimeout(5)
-        reports.append(json.loads(connection.makefile().readline()))
-        connections.append(connection)
-      except TimeoutError:
-        break
-      except (OSError, ValueError):
-        continue  # Somebody else, such as a port scanner.
-    error = _find_error(reports, count, seconds)
-    for connection in connections:
+    with (
+      _bind(address) as server,
+      contextlib.closing(_arrivals(server, seconds)) as arrivals,
+    ):
+      for connection, report in itertools.islice(arrivals, count - 1):
+        reports[stack.enter_context(connection)] = report
+    error = _find_error([me, *reports.values()], count, seconds)
+    for connection in reports:
       with contextlib.suppress(OSError):
         connection.sendall(f'{json.dumps(error)}\n'.encode())
-        # The others close first: the port is free again at once.
-        connection.recv(1)
-  return error
+    if error:
+      raise RuntimeError(error)
+    stack.pop_all()
+  return {report['index']: x for x, report in reports.items()}
+
+
+def _arrivals(
+  server: socket.socket, seconds: float
+) -> Generator[tuple[socket.socket, dict]]:
+  """Yields connections with their reports. None of them waits for another."""
+  deadline = time.monotonic() + seconds
+  lines: dict[socket.socket, bytearray] = {}
+  selector = selectors.DefaultSelector()
+  server.setblocking(False)
+  selector.register(server, selectors.EVENT_READ, server)
+  try:
+    while (left := deadline - time.monotonic()) > 0:
+      for key, _ in selector.select(min(left, 60)):
+        if key.data is server:
+          with contextlib.suppress(BlockingIOError, ConnectionError):
+            connection, _ = server.accept()
+            connection.settimeout(5)
+            selector.register(connection, selectors.EVENT_READ, connection)
+            lines[connection] = bytearray()
+        elif _receive(key.data, lines[key.data]):
+          selector.unregister(key.data)
+          if report := _parse(lines.pop(key.data)):
+            yield key.data, report
+          else:
+            key.data.close()
+  finally:
+    selector.close()
+    for connection in lines:
+      connection.close()
+
+
+def _receive(connection: socket.socket, line: bytearray) -> bool:
+  """Appends what has arrived to a line, and returns whether that has ended."""
+  try:
+    data = connection.recv(2**16)
+  except OSError:
+    return True
+  line.extend(data)
+  return not data or b'\n' in data or len(line) > _MAX_LINE
+
+
+def _parse(line: bytearray) -> dict | None:
+  """Returns the report in a line; None if it holds something else."""
+  with contextlib.suppress(ValueError, RecursionError):
+    match json.loads(line):
+      case {'index': int(), 'host': str(), 'facts': dict(facts)} as report:
+        if all(isinstance(value, str) for value in facts.values()):
+          return report
+  return None
 
 
 def _report(
-  address: tuple[str, int],
-  me: dict,
-  deadline: float,
-  seconds: float,
-  rejoins: bool,
-) -> str:
-  """Every other process: reports to process 0, and returns its verdict."""
+  address: _Address, me: dict, seconds: float, rejoins: bool
+) -> dict[int, socket.socket]:
+  """Every other process: reports to process 0, and raises its verdict."""
+  deadline = time.monotonic() + seconds
   answer = 'nobody answers there'
-  while True:
-    left = deadline - time.monotonic()
-    if left <= 0:
-      return (
-        f'process 0 must be at {address[0]}:{address[1]}, but {answer} after '
-        f'{seconds:g} s'
-      )
-    try:
-      with socket.create_connection(address, timeout=left) as connection:
-        connection.sendall(f'{json.dumps(me)}\n'.encode())
-        # Process 0 waits until its own deadline for those who are missing.
-        connection.settimeout(left + 10)
-        if reply := connection.makefile().readline():
-          return json.loads(reply)
-    except OSError:
-      pass
-    except ValueError:  # JAX's own service, or something else
-      if rejoins:
-        return ''
-      answer = 'a program that has already started runs there'
+  while (left := deadline - time.monotonic()) > 0:
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+      connection = stack.enter_context(socket.create_connection(address, left))
+      connection.sendall(f'{json.dumps(me)}\n'.encode())
+      # Process 0 may have just begun to wait for those who are missing.
+      connection.settimeout(seconds + 10)
+      with connection.makefile('rb') as stream:
+        reply = stream.readline(_MAX_LINE)
+      if reply == b'""\n':
+        stack.pop_all()
+        return {0: connection}
+      if reply.startswith(b'"') and reply.endswith(b'"\n'):
+        raise RuntimeError(json.loads(reply))
+      if reply:  # JAX's own service, or something else
+        if rejoins:
+          return {}
+        answer = 'a program that has already started runs there'
     time.sleep(0.1)
+  raise RuntimeError(
+    f'process 0 must be at {join(address)}, but {answer} after {seconds:g} s'
+  )
 
 
 def _find_error(reports: list[dict], count: int, seconds: float) -> str:

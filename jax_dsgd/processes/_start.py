@@ -12,10 +12,7 @@ import optax
 from jax.experimental import multihost_utils
 
 from jax_dsgd import checks
-from jax_dsgd.processes import _roll_call
-
-# After so many seconds without a sign of life JAX takes a process for dead.
-_HEARTBEAT = 30
+from jax_dsgd.processes import _cluster, _lifelines, _roll_call
 
 
 def start(
@@ -24,21 +21,26 @@ def start(
   index: int | None = None,
   *,
   facts: Mapping[str, str] | None = None,
-  seconds: float = 60,
+  seconds: float = 300,
   elastic: float | None = None,
+  heartbeat_timeout: int = 100,
+  shutdown_timeout: int = 300,
 ) -> None:
   """Connects the processes of one program, or says within a set time why it cannot.
 
   Call it before any other function of JAX. It takes the place of
   `jax.distributed.initialize`, which it calls. On a machine that belongs to no
-  cluster, and without arguments, it does nothing.
+  cluster, and without arguments, it does nothing. The timeouts have JAX's
+  defaults. Process 0 listens at JAX_COORDINATOR_BIND_ADDRESS, if that is set.
 
   Args:
     coordinator: host:port of process 0; None for JAX_COORDINATOR_ADDRESS in the
-      environment. On TPU pods, under SLURM, Open MPI and Kubernetes, JAX finds
-      all three.
-    count: how many processes there are; None for JAX_NUM_PROCESSES.
-    index: which one this is, from 0; None for JAX_PROCESS_ID.
+      environment. TPU pods, SLURM, Kubernetes, Open MPI 4, and Open MPI 5 on
+      one host need none.
+    count: how many processes there are; None for JAX_NUM_PROCESSES, or what the
+      launcher says. With 1, a process runs alone under any launcher.
+    index: which one this is, from 0; None for JAX_PROCESS_ID, or what the
+      launcher says. On TPUs, `jax.process_index()` may differ from it.
     facts: what must be equal on all processes, by name, such as a hash of the
       config. Versions of Python, JAX and optax always must.
     seconds: how long to wait for processes that are missing.
@@ -46,38 +48,53 @@ def start(
       without it, see `elastic_steps`, once it has not answered for so many
       seconds. The same command starts it again. On CPU, a process that keeps
       the others waiting in a collective for longer ends the run.
+    heartbeat_timeout: the seconds without a heartbeat after which JAX takes a
+      process for dead. `elastic` replaces it.
+    shutdown_timeout: the seconds that a finished process waits for the others.
 
   Raises:
     RuntimeError: the same line on all processes: who is missing, who was
       started twice, or who differs in which fact.
-    ValueError: some of coordinator, count and index, but not all.
+    ValueError: some of coordinator, count and index, but not all; or a launcher
+      that announces several processes without a coordinator.
   """
-  coordinator, count, index = _find_cluster(coordinator, count, index)
-  if coordinator is None:
+  seconds = checks.number('start: seconds', seconds, above=0)
+  heartbeat = checks.integer('start: heartbeat_timeout', heartbeat_timeout)
+  shutdown = checks.integer('start: shutdown_timeout', shutdown_timeout)
+  cluster = _cluster.find(coordinator, count, index, seconds)
+  if cluster.coordinator_address is None:
     return
-  count = checks.integer('start: count', count)
-  index = checks.integer('start: index', index, at_least=0)
+  address = _roll_call.split('coordinator', cluster.coordinator_address)
+  coordinator = _roll_call.join(address)
+  count = checks.integer('start: count', cluster.num_processes)
+  index = checks.integer('start: index', cluster.process_id, at_least=0)
   if index >= count:
     raise ValueError(f'start: index must be below {count}, got {index}')
-  own_facts = {
-    'version of Python': platform.python_version(),
-    'version of JAX': jax.__version__,
-    'version of optax': optax.__version__,
-    'number of processes': str(count),
-    **(facts or {}),
-  }
+  bind = cluster.coordinator_bind_address
+  bind = bind or os.environ.get('JAX_COORDINATOR_BIND_ADDRESS')
+  rejoins = elastic is not None
+  if rejoins:
+    heartbeat = math.ceil(checks.number('start: elastic', elastic, above=0))
+    _leave_behind(heartbeat)
   if count > 1:
-    _roll_call.call(
-      coordinator, count, index, own_facts, seconds, rejoins=elastic is not None
+    facts = {**_versions(), 'number of processes': str(count), **(facts or {})}
+    connections = _roll_call.call(
+      coordinator, count, index, facts, seconds, rejoins=rejoins, bind=bind
     )
-  silence = _HEARTBEAT
-  if elastic is not None:
-    silence = math.ceil(checks.number('start: elastic', elastic, above=0))
-    _leave_behind(silence)
+    _lifelines.keep(connections)
   jax.distributed.initialize(
-    coordinator, count, index, heartbeat_timeout_seconds=silence
+    coordinator,
+    count,
+    index,
+    local_device_ids=cluster.local_device_ids,
+    cluster_detection_method=cluster.cluster_detection_method,
+    coordinator_bind_address=bind,
+    # Nobody is missing now, so a short `seconds` must not hurry JAX.
+    initialization_timeout=max(math.ceil(seconds), 300),
+    heartbeat_timeout_seconds=heartbeat,
+    shutdown_timeout_seconds=shutdown,
   )
-  if elastic is None:
+  if not rejoins:
     # Connects all devices now: on CPU, processes that reach their first
     # collective more than 30 seconds apart would wait forever.
     multihost_utils.sync_global_devices('jax_dsgd: start')
@@ -90,28 +107,9 @@ def _leave_behind(seconds: int) -> None:
   os.environ['XLA_FLAGS'] = f'{os.environ.get("XLA_FLAGS", "")} {flag}'
 
 
-def _find_cluster(
-  coordinator: str | None, count: int | None, index: int | None
-) -> tuple[str | None, int | None, int | None]:
-  """Completes the arguments from the environment, and with what JAX knows of the cluster."""
-  environment = os.environ
-  coordinator = coordinator or environment.get('JAX_COORDINATOR_ADDRESS')
-  if count is None and 'JAX_NUM_PROCESSES' in environment:
-    count = int(environment['JAX_NUM_PROCESSES'])
-  if index is None and 'JAX_PROCESS_ID' in environment:
-    index = int(environment['JAX_PROCESS_ID'])
-  values = (coordinator, count, index)
-  if None not in values:
-    return values
-  # Private, but all that `jax.distributed.initialize` itself uses.
-  from jax._src import clusters
-
-  found = clusters.ClusterEnv.auto_detect_unset_distributed_params(
-    *values, None, None, 300
-  )[:3]
-  if None in found and found != (None, None, None):
-    raise ValueError(
-      'start: coordinator, count and index must all be set where JAX finds no cluster, got '
-      f'{found}'
-    )
-  return found
+def _versions() -> dict[str, str]:
+  return {
+    'version of Python': platform.python_version(),
+    'version of JAX': jax.__version__,
+    'version of optax': optax.__version__,
+  }

@@ -20,10 +20,10 @@ import jax
 from jax.experimental import multihost_utils
 
 from jax_dsgd import checks
-from jax_dsgd.processes import _lifelines
+from jax_dsgd.processes import _cluster, _lifelines
 
 _PLACES = 'jax_dsgd/watch/places'
-# What process 0 tells the others: its port, and why all must end
+# What process 0 tells the others: why all must end
 _NEWS = 'jax_dsgd/watch/news'
 _LEFT = 'end of the loop'
 # Seconds in which the others may fail as well, or end in order.
@@ -49,6 +49,9 @@ class _Place(NamedTuple):
 class Watch:
   """Ends the training loop of all processes in time. Use it as a context manager.
 
+  Processes have the index that they were started with, so process 0 is the
+  coordinator. On TPUs, `jax.process_index()` may differ from it.
+
   *SIGTERM* is how clusters announce that they take a machine back. Inside the
   context it does not end the program: after a signal to any process,
   `should_stop` is true on all of them in the same step, so that they can save
@@ -61,9 +64,9 @@ class Watch:
   ends with status 1.
 
   *A process that dies, or ends with an exception,* makes the others end in the
-  same way a few seconds later. Checkpoints that are complete stay complete. Where
-  a firewall allows only the port of JAX, it is JAX that notices a death, after
-  half a minute, and aborts.
+  same way a few seconds later. Checkpoints that are complete stay complete. If
+  the processes were not connected by `start`, it is JAX that notices a death,
+  after its heartbeat timeout, and aborts.
 
   *A process that is slow* holds up the others. Once one of three or more has
   spent `seconds` more in a phase than most have, and twice as long, process 0
@@ -113,7 +116,7 @@ class Watch:
   def __enter__(self) -> Watch:
     handlers = {signal.SIGINT: self._interrupt, signal.SIGTERM: self._terminate}
     if jax.process_count() > 1:
-      self._index = jax.process_index()
+      self._index = _cluster.process_id()
       self._thread.start()
       del handlers[signal.SIGTERM]  # JAX has its own, which tells the others.
     if threading.current_thread() is threading.main_thread():
@@ -169,16 +172,11 @@ class Watch:
     if self._index == 0:
       self._lead(client)
       return
-    for name, text in client.key_value_dir_get(_NEWS):
-      if name.endswith('port'):
-        _lifelines.connect(cluster.coordinator_address, int(text), self._index)
-      else:
-        self._end(text)
+    for _, verdict in client.key_value_dir_get(_NEWS):
+      self._end(verdict)
 
   def _lead(self, client: Any) -> None:
     """Process 0: judges where all are, and tells them if they must end."""
-    port = str(_lifelines.listen().port)
-    client.key_value_set(f'{_NEWS}/port', port, allow_overwrite=True)
     if verdict := self._judge(client):
       client.key_value_set(f'{_NEWS}/verdict', verdict)
       # It serves the others, who must read this before it ends.
@@ -219,7 +217,7 @@ class Watch:
 
     inside = {i: x for i, x in self._places.items() if x.phase != _LEFT}
     failed = {i: x for i, x in inside.items() if x.failure}
-    closed = _lifelines.listen().closed()
+    closed = _lifelines.closed()
     ended = [x.since for x in failed.values()]
     ended += [x.heard for i, x in inside.items() if i in closed]
     # If all fail, they end by themselves.

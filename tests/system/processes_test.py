@@ -12,10 +12,11 @@ import time
 import jax
 import jax.numpy as jnp
 import pytest
+from jax._src import distributed
 from jax._src.clusters import cloud_tpu_cluster
 
 from jax_dsgd import collectives, processes, runtime
-from jax_dsgd.processes import _lifelines, _roll_call, _start
+from jax_dsgd.processes import _cluster, _roll_call, _watch
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / 'tests' / 'programs' / 'several_processes.py'
@@ -35,7 +36,9 @@ def roll_call(configs, **options):
   def call(index, config):
     facts = {'config': config}
     try:
-      _roll_call.call(coordinator, 3, index, facts, 1, **options)
+      connections = _roll_call.call(coordinator, 3, index, facts, 1, **options)
+      for connection in connections.values():
+        connection.close()
       errors.append('')
     except RuntimeError as error:
       errors.append(str(error))
@@ -90,12 +93,15 @@ def main(port, end, index):
   workers = runtime.on_mesh(runtime.make_mesh(workers=2), 'workers')
   mean = workers.spmd(lambda x: collectives.mean(x, 'workers'))
   x = workers.replicate(jnp.ones(3))
+  client = distributed.global_state.client
+  # As on TPUs, where the coordinator need not have the first chips.
+  jax.process_index = lambda: 1 - int(index)
   with processes.Watch(seconds=4 if end == 'hangs' else 300) as watch:
     for step in range(10_000):
       watch.mark(step, 'batch')
       if (index, step) == ('1', 20):
         if end == 'dies':
-          while not _lifelines.connect.cache_info().currsize:
+          while len(client.key_value_dir_get(_watch._PLACES)) < 2:
             time.sleep(0.1)
           os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(1000)
@@ -153,19 +159,8 @@ def start_main(folder, end):
   return Processes(folder, [__file__, free_port(), end], environments)
 
 
-class Lifelines:
-  """Connections that stay open."""
-
-  port = 1
-
-  def closed(self):
-    return set()
-
-
 class Store:
   """What JAX's service keeps for the processes."""
-
-  coordinator_address = 'localhost:1'
 
   def __init__(self):
     self.client = self
@@ -184,8 +179,6 @@ def test_the_slowest_of_three_is_named_once(count, monkeypatch, capsys):
   """The others wait for its batches in the train step. Of two, nobody knows who waits."""
   now = 0.0
   monkeypatch.setattr(time, 'monotonic', lambda: now)
-  monkeypatch.setattr(_lifelines, 'listen', Lifelines)
-  monkeypatch.setattr(_lifelines, 'connect', lambda *address: None)
   store = Store()
   watches = [processes.Watch(seconds=100) for _ in range(count)]
   for step in range(30):
@@ -239,9 +232,10 @@ def under_slurm(index):
 
 
 def under_open_mpi(index):
-  """What `mpirun -n 2` sets."""
+  """What `mpirun -n 2` of Open MPI 5 sets."""
   return {
-    'OMPI_MCA_orte_hnp_uri': '1531576320.0;tcp://127.0.0.1:34911',
+    'PMIX_NAMESPACE': 'prterun-host-25767@1',
+    'OMPI_COMM_WORLD_LOCAL_SIZE': '2',
     'OMPI_COMM_WORLD_SIZE': '2',
     'OMPI_COMM_WORLD_RANK': str(index),
     'OMPI_COMM_WORLD_LOCAL_RANK': str(index),
@@ -313,7 +307,7 @@ def on_tpu_vms(monkeypatch):
 def test_the_hosts_of_two_tpu_slices_find_each_other(cluster, monkeypatch):
   monkeypatch.setattr(cloud_tpu_cluster, 'running_in_cloud_tpu_vm', True)
   cluster(monkeypatch)
-  found = _start._find_cluster(None, None, None)
+  found = _cluster.find(None, None, None, 1)[:3]
   assert found == ('localhost:8482', 4, 3)
 
 

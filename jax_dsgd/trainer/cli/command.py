@@ -38,6 +38,31 @@ flags.DEFINE_integer('process', None, 'Which one this is, from 0.')
 flags.DEFINE_float(
   'patience', 1800, 'End after so many seconds if a process hangs.'
 )
+flags.DEFINE_integer(
+  'initialization_timeout',
+  300,
+  'Seconds to wait for all processes to start.',
+  lower_bound=1,
+)
+flags.DEFINE_integer(
+  'heartbeat_timeout',
+  100,
+  'Seconds without a heartbeat after which a process counts as dead.',
+  lower_bound=1,
+)
+flags.DEFINE_integer(
+  'shutdown_timeout',
+  300,
+  'Seconds that a finished process waits for the others.',
+  lower_bound=1,
+)
+flags.DEFINE_integer(
+  'preemption_exit_code',
+  0,
+  'The exit status after SIGTERM has stopped the run. Kubernetes does not restart after 0.',
+  lower_bound=0,
+  upper_bound=255,
+)
 _STORAGE_ERRORS = (
   errno.ENOSPC,
   errno.EDQUOT,
@@ -45,7 +70,6 @@ _STORAGE_ERRORS = (
   errno.ESTALE,
   errno.EROFS,
 )
-_PROCESS_FLAGS = ('coordinator', 'processes', 'process', 'patience')
 
 
 class Choice(NamedTuple):
@@ -76,8 +100,8 @@ def run(main: Callable[[Choice], None], *, needs_workdir: bool = True) -> None:
   """Runs a command that needs `--config` and usually `--workdir`, and exits."""
   jax.config.config_with_absl()
   # List them in --help, which shows only the flags of the main module.
-  for name in ('config', 'workdir', *_PROCESS_FLAGS):
-    flags.FLAGS.register_key_flag_for_module(sys.argv[0], flags.FLAGS[name])
+  for flag in flags.FLAGS.get_flags_for_module(__name__):
+    flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
   flags.mark_flags_as_required(['config', 'workdir'][: 1 + needs_workdir])
   words, overrides = in_one_line(take_overrides)(sys.argv)
 
@@ -86,7 +110,9 @@ def run(main: Callable[[Choice], None], *, needs_workdir: bool = True) -> None:
     choice = Choice(path=path, variant=variant or None, overrides=overrides)
     with errors.config_errors('--workdir'):
       paths.of(flags.FLAGS.workdir or '')
-    _start_processes(choice)
+    # The others train nothing: on one host of a pod they must not wait for the rest.
+    if needs_workdir:
+      _start_processes(choice)
     main(choice)
 
   app.run(
@@ -126,6 +152,9 @@ def _start_processes(choice: Choice) -> None:
         **fields,
         'version of the code': f'{jax_dsgd.__version__} {_commit()}'.strip(),
       },
+      seconds=flags.FLAGS.initialization_timeout,
+      heartbeat_timeout=flags.FLAGS.heartbeat_timeout,
+      shutdown_timeout=flags.FLAGS.shutdown_timeout,
     )
   except (RuntimeError, ValueError) as error:
     raise errors.ConfigError(str(error)) from error
@@ -204,7 +233,7 @@ def in_one_line(function: Callable[..., Any]) -> Callable[..., Any]:
       return function(*args)
     except errors.StoppedError as message:
       print(message)
-      sys.exit(0)
+      sys.exit(flags.FLAGS['preemption_exit_code'].value)
     except (errors.ConfigError, FloatingPointError) as error:
       logging.debug('the command ends with an error', exc_info=True)
       sys.exit(f'error: {error}')

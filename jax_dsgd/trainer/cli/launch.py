@@ -40,12 +40,13 @@ def commands(
     devices: the virtual CPU devices of each.
   """
   with socket.socket() as free:
-    free.bind(('localhost', 0))
+    free.bind(('127.0.0.1', 0))
     port = free.getsockname()[1]
   # `jax_dsgd.processes.start` reads these.
   environment = os.environ | {
     'JAX_NUM_CPU_DEVICES': str(devices),
-    'JAX_COORDINATOR_ADDRESS': f'localhost:{port}',
+    'JAX_COORDINATOR_ADDRESS': f'127.0.0.1:{port}',
+    'JAX_COORDINATOR_BIND_ADDRESS': f'127.0.0.1:{port}',
     'JAX_NUM_PROCESSES': str(processes),
   }
   module = [] if words[0].endswith('.py') else ['-m']

@@ -23,7 +23,15 @@ class Command(NamedTuple):
 
 
 _RUN = ('config', 'workdir')
-_PROCESSES = ('coordinator', 'processes', 'process')
+_PROCESSES = (
+  'coordinator',
+  'processes',
+  'process',
+  'initialization_timeout',
+  'heartbeat_timeout',
+  'shutdown_timeout',
+  'preemption_exit_code',
+)
 COMMANDS = {
   'train': Command(
     'Train a config, or resume its run.', (*_RUN, *_PROCESSES, 'patience')

@@ -1,9 +1,11 @@
 import pathlib
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 from absl import flags
+from absl.testing import flagsaver
 
 from jax_dsgd.trainer.assembly import fields
 from jax_dsgd.trainer.cli import command
@@ -50,6 +52,25 @@ def test_a_command_sets_what_the_file_does_not_name():
   assert config['algorithm'] == algorithm
   assert config['clients'] == 4  # still follows the workers
   assert config['skip_nonfinite'] is True
+
+
+def test_flags_set_the_timeouts_and_the_status_after_sigterm():
+  values = {
+    'initialization_timeout': 1,
+    'heartbeat_timeout': 2,
+    'shutdown_timeout': 3,
+    'preemption_exit_code': 143,
+  }
+  flags.FLAGS.mark_as_parsed()
+  with (
+    flagsaver.flagsaver(**values),
+    mock.patch('jax_dsgd.processes.start') as start,
+  ):
+    command._start_processes(command.Choice('digits', None, {}))
+    with pytest.raises(SystemExit, match='^143$'):
+      command.in_one_line(mock.Mock(side_effect=errors.StoppedError))()
+  names = ('seconds', 'heartbeat_timeout', 'shutdown_timeout')
+  assert [start.call_args.kwargs[name] for name in names] == [1, 2, 3]
 
 
 def run_training(*flags):
