@@ -48,20 +48,27 @@ def first_cell(url: str, *, uses_flax: bool) -> str:
   # Colab has a Flax that does not work with its JAX.
   flax = ' flax' if uses_flax else ''
   if url:
-    install = f'%pip install -q --upgrade jax-dsgd@git+{url}{flax}'
+    install = (
+      f'%pip install -q --upgrade jax-dsgd@git+{url}{flax} -c keep_jax.txt'
+    )
   else:
     install = f"""\
 from google.colab import files
 
 print('Upload the wheel of jax_dsgd. `make wheel` writes it to dist/.')
 wheel = ' '.join(files.upload())
-%pip install -q --upgrade {{wheel}}{flax}"""
+%pip install -q --upgrade {{wheel}}{flax} -c keep_jax.txt"""
   return f"""\
 # Installs the library in Colab. Elsewhere this cell does nothing.
 import importlib.util
 import sys
+from importlib.metadata import version
 
 if 'google.colab' in sys.modules and not importlib.util.find_spec('jax_dsgd'):
+  # Keep the installed JAX, which matches the TPU or GPU plugin.
+  with open('keep_jax.txt', 'w') as constraints:
+    for name in ('jax', 'jaxlib'):
+      print(f'{{name}}=={{version(name)}}', file=constraints)
 {textwrap.indent(install, '  ')}"""
 
 

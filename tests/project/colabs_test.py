@@ -1,10 +1,13 @@
 """The notebooks run as in Colab: the library comes from a wheel, without this repository."""
 
-import subprocess
 import sys
+from unittest import mock
 
+import jax
+import jaxlib
 import nbformat
 import pytest
+from IPython.core.inputtransformer2 import TransformerManager
 
 from colabs import build
 
@@ -53,10 +56,6 @@ def test_a_notebook_runs_without_warnings(script, installed):
 def test_the_first_cell_installs_an_uploaded_wheel(
   installed, tmp_path, monkeypatch
 ):
-  code = 'import importlib.util as x; assert not x.find_spec("jax_dsgd")'
-  if subprocess.run([sys.executable, '-c', code], cwd=tmp_path).returncode:
-    pytest.skip('the library is installed here, so the first cell does nothing')
-
   # A module like Colab's, whose upload puts the wheel into the current folder.
   colab = tmp_path / 'google' / 'colab'
   colab.mkdir(parents=True)
@@ -73,16 +72,32 @@ def upload():
 
   code = [
     'import google.colab',
-    build.first_cell('', uses_flax=False),
+    # The cell must install, even if the library is installed here.
+    build.first_cell('', uses_flax=False).replace("'jax_dsgd'", "'missing'"),
     "print(importlib.util.find_spec('jax_dsgd').origin)",
-    "print(importlib.util.find_spec('experiments'))",
   ]
   notebook = nbformat.v4.new_notebook()
   notebook.cells = [nbformat.v4.new_code_cell(cell) for cell in code]
   build.execute(notebook, tmp_path)
   text = ''.join(x.text for x in outputs(notebook) if x.get('name') == 'stdout')
   assert str(tmp_path / 'jax_dsgd') in text
-  assert text.endswith('None\n'), 'the application must not be importable'
+  assert not (tmp_path / 'experiments').exists()
+
+
+@pytest.mark.parametrize('url', ['', 'https://github.com/owner/name'])
+def test_the_first_cell_keeps_the_installed_jax(url, monkeypatch, tmp_path):
+  """Otherwise the newest Flax may upgrade JAX, but not the accelerator's plugin."""
+  cell = TransformerManager().transform_cell(
+    build.first_cell(url, uses_flax=True)
+  )
+  monkeypatch.setitem(sys.modules, 'google.colab', mock.MagicMock())
+  monkeypatch.chdir(tmp_path)
+  shell = mock.Mock()
+  with mock.patch('importlib.util.find_spec', return_value=None):
+    exec(cell, {'get_ipython': lambda: shell})
+  _, constraints = shell.run_line_magic.call_args.args[1].split(' -c ')
+  pins = (tmp_path / constraints).read_text().split()
+  assert pins == [f'{x.__name__}=={x.__version__}' for x in (jax, jaxlib)]
 
 
 def test_a_published_address_stands_in_badges_and_first_cells():
