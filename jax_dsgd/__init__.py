@@ -23,6 +23,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from jax_dsgd.compat import library as _old_names
 
 __all__ = (
   'algorithms',
@@ -44,4 +45,6 @@ __all__ = (
   'transforms',
 )
 
-__version__ = '0.1.0'
+__version__ = '0.2.0'
+
+_old_names.install()

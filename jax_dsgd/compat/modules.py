@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.abc
 import importlib.util
@@ -10,9 +11,19 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from jax_dsgd.compat import configs, deprecation, experiments
+
+# Like `MOVED`, for the paths that only release 60c01fe had. These warn.
+_DEPRECATED = {
+  'experiments.launch.actors': ['engines.ray.actors'],
+  'experiments.launch.asynchronous': ['engines.ray.driver', 'cli.serve'],
+  'experiments.launch.program': ['engines.ray.program'],
+  'experiments.simulate': ['tasks.traces'],
+}
 # Old module -> the modules of `jax_dsgd.trainer` that have its names. A package
 # stands for the modules in it too.
 MOVED = {
+  **_DEPRECATED,
   'configs.base': ['config.base', 'config.errors', 'config.loading'],
   'experiments.build': ['assembly.build'],
   'experiments.clients': ['cli.clients'],
@@ -78,7 +89,7 @@ def forward(name: str) -> None:
     if not attribute.startswith('__'):
       # Later targets are imported only if needed, since they may define flags.
       for module in map(importlib.import_module, targets):
-        if hasattr(module, attribute):
+        with contextlib.suppress(AttributeError):
           return getattr(module, attribute)
     raise AttributeError(f'module {name!r} has no attribute {attribute!r}')
 
@@ -86,6 +97,17 @@ def forward(name: str) -> None:
   if name in _FLAGS:
     importlib.import_module(f'jax_dsgd.trainer.cli.{_FLAGS[name]}')
   vars(sys.modules[name]).update(__getattr__=lookup, __dir__=public_names)
+  # The first import of a module such as `models.mlp` would hide its function.
+  for member, value in list(vars(first).items()):
+    if callable(value) and f'{targets[0]}.{member}' in sys.modules:
+      importlib.import_module(f'{name}.{member}')
+      delattr(sys.modules[name], member)
+
+  experiments.install(name)
+  if name in _DEPRECATED:
+    deprecation.warn(name, targets[0])
+  elif name in configs.FILES:
+    deprecation.warn(name, f'configs.{configs.FILES[name][1]}')
 
 
 def install(package: str) -> None:
@@ -98,6 +120,8 @@ def install(package: str) -> None:
 
 
 def _targets(name: str) -> list[str]:
+  if name in configs.FILES:
+    return [configs.FILES[name][0]]
   if name in MOVED:
     return [f'jax_dsgd.trainer.{target}' for target in MOVED[name]]
   package, _, module = name.rpartition('.')
@@ -113,7 +137,11 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
   def find_spec(
     self, fullname: str, path: Any, target: ModuleType | None = None
   ) -> ModuleSpec | None:
-    targets = _targets(fullname) if fullname.startswith(self._prefix) else []
+    if not fullname.startswith(self._prefix):
+      return None
+    if fullname == 'configs.launch':
+      return ModuleSpec(fullname, None, is_package=True)  # An empty package
+    targets = _targets(fullname)
     spec = importlib.util.find_spec(targets[0]) if targets else None
     if spec is None:
       return None

@@ -145,15 +145,18 @@ def test_accumulated_gradients_are_refused(name):
     trajectory(tx, gradient, jnp.ones(D))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', NEED_GRAD_FN)
-def test_a_plain_function_is_refused(name):
-  tx = make(name)
+def test_a_plain_function_works_with_a_warning(name):
+  method = transforms.transform_gradients(FRONT, make(name))
 
-  def step(x):
-    return tx.update(x, tx.init(x), x, grad_fn=lambda x: x)
+  def update(updates, state, params, *, grad_fn):
+    return method.update(updates, state, params, grad_fn=grad_fn.function)
 
-  with pytest.raises(ValueError, match='transforms.gradients_of'):
-    jax.eval_shape(WORKERS.spmd(step), jnp.ones((W, D)))
+  tx = optax.GradientTransformationExtraArgs(method.init, update)
+  with pytest.warns(DeprecationWarning, match='gradients_of.*cannot detect'):
+    models = trajectory(tx, gradient, jnp.ones(D))
+  assert_equal_models(models, reference(name))
 
 
 # One worker with a NaN

@@ -50,6 +50,14 @@ LAYERS = {
   'algorithms': 9,
   'plots': 9,
 }
+# These parts of `compat` adapt the library, so they are above it.
+ADAPTERS = {
+  'adapters',
+  'compression_config',
+  'experiments',
+  'library',
+  'modules',
+}
 # The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {
   'jax_dsgd.trainer': [
@@ -126,11 +134,14 @@ def test_every_unit_has_a_layer():
 @every_file
 def test_a_file_imports_lower_layers_or_its_own_folder(file):
   own = unit(file)
+  if own == 'compat' and file.stem in ADAPTERS:
+    return
   for name in imports(file):
     parts = name.split('.')
     if parts[0] == 'jax_dsgd' and own is not None:
       other = parts[1]
       assert other in LAYERS, f'{file}: imports {name}'
+      assert other != 'compat' or not ADAPTERS.intersection(parts[2:3]), name
       below = LAYERS[other] < LAYERS[own]
       assert other == own or below, (
         f'{file}: {own} imports {name} of a layer that is not lower'
@@ -210,6 +221,8 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
   package = '.'.join(['jax_dsgd', *file.parent.relative_to(ROOT).parts])
   names = []
   for node in body:
+    if package == 'jax_dsgd' and '_old_names' in ast.unparse(node):
+      continue
     if isinstance(node, ast.Assign):
       assert ast.unparse(node.targets[0]) in ('__all__', '__version__')
       continue
@@ -233,8 +246,7 @@ def test_a_module_lists_what_it_defines(name):
 
 def test_the_top_reexports_every_public_unit():
   units = {unit(file) for file in FILES} - {None}
-  names = {name.split('.')[-1] for name in imports(ROOT / '__init__.py')}
-  assert names == units - INTERNAL
+  assert set(jax_dsgd.__all__) == units - INTERNAL
 
 
 @every_file

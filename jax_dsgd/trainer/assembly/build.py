@@ -11,6 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import clusters, runtime, servers, simulation, transforms
+from jax_dsgd.compat import configs
 from jax_dsgd.trainer.assembly import fields, names
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import batches, feeds, streams
@@ -97,7 +98,7 @@ def experiment(
   >>> built.workers.count, built.task.data.name, built.feed.indices(0).shape
   (8, 'digits', (1, 8, 32))
   """
-  settings = config.to_dict()
+  settings = configs.upgrade_and_warn(config.to_dict())
   fields.check(settings)
   count = settings['workers']
   with errors.config_errors('config.runtime'):

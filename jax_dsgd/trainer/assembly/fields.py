@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from jax_dsgd.compat import configs
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors, schema
 
@@ -24,6 +25,7 @@ def check(settings: Mapping[str, Any]) -> None:
   Raises:
     errors.ConfigError: the first error, in one line that names the field.
   """
+  settings = configs.upgrade_and_warn(settings)
   schema.check(settings, schema.FIELDS)
   if settings['shards'] > 1 and settings['runtime'] != 'mesh':
     raise errors.ConfigError(

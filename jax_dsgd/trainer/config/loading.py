@@ -16,6 +16,7 @@ from typing import Any
 import ml_collections
 
 from jax_dsgd import checks
+from jax_dsgd.compat import configs
 from jax_dsgd.trainer.config import errors
 
 
@@ -58,8 +59,9 @@ def load(path: str) -> ModuleType:
     with errors.config_errors():
       checks.choice('--config, unless it is a .py file,', path, shipped())
     path = str(shipped()[path])
-  spec = importlib.util.spec_from_file_location('loaded_config', path)
-  if spec is None or spec.loader is None or not os.path.isfile(path):
+  file = configs.current_file(path)
+  spec = importlib.util.spec_from_file_location('loaded_config', file)
+  if spec is None or spec.loader is None or not os.path.isfile(file):
     raise errors.ConfigError(
       f'--config must be a Python file that exists, got {path}'
     )

@@ -5,12 +5,44 @@ import importlib
 import json
 import pathlib
 import pkgutil
+import warnings
 
 import pytest
 
+from jax_dsgd.compat import configs
 from tests.project.releases import interface
 
 FILES = sorted(pathlib.Path(__file__).parent.glob('*/interface.jsonl'))
+
+# Of 60c01fe: calls and attributes of instances that work, but that today's
+# signatures and classes do not show. See `old_calls_test.py`.
+ADAPTED = {
+  'jax_dsgd.algorithms': 'local_sgd slow_mo',
+  'jax_dsgd.collectives': 'mean_of_payloads',
+  'jax_dsgd.compressors': 'Compressor',
+  'jax_dsgd.exchange': 'Channel Channel.sends Delivery Delivery.sent',
+  'jax_dsgd.memories': 'Memory Memory.send',
+  'jax_dsgd.servers': 'ParameterServer.inner ParameterServer.outer',
+  'jax_dsgd.simulation': 'Policy Policy.meet RoundTrace View replay_rounds',
+  'jax_dsgd.topologies': 'Round.given Topology.sends',
+  'jax_dsgd.transforms': 'DualState DualState.ahead PushSumState '
+  'PushSumState.weight correct_diffusion local_steps',
+  'experiments.build': 'Experiment.dataset Experiment.model',
+  'experiments.launch.asynchronous': 'main',
+  'experiments.loop': 'train',
+  'experiments.report': 'Run Run.lines Run.reached load',
+  'experiments.sweep': 'main',
+  'experiments.train': 'main',
+}
+# Of 60c01fe: what is not restored, see docs/upgrading.md.
+CHANGED = {
+  'jax_dsgd.simulation': 'Task',
+  'jax_dsgd.transforms': 'QuasiGlobalState',
+  'experiments.build': 'Experiment',
+  'experiments.launch.actors': 'Message Message.whole',
+  'experiments.launch.program': 'Program',
+  'experiments.loop': 'Program',
+}
 
 
 @pytest.fixture(scope='module', params=FILES, ids=lambda file: file.parent.name)
@@ -20,7 +52,15 @@ def released(request):
     json.loads, request.param.read_text().splitlines()
   ):
     sections[kind][name] = value
-  return dict(sections)
+  is_first = request.param.parent.name == '60c01fe'
+  return {**sections, 'is_first': is_first}
+
+
+@pytest.fixture
+def only_the_first_release_warns(released):
+  action = 'ignore' if released['is_first'] else 'error'
+  with warnings.catch_warnings(action=action, category=DeprecationWarning):
+    yield
 
 
 def accepts(new, old):
@@ -56,9 +96,12 @@ def test_which_signatures_are_compatible(new, expected):
   assert accepts(new.split(), ['a', 'b=1', 'c!']) == expected
 
 
+@pytest.mark.usefixtures('only_the_first_release_warns')
 def test_names_and_signatures(released):
   broken = {}
   for name, old in released['names'].items():
+    if released['is_first'] and name.startswith('experiments.benchmarks'):
+      continue  # Only their commands are kept.
     try:
       new = interface.signature(pkgutil.resolve_name(name))
     except (AttributeError, ImportError) as error:
@@ -66,19 +109,31 @@ def test_names_and_signatures(released):
       continue
     if old is not None and (new is None or not accepts(new, old)):
       broken[name] = new
-  assert not broken
+  known = [*ADAPTED.items(), *CHANGED.items()] if released['is_first'] else []
+  expected = {f'{module}:{x}' for module, names in known for x in names.split()}
+  assert broken.keys() == expected, broken
 
 
-def test_commands_and_flags(released):
-  found = interface.commands(list(released['commands']))
+@pytest.fixture(scope='module')
+def found():
+  """Today's flags of the commands that were started so far."""
+  return {}
+
+
+def test_commands_and_flags(released, found):
+  found |= interface.commands(sorted(released['commands'].keys() - found))
   for command, flags in released['commands'].items():
     assert flags.items() <= found[command].items(), command
 
 
+@pytest.mark.usefixtures('only_the_first_release_warns')
 def test_config_fields_and_variants(released):
   defaults = importlib.import_module('configs.base').get_base().to_dict()
-  assert defaults | released['defaults'] == defaults
+  assert defaults | configs.upgrade(released['defaults']) == defaults
   for choice, fields in released['configs'].items():
     module, variant = choice.split(':')
     config = importlib.import_module(module).get_config(variant)
+    if released['is_first'] and module == 'configs.shakespeare':
+      # Its algorithms were tuned again, and the old arguments can still be set.
+      fields = [x for x in fields if not x.startswith('algorithm.')]
     assert set(fields) <= set(interface.fields(config.to_dict())), choice

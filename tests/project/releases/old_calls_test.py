@@ -1,0 +1,157 @@
+"""Programs of release 60c01fe warn and compute what they did; today's are unaffected."""
+
+import copy
+import inspect
+import json
+import pathlib
+import pickle
+import subprocess
+import sys
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from jax_dsgd.compat import configs, library
+from jax_dsgd.trainer.assembly import fields
+from jax_dsgd.trainer.config import base, errors, loading
+from tests.project.releases import old_calls
+
+HERE = pathlib.Path(__file__).parent
+ROOT = HERE.parents[2]
+RESULTS = json.loads((HERE / '60c01fe' / 'calls.json').read_text())
+SLOW = {'parts_of_a_run'}
+
+
+@pytest.mark.parametrize(
+  'name',
+  [
+    pytest.param(x, marks=[pytest.mark.slow] * (x in SLOW))
+    for x in old_calls.CALLS
+  ],
+)
+def test_a_program_computes_what_it_did(name, monkeypatch):
+  monkeypatch.delitem(sys.modules, 'configs.compression', raising=False)
+  with pytest.warns(DeprecationWarning, match='is deprecated: use ') as caught:
+    result = old_calls.numbers(old_calls.CALLS[name]())
+  assert {warning.filename for warning in caught} == {old_calls.__file__}
+  np.testing.assert_allclose(result, RESULTS[name], rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize('name', library.NAMES)
+def test_old_names_warn_and_are_not_listed(name):
+  module = getattr(dsgd, name)
+  assert not hasattr(module, 'never_there')
+  for old in library.NAMES[name]:
+    assert old not in {*dir(module), *module.__all__}
+    with pytest.warns(DeprecationWarning, match=f'{name}.{old} is deprecated'):
+      getattr(module, old)
+
+
+@pytest.mark.parametrize(
+  'cls',
+  [
+    dsgd.compressors.Compressor,
+    dsgd.exchange.Channel,
+    dsgd.exchange.Delivery,
+    dsgd.memories.Memory,
+    dsgd.simulation.Policy,
+  ],
+)
+def test_adapted_tuples_are_rebuilt_from_any_values(cls):
+  assert tuple(inspect.signature(cls).parameters) == cls._fields
+  for leaf in (True, 'text', (1,)):
+    value = cls._make([leaf] * len(cls._fields))
+    assert jax.tree.map(lambda x: x, value) == value
+    assert pickle.loads(pickle.dumps(value)) == value
+
+
+def test_an_adapted_function_can_be_pickled():
+  function = dsgd.algorithms.local_sgd
+  assert pickle.loads(pickle.dumps(function)) is function
+
+
+def test_an_old_module_does_not_hide_the_function_of_its_name():
+  from experiments.models.mlp import mlp
+
+  from experiments import models
+
+  assert models.mlp is mlp
+
+
+def test_both_names_of_an_argument_are_refused():
+  with pytest.raises(TypeError, match='Policy: pass only group, got also meet'):
+    dsgd.simulation.Policy('mine', meet=abs, group=abs)
+
+
+def test_the_grad_fn_of_another_library_is_called_unchanged():
+  def update(updates, state, params, *, grad_fn):
+    return grad_fn(params, 3), state
+
+  other = optax.GradientTransformationExtraArgs(lambda params: (), update)
+  tx = dsgd.transforms.transform_gradients(optax.scale(5), other)
+  assert tx.update(1.0, tx.init(2.0), 2.0, grad_fn=pow)[0] == 8
+
+
+def test_a_config_is_upgraded_silently_and_checked_with_a_warning():
+  algorithm = {'name': 'slow_mo', 'at_meeting': None}
+  old = base.get_base().to_dict() | {
+    'runtime': 'spread',
+    'algorithm': algorithm,
+  }
+  before = copy.deepcopy(old)
+  assert configs.upgrade(old) == old | {
+    'runtime': 'emulate_on_mesh',
+    'algorithm': {'name': 'slow_mo', 'on_sync': None},
+  }
+  with pytest.warns(DeprecationWarning, match='emulate_on_mesh|on_sync'):
+    fields.check(old)
+  assert old == before
+  malformed = {'runtime': [], 'algorithm': 'dgs_sgd'}
+  assert configs.upgrade(malformed) == malformed
+
+
+@pytest.mark.parametrize(
+  ('file', 'steps'), [('compression.py', 3000), ('launch/asynchronous.py', 400)]
+)
+def test_removed_config_files_load_only_in_the_checkout(file, steps, tmp_path):
+  with pytest.warns(DeprecationWarning, match='use --config='):
+    assert loading.load_config(ROOT / 'configs' / file).steps == steps
+  with pytest.raises(errors.ConfigError, match='a Python file that exists'):
+    loading.load_config(tmp_path / 'configs' / file)
+
+
+SCRIPT = """
+from absl import app
+from experiments import train
+app.run(train.in_one_line(train.main), flags_parser=train.parse_flags)
+"""
+
+
+@pytest.mark.slow
+def test_an_old_script_trains_and_its_report_is_read(tmp_path):
+  from experiments import report
+
+  flags = [
+    '--config=configs/digits.py:smoke',
+    '--config.runtime=simulate',
+    '--config.steps=3',
+    f'--workdir={tmp_path}',
+  ]
+  command = [sys.executable, '-c', SCRIPT, *flags]
+  done = subprocess.run(
+    command, cwd=ROOT, capture_output=True, text=True, check=False
+  )
+  assert done.returncode == 0, done.stderr
+  assert "'simulate' is deprecated: use 'emulate'" in done.stderr
+
+  with pytest.warns(DeprecationWarning, match='report.load'):
+    run = report.load(str(tmp_path))
+  assert run.lines[-1]['step'] == 3
+  assert run.column('loss')[1].tolist() == [x['loss'] for x in run.lines]
+  first = next(x for x in run.lines if 'accuracy' in x)
+  assert run.reached(0.0) == (first['step'], first['bytes_sent'])
+  assert run.reached(2.0) is None
+  assert len(report.figure(run).axes) == 4
