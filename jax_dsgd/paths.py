@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 PathLike = str | os.PathLike[str]
+_MOUNTS = pathlib.Path('/proc/self/mounts')
 
 
 def of(path: PathLike) -> pathlib.Path:
@@ -75,3 +76,65 @@ def write_text(path: PathLike, text: str) -> None:
   """Writes a file completely or not at all."""
   with replacing(path) as file:
     file.write(text.encode())
+
+
+def is_object_store(path: PathLike) -> bool:
+  """Whether a path is in a bucket, or on a FUSE mount such as that of gcsfuse."""
+  if is_bucket(path):
+    return True
+  if not _MOUNTS.exists():
+    return False
+  lines = map(str.split, _MOUNTS.read_text(errors='replace').splitlines())
+  kinds = {point.replace(r'\040', ' '): kind for _, point, kind, *_ in lines}
+  real = pathlib.Path(path).resolve()
+  points = (str(x) for x in (real, *real.parents) if str(x) in kinds)
+  return kinds.get(next(points, ''), '').partition('.')[0] == 'fuse'
+
+
+def entries(folder: PathLike) -> dict[str, bool]:
+  """Returns the names in a folder, and whether each is a folder; none if it does not exist.
+
+  Unlike `glob` and `exists`, it raises if the folder cannot be read.
+  """
+  try:
+    if not is_bucket(folder):
+      with os.scandir(folder) as found:
+        return {entry.name: entry.is_dir() for entry in found}
+    prefix = f'{of(folder)}/'.removeprefix('gs://')
+    listed = _bucket_client().ls(prefix.rstrip('/'), detail=True)
+  except (FileNotFoundError, NotADirectoryError):
+    return {}
+  # A listing may include a placeholder of the folder itself.
+  kinds = {x['name'][len(prefix) :].strip('/'): x['type'] for x in listed}
+  return {name: kind == 'directory' for name, kind in kinds.items() if name}
+
+
+def files(folder: pathlib.Path) -> Iterator[str]:
+  """Yields the relative paths of all files below a folder."""
+  for name, is_folder in sorted(entries(folder).items()):
+    if is_folder:
+      yield from (f'{name}/{inner}' for inner in files(folder / name))
+    else:
+      yield name
+
+
+def move_file(source: pathlib.Path, target: pathlib.Path) -> None:
+  """Moves one file; in a bucket by a copy on the server."""
+  if is_bucket(source):
+    _bucket_client().cp_file(str(source), str(target))
+    source.unlink()
+  else:
+    os.renames(source, target)
+
+
+def make_folder(path: PathLike) -> None:
+  """Creates a folder with its parents. A bucket needs none."""
+  if not is_bucket(of(path)):
+    os.makedirs(path, exist_ok=True)
+
+
+def _bucket_client() -> Any:
+  import fsspec
+
+  # Other clients and other processes write too, so listings must not be cached.
+  return fsspec.filesystem('gcs', use_listings_cache=False)

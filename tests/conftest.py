@@ -1,13 +1,17 @@
 """One set-up for every test: eight virtual CPU devices, no silent rank promotion, a warm cache."""
 
+import errno
 import gc
 import os
 import pathlib
 import types
 
+import fsspec
 import hypothesis
 import jax
 import pytest
+
+from tests import object_store
 
 # Processes that a test starts inherit the platform. A test run on an
 # accelerator names it.
@@ -87,3 +91,48 @@ def clock(monkeypatch):
     )
 
   return script
+
+
+@pytest.fixture
+def bucket(tmp_path_factory, monkeypatch):
+  """The URL of a local stand-in for a bucket. No cloud client starts."""
+  from orbax.checkpoint._src.path import gcs_utils
+
+  store = object_store.ObjectStore
+  monkeypatch.setattr(
+    store, 'root', tmp_path_factory.mktemp('buckets'), raising=False
+  )
+  monkeypatch.setenv('EPATH_USE_TF', '0')
+  for scheme in store.protocol:
+    fsspec.register_implementation(scheme, store, clobber=True)
+  # Orbax has two more clients: TensorStore's, and one that asks for the kind of bucket.
+  monkeypatch.setattr(gcs_utils, 'get_bucket', lambda name: None)
+  monkeypatch.setattr(
+    gcs_utils,
+    'get_kvstore_for_gcs',
+    lambda path: {'driver': 'file', 'path': str(store.local(path))},
+  )
+  return 'gs://bucket'
+
+
+@pytest.fixture
+def fuse(tmp_path_factory, monkeypatch):
+  """A folder that looks like a mount of gcsfuse: it has no locks, and renames no folders."""
+  folder = tmp_path_factory.mktemp('fuse')
+  mounts = tmp_path_factory.mktemp('proc') / 'mounts'
+  mounts.write_text(
+    f'root / ext4 rw 0 0\nbucket {folder} fuse.gcsfuse rw 0 0\n'
+  )
+  monkeypatch.setattr('jax_dsgd.paths._MOUNTS', mounts)
+  rename = os.rename
+
+  def unsupported(*args):
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+  def rename_file(source, target):
+    refused = os.path.isdir(source) and str(source).startswith(str(folder))
+    (unsupported if refused else rename)(source, target)
+
+  monkeypatch.setattr('fcntl.flock', unsupported)
+  monkeypatch.setattr(os, 'rename', rename_file)
+  return str(folder)

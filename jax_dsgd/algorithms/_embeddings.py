@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import jax
 import optax
 
 from jax_dsgd import leaves, transforms
 from jax_dsgd.transforms import Period
+
+
+class ShardedTablesState(optax.PartitionState):
+  """The state of `sparse_2d` if the workers of a group hold different rows of each table."""
+
+  __slots__ = ()
+  # Read by `checkpoint.resize_workers`
+  partitioned = (
+    'embedding tables; use parallel.join_tables, then parallel.shard_tables'
+  )
 
 
 def sparse_2d(
@@ -83,4 +95,15 @@ def sparse_2d(
       params,
     )
 
-  return optax.partition({True: of_tables, False: of_the_rest}, labels)
+  tx: Any = optax.partition({True: of_tables, False: of_the_rest}, labels)
+  if inner_axis_name is None:
+    return tx
+
+  def init(params):
+    return ShardedTablesState(*tx.init(params))
+
+  def update(updates, state, params=None, **extra):
+    updates, state = tx.update(updates, state, params, **extra)
+    return updates, ShardedTablesState(*state)
+
+  return optax.GradientTransformationExtraArgs(init, update)

@@ -4,29 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 import pathlib
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jax_dsgd import leaves
-from jax_dsgd.checkpoint import _files, _resize
+from jax_dsgd import paths
+from jax_dsgd.checkpoint import _files, _named, _resize
+from jax_dsgd.compat import stored, stored_states
 from jax_dsgd.leaves import PyTree
+
+# Seconds for checksums after an exception, such as that of a preempted run
+_GRACE = 2
 
 
 class Checkpoints:
   """The checkpoints of one run, in one directory, written by Orbax.
 
   Saving is asynchronous: the state may be donated to the next step as soon as
-  `save` returns. A checkpoint gets its final name only when it is complete. Use
-  the object as a context manager, or call `close`.
+  `save` returns. A checkpoint counts only once it is committed, and a thread
+  then writes its checksums. Use the object as a context manager, or call
+  `close`.
 
   You may put files of your own into the folder of a step. They are not verified,
   and are removed with it once it is no longer among the newest `keep`.
@@ -50,27 +53,43 @@ class Checkpoints:
     """Opens or creates the directory.
 
     Args:
-      directory: a folder that all processes see.
+      directory: a folder that all processes see, or `gs://bucket/folder`.
       keep: how many checkpoints stay in it.
       alone: whether only this process uses it, with NumPy arrays.
 
     Raises:
-      ValueError: some processes do not see the directory of process 0.
+      ValueError: some processes do not see the directory of process 0, or its
+        scheme is unknown.
     """
     # Orbax is slow to import, and only runs with checkpoints need it.
     import orbax.checkpoint as ocp
 
     self._ocp = ocp
-    self._unsealed: int | None = None  # The last step without checksums
-    self._whole: dict[int, bool] = {}  # By step, for those that were checked
-    directory = os.path.abspath(directory)
+    self._keep = keep
+    self._saving: int | None = None  # The step that may not be committed yet
+    self._sealers: dict[int, _files.Sealer] = {}
+    self._conditions: dict[
+      int, int
+    ] = {}  # By step, for those that were checked
+    self._directory = directory = paths.absolute(directory)
+    self._target = directory  # The folder of the last save
     self._shared = jax.process_count() > 1 and not alone
     self._is_primary = not self._shared or jax.process_index() == 0
     options = ocp.CheckpointManagerOptions(max_to_keep=keep)
+    # Despite its name, the callback runs just before the commit.
+    options.async_options = ocp.options.AsyncOptions(
+      post_finalization_callback=lambda: _files.require_manifest(self._target)
+    )
+    if paths.is_object_store(directory):
+      # There is no atomic rename. Which steps count is up to `_files.condition`.
+      options.atomicity_options = ocp.options.AtomicityOptions(
+        mode=ocp.options.AtomicityMode.COMMIT_FILE,
+        allow_legacy_atomic_rename=True,
+      )
     if self._shared:
       _files.require_shared(directory)
     elif alone:
-      os.makedirs(directory, exist_ok=True)
+      paths.make_folder(directory)
       options.create = False
       index = jax.process_index()
       options.multiprocessing_options = ocp.options.MultiprocessingOptions(
@@ -95,18 +114,29 @@ class Checkpoints:
     newest = self.latest_step()
     if newest is not None and step <= newest:
       raise ValueError(
-        f'step must be after the newest checkpoint in {self._manager.directory}, of step {newest}, '
+        f'step must be after the newest checkpoint in {self._directory}, of step {newest}, '
         f'got {step}'
       )
     self._move_damaged_aside()
+    # Orbax is about to remove the oldest, so they need no checksums any more.
+    while self._keep and len(self._sealers) >= self._keep:
+      self._finish(min(self._sealers), timeout=0)
 
+    self._target = self._folder(step)
     items = self._ocp.args.Composite(
-      state=self._ocp.args.StandardSave(_by_name(state)),
-      leaves=self._ocp.args.JsonSave(_descriptions(state)),
+      state=self._ocp.args.StandardSave(_named.by_name(state)),
+      leaves=self._ocp.args.JsonSave(_named.descriptions(state)),
     )
     with self._disk_errors(step):
-      self._manager.save(step, args=items)
-    self._unsealed = step
+      # Without `force`, Orbax may decide to skip a step.
+      self._manager.save(
+        step, args=items, force=True, custom_metadata={'format': stored.FORMAT}
+      )
+    self._saving = step
+    if self._is_primary:
+      wait = self._manager.wait_until_finished
+      self._sealers[step] = _files.Sealer(wait, self._target)
+      self._sealers[step].start()
 
   def latest_step(self) -> int | None:
     """Returns the step of the newest complete checkpoint, or None if there is none.
@@ -119,13 +149,13 @@ class Checkpoints:
       OSError: a checkpoint cannot be read. The call may be repeated.
       ValueError: there are checkpoints, and all are damaged.
     """
-    self._seal()
+    self._wait_for_commit()
     for step in sorted(self._steps, reverse=True):
       if self._is_whole(step):
         return step
-    if self._steps:
+    if _files.Condition.DAMAGED in self._conditions.values():
       raise ValueError(
-        f'all checkpoints in {self._manager.directory} are damaged (steps {sorted(self._steps)}): '
+        f'all checkpoints in {self._directory} are damaged (steps {sorted(self._steps)}): '
         'restore one from a backup, or move them away to start from step 0'
       )
     return None
@@ -147,59 +177,90 @@ class Checkpoints:
         unexpected, or of another shape or dtype. Values are never cast.
       OSError: the checkpoint cannot be read.
     """
-    self._seal()
+    self._wait_for_commit()
     step = self.latest_step() if step is None else step
     steps = list(self._manager.all_steps())
     if step is None or step not in steps:
       raise ValueError(
-        f'there is no checkpoint of step {step} in {self._manager.directory}: step must be one of '
+        f'there is no checkpoint of step {step} in {self._directory}: step must be one of '
         f'{steps}'
       )
     if not self._is_whole(step):
       raise ValueError(
-        f'the checkpoint of step {step} in {self._manager.directory} is damaged: restore another'
+        f'the checkpoint of step {step} in {self._directory} is damaged: restore another'
       )
 
+    marked = _files.metadata(self._folder(step)).get('custom_metadata') or {}
+    stored.require_known(self._folder(step), marked.get('format', 0))
     saved = self._saved_leaves(step)
-    rows = _row_count(saved.values())
-    resized = resize and rows != _row_count(_descriptions(like).values())
+    rows = _named.row_count(saved.values())
+    resized = resize and rows != _named.row_count(
+      _named.descriptions(like).values()
+    )
     target = _resize.with_rows(like, rows) if resized else like
-    # Compare the leaves first, so that errors name them.
-    self._require_same_leaves(step, saved, _descriptions(target))
-    state = self._restore(step, target)
+    expected = _named.descriptions(target)
+    if saved != expected and not marked and stored_states.is_format_1(saved):
+      arrays = self._migrate(step, saved, target)
+    else:
+      # Compare the leaves first, so that errors name them.
+      self._require_same_leaves(step, saved, expected)
+      shapes = jax.tree.map(
+        self._ocp.utils.to_shape_dtype_struct, _named.by_name(target)
+      )
+      arrays = self._read(step, shapes)
+    state = _named.into(target, arrays)
     return _resize.resize_like(state, like) if resized else state
 
-  def close(self) -> None:
-    """Waits until everything is saved."""
-    self._seal()
+  def close(self, *, timeout: float | None = None) -> None:
+    """Waits until everything is saved.
+
+    Args:
+      timeout: the seconds to wait for a checkpoint's checksums; None for no
+        limit. One without checksums is restored without verification.
+    """
+    try:
+      self._wait_for_commit()
+    finally:
+      for step in list(self._sealers):
+        self._finish(step, timeout=timeout)
     self._manager.close()
 
   def __enter__(self) -> Checkpoints:
     return self
 
   def __exit__(self, *exception: object) -> None:
-    self.close()
+    self.close(timeout=_GRACE if any(exception) else None)
 
   def _saved_leaves(self, step: int) -> dict[str, str]:
     """Returns the dtype and shape of every leaf of a checkpoint, by name."""
     items = self._ocp.args.Composite(leaves=self._ocp.args.JsonRestore())
     return self._manager.restore(step, args=items)['leaves']
 
-  def _restore(self, step: int, like: PyTree) -> PyTree:
-    targets = jax.tree.map(
-      self._ocp.utils.to_shape_dtype_struct, _by_name(like)
-    )
+  def _read(self, step: int, targets: dict[str, Any]) -> dict[str, Any]:
     items = self._ocp.args.Composite(
       state=self._ocp.args.StandardRestore(targets)
     )
-    restored = self._manager.restore(step, args=items)['state']
+    return self._manager.restore(step, args=items)['state']
 
-    def fill(path, x):
-      if np.size(x):
-        return restored[leaves.path_text(path)]
-      return jnp.zeros(x.shape, x.dtype, device=getattr(x, 'sharding', None))
-
-    return jax.tree_util.tree_map_with_path(fill, like)
+  def _migrate(
+    self, step: int, saved: dict[str, str], like: PyTree
+  ) -> dict[str, Any]:
+    """Reads a checkpoint of format 1 to the host, and returns today's leaves by name."""
+    old = self._read(step, jax.tree.map(_named.on_host, saved))
+    arrays = stored_states.upgrade(
+      {name: np.array(old[name]) for name in saved}, like
+    )
+    targets = _named.by_name(like)
+    words = jax.tree.map(_named.as_words, targets)
+    self._require_same_leaves(
+      step, _named.descriptions(arrays), _named.descriptions(words)
+    )
+    warnings.warn(
+      f'the checkpoint of step {step} in {self._directory} is migrated from format 1: '
+      'ledger.bytes_on_link counts from this step on',
+      stacklevel=3,
+    )
+    return jax.tree.map(_named.placed, arrays, targets)
 
   def _require_same_leaves(
     self, step: int, saved: dict[str, str], expected: dict[str, str]
@@ -209,71 +270,79 @@ class Checkpoints:
       right = expected.get(name, 'absent')
       if found != right:
         raise ValueError(
-          f'checkpoint of step {step} in {self._manager.directory}: leaf {name!r} must be '
+          f'checkpoint of step {step} in {self._directory}: leaf {name!r} must be '
           f'{right}, as in the state to restore, got {found}'
         )
 
-  def _seal(self) -> None:
-    """Waits for the last checkpoint, and writes the checksums of its files beside them."""
-    if self._unsealed is None:
+  def _wait_for_commit(self) -> None:
+    """Waits until the last save is committed."""
+    if self._saving is None:
       return
-    step = self._unsealed
-    self._unsealed = None
+    step = self._saving
+    self._saving = None
     with self._disk_errors(step):
       self._manager.wait_until_finished()
-      if self._is_primary:
-        folder = self._folder(step)
-        new = folder / f'{_files.CHECKSUMS}.new'
-        new.write_text(json.dumps(_files.checksums(folder), indent=1))
-        new.replace(folder / _files.CHECKSUMS)
     self._steps.add(step)
-    self._whole[step] = True
+    self._conditions[step] = _files.Condition.WHOLE
+
+  def _finish(self, step: int, *, timeout: float | None) -> None:
+    """Ends the thread that writes the checksums of a step."""
+    sealer = self._sealers.pop(step)
+    sealer.finish(timeout)
+    if sealer.hash_error is not None:
+      warnings.warn(
+        f'the checkpoint of step {step} is saved without checksums: {sealer.hash_error}',
+        stacklevel=3,
+      )
 
   @contextlib.contextmanager
   def _disk_errors(self, step: int) -> Iterator[None]:
-    """Says in one line that the disk is full, whichever package has noticed."""
+    """Says in one line that the disk is full or fails, whichever package has noticed."""
     try:
       yield
     except Exception as error:
-      for number in (errno.ENOSPC, errno.EDQUOT):
+      # Orbax has already forgotten the steps that this save would have replaced.
+      with contextlib.suppress(OSError):
+        self._manager.reload()
+      for number in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
         if os.strerror(number) in str(error):
           raise OSError(
             number,
             f'{os.strerror(number)}: the checkpoint of step {step} is not saved, those before it '
             'are complete',
-            str(self._manager.directory),
+            str(self._directory),
           ) from error
       raise
 
   def _is_whole(self, step: int) -> bool:
     """Whether the files of a checkpoint are as they were written. Process 0 reads them."""
-    if step not in self._whole:
-      whole = self._on_primary(_files.is_unchanged, step, 'read')
-      if not whole:
+    if step not in self._conditions:
+      condition = self._on_primary(_files.condition, step, 'read')
+      if condition == _files.Condition.DAMAGED:
         warnings.warn(
-          f'the checkpoint of step {step} in {self._manager.directory} is damaged, and not used',
+          f'the checkpoint of step {step} in {self._directory} is damaged, and not used',
           stacklevel=3,
         )
-      self._whole[step] = whole
-    return self._whole[step]
+      self._conditions[step] = condition
+    return self._conditions[step] == _files.Condition.WHOLE
 
   def _move_damaged_aside(self) -> None:
     """Frees the steps of damaged checkpoints, and keeps Orbax from deleting them."""
-    for step in [step for step, whole in self._whole.items() if not whole]:
+    for step in [x for x in self._conditions if not self._is_whole(x)]:
       self._on_primary(_files.move_aside, step, 'moved aside')
       self._steps.discard(step)
-      del self._whole[step]
+      del self._conditions[step]
       self._manager.reload()
 
   def _on_primary(
-    self, function: Callable[[pathlib.Path], bool | None], step: int, verb: str
-  ) -> bool:
+    self, function: Callable[[pathlib.Path], int | None], step: int, verb: str
+  ) -> int:
     """Calls a function of a step's folder on one process; all get its result or its OSError."""
-    result = False
+    result = 0
     code = 0
     if self._is_primary:
       try:
-        result = bool(function(self._folder(step)))
+        result = function(self._folder(step)) or 0
       except OSError as error:
         code = error.errno or errno.EIO
     if self._shared:
@@ -283,38 +352,9 @@ class Checkpoints:
       raise OSError(
         code,
         f'{os.strerror(code)}: the checkpoint of step {step} cannot be {verb}, and is unchanged',
-        str(self._manager.directory),
+        str(self._directory),
       )
-    return bool(result)
+    return result
 
   def _folder(self, step: int) -> pathlib.Path:
-    return pathlib.Path(self._manager.directory) / str(step)
-
-
-def _by_name(tree: PyTree) -> dict[str, Any]:
-  """Returns the leaves by name, without empty arrays, which Orbax does not accept."""
-  arrays: dict[str, Any] = {}
-  for path, x in jax.tree_util.tree_leaves_with_path(tree):
-    name = leaves.path_text(path)
-    if name in arrays:
-      raise ValueError(
-        f'names of leaves must be different, got {name!r} twice: rename one leaf'
-      )
-    if np.size(x):
-      arrays[name] = np.asarray(x) if np.isscalar(x) else x
-  return arrays
-
-
-def _descriptions(tree: PyTree) -> dict[str, str]:
-  """Returns the dtype and shape of every leaf, by name."""
-  return {
-    name: f'{x.dtype}{list(x.shape)}' for name, x in _by_name(tree).items()
-  }
-
-
-def _row_count(descriptions: Iterable[str]) -> int:
-  """Returns the leading size that all leaves have; 0 if they differ."""
-  counts = {
-    text.partition('[')[2].rstrip(']').split(',')[0] for text in descriptions
-  }
-  return int(counts.pop() or 0) if len(counts) == 1 else 0
+    return self._directory / str(step)

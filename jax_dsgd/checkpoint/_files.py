@@ -1,32 +1,52 @@
-"""The files of checkpoints: whether all processes see them, and whether they have changed."""
+"""The files of checkpoints: whether all processes see them, and whether they are whole."""
 
 from __future__ import annotations
 
+import enum
+import errno
 import hashlib
 import itertools
 import json
 import os
 import pathlib
+import secrets
+import shutil
+import threading
 import time
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
+from jax_dsgd import paths
+
 CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'
+_COMMIT = 'commit_success.txt'
+_METADATA = '_CHECKPOINT_METADATA'
 # What Orbax writes into the folder of a step. Other files there are the user's.
-_OWN = ('_CHECKPOINT_METADATA', 'commit_success.txt', 'leaves', 'state')
+_OWN = (_METADATA, _COMMIT, 'leaves', 'state')
 
 
-def require_shared(directory: str) -> None:
+class Condition(enum.IntEnum):
+  """What the folder of a step holds."""
+
+  WHOLE = 0
+  DAMAGED = 1
+  UNCOMMITTED = 2  # A save to an object store that did not finish
+
+
+def require_shared(directory: pathlib.Path) -> None:
   """Raises if a process does not see what process 0 writes to the directory."""
-  number = multihost_utils.broadcast_one_to_all(np.int32(time.time() % 1e9))
-  mark = pathlib.Path(directory, f'shared-{number}')
+  number = np.int32(secrets.randbits(31))
   if jax.process_index() == 0:
-    mark.parent.mkdir(parents=True, exist_ok=True)
-    mark.touch()
-  # Network file systems may show a new file late.
+    paths.make_folder(directory)
+    (directory / f'shared-{number}').write_bytes(b'')
+  # The others learn the name only once the file exists. If they looked earlier,
+  # NFS would cache for up to a minute that it is missing.
+  mark = directory / f'shared-{multihost_utils.broadcast_one_to_all(number)}'
   deadline = time.monotonic() + 5
   while not mark.exists() and time.monotonic() < deadline:
     time.sleep(0.1)
@@ -41,52 +61,129 @@ def require_shared(directory: str) -> None:
     )
 
 
-def steps(directory: str) -> set[int]:
-  """Returns the steps that have a folder. Unlike Orbax's glob, it raises on read errors."""
-  with os.scandir(directory) as entries:
-    names = [entry.name for entry in entries if entry.is_dir()]
+def steps(directory: pathlib.Path) -> set[int]:
+  """Returns the steps that have a folder. Unlike Orbax, it raises on read errors."""
+  names = [x for x, is_folder in paths.entries(directory).items() if is_folder]
   return {int(x) for x in names if x.isdecimal() and x == str(int(x))}
 
 
-def checksums(folder: pathlib.Path) -> dict[str, str]:
-  """Returns the checksum of every file of a checkpoint, by its path."""
-  files = sorted(path for path in folder.rglob('*') if path.is_file())
-  names = (str(path.relative_to(folder)) for path in files)
-  return {name: _checksum(folder / name) for name in filter(_is_own, names)}
+def metadata(folder: pathlib.Path) -> dict[str, Any]:
+  """Returns what Orbax noted about a step; nothing if that is missing or cut off."""
+  try:
+    return json.loads((folder / _METADATA).read_bytes())
+  except (FileNotFoundError, ValueError):
+    return {}
 
 
-def is_unchanged(folder: pathlib.Path) -> bool:
-  """Whether the listed files have their checksums; True if a killed run left no list.
+def condition(folder: pathlib.Path) -> Condition:
+  """Verifies the listed files. If a killed run left no checksums, the commit decides.
 
   Raises:
     OSError: a file exists but cannot be read, which is no sign of damage.
   """
+  names = paths.entries(folder)
+  if CHECKSUMS not in names:
+    if _COMMIT in names or metadata(folder).get('commit_timestamp_nsecs'):
+      return Condition.WHOLE
+    # Elsewhere a folder gets its name only with the commit.
+    in_place = paths.is_object_store(folder)
+    return Condition.UNCOMMITTED if in_place else Condition.DAMAGED
+  text = (folder / CHECKSUMS).read_bytes()
   try:
-    listed = dict(json.loads((folder / CHECKSUMS).read_bytes()))
-  except FileNotFoundError:
-    return True
+    listed = dict(json.loads(text))
   except (TypeError, ValueError):
-    return False
+    return Condition.DAMAGED
   try:
-    names = filter(_is_own, listed)
-    return all(_checksum(folder / name) == listed[name] for name in names)
+    same = all(
+      _checksum(folder / x) == listed[x] for x in filter(_is_own, listed)
+    )
   except FileNotFoundError:
-    return False
+    same = False
+  return Condition.WHOLE if same else Condition.DAMAGED
+
+
+def require_manifest(folder: pathlib.Path) -> None:
+  """Raises `OSError` if the step that is about to be committed has no index of its arrays.
+
+  If one listing fails, Orbax silently merges no arrays. It would commit a step
+  that cannot be read, and then remove the oldest one.
+  """
+  if not paths.is_object_store(folder):
+    folder = folder.with_suffix('.orbax-checkpoint-tmp')
+  names = paths.entries(folder / 'state')
+  has_parts = any(name.startswith('ocdbt.process') for name in names)
+  if has_parts and 'manifest.ocdbt' not in names:
+    raise OSError(errno.EIO, os.strerror(errno.EIO), str(folder))
 
 
 def move_aside(folder: pathlib.Path) -> None:
   """Moves a checkpoint to `damaged/STEP`, or to `damaged/STEP.N` if that exists."""
-  first = folder.parent / DAMAGED / folder.name
-  first.parent.mkdir(exist_ok=True)
-  numbered = (first.with_suffix(f'.{n}') for n in itertools.count(1))
-  targets = itertools.chain([first], numbered)
-  folder.rename(next(target for target in targets if not target.exists()))
+  aside = folder.parent / DAMAGED
+  taken = paths.entries(aside)
+  names = (f'{folder.name}.{n}'.removesuffix('.0') for n in itertools.count())
+  target = aside / next(name for name in names if name not in taken)
+  paths.make_folder(aside)
+  if not paths.is_object_store(folder):
+    folder.rename(target)
+    return
+  # The checksums go last, so that an interrupted move leaves a damaged step.
+  for name in sorted(paths.files(folder), key=lambda name: name == CHECKSUMS):
+    paths.move_file(folder / name, target / name)
+  if not paths.is_bucket(folder) and folder.exists():
+    shutil.rmtree(folder)  # Only empty folders are left.
+
+
+class Sealer(threading.Thread):
+  """Waits for the commit of a save, and then writes its checksums, beside the training.
+
+  Attributes:
+    hash_error: what kept it from writing them. The checkpoint is complete anyway.
+  """
+
+  def __init__(self, wait: Callable[[], None], folder: pathlib.Path):
+    super().__init__(daemon=True)
+    self.hash_error: OSError | None = None
+    self._wait = wait
+    self._folder = folder
+    self._canceled = threading.Event()
+
+  def run(self) -> None:
+    try:
+      self._wait()
+    except Exception:  # Orbax raises it in the training thread too.
+      return
+    try:
+      if condition(self._folder) != Condition.WHOLE:
+        return
+      names = filter(_is_own, paths.files(self._folder))
+      digests = {
+        x: _checksum(self._folder / x, self._canceled.is_set) for x in names
+      }
+      if not self._canceled.is_set():
+        paths.write_text(
+          self._folder / CHECKSUMS, json.dumps(digests, indent=1)
+        )
+    except OSError as error:
+      self.hash_error = error
+
+  def finish(self, timeout: float | None) -> None:
+    """Waits for the checksums, and gives them up after the timeout."""
+    self.join(timeout)
+    self._canceled.set()
+    self.join()
 
 
 def _is_own(name: str) -> bool:
-  return name.partition(os.sep)[0] in _OWN
+  return name.partition('/')[0] in _OWN
 
 
-def _checksum(path: pathlib.Path) -> str:
+def _checksum(
+  path: pathlib.Path, is_canceled: Callable[[], bool] = lambda: False
+) -> str:
+  if is_canceled():
+    return ''
+  digest = hashlib.sha1()
   with path.open('rb') as file:
-    return hashlib.file_digest(file, 'sha1').hexdigest()
+    while not is_canceled() and (block := file.read(1 << 22)):
+      digest.update(block)
+  return digest.hexdigest()

@@ -40,7 +40,8 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
 
   Raises:
     ValueError: a count that is not an integer >= 1; leaves with different
-      numbers of rows; a leaf in chunks of which only a group of workers has all.
+      numbers of rows; a leaf in chunks of which only a group of workers has all;
+      the state of sharded embedding tables or of pipeline stages.
 
   >>> resize_workers({'x': jnp.array([1.0, 3.0]), 'step': jnp.array([7, 8])}, 3)['x'].tolist()
   [2.0, 2.0, 2.0]
@@ -50,6 +51,7 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
   if all(leaf.shape[0] == count for leaf in jax.tree.leaves(rows)):
     return rows
 
+  _refuse_partitions(rows)
   _require_one_chunk_per_worker(rows)
   rows = jax.tree.map(_on_auto_axes, rows)
   push_sum_weight = optax.tree.get(rows, 'push_sum_weight')
@@ -87,6 +89,20 @@ def _require_rows(rows: PyTree) -> None:
       f'resize_workers: all leaves must have one row per worker, got {size} rows of {name!r} and '
       f'{other_size} of {other!r}: of a chain with Workers.reduce, resize only its state'
     )
+
+
+def _refuse_partitions(rows: PyTree) -> None:
+  """Raises for a state whose class says that its rows are `partitioned`, and no replicas."""
+
+  def is_partitioned(node):
+    return isinstance(getattr(type(node), 'partitioned', None), str)
+
+  for path, node in jax.tree_util.tree_leaves_with_path(rows, is_partitioned):
+    if is_partitioned(node):
+      raise ValueError(
+        f'resize_workers: {leaves.leaf_name(path)!r} cannot be averaged, since workers hold '
+        f'different parts of {node.partitioned}'
+      )
 
 
 def _on_auto_axes(x: Any) -> Any:
@@ -132,6 +148,7 @@ def _require_one_chunk_per_worker(rows: PyTree) -> None:
 
 def with_rows(rows: PyTree, count: int) -> PyTree:
   """Returns the shapes of a state with another number of rows, which all devices hold."""
+  _refuse_partitions(rows)
   _require_one_chunk_per_worker(rows)
 
   def shape_of(x, cut):

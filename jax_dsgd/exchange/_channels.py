@@ -205,6 +205,10 @@ def gather_filler(payloads: PyTree) -> list[jax.Array]:
   ]
 
 
+class RelativeMixing(NamedTuple):
+  """The empty state of a channel that delivers W x - x. Migrations recognize it."""
+
+
 def mixing_channel(
   topology: topologies.Topology,
   compressor: compressors.CompressorOrPolicy,
@@ -282,7 +286,11 @@ def mixing_channel(
       index=(time % topology.period, worker),
     )
 
-  return Channel(lambda like: (), send, has_compressor(compressor))
+  return Channel(
+    lambda like: RelativeMixing() if relative else (),
+    send,
+    has_compressor(compressor),
+  )
 
 
 def _extrapolate(start: PyTree, end: PyTree, weight: float) -> PyTree:

@@ -36,6 +36,9 @@ class BoundaryState(NamedTuple):
   count: jax.Array
   bytes_sent: jax.Array
 
+  # Read by `checkpoint.resize_workers`
+  partitioned = 'a pipeline; restore it with the same number of stages'
+
 
 class Boundary(NamedTuple):
   """How the stages of a pipeline pass on activations, and their gradients back.

@@ -20,10 +20,12 @@ from jax_dsgd import (
   compressors,
   ledger,
   memories,
+  parallel,
   runtime,
   topologies,
   transforms,
 )
+from jax_dsgd.parallel._pipeline_boundary import BoundaryState
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
@@ -571,3 +573,28 @@ def test_a_run_may_go_on_with_another_number_of_workers(tmp_path):
     restored = checkpoints.restore(like, resize=True)
   assert restored['params']['x'].tolist() == [[3.0, 4.0]] * 2
   assert restored['params']['x'].sharding == rows['x'].sharding
+
+
+def test_shards_of_tables_and_stages_of_pipelines_are_not_averaged(tmp_path):
+  tx = algorithms.sparse_2d(
+    0.1, axis_name='group', inner_axis_name='shard', moment_scale=2
+  )
+  table = {'tables': np.arange(8, dtype=np.float32)[:, None]}
+
+  def rows(groups):
+    return parallel.shard_tables(
+      (table, tx.init(table)), shards=4, groups=groups
+    )
+
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    checkpoints.save(1, rows(2))
+    with pytest.raises(ValueError, match='cannot be averaged.*join_tables'):
+      checkpoints.restore(rows(1), resize=True)
+    restored = checkpoints.restore(rows(2), resize=True)
+  np.testing.assert_array_equal(
+    parallel.join_tables(restored[0], shards=4)['tables'], table['tables']
+  )
+
+  stages = BoundaryState(*np.zeros((5, 4)))
+  with pytest.raises(ValueError, match='different parts of a pipeline'):
+    checkpoint.resize_workers(stages, 2)

@@ -1,17 +1,22 @@
 """No read error, damage or foreign file costs a checkpoint."""
 
+import contextlib
 import errno
+import gc
 import io
 import itertools
 import json
 import os
+import shutil
 import subprocess
+import threading
 
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jax_dsgd import checkpoint
+from jax_dsgd import checkpoint, paths
+from jax_dsgd.checkpoint import _files
 
 LIKE = {'x': np.zeros((4, 100), np.float32)}
 
@@ -99,14 +104,16 @@ def test_a_full_disk_leaves_the_checkpoints_before(tmp_path):
     subprocess.run(['umount', str(tmp_path)], check=True)
 
 
-def fail_from(patch, folder, first):
-  """Makes Python's reads in a folder fail with EIO from the `first` on; returns those that did."""
+def fail_from(patch, folder, first, count=10**6):
+  """Fails Python's file operations in a folder from the `first` on; returns those that did."""
   numbers = itertools.count()
   failed = []
 
   def failing(function):
     def call(path='.', *args, **kwargs):
-      if str(path).startswith(str(folder)) and next(numbers) >= first:
+      if (
+        str(path).startswith(str(folder)) and 0 <= next(numbers) - first < count
+      ):
         failed.append(path)
         raise OSError(errno.EIO, os.strerror(errno.EIO))
       return function(path, *args, **kwargs)
@@ -114,13 +121,12 @@ def fail_from(patch, folder, first):
     return call
 
   patch.setattr('builtins.open', failing(open))
-  for module, name in (
-    (io, 'open'),
-    (os, 'scandir'),
-    (os, 'listdir'),
-    (os, 'stat'),
-  ):
-    patch.setattr(module, name, failing(getattr(module, name)))
+  patch.setattr('aiofiles.threadpool.sync_open', open)
+  patch.setattr(io, 'open', open)
+  for (
+    name
+  ) in 'scandir listdir stat mkdir rename replace remove unlink rmdir'.split():
+    patch.setattr(os, name, failing(getattr(os, name)))
   return failed
 
 
@@ -190,3 +196,93 @@ def test_a_run_does_not_start_over_when_all_are_damaged(tmp_path):
     with pytest.raises(ValueError, match='are damaged'):
       checkpoints.save(1, LIKE)
   assert contents(tmp_path) == before
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings('ignore')
+@pytest.mark.parametrize(
+  ('storage', 'count'), [('tmp_path', 1), ('fuse', 10**6)]
+)
+def test_the_last_complete_checkpoint_survives_an_error_at_any_operation(
+  storage, count, request
+):
+  """A run restores, and saves over its only checkpoint. One operation fails, or all from it on."""
+  root = paths.of(request.getfixturevalue(storage))
+  save_steps(root / 'start', 1).close()
+  outcomes = set()
+  for first in itertools.count():
+    folder = shutil.copytree(root / 'start', root / f'run{first}')
+    promised = 1
+    with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Exception):
+      failed = fail_from(patch, folder, first, count)
+      with checkpoint.Checkpoints(folder, keep=1) as checkpoints:
+        checkpoints.save(2, {'x': checkpoints.restore(LIKE)['x'] + 1})
+      promised = 2
+    with checkpoint.Checkpoints(folder) as checkpoints:
+      step = checkpoints.latest_step()
+      assert step in (promised, 2), failed
+      assert (checkpoints.restore(LIKE)['x'] == step).all(), failed
+    outcomes.add(step)
+    if not failed:
+      break
+  gc.collect()  # Orbax abandons coroutines after an error, which would warn in later tests.
+  assert outcomes == {1, 2} and promised == 2
+
+
+def test_saving_does_not_wait_for_checksums(tmp_path, monkeypatch):
+  def endless(path, is_canceled):
+    assert threading.current_thread() is not threading.main_thread()
+    while not is_canceled():
+      threading.Event().wait(0.01)
+
+  with monkeypatch.context() as patch:
+    patch.setattr(_files, '_checksum', endless)
+    checkpoints = checkpoint.Checkpoints(tmp_path)
+    for step in (1, 2, 3):
+      checkpoints.save(step, {'x': LIKE['x'] + step})
+    checkpoints.close(timeout=0)
+  assert not list(tmp_path.rglob('checksums.json'))
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    assert checkpoints.restore(LIKE)['x'].mean() == 3
+
+
+@pytest.mark.parametrize('storage', ['bucket', 'fuse'])
+def test_an_object_store_counts_only_whole_and_committed_steps(
+  storage, request
+):
+  folder = paths.of(request.getfixturevalue(storage)) / 'run'
+  save_steps(folder, 1, 2, 3, 4).close()
+  for name in ('commit_success.txt', 'checksums.json', '_CHECKPOINT_METADATA'):
+    (folder / '4' / name).unlink()
+  (folder / '3' / 'leaves' / 'metadata').write_text('{}')
+  damaged = list(paths.files(folder / '3'))
+  with checkpoint.Checkpoints(str(folder)) as checkpoints:
+    with pytest.warns(UserWarning, match='step 3 in .* is damaged'):
+      assert checkpoints.restore(LIKE)['x'].mean() == 2
+    checkpoints.save(3, LIKE)
+    assert checkpoints.restore(LIKE)['x'].mean() == 0
+  assert _files.steps(folder) == {2, 3}
+  assert list(paths.files(folder / 'damaged' / '3')) == damaged
+
+
+@pytest.mark.parametrize(
+  'url', ['scheme://bucket/run', 's3://b/run', 'gs:/b/run']
+)
+def test_an_unknown_scheme_is_no_local_folder(url, tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  with pytest.raises(ValueError, match='must be local or begin with gs://'):
+    checkpoint.Checkpoints(url)
+  assert not os.listdir()
+
+
+def test_no_process_looks_for_the_probe_before_it_exists(tmp_path, monkeypatch):
+  """NFS would remember that it is missing."""
+  at_barrier = []
+
+  def broadcast(number):
+    at_barrier.append((tmp_path / f'shared-{number}').exists())
+    return number
+
+  monkeypatch.setattr(_files.multihost_utils, 'broadcast_one_to_all', broadcast)
+  _files.require_shared(tmp_path)
+  assert at_barrier == [True] and not os.listdir(tmp_path)

@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd import checks, paths
+from jax_dsgd.compat import stored
 
 
 class Trace:
@@ -41,8 +42,10 @@ class Trace:
   def save(self, path: str | os.PathLike[str]) -> None:
     """Writes the trace to one .npz file of exactly this name."""
     fields = {name: getattr(self, name) for name in _field_names(self)}
-    with open(path, 'wb') as file:
-      np.savez_compressed(file, kind=np.array(type(self).__name__), **fields)
+    with paths.replacing(path) as file:
+      np.savez_compressed(
+        file, kind=np.array(type(self).__name__), format=stored.FORMAT, **fields
+      )
 
   @classmethod
   def load(
@@ -58,8 +61,12 @@ class Trace:
       ValueError: the file is not a trace, or a trace of another kind, dtype or
         number of workers, or not valid.
     """
+    source = paths.of(path)
     try:
-      with np.load(path, allow_pickle=False) as file:
+      with (
+        source.open('rb') as stream,
+        np.load(stream, allow_pickle=False) as file,
+      ):
         arrays = {name: file[name] for name in file.files}
     except (zipfile.BadZipFile, ValueError, EOFError, AttributeError):
       raise ValueError(
@@ -70,6 +77,10 @@ class Trace:
     kind = str(arrays.pop('kind', 'a file without a kind'))
     if kind != cls.__name__:
       raise ValueError(f'{path} must hold one {cls.__name__}, got {kind}')
+    if 'format' in arrays:
+      stored.require_known(path, int(arrays.pop('format')))
+    else:
+      arrays = stored.upgrade_trace(kind, arrays)
     names = _field_names(cls)
     if sorted(arrays) != sorted(names):
       raise ValueError(

@@ -1,0 +1,86 @@
+"""Trees as a checkpoint stores them: leaves by name, and a description of each."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import leaves
+from jax_dsgd.leaves import PyTree
+
+
+def by_name(tree: PyTree) -> dict[str, Any]:
+  """Returns the leaves by name, without empty arrays, which Orbax does not accept."""
+  arrays: dict[str, Any] = {}
+  for path, x in jax.tree_util.tree_leaves_with_path(tree):
+    name = leaves.path_text(path)
+    if name in arrays:
+      raise ValueError(
+        f'names of leaves must be different, got {name!r} twice: rename one leaf'
+      )
+    if np.size(x):
+      arrays[name] = np.asarray(x) if np.isscalar(x) else x
+  return arrays
+
+
+def descriptions(tree: PyTree) -> dict[str, str]:
+  """Returns the dtype and shape of every leaf, by name."""
+  return {
+    name: f'{x.dtype}{list(x.shape)}' for name, x in by_name(tree).items()
+  }
+
+
+def row_count(descriptions: Iterable[str]) -> int:
+  """Returns the leading size that all leaves have; 0 if they differ."""
+  counts = {
+    text.partition('[')[2].rstrip(']').split(',')[0] for text in descriptions
+  }
+  return int(counts.pop() or 0) if len(counts) == 1 else 0
+
+
+def into(like: PyTree, restored: dict[str, Any]) -> PyTree:
+  """Undoes `by_name`: returns the leaves in the structure of `like`."""
+
+  def fill(path, x):
+    if np.size(x):
+      return restored[leaves.path_text(path)]
+    return jnp.zeros(x.shape, x.dtype, device=getattr(x, 'sharding', None))
+
+  return jax.tree_util.tree_map_with_path(fill, like)
+
+
+def on_host(description: str) -> np.ndarray:
+  """Returns an empty array that a described leaf is restored to; for keys, to their words."""
+  dtype, _, sizes = description.partition('[')
+  shape = json.loads(f'[{sizes}')
+  if dtype.startswith('key<'):
+    return np.empty([*shape, 2 if dtype == 'key<fry>' else 4], np.uint32)
+  return np.empty(shape, jnp.dtype(dtype))
+
+
+def as_words(like: Any) -> Any:
+  """Returns the shape of a leaf on the host."""
+  return jax.eval_shape(jax.random.key_data, like) if _is_key(like) else like
+
+
+def placed(x: np.ndarray, like: Any) -> Any:
+  """Returns an array of the host as a leaf with the type and the sharding of `like`."""
+  if isinstance(like, np.ndarray):
+    return x
+  if like.sharding is None:
+    array = jnp.asarray(x)
+  else:
+    array = jax.make_array_from_callback(x.shape, like.sharding, lambda i: x[i])
+  if not _is_key(like):
+    return array
+  impl = jax.random.key_impl(jnp.zeros((), like.dtype))
+  return jax.random.wrap_key_data(array, impl=impl)
+
+
+def _is_key(x: Any) -> bool:
+  return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)

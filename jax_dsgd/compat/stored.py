@@ -1,0 +1,41 @@
+"""The formats of what releases store, and the migrations of their traces and metrics.
+
+Format 1 is that of release 60c01fe, and format 2 that of 838597a. Neither is
+marked. Migrations happen in memory while a file is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+FORMAT = 3
+
+
+def require_known(where: object, version: int) -> None:
+  """Raises `ValueError` for a format that a later release has written."""
+  if version > FORMAT:
+    raise ValueError(
+      f'{where} has format {version}, and this version reads up to {FORMAT}: upgrade jax-dsgd'
+    )
+
+
+def upgrade_trace(
+  kind: str, arrays: Mapping[str, np.ndarray]
+) -> dict[str, np.ndarray]:
+  """Adds the columns that rounds of format 1 lack: equal batches, and whole models."""
+  if kind != 'RoundTrace' or arrays.keys() & {'active', 'examples', 'tier'} != {
+    'active'
+  }:
+    return dict(arrays)
+  ones = arrays['active'].astype(np.int32)
+  return {**arrays, 'examples': ones, 'tier': np.zeros_like(ones)}
+
+
+def upgrade_metrics(line: dict[str, Any]) -> dict[str, Any]:
+  """Completes a log step of format 1, which counted neither link bytes nor compilation."""
+  if 'step' in line and 'bytes_sent' in line:
+    return {'bytes_on_link': None, 'compile_seconds': 0.0} | line
+  return line
