@@ -18,7 +18,7 @@ import numpy as np
 from absl import flags
 
 from experiments import rounds
-from jax_dsgd import ledger, plots
+from jax_dsgd import ledger, paths, plots
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.results import metrics, report
@@ -158,9 +158,8 @@ def main(choice: command.Choice) -> None:
   text = table(results)
   workdir = flags.FLAGS.workdir
   with metrics.locked(workdir):
-    path = os.path.join(workdir, 'table.txt')
-    with open(path, 'w', encoding='utf-8') as file:
-      file.write(text + '\n')
+    if jax.process_index() == 0:
+      paths.write_text(os.path.join(workdir, 'table.txt'), text + '\n')
   print(text)
 
 

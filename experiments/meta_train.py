@@ -35,7 +35,7 @@ from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import figures, metrics
 
 _COUNTS = (
   'workers',
@@ -265,16 +265,17 @@ def run(config: ml_collections.ConfigDict, workdir: str) -> dict[str, Any]:
   made = program(settings)
   folder = os.path.join(workdir, 'checkpoints')
   with metrics.locked(workdir), checkpoint.Checkpoints(folder) as checkpoints:
-    metrics.save(workdir, metrics.CONFIG, settings)
+    metrics.save_config(workdir, settings)
     with errors.config_errors():
       start = checkpoints.latest_step() or 0
     with metrics.Writer(
       workdir, start=start, steps=settings['steps'], title=_title(settings)
     ) as writer:
       theta = _train(made, settings, start, checkpoints, writer)
-    learned.save_theta(workdir, theta)
-    save_figure(workdir)
-    summary = {'steps': settings['steps'], **metrics.read(workdir)[-1]}
+    if jax.process_index() == 0:
+      learned.save_theta(workdir, theta)
+      save_figure(workdir)
+    summary = {'steps': settings['steps'], **writer.last}
     metrics.save(workdir, metrics.SUMMARY, summary)
   return summary
 
@@ -306,6 +307,7 @@ def _train(
       },
     )
     if end % settings['checkpoint_every'] == 0 or end == settings['steps']:
+      writer.flush()
       checkpoints.save(end, state)
   return state.theta
 
@@ -328,7 +330,7 @@ def save_figure(workdir: str) -> None:
   axes = canvas.add_subplot()
   label = 'mean training loss'
   plots.curves(axes, curves, along='meta-steps', measure=label)
-  canvas.savefig(os.path.join(workdir, 'report.png'))
+  figures.save(canvas, os.path.join(workdir, 'report.png'))
 
 
 def main(choice: command.Choice) -> None:

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves
+from jax_dsgd import checks, leaves, paths
 from jax_dsgd.learned import _features
 from jax_dsgd.leaves import PyTree
 
@@ -71,11 +71,11 @@ def trained_theta(name: str) -> PyTree:
   (39, 32)
   """
   names = sorted(file.parent.name for file in _FOLDER.glob('*/theta.npz'))
-  path = (_FOLDER if name in names else pathlib.Path()) / name / 'theta.npz'
-  if not path.is_file():
+  path = (_FOLDER / name if name in names else paths.of(name)) / 'theta.npz'
+  if not path.exists():
     checks.choice('trained_theta: name', name, [*names, 'the workdir of a run'])
   theta: dict[str, dict[str, jax.Array]] = {}
-  with np.load(path) as file:
+  with path.open('rb') as stream, np.load(stream) as file:
     for leaf_path, array in file.items():
       group, leaf = leaf_path.split('/')
       theta.setdefault(group, {})[leaf] = jnp.asarray(array)
@@ -88,7 +88,8 @@ def save_theta(folder: str, theta: PyTree) -> None:
     leaves.leaf_name(path): np.asarray(x)
     for path, x in jax.tree_util.tree_leaves_with_path(theta)
   }
-  np.savez(os.path.join(folder, 'theta.npz'), **arrays)
+  with paths.replacing(os.path.join(folder, 'theta.npz')) as file:
+    np.savez(file, **arrays)
 
 
 def displacements_of(theta: PyTree) -> int:

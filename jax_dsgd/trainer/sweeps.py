@@ -8,8 +8,10 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import jax
 import ml_collections
 
+from jax_dsgd import paths
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.assembly import build, fields
 from jax_dsgd.trainer.config import errors, loading
@@ -34,12 +36,20 @@ class Setting(NamedTuple):
   overrides: dict[str, Any]
   config: ml_collections.ConfigDict
 
+  def folder(self, workdir: str) -> str:
+    """Returns its workdir. A sweep of format 1 has its one seed in the folder of the setting."""
+    setting = os.path.join(workdir, os.path.dirname(self.name))
+    earlier = metrics.read_config(setting)
+    if earlier is not None and earlier['seed'] == self.config.seed:
+      return setting
+    return os.path.join(workdir, self.name)
+
   def command(
     self, path: str, workdir: str, train: Sequence[str] = ('jax-dsgd', 'train')
   ) -> str:
     """Returns the command that does only this run."""
     words = [*train, *loading.as_flags(path, self.variant, self.overrides)]
-    words.append(f'--workdir={os.path.join(workdir, self.name)}')
+    words.append(f'--workdir={self.folder(workdir)}')
     return shlex.join(words)
 
 
@@ -128,7 +138,7 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   finished = []
   for i, setting in enumerate(runs):
     print(f'[{i + 1}/{len(runs)}] {setting.name}', flush=True)
-    folder = os.path.join(workdir, setting.name)
+    folder = setting.folder(workdir)
     try:
       summary = training.run(setting.config, folder)
     except FloatingPointError as error:
@@ -141,21 +151,24 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
       f'none of the {len(runs)} runs reached its last step'
     )
 
+  if jax.process_index() != 0:
+    return
+
   # Runs on a cluster are compared by simulated time.
   module = report if runs[0].config.cluster is None else timeline
   table = module.table(finished)
+  paths.write_text(os.path.join(workdir, 'table.txt'), table + '\n')
+  print(f'\n{table}\n')
   figure = os.path.join(workdir, 'compare.png')
   module.compare(finished, figure)
-  with open(os.path.join(workdir, 'table.txt'), 'w', encoding='utf-8') as file:
-    file.write(table + '\n')
-  print(f'\n{table}\n\n{figure}')
+  print(figure)
 
 
 def _check(runs: Sequence[Setting], workdir: str) -> None:
   """Checks the workdir of every run, and builds each setting with its first seed."""
   checked = set()
   for run in runs:
-    folder = os.path.join(workdir, run.name)
+    folder = run.folder(workdir)
     if metrics.finished(folder, run.config.to_dict()) is not None:
       continue
     setting = os.path.dirname(run.name)

@@ -11,7 +11,7 @@ import ml_collections
 from jax_dsgd import checkpoint, processes
 from jax_dsgd.trainer.assembly import build, fields
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.engines import replay, spmd
+from jax_dsgd.trainer.engines import pacing, replay, spmd
 from jax_dsgd.trainer.engines.ray import driver
 from jax_dsgd.trainer.results import metrics, report, timeline
 from jax_dsgd.trainer.tasks import traces
@@ -54,7 +54,9 @@ def run(
 
   # Build everything first: a wrong config writes nothing.
   experiment = build.experiment(config)
-  program = spmd.program(experiment) if experiment.server is None else None
+  program = None
+  if experiment.server is None:
+    program = spmd.program(experiment, capacity=pacing.capacity(experiment))
   with metrics.locked(workdir):
     return _run(experiment, program, workdir, patience)
 
@@ -77,8 +79,8 @@ def _run(
       raise errors.ConfigError(
         f'config.steps must be >= {start}, the step that {workdir} is at, got {steps}'
       )
-    metrics.save(workdir, metrics.CONFIG, settings)
-    if experiment.trace is not None:
+    metrics.save_config(workdir, settings)
+    if experiment.trace is not None and jax.process_index() == 0:
       experiment.trace.save(os.path.join(workdir, traces.FILE))
     with metrics.Writer(
       workdir, start=start, steps=steps, title=_title(experiment)
@@ -99,7 +101,7 @@ def _run(
   summary = {
     'steps': steps,
     'entries': experiment.entries,
-    **metrics.read(workdir)[-1],
+    **writer.last,
   }
   module = report if experiment.trace is None else timeline
   module.save_figure(workdir)

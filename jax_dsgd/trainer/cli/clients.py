@@ -10,7 +10,6 @@ on the test set, weighted by the client's shares of the labels.
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Sequence
 
@@ -21,14 +20,14 @@ import numpy as np
 from absl import logging
 from matplotlib.figure import Figure
 
-from jax_dsgd import checkpoint, runtime
+from jax_dsgd import checkpoint, paths, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import batches, splits
-from jax_dsgd.trainer.engines import spmd
-from jax_dsgd.trainer.results import metrics, report
+from jax_dsgd.trainer.engines import pacing, spmd
+from jax_dsgd.trainer.results import figures, metrics, report
 from jax_dsgd.trainer.tasks.task import Task
 
 _BATCH_SIZE = 256
@@ -119,9 +118,10 @@ def describe(workdir: str) -> dict[str, str]:
     errors.ConfigError: a folder without a finished run, or targets that are not
       one label per example.
   """
-  path = os.path.join(workdir, metrics.CONFIG)
-  with errors.config_errors(workdir), open(path, encoding='utf-8') as file:
-    config = ml_collections.ConfigDict(json.load(file))
+  stored = metrics.read_config(workdir)
+  if stored is None:
+    raise errors.ConfigError(f'{workdir} must hold a run, with its config.json')
+  config = ml_collections.ConfigDict(schema.defaults(schema.FIELDS) | stored)
   experiment = build.experiment(config)
   task, parts = build.task_and_parts(
     experiment.config, clients=experiment.config['clients']
@@ -132,16 +132,19 @@ def describe(workdir: str) -> dict[str, str]:
   # The averaged model at the last step.
   folder = os.path.join(workdir, 'checkpoints')
   with errors.config_errors(workdir), checkpoint.Checkpoints(folder) as saved:
-    rows = saved.restore(spmd.program(experiment).init(), resize=True)
+    rows = saved.restore(
+      spmd.program(experiment, capacity=pacing.capacity(experiment)).init(),
+      resize=True,
+    )
   by_label = label_accuracy(
     task, runtime.average(rows['params']), runtime.average(rows['batch_stats'])
   )
 
   counts = label_counts(parts, labels)
   accuracy = client_accuracy(counts, by_label)
-  figure(counts, accuracy).savefig(os.path.join(workdir, 'clients.png'))
+  figures.save(figure(counts, accuracy), os.path.join(workdir, 'clients.png'))
   return {
-    'run': os.path.normpath(workdir),
+    'run': str(paths.of(workdir)),
     'worst client': f'{100 * accuracy.min():.1f} %',
     'median': f'{100 * np.median(accuracy):.1f} %',
     'best': f'{100 * accuracy.max():.1f} %',

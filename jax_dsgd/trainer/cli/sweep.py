@@ -16,6 +16,7 @@ from typing import Any
 import jax
 from absl import flags, logging
 
+from jax_dsgd import paths
 from jax_dsgd.trainer import sweeps, training
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
@@ -38,7 +39,7 @@ flags.DEFINE_bool(
 def _cache_compilations(folder: str) -> None:
   """Lets JAX keep compiled programs, which are the same for all seeds of a setting."""
   settings: Any = jax.config  # type checkers do not know its attributes
-  if settings.jax_compilation_cache_dir is None:
+  if settings.jax_compilation_cache_dir is None and not paths.is_bucket(folder):
     settings.update('jax_compilation_cache_dir', folder)
     settings.update('jax_persistent_cache_min_compile_time_secs', 0.1)
 
@@ -64,9 +65,7 @@ def main(choice: command.Choice) -> None:
     sweeps.run(chosen, workdir)
   else:
     command.log_from(logging.INFO)
-    summary = training.run(
-      runs[index].config, os.path.join(workdir, runs[index].name)
-    )
+    summary = training.run(runs[index].config, runs[index].folder(workdir))
     print(report.sentence(summary))
 
 

@@ -24,6 +24,7 @@ from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds
+from jax_dsgd.trainer.engines import pacing
 from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import evaluation, traces
 
@@ -40,28 +41,33 @@ class Program(NamedTuple):
 
   Attributes:
     init: `() -> rows` at step 0, with the same model on all workers.
-    feed: `step -> batches` from this step up to the next line, for the workers of
+    feed: `step -> batches` of `capacity` steps from this one, for the workers of
       this process.
     advance: `(rows, batches, count) -> (rows, losses)` after `count` steps, with
       losses `[count, workers]`. Donates the rows. One compilation serves every
-      count up to `log_every`.
+      count up to `capacity`.
     evaluate: `rows -> measures` on the test set, see
       `evaluation.measure_function`.
+    capacity: the most steps of one call; None for `log_every`.
   """
 
   init: Callable[[], PyTree]
   feed: Callable[[int], PyTree]
   advance: Callable[[PyTree, PyTree, int], tuple[PyTree, np.ndarray]]
   evaluate: Callable[[PyTree], dict[str, float]]
+  capacity: int | None = None
 
 
-def program(experiment: build.Experiment) -> Program:
+def program(
+  experiment: build.Experiment, *, capacity: int | None = None
+) -> Program:
   """Makes the functions of a run, and checks the shapes of a step without computing it.
 
   Raises:
     errors.ConfigError: the algorithm or the model refuses the shapes or the
       arguments of a step.
   """
+  span = capacity or experiment.config['log_every']
   init = _init_function(experiment)
   chunk = _chunk_function(experiment)
   evaluate = evaluation.measure_function(
@@ -70,8 +76,10 @@ def program(experiment: build.Experiment) -> Program:
 
   def feed(step):
     own = experiment.workers.local
-    fed = experiment.workers.place_local(_fed(experiment, step, own))
-    return fed, _words(experiment, step)
+    fed = experiment.workers.place_local(
+      experiment.stream.read(step, span, own)
+    )
+    return fed, _words(experiment, step, span)
 
   def advance(rows, batches, count):
     rows, losses = chunk(rows, *batches, count)
@@ -81,15 +89,17 @@ def program(experiment: build.Experiment) -> Program:
   # written.
   with errors.config_errors('config (--verbosity=1 shows the place)'):
     rows = jax.eval_shape(init)
-    fed = _fed(experiment, 0, np.arange(experiment.workers.count))
-    chunk.eval_shape(rows, fed, _words(experiment, 0), 1)
+    fed = experiment.stream.read(0, span, np.arange(experiment.workers.count))
+    chunk.eval_shape(rows, fed, _words(experiment, 0, span), 1)
     models = experiment.workers.spmd(experiment.evaluation.models)
     jax.eval_shape(models, rows['params'], rows['state'])
-  return Program(init=init, feed=feed, advance=advance, evaluate=evaluate)
+  return Program(
+    init=init, feed=feed, advance=advance, evaluate=evaluate, capacity=span
+  )
 
 
 def trace(experiment: build.Experiment) -> jax.stages.Traced:
-  """Traces the training steps up to the next line, on devices that need not exist.
+  """Traces the training steps of one call, on devices that need not exist.
 
   Compiled, it shows memory, work and messages on machines that are only
   described. Nothing is computed.
@@ -102,10 +112,11 @@ def trace(experiment: build.Experiment) -> jax.stages.Traced:
     'state': workers.init(experiment.tx, params),
     'batch_stats': workers.place(shapes['batch_stats']),
   }
-  fed = _fed(experiment, 0, np.arange(workers.count))
+  span = pacing.capacity(experiment)
+  fed = experiment.stream.read(0, span, np.arange(workers.count))
   fed = workers.place(jax.tree.map(leaves.shape_of, fed))
   chunk = _chunk_function(experiment)
-  return chunk.trace(rows, fed, _words(experiment, 0), 1)
+  return chunk.trace(rows, fed, _words(experiment, 0, span), 1)
 
 
 def train(
@@ -132,37 +143,58 @@ def train(
 
   held = metrics.quantity(_device_bytes(rows))
   writer.describe(f'{held}B of parameters and state per device')
-  for step, end in spans(config, start):
-    watch.mark(step, 'batches')
-    batches = program.feed(step)
-    watch.mark(step, 'training steps')
-    # One compiled call does all steps up to the next line.
-    rows, losses = program.advance(rows, batches, end - step)
-    line = {
-      'bytes_sent': float(np.mean(ledger.bytes_sent(rows))),
-      'bytes_on_link': float(np.mean(ledger.bytes_on_link(rows))),
-      'loss': _mean_loss(losses, step, config),
-    }
-    if experiment.trace is not None:
-      line |= traces.measures_at(
-        experiment.trace, end, local_steps=config['local_steps']
-      )
-    skipped = optax.tree.get(rows['state'], 'skipped')
-    if skipped is not None:
-      # Equal on all workers: one on this process knows it.
-      line['skipped'] = int(np.max(skipped.addressable_data(0)))
+  pace = pacing.Pace(experiment, program.capacity or config['log_every'])
+  for step, due in spans(config, start):
+    # Train up to the next log step, or until a signal.
+    end = step
+    losses = []
+    stops = False
+    while end < due and not stops:
+      count = min(pace.steps, due - end)
+      watch.mark(end, 'batches')
+      batches = program.feed(end)
+      watch.mark(end, 'training steps')
+      with pace.timing(count):
+        rows, new_losses = program.advance(rows, batches, count)
+      losses.append(new_losses)
+      end += count
+      stops = watch.should_stop() and end < config['steps']
+
+    line = _metrics(experiment, rows, np.concatenate(losses), step)
     if _is_due(end, 'eval_every', config):
       line |= program.evaluate(rows)
     writer.write(end, line)
 
-    stops = watch.should_stop() and end < config['steps']
     if stops or _is_due(end, 'checkpoint_every', config):
       watch.mark(end, 'checkpoint')
+      writer.flush()
       checkpoints.save(end, rows)
     if stops:
       raise errors.StoppedError(
         f'stopped at step {end}; the same command continues'
       )
+
+
+def _metrics(
+  experiment: build.Experiment, rows: PyTree, losses: np.ndarray, step: int
+) -> dict[str, float]:
+  """Returns the metrics of the steps after `step` that had these losses."""
+  config = experiment.config
+  end = step + len(losses)
+  line = {
+    'bytes_sent': float(np.mean(ledger.bytes_sent(rows))),
+    'bytes_on_link': float(np.mean(ledger.bytes_on_link(rows))),
+    'loss': _mean_loss(losses, step, config),
+  }
+  if experiment.trace is not None:
+    line |= traces.measures_at(
+      experiment.trace, end, local_steps=config['local_steps']
+    )
+  skipped = optax.tree.get(rows['state'], 'skipped')
+  if skipped is not None:
+    # Equal on all workers: one on this process knows it.
+    line['skipped'] = int(np.max(skipped.addressable_data(0)))
+  return line
 
 
 def _device_bytes(rows: PyTree) -> int:
@@ -220,7 +252,7 @@ def _init_function(experiment: build.Experiment) -> Callable[[], PyTree]:
 
 
 def _chunk_function(experiment: build.Experiment) -> Any:
-  """Returns the compiled function that does up to `log_every` steps."""
+  """Returns the compiled function that runs the steps of one call."""
   workers = experiment.workers
   task = experiment.task
   tx = experiment.tx
@@ -303,16 +335,9 @@ def _one_step(
   return rows, loss[None]
 
 
-def _fed(
-  experiment: build.Experiment, step: int, workers: np.ndarray
-) -> PyTree:
-  """Returns the input of some workers up to the next log step."""
-  return experiment.stream.read(step, experiment.config['log_every'], workers)
-
-
-def _words(experiment: build.Experiment, step: int) -> np.ndarray:
-  """Returns the words of a key for each of the steps up to the next line, [log_every, 2]."""
-  steps = np.arange(step, step + experiment.config['log_every'])
+def _words(experiment: build.Experiment, step: int, span: int) -> np.ndarray:
+  """Returns the words of a key for each of `span` steps, [span, 2]."""
+  steps = np.arange(step, step + span)
   seed = np.full_like(steps, experiment.config['seed'])
   return np.stack([seed, steps], 1).astype(np.uint32)
 

@@ -8,6 +8,7 @@ lines after the checkpoint from which the run continues are dropped. Its
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import json
 import math
@@ -22,12 +23,15 @@ import numpy as np
 from absl import logging
 from jax.experimental import multihost_utils
 
-from jax_dsgd.compat import modules
+from jax_dsgd import paths
+from jax_dsgd.compat import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.results import sinks
 
 CONFIG = 'config.json'
 LINES = 'metrics.jsonl'
 SUMMARY = 'summary.json'
+_FORMAT = 'format.json'
 _LOCK = 'lock'
 # What JAX reports after it lowered a function, and after XLA compiled it
 _COMPILE_EVENTS = (
@@ -41,6 +45,7 @@ def locked(workdir: str) -> Iterator[None]:
   """Creates a workdir, and keeps other runs out of it until the end of the block.
 
   The operating system holds the lock, and releases it if the process dies.
+  Buckets and some mounts have no locks.
 
   Raises:
     errors.ConfigError: another run writes to the workdir, or it is not a folder
@@ -49,14 +54,20 @@ def locked(workdir: str) -> Iterator[None]:
   with contextlib.ExitStack() as stack:
     is_free = True
     with errors.config_errors(f'--workdir={workdir}'):
-      os.makedirs(workdir, exist_ok=True)
-      if jax.process_index() == 0:
+      paths.make_folder(workdir)
+      if jax.process_index() == 0 and not paths.is_bucket(workdir):
         file = open(os.path.join(workdir, _LOCK), 'w', encoding='utf-8')
         stack.enter_context(file)
         try:
           fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
           is_free = False
+        except OSError as error:
+          if error.errno not in (errno.ENOSYS, errno.ENOLCK, errno.ENOTSUP):
+            raise
+          logging.warning(
+            '%s cannot be locked: start no second run in it', workdir
+          )
     if jax.process_count() > 1:  # All end with the same line.
       is_free = multihost_utils.broadcast_one_to_all(np.array(is_free))
     if not is_free:
@@ -64,6 +75,25 @@ def locked(workdir: str) -> Iterator[None]:
         f'--workdir={workdir}: another run writes to this folder now; wait for it, or take another'
       )
     yield
+
+
+def save_config(workdir: str, config: Mapping[str, Any]) -> None:
+  """Writes the config of a run, and the format of its workdir."""
+  save(workdir, _FORMAT, {'format': stored.FORMAT})
+  save(workdir, CONFIG, config)
+
+
+def read_config(workdir: str) -> dict[str, Any] | None:
+  """Returns the config of a workdir in today's terms; None if it has none.
+
+  Raises:
+    errors.ConfigError: it cannot be read, or is of a later release.
+  """
+  with errors.config_errors():
+    if marked := _load(os.path.join(workdir, _FORMAT)):
+      stored.require_known(workdir, marked['format'])
+    config = _load(os.path.join(workdir, CONFIG))
+  return None if config is None else configs.upgrade(config)
 
 
 def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -74,7 +104,7 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
       run, `steps` may differ, the workers and their runtime, and how often it
       logs, evaluates and saves.
   """
-  saved = _load(os.path.join(workdir, CONFIG))
+  saved = read_config(workdir)
   if saved is None:
     return None
   table = schema.table_of(config)
@@ -83,13 +113,13 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
     name: table[name].default for name in table.keys() & config.keys()
   }
   old = _comparable(defaults | saved)
-  new = _comparable(config)
+  new = _comparable(configs.upgrade(config))
   may_change = [name for name, field in table.items() if field.may_change]
   summary = _load(os.path.join(workdir, SUMMARY))
   others = sorted((old.keys() | new.keys()) - set(may_change))
   if summary and summary['steps'] == config['steps']:
     _require_same(workdir, old, new, [*may_change, *others])
-    return summary
+    return stored.upgrade_metrics(summary)
   _require_same(workdir, old, new, others)
   return None
 
@@ -130,9 +160,9 @@ def read(workdir: str) -> list[dict[str, Any]]:
   """Returns the lines of a run so far, without a last line that was cut off."""
   lines = []
   try:
-    with open(os.path.join(workdir, LINES), encoding='utf-8') as file:
+    with (paths.of(workdir) / LINES).open('rb') as file:
       for text in file:
-        lines.append(json.loads(text))
+        lines.append(stored.upgrade_metrics(json.loads(text)))
   except (FileNotFoundError, json.JSONDecodeError):
     pass
   return lines
@@ -140,13 +170,9 @@ def read(workdir: str) -> list[dict[str, Any]]:
 
 def save(workdir: str, name: str, value: Any) -> None:
   """Writes a JSON file completely or not at all, from the first process."""
-  if jax.process_index() != 0:
-    return
-  path = os.path.join(workdir, name)
-  with open(f'{path}.new', 'w', encoding='utf-8') as file:
-    json.dump(value, file, indent=2)
-    file.write('\n')
-  os.replace(f'{path}.new', path)
+  if jax.process_index() == 0:
+    text = json.dumps(value, indent=2)
+    paths.write_text(os.path.join(workdir, name), text + '\n')
 
 
 class Writer:
@@ -158,6 +184,9 @@ class Writer:
     steps: the last step of the run.
     title: describes the run; printed with the bytes per step once these are
       known.
+
+  Attributes:
+    last: the metrics of the last log step, on every process.
   """
 
   def __init__(self, workdir: str, *, start: int, steps: int, title: str):
@@ -169,30 +198,20 @@ class Writer:
     # The last line, and the time when the run began; a continued run adds its
     # earlier seconds.
     self._last_step = start
-    last = lines[-1] if lines else {}
+    self.last = last = lines[-1] if lines else {}
     self._earlier_seconds = last.get('seconds', 0.0)
     self._compile_seconds = last.get('compile_seconds', 0.0)
     self._last_bytes = last.get('bytes_on_link', 0.0)
     self._start_time = time.monotonic()
     self._earlier_compile_seconds = self._compile_seconds
 
-    self._file = None
-    self._events = None
+    self._sink = None
     self._bar = None
     if jax.process_index() == 0:
       self._open(workdir, lines)
 
   def _open(self, workdir: str, lines: list[dict[str, Any]]) -> None:
-    import tensorboardX  # an extra of the experiments
-
-    path = os.path.join(workdir, LINES)
-    with open(f'{path}.new', 'w', encoding='utf-8') as file:
-      file.writelines(json.dumps(line) + '\n' for line in lines)
-    os.replace(f'{path}.new', path)
-    self._file = open(path, 'a', encoding='utf-8')
-    self._events = tensorboardX.SummaryWriter(
-      workdir, purge_step=self._start + 1
-    )
+    self._sink = sinks.Sink(paths.of(workdir) / LINES, lines, start=self._start)
     if sys.stderr.isatty():
       import tqdm
 
@@ -206,7 +225,7 @@ class Writer:
 
   def __exit__(self, *exception: object) -> None:
     jax.monitoring.unregister_event_duration_listener(self._add_compilation)
-    for resource in (self._file, self._events, self._bar):
+    for resource in (self._sink, self._bar):
       if resource is not None:
         resource.close()
 
@@ -222,8 +241,10 @@ class Writer:
 
   def write(self, step: int, values: Mapping[str, float]) -> None:
     """Writes one line. Numbers that are not finite become null, since JSON cannot express them."""
-    if self._file is None or self._events is None:
-      return
+    if (
+      self._last_bytes is None
+    ):  # The run began before link bytes were counted.
+      values = {**values, 'bytes_on_link': math.nan}
     seconds = self._earlier_seconds + time.monotonic() - self._start_time
     line = {
       'step': step,
@@ -231,20 +252,24 @@ class Writer:
       'compile_seconds': self._compile_seconds,
       **values,
     }
-    line = {
+    self.last = {
       name: value if math.isfinite(value) else None
       for name, value in line.items()
     }
-    self._file.write(json.dumps(line) + '\n')
-    self._file.flush()
-    for name, value in values.items():
-      self._events.add_scalar(name, value, step)
-    self._show(step, values)
+    if self._sink is not None:
+      self._sink.add(self.last, values)
+      self._show(step, values)
+
+  def flush(self) -> None:
+    """Makes all lines durable. Call it before a checkpoint is saved."""
+    if self._sink is not None:
+      self._sink.flush()
 
   def _show(self, step: int, values: Mapping[str, float]) -> None:
     if self._last_step == self._start:
-      rate = (values['bytes_on_link'] - self._last_bytes) / (step - self._start)
-      print(f'{self._title}, {quantity(rate)}B on a link per step', flush=True)
+      sent = values['bytes_on_link'] - (self._last_bytes or 0)
+      rate = quantity(sent / (step - self._start))
+      print(f'{self._title}, {rate}B on a link per step', flush=True)
     # Compilation says nothing about the speed.
     seconds = time.monotonic() - self._start_time
     seconds -= self._compile_seconds - self._earlier_compile_seconds
@@ -271,12 +296,14 @@ class Writer:
     self._last_step = step
 
 
-def quantity(value: float) -> str:
+def quantity(value: float | None) -> str:
   """Formats a number with its decimal prefix, to three digits.
 
   >>> quantity(0), quantity(38440), quantity(1.5e9)
   ('0 ', '38.4 k', '1.5 G')
   """
+  if value is None or math.isnan(value):
+    return '? '
   power = min(int(math.log10(abs(value)) // 3), 4) if abs(value) >= 1 else 0
   return f'{value / 1000**power:.3g} {["", "k", "M", "G", "T"][power]}'
 
@@ -290,8 +317,7 @@ def _describe(value: Any) -> str:
 
 def _load(path: str) -> Any:
   try:
-    with open(path, encoding='utf-8') as file:
-      return json.load(file)
+    return json.loads(paths.of(path).read_bytes())
   except (FileNotFoundError, NotADirectoryError):
     return None
   except json.JSONDecodeError as error:

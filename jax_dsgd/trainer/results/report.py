@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import glob
-import json
 import os
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
@@ -17,118 +15,18 @@ from matplotlib.figure import Figure
 
 from jax_dsgd import plots
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import figures, metrics
+from jax_dsgd.trainer.results.runs import SEED_FOLDER as SEED_FOLDER
+from jax_dsgd.trainer.results.runs import Run, load
 
-# A sweep puts each seed of a setting into a folder of this name and the seed.
-SEED_FOLDER = 'seed='
+MEGABYTES = {'bytes_on_link': 'MB on a link', 'bytes_sent': 'MB of payload'}
 _MEASURES = {'accuracy': 'test accuracy', 'test_loss': 'test loss'}
 _ALONG = {
   'step': 'steps',
   'bytes_on_link': 'bytes',
+  'bytes_sent': 'bytes',
   'simulated_seconds': 'seconds',
 }
-
-
-class Run(NamedTuple):
-  """One setting, with the workdir of each of its seeds.
-
-  Attributes:
-    name: that of its folder without the number, or its path if not unique.
-    config: `config.json` of the first seed.
-    seeds: `metrics.jsonl` by seed.
-  """
-
-  name: str
-  config: dict[str, Any]
-  seeds: dict[int, list[dict[str, Any]]]
-
-  def column(
-    self, name: str, *, along: str = 'step'
-  ) -> tuple[np.ndarray, np.ndarray]:
-    """Returns one measure against another, from the lines that have it.
-
-    Returns:
-      x [points] of the first seed, and y [seeds, points]. Null becomes nan.
-    """
-    columns = []
-    for lines in self.seeds.values():
-      lines = [line for line in lines if name in line]
-      x = np.array([line[along] for line in lines], float)
-      columns.append((x, np.array([line[name] for line in lines], float)))
-    first = columns[0][0]
-    # Seeds may differ in x, such as simulated seconds.
-    rows = [
-      y if np.array_equal(x, first) else np.interp(first, x, y, right=np.nan)
-      for x, y in columns
-    ]
-    return first, np.stack(rows)
-
-  def last(self, name: str) -> np.ndarray:
-    """Returns a measure in the last line of each seed, [seeds]."""
-    return np.array([x[-1].get(name) for x in self.seeds.values()], float)
-
-  def reached(self, name: str, target: float) -> np.ndarray | None:
-    """Returns a column, [seeds], when each first reached a target; None if a seed never did."""
-    sign = 1 if self.measure == 'accuracy' else -1
-    found = []
-    for lines in self.seeds.values():
-      measured = [x for x in lines if x.get(self.measure) is not None]
-      good = [x for x in measured if sign * x[self.measure] >= sign * target]
-      if not good:
-        return None
-      found.append(good[0][name])
-    return np.array(found)
-
-  @property
-  def measure(self) -> str:
-    """The measure by which such runs are compared: 'accuracy' if they have it, else 'test_loss'."""
-    lines = next(iter(self.seeds.values()))
-    return 'accuracy' if 'accuracy' in lines[-1] else 'test_loss'
-
-
-def load(workdirs: Sequence[str]) -> list[Run]:
-  """Reads workdirs, and puts the seeds of one setting together.
-
-  Args:
-    workdirs: folders of runs, or of a sweep, whose finished seeds count.
-
-  Raises:
-    errors.ConfigError: a folder without a run, or without an evaluation yet.
-  """
-  runs: dict[str, Run] = {}
-  for workdir in workdirs:
-    pattern = f'{glob.escape(workdir)}/{SEED_FOLDER}*/{metrics.SUMMARY}'
-    finished = map(os.path.dirname, glob.glob(pattern))
-    seeds = sorted(finished, key=lambda x: (len(x), x))
-    for folder in seeds or [workdir]:
-      folder = os.path.normpath(folder)
-      config, lines = _read(folder)
-      if os.path.basename(folder).startswith(SEED_FOLDER):
-        folder = os.path.dirname(folder)
-      name = re.sub(r'^\d+_', '', os.path.basename(folder))
-      name = name.replace('variant=', '').replace(',', ', ')
-      run = runs.setdefault(folder, Run(name=name, config=config, seeds={}))
-      run.seeds[config['seed']] = lines
-
-  # Settings of several sweeps may have the same name.
-  names = [run.name for run in runs.values()]
-  for folder, run in runs.items():
-    if names.count(run.name) > 1:
-      shared = os.path.commonpath(map(os.path.abspath, runs))
-      runs[folder] = run._replace(name=os.path.relpath(folder, shared))
-  return list(runs.values())
-
-
-def _read(workdir: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-  """Returns the config of a run, and its lines up to the last evaluation."""
-  lines = metrics.read(workdir)
-  while lines and 'test_loss' not in lines[-1]:
-    lines.pop()
-  path = os.path.join(workdir, metrics.CONFIG)
-  if not lines or not os.path.isfile(path):
-    raise errors.ConfigError(f'{workdir} must hold a run with an evaluation')
-  with open(path, encoding='utf-8') as file:
-    return json.load(file), lines
 
 
 def describe_workers(config: Mapping[str, Any]) -> str:
@@ -140,6 +38,12 @@ def describe_workers(config: Mapping[str, Any]) -> str:
   if config['runtime'] == 'mesh':
     return f'{config["workers"]} workers on a mesh'
   return f'{config["workers"]} emulated workers'
+
+
+def bytes_of(runs: Sequence[Run]) -> str:
+  """Returns the metric of link bytes, or of payloads if some run did not count those."""
+  counted = all(np.isfinite(run.last('bytes_on_link')).all() for run in runs)
+  return 'bytes_on_link' if counted else 'bytes_sent'
 
 
 def figure(run: Run) -> Figure:
@@ -156,7 +60,10 @@ def figure(run: Run) -> Figure:
     f'{describe_workers(config)}, {config["split"]["name"]} split',
     fontsize=13,
   )
-  for axes, along in ((loss_by_step, 'step'), (loss_by_bytes, 'bytes_on_link')):
+  for axes, along in (
+    (loss_by_step, 'step'),
+    (loss_by_bytes, bytes_of([run])),
+  ):
     losses = {'mean of the workers': run.column('loss', along=along)}
     draw(axes, losses, along=along, label='training loss')
   models = {
@@ -198,8 +105,8 @@ def draw(
   plots.curves(
     axes, columns, along=_ALONG[along], measure=label, log=log, labels=False
   )
-  if along == 'bytes_on_link':
-    axes.set_xlabel('sent on a link')
+  if _ALONG[along] == 'bytes':
+    axes.set_xlabel('payload' if along == 'bytes_sent' else 'sent on a link')
     low, high = axes.get_xlim()
     if high < 5 * low:  # Without a power of 10, the labels would overlap.
       axes.xaxis.set_major_locator(ticker.MaxNLocator(4))
@@ -209,7 +116,7 @@ def save_figure(workdir: str) -> None:
   """Writes `report.png` into a workdir, from the first process."""
   if jax.process_index() == 0:
     (run,) = load([workdir])
-    figure(run).savefig(os.path.join(workdir, 'report.png'))
+    figures.save(figure(run), os.path.join(workdir, 'report.png'))
 
 
 def compare(workdirs: Sequence[str], output: str) -> None:
@@ -230,7 +137,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   for axes, title, along, name in (
     (averaged, 'averaged model', 'step', measure),
     (worst, 'worst local model', 'step', f'{measure}_worst'),
-    (by_bytes, 'averaged model', 'bytes_on_link', measure),
+    (by_bytes, 'averaged model', bytes_of(runs), measure),
   ):
     columns = {run.name: run.column(name, along=along) for run in runs}
     label = _MEASURES[measure]
@@ -245,7 +152,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   workers = sorted({describe_workers(run.config) for run in runs})
   title = f'{", ".join(datasets)}: {" or ".join(workers)}'
   add_legend(canvas, averaged, runs, title=title)
-  canvas.savefig(output)
+  figures.save(canvas, output)
 
 
 def add_legend(
@@ -278,18 +185,19 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
   lines = next(iter(runs[0].seeds.values()))
   pattern = rf'{measure}_part\d+|normalized_entropy'
   others = [name for name in lines[-1] if re.fullmatch(pattern, name)]
-  first_bytes = runs[0].last('bytes_on_link').mean()
+  counter = bytes_of(runs)
+  first_bytes = runs[0].last(counter).mean()
 
   rows = []
   for run in runs:
-    on_link = run.last('bytes_on_link').mean()
+    nbytes = run.last(counter).mean()
     compilation = run.last('compile_seconds')
     row = {
       'run': run.name,
       _MEASURES[measure]: spread(measure, run.last(measure)),
       'worst local': spread(measure, run.last(f'{measure}_worst')),
-      'MB on a link': f'{on_link / 1e6:.3f}',
-      'fewer': f'{first_bytes / on_link:.1f} x' if on_link else '-',
+      MEGABYTES[counter]: f'{nbytes / 1e6:.3f}',
+      'fewer': f'{first_bytes / nbytes:.1f} x' if nbytes else '-',
       'steps': f'{run.last("step")[0]:.0f}',
       'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
       'compile s': f'{compilation.max():.1f}',
@@ -300,7 +208,7 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
       row[name.removeprefix(f'{measure}_')] = spread(name, run.last(name))
     if target is not None:
       steps = run.reached('step', target)
-      sent = run.reached('bytes_on_link', target)
+      sent = run.reached(counter, target)
       row[f'steps to {target:g}'] = '-' if steps is None else spread('', steps)
       row['MB'] = '-' if sent is None else f'{sent.mean() / 1e6:.3f}'
       if 'simulated_seconds' in lines[-1]:

@@ -15,9 +15,9 @@ from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from jax_dsgd import simulation
+from jax_dsgd import paths, simulation
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.results import report
+from jax_dsgd.trainer.results import figures, report
 from jax_dsgd.trainer.tasks import traces
 
 _BUSY = '#56B4E9'
@@ -143,10 +143,12 @@ def save_figure(workdir: str) -> None:
   if jax.process_index() != 0:
     return
   path = os.path.join(workdir, traces.FILE)
-  with np.load(path) as file:
+  with paths.of(path).open('rb') as stream, np.load(stream) as file:
     kind = getattr(simulation, str(file['kind']))
   (run,) = report.load([workdir])
-  figure(run, kind.load(path)).savefig(os.path.join(workdir, 'report.png'))
+  figures.save(
+    figure(run, kind.load(path)), os.path.join(workdir, 'report.png')
+  )
 
 
 def compare(workdirs: Sequence[str], output: str) -> None:
@@ -161,7 +163,10 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   runs = _load_simulated(workdirs)
   canvas = Figure(figsize=(12, 4.8), layout='constrained', dpi=100)
   by_seconds, by_bytes = canvas.subplots(1, 2, sharey=True)
-  for axes, along in ((by_seconds, _SECONDS), (by_bytes, 'bytes_on_link')):
+  for axes, along in (
+    (by_seconds, _SECONDS),
+    (by_bytes, report.bytes_of(runs)),
+  ):
     columns = {run.name: run.column('test_loss', along=along) for run in runs}
     report.draw(axes, columns, along=along, label='test loss')
     axes.label_outer()
@@ -176,7 +181,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
     f'{config["dataset"]["name"]}: {config["workers"]} workers, simulated time'
   )
   report.add_legend(canvas, by_seconds, runs, title=title)
-  canvas.savefig(output)
+  figures.save(canvas, output)
 
 
 def table(workdirs: Sequence[str]) -> str:
@@ -202,6 +207,7 @@ def table(workdirs: Sequence[str]) -> str:
     seed: lines[-1]['test_loss'] for seed, lines in evaluations[0].items()
   }
 
+  counter = report.bytes_of(runs)
   rows = []
   for run, seeds in zip(runs, evaluations, strict=True):
     last = {
@@ -209,7 +215,7 @@ def table(workdirs: Sequence[str]) -> str:
       for name in (
         'test_loss',
         'accuracy',
-        'bytes_on_link',
+        counter,
         'step',
         'useful_time',
         _SECONDS,
@@ -231,7 +237,7 @@ def table(workdirs: Sequence[str]) -> str:
         'accuracy': report.spread('accuracy', last['accuracy'])
         if run.measure == 'accuracy'
         else '-',
-        'MB on a link': f'{last["bytes_on_link"].mean() / 1e6:.3f}',
+        report.MEGABYTES[counter]: f'{last[counter].mean() / 1e6:.3f}',
         'steps': f'{last["step"].mean():.0f}',
         'sim. s': f'{last[_SECONDS].mean():.1f}',
         'useful': f'{100 * last["useful_time"].mean():.0f} %',

@@ -1,3 +1,3 @@
-"""`record.py` is a script that runs in a checkout of a release."""
+"""The scripts that record a release run in a checkout of it."""
 
-collect_ignore = ['record.py']
+collect_ignore_glob = ['record*.py']

@@ -3,6 +3,7 @@
 The stored checkpoints are of this program, so its numbers must not change.
 """
 
+import functools
 import inspect
 
 import jax
@@ -51,7 +52,39 @@ ARGUMENTS = {
 ALWAYS = ('period', 'fraction', 'fragments', 'tables')
 
 
-def algorithm(name):
+def _two_phases():
+  residual = dsgd.memories.residual()
+  mean = dsgd.transforms.compressed_mean(
+    dsgd.compressors.top_k(0.5),
+    axis_name='workers',
+    memory=residual,
+    server=residual,
+  )
+  return optax.chain(mean, optax.adam(0.05))
+
+
+_DECAY = optax.linear_schedule(0.1, 0.01, 20)
+# Chains and arguments for which a migration could go wrong
+CHAINS = {
+  'two_phases': _two_phases,
+  # All workers hold the same mix, as in a mean.
+  'complete_choco': lambda: algorithm(
+    'choco_sgd', topology=dsgd.topologies.complete(W)
+  ),
+  'lsgd_momentum': lambda: algorithm(
+    'lsgd', learning_rate=_DECAY, momentum=0.9
+  ),
+  'scheduled_ef21': lambda: algorithm('ef21_sgd', learning_rate=_DECAY),
+  'scheduled_qg': lambda: algorithm('qg_dsgdm', learning_rate=_DECAY),
+  'nested_diffusion': lambda: optax.chain(
+    optax.trace(0.5), algorithm('exact_diffusion', learning_rate=_DECAY)
+  ),
+}
+
+
+def algorithm(name, **overrides):
+  if name in CHAINS:
+    return CHAINS[name]()
   make = getattr(dsgd.algorithms, name)
   arguments = {
     key: ARGUMENTS[key]
@@ -62,7 +95,7 @@ def algorithm(name):
     arguments['compressor'] = dsgd.compressors.qsgd(7)
   if name == 'wagma_sgd':
     arguments['topology'] = ARGUMENTS['pairs']
-  return optax.with_extra_args_support(make(**arguments))
+  return optax.with_extra_args_support(make(**arguments | overrides))
 
 
 def _on_workers(function):
@@ -86,7 +119,8 @@ def init(name):
   return {'params': params, 'state': _on_workers(algorithm(name).init)(params)}
 
 
-def train(name, rows, steps):
+@functools.cache
+def _step(name):
   tx = algorithm(name)
 
   @_on_workers
@@ -107,8 +141,12 @@ def train(name, rows, steps):
     updates, state = tx.update(gradients, rows['state'], params, **extra)
     return {'params': optax.apply_updates(params, updates), 'state': state}
 
+  return step
+
+
+def train(name, rows, steps):
   for _ in range(steps):
-    rows = step(rows, _targets())
+    rows = _step(name)(rows, _targets())
   return rows
 
 
@@ -144,4 +182,8 @@ WORKDIRS = {
   'adds:smoke': _SHORT,
   'stragglers:smoke': _SMALL,
   'asynchronous:smoke': _SMALL,
+}
+WORKDIRS_60C01FE = {
+  'digits:choco': _SHORT | _SMALL,
+  'stragglers:partial_allreduce': _SHORT | _SMALL | {'workers': 20},
 }

@@ -2,11 +2,13 @@
 
 import dataclasses
 import importlib
+import io
 import json
 import pathlib
 import shutil
 import tarfile
 
+import chex
 import jax
 import numpy as np
 import pytest
@@ -15,34 +17,116 @@ import jax_dsgd as dsgd
 from experiments import metrics, report, train
 from experiments.servers import actors
 from experiments.servers import program as server_program
+from jax_dsgd import trainer
+from jax_dsgd.compat import stored_states
+from jax_dsgd.trainer import sweeps
 from tests.project.releases import program
 
-ARCHIVE = pathlib.Path(__file__).parent / '838597a' / 'stored.tar.xz'
-with tarfile.open(ARCHIVE) as archive:
-  OUTCOMES = dict(np.load(archive.extractfile('./outcomes.npz')))
+
+def archive_of(release):
+  return tarfile.open(pathlib.Path(__file__).parent / release / 'stored.tar.xz')
+
+
+def outcomes_of(release):
+  with archive_of(release) as archive:
+    return dict(
+      np.load(io.BytesIO(archive.extractfile('./outcomes.npz').read()))
+    )
+
+
+OUTCOMES = {release: outcomes_of(release) for release in ('60c01fe', '838597a')}
+every_release = pytest.mark.parametrize('release', OUTCOMES)
+pytestmark = pytest.mark.filterwarnings('ignore:.* is migrated from format 1')
 
 
 @pytest.fixture(scope='module')
 def stored(tmp_path_factory):
   folder = tmp_path_factory.mktemp('stored')
-  with tarfile.open(ARCHIVE) as archive:
-    archive.extractall(folder, filter='data')
+  for release in OUTCOMES:
+    with archive_of(release) as archive:
+      archive.extractall(folder / release, filter='data')
   return folder
 
 
+def restore(folder, name, like, **options):
+  with dsgd.checkpoint.Checkpoints(folder / 'checkpoints' / name) as saved:
+    return saved.restore(like, **options)
+
+
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', OUTCOMES)
+@pytest.mark.parametrize('name', sorted(set().union(*OUTCOMES.values())))
 def test_a_checkpoint_resumes(stored, name):
-  with dsgd.checkpoint.Checkpoints(stored / 'checkpoints' / name) as saved:
-    rows = saved.restore(program.init(name))
-  outcome = program.outcome(program.train(name, rows, program.MORE))
-  assert np.isfinite(outcome).all()
-  np.testing.assert_allclose(outcome, OUTCOMES[name], rtol=1e-4, atol=1e-5)
+  method = {'dgs_sgd': 'synchronous_dgs'}.get(name, name)
+  like = jax.eval_shape(lambda: program.init(method))
+  device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+  like = jax.tree.map(lambda x: x.update(sharding=device), like)
+  for release in (x for x in OUTCOMES if name in OUTCOMES[x]):
+    rows = restore(stored / release, name, like)
+    outcome = program.outcome(program.train(method, rows, program.MORE))
+    expected = OUTCOMES[release][name]
+    assert np.isfinite(outcome).all()
+    if (release, name) == ('60c01fe', 'linear_ef_sgd'):
+      # `random_k` draws other entries now, so only the bytes can be compared.
+      outcome, expected = outcome[:, -1], expected[:, -1]
+    np.testing.assert_allclose(outcome, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_traces_open(stored):
+def test_a_migrated_checkpoint_goes_to_a_mesh_of_fewer_workers(stored):
+  whole = restore(stored / '60c01fe', 'choco_sgd', program.init('choco_sgd'))
+  expected = dsgd.checkpoint.resize_workers(whole, 2)
+  two = dsgd.runtime.on_mesh(dsgd.runtime.make_mesh(workers=2), 'workers')
+  with pytest.warns(UserWarning, match='bytes_on_link counts from this step'):
+    rows = restore(
+      stored / '60c01fe', 'choco_sgd', two.place(expected), resize=True
+    )
+  assert rows['params']['bias'].sharding == two.sharding
+  chex.assert_trees_all_close(
+    *((x['params'], x['state'][1].memory) for x in (rows, expected)), atol=1e-6
+  )
+
+
+def test_a_migration_accepts_no_other_method(stored):
+  with pytest.raises(ValueError, match="leaf 'state/.* must be"):
+    restore(stored / '60c01fe', 'choco_sgd', program.init('topk_sgd'))
+
+
+def test_payloads_of_an_old_layout_are_sent_anew():
+  tx = dsgd.transforms.lazy_mean(
+    dsgd.compressors.scaled_sign(), axis_name='workers', weight=1.0, window=5
+  )
+  like = jax.eval_shape(tx.init, np.zeros((32, 8), np.float32))
+  saved = {
+    'exchange/channel/0/bits': np.ones(32, np.uint8),
+    'staleness': np.array(1),
+  }
+  migrated = stored_states.upgrade(saved, like)
+  assert migrated['staleness'] == 5
+  assert (
+    migrated['exchange/channel/0/bits'].shape
+    == like.exchange.channel[0]['bits'].shape
+  )
+
+
+def test_the_files_of_a_later_release_are_refused(tmp_path, monkeypatch):
+  state = {'x': np.ones(2)}
+  with monkeypatch.context() as patch:
+    patch.setattr('jax_dsgd.compat.stored.FORMAT', 99)
+    metrics.save_config(tmp_path, {})
+    program.traces()['events'].save(tmp_path / 'trace.npz')
+    with dsgd.checkpoint.Checkpoints(tmp_path / 'checkpoints') as saved:
+      saved.save(1, state)
+  with pytest.raises(trainer.ConfigError, match='has format 99'):
+    metrics.finished(tmp_path, {})
+  with pytest.raises(ValueError, match='has format 99'):
+    dsgd.simulation.EventTrace.load(tmp_path / 'trace.npz')
+  with pytest.raises(ValueError, match='has format 99'):
+    restore(tmp_path, '', state)
+
+
+@every_release
+def test_traces_open(stored, release):
   for name, expected in program.traces().items():
-    trace = type(expected).load(stored / f'{name}.npz')
+    trace = type(expected).load(stored / release / f'{name}.npz')
     np.testing.assert_equal(
       dataclasses.asdict(trace), dataclasses.asdict(expected)
     )
@@ -51,7 +135,7 @@ def test_traces_open(stored):
 def test_learned_weights_open(stored):
   jax.tree.map(
     lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6),
-    dsgd.learned.trained_theta(str(stored)),
+    dsgd.learned.trained_theta(str(stored / '838597a')),
     dsgd.learned.initial_theta(jax.random.key(0)),
   )
 
@@ -59,36 +143,61 @@ def test_learned_weights_open(stored):
 def config_of(choice):
   name, variant = choice.split(':')
   config = importlib.import_module(f'configs.{name}').get_config(variant)
-  for field, value in program.WORKDIRS[choice].items():
+  for field, value in (program.WORKDIRS | program.WORKDIRS_60C01FE)[
+    choice
+  ].items():
     config[field] = value
   return config
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
-  'choice', ['digits:topk', 'adds:smoke', 'stragglers:smoke']
+  ('release', 'choice'),
+  [
+    *(('838597a', x) for x in program.WORKDIRS if x != 'asynchronous:smoke'),
+    *(('60c01fe', x) for x in program.WORKDIRS_60C01FE),
+  ],
 )
-def test_a_workdir_is_found_finished_and_resumes(stored, choice):
-  workdir = stored / 'workdirs' / choice.split(':')[0]
+def test_a_workdir_is_found_finished_and_resumes(stored, release, choice):
+  workdir = stored / release / 'workdirs' / choice.split(':')[0]
   summary = json.loads((workdir / 'summary.json').read_text())
   lines = metrics.read(str(workdir))
-  assert train.run(config_of(choice), str(workdir)) == summary
+  assert train.run(config_of(choice), str(workdir)).items() >= summary.items()
+  report.compare([str(workdir)], str(stored / 'compare.png'))
   assert workdir.name in report.table([str(workdir)])
 
   # As if the run had been killed before its last checkpoint. A replay has none.
   (workdir / 'summary.json').unlink()
-  is_replay = choice.startswith('stragglers')
+  is_replay = choice == 'stragglers:smoke'
   if not is_replay:
     shutil.rmtree(workdir / 'checkpoints' / '8')
   resumed = train.run(config_of(choice), str(workdir))
   assert is_replay or metrics.read(str(workdir))[:2] == lines[:2]
+  assert (resumed['bytes_on_link'] is None) == (release == '60c01fe')
   for name in summary.keys() - {'seconds', 'compile_seconds'}:
     assert resumed[name] == pytest.approx(summary[name], rel=1e-4, abs=1e-6), (
       name
     )
 
 
-def test_the_workdir_of_a_run_on_ray_replays(stored):
-  workdir = stored / 'workdirs' / 'asynchronous'
+def test_a_sweep_finds_the_run_that_has_no_folder_for_its_seed(stored):
+  root = stored / '60c01fe' / 'workdirs'
+  config = config_of('digits:choco')
+  assert (
+    sweeps.Setting('digits/seed=0', None, {}, config).folder(root)
+    == f'{root}/digits'
+  )
+  config.seed = 1
+  assert (
+    sweeps.Setting('digits/seed=1', None, {}, config).folder(root)
+    == f'{root}/digits/seed=1'
+  )
+
+
+@pytest.mark.sampled
+@every_release
+def test_the_workdir_of_a_run_on_ray_replays(stored, release):
+  workdir = stored / release / 'workdirs' / 'asynchronous'
   settings = config_of('asynchronous:smoke').to_dict()
   assert metrics.finished(str(workdir), settings)['steps'] == 12
   trace = dsgd.simulation.EventTrace.load(workdir / 'trace.npz')

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, servers, simulation
+from jax_dsgd import checkpoint, paths, servers, simulation
 from jax_dsgd.trainer.engines.ray import program
 from jax_dsgd.trainer.tasks import traces
 
@@ -76,7 +76,7 @@ class Server:
     """Continues from the newest checkpoint in the workdir, if there is one."""
     self._functions = program.program(settings)
     self._settings = settings
-    self._workdir = pathlib.Path(workdir)
+    self._workdir = paths.of(workdir)
     self._checkpoints = checkpoint.Checkpoints(self._workdir / 'checkpoints')
     method = self._functions.method
     params = self._functions.params
@@ -173,9 +173,10 @@ class Server:
     # restored. Of the older traces only that of the newest checkpoint is still
     # needed.
     newest = self._checkpoints.latest_step()
-    for path in self._trace_path(version).parent.iterdir():
-      if path.stem != str(newest):
-        path.unlink()
+    folder = self._trace_path(version).parent
+    for name in paths.entries(folder):
+      if name != f'{newest}.npz':
+        (folder / name).unlink()
     self.trace().save(self._trace_path(version))
     self._checkpoints.save(
       version, jax.tree.map(jnp.asarray, (self.state, workers, shards))
@@ -227,7 +228,7 @@ class Server:
 
   def _trace_path(self, step: int) -> pathlib.Path:
     folder = self._workdir / 'traces'
-    folder.mkdir(exist_ok=True)
+    paths.make_folder(folder)
     return folder / f'{step}.npz'
 
 

@@ -18,7 +18,7 @@ import numpy as np
 from absl import logging
 
 import jax_dsgd
-from jax_dsgd import simulation
+from jax_dsgd import paths, simulation
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines.ray import actors, program
@@ -204,14 +204,14 @@ def run(
   program.program(settings)  # refuses a wrong config before anything is written
   ray = _import_ray()
   with metrics.locked(workdir):
-    return _run(ray, settings, os.path.abspath(workdir), address)
+    return _run(ray, settings, str(paths.absolute(workdir)), address)
 
 
 def _run(
   ray: Any, settings: dict[str, Any], workdir: str, address: str
 ) -> dict[str, Any]:
   """Starts the processes, runs to the last push, and writes the summary."""
-  metrics.save(workdir, metrics.CONFIG, settings)
+  metrics.save_config(workdir, settings)
   _connect(ray, address, workers=settings['workers'])
   try:
     driver = _Driver(ray, settings, workdir)
