@@ -58,6 +58,8 @@ def start(workdir: str) -> list[subprocess.Popen[str]]:
     '--config.runtime=mesh',
     f'--workdir={workdir}',
     '--patience=60',
+    '--initialization_timeout=20',
+    '--heartbeat_timeout=10',
     *(f'--config.{name}={value}' for name, value in _FIELDS.items()),
   ]
   return launch.start(words, processes=2, devices=1)

@@ -39,3 +39,16 @@ def upgrade_metrics(line: dict[str, Any]) -> dict[str, Any]:
   if 'step' in line and 'bytes_sent' in line:
     return {'bytes_on_link': None, 'compile_seconds': 0.0} | line
   return line
+
+
+def table_options(
+  saved: Mapping[str, Any], config: Mapping[str, Any]
+) -> set[str]:
+  """Returns the fields that a run of format 2 may add, to say how its table was read.
+
+  That release guessed where a table is ambiguous, and this one asks.
+  """
+  if saved.get('dataset.name') != 'arrays':
+    return set()
+  options = ('categorical', 'decimal', 'delimiter', 'header', 'regression')
+  return {f'dataset.{x}' for x in options} & (config.keys() - saved.keys())

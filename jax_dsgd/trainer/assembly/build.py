@@ -170,7 +170,14 @@ def _workers(settings: Mapping[str, Any], devices: Devices) -> runtime.Workers:
   axes = {'workers': count}
   if settings['shards'] > 1:
     axes['model'] = settings['shards']
-  return runtime.on_mesh(runtime.make_mesh(devices=devices, **axes), 'workers')
+  mesh = runtime.make_mesh(devices=devices, **axes)
+  used = {device.process_index for device in mesh.devices.flat}
+  if len(used) < jax.process_count():
+    raise ValueError(
+      f'workers x shards must use devices of all {jax.process_count()} processes, got '
+      f'{mesh.size} of {len(devices)} devices'
+    )
+  return runtime.on_mesh(mesh, 'workers')
 
 
 def _wrapped(

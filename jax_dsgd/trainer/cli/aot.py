@@ -107,4 +107,4 @@ def main(choice: command.Choice) -> None:
 
 def execute() -> None:
   """Parses the command line, and runs `main`."""
-  command.run(main, needs_workdir=False)
+  command.run(main, needs_workdir=False, connects=False)

@@ -15,7 +15,6 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
-import ml_collections
 import numpy as np
 from absl import logging
 from matplotlib.figure import Figure
@@ -24,7 +23,7 @@ from jax_dsgd import checkpoint, paths, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.data import batches, splits
 from jax_dsgd.trainer.engines import pacing, spmd
 from jax_dsgd.trainer.results import figures, metrics, report
@@ -118,10 +117,9 @@ def describe(workdir: str) -> dict[str, str]:
     errors.ConfigError: a folder without a finished run, or targets that are not
       one label per example.
   """
-  stored = metrics.read_config(workdir)
-  if stored is None:
-    raise errors.ConfigError(f'{workdir} must hold a run, with its config.json')
-  config = ml_collections.ConfigDict(schema.defaults(schema.FIELDS) | stored)
+  config = loading.read(
+    loading.load(os.path.join(workdir, metrics.CONFIG)), None
+  )
   experiment = build.experiment(config)
   task, parts = build.task_and_parts(
     experiment.config, clients=experiment.config['clients']

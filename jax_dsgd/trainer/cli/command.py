@@ -16,12 +16,13 @@ from absl import app, flags, logging
 
 import jax_dsgd
 from jax_dsgd import paths, processes, trainer
-from jax_dsgd.trainer.config import errors, loading
+from jax_dsgd.trainer.config import errors, loading, schema
 
 flags.DEFINE_string(
   'config',
   None,
-  'NAME[:variant] of a shipped config (see `jax-dsgd configs`), or FILE.py[:variant]. '
+  'NAME[:variant] of a shipped config (see `jax-dsgd configs`), FILE.py[:variant], or '
+  'WORKDIR/config.json. '
   '--config.FIELD=VALUE sets a field, such as '
   '--config.steps=500 or --config.algorithm.learning_rate=0.1.',
 )
@@ -96,8 +97,16 @@ class Choice(NamedTuple):
     return config
 
 
-def run(main: Callable[[Choice], None], *, needs_workdir: bool = True) -> None:
-  """Runs a command that needs `--config` and usually `--workdir`, and exits."""
+def run(
+  main: Callable[[Choice], None],
+  *,
+  needs_workdir: bool = True,
+  connects: bool = True,
+) -> None:
+  """Runs a command that needs `--config` and usually `--workdir`, and exits.
+
+  Without `connects` it runs alone, also on one host of a pod.
+  """
   jax.config.config_with_absl()
   # List them in --help, which shows only the flags of the main module.
   for flag in flags.FLAGS.get_flags_for_module(__name__):
@@ -106,12 +115,11 @@ def run(main: Callable[[Choice], None], *, needs_workdir: bool = True) -> None:
   words, overrides = in_one_line(take_overrides)(sys.argv)
 
   def call_main(_):
-    path, _, variant = flags.FLAGS.config.partition(':')
-    choice = Choice(path=path, variant=variant or None, overrides=overrides)
+    path, variant = loading.split(flags.FLAGS.config)
+    choice = Choice(path=path, variant=variant, overrides=overrides)
     with errors.config_errors('--workdir'):
       paths.of(flags.FLAGS.workdir or '')
-    # The others train nothing: on one host of a pod they must not wait for the rest.
-    if needs_workdir:
+    if connects:
       _start_processes(choice)
     main(choice)
 
@@ -179,7 +187,7 @@ def take_overrides(argv: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
   """Returns the command line without `--config.FIELD=VALUE`, and these values.
 
   A value is a Python literal, `true` or `false`; anything else is a string. A
-  space may stand for the `=`.
+  space may stand for the `=`. Booleans also take `--[no]config.FIELD`.
 
   Raises:
     errors.ConfigError: a field without a value.
@@ -192,7 +200,12 @@ def take_overrides(argv: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
   words = iter(argv)
   for word in words:
     field = re.match(r'--?config\.([^=]*)(=?)', word)
-    if field is None:
+    switch = re.fullmatch(r'--?(no)?config\.(\w+)', word)
+    if switch and isinstance(
+      schema.defaults(schema.FIELDS).get(switch[2]), bool
+    ):
+      overrides[switch[2]] = not switch[1]
+    elif field is None:
       rest.append(word)
     elif field[2]:
       overrides[field[1]] = loading.parse_value(word[field.end() :])

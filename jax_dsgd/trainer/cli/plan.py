@@ -262,4 +262,4 @@ def main(choice: command.Choice) -> None:
 def execute() -> None:
   """Parses the command line, and runs `main`."""
   flags.mark_flag_as_required('cluster')
-  command.run(main, needs_workdir=False)
+  command.run(main, needs_workdir=False, connects=False)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import ast
 import importlib.util
 import inspect
+import json
 import os
 import pathlib
+import re
 import sys
 import warnings
 from collections.abc import Mapping
@@ -15,9 +17,9 @@ from typing import Any
 
 import ml_collections
 
-from jax_dsgd import checks
+from jax_dsgd import checks, paths
 from jax_dsgd.compat import configs
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 
 
 def load_config(
@@ -27,14 +29,14 @@ def load_config(
 
   Args:
     choice: the name of a shipped config or the path of a file, and optionally
-      `:variant`.
+      `:variant`; or the `config.json` of a workdir.
     overrides: values of fields, by their dotted names.
 
   Raises:
     ConfigError: no such config, variant or field.
   """
-  path, _, variant = os.fspath(choice).partition(':')
-  config = read(load(path), variant or None)
+  path, variant = split(os.fspath(choice))
+  config = read(load(path), variant)
   override(config, overrides or {})
   return config
 
@@ -54,6 +56,8 @@ def load(path: str) -> ModuleType:
   Raises:
     ConfigError: there is no such config, or it defines no `get_config`.
   """
+  if str(path).endswith('.json'):
+    return _stored(path)
   is_name = str(path).isidentifier()
   if is_name:
     with errors.config_errors():
@@ -75,6 +79,28 @@ def load(path: str) -> ModuleType:
       f'--config={path}: the file must define get_config(variant)'
     )
   return module
+
+
+def _stored(path: str) -> ModuleType:
+  """Returns a module whose config is the `config.json` of a workdir, of any release."""
+  with errors.config_errors(path):
+    settings = configs.upgrade(json.loads(paths.of(path).read_bytes()))
+  settings = schema.defaults(schema.table_of(settings)) | settings
+  module = ModuleType('stored_config')
+  vars(module).update(
+    __file__=path, get_config=lambda: ml_collections.ConfigDict(settings)
+  )
+  return module
+
+
+def split(choice: str) -> tuple[str, str | None]:
+  """Returns the path and the variant of `PATH[:variant]`.
+
+  >>> split('digits:topk'), split('gs://bucket/run/config.json')
+  (('digits', 'topk'), ('gs://bucket/run/config.json', None))
+  """
+  path, *variant = re.split(':(?!//)', choice, maxsplit=1)
+  return path, ''.join(variant) or None
 
 
 def read(module: ModuleType, variant: str | None) -> ml_collections.ConfigDict:

@@ -114,6 +114,8 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   }
   old = _comparable(defaults | saved)
   new = _comparable(configs.upgrade(config))
+  if _FORMAT not in paths.entries(workdir):
+    old |= {name: new[name] for name in stored.table_options(old, new)}
   may_change = [name for name, field in table.items() if field.may_change]
   summary = _load(os.path.join(workdir, SUMMARY))
   others = sorted((old.keys() | new.keys()) - set(may_change))

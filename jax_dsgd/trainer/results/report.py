@@ -273,8 +273,8 @@ def sentence(summary: Mapping[str, Any]) -> str:
       f'{summary["steps"]} pushes in {summary["seconds"]:.1f} s, '
       f'mean staleness {summary["staleness"]:.2f}, {measures}, {summary["restarts"]} restarts'
     )
-  sent = f'{metrics.quantity(summary["bytes_on_link"])}B on a link'
-  compilation = summary['compile_seconds']
+  sent = f'{metrics.quantity(summary.get("bytes_on_link"))}B on a link'
+  compilation = summary.get('compile_seconds', 0.0)
   seconds = summary['seconds'] - compilation
   return (
     f'{measures}, {sent}, {summary["steps"]} steps in {seconds:.1f} s, '

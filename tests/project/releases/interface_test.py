@@ -43,6 +43,11 @@ CHANGED = {
   'experiments.launch.program': 'Program',
   'experiments.loop': 'Program',
 }
+# Defaults that were corrected on purpose, see CHANGELOG.md.
+CORRECTED = {
+  ('jax_dsgd.processes:start', 'seconds!=60'): 'seconds!=300',
+  ('experiments.data.readers:arrays', 'regression!=False'): 'regression!=None',
+}
 
 
 @pytest.fixture(scope='module', params=FILES, ids=lambda file: file.parent.name)
@@ -107,6 +112,7 @@ def test_names_and_signatures(released):
     except (AttributeError, ImportError) as error:
       broken[name] = error
       continue
+    old = old and [CORRECTED.get((name, x), x) for x in old]
     if old is not None and (new is None or not accepts(new, old)):
       broken[name] = new
   known = [*ADAPTED.items(), *CHANGED.items()] if released['is_first'] else []

@@ -171,7 +171,9 @@ def test_a_workdir_is_found_finished_and_resumes(stored, release, choice):
   is_replay = choice == 'stragglers:smoke'
   if not is_replay:
     shutil.rmtree(workdir / 'checkpoints' / '8')
-  resumed = train.run(config_of(choice), str(workdir))
+  resumed = train.run(
+    trainer.load_config(workdir / 'config.json'), str(workdir)
+  )
   assert is_replay or metrics.read(str(workdir))[:2] == lines[:2]
   assert (resumed['bytes_on_link'] is None) == (release == '60c01fe')
   for name in summary.keys() - {'seconds', 'compile_seconds'}:
@@ -206,3 +208,13 @@ def test_the_workdir_of_a_run_on_ray_replays(stored, release):
     actors.Server(settings, str(workdir)).state.params,
     server_program.replay(settings, trace).params,
   )
+
+
+def test_only_an_earlier_workdir_may_add_how_its_table_is_read(tmp_path):
+  old = {'steps': 1, 'dataset': {'name': 'arrays', 'path': 'a.csv'}}
+  new = old | {'dataset': old['dataset'] | {'header': False}}
+  metrics.save(tmp_path, metrics.CONFIG, old)
+  assert metrics.finished(tmp_path, new) is None
+  metrics.save_config(tmp_path, old)
+  with pytest.raises(trainer.ConfigError, match='dataset.header must be unset'):
+    metrics.finished(tmp_path, new)

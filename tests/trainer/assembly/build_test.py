@@ -177,3 +177,11 @@ def test_shards_need_a_mesh_that_has_some():
     errors.ConfigError, match='^config.per_shard: .*more axes'
   ):
     build.experiment(_config(per_shard=True))
+
+
+def test_a_mesh_that_leaves_a_process_idle_is_refused(monkeypatch):
+  monkeypatch.setattr('jax.process_count', lambda: 2)
+  config = base.get_base()
+  config.update(workers=2, runtime='mesh')
+  with pytest.raises(errors.ConfigError, match='devices of all 2 processes'):
+    build.experiment(config)

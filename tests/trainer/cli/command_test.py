@@ -108,3 +108,11 @@ def test_the_program_trains(tmp_path):
 def test_a_space_may_stand_for_the_equals_sign():
   words = ['--config.dataset.target', '-2', '--workdir', 'a']
   assert command.take_overrides(words) == (words[2:], {'dataset.target': -2})
+
+
+def test_booleans_are_switches():
+  words = ['--config.skip_nonfinite', '--noconfig.per_shard']
+  assert command.take_overrides(words) == (
+    [],
+    {'skip_nonfinite': True, 'per_shard': False},
+  )
