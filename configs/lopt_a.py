@@ -1,4 +1,4 @@
-"""A small network learns the outer step of local SGD, on tasks that take seconds.
+"""For `experiments.meta_train` in a checkout: a network learns the outer step of local SGD.
 
 Claim: after two minutes of meta-training, LOpt-A is ahead of tuned local SGD,
 except on quadratics. Outer momentum and FedAdam, tuned on the very tasks of the

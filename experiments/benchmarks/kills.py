@@ -5,16 +5,15 @@ processes. At a random time it kills one of them with SIGKILL, waits until the
 other has ended too, and gives the same command again. The last parameters must
 be those of a run that nobody killed, bit for bit.
 
-They were, after 20 kills. The other process ended
+They were, after 20 kills, with the timeouts that `start` below sets. The other
+process ended
 
-* within 1 s after the death of process 0, which connects them (6 kills);
-* within 9 s after that of process 1 in a step, and named it (4 kills);
-* within 31 s where only JAX's heartbeat noticed it, such as while a checkpoint
-  is saved (6 kills);
-* after 62 to 70 s if one died while it started, as `processes.start` waits for
-  60 s (4 kills).
+* within 1 s after the death of process 0, which connects them (7 kills);
+* within 9 s after that of process 1 in a step or a save, and named it (10 kills);
+* after 21 s if one died before the roll call (2 kills);
+* after 305 s, by a timeout of JAX, if one died later in its start (1 kill).
 
-This took 20 minutes on two busy cores.
+This took 11 minutes on two cores.
 """
 
 from __future__ import annotations

@@ -250,6 +250,10 @@ def in_one_line(function: Callable[..., Any]) -> Callable[..., Any]:
     except (errors.ConfigError, FloatingPointError) as error:
       logging.debug('the command ends with an error', exc_info=True)
       sys.exit(f'error: {error}')
+    except (
+      BrokenPipeError
+    ):  # The reader of the output has ended, as `head` does.
+      sys.exit(1)
     except OSError as error:
       if error.errno not in _STORAGE_ERRORS:
         raise
