@@ -51,6 +51,13 @@ def test_workers_stay_inside_their_slices():
     runtime.make_mesh(devices=chips, workers=3, model=8)
 
 
+@pytest.fixture(autouse=True)
+def _forget_the_pod():
+  """JAX caches the number of processes of the devices that it was shown."""
+  yield
+  jax.clear_caches()
+
+
 def pretend(monkeypatch, topology, slices):
   """Shows a program the chips of a pod as its own."""
   chips = pods.devices(topology, slices)
