@@ -10,9 +10,11 @@ import jax.numpy as jnp
 import optax
 import pytest
 
+# A deprecated entry point, whose import warns. It has no doctests.
+collect_ignore = ['experiments/launch/asynchronous.py']
 # PyTorch is optional: only one benchmark compares with it.
 if importlib.util.find_spec('torch') is None:
-  collect_ignore = ['experiments/benchmarks/network_torch.py']
+  collect_ignore += ['experiments/benchmarks/network_torch.py']
 
 
 @pytest.fixture(autouse=True, scope='session')
