@@ -15,6 +15,9 @@ collect_ignore = ['experiments/launch/asynchronous.py']
 # PyTorch is optional: only one benchmark compares with it.
 if importlib.util.find_spec('torch') is None:
   collect_ignore += ['experiments/benchmarks/network_torch.py']
+# The library is also tested without the trainer's dependencies.
+if importlib.util.find_spec('ml_collections') is None:
+  collect_ignore += ['jax_dsgd/compat/compression_config.py']
 
 
 @pytest.fixture(autouse=True, scope='session')
