@@ -25,7 +25,7 @@ install: .venv/installed
 .venv/installed: setup.cfg $(PINS)
 	@echo "install: $(PYTHON) makes .venv, pinned by $(PINS)"
 	@$(PYTHON) -m venv --clear .venv
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check -c $(PINS) -e '.[experiments,test,lint,async,colab]'
+	@$(BIN)/python -m pip install -qq --disable-pip-version-check -c $(PINS) -e '.[lm,wandb,test,lint,async,colab]'
 	@echo '$(CURDIR)' > "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/experiments.pth"
 	@touch $@
 

@@ -14,6 +14,8 @@ _MODULES = {
     'tensorboardX',
     'tqdm',
   ),
+  'lm': ('grain', 'huggingface_hub', 'pyarrow', 'safetensors', 'tokenizers'),
+  'wandb': ('wandb',),
   'async': ('ray',),
   'aot': ('libtpu',),
 }

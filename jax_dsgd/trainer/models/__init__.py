@@ -2,6 +2,7 @@
 
 from jax_dsgd.trainer.models import losses as losses
 from jax_dsgd.trainer.models._model import Model as Model
+from jax_dsgd.trainer.models._model import Weights as Weights
 from jax_dsgd.trainer.models._model import from_module as from_module
 from jax_dsgd.trainer.models.anytime import anytime as anytime
 from jax_dsgd.trainer.models.anytime import exit_losses as exit_losses

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+import pathlib
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -16,6 +17,7 @@ from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 
 Array = jax.Array | np.ndarray
+Weights = Mapping[str, Callable[[], np.ndarray]]
 
 
 class Model(NamedTuple):
@@ -39,6 +41,18 @@ class Model(NamedTuple):
       return. No gradient of `outputs` reaches the client's modules. In tier 0
       the client has the whole model. None if the model cannot be split.
     tiers: the largest tier of `split`.
+    weights: pretrained values that replace those of `init`: for the name of a
+      leaf, such as 'blocks/norm/scale', a function that reads it on the host.
+    trainable: patterns of the names of the leaves that are trained. All others
+      are frozen.
+    token_losses: (params, inputs, targets, *, smoothing=0.0, key=None) -> the
+      float32 cross entropy of each target [B, T], for a model that computes it
+      without all logits in memory. Targets are >= 0. The key is that of dropout;
+      None in evaluation.
+    flops: the floating point operations of the forward pass on one example;
+      None to count the matrix products of `apply`.
+    export: (params, folder), writes NumPy parameters into a local folder, in the
+      format in which others load this architecture.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -47,6 +61,11 @@ class Model(NamedTuple):
   init_stats: Callable[[], PyTree] | None = None
   split: Callable[..., tuple[jax.Array, jax.Array]] | None = None
   tiers: int = 0
+  weights: Weights | None = None
+  trainable: tuple[str, ...] = ('*',)
+  token_losses: Callable[..., jax.Array] | None = None
+  flops: float | None = None
+  export: Callable[[PyTree, pathlib.Path], None] | None = None
 
 
 def from_module(

@@ -1,0 +1,1 @@
+"""Text corpora: tokenized once, memory-mapped, and streamed."""
