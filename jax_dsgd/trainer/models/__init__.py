@@ -8,6 +8,9 @@ from jax_dsgd.trainer.models.anytime import anytime as anytime
 from jax_dsgd.trainer.models.anytime import exit_losses as exit_losses
 from jax_dsgd.trainer.models.cnn import cnn as cnn
 from jax_dsgd.trainer.models.dlrm import dlrm as dlrm
+from jax_dsgd.trainer.models.language.families import gpt2 as gpt2
+from jax_dsgd.trainer.models.language.families import llama as llama
+from jax_dsgd.trainer.models.language.families import pretrained as pretrained
 from jax_dsgd.trainer.models.linear import linear as linear
 from jax_dsgd.trainer.models.mlp import hidden_units as hidden_units
 from jax_dsgd.trainer.models.mlp import mlp as mlp
@@ -24,10 +27,13 @@ from jax_dsgd.trainer.models.transformer import transformer as transformer
 __all__ = (
   'cnn',
   'dlrm',
+  'gpt2',
   'large_transformer',
   'linear',
+  'llama',
   'mlp',
   'pipelined_transformer',
+  'pretrained',
   'tiered_mlp',
   'transformer',
 )

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax import nnx
-from jax.sharding import AxisType, PartitionSpec
 
 from jax_dsgd import checks
 from jax_dsgd.trainer.data import datasets
-from jax_dsgd.trainer.models import _model
+from jax_dsgd.trainer.models import _layers, _model
 
 
 class _Block(nnx.Module):
@@ -113,34 +110,10 @@ class LargeTransformer(Transformer):
   def _make_blocks(
     self, make: Callable[[nnx.Rngs], _Block], rngs: nnx.Rngs
   ) -> None:
-    self.blocks = nnx.split_rngs(splits=self.depth)(nnx.vmap(make))(rngs)
+    self.blocks = _layers.stack(make, self.depth, rngs)
 
   def _run_blocks(self, x: jax.Array) -> jax.Array:
-    # The backward pass computes the activations inside of a block again.
-    @nnx.scan(in_axes=(0, nnx.Carry), out_axes=nnx.Carry)
-    @nnx.remat
-    def run(block, x):
-      return block(_spread_batch(x))
-
-    return run(self.blocks, x)
-
-
-def _spread_batch(x: jax.Array) -> jax.Array:
-  """Keeps each example on one device, where a worker has several.
-
-  Otherwise XLA may cut activations along their width, as the parameters are,
-  and send more.
-  """
-  mesh = jax.sharding.get_abstract_mesh()
-  inner_axes = [
-    name
-    for name, kind in zip(mesh.axis_names, mesh.axis_types, strict=True)
-    if kind == AxisType.Auto
-  ]
-  devices = math.prod(mesh.shape[name] for name in inner_axes)
-  if devices == 1 or x.shape[0] % devices:
-    return x
-  return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(inner_axes)))
+    return _layers.scan(self.blocks, x, remat=True)
 
 
 def transformer(
@@ -215,15 +188,7 @@ def language_model(
   heads: int,
 ) -> _model.Model:
   """Checks the arguments of a transformer, and returns its model."""
-  inputs = dataset.inputs
-  if (
-    not np.issubdtype(inputs.dtype, np.integer)
-    or not inputs.ndim == dataset.targets.ndim == 2
-  ):
-    raise ValueError(
-      f'transformer needs tokens [N, T] with one target each; data set {dataset.name!r} has inputs '
-      f'of shape {inputs.shape} and type {inputs.dtype}, targets of shape {dataset.targets.shape}'
-    )
+  length = _layers.sequence_length('transformer', dataset)
   width = checks.integer('transformer: width', width)
   depth = checks.integer('transformer: depth', depth)
   heads = checks.integer('transformer: heads', heads)
@@ -231,7 +196,6 @@ def language_model(
     raise ValueError(
       f'transformer: heads must divide width {width}, got {heads}'
     )
-  length = inputs.shape[1]
   vocabulary = dataset.outputs
   return _model.from_module(
     lambda rngs: module(vocabulary, length, width, depth, heads, rngs=rngs),

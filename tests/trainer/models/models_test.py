@@ -123,10 +123,13 @@ def test_public_names_are_the_constructors():
   assert set(models.__all__) == {
     'cnn',
     'dlrm',
+    'gpt2',
     'large_transformer',
     'linear',
+    'llama',
     'mlp',
     'pipelined_transformer',
+    'pretrained',
     'tiered_mlp',
     'transformer',
   }

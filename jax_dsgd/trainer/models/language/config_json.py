@@ -1,0 +1,162 @@
+"""Translates between an architecture and the config.json of transformers."""
+
+from __future__ import annotations
+
+import json
+import pathlib
+from typing import Any
+
+from jax_dsgd import checks
+from jax_dsgd.trainer.data import hub
+from jax_dsgd.trainer.models.language.settings import Architecture, RopeScaling
+
+_CLASSES = {'gpt2': 'GPT2LMHeadModel', 'llama': 'LlamaForCausalLM'}
+# Field of an architecture -> its key, and the default of transformers.
+FIELDS: dict[str, dict[str, tuple[str, Any]]] = {
+  'gpt2': {
+    'vocabulary': ('vocab_size', 50257),
+    'context': ('n_positions', 1024),
+    'width': ('n_embd', 768),
+    'depth': ('n_layer', 12),
+    'heads': ('n_head', 12),
+    'mlp_width': ('n_inner', 0),
+    'tied': ('tie_word_embeddings', True),
+    'norm_epsilon': ('layer_norm_epsilon', 1e-5),
+  },
+  'llama': {
+    'vocabulary': ('vocab_size', 32000),
+    'context': ('max_position_embeddings', 2048),
+    'width': ('hidden_size', 4096),
+    'depth': ('num_hidden_layers', 32),
+    'heads': ('num_attention_heads', 32),
+    'kv_heads': ('num_key_value_heads', 0),
+    'head_width': ('head_dim', 0),
+    'mlp_width': ('intermediate_size', 11008),
+    'tied': ('tie_word_embeddings', False),
+    'norm_epsilon': ('rms_norm_eps', 1e-6),
+    'rope_theta': ('rope_theta', 10_000.0),
+  },
+}
+# Settings that change the logits -> the values that the decoder implements.
+_IMPLEMENTED: dict[str, tuple[Any, ...]] = {
+  'activation_function': ('gelu_new', 'gelu_pytorch_tanh', 'gelu_fast'),
+  'add_cross_attention': (False,),
+  'attention_bias': (False,),
+  'auto_map': (None, {}),  # the model has code of its own
+  'hidden_act': ('silu', 'swish'),
+  'is_causal': (True,),
+  'mlp_bias': (False,),
+  'partial_rotary_factor': (1.0, None),
+  'per_layer_config': (None, {}),
+  'pruned_heads': (None, {}),
+  'quantization_config': (None,),
+  'rope_interleaved': (False,),
+  'scale_attn_by_inverse_layer_idx': (False,),
+  'scale_attn_weights': (True,),
+  'sliding_window': (None,),
+  'transformers_weights': (None,),  # names another file of weights
+}
+
+
+def load(path: pathlib.Path) -> dict[str, Any]:
+  """Returns the object in a JSON file."""
+  try:
+    content = json.loads(path.read_bytes())
+  except ValueError as error:
+    raise ValueError(f'{path} must be JSON: {error}') from error
+  checks.instance(str(path), content, dict, 'a JSON object')
+  return content
+
+
+def read(source: str) -> tuple[Architecture, dict[str, Any]]:
+  """Returns the architecture of a pretrained model, and its config.json.
+
+  Raises:
+    ValueError: an architecture or a setting that the decoder does not implement.
+    OSError: the model cannot be found.
+  """
+  path = hub.file(source, 'config.json')
+  if path is None:
+    raise FileNotFoundError(f'the model {source!r} has no config.json')
+  config = load(path)
+  try:
+    return _architecture(config), config
+  except ValueError as error:
+    raise ValueError(
+      f'unsupported config.json of {source!r}: {error}'
+    ) from error
+
+
+def _architecture(config: dict[str, Any]) -> Architecture:
+  checks.choice('model_type', config.get('model_type'), _CLASSES)
+  family = config['model_type']
+  for key, values in _IMPLEMENTED.items():
+    if config.get(key, values[0]) not in values:
+      raise ValueError(
+        f'{key} must be {values[0]!r}, got {checks.brief(config[key])}'
+      )
+  fields = {
+    field: default if config.get(key) is None else config[key]
+    for field, (key, default) in FIELDS[family].items()
+  }
+  if family == 'llama':
+    return Architecture(family=family, **(fields | _rope(config)))
+  # In transformers, Llama's names of these four override those of GPT-2.
+  for field in ('context', 'width', 'depth', 'heads'):
+    fields[field] = config.get(FIELDS['llama'][field][0], fields[field])
+  return Architecture(family=family, bias=True, **fields)
+
+
+def _rope(config: dict[str, Any]) -> dict[str, Any]:
+  """Returns the fields of RoPE, in the format of transformers 4 or 5."""
+  rope = config.get('rope_scaling') or config.get('rope_parameters') or {}
+  checks.instance('rope_scaling', rope, dict, 'a JSON object')
+  kind = rope.get('rope_type', rope.get('type', 'default'))
+  checks.choice('rope_type', kind, ('default', 'llama3'))
+  known = ('rope_type', 'type', 'rope_theta', *RopeScaling._fields)
+  for key, value in rope.items():
+    if (key, value) != ('partial_rotary_factor', 1):
+      checks.choice('a parameter of RoPE', key, known)
+
+  fields = {'rope_theta': rope['rope_theta']} if 'rope_theta' in rope else {}
+  if kind == 'llama3':
+    # transformers prefers this one at the top level.
+    original = 'original_max_position_embeddings'
+    rope = rope | {original: config.get(original, rope.get(original))}
+    scaling = RopeScaling(
+      *(
+        checks.number(key, rope.get(key), above=0)
+        for key in RopeScaling._fields
+      )
+    )
+    checks.number(
+      'high_freq_factor',
+      scaling.high_freq_factor,
+      above=scaling.low_freq_factor,
+    )
+    fields['rope_scaling'] = scaling
+  return fields
+
+
+def describe(arch: Architecture, eos: int | None) -> dict[str, Any]:
+  """Returns the config.json of a model that is trained from scratch."""
+  config = {
+    key: getattr(arch, field) for field, (key, _) in FIELDS[arch.family].items()
+  }
+  return config | {
+    'model_type': arch.family,
+    'bos_token_id': eos,
+    'eos_token_id': eos,
+  }
+
+
+def write(config: dict[str, Any], folder: pathlib.Path) -> None:
+  """Writes the config.json of float32 weights."""
+  # transformers would round the weights to the dtype of the pretrained model.
+  config = config | {
+    'architectures': [_CLASSES[config['model_type']]],
+    'dtype': 'float32',
+    'torch_dtype': 'float32',
+  }
+  text = json.dumps(config, indent=2, sort_keys=True)
+  (folder / 'config.json').write_text(text + '\n')

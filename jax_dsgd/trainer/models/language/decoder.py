@@ -1,0 +1,200 @@
+"""The layers of GPT-2 (Radford et al., 2019) and Llama (Touvron et al., 2023)."""
+
+from __future__ import annotations
+
+import functools
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import nnx
+
+from jax_dsgd.trainer.models import _layers
+from jax_dsgd.trainer.models.language import attention
+from jax_dsgd.trainer.models.language.settings import Architecture, Options
+
+_STDDEV = 0.02  # GPT-2's initialization
+
+
+class _Linear(nnx.Linear):
+  """x W + b, plus the LoRA adapter (alpha / rank) x A B (Hu et al., 2021)."""
+
+  def __init__(
+    self,
+    inputs: int,
+    outputs: int,
+    stddev: float = _STDDEV,
+    *,
+    bias: bool,
+    options: Options,
+    rngs: nnx.Rngs,
+  ):
+    super().__init__(
+      inputs,
+      outputs,
+      use_bias=bias,
+      dtype=jnp.dtype(options.dtype),
+      kernel_init=nnx.initializers.normal(stddev),
+      rngs=rngs,
+    )
+    self.options = options
+    if rank := options.lora_rank:
+      uniform = nnx.initializers.variance_scaling(1 / 3, 'fan_in', 'uniform')
+      self.lora_a = nnx.Param(
+        uniform(rngs.params(), (inputs, rank), jnp.float32)
+      )
+      self.lora_b = nnx.Param(jnp.zeros((rank, outputs), jnp.float32))
+
+  def __call__(self, inputs: jax.Array, out_sharding: None = None) -> jax.Array:
+    outputs = super().__call__(inputs)
+    if self.options.lora_rank:
+      low_rank = inputs @ self.lora_a[...].astype(self.dtype)
+      low_rank *= self.options.lora_scale
+      outputs += low_rank @ self.lora_b[...].astype(self.dtype)
+    return _layers.spread_batch(outputs)
+
+
+def _norm(
+  arch: Architecture, options: Options, rngs: nnx.Rngs
+) -> nnx.RMSNorm | nnx.LayerNorm:
+  """Returns the family's norm, whose statistics are float32."""
+  layer_norm = functools.partial(
+    nnx.LayerNorm, use_bias=arch.bias, use_fast_variance=False
+  )
+  make = nnx.RMSNorm if arch.is_llama else layer_norm
+  return make(
+    arch.width,
+    epsilon=arch.norm_epsilon,
+    dtype=jnp.dtype(options.dtype),
+    rngs=rngs,
+  )
+
+
+def _dropout(x: jax.Array, rate: float, key: jax.Array | None) -> jax.Array:
+  return x if key is None else nnx.Dropout(rate)(x, rngs=key)
+
+
+def _rotate(x: jax.Array, arch: Architecture) -> jax.Array:
+  """Applies RoPE to [B, T, heads, D], pairing entry i with i + D/2 as transformers does."""
+  half = arch.head_width // 2
+  frequencies = arch.rope_theta ** (-np.arange(half) / half)
+  if scaling := arch.rope_scaling:
+    # Pairs that turn rarely within the original context are slowed by `factor`.
+    turns = scaling.original_max_position_embeddings * frequencies / (2 * np.pi)
+    band = (scaling.low_freq_factor, scaling.high_freq_factor)
+    frequencies *= np.interp(turns, band, (1 / scaling.factor, 1))
+  positions = np.arange(x.shape[1], dtype=np.float32)
+  angles = np.outer(positions, frequencies.astype(np.float32))[None, :, None]
+  cos = np.cos(angles)
+  sin = np.sin(angles)
+  first, second = jnp.split(x.astype(jnp.float32), 2, axis=-1)
+  rotated = [first * cos - second * sin, second * cos + first * sin]
+  return jnp.concatenate(rotated, axis=-1).astype(x.dtype)
+
+
+class _Block(nnx.Module):
+  """Causal attention and an MLP, both pre-norm and residual."""
+
+  def __init__(self, arch: Architecture, options: Options, rngs: nnx.Rngs):
+    linear = functools.partial(
+      _Linear, bias=arch.bias, options=options, rngs=rngs
+    )
+    # Keeps the variance of the residual stream independent of the depth.
+    scaled = _STDDEV / math.sqrt(2 * arch.depth)
+    self.arch = arch
+    self.options = options
+    self.norm_0 = _norm(arch, options, rngs)
+    if arch.is_llama:
+      self.query = linear(arch.width, arch.heads * arch.head_width)
+      self.key = linear(arch.width, arch.kv_heads * arch.head_width)
+      self.value = linear(arch.width, arch.kv_heads * arch.head_width)
+      self.mlp_gate = linear(arch.width, arch.mlp_width)
+    else:
+      self.query_key_value = linear(arch.width, 3 * arch.width)
+    self.attention_out = linear(
+      arch.heads * arch.head_width, arch.width, scaled
+    )
+    self.norm_1 = _norm(arch, options, rngs)
+    self.mlp_in = linear(arch.width, arch.mlp_width)
+    self.mlp_out = linear(arch.mlp_width, arch.width, scaled)
+
+  def __call__(self, x: jax.Array, key: jax.Array | None) -> jax.Array:
+    keys = (None, None) if key is None else jax.random.split(key)
+    x += _dropout(self._attend(self.norm_0(x)), self.options.dropout, keys[0])
+    return x + _dropout(
+      self._mlp(self.norm_1(x)), self.options.dropout, keys[1]
+    )
+
+  def _attend(self, x: jax.Array) -> jax.Array:
+    batch, length, _ = x.shape
+    by_head = (batch, length, -1, self.arch.head_width)
+    if self.arch.is_llama:
+      query = _rotate(self.query(x).reshape(by_head), self.arch)
+      key = _rotate(self.key(x).reshape(by_head), self.arch)
+      value = self.value(x).reshape(by_head)
+    else:
+      projected = self.query_key_value(x).reshape(by_head)
+      query, key, value = jnp.split(projected, 3, axis=2)
+    attend = (
+      attention.fused if self.options.fused_attention else attention.plain
+    )
+    return self.attention_out(
+      attend(query, key, value).reshape(batch, length, -1)
+    )
+
+  def _mlp(self, x: jax.Array) -> jax.Array:
+    if self.arch.is_llama:
+      return self.mlp_out(jax.nn.silu(self.mlp_gate(x)) * self.mlp_in(x))
+    return self.mlp_out(jax.nn.gelu(self.mlp_in(x), approximate=True))
+
+
+class Decoder(nnx.Module):
+  """An embedding, scanned blocks, a norm, and the weights of the output layer."""
+
+  def __init__(self, arch: Architecture, options: Options, rngs: nnx.Rngs):
+    table = functools.partial(
+      nnx.Embed,
+      features=arch.width,
+      embedding_init=nnx.initializers.normal(_STDDEV),
+      rngs=rngs,
+    )
+    self.arch = arch
+    self.options = options
+    self.embed = table(arch.vocabulary)
+    if not arch.is_llama:
+      self.positions = table(arch.context)
+    self.blocks = _layers.stack(
+      lambda rngs: _Block(arch, options, rngs), arch.depth, rngs
+    )
+    self.norm = _norm(arch, options, rngs)
+    if not arch.tied:
+      self.head = table(arch.vocabulary)
+
+  def __call__(
+    self, tokens: jax.Array, key: jax.Array | None = None
+  ) -> tuple[jax.Array, jax.Array]:
+    """Returns the hidden states [B, T, width] and the output layer [vocabulary, width].
+
+    Args:
+      tokens: [B, T].
+      key: that of dropout; None in evaluation.
+    """
+    arch = self.arch
+    if tokens.ndim != 2 or tokens.shape[1] > arch.context:
+      raise ValueError(
+        f'{arch.family}: tokens must have a shape [B, T] with T <= {arch.context}, got {tokens.shape}'
+      )
+    x = self.embed(tokens)
+    if not arch.is_llama:
+      x += self.positions.embedding[None, : tokens.shape[1]]
+    x = _layers.spread_batch(x.astype(self.options.dtype))
+
+    block_keys = None
+    if key is not None and self.options.dropout:
+      keys = jax.random.split(key, 1 + arch.depth)
+      x = _dropout(x, self.options.dropout, keys[0])
+      block_keys = keys[1:]
+    x = _layers.scan(self.blocks, x, block_keys, remat=self.options.remat)
+    head = self.embed if arch.tied else self.head
+    return _layers.spread_batch(self.norm(x)), head.embedding[...]
