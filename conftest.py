@@ -25,6 +25,14 @@ def _imported_names(doctest_namespace):
   doctest_namespace.update(jax=jax, jnp=jnp, optax=optax)
 
 
+@pytest.fixture(autouse=True, scope='session')
+def _token_cache(tmp_path_factory):
+  """Keeps tests, and the processes that they start, out of the user's token cache."""
+  with pytest.MonkeyPatch.context() as patch:
+    patch.setenv('JAX_DSGD_CACHE', str(tmp_path_factory.mktemp('tokens')))
+    yield
+
+
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects
 def pytest_collection_modifyitems(items):
   """Marks all but a fixed eighth of the cases of each `sampled` test, and of doctests, as slow.

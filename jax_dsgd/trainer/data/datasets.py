@@ -25,6 +25,8 @@ __all__ = (
   'shakespeare',
 )
 
+MASKED = -100  # A target of a sequence that the loss ignores
+
 _FILES = pathlib.Path(__file__).parent / 'files'
 _FASHION_SYSTEM = '/usr/share/datasets/fashion-mnist'
 _FASHION_KERAS = '~/.keras/datasets/fashion-mnist'

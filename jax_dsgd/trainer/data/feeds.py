@@ -17,7 +17,7 @@ import numpy as np
 from jax_dsgd import transforms
 from jax_dsgd.trainer.data import batches, blocks, datasets
 
-__all__ = ('Feed', 'class_blocks', 'drawn_clients', 'own_parts')
+__all__ = ('Feed', 'class_blocks', 'drawn_clients', 'global_order', 'own_parts')
 
 
 def _none(step: int, steps: int = 1) -> None:
@@ -28,7 +28,7 @@ class Feed(NamedTuple):
   """The examples and the control of each step, for all workers.
 
   Attributes:
-    indices: (step, steps=1) -> int32 indices into the training set, [steps,
+    indices: (step, steps=1) -> integer indices into the training set, [steps,
       workers, batch_size].
     control: (step, steps=1) -> the extra argument `control` with leaves [steps,
       workers], or None.
@@ -75,6 +75,36 @@ def own_parts(
       f'own_parts: parts must be one per worker, got {len(parts)} for {workers}'
     )
   return Feed(batches.Batches(parts, batch_size, seed=seed).indices)
+
+
+def global_order(
+  dataset: datasets.Dataset, batch_size: int, *, workers: int, seed: int = 0
+) -> Feed:
+  """Each step takes the next global batch of one order of the whole training set.
+
+  The order depends on neither the workers nor the split. So a run that resumes
+  with other workers and the same global batch neither repeats nor skips examples.
+
+  Args:
+    dataset: the data set, which is shuffled in every epoch.
+    batch_size: the number of examples per worker and step.
+    workers: the number of workers.
+    seed: the seed of the order.
+
+  >>> four = global_order(datasets.digits(), 2, workers=4).indices(7)
+  >>> two = global_order(datasets.digits(), 4, workers=2).indices(7)
+  >>> np.array_equal(four.ravel(), two.ravel())
+  True
+  """
+  batch_size = datasets.whole_number('batch_size', batch_size, least=1)
+  workers = datasets.whole_number('workers', workers, least=1)
+  examples = np.arange(len(dataset.inputs))
+  order = batches.Batches([examples], workers * batch_size, seed=seed)
+
+  def indices(step: int, steps: int = 1) -> np.ndarray:
+    return order.indices(step, steps).reshape(steps, workers, batch_size)
+
+  return Feed(indices)
 
 
 def drawn_clients(

@@ -108,7 +108,7 @@ def arrays(
     test_fraction=test_fraction,
     seed=seed,
   )
-  _print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
+  print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
   return own_arrays.standardized(dataset) if standardize else dataset
 
 
@@ -142,8 +142,8 @@ def _describe(dataset: datasets.Dataset) -> str:
 
 
 @functools.cache
-def _print_once(line: str) -> None:
-  """A sweep reads its file for every run, and its standard output may be a script."""
+def print_once(line: str) -> None:
+  """Prints a line to standard error once, since a sweep reads its data for every run."""
   print(line, file=sys.stderr, flush=True)
 
 

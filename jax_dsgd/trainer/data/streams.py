@@ -6,8 +6,10 @@ any state of its input, and each process reads only for its own workers.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import transforms
+from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import datasets, feeds
 
 Batch = tuple[Any, ...]  # inputs and targets
@@ -71,10 +74,53 @@ def from_feed(dataset: datasets.Dataset, feed: feeds.Feed) -> Stream:
     return Steps(batch=batch, examples=examples, control=control)
 
   def on_device(steps):
-    indices = jnp.asarray(feed.indices(0, steps))  # [steps, workers, batch]
-    return _gather(dataset, lambda step, worker: indices[step, worker])
+    order = feed.indices(0, steps)  # [steps, workers, batch]
+    rows = slice(None)
+    if not isinstance(dataset.inputs, np.ndarray):
+      # Of a corpus, only the windows of the run go to the device.
+      rows = np.unique(order)
+      order = np.searchsorted(rows, order)
+    indices = jnp.asarray(order)
+    return _gather(dataset, lambda step, worker: indices[step, worker], rows)
 
   return Stream(read=read, on_device=on_device)
+
+
+@contextlib.contextmanager
+def prefetched(
+  stream: Stream,
+  *,
+  start: int,
+  stop: int,
+  workers: np.ndarray,
+  ahead: int = 128,
+) -> Iterator[Callable[[int], Steps]]:
+  """Yields `take(count)`, which returns the next steps, while grain reads ahead.
+
+  Args:
+    stream: the stream, which is read in one other thread.
+    start: the first step.
+    stop: the step before which reading ends.
+    workers: the indices of the workers to read for.
+    ahead: the number of steps in the buffer.
+  """
+  extras.require('lm')
+  import grain
+
+  steps = grain.MapDataset.range(start, max(start, stop)).map(
+    lambda step: stream.read(step, 1, workers)
+  )
+  options = grain.ReadOptions(num_threads=1, prefetch_buffer_size=ahead)
+  iterator = iter(steps.to_iter_dataset(options))
+
+  def take(count: int) -> Steps:
+    taken = list(itertools.islice(iterator, count))
+    if len(taken) < count:
+      raise ValueError(f'prefetched: {count} more steps would pass stop={stop}')
+    return jax.tree.map(lambda *xs: np.concatenate(xs, axis=1), *taken)
+
+  with contextlib.closing(iterator):
+    yield take
 
 
 def with_replacement(
@@ -102,7 +148,7 @@ def with_replacement(
 
   return Stream(
     read=from_feed(dataset, feeds.Feed(indices)).read,
-    on_device=lambda steps: _gather(dataset, indices_at),
+    on_device=lambda steps: _gather(dataset, indices_at, slice(None)),
   )
 
 
@@ -114,11 +160,13 @@ def key_at(seed: int, step: jax.Array, worker: jax.Array) -> jax.Array:
 
 
 def _gather(
-  dataset: datasets.Dataset, indices_at: Callable[..., jax.Array]
+  dataset: datasets.Dataset,
+  indices_at: Callable[..., jax.Array],
+  rows: slice | np.ndarray,
 ) -> BatchAt:
-  """Puts the training set on the device, and returns the function that gathers batches."""
-  inputs = jnp.asarray(dataset.inputs)
-  targets = jnp.asarray(dataset.targets)
+  """Puts training examples on the device, and returns the function that gathers batches."""
+  inputs = jnp.asarray(dataset.inputs[rows])
+  targets = jnp.asarray(dataset.targets[rows])
 
   def batch_at(step, worker):
     indices = indices_at(step, worker)

@@ -1,0 +1,389 @@
+"""Corpora for language models: `{'name': 'text', 'path': 'my.txt'}` in a config."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import os
+import pathlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jax_dsgd import checks, paths
+from jax_dsgd.trainer import extras
+from jax_dsgd.trainer.data import datasets, feeds, readers
+from jax_dsgd.trainer.data.text import (
+  cache,
+  documents,
+  encoding,
+  order,
+  token_files,
+  tokenization,
+  windows,
+)
+
+__all__ = ('Corpus', 'described', 'text')
+
+Paths = paths.PathLike | Sequence[paths.PathLike]
+_DESCRIPTION = 'corpus.json'
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Corpus(datasets.Dataset):
+  """A data set of token windows that are read on demand. Its clients are its sources.
+
+  Attributes:
+    tokenizer: None for token files without one.
+    fingerprint: identifies the tokens and masks of all windows by content.
+    bounds: the first training window of each source, and the number of windows.
+  """
+
+  tokenizer: tokenization.Tokenizer | None = None
+  fingerprint: str = ''
+  bounds: tuple[int, ...] = (0,)
+
+  def feed(
+    self,
+    batch_size: int,
+    *,
+    workers: int,
+    seed: int = 0,
+    by_source: bool = False,
+  ) -> feeds.Feed:
+    """Returns shuffled epochs in one order, of which each step takes a global batch.
+
+    Args:
+      batch_size: the number of windows per worker and step.
+      workers: the number of workers. The order does not depend on it.
+      seed: the seed of the order.
+      by_source: whether each worker reads only its own source. If the numbers
+        differ, neighbors share a source, or a worker has several.
+
+    Raises:
+      ValueError: if the corpus or a source is shorter than its batch.
+    """
+    datasets.whole_number('batch_size', batch_size, least=1)
+    datasets.whole_number('workers', workers, least=1)
+    datasets.whole_number('seed', seed, least=0)
+    sources = len(self.bounds) - 1
+    if by_source and sources < min(workers, 2):
+      raise ValueError(
+        'one source per worker needs a list of files, folders or globs as path, '
+        f'got only {self.client_names[0]!r}'
+      )
+
+    # Each group of workers shares an order over its sources.
+    groups = min(sources, workers) if by_source else 1
+    edges = np.arange(groups + 1) * sources // groups
+    firsts = np.take(self.bounds, edges)
+    sizes = np.diff(firsts).tolist()
+    batches = batch_size * np.diff(np.arange(groups + 1) * workers // groups)
+    for group, batch in enumerate(batches):
+      if sizes[group] < batch:
+        name = self.client_names[edges[group]] if by_source else 'the corpus'
+        raise ValueError(
+          f'{name} must fill a batch of {batch} windows of {self.inputs.shape[1]} '
+          f'tokens, got {sizes[group]}: lower the batch size or sequence_length'
+        )
+
+    def indices(step: int, steps: int = 1) -> np.ndarray:
+      parts = []
+      for group, batch in enumerate(batches.tolist()):
+        drawn = order.shuffled(
+          sizes[group], int(step) * batch, steps * batch, seed=(seed, group)
+        )
+        parts.append(firsts[group] + drawn.reshape(steps, -1, batch_size))
+      return np.concatenate(parts, axis=1)
+
+    return feeds.Feed(indices)
+
+  def save(self, folder: paths.PathLike) -> None:
+    """Writes `corpus.json`, from which `described` restores all but the examples."""
+    tokenizer = self.tokenizer
+    description = {
+      'outputs': self.outputs,
+      'sequence_length': self.inputs.shape[1],
+      'fingerprint': self.fingerprint,
+      'sources': self.client_names,
+      'tokenizer': tokenizer
+      and {'definition': tokenizer.definition, 'settings': tokenizer.settings},
+    }
+    paths.make_folder(folder)
+    paths.write_text(paths.of(folder) / _DESCRIPTION, json.dumps(description))
+
+
+class _Entry(NamedTuple):
+  """The files of one entry of a path."""
+
+  name: str
+  files: list[pathlib.Path]
+
+
+def text(
+  *,
+  path: Paths = '',
+  tokenizer: str = '',
+  sequence_length: int = 128,
+  test_fraction: float = 0.1,
+  test_path: Paths = '',
+  column: documents.Column = '',
+  stride: int = 0,
+  vocabulary: int = 0,
+) -> datasets.Dataset:
+  """Reads text, JSON Lines, Parquet or token files as a `Corpus`, and prints its size.
+
+  Args:
+    path: a file, folder or glob, local or `gs://...`; or a list of these, one per
+      source. The default is Shakespeare's plays.
+    tokenizer: a Hugging Face name, a folder, a `tokenizer.json`, `'characters'`,
+      or `'bytes'`, which is the default for text.
+    sequence_length: the number of inputs per window.
+    test_fraction: the fraction at the end of each source that is held out, if
+      there are no test files.
+    test_path: the test files, like `path`.
+    column: the name of the text in a record, or those of a prompt, which is
+      masked, and its completion. The default is `('prompt', 'completion')` if
+      both exist, else `'text'`.
+    stride: the distance of training windows; 0 for `sequence_length`.
+    vocabulary: the vocabulary size; 0 for that of the tokenizer or token files.
+
+  Raises:
+    ValueError: a file that is damaged or too short, or ids outside the vocabulary.
+    FileNotFoundError: if a path matches no file.
+
+  >>> corpus = text(sequence_length=16)
+  >>> corpus.outputs, corpus.tokenizer.decode(corpus.inputs[0])
+  (257, 'XX')
+  """
+  extras.require('lm')
+  length = datasets.whole_number('sequence_length', sequence_length, least=1)
+  stride = datasets.whole_number('stride', stride, least=0) or length
+  vocabulary = datasets.whole_number('vocabulary', vocabulary, least=0)
+  if stride > length:
+    raise ValueError(
+      f'stride must be at most sequence_length={length}, got {stride}'
+    )
+  entries, test_entries, skipped = _find(path, test_path)
+  files = [file for entry in entries + test_entries for file in entry.files]
+  _check_column(column, files)
+  if not test_entries and not 0 < test_fraction < 1:
+    raise ValueError(f'test_fraction must be in (0, 1), got {test_fraction!r}')
+
+  shards = {
+    x: token_files.read(x) for x in files if documents.kind(x) == 'tokens'
+  }
+  loaded, outputs = _tokenizer(tokenizer, vocabulary, files, shards, column)
+  for file, shard in shards.items():
+    token_files.check_ids(file, shard, outputs)
+
+  def source_of(entry: _Entry) -> windows.Source:
+    source = [shards[x] for x in entry.files if x in shards]
+    if texts := [x for x in entry.files if x not in shards]:
+      if source or loaded is None:
+        raise ValueError(
+          f'{entry.name}: text beside token files must be a source of its own, '
+          'with their `tokenizer`'
+        )
+      source = [encoding.encode(texts, loaded, column, length)]
+    if windows.size(source) < 2:
+      raise ValueError(
+        f'{entry.name} must hold at least 2 tokens, got {windows.size(source)}'
+      )
+    return source
+
+  train = [source_of(entry) for entry in entries]
+  test = [source_of(entry) for entry in test_entries]
+  if stride != length and any(source[0].has_mask for source in train):
+    raise ValueError(f'stride must be 0 for records with prompts, got {stride}')
+  if not test:
+    for i, entry in enumerate(entries):
+      train[i], held_out = _split(entry.name, train[i], test_fraction, length)
+      test.append(held_out)
+
+  names = tuple(entry.name for entry in entries)
+  readers.print_once(_summary(names, len(files), train, test, outputs, skipped))
+  content = [
+    [[(x.digest, x.dtype, x.offset, x.size) for x in source] for source in part]
+    for part in (train, test)
+  ]
+  return _corpus(
+    windows.Windows(train, length, stride),
+    windows.Windows(test, length, length),
+    outputs=outputs,
+    client_names=names,
+    tokenizer=loaded,
+    fingerprint=cache.key_of([content, length, stride]),
+  )
+
+
+def described(folder: paths.PathLike) -> Corpus | None:
+  """Returns the corpus that was saved to a folder, without examples; None if none was."""
+  file = paths.of(folder) / _DESCRIPTION
+  if not file.exists():
+    return None
+  try:
+    description = json.loads(file.read_bytes())
+    empty = windows.Windows([], description['sequence_length'], 1)
+    tokenizer = description['tokenizer']
+    return _corpus(
+      empty,
+      empty,
+      outputs=description['outputs'],
+      client_names=tuple(description['sources']),
+      tokenizer=tokenizer and tokenization.Tokenizer(**tokenizer),
+      fingerprint=description['fingerprint'],
+    )
+  except (ValueError, KeyError, TypeError) as error:
+    raise ValueError(f'{file} is damaged ({error})') from None
+
+
+def _corpus(
+  train: windows.Windows, test: windows.Windows, **fields: Any
+) -> Corpus:
+  return Corpus(
+    name='text',
+    inputs=train.inputs,
+    targets=train.targets,
+    test_inputs=test.inputs,
+    test_targets=test.targets,
+    clients=train.sources,
+    bounds=train.bounds,
+    **fields,
+  )
+
+
+def _listed(name: str, value: Any) -> list[str]:
+  if value in ('', None):
+    return []
+  values = value if isinstance(value, list | tuple) else [value]
+  if not values or not all(
+    x and isinstance(x, str | os.PathLike) for x in values
+  ):
+    raise ValueError(
+      f'{name} must be a string or a list of strings, got {checks.brief(value)}'
+    )
+  return [os.fspath(x) for x in values]
+
+
+def _find(
+  path: Paths, test_path: Paths
+) -> tuple[list[_Entry], list[_Entry], list[str]]:
+  """Returns the training files, the test files, and the names of skipped files."""
+  train = []
+  test = []
+  skipped = []
+  for name in _listed('test_path', test_path):
+    files, others = documents.find(name)
+    test.append(_Entry(name, files))
+    skipped += others
+  test_files = {file for entry in test for file in entry.files}
+
+  for name in _listed('path', path):
+    files, others = documents.find(name)
+    skipped += others
+    files = [x for x in files if x not in test_files]
+    if not files:
+      raise ValueError(f'{name} must have a file that is not in test_path')
+    held_out = [x for x in files if token_files.is_held_out(x)]
+    if 0 < len(held_out) < len(files):
+      files = [x for x in files if x not in held_out]
+      if test_files:
+        skipped += [x.name for x in held_out]
+      else:
+        test.append(_Entry(str(held_out[0]), held_out))
+    train.append(_Entry(name, files))
+  return (
+    train or [_Entry('shakespeare', [documents.SHAKESPEARE])],
+    test,
+    skipped,
+  )
+
+
+def _check_column(column: documents.Column, files: encoding.Files) -> None:
+  if len(_listed('column', column)) > 2:
+    raise ValueError(
+      f'column must name a text, or a prompt and a completion, got {column!r}'
+    )
+  if column and not {'json', 'parquet'} & set(map(documents.kind, files)):
+    raise ValueError(f'column needs .jsonl or .parquet files, got {files[0]}')
+
+
+def _tokenizer(
+  name: str,
+  vocabulary: int,
+  files: encoding.Files,
+  shards: dict[pathlib.Path, windows.Shard],
+  column: documents.Column,
+) -> tuple[tokenization.Tokenizer | None, int]:
+  """Returns the tokenizer of all files, and the vocabulary size."""
+  size, own = token_files.metadata(list(shards))
+  dtypes = {shard.dtype for shard in shards.values()}
+  if len(dtypes) > 1:
+    raise ValueError('token files must all be uint16, or all uint32')
+  if shards and not name and not own:
+    return None, vocabulary or size or token_files.VOCABULARIES[dtypes.pop()]
+
+  if name and name != 'characters':
+    tokenizer = tokenization.load(name)
+  elif own:
+    tokenizer = own
+  elif shards:
+    raise ValueError("tokenizer 'characters' needs the meta.pkl of token files")
+  elif name:
+    tokenizer = encoding.characters(files, column)
+  else:
+    tokenizer = tokenization.load('bytes')
+
+  if own and own.vocabulary != tokenizer.vocabulary:
+    raise ValueError(
+      f'the token files hold the characters of their meta.pkl, not tokens of {name}'
+    )
+  if '<u2' in dtypes and tokenizer.size > 2**16:
+    raise ValueError(
+      f'token files of uint16 cannot hold the {tokenizer.size:,} tokens of {name}'
+    )
+  if 0 < vocabulary < tokenizer.size:
+    raise ValueError(
+      f"vocabulary must be at least the tokenizer's {tokenizer.size}, got {vocabulary}"
+    )
+  return tokenizer, vocabulary or tokenizer.size
+
+
+def _split(
+  name: str, source: windows.Source, fraction: float, length: int
+) -> tuple[windows.Source, windows.Source]:
+  """Holds out the last fraction of a source."""
+  size = windows.size(source)
+  # The small number is for products such as 0.07 * 100, which is 7.00...01.
+  cut = size - math.ceil(fraction * size - 1e-6)
+  if source[0].has_mask:  # Records are packed into windows.
+    cut -= cut % length
+  if min(cut, size - cut) < 2:
+    raise ValueError(
+      f'{name} is too short: test_fraction={fraction} leaves {cut} training '
+      f'and {size - cut} test tokens'
+    )
+  return windows.split(source, cut)
+
+
+def _summary(
+  names: Sequence[str],
+  files: int,
+  train: Sequence[windows.Source],
+  test: Sequence[windows.Source],
+  outputs: int,
+  skipped: Sequence[str],
+) -> str:
+  line = (
+    f'{f"{len(names)} sources" if names[1:] else names[0]}: '
+    f'{files:,} file{"s" * (files > 1)}, {sum(map(windows.size, train)):,} training '
+    f'and {sum(map(windows.size, test)):,} test tokens, a vocabulary of {outputs:,}'
+  )
+  if any(source[0].has_mask for source in train):
+    line += '; counts include masked prompts and padding'
+  if skipped:
+    line += f'; {len(skipped):,} more not read, such as {skipped[0]}'
+  return line

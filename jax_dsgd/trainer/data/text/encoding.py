@@ -1,0 +1,157 @@
+"""Encodes documents into the cache, keyed by the content of files and tokenizer."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.metadata
+import pathlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jax_dsgd.trainer.data.text import cache, documents, tokenization, windows
+
+Files = Sequence[pathlib.Path]
+_BATCH = 2**20  # Characters that are encoded in parallel
+
+
+class _Piece(NamedTuple):
+  """Stands for `before + encode(text)[skip:] + after`. The text begins with the prompt."""
+
+  text: str
+  skip: int
+  before: list[int]
+  after: list[int]
+  prompt: str = ''
+
+
+def characters(
+  files: Files, column: documents.Column
+) -> tokenization.Tokenizer:
+  """Returns the tokenizer of the sorted characters, with end-of-text for several documents."""
+  content = _content(files, column)
+
+  def scan():
+    symbols = set()
+    for document in _read(files, column, content, 'Scanning'):
+      symbols.update(document.prompt or '')
+      for block in document.blocks:
+        symbols.update(block)
+    return sorted(symbols)
+
+  symbols = cache.remembered(['characters', content], scan)
+  if not symbols:
+    raise ValueError(f'{files[0]} holds no text')
+  is_one_document = [documents.kind(file) for file in files] == ['text']
+  return tokenization.of_characters(symbols, eos=not is_one_document)
+
+
+def encode(
+  files: Files,
+  tokenizer: tokenization.Tokenizer,
+  column: documents.Column,
+  length: int,
+) -> windows.Shard:
+  """Returns the tokens of all documents. Records with prompts are packed for `length`."""
+  content = _content(files, column)
+  first = next(documents.read(files, column), None)
+  has_prompts = first is not None and first.prompt is not None
+  unsigned = '<u2' if tokenizer.size <= 2**16 else '<u4'
+  dtype = '<i4' if has_prompts else unsigned
+
+  def write(stream):
+    sha = hashlib.sha256()
+    count = 0
+    with contextlib.closing(_read(files, column, content, 'Encoding')) as found:
+      for batch in _batches(_pieces(found, tokenizer, has_prompts)):
+        tokens = []
+        for ids in _encoded(batch, tokenizer):
+          # A record that does not fit in the window begins the next one.
+          room = -(count + len(tokens)) % length
+          if has_prompts and len(ids) > room:
+            tokens += [~0] * room
+          tokens += ids
+        data = np.array(tokens, dtype).tobytes()
+        sha.update(data)
+        stream.write(data)
+        count += len(tokens)
+    return {'size': count, 'digest': sha.hexdigest()}
+
+  version = importlib.metadata.version('tokenizers')
+  packing = length if has_prompts else None
+  key = [content, tokenizer.definition, tokenizer.eos, version, packing]
+  file, summary = cache.entry(key, write)
+  return windows.Shard(file=file, dtype=dtype, offset=0, **summary)
+
+
+def _content(files: Files, column: documents.Column) -> Any:
+  """Returns what determines the documents."""
+  return [column, [(documents.kind(x), cache.digest(x)) for x in files]]
+
+
+def _read(
+  files: Files, column: documents.Column, content: Any, title: str
+) -> Any:
+  """Yields the documents with a progress bar, and checks that they are still `content`."""
+  import tqdm
+
+  total = sum(map(documents.size, files))
+  with tqdm.tqdm(
+    desc=title, total=total, unit='B', unit_scale=True, delay=1, mininterval=1
+  ) as bar:
+    yield from documents.read(files, column, lambda n: bar.update(n - bar.n))
+  if _content(files, column) != content:
+    raise ValueError('a file of the corpus changed while it was read')
+
+
+def _pieces(
+  found: Iterable[documents.Document],
+  tokenizer: tokenization.Tokenizer,
+  has_prompts: bool,
+) -> Iterator[_Piece]:
+  end = [] if tokenizer.eos is None else [tokenizer.eos]
+  for blocks, prompt, where in found:
+    if (prompt is not None) != has_prompts:
+      raise ValueError(
+        f'{where}: all documents of a source must have a prompt, or none'
+      )
+    if prompt is not None:
+      yield _Piece(prompt + ''.join(blocks), 0, tokenizer.prefix, end, prompt)
+      continue
+    piece = None
+    for text, skip in tokenizer.pieces(blocks):
+      if piece:
+        yield piece
+      piece = _Piece(text, skip, [] if piece else tokenizer.prefix, [])
+    if piece:
+      yield piece._replace(after=end)
+
+
+def _batches(pieces: Iterable[_Piece]) -> Iterator[list[_Piece]]:
+  batch = []
+  size = 0
+  for piece in pieces:
+    batch.append(piece)
+    size += len(piece.text) + 100  # Short pieces take memory too.
+    if size >= _BATCH:
+      yield batch
+      batch = []
+      size = 0
+  yield batch
+
+
+def _encoded(
+  batch: list[_Piece], tokenizer: tokenization.Tokenizer
+) -> Iterator[list[int]]:
+  """Yields the ids of each piece, with `~id` for those of its prompt."""
+  texts = tokenizer.encode_batch([piece.text for piece in batch])
+  prompts = tokenizer.encode_batch([piece.prompt for piece in batch])
+  for piece, text, prompt in zip(batch, texts, prompts, strict=True):
+    ids = piece.before + text[piece.skip :] + piece.after
+    if piece.prompt:
+      # A token that spans prompt and completion is a target.
+      masked = len(piece.before) + tokenization.common_length(prompt, text)
+      ids[:masked] = [~x for x in ids[:masked]]
+    yield ids

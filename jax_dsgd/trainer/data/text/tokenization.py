@@ -1,0 +1,212 @@
+"""Tokenizers in the format of Hugging Face, and the encoding of long texts in pieces."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import pathlib
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from jax_dsgd import paths
+from jax_dsgd.trainer import extras
+from jax_dsgd.trainer.data import hub
+
+_END_OF_TEXT = '<|endoftext|>'
+_USUAL_ENDS = (_END_OF_TEXT, '<|end_of_text|>', '</s>', '<eos>', '[SEP]')
+_SETTINGS = (
+  'bos_token',
+  'eos_token',
+  'pad_token',
+  'unk_token',
+  'chat_template',
+)
+_WORD_END = re.compile(r'(?<=\S)\s|(?<=\w)\W')
+_CONTEXT = 512  # Characters on each side of a cut
+
+
+class Tokenizer:
+  """Encodes and decodes text, without truncation, padding or dropout.
+
+  Attributes:
+    definition: the content of `tokenizer.json`.
+    settings: the special tokens and chat template of `tokenizer_config.json`.
+    vocabulary: the id of each token.
+    size: the largest id plus 1.
+    prefix: the ids that begin every document, such as Llama's `<s>`.
+    eos: the id that ends every document, or None.
+  """
+
+  def __init__(self, definition: dict[str, Any], settings: dict[str, Any]):
+    extras.require('lm')
+    import tokenizers
+
+    self.definition = definition | {'truncation': None, 'padding': None}
+    if definition['model'].get('dropout'):
+      self.definition['model'] = definition['model'] | {'dropout': None}
+    loaded: Any = tokenizers.Tokenizer.from_str(json.dumps(self.definition))
+    # Since tokenizers 1.0, only a compiled tokenizer encodes.
+    self._backend = loaded.compile() if hasattr(loaded, 'compile') else loaded
+    self.vocabulary: dict[str, int] = self._backend.get_vocab()
+    self.size = 1 + max(self.vocabulary.values())
+
+    ends = (settings.get('eos_token'), *_USUAL_ENDS)
+    end = next((x for x in ends if x in self.vocabulary), None)
+    self.eos = None if end is None else self.vocabulary[end]
+    self.settings = settings | {'eos_token': end}
+
+    # What the post-processor adds to no text, up to where a text would begin.
+    self.prefix: list[int] = self._backend.encode('').ids
+    if self.prefix:
+      with_text = self._backend.encode('a').ids
+      del self.prefix[common_length(self.prefix, with_text) :]
+
+  def encode(self, text: str) -> list[int]:
+    """Returns the ids of the beginning of a document: with `prefix`, without `eos`."""
+    return self.prefix + self.encode_batch([text])[0]
+
+  def encode_batch(self, texts: list[str]) -> list[list[int]]:
+    """Encodes texts in parallel, and adds no special tokens."""
+    try:
+      encodings = self._backend.encode_batch(texts, add_special_tokens=False)
+    except Exception as error:  # tokenizers raises the base class.
+      raise ValueError(
+        f'the text has a symbol that the tokenizer cannot encode ({error})'
+      ) from None
+    return [encoding.ids for encoding in encodings]
+
+  def decode(self, ids: Iterable[int]) -> str:
+    """Returns the text of ids, with special tokens."""
+    return self._backend.decode(list(map(int, ids)), skip_special_tokens=False)
+
+  def pieces(self, blocks: Iterable[str]) -> Iterator[tuple[str, int]]:
+    """Cuts a text into overlapping pieces that can be encoded independently.
+
+    A piece repeats the end of the one before, since tokenizers treat the start of
+    a text specially.
+
+    Yields:
+      A piece and how many of its first ids to skip. The remaining ids of all
+      pieces are those of the whole text.
+    """
+    text = ''
+    skip = 0
+    for block in blocks:
+      start = len(text)
+      text += block
+      if start < _CONTEXT:
+        continue
+      # Cut at the end of a word, if what follows changes no token before it.
+      word_ends = _WORD_END.finditer(text, start, len(text) - _CONTEXT)
+      for match in itertools.islice(word_ends, 64):
+        cut = match.start()
+        around = text[cut - _CONTEXT : cut + _CONTEXT]
+        before, both = self.encode_batch([around[:_CONTEXT], around])
+        if both[: len(before)] == before:
+          yield text[:cut], skip
+          text = text[cut - _CONTEXT :]
+          skip = len(before)
+          break
+    if text:
+      yield text, skip
+
+  def save(self, folder: paths.PathLike) -> None:
+    """Writes the files that `transformers.AutoTokenizer` loads."""
+    config = self.settings | {
+      # The class of a model would replace parts of the definition.
+      'tokenizer_class': 'PreTrainedTokenizerFast',
+      'clean_up_tokenization_spaces': False,
+      'model_input_names': ['input_ids', 'attention_mask'],
+    }
+    paths.make_folder(folder)
+    folder = paths.of(folder)
+    paths.write_text(folder / 'tokenizer.json', json.dumps(self.definition))
+    paths.write_text(folder / 'tokenizer_config.json', json.dumps(config))
+
+
+def common_length(first: Sequence[int], second: Sequence[int]) -> int:
+  """Returns the length of the common prefix."""
+  length = min(len(first), len(second))
+  return next((i for i in range(length) if first[i] != second[i]), length)
+
+
+def load(source: paths.PathLike) -> Tokenizer:
+  """Loads `'bytes'`, a Hugging Face name, a folder or a `tokenizer.json`."""
+  source = os.path.expanduser(source)
+  if source == 'bytes':
+    return _of_bytes()
+  file = _file(source, 'tokenizer.json')
+  if file is None:
+    raise ValueError(
+      "tokenizer must be 'bytes', 'characters', a tokenizer.json, or a model "
+      f'that has one, got {source!r}'
+    )
+  config_file = _file(source, 'tokenizer_config.json')
+  try:
+    config = json.loads(config_file.read_bytes()) if config_file else {}
+    settings = {
+      key: value['content'] if isinstance(value, dict) else value
+      for key, value in config.items()
+      if key in _SETTINGS
+    }
+    return Tokenizer(json.loads(file.read_bytes()), settings)
+  except ImportError:
+    raise
+  except Exception as error:  # tokenizers raises the base class.
+    raise ValueError(
+      f'{source} is not a valid tokenizer ({type(error).__name__}: {error})'
+    ) from None
+
+
+def of_characters(symbols: Sequence[str], *, eos: bool) -> Tokenizer:
+  """Returns the tokenizer that numbers these characters, and raises on others."""
+  return _without_merges(symbols, eos, None, {'type': 'Fuse'})
+
+
+def _of_bytes() -> Tokenizer:
+  """Returns the tokenizer whose ids are the bytes of UTF-8, and 256 for end-of-text."""
+  # ByteLevel writes the bytes that are invisible in Latin-1 as U+0100 and up.
+  invisible = [*range(33), *range(127, 161), 173]
+  moved = {byte: 256 + i for i, byte in enumerate(invisible)}
+  symbols = [chr(moved.get(byte, byte)) for byte in range(256)]
+  byte_level = {
+    'type': 'ByteLevel',
+    'add_prefix_space': False,
+    'trim_offsets': False,
+    'use_regex': True,
+  }
+  return _without_merges(symbols, True, byte_level, byte_level)
+
+
+def _without_merges(
+  symbols: Sequence[str], eos: bool, pre_tokenizer: Any, decoder: Any
+) -> Tokenizer:
+  flags = ('single_word', 'lstrip', 'rstrip', 'normalized')
+  end = {'id': len(symbols), 'content': _END_OF_TEXT, 'special': True}
+  definition = {
+    'version': '1.0',
+    'added_tokens': [end | dict.fromkeys(flags, False)] if eos else [],
+    'normalizer': None,
+    'pre_tokenizer': pre_tokenizer,
+    'post_processor': None,
+    'decoder': decoder,
+    'model': {
+      'type': 'BPE',
+      'vocab': {symbol: i for i, symbol in enumerate(symbols)},
+      'merges': [],
+    },
+  }
+  return Tokenizer(definition, {})
+
+
+def _file(source: str, name: str) -> pathlib.Path | None:
+  if source.endswith('.json'):
+    file = paths.of(source)
+    file = file if name == 'tokenizer.json' else file.parent / name
+  elif paths.is_bucket(source):
+    file = paths.of(source) / name
+  else:
+    return hub.file(source, name)
+  return file if file.exists() else None
