@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import pathlib
 import warnings
@@ -161,7 +162,12 @@ class Checkpoints:
     return None
 
   def restore(
-    self, like: PyTree, step: int | None = None, *, resize: bool = False
+    self,
+    like: PyTree,
+    step: int | None = None,
+    *,
+    resize: bool = False,
+    widen: bool = False,
   ) -> PyTree:
     """Returns the state of a step, in the structure, dtypes and shardings of `like`.
 
@@ -171,27 +177,14 @@ class Checkpoints:
       step: which checkpoint; None for the newest.
       resize: whether the checkpoint may have rows of another number of workers.
         They are resized, see `resize_workers`.
+      widen: whether 16-bit floats may be restored as float32.
 
     Raises:
       ValueError: no such checkpoint, a damaged one, or a leaf that is missing,
-        unexpected, or of another shape or dtype. Values are never cast.
+        unexpected, or of another shape or dtype. Values are never rounded.
       OSError: the checkpoint cannot be read.
     """
-    self._wait_for_commit()
-    step = self.latest_step() if step is None else step
-    steps = list(self._manager.all_steps())
-    if step is None or step not in steps:
-      raise ValueError(
-        f'there is no checkpoint of step {step} in {self._directory}: step must be one of '
-        f'{steps}'
-      )
-    if not self._is_whole(step):
-      raise ValueError(
-        f'the checkpoint of step {step} in {self._directory} is damaged: restore another'
-      )
-
-    marked = _files.metadata(self._folder(step)).get('custom_metadata') or {}
-    stored.require_known(self._folder(step), marked.get('format', 0))
+    step, marked = self._readable(step)
     saved = self._saved_leaves(step)
     rows = _named.row_count(saved.values())
     resized = resize and rows != _named.row_count(
@@ -199,6 +192,8 @@ class Checkpoints:
     )
     target = _resize.with_rows(like, rows) if resized else like
     expected = _named.descriptions(target)
+    if widen:
+      saved = _named.widened(saved, expected)
     if saved != expected and not marked and stored_states.is_format_1(saved):
       arrays = self._migrate(step, saved, target)
     else:
@@ -210,6 +205,21 @@ class Checkpoints:
       arrays = self._read(step, shapes)
     state = _named.into(target, arrays)
     return _resize.resize_like(state, like) if resized else state
+
+  def readers(
+    self, step: int | None = None
+  ) -> dict[str, Callable[[], np.ndarray]]:
+    """Returns, by the name of each leaf, a function that reads only it to the host.
+
+    Use it to restore parameters without the optimizer's state or the devices of
+    the run. The functions outlive `close`. `step` and errors are as for `restore`.
+    """
+    step, _ = self._readable(step)
+    folder = self._folder(step) / 'state'
+    return {
+      name: functools.partial(_named.read_leaf, folder, name)
+      for name in self._saved_leaves(step)
+    }
 
   def close(self, *, timeout: float | None = None) -> None:
     """Waits until everything is saved.
@@ -230,6 +240,25 @@ class Checkpoints:
 
   def __exit__(self, *exception: object) -> None:
     self.close(timeout=_GRACE if any(exception) else None)
+
+  def _readable(self, step: int | None) -> tuple[int, dict[str, Any]]:
+    """Returns a step that can be restored, and the mark of its format."""
+    self._wait_for_commit()
+    step = self.latest_step() if step is None else step
+    steps = list(self._manager.all_steps())
+    if step is None or step not in steps:
+      raise ValueError(
+        f'there is no checkpoint of step {step} in {self._directory}: step must be one of '
+        f'{steps}'
+      )
+    if not self._is_whole(step):
+      raise ValueError(
+        f'the checkpoint of step {step} in {self._directory} is damaged: restore another'
+      )
+
+    marked = _files.metadata(self._folder(step)).get('custom_metadata') or {}
+    stored.require_known(self._folder(step), marked.get('format', 0))
+    return step, marked
 
   def _saved_leaves(self, step: int) -> dict[str, str]:
     """Returns the dtype and shape of every leaf of a checkpoint, by name."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import pathlib
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -33,6 +35,27 @@ def descriptions(tree: PyTree) -> dict[str, str]:
   return {
     name: f'{x.dtype}{list(x.shape)}' for name, x in by_name(tree).items()
   }
+
+
+def widened(saved: dict[str, str], expected: dict[str, str]) -> dict[str, str]:
+  """Returns descriptions in which 16-bit floats are float32 where that is expected."""
+  wide = {name: re.sub('^b?float16', 'float32', x) for name, x in saved.items()}
+  return saved | dict(wide.items() & expected.items())
+
+
+def read_leaf(folder: pathlib.Path, name: str) -> np.ndarray:
+  """Reads one leaf of a stored tree, without waiting for other processes."""
+  import orbax.checkpoint as ocp
+  from etils import epath
+
+  only = ocp.args.PyTreeRestore(
+    item={name: 0},
+    restore_args={name: ocp.RestoreArgs(restore_type=np.ndarray)},
+    partial_restore=True,
+  )
+  return ocp.PyTreeCheckpointHandler().restore(epath.Path(folder), args=only)[
+    name
+  ]
 
 
 def row_count(descriptions: Iterable[str]) -> int:
