@@ -19,12 +19,25 @@ from jax_dsgd.trainer.config.errors import ConfigError, StoppedError
 
 if TYPE_CHECKING:
   from jax_dsgd.trainer.config.loading import load_config
+  from jax_dsgd.trainer.exporting import export, load_params
   from jax_dsgd.trainer.training import run
 
-__all__ = ('ConfigError', 'StoppedError', 'load_config', 'run')
+__all__ = (
+  'ConfigError',
+  'StoppedError',
+  'export',
+  'load_config',
+  'load_params',
+  'run',
+)
 
 # Imported on first use, so that `jax-dsgd --help` works without the extra.
-_LAZY = {'load_config': 'config.loading', 'run': 'training'}
+_LAZY = {
+  'export': 'exporting',
+  'load_params': 'exporting',
+  'load_config': 'config.loading',
+  'run': 'training',
+}
 
 
 def __getattr__(name: str) -> Any:

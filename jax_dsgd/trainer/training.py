@@ -7,14 +7,23 @@ from typing import Any
 
 import jax
 import ml_collections
+import optax
+from absl import logging
 
-from jax_dsgd import checkpoint, processes
-from jax_dsgd.trainer.assembly import build, fields
+from jax_dsgd import checkpoint, paths, processes
+from jax_dsgd.trainer.assembly import build, fields, names
 from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.engines import pacing, replay, spmd
 from jax_dsgd.trainer.engines.ray import driver
-from jax_dsgd.trainer.results import metrics, report, timeline
-from jax_dsgd.trainer.tasks import traces
+from jax_dsgd.trainer.results import (
+  metrics,
+  report,
+  timeline,
+  trackers,
+  weights,
+)
+from jax_dsgd.trainer.tasks import sampling, traces
 
 
 def run(
@@ -54,11 +63,21 @@ def run(
 
   # Build everything first: a wrong config writes nothing.
   experiment = build.experiment(config)
-  program = None
-  if experiment.server is None:
-    program = spmd.program(experiment, capacity=pacing.capacity(experiment))
+  program = _program(experiment)
+  tracker = settings.get('tracker') and names.construct(
+    'tracker', settings['tracker'], field='config.tracker', context={}
+  )
+  if metrics.read_config(workdir) is None:
+    with errors.config_errors('config.model'):
+      experiment.task.weights()
   with metrics.locked(workdir):
-    return _run(experiment, program, workdir, patience)
+    return _run(experiment, program, workdir, patience, tracker)
+
+
+def _program(experiment: build.Experiment) -> spmd.Program | None:
+  if experiment.server is not None:
+    return None
+  return spmd.program(experiment, capacity=pacing.capacity(experiment))
 
 
 def _run(
@@ -66,6 +85,7 @@ def _run(
   program: spmd.Program | None,
   workdir: str,
   patience: float,
+  tracker: trackers.Tracker | None,
 ) -> dict[str, Any]:
   """Trains from the newest checkpoint on, and writes everything."""
   settings = experiment.config
@@ -79,23 +99,33 @@ def _run(
       raise errors.ConfigError(
         f'config.steps must be >= {start}, the step that {workdir} is at, got {steps}'
       )
+    if not start:
+      _store_inputs(experiment, program, workdir)
+    elif (resumed := _resumed(experiment, workdir)) is not experiment:
+      program = _program(resumed)
     metrics.save_config(workdir, settings)
     if experiment.trace is not None and jax.process_index() == 0:
       experiment.trace.save(os.path.join(workdir, traces.FILE))
     with metrics.Writer(
-      workdir, start=start, steps=steps, title=_title(experiment)
+      workdir,
+      start=start,
+      steps=steps,
+      title=_title(experiment),
+      tracker=tracker,
     ) as writer:
       if program is None:
         replay.events(experiment, writer)
       else:
         with processes.Watch(seconds=patience) as watch:
-          spmd.train(
+          rows = spmd.train(
             experiment,
             program,
             checkpoints=checkpoints,
             writer=writer,
             watch=watch,
           )
+        checkpoints.latest_step()  # Waits for the commit.
+        _show_sample(experiment, program, rows, workdir)
 
   # The summary is written last, since it marks the run as finished.
   summary = {
@@ -109,10 +139,73 @@ def _run(
   return summary
 
 
+def _store_inputs(
+  experiment: build.Experiment, program: spmd.Program | None, workdir: str
+) -> None:
+  """Stores once what resuming and exporting need besides a checkpoint."""
+  with errors.config_errors('config.model'):
+    experiment.task.weights()
+  data = experiment.task.data
+  if isinstance(data, corpora.Corpus) and jax.process_index() == 0:
+    data.save(os.path.join(workdir, weights.CORPUS))
+  if program and program.frozen:
+    weights.save(workdir, weights.FROZEN, program.frozen())
+
+
+def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
+  """Checks that the data is unchanged, and takes all weights from the workdir."""
+  task = experiment.task
+  settings = experiment.config
+  if isinstance(task.data, corpora.Corpus):
+    before = corpora.described(os.path.join(workdir, weights.CORPUS))
+    if before and before.fingerprint != task.data.fingerprint:
+      raise errors.ConfigError(
+        f'config.dataset must have the text and the tokenizer that {workdir} was trained on; '
+        f'for new data, take another --workdir with --config.initial_weights={workdir}'
+      )
+  is_global = settings['feed']['name'] == 'global_order' or (
+    build.is_streamed(settings, task) and settings['split']['name'] == 'iid'
+  )
+  earlier = metrics.read_config(workdir) or settings
+  if earlier['workers'] != settings['workers'] and not is_global:
+    logging.warning(
+      'the data is split anew for %d workers, so this epoch repeats and skips examples; '
+      'the feed global_order does not',
+      settings['workers'],
+    )
+
+  if task.weights is dict and not task.init_frozen:
+    return experiment
+  with errors.config_errors(workdir):
+    frozen = weights.stored(workdir, weights.FROZEN)
+    if task.init_frozen and not frozen:
+      raise ValueError(
+        f'the folder {weights.FROZEN!r} with the frozen leaves is missing'
+      )
+  return experiment._replace(task=task._replace(weights=lambda: frozen))
+
+
+def _show_sample(
+  experiment: build.Experiment, program: spmd.Program, rows: Any, workdir: str
+) -> None:
+  text = sampling.sample(
+    experiment.task,
+    experiment.workers,
+    rows,
+    program.frozen and program.frozen(),
+    count=experiment.config['sample_tokens'],
+  )
+  if text is not None and jax.process_index() == 0:
+    paths.write_text(os.path.join(workdir, 'sample.txt'), text)
+    print(f'sample: {text!r}', flush=True)
+
+
 def _title(experiment: build.Experiment) -> str:
   workers = report.describe_workers(experiment.config)
   if experiment.config['shards'] > 1:
     workers += f' with {experiment.config["shards"]} devices each'
   if jax.process_count() > 1:
     workers += f', {jax.process_count()} processes'
-  return f'{workers}, a model with {experiment.entries:,} parameters'
+  frozen = optax.tree.size(experiment.frozen_shapes)
+  kinds = f' trained and {frozen:,} frozen' if frozen else ''
+  return f'{workers}, a model with {experiment.entries:,}{kinds} parameters'

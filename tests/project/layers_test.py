@@ -62,7 +62,7 @@ ADAPTERS = {
 APPLICATION = {
   'jax_dsgd.trainer': [
     'extras', 'config', 'data', 'models', 'tasks', 'aot', 'results', 'assembly', 'engines',
-    'training', 'sweeps', 'cli', '__main__',
+    'training', 'exporting', 'sweeps', 'cli', '__main__',
   ],
   'experiments': [
     'rounds', 'meta_train', 'meta_compare', 'benchmarks',
@@ -161,7 +161,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
     'planning': {'scipy'},
     'clusters': {'yaml'},
     'paths': {'etils', 'fsspec'},
-    'checkpoint': {'orbax'},
+    'checkpoint': {'etils', 'orbax'},
     'plots': {'matplotlib'},
   }
   allowed |= extra.get(own, set())

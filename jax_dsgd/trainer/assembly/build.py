@@ -12,11 +12,12 @@ import optax
 
 from jax_dsgd import clusters, runtime, servers, simulation, transforms
 from jax_dsgd.compat import configs
-from jax_dsgd.trainer.assembly import fields, names
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.assembly import fields, names, optimizers, tasks
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import batches, feeds, streams
+from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks import evaluation, traces
-from jax_dsgd.trainer.tasks.task import Task, supervised_task
+from jax_dsgd.trainer.tasks.task import Task
 
 Devices = Sequence[Any]
 
@@ -64,8 +65,29 @@ class Experiment(NamedTuple):
     return _specs(self.config, self.workers, self.task)
 
   @property
+  def frozen_shapes(self) -> Any:
+    """The shapes and shardings of the frozen leaves, which have no rows; None without any."""
+    if self.task.init_frozen is None:
+      return None
+    shapes = jax.eval_shape(self.task.init_frozen, jax.random.key(0))
+    whole = self.workers.replicated
+    if self.config['shards'] == 1:
+      return jax.tree.map(lambda x: x.update(sharding=whole), shapes)
+    assert whole is not None and self.workers.mesh is not None
+    specs = runtime.fsdp_specs(shapes, self.workers.mesh, 'model')
+    return jax.tree.map(
+      lambda x, spec: x.update(sharding=whole.update(spec=spec)), shapes, specs
+    )
+
+  @property
+  def micro_batch(self) -> int:
+    """The number of examples that a worker's model gets at once."""
+    passes = self.workers.count * self.task.accumulation
+    return max(self.config['batch_size'] // passes, 1)
+
+  @property
   def entries(self) -> int:
-    """The number of parameters of one model."""
+    """The number of trained parameters of one model."""
     return sum(leaf.size for leaf in jax.tree.leaves(self.shapes))
 
 
@@ -98,7 +120,7 @@ def experiment(
   >>> built.workers.count, built.task.data.name, built.feed.indices(0).shape
   (8, 'digits', (1, 8, 32))
   """
-  settings = configs.upgrade_and_warn(config.to_dict())
+  settings = schema.completed(configs.upgrade_and_warn(config.to_dict()))
   fields.check(settings)
   count = settings['workers']
   with errors.config_errors('config.runtime'):
@@ -106,7 +128,10 @@ def experiment(
   with errors.config_errors('config.batch_size'):
     worker_batch = batches.worker_batch(settings['batch_size'], count)
 
-  task, parts = task_and_parts(settings, clients=settings['clients'])
+  task = tasks.task(settings, clients=settings['clients'])
+  parts = []
+  if not is_streamed(settings, task):
+    parts = tasks.construct(settings, 'split', dataset=task.data)
   context = {
     'seed': settings['seed'],
     'dataset': task.data,
@@ -125,20 +150,12 @@ def experiment(
       field, settings[field], field=f'config.{field}', context=context
     )
 
-  tx = construct('algorithm')
-  server = None
-  if isinstance(tx, servers.ParameterServer):
-    fields.check_server(settings)
-    require_no_batch_stats(task, settings['algorithm']['name'])
-    server = tx
-    tx = server.inner
-  tx = _wrapped(tx, settings, workers, task)
-
+  tx, server = _algorithm(settings, context, workers, task)
   built = Experiment(
     config=settings,
     workers=workers,
     task=task,
-    feed=construct('feed'),
+    feed=_feed(settings, context),
     tx=optax.with_extra_args_support(tx),
     evaluation=construct('evaluation'),
     round=fields.whole_rounds(settings),
@@ -152,7 +169,7 @@ def experiment(
     built, construct('cluster'), construct('policy'), batch=worker_batch
   )
   context['batch_size'] = int(trace.examples.max())
-  feed = construct('feed')
+  feed = _feed(settings, context)
   if isinstance(trace, simulation.RoundTrace):
     with errors.config_errors('config.feed'):
       feed = traces.follow(feed, trace, local_steps=settings['local_steps'])
@@ -180,19 +197,69 @@ def _workers(settings: Mapping[str, Any], devices: Devices) -> runtime.Workers:
   return runtime.on_mesh(mesh, 'workers')
 
 
-def _wrapped(
-  tx: optax.GradientTransformation,
+def is_streamed(settings: Mapping[str, Any], task: Task) -> bool:
+  """Whether the data is a corpus whose order needs no index arrays."""
+  return (
+    isinstance(task.data, corpora.Corpus)
+    and settings['split'] in ({'name': 'iid'}, {'name': 'by_client'})
+    and settings['feed'] == {'name': 'own_parts'}
+  )
+
+
+def _feed(
+  settings: Mapping[str, Any], context: Mapping[str, Any]
+) -> feeds.Feed:
+  if context['parts']:
+    return names.construct(
+      'feed', settings['feed'], field='config.feed', context=context
+    )
+  with errors.config_errors('config.dataset'):
+    return context['dataset'].feed(
+      context['batch_size'],
+      workers=settings['workers'],
+      seed=settings['seed'],
+      by_source=settings['split']['name'] == 'by_client',
+    )
+
+
+def _algorithm(
   settings: Mapping[str, Any],
+  context: Mapping[str, Any],
   workers: runtime.Workers,
   task: Task,
-) -> optax.GradientTransformation:
-  """Returns the algorithm with what other fields of the config put around it."""
-  if settings['per_shard']:
-    with errors.config_errors('config.per_shard'):
-      tx = workers.per_shard(tx, _specs(settings, workers, task))
+) -> tuple[optax.GradientTransformation, servers.ParameterServer | None]:
+  """Returns the algorithm with what other fields put around it, and its parameter server."""
+  is_data_parallel = settings['algorithm']['name'] == 'data_parallel'
+
+  def wrap(tx):
+    if settings['per_shard']:
+      with errors.config_errors('config.per_shard'):
+        tx = workers.per_shard(tx, _specs(settings, workers, task))
+    if not (settings['clip_norm'] or isinstance(task.data, corpora.Corpus)):
+      return tx
+    # The norm is that of whole leaves, so it stays outside of `per_shard`.
+    clip = optimizers.clip(settings['clip_norm'])
+    if is_data_parallel:
+      return optax.chain(tx, clip)
+    return transforms.transform_gradients(clip, tx)
+
+  tx = names.construct(
+    'algorithm',
+    settings['algorithm'],
+    field='config.algorithm',
+    context={**context, **tasks.decay_mask(settings, task), 'wrap_mean': wrap},
+  )
+  server = None
+  if isinstance(tx, servers.ParameterServer):
+    fields.check_server(settings)
+    require_no_batch_stats(task, settings['algorithm']['name'])
+    server = tx
+    tx = server.inner
+  if not is_data_parallel:
+    tx = wrap(tx)
   if settings['skip_nonfinite']:
     tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
-  return tx
+  return tx, server
 
 
 def task_and_parts(
@@ -210,21 +277,10 @@ def task_and_parts(
   Raises:
     errors.ConfigError: the first error of these fields.
   """
-  context: dict[str, Any] = {'seed': settings['seed'], 'workers': clients}
-
-  def construct(field):
-    return names.construct(
-      field, settings[field], field=f'config.{field}', context=context
-    )
-
-  context['dataset'] = construct('dataset')
-  parts = construct('split')
-  task = supervised_task(
-    construct('model'),
-    context['dataset'],
-    label_smoothing=settings.get('label_smoothing', 0.0),
+  task = tasks.task(settings, clients=clients)
+  return task, tasks.construct(
+    settings, 'split', dataset=task.data, workers=clients
   )
-  return task, parts
 
 
 def _simulate(

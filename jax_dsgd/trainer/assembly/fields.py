@@ -25,7 +25,7 @@ def check(settings: Mapping[str, Any]) -> None:
   Raises:
     errors.ConfigError: the first error, in one line that names the field.
   """
-  settings = configs.upgrade_and_warn(settings)
+  settings = schema.completed(configs.upgrade_and_warn(settings))
   schema.check(settings, schema.FIELDS)
   if settings['shards'] > 1 and settings['runtime'] != 'mesh':
     raise errors.ConfigError(
@@ -75,6 +75,11 @@ def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
         f'config.{field} must be a multiple of config.algorithm.period={period} with '
         f'config.whole_rounds, got {settings[field]}'
       )
+  if any(step % period for step in settings.get('profile') or ()):
+    raise errors.ConfigError(
+      f'config.profile must be multiples of config.algorithm.period={period} with '
+      f'config.whole_rounds, got {settings["profile"]}'
+    )
   return Round(period=period, delay=arguments.get('delay', 0))
 
 
@@ -93,3 +98,8 @@ def check_server(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       f'config.skip_nonfinite must be False {with_server}, got True'
     )
+  for field in ('profile', 'eval_batches'):
+    if settings.get(field) is not None:
+      raise errors.ConfigError(
+        f'config.{field} must be None {with_server}, got {settings[field]}'
+      )

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
 from typing import Any, get_origin
 
+import jax
 import numpy as np
 import optax
 
@@ -30,6 +31,7 @@ from jax_dsgd import (
 )
 from jax_dsgd.compat import modules
 from jax_dsgd.trainer import models
+from jax_dsgd.trainer.assembly import optimizers
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import (
   blocks,
@@ -39,31 +41,39 @@ from jax_dsgd.trainer.data import (
   splits,
   synthetic,
 )
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.results import trackers
 from jax_dsgd.trainer.tasks import evaluation
 
 Function = Callable[..., Any]
 
 _TRANSFORM = optax.GradientTransformationExtraArgs
+_ANY_TRANSFORM = (_TRANSFORM, optax.GradientTransformation)
 # Kind of object -> the modules that hold its functions, each with the return
-# type that marks them.
+# type or types that mark them.
 _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'dataset': {
     datasets: datasets.Dataset,
+    corpora: datasets.Dataset,
     readers: datasets.Dataset,
     synthetic: datasets.Dataset,
   },
   'split': {splits: list[np.ndarray]},
   'feed': {feeds: feeds.Feed},
   'model': {models: models.Model},
-  'algorithm': {algorithms: _TRANSFORM, servers: servers.ParameterServer},
+  'algorithm': {
+    algorithms: _TRANSFORM,
+    optimizers: _TRANSFORM,
+    servers: servers.ParameterServer,
+  },
   'server': {servers: servers.ParameterServer},
   'topology': {topologies: topologies.Topology},
-  'compressor': {compressors: compressors.Compressor},
+  'compressor': {compressors: (compressors.Compressor, compressors.Policy)},
   'memory': {memories: memories.Memory},
   'learning_rate': {optax: optax.Schedule},
   'period': {optax: optax.Schedule},
-  'inner': {optax: _TRANSFORM},
-  'outer': {optax: _TRANSFORM},
+  'inner': {optax.contrib: _ANY_TRANSFORM, optax: _ANY_TRANSFORM},
+  'outer': {optax.contrib: _ANY_TRANSFORM, optax: _ANY_TRANSFORM},
   'mean': {transforms: _TRANSFORM},
   'prox': {transforms: transforms.Prox},
   'cluster': {clusters: clusters.Cluster},
@@ -71,11 +81,24 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'policy': {simulation: simulation.Policy},
   'block': {blocks: blocks.Block},
   'evaluation': {evaluation: evaluation.Evaluation},
+  'tracker': {trackers: trackers.Tracker},
 }
 # Arguments whose name is not that of their kind
-_KINDS = {'server': 'memory', 'pairs': 'topology', 'rest': 'inner'}
+_KINDS = {
+  'server': 'memory',
+  'pairs': 'topology',
+  'rest': 'inner',
+  'server_compressor': 'compressor',
+}
 # Arguments that the run determines, and a config does not.
-_OF_THE_RUN = ('axis_name', 'dataset', 'workers', 'parts', 'batch_size')
+_OF_THE_RUN = (
+  'axis_name',
+  'dataset',
+  'workers',
+  'parts',
+  'batch_size',
+  'wrap_mean',
+)
 
 
 def construct(
@@ -106,12 +129,9 @@ def construct(
   arguments = {
     key: value for key, value in context.items() if key in parameters
   }
-  for key, value in given.items():
-    if _is_object(key, value):
-      value = construct(
-        _KINDS.get(key, key), value, field=f'{field}.{key}', context=context
-      )
-    arguments[key] = value
+  build = functools.partial(construct, context=context)
+  arguments |= _map_objects(build, kind, function, given, field)
+  positional = arguments.pop(_variadic(function), ())
   for key, parameter in parameters.items():
     required = parameter.default is parameter.empty and parameter.kind in (
       parameter.POSITIONAL_OR_KEYWORD,
@@ -124,11 +144,11 @@ def construct(
 
   if _is_own(spec['name']):
     # Errors keep their traceback, which shows the place in the user's file.
-    built = function(**arguments)
+    built = function(*positional, **arguments)
     _require_type(kind, built, spec['name'], field)
   else:
     with errors.config_errors(field):
-      built = function(**arguments)
+      built = function(*positional, **arguments)
   if isinstance(built, topologies.Topology) and built.size != context['n']:
     raise errors.ConfigError(
       f'{field} must have config.workers={context["n"]} nodes, got {built!r} with {built.size}'
@@ -142,10 +162,17 @@ def check(kind: str, spec: Any, *, field: str) -> None:
   Raises:
     errors.ConfigError: an unknown name or argument.
   """
-  _, given = _read(kind, spec, field)
-  for key, value in given.items():
-    if _is_object(key, value):
-      check(_KINDS.get(key, key), value, field=f'{field}.{key}')
+  _map_objects(check, kind, *_read(kind, spec, field), field)
+
+
+def unset_arguments(kind: str, spec: Any, *, field: str) -> set[str]:
+  """Returns the parameters that a nested dict, and those inside it, leave to the context."""
+  function, given = _read(kind, spec, field)
+  inside = _map_objects(unset_arguments, kind, function, given, field)
+  unset = inspect.signature(function).parameters.keys() - given.keys()
+  return unset.union(
+    *(x for x in jax.tree.leaves(inside) if isinstance(x, set))
+  )
 
 
 def arguments(kind: str, spec: Any, *, field: str) -> dict[str, Any]:
@@ -178,8 +205,46 @@ def candidates(kind: str) -> dict[str, Function]:
     for module, return_type in _NAMESPACES[kind].items()
     for name in _public_names(module)
     if inspect.isfunction(value := getattr(module, name))
-    and _return_type(value) == return_type
+    and _return_type(value) in _as_tuple(return_type)
   }
+
+
+def _as_tuple(types: Any) -> tuple[Any, ...]:
+  return types if isinstance(types, tuple) else (types,)
+
+
+def _variadic(function: Function) -> str:
+  """Returns the name of a function's `*args`; '' if it has none."""
+  parameters = inspect.signature(function).parameters.values()
+  return next((x.name for x in parameters if x.kind == x.VAR_POSITIONAL), '')
+
+
+def _map_objects(
+  visit: Function,
+  kind: str,
+  function: Function,
+  given: Mapping[str, Any],
+  field: str,
+) -> dict[str, Any]:
+  """Returns arguments with `visit(kind, spec, field=)` in place of each object.
+
+  Those in `*args`, as in `by_leaf` and `optax.chain`, have the function's kind.
+  """
+
+  def of_sequence(value, place):
+    if isinstance(value, tuple | list):
+      return tuple(of_sequence(x, f'{place}[{i}]') for i, x in enumerate(value))
+    return (
+      visit(kind, value, field=place) if isinstance(value, Mapping) else value
+    )
+
+  mapped = dict(given)
+  for key, value in given.items():
+    if key == _variadic(function):
+      mapped[key] = of_sequence(value, f'{field}.{key}')
+    elif _is_object(key, value):
+      mapped[key] = visit(_KINDS.get(key, key), value, field=f'{field}.{key}')
+  return mapped
 
 
 def _public_names(module: ModuleType) -> Sequence[str]:
@@ -251,7 +316,7 @@ def _require_type(kind: str, built: Any, name: str, field: str) -> None:
   """Refuses what a function of the user's returned, if it is no object of this kind."""
   if kind not in _NAMESPACES:
     return
-  types = list(_NAMESPACES[kind].values())
+  types = [x for types in _NAMESPACES[kind].values() for x in _as_tuple(types)]
   if _TRANSFORM in types:
     types.append(optax.GradientTransformation)
   if not isinstance(built, tuple(get_origin(x) or x for x in types)):

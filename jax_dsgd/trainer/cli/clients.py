@@ -19,14 +19,13 @@ import numpy as np
 from absl import logging
 from matplotlib.figure import Figure
 
-from jax_dsgd import checkpoint, paths, runtime
+from jax_dsgd import paths
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.data import batches, splits
-from jax_dsgd.trainer.engines import pacing, spmd
-from jax_dsgd.trainer.results import figures, metrics, report
+from jax_dsgd.trainer.results import figures, metrics, report, weights
 from jax_dsgd.trainer.tasks.task import Task
 
 _BATCH_SIZE = 256
@@ -120,23 +119,21 @@ def describe(workdir: str) -> dict[str, str]:
   config = loading.read(
     loading.load(os.path.join(workdir, metrics.CONFIG)), None
   )
-  experiment = build.experiment(config)
   task, parts = build.task_and_parts(
-    experiment.config, clients=experiment.config['clients']
+    config.to_dict(), clients=config.get('clients', config.workers)
   )
   with errors.config_errors(workdir):
     labels = splits.labels_of('clients', task.data, task.data.targets)
 
   # The averaged model at the last step.
-  folder = os.path.join(workdir, 'checkpoints')
-  with errors.config_errors(workdir), checkpoint.Checkpoints(folder) as saved:
-    rows = saved.restore(
-      spmd.program(experiment, capacity=pacing.capacity(experiment)).init(),
-      resize=True,
+  assert task.model is not None
+  with errors.config_errors(workdir):
+    saved = weights.of_run(workdir)
+    params = weights.into(
+      jax.eval_shape(task.model.init, jax.random.key(0)), saved
     )
-  by_label = label_accuracy(
-    task, runtime.average(rows['params']), runtime.average(rows['batch_stats'])
-  )
+    stats = weights.into({'batch_stats': task.init_stats()}, saved)
+  by_label = label_accuracy(task, params, stats['batch_stats'])
 
   counts = label_counts(parts, labels)
   accuracy = client_accuracy(counts, by_label)

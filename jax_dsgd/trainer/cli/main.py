@@ -40,6 +40,9 @@ COMMANDS = {
     "Run all settings of a config's sweep, and compare them.",
     (*_RUN, *_PROCESSES),
   ),
+  'export': Command(
+    'Write the averaged model of a run, for others to load.', ('workdir',)
+  ),
   'configs': Command('List the shipped configs, or describe one.'),
   'report': Command('Compare runs in a table and a figure.'),
   'clients': Command(

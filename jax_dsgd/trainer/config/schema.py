@@ -53,6 +53,29 @@ def check_object(where: str, value: Any) -> None:
     )
 
 
+def _check_text(where: str, value: Any) -> None:
+  checks.instance(where, value, str, 'a string')
+
+
+def patterns(value: Any) -> tuple[str, ...]:
+  """Returns the patterns of a field that holds none, one or several."""
+  if value is None:
+    return ()
+  return tuple(value) if isinstance(value, tuple | list) else (value,)
+
+
+def _check_patterns(where: str, value: Any) -> None:
+  for pattern in patterns(value):
+    _check_text(f'a pattern of {where}', pattern)
+
+
+def _check_window(where: str, value: Any) -> None:
+  if not isinstance(value, tuple | list) or len(value) != 2:
+    raise ValueError(f'{where} must be (start, stop), got {value!r}')
+  start = checks.integer(f'{where}[0]', value[0], at_least=0)
+  checks.integer(f'{where}[1]', value[1], at_least=start + 1)
+
+
 OBJECT = Type('object', check_object)
 _BOOL = Type('bool', _check_bool)
 _COUNT = Type('int >= 1', checks.integer)
@@ -70,6 +93,68 @@ _RUNTIME = Type(
     checks.choice, choices=('emulate', 'mesh', 'emulate_on_mesh')
   ),
 )
+_PATTERNS = Type('patterns', _check_patterns)
+
+# A config that is not made from the base may leave these out.
+_OPTIONAL = {
+  'clip_norm': Field(
+    _POSITIVE,
+    None,
+    'Clips gradients to this global norm: with `data_parallel` the all-reduced gradient, '
+    "otherwise each worker's own.",
+  ),
+  'accumulation': Field(
+    _COUNT,
+    1,
+    'Gradient accumulation: the micro-batches into which a worker cuts its part of `batch_size`.',
+    may_change=True,
+  ),
+  'no_decay': Field(
+    _PATTERNS,
+    None,
+    "The leaves that an optax optimizer's weight decay skips, as in `('*bias', '*scale')`.",
+  ),
+  'frozen': Field(
+    _PATTERNS,
+    None,
+    'Leaves that are not trained. They are not sent, and have no optimizer state.',
+  ),
+  'initial_weights': Field(
+    Type('str', _check_text),
+    None,
+    "A workdir whose averaged model the run starts from, or safetensors with the leaves' names.",
+  ),
+  'eval_batches': Field(
+    _COUNT,
+    None,
+    'Caps an evaluation at so many times `batch_size` examples, evenly spaced in the test set.',
+    may_change=True,
+  ),
+  'sample_tokens': Field(
+    _NATURAL,
+    32,
+    'The tokens that a run on `text` generates at the end.',
+    may_change=True,
+  ),
+  'peak_flops': Field(
+    _POSITIVE,
+    None,
+    'The FLOP/s of one device, for MFU. Common TPUs and GPUs are known.',
+    may_change=True,
+  ),
+  'profile': Field(
+    Type('(start, stop)', _check_window),
+    None,
+    "Runs JAX's profiler from step `start` to step `stop`, into the workdir's `profile`.",
+    may_change=True,
+  ),
+  'tracker': Field(
+    OBJECT,
+    None,
+    "Where metrics go besides TensorBoard, such as `{'name': 'wandb'}`.",
+    may_change=True,
+  ),
+}
 
 FIELDS = {
   'seed': Field(
@@ -152,7 +237,7 @@ FIELDS = {
   'algorithm': Field(
     OBJECT,
     {'name': 'allreduce_sgd', 'learning_rate': 0.1},
-    'A method of `algorithms`, or with a cluster one of `servers`.',
+    'A method of `algorithms`, `data_parallel`, or with a cluster one of `servers`.',
   ),
   'evaluation': Field(
     OBJECT,
@@ -166,6 +251,7 @@ FIELDS = {
     1,
     'Steps per round or push on the cluster, unless the policy decides.',
   ),
+  **_OPTIONAL,
 }
 
 # A parameter server on Ray shares some of these, and has `method` for `algorithm`.
@@ -207,6 +293,11 @@ def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
 def defaults(table: Mapping[str, Field]) -> dict[str, Any]:
   """Returns a copy of the default of each field."""
   return {name: copy.deepcopy(field.default) for name, field in table.items()}
+
+
+def completed(settings: Mapping[str, Any]) -> dict[str, Any]:
+  """Returns a config with the defaults of the optional fields that it leaves out."""
+  return dict(settings) | defaults(_OPTIONAL) | dict(settings)
 
 
 def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:

@@ -6,10 +6,10 @@ import jax
 import numpy as np
 
 from jax_dsgd import servers, simulation
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.data import feeds, streams
-from jax_dsgd.trainer.results import metrics
-from jax_dsgd.trainer.tasks import evaluation, traces
+from jax_dsgd.trainer.results import metrics, weights
+from jax_dsgd.trainer.tasks import evaluation, initial, traces
 
 
 def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
@@ -29,16 +29,7 @@ def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
     raise ValueError(
       'replay.events needs an experiment with a parameter server'
     )
-  params = jax.jit(experiment.task.init)(
-    jax.random.key(experiment.config['seed'])
-  )
-  replayed = simulation.replay_events(
-    trace,
-    server,
-    _gradient_function(experiment, trace),
-    params,
-    record=evaluation.on_samples(experiment.task, experiment.config['seed']),
-  )
+  replayed = _replay(experiment, trace, server, writer.workdir)
 
   # Keep the events that are pushes, which are the steps of the run.
   pushes = np.flatnonzero(trace.pushes)
@@ -71,6 +62,33 @@ def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
     line |= traces.measures_at(trace, step, local_steps=1)
     writer.write(step, line)
     last = step
+  weights.save(writer.workdir, weights.REPLAYED, replayed.server.params)
+
+
+def _replay(
+  experiment: build.Experiment,
+  trace: simulation.EventTrace,
+  server: servers.ParameterServer,
+  workdir: str,
+) -> simulation.Replayed:
+  task = experiment.task
+  seed = experiment.config['seed']
+  params = initial.arrays(task.init, task.weights(), seed=seed)
+  if task.init_frozen:
+    frozen = initial.arrays(task.init_frozen, task.weights(), seed=seed)
+    weights.save(workdir, weights.FROZEN, frozen)
+    experiment = experiment._replace(task=task.with_frozen(frozen))
+  return simulation.replay_events(
+    trace,
+    server,
+    _gradient_function(experiment, trace),
+    params,
+    record=evaluation.on_samples(
+      experiment.task,
+      seed,
+      experiment.config['batch_size'] // task.accumulation,
+    ),
+  )
 
 
 def _require_finite(losses: np.ndarray, seconds: np.ndarray) -> None:
@@ -92,12 +110,13 @@ def _gradient_function(
   sizes_differ = np.unique(trace.examples[trace.pushes]).size > 1
   task = experiment.task
   seed = experiment.config['seed']
+  clip = optimizers.clip(experiment.config.get('clip_norm'))
 
   def gradient(params, work):
     batch = batch_at(work.count, work.shard)
     if sizes_differ:
       batch = (*batch, feeds.mask(work.examples, len(batch[0])))
     key = streams.key_at(seed, work.count, work.shard)
-    return task.gradient(params, batch, {}, key)
+    return clip.update(task.gradient(params, batch, {}, key), ())[0]
 
   return gradient

@@ -2,35 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd import (
   checkpoint,
-  leaves,
   ledger,
   processes,
-  runtime,
-  transforms,
 )
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.data import feeds
-from jax_dsgd.trainer.engines import pacing
+from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.engines import pacing, steps, throughput
 from jax_dsgd.trainer.results import metrics
-from jax_dsgd.trainer.tasks import evaluation, traces
-
-# How many emulated workers compute gradients at once: more models than these
-# leave the cache.
-_GRADIENTS_AT_ONCE = 32
+from jax_dsgd.trainer.tasks import evaluation, initial, traces
 
 
 class Program(NamedTuple):
@@ -49,6 +42,7 @@ class Program(NamedTuple):
     evaluate: `rows -> measures` on the test set, see
       `evaluation.measure_function`.
     capacity: the most steps of one call; None for `log_every`.
+    frozen: `() -> the frozen leaves`, which all workers share; None without any.
   """
 
   init: Callable[[], PyTree]
@@ -56,6 +50,7 @@ class Program(NamedTuple):
   advance: Callable[[PyTree, PyTree, int], tuple[PyTree, np.ndarray]]
   evaluate: Callable[[PyTree], dict[str, float]]
   capacity: int | None = None
+  frozen: Callable[[], PyTree] | None = None
 
 
 def program(
@@ -68,33 +63,66 @@ def program(
       arguments of a step.
   """
   span = capacity or experiment.config['log_every']
-  init = _init_function(experiment)
-  chunk = _chunk_function(experiment)
-  evaluate = evaluation.measure_function(
-    experiment.evaluation, workers=experiment.workers, task=experiment.task
+  workers = experiment.workers
+  task = experiment.task
+  chunk = steps.chunk_function(experiment)
+  cap = experiment.config.get('eval_batches')
+  measure = evaluation.measure_function(
+    experiment.evaluation,
+    workers=workers,
+    task=task,
+    batch_size=experiment.micro_batch,
+    most=cap and cap * experiment.config['batch_size'],
   )
-
-  def feed(step):
-    own = experiment.workers.local
-    fed = experiment.workers.place_local(
-      experiment.stream.read(step, span, own)
-    )
-    return fed, _words(experiment, step, span)
-
-  def advance(rows, batches, count):
-    rows, losses = chunk(rows, *batches, count)
-    return rows, np.asarray(losses)[:count]
 
   # Only shapes are computed here, so that errors appear before anything is
   # written.
   with errors.config_errors('config (--verbosity=1 shows the place)'):
-    rows = jax.eval_shape(init)
-    fed = experiment.stream.read(0, span, np.arange(experiment.workers.count))
-    chunk.eval_shape(rows, fed, _words(experiment, 0, span), 1)
-    models = experiment.workers.spmd(experiment.evaluation.models)
-    jax.eval_shape(models, rows['params'], rows['state'])
+    shapes = _row_shapes(experiment)
+    chunk.eval_shape(
+      shapes, *_batch_shapes(experiment, span), 1, experiment.frozen_shapes
+    )
+    models = workers.spmd(experiment.evaluation.models)
+    jax.eval_shape(models, shapes['params'], shapes['state'])
+
+  def arrays(init, like):
+    return initial.arrays(
+      init, task.weights(), seed=experiment.config['seed'], like=like
+    )
+
+  def init():
+    params = arrays(task.init, shapes['params'])
+    stats = arrays(
+      lambda _: {'batch_stats': task.init_stats()},
+      {'batch_stats': shapes['batch_stats']},
+    )
+    return {
+      'params': params,
+      'state': workers.init(experiment.tx, params),
+      **stats,
+    }
+
+  @functools.cache
+  def frozen():
+    return task.init_frozen and arrays(
+      task.init_frozen, experiment.frozen_shapes
+    )
+
+  def feed(step):
+    fed = experiment.stream.read(step, span, workers.local)
+    return workers.place_local(fed), steps.key_data(experiment, step, span)
+
+  def advance(rows, batches, count):
+    rows, losses = chunk(rows, *batches, count, frozen())
+    return rows, np.asarray(losses)[:count]
+
   return Program(
-    init=init, feed=feed, advance=advance, evaluate=evaluate, capacity=span
+    init=init,
+    feed=feed,
+    advance=advance,
+    evaluate=lambda rows: measure(rows, frozen()),
+    capacity=span,
+    frozen=task.init_frozen and frozen,
   )
 
 
@@ -104,19 +132,52 @@ def trace(experiment: build.Experiment) -> jax.stages.Traced:
   Compiled, it shows memory, work and messages on machines that are only
   described. Nothing is computed.
   """
+  batches = _batch_shapes(experiment, pacing.capacity(experiment))
+  return steps.chunk_function(experiment).trace(
+    _row_shapes(experiment), *batches, 1, experiment.frozen_shapes
+  )
+
+
+def trace_evaluation(experiment: build.Experiment) -> jax.stages.Traced:
+  """Like `trace`, for the evaluation of two batches per worker."""
   workers = experiment.workers
-  shapes = jax.eval_shape(_init_function(experiment))
-  params = workers.place(shapes['params'], experiment.specs)
-  rows = {
+  shape = (2 * workers.count, experiment.micro_batch)
+  batch = experiment.stream.read(0, 1, np.arange(1)).batch
+  test = [jax.ShapeDtypeStruct(shape + x.shape[3:], x.dtype) for x in batch]
+  mask = jax.ShapeDtypeStruct(shape, np.float32)
+  sums = evaluation.sums_function(
+    experiment.evaluation, workers=workers, task=experiment.task
+  )
+  return sums.trace(
+    _row_shapes(experiment), experiment.frozen_shapes, (*test, mask), 0
+  )
+
+
+def _row_shapes(experiment: build.Experiment) -> PyTree:
+  """Returns the shapes and shardings of the rows."""
+  workers = experiment.workers
+  params, stats = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct((workers.count, *x.shape), x.dtype),
+    (experiment.shapes, jax.eval_shape(experiment.task.init_stats)),
+  )
+  params = workers.place(params, experiment.specs)
+  return {
     'params': params,
     'state': workers.init(experiment.tx, params),
-    'batch_stats': workers.place(shapes['batch_stats']),
+    'batch_stats': workers.place(stats) if stats else stats,
   }
-  span = pacing.capacity(experiment)
-  fed = experiment.stream.read(0, span, np.arange(workers.count))
-  fed = workers.place(jax.tree.map(leaves.shape_of, fed))
-  chunk = _chunk_function(experiment)
-  return chunk.trace(rows, fed, _words(experiment, 0, span), 1)
+
+
+def _batch_shapes(experiment: build.Experiment, span: int) -> PyTree:
+  """Returns the shapes of what `Program.feed` returns."""
+  workers = experiment.workers
+  fed = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(
+      (workers.count, span, *x.shape[2:]), x.dtype
+    ),
+    experiment.stream.read(0, 1, np.arange(1)),
+  )
+  return workers.place(fed), steps.key_data(experiment, 0, span)
 
 
 def train(
@@ -126,8 +187,8 @@ def train(
   checkpoints: checkpoint.Checkpoints,
   writer: metrics.Writer,
   watch: processes.Watch,
-) -> None:
-  """Trains from the newest checkpoint, or from the start, to `config.steps`.
+) -> PyTree:
+  """Trains from the newest checkpoint, or from the start, and returns the last rows.
 
   Raises:
     errors.StoppedError: after SIGTERM, when the step reached is saved.
@@ -136,43 +197,91 @@ def train(
       had one.
   """
   config = experiment.config
-  rows = program.init()
   start = checkpoints.latest_step() or 0
-  if start:
-    rows = checkpoints.restore(rows, resize=True)
+  rows, first = _begin(experiment, program, checkpoints)
+  held = _device_bytes((rows, program.frozen and program.frozen()))
+  writer.describe(
+    f'{metrics.quantity(held)}B of parameters and state per device'
+  )
+  span = program.capacity or config['log_every']
+  pace = pacing.Pace(experiment, span)
+  meter = throughput.Meter(experiment)
+  profiler = throughput.Profiler(config.get('profile'), writer.workdir)
+  with (
+    _feeding(experiment, program, start, span) as feed,
+    contextlib.closing(profiler),
+  ):
+    for step, due in spans(config, start):
+      # Train up to the next log step, or until a signal.
+      end = step
+      losses = []
+      stops = False
+      while end < due and not stops:
+        count = min(pace.steps, profiler.until(end, due) - end)
+        with profiler.around(end, count), meter.timing(count):
+          watch.mark(end, 'batches')
+          batches = feed(end, count)
+          watch.mark(end, 'training steps')
+          with pace.timing(count):
+            rows, new_losses = program.advance(rows, batches, count)
+        losses.append(new_losses)
+        end += count
+        stops = watch.should_stop() and end < config['steps']
 
-  held = metrics.quantity(_device_bytes(rows))
-  writer.describe(f'{held}B of parameters and state per device')
-  pace = pacing.Pace(experiment, program.capacity or config['log_every'])
-  for step, due in spans(config, start):
-    # Train up to the next log step, or until a signal.
-    end = step
-    losses = []
-    stops = False
-    while end < due and not stops:
-      count = min(pace.steps, due - end)
-      watch.mark(end, 'batches')
-      batches = program.feed(end)
-      watch.mark(end, 'training steps')
-      with pace.timing(count):
-        rows, new_losses = program.advance(rows, batches, count)
-      losses.append(new_losses)
-      end += count
-      stops = watch.should_stop() and end < config['steps']
+      line = _metrics(experiment, rows, np.concatenate(losses), step)
+      if _is_due(end, 'eval_every', config):
+        line |= program.evaluate(rows)
+      writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
 
-    line = _metrics(experiment, rows, np.concatenate(losses), step)
-    if _is_due(end, 'eval_every', config):
-      line |= program.evaluate(rows)
-    writer.write(end, line)
+      if stops or _is_due(end, 'checkpoint_every', config):
+        watch.mark(end, 'checkpoint')
+        writer.flush()
+        checkpoints.save(end, rows)
+      if stops:
+        raise errors.StoppedError(
+          f'stopped at step {end}; the same command continues'
+        )
+  return rows
 
-    if stops or _is_due(end, 'checkpoint_every', config):
-      watch.mark(end, 'checkpoint')
-      writer.flush()
-      checkpoints.save(end, rows)
-    if stops:
-      raise errors.StoppedError(
-        f'stopped at step {end}; the same command continues'
-      )
+
+def _begin(
+  experiment: build.Experiment,
+  program: Program,
+  checkpoints: checkpoint.Checkpoints,
+) -> tuple[PyTree, dict[str, float]]:
+  """Returns the rows to train from, and the test loss of weights that were loaded."""
+  rows = program.init()
+  if checkpoints.latest_step():
+    return checkpoints.restore(rows, resize=True, widen=True), {}
+  if not experiment.task.weights():
+    return rows, {}
+  loss = program.evaluate(rows)['test_loss']
+  if jax.process_index() == 0:
+    print(f'test loss before training {loss:.4g}', flush=True)
+  return rows, {'initial_test_loss': loss}
+
+
+@contextlib.contextmanager
+def _feeding(
+  experiment: build.Experiment, program: Program, start: int, span: int
+) -> Iterator[Callable[[int, int], PyTree]]:
+  """Yields `(step, count) -> batches` for consecutive calls. A corpus is prefetched."""
+  workers = experiment.workers
+  stop = experiment.config['steps']
+  if not isinstance(experiment.task.data, corpora.Corpus) or start == stop:
+    yield lambda step, count: program.feed(step)
+    return
+
+  with streams.prefetched(
+    experiment.stream, start=start, stop=stop, workers=workers.local
+  ) as take:
+
+    def feed(step, count):
+      # The compiled call takes `span` steps, and runs the first `count`.
+      fed = jax.tree.map(lambda x: x[:, np.arange(span) % count], take(count))
+      return workers.place_local(fed), steps.key_data(experiment, step, span)
+
+    yield feed
 
 
 def _metrics(
@@ -194,7 +303,14 @@ def _metrics(
   if skipped is not None:
     # Equal on all workers: one on this process knows it.
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
+  for state in jax.tree.leaves(rows['state'], is_leaf=_is_clip_state):
+    if _is_clip_state(state):
+      line['gradient_norm'] = float(state.gradient_norm.mean())
   return line
+
+
+def _is_clip_state(x: Any) -> bool:
+  return isinstance(x, optimizers.ClipState)
 
 
 def _device_bytes(rows: PyTree) -> int:
@@ -228,118 +344,6 @@ def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:
 
 def _is_due(step: int, period: str, config: Mapping[str, Any]) -> bool:
   return step % config[period] == 0 or step == config['steps']
-
-
-def _init_function(experiment: build.Experiment) -> Callable[[], PyTree]:
-  workers = experiment.workers
-  seed = experiment.config['seed']
-
-  # One program, so that no device ever holds the models of all workers.
-  @jax.jit
-  def init_params():
-    params = experiment.task.init(jax.random.key(seed))
-    return workers.replicate(params, experiment.specs)
-
-  def init():
-    params = init_params()
-    return {
-      'params': params,
-      'state': workers.init(experiment.tx, params),
-      'batch_stats': workers.replicate(experiment.task.init_stats()),
-    }
-
-  return init
-
-
-def _chunk_function(experiment: build.Experiment) -> Any:
-  """Returns the compiled function that runs the steps of one call."""
-  workers = experiment.workers
-  task = experiment.task
-  tx = experiment.tx
-
-  def loss_and_gradient(params, batch, batch_stats, key, tier):
-    (loss, new_stats), gradients = jax.value_and_grad(task.loss, has_aux=True)(
-      params, batch, batch_stats, key, tier
-    )
-    # One batch that is not finite would spoil the running statistics forever.
-    batch_stats = leaves.select(jnp.isfinite(loss), new_stats, batch_stats)
-    return loss, batch_stats, gradients
-
-  def update(params, state, gradients, data, control, **extra):
-    _, grad_fn = transforms.gradients_of(
-      lambda params: task.gradient(params, *data), params, gradients
-    )
-    updates, state = tx.update(
-      gradients, state, params, grad_fn=grad_fn, control=control, **extra
-    )
-    return optax.apply_updates(params, updates), state
-
-  # Every process reads the losses.
-  whole = workers.replicated
-
-  # `count` is a value and not a shape, so that a shorter span needs no new
-  # compilation.
-  @functools.partial(jax.jit, donate_argnums=0, out_shardings=(None, whole))
-  def chunk(rows, fed, words, count):
-    def step(rows, i, **extra):
-      batch, examples, control = jax.tree.map(lambda x: x[:, i], fed)
-      if examples is not None:
-        batch = (*batch, feeds.mask(examples, batch[0].shape[1]))
-      key = jax.random.wrap_key_data(words[i], impl='threefry2x32')
-      keys = jax.random.split(key, workers.count)
-      if experiment.config['shards'] > 1 and workers.mesh is not None:
-        # The devices of a worker share its batch, as they share its model.
-        spec = PartitionSpec('workers', 'model')
-        batch = jax.lax.with_sharding_constraint(
-          batch, NamedSharding(workers.mesh, spec)
-        )
-      tier = None if control is None else control.tier
-      data = (batch, rows['batch_stats'], keys, tier)
-      loss, batch_stats, gradients = workers.spmd(
-        loss_and_gradient, at_once=_GRADIENTS_AT_ONCE
-      )(rows['params'], *data)
-      params, state = workers.spmd(functools.partial(update, **extra))(
-        rows['params'], rows['state'], gradients, data, control
-      )
-      rows = {'params': params, 'state': state, 'batch_stats': batch_stats}
-      return rows, loss
-
-    # One iteration is a step, or a whole round of local steps.
-    if experiment.round is None:
-      period = 1
-      run = functools.partial(_one_step, step)
-    else:
-      period = experiment.round.period
-      run = runtime.one_round(step, period, delay=experiment.round.delay)
-
-    def iteration(k, carry):
-      rows, losses = carry
-      start = k * period
-      rows, new_losses = run(rows, start + jnp.arange(period))
-      losses = jax.lax.dynamic_update_slice_in_dim(
-        losses, new_losses, start, axis=0
-      )
-      return rows, losses
-
-    losses = jnp.zeros((len(words), workers.count), jnp.float32)
-    return jax.lax.fori_loop(0, count // period, iteration, (rows, losses))
-
-  return chunk
-
-
-def _one_step(
-  step: Callable[..., tuple[PyTree, jax.Array]], rows: PyTree, steps: jax.Array
-) -> tuple[PyTree, jax.Array]:
-  """Runs a single step, as `jax.lax.scan` would."""
-  rows, loss = step(rows, steps[0])
-  return rows, loss[None]
-
-
-def _words(experiment: build.Experiment, step: int, span: int) -> np.ndarray:
-  """Returns the words of a key for each of `span` steps, [span, 2]."""
-  steps = np.arange(step, step + span)
-  seed = np.full_like(steps, experiment.config['seed'])
-  return np.stack([seed, steps], 1).astype(np.uint32)
 
 
 def _mean_loss(

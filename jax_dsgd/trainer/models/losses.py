@@ -6,8 +6,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.models import _model
+
+IGNORED = -100  # A target that does not count, as in PyTorch and transformers
 
 
 def loss(
@@ -23,7 +26,8 @@ def loss(
     model: the model.
     params: its parameters.
     inputs: [B, ...].
-    targets: int classes [B] or [B, T], or float values [B].
+    targets: int classes [B] or [B, T], of which `IGNORED` is masked; or float
+      values [B].
     mask: [B], 1 for the examples that count; None for all.
 
   Returns:
@@ -60,11 +64,18 @@ def mean(
   >>> [round(float(mean(logits, jnp.array([0]), smoothing=a)), 2) for a in (0.0, 0.1)]
   [0.0, 0.45]
   """
-  losses = _losses(outputs, targets, smoothing)
-  if mask is not None:
-    weights = _weights(mask, targets)
-    return jnp.sum(losses * weights) / jnp.sum(weights)
-  return jnp.mean(losses)
+  return masked_mean(_losses(outputs, targets, smoothing), targets, mask)
+
+
+def masked_mean(
+  losses: jax.Array, targets: _model.Array, mask: _model.Array | None = None
+) -> jax.Array:
+  """Returns the mean loss of the targets that count; 0 if none does."""
+  if mask is None and not jnp.issubdtype(targets.dtype, jnp.integer):
+    return jnp.mean(losses)
+  weights = target_weights(targets, mask)
+  count = jnp.sum(weights)
+  return jnp.sum(losses * weights) / jnp.where(count > 0, count, 1)
 
 
 def sums(
@@ -92,7 +103,7 @@ def sums(
   (2.0, 3.0)
   """
   losses = _losses(outputs, targets)
-  weights = _weights(mask, targets)
+  weights = target_weights(targets, mask)
   correct = jnp.zeros_like(losses)
   if jnp.issubdtype(targets.dtype, jnp.integer):
     correct = (jnp.argmax(outputs, axis=-1) == targets).astype(jnp.float32)
@@ -103,12 +114,21 @@ def sums(
   }
 
 
-def _weights(mask: _model.Array, targets: _model.Array) -> jax.Array:
-  """Returns one weight per target: a mask of examples also holds for all of their positions."""
-  weights = mask.astype(jnp.float32).reshape(
-    mask.shape + (1,) * (targets.ndim - 1)
-  )
-  return jnp.broadcast_to(weights, targets.shape)
+def target_weights(
+  targets: _model.Array, mask: _model.Array | None = None
+) -> jax.Array:
+  """Returns 1 for each target that counts, else 0. The mask covers its leading axes.
+
+  >>> target_weights(jnp.array([[3, -100], [1, 2]]), jnp.array([1, 0])).tolist()
+  [[1.0, 0.0], [0.0, 0.0]]
+  """
+  weights = jnp.ones(targets.shape, jnp.float32)
+  if jnp.issubdtype(targets.dtype, jnp.signedinteger):
+    weights = jnp.asarray(targets >= 0, jnp.float32)
+  if mask is None:
+    return weights
+  positions = (1,) * (targets.ndim - mask.ndim)
+  return weights * mask.astype(jnp.float32).reshape(mask.shape + positions)
 
 
 def _losses(
@@ -123,6 +143,9 @@ def _losses(
     )
   if smoothing and not is_class:
     raise ValueError('smoothing must be 0 for targets that are no classes')
+  outputs = leaves.at_least_float32(outputs)
+  if is_class:
+    targets = jnp.maximum(targets, 0)  # Masked targets get the weight 0.
   if smoothing:
     labels = jax.nn.one_hot(targets, outputs.shape[-1])
     labels = optax.smooth_labels(labels, smoothing)

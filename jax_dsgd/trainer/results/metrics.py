@@ -26,13 +26,20 @@ from jax.experimental import multihost_utils
 from jax_dsgd import paths
 from jax_dsgd.compat import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import sinks
+from jax_dsgd.trainer.results import sinks, trackers
 
 CONFIG = 'config.json'
 LINES = 'metrics.jsonl'
 SUMMARY = 'summary.json'
 _FORMAT = 'format.json'
 _LOCK = 'lock'
+_SHOWN = {
+  'accuracy': 'accuracy {:.4f}',
+  'perplexity': 'test perplexity {:.4g}',
+  'gradient_norm': 'gradient norm {:.3g}',
+  'tokens_per_second': '{:,.0f} tokens/s',
+  'mfu': 'MFU {:.1%}',
+}
 # What JAX reports after it lowered a function, and after XLA compiled it
 _COMPILE_EVENTS = (
   '/jax/core/compile/jaxpr_to_mlir_module_duration',
@@ -108,6 +115,8 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   if saved is None:
     return None
   table = schema.table_of(config)
+  if table is schema.FIELDS:
+    config = schema.completed(config)
   # A field that is newer than the workdir had its default there.
   defaults = {
     name: table[name].default for name in table.keys() & config.keys()
@@ -118,7 +127,7 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
     old |= {name: new[name] for name in stored.table_options(old, new)}
   may_change = [name for name, field in table.items() if field.may_change]
   summary = _load(os.path.join(workdir, SUMMARY))
-  others = sorted((old.keys() | new.keys()) - set(may_change))
+  others = sorted(x for x in old | new if x.split('.')[0] not in may_change)
   if summary and summary['steps'] == config['steps']:
     _require_same(workdir, old, new, [*may_change, *others])
     return stored.upgrade_metrics(summary)
@@ -186,13 +195,23 @@ class Writer:
     steps: the last step of the run.
     title: describes the run; printed with the bytes per step once these are
       known.
+    tracker: also gets the metrics.
 
   Attributes:
     last: the metrics of the last log step, on every process.
   """
 
-  def __init__(self, workdir: str, *, start: int, steps: int, title: str):
+  def __init__(
+    self,
+    workdir: str,
+    *,
+    start: int,
+    steps: int,
+    title: str,
+    tracker: trackers.Tracker | None = None,
+  ):
     lines = [line for line in read(workdir) if line['step'] <= start]
+    self.workdir = workdir
     self._start = start
     self._steps = steps
     self._title = title
@@ -207,12 +226,15 @@ class Writer:
     self._start_time = time.monotonic()
     self._earlier_compile_seconds = self._compile_seconds
 
+    self._tracker = tracker or trackers.Tracker()
     self._sink = None
     self._bar = None
     if jax.process_index() == 0:
       self._open(workdir, lines)
 
   def _open(self, workdir: str, lines: list[dict[str, Any]]) -> None:
+    with errors.config_errors('config.tracker'):
+      self._tracker.start(workdir, read_config(workdir) or {}, self._start)
     self._sink = sinks.Sink(paths.of(workdir) / LINES, lines, start=self._start)
     if sys.stderr.isatty():
       import tqdm
@@ -230,6 +252,8 @@ class Writer:
     for resource in (self._sink, self._bar):
       if resource is not None:
         resource.close()
+    if self._sink is not None:
+      self._tracker.close()
 
   def _add_compilation(
     self, event: str, duration_secs: float, **kwargs: Any
@@ -259,13 +283,16 @@ class Writer:
       for name, value in line.items()
     }
     if self._sink is not None:
-      self._sink.add(self.last, values)
+      finite = {name: x for name, x in values.items() if math.isfinite(x)}
+      self._sink.add(self.last, finite)
+      self._tracker.log(step, finite)
       self._show(step, values)
 
   def flush(self) -> None:
     """Makes all lines durable. Call it before a checkpoint is saved."""
     if self._sink is not None:
       self._sink.flush()
+      self._tracker.flush()
 
   def _show(self, step: int, values: Mapping[str, float]) -> None:
     if self._last_step == self._start:
@@ -282,15 +309,17 @@ class Writer:
       self._bar.set_postfix_str(f'loss {values["loss"]:.4g}', refresh=False)
       self._bar.update(step - self._last_step)
     else:
-      accuracy = (
-        f'  accuracy {values["accuracy"]:.4f}' if 'accuracy' in values else ''
+      others = ''.join(
+        '  ' + form.format(values[name])
+        for name, form in _SHOWN.items()
+        if name in values
       )
       logging.info(
         'step %d/%d  loss %.4g%s  %sB on a link  %.3g steps/s  %.0f s left',
         step,
         self._steps,
         values['loss'],
-        accuracy,
+        others,
         quantity(values['bytes_on_link']),
         speed,
         remaining,

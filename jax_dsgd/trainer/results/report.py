@@ -264,6 +264,8 @@ def sentence(summary: Mapping[str, Any]) -> str:
   """
   loss = np.array([summary['test_loss']], float)
   measures = f'test loss {spread("test_loss", loss)}'
+  if summary.get('perplexity'):
+    measures += f', perplexity {summary["perplexity"]:.4g}'
   if 'accuracy' in summary:
     measures = f'accuracy {summary["accuracy"]:.2%}'
   if 'accuracy_worst' in summary:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jax_dsgd import paths
+from jax_dsgd.trainer.results import trackers
 
 _UPLOAD_EVERY = 30  # seconds
 
@@ -29,8 +30,6 @@ class Sink:
   def __init__(
     self, path: pathlib.Path, lines: Sequence[Mapping[str, Any]], *, start: int
   ):
-    import tensorboardX
-
     self._workdir = path.parent
     self._staging = None
     self._next_upload = 0.0
@@ -39,17 +38,14 @@ class Sink:
       path = pathlib.Path(self._staging.name, path.name)
     paths.write_text(path, ''.join(json.dumps(line) + '\n' for line in lines))
     self._file = path.open('a', encoding='utf-8')
-    self._events = tensorboardX.SummaryWriter(
-      str(path.parent), purge_step=start + 1
-    )
+    self._events = trackers.TensorBoard()
+    self._events.start(str(path.parent), {}, start)
 
   def add(self, line: Mapping[str, Any], scalars: Mapping[str, float]) -> None:
     """Appends a line, and events for the scalars at its step."""
     self._file.write(json.dumps(line) + '\n')
     self._file.flush()
-    for name, value in scalars.items():
-      if line[name] is not None:
-        self._events.add_scalar(name, value, line['step'])
+    self._events.log(line['step'], scalars)
     if time.monotonic() >= self._next_upload:
       self.flush()
 

@@ -5,8 +5,10 @@ A config names one of `__all__` and its keyword arguments.
 
 from __future__ import annotations
 
+import collections
 import functools
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +19,8 @@ import optax
 from jax_dsgd import runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import batches, blocks, datasets
-from jax_dsgd.trainer.tasks.task import Task
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.tasks.task import Task, over_shards
 
 __all__ = (
   'Evaluation',
@@ -26,7 +29,7 @@ __all__ = (
   'trained_model_by_block',
 )
 
-_BATCH_SIZE = 256  # test examples that every worker's model evaluates at once
+_CALL_BYTES = 16 << 20  # of test examples in one compiled call
 # Examples of the training set, and of the test set, measured after every event
 _MEASURED = 512
 
@@ -40,7 +43,7 @@ class Evaluation(NamedTuple):
   """
 
   models: Callable[[PyTree, Any], PyTree]
-  parts: tuple[np.ndarray, ...]
+  parts: tuple[np.ndarray | range, ...]
 
 
 def trained_model(dataset: datasets.Dataset) -> Evaluation:
@@ -56,7 +59,9 @@ def trained_model(dataset: datasets.Dataset) -> Evaluation:
   def models(params, state):
     return jax.tree.map(lambda x: x[None], params)
 
-  return Evaluation(models=models, parts=(np.arange(len(dataset.test_inputs)),))
+  # No index array grows with a corpus.
+  every = range if isinstance(dataset, corpora.Corpus) else np.arange
+  return Evaluation(models=models, parts=(every(len(dataset.test_inputs)),))
 
 
 def trained_model_by_block(
@@ -102,71 +107,48 @@ def measure_function(
   *,
   workers: runtime.Workers,
   task: Task,
-) -> Callable[[PyTree], dict[str, float]]:
+  batch_size: int = 256,
+  most: int | None = None,
+) -> Callable[..., dict[str, float]]:
   """Returns the function that measures rows `{'params', 'state', 'batch_stats'}`.
 
   Args:
     evaluation: which models are evaluated.
     workers: the runtime.
     task: the task, with the test set.
+    batch_size: the examples that a worker evaluates at once.
+    most: a cap on the examples of each part, which are then evenly spaced.
 
   Returns:
-    `rows -> measures`. `consensus_distance` is that of the workers' models.
+    `(rows, frozen=None) -> measures`. `consensus_distance` is that of the workers' models.
     `test_loss` and, for classes, `accuracy` are those of
     the model averaged over workers. `_worst` is appended for the worst worker's
     model, and `_part0`, `_part1`, ... for the averaged model on each part, if
     there are several.
   """
-  test_batches, part_of_batch = _batches(task.data, evaluation.parts)
-  # Every device has the whole test set, and every process reads the results.
-  whole = workers.replicated
-  test = jax.jit(lambda x: x, out_shardings=whole)(
-    (test_batches, part_of_batch)
+  parts = [_spaced(part, most) for part in evaluation.parts]
+  largest = max(map(len, parts))
+  size = min(batch_size, largest)
+  example_bytes = (
+    task.data.test_inputs[:1].nbytes + task.data.test_targets[:1].nbytes
   )
+  count = min(
+    -(-largest // size),
+    max(_CALL_BYTES // (size * example_bytes), workers.count),
+  )
+  batch_sums = sums_function(evaluation, workers=workers, task=task)
 
-  @functools.partial(jax.jit, out_shardings=whole)
-  def batch_sums(rows, test):
-    # [workers, parts, ...]
-    local = workers.spmd(evaluation.models)(rows['params'], rows['state'])
-    averaged = runtime.average(local)
-    local_stats = rows['batch_stats']
-    averaged_stats = runtime.average(local_stats)
-    all_equal = _rows_are_equal((local, local_stats))
-
-    def evaluate(_, x):
-      batch, part = x
-      batch_per_worker = jax.tree.map(
-        lambda x: jnp.broadcast_to(x, (workers.count, *x.shape)), batch
-      )
-      sums_of_averaged = task.evaluate(
-        jax.tree.map(lambda x: x[part], averaged), batch, averaged_stats
-      )
-      # Most methods end a step with equal models: those are evaluated once.
-      sums_of_local = jax.lax.cond(
-        all_equal,
-        lambda: jax.tree.map(
-          lambda x: jnp.broadcast_to(x, (workers.count, *x.shape)),
-          sums_of_averaged,
-        ),
-        lambda: workers.spmd(task.evaluate)(
-          jax.tree.map(lambda x: x[:, part], local),
-          batch_per_worker,
-          local_stats,
-        ),
-      )
-      return None, (sums_of_averaged, sums_of_local)
-
-    sums = jax.lax.scan(evaluate, None, test)[1]
-    return sums, runtime.consensus_distance(rows['params'])
-
-  def measure(rows):
-    # Add up the batches of each part: [parts] for the averaged model, [parts,
-    # workers] for others.
-    sums, distance = batch_sums(rows, test)
-    in_part = part_of_batch == np.arange(len(evaluation.parts))[:, None]
-    averaged, local = jax.tree.map(
-      lambda x: in_part @ np.asarray(x, np.float64), sums
-    )
+  def measure(rows, frozen=None):
+    totals = []
+    distance = 0.0
+    for k, part in enumerate(parts):
+      calls = []
+      for test in _chunks(task.data, part, (count, size)):
+        sums, distance = jax.device_get(batch_sums(rows, frozen, test, k))
+        calls.append(sums)
+      totals.append(jax.tree.map(_sum_over_batches, *calls))
+    # [parts] for the averaged model, [parts, workers] for the workers' own.
+    averaged, local = jax.tree.map(lambda *x: np.stack(x), *totals)
     whole = task.measures(_sum_over_parts(averaged))
     by_worker = task.measures(_sum_over_parts(local))
     by_part = task.measures(averaged)
@@ -185,36 +167,88 @@ def measure_function(
   return measure
 
 
+def sums_function(
+  evaluation: Evaluation, *, workers: runtime.Workers, task: Task
+) -> Any:
+  """Returns the compiled function that evaluates batches [batches, examples, ...] of one part.
+
+  It returns the sums of the averaged model [batches], those of the workers'
+  models [batches, workers], and the consensus distance, on every process.
+  """
+
+  @functools.partial(jax.jit, out_shardings=workers.replicated)
+  def batch_sums(rows, frozen, test, part):
+    evaluate = task.with_frozen(frozen).evaluate
+    local = workers.spmd(evaluation.models)(rows['params'], rows['state'])
+    local = (jax.tree.map(lambda x: x[:, part], local), rows['batch_stats'])
+    params, batch_stats = runtime.average(local)
+    count = len(test[0])
+
+    def deal(x):
+      """Gives each worker its share of the batches: [turns, workers, examples, ...]."""
+      padding = [(0, -count % workers.count)] + [(0, 0)] * (x.ndim - 1)
+      return jnp.pad(x, padding).reshape(-1, workers.count, *x.shape[1:])
+
+    def of_averaged(batch):
+      run = workers.spmd(lambda batch: evaluate(params, batch, batch_stats))
+      return run(over_shards(batch, workers))
+
+    def of_local(batch):
+      batch = over_shards(workers.replicate(batch), workers)
+      return workers.spmd(evaluate)(local[0], batch, local[1])
+
+    averaged = jax.lax.map(of_averaged, jax.tree.map(deal, test))
+    averaged = jax.tree.map(lambda x: x.reshape(-1)[:count], averaged)
+    # Most methods end a step with equal models: those are evaluated once.
+    by_worker = jax.lax.cond(
+      _rows_are_equal(local),
+      lambda: jax.tree.map(
+        lambda x: x[:, None].repeat(workers.count, 1), averaged
+      ),
+      lambda: jax.lax.map(of_local, test),
+    )
+    return (averaged, by_worker), runtime.consensus_distance(rows['params'])
+
+  return batch_sums
+
+
 def on_samples(
-  task: Task, seed: int
+  task: Task, seed: int, batch_size: int = _MEASURED
 ) -> Callable[[PyTree], dict[str, jax.Array]]:
   """Returns a function of parameters that measures them on random examples, always the same."""
   rng = np.random.default_rng(seed)
 
   def sample(inputs, targets):
     chosen = np.sort(rng.permutation(len(inputs))[:_MEASURED])
-    inputs = jnp.asarray(inputs[chosen])
-    return inputs, jnp.asarray(targets[chosen]), jnp.ones(len(inputs))
+    size = min(batch_size, len(chosen))
+    cut = batches.evaluation_batches(inputs[chosen], targets[chosen], size)
+    return jax.tree.map(lambda *x: jnp.asarray(np.stack(x)), *cut)
 
   train = sample(task.data.inputs, task.data.targets)
   test = sample(task.data.test_inputs, task.data.test_targets)
 
   def measure(params):
-    in_training = task.measures(task.evaluate(params, train, {}))
-    return {
-      'loss': in_training['test_loss'],
-      **task.measures(task.evaluate(params, test, {})),
-    }
+    def of(examples):
+      sums = jax.lax.map(lambda x: task.evaluate(params, x, {}), examples)
+      return task.measures(jax.tree.map(jnp.sum, sums))
+
+    return {'loss': of(train)['test_loss'], **of(test)}
 
   return measure
 
 
-def on_test_set(task: Task, params: PyTree) -> dict[str, float]:
+def on_test_set(
+  task: Task, params: PyTree, batch_size: int = 32
+) -> dict[str, float]:
   """Returns the metrics of one model on the whole test set."""
   data = task.data
-  batch = (data.test_inputs, data.test_targets, jnp.ones(len(data.test_inputs)))
-  sums = jax.jit(task.evaluate)(params, batch, {})
-  return task.measures({name: float(value) for name, value in sums.items()})
+  evaluate = jax.jit(task.evaluate)
+  params = jax.device_put(params)
+  totals = collections.defaultdict(float)
+  for batch in _chunks(data, range(len(data.test_inputs)), (batch_size,)):
+    for name, value in evaluate(params, batch, {}).items():
+      totals[name] += float(value)
+  return {name: float(x) for name, x in task.measures(totals).items()}
 
 
 def _rows_are_equal(rows: PyTree) -> jax.Array:
@@ -234,28 +268,24 @@ def _sum_over_parts(sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
   return jax.tree.map(lambda x: x.sum(0), sums)
 
 
-def _batches(
-  dataset: datasets.Dataset, parts: tuple[np.ndarray, ...]
-) -> tuple[tuple[np.ndarray, ...], np.ndarray]:
-  """Cuts the parts of the test set into batches of one size.
+def _sum_over_batches(*calls: np.ndarray) -> np.ndarray:
+  # In order, so that equal models get equal sums.
+  return np.concatenate(calls).cumsum(0, dtype=np.float64)[-1]
 
-  Returns:
-    Inputs, targets and masks, each [batches, examples, ...], and the part of
-    each batch [batches].
-  """
-  size = min(_BATCH_SIZE, max(part.size for part in parts))
-  inputs = []
-  targets = []
-  masks = []
-  part_of_batch = []
-  for k, part in enumerate(parts):
-    for x, y, mask in batches.evaluation_batches(
-      dataset.test_inputs[part], dataset.test_targets[part], size
-    ):
-      inputs.append(x)
-      targets.append(y)
-      masks.append(mask)
-      part_of_batch.append(k)
-  return (np.stack(inputs), np.stack(targets), np.stack(masks)), np.array(
-    part_of_batch
-  )
+
+def _spaced(part: np.ndarray | range, most: int | None) -> np.ndarray | range:
+  if most is None or len(part) <= most:
+    return part
+  return np.array([part[i * len(part) // most] for i in range(most)])
+
+
+def _chunks(
+  dataset: datasets.Dataset, part: np.ndarray | range, shape: tuple[int, ...]
+) -> Iterator[tuple[np.ndarray, ...]]:
+  """Reads test examples as inputs, targets and masks with these leading axes."""
+  size = math.prod(shape)
+  for start in range(0, max(len(part), 1), size):
+    chosen = np.asarray(part[start : start + size], np.int64)
+    mask = (np.arange(size) < len(chosen)).astype(np.float32).reshape(shape)
+    chosen = np.resize(chosen, shape)
+    yield dataset.test_inputs[chosen], dataset.test_targets[chosen], mask

@@ -6,16 +6,21 @@ this one object.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
+from jax.sharding import NamedSharding, PartitionSpec
 
+from jax_dsgd import leaves, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.models import losses
 
 Batch = tuple[Any, ...]
@@ -30,7 +35,8 @@ class Task(NamedTuple):
   workers to evaluate the averaged model, as in the examples of Flax.
 
   Attributes:
-    init: `key -> params`, the initial parameters.
+    init: `key -> params`, random parameters, with None for frozen leaves. They
+      are at least float32, whatever the model computes in.
     init_stats: `() -> batch_stats`, before training.
     loss: `(params, batch, batch_stats, key, tier=None) -> (loss, batch_stats)`,
       for training: the mean over a batch `(inputs, targets)`. With `(inputs,
@@ -42,6 +48,12 @@ class Task(NamedTuple):
       examples of a batch with mask 1: `loss`, `correct` and `count`. Sums of
       several batches may be added.
     data: the training set and the test set.
+    model: the model.
+    init_frozen: like `init`, with None for all but the frozen leaves; None if
+      there are none. `loss` and `evaluate` need them too, see `with_frozen`.
+    weights: returns the values that replace random ones, see `tasks.initial`.
+    accumulation: the number of micro-batches of a gradient.
+    masked: whether the data may have masked targets.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -50,6 +62,23 @@ class Task(NamedTuple):
   evaluate: Callable[[PyTree, Batch, PyTree], dict[str, jax.Array]]
   data: datasets.Dataset
   tiers: int = 0
+  model: models.Model | None = None
+  init_frozen: Callable[[jax.Array], PyTree] | None = None
+  weights: Callable[[], models.Weights] = dict
+  accumulation: int = 1
+  masked: bool = False
+
+  def with_frozen(self, frozen: PyTree) -> Task:
+    """Returns the task whose functions take only the trained leaves."""
+    if frozen is None:
+      return self
+
+    def completed(function):
+      return lambda params, *rest: function(leaves.merge(frozen, params), *rest)
+
+    return self._replace(
+      loss=completed(self.loss), evaluate=completed(self.evaluate)
+    )
 
   def gradient(
     self,
@@ -58,10 +87,50 @@ class Task(NamedTuple):
     batch_stats: PyTree,
     key: jax.Array,
     tier: jax.Array | None = None,
+    weight: jax.Array | float = 1.0,
   ) -> PyTree:
     """Returns the gradient of the loss on a batch."""
-    gradient = jax.grad(self.loss, has_aux=True)
-    return gradient(params, batch, batch_stats, key, tier)[0]
+    return self.value_and_grad(params, batch, batch_stats, key, tier, weight)[1]
+
+  def value_and_grad(
+    self,
+    params: PyTree,
+    batch: Batch,
+    batch_stats: PyTree,
+    key: jax.Array,
+    tier: jax.Array | None = None,
+    weight: jax.Array | float = 1.0,
+  ) -> tuple[tuple[jax.Array, PyTree], PyTree]:
+    """Returns `(loss, batch_stats), gradients` of the loss times a weight."""
+
+    @functools.partial(jax.value_and_grad, has_aux=True)
+    def weighted(params, batch, batch_stats, key, weight):
+      loss, batch_stats = self.loss(params, batch, batch_stats, key, tier)
+      return weight * loss, batch_stats
+
+    if self.accumulation == 1:
+      return weighted(params, batch, batch_stats, key, weight)
+
+    # Each micro-batch counts by its share of the real targets.
+    micro_batches = _micro_batches(batch, self.accumulation)
+    counts = losses.target_weights(*micro_batches[1:])
+    counts = counts.reshape(self.accumulation, -1).sum(1)
+    shares = weight * counts / jnp.maximum(counts.sum(), 1)
+
+    def accumulate(carry, x):
+      total, batch_stats = carry
+      micro_batch, key, share = x
+      (loss, batch_stats), gradients = weighted(
+        params, micro_batch, batch_stats, key, share
+      )
+      return (optax.tree.add(total, gradients), batch_stats), loss
+
+    (gradients, batch_stats), loss = jax.lax.scan(
+      accumulate,
+      (leaves.zeros(params), batch_stats),
+      (micro_batches, jax.random.split(key, self.accumulation), shares),
+    )
+    return (loss.sum(), batch_stats), gradients
 
   def measures(self, sums: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the measures of a model, from the sums that `evaluate` returns.
@@ -73,18 +142,20 @@ class Task(NamedTuple):
       `test_loss`, above the least possible loss where that is known, and
       `accuracy` for classes. For two classes, such as clicks, also
       `normalized_entropy`: the loss divided by that of a constant prediction.
+      For sequences of tokens, `perplexity`.
     """
     result = {'test_loss': sums['loss'] / sums['count'] - self.data.floor}
     # The accuracy of a text would be how often the likeliest symbol was right:
     # the loss says more.
-    if self.data.targets.ndim == 1 and np.issubdtype(
-      self.data.targets.dtype, np.integer
-    ):
+    is_class = np.issubdtype(self.data.targets.dtype, np.integer)
+    if is_class and self.data.targets.ndim == 2:
+      with np.errstate(over='ignore'):
+        result['perplexity'] = np.float64(np.e) ** result['test_loss']
+    if is_class and self.data.targets.ndim == 1:
       result['accuracy'] = sums['correct'] / sums['count']
       if self.data.outputs == 2:
-        frequency = (
-          np.bincount(self.data.test_targets) / self.data.test_targets.size
-        )
+        labels = self.data.test_targets[self.data.test_targets >= 0]
+        frequency = np.bincount(labels) / labels.size
         entropy = -np.sum(frequency * np.log(frequency))
         result['normalized_entropy'] = sums['loss'] / sums['count'] / entropy
     return result
@@ -111,8 +182,31 @@ def supervised_task(
   {'layer_0': {'kernel': (64, 10)}}
   """
 
+  @functools.cache
+  def shapes():
+    return jax.eval_shape(model.init, jax.random.key(0))
+
+  def for_model(params):
+    """Casts the master weights to the 16 bits that the model made them in."""
+    if not any(map(_is_narrow, jax.tree.leaves(shapes()))):
+      return params
+    return optax.tree.cast_like(params, shapes())
+
+  def init(key):
+    # In bfloat16, small updates would be rounded away.
+    return jax.tree.map(
+      lambda x: x.astype(jnp.float32) if _is_narrow(x) else x, model.init(key)
+    )
+
   def loss(params, batch, batch_stats, key, tier=None):
     inputs, *targets_and_mask = batch
+    params = for_model(params)
+    if model.token_losses is not None:
+      targets = jnp.maximum(batch[1], 0)
+      each = model.token_losses(
+        params, inputs, targets, smoothing=label_smoothing, key=key
+      )
+      return losses.masked_mean(each, *targets_and_mask), batch_stats
 
     def mean(outputs):
       return losses.mean(outputs, *targets_and_mask, smoothing=label_smoothing)
@@ -130,14 +224,61 @@ def supervised_task(
 
   def evaluate(params, batch, batch_stats):
     inputs, targets, mask = batch
+    params = for_model(params)
+    if model.token_losses is not None:
+      each = model.token_losses(params, inputs, jnp.maximum(targets, 0))
+      weights = losses.target_weights(targets, mask)
+      return {'loss': jnp.sum(each * weights), 'count': jnp.sum(weights)}
     statistics = (batch_stats,) if model.init_stats else ()
     return losses.sums(model.apply(params, inputs, *statistics), targets, mask)
 
   return Task(
-    init=model.init,
+    init=init,
     init_stats=model.init_stats or dict,
     loss=loss,
     evaluate=evaluate,
     data=dataset,
     tiers=model.tiers,
+    model=model,
+    weights=dict if model.weights is None else lambda: model.weights or {},
+    masked=_has_masked_targets(dataset),
   )
+
+
+def over_shards(batch: Batch, workers: runtime.Workers) -> Batch:
+  """Spreads each worker's examples over its devices, which also share its model."""
+  if workers.mesh is None or 'model' not in workers.mesh.axis_names:
+    return batch
+  sharding = NamedSharding(
+    workers.mesh, PartitionSpec(workers.axis_name, 'model')
+  )
+  return jax.lax.with_sharding_constraint(batch, sharding)
+
+
+def _is_narrow(x: Any) -> bool:
+  return getattr(x, 'dtype', None) in (jnp.bfloat16, jnp.float16)
+
+
+def _has_masked_targets(dataset: datasets.Dataset) -> bool:
+  """Whether some targets may be masked. Other negative classes raise `ValueError`."""
+  if isinstance(dataset, corpora.Corpus):
+    return True
+  if not np.issubdtype(dataset.targets.dtype, np.integer):
+    return False
+  negative = np.concatenate(
+    [x[x < 0] for x in (dataset.targets, dataset.test_targets)]
+  )
+  if wrong := set(np.unique(negative).tolist()) - {losses.IGNORED}:
+    raise ValueError(
+      f'targets must be >= 0, or {losses.IGNORED} to be masked, got {max(wrong)}'
+    )
+  return negative.size > 0
+
+
+def _micro_batches(batch: Batch, count: int) -> Batch:
+  """Cuts [B, ...] into [count, B / count, ...], interleaved to keep a sharded batch in place."""
+  if len(batch[0]) % count:
+    raise ValueError(
+      f'config.accumulation must divide the {len(batch[0])} examples of a worker, got {count}'
+    )
+  return tuple(x.reshape(-1, count, *x.shape[1:]).swapaxes(0, 1) for x in batch)

@@ -3,11 +3,12 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base, errors
-from jax_dsgd.trainer.data import datasets, synthetic
+from jax_dsgd.trainer.data import synthetic
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.tasks import evaluation
 
@@ -128,14 +129,30 @@ def test_an_algorithm_without_such_models_is_refused(blocks):
     spmd.program(build.experiment(config))
 
 
-def test_parts_of_unequal_size_count_every_example_once():
-  dataset = datasets.digits()
-  sizes = [
-    part.size for part in evaluation.block_models(dataset, blocks=4).parts
-  ]
-  assert sum(sizes) == 359 and len(set(sizes)) > 1
-  (cut, part_of) = evaluation._batches(
-    dataset, evaluation.block_models(dataset, blocks=4).parts
-  )
-  assert jnp.bincount(part_of).tolist() == [1] * 4
-  assert [int(mask.sum()) for mask in cut[2]] == sizes
+@pytest.mark.parametrize('most', [None, 20])
+def test_streaming_counts_every_example_once(most, monkeypatch):
+  monkeypatch.setattr(evaluation, '_CALL_BYTES', 8000)  # 4 batches of 7
+  experiment = build.experiment(_config())
+  task = experiment.task
+  by_block = evaluation.trained_model_by_block(task.data, blocks=4)
+  assert len({part.size for part in by_block.parts}) > 1
+  rows = spmd.program(experiment).init()
+  rows['params'] = optax.tree.random_like(jax.random.key(0), rows['params'])
+  measures = evaluation.measure_function(
+    by_block, workers=experiment.workers, task=task, batch_size=7, most=most
+  )(rows)
+
+  def loss(params, chosen):
+    batch = (task.data.test_inputs[chosen], task.data.test_targets[chosen])
+    return task.loss(params, batch, {}, None)[0]
+
+  parts = by_block.parts
+  if most:
+    parts = [x[np.arange(most) * len(x) // most] for x in parts]
+  averaged = jax.tree.map(lambda x: x.mean(0), rows['params'])
+  for k, part in enumerate(parts):
+    assert measures[f'test_loss_part{k}'] == pytest.approx(
+      loss(averaged, part), rel=1e-5
+    )
+  by_worker = jax.vmap(loss, (0, None))(rows['params'], np.concatenate(parts))
+  assert measures['test_loss_worst'] == pytest.approx(by_worker.max(), rel=1e-5)

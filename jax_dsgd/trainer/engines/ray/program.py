@@ -14,7 +14,7 @@ from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import streams
-from jax_dsgd.trainer.tasks import evaluation
+from jax_dsgd.trainer.tasks import evaluation, initial
 from jax_dsgd.trainer.tasks.task import Task
 
 
@@ -71,12 +71,16 @@ def program(settings: Mapping[str, Any]) -> Program:
     field='config.method',
     context={'workers': settings['workers']},
   )
+  with errors.config_errors('config.model'):
+    if task.init_frozen:
+      raise ValueError('all leaves must be trained on Ray, but some are frozen')
+    params = initial.arrays(task.init, task.weights(), seed=settings['seed'])
   gradient = _gradient_function(task, parts, settings)
   return Program(
     method=method,
     task=task,
     gradient=gradient,
-    params=jax.device_get(jax.jit(task.init)(jax.random.key(settings['seed']))),
+    params=jax.device_get(params),
     compute=jax.jit(functools.partial(servers.compute, method, gradient)),
     apply=jax.jit(functools.partial(servers.apply, method)),
     answer=jax.jit(functools.partial(servers.answer, method)),

@@ -1,0 +1,100 @@
+"""Builds the task of a config: its data, its model, and the weights that it starts from."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.results import weights
+from jax_dsgd.trainer.tasks import initial
+from jax_dsgd.trainer.tasks.task import Task, supervised_task
+
+
+def construct(settings: Mapping[str, Any], field: str, **context: Any) -> Any:
+  """Builds the data set, the split or the model of a config."""
+  context.setdefault(
+    'workers', settings.get('clients', settings.get('workers'))
+  )
+  context['seed'] = settings['seed']
+  is_text = field == 'dataset' and settings['dataset'].get('name') == 'text'
+  if is_text and settings['model'].get('source'):
+    context['tokenizer'] = settings['model']['source']
+  return names.construct(
+    field, settings[field], field=f'config.{field}', context=context
+  )
+
+
+def task(settings: Mapping[str, Any], *, clients: int) -> Task:
+  """Builds the task of a config. Weights are read when they are first needed."""
+  settings = schema.completed(settings)
+  dataset: datasets.Dataset = construct(settings, 'dataset', workers=clients)
+  model: models.Model = construct(
+    settings, 'model', dataset=dataset, workers=clients
+  )
+  with errors.config_errors('config.dataset'):
+    whole = supervised_task(
+      model, dataset, label_smoothing=settings.get('label_smoothing', 0.0)
+    )
+  with errors.config_errors('config.frozen'):
+    built = initial.freeze(
+      whole, schema.patterns(settings['frozen']), trainable=model.trainable
+    )
+  if path := settings['initial_weights']:
+    built = built._replace(
+      weights=functools.cache(lambda: _initial_weights(path, model))
+    )
+  return built._replace(accumulation=settings['accumulation'])
+
+
+def decay_mask(settings: Mapping[str, Any], task: Task) -> dict[str, Any]:
+  """Returns `config.no_decay` as the arguments by which optax's optimizers take it."""
+  patterns = schema.patterns(settings['no_decay'])
+  if not patterns or task.model is None:
+    return {}
+  arguments = {'mask', 'weight_decay_mask'} & names.unset_arguments(
+    'algorithm', settings['algorithm'], field='config.algorithm'
+  )
+  if not arguments:
+    raise errors.ConfigError(
+      'config.no_decay must be None unless config.algorithm has an optimizer with a weight '
+      f'decay mask, such as adamw, got {settings["no_decay"]!r}'
+    )
+  with errors.config_errors('config.no_decay'):
+    shapes = jax.eval_shape(task.model.init, jax.random.key(0))
+    skipped = initial.matching(initial.by_name(shapes), patterns)
+
+  def mask(params):
+    decays = (name not in skipped for name in initial.by_name(params))
+    return jax.tree.structure(params).unflatten(decays)
+
+  return dict.fromkeys(arguments, mask)
+
+
+def _initial_weights(path: str, model: models.Model) -> models.Weights:
+  """Returns stored weights that have the model's leaves; only adapters may be missing."""
+  shapes = initial.by_name(jax.eval_shape(model.init, jax.random.key(0)))
+  adapters = (
+    set()
+    if '*' in model.trainable
+    else initial.matching(shapes, model.trainable)
+  )
+  stats = jax.eval_shape(model.init_stats or dict)
+  shapes |= initial.by_name({'batch_stats': stats})
+  with errors.config_errors('config.initial_weights'):
+    found = weights.read(path)
+    for name in sorted((shapes.keys() ^ found.keys()) - adapters):
+      raise ValueError(
+        f'{path} must have the leaves of config.model, but '
+        f'{"lacks" if name in shapes else "also has"} {name!r}; '
+        'weights of Hugging Face go into config.model.source'
+      )
+    for name in found:  # Checks each shape, with one leaf in memory.
+      weights.into({name: shapes[name]}, found)
+  return found

@@ -1,0 +1,141 @@
+"""The compiled training steps: the same for every algorithm and every runtime."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import leaves, runtime, transforms
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.data import feeds, streams
+from jax_dsgd.trainer.models import losses as losses_lib
+from jax_dsgd.trainer.tasks.task import over_shards
+
+# How many emulated workers compute gradients at once: more models than these
+# leave the cache.
+_GRADIENTS_AT_ONCE = 32
+
+
+def chunk_function(experiment: build.Experiment) -> Any:
+  """Returns the compiled function that runs the steps of one call."""
+  workers = experiment.workers
+  tx = experiment.tx
+
+  def loss_and_gradient(task, params, batch, batch_stats, *rest):
+    (loss, new_stats), gradients = task.value_and_grad(
+      params, batch, batch_stats, *rest
+    )
+    # One batch that is not finite would spoil the running statistics forever.
+    batch_stats = leaves.select(jnp.isfinite(loss), new_stats, batch_stats)
+    return loss, batch_stats, gradients
+
+  def update(task, params, state, gradients, data, control, **extra):
+    _, grad_fn = transforms.gradients_of(
+      lambda params: task.gradient(params, *data), params, gradients
+    )
+    updates, state = tx.update(
+      gradients, state, params, grad_fn=grad_fn, control=control, **extra
+    )
+    return optax.apply_updates(params, updates), state
+
+  # Every process reads the losses.
+  whole = workers.replicated
+
+  # `count` is a value and not a shape, so that a shorter span needs no new
+  # compilation.
+  @functools.partial(jax.jit, donate_argnums=0, out_shardings=(None, whole))
+  def chunk(rows, fed, words, count, frozen=None):
+    task = experiment.task.with_frozen(frozen)
+    # Once for all steps, so that local steps need no all-reduce.
+    weights = (_loss_weights(fed),) if task.masked else ()
+
+    def step(rows, i, **extra):
+      batch, examples, control = jax.tree.map(lambda x: x[:, i], fed)
+      if examples is not None:
+        batch = (*batch, feeds.mask(examples, batch[0].shape[1]))
+      key = jax.random.wrap_key_data(words[i], impl='threefry2x32')
+      keys = jax.random.split(key, workers.count)
+      batch = over_shards(batch, workers)
+      tier = None if control is None else control.tier
+      data = (
+        batch,
+        rows['batch_stats'],
+        keys,
+        tier,
+        *(x[:, i] for x in weights),
+      )
+      loss, batch_stats, gradients = workers.spmd(
+        functools.partial(loss_and_gradient, task), at_once=_GRADIENTS_AT_ONCE
+      )(rows['params'], *data)
+      params, state = workers.spmd(functools.partial(update, task, **extra))(
+        rows['params'], rows['state'], gradients, data, control
+      )
+      rows = {'params': params, 'state': state, 'batch_stats': batch_stats}
+      return rows, loss
+
+    # One iteration is a step, or a whole round of local steps.
+    if experiment.round is None:
+      period = 1
+      run = functools.partial(_one_step, step)
+    else:
+      period = experiment.round.period
+      run = runtime.one_round(step, period, delay=experiment.round.delay)
+
+    def iteration(k, carry):
+      rows, losses = carry
+      start = k * period
+      rows, new_losses = run(rows, start + jnp.arange(period))
+      losses = jax.lax.dynamic_update_slice_in_dim(
+        losses, new_losses, start, axis=0
+      )
+      return rows, losses
+
+    losses = jnp.zeros((len(words), workers.count), jnp.float32)
+    return jax.lax.fori_loop(0, count // period, iteration, (rows, losses))
+
+  return chunk
+
+
+def _loss_weights(fed: streams.Steps) -> jax.Array:
+  """Returns the factors [workers, steps] that make the workers' mean one over real targets."""
+  targets = fed.batch[1]
+  size = targets.shape[2]
+  examples = (
+    jnp.full(targets.shape[:2], size)
+    if fed.examples is None
+    else jnp.asarray(fed.examples)
+  )
+  real = losses_lib.target_weights(targets, feeds.mask(examples, size))
+  per_example = real.reshape(*examples.shape, -1).sum(2) / jnp.maximum(
+    examples, 1
+  )
+
+  # The algorithm itself weights workers by `control`.
+  shares = jnp.ones_like(per_example)
+  if fed.control is not None:
+    for factor in jax.tree.leaves((fed.control.active, fed.control.weight)):
+      shares *= factor
+  mean = jnp.average(per_example, 0, shares, keepdims=True)
+  return jnp.where(mean > 0, per_example / mean, 1)
+
+
+def _one_step(
+  step: Callable[..., tuple[PyTree, jax.Array]], rows: PyTree, steps: jax.Array
+) -> tuple[PyTree, jax.Array]:
+  """Runs a single step, as `jax.lax.scan` would."""
+  rows, loss = step(rows, steps[0])
+  return rows, loss[None]
+
+
+def key_data(experiment: build.Experiment, step: int, span: int) -> np.ndarray:
+  """Returns the words of a key for each of `span` steps, [span, 2]."""
+  steps = np.arange(step, step + span)
+  seed = np.full_like(steps, experiment.config['seed'])
+  return np.stack([seed, steps], 1).astype(np.uint32)

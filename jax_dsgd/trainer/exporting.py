@@ -1,0 +1,116 @@
+"""Takes the model out of a workdir, without the optimizer's state or the run's devices."""
+
+from __future__ import annotations
+
+import os
+import pathlib
+import shutil
+import tempfile
+from typing import Any
+
+import jax
+import numpy as np
+from flax import traverse_util
+
+from jax_dsgd import paths
+from jax_dsgd.trainer import extras
+from jax_dsgd.trainer.assembly import tasks
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.results import metrics, weights
+from jax_dsgd.trainer.tasks import initial
+
+
+def load_params(
+  workdir: str | os.PathLike[str], *, step: int | None = None
+) -> dict[str, Any]:
+  """Returns the parameters of a run, averaged over its workers.
+
+  Args:
+    workdir: the folder of the run.
+    step: the checkpoint; None for the newest.
+
+  Returns:
+    Nested dicts of NumPy arrays, with the frozen leaves. Batch statistics, if the
+    model has some, are under 'batch_stats'.
+
+  Raises:
+    ConfigError: the folder has no such checkpoint.
+  """
+  with errors.config_errors():
+    saved = weights.of_run(os.fspath(workdir), step)
+    arrays = {name: read() for name, read in saved.items()}
+  return traverse_util.unflatten_dict(arrays, sep='/')
+
+
+def export(
+  workdir: str | os.PathLike[str],
+  out: str | os.PathLike[str],
+  *,
+  step: int | None = None,
+) -> None:
+  """Writes the averaged model of a run into a folder.
+
+  GPT-2 and Llama get the format of transformers, with LoRA merged. Other models
+  become `model.safetensors` with the names of their leaves. A run on `text`
+  adds its tokenizer.
+
+  Args:
+    workdir: the folder of the run.
+    out: a folder that is absent or empty, also `gs://...`.
+    step: the checkpoint; None for the newest.
+
+  Raises:
+    ConfigError: there is no such checkpoint, or `out` has files.
+  """
+  workdir = os.fspath(workdir)
+  with errors.config_errors('--out'):
+    extras.require_module('safetensors', 'experiments')
+    target = paths.absolute(out)
+    if target.is_file() or paths.entries(target):
+      raise ValueError(f'{out} must be a new or empty folder')
+  with errors.config_errors('--workdir'):
+    saved = weights.of_run(workdir, step)
+
+  # An interrupted export leaves no folder that looks complete.
+  with errors.config_errors('--out'):
+    is_local = not paths.is_object_store(target)
+    paths.make_folder(target.parent)
+    staging = tempfile.TemporaryDirectory(
+      dir=target.parent if is_local else None
+    )
+  with staging:
+    folder = pathlib.Path(staging.name, 'model')
+    folder.mkdir()
+    _write(workdir, saved, folder)
+    paths.make_folder(target)
+    for file in sorted(folder.iterdir(), key=lambda x: x.name == 'config.json'):
+      if is_local:
+        shutil.move(file, target / file.name)
+      else:
+        with file.open('rb') as source, (target / file.name).open('wb') as sink:
+          shutil.copyfileobj(source, sink)
+
+
+def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
+  """Writes the files of a run's model into a local folder."""
+  from safetensors import numpy as safetensors
+
+  settings = metrics.read_config(workdir) or {}
+  dataset = corpora.described(os.path.join(workdir, weights.CORPUS))
+  dataset = dataset or tasks.construct(settings, 'dataset')
+  model = tasks.construct(settings, 'model', dataset=dataset)
+  with errors.config_errors('--workdir'):
+    params = weights.into(jax.eval_shape(model.init, jax.random.key(0)), saved)
+    stats = weights.into(
+      {'batch_stats': jax.eval_shape(model.init_stats or dict)}, saved
+    )
+
+  if isinstance(dataset, corpora.Corpus) and dataset.tokenizer:
+    dataset.tokenizer.save(folder)
+  if model.export is None:
+    arrays = initial.by_name(params) | initial.by_name(stats)
+    contiguous = {name: np.asarray(x, order='C') for name, x in arrays.items()}
+    safetensors.save_file(contiguous, folder / weights.FILE)
+  else:
+    model.export(params, folder)

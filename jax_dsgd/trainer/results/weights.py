@@ -1,0 +1,126 @@
+"""The weights in a workdir or a safetensors file, read one leaf at a time."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import checkpoint, leaves, paths
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer import extras
+from jax_dsgd.trainer.config import schema
+from jax_dsgd.trainer.results import metrics
+
+Readers = dict[str, Callable[[], np.ndarray]]
+
+FILE = 'model.safetensors'
+STATS = 'batch_stats/'  # The names of batch statistics begin with it.
+# Folders of a workdir
+CORPUS = 'corpus'
+FROZEN = 'frozen'
+REPLAYED = 'model'
+
+
+def save(workdir: str, folder: str, params: PyTree) -> None:
+  """Stores parameters that no checkpoint holds, in place of earlier ones."""
+  with checkpoint.Checkpoints(os.path.join(workdir, folder), keep=1) as stored:
+    stored.save((stored.latest_step() or 0) + 1, params)
+
+
+def stored(workdir: str, folder: str, step: int | None = None) -> Readers:
+  """Returns the leaves in a folder of a workdir; none if it is empty or absent."""
+  path = os.path.join(workdir, folder)
+  if not paths.entries(path):
+    return {}
+  with checkpoint.Checkpoints(path, alone=True) as checkpoints:
+    return checkpoints.readers(step)
+
+
+def of_run(workdir: str, step: int | None = None) -> Readers:
+  """Returns a run's model, averaged over workers, with frozen leaves and batch statistics.
+
+  Raises:
+    ValueError: the folder has no such checkpoint.
+  """
+  config = metrics.read_config(workdir)
+  if config is None:
+    raise ValueError(
+      f'{workdir} must be a workdir, but has no {metrics.CONFIG}'
+    )
+  saved = stored(workdir, 'checkpoints', step)
+  if schema.table_of(config) is schema.RAY_FIELDS:
+    trained = _below(saved, '0/params')  # The server's
+  else:
+    rows = _below(saved, 'params') | {
+      x: saved[x] for x in saved if x.startswith(STATS)
+    }
+    trained = {x: functools.partial(_average, read) for x, read in rows.items()}
+  if not trained and step in (None, config['steps']):
+    trained = stored(workdir, REPLAYED)
+  if not trained:
+    raise ValueError(f'{workdir} must have a checkpoint, but has none')
+  return stored(workdir, FROZEN) | trained
+
+
+def read(path: str) -> Readers:
+  """Returns the weights of a workdir, of a safetensors file, or of a folder with one."""
+  file = paths.of(path)
+  if file.suffix != '.safetensors':
+    if FILE not in paths.entries(file):
+      return of_run(path)
+    file /= FILE
+  extras.require_module('safetensors', 'experiments')
+  import safetensors
+
+  try:
+    tensors = safetensors.deserialize(file.read_bytes())
+  except safetensors.SafetensorError as error:
+    raise ValueError(f'{file} must be a safetensors file: {error}') from error
+  return {
+    name: functools.partial(_decode, **tensor) for name, tensor in tensors
+  }
+
+
+def into(like: PyTree, readers: Readers) -> PyTree:
+  """Reads the leaves of a tree; a missing one, or another shape, raises `ValueError`."""
+
+  def read_leaf(path, x):
+    name = leaves.path_text(path)
+    value = readers[name]() if name in readers else None
+    if value is None or value.shape != x.shape:
+      found = 'none' if value is None else value.shape
+      raise ValueError(
+        f'leaf {name!r} must be stored with shape {x.shape}, got {found}'
+      )
+    return value
+
+  return jax.tree_util.tree_map_with_path(read_leaf, like)
+
+
+def _decode(dtype: str, shape: list[int], data: bytes) -> np.ndarray:
+  """Returns a tensor of safetensors, whose own NumPy reader lacks bfloat16."""
+  kind = dtype.rstrip('0123456789')
+  kinds = {'F': 'float', 'BF': 'bfloat', 'I': 'int', 'U': 'uint'}
+  name = kinds.get(kind, kind.lower()) + dtype.removeprefix(kind)
+  return np.frombuffer(data, jnp.dtype(name)).reshape(shape)
+
+
+def _below(readers: Readers, prefix: str) -> Readers:
+  return {
+    name[len(prefix) + 1 :]: read
+    for name, read in readers.items()
+    if f'{name}/'.startswith(f'{prefix}/')
+  }
+
+
+def _average(read: Callable[[], np.ndarray]) -> np.ndarray:
+  rows = read()
+  if not jnp.issubdtype(rows.dtype, jnp.floating):
+    return np.asarray(rows[0])
+  # In float64, the mean of equal rows is exact.
+  return np.asarray(rows.mean(0, dtype=np.float64), rows.dtype)

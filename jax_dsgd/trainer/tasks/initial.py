@@ -1,0 +1,102 @@
+"""The parameters before training: random or loaded, trained or frozen."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import leaves
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.tasks.task import Task
+
+
+def by_name(tree: PyTree) -> dict[str, Any]:
+  """Returns the leaves of a tree by their names."""
+  return {
+    leaves.path_text(path): x
+    for path, x in jax.tree_util.tree_leaves_with_path(tree)
+  }
+
+
+def matching(names: Collection[str], patterns: Sequence[str]) -> set[str]:
+  """Returns the names that match any pattern, and raises `ValueError` if none does."""
+  found = {x for pattern in patterns for x in fnmatch.filter(names, pattern)}
+  if not found:
+    raise ValueError(
+      f'{" or ".join(map(repr, patterns))} must match a leaf of the model: {", ".join(names)}'
+    )
+  return found
+
+
+def freeze(
+  task: Task, patterns: Sequence[str], *, trainable: Sequence[str]
+) -> Task:
+  """Freezes the leaves that match a pattern, and those that are not `trainable`."""
+  if not patterns and '*' in trainable:
+    return task
+  names = by_name(jax.eval_shape(task.init, jax.random.key(0))).keys()
+  trained = matching(names, trainable)
+  for pattern in patterns:
+    trained -= matching(names, [pattern])
+  if not trained:
+    raise ValueError(f'some leaf must be left to train, got {patterns}')
+  return task._replace(
+    init=lambda key: _only(task.init(key), trained),
+    init_frozen=lambda key: _only(task.init(key), names - trained),
+  )
+
+
+def arrays(
+  init: Callable[[jax.Array], PyTree],
+  weights: models.Weights,
+  *,
+  seed: int,
+  like: PyTree = None,
+) -> PyTree:
+  """Returns initial parameters on their devices.
+
+  Loaded leaves go from the host to their shards, one at a time. The others come
+  from one program, so that no device ever holds a whole model.
+
+  Args:
+    init: makes random parameters.
+    weights: the leaves that are loaded instead.
+    seed: the seed of `init`.
+    like: the shapes, which may have rows, and the shardings of the result; None
+      for one model on the default device.
+  """
+  if like is None:
+    like = jax.eval_shape(init, jax.random.key(0))
+  shapes = by_name(like)
+  random = {x: shapes[x].sharding for x in shapes if x not in weights}
+
+  def draw():
+    drawn = by_name(init(jax.random.key(seed)))
+    return {x: jnp.broadcast_to(drawn[x], shapes[x].shape) for x in random}
+
+  made = jax.jit(draw, out_shardings=random)() if random else {}
+  return jax.tree.structure(like).unflatten(
+    made[x] if x in made else _placed(weights[x](), shapes[x]) for x in shapes
+  )
+
+
+def _placed(value: np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
+  rows = np.broadcast_to(np.asarray(value, like.dtype), like.shape)
+  if like.sharding is None:
+    return jnp.array(rows).block_until_ready()
+  return jax.make_array_from_callback(
+    like.shape, like.sharding, rows.__getitem__
+  )
+
+
+def _only(tree: PyTree, names: Collection[str]) -> PyTree:
+  """Returns the tree with None for all other leaves."""
+  return jax.tree_util.tree_map_with_path(
+    lambda path, x: x if leaves.path_text(path) in names else None, tree
+  )

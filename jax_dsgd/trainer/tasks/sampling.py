@@ -1,0 +1,66 @@
+"""Generates a short text, to show what a language model has learned."""
+
+from __future__ import annotations
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import leaves, runtime
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.tasks.task import Task
+
+_PROMPT = 8  # tokens
+_TEMPERATURE = 0.8
+
+
+def sample(
+  task: Task,
+  workers: runtime.Workers,
+  rows: PyTree,
+  frozen: PyTree,
+  *,
+  count: int,
+) -> str | None:
+  """Continues the start of the test set by `count` tokens, with the averaged model.
+
+  There is no KV cache: each token costs a forward pass over those before it.
+
+  Returns:
+    The prompt and its continuation; None for data without a tokenizer.
+  """
+  data = task.data
+  model = task.model
+  if not (
+    count and model and isinstance(data, corpora.Corpus) and data.tokenizer
+  ):
+    return None
+  prompt = data.test_inputs[:1][0, :_PROMPT]
+  total = len(prompt) + count
+  window = min(total, data.inputs.shape[1])
+
+  @functools.partial(jax.jit, out_shardings=workers.replicated)
+  def generate(local, frozen, tokens):
+    params, batch_stats = runtime.average(local)
+    params = params if frozen is None else leaves.merge(frozen, params)
+    statistics = (batch_stats,) if model.init_stats else ()
+
+    def append(i, tokens):
+      start = jnp.maximum(i - window, 0)
+      context = jax.lax.dynamic_slice_in_dim(tokens, start, window)
+      logits = model.apply(params, context[None], *statistics)
+      logits = logits[0, i - start - 1, : data.outputs] / _TEMPERATURE
+      return tokens.at[i].set(jax.random.categorical(jax.random.key(i), logits))
+
+    complete = functools.partial(jax.lax.fori_loop, len(prompt), total, append)
+    if workers.mesh is None:
+      return complete(tokens)
+    # A model's kernels find the mesh only inside a worker.
+    return workers.spmd(complete)(workers.replicate(tokens))[0]
+
+  local = (rows['params'], rows['batch_stats'])
+  tokens = generate(local, frozen, np.pad(prompt, (0, count)))
+  return data.tokenizer.decode(np.asarray(tokens).tolist())
