@@ -2,21 +2,75 @@
 
 from __future__ import annotations
 
+import contextlib
 import pathlib
 
 from jax_dsgd.trainer import extras
 
 
 def file(source: str, name: str) -> pathlib.Path | None:
-  """Returns the local path of a model's file; None if the model has no such file."""
+  """Returns the local path of a model's file; None if the model has no such file.
+
+  Without a network, the answer comes from the cache of `huggingface_hub`.
+
+  Args:
+    source: a folder, or a name on the Hub such as 'distilbert/distilgpt2'.
+    name: the name of the file.
+
+  Raises:
+    FileNotFoundError: there is no such folder or model, or no access to it.
+    ConnectionError: the file is not cached, and cannot be downloaded.
+  """
   folder = pathlib.Path(source).expanduser()
   if folder.is_dir():
     return folder / name if (folder / name).is_file() else None
   extras.require('lm')
   import huggingface_hub
-  from huggingface_hub import errors
+  from huggingface_hub import constants, errors
 
+  cached = None
   try:
+    cached = huggingface_hub.try_to_load_from_cache(source, name)
+    if not isinstance(cached, str):
+      # Fails at once without a network, where a download retries for 23 s.
+      with contextlib.suppress(errors.HfHubHTTPError):
+        url = huggingface_hub.hf_hub_url(source, name)
+        huggingface_hub.get_hf_file_metadata(
+          url, timeout=constants.HF_HUB_ETAG_TIMEOUT
+        )
     return pathlib.Path(huggingface_hub.hf_hub_download(source, name))
   except errors.RemoteEntryNotFoundError:
     return None
+  except errors.HFValidationError as error:
+    raise FileNotFoundError(
+      f'{source!r} is neither a folder nor a Hugging Face name'
+    ) from error
+  except (
+    errors.HTTPError,  # pyright: ignore[reportPrivateImportUsage]
+    errors.LocalEntryNotFoundError,
+    errors.OfflineModeIsEnabled,
+  ) as error:
+    if cached is not None and not isinstance(cached, str):
+      return None  # the cache has recorded that the file does not exist
+    cause = error if hasattr(error, 'response') else error.__cause__ or error
+    status = getattr(getattr(cause, 'response', None), 'status_code', None)
+    # A mirror answers a missing file as it answers a missing model.
+    if status == 404 and name != 'config.json' and file(source, 'config.json'):
+      return None
+    raise _explain(source, name, status, cause) from error
+
+
+def _explain(
+  source: str, name: str, status: int | None, cause: BaseException
+) -> OSError:
+  """Returns an error of one line for a download that failed."""
+  if status in (401, 403, 404):
+    return FileNotFoundError(
+      f'{source!r} is no folder, and the Hugging Face Hub does not serve its {name} '
+      f'(HTTP {status}): check the name, or run `hf auth login` for a private or gated model'
+    )
+  reason = f'HTTP {status}' if status else type(cause).__name__
+  return ConnectionError(
+    f'{name} of {source!r} is not cached, and the Hugging Face Hub cannot be reached '
+    f'({reason}): check the network, or pass a local folder'
+  )

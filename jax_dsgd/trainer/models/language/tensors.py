@@ -49,6 +49,7 @@ _MODULES = {
 # Constants that earlier versions of transformers stored.
 _BUFFERS = ('.attn.bias', '.attn.masked_bias', 'rotary_emb.inv_freq')
 _FILE = 'model.safetensors'
+_INDEX = 'model.safetensors.index.json'
 _HEAD = 'lm_head.weight'
 
 _Place = tuple[pathlib.Path, str]  # a file, and the name of a tensor in it
@@ -158,13 +159,18 @@ def _places(source: str, arch: Architecture) -> dict[str, _Place]:
 
 def _files(source: str) -> Iterator[pathlib.Path]:
   """Yields the only file of weights, or the shards that an index lists."""
-  if path := hub.file(source, _FILE):
-    yield path
-    return
-  index = hub.file(source, f'{_FILE}.index.json')
+  try:
+    if path := hub.file(source, _FILE):
+      yield path
+      return
+  except ConnectionError:
+    # The shards may be cached without a record that this file does not exist.
+    if not _is_available(source, _INDEX):
+      raise
+  index = hub.file(source, _INDEX)
   if index is None:
     raise ValueError(
-      f'there is neither {_FILE} nor {_FILE}.index.json; other formats are not read'
+      f'there is neither {_FILE} nor {_INDEX}; other formats are not read'
     )
   shards: Any = config_json.load(index).get('weight_map')
   checks.instance(f'weight_map in {index.name}', shards, dict, 'a JSON object')
@@ -173,6 +179,13 @@ def _files(source: str) -> Iterator[pathlib.Path]:
     if path is None:
       raise ValueError(f'the shard {name} is missing')
     yield path
+
+
+def _is_available(source: str, name: str) -> bool:
+  try:
+    return hub.file(source, name) is not None
+  except ConnectionError:
+    return False
 
 
 def _open(path: pathlib.Path) -> Any:
