@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from jax_dsgd import checks
 from jax_dsgd.trainer.data import datasets
 
 __all__ = ('from_arrays', 'standardized')
@@ -31,8 +32,9 @@ def from_arrays(
   Args:
     inputs: features [N, ...]; or tokens [N, T], if the targets are too.
     targets: [N], floats for regression, or classes: integers or strings, which
-      are numbered in sorted order. Or [N, T], the next token at each position.
-      A column [N, 1] and one-hot classes [N, K] count as [N].
+      are numbered in sorted order. Or [N, T], the next token at each position,
+      or -100 to mask it. A column [N, 1] and one-hot classes [N, K] count as
+      [N].
     test: inputs and targets for testing; None to hold out random examples.
     clients: [N], whose example each one is, for the split `by_client`; None if
       there are no clients.
@@ -42,7 +44,8 @@ def from_arrays(
     seed: the seed of their choice.
 
   Raises:
-    ValueError: arrays that do not fit together, or numbers that are not finite.
+    ValueError: arrays that do not fit together, numbers that are not finite, or
+      negative token ids.
 
   >>> data = from_arrays([[1], [2], [3]], ['no', 'yes', 'no'], test=([[4]], ['yes']))
   >>> data.targets.tolist(), data.test_targets.tolist(), data.outputs
@@ -67,7 +70,7 @@ def from_arrays(
     owners = owners[~held_out]
   else:
     test_x = np.asarray(test[0])
-    test_y = _targets(name, test_x, np.asarray(test[1]))
+    test_y = _targets(f'{name}: test', test_x, np.asarray(test[1]))
     alike = x.shape[1:] == test_x.shape[1:] and y.ndim == test_y.ndim
     if not alike or len(test_x) != len(test_y):
       raise ValueError(
@@ -139,7 +142,7 @@ def _targets(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:
     return y
   may_be_tokens = is_whole(y) and is_whole(x)
   if may_be_tokens and x.shape == y.shape:
-    return y
+    return _tokens(name, x, y)
   if y.shape[1] == 1:
     return y[:, 0]
   if np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
@@ -149,6 +152,17 @@ def _targets(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:
       f'{name}: targets must be one per example, one-hot, or integer tokens like the '
       f'inputs, got {y.dtype} {y.shape} for inputs {x.dtype} {x.shape}'
     )
+  return _tokens(name, x, y)
+
+
+def _tokens(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:
+  """Returns the targets, unless an id is negative, which would index from the end."""
+  is_masked = y == datasets.MASKED
+  checks.entries(f'{name}: inputs', x, x < 0, 'be a token id >= 0')
+  rule = f'be a token id >= 0, or {datasets.MASKED} to mask it'
+  checks.entries(f'{name}: targets', y, (y < 0) & ~is_masked, rule)
+  if is_masked.all():
+    raise ValueError(f'{name}: targets must not all be masked')
   return y
 
 

@@ -244,3 +244,25 @@ def test_files_in_a_bucket(bucket):
     assert (
       examples(readers.arrays(f'{bucket}/{name}', standardize=False)) == ROWS
     )
+
+
+@pytest.mark.parametrize(
+  'change, message',
+  [
+    ({'targets': [[2, -1]]}, r'targets\[0, 1\] must be .* or -100 .* got -1'),
+    ({'test_targets': [[-99, 1]]}, 'test: targets.* got -99'),
+    ({'inputs': [[1, -100]]}, 'inputs.* must be a token id >= 0, got -100'),
+    ({'targets': [[2, 2**32 - 100]]}, 'must fit in int32'),
+    ({'test_targets': [[-100, -100]]}, 'must not all be masked'),
+  ],
+)
+def test_only_targets_may_be_masked(tmp_path, change, message):
+  path = str(tmp_path / 'tokens.npz')
+  tokens = {'inputs': [[1, 2]], 'targets': [[-100, 3]]}
+  tokens |= {f'test_{name}': x for name, x in tokens.items()}
+  np.savez(path, **tokens)
+  data = readers.arrays(path)
+  assert (data.targets.tolist(), data.outputs) == ([[-100, 3]], 4)
+  np.savez(path, **tokens | change)
+  with pytest.raises(ValueError, match=message):
+    readers.arrays(path)
