@@ -131,3 +131,11 @@ def test_a_worker_without_a_block_is_refused():
     ValueError, match=r'parts\[0\] must be a non-empty vector'
   ):
     feeds.class_blocks([part], 2, dataset=data, workers=1, steps=3, number=5)
+
+
+def test_the_global_order_completes_an_epoch_with_fewer_workers():
+  data = dataclasses.replace(datasets.digits(), inputs=np.zeros(40))
+  before = feeds.global_order(data, 2, workers=4).indices(0, 2)
+  after = feeds.global_order(data, 4, workers=2).indices(2, 3)
+  seen = [*before.flat, *after.flat]
+  assert seen != sorted(seen) == list(range(40))

@@ -156,7 +156,7 @@ def text(
 
   >>> corpus = text(sequence_length=16)
   >>> corpus.outputs, corpus.tokenizer.decode(corpus.inputs[0])
-  (257, 'XX')
+  (257, 'In delivering my')
   """
   extras.require('lm')
   length = datasets.whole_number('sequence_length', sequence_length, least=1)
@@ -169,7 +169,8 @@ def text(
   entries, test_entries, skipped = _find(path, test_path)
   files = [file for entry in entries + test_entries for file in entry.files]
   _check_column(column, files)
-  if not test_entries and not 0 < test_fraction < 1:
+  is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
+  if not test_entries and not is_fraction:
     raise ValueError(f'test_fraction must be in (0, 1), got {test_fraction!r}')
 
   shards = {
@@ -279,12 +280,12 @@ def _find(
     files, others = documents.find(name)
     test.append(_Entry(name, files))
     skipped += others
-  test_files = {file for entry in test for file in entry.files}
+  test_files = {os.path.realpath(x) for entry in test for x in entry.files}
 
   for name in _listed('path', path):
     files, others = documents.find(name)
     skipped += others
-    files = [x for x in files if x not in test_files]
+    files = [x for x in files if os.path.realpath(x) not in test_files]
     if not files:
       raise ValueError(f'{name} must have a file that is not in test_path')
     held_out = [x for x in files if token_files.is_held_out(x)]

@@ -58,7 +58,7 @@ def find(path: paths.PathLike) -> tuple[list[pathlib.Path], list[str]]:
   location = paths.absolute(os.path.expanduser(path))
   if location.is_dir():
     found = sorted(_glob(location, ['**', '*']), key=str)
-    files = _of_folder(found)
+    files = _distinct(_of_folder(found))
     if not files:
       raise ValueError(
         f'{path} must hold .txt, .md, .rst, .jsonl, .parquet or .bin files; '
@@ -72,7 +72,7 @@ def find(path: paths.PathLike) -> tuple[list[pathlib.Path], list[str]]:
   parts = os.path.expanduser(path).split('/')
   fixed = next((i for i, x in enumerate(parts) if re.search(r'[*?[]', x)), -1)
   folder = paths.absolute(''.join(f'{x}/' for x in parts[:fixed]))
-  files = sorted(set(_glob(folder, parts[fixed:])), key=str)
+  files = _distinct(_glob(folder, parts[fixed:]))
   if not files:
     raise FileNotFoundError(f'no file matches {location}')
   return files, []
@@ -129,9 +129,17 @@ def _glob(folder: pathlib.Path, pattern: list[str]) -> Iterator[pathlib.Path]:
     if hidden or not fnmatch.fnmatchcase(name, first):
       continue
     if is_folder and rest:
-      yield from _glob(folder / name, rest)
+      target = os.path.realpath(folder / name)
+      is_loop = pathlib.Path(os.path.realpath(folder)).is_relative_to(target)
+      if not is_loop:
+        yield from _glob(folder / name, rest)
     elif not is_folder and not rest:
       yield folder / name
+
+
+def _distinct(files: Iterable[pathlib.Path]) -> list[pathlib.Path]:
+  """Sorts files, and keeps one of those that are links to the same file."""
+  return list({os.path.realpath(x): x for x in sorted(files, key=str)}.values())
 
 
 def _of_folder(files: list[pathlib.Path]) -> list[pathlib.Path]:

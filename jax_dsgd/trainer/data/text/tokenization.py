@@ -52,6 +52,16 @@ class Tokenizer:
     self.vocabulary: dict[str, int] = self._backend.get_vocab()
     self.size = 1 + max(self.vocabulary.values())
 
+    model = definition['model']
+    self._has_merges = model.get('merges') != []
+    self._is_characters = not (
+      self._has_merges
+      or model.get('unk_token')
+      or model.get('byte_fallback')
+      or definition.get('pre_tokenizer')
+      or definition.get('normalizer')
+    )
+
     ends = (settings.get('eos_token'), *_USUAL_ENDS)
     end = next((x for x in ends if x in self.vocabulary), None)
     self.eos = None if end is None else self.vocabulary[end]
@@ -69,6 +79,12 @@ class Tokenizer:
 
   def encode_batch(self, texts: list[str]) -> list[list[int]]:
     """Encodes texts in parallel, and adds no special tokens."""
+    if self._is_characters:  # tokenizers would drop unknown characters.
+      symbols = set(
+        ''.join(texts).replace(self.settings['eos_token'] or '', '')
+      )
+      if unknown := symbols - self.vocabulary.keys():
+        raise ValueError(f'the tokenizer has no character {min(unknown)!r}')
     try:
       encodings = self._backend.encode_batch(texts, add_special_tokens=False)
     except Exception as error:  # tokenizers raises the base class.
@@ -91,6 +107,7 @@ class Tokenizer:
       A piece and how many of its first ids to skip. The remaining ids of all
       pieces are those of the whole text.
     """
+    boundary = _WORD_END if self._has_merges else re.compile('')
     text = ''
     skip = 0
     for block in blocks:
@@ -99,8 +116,8 @@ class Tokenizer:
       if start < _CONTEXT:
         continue
       # Cut at the end of a word, if what follows changes no token before it.
-      word_ends = _WORD_END.finditer(text, start, len(text) - _CONTEXT)
-      for match in itertools.islice(word_ends, 64):
+      cuts = boundary.finditer(text, start, len(text) - _CONTEXT)
+      for match in itertools.islice(cuts, 64):
         cut = match.start()
         around = text[cut - _CONTEXT : cut + _CONTEXT]
         before, both = self.encode_batch([around[:_CONTEXT], around])
@@ -134,6 +151,8 @@ def common_length(first: Sequence[int], second: Sequence[int]) -> int:
 
 def load(source: paths.PathLike) -> Tokenizer:
   """Loads `'bytes'`, a Hugging Face name, a folder or a `tokenizer.json`."""
+  if not isinstance(source, str | os.PathLike):
+    raise ValueError(f'tokenizer must be a name or a path, got {source!r}')
   source = os.path.expanduser(source)
   if source == 'bytes':
     return _of_bytes()

@@ -1,0 +1,9 @@
+"""Each test has its own folder and an empty cache."""
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _own_folder(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  monkeypatch.setenv('JAX_DSGD_CACHE', str(tmp_path / '.cache'))

@@ -1,0 +1,131 @@
+"""Every format gives the tokens of its documents, or one line about its fault."""
+
+import gzip
+import os
+
+import numpy as np
+import pytest
+
+from jax_dsgd.trainer.data.text import corpora
+from tests.trainer.data.text import samples
+from tests.trainer.data.text.samples import write
+
+TEXTS = ['Grüße,\n  世界 🙂\n', 'one\u2028line', 'the last one']
+RECORDS = [{'id': 1, 'text': text} for text in [*TEXTS, '']]
+LINES = samples.json_lines(RECORDS)
+PAIR = '{"prompt": "a", "completion": "b"}\n'
+FILES = {
+  'a.jsonl': LINES,
+  'a.JSONL.gz': gzip.compress(LINES.encode()),
+  'windows.json': LINES.replace('\n', '\r\n\r\n').encode('utf-8-sig'),
+  'a.parquet': samples.table(RECORDS),
+  'a.txt': TEXTS[0],
+  'a[1].txt.gz': gzip.compress(TEXTS[0].encode()),
+  'windows.txt': TEXTS[0].replace('\n', '\r\n').encode('utf-16'),
+}
+
+
+@pytest.fixture(params=['local', 'bucket'])
+def root(request):
+  return (
+    'data' if request.param == 'local' else request.getfixturevalue('bucket')
+  )
+
+
+@pytest.mark.parametrize('name', FILES)
+def test_formats(root, name):
+  corpus = corpora.text(path=write(f'{root}/{name}', FILES[name]))
+  assert samples.tokens(corpus) == samples.ids_of(
+    *TEXTS[: 1 if 'txt' in name else 3]
+  )
+
+
+def test_folders_and_globs(root, capsys):
+  for name in ('b.txt', 'a/c.md', 'a/d/e.txt', '.git/f.txt', '._b.txt', 'g.py'):
+    write(f'{root}/{name}', name * 3)
+  for pattern, names in {
+    '': ['a/c.md', 'a/d/e.txt', 'b.txt'],
+    '*': ['b.txt', 'g.py'],
+    '**/*.txt': ['a/d/e.txt', 'b.txt'],
+    '?/*.md': ['a/c.md'],
+  }.items():
+    corpus = corpora.text(path=f'{root}/{pattern}')
+    assert samples.tokens(corpus) == samples.ids_of(*(x * 3 for x in names))
+  assert '1 more not read, such as g.py' in capsys.readouterr().err
+  with pytest.raises(FileNotFoundError, match='no file matches'):
+    corpora.text(path=f'{root}/*.csv')
+
+
+def test_links_readme_and_test_files_are_not_trained_on():
+  write('data/v1/train.jsonl', LINES)
+  write('data/v1/held.txt', 'held out')
+  write('data/README.md', 'about')
+  os.symlink('v1', 'data/latest')
+  os.symlink('..', 'data/v1/up')
+  corpus = corpora.text(path='data', test_path='data/latest/held.txt')
+  assert samples.parts(corpus) == [
+    samples.ids_of(*TEXTS),
+    samples.ids_of('held out'),
+  ]
+
+
+@pytest.mark.parametrize(
+  'name, serialize, column',
+  [
+    ('a.jsonl', samples.json_lines, ''),
+    ('a.parquet', samples.table, ('q', 'a')),
+  ],
+)
+def test_prompts_are_masked_and_stay_with_their_completions(
+  name, serialize, column
+):
+  pairs = [('ab', 'C'), ('d', 'E'), ('fgh', 'IJKLMNO'), ('p', 'Q'), ('rs', 'T')]
+  keys = column or ('prompt', 'completion')
+  write(name, serialize([dict(zip(keys, x, strict=True)) for x in pairs]))
+  corpora.text(path=name, column=column, sequence_length=5)  # Another packing
+  corpus = corpora.text(path=name, column=column, sequence_length=8)
+
+  def shown(rows):
+    signs = {0: '_', -100: '-', samples.EOS: '$'}
+    return [
+      ''.join(signs.get(x) or chr(x) for x in row) for row in np.asarray(rows)
+    ]
+
+  assert shown(corpus.inputs) == ['abC$dE$_', 'fghIJKLM', 'NO$pQ$__']
+  assert shown(corpus.targets) == ['-C$-E$--', '--IJKLMN', 'O$-Q$---']
+  assert shown(corpus.test_targets) == ['-T$-----']
+
+
+@pytest.mark.parametrize(
+  'name, content, options, message',
+  [
+    ('a.jsonl', LINES + '\n{"text": "a', {}, 'a.jsonl: line 6 must be one JSON'),
+    ('a.json', '[{"text": "a"}]', {}, 'line 1 must be one JSON object'),
+    ('a.jsonl', LINES + '{"body": "a"}', {}, r"line 5 .*'text', got \['body'\]"),
+    ('a.jsonl', LINES, {'column': 'id'}, "line 1: 'id' must be Unicode text"),
+    ('a.jsonl', r'{"text": "\ud83d"}', {}, 'must be Unicode text'),
+    ('a.jsonl', PAIR + LINES, {}, 'line 2: all documents .* prompt'),
+    ('a.jsonl', PAIR, {'stride': 1}, 'stride must be 0'),
+    ('a.jsonl.gz', FILES['a.JSONL.gz'][:-9], {}, 'a.jsonl.gz: Compressed file'),
+    ('a.parquet', FILES['a.parquet'][:-9], {}, 'a.parquet: .*Parquet'),
+    ('a.parquet', samples.table([*RECORDS, {}]), {}, 'row 5: .* got None'),
+    ('a.txt', b'a\n' * 70000 + b'caf\xe9', {}, 'a.txt: line 70001 is not UTF-8'),
+    ('a.txt', '', {}, 'at least 2 tokens, got 0'),
+    ('a.txt', 'abc', {}, 'too short'),
+    ('a.csv', 'abc', {'column': 'text'}, 'column needs'),
+    ('a.txt', 'abc', {'stride': 129}, 'stride must be at most'),
+    ('a.txt', 'abc', {'test_fraction': 1}, 'test_fraction must be'),
+    ('a.txt', 'abc', {'test_fraction': '0.1'}, 'test_fraction must be'),
+    ('a.txt', 'abc', {'test_path': 'a.txt'}, 'not in test_path'),
+    ('a.txt', 'abc', {'test_path': []}, 'test_path must be a string'),
+    ('a.txt', 'abc', {'vocabulary': 256}, 'at least .* 257'),
+    ('a.txt', 'abc', {'tokenizer': 'no.json'}, 'tokenizer must be'),
+    ('a.txt', 'abc', {'tokenizer': 3}, 'tokenizer must be'),
+    ('a.json', '{}', {'tokenizer': 'a.json'}, 'not a valid tokenizer'),
+  ],
+  ids=lambda x: x[:12] if isinstance(x, str) else '',
+)  # fmt: skip
+def test_bad_input_gets_one_line(name, content, options, message):
+  with pytest.raises(ValueError, match=message) as error:
+    corpora.text(path=write(name, content), **options)
+  assert '\n' not in str(error.value)
