@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import pathlib
 
 from jax_dsgd.trainer import extras
@@ -28,6 +29,10 @@ def file(source: str, name: str) -> pathlib.Path | None:
   import huggingface_hub
   from huggingface_hub import constants, errors
 
+  # Under absl, its HTTP client would log every request.
+  for client in ('httpx', 'httpx2'):
+    if not logging.getLogger(client).level:
+      logging.getLogger(client).setLevel(logging.WARNING)
   cached = None
   try:
     cached = huggingface_hub.try_to_load_from_cache(source, name)

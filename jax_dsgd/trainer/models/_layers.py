@@ -66,6 +66,18 @@ def spread_batch(x: jax.Array) -> jax.Array:
   return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(inner_axes())))
 
 
+def gather(weight: jax.Array, x: jax.Array) -> jax.Array:
+  """Returns a weight in the dtype of `x`, whole on each device that has examples.
+
+  This is the all-gather of FSDP. Otherwise XLA multiplies by one shard at a time,
+  which is too narrow for the matrix units of a TPU.
+  """
+  weight = weight.astype(x.dtype)
+  if batch_shards(x) == 1:
+    return weight
+  return jax.lax.with_sharding_constraint(weight, PartitionSpec())
+
+
 def sequence_length(model: str, dataset: datasets.Dataset) -> int:
   """Returns the number of tokens per example; raises `ValueError` for other data."""
   inputs = dataset.inputs

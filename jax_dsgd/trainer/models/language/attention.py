@@ -1,8 +1,23 @@
-"""Causal attention."""
+"""Causal attention with JAX's fused kernels: splash on TPUs, and cuDNN on GPUs.
+
+Queries are [B, T, heads, D], and keys and values [B, T, kv_heads, D].
+"""
 
 from __future__ import annotations
 
+import functools
+import math
+from collections.abc import Callable
+
 import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec
+
+from jax_dsgd import collectives
+from jax_dsgd.trainer.models import _layers
+
+_Kernel = Callable[..., jax.Array]
+_BLOCK = 512  # queries and keys in one step of the splash kernel
 
 
 def plain(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
@@ -10,4 +25,126 @@ def plain(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
   return jax.nn.dot_product_attention(query, key, value, is_causal=True)
 
 
-fused = plain
+def fused(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
+  """Returns causal attention by a fused kernel, or by `plain` where none applies."""
+  kernel = _kernel(query, key)
+  if kernel is None:
+    return plain(query, key, value)
+  if jax.sharding.get_abstract_mesh().manual_axes:
+    kernel = _on_each_device(kernel)
+  return kernel(query, key, value)
+
+
+def _kernel(query: jax.Array, key: jax.Array) -> _Kernel | None:
+  """Returns the kernel for the device and the shapes; None if there is none."""
+  mesh = jax.sharding.get_abstract_mesh()
+  if mesh.empty:
+    mesh = jax.typeof(query).sharding.mesh
+  # XLA does not partition kernels, so each device must have whole examples.
+  if mesh.size > 1 and (not mesh.manual_axes or mesh.explicit_axes):
+    return None
+  if len(query) % math.prod(_layers.inner_axes().values()):
+    return None
+
+  _, length, _, width = query.shape
+  platform = _platform(mesh)
+  if platform == 'tpu' and length % 128 == 0 and width in (64, 128, 256):
+    return _splash
+  if platform in ('gpu', 'cuda') and _cudnn_accepts(query, key):
+    return _cudnn
+  return None
+
+
+def _platform(mesh: jax.sharding.AbstractMesh) -> str:
+  """Returns the platform that is compiled for, which AOT has only in its mesh."""
+  device = mesh.abstract_device or jax.config.jax_default_device  # pyright: ignore[reportAttributeAccessIssue]
+  return getattr(device, 'platform', device) or jax.default_backend()
+
+
+def _splash(
+  query: jax.Array, key: jax.Array, value: jax.Array, *, interpret: bool = False
+) -> jax.Array:
+  from jax.experimental.pallas.ops.tpu import splash_attention as splash
+
+  _, length, heads, width = query.shape
+  block = math.gcd(length, _BLOCK)
+  kernel = splash.make_splash_mha_single_device(
+    splash.MultiHeadMask([splash.CausalMask((length, length))] * heads),
+    block_sizes=splash.BlockSizes(
+      block_q=block,
+      block_kv=block,
+      block_q_dkv=block,
+      block_kv_dkv=block,
+      block_q_dq=block,
+      block_kv_dq=block,
+    ),
+    interpret=interpret,
+  )
+  # The kernel takes [heads, T, D], and does not scale the scores.
+  query = (query.astype(jnp.float32) / math.sqrt(width)).astype(query.dtype)
+  attended = jax.vmap(kernel)(*(x.swapaxes(1, 2) for x in (query, key, value)))
+  return jnp.asarray(attended).swapaxes(1, 2)
+
+
+_cudnn = functools.partial(
+  jax.nn.dot_product_attention, is_causal=True, implementation='cudnn'
+)
+
+
+def _cudnn_accepts(query: jax.Array, key: jax.Array) -> bool:
+  """Whether this machine's GPU and cuDNN have a kernel for the shapes."""
+  # It needs Ampere or newer. XLA builds it on the GPU, so AOT has none.
+  capability = getattr(jax.local_devices()[0], 'compute_capability', '')
+  major = str(capability).partition('.')[0]
+  if not major.isdigit() or int(major) < 8:
+    return False
+  if query.dtype != jnp.bfloat16 or query.shape[1] % 64:
+    return False
+  try:
+    jax.eval_shape(_cudnn, query, key, key)
+  except RuntimeError:  # also NotImplementedError, for the width of a head
+    return False
+  return True
+
+
+def _on_each_device(kernel: _Kernel) -> _Kernel:
+  """Runs a kernel inside `shard_map`, on the examples of each device of a worker.
+
+  Kernels need `check_vma=False`, under which their results count as equal on all
+  workers. JAX's own gradient would then be summed over the workers. So both
+  passes are mapped separately, and their results are marked as varying.
+  """
+  axes = tuple(_layers.inner_axes())
+  spec = PartitionSpec(axes)
+
+  def run(function, first, *others):
+    results = jax.shard_map(
+      function,
+      in_specs=spec,
+      out_specs=spec,
+      axis_names=set(axes),
+      check_vma=False,
+    )(first, *others)
+    return collectives.vary(results, tuple(jax.typeof(first).mat.varying))
+
+  def forward(query, key, value):
+    attended, vjp_fn = jax.vjp(kernel, *map(_unmarked, (query, key, value)))
+    return attended, jax.tree.map(lambda x: x[None], vjp_fn)  # [devices, ...]
+
+  def backward(cotangent, vjp_fn):
+    return jax.tree.map(lambda x: x[0], vjp_fn)(_unmarked(cotangent))
+
+  @jax.custom_vjp
+  def attend(query, key, value):
+    return run(kernel, query, key, value)
+
+  attend.defvjp(
+    functools.partial(run, forward),
+    lambda vjp_fn, cotangent: run(backward, cotangent, vjp_fn),
+  )
+  return attend
+
+
+def _unmarked(x: jax.Array) -> jax.Array:
+  """Drops the varying axes from a type, as any operation does under `check_vma=False`."""
+  return x[None][0]

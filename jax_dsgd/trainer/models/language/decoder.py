@@ -17,7 +17,7 @@ from jax_dsgd.trainer.models.language.settings import Architecture, Options
 _STDDEV = 0.02  # GPT-2's initialization
 
 
-class _Linear(nnx.Linear):
+class _Linear(nnx.Module):
   """x W + b, plus the LoRA adapter (alpha / rank) x A B (Hu et al., 2021)."""
 
   def __init__(
@@ -30,14 +30,9 @@ class _Linear(nnx.Linear):
     options: Options,
     rngs: nnx.Rngs,
   ):
-    super().__init__(
-      inputs,
-      outputs,
-      use_bias=bias,
-      dtype=jnp.dtype(options.dtype),
-      kernel_init=nnx.initializers.normal(stddev),
-      rngs=rngs,
-    )
+    normal = nnx.initializers.normal(stddev, jnp.float32)
+    self.kernel = nnx.Param(normal(rngs.params(), (inputs, outputs)))
+    self.bias = nnx.Param(jnp.zeros(outputs, jnp.float32)) if bias else None
     self.options = options
     if rank := options.lora_rank:
       uniform = nnx.initializers.variance_scaling(1 / 3, 'fan_in', 'uniform')
@@ -46,13 +41,16 @@ class _Linear(nnx.Linear):
       )
       self.lora_b = nnx.Param(jnp.zeros((rank, outputs), jnp.float32))
 
-  def __call__(self, inputs: jax.Array, out_sharding: None = None) -> jax.Array:
-    outputs = super().__call__(inputs)
+  def __call__(self, x: jax.Array) -> jax.Array:
+    y = x @ _layers.gather(self.kernel[...], x)
+    if self.bias is not None:
+      y += _layers.gather(self.bias[None, None], x)
     if self.options.lora_rank:
-      low_rank = inputs @ self.lora_a[...].astype(self.dtype)
-      low_rank *= self.options.lora_scale
-      outputs += low_rank @ self.lora_b[...].astype(self.dtype)
-    return _layers.spread_batch(outputs)
+      low_rank = x @ _layers.gather(self.lora_a[...], x)
+      y += low_rank @ _layers.gather(
+        self.options.lora_scale * self.lora_b[...], x
+      )
+    return _layers.spread_batch(y)
 
 
 def _norm(
@@ -183,7 +181,8 @@ class Decoder(nnx.Module):
     arch = self.arch
     if tokens.ndim != 2 or tokens.shape[1] > arch.context:
       raise ValueError(
-        f'{arch.family}: tokens must have a shape [B, T] with T <= {arch.context}, got {tokens.shape}'
+        f'{arch.family}: tokens must have a shape [B, T] with T <= {arch.context}, '
+        f'got {tokens.shape}'
       )
     x = self.embed(tokens)
     if not arch.is_llama:

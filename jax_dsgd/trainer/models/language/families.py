@@ -154,11 +154,13 @@ def _read(
 def _require_fit(arch: Architecture, vocabulary: int, length: int) -> None:
   if vocabulary > arch.vocabulary:
     raise ValueError(
-      f"the data set's vocabulary must be at most the model's {arch.vocabulary} tokens, got {vocabulary}"
+      f"the data set's vocabulary must be at most the model's {arch.vocabulary} tokens, "
+      f'got {vocabulary}'
     )
   if length > arch.context:
     raise ValueError(
-      f"the data set's sequence_length must be at most the model's context of {arch.context}, got {length}"
+      f"the data set's sequence_length must be at most the model's context of {arch.context}, "
+      f'got {length}'
     )
 
 

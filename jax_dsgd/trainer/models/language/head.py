@@ -1,6 +1,8 @@
-"""The output layer, and its cross entropy in chunks of positions."""
+"""The output layer, and its cross entropy in chunks of tokens."""
 
 from __future__ import annotations
+
+import functools
 
 import jax
 import jax.numpy as jnp
@@ -12,13 +14,7 @@ _LOGITS_PER_CHUNK = 2**26  # per worker and device: 268 MB
 
 def logits(hidden: jax.Array, table: jax.Array) -> jax.Array:
   """Returns the float32 logits of hidden states [B, T, D] and an output layer [V, D]."""
-  product = jnp.einsum(
-    'btd,vd->btv',
-    hidden,
-    table.astype(hidden.dtype),
-    preferred_element_type=jnp.float32,
-  )
-  return _layers.spread_batch(product)
+  return _product('btd,vd->btv', hidden, _layers.gather(table, hidden))
 
 
 def cross_entropy(
@@ -31,30 +27,47 @@ def cross_entropy(
 
   The backward pass recomputes the logits of each chunk, unless there is only one.
   """
-  batch, length, _ = hidden.shape
+  batch, length, width = hidden.shape
   if targets.shape != (batch, length):
     raise ValueError(
       f'targets must have the shape {(batch, length)} of the inputs, got {targets.shape}'
     )
 
-  def of_chunk(chunk):
-    hidden, targets = chunk
+  devices = _layers.batch_shards(hidden)
+  tokens = batch * length // devices
+  # A power of two, which divides the usual batches without padding.
+  chunks = 2 ** ((tokens * len(table) - 1) // _LOGITS_PER_CHUNK).bit_length()
+  if chunks == 1:
     return _losses(logits(hidden, table), targets, smoothing)
 
-  # Chunks cut the positions, because the batch may be cut over devices.
-  per_position = batch // _layers.batch_shards(hidden) * len(table)
-  chunks = -(-length // max(_LOGITS_PER_CHUNK // per_position, 1))
-  if chunks == 1:
-    return of_chunk((hidden, targets))
-
-  def cut(x):  # [B, T, ...] -> [chunks, B, T / chunks, ...]
-    x = jnp.pad(x, [(0, 0), (0, -length % chunks), (0, 0)][: x.ndim])
-    return x.reshape(batch, chunks, -1, *x.shape[2:]).swapaxes(0, 1)
-
-  losses = jax.lax.map(
-    jax.checkpoint(of_chunk, prevent_cse=False), (cut(hidden), cut(targets))
+  # With one copy per device, gradients are summed over chunks in float32, and
+  # over devices only once.
+  whole = _layers.gather(table, hidden).astype(jnp.float32)
+  tables = _layers.spread_batch(
+    jnp.broadcast_to(whole, (devices, *table.shape))
   )
-  return losses.swapaxes(0, 1).reshape(batch, -1)[:, :length]
+
+  def cut(x, size):  # [B, T, size] -> [chunks, devices, tokens / chunks, size]
+    x = x.reshape(devices, tokens, size)
+    x = jnp.pad(x, [(0, 0), (0, -tokens % chunks), (0, 0)])
+    return x.reshape(devices, chunks, -1, size).swapaxes(0, 1)
+
+  @functools.partial(jax.checkpoint, prevent_cse=False)
+  def of_chunk(chunk):
+    x, labels = chunk
+    product = _product('ntd,nvd->ntv', x, tables.astype(x.dtype))
+    return _losses(product, labels[..., 0], smoothing)
+
+  losses = jax.lax.map(of_chunk, (cut(hidden, width), cut(targets, 1)))
+  losses = losses.swapaxes(0, 1).reshape(devices, -1)
+  return losses[:, :tokens].reshape(batch, length)
+
+
+def _product(subscripts: str, hidden: jax.Array, table: jax.Array) -> jax.Array:
+  product = jnp.einsum(
+    subscripts, hidden, table, preferred_element_type=jnp.float32
+  )
+  return _layers.spread_batch(product)
 
 
 def _losses(
