@@ -124,6 +124,7 @@ def test_the_command_compiles_a_config(
     aot.main(command.Choice('digits', 'allreduce', fields))
   text = capsys.readouterr().out
   assert 'all-reduce' in text
+  assert re.search(r'evaluation +\S+ .?B temporary', text)
   assert ('only 3 of 4 devices' in text) == (workers == 3)
   # An MLP of 64, 256 and 10 units; its input needs no gradient.
   expected = examples_per_chip * 2 * (2 * 64 * 256 + 3 * 256 * 10) / 1e6

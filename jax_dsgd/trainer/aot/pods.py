@@ -11,6 +11,13 @@ from jax.experimental import topologies
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.config import errors
 
+# The peak of a chip in bfloat16, by `Device.device_kind`: a multiplication and an
+# addition in each cell of its matrix units. On v5e, 197 TFLOP/s at 1.5 GHz.
+FLOPS_PER_CYCLE = {
+  'TPU v4': 2 * 8 * 128**2,
+  'TPU v5 lite': 2 * 4 * 128**2,
+  'TPU v5': 2 * 8 * 128**2,
+}
 # What XLA needs to know of an NVIDIA H100 with 80 GB.
 _H100 = """
 gpu_device_info {

@@ -23,6 +23,8 @@ _CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%?([\w.\-]+)')
 _CONDITION = re.compile(r'condition=%?([\w.\-]+)')
 _KNOWN_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TRIPS = re.compile(r' = [su]32\[\]\S* constant\((\d+)\)')
+_FUSED_START = 'async-collective-start'
+_FUSED_DONE = 'async-collective-done'
 _RENDEZVOUS = re.compile(r'_xla_host_transfer_rendezvous="([^"]+)"')
 
 
@@ -76,6 +78,39 @@ class Schedule:
   def cycles(self) -> int:
     """The clock cycles of all computation in one call of the program."""
     return self._cycles_of(self.computations[self.entry])
+
+  @functools.cached_property
+  def kernel_calls(self) -> int:
+    """How often Pallas kernels run for which XLA has no estimate of cycles."""
+    return sum(
+      runs
+      for computation, runs in self.runs.items()
+      for x in self.computations[computation]
+      if '"tpu_custom_call"' in x.line and not _CYCLES.search(x.line)
+    )
+
+  def start_of(self, computation: str, name: str) -> tuple[str, int]:
+    """Returns the instruction that starts a collective, and how often it runs.
+
+    XLA repeats an overlapped collective in the fusions that start, continue and
+    end it. Only the first of them counts.
+    """
+    if computation not in self._fusions:
+      return name, self.runs[computation]
+    fusion, runs = self._fusions[computation]
+    continues = computation.startswith('async_collective_fusion')
+    return fusion, 0 if continues or fusion.startswith(_FUSED_DONE) else runs
+
+  @functools.cached_property
+  def _fusions(self) -> dict[str, tuple[str, int]]:
+    """For each fused computation, its fusion and how often that runs."""
+    return {
+      called: (x.name, runs)
+      for computation, runs in self.runs.items()
+      for x in self.computations[computation]
+      if x.kind == 'fusion'
+      for called in _CALLED.findall(x.line)
+    }
 
   def share_during(self, starts: Collection[str]) -> float:
     """Returns which share of all computation runs while messages are on their way.
@@ -131,8 +166,11 @@ def _messages(instructions: list[Instruction]) -> Iterator[tuple[int, int]]:
   """Yields where each message starts, and where the program waits for its end."""
   starts: dict[str, int] = {}
   for i, instruction in enumerate(instructions):
-    if instruction.kind.endswith('-start'):
-      starts[instruction.name] = i
+    name = instruction.name
+    if instruction.kind.endswith('-start') or name.startswith(_FUSED_START):
+      starts[name] = i
+    elif name.startswith(_FUSED_DONE):
+      yield starts.get(name.replace(_FUSED_DONE, _FUSED_START), i), i
     elif instruction.kind in ('send', 'recv'):
       # To other slices: what is sent, and what arrives, have one name.
       if rendezvous := _RENDEZVOUS.search(instruction.line):

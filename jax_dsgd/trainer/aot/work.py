@@ -8,11 +8,15 @@ from typing import Any
 from jax.extend import core
 
 
-def flops(program: Any) -> int:
+def flops(program: Any, *, remat: bool = True) -> int:
   """Returns the floating point operations of a jaxpr's matrix products, on all devices.
 
   XLA's own analysis counts the body of a loop once. Here a scan counts as often
-  as it runs, and other loops once.
+  as it runs, and other loops once. Pallas kernels do not count.
+
+  Args:
+    program: the jaxpr.
+    remat: whether to count what the backward pass recomputes.
 
   >>> import jax, jax.numpy as jnp
   >>> def power(x):
@@ -22,12 +26,18 @@ def flops(program: Any) -> int:
   """
   total = 0
   for equation in program.eqns:
+    if equation.primitive.name == 'pallas_call':
+      continue
+    if not remat and 'rematted_computation' in str(
+      equation.source_info.name_stack
+    ):
+      continue
     if equation.primitive.name == 'dot_general':
       (contracted, _), _ = equation.params['dimension_numbers']
       left = equation.invars[0].aval.shape
       (product,) = equation.outvars
       total += 2 * product.aval.size * math.prod(left[i] for i in contracted)
-    inner = sum(flops(x) for x in _inner_programs(equation))
+    inner = sum(flops(x, remat=remat) for x in _inner_programs(equation))
     total += _runs(equation) * inner
   return total
 

@@ -2,7 +2,8 @@
 
 `jax-dsgd aot --topology=v5e:4x4 --slices=4
 --config=billion:pod` shows what one device needs and does in a step:
-memory, work, messages, and how much is computed while these are on their way. It
+memory (also of evaluation), work, the share of the peak by the compiler's
+estimate, messages, and how much is computed while these are on their way. It
 needs libtpu (`pip install '.[aot]'`), runs on any machine, and computes nothing.
 
 `--topology=h100:8 --slices=4` stands for four hosts with eight GPUs each. It
@@ -35,7 +36,9 @@ flags.DEFINE_integer(
 )
 
 
-def describe(traced: jax.stages.Traced, devices: int) -> str:
+def describe(
+  traced: jax.stages.Traced, devices: int, device_kind: str = ''
+) -> str:
   """Compiles a program, and returns what one device needs, does and sends, as text.
 
   Messages in a loop count as often as it runs.
@@ -43,21 +46,15 @@ def describe(traced: jax.stages.Traced, devices: int) -> str:
   Args:
     traced: the program.
     devices: the number of its devices.
+    device_kind: their kind, for the share of their peak.
   """
   compiled = traced.lower().compile()
   text = compiled.as_text() or ''
   program = schedule.read(text)
-  memory: Any = compiled.memory_analysis()
-  held = (
-    memory.argument_size_in_bytes
-    + memory.output_size_in_bytes
-    - memory.alias_size_in_bytes
-  )
   flops = work.flops(traced.jaxpr.jaxpr) // devices
   lines = [
     'On one device:',
-    f'  memory            {metrics.quantity(held)}B held, '
-    f'{metrics.quantity(memory.temp_size_in_bytes)}B temporary',
+    f'  memory            {_memory(compiled)}',
     f'  matrix products   {metrics.quantity(flops)}FLOP',
   ]
   inside = 'between GPUs'
@@ -66,6 +63,15 @@ def describe(traced: jax.stages.Traced, devices: int) -> str:
     inside = 'inside the slice'
     nbytes = metrics.quantity(traffic.total(program))
     lines.append(f'  memory traffic    {nbytes}B')
+    if peak := pods.FLOPS_PER_CYCLE.get(device_kind):
+      useful = work.flops(traced.jaxpr.jaxpr, remat=False) // devices
+      lines += _share_of_peak(program, useful / peak, flops / peak)
+  return '\n'.join(lines + _messages(text, program, inside))
+
+
+def _messages(text: str, program: schedule.Schedule, inside: str) -> list[str]:
+  """Returns one line for each kind of collective of a compiled program."""
+  lines = []
   groups = collections.defaultdict(list)
   for collective in ledger.collectives(text):
     dtypes = {operand.partition('[')[0] for operand in collective.operands}
@@ -73,7 +79,8 @@ def describe(traced: jax.stages.Traced, devices: int) -> str:
     groups[key].append(collective)
   for (between_slices, kind, dtypes), members in sorted(groups.items()):
     place = 'between slices' if between_slices else inside
-    runs = [program.runs[member.computation] for member in members]
+    starts = [program.start_of(x.computation, x.name) for x in members]
+    runs = [count for _, count in starts]
     nbytes = sum(
       n * member.nbytes for n, member in zip(runs, members, strict=True)
     )
@@ -82,10 +89,38 @@ def describe(traced: jax.stages.Traced, devices: int) -> str:
       f'{metrics.quantity(nbytes)}B'
     )
     if program.cycles:
-      share = program.share_during({member.name for member in members})
+      share = program.share_during({name for name, _ in starts})
       line = f'{line:66} during {share:.0%} of the computation'
     lines.append(line)
-  return '\n'.join(lines)
+  return lines
+
+
+def _memory(compiled: jax.stages.Compiled) -> str:
+  memory: Any = compiled.memory_analysis()
+  held = (
+    memory.argument_size_in_bytes
+    + memory.output_size_in_bytes
+    - memory.alias_size_in_bytes
+  )
+  return (
+    f'{metrics.quantity(held)}B held, '
+    f'{metrics.quantity(memory.temp_size_in_bytes)}B temporary'
+  )
+
+
+def _share_of_peak(
+  program: schedule.Schedule, useful: float, total: float
+) -> list[str]:
+  """Compares XLA's estimate with the cycles that matrix products take at the peak."""
+  omitted = 'waiting for messages and for the host'
+  if program.kernel_calls:
+    omitted += f', and time and FLOP of {program.kernel_calls} kernel calls'
+  return [
+    f'  share of peak     {useful / program.cycles:.0%} '
+    f"({total / program.cycles:.0%} counting remat), by XLA's estimate of "
+    f'{program.cycles:,} cycles',
+    f'  not estimated     {omitted}',
+  ]
 
 
 def main(choice: command.Choice) -> None:
@@ -102,7 +137,19 @@ def main(choice: command.Choice) -> None:
   used = experiment.workers.sharding.num_devices
   if used < len(chips):
     print(f'The config uses only {used} of {len(chips)} devices.')
-  print(describe(spmd.trace(experiment), devices=used))
+  try:
+    print(describe(spmd.trace(experiment), used, chips[0].device_kind))
+    evaluation = spmd.trace_evaluation(experiment).lower().compile()
+  except jax.errors.JaxRuntimeError as error:
+    if 'RESOURCE_EXHAUSTED' not in str(error):
+      raise
+    reason = str(error).splitlines()[0]
+    raise errors.ConfigError(
+      f'the config does not fit on the device: {reason}'
+    ) from error
+  memory: Any = evaluation.memory_analysis()
+  needed = memory.temp_size_in_bytes + memory.output_size_in_bytes
+  print(f'  evaluation        {metrics.quantity(needed)}B temporary')
 
 
 def execute() -> None:

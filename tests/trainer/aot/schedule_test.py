@@ -59,3 +59,27 @@ ENTRY %main (x: f32[9,8], i: s32[]) -> f32[8] {
 }
 """)
   assert traffic.total(program) == 4 * 8 + 4 * 8
+
+
+def test_a_fused_collective_counts_once_and_kernels_have_no_cycles():
+  bodies = ('fused.1', 'async_collective_fusion.2', 'fused.3')
+  text = ''.join(
+    f'%{name} (x: f32[8]) -> f32[16] {{\n  %gather = f32[16] all-gather(%x)\n}}\n'
+    for name in bodies
+  )
+  program = schedule.read(
+    text
+    + """
+ENTRY %main (x: f32[8]) -> f32[8] {
+  %async-collective-start.4 = f32[16] fusion(%x), calls=%fused.1
+  %fusion.2 = f32[16] fusion(%x), calls=%async_collective_fusion.2, {"estimated_cycles":"30"}
+  %async-collective-done.4 = f32[16] fusion(%fusion.2), calls=%fused.3
+  %splash = f32[8] custom-call(%x), custom_call_target="tpu_custom_call"
+  ROOT %fusion.5 = f32[8] fusion(%x), calls=%f, {"estimated_cycles":"10"}
+}
+"""
+  )
+  starts = dict(program.start_of(name, 'gather') for name in bodies)
+  assert list(starts.values()) == [1, 0, 0]
+  assert program.share_during(starts) == 0.75
+  assert program.kernel_calls == 1
