@@ -159,7 +159,13 @@ def _errors_of(file: pathlib.Path) -> Iterator[None]:
   """Turns what a damaged file raises into one line with its name."""
   try:
     yield
-  except (ValueError, OSError, EOFError, zlib.error) as error:
+  except (
+    ValueError,
+    OSError,
+    EOFError,
+    NotImplementedError,
+    zlib.error,
+  ) as error:
     raise ValueError(f'{file}: {" ".join(str(error).split())}') from None
 
 
@@ -211,6 +217,8 @@ def _json_lines(stream: IO[bytes], column: Column) -> Iterator[Document]:
         continue
       _require_text(line, number)
       rule = f'line {number} must be one JSON object'
+      if line.startswith('['):
+        raise ValueError(f"{rule}, got an array: convert it with jq -c '.[]'")
       try:
         record = json.loads(line.rstrip())
       except json.JSONDecodeError as error:
@@ -226,19 +234,28 @@ def _parquet(stream: IO[bytes], column: Column) -> Iterator[Document]:
   from pyarrow import parquet
 
   # Without a buffer size, a whole row group is read at once.
-  table = parquet.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
+  table = parquet.ParquetFile(
+    stream, buffer_size=2**20, pre_buffer=False, page_checksum_verification=True
+  )
   names = _columns(table.schema_arrow.names, column, 'the table')
   batches = table.iter_batches(256, columns=names, use_threads=False)
   records = (record for batch in batches for record in batch.to_pylist())
+  number = 0
   for number, record in enumerate(records, 1):
     yield _document(record, names, f'row {number}')
+  if number != table.metadata.num_rows:  # pyarrow skips pages of unknown types.
+    raise ValueError(
+      f'damaged: read {number} of {table.metadata.num_rows} rows'
+    )
 
 
 def _columns(present: list[str], column: Column, where: str) -> list[str]:
   """Returns the name of the text, or those of prompt and completion."""
   if not column:
     pair = ['prompt', 'completion']
-    column = pair if set(pair) <= set(present) else 'text'
+    found = set(pair) & set(present)
+    is_pair = len(found) == 2 or (found and 'text' not in present)
+    column = pair if is_pair else 'text'
   names = [column] if isinstance(column, str) else list(column)
   for name in names:
     if name not in present:

@@ -85,8 +85,11 @@ class Tokenizer:
       )
       if unknown := symbols - self.vocabulary.keys():
         raise ValueError(f'the tokenizer has no character {min(unknown)!r}')
+    # Before tokenizers 1.0, `encode_batch` also computes offsets.
+    backend = self._backend
+    encode = getattr(backend, 'encode_batch_fast', backend.encode_batch)
     try:
-      encodings = self._backend.encode_batch(texts, add_special_tokens=False)
+      encodings = encode(texts, add_special_tokens=False)
     except Exception as error:  # tokenizers raises the base class.
       raise ValueError(
         f'the text has a symbol that the tokenizer cannot encode ({error})'
@@ -221,7 +224,7 @@ def _without_merges(
 
 
 def _file(source: str, name: str) -> pathlib.Path | None:
-  if source.endswith('.json'):
+  if source.lower().endswith('.json'):
     file = paths.of(source)
     file = file if name == 'tokenizer.json' else file.parent / name
   elif paths.is_bucket(source):

@@ -1,12 +1,14 @@
 """Every format gives the tokens of its documents, or one line about its fault."""
 
+import contextlib
 import gzip
 import os
+import pathlib
 
 import numpy as np
 import pytest
 
-from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.data.text import corpora, documents
 from tests.trainer.data.text import samples
 from tests.trainer.data.text.samples import write
 
@@ -100,7 +102,9 @@ def test_prompts_are_masked_and_stay_with_their_completions(
   'name, content, options, message',
   [
     ('a.jsonl', LINES + '\n{"text": "a', {}, 'a.jsonl: line 6 must be one JSON'),
-    ('a.json', '[{"text": "a"}]', {}, 'line 1 must be one JSON object'),
+    ('a.json', '[{"text": "a"}]', {}, 'line 1 must be one JSON object, got an array'),
+    ('a.jsonl', '"a"', {}, "line 1 must be one JSON object, got 'a'"),
+    ('a.jsonl', PAIR + '{"prompt": "a"}', {}, "line 2 must have the column 'completion'"),
     ('a.jsonl', LINES + '{"body": "a"}', {}, r"line 5 .*'text', got \['body'\]"),
     ('a.jsonl', LINES, {'column': 'id'}, "line 1: 'id' must be Unicode text"),
     ('a.jsonl', r'{"text": "\ud83d"}', {}, 'must be Unicode text'),
@@ -129,3 +133,12 @@ def test_bad_input_gets_one_line(name, content, options, message):
   with pytest.raises(ValueError, match=message) as error:
     corpora.text(path=write(name, content), **options)
   assert '\n' not in str(error.value)
+
+
+def test_a_damaged_table_loses_no_rows_silently():
+  for position in range(len(FILES['a.parquet'])):
+    content = bytearray(FILES['a.parquet'])
+    content[position] ^= 0x15
+    file = pathlib.Path(write(f'{position}.parquet', content))
+    with contextlib.suppress(ValueError):
+      assert len(list(documents.read([file], ''))) == len(RECORDS)

@@ -51,7 +51,7 @@ def check_pieces(source, definition, words, eos, monkeypatch):
 
 
 def test_pieces_give_the_ids_of_the_whole(monkeypatch):
-  source = write('my.json', json.dumps(like_llama()))
+  source = write('my.JSON', json.dumps(like_llama()))
   check_pieces(source, like_llama(), 'aab  \n', 1, monkeypatch)
 
 
