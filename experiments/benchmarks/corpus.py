@@ -1,0 +1,113 @@
+"""Private memory and speed of a corpus, beside nanoGPT's way to read batches.
+
+`python -m experiments.benchmarks.corpus` writes one text file per size. A new
+process encodes it and reads shuffled batches; a second one starts from the cache.
+Private memory is Linux's `RssAnon`, which leaves out the shared page cache.
+"""
+
+from __future__ import annotations
+
+import gzip
+import multiprocessing
+import os
+import pathlib
+import tempfile
+import threading
+import time
+from concurrent import futures
+
+import numpy as np
+from absl import app, flags
+
+from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.data.text import corpora, documents, tokenization
+
+LENGTH = 1024
+BATCH = 64
+STEPS = 2000
+
+
+def private_megabytes() -> float:
+  """Returns the anonymous resident memory of this process."""
+  status = pathlib.Path('/proc/self/status').read_text()
+  return int(status.partition('RssAnon:')[2].split()[0]) * 1024 / 1e6
+
+
+def peak_megabytes(done: threading.Event) -> float:
+  """Samples private memory every 10 ms until `done`."""
+  peak = private_megabytes()
+  while not done.wait(0.01):
+    peak = max(peak, private_megabytes())
+  return peak
+
+
+def stream_seconds(corpus: corpora.Corpus) -> float:
+  """Times the batches of a run."""
+  stream = streams.from_feed(corpus, corpus.feed(BATCH, workers=1))
+  with streams.prefetched(
+    stream, start=0, stop=STEPS, workers=np.arange(1)
+  ) as take:
+    start = time.perf_counter()
+    for _ in range(STEPS // 10):
+      take(10)
+    return time.perf_counter() - start
+
+
+def baseline_seconds(cache: pathlib.Path) -> float:
+  """Times as many slices of `np.memmap` at random offsets, without epochs or masks."""
+  file = max(cache.glob('*/data'), key=os.path.getsize)
+  tokens = np.memmap(file, np.uint16, 'r')
+  rng = np.random.default_rng(0)
+  start = time.perf_counter()
+  for offsets in rng.integers(len(tokens) - LENGTH, size=(STEPS, BATCH)):
+    for firsts in (offsets, offsets + 1):
+      np.stack([tokens[i : i + LENGTH] for i in firsts], dtype=np.int32)
+  return time.perf_counter() - start
+
+
+def measure(file: pathlib.Path, tokenizer: str) -> str:
+  """Opens and reads a corpus, and returns the figures."""
+  cache = file.parent / 'cache'
+  os.environ['JAX_DSGD_CACHE'] = str(cache)
+  before = private_megabytes()
+  done = threading.Event()
+  with futures.ThreadPoolExecutor() as pool:
+    peak = pool.submit(peak_megabytes, done)
+    try:
+      start = time.perf_counter()
+      corpus = corpora.text(
+        path=file, tokenizer=tokenizer, sequence_length=LENGTH
+      )
+      opening = time.perf_counter() - start
+      assert isinstance(corpus, corpora.Corpus)
+      reading = stream_seconds(corpus)
+    finally:
+      done.set()
+  return (
+    f'opens in {opening:.1f} s; private memory {before:.0f} MB after imports, '
+    f'{peak.result():.0f} MB at peak; {STEPS * BATCH * LENGTH / reading / 1e6:.0f} M '
+    f'tokens/s, {reading / baseline_seconds(cache):.1f} x the time of np.memmap'
+  )
+
+
+def main(_: list[str]) -> None:
+  """Prints a line per size, with a cold and a warm cache."""
+  tokenizer = flags.FLAGS.tokenizer
+  text = gzip.decompress(documents.SHAKESPEARE.read_bytes())[: 10**6]
+  token_bytes = 2 * len(tokenization.load(tokenizer).encode(text.decode()))
+  spawn = multiprocessing.get_context('spawn')
+  for megabytes in map(int, flags.FLAGS.megabytes):
+    with tempfile.TemporaryDirectory() as folder:
+      file = pathlib.Path(folder) / 'corpus.txt'
+      with file.open('wb') as stream:
+        stream.writelines([text] * -(-megabytes * 10**6 // token_bytes))
+      for cache in ('cold', 'warm'):
+        with futures.ProcessPoolExecutor(1, spawn) as pool:
+          figures = pool.submit(measure, file, tokenizer).result()
+        print(f'{megabytes} MB of tokens, {cache}: {figures}', flush=True)
+
+
+if __name__ == '__main__':
+  flags.DEFINE_list('megabytes', '100,1000', 'Sizes, at 2 bytes per token.')
+  flags.DEFINE_string('tokenizer', 'bytes', "'bytes' or a Hugging Face name.")
+  app.run(main)
