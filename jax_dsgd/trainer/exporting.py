@@ -86,6 +86,8 @@ def export(
     paths.make_folder(target)
     for file in sorted(folder.iterdir(), key=lambda x: x.name == 'config.json'):
       if is_local:
+        # safetensors writes for the owner alone; this follows the umask.
+        file.chmod(folder.stat().st_mode & 0o666)
         shutil.move(file, target / file.name)
       else:
         with file.open('rb') as source, (target / file.name).open('wb') as sink:

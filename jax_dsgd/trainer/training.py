@@ -7,7 +7,6 @@ from typing import Any
 
 import jax
 import ml_collections
-import optax
 from absl import logging
 
 from jax_dsgd import checkpoint, paths, processes
@@ -206,6 +205,6 @@ def _title(experiment: build.Experiment) -> str:
     workers += f' with {experiment.config["shards"]} devices each'
   if jax.process_count() > 1:
     workers += f', {jax.process_count()} processes'
-  frozen = optax.tree.size(experiment.frozen_shapes)
+  frozen = sum(x.size for x in jax.tree.leaves(experiment.frozen_shapes))
   kinds = f' trained and {frozen:,} frozen' if frozen else ''
   return f'{workers}, a model with {experiment.entries:,}{kinds} parameters'

@@ -144,3 +144,21 @@ def test_the_trainer_runs_beside_the_flags_and_configs_of_a_program(tmp_path):
   (tmp_path / 'configs' / '__init__.py').write_text('MINE = True')
   text = output(start('python', '-c', PROGRAM))
   assert f'step {metrics.read("run")[-1]["step"]}\n' in text
+
+
+@pytest.mark.multihost
+def test_two_hosts_fine_tune_a_text_resume_and_export(tmp_path):
+  (tmp_path / 'my.txt').write_text('To be, or not to be.\n' * 200)
+  command = (
+    'jax-dsgd launch --processes=2 train --config=finetune:smoke --config.runtime=mesh '
+    '--config.dataset.path=my.txt --config.model.lora_rank=2 '
+    '--config.algorithm.inner.learning_rate=0.01 --workdir=run'
+  ).split()
+  assert 'sample: ' in output(start(*command))
+  output(start(*command, '--config.steps=8'))
+  first, second = metrics.read('run')
+  assert second['test_loss'] < first['test_loss']
+  output(start('jax-dsgd', 'export', '--workdir=run', '--out=my_model'))
+  assert {'config.json', 'model.safetensors', 'tokenizer.json'} <= set(
+    os.listdir('my_model')
+  )

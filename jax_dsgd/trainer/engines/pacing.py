@@ -20,6 +20,7 @@ from jax_dsgd.trainer.assembly import build
 _MOST_BYTES = 64 << 20  # of batches, per process
 _MOST_STEPS = 1000
 _SECONDS = 1.0
+_LARGE = 10**7  # parameters
 
 
 def capacity(experiment: build.Experiment) -> int:
@@ -29,7 +30,14 @@ def capacity(experiment: build.Experiment) -> int:
   fitting = _MOST_BYTES * jax.process_count() // (one * config['workers'])
   spans = ('steps', 'log_every', 'eval_every', 'checkpoint_every')
   most = min(fitting, _MOST_STEPS, *(config[name] for name in spans))
-  return _in_rounds(most, experiment)
+  return _in_rounds(1 if is_stepwise(experiment) else most, experiment)
+
+
+def is_stepwise(experiment: build.Experiment) -> bool:
+  """Whether a large model runs on CPU, where a loop over steps only adds buffers."""
+  sharding = experiment.workers.sharding
+  device = next(iter(sharding.device_set if sharding else jax.devices()))
+  return device.platform == 'cpu' and experiment.entries >= _LARGE
 
 
 class Pace:

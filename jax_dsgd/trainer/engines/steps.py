@@ -15,8 +15,9 @@ from jax_dsgd import leaves, runtime, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.data import feeds, streams
+from jax_dsgd.trainer.engines import pacing
 from jax_dsgd.trainer.models import losses as losses_lib
-from jax_dsgd.trainer.tasks.task import over_shards
+from jax_dsgd.trainer.tasks import placement
 
 # How many emulated workers compute gradients at once: more models than these
 # leave the cache.
@@ -28,7 +29,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
   workers = experiment.workers
   tx = experiment.tx
 
-  def loss_and_gradient(task, params, batch, batch_stats, *rest):
+  def loss_and_gradient(frozen, params, batch, batch_stats, *rest):
+    task = experiment.task.with_frozen(frozen)
     (loss, new_stats), gradients = task.value_and_grad(
       params, batch, batch_stats, *rest
     )
@@ -36,7 +38,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
     batch_stats = leaves.select(jnp.isfinite(loss), new_stats, batch_stats)
     return loss, batch_stats, gradients
 
-  def update(task, params, state, gradients, data, control, **extra):
+  def update(frozen, params, state, gradients, data, control, **extra):
+    task = experiment.task.with_frozen(frozen)
     _, grad_fn = transforms.gradients_of(
       lambda params: task.gradient(params, *data), params, gradients
     )
@@ -52,9 +55,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
   # compilation.
   @functools.partial(jax.jit, donate_argnums=0, out_shardings=(None, whole))
   def chunk(rows, fed, words, count, frozen=None):
-    task = experiment.task.with_frozen(frozen)
     # Once for all steps, so that local steps need no all-reduce.
-    weights = (_loss_weights(fed),) if task.masked else ()
+    weights = (_loss_weights(fed),) if experiment.task.masked else ()
 
     def step(rows, i, **extra):
       batch, examples, control = jax.tree.map(lambda x: x[:, i], fed)
@@ -62,7 +64,7 @@ def chunk_function(experiment: build.Experiment) -> Any:
         batch = (*batch, feeds.mask(examples, batch[0].shape[1]))
       key = jax.random.wrap_key_data(words[i], impl='threefry2x32')
       keys = jax.random.split(key, workers.count)
-      batch = over_shards(batch, workers)
+      batch = placement.over_shards(batch, workers)
       tier = None if control is None else control.tier
       data = (
         batch,
@@ -71,12 +73,12 @@ def chunk_function(experiment: build.Experiment) -> Any:
         tier,
         *(x[:, i] for x in weights),
       )
-      loss, batch_stats, gradients = workers.spmd(
-        functools.partial(loss_and_gradient, task), at_once=_GRADIENTS_AT_ONCE
+      loss, batch_stats, gradients = placement.spmd(
+        workers, loss_and_gradient, frozen, at_once=_GRADIENTS_AT_ONCE
       )(rows['params'], *data)
-      params, state = workers.spmd(functools.partial(update, task, **extra))(
-        rows['params'], rows['state'], gradients, data, control
-      )
+      params, state = placement.spmd(
+        workers, functools.partial(update, **extra), frozen
+      )(rows['params'], rows['state'], gradients, data, control)
       rows = {'params': params, 'state': state, 'batch_stats': batch_stats}
       return rows, loss
 
@@ -98,6 +100,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
       return rows, losses
 
     losses = jnp.zeros((len(words), workers.count), jnp.float32)
+    if len(words) == period and pacing.is_stepwise(experiment):
+      return iteration(0, (rows, losses))
     return jax.lax.fori_loop(0, count // period, iteration, (rows, losses))
 
   return chunk

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 
 import jax
 import numpy as np
-import optax
 
 from jax_dsgd.trainer.aot import work
 from jax_dsgd.trainer.assembly import build
@@ -74,9 +73,8 @@ def _per_step(experiment: build.Experiment) -> dict[str, float]:
 
   # The backward pass costs one forward pass for the activations, and one for
   # the weights that are trained. Remat does not count.
-  flops = (
-    examples * forward * (2 + experiment.entries / optax.tree.size(shapes))
-  )
+  trained = experiment.entries / sum(x.size for x in jax.tree.leaves(shapes))
+  flops = examples * forward * (2 + trained)
   rates = {
     'tokens_per_second': examples * tokens.size,
     'flops_per_second': flops,

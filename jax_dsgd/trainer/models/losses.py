@@ -10,8 +10,6 @@ from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.models import _model
 
-IGNORED = -100  # A target that does not count, as in PyTorch and transformers
-
 
 def loss(
   model: _model.Model,
@@ -26,7 +24,7 @@ def loss(
     model: the model.
     params: its parameters.
     inputs: [B, ...].
-    targets: int classes [B] or [B, T], of which `IGNORED` is masked; or float
+    targets: int classes [B] or [B, T], of which -100 is masked; or float
       values [B].
     mask: [B], 1 for the examples that count; None for all.
 

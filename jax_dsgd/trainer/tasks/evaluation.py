@@ -20,7 +20,8 @@ from jax_dsgd import runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import batches, blocks, datasets
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.tasks.task import Task, over_shards
+from jax_dsgd.trainer.tasks import placement
+from jax_dsgd.trainer.tasks.task import Task
 
 __all__ = (
   'Evaluation',
@@ -176,12 +177,15 @@ def sums_function(
   models [batches, workers], and the consensus distance, on every process.
   """
 
+  def evaluate(frozen, model, batch):
+    params, batch_stats = model
+    return task.with_frozen(frozen).evaluate(params, batch, batch_stats)
+
   @functools.partial(jax.jit, out_shardings=workers.replicated)
   def batch_sums(rows, frozen, test, part):
-    evaluate = task.with_frozen(frozen).evaluate
     local = workers.spmd(evaluation.models)(rows['params'], rows['state'])
     local = (jax.tree.map(lambda x: x[:, part], local), rows['batch_stats'])
-    params, batch_stats = runtime.average(local)
+    shared = (frozen, runtime.average(local))
     count = len(test[0])
 
     def deal(x):
@@ -190,12 +194,14 @@ def sums_function(
       return jnp.pad(x, padding).reshape(-1, workers.count, *x.shape[1:])
 
     def of_averaged(batch):
-      run = workers.spmd(lambda batch: evaluate(params, batch, batch_stats))
-      return run(over_shards(batch, workers))
+      run = placement.spmd(
+        workers, lambda x, batch: evaluate(x[0], x[1], batch), shared
+      )
+      return run(placement.over_shards(batch, workers))
 
     def of_local(batch):
-      batch = over_shards(workers.replicate(batch), workers)
-      return workers.spmd(evaluate)(local[0], batch, local[1])
+      batch = placement.over_shards(workers.replicate(batch), workers)
+      return placement.spmd(workers, evaluate, frozen)(local, batch)
 
     averaged = jax.lax.map(of_averaged, jax.tree.map(deal, test))
     averaged = jax.tree.map(lambda x: x.reshape(-1)[:count], averaged)

@@ -11,6 +11,7 @@ import numpy as np
 from jax_dsgd import leaves, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.tasks import placement
 from jax_dsgd.trainer.tasks.task import Task
 
 _PROMPT = 8  # tokens
@@ -42,10 +43,8 @@ def sample(
   total = len(prompt) + count
   window = min(total, data.inputs.shape[1])
 
-  @functools.partial(jax.jit, out_shardings=workers.replicated)
-  def generate(local, frozen, tokens):
-    params, batch_stats = runtime.average(local)
-    params = params if frozen is None else leaves.merge(frozen, params)
+  def complete(averaged, tokens):
+    params, batch_stats = averaged
     statistics = (batch_stats,) if model.init_stats else ()
 
     def append(i, tokens):
@@ -55,11 +54,17 @@ def sample(
       logits = logits[0, i - start - 1, : data.outputs] / _TEMPERATURE
       return tokens.at[i].set(jax.random.categorical(jax.random.key(i), logits))
 
-    complete = functools.partial(jax.lax.fori_loop, len(prompt), total, append)
+    return jax.lax.fori_loop(len(prompt), total, append, tokens)
+
+  @functools.partial(jax.jit, out_shardings=workers.replicated)
+  def generate(local, frozen, tokens):
+    params, batch_stats = runtime.average(local)
+    params = params if frozen is None else leaves.merge(frozen, params)
     if workers.mesh is None:
-      return complete(tokens)
+      return complete((params, batch_stats), tokens)
     # A model's kernels find the mesh only inside a worker.
-    return workers.spmd(complete)(workers.replicate(tokens))[0]
+    run = placement.spmd(workers, complete, (params, batch_stats))
+    return run(workers.replicate(tokens))[0]
 
   local = (rows['params'], rows['batch_stats'])
   tokens = generate(local, frozen, np.pad(prompt, (0, count)))

@@ -14,9 +14,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd import leaves, runtime
+from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
@@ -245,16 +244,6 @@ def supervised_task(
   )
 
 
-def over_shards(batch: Batch, workers: runtime.Workers) -> Batch:
-  """Spreads each worker's examples over its devices, which also share its model."""
-  if workers.mesh is None or 'model' not in workers.mesh.axis_names:
-    return batch
-  sharding = NamedSharding(
-    workers.mesh, PartitionSpec(workers.axis_name, 'model')
-  )
-  return jax.lax.with_sharding_constraint(batch, sharding)
-
-
 def _is_narrow(x: Any) -> bool:
   return getattr(x, 'dtype', None) in (jnp.bfloat16, jnp.float16)
 
@@ -268,9 +257,9 @@ def _has_masked_targets(dataset: datasets.Dataset) -> bool:
   negative = np.concatenate(
     [x[x < 0] for x in (dataset.targets, dataset.test_targets)]
   )
-  if wrong := set(np.unique(negative).tolist()) - {losses.IGNORED}:
+  if wrong := set(np.unique(negative).tolist()) - {datasets.MASKED}:
     raise ValueError(
-      f'targets must be >= 0, or {losses.IGNORED} to be masked, got {max(wrong)}'
+      f'targets must be >= 0, or {datasets.MASKED} to be masked, got {max(wrong)}'
     )
   return negative.size > 0
 

@@ -152,7 +152,9 @@ def test_streaming_counts_every_example_once(most, monkeypatch):
   averaged = jax.tree.map(lambda x: x.mean(0), rows['params'])
   for k, part in enumerate(parts):
     assert measures[f'test_loss_part{k}'] == pytest.approx(
-      loss(averaged, part), rel=1e-5
+      float(loss(averaged, part)), rel=1e-5
     )
   by_worker = jax.vmap(loss, (0, None))(rows['params'], np.concatenate(parts))
-  assert measures['test_loss_worst'] == pytest.approx(by_worker.max(), rel=1e-5)
+  assert measures['test_loss_worst'] == pytest.approx(
+    float(by_worker.max()), rel=1e-5
+  )

@@ -1,0 +1,47 @@
+import os
+import subprocess
+import sys
+
+import pytest
+
+from jax_dsgd import trainer
+
+# In a process of its own, since wandb starts a service and patches the streams.
+PROGRAM = """
+from jax_dsgd import trainer
+for steps in 2, 4:
+  fields = {'steps': steps, 'algorithm.learning_rate': 0.1, 'tracker.name': 'wandb'}
+  print('loss', trainer.run(trainer.load_config('digits:allreduce', fields), 'run')['test_loss'])
+"""
+
+
+@pytest.mark.slow
+def test_a_resumed_run_is_one_run_of_wandb(tmp_path):
+  offline = {
+    'WANDB_MODE': 'offline',
+    'WANDB_ERROR_REPORTING': 'false',
+    'WANDB_CONSOLE': 'off',
+  }
+  result = subprocess.run(
+    [sys.executable, '-c', PROGRAM],
+    cwd=tmp_path,
+    env={**os.environ, **offline, 'HOME': str(tmp_path)},
+    capture_output=True,
+    text=True,
+  )
+  assert result.returncode == 0, result.stderr
+  files = list(tmp_path.glob('run/wandb/offline-run-*/*.wandb'))
+  assert len({file.name for file in files}) == 1
+  recorded = b''.join(file.read_bytes() for file in files)
+  first, second = [
+    x[5:] for x in result.stdout.splitlines() if x.startswith('loss ')
+  ]
+  assert first.encode() in recorded and second.encode() in recorded
+
+
+def test_without_wandb_the_extra_is_named(tmp_path, monkeypatch):
+  monkeypatch.setitem(sys.modules, 'wandb', None)
+  config = trainer.load_config('digits:allreduce', {'tracker.name': 'wandb'})
+  with pytest.raises(trainer.ConfigError, match=r'jax-dsgd\[wandb\]'):
+    trainer.run(config, tmp_path / 'run')
+  assert not (tmp_path / 'run').exists()
