@@ -1,0 +1,183 @@
+"""Pretraining GPT-2 and Llama: FSDP inside slices, streaming DiLoCo between them.
+
+Claim: streaming DiLoCo sends 24 times fewer bytes than an all-reduce in every
+step, one fragment at a time. In a run of only 20 rounds, its loss is higher.
+
+The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
+and needs no download. Expected after 480 steps, with one seed:
+
+  run            test loss   MB on a link   fewer
+  data_parallel       2.25        112.620   1.0 x
+  diloco              2.85          4.692  24.0 x
+  streaming           2.46          4.692  24.0 x
+
+The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
+download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
+`--config.dataset.path`. They have been compiled but not trained, so their
+hyperparameters are not tuned:
+
+  jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=pretrain:llama_1b
+
+This takes three minutes of one core. Each chip holds 1.5 GB of its 16, and needs
+4.3 GB more for a step. The compiler estimates 54 % of the peak, without attention
+kernels and waiting for collectives.
+
+Time: about 30 CPU seconds per run, with compilation.
+
+Command: `jax-dsgd sweep --config=pretrain --workdir=runs/pretrain`, or one run:
+`jax-dsgd train --config=pretrain --workdir=runs/streaming`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import ml_collections
+
+from jax_dsgd.trainer.config import base
+
+# Four fragments of similar size for each architecture.
+_GPT2_FRAGMENTS = ('*/mlp_in/*', '*/mlp_out/*', 'blocks/*', '*')
+_LLAMA_FRAGMENTS = ('*/mlp_in/*', '*/mlp_out/*', '*/mlp_gate/*', '*')
+
+
+def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
+  config = base.get_base()
+  config.update(
+    workers=4,
+    steps=480,
+    batch_size=32,
+    log_every=24,
+    eval_every=240,
+    checkpoint_every=480,
+    eval_batches=64,
+    clip_norm=1.0,
+    no_decay=('*bias', '*scale'),
+  )
+  config.dataset = {'name': 'text', 'path': '', 'sequence_length': 32}
+  config.model = {
+    'name': 'llama',
+    'width': 32,
+    'depth': 2,
+    'heads': 2,
+    'kv_heads': 1,
+  }
+
+  adamw = _adamw(config, 0.01)
+  streaming = _streaming(adamw, 24, _LLAMA_FRAGMENTS)
+  variants: dict[str, dict[str, Any]] = {
+    'data_parallel': {'algorithm': {'name': 'data_parallel', 'inner': adamw}},
+    'diloco': {
+      'algorithm': {
+        'name': 'diloco',
+        'inner': adamw,
+        'period': 24,
+        'outer_rate': 0.4,
+      }
+    },
+    'streaming': {'algorithm': streaming},
+    **_full_size(config),
+    # A few steps, for the tests.
+    'smoke': {
+      'algorithm': streaming,
+      'steps': 24,
+      'batch_size': 8,
+      'eval_batches': 4,
+    },
+  }
+  return base.select(config, variants, variant)
+
+
+def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
+  """Returns the variants for four TPU slices, with 524,288 tokens per step."""
+  pod = {
+    'runtime': 'mesh',
+    'log_every': 10,
+    'eval_every': 1000,
+    'checkpoint_every': 1000,
+  }
+  text = {'name': 'text', 'path': '', 'test_fraction': 0.005}
+  gpt2 = {
+    'shards': 16,
+    'steps': 20_000,
+    'batch_size': 512,
+    'dataset': {
+      **text,
+      'tokenizer': 'openai-community/gpt2',
+      'sequence_length': 1024,
+    },
+    'model': {
+      'name': 'gpt2',
+      'width': 768,
+      'depth': 12,
+      'heads': 12,
+      'vocabulary': 50_304,  # 50,257, padded to a multiple of 128
+      'dtype': 'bfloat16',
+      'remat': True,
+    },
+    'algorithm': _streaming(_adamw(config, 6e-4), 100, _GPT2_FRAGMENTS),
+  }
+  llama = {
+    'shards': 16,
+    'steps': 40_000,
+    'batch_size': 256,
+    'dataset': {
+      **text,
+      'tokenizer': 'HuggingFaceTB/SmolLM2-135M',
+      'sequence_length': 2048,
+    },
+    'model': {
+      'name': 'llama',
+      'width': 2048,
+      'depth': 20,
+      'heads': 16,
+      'kv_heads': 4,
+      'mlp_width': 5632,
+      'dtype': 'bfloat16',
+      'remat': True,
+    },
+    'algorithm': _streaming(_adamw(config, 4e-4), 100, _LLAMA_FRAGMENTS),
+  }
+  return {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
+
+
+def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
+  """Returns AdamW with a warmup over 5 % of the steps, and a cosine decay to a tenth."""
+  steps = config.get_ref('steps')
+  schedule = {
+    'name': 'warmup_cosine_decay_schedule',
+    'init_value': 0.0,
+    'peak_value': peak,
+    'warmup_steps': steps // 20,
+    'decay_steps': steps,
+    'end_value': peak / 10,
+  }
+  return {
+    'name': 'adamw',
+    'learning_rate': schedule,
+    'b2': 0.95,
+    'weight_decay': 0.1,
+  }
+
+
+def _streaming(
+  inner: dict[str, Any], period: int, patterns: tuple[str, ...]
+) -> dict[str, Any]:
+  return {
+    'name': 'streaming_diloco',
+    'inner': inner,
+    'period': period,
+    'fragments': len(patterns),
+    'fragment': {
+      'name': 'jax_dsgd.trainer.models.language.fragments:by_name',
+      'patterns': patterns,
+    },
+  }
+
+
+def sweep(add: Callable[..., None]) -> None:
+  """Runs a small Llama with an all-reduce in every step, DiLoCo and streaming DiLoCo."""
+  add(variant='data_parallel')
+  add(variant='diloco')
+  add(variant='streaming')
