@@ -4,7 +4,7 @@ Claim: streaming DiLoCo sends 24 times fewer bytes than an all-reduce in every
 step, one fragment at a time. In a run of only 20 rounds, its loss is higher.
 
 The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
-and needs no download. Expected after 480 steps, with one seed:
+and needs no download. Expected after 480 steps, with one seed and no tuning:
 
   run            test loss   MB on a link   fewer
   data_parallel       2.25        112.620   1.0 x

@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jax_dsgd import collectives
 from jax_dsgd.trainer.models import _layers
 
 _Kernel = Callable[..., jax.Array]
@@ -125,7 +124,13 @@ def _on_each_device(kernel: _Kernel) -> _Kernel:
       axis_names=set(axes),
       check_vma=False,
     )(first, *others)
-    return collectives.vary(results, tuple(jax.typeof(first).mat.varying))
+    varying = jax.typeof(first).mat.varying
+
+    def mark(x):
+      missing = tuple(varying - jax.typeof(x).mat.varying)
+      return jax.lax.pcast(x, missing, to='varying')
+
+    return jax.tree.map(mark, results)
 
   def forward(query, key, value):
     attended, vjp_fn = jax.vjp(kernel, *map(_unmarked, (query, key, value)))
