@@ -119,8 +119,9 @@ def describe(workdir: str) -> dict[str, str]:
   config = loading.read(
     loading.load(os.path.join(workdir, metrics.CONFIG)), None
   )
+  settings = config.to_dict()
   task, parts = build.task_and_parts(
-    config.to_dict(), clients=config.get('clients', config.workers)
+    settings, clients=settings.get('clients') or settings['workers']
   )
   with errors.config_errors(workdir):
     labels = splits.labels_of('clients', task.data, task.data.targets)
