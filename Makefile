@@ -79,7 +79,7 @@ endif
 .venv313/installed: setup.cfg constraints/py313.txt
 	@echo "core-newest: $(PYTHON313) makes .venv313, pinned by constraints/py313.txt"
 	@$(PYTHON313) -m venv --clear .venv313
-	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt '.[test,colab]'
+	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt '.[lm,test,colab]'
 	@.venv313/bin/python -m pip uninstall -qq -y jax-dsgd
 	@touch $@
 

@@ -43,21 +43,19 @@ def address() -> str:
   return config.get('metadata', 'url', fallback='').strip().rstrip('/')
 
 
-def first_cell(url: str, *, uses_flax: bool) -> str:
+def first_cell(url: str, *, uses_flax: bool, extra: str = '') -> str:
   """Returns the code that installs the library in Colab, and nowhere else."""
   # Colab has a Flax that does not work with its JAX.
   flax = ' flax' if uses_flax else ''
   if url:
-    install = (
-      f'%pip install -q --upgrade jax-dsgd@git+{url}{flax} -c keep_jax.txt'
-    )
+    install = f'%pip install -q --upgrade jax-dsgd{extra}@git+{url}{flax} -c keep_jax.txt'
   else:
     install = f"""\
 from google.colab import files
 
 print('Upload the wheel of jax_dsgd. `make wheel` writes it to dist/.')
 wheel = ' '.join(files.upload())
-%pip install -q --upgrade {{wheel}}{flax} -c keep_jax.txt"""
+%pip install -q --upgrade {{wheel}}{extra}{flax} -c keep_jax.txt"""
   return f"""\
 # Installs the library in Colab. Elsewhere this cell does nothing.
 import importlib.util
@@ -81,8 +79,12 @@ def convert(script: pathlib.Path, url: str) -> nbformat.NotebookNode:
     target = f'{_COLAB}/github/{path}/blob/main/colabs/{script.stem}.ipynb'
     badge = f'[![Open in Colab]({_COLAB}/assets/colab-badge.svg)]({target})'
     title.source = f'{badge}\n\n{title.source}'
-  uses_flax = any('from flax' in cell.source for cell in notebook.cells)
-  install = nbformat.v4.new_code_cell(first_cell(url, uses_flax=uses_flax))
+  source = '\n'.join(cell.source for cell in notebook.cells)
+  extra = '[lm]' if 'from jax_dsgd import trainer' in source else ''
+  uses_flax = bool(extra) or 'from flax' in source
+  install = nbformat.v4.new_code_cell(
+    first_cell(url, uses_flax=uses_flax, extra=extra)
+  )
   notebook.cells.insert(1, install)
 
   # The same text gives the same file.
