@@ -55,10 +55,11 @@ def test_all_are_found():
       'failures',
       'fashion',
       'fed_avg',
+      'finetune',
       'gossip',
     ),
     *('large_batch', 'local_updates', 'low_communication'),
-    *('pipeline', 'quadratics'),
+    *('pipeline', 'pretrain', 'quadratics'),
     *('shakespeare', 'sharded', 'stragglers'),
   ]
 
@@ -87,6 +88,8 @@ def test_every_setting_of_the_sweep_builds(name, fashion):
       run.config.dataset.directory = fashion
     # The fields are checked at full size above. Few steps keep simulations short.
     config = run.config.copy_and_resolve_references()
+    if config.model.name == 'pretrained':  # No download
+      loading.override(config, {'model.name': 'gpt2', 'model.source': ''})
     if config.cluster is not None:
       config.steps = 2 * config.local_steps
     assert build.experiment(config).workers.count == config.workers

@@ -1,0 +1,74 @@
+"""Fine-tunes a pretrained language model on your text.
+
+Claim: TBD
+
+Expected
+
+Time:
+
+Command: `jax-dsgd sweep --config=finetune --workdir=runs/finetune`
+or one run on your own text:
+`jax-dsgd train --config=finetune --config.dataset.path=my.txt --workdir=run`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import ml_collections
+
+from jax_dsgd.trainer.config import base
+
+
+def get_config(variant: str = 'compressed') -> ml_collections.ConfigDict:
+  config = base.get_base()
+  config.update(
+    workers=2,
+    steps=32,
+    batch_size=2,
+    log_every=4,
+    eval_every=200,
+    eval_batches=8,
+    checkpoint_every=200,
+    clip_norm=1.0,
+    no_decay=('*bias', '*scale'),
+  )
+  config.dataset = {'name': 'text', 'sequence_length': 128}
+  model = {'name': 'pretrained', 'source': 'distilbert/distilgpt2'}
+  config.model = model
+
+  # With a constant learning rate, a run can be resumed with more steps.
+  adamw = {'name': 'adamw', 'learning_rate': 5e-5, 'weight_decay': 0.01}
+  allreduce = {'name': 'data_parallel', 'inner': adamw}
+  compressed = {
+    **allreduce,
+    'mean': {
+      'name': 'compressed_mean',
+      'compressor': {'name': 'scaled_blocks', 'bits': 8},
+      'memory': {'name': 'none'},
+    },
+  }
+  variants: dict[str, dict[str, Any]] = {
+    'allreduce': {'algorithm': allreduce},
+    'compressed': {'algorithm': compressed},
+    'diloco': {'algorithm': {'name': 'diloco', 'inner': adamw, 'period': 8}},
+    'lora': {
+      'algorithm': {**allreduce, 'inner': {**adamw, 'learning_rate': 1e-3}},
+      'model': {**model, 'lora_rank': 8},
+    },
+    # A few steps of a small model without a download, for the tests.
+    'smoke': {
+      'algorithm': compressed,
+      'dataset': {'name': 'text', 'sequence_length': 16},
+      'model': {'name': 'gpt2', 'width': 8, 'depth': 2, 'heads': 2},
+      'steps': 4,
+    },
+  }
+  return base.select(config, variants, variant)
+
+
+def sweep(add: Callable[..., None]) -> None:
+  """Runs a plain all-reduce, then three ways to send less."""
+  for variant in ('allreduce', 'compressed', 'diloco', 'lora'):
+    add(variant=variant)

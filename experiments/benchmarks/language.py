@@ -1,0 +1,197 @@
+"""The trainer on language models: a whole run, a step, and a published result.
+
+  python -m experiments.benchmarks.language --path=my.txt run step
+  python -m experiments.benchmarks.language --path=tinyshakespeare.txt nanogpt
+
+`run` fine-tunes distilgpt2 for 8 steps in a new process with an empty token
+cache. `step` compares the trainer's step with hand-written loops. `nanogpt`
+follows nanoGPT's recipe for CPUs on the Tiny Shakespeare of karpathy/char-rnn.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+
+import jax
+import optax
+from absl import app, flags, logging
+
+from jax_dsgd import checks, compressors, memories, trainer, transforms
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import base
+from jax_dsgd.trainer.engines import spmd
+from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.tasks import initial
+
+_STEPS = 8
+
+
+def run(path: str) -> None:
+  """Prints the CPU time, the peak memory and the test loss of the command."""
+  with tempfile.TemporaryDirectory() as folder:
+    command = [
+      sys.executable,
+      '-m',
+      'jax_dsgd.trainer',
+      'train',
+      '--config=finetune',
+    ]
+    command += [f'--config.dataset.path={path}', f'--config.steps={_STEPS}']
+    command += [f'--workdir={folder}/run']
+    subprocess.run(
+      command, check=True, env={**os.environ, 'JAX_DSGD_CACHE': folder}
+    )
+    lines = metrics.read(f'{folder}/run')
+  used = resource.getrusage(resource.RUSAGE_CHILDREN)
+  print(
+    f'{used.ru_utime + used.ru_stime:.0f} CPU s, {used.ru_maxrss * 1024 / 1e9:.2f} GB, '
+    f'test loss {lines[0]["initial_test_loss"]:.3f} -> {lines[-1]["test_loss"]:.3f}'
+  )
+
+
+def by_trainer(experiment: build.Experiment) -> Iterator[float]:
+  """Yields the loss of each step of the trainer."""
+  program = spmd.program(experiment, capacity=1)
+  rows = program.init()
+  for number in range(_STEPS):
+    rows, losses = program.advance(rows, program.feed(number), 1)
+    jax.block_until_ready(rows)
+    yield float(losses.mean())
+
+
+def by_hand(experiment: build.Experiment, *, one_copy: bool) -> Iterator[float]:
+  """Yields the same losses from a loop with a model per worker, or with one for all."""
+  workers = experiment.workers
+  model = experiment.task.model
+  assert model is not None
+  params = initial.arrays(model.init, experiment.task.weights(), seed=0)
+  decays = [not x.endswith(('bias', 'scale')) for x in initial.by_name(params)]
+  mean = transforms.compressed_mean(
+    compressors.scaled_blocks(8),
+    axis_name=workers.axis_name,
+    memory=memories.none(),
+  )
+  tx = optax.chain(
+    workers.reduce(mean) if one_copy else mean,
+    optax.clip_by_global_norm(1.0),
+    optax.adamw(
+      5e-5, weight_decay=0.01, mask=jax.tree.structure(params).unflatten(decays)
+    ),
+  )
+
+  def loss(params, batch):
+    logits = model.apply(params, batch[0])
+    return optax.softmax_cross_entropy_with_integer_labels(
+      logits, batch[1]
+    ).mean()
+
+  def train_step(params, state, batch):
+    differentiate = workers.value_and_grad if one_copy else jax.value_and_grad
+    value, gradients = differentiate(loss)(params, batch)
+    updates, state = tx.update(gradients, state, params)
+    return optax.apply_updates(params, updates), state, value
+
+  if not one_copy:
+    params = workers.replicate(params)
+  state = tx.init(params) if one_copy else workers.init(tx, params)
+  compiled = jax.jit(
+    train_step if one_copy else workers.spmd(train_step), donate_argnums=(0, 1)
+  )
+  for number in range(_STEPS):
+    batch = experiment.stream.read(number, 1, workers.local).batch
+    batch = [x.reshape(-1, x.shape[-1]) if one_copy else x[:, 0] for x in batch]
+    params, state, value = jax.block_until_ready(compiled(params, state, batch))
+    yield float(value.mean())
+
+
+def step(path: str) -> None:
+  """Prints the median CPU seconds per step of three loops that take turns."""
+  experiment = build.experiment(
+    trainer.load_config('finetune', {'dataset.path': path})
+  )
+  loops = {
+    'trainer': by_trainer(experiment),
+    'by hand, a model per worker': by_hand(experiment, one_copy=False),
+    'by hand, one model': by_hand(experiment, one_copy=True),
+  }
+  seconds: dict[str, list[float]] = {name: [] for name in loops}
+  losses = {}
+  for _ in range(_STEPS):
+    for name, loop in loops.items():
+      start = time.process_time()
+      losses[name] = next(loop)
+      seconds[name].append(time.process_time() - start)
+  medians = {name: statistics.median(x[1:]) for name, x in seconds.items()}
+  for name, median in medians.items():
+    print(
+      f'{name:28} {median:5.2f} CPU s, the trainer takes '
+      f'{medians["trainer"] / median:.2f} x; last loss {losses[name]:.4f}'
+    )
+
+
+def nanogpt(path: str) -> None:
+  """Prints the validation loss, for which nanoGPT's README gives 1.88."""
+  config = base.get_base()
+  config.update(
+    seed=flags.FLAGS.seed,
+    workers=1,
+    clip_norm=1.0,
+    no_decay='*scale',
+    batch_size=12,
+    **base.rounds(2000, every=2000, period=1),
+  )
+  config.dataset = {
+    'name': 'text',
+    'path': path,
+    'tokenizer': 'characters',
+    'sequence_length': 64,
+    'stride': 1,
+  }
+  config.model = {
+    'name': 'gpt2',
+    'width': 128,
+    'depth': 4,
+    'heads': 4,
+    'bias': False,
+  }
+  schedule = {
+    'name': 'warmup_cosine_decay_schedule',
+    'init_value': 1e-5,
+    'peak_value': 1e-3,
+    'warmup_steps': 100,
+    'decay_steps': 2000,
+    'end_value': 1e-4,
+  }
+  config.algorithm = {
+    'name': 'data_parallel',
+    'inner': {
+      'name': 'adamw',
+      'learning_rate': schedule,
+      'b2': 0.99,
+      'weight_decay': 0.1,
+    },
+  }
+  with tempfile.TemporaryDirectory() as workdir:
+    print(f'validation loss {trainer.run(config, workdir)["test_loss"]:.3f}')
+
+
+def main(argv: list[str]) -> None:
+  """Runs the parts that the command line names."""
+  logging.set_verbosity(logging.ERROR)
+  parts = {'run': run, 'step': step, 'nanogpt': nanogpt}
+  for name in argv[1:] or ['run', 'step']:
+    checks.choice('a part', name, parts)
+    parts[name](flags.FLAGS.path)
+
+
+if __name__ == '__main__':
+  flags.DEFINE_string('path', '', 'The text; the shipped Shakespeare if empty.')
+  flags.DEFINE_integer('seed', 0, 'The seed of `nanogpt`.')
+  app.run(main)
