@@ -6,8 +6,9 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checks, leaves, transforms
-from jax_dsgd.leaves import PyTree
-from jax_dsgd.transforms import Control, Phases
+from jax_dsgd import fragments as fragments_lib
+from jax_dsgd.fragments import Stacked
+from jax_dsgd.transforms import Control
 
 
 def decoupled_diloco(
@@ -16,6 +17,7 @@ def decoupled_diloco(
   *,
   axis_name: str,
   fragments: int = 24,
+  stacked: Stacked = (),
   delay: int = 2,
   outer_rate: float = 0.7,
   outer_momentum: float = 0.9,
@@ -41,8 +43,10 @@ def decoupled_diloco(
     period: local steps per round.
     axis_name: the name of the workers' axis.
     fragments: into how many parts of nearly equal size the leaves are divided, at
-      most the period. Leaves are not cut. Programs with many parts take long to
-      compile.
+      most the period. Programs with many parts take long to compile.
+    stacked: the leaves of scanned layers, such as 'blocks/*', see
+      `transforms.local_steps`. Only these are cut, along their layer axis. Each
+      layer has its own length in the default radial mean.
     delay: local steps until the merged fragment arrives, below the period.
     outer_rate: the learning rate of the outer SGD.
     outer_momentum: the momentum of the outer SGD.
@@ -54,7 +58,8 @@ def decoupled_diloco(
     copies of the model, and the state of `inner`.
 
   Raises:
-    ValueError: more fragments than steps per round.
+    ValueError: more fragments than steps per round; a pattern that matches no
+      leaf (at init).
 
   >>> tx = decoupled_diloco(optax.sgd(0.1), 4, axis_name='workers', fragments=2)
   >>> x = jnp.zeros((4, 2))
@@ -79,43 +84,52 @@ def decoupled_diloco(
   fragments = checks.integer(
     'decoupled_diloco: fragments', fragments, at_most=period
   )
-  if mean is None:
-    mean = transforms.radial_mean(axis_name=axis_name)
-  outer = optax.chain(
-    checks.transform('decoupled_diloco: mean', mean),
-    optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True),
-  )
-  outer = transforms.skip_empty(outer, axis_name=axis_name)
+  if mean is not None:
+    checks.transform('decoupled_diloco: mean', mean)
 
-  def divided(params):
+  def divided(model):
     """Returns the method for a model, whose leaves decide what is sent when."""
-    phases = _phases_by_size(params, fragments, period)
+    axes = fragments_lib.layer_axes('decoupled_diloco', model, stacked)
+    numbers = fragments_lib.by_size(fragments_lib.parts(model, axes), fragments)
+    outer = optax.chain(
+      _radial_mean_by_layer(axis_name, axes) if mean is None else mean,
+      optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True),
+    )
     return transforms.local_steps(
-      inner, outer, period, delay=delay, phases=phases
+      inner,
+      transforms.skip_empty(outer, axis_name=axis_name),
+      period,
+      delay=delay,
+      phases=lambda path, shape: [numbers[path] * period // fragments],
+      stacked=stacked,
     )
 
   def init(params):
-    return divided(params).init(params)
+    return divided(leaves.communicated(params)).init(params)
 
   def update(updates, state, params=None, *, control=None, **extra):
     if control is not None:
       control = _without_waiting(control, period)
-    return divided(params).update(
+    return divided(state.anchor).update(
       updates, state, params, control=control, **extra
     )
 
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _phases_by_size(params: PyTree, fragments: int, period: int) -> Phases:
-  """Divides the leaves into fragments, and spreads these over the round."""
-  parts = leaves.parts_by_size(leaves.communicated(params), fragments)
-  phases = {
-    name: [part * period // fragments]
-    for part, names in enumerate(parts)
-    for name in names
-  }
-  return lambda path, shape: phases[path]
+def _radial_mean_by_layer(
+  axis_name: str, axes: dict[str, int]
+) -> optax.GradientTransformationExtraArgs:
+  """Returns a radial mean that takes each layer of a stacked leaf as a leaf."""
+  mean = transforms.radial_mean(axis_name=axis_name)
+
+  def update(updates, state, params=None, **extra):
+    layers = fragments_lib.unstack(updates, axes)
+    params = fragments_lib.unstack(params, axes)
+    new_layers, state = mean.update(layers, state, params, **extra)
+    return fragments_lib.restack(new_layers, updates, axes), state
+
+  return optax.GradientTransformationExtraArgs(mean.init, update)
 
 
 def _without_waiting(control: Control, period: int) -> Control:

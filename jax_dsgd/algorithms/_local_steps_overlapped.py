@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import jax
+from collections.abc import Sequence
+
 import optax
 
-from jax_dsgd import checks, transforms
+from jax_dsgd import checks, leaves, transforms
+from jax_dsgd import fragments as fragments_lib
+from jax_dsgd.fragments import Part, Stacked
 from jax_dsgd.transforms import Phases
 
 
@@ -27,6 +30,9 @@ def overlap_local_sgd(
   Without anchor momentum, `y = (1 - a) mean_i x_i + a z` moves by `-(1 - a) lr`
   times the sum of the round's mean gradients. So the effective learning rate is
   (1 - a) lr; state it in every comparison.
+
+  Under a schedule, lr in the outer step is the mean learning rate of the round's
+  steps, and not that of a single step; see `transforms.in_local_units`.
 
   Args:
     learning_rate: lr, a float or a schedule over local steps.
@@ -74,81 +80,146 @@ def streaming_diloco(
   period: int,
   *,
   axis_name: str,
-  fragment: Phases,
   fragments: int,
+  fragment: str | Phases = 'size',
+  stacked: Stacked = (),
   delay: int = 1,
-  pull: float = 0.5,
+  pull: float | None = None,
   outer_rate: float = 0.4,
+  outer_momentum: float = 0.9,
+  mean: optax.GradientTransformation | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs DiLoCo on fragments of the model, each averaged at its own steps.
 
-      after step f period / fragments of a round    send fragment f:  z = outer step of its mean
+      after f period / fragments steps of a round   send fragment f:  z = outer step of its mean
       `delay` steps later                           x_w <- x_w + pull (z - x_w)
 
+  Fragment 0 is sent at the end of the round. So with a period of 6, fragments 1,
+  2 and 0 are sent after 2, 4 and 6 steps. One fragment without delay is `diloco`
+  with the same `outer_rate`.
+
   Use it to spread the communication of `diloco` over the round, and to continue
-  training while a fragment is sent.
+  training while a fragment is sent, see `runtime.one_round`.
 
   Args:
     inner: the local optimizer. Every worker keeps its own state.
     period: local steps per round.
     axis_name: the name of the workers' axis.
-    fragment: the fragments that a leaf is in, each in [0, fragments), as a
-      function of its path and shape.
     fragments: the number of fragments; it must divide the period.
+    fragment: how the model is divided. 'size' makes fragments of nearly equal
+      size. With 'strided' and 'sequential', fragment 0 holds the leaves that are
+      not stacked, and the others take layers in turn, or consecutive ones. Or a
+      function from a leaf's path and shape to the fragments that it is in.
+    stacked: the leaves of scanned layers, such as 'blocks/*', see
+      `transforms.local_steps`. Only these are cut, along their layer axis.
     delay: local steps between sending and receiving a fragment, at most the
       period.
-    pull: how far a worker moves to the received fragment, in (0, 1].
-    outer_rate: the learning rate of the outer SGD, whose Nesterov momentum is
-      0.9.
+    pull: how far a worker moves to the received fragment, in (0, 1]; None for
+      0.5 with a delay, and 1 without.
+    outer_rate: the learning rate of the outer SGD.
+    outer_momentum: the Nesterov momentum of the outer SGD.
+    mean: what averages the pseudo-gradients of a fragment, see `diloco`.
 
   Returns:
     A transform that needs `params`. Sends every fragment once per round. State:
-    three copies of the model, and the state of `inner`.
+    three copies of the model, and the states of `inner` and `mean`.
 
   Raises:
-    ValueError: fragments that do not divide the period; a leaf in no fragment,
-      or in one that does not exist (at init).
+    ValueError: fragments that do not divide the period; at init, a leaf in no
+      fragment or in one that does not exist, or a pattern that matches no leaf.
 
-  >>> tx = streaming_diloco(
-  ...   optax.sgd(0.02), 4, axis_name='workers', fragments=2,
-  ...   fragment=lambda path, shape: [int(path == 'decoder')])
-  >>> x = {'encoder': jnp.zeros(4), 'decoder': jnp.zeros(4)}
-  >>> state = jax.vmap(tx.init)(x)
-  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
-  >>> for _ in range(500):  # worker w minimizes (x - w)^2 / 2 for both leaves
-  ...   gradients = jax.tree.map(lambda x: x - jnp.arange(4.0), x)
-  ...   updates, state = update(gradients, state, x)
-  ...   x = optax.apply_updates(x, updates)
-  >>> print(x['encoder'].mean().round(1), x['decoder'].mean().round(1))
-  1.5 1.5
+  >>> tx = streaming_diloco(optax.sgd(1.0), 2, axis_name='workers', fragments=2, stacked='blocks',
+  ...                       delay=0, outer_rate=1.0, outer_momentum=0.0)
+  >>> x = {'blocks': jnp.zeros((2, 4))}  # [workers, layers]
+  >>> gradients = {'blocks': jnp.array([[1.0] * 4, [3.0] * 4])}
+  >>> updates, _ = jax.vmap(tx.update, axis_name='workers')(gradients, jax.vmap(tx.init)(x), x)
+  >>> print(updates['blocks'])  # the first step averages every other layer
+  [[-1. -2. -1. -2.]
+   [-3. -2. -3. -2.]]
 
   Reference: Douillard et al., "Streaming DiLoCo with overlapping
-    communication", arXiv 2501.18512.
+    communication", arXiv 2501.18512. The steps, 'strided' and 'sequential' are
+    those of MaxText.
   """
-  checks.integer('streaming_diloco: fragments', fragments)
+  period = checks.integer('streaming_diloco: period', period)
+  fragments = checks.integer('streaming_diloco: fragments', fragments)
   if period % fragments:
     raise ValueError(
       f'streaming_diloco: fragments must divide period {period}, got {fragments}'
     )
-
-  def phases(path: str, shape: jax.ShapeDtypeStruct) -> list[int]:
-    """Returns the steps of the round after which a leaf is sent."""
-    numbers = list(fragment(path, shape))
-    if not numbers or not all(0 <= f < fragments for f in numbers):
+  if not callable(fragment):
+    layouts = ('size', 'strided', 'sequential')
+    checks.choice('streaming_diloco: fragment', fragment, layouts)
+    if fragment != 'size' and not stacked:
       raise ValueError(
-        f'streaming_diloco: fragment of leaf {path!r} must be some of 0 to {fragments - 1}, got '
-        f'{numbers}'
+        f'streaming_diloco: stacked must name the layers for fragment={fragment!r}, got {stacked!r}'
       )
-    return [f * period // fragments for f in numbers]
-
+  if pull is None:
+    pull = 0.5 if delay else 1.0
+  if mean is None:
+    mean = transforms.mean_over(axis_name)
   outer = optax.chain(
-    transforms.mean_over(axis_name),
-    optax.sgd(outer_rate, momentum=0.9, nesterov=True),
+    checks.transform('streaming_diloco: mean', mean),
+    optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True),
   )
   outer = transforms.skip_empty(outer, axis_name=axis_name)
-  return transforms.local_steps(
-    inner, outer, period, delay=delay, pull=pull, phases=phases
-  )
+
+  def with_fragments(numbers):
+    def phases(path, _):
+      # Phases count from 0, and -1 is the last step.
+      return [f * period // fragments - 1 for f in numbers[path]]
+
+    return transforms.local_steps(
+      inner,
+      outer,
+      period,
+      delay=delay,
+      pull=pull,
+      phases=phases,
+      stacked=stacked,
+    )
+
+  def divided(model):
+    """Returns the method for a model, whose leaves decide what is sent when."""
+    axes = fragments_lib.layer_axes('streaming_diloco', model, stacked)
+    parts = fragments_lib.parts(model, axes)
+    return with_fragments(_divide(parts, fragment, fragments))
+
+  def init(params):
+    return divided(leaves.communicated(params)).init(params)
+
+  def update(updates, state, params=None, **extra):
+    return divided(state.anchor).update(updates, state, params, **extra)
+
+  with_fragments({})  # Checks the other arguments now.
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _divide(
+  parts: Sequence[Part], fragment: str | Phases, count: int
+) -> dict[str, list[int]]:
+  """Returns the fragments that each part is in, by its name."""
+  if fragment == 'size':
+    return {
+      name: [f] for name, f in fragments_lib.by_size(parts, count).items()
+    }
+
+  def numbers_of(part):
+    if callable(fragment):
+      numbers = list(fragment(part.name, part.shape))
+      if not numbers or not all(0 <= f < count for f in numbers):
+        raise ValueError(
+          f'streaming_diloco: fragment of leaf {part.name!r} must be some of 0 to {count - 1}, '
+          f'got {numbers}'
+        )
+      return numbers
+    if part.layer is None or count == 1:
+      return [0]
+    if fragment == 'strided':
+      return [1 + part.layer % (count - 1)]
+    return [1 + part.layer * (count - 1) // part.depth]
+
+  return {part.name: numbers_of(part) for part in parts}
 
 
 def dream_ddp(
@@ -157,6 +228,7 @@ def dream_ddp(
   *,
   axis_name: str,
   phases: Phases,
+  stacked: Stacked = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each layer at its own steps of a round, before the update is applied.
 
@@ -173,6 +245,8 @@ def dream_ddp(
     axis_name: the name of the workers' axis.
     phases: the steps of the round (from 0) at which a leaf is averaged, as a
       function of its path and shape.
+    stacked: the leaves of scanned layers, whose layers get their own phases, see
+      `transforms.local_steps`.
 
   Returns:
     A transform that needs `params`. Sends each leaf once per phase. State: a
@@ -199,5 +273,5 @@ def dream_ddp(
   """
   outer = optax.chain(transforms.mean_over(axis_name), optax.sgd(1.0))
   return transforms.local_steps(
-    inner, outer, period, phases=phases, sync_before_step=True
+    inner, outer, period, phases=phases, stacked=stacked, sync_before_step=True
   )

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import functools
 import itertools
+import warnings
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.interpreters import partial_eval
 
 from jax_dsgd import checks
+from jax_dsgd.fragments import RoundStep, Timing
 from jax_dsgd.leaves import PyTree
 
 Step = Callable[..., tuple[PyTree, PyTree]]
@@ -17,7 +21,7 @@ Step = Callable[..., tuple[PyTree, PyTree]]
 
 def one_round(
   step: Step,
-  period: int,
+  period: int | None = None,
   *,
   delay: int = 0,
   phases: Sequence[int] | None = None,
@@ -32,16 +36,28 @@ def one_round(
   other steps there is nothing to decide, so that they cost as much as those of the
   inner optimizer alone.
 
-  A call begins when every result has been used, so that nothing is in flight
-  between two calls. The first round of a run is therefore `delay` steps shorter.
+  The schedule is that of the transform in `step`. Each fragment adds up to three
+  copies of the step to the compiled program. `one_round(step)` computes what a
+  loop over the steps computes, and waits for what is sent after the last one.
+
+  To overlap that too, pass the transform's `delay`, and its `phases` if it has
+  any. Calls are then shifted to begin at the first step at which nothing is in
+  flight. The first round of a run is shorter by that shift: `delay` steps for
+  `diloco`.
+
+  The state must be new, or at the step at which a call begins, and `step` must
+  update it once. Otherwise the updates are NaN: compiled code cannot raise.
+
+  Wrappers such as `accumulate` and `skip_nonfinite` decide at run time whether
+  `local_steps` takes a step. With them this is a plain loop, and warns.
 
   Args:
     step: the step of one worker, `(carry, x, **extra) -> (carry, y)`. It passes
       `extra` on to `tx.update`.
-    period: the steps per round of `local_steps`.
-    delay: its delay. Without one, no communication overlaps.
-    phases: all phases of its leaves; None without phases. Each fragment adds up
-      to two steps to the compiled program.
+    period: the steps per round, to be checked; None for those of the transform.
+    delay: the transform's delay, to shift the calls; 0 for no shift.
+    phases: all phases of its leaves, to shift the calls. If one is missing, it
+      warns and does not shift.
 
   Returns:
     A function `(carry, xs) -> (carry, ys)` of one worker, as `jax.lax.scan` of
@@ -49,10 +65,10 @@ def one_round(
     `Workers.spmd`.
 
   Raises:
-    ValueError: an argument outside the ranges of `local_steps`; phases so close
+    ValueError: an argument outside the ranges of `local_steps`; `phases` so close
       to each other that something is always in flight; when called, another
-      number of steps than `period`, or another period or delay than those of
-      `local_steps`.
+      number of steps, period or delay than those of `local_steps`; no period, and
+      no `local_steps` that receives `extra`.
 
   >>> from jax_dsgd import runtime, transforms
   >>> outer = optax.chain(transforms.mean_over('workers'), optax.sgd(1.0))
@@ -71,34 +87,33 @@ def one_round(
   >>> carry[0].mean().round(2).tolist()
   1.0
   """
-  period = checks.integer('one_round: period', period)
-  delay = checks.integer('one_round: delay', delay, at_least=0, at_most=period)
-  if phases is None:
-    phases = [period - 1]
-  for phase in phases:
-    checks.integer(
-      'one_round: every phase', phase, at_least=0, at_most=period - 1
-    )
-  arrivals = {(phase + delay) % period for phase in phases}
-  events = arrivals.union(phases)
-  first = _first_step(period, delay, phases)
-  order = [(first + i) % period for i in range(period)]
-  # Events stand alone. Steps between two of them are alike, and form a loop.
-  spans = [
-    list(span)
-    for _, span in itertools.groupby(order, lambda i: i in events and i + 1)
-  ]
+  if period is not None:
+    period = checks.integer('one_round: period', period)
+    _first_step(period, delay, phases)  # Checks the other arguments now.
 
   def run(carry, xs):
     _require_steps(xs, period)
+    timings, is_regular = _find_timings(step, carry, xs)
+    steps = _checked_period(timings, period, delay)
+    _require_steps(xs, steps)
+    if timings and not is_regular:
+      warnings.warn(
+        'one_round: runs a plain loop without overlap, because a wrapper decides when local_steps '
+        'takes a step; put accumulation and skipping into its inner optimizer',
+        stacklevel=2,
+      )
+    if not (timings and is_regular):
+      return jax.lax.scan(step, carry, xs, length=steps)
+
+    first = _shift(timings, steps, delay, phases)
     outputs = []
     start = 0
-    for span in spans:
+    for span in _spans(timings, steps, first):
       carry, ys = jax.lax.scan(
-        # `local_steps` compares period and delay with its own.
-        functools.partial(step, round_step=(span[0], period, delay)),
+        functools.partial(step, round_step=RoundStep(span[0], first)),
         carry,
         _slice(xs, start, len(span)),
+        length=len(span),
         unroll=len(span) == 1,
       )
       outputs.append(ys)
@@ -108,12 +123,99 @@ def one_round(
   return run
 
 
+def _find_timings(
+  step: Step, carry: PyTree, xs: PyTree
+) -> tuple[set[Timing], bool]:
+  """Traces a step: returns its schedules, and whether their counters always advance."""
+  probe = RoundStep(step=0, first=0)
+
+  def next_counters(carry, xs):
+    x = jax.tree.map(lambda x: x[0], xs)
+    return _counters(step(carry, x, round_step=probe)[0])
+
+  jaxpr = jax.make_jaxpr(next_counters)(carry, xs).jaxpr
+
+  def inputs(with_outputs):
+    _, used = partial_eval.dce_jaxpr(jaxpr, [with_outputs] * len(jaxpr.outvars))
+    return {i for i, is_used in enumerate(used) if is_used}
+
+  # They do if they depend only on themselves. Inputs of prints do not count.
+  structure = jax.tree.structure(carry)
+  counters = _counters(structure.unflatten(range(structure.num_leaves)))
+  return probe.timings, inputs(True) - inputs(False) <= set(counters)
+
+
+def _counters(carry: PyTree) -> list[Any]:
+  """Returns the counters of each outermost `LocalStepsState`, which is of a higher layer."""
+
+  def has_rounds(node):
+    return {'step', 'round', 'anchor'} <= set(getattr(node, '_fields', ()))
+
+  nodes = jax.tree.leaves(carry, is_leaf=has_rounds)
+  return jax.tree.leaves([(x.step, x.round) for x in nodes if has_rounds(x)])
+
+
+def _checked_period(
+  timings: set[Timing], period: int | None, delay: int
+) -> int:
+  """Returns the period, on which the arguments and all transforms must agree."""
+  for timing in timings:
+    period = period or timing.period
+    if period != timing.period or delay not in (0, timing.delay):
+      raise ValueError(
+        'one_round: [period, delay] must be those of local_steps, '
+        f'{[timing.period, timing.delay]}, got {[period, delay]}'
+      )
+  if period is None:
+    raise ValueError(
+      'one_round: step must pass **extra on to a transform with local steps, got none that '
+      'received it'
+    )
+  return period
+
+
+def _shift(
+  timings: set[Timing], period: int, delay: int, phases: Sequence[int] | None
+) -> int:
+  """Returns the step at which a call begins: 0 unless the caller named the schedule."""
+  sends = {phase for timing in timings for phase in timing.phases}
+  named = {phase % period for phase in ([-1] if phases is None else phases)}
+  if sends <= named:
+    return _first_step(period, delay, phases)
+  if phases is not None:
+    warnings.warn(
+      f'one_round: follows the phases of local_steps, {sorted(sends)}, instead of {sorted(named)}',
+      stacklevel=3,
+    )
+  return 0
+
+
+def _spans(timings: set[Timing], period: int, first: int) -> list[list[int]]:
+  """Groups the steps of a call: events stand alone, and the steps between form loops."""
+  events = {period - 1}
+  for timing in timings:
+    events |= timing.phases
+    events |= {(phase + timing.delay) % period for phase in timing.phases}
+  order = [(first + i) % period for i in range(period)]
+  return [
+    list(span)
+    for _, span in itertools.groupby(order, lambda i: i in events and i + 1)
+  ]
+
+
 def _slice(xs: PyTree, start: int, length: int) -> PyTree:
   return jax.tree.map(lambda x: x[start : start + length], xs)
 
 
-def _first_step(period: int, delay: int, phases: Sequence[int]) -> int:
+def _first_step(period: int, delay: int, phases: Sequence[int] | None) -> int:
   """Returns the first step of the round at which nothing is in flight."""
+  delay = checks.integer('one_round: delay', delay, at_least=0, at_most=period)
+  if phases is None:
+    phases = [period - 1]
+  for phase in phases:
+    checks.integer(
+      'one_round: every phase', phase, at_least=-1, at_most=period - 1
+    )
   if delay == period:
     return 0
   for step in range(period):
@@ -125,11 +227,11 @@ def _first_step(period: int, delay: int, phases: Sequence[int]) -> int:
   )
 
 
-def _require_steps(xs: PyTree, period: int) -> None:
+def _require_steps(xs: PyTree, period: int | None) -> None:
   for path, x in jax.tree_util.tree_leaves_with_path(xs):
-    if jnp.ndim(x) == 0 or len(x) != period:
+    if jnp.ndim(x) == 0 or period not in (None, len(x)):
       name = jax.tree_util.keystr(path)
       raise ValueError(
-        f'one_round: leaf {name!r} of xs must begin with an axis of {period} steps, got shape '
-        f'{jnp.shape(x)}'
+        f'one_round: leaf {name!r} of xs must begin with an axis of {period or "period"} steps, '
+        f'got shape {jnp.shape(x)}'
       )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import optax
 
 from jax_dsgd import checks, transforms
+from jax_dsgd.fragments import Stacked
 from jax_dsgd.servers._fragments import FragmentServer
 from jax_dsgd.servers._server import ParameterServer
 
@@ -15,6 +16,7 @@ def async_decoupled_diloco(
   *,
   axis_name: str = 'workers',
   fragments: int = 24,
+  stacked: Stacked = (),
   quorum: int = 1,
   outer_rate: float = 0.7,
   outer_momentum: float = 0.9,
@@ -41,7 +43,10 @@ def async_decoupled_diloco(
     workers: the number of learners.
     axis_name: the name of the learners' axis.
     fragments: into how many parts of nearly equal size the leaves are divided, at
-      most the number of leaves. Leaves are not cut.
+      most the number of leaves and layers.
+    stacked: the leaves of scanned layers, such as 'blocks/*', see
+      `transforms.local_steps`. Only these are cut, along their layer axis. Each
+      layer has its own length in the radial mean.
     quorum: the reports without which nothing is merged. If fewer learners are up,
       they train on alone.
     outer_rate: the learning rate of the outer SGD.
@@ -81,6 +86,7 @@ def async_decoupled_diloco(
     axis_name=axis_name,
     workers=workers,
     fragments=checks.integer('async_decoupled_diloco: fragments', fragments),
+    stacked=stacked,
     quorum=checks.integer(
       'async_decoupled_diloco: quorum', quorum, at_most=workers
     ),

@@ -17,7 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, transforms
+from jax_dsgd import fragments, leaves, transforms
+from jax_dsgd.fragments import Stacked
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.servers import _server
 from jax_dsgd.servers._server import ServerState, ShardState, WorkerState
@@ -35,12 +36,14 @@ class FragmentServer(_server.ParameterServer):
     workers: the number of learners.
     fragments: the number of fragments.
     quorum: reports without which a turn is not closed.
+    stacked: the leaves whose layers may be in different fragments.
   """
 
   axis_name: str
   workers: int
   fragments: int
   quorum: int
+  stacked: Stacked = dataclasses.field(default=(), hash=False)
 
   def fragment_of(self, turn: jax.Array) -> jax.Array:
     """Returns the fragment that is merged in a turn.
@@ -96,10 +99,14 @@ class Merged(NamedTuple):
 
 @_server.init_server.register(FragmentServer)
 def _(method: FragmentServer, params: PyTree) -> ServerState:
-  model = _Fragments(params, method.fragments)
+  dtype = _Fragments(params, method).dtype
+  # The master copy; messages keep the dtype of the learners.
+  floats = leaves.at_least_float32(leaves.communicated(params))
+  params = leaves.merge(floats, params)
+  model = _Fragments(params, method)
   state = TurnState(
     turn=jnp.zeros((), jnp.int32),
-    reports=jnp.zeros((method.workers, model.entries), model.dtype),
+    reports=jnp.zeros((method.workers, model.entries), dtype),
     weight=jnp.zeros(method.workers),
     outer=tuple(method.outer.init(model.leaves_of(f)) for f in model.numbers),
   )
@@ -135,7 +142,7 @@ def _(
   report = Report(
     turn=turn,
     weight=jnp.float32(steps) * jnp.float32(work.examples) ** 2,
-    entries=_Fragments(params, method.fragments).pack(method.fragment_of(turn)),
+    entries=_Fragments(params, method).pack(method.fragment_of(turn)),
   )
   return report, worker._replace(view=params), shard
 
@@ -149,13 +156,12 @@ def _(
   payload: Report,
 ) -> ServerState:
   """Closes the open turn if this is the first report of the next, and keeps the report."""
-  del worker
   closes = (payload.turn > server.outer.turn) & _has_quorum(
     method, server.outer
   )
   params, state = jax.lax.cond(
     closes,
-    lambda: _merge(method, server.params, server.outer),
+    lambda: _merge(method, server.params, server.outer, worker.view),
     lambda: (server.params, server.outer),
   )
 
@@ -182,7 +188,7 @@ def _(
   turn = server.outer.turn
   # Without a quorum the turn stays open, and takes newer reports.
   next_turn = turn + _has_quorum(method, server.outer)
-  model = _Fragments(server.params, method.fragments)
+  model = _Fragments(optax.tree.cast_like(server.params, worker.view), method)
   payload = Merged(
     turns=LearnerTurns(open=turn, next=next_turn),
     entries=model.pack(method.fragment_of(jnp.maximum(turn - 1, 0))),
@@ -203,7 +209,7 @@ def _(
   """Overwrites the fragment that was merged last, unless the learner has it already."""
   del index
   turn = payload.turns.open
-  model = _Fragments(worker.view, method.fragments)
+  model = _Fragments(worker.view, method)
   view = jax.lax.cond(
     turn > worker.memory.open,
     lambda: model.replace(method.fragment_of(turn - 1), payload.entries),
@@ -217,17 +223,21 @@ def _has_quorum(method: FragmentServer, state: TurnState) -> jax.Array:
 
 
 def _merge(
-  method: FragmentServer, params: PyTree, state: TurnState
+  method: FragmentServer, params: PyTree, state: TurnState, view: PyTree
 ) -> tuple[PyTree, TurnState]:
   """Applies the outer transform to the reports of the open turn, and opens the next one."""
-  model = _Fragments(params, method.fragments)
+  model = _Fragments(params, method)
+  # Learners started from the rounded parameters.
+  start = _Fragments(optax.tree.cast_like(params, view), method)
   outer = optax.with_extra_args_support(method.outer)
 
   def merge(f: int) -> tuple[PyTree, tuple[Any, ...]]:
     x = model.leaves_of(f)
 
     def update(report, weight):
-      delta = jax.tree.map(jnp.subtract, x, model.unpack(f, report))
+      delta = jax.tree.map(
+        jnp.subtract, start.leaves_of(f), model.unpack(f, report)
+      )
       control = transforms.Control(weight=weight)
       return outer.update(delta, state.outer[f], x, control=control)
 
@@ -250,19 +260,21 @@ def _merge(
 class _Fragments:
   """The leaves of a model in fragments, which are sent as vectors of equal length.
 
-  Leaves are not cut. Shorter fragments are padded with zeros.
+  Each layer of a stacked leaf counts as a leaf. Shorter fragments are padded with
+  zeros.
   """
 
-  def __init__(self, params: PyTree, count: int):
+  def __init__(self, params: PyTree, method: FragmentServer):
     self._params = params
-    self._leaves = {
-      leaves.leaf_name(path): x
-      for path, x in jax.tree_util.tree_leaves_with_path(
-        leaves.communicated(params)
-      )
-    }
-    self._names = leaves.parts_by_size(self._leaves, count)
-    self.numbers = range(count)
+    sent = fragments.unstack(leaves.communicated(params), {})
+    self._axes = fragments.layer_axes(
+      'async_decoupled_diloco', sent, method.stacked
+    )
+    self._leaves = fragments.unstack(sent, self._axes)
+    self._fragment_of = fragments.by_size(
+      fragments.parts(sent, self._axes), method.fragments
+    )
+    self.numbers = range(method.fragments)
     self.dtype = jnp.result_type(*self._leaves.values())
     self.entries = max(
       sum(x.size for x in self.leaves_of(f).values()) for f in self.numbers
@@ -270,13 +282,15 @@ class _Fragments:
 
   def leaves_of(self, f: int) -> dict[str, jax.Array]:
     """Returns the leaves of a fragment by name."""
-    return {name: self._leaves[name] for name in self._names[f]}
+    return {
+      name: self._leaves[name]
+      for name, number in self._fragment_of.items()
+      if number == f
+    }
 
   def with_leaves(self, new: PyTree) -> PyTree:
     """Returns the model with new leaves in place of those with the same names."""
-    return jax.tree_util.tree_map_with_path(
-      lambda path, x: new.get(leaves.leaf_name(path), x), self._params
-    )
+    return fragments.restack(new, self._params, self._axes)
 
   def switch(self, fragment: jax.Array, function: Callable[[int], Any]) -> Any:
     """Returns `function(fragment)`, for which the function knows the number."""

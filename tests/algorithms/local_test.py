@@ -238,7 +238,7 @@ def test_muloco_orthonormalizes_steps_of_hidden_matrices_only():
 
 
 def test_streaming_diloco_by_hand():
-  """Fragments leave after steps 0 and 2 of a round of 4, arrive a step later, and pull half way."""
+  """Fragments leave after 2 and 4 steps of a round, arrive a step later, and pull half way."""
   rng, steps, workers = np.random.default_rng(0), 14, runtime.emulate(4)
   centers = {name: rng.normal(size=(4, 3)) for name in ('encoder', 'decoder')}
   tx = algorithms.streaming_diloco(
@@ -260,11 +260,11 @@ def test_streaming_diloco_by_hand():
 
   with jax.enable_x64(True):
     models = workers.spmd(worker)(jax.tree.map(jnp.asarray, centers))
-  for name, first in (('encoder', 0), ('decoder', 2)):
+  for name, first in (('encoder', 3), ('decoder', 1)):
     x, anchor, m, pending = np.zeros((4, 3)), np.zeros(3), np.zeros(3), None
     for t in range(steps):
       x = x - RATE * (x - centers[name])
-      if pending is not None and t % 4 == first + 1:
+      if pending is not None and t % 4 == (first + 1) % 4:
         anchor = anchor + pending
         x = (x + anchor) / 2
       if t % 4 == first:

@@ -253,10 +253,10 @@ ROWS = {
     partial(algorithms.sasg, fraction=0.25, weight=0.0),
     0.1, 3000, 0.01, 0, 3 * 6, in_short={'weight': 1.0},
   ),
-  # Three coefficients, and a flag.
+  # All coefficients of a vector, and a flag.
   'demo': Row(
     partial(algorithms.demo, fraction=0.25, basis=transforms.cosine_basis(4)),
-    0.02, 1500, 0.02, 0, 3 * 6 + 4, spread=0.0,
+    0.02, 1500, 0.02, 0, 4 * D + 4, spread=0.0,
   ),
   # One of two entries for each of eight servers, and one for all.
   'cocktail_sgd': Row(
@@ -367,10 +367,10 @@ ROWS = {
     partial(with_inner_sgd(algorithms.dream_ddp), period=4, phases=lambda path, x: [1, 3]),
     0.05, 4000, 0.01, 0.05, 2 * D,
   ),
-  # Six indices of 2 bytes, 1 byte of signs, their magnitude, and a flag.
+  # Two bits per entry of a vector, four means, and a flag.
   'sparse_loco': Row(
     partial(with_inner_sgd(algorithms.sparse_loco), period=4, fraction=0.5),
-    0.05, 4000, 0.05, 0, (6 * 2 + 1 + 4 + 4) / 4, spread=0.0,
+    0.05, 4000, 0.05, 0, (3 + 16 + 4) / 4, spread=0.0,
   ),
   # 2 bytes of signs, and their magnitude
   'geo_mesh': Row(
@@ -529,6 +529,7 @@ def two_steps(tx):
 @pytest.mark.parametrize(
   'name', [name for name in ROWS if compressor_arguments(name)]
 )
+@pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is')
 def test_a_policy_works_wherever_a_compressor_does(name):
   """A policy of one compressor is that compressor; another choice for a leaf has its own bytes."""
   plain = compressor_arguments(name)

@@ -25,14 +25,17 @@ TRAINER_FILES = sorted(TRAINER.rglob('*.py'))
 FILES = sorted(set(ROOT.rglob('*.py')) - set(TRAINER_FILES))
 # From the bottom up; a file imports its own folder and lower layers.
 LAYERS = {
+  'shards': -1,
   'checks': 0,
   'paths': 0,
   'compat': 0,
   'leaves': 0,
+  'fragments': 1,
   'topologies': 1,
   'clusters': 1,
   'codes': 1,
   'ledger': 1,
+  'matrices': 1,
   'compressors': 2,
   'collectives': 2,
   'costs': 3,
@@ -72,8 +75,11 @@ APPLICATION = {
 # What the top `__init__` does not show: helpers, and the parts that transforms
 # are built of.
 INTERNAL = {
+  'fragments',
+  'shards',
   'checks',
   'leaves',
+  'matrices',
   'paths',
   'collectives',
   'compat',
@@ -276,6 +282,15 @@ def lines_of_code(function, text):
   return sum(bool(text[i - 1].split('#')[0].strip()) for i in lines)
 
 
+# Published methods that need more than 8 parameters, and what they are built on
+MANY_PARAMETERS = {
+  'decoupled_diloco',
+  'fed_avg',
+  'local_steps',
+  'streaming_diloco',
+}
+
+
 @every_file
 def test_functions_are_short_and_take_few_arguments(file):
   text = file.read_text().splitlines()
@@ -288,7 +303,8 @@ def test_functions_are_short_and_take_few_arguments(file):
         for arg in node.args.posonlyargs + node.args.args
         if arg.arg not in ('self', 'cls')
       ]
-      assert len(own) + len(node.args.kwonlyargs) <= 8, (
+      limit = 11 if node.name in MANY_PARAMETERS else 8
+      assert len(own) + len(node.args.kwonlyargs) <= limit, (
         f'{file}:{node.lineno}: {node.name}'
       )
 

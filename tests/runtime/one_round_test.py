@@ -138,7 +138,7 @@ def test_the_mean_stands_between_the_loops():
   ('arguments', 'message'),
   [
     ({'delay': 7}, 'delay must be an integer from 0 to 6, got 7'),
-    ({'phases': [6]}, 'every phase must be an integer from 0 to 5, got 6'),
+    ({'phases': [6]}, 'every phase must be an integer from -1 to 5, got 6'),
     (
       {'phases': [0, 3], 'delay': 3},
       r'delay must leave a step at which nothing is in flight, got delay=3 with phases \[0, 3\]',

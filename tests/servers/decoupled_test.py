@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import servers
+from jax_dsgd import clusters, servers, simulation
 
 W = 3
 RATE = 0.1
@@ -147,6 +147,29 @@ def test_one_fragment_crosses_in_each_direction():
   params = {name: jnp.zeros(size) for name, size in SIZES.items()}
   # 9 entries, and two numbers of 4 bytes
   assert servers.message_bytes(method, params) == (44, 44)
+
+
+def test_small_outer_steps_add_up_in_bfloat16():
+  method = servers.async_decoupled_diloco(
+    optax.sgd(1.0), 1, fragments=1, outer_rate=2.0**-8, outer_momentum=0.0
+  )
+  trace = simulation.simulate_events(
+    clusters.uniform(1), simulation.asp(), events=64
+  )
+
+  def distance(dtype):
+    done = simulation.replay_events(
+      trace,
+      method,
+      lambda x, work: jnp.full_like(x, 1 / 16),
+      jnp.ones(1, dtype),
+    )
+    return 1 - float(done.server.params[0])
+
+  assert distance(jnp.bfloat16) == pytest.approx(
+    distance(jnp.float32), rel=0.02
+  )
+  assert servers.message_bytes(method, jnp.ones(1, jnp.bfloat16)) == (10, 10)
 
 
 def test_refuses_a_quorum_that_never_comes():

@@ -20,6 +20,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from tests.project.releases import program as methods
 
 AXIS = 'workers'
 W = 8
@@ -255,6 +256,35 @@ def test_a_delayed_result_arrives_on_time(descend):
     np.testing.assert_allclose(history['bias'][t], x, rtol=0, atol=1e-13)
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize('delay', [0, 1])
+def test_small_outer_steps_add_up_in_bfloat16(delay):
+  """Each of 64 outer steps is a quarter of the spacing of bfloat16."""
+  tx = transforms.local_steps(
+    optax.sgd(1.0), optax.sgd(2.0**-6), 2, delay=delay
+  )
+
+  def step(carry, gradient):
+    x, state = carry
+    updates, state = tx.update(gradient, state, x)
+    return (x + updates, state), None
+
+  x = jnp.ones((), jnp.bfloat16)
+  gradients = (np.arange(128 + delay) % 2 / 16).astype(x.dtype)
+  (x, _), _ = jax.lax.scan(step, (x, tx.init(x)), gradients)
+  assert float(x) == 1 - 1 / 16
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['diloco', 'no_loco', 'overlap_local_sgd'])
+def test_a_float32_anchor_does_not_widen_messages(name):
+  tx = methods.algorithm(name, period=1)
+  workers = runtime.emulate(methods.W)
+  x = jnp.ones((methods.W, 10), jnp.bfloat16)
+  _, state = workers.spmd(tx.update)(x, workers.init(tx, x), x)
+  np.testing.assert_equal(ledger.bytes_sent(state), 20)
+
+
 RESTORED = {
   'streaming': algorithms.streaming_diloco(
     optax.adamw(1e-2), 4, axis_name=AXIS, fragments=2,
@@ -458,9 +488,9 @@ def test_refused_arguments(period, arguments, message):
   ('phases', 'delay', 'message'),
   [
     ([], 0, "leaf 'bias' must have at least one phase"),
-    ([3], 0, "leaf 'bias' must be an integer from 0 to 2, got 3"),
-    ([-1], 0, "leaf 'bias' must be an integer from 0 to 2, got -1"),
-    ([0.5], 0, "leaf 'bias' must be an integer from 0 to 2, got 0.5"),
+    ([3], 0, "leaf 'bias' must be an integer from -1 to 2, got 3"),
+    ([-2], 0, "leaf 'bias' must be an integer from -1 to 2, got -2"),
+    ([0.5], 0, "leaf 'bias' must be an integer from -1 to 2, got 0.5"),
     ([0, 1], 2, "leaf 'bias' must be at least delay=2 steps apart"),
   ],
 )

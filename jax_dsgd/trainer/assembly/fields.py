@@ -11,7 +11,7 @@ from jax_dsgd.trainer.config import errors, schema
 
 
 class Round(NamedTuple):
-  """A round of an algorithm's local steps, see `runtime.one_round`."""
+  """The arguments of `runtime.one_round`, which takes the rest from the algorithm."""
 
   period: int
   delay: int
@@ -60,9 +60,9 @@ def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
     'algorithm', settings['algorithm'], field='config.algorithm'
   )
   period = arguments.get('period')
-  if not isinstance(period, int) or arguments.keys() & {'phases', 'fragments'}:
+  if not isinstance(period, int):
     raise errors.ConfigError(
-      'config.whole_rounds must be False unless all leaves are synchronized every `period` steps, '
+      'config.whole_rounds must be False unless the algorithm has an integer `period`, '
       f'got True with {name}'
     )
   if settings['skip_nonfinite']:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves
+from jax_dsgd import checks, fragments, leaves
+from jax_dsgd.fragments import RoundStep, Stacked
 from jax_dsgd.leaves import PyTree
 
 Period = int | Callable[[jax.Array], jax.Array]
@@ -17,31 +18,67 @@ Phases = Callable[[str, jax.ShapeDtypeStruct], Sequence[int]]
 
 
 class Fragment(NamedTuple):
-  """Leaves that are synchronized together.
+  """Leaves, and layers of stacked leaves, that are synchronized together.
 
   Attributes:
     phases: the steps of the round (from 0) after which they are synchronized;
       () for its last step.
-    paths: the paths of the leaves; None for all leaves.
+    layers: the names of the leaves, each with its layers in this fragment if it
+      is stacked.
+    axes: the layer axis of each stacked leaf.
   """
 
   phases: tuple[int, ...]
-  paths: frozenset[Any] | None
+  layers: Mapping[str, Sequence[int]]
+  axes: Mapping[str, int]
 
   def select(self, tree: PyTree) -> PyTree:
     """Returns the tree with None in place of leaves of other fragments."""
-    paths = self.paths
-    if paths is None:
-      return tree
-    return jax.tree_util.tree_map_with_path(
-      lambda path, x: x if path in paths else None, tree
+    return jax.tree.map_with_path(
+      lambda path, x: x if leaves.leaf_name(path) in self.layers else None, tree
     )
+
+  def take(self, tree: PyTree) -> PyTree:
+    """Returns the selected leaves without the layers of other fragments."""
+
+    # Static slices keep the sharding of the other axes.
+    def take(path, x):
+      name = leaves.leaf_name(path)
+      if name not in self.axes:
+        return x
+      axis = self.axes[name]
+      layers = [jax.lax.index_in_dim(x, i, axis) for i in self.layers[name]]
+      return jnp.concatenate(layers, axis)
+
+    return jax.tree.map_with_path(take, self.select(tree))
+
+  def put(self, values: PyTree, tree: PyTree) -> PyTree:
+    """Returns the selected leaves with new values for what `take` returns."""
+
+    def put(path, new, x):
+      name = leaves.leaf_name(path)
+      if name not in self.axes:
+        return new
+      axis = self.axes[name]
+      for k, i in enumerate(self.layers[name]):
+        layer = jax.lax.index_in_dim(new, k, axis)
+        x = jax.lax.dynamic_update_slice_in_dim(x, layer, i, axis)
+      return x
+
+    return jax.tree.map_with_path(put, values, self.select(tree))
+
+  def mask(self, name: str, shape: Sequence[int]) -> np.ndarray | bool:
+    """Returns which entries of a selected leaf belong to it, for broadcasting."""
+    if name not in self.axes:
+      return True
+    layer = np.indices(shape, sparse=True)[self.axes[name]]
+    return np.isin(layer, self.layers[name])
 
 
 class Due(NamedTuple):
   """What happens to a fragment after a step; without delay both happen together.
 
-  Both are `bool` where Python knows the step, see `runtime.one_round`.
+  They are `bool` where Python knows them, see `runtime.one_round`.
   """
 
   starts: jax.Array | bool  # whether a synchronization starts
@@ -57,7 +94,17 @@ class Schedule:
       the end of a round.
   """
 
-  def __init__(self, period: Period, delay: int, phases: Phases | None):
+  def __init__(
+    self,
+    period: Period,
+    delay: int,
+    phases: Phases | None,
+    stacked: Stacked = (),
+  ):
+    if stacked and phases is None:
+      raise ValueError(
+        'local_steps: phases must be given with stacked, got None'
+      )
     if not callable(period):
       period = checks.integer('local_steps: period', period)
       delay = checks.integer(
@@ -70,37 +117,64 @@ class Schedule:
     self.delay = delay
     self.phases = phases
     self._period = period
+    self._stacked = stacked
     # Read only with a delay or phases
     self._steps = 0 if callable(period) else period
 
   def step_of(
-    self, round_step: tuple[int, int, int] | None, step: jax.Array
+    self, round_step: RoundStep | None, step: jax.Array, params: PyTree
   ) -> jax.Array | int:
-    """Returns the step of the round: that of the state, or of `one_round` with its arguments."""
+    """Returns the step of the round: that of the state, or that of `one_round`.
+
+    It also tells `one_round` the schedule for these parameters.
+    """
     if round_step is None:
       return step
     if callable(self._period):
       raise ValueError(
         'local_steps: period must be an integer inside one_round, got a schedule'
       )
-    known_step, *arguments = round_step
-    if arguments != [self._period, self.delay]:
-      raise ValueError(
-        'one_round: [period, delay] must be those of local_steps, '
-        f'{[self._period, self.delay]}, got {arguments}'
-      )
-    return known_step
+    phases = frozenset(
+      phase
+      for fragment in self.fragments(leaves.communicated(params))
+      for phase in fragment.phases or (self._steps - 1,)
+    )
+    round_step.timings.add(
+      fragments.Timing(period=self._steps, delay=self.delay, phases=phases)
+    )
+    return round_step.step
+
+  def nan_if_misaligned(
+    self,
+    updates: PyTree,
+    round_step: RoundStep | None,
+    step: jax.Array,
+    round_: jax.Array,
+  ) -> PyTree:
+    """Returns NaN if `one_round` ends a round and the state's counter disagrees.
+
+    Outer steps would be lost or applied twice, and compiled code cannot raise.
+    """
+    if round_step is None or round_step.step != self._steps - 1:
+      return updates
+    lag = (round_step.step - step) % self._steps
+    is_aligned = (lag == 0) | ((round_ == 0) & (lag == round_step.first))
+    floats = jax.tree.map(
+      lambda u: jnp.where(is_aligned, u, jnp.nan), leaves.communicated(updates)
+    )
+    return leaves.merge(floats, updates)
 
   def round_ends(
-    self, step: jax.Array | int, round_: jax.Array
+    self, step: jax.Array | int, round_: jax.Array | int
   ) -> jax.Array | bool:
     """Returns whether this step is the last of its round."""
     period = self._period
-    steps = jnp.maximum(period(round_), 1) if callable(period) else period
-    return step + 1 >= steps
+    if callable(period):
+      period = jnp.maximum(period(jnp.asarray(round_)), 1)
+    return step + 1 >= period
 
   def due(
-    self, fragment: Fragment, step: jax.Array | int, round_: jax.Array
+    self, fragment: Fragment, step: jax.Array | int, round_: jax.Array | int
   ) -> Due:
     """Returns what happens to the fragment after this step."""
     if fragment.phases:
@@ -111,26 +185,33 @@ class Schedule:
     return Due(starts=starts, arrives=arrives)
 
   def fragments(self, params: PyTree) -> list[Fragment]:
-    """Groups leaves of equal phases, sorted by these.
+    """Groups leaves and layers of equal phases, sorted by these.
 
     Raises:
       ValueError: a leaf without phases, with one outside the round, or with two
         that are closer to each other than the delay.
     """
+    axes = fragments.layer_axes('local_steps', params, self._stacked)
+    parts = fragments.parts(params, axes)
     if self.phases is None:
-      return [Fragment(phases=(), paths=None)]
-    paths_by_phases: dict[tuple[int, ...], list[Any]] = {}
-    for path, leaf in jax.tree_util.tree_leaves_with_path(params):
-      name = leaves.leaf_name(path)
-      phases = self._checked(name, self.phases(name, leaves.shape_of(leaf)))
-      paths_by_phases.setdefault(phases, []).append(path)
+      return [Fragment(phases=(), layers={x.leaf: () for x in parts}, axes={})]
+    groups: dict[tuple[int, ...], dict[str, list[int]]] = {}
+    for part in parts:
+      phases = self._checked(part.name, self.phases(part.name, part.shape))
+      layers = groups.setdefault(phases, {}).setdefault(part.leaf, [])
+      if part.layer is not None:
+        layers.append(part.layer)
     return [
-      Fragment(phases=phases, paths=frozenset(paths_by_phases[phases]))
-      for phases in sorted(paths_by_phases)
+      Fragment(
+        phases=tuple(phase % self._steps for phase in phases),
+        layers=groups[phases],
+        axes=axes,
+      )
+      for phases in sorted(groups)
     ]
 
   def _arrives(
-    self, fragment: Fragment, step: jax.Array | int, round_: jax.Array
+    self, fragment: Fragment, step: jax.Array | int, round_: jax.Array | int
   ) -> jax.Array | bool:
     """Returns whether a synchronization started `delay` steps ago."""
     # That step, counted from the start of this round; negative in the round
@@ -138,8 +219,10 @@ class Schedule:
     started = step - self.delay
     phases = fragment.phases or (self._steps - 1,)
     is_due = _is_among(started % self._steps, phases)
-    if isinstance(step, int):
-      return is_due  # `one_round` begins after what would arrive too early
+    if isinstance(started, int) and (
+      started >= 0 or not is_due or self.delay == self._steps
+    ):
+      return is_due
 
     # Nothing arrives before the first synchronization. With a delay of a whole
     # period, however, the first round ends with a pull to the initial
@@ -156,7 +239,7 @@ class Schedule:
       )
     for phase in ascending:
       where = f'local_steps: every phase of leaf {name!r}'
-      checks.integer(where, phase, at_least=0, at_most=self._steps - 1)
+      checks.integer(where, phase, at_least=-1, at_most=self._steps - 1)
 
     # The last gap ends with the first phase of the next round.
     gaps = np.diff([*ascending, ascending[0] + self._steps])

@@ -98,7 +98,7 @@ def average_copies(
     )
 
     # End of the round. If that is every step, the program needs no loop.
-    step = schedule.step_of(round_step, state.step)
+    step = schedule.step_of(round_step, state.step, params)
     round_ends = period == 1 or schedule.round_ends(step, state.round)
     (y, inner_state), mean_state = run_if(
       round_ends, average, ((apply_updates(x, u), inner_state), state.outer)
@@ -106,6 +106,7 @@ def average_copies(
     u = jax.tree.map(
       lambda u, x, y: jnp.where(round_ends, (y - x).astype(u.dtype), u), u, x, y
     )
+    u = schedule.nan_if_misaligned(u, round_step, state.step, state.round)
     new_state = LocalStepsState(
       step=jnp.where(round_ends, 0, state.step + 1),
       round=state.round + round_ends,

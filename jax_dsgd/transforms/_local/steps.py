@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checks, collectives, leaves
+from jax_dsgd.fragments import Stacked
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
@@ -27,8 +28,8 @@ class LocalStepsState(NamedTuple):
   Attributes:
     step: local steps done in this round, int32.
     round: rounds done, int32.
-    anchor: the parameters after the last synchronization; None at leaves that
-      are not communicated.
+    anchor: the parameters after the last synchronization, in float32 or wider;
+      None at leaves that are not communicated.
     pending: with a delay, the outer updates that have not arrived yet, else ().
     inner: the state of the inner transform; its counts are steps.
     outer: the state of the outer transform; its counts are synchronizations.
@@ -52,6 +53,7 @@ def local_steps(
   delay: int = 0,
   pull: float = 1.0,
   phases: Phases | None = None,
+  stacked: Stacked = (),
   sync_before_step: bool = False,
   on_sync: OnSync | None = None,
 ) -> optax.GradientTransformationExtraArgs:
@@ -98,7 +100,11 @@ def local_steps(
     pull: how far workers move to the anchor, in (0, 1]; below 1 if the delay is
       a whole period.
     phases: from a leaf's path and shape to the steps of the round (from 0)
-      after which the leaf is synchronized.
+      after which the leaf is synchronized; -1 is the last step.
+    stacked: the leaves of scanned layers, whose layers get their own phases: one
+      or several patterns of paths, as for file names. The layer axis is the first;
+      `{'blocks/*': 1}` names another. `phases` sees layer 3 of 'blocks/kernel' as
+      'blocks/kernel/3', and `outer` gets the layers of equal phases as one leaf.
     sync_before_step: whether workers are synchronized before u is applied:
       delta = anchor - params and params' = params + pull (anchor' - params) +
       u.
@@ -111,12 +117,14 @@ def local_steps(
     synchronizations; in all other steps the compiled program runs no collective
     and nothing of outer. It cannot be differentiated in reverse mode. State: a
     copy of the parameters, a second one with a delay, and the states of inner
-    and outer.
+    and outer. These copies and outer's state are float32 also for 16-bit
+    parameters, whose pseudo-gradients have 16 bits.
 
   Raises:
     ValueError: an argument outside the ranges above; a delay or phases together
       with a schedule as period; a leaf without phases or with a phase outside
-      the round (at init, naming the leaf); no params.
+      the round (at init, naming the leaf); a pattern that matches no leaf; no
+      params.
 
   >>> from jax_dsgd import transforms
   >>> outer = optax.chain(transforms.mean_over('workers'), optax.sgd(1.0))
@@ -133,7 +141,7 @@ def local_steps(
   inner = optax.with_extra_args_support(
     checks.transform('local_steps: inner', inner)
   )
-  schedule = Schedule(period, delay, phases)
+  schedule = Schedule(period, delay, phases, stacked)
   synchronization = Synchronization(
     optax.with_extra_args_support(
       checks.transform('local_steps: outer', outer)
@@ -163,9 +171,12 @@ def local_steps(
     shared = SharedState(
       anchor=state.anchor, pending=state.pending, outer=state.outer
     )
-    step = schedule.step_of(round_step, state.step)
+    step = schedule.step_of(round_step, state.step, params)
+    # A shifted call comes to its earlier steps after a round has ended.
+    is_after_round = round_step and round_step.step < round_step.first
+    round_ = 1 if is_after_round else state.round
     updates, shared = synchronization.update(
-      updates, shared, params, step=step, round_=state.round, extra=extra
+      updates, shared, params, step=step, round_=round_, extra=extra
     )
 
     # End of the round.
@@ -176,6 +187,9 @@ def local_steps(
       inner_state = run_if(
         round_ends, lambda state: sync_state(state, new_params), inner_state
       )
+    updates = schedule.nan_if_misaligned(
+      updates, round_step, state.step, state.round
+    )
     new_state = LocalStepsState(
       step=jnp.where(round_ends, 0, state.step + 1),
       round=state.round + round_ends,

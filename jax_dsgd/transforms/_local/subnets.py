@@ -115,6 +115,10 @@ def sample_subnets(
         'sample_subnets: local must be a local_steps transform, got one with '
         f'{type(inner).__name__}'
       )
+    if leaves.is_placeholder(params):
+      return SubnetState(
+        logits=leaves.opaque(), start=leaves.opaque(), inner=inner
+      )
     layers = _Layers(units, params)
     layers.require_subnet(budgets.min())
     zeros = {name: jnp.zeros(n) for name, n in layers.lengths.items()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -11,7 +12,7 @@ import optax
 
 from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.transforms._base.schedule import Due, Schedule
+from jax_dsgd.transforms._base.schedule import Due, Fragment, Schedule
 from jax_dsgd.transforms._base.updates import run_if
 
 
@@ -49,10 +50,13 @@ class Synchronization:
     """Returns the state before the first round: the anchor is where the workers start."""
     # Copy the parameters, because the caller may donate their buffers.
     anchor = jax.tree.map(jnp.copy, leaves.communicated(params))
+    anchor = leaves.at_least_float32(anchor)
     outer_states = tuple(
-      self.outer.init(fragment.select(anchor))
+      self.outer.init(fragment.take(anchor))
       for fragment in self.schedule.fragments(anchor)
     )
+    if self.schedule.phases and leaves.is_placeholder(params):
+      outer_states = leaves.opaque()
     return SharedState(
       anchor=anchor,
       pending=jax.tree.map(jnp.zeros_like, anchor)
@@ -68,7 +72,7 @@ class Synchronization:
     params: PyTree,
     *,
     step: jax.Array | int,
-    round_: jax.Array,
+    round_: jax.Array | int,
     extra: dict[str, Any],
   ) -> tuple[PyTree, SharedState]:
     """Synchronizes the leaves that are due after this step.
@@ -78,7 +82,7 @@ class Synchronization:
       state: the state after the synchronizations before.
       params: the parameters before the local step.
       step: the step of the round, from 0.
-      round_: the round, from 0.
+      round_: the round, from 0; with a fixed period, all after the first are alike.
       extra: the extra arguments of the outer transform.
 
     Returns:
@@ -97,83 +101,60 @@ class Synchronization:
       x,
     )
 
-    synchronize = (
-      self._synchronize_late if self.schedule.delay else self._synchronize
-    )
-    anchor = state.anchor
-    pending = state.pending
-    outer_states = []
-    fragments = self.schedule.fragments(x)
-    old_outer_states = state.outer if self.schedule.phases else (state.outer,)
-    for fragment, outer_state in zip(fragments, old_outer_states, strict=True):
-      fragment_state = SharedState(
-        anchor=fragment.select(anchor),
-        pending=fragment.select(pending),
-        outer=outer_state,
+    events = [
+      (fragment, self.schedule.due(fragment, step, round_))
+      for fragment in self.schedule.fragments(x)
+    ]
+
+    # With a delay, a result arrives before the next synchronization starts.
+    if self.schedule.delay:
+      for fragment, due in events:
+        state = _receive(fragment, due, state)
+      u = self._pull_to_anchor(events, u, x, state.anchor)
+
+    # Outer steps, each with the state of its fragment.
+    y = self._position(x, u)
+    outers = list(state.outer) if self.schedule.phases else [state.outer]
+    for i, (fragment, due) in enumerate(events):
+      state = self._send(
+        fragment, due, state._replace(outer=outers[i]), y, x, extra
       )
-      new_u, new_state = synchronize(
-        fragment.select(u),
-        fragment_state,
-        fragment.select(x),
-        self.schedule.due(fragment, step, round_),
-        extra,
+      outers[i] = state.outer
+    if self.schedule.phases:
+      state = state._replace(outer=tuple(outers))
+
+    if not self.schedule.delay:
+      u = self._pull_to_anchor(events, u, x, state.anchor)
+    return leaves.merge(u, updates), state
+
+  def _send(
+    self,
+    fragment: Fragment,
+    due: Due,
+    state: SharedState,
+    y: PyTree,
+    params: PyTree,
+    extra: dict[str, Any],
+  ) -> SharedState:
+    """Computes v if it is due, and adds it to the anchor; with a delay it is pending."""
+    is_late = self.schedule.delay > 0
+
+    # Layers are cut in here, so that the other steps copy nothing.
+    def step(carry):
+      target, outer_state = carry
+      anchor = fragment.take(state.anchor if is_late else target)
+      v, outer_state = self._outer_update(
+        fragment.take(y), fragment.select(params), anchor, outer_state, extra
       )
+      return fragment.put(
+        v if is_late else _add(anchor, v), target
+      ), outer_state
 
-      # Replace the leaves of this fragment, and keep the others.
-      u = leaves.merge(new_u, u)
-      anchor = leaves.merge(new_state.anchor, anchor)
-      pending = leaves.merge(new_state.pending, pending)
-      outer_states.append(new_state.outer)
-    outer = tuple(outer_states) if self.schedule.phases else outer_states[0]
-    return leaves.merge(u, updates), SharedState(
-      anchor=anchor, pending=pending, outer=outer
-    )
-
-  def _synchronize(
-    self,
-    updates: PyTree,
-    state: SharedState,
-    params: PyTree,
-    due: Due,
-    extra: dict[str, Any],
-  ) -> tuple[PyTree, SharedState]:
-    """Without delay: applies the outer transform, and moves to the new anchor."""
-    y = self._position(params, updates)
-
-    def step(carry):
-      anchor, outer_state = carry
-      v, outer_state = self._outer_update(y, anchor, outer_state, extra)
-      return _add(anchor, v), outer_state
-
-    anchor, outer_state = run_if(due.starts, step, (state.anchor, state.outer))
-    updates = self._pull_to_anchor(due.starts, updates, params, anchor)
-    return updates, SharedState(anchor=anchor, pending=(), outer=outer_state)
-
-  def _synchronize_late(
-    self,
-    updates: PyTree,
-    state: SharedState,
-    params: PyTree,
-    due: Due,
-    extra: dict[str, Any],
-  ) -> tuple[PyTree, SharedState]:
-    """With a delay: moves to the anchor if a result arrives, and then starts the next."""
-    anchor = run_if(
-      due.arrives, lambda anchor: _add(anchor, state.pending), state.anchor
-    )
-    updates = self._pull_to_anchor(due.arrives, updates, params, anchor)
-    y = self._position(params, updates)
-
-    def step(carry):
-      _, outer_state = carry
-      return self._outer_update(y, anchor, outer_state, extra)
-
-    pending, outer_state = run_if(
-      due.starts, step, (state.pending, state.outer)
-    )
-    return updates, SharedState(
-      anchor=anchor, pending=pending, outer=outer_state
-    )
+    old = state.pending if is_late else state.anchor
+    new, outer = run_if(due.starts, step, (fragment.select(old), state.outer))
+    if is_late:
+      return state._replace(pending=leaves.merge(new, old), outer=outer)
+    return state._replace(anchor=leaves.merge(new, old), outer=outer)
 
   def _position(self, params: PyTree, updates: PyTree) -> PyTree:
     """Returns y, from which the pseudo-gradient is computed."""
@@ -182,25 +163,39 @@ class Synchronization:
     return params if self.before_step else _add(params, updates)
 
   def _outer_update(
-    self, y: PyTree, anchor: PyTree, outer_state: Any, extra: dict[str, Any]
+    self,
+    y: PyTree,
+    like: PyTree,
+    anchor: PyTree,
+    outer_state: Any,
+    extra: dict[str, Any],
   ) -> tuple[PyTree, Any]:
     """Returns v, in the dtypes of the anchor, and the new state of the outer transform."""
-    delta = jax.tree.map(lambda a, y: (a - y).astype(a.dtype), anchor, y)
-    v, outer_state = self.outer.update(delta, outer_state, anchor, **extra)
-    return jax.tree.map(lambda v, a: v.astype(a.dtype), v, anchor), outer_state
+    # Workers started from the rounded anchor, and send in their own dtype.
+    start = optax.tree.cast_like(anchor, like)
+    delta = jax.tree.map(lambda a, y: (a - y).astype(a.dtype), start, y)
+    v, new_state = self.outer.update(delta, outer_state, start, **extra)
+    new_state = jax.tree.map(_keep_dtype, new_state, outer_state)
+    return jax.tree.map(lambda v, a: v.astype(a.dtype), v, anchor), new_state
 
   def _pull_to_anchor(
     self,
-    arrives: jax.Array | bool,
+    events: Sequence[tuple[Fragment, Due]],
     updates: PyTree,
     params: PyTree,
     anchor: PyTree,
   ) -> PyTree:
-    """Returns the updates from params to params' if a new anchor arrives, else u."""
-    if arrives is False:
-      return updates
+    """Returns the updates from params to params' where a new anchor arrives, else u."""
 
-    def pull(u, x, a):
+    def pull(path, u, x, a):
+      name = leaves.leaf_name(path)
+      arrives = False
+      for fragment, due in events:
+        if due.arrives is not False and name in fragment.layers:
+          arrives = arrives | (due.arrives & fragment.mask(name, x.shape))
+      if arrives is False:
+        return u
+      a = a.astype(x.dtype)
       if self.pull == 1:
         change = a - x
       else:
@@ -210,7 +205,24 @@ class Synchronization:
         change = change + u
       return jnp.where(arrives, change.astype(u.dtype), u)
 
-    return jax.tree.map(pull, updates, params, anchor)
+    return jax.tree.map_with_path(pull, updates, params, anchor)
+
+
+def _receive(fragment: Fragment, due: Due, state: SharedState) -> SharedState:
+  """Adds a fragment's pending v to the anchor, if it arrives."""
+
+  def add(anchor):
+    moved = _add(fragment.take(anchor), fragment.take(state.pending))
+    return fragment.put(moved, anchor)
+
+  anchor = run_if(due.arrives, add, fragment.select(state.anchor))
+  return state._replace(anchor=leaves.merge(anchor, state.anchor))
+
+
+def _keep_dtype(new: Any, old: Any) -> Any:
+  """Keeps a state in float32 where it takes a copy of 16-bit values."""
+  is_narrow = leaves.is_communicated(new) and new.dtype.itemsize < 4
+  return new.astype(jnp.result_type(old)) if is_narrow else new
 
 
 def _add(params: PyTree, updates: PyTree) -> PyTree:

@@ -69,7 +69,7 @@ def in_local_units(
     divisor = jnp.where(rate == 0, 1, rate)
     gradients = jax.tree.map(lambda u: (u / divisor).astype(u.dtype), updates)
     v, inner = tx.update(gradients, state.inner, params, **extra)
-    v = jax.tree.map(lambda v: (rate * v).astype(v.dtype), v)
+    v = jax.tree.map(lambda v, u: (rate * v).astype(u.dtype), v, updates)
     return v, LocalUnitsState(step=step, round=state.round + 1, inner=inner)
 
   return optax.GradientTransformationExtraArgs(init, update)

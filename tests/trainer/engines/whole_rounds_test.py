@@ -41,9 +41,29 @@ def _train(**overrides):
   return jax.device_get(rows['params']), np.concatenate([first, second])
 
 
-def test_a_run_in_whole_rounds_equals_one_in_steps():
-  params, losses = _train()
-  expected_params, expected_losses = _train(whole_rounds=False)
+_STREAMING = {
+  'name': 'streaming_diloco',
+  'inner': {'name': 'sgd', 'learning_rate': 0.1},
+  'period': 4,
+  'fragments': 2,
+  'stacked': ('*/bias',),
+  'mean': {'name': 'mean_over'},
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'overrides',
+  [
+    {},
+    {'algorithm': {'name': 'overlap_local_sgd', 'learning_rate': 0.1}},
+    {'algorithm': _STREAMING, 'runtime': 'mesh', 'shards': 2},
+  ],
+  ids=['diloco', 'a delay that is no argument', 'fragments'],
+)
+def test_a_run_in_whole_rounds_equals_one_in_steps(overrides):
+  params, losses = _train(**overrides)
+  expected_params, expected_losses = _train(whole_rounds=False, **overrides)
   assert losses.shape == (16, 4)
   np.testing.assert_allclose(losses, expected_losses, rtol=1e-5)
   jax.tree.map(
