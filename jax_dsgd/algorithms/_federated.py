@@ -12,7 +12,7 @@ import optax
 
 from jax_dsgd import checks, collectives, leaves, transforms
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.transforms import Period
+from jax_dsgd.transforms import OnSync, Period
 
 
 def fed_avg(
@@ -25,6 +25,7 @@ def fed_avg(
   steps: Sequence[int] | None = None,
   seed: int = 0,
   own: Callable[[str, jax.ShapeDtypeStruct], bool] | None = None,
+  momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Trains a random subset of clients locally, then averages their models by examples.
 
@@ -56,6 +57,8 @@ def fed_avg(
     own: from a leaf's path and shape to whether each client keeps its own, such
       as the heads of clients that train a part of the model (DTFL). None to
       average all leaves.
+    momentum: the heavy-ball momentum of each client, which starts every round at
+      0 and takes one more copy of the model; None for no momentum.
 
   Returns:
     A transform that needs `params`. Sends the model once per round. The bytes
@@ -85,7 +88,9 @@ def fed_avg(
   if own is not None:
     mean = optax.masked(mean, functools.partial(_shared, own))
   outer = optax.chain(mean, optax.sgd(1.0))
-  tx = transforms.local_steps(optax.sgd(learning_rate), outer, period)
+  inner = optax.sgd(learning_rate, momentum=momentum)
+  on_sync = None if momentum is None else transforms.reset_state(inner)
+  tx = transforms.local_steps(inner, outer, period, on_sync=on_sync)
   return (
     tx
     if steps is None
@@ -144,15 +149,19 @@ def fed_opt(
 
       x_i = local steps of SGD from x;   x <- x + outer(mean_i (x - x_i))
 
-  Use it for adaptive servers: `outer=optax.adam(1e-2, b2=0.99, eps=1e-3)` is
-  FedAdam, `optax.yogi(...)` FedYogi, `optax.adagrad(...)` FedAdagrad,
-  `optax.sgd(1.0, momentum=0.9)` FedAvgM.
+  Use it for adaptive servers. The authors start all accumulators at 0. Optax's
+  Adagrad and Yogi do not by default, which shortens their steps. So `outer` is:
+
+      FedAvgM      optax.sgd(lr, momentum=0.9)
+      FedAdagrad   optax.adagrad(lr, initial_accumulator_value=0.0, eps=1e-6)
+      FedAdam      optax.adam(lr, b2=0.99, eps=1e-3)
+      FedYogi      optax.chain(optax.scale_by_yogi(b2=0.99, initial_accumulator_value=0.0),
+                               optax.scale_by_learning_rate(lr))
 
   Args:
     learning_rate: the rate of local SGD, a float or a schedule over local
       steps.
-    outer: the server's optimizer, applied to the pseudo-gradient; the paper's
-      eps is 1e-3.
+    outer: the server's optimizer, applied to the pseudo-gradient.
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the clients' axis; `control` may give weights.
 
@@ -160,7 +169,8 @@ def fed_opt(
     A transform that needs `params`. Sends the model once per round. State: a
     copy of the model, and the state of `outer`.
 
-  >>> tx = fed_opt(0.1, optax.yogi(0.05), 4, axis_name='workers')
+  >>> adagrad = optax.adagrad(0.2, initial_accumulator_value=0.0, eps=1e-6)
+  >>> tx = fed_opt(0.1, adagrad, 4, axis_name='workers')
   >>> x = jnp.zeros(4)
   >>> state = jax.vmap(tx.init)(x)
   >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
@@ -171,7 +181,9 @@ def fed_opt(
   [1.5 1.5 1.5 1.5]
 
   Reference: Reddi et al., "Adaptive Federated Optimization", arXiv 2003.00295;
-    optax's Adam corrects its bias, the paper's does not.
+    it divides by sqrt(v) + 1e-3. Optax's Adagrad divides by sqrt(v + 1e-6), so its
+    steps are up to 1.41 times as long, where sqrt(v) is near 1e-3. Optax's Adam and
+    Yogi correct their bias, the paper's do not.
   """
   mean_and_outer = transforms.skip_empty(
     optax.chain(transforms.mean_over(axis_name), outer), axis_name=axis_name
@@ -187,6 +199,7 @@ def fed_prox(
   *,
   axis_name: str,
   strength: float,
+  momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs local SGD with a penalty on the distance from the start of the round.
 
@@ -202,6 +215,8 @@ def fed_prox(
     axis_name: the name of the clients' axis; `control` may give weights, and
       steps of each client.
     strength: mu >= 0; 0 is local SGD.
+    momentum: the heavy-ball momentum of each client, which starts every round at
+      0 and takes one more copy of the model; None for no momentum.
 
   Returns:
     A transform that needs `params`. Sends the model once per round. State: two
@@ -220,13 +235,31 @@ def fed_prox(
   Reference: Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith, "Federated
     Optimization in Heterogeneous Networks", arXiv 1812.06127.
   """
-  inner = optax.chain(
-    transforms.pull_to_start(strength), optax.sgd(learning_rate)
+  inner, on_sync = _corrected_sgd(
+    transforms.pull_to_start(strength),
+    transforms.renew_start,
+    learning_rate,
+    momentum,
   )
   outer = optax.chain(transforms.mean_over(axis_name), optax.sgd(1.0))
-  return transforms.local_steps(
-    inner, outer, period, on_sync=transforms.renew_start
-  )
+  return transforms.local_steps(inner, outer, period, on_sync=on_sync)
+
+
+def _corrected_sgd(
+  correction: optax.GradientTransformation,
+  renew: OnSync,
+  learning_rate: optax.ScalarOrSchedule,
+  momentum: float | None,
+) -> tuple[optax.GradientTransformation, OnSync]:
+  """Returns SGD on corrected gradients, and what prepares both for the next round."""
+  sgd = optax.sgd(learning_rate, momentum=momentum)
+  reset = transforms.reset_state(sgd)
+
+  def on_sync(state, params):
+    correction_state, sgd_state = state
+    return renew(correction_state, params), reset(sgd_state, params)
+
+  return optax.chain(correction, sgd), on_sync
 
 
 def scaffold(
@@ -235,6 +268,7 @@ def scaffold(
   *,
   axis_name: str,
   outer_rate: float = 1.0,
+  momentum: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs local SGD on gradients that are corrected for the drift of each client.
 
@@ -251,6 +285,8 @@ def scaffold(
     axis_name: the name of the clients' axis. `control` says which are active;
       the others keep their c_i.
     outer_rate: e.
+    momentum: the heavy-ball momentum of each client, which starts every round at
+      0 and takes one more copy of the model; None for no momentum.
 
   Returns:
     A transform that needs `params`. Sends the model twice per round. State:
@@ -270,12 +306,16 @@ def scaffold(
 
   Reference: Karimireddy, Kale, Mohri, Reddi, Stich, Suresh, "SCAFFOLD:
     Stochastic Controlled Averaging for Federated Learning", arXiv 1910.06378,
-    with option II and control variates that begin at 0.
+    with option II and control variates that begin at 0. The paper has no
+    momentum. Here it acts on the corrected gradients, and c_i stays the mean
+    gradient of the round, which the formula above gives only without momentum.
   """
-  inner = optax.chain(transforms.correct_drift(), optax.sgd(learning_rate))
-  outer = optax.chain(transforms.mean_over(axis_name), optax.sgd(outer_rate))
   renew = transforms.renew_drift_correction(axis_name)
-  return transforms.local_steps(inner, outer, period, on_sync=renew)
+  inner, on_sync = _corrected_sgd(
+    transforms.correct_drift(), renew, learning_rate, momentum
+  )
+  outer = optax.chain(transforms.mean_over(axis_name), optax.sgd(outer_rate))
+  return transforms.local_steps(inner, outer, period, on_sync=on_sync)
 
 
 def bvr_l_sgd(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -283,6 +285,48 @@ def test_adaptive_servers_by_hand(skewed, name):
   )
   np.testing.assert_allclose(
     run.models, skewed.by_hand(step, 40), rtol=0, atol=1e-10
+  )
+
+
+@pytest.mark.parametrize('name', ['FedAdagrad', 'FedAdam', 'FedYogi'])
+def test_the_documented_servers_start_their_accumulators_at_zero(name):
+  """The first step is lr d / (|d| + 1e-3); Adagrad has its epsilon under the root."""
+  recipe = re.search(rf'(?s){name} +(optax.*?\))\n', algorithms.fed_opt.__doc__)
+  tx = algorithms.fed_opt(
+    1.0, eval(recipe[1], {'optax': optax, 'lr': 1.0}), 1, axis_name=AXIS
+  )
+  d = 0.01
+  models, _ = scalars(tx, lambda x, worker: x + d, [0.0], 1)
+  divisor = np.hypot(d, 1e-3) if name == 'FedAdagrad' else d + 1e-3
+  np.testing.assert_allclose(models, -d / divisor, rtol=1e-5)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['fed_avg', 'fed_prox', 'scaffold'])
+def test_local_momentum_starts_each_round_at_zero(skewed, name):
+  make = getattr(algorithms, name)
+  strength = 0.0
+  if name == 'fed_prox':
+    strength = 0.3
+    make = functools.partial(make, strength=strength)
+  start, m, c, total = np.zeros((4, W, D))
+  t = 0
+
+  def step(x, gradients):
+    nonlocal start, m, c, total, t
+    total = total + gradients(x)
+    m = 0.5 * m + gradients(x) + strength * (x - start) - c + c.mean(0)
+    x = x - RATE / (1 + t) * m
+    t += 1
+    if t % 4 == 0:
+      x = start = x.mean(0)
+      c = total / 4 * (name == 'scaffold')
+      m = total = 0
+    return x
+
+  tx = make(lambda t: RATE / (1 + t), 4, axis_name=AXIS, momentum=0.5)
+  np.testing.assert_allclose(
+    solve(skewed, tx, 12).models, skewed.by_hand(step, 12), rtol=0, atol=1e-6
   )
 
 
