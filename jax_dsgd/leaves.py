@@ -19,6 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
+from jax_dsgd import shards
+
 PyTree = Any
 
 
@@ -44,7 +46,33 @@ def is_named(path: Sequence[Any], pattern: str) -> bool:
 
 def is_communicated(leaf: Any) -> bool:
   """Whether workers exchange a leaf: it has entries, and they are real or complex floats."""
-  return leaf.size > 0 and jnp.issubdtype(leaf.dtype, jnp.inexact)
+  return (
+    is_array(leaf) and leaf.size > 0 and jnp.issubdtype(leaf.dtype, jnp.inexact)
+  )
+
+
+def is_array(leaf: Any) -> bool:
+  """Whether a leaf is an array or describes one, unlike an activation function."""
+  return hasattr(leaf, 'dtype') and hasattr(leaf, 'size')
+
+
+def arrays(tree: PyTree) -> PyTree:
+  """Returns the tree with None in place of leaves that are not arrays."""
+  return jax.tree.map(lambda x: x if is_array(x) else None, tree)
+
+
+def is_placeholder(params: PyTree) -> bool:
+  """Whether `optax.tree.map_params` calls `init`, to find the copies of the parameters.
+
+  Its placeholder has no leaves. For a part of a state whose structure depends on
+  the leaves, `init` then returns `opaque()`.
+  """
+  return type(params).__name__ == '_ParamsPlaceholder'
+
+
+def opaque() -> Any:
+  """Returns a leaf, so that `optax.tree.map_params` skips this part of a state."""
+  return jnp.zeros(())
 
 
 def communicated(tree: PyTree, like: PyTree | None = None) -> PyTree:
@@ -165,6 +193,7 @@ def shape_of(x: Any) -> jax.ShapeDtypeStruct:
   return jax.ShapeDtypeStruct(x.shape, x.dtype)
 
 
+@shards.part_of_exchange
 def to_rows(x: jax.Array, count: int) -> jax.Array:
   """Cuts a leaf into `count` rows of equal length, padded with zeros.
 
@@ -174,6 +203,7 @@ def to_rows(x: jax.Array, count: int) -> jax.Array:
   return jnp.pad(x.reshape(-1), (0, -x.size % count)).reshape(count, -1)
 
 
+@shards.part_of_exchange
 def to_chunks(x: jax.Array, count: int, whole_axes: int) -> jax.Array:
   """Cuts a leaf into `count` equal chunks, padded with zeros, that have as many axes as it has.
 
@@ -195,6 +225,7 @@ def to_chunks(x: jax.Array, count: int, whole_axes: int) -> jax.Array:
   return jnp.pad(parts, padding).reshape(count, *ones, -1, *whole)
 
 
+@shards.part_of_exchange
 def from_rows(rows: jax.Array, like: Any) -> jax.Array:
   """Undoes `to_rows` and `to_chunks`: returns a leaf of the shape of `like`."""
   return rows.reshape(-1)[: like.size].reshape(like.shape)
@@ -251,6 +282,8 @@ def init_chunks(
   >>> init_chunks(lambda x: {'count': jnp.zeros(()), 'mu': x}, jnp.ones(3), jnp.ones(5)).cuts
   (None, Cut(axis=-1, length=5))
   """
+  if is_placeholder(whole):
+    return opaque()
 
   def lengthen(chunk, leaf):
     """Appends another chunk, which holds the whole leaf."""

@@ -29,6 +29,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jax_dsgd import shards
 from jax_dsgd.leaves import PyTree
 
 __all__ = (
@@ -131,7 +132,8 @@ def payload_bytes(payload: PyTree) -> int:
   6
   """
   return sum(
-    math.prod(x.shape) * x.dtype.itemsize for x in jax.tree.leaves(payload)
+    math.prod(shards.on_device(path, x).shape) * x.dtype.itemsize
+    for path, x in jax.tree.leaves_with_path(payload)
   )
 
 

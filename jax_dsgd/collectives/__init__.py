@@ -9,7 +9,7 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   `vary_like_any`, `require_varying`, `require_varying_like`).
 * Branches: `require_uniform_branches` refuses communication that one worker's
   values decide about; `require_equal_updates` refuses a transform after which
-  workers differ; `own_results` finds what differs.
+  workers differ; `own_results` finds what differs, `communicates` a collective.
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
   `all_to_all`, `permute`, `shift`.
@@ -38,6 +38,7 @@ from jax_dsgd.collectives._axes import (
   worker_key,
 )
 from jax_dsgd.collectives._branches import (
+  communicates,
   own_results,
   require_equal_updates,
   require_uniform_branches,
@@ -62,6 +63,7 @@ __all__ = (
   'all_agree',
   'all_to_all',
   'axis_names',
+  'communicates',
   'gather',
   'mean',
   'mean_of_holders',

@@ -109,10 +109,7 @@ def require_varying(
   no longer shows this, but that of the parameters does. So transforms pass
   their parameters too, where they have them.
 
-  It cannot see a collective inside the loss. Behind a `jax.lax.pmean` there,
-  gradients on a mesh are W times smaller than those of emulated workers. Let
-  the loss be that of one worker's batch, and average it outside of the
-  gradient.
+  It cannot see a collective inside the loss; `runtime.value_and_grad` does.
 
   Raises:
     ValueError: naming the first such leaf.
@@ -174,7 +171,9 @@ def _types_are_checked(axis_name: Axes) -> bool:
 
 
 def _all_axes(tree: PyTree) -> frozenset[str]:
-  return frozenset().union(*(_varying_axes(x) for x in jax.tree.leaves(tree)))
+  return frozenset().union(
+    *(_varying_axes(x) for x in jax.tree.leaves(leaves.arrays(tree)))
+  )
 
 
 def _varying_axes(x: Any) -> frozenset[str]:

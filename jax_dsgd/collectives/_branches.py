@@ -219,7 +219,7 @@ def _fixed_point(
 
 def _check(eqn: Any, decides: bool, axis_name: str) -> None:
   if decides and any(
-    _communicates(jaxpr, axis_name) for jaxpr in _inner_jaxprs(eqn)
+    communicates(jaxpr, axis_name) for jaxpr in _inner_jaxprs(eqn)
   ):
     raise ValueError(
       f'a {eqn.primitive.name} on values of one worker must not communicate over axis '
@@ -228,10 +228,11 @@ def _check(eqn: Any, decides: bool, axis_name: str) -> None:
     )
 
 
-def _communicates(jaxpr: Any, axis_name: str) -> bool:
+def communicates(jaxpr: Any, axis_name: str) -> bool:
+  """Whether a program has a collective over the axis."""
   return any(
     (_names_axis(eqn, axis_name) and eqn.primitive.name not in _LOCAL)
-    or any(_communicates(inner, axis_name) for inner in _inner_jaxprs(eqn))
+    or any(communicates(inner, axis_name) for inner in _inner_jaxprs(eqn))
     for eqn in jaxpr.eqns
   )
 

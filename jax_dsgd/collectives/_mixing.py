@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import leaves, topologies
+from jax_dsgd import leaves, shards, topologies
 from jax_dsgd.collectives._axes import uniform, vary, worker_count, worker_entry
 from jax_dsgd.collectives._reductions import all_to_all, permute
 from jax_dsgd.leaves import PyTree
@@ -67,6 +67,7 @@ def mix(
   return jax.lax.switch(uniform(time % topology.period, axis_name), branches)
 
 
+@shards.part_of_exchange
 def mix_by_matrix(tree: PyTree, matrix: jax.Array, axis_name: str) -> PyTree:
   """Computes `sum_j matrix[i, j] x_j` on worker i, for a matrix that may change at every step.
 

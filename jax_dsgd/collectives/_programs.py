@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jax_dsgd import shards
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
@@ -24,6 +25,7 @@ from jax_dsgd.collectives._reductions import by_dtype, sum
 from jax_dsgd.leaves import PyTree, communicated, merge, to_rows
 
 
+@shards.part_of_exchange
 def sum_by_program(tree: PyTree, program: Any, axis_name: Axes) -> PyTree:
   """Sums every communicated leaf over workers, by the collectives of a program.
 

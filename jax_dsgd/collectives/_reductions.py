@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jax_dsgd import shards
 from jax_dsgd.collectives import _words
 from jax_dsgd.collectives._axes import (
   Axes,
@@ -30,6 +31,7 @@ from jax_dsgd.leaves import (
 )
 
 
+@shards.part_of_exchange
 def sum(tree: PyTree, axis_name: Axes) -> PyTree:
   """Sums every communicated leaf over workers, in the leaf's own dtype.
 
@@ -335,6 +337,7 @@ def _map_communicated(
   )
 
 
+@shards.part_of_exchange
 def _through_flat_buffers(
   collective: Callable[[jax.Array], jax.Array],
   tree: PyTree,

@@ -60,6 +60,8 @@ class Channel(NamedTuple):
       and not of all.
     send_with_error: like `send`, for a memory that needs `Delivery.lost`; None
       if the difference of tree and `own` is as fast.
+    whole_leaves: whether it must see whole leaves inside `Workers.per_shard`,
+      because it does more than compress, such as orthonormalize.
   """
 
   init: Callable[[PyTree], Any]
@@ -71,6 +73,7 @@ class Channel(NamedTuple):
   send_with_error: (
     Callable[[PyTree, Any, jax.Array, jax.Array], Delivery] | None
   ) = None
+  whole_leaves: bool = False
 
 
 def has_compressor(

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import collectives, leaves, ledger, memories
+from jax_dsgd import collectives, leaves, ledger, memories, shards
 from jax_dsgd.exchange._channels import Channel
+from jax_dsgd.exchange._per_shard import on_shards
 from jax_dsgd.leaves import PyTree
 
 Trigger = Callable[[jax.Array, jax.Array], jax.Array]
@@ -39,6 +40,9 @@ def init(
   """Returns the state before the first exchange of trees like params."""
   _require_real(params)
   like = select_sent(channel, params)
+  channel_state = on_shards(channel).init(like)
+  if leaves.is_placeholder(params) and not isinstance(channel_state, tuple):
+    channel_state = leaves.opaque()
   counters = {
     'count': jnp.zeros((), jnp.int32),
     'key': jax.random.key(seed),
@@ -46,7 +50,7 @@ def init(
   }
   return ExchangeState(
     memory=memory.init(like),
-    channel=channel.init(like),
+    channel=channel_state,
     **collectives.vary_like_any(counters, params),
   )
 
@@ -95,6 +99,7 @@ def update(
     message = jax.tree.map(lambda x: jnp.where(triggered, x, 0), message)
 
   # Send it, and find what was lost.
+  channel = on_shards(channel)
   send = channel.send
   if memory.kind == 'residual' and channel.send_with_error is not None:
     send = channel.send_with_error
@@ -107,7 +112,7 @@ def update(
     lost = jax.tree.map(
       lambda lost, x: jnp.where(triggered, lost, x), lost, prepared
     )
-  own, received, memory_state = memory.record(
+  own, received, memory_state = shards.part_of_exchange(memory.record)(
     memory_state, delivery.own, delivery.received, lost
   )
 
@@ -134,7 +139,7 @@ def select_sent(channel: Channel, tree: PyTree) -> PyTree:
 
   def select(path, x):
     is_sent = leaves.is_communicated(x) and channel.sends_leaf(
-      leaves.leaf_name(path), leaves.shape_of(x)
+      leaves.leaf_name(path), leaves.shape_of(shards.on_device(path, x))
     )
     return x if is_sent else None
 
@@ -142,7 +147,9 @@ def select_sent(channel: Channel, tree: PyTree) -> PyTree:
 
 
 def _require_real(tree: PyTree) -> None:
-  for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
+  for path, leaf in jax.tree_util.tree_leaves_with_path(
+    leaves.communicated(tree)
+  ):
     if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
       raise ValueError(
         f'leaf {leaves.leaf_name(path)!r} must be real, got {leaf.dtype}: '

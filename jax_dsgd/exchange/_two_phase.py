@@ -15,6 +15,7 @@ from jax_dsgd import (
   leaves,
   ledger,
   memories,
+  shards,
 )
 from jax_dsgd.exchange._channels import (
   Channel,
@@ -51,6 +52,8 @@ def two_phase_mean_channel(
     )
 
   def init(like):
+    if leaves.is_placeholder(like):
+      return leaves.opaque()
     chunk = jax.tree.map(
       lambda rows: rows[0], cut(jax.tree.map(jnp.zeros_like, like))
     )
@@ -130,8 +133,11 @@ def all_chunks_channel(
   return Channel(lambda like: (), send, lambda path, shape: path in names)
 
 
+@shards.part_of_exchange
 def own_chunks(tree: PyTree, *, axis_name: str, whole_axes: int) -> PyTree:
   """Returns the chunk of every leaf that this worker owns, in float32 or wider."""
+  if leaves.is_placeholder(tree):
+    return tree
   workers = collectives.worker_count(axis_name)
   worker = collectives.worker_index(axis_name)
   return jax.tree.map(

@@ -1,0 +1,120 @@
+"""How a worker shards its model, for code inside `Workers.per_shard`. Private to the library."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
+
+import jax
+from jax.sharding import PartitionSpec
+
+PyTree = Any
+Path = tuple[Any, ...]
+Function = TypeVar('Function', bound=Callable[..., Any])
+
+# The name scope of operations that are meant to see one shard at a time
+SCOPE = 'exchange'
+
+# The `Layout` while `per_shard` traces a transform on whole leaves, else None
+current = jax.make_user_context(None)
+
+
+def part_of_exchange(function: Function) -> Function:
+  """Marks a function that packs or compresses, and may treat a shard as a leaf."""
+
+  @functools.wraps(function)
+  def scoped(*args, **kwargs):
+    with jax.named_scope(SCOPE):
+      return function(*args, **kwargs)
+
+  return cast(Function, scoped)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Layout:
+  """The shards of one worker's parameters.
+
+  Attributes:
+    axes: the axes of the mesh inside a worker.
+    worker_axes: the other axes.
+    params: the shape and the spec of each parameter, by its path.
+  """
+
+  axes: tuple[str, ...]
+  worker_axes: tuple[str, ...]
+  params: Mapping[Path, tuple[tuple[int, ...], PartitionSpec]]
+
+  def param_of(self, path: Path) -> tuple[tuple[int, ...], PartitionSpec]:
+    """Returns the shape and spec of the parameter whose path ends this one, or a scalar's."""
+    ends = (path[start:] for start in range(len(path) + 1))
+    found = (self.params[end] for end in ends if end in self.params)
+    return next(found, ((), PartitionSpec()))
+
+  def spec(self, path: Path, x: Any) -> PartitionSpec:
+    """Returns the spec of a leaf of a state or message: that of its parameter, where it fits."""
+    shape, spec = self.param_of(path)
+    added = len(x.shape) - len(shape)
+    if added < 0:
+      return PartitionSpec()
+    axes = (
+      axis if x.shape[added + i] == shape[i] else None
+      for i, axis in enumerate(spec)
+    )
+    return PartitionSpec(*[None] * added, *axes)
+
+  def specs(self, tree: PyTree) -> PyTree:
+    """Returns the spec of every leaf."""
+    return jax.tree.map_with_path(self.spec, tree)
+
+  def shard(self, path: Path, x: Any) -> jax.ShapeDtypeStruct:
+    """Returns the shape of one device's part of a leaf."""
+    sizes = jax.sharding.get_abstract_mesh().shape
+    shape = list(x.shape)
+    for i, names in enumerate(self.spec(path, x)):
+      for name in jax.tree.leaves(names):
+        shape[i] //= sizes[name]
+    return jax.ShapeDtypeStruct(shape, x.dtype)
+
+  def map(
+    self, function: Callable[..., Any], in_specs: PyTree, out_specs: PyTree
+  ) -> Callable[..., Any]:
+    """Runs a function on every shard. Its results do not record what varies."""
+
+    def on_shard(*args):
+      with current(None):
+        return function(*args)
+
+    # check_vma=False: replicated leaves share buffers with sharded ones, so
+    # types cannot show that their copies stay equal.
+    mapped = jax.shard_map(
+      on_shard,
+      in_specs=in_specs,
+      out_specs=out_specs,
+      axis_names=set(self.axes),
+      check_vma=False,
+    )
+    if set(self.axes) <= set(jax.sharding.get_abstract_mesh().explicit_axes):
+      return lambda *args: mapped(*jax.sharding.reshard(args, in_specs))
+    return mapped
+
+  @property
+  def rows(self) -> PartitionSpec:
+    """The spec of a state with one row per shard."""
+    return PartitionSpec(self.axes)
+
+
+def on_device(path: Path, x: Any) -> Any:
+  """Returns the shape of the part of a leaf that this device sends."""
+  return x if current.value is None else current.value.shard(path, x)
+
+
+def add_axis(tree: PyTree) -> PyTree:
+  """Returns every leaf as a single row."""
+  return jax.tree.map(lambda x: x[None], tree)
+
+
+def drop_axis(tree: PyTree) -> PyTree:
+  """Returns the first row of every leaf."""
+  return jax.tree.map(lambda x: x[0], tree)
