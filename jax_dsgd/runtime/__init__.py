@@ -2,6 +2,7 @@
 
 * Workers: `emulate`, `on_mesh`; both return `Workers`.
 * Meshes: `make_mesh`, `make_placed_mesh`; `fsdp_specs` shards a model on one.
+* Gradients: `value_and_grad` weights padded batches, and accumulates.
 * Rounds: `one_round` runs a whole round of local steps as one program.
 * Results: `average`, `consensus_distance`.
 
@@ -16,10 +17,9 @@ name. Outside of the step, everything that belongs to workers is
 stored as *rows*: each leaf has a leading axis of size W, with one entry per
 worker. The same step also runs under a `pmap` of your own.
 
-The loss is that of this worker's batch: transforms average the gradients. Do
-not put a collective into the loss. Behind a `jax.lax.pmean` there, gradients on
-a mesh are W times smaller than those of emulated workers, and nothing can
-detect it. Average the loss to report after its gradient was taken.
+The loss is that of this worker's batch: transforms average the gradients. With
+padding, or with a collective in the loss, use `value_and_grad`. After a `pmean`,
+`jax.grad` gives W times smaller gradients on a mesh than for emulated workers.
 
 On a mesh all workers must communicate together. `spmd` refuses a branch that
 communicates and is chosen by the values of one worker, as in
@@ -40,6 +40,7 @@ communicates and is chosen by the values of one worker, as in
 [0.75, 0.75, 0.75, 0.75]
 """
 
+from jax_dsgd.runtime._gradients import value_and_grad
 from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
 from jax_dsgd.runtime._round import one_round
 from jax_dsgd.runtime._rows import average, consensus_distance
@@ -56,4 +57,5 @@ __all__ = (
   'make_placed_mesh',
   'on_mesh',
   'one_round',
+  'value_and_grad',
 )

@@ -36,6 +36,8 @@ class WorkerAxis:
     function: Callable[..., Any],
     rows: tuple[PyTree, ...],
     shared: tuple[PyTree, ...] = (),
+    *,
+    check_vma: bool = True,
   ) -> PyTree:
     """Calls `function(*row, *shared)` for every worker.
 
@@ -43,6 +45,7 @@ class WorkerAxis:
       function: a function of one worker.
       rows: arguments with one row per worker.
       shared: arguments that are equal for all workers.
+      check_vma: as for `jax.shard_map`.
 
     Returns:
       The results, with one row per worker.
@@ -64,6 +67,7 @@ class WorkerAxis:
       in_specs=(spec, PartitionSpec()),
       out_specs=spec,
       axis_names=set(self.axes),
+      check_vma=check_vma,
     )(self._reshard(rows) if self._is_explicit else rows, shared)
 
   def _emulate(self, function: Callable[..., Any], rows: PyTree) -> PyTree:

@@ -13,26 +13,8 @@ from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jax_dsgd import checks, collectives, leaves
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.runtime import _modules, _rows
 from jax_dsgd.runtime._axis import WorkerAxis
-
-
-def cut(batch: PyTree, count: int) -> PyTree:
-  """Cuts a global batch into rows: [B, ...] becomes [W, B/W, ...].
-
-  Raises:
-    ValueError: naming a leaf whose first axis is not a multiple of W.
-  """
-
-  def cut_leaf(path, x):
-    shape = jnp.shape(x)
-    if not shape or shape[0] % count:
-      raise ValueError(
-        f'leaf {leaves.leaf_name(path)!r} of the batch must have a first axis that is a multiple '
-        f'of {count} workers, got shape {shape}'
-      )
-    return x.reshape(count, shape[0] // count, *shape[1:])
-
-  return jax.tree_util.tree_map_with_path(cut_leaf, batch)
 
 
 def mean_gradient(
@@ -54,10 +36,15 @@ def mean_gradient(
 
 
 def value_and_grad(
-  workers: WorkerAxis, loss: Callable[..., Any], has_aux: bool, averaged: bool
+  workers: WorkerAxis,
+  gradient: Callable[..., Any],
+  has_aux: bool,
+  averaged: bool,
 ) -> Callable[..., Any]:
-  """See `Workers.value_and_grad`."""
-  gradient = jax.value_and_grad(loss, has_aux=has_aux)
+  """See `Workers.value_and_grad`; `gradient` is that of one worker."""
+
+  def own_stream(key):
+    return _modules.fold_in(key, collectives.worker_index(workers.axis_name))
 
   def run(params, batch, *others, **named):
     # What is not an array, such as `train=True` or a model's function, is as in
@@ -65,11 +52,12 @@ def value_and_grad(
     complete = (others, named)
 
     def gradient_of_worker(batch, params, arrays):
+      params, arrays = _modules.map_streams(own_stream, (params, arrays))
       others, named = leaves.merge(arrays, complete)
-      return gradient(params, batch, *others, **named)
+      return gradient(_modules.show(params), batch, *others, **named)
 
-    rows = cut(batch, workers.count)
-    shared = (params, _arrays_in(complete))
+    rows = _rows.cut(batch, workers.count)
+    shared = (_modules.hide(params), _arrays_in(complete))
     if averaged:
       _require_mean_gradient(workers, gradient_of_worker, rows, shared)
     value, gradients = workers.run(
@@ -91,12 +79,16 @@ def reduce(
   """See `Workers.reduce`."""
 
   def init(params):
+    if leaves.is_placeholder(params):
+      return tx.init(params)
+    params = _modules.parameters(params)
     _require_equal_updates(workers, tx, params)
     return workers.run(tx.init, rows=(), shared=(params,))
 
   # Other extra arguments are meant for the optimizer behind the mean.
   def update(updates, state, params=None, *, control=None, **_):
     _require_one_gradient_per_worker(updates, workers.count)
+    params = _modules.parameters(params)
 
     def update_of_worker(updates, state, control, params):
       extra = {} if control is None else {'control': control}

@@ -1,4 +1,4 @@
-"""Measures of trees with one row per worker."""
+"""Trees with one row per worker."""
 
 from __future__ import annotations
 
@@ -9,6 +9,25 @@ from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
 
 
+def cut(batch: PyTree, count: int, parts: str = 'workers') -> PyTree:
+  """Cuts a global batch into rows: [B, ...] becomes [W, B/W, ...].
+
+  Raises:
+    ValueError: naming a leaf whose first axis is not a multiple of W.
+  """
+
+  def cut_leaf(path, x):
+    shape = jnp.shape(x)
+    if not shape or shape[0] % count:
+      raise ValueError(
+        f'leaf {leaves.leaf_name(path)!r} of the batch must have a first axis that is a multiple '
+        f'of {count} {parts}, got shape {shape}'
+      )
+    return x.reshape(count, shape[0] // count, *shape[1:])
+
+  return jax.tree_util.tree_map_with_path(cut_leaf, batch)
+
+
 def average(rows: PyTree) -> PyTree:
   """Returns the mean over rows of every float leaf, in its dtype; the first row of other leaves.
 
@@ -17,6 +36,8 @@ def average(rows: PyTree) -> PyTree:
   """
 
   def average_leaf(x):
+    if not leaves.is_array(x):
+      return x
     return (
       x.mean(0).astype(x.dtype)
       if jnp.issubdtype(x.dtype, jnp.inexact)
@@ -35,7 +56,7 @@ def consensus_distance(rows: PyTree) -> jax.Array:
   1.0
   """
   total = jnp.zeros(())
-  for x in jax.tree.leaves(rows):
+  for x in jax.tree.leaves(leaves.arrays(rows)):
     if jnp.issubdtype(x.dtype, jnp.inexact):
       x = x.astype(jnp.float32)
       total = total + jnp.sum((x - x.mean(0, keepdims=True)) ** 2) / x.shape[0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -12,9 +13,16 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd import checks
+from jax_dsgd import checks, leaves
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.runtime import _global_batch, _shards
+from jax_dsgd.runtime import (
+  _global_batch,
+  _gradients,
+  _modules,
+  _per_shard,
+  _rows,
+  _shards,
+)
 from jax_dsgd.runtime._axis import WorkerAxis
 
 
@@ -57,7 +65,8 @@ class Workers(WorkerAxis):
     """Turns a function of one worker into a function of all workers, from rows to rows.
 
     The result is jitted, so make it once, before the loop. Wrap it in `jax.jit`
-    again to donate arguments. It also works inside `jax.lax.scan`.
+    again to donate arguments. It also works inside `jax.lax.scan`. Arguments may
+    be whole Equinox modules. A function that updates NNX objects must return them.
 
     Args:
       function: a function of one worker.
@@ -67,11 +76,16 @@ class Workers(WorkerAxis):
 
     Raises:
       ValueError: when called, naming a leaf of the arguments without one row
-        per worker; on a mesh, communication that one worker's values decide
-        about (see `collectives.require_uniform_branches`).
+        per worker, or an NNX parameter whose update would be lost; on a mesh,
+        communication that one worker's values decide about (see
+        `collectives.require_uniform_branches`).
     """
     if at_once is not None:
       at_once = checks.integer('spmd: at_once', at_once)
+
+    @functools.wraps(function, assigned=('__name__',), updated=())
+    def of_worker(*row):
+      return _modules.hide(_modules.call_pure(function, _modules.show(row)))
 
     def run(*rows):
       self.require_rows(rows)
@@ -79,13 +93,13 @@ class Workers(WorkerAxis):
         # A batch of one would still turn conditions into computing both sides.
         batch_size = None if at_once == 1 else at_once
         return jax.lax.map(
-          lambda row: function(*row), rows, batch_size=batch_size
+          lambda row: of_worker(*row), rows, batch_size=batch_size
         )
-      return self.run(function, rows)
+      return self.run(of_worker, rows)
 
     # Emulated workers have no mesh in the program, unless results have one.
     shardings = self.sharding if self.mesh is None else None
-    return jax.jit(run, out_shardings=shardings)
+    return _modules.filtered(jax.jit(run, out_shardings=shardings))
 
   def scan(
     self, step: Callable[[Any, Any], tuple[Any, Any]]
@@ -113,10 +127,19 @@ class Workers(WorkerAxis):
     >>> total.tolist(), sums.tolist()
     ([6.0, 15.0], [[1.0, 3.0, 6.0], [4.0, 9.0, 15.0]])
     """
-    return self.spmd(lambda carry, xs: jax.lax.scan(step, carry, xs))
+
+    def body(carry, x):
+      return _modules.hide(step(_modules.show(carry), x))
+
+    return self.spmd(
+      lambda carry, xs: jax.lax.scan(body, _modules.hide(carry), xs)
+    )
 
   def replicate(self, tree: PyTree, specs: PyTree = None) -> PyTree:
     """Returns W equal rows of a tree of arrays; on a mesh, each worker holds its own row.
+
+    Only the random streams of Flax NNX differ, so that each worker draws its own
+    dropout masks. Plain keys are copied: use `jax.random.split(key, W)` instead.
 
     Args:
       tree: a tree of arrays, such as one model.
@@ -125,15 +148,19 @@ class Workers(WorkerAxis):
         that tree. No device holds a whole row then.
     """
 
+    def own_streams(keys):
+      return jax.vmap(_modules.fold_in)(keys, jnp.arange(self.count))
+
     def to_rows(tree):
-      return jax.tree.map(
+      rows = jax.tree.map(
         lambda x: jnp.broadcast_to(x, (self.count, *jnp.shape(x))), tree
       )
+      return _modules.map_streams(own_streams, rows)
 
-    if self.sharding is None:
-      return to_rows(tree)
-    shardings = self._shardings(specs)
-    return jax.jit(to_rows, out_shardings=shardings)(tree)
+    copy = to_rows
+    if self.sharding is not None:
+      copy = jax.jit(to_rows, out_shardings=self._shardings(specs))
+    return leaves.merge(copy(_modules.arrays(tree)), tree)
 
   def place(self, rows: PyTree, specs: PyTree = None) -> PyTree:
     """Moves rows to the devices of their workers.
@@ -144,12 +171,15 @@ class Workers(WorkerAxis):
         ahead of time.
       specs: as for `replicate`.
     """
-    self.require_rows(rows)
-    if _shards.is_described(rows):
-      return _shards.describe(rows, self._shardings(specs))
-    if self.sharding is None:
-      return jax.tree.map(jnp.asarray, rows)
-    return _shards.put(rows, self._shardings(specs))
+    arrays = _modules.arrays(rows)
+    self.require_rows(arrays)
+    if _shards.is_described(arrays):
+      arrays = _shards.describe(arrays, self._shardings(specs))
+    elif self.sharding is None:
+      arrays = jax.tree.map(jnp.asarray, arrays)
+    else:
+      arrays = _shards.put(arrays, self._shardings(specs))
+    return leaves.merge(arrays, rows)
 
   def place_local(self, tree: PyTree) -> PyTree:
     """Joins what each process has: rows of its own workers, or its part of a global batch.
@@ -178,7 +208,7 @@ class Workers(WorkerAxis):
     >>> runtime.emulate(2).split(jnp.arange(6)).tolist()
     [[0, 1, 2], [3, 4, 5]]
     """
-    return self.place(_global_batch.cut(batch, self.count))
+    return self.place(_rows.cut(batch, self.count))
 
   def init(self, tx: optax.GradientTransformation, params: PyTree) -> PyTree:
     """Returns the state of a transform, sharded as the parameters are.
@@ -191,11 +221,15 @@ class Workers(WorkerAxis):
       params: one row of parameters per worker, as from `replicate`; or their
         shapes, as from `place`, for those of the state.
     """
-    init = self.spmd(tx.init)
+    params = _modules.parameters(params)
     if self.mesh is None:
+      init = self.spmd(tx.init)
       if _shards.is_described(params):
         return _shards.describe(jax.eval_shape(init, params), self.sharding)
       return init(params)
+    self.require_rows(params)
+    # The `init` of `optax.adafactor` fails on types that record what varies.
+    init = jax.jit(lambda rows: self.run(tx.init, (rows,), check_vma=False))
     shapes = jax.eval_shape(init, params)
     shardings = _shards.like_params(shapes, params)
     if _shards.is_described(params):
@@ -205,26 +239,30 @@ class Workers(WorkerAxis):
   def per_shard(
     self, tx: optax.GradientTransformation, specs: PyTree
   ) -> optax.GradientTransformationExtraArgs:
-    """Runs a transform on each device's own shard of a worker that shards its model.
+    """Runs the exchange of a transform on each device's own shard of the model.
 
     Use it if a worker is a slice of the mesh, with its model sharded over the
     other axes. Without it, a transform that flattens a sharded leaf makes XLA
     gather the leaf, and send all of it from every device. With it, each device
     sends the payload of its own shard. Blocks, scales and k are then those of a
     shard, and the state has one row per shard, along a second leading axis.
-    Leaves that are replicated inside a worker are computed on all of its
-    devices, with equal results.
+    `ledger.bytes_sent` counts per device.
+
+    Everything else computes what it does on whole leaves, such as clipping,
+    trust ratios and Muon. Dion, and lazy, robust and group means send whole
+    leaves. Put your own compression inside `jax.named_scope('exchange')`.
 
     Args:
-      tx: a transform that treats leaves one by one (a norm over leaves would be
-        that of a shard).
+      tx: a mean, or a whole algorithm.
       specs: the PartitionSpec of each parameter over the mesh's other axes, or
         a prefix of that tree.
 
     Raises:
-      ValueError: emulated workers, or a mesh without another axis.
+      ValueError: emulated workers, or a mesh without another axis. In `init`,
+        a transform that needs whole leaves and also cuts them up before its
+        exchange, such as `distributed_muon`, or clipping chained with `demo`.
     """
-    return _shards.per_shard(tx, specs, self.mesh, self.axis_name)
+    return _per_shard.per_shard(tx, specs, self.mesh, self.axis_name)
 
   # One model for all workers: a program with a global batch.
 
@@ -234,6 +272,8 @@ class Workers(WorkerAxis):
     *,
     has_aux: bool = False,
     averaged: bool = False,
+    weighted: bool = False,
+    micro_batches: int = 1,
   ) -> Callable[..., Any]:
     """Returns the loss of a global batch, and the gradient of each worker's part of it.
 
@@ -258,10 +298,15 @@ class Workers(WorkerAxis):
       loss: `loss(params, batch, *others)`, the mean over the examples of a
         batch. All leaves of `batch` begin with the axis of examples; `others`
         are the same on all workers. Random numbers that shall differ between
-        workers need `jax.random.fold_in(key, jax.lax.axis_index(axis_name))`.
+        workers need `jax.random.fold_in(key, jax.lax.axis_index(axis_name))`;
+        the random streams of NNX among the arguments get it here.
       has_aux: whether the loss returns `(loss, aux)`.
       averaged: whether the loss passes all parameters through `mean_gradient`.
         Then there is one gradient instead of rows, and no need for `reduce`.
+      weighted: whether the loss is `(total, count)` of the real tokens. Use it
+        for padded batches: a mean of the workers' masked means is biased.
+      micro_batches: how many parts of its batch a worker computes one after the
+        other. See `runtime.value_and_grad` for both.
 
     Returns:
       A function of the same arguments. It returns `(loss, gradients)`, or
@@ -273,7 +318,14 @@ class Workers(WorkerAxis):
       ValueError: when called with `averaged`, naming a parameter that was not
         passed through `mean_gradient`.
     """
-    return _global_batch.value_and_grad(self, loss, has_aux, averaged)
+    gradient = _gradients.value_and_grad(
+      loss,
+      axis_name=self.axis_name,
+      has_aux=has_aux,
+      weighted=weighted,
+      micro_batches=micro_batches,
+    )
+    return _global_batch.value_and_grad(self, gradient, has_aux, averaged)
 
   def mean_gradient(
     self, params: PyTree, *, dtype: str | None = None

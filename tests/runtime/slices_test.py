@@ -94,13 +94,13 @@ def flex_demo():
 
 # A device's own shard has a kernel of [8, 4] and the whole bias of 16: signs: 4
 # + 2 bytes of bits and 2 magnitudes; top quarter: 8 + 4 values and as many
-# uint16 places, and for DeMo a flag of 4 bytes.
+# uint16 places, but DeMo sends the whole bias, and a flag of 4 bytes.
 SHARDED = {
   'signs': (
     lambda: compressed(compressors.scaled_sign()),
     [('all-gather', 6), ('all-gather', 8)],
   ),
-  'flex demo': (flex_demo, [('all-gather', 24), ('all-gather', 48 + 4)]),
+  'flex demo': (flex_demo, [('all-gather', 16), ('all-gather', 32 + 64 + 4)]),
   'choco': (
     lambda: gossip(compressors.top_k(0.25)),
     [('collective-permute', 24), ('collective-permute', 48)],

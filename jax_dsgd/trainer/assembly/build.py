@@ -235,9 +235,14 @@ def _algorithm(
     if settings['per_shard']:
       with errors.config_errors('config.per_shard'):
         tx = workers.per_shard(tx, _specs(settings, workers, task))
+        # Raises for a method that cannot run on shards.
+        shapes = jax.eval_shape(task.init, jax.random.key(0))
+        workers.init(
+          tx, workers.place(jax.eval_shape(workers.replicate, shapes))
+        )
     if not (settings['clip_norm'] or isinstance(task.data, corpora.Corpus)):
       return tx
-    # The norm is that of whole leaves, so it stays outside of `per_shard`.
+    # Outside of `per_shard`, so that methods such as DeMo still run on shards.
     clip = optimizers.clip(settings['clip_norm'])
     if is_data_parallel:
       return optax.chain(tx, clip)

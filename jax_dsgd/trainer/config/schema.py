@@ -185,7 +185,7 @@ FIELDS = {
   'per_shard': Field(
     _BOOL,
     False,
-    'Each device runs the algorithm on its own shard, as compressors need (`Workers.per_shard`).',
+    'Each device compresses and sends its own shard of the model (`Workers.per_shard`).',
   ),
   'steps': Field(
     _COUNT,

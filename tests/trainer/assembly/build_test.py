@@ -172,6 +172,17 @@ def test_each_device_runs_the_algorithm_on_its_own_shard():
   assert np.prod(residual.shape[2:]) == np.prod(whole) // 4
 
 
+def test_a_method_that_cannot_run_on_shards_is_an_error_of_the_config():
+  sharded = {'workers': 2, 'runtime': 'mesh', 'shards': 4, 'per_shard': True}
+  algorithm = {
+    'name': 'distributed_muon',
+    'learning_rate': 0.1,
+    'hidden': '*kernel',
+  }
+  with pytest.raises(errors.ConfigError, match='^config.per_shard: .*whole'):
+    build.experiment(_config(**sharded, algorithm=algorithm))
+
+
 def test_shards_need_a_mesh_that_has_some():
   with pytest.raises(
     errors.ConfigError, match='^config.per_shard: .*more axes'

@@ -1,0 +1,159 @@
+"""Modules of Equinox and Flax NNX as arguments. Neither library is imported here."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jax_dsgd import leaves
+from jax_dsgd.leaves import PyTree
+
+
+def _is_a(module: str, name: str) -> Callable[[Any], bool]:
+  """Returns a test for a class, which has no instances before its module is imported."""
+  cls = getattr(sys.modules.get(module), name, ())
+  return lambda x: isinstance(x, cls)
+
+
+def _map_nodes(
+  function: Callable[[Any], Any], tree: PyTree, is_node: Callable[[Any], bool]
+) -> PyTree:
+  """Applies a function to some nodes of a tree."""
+  return jax.tree.map(
+    lambda x: function(x) if is_node(x) else x, tree, is_leaf=is_node
+  )
+
+
+# Equinox: activation functions, flags and rates are leaves, but not arrays.
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True)
+class _Static:
+  value: Any
+
+
+def _map_module_leaves(function: Callable[[Any], Any], tree: PyTree) -> PyTree:
+  in_module = functools.partial(jax.tree.map, function)
+  return _map_nodes(in_module, tree, _is_a('equinox', 'Module'))
+
+
+def hide(tree: PyTree) -> PyTree:
+  """Makes the leaves of Equinox modules static that are not arrays."""
+  return _map_module_leaves(
+    lambda x: x if leaves.is_array(x) else _Static(x), tree
+  )
+
+
+def show(tree: PyTree) -> PyTree:
+  """Undoes `hide`."""
+  return _map_nodes(lambda x: x.value, tree, lambda x: isinstance(x, _Static))
+
+
+def arrays(tree: PyTree) -> PyTree:
+  """Puts None in place of the leaves of Equinox modules that are not arrays."""
+  return _map_module_leaves(leaves.arrays, tree)
+
+
+def trained(tree: PyTree) -> PyTree:
+  """Puts None in place of the leaves of Equinox modules that have no gradient."""
+
+  def keep(x):
+    is_float = leaves.is_array(x) and jnp.issubdtype(x.dtype, jnp.inexact)
+    return x if is_float else None
+
+  return _map_module_leaves(keep, tree)
+
+
+def parameters(tree: PyTree) -> PyTree:
+  """Filters whole Equinox modules for an optimizer. A tree of only arrays stays as it is."""
+  is_filtered = all(map(leaves.is_array, jax.tree.leaves(tree)))
+  return tree if is_filtered else trained(tree)
+
+
+class _FilterJit:
+  """A jitted function of hidden modules that takes and returns whole ones."""
+
+  def __init__(self, jitted: Callable[..., Any]):
+    self._jitted = jitted
+
+  def __call__(self, *args: PyTree) -> PyTree:
+    return show(self._jitted(*hide(args)))
+
+  def __getattr__(self, name: str) -> Any:
+    return getattr(object.__getattribute__(self, '_jitted'), name)
+
+
+def filtered(jitted: Callable[..., Any]) -> Callable[..., Any]:
+  """Lets a jitted function take whole modules. Only programs with Equinox pay for it."""
+  return _FilterJit(jitted) if 'equinox' in sys.modules else jitted
+
+
+# Flax NNX: modules hold their random streams, and change in place.
+
+
+def is_key(x: Any) -> bool:
+  """Whether a leaf is a typed random key."""
+  return isinstance(x, jax.Array) and jnp.issubdtype(
+    x.dtype, jax.dtypes.prng_key
+  )
+
+
+def fold_in(tree: PyTree, index: jax.Array) -> PyTree:
+  """Folds an index into every typed key of a tree."""
+
+  def fold(keys):
+    folded = jax.vmap(jax.random.fold_in, (0, None))(keys.reshape(-1), index)
+    return folded.reshape(keys.shape)
+
+  return _map_nodes(fold, tree, is_key)
+
+
+def map_streams(function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
+  """Applies a function to the keys of NNX's random streams, such as those of dropout."""
+  return _map_nodes(function, tree, _is_a('flax.nnx', 'RngKey'))
+
+
+def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:
+  """Calls a function, and reports updates of NNX objects that it does not return."""
+  before = _variables(args)
+  results = function(*args)
+  outputs = jax.tree.leaves(results)
+  returned = set(map(id, outputs))
+  lost = {
+    name: (is_param, x)
+    for name, (is_param, x) in _variables(args).items()
+    if name in before and x is not before[name][1] and id(x) not in returned
+  }
+  if lost:
+    message = (
+      f'spmd: the function updates {next(iter(lost))!r} of its arguments in place, which the '
+      'caller does not see: return the NNX model and optimizer, and use the returned ones'
+    )
+    # A result of the same shape may be computed from it, as a pseudo-gradient is.
+    shapes = {jnp.shape(x) for x in outputs}
+    if any(is_param and x.shape not in shapes for is_param, x in lost.values()):
+      raise ValueError(message)
+    warnings.warn(message, stacklevel=2)
+  return results
+
+
+def _variables(tree: PyTree) -> dict[str, tuple[bool, Any]]:
+  """Returns the arrays of NNX objects by name, and whether each is a parameter."""
+  is_object = _is_a('flax.nnx', 'Pytree')
+  is_param = _is_a('flax.nnx', 'Param')
+  objects = jax.tree.map(
+    lambda x: x if is_object(x) else None, tree, is_leaf=is_object
+  )
+  return {
+    leaves.leaf_name(path + rest): (is_param(node), x)
+    for path, node in jax.tree.leaves_with_path(objects, is_leaf=is_param)
+    for rest, x in jax.tree.leaves_with_path(node)
+  }
