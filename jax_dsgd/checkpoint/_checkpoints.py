@@ -16,7 +16,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jax_dsgd import paths
-from jax_dsgd.checkpoint import _files, _named, _resize
+from jax_dsgd.checkpoint import _files, _migrate, _named, _resize
 from jax_dsgd.compat import stored, stored_states
 from jax_dsgd.leaves import PyTree
 
@@ -192,13 +192,12 @@ class Checkpoints:
     )
     target = _resize.with_rows(like, rows) if resized else like
     expected = _named.descriptions(target)
-    if widen:
-      saved = _named.widened(saved, expected)
-    if saved != expected and not marked and stored_states.is_format_1(saved):
+    found = _named.widened(saved, expected) if widen else saved
+    if found != expected and not marked and _migrate.applies(saved, expected):
       arrays = self._migrate(step, saved, target)
     else:
       # Compare the leaves first, so that errors name them.
-      self._require_same_leaves(step, saved, expected)
+      self._require_same_leaves(step, found, expected)
       shapes = jax.tree.map(
         self._ocp.utils.to_shape_dtype_struct, _named.by_name(target)
       )
@@ -274,21 +273,19 @@ class Checkpoints:
   def _migrate(
     self, step: int, saved: dict[str, str], like: PyTree
   ) -> dict[str, Any]:
-    """Reads a checkpoint of format 1 to the host, and returns today's leaves by name."""
+    """Reads a checkpoint of format 1 or 2 to the host, and returns today's leaves by name."""
     old = self._read(step, jax.tree.map(_named.on_host, saved))
-    arrays = stored_states.upgrade(
-      {name: np.array(old[name]) for name in saved}, like
-    )
+    arrays = {name: np.array(old[name]) for name in saved}
     targets = _named.by_name(like)
-    words = jax.tree.map(_named.as_words, targets)
-    self._require_same_leaves(
-      step, _named.descriptions(arrays), _named.descriptions(words)
-    )
-    warnings.warn(
-      f'the checkpoint of step {step} in {self._directory} is migrated from format 1: '
-      'ledger.bytes_on_link counts from this step on',
-      stacklevel=3,
-    )
+    expected = _named.descriptions(jax.tree.map(_named.as_words, targets))
+    arrays = _migrate.upgrade(arrays, like, expected)
+    self._require_same_leaves(step, _named.descriptions(arrays), expected)
+    if stored_states.is_format_1(saved):
+      warnings.warn(
+        f'the checkpoint of step {step} in {self._directory} is migrated from format 1: '
+        'ledger.bytes_on_link counts from this step on',
+        stacklevel=3,
+      )
     return jax.tree.map(_named.placed, arrays, targets)
 
   def _require_same_leaves(

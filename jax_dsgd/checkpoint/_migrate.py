@@ -1,0 +1,29 @@
+"""Chains the migrations of checkpoints of formats 1 and 2."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from jax_dsgd.checkpoint import _named
+from jax_dsgd.compat import stored_matrices, stored_shards, stored_states
+from jax_dsgd.leaves import PyTree
+
+
+def applies(saved: dict[str, str], expected: dict[str, str]) -> bool:
+  """Whether a migration may explain why the leaves differ."""
+  joined = saved | stored_shards.changed(saved, expected)
+  return stored_states.is_format_1(saved) or stored_matrices.applies(
+    joined, expected
+  )
+
+
+def upgrade(
+  arrays: dict[str, np.ndarray], like: PyTree, expected: dict[str, str]
+) -> dict[str, np.ndarray]:
+  """Returns today's leaves by name; `expected` describes those of `like` on the host."""
+  if stored_states.is_format_1(_named.descriptions(arrays)):
+    arrays = stored_states.upgrade(arrays, like)
+  changes = stored_shards.changed(_named.descriptions(arrays), expected)
+  return stored_matrices.upgrade(
+    stored_shards.upgrade(arrays, changes), expected
+  )
