@@ -142,7 +142,10 @@ def _request(
 def _place(vectors: jax.Array, places: jax.Array, ids: jax.Array) -> jax.Array:
   """Returns the vector of each id: zeros for an empty place, NaN without an answer."""
   flat = vectors.reshape(-1, vectors.shape[-1])
-  found = jnp.take(flat, places, axis=0, mode='fill')
+  if jnp.issubdtype(flat.dtype, jnp.floating):
+    # The backward pass sums over all examples with the same id.
+    flat = leaves.at_least_float32(flat)
+  found = jnp.take(flat, places, axis=0, mode='fill').astype(vectors.dtype)
   return jnp.where((ids < 0)[..., None], 0, found)
 
 

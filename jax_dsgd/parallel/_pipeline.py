@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jax_dsgd import checks
 from jax_dsgd.leaves import PyTree
@@ -30,7 +31,7 @@ def gpipe(
   At tick t, stage s computes micro-batch t - s and passes the result on. With M
   micro-batches and S stages there are M + S - 1 ticks, of which each stage
   waits in S - 1. Take the gradient with `jax.grad` inside of the function that
-  `Workers.spmd` runs. It runs the ticks in reverse.
+  `Workers.spmd` runs. It runs the ticks in reverse, and sums in float32.
 
   Args:
     model: the parts of the model.
@@ -85,12 +86,15 @@ def gpipe(
     stage = _pipeline_parts.own_stage(layers, axis_name)
     parts = _pipeline_parts.cut(batch, ids, count)
     state = boundary.begin_step(state, ids)
+    # The backward pass sums over ticks in the dtype that enters the scan.
+    wide = _pipeline_parts.widen(params)
 
     def tick(carry, time):
       arrived, state = carry
       number = time - stage
+      narrow = optax.tree.cast_like(wide, params)
       x, result = _pipeline_parts.compute(
-        model, layers, stage, params, arrived, parts.get(number)
+        model, layers, stage, narrow, arrived, parts.get(number)
       )
       if len(layers) > 1:
         x, state = _pipeline_parts.send(

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jax_dsgd import checks
 from jax_dsgd.parallel import _pipeline_parts
@@ -87,7 +88,7 @@ def one_forward_one_backward(
         inputs[earlier % places],
       )
       of_mean = _pipeline_parts.typed_like(
-        jnp.full(loss.shape, 1 / count), loss
+        jnp.full(loss.shape, 1 / count, loss.dtype), loss
       )
       own_gradients, gradient = derivative((gradient, of_mean))
       gradients = jax.tree.map(jnp.add, gradients, own_gradients)
@@ -103,11 +104,11 @@ def one_forward_one_backward(
     first, _ = parts.get(jnp.zeros((), int))
     nothing = _pipeline_parts.first_activation(model, params, first, stage)
     inputs = jnp.stack([nothing] * places)
-    no_gradients = jax.tree.map(jnp.zeros_like, params)
+    no_gradients = jax.tree.map(jnp.zeros_like, _pipeline_parts.widen(params))
     carry = (nothing, nothing, inputs, no_gradients, state)
     ticks = jnp.arange(count + 2 * last)
     (*_, gradients, state), losses = jax.lax.scan(tick, carry, ticks)
     loss = jnp.mean(losses[last : last + count])
-    return (loss, state), gradients
+    return (loss, state), optax.tree.cast_like(gradients, params)
 
   return run

@@ -168,6 +168,12 @@ def send(
   return boundary.send(x, state, sent, received)
 
 
+def widen(params: PyTree) -> PyTree:
+  """Casts narrow floats to float32, in which gradients of micro-batches are summed."""
+  floats = leaves.communicated(jax.tree.map(jnp.asarray, params))
+  return leaves.merge(leaves.at_least_float32(floats), params)
+
+
 def zeros(shapes: PyTree) -> PyTree:
   """Returns zeros of some shapes."""
   return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)

@@ -75,7 +75,7 @@ class ParameterServer:
 class ServerState(NamedTuple):
   """The state of the server."""
 
-  params: PyTree
+  params: PyTree  # the master copy, in float32 or wider
   outer: Any  # the state of the outer optimizer
   version: jax.Array  # pushes applied so far, int32
 
@@ -98,6 +98,7 @@ class ShardState(NamedTuple):
 @functools.singledispatch
 def init_server(method: ParameterServer, params: PyTree) -> ServerState:
   """Returns the server before the first push."""
+  params = _widen(params)
   return ServerState(
     params=params,
     outer=method.outer.init(params),
@@ -174,7 +175,7 @@ def train(
     _: jax.Array, carry: tuple[PyTree, ShardState]
   ) -> tuple[PyTree, ShardState]:
     total, shard = carry
-    params = jax.tree.map(jnp.add, start, total)
+    params = optax.apply_updates(start, total)
 
     def gradient_of_step(params: PyTree) -> PyTree:
       return gradient(params, work._replace(count=shard.count))
@@ -186,8 +187,9 @@ def train(
     total = optax.apply_updates(total, updates)
     return total, ShardState(count=shard.count + 1, inner=inner_state)
 
-  no_steps = (jax.tree.map(jnp.zeros_like, start), shard)
-  return jax.lax.fori_loop(0, steps, step, no_steps)
+  no_steps = (jax.tree.map(jnp.zeros_like, _widen(start)), shard)
+  total, shard = jax.lax.fori_loop(0, steps, step, no_steps)
+  return _cast_like(total, start), shard
 
 
 @functools.singledispatch
@@ -215,7 +217,7 @@ def apply(
     staleness=server.version - worker.version, view=worker.view
   )
   updates, outer_state = outer.update(
-    delta, server.outer, server.params, control=control
+    _widen(delta), server.outer, server.params, control=control
   )
   return ServerState(
     params=optax.apply_updates(server.params, updates),
@@ -237,9 +239,10 @@ def answer(
   would round.
   """
   if _sends_whole_model(method):
-    payload = jax.tree.leaves(server.params)
+    payload = jax.tree.leaves(_cast_like(server.params, worker.view))
   else:
     difference = jax.tree.map(jnp.subtract, server.params, worker.view)
+    difference = _cast_like(difference, worker.view)
     key = _message_key(method, _ANSWER, index, server.version)
     payload = compressors.for_tree(method.down, difference, key).encode(
       difference
@@ -287,6 +290,24 @@ def message_bytes(method: ParameterServer, params: PyTree) -> tuple[int, int]:
 
 _PUSH = 0
 _ANSWER = 1
+
+
+def _is_narrow(x: Any) -> bool:
+  return getattr(x, 'dtype', None) in (jnp.bfloat16, jnp.float16)
+
+
+def _widen(tree: PyTree) -> PyTree:
+  """Casts 16-bit floats to float32, in which small steps add up."""
+  return jax.tree.map(
+    lambda x: x.astype(jnp.float32) if _is_narrow(x) else x, tree
+  )
+
+
+def _cast_like(tree: PyTree, like: PyTree) -> PyTree:
+  """Undoes `_widen`."""
+  return jax.tree.map(
+    lambda x, y: x.astype(y.dtype) if _is_narrow(y) else x, tree, like
+  )
 
 
 def _message_key(
