@@ -14,7 +14,7 @@ model is as accurate as the averaged one:
   allreduce   97.8 ± 1.0 %        134.470   1.0 x
   topk        97.7 ± 0.8 %          8.148  16.5 x
   ef_sign     97.8 ± 0.9 %         16.926   7.9 x
-  signum      97.6 ± 0.2 %         16.926   7.9 x
+  signum      97.5 ± 0.4 %         16.926   7.9 x
   choco       98.1 ± 0.7 %          4.836  27.8 x
   dsgd        98.1 ± 0.9 %        153.680   0.9 x
   local_sgd   98.2 ± 0.8 %         16.809   8.0 x

@@ -19,14 +19,15 @@ deviation of 5 seeds:
   diloco           2.56 ± 0.01          0.775  100.0 x
   no_loco          2.53 ± 0.02          0.739  105.0 x
   cocktail_sgd     2.51 ± 0.02          0.848   91.4 x
-  sparse_loco      2.52 ± 0.02          0.698  111.1 x
-  demo             2.69 ± 0.08          0.697  111.2 x
+  sparse_loco      2.47 ± 0.04          0.739  104.9 x
+  demo             2.58 ± 0.05          0.773  100.3 x
 
 This says little about large models. Here DiLoCo applies its momentum only six
-times, and DeMo sends 166 bytes per step and worker.
+times, and DeMo sends 184 bytes per step and worker.
 
 For each method, four learning rates were tried with seed 0, each twice the one
-before; for `muon_every_step`, six. The periods and fractions follow from the bytes.
+before; for `muon_every_step`, six; for `demo` and `sparse_loco`, three (the
+latter was within 0.01 at twice its rate). The periods and fractions follow from the bytes.
 Where bits and steps can be traded, a few other periods were tried too.
 
 Time: 10 to 15 s per run on 2 cores, and up to 25 s to compile.
@@ -111,7 +112,7 @@ def get_config(variant: str = 'muloco') -> ml_collections.ConfigDict:
       'name': 'sparse_loco',
       'inner': adam(0.0025),
       'period': 4,
-      'fraction': 1 / 64,
+      'fraction': 1 / 256,
     },
     'no_loco': {
       'name': 'no_loco',

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import compressors, memories, transforms
+from jax_dsgd.algorithms._float32 import in_float32
 
 
 def cd_adam(
@@ -18,7 +19,7 @@ def cd_adam(
   compressor: compressors.CompressorOrPolicy | None = None,
   b1: float = 0.9,
   b2: float = 0.99,
-  eps: float = 1e-8,
+  eps: float = 1e-16,
   seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs AMSGrad on a mean gradient that is compressed in both directions.
@@ -39,7 +40,7 @@ def cd_adam(
       `compressors.scaled_sign()`.
     b1: the decay of m.
     b2: the decay of v.
-    eps: a number added under the root.
+    eps: a number added under the root: the square of Adam's eps.
     seed: the seed of random compressors.
 
   Returns:
@@ -69,19 +70,20 @@ def cd_adam(
   compressor = compressors.require_contractive(
     'cd_adam: compressor', compressor
   )
+  amsgrad = optax.scale_by_amsgrad(
+    b1,
+    b2,
+    eps=0.0,
+    eps_root=eps,
+    bias_correction_mu=False,
+    bias_correction_nu=False,
+  )
   tx = optax.chain(
     transforms.compressed_mean(
       compressor, axis_name=axis_name, memory=memories.reference(), seed=seed
     ),
     transforms.recompress(compressor, memory=memories.reference(), seed=seed),
-    optax.scale_by_amsgrad(
-      b1,
-      b2,
-      eps=0.0,
-      eps_root=eps,
-      bias_correction_mu=False,
-      bias_correction_nu=False,
-    ),
+    in_float32(amsgrad),
     optax.scale_by_learning_rate(learning_rate),
   )
   return transforms.skip_empty(tx, axis_name=axis_name)

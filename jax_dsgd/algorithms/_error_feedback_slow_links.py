@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import optax
 
-from jax_dsgd import compressors, memories, transforms
+from jax_dsgd import checks, compressors, matrices, memories, transforms
+from jax_dsgd.algorithms import _tiled
 
 
 def demo(
@@ -16,6 +17,7 @@ def demo(
   decay: float = 0.999,
   weight_decay: float = 0.0,
   basis: np.ndarray | None = None,
+  matrix_axes: matrices.Rules = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Steps along the signs of the largest coefficients of each worker's momentum.
 
@@ -24,7 +26,8 @@ def demo(
 
   Use it to train language models on few workers with equal data: each receives
   what all others send, and a coefficient that only one worker sends counts as
-  much as one that all send. The cosine transform makes the signs dense. With a
+  much as one that all send. The cosine transform makes the signs dense, so unused
+  rows of an embedding move with the other rows of their tile. With a
   tuned rate the method is as good without it (`basis=np.eye(64)`), and behind
   AdamW with a mean in every step.
 
@@ -35,12 +38,16 @@ def demo(
   Args:
     learning_rate: lr, a float or a schedule over steps; 4e-4 in the paper, with
       a warm-up.
-    fraction: the part of the coefficients that is sent.
+    fraction: the part of a full tile that is sent: by default 32 of 64 x 64
+      coefficients. As in the authors' code, a smaller tile sends as many, and so
+      does each part of 64 entries of a vector.
     axis_name: the name of the workers' axis.
     decay: d.
     weight_decay: l.
-    basis: of the tiles, an orthonormal matrix; the 64 x 64 cosine transform if
-      None.
+    basis: None for the cosine transform of tiles whose sides are the largest
+      divisors up to 64. Or an orthonormal matrix; leaves are then padded.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `muloco`.
 
   Returns:
     A transform that needs `params` for the weight decay. Sends 6 bytes per
@@ -58,17 +65,27 @@ def demo(
   [1.5 1.5 1.5 1.5 1.5 1.5 1.5 1.5]
 
   Reference: Peng, Quesnelle, Kingma, "DeMo: Decoupled Momentum Optimization",
-    arXiv 2411.19870.
+    arXiv 2411.19870. Its code never pads. Here a side above 64 without a divisor
+    from 16 to 64 is padded, because narrow tiles would be sent almost whole.
   """
-  basis = transforms.cosine_basis(64) if basis is None else basis
-  mean = transforms.mean_of_senders(
-    compressors.block_top_k(fraction, block=basis.size),
-    axis_name=axis_name,
-    memory=memories.residual(decay=decay),
-  )
+  checks.number('demo: fraction', fraction, above=0, at_most=1, static=True)
+
+  def mean_in_basis(views):
+    def compressor(name, like):
+      side = _tiled.SIDE if basis is None else len(basis)
+      tile = views[name].tile(side, pad=basis is not None)
+      return _tiled.tile_top_k(fraction, tile, side)
+
+    mean = transforms.mean_of_senders(
+      compressor, axis_name=axis_name, memory=memories.residual(decay=decay)
+    )
+    return transforms.in_basis(
+      mean, _tiled.SIDE if basis is None else basis, matrix_axes=views
+    )
+
   return optax.chain(
     optax.scale_by_learning_rate(learning_rate, flip_sign=False),
-    transforms.in_basis(mean, basis),
+    matrices.with_layout(mean_in_basis, matrix_axes, 'demo: matrix_axes'),
     optax.scale_by_sign(),
     optax.add_decayed_weights(weight_decay),
     optax.scale_by_learning_rate(learning_rate),

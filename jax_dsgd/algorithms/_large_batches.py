@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, costs, transforms
+from jax_dsgd import checks, collectives, costs, matrices, transforms
 
 # From the number of an update, from 0
 _OfUpdate = Callable[[jax.Array], jax.Array]
@@ -23,6 +23,7 @@ def large_batch_sgd(
   momentum: float = 0.9,
   weight_decay: float = 0.0,
   trust_coefficient: float = 0.01,
+  matrix_axes: matrices.Rules = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Trains with large batches that grow: LARS with batch-size control.
 
@@ -30,7 +31,7 @@ def large_batch_sgd(
                        m = momentum m + lr trust |x| / |g| g;   x <- x - m
 
   Use it where many workers make large batches, or where a batch costs less to
-  compute than a mean over workers. In each leaf, the step is in proportion to
+  compute than a mean over workers. In each layer, the step is in proportion to
   the parameters, so that a large rate is stable from the start. A larger batch
   lowers the noise as a lower rate would, and needs fewer means.
 
@@ -44,6 +45,8 @@ def large_batch_sgd(
     momentum: the heavy-ball momentum.
     weight_decay: how much of the parameters is added to g.
     trust_coefficient: the factor `trust`.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `muloco`.
 
   Returns:
     A transform that needs `params`. Sends each gradient entry once per k steps.
@@ -72,18 +75,44 @@ def large_batch_sgd(
   rate = learning_rate
   if callable(learning_rate):
     rate = _at_first_step(learning_rate, first_step_of)
-  tx = optax.chain(
-    transforms.mean_over(axis_name, program=program),
-    optax.lars(
-      rate,
-      weight_decay=weight_decay,
-      trust_coefficient=trust_coefficient,
-      eps=1e-6,
-      momentum=momentum,
-    ),
+  trust = matrices.with_layout(
+    lambda views: _scale_by_trust_ratio(views, trust_coefficient),
+    matrix_axes,
+    'large_batch_sgd: matrix_axes',
   )
+  # The chain of `optax.lars`, whose trust ratio is that of a whole leaf.
+  lars = optax.chain(
+    optax.add_decayed_weights(weight_decay),
+    trust,
+    optax.scale_by_learning_rate(rate),
+    optax.trace(momentum),
+  )
+  tx = optax.chain(transforms.mean_over(axis_name, program=program), lars)
   tx = transforms.skip_empty(tx, axis_name=axis_name)
   return transforms.accumulate(tx, steps_of)
+
+
+def _scale_by_trust_ratio(
+  views: matrices.Layout, coefficient: float
+) -> optax.GradientTransformation:
+  """Applies LARS's trust ratio to each layer of a stack."""
+  ratio = optax.scale_by_trust_ratio(trust_coefficient=coefficient, eps=1e-6)
+
+  def of_layer(u, x):
+    return ratio.update(u, optax.EmptyState(), x)[0]
+
+  def of_leaf(view, u, x):
+    if view.is_guess or not view.stack:
+      return of_layer(u, x)
+    each = jnp.vectorize(of_layer, signature='(n,m),(n,m)->(n,m)')
+    return view.unfold(each(view.fold(u), view.fold(x)))
+
+  def update(updates, params):
+    if params is None:
+      raise ValueError('large_batch_sgd: update needs params, got None')
+    return views.map(of_leaf, updates, params)
+
+  return optax.stateless(update)
 
 
 def _at_first_step(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import jax
 import optax
 
-from jax_dsgd import checks, leaves, transforms
+from jax_dsgd import checks, leaves, matrices, transforms
+from jax_dsgd.algorithms._float32 import in_float32
 from jax_dsgd.transforms import OnSync, Period
 
 
@@ -78,6 +79,9 @@ def slow_mo(
 
   Use it where lr is small: there it is faster than local SGD. It has the same
   fixed point, so the bias on heterogeneous data stays.
+
+  Under a schedule, lr in the outer step is the mean learning rate of the round's
+  steps, and not that of a single step; see `transforms.in_local_units`.
 
   Args:
     learning_rate: lr, a float or a schedule over local steps.
@@ -179,7 +183,7 @@ def muloco(
   period: Period = 30,
   *,
   axis_name: str,
-  hidden: str = '*',
+  hidden: matrices.Rules = '*',
   outer_rate: float = 0.9,
   outer_momentum: float = 0.8,
   mean: optax.GradientTransformation | None = None,
@@ -197,9 +201,13 @@ def muloco(
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
     hidden: the pattern of the paths of hidden matrices, as for file names. The
-      default matches every matrix, also embeddings and the output layer: for a
-      transformer pass a pattern such as '*block*'. Only leaves with two axes
-      get Muon: attention kernels with three axes get AdamW.
+      default also matches embeddings and the output layer: for a transformer
+      pass one such as '*block*'. Scanned layers and the head axes of Flax's
+      attention are inferred. For other layouts pass a list of patterns and rules
+      `(pattern, (input axes, output axes))`, such as `[('*/wq', (1, (2, 3))),
+      '*block*']`. The axes are those of `optax.contrib.MuonDimensionNumbers`;
+      all others are a stack, and `((), -1)` is a stack of vectors. Convolutions
+      and ambiguous leaves get AdamW.
     outer_rate: the learning rate of the outer SGD; 0.7 for one worker.
     outer_momentum: the momentum of the outer SGD; 0.6 for one worker.
     mean: what averages the displacements, see `diloco`. The paper sends 4 bits
@@ -208,7 +216,10 @@ def muloco(
   Returns:
     A transform that needs `params`. Sends what `mean` sends once per round: by
     default the model. State: two copies of the model, one moment for hidden
-    matrices and two for other leaves, and the state of `mean`.
+    matrices and two for other leaves in float32, and the state of `mean`.
+
+  Warns:
+    UserWarning: a pattern that matches no matrix, an ambiguous leaf (in `init`).
 
   >>> tx = muloco(optax.linear_schedule(0.1, 0.0, 400), 4, axis_name='workers')
   >>> x = jnp.zeros((4, 2, 2))
@@ -228,23 +239,22 @@ def muloco(
     AdamW has Nesterov momentum, as in optax's Muon.
   """
 
-  def hidden_matrices(params):
-    def dimensions(path, x):
-      is_hidden = leaves.is_named(path, hidden)
-      return (
-        optax.contrib.MuonDimensionNumbers()
-        if (is_hidden and x.ndim == 2)
-        else None
-      )
+  def dimensions(view, x):
+    if view is None or view.is_guess:
+      return None
+    return optax.contrib.MuonDimensionNumbers(view.inputs, view.outputs)
 
-    return jax.tree.map_with_path(dimensions, params)
+  def muon(views):
+    return optax.contrib.muon(
+      learning_rate,
+      beta=0.9,
+      adam_b2=0.99,
+      muon_weight_dimension_numbers=lambda tree: views.map(dimensions, tree),
+      consistent_rms=0.2,
+    )
 
-  inner = optax.contrib.muon(
-    learning_rate,
-    beta=0.9,
-    adam_b2=0.99,
-    muon_weight_dimension_numbers=hidden_matrices,
-    consistent_rms=0.2,
+  inner = in_float32(
+    matrices.with_layout(muon, hidden, 'muloco: hidden', selects=True)
   )
   return diloco(
     # Optax's Nesterov momentum makes integers NaN.
@@ -278,6 +288,9 @@ def distributed_sign_momentum(
   Use it for transformers. It is Lion with one round in place of one gradient:
   one worker with SGD as inner and period 1 is `optax.lion(e lr, b1, b2,
   weight_decay=l)`.
+
+  Under a schedule, lr in the outer step is the mean learning rate of the round's
+  steps, and not that of a single step; see `transforms.in_local_units`.
 
   Args:
     inner: the local optimizer, AdamW in the paper. Every worker keeps its own

@@ -11,10 +11,12 @@ from jax_dsgd import (
   checks,
   collectives,
   compressors,
+  matrices,
   memories,
   topologies,
   transforms,
 )
+from jax_dsgd.algorithms import _tiled
 
 
 def sparse_loco(
@@ -25,8 +27,9 @@ def sparse_loco(
   fraction: float = 1 / 64,
   decay: float = 0.95,
   outer_rate: float = 1.0,
+  matrix_axes: matrices.Rules = (),
 ) -> optax.GradientTransformationExtraArgs:
-  """Trains locally, and averages the largest entries of the displacements, one bit each.
+  """Trains locally, and averages the largest entries of the pseudo-gradients, two bits each.
 
       end of a round    p_w = (x - x_w) + d e_w;   c_w = C(p_w);   e_w <- p_w - c_w
                         x_i <- x_i - a (mean of c_w,i over the workers that sent entry i)
@@ -39,16 +42,20 @@ def sparse_loco(
       state.
     period: local steps per round.
     axis_name: the name of the workers' axis.
-    fraction: the part of each block of 4,096 entries that is sent.
+    fraction: the part of each 64 x 64 tile that is sent. As in the authors' code,
+      tiles shrink to divisors of a matrix's sides and still send as many entries,
+      and so does each part of 64 entries of a vector.
     decay: d.
     outer_rate: a.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `muloco`.
 
   Returns:
-    A transform that needs `params`. Sends 17 bits per chosen entry and round:
-    with the default fraction, 120 times less than the model. State: two copies
+    A transform that needs `params`. Sends 18 bits per chosen entry and round:
+    with the default fraction, 113 times less than the model. State: two copies
     of the model, and the state of `inner`.
 
-  >>> tx = sparse_loco(optax.sgd(0.1), 4, axis_name='workers', fraction=0.5)
+  >>> tx = sparse_loco(optax.sgd(0.1), 4, axis_name='workers')
   >>> x = jnp.zeros((4, 2))
   >>> state = jax.vmap(tx.init)(x)
   >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
@@ -56,18 +63,33 @@ def sparse_loco(
   >>> for _ in range(400):  # worker w minimizes |x - target_w|^2 / 2
   ...   updates, state = update(x - targets, state, x)
   ...   x = x + updates
-  >>> print(x[0].round(0))
-  [2. 9.]
+  >>> print(x[0].round(1))
+  [1.5 9. ]
 
   Reference: Sarfi et al., "Communication Efficient LLM Pre-training with
-    SparseLoCo", arXiv 2508.15706. Its code sends two bits per entry and scales
-    displacements down to their median norm.
+    SparseLoCo", arXiv 2508.15706. Its code also packs indices, and scales
+    pseudo-gradients down to their median norm. See `compressors.binned` for zeros,
+    and `demo` for sides that are padded.
   """
-  chosen = compressors.block_top_k(fraction, block=4096)
-  mean = transforms.mean_of_senders(
-    compressors.then(chosen, compressors.scaled_sign()),
-    axis_name=axis_name,
-    memory=memories.residual(decay=decay),
+  checks.number(
+    'sparse_loco: fraction', fraction, above=0, at_most=1, static=True
+  )
+
+  def mean_of_tiles(views):
+    def compressor(name, like):
+      view = views[name]._replace(shape=like.shape)  # It may be a shard.
+      tile = view.tile(_tiled.SIDE)
+      sparse = compressors.then(
+        _tiled.tile_top_k(fraction, tile), compressors.binned()
+      )
+      return _tiled.per_matrix(sparse, view, tile)
+
+    return transforms.mean_of_senders(
+      compressor, axis_name=axis_name, memory=memories.residual(decay=decay)
+    )
+
+  mean = matrices.with_layout(
+    mean_of_tiles, matrix_axes, 'sparse_loco: matrix_axes'
   )
   return transforms.local_steps(
     inner, optax.chain(mean, optax.sgd(outer_rate)), period

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import jax
 import optax
 
-from jax_dsgd import checks, leaves, memories, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checks, matrices, memories, transforms
+from jax_dsgd.algorithms._float32 import in_float32
 
 
 def dion(
@@ -18,7 +19,7 @@ def dion(
   axis_name: str,
   decay: float = 0.95,
   weight_decay: float = 0.0,
-  hidden: str = '*',
+  hidden: matrices.Rules = '*',
   rest: optax.GradientTransformation | None = None,
   seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
@@ -29,7 +30,7 @@ def dion(
       x <- x - lr (sqrt(outputs / inputs) P Q^T + l x)
 
   Use it where Muon would be used, if a mean of all gradients takes too long. The
-  steps are those of dense gradients.
+  steps are those of dense gradients. P spans the longer side of a matrix.
 
   Args:
     learning_rate: lr, a float or a schedule over steps; 0.01 in the authors'
@@ -39,9 +40,9 @@ def dion(
     axis_name: the name of the workers' axis.
     decay: d, what is left of the momentum that a step has used.
     weight_decay: l.
-    hidden: the pattern of the paths of hidden matrices, as for file names; those
-      of embeddings and of the output layer should not match. Kernels are
-      [inputs, outputs], or [layers, inputs, outputs].
+    hidden: the hidden matrices, as patterns or rules; see `muloco`. Embeddings
+      and the output layer should not match. An ambiguous leaf with three axes is
+      taken as [layers, inputs, outputs]; one with more is left to `rest`.
     rest: the optimizer of all other parameters, behind their mean gradient; None
       for Adam with the same rate.
     seed: the seed of the first Q.
@@ -67,19 +68,27 @@ def dion(
 
   Reference: Ahn et al., "Dion: Distributed Orthonormalized Updates", arXiv
     2504.05295. Its code subtracts the mean of all R_w from each M_w. The steps
-    are the same, but the M_w drift apart.
+    are the same, but the M_w drift apart. Of a square matrix, its P spans the
+    outputs, and ours the inputs.
   """
   checks.number('dion: fraction', fraction, above=0, at_most=1, static=True)
   checks.number('dion: decay', decay, at_least=0, below=1, static=True)
 
-  def rank(path, like):
-    return math.ceil(fraction * min(like.shape[-2:]))
+  def mean(views):
+    tall = matrices.Layout(
+      (name, view.transposed() if view.folded[-2] < view.folded[-1] else view)
+      for name, view in views.items()
+    )
+    return transforms.orthonormal_low_rank_mean(
+      lambda name, like: math.ceil(fraction * tall[name].folded[-1]),
+      axis_name=axis_name,
+      memory=memories.residual(keep=decay),
+      seed=seed,
+      matrix_axes=tall,
+    )
 
-  mean = transforms.orthonormal_low_rank_mean(
-    rank, axis_name=axis_name, memory=memories.residual(keep=decay), seed=seed
-  )
   return _train_matrices(
-    mean, learning_rate, weight_decay, hidden, rest, axis_name=axis_name
+    'dion', mean, learning_rate, weight_decay, hidden, rest, axis_name=axis_name
   )
 
 
@@ -90,7 +99,7 @@ def dion2(
   axis_name: str,
   decay: float = 0.95,
   weight_decay: float = 0.0,
-  hidden: str = '*',
+  hidden: matrices.Rules = '*',
   rest: optax.GradientTransformation | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Steps along the largest rows of the workers' mean momentum, orthonormalized.
@@ -101,7 +110,7 @@ def dion2(
 
   The authors now recommend it instead of `dion`. It sends a quarter as much for
   the same fraction of a square matrix, and needs no QR decomposition. Where a
-  matrix has no more columns than rows, S are columns.
+  matrix has no more columns than rows, S are columns. `orth` is Polar Express.
 
   Args:
     learning_rate: lr, a float or a schedule over steps; 0.01 in the authors'
@@ -110,7 +119,7 @@ def dion2(
     axis_name: the name of the workers' axis.
     decay: d, what is left of the momentum that a step has used.
     weight_decay: l.
-    hidden: the pattern of the paths of hidden matrices; see `dion`.
+    hidden: the hidden matrices; see `dion`.
     rest: the optimizer of all other parameters; see `dion`.
 
   Returns:
@@ -137,52 +146,62 @@ def dion2(
     by the norms of the mean momentum. To send only S is a reconstruction.
   """
   checks.number('dion2: decay', decay, at_least=0, below=1, static=True)
-  mean = transforms.orthonormal_rows_mean(
-    fraction, axis_name=axis_name, memory=memories.residual(keep=decay)
-  )
+
+  def mean(views):
+    return transforms.orthonormal_rows_mean(
+      fraction,
+      axis_name=axis_name,
+      memory=memories.residual(keep=decay),
+      matrix_axes=views,
+    )
+
   return _train_matrices(
-    mean, learning_rate, weight_decay, hidden, rest, axis_name=axis_name
+    'dion2',
+    mean,
+    learning_rate,
+    weight_decay,
+    hidden,
+    rest,
+    axis_name=axis_name,
   )
 
 
 def _train_matrices(
-  mean: optax.GradientTransformation,
+  method: str,
+  mean: Callable[[matrices.Layout], optax.GradientTransformation],
   learning_rate: optax.ScalarOrSchedule,
   weight_decay: float,
-  hidden: str,
+  hidden: matrices.Rules,
   rest: optax.GradientTransformation | None,
   *,
   axis_name: str,
 ) -> optax.GradientTransformationExtraArgs:
   """Steps along an orthonormalized mean of matrices, and trains the rest with another optimizer."""
-  of_matrices = optax.chain(
-    mean,
-    optax.stateless(_scale_by_shape),
-    optax.add_decayed_weights(weight_decay),
-    optax.scale_by_learning_rate(learning_rate),
-  )
   of_the_rest = optax.chain(
     transforms.mean_over(axis_name),
-    optax.adam(learning_rate) if rest is None else rest,
+    in_float32(optax.adam(learning_rate)) if rest is None else rest,
   )
 
-  def label(path, x):
-    is_hidden = leaves.is_named(path, hidden)
-    return is_hidden and x.ndim in (2, 3)
+  def is_matrix(view, x):
+    return view is not None and not (view.is_guess and x.ndim > 3)
 
-  tx = optax.partition(
-    {True: of_matrices, False: of_the_rest},
-    lambda params: jax.tree.map_with_path(label, params),
-  )
+  def make(views):
+    of_matrices = optax.chain(
+      mean(views),
+      optax.stateless(lambda updates, _: views.map(_scale_by_shape, updates)),
+      optax.add_decayed_weights(weight_decay),
+      optax.scale_by_learning_rate(learning_rate),
+    )
+    return optax.partition(
+      {True: of_matrices, False: of_the_rest},
+      lambda params: views.map(is_matrix, params),
+    )
+
+  tx = matrices.with_layout(make, hidden, f'{method}: hidden', selects=True)
   return transforms.skip_empty(tx, axis_name=axis_name)
 
 
-def _scale_by_shape(updates: PyTree, params: PyTree | None) -> PyTree:
+def _scale_by_shape(view: matrices.View, update: jax.Array) -> jax.Array:
   """Makes steps change the outputs of wide and narrow layers equally."""
-  del params
-
-  def scale(u):
-    inputs, outputs = u.shape[-2:]
-    return math.sqrt(outputs / inputs) * u
-
-  return jax.tree.map(scale, updates)
+  *_, inputs, outputs = view.folded
+  return math.sqrt(outputs / inputs) * update

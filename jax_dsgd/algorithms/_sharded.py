@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import jax
+import warnings
+
 import optax
 
-from jax_dsgd import compressors, memories, transforms
+from jax_dsgd import compressors, matrices, memories, transforms
 
 
 def distributed_muon(
@@ -16,6 +17,7 @@ def distributed_muon(
   momentum: float = 0.95,
   weight_decay: float = 0.0,
   rest: optax.GradientTransformation | None = None,
+  hidden: matrices.Rules | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs Muon on the mean gradient; each matrix is orthonormalized by one worker.
 
@@ -23,9 +25,8 @@ def distributed_muon(
 
   Here O makes a matrix nearly orthonormal, by five steps of Newton and Schulz,
   and s = sqrt(max(1, columns / rows)). O takes much time, so the workers share
-  the matrices. These are in leaves [layers, rows, columns], as models with
-  scanned layers have them. Single matrices are trained like vectors: stack layers
-  of the same shape.
+  the matrices. Each leaf is divided on its own, so use it with scanned layers: a
+  single matrix is padded to one per worker, and costs W times its bytes.
 
   Args:
     learning_rate: lr, a float or a schedule over steps.
@@ -36,6 +37,9 @@ def distributed_muon(
     weight_decay: l, for matrices.
     rest: the optimizer of all other leaves, which must treat entries one by one;
       None for Adam with the same rate.
+    hidden: the matrices that get Muon, as patterns or rules; see `muloco`. None
+      for all stacks of matrices, and no single ones. Of an ambiguous leaf, the
+      last two axes are matrices.
 
   Returns:
     A transform that needs `params`, and whose `init` must run where the axis is
@@ -46,7 +50,8 @@ def distributed_muon(
   Raises:
     ValueError: a compressor that is not contractive.
 
-  >>> tx = distributed_muon(optax.linear_schedule(0.1, 0.0, 200), axis_name='workers')
+  >>> tx = distributed_muon(optax.linear_schedule(0.1, 0.0, 200), axis_name='workers',
+  ...   hidden=[('*', (1, 2))])
   >>> x = jnp.zeros((4, 8, 2, 2))  # eight matrices, of which each worker owns two
   >>> state = jax.vmap(tx.init, axis_name='workers')(x)
   >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
@@ -61,10 +66,6 @@ def distributed_muon(
     networks", 2024; distributed as in the code of Ahn et al., "Dion: Distributed
     Orthonormalized Updates", arXiv 2504.05295.
   """
-
-  def label(params):
-    return jax.tree.map(lambda x: 'matrix' if x.ndim > 2 else 'rest', params)
-
   muon = optax.contrib.muon(
     learning_rate,
     beta=momentum,
@@ -72,7 +73,6 @@ def distributed_muon(
     muon_weight_dimension_numbers=optax.contrib.MuonDimensionNumbers(-2, -1),
   )
   rest = optax.adam(learning_rate) if rest is None else rest
-  inner = optax.partition({'matrix': muon, 'rest': rest}, label)
 
   if compressor is None:
     # Nothing is lost, so there is nothing to remember.
@@ -83,11 +83,57 @@ def distributed_muon(
       'distributed_muon: compressor', compressor
     )
     memory = memories.residual()
-  return transforms.sharded(
-    inner,
-    compressor,
-    axis_name=axis_name,
-    memory=memory,
-    server=memory,
-    whole_axes=2,
+
+  def make(views):
+    stacks = matrices.Layout(
+      (name, view)
+      for name, view in views.items()
+      if view.stack or hidden is not None
+    )
+    if views and not stacks:
+      warnings.warn(
+        'distributed_muon: no leaf is a stack of matrices, so none gets Muon; scan the layers, '
+        'or name single matrices in hidden',
+        stacklevel=2,
+      )
+
+    def label(tree):
+      return stacks.map(lambda view, x: 'matrix' if view else 'rest', tree)
+
+    tx = transforms.sharded(
+      optax.partition({'matrix': muon, 'rest': rest}, label),
+      compressor,
+      axis_name=axis_name,
+      memory=memory,
+      server=memory,
+      whole_axes=2,
+    )
+    return _on_stacks(tx, stacks)
+
+  rules = '*' if hidden is None else hidden
+  return matrices.with_layout(
+    make, rules, 'distributed_muon: hidden', selects=True
+  )
+
+
+def _on_stacks(
+  tx: optax.GradientTransformationExtraArgs, views: matrices.Layout
+) -> optax.GradientTransformationExtraArgs:
+  """Shows a transform the leaves that have a view as [layers, rows, columns]."""
+
+  def fold(view, x):
+    if view is None:
+      return x
+    return view.fold(x) if view.stack else view.fold(x)[None]
+
+  def update(updates, state, params=None, **extra):
+    updates, state = tx.update(
+      views.map(fold, updates), state, views.map(fold, params), **extra
+    )
+    return views.map(
+      lambda view, x: view.unfold(x) if view else x, updates
+    ), state
+
+  return optax.GradientTransformationExtraArgs(
+    lambda params: tx.init(views.map(fold, params)), update
   )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import compressors, memories, transforms
+from jax_dsgd import compressors, matrices, memories, transforms
 
 
 def allreduce_sgd(
@@ -206,6 +206,7 @@ def power_sgd(
   axis_name: str,
   momentum: float | None = 0.9,
   seed: int = 0,
+  matrix_axes: matrices.Rules = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Averages low-rank approximations of gradients, with error feedback.
 
@@ -213,7 +214,7 @@ def power_sgd(
       e_w <- D_w - P (D_w^T P)^T;   m <- b m + P Q^T;   x <- x - lr m
 
   Use it for models made of large matrices. Each step does one power iteration,
-  which starts from the Q of the step before.
+  which starts from the Q of the step before. Each scanned layer has its own Q.
 
   Args:
     learning_rate: lr, a float or a schedule over steps. The memory holds
@@ -223,6 +224,8 @@ def power_sgd(
     axis_name: the name of the workers' axis.
     momentum: b, applied after the mean; None for no momentum.
     seed: the seed of the first Q.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `muloco`.
 
   Returns:
     A transform. Sends `4 rank (n + m)` bytes per matrix [n, m], and vectors
@@ -245,7 +248,11 @@ def power_sgd(
   """
   tx = optax.chain(
     transforms.low_rank_mean(
-      rank, axis_name=axis_name, memory=memories.residual(), seed=seed
+      rank,
+      axis_name=axis_name,
+      memory=memories.residual(),
+      seed=seed,
+      matrix_axes=matrix_axes,
     ),
     optax.sgd(learning_rate, momentum=momentum),
   )

@@ -4,8 +4,8 @@ Families:
 
 * All entries as floats: `identity`, `cast`.
 * All entries in few bits: `qsgd`, `ternary`, `scaled_blocks`, `microscaled`,
-  `natural`, and for activations `scaled_features`; one bit: `scaled_sign`, with
-  its scales `mean_magnitude` and `unit_magnitude`.
+  `natural`, `binned`, and for activations `scaled_features`; one bit:
+  `scaled_sign`, with its scales `mean_magnitude` and `unit_magnitude`.
 * The largest entries: `top_k`, `block_top_k`, `sampled_top_k`, `sign_top_k`,
   `threshold`.
 * Random entries: `random_k`, `importance_sampling`.
@@ -25,6 +25,7 @@ the compressor of one leaf. `with_check`, `require_compressor`,
 `require_contractive` and `require_unbiased` check both kinds.
 """
 
+from jax_dsgd.compressors._binned import binned
 from jax_dsgd.compressors._block_top_k import block_top_k
 from jax_dsgd.compressors._compose import then
 from jax_dsgd.compressors._compressor import Compressor
@@ -65,6 +66,7 @@ __all__ = (
   'LeafCoder',
   'Policy',
   'TreeCoder',
+  'binned',
   'block_top_k',
   'by_leaf',
   'cast',

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import leaves
+from jax_dsgd import leaves, shards
 from jax_dsgd.compressors import _tiles
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload
 from jax_dsgd.compressors._policy import CompressorOrPolicy
@@ -28,6 +28,7 @@ class LeafCoder(NamedTuple):
   shape: Like
   key: jax.Array
 
+  @shards.part_of_exchange
   def encode(self, x: jax.Array) -> Payload:
     """Returns the payload of the leaf."""
     return self.compressor.encode(self.key, self._to_matrix(x))
@@ -46,11 +47,13 @@ class LeafCoder(NamedTuple):
 
     return encode_leaf
 
+  @shards.part_of_exchange
   def decode(self, payload: Payload) -> jax.Array:
     """Returns the leaf that a payload stands for."""
     decoded = self.compressor.decode(payload, self._encoded, self.key)
     return self._to_leaf(decoded)
 
+  @shards.part_of_exchange
   def decode_sum(self, payloads: Payload) -> jax.Array:
     """Returns the sum of the leaves that the payloads [workers, ...] stand for.
 
@@ -124,6 +127,7 @@ class TreeCoder(NamedTuple):
   leaves: tuple[LeafCoder, ...]
   structure: Any
 
+  @shards.part_of_exchange
   def encode(self, tree: PyTree) -> list[Payload]:
     """Returns the payload of every leaf.
 
@@ -145,6 +149,7 @@ class TreeCoder(NamedTuple):
       for p, once, adds in zip(payloads, rounded, summable, strict=True)
     ]
 
+  @shards.part_of_exchange
   def encode_with_error(self, tree: PyTree) -> tuple[list[Payload], PyTree]:
     """Returns the payload of every leaf, and what is lost: tree - C(tree)."""
     arrays = [jnp.asarray(x) for x in jax.tree.leaves(tree)]

@@ -39,7 +39,8 @@ def learned_outer(
   Use it as `outer` of `transforms.local_steps`, with SGD as inner, on tasks like
   those that theta was trained on. Its features do not show the magnitude of a
   displacement, only how entries compare with others of the same leaf. So it does
-  not slow down near a minimum, and tuned momentum is better on quadratics.
+  not slow down near a minimum, and tuned momentum is better on quadratics. It also
+  moves entries without a gradient, so mask frozen leaves with `optax.masked`.
 
   Theta decides which of the two published variants it is:
 
@@ -130,6 +131,8 @@ def _learned_step(
   """
 
   def init(params):
+    if leaves.is_placeholder(params):
+      return leaves.opaque()
     state = LearnedState(
       count=jnp.zeros((), jnp.int32),
       accumulators=jax.tree.map(

@@ -77,6 +77,17 @@ def test_dion_by_hand():
   assert ledger.bytes_sent(state).tolist() == [3 * 4 * (factors + whole)] * W
 
 
+def test_dion_orthonormalizes_the_longer_side():
+  tx = algorithms.dion(1.0, axis_name=AXIS)
+  wide = random_model(1)['hidden']  # [8, 18]
+  state = WORKERS.spmd(tx.init)(wide)
+  updates, _ = jax.jit(WORKERS.spmd(tx.update))(wide, state, wide)
+  M = wide.mean(0).T
+  P, _ = np.linalg.qr(M @ optax.tree.get(state, 'channel')[0])
+  Q = M.T @ P / np.linalg.norm(M.T @ P, axis=0)
+  np.testing.assert_allclose(updates[0], -1.5 * Q @ P.T, atol=1e-5)
+
+
 def test_dion2_by_hand():
   params, history, state = train(
     algorithms.dion2(RATE, axis_name=AXIS, hidden='[hl]*')
@@ -86,8 +97,8 @@ def test_dion2_by_hand():
       inputs, outputs = SHAPES[name][-2:]
       direction = -updates[name][0] / RATE / (outputs / inputs) ** 0.5
       values = np.linalg.svd(direction, compute_uv=False)
-      assert (0.6 < values[..., :moved]).all()
-      assert (values[..., :moved] < 1.3).all()
+      assert (0.85 < values[..., :moved]).all()
+      assert (values[..., :moved] < 1.15).all()
       # Rows of the first, and columns of the square ones.
       axis = -1 if name == 'hidden' else -2
       assert ((direction != 0).any(axis).sum(-1) == moved).all()

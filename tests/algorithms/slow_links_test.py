@@ -8,7 +8,14 @@ import optax
 import pytest
 from scipy import fft
 
-from jax_dsgd import algorithms, compressors, memories, topologies, transforms
+from jax_dsgd import (
+  algorithms,
+  compressors,
+  ledger,
+  memories,
+  topologies,
+  transforms,
+)
 
 AXIS = 'workers'
 W = 8
@@ -22,32 +29,61 @@ def problem(quadratics):
   return quadratics(skew=1.0)
 
 
-def test_sparse_loco_by_hand(problem, largest):
-  """Each entry moves by the mean over the workers that sent it."""
-  decay, k = 0.9, 5
-  anchor, residual, t = np.zeros(D), np.zeros((W, D)), 0
+def updates_of(tx, gradients):
+  """The updates of worker 0 for gradients [steps, W, ...]."""
 
-  def step(x, gradients):
-    nonlocal anchor, residual, t
-    x = x - RATE * gradients(x)
-    t += 1
-    if t % PERIOD:
-      return x
-    message = anchor - x + decay * residual
-    chosen = largest(message, k)
-    magnitude = np.abs(chosen).sum(-1, keepdims=True) / k
-    sent = magnitude * np.sign(chosen)
+  def worker(gradients):
+    x = 0 * gradients[0]
+
+    def step(carry, gradient):
+      x, state = carry
+      update, state = tx.update(gradient, state, x)
+      return (x + update, state), update
+
+    return jax.lax.scan(step, (x, tx.init(x)), gradients)[1]
+
+  return np.asarray(jax.jit(jax.vmap(worker, 1, axis_name=AXIS))(gradients))[0]
+
+
+def tiles_of(shape, tile):
+  """The index of each tile in an array [W, *shape]."""
+  for corner in np.ndindex(*np.floor_divide(shape, tile)):
+    yield (
+      ...,
+      *(slice(i * n, (i + 1) * n) for i, n in zip(corner, tile, strict=True)),
+    )
+
+
+def mean_over_senders(sent, chosen):
+  return sent.sum(0) / np.maximum((chosen != 0).sum(0), 1)
+
+
+as_the_authors_tile = pytest.mark.parametrize(
+  ('shape', 'tile'), [((128, 96), (64, 48)), ((128,), (64,))], ids=str
+)
+
+
+@pytest.mark.sampled
+@as_the_authors_tile
+def test_sparse_loco_by_hand(shape, tile, largest):
+  """64 entries of each tile in four bins, averaged over the workers that sent them."""
+  gradients = np.random.default_rng(0).standard_t(3, (3, W, *shape))
+  tx = algorithms.sparse_loco(optax.sgd(1.0), 1, axis_name=AXIS)
+  residual = 0
+  for g, update in zip(gradients, updates_of(tx, gradients), strict=True):
+    message = g + 0.95 * residual
+    chosen = np.zeros_like(g)
+    for at in tiles_of(shape, tile):
+      chosen[at] = largest(message[at].reshape(W, -1), 64).reshape(W, *tile)
+    sent = chosen.copy()
+    for x in sent:
+      v = x[x != 0]
+      bins = np.clip(np.round((v - v.mean()) / (1.5 * v.std(ddof=1)) + 2), 0, 3)
+      x[x != 0] = [v[bins == i].mean() for i in bins]
     residual = message - sent
-    senders = (chosen != 0).sum(0)
-    anchor = anchor - sent.sum(0) / np.maximum(senders, 1)
-    return anchor
-
-  tx = algorithms.sparse_loco(
-    optax.sgd(RATE), PERIOD, axis_name=AXIS, fraction=k / D, decay=decay
-  )
-  models = problem.solve(tx, 60, np.float64).models
-  # Messages are float32.
-  np.testing.assert_allclose(models, problem.by_hand(step, 60), atol=1e-5)
+    np.testing.assert_allclose(
+      update, -mean_over_senders(sent, chosen), atol=1e-4
+    )
 
 
 def test_with_all_entries_the_mean_of_senders_is_that_of_all(problem):
@@ -155,36 +191,39 @@ def test_geo_mesh_refuses(arguments, message):
     algorithms.geo_mesh(optax.sgd(RATE), 4, axis_name=AXIS, **arguments)
 
 
-def test_demo_by_hand(problem, largest):
-  """Four parts of five entries, their cosine transforms, and six coefficients of all."""
-  decay, k = 0.9, 6
-  momentum = np.zeros((W, 4, 5))
-  # The transform of the rows of a unit matrix is the matrix of the transform.
-  cosines = np.asarray(fft.dct(np.eye(5), norm='ortho'))
-
-  def step(x, gradients):
-    nonlocal momentum
-    momentum = decay * momentum + RATE * gradients(x).reshape(W, 4, 5)
-    chosen = largest((momentum @ cosines).reshape(W, D), k)
-    momentum = momentum - chosen.reshape(W, 4, 5) @ cosines.T
-    senders = np.maximum((chosen != 0).sum(0), 1)
-    mean = (chosen.sum(0) / senders).reshape(4, 5)
-    return x - RATE * np.sign(mean @ cosines.T).reshape(D)
-
-  tx = algorithms.demo(
-    RATE,
-    k / D,
-    axis_name=AXIS,
-    decay=decay,
-    basis=transforms.cosine_basis(5),
-  )
-  models = problem.solve(tx, 20, np.float64).models
-  np.testing.assert_allclose(models, problem.by_hand(step, 20), atol=1e-5)
+@pytest.mark.sampled
+@as_the_authors_tile
+def test_demo_by_hand(shape, tile, largest):
+  """32 coefficients of the cosine transform of each tile."""
+  gradients = np.random.default_rng(0).normal(size=(3, W, *shape))
+  tx = algorithms.demo(RATE, axis_name=AXIS, decay=0.9)
+  cosine = {'axes': range(-len(tile), 0), 'norm': 'ortho'}
+  momentum = 0
+  for g, update in zip(gradients, updates_of(tx, gradients), strict=True):
+    momentum = 0.9 * momentum + RATE * g
+    for at in tiles_of(shape, tile):
+      coefficients = fft.dctn(momentum[at], **cosine).reshape(W, -1)
+      chosen = largest(coefficients, 32).reshape(W, *tile)
+      momentum[at] -= fft.idctn(chosen, **cosine)
+      mean = fft.idctn(mean_over_senders(chosen, chosen), **cosine)
+      np.testing.assert_allclose(update[at], -RATE * np.sign(mean), atol=1e-6)
 
 
-def test_in_a_basis_every_leaf_is_restored():
+@pytest.mark.slow
+def test_a_prime_vocabulary_is_padded_to_whole_tiles():
+  tx = algorithms.sparse_loco(optax.sgd(1.0), 1, axis_name=AXIS)
+  g = np.zeros((2, 79, 64), np.float32)
+  g[:, 78] = 1
+  step = jax.vmap(lambda g: tx.update(g, tx.init(g), g), axis_name=AXIS)
+  updates, state = jax.jit(step)(g)
+  np.testing.assert_array_equal(updates, -g)
+  assert ledger.bytes_sent(state)[0] == 2 * 64 * 18 / 8 + 16 + 4
+
+
+@pytest.mark.parametrize('basis', [4, transforms.cosine_basis(4)])
+def test_in_a_basis_every_leaf_is_restored(basis):
   """A transform of all coefficients acts as without a basis."""
-  tx = transforms.in_basis(optax.trace(0.5), transforms.cosine_basis(4))
+  tx = transforms.in_basis(optax.trace(0.5), basis, matrix_axes=[('0', (2, 0))])
   kernel = np.random.default_rng(0).normal(size=(2, 5, 9))
   updates = [
     np.float32(kernel),

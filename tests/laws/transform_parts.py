@@ -132,7 +132,7 @@ def _rescale_rows(gradients, moments, params=None):
   """v_r += mean_d(g_rd^2) and u_r = g_r / sqrt(v_r + eps)."""
 
   def rescale(g, v):
-    return g / jnp.sqrt(v + 1e-8).reshape(*v.shape, *[1] * (g.ndim - v.ndim))
+    return g / jnp.sqrt(v + 1e-16).reshape(*v.shape, *[1] * (g.ndim - v.ndim))
 
   moments = jax.tree.map(
     lambda v, g: v + jnp.mean(g * g, axis=-1 if g.ndim else None),

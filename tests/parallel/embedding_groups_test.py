@@ -97,7 +97,7 @@ def next_tables(params, moments, rate, groups):
   )
   g = np.asarray(gradients, np.float64)
   moments = moments + np.mean(g**2, axis=-1)  # [groups, rows]
-  steps = rate * g / np.sqrt(moments / groups + 1e-8)[..., None]
+  steps = rate * g / np.sqrt(moments / groups + 1e-16)[..., None]
   return params['tables'] - steps.mean(0), moments.mean(0)
 
 

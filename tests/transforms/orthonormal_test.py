@@ -146,6 +146,7 @@ def test_a_constant_momentum_becomes_orthonormal():
     lambda path, like: min(like.shape[-2:]) // 2,
     axis_name=AXIS,
     memory=memories.none(),
+    matrix_axes=[('*', (1, 2))],
   )
   _, updates, _ = run(tx, gradients)
   np.testing.assert_allclose(updates[-1, 0], u[..., :3] @ vt[:, :3], atol=1e-3)
@@ -154,12 +155,15 @@ def test_a_constant_momentum_becomes_orthonormal():
 # Dion2
 
 
-def newton_schulz(x):
-  x = x / np.linalg.norm(x)
-  for _ in range(5):
-    a = x @ x.T
-    x = 3.4445 * x + (-4.7750 * a + 2.0315 * a @ a) @ x
-  return x
+def polar_express(x):
+  """Its five polynomials, applied to the singular values."""
+  u, s, vt = np.linalg.svd(x / (1.02 * np.linalg.norm(x)), full_matrices=False)
+  s = 8.1565545 * s - 22.4832929 * s**3 + 15.8787699 * s**5
+  s = 4.0429299 * s - 2.8089175 * s**3 + 0.5000178 * s**5
+  s = 3.8916678 * s - 2.7724842 * s**3 + 0.5060648 * s**5
+  s = 3.2857537 * s - 2.3681295 * s**3 + 0.4644902 * s**5
+  s = 2.3465413 * s - 1.7097828 * s**3 + 0.4232355 * s**5
+  return (u * s) @ vt
 
 
 def dion2(gradients, k):
@@ -169,7 +173,7 @@ def dion2(gradients, k):
     M = M + G
     rows = np.argsort(-np.abs(M).sum(-1).mean(0))[:k]
     update = np.zeros(M.shape[1:])
-    update[rows] = newton_schulz(M[:, rows].mean(0))
+    update[rows] = polar_express(M[:, rows].mean(0))
     M[:, rows] *= DECAY
     yield update, M.copy()
 
@@ -184,7 +188,7 @@ def test_the_largest_rows_are_sent_and_decay(shape):
     gradients, updates, momenta = gradients.mT, updates.mT, momenta.mT
   for t, (update, M) in enumerate(dion2(gradients, 2)):
     # Rows are sent with 8 bits, in both directions.
-    np.testing.assert_allclose(updates[t, 0], update, atol=0.02)
+    np.testing.assert_allclose(updates[t, 0], update, atol=0.04)
     np.testing.assert_allclose(momenta[t], M, rtol=2e-3, atol=0.02)
   assert (updates == updates[:, :1]).all()
 

@@ -241,10 +241,10 @@ def _is_masked(node: Any) -> bool:
 def _fill_masked(tree: PyTree, complete: PyTree) -> PyTree:
   """Returns the tree with the subtrees of `complete` in place of masked ones."""
   return jax.tree.map(
-    lambda x, whole: whole if _is_masked(x) else x,
+    lambda x, whole: whole if x is None or _is_masked(x) else x,
     tree,
     complete,
-    is_leaf=_is_masked,
+    is_leaf=lambda x: x is None or _is_masked(x),
   )
 
 

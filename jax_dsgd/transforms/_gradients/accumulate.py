@@ -31,7 +31,9 @@ def accumulate(
       every k steps:   u = inner((g_1 + ... + g_k) / k)
 
   It is the same as one step on a batch that is k times larger, and sends k times
-  less. Unlike `optax.MultiSteps`, it does not communicate in other steps.
+  less. Unlike `optax.MultiSteps`, it does not communicate in other steps. Steps
+  count equally; for padded batches see `micro_batches` of `runtime.value_and_grad`.
+  Keep the optimizer in `inner`: after this transform it would also step on zeros.
 
   Args:
     inner: the mean over workers and the optimizer behind it. Its schedules count

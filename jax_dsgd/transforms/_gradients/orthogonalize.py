@@ -68,7 +68,7 @@ def _sum_of_orthogonal(gradients: jax.Array) -> jax.Array:
     # from orthogonal.
     h = g
     for q in directions * 2:
-      h = h - jnp.vdot(q, h) * q
+      h = h - jnp.vdot(q, h, precision='highest') * q
     is_significant = jnp.max(jnp.abs(h)) > _ROUNDING * jnp.max(jnp.abs(g))
     h = jnp.where(is_significant, h, jnp.zeros_like(h))
     directions.append(_unit(h))

@@ -24,7 +24,7 @@ class RowwiseAdagradState(NamedTuple):
 
 
 def scale_by_rowwise_adagrad(
-  *, moment_scale: float = 1.0, eps: float = 1e-8
+  *, moment_scale: float = 1.0, eps: float = 1e-16
 ) -> optax.GradientTransformation:
   """Rescales each row by AdaGrad, with one second moment per row.
 
@@ -46,6 +46,7 @@ def scale_by_rowwise_adagrad(
   Args:
     moment_scale: what v is divided by, > 0: the number of groups.
     eps: added inside the root, as in the paper, > 0. (FBGEMM adds it outside.)
+      Gradients below its root are not rescaled in full.
 
   Returns:
     A transform. A row is the last axis of a leaf; each entry of a vector is a

@@ -62,7 +62,8 @@ def stages(
   def init(params):
     states = [tx.init(params) for tx in transforms]
     shapes = [
-      jax.tree.map(lambda x: (x.shape, x.dtype), state) for state in states
+      jax.tree.flatten(jax.tree.map(lambda x: (x.shape, x.dtype), state))
+      for state in states
     ]
     for i, shape in enumerate(shapes):
       if shape != shapes[0]:

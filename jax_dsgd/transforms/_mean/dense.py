@@ -209,7 +209,7 @@ def vote_majority(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
       u' = sign(sum_w sign(u_w))
 
   Ties give 0. A worker whose leaf is all zeros does not vote on it; in any
-  other leaf a zero entry counts as +1.
+  other leaf a zero entry counts as +1 and -1 in turn, so unused rows do not drift.
 
   Args:
     axis_name: the workers' axis.
@@ -228,7 +228,17 @@ def vote_majority(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
   """
   signs = compressors.scaled_sign(magnitude=compressors.unit_magnitude)
   channel = exchange.mean_channel(signs, axis_name=axis_name)
-  mean = mean_through(channel, memories.none(), axis_name=axis_name, seed=0)
+
+  def send(tree, state, key, time):
+    # Flipping before and after changes only the votes of zeros.
+    def flip(tree):
+      return jax.tree.map(lambda x: jnp.where(time % 2, -x, x), tree)
+
+    sent = channel.send(flip(tree), state, key, time)
+    return sent._replace(own=flip(sent.own), received=flip(sent.received))
+
+  votes = exchange.Channel(channel.init, send)
+  mean = mean_through(votes, memories.none(), axis_name=axis_name, seed=0)
 
   def take_signs(updates, params):
     return jax.tree.map(

@@ -53,6 +53,9 @@ def scale_by_frozen_adam(
   Between refreshes v is constant, so u is linear in m, and error feedback works
   as for SGD. With `control`, means are over the active workers.
 
+  Where v is 0, u is 0: the compression error would be divided by eps. So an entry
+  does not move until a refresh has seen a gradient for it.
+
   Args:
     compressor: the compressor of the momentum, or a policy
       (`compressors.by_leaf`). For a leaf that the policy leaves unsent, each
@@ -139,7 +142,10 @@ def scale_by_frozen_adam(
       is_dense, refresh_moments, compress_momentum
     )
 
-    scaled = jax.tree.map(lambda m, v: m / (jnp.sqrt(v) + eps), mu, nu)
+    # `0 * m` keeps a NaN visible.
+    scaled = jax.tree.map(
+      lambda m, v: jnp.where(v == 0, 0 * m, m / (jnp.sqrt(v) + eps)), mu, nu
+    )
     new_state = FrozenAdamState(
       count=state.count + 1, mu=mu, nu=nu, exchange=exchange_state
     )

@@ -7,11 +7,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, leaves
+from jax_dsgd import checks, leaves, matrices, shards
 
 
 def in_basis(
-  inner: optax.GradientTransformation, basis: np.ndarray
+  inner: optax.GradientTransformation,
+  basis: np.ndarray | int,
+  *,
+  matrix_axes: matrices.Rules | matrices.Layout = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Runs a transform on the coefficients of each tile of a leaf.
 
@@ -19,13 +22,17 @@ def in_basis(
 
   Use it around a sparse mean: all entries of a tile then move, though few
   coefficients are sent. Vectors are cut into parts of t entries, u' = B^T
-  inner(B u). The last two axes of larger leaves are those of matrices. A leaf
-  that tiles do not divide is padded with zeros.
+  inner(B u). Of an ambiguous leaf, the last two axes are matrices.
 
   Args:
     inner: the transform. Its leaves are vectors, with t^2 coefficients per tile
       of a matrix, one tile after the other.
-    basis: B, an orthonormal matrix [t, t], such as `cosine_basis(64)`.
+    basis: B, an orthonormal matrix [t, t]; leaves are padded to whole tiles. Or
+      an integer t for the cosine transform. Each side of a tile is then the largest
+      divisor of the matrix's side up to t; a longer side that has none from t / 4
+      on is padded.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `algorithms.muloco`.
 
   Returns:
     A transform. Sends what inner sends, and has its state.
@@ -43,40 +50,37 @@ def in_basis(
   Reference: Peng, Quesnelle, Kingma, "DeMo: Decoupled Momentum Optimization",
     arXiv 2411.19870.
   """
-  checks.constant('in_basis: basis', basis, 'array')
-  basis = np.asarray(basis, np.float32)
-  if (
-    basis.ndim != 2
-    or basis.shape[0] != basis.shape[1]
-    or not np.allclose(basis @ basis.T, np.eye(len(basis)), atol=1e-4)
-  ):
-    raise ValueError(
-      'in_basis: basis must be an orthonormal matrix, got an array of shape '
-      f'{basis.shape}'
-    )
+  basis = _check_basis(basis)
+  where = 'in_basis: matrix_axes'
   inner = optax.with_extra_args_support(
     checks.transform('in_basis: inner', inner)
   )
 
-  def coefficients(tree, like=None):
+  def coefficients(views, tree, like=None):
     sent = leaves.communicated(tree, like)
-    return leaves.merge(jax.tree.map(lambda x: _analyze(x, basis), sent), tree)
+    return leaves.merge(
+      views.map(lambda view, x: _analyze(view, x, basis), sent), tree
+    )
 
   def init(params):
-    return inner.init(coefficients(params))
+    views = matrices.layout(params, matrix_axes, where)
+    matrices.warn(views, matrix_axes, where)
+    return inner.init(coefficients(views, params))
 
   def update(updates, state, params=None, **extra):
+    views = matrices.layout(updates, matrix_axes, where)
     transformed, state = inner.update(
-      coefficients(updates, params),
+      coefficients(views, updates, params),
       state,
-      None if params is None else coefficients(params),
+      None if params is None else coefficients(views, params),
       **extra,
     )
-    sent = leaves.communicated(updates, params)
-    restored = jax.tree.map(
-      lambda c, x: None if x is None else _synthesize(c, x, basis),
-      transformed,
-      sent,
+
+    def restore(view, c, x):
+      return None if x is None else _synthesize(view, c, basis).astype(x.dtype)
+
+    restored = views.map(
+      restore, transformed, leaves.communicated(updates, params)
     )
     return leaves.merge(restored, updates), state
 
@@ -96,37 +100,48 @@ def cosine_basis(size: int) -> np.ndarray:
   return matrix.astype(np.float32)
 
 
-def _analyze(x: jax.Array, basis: np.ndarray) -> jax.Array:
+def _check_basis(basis: np.ndarray | int) -> np.ndarray | int:
+  if isinstance(basis, int):
+    return checks.integer('in_basis: basis', basis)
+  checks.constant('in_basis: basis', basis, 'array')
+  basis = np.asarray(basis, np.float32)
+  if (
+    basis.ndim != 2
+    or basis.shape[0] != basis.shape[1]
+    or not np.allclose(basis @ basis.T, np.eye(len(basis)), atol=1e-4)
+  ):
+    raise ValueError(
+      'in_basis: basis must be an orthonormal matrix, got an array of shape '
+      f'{basis.shape}'
+    )
+  return basis
+
+
+def _bases(view: matrices.View, basis: np.ndarray | int) -> list[np.ndarray]:
+  """Returns the bases of a tile's two sides."""
+  if isinstance(basis, int):
+    return [cosine_basis(side) for side in view.tile(basis)]
+  return [basis if view.inputs else np.ones((1, 1), np.float32), basis]
+
+
+@shards.part_of_exchange
+def _analyze(
+  view: matrices.View, x: jax.Array, basis: np.ndarray | int
+) -> jax.Array:
   """Returns the coefficients of all tiles of a leaf in one vector."""
-  x = x.astype(jnp.promote_types(x.dtype, jnp.float32))
-  if x.ndim < 2:
-    return jnp.einsum('ij,nj->ni', basis, _tiles(x, len(basis))).reshape(-1)
-  tiles = _tiles(x, len(basis))
-  return jnp.einsum('ij,nrjcl,kl->nrcik', basis, tiles, basis).reshape(-1)
+  left, right = _bases(view, basis)
+  tiles = view.to_tiles(leaves.at_least_float32(x), (len(left), len(right)))
+  return jnp.einsum(
+    'ij,snjl,kl->snik', left, tiles, right, precision='highest'
+  ).reshape(-1)
 
 
+@shards.part_of_exchange
 def _synthesize(
-  coefficients: jax.Array, like: jax.Array, basis: np.ndarray
+  view: matrices.View, coefficients: jax.Array, basis: np.ndarray | int
 ) -> jax.Array:
   """Returns the leaf with these coefficients."""
-  size = len(basis)
-  if like.ndim < 2:
-    parts = jnp.einsum('ij,ni->nj', basis, coefficients.reshape(-1, size))
-    return parts.reshape(-1)[: like.size].reshape(like.shape).astype(like.dtype)
-  rows, columns = like.shape[-2:]
-  tiles = coefficients.reshape(
-    -1, -(-rows // size), -(-columns // size), size, size
-  )
-  whole = jnp.einsum('ij,nrcik,kl->nrjcl', basis, tiles, basis)
-  whole = whole.reshape(len(whole), whole.shape[1] * size, -1)
-  return whole[:, :rows, :columns].reshape(like.shape).astype(like.dtype)
-
-
-def _tiles(x: jax.Array, size: int) -> jax.Array:
-  """Pads a leaf, and cuts vectors into [n, size], and others into [n, r, size, c, size]."""
-  if x.ndim < 2:
-    return jnp.pad(x.reshape(-1), (0, -x.size % size)).reshape(-1, size)
-  rows, columns = x.shape[-2:]
-  x = x.reshape(-1, rows, columns)
-  x = jnp.pad(x, ((0, 0), (0, -rows % size), (0, -columns % size)))
-  return x.reshape(len(x), -(-rows // size), size, -(-columns // size), size)
+  left, right = _bases(view, basis)
+  tiles = coefficients.reshape(-1, len(left), len(right))
+  tiles = jnp.einsum('ij,nik,kl->njl', left, tiles, right, precision='highest')
+  return view.from_tiles(tiles, tiles.shape[1:])

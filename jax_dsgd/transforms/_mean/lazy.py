@@ -214,4 +214,6 @@ def _last_payload_channel(
       index=(jnp.asarray(sends, jnp.int32),),
     )
 
-  return exchange.Channel(init, send, exchange.has_compressor(compressor))
+  return exchange.Channel(
+    init, send, exchange.has_compressor(compressor), whole_leaves=True
+  )

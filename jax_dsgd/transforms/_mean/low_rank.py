@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -17,20 +15,28 @@ from jax_dsgd import (
   exchange,
   leaves,
   ledger,
+  matrices,
   memories,
 )
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._mean.compressed import mean_through
 
 Rank = int | Callable[[str, jax.ShapeDtypeStruct], int]
 
 
 def low_rank_mean(
-  rank: Rank, *, axis_name: str, memory: memories.Memory, seed: int = 0
+  rank: Rank,
+  *,
+  axis_name: str,
+  memory: memories.Memory,
+  seed: int = 0,
+  matrix_axes: matrices.Rules = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Replaces updates by a low-rank approximation of their mean over workers.
 
-  Each leaf is a matrix M [n, m], with all axes but the last as rows. Q [m,
-  rank] is that of the previous step:
+  Each layer's kernel is a matrix M [n, m]; of convolutions and ambiguous leaves,
+  all axes but the last are rows. Q [m, rank] is that of the previous step, with
+  random columns in place of zero ones:
 
       P = orthonormalize(mean_w M_w Q);   Q' = mean_w M_w^T P;   u' = P Q'^T
 
@@ -47,6 +53,8 @@ def low_rank_mean(
       gradient. The paper's code keeps what the mean misses; the average over
       workers is the same.
     seed: the seed of the first Q.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `algorithms.muloco`.
 
   Returns:
     A transform. Sends `4 rank (n + m)` bytes per matrix, and vectors whole, in
@@ -70,48 +78,54 @@ def low_rank_mean(
   if not callable(rank):
     checks.integer('low_rank_mean: rank', rank)
 
-  rank_of = functools.partial(_rank_of_leaf, rank)
+  where = 'low_rank_mean: matrix_axes'
+  matrices.check(matrix_axes, where)
+
+  def views_and_ranks(tree):
+    """Returns the layout, and a tree of ranks; 0 for leaves that are sent whole."""
+    views = matrices.layout(tree, matrix_axes, where)
+    for name, view in views.items():
+      if view.is_guess:
+        views[name] = view._replace(inputs=view.stack + view.inputs)
+
+    def rank_of(path, x):
+      name = leaves.leaf_name(path)
+      r = rank(name, leaves.shape_of(x)) if callable(rank) else rank
+      r = checks.integer('low_rank_mean: rank', r, at_least=0)
+      *_, n, m = views[name].folded
+      return r if r * (n + m) < n * m else 0
+
+    return views, jax.tree.map_with_path(rank_of, tree)
 
   def init(like):
     """Returns a random Q for every matrix; None for leaves that are sent whole."""
-    arrays, structure = jax.tree.flatten(like)
-    ranks = jax.tree.leaves(jax.tree_util.tree_map_with_path(rank_of, like))
-    keys = jax.random.split(jax.random.key(seed), max(len(arrays), 1))
-    factors = []
-    for i, x in enumerate(arrays):
-      _, m = _matrix_shape(x)
-      factors.append(
-        jax.random.normal(keys[i], (m, ranks[i]), jnp.float32)
-        if ranks[i]
-        else None
-      )
-    return collectives.vary_like_any(
-      jax.tree.unflatten(structure, factors), like
-    )
+    views, ranks = views_and_ranks(like)
+    matrices.warn(views, matrix_axes, where)
+    return random_factors(views, ranks, like, seed)
 
   def send(tree, state, key, time):
     # Split the tree: None stands for the leaves of the other part.
-    matrices = jax.tree_util.tree_map_with_path(
-      lambda path, x: _as_matrix(x) if rank_of(path, x) else None, tree
+    views, ranks = views_and_ranks(tree)
+    stacks = views.map(
+      lambda view, x, r: view.fold(x.astype(jnp.float32)) if r else None,
+      tree,
+      ranks,
     )
-    whole = jax.tree.map(lambda x, m: x if m is None else None, tree, matrices)
+    whole = jax.tree.map(lambda x, r: None if r else x, tree, ranks)
 
     # P = orthonormalize(mean_w M_w Q), beside the mean of the leaves that are
     # sent whole.
-    left = jax.tree.map(jnp.matmul, matrices, state)
+    left = jax.tree.map(matmul, stacks, redraw_zero_columns(state, key))
     left, mean_whole = collectives.mean_of_payloads((left, whole), axis_name)
     left = jax.tree.map(orthonormalize, left)
 
     # Q' = mean_w M_w^T P.
-    own_right = jax.tree.map(lambda m, p: m.T @ p, matrices, left)
+    own_right = jax.tree.map(lambda m, p: matmul(m.mT, p), stacks, left)
     right = collectives.mean_of_payloads(own_right, axis_name)
 
     def approximate(right, whole):
       """Returns P Q^T for matrices, and the other leaves as they are."""
-      products = jax.tree.map(lambda p, q: p @ q.T, left, right)
-      return jax.tree.map(
-        lambda x, y: y.reshape(x.shape), tree, leaves.merge(products, whole)
-      )
+      return leaves.merge(products(views, left, right), whole)
 
     workers = collectives.worker_count(axis_name)
     nbytes = ledger.payload_bytes((left, own_right, whole))
@@ -128,28 +142,47 @@ def low_rank_mean(
   )
 
 
-def _rank_of_leaf(rank: Rank, path: Any, x: jax.Array) -> int:
-  """Returns the rank of a leaf's factors; 0 if the leaf is sent whole."""
-  if callable(rank):
-    leaf_rank = rank(leaves.leaf_name(path), leaves.shape_of(x))
-    rank = checks.integer('low_rank_mean: rank', leaf_rank, at_least=0)
-  n, m = _matrix_shape(x)
-  return rank if rank * (n + m) < n * m else 0
+def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
+  """Multiplies in float32; by default TPUs round to bfloat16, and GPUs to TF32."""
+  return jnp.matmul(a, b, precision='highest')
 
 
-def _as_matrix(x: jax.Array) -> jax.Array:
-  return x.astype(jnp.float32).reshape(_matrix_shape(x))
+def products(views: matrices.Layout, left: PyTree, right: PyTree) -> PyTree:
+  """Returns P Q^T in the shapes of the leaves."""
+  return views.map(lambda view, p, q: view.unfold(matmul(p, q.mT)), left, right)
 
 
-def _matrix_shape(x: jax.Array) -> tuple[int, int]:
-  """Returns the shape of a leaf as a matrix: all axes but the last are rows."""
-  return (x.size // x.shape[-1], x.shape[-1]) if x.ndim > 1 else (x.size, 1)
+def random_factors(
+  views: matrices.Layout, ranks: PyTree, like: PyTree, seed: int
+) -> PyTree:
+  """Returns the first Q of every leaf, [*stack, m, rank]; None where the rank is 0."""
+
+  def draw(view, rank, key):
+    *stack, _, m = view.folded
+    shape = (*stack, m, rank)
+    return jax.random.normal(key, shape, jnp.float32) if rank else None
+
+  keys = optax.tree.split_key_like(jax.random.key(seed), like)
+  return collectives.vary_like_any(views.map(draw, ranks, keys), like)
+
+
+def redraw_zero_columns(factors: PyTree, key: jax.Array) -> PyTree:
+  """Replaces zero columns of Q by random ones; power iteration would never leave them."""
+
+  def redraw(q):
+    random = jax.random.normal(key, q.shape[-2:], q.dtype)
+    is_zero = jnp.all(q == 0, axis=-2, keepdims=True)
+    return jnp.where(is_zero, jnp.broadcast_to(random, q.shape), q)
+
+  return jax.tree.map(redraw, factors)
 
 
 def orthonormalize(p: jax.Array) -> jax.Array:
-  """Returns an orthonormal basis of the columns, at any scale; zero columns get some direction.
+  """Returns an orthonormal basis of the columns, at any scale; zero rows stay zero.
 
   Leading axes are a stack of matrices.
   """
   largest = jnp.max(jnp.abs(p), axis=(-2, -1), keepdims=True)
-  return jnp.linalg.qr(p / jnp.where(largest > 0, largest, 1))[0]
+  basis = jnp.linalg.qr(p / jnp.where(largest > 0, largest, 1))[0]
+  # Householder reflections leave rounding errors in the first rows.
+  return jnp.where(jnp.all(p == 0, axis=-1, keepdims=True), 0, basis)

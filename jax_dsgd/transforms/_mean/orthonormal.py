@@ -17,24 +17,41 @@ from jax_dsgd import (
   exchange,
   leaves,
   ledger,
+  matrices,
   memories,
 )
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._mean import low_rank
 from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
-from jax_dsgd.transforms._mean.low_rank import Rank, orthonormalize
+from jax_dsgd.transforms._mean.low_rank import Rank, matmul, orthonormalize
 
 # A column of R below this part of the longest one is the rounding error of
-# products in float32, and its direction means nothing. Accelerators round more,
-# unless `jax.default_matmul_precision` forbids it.
+# products in float32, and its direction means nothing.
 _ROUNDING = 1e-5
+
+# The polynomials of Polar Express (Amsel et al., arXiv 2505.16932) for five steps
+# and a safety factor of 1.02, which Dion2 uses.
+_POLAR_EXPRESS = (
+  (8.15655452, -22.48329293, 15.87876992),
+  (4.04292994, -2.80891747, 0.50001785),
+  (3.89166780, -2.77248415, 0.50606482),
+  (3.28575366, -2.36812949, 0.46449024),
+  (2.34654133, -1.70978284, 0.42323551),
+)
 
 
 def orthonormal_low_rank_mean(
-  rank: Rank, *, axis_name: str, memory: memories.Memory, seed: int = 0
+  rank: Rank,
+  *,
+  axis_name: str,
+  memory: memories.Memory,
+  seed: int = 0,
+  matrix_axes: matrices.Rules | matrices.Layout = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Replaces updates by orthonormalized low-rank factors of their mean over workers.
 
   Each leaf is a matrix M [n, m], or a stack of them [..., n, m]. Q [m, rank] is
-  that of the previous step:
+  that of the previous step, with random columns in place of zero ones:
 
       P = orthonormalize(mean_w M_w Q);   R = mean_w M_w^T P
       Q' = R with columns of length 1;   u' = P Q'^T
@@ -49,6 +66,8 @@ def orthonormal_low_rank_mean(
     axis_name: the workers' axis.
     memory: `memories.residual(keep=0.95)` makes M a momentum, as in Dion.
     seed: the seed of the first Q.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `algorithms.muloco`.
 
   Returns:
     A transform. Sends `4 rank (n + m)` bytes per matrix in two consecutive
@@ -73,69 +92,67 @@ def orthonormal_low_rank_mean(
   if not callable(rank):
     checks.integer('orthonormal_low_rank_mean: rank', rank)
 
-  def rank_of(path, x):
-    """Returns the rank of a leaf's factors."""
-    leaf_rank = (
-      rank(leaves.leaf_name(path), leaves.shape_of(x))
-      if callable(rank)
-      else rank
-    )
-    largest = min(_matrix_shape(x)[-2:])
-    return min(
-      checks.integer('orthonormal_low_rank_mean: rank', leaf_rank), largest
+  where = 'orthonormal_low_rank_mean: matrix_axes'
+
+  def views_of(tree):
+    """Returns the layout in which vectors are columns."""
+    views = matrices.layout(tree, matrix_axes, where).items()
+    return matrices.Layout(
+      (name, view if view.inputs else view.transposed()) for name, view in views
     )
 
   def init(like):
-    """Returns a random Q for every matrix."""
+    views = views_of(like)
+    matrices.warn(views, matrix_axes, where)
 
-    def random_factor(path, x, key):
-      *stack, _, m = _matrix_shape(x)
-      return jax.random.normal(key, (*stack, m, rank_of(path, x)), jnp.float32)
+    def rank_of(path, x):
+      name = leaves.leaf_name(path)
+      r = rank(name, leaves.shape_of(x)) if callable(rank) else rank
+      r = checks.integer('orthonormal_low_rank_mean: rank', r)
+      return min(r, *views[name].folded[-2:])
 
-    keys = optax.tree.split_key_like(jax.random.key(seed), like)
-    factors = jax.tree_util.tree_map_with_path(random_factor, like, keys)
-    return collectives.vary_like_any(factors, like)
+    ranks = jax.tree.map_with_path(rank_of, like)
+    return low_rank.random_factors(views, ranks, like, seed)
 
   def send(tree, state, key, time):
-    matrices = jax.tree.map(_as_matrices, tree)
-    is_whole = jax.tree.map(_is_sent_whole, matrices, state)
+    views = views_of(tree)
+    stacks = _fold(views, tree)
+    state = low_rank.redraw_zero_columns(state, key)
+    is_whole = jax.tree.map(_is_sent_whole, stacks, state)
 
     # P = orthonormalize(mean_w M_w Q). Of small matrices mean_w M_w is sent.
     message = jax.tree.map(
-      lambda m, q, whole: m if whole else m @ q, matrices, state, is_whole
+      lambda m, q, whole: m if whole else matmul(m, q), stacks, state, is_whole
     )
     mean = collectives.mean_of_payloads(message, axis_name)
     left = jax.tree.map(
-      lambda x, q, whole: orthonormalize(x @ q if whole else x),
+      lambda x, q, whole: orthonormalize(matmul(x, q) if whole else x),
       mean,
       state,
       is_whole,
     )
 
     # R = mean_w M_w^T P. Of small matrices all workers know the mean already.
-    own_right = jax.tree.map(lambda m, p: m.mT @ p, matrices, left)
+    own_right = jax.tree.map(lambda m, p: matmul(m.mT, p), stacks, left)
     second_message = jax.tree.map(
       lambda r, whole: None if whole else r, own_right, is_whole
     )
     known = jax.tree.map(
-      lambda x, p, whole: x.mT @ p if whole else None, mean, left, is_whole
+      lambda x, p, whole: matmul(x.mT, p) if whole else None,
+      mean,
+      left,
+      is_whole,
     )
     right = leaves.merge(
       collectives.mean_of_payloads(second_message, axis_name), known
     )
     directions = jax.tree.map(_with_unit_columns, right)
 
-    def multiply(right):
-      """Returns P times the transposed right factor, in the shapes of the leaves."""
-      return jax.tree.map(
-        lambda p, q, x: (p @ q.mT).reshape(x.shape), left, right, tree
-      )
-
     workers = collectives.worker_count(axis_name)
     nbytes = ledger.payload_bytes((message, second_message))
     return exchange.Delivery(
-      own=multiply(own_right),
-      received=multiply(directions),
+      own=low_rank.products(views, left, own_right),
+      received=low_rank.products(views, left, directions),
       state=directions,
       nbytes=nbytes if workers > 1 else 0,
       on_link=costs.link_bytes('all-reduce', nbytes, workers),
@@ -143,12 +160,16 @@ def orthonormal_low_rank_mean(
 
   # Updates do not depend on the scale of the mean. So zeros of workers that are
   # not active do no harm, and nothing must make up for them.
-  channel = exchange.Channel(init, send, counts_senders=True)
+  channel = exchange.Channel(init, send, counts_senders=True, whole_leaves=True)
   return mean_through(channel, memory, axis_name=axis_name, seed=seed)
 
 
 def orthonormal_rows_mean(
-  fraction: float, *, axis_name: str, memory: memories.Memory
+  fraction: float,
+  *,
+  axis_name: str,
+  memory: memories.Memory,
+  matrix_axes: matrices.Rules | matrices.Layout = (),
 ) -> optax.GradientTransformationExtraArgs:
   """Replaces updates by the orthonormalized mean of their largest rows; the others become 0.
 
@@ -158,13 +179,15 @@ def orthonormal_rows_mean(
       u'_S = orthonormalize(mean_w M_w,S);   u' = 0 in the other rows
 
   If M has more rows than columns, or as many, columns take the place of rows.
-  Newton-Schulz iterations (`optax.contrib.scale_by_muon`) orthonormalize: most
-  singular values become 0.7 to 1.2.
+  Five steps of Polar Express orthonormalize: most singular values become 0.85 to
+  1.15. Their products have JAX's default precision; the authors use bfloat16.
 
   Args:
     fraction: the part of the rows that is sent, rounded up.
     axis_name: the workers' axis.
     memory: `memories.residual(keep=0.95)` makes M a momentum, as in Dion2.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `algorithms.muloco`.
 
   Returns:
     A transform. All-reduces 4 bytes per row of M. Then it sends the chosen rows
@@ -179,9 +202,9 @@ def orthonormal_rows_mean(
   >>> tx = orthonormal_rows_mean(0.5, axis_name='workers', memory=memories.none())
   >>> x = jnp.array([[[1.0, 2.0, 0.0], [0.0, 4.0, 3.0]]] * 2)  # two equal workers
   >>> updates, _ = jax.vmap(tx.update, axis_name='workers')(x, jax.vmap(tx.init)(x))
-  >>> print(updates[0].round(1))  # a row of length 0.7
+  >>> print(updates[0].round(1))  # a row of about length 1
   [[0.  0.  0. ]
-   [0.  0.6 0.4]]
+   [0.  0.7 0.5]]
 
   Reference: Ahn, Amsel, Langford, "Dion2: A Simple Method to Shrink Matrix in
     Muon", arXiv 2512.16928.
@@ -195,6 +218,12 @@ def orthonormal_rows_mean(
     static=True,
   )
 
+  where = 'orthonormal_rows_mean: matrix_axes'
+
+  def init(like):
+    matrices.warn(matrices.layout(like, matrix_axes, where), matrix_axes, where)
+    return ()
+
   def choose(norms):
     """Returns the indices of the largest norms, [..., k]."""
     k = math.ceil(fraction * norms.shape[-1])
@@ -202,8 +231,9 @@ def orthonormal_rows_mean(
 
   def send(tree, state, key, time):
     # All workers choose the same rows, by the mean of their 1-norms.
-    matrices = jax.tree.map(_with_few_rows, tree)
-    norms = jax.tree.map(lambda m: jnp.sum(jnp.abs(m), axis=-1), matrices)
+    views = _with_few_rows(matrices.layout(tree, matrix_axes, where))
+    stacks = _fold(views, tree)
+    norms = jax.tree.map(lambda m: jnp.sum(jnp.abs(m), axis=-1), stacks)
     mean_norms = collectives.mean_of_payloads(norms, axis_name)
     chosen = jax.tree.map(choose, mean_norms)
 
@@ -215,32 +245,27 @@ def orthonormal_rows_mean(
       axis_name=axis_name,
       server=memories.none(),
     )
-    rows = jax.tree.map(_rows_at, matrices, chosen)
+    rows = jax.tree.map(_rows_at, stacks, chosen)
     delivery = mean_of_rows.send(rows, mean_of_rows.init(rows), key, time)
-    directions = jax.tree.map(_newton_schulz, delivery.received)
+    directions = jax.tree.map(_polar_express, delivery.received)
 
     nbytes = ledger.payload_bytes(norms) if workers > 1 else 0
     norms_on_link = costs.link_bytes('all-reduce', nbytes, workers)
     return exchange.Delivery(
-      own=jax.tree.map(_place_rows, delivery.own, chosen, tree),
-      received=jax.tree.map(_place_rows, directions, chosen, tree),
+      own=views.map(_place_rows, delivery.own, chosen, stacks),
+      received=views.map(_place_rows, directions, chosen, stacks),
       state=state,
       nbytes=nbytes + delivery.nbytes,
       on_link=norms_on_link + (delivery.on_link or 0),
     )
 
   # As above, updates do not depend on the scale of the mean.
-  channel = exchange.Channel(lambda like: (), send, counts_senders=True)
+  channel = exchange.Channel(init, send, counts_senders=True, whole_leaves=True)
   return mean_through(channel, memory, axis_name=axis_name, seed=0)
 
 
-def _matrix_shape(x: jax.Array) -> tuple[int, ...]:
-  """Returns the shape of a leaf as a stack of matrices; a vector is one column."""
-  return x.shape if x.ndim > 1 else (x.size, 1)
-
-
-def _as_matrices(x: jax.Array) -> jax.Array:
-  return x.astype(jnp.float32).reshape(_matrix_shape(x))
+def _fold(views: matrices.Layout, tree: PyTree) -> PyTree:
+  return views.map(lambda view, x: view.fold(x.astype(jnp.float32)), tree)
 
 
 # Of low-rank factors.
@@ -265,15 +290,12 @@ def _with_unit_columns(r: jax.Array) -> jax.Array:
 # Of rows.
 
 
-def _with_few_rows(x: jax.Array) -> jax.Array:
-  """Returns the matrices of a leaf, transposed unless they have fewer rows than columns."""
-  matrices = _as_matrices(x)
-  return matrices if _has_few_rows(x) else matrices.mT
-
-
-def _has_few_rows(x: jax.Array) -> bool:
-  rows, columns = _matrix_shape(x)[-2:]
-  return rows < columns
+def _with_few_rows(views: matrices.Layout) -> matrices.Layout:
+  """Transposes matrices unless they have fewer rows than columns."""
+  return matrices.Layout(
+    (name, view if view.folded[-2] < view.folded[-1] else view.transposed())
+    for name, view in views.items()
+  )
 
 
 @functools.partial(jnp.vectorize, signature='(n,m),(k)->(k,m)')
@@ -282,29 +304,24 @@ def _rows_at(matrix: jax.Array, indices: jax.Array) -> jax.Array:
 
 
 def _place_rows(
-  rows: jax.Array, indices: jax.Array, like: jax.Array
+  view: matrices.View, rows: jax.Array, indices: jax.Array, like: jax.Array
 ) -> jax.Array:
-  """Returns zeros like a leaf, with rows at the indices of `_with_few_rows`."""
+  """Returns a leaf of zeros, with rows at the indices of its matrices."""
 
   @functools.partial(jnp.vectorize, signature='(n,m),(k),(k,m)->(n,m)')
   def place(zeros, indices, rows):
     return zeros.at[indices].set(rows, unique_indices=True)
 
-  matrices = place(jnp.zeros_like(_with_few_rows(like)), indices, rows)
-  matrices = matrices if _has_few_rows(like) else matrices.mT
-  return matrices.reshape(like.shape)
+  return view.unfold(place(jnp.zeros_like(like), indices, rows))
 
 
-def _newton_schulz(rows: jax.Array) -> jax.Array:
-  """Returns matrices with the same singular vectors, and singular values of about 1."""
-  # Muon without a momentum is the iteration alone. It adds a small number to a
-  # norm, so it needs matrices of size 1.
-  muon = optax.contrib.scale_by_muon(
-    beta=0.0,
-    nesterov=False,
-    weight_dimension_numbers=optax.contrib.MuonDimensionNumbers(-2, -1),
-  )
-  largest = jnp.max(jnp.abs(rows), axis=(-2, -1), keepdims=True)
-  rows = rows / jnp.where(largest > 0, largest, 1)
-  directions, _ = muon.update(rows, muon.init(rows))
-  return jnp.asarray(directions)
+def _polar_express(x: jax.Array) -> jax.Array:
+  """Returns wide matrices with the same singular vectors, and singular values of about 1."""
+  # Scale before squaring. Then the norm is 0 or at least 1.
+  largest = jnp.max(jnp.abs(x), axis=(-2, -1), keepdims=True)
+  x /= jnp.where(largest > 0, largest, 1)
+  x /= 1.02 * jnp.maximum(jnp.linalg.norm(x, axis=(-2, -1), keepdims=True), 1)
+  for a, b, c in _POLAR_EXPRESS:
+    gram = x @ x.mT
+    x = a * x + (b * gram + c * (gram @ gram)) @ x
+  return x

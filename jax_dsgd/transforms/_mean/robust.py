@@ -146,8 +146,7 @@ def coordinate_median() -> RobustRule:
   """
 
   def combine(rows, counts, previous, total):
-    count = counts.sum()
-    return _mean_of_sorted(rows, counts, (count - 1) // 2, count // 2 + 1)
+    return _median(rows, counts)
 
   return RobustRule('coordinate_median()', combine)
 
@@ -176,7 +175,7 @@ def trimmed_mean(wrong: int) -> RobustRule:
 
 
 def geometric_median(
-  *, iterations: int = 8, smoothing: float = 0.1
+  *, iterations: int = 8, smoothing: float | None = None
 ) -> RobustRule:
   """The point with the least sum of distances to all workers' updates.
 
@@ -184,7 +183,8 @@ def geometric_median(
 
   Args:
     iterations: how often z is computed, from 0.
-    smoothing: s, in units of the updates.
+    smoothing: s, in units of the updates; None for a tenth of their median norm,
+      and at most 0.1. Updates that are closer than s are only averaged.
 
   Raises:
     ValueError: no iterations, or a smoothing that is not positive.
@@ -193,14 +193,19 @@ def geometric_median(
   geometric_median()
   """
   iterations = checks.integer('geometric_median: iterations', iterations)
-  smoothing = checks.number('geometric_median: smoothing', smoothing, above=0)
+  if smoothing is not None:
+    smoothing = checks.number('geometric_median: smoothing', smoothing, above=0)
 
   def combine(rows, counts, previous, total):
     z = jnp.zeros_like(previous)
+    floor = smoothing
     for _ in range(iterations):
       distance = jnp.sqrt(total(jnp.sum(jnp.square(rows - z[None]), axis=1)))
-      weight = jnp.where(counts, 1 / jnp.maximum(distance, smoothing), 0)
-      z = weight @ rows / jnp.maximum(weight.sum(), jnp.finfo(z.dtype).tiny)
+      if floor is None:  # The first distances are the norms.
+        floor = 0.1 * jnp.clip(_median(distance[:, None], counts), 1e-18, 1)
+      weight = jnp.where(counts, 1 / jnp.maximum(distance, floor), 0)
+      z = jnp.matmul(weight, rows, precision='highest')
+      z /= jnp.maximum(weight.sum(), jnp.finfo(z.dtype).tiny)
     return z
 
   return RobustRule('geometric_median()', combine, sums=iterations)
@@ -244,10 +249,7 @@ def norm_clipping() -> RobustRule:
 
   def combine(rows, counts, previous, total):
     length = jnp.sqrt(total(jnp.sum(jnp.square(rows), axis=1)))
-    count = counts.sum()
-    middle = _mean_of_sorted(
-      length[:, None], counts, (count - 1) // 2, count // 2 + 1
-    )
+    middle = _median(length[:, None], counts)
     shortened = jnp.where(length > 0, middle / jnp.maximum(length, middle), 0)
     return _mean(shortened[:, None] * rows, counts)
 
@@ -258,6 +260,11 @@ def _mean(rows: jax.Array, counts: jax.Array) -> jax.Array:
   """Returns the mean of the rows that count."""
   total = jnp.sum(jnp.where(counts[:, None], rows, 0), axis=0)
   return total / jnp.maximum(counts.sum(), 1)
+
+
+def _median(rows: jax.Array, counts: jax.Array) -> jax.Array:
+  count = counts.sum()
+  return _mean_of_sorted(rows, counts, (count - 1) // 2, count // 2 + 1)
 
 
 def _mean_of_sorted(

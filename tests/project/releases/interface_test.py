@@ -45,6 +45,10 @@ CHANGED = {
 }
 # Defaults that were corrected on purpose, see CHANGELOG.md.
 CORRECTED = {
+  ('jax_dsgd.algorithms:streaming_diloco', 'pull!=0.5'): 'pull!=None',
+  ('jax_dsgd.algorithms:cd_adam', 'eps!=1e-08'): 'eps!=1e-16',
+  ('jax_dsgd.transforms:scale_by_rowwise_adagrad', 'eps!=1e-08'): 'eps!=1e-16',
+  ('jax_dsgd.transforms:geometric_median', 'smoothing!=0.1'): 'smoothing!=None',
   ('jax_dsgd.processes:start', 'seconds!=60'): 'seconds!=300',
   ('experiments.data.readers:arrays', 'regression!=False'): 'regression!=None',
 }

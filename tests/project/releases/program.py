@@ -49,7 +49,7 @@ ARGUMENTS = {
   'weight': 1.0,
 }
 # Their defaults do not suit a tiny model and a few steps.
-ALWAYS = ('period', 'fraction', 'fragments', 'tables')
+ALWAYS = ('period', 'fraction', 'fragment', 'fragments', 'tables')
 
 
 def _two_phases():

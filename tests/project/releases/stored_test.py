@@ -1,5 +1,6 @@
 """What a release stored opens whole, and resumes as it did in that release."""
 
+import contextlib
 import dataclasses
 import importlib
 import io
@@ -53,6 +54,17 @@ def restore(folder, name, like, **options):
     return saved.restore(like, **options)
 
 
+def distance(outcome):
+  """How far the workers' models are from the minimum."""
+  targets = [x.mean(0).ravel() for x in jax.tree.leaves(program._targets())]
+  return np.linalg.norm(outcome[:, :-1] - np.concatenate(targets))
+
+
+# They follow their authors' code now. The bias of `dion2` has Adam, as before.
+OTHER_STEPS = {'demo': 0, 'dion2': 4, 'sparse_loco': 0}  # columns that stay
+
+
+@pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is a stack')
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', sorted(set().union(*OUTCOMES.values())))
 def test_a_checkpoint_resumes(stored, name):
@@ -61,13 +73,24 @@ def test_a_checkpoint_resumes(stored, name):
   device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
   like = jax.tree.map(lambda x: x.update(sharding=device), like)
   for release in (x for x in OUTCOMES if name in OUTCOMES[x]):
-    rows = restore(stored / release, name, like)
+    restarts = pytest.warns(UserWarning, match='2 leaves .* restart from zero')
+    with restarts if name == 'demo' else contextlib.nullcontext():
+      rows = restore(stored / release, name, like)
+    if name == 'streaming_diloco':
+      # Fragments are sent one step earlier now, and nothing else has changed.
+      rows['state'] = rows['state']._replace(step=rows['state'].step - 1)
     outcome = program.outcome(program.train(method, rows, program.MORE))
     expected = OUTCOMES[release][name]
     assert np.isfinite(outcome).all()
     if (release, name) == ('60c01fe', 'linear_ef_sgd'):
       # `random_k` draws other entries now, so only the bytes can be compared.
       outcome, expected = outcome[:, -1], expected[:, -1]
+    if name == 'signum':  # One vote on the first entry is that of a zero.
+      outcome, expected = outcome[:, 1:], expected[:, 1:]
+    if name in OTHER_STEPS:
+      assert distance(outcome) < distance(program.outcome(rows))
+      same = OTHER_STEPS[name]
+      outcome, expected = outcome[:, :same], expected[:, :same]
     np.testing.assert_allclose(outcome, expected, rtol=1e-4, atol=1e-5)
 
 
