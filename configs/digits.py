@@ -19,7 +19,7 @@ model is as accurate as the averaged one:
   dsgd        98.1 ± 0.9 %        153.680   0.9 x
   local_sgd   98.2 ± 0.8 %         16.809   8.0 x
 
-Two variants are not in the sweep: `signum_iid`, without the skew, has 97.7 ±
+Two variants are not in the sweep: `signum_iid`, without the skew, has 97.6 ±
 0.8 %, and `fed_avg`, where half of the workers take part in each round, has
 98.2 ± 0.8 %.
 

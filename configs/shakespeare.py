@@ -13,8 +13,8 @@ training), mean ± standard deviation of 5 seeds:
   topk       1.981 ± 0.007        116.361   5.5 x
   powersgd     2.04 ± 0.02         31.542  20.5 x
   ef_sign      1.99 ± 0.01         81.144   8.0 x
-  signum     2.026 ± 0.010         81.144   8.0 x
-  cd_adam      2.41 ± 0.03         81.144   8.0 x
+  signum       2.03 ± 0.01         81.144   8.0 x
+  cd_adam      2.43 ± 0.07         81.144   8.0 x
   local_sgd    2.12 ± 0.01         64.579  10.0 x
   one_peer   1.997 ± 0.010        369.024   1.8 x
 
