@@ -89,14 +89,6 @@ def constant_theta():
   return weights
 
 
-def newton_schulz_of_one():
-  """What five iterations make of the number 1."""
-  x = 1.0
-  for _ in range(5):
-    x = 3.4445 * x - 4.7750 * x**3 + 2.0315 * x**5
-  return x
-
-
 # A new transform needs one row.
 TRANSFORMS = {
   'mean_over': Row(
@@ -203,11 +195,13 @@ TRANSFORMS = {
         0.5, axis_name=AXIS, memory=dion_memory
       )
     ],
-    optax.chain(
-      optax.trace(0.9), optax.normalize_by_update_norm(newton_schulz_of_one())
-    ),
-    alone=optax.flatten(
-      transforms.orthonormal_rows_mean(1.0, axis_name=AXIS, memory=dion_memory)
+    optax.chain(optax.trace(0.9), optax.normalize_by_update_norm(eps=0)),
+    # In float32, Polar Express gives the length only to five digits.
+    alone=optax.chain(
+      optax.flatten(
+        transforms.orthonormal_rows_mean(1, axis_name=AXIS, memory=dion_memory)
+      ),
+      optax.normalize_by_update_norm(eps=0),
     ),
   ),
   'vote_majority': Row(
