@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
+from jax_dsgd import matrices
 from jax_dsgd.checkpoint import _named
-from jax_dsgd.compat import stored_matrices, stored_shards, stored_states
+from jax_dsgd.compat import (
+  stored_matrices,
+  stored_shards,
+  stored_states,
+  stored_tiles,
+)
 from jax_dsgd.leaves import PyTree
 
 
@@ -23,6 +29,7 @@ def upgrade(
   """Returns today's leaves by name; `expected` describes those of `like` on the host."""
   if stored_states.is_format_1(_named.descriptions(arrays)):
     arrays = stored_states.upgrade(arrays, like)
+  arrays = stored_tiles.upgrade(arrays, expected, matrices.layout)
   changes = stored_shards.changed(_named.descriptions(arrays), expected)
   return stored_matrices.upgrade(
     stored_shards.upgrade(arrays, changes), expected

@@ -165,6 +165,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
   extra = {
     'topologies': {'scipy'},
     'planning': {'scipy'},
+    'compat': {'scipy'},
     'clusters': {'yaml'},
     'paths': {'etils', 'fsspec'},
     'checkpoint': {'etils', 'orbax'},

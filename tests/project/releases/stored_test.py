@@ -1,6 +1,5 @@
 """What a release stored opens whole, and resumes as it did in that release."""
 
-import contextlib
 import dataclasses
 import importlib
 import io
@@ -12,6 +11,7 @@ import tarfile
 import chex
 import jax
 import numpy as np
+import optax
 import pytest
 
 import jax_dsgd as dsgd
@@ -73,9 +73,7 @@ def test_a_checkpoint_resumes(stored, name):
   device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
   like = jax.tree.map(lambda x: x.update(sharding=device), like)
   for release in (x for x in OUTCOMES if name in OUTCOMES[x]):
-    restarts = pytest.warns(UserWarning, match='2 leaves .* restart from zero')
-    with restarts if name == 'demo' else contextlib.nullcontext():
-      rows = restore(stored / release, name, like)
+    rows = restore(stored / release, name, like)
     if name == 'streaming_diloco':
       # Fragments are sent one step earlier now, and nothing else has changed.
       rows['state'] = rows['state']._replace(step=rows['state'].step - 1)
@@ -241,3 +239,20 @@ def test_only_an_earlier_workdir_may_add_how_its_table_is_read(tmp_path):
   metrics.save_config(tmp_path, old)
   with pytest.raises(trainer.ConfigError, match='dataset.header must be unset'):
     metrics.finished(tmp_path, new)
+
+
+def test_demo_keeps_its_momentum_in_smaller_tiles(stored):
+  rows = restore(stored / '838597a', 'demo', program.init('demo'))
+  with dsgd.checkpoint.Checkpoints(
+    stored / '838597a' / 'checkpoints' / 'demo'
+  ) as saved:
+    old = saved.readers()['state/1/memory/residual/kernel']().reshape(
+      -1, 64, 64
+    )
+  new = np.reshape(optax.tree.get(rows, 'residual')['kernel'], (-1, 8, 4))
+  basis = dsgd.transforms.cosine_basis
+  momentum = (basis(64).T @ old @ basis(64))[:, :8, :4]
+  assert np.abs(momentum).max() > 0.01
+  np.testing.assert_allclose(
+    basis(8).T @ np.array(new) @ basis(4), momentum, atol=1e-5
+  )
