@@ -298,7 +298,9 @@ class Writer:
     if self._last_step == self._start:
       sent = values['bytes_on_link'] - (self._last_bytes or 0)
       rate = quantity(sent / (step - self._start))
-      print(f'{self._title}, {rate}B on a link per step', flush=True)
+      # Local steps may not have sent anything yet.
+      traffic = f', {rate}B on a link per step' if sent else ''
+      print(f'{self._title}{traffic}', flush=True)
     # Compilation says nothing about the speed.
     seconds = time.monotonic() - self._start_time
     seconds -= self._compile_seconds - self._earlier_compile_seconds
