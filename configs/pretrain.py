@@ -37,10 +37,6 @@ import ml_collections
 
 from jax_dsgd.trainer.config import base
 
-# Four fragments of similar size for each architecture.
-_GPT2_FRAGMENTS = ('*/mlp_in/*', '*/mlp_out/*', 'blocks/*', '*')
-_LLAMA_FRAGMENTS = ('*/mlp_in/*', '*/mlp_out/*', '*/mlp_gate/*', '*')
-
 
 def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
   config = base.get_base()
@@ -65,7 +61,7 @@ def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
   }
 
   adamw = _adamw(config, 0.01)
-  streaming = _streaming(adamw, 24, _LLAMA_FRAGMENTS)
+  streaming = _streaming(adamw, 24)
   variants: dict[str, dict[str, Any]] = {
     'data_parallel': {'algorithm': {'name': 'data_parallel', 'inner': adamw}},
     'diloco': {
@@ -116,7 +112,7 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
       'dtype': 'bfloat16',
       'remat': True,
     },
-    'algorithm': _streaming(_adamw(config, 6e-4), 100, _GPT2_FRAGMENTS),
+    'algorithm': _streaming(_adamw(config, 6e-4), 100),
   }
   llama = {
     'shards': 16,
@@ -137,7 +133,7 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
       'dtype': 'bfloat16',
       'remat': True,
     },
-    'algorithm': _streaming(_adamw(config, 4e-4), 100, _LLAMA_FRAGMENTS),
+    'algorithm': _streaming(_adamw(config, 4e-4), 100),
   }
   return {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
 
@@ -161,18 +157,13 @@ def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
   }
 
 
-def _streaming(
-  inner: dict[str, Any], period: int, patterns: tuple[str, ...]
-) -> dict[str, Any]:
+def _streaming(inner: dict[str, Any], period: int) -> dict[str, Any]:
   return {
     'name': 'streaming_diloco',
     'inner': inner,
     'period': period,
-    'fragments': len(patterns),
-    'fragment': {
-      'name': 'jax_dsgd.trainer.models.language.fragments:by_name',
-      'patterns': patterns,
-    },
+    'fragments': 4,
+    'stacked': 'blocks/*',
   }
 
 
