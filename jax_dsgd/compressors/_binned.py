@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import jax
 import jax.numpy as jnp
 
 from jax_dsgd.compressors._bits import pack, unpack
@@ -39,16 +40,22 @@ def binned() -> Compressor:
     offsets = (scaled - scaled.mean()) / jnp.where(width > 0, width, 1)
     bins = jnp.clip(jnp.round(offsets) + 2, 0, 3).astype(jnp.uint8)
 
-    members = bins[None] == jnp.arange(4, dtype=jnp.uint8)[:, None]  # [4, n]
-    sums = jnp.sum(jnp.where(members, flat[None], 0), axis=1)
-    counts = jnp.maximum(members.sum(axis=1, dtype=jnp.float32), 1)
-    has_zero = jnp.any(members & (flat[None] == 0), axis=1)
-    means = jnp.where(has_zero & jnp.isfinite(sums), 0, sums / counts)
+    def mean_of(number):
+      members = bins == number
+      total = jnp.sum(jnp.where(members, flat, 0))
+      count = jnp.maximum(members.sum(dtype=jnp.float32), 1)
+      has_zero = jnp.any(members & (flat == 0))
+      return jnp.where(has_zero & jnp.isfinite(total), 0, total / count)
+
+    # One bin at a time, so that there is no copy of the leaf per bin.
+    means = jax.lax.map(mean_of, jnp.arange(4, dtype=jnp.uint8))
     return {'bins': pack(bins, 2), 'means': means}
 
   def decode(payload, like, key):
     bins = unpack(payload['bins'], 2, like.size)
-    values = jnp.select([bins == i for i in range(4)], list(payload['means']))
-    return values.reshape(like.shape)
+    means = payload['means']
+    lower = jnp.where(bins == 0, means[0], means[1])
+    upper = jnp.where(bins == 2, means[2], means[3])
+    return jnp.where(bins < 2, lower, upper).reshape(like.shape)
 
   return Compressor(name='binned()', encode=encode, decode=decode)
