@@ -151,7 +151,7 @@ def _program(function: Function, *args: Any, **kwargs: Any) -> Any:
   return program._replace(advance=advance)
 
 
-def _train(train: Function, *args: Any, **kwargs: Any) -> None:
+def _train(train: Function, *args: Any, **kwargs: Any) -> Any:
   """There was no `watch`, and `program` was `parts`."""
   with contextlib.ExitStack() as stack:
     if 'watch' not in kwargs:
@@ -159,7 +159,7 @@ def _train(train: Function, *args: Any, **kwargs: Any) -> None:
       kwargs['watch'] = stack.enter_context(processes.Watch(seconds=1800))
       if 'parts' in kwargs:
         kwargs['program'] = kwargs.pop('parts')
-    train(*args, **kwargs)
+    return train(*args, **kwargs)
 
 
 class Run(NamedTuple):

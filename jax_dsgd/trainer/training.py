@@ -124,6 +124,7 @@ def _run(
             watch=watch,
           )
         checkpoints.latest_step()  # Waits for the commit.
+        del rows['state']  # Frees memory for the sample.
         _show_sample(experiment, program, rows, workdir)
 
   # The summary is written last, since it marks the run as finished.
