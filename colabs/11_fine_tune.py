@@ -18,12 +18,16 @@
 # %%
 import pathlib
 import tempfile
+import warnings
 from pydoc_data import topics
 
 import matplotlib.pyplot as plt
 
 from jax_dsgd import trainer
 from jax_dsgd.trainer.results import metrics
+
+# Without ipywidgets, the download shows its progress as text.
+warnings.filterwarnings('ignore', 'IProgress not found')
 
 # %% [markdown]
 # ## One text per worker

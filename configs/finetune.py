@@ -1,10 +1,18 @@
 """Fine-tunes a pretrained language model on your text.
 
-Claim: TBD
+Claim: an 8-bit mean fine-tunes distilgpt2 as well as a plain all-reduce, with a
+quarter of the bytes. DiLoCo and LoRA send less, and end with a higher loss.
 
-Expected
+Expected after 32 steps on Shakespeare's plays, from a test loss of 4.92, with one
+seed, 2,048 test tokens, and learning rates that are not tuned:
 
-Time:
+  run         test loss   MB on a link    fewer
+  allreduce        4.50         10,485    1.0 x
+  compressed       4.50          2,663    3.9 x
+  diloco           4.60          1,311    8.0 x
+  lora             4.54             75  138.9 x
+
+Time: about 3 CPU minutes per run, after a download of 350 MB. The sweep needs 9 GB.
 
 Command: `jax-dsgd sweep --config=finetune --workdir=runs/finetune`
 or one run on your own text:

@@ -66,7 +66,7 @@ def patterns(value: Any) -> tuple[str, ...]:
 
 def _check_patterns(where: str, value: Any) -> None:
   for pattern in patterns(value):
-    _check_text(f'a pattern of {where}', pattern)
+    checks.instance(where, pattern, str, 'one or more strings')
 
 
 def _check_window(where: str, value: Any) -> None:

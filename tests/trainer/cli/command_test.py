@@ -87,7 +87,7 @@ def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
   assert done.returncode == 1
   last = done.stderr.strip().splitlines()[-1]
   assert last.startswith(
-    "error: a field of config must be 'algorithm', 'batch_size', "
+    "error: a field of config must be 'accumulation', 'algorithm', "
   )
   assert 'Traceback' not in done.stderr
   assert not (tmp_path / 'new').exists()

@@ -174,7 +174,7 @@ def test_a_config_takes_policies_and_chains():
       "config.frozen: 'embeding' must match a leaf .*embedding",
     ),
     ({'frozen': '*'}, 'config.frozen: some leaf must be left'),
-    ({'frozen': 3}, 'a pattern of config.frozen must be a string'),
+    ({'frozen': 3}, 'config.frozen must be one or more strings'),
     ({'no_decay': 'norm'}, "config.no_decay: 'norm' must match"),
     (
       {
