@@ -9,7 +9,7 @@ and needs no download. Expected after 480 steps, with one seed and no tuning:
   run            test loss   MB on a link   fewer
   data_parallel       2.25        112.620   1.0 x
   diloco              2.85          4.692  24.0 x
-  streaming           2.46          4.692  24.0 x
+  streaming           2.35          4.692  24.0 x
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
@@ -18,9 +18,7 @@ hyperparameters are not tuned:
 
   jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=pretrain:llama_1b
 
-This takes three minutes of one core. Each chip holds 1.5 GB of its 16, and needs
-4.3 GB more for a step. The compiler estimates 54 % of the peak, without attention
-kernels and waiting for collectives.
+This takes three minutes of one core. docs/language_models.md has the figures.
 
 Time: about 30 CPU seconds per run, with compilation.
 
