@@ -10,10 +10,10 @@ test loss divided by that of a constant prediction; mean ± standard deviation o
 5 seeds on the same data:
 
   run            rate 0.1       rate 0.2      MB on a link
-  one_group      0.79 ± 0.02    0.79 ± 0.02         0.000
+  one_group      0.80 ± 0.02    0.79 ± 0.02         0.000
   four_groups    0.80 ± 0.01    0.799 ± 0.009     172.996
   every_8_steps  0.80 ± 0.01    0.80 ± 0.01        25.252
-  not_scaled     0.829 ± 0.008  0.80 ± 0.02       172.996
+  not_scaled     0.833 ± 0.006  0.80 ± 0.02       172.996
 
 At twice the rate the scale makes no difference: it saves the search for another
 rate, but does not make the model better. For one group a rate of 0.4 is worse. In
