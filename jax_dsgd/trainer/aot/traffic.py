@@ -38,6 +38,11 @@ def total(program: Schedule) -> int:
   return nbytes
 
 
+def size_of(arrays: str) -> int:
+  """Returns the bytes of the arrays in a type, wherever they are."""
+  return sum(_size(*x[:3]) for x in _ARRAY.findall(arrays))
+
+
 def _of_computation(program: Schedule, instructions: list[Instruction]) -> int:
   results = {x.name: x.result for x in instructions}
   nbytes = 0

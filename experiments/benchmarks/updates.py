@@ -1,0 +1,306 @@
+"""Cost of whole updates with compression, over that of `pmean` and AdamW ("plain").
+
+  python -m experiments.benchmarks.updates
+  python -m experiments.benchmarks.updates --measures=cycles --methods=8bit,sign --trees=llama
+
+An update compresses, communicates, decodes and steps. No accelerator is needed;
+`cycles`, `compile` and `memory` need libtpu (the extra `aot`).
+docs/performance.md explains the measures, and has the results.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import importlib.util
+import math
+import multiprocessing
+import pathlib
+import tempfile
+import time
+import timeit
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import optax
+from absl import app, flags
+from jax.extend import core
+from jax.sharding import AbstractMesh, AxisType, NamedSharding, PartitionSpec
+
+from experiments.benchmarks import compressors as on_cpu
+from experiments.benchmarks.update_cases import (
+  AXIS,
+  COMPRESSORS,
+  METHODS,
+  TREES,
+)
+from jax_dsgd import compressors, costs, runtime
+from jax_dsgd.trainer.aot import kernels, pods, schedule
+
+_SLICES = {4: 'v5e:2x2', 8: 'v5e:2x4', 16: 'v5e:4x4', 64: 'v5e:8x8'}
+_COLLECTIVES = {
+  'psum': 'all-reduce',
+  'all_gather': 'all-gather',
+  'all_to_all': 'all-to-all',
+  'reduce_scatter': 'reduce-scatter',
+}
+
+
+class Case(NamedTuple):
+  """An update, by its names in `update_cases`, and how to measure it."""
+
+  method: str
+  tree: str
+  workers: int = 4
+  dtype: str = 'float32'
+  emulate: bool = False  # all workers on one chip
+  profile: bool = False  # print the slowest instructions
+  dump: str = ''  # the folder of `kernels.dump_to`
+
+
+def _update(case: Case, *, on_tpu: bool = False) -> Callable[[], Any]:
+  """Returns a function that traces the update, for chips or an abstract mesh."""
+  if on_tpu:
+    chips = pods.devices(_SLICES[case.workers], 1)
+    count = 1 if case.emulate else case.workers
+    mesh = runtime.make_mesh(devices=chips, workers=count)
+  else:
+    mesh = AbstractMesh((case.workers,), (AXIS,), (AxisType.Auto,))
+  rows = NamedSharding(mesh, PartitionSpec(AXIS))
+  if on_tpu and case.emulate:
+    workers = runtime.emulate(case.workers)
+  else:
+    workers = runtime.Workers(case.workers, AXIS, mesh, rows)  # pyright: ignore[reportArgumentType]
+  tx = METHODS[case.method]()
+
+  def step(params, state, gradients):
+    updates, state = tx.update(gradients, state, params)
+    return optax.apply_updates(params, updates), state
+
+  params = [
+    jax.ShapeDtypeStruct((case.workers, *shape), case.dtype, sharding=rows)
+    for shape in TREES[case.tree]
+  ]
+  if on_tpu and not case.emulate:
+    state = workers.init(tx, params)
+  else:
+    state = jax.eval_shape(workers.spmd(tx.init), params)
+  update = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
+  return lambda: update.trace(params, state, params)
+
+
+def _cpu_seconds(function: Callable[[], Any]) -> float:
+  return timeit.timeit(function, 'gc.enable()', time.process_time, number=1)
+
+
+def cycles(case: Case) -> float:
+  """Returns XLA's estimate of cycles, plus those of kernels by their schedule."""
+  for path in pathlib.Path(case.dump).iterdir():
+    path.unlink()
+  text = _update(case, on_tpu=True)().lower().compile().as_text()
+  program = schedule.read(text)
+  of_kernels = kernels.cycles(program, case.dump)
+  if case.profile:
+    counts = program.estimates | of_kernels
+    by_kind = collections.Counter()
+    for instructions in program.computations.values():
+      for x in instructions:
+        by_kind[x.name.split('.')[0], x.result[:70]] += counts.get(x.name, 0)
+    for (name, result), count in (+by_kind).most_common(12):
+      print(f'    {count:>12,} {name} {result}', flush=True)
+  return program.cycles + sum(of_kernels.values())
+
+
+def compile_seconds(case: Case) -> float:
+  """Returns the CPU seconds of the TPU compiler."""
+  return _cpu_seconds(_update(case, on_tpu=True)().lower().compile)
+
+
+def memory(case: Case) -> float:
+  """Returns the bytes of arguments and temporaries in a chip's memory."""
+  sizes = _update(case, on_tpu=True)().lower().compile().memory_analysis()
+  return sizes.argument_size_in_bytes + sizes.temp_size_in_bytes
+
+
+def trace_seconds(case: Case) -> float:
+  """Returns the CPU seconds of tracing and lowering for TPU; the better of two."""
+
+  def once():
+    jax.clear_caches()
+    trace = _update(case)
+    return _cpu_seconds(lambda: trace().lower(lowering_platforms=('tpu',)))
+
+  return min(once(), once())
+
+
+def _total(jaxpr: Any, count: Callable[[Any], float]) -> float:
+  """Sums over all equations. Loops count once, and of branches the largest."""
+  total = 0
+  for equation in jaxpr.eqns:
+    inner = [_total(x, count) for x in core.jaxprs_in_params(equation.params)]
+    join = max if equation.primitive.name == 'cond' else sum
+    total += count(equation) + join(inner)
+  return total
+
+
+def equations(case: Case) -> float:
+  """Returns the equations of the update at 64 workers over those at 8."""
+  many, few = (
+    _total(_update(case._replace(workers=count))().jaxpr, lambda _: 1)
+    for count in (64, 8)
+  )
+  return many / few
+
+
+def link_bytes(case: Case) -> float:
+  """Returns the bytes that one synchronization puts on a link, in a ring of 256."""
+
+  def of_equation(equation):
+    kind = _COLLECTIVES.get(equation.primitive.name.removesuffix('_invariant'))
+    if kind is None:
+      return 0
+    nbytes = sum(x.aval.size * x.aval.dtype.itemsize for x in equation.invars)
+    return costs.link_bytes(kind, nbytes, 256)
+
+  return _total(_update(case._replace(workers=256))().jaxpr, of_equation)
+
+
+def encoding(case: Case) -> float:
+  """Returns the CPU seconds to encode the matrices, over those for vectors of their sizes."""
+  key = jax.random.key(0)
+
+  @functools.partial(jax.jit, donate_argnums=0, keep_unused=True)
+  def encode(last_payload, x, key):
+    return compressors.for_tree(COMPRESSORS[case.method], x, key).encode(x)
+
+  @functools.cache
+  def seconds(shape):
+    entries = on_cpu.gradient(math.prod(shape))
+    x = jax.numpy.asarray(entries.reshape(shape), case.dtype)
+    shapes = jax.eval_shape(encode, None, x, key)
+    payload = jax.tree.map(jax.numpy.zeros_like, shapes)
+    least = math.inf
+    for _ in range(8):
+      start = time.process_time()
+      payload = jax.block_until_ready(encode(payload, x, key))
+      least = min(least, time.process_time() - start)
+    return least
+
+  matrices = [shape for shape in TREES[case.tree] if len(shape) > 1]
+  vectors = [(math.prod(shape),) for shape in matrices]
+  return sum(map(seconds, matrices)) / sum(map(seconds, vectors))
+
+
+class Measure(NamedTuple):
+  """A function of a case, its unit (None for a ratio), and its default cases."""
+
+  function: Callable[[Case], float]
+  unit: str | None
+  trees: Sequence[str]
+  methods: Sequence[str]
+  needs_libtpu: bool = False
+
+
+_BLOCKS = ('8bit', '4bit', 'sign', 'block_top_k')
+_ALL = (*_BLOCKS, '8bit_server', 'sharded', 'demo', 'sparse_loco')
+_LAYERS = ('large', 'gpt2_layer', 'llama_layer')
+MEASURES = {
+  'cycles': Measure(cycles, 'cycles', _LAYERS, _BLOCKS, True),
+  'compile': Measure(compile_seconds, 's', ['large'], _ALL, True),
+  'memory': Measure(memory, 'bytes', ['large'], ['diloco'], True),
+  'encode': Measure(encoding, None, _LAYERS, _BLOCKS),
+  'trace': Measure(trace_seconds, 's', ['gpt2'], _BLOCKS),
+  'equations': Measure(equations, None, ['large'], _ALL),
+  'link': Measure(
+    link_bytes,
+    'bytes',
+    ['large'],
+    (*_ALL, 'sign_server', 'top_k', 'top_k_server'),
+  ),
+}
+
+
+def _prepare(name: str, dump: str) -> None:
+  """Sets up the process of a measure."""
+  warnings.filterwarnings('ignore', category=UserWarning)  # See `link`.
+  jax.config.update('jax_platforms', 'cpu')
+  jax.config.update('jax_enable_compilation_cache', False)
+  if name == 'cycles':
+    kernels.dump_to(dump)
+  elif name == 'encode':
+    on_cpu.use_one_core()
+  elif name == 'compile':
+    compile_seconds(Case('plain', 'large'))  # The first compilation is slower.
+
+
+def print_measure(name: str, cases: Sequence[Case], timeout: float) -> None:
+  """Prints one line per case. They run in a process that a timeout can end."""
+  measure = MEASURES[name]
+  pending = list(cases)
+  plain = {}
+  while pending:
+    with (
+      tempfile.TemporaryDirectory() as dump,
+      multiprocessing.get_context('spawn').Pool(
+        1, _prepare, (name, dump)
+      ) as pool,
+    ):
+      while pending:
+        case = pending.pop(0)._replace(dump=dump)
+        label = f'{name:<10} {case.tree:<12} {case.method:<19}'
+        try:
+          value = pool.apply_async(measure.function, (case,)).get(timeout)
+        except multiprocessing.TimeoutError:
+          print(f'{label} no result in {timeout:g} s', flush=True)
+          break
+        if case.method == 'plain':
+          plain[case.tree] = value
+        if measure.unit is None:
+          print(f'{label} {value:>6.2f}', flush=True)
+        else:
+          ratio = value / plain.get(case.tree, math.nan)
+          print(
+            f'{label} {ratio:>6.2f}  {value:.3g} {measure.unit}', flush=True
+          )
+      else:
+        pool.close()  # libtpu prints a stack trace if it is terminated.
+        pool.join()
+
+
+def main(argv: Sequence[str]) -> None:
+  """Prints the measures that the flags select."""
+  if len(argv) > 1:
+    raise app.UsageError(f'unexpected arguments {argv[1:]}')
+  chosen = flags.FLAGS
+  tables = {'measures': MEASURES, 'methods': METHODS, 'trees': TREES}
+  for flag, table in tables.items():
+    if unknown := set(getattr(chosen, flag)) - set(table):
+      raise SystemExit(f'--{flag} must be among {list(table)}, got {unknown}')
+  options = int(chosen.workers), chosen.dtype, chosen.emulate, chosen.profile
+  for name in chosen.measures:
+    measure = MEASURES[name]
+    if measure.needs_libtpu and importlib.util.find_spec('libtpu') is None:
+      print(f'{name:<10} needs libtpu (the extra aot)')
+      continue
+    methods = chosen.methods or measure.methods
+    if measure.unit:
+      methods = dict.fromkeys(['plain', *methods])
+    elif name == 'encode':
+      methods = [method for method in methods if method in COMPRESSORS]
+    trees = chosen.trees or measure.trees
+    cases = [Case(x, tree, *options) for tree in trees for x in methods]
+    print_measure(name, cases, chosen.timeout)
+
+
+if __name__ == '__main__':
+  flags.DEFINE_list('measures', list(MEASURES), 'What to measure.')
+  flags.DEFINE_list('methods', [], f'Some of {", ".join(METHODS)}.')
+  flags.DEFINE_list('trees', [], f'Some of {", ".join(TREES)}.')
+  flags.DEFINE_enum('workers', '4', list(map(str, _SLICES)), 'Workers.')
+  flags.DEFINE_enum('dtype', 'float32', ['float32', 'bfloat16'], 'Of leaves.')
+  flags.DEFINE_bool('emulate', False, 'Compile all workers for one chip.')
+  flags.DEFINE_bool('profile', False, 'Print where the cycles go.')
+  flags.DEFINE_float('timeout', 300, 'Seconds per case.', lower_bound=0)
+  app.run(main)
