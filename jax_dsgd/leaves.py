@@ -188,6 +188,21 @@ def squared_norm(tree: PyTree) -> jax.Array:
   return sum(squares, start=jnp.zeros((), jnp.float32))
 
 
+def cached(function: Callable[..., Any]) -> Callable[..., Any]:
+  """Returns one object for equal hashable arguments, so that leaves share its traces."""
+  recent = functools.lru_cache(256)(function)
+  return lambda *args: (recent if is_hashable(args) else function)(*args)
+
+
+def is_hashable(value: Any) -> bool:
+  """Whether a value can be a cache key. A user's callables need not be."""
+  try:
+    hash(value)
+  except TypeError:
+    return False
+  return True
+
+
 def shape_of(x: Any) -> jax.ShapeDtypeStruct:
   """Returns the shape and dtype of an array."""
   return jax.ShapeDtypeStruct(x.shape, x.dtype)

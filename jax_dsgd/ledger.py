@@ -209,6 +209,9 @@ _BETWEEN_SLICES = re.compile(r'_xla_megascale_transfer_type="(\w+)"')
 _INSTRUCTION = re.compile(
   rf'^\s*(?:ROOT )?%?(\S+) = (.+?) ({_KINDS})(?:-start)?\((.*?)\)(?:,|$)'
 )
+# The computations that continue and end a fused collective on TPU
+_CONTINUES = 'async_collective_fusion'
+_ENDS = re.compile(r'async-collective-done\S* = .* calls=%?([\w.\-]+)')
 _SHAPE = re.compile(r'\b([a-z]+\d*[a-z0-9]*)\[([\d,]*)\]')
 _COMPUTATION = re.compile(r'^(?:ENTRY )?%?([\w.\-]+) \(.*\{\s*$')
 _DEFINITION = re.compile(r'^\s*(?:ROOT )?%?([\w.\-]+) = (\(.*?\)|\S+) ')
@@ -218,7 +221,8 @@ def collectives(hlo_text: str) -> list[Collective]:
   """Returns the collectives of a compiled program, with their bytes on one device.
 
   An instruction in a loop body is listed once, however often the loop runs.
-  Both branches of a conditional are listed.
+  Both branches of a conditional are listed. TPU repeats an overlapped collective
+  in the fusions that continue and end it; only its start is listed.
 
   Args:
     hlo_text: `jax.jit(f).lower(...).compile().as_text()`.
@@ -226,11 +230,14 @@ def collectives(hlo_text: str) -> list[Collective]:
   shapes: dict[str, str] = {}
   found = []
   computation = ''
+  ends = set(_ENDS.findall(hlo_text))
   for line in re.sub(r'/\*.*?\*/', '', hlo_text).splitlines():
     if header := _COMPUTATION.match(line):
       computation = header.group(1)
     if definition := _DEFINITION.match(line):
       shapes[definition.group(1)] = definition.group(2)
+    if computation in ends or computation.startswith(_CONTINUES):
+      continue
     if instruction := _INSTRUCTION.match(line):
       name, _, kind, arguments = instruction.groups()
       transfer = _BETWEEN_SLICES.search(line)

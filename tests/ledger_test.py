@@ -463,3 +463,21 @@ ENTRY %main (x: f32[8,128]) -> f32[8,128] {
     between_slices=True,
     name='send',
   )
+
+
+def test_a_fused_collective_is_listed_once():
+  text = ''.join(
+    f'%{name} (x: u8[8]) -> u8[16] {{\n'
+    '  %gather = u8[16] all-gather(u8[8] %x), channel_id=1\n}\n'
+    for name in ('fused.1', 'async_collective_fusion.2', 'fused.3')
+  )
+  text += """ENTRY %main (x: u8[8]) -> u8[16] {
+  %async-collective-start = u8[16] fusion(%x), calls=%fused.1
+  %fusion.2 = u8[16] fusion(%x), calls=%async_collective_fusion.2
+  %async-collective-done = u8[16] fusion(%fusion.2), calls=%fused.3
+  ROOT %other = u8[16] all-gather(u8[8] %x), channel_id=1
+}"""
+  assert [x.computation for x in ledger.collectives(text)] == [
+    'fused.1',
+    'main',
+  ]

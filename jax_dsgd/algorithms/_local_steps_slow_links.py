@@ -78,11 +78,7 @@ def sparse_loco(
   def mean_of_tiles(views):
     def compressor(name, like):
       view = views[name]._replace(shape=like.shape)  # It may be a shard.
-      tile = view.tile(_tiled.SIDE)
-      sparse = compressors.then(
-        _tiled.tile_top_k(fraction, tile), compressors.binned()
-      )
-      return _tiled.per_matrix(sparse, view, tile)
+      return _tiled.binned_top_k(fraction, view)
 
     return transforms.mean_of_senders(
       compressor, axis_name=axis_name, memory=memories.residual(decay=decay)

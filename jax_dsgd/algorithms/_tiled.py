@@ -6,11 +6,12 @@ import math
 
 import jax
 
-from jax_dsgd import compressors, matrices
+from jax_dsgd import compressors, leaves, matrices
 
 SIDE = 64  # of a full tile, in the code of both methods
 
 
+@leaves.cached
 def tile_top_k(
   fraction: float, tile: matrices.Shape, side: int = SIDE
 ) -> compressors.Compressor:
@@ -18,6 +19,16 @@ def tile_top_k(
   size = math.prod(tile)
   k = min(max(round(fraction * side**2), 1), size)
   return compressors.block_top_k(k / size, block=size)
+
+
+@leaves.cached
+def binned_top_k(
+  fraction: float, view: matrices.View
+) -> compressors.Compressor:
+  """Sends the largest entries of each tile of a leaf in two bits."""
+  tile = view.tile(SIDE)
+  sparse = compressors.then(tile_top_k(fraction, tile), compressors.binned())
+  return per_matrix(sparse, view, tile)
 
 
 def per_matrix(

@@ -11,7 +11,6 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import shards
-from jax_dsgd.collectives import _words
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
@@ -21,6 +20,7 @@ from jax_dsgd.collectives._axes import (
   worker_count,
   worker_index,
 )
+from jax_dsgd.collectives._buffers import through_buffers, through_flat_buffers
 from jax_dsgd.leaves import (
   PyTree,
   communicated,
@@ -231,7 +231,7 @@ def all_agree(flag: jax.Array, axis_name: Axes) -> jax.Array:
 
 
 def gather(tree: PyTree, axis_name: Axes) -> PyTree:
-  """Returns every worker's tree, each leaf [workers, ...]. One all-gather per word size."""
+  """Returns every worker's tree, each leaf [workers, ...]. One all-gather per buffer."""
   workers = worker_count(axis_name)
 
   def gather_buffer(buffer):
@@ -242,8 +242,8 @@ def gather(tree: PyTree, axis_name: Axes) -> PyTree:
     return rows.reshape(workers, *buffer.shape)
 
   if is_emulated(axis_name) and len(axis_names(axis_name)) > 1:
-    return _through_flat_buffers(gather_buffer, tree)
-  return _through_flat_buffers(
+    return through_buffers(gather_buffer, tree)
+  return through_buffers(
     lambda buffer: jax.lax.all_gather(buffer, axis_name), tree
   )
 
@@ -251,7 +251,7 @@ def gather(tree: PyTree, axis_name: Axes) -> PyTree:
 def all_to_all(tree: PyTree, axis_name: Axes) -> PyTree:
   """Sends row j of every leaf [workers, ...] to worker j; row i of the result is from worker i.
 
-  One all-to-all per word size.
+  One all-to-all per buffer.
   """
   worker_count(axis_name)
 
@@ -260,13 +260,13 @@ def all_to_all(tree: PyTree, axis_name: Axes) -> PyTree:
       rows, axis_name, split_axis=0, concat_axis=0, tiled=True
     )
 
-  return _through_flat_buffers(exchange_rows, tree, row_axes=1)
+  return through_buffers(exchange_rows, tree, row_axes=1)
 
 
 def permute(
   tree: PyTree, destinations: Iterable[int], axis_name: Axes
 ) -> PyTree:
-  """Sends worker i's tree to worker destinations[i]. One collective-permute per word size.
+  """Sends worker i's tree to worker destinations[i]. One collective-permute per buffer.
 
   Raises:
     ValueError: destinations that are not a permutation, so that some worker
@@ -284,7 +284,7 @@ def permute(
     return jax.lax.ppermute(buffer, axis_name, pairs)
 
   if not is_emulated(axis_name):
-    return _through_flat_buffers(move, tree)
+    return through_buffers(move, tree)
   if len(axis_names(axis_name)) > 1:  # which `vmap` cannot permute
     source = jnp.argsort(jnp.array(targets))[worker_index(axis_name)]
     return jax.tree.map(lambda rows: rows[source], gather(tree, axis_name))
@@ -296,7 +296,7 @@ def permute(
 def shift(tree: PyTree, offset: int, axis_name: str) -> PyTree:
   """Sends worker i's tree to worker i + offset; who has no sender receives zeros.
 
-  One collective-permute per word size.
+  One collective-permute per buffer.
   """
   workers = worker_count(axis_name)
   if is_emulated(axis_name):
@@ -309,7 +309,7 @@ def shift(tree: PyTree, offset: int, axis_name: str) -> PyTree:
       permute(tree, everyone, axis_name),
     )
   pairs = [(i, i + offset) for i in range(workers) if 0 <= i + offset < workers]
-  return _through_flat_buffers(
+  return through_buffers(
     lambda buffer: jax.lax.ppermute(buffer, axis_name, pairs), tree
   )
 
@@ -318,7 +318,7 @@ def by_dtype(
   collective: Callable[[jax.Array], jax.Array], tree: PyTree
 ) -> PyTree:
   """Applies a collective to one flat buffer per dtype, so that it can add numbers."""
-  return _through_flat_buffers(collective, tree, word_of=lambda dtype: dtype)
+  return through_flat_buffers(collective, tree, word_of=lambda dtype: dtype)
 
 
 def _is_short_range(dtype: Any) -> bool:
@@ -335,48 +335,3 @@ def _map_communicated(
     tree,
     *rest,
   )
-
-
-@shards.part_of_exchange
-def _through_flat_buffers(
-  collective: Callable[[jax.Array], jax.Array],
-  tree: PyTree,
-  *,
-  row_axes: int = 0,
-  word_of: Callable[[Any], Any] | None = None,
-) -> PyTree:
-  """Applies a collective to one flat buffer per word size instead of to every leaf.
-
-  Numbers are sent as their bits, in unsigned words of 1, 2 or 4 bytes. So
-  values and indices of one size share a buffer, and no compiler widens a float
-  before it is sent, as XLA does with bfloat16 on CPU.
-
-  Args:
-    collective: moves a buffer between workers; it may add leading axes.
-    tree: the leaves to send.
-    row_axes: how many leading axes all leaves share; these stay axes of the
-      buffer.
-    word_of: from a leaf's dtype to the dtype it is sent in.
-  """
-  arrays, treedef = jax.tree.flatten(tree)
-  words = [(word_of or _words.word_of)(x.dtype) for x in arrays]
-  if word_of is None and uses_gloo():
-    words = _words.with_shared_word(words, arrays)
-  results: list[jax.Array | None] = [None] * len(arrays)
-  for word in dict.fromkeys(words):
-    # Concatenate all leaves of this word size, and send them together.
-    members = [i for i, own_word in enumerate(words) if own_word == word]
-    flat = [_words.as_words(arrays[i], word, row_axes) for i in members]
-    buffer = collective(
-      flat[0] if len(flat) == 1 else jnp.concatenate(flat, axis=-1)
-    )
-
-    # Cut the buffer that arrived back into leaves.
-    start = 0
-    for i, part in zip(members, flat, strict=True):
-      piece = buffer[..., start : start + part.shape[-1]]
-      shape = arrays[i].shape[row_axes:]
-      entries = piece.view(arrays[i].dtype)[..., : math.prod(shape)]
-      results[i] = entries.reshape(buffer.shape[:-1] + shape)
-      start += part.shape[-1]
-  return jax.tree.unflatten(treedef, results)

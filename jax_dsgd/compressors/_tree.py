@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,24 @@ from jax_dsgd.compressors import _tiles
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload
 from jax_dsgd.compressors._policy import CompressorOrPolicy
 from jax_dsgd.leaves import PyTree
+
+
+def _once_per_shape(method: shards.Function) -> shards.Function:
+  """Traces and lowers a method of `LeafCoder` once per compressor and shape."""
+
+  def run(compressor, shape, key, *args, **kwargs):
+    return method(LeafCoder(compressor, shape, key), *args, **kwargs)
+
+  run.__name__ = method.__name__
+  cached = jax.jit(shards.part_of_exchange(run), static_argnums=(0, 1))
+
+  @functools.wraps(method)
+  def call(self, *args, **kwargs):
+    if not leaves.is_hashable((self.compressor, self.shape)):
+      return method(self, *args, **kwargs)
+    return cached(*self, *args, **kwargs)
+
+  return shards.part_of_exchange(cast(shards.Function, call))
 
 
 class LeafCoder(NamedTuple):
@@ -28,7 +47,7 @@ class LeafCoder(NamedTuple):
   shape: Like
   key: jax.Array
 
-  @shards.part_of_exchange
+  @_once_per_shape
   def encode(self, x: jax.Array) -> Payload:
     """Returns the payload of the leaf."""
     return self.compressor.encode(self.key, self._to_matrix(x))
@@ -38,22 +57,22 @@ class LeafCoder(NamedTuple):
   ) -> Callable[[jax.Array], tuple[Payload, jax.Array]] | None:
     """Returns `Compressor.encode_with_error` for this leaf, or None if it has none."""
     encode = self.compressor.encode_with_error(self._encoded.shape)
-    if encode is None:
-      return None
+    return None if encode is None else self._encode_with_error
 
-    def encode_leaf(x):
-      payload, error = encode(self.key, self._to_matrix(x))
-      return payload, self._to_leaf(error)
+  @_once_per_shape
+  def _encode_with_error(self, x: jax.Array) -> tuple[Payload, jax.Array]:
+    encode = self.compressor.encode_with_error(self._encoded.shape)
+    assert encode is not None
+    payload, error = encode(self.key, self._to_matrix(x))
+    return payload, self._to_leaf(error)
 
-    return encode_leaf
-
-  @shards.part_of_exchange
+  @_once_per_shape
   def decode(self, payload: Payload) -> jax.Array:
     """Returns the leaf that a payload stands for."""
     decoded = self.compressor.decode(payload, self._encoded, self.key)
     return self._to_leaf(decoded)
 
-  @shards.part_of_exchange
+  @_once_per_shape
   def decode_sum(self, payloads: Payload) -> jax.Array:
     """Returns the sum of the leaves that the payloads [workers, ...] stand for.
 
@@ -92,6 +111,7 @@ class LeafCoder(NamedTuple):
     )
     return _tiles.unsplit(total, self._encoded.shape)
 
+  @_once_per_shape
   def senders(self, payloads: Payload, weights: jax.Array) -> jax.Array:
     """Returns for each entry the total weight of the payloads [workers, ...] that send it."""
     if self.compressor.senders is None:
@@ -158,33 +178,32 @@ class TreeCoder(NamedTuple):
       for leaf, x in zip(self.leaves, arrays, strict=True)
     ]
 
-    def in_turn(arrays):
-      payloads = self.encode(arrays)
-      decoded = jax.tree.leaves(self.decode(payloads))
-      return payloads, list(map(jnp.subtract, arrays, decoded))
+    is_fast = [function is not None for function in fast]
+
+    def in_turn(chosen, arrays):
+      coders = tuple(itertools.compress(self.leaves, chosen))
+      coder = TreeCoder(coders, jax.tree.structure(arrays))
+      payloads = coder.encode(arrays)
+      errors = map(jnp.subtract, arrays, coder.decode(payloads))
+      return list(zip(payloads, errors, strict=True))
 
     def at_once(arrays):
-      # The leaves without a fast function are encoded together.
-      is_slow = [function is None for function in fast]
-      slow = tuple(itertools.compress(self.leaves, is_slow))
-      others = TreeCoder(slow, jax.tree.structure([0] * len(slow)))
-      payloads, errors = others.encode_with_error(
-        list(itertools.compress(arrays, is_slow))
-      )
-      for i, function in enumerate(fast):
-        if function is not None:
-          payload, error = function(arrays[i])
-          payloads.insert(i, payload)
-          errors.insert(i, error)
-      return payloads, errors
+      return [f(x) for f, x in zip(filter(None, fast), arrays, strict=True)]
 
-    if any(fast):
-      payloads, errors = jax.lax.platform_dependent(
-        arrays, tpu=at_once, default=in_turn
+    # Only leaves with a fast function are traced for two platforms.
+    is_slow = [not flag for flag in is_fast]
+    results = in_turn(is_slow, list(itertools.compress(arrays, is_slow)))
+    if any(is_fast):
+      others = jax.lax.platform_dependent(
+        list(itertools.compress(arrays, is_fast)),
+        tpu=at_once,
+        default=functools.partial(in_turn, is_fast),
       )
-    else:
-      payloads, errors = in_turn(arrays)
-    return payloads, self.unflatten(errors)
+      indices = itertools.compress(itertools.count(), is_fast)
+      for i, result in zip(indices, others, strict=True):
+        results.insert(i, result)
+    payloads = [payload for payload, _ in results]
+    return payloads, self.unflatten([error for _, error in results])
 
   def decode(self, payloads: Sequence[Payload]) -> PyTree:
     """Returns the tree that the payloads stand for."""
@@ -195,7 +214,7 @@ class TreeCoder(NamedTuple):
 
   def unflatten(self, arrays: Sequence[jax.Array]) -> PyTree:
     """Returns a tree of this structure with the given leaves."""
-    return jax.tree.unflatten(self.structure, arrays)
+    return self.structure.unflatten(arrays)
 
 
 def for_tree(
@@ -228,11 +247,15 @@ def for_tree(
   for i, (path, x) in enumerate(with_paths):
     shape = leaves.shape_of(x)
     chosen = compressor_of(compressor, leaves.leaf_name(path), shape) or _UNSENT
-    leaf_key = jax.random.fold_in(key, i)
-    if worker is not None and not chosen.shared_key:
-      leaf_key = jax.random.fold_in(leaf_key, worker)
+    leaf_key = _leaf_key(key, i, None if chosen.shared_key else worker)
     coders.append(LeafCoder(chosen, shape, leaf_key))
   return TreeCoder(tuple(coders), structure)
+
+
+@jax.jit
+def _leaf_key(key: jax.Array, leaf: int, worker: jax.Array | None) -> jax.Array:
+  key = jax.random.fold_in(key, leaf)
+  return key if worker is None else jax.random.fold_in(key, worker)
 
 
 def compressor_of(

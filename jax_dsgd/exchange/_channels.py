@@ -18,6 +18,7 @@ from jax_dsgd import (
   ledger,
   topologies,
 )
+from jax_dsgd.exchange._stacks import stack_vectors
 from jax_dsgd.leaves import PyTree
 
 # The size of a dense tree below which its traffic does not matter
@@ -98,12 +99,14 @@ def mean_channel(
   def send(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    return reduce(coder, coder.encode(tree), state)
+    coder, stacks = stack_vectors(coder, tree)
+    return reduce(coder, coder.encode(stacks), state)
 
   def send_with_error(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    payloads, lost = coder.encode_with_error(tree)
+    coder, stacks = stack_vectors(coder, tree)
+    payloads, lost = coder.encode_with_error(stacks)
     return reduce(coder, payloads, state)._replace(lost=lost)
 
   def reduce(coder, payloads, state):
@@ -164,7 +167,8 @@ def senders_mean_channel(
   def send(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    payloads = coder.encode(tree)
+    coder, stacks = stack_vectors(coder, tree)
+    payloads = coder.encode(stacks)
     own = coder.decode(payloads)
     takes_part = jnp.float32(leaves.squared_norm(own) > 0)
     message = (payloads, takes_part)

@@ -1,0 +1,109 @@
+"""The buffers in which the leaves of a tree are sent."""
+
+from __future__ import annotations
+
+import collections
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jax_dsgd import shards
+from jax_dsgd.collectives import _words
+from jax_dsgd.collectives._axes import uses_gloo
+from jax_dsgd.leaves import PyTree
+
+_LARGE_BYTES = 1 << 15  # Smaller leaves share a flat buffer.
+# From here on, the copy out of a gathered stack costs more than another message.
+_ALONE_BYTES = 1 << 19
+
+
+@shards.part_of_exchange
+def through_buffers(
+  collective: Callable[[jax.Array], jax.Array],
+  tree: PyTree,
+  *,
+  row_axes: int = 0,
+) -> PyTree:
+  """Moves large leaves in stacks of equal shapes, and the others in flat buffers.
+
+  Flattening changes the layout on TPU, which takes longer than compression. Gloo
+  gets only flat buffers. See `through_flat_buffers` for the arguments.
+  """
+  arrays, treedef = jax.tree.flatten(tree)
+  groups = collections.defaultdict(list)
+  small = {}
+  for i, x in enumerate(arrays):
+    if _keeps_shape(x, row_axes) and not uses_gloo():
+      is_alone = x.size * x.dtype.itemsize >= _ALONE_BYTES
+      groups[i if is_alone else (x.shape, x.dtype)].append(i)
+    else:
+      small[i] = x
+  results = through_flat_buffers(collective, small, row_axes=row_axes)
+
+  for members in groups.values():
+    stack = jnp.concatenate([arrays[i] for i in members], axis=row_axes)
+    moved = collective(stack.view(_words.word_of(stack.dtype)))
+    parts = jnp.split(
+      moved.view(stack.dtype), len(members), axis=row_axes - stack.ndim
+    )
+    results.update(zip(members, parts, strict=True))
+  return jax.tree.unflatten(treedef, [results[i] for i in range(len(arrays))])
+
+
+def _keeps_shape(x: jax.Array, row_axes: int) -> bool:
+  """Whether a leaf is large, and has rows that TPU need not pad much."""
+  return (
+    x.ndim > row_axes + 1
+    and x.size * x.dtype.itemsize >= _LARGE_BYTES
+    and x.shape[-1] >= 128
+    and x.size % 128
+    == 0  # The flat rest keeps its alignment, see `gather_filler`.
+  )
+
+
+@shards.part_of_exchange
+def through_flat_buffers(
+  collective: Callable[[jax.Array], jax.Array],
+  tree: PyTree,
+  *,
+  row_axes: int = 0,
+  word_of: Callable[[Any], Any] | None = None,
+) -> PyTree:
+  """Applies a collective to one flat buffer per word size instead of to every leaf.
+
+  Numbers are sent as their bits, in unsigned words of 1, 2 or 4 bytes. So
+  values and indices of one size share a buffer, and no compiler widens a float
+  before it is sent, as XLA does with bfloat16 on CPU.
+
+  Args:
+    collective: moves a buffer between workers; it may add leading axes.
+    tree: the leaves to send.
+    row_axes: how many leading axes all leaves share; these stay axes of the
+      buffer.
+    word_of: from a leaf's dtype to the dtype it is sent in.
+  """
+  arrays, treedef = jax.tree.flatten(tree)
+  words = [(word_of or _words.word_of)(x.dtype) for x in arrays]
+  if word_of is None and uses_gloo():
+    words = _words.with_shared_word(words, arrays)
+  results: list[jax.Array | None] = [None] * len(arrays)
+  for word in dict.fromkeys(words):
+    # Concatenate all leaves of this word size, and send them together.
+    members = [i for i, own_word in enumerate(words) if own_word == word]
+    flat = [_words.as_words(arrays[i], word, row_axes) for i in members]
+    buffer = collective(
+      flat[0] if len(flat) == 1 else jnp.concatenate(flat, axis=-1)
+    )
+
+    # Cut the buffer that arrived back into leaves.
+    start = 0
+    for i, part in zip(members, flat, strict=True):
+      piece = buffer[..., start : start + part.shape[-1]]
+      shape = arrays[i].shape[row_axes:]
+      entries = piece.view(arrays[i].dtype)[..., : math.prod(shape)]
+      results[i] = entries.reshape(buffer.shape[:-1] + shape)
+      start += part.shape[-1]
+  return jax.tree.unflatten(treedef, results)
