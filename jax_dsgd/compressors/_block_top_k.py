@@ -9,8 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import checks
-from jax_dsgd.compressors import _one_pass, _tiles
-from jax_dsgd.compressors._bits import magnitude_bits
+from jax_dsgd.compressors import _one_pass, _sparse_kernels, _tiles
 from jax_dsgd.compressors._compressor import (
   Compressor,
   check_share,
@@ -20,7 +19,8 @@ from jax_dsgd.compressors._selection import largest_of_rows
 from jax_dsgd.compressors._sparsify import senders_at, sum_at_indices
 
 # Up to so many entries per block are searched one by one on TPU.
-_FEW = 32
+_FEW = 128
+_STRIP = 16  # float32 entries of a cache line
 
 
 def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
@@ -34,9 +34,8 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
 
   The entries of a block are adjacent in the flat leaf. In a leaf [..., rows,
   columns] whose rows are a multiple of `block` they are adjacent in one column,
-  if `block` is a multiple of 32. TPU then finds up to 32 entries per block while
-  it reads the leaf once; it reads other leaves five times. A CPU takes three
-  times as long for a matrix with such blocks as for a vector of the same size.
+  if `block` is a multiple of 32. A TPU kernel finds up to 128 entries in blocks of
+  up to 4,096, in a time that grows with k; other leaves are transposed for it.
 
   Args:
     fraction: k / block, rounded; at least one entry per block is sent.
@@ -98,39 +97,44 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     """Encodes each row as one block."""
     missing = -len(rows) % 128  # until TPU's tiles are full
 
-    def by_sorting(rows):
-      indices = largest_of_rows(rows, k)
-      values = jnp.take_along_axis(
-        rows, indices, axis=1, mode='promise_in_bounds'
-      )
-      return {'indices': indices.astype(jnp.uint16), 'values': values}
-
     def in_columns(rows):
       columns = jnp.pad(rows, ((0, missing), (0, 0))).T
       payload = find_in_one_pass(columns, with_error=False)[0]
       return jax.tree.map(lambda x: x[0].T[: len(rows)], payload)
 
+    by_sorting = functools.partial(_sort_rows, k=k)
     if not can_search((rows.shape[1], len(rows) + missing)):
       return by_sorting(rows)
     return jax.lax.platform_dependent(rows, tpu=in_columns, default=by_sorting)
 
   def encode_columns(x):
-    def by_sorting(x):
-      # Each column of a block as a row, which CPUs read at once
-      columns = x.shape[-1]
-      rows = x.astype(jnp.float32).reshape(-1, block, columns)
-      rows = jnp.swapaxes(rows, 1, 2).reshape(-1, block)
-      payload = encode_rows(rows, count)
-      return jax.tree.map(
-        lambda x: jnp.swapaxes(x.reshape(-1, columns, count), 1, 2), payload
-      )
+    columns = x.shape[-1]
 
-    def in_one_pass(x):
-      return find_in_one_pass(x, with_error=False)[0]
+    def by_column(part):
+      return part.reshape(-1, columns, count).swapaxes(1, 2)
 
-    if not can_search(x.shape):
-      return by_sorting(x)
-    return jax.lax.platform_dependent(x, tpu=in_one_pass, default=by_sorting)
+    def as_rows(x):
+      rows = x.reshape(-1, block, columns).swapaxes(1, 2).reshape(-1, block)
+      return jax.tree.map(by_column, encode_rows(rows, count))
+
+    def sort_strip(strip):
+      return _sort_rows(_tiles.store_on_cpu(strip.T), count)
+
+    def in_strips(x):
+      # A CPU transposes a strip within its cache.
+      strips = x.reshape(-1, block, columns // _STRIP, _STRIP).swapaxes(1, 2)
+      payloads = jax.lax.map(sort_strip, strips.reshape(-1, block, _STRIP))
+      return jax.tree.map(by_column, payloads)
+
+    faster = {}
+    if columns % _STRIP == 0 and block * columns >= _tiles.CACHED:
+      faster['cpu'] = in_strips
+    if can_search(x.shape):
+      faster['tpu'] = lambda x: find_in_one_pass(x, with_error=False)[0]
+    x = x.astype(jnp.float32)
+    if not faster:
+      return as_rows(x)
+    return jax.lax.platform_dependent(x, default=as_rows, **faster)
 
   def can_search(shape):
     return (
@@ -140,15 +144,8 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     )
 
   def find_in_one_pass(x, with_error):
-    def search(tiles, index, scalars):
-      columns = tiles.reshape(-1, block, tiles.shape[-1])
-      indices, values, error = take_largest(columns, count)
-      if not with_error:
-        return indices, values
-      return indices, values, error.reshape(-1, tiles.shape[-1])
-
-    indices, values, *error = _one_pass.in_one_pass(
-      search, x, groups=block // _tiles.ROWS
+    indices, values, *error = _sparse_kernels.take_largest(
+      x, block, count, with_error=with_error
     )
     return {'indices': indices.astype(jnp.uint16), 'values': values}, *error
 
@@ -168,7 +165,10 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     by_column = has_columns(like.shape)
     add = add_in_columns if by_column else add_at_indices
     place = place_in_columns if by_column else place_in_rows
-    if count > _FEW or like.size < block:
+    # Comparisons take longer than a scatter if blocks are long and k is large.
+    if (
+      count > (_FEW if block <= _one_pass.TALLEST else 32) or like.size < block
+    ):
       return add(payloads, like)
     return jax.lax.platform_dependent(
       payloads,
@@ -197,20 +197,12 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
   def place_in_columns(payloads, like):
     """Compares each row with the indices, because TPU scatters entries one by one."""
     columns = like.shape[-1]
-    shape = (like.size // columns // block, block, columns)
-    row = jax.lax.broadcasted_iota(jnp.int32, shape, 1)
-    indices = payloads['indices'].astype(jnp.int32)
-    total = jnp.zeros(shape, jnp.float32)
-    for worker in range(indices.size // (shape[0] * count * columns)):
-      part = jnp.zeros(shape, jnp.float32)
-      for j in range(count):
-        at, value = (
-          x.reshape(-1, shape[0], count, columns)[worker, :, j, None]
-          for x in (indices, payloads['values'])
-        )
-        part = jnp.where(row == at, value, part)
-      total += part
-    return _tiles.unsplit(total, like.shape)
+    shape = (-1, like.size // columns // block, count, columns)
+    indices = payloads['indices'].astype(jnp.int32).reshape(shape)
+    values = payloads['values'].astype(jnp.float32).reshape(shape)
+    has_kernel = can_search(like.shape)
+    place = _sparse_kernels.place_entries if has_kernel else _place_in_turn
+    return _tiles.unsplit(place(indices, values, block), like.shape)
 
   def place_in_rows(payloads, like):
     """Does the same for blocks of the flat leaf, each as a column."""
@@ -234,34 +226,27 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
   )
 
 
-def take_largest(
-  columns: jax.Array, k: int
-) -> tuple[jax.Array, jax.Array, jax.Array]:
-  """Takes the k entries of largest magnitude out of each column, one after another.
+def _sort_rows(rows: jax.Array, k: int) -> dict[str, jax.Array]:
+  """Returns the payload of float32 rows, each of which is a block."""
+  indices = largest_of_rows(rows, k)
+  values = jnp.take_along_axis(rows, indices, axis=1, mode='promise_in_bounds')
+  return {'indices': indices.astype(jnp.uint16), 'values': values}
 
-  Args:
-    columns: float32 [blocks, rows, columns].
-    k: the number of entries.
 
-  Returns:
-    Their rows, int32, and their values, both [blocks, k, columns]; and the
-    columns with zeros in their places.
-  """
-  row = jax.lax.broadcasted_iota(jnp.int32, columns.shape, 1)
-  bits = jax.lax.bitcast_convert_type(columns, jnp.int32)
-  left = magnitude_bits(columns)
-  rows = []
-  values = []
-  for _ in range(k):
-    largest = jnp.max(left, axis=1, keepdims=True)
-    first = jnp.min(
-      jnp.where(left == largest, row, columns.shape[1]), axis=1, keepdims=True
-    )
-    is_taken = row == first
-    rows.append(first)
-    values.append(jnp.sum(jnp.where(is_taken, bits, 0), axis=1, keepdims=True))
-    left = jnp.where(is_taken, -1, left)
-  found = jax.lax.bitcast_convert_type(
-    jnp.concatenate(values, axis=1), jnp.float32
-  )
-  return jnp.concatenate(rows, axis=1), found, jnp.where(left < 0, 0, columns)
+def _place_in_turn(
+  indices: jax.Array, values: jax.Array, block: int
+) -> jax.Array:
+  """Returns the sum of `_sparse_kernels.place_entries` without a kernel, [blocks, block, columns]."""
+  _, blocks, k, columns = indices.shape
+
+  def add(total, entry):
+    at, value = entry
+    row = jax.lax.broadcasted_iota(jnp.int32, total.shape, 1)
+    return jnp.where(row == at, total + value, total), None
+
+  entries = [
+    x.swapaxes(1, 2).reshape(-1, blocks, 1, columns) for x in (indices, values)
+  ]
+  # The zeros vary over workers if either array does.
+  zeros = jnp.zeros_like(indices + values, shape=(blocks, block, columns))
+  return jax.lax.scan(add, zeros, entries, unroll=min(k, 16))[0]

@@ -300,6 +300,7 @@ def microscaled(format: str) -> Compressor:
     decode_tiles,
     shared=scales.unit
     and _one_pass.Shared('unit', largest_of_slab, scales.unit),
+    draws=False,
   )
   return Compressor(
     f'microscaled({format!r})',

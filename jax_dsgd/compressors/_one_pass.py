@@ -20,7 +20,8 @@ from jax_dsgd.compressors import _tiles
 from jax_dsgd.compressors._bits import hash_words, random_words, seeds
 from jax_dsgd.compressors._compressor import EncodeWithError, Payload
 
-_SLAB = 2**17  # entries of a slab, at most: half a megabyte
+_SLAB = 2**17  # entries up to which a slab is widened: half a megabyte
+TALLEST = 4096  # rows of a slab, at most
 LANES = 128  # entries of a tile's row
 # Smaller leaves fit into the fast memory, where a second pass costs little.
 _SMALLEST = 2**18
@@ -54,12 +55,21 @@ class TileCoder(NamedTuple):
     decode: `payload -> tiles`.
     groups: the height of a part; None if the columns depend on each other.
     shared: what the parts share, or None.
+    draws: whether `encode` calls `draw`.
   """
 
   encode: Callable[..., Payload]
   decode: Callable[[Payload], jax.Array]
   groups: int | None = 1
   shared: Shared | None = None
+  draws: bool = True
+
+
+class PadsRows(functools.partial):
+  """An `EncodeWithError` that also takes a matrix without its rows of padding.
+
+  The error has the rows that it was given, which saves two copies of the leaf.
+  """
 
 
 def encode(coder: TileCoder, key: jax.Array, x: jax.Array) -> Payload:
@@ -92,14 +102,14 @@ def with_error(
   """Returns `Compressor.encode_with_error` of a leaf, or None where kernels cannot run."""
   if not can_run(shape, coder.groups):
     return None
-  return functools.partial(_encode_in_slabs, coder, with_error=True)
+  return PadsRows(_encode_in_slabs, coder, with_error=True)
 
 
 def _encode_in_slabs(
   coder: TileCoder, key: jax.Array, x: jax.Array, *, with_error: bool
 ) -> tuple[Payload, Any]:
   """Returns the payload of a leaf, and what it loses or ()."""
-  scalars = [*seeds(key)]
+  scalars = [*seeds(key)] if coder.draws else []
   shared = {}
   if coder.shared is not None:
     name, of_slab, of_leaf = coder.shared
@@ -115,10 +125,9 @@ def _encode_in_slabs(
     x = copy if with_error else x
 
   def encode_slab(tiles, index, scalars):
-    first, second, *number = scalars
-    number = [x[0, 0] for x in number]
+    number = [scalars[-1][0, 0]] if shared else []
     payload = coder.encode(
-      tiles, lambda: hash_words(index, first, second), *number
+      tiles, lambda: hash_words(index, *scalars[:2]), *number
     )
     if not with_error:
       return payload, ()
@@ -136,20 +145,33 @@ def _encode_in_slabs(
 
 
 def can_run(shape: tuple[int, ...], groups: int | None = 1) -> bool:
-  """Whether a leaf can be encoded in slabs of so many groups, where it is traced.
-
-  XLA does not partition kernels. So they run only inside `shard_map` over all
-  axes of the mesh, as on `runtime.on_mesh`.
-  """
-  axis_types = jax.sharding.get_abstract_mesh().axis_types
-  is_local = bool(axis_types) and set(axis_types) == {AxisType.Manual}
+  """Whether a leaf can be encoded in slabs of so many groups, where it is traced."""
   return (
     groups is not None
-    and is_local
     and _tiles.are_tiled(shape)
     and math.prod(shape) >= _SMALLEST
-    and shape[-1] % LANES == 0
-    and groups * _tiles.ROWS * LANES <= _SLAB
+    and shape[-1] >= LANES
+    and groups * _tiles.ROWS <= TALLEST
+    and is_on_one_chip()
+  )
+
+
+def is_on_one_chip() -> bool:
+  """Whether what is traced may run on a TPU, and is not partitioned.
+
+  XLA does not partition kernels. So they run inside `shard_map` over all axes of
+  the mesh, as on `runtime.on_mesh`, and where there is only one chip.
+  """
+  mesh = jax.sharding.get_abstract_mesh()
+  if mesh.empty:
+    return jax.default_backend() == 'tpu' and jax.device_count() == 1
+  device = mesh.abstract_device
+  if device is not None and device.platform != 'tpu':
+    return False
+  types = set(mesh.axis_types)
+  return types == {AxisType.Manual} or (types, mesh.size) == (
+    {AxisType.Auto},
+    1,
   )
 
 
@@ -167,8 +189,9 @@ def in_one_pass(
   Args:
     function: from the float32 tiles of a slab [groups, 4, 8, columns], the flat
       indices of their entries and the scalars to a tree of arrays. Their first
-      axis is one of groups or rows, their last one that of columns.
-    x: a leaf for which `can_run`.
+      axis is one of groups or rows, their last one that of columns. Columns
+      must not depend on each other: those beyond the edge hold anything.
+    x: a leaf for which `can_run`. Rows that its last group lacks count as zeros.
     scalars: of 4 bytes each.
     groups: how many groups of rows a slab has at least; its height is a
       multiple of that.
@@ -225,7 +248,7 @@ def in_one_pass(
 def slab_of(shape: tuple[int, ...], groups: int) -> tuple[int, ...]:
   """Returns the shape of slabs: some multiple of `groups` high, and as wide as they may be.
 
-  The last slab may reach beyond the end. Of a stack of matrices each one has
+  The last slabs may reach beyond the edges. Of a stack of matrices each one has
   whole slabs if it can.
   """
   *stack, rows, columns = shape
@@ -234,12 +257,18 @@ def slab_of(shape: tuple[int, ...], groups: int) -> tuple[int, ...]:
     whole = [h for h in heights if rows % (h * _tiles.ROWS) == 0]
     heights = whole or heights
   height = max(heights)
-  width = LANES
-  while (
-    columns % (2 * width) == 0 and height * _tiles.ROWS * 2 * width <= _SLAB
-  ):
-    width *= 2
-  return (height, 4, 8, width)
+  return (
+    height,
+    4,
+    8,
+    width_of(columns, _SLAB // (height * _tiles.ROWS * LANES)),
+  )
+
+
+def width_of(columns: int, most: int) -> int:
+  """Returns a width of 1 to `most` tiles that divides the columns, rounded up to tiles."""
+  tiles = -(-columns // LANES)
+  return LANES * max(n for n in range(1, max(most, 1) + 1) if tiles % n == 0)
 
 
 def _call(
@@ -258,8 +287,8 @@ def _call(
 
   columns = x.shape[-1]
   rows = slab[0] * _tiles.ROWS
-  groups = x.size // columns // _tiles.ROWS
-  grid = (-(-groups // slab[0]), columns // slab[-1])
+  groups = -(-x.size // (columns * _tiles.ROWS))
+  grid = (-(-groups // slab[0]), -(-columns // slab[-1]))
   leaf, leaf_spec = blocks_of_leaf(x.shape, slab)
 
   def length_of(part):
@@ -333,7 +362,7 @@ def blocks_of_leaf(shape: tuple[int, ...], slab: tuple[int, ...]) -> Any:
       i = jax.lax.div(i, jnp.int32(count))
     return tuple(index)
 
-  return shape, pl.BlockSpec((*[1] * (len(shape) - 2), rows, width), place)
+  return shape, pl.BlockSpec((*[None] * (len(shape) - 2), rows, width), place)
 
 
 def _place(ndim: int, i: jax.Array, j: jax.Array) -> tuple[Any, ...]:

@@ -307,13 +307,17 @@ def _round_blocks(
     if blocks is None:
       return None
     decode = functools.partial(decode_tiles, blocks)
+    draws = rounding is not to_nearest
     if math.prod(shape) <= block:
       encode = functools.partial(encode_levels, blocks)
-      return _one_pass.TileCoder(encode, decode, shared=scale_of_leaf)
+      return _one_pass.TileCoder(
+        encode, decode, shared=scale_of_leaf, draws=draws
+      )
     return _one_pass.TileCoder(
       functools.partial(encode_tiles, blocks),
       decode,
       groups=blocks.groups if blocks.columns == 1 else None,
+      draws=draws,
     )
 
   def encode_tiles(blocks, tiles, draw):
@@ -360,7 +364,8 @@ def _round_blocks(
 
   def sum_in_one_pass(shape):
     coder = tile_coder(shape)
-    return coder and _sum.in_one_pass(coder.decode, shape, coder.groups)
+    kernel = coder and _sum.in_one_pass(coder.decode, shape, coder.groups)
+    return kernel or _sum.at_once(decode, shape)
 
   return Compressor(
     name,

@@ -16,9 +16,14 @@ from jax_dsgd.compressors._bits import (
 )
 from jax_dsgd.compressors._compressor import index_dtype
 
-_GROUP = 16
+GROUP = 16
 _LANES = 128  # numbers in a row of TPU's fast memory
 _RANKS = 2**14  # that `place_in_tree` searches together
+
+
+def searches_groups(n: int, k: int) -> bool:
+  """Whether the k largest of n entries are searched only in the k best groups."""
+  return 2 * GROUP * k <= n
 
 
 def largest_of_rows(rows: jax.Array, k: int) -> jax.Array:
@@ -32,24 +37,24 @@ def largest_of_rows(rows: jax.Array, k: int) -> jax.Array:
   [[1, 2]]
   """
   n = rows.shape[1]
-  if (2 * _GROUP) * k > n:
+  if not searches_groups(n, k):
     return jax.lax.top_k(jnp.abs(rows), k)[1]
 
   # Maxima of groups. A group is a column of 16 strips, because joining strips
   # is fast. Padding is below every magnitude, and so never among the largest.
   bits = jnp.pad(
-    magnitude_bits(rows), ((0, 0), (0, -n % _GROUP)), constant_values=-1
+    magnitude_bits(rows), ((0, 0), (0, -n % GROUP)), constant_values=-1
   )
-  stride = bits.shape[1] // _GROUP
-  strips = [bits[:, i * stride : (i + 1) * stride] for i in range(_GROUP)]
+  stride = bits.shape[1] // GROUP
+  strips = [bits[:, i * stride : (i + 1) * stride] for i in range(GROUP)]
   groups = jax.lax.top_k(_as_float(functools.reduce(jnp.maximum, strips)), k)[1]
 
   # The k largest of the entries of the k best groups.
   members = (
-    jnp.arange(_GROUP, dtype=jnp.int32)[None, :, None] * stride
+    jnp.arange(GROUP, dtype=jnp.int32)[None, :, None] * stride
     + groups[:, None, :]
   )
-  members = members.reshape(-1, _GROUP * k)
+  members = members.reshape(-1, GROUP * k)
   found = jnp.take_along_axis(
     rows, jnp.minimum(members, n - 1), axis=1, mode='promise_in_bounds'
   )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 
 import jax
@@ -68,7 +67,9 @@ def scaled_sign(
     return (payload['magnitude'] * signs).reshape(like.shape)
 
   def decode_tiles(payload):
-    positive = _tiles.unpack(payload['bits'], 1) == 1
+    words = payload['bits'][:, :, None]
+    masks = jnp.uint32(1) << _tiles.shifts(1, (1, 4, 8, words.shape[-1]))
+    positive = words & masks != 0
     return jnp.where(positive, payload['magnitude'], -payload['magnitude'])
 
   def encode_with_error(shape):
@@ -78,15 +79,23 @@ def scaled_sign(
     def pack_slab(tiles, index, scalars):
       return *_pack_signs(tiles), tiles.reshape(-1, tiles.shape[-1])
 
+    def subtract(tiles, index, scalars):
+      rows = tiles.reshape(-1, tiles.shape[-1])
+      scale = scalars[0][0, 0]
+      return rows - jnp.where(rows >= 0, scale, -scale)
+
     def encode(key, x):
       # The first pass also writes x, which is often a sum that the second one
       # would compute again.
       bits, means, x = _one_pass.in_one_pass(pack_slab, x)
       scale = magnitude(means)
-      error = x - jnp.where(x >= 0, scale, -scale)
-      return {'bits': bits, 'magnitude': scale}, error.reshape(shape)
+      error = _one_pass.in_one_pass(subtract, x, [scale.astype(jnp.float32)])
+      return {'bits': bits, 'magnitude': scale}, error
 
-    return encode
+    return _one_pass.PadsRows(encode)
+
+  def sum_in_one_pass(shape):
+    return _sum.in_one_pass(decode_tiles, shape) or _sum.at_once(decode, shape)
 
   is_mean = magnitude is mean_magnitude
   return Compressor(
@@ -96,7 +105,7 @@ def scaled_sign(
     encode=encode,
     decode=decode,
     encode_with_error=encode_with_error,
-    sum_in_one_pass=functools.partial(_sum.in_one_pass, decode_tiles),
+    sum_in_one_pass=sum_in_one_pass,
     delta=(lambda n: 1.0 / n) if is_mean else None,
   )
 

@@ -28,8 +28,8 @@ def top_k(fraction: float | None = None, *, k: int | None = None) -> Compressor:
   The k largest are found exactly, by sorting. On accelerators sorts and gathers
   of single entries are slow: for 67 million entries and k = n / 100, a TPU moves
   about 190 times the memory of the leaf, and the program takes long to compile.
-  There `block_top_k` and `random_k`, or a compressor that sends all entries in
-  few bits, read the leaf once or twice.
+  There use a compressor that sends all entries in few bits, `random_k`, or
+  `block_top_k`, whose search still takes several times as long as a copy.
 
   Args:
     fraction: k / n for each leaf of n entries, rounded; at least one entry is

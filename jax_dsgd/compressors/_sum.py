@@ -16,6 +16,9 @@ from jax_dsgd.compressors import _one_pass, _tiles
 from jax_dsgd.compressors._compressor import Payload
 
 _WORKERS = 8  # whose payloads are decoded together, at most
+_SMALL = (
+  2**15
+)  # entries of a leaf whose operations take less than starting them
 
 
 def in_one_pass(
@@ -36,6 +39,39 @@ def in_one_pass(
   return functools.partial(
     sum_payloads, decode=decode, shape=shape, groups=groups
   )
+
+
+def at_once(
+  decode: Callable[..., jax.Array], shape: tuple[int, ...]
+) -> Callable[[Payload], jax.Array] | None:
+  """Returns `Compressor.sum_in_one_pass` of a small leaf, or None for other leaves.
+
+  It applies `Compressor.decode`, without a key, to several payloads per operation.
+  """
+  if math.prod(shape) > _SMALL or not _one_pass.is_on_one_chip():
+    return None
+  like = jax.ShapeDtypeStruct(shape, jnp.float32)
+
+  def add(total, payloads):
+    return total + jax.vmap(lambda x: decode(x, like, None))(payloads).sum(
+      0
+    ), None
+
+  def sum_batches(payloads):
+    first = jax.tree.leaves(payloads)[0]
+    size = _batch_size(len(first))
+    batches = jax.tree.map(
+      lambda x: x.reshape(-1, size, *x.shape[1:]), payloads
+    )
+    return jax.lax.scan(add, jnp.zeros_like(first, like.dtype, shape), batches)[
+      0
+    ]
+
+  return sum_batches
+
+
+def _batch_size(workers: int) -> int:
+  return max(n for n in range(1, _WORKERS + 1) if workers % n == 0)
 
 
 def sum_payloads(
@@ -60,7 +96,7 @@ def sum_payloads(
   slabs = -(-total_groups // height)
   leaf, leaf_spec = _one_pass.blocks_of_leaf(shape, slab)
   workers = len(parts[0])
-  at_once = max(w for w in range(1, _WORKERS + 1) if workers % w == 0)
+  together = _batch_size(workers)
 
   is_shared = [part.size == workers for part in parts]
 
@@ -70,7 +106,7 @@ def sum_payloads(
       numbers = part.reshape(workers, 1, 1, 1)
       numbers = jnp.broadcast_to(numbers, (workers, 1, 1, _one_pass.LANES))
       return numbers, pl.BlockSpec(
-        (at_once, 1, 1, _one_pass.LANES), lambda i, j, w: (w, 0, 0, 0)
+        (together, 1, 1, _one_pass.LANES), lambda i, j, w: (w, 0, 0, 0)
       )
     # Several rows for each group, or one for a few groups
     length = part.shape[1] // total_groups * height or height // groups
@@ -81,7 +117,7 @@ def sum_payloads(
       length = 1
     axes = part.shape[2:-1]
     return part, pl.BlockSpec(
-      (at_once, length, *axes, width),
+      (together, length, *axes, width),
       lambda i, j, w: (w, i, *(0 for _ in axes), j),
     )
 
@@ -96,20 +132,23 @@ def sum_payloads(
         return own[0, :1, :1]
       return own[0] if part.ndim == 3 else own
 
+    # Traced once for all workers
+    decode_one = jax.jit(decode)
     decoded = []
-    for worker in range(at_once):
+    for worker in range(together):
       own = [
         part_of(worker, ref, part, shared)
         for ref, part, shared in zip(part_refs, parts, is_shared, strict=True)
       ]
-      decoded.append(decode(jax.tree.unflatten(structure, own)))
+      decoded.append(decode_one(jax.tree.unflatten(structure, own)))
     total = functools.reduce(jnp.add, decoded).reshape(total_ref.shape)
-    is_first = pl.program_id(2) == 0
-    total_ref[...] = jnp.where(is_first, total, total_ref[...] + total)
+    if workers > together:
+      total = jnp.where(pl.program_id(2) == 0, total, total_ref[...] + total)
+    total_ref[...] = total
 
   total = pl.pallas_call(
     kernel,
-    grid=(slabs, shape[-1] // width, workers // at_once),
+    grid=(slabs, -(-shape[-1] // width), workers // together),
     in_specs=specs,
     out_specs=leaf_spec,
     out_shape=jax.ShapeDtypeStruct(
@@ -126,4 +165,4 @@ def sum_payloads(
     ),
     interpret=interpret,
   )(*arrays)
-  return total.reshape(shape)
+  return _tiles.unsplit(total, shape)

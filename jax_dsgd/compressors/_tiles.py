@@ -1,4 +1,4 @@
-"""Matrices in groups of 32 rows, which accelerators pack and scale at the speed of memory.
+"""Matrices in groups of 32 rows, which accelerators pack and scale without a copy.
 
 TPU keeps a matrix in tiles of 8 rows and 128 columns. An array with a short
 last axis fills up to 1/128 of its tiles, and a flattened matrix is a copy. So a
@@ -19,6 +19,7 @@ import jax.numpy as jnp
 from jax_dsgd.compressors._bits import Join
 
 ROWS = 32  # of a group
+CACHED = 2**18  # entries that fit into a CPU's cache
 
 
 def are_tiled(shape: tuple[int, ...]) -> bool:
@@ -177,7 +178,8 @@ def reduce_rows(
     return tuple(jax.lax.reduce(tiles, zeros, join_all, axes))
 
   def by_halves(*tiles):
-    return tuple(_halve(x, join, axes) for x in tiles)
+    halve = _halve if tiles[0].size < CACHED else _halve_large
+    return tuple(halve(x, join, axes) for x in tiles)
 
   def in_kernel(*tiles):
     return tuple(_reduce_in_kernel(x, join, axes) for x in tiles)
@@ -206,6 +208,25 @@ def _halve(x: jax.Array, join: Join, axes: tuple[int, ...]) -> jax.Array:
       x = join(*jnp.split(x, 2, axis))
     x = jnp.squeeze(x, axis)
   return x
+
+
+def _halve_large(x: jax.Array, join: Join, axes: tuple[int, ...]) -> jax.Array:
+  """Returns the same as `_halve`, but stores an eighth of x instead of half or all."""
+  if x.dtype == jnp.float32:
+    # Keeps a product out of a fused multiply-add, which would round differently.
+    x = jnp.maximum(x, 0)
+  for axis in sorted(axes, reverse=True):
+    rows = jax.lax.split(x, [1] * x.shape[axis], axis)
+    while (half := len(rows) // 2) > 0:
+      rows = list(map(join, rows[:half], rows[half:]))
+    x = store_on_cpu(jnp.squeeze(rows[0], axis))
+  return x
+
+
+def store_on_cpu(x: jax.Array) -> jax.Array:
+  """Returns x from a condition, since XLA for CPU fuses across barriers."""
+  is_true = jax.lax.optimization_barrier(jnp.array(True))
+  return jax.lax.cond(is_true, lambda x: x, jnp.zeros_like, x)
 
 
 def expand(scales: jax.Array, blocks: Blocks, groups: int) -> jax.Array:

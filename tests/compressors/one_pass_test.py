@@ -6,15 +6,21 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.sharding import AbstractMesh, AxisType
 
 from jax_dsgd import compressors
-from jax_dsgd.compressors import _one_pass, _sum
+from jax_dsgd.compressors import _one_pass, _selection, _sparse_kernels, _sum
 
-SHAPE = (3, 32, 384)  # nine slabs
+SHAPE = (3, 32, 320)  # The slabs reach beyond the last column.
 
 
 def interpret_kernels(monkeypatch):
-  for module, name in ((_one_pass, 'in_one_pass'), (_sum, 'sum_payloads')):
+  for module, name in (
+    (_one_pass, 'in_one_pass'),
+    (_sum, 'sum_payloads'),
+    (_sparse_kernels, 'take_largest'),
+    (_sparse_kernels, 'place_entries'),
+  ):
     kernel = functools.partial(getattr(module, name), interpret=True)
     monkeypatch.setattr(module, name, kernel)
 
@@ -71,19 +77,80 @@ def test_a_kernel_returns_the_payload_and_what_it_loses(
   np.testing.assert_allclose(error, plain_error, atol=1e-6)
 
 
-def test_kernels_run_only_where_no_axis_is_partitioned():
-  assert not _one_pass.can_run((1024, 1024))
-  mesh = jax.make_mesh((1,), ('workers',))
-  found = []
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'compressor',
+  [
+    compressors.scaled_sign(),
+    compressors.ternary(),
+    compressors.qsgd(7, block=32),
+  ],
+  ids=repr,
+)
+def test_a_kernel_pads_rows_with_zeros(compressor, interpreted):
+  """Of two emulated workers, each with its own key."""
+  x = np.random.default_rng(0).normal(size=(2, 273, 130)).astype(np.float32)
+  keys = jax.random.split(jax.random.key(0))
+  encode = compressor.encode_with_error((288, 130))
+  assert isinstance(encode, _one_pass.PadsRows)
 
-  def look(x):
-    found.append(_one_pass.can_run((1024, 1024)))
-    found.append(_one_pass.can_run((1024, 1000)))
-    return x
+  def plain(key, x):
+    padded = jnp.pad(x, ((0, 15), (0, 0)))
+    payload = compressor.encode(key, padded)
+    return payload, x - compressor.decode(payload, padded, key)[:273]
 
-  spec = jax.sharding.PartitionSpec()
-  jax.shard_map(look, mesh=mesh, in_specs=spec, out_specs=spec)(jnp.zeros(1))
-  assert found == [True, False]
+  found, expected = (jax.jit(jax.vmap(f))(keys, x) for f in (encode, plain))
+  close = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-5)
+  jax.tree.map(close, found, expected)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('block', 'k'), [(4096, 64), (1856, 64), (1024, 10), (32, 1)]
+)
+def test_the_search_breaks_ties_as_the_sort_does(block, k):
+  x = np.random.default_rng(0).normal(size=(block, 130)).round(1).astype('f')
+  x[:, 0] = 0
+  x[3, 1] = np.nan
+  x[9, 1:3] = -np.inf
+  indices, values, error = _sparse_kernels.take_largest(
+    jnp.asarray(x), block, k, with_error=True, interpret=True
+  )
+  expected = np.asarray(
+    jax.jit(_selection.largest_of_rows, static_argnums=1)(x.T, k)
+  ).T
+  np.testing.assert_array_equal(indices[0], expected)
+  np.testing.assert_array_equal(values[0], np.take_along_axis(x, expected, 0))
+  sent = _sparse_kernels.place_entries(
+    indices[None], values[None], block, interpret=True
+  )
+  np.testing.assert_array_equal(sent + error, x)
+
+
+@pytest.mark.parametrize(
+  ('sizes', 'types', 'expected'),
+  [
+    ((4, 2), (AxisType.Manual, AxisType.Manual), True),
+    ((4, 2), (AxisType.Manual, AxisType.Auto), False),
+    ((4, 1), (AxisType.Auto, AxisType.Auto), False),
+    ((1, 1), (AxisType.Auto, AxisType.Auto), True),
+  ],
+)
+def test_kernels_run_only_where_no_axis_is_partitioned(sizes, types, expected):
+  with jax.sharding.use_abstract_mesh(AbstractMesh(sizes, ('a', 'b'), types)):
+    assert _one_pass.can_run((960, 960)) == expected
+
+
+@pytest.mark.parametrize(
+  ('backend', 'chips', 'expected'),
+  [('tpu', 1, True), ('tpu', 4, False), ('cpu', 1, False)],
+)
+def test_without_a_mesh_kernels_run_on_a_single_tpu(
+  backend, chips, expected, monkeypatch
+):
+  monkeypatch.setattr(jax, 'default_backend', lambda: backend)
+  monkeypatch.setattr(jax, 'device_count', lambda: chips)
+  assert _one_pass.can_run((1024, 1024)) == expected
 
 
 def choose_tpu(monkeypatch):
@@ -95,12 +162,13 @@ def choose_tpu(monkeypatch):
 
   interpret_kernels(monkeypatch)
   monkeypatch.setattr(_one_pass, '_SMALLEST', 0)
+  monkeypatch.setattr(_one_pass, 'is_on_one_chip', lambda: True)
   monkeypatch.setattr(jax.lax, 'platform_dependent', choose)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'shape', [(288, 128), (2, 64, 128), (50, 40), (5000,)], ids=str
+  'shape', [(288, 192), (2, 64, 128), (50, 40), (5000,)], ids=str
 )
 @pytest.mark.parametrize(
   'compressor',
@@ -145,6 +213,7 @@ def test_tpu_runs_other_programs_with_the_same_results(
 
   expected = run()
   choose_tpu(monkeypatch)
+  compressor = compressor._replace(name='on TPU')  # Traces are cached by it.
   found = run()
   jax.tree.map(
     functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-5),
