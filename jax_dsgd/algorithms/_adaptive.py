@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import compressors, memories, transforms
+from jax_dsgd.algorithms import _server
 from jax_dsgd.algorithms._float32 import in_float32
 
 
@@ -21,6 +22,7 @@ def cd_adam(
   b2: float = 0.99,
   eps: float = 1e-16,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs AMSGrad on a mean gradient that is compressed in both directions.
 
@@ -42,6 +44,8 @@ def cd_adam(
     b2: the decay of v.
     eps: a number added under the root: the square of Adam's eps.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step: with the sign, 1 bit per entry and
@@ -80,7 +84,11 @@ def cd_adam(
   )
   tx = optax.chain(
     transforms.compressed_mean(
-      compressor, axis_name=axis_name, memory=memories.reference(), seed=seed
+      compressor,
+      axis_name=axis_name,
+      memory=memories.reference(),
+      seed=seed,
+      server=_server.of_reference('cd_adam', server),
     ),
     transforms.recompress(compressor, memory=memories.reference(), seed=seed),
     in_float32(amsgrad),
@@ -98,6 +106,7 @@ def one_bit_adam(
   b1: float = 0.9,
   b2: float = 0.999,
   eps: float = 1e-8,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs Adam densely at first, then sends signs of the momentum and keeps the variance fixed.
 
@@ -118,6 +127,8 @@ def one_bit_adam(
     b1: the decay of m.
     b2: the decay of v.
     eps: a number added to the root.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends the whole gradient on dense steps, and else one payload:
@@ -147,7 +158,13 @@ def one_bit_adam(
     'one_bit_adam: compressor', compressor
   )
   adam = transforms.scale_by_frozen_adam(
-    compressor, refresh, axis_name=axis_name, b1=b1, b2=b2, eps=eps
+    compressor,
+    refresh,
+    axis_name=axis_name,
+    b1=b1,
+    b2=b2,
+    eps=eps,
+    server=server,
   )
   tx = optax.chain(adam, optax.scale_by_learning_rate(learning_rate))
   return transforms.skip_empty(tx, axis_name=axis_name)

@@ -10,6 +10,7 @@ import jax
 import optax
 
 from jax_dsgd import checks, compressors, memories, transforms
+from jax_dsgd.algorithms import _server
 
 
 def diana(
@@ -20,6 +21,7 @@ def diana(
   memory_step: float | None = None,
   momentum: float | None = None,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends quantized differences to a learned copy of each worker's gradient.
 
@@ -37,6 +39,8 @@ def diana(
     memory_step: a, in (0, 1]; None for `1 / (1 + omega)` of each leaf.
     momentum: the heavy-ball momentum of the mean; None for no momentum.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step. State: h_w and the mean of all h, 8
@@ -75,6 +79,8 @@ def diana(
       step=largest_step if memory_step is None else memory_step
     ),
     seed=seed,
+    server=_server.of_reference('diana', server),
+    server_compressor=_server.of_unbiased(compressor, server),
   )
   tx = optax.chain(mean, optax.sgd(learning_rate, momentum=momentum))
   return transforms.skip_empty(tx, axis_name=axis_name)
@@ -86,6 +92,7 @@ def ef21_sgd(
   *,
   axis_name: str,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends compressed differences of gradients and steps along the mean of the copies.
 
@@ -101,6 +108,8 @@ def ef21_sgd(
     compressor: C, a contractive compressor, or a policy of them.
     axis_name: the name of the workers' axis.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step. State: h_w and the mean of all h, 8
@@ -126,7 +135,12 @@ def ef21_sgd(
     'ef21_sgd: compressor', compressor
   )
   return ef21_momentum_sgd(
-    learning_rate, compressor, axis_name=axis_name, momentum=None, seed=seed
+    learning_rate,
+    compressor,
+    axis_name=axis_name,
+    momentum=None,
+    seed=seed,
+    server=_server.of_reference('ef21_sgd', server),
   )
 
 
@@ -137,6 +151,7 @@ def ef21_momentum_sgd(
   axis_name: str,
   momentum: float | None = 0.9,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each worker's gradients over time, then sends compressed differences.
 
@@ -151,6 +166,8 @@ def ef21_momentum_sgd(
     axis_name: the name of the workers' axis.
     momentum: m, in [0, 1); None for no momentum.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step. State: h_w and the mean of all h, 8
@@ -180,6 +197,10 @@ def ef21_momentum_sgd(
     checks.number('ef21_momentum_sgd: momentum', momentum, at_least=0, below=1)
     average = optax.ema(momentum, debias=False)
   mean = transforms.compressed_mean(
-    compressor, axis_name=axis_name, memory=memories.reference(), seed=seed
+    compressor,
+    axis_name=axis_name,
+    memory=memories.reference(),
+    seed=seed,
+    server=_server.of_reference('ef21_momentum_sgd', server),
   )
   return optax.chain(average, mean, optax.scale_by_learning_rate(learning_rate))

@@ -13,6 +13,7 @@ def topk_sgd(
   *,
   axis_name: str,
   momentum: float | None = None,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends the largest entries of each update, with error feedback.
 
@@ -30,6 +31,8 @@ def topk_sgd(
     axis_name: the name of the workers' axis.
     momentum: the heavy-ball momentum of each worker, before compression (not in
       the paper); None for no momentum.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends `fraction n` values of 4 bytes and their indices of 2
@@ -57,6 +60,7 @@ def topk_sgd(
       compressors.top_k(fraction),
       axis_name=axis_name,
       memory=memories.residual(),
+      server=server,
     ),
   )
 
@@ -66,6 +70,7 @@ def ef_sign_sgd(
   *,
   axis_name: str,
   momentum: float | None = None,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends the signs of each update and their mean magnitude, with error feedback.
 
@@ -80,6 +85,8 @@ def ef_sign_sgd(
     axis_name: the name of the workers' axis.
     momentum: the heavy-ball momentum of each worker, before compression; None
       for no momentum.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends 1 bit per entry and 4 bytes per leaf, once per step.
@@ -102,7 +109,10 @@ def ef_sign_sgd(
   return optax.chain(
     optax.sgd(learning_rate, momentum=momentum),
     transforms.compressed_mean(
-      compressors.scaled_sign(), axis_name=axis_name, memory=memories.residual()
+      compressors.scaled_sign(),
+      axis_name=axis_name,
+      memory=memories.residual(),
+      server=server,
     ),
   )
 
@@ -114,6 +124,7 @@ def d_ef_sgd(
   axis_name: str,
   momentum: float | None = None,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends compressed updates, with error feedback on each worker.
 
@@ -130,6 +141,8 @@ def d_ef_sgd(
     momentum: the heavy-ball momentum of each worker, before compression; None
       for no momentum.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step. State: e, 4 bytes per entry, and
@@ -152,7 +165,11 @@ def d_ef_sgd(
     on Heterogeneous Data", arXiv 2009.02388.
   """
   mean = transforms.compressed_mean(
-    compressor, axis_name=axis_name, memory=memories.residual(), seed=seed
+    compressor,
+    axis_name=axis_name,
+    memory=memories.residual(),
+    seed=seed,
+    server=server,
   )
   return optax.chain(optax.sgd(learning_rate, momentum=momentum), mean)
 
@@ -218,6 +235,7 @@ def saef_sgd(
   momentum: float | None = None,
   server_compressor: compressors.CompressorOrPolicy | None = None,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Takes gradients where the model would be without compression.
 
@@ -243,6 +261,8 @@ def saef_sgd(
     server_compressor: C', a contractive compressor or a policy; None sends the
       mean uncompressed.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform that needs `params` and the extra argument `grad_fn`. Sends one
@@ -277,7 +297,11 @@ def saef_sgd(
   tx = optax.chain(
     optax.sgd(learning_rate, momentum=momentum),
     transforms.compressed_mean(
-      compressor, axis_name=axis_name, memory=memories.residual(), seed=seed
+      compressor,
+      axis_name=axis_name,
+      memory=memories.residual(),
+      seed=seed,
+      server=server,
     ),
   )
   if average_every is not None:
@@ -302,6 +326,7 @@ def sasg(
   axis_name: str,
   weight: float,
   window: int = 10,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends the largest entries, and only when a worker's gradient has changed enough.
 
@@ -323,6 +348,8 @@ def sasg(
       has O(1 / lr) (not checked).
     window: D, how many steps the rule looks back, and the longest time without
       a message.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.lazy_mean`.
 
   Returns:
     A transform that needs `params` and the extra argument `grad_fn`. It
@@ -356,6 +383,7 @@ def sasg(
     axis_name=axis_name,
     weight=weight,
     window=window,
+    server=server,
   )
   method = transforms.skip_empty(
     optax.chain(optax.sgd(learning_rate), mean), axis_name=axis_name

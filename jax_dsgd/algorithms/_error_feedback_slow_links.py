@@ -18,6 +18,7 @@ def demo(
   weight_decay: float = 0.0,
   basis: np.ndarray | None = None,
   matrix_axes: matrices.Rules = (),
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Steps along the signs of the largest coefficients of each worker's momentum.
 
@@ -48,6 +49,8 @@ def demo(
       divisors up to 64. Or an orthonormal matrix; leaves are then padded.
     matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
       matrices cannot be inferred; see `muloco`.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.mean_of_senders`.
 
   Returns:
     A transform that needs `params` for the weight decay. Sends 6 bytes per
@@ -77,7 +80,10 @@ def demo(
       return _tiled.tile_top_k(fraction, tile, side)
 
     mean = transforms.mean_of_senders(
-      compressor, axis_name=axis_name, memory=memories.residual(decay=decay)
+      compressor,
+      axis_name=axis_name,
+      memory=memories.residual(decay=decay),
+      server=server,
     )
     return transforms.in_basis(
       mean, _tiled.SIDE if basis is None else basis, matrix_axes=views

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import learned, transforms
+from jax_dsgd import (
+  collectives,
+  costs,
+  exchange,
+  learned,
+  leaves,
+  ledger,
+  transforms,
+)
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms import Period
 
@@ -66,4 +74,18 @@ def lagg_a(
   Reference: Joseph, Thérien, Moudgil, Knyazev, Belilovsky, "Meta-learning
     Optimizers for Communication-Efficient Learning", arXiv 2312.02204.
   """
-  return lopt_a(learning_rate, period, axis_name=axis_name, theta=theta)
+  tx = lopt_a(learning_rate, period, axis_name=axis_name, theta=theta)
+
+  def update(updates, state, params=None, **extra):
+    workers = collectives.worker_count(axis_name)
+    nbytes = ledger.payload_bytes(leaves.communicated(updates, params))
+    exchange.warn_above_dense(
+      costs.link_bytes('all-gather', nbytes, workers),
+      nbytes,
+      workers,
+      what=f'gathering the models of {workers} workers',
+      advice='lopt_a needs only their mean',
+    )
+    return tx.update(updates, state, params, **extra)
+
+  return optax.GradientTransformationExtraArgs(tx.init, update)

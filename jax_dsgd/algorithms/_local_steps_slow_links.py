@@ -28,6 +28,7 @@ def sparse_loco(
   decay: float = 0.95,
   outer_rate: float = 1.0,
   matrix_axes: matrices.Rules = (),
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Trains locally, and averages the largest entries of the pseudo-gradients, two bits each.
 
@@ -49,6 +50,8 @@ def sparse_loco(
     outer_rate: a.
     matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
       matrices cannot be inferred; see `muloco`.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.mean_of_senders`.
 
   Returns:
     A transform that needs `params`. Sends 18 bits per chosen entry and round:
@@ -81,7 +84,10 @@ def sparse_loco(
       return _tiled.binned_top_k(fraction, view)
 
     return transforms.mean_of_senders(
-      compressor, axis_name=axis_name, memory=memories.residual(decay=decay)
+      compressor,
+      axis_name=axis_name,
+      memory=memories.residual(decay=decay),
+      server=server,
     )
 
   mean = matrices.with_layout(
@@ -154,6 +160,7 @@ def geo_mesh(
   axis_name: str,
   steps: Sequence[int] | None = None,
   tokens: Sequence[float] | None = None,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Gives slow workers fewer local steps, and averages one bit per entry by tokens.
 
@@ -175,6 +182,8 @@ def geo_mesh(
       period; None for the period.
     tokens: n_w, one number per worker; None for `steps`, which is right for
       equal batches.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform that needs `params`. Sends `ceil(n / 8) + 4` bytes per leaf of n
@@ -199,7 +208,10 @@ def geo_mesh(
     it chooses batch sizes. Its times to a target perplexity were not reproduced.
   """
   mean = transforms.compressed_mean(
-    compressors.scaled_sign(), axis_name=axis_name, memory=memories.residual()
+    compressors.scaled_sign(),
+    axis_name=axis_name,
+    memory=memories.residual(),
+    server=server,
   )
   outer = optax.chain(mean, optax.sgd(1.0))
   if tokens is not None:

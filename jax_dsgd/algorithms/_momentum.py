@@ -78,6 +78,7 @@ def dgc_sgd(
   momentum: float = 0.9,
   warmup: Sequence[float] = (),
   warmup_steps: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends the largest entries of accumulated velocities, and clears what was sent.
 
@@ -98,6 +99,8 @@ def dgc_sgd(
     warmup: the fractions before that, each for the same number of steps; the
       paper has (0.25, 0.0625, 0.015625, 0.004), one epoch each.
     warmup_steps: the steps of the whole warm-up.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends the fraction's values of 4 bytes and their indices of 2
@@ -138,6 +141,7 @@ def dgc_sgd(
       compressors.top_k(f),
       axis_name=axis_name,
       memory=memories.momentum_correction(momentum),
+      server=server,
     )
     for f in (*warmup, fraction)
   ]
@@ -151,6 +155,7 @@ def synchronous_dgs(
   *,
   axis_name: str,
   momentum: float = 0.7,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Sends the largest entries of a momentum that does not decay while entries wait.
 
@@ -169,6 +174,8 @@ def synchronous_dgs(
     fraction: the fraction of the entries of each leaf that are sent.
     axis_name: the name of the workers' axis.
     momentum: m, in (0, 1).
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends `fraction n` values of 4 bytes and their indices of 2
@@ -193,6 +200,7 @@ def synchronous_dgs(
     compressors.top_k(fraction),
     axis_name=axis_name,
     memory=memories.momentum_residual(momentum),
+    server=server,
   )
   return optax.chain(optax.scale_by_learning_rate(learning_rate), mean)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import optax
 
 from jax_dsgd import compressors, matrices, memories, transforms
+from jax_dsgd.algorithms import _server
 
 
 def allreduce_sgd(
@@ -107,6 +108,7 @@ def d_qsgd(
   axis_name: str,
   momentum: float | None = None,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages gradients that are compressed without bias, such as by quantization.
 
@@ -124,6 +126,8 @@ def d_qsgd(
     axis_name: the name of the workers' axis.
     momentum: the heavy-ball momentum of the mean; None for no momentum.
     seed: the seed of random compressors.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
 
   Returns:
     A transform. Sends one payload per step. State: the momentum.
@@ -147,7 +151,12 @@ def d_qsgd(
   """
   compressor = compressors.require_unbiased('d_qsgd: compressor', compressor)
   mean = transforms.compressed_mean(
-    compressor, axis_name=axis_name, memory=memories.none(), seed=seed
+    compressor,
+    axis_name=axis_name,
+    memory=memories.none(),
+    seed=seed,
+    server=server,
+    server_compressor=_server.of_unbiased(compressor, server),
   )
   tx = optax.chain(mean, optax.sgd(learning_rate, momentum=momentum))
   return transforms.skip_empty(tx, axis_name=axis_name)
@@ -158,6 +167,7 @@ def signum(
   *,
   axis_name: str,
   momentum: float = 0.9,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Steps by the sign that most workers vote for.
 
@@ -173,6 +183,8 @@ def signum(
       schedule over steps.
     axis_name: the name of the workers' axis.
     momentum: b, the decay of m.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.vote_majority`.
 
   Returns:
     A transform. Sends 1 bit per entry and 4 bytes per leaf, once per step.
@@ -194,7 +206,7 @@ def signum(
   """
   return optax.chain(
     optax.ema(momentum, debias=False),
-    transforms.vote_majority(axis_name=axis_name),
+    transforms.vote_majority(axis_name=axis_name, server=server),
     optax.scale_by_learning_rate(learning_rate),
   )
 

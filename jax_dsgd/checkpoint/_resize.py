@@ -155,7 +155,7 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
     shape = [count, *x.shape[1:]]
     if cut is not None:
       shape[cut.axis] = math.ceil(cut.length / count)
-    sharding = x.sharding
+    sharding = _on_device(x)
     if isinstance(sharding, NamedSharding):
       spec = PartitionSpec(None, *sharding.spec[1:])
       sharding = NamedSharding(sharding.mesh, spec)
@@ -167,5 +167,11 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
 def resize_like(rows: PyTree, like: PyTree) -> PyTree:
   """Resizes rows to the number of workers of `like`, and distributes them in the same way."""
   resized = resize_workers(rows, jax.tree.leaves(like)[0].shape[0])
-  shardings = jax.tree.map(lambda x: x.sharding, like)
-  return jax.jit(lambda rows: rows, out_shardings=shardings)(resized)
+  shardings = jax.tree.map(_on_device, like)
+  placed = jax.jit(lambda rows: rows, out_shardings=shardings)(resized)
+  # An offloaded leaf needs `device_put`, or its type does not record its memory.
+  return jax.tree.map(lambda x, y: jax.device_put(x, y.sharding), placed, like)
+
+
+def _on_device(x: jax.Array) -> jax.sharding.Sharding | None:
+  return x.sharding and x.sharding.with_memory_kind('device')

@@ -18,6 +18,7 @@ from jax_dsgd.leaves import PyTree
 _LARGE_BYTES = 1 << 15  # Smaller leaves share a flat buffer.
 # From here on, the copy out of a gathered stack costs more than another message.
 _ALONE_BYTES = 1 << 19
+_ALONE_BYTES_OVER_GLOO = 1 << 22  # Each message costs its latency.
 
 
 @shards.part_of_exchange
@@ -30,13 +31,16 @@ def through_buffers(
   """Moves large leaves in stacks of equal shapes, and the others in flat buffers.
 
   Flattening changes the layout on TPU, which takes longer than compression. Gloo
-  gets only flat buffers. See `through_flat_buffers` for the arguments.
+  gets one flat buffer for all but the largest leaves.
+  See `through_flat_buffers` for the arguments.
   """
   arrays, treedef = jax.tree.flatten(tree)
   groups = collections.defaultdict(list)
   small = {}
   for i, x in enumerate(arrays):
-    if _keeps_shape(x, row_axes) and not uses_gloo():
+    if is_alone_over_gloo(x):
+      groups[i].append(i)
+    elif _keeps_shape(x, row_axes) and not uses_gloo():
       is_alone = x.size * x.dtype.itemsize >= _ALONE_BYTES
       groups[i if is_alone else (x.shape, x.dtype)].append(i)
     else:
@@ -45,12 +49,19 @@ def through_buffers(
 
   for members in groups.values():
     stack = jnp.concatenate([arrays[i] for i in members], axis=row_axes)
-    moved = collective(stack.view(_words.word_of(stack.dtype)))
+    is_narrow = stack.dtype.itemsize < 4  # XLA may widen such floats.
+    word = _words.word_of(stack.dtype) if is_narrow else stack.dtype
+    moved = collective(stack.view(word))
     parts = jnp.split(
       moved.view(stack.dtype), len(members), axis=row_axes - stack.ndim
     )
     results.update(zip(members, parts, strict=True))
   return jax.tree.unflatten(treedef, [results[i] for i in range(len(arrays))])
+
+
+def is_alone_over_gloo(x: jax.Array) -> bool:
+  """Whether Gloo sends a leaf by itself: without a copy, and as soon as it is ready."""
+  return x.size * x.dtype.itemsize >= _ALONE_BYTES_OVER_GLOO and uses_gloo()
 
 
 def _keeps_shape(x: jax.Array, row_axes: int) -> bool:

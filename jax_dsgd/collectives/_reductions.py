@@ -20,7 +20,11 @@ from jax_dsgd.collectives._axes import (
   worker_count,
   worker_index,
 )
-from jax_dsgd.collectives._buffers import through_buffers, through_flat_buffers
+from jax_dsgd.collectives._buffers import (
+  is_alone_over_gloo,
+  through_buffers,
+  through_flat_buffers,
+)
 from jax_dsgd.leaves import (
   PyTree,
   communicated,
@@ -36,7 +40,7 @@ def sum(tree: PyTree, axis_name: Axes) -> PyTree:
   """Sums every communicated leaf over workers, in the leaf's own dtype.
 
   Sends each leaf once: `psum` of all leaves together is one all-reduce per
-  dtype. Gloo would reduce leaf after leaf, and gets one buffer per dtype.
+  dtype. Gloo would reduce leaf after leaf, so its small leaves share a buffer.
 
   Args:
     tree: this worker's values.
@@ -51,7 +55,14 @@ def sum(tree: PyTree, axis_name: Axes) -> PyTree:
     addends = vary(addends, axis_name)
     if uses_gloo():
       add_up = functools.partial(_add_over_gloo, axis_name=axis_name)
-      sums = by_dtype(add_up, addends)
+      small = jax.tree.map(
+        lambda x: None if is_alone_over_gloo(x) else x, addends
+      )
+      sums = jax.tree.map(
+        lambda x, total: add_up(x) if total is None else total,
+        addends,
+        by_dtype(add_up, small),
+      )
     else:
       sums = jax.lax.psum(addends, axis_names(axis_name))
     tree = merge(sums, tree)
@@ -59,7 +70,7 @@ def sum(tree: PyTree, axis_name: Axes) -> PyTree:
 
 
 def _add_over_gloo(buffer: jax.Array, axis_name: Axes) -> jax.Array:
-  """Sums a flat buffer over processes, in its own dtype.
+  """Sums an array over processes, in its own dtype.
 
   Gloo adds float16 slowly, and XLA on CPU sends bfloat16 as float32. So these go
   around a ring: piece i starts at worker i, and each worker that it passes adds
@@ -68,13 +79,17 @@ def _add_over_gloo(buffer: jax.Array, axis_name: Axes) -> jax.Array:
   if buffer.dtype not in (jnp.float16, jnp.bfloat16):
     return jax.lax.psum(buffer, axis_names(axis_name))
   workers = worker_count(axis_name)
+  if workers == 2:  # The same sum and bytes in one message
+    return jnp.add(*gather(buffer, axis_name))
   worker = worker_index(axis_name)
   pieces = to_rows(buffer, workers)
   next_workers = [(i + 1) % workers for i in range(workers)]
-  total = pieces[worker]
-  for passed in range(1, workers):
+
+  def pass_on(passed, total):
     total = permute(total, next_workers, axis_name)
-    total += pieces[(worker - passed) % workers]
+    return total + pieces[(worker - passed) % workers]
+
+  total = jax.lax.fori_loop(1, workers, pass_on, pieces[worker])
   # Worker i ends with piece i + 1.
   return from_rows(jnp.roll(gather(total, axis_name), 1, axis=0), buffer)
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import leaves, shards
-from jax_dsgd.compressors import _tiles
+from jax_dsgd.compressors import _one_pass, _tiles
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload
 from jax_dsgd.compressors._policy import CompressorOrPolicy
 from jax_dsgd.leaves import PyTree
@@ -63,6 +63,8 @@ class LeafCoder(NamedTuple):
   def _encode_with_error(self, x: jax.Array) -> tuple[Payload, jax.Array]:
     encode = self.compressor.encode_with_error(self._encoded.shape)
     assert encode is not None
+    if isinstance(encode, _one_pass.PadsRows) and x.ndim == 2:
+      return encode(self.key, x)
     payload, error = encode(self.key, self._to_matrix(x))
     return payload, self._to_leaf(error)
 

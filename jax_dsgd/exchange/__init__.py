@@ -5,11 +5,12 @@ channel, and records what was lost. The table in `memories` shows what results.
 
 A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
-`two_phase_mean_channel` (compressed both ways) or `mixing_channel` (the
+`two_phase_mean_channel` and `two_phase_senders_channel` (compressed both ways)
+or `mixing_channel` (the
 neighbors of a topology). `chunk_mean_channel` and `all_chunks_channel` are the
 two ways of a mean, for what happens between them. `count_messages`,
 `count_all_reduce` and `count_held` count the bytes of transforms that need no
-channel.
+channel. `warn_above_dense` and `warn_of_costly_gather` compare with an all-reduce.
 """
 
 from jax_dsgd.exchange._channels import (
@@ -19,12 +20,14 @@ from jax_dsgd.exchange._channels import (
   mean_channel,
   mixing_channel,
   senders_mean_channel,
+  warn_of_costly_gather,
 )
 from jax_dsgd.exchange._counting import (
   Traffic,
   count_all_reduce,
   count_held,
   count_messages,
+  warn_above_dense,
 )
 from jax_dsgd.exchange._exchange import (
   ExchangeState,
@@ -38,6 +41,7 @@ from jax_dsgd.exchange._two_phase import (
   chunk_mean_channel,
   own_chunks,
   two_phase_mean_channel,
+  two_phase_senders_channel,
 )
 
 __all__ = (
@@ -59,5 +63,8 @@ __all__ = (
   'select_sent',
   'senders_mean_channel',
   'two_phase_mean_channel',
+  'two_phase_senders_channel',
   'update',
+  'warn_above_dense',
+  'warn_of_costly_gather',
 )

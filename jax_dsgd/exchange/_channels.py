@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -18,11 +17,9 @@ from jax_dsgd import (
   ledger,
   topologies,
 )
+from jax_dsgd.exchange._counting import warn_above_dense
 from jax_dsgd.exchange._stacks import stack_vectors
 from jax_dsgd.leaves import PyTree
-
-# The size of a dense tree below which its traffic does not matter
-_SMALL_BYTES = 1 << 16
 
 
 class Delivery(NamedTuple):
@@ -112,7 +109,6 @@ def mean_channel(
   def reduce(coder, payloads, state):
     """Averages the decoded payloads of all workers."""
     workers = collectives.worker_count(axis_name)
-    _warn_of_costly_gather(coder, payloads, workers)
 
     # Each list has None in place of the payloads of the other one.
     summable = [leaf.compressor.summable for leaf in coder.leaves]
@@ -122,6 +118,7 @@ def mean_channel(
     to_gather = [
       None if adds else p for p, adds in zip(payloads, summable, strict=True)
     ]
+    warn_of_costly_gather(coder, to_gather, workers)
     filler = gather_filler(to_gather)
     averaged = collectives.mean_of_payloads(to_average, axis_name)
     gathered, _ = collectives.gather((to_gather, filler), axis_name)
@@ -180,6 +177,7 @@ def senders_mean_channel(
       senders = leaf.senders(parts, weights)
       received.append(leaf.decode_sum(parts) / jnp.maximum(senders, 1))
     workers = collectives.worker_count(axis_name)
+    warn_of_costly_gather(coder, payloads, workers)
     nbytes = ledger.payload_bytes((message, filler)) if workers > 1 else 0
     return Delivery(
       own=own,
@@ -283,6 +281,7 @@ def mixing_channel(
       mixed = following
 
     # Bytes for every time and worker.
+    _warn_of_many_neighbors(tree, payloads, first_messages)
     nbytes = ledger.payload_bytes(payloads) * first_messages.astype(np.int64)
     nbytes += ledger.payload_bytes(mixed) * later_messages
     return Delivery(
@@ -304,22 +303,39 @@ def _extrapolate(start: PyTree, end: PyTree, weight: float) -> PyTree:
   return jax.tree.map(lambda x, y: x + weight * (y - x), start, end)
 
 
-def _warn_of_costly_gather(
+def warn_of_costly_gather(
   coder: compressors.TreeCoder, payloads: Sequence[Any], workers: int
 ) -> None:
   """Warns if gathering the payloads costs more than the dense mean of the same leaves."""
   gathered_bytes = 0
   dense_bytes = 0
   for leaf, payload in zip(coder.leaves, payloads, strict=True):
-    if not leaf.compressor.summable:
+    if payload is not None:
       gathered_bytes += ledger.payload_bytes(payload)
       dense_bytes += ledger.payload_bytes(leaf.shape)
-  gather_cost = costs.link_bytes('all-gather', gathered_bytes, workers)
-  dense_cost = costs.link_bytes('all-reduce', dense_bytes, workers)
-  if dense_bytes >= _SMALL_BYTES and gather_cost > dense_cost:
-    warnings.warn(
-      f'gathering {gathered_bytes} bytes from each of {workers} workers puts more on every link '
-      f'than the dense mean of {dense_bytes} bytes; '
-      'server=memories.residual() compresses both ways',
-      stacklevel=2,
+  advice = 'server=memories.residual() compresses both ways'
+  if any(x.compressor.omega and not x.compressor.delta for x in coder.leaves):
+    advice += ' (compressed_mean then needs a contractive server_compressor)'
+  warn_above_dense(
+    costs.link_bytes('all-gather', gathered_bytes, workers),
+    dense_bytes,
+    workers,
+    what=f'gathering {gathered_bytes} bytes from each of {workers} workers',
+    advice=advice,
+  )
+
+
+def _warn_of_many_neighbors(
+  tree: PyTree, payloads: PyTree, messages: np.ndarray
+) -> None:
+  """Warns if compressed gossip, with messages [period, workers], saves no bytes."""
+  nbytes = ledger.payload_bytes(payloads)
+  dense_bytes = ledger.payload_bytes(tree)
+  if nbytes < dense_bytes:
+    warn_above_dense(
+      nbytes * messages.mean(),
+      dense_bytes,
+      messages.shape[1],
+      what=f'sending {nbytes} bytes to each of {messages.mean():g} neighbors',
+      advice='choose a sparser topology',
     )

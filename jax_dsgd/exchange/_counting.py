@@ -1,7 +1,8 @@
-"""Counts the bytes of exchanges without a channel."""
+"""Counts the bytes of exchanges without a channel, and warns of too many."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 
 import jax
@@ -12,6 +13,21 @@ from jax_dsgd.leaves import PyTree
 
 # The kind of a collective, the bytes of one worker, and the size of the group
 Traffic = tuple[str, int, int]
+
+# The size of a dense tree below which its traffic does not matter
+_SMALL_BYTES = 1 << 16
+
+
+def warn_above_dense(
+  on_link: float, dense_bytes: int, workers: int, *, what: str, advice: str
+) -> None:
+  """Warns if a link carries more than in the all-reduce of a dense tree."""
+  dense_on_link = costs.link_bytes('all-reduce', dense_bytes, workers)
+  if dense_bytes >= _SMALL_BYTES and on_link > dense_on_link:
+    warnings.warn(
+      f'{what} puts more on every link than the dense mean of {dense_bytes} bytes; {advice}',
+      stacklevel=3,
+    )
 
 
 def count_messages(meter: jax.Array, messages: Sequence[Traffic]) -> jax.Array:

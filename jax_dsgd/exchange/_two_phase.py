@@ -17,12 +17,14 @@ from jax_dsgd import (
   memories,
   shards,
 )
+from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import (
   Channel,
   Delivery,
   gather_filler,
   has_compressor,
 )
+from jax_dsgd.exchange._counting import warn_above_dense
 from jax_dsgd.leaves import PyTree
 
 
@@ -31,33 +33,37 @@ def two_phase_mean_channel(
   *,
   axis_name: str,
   server: memories.Memory,
+  server_compressor: compressors.CompressorOrPolicy | None = None,
+  whole_axes: int = 0,
+  of_nonzeros: bool = False,
 ) -> Channel:
   """R = the mean in two phases. What a worker sends does not grow with the number of workers.
 
   Each leaf is cut into W chunks, and worker j acts as the server of chunk j.
   First, all workers send their compressed chunk j to worker j, which averages
   them. Then worker j compresses the average once more, with the server's
-  memory, and sends it to all.
+  memory, and sends it to all. With `of_nonzeros`, each entry is averaged over the
+  workers whose decoded value is not zero. See `transforms.compressed_mean` for
+  the other arguments.
 
   Raises:
     ValueError: a server memory that keeps what it received. `init` needs the
       number of workers, and therefore a bound axis.
   """
 
-  def cut(tree):
-    """Returns the tree with leaves [workers, chunk]."""
+  def chunk_like(x):
     workers = collectives.worker_count(axis_name)
-    return jax.tree.map(
-      lambda x: leaves.to_rows(x.astype(jnp.float32), workers), tree
-    )
+    shape = x.shape if whole_axes else (x.size,)
+    return _chunks.chunk_like(shape, workers, whole_axes)
 
   def init(like):
     if leaves.is_placeholder(like):
       return leaves.opaque()
-    chunk = jax.tree.map(
-      lambda rows: rows[0], cut(jax.tree.map(jnp.zeros_like, like))
+    chunks = jax.tree.map(
+      lambda x: jnp.zeros(chunk_like(x).shape, jnp.float32), like
     )
-    state = leaves.init_chunks(server.init, chunk, like)
+    chunks = collectives.vary_like(chunks, like)
+    state = leaves.init_chunks(server.init, chunks, like, whole_axes)
     if isinstance(state.state, memories.ReferenceState):
       raise ValueError(
         f'server must be memories.none() or memories.residual(), got {server!r}'
@@ -66,9 +72,13 @@ def two_phase_mean_channel(
 
   def send(tree, state, key, time):
     coder = _coder_of_worker(compressor, tree, key, axis_name)
-    mean = _send_to_owners(coder, tree, cut(tree), axis_name)
+    chunks = jax.tree.map(chunk_like, tree)
+    mean = _send_to_owners(coder, tree, chunks, axis_name, of_nonzeros)
     message, memory = server.prepare(state.state, mean.received)
-    answer = _send_to_all(coder, message, tree, axis_name)
+    if server_compressor is not None:
+      _require_way_back(server_compressor, tree)
+      coder = _coder_of_worker(server_compressor, tree, key, axis_name)
+    answer = _send_to_all(coder, message, axis_name)
     _, received, memory = server.record(
       memory, answer.own, answer.received, answer.lost
     )
@@ -78,9 +88,39 @@ def two_phase_mean_channel(
       state=state.replace(memory),
       nbytes=mean.nbytes + answer.nbytes,
       on_link=(mean.on_link or 0) + (answer.on_link or 0),
+      lost=mean.lost,
     )
 
-  return Channel(init, send, has_compressor(compressor))
+  return Channel(
+    init, send, has_compressor(compressor), counts_senders=of_nonzeros
+  )
+
+
+def two_phase_senders_channel(
+  compressor: compressors.CompressorOrPolicy,
+  *,
+  axis_name: str,
+  server: memories.Memory,
+) -> Channel:
+  """R = the mean over senders, in two phases of 4 bits per entry.
+
+  Many workers together send nearly all entries, so the mean is dense. A zero
+  stays a zero, and marks an entry that is not sent.
+  """
+  dense = two_phase_mean_channel(
+    compressors.scaled_blocks(4),
+    axis_name=axis_name,
+    server=server,
+    of_nonzeros=True,
+  )
+
+  def send(tree, state, key, time):
+    coder = _coder_of_worker(compressor, tree, key, axis_name)
+    chosen = coder.decode(coder.encode(tree))
+    # The memory gets the errors of both compressors.
+    return dense.send(chosen, state, key, time)._replace(lost=None)
+
+  return dense._replace(send=send, sends_leaf=has_compressor(compressor))
 
 
 def chunk_mean_channel(
@@ -93,12 +133,11 @@ def chunk_mean_channel(
 
   def send(tree, state, key, time):
     workers = collectives.worker_count(axis_name)
-    rows = jax.tree.map(
-      lambda x: leaves.to_chunks(x.astype(jnp.float32), workers, whole_axes),
-      tree,
+    chunks = jax.tree.map(
+      lambda x: _chunks.chunk_like(x.shape, workers, whole_axes), tree
     )
     coder = _coder_of_worker(compressor, tree, key, axis_name)
-    return _send_to_owners(coder, tree, rows, axis_name)
+    return _send_to_owners(coder, tree, chunks, axis_name)
 
   return Channel(lambda like: (), send, has_compressor(compressor))
 
@@ -116,19 +155,11 @@ def all_chunks_channel(
   Raises:
     ValueError: a policy without a compressor for one of the leaves.
   """
-  is_sent = has_compressor(compressor)
-  names = set()
-  for path, x in jax.tree_util.tree_leaves_with_path(like):
-    name = leaves.leaf_name(path)
-    if not is_sent(name, leaves.shape_of(x)):
-      raise ValueError(
-        f'leaf {name!r} must have a compressor both ways, got None for the way back'
-      )
-    names.add(name)
+  names = _require_way_back(compressor, like)
 
   def send(chunks, state, key, time):
     coder = _coder_of_worker(compressor, like, key, axis_name)
-    return _send_to_all(coder, chunks, like, axis_name)
+    return _send_to_all(coder, chunks, axis_name)
 
   return Channel(lambda like: (), send, lambda path, shape: path in names)
 
@@ -140,10 +171,29 @@ def own_chunks(tree: PyTree, *, axis_name: str, whole_axes: int) -> PyTree:
     return tree
   workers = collectives.worker_count(axis_name)
   worker = collectives.worker_index(axis_name)
-  return jax.tree.map(
-    lambda x: leaves.to_chunks(x, workers, whole_axes)[worker],
-    leaves.at_least_float32(tree),
-  )
+
+  def own(x):
+    chunk = _chunks.chunk_like(x.shape, workers, whole_axes)
+    parts = _chunks.joined(x, workers, chunk)
+    return _chunks.through_lanes(_chunks.chunk_at(parts, worker, chunk))
+
+  return jax.tree.map(own, leaves.at_least_float32(tree))
+
+
+def _require_way_back(
+  compressor: compressors.CompressorOrPolicy, like: PyTree
+) -> set[str]:
+  """Returns the names of the leaves, all of which must have a compressor."""
+  is_sent = has_compressor(compressor)
+  names = set()
+  for path, x in jax.tree_util.tree_leaves_with_path(like):
+    name = leaves.leaf_name(path)
+    if not is_sent(name, leaves.shape_of(x)):
+      raise ValueError(
+        f'leaf {name!r} must have a compressor both ways, got None for the way back'
+      )
+    names.add(name)
+  return names
 
 
 def _coder_of_worker(
@@ -158,71 +208,79 @@ def _coder_of_worker(
 
 
 def _send_to_owners(
-  coder: compressors.TreeCoder, tree: PyTree, rows: PyTree, axis_name: str
+  coder: compressors.TreeCoder,
+  tree: PyTree,
+  chunks: PyTree,
+  axis_name: str,
+  of_nonzeros: bool = False,
 ) -> Delivery:
   """The first phase: compresses each chunk, and sends it to its owner, which averages.
 
   Args:
     coder: of whole leaves.
     tree: the leaves.
-    rows: their chunks, leaves [workers, ...].
+    chunks: the shape of their chunks.
     axis_name: the workers' axis.
+    of_nonzeros: whether zeros do not count in the mean.
   """
   workers = collectives.worker_count(axis_name)
-  worker = collectives.worker_index(axis_name)
-
-  # What this worker sends to every owner.
-  coder = _of_shapes(coder, rows)
-  row_coder = _by_row(coder)
-  payloads = row_coder.encode(rows)
-  own = row_coder.decode(payloads)
-
-  # What it receives as the owner of its chunk.
+  of_leaves, of_own = _chunk_coders(coder, chunks, axis_name)
+  payloads, lost = of_leaves.encode_with_error(tree)
   received = collectives.all_to_all(payloads, axis_name)
-  chunk_coder = _of_row(coder, worker)
-  sums = [
-    leaf.decode_sum(p)
-    for leaf, p in zip(chunk_coder.leaves, received, strict=True)
-  ]
+
+  means = []
+  for leaf, parts in zip(of_own.leaves, received, strict=True):
+    count = workers
+    if of_nonzeros:
+      count = jnp.maximum(
+        leaf.senders(parts, jnp.ones(workers, jnp.float32)), 1
+      )
+    means.append(leaf.decode_sum(parts) / count)
+
   nbytes = ledger.payload_bytes(payloads)
+  on_link = costs.link_bytes('all-to-all', nbytes, workers)
+  # The way back is taken to be as long. Dense chunks may have 1 % of padding.
+  warn_above_dense(
+    2 * on_link / 1.01,
+    4 * sum(x.size for x in jax.tree.leaves(tree)),
+    workers,
+    what=f'sending {nbytes} bytes in {workers} padded chunks',
+    advice='compress more, or cut along an axis that the number of workers divides',
+  )
   return Delivery(
-    own=jax.tree.map(leaves.from_rows, own, tree),
-    received=coder.unflatten([x / workers for x in sums]),
+    own=of_leaves.decode(payloads),
+    received=coder.unflatten(means),
     state=(),
     nbytes=nbytes if workers > 1 else 0,
-    on_link=costs.link_bytes('all-to-all', nbytes, workers),
+    on_link=on_link,
+    lost=lost,
   )
 
 
 def _send_to_all(
-  coder: compressors.TreeCoder, chunks: PyTree, like: PyTree, axis_name: str
+  coder: compressors.TreeCoder, chunks: PyTree, axis_name: str
 ) -> Delivery:
   """The second phase: every owner compresses its chunk, and sends it to all.
 
   Args:
     coder: of whole leaves.
     chunks: this worker's chunk of every leaf.
-    like: the whole leaves.
     axis_name: the workers' axis.
   """
   workers = collectives.worker_count(axis_name)
-  worker = collectives.worker_index(axis_name)
-  rows = jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct((workers, *x.shape), x.dtype), chunks
-  )
   # Other keys than those of the first phase.
-  coder = _fold_keys(_of_shapes(coder, rows), workers)
-  chunk_coder = _of_row(coder, worker)
-  payloads, lost = chunk_coder.encode_with_error(chunks)
+  folded = (
+    x._replace(key=jax.random.fold_in(x.key, workers)) for x in coder.leaves
+  )
+  coder = coder._replace(leaves=tuple(folded))
+  of_leaves, of_own = _chunk_coders(coder, chunks, axis_name)
+  payloads, lost = of_own.encode_with_error(chunks)
   filler = gather_filler(payloads)
   gathered, _ = collectives.gather((payloads, filler), axis_name)
-  received = jax.tree.map(
-    leaves.from_rows, _by_row(coder).decode(gathered), like
-  )
   nbytes = ledger.payload_bytes((payloads, filler))
   return Delivery(
-    own=chunk_coder.decode(payloads),
-    received=collectives.vary(received, axis_name),
+    own=of_own.decode(payloads),
+    received=collectives.vary(of_leaves.decode(gathered), axis_name),
     state=(),
     nbytes=nbytes if workers > 1 else 0,
     on_link=costs.link_bytes('all-gather', nbytes, workers),
@@ -230,74 +288,20 @@ def _send_to_all(
   )
 
 
-# Coders of leaves [workers, chunk]. Row i has the leaf's key with i folded in,
-# so that the server of a chunk derives the same key as the workers that sent
-# it.
-
-
-def _of_shapes(
-  coder: compressors.TreeCoder, rows: PyTree
-) -> compressors.TreeCoder:
-  """Returns the coder for leaves that were cut into rows, after a policy has seen them whole."""
-  cut = [
-    leaf._replace(shape=leaves.shape_of(x))
-    for leaf, x in zip(coder.leaves, jax.tree.leaves(rows), strict=True)
-  ]
-  return coder._replace(leaves=tuple(cut))
-
-
-def _of_row(
-  coder: compressors.TreeCoder, row: jax.Array
-) -> compressors.TreeCoder:
-  """Returns the coder of one row of every leaf."""
-
-  def of_row(leaf):
-    shape = jax.ShapeDtypeStruct(leaf.shape.shape[1:], leaf.shape.dtype)
-    return leaf._replace(shape=shape, key=jax.random.fold_in(leaf.key, row))
-
-  return coder._replace(leaves=tuple(map(of_row, coder.leaves)))
-
-
-def _by_row(coder: compressors.TreeCoder) -> compressors.TreeCoder:
-  """Returns the coder that compresses each row of a leaf separately."""
-  return coder._replace(
-    leaves=tuple(
-      leaf._replace(compressor=_row_wise(leaf.compressor))
-      for leaf in coder.leaves
-    )
-  )
-
-
-def _row_wise(compressor: compressors.Compressor) -> compressors.Compressor:
-  def row_keys(key, rows):
-    return jax.vmap(lambda i: jax.random.fold_in(key, i))(jnp.arange(rows))
-
-  def encode(key, x):
-    return jax.vmap(compressor.encode)(row_keys(key, x.shape[0]), x)
-
-  def decode(payload, like, key):
-    row = jax.ShapeDtypeStruct(like.shape[1:], like.dtype)
-
-    def decode_row(payload, key):
-      return compressor.decode(payload, row, key)
-
-    return jax.vmap(decode_row)(payload, row_keys(key, like.shape[0]))
-
-  return compressor._replace(
-    encode=encode,
-    decode=decode,
-    decode_sum=None,
-    encode_with_error=lambda shape: None,
-  )
-
-
-def _fold_keys(
-  coder: compressors.TreeCoder, data: int
-) -> compressors.TreeCoder:
-  """Returns the coder with new keys."""
-  return coder._replace(
-    leaves=tuple(
-      leaf._replace(key=jax.random.fold_in(leaf.key, data))
-      for leaf in coder.leaves
-    )
+def _chunk_coders(
+  coder: compressors.TreeCoder, chunks: PyTree, axis_name: str
+) -> tuple[compressors.TreeCoder, compressors.TreeCoder]:
+  """Returns the coder of all chunks of every leaf, and that of this worker's chunks."""
+  workers = collectives.worker_count(axis_name)
+  worker = collectives.worker_index(axis_name)
+  of_leaves = []
+  of_own = []
+  for leaf, x in zip(coder.leaves, jax.tree.leaves(chunks), strict=True):
+    chunk = leaves.shape_of(x)
+    cut = _chunks.chunk_coder(leaf.compressor, chunk, workers)
+    of_leaves.append(leaf._replace(compressor=cut.all))
+    key = jax.random.fold_in(leaf.key, worker)
+    of_own.append(compressors.LeafCoder(cut.one, chunk, key))
+  return coder._replace(leaves=tuple(of_leaves)), coder._replace(
+    leaves=tuple(of_own)
   )

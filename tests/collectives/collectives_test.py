@@ -492,8 +492,9 @@ def test_gloo_gets_one_buffer_and_the_numbers_stay(monkeypatch):
   expected = by_vmap(messages, 4)(rows), by_vmap(sums, 4)(rows)
   assert count(messages) == [0, 3, 3, 3]
   monkeypatch.setattr(collectives._reductions, 'uses_gloo', lambda: True)
+  monkeypatch.setattr(collectives._buffers, 'uses_gloo', lambda: True)
   assert count(messages) == [0, 1, 1, 1]
-  assert count(sums) == [1, 1, 3, 0]
+  assert count(sums) == [1, 1, 1, 0]
   result = by_shard_map(messages, 4)(rows), by_shard_map(sums, 4)(rows)
   jax.tree.map(np.testing.assert_array_equal, result, expected)
   for name, x in rows.items():

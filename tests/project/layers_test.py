@@ -288,6 +288,7 @@ MANY_PARAMETERS = {
   'decoupled_diloco',
   'fed_avg',
   'local_steps',
+  'saef_sgd',
   'streaming_diloco',
 }
 

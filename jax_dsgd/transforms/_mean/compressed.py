@@ -8,7 +8,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, compressors, exchange, leaves, memories
+from jax_dsgd import (
+  checks,
+  collectives,
+  compressors,
+  exchange,
+  leaves,
+  memories,
+)
 from jax_dsgd.transforms._base.control import control_field
 
 
@@ -18,6 +25,8 @@ def compressed_mean(
   axis_name: str,
   memory: memories.Memory,
   server: memories.Memory | None = None,
+  server_compressor: compressors.CompressorOrPolicy | None = None,
+  whole_axes: int = 0,
   seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages updates over workers, compressed with error feedback or another memory.
@@ -45,16 +54,22 @@ def compressed_mean(
       `memories.momentum_correction(momentum)`.
     server: None, or the memory (none or residual) with which the mean is
       compressed a second time before it is sent back. Then `init` must run
-      where the axis is bound, as in `Workers.spmd(tx.init)`.
+      where the axis is bound, as in `Workers.spmd(tx.init)`. A reference memory
+      needs a residual server, and that needs a contractive compressor.
+    server_compressor: the compressor or policy of the server; None for
+      `compressor`.
+    whole_axes: how many of a leaf's last axes the server's chunks keep whole.
+      With 1, matrices are cut along rows; chunks of a multiple of 32 rows are
+      then compressed as matrices, which is faster on TPU.
     seed: the seed of random compressors.
 
   Returns:
     A transform whose updates keep their dtype. Sends each payload once per
     step. Payloads that can be summed need one all-reduce per dtype; the others
-    need one all-gather per word size, which puts W - 1 times their bytes on a
+    are gathered (see `collectives`), which puts W - 1 times their bytes on a
     link. With a server, each worker sends the payload of each chunk to the
-    worker that owns the chunk, which sends its own payload to all (two
-    all-to-all and gather per word size): about twice the bytes of the payload
+    worker that owns the chunk, which sends its own payload to all (an
+    all-to-all and an all-gather): about twice the bytes of the payload
     on a link, however many workers there are. State: that of the memory.
     Temporary memory: at most twice the gathered payloads, and up to six buffers
     of a leaf's size; never a dense buffer per worker.
@@ -78,7 +93,20 @@ def compressed_mean(
   ([2.0, 1.0, 0.0], [[1.0, 0.0, 0.0], [0.0, 0.0, 3.0]])
   """
   checked = with_memory('compressed_mean', compressor, memory)
-  channel = mean_channel(checked, server, axis_name=axis_name)
+  whole_axes = checks.integer(
+    'compressed_mean: whole_axes', whole_axes, at_least=0
+  )
+  if server is None and (server_compressor is not None or whole_axes):
+    raise ValueError(
+      'compressed_mean: server must be given with server_compressor or whole_axes, got None'
+    )
+  channel = mean_channel(
+    checked,
+    server,
+    axis_name=axis_name,
+    server_compressor=server_compressor,
+    whole_axes=whole_axes,
+  )
   return mean_through(channel, memory, axis_name=axis_name, seed=seed)
 
 
@@ -87,13 +115,19 @@ def mean_channel(
   server: memories.Memory | None,
   *,
   axis_name: str,
+  server_compressor: compressors.CompressorOrPolicy | None = None,
+  whole_axes: int = 0,
 ) -> exchange.Channel:
   """Returns the channel of a mean, which is compressed both ways if there is a server."""
   if server is None:
     return exchange.mean_channel(compressor, axis_name=axis_name)
   memories.require_memory('server', server)
   return exchange.two_phase_mean_channel(
-    compressor, axis_name=axis_name, server=server
+    compressor,
+    axis_name=axis_name,
+    server=server,
+    server_compressor=server_compressor,
+    whole_axes=whole_axes,
   )
 
 
@@ -102,6 +136,7 @@ def mean_of_senders(
   *,
   axis_name: str,
   memory: memories.Memory,
+  server: memories.Memory | None = None,
   seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each entry over the workers that sent it, compressed with a memory.
@@ -118,11 +153,14 @@ def mean_of_senders(
       `top_k`, `block_top_k`, and `then` with one of them.
     axis_name: the workers' axis.
     memory: `memories.none()` or `memories.residual()`.
+    server: None, or the memory of a mean in two phases, see `compressed_mean`.
+      C(p) and the mean are then sent dense, in 4 bits per entry each way, for any
+      number of workers. An entry that rounds to zero counts as not sent.
     seed: the seed of random compressors.
 
   Returns:
-    A transform. Sends each payload and 4 bytes once per step, in one all-gather
-    per word size. A worker whose whole message is zero does not count. State:
+    A transform. Sends each payload and 4 bytes once per step, to all other
+    workers. A worker whose whole message is zero does not count. State:
     that of the memory.
 
   Raises:
@@ -138,9 +176,14 @@ def mean_of_senders(
   Reference: the code of SparseLoCo, see `algorithms.sparse_loco`.
   """
   refuse_reference('mean_of_senders', memory)
-  channel = exchange.senders_mean_channel(
-    with_memory('mean_of_senders', compressor, memory), axis_name=axis_name
-  )
+  checked = with_memory('mean_of_senders', compressor, memory)
+  if server is None:
+    channel = exchange.senders_mean_channel(checked, axis_name=axis_name)
+  else:
+    memories.require_memory('server', server)
+    channel = exchange.two_phase_senders_channel(
+      checked, axis_name=axis_name, server=server
+    )
   return mean_through(channel, memory, axis_name=axis_name, seed=seed)
 
 

@@ -23,7 +23,7 @@ from jax_dsgd import (
 )
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.control import contribution_weight, control_field
-from jax_dsgd.transforms._mean.compressed import mean_through
+from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
 
 Weights = Sequence[float] | np.ndarray | Callable[[jax.Array], jax.Array]
 
@@ -203,7 +203,11 @@ def _weight_schedule(
   return lambda count: collectives.worker_entry(table, axis_name)
 
 
-def vote_majority(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
+def vote_majority(
+  *,
+  axis_name: str,
+  server: memories.Memory | None = None,
+) -> optax.GradientTransformationExtraArgs:
   """Replaces updates by the sign of the majority.
 
       u' = sign(sum_w sign(u_w))
@@ -213,6 +217,10 @@ def vote_majority(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
 
   Args:
     axis_name: the workers' axis.
+    server: None to gather all votes. With `memories.none()` or
+      `memories.residual()`, each worker counts the votes of one chunk, and sends
+      the result in 2 bits per entry. That loses nothing, so nothing is
+      remembered. A worker does not vote on a chunk that is all zeros.
 
   Returns:
     A transform. Sends `ceil(n / 8) + 4` bytes per leaf of n entries. State:
@@ -228,16 +236,31 @@ def vote_majority(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
   """
   signs = compressors.scaled_sign(magnitude=compressors.unit_magnitude)
   channel = exchange.mean_channel(signs, axis_name=axis_name)
+  if server is not None:
+    refuse_reference('vote_majority: server', server)
+    exact = compressors.scaled_blocks(2)  # for -1, 0 and 1
+    majority = exact._replace(
+      encode=lambda key, x: exact.encode(key, jnp.sign(x)),
+      encode_with_error=lambda shape: None,
+    )
+    channel = exchange.two_phase_mean_channel(
+      signs,
+      axis_name=axis_name,
+      server=memories.none(),
+      server_compressor=majority,
+    )
 
   def send(tree, state, key, time):
     # Flipping before and after changes only the votes of zeros.
     def flip(tree):
       return jax.tree.map(lambda x: jnp.where(time % 2, -x, x), tree)
 
-    sent = channel.send(flip(tree), state, key, time)
-    return sent._replace(own=flip(sent.own), received=flip(sent.received))
+    sent = channel.send(flip(tree), channel.init(tree), key, time)
+    return sent._replace(
+      own=flip(sent.own), received=flip(sent.received), state=state, lost=None
+    )
 
-  votes = exchange.Channel(channel.init, send)
+  votes = exchange.Channel(lambda like: (), send)
   mean = mean_through(votes, memories.none(), axis_name=axis_name, seed=0)
 
   def take_signs(updates, params):

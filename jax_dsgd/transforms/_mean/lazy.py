@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -22,6 +24,7 @@ from jax_dsgd import (
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
+from jax_dsgd.transforms._mean.compressed import mean_channel
 
 
 class LazyState(NamedTuple):
@@ -42,6 +45,7 @@ def lazy_mean(
   weight: float,
   window: int = 10,
   seed: int = 0,
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages what each worker sent last; workers send when their gradient changed.
 
@@ -71,6 +75,9 @@ def lazy_mean(
     window: the number of steps that the rule sums over, and the longest time
       without sending.
     seed: the seed of random compressors.
+    server: None, or the memory of a mean in two phases, see `compressed_mean`.
+      Workers then keep their last message dense and compress it again in every
+      step, and the owners' answers count in every step.
 
   Returns:
     A transform that needs `params` and the extra argument `grad_fn`, and
@@ -100,7 +107,8 @@ def lazy_mean(
   checks.integer('lazy_mean: window', window)
   compressor = compressors.with_check(compressor, _refuse_shared_key)
   memory = memories.residual()
-  first_channel = _last_payload_channel(compressor, True, axis_name=axis_name)
+  channel_if = _channels(compressor, server, axis_name)
+  first_channel = channel_if(True)
 
   def init(params):
     return LazyState(
@@ -139,7 +147,7 @@ def lazy_mean(
       sends &= active
 
     # Average the last payloads of all workers.
-    channel = _last_payload_channel(compressor, sends, axis_name=axis_name)
+    channel = channel_if(sends)
     _, received, exchange_state = exchange.update(
       updates, state.exchange, memory=memory, channel=channel
     )
@@ -174,6 +182,39 @@ def _refuse_shared_key(compressor: compressors.Compressor) -> None:
     )
 
 
+def _channels(
+  compressor: compressors.CompressorOrPolicy,
+  server: memories.Memory | None,
+  axis_name: str,
+) -> Callable[[jax.Array | bool], exchange.Channel]:
+  """Returns the channel as a function of whether this worker sends."""
+  if server is None:
+    return functools.partial(
+      _last_payload_channel, compressor, axis_name=axis_name
+    )
+  mean = mean_channel(compressor, server, axis_name=axis_name)
+
+  def init(like):
+    return leaves.zeros(like), mean.init(like)
+
+  def send(sends, tree, state, key, time):
+    last, server_state = state
+    message = leaves.select(sends, tree, last)
+    sent = mean.send(message, server_state, key, time)
+    # Of W + 1 chunks one is the answer, which is half of what the link carries.
+    chunks = collectives.worker_count(axis_name) + 1
+    return sent._replace(
+      state=(message, sent.state),
+      nbytes=np.array([sent.nbytes // chunks, sent.nbytes]),
+      on_link=np.array([0.5, 1]) * (sent.on_link or 0),
+      index=(jnp.asarray(sends, jnp.int32),),
+    )
+
+  return lambda sends: exchange.Channel(
+    init, functools.partial(send, sends), mean.sends_leaf, whole_leaves=True
+  )
+
+
 def _last_payload_channel(
   compressor: compressors.CompressorOrPolicy,
   sends: jax.Array | bool,
@@ -199,6 +240,7 @@ def _last_payload_channel(
 
     # Send the new payload, or the last one again.
     payloads = leaves.select(sends, new_payloads, state)
+    exchange.warn_of_costly_gather(coder, payloads, workers)
     gathered = collectives.gather(payloads, axis_name)
     received = [
       leaf.decode_sum(parts) / workers

@@ -115,12 +115,14 @@ def low_rank_mean(
 
     # P = orthonormalize(mean_w M_w Q), beside the mean of the leaves that are
     # sent whole.
-    left = jax.tree.map(matmul, stacks, redraw_zero_columns(state, key))
+    left = jax.tree.map(
+      matmul, stacks, redraw_zero_columns(state, key, axis_name)
+    )
     left, mean_whole = collectives.mean_of_payloads((left, whole), axis_name)
     left = jax.tree.map(orthonormalize, left)
 
     # Q' = mean_w M_w^T P.
-    own_right = jax.tree.map(lambda m, p: matmul(m.mT, p), stacks, left)
+    own_right = jax.tree.map(project, stacks, left)
     right = collectives.mean_of_payloads(own_right, axis_name)
 
     def approximate(right, whole):
@@ -147,9 +149,40 @@ def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
   return jnp.matmul(a, b, precision='highest')
 
 
+@jax.jit
+def project(m: jax.Array, p: jax.Array) -> jax.Array:
+  """Returns M^T P."""
+
+  def on_cpu(m, p):
+    # XLA has no fast kernel for a transposed M, and undoes this without barriers.
+    barrier = jax.lax.optimization_barrier
+    return barrier(matmul(barrier(p.mT), m)).mT
+
+  return jax.lax.platform_dependent(
+    m, p, cpu=on_cpu, default=lambda m, p: matmul(m.mT, p)
+  )
+
+
 def products(views: matrices.Layout, left: PyTree, right: PyTree) -> PyTree:
   """Returns P Q^T in the shapes of the leaves."""
-  return views.map(lambda view, p, q: view.unfold(matmul(p, q.mT)), left, right)
+  return views.map(lambda view, p, q: view.unfold(_product(p, q)), left, right)
+
+
+@jax.jit
+def _product(p: jax.Array, q: jax.Array) -> jax.Array:
+  def by_matmul(p, q):
+    return matmul(p, q.mT)
+
+  def by_columns(p, q):
+    # XLA on CPU fuses a few outer products with their use, but no matmul.
+    rows = jax.lax.optimization_barrier(q.mT)
+    return sum(
+      p[..., i, None] * rows[..., None, i, :] for i in range(p.shape[-1])
+    )
+
+  if p.shape[-1] > 4:
+    return by_matmul(p, q)
+  return jax.lax.platform_dependent(p, q, cpu=by_columns, default=by_matmul)
 
 
 def random_factors(
@@ -166,15 +199,26 @@ def random_factors(
   return collectives.vary_like_any(views.map(draw, ranks, keys), like)
 
 
-def redraw_zero_columns(factors: PyTree, key: jax.Array) -> PyTree:
+def redraw_zero_columns(
+  factors: PyTree, key: jax.Array, axis_name: str
+) -> PyTree:
   """Replaces zero columns of Q by random ones; power iteration would never leave them."""
 
-  def redraw(q):
+  def redraw(q, is_zero):
     random = jax.random.normal(key, q.shape[-2:], q.dtype)
-    is_zero = jnp.all(q == 0, axis=-2, keepdims=True)
     return jnp.where(is_zero, jnp.broadcast_to(random, q.shape), q)
 
-  return jax.tree.map(redraw, factors)
+  # Q is equal on all workers. Few steps need a draw.
+  factors = collectives.vary_like_any(factors, key)
+  is_zero = jax.tree.map(
+    lambda q: jnp.all(q == 0, axis=-2, keepdims=True), factors
+  )
+  has_zeros = jnp.array([x.any() for x in jax.tree.leaves(is_zero)]).any()
+  return jax.lax.cond(
+    collectives.uniform(has_zeros, axis_name),
+    lambda: jax.tree.map(redraw, factors, is_zero),
+    lambda: factors,
+  )
 
 
 def orthonormalize(p: jax.Array) -> jax.Array:

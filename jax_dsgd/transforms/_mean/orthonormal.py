@@ -117,7 +117,7 @@ def orthonormal_low_rank_mean(
   def send(tree, state, key, time):
     views = views_of(tree)
     stacks = _fold(views, tree)
-    state = low_rank.redraw_zero_columns(state, key)
+    state = low_rank.redraw_zero_columns(state, key, axis_name)
     is_whole = jax.tree.map(_is_sent_whole, stacks, state)
 
     # P = orthonormalize(mean_w M_w Q). Of small matrices mean_w M_w is sent.
@@ -133,7 +133,7 @@ def orthonormal_low_rank_mean(
     )
 
     # R = mean_w M_w^T P. Of small matrices all workers know the mean already.
-    own_right = jax.tree.map(lambda m, p: matmul(m.mT, p), stacks, left)
+    own_right = jax.tree.map(low_rank.project, stacks, left)
     second_message = jax.tree.map(
       lambda r, whole: None if whole else r, own_right, is_whole
     )

@@ -199,7 +199,8 @@ def sharded(
       steps = jax.tree.map(jnp.subtract, steps, x)
 
     # What narrow parameters round off is remembered, like what D loses.
-    if server.kind == 'residual':
+    is_narrow = any(leaf.dtype.itemsize < 4 for leaf in jax.tree.leaves(x))
+    if server.kind == 'residual' and is_narrow:
       rounded = jax.tree.map(_round_step, steps, x)
       lost = own_chunks(jax.tree.map(jnp.subtract, steps, rounded))
       residual = jax.tree.map(jnp.add, answers_state.memory.residual, lost)
