@@ -1,4 +1,4 @@
-"""Memory traffic of the compressors on a TPU or GPU, from programs that are compiled but never run.
+"""Cost of each compressor for one leaf on a TPU or GPU, from AOT compilation.
 
   python -m experiments.benchmarks.accelerators
   python -m experiments.benchmarks.accelerators --device=h100:1
@@ -7,9 +7,10 @@ No accelerator is needed. For a TPU v5e install libtpu (the extra `aot`); for an
 H100 install `jax-cuda12-plugin` and `jax-cuda12-pjrt` of jax's version with `pip
 install --no-deps`, in an environment of their own.
 
-Each number is the memory that the compiled program reads and writes, divided by
-the ideal: each argument read once and each result written once. Four programs
-stand for what a training step does with one leaf:
+The ideal is to read each argument once and write each result once. For a TPU, each
+number is the cycles of the compiled program, kernels by their schedule, over those
+of the ideal. XLA estimates no cycles for a GPU, so there it is a ratio of bytes.
+Four programs stand for what a training step does with one leaf:
 
 * encode, decode: one payload.
 * send: adds a residual, encodes, and keeps what was not sent as the new
@@ -19,34 +20,14 @@ stand for what a training step does with one leaf:
 The last columns are the largest temporary memory of the four, as a multiple of
 the leaf, and the seconds that compiling them took.
 
-For a leaf of 16384 x 4096 on a TPU v5e:
-
-    compressor          encode  decode  send  receive
-    scaled_sign()         1.12    1.06  1.68     1.94
-    ternary()             1.95    1.24  1.66     1.89
-    scaled_blocks(8)      1.01    1.06  1.00     1.67
-    scaled_blocks(4)      1.01    1.06  1.00     1.81
-    microscaled('mxfp4')  1.01    1.06  1.01     1.81
-    microscaled('nvfp4')  1.91    1.88  1.65     1.83
-    qsgd(7)               1.00    1.06  1.00     1.80
-    natural()             1.00    1.05  1.00     1.64
-    random_k(0.01)        0.09    1.18  1.11     2.08
-    block_top_k(0.01)     1.07    1.06  1.03     2.09
-
-Signs, `ternary` and 'nvfp4' have a scale of the whole leaf, and so read it
-twice. `receive` writes the mean, which the subtraction reads again: XLA for TPU
-fuses nothing into the result of a kernel or of a reshape from tiles to rows. On
-an H100 it does, but there no kernel encodes blocks in one pass: to encode 8 bits
-takes 1.9 times the ideal, to send 2.35, to receive 1.03.
-
-`sampled_top_k(0.01)` takes 28 times the ideal to encode, because TPU reads
-kilobytes for each entry that it gathers. The body of a loop counts only once.
+The benchmark `updates` measures whole updates; see docs/performance.md.
 """
 
 from __future__ import annotations
 
 import math
 import re
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -56,7 +37,7 @@ import jax.numpy as jnp
 from absl import app, flags
 
 from jax_dsgd import compressors
-from jax_dsgd.trainer.aot import pods
+from jax_dsgd.trainer.aot import kernels, pods, schedule, traffic
 
 _PAYLOADS = 4  # the payloads that `receive` averages
 MEMBERS: tuple[compressors.Compressor, ...] = (
@@ -81,12 +62,14 @@ class Cost(NamedTuple):
   """What a compiled program needs.
 
   Attributes:
-    traffic: bytes accessed, as a multiple of the ideal.
+    traffic: bytes that instructions read and write in HBM, over the ideal.
     temporary_bytes: the peak of memory besides arguments and results.
+    cycles: on a v5e, over those of the ideal; None without `dump`.
   """
 
   traffic: float
   temporary_bytes: int
+  cycles: float | None = None
 
 
 def compile_for(device: Any, function: Callable[..., Any], *args: Any) -> Any:
@@ -108,27 +91,31 @@ def compile_for(device: Any, function: Callable[..., Any], *args: Any) -> Any:
   return jax.jit(program).lower(*shapes).compile()
 
 
-def cost_of(function: Callable[..., Any], *args: Any, device: Any) -> Cost:
+def cost_of(
+  function: Callable[..., Any], *args: Any, device: Any, dump: str = ''
+) -> Cost:
   """Compiles a function for a device, and returns what it needs.
 
   Args:
     function: the function.
     *args: arrays, or their shapes.
     device: a device that need not be there.
+    dump: the folder of `kernels.dump_to`, if any.
   """
+  if dump:
+    kernels.clear(dump)
   program = compile_for(device, function, *args)
   results = jax.eval_shape(function, *args)
   ideal = sum(_nbytes(x) for x in jax.tree.leaves((args, results)))
-  analysis = program.cost_analysis()  # XLA has none for a GPU.
-  accessed = (
-    analysis['bytes accessed']
-    if analysis
-    else bytes_of_kernels(program.as_text())
-  )
-  return Cost(
-    traffic=accessed / ideal,
-    temporary_bytes=program.memory_analysis().temp_size_in_bytes,
-  )
+  temporary = program.memory_analysis().temp_size_in_bytes
+  if device.platform != 'tpu':
+    return Cost(bytes_of_kernels(program.as_text()) / ideal, temporary)
+  scheduled = schedule.read(program.as_text())
+  cost = Cost(traffic.total(scheduled) / ideal, temporary)
+  if not dump:
+    return cost
+  cycles = scheduled.cycles + sum(kernels.cycles(scheduled, dump).values())
+  return cost._replace(cycles=cycles * kernels.BYTES_PER_CYCLE / ideal)
 
 
 def bytes_of_kernels(text: str) -> int:
@@ -160,7 +147,10 @@ def bytes_of_kernels(text: str) -> int:
 
 
 def costs_of(
-  compressor: compressors.Compressor, shape: tuple[int, ...], device: Any
+  compressor: compressors.Compressor,
+  shape: tuple[int, ...],
+  device: Any,
+  dump: str = '',
 ) -> dict[str, Cost]:
   """Returns the costs of the four programs for a leaf of float32."""
   leaf = jax.ShapeDtypeStruct(shape, jnp.float32)
@@ -192,10 +182,10 @@ def costs_of(
     lambda x: jax.ShapeDtypeStruct((_PAYLOADS, *x.shape), x.dtype), payloads
   )
   return {
-    'encode': cost_of(encode, leaf, seed, device=device),
-    'decode': cost_of(decode, payloads, seed, device=device),
-    'send': cost_of(send, leaf, leaf, seed, device=device),
-    'receive': cost_of(receive, leaf, stacked, seed, device=device),
+    'encode': cost_of(encode, leaf, seed, device=device, dump=dump),
+    'decode': cost_of(decode, payloads, seed, device=device, dump=dump),
+    'send': cost_of(send, leaf, leaf, seed, device=device, dump=dump),
+    'receive': cost_of(receive, leaf, stacked, seed, device=device, dump=dump),
   }
 
 
@@ -203,7 +193,9 @@ def _nbytes(x: Any) -> int:
   return math.prod(x.shape) * x.dtype.itemsize
 
 
-def print_table(device: Any, shape: tuple[int, ...], only: str) -> None:
+def print_table(
+  device: Any, shape: tuple[int, ...], only: str, dump: str = ''
+) -> None:
   """Prints one line for each compressor whose name matches a regular expression."""
   leaf_bytes = 4 * math.prod(shape)
   print(f'float32 {list(shape)} on {device.device_kind}')
@@ -215,12 +207,14 @@ def print_table(device: Any, shape: tuple[int, ...], only: str) -> None:
     if not re.search(only, compressor.name):
       continue
     start = time.perf_counter()
-    costs = costs_of(compressor, shape, device)
+    costs = costs_of(compressor, shape, device, dump)
     seconds = time.perf_counter() - start
-    traffic = ' '.join(f'{cost.traffic:>7.2f}' for cost in costs.values())
+    ratios = ' '.join(
+      f'{cost.cycles or cost.traffic:>7.2f}' for cost in costs.values()
+    )
     memory = max(cost.temporary_bytes for cost in costs.values()) / leaf_bytes
     print(
-      f'{compressor.name:<36} {traffic} {memory:>7.2f} {seconds:>9.0f} s',
+      f'{compressor.name:<36} {ratios} {memory:>7.2f} {seconds:>9.0f} s',
       flush=True,
     )
 
@@ -229,8 +223,11 @@ def main(argv: Sequence[str]) -> None:
   """Prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  (device, *_) = pods.devices(flags.FLAGS.device, slices=1)
-  print_table(device, (flags.FLAGS.rows, flags.FLAGS.columns), flags.FLAGS.only)
+  shape = (flags.FLAGS.rows, flags.FLAGS.columns)
+  with tempfile.TemporaryDirectory() as dump:
+    kernels.dump_to(dump)
+    (device, *_) = pods.devices(flags.FLAGS.device, slices=1)
+    print_table(device, shape, flags.FLAGS.only, dump)
 
 
 if __name__ == '__main__':

@@ -66,7 +66,26 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
     memory=memories.residual(),
     server=memories.residual(),
   ),
+  '8bit_server_rows': lambda: _compressed(
+    '8bit', server=memories.residual(), whole_axes=1
+  ),
+  'sharded_rows': lambda: transforms.sharded(
+    _ADAMW,
+    COMPRESSORS['8bit'],
+    axis_name=AXIS,
+    memory=memories.residual(),
+    server=memories.residual(),
+    whole_axes=1,
+  ),
   'demo': lambda: algorithms.demo(1e-3, axis_name=AXIS),
   'sparse_loco': lambda: algorithms.sparse_loco(_ADAMW, axis_name=AXIS),
+  'demo_server': lambda: algorithms.demo(
+    1e-3, axis_name=AXIS, server=memories.residual()
+  ),
+  'sparse_loco_server': lambda: algorithms.sparse_loco(
+    _ADAMW, axis_name=AXIS, server=memories.residual()
+  ),
+  # `updates` offloads the state of this one.
+  'diloco_host': lambda: algorithms.diloco(_ADAMW, axis_name=AXIS),
   'diloco': lambda: algorithms.diloco(_ADAMW, axis_name=AXIS),
 }

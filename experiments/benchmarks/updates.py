@@ -4,7 +4,7 @@
   python -m experiments.benchmarks.updates --measures=cycles --methods=8bit,sign --trees=llama
 
 An update compresses, communicates, decodes and steps. No accelerator is needed;
-`cycles`, `compile` and `memory` need libtpu (the extra `aot`).
+`cycles`, `compile`, `memory` and `peak` need libtpu (the extra `aot`).
 docs/performance.md explains the measures, and has the results.
 """
 
@@ -15,7 +15,6 @@ import functools
 import importlib.util
 import math
 import multiprocessing
-import pathlib
 import tempfile
 import time
 import timeit
@@ -26,6 +25,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 from absl import app, flags
+from jax.experimental import layout
 from jax.extend import core
 from jax.sharding import AbstractMesh, AxisType, NamedSharding, PartitionSpec
 
@@ -36,7 +36,7 @@ from experiments.benchmarks.update_cases import (
   METHODS,
   TREES,
 )
-from jax_dsgd import compressors, costs, runtime
+from jax_dsgd import compressors, costs, fragments, runtime
 from jax_dsgd.trainer.aot import kernels, pods, schedule
 
 _SLICES = {4: 'v5e:2x2', 8: 'v5e:2x4', 16: 'v5e:4x4', 64: 'v5e:8x8'}
@@ -60,7 +60,9 @@ class Case(NamedTuple):
   dump: str = ''  # the folder of `kernels.dump_to`
 
 
-def _update(case: Case, *, on_tpu: bool = False) -> Callable[[], Any]:
+def _update(
+  case: Case, *, on_tpu: bool = False, **extra: Any
+) -> Callable[[], Any]:
   """Returns a function that traces the update, for chips or an abstract mesh."""
   if on_tpu:
     chips = pods.devices(_SLICES[case.workers], 1)
@@ -76,19 +78,37 @@ def _update(case: Case, *, on_tpu: bool = False) -> Callable[[], Any]:
   tx = METHODS[case.method]()
 
   def step(params, state, gradients):
-    updates, state = tx.update(gradients, state, params)
+    updates, state = tx.update(gradients, state, params, **extra)
     return optax.apply_updates(params, updates), state
 
   params = [
     jax.ShapeDtypeStruct((case.workers, *shape), case.dtype, sharding=rows)
     for shape in TREES[case.tree]
   ]
-  if on_tpu and not case.emulate:
-    state = workers.init(tx, params)
+  options = {}
+  if on_tpu:
+    placed = (
+      runtime.emulate(case.workers, mesh=mesh) if case.emulate else workers
+    )
+    state = placed.init(tx, params, offload=case.method.endswith('_host'))
+    formats = jax.tree.map(_row_major, (params, state, params))
+    options = {'in_shardings': formats, 'out_shardings': formats[:2]}
   else:
     state = jax.eval_shape(workers.spmd(tx.init), params)
-  update = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
-  return lambda: update.trace(params, state, params)
+  update = jax.jit(workers.spmd(step), donate_argnums=(0, 1), **options)
+
+  def trace():
+    with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+      return update.trace(params, state, params)
+
+  return trace
+
+
+def _row_major(x: jax.ShapeDtypeStruct) -> Any:
+  """Pins a matrix's layout: the default of [1, 50257, 768] slows plain tenfold."""
+  if x.ndim < 3 or x.sharding.memory_kind == 'pinned_host':
+    return x.sharding
+  return layout.Format(layout.Layout(tuple(range(x.ndim))), x.sharding)
 
 
 def _cpu_seconds(function: Callable[[], Any]) -> float:
@@ -97,8 +117,7 @@ def _cpu_seconds(function: Callable[[], Any]) -> float:
 
 def cycles(case: Case) -> float:
   """Returns XLA's estimate of cycles, plus those of kernels by their schedule."""
-  for path in pathlib.Path(case.dump).iterdir():
-    path.unlink()
+  kernels.clear(case.dump)
   text = _update(case, on_tpu=True)().lower().compile().as_text()
   program = schedule.read(text)
   of_kernels = kernels.cycles(program, case.dump)
@@ -118,10 +137,17 @@ def compile_seconds(case: Case) -> float:
   return _cpu_seconds(_update(case, on_tpu=True)().lower().compile)
 
 
+def peak(case: Case, **extra: Any) -> float:
+  """Returns the most bytes in a chip's memory, the gradients among them."""
+  program = _update(case, on_tpu=True, **extra)().lower().compile()
+  sizes = program.memory_analysis()
+  on_host = sizes.host_argument_size_in_bytes + sizes.host_temp_size_in_bytes
+  return sizes.peak_memory_in_bytes - on_host
+
+
 def memory(case: Case) -> float:
-  """Returns the bytes of arguments and temporaries in a chip's memory."""
-  sizes = _update(case, on_tpu=True)().lower().compile().memory_analysis()
-  return sizes.argument_size_in_bytes + sizes.temp_size_in_bytes
+  """Returns the `peak` of a step between synchronizations."""
+  return peak(case, round_step=fragments.RoundStep(0, 0))
 
 
 def trace_seconds(case: Case) -> float:
@@ -205,11 +231,14 @@ class Measure(NamedTuple):
 
 _BLOCKS = ('8bit', '4bit', 'sign', 'block_top_k')
 _ALL = (*_BLOCKS, '8bit_server', 'sharded', 'demo', 'sparse_loco')
+_SERVERS = ('sign_server', 'top_k_server', 'demo_server', 'sparse_loco_server')
+_LOCAL = ('diloco', 'diloco_host')
 _LAYERS = ('large', 'gpt2_layer', 'llama_layer')
 MEASURES = {
   'cycles': Measure(cycles, 'cycles', _LAYERS, _BLOCKS, True),
   'compile': Measure(compile_seconds, 's', ['large'], _ALL, True),
-  'memory': Measure(memory, 'bytes', ['large'], ['diloco'], True),
+  'memory': Measure(memory, 'bytes', ['llama'], _LOCAL, True),
+  'peak': Measure(peak, 'bytes', ['llama'], _LOCAL, True),
   'encode': Measure(encoding, None, _LAYERS, _BLOCKS),
   'trace': Measure(trace_seconds, 's', ['gpt2'], _BLOCKS),
   'equations': Measure(equations, None, ['large'], _ALL),
@@ -217,7 +246,7 @@ MEASURES = {
     link_bytes,
     'bytes',
     ['large'],
-    (*_ALL, 'sign_server', 'top_k', 'top_k_server'),
+    (*_ALL, 'top_k', *_SERVERS),
   ),
 }
 

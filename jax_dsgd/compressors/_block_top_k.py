@@ -236,7 +236,7 @@ def _sort_rows(rows: jax.Array, k: int) -> dict[str, jax.Array]:
 def _place_in_turn(
   indices: jax.Array, values: jax.Array, block: int
 ) -> jax.Array:
-  """Returns the sum of `_sparse_kernels.place_entries` without a kernel, [blocks, block, columns]."""
+  """Returns the sum of `place_entries` without a kernel, [blocks, block, columns]."""
   _, blocks, k, columns = indices.shape
 
   def add(total, entry):

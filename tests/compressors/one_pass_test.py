@@ -9,7 +9,13 @@ import pytest
 from jax.sharding import AbstractMesh, AxisType
 
 from jax_dsgd import compressors
-from jax_dsgd.compressors import _one_pass, _selection, _sparse_kernels, _sum
+from jax_dsgd.compressors import (
+  _one_pass,
+  _selection,
+  _sparse_kernels,
+  _sum,
+  _tiles,
+)
 
 SHAPE = (3, 32, 320)  # The slabs reach beyond the last column.
 
@@ -220,3 +226,24 @@ def test_tpu_runs_other_programs_with_the_same_results(
     found,
     expected,
   )
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'compressor',
+  [
+    compressors.scaled_sign(),
+    compressors.scaled_blocks(4),
+    compressors.block_top_k(0.01, block=256),
+  ],
+  ids=repr,
+)
+def test_cpu_encodes_large_matrices_like_small_ones(compressor, monkeypatch):
+  x = np.random.default_rng(0).normal(size=(512, 48)).astype(np.float32)
+
+  def encode():
+    return jax.jit(lambda x: compressor.encode(jax.random.key(0), x))(x)
+
+  expected = encode()
+  monkeypatch.setattr(_tiles, 'CACHED', 0)
+  jax.tree.map(np.testing.assert_array_equal, encode(), expected)

@@ -8,6 +8,7 @@ from experiments.benchmarks import (
   gossip,
   predictions,
   reductions,
+  updates,
 )
 from experiments.benchmarks import compressors as benchmark
 from jax_dsgd import compressors, planning
@@ -34,6 +35,26 @@ def test_errors_are_those_of_the_compressor():
   assert (
     0.9 < benchmark.measure(compressors.random_k(0.01), x, rounds=1).error < 1
   )
+
+
+@pytest.mark.filterwarnings('ignore::UserWarning')
+def test_updates_count_the_bytes_on_a_ring():
+  entries = 2 * 2048**2
+  plain, signs = (
+    updates.link_bytes(updates.Case(x, 'large')) for x in ('plain', 'sign')
+  )
+  assert plain == 2 * 255 / 256 * 4 * entries
+  assert signs == pytest.approx(255 * entries / 8, rel=1e-3)
+
+
+@pytest.mark.filterwarnings('ignore::UserWarning')
+def test_block_top_k_is_not_unrolled_over_workers():
+  assert updates.equations(updates.Case('block_top_k', 'large')) == 1
+
+
+def test_updates_go_on_after_a_timeout(capsys):
+  updates.print_measure('link', [updates.Case('plain', 'large')] * 2, timeout=0)
+  assert capsys.readouterr().out.count('no result in 0 s') == 2
 
 
 def test_break_even_by_hand():

@@ -103,8 +103,8 @@ def test_signs_are_permuted_as_packed_bits(chips):
   )
   found = collectives_of(workers, tx, {'kernel': (), 'bias': ()})
   assert {c.kind for c in found} == {'collective-permute'}
-  # To two neighbors, the bits of all leaves and their magnitudes
-  assert len(found) == 4
+  # To two neighbors, the bits of the matrix, those of the vector, and the magnitudes
+  assert len(found) == 2 * 3
   assert sum(c.nbytes for c in found) == 2 * ((KERNEL + BIAS) // 8 + 2 * 4)
 
 
@@ -198,8 +198,8 @@ def test_tracking_permutes_the_model_and_the_tracked_momentum_by_shards(chips):
   )
   found = collectives_of(workers, workers.per_shard(tx, SPECS), SPECS)
   assert {c.kind for c in found} == {'collective-permute'}
-  # a message of each to two neighbors, whatever the leaves
-  assert len(found) <= 2 * 2
+  # Each goes to two neighbors, with the large leaf apart from the small one.
+  assert len(found) <= 2 * 2 * 2
   assert sum(c.nbytes for c in found) == 2 * 2 * 4 * (KERNEL // 4 + BIAS)
 
 
@@ -228,8 +228,7 @@ def test_local_steps_synchronize_in_a_loop_of_one_or_no_iteration(chips):
 def test_compressors_read_and_write_a_matrix_about_once(compressor, chips):
   """With payloads packed along rows they moved 12 to 124 times the ideal to encode."""
   costs = accelerators.costs_of(compressor, (2048, 1024), chips.flat[0])
-  # XLA copies so small a leaf into the chip's fast memory, and counts that too.
-  assert costs['encode'].traffic < 6
+  assert costs['encode'].traffic < 2.5
   assert costs['decode'].traffic < 1.5
   leaf = 4 * 2048 * 1024
   assert max(cost.temporary_bytes for cost in costs.values()) <= 1.5 * leaf

@@ -3,7 +3,7 @@
 XLA has no estimate for a kernel, and `cost_analysis` repeats what the kernel
 declares. But libtpu can write out the bundles of instructions, of which a TPU
 issues at most one per cycle. A kernel takes at least as long as its bundles, and
-as its operands and results take through memory. Stalls are not counted.
+as its operands and results take through HBM. Stalls are not counted.
 """
 
 from __future__ import annotations
@@ -19,8 +19,12 @@ BYTES_PER_CYCLE = 819e9 / 1.5e9  # The memory bandwidth and the clock of a v5e
 
 _DELAY = 4  # bundles after a branch that still run
 _BUNDLE = re.compile(r'^ *(0|0x[0-9a-f]+) +(\w*):(.*)', re.MULTILINE)
-_EXIT_TEST = re.compile(r'(%\w+) = scmp\.ge[^;]*, (\d+) /\* loop exit test')
+_EXIT_TEST = re.compile(
+  r'(%\w+) = scmp\.ge[^;\n]* (%\w+), (\d+) /\* loop exit test'
+)
 _BRANCH = re.compile(r'sbr\.rel \(!(%\w+)\)')
+_CARRIED = re.compile(r'(%\w+) = sphi')
+_INCREMENT = re.compile(r'(%\w+) = sadd\.s32 (?:\(\S+\), )?1, (%\w+)')
 _STAGE = re.compile(r'iteration index, stage = (\d+)')
 _FILE = re.compile(r'\d+-(.+)-\d+-final_bundles\.txt')
 _BODY = re.compile(r'"tpu_custom_call".*"body": ?"([^"]*)"')
@@ -34,15 +38,25 @@ def dump_to(folder: str) -> None:
   ).strip()
 
 
+def clear(folder: str) -> None:
+  """Removes the schedules of earlier programs, whose kernels may have the same names."""
+  for path in pathlib.Path(folder).glob('*final_bundles.txt'):
+    path.unlink()
+
+
 def bundles(text: str) -> int:
   """Returns how many bundles one call of a kernel issues, with all iterations of its loops.
 
-  Conditional code counts as if it always ran.
+  Conditional code counts as if it always ran. A loop without a constant length
+  counts once; the compiler makes those to copy a partial block within VMEM.
 
   Raises:
-    ValueError: a loop whose number of iterations is not a constant.
+    ValueError: the text is not in the format that is known here.
   """
-  trips = {name: int(count) for name, count in _EXIT_TEST.findall(text)}
+  tests = _EXIT_TEST.findall(text)
+  trips = {name: int(count) for name, _, count in tests}
+  previous = dict(_INCREMENT.findall(text))
+  counters = {previous.get(counter) for _, counter, _ in tests}
   # The loop over the grid has more iterations, which fill and drain its pipeline.
   idle = max(map(int, _STAGE.findall(text)), default=0)
   starts = []
@@ -50,14 +64,19 @@ def bundles(text: str) -> int:
   issued = 0
   for address, label, instructions in _BUNDLE.findall(text):
     issued = int(address, 16) + repeated
-    if label == 'LB':
+    if label == 'LB' and (
+      _STAGE.search(instructions)
+      or counters & set(_CARRIED.findall(instructions))
+    ):
       starts.append(issued)
     branch = _BRANCH.search(instructions)
-    if branch and branch[1] in trips:
+    if branch and branch[1] in trips and starts:
       body = issued + 1 + _DELAY - starts.pop()
-      repeated += body * (trips[branch[1]] - 1 - (0 if starts else idle))
-  if starts or not issued:
-    raise ValueError('a schedule must have bundles, and loops of known length')
+      repeated += body * (trips.pop(branch[1]) - 1 - (0 if starts else idle))
+  if starts or trips or not issued:
+    raise ValueError(
+      'a schedule must have bundles, and loops that begin and end'
+    )
   return issued + 1
 
 
@@ -66,7 +85,7 @@ def cycles(program: Schedule, folder: str) -> dict[str, int]:
 
   Args:
     program: a compiled program, whose own `cycles` leave kernels out.
-    folder: that of `dump_to`, with the files of only this program.
+    folder: that of `dump_to`, after `clear` and the compilation.
 
   Raises:
     ValueError: a kernel has no schedule in the folder.
@@ -95,7 +114,7 @@ def cycles(program: Schedule, folder: str) -> dict[str, int]:
     if not equal:
       raise ValueError(f'{folder} has no schedule of the kernel {call.name}')
     arrays = ' '.join([call.result, *(types[x] for x in call.operands)])
-    memory = round(traffic.size_of(arrays) / BYTES_PER_CYCLE)
+    memory = round(traffic.hbm_bytes(arrays) / BYTES_PER_CYCLE)
     counts[call.name] = runs * max(own.get(call.name, max(equal)), memory)
   return counts
 

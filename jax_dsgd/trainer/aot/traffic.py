@@ -38,11 +38,6 @@ def total(program: Schedule) -> int:
   return nbytes
 
 
-def size_of(arrays: str) -> int:
-  """Returns the bytes of the arrays in a type, wherever they are."""
-  return sum(_size(*x[:3]) for x in _ARRAY.findall(arrays))
-
-
 def _of_computation(program: Schedule, instructions: list[Instruction]) -> int:
   results = {x.name: x.result for x in instructions}
   nbytes = 0
@@ -54,10 +49,15 @@ def _of_computation(program: Schedule, instructions: list[Instruction]) -> int:
       body = program.computations[fused[1]]
       nbytes += _written(instruction.result, body)
       nbytes += sum(_read(x, body, i) for i, x in enumerate(operands))
+    elif instruction.kind in ('slice', 'dynamic-slice'):
+      size = sum(_size(*x[:3]) for x in _ARRAY.findall(instruction.result))
+      nbytes += min(size, hbm_bytes(operands[0])) + hbm_bytes(
+        instruction.result
+      )
     elif instruction.kind.endswith('-start'):
       nbytes += _moved(instruction.result)
     else:
-      nbytes += _nbytes(instruction.result) + sum(map(_nbytes, operands))
+      nbytes += hbm_bytes(instruction.result) + sum(map(hbm_bytes, operands))
   return nbytes
 
 
@@ -76,23 +76,23 @@ def _read(operand: str, body: list[Instruction], index: int) -> int:
     if name not in user.operands:
       continue
     if user.kind in ('slice', 'dynamic-slice'):
-      nbytes += _nbytes(user.result)
+      nbytes += hbm_bytes(user.result)
     elif user.kind != 'dynamic-update-slice' or user.operands[0] != name:
-      return _nbytes(operand)
-  return min(nbytes, _nbytes(operand))
+      return hbm_bytes(operand)
+  return min(nbytes, hbm_bytes(operand))
 
 
 def _written(result: str, body: list[Instruction]) -> int:
   """Returns what a fusion writes: its result, but only the slices that it updates."""
-  nbytes = _nbytes(result)
+  nbytes = hbm_bytes(result)
   results = {x.name: x.result for x in body}
   for x in body:
     if x.kind == 'dynamic-update-slice':
-      nbytes -= _nbytes(x.result) - _nbytes(results[x.operands[1]])
+      nbytes -= hbm_bytes(x.result) - hbm_bytes(results[x.operands[1]])
   return max(nbytes, 0)
 
 
-def _nbytes(arrays: str) -> int:
+def hbm_bytes(arrays: str) -> int:
   """Returns the bytes of the arrays in a type, without those in fast memory."""
   return sum(
     _size(dtype, bits, shape)
