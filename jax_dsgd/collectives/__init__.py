@@ -18,10 +18,10 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
 
 Trees are sent in few buffers, with one collective each. Small leaves that are
 gathered or permuted share one flat buffer per word size (1, 2 or 4 bytes).
-Matrices of 32 KiB or more keep their shape, and equal ones below 512 KiB are
-stacked. Leaves that are summed share one all-reduce per dtype, which XLA builds
-without a copy. Between processes on CPU each message costs its latency: there
-all leaves below 4 MiB share a buffer.
+Matrices of 32 KiB or more keep their shape, and those of one width are stacked:
+below 512 KiB, and always in an all-to-all. Leaves that are summed share one
+all-reduce per dtype, which XLA builds without a copy. Between processes on CPU
+each message costs its latency: there all leaves below 4 MiB share a buffer.
 """
 
 from jax_dsgd.collectives._axes import (

@@ -28,7 +28,7 @@ def through_buffers(
   *,
   row_axes: int = 0,
 ) -> PyTree:
-  """Moves large leaves in stacks of equal shapes, and the others in flat buffers.
+  """Moves large leaves in stacks of equal widths, and the others in flat buffers.
 
   Flattening changes the layout on TPU, which takes longer than compression. Gloo
   gets one flat buffer for all but the largest leaves.
@@ -40,11 +40,13 @@ def through_buffers(
   for i, x in enumerate(arrays):
     if is_alone_over_gloo(x):
       groups[i].append(i)
-    elif _keeps_shape(x, row_axes) and not uses_gloo():
-      is_alone = x.size * x.dtype.itemsize >= _ALONE_BYTES
-      groups[i if is_alone else (x.shape, x.dtype)].append(i)
-    else:
+    elif uses_gloo() or not _keeps_shape(x, row_axes):
       small[i] = x
+    else:
+      # An all-to-all always stacks: on many chips each one compiles slowly, and
+      # it returns no more to copy than it was given.
+      is_alone = not row_axes and x.size * x.dtype.itemsize >= _ALONE_BYTES
+      groups[i if is_alone else (x.shape[row_axes + 1 :], x.dtype)].append(i)
   results = through_flat_buffers(collective, small, row_axes=row_axes)
 
   for members in groups.values():
@@ -52,9 +54,9 @@ def through_buffers(
     is_narrow = stack.dtype.itemsize < 4  # XLA may widen such floats.
     word = _words.word_of(stack.dtype) if is_narrow else stack.dtype
     moved = collective(stack.view(word))
-    parts = jnp.split(
-      moved.view(stack.dtype), len(members), axis=row_axes - stack.ndim
-    )
+    lengths = [arrays[i].shape[row_axes] for i in members]
+    axis = moved.ndim - stack.ndim + row_axes
+    parts = jax.lax.split(moved.view(stack.dtype), lengths, axis)
     results.update(zip(members, parts, strict=True))
   return jax.tree.unflatten(treedef, [results[i] for i in range(len(arrays))])
 
@@ -70,8 +72,8 @@ def _keeps_shape(x: jax.Array, row_axes: int) -> bool:
     x.ndim > row_axes + 1
     and x.size * x.dtype.itemsize >= _LARGE_BYTES
     and x.shape[-1] >= 128
-    and x.size % 128
-    == 0  # The flat rest keeps its alignment, see `gather_filler`.
+    # The flat rest keeps its alignment, see `gather_filler`.
+    and x.size % 128 == 0
   )
 
 

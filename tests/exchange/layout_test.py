@@ -51,6 +51,7 @@ def test_large_leaves_keep_their_shape_and_equal_ones_are_stacked():
     r'\[([\d,]+)\]\S* = all_gather', str(send.trace(tree).jaxpr)
   )
   assert shapes == ['2,20', '2,6,32,128', '2,2,512,128', '2,2,512,128']
+  assert str(send.trace(tree).jaxpr).count('all_to_all[') == 2
   for x, gathered, traded in zip(tree, *send(tree), strict=True):
     np.testing.assert_array_equal(gathered, [x, x])
     np.testing.assert_array_equal(traded, x.swapaxes(0, 1))

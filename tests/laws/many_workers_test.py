@@ -195,9 +195,9 @@ MEANS = {
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', MEANS)
 def test_equations_of_a_mean_do_not_grow(name):
-  # From 16 on: kernels sum up to 8 payloads without an accumulator.
-  few, many = (trace(MEANS[name](w), w) for w in (16, 64))
-  assert many.equations <= few.equations
+  # Padding and an accumulator add a few; unrolled workers would add at least 56.
+  few, many = (trace(MEANS[name](w), w) for w in (8, 64))
+  assert many.equations <= few.equations + 16
 
 
 @pytest.mark.sampled
@@ -206,5 +206,5 @@ def test_equations_do_not_grow_with_any_compressor(family):
   tx = transforms.mean_of_senders(
     family, axis_name=AXIS, memory=memories.none()
   )
-  few, many = (trace(tx, w, (512, 512)) for w in (16, 64))
-  assert many.equations == few.equations
+  few, many = (trace(tx, w, (512, 512)) for w in (8, 64))
+  assert many.equations <= few.equations + 16
