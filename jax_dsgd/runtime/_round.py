@@ -145,12 +145,13 @@ def _find_timings(
   return probe.timings, inputs(True) - inputs(False) <= set(counters)
 
 
+def has_rounds(node: Any) -> bool:
+  """Whether a node is a `LocalStepsState`, which is of a higher layer."""
+  return {'step', 'round', 'anchor'} <= set(getattr(node, '_fields', ()))
+
+
 def _counters(carry: PyTree) -> list[Any]:
-  """Returns the counters of each outermost `LocalStepsState`, which is of a higher layer."""
-
-  def has_rounds(node):
-    return {'step', 'round', 'anchor'} <= set(getattr(node, '_fields', ()))
-
+  """Returns the counters of each outermost `LocalStepsState`."""
   nodes = jax.tree.leaves(carry, is_leaf=has_rounds)
   return jax.tree.leaves([(x.step, x.round) for x in nodes if has_rounds(x)])
 

@@ -19,6 +19,7 @@ from jax_dsgd.runtime import (
   _global_batch,
   _gradients,
   _modules,
+  _offload,
   _per_shard,
   _rows,
   _shards,
@@ -210,7 +211,13 @@ class Workers(WorkerAxis):
     """
     return self.place(_rows.cut(batch, self.count))
 
-  def init(self, tx: optax.GradientTransformation, params: PyTree) -> PyTree:
+  def init(
+    self,
+    tx: optax.GradientTransformation,
+    params: PyTree,
+    *,
+    offload: bool = False,
+  ) -> PyTree:
     """Returns the state of a transform, sharded as the parameters are.
 
     It equals `spmd(tx.init)(params)`. If workers shard their models, moments
@@ -220,21 +227,24 @@ class Workers(WorkerAxis):
       tx: the transform.
       params: one row of parameters per worker, as from `replicate`; or their
         shapes, as from `place`, for those of the state.
+      offload: whether the anchor and outer state of `local_steps` stay in host
+        memory between synchronizations. Only for workers on a mesh.
     """
     params = _modules.parameters(params)
     if self.mesh is None:
       init = self.spmd(tx.init)
-      if _shards.is_described(params):
-        return _shards.describe(jax.eval_shape(init, params), self.sharding)
-      return init(params)
-    self.require_rows(params)
-    # The `init` of `optax.adafactor` fails on types that record what varies.
-    init = jax.jit(lambda rows: self.run(tx.init, (rows,), check_vma=False))
-    shapes = jax.eval_shape(init, params)
-    shardings = _shards.like_params(shapes, params)
+      shardings = self.sharding
+    else:
+      self.require_rows(params)
+      # The `init` of `optax.adafactor` fails on types that record what varies.
+      init = jax.jit(lambda rows: self.run(tx.init, (rows,), check_vma=False))
+      shardings = _shards.like_params(jax.eval_shape(init, params), params)
+      init = jax.jit(init, out_shardings=shardings)
+    if offload:
+      return _offload.init(self, init, params)
     if _shards.is_described(params):
-      return _shards.describe(shapes, shardings)
-    return jax.jit(init, out_shardings=shardings)(params)
+      return _shards.describe(jax.eval_shape(init, params), shardings)
+    return init(params)
 
   def per_shard(
     self, tx: optax.GradientTransformation, specs: PyTree

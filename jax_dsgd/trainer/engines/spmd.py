@@ -98,7 +98,7 @@ def program(
     )
     return {
       'params': params,
-      'state': workers.init(experiment.tx, params),
+      'state': _init_state(experiment, params),
       **stats,
     }
 
@@ -153,6 +153,11 @@ def trace_evaluation(experiment: build.Experiment) -> jax.stages.Traced:
   )
 
 
+def _init_state(experiment: build.Experiment, params: PyTree) -> PyTree:
+  offload = experiment.config.get('offload', False)
+  return experiment.workers.init(experiment.tx, params, offload=offload)
+
+
 def _row_shapes(experiment: build.Experiment) -> PyTree:
   """Returns the shapes and shardings of the rows."""
   workers = experiment.workers
@@ -163,7 +168,7 @@ def _row_shapes(experiment: build.Experiment) -> PyTree:
   params = workers.place(params, experiment.specs)
   return {
     'params': params,
-    'state': workers.init(experiment.tx, params),
+    'state': _init_state(experiment, params),
     'batch_stats': workers.place(stats) if stats else stats,
   }
 
@@ -320,7 +325,7 @@ def _device_bytes(rows: PyTree) -> int:
     shard.data.nbytes
     for leaf in jax.tree.leaves(rows)
     for shard in leaf.addressable_shards
-    if shard.device == device
+    if shard.device == device and leaf.sharding.memory_kind != 'pinned_host'
   )
 
 

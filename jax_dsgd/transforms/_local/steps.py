@@ -118,7 +118,8 @@ def local_steps(
     and nothing of outer. It cannot be differentiated in reverse mode. State: a
     copy of the parameters, a second one with a delay, and the states of inner
     and outer. These copies and outer's state are float32 also for 16-bit
-    parameters, whose pseudo-gradients have 16 bits.
+    parameters, whose pseudo-gradients have 16 bits. `Workers.init` can offload
+    them to host memory.
 
   Raises:
     ValueError: an argument outside the ranges above; a delay or phases together
@@ -176,7 +177,13 @@ def local_steps(
     is_after_round = round_step and round_step.step < round_step.first
     round_ = 1 if is_after_round else state.round
     updates, shared = synchronization.update(
-      updates, shared, params, step=step, round_=round_, extra=extra
+      updates,
+      shared,
+      params,
+      step=step,
+      round_=round_,
+      counter=state.round,
+      extra=extra,
     )
 
     # End of the round.

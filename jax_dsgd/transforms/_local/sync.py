@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+import functools
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,6 +15,9 @@ from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.schedule import Due, Fragment, Schedule
 from jax_dsgd.transforms._base.updates import run_if
+from jax_dsgd.transforms._local import offload
+
+Events = Sequence[tuple[Fragment, Due]]
 
 
 class SharedState(NamedTuple):
@@ -73,6 +77,7 @@ class Synchronization:
     *,
     step: jax.Array | int,
     round_: jax.Array | int,
+    counter: jax.Array,
     extra: dict[str, Any],
   ) -> tuple[PyTree, SharedState]:
     """Synchronizes the leaves that are due after this step.
@@ -83,6 +88,7 @@ class Synchronization:
       params: the parameters before the local step.
       step: the step of the round, from 0.
       round_: the round, from 0; with a fixed period, all after the first are alike.
+      counter: any number >= 0 that the compiler does not know.
       extra: the extra arguments of the outer transform.
 
     Returns:
@@ -105,7 +111,41 @@ class Synchronization:
       (fragment, self.schedule.due(fragment, step, round_))
       for fragment in self.schedule.fragments(x)
     ]
+    if offload.is_offloaded(state):
+      for is_due, alone in self._one_by_one(events):
+        run = functools.partial(self._synchronize, alone, x, extra)
+        u, state = offload.run_on_device(
+          is_due & (counter >= 0), run, (u, state)
+        )
+    else:
+      u, state = self._synchronize(events, x, extra, u, state)
+    return leaves.merge(u, updates), state
 
+  def _one_by_one(
+    self, events: Events
+  ) -> Iterator[tuple[jax.Array | bool, Events]]:
+    """Yields the condition of each possible event, and events in which only it is due."""
+    nothing = Due(starts=False, arrives=False)
+    arrival = Due(starts=False, arrives=True)
+    start = Due(starts=True, arrives=not self.schedule.delay)
+    for kind in (arrival, start) if self.schedule.delay else (start,):
+      for fragment, due in events:
+        is_due = due.starts if kind.starts else due.arrives
+        if is_due is not False:
+          yield (
+            is_due,
+            [(f, kind if f is fragment else nothing) for f, _ in events],
+          )
+
+  def _synchronize(
+    self,
+    events: Events,
+    x: PyTree,
+    extra: dict[str, Any],
+    u: PyTree,
+    state: SharedState,
+  ) -> tuple[PyTree, SharedState]:
+    """Like `update`, for the communicated parameters x and a state on the device."""
     # With a delay, a result arrives before the next synchronization starts.
     if self.schedule.delay:
       for fragment, due in events:
@@ -125,7 +165,7 @@ class Synchronization:
 
     if not self.schedule.delay:
       u = self._pull_to_anchor(events, u, x, state.anchor)
-    return leaves.merge(u, updates), state
+    return u, state
 
   def _send(
     self,
@@ -180,7 +220,7 @@ class Synchronization:
 
   def _pull_to_anchor(
     self,
-    events: Sequence[tuple[Fragment, Due]],
+    events: Events,
     updates: PyTree,
     params: PyTree,
     anchor: PyTree,
