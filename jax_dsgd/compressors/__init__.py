@@ -4,8 +4,8 @@ Families:
 
 * All entries as floats: `identity`, `cast`.
 * All entries in few bits: `qsgd`, `ternary`, `scaled_blocks`, `microscaled`,
-  `natural`, `binned`, and for activations `scaled_features`; one bit:
-  `scaled_sign`, with its scales `mean_magnitude` and `unit_magnitude`.
+  `natural`, `binned`, `four_levels`, and for activations `scaled_features`; one
+  bit: `scaled_sign`, with its scales `mean_magnitude` and `unit_magnitude`.
 * The largest entries: `top_k`, `block_top_k`, `sampled_top_k`, `sign_top_k`,
   `threshold`.
 * Random entries: `random_k`, `importance_sampling`.
@@ -31,6 +31,7 @@ from jax_dsgd.compressors._compose import then
 from jax_dsgd.compressors._compressor import Compressor
 from jax_dsgd.compressors._dense import cast, identity
 from jax_dsgd.compressors._features import scaled_features
+from jax_dsgd.compressors._four_levels import four_levels
 from jax_dsgd.compressors._microscaled import microscaled
 from jax_dsgd.compressors._policy import (
   CompressorOrPolicy,
@@ -72,6 +73,7 @@ __all__ = (
   'cast',
   'compressor_of',
   'for_tree',
+  'four_levels',
   'identity',
   'importance_sampling',
   'mean_magnitude',

@@ -9,7 +9,7 @@ families, by the names of the files:
   a mean, with a part of its state on each worker, and `clip_sharded` clips in it.
   `recompress`, `step_ahead` and
   `average_residual` refine a compressed mean; `in_basis` runs one on the
-  coefficients in another basis, such as `cosine_basis`; `radial_mean` averages
+  coefficients in `cosine_basis` or `hadamard_basis`; `radial_mean` averages
   lengths and directions apart; `scale_by_frozen_adam` is the core of 1-bit Adam,
   `orthonormal_low_rank_mean` and `orthonormal_rows_mean` those of Dion and Dion2.
   `robust_mean` tolerates wrong workers, by one of the rules
@@ -104,7 +104,11 @@ from jax_dsgd.transforms._mean.compressed import (
 )
 from jax_dsgd.transforms._mean.dense import mean_over, vote_majority
 from jax_dsgd.transforms._mean.frozen_adam import scale_by_frozen_adam
-from jax_dsgd.transforms._mean.in_basis import cosine_basis, in_basis
+from jax_dsgd.transforms._mean.in_basis import (
+  cosine_basis,
+  hadamard_basis,
+  in_basis,
+)
 from jax_dsgd.transforms._mean.lazy import lazy_mean
 from jax_dsgd.transforms._mean.low_rank import Rank, low_rank_mean
 from jax_dsgd.transforms._mean.orthonormal import (
@@ -168,6 +172,7 @@ __all__ = (
   'geometric_median',
   'gradients_of',
   'growing_period',
+  'hadamard_basis',
   'in_basis',
   'in_local_units',
   'lazy_mean',

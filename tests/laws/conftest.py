@@ -113,6 +113,14 @@ COMPRESSORS = {
     },
   },
   'binned': {compressors.binned(): {1: 17, 4: 17, 5: 18, 1025: 257 + 16}},
+  'four_levels': {
+    compressors.four_levels(block=16): {
+      1: 5,
+      5: 6,
+      17: 5 + 8,
+      1025: 257 + 65 * 4,
+    }
+  },
   'ternary': {compressors.ternary(): {1: 5, 4: 5, 5: 6, 1025: 257 + 4}},
   'natural': {compressors.natural(): {1: 2, 8: 9, 9: 11, 1025: 1025 + 129}},
   'scaled_blocks': {

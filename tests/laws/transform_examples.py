@@ -137,7 +137,11 @@ TRANSFORMS = {
     [
       lambda n: transforms.in_basis(
         compressed_mean(top_k, residual), transforms.cosine_basis(4)
-      )
+      ),
+      lambda n: transforms.in_basis(
+        compressed_mean(compressors.four_levels(), residual),
+        transforms.hadamard_basis(4),
+      ),
     ],
     alone=transforms.in_basis(uncompressed, transforms.cosine_basis(4)),
   ),

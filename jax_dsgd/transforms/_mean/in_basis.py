@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -21,8 +23,9 @@ def in_basis(
       U' = B^T inner(B U B^T) B        for each t x t tile U of a matrix
 
   Use it around a sparse mean: all entries of a tile then move, though few
-  coefficients are sent. Vectors are cut into parts of t entries, u' = B^T
-  inner(B u). Of an ambiguous leaf, the last two axes are matrices.
+  coefficients are sent. Or use it with `hadamard_basis` around a quantized one.
+  Vectors are cut into parts of t entries, u' = B^T inner(B u).
+  Of an ambiguous leaf, the last two axes are matrices.
 
   Args:
     inner: the transform. Its leaves are vectors, with t^2 coefficients per tile
@@ -100,6 +103,34 @@ def cosine_basis(size: int) -> np.ndarray:
   return matrix.astype(np.float32)
 
 
+def hadamard_basis(size: int, *, seed: int = 0) -> np.ndarray:
+  """Returns a random Hadamard rotation for `in_basis`, [size, size].
+
+      B = H D / sqrt(size),   H Sylvester's matrix, D a diagonal of random signs
+
+  It spreads outliers over their tile, whose coefficients become nearly normal.
+  Use it around a mean of gradients in 1 or 2 bits, such as
+  `compressors.four_levels`. Larger tiles spread more, and 256 suits GPT-2; but
+  each leaf is padded to whole tiles. All workers must pass the same seed.
+
+  Raises:
+    ValueError: a size that is not a power of two, or a negative seed.
+
+  >>> print(abs(hadamard_basis(4) @ np.array([0.0, 8.0, 0.0, 0.0])))
+  [4. 4. 4. 4.]
+  """
+  size = checks.integer('hadamard_basis: size', size)
+  seed = checks.integer('hadamard_basis: seed', seed, at_least=0)
+  if size.bit_count() != 1:
+    raise ValueError(f'hadamard_basis: size must be a power of two, got {size}')
+  # Residuals are stored in this basis, and RandomState's stream never changes.
+  signs = np.random.RandomState(seed).choice([-1, 1], size)
+  matrix = np.ones((1, 1))
+  while len(matrix) < size:
+    matrix = np.kron([[1, 1], [1, -1]], matrix)
+  return (matrix * signs / np.sqrt(size)).astype(np.float32)
+
+
 def _check_basis(basis: np.ndarray | int) -> np.ndarray | int:
   if isinstance(basis, int):
     return checks.integer('in_basis: basis', basis)
@@ -124,6 +155,25 @@ def _bases(view: matrices.View, basis: np.ndarray | int) -> list[np.ndarray]:
   return [basis if view.inputs else np.ones((1, 1), np.float32), basis]
 
 
+def _multiply(
+  subscripts: str, left: np.ndarray, tiles: jax.Array, right: np.ndarray
+) -> jax.Array:
+  """Multiplies tiles from both sides; on TPU in a loop, which compiles far faster."""
+  batch = max(2**16 // (len(left) * len(right)), 1)
+  one = (1,) * (tiles.ndim - 2) + tiles.shape[-2:]
+
+  def at_once(tiles):
+    return jnp.einsum(subscripts, left, tiles, right, precision='highest')
+
+  def in_batches(tiles):
+    products = jax.lax.map(at_once, tiles.reshape(-1, *one), batch_size=batch)
+    return products.reshape(tiles.shape)
+
+  if math.prod(tiles.shape[:-2]) <= batch:
+    return at_once(tiles)
+  return jax.lax.platform_dependent(tiles, tpu=in_batches, default=at_once)
+
+
 @shards.part_of_exchange
 def _analyze(
   view: matrices.View, x: jax.Array, basis: np.ndarray | int
@@ -131,9 +181,7 @@ def _analyze(
   """Returns the coefficients of all tiles of a leaf in one vector."""
   left, right = _bases(view, basis)
   tiles = view.to_tiles(leaves.at_least_float32(x), (len(left), len(right)))
-  return jnp.einsum(
-    'ij,snjl,kl->snik', left, tiles, right, precision='highest'
-  ).reshape(-1)
+  return _multiply('ij,snjl,kl->snik', left, tiles, right).reshape(-1)
 
 
 @shards.part_of_exchange
@@ -143,5 +191,5 @@ def _synthesize(
   """Returns the leaf with these coefficients."""
   left, right = _bases(view, basis)
   tiles = coefficients.reshape(-1, len(left), len(right))
-  tiles = jnp.einsum('ij,nik,kl->njl', left, tiles, right, precision='highest')
+  tiles = _multiply('ij,nik,kl->njl', left, tiles, right)
   return view.from_tiles(tiles, tiles.shape[1:])

@@ -1,0 +1,95 @@
+"""The error of formats of few bits on distilgpt2, without and with a Hadamard rotation.
+
+  python -m experiments.benchmarks.quality
+
+It prints |C(x) - x|^2 / |x|^2 for a gradient of 128 tokens of Shakespeare, and for
+the pseudo-gradient of four steps of AdamW. x is all matrices of the blocks.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import compressors, transforms
+from jax_dsgd.trainer import models
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.results import report
+from jax_dsgd.trainer.tasks import initial
+
+SOURCE = 'distilbert/distilgpt2'
+FORMATS = (
+  compressors.scaled_sign(),
+  compressors.scaled_blocks(2),
+  compressors.four_levels(),
+  compressors.scaled_blocks(4),
+)
+
+
+def samples() -> dict[str, list[jax.Array]]:
+  """Returns the stacked matrices of the last gradient, and of the pseudo-gradient."""
+  data = corpora.text(tokenizer=SOURCE)
+  model = models.pretrained(data, source=SOURCE)
+  start = initial.arrays(model.init, model.weights, seed=0)
+  adamw = optax.adamw(1e-4)
+
+  def loss(params, batch):
+    return model.token_losses(params, *batch).mean()
+
+  @jax.jit
+  def step(params, state, batch):
+    gradients = jax.grad(loss)(params, batch)
+    updates, state = adamw.update(gradients, state, params)
+    return optax.apply_updates(params, updates), state, gradients
+
+  def matrices(tree):
+    return [x for x in jax.tree.leaves(tree['blocks']) if x.ndim == 3]
+
+  params = start
+  state = adamw.init(params)
+  gradients = None
+  for i in np.random.default_rng(0).integers(len(data.inputs), size=(4, 1)):
+    params, state, gradients = step(
+      params, state, (data.inputs[i], data.targets[i])
+    )
+  delta = optax.tree.sub(matrices(start), matrices(params))
+  return {'gradient': matrices(gradients), 'pseudo-gradient': delta}
+
+
+@functools.partial(jax.jit, static_argnums=(1, 2))
+def squared_error(
+  tree: list[jax.Array], compressor: compressors.Compressor, tile: int = 0
+) -> jax.Array:
+  """Returns the relative squared error, after rotating tiles of this side unless it is 0."""
+  key = jax.random.key(0)
+
+  def round_trip(x, params):
+    return compressor.decode(compressor.encode(key, x), x, key)
+
+  tx = optax.stateless_with_tree_map(round_trip)
+  if tile:
+    basis = transforms.hadamard_basis(tile)
+    tx = transforms.in_basis(tx, basis, matrix_axes=[('*', (-2, -1))])
+  error = optax.tree.sub(tx.update(tree, tx.init(tree))[0], tree)
+  return jnp.square(optax.tree.norm(error) / optax.tree.norm(tree))
+
+
+def main() -> None:
+  """Prints a table per sample."""
+  for name, tree in samples().items():
+    lines = []
+    for compressor in FORMATS:
+      line = {name: compressor.name}
+      for tile in (0, 32, 256):
+        error = squared_error(tree, compressor, tile)
+        line[f'tiles of {tile}' if tile else 'plain'] = f'{error:.3f}'
+      lines.append(line)
+    print(f'\n{report.align(lines)}', flush=True)
+
+
+if __name__ == '__main__':
+  main()
