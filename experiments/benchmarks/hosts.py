@@ -7,13 +7,16 @@ directions, and counts its bytes.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import pathlib
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Protocol
 
 _SETTINGS = pathlib.Path('/etc/netns')
 _SENT = pathlib.Path('/sys/class/net/eth0/statistics/tx_bytes')
@@ -28,6 +31,48 @@ def share_cores(host: int) -> None:
   """Binds this process, which is a host, to one core. Call it before threads start."""
   cores = sorted(os.sched_getaffinity(0))
   os.sched_setaffinity(0, {cores[host % len(cores)]})
+
+
+class Trainer(Protocol):
+  """One host's part of a run, which a driver advances step by step."""
+
+  def start(self, method: str, learning_rate: float) -> None:
+    """Begins a run from the pretrained weights."""
+
+  def advance(self, first: int, steps: int) -> None:
+    """Takes a step or a round, from batch `first` on, and waits for the result."""
+
+  def test_loss(self) -> float:
+    """Returns the mean loss of all hosts' held-out tokens."""
+
+  def barrier(self) -> None:
+    """Waits for all hosts."""
+
+
+def serve(make: Callable[..., Trainer], *, answers: bool) -> None:
+  """Makes a trainer from the first line of the input, and times a call per later line."""
+
+  def answer(**fields):
+    if answers:
+      print('RESULT', json.dumps(fields), flush=True)
+
+  trainer = make(**json.loads(sys.stdin.readline()))
+  answer()
+  for line in sys.stdin:
+    arguments = json.loads(line)
+    call = getattr(trainer, arguments.pop('call'))
+    trainer.barrier()
+    sent = bytes_on_link()
+    cpu_start = time.process_time()
+    start = time.perf_counter()
+    value = call(**arguments)
+    trainer.barrier()
+    answer(
+      value=value,
+      seconds=time.perf_counter() - start,
+      cpu_seconds=time.process_time() - cpu_start,
+      bytes=bytes_on_link() - sent,
+    )
 
 
 class NotPermittedError(Exception):

@@ -61,7 +61,13 @@ SHOWN = (
 class Group:
   """The processes of one library, one per host, which wait for runs."""
 
-  def __init__(self, network: hosts.Hosts, library: str, python: str):
+  def __init__(
+    self,
+    network: hosts.Hosts,
+    library: str,
+    python: str,
+    benchmark: str = 'network',
+  ):
     self._library = library
     count = len(network.names)
     address = network.addresses[0]
@@ -69,11 +75,11 @@ class Group:
     for i in range(count):
       environment = {'OMP_NUM_THREADS': '1', 'PYTHONPATH': os.getcwd()}
       if library == TORCH:
-        words = ['experiments.benchmarks.network_torch']
+        words = [f'experiments.benchmarks.{benchmark}_torch']
         environment |= {'MASTER_ADDR': address, 'MASTER_PORT': '29500'}
         environment |= {'RANK': str(i), 'WORLD_SIZE': str(count)}
       else:
-        words = ['experiments.benchmarks.network_jax']
+        words = [f'experiments.benchmarks.{benchmark}_jax']
         words += [f'--coordinator={address}:29400', f'--processes={count}']
         words += [f'--process={i}']
         environment |= {'JAX_PLATFORMS': 'cpu', 'JAX_NUM_CPU_DEVICES': '1'}

@@ -130,8 +130,8 @@ def run(
   return result
 
 
-def main() -> None:
-  """Answers every line of the input."""
+def connect() -> None:
+  """Takes one core, and joins the other hosts."""
   parser = argparse.ArgumentParser(description=__doc__)
   parser.add_argument('--coordinator')
   parser.add_argument('--processes', type=int)
@@ -139,6 +139,11 @@ def main() -> None:
   flags = parser.parse_args()
   hosts.share_cores(flags.process)
   processes.start(flags.coordinator, flags.processes, flags.process)
+
+
+def main() -> None:
+  """Answers every line of the input."""
+  connect()
   for line in sys.stdin:
     result = run(**json.loads(line))
     if jax.process_index() == 0:

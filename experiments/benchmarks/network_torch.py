@@ -90,11 +90,11 @@ class Model(nn.Module):
 
 
 def distribute(
-  model: Model, optimizer: torch.optim.Optimizer, method: str
+  model: nn.Module, optimizer: torch.optim.Optimizer, method: str
 ) -> tuple[nn.Module, Any]:
   """Returns the model and the optimizer of a method of PyTorch."""
-  # With its default, which makes two buckets, PowerSGD waits forever on Gloo.
-  bucket = 100 if method == 'PowerSGD' else None
+  # With its default, which makes several buckets, PowerSGD waits forever on Gloo.
+  bucket = 10_000 if method == 'PowerSGD' else None
   net = nn.parallel.DistributedDataParallel(
     model, gradient_as_bucket_view=True, bucket_cap_mb=bucket
   )
@@ -184,11 +184,16 @@ def run(
   return result
 
 
-def main() -> None:
-  """Answers every line of the input."""
+def connect() -> None:
+  """Takes one core, and joins the other hosts."""
   hosts.share_cores(int(os.environ['RANK']))
   torch.set_num_threads(1)
   dist.init_process_group('gloo')
+
+
+def main() -> None:
+  """Answers every line of the input."""
+  connect()
   for line in sys.stdin:
     result = run(**json.loads(line))
     if dist.get_rank() == 0:
