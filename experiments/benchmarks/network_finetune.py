@@ -235,7 +235,9 @@ def complete(folder: pathlib.Path, settings: Settings, torch: str) -> list[Run]:
       group = network.Group(links, library, python, 'network_finetune')
       group.run(source=str(weights.parent), file=str(folder / 'tokens.npz'))
       for run in missing_runs(rows, library, settings):
-        row = measure(group.run, links.set_rate, run) | {'settings': shared}
+        row: Run = measure(group.run, links.set_rate, run) | {
+          'settings': shared
+        }
         rows.append(row)
         with lines.open('a', encoding='utf-8') as file:
           file.write(json.dumps(row) + '\n')

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import gc
+from typing import Any
 
 import numpy as np
 import torch
@@ -32,7 +33,9 @@ class _Trainer:
       self._test = torch.tensor(archive['test'][dist.get_rank()]).long()
 
   def start(self, method: str, learning_rate: float) -> None:
-    self._net = self._optimizer = None  # Frees the previous run.
+    # Free the previous run.
+    self._net: Any = None
+    self._optimizer: Any = None
     gc.collect()
     model = transformers.AutoModelForCausalLM.from_pretrained(
       self._source, dtype=torch.float32

@@ -9,6 +9,7 @@ the pseudo-gradient of four steps of AdamW. x is all matrices of the blocks.
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +34,7 @@ FORMATS = (
 def samples() -> dict[str, list[jax.Array]]:
   """Returns the stacked matrices of the last gradient, and of the pseudo-gradient."""
   data = corpora.text(tokenizer=SOURCE)
-  model = models.pretrained(data, source=SOURCE)
+  model: Any = models.pretrained(data, source=SOURCE)
   start = initial.arrays(model.init, model.weights, seed=0)
   adamw = optax.adamw(1e-4)
 

@@ -6,6 +6,7 @@ import math
 from typing import Any
 
 import jax
+import jax.core
 
 from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
