@@ -176,9 +176,10 @@ def _product(p: jax.Array, q: jax.Array) -> jax.Array:
   def by_columns(p, q):
     # XLA on CPU fuses a few outer products with their use, but no matmul.
     rows = jax.lax.optimization_barrier(q.mT)
-    return sum(
+    terms = [
       p[..., i, None] * rows[..., None, i, :] for i in range(p.shape[-1])
-    )
+    ]
+    return sum(terms[1:], start=terms[0])
 
   if p.shape[-1] > 4:
     return by_matmul(p, q)
