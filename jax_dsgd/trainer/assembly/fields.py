@@ -32,6 +32,10 @@ def check(settings: Mapping[str, Any]) -> None:
       f"config.runtime must be 'mesh' with config.shards={settings['shards']}, "
       f'got {settings["runtime"]!r}'
     )
+  if settings['offload'] and settings['skip_nonfinite']:
+    raise errors.ConfigError(
+      'config.skip_nonfinite must be False with config.offload, got True'
+    )
   if (settings['cluster'] is None) != (settings['policy'] is None):
     missing = 'cluster' if settings['cluster'] is None else 'policy'
     other = 'policy' if missing == 'cluster' else 'cluster'
@@ -94,10 +98,11 @@ def check_server(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       f"config.runtime must be 'emulate' {with_server}, got {settings['runtime']!r}"
     )
-  if settings['skip_nonfinite']:
-    raise errors.ConfigError(
-      f'config.skip_nonfinite must be False {with_server}, got True'
-    )
+  for field in ('skip_nonfinite', 'offload'):
+    if settings.get(field):
+      raise errors.ConfigError(
+        f'config.{field} must be False {with_server}, got True'
+      )
   for field in ('profile', 'eval_batches'):
     if settings.get(field) is not None:
       raise errors.ConfigError(

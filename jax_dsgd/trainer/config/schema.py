@@ -109,6 +109,12 @@ _OPTIONAL = {
     'Gradient accumulation: the micro-batches into which a worker cuts its part of `batch_size`.',
     may_change=True,
   ),
+  'offload': Field(
+    _BOOL,
+    False,
+    'Keeps the anchor and outer state of local steps in host memory (`Workers.init`).',
+    may_change=True,
+  ),
   'no_decay': Field(
     _PATTERNS,
     None,
