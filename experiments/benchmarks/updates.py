@@ -88,7 +88,7 @@ def _update(
   options = {}
   if on_tpu:
     placed = (
-      runtime.emulate(case.workers, mesh=mesh) if case.emulate else workers
+      runtime.emulate(case.workers, mesh=mesh) if case.emulate else workers  # pyright: ignore[reportArgumentType]
     )
     state = placed.init(tx, params, offload=case.method.endswith('_host'))
     formats = jax.tree.map(_row_major, (params, state, params))
@@ -106,7 +106,7 @@ def _update(
 
 def _row_major(x: jax.ShapeDtypeStruct) -> Any:
   """Pins a matrix's layout: the default of [1, 50257, 768] slows plain tenfold."""
-  if x.ndim < 3 or x.sharding.memory_kind == 'pinned_host':
+  if x.ndim < 3 or not x.sharding or x.sharding.memory_kind == 'pinned_host':
     return x.sharding
   return layout.Format(layout.Layout(tuple(range(x.ndim))), x.sharding)
 
@@ -230,7 +230,14 @@ class Measure(NamedTuple):
 
 
 _BLOCKS = ('8bit', '4bit', 'sign', 'block_top_k')
-_ALL = (*_BLOCKS, '8bit_server', 'sharded', 'demo', 'sparse_loco')
+_ALL = (
+  *_BLOCKS,
+  '8bit_server',
+  'sharded',
+  'sharded_rows',
+  'demo',
+  'sparse_loco',
+)
 _SERVERS = ('sign_server', 'top_k_server', 'demo_server', 'sparse_loco_server')
 _LOCAL = ('diloco', 'diloco_host')
 _LAYERS = ('large', 'gpt2_layer', 'llama_layer')
