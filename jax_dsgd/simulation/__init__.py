@@ -21,7 +21,10 @@ as its loss.
       `availability_and_freshness`, `availability_only`, `inverse_availability`
       and `at_random`.
   A new policy is a `Policy`: functions of a `View` that return a `Task`, which
-  may have a `Split`, or `Groups`.
+  may have a `Split`, `Groups`, or a `Deadline`.
+* Schedulers: `EventScheduler` and `RoundScheduler` apply a policy without a clock,
+  and give each worker its `Assignment`. `actors` calls them for real workers, whose
+  running work arrives `LATER`.
 * Traces and their replay: `EventTrace` and `RoundTrace` save to a file;
   `replay_events` runs a parameter server in the order of a trace,
   `replay_rounds` a transform, which receives the rows of `controls`.
@@ -51,6 +54,9 @@ from jax_dsgd.simulation._policies.groups import (
   wait_avoiding_groups,
 )
 from jax_dsgd.simulation._policies.policy import (
+  LATER,
+  Assignment,
+  Deadline,
   Groups,
   Policy,
   Split,
@@ -72,14 +78,21 @@ from jax_dsgd.simulation._replay import (
   replay_events,
   replay_rounds,
 )
+from jax_dsgd.simulation._schedulers.arrivals import RoundScheduler
+from jax_dsgd.simulation._schedulers.events import EventScheduler
 from jax_dsgd.simulation._traces.event_trace import EventTrace
 from jax_dsgd.simulation._traces.round_trace import RoundTrace
 
 __all__ = (
+  'LATER',
+  'Assignment',
+  'Deadline',
+  'EventScheduler',
   'EventTrace',
   'Groups',
   'Policy',
   'Replayed',
+  'RoundScheduler',
   'RoundTrace',
   'Split',
   'Task',

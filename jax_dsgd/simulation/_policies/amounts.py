@@ -8,7 +8,13 @@ import numpy as np
 from numpy import typing as npt
 
 from jax_dsgd import checks
-from jax_dsgd.simulation._policies.policy import Policy, Task, View
+from jax_dsgd.simulation._policies.policy import (
+  LATER,
+  Deadline,
+  Policy,
+  Task,
+  View,
+)
 
 
 @dataclasses.dataclass
@@ -56,20 +62,21 @@ def dynamic_local_updates(
   least = checks.integer('dynamic_local_updates: least', least)
   grace = checks.number('dynamic_local_updates: grace', grace, at_least=0)
 
-  def resumes(view: View, worker: int) -> list[int]:
+  def resumes(view: View, worker: int) -> list[int] | Deadline:
     schedule = view.memory
     # The first push after a grace period starts the next one.
     if view.time > schedule.grace_end:
       schedule.grace_start = view.time
       schedule.grace_end = view.time + grace
+      schedule.waiting.clear()  # These continued at the deadline.
     schedule.waiting.append(worker)
 
     # Wait for tasks that began before this period and arrive in it. A real
-    # server would learn this by waiting until the end of the period.
-    joins = (view.arrivals <= schedule.grace_end) & (
-      view.started <= schedule.grace_start
-    )
-    if (joins & (view.arrivals > view.time)).any():
+    # server learns this only at the end of the period.
+    arrivals = view.arrivals[view.started <= schedule.grace_start]
+    if (arrivals == LATER).any():
+      return Deadline(schedule.grace_end)
+    if ((arrivals <= schedule.grace_end) & (arrivals > view.time)).any():
       return []
     earlier = sorted(schedule.waiting[:-1])
     schedule.waiting.clear()

@@ -10,6 +10,7 @@ import numpy as np
 
 from jax_dsgd import checks
 from jax_dsgd.simulation._policies.policy import (
+  LATER,
   Groups,
   Policy,
   Task,
@@ -98,7 +99,7 @@ def quorum(k: int, *, grace: float) -> Policy:
   Args:
     k: the number of reports, >= 1. If fewer workers compute, the round takes all
       of them.
-    grace: simulated seconds, >= 0. One step of the slowest learner is enough to
+    grace: seconds, >= 0. One step of the slowest learner is enough to
       merge all. It should be shorter than the `delay` steps in which the learners
       of `algorithms.decoupled_diloco` train without an answer.
 
@@ -130,9 +131,12 @@ def quorum(k: int, *, grace: float) -> Policy:
 
     # Whole steps that a learner leaves out to report right after that.
     left_out = np.zeros(view.workers, int)
-    spare = (view.arrivals - complete)[working] / view.step_seconds[working]
-    left_out[working] = np.clip(spare + 1e-9, 0, view.steps[working] - 1)
+    timed = working & (view.step_seconds > 0)
+    spare = (view.arrivals - complete)[timed] / view.step_seconds[timed]
+    left_out[timed] = np.clip(spare + 1e-9, 0, view.steps[timed] - 1)
     steps = view.steps - left_out
+    if complete < LATER:  # Real learners stop after their current step.
+      steps[view.arrivals == LATER] = 1
     reports = view.arrivals_after(steps)
 
     in_time = reports <= complete + grace

@@ -180,6 +180,18 @@ class _GroupBuffers:
     self.has_asked = np.zeros(workers, bool)
     self.requests = np.zeros(workers, int)
 
+  def remove(self, worker: int) -> None:
+    """Takes a lost worker out of its group, whose other members ask again."""
+    if self.buffers[worker]:
+      members = self.buffers[worker].popleft()
+      self.requests[members] -= self.has_asked[members]
+      self.has_asked[members] = False
+      others = members[members != worker]
+      for other in others:
+        self.buffers[other][0] = others
+    # Its absence does not make it a straggler.
+    self.requests[worker] = self.requests.max()
+
 
 def group_generator(size: int, *, threshold: int | None = None) -> Policy:
   """Prague: makes groups on demand, so that each worker waits only for its own groups.
@@ -224,6 +236,7 @@ def group_generator(size: int, *, threshold: int | None = None) -> Policy:
     state = view.memory
     steps_behind = state.requests[worker] - state.requests
     has_no_group = np.array([not buffer for buffer in state.buffers])
+    has_no_group &= ~view.lost
     idle = np.flatnonzero((steps_behind < (threshold or np.inf)) & has_no_group)
     for members in np.split(
       view.rng.permutation(idle), range(size, idle.size, size)
@@ -236,6 +249,8 @@ def group_generator(size: int, *, threshold: int | None = None) -> Policy:
     buffers = state.buffers
     group = np.full(view.workers, -1)
     ends = np.full(view.workers, np.inf)
+    for worker in np.flatnonzero(view.lost):
+      state.remove(worker)
 
     # Workers ask in the order of their arrival, until a group is complete.
     arriving = np.flatnonzero(~state.has_asked & np.isfinite(view.arrivals))

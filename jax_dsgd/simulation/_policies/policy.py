@@ -1,7 +1,8 @@
-"""A policy: functions that decide in a simulation, and the view of the run that they receive."""
+"""A policy: functions that decide in a simulated or real run, and the view that they receive."""
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -10,9 +11,13 @@ import numpy as np
 
 from jax_dsgd import checks, clusters
 
+# The arrival time of work that is still running. Any time computed from it means
+# "later".
+LATER = 1e30
+
 
 class Progress(NamedTuple):
-  """What the simulator records about each worker, arrays [W]. See `View`, which shows it."""
+  """What a scheduler records about each worker, arrays [W]. See `View`, which shows it."""
 
   counts: np.ndarray
   started: np.ndarray
@@ -22,6 +27,7 @@ class Progress(NamedTuple):
   steps: np.ndarray
   step_seconds: np.ndarray
   up: np.ndarray
+  lost: np.ndarray
   busy: np.ndarray  # compute time of all contributions
   batches: np.ndarray  # work of all contributions, in nominal batches
 
@@ -37,6 +43,7 @@ def new_progress(workers: int) -> Progress:
     steps=np.zeros(workers, np.int64),
     step_seconds=np.zeros(workers),
     up=np.ones(workers, bool),
+    lost=np.zeros(workers, bool),
     busy=np.zeros(workers),
     batches=np.zeros(workers),
   )
@@ -52,19 +59,20 @@ class View:
     rng: the random stream of the policy. The machines have streams of their
       own.
     memory: what `Policy.memory` returned for this run.
-    time: simulated seconds, of the current event or of the end of the last
-      round.
+    time: seconds, of the current event or of the end of the last round.
     round: the number of the round; 0 in a simulation of events.
     counts: [W] int, contributions that each worker has delivered.
     started: [W] float, when the current work began.
     arrivals: [W] float, when the current work arrives; inf for a worker without
-      work.
+      work. On real workers it is `LATER` until the work has arrived.
     seconds: [W] float, compute time of the last contribution; nan before the
       first.
     last_pace: [W] float, the same per nominal batch; only in rounds.
     steps: [W] int, local steps of the current work; only in rounds.
-    step_seconds: [W] float, how long each of them takes; only in rounds.
+    step_seconds: [W] float, how long each of them takes; only in simulated
+      rounds, and otherwise 0.
     up: [W] bool, who was up in the last round.
+    lost: [W] bool, real workers that died or timed out, and have not rejoined.
   """
 
   def __init__(
@@ -89,6 +97,7 @@ class View:
     self.steps = _read_only(progress.steps)
     self.step_seconds = _read_only(progress.step_seconds)
     self.up = _read_only(progress.up)
+    self.lost = _read_only(progress.lost)
     self._busy = _read_only(progress.busy)
     self._batches = _read_only(progress.batches)
     self._expected_pace = np.array([law.mean for law in cluster.laws])
@@ -162,13 +171,41 @@ class Groups(NamedTuple):
     staleness: [W] int, the age of each contribution in rounds. None counts the
       rounds since its work began.
     steps: [W] int, how many local steps each contribution has, if a worker stops
-      before it has done all steps of its task. None for all.
+      before it has done all steps of its task. None for all. A real worker that
+      is given fewer stops after its current step, once it has done as many.
   """
 
   group: np.ndarray
   ends: np.ndarray
   staleness: np.ndarray | None = None
   steps: np.ndarray | None = None
+
+
+class Deadline(NamedTuple):
+  """An answer of `Policy.resumes`: all workers that wait continue by this time."""
+
+  time: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Assignment:
+  """A `Task` that a scheduler gave to a worker, with its defaults filled in.
+
+  Attributes:
+    worker: who computes.
+    steps: the number of local steps.
+    examples: the batch size of each step.
+    shard: the data shard to read.
+    split: which part of the model the worker trains.
+    round: the round in which the work begins.
+  """
+
+  worker: int
+  steps: int
+  examples: int
+  shard: int
+  split: Split = Split(tier=0, work=1.0, server_seconds=0.0, nbytes=0.0)
+  round: int = 0
 
 
 _NOMINAL_TASK = Task()
@@ -205,11 +242,17 @@ class Policy(NamedTuple):
   Its functions receive a `View`. `simulate_events` calls `resumes` and
   `amount`; `simulate_rounds` calls `choose`, `amount` and `group`.
 
+  The same object drives real workers (`actors.train`), whose arrivals are not
+  known in advance. There `group` is asked again at each arrival, and the end that
+  it gives a worker is its answer: now if that time has passed, later if it comes
+  from `LATER`, and otherwise by that deadline. `view.memory` and `view.rng` are
+  rolled back until the whole round is decided, so keep all state in them.
+
   Attributes:
     name: the name in errors and reports.
     resumes: (view, worker) -> the workers that pull and continue now that
       `worker` has pushed, in this order: itself, workers that have waited since
-      an earlier push, or nobody. All others wait.
+      an earlier push, or nobody. All others wait. Or a `Deadline`.
     choose: view -> [W] bool, who begins new work in this round, if it is idle
       and up.
     amount: (view, worker) -> the `Task` that this worker begins.
@@ -229,7 +272,7 @@ class Policy(NamedTuple):
   """
 
   name: str
-  resumes: Callable[[View, int], list[int]] = _continue_at_once
+  resumes: Callable[[View, int], list[int] | Deadline] = _continue_at_once
   choose: Callable[[View], np.ndarray] = _choose_all
   amount: Callable[[View, int], Task] = _nominal_amount
   group: Callable[[View], Groups] = all_in_one_group
@@ -280,10 +323,10 @@ def check_horizon(
   return math.inf, checks.number(f'{where}: until', until, at_least=0)
 
 
-def check_task(
-  name: str, view: View, worker: int, task: Task
-) -> tuple[int, int, int]:
-  """Returns the steps, examples and shard of a task of a policy, which must be possible."""
+def assign(policy: Policy, view: View, worker: int) -> Assignment:
+  """Asks a policy for the next task of a worker, which must be possible."""
+  name = policy.name
+  task = policy.amount(view, worker)
   steps = 1 if task.steps is None else task.steps
   examples = view.batch if task.examples is None else task.examples
   shard = worker if task.shard is None else task.shard
@@ -292,7 +335,10 @@ def check_task(
       f'{name}: the task of worker {worker} must have steps and examples >= 1 and a shard below '
       f'{view.workers}, got {task}'
     )
-  return int(steps), int(examples), int(shard)
+  split = task.split or Assignment.split
+  return Assignment(
+    worker, int(steps), int(examples), int(shard), split, view.round
+  )
 
 
 def check_seconds(
