@@ -5,6 +5,7 @@ code runs on one chip, on a mesh and on a pod: see `runtime`.
 """
 
 from jax_dsgd import (
+  actors,
   algorithms,
   checkpoint,
   clusters,
@@ -26,6 +27,7 @@ from jax_dsgd import (
 from jax_dsgd.compat import library as _old_names
 
 __all__ = (
+  'actors',
   'algorithms',
   'checkpoint',
   'clusters',

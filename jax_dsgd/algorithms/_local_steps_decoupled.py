@@ -16,7 +16,7 @@ def decoupled_diloco(
   period: int = 24,
   *,
   axis_name: str,
-  fragments: int = 24,
+  fragments: int | None = 24,
   stacked: Stacked = (),
   delay: int = 2,
   outer_rate: float = 0.7,
@@ -43,7 +43,8 @@ def decoupled_diloco(
     period: local steps per round.
     axis_name: the name of the workers' axis.
     fragments: into how many parts of nearly equal size the leaves are divided, at
-      most the period. Programs with many parts take long to compile.
+      most the period. Programs with many parts take long to compile. None merges
+      the whole model at the end of the round, without delay, as `actors` requires.
     stacked: the leaves of scanned layers, such as 'blocks/*', see
       `transforms.local_steps`. Only these are cut, along their layer axis. Each
       layer has its own length in the default radial mean.
@@ -81,23 +82,25 @@ def decoupled_diloco(
     returns is merged in part.
   """
   period = checks.integer('decoupled_diloco: period', period)
-  fragments = checks.integer(
-    'decoupled_diloco: fragments', fragments, at_most=period
-  )
+  if fragments is not None:
+    checks.integer('decoupled_diloco: fragments', fragments, at_most=period)
   if mean is not None:
     checks.transform('decoupled_diloco: mean', mean)
 
   def divided(model):
     """Returns the method for a model, whose leaves decide what is sent when."""
     axes = fragments_lib.layer_axes('decoupled_diloco', model, stacked)
-    numbers = fragments_lib.by_size(fragments_lib.parts(model, axes), fragments)
     outer = optax.chain(
       _radial_mean_by_layer(axis_name, axes) if mean is None else mean,
       optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True),
     )
+    outer = transforms.skip_empty(outer, axis_name=axis_name)
+    if fragments is None:
+      return transforms.local_steps(inner, outer, period)
+    numbers = fragments_lib.by_size(fragments_lib.parts(model, axes), fragments)
     return transforms.local_steps(
       inner,
-      transforms.skip_empty(outer, axis_name=axis_name),
+      outer,
       period,
       delay=delay,
       phases=lambda path, shape: [numbers[path] * period // fragments],
@@ -109,7 +112,7 @@ def decoupled_diloco(
 
   def update(updates, state, params=None, *, control=None, **extra):
     if control is not None:
-      control = _without_waiting(control, period)
+      control = _without_waiting(control, period if fragments else 0)
     return divided(state.anchor).update(
       updates, state, params, control=control, **extra
     )
@@ -132,8 +135,8 @@ def _radial_mean_by_layer(
   return optax.GradientTransformationExtraArgs(mean.init, update)
 
 
-def _without_waiting(control: Control, period: int) -> Control:
-  """Returns the weight tokens^2 / steps, and lets learners that are late train on."""
+def _without_waiting(control: Control, late_steps: int) -> Control:
+  """Returns the weight tokens^2 / steps, and the steps of learners that are late."""
   steps = 1 if control.steps is None else control.steps
   share = (
     1 if control.weight is None else control.weight
@@ -141,4 +144,4 @@ def _without_waiting(control: Control, period: int) -> Control:
   weighted = control._replace(weight=steps * share**2)
   if control.steps is None or control.active is None:
     return weighted
-  return weighted._replace(steps=jnp.where(control.active, steps, period))
+  return weighted._replace(steps=jnp.where(control.active, steps, late_steps))

@@ -30,6 +30,7 @@ families, by the names of the files:
   and `accumulate` for larger batches. `gradients_of` gives `grad_fn` to methods
   that take gradients themselves, and `transform_gradients` puts clipping or
   weight decay in front of these.
+* For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,
   `skip_empty`, `limit_local_steps`; `sample_subnets` for clients that hold a part
@@ -43,6 +44,7 @@ name.
 
 from jax_dsgd.transforms._base.active import only_when_active, skip_empty
 from jax_dsgd.transforms._base.control import Control, limit_local_steps
+from jax_dsgd.transforms._base.cut import Cut
 from jax_dsgd.transforms._base.grad_fn import (
   GradFn,
   gradients_of,
@@ -139,6 +141,7 @@ from jax_dsgd.transforms._uneven.staleness import (
 
 __all__ = (
   'Control',
+  'Cut',
   'GradFn',
   'LocalStepsState',
   'OnSync',

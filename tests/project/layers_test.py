@@ -52,6 +52,7 @@ LAYERS = {
   'simulation': 9,
   'algorithms': 9,
   'plots': 9,
+  'actors': 10,
 }
 # These parts of `compat` adapt the library, so they are above it.
 ADAPTERS = {
@@ -167,6 +168,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
     'planning': {'scipy'},
     'compat': {'scipy'},
     'clusters': {'yaml'},
+    'actors': {'scipy', 'yaml'},
     'paths': {'etils', 'fsspec'},
     'checkpoint': {'etils', 'orbax'},
     'plots': {'matplotlib'},

@@ -134,10 +134,9 @@ def wait_avoiding_groups(
       return all_in_one_group(view)
 
     arrivals = view.arrivals
-    group = np.where(
-      np.isfinite(arrivals), _butterfly(view.round, size, view.workers), -1
-    )
-    deadline = _reduce_groups(np.minimum, arrivals, group) + grace
+    butterfly = _butterfly(view.round, size, view.workers)
+    group = np.where(np.isfinite(arrivals), butterfly, -1)
+    deadline = _reduce_groups(np.minimum, arrivals, butterfly) + grace
     start = np.minimum(deadline, _reduce_groups(np.maximum, arrivals, group))
 
     # Staleness: how many rounds ago each worker began its newest step that is

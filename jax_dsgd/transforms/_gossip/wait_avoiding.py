@@ -94,6 +94,11 @@ def mix_without_waiting(
     compressors.identity(), axis_name=axis_name
   )
 
+  def matrix_at(step: int) -> np.ndarray:
+    if (step + 1) % period == 0:
+      return np.full((topology.size,) * 2, 1 / topology.size)
+    return _product(topology, step * rounds_per_step, rounds_per_step)
+
   def init(params):
     return WaitAvoidingState(
       buffer=jax.tree.map(jnp.copy, leaves.communicated(params)),
@@ -104,6 +109,9 @@ def mix_without_waiting(
 
   def update(updates, state, params=None, **extra):
     require_params('mix_without_waiting', params)
+    if cut := extra.get('cut'):
+      cut.record('mix_without_waiting', updates=updates, matrix_at=matrix_at)
+      return updates, state
     old_params = leaves.communicated(params)
     collectives.require_varying(old_params, axis_name)
     stepped = optax.tree.cast_like(
@@ -166,9 +174,7 @@ def _require_groups(topology: topologies.Topology, rounds: int) -> None:
   for first_round in {
     t * rounds % topology.period for t in range(topology.period)
   }:
-    product = np.eye(topology.size)
-    for k in range(rounds):
-      product = topology.matrix(first_round + k) @ product
+    product = _product(topology, first_round, rounds)
 
     # A stochastic matrix that is a projection averages over groups.
     is_projection = np.allclose(product @ product, product)
@@ -177,3 +183,13 @@ def _require_groups(topology: topologies.Topology, rounds: int) -> None:
         f'mix_without_waiting: topology must be one_peer_hypercube(W), or average over groups of '
         f'{group_size} in {rounds} rounds, got {topology.name!r}'
       )
+
+
+def _product(
+  topology: topologies.Topology, first: int, rounds: int
+) -> np.ndarray:
+  """Returns the mixing matrix of some rounds in a row."""
+  product = np.eye(topology.size)
+  for k in range(rounds):
+    product = topology.matrix(first + k) @ product
+  return product

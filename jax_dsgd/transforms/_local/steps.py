@@ -167,6 +167,16 @@ def local_steps(
 
     # Local step.
     updates, inner_state = local_step(inner, updates, state, params, extra)
+    if cut := extra.get('cut'):
+      cut.record(
+        'local_steps',
+        updates=updates,
+        control=extra.get('control'),
+        synchronization=synchronization,
+        period=period,
+        on_sync=on_sync,
+      )
+      return updates, state._replace(step=state.step + 1, inner=inner_state)
 
     # Synchronization of the leaves that are due.
     shared = SharedState(

@@ -64,6 +64,9 @@ def mix_groups(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
 
   def update(updates, state, params=None, **extra):
     require_params('mix_groups', params)
+    if cut := extra.get('cut'):
+      cut.record('mix_groups', updates=updates)
+      return updates, state
     group = required_control_field(extra, 'group', 'mix_groups')
     x = leaves.communicated(params)
     collectives.require_varying(x, axis_name)

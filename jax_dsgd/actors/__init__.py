@@ -1,0 +1,26 @@
+"""Training on real workers of unequal speed, each a process that a policy schedules.
+
+* `train` runs a `Job` under a policy of `simulation`, keeps the `Records` that you
+  ask for, and returns a `Run`.
+* Pools of workers: `Ray` has real processes, here or on a cluster, and raises
+  `LostError` if one cannot be brought back. `Emulated` runs the same driver in
+  this process, on a simulated clock.
+* `replay` computes the parameters of a run again from its trace.
+"""
+
+from jax_dsgd.actors._job import Job
+from jax_dsgd.actors._pools.emulated import Emulated
+from jax_dsgd.actors._pools.on_ray import LostError, Ray
+from jax_dsgd.actors._records import Records
+from jax_dsgd.actors._train import Run, replay, train
+
+__all__ = (
+  'Emulated',
+  'Job',
+  'LostError',
+  'Ray',
+  'Records',
+  'Run',
+  'replay',
+  'train',
+)

@@ -1,0 +1,1 @@
+"""Pools run the functions of a program, and hold their results by reference."""

@@ -1,0 +1,1 @@
+"""Programs: a method, cut into the pure functions that workers and the server run."""

@@ -1,0 +1,206 @@
+"""Programs of rounds in which a server merges gradients or pseudo-gradients."""
+
+from __future__ import annotations
+
+import abc
+import functools
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import leaves, simulation, transforms
+from jax_dsgd.actors import _job
+from jax_dsgd.actors._programs import local
+from jax_dsgd.actors._programs.program import Program
+from jax_dsgd.leaves import PyTree
+
+
+class Central(Program):
+  """A program whose server runs a transform on one row per worker.
+
+  Attributes:
+    is_personal: whether workers get what `send` returns, instead of the model.
+  """
+
+  is_personal = False
+
+  @abc.abstractmethod
+  def init_server(self, params: PyTree) -> Any:
+    """Returns the state of the server."""
+
+  @abc.abstractmethod
+  def update(
+    self, params: PyTree, state: Any, payload: Any, control: transforms.Control
+  ) -> tuple[PyTree, Any]:
+    """Returns the server's new parameters and state, as one worker on a mesh would."""
+
+  def send(
+    self, params: PyTree, state: Any, task: simulation.Assignment
+  ) -> Any:
+    """Returns the message for one task, on the server."""
+    return params
+
+  def merge(
+    self,
+    params: PyTree,
+    state: Any,
+    payloads: Mapping[int, Any],
+    control: transforms.Control,
+  ) -> tuple[PyTree, Any]:
+    """Applies the payloads of a round, by worker; `control` has a row for all workers."""
+    absent = jax.tree.map(np.zeros_like, next(iter(payloads.values())))
+    rows = [payloads.get(w, absent) for w in range(self.job.workers)]
+    return self._merge(params, state, rows, control)
+
+  def warm_up(
+    self,
+    params: PyTree,
+    state: Any,
+    payloads: Mapping[int, Any],
+    control: transforms.Control,
+  ) -> None:
+    """Compiles `merge`, and raises `ValueError` if it needs workers that are not active."""
+    active = {w: x for w, x in payloads.items() if control.active[w]}
+    results = [
+      self.merge(params, state, x, control) for x in (payloads, active)
+    ]
+    pairs = zip(*map(_floats, results), strict=True)
+    if not all(np.array_equal(x, y, equal_nan=True) for x, y in pairs):
+      raise ValueError(
+        'on actors, a method must ignore workers that are not active, but this one reads '
+        'their gradients'
+      )
+
+  def check(self) -> None:
+    """Raises `ValueError` if the server's part differs between workers."""
+    job = self.job
+    ones = np.ones(job.workers, np.int32)
+    control = transforms.Control(active=ones > 0, weight=1.0 * ones, steps=ones)
+    state = jax.eval_shape(self.init_server, job.params)
+    rows = [job.params] * job.workers
+    try:
+      self._merge.eval_shape(job.params, state, rows, control)
+    except ValueError as error:
+      if 'out_axes' not in str(error):
+        raise
+      raise ValueError(
+        'on actors, a method must leave all workers with the same model and state, or end in '
+        'mix_groups or mix_without_waiting; for error feedback use a parameter server'
+      ) from None
+
+  @functools.cached_property
+  def _merge(self) -> Any:
+    def update(params, state, payload, control):
+      new = self.update(params, state, payload, control)
+      return _floats(new), new
+
+    def merge(params, state, payloads, control):
+      rows = jax.tree.map(lambda *x: jnp.stack(x), *payloads)
+      # `vmap` raises if a float depends on the row. Byte counters may.
+      _, new = jax.vmap(
+        update, (None, None, 0, 0), (None, 0), axis_name=self.job.axis_name
+      )(params, state, rows, control)
+      return jax.tree.map(lambda x: x[0], new)
+
+    return jax.jit(merge)
+
+
+class Gradients(Central):
+  """Workers send gradients, and the server runs the whole transform."""
+
+  def __init__(self, job: _job.Job):
+    super().__init__(job)
+    self._tx = local.transform_of(job)
+    self.value_and_grad = jax.jit(functools.partial(_job.value_and_grad, job))
+
+  def init_server(self, params: PyTree) -> Any:
+    return self._tx.init(params)
+
+  def work(
+    self,
+    task: simulation.Assignment,
+    steps: Iterable[int],
+    count: int,
+    state: Any,
+    message: PyTree,
+  ) -> Any:
+    loss, gradients = self.value_and_grad(message, *self.data(task, count))
+    return [loss], gradients, state
+
+  def update(
+    self, params: PyTree, state: Any, payload: Any, control: transforms.Control
+  ) -> tuple[PyTree, Any]:
+    updates, state = self._tx.update(payload, state, params, control=control)
+    return optax.apply_updates(params, updates), state
+
+
+class LocalSteps(local.Local, Central):
+  """Workers run the inner transform of `local_steps`, and the server the outer one."""
+
+  def __init__(self, job: _job.Job, parts: Mapping[str, Any]):
+    super().__init__(job)
+    self._sync = sync = parts['synchronization']
+    self._on_sync = parts['on_sync'] or (lambda inner, params: inner)
+    schedule = sync.schedule
+    overlaps = schedule.delay or schedule.phases or sync.before_step
+    if overlaps or sync.pull != 1 or callable(parts['period']):
+      raise ValueError(
+        'on actors, local steps must merge the whole model after a fixed period, without '
+        'fragments, delay or partial pull; for fragments use servers.async_decoupled_diloco'
+      )
+    self.period = parts['period']
+    self._new_round = jax.jit(self._after_round)
+
+  def init_server(self, params: PyTree) -> Any:
+    return self._sync.init(params)
+
+  def work(
+    self,
+    task: simulation.Assignment,
+    steps: Iterable[int],
+    count: int,
+    state: Any,
+    message: PyTree,
+  ) -> Any:
+    renewed = self._new_round(state, message, task.round)
+    state = renewed if task.round else state
+    return self.train(task, steps, count, state, message)
+
+  def update(
+    self, params: PyTree, state: Any, payload: Any, control: transforms.Control
+  ) -> tuple[PyTree, Any]:
+    # Wrappers may change `control`. XLA removes the rest of this step.
+    cut = transforms.Cut()
+    zeros, grad_fn = transforms.gradients_of(optax.tree.zeros_like, params)
+    self.tx.update(
+      zeros,
+      self.tx.init(params),
+      params,
+      grad_fn=grad_fn,
+      control=control,
+      cut=cut,
+    )
+    extra = {'control': cut.parts['local_steps']['control']}
+    _, state = self._sync.update(
+      zeros, state, payload, step=self.period - 1, round_=1, extra=extra
+    )
+    anchor = optax.tree.cast_like(state.anchor, leaves.communicated(params))
+    return leaves.merge(anchor, params), state
+
+  def _after_round(self, state: Any, params: PyTree, round_: jax.Array) -> Any:
+    return local.map_rounds(
+      lambda node: node._replace(
+        step=jnp.zeros_like(node.step),
+        round=jnp.full_like(node.round, round_),
+        inner=self._on_sync(node.inner, params),
+      ),
+      state,
+    )
+
+
+def _floats(tree: PyTree) -> list[Any]:
+  return list(filter(leaves.is_communicated, jax.tree.leaves(tree)))
