@@ -176,24 +176,12 @@ def trainer_page() -> Iterator[str]:
   yield '# trainer\n\n## Commands\n\n`jax-dsgd COMMAND --help` lists the flags.\n'
   yield '| Command | What it does |\n|---|---|'
   yield from (f'| `{name}` | {x.summary} |' for name, x in cli.COMMANDS.items())
-  for title, text, table in (
-    (
-      'Config fields',
-      "An object is `{'name': function, argument: value, ...}`.",
-      schema.FIELDS,
-    ),
-    (
-      'Config fields on Ray',
-      'A config from `base.get_ray_base()` runs on Ray.',
-      schema.RAY_FIELDS,
-    ),
-  ):
-    yield f'\n## {title}\n\n{text} A run may resume with other values of fields marked †.\n'
-    yield '| Field | Type | Default | Meaning |\n|---|---|---|---|'
-    for name, field in table.items():
-      mark = ' †' if field.may_change else ''
-      kind = field.type.text + (' per worker' if field.type.per_worker else '')
-      yield f'| `{name}`{mark} | {kind} | `{field.default!r}` | {field.meaning} |'
+  yield "\n## Config fields\n\nAn object is `{'name': function, argument: value, ...}`."
+  yield 'A run may resume with other values of fields marked †.\n'
+  yield '| Field | Type | Default | Meaning |\n|---|---|---|---|'
+  for name, field in schema.FIELDS.items():
+    mark = ' †' if field.may_change else ''
+    yield f'| `{name}`{mark} | {field.type.text} | `{field.default!r}` | {field.meaning} |'
   yield '\n## Functions\n\n```{eval-rst}'
   yield from (describe(trainer, name) for name in reversed(trainer.__all__))
   yield '```\n'

@@ -1,7 +1,7 @@
 """Training on real workers of unequal speed, each a process that a policy schedules.
 
 * `train` runs a `Job` under a policy of `simulation`, keeps the `Records` that you
-  ask for, and returns a `Run`.
+  ask for, and returns a `Run`. Its rounds have `period_of` the job as local steps.
 * Pools of workers: `Ray` has real processes, here or on a cluster, and raises
   `LostError` if one cannot be brought back. `Emulated` runs the same driver in
   this process, on a simulated clock.
@@ -12,7 +12,7 @@ from jax_dsgd.actors._job import Job
 from jax_dsgd.actors._pools.emulated import Emulated
 from jax_dsgd.actors._pools.on_ray import LostError, Ray
 from jax_dsgd.actors._records import Records
-from jax_dsgd.actors._train import Run, replay, train
+from jax_dsgd.actors._train import Run, period_of, replay, train
 
 __all__ = (
   'Emulated',
@@ -21,6 +21,7 @@ __all__ = (
   'Ray',
   'Records',
   'Run',
+  'period_of',
   'replay',
   'train',
 )

@@ -153,6 +153,15 @@ def replay(job: _job.Source, trace: Trace) -> PyTree:
   return pool.call('model', flow.model())
 
 
+def period_of(job: _job.Job) -> int:
+  """Returns the local steps per round of a job's method; 1 if it has none.
+
+  Raises:
+    ValueError: the method cannot run on actors.
+  """
+  return choice.program_of(job).period
+
+
 def _run(
   driver: Any, store: _store.Store, records: _records.Records, steps: int
 ) -> list[dict[str, float]]:

@@ -15,9 +15,9 @@ from jax_dsgd.compat import configs, deprecation, experiments
 
 # Like `MOVED`, for the paths that only release 60c01fe had. These warn.
 _DEPRECATED = {
-  'experiments.launch.actors': ['engines.ray.actors'],
-  'experiments.launch.asynchronous': ['engines.ray.driver', 'cli.serve'],
-  'experiments.launch.program': ['engines.ray.program'],
+  'experiments.launch.actors': ['..compat.ray_actors'],
+  'experiments.launch.asynchronous': ['engines.on_ray', 'cli.serve'],
+  'experiments.launch.program': ['..compat.ray_program'],
   'experiments.simulate': ['tasks.traces'],
 }
 # Old module -> the modules of `jax_dsgd.trainer` that have its names. A package
@@ -44,9 +44,9 @@ MOVED = {
   'experiments.plan': ['cli.plan'],
   'experiments.replay': ['engines.replay'],
   'experiments.report': ['results.report', 'cli.report'],
-  'experiments.servers.actors': ['engines.ray.actors'],
-  'experiments.servers.program': ['engines.ray.program'],
-  'experiments.servers.run': ['engines.ray.driver', 'cli.serve'],
+  'experiments.servers.actors': ['..compat.ray_actors'],
+  'experiments.servers.program': ['..compat.ray_program'],
+  'experiments.servers.run': ['engines.on_ray', 'cli.serve'],
   'experiments.sweep': ['sweeps', 'cli.sweep'],
   'experiments.task': ['tasks.task'],
   'experiments.timeline': ['results.timeline'],
@@ -123,7 +123,10 @@ def _targets(name: str) -> list[str]:
   if name in configs.FILES:
     return [configs.FILES[name][0]]
   if name in MOVED:
-    return [f'jax_dsgd.trainer.{target}' for target in MOVED[name]]
+    relative = [x if x.startswith('.') else f'.{x}' for x in MOVED[name]]
+    return [
+      importlib.util.resolve_name(x, 'jax_dsgd.trainer') for x in relative
+    ]
   package, _, module = name.rpartition('.')
   return [f'{x}.{module}' for x in _targets(package)] if package else []
 

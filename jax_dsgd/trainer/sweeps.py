@@ -155,7 +155,8 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
     return
 
   # Runs on a cluster are compared by simulated time.
-  module = report if runs[0].config.cluster is None else timeline
+  first = runs[0].config
+  module = timeline if first.cluster and first.runtime != 'ray' else report
   table = module.table(finished)
   paths.write_text(os.path.join(workdir, 'table.txt'), table + '\n')
   print(f'\n{table}\n')

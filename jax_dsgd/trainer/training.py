@@ -12,10 +12,9 @@ from absl import logging
 from jax_dsgd import checkpoint, paths, processes
 from jax_dsgd.trainer.assembly import build, fields, names
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.engines import pacing, replay, spmd
-from jax_dsgd.trainer.engines.ray import driver
+from jax_dsgd.trainer.engines import on_ray, pacing, replay, spmd
 from jax_dsgd.trainer.results import (
+  inputs,
   metrics,
   report,
   timeline,
@@ -51,8 +50,8 @@ def run(
   """
   settings = config.to_dict()
   workdir = os.fspath(workdir)
-  if schema.table_of(settings) is schema.RAY_FIELDS:
-    return driver.run(config, workdir, address='local')
+  if schema.is_on_ray(settings):
+    return on_ray.run(config, workdir)
   fields.check(settings)
   summary = metrics.finished(workdir, settings)
   if summary is not None:
@@ -145,24 +144,15 @@ def _store_inputs(
   """Stores once what resuming and exporting need besides a checkpoint."""
   with errors.config_errors('config.model'):
     experiment.task.weights()
-  data = experiment.task.data
-  if isinstance(data, corpora.Corpus) and jax.process_index() == 0:
-    data.save(os.path.join(workdir, weights.CORPUS))
-  if program and program.frozen:
-    weights.save(workdir, weights.FROZEN, program.frozen())
+  frozen = program and program.frozen and program.frozen()
+  inputs.store(experiment.task, frozen, workdir)
 
 
 def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
   """Checks that the data is unchanged, and takes all weights from the workdir."""
   task = experiment.task
   settings = experiment.config
-  if isinstance(task.data, corpora.Corpus):
-    before = corpora.described(os.path.join(workdir, weights.CORPUS))
-    if before and before.fingerprint != task.data.fingerprint:
-      raise errors.ConfigError(
-        f'config.dataset must have the text and the tokenizer that {workdir} was trained on; '
-        f'for new data, take another --workdir with --config.initial_weights={workdir}'
-      )
+  inputs.require_same_text(task, workdir)
   is_global = settings['feed']['name'] == 'global_order' or (
     build.is_streamed(settings, task) and settings['split']['name'] == 'iid'
   )

@@ -78,7 +78,10 @@ def test_answers_at_each_arrival_give_the_simulated_trace(name, up):
   expected = simulate(name, cluster, trace)
   for column in trace.dtypes:
     np.testing.assert_allclose(
-      getattr(trace, column), getattr(expected, column), rtol=1e-9, err_msg=column
+      getattr(trace, column),
+      getattr(expected, column),
+      rtol=1e-9,
+      err_msg=column,
     )
 
 

@@ -61,6 +61,9 @@ ADAPTERS = {
   'experiments',
   'library',
   'modules',
+  'ray_actors',
+  'ray_config',
+  'ray_program',
 }
 # The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {

@@ -11,13 +11,13 @@ import time
 import jax
 import numpy as np
 import pytest
+from jax_dsgd.trainer.engines.ray import driver
+from tests.trainer.engines.ray_test import CONFIG, ROOT, config
 
 from jax_dsgd import simulation
 from jax_dsgd.trainer.config import loading
-from jax_dsgd.trainer.engines.ray import driver
 from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import traces
-from tests.trainer.engines.ray_test import CONFIG, ROOT, config
 
 pytestmark = [
   pytest.mark.multihost,

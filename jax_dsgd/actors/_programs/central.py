@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import functools
+import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -91,6 +92,12 @@ class Central(Program):
         'on actors, a method must leave all workers with the same model and state, or end in '
         'mix_groups or mix_without_waiting; for error feedback use a parameter server'
       ) from None
+    if 'ExchangeState' in str(jax.tree.structure(state)):
+      warnings.warn(
+        'on actors, workers send dense payloads, and the compression of this method runs on '
+        'the server; the methods of `servers` send compressed payloads',
+        stacklevel=4,
+      )
 
   @functools.cached_property
   def _merge(self) -> Any:

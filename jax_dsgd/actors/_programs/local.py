@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jax_dsgd import leaves, simulation, transforms
@@ -150,9 +151,11 @@ class Peers(Local):
     return self.train(task, steps, count, state, self.weighted_sum(message))
 
   def model(self, held: list[Terms]) -> PyTree:
-    return self.weighted_sum(
-      [(1 / len(held), self.weighted_sum(terms)) for terms in held]
-    )
+    def mean(*rows):
+      # In float64, the mean of equal rows is exact.
+      return np.asarray(np.mean(rows, 0, np.float64), rows[0].dtype)
+
+    return jax.tree.map(mean, *map(self.weighted_sum, held))
 
 
 def _own_part(state: Any) -> Any:

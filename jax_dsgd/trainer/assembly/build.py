@@ -120,7 +120,39 @@ def experiment(
   >>> built.workers.count, built.task.data.name, built.feed.indices(0).shape
   (8, 'digits', (1, 8, 32))
   """
-  settings = schema.completed(configs.upgrade_and_warn(config.to_dict()))
+  built, context = without_cluster(config.to_dict(), devices)
+  settings = built.config
+  if settings['cluster'] is None or settings['runtime'] == 'ray':
+    return built
+
+  # On a cluster, the trace decides who takes part, and on how many examples.
+  cluster = construct(settings, 'cluster', context)
+  policy = construct(settings, 'policy', context)
+  if not isinstance(policy, simulation.Policy):
+    raise errors.ConfigError("config.runtime must be 'ray' with a tree code")
+  trace = _simulate(built, cluster, policy, batch=context['batch_size'])
+  context['batch_size'] = int(trace.examples.max())
+  feed = feed_of(settings, context)
+  if isinstance(trace, simulation.RoundTrace):
+    with errors.config_errors('config.feed'):
+      feed = traces.follow(feed, trace, local_steps=settings['local_steps'])
+  return built._replace(trace=trace, feed=feed)
+
+
+def construct(
+  settings: Mapping[str, Any], field: str, context: Mapping[str, Any]
+) -> Any:
+  """Builds the object of a field; None if it is not set."""
+  return settings[field] and names.construct(
+    field, settings[field], field=f'config.{field}', context=context
+  )
+
+
+def without_cluster(
+  config: Mapping[str, Any], devices: Devices | None = None
+) -> tuple[Experiment, dict[str, Any]]:
+  """Returns an experiment without a trace, and the arguments that its objects may take."""
+  settings = schema.completed(configs.upgrade_and_warn(config))
   fields.check(settings)
   count = settings['workers']
   with errors.config_errors('config.runtime'):
@@ -145,41 +177,24 @@ def experiment(
     'examples': [part.size for part in parts] if len(parts) == count else None,
   }
 
-  def construct(field):
-    return names.construct(
-      field, settings[field], field=f'config.{field}', context=context
-    )
-
   tx, server = _algorithm(settings, context, workers, task)
   built = Experiment(
     config=settings,
     workers=workers,
     task=task,
-    feed=_feed(settings, context),
+    feed=feed_of(settings, context),
     tx=optax.with_extra_args_support(tx),
-    evaluation=construct('evaluation'),
+    evaluation=construct(settings, 'evaluation', context),
     round=fields.whole_rounds(settings),
     server=server,
   )
-  if settings['cluster'] is None:
-    return built
-
-  # On a cluster, the trace decides who takes part, and on how many examples.
-  trace = _simulate(
-    built, construct('cluster'), construct('policy'), batch=worker_batch
-  )
-  context['batch_size'] = int(trace.examples.max())
-  feed = _feed(settings, context)
-  if isinstance(trace, simulation.RoundTrace):
-    with errors.config_errors('config.feed'):
-      feed = traces.follow(feed, trace, local_steps=settings['local_steps'])
-  return built._replace(trace=trace, feed=feed)
+  return built, context
 
 
 def _workers(settings: Mapping[str, Any], devices: Devices) -> runtime.Workers:
   """Returns the workers of a run."""
   count = settings['workers']
-  if settings['runtime'] == 'emulate':
+  if settings['runtime'] in ('emulate', 'ray'):
     return runtime.emulate(count)
   if settings['runtime'] == 'emulate_on_mesh':
     mesh = runtime.make_mesh(devices=devices, all=len(devices))
@@ -206,13 +221,12 @@ def is_streamed(settings: Mapping[str, Any], task: Task) -> bool:
   )
 
 
-def _feed(
+def feed_of(
   settings: Mapping[str, Any], context: Mapping[str, Any]
 ) -> feeds.Feed:
+  """Builds the feed, for the batch size of the context."""
   if context['parts']:
-    return names.construct(
-      'feed', settings['feed'], field='config.feed', context=context
-    )
+    return construct(settings, 'feed', context)
   with errors.config_errors('config.dataset'):
     return context['dataset'].feed(
       context['batch_size'],
@@ -260,7 +274,8 @@ def _algorithm(
     require_no_batch_stats(task, settings['algorithm']['name'])
     server = tx
     tx = server.inner
-  if not is_data_parallel:
+  # On Ray, each worker clips its gradient before the method sees it.
+  if not is_data_parallel and settings['runtime'] != 'ray':
     tx = wrap(tx)
   if settings['skip_nonfinite']:
     tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)

@@ -36,7 +36,9 @@ def check(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       'config.skip_nonfinite must be False with config.offload, got True'
     )
-  if (settings['cluster'] is None) != (settings['policy'] is None):
+  if settings['runtime'] == 'ray':
+    _check_ray(settings)
+  elif (settings['cluster'] is None) != (settings['policy'] is None):
     missing = 'cluster' if settings['cluster'] is None else 'policy'
     other = 'policy' if missing == 'cluster' else 'cluster'
     raise errors.ConfigError(
@@ -48,6 +50,22 @@ def check(settings: Mapping[str, Any]) -> None:
     if field.type is schema.OBJECT and settings[name] is not None:
       names.check(name, settings[name], field=f'config.{name}')
   whole_rounds(settings)
+
+
+def _check_ray(settings: Mapping[str, Any]) -> None:
+  for name in (
+    'offload',
+    'per_shard',
+    'whole_rounds',
+    'skip_nonfinite',
+    'profile',
+    'evaluation',
+  ):
+    default = schema.FIELDS[name].default
+    if settings[name] != default:
+      raise errors.ConfigError(
+        f"config.{name} must be {default} with config.runtime='ray', got {settings[name]}"
+      )
 
 
 def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
@@ -89,6 +107,8 @@ def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
 
 def check_server(settings: Mapping[str, Any]) -> None:
   """Refuses fields that a replayed parameter server cannot follow."""
+  if settings['runtime'] == 'ray':
+    return
   with_server = f'with the parameter server {settings["algorithm"]["name"]}'
   if settings['cluster'] is None:
     raise errors.ConfigError(
@@ -96,7 +116,7 @@ def check_server(settings: Mapping[str, Any]) -> None:
     )
   if settings['runtime'] != 'emulate':
     raise errors.ConfigError(
-      f"config.runtime must be 'emulate' {with_server}, got {settings['runtime']!r}"
+      f"config.runtime must be 'emulate' or 'ray' {with_server}, got {settings['runtime']!r}"
     )
   for field in ('skip_nonfinite', 'offload'):
     if settings.get(field):

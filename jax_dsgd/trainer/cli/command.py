@@ -119,7 +119,11 @@ def run(
     choice = Choice(path=path, variant=variant, overrides=overrides)
     with errors.config_errors('--workdir'):
       paths.of(flags.FLAGS.workdir or '')
-    if connects:
+    if connects and schema.is_on_ray(choice.config().to_dict()):
+      # The driver leaves the accelerators to the actors.
+      if not getattr(flags.FLAGS, 'replay', False):
+        jax.config.update('jax_platforms', 'cpu')
+    elif connects:
       _start_processes(choice)
     main(choice)
 
@@ -274,7 +278,8 @@ def log_from(level: int) -> None:
 
   def is_shown(record):
     if record.levelname == 'INFO':
-      return record.pathname.startswith(own_folder)
+      is_own = record.pathname.startswith(own_folder)
+      return is_own or record.name == 'jax_dsgd.actors'
     # Orbax logs an error several times, with long traces, and raises it too.
     return 'orbax' not in record.pathname
 

@@ -55,7 +55,7 @@ COMMANDS = {
     'Compile a config ahead of time for a TPU pod or GPUs.', ('config',)
   ),
   'launch': Command('Start a command on several processes of this machine.'),
-  'serve': Command('Run a parameter server on a Ray cluster.', _RUN),
+  'serve': Command('Train on Ray, or replay the trace of such a run.', _RUN),
 }
 _HELP = {'-h', '--help', '-help', '--helpshort'}
 _USAGE = """\

@@ -1,10 +1,8 @@
-"""Runs a parameter server on a Ray cluster, or verifies the trace of such a run.
+"""Trains a config on Ray, as `train` does, or verifies the trace of such a run.
 
-  jax-dsgd serve --config=asynchronous:dgs --workdir=runs/dgs
+  jax-dsgd serve --config=stragglers:psp --config.runtime=ray --workdir=runs/psp --replay
 
-The same command resumes the run, or finds it finished. The machines of a cluster
-need the library and the workdir at the same paths. Set `RAY_AUTH_MODE=token` if
-the cluster was started with it.
+Set `RAY_AUTH_MODE=token` if the cluster was started with it.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from __future__ import annotations
 from absl import flags, logging
 
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.engines.ray import driver
+from jax_dsgd.trainer.engines import on_ray
 from jax_dsgd.trainer.results import report
 
 flags.DEFINE_string(
@@ -31,9 +29,10 @@ def main(choice: command.Choice) -> None:
   config = choice.config()
   workdir = flags.FLAGS.workdir
   if flags.FLAGS.replay:
-    print(driver.check(config, workdir))
+    print(on_ray.check(config, workdir))
     return
-  summary = driver.run(config, workdir, address=flags.FLAGS.address)
+  address = None if flags.FLAGS.address == 'local' else flags.FLAGS.address
+  summary = on_ray.run(config, workdir, address=address)
   print(report.sentence(summary))
 
 

@@ -76,6 +76,12 @@ def _check_window(where: str, value: Any) -> None:
   checks.integer(f'{where}[1]', value[1], at_least=start + 1)
 
 
+def _check_resources(where: str, value: Any) -> None:
+  checks.instance(where, value, dict, "a dict, such as {'GPU': 1}")
+  for name, amount in value.items():
+    checks.number(f'{where}.{name}', amount, above=0)
+
+
 OBJECT = Type('object', check_object)
 _BOOL = Type('bool', _check_bool)
 _COUNT = Type('int >= 1', checks.integer)
@@ -90,7 +96,7 @@ _DELAYS = Type(
 _RUNTIME = Type(
   'str',
   functools.partial(
-    checks.choice, choices=('emulate', 'mesh', 'emulate_on_mesh')
+    checks.choice, choices=('emulate', 'mesh', 'emulate_on_mesh', 'ray')
   ),
 )
 _PATTERNS = Type('patterns', _check_patterns)
@@ -160,6 +166,31 @@ _OPTIONAL = {
     "Where metrics go besides TensorBoard, such as `{'name': 'wandb'}`.",
     may_change=True,
   ),
+  'address': Field(
+    Type('str', _check_text),
+    'local',
+    'On Ray: `HOST:PORT` of a cluster, `auto`, or `local` to start one on loopback.',
+    may_change=True,
+  ),
+  'resources': Field(
+    Type('dict', _check_resources),
+    None,
+    "On Ray: what each worker requests, such as `{'GPU': 1}`; by default an accelerator if "
+    'there are any.',
+    may_change=True,
+  ),
+  'timeout': Field(
+    _POSITIVE,
+    120.0,
+    'On Ray: the seconds per task, without compilation, after which an actor is restarted.',
+    may_change=True,
+  ),
+  'restarts': Field(
+    _NATURAL,
+    10,
+    'On Ray: how often each actor may be restarted.',
+    may_change=True,
+  ),
 }
 
 FIELDS = {
@@ -179,7 +210,8 @@ FIELDS = {
     _RUNTIME,
     'emulate',
     '`emulate`: all workers on one device. `mesh`: one device per worker. '
-    '`emulate_on_mesh`: emulated workers, spread over all devices.',
+    '`emulate_on_mesh`: emulated workers, spread over all devices. '
+    '`ray`: one process per worker, scheduled by `policy`.',
     may_change=True,
   ),
   'shards': Field(
@@ -250,7 +282,11 @@ FIELDS = {
     {'name': 'trained_model'},
     'Which model is evaluated on the test set.',
   ),
-  'cluster': Field(OBJECT, None, 'The machines on which time is simulated.'),
+  'cluster': Field(
+    OBJECT,
+    None,
+    'The machines on which time is simulated. On Ray, tasks are slowed to its compute times.',
+  ),
   'policy': Field(OBJECT, None, 'Who waits for whom on the cluster.'),
   'local_steps': Field(
     _COUNT,
@@ -260,7 +296,7 @@ FIELDS = {
   **_OPTIONAL,
 }
 
-# A parameter server on Ray shares some of these, and has `method` for `algorithm`.
+# Configs with `method` for `algorithm`, which `compat.ray_config` translates
 RAY_FIELDS = {
   **{
     name: FIELDS[name]
@@ -294,6 +330,11 @@ def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
   """Returns the table that applies to a config."""
   is_ray = 'method' in settings and 'algorithm' not in settings
   return RAY_FIELDS if is_ray else FIELDS
+
+
+def is_on_ray(settings: Mapping[str, Any]) -> bool:
+  """Returns whether a config runs on Ray."""
+  return table_of(settings) is RAY_FIELDS or settings.get('runtime') == 'ray'
 
 
 def defaults(table: Mapping[str, Field]) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from jax_dsgd import plots
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import figures, metrics
 from jax_dsgd.trainer.results.runs import SEED_FOLDER as SEED_FOLDER
 from jax_dsgd.trainer.results.runs import Run, load
@@ -26,6 +26,7 @@ _ALONG = {
   'bytes_on_link': 'bytes',
   'bytes_sent': 'bytes',
   'simulated_seconds': 'seconds',
+  'training_seconds': 'seconds',
 }
 
 
@@ -35,6 +36,8 @@ def describe_workers(config: Mapping[str, Any]) -> str:
   >>> describe_workers({'workers': 8, 'runtime': 'emulate'})
   '8 emulated workers'
   """
+  if schema.is_on_ray(config):
+    return f'{config["workers"]} workers on Ray'
   if config['runtime'] == 'mesh':
     return f'{config["workers"]} workers on a mesh'
   return f'{config["workers"]} emulated workers'
@@ -271,9 +274,11 @@ def sentence(summary: Mapping[str, Any]) -> str:
   if 'accuracy_worst' in summary:
     measures += f', worst {summary["accuracy_worst"]:.2%}'
   if 'restarts' in summary:  # A run on Ray
+    done = f'steps in {summary["seconds"]:.1f} s'
+    if 'staleness' in summary:
+      done = f'pushes in {summary["seconds"]:.1f} s, mean staleness {summary["staleness"]:.2f}'
     return (
-      f'{summary["steps"]} pushes in {summary["seconds"]:.1f} s, '
-      f'mean staleness {summary["staleness"]:.2f}, {measures}, {summary["restarts"]} restarts'
+      f'{summary["steps"]} {done}, {measures}, {summary["restarts"]} restarts'
     )
   sent = f'{metrics.quantity(summary.get("bytes_on_link"))}B on a link'
   compilation = summary.get('compile_seconds', 0.0)

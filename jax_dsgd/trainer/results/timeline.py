@@ -15,8 +15,8 @@ from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from jax_dsgd import paths, simulation
-from jax_dsgd.trainer.config import errors
+from jax_dsgd import simulation
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import figures, report
 from jax_dsgd.trainer.tasks import traces
 
@@ -115,7 +115,7 @@ def _draw_bars(
 
 
 def figure(run: report.Run, trace: traces.Trace) -> Figure:
-  """Returns the report of one run: loss against simulated seconds, and the start of its trace."""
+  """Returns the report of one run: loss against time, and the start of its trace."""
   canvas = Figure(
     figsize=(10, 3.4 + 0.12 * min(trace.workers, 40)),
     layout='constrained',
@@ -123,18 +123,26 @@ def figure(run: report.Run, trace: traces.Trace) -> Figure:
   )
   losses, chart = canvas.subplots(1, 2)
   config = run.config
-  canvas.suptitle(
-    f'{config["algorithm"]["name"]} under {config["policy"]["name"]}, '
-    f'{config["workers"]} workers on the simulated cluster {config["cluster"]["name"]}'
-  )
+  if schema.is_on_ray(config):
+    along = 'training_seconds'
+    label = 'measured seconds'
+    place = 'Ray'
+  else:
+    along = _SECONDS
+    label = _LABEL
+    place = f'the simulated cluster {config["cluster"]["name"]}'
+  objects = filter(None, map(config.get, ('algorithm', 'method', 'policy')))
+  method = ' under '.join(x['name'] for x in objects)
+  canvas.suptitle(f'{method}, {config["workers"]} workers on {place}')
   columns = {
-    'training loss': run.column('loss', along=_SECONDS),
-    'test loss': run.column('test_loss', along=_SECONDS),
+    'training loss': run.column('loss', along=along),
+    'test loss': run.column('test_loss', along=along),
   }
-  report.draw(losses, columns, along=_SECONDS, label='loss')
-  losses.set_xlabel(_LABEL)
+  report.draw(losses, columns, along=along, label='loss')
   losses.legend(frameon=False)
   gantt(chart, trace, until=_seconds_shown(trace))
+  for axes in (losses, chart):
+    axes.set_xlabel(label)
   return canvas
 
 
@@ -142,12 +150,9 @@ def save_figure(workdir: str) -> None:
   """Writes `report.png` into the workdir of a run on a cluster, from the first process."""
   if jax.process_index() != 0:
     return
-  path = os.path.join(workdir, traces.FILE)
-  with paths.of(path).open('rb') as stream, np.load(stream) as file:
-    kind = getattr(simulation, str(file['kind']))
   (run,) = report.load([workdir])
   figures.save(
-    figure(run, kind.load(path)), os.path.join(workdir, 'report.png')
+    figure(run, traces.load(workdir)), os.path.join(workdir, 'report.png')
   )
 
 

@@ -13,7 +13,6 @@ import numpy as np
 from jax_dsgd import checkpoint, leaves, paths
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.config import schema
 from jax_dsgd.trainer.results import metrics
 
 Readers = dict[str, Callable[[], np.ndarray]]
@@ -28,7 +27,8 @@ REPLAYED = 'model'
 
 def save(workdir: str, folder: str, params: PyTree) -> None:
   """Stores parameters that no checkpoint holds, in place of earlier ones."""
-  with checkpoint.Checkpoints(os.path.join(workdir, folder), keep=1) as stored:
+  path = os.path.join(workdir, folder)
+  with checkpoint.Checkpoints(path, keep=1) as stored:
     stored.save((stored.latest_step() or 0) + 1, params)
 
 
@@ -53,9 +53,9 @@ def of_run(workdir: str, step: int | None = None) -> Readers:
       f'{workdir} must be a workdir, but has no {metrics.CONFIG}'
     )
   saved = stored(workdir, 'checkpoints', step)
-  if schema.table_of(config) is schema.RAY_FIELDS:
-    trained = _below(saved, '0/params')  # The server's
-  else:
+  # On Ray, the model may be a server's.
+  trained = _below(saved, '0/params') | _below(saved, 'server/params')
+  if not trained:
     rows = _below(saved, 'params') | {
       x: saved[x] for x in saved if x.startswith(STATS)
     }

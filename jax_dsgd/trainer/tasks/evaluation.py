@@ -244,14 +244,15 @@ def on_samples(
 
 
 def on_test_set(
-  task: Task, params: PyTree, batch_size: int = 32
+  task: Task, params: PyTree, batch_size: int = 32, most: int | None = None
 ) -> dict[str, float]:
-  """Returns the metrics of one model on the whole test set."""
+  """Returns the metrics of one model on the test set, or on `most` of its examples."""
   data = task.data
   evaluate = jax.jit(task.evaluate)
   params = jax.device_put(params)
   totals = collections.defaultdict(float)
-  for batch in _chunks(data, range(len(data.test_inputs)), (batch_size,)):
+  part = _spaced(range(len(data.test_inputs)), most)
+  for batch in _chunks(data, part, (batch_size,)):
     for name, value in evaluate(params, batch, {}).items():
       totals[name] += float(value)
   return {name: float(x) for name, x in task.measures(totals).items()}

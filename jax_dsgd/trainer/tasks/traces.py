@@ -11,7 +11,7 @@ import dataclasses
 import jax
 import numpy as np
 
-from jax_dsgd import clusters, servers, simulation
+from jax_dsgd import clusters, paths, servers, simulation
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import feeds
 
@@ -155,3 +155,11 @@ def measures_at(
     'simulated_seconds': end,
     'useful_time': float(spent[used].sum() / (trace.workers * end)),
   }
+
+
+def load(workdir: str) -> Trace:
+  """Reads the trace of a workdir, of either kind."""
+  path = paths.of(workdir) / FILE
+  with path.open('rb') as stream, np.load(stream) as file:
+    kind = getattr(simulation, str(file['kind']))
+  return kind.load(path)

@@ -1,4 +1,4 @@
-"""The jitted functions of a parameter server, which every process of a run compiles alike."""
+"""`experiments.servers.program`: the jitted functions of a config with `method`."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Configs with `method`, and the classes that were released for them."""
+
 import pathlib
 import sys
 
@@ -6,9 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from experiments.servers import actors, program
 from jax_dsgd import simulation
 from jax_dsgd.trainer.config import base, errors, loading
-from jax_dsgd.trainer.engines.ray import actors, driver, program
+from jax_dsgd.trainer.engines import on_ray as driver
 
 ROOT = pathlib.Path(__file__).parents[3]
 CONFIG = ROOT / 'configs' / 'asynchronous.py'
@@ -168,9 +171,7 @@ def test_a_wrong_config_is_refused_before_anything_starts(
 
 
 def test_another_kind_of_config_is_refused(tmp_path):
-  with pytest.raises(
-    errors.ConfigError, match='must have the field .* configs/asynchronous.py'
-  ):
+  with pytest.raises(errors.ConfigError, match="config.runtime must be 'ray'"):
     driver.run(base.get_base(), str(tmp_path), address='local')
 
 

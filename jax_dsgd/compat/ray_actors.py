@@ -1,4 +1,4 @@
-"""The worker and the server of an asynchronous run: plain classes, which Ray turns into actors."""
+"""`experiments.servers.actors`: a worker and a server for programs with their own driver."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import checkpoint, paths, servers, simulation
-from jax_dsgd.trainer.engines.ray import program
+from jax_dsgd.compat import ray_program as program
 from jax_dsgd.trainer.tasks import traces
 
 # A worker's state between two computations.
@@ -91,9 +91,10 @@ class Server:
     step = self._checkpoints.latest_step()
     if step is not None:
       state = self._checkpoints.restore(jax.tree.map(jnp.asarray, state))
-      self._events = _events(
-        simulation.EventTrace.load(self._trace_path(step), workers=count)
-      )
+      path = self._trace_path(step)
+      if not path.exists():  # The trainer has finished this run.
+        path = self._workdir / traces.FILE
+      self._events = _events(simulation.EventTrace.load(path, workers=count))
 
     # Each worker is kept as it was at its last push, and as it was after the
     # pull that followed.

@@ -1,0 +1,226 @@
+"""Runs a config on real processes, with `actors`. Only this process writes the workdir."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import signal
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import ml_collections
+import numpy as np
+from absl import logging
+
+from jax_dsgd import actors, servers, simulation
+from jax_dsgd.compat import ray_config
+from jax_dsgd.trainer.assembly import fields, jobs, names
+from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.results import inputs, metrics, timeline, weights
+from jax_dsgd.trainer.tasks import initial, traces
+
+_RESUME = 'the same command resumes from the last checkpoint'
+
+
+class LostError(errors.ConfigError):
+  """A process cannot be brought back: one line that names it, and what to do."""
+
+
+def run(
+  config: ml_collections.ConfigDict, workdir: str, *, address: str | None = None
+) -> dict[str, Any]:
+  """Trains, resumes a run, or finds it finished.
+
+  Args:
+    config: a config with `runtime='ray'`.
+    workdir: the folder of the run, which actors need not see.
+    address: replaces `config.address`.
+
+  Returns:
+    The summary, as in `summary.json`.
+
+  Raises:
+    errors.ConfigError: a wrong field, a workdir of another config, or a lost process.
+    FloatingPointError: a loss that is not finite.
+    errors.StoppedError: the run was told to end, and has saved its step.
+  """
+  stored = config.to_dict()
+  settings = _settings(stored)
+  summary = metrics.finished(workdir, stored)
+  if summary is not None:
+    return summary
+  setup = jobs.setup(settings)
+  try:
+    with errors.config_errors(), contextlib.ExitStack() as stack:
+      output = _Output(setup, stored, workdir, stack)
+      pool = actors.Ray(
+        address or settings['address'],
+        resources=settings['resources'],
+        timeout=settings['timeout'],
+        restarts=settings['restarts'],
+      )
+      with pool:
+        done = actors.train(
+          functools.partial(jobs.job, settings),
+          setup.policy,
+          steps=settings['steps'] // setup.period,
+          pool=pool,
+          cluster=setup.cluster,
+          records=output.records(),
+        )
+      return output.finish(done)
+  except actors.LostError as error:
+    raise LostError(f'{error}; {_RESUME}') from error
+
+
+def check(config: ml_collections.ConfigDict, workdir: str) -> str:
+  """Replays the trace of a finished run, and compares the parameters bit for bit.
+
+  Returns:
+    One sentence that confirms that they are equal.
+
+  Raises:
+    errors.ConfigError: the run is not finished, or the parameters differ.
+  """
+  settings = _settings(config.to_dict())
+  if metrics.finished(workdir, config.to_dict()) is None:
+    raise errors.ConfigError(
+      f'{workdir} must hold a finished run of this config to replay'
+    )
+  job = jobs.job(settings)
+  with errors.config_errors():
+    trace = traces.load(workdir)
+    expected = weights.into(job.params, weights.of_run(workdir))
+    replayed = actors.replay(job, trace)
+  differences = jax.tree.map(
+    lambda x, y: np.abs(x - y).max(initial=0), expected, replayed
+  )
+  if difference := np.max(jax.tree.leaves(differences)):
+    raise errors.ConfigError(
+      f'{trace} must give the parameters of the run, got a difference of {difference}'
+    )
+  return f'{trace} gives the parameters of the run, bit for bit'
+
+
+def _settings(config: Mapping[str, Any]) -> dict[str, Any]:
+  """Returns the checked fields of a config, as they run on Ray."""
+  settings = schema.completed(ray_config.translated(config))
+  fields.check(settings)
+  if settings['runtime'] != 'ray':
+    raise errors.ConfigError(
+      f"config.runtime must be 'ray', got {settings['runtime']!r}"
+    )
+  algorithm = settings['algorithm']
+  if algorithm['name'] == 'decoupled_diloco' and 'fragments' not in algorithm:
+    logging.warning(
+      'on Ray, decoupled_diloco merges the whole model once per round (fragments=None), since '
+      'a quorum is known only then; async_decoupled_diloco streams fragments'
+    )
+    settings['algorithm'] = {**algorithm, 'fragments': None}
+  return settings
+
+
+class _Output:
+  """The workdir of a run. A new one is created only once all actors are ready."""
+
+  def __init__(
+    self,
+    setup: jobs.Setup,
+    config: Mapping[str, Any],
+    workdir: str,
+    stack: contextlib.ExitStack,
+  ):
+    self._setup = setup
+    self._settings = setup.experiment.config
+    self._config = config
+    self._workdir = workdir
+    self._stack = stack
+    self._writer: Any = None
+    self._stops = threading.Event()
+    self._is_new = metrics.read_config(workdir) is None
+    if not self._is_new:
+      stack.enter_context(metrics.locked(workdir))
+
+  def records(self) -> actors.Records:
+    """Returns the config's intervals in rounds, and the hooks that write."""
+    intervals = {
+      name: -(-self._settings[name] // self._setup.period)
+      for name in ('log_every', 'eval_every', 'checkpoint_every')
+    }
+    return actors.Records(
+      self._workdir,
+      **intervals,
+      on_start=self._start,
+      on_log=self._log,
+      on_save=lambda: self._writer.flush(),
+      should_stop=self._stops.is_set,
+    )
+
+  def finish(self, done: actors.Run) -> dict[str, Any]:
+    """Writes the figure and the summary, which marks the run as finished."""
+    steps = self._settings['steps']
+    if self._stops.is_set() and self._writer.last.get('step') != steps:
+      raise errors.StoppedError(f'stopped and saved; {_RESUME}')
+    trace = done.trace
+    job = self._setup.job
+    summary = {
+      'steps': steps,
+      'entries': self._setup.experiment.entries,
+      **self._writer.last,
+      'restarts': done.restarts,
+    }
+    if 'test_loss' not in summary and job.evaluate:  # No step was left to do.
+      summary |= job.evaluate(done.params)
+    summary['seconds'] = float(trace.seconds[-1])
+    if isinstance(trace, simulation.EventTrace):
+      summary['staleness'] = float(trace.staleness[trace.pushes].mean())
+      if 'method' in self._config:  # These count both directions.
+        method: Any = job.method
+        sizes = servers.message_bytes(method, job.params)
+        summary['bytes_sent'] = float(trace.link_bytes(*sizes).mean())
+    if self._writer.last:
+      timeline.save_figure(self._workdir)
+    metrics.save(self._workdir, metrics.SUMMARY, summary)
+    return summary
+
+  def _start(self, round_: int) -> None:
+    settings = self._settings
+    experiment = self._setup.experiment
+    task = experiment.task
+    tracker = settings['tracker'] and names.construct(
+      'tracker', settings['tracker'], field='config.tracker', context={}
+    )
+    if self._is_new:
+      self._stack.enter_context(metrics.locked(self._workdir))
+    if round_:
+      inputs.require_same_text(task, self._workdir)
+    else:
+      frozen = task.init_frozen and initial.arrays(
+        task.init_frozen, task.weights(), seed=settings['seed']
+      )
+      inputs.store(task, frozen, self._workdir)
+    metrics.save_config(self._workdir, self._config)
+    writer = metrics.Writer(
+      self._workdir,
+      start=round_ * self._setup.period,
+      steps=settings['steps'],
+      title=f'{settings["workers"]} workers on Ray, a model with {experiment.entries:,} parameters',
+      tracker=tracker,
+    )
+    self._writer = self._stack.enter_context(writer)
+    if threading.current_thread() is threading.main_thread():
+      for number in (signal.SIGINT, signal.SIGTERM):
+        before = signal.signal(number, self._stop)
+        self._stack.callback(signal.signal, number, before)
+
+  def _stop(self, *signal_and_frame: object) -> None:
+    """Saves after the next step; a second signal ends the run at once."""
+    if self._stops.is_set():
+      raise errors.StoppedError(f'stopped; {_RESUME}')
+    self._stops.set()
+
+  def _log(self, line: Mapping[str, float]) -> None:
+    values = {**line, 'bytes_on_link': line['bytes_sent']}
+    self._writer.write(int(values.pop('step')) * self._setup.period, values)
