@@ -1,5 +1,6 @@
 """One set-up for every test: eight virtual CPU devices, no silent rank promotion, a warm cache."""
 
+import contextlib
 import errno
 import gc
 import os
@@ -68,7 +69,7 @@ hypothesis.settings.load_profile('seeded')
 
 @pytest.fixture
 def ray_on_loopback(tmp_path_factory, monkeypatch):
-  """Keeps the traffic of a local Ray on this machine."""
+  """Keeps on this machine the traffic of Ray nodes that a test starts itself."""
   # Without this file Ray asks the metadata servers of three clouds where it
   # runs, even if usage statistics are off.
   home = tmp_path_factory.mktemp('home')
@@ -76,6 +77,18 @@ def ray_on_loopback(tmp_path_factory, monkeypatch):
   monkeypatch.setenv('HOME', str(home))
   monkeypatch.setenv('RAY_USAGE_STATS_ENABLED', '0')
   monkeypatch.setenv('RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER', '0')  # Binds loopback
+
+
+@pytest.fixture
+def emulated_ray(monkeypatch):
+  """Lets the trainer run its actors in this process."""
+  from jax_dsgd import actors
+
+  class Pool(actors.Emulated, contextlib.AbstractContextManager):
+    def __exit__(self, *exception):
+      pass
+
+  monkeypatch.setattr(actors, 'Ray', lambda *args, **options: Pool())
 
 
 @pytest.fixture

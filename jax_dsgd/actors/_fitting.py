@@ -97,6 +97,8 @@ def expected_tasks(
     trace = simulation.simulate_rounds(
       cluster, watched, rounds=_TASKS, **options
     )
+    if _is_wagma(program) and not trace.active.all():
+      raise _misfit(policy, 'wagma_sgd needs wait_avoiding_groups')
     rows = rows_of(trace)
     for t in range(len(rows)):
       check_round(program, policy, rows, t)

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import os
 import zipfile
+import zlib
 from typing import Any
 
 import jax
@@ -114,6 +115,7 @@ class Store(contextlib.ExitStack):
       KeyError,
       ValueError,
       zipfile.BadZipFile,
+      zlib.error,
     ):
       arrays = {}
     if self.step not in self._marks:

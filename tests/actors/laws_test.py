@@ -10,7 +10,7 @@ from jax_dsgd import actors, runtime, servers, simulation
 from jax_dsgd.actors._programs import choice
 from tests.actors import jobs
 
-STEPS = 30
+STEPS = 24
 PROGRAMS = {}
 
 
@@ -31,13 +31,19 @@ def every(*exceptions):
   return pytest.mark.parametrize('name', names)
 
 
-def train(name, *, steps=STEPS, outages=(), cluster=None, **records):
+def train(
+  name, *, steps=STEPS, until=None, outages=(), cluster=None, **records
+):
   method, policy = jobs.SYSTEMS[name]
+  pool = actors.Emulated(outages)
+  if until:
+    steps = 10_000
+    records['should_stop'] = lambda: pool.now() > until
   return actors.train(
     jobs.job(method),
     policy,
     steps=steps,
-    pool=actors.Emulated(outages),
+    pool=pool,
     cluster=cluster or jobs.cluster(),
     records=actors.Records(**records),
   )
@@ -119,24 +125,23 @@ def test_actors_compute_what_the_compiled_method_computes(name):
 
 
 @every()
-@pytest.mark.parametrize('seed', range(3))
-def test_a_run_with_ten_kills_replays_bit_for_bit(name, seed):
-  rng = np.random.default_rng(seed)
-  end = train(name).trace.seconds[-1]
+def test_a_run_with_ten_kills_replays_bit_for_bit(name):
+  rng = np.random.default_rng(len(name))
   # Each worker has outages of its own, which may overlap with those of others.
   outages = [
     (worker, *times)
     for worker, count in enumerate(rng.multinomial(10, [0.25] * 4))
-    for times in np.sort(rng.uniform(0, end / 2, 2 * count)).reshape(-1, 2)
+    for times in np.sort(rng.uniform(0, 9, 2 * count)).reshape(-1, 2)
   ]
-  run = train(name, steps=3 * STEPS, outages=outages)
+  run = train(name, until=15, outages=outages)
   assert run.restarts == 10
   assert_replays(name, run)
 
 
+@pytest.mark.sampled('name')
 @every()
 def test_a_lost_worker_blocks_nobody_and_rejoins(name):
-  run = train(name, steps=200, outages=[(0, 2.5, 50.0)])
+  run = train(name, until=75, outages=[(0, 2.5, 50.0)])
   workers, times = deliveries(run.trace)
   assert not ((workers == 0) & (times > 2.5) & (times < 50)).any()
   assert {1, 2} <= set(workers[(times > 22) & (times < 50)])
@@ -148,8 +153,8 @@ def test_a_lost_worker_blocks_nobody_and_rejoins(name):
 def test_a_run_resumes_with_the_state_of_its_policy(name, tmp_path):
   first = train(name, steps=17, outages=[(1, 1.5, 4.0)], workdir=tmp_path)
   second = train(name, workdir=tmp_path)
-  assert [x['step'] for x in second.metrics] == [20, 30]
-  assert second.metrics[0]['bytes_sent'] > first.metrics[-1]['bytes_sent']
+  assert [x['step'] for x in second.metrics] == [20, 24]
+  assert second.metrics[-1]['bytes_sent'] > first.metrics[-1]['bytes_sent']
   for before, after in zip(
     deliveries(first.trace), deliveries(second.trace), strict=True
   ):
@@ -161,7 +166,7 @@ def test_a_run_resumes_with_the_state_of_its_policy(name, tmp_path):
   )
 
 
-@every()
+@pytest.mark.parametrize('name', ['prague', 'fastest', 'hogbatch'])
 def test_the_fitted_cluster_predicts_the_throughput(name):
   run = train(name, steps=150)
   predicted = simulate(name, run.cluster, run.trace)

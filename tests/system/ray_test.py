@@ -1,165 +1,232 @@
-"""A parameter server on Ray trains, replays, and survives kills."""
+"""Real Ray actors train, replay, and survive kills. `tests/actors` has the laws."""
 
-import importlib.util
+import contextlib
 import os
+import pathlib
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
 
-import jax
+import chex
 import numpy as np
 import pytest
-from jax_dsgd.trainer.engines.ray import driver
-from tests.trainer.engines.ray_test import CONFIG, ROOT, config
 
-from jax_dsgd import simulation
+from jax_dsgd import actors, simulation
 from jax_dsgd.trainer.config import loading
-from jax_dsgd.trainer.results import metrics
-from jax_dsgd.trainer.tasks import traces
+from jax_dsgd.trainer.engines import on_ray
+from tests.actors import jobs
 
-pytestmark = [
-  pytest.mark.multihost,
-  pytest.mark.skipif(
-    importlib.util.find_spec('ray') is None, reason='the extra async: Ray'
-  ),
-]
+pytest.importorskip('ray')
+pytestmark = pytest.mark.multihost
+ROOT = pathlib.Path(__file__).parents[2]
+PRAGUE = jobs.SYSTEMS['prague'][1]
 
 
-class Command:
-  """The command in a process of its own; its log is read as it grows."""
-
-  def __init__(self, workdir, *flags):
-    self.log = workdir.with_suffix('.log')
-    command = [
-      sys.executable,
-      '-m',
-      'experiments.servers.run',
-      f'--workdir={workdir}',
-    ]
-    command += [
-      f'--config={CONFIG}:dgs_smoke',
-      '--config.checkpoint_every=20',
-      *flags,
-    ]
-    cache = {'JAX_COMPILATION_CACHE_DIR': jax.config.jax_compilation_cache_dir}
-    environment = (
-      os.environ | cache | {'JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS': '0.1'}
+@contextlib.contextmanager
+def started(tmp_path, *words):
+  """Runs Python in a session of its own, since Ray leaves threads in its driver."""
+  log = tmp_path / 'log'
+  with log.open('w') as stream:
+    process = subprocess.Popen(
+      [sys.executable, *words],
+      cwd=ROOT,
+      env=os.environ | {'RUN_OF_TEST': str(tmp_path)},
+      stdout=stream,
+      stderr=stream,
+      start_new_session=True,
     )
-    with self.log.open('w') as stream:
-      self.process = subprocess.Popen(
-        command,
-        env=environment,
-        cwd=ROOT,
-        stdout=stream,
-        stderr=subprocess.STDOUT,
-      )
-
-  def wait_for(self, pattern, after=0, seconds=180):
-    """The first match that begins at or behind a place of the log."""
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-      if match := re.compile(pattern).search(self.log.read_text(), after):
-        return match
-      assert self.process.poll() is None, self.log.read_text()
-      time.sleep(0.05)
-    pytest.fail(f'no {pattern!r} within {seconds} s:\n{self.log.read_text()}')
-
-  def end(self, seconds=90):
-    return self.process.wait(seconds), self.log.read_text()
-
-  def close(self):
-    self.process.terminate()
-    try:
-      self.process.wait(10)
-    except subprocess.TimeoutExpired:
-      self.process.kill()
-      self.process.wait()
+  try:
+    yield process, log
+    if process.wait(400) >= 0:  # After a kill, Ray takes a minute to end.
+      until(lambda: not session(process.pid), log)
+  finally:
+    for pid in session(process.pid):
+      with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+    process.wait()
 
 
-@pytest.fixture
-def commands(ray_on_loopback):
-  started = []
+def session(leader):
+  """The command line of each living process of a session."""
+  found = {}
+  for folder in pathlib.Path('/proc').glob('[0-9]*'):
+    with contextlib.suppress(OSError):
+      if os.getsid(int(folder.name)) == leader:
+        found[int(folder.name)] = (folder / 'cmdline').read_text()
+  return {pid: line for pid, line in found.items() if line}
 
-  def start(*args):
-    started.append(Command(*args))
-    return started[-1]
 
-  yield start
-  for command in started:
-    command.close()
+def until(condition, log):
+  end = time.monotonic() + 300
+  while not condition():
+    assert time.monotonic() < end, log.read_text()
+    time.sleep(0.1)
+
+
+def run_alone(tmp_path, function):
+  code = f'from tests.system import ray_test; ray_test.{function.__name__}()'
+  with started(tmp_path, '-c', code) as (process, log):
+    pass
+  assert process.returncode == 0, log.read_text()
+  return log.read_text()
+
+
+def train(pool, job, policy, steps=100_000, **records):
+  run = actors.train(
+    job,
+    policy,
+    steps=steps,
+    pool=pool,
+    cluster=jobs.cluster(job.workers, 0.02),
+    records=actors.Records(**records),
+  )
+  chex.assert_trees_all_equal(actors.replay(job, run.trace), run.params)
+  return run
+
+
+def systems():
+  from experiments.benchmarks import stragglers  # It defines flags.
+
+  with actors.Ray() as pool:
+    train(pool, jobs.job(jobs.PUSHED, workers=2), simulation.ssp(1), 10)
+    job = jobs.job(jobs.SYSTEMS['quorum'][0], workers=2)
+    assert (
+      train(pool, job, simulation.quorum(1, grace=9), 6).trace.steps.min() < 6
+    )
+    assert not train(pool, job, simulation.fastest(1), 3).trace.active.all()
+
+    # Ray would return a model of this size through the driver.
+    params = jobs.PARAMS | {'unused': np.zeros(20_000, np.float32)}
+    job = jobs.job(jobs.PRAGUE, workers=2, params=params)
+    traffic = []
+    train(
+      pool,
+      job,
+      None,
+      21,
+      should_stop=lambda: traffic.append(stragglers.own_traffic()),
+    )
+    assert 0 < sum(traffic[-1] - traffic[0]) / 40 < 30_000
+
+    commands = session(os.getsid(0)).values()
+    assert any('--node_ip_address=127.0.0.1' in line for line in commands)
+    assert not any('dashboard/dashboard.py' in line for line in commands)
+    with pytest.raises(ValueError, match="^2 workers .* has {'GPU': 0}$"):
+      train(actors.Ray(resources={'GPU': 1}), job, None)
+    with pytest.raises(ZeroDivisionError):
+      train(pool, jobs.job(jobs.SGD, workers=2, read=lambda *_: 1 / 0), None)
+
+
+def test_systems_run_on_loopback_and_leave_no_process(tmp_path):
+  run_alone(tmp_path, systems)
+
+
+def faults():
+  def script(pool):
+    for actor, how in ((0, 'SIGKILL'), (1, 'SIGSTOP'), (-1, 'SIGKILL')):
+      before = pool.processes[actor]
+      os.kill(before, signal.Signals[how])
+      while pool.processes.get(actor, before) == before:
+        yield False
+    yield True
+
+  def slow_to_compile(params, batch, key):
+    if os.getpid() != driver:
+      time.sleep(4)
+    return jobs.loss(params, batch, key)
+
+  driver = os.getpid()
+  with actors.Ray(timeout=3, restarts=1) as pool:
+    job = jobs.job(jobs.PUSHED, workers=2, loss=slow_to_compile)
+    run = train(pool, job, simulation.bsp(), should_stop=script(pool).__next__)
+    assert run.restarts == 3
+
+    def kill():
+      if 0 in pool.processes:
+        with contextlib.suppress(ProcessLookupError):
+          os.kill(pool.processes[0], signal.SIGKILL)
+
+    with pytest.raises(
+      actors.LostError, match='worker 0 died, after 1 restart'
+    ):
+      train(pool, jobs.job(jobs.PRAGUE, workers=2), PRAGUE, should_stop=kill)
 
 
 @pytest.mark.slow
-def test_a_killed_worker_comes_back_and_a_killed_server_resumes(
-  tmp_path, commands
-):
+def test_killed_and_hung_actors_are_named_and_rejoin(tmp_path):
+  log = run_alone(tmp_path, faults)
+  assert re.findall('(?m)^(?:worker|the server) .*', log)[:5] == [
+    'worker 0 died, and is restarted',
+    'worker 0 has rejoined',
+    'worker 1 did not answer within the timeout of 3 s, and is restarted',
+    'worker 1 has rejoined',
+    'the server died, and is restarted',
+  ]
+
+
+def two_nodes():
+  from ray import cluster_utils
+
+  def read(shard, step, examples):
+    with open(f'{os.environ["RUN_OF_TEST"]}/{shard}', 'a') as file:
+      print(os.getppid(), os.environ.get('CUDA_VISIBLE_DEVICES'), file=file)
+    return jobs.read(shard, step, examples)
+
+  nodes = cluster_utils.Cluster()
+  nodes.add_node(num_cpus=0, num_gpus=2, include_dashboard=False)
+  nodes.add_node(num_cpus=0, num_gpus=1)
+  params = jobs.PARAMS | {'unused': np.zeros(20_000, np.float32)}
+  job = jobs.job(jobs.PRAGUE, workers=3, read=read, params=params)
+  with actors.Ray(nodes.address) as pool:
+    train(pool, job, PRAGUE, 20)
+  nodes.shutdown()
+
+
+@pytest.mark.slow
+def test_each_worker_of_two_nodes_gets_its_own_gpu(tmp_path, ray_on_loopback):
+  run_alone(tmp_path, two_nodes)
+  places = [(tmp_path / str(w)).read_text().split()[:2] for w in range(3)]
+  assert sorted(gpu for _, gpu in places) == ['0', '0', '1']
+  assert len({raylet for raylet, _ in places}) == 2
+
+
+@pytest.mark.slow
+def test_a_killed_driver_resumes(tmp_path):
   workdir = tmp_path / 'run'
-  first = commands(workdir, '--config.steps=100000')
-  server = int(first.wait_for(r'the server is process (\d+)')[1])
-  worker = first.wait_for(r'worker 1 is process (\d+)')
-  os.kill(int(worker[1]), signal.SIGKILL)
-  died = first.wait_for('worker 1 died, and is restarted')
-  back = first.wait_for(r'worker 1 is process (\d+)', after=died.end())
-  assert back[1] != worker[1]
-  # The newest but one checkpoint is whole, and knows that the worker is back
-  for _ in range(3):
-    back = first.wait_for(r'push \d+/100000, restarts 1', after=back.end())
-  os.kill(server, signal.SIGKILL)
-  code, text = first.end()
-  assert code == 1
-  assert re.search(
-    r"\nerror: the server died before it answered '\w+'; the same command", text
-  )
+  fields = {
+    'runtime': 'ray',
+    'workers': 2,
+    'cluster.law.seconds': 0.02,
+    'checkpoint_every': 20,
+  }
 
-  steps = 40 + max(map(int, re.findall(r'push (\d+)/', text)))
-  second = commands(workdir, f'--config.steps={steps}')
-  code, text = second.end()
-  assert code == 0, text
-  begins = int(re.search(r'starts at push (\d+)', text)[1])
-  # The newest checkpoint that was whole
-  assert begins in (steps - 40, steps - 60)
+  def command(steps):
+    flags = loading.as_flags('stragglers', 'psp', fields | {'steps': steps})
+    words = ['-m', 'jax_dsgd.trainer', 'train', f'--workdir={workdir}']
+    return started(tmp_path, *words, *flags)
 
-  settings = config(
-    **{'steps': steps, 'checkpoint_every': 20, 'delays': (0.0, 0.02, 0.05)}
-  )
-  assert 'bit for bit' in driver.check(settings, str(workdir))
-  trace = simulation.EventTrace.load(workdir / traces.FILE, workers=3)
-  assert (
-    trace.pushes.sum()
-    == steps
-    == metrics.finished(str(workdir), settings.to_dict())['steps']
-  )
-  lost = np.bincount(trace.worker[trace.pushes & ~trace.pulls], minlength=3)
-  assert lost[1] == 2 and lost[[0, 2]].tolist() == [1, 1]
-  counts = np.bincount(trace.worker[trace.pushes], minlength=3)
-  assert counts[0] > counts[1] and counts[0] > counts[2] > 0
-  durations = (trace.seconds - trace.started)[trace.pushes]
-  slow = trace.worker[trace.pushes] == 2
-  assert durations[slow].min() >= 0.05
-  # Done already
-  assert driver.run(settings, str(workdir), address='local')['steps'] == steps
+  with command(100_000) as (process, log):
+    until(lambda: 'step 80/' in log.read_text(), log)
+    process.kill()
+  steps = int(re.findall(r'step (\d+)/', log.read_text())[-1]) + 40
+  with command(steps) as (process, log):
+    pass
+  assert f'{steps} pushes in' in log.read_text()
+  assert 'step 20/' not in log.read_text()
+  config = loading.read(loading.load('stragglers'), 'psp')
+  loading.override(config, fields | {'steps': steps})
+  assert 'bit for bit' in on_ray.check(config, str(workdir))
 
 
-def test_train_picks_ray_and_the_run_replays(tmp_path, ray_on_loopback):
-  fields = {'workers': 2, 'local_steps': (1, 1), 'delays': (0.0, 0.0)}
-  words = loading.as_flags('asynchronous', 'async_sgd_smoke', fields)
-  done = subprocess.run(
-    [
-      sys.executable,
-      '-m',
-      'jax_dsgd.trainer',
-      'train',
-      *words,
-      f'--workdir={tmp_path}',
-    ],
-    cwd=ROOT,
-    capture_output=True,
-    text=True,
-    timeout=200,
-  )
-  assert '12 pushes in' in done.stdout, done.stderr
-  assert 'bit for bit' in driver.check(
-    config('async_sgd_smoke', **fields), str(tmp_path)
-  )
+@pytest.mark.parametrize(
+  'address', ['127.0.0.1:{}', '127.0.0.1', '127.0.0.1:x']
+)
+def test_an_unreachable_address_gets_one_line(address):
+  with socket.socket() as unused:
+    unused.bind(('127.0.0.1', 0))
+    pool = actors.Ray(address.format(unused.getsockname()[1]))
+    with pool, pytest.raises(ValueError, match='^address must be .*127.*$'):
+      train(pool, jobs.job(jobs.SGD), None)

@@ -91,10 +91,6 @@ class PeerFlow(Flow):
       self._models[w] = self._terms(sources)
       result = self._results.pop((w, self._newest(w, t)))
       self._states[w] = result.outputs[1]
-      if self.program.matrix_at is not None and result.task.round != t:
-        raise ValueError(
-          'the method does not fit the policy: wagma_sgd needs wait_avoiding_groups'
-        )
       self.losses.append(result.report.loss)
       others = sum(member != w for _, member, _ in sources)
       self.nbytes += others * result.report.sent

@@ -54,13 +54,15 @@ class Host:
     """Calls a method. Ray resolves only references that are arguments themselves."""
     return getattr(self, name)(*jax.tree.unflatten(structure, leaves))
 
-  def load(self, source: _job.Source, options: dict[str, Any]) -> str:
+  def load(
+    self, source: _job.Source, options: dict[str, Any]
+  ) -> tuple[int, str]:
     """Builds the program of a job, with the driver's JAX options; returns where it runs."""
     for name, value in options.items():
       jax.config.update(name, value)
     self._program = choice.program_of(_job.built(source))
     self._compiled.clear()
-    return f'process {os.getpid()} on {socket.gethostname()}'
+    return os.getpid(), socket.gethostname()
 
   def call(self, name: str, outputs: int, *args: Any) -> tuple[Any, ...]:
     """Returns True, by which the driver sees the end, and the results of a function."""

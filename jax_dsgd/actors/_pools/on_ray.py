@@ -53,6 +53,7 @@ class _Actor:
   compiled: set[Hashable] = dataclasses.field(default_factory=set)
   order: Order | None = None  # of the newest call, if its result is wanted
   is_joining: bool = False
+  process: int = 0
 
 
 class Ray(Pool):
@@ -61,6 +62,9 @@ class Ray(Pool):
   Use it as a context manager. Several runs may follow each other in it, and reuse
   its processes. If this program is already connected to Ray, that connection is
   used and left open.
+
+  Attributes:
+    processes: the process id of each actor that is ready, by worker; -1 is the server.
   """
 
   def __init__(
@@ -91,6 +95,7 @@ class Ray(Pool):
     self._ray = connection.import_ray()
     self._has_connected = False
     self._actors: dict[int, _Actor] = {}
+    self.processes: dict[int, int] = {}
     self._resources: dict[str, float] = {}
     self._tickets = itertools.count()
     self._origin: float | None = None  # of the clock
@@ -219,9 +224,12 @@ class Ray(Pool):
 
     for index, actor in busy.items():
       call = actor.calls[0]
-      if call.refs[0] in ready or time.monotonic() > actor.since + call.seconds:
+      is_ready = call.refs[0] in ready
+      if is_ready or time.monotonic() > actor.since + call.seconds:
         try:
-          self._answer(index, self._fetch(call.refs[0], 0.01))
+          self._answer(
+            index, self._fetch(call.refs[0], None if is_ready else 0)
+          )
         except _SilentError as reason:
           self._restart(index, reason)
     events = self._changes
@@ -254,10 +262,12 @@ class Ray(Pool):
     actor = self._actors[index]
     call = actor.calls.pop(0)
     actor.since = time.monotonic()
-    if isinstance(value, str):
-      _LOG.info('%s is %s', _name(index), value)
+    if not actor.process:
+      actor.process = value[0]
+      _LOG.info('%s is process %d on %s', _name(index), *value)
     if actor.calls:
       return
+    self.processes[index] = actor.process
     if actor.is_joining and index != SERVER:
       self._changes.append(Change(index, is_up=True))
       if self._restarts[index]:
@@ -269,6 +279,7 @@ class Ray(Pool):
 
   def _restart(self, index: int, reason: Exception) -> None:
     old = self._actors.pop(index)
+    self.processes.pop(index, None)
     self._ray.kill(old.handle)
     if self._restarts[index] == self._most_restarts:
       raise LostError(
@@ -354,6 +365,7 @@ class Ray(Pool):
     for actor in self._actors.values():
       self._ray.kill(actor.handle)
     self._actors = {}
+    self.processes = {}
 
 
 def _name(index: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 import jax
@@ -94,6 +95,7 @@ def mix_without_waiting(
     compressors.identity(), axis_name=axis_name
   )
 
+  @functools.lru_cache
   def matrix_at(step: int) -> np.ndarray:
     if (step + 1) % period == 0:
       return np.full((topology.size,) * 2, 1 / topology.size)

@@ -21,6 +21,7 @@ from experiments.servers import program as server_program
 from jax_dsgd import trainer
 from jax_dsgd.compat import stored_states
 from jax_dsgd.trainer import sweeps
+from jax_dsgd.trainer.engines import on_ray
 from tests.project.releases import program
 
 
@@ -228,6 +229,29 @@ def test_the_workdir_of_a_run_on_ray_replays(stored, release):
     lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5),
     actors.Server(settings, str(workdir)).state.params,
     server_program.replay(settings, trace).params,
+  )
+
+
+@pytest.mark.sampled
+@every_release
+def test_the_workdir_of_a_run_on_ray_resumes(
+  stored, release, tmp_path, emulated_ray
+):
+  workdir = tmp_path / 'run'
+  shutil.copytree(stored / release / 'workdirs' / 'asynchronous', workdir)
+  before = dsgd.simulation.EventTrace.load(workdir / 'trace.npz')
+  config = config_of('asynchronous:smoke')
+  config.steps = 20
+  assert on_ray.run(config, str(workdir))['bytes_sent'] > 0
+  trace = dsgd.simulation.EventTrace.load(workdir / 'trace.npz')
+  pushed = trace.seconds[trace.pushes].tolist()
+  assert (
+    len(pushed) == 20 and pushed[:12] == before.seconds[before.pushes].tolist()
+  )
+  jax.tree.map(
+    lambda x, y: np.testing.assert_allclose(x, y, atol=1e-5),
+    actors.Server(config.to_dict(), str(workdir)).state.params,
+    server_program.replay(config.to_dict(), trace).params,
   )
 
 
