@@ -354,6 +354,10 @@ class Checkpoints:
 
   def _move_damaged_aside(self) -> None:
     """Frees the steps of damaged checkpoints, and keeps Orbax from deleting them."""
+    # Orbax would also prune a numbered folder that is no checkpoint at all.
+    for step in sorted(self._steps - self._conditions.keys()):
+      if self._on_primary(_files.is_foreign, step, 'read'):
+        self._is_whole(step)
     for step in [x for x in self._conditions if not self._is_whole(x)]:
       self._on_primary(_files.move_aside, step, 'moved aside')
       self._steps.discard(step)

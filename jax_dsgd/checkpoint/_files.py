@@ -102,6 +102,12 @@ def condition(folder: pathlib.Path) -> Condition:
   return Condition.WHOLE if same else Condition.DAMAGED
 
 
+def is_foreign(folder: pathlib.Path) -> bool:
+  """Whether a folder has files, but none of a checkpoint."""
+  names = paths.entries(folder)
+  return bool(names) and names.keys().isdisjoint(_OWN)
+
+
 def require_manifest(folder: pathlib.Path) -> None:
   """Raises `OSError` if the step that is about to be committed has no index of its arrays.
 

@@ -598,3 +598,14 @@ def test_shards_of_tables_and_stages_of_pipelines_are_not_averaged(tmp_path):
   stages = BoundaryState(*np.zeros((5, 4)))
   with pytest.raises(ValueError, match='different parts of a pipeline'):
     checkpoint.resize_workers(stages, 2)
+
+
+def test_a_numbered_folder_of_the_user_is_never_pruned(tmp_path):
+  with checkpoint.Checkpoints(tmp_path, keep=1) as checkpoints:
+    checkpoints.save(5, jnp.ones(1))
+  (tmp_path / '2').mkdir()
+  (tmp_path / '2' / 'notes').write_text('mine')
+  with checkpoint.Checkpoints(tmp_path, keep=1) as checkpoints:
+    with pytest.warns(UserWarning, match='step 2'):
+      checkpoints.save(6, jnp.ones(1))
+  assert [x.read_text() for x in tmp_path.rglob('notes')] == ['mine']

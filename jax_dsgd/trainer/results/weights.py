@@ -27,8 +27,7 @@ REPLAYED = 'model'
 
 def save(workdir: str, folder: str, params: PyTree) -> None:
   """Stores parameters that no checkpoint holds, in place of earlier ones."""
-  path = os.path.join(workdir, folder)
-  with checkpoint.Checkpoints(path, keep=1) as stored:
+  with checkpoint.Checkpoints(os.path.join(workdir, folder), keep=1) as stored:
     stored.save((stored.latest_step() or 0) + 1, params)
 
 
