@@ -14,6 +14,9 @@ The counts differ for sums in bfloat16 on virtual CPU devices: transforms count 
 bytes per entry, as real devices and processes send, but XLA widens such sums to
 4 there.
 
+Some methods save bytes only between separate programs, and count what these would
+send. `is_modeled` tells whether a state has such a count.
+
 For authors of transforms: `new_meter` and `add` make the counter, a field named
 `bytes_sent`.
 """
@@ -38,16 +41,22 @@ __all__ = (
   'bytes_on_link',
   'bytes_sent',
   'collectives',
+  'is_modeled',
+  'mark_modeled',
   'new_meter',
   'payload_bytes',
 )
 
 
 _WORD = 1 << 32
+# A flag in the third word of a meter, so that meters still sort by bytes sent
+_MODELED = 1 << 31
 
 
 def bytes_sent(state: PyTree) -> np.ndarray | int:
   """Returns the bytes that workers have sent so far, over all transforms of an optimizer.
+
+  For some methods they are modeled instead of transferred, see `is_modeled`.
 
   Args:
     state: any state of this library's transforms, of one worker or with a
@@ -89,13 +98,59 @@ def bytes_on_link(state: PyTree) -> np.ndarray | int:
   return _read(state, 2)
 
 
+def is_modeled(state: PyTree) -> bool:
+  """Returns whether some bytes of a state are modeled instead of transferred.
+
+  A compiled program has fixed shapes, so it sends more than is counted for
+  `control.mask`, `mix_groups` and late gradients, and once a worker has withheld
+  a compressed message because it was lazy or inactive. What `average_state`
+  sends in `local_steps` is not counted either, and also makes this true. It
+  ignores uncounted scalars, and skipped steps, which change no state.
+
+  Args:
+    state: as for `bytes_sent`.
+
+  >>> from jax_dsgd import runtime, transforms
+  >>> tx = transforms.mean_over('workers')
+  >>> step = runtime.emulate(2).spmd(
+  ...   lambda x, mask: tx.update(x, tx.init(x), control=transforms.Control(mask=mask))[1])
+  >>> x = jnp.eye(2)
+  >>> is_modeled(step(x, None)), is_modeled(step(x, x > 0))
+  (False, True)
+  """
+  return any(
+    (_rows_of_this_process(leaf)[..., 2] >= _MODELED).any()
+    for path, leaf in jax.tree.leaves_with_path(state)
+    if _field_name(path) == 'bytes_sent'
+  )
+
+
+def mark_modeled(state: PyTree, where: jax.Array | bool = True) -> PyTree:
+  """Returns a state for which `is_modeled` holds from now on, if `where` is true.
+
+  >>> state = mark_modeled({'bytes_sent': add(new_meter(), 5)})
+  >>> bytes_sent(state), is_modeled(state)
+  (5, True)
+  """
+  flag = jnp.where(where, np.array([0, 0, _MODELED, 0], np.uint32), 0)
+  return jax.tree.map_with_path(
+    lambda path, x: (
+      x | jnp.broadcast_to(flag, x.shape)
+      if _field_name(path) == 'bytes_sent'
+      else x
+    ),
+    state,
+  )
+
+
 def _read(state: PyTree, start: int) -> np.ndarray | int:
   """Returns the sum of the counters that begin at this word of each meter."""
   counts = []
   for path, leaf in jax.tree_util.tree_leaves_with_path(state):
     if _field_name(path) == 'bytes_sent':
       meter = _rows_of_this_process(leaf).astype(np.int64)
-      counts.append(meter[..., start] * _WORD + meter[..., start + 1])
+      high = meter[..., start] % _MODELED
+      counts.append(high * _WORD + meter[..., start + 1])
 
   # A transform may have several rows of states itself, such as one per block of
   # data: sum over all axes but those that all counters have.
@@ -141,7 +196,7 @@ def new_meter() -> jax.Array:
   """Returns a byte counter at zero, uint32 [4].
 
   It holds two 64-bit numbers, each as its high and its low word: the bytes sent,
-  and the bytes on the worker's link.
+  and the bytes on the worker's link. The top bit of these is `is_modeled`.
   """
   return jnp.zeros(4, jnp.uint32)
 

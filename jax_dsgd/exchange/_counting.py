@@ -54,7 +54,8 @@ def count_held(
 ) -> jax.Array:
   """Returns a byte counter after workers summed the entries that each of them holds.
 
-  A worker sends its mask as bits, and the values where it is true.
+  A worker sends its mask as bits, and the values where it is true. That is a
+  model: the compiled program sums all entries and their weights.
 
   Args:
     meter: the counter.
@@ -69,5 +70,6 @@ def count_held(
   for x, held in zip(jax.tree.leaves(tree), jax.tree.leaves(mask), strict=True):
     bits = -(-x.size // 8)
     nbytes += bits + x.dtype.itemsize * jnp.sum(held, dtype=jnp.uint32)
+  meter = ledger.mark_modeled({'bytes_sent': meter})['bytes_sent']
   # Of a ring all-reduce: each half sends (W - 1) / W of the operand.
   return ledger.add(meter, nbytes, on_link=2 * (nbytes - nbytes // workers))

@@ -123,7 +123,8 @@ def update(
     on_link=delivery.on_link,
   )
   if trigger is not None:
-    bytes_sent = jnp.where(triggered, bytes_sent, state.bytes_sent)
+    withheld = ledger.mark_modeled(state).bytes_sent
+    bytes_sent = jnp.where(triggered, bytes_sent, withheld)
   new_state = ExchangeState(
     count=state.count + 1,
     key=state.key,

@@ -300,6 +300,8 @@ def _metrics(
     'bytes_on_link': float(np.mean(ledger.bytes_on_link(rows))),
     'loss': _mean_loss(losses, step, config),
   }
+  if ledger.is_modeled(rows):
+    line['bytes_modeled'] = 1
   if experiment.trace is not None:
     line |= traces.measures_at(
       experiment.trace, end, local_steps=config['local_steps']

@@ -302,7 +302,7 @@ class Writer:
       sent = values['bytes_on_link'] - (self._last_bytes or 0)
       rate = quantity(sent / (step - self._start))
       # Local steps may not have sent anything yet.
-      traffic = f', {rate}B on a link per step' if sent else ''
+      traffic = f', {rate}B on a link per step{modeled(values)}' if sent else ''
       print(f'{self._title}{traffic}', flush=True)
     # Compilation says nothing about the speed.
     seconds = time.monotonic() - self._start_time
@@ -320,16 +320,22 @@ class Writer:
         if name in values
       )
       logging.info(
-        'step %d/%d  loss %.4g%s  %sB on a link  %.3g steps/s  %.0f s left',
+        'step %d/%d  loss %.4g%s  %sB on a link%s  %.3g steps/s  %.0f s left',
         step,
         self._steps,
         values['loss'],
         others,
         quantity(values['bytes_on_link']),
+        modeled(values),
         speed,
         remaining,
       )
     self._last_step = step
+
+
+def modeled(line: Mapping[str, Any]) -> str:
+  """Returns the note that follows the bytes of a line, see `ledger.is_modeled`."""
+  return ' (modeled)' if line.get('bytes_modeled') else ''
 
 
 def quantity(value: float | None) -> str:

@@ -69,6 +69,7 @@ def figure(run: Run) -> Figure:
   ):
     losses = {'mean of the workers': run.column('loss', along=along)}
     draw(axes, losses, along=along, label='training loss')
+  loss_by_bytes.set_xlabel(loss_by_bytes.get_xlabel() + run.modeled)
   models = {
     'averaged model': run.column(run.measure),
     'worst local model': run.column(f'{run.measure}_worst'),
@@ -167,6 +168,8 @@ def add_legend(
     title += f'; mean and range of {seeds} seeds'
   canvas.suptitle(title, fontsize=13)
   handles, labels = axes.get_legend_handles_labels()
+  modeled = {run.name for run in runs if run.modeled}
+  labels = [f'{x} (modeled bytes)' if x in modeled else x for x in labels]
   canvas.legend(handles, labels, loc='outside right center', frameon=False)
 
 
@@ -199,7 +202,7 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
       'run': run.name,
       _MEASURES[measure]: spread(measure, run.last(measure)),
       'worst local': spread(measure, run.last(f'{measure}_worst')),
-      MEGABYTES[counter]: f'{nbytes / 1e6:.3f}',
+      MEGABYTES[counter]: f'{nbytes / 1e6:.3f}{run.modeled}',
       'fewer': f'{first_bytes / nbytes:.1f} x' if nbytes else '-',
       'steps': f'{run.last("step")[0]:.0f}',
       'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
@@ -280,7 +283,7 @@ def sentence(summary: Mapping[str, Any]) -> str:
     return (
       f'{summary["steps"]} {done}, {measures}, {summary["restarts"]} restarts'
     )
-  sent = f'{metrics.quantity(summary.get("bytes_on_link"))}B on a link'
+  sent = f'{metrics.quantity(summary.get("bytes_on_link"))}B on a link{metrics.modeled(summary)}'
   compilation = summary.get('compile_seconds', 0.0)
   seconds = summary['seconds'] - compilation
   return (

@@ -68,6 +68,11 @@ class Run(NamedTuple):
     return np.array(found, float)
 
   @property
+  def modeled(self) -> str:
+    """The note that follows its bytes if they are modeled in some seed, else ''."""
+    return max(metrics.modeled(lines[-1]) for lines in self.seeds.values())
+
+  @property
   def measure(self) -> str:
     """The measure by which such runs are compared: 'accuracy' if they have it, else 'test_loss'."""
     lines = next(iter(self.seeds.values()))

@@ -12,6 +12,7 @@ these functions as `on_sync` of `local_steps`, or call it on any such tree:
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,16 @@ from jax_dsgd import collectives
 from jax_dsgd.leaves import PyTree
 
 OnSync = Callable[[Any, PyTree], Any]
+
+
+@dataclasses.dataclass(frozen=True)
+class StateAverage:
+  """What `average_state` returns; `local_steps` tells the ledger of its uncounted bytes."""
+
+  axis_name: str
+
+  def __call__(self, state: Any, params: PyTree) -> Any:
+    return collectives.mean(state, self.axis_name)
 
 
 def average_state(axis_name: str) -> OnSync:
@@ -40,7 +51,7 @@ def average_state(axis_name: str) -> OnSync:
   >>> average({'moment': jnp.array([1.0, 3.0]), 'count': jnp.array([5, 6])}, None)
   {'count': Array([5, 6], dtype=int32), 'moment': Array([2., 2.], dtype=float32)}
   """
-  return lambda state, params: collectives.mean(state, axis_name)
+  return StateAverage(axis_name)
 
 
 def reset_state(inner: optax.GradientTransformation) -> OnSync:

@@ -11,14 +11,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, leaves
+from jax_dsgd import checks, collectives, leaves, ledger
 from jax_dsgd.fragments import Stacked
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.schedule import Period, Phases, Schedule
 from jax_dsgd.transforms._base.updates import apply_updates, run_if
-from jax_dsgd.transforms._local.state import OnSync
+from jax_dsgd.transforms._local.state import OnSync, StateAverage
 from jax_dsgd.transforms._local.sync import SharedState, Synchronization
 
 
@@ -204,6 +204,8 @@ def local_steps(
       inner_state = run_if(
         round_ends, lambda state: sync_state(state, new_params), inner_state
       )
+    if isinstance(on_sync, StateAverage):
+      shared = ledger.mark_modeled(shared, round_ends)
     updates = schedule.nan_if_misaligned(
       updates, round_step, state.step, state.round
     )

@@ -164,7 +164,7 @@ def lazy_mean(
       staleness=jnp.where(sends, 1, state.staleness + 1),
       steps=state.steps.at[state.exchange.count % window].set(step),
     )
-    return updates, new_state
+    return updates, ledger.mark_modeled(new_state, ~sends)
 
   return optax.GradientTransformationExtraArgs(init, update)
 

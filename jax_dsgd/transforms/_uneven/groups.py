@@ -89,9 +89,8 @@ def mix_groups(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
     nbytes = ledger.payload_bytes(x)
     table = np.array([2 * (g - 1) * nbytes // g for g in range(1, workers + 1)])
     row = jnp.where(is_alone, 1, group_size) - 1
-    return new_updates, GroupsState(
-      bytes_sent=ledger.add(state.bytes_sent, table, row)
-    )
+    new_state = GroupsState(bytes_sent=ledger.add(state.bytes_sent, table, row))
+    return new_updates, ledger.mark_modeled(new_state)
 
   return optax.GradientTransformationExtraArgs(init, update)
 

@@ -129,7 +129,7 @@ def _next_state(
   state: LateState, late: PyTree, sent: PyTree, axis_name: str
 ) -> LateState:
   bytes_sent = exchange.count_all_reduce(state.bytes_sent, sent, axis_name)
-  return LateState(late=late, bytes_sent=bytes_sent)
+  return ledger.mark_modeled(LateState(late=late, bytes_sent=bytes_sent))
 
 
 def _mean_by_arrival(
