@@ -18,7 +18,8 @@ mean ± standard deviation of 5 seeds:
 The third target is 50 %. Three of the five seeds reached it with whole models,
 after 350 to 430 rounds, and none did with subnets.
 
-A client sends the values that it holds, and its mask as bits. The accuracy was
+A client sends the values that it holds, and its mask as bits. These bytes are
+modeled; with `--config.runtime=ray` clients really send only subnets. The accuracy was
 evaluated every 8 MB: every 10 rounds of FedAvg, and every 20 of the others. The
 learning rate, 2, was the best of 0.5, 1 and 2 for FedAvg with a smaller model and
 one seed; 4 diverges. It was not tuned for subnets, and neither was the rate at

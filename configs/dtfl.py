@@ -44,7 +44,8 @@ What is simulated: a step costs what a batch of 100 images costs with ResNet-56.
 What is trained: a perceptron with six hidden layers, which has as many tiers.
 The bytes in the tables of the sweep are those of its parameters. Each client
 sends 3.3 MB of them, and in tier 3 also 12.5 MiB of simulated activations per
-step.
+step. With `--config.runtime=ray`, a client holds only its tier, and sends the
+activations of the perceptron.
 
 Time: 5 s per run on one core, 4 minutes for all 45.
 

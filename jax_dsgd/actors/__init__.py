@@ -5,6 +5,7 @@
 * Pools of workers: `Ray` has real processes, here or on a cluster, and raises
   `LostError` if one cannot be brought back. `Emulated` runs the same driver in
   this process, on a simulated clock.
+* `Tiers` is a loss of which clients may train only the first layers.
 * `replay` computes the parameters of a run again from its trace.
 """
 
@@ -12,6 +13,7 @@ from jax_dsgd.actors._job import Job
 from jax_dsgd.actors._pools.emulated import Emulated
 from jax_dsgd.actors._pools.on_ray import LostError, Ray
 from jax_dsgd.actors._records import Records
+from jax_dsgd.actors._tiers import Tiers
 from jax_dsgd.actors._train import Run, period_of, replay, train
 
 __all__ = (
@@ -21,6 +23,7 @@ __all__ = (
   'Ray',
   'Records',
   'Run',
+  'Tiers',
   'period_of',
   'replay',
   'train',

@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import checks, codes, servers, transforms
+from jax_dsgd.actors._tiers import Tiers
 from jax_dsgd.leaves import PyTree
 
 
@@ -23,6 +24,7 @@ class Job:
     method: a parameter server, or a transform as for a mesh.
     params: the initial parameters; with `init`, their shapes.
     loss: `(params, batch, key) -> loss`, a mean over the examples of the batch.
+      With `Tiers` and local steps, clients may train only the first layers.
     read: `(shard, step, examples) -> batch`, a pure function that returns NumPy
       arrays with so many rows. There is one shard of the data per worker, and
       `step` counts the steps done on it.
@@ -64,6 +66,14 @@ class Job:
       checks.transform('Job: method', self.method)
     if (self.loss is None) == (self.value_and_grad is None):
       raise ValueError('Job: either loss or value_and_grad must be given')
+    if isinstance(self.loss, Tiers):
+      names = sorted([*self.loss.layers, *self.loss.heads])
+      is_dict = isinstance(self.params, dict)
+      found = sorted(self.params) if is_dict else type(self.params).__name__
+      if found != names:
+        raise ValueError(
+          f'Job: params must be a dict of the layers and heads {names}, got {found}'
+        )
 
 
 # A job, or a function that builds it in each process
@@ -115,6 +125,15 @@ def key_of(job: Job, work: servers.Work) -> jax.Array:
   return jax.random.fold_in(key, work.count)
 
 
+def per_example(
+  loss: Callable[..., Any], params: PyTree, batch: PyTree, key: jax.Array
+) -> Any:
+  """Maps a loss over batches of one example."""
+  batches_of_one = jax.tree.map(lambda x: x[:, None], batch)
+  keys = jax.random.split(key, len(jax.tree.leaves(batch)[0]))
+  return jax.vmap(loss, (None, 0, 0))(params, batches_of_one, keys)
+
+
 def value_and_grad(
   job: Job,
   params: PyTree,
@@ -131,9 +150,6 @@ def value_and_grad(
     return jax.value_and_grad(loss)(params, batch, key)
 
   def masked_loss(params):
-    batches_of_one = jax.tree.map(lambda x: x[:, None], batch)
-    keys = jax.random.split(key, len(mask))
-    each = jax.vmap(loss, (None, 0, 0))(params, batches_of_one, keys)
-    return jnp.average(each, weights=mask)
+    return jnp.average(per_example(loss, params, batch, key), weights=mask)
 
   return jax.value_and_grad(masked_loss)(params)

@@ -48,8 +48,9 @@ def adds(
     seed: the seed of the subnets.
 
   Returns:
-    A transform that needs `params` and `grad_fn`. Once per round it sends the
-    subnet and its mask, as bits. State: one copy of the model.
+    A transform that needs `params` and `grad_fn`. Once per round it counts the
+    subnet and its mask, as bits. Clients on `actors` hold and send only subnets;
+    a compiled program sends the model twice. State: one copy of the model.
 
   >>> tx = adds(
   ...   0.02, 1, lambda path, x: ['entries'], axis_name='workers', budget=0.5, mask_rate=0.0)

@@ -61,6 +61,11 @@ class CentralFlow(Flow):
     payloads = {w: x.outputs[0] for w, x in by_worker.items()}
     control = self._control(0, row)
     self.pool.call('warm_up', self._params, self._server, payloads, control)
+    # The server has a step for each tier.
+    by_tier = {x.task.split.tier: x for x in results}
+    for tier in by_tier.keys() - {task.split.tier for task in tasks}:
+      payloads = {by_tier[tier].task.worker: by_tier[tier].outputs[0]}
+      self.pool.call('merge', self._params, self._server, payloads, control)
 
   def add(self, result: Result) -> None:
     self._results[result.task.worker] = result

@@ -69,7 +69,7 @@ class Central(Program):
     results = [
       self.merge(params, state, x, control) for x in (payloads, active)
     ]
-    pairs = zip(*map(_floats, results), strict=True)
+    pairs = zip(*map(floats, results), strict=True)
     if not all(np.array_equal(x, y, equal_nan=True) for x, y in pairs):
       raise ValueError(
         'on actors, a method must ignore workers that are not active, but this one reads '
@@ -78,11 +78,15 @@ class Central(Program):
 
   def check(self) -> None:
     """Raises `ValueError` if the server's part differs between workers."""
+    params = self.job.params
+    self.check_merge(jax.eval_shape(self.init_server, params), params)
+
+  def check_merge(self, state: Any, payload: Any) -> None:
+    """Does `check`, given the shapes of the arguments of `update`."""
     job = self.job
     ones = np.ones(job.workers, np.int32)
     control = transforms.Control(active=ones > 0, weight=1.0 * ones, steps=ones)
-    state = jax.eval_shape(self.init_server, job.params)
-    rows = [job.params] * job.workers
+    rows = [payload] * job.workers
     try:
       self._merge.eval_shape(job.params, state, rows, control)
     except ValueError as error:
@@ -96,14 +100,14 @@ class Central(Program):
       warnings.warn(
         'on actors, workers send dense payloads, and the compression of this method runs on '
         'the server; the methods of `servers` send compressed payloads',
-        stacklevel=4,
+        stacklevel=5,
       )
 
   @functools.cached_property
   def _merge(self) -> Any:
     def update(params, state, payload, control):
       new = self.update(params, state, payload, control)
-      return _floats(new), new
+      return floats(new), new
 
     def merge(params, state, payloads, control):
       rows = jax.tree.map(lambda *x: jnp.stack(x), *payloads)
@@ -180,8 +184,19 @@ class LocalSteps(local.Local, Central):
   def update(
     self, params: PyTree, state: Any, payload: Any, control: transforms.Control
   ) -> tuple[PyTree, Any]:
+    return self.outer_step(params, state, payload, control)
+
+  def outer_step(
+    self,
+    params: PyTree,
+    state: Any,
+    payload: PyTree,
+    control: transforms.Control,
+    subnet: Any = None,
+  ) -> tuple[PyTree, Any]:
+    """Does `update`, given a worker's model and its `Cut.subnet`."""
     # Wrappers may change `control`. XLA removes the rest of this step.
-    cut = transforms.Cut()
+    cut = transforms.Cut(subnet)
     zeros, grad_fn = transforms.gradients_of(optax.tree.zeros_like, params)
     self.tx.update(
       zeros,
@@ -209,5 +224,6 @@ class LocalSteps(local.Local, Central):
     )
 
 
-def _floats(tree: PyTree) -> list[Any]:
+def floats(tree: PyTree) -> list[Any]:
+  """Returns the leaves that are floats."""
   return list(filter(leaves.is_communicated, jax.tree.leaves(tree)))

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from jax_dsgd import servers
 from jax_dsgd.actors import _job
-from jax_dsgd.actors._programs import central, coded, local, pushes
+from jax_dsgd.actors._programs import (
+  central,
+  coded,
+  local,
+  pushes,
+  subnets,
+  tiered,
+)
 from jax_dsgd.actors._programs.program import Program
+from jax_dsgd.actors._tiers import Tiers
 
 
 def program_of(job: _job.Job) -> Program:
@@ -23,6 +31,10 @@ def program_of(job: _job.Job) -> Program:
   match list(parts):
     case []:
       return central.Gradients(job)
+    case ['sample_subnets', 'local_steps']:
+      return subnets.Subnets(job, parts)
+    case ['local_steps'] if isinstance(job.loss, Tiers):
+      return tiered.Tiered(job, parts['local_steps'], job.loss)
     case ['local_steps']:
       return central.LocalSteps(job, parts['local_steps'])
     case ['mix_groups' | 'mix_without_waiting' as name]:

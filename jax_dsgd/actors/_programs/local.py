@@ -88,6 +88,10 @@ class Local(Program):
     self._step = jax.jit(self._local_step)
 
   def init_worker(self, params: PyTree, worker: int) -> Any:
+    return self.init_optimizer(params)
+
+  def init_optimizer(self, params: PyTree) -> Any:
+    """Returns the initial state of the transform, without the server's part."""
     return _own_part(self.tx.init(params))
 
   def train(
@@ -97,35 +101,56 @@ class Local(Program):
     count: int,
     state: Any,
     params: PyTree,
+    subnet: Any = None,
   ) -> tuple[list[float], PyTree, Any]:
     """Takes local steps; returns their losses, the parameters and the state."""
     losses = []
     for i in steps:
       loss, params, state = self._step(
-        params, state, self.data(task, count + i)
+        params, state, self.data(task, count + i), subnet
       )
       losses.append(float(loss))
     return losses, params, state
 
-  def _local_step(self, params: PyTree, state: Any, data: Any) -> Any:
+  def _local_step(
+    self, params: PyTree, state: Any, data: Any, subnet: Any
+  ) -> Any:
     job = self.job
     loss, gradients = _job.value_and_grad(job, params, *data)
-    _, grad_fn = transforms.gradients_of(
-      lambda x: _job.value_and_grad(job, x, *data)[1], params, gradients
+
+    def gradient_at(params):
+      return _job.value_and_grad(job, params, *data)[1]
+
+    updates, state = self.local_update(
+      gradients, state, params, gradient_at, data[-1].worker, subnet
     )
+    return loss, optax.apply_updates(params, updates), state
+
+  def local_update(
+    self,
+    gradients: PyTree,
+    state: Any,
+    params: PyTree,
+    gradient_at: Callable[[PyTree], PyTree],
+    worker: jax.Array | int,
+    subnet: Any = None,
+  ) -> tuple[PyTree, Any]:
+    """Returns the updates and the new state of a worker, up to the cut."""
+    job = self.job
+    _, grad_fn = transforms.gradients_of(gradient_at, params, gradients)
     # Before the cut, only the shapes of the anchor are read.
     anchor = leaves.communicated(params)
     state = map_rounds(lambda node: node._replace(anchor=anchor), state)
 
     def update():
       updates, new_state = self.tx.update(
-        gradients, state, params, grad_fn=grad_fn, cut=transforms.Cut()
+        gradients, state, params, grad_fn=grad_fn, cut=transforms.Cut(subnet)
       )
-      return optax.apply_updates(params, updates), _own_part(new_state)
+      return updates, _own_part(new_state)
 
     # Only what depends on the worker's index is computed for all of them.
     rows = jax.vmap(update, axis_name=job.axis_name, axis_size=job.workers)()
-    return loss, *jax.tree.map(lambda x: x[data[-1].worker], rows)
+    return jax.tree.map(lambda x: x[worker], rows)
 
 
 class Peers(Local):
@@ -151,11 +176,13 @@ class Peers(Local):
     return self.train(task, steps, count, state, self.weighted_sum(message))
 
   def model(self, held: list[Terms]) -> PyTree:
-    def mean(*rows):
-      # In float64, the mean of equal rows is exact.
-      return np.asarray(np.mean(rows, 0, np.float64), rows[0].dtype)
+    models = map(self.weighted_sum, held)
+    return jax.tree.map(lambda *rows: mean_of_rows(rows), *models)
 
-    return jax.tree.map(mean, *map(self.weighted_sum, held))
+
+def mean_of_rows(rows: Any) -> np.ndarray:
+  """Averages in float64, where the mean of equal rows is exact."""
+  return np.asarray(np.mean(rows, 0, np.float64), rows[0].dtype)
 
 
 def _own_part(state: Any) -> Any:

@@ -67,6 +67,12 @@ class Program(abc.ABC):
     is_nominal = task.examples == self.job.batch_size
     return is_nominal, _job.capacity(task.examples), task.split.tier
 
+  def compiled_as(
+    self, task: simulation.Assignment, state: Any, message: Any
+  ) -> Hashable:
+    """Like `shape_of`, on the worker, which also knows the inputs of the task."""
+    return self.shape_of(task)
+
   def data(self, task: simulation.Assignment, step: int) -> tuple[Any, ...]:
     """Returns the padded batch of a step, its mask, and its `servers.Work`."""
     batch = _job.read(self.job, task.shard, step, task.examples)

@@ -14,6 +14,7 @@ from jax_dsgd import actors, clusters, codes, servers, simulation
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.models import losses
 from jax_dsgd.trainer.tasks import evaluation, initial
 from jax_dsgd.trainer.tasks.task import Task
 
@@ -42,7 +43,9 @@ def setup(settings: Mapping[str, Any]) -> Setup:
       'config.model must have no batch normalization on Ray: use layer normalization'
     )
   policy = build.construct(settings, 'policy', context)
-  code = policy if isinstance(policy, codes.TreeCode) else None
+  code = None
+  if isinstance(policy, codes.TreeCode):
+    code, policy = policy, None
   made = _job(built, context, code)
   with errors.config_errors('config.algorithm'):
     period = actors.period_of(made)
@@ -65,7 +68,7 @@ def setup(settings: Mapping[str, Any]) -> Setup:
   if built.feed.control(0) is not None:
     made = dataclasses.replace(made, control=control)
   cluster = build.construct(settings, 'cluster', context)
-  return Setup(built, made, None if code else policy, cluster, period)
+  return Setup(built, made, policy, cluster, period)
 
 
 def _job(
@@ -89,11 +92,13 @@ def _job(
     frozen = initial.arrays(task.init_frozen, task.weights(), seed=seed)
     whole = task.with_frozen(frozen)
   batches = settings['eval_batches']
+  tiers = _tiers(built)
   return actors.Job(
     method=built.server or built.tx,
     params=built.shapes,
     init=lambda: initial.arrays(task.init, task.weights(), seed=seed),
-    value_and_grad=_value_and_grad(built, whole),
+    loss=tiers,
+    value_and_grad=None if tiers else _value_and_grad(built, whole),
     read=read,
     evaluate=functools.partial(
       evaluation.on_test_set,
@@ -107,6 +112,21 @@ def _job(
     code=code,
     by_round=True,
   )
+
+
+def _tiers(built: build.Experiment) -> actors.Tiers | None:
+  """Returns the loss of a model that has tiers."""
+  settings = built.config
+  task = built.task
+  model = task.model
+  if not (model and model.layers and model.heads):
+    return None
+  if settings['clip_norm'] or task.init_frozen or task.accumulation > 1:
+    raise errors.ConfigError(
+      'config.model has tiers, which on Ray allow no clip_norm, accumulation or frozen leaves'
+    )
+  loss = functools.partial(losses.mean, smoothing=settings['label_smoothing'])
+  return actors.Tiers(layers=model.layers, heads=model.heads, loss=loss)
 
 
 def _value_and_grad(built: build.Experiment, task: Task) -> Callable[..., Any]:

@@ -53,6 +53,9 @@ class Model(NamedTuple):
       None to count the matrix products of `apply`.
     export: (params, folder), writes NumPy parameters into a local folder, in the
       format in which others load this architecture.
+    layers: with `heads`, the model of `split` as the functions of `actors.Tiers`,
+      so that a client on Ray holds only its tier.
+    heads: the head of each tier.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -66,6 +69,8 @@ class Model(NamedTuple):
   token_losses: Callable[..., jax.Array] | None = None
   flops: float | None = None
   export: Callable[[PyTree, pathlib.Path], None] | None = None
+  layers: Mapping[str, Callable[..., Any]] | None = None
+  heads: Mapping[str, Callable[..., Any]] | None = None
 
 
 def from_module(

@@ -84,7 +84,26 @@ def tiered_mlp(
     logits = model.apply(params, (x, tier))
     return logits[0], logits[1]
 
-  return model._replace(split=split, tiers=len(widths))
+  def classifier(params, x, key):
+    logits = _dense(params, x)
+    return logits[..., 0] if outputs == 1 else logits
+
+  tiers = len(widths)
+  layers = {f'layer_{i}': _hidden_layer for i in range(tiers)}
+  return model._replace(
+    split=split,
+    tiers=tiers,
+    layers=layers | {f'layer_{tiers}': classifier},
+    heads={f'{_HEAD}{i + 1}': classifier for i in range(tiers)},
+  )
+
+
+def _dense(params: PyTree, x: jax.Array) -> jax.Array:
+  return x.reshape(len(x), -1) @ params['kernel'] + params['bias'][None]
+
+
+def _hidden_layer(params: PyTree, x: jax.Array, key: jax.Array) -> jax.Array:
+  return jax.nn.relu(_dense(params, x))
 
 
 def heads_of_clients() -> Callable[[str, Any], bool]:

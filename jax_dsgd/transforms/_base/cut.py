@@ -13,9 +13,12 @@ class Cut:
 
   Attributes:
     parts: by the name of each such transform, what it recorded.
+    subnet: for `sample_subnets` in place of its own draw: by layer the mask of the
+      units and their noise, and the threshold.
   """
 
-  def __init__(self):
+  def __init__(self, subnet: tuple[Any, ...] | None = None):
+    self.subnet = subnet
     self.parts: dict[str, dict[str, Any]] = {}
 
   def record(self, name: str, **parts: Any) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +20,12 @@ from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 from jax_dsgd.transforms._local.steps import LocalStepsState
 
 Units = Callable[[str, jax.ShapeDtypeStruct], Sequence[str | None]]
+
+# The layers of the whole model, while the parameters are an extracted subnet.
+# `init` has no argument that could say so.
+_WHOLE: contextvars.ContextVar[_Layers | None] = contextvars.ContextVar(
+  'whole', default=None
+)
 
 
 class SubnetState(NamedTuple):
@@ -56,7 +64,11 @@ def sample_subnets(
   The logits begin at 0. With `learning_rate` 0 all subnets are equally likely.
 
   The mean inside `local` receives the masks as `control.mask`: `mean_over`
-  averages each entry over the clients that hold it.
+  averages each entry over the clients that hold it. After `control.steps` steps
+  of a round, the logits do not change.
+
+  One compiled program masks the whole model, and its bytes are modeled, see
+  `ledger.is_modeled`. On `actors`, clients hold and send only their subnets.
 
   Args:
     local: a `local_steps` transform.
@@ -120,26 +132,41 @@ def sample_subnets(
         logits=leaves.opaque(), start=leaves.opaque(), inner=inner
       )
     layers = _Layers(units, params)
-    layers.require_subnet(budgets.min())
+    (layers.whole or layers).require_subnet(budgets.min())
     zeros = {name: jnp.zeros(n) for name, n in layers.lengths.items()}
     zeros = collectives.vary_like_any(zeros, params)
     return SubnetState(logits=zeros, start=zeros, inner=inner)
 
+  def draw(layers, logits, round_, worker):
+    """Returns the units of a round's subnet, their noise, and tau."""
+    key = jax.random.fold_in(jax.random.key(seed), round_)
+    noise = _logistic(jax.random.fold_in(key, worker), logits)
+    scores = jax.tree.map(jnp.add, logits, noise)
+    own_budget = float(budgets.min())
+    if np.ptp(budgets):
+      own_budget = jnp.asarray(budgets, jnp.float32)[worker]
+    held, threshold = layers.largest(scores, own_budget)
+    return held, noise, threshold
+
+  settings = {'draw': draw, 'budgets': budgets, 'learning_rate': learning_rate}
+
   def update(updates, state, params=None, *, grad_fn=None, **extra):
     collectives.require_varying(updates, axis_name, params)
     grad_fn = require_grad_fn('sample_subnets', updates, params, grad_fn)
+    if budgets.ndim:  # Raises unless there is one per client.
+      collectives.worker_entry(budgets, axis_name)
+    cut = extra.get('cut')
     layers = _Layers(units, params)
 
     # The subnet of this round.
-    key = jax.random.fold_in(jax.random.key(seed), state.inner.round)
-    noise = _logistic(collectives.worker_key(key, axis_name), state.start)
-    scores = jax.tree.map(jnp.add, state.start, noise)
-    own_budget = (
-      collectives.worker_entry(budgets, axis_name)
-      if budgets.ndim
-      else float(budgets)
+    held, noise, threshold = (cut and cut.subnet) or draw(
+      layers,
+      state.start,
+      state.inner.round,
+      collectives.worker_index(axis_name),
     )
-    held, threshold = layers.largest(scores, own_budget)
+    if cut:
+      cut.record('sample_subnets', layers=layers, state=SubnetState, **settings)
 
     def subnet(x, logits):
       """Returns the parameters of the subnet, as a function that has gradients."""
@@ -165,6 +192,9 @@ def sample_subnets(
     control = (extra.pop('control', None) or Control())._replace(
       mask=jax.tree.map(lambda m: m > 0, layers.mask(held))
     )
+    if control.steps is not None:
+      is_step = state.inner.step < control.steps
+      logits = leaves.select(is_step, logits, state.logits)
     inner: Any
     updates, inner = local.update(
       leaves.merge(gradients, updates),
@@ -196,9 +226,12 @@ class _Layers:
     x, self.treedef = jax.tree_util.tree_flatten_with_path(
       leaves.communicated(params)
     )
-    for path, leaf in x:
+    self.whole = whole = _WHOLE.get()
+    for i, (path, leaf) in enumerate(x):
       name = leaves.leaf_name(path)
-      layers = tuple(units(name, leaves.shape_of(leaf)))
+      layers = tuple(
+        whole.axes[i] if whole else units(name, leaves.shape_of(leaf))
+      )
       if len(layers) != leaf.ndim:
         raise ValueError(
           f'sample_subnets: units must return one name per axis of {name!r} of shape '
@@ -213,6 +246,15 @@ class _Layers:
       self.axes.append(layers)
       self.shapes.append(leaf.shape)
 
+  @contextlib.contextmanager
+  def extracted(self) -> Iterator[None]:
+    """Lets the transform take subnets of these layers as its parameters."""
+    token = _WHOLE.set(self)
+    try:
+      yield
+    finally:
+      _WHOLE.reset(token)
+
   def entries(self, counts: dict[str, Any]) -> Any:
     """Returns how many parameters a subnet has that holds this many units of each layer."""
     return sum(
@@ -222,6 +264,12 @@ class _Layers:
       )
       for layers, shape in zip(self.axes, self.shapes, strict=True)
     )
+
+  def widest(self, layer: str, budget: float) -> int:
+    """Returns the most units of a layer that a subnet within the budget can have."""
+    widths = np.arange(1, self.lengths[layer] + 1)
+    entries = self.entries(dict.fromkeys(self.lengths, 1) | {layer: widths})
+    return int(np.sum(entries <= budget * self.entries(self.lengths)))
 
   def require_subnet(self, budget: float) -> None:
     """Refuses parameters without subnets, and a budget below the smallest one."""
