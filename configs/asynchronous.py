@@ -3,7 +3,8 @@
 Claim: no process waits for another. The recorded trace shows in real seconds
 who pushed what and when, and its replay gives the same parameters bit for bit.
 
-Each variant is a method:
+This config has fields of its own, such as `method` and `delays`. Others run on
+Ray with `--config.runtime=ray`. Each variant is a method:
 
 * `async_sgd`
 * `async_local_sgd`: slower workers do fewer local steps.

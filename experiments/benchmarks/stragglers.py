@@ -32,17 +32,19 @@ from jax_dsgd import (
   algorithms,
   clusters,
   codes,
+  runtime,
   servers,
   simulation,
   topologies,
 )
+from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import jobs
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.results import report
 from jax_dsgd.trainer.tasks import traces
 
-_PARTS = ('throughput', 'target', 'driver', 'kills')
+_PARTS = ('throughput', 'target', 'driver', 'subnets', 'kills')
 _CHOSEN = flags.DEFINE_multi_enum('part', _PARTS, _PARTS, 'What to measure.')
 _SECONDS = flags.DEFINE_float('seconds', 0.25, 'The mean time of a fast step.')
 _FIGURE = flags.DEFINE_string(
@@ -52,8 +54,9 @@ _FIGURE = flags.DEFINE_string(
 _AXIS: Any = {'axis_name': 'workers'}
 _BATCH = 32
 _TARGET = 0.3  # test loss
-_LEARNING_RATES = (0.18, 0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0)
-_PRAGUE = simulation.group_generator(4, threshold=2)
+_LEARNING_RATES = (0.35, 0.5, 0.7, 1.0, 1.4)
+# Of the thresholds 1, 2 and 4, this one has the highest simulated throughput.
+_PRAGUE = simulation.group_generator(3, threshold=1)
 Rows = Iterator[dict[str, str]]
 
 
@@ -87,10 +90,8 @@ def _systems() -> dict[str, tuple[Any, Any, int, clusters.Cluster]]:
   sim = simulation
   second = _SECONDS.value
   sgd = algorithms.allreduce_sgd(0.5, **_AXIS)
-  pushed = servers.async_sgd(0.05)
   fed_avg = algorithms.fed_avg(0.2, 5, **_AXIS)
   cube = topologies.one_peer_hypercube(8)
-  sizes = np.full(8, _BATCH)
   one = _cluster()
   fifth = _cluster(scale=0.2)  # for tasks of several local steps
   return {
@@ -129,6 +130,18 @@ def _systems() -> dict[str, tuple[Any, Any, int, clusters.Cluster]]:
       16,
       fifth,
     ),
+    **_parameter_servers(one, fifth),
+  }
+
+
+def _parameter_servers(
+  one: clusters.Cluster, fifth: clusters.Cluster
+) -> dict[str, Any]:
+  sim = simulation
+  second = _SECONDS.value
+  pushed = servers.async_sgd(0.05)
+  sizes = np.full(8, _BATCH)
+  return {
     'BSP': (pushed, sim.bsp(), 24, one),
     'SSP': (pushed, sim.ssp(2), 150, one),
     'PSP': (pushed, sim.psp(2), 400, one),
@@ -299,6 +312,25 @@ def driver(pool: actors.Ray) -> Rows:
       }
 
 
+def subnets(pool: actors.Ray) -> Rows:
+  """Bytes that an ADDS client sends per round, in its messages and by the ledger."""
+  for budget in (0.25, 0.5):
+    method = algorithms.adds(
+      0.1, 5, models.hidden_units(1), budget=budget, **_AXIS
+    )
+    job = _job(method)
+    sent = actors.train(job, steps=10, pool=pool).metrics[-1]['bytes_sent'] / 10
+    counted = simulation.message_bytes(
+      method, job().params, runtime.emulate(8), rounds=10, local_steps=5
+    )
+    yield {
+      'budget': str(budget),
+      'sent': f'{sent:,.0f}',
+      'ledger': f'{counted:,.0f}',
+      'ratio': f'{sent / counted:.2f}',
+    }
+
+
 def kills(pool: actors.Ray) -> Rows:
   """Ten workers are killed at random times. A task is lost if it began but was never used."""
   rng = np.random.default_rng(0)
@@ -343,7 +375,7 @@ def main(_: Any) -> None:
   """Prints one table per part."""
   command.log_from(logging.WARNING)
   with actors.Ray() as pool:
-    for part in (throughput, target, driver, kills):
+    for part in (throughput, target, driver, subnets, kills):
       if part.__name__ in _CHOSEN.value:
         print(f'\n{part.__doc__}\n{report.align(list(part(pool)))}', flush=True)
 

@@ -19,7 +19,7 @@ _BACKLOG = 32
 
 
 def _nothing(*args: Any) -> None:
-  return None
+  """The default of a hook."""
 
 
 @dataclasses.dataclass(frozen=True)

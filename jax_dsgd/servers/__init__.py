@@ -2,7 +2,7 @@
 
 A method is a `ParameterServer`, which is data, not an optax transform.
 `simulation.replay_events` runs it on a trace (a schedule of pushes and pulls)
-in one program, and the experiments run it on real processes.
+in one program, and `actors.train` runs it on real processes.
 
 * Methods: `async_sgd`, `dc_asgd`, `async_local_sgd`, `fed_buff`; with a
   proximal step `dap_sgd`, `tap_sgd`; with sparse messages `dgs`; one fragment

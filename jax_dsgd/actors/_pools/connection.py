@@ -113,6 +113,7 @@ def _on_loopback() -> Iterator[None]:
   variables = {
     'RAY_USAGE_STATS_ENABLED': '0',
     'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER': '0',  # Binds loopback, also on Linux
+    'RAY_worker_niceness': '0',  # Otherwise any other process starves the actors.
   }
   before = {name: os.environ.get(name) for name in variables}
   os.environ.update(variables)

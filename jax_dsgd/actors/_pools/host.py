@@ -90,7 +90,8 @@ class Host:
 
     try:
       self._sleep(ticket, start)
-      if (shape := self._program.shape_of(task)) not in self._compiled:
+      shape = self._program.compiled_as(task, order.state, order.message)
+      if shape not in self._compiled:
         execute(self._program, order, range(1))
         self._compiled.add(shape)
       compiled = time.monotonic()
