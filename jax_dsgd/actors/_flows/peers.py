@@ -77,7 +77,9 @@ class PeerFlow(Flow):
 
   def commit(self, t: int, row: Row) -> None:
     """Notes the averages of a round that has ended."""
-    for w in np.flatnonzero(np.isfinite(row['started']) & ~row['active']):
+    for w in np.flatnonzero(
+      np.isfinite(row['started']) & ~row['active']
+    ).tolist():
       began = self._newest(w, t)
       if self._results.pop((w, began), None):  # It arrived, but was canceled.
         del self._sent[w][began]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import functools
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -18,6 +19,25 @@ from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import local
 from jax_dsgd.actors._programs.program import Program
 from jax_dsgd.leaves import PyTree
+
+# What tracing the server's part may raise, and what that means
+_REASONS = {
+  'out_axes': 'leave all workers with the same model and state, or end in mix_groups or '
+  'mix_without_waiting; for error feedback use a parameter server',
+  'axis_name must be bound': 'not shard its state over workers',
+  'grad_fn': 'not compute further gradients where it communicates',
+}
+
+
+@contextlib.contextmanager
+def _in_terms_of_actors() -> Iterator[None]:
+  try:
+    yield
+  except ValueError as error:
+    for sign, reason in _REASONS.items():
+      if sign in str(error):
+        raise ValueError(f'on actors, a method must {reason}') from None
+    raise
 
 
 class Central(Program):
@@ -79,7 +99,9 @@ class Central(Program):
   def check(self) -> None:
     """Raises `ValueError` if the server's part differs between workers."""
     params = self.job.params
-    self.check_merge(jax.eval_shape(self.init_server, params), params)
+    with _in_terms_of_actors():
+      state = jax.eval_shape(self.init_server, params)
+    self.check_merge(state, params)
 
   def check_merge(self, state: Any, payload: Any) -> None:
     """Does `check`, given the shapes of the arguments of `update`."""
@@ -87,15 +109,8 @@ class Central(Program):
     ones = np.ones(job.workers, np.int32)
     control = transforms.Control(active=ones > 0, weight=1.0 * ones, steps=ones)
     rows = [payload] * job.workers
-    try:
+    with _in_terms_of_actors():
       self._merge.eval_shape(job.params, state, rows, control)
-    except ValueError as error:
-      if 'out_axes' not in str(error):
-        raise
-      raise ValueError(
-        'on actors, a method must leave all workers with the same model and state, or end in '
-        'mix_groups or mix_without_waiting; for error feedback use a parameter server'
-      ) from None
     if 'ExchangeState' in str(jax.tree.structure(state)):
       warnings.warn(
         'on actors, workers send dense payloads, and the compression of this method runs on '
@@ -208,7 +223,13 @@ class LocalSteps(local.Local, Central):
     )
     extra = {'control': cut.parts['local_steps']['control']}
     _, state = self._sync.update(
-      zeros, state, payload, step=self.period - 1, round_=1, extra=extra
+      zeros,
+      state,
+      payload,
+      step=self.period - 1,
+      round_=1,
+      counter=jnp.int32(0),
+      extra=extra,
     )
     anchor = optax.tree.cast_like(state.anchor, leaves.communicated(params))
     return leaves.merge(anchor, params), state

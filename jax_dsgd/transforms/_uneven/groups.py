@@ -65,6 +65,8 @@ def mix_groups(*, axis_name: str) -> optax.GradientTransformationExtraArgs:
   def update(updates, state, params=None, **extra):
     require_params('mix_groups', params)
     if cut := extra.get('cut'):
+      if control_field(extra, 'group') is not None:
+        raise ValueError('on actors, only the policy may set control.group')
       cut.record('mix_groups', updates=updates)
       return updates, state
     group = required_control_field(extra, 'group', 'mix_groups')
