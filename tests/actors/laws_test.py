@@ -91,6 +91,14 @@ def test_answers_at_each_arrival_give_the_simulated_trace(name, up):
     )
 
 
+@every()
+def test_a_job_can_be_sent_to_an_actor(name):
+  cloudpickle = pytest.importorskip('cloudpickle')
+  train(name, steps=1)  # Fills the method's caches.
+  job = cloudpickle.loads(cloudpickle.dumps(jobs.job(jobs.SYSTEMS[name][0])))
+  assert type(job.method) is type(jobs.SYSTEMS[name][0])
+
+
 def test_a_quorum_interrupts_learners_as_in_the_simulation():
   trace = train('quorum').trace
   expected = simulate('quorum', jobs.cluster(), trace)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -163,7 +164,7 @@ class Peers(Local):
 
   def __init__(self, job: _job.Job, matrix_at: Callable[[int], Any] | None):
     super().__init__(job)
-    self.matrix_at = matrix_at
+    self.matrix_at = matrix_at and functools.lru_cache(matrix_at)
 
   def work(
     self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import NamedTuple
 
 import jax
@@ -95,7 +94,6 @@ def mix_without_waiting(
     compressors.identity(), axis_name=axis_name
   )
 
-  @functools.lru_cache
   def matrix_at(step: int) -> np.ndarray:
     if (step + 1) % period == 0:
       return np.full((topology.size,) * 2, 1 / topology.size)
