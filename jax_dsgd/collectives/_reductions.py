@@ -76,7 +76,10 @@ def _add_over_gloo(buffer: jax.Array, axis_name: Axes) -> jax.Array:
   around a ring: piece i starts at worker i, and each worker that it passes adds
   its own.
   """
-  if buffer.dtype not in (jnp.float16, jnp.bfloat16):
+  # Only Gloo's all-reduce uses both directions of a link throughout. For a large
+  # array that outweighs its slow additions.
+  is_large = buffer.dtype == jnp.float16 and is_alone_over_gloo(buffer)
+  if is_large or buffer.dtype not in (jnp.float16, jnp.bfloat16):
     return jax.lax.psum(buffer, axis_names(axis_name))
   workers = worker_count(axis_name)
   if workers == 2:  # The same sum and bytes in one message
