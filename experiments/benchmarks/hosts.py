@@ -44,6 +44,7 @@ class Trainer(Protocol):
 
   def test_loss(self) -> float:
     """Returns the mean loss of all hosts' held-out tokens."""
+    ...
 
   def barrier(self) -> None:
     """Waits for all hosts."""

@@ -45,11 +45,6 @@ from jax_dsgd.trainer.results import report
 from jax_dsgd.trainer.tasks import traces
 
 _PARTS = ('throughput', 'target', 'driver', 'subnets', 'kills')
-_CHOSEN = flags.DEFINE_multi_enum('part', _PARTS, _PARTS, 'What to measure.')
-_SECONDS = flags.DEFINE_float('seconds', 0.25, 'The mean time of a fast step.')
-_FIGURE = flags.DEFINE_string(
-  'figure', None, 'A PNG of predicted against measured time.'
-)
 
 _AXIS: Any = {'axis_name': 'workers'}
 _BATCH = 32
@@ -79,7 +74,7 @@ def _job(
 def _cluster(
   workers: int = 8, scale: float = 1.0, **options: Any
 ) -> clusters.Cluster:
-  law = clusters.log_normal(scale * _SECONDS.value, 0.1)
+  law = clusters.log_normal(scale * flags.FLAGS.seconds, 0.1)
   return clusters.with_stragglers(
     workers, fraction=1 / workers, law=law, **options
   )
@@ -88,7 +83,7 @@ def _cluster(
 def _systems() -> dict[str, tuple[Any, Any, int, clusters.Cluster]]:
   """Returns the method, the policy, the steps and the cluster of each system."""
   sim = simulation
-  second = _SECONDS.value
+  second = flags.FLAGS.seconds
   sgd = algorithms.allreduce_sgd(0.5, **_AXIS)
   fed_avg = algorithms.fed_avg(0.2, 5, **_AXIS)
   cube = topologies.one_peer_hypercube(8)
@@ -138,7 +133,7 @@ def _parameter_servers(
   one: clusters.Cluster, fifth: clusters.Cluster
 ) -> dict[str, Any]:
   sim = simulation
-  second = _SECONDS.value
+  second = flags.FLAGS.seconds
   pushed = servers.async_sgd(0.05)
   sizes = np.full(8, _BATCH)
   return {
@@ -208,8 +203,8 @@ def throughput(pool: actors.Ray) -> Rows:
       'error': f'{rates[0] / rates[1] - 1:+.0%}',
       'replays': _equal(actors.replay(job, run.trace), run.params),
     }
-  if _FIGURE.value:
-    _draw(times).savefig(_FIGURE.value)
+  if flags.FLAGS.figure:
+    _draw(times).savefig(flags.FLAGS.figure)
 
 
 def _draw(times: dict[str, np.ndarray]) -> Figure:
@@ -238,7 +233,7 @@ def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
   records = actors.Records(
     log_every=1 if policy.central else 3,  # About once per step of a worker
     on_log=on_log,
-    should_stop=lambda: times or pool.now() > 400 * _SECONDS.value,
+    should_stop=lambda: times or pool.now() > 400 * flags.FLAGS.seconds,
   )
   with contextlib.suppress(FloatingPointError):
     actors.train(
@@ -336,7 +331,7 @@ def kills(pool: actors.Ray) -> Rows:
   rng = np.random.default_rng(0)
   for name in ('Prague', 'SSP'):
     method, policy, _, cluster = _systems()[name]
-    times = sorted(rng.uniform(0, 160 * _SECONDS.value, 10))
+    times = sorted(rng.uniform(0, 160 * flags.FLAGS.seconds, 10))
     killed = set()
 
     def kill(times=times, killed=killed, cluster=cluster):
@@ -376,9 +371,14 @@ def main(_: Any) -> None:
   command.log_from(logging.WARNING)
   with actors.Ray() as pool:
     for part in (throughput, target, driver, subnets, kills):
-      if part.__name__ in _CHOSEN.value:
+      if part.__name__ in flags.FLAGS.part:
         print(f'\n{part.__doc__}\n{report.align(list(part(pool)))}', flush=True)
 
 
 if __name__ == '__main__':
+  flags.DEFINE_multi_enum('part', _PARTS, _PARTS, 'What to measure.')
+  flags.DEFINE_float('seconds', 0.25, 'The mean time of a fast step.')
+  flags.DEFINE_string(
+    'figure', None, 'A PNG of predicted against measured time.'
+  )
   command.run_plain(main)

@@ -98,12 +98,13 @@ def decoupled_diloco(
     if fragments is None:
       return transforms.local_steps(inner, outer, period)
     numbers = fragments_lib.by_size(fragments_lib.parts(model, axes), fragments)
+    phases = {path: [n * period // fragments] for path, n in numbers.items()}
     return transforms.local_steps(
       inner,
       outer,
       period,
       delay=delay,
-      phases=lambda path, shape: [numbers[path] * period // fragments],
+      phases=lambda path, shape: phases[path],
       stacked=stacked,
     )
 

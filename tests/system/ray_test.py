@@ -88,7 +88,7 @@ def train(pool, job, policy, steps=100_000, **records):
 
 
 def systems():
-  from experiments.benchmarks import stragglers  # It defines flags.
+  from experiments.benchmarks import stragglers  # Actors need not import it.
 
   with actors.Ray() as pool:
     train(pool, jobs.job(jobs.PUSHED, workers=2), simulation.ssp(1), 10)

@@ -302,7 +302,7 @@ RAY_FIELDS = {
     name: FIELDS[name]
     for name in ('seed', 'checkpoint_every', 'dataset', 'split')
   },
-  'workers': FIELDS['workers']._replace(default=4),
+  'workers': FIELDS['workers']._replace(default=4, may_change=False),
   'steps': FIELDS['steps']._replace(default=400),
   'model': FIELDS['model']._replace(default={'name': 'mlp', 'hidden': (64,)}),
   'method': Field(

@@ -110,7 +110,7 @@ def test_objects_are_those_of_the_config():
     ({'batch_size': 100}, r'^config.batch_size: .*100.*96'),
     (
       {'runtime': 'mash'},
-      "^config.runtime must be 'emulate', 'mesh' or .*, got 'mash'",
+      "^config.runtime must be 'emulate', 'mesh', .*, got 'mash'",
     ),
     ({'runtime': 'mesh', 'workers': 16}, r'^config.runtime: .*16'),
     ({'workers': 0}, r'^config.workers must be an integer >= 1, got 0$'),
