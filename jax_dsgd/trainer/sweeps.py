@@ -154,9 +154,9 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   if jax.process_index() != 0:
     return
 
-  # Runs on a cluster are compared by simulated time.
+  # Runs on a cluster, simulated or real, are compared by time.
   first = runs[0].config
-  module = timeline if first.cluster and first.runtime != 'ray' else report
+  module = timeline if first.cluster or first.runtime == 'ray' else report
   table = module.table(finished)
   paths.write_text(os.path.join(workdir, 'table.txt'), table + '\n')
   print(f'\n{table}\n')

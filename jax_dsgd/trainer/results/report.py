@@ -201,7 +201,10 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
     row = {
       'run': run.name,
       _MEASURES[measure]: spread(measure, run.last(measure)),
-      'worst local': spread(measure, run.last(f'{measure}_worst')),
+      # On Ray, only the averaged model is evaluated.
+      'worst local': '-'
+      if schema.is_on_ray(run.config)
+      else spread(measure, run.last(f'{measure}_worst')),
       MEGABYTES[counter]: f'{nbytes / 1e6:.3f}{run.modeled}',
       'fewer': f'{first_bytes / nbytes:.1f} x' if nbytes else '-',
       'steps': f'{run.last("step")[0]:.0f}',

@@ -1,4 +1,4 @@
-"""Figures and tables of runs on a simulated cluster: what happened when, and loss against time.
+"""Figures and tables of runs on a cluster: what happened when, and loss against time.
 
 All seconds here are simulated, and labeled so.
 """
@@ -123,13 +123,9 @@ def figure(run: report.Run, trace: traces.Trace) -> Figure:
   )
   losses, chart = canvas.subplots(1, 2)
   config = run.config
-  if schema.is_on_ray(config):
-    along = 'training_seconds'
-    label = 'measured seconds'
-    place = 'Ray'
-  else:
-    along = _SECONDS
-    label = _LABEL
+  along, label = _clock(run)
+  place = 'Ray'
+  if not schema.is_on_ray(config):
     place = f'the simulated cluster {config["cluster"]["name"]}'
   objects = filter(None, map(config.get, ('algorithm', 'method', 'policy')))
   method = ' under '.join(x['name'] for x in objects)
@@ -157,7 +153,7 @@ def save_figure(workdir: str) -> None:
 
 
 def compare(workdirs: Sequence[str], output: str) -> None:
-  """Draws test loss against simulated seconds and against bytes, one line per setting.
+  """Draws test loss against time and against bytes, one line per setting.
 
   Losses far above the first loss of the first run are cut off.
 
@@ -165,11 +161,12 @@ def compare(workdirs: Sequence[str], output: str) -> None:
     workdirs: runs on one problem and on a cluster.
     output: the file; matplotlib takes the format from its ending.
   """
-  runs = _load_simulated(workdirs)
+  runs = _load_timed(workdirs)
+  clock, label = _clock(runs[0])
   canvas = Figure(figsize=(12, 4.8), layout='constrained', dpi=100)
   by_seconds, by_bytes = canvas.subplots(1, 2, sharey=True)
   for axes, along in (
-    (by_seconds, _SECONDS),
+    (by_seconds, clock),
     (by_bytes, report.bytes_of(runs)),
   ):
     columns = {run.name: run.column('test_loss', along=along) for run in runs}
@@ -177,20 +174,18 @@ def compare(workdirs: Sequence[str], output: str) -> None:
     axes.label_outer()
   _, losses = runs[0].column('test_loss')
   by_seconds.set(
-    xlabel=_LABEL,
+    xlabel=label,
     xlim=(0, _common_end(runs)),
     ylim=(None, 1.5 * losses[:, 0].mean()),
   )
   config = runs[0].config
-  title = (
-    f'{config["dataset"]["name"]}: {config["workers"]} workers, simulated time'
-  )
+  title = f'{config["dataset"]["name"]}: {config["workers"]} workers, {label}'
   report.add_legend(canvas, by_seconds, runs, title=title)
   figures.save(canvas, output)
 
 
 def table(workdirs: Sequence[str]) -> str:
-  """Returns a table with one row per setting, at the last simulated second that all runs have.
+  """Returns a table with one row per setting, at the last second that all runs have.
 
   With several seeds it shows the mean ± the standard deviation: rows whose
   difference is smaller cannot be ranked. `useful` is the share of all workers'
@@ -201,11 +196,12 @@ def table(workdirs: Sequence[str]) -> str:
   Args:
     workdirs: runs on one problem and on a cluster.
   """
-  runs = _load_simulated(workdirs)
-  # Runs are compared within the simulated time that all of them have.
+  runs = _load_timed(workdirs)
+  clock, _ = _clock(runs[0])
+  # Runs are compared within the time that all of them have.
   end = _common_end(runs)
   evaluations = [
-    {seed: _evaluations(lines, end) for seed, lines in run.seeds.items()}
+    {seed: _evaluations(lines, clock, end) for seed, lines in run.seeds.items()}
     for run in runs
   ]
   targets = {
@@ -223,18 +219,9 @@ def table(workdirs: Sequence[str]) -> str:
         counter,
         'step',
         'useful_time',
-        _SECONDS,
+        clock,
       )
     }
-    # When each seed reached the final loss of the first run.
-    reached = [
-      next(
-        (x[_SECONDS] for x in lines if x['test_loss'] <= targets[seed]), None
-      )
-      for seed, lines in seeds.items()
-      if seed in targets
-    ]
-    missed = not reached or None in reached
     rows.append(
       {
         'run': run.name,
@@ -244,28 +231,42 @@ def table(workdirs: Sequence[str]) -> str:
         else '-',
         report.MEGABYTES[counter]: f'{last[counter].mean() / 1e6:.3f}',
         'steps': f'{last["step"].mean():.0f}',
-        'sim. s': f'{last[_SECONDS].mean():.1f}',
-        'useful': f'{100 * last["useful_time"].mean():.0f} %',
-        f'to {runs[0].name}': '-'
-        if missed
-        else report.spread('', np.array(reached)),
+        'sim. s' if clock == _SECONDS else 's': f'{last[clock].mean():.1f}',
+        'useful': f'{100 * last["useful_time"].mean():.0f} %'
+        if clock == _SECONDS
+        else '-',
+        f'to {runs[0].name}': _time_to(targets, seeds, clock),
         'seeds': str(len(seeds)),
       }
     )
   return report.align(rows)
 
 
+def _time_to(
+  targets: Mapping[int, float], seeds: Mapping[int, Any], clock: str
+) -> str:
+  """Returns when the seeds of a run reached their target loss; '-' if one never did."""
+  reached = [
+    next((x[clock] for x in lines if x['test_loss'] <= targets[seed]), None)
+    for seed, lines in seeds.items()
+    if seed in targets
+  ]
+  if not reached or None in reached:
+    return '-'
+  return report.spread('', np.array(reached))
+
+
 def _evaluations(
-  lines: Sequence[Mapping[str, Any]], end: float
+  lines: Sequence[Mapping[str, Any]], clock: str, end: float
 ) -> list[Mapping[str, Any]]:
-  """Returns the evaluations up to a simulated second whose loss is finite."""
+  """Returns the evaluations up to a second whose loss is finite."""
   return [
-    x for x in lines if x.get('test_loss') is not None and x[_SECONDS] <= end
+    x for x in lines if x.get('test_loss') is not None and x[clock] <= end
   ]
 
 
 def _seconds_shown(trace: traces.Trace) -> float:
-  """Returns the simulated seconds after which the first worker has done some tasks."""
+  """Returns the seconds after which the first worker has done some tasks."""
   if isinstance(trace, simulation.EventTrace):
     ends = [
       trace.seconds[trace.pushes & (trace.worker == w)]
@@ -279,10 +280,10 @@ def _seconds_shown(trace: traces.Trace) -> float:
   )
 
 
-def _load_simulated(workdirs: Sequence[str]) -> list[report.Run]:
+def _load_timed(workdirs: Sequence[str]) -> list[report.Run]:
   runs = report.load(workdirs)
   for run in runs:
-    if np.isnan(run.last(_SECONDS)).any():
+    if np.isnan(run.last(_clock(runs[0])[0])).any():
       raise errors.ConfigError(
         f'{run.name} must be a run on a cluster, got one without'
       )
@@ -290,9 +291,16 @@ def _load_simulated(workdirs: Sequence[str]) -> list[report.Run]:
 
 
 def _common_end(runs: Sequence[report.Run]) -> float:
-  """Returns the simulated seconds that all runs have.
+  """Returns the seconds that all runs have.
 
   A thousandth is added, since the last events of the runs are not at exactly
   the same time.
   """
-  return 1.001 * min(run.last(_SECONDS).min() for run in runs)
+  return 1.001 * min(run.last(_clock(runs[0])[0]).min() for run in runs)
+
+
+def _clock(run: report.Run) -> tuple[str, str]:
+  """Returns the metric that holds a run's time, and its label."""
+  if schema.is_on_ray(run.config):
+    return 'training_seconds', 'measured seconds'
+  return _SECONDS, _LABEL

@@ -7,9 +7,10 @@ import chex
 import pytest
 
 from jax_dsgd import trainer
+from jax_dsgd.trainer import sweeps
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.engines import on_ray
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import metrics, report
 
 pytestmark = pytest.mark.usefixtures('emulated_ray')
 SMALL = {'workers': 4, 'batch_size': 32, 'steps': 6}
@@ -66,6 +67,21 @@ def test_a_config_replays(name, fields, tmp_path):
   assert 'bit for bit' in on_ray.check(config(name, fields), str(tmp_path))
   assert summary['step'] == summary['steps'] and summary['test_loss'] > 0
   assert {'report.png', 'measured_cluster.yaml'} <= set(os.listdir(tmp_path))
+
+
+@pytest.mark.slow
+def test_a_sweep_compares_runs_by_measured_time(tmp_path):
+  fields = SMALL | {'eval_every': 1}
+  runs = [
+    sweeps.Setting(f'{x}/seed=0', x, {}, config(f'stragglers:{x}', fields))
+    for x in ('bsp', 'asp')
+  ]
+  sweeps.run(runs, str(tmp_path))
+  table = (tmp_path / 'table.txt').read_text()
+  assert 'to bsp' in table and 'sim.' not in table and 'nan' not in table
+  folders = [run.folder(str(tmp_path)) for run in runs]
+  assert 'not finite' not in report.table(folders)
+  report.compare(folders, str(tmp_path / 'by_step.png'))
 
 
 def test_a_preempted_run_saves_and_resumes_only_on_ray(tmp_path, monkeypatch):
