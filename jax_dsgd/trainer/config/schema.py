@@ -121,6 +121,13 @@ _OPTIONAL = {
     'Keeps the anchor and outer state of local steps in host memory (`Workers.init`).',
     may_change=True,
   ),
+  'sharding': Field(
+    OBJECT,
+    None,
+    "How a worker's model is split over its `shards`. `{'name': 'planned'}` asks "
+    '`planning.plan_shardings`.',
+    may_change=True,
+  ),
   'no_decay': Field(
     _PATTERNS,
     None,
