@@ -44,8 +44,10 @@ def test_a_method_gives_the_compiled_numbers_or_raises(name):
     )
 
   if name not in RUN:
-    with pytest.raises(ValueError, match='^.*on actors.*$'):
+    with pytest.raises(ValueError, match='on actors') as error:
       train()
+    # `match` also sees the note that JAX may add about its traceback.
+    assert '\n' not in str(error.value)
     return
   run = train()
   rows, _, _ = simulation.replay_rounds(

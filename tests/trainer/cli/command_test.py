@@ -86,9 +86,8 @@ def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
   done = run_training('--config.nope=1', f'--workdir={tmp_path / "new"}')
   assert done.returncode == 1
   last = done.stderr.strip().splitlines()[-1]
-  assert last.startswith(
-    "error: a field of config must be 'accumulation', 'algorithm', "
-  )
+  assert last.startswith("error: a field of config must be 'accumulation', ")
+  assert last.endswith(" or 'workers', got 'nope'")
   assert 'Traceback' not in done.stderr
   assert not (tmp_path / 'new').exists()
 
