@@ -12,7 +12,7 @@ from jax_dsgd import checks
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.parallel._pipeline_boundary import Boundary, BoundaryState
-from jax_dsgd.parallel._pipeline_parts import StagedModel
+from jax_dsgd.parallel._pipeline_model import StagedModel
 from jax_dsgd.parallel._pipeline_stages import check_layers
 
 Pipeline = Callable[..., tuple[PyTree, BoundaryState]]
@@ -42,11 +42,17 @@ def gpipe(
     axis_name: the axis of the stages.
 
   Returns:
-    The function of one stage, `(params, state, batch, ids=None) -> (results,
-    state)`. `params` are a row of `split_stages`, and `state` is that of the
-    boundary. All stages get the same batch, and the same ids of its samples, int
-    [batch], which must differ from each other. The results [M, ...] are those of
-    the last stage, and zeros on all others.
+    The function of one stage, `(params, state, batch, ids=None, key=None) ->
+    (results, state)`. `params` are a row of `split_stages`, and `state` is that
+    of the boundary. All stages get the same batch, and the same ids of its
+    samples, int [batch], which must differ from each other. The results [M, ...]
+    are those of the last stage, and zeros on all others.
+
+    `key` is that of dropout: the same on all stages, and another one for each
+    step and replica. Micro-batch m uses `jax.random.fold_in(key, m)`.
+
+    Every stage gets the gradient of shared parameters summed over all stages, by
+    one uncompressed all-reduce, which the boundary does not count.
 
     The backward pass needs all activations of a step, those inside of M + S - 1
     micro-batches per stage. With another `policy` of the model it keeps less, and
@@ -82,19 +88,19 @@ def gpipe(
   layers = check_layers('gpipe: layers', layers)
   count = checks.integer('gpipe: micro_batches', micro_batches)
 
-  def run(params, state, batch, ids=None):
+  def run(params, state, batch, ids=None, key=None):
     stage = _pipeline_parts.own_stage(layers, axis_name)
-    parts = _pipeline_parts.cut(batch, ids, count)
+    parts = _pipeline_parts.cut(batch, ids, count, key)
     state = boundary.begin_step(state, ids)
     # The backward pass sums over ticks in the dtype that enters the scan.
-    wide = _pipeline_parts.widen(params)
+    wide = _pipeline_parts.tie_shared(_pipeline_parts.widen(params), axis_name)
 
     def tick(carry, time):
       arrived, state = carry
       number = time - stage
       narrow = optax.tree.cast_like(wide, params)
       x, result = _pipeline_parts.compute(
-        model, layers, stage, narrow, arrived, parts.get(number)
+        model, layers, stage, narrow, arrived, parts, number
       )
       if len(layers) > 1:
         x, state = _pipeline_parts.send(
@@ -102,8 +108,7 @@ def gpipe(
         )
       return (x, state), result
 
-    first, _ = parts.get(jnp.zeros((), int))
-    nothing = _pipeline_parts.first_activation(model, params, first, stage)
+    nothing = _pipeline_parts.first_activation(model, params, parts, stage)
     ticks = jnp.arange(count + len(layers) - 1)
     (_, state), results = jax.lax.scan(tick, (nothing, state), ticks)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -9,10 +10,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks
+from jax_dsgd import checks, leaves
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.parallel._pipeline_boundary import Boundary
-from jax_dsgd.parallel._pipeline_parts import StagedModel
+from jax_dsgd.parallel._pipeline_model import StagedModel
 from jax_dsgd.parallel._pipeline_stages import check_layers
 
 
@@ -39,10 +41,10 @@ def one_forward_one_backward(
     axis_name: the axis of the stages.
 
   Returns:
-    The function of one stage, `(params, state, batch, ids=None) -> ((loss,
-    state), gradients)`, with arguments as for `gpipe`. The loss is the mean over
-    micro-batches on the last stage, and 0 on the others. It is not to be
-    differentiated again.
+    The function of one stage, `(params, state, batch, ids=None, key=None) ->
+    ((loss, state), gradients)`, with arguments and shared parameters as for
+    `gpipe`. The loss is the mean over micro-batches on the last stage, and 0 on
+    the others. It is not to be differentiated again.
 
     A stage keeps the inputs of 2 S - 1 micro-batches, and the activations inside
     of one. It computes each micro-batch twice, and takes M + 2 S - 2 ticks. With
@@ -62,14 +64,14 @@ def one_forward_one_backward(
   last = len(layers) - 1
   places = 2 * last + 1  # Between the two visits of a micro-batch to stage 0
 
-  def run(params, state, batch, ids=None):
+  def run(params, state, batch, ids=None, key=None):
     stage = _pipeline_parts.own_stage(layers, axis_name)
-    parts = _pipeline_parts.cut(batch, ids, count)
+    parts = _pipeline_parts.cut(batch, ids, count, key)
     state = boundary.begin_step(state, ids)
 
     def compute(params, arrived, number):
       return _pipeline_parts.compute(
-        model, layers, stage, params, arrived, parts.get(number)
+        model, layers, stage, params, arrived, parts, number
       )
 
     def tick(carry, time):
@@ -77,21 +79,21 @@ def one_forward_one_backward(
 
       # Forward. Keep the input for the backward pass.
       number = time - stage
-      inputs = inputs.at[number % places].set(arrived)
+      inputs = jax.tree.map(
+        lambda kept, new: kept.at[number % places].set(new), inputs, arrived
+      )
       x, loss = compute(params, arrived, number)
 
       # Backward, of the micro-batch whose gradient has arrived.
       earlier = time - (2 * last - stage)
-      _, derivative = jax.vjp(
-        lambda params, arrived: compute(params, arrived, earlier),
+      param_grads, gradient = _backward(
+        functools.partial(compute, number=earlier),
         params,
-        inputs[earlier % places],
+        jax.tree.map(lambda kept: kept[earlier % places], inputs),
+        gradient,
+        loss_weight=1 / count,
       )
-      of_mean = _pipeline_parts.typed_like(
-        jnp.full(loss.shape, 1 / count, loss.dtype), loss
-      )
-      own_gradients, gradient = derivative((gradient, of_mean))
-      gradients = jax.tree.map(jnp.add, gradients, own_gradients)
+      gradients = jax.tree.map(jnp.add, gradients, param_grads)
 
       if last > 0:
         gradient = boundary.send_back(gradient, state)
@@ -101,14 +103,35 @@ def one_forward_one_backward(
       return (x, gradient, inputs, gradients, state), loss
 
     # Zeros in the place of what has not arrived yet.
-    first, _ = parts.get(jnp.zeros((), int))
-    nothing = _pipeline_parts.first_activation(model, params, first, stage)
-    inputs = jnp.stack([nothing] * places)
+    nothing = _pipeline_parts.first_activation(model, params, parts, stage)
+    inputs = jax.tree.map(lambda x: jnp.stack([x] * places), nothing)
     no_gradients = jax.tree.map(jnp.zeros_like, _pipeline_parts.widen(params))
-    carry = (nothing, nothing, inputs, no_gradients, state)
+    carry = (nothing, leaves.communicated(nothing), inputs, no_gradients, state)
     ticks = jnp.arange(count + 2 * last)
     (*_, gradients, state), losses = jax.lax.scan(tick, carry, ticks)
     loss = jnp.mean(losses[last : last + count])
+    gradients = _pipeline_parts.sum_shared(gradients, axis_name)
     return (loss, state), optax.tree.cast_like(gradients, params)
 
   return run
+
+
+def _backward(
+  compute: Callable[[PyTree, PyTree], tuple[PyTree, jax.Array]],
+  params: PyTree,
+  arrived: PyTree,
+  output_cotangent: PyTree,
+  *,
+  loss_weight: float,
+) -> tuple[PyTree, PyTree]:
+  """Recomputes a stage, and returns the gradients of its parameters and its input.
+
+  Cotangents of activations have None in place of integer and boolean leaves.
+  """
+
+  def of_floats(params, floats):
+    x, loss = compute(params, leaves.merge(floats, arrived))
+    return leaves.communicated(x), loss
+
+  (_, loss), vjp_fn = jax.vjp(of_floats, params, leaves.communicated(arrived))
+  return vjp_fn((output_cotangent, jnp.full_like(loss, loss_weight)))

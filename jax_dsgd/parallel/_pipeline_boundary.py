@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
-from jax_dsgd import checks, collectives, compressors, ledger, memories
+from jax_dsgd import checks, collectives, compressors, leaves, ledger, memories
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_samples
 from jax_dsgd.parallel._pipeline_samples import Visit
-
-Like = jax.ShapeDtypeStruct
 
 
 class BoundaryState(NamedTuple):
@@ -45,21 +45,22 @@ class Boundary(NamedTuple):
 
   Attributes:
     init: `(samples, like) -> state` of one stage, for a number of samples and
-      the shape of one sample's activation.
+      the shapes of one sample's activation, a pytree of `jax.ShapeDtypeStruct`.
     begin_step: `(state, ids) -> state`, before the samples of a step are sent.
     send: `(x, state, sent, received) -> (x of the previous stage, state)`. `sent`
       and `received` are the `Visit`s of the two micro-batches. Differentiable
       in x. Counts the bytes of both directions.
     send_back: `(gradient, state) -> gradient of the next stage`, for schedules
-      that do not differentiate `send`.
+      that do not differentiate `send`. The gradient has None in place of
+      integer and boolean leaves.
   """
 
-  init: Callable[[int, Like], BoundaryState]
+  init: Callable[[int, PyTree], BoundaryState]
   begin_step: Callable[[BoundaryState, jax.Array | None], BoundaryState]
   send: Callable[
-    [jax.Array, BoundaryState, Visit, Visit], tuple[jax.Array, BoundaryState]
+    [PyTree, BoundaryState, Visit, Visit], tuple[PyTree, BoundaryState]
   ]
-  send_back: Callable[[jax.Array, BoundaryState], jax.Array]
+  send_back: Callable[[PyTree, BoundaryState], PyTree]
 
 
 def compressed_boundary(
@@ -84,6 +85,10 @@ def compressed_boundary(
 
   A step with a new sample sends everything in full, activations and gradients.
   With one order of samples per epoch this is the first epoch.
+
+  An activation may be a pytree. Each leaf of floats is compressed on its own.
+  Integer and boolean leaves are sent exactly, and only forward. So make a mask
+  boolean: one of floats would be rounded.
 
   Args:
     forward: C, the compressor of a micro-batch of activations; published are 2
@@ -133,13 +138,15 @@ def compressed_boundary(
   pass_on, pass_back = _passing(forward, backward, memory, axis_name)
 
   def init(samples, like):
-    one = jax.ShapeDtypeStruct(like.shape, jnp.float32)
-
-    def zeros(_):
-      return _pipeline_samples.zeros(store, samples, one)
-
+    references = ()
+    if remembers:
+      floats = leaves.communicated(like)
+      references = memories.ReferenceState(
+        reference=_pipeline_samples.zeros(store, samples, floats),
+        received=_pipeline_samples.zeros(store, samples, floats),
+      )
     return BoundaryState(
-      references=jax.tree.map(zeros, memory.init(one)),
+      references=references,
       is_known=jnp.zeros(samples, bool) if remembers else None,
       in_full=jnp.zeros((), bool),
       count=jnp.zeros((), jnp.int32),
@@ -161,32 +168,18 @@ def compressed_boundary(
     return jax.random.fold_in(jax.random.key(seed), state.count)
 
   def send(x, state, sent, received):
-    # Look up what both stages remember of these samples.
-    references = ()
-    if remembers:
-      read = functools.partial(_pipeline_samples.read, store, shape=x.shape[1:])
-      references = memories.ReferenceState(
-        reference=read(state.references.reference, sent.ids),
-        received=read(state.references.received, received.ids),
-      )
-
-    result, references = pass_on(x, references, key_of(state), state.in_full)
-
-    # Remember the new references. They are no function of the parameters.
-    stored = state.references
-    if remembers:
-      references = jax.lax.stop_gradient(references)
-      write = functools.partial(_pipeline_samples.write, store)
-      stored = memories.ReferenceState(
-        reference=write(stored.reference, sent, references.reference),
-        received=write(stored.received, received, references.received),
-      )
+    floats = leaves.communicated(x)
+    references = _recall(store, state.references, floats, sent, received)
+    arrived, references = pass_on(
+      floats, references, key_of(state), state.in_full
+    )
+    exact = collectives.shift(_exact_leaves(x), 1, axis_name)
     new_state = state._replace(
-      references=stored,
+      references=_remember(store, state.references, references, sent, received),
       count=state.count + 1,
       bytes_sent=_count_bytes(state, x, (forward, backward), axis_name),
     )
-    return result, new_state
+    return leaves.merge(arrived, leaves.merge(exact, x)), new_state
 
   def send_back(gradient, state):
     return pass_back(gradient, key_of(state), state.in_full)
@@ -194,12 +187,53 @@ def compressed_boundary(
   return Boundary(init, begin_step, send, send_back)
 
 
+def _exact_leaves(x: PyTree) -> PyTree:
+  """Returns the leaves that are not compressed, with None in place of floats."""
+  return jax.tree.map(lambda x: None if leaves.is_communicated(x) else x, x)
+
+
+def _recall(
+  store: compressors.Compressor,
+  stored: Any,
+  floats: PyTree,
+  sent: Visit,
+  received: Visit,
+) -> Any:
+  """Returns the references of the samples that are sent and received; () without a memory."""
+  if not stored:
+    return ()
+  _pipeline_samples.require_room(store, stored.reference, sent.ids, floats)
+  read = functools.partial(_pipeline_samples.read, store, like=floats)
+  return memories.ReferenceState(
+    reference=read(stored.reference, sent.ids),
+    received=read(stored.received, received.ids),
+  )
+
+
+def _remember(
+  store: compressors.Compressor,
+  stored: Any,
+  references: Any,
+  sent: Visit,
+  received: Visit,
+) -> Any:
+  """Stores the new references, which are no function of the parameters."""
+  if not stored:
+    return ()
+  references = jax.lax.stop_gradient(references)
+  write = functools.partial(_pipeline_samples.write, store)
+  return memories.ReferenceState(
+    reference=write(stored.reference, sent, references.reference),
+    received=write(stored.received, received, references.received),
+  )
+
+
 def _passing(
   forward: compressors.Compressor,
   backward: compressors.Compressor,
   memory: memories.Memory,
   axis_name: str,
-) -> tuple[Callable[..., Any], Callable[..., jax.Array]]:
+) -> tuple[Callable[..., Any], Callable[..., PyTree]]:
   """Returns the operations that pass on activations, and gradients back.
 
   The second is the derivative of the first.
@@ -229,7 +263,7 @@ def _passing(
     """Returns the gradient that the next stage sent."""
     own_key = jax.random.fold_in(key, 1)
     _, arrived = deliver(backward, gradient, own_key, in_full, -1)
-    return arrived.astype(gradient.dtype)
+    return optax.tree.cast_like(arrived, gradient)
 
   @jax.custom_vjp
   def pass_on(x, references, key, in_full):
@@ -237,7 +271,7 @@ def _passing(
     message, references = memory.prepare(references, x)
     own, arrived = deliver(forward, message, key, in_full, 1)
     _, received, references = memory.record(references, own, arrived, None)
-    return received.astype(x.dtype), references
+    return optax.tree.cast_like(received, x), references
 
   def pass_on_forward(x, references, key, in_full):
     return pass_on(x, references, key, in_full), (key, in_full)
@@ -252,25 +286,30 @@ def _passing(
 
 def _count_bytes(
   state: BoundaryState,
-  x: jax.Array,
+  x: PyTree,
   by_direction: tuple[compressors.Compressor, compressors.Compressor],
   axis_name: str,
 ) -> jax.Array:
   """Returns the counter after a payload forward, and the one that follows backward."""
   stages = collectives.worker_count(axis_name)
 
+  floats = leaves.communicated(x)
+  exact = np.array([ledger.payload_bytes(_exact_leaves(x)), 0])
+
   def payload_bytes(compressor):
-    payload = jax.eval_shape(compressor.encode, jax.random.key(0), x)
-    return ledger.payload_bytes(payload)
+    def encode(floats, key):
+      return compressors.for_tree(compressor, floats, key).encode(floats)
+
+    payloads = jax.eval_shape(encode, floats, jax.random.key(0))
+    return ledger.payload_bytes(payloads)
 
   # The last stage sends nothing forward, and the first one nothing backward.
   sends = np.ones((2, stages), int)
   sends[0, -1] = 0
   sends[1, 0] = 0
   packed = np.array([payload_bytes(compressor) for compressor in by_direction])
-  table = np.stack(
-    [packed @ sends, payload_bytes(compressors.identity()) * sends.sum(0)]
-  )
+  full = payload_bytes(compressors.identity())
+  table = np.stack([(packed + exact) @ sends, (full + exact) @ sends])
   stage = collectives.worker_index(axis_name)
   return ledger.add(state.bytes_sent, table, state.in_full.astype(int), stage)
 

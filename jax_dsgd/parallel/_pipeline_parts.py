@@ -2,35 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jax_dsgd import collectives, leaves
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.parallel._pipeline_boundary import Boundary, BoundaryState
+from jax_dsgd.parallel._pipeline_model import StagedModel, branch
 from jax_dsgd.parallel._pipeline_samples import Visit
-
-
-class StagedModel(NamedTuple):
-  """A model as equal layers between a first and a last part.
-
-  Attributes:
-    first: `(params, batch) -> x`, such as an embedding.
-    layer: `(params, x) -> x`, of one layer; x keeps its shape.
-    last: `(params, x, batch) -> result`, such as the mean loss of a micro-batch,
-      or its logits.
-    policy: which intermediate results the backward pass keeps, one of
-      `jax.checkpoint_policies`. `nothing_saveable` keeps only what enters each
-      layer, and computes the layer again.
-  """
-
-  first: Callable[[PyTree, PyTree], jax.Array]
-  layer: Callable[[PyTree, jax.Array], jax.Array]
-  last: Callable[[PyTree, jax.Array, PyTree], PyTree]
-  policy: Callable[..., bool] = jax.checkpoint_policies.everything_saveable
 
 
 class MicroBatches(NamedTuple):
@@ -39,6 +22,7 @@ class MicroBatches(NamedTuple):
   batch: PyTree
   ids: Any
   count: int
+  key: jax.Array | None
 
   def get(self, number: jax.Array) -> tuple[PyTree, Visit]:
     """Returns a micro-batch and its visit; some other one if it does not exist."""
@@ -46,8 +30,14 @@ class MicroBatches(NamedTuple):
     batch, ids = jax.tree.map(lambda x: x[place], (self.batch, self.ids))
     return batch, Visit(ids, number == place)
 
+  def key_of(self, number: jax.Array) -> jax.Array | None:
+    """Returns the dropout key of a micro-batch; None if the step has none."""
+    return None if self.key is None else jax.random.fold_in(self.key, number)
 
-def cut(batch: PyTree, ids: Any, count: int) -> MicroBatches:
+
+def cut(
+  batch: PyTree, ids: Any, count: int, key: jax.Array | None
+) -> MicroBatches:
   """Cuts a batch and the ids of its samples into micro-batches."""
 
   def cut_leaf(path, x):
@@ -60,7 +50,7 @@ def cut(batch: PyTree, ids: Any, count: int) -> MicroBatches:
 
   batch = jax.tree_util.tree_map_with_path(cut_leaf, batch)
   return MicroBatches(
-    batch, jax.tree.map(lambda x: x.reshape(count, -1), ids), count
+    batch, jax.tree.map(lambda x: x.reshape(count, -1), ids), count, key
   )
 
 
@@ -84,9 +74,10 @@ def compute(
   layers: Sequence[int],
   stage: jax.Array,
   params: PyTree,
-  arrived: jax.Array,
-  micro_batch: tuple[PyTree, Visit],
-) -> tuple[jax.Array, PyTree]:
+  arrived: PyTree,
+  parts: MicroBatches,
+  number: jax.Array,
+) -> tuple[PyTree, PyTree]:
   """Does the work of a stage on one micro-batch.
 
   Args:
@@ -95,72 +86,87 @@ def compute(
     stage: the index of this one.
     params: its parameters.
     arrived: the activation from the previous stage.
-    micro_batch: as from `MicroBatches.get`.
+    parts: the micro-batches of the step.
+    number: which of them; there may be none of this number.
 
   Returns:
     The activation for the next stage, and the result of the last stage; zeros
     on the others, and without a real micro-batch.
   """
-  batch, visit = micro_batch
-
-  def run_one(is_first, first, second):
-    """As `jax.lax.cond`, which alone would keep a copy of the parameters of every call."""
-    either = jax.checkpoint(
-      lambda: jax.lax.cond(is_first, first, second),
-      prevent_cse=False,
-      policy=model.policy,
-    )
-    return either()
+  batch, visit = parts.get(number)
+  key = parts.key_of(number)
 
   # A stage that waits computes with the batch too, because zeros might have no
   # gradient.
-  x = run_one(
+  x = branch(
+    model,
     (stage == 0) | ~visit.is_real,
-    lambda: typed_like(model.first(params['first'], batch), arrived),
+    lambda: typed_like(model.apply_first(params, batch, key), arrived),
     lambda: arrived,
   )
 
   # All stages have room for as many layers as the largest one.
+  start = jnp.asarray(np.cumsum((0, *layers)))[stage]
   count = jnp.where(visit.is_real, jnp.asarray(layers)[stage], 0)
+  x = model.apply_layers(params, x, key, start=start, count=count)
 
-  def run_layer(x, layer):
-    own_params, place = layer
-    x = run_one(
-      place < count,
-      lambda: typed_like(model.layer(own_params, x), x),
-      lambda: x,
-    )
-    return x, None
-
-  places = jnp.arange(max(layers))
-  x, _ = jax.lax.scan(run_layer, x, (params['layers'], places))
-
-  shapes = jax.eval_shape(model.last, params['last'], x, batch)
+  shapes = jax.eval_shape(model.apply_last, params, x, batch, key)
   no_result = typed_like(zeros(shapes), x)
-  result = run_one(
+  result = branch(
+    model,
     (stage == len(layers) - 1) & visit.is_real,
-    lambda: typed_like(model.last(params['last'], x, batch), no_result),
+    lambda: typed_like(model.apply_last(params, x, batch, key), no_result),
     lambda: no_result,
   )
   return x, result
 
 
 def first_activation(
-  model: StagedModel, params: PyTree, batch: PyTree, stage: jax.Array
-) -> jax.Array:
+  model: StagedModel, params: PyTree, parts: MicroBatches, stage: jax.Array
+) -> PyTree:
   """Returns zeros in the place of an activation, before any has arrived."""
-  shape = jax.eval_shape(model.first, params['first'], batch)
-  return typed_like(zeros(shape), (params, batch, stage))
+  batch, _ = parts.get(jnp.zeros((), int))
+  shapes = jax.eval_shape(model.apply_first, params, batch, parts.key)
+  return typed_like(zeros(shapes), (params, batch, parts.key, stage))
+
+
+def sum_shared(gradients: PyTree, axis_name: str) -> PyTree:
+  """Sums the gradients of the shared parameters over stages, in one all-reduce."""
+  if 'shared' not in gradients:
+    return gradients
+  return {
+    **gradients,
+    'shared': collectives.sum(gradients['shared'], axis_name),
+  }
+
+
+def tie_shared(params: PyTree, axis_name: str) -> PyTree:
+  """Returns the same parameters, whose gradient passes through `sum_shared`."""
+  if 'shared' not in params:
+    return params
+
+  @jax.custom_vjp
+  def tie(shared):
+    return shared
+
+  tie.defvjp(
+    lambda shared: (shared, None),
+    lambda _, gradients: (sum_shared(gradients, axis_name),),
+  )
+  shared = {'shared': params['shared']}
+  # `shard_map` would sum the gradient of a replicated value a second time.
+  collectives.require_varying((), axis_name, shared)
+  return {**params, **tie(shared)}
 
 
 def send(
   boundary: Boundary,
-  x: jax.Array,
+  x: PyTree,
   state: BoundaryState,
   parts: MicroBatches,
   number: jax.Array,
   stage: jax.Array,
-) -> tuple[jax.Array, BoundaryState]:
+) -> tuple[PyTree, BoundaryState]:
   """Passes on the activation of a micro-batch, and returns that of the next one."""
   _, sent = parts.get(number)
   _, received = parts.get(number + 1)  # The previous stage is one ahead.

@@ -1,4 +1,4 @@
-"""One remembered array per training sample, in full or in few bits."""
+"""One remembered activation per training sample, in full or in few bits."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jax_dsgd import leaves
 from jax_dsgd.compressors import Compressor
 from jax_dsgd.leaves import PyTree
 
@@ -27,33 +28,62 @@ class Visit(NamedTuple):
   is_real: jax.Array
 
 
-def zeros(
-  store: Compressor, samples: int, like: jax.ShapeDtypeStruct
-) -> PyTree:
-  """Returns the payloads of zeros for all samples, each leaf [samples, ...]."""
-  payload = store.encode(jax.random.key(_KEY), jnp.zeros(like.shape))
-  return jax.tree.map(
-    lambda x: jnp.broadcast_to(x, (samples, *x.shape)), payload
-  )
+def zeros(store: Compressor, samples: int, like: PyTree) -> PyTree:
+  """Returns the payloads of zeros for all samples, each array [samples, ...]."""
+
+  def of_leaf(leaf):
+    payload = store.encode(jax.random.key(_KEY), jnp.zeros(leaf.shape))
+    return jax.tree.map(
+      lambda x: jnp.broadcast_to(x, (samples, *x.shape)), payload
+    )
+
+  return jax.tree.map(of_leaf, like)
+
+
+def require_room(
+  store: Compressor, payloads: PyTree, ids: jax.Array, x: PyTree
+) -> None:
+  """Raises `ValueError` unless the payloads were made for samples like those of x."""
+  for path, leaf in jax.tree_util.tree_leaves_with_path(x):
+    if leaf.shape[:1] != ids.shape:
+      raise ValueError(
+        f'compressed_boundary: leaf {leaves.leaf_name(path)!r} of the activation must have a '
+        f'first axis of {len(ids)} samples to be remembered, got shape {leaf.shape}'
+      )
+
+  def sample_shapes(tree):
+    return jax.tree.map(lambda x: x.shape[1:], tree)
+
+  one = jax.eval_shape(lambda: jax.tree.map(lambda x: x[0], x))
+  needed = jax.eval_shape(lambda: zeros(store, 1, one))
+  if sample_shapes(needed) != sample_shapes(payloads):
+    raise ValueError(
+      "compressed_boundary: init must get the shapes of one sample's activation, whose floats "
+      f'are {sample_shapes(x)}, got a state for other shapes'
+    )
 
 
 def read(
-  store: Compressor, payloads: PyTree, ids: jax.Array, shape: tuple[int, ...]
-) -> jax.Array:
-  """Returns the arrays [batch, *shape] of some samples; NaN for an id that does not exist."""
-  like = jax.ShapeDtypeStruct(shape, jnp.float32)
+  store: Compressor, payloads: PyTree, ids: jax.Array, like: PyTree
+) -> PyTree:
+  """Returns the arrays of some samples, each [batch, ...] as in `like`; NaN for an unknown id."""
 
-  def read_leaf(x):
+  def look_up(x):
     return x.at[ids].get(mode='fill', wrap_negative_indices=False)
 
-  def decode(payload):
-    return store.decode(payload, like, jax.random.key(_KEY))
+  def read_leaf(leaf, stored):
+    one = jax.ShapeDtypeStruct(leaf.shape[1:], jnp.float32)
 
-  return jax.vmap(decode)(jax.tree.map(read_leaf, payloads))
+    def decode(payload):
+      return store.decode(payload, one, jax.random.key(_KEY))
+
+    return jax.vmap(decode)(jax.tree.map(look_up, stored))
+
+  return jax.tree.map(read_leaf, like, payloads)
 
 
 def write(
-  store: Compressor, payloads: PyTree, visit: Visit, values: jax.Array
+  store: Compressor, payloads: PyTree, visit: Visit, values: PyTree
 ) -> PyTree:
   """Returns the payloads with new ones for the samples of a visit, if it is real."""
 
@@ -65,4 +95,5 @@ def write(
   def encode(value):
     return store.encode(jax.random.key(_KEY), value)
 
-  return jax.tree.map(write_leaf, payloads, jax.vmap(encode)(values))
+  encoded = jax.tree.map(jax.vmap(encode), values)
+  return jax.tree.map(write_leaf, payloads, encoded)

@@ -17,14 +17,15 @@ def split_stages(params: PyTree, layers: Sequence[int]) -> PyTree:
 
   Args:
     params: a dict with the parameters `'first'`, `'layers'` (each leaf [L, ...])
-      and `'last'` of a `StagedModel`.
+      and `'last'` of a `StagedModel`, and optionally `'shared'`.
     layers: how many layers each stage has, in order; the sum is L.
 
   Returns:
     Rows as from `Workers.replicate`. All stages have as much room as the one
     with the most layers; the rest is filled with copies, which are not used.
     They also have their own `'first'` and `'last'`, of which only those of the
-    first and of the last stage are used and trained.
+    first and of the last stage are used and trained. Each stage has a copy of
+    `'shared'`.
 
   Raises:
     ValueError: a leaf without L layers.
@@ -53,11 +54,19 @@ def split_stages(params: PyTree, layers: Sequence[int]) -> PyTree:
   def repeat(x):
     return jnp.broadcast_to(x, (len(counts), *jnp.shape(x)))
 
-  return {
+  def share(x):
+    # Each copy's gradient is already the sum over stages, so only one counts.
+    copies = jax.lax.stop_gradient(repeat(x))
+    return copies.at[0].set(x)
+
+  rows = {
     'first': jax.tree.map(repeat, params['first']),
     'layers': jax.tree.map(lambda x: jnp.asarray(x)[table], params['layers']),
     'last': jax.tree.map(repeat, params['last']),
   }
+  if 'shared' in params:
+    rows['shared'] = jax.tree.map(share, params['shared'])
+  return rows
 
 
 def join_stages(rows: PyTree, layers: Sequence[int]) -> PyTree:
@@ -76,11 +85,14 @@ def join_stages(rows: PyTree, layers: Sequence[int]) -> PyTree:
   def join(x):
     return jnp.concatenate([x[i, :count] for i, count in enumerate(counts)])
 
-  return {
+  params = {
     'first': jax.tree.map(lambda x: x[0], rows['first']),
     'layers': jax.tree.map(join, rows['layers']),
     'last': jax.tree.map(lambda x: x[-1], rows['last']),
   }
+  if 'shared' in rows:
+    params['shared'] = jax.tree.map(lambda x: x[0], rows['shared'])
+  return params
 
 
 def check_layers(where: str, layers: Sequence[int]) -> tuple[int, ...]:

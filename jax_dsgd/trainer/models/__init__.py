@@ -11,6 +11,9 @@ from jax_dsgd.trainer.models.dlrm import dlrm as dlrm
 from jax_dsgd.trainer.models.language.families import gpt2 as gpt2
 from jax_dsgd.trainer.models.language.families import llama as llama
 from jax_dsgd.trainer.models.language.families import pretrained as pretrained
+from jax_dsgd.trainer.models.language.staged import (
+  staged_decoder as staged_decoder,
+)
 from jax_dsgd.trainer.models.linear import linear as linear
 from jax_dsgd.trainer.models.mlp import hidden_units as hidden_units
 from jax_dsgd.trainer.models.mlp import mlp as mlp

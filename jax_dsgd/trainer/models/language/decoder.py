@@ -178,6 +178,16 @@ class Decoder(nnx.Module):
       tokens: [B, T].
       key: that of dropout; None in evaluation.
     """
+    keys = None
+    if key is not None and self.options.dropout:
+      keys = jax.random.split(key, 1 + self.arch.depth)
+    x = self.embed_tokens(tokens, None if keys is None else keys[0])
+    block_keys = None if keys is None else keys[1:]
+    x = _layers.scan(self.blocks, x, block_keys, remat=self.options.remat)
+    return self.output(x)
+
+  def embed_tokens(self, tokens: jax.Array, key: jax.Array | None) -> jax.Array:
+    """Returns the input of the first block, [B, T, width]."""
     arch = self.arch
     if tokens.ndim != 2 or tokens.shape[1] > arch.context:
       raise ValueError(
@@ -188,12 +198,9 @@ class Decoder(nnx.Module):
     if not arch.is_llama:
       x += self.positions.embedding[None, : tokens.shape[1]]
     x = _layers.spread_batch(x.astype(self.options.dtype))
+    return _dropout(x, self.options.dropout, key)
 
-    block_keys = None
-    if key is not None and self.options.dropout:
-      keys = jax.random.split(key, 1 + arch.depth)
-      x = _dropout(x, self.options.dropout, keys[0])
-      block_keys = keys[1:]
-    x = _layers.scan(self.blocks, x, block_keys, remat=self.options.remat)
-    head = self.embed if arch.tied else self.head
+  def output(self, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Returns the hidden states and the output layer, from the last block's result."""
+    head = self.embed if self.arch.tied else self.head
     return _layers.spread_batch(self.norm(x)), head.embedding[...]

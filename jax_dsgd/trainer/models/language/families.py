@@ -46,7 +46,7 @@ def gpt2(
   >>> params['blocks']['mlp_in']['kernel'].shape
   (3, 16, 64)
   """
-  return _build('gpt2', dataset, source, options)
+  return build('gpt2', dataset, source, options)[0]
 
 
 def llama(
@@ -71,7 +71,7 @@ def llama(
   >>> params['blocks']['key']['kernel'].shape
   (2, 32, 8)
   """
-  return _build('llama', dataset, source, options)
+  return build('llama', dataset, source, options)[0]
 
 
 def pretrained(
@@ -94,13 +94,13 @@ def pretrained(
       vocabulary or context smaller than that of the data set.
     OSError: the source cannot be found.
   """
-  return _build('pretrained', dataset, source, options)
+  return build('pretrained', dataset, source, options)[0]
 
 
-def _build(
+def build(
   name: str, dataset: datasets.Dataset, source: str, arguments: dict[str, Any]
-) -> _model.Model:
-  """Checks the arguments of the constructor `name`, and returns its model."""
+) -> tuple[_model.Model, decoder.Decoder]:
+  """Checks the arguments of the constructor `name`; returns its model and its abstract module."""
   length = _layers.sequence_length(name, dataset)
   fields = {key: x for key, x in arguments.items() if key not in _OPTIONS}
   try:
@@ -125,8 +125,9 @@ def _build(
     _require_fit(arch, dataset.outputs, length)
   except ValueError as error:
     raise ValueError(f'{name}: {error}') from error
-  model = _functions(arch, options, config, os.fspath(source))
-  return model._replace(flops=arch.flops(length))
+  abstract = nnx.eval_shape(lambda: decoder.Decoder(arch, options, nnx.Rngs(0)))
+  model = _functions(abstract, config, os.fspath(source))
+  return model._replace(flops=arch.flops(length)), abstract
 
 
 def _read(
@@ -165,10 +166,11 @@ def _require_fit(arch: Architecture, vocabulary: int, length: int) -> None:
 
 
 def _functions(
-  arch: Architecture, options: Options, config: dict[str, Any], source: str
+  abstract: decoder.Decoder, config: dict[str, Any], source: str
 ) -> _model.Model:
   """Returns a decoder as pure functions."""
-  abstract = nnx.eval_shape(lambda: decoder.Decoder(arch, options, nnx.Rngs(0)))
+  arch = abstract.arch
+  options = abstract.options
   graphdef, state = nnx.split(abstract)
   shapes = nnx.to_pure_dict(state)
 
