@@ -305,7 +305,7 @@ def pipelines(axes: Axes, plan: planning.PipelinePlan) -> None:
     [
       (machine, each.is_forward, each.start, each.end)
       for pipeline in plan.pipelines
-      for each in planning.pipeline_passes(pipeline)
+      for each in planning.pipeline_passes(pipeline, plan.message_seconds)
       for machine in pipeline.stages[each.stage].machines
     ]
   )
@@ -320,7 +320,8 @@ def pipelines(axes: Axes, plan: planning.PipelinePlan) -> None:
       linewidth=0.3,
       label='forward' if is_forward else 'backward',
     )
-  computed = max(pipeline.seconds for pipeline in plan.pipelines)
+  _messages(axes, plan)
+  computed = max(bars[:, 3].max(), *(x.seconds for x in plan.pipelines))
   if plan.seconds > computed * (1 + 1e-9):  # not a rounding error
     axes.barh(
       np.unique(bars[:, 0]),
@@ -339,8 +340,25 @@ def pipelines(axes: Axes, plan: planning.PipelinePlan) -> None:
   )
   axes.spines[['top', 'right']].set_visible(False)
   axes.legend(
-    ncols=3, frameon=False, loc='lower center', bbox_to_anchor=(0.5, 1)
+    ncols=4, frameon=False, loc='lower center', bbox_to_anchor=(0.5, 1)
   )
+
+
+def _messages(axes: Axes, plan: planning.PipelinePlan) -> None:
+  """Draws when stages send activations and their gradients."""
+  if plan.message_seconds is None:
+    return
+  bars = []
+  for pipeline in plan.pipelines:
+    for each in planning.pipeline_passes(pipeline, plan.message_seconds):
+      neighbor = each.stage + (1 if each.is_forward else -1)
+      if 0 <= neighbor < len(pipeline.stages):
+        target = pipeline.stages[neighbor].machines[0]
+        for source in pipeline.stages[each.stage].machines:
+          bars.append((source, plan.message_seconds[source, target], each.end))
+  machines, seconds, start = np.reshape(bars, (-1, 3)).T
+  if seconds.any():
+    axes.barh(machines, seconds, left=start, color='#E69F00', label='send')
 
 
 def plus_minus(values: Any) -> str:

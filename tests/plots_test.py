@@ -107,6 +107,19 @@ def test_plus_minus(values, text):
   assert plots.plus_minus(values) == text
 
 
+def test_pipelines_show_their_messages():
+  cluster = clusters.uniform(2, latency=0.25)
+  plan = planning.plan_pipelines(
+    cluster, layers=8, micro_batches=3, pipelines=1
+  )
+  axes = Figure().subplots()
+  plots.pipelines(axes, plan)
+  (sends,) = [bars for bars in axes.containers if bars.get_label() == 'send']
+  assert [bar.get_width() for bar in sends] == pytest.approx([0.25] * 6)
+  ends = [bar.get_x() + bar.get_width() for bar in axes.patches]
+  assert max(ends) == pytest.approx(plan.seconds)
+
+
 def test_pipelines_end_when_the_plan_says():
   plan = planning.plan_pipelines(
     clusters.uniform(3, bandwidth=1e9),

@@ -145,7 +145,9 @@ def symmetric_seconds(cluster, layers, micro_batches, sizes, average):
     orders = np.array(
       list(itertools.permutations(range(cluster.size), pipelines * stages))
     ).reshape(-1, pipelines, stages)
-    seconds = layers // stages * times[orders]
+    neighbors = np.arange(stages) > 0
+    sends = (1.0 * neighbors + neighbors[::-1]) * (1e-5 + sizes[1] / 1e11)
+    seconds = layers // stages * times[orders] + sends
     total = ((share - 1) * seconds.max(axis=2) + seconds.sum(axis=2)).max(
       axis=1
     )
@@ -198,7 +200,7 @@ def test_memory_decides_about_the_order_of_stages(seed):
   generator = np.random.default_rng(seed)
   laws = tuple(map(clusters.constant, generator.uniform(1, 5, 4).tolist()))
   memory = generator.uniform(8, 30, 4)
-  cluster = clusters.Cluster('four', laws, memory=memory)
+  cluster = clusters.Cluster('four', laws, memory=memory, bandwidth=1e15)
   times = np.array([law.mean for law in laws])
   layers, share, parameters, activations = 8, 3, 0.5, 2.0
 
@@ -444,7 +446,8 @@ def test_machines_that_share_layers():
     ({'tensor_parallel': {4: 1}}, 'tensor_parallel must .* 1 to 1, got 4'),
     (
       {'parameter_bytes': 1e9},
-      '1.50 times the memory to hold 1 copy of the model, got 3.2e.10 bytes on 3',
+      '1.50 times the memory to hold 1 copy of the model, got 3.2e.10 bytes on 3 '
+      'machines: 1.6.?e.10 bytes are missing',
     ),
   ],
 )

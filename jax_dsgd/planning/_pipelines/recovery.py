@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -41,7 +42,10 @@ class RecoveryPlan:
 
 
 def plan_recovery(
-  before: PipelinePlan, after: PipelinePlan, *, layer_bytes: float
+  before: PipelinePlan,
+  after: PipelinePlan,
+  *,
+  layer_bytes: float | Sequence[float],
 ) -> RecoveryPlan:
   """Plans how machines load the layers of a new plan, with the fewest bytes, after AutoHet.
 
@@ -54,7 +58,8 @@ def plan_recovery(
     before: the plan of the machines so far.
     after: the plan of those that remain, from `plan_pipelines(machines=...)`
       with the same cluster and layers.
-    layer_bytes: bytes of a layer in a checkpoint.
+    layer_bytes: bytes of a layer in a checkpoint, or of each one. What comes
+      before the first layer or after the last one moves with that layer.
 
   Raises:
     ValueError: plans of different clusters or models.
@@ -72,8 +77,11 @@ def plan_recovery(
   Reference: Wang et al., "Diving into 3D Parallelism with Heterogeneous Spot
     Instance GPUs: Design and Implications", arXiv 2512.20953.
   """
-  layer_bytes = checks.number(
-    'plan_recovery: layer_bytes', layer_bytes, at_least=0
+  sizes = checks.array(
+    'plan_recovery: layer_bytes',
+    layer_bytes,
+    before.weights.shape[1:],
+    at_least=0,
   )
   if before.weights.shape != after.weights.shape:
     raise ValueError(
@@ -82,8 +90,8 @@ def plan_recovery(
     )
   # Each layer in pieces, of which every machine has a whole number.
   pieces = math.lcm(_degree(before), _degree(after))
-  plan = _exchange(after, _held(before, pieces), pieces)
-  transfers = _transfers(before, plan, pieces, layer_bytes)
+  plan = _exchange(after, _held(before, pieces), pieces, sizes)
+  transfers = _transfers(before, plan, pieces, sizes.tolist())
   return RecoveryPlan(
     plan=plan,
     transfers=tuple(transfers),
@@ -115,14 +123,14 @@ def _held(plan: PipelinePlan, pieces: int) -> np.ndarray:
 
 
 def _exchange(
-  plan: PipelinePlan, held: np.ndarray, pieces: int
+  plan: PipelinePlan, held: np.ndarray, pieces: int, sizes: np.ndarray
 ) -> PipelinePlan:
-  """Exchanges machines of one kind, so that they lack the fewest pieces."""
+  """Exchanges machines of one kind, so that they lack the fewest bytes."""
   needed = _held(plan, pieces)
   new_place = {}  # of each machine of the plan, the one that takes its place
   for kind in plan.kinds:
     members = list(kind)
-    missing = (needed[members][:, None] & ~held[members]).sum(axis=(2, 3))
+    missing = (needed[members][:, None] & ~held[members]).sum(axis=3) @ sizes
     places, takers = scipy.optimize.linear_sum_assignment(missing)
     for place, taker in zip(places, takers, strict=True):
       new_place[members[place]] = members[taker]
@@ -143,7 +151,7 @@ def _exchange(
 
 
 def _transfers(
-  before: PipelinePlan, plan: PipelinePlan, pieces: int, layer_bytes: float
+  before: PipelinePlan, plan: PipelinePlan, pieces: int, sizes: list[float]
 ) -> list[Transfer]:
   """Chooses from where each machine loads what it lacks: from the one that has sent least."""
   held = _held(before, pieces)
@@ -159,6 +167,6 @@ def _transfers(
       source = int(sources[sent[sources].argmin()])
       sent[source] += 1
     key = source, target, layer
-    nbytes[key] = nbytes.get(key, 0.0) + layer_bytes / pieces
+    nbytes[key] = nbytes.get(key, 0.0) + sizes[layer] / pieces
     held[target, layer, piece] = True
   return [Transfer(*key, size) for key, size in nbytes.items()]

@@ -19,6 +19,7 @@ from jax_dsgd.planning._pipelines.rows import (
   Work,
   count_units,
   list_rows,
+  overheads,
   price,
 )
 
@@ -35,7 +36,7 @@ class Found(NamedTuple):
 def search(
   units: Units,
   work: Work,
-  synchronize: Callable[[int], float],
+  synchronize: Callable[[int, int], float],
   pipelines: int | None,
   start: Found,
 ) -> Found:
@@ -44,7 +45,8 @@ def search(
   Args:
     units: the kinds of units.
     work: what a step computes.
-    synchronize: the seconds in which a number of pipelines average one layer.
+    synchronize: the seconds in which a number of pipelines average stages of a
+      number of layers.
     pipelines: their number; None for any.
     start: pipelines that the result must beat.
   """
@@ -61,7 +63,7 @@ def search(
     if bound is None:
       break
     for number in numbers:
-      averages = most_layers * synchronize(number)
+      averages = synchronize(number, most_layers)
       if bound.seconds + averages >= best.seconds:
         continue
       is_bound = number == (pipelines or len(bound.rows))
@@ -73,7 +75,7 @@ def search(
       if found is not None:
         found = found._replace(seconds=found.seconds + averages)
         best = found if _is_faster(found, best) else best
-    if synchronize(max(numbers)) == 0:
+    if synchronize(max(numbers), 1) == synchronize(max(numbers), 0):
       break
   return best
 
@@ -86,13 +88,14 @@ def _is_faster(found: Found, other: Found) -> bool:
 def search_symmetric(
   units: Units,
   work: Work,
-  synchronize: Callable[[int], float],
+  synchronize: Callable[[int, int], float],
   pipelines: int | None,
 ) -> Found:
   """Finds the best pipelines with equal numbers of stages, layers and micro-batches."""
   best = Found(np.inf, [], [], [])
   for rows in list_rows(units, work):
     stages = rows.shape[1]
+    extra = overheads(rows, units, work)
     most = int(units.counts.sum()) // stages
     for number in range(1, most + 1) if pipelines is None else [pipelines]:
       if work.layers % stages or work.micro_batches % number:
@@ -101,12 +104,12 @@ def search_symmetric(
       share = work.micro_batches // number
       in_flight = np.minimum(share, np.arange(1, stages + 1))
       nbytes = work.parameter_bytes + in_flight * work.activation_bytes
-      times = layers * units.seconds[rows]
+      times = layers * units.seconds[rows] + extra.seconds
       # The slowest stage decides, and the first and last micro-batch pass all.
       seconds = (share - 1) * times.max(axis=1) + times.sum(axis=1)
-      fits = (units.memory[rows] >= layers * nbytes).all(axis=1)
-      seconds = np.where(fits, seconds, np.inf)
-      synchronization = layers * synchronize(number)
+      fits = (units.memory[rows] >= layers * nbytes + extra.nbytes).all(axis=1)
+      seconds = np.where(fits, seconds + extra.shared_seconds, np.inf)
+      synchronization = synchronize(number, layers)
       found = assign(
         [rows],
         [
