@@ -17,20 +17,24 @@ most of what a step needs temporarily.
 from __future__ import annotations
 
 import functools
+import importlib.util
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from absl import app
 
-from jax_dsgd import algorithms, ledger, parallel, runtime
+from experiments.benchmarks import timing
+from jax_dsgd import algorithms, fragments, ledger, parallel, runtime
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.results import report
 
 _DEVICES = 8
+_IDS = 256  # per device, in the steps of `Growth`
 
 
 class Embedding(NamedTuple):
@@ -140,12 +144,137 @@ def print_embeddings(
   print(report.align(table))
 
 
+class Growth(NamedTuple):
+  """The compiler's estimates for one device, in a step between two averages.
+
+  Attributes:
+    flops: its operations.
+    accessed: the bytes that it reads and writes. For CPUs, XLA counts all of a
+      table if some rows are gathered or scattered.
+    temporary: the bytes of temporary memory of the program that also averages.
+  """
+
+  flops: float
+  accessed: float
+  temporary: int
+
+
+def _training(
+  devices: Sequence[Any],
+  table: jax.ShapeDtypeStruct,
+  sparse: bool,
+  **extra: Any,
+) -> tuple[Any, PyTree]:
+  """Compiles a step for two groups, in which each device holds such a table.
+
+  Returns:
+    The program `(params, state), ids -> (params, state)`, and the shapes of its
+    arguments.
+  """
+  shards = len(devices) // 2
+  mesh = runtime.make_mesh(group=2, shard=shards, devices=devices)
+  workers = runtime.on_mesh(mesh, ('group', 'shard'))
+  tx = algorithms.sparse_2d(
+    0.1, 100, axis_name='group', inner_axis_name='shard', moment_scale=2
+  )
+
+  def loss(params, vectors):
+    return jnp.mean((vectors['tables'] + params['bias'] - 1) ** 2)
+
+  def dense_loss(params, ids):
+    tables = {'tables': params['tables']}
+    return loss(params, parallel.look_up(tables, ids, axis_name='shard'))
+
+  gradient = jax.value_and_grad(dense_loss)
+  if sparse:
+    gradient = parallel.sparse_value_and_grad(loss, axis_name='shard')
+
+  def step(carry, ids):
+    params, state = carry
+    _, gradients = gradient(params, {'tables': ids})
+    updates, state = tx.update(gradients, state, params, **extra)
+    return optax.apply_updates(params, updates), state
+
+  def rows(*shape, dtype=table.dtype):
+    return workers.place(jax.ShapeDtypeStruct((workers.count, *shape), dtype))
+
+  params = {'bias': rows(1, table.shape[1]), 'tables': rows(*table.shape)}
+  shapes = ((params, workers.init(tx, params)), rows(_IDS, dtype=jnp.int32))
+  donating = jax.jit(workers.spmd(step), donate_argnums=0)
+  return donating.lower(*shapes).compile(), shapes
+
+
+def growth(
+  devices: Sequence[Any], table: jax.ShapeDtypeStruct, *, sparse: bool
+) -> Growth:
+  """Compiles steps on an even number of devices, each of which holds such a table."""
+  whole, _ = _training(devices, table, sparse)
+  # As `runtime.one_round` compiles it: XLA would count the loop of an average
+  # as if it ran once.
+  first = fragments.RoundStep(step=0, first=0)
+  between, _ = _training(devices, table, sparse, round_step=first)
+  costs = between.cost_analysis()
+  return Growth(
+    flops=costs['flops'],
+    accessed=costs['bytes accessed'],
+    temporary=whole.memory_analysis().temp_size_in_bytes,
+  )
+
+
+def step_seconds(table: jax.ShapeDtypeStruct, *, sparse: bool) -> float:
+  """Measures a whole step between averages, on two CPU devices, with new ids each time."""
+  program, (shapes, id_shape) = _training(jax.devices()[:2], table, sparse)
+  carry = jax.tree.map(
+    lambda x: jnp.zeros(x.shape, x.dtype, device=x.sharding), shapes
+  )
+  keys = jax.random.split(jax.random.key(0), 21)
+  batches = [
+    jax.random.randint(key, id_shape.shape, 0, table.shape[0]) for key in keys
+  ]
+  batches = jax.device_put(batches, id_shape.sharding)
+
+  def step():
+    nonlocal carry
+    carry = program(carry, batches.pop())
+    return carry
+
+  return timing.fastest(step, repeats=len(batches) - 1)[0]
+
+
+def print_growth(
+  platform: str, devices: Sequence[Any], rows: int, width: int, dtype: str
+) -> None:
+  """Prints the costs of a table and of one ten times as long, dense and sparse."""
+  lines = []
+  for sparse in (False, True):
+    for length in (rows, 10 * rows):
+      table = jax.ShapeDtypeStruct((length, width), dtype)
+      found = growth(devices, table, sparse=sparse)
+      line = {
+        platform: 'sparse' if sparse else 'dense',
+        'shard': f'{ledger.payload_bytes(table) / 1e6:.0f} MB',
+        'MFLOP': f'{found.flops / 1e6:.2f}',
+        'accessed': f'{found.accessed / 1e6:.1f} MB',
+        'temporary': f'{found.temporary / 1e6:.2f} MB',
+      }
+      if platform == 'CPU':
+        line['measured'] = f'{1e3 * step_seconds(table, sparse=sparse):.2f} ms'
+      lines.append(line)
+  print(f'\n{dtype}, width {width}\n{report.align(lines)}', flush=True)
+
+
 def main(argv: Sequence[str]) -> None:
   """Prints the tables."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   jax.config.update('jax_num_cpu_devices', _DEVICES)
   print_embeddings()
+  print_growth('CPU', jax.devices()[:4], 102_400, 64, 'float32')
+  if importlib.util.find_spec('libtpu'):
+    chips = pods.devices('v5e:2x2', slices=1)
+    print_growth('TPU v5e', chips, 1_024_000, 64, 'float32')
+    print_growth('TPU v5e', chips, 512_000, 128, 'float32')
+    print_growth('TPU v5e', chips, 512_000, 128, 'bfloat16')
 
 
 if __name__ == '__main__':

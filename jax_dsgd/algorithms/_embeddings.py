@@ -41,6 +41,9 @@ def sparse_2d(
   recommendation models with large tables. Lookups stay inside a group: it is one
   worker, or several that share the rows of each table, with `parallel.look_up`.
 
+  With the gradients of `parallel.sparse_value_and_grad`, a step between averages
+  touches only the rows that were looked up. The state is the same for both.
+
   Args:
     learning_rate: lr, a float or a schedule over steps.
     period: steps from one average of the tables to the next: an int, or a

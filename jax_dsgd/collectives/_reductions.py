@@ -274,6 +274,9 @@ def all_to_all(tree: PyTree, axis_name: Axes) -> PyTree:
   worker_count(axis_name)
 
   def exchange_rows(rows):
+    if is_emulated(axis_name):
+      # `vmap` returns a wrong shape for an operand without a batch axis.
+      rows = jnp.where(worker_index(axis_name) < 0, rows, rows)
     return jax.lax.all_to_all(
       rows, axis_name, split_axis=0, concat_axis=0, tiled=True
     )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks, collectives, leaves
+from jax_dsgd import checks, collectives, leaves, transforms
 from jax_dsgd.leaves import PyTree
 
 
@@ -15,7 +17,7 @@ def look_up(
   tables: PyTree,
   ids: PyTree,
   *,
-  axis_name: str,
+  axis_name: str | None,
   capacity: int | None = None,
 ) -> PyTree:
   """Looks up rows of tables that a group of devices shares.
@@ -33,7 +35,8 @@ def look_up(
   Args:
     tables: this device's shard of each table, float [rows / L, width].
     ids: for each table, the rows to look up, integers of any shape [...].
-    axis_name: the axis of the L devices of a group.
+    axis_name: the axis of the L devices of a group; None if this device holds
+      whole tables.
     capacity: how many distinct rows of a table this device may ask of each
       other one, see `needed_capacity`; None for as many as any ids can need.
 
@@ -43,7 +46,8 @@ def look_up(
     and `transforms.skip_nonfinite` skips the step. Gradients of the tables are
     those of the *mean* loss over the group, if each device has the loss of its
     own examples. With capacity C, a device sends `4 L C` bytes for ids and
-    twice `L C` vectors per table.
+    twice `L C` vectors per table. Gradients have the size of the shards; for
+    large tables use `sparse_value_and_grad`.
 
   Raises:
     ValueError: ids that are no integers, naming the leaf; a capacity that is
@@ -61,8 +65,141 @@ def look_up(
   """
   if capacity is not None:
     capacity = checks.integer('look_up: capacity', capacity)
-  _require_integers(ids)
-  shards = collectives.worker_count(axis_name)
+  _require_integers('look_up', ids)
+  _, places, answers = _ask(tables, ids, axis_name, capacity)
+  return jax.tree.map(_place, _exchange(answers, axis_name), places, ids)
+
+
+def sparse_value_and_grad(
+  loss: Callable[..., Any],
+  *,
+  axis_name: str | None,
+  capacity: int | None = None,
+  has_aux: bool = False,
+) -> Callable[..., Any]:
+  """Returns a loss of looked-up rows, and its gradients, which are sparse for the tables.
+
+  It computes and sends what `jax.value_and_grad` of a loss with `look_up` does,
+  but makes no array of the size of a table. Pass the gradients to
+  `algorithms.sparse_2d` and its updates to `optax.apply_updates`, in one jitted
+  function that donates parameters and state. The work and temporary memory of a
+  step then depend on the number of ids, not on the number of rows.
+
+  Args:
+    loss: `loss(params, vectors, *others)`. The tables are None in `params`, and
+      `vectors` is the result of `look_up`, a tree like `ids`.
+    axis_name: as for `look_up`.
+    capacity: as for `look_up`.
+    has_aux: whether the loss returns `(loss, aux)`.
+
+  Returns:
+    A function `(params, ids, *others)` with the results of `jax.value_and_grad`.
+    Each leaf of `ids` has the path of its table in `params`, as in
+    `{'tables': {'user': ids}}` or `{'tables/user': ids}`. The gradients of these
+    tables are `transforms.SparseRows`.
+
+  Raises:
+    ValueError: as for `look_up`; ids whose path is not that of a matrix of
+      floats in `params`, or two leaves of ids for one table.
+
+  >>> def loss(params, vectors):
+  ...   return params['scale'] * jnp.sum(vectors['table'])
+  >>> params = {'scale': jnp.array(2.0), 'table': jnp.ones((4, 1))}
+  >>> gradient = sparse_value_and_grad(loss, axis_name=None)
+  >>> value, gradients = gradient(params, {'table': jnp.array([3, 1, 3])})
+  >>> gradients['table'], gradients['table'].to_dense().tolist()
+  (SparseRows(3 rows of float32[4, 1]), [[0.0], [2.0], [0.0], [4.0]])
+  """
+  if capacity is not None:
+    capacity = checks.integer('sparse_value_and_grad: capacity', capacity)
+
+  def run(params, ids, *others, **named):
+    _require_integers('sparse_value_and_grad', ids)
+    tables = _tables_of(params, ids)
+    dense = jax.tree.map_with_path(
+      lambda path, x: None if leaves.leaf_name(path) in tables else x, params
+    )
+    own_ids = _by_name(ids)
+    asked_rows, places, answers = _ask(tables, own_ids, axis_name, capacity)
+
+    # Differentiate with respect to the rows that this device was asked for.
+    def loss_of_rows(dense, answers):
+      received = _exchange(answers, axis_name)
+      found = jax.tree.map(_place, received, places, own_ids)
+      vectors = jax.tree.map_with_path(
+        lambda path, _: found[leaves.leaf_name(path)], ids
+      )
+      return loss(dense, vectors, *others, **named)
+
+    value, (dense_grads, row_grads) = jax.value_and_grad(
+      loss_of_rows, argnums=(0, 1), has_aux=has_aux
+    )(dense, answers)
+    table_grads = jax.tree.map(_sum_repeats, tables, asked_rows, row_grads)
+    gradients = _by_name(dense_grads) | table_grads
+    return value, jax.tree.map_with_path(
+      lambda path, _: gradients[leaves.leaf_name(path)], params
+    )
+
+  return run
+
+
+def _by_name(tree: PyTree) -> dict[str, Any]:
+  """Returns the leaves of a tree by their names, which must be distinct."""
+  found = {}
+  for path, x in jax.tree.leaves_with_path(tree):
+    name = leaves.leaf_name(path)
+    if name in found:
+      raise ValueError(
+        f'sparse_value_and_grad: leaves must have distinct paths, got {name!r} twice'
+      )
+    found[name] = x
+  return found
+
+
+def _tables_of(params: PyTree, ids: PyTree) -> dict[str, jax.Array]:
+  """Returns the parameter at the path of each leaf of ids, by its name."""
+  matrices = {
+    name: x
+    for name, x in _by_name(leaves.communicated(params)).items()
+    if x.ndim == 2
+  }
+  names = list(_by_name(ids))
+  if not names or not matrices.keys() >= set(names):
+    raise ValueError(
+      'sparse_value_and_grad: ids must have the paths of tables in params, among '
+      f'{list(matrices)}, got {[name for name in names if name not in matrices]}'
+    )
+  return {name: jnp.asarray(matrices[name]) for name in names}
+
+
+def _sum_repeats(
+  table: jax.Array, rows: jax.Array, gradients: jax.Array
+) -> transforms.SparseRows:
+  """Adds up the gradients [L, C, width] of the rows [L, C] that several devices asked for."""
+  rows = rows.reshape(-1)
+  count = min(rows.size, len(table))
+  order = jnp.argsort(rows)
+  number = jnp.cumsum(jnp.diff(rows[order], prepend=-1) > 0) - 1
+  padding = len(table) + jnp.arange(count, dtype=rows.dtype)
+  addends = leaves.at_least_float32(gradients).reshape(-1, table.shape[1])
+  sums = jax.ops.segment_sum(addends[order], number, count)
+  return transforms.SparseRows(
+    indices=padding.at[number].set(rows[order]),
+    values=sums.astype(table.dtype),
+    rows=len(table),
+  )
+
+
+def _ask(
+  tables: PyTree, ids: PyTree, axis_name: str | None, capacity: int | None
+) -> tuple[PyTree, PyTree, PyTree]:
+  """Asks the group for rows.
+
+  Returns:
+    For each table: the rows that the others ask of this device, [L, C]; the
+    places of `_request`; and this device's answers, [L, C, width].
+  """
+  shards = _shard_count(axis_name)
 
   # Ask for each distinct row once.
   requests = jax.tree.map(
@@ -71,18 +208,44 @@ def look_up(
   rows, places = jax.tree.transpose(
     jax.tree.structure(tables), jax.tree.structure((0, 0)), requests
   )
-  asked_rows = collectives.all_to_all(rows, axis_name)
+  asked_rows = _all_to_all(rows, axis_name)
+  answers = jax.tree.map(_take, tables, asked_rows)
+  return asked_rows, places, answers
 
-  # Answer the others, and distribute what they answer over the examples.
-  answers = jax.tree.map(lambda table, rows: table[rows], tables, asked_rows)
-  vectors = _exchange(answers, axis_name)
-  return jax.tree.map(_place, vectors, places, ids)
+
+@jax.custom_jvp
+def _take(table: jax.Array, rows: jax.Array) -> jax.Array:
+  """Returns `table[rows]`, without a copy of the table on TPU.
+
+  A TPU stores a table by columns unless its width is a multiple of 128. To
+  gather whole rows XLA would transpose all of it, but not for pieces of 8.
+  """
+  width = table.shape[-1]
+  if table.ndim != 2 or width % 8 or width % 128 == 0:
+    return table[rows]
+  pieces = table.reshape(len(table), -1, 8)
+  columns = jnp.arange(width // 8)[None]
+  return pieces[rows.reshape(-1, 1), columns].reshape(*rows.shape, width)
+
+
+@_take.defjvp
+def _take_jvp(primals, tangents):
+  table, rows = primals
+  return _take(table, rows), tangents[0][rows]
+
+
+def _shard_count(axis_name: str | None) -> int:
+  return 1 if axis_name is None else collectives.worker_count(axis_name)
+
+
+def _all_to_all(tree: PyTree, axis_name: str | None) -> PyTree:
+  return tree if axis_name is None else collectives.all_to_all(tree, axis_name)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(1,))
-def _exchange(answers: PyTree, axis_name: str) -> PyTree:
+def _exchange(answers: PyTree, axis_name: str | None) -> PyTree:
   """Sends answers [L, C, width] to those who asked; gradients go back, and are averaged."""
-  return collectives.all_to_all(answers, axis_name)
+  return _all_to_all(answers, axis_name)
 
 
 def _exchange_forward(answers, axis_name):
@@ -90,8 +253,8 @@ def _exchange_forward(answers, axis_name):
 
 
 def _exchange_backward(axis_name, _, gradients):
-  shards = collectives.worker_count(axis_name)
-  returned = collectives.all_to_all(gradients, axis_name)
+  shards = _shard_count(axis_name)
+  returned = _all_to_all(gradients, axis_name)
   return (jax.tree.map(lambda g: g / shards, returned),)
 
 
@@ -149,9 +312,9 @@ def _place(vectors: jax.Array, places: jax.Array, ids: jax.Array) -> jax.Array:
   return jnp.where((ids < 0)[..., None], 0, found)
 
 
-def _require_integers(ids: PyTree) -> None:
+def _require_integers(caller: str, ids: PyTree) -> None:
   for path, x in jax.tree_util.tree_leaves_with_path(ids):
     if not jnp.issubdtype(x.dtype, jnp.integer):
       raise ValueError(
-        f'look_up: ids of {leaves.leaf_name(path)!r} must be integers, got {x.dtype}'
+        f'{caller}: ids of {leaves.leaf_name(path)!r} must be integers, got {x.dtype}'
       )

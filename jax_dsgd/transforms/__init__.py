@@ -26,10 +26,10 @@ families, by the names of the files:
 * Gradients and steps: `correct_drift`, `pull_to_start` and
   `recursive_gradients`, each with its `renew_...` rule for `local_steps`;
   `proximal`, `reduce_variance`, `orthogonalize`, `sign_momentum`,
-  `skip_nonfinite`, `stages`, `scale_by_rowwise_adagrad` for embedding tables,
-  and `accumulate` for larger batches. `gradients_of` gives `grad_fn` to methods
-  that take gradients themselves, and `transform_gradients` puts clipping or
-  weight decay in front of these.
+  `skip_nonfinite`, `stages`, `scale_by_rowwise_adagrad` for embedding tables
+  and their `SparseRows`, and `accumulate` for larger batches. `gradients_of`
+  gives `grad_fn` to methods that take gradients themselves, and
+  `transform_gradients` puts clipping or weight decay in front of these.
 * For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,
@@ -51,6 +51,7 @@ from jax_dsgd.transforms._base.grad_fn import (
   transform_gradients,
 )
 from jax_dsgd.transforms._base.schedule import Period, Phases
+from jax_dsgd.transforms._base.sparse import SparseRows
 from jax_dsgd.transforms._gossip.dual import ascend_dual, chebyshev
 from jax_dsgd.transforms._gossip.mix import mix_compressed, mix_neighbors
 from jax_dsgd.transforms._gossip.push_sum import mix_push_sum
@@ -148,6 +149,7 @@ __all__ = (
   'Period',
   'Phases',
   'Prox',
+  'SparseRows',
   'Rank',
   'RobustRule',
   'Units',

@@ -152,3 +152,12 @@ def test_bad_arguments_are_refused():
     step(sharded(whole), {'users': np.zeros((8, 2), np.float32)})
   with pytest.raises(ValueError, match='capacity must be an integer >= 1'):
     look_up(whole, whole, capacity=0)
+
+
+def test_devices_of_a_bare_vmap_may_share_their_ids():
+  def total(table):
+    return look_up(table, jnp.array([3, 0, 3])).sum()
+
+  shards = parallel.shard_tables(jnp.ones((4, 1)), shards=2)
+  gradient = jax.jit(jax.vmap(jax.grad(total), axis_name='shard'))(shards)
+  assert parallel.join_tables(gradient, shards=2)[:, 0].tolist() == [1, 0, 0, 2]

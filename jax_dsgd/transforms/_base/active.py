@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 import optax
 
-from jax_dsgd import checks, collectives, leaves
+from jax_dsgd import checks, collectives
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import (
   contribution_weight,
   control_field,
@@ -40,7 +41,7 @@ def only_when_active(
     active = control_field(extra, 'active')
     if active is None:
       return new_updates, new_state
-    return leaves.step_if(active, new_updates, new_state, state)
+    return sparse.step_if(active, new_updates, new_state, state)
 
   return optax.GradientTransformationExtraArgs(tx.init, update)
 
@@ -81,6 +82,6 @@ def skip_empty(
     if weight is None:
       return new_updates, new_state
     total = collectives.sum(weight, axis_name)
-    return leaves.step_if(total > 0, new_updates, new_state, state)
+    return sparse.step_if(total > 0, new_updates, new_state, state)
 
   return optax.GradientTransformationExtraArgs(tx.init, update)

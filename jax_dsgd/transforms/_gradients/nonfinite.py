@@ -10,6 +10,7 @@ import optax
 
 from jax_dsgd import checks, collectives, leaves
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base import sparse
 
 
 class SkipState(NamedTuple):
@@ -82,7 +83,7 @@ def skip_nonfinite(
     )
     is_good = collectives.all_agree(own_vote, axis_name)
 
-    new_updates, inner_state = leaves.step_if(
+    new_updates, inner_state = sparse.step_if(
       is_good, new_updates, inner_state, state.inner
     )
     is_bad = 1 - is_good.astype(jnp.int32)
@@ -98,7 +99,7 @@ def skip_nonfinite(
 
 def _is_finite(tree: PyTree) -> jax.Array:
   """Whether all floats of a tree are finite."""
-  arrays = jax.tree.leaves(leaves.communicated(tree))
+  arrays = jax.tree.leaves(leaves.communicated(sparse.values_of(tree)))
   return jnp.array([jnp.isfinite(x).all() for x in arrays], bool).all()
 
 

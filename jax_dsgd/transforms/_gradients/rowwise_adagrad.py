@@ -10,6 +10,7 @@ import optax
 
 from jax_dsgd import checks, collectives, leaves
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base import sparse
 
 
 class RowwiseAdagradState(NamedTuple):
@@ -50,8 +51,9 @@ def scale_by_rowwise_adagrad(
 
   Returns:
     A transform. A row is the last axis of a leaf; each entry of a vector is a
-    row of its own, so vectors and scalars get ordinary AdaGrad. Sends nothing.
-    State: v, 4 bytes per row.
+    row of its own, so vectors and scalars get ordinary AdaGrad. Of a
+    `SparseRows` it touches only the given rows. Sends nothing. State: v, 4 bytes
+    per row.
 
   Raises:
     ValueError: a scale or an eps that is not > 0.
@@ -77,16 +79,29 @@ def scale_by_rowwise_adagrad(
 
   def update(updates, state, params=None):
     gradients = leaves.communicated(updates, state.sum_of_squares)
-    sum_of_squares = jax.tree.map(
-      lambda v, g: v + _mean_square(g), state.sum_of_squares, gradients
-    )
+
+    def accumulate(v, g):
+      """Returns the new moments of the rows that g has."""
+      if sparse.is_sparse(g):
+        return v.at[g.indices].get(mode='clip') + _mean_square(g.values)
+      return v + _mean_square(g)
+
+    def store(v, g, new):
+      if sparse.is_sparse(g):
+        return v.at[g.indices].set(new, mode='drop', unique_indices=True)
+      return new
 
     def rescale(g, v):
       root = jnp.sqrt(v / moment_scale + eps)
       root = root[..., None] if g.ndim > 1 else root
       return (g / root).astype(g.dtype)
 
-    scaled = jax.tree.map(rescale, gradients, sum_of_squares)
+    moments = jax.tree.map(accumulate, state.sum_of_squares, gradients)
+    values = jax.tree.map(rescale, sparse.values_of(gradients), moments)
+    scaled = sparse.with_values(gradients, values)
+    sum_of_squares = jax.tree.map(
+      store, state.sum_of_squares, gradients, moments
+    )
     return leaves.merge(scaled, updates), RowwiseAdagradState(sum_of_squares)
 
   return optax.GradientTransformation(init, update)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
+
 import jax
 import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange, leaves, ledger
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.active import only_when_active
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import contribution_weight
@@ -14,6 +19,9 @@ from jax_dsgd.transforms._base.schedule import Period, Schedule
 from jax_dsgd.transforms._base.updates import apply_updates, run_if
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_step
 from jax_dsgd.transforms._mean.dense import MeanState
+
+# Tables with sparse updates are averaged in chunks of at most this size.
+_CHUNK_BYTES = 1 << 22
 
 
 def average_copies(
@@ -33,6 +41,10 @@ def average_copies(
   everything that needs the displacement of a round.
 
   With `control`, inactive workers take no steps, and the mean is over the others.
+
+  A table whose updates are `SparseRows` is averaged when they are applied, so
+  no transform can follow this one. The table and the inner state are then
+  averaged in place, with one all-reduce per chunk of 4 MiB.
 
   Args:
     inner: the local optimizer.
@@ -75,46 +87,155 @@ def average_copies(
   def update(updates, state, params=None, *, round_step=None, **extra):
     require_params('average_copies', params)
     x = leaves.communicated(params)
-    collectives.require_varying(updates, axis_name, x)
+    collectives.require_varying(sparse.values_of(updates), axis_name, x)
     weight = contribution_weight(extra)
-
-    def average(carry):
-      copies, mean_state = carry
-      sent = (leaves.communicated(copies), weight)
-      new_mean_state = MeanState(
-        count=mean_state.count + 1,
-        bytes_sent=exchange.count_all_reduce(
-          mean_state.bytes_sent, sent, axis_name
-        ),
-      )
-      return collectives.mean(copies, axis_name, weight), new_mean_state
 
     # Local step.
     updates, inner_state = local_step(inner, updates, state, params, extra)
-    u = jax.tree.map(
-      lambda u, x: u.astype(jnp.promote_types(u.dtype, x.dtype)),
-      leaves.communicated(updates, params),
-      x,
-    )
+    u = leaves.communicated(updates, params)
 
     # End of the round. If that is every step, the program needs no loop.
     step = schedule.step_of(round_step, state.step, params)
     round_ends = period == 1 or schedule.round_ends(step, state.round)
-    (y, inner_state), mean_state = run_if(
-      round_ends, average, ((apply_updates(x, u), inner_state), state.outer)
+    is_sparse = any(map(sparse.is_sparse, jax.tree.leaves(u)))
+    average = _average_sparse if is_sparse else _average_dense
+    u, inner_state = average(x, u, inner_state, round_ends, axis_name, weight)
+    values = schedule.nan_if_misaligned(
+      sparse.values_of(u), round_step, state.step, state.round
     )
-    u = jax.tree.map(
-      lambda u, x, y: jnp.where(round_ends, (y - x).astype(u.dtype), u), u, x, y
+    u = sparse.with_values(u, values)
+
+    sent = (x, leaves.communicated(inner_state), weight)
+    counted = MeanState(
+      count=state.outer.count + 1,
+      bytes_sent=exchange.count_all_reduce(
+        state.outer.bytes_sent, sent, axis_name
+      ),
     )
-    u = schedule.nan_if_misaligned(u, round_step, state.step, state.round)
     new_state = LocalStepsState(
       step=jnp.where(round_ends, 0, state.step + 1),
       round=state.round + round_ends,
       anchor=(),
       pending=(),
       inner=inner_state,
-      outer=mean_state,
+      outer=leaves.select(round_ends, counted, state.outer),
     )
     return leaves.merge(u, updates), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _average_dense(
+  params: PyTree,
+  updates: PyTree,
+  state: PyTree,
+  is_due: jax.Array | bool,
+  axis_name: str,
+  weight: jax.Array | None,
+) -> tuple[PyTree, PyTree]:
+  """Returns the updates that lead to the mean parameters, and the mean state, if due."""
+  updates = jax.tree.map(
+    lambda u, x: u.astype(jnp.promote_types(u.dtype, x.dtype)), updates, params
+  )
+  means, state = run_if(
+    is_due,
+    lambda copies: collectives.mean(copies, axis_name, weight),
+    (apply_updates(params, updates), state),
+  )
+  updates = jax.tree.map(
+    lambda u, x, y: jnp.where(is_due, (y - x).astype(u.dtype), u),
+    updates,
+    params,
+    means,
+  )
+  return updates, state
+
+
+def _average_sparse(
+  params: PyTree,
+  updates: PyTree,
+  state: PyTree,
+  is_due: jax.Array | bool,
+  axis_name: str,
+  weight: jax.Array | None,
+) -> tuple[PyTree, PyTree]:
+  """Like `_average_dense`, without an array of the size of a table or of its state."""
+  in_place = functools.partial(
+    _average_in_place, axis_name=axis_name, weight=weight
+  )
+
+  def of_parameter(x, u):
+    if not sparse.is_sparse(u):
+      return _average_dense(x, u, (), is_due, axis_name, weight)[0]
+    if u.average is not None:
+      raise ValueError(
+        'average_copies: with sparse updates, inner must not contain another average_copies'
+      )
+    average = sparse.PendingAverage(table=x, is_due=is_due, run=in_place)
+    return dataclasses.replace(u, average=average)
+
+  means = jax.tree.map(
+    lambda x: in_place(jnp.atleast_1d(x), is_due).reshape(x.shape),
+    leaves.communicated(state),
+  )
+  return jax.tree.map(of_parameter, params, updates), leaves.merge(means, state)
+
+
+def _average_in_place(
+  x: jax.Array,
+  is_due: jax.Array | bool,
+  *,
+  axis_name: str,
+  weight: jax.Array | None,
+) -> jax.Array:
+  """Averages an array over workers if that is due, one chunk of rows after the other."""
+  if is_due is False or collectives.worker_count(axis_name) == 1:
+    return x
+
+  def average_chunks(x, axis, first, size, count):
+    def average_chunk(i, x):
+      start = first + i * size
+      chunk = jax.lax.dynamic_slice_in_dim(x, start, size, axis)
+      mean = collectives.mean(chunk, axis_name, weight)
+      chunk = jnp.where(is_due, mean, chunk)
+      return jax.lax.dynamic_update_slice_in_dim(x, chunk, start, axis)
+
+    if not size or not count:
+      return x
+    iterations = count if is_due is True else count * _any_in_batch(is_due)
+    return jax.lax.fori_loop(0, iterations, average_chunk, x)
+
+  # A power of two keeps the chunks aligned with the tiles of a TPU.
+  most = max(_CHUNK_BYTES * len(x) // (x.size * x.dtype.itemsize), 1)
+  size = 1 << (most.bit_length() - 1)
+  count, rest = divmod(len(x), size)
+
+  def in_chunks(x, axis=0):
+    x = average_chunks(x, axis, 0, size, count)
+    return average_chunks(x, axis, count * size, rest, 1)
+
+  special = {}
+  if x.dtype.itemsize < 4:
+    # XLA would widen the whole array to replace each chunk.
+    special['cpu'] = lambda x: average_chunks(x, 0, 0, len(x), 1)
+  if x.ndim == 2 and x.shape[1] % 128:
+    # Such a table is stored by columns, and a loop would transpose it.
+    special['tpu'] = lambda x: in_chunks(x.T, axis=1).T
+  if not special or not count:
+    return in_chunks(x)
+  return jax.lax.platform_dependent(x, default=in_chunks, **special)
+
+
+@jax.custom_batching.custom_vmap
+def _any_in_batch(flag: jax.Array) -> jax.Array:
+  """Returns a flag; under `vmap`, whether it is true anywhere in the batch.
+
+  A loop on a batched condition would copy its whole carry. Unlike
+  `collectives.uniform`, this also covers axes whose names are not known here.
+  """
+  return flag
+
+
+@_any_in_batch.def_vmap
+def _any_in_batch_rule(axis_size, in_batched, flags):
+  return _any_in_batch(jnp.any(flags)), False

@@ -11,9 +11,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, leaves, ledger
+from jax_dsgd import checks, collectives, ledger
 from jax_dsgd.fragments import Stacked
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.schedule import Period, Phases, Schedule
@@ -236,7 +237,7 @@ def local_step(
   steps = control_field(extra, 'steps')
   if steps is None:
     return new_updates, inner_state
-  return leaves.step_if(
+  return sparse.step_if(
     state.step < steps, new_updates, inner_state, state.inner
   )
 

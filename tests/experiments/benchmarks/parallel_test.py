@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import jax
+
 from experiments.benchmarks import parallel
 
 
@@ -22,3 +24,15 @@ def test_prints_one_line_per_number_of_groups(monkeypatch, capsys):
   parallel.print_embeddings()
   _, _, *rows = capsys.readouterr().out.splitlines()
   assert [row.split()[0] for row in rows] == ['1', '2', '4']
+
+
+def test_a_sparse_step_does_not_grow_with_its_table():
+  def growth(rows, sparse):
+    table = jax.ShapeDtypeStruct((rows, 64), 'float32')
+    return parallel.growth(jax.devices()[:4], table, sparse=sparse)
+
+  small, large = growth(100_000, True), growth(1_000_000, True)
+  assert large.flops <= 1.2 * small.flops
+  assert large.temporary <= 1.2 * small.temporary < 11e6
+  dense = growth(100_000, False)
+  assert dense.flops > 10 * small.flops and dense.temporary > 25e6
