@@ -12,7 +12,8 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   workers differ; `own_results` finds what differs, `communicates` a collective.
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
-  `all_to_all`, `permute`, `shift`.
+  `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
+  groups of leaves apart; `bucket_of` selects one group.
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
 
@@ -44,6 +45,7 @@ from jax_dsgd.collectives._branches import (
   require_equal_updates,
   require_uniform_branches,
 )
+from jax_dsgd.collectives._buckets import bucket_of, in_buckets
 from jax_dsgd.collectives._mixing import mix, mix_by_matrix, require_size
 from jax_dsgd.collectives._programs import program_messages, sum_by_program
 from jax_dsgd.collectives._reductions import (
@@ -64,8 +66,10 @@ __all__ = (
   'all_agree',
   'all_to_all',
   'axis_names',
+  'bucket_of',
   'communicates',
   'gather',
+  'in_buckets',
   'mean',
   'mean_of_holders',
   'mean_of_payloads',

@@ -32,7 +32,8 @@ class SchedulePlan(NamedTuple):
 
   Attributes:
     buckets: the numbers of the messages that are sent together, in the order in
-      which they are sent.
+      which they are sent. `transforms.mean_over` takes them if there is one
+      message per leaf, as from `gradient_messages`.
     seconds: what the step takes.
   """
 

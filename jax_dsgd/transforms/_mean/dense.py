@@ -22,7 +22,13 @@ from jax_dsgd import (
   memories,
 )
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import contribution_weight, control_field
+from jax_dsgd.transforms._mean.buckets import (
+  Buckets,
+  leaf_numbers,
+  require_buckets,
+)
 from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
 
 Weights = Sequence[float] | np.ndarray | Callable[[jax.Array], jax.Array]
@@ -42,6 +48,7 @@ def mean_over(
   inner_axis_name: str | None = None,
   program: costs.Program | None = None,
   dtype: str | None = None,
+  buckets: Buckets | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages updates over workers.
 
@@ -72,20 +79,26 @@ def mean_over(
     dtype: None to send and sum each leaf in its own dtype; 'bfloat16' or
       'float16' for half of float32's bytes. The mean is divided and returned in
       the leaf's dtype. In float16, values above 65,504 become infinite.
+    buckets: the leaves that are sent together, in the order of sending, so that
+      the first all-reduces overlap with the backward pass. Each entry is the
+      number of a communicated leaf in the order of `jax.tree.leaves`, as from
+      `planning.plan_schedule`, or a pattern of paths, as for file names. None
+      leaves that to XLA.
 
   Returns:
     A transform. Sends each communicated leaf once per step, in one all-reduce
-    per dtype. With L workers in a node, it sends each leaf and an L-th of it
-    inside the node, and an L-th between nodes. A program sends what its
+    per dtype and bucket. With L workers in a node, it sends each leaf and an L-th
+    of it inside the node, and an L-th between nodes. A program sends what its
     instructions say. With masks, `bytes_sent` counts the values that a worker
     holds, and its mask as bits; the program sends all values twice, because
     arrays have fixed shapes. State: counters.
 
   Raises:
     ValueError: another dtype; a negative or non-finite weight; an inner axis
-      together with weights or a program; not one weight per worker, or axes
-      that are not the levels of the program (when first called); updates that
-      are already summed (see `collectives.require_varying`).
+      together with weights or a program; not one weight per worker, axes that
+      are not the levels of the program, or a leaf that is not in exactly one
+      bucket (when first called); updates that are already summed
+      (see `collectives.require_varying`).
 
   >>> tx = optax.chain(mean_over('workers'), optax.sgd(1.0))
   >>> x = jnp.zeros((4, 2))
@@ -105,6 +118,8 @@ def mean_over(
     checks.instance('mean_over: program', program, costs.Program, example)
   if dtype is not None:
     checks.choice('mean_over: dtype', dtype, ('bfloat16', 'float16'))
+  if buckets is not None:
+    require_buckets(buckets)
   weight_at = None if weights is None else _weight_schedule(weights, axis_name)
 
   def init(params):
@@ -115,7 +130,9 @@ def mean_over(
 
   def update(updates, state, params=None, **extra):
     sent = leaves.communicated(updates, params)
+    sparse.require_dense('mean_over', sent)
     collectives.require_varying(sent, axis_name, params)
+    members = None if buckets is None else leaf_numbers(buckets, sent)
 
     # This worker's weight; None for a plain mean.
     weight = None if weight_at is None else weight_at(state.count)
@@ -124,14 +141,20 @@ def mean_over(
       weight = control_weight if weight is None else weight * control_weight
 
     axes, add_up, messages = _route(
-      optax.tree.cast(sent, dtype), axis_name, inner_axis_name, program
+      optax.tree.cast(sent, dtype), axis_name, inner_axis_name, program, members
     )
     mask = control_field(extra, 'mask')
     if mask is not None:
       mask = _mask_of(sent, mask)
       bytes_sent = exchange.count_held(state.bytes_sent, sent, mask, axes)
       new_state = MeanState(count=state.count + 1, bytes_sent=bytes_sent)
-      mean = collectives.mean_of_holders(sent, mask, axes, weight)
+      mean = collectives.in_buckets(
+        lambda x: collectives.mean_of_holders(
+          x, _mask_of(x, mask), axes, weight
+        ),
+        sent,
+        members or [range(len(jax.tree.leaves(sent)))],
+      )
       return leaves.merge(mean, updates), new_state
 
     if weight is not None and jax.tree.leaves(sent):
@@ -158,10 +181,22 @@ def _route(
   axis_name: collectives.Axes,
   inner_axis_name: str | None,
   program: costs.Program | None,
+  buckets: list[list[int]] | None = None,
 ) -> tuple[
   collectives.Axes, Callable[[PyTree], PyTree] | None, list[exchange.Traffic]
 ]:
   """Returns the axes of all workers, how to sum over them, and what a worker sends."""
+  if buckets is not None:
+    levels = (axis_name, inner_axis_name, program)
+    axes, add_up, messages = _route(sent, *levels)
+    if add_up is None:
+      add_up = functools.partial(collectives.sum, axis_name=axes)
+    else:
+      # Each bucket is padded by itself.
+      parts = [collectives.bucket_of(sent, bucket) for bucket in buckets]
+      messages = [x for part in parts for x in _route(part, *levels)[2]]
+    add_up = functools.partial(collectives.in_buckets, add_up, buckets=buckets)
+    return axes, add_up, messages
   if program is not None:
     add_up = functools.partial(
       collectives.sum_by_program, program=program, axis_name=axis_name
