@@ -12,7 +12,6 @@ from jax.sharding import AbstractMesh, NamedSharding
 
 from jax_dsgd import algorithms, ledger, planning, runtime
 from jax_dsgd.planning._shardings import choices, layouts
-from jax_dsgd.planning._shardings import splits as splits_lib
 from jax_dsgd.planning._shardings.layouts import SUM, WHOLE, Axis
 
 DEVICES = 8
@@ -124,24 +123,23 @@ def test_dynamic_programming_equals_brute_force_on_chains():
   assert np.median(gains) > 1.5
 
 
-@pytest.mark.parametrize(('signatures', 'restarts'), [(3, 10), (5, 100)])
-def test_coordinate_descent_finds_the_optimum_of_chains(signatures, restarts):
-  found = 0
-  for seed in range(CHAINS):
-    names = tuple(SIGNATURES)[:signatures]
-    costs, by_table, by_planner = chain(seed, names)
-    data_parallel = np.zeros(LAYERS, int)
-    choice = choices.descend(
-      costs,
-      choices._neighbors(LAYERS, by_planner),
-      starts=[data_parallel],
-      restarts=restarts,
-    )
-    reached = total(costs, by_table, choice)
-    assert reached <= total(costs, by_table, data_parallel) * (1 + 1e-12)
-    best = total(costs, by_table, assignments(signatures)).min()
-    found += reached <= best * (1 + 1e-9)
-  assert found == CHAINS
+@pytest.mark.parametrize('seed', range(20))
+def test_dynamic_programming_equals_brute_force_on_dense_graphs(seed):
+  """Where its tables would be too large, it is still no worse than its start."""
+  generator = np.random.default_rng(seed)
+  sizes = generator.integers(1, 5, 6)
+  costs = [generator.random(size) for size in sizes]
+  edges = {
+    (i, j): generator.random((sizes[i], sizes[j]))
+    for i, j in itertools.permutations(range(6), 2)
+    if generator.random() < 0.5
+  }
+  cost = functools.partial(choices.total, costs, edges)
+  every = sorted(map(np.array, itertools.product(*map(range, sizes))), key=cost)
+  assert cost(choices.choose(costs, edges, starts=[])) == cost(every[0])
+  start = every[min(3, len(every) - 1)]
+  small = choices.choose(costs, edges, starts=[start], most_entries=8)
+  assert cost(small) <= cost(start)
 
 
 def compiled(plan, loss, args, mesh):
@@ -333,7 +331,6 @@ def test_a_plan_respects_the_memory():
     latency=1e-5,
   )
   free = make()
-  print(free.memory, free.seconds, free.specs)
   limited = make(memory=0.8 * free.memory)
   assert limited.memory <= 0.8 * free.memory
   assert limited.seconds > free.seconds
@@ -341,86 +338,6 @@ def test_a_plan_respects_the_memory():
     ValueError, match=r'memory must be at least .* per device .* got 1e\+06'
   ):
     make(memory=1e6)
-
-
-def one_operation(function, *operands):
-  """The splits of the last operation of a function, and what it computes."""
-  program = jax.make_jaxpr(function)(*operands)
-  eqn = program.jaxpr.eqns[-1]
-  assert len(program.jaxpr.eqns) == 1, program
-  splits = splits_lib.splits_of(
-    eqn.primitive.name,
-    eqn.params,
-    [x.aval.shape for x in eqn.invars],
-    eqn.outvars[0].aval.shape,
-  )
-  return splits, np.asarray(function(*operands))
-
-
-A = np.random.default_rng(0).normal(size=(4, 6, 8)).astype(np.float32)
-B = np.random.default_rng(1).normal(size=(4, 8, 6)).astype(np.float32)
-ROWS = np.array([[[0], [3]], [[1], [1]]], np.int32)
-GATHER = jax.lax.GatherDimensionNumbers(
-  offset_dims=(2, 3), collapsed_slice_dims=(0,), start_index_map=(0,)
-)
-
-
-@pytest.mark.parametrize(
-  ('function', 'operands', 'count'),
-  [
-    (jax.lax.sin, [A], 3),
-    (lambda x, y: jax.lax.mul(x, y), [A, A], 3),
-    (lambda x: jax.lax.reshape(x, (4, 48)), [A], 2),
-    (lambda x: jax.lax.reshape(x, (2, 2, 6, 4, 2)), [A], 3),
-    (lambda x: jax.lax.transpose(x, (2, 0, 1)), [A], 3),
-    (lambda x: jax.lax.slice(x, (0, 1, 0), (4, 3, 8)), [A], 2),
-    (lambda x: jax.lax.pad(x, 0.0, ((0, 0, 0), (1, 1, 0), (0, 0, 0))), [A], 2),
-    (lambda x: jax.lax.broadcast_in_dim(x, (2, 4, 6, 8), (1, 2, 3)), [A], 4),
-    (lambda x, y: jax.lax.concatenate([x, y], 1), [A, A], 2),
-    (lambda x: jax.lax.cumsum(x, 2), [A], 2),
-    (lambda x: jax.lax.reduce_sum(x, (1,)), [A], 3),
-    (
-      lambda x, y: jax.lax.dot_general(x, y, (((2,), (1,)), ((0,), (0,)))),
-      [A, B],
-      4,
-    ),
-    (
-      lambda x, y: jax.lax.conv_general_dilated(
-        x, y, (1,), 'SAME', dimension_numbers=('NWC', 'WIO', 'NWC')
-      ),
-      [A, B[:3]],
-      3,
-    ),
-    (
-      lambda x: jax.lax.gather(x, ROWS, GATHER, (1, 6, 8), mode='clip'),
-      [A],
-      5,
-    ),
-  ],
-)
-def test_parts_of_an_operation_make_the_whole(function, operands, count):
-  """Of each half of the operands, a result has its own half, or an addend."""
-  splits, whole = one_operation(function, *operands)
-  assert len(splits) == count
-  for split in splits:
-    halves = []
-    for half in range(2):
-      parts = [x.copy() for x in operands]
-      for x, d in zip(parts, split.operands, strict=False):
-        if d is not None:
-          size = x.shape[d]
-          np.moveaxis(x, d, 0)[
-            slice(size // 2, size) if half == 0 else slice(0, size // 2)
-          ] = 0
-      halves.append(np.asarray(function(*parts)))
-    if split.result is None:
-      np.testing.assert_allclose(halves[0] + halves[1], whole, atol=1e-5)
-    else:
-      size = whole.shape[split.result] // 2
-      first, _ = np.split(halves[0], [size], axis=split.result)
-      _, second = np.split(halves[1], [size], axis=split.result)
-      joined = np.concatenate([first, second], axis=split.result)
-      np.testing.assert_allclose(joined, whole, atol=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -455,3 +372,145 @@ def test_a_planned_function_refuses_other_shapes():
   )
   with pytest.raises(ValueError, match='must have the planned shapes'):
     plan.function(jnp.zeros(16))
+
+
+def test_a_bias_does_not_keep_the_batch_whole():
+  def loss(params, x):
+    return jnp.sum(jnp.tanh(x @ params['w'] + params['b'][None]) @ params['v'])
+
+  params = {'w': shape(256, 256), 'b': shape(256), 'v': shape(256, 256)}
+  plan = planning.plan_shardings(
+    loss,
+    params,
+    shape(65536, 256),
+    mesh=AbstractMesh((8,), ('model',)),
+    flops=1e13,
+    bandwidth=1e10,
+  )
+  assert plan.specs[1] == jax.P('model')
+  products = 5 * 2 * 65536 * 256**2 / 8 / 1e13
+  all_reduce = 2 * 7 / 8 * 4 * (2 * 256**2 + 256) / 1e10
+  assert plan.seconds == pytest.approx(products + all_reduce, rel=0.01)
+  assert plan.data_parallel_seconds == pytest.approx(plan.seconds)
+
+
+def plan_for(loss, *args, mesh=None, **fields):
+  mesh = mesh or runtime.make_mesh(model=8)
+  speeds = {'flops': 1e11, 'bandwidth': 1e10}
+  return planning.plan_shardings(loss, *args, mesh=mesh, **speeds | fields)
+
+
+def test_a_loop_keeps_the_activations_of_all_layers_or_only_their_inputs():
+  def memory(depth, wrap):
+    def layer(x, kernels):
+      return jnp.exp(x @ kernels[0]) @ kernels[1], None
+
+    def loss(params, x):
+      return jax.lax.scan(wrap(layer), x, params)[0].sum()
+
+    params = shape(depth, 8, 32), shape(depth, 32, 8)
+    return plan_for(loss, params, shape(8 * 2**16, 8)).memory
+
+  x = 4 * 8 * 2**16
+  for wrap, per_layer in [(lambda f: f, 5 * x), (jax.checkpoint, x)]:
+    growth = (memory(24, wrap) - memory(4, wrap)) / 20
+    assert growth == pytest.approx(per_layer, rel=0.01)
+
+
+def test_a_recomputed_collective_counts_twice():
+  def times(wrap):
+    def layer(x, kernels):
+      return jnp.sin(jnp.tanh(x @ kernels['up']) @ kernels['down']), None
+
+    def loss(params, batch):
+      return jax.lax.scan(wrap(layer), batch[0], params)[0].sum()
+
+    plan = plan_for(loss, *layers())
+    assert plan.specs[0]['up'] == jax.P(None, None, 'model')
+    return sum(c.times for c in plan.collectives if c.nbytes == 4 * 32 * 64)
+
+  assert times(jax.checkpoint) == times(lambda f: f) + 3
+
+
+def test_only_accelerators_sum_a_recurrent_gradient_after_the_loop():
+  def loss(kernel, xs):
+    step = lambda h, x: (jnp.tanh(h @ kernel + x), None)  # noqa: E731
+    return jax.lax.scan(step, xs[:, 0], xs.swapaxes(0, 1))[0].sum()
+
+  for mesh, times in [(AbstractMesh((8,), ('model',)), 1), (None, 16)]:
+    plan = plan_for(loss, shape(8, 8), shape(4096, 16, 8), mesh=mesh)
+    assert [c.times for c in plan.collectives if c.nbytes == 256] == [times]
+
+
+def test_a_plan_names_what_it_cannot_split():
+  def loss(params, x):
+    return (
+      jnp.abs(jnp.fft.rfft(x @ params)).sum()
+      + (x[:3, :5] @ params[:5, :7]).sum()
+    )
+
+  args = shape(16, 16), shape(64, 16)
+  first, second = plan_for(loss, *args).unsplit
+  assert first.startswith(f'fft of shape (64, 16) at {__file__}:')
+  assert second.startswith('dot_general of shape (5, 7)')
+  with pytest.raises(ValueError, match='are missing; fft .* cannot be split$'):
+    plan_for(loss, *args, memory=100)
+
+
+def test_a_function_without_a_gradient_gets_one_line():
+  def loss(x):
+    return jax.lax.while_loop(lambda x: x.sum() < 9, jnp.exp, x).sum()
+
+  with pytest.raises(
+    ValueError, match='^plan_shardings: .*while_loop'
+  ) as error:
+    plan_for(loss, shape(8))
+  assert '\n' not in str(error.value)
+
+
+def test_the_memory_that_an_error_asks_for_is_enough():
+  with pytest.raises(ValueError, match='at least') as error:
+    plan_for(scanned, *layers(), memory=1)
+  needed = int(str(error.value).split()[6])
+  assert plan_for(scanned, *layers(), memory=needed).memory <= needed
+
+
+def with_own_shardings(params, batch):
+  """A kernel under shard_map, a constraint, a branch, and a second result."""
+  hidden = jax.lax.with_sharding_constraint(batch[0] @ params['up'][0], jax.P())
+  spec = jax.P('model')
+  hidden = jax.shard_map(jnp.tanh, in_specs=spec, out_specs=spec)(hidden)
+  y = jax.lax.cond(
+    hidden.sum() > 0, jnp.sin, jnp.cos, hidden @ params['down'][0]
+  )
+  return jnp.mean((y - batch[1]) ** 2), hidden.mean(0)
+
+
+@pytest.mark.parametrize('explicit', [False, True])
+def test_a_function_with_its_own_shardings_computes_the_same(explicit):
+  auto = runtime.make_mesh(model=8)
+  mesh = jax.make_mesh((8,), ('model',)) if explicit else auto
+  args = jax.tree.map(
+    lambda x: np.random.default_rng(0).normal(0, 0.1, x.shape).astype(x.dtype),
+    layers(),
+  )
+  plan = plan_for(with_own_shardings, *args, mesh=mesh)
+  assert [name.split()[0] for name in plan.unsplit] == ['cond']
+  shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), plan.specs)
+  step = jax.jit(jax.value_and_grad(plan.function, has_aux=True))
+  results = step(*jax.device_put(args, shardings))
+  with jax.set_mesh(auto):
+    expected = jax.jit(jax.value_and_grad(with_own_shardings, has_aux=True))(
+      *args
+    )
+  jax.tree.map(
+    functools.partial(np.testing.assert_allclose, atol=1e-6), results, expected
+  )
+
+
+def test_a_planned_function_refuses_other_operations():
+  def loss(x):
+    return jnp.sum(x.astype(jnp.float32))
+
+  with pytest.raises(ValueError, match='convert_element_type in place of red'):
+    plan_for(loss, shape(8)).function(jnp.zeros(8, jnp.bfloat16))

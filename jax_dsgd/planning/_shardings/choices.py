@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import heapq
+import math
+
 import numpy as np
 
 # The cost of each pair of options, [options of i, options of j], by (i, j)
 Edges = dict[tuple[int, int], np.ndarray]
+# Costs by the sorted nodes that they depend on, with one axis per node
+_Tables = dict[tuple[int, ...], np.ndarray]
 
 
 def choose(
@@ -13,118 +18,111 @@ def choose(
   edges: Edges,
   *,
   starts: list[np.ndarray],
-  restarts: int = 100,
+  most_entries: int = 2_000_000,
 ) -> np.ndarray:
   """Chooses one option per node, at the least total cost.
 
-  Dynamic programming removes nodes with at most two neighbors, one by one. It
-  is exact. It removes all nodes of a chain, and of a network whose branches
-  join again, such as one with residual connections. Coordinate descent chooses
-  for the nodes that remain.
+  Dynamic programming eliminates one node after another, and tabulates its best
+  option for all options of its neighbors. That is exact. If a table would be too
+  large, the node with the most neighbors keeps its option of a start instead. So
+  the result never costs more than a start.
 
   Args:
     costs: of each node, the cost of its options.
     edges: the costs of pairs of options.
-    starts: choices from which coordinate descent starts, besides random ones.
-    restarts: how many random ones.
+    starts: known choices.
+    most_entries: the size of the largest table.
 
   Returns:
     The option of each node.
   """
-  costs = [cost.copy() for cost in costs]
-  neighbors = _neighbors(len(costs), edges)
-  removed = []
-  waiting = [i for i in range(len(costs)) if len(neighbors[i]) <= 2]
-  while waiting:
-    node = waiting.pop()
-    if node not in neighbors or len(neighbors[node]) > 2:
-      continue
-    links = neighbors.pop(node)
-    # The best option of this node, for each pair of options of its neighbors.
-    total = costs[node]
-    for axis, link in enumerate(links.values()):
-      total = total[..., None] + link.reshape(
-        link.shape[0], *[1] * axis, link.shape[1]
-      )
-    removed.append((node, list(links), total.argmin(axis=0)))
-    _join(costs, neighbors, node, list(links), total.min(axis=0))
-    waiting += [other for other in links if len(neighbors[other]) <= 2]
-
-  choice = np.zeros(len(costs), int)
-  if neighbors:
-    choice = descend(costs, neighbors, starts=starts, restarts=restarts)
-  for node, others, best in reversed(removed):
-    choice[node] = best[tuple(choice[others])]
-  return choice
-
-
-def _neighbors(n: int, edges: Edges) -> dict[int, dict[int, np.ndarray]]:
-  """Returns the edges of each node, by neighbor; its own options come first."""
-  neighbors: dict[int, dict[int, np.ndarray]] = {i: {} for i in range(n)}
-  for (i, j), cost in edges.items():
-    neighbors[i][j] = neighbors[i].get(j, 0) + cost
-    neighbors[j][i] = neighbors[j].get(i, 0) + cost.T
-  return neighbors
-
-
-def _join(
-  costs: list[np.ndarray],
-  neighbors: dict[int, dict[int, np.ndarray]],
-  node: int,
-  others: list[int],
-  least: np.ndarray,
-) -> None:
-  """Adds the least cost of a removed node to its neighbors, or to their edge."""
-  for other in others:
-    del neighbors[other][node]
-  if len(others) == 1:
-    costs[others[0]] += least
-  elif len(others) == 2:
-    i, j = others
-    neighbors[i][j] = neighbors[i].get(j, 0) + least
-    neighbors[j][i] = neighbors[j].get(i, 0) + least.T
-
-
-def descend(
-  costs: list[np.ndarray],
-  neighbors: dict[int, dict[int, np.ndarray]],
-  *,
-  starts: list[np.ndarray],
-  restarts: int,
-  seed: int = 0,
-) -> np.ndarray:
-  """Chooses by coordinate descent: in random order, each node takes its best option.
-
-  It stops when a sweep over all nodes changes nothing, and starts again.
-  """
-  generator = np.random.default_rng(seed)
-  nodes = np.array(list(neighbors))
-  sizes = np.array([len(cost) for cost in costs])
-  starts = [
-    *starts,
-    *(generator.integers(0, sizes) for _ in range(restarts)),
+  sizes = [len(cost) for cost in costs]
+  order, fixed = _order(sizes, edges, most_entries)
+  starts = starts if fixed and starts else [np.zeros(len(costs), int)]
+  tables = [((i,), cost) for i, cost in enumerate(costs)] + [
+    ((i, j), cost) if i < j else ((j, i), cost.T)
+    for (i, j), cost in edges.items()
   ]
-  best = starts[0]
-  best_cost = np.inf
-  for start in starts:
-    choice = start.copy()
-    changed = True
-    while changed:
-      changed = False
-      for node in generator.permutation(nodes):
-        total = costs[node] + sum(
-          link[:, choice[other]] for other, link in neighbors[node].items()
-        )
-        option = total.argmin()
-        if total[option] < total[choice[node]] * (1 - 1e-12):
-          choice[node] = option
-          changed = True
-    cost = sum(costs[i][choice[i]] for i in nodes) + sum(
-      link[choice[i], choice[j]] / 2
-      for i in nodes
-      for j, link in neighbors[i].items()
-    )
-    if cost < best_cost:
-      best = choice
-      best_cost = cost
-  return best
+  return min(
+    (_eliminate(tables, sizes, order, start) for start in starts),
+    key=lambda choice: total(costs, edges, choice),
+  )
+
+
+def total(costs: list[np.ndarray], edges: Edges, choice: np.ndarray) -> float:
+  """Returns the cost of one option per node."""
+  return float(
+    sum(cost[i] for cost, i in zip(costs, choice, strict=True))
+    + sum(cost[choice[i], choice[j]] for (i, j), cost in edges.items())
+  )
+
+
+def _order(
+  sizes: list[int], edges: Edges, most_entries: int
+) -> tuple[list[int], list[int]]:
+  """Returns the nodes to eliminate, those with few neighbors first; and the others."""
+  neighbors: dict[int, set[int]] = {i: set() for i in range(len(sizes))}
+  for i, j in edges:
+    if sizes[i] > 1 and sizes[j] > 1:
+      neighbors[i].add(j)
+      neighbors[j].add(i)
+
+  order = []
+  fixed = []
+  waiting = [(len(others), i) for i, others in neighbors.items()]
+  heapq.heapify(waiting)
+  while waiting:
+    degree, node = heapq.heappop(waiting)
+    if node not in neighbors or degree != len(neighbors[node]):
+      continue
+    members = {node} | neighbors[node]
+    fits = not degree or math.prod(sizes[i] for i in members) <= most_entries
+    if not fits:
+      node = max(members, key=lambda i: len(neighbors[i]))
+    (order if fits else fixed).append(node)
+    others = neighbors.pop(node)
+    for other in others:
+      neighbors[other].discard(node)
+      if fits:
+        neighbors[other] |= others - {other}
+    for other in (others | members) - {node}:
+      heapq.heappush(waiting, (len(neighbors[other]), other))
+  return [i for i in order if sizes[i] > 1], fixed
+
+
+def _eliminate(
+  tables: list[tuple[tuple[int, ...], np.ndarray]],
+  sizes: list[int],
+  order: list[int],
+  start: np.ndarray,
+) -> np.ndarray:
+  """Returns the best options of the nodes in `order`; the others keep those of `start`."""
+  rank = {node: i for i, node in enumerate(order)}
+  buckets: dict[int, _Tables] = {node: {} for node in order}
+
+  def add(nodes, table):
+    """Gives a table to the first of its nodes that is eliminated."""
+    if nodes:
+      bucket = buckets[min(nodes, key=rank.__getitem__)]
+      bucket[nodes] = bucket.get(nodes, 0) + table
+
+  for nodes, table in tables:
+    index = tuple(slice(None) if i in rank else start[i] for i in nodes)
+    add(tuple(i for i in nodes if i in rank), table[index])
+
+  best = []
+  for node in order:
+    bucket = buckets.pop(node)
+    members = sorted({i for nodes in bucket for i in nodes})
+    joint = np.zeros([sizes[i] for i in members])
+    for nodes, table in bucket.items():
+      joint += table.reshape([sizes[i] if i in nodes else 1 for i in members])
+    axis = members.index(node)
+    members.remove(node)
+    best.append((node, members, joint.argmin(axis)))
+    add(tuple(members), joint.min(axis))
+
+  choice = start.copy()
+  for node, others, options in reversed(best):
+    choice[node] = options[tuple(choice[others])]
+  return choice

@@ -8,10 +8,13 @@ from typing import Any
 import jax
 
 from jax_dsgd.planning._shardings.program import (
+  CUSTOM,
+  DROPPED,
   INLINED,
-  MARKS,
   RECOMPUTED,
   inner_program,
+  is_mark,
+  live,
   loop_counts,
   places,
 )
@@ -50,7 +53,7 @@ def _evaluate(
   def read(variable: Any) -> Any:
     return variable.val if hasattr(variable, 'val') else values[variable]
 
-  for eqn in jaxpr.eqns:
+  for eqn in live(jaxpr):
     name = eqn.primitive.name
     operands = [read(variable) for variable in eqn.invars]
     if name == 'scan':
@@ -59,15 +62,28 @@ def _evaluate(
       results = _evaluate(*inner_program(eqn), operands, constrain, place)
     elif name in RECOMPUTED:
       results = _evaluate_recomputed(eqn, operands, constrain, place)
-    elif name in MARKS:
+    elif name in CUSTOM:
+      results = _apply(eqn, _copies(operands, constrain, place))
+      results = _copies(results, constrain, place + len(operands))
+    elif name in DROPPED:
+      results = operands
+    elif is_mark(eqn):
       results = _apply(eqn, operands)
     else:
       operands = [constrain(place, i, x) for i, x in enumerate(operands)]
       results = _apply(eqn, operands)
       results = [constrain(place, ~i, x) for i, x in enumerate(results)]
     values |= dict(zip(eqn.outvars, results, strict=True))
-    place += places(eqn)
+    place += len(places(eqn))
   return [read(variable) for variable in jaxpr.outvars]
+
+
+def _copies(values: list[Any], constrain: Constrain, place: int) -> list[Any]:
+  """Constrains the operand and the result of a copy of each value."""
+  return [
+    constrain(place + i, ~0, constrain(place + i, 0, x))
+    for i, x in enumerate(values)
+  ]
 
 
 def _apply(eqn: Any, operands: list[Any]) -> list[Any]:

@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
+import functools
 import itertools
 import math
+from typing import Any
 
 import numpy as np
 
-from jax_dsgd.planning._model.hierarchy import COPIES
 from jax_dsgd.planning._shardings import choices
+from jax_dsgd.planning._shardings import program as program_lib
+from jax_dsgd.planning._shardings import step as step_lib
 from jax_dsgd.planning._shardings.layouts import (
   SUM,
   WHOLE,
   Axis,
   Layout,
+  is_in_place,
   prices,
 )
 from jax_dsgd.planning._shardings.program import Operation, Value, copy_of
 from jax_dsgd.planning._shardings.splits import parts
+from jax_dsgd.planning._shardings.step import Key, Mark
 
-# Seconds per byte: of equally fast plans, the one that needs less memory is
-# taken.
-_LEAST_PRICE = 1e-18
-_PRODUCTS = ('dot_general', 'conv_general_dilated')
+Option = tuple[int | None, ...]
+# XLA moves an all-reduce across these.
+_VIEWS = ('shared', 'reshape', 'transpose', 'convert_element_type')
 
 
 class Node:
@@ -33,73 +38,57 @@ class Node:
     self.operation = operation
     shapes = [value.shape for value in operation.operands]
     result = operation.results[0].shape
-    splits = operation.splits
-    most = [parts(split, shapes, result) for split in splits]
-    self.options = []
-    for option in itertools.product(
-      [None, *range(len(splits))], repeat=len(axes)
-    ):
-      pieces = [1] * len(splits)
-      for split, axis in zip(option, axes, strict=True):
-        if split is not None:
-          pieces[split] *= axis.size
-      if all(n % m == 0 for n, m in zip(most, pieces, strict=True)):
-        self.options.append(option)
-    self.shares = np.array(
-      [
-        1
-        / math.prod(
-          axis.size
-          for split, axis in zip(option, axes, strict=True)
-          if split is not None
-        )
-        for option in self.options
-      ]
-    )
+    most = tuple(parts(split, shapes, result) for split in operation.splits)
+    self.options, self.shares = _options(most, axes)
+    if names := operation.axis_names:
+      given = [names.index(x.name) if x.name in names else None for x in axes]
+      i = self.options.index(tuple(given))
+      self.options, self.shares = (
+        self.options[i : i + 1],
+        self.shares[i : i + 1],
+      )
 
   def operand(self, i: int, *, gradient: bool = False) -> tuple[Layout, ...]:
     """Returns the layout of an operand under each option, or that of its gradient.
 
     An operand without the split dimension is whole, and its gradient a sum.
     """
-    places = [split.operands[i] for split in self.operation.splits]
-    return self._layouts(places, SUM if gradient else WHOLE)
+    places = tuple(split.operands[i] for split in self.operation.splits)
+    return _layouts(self.options, places, SUM if gradient else WHOLE)
 
   def result(self, *, gradient: bool = False) -> tuple[Layout, ...]:
     """Returns the layout of the results under each option, or that of their gradients."""
-    places = [split.result for split in self.operation.splits]
-    return self._layouts(places, WHOLE if gradient else SUM)
+    places = tuple(split.result for split in self.operation.splits)
+    return _layouts(self.options, places, WHOLE if gradient else SUM)
 
-  def _layouts(
-    self, places: list[int | None], absent: int
-  ) -> tuple[Layout, ...]:
-    dimensions = [absent if place is None else place for place in places]
-    return tuple(
-      tuple(WHOLE if split is None else dimensions[split] for split in option)
-      for option in self.options
-    )
 
-  def seconds(self, flops: float) -> np.ndarray:
-    """Returns the seconds of the operation and of its gradients, under each option."""
-    operation = self.operation
-    passes = 1 + sum(value.has_gradient for value in operation.operands)
-    if operation.is_recomputed:
-      passes += 1
-    return operation.times * passes * operation.flops / flops * self.shares
+@functools.lru_cache(maxsize=10_000)
+def _options(
+  most: tuple[int, ...], axes: tuple[Axis, ...]
+) -> tuple[tuple[Option, ...], np.ndarray]:
+  """Returns the options that cut evenly, and a device's share of the work under each."""
+  options = []
+  shares = []
+  for option in itertools.product([None, *range(len(most))], repeat=len(axes)):
+    pieces = [1] * len(most)
+    for split, axis in zip(option, axes, strict=True):
+      if split is not None:
+        pieces[split] *= axis.size
+    if all(n % m == 0 for n, m in zip(most, pieces, strict=True)):
+      options.append(option)
+      shares.append(1 / math.prod(pieces))
+  return tuple(options), np.array(shares)
 
-  def nbytes(self) -> np.ndarray:
-    """Returns the bytes that a device remembers because of this operation, under each option.
 
-    These are arguments, with gradients and moments, and the results of products.
-    """
-    value = self.operation.results[0]
-    if self.operation.name == 'argument':
-      copies = COPIES if value.has_gradient else 1
-    elif self.operation.is_recomputed or self.operation.name not in _PRODUCTS:
-      copies = 0
-    else:
-      copies = self.operation.times if value.has_gradient else 0
-    return copies * value.nbytes * self.shares
+@functools.lru_cache(maxsize=10_000)
+def _layouts(
+  options: tuple[Option, ...], places: tuple[int | None, ...], absent: int
+) -> tuple[Layout, ...]:
+  dimensions = [absent if place is None else place for place in places]
+  return tuple(
+    tuple(WHOLE if split is None else dimensions[split] for split in option)
+    for option in options
+  )
 
 
 @dataclasses.dataclass
@@ -110,133 +99,130 @@ class Link:
   source: int
   target: int
   operand: int  # its number among the operands of the target
-  times: int  # per step, in a loop
+  key: Key | None  # where its layout can be constrained
+  # How often a step passes the value on, and its gradient back
+  times: tuple[int, int]
+  # How often an all-reduce of the gradient runs, if XLA moves it out of a loop
+  sums: int | None = None
+
+  def runs(self, is_backward: bool, before: Layout, after: Layout) -> int:
+    """Returns how often a step converts the value or its gradient."""
+    if is_backward and self.sums and is_in_place(before, after):
+      return self.sums
+    return self.times[is_backward]
 
 
 class Graph:
-  """All decisions about a program, with their costs in seconds."""
+  """All decisions about a program, with their costs in seconds.
+
+  Args:
+    program: a closed jaxpr.
+    parameters: how many arguments, from the first, need gradients.
+    axes: those to split over.
+    flops: operations per second of one device.
+    hoists: whether the compiler moves all-reduces out of loops.
+  """
 
   def __init__(
     self,
-    operations: list[Operation],
-    results: list[Value],
+    program: Any,
+    parameters: int,
     axes: tuple[Axis, ...],
     flops: float,
+    *,
+    hoists: bool,
   ):
     self.axes = axes
-    operations = _with_copies(operations, results)
+    operations = _with_copies(*program_lib.trace(program, parameters))
     self.nodes = [Node(operation, axes) for operation in operations]
     self.links = _links(operations)
+    self.by_key = {link.key: link for link in self.links if link.key}
+    self.step = step_lib.trace(program, parameters, self.by_key)
+    for key, link in self.by_key.items():
+      counts = self.step.counts
+      link.times = counts[Mark(key, False)], counts[Mark(key, True)]
+
     self.links_to: list[list[Link]] = [[] for _ in self.nodes]
     for link in self.links:
       self.links_to[link.target].append(link)
-    self.seconds = [node.seconds(flops) for node in self.nodes]
-    self.nbytes = [node.nbytes() for node in self.nodes]
+    for link in self.links if hoists else ():
+      link.sums = self._hoisted(link)
+    self.seconds = [
+      _passes(links) * node.operation.flops / flops * node.shares
+      for node, links in zip(self.nodes, self.links_to, strict=True)
+    ]
+    # XLA combines the all-reduces of the parameters' gradients, per loop.
+    self._combined = collections.Counter(
+      link.sums or link.times[1]
+      for link in self.links
+      if self._ends_weight(link)
+    )
     self.edges: choices.Edges = {}
     for link in self.links:
       pair = link.source, link.target
       self.edges[pair] = self.edges.get(pair, 0) + self._prices(link)
 
+  def _hoisted(self, link: Link) -> int | None:
+    """Returns how often a loop runs, if a link's gradient only accumulates in it."""
+    while len(links := self.links_to[link.source]) == 1:
+      source = self.nodes[link.source].operation
+      (link,) = links
+      if source.name == 'entry' and link.value.shape == source.results[0].shape:
+        return link.times[1]
+      if source.name not in _VIEWS:
+        break
+    return None
+
+  def _ends_weight(self, link: Link) -> bool:
+    """Whether a link brings a parameter, or a function of parameters, to the data."""
+    result = self.nodes[link.target].operation.results[0]
+    return result.has_data and not link.value.has_data
+
   def _prices(self, link: Link) -> np.ndarray:
     """Returns the seconds of the conversions of a value and of its gradient."""
-    source = self.nodes[link.source]
-    target = self.nodes[link.target]
-    latency, per_byte = prices(
-      source.result(), target.operand(link.operand), self.axes
-    )
-    total = latency + per_byte * link.value.nbytes
-    if link.value.has_gradient:
-      latency, per_byte = prices(
-        target.operand(link.operand, gradient=True),
-        source.result(gradient=True),
-        self.axes,
-      )
-      total = total + (latency + per_byte * link.value.nbytes).T
-    return total * link.times
+    nbytes = link.value.nbytes
+    latency, per_byte = prices(*self.ends(link, False), self.axes)
+    total = link.times[0] * (latency + per_byte * nbytes)
 
-  def conversions(
-    self, link: Link, choice: np.ndarray
-  ) -> list[tuple[Layout, Layout]]:
-    """Returns from which layout to which a value is converted, and then its gradient, if any."""
-    source = self.nodes[link.source]
-    target = self.nodes[link.target]
+    befores, afters = self.ends(link, True)
+    latency, per_byte = prices(befores, afters, self.axes)
+    runs = link.times[1]
+    if link.sums:
+      runs = np.array(
+        [[link.runs(True, x, y) for y in afters] for x in befores]
+      )
+    if not link.value.has_data:
+      latency = latency / max(self._combined[link.sums or link.times[1]], 1)
+    total = total + (runs * (latency + per_byte * nbytes)).T
+    # Of equal plans, take one whose conversions can be enforced.
+    return total if link.key else total * (1 + 1e-6)
+
+  def ends(
+    self, link: Link, is_backward: bool
+  ) -> tuple[tuple[Layout, ...], tuple[Layout, ...]]:
+    """Returns the layouts of a value or its gradient before and after a link, by option."""
+    source = self.nodes[link.source].result(gradient=is_backward)
+    target = self.nodes[link.target].operand(link.operand, gradient=is_backward)
+    return (target, source) if is_backward else (source, target)
+
+  def conversion(
+    self, link: Link, is_backward: bool, choice: np.ndarray
+  ) -> tuple[Layout, Layout]:
+    """Returns from which layout to which a value or its gradient is converted."""
+    before, after = self.ends(link, is_backward)
     i = choice[link.source]
     j = choice[link.target]
-    pairs = [(source.result()[i], target.operand(link.operand)[j])]
-    if link.value.has_gradient:
-      gradient = target.operand(link.operand, gradient=True)[j]
-      pairs.append((gradient, source.result(gradient=True)[i]))
-    return pairs
-
-  def choose(self, memory: float | None) -> np.ndarray:
-    """Returns the option of each node with which a step takes the least time.
-
-    A limit of memory has a price per byte, which rises until the plan fits.
-    """
-    start = self.data_parallel()
-
-    def choose_at(price: float) -> np.ndarray:
-      costs = [
-        seconds + price * nbytes
-        for seconds, nbytes in zip(self.seconds, self.nbytes, strict=True)
-      ]
-      return choices.choose(costs, self.edges, starts=[start])
-
-    choice = choose_at(_LEAST_PRICE)
-    if memory is None or self.memory(choice) <= memory:
-      return choice
-    # At the highest price, memory is all that counts.
-    high = 1e3 * self.total_seconds(start) / memory
-    low = high * 1e-9
-    smallest = choose_at(high)
-    fitting = [
-      choice for choice in (smallest, start) if self.memory(choice) <= memory
-    ]
-    for _ in range(12 if fitting else 0):
-      middle = math.sqrt(low * high)
-      choice = choose_at(middle)
-      if self.memory(choice) <= memory:
-        fitting.append(choice)
-        high = middle
-      else:
-        low = middle
-    return min(fitting, key=self.total_seconds, default=smallest)
-
-  def data_parallel(self) -> np.ndarray:
-    """Returns the options of plain data parallelism: each device has an equal part of the batch."""
-    choice = np.zeros(len(self.nodes), int)
-    for i, node in enumerate(self.nodes):
-      if node.operation.name == 'argument':
-        # Parameters are whole, and other arguments split along the batch.
-        is_parameter = node.operation.results[0].has_gradient
-        wanted = (None if is_parameter else 0,) * len(self.axes)
-        if wanted in node.options:
-          choice[i] = node.options.index(wanted)
-        continue
-      # Follow the operands without moving them, on as many devices as possible.
-      cost = node.shares.copy()
-      for link in self.links_to[i]:
-        if link.source < i:
-          layout = self.nodes[link.source].result()[choice[link.source]]
-          latency, per_byte = prices(
-            (layout,), node.operand(link.operand), self.axes
-          )
-          cost += (latency + per_byte)[0] > 0
-      choice[i] = cost.argmin()
-    return choice
+    return (before[j], after[i]) if is_backward else (before[i], after[j])
 
   def total_seconds(self, choice: np.ndarray) -> float:
     """Returns the seconds of a step, for one option per node."""
-    return float(
-      sum(cost[i] for cost, i in zip(self.seconds, choice, strict=True))
-      + sum(cost[choice[i], choice[j]] for (i, j), cost in self.edges.items())
-    )
+    return choices.total(self.seconds, self.edges, choice)
 
-  def memory(self, choice: np.ndarray) -> float:
-    """Returns the bytes that a device needs, for one option per node."""
-    return float(
-      sum(nbytes[i] for nbytes, i in zip(self.nbytes, choice, strict=True))
-    )
+
+def _passes(links: list[Link]) -> int:
+  """Returns how often an operation runs, or computes the gradient of an operand."""
+  forward = max((link.times[0] for link in links), default=0)
+  return forward + sum(link.times[1] for link in links)
 
 
 def _links(operations: list[Operation]) -> list[Link]:
@@ -250,9 +236,17 @@ def _links(operations: list[Operation]) -> list[Link]:
   for target, operation in enumerate(operations):
     for number, value in enumerate(operation.operands):
       source = sources.get(value, target)
-      if source != target:
-        times = max(operations[source].times, operation.times)
-        links.append(Link(value, source, target, number, times))
+      if source == target:
+        continue
+      producer = operations[source]
+      key = None
+      if operation.place is not None:
+        key = operation.place, number
+      elif operation.name == 'shared' and producer.place is not None:
+        key = producer.place, ~producer.results.index(value)
+      times = max(producer.times, operation.times)
+      both = times, times * value.has_gradient
+      links.append(Link(value, source, target, number, key, both))
   return links
 
 
@@ -274,7 +268,7 @@ def _with_copies(
     complete.append(dataclasses.replace(operation, operands=operands))
     for value in operation.results:
       if uses.get(value, 0) > 1:
-        copy = copy_of(value)
+        copy = copy_of(value, 'shared')
         complete.append(copy)
         copies[value] = copy.results[0]
   return complete + [

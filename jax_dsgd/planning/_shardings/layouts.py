@@ -29,6 +29,7 @@ class Axis(NamedTuple):
   size: int
   latency: float  # seconds
   bandwidth: float  # bytes per second
+  scatters: bool = True  # False if a reduce-scatter costs a whole all-reduce
 
 
 class Step(NamedTuple):
@@ -58,6 +59,11 @@ def conversion(
     if change[0] != change[1]:
       changes.setdefault(change, []).append(a)
 
+  # Without a reduce-scatter of its own, XLA sums over all axes in one step.
+  cut = next((x for x in changes if x[0] == SUM and x[1] >= 0), None)
+  if cut and not all(axis.scatters for axis in axes):
+    changes[cut] = sorted(changes[cut] + changes.pop((SUM, WHOLE), []))
+
   steps = []
   layout = source
   for change in sorted(
@@ -71,13 +77,13 @@ def conversion(
       operand = tuple(
         SUM if place == SUM else layout[a] for a, place in enumerate(source)
       )
-    fraction = _local_fraction(operand, axes)
+    fraction = local_fraction(operand, axes)
     new_layout = tuple(
       target[a] if a in members else place for a, place in enumerate(layout)
     )
     others = _reordered(layout, new_layout)
     if others:
-      finest = min(fraction, _local_fraction(new_layout, axes))
+      finest = min(fraction, local_fraction(new_layout, axes))
       steps.append(Step('collective-permute', others, finest, layout))
     steps.append(Step(kind, members, fraction, new_layout))
     layout = new_layout
@@ -96,7 +102,15 @@ def _kind(source: int, target: int) -> str:
   return 'all-gather' if target == WHOLE else 'all-to-all'
 
 
-def _local_fraction(layout: Layout, axes: tuple[Axis, ...]) -> float:
+def is_in_place(source: Layout, target: Layout) -> bool:
+  """Returns whether a conversion is at most an all-reduce, which keeps the shape."""
+  return all(
+    a == b or a == SUM and b == WHOLE
+    for a, b in zip(source, target, strict=True)
+  )
+
+
+def local_fraction(layout: Layout, axes: tuple[Axis, ...]) -> float:
   """Returns the fraction of a tensor that one device has."""
   return 1 / math.prod(
     axis.size for axis, place in zip(axes, layout, strict=True) if place >= 0
@@ -126,8 +140,11 @@ def step_seconds(step: Step, nbytes: float, axes: tuple[Axis, ...]) -> float:
   if step.kind == 'slice':
     return 0.0
   members = [axes[a] for a in step.axes]
+  kind = 'reduce-scatter' if step.kind == 'all-to-all' else step.kind
+  if step.kind == 'reduce-scatter' and not all(x.scatters for x in members):
+    kind = 'all-reduce'
   return ring_seconds(
-    'reduce-scatter' if step.kind == 'all-to-all' else step.kind,
+    kind,
     step.fraction * nbytes,
     math.prod(axis.size for axis in members),
     latency=max(axis.latency for axis in members),

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh
 
 from jax_dsgd import checks
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.planning._shardings import evaluate
-from jax_dsgd.planning._shardings import program as program_lib
+from jax_dsgd.planning._shardings import constraints, search, splits
+from jax_dsgd.planning._shardings import memory as memory_lib
 from jax_dsgd.planning._shardings.graph import Graph
-from jax_dsgd.planning._shardings.layouts import SUM, Axis, Layout, conversion
+from jax_dsgd.planning._shardings.layouts import Axis, conversion
+from jax_dsgd.planning._shardings.program import PRODUCTS
 
 # The options of an operation grow exponentially with the axes.
 _MOST_AXES = 2
-# The layouts through which an array passes, and those of its gradient
-Constraint = tuple[tuple[PartitionSpec, ...], tuple[PartitionSpec, ...]]
 
 
 class PlannedCollective(NamedTuple):
@@ -45,11 +44,13 @@ class ShardingPlan:
       From the specs alone, XLA may choose other collectives. It takes arguments
       of the planned shapes, and has derivatives in reverse mode.
     collectives: what one step sends, with its gradients. A reduce-scatter may
-      be compiled as an all-reduce of the same operand. What `jax.checkpoint`
-      sends again is not counted.
+      be compiled as an all-reduce of the same operand, and is priced as one
+      except on GPUs.
     seconds: of a step: computation and communication, one after the other.
     data_parallel_seconds: the same for plain data parallelism.
-    memory: bytes per device.
+    memory: the estimated peak of bytes per device, in a step of Adam on TPU.
+    unsplit: the operations that every device computes whole, because they have
+      no rule or no dimension that the mesh divides; each with its line of code.
   """
 
   specs: tuple[PyTree, ...]
@@ -58,6 +59,7 @@ class ShardingPlan:
   seconds: float
   data_parallel_seconds: float
   memory: float
+  unsplit: tuple[str, ...] = ()
 
 
 def plan_shardings(
@@ -78,33 +80,32 @@ def plan_shardings(
   runs on all devices. A matrix product may be split along its rows, its columns
   (data and column parallel), or the sum (row parallel). Where two operations
   disagree, the value between them is converted, and its gradient on the way
-  back. The plan is the cheapest for chains of layers and for networks whose
-  branches join again, by dynamic programming. For others it is a local optimum,
-  by coordinate descent.
+  back. Dynamic programming finds the cheapest plan; for a very dense graph, one
+  that is no slower than data parallelism.
 
-  Known operations are matrix products, convolutions, embeddings, reductions,
-  reshapes, those that work entry by entry, and `jax.lax.scan` over any of them.
-  Any other needs whole operands.
+  The operations of Flax's standard layers are known, also inside of
+  `jax.lax.scan` and `jax.checkpoint`; the plan lists the others in `unsplit`.
+  It replaces the function's own sharding constraints, and keeps its `shard_map`s.
   A sum over devices is computed at once, as XLA does; in the paper it may pass
   through further linear layers.
 
   Args:
-    function: returns the loss. A step computes its gradient with respect to
-      the first argument.
+    function: returns the loss, or `(loss, aux)`. A step computes its gradient
+      with respect to the first argument.
     args: its arguments: trees of arrays, or of their shapes.
     mesh: the devices.
     flops: operations per second of one device.
     bandwidth: bytes per second of a link; one number, or one for each axis.
     latency: seconds before a message starts to arrive.
     memory: bytes per device, for the arguments, the gradient and two moments of
-      each parameter, and the results of products, which the backward pass
-      needs. None for no limit.
+      each parameter, and activations. A plan leaves room for a quarter more
+      gradients and activations than it estimates. None for no limit.
     axis_names: the one or two axes to split over; None for all. For workers
       that are slices of a mesh, all but the workers' axis.
 
   Raises:
-    ValueError: a number out of range, an unknown axis, or a model that does not
-      fit into the memory.
+    ValueError: a number out of range, an unknown axis, an operation without a
+      gradient, or a model that does not fit into the memory.
 
   >>> def loss(params, x):
   ...   return jnp.sum(jnp.tanh(x @ params['in']) @ params['out'])
@@ -119,48 +120,74 @@ def plan_shardings(
   Reference: Chen et al., "AutoDDL: Automatic Distributed Deep Learning with
     Near-Optimal Bandwidth Cost", arXiv 2301.06813.
   """
+  axis_names = mesh.axis_names if axis_names is None else axis_names
   axes = _axes(mesh, axis_names, bandwidth, latency)
   flops = checks.number('plan_shardings: flops', flops, above=0)
   if memory is not None:
     memory = checks.number('plan_shardings: memory', memory, above=0)
-  program = jax.make_jaxpr(function)(*args)
-  operations, results = program_lib.trace(
-    program, len(jax.tree.leaves(args[:1]))
-  )
+  with constraints.seeing(mesh, axis_names):
+    program = jax.make_jaxpr(function)(*jax.tree.map(_described, args))
+    graph = Graph(
+      program,
+      len(jax.tree.leaves(args[:1])),
+      axes,
+      flops,
+      hoists=_platform(mesh) != 'cpu',
+    )
+
   # Choose a layout for each operation.
-  graph = Graph(operations, results, axes, flops)
-  choice = graph.choose(memory)
-  needed = graph.memory(choice)
-  if memory is not None and needed > memory:
+  choice = search.choose(graph, memory)
+  peak = memory_lib.peak(graph, choice)
+  if memory is not None and peak.reserved > memory:
+    needed = math.ceil(peak.reserved)
     raise ValueError(
-      f'plan_shardings: memory must be at least {needed:.4g} bytes per device for this function, '
-      f'got {memory:.4g}'
+      f'plan_shardings: memory must be at least {needed} bytes per device for this '
+      f'function, got {memory:.4g}: {needed - memory:.4g} bytes are missing'
+      + ''.join(f'; {name} cannot be split' for name in _unsplit(graph)[:1])
     )
 
   specs = [
-    _spec(node.result()[option], axes)
+    constraints.spec_of(node.result()[option], axes)
     for node, option in zip(graph.nodes, choice, strict=True)
     if node.operation.name == 'argument'
   ]
   return ShardingPlan(
     specs=jax.tree.unflatten(jax.tree.structure(args), specs),
-    function=_constrained(function, args, _constraints(graph, choice), mesh),
+    function=constraints.constrained(
+      function, args, program, constraints.of_plan(graph, choice), mesh
+    ),
     collectives=tuple(_collectives(graph, choice)),
     seconds=graph.total_seconds(choice),
-    data_parallel_seconds=graph.total_seconds(graph.data_parallel()),
-    memory=needed,
+    data_parallel_seconds=graph.total_seconds(search.data_parallel(graph)),
+    memory=peak.nbytes,
+    unsplit=_unsplit(graph),
   )
+
+
+def _described(x: Any) -> jax.ShapeDtypeStruct:
+  """Returns the type of an argument, without the devices that it is on now."""
+  if isinstance(x, jax.ShapeDtypeStruct):
+    return x.update(sharding=None)
+  aval = jax.typeof(x)
+  return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+
+def _platform(mesh: Mesh | AbstractMesh) -> str:
+  """Returns the platform whose compiler a plan is for; TPU if the mesh names none."""
+  if isinstance(mesh, Mesh):
+    return mesh.devices.flat[0].platform
+  return getattr(mesh.abstract_device, 'platform', 'tpu')
 
 
 def _axes(
   mesh: Mesh | AbstractMesh,
-  names: Sequence[str] | None,
+  names: Sequence[str],
   bandwidth: float | Mapping[str, float],
   latency: float,
 ) -> tuple[Axis, ...]:
   """Returns the axes to split over, with their links."""
-  names = mesh.axis_names if names is None else names
   latency = checks.number('plan_shardings: latency', latency, at_least=0)
+  scatters = _platform(mesh) in ('gpu', 'cuda', 'rocm')
   axes = []
   for name in names:
     checks.choice('plan_shardings: axis_names', name, mesh.axis_names)
@@ -170,7 +197,7 @@ def _axes(
       speed = bandwidth[name]
     speed = checks.number('plan_shardings: bandwidth', speed, above=0)
     if mesh.shape[name] > 1:
-      axes.append(Axis(name, mesh.shape[name], latency, speed))
+      axes.append(Axis(name, mesh.shape[name], latency, speed, scatters))
   if len(axes) > _MOST_AXES:
     raise ValueError(
       f'plan_shardings: axis_names must be at most {_MOST_AXES} axes to split over, got '
@@ -179,117 +206,35 @@ def _axes(
   return tuple(axes)
 
 
-def _spec(layout: Layout, axes: tuple[Axis, ...]) -> PartitionSpec:
-  """Returns a layout without sums as a PartitionSpec."""
-  dimensions: list[list[str]] = [[] for _ in range(max(layout, default=-1) + 1)]
-  for axis, d in zip(axes, layout, strict=True):
-    if d >= 0:
-      dimensions[d].append(axis.name)
-  return PartitionSpec(
-    *(
-      tuple(names) if len(names) > 1 else names[0] if names else None
-      for names in dimensions
-    )
-  )
-
-
 def _collectives(
   graph: Graph, choice: np.ndarray
 ) -> Iterator[PlannedCollective]:
   """Yields what a step sends."""
   for link in graph.links:
-    for source, target in graph.conversions(link, choice):
+    for is_backward in (False, True):
+      source, target = graph.conversion(link, is_backward, choice)
+      times = link.runs(is_backward, source, target)
       for step in conversion(source, target, graph.axes):
-        if step.kind != 'slice':
+        if times and step.kind != 'slice':
           yield PlannedCollective(
             kind=step.kind,
             axis_names=tuple(graph.axes[a].name for a in step.axes),
             nbytes=round(step.fraction * link.value.nbytes),
-            times=link.times,
+            times=times,
           )
 
 
-def _constraints(
-  graph: Graph, choice: np.ndarray
-) -> dict[tuple[int, int], Constraint]:
-  """Returns the constraints of each operand i and result ~i, by the place of its operation."""
-  constraints = {}
-  for link in graph.links:
-    source = graph.nodes[link.source].operation
-    target = graph.nodes[link.target].operation
-    if not link.value.shape:
+def _unsplit(graph: Graph) -> tuple[str, ...]:
+  """Names the operations without a rule, and the products that no axis divides."""
+  names = []
+  for node in graph.nodes if graph.axes else ():
+    operation = node.operation
+    if not operation.sources or node.shares.min() < 1:
       continue
-    if target.place is not None:
-      key = target.place, link.operand
-    elif target.name == 'copy' and source.place is not None:
-      key = source.place, ~source.results.index(link.value)
-    else:
-      continue
-    # XLA adds up at once what is a sum over devices.
-    paths = [
-      [start, *(step.layout for step in conversion(start, end, graph.axes))]
-      for start, end in graph.conversions(link, choice)
-    ]
-    forward, backward = [
-      tuple(_spec(layout, graph.axes) for layout in path if SUM not in layout)
-      for path in [*paths, []][:2]
-    ]
-    constraints[key] = forward, backward
-  return constraints
-
-
-def _constrained(
-  function: Callable[..., Any],
-  args: tuple[PyTree, ...],
-  constraints: Mapping[tuple[int, int], Constraint],
-  mesh: Mesh | AbstractMesh,
-) -> Callable[..., Any]:
-  """Returns the function with constraints on its values."""
-  shapes = jax.tree.map(np.shape, args)
-
-  def constrain(place: int, number: int, x: jax.Array) -> jax.Array:
-    forward, backward = constraints.get((place, number), ((), ()))
-    return _pass(x, forward, backward, mesh) if forward else x
-
-  def constrained(*args: PyTree) -> PyTree:
-    if jax.tree.map(np.shape, args) != shapes:
-      raise ValueError(
-        f'ShardingPlan.function: arguments must have the planned shapes {shapes}, got '
-        f'{jax.tree.map(np.shape, args)}'
-      )
-    program, result = jax.make_jaxpr(function, return_shape=True)(*args)
-    results = evaluate.evaluate(program, jax.tree.leaves(args), constrain)
-    return jax.tree.unflatten(jax.tree.structure(result), results)
-
-  return constrained
-
-
-@functools.partial(jax.custom_vjp, nondiff_argnums=(1, 2, 3))
-def _pass(
-  x: jax.Array,
-  forward: tuple[PartitionSpec, ...],
-  backward: tuple[PartitionSpec, ...],
-  mesh: Mesh | AbstractMesh,
-) -> jax.Array:
-  """Returns an array unchanged, after it had each layout in turn; so has its gradient."""
-  # Inside of `jax.shard_map`, JAX knows the mesh.
-  is_inside = not jax.sharding.get_abstract_mesh().empty
-  for i, spec in enumerate(forward):
-    if i > 0:
-      # Else XLA uses the new layout also where the old one is needed.
-      x = jax.lax.optimization_barrier(x)
-    x = jax.lax.with_sharding_constraint(
-      x, spec if is_inside else NamedSharding(mesh, spec)
-    )
-  return x
-
-
-def _pass_forward(x, forward, backward, mesh):
-  return _pass(x, forward, backward, mesh), None
-
-
-def _pass_backward(forward, backward, mesh, _, gradient):
-  return (_pass(gradient, backward, forward, mesh),)
-
-
-_pass.defvjp(_pass_forward, _pass_backward)
+    values = operation.operands + operation.results
+    is_unknown = not splits.has_rule(operation.name)
+    if any(x.shape for x in values) and (
+      is_unknown or operation.name in PRODUCTS
+    ):
+      names.append(str(operation))
+  return tuple(dict.fromkeys(names))

@@ -8,13 +8,13 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend import source_info_util
 
 from jax_dsgd.planning._shardings import splits as splits_lib
 from jax_dsgd.planning._shardings.splits import Shape, Split
 
-# Primitives that run another program once, and the parameter that has it. Those
-# with derivatives of their own are evaluated as a whole.
-_CALLS = {
+# Primitives that run another program once, and the parameter that has it
+CALLS = {
   'jit': 'jaxpr',
   'closed_call': 'call_jaxpr',
   'remat2': 'jaxpr',
@@ -24,8 +24,11 @@ _CALLS = {
 }
 INLINED = ('jit', 'closed_call')
 RECOMPUTED = ('remat2', 'checkpoint')
-# Marks that exist only inside of `jax.shard_map`
-MARKS = ('pvary', 'pcast')
+# These have derivatives of their own, so they are evaluated as a whole.
+CUSTOM = ('custom_jvp_call', 'custom_vjp_call')
+# The model's own constraints, which a plan replaces
+DROPPED = ('sharding_constraint', 'reshard')
+PRODUCTS = ('dot_general', 'conv_general_dilated')
 
 
 @dataclasses.dataclass(eq=False)
@@ -38,6 +41,7 @@ class Value:
   # Whether it depends on an argument, and whether the step needs its gradient
   varies: bool = False
   has_gradient: bool = False
+  has_data: bool = False  # whether it depends on more than the parameters
 
   @property
   def nbytes(self) -> int:
@@ -55,10 +59,18 @@ class Operation:
   splits: list[Split]
   flops: float = 0.0
   times: int = 1  # per step, in a loop
-  is_recomputed: bool = False  # in the backward pass
   # Its place in the order of evaluation, after the arguments; ~i for result i of
   # the program. None for copies, and inside of what is evaluated as a whole.
   place: int | None = None
+  # JAX's records of the line that made it, and of the calls around that
+  sources: tuple[Any, ...] = ()
+  # For a `jax.shard_map`, the axis of the mesh that each split must run over
+  axis_names: tuple[str, ...] = ()
+
+  def __str__(self) -> str:
+    shape = max((x.shape for x in self.operands + self.results), key=math.prod)
+    line = next(filter(None, map(source_info_util.summarize, self.sources)), '')
+    return f'{self.name} of shape {shape}' + (f' at {line}' if line else '')
 
 
 def copy_of(value: Value, name: str = 'copy', **fields: Any) -> Operation:
@@ -82,8 +94,9 @@ def trace(program: Any, parameters: int) -> tuple[list[Operation], list[Value]]:
   """
   arguments = []
   for place, variable in enumerate(program.jaxpr.invars):
-    value = _value_of(variable)
+    value = value_of(variable)
     value.varies = True
+    value.has_data = place >= parameters
     value.has_gradient = value.is_float and place < parameters
     splits = [Split((), d) for d in range(len(value.shape))]
     arguments.append(Operation('argument', [], [value], splits, place=place))
@@ -93,22 +106,44 @@ def trace(program: Any, parameters: int) -> tuple[list[Operation], list[Value]]:
   return _needed(arguments + body, results), results
 
 
-def places(eqn: Any) -> int:
-  """Returns how many places an equation has in the order of evaluation."""
+def live(jaxpr: Any) -> list[Any]:
+  """Returns the equations that the results depend on, or that have effects."""
+  needed = {id(variable) for variable in jaxpr.outvars}
+  eqns = []
+  for eqn in reversed(jaxpr.eqns):
+    if eqn.effects or any(id(variable) in needed for variable in eqn.outvars):
+      needed.update(map(id, eqn.invars))
+      eqns.append(eqn)
+  return eqns[::-1]
+
+
+def is_mark(eqn: Any) -> bool:
+  """Returns whether an equation only changes a type, as JAX does in some contexts."""
   name = eqn.primitive.name
-  if name in MARKS:
-    return 0
-  if name == 'scan':
-    inner = eqn.params['jaxpr'].jaxpr
-    return len(eqn.invars) + len(eqn.outvars) + sum(map(places, inner.eqns))
-  if name in INLINED + RECOMPUTED:
-    return sum(map(places, inner_program(eqn)[0].eqns))
-  return 1
+  if name == 'convert_element_type':
+    return eqn.invars[0].aval.dtype == eqn.outvars[0].aval.dtype
+  return name in (*DROPPED, 'pvary', 'pcast')
+
+
+def places(*eqns: Any) -> list[str]:
+  """Returns the name of each place that equations have in the order of evaluation."""
+  names = []
+  for eqn in eqns:
+    name = eqn.primitive.name
+    if name == 'scan' or name in CUSTOM:
+      names += [name] * (len(eqn.invars) + len(eqn.outvars))
+    if name == 'scan':
+      names += places(*live(eqn.params['jaxpr'].jaxpr))
+    elif name in INLINED + RECOMPUTED:
+      names += places(*live(inner_program(eqn)[0]))
+    elif name not in CUSTOM and not is_mark(eqn):
+      names.append(name)
+  return names
 
 
 def inner_program(eqn: Any) -> tuple[Any, list[Any]]:
   """Returns the program that an equation calls, and its constants."""
-  inner = eqn.params[_CALLS[eqn.primitive.name]]
+  inner = eqn.params[CALLS[eqn.primitive.name]]
   return getattr(inner, 'jaxpr', inner), getattr(inner, 'consts', [])
 
 
@@ -128,8 +163,11 @@ def loop_counts(eqn: Any) -> tuple[int, int]:
   return count_same(eqn.invars, body.invars) - carried, carried
 
 
-def _value_of(variable: Any) -> Value:
+def value_of(variable: Any) -> Value:
+  """Returns the array that a variable of a jaxpr stands for."""
   aval = variable.aval
+  if not hasattr(aval, 'dtype'):  # a token
+    return Value(shape=(), itemsize=0, is_float=False)
   is_key = jnp.issubdtype(aval.dtype, jax.dtypes.extended)
   return Value(
     shape=aval.shape,
@@ -150,34 +188,53 @@ def _walk(
   def read(variable: Any) -> Value:
     # Literals and constants do not vary, and are on all devices.
     if hasattr(variable, 'val') or variable not in values:
-      return _value_of(variable)
+      return value_of(variable)
     return values[variable]
 
-  for eqn in jaxpr.eqns:
+  for eqn in live(jaxpr):
     name = eqn.primitive.name
     operands = [read(variable) for variable in eqn.invars]
-    first = len(body)
-    if name == 'scan' and place is not None:
+    if is_mark(eqn):
+      results = operands
+    elif name == 'scan':
       results = _walk_loop(eqn, operands, body, place)
-    elif name in _CALLS:
-      is_visible = name in INLINED + RECOMPUTED
-      results = _walk(
-        inner_program(eqn)[0], operands, body, place if is_visible else None
-      )
+    elif name in CUSTOM:
+      inputs = _copies(operands, body, place, 0)
+      results = _walk(inner_program(eqn)[0], inputs, body, None)
+      results = _copies(results, body, place, len(operands))
+    elif name in CALLS:
+      first = len(body)
+      results = _walk(inner_program(eqn)[0], operands, body, place)
       for operation in body[first:]:
-        operation.is_recomputed |= name in RECOMPUTED
+        operation.sources += (eqn.source_info,) if operation.sources else ()
     else:
       operation = _operation(eqn, operands, place)
       results = operation.results
       body.append(operation)
     values |= dict(zip(eqn.outvars, results, strict=True))
     if place is not None:
-      place += places(eqn)
+      place += len(places(eqn))
   return [read(variable) for variable in jaxpr.outvars]
 
 
+def _after(place: int | None, count: int) -> int | None:
+  return None if place is None else place + count
+
+
+def _copies(
+  values: list[Value], body: list[Operation], place: int | None, offset: int
+) -> list[Value]:
+  """Adds a copy of each value, at which its layout can be constrained."""
+  copies = [
+    copy_of(value, place=_after(place, offset + i))
+    for i, value in enumerate(values)
+  ]
+  body += copies
+  return [copy.results[0] for copy in copies]
+
+
 def _walk_loop(
-  eqn: Any, operands: list[Value], body: list[Operation], place: int
+  eqn: Any, operands: list[Value], body: list[Operation], place: int | None
 ) -> list[Value]:
   """Adds the operations of a `jax.lax.scan`, once for all iterations.
 
@@ -189,14 +246,14 @@ def _walk_loop(
   has_gradient = any(value.has_gradient for value in operands)
   entries = []
   for i, value in enumerate(operands):
-    entry = copy_of(value, place=place + i)
+    entry = copy_of(value, 'entry', place=_after(place, i))
     (result,) = entry.results
     if i >= consts + carried:
       # One slice of each iteration.
       result.shape = value.shape[1:]
       entry.splits = [Split((d + 1,), d) for d in range(len(result.shape))]
     elif i >= consts:
-      result.varies = depends
+      result.varies = result.has_data = depends
       result.has_gradient = has_gradient and value.is_float
       entry.splits = [Split((d, d), d) for d in range(len(value.shape))]
     entries.append(entry)
@@ -205,8 +262,8 @@ def _walk_loop(
   first = len(body)
   inner = eqn.params['jaxpr'].jaxpr
   inputs = [entry.results[0] for entry in entries]
-  exits = place + len(operands)
-  results = _walk(inner, inputs, body, exits + len(eqn.outvars))
+  exits = _after(place, len(operands))
+  results = _walk(inner, inputs, body, _after(exits, len(eqn.outvars)))
   length = eqn.params['length']
   for operation in body[first:]:
     operation.times *= length
@@ -217,7 +274,7 @@ def _walk_loop(
       entries[consts + i].operands.append(value)
       outputs.append(entries[consts + i].results[0])
     else:
-      stack = copy_of(value, place=exits + i)
+      stack = copy_of(value, place=_after(exits, i))
       stack.results[0].shape = (length, *value.shape)
       stack.splits = [Split((d,), d + 1) for d in range(len(value.shape))]
       body.append(stack)
@@ -228,9 +285,10 @@ def _walk_loop(
 def _operation(eqn: Any, operands: list[Value], place: int | None) -> Operation:
   """Returns an operation with its splits and its work."""
   name = eqn.primitive.name
-  results = [_value_of(variable) for variable in eqn.outvars]
+  results = [value_of(variable) for variable in eqn.outvars]
   for value in results:
     value.varies = any(x.varies for x in operands)
+    value.has_data = any(x.has_data for x in operands)
     value.has_gradient = (
       value.is_float
       and name != 'stop_gradient'
@@ -240,7 +298,11 @@ def _operation(eqn: Any, operands: list[Value], place: int | None) -> Operation:
   shapes = [value.shape for value in operands]
   result_shapes = [value.shape for value in results]
   splits = []
-  if len(set(result_shapes)) == 1:
+  by_axis = {}
+  if name == 'shard_map':
+    by_axis = splits_lib.of_shard_map(eqn.params)
+    splits = list(by_axis.values())
+  elif len(set(result_shapes)) == 1 or name == 'split':
     splits = splits_lib.splits_of(name, eqn.params, shapes, result_shapes[0])
 
   # Each entry of a product or a convolution is a sum of products.
@@ -251,7 +313,16 @@ def _operation(eqn: Any, operands: list[Value], place: int | None) -> Operation:
   elif name == 'conv_general_dilated':
     channels = eqn.params['dimension_numbers'].rhs_spec[0]
     flops *= 2 * math.prod(shapes[1]) // shapes[1][channels]
-  return Operation(name, operands, results, splits, flops, place=place)
+  return Operation(
+    name,
+    operands,
+    results,
+    splits,
+    flops,
+    place=place,
+    sources=(eqn.source_info,),
+    axis_names=tuple(by_axis),
+  )
 
 
 def _needed(
@@ -261,7 +332,7 @@ def _needed(
   # A loop needs the results of its last operations at its beginning.
   roots = set(results)
   for operation in operations:
-    if operation.name == 'copy':
+    if operation.name == 'entry':
       roots |= set(operation.operands[1:])
   needed = set(roots)
   reached = {value for value in roots if value.has_gradient}

@@ -25,16 +25,20 @@ class Split(NamedTuple):
   result: int | None  # the dimension of each result
 
 
-_ELEMENTWISE = frozenset(
-  'abs add add_any and atan2 cbrt ceil clamp convert_element_type copy copy_p '
-  'cos cosh div eq erf erf_inv erfc exp exp2 expm1 floor ge gt integer_pow '
-  'is_finite le log log1p logistic lt max min mul ne neg nextafter not '
-  'optimization_barrier or population_count pow real reduce_precision rem round '
-  'rsqrt select_n shift_left shift_right_arithmetic shift_right_logical sign sin '
-  'sinh sqrt square stop_gradient sub tan tanh xor'.split()
+ELEMENTWISE = frozenset(
+  'abs acos acosh add add_any and asin asinh atan atan2 atanh bessel_i0e '
+  'bessel_i1e cbrt ceil clamp clz complex conj convert_element_type copy copy_p '
+  'cos cosh device_put digamma div eq eq_to erf erf_inv erfc exp exp2 expm1 floor '
+  'ge gt igamma igammac imag integer_pow is_finite le le_to lgamma log log1p '
+  'logistic lt lt_to max min mul mulhi name ne neg nextafter not one_minus_square '
+  'optimization_barrier or population_count pow random_clone random_fold_in '
+  'random_seed real reduce_precision rem round rsqrt select_n shift_left '
+  'shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stage '
+  'stop_gradient sub tan tanh threefry2x32 xor'.split()
 )
 _REDUCTIONS = frozenset(
-  'reduce_sum reduce_max reduce_min reduce_and reduce_or'.split()
+  'reduce_and reduce_max reduce_min reduce_or reduce_prod reduce_sum '
+  'reduce_xor'.split()
 )
 
 
@@ -50,9 +54,9 @@ def splits_of(
     name: the name of the primitive.
     params: its parameters.
     operands: their shapes.
-    result: the shape of the result, or of each result.
+    result: the shape of the first result.
   """
-  if name in _ELEMENTWISE:
+  if name in ELEMENTWISE:
     return _same_place(operands, result)
   if name in _REDUCTIONS:
     return _reduction(params['axes'], operands[0])
@@ -60,11 +64,35 @@ def splits_of(
   return [] if rule is None else rule(params, operands, result)
 
 
+def has_rule(name: str) -> bool:
+  """Returns whether `splits_of` knows a primitive."""
+  return name in ELEMENTWISE or name in _REDUCTIONS or name in _RULES
+
+
+def of_shard_map(params: dict[str, Any]) -> dict[str, Split]:
+  """Returns the split that a `jax.shard_map`, such as that of a kernel, makes along each axis."""
+
+  def dimension(spec, axis):
+    entries = [x if isinstance(x, tuple) else (x,) for x in spec]
+    return next((d for d, names in enumerate(entries) if axis in names), None)
+
+  splits = {}
+  for axis in params['mesh'].axis_names:
+    results = {dimension(spec, axis) for spec in params['out_specs']}
+    if len(results) == 1 and None not in results:
+      operands = tuple(dimension(spec, axis) for spec in params['in_specs'])
+      splits[axis] = Split(operands, *results)
+  return splits
+
+
 def _same_place(operands: Sequence[Shape], result: Shape) -> list[Split]:
-  """Each dimension of the result is that of all operands; scalars have none."""
+  """Each dimension of the result is that of all operands that are not broadcast along it."""
   return [
-    Split(tuple(d if shape else None for shape in operands), d)
-    for d in range(len(result))
+    Split(
+      tuple(d if x[d : d + 1] == (size,) else None for x in operands),
+      d,
+    )
+    for d, size in enumerate(result)
   ]
 
 
@@ -74,6 +102,11 @@ def _reduction(axes: Sequence[int], operand: Shape) -> list[Split]:
     Split((d,), remaining.index(d) if d in remaining else None)
     for d in range(len(operand))
   ]
+
+
+def _argmax(params, operands, result) -> list[Split]:
+  splits = _reduction(params['axes'], operands[0])
+  return [split for split in splits if split.result is not None]
 
 
 def _dot_general(params, operands, result) -> list[Split]:
@@ -108,6 +141,8 @@ def _convolution(params, operands, result) -> list[Split]:
   if params['feature_group_count'] == params['batch_group_count'] == 1:
     splits.append(Split((None, outputs), numbers.out_spec[1]))
     splits.append(Split((channels, inputs), None))
+  elif params['feature_group_count'] == operands[0][channels]:  # depthwise
+    splits.append(Split((channels, outputs), numbers.out_spec[1]))
   return splits
 
 
@@ -145,27 +180,64 @@ def _reshape(params, operands, result) -> list[Split]:
 
 
 def _unchanged(params, operands, result) -> list[Split]:
-  """Splits dimensions whose size does not change, as in a slice or a padded array."""
+  """Splits dimensions whose size does not change, as in a slice."""
   return [
     Split((d,) + (None,) * (len(operands) - 1), d)
     for d, size in enumerate(result)
-    if operands[0][d] == size
+    if operands[0][d : d + 1] == (size,)
   ]
 
 
-def _concatenate(params, operands, result) -> list[Split]:
+def _pad(params, operands, result) -> list[Split]:
   return [
-    Split((d,) * len(operands), d)
-    for d in range(len(result))
-    if d != params['dimension']
+    Split((d, None), d)
+    for d, padding in enumerate(params['padding_config'])
+    if not any(padding)
+  ]
+
+
+def _window(params, operands, result) -> list[Split]:
+  """Splits the dimensions along which a pooling layer does not pool."""
+  return [
+    split
+    for split in _unchanged(params, operands, result)
+    if params['window_dimensions'][split.result] == 1
+  ]
+
+
+def _update_slice(params, operands, result) -> list[Split]:
+  return [
+    Split((d, d) + (None,) * (len(operands) - 2), d)
+    for d, size in enumerate(result)
+    if operands[1][d] == size
   ]
 
 
 def _along_others(params, operands, result) -> list[Split]:
-  """Splits all dimensions but the one along which an operation runs, such as a cumulative sum."""
-  along = params.get('axis', params.get('dimension'))
+  """Splits all dimensions but those along which an operation runs, such as a cumulative sum."""
+  along = params.get(
+    'dimensions', [params.get('axis', params.get('dimension'))]
+  )
   return [
-    Split((d,) * len(operands), d) for d in range(len(result)) if d != along
+    Split((d,) * len(operands), d) for d in range(len(result)) if d not in along
+  ]
+
+
+def _stack(params, operands, result) -> list[Split]:
+  return [
+    Split((d,) * len(operands), d + (d >= params['axis']))
+    for d in range(len(operands[0]))
+  ]
+
+
+def _unstack(params, operands, result) -> list[Split]:
+  return [Split((d + (d >= params['axis']),), d) for d in range(len(result))]
+
+
+def _random_bits(params, operands, result) -> list[Split]:
+  """Each device draws its own part from the same key, as `jax_threefry_partitionable` does."""
+  return [
+    Split((d if d < len(operands[0]) else None,), d) for d in range(len(result))
   ]
 
 
@@ -198,21 +270,53 @@ def _gather(params, operands, result) -> list[Split]:
   return splits + [Split((d, None), None) for d in numbers.collapsed_slice_dims]
 
 
+def _scatter(params, operands, result) -> list[Split]:
+  """Splits the examples of a batched update, and whole rows."""
+  numbers = params['dimension_numbers']
+  table, _, updates = operands
+  index_places = [
+    d for d in range(len(updates)) if d not in numbers.update_window_dims
+  ]
+  splits = [
+    Split((row, d, index_places[d]), row)
+    for row, d in zip(
+      numbers.operand_batching_dims,
+      numbers.scatter_indices_batching_dims,
+      strict=True,
+    )
+  ]
+  dropped = (*numbers.inserted_window_dims, *numbers.operand_batching_dims)
+  kept = [d for d in range(len(table)) if d not in dropped]
+  for d, place in zip(kept, numbers.update_window_dims, strict=True):
+    if updates[place] == table[d]:
+      splits.append(Split((d, None, place), d))
+  return splits
+
+
 _RULES: dict[str, Callable[[Any, Any, Any], list[Split]]] = {
-  'broadcast_in_dim': _broadcast,
-  'concatenate': _concatenate,
-  'conv_general_dilated': _convolution,
-  'cumlogsumexp': _along_others,
-  'cummax': _along_others,
-  'cumsum': _along_others,
-  'dot_general': _dot_general,
-  'gather': _gather,
-  'pad': _unchanged,
-  'reshape': _reshape,
-  'slice': _unchanged,
-  'sort': _along_others,
-  'squeeze': _squeeze,
-  'transpose': _transpose,
+  name: rule
+  for rule, names in {
+    _along_others: 'concatenate cumlogsumexp cummax cummin cumprod cumsum rev '
+    'sort split top_k',
+    _argmax: 'argmax argmin',
+    _broadcast: 'broadcast_in_dim',
+    _convolution: 'conv_general_dilated',
+    _dot_general: 'dot_general',
+    _gather: 'gather',
+    _pad: 'pad',
+    _random_bits: 'random_bits',
+    _reshape: 'reshape',
+    _scatter: 'scatter scatter-add scatter-max scatter-min scatter-mul',
+    _squeeze: 'squeeze',
+    _stack: 'stack',
+    _transpose: 'transpose',
+    _unchanged: 'bitcast_convert_type dynamic_slice random_split random_unwrap '
+    'random_wrap slice tile',
+    _unstack: 'unstack',
+    _update_slice: 'dynamic_update_slice',
+    _window: 'reduce_window_max reduce_window_min reduce_window_sum',
+  }.items()
+  for name in names.split()
 }
 
 

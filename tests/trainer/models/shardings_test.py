@@ -44,5 +44,5 @@ def test_a_planned_model(make, sizes):
   )
   compiled = step.lower(params, batch).compile()
   found = ledger.collectives(compiled.as_text())
-  assert len(found) > 5
+  assert len({c.kind for c in found}) > 1
   assert sum(c.nbytes for c in found) == sum(c.nbytes for c in plan.collectives)
