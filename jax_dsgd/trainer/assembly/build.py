@@ -75,6 +75,8 @@ class Experiment(NamedTuple):
       return jax.tree.map(lambda x: x.update(sharding=whole), shapes)
     assert whole is not None and self.workers.mesh is not None
     specs = runtime.fsdp_specs(shapes, self.workers.mesh, 'model')
+    if self.task.plan is not None:
+      specs = self.task.plan.specs[-1]
     return jax.tree.map(
       lambda x, spec: x.update(sharding=whole.update(spec=spec)), shapes, specs
     )
@@ -97,6 +99,8 @@ def _specs(
   """See `Experiment.specs`."""
   if settings['shards'] == 1:
     return None
+  if task.plan is not None:
+    return task.plan.specs[0]
   assert workers.mesh is not None
   shapes = jax.eval_shape(task.init, jax.random.key(0))
   return runtime.fsdp_specs(shapes, workers.mesh, 'model')
@@ -122,6 +126,8 @@ def experiment(
   """
   built, context = without_cluster(config.to_dict(), devices)
   settings = built.config
+  if settings['sharding'] is not None:
+    return built._replace(task=planned_task(built, built.workers.mesh))
   if settings['cluster'] is None or settings['runtime'] == 'ray':
     return built
 
@@ -137,6 +143,20 @@ def experiment(
     with errors.config_errors('config.feed'):
       feed = traces.follow(feed, trace, local_steps=settings['local_steps'])
   return built._replace(trace=trace, feed=feed)
+
+
+def planned_task(built: Experiment, mesh: Any) -> Task:
+  """Returns the task with the loss that `config.sharding` plans for a mesh."""
+  fed = built.stream.read(0, 1, np.arange(1))
+  size = max(fed.batch[0].shape[2] // built.task.accumulation, 1)
+  batch = [
+    jax.ShapeDtypeStruct((size, *x.shape[3:]), x.dtype) for x in fed.batch
+  ]
+  if fed.examples is not None:
+    batch.append(jax.ShapeDtypeStruct((size,), np.float32))
+  planner = construct(built.config, 'sharding', {})
+  with errors.config_errors('config.sharding'):
+    return planner(built.task, tuple(batch), mesh)
 
 
 def construct(

@@ -32,6 +32,8 @@ def check(settings: Mapping[str, Any]) -> None:
       f"config.runtime must be 'mesh' with config.shards={settings['shards']}, "
       f'got {settings["runtime"]!r}'
     )
+  if settings['sharding'] is not None:
+    _check_sharding(settings)
   if settings['offload'] and settings['skip_nonfinite']:
     raise errors.ConfigError(
       'config.skip_nonfinite must be False with config.offload, got True'
@@ -52,20 +54,37 @@ def check(settings: Mapping[str, Any]) -> None:
   whole_rounds(settings)
 
 
+def _check_sharding(settings: Mapping[str, Any]) -> None:
+  if settings['shards'] == 1:
+    raise errors.ConfigError(
+      'config.shards must be > 1 with config.sharding, got 1'
+    )
+  # A state per shard would not resume under another plan, and a cluster changes
+  # the size of the batch.
+  _require_defaults(settings, ('per_shard', 'cluster'), 'config.sharding')
+
+
+def _require_defaults(
+  settings: Mapping[str, Any], fields: tuple[str, ...], reason: str
+) -> None:
+  for name in fields:
+    default = schema.FIELDS[name].default
+    if settings[name] != default:
+      raise errors.ConfigError(
+        f'config.{name} must be {default} with {reason}, got {settings[name]}'
+      )
+
+
 def _check_ray(settings: Mapping[str, Any]) -> None:
-  for name in (
+  fields = (
     'offload',
     'per_shard',
     'whole_rounds',
     'skip_nonfinite',
     'profile',
     'evaluation',
-  ):
-    default = schema.FIELDS[name].default
-    if settings[name] != default:
-      raise errors.ConfigError(
-        f"config.{name} must be {default} with config.runtime='ray', got {settings[name]}"
-      )
+  )
+  _require_defaults(settings, fields, "config.runtime='ray'")
 
 
 def whole_rounds(settings: Mapping[str, Any]) -> Round | None:

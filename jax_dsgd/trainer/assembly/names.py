@@ -44,7 +44,7 @@ from jax_dsgd.trainer.data import (
 )
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import trackers
-from jax_dsgd.trainer.tasks import evaluation
+from jax_dsgd.trainer.tasks import evaluation, shardings
 
 Function = Callable[..., Any]
 
@@ -82,6 +82,7 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'policy': {simulation: simulation.Policy, codes: codes.TreeCode},
   'block': {blocks: blocks.Block},
   'evaluation': {evaluation: evaluation.Evaluation},
+  'sharding': {shardings: shardings.Planner},
   'tracker': {trackers: trackers.Tracker},
 }
 # Arguments whose name is not that of their kind

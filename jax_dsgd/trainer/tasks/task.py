@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves
+from jax_dsgd import leaves, planning
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
@@ -53,6 +53,7 @@ class Task(NamedTuple):
     weights: returns the values that replace random ones, see `tasks.initial`.
     accumulation: the number of micro-batches of a gradient.
     masked: whether the data may have masked targets.
+    plan: the shardings that `loss` follows; None for FSDP.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -66,6 +67,7 @@ class Task(NamedTuple):
   weights: Callable[[], models.Weights] = dict
   accumulation: int = 1
   masked: bool = False
+  plan: planning.ShardingPlan | None = None
 
   def with_frozen(self, frozen: PyTree) -> Task:
     """Returns the task whose functions take only the trained leaves."""
