@@ -45,8 +45,8 @@ def gpipe(
     The function of one stage, `(params, state, batch, ids=None, key=None) ->
     (results, state)`. `params` are a row of `split_stages`, and `state` is that
     of the boundary. All stages get the same batch, and the same ids of its
-    samples, int [batch], which must differ from each other. The results [M, ...]
-    are those of the last stage, and zeros on all others.
+    samples, int [batch]. The results [M, ...] are those of the last stage, and
+    zeros on all others.
 
     `key` is that of dropout: the same on all stages, and another one for each
     step and replica. Micro-batch m uses `jax.random.fold_in(key, m)`.

@@ -152,9 +152,10 @@ def _keywords(
   number: int | jax.Array,
 ) -> dict[str, Any]:
   """Returns the keywords of a part: the shared parameters, and its own key."""
-  checks.instance(
-    'StagedModel: shared_by', model.shared_by, (tuple, list), 'a tuple of names'
-  )
+  if not isinstance(model.shared_by, tuple | list):
+    raise ValueError(
+      f'StagedModel: shared_by must be a tuple of names, got {model.shared_by!r}'
+    )
   for name in model.shared_by:
     checks.choice('StagedModel: each of shared_by', name, _PARTS)
   keywords = {}

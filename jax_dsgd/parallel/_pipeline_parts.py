@@ -42,9 +42,10 @@ def cut(
 
   def cut_leaf(path, x):
     if x.shape[0] % count:
+      leaf = f'leaf {leaves.leaf_name(path)!r} of ' if path else ''
       raise ValueError(
-        f'leaf {leaves.leaf_name(path)!r} of the batch must have a multiple of micro_batches='
-        f'{count} examples, got {x.shape[0]}'
+        f'{leaf}the batch must have a multiple of micro_batches={count} examples, '
+        f'got {x.shape[0]}'
       )
     return x.reshape(count, -1, *x.shape[1:])
 

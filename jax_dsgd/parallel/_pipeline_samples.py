@@ -86,10 +86,13 @@ def write(
   store: Compressor, payloads: PyTree, visit: Visit, values: PyTree
 ) -> PyTree:
   """Returns the payloads with new ones for the samples of a visit, if it is real."""
+  # Of equal ids only the first is written: a scatter may keep any of them, and
+  # sender and receiver must keep the same.
+  is_repeated = jnp.tril(visit.ids[:, None] == visit.ids[None], -1).any(1)
 
   def write_leaf(old, new):
-    # What is not real is written outside of the array, which does nothing.
-    places = jnp.where(visit.is_real, visit.ids, len(old))
+    # An index outside of the array writes nothing.
+    places = jnp.where(visit.is_real & ~is_repeated, visit.ids, len(old))
     return old.at[places].set(new, mode='drop', wrap_negative_indices=False)
 
   def encode(value):

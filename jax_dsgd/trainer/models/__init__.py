@@ -18,6 +18,9 @@ from jax_dsgd.trainer.models.linear import linear as linear
 from jax_dsgd.trainer.models.mlp import hidden_units as hidden_units
 from jax_dsgd.trainer.models.mlp import mlp as mlp
 from jax_dsgd.trainer.models.pipelined import (
+  pipelined_decoder as pipelined_decoder,
+)
+from jax_dsgd.trainer.models.pipelined import (
   pipelined_transformer as pipelined_transformer,
 )
 from jax_dsgd.trainer.models.tiered import heads_of_clients as heads_of_clients
@@ -35,6 +38,7 @@ __all__ = (
   'linear',
   'llama',
   'mlp',
+  'pipelined_decoder',
   'pipelined_transformer',
   'pretrained',
   'tiered_mlp',

@@ -1,21 +1,117 @@
-"""A transformer that is cut into the stages of a pipeline."""
+"""Transformers that are cut into the stages of a pipeline."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
+from jax.sharding import PartitionSpec
 
-from jax_dsgd import compressors, memories, parallel, runtime
+from jax_dsgd import (
+  checks,
+  compressors,
+  ledger,
+  memories,
+  parallel,
+  runtime,
+)
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
-from jax_dsgd.trainer.models import _model, transformer
+from jax_dsgd.trainer.models import _model, _varying, transformer
+from jax_dsgd.trainer.models.language import staged
 
 _AXIS = 'stage'
 _FULL = 32  # bits
+
+
+class _Stages(NamedTuple):
+  """The blocks of a transformer as a pipeline, emulated on the device of one worker.
+
+  The embedding and the output layer stay outside: under `vmap`, every stage
+  would compute them at every tick.
+  """
+
+  layers: tuple[int, ...]
+  micro_batches: int
+  boundary: parallel.Boundary
+  policy: Callable[..., bool] = jax.checkpoint_policies.everything_saveable
+
+  @property
+  def workers(self) -> runtime.Workers:
+    return runtime.emulate(len(self.layers), axis_name=_AXIS)
+
+  def init(self, examples: int, length: int, width: int) -> PyTree:
+    """Returns the boundary's state, with one row per stage."""
+    shape = jax.ShapeDtypeStruct((length, width), jnp.float32)
+    return self.workers.replicate(self.boundary.init(examples, shape))
+
+  def run(
+    self,
+    layer: Callable[..., jax.Array],
+    blocks: PyTree,
+    x: jax.Array,
+    state: PyTree,
+    ids: jax.Array | None,
+    key: jax.Array | None = None,
+  ) -> tuple[jax.Array, PyTree]:
+    """Applies the blocks to x; also returns the boundary's new state."""
+    run = parallel.gpipe(
+      parallel.StagedModel(
+        first=lambda params, x, key=None: x,
+        layer=layer,
+        last=lambda params, x, batch, key=None: x,
+        policy=self.policy,
+      ),
+      self.layers,
+      boundary=self.boundary,
+      micro_batches=self.micro_batches,
+      axis_name=_AXIS,
+    )
+    params = {'first': (), 'layers': blocks, 'last': ()}
+    results, state = _differentiable(run, self.workers)(
+      parallel.split_stages(params, self.layers),
+      self.workers.replicate(x),
+      state,
+      self.workers.replicate((ids, key)),
+    )
+    return results[-1].reshape(x.shape), state  # the last stage's
+
+
+def _stages(
+  name: str,
+  layers: Sequence[int],
+  micro_batches: int,
+  bits: int,
+  gradient_bits: int,
+  memory: memories.Memory | None,
+) -> _Stages:
+  """Checks the arguments of the constructor `name`, and returns its pipeline."""
+
+  def quantizer(argument, bits):
+    checks.choice(f'{name}: {argument}', bits, (*range(2, 9), _FULL))
+    if bits == _FULL:
+      return compressors.identity()
+    return compressors.scaled_features(bits)
+
+  boundary = parallel.compressed_boundary(
+    quantizer('bits', bits),
+    quantizer('gradient_bits', gradient_bits),
+    axis_name=_AXIS,
+    memory=memory,
+    store=compressors.scaled_features(8),
+  )
+  checks.instance(f'{name}: layers', layers, Iterable, 'a tuple of integers')
+  counts = tuple(
+    checks.integer(f'{name}: layers[{i}]', count, at_least=0)
+    for i, count in enumerate(layers)
+  )
+  micro_batches = checks.integer(f'{name}: micro_batches', micro_batches)
+  return _Stages(counts, micro_batches, boundary)
 
 
 class _References(nnx.Variable):
@@ -29,22 +125,13 @@ class _PipelinedTransformer(transformer.LargeTransformer):
   deterministic = False  # Flax sets it for evaluation.
 
   def __init__(
-    self,
-    *sizes: int,
-    layers: Sequence[int],
-    micro_batches: int,
-    examples: int,
-    boundary: parallel.Boundary,
-    rngs: nnx.Rngs,
+    self, *sizes: int, stages: _Stages, examples: int, rngs: nnx.Rngs
   ):
     super().__init__(*sizes, rngs=rngs)
     _, numbered_length, width, _, _ = sizes
-    self.layers = tuple(layers)
-    self.micro_batches = micro_batches
-    self.boundary = boundary
-    shape = jax.ShapeDtypeStruct((numbered_length - 1, width), self.dtype)
+    self.stages = nnx.static(stages)
     self.references = _References(
-      self._stages.replicate(boundary.init(examples, shape))
+      stages.init(examples, numbered_length - 1, width)
     )
 
   def __call__(self, numbered: jax.Array) -> jax.Array:
@@ -57,32 +144,17 @@ class _PipelinedTransformer(transformer.LargeTransformer):
       x = self._run_stages(x, numbers)
     return self.head(self.norm(x))
 
-  @property
-  def _stages(self) -> runtime.Workers:
-    return runtime.emulate(len(self.layers), axis_name=_AXIS)
-
   def _run_stages(self, x: jax.Array, numbers: jax.Array) -> jax.Array:
     structure, blocks = nnx.split(self.blocks)
-    run = parallel.gpipe(
-      parallel.StagedModel(
-        first=lambda params, x: x,
-        layer=lambda block, x: nnx.merge(structure, block)(x),
-        last=lambda params, x, batch: x,
-      ),
-      self.layers,
-      boundary=self.boundary,
-      micro_batches=self.micro_batches,
-      axis_name=_AXIS,
-    )
-    params = {'first': (), 'layers': blocks, 'last': ()}
-    results, references = _differentiable(run, self._stages)(
-      parallel.split_stages(params, self.layers),
-      self._stages.replicate(x),
+    x, references = self.stages.run(
+      lambda block, x: nnx.merge(structure, block)(x),
+      blocks,
+      x,
       self.references.get_value(),
-      self._stages.replicate(numbers),
+      numbers,
     )
     self.references.set_value(references)
-    return results[-1].reshape(x.shape)  # the last stage's
+    return x
 
 
 def _differentiable(
@@ -95,9 +167,9 @@ def _differentiable(
   returned as a row.
   """
 
-  def run_stage(params, x, state, numbers):
+  def run_stage(params, x, state, ids_and_key):
     def run_with_aux(params, x):
-      return run(params, state, x, numbers)
+      return run(params, state, x, *ids_and_key)
 
     return jax.vjp(run_with_aux, params, x, has_aux=True)
 
@@ -106,16 +178,33 @@ def _differentiable(
     return run_all_forward(*rows)[0]
 
   def run_all_forward(*rows):
-    results, vjp, state = stages.spmd(run_stage)(*rows)
+    results, vjp, state = _without_types(stages.spmd(run_stage), *rows)
     return (results, state), vjp
 
   def run_all_backward(vjp, cotangents):
     results, _ = cotangents
-    gradients = stages.spmd(lambda vjp, row: vjp(row))(vjp, results)
+    gradients = _without_types(
+      stages.spmd(lambda vjp, row: vjp(row)), vjp, results
+    )
     return *gradients, None, None
 
   run_all.defvjp(run_all_forward, run_all_backward)
   return run_all
+
+
+def _without_types(function: Callable[..., PyTree], *args: PyTree) -> PyTree:
+  """Calls a function without `check_vma`, under which an axis of `vmap` has no index."""
+  if not jax.sharding.get_abstract_mesh().manual_axes:
+    return function(*args)
+
+  def unmarked(*args):
+    return function(*jax.tree.map(_varying.unmarked, args))
+
+  spec = PartitionSpec()
+  results = jax.shard_map(
+    unmarked, in_specs=spec, out_specs=spec, check_vma=False
+  )(*args)
+  return _varying.marked(results, args)
 
 
 def pipelined_transformer(
@@ -148,26 +237,120 @@ def pipelined_transformer(
     memory: None for `memories.reference()`, which sends changes since the last
       visit; `memories.none()` compresses activations directly.
   """
-
-  def quantizer(bits):
-    if bits == _FULL:
-      return compressors.identity()
-    return compressors.scaled_features(bits)
-
-  boundary = parallel.compressed_boundary(
-    quantizer(bits),
-    quantizer(gradient_bits),
-    axis_name=_AXIS,
-    memory=memory,
-    store=compressors.scaled_features(8),
+  stages = _stages(
+    'pipelined_transformer', layers, micro_batches, bits, gradient_bits, memory
   )
   module = functools.partial(
-    _PipelinedTransformer,
-    layers=layers,
-    micro_batches=micro_batches,
-    examples=len(dataset.inputs),
-    boundary=boundary,
+    _PipelinedTransformer, stages=stages, examples=len(dataset.inputs)
   )
   return transformer.language_model(
-    module, dataset, width=width, depth=sum(layers), heads=heads
+    module, dataset, width=width, depth=sum(stages.layers), heads=heads
   )
+
+
+def pipelined_decoder(
+  dataset: datasets.Dataset,
+  *,
+  family: str = 'pretrained',
+  source: str = '',
+  layers: Sequence[int] = (1, 1),
+  micro_batches: int = 4,
+  bits: int = 4,
+  gradient_bits: int = 8,
+  memory: memories.Memory | None = None,
+  **options: Any,
+) -> _model.Model:
+  """Returns GPT-2 or Llama, with blocks that are trained as in `pipelined_transformer`.
+
+  It has the parameters of the plain model, and is evaluated and exported as that.
+  The stages recognize a training example by a hash of its tokens.
+
+  Args:
+    dataset: tokens [N, T] with one target each.
+    family: 'gpt2', 'llama', or 'pretrained' for whichever `source` is.
+    source: a Hugging Face name or a folder; '' to train from scratch.
+    layers: the number of blocks of each stage. Their sum is the depth.
+    micro_batches: as for `pipelined_transformer`.
+    bits: as for `pipelined_transformer`.
+    gradient_bits: as for `pipelined_transformer`.
+    memory: as for `pipelined_transformer`. References take 2 bytes per stage
+      and entry of the activations of the whole training set.
+    **options: those of `gpt2`, `llama` or `pretrained`.
+
+  Raises:
+    ValueError: layers that do not add up to the depth, references that do not
+      fit in memory, and as the plain model does.
+
+  >>> model = pipelined_decoder(datasets.shakespeare(roles=1), family='llama', layers=(2, 1))
+  >>> jax.eval_shape(model.init, jax.random.key(0))['blocks']['key']['kernel'].shape
+  (3, 64, 64)
+  """
+  name = 'pipelined_decoder'
+  stages = _stages(name, layers, micro_batches, bits, gradient_bits, memory)
+  if not source and family != 'pretrained':
+    options.setdefault('depth', sum(stages.layers))
+  decoder = staged.staged_decoder(
+    dataset, family=family, source=source, **options
+  )
+  stages = stages._replace(policy=decoder.parts.policy)
+  shapes = jax.eval_shape(decoder.model.init, jax.random.key(0))
+  depth, width = shapes['blocks']['norm_0']['scale'].shape
+  if sum(stages.layers) != depth:
+    raise ValueError(
+      f"{name}: layers must add up to the model's {depth} blocks, got {stages.layers}"
+    )
+
+  def init_stats():
+    examples, length = dataset.inputs.shape
+    return {'references': stages.init(examples, length, width)}
+
+  stats = jax.eval_shape(init_stats)
+  checks.fits_in_memory(
+    f'{name}: the references of {len(dataset.inputs):,} examples',
+    ledger.payload_bytes(stats),
+  )
+  remembers = stats['references'].is_known is not None
+  ids_of = _recognizer(dataset.inputs[:]) if remembers else lambda tokens: None
+
+  def train(params, tokens, batch_stats, key):
+    params = decoder.to_parts(params)
+    embedding_key, blocks_key = jax.random.split(key)
+    x = decoder.parts.apply_first(params, (tokens, None), embedding_key)
+    x, references = stages.run(
+      decoder.parts.layer,
+      params['layers'],
+      x,
+      batch_stats['references'],
+      ids_of(tokens),
+      blocks_key,
+    )
+    logits = decoder.logits(params['last'], x, shared=params.get('shared'))
+    return logits, {'references': references}
+
+  return decoder.model._replace(
+    apply=lambda params, tokens, batch_stats=None: decoder.model.apply(
+      params, tokens
+    ),
+    train=train,
+    init_stats=init_stats,
+    token_losses=None,  # It could not return the references.
+  )
+
+
+def _recognizer(examples: np.ndarray) -> Callable[[jax.Array], jax.Array]:
+  """Returns `tokens -> ids`: the rank of each row's hash among those of the examples.
+
+  Rows whose hashes collide share a reference. That costs accuracy, but both
+  stages still agree on it.
+  """
+  rng = np.random.default_rng(0)
+  factors = (
+    rng.integers(2**32, size=(1, examples.shape[1]), dtype=np.uint32) | 1
+  )
+
+  def hashes(tokens):
+    return (tokens.astype(np.uint32) * factors).sum(1, dtype=np.uint32)
+
+  # Without the largest hash, every rank is the id of an example.
+  known = np.sort(hashes(examples))[None, :-1]
+  return lambda tokens: jnp.sum(known < hashes(tokens)[:, None], axis=1)

@@ -128,6 +128,7 @@ def test_public_names_are_the_constructors():
     'linear',
     'llama',
     'mlp',
+    'pipelined_decoder',
     'pipelined_transformer',
     'pretrained',
     'tiered_mlp',

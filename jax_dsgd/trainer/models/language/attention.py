@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jax_dsgd.trainer.models import _layers
+from jax_dsgd.trainer.models import _layers, _varying
 
 _Kernel = Callable[..., jax.Array]
 _BLOCK = 512  # queries and keys in one step of the splash kernel
@@ -124,20 +124,16 @@ def _on_each_device(kernel: _Kernel) -> _Kernel:
       axis_names=set(axes),
       check_vma=False,
     )(first, *others)
-    varying = jax.typeof(first).mat.varying
-
-    def mark(x):
-      missing = tuple(varying - jax.typeof(x).mat.varying)
-      return jax.lax.pcast(x, missing, to='varying')
-
-    return jax.tree.map(mark, results)
+    return _varying.marked(results, first)
 
   def forward(query, key, value):
-    attended, vjp_fn = jax.vjp(kernel, *map(_unmarked, (query, key, value)))
+    attended, vjp_fn = jax.vjp(
+      kernel, *map(_varying.unmarked, (query, key, value))
+    )
     return attended, jax.tree.map(lambda x: x[None], vjp_fn)  # [devices, ...]
 
   def backward(cotangent, vjp_fn):
-    return jax.tree.map(lambda x: x[0], vjp_fn)(_unmarked(cotangent))
+    return jax.tree.map(lambda x: x[0], vjp_fn)(_varying.unmarked(cotangent))
 
   @jax.custom_vjp
   def attend(query, key, value):
@@ -148,8 +144,3 @@ def _on_each_device(kernel: _Kernel) -> _Kernel:
     lambda vjp_fn, cotangent: run(backward, cotangent, vjp_fn),
   )
   return attend
-
-
-def _unmarked(x: jax.Array) -> jax.Array:
-  """Drops the varying axes from a type, as any operation does under `check_vma=False`."""
-  return x[None][0]

@@ -29,7 +29,7 @@ class StagedDecoder(NamedTuple):
     to_parts: regroups the parameters of `model` into those of `parts`. A tied
       embedding is `'shared'`.
     from_parts: the inverse of `to_parts`.
-    logits: like `parts.last`, but returns the logits [B, T, vocabulary].
+    logits: `(params['last'], x, *, shared=None) -> logits` [B, T, vocabulary].
   """
 
   model: _model.Model
@@ -111,7 +111,7 @@ def _parts(
     losses = head.cross_entropy(*module(params, shared).output(x), targets)
     return jnp.mean(jnp.where(targets == datasets.MASKED, 0, losses))
 
-  def logits(params, x, batch, *, shared=None, key=None):
+  def logits(params, x, *, shared=None):
     return head.logits(*module(params, shared).output(x))
 
   policies = jax.checkpoint_policies
