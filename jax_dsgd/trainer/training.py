@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from typing import Any
 
@@ -10,9 +11,9 @@ import ml_collections
 from absl import logging
 
 from jax_dsgd import checkpoint, paths, processes
-from jax_dsgd.trainer.assembly import build, fields, names
+from jax_dsgd.trainer.assembly import build, fields, names, pipelines
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.engines import on_ray, pacing, replay, spmd
+from jax_dsgd.trainer.engines import on_ray, pacing, pipelined, replay, spmd
 from jax_dsgd.trainer.results import (
   inputs,
   metrics,
@@ -22,6 +23,9 @@ from jax_dsgd.trainer.results import (
   weights,
 )
 from jax_dsgd.trainer.tasks import sampling, traces
+
+# None replays a parameter server.
+_Program = spmd.Program | pipelined.Program | None
 
 
 def run(
@@ -50,7 +54,8 @@ def run(
   """
   settings = config.to_dict()
   workdir = os.fspath(workdir)
-  if schema.is_on_ray(settings):
+  is_pipelined = settings.get('pipelines') is not None
+  if schema.is_on_ray(settings) and not is_pipelined:
     return on_ray.run(config, workdir)
   fields.check(settings)
   summary = metrics.finished(workdir, settings)
@@ -60,7 +65,7 @@ def run(
     return summary
 
   # Build everything first: a wrong config writes nothing.
-  experiment = build.experiment(config)
+  experiment = (pipelines if is_pipelined else build).experiment(config)
   program = _program(experiment)
   tracker = settings.get('tracker') and names.construct(
     'tracker', settings['tracker'], field='config.tracker', context={}
@@ -72,7 +77,9 @@ def run(
     return _run(experiment, program, workdir, patience, tracker)
 
 
-def _program(experiment: build.Experiment) -> spmd.Program | None:
+def _program(experiment: build.Experiment) -> _Program:
+  if experiment.config['pipelines'] is not None:
+    return pipelined.program(experiment)
   if experiment.server is not None:
     return None
   return spmd.program(experiment, capacity=pacing.capacity(experiment))
@@ -80,7 +87,7 @@ def _program(experiment: build.Experiment) -> spmd.Program | None:
 
 def _run(
   experiment: build.Experiment,
-  program: spmd.Program | None,
+  program: _Program,
   workdir: str,
   patience: float,
   tracker: trackers.Tracker | None,
@@ -99,8 +106,8 @@ def _run(
       )
     if not start:
       _store_inputs(experiment, program, workdir)
-    elif (resumed := _resumed(experiment, workdir)) is not experiment:
-      program = _program(resumed)
+    else:
+      program = _resumed_program(experiment, program, workdir)
     metrics.save_config(workdir, settings)
     if experiment.trace is not None and jax.process_index() == 0:
       experiment.trace.save(os.path.join(workdir, traces.FILE))
@@ -111,20 +118,7 @@ def _run(
       title=_title(experiment),
       tracker=tracker,
     ) as writer:
-      if program is None:
-        replay.events(experiment, writer)
-      else:
-        with processes.Watch(seconds=patience) as watch:
-          rows = spmd.train(
-            experiment,
-            program,
-            checkpoints=checkpoints,
-            writer=writer,
-            watch=watch,
-          )
-        checkpoints.latest_step()  # Waits for the commit.
-        del rows['state']  # Frees memory for the sample.
-        _show_sample(experiment, program, rows, workdir)
+      _train(experiment, program, checkpoints, writer, patience)
 
   # The summary is written last, since it marks the run as finished.
   summary = {
@@ -138,14 +132,58 @@ def _run(
   return summary
 
 
+def _train(
+  experiment: build.Experiment,
+  program: _Program,
+  checkpoints: checkpoint.Checkpoints,
+  writer: metrics.Writer,
+  patience: float,
+) -> None:
+  """Runs the engine of a program, and shows a sample of the trained model."""
+  if program is None:
+    replay.events(experiment, writer)
+    return
+  with processes.Watch(seconds=patience) as watch:
+    outputs = {'checkpoints': checkpoints, 'writer': writer, 'watch': watch}
+    if isinstance(program, pipelined.Program):
+      state = pipelined.train(experiment, program, **outputs)
+      sample = functools.partial(pipelined.sample, experiment, program, state)
+    else:
+      rows = spmd.train(experiment, program, **outputs)
+      sample = functools.partial(_sample, experiment, program, rows)
+  checkpoints.latest_step()  # Waits for the commit.
+  text = sample()
+  if text is not None and jax.process_index() == 0:
+    paths.write_text(os.path.join(writer.workdir, 'sample.txt'), text)
+    print(f'sample: {text!r}', flush=True)
+
+
 def _store_inputs(
-  experiment: build.Experiment, program: spmd.Program | None, workdir: str
+  experiment: build.Experiment, program: _Program, workdir: str
 ) -> None:
   """Stores once what resuming and exporting need besides a checkpoint."""
   with errors.config_errors('config.model'):
     experiment.task.weights()
-  frozen = program and program.frozen and program.frozen()
+  frozen = None  # The checkpoints of pipelines include them.
+  if isinstance(program, spmd.Program) and program.frozen:
+    frozen = program.frozen()
   inputs.store(experiment.task, frozen, workdir)
+
+
+def _resumed_program(
+  experiment: build.Experiment, program: _Program, workdir: str
+) -> _Program:
+  """Returns the program that resumes from a workdir's checkpoint."""
+  before = (metrics.read_config(workdir) or experiment.config).get('pipelines')
+  if (before is None) != (experiment.config['pipelines'] is None):
+    raise errors.ConfigError(
+      f'config.pipelines must be {"None" if before is None else "set"} as in the run that '
+      f'{workdir} holds; or take another --workdir with --config.initial_weights={workdir}'
+    )
+  resumed = _resumed(experiment, workdir)
+  if isinstance(program, pipelined.Program):
+    return program._replace(before=before)
+  return program if resumed is experiment else _program(resumed)
 
 
 def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
@@ -164,7 +202,7 @@ def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
       settings['workers'],
     )
 
-  if task.weights is dict and not task.init_frozen:
+  if settings['pipelines'] or (task.weights is dict and not task.init_frozen):
     return experiment
   with errors.config_errors(workdir):
     frozen = weights.stored(workdir, weights.FROZEN)
@@ -175,19 +213,17 @@ def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
   return experiment._replace(task=task._replace(weights=lambda: frozen))
 
 
-def _show_sample(
-  experiment: build.Experiment, program: spmd.Program, rows: Any, workdir: str
-) -> None:
-  text = sampling.sample(
+def _sample(
+  experiment: build.Experiment, program: spmd.Program, rows: Any
+) -> str | None:
+  del rows['state']  # Frees memory for the sample.
+  return sampling.sample(
     experiment.task,
     experiment.workers,
     rows,
     program.frozen and program.frozen(),
     count=experiment.config['sample_tokens'],
   )
-  if text is not None and jax.process_index() == 0:
-    paths.write_text(os.path.join(workdir, 'sample.txt'), text)
-    print(f'sample: {text!r}', flush=True)
 
 
 def _title(experiment: build.Experiment) -> str:

@@ -1,128 +1,53 @@
-"""Plans which machines of a described cluster train a config, and what each of them computes.
+"""Plans which machines of a described cluster train a config, and prints the commands.
 
 `jax-dsgd plan --cluster=my_cluster.yaml --config=digits:allreduce`
-prints three plans, draws the fastest one, and prints the command that trains.
+compares three plans, draws the fastest one, and prints a command for each kind.
 
 * All machines hold the whole model, and take equal shares of the batch. This is
   the naive plan.
 * Only some machines do so, the fastest first.
 * Pipelines, from `planning.plan_pipelines`: machines take uneven shares, or only
-  some blocks of the model. So the model may be larger than any machine. There is
-  no command yet that trains in this way.
+  some blocks of a language model. So the model may be larger than any machine.
+
+With `--lost=4` it plans how the pipelines in `--workdir` resume without machine 4.
 
 The laws of the cluster give the seconds of a machine's share if all take equal
 ones. Gradients are float32 and averaged in every step: a config that compresses
 them, or sends less often, needs less. Memory is that of the parameters, their
-gradient and two moments, without activations. A model has as many equal blocks as
-the `depth` in its config, or one. Pipelines of twelve blocks on ten machines that
-all differ take more than a minute to plan; a few kinds of machines take seconds.
+gradient and two moments, and in pipelines of the activations between blocks.
+Pipelines of twelve blocks on ten machines that all differ take more than a minute
+to plan; a few kinds of machines take seconds.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import shlex
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-import numpy as np
 from absl import flags
 from matplotlib.figure import Figure
 
-from jax_dsgd import clusters, planning, plots
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd import checks, clusters, planning, plots
+from jax_dsgd.trainer.assembly import build, pipelines, sizes
+from jax_dsgd.trainer.assembly.plans import (
+  Step,
+  choose_machines,
+  cut,
+  share_among_all,
+)
+from jax_dsgd.trainer.assembly.plans import share_equally as share_equally
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.config import errors, loading
+from jax_dsgd.trainer.config import errors, layouts, loading
 from jax_dsgd.trainer.results import metrics
 
 flags.DEFINE_string('cluster', None, 'The YAML file of the cluster.')
 flags.DEFINE_string('figure', 'plan.png', 'The file of the figure.')
+flags.DEFINE_list(
+  'lost', [], 'Machines that have left the pipelines of --workdir, as in 2,5.'
+)
 
-# A parameter, its gradient, and two moments, as Adam has them.
-_COPIES = 4
-
-
-class Step(NamedTuple):
-  """What a step computes.
-
-  Attributes:
-    nbytes: of the parameters.
-    blocks: equal parts of the model, one after another.
-    batch_size: examples.
-  """
-
-  nbytes: int
-  blocks: int
-  batch_size: int
-
-
-def share_equally(
-  cluster: clusters.Cluster, machines: np.ndarray, step: Step
-) -> planning.PipelinePlan:
-  """Returns the plan in which some machines hold the whole model, as pipelines of one stage."""
-  machines = np.sort(machines)
-  following = np.roll(machines, -1)
-  average = planning.ring_seconds(
-    'all-reduce',
-    step.nbytes,
-    machines.size,
-    latency=cluster.latency[machines, following],
-    bandwidth=cluster.bandwidth[machines, following],
-  )
-  pipelines = []
-  for machine in machines.tolist():
-    seconds = cluster.laws[machine].mean * cluster.size / machines.size
-    stage = planning.Stage((machine,), range(step.blocks), seconds)
-    pipelines.append(planning.Pipeline((stage,), micro_batches=1))
-  weights = np.zeros((cluster.size, step.blocks))
-  weights[machines] = 1
-  seconds = max(pipeline.seconds for pipeline in pipelines) + average
-  return planning.PipelinePlan(
-    pipelines=tuple(pipelines),
-    seconds=seconds,
-    symmetric_seconds=seconds,
-    weights=weights,
-    kinds=tuple((machine,) for machine in machines.tolist()),
-  )
-
-
-def choose_machines(
-  cluster: clusters.Cluster, step: Step
-) -> planning.PipelinePlan | None:
-  """Returns the fastest plan with equal shares; None if no machine can hold the model."""
-  by_speed = np.argsort([law.mean for law in cluster.laws], kind='stable')
-  able = by_speed[cluster.memory[by_speed] >= _COPIES * step.nbytes]
-  plans = [
-    share_equally(cluster, able[:count], step)
-    for count in range(1, able.size + 1)
-    if step.batch_size % count == 0
-  ]
-  return min(plans, key=lambda plan: plan.seconds, default=None)
-
-
-def cut(cluster: clusters.Cluster, step: Step) -> planning.PipelinePlan:
-  """Returns the fastest pipelines.
-
-  Raises:
-    errors.ConfigError: the machines together cannot hold the model.
-  """
-  # Some micro-batches per machine, so that pipelines are busy.
-  micro_batches = max(
-    count
-    for count in range(1, 4 * cluster.size + 1)
-    if step.batch_size % count == 0
-  )
-  share = cluster.size / micro_batches / step.blocks
-  laws = tuple(law.slowed(share) for law in cluster.laws)
-  try:
-    return planning.plan_pipelines(
-      dataclasses.replace(cluster, laws=laws),
-      layers=step.blocks,
-      micro_batches=micro_batches,
-      parameter_bytes=step.nbytes / step.blocks,
-    )
-  except ValueError as error:
-    raise errors.ConfigError(f'--cluster: {error}') from error
+_WORKDIR = 'runs/pipelines'
 
 
 def print_plans(
@@ -134,10 +59,9 @@ def print_plans(
     if plan is None:
       print(f'{name:27} {"impossible":>10}')
       continue
-    most = max(
-      len(stage.layers) for each in plan.pipelines for stage in each.stages
+    nbytes = max(
+      step.memory(x.layers) for each in plan.pipelines for x in each.stages
     )
-    nbytes = _COPIES * step.nbytes * most / step.blocks
     memory = f'{metrics.quantity(nbytes)}B'
     print(f'{name:27} {plan.seconds:10.3g} {memory:>20}')
 
@@ -148,7 +72,8 @@ def describe(pipeline: planning.Pipeline) -> str:
   for machines, blocks, _ in pipeline.stages:
     text = f'machine {machines[0]}'
     if len(pipeline.stages) > 1:
-      text += f' (blocks {blocks[0]} to {blocks[-1]})'
+      several = f's {blocks[0]} to' if len(blocks) > 1 else ''
+      text += f' (block{several} {blocks[-1]})'
     stages.append(text)
   return f'  {pipeline.micro_batches} micro-batches: {", ".join(stages)}'
 
@@ -162,11 +87,24 @@ def draw(plan: planning.PipelinePlan) -> Figure:
   return canvas
 
 
+def _words(choice: command.Choice, fields: Mapping[str, Any]) -> list[str]:
+  """Returns the command that trains a config with other fields, and without its pipelines."""
+  overrides = {
+    name: value
+    for name, value in choice.overrides.items()
+    if name.split('.')[0] != 'pipelines'
+  }
+  plain = choice._replace(overrides=overrides)
+  if plain.config().get('pipelines') is not None:
+    overrides['pipelines'] = None
+  return command.train_words() + loading.as_flags(
+    choice.path, choice.variant, {**overrides, **fields}
+  )
+
+
 def train_command(choice: command.Choice, workers: int) -> str:
   """Returns the command that trains on so many machines with one device each."""
-  fields = {**choice.overrides, 'workers': workers, 'runtime': 'mesh'}
-  words = command.train_words()
-  words += loading.as_flags(choice.path, choice.variant, fields)
+  words = _words(choice, {'workers': workers, 'runtime': 'mesh'})
   words.append('--workdir=runs/plan')
   if workers > 1:
     words += [
@@ -175,6 +113,23 @@ def train_command(choice: command.Choice, workers: int) -> str:
       '--process=I',
     ]
   return shlex.join(words)
+
+
+def _print_pipelines(
+  choice: command.Choice,
+  plan: planning.PipelinePlan,
+  workdir: str,
+  lost: Sequence[int] = (),
+) -> None:
+  """Prints pipelines, and the command that trains on them."""
+  for pipeline in plan.pipelines:
+    print(describe(pipeline))
+  layout = pipelines.layout_of(plan) | ({'lost': tuple(lost)} if lost else {})
+  fields = {f'pipelines.{name}': value for name, value in layout.items()}
+  words = _words(choice, {'runtime': 'mesh', **fields})
+  devices = len(plan.weights) - len(lost)
+  words += [f'--jax_num_cpu_devices={devices}', f'--workdir={workdir}']
+  print(shlex.join(words))
 
 
 def read(choice: command.Choice, path: str) -> tuple[clusters.Cluster, Step]:
@@ -195,68 +150,139 @@ def read(choice: command.Choice, path: str) -> tuple[clusters.Cluster, Step]:
   except (OSError, ValueError) as error:
     raise errors.ConfigError(f'--cluster: {error}') from error
   config.runtime = 'emulate'
+  experiment = build.experiment(config)
+  staged = pipelines.in_parts(experiment)
   step = Step(
-    nbytes=4 * build.experiment(config).entries,
-    blocks=settings['model'].get('depth', 1),
+    nbytes=4 * experiment.entries,
+    blocks=staged.layers,
     batch_size=settings['batch_size'],
+    model=sizes.of(experiment, staged),
+    obstacle=pipelines.obstacle(experiment, staged),
   )
   return cluster, step
 
 
 def run(
-  choice: command.Choice, path: str, output: str
+  choice: command.Choice, path: str, output: str, *, workdir: str = _WORKDIR
 ) -> planning.PipelinePlan:
-  """Prints the plans, draws the fastest, and returns it.
+  """Prints the plans and their commands, draws the fastest, and returns it.
 
   Args:
     choice: the config.
     path: the file of the cluster.
     output: the file of the figure.
+    workdir: the folder in the command of the pipelines.
 
   Raises:
-    errors.ConfigError: a wrong config or cluster, or a model that the machines
-      cannot hold.
+    errors.ConfigError: a wrong config or cluster, or no plan is possible.
   """
-  # Plan, and compare with using all machines alike, if they can hold the model.
   cluster, step = read(choice, path)
-  pipelines = cut(cluster, step)
   equal = choose_machines(cluster, step)
-  naive = None
-  if (
-    step.batch_size % cluster.size == 0
-    and cluster.memory.min() >= _COPIES * step.nbytes
-  ):
-    naive = share_equally(cluster, np.arange(cluster.size), step)
+  staged = None
+  cause = step.obstacle
+  try:
+    staged = None if cause else cut(cluster, step)
+  except errors.ConfigError as error:
+    cause = str(error)
+
+  # Equal shares are simpler, and win a tie.
+  if equal and not (staged and 1.01 * staged.seconds < equal.seconds):
+    fastest = equal
+  elif staged:
+    fastest = staged
+  else:
+    missing = metrics.quantity(step.memory() - cluster.memory.max())
+    lacks = f'--cluster: the largest machine lacks {missing}B for the whole model, and '
+    raise errors.ConfigError(f'{lacks if step.obstacle else ""}{cause}')
   plans = {
-    'all machines, equal shares': naive,
+    'all machines, equal shares': share_among_all(cluster, step),
     'some machines, equal shares': equal,
-    'pipelines': pipelines,
+    'pipelines': staged,
   }
   print_plans(plans, step)
+  _save_figure(fastest, output)
 
-  # Only plans of equal shares can be run by `jax-dsgd train`.
-  if equal is not None and equal.seconds <= 1.01 * pipelines.seconds:
-    fastest = equal
+  if staged is None:
+    print(f'No pipelines: {cause}')
   else:
-    fastest = pipelines
-    print('Pipelines are the fastest. There is no command yet that trains so:')
-    for pipeline in pipelines.pipelines:
-      print(describe(pipeline))
-  draw(fastest).savefig(output)
-  print(f'figure: {output}')
+    print('Pipelines: run in one process, with a device per machine:')
+    _print_pipelines(choice, staged, workdir)
+    print('If machine I is lost, plan again with --lost=I.')
   if equal is not None:
-    members = [x.stages[0].machines[0] for x in equal.pipelines]
-    print(
-      f'Equal shares: run on each of machines {", ".join(map(str, members))}, '
-      'with I from 0:'
-    )
-    print(train_command(choice, len(members)))
+    members = ', '.join(str(x.stages[0].machines[0]) for x in equal.pipelines)
+    print(f'Equal shares: run on each of machines {members}, with I from 0:')
+    print(train_command(choice, len(equal.pipelines)))
   return fastest
+
+
+def _save_figure(plan: planning.PipelinePlan, output: str) -> None:
+  with errors.config_errors('--figure'):
+    draw(plan).savefig(output)
+  print(f'figure: {output}')
+
+
+def recover(
+  choice: command.Choice,
+  path: str,
+  output: str,
+  *,
+  lost: Sequence[int],
+  workdir: str = _WORKDIR,
+) -> planning.RecoveryPlan:
+  """Prints how a workdir's pipelines resume without some machines, and the command.
+
+  Machines that the run has lost before stay lost. If it has not begun, the
+  pipelines are those that `run` prints.
+
+  Raises:
+    errors.ConfigError: as `run`, or an unknown machine.
+  """
+  cluster, step = read(choice, path)
+  if step.obstacle:
+    raise errors.ConfigError(step.obstacle)
+  layout = (metrics.read_config(workdir) or {}).get('pipelines')
+  layout = layout or pipelines.layout_of(cut(cluster, step))
+  lost = [*lost, *layout.get('lost', ())]
+  for where, named in (('--lost', lost), (workdir, layouts.machines(layout))):
+    with errors.config_errors():
+      for i in named:
+        checks.integer(
+          f'each machine of {where}', i, at_least=0, at_most=cluster.size - 1
+        )
+  lost = sorted(set(lost))
+  if len(lost) == cluster.size:
+    raise errors.ConfigError(
+      f'--lost must leave a machine, got all {len(lost)}'
+    )
+
+  # The same micro-batches keep the masks of dropout.
+  count = sum(layout['micro_batches'])
+  recovery = planning.plan_recovery(
+    pipelines.plan_of(layout, layers=step.blocks, size=cluster.size),
+    cut(cluster, step, lost=lost, micro_batches=count),
+    layer_bytes=step.parts.checkpoint_bytes(),
+  )
+  print_plans({'pipelines after recovery': recovery.plan}, step)
+  _save_figure(recovery.plan, output)
+  print(
+    f'Recovery: {metrics.quantity(recovery.nbytes)}B to load, '
+    f'{metrics.quantity(recovery.stored_nbytes)}B of them from the checkpoint:'
+  )
+  for line in pipelines.describe_transfers(recovery):
+    print(f'  {line}')
+  print('Resume with a device for each remaining machine:')
+  _print_pipelines(choice, recovery.plan, workdir, lost)
+  return recovery
 
 
 def main(choice: command.Choice) -> None:
   """Plans for the cluster of the command line."""
-  run(choice, flags.FLAGS.cluster, flags.FLAGS.figure)
+  files = flags.FLAGS.cluster, flags.FLAGS.figure
+  workdir = flags.FLAGS.workdir or _WORKDIR
+  if lost := [loading.parse_value(x) for x in flags.FLAGS.lost]:
+    recover(choice, *files, lost=lost, workdir=workdir)
+  else:
+    run(choice, *files, workdir=workdir)
 
 
 def execute() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from jax_dsgd import checks
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, layouts
 
 
 class Type(NamedTuple):
@@ -126,6 +126,13 @@ _OPTIONAL = {
     None,
     "How a worker's model is split over its `shards`. `{'name': 'planned'}` asks "
     '`planning.plan_shardings`.',
+    may_change=True,
+  ),
+  'pipelines': Field(
+    Type('dict', layouts.check),
+    None,
+    'Trains on uneven pipelines, as `jax-dsgd plan` prints them: `machines` and `layers` of '
+    "each pipeline's stages, its `micro_batches`, and the machines that are `lost`.",
     may_change=True,
   ),
   'no_decay': Field(

@@ -1,14 +1,23 @@
 """The command that plans who trains a config."""
 
+import pathlib
 import re
+import shlex
+import socket
+import subprocess
+import sys
 
+import numpy as np
 import pytest
 
+from jax_dsgd.trainer import training
 from jax_dsgd.trainer.cli import command, plan
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, loading
+from tests.trainer import same_runs, tiny
 
-DIGITS = command.Choice('configs/digits.py', 'smoke', {})
-DEEP = command.Choice('configs/shakespeare.py', 'smoke', {'model.depth': 4})
+DIGITS = command.Choice(
+  'configs/digits.py', 'allreduce', {'model.hidden': (16,)}
+)
 
 
 def cluster(tmp_path, slow=0.5, memory='1e9', fast='constant'):
@@ -37,39 +46,191 @@ def test_slow_machines_are_left_out(tmp_path, capsys):
   assert output.stat().st_size > 0
   text = capsys.readouterr().out
   assert rows(text) == ['10', '0.206', '0.206']
-  assert 'no command' not in text
   last = text.splitlines()[-1]
-  assert '--config=configs/digits.py:smoke --config.workers=4' in last
+  assert '--config.workers=4' in last
 
 
-def test_uneven_shares_are_faster_but_have_no_command(tmp_path, capsys):
+def commands(text):
+  """The words of each printed command."""
+  return [shlex.split(x) for x in text.splitlines() if x.startswith('jax-dsgd')]
+
+
+def train(words):
+  """Runs a printed command in this process, whose eight devices suffice."""
+  rest, overrides = command.take_overrides(words)
+  given = dict(word[2:].split('=', 1) for word in rest[2:])
+  assert rest[:2] == ['jax-dsgd', 'train']
+  assert given.keys() == {'config', 'workdir', 'jax_num_cpu_devices'}
+  config = loading.load_config(given['config'], overrides)
+  return training.run(config, given['workdir'])
+
+
+def test_uneven_shares_are_faster(tmp_path, capsys):
   found = plan.run(DIGITS, cluster(tmp_path), str(tmp_path / 'plan.png'))
   assert [x.micro_batches for x in found.pipelines] == [7] * 4 + [1] * 4
   text = capsys.readouterr().out
   assert rows(text) == ['0.514', '0.206', '0.189']
-  assert 'no command yet' in text
-  assert '--config.workers=4' in text.splitlines()[-1]
+  pipelines, equal = commands(text)
+  assert (
+    '--config.pipelines.micro_batches=(7, 7, 7, 7, 1, 1, 1, 1)' in pipelines
+  )
+  assert '--config.workers=4' in equal
+
+
+def test_a_method_that_pipelines_cannot_run_takes_equal_shares(
+  tmp_path, capsys
+):
+  choice = DIGITS._replace(variant='topk')
+  plan.run(choice, cluster(tmp_path), str(tmp_path / 'plan.png'))
+  text = capsys.readouterr().out
+  assert 'No pipelines: config.algorithm must be allreduce_sgd' in text
+  assert len(commands(text)) == 1
+
+
+@pytest.mark.slow
+def test_no_command_is_printed_for_an_optimizer_that_couples_blocks(
+  tmp_path, capsys
+):
+  choice = language(
+    'gpt2', **{'algorithm.inner': {'name': 'lars', 'learning_rate': 0.1}}
+  )
+  plan.run(choice, cluster(tmp_path), str(tmp_path / 'plan.png'))
+  text = capsys.readouterr().out
+  assert re.search('No pipelines: .* each layer without the others', text)
+  assert 'config.pipelines' not in text
+
+
+def language(family, **overrides):
+  model = {'name': family, 'width': 8, 'depth': 4, 'heads': 2, 'dropout': 0.1}
+  fields = {
+    'model': model,
+    'dataset': {'name': 'shakespeare', 'sequence_length': 8, 'roles': 4},
+    'algorithm': {'name': 'data_parallel', 'inner': tiny.ADAMW},
+    'batch_size': 4,
+    'eval_batches': 2,
+    'log_every': 1,
+  }
+  return command.Choice('finetune', 'smoke', fields | overrides)
 
 
 def test_a_model_that_fits_into_no_machine_is_cut(tmp_path, capsys):
-  """Four blocks, of which each machine can hold two."""
   path = cluster(tmp_path, memory='4e4')
-  found = plan.run(DEEP, path, str(tmp_path / 'plan.png'))
-  for pipeline in found.pipelines:
-    blocks = [len(stage.layers) for stage in pipeline.stages]
-    assert sum(blocks) == 4 and max(blocks) <= 2
+  found = plan.run(language('gpt2'), path, str(tmp_path / 'plan.png'))
   text = capsys.readouterr().out
   assert rows(text)[:2] == ['impossible', 'impossible']
-  assert 'jax-dsgd train' not in text
+  assert len(commands(text)) == 1
+  # A block has 872 parameters, and the tied embedding 8 per token.
+  _, step = plan.read(language('gpt2'), path)
+  assert step.parts.block_bytes == 4 * 872
+  assert step.parts.layers.shared_bytes == 4 * 8 * 79
+  for pipeline in found.pipelines:
+    assert all(step.memory(x.layers) <= 4e4 for x in pipeline.stages)
+
+
+@pytest.mark.slow
+def test_the_printed_recovery_trains_as_an_uninterrupted_run(
+  tmp_path, capsys, monkeypatch
+):
+  """Llama with dropout loses the machine of its first stage."""
+  monkeypatch.chdir(tmp_path)
+  path = cluster(tmp_path, memory='8e4')
+  choice = language('llama')
+  found = plan.run(choice, path, 'plan.png')
+  (words,) = commands(capsys.readouterr().out)
+  train([*words, '--workdir=whole'])
+  train([*words, '--config.steps=2'])
+
+  (lost,) = found.pipelines[0].stages[0].machines
+  capsys.readouterr()
+  recovery = plan.recover(choice, path, 'plan.png', lost=[lost])
+  text = capsys.readouterr().out
+  assert lost not in np.flatnonzero(recovery.plan.weights.any(axis=1))
+  train(*commands(text))
+  loads = re.findall('machine . loads .*', text)
+  assert loads and loads == re.findall(
+    'recovery: (.*)', capsys.readouterr().out
+  )
+  same_runs.assert_same_run('runs/pipelines', 'whole')
+
+  # A second loss starts from the pipelines of the workdir.
+  (second,) = recovery.plan.pipelines[0].stages[0].machines
+  plan.recover(choice, path, 'plan.png', lost=[second])
+  (words,) = commands(capsys.readouterr().out)
+  assert f'--config.pipelines.lost={tuple(sorted((lost, second)))}' in words
+
+
+@pytest.mark.slow
+@pytest.mark.multihost
+def test_the_printed_commands_run_in_a_shell(tmp_path, monkeypatch):
+  """Pipelines, their recovery and equal shares on two processes train the same model."""
+  monkeypatch.chdir(tmp_path)
+  with socket.socket() as free:
+    free.bind(('127.0.0.1', 0))
+    address = f'127.0.0.1:{free.getsockname()[1]}'
+  monkeypatch.setenv('JAX_COORDINATOR_BIND_ADDRESS', address)
+  monkeypatch.setenv('PYTHONPATH', str(pathlib.Path(__file__).parents[3]))
+  pathlib.Path('two.yaml').write_text(
+    'workers:\n- {count: 2, law: {constant: {seconds: 1}}}\n'
+  )
+
+  def shell(*lines):
+    program = f'{shlex.quote(sys.executable)} -m jax_dsgd.trainer'
+    children = [
+      subprocess.Popen(
+        line.replace('jax-dsgd', program, 1),
+        shell=True,
+        stdout=subprocess.PIPE,
+        text=True,
+      )
+      for line in lines
+    ]
+    texts = [child.communicate(timeout=300)[0] for child in children]
+    assert not any(child.returncode for child in children), texts
+    return re.findall('^jax-dsgd .*', texts[0], re.MULTILINE)
+
+  asked = (
+    'jax-dsgd plan --cluster=two.yaml --config=digits:allreduce --config.workers=2 '
+    '--config.steps=4 --config.log_every=2 --config.algorithm.learning_rate=0.1'
+  )
+  pipelines, equal = shell(asked)
+  shell(f'{pipelines} --config.steps=2')
+  shell(*shell(f'{asked} --lost=0'))
+  equal = equal.replace('HOST:PORT', address)
+  shell(*(equal.replace('--process=I', f'--process={i}') for i in range(2)))
+  same_runs.assert_same_run('runs/pipelines', 'runs/plan')
 
 
 @pytest.mark.parametrize(
-  ('fields', 'message'),
+  ('choice', 'fields', 'message'),
   [
-    ({'memory': '1e4'}, r'1\.9. times the memory .* on 8 machines'),
-    ({'fast': 'h100'}, r"workers\[0\]: law must be .*'h100'"),
+    (
+      DIGITS,
+      {'memory': '1e4'},
+      'lacks 9.36 kB for config.model, and only gpt2',
+    ),
+    (
+      language('gpt2'),
+      {'memory': '1e4'},
+      r'on 8 machines: \S+ bytes are missing',
+    ),
+    (DIGITS._replace(variant='topk'), {'memory': '1e4'}, r'lacks .*got topk'),
+    (DIGITS, {'fast': 'h100'}, r"workers\[0\]: law must be .*'h100'"),
   ],
 )
-def test_clusters_that_are_refused(tmp_path, fields, message):
+def test_clusters_that_are_refused(tmp_path, choice, fields, message):
   with pytest.raises(errors.ConfigError, match=message):
-    plan.run(DIGITS, cluster(tmp_path, **fields), str(tmp_path / 'plan.png'))
+    plan.run(choice, cluster(tmp_path, **fields), str(tmp_path / 'plan.png'))
+
+
+@pytest.mark.parametrize(
+  ('lost', 'message'),
+  [
+    ([8], '--lost must be .* 0 to 7, got 8'),
+    (range(8), 'must leave a machine'),
+  ],
+)
+def test_wrong_lost_machines(tmp_path, lost, message):
+  with pytest.raises(errors.ConfigError, match=message):
+    plan.recover(
+      DIGITS, cluster(tmp_path), '', lost=lost, workdir=str(tmp_path)
+    )
