@@ -3,14 +3,18 @@
 * Pipelines: `gpipe` runs the stages of a `StagedModel`, and
   `one_forward_one_backward` trains them with less memory. `split_stages`
   distributes the parameters, and `join_stages` puts them together again.
+* Planned pipelines: `PlannedPipelines` trains a `StagedModel` on the uneven
+  pipelines of `planning.plan_pipelines`, with a `PlannedState`, and executes
+  recovery plans.
 * Boundaries: `compressed_boundary` sends activations and their gradients
   between stages, as a `Boundary` with a `BoundaryState`.
 * Embedding tables: `look_up` fetches the rows of tables that the devices of a
-  group share. `shard_tables` and `join_tables` cut and join them, `group_sizes`
-  and `needed_capacity` choose sizes.
+  group share, and `sparse_value_and_grad` returns the gradients of only these.
+  `shard_tables` and `join_tables` cut and join tables, `group_sizes` and
+  `needed_capacity` choose sizes.
 """
 
-from jax_dsgd.parallel._embedding_lookup import look_up
+from jax_dsgd.parallel._embedding_lookup import look_up, sparse_value_and_grad
 from jax_dsgd.parallel._embedding_shards import (
   group_sizes,
   join_tables,
@@ -24,13 +28,16 @@ from jax_dsgd.parallel._pipeline_boundary import (
   BoundaryState,
   compressed_boundary,
 )
-from jax_dsgd.parallel._pipeline_parts import StagedModel
+from jax_dsgd.parallel._pipeline_model import StagedModel
 from jax_dsgd.parallel._pipeline_samples import Visit
 from jax_dsgd.parallel._pipeline_stages import join_stages, split_stages
+from jax_dsgd.parallel._planned import PlannedPipelines, PlannedState
 
 __all__ = (
   'Boundary',
   'BoundaryState',
+  'PlannedPipelines',
+  'PlannedState',
   'StagedModel',
   'Visit',
   'compressed_boundary',
@@ -42,5 +49,6 @@ __all__ = (
   'needed_capacity',
   'one_forward_one_backward',
   'shard_tables',
+  'sparse_value_and_grad',
   'split_stages',
 )

@@ -7,7 +7,8 @@ the network.
 
 * Schedules: what a step sends, and what computation hides. `plan_schedule`
   merges a `Message` with others, `plan_phases` spreads layers over local steps;
-  `overlapped_seconds`, `layered_seconds`.
+  `gradient_messages` finds those of a model; `overlapped_seconds`,
+  `layered_seconds`.
 * Meshes: `plan_mesh` decides which devices an axis connects, the `Placement`;
   `enumerate_placements`.
 * Reduction programs: `plan_program`, `plan_torus`, `torus`; `Program`,
@@ -57,6 +58,7 @@ from jax_dsgd.planning._model.formulas import (
   tap_throughput,
 )
 from jax_dsgd.planning._model.hierarchy import Hierarchy, hierarchy_of
+from jax_dsgd.planning._overlap.gradients import gradient_messages
 from jax_dsgd.planning._overlap.phases import PhasesPlan, plan_phases
 from jax_dsgd.planning._overlap.schedules import (
   Message,
@@ -75,6 +77,7 @@ from jax_dsgd.planning._pipelines.recovery import (
   Transfer,
   plan_recovery,
 )
+from jax_dsgd.planning._pipelines.rows import Layers
 from jax_dsgd.planning._reductions.meshes import MeshPlan, plan_mesh
 from jax_dsgd.planning._reductions.plan import (
   ProgramPlan,
@@ -109,6 +112,7 @@ __all__ = (
   'AlgorithmPlan',
   'Hierarchy',
   'Instruction',
+  'Layers',
   'Machine',
   'MeshPlan',
   'Message',
@@ -141,6 +145,7 @@ __all__ = (
   'enumerate_placements',
   'enumerate_programs',
   'error_feedback_bound',
+  'gradient_messages',
   'hierarchy_of',
   'layered_seconds',
   'link_bytes',

@@ -104,8 +104,10 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   model = tasks.construct(settings, 'model', dataset=dataset)
   with errors.config_errors('--workdir'):
     params = weights.into(jax.eval_shape(model.init, jax.random.key(0)), saved)
+    # A model's own format has no batch statistics.
+    init_stats = None if model.export else model.init_stats
     stats = weights.into(
-      {'batch_stats': jax.eval_shape(model.init_stats or dict)}, saved
+      {'batch_stats': jax.eval_shape(init_stats or dict)}, saved
     )
 
   if isinstance(dataset, corpora.Corpus) and dataset.tokenizer:

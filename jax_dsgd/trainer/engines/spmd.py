@@ -132,6 +132,10 @@ def trace(experiment: build.Experiment) -> jax.stages.Traced:
   Compiled, it shows memory, work and messages on machines that are only
   described. Nothing is computed.
   """
+  if experiment.config.get('pipelines'):
+    raise errors.ConfigError(
+      'config.pipelines must be None to compile ahead of time, got pipelines'
+    )
   batches = _batch_shapes(experiment, pacing.capacity(experiment))
   return steps.chunk_function(experiment).trace(
     _row_shapes(experiment), *batches, 1, experiment.frozen_shapes

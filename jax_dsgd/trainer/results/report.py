@@ -36,6 +36,10 @@ def describe_workers(config: Mapping[str, Any]) -> str:
   >>> describe_workers({'workers': 8, 'runtime': 'emulate'})
   '8 emulated workers'
   """
+  if layout := config.get('pipelines'):
+    stages = ' + '.join(str(len(x)) for x in layout['machines'])
+    kind = 'devices' if config['runtime'] == 'mesh' else 'emulated machines'
+    return f'pipelines on {stages} {kind}'
   if schema.is_on_ray(config):
     return f'{config["workers"]} workers on Ray'
   if config['runtime'] == 'mesh':

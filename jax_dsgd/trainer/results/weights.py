@@ -13,7 +13,7 @@ import numpy as np
 from jax_dsgd import checkpoint, leaves, paths
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import metrics, stages
 
 Readers = dict[str, Callable[[], np.ndarray]]
 
@@ -54,6 +54,7 @@ def of_run(workdir: str, step: int | None = None) -> Readers:
   saved = stored(workdir, 'checkpoints', step)
   # On Ray, the model may be a server's.
   trained = _below(saved, '0/params') | _below(saved, 'server/params')
+  trained |= stages.model_of(saved)
   if not trained:
     rows = _below(saved, 'params') | {
       x: saved[x] for x in saved if x.startswith(STATS)
