@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, runtime, transforms
+from jax_dsgd import leaves, parallel, runtime, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.data import feeds, streams
@@ -64,7 +64,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
         batch = (*batch, feeds.mask(examples, batch[0].shape[1]))
       key = jax.random.wrap_key_data(words[i], impl='threefry2x32')
       keys = jax.random.split(key, workers.count)
-      batch = placement.over_shards(batch, workers)
+      if experiment.task.plan is None:
+        batch = placement.over_shards(batch, workers)
       tier = None if control is None else control.tier
       data = (
         batch,
@@ -73,6 +74,10 @@ def chunk_function(experiment: build.Experiment) -> Any:
         tier,
         *(x[:, i] for x in weights),
       )
+      if experiment.task.model and experiment.task.model.ids:
+        return placement.spmd(
+          workers, functools.partial(_sparse_step, experiment, **extra), frozen
+        )(rows, data, control)
       loss, batch_stats, gradients = placement.spmd(
         workers, loss_and_gradient, frozen, at_once=_GRADIENTS_AT_ONCE
       )(rows['params'], *data)
@@ -105,6 +110,40 @@ def chunk_function(experiment: build.Experiment) -> Any:
     return jax.lax.fori_loop(0, count // period, iteration, (rows, losses))
 
   return chunk
+
+
+def _sparse_step(
+  experiment: build.Experiment,
+  frozen: PyTree,
+  row: PyTree,
+  data: tuple[Any, ...],
+  control: transforms.Control | None,
+  **extra: Any,
+) -> tuple[PyTree, jax.Array]:
+  """Runs one worker's whole step, since sparse gradients cannot leave its function."""
+  task = experiment.task.with_frozen(frozen)
+  assert task.model and task.model.ids
+  if task.accumulation > 1:
+    raise ValueError(
+      f'config.accumulation must be 1 with sparse gradients, got {task.accumulation}'
+    )
+  (inputs, *targets), batch_stats, key, tier, *weights = data
+
+  def loss(params, vectors):
+    batch = ((inputs, vectors), *targets)
+    value, new_stats = task.loss(params, batch, batch_stats, key, tier)
+    return (weights[0] * value if weights else value), new_stats
+
+  gradient = parallel.sparse_value_and_grad(loss, axis_name=None, has_aux=True)
+  (value, new_stats), grads = gradient(row['params'], task.model.ids(inputs))
+  updates, state = experiment.tx.update(
+    grads, row['state'], row['params'], control=control, **extra
+  )
+  return {
+    'params': optax.apply_updates(row['params'], updates),
+    'state': state,
+    'batch_stats': leaves.select(jnp.isfinite(value), new_stats, batch_stats),
+  }, value
 
 
 def _loss_weights(fed: streams.Steps) -> jax.Array:

@@ -56,6 +56,9 @@ class Model(NamedTuple):
     layers: with `heads`, the model of `split` as the functions of `actors.Tiers`,
       so that a client on Ray holds only its tier.
     heads: the head of each tier.
+    ids: inputs -> the rows to look up in each embedding table, by its path, for
+      `parallel.sparse_value_and_grad`. `apply` then also takes `(inputs, vectors)`
+      as inputs, with None for the tables. None for dense gradients.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -71,6 +74,7 @@ class Model(NamedTuple):
   export: Callable[[PyTree, pathlib.Path], None] | None = None
   layers: Mapping[str, Callable[..., Any]] | None = None
   heads: Mapping[str, Callable[..., Any]] | None = None
+  ids: Callable[[jax.Array], PyTree] | None = None
 
 
 def from_module(
