@@ -168,12 +168,12 @@ def compressed_boundary(
     return jax.random.fold_in(jax.random.key(seed), state.count)
 
   def send(x, state, sent, received):
+    exact = collectives.shift(_exact_leaves(x), 1, axis_name)
     floats = leaves.communicated(x)
     references = _recall(store, state.references, floats, sent, received)
     arrived, references = pass_on(
       floats, references, key_of(state), state.in_full
     )
-    exact = collectives.shift(_exact_leaves(x), 1, axis_name)
     new_state = state._replace(
       references=_remember(store, state.references, references, sent, received),
       count=state.count + 1,
@@ -189,6 +189,12 @@ def compressed_boundary(
 
 def _exact_leaves(x: PyTree) -> PyTree:
   """Returns the leaves that are not compressed, with None in place of floats."""
+  for path, leaf in jax.tree_util.tree_leaves_with_path(x):
+    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+      raise ValueError(
+        f'compressed_boundary: leaf {leaves.leaf_name(path)!r} of the activation must not be a '
+        'key; pass the key of dropout to the pipeline as `key`'
+      )
   return jax.tree.map(lambda x: None if leaves.is_communicated(x) else x, x)
 
 

@@ -334,6 +334,11 @@ def test_a_gradient_through_split_stages_counts_the_sum_once():
       SAMPLE,
       "leaf 'scalar' .* first axis of 8 samples",
     ),
+    (
+      {'first': lambda *args, shared: {**tied.first(*args, shared), 'k': KEY}},
+      SAMPLE,
+      "leaf 'k' of the activation must not be a key",
+    ),
   ],
 )
 def test_wrong_models_raise(changes, sample, message):
