@@ -59,7 +59,7 @@ def test_all_are_found():
       'gossip',
     ),
     *('large_batch', 'local_updates', 'low_communication'),
-    *('pipeline', 'pretrain', 'quadratics'),
+    *('pipeline', 'pipeline_finetune', 'pretrain', 'quadratics'),
     *('shakespeare', 'sharded', 'stragglers'),
   ]
 
@@ -90,6 +90,9 @@ def test_every_setting_of_the_sweep_builds(name, fashion):
     config = run.config.copy_and_resolve_references()
     if config.model.name == 'pretrained':  # No download
       loading.override(config, {'model.name': 'gpt2', 'model.source': ''})
+    if config.model.name == 'pipelined_decoder':
+      small = {'model.family': 'gpt2', 'model.source': '', 'model.width': 8}
+      loading.override(config, small)
     if config.cluster is not None:
       config.steps = 2 * config.local_steps
     assert build.experiment(config).workers.count == config.workers

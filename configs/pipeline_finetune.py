@@ -1,0 +1,104 @@
+"""Fine-tunes distilgpt2 in a pipeline whose stages send activations of 4 bits per entry.
+
+Claim: with AQ-SGD (`changes`), the training loss follows that of uncompressed
+training more closely than with direct quantization. With 4 bits the difference is
+small; with 2 bits it is large. The test loss shows no advantage of AQ-SGD.
+
+Expected after 6 epochs of 64 windows of 32 tokens from Shakespeare's plays, in
+three stages, with a frozen embedding. Measured with one seed and the same learning
+rate, which is not tuned. The training loss is the mean of the last epoch, through
+the compressed boundaries. The test loss is that of the plain model on 2,048 tokens,
+5.394 before training. MB are those that the three stages send together:
+
+  run           training loss  test loss  MB sent  fewer
+  uncompressed          3.455      5.086    226.5  1.0 x
+  changes_4             3.458      5.085     73.9  3.1 x
+  direct_4              3.496      5.073     43.4  5.2 x
+  changes_2             3.505      5.067     68.0  3.3 x
+  direct_2              3.850      4.939     36.3  6.2 x
+
+The runs that fit these 2,045 tokens least have the lowest test loss. Gradients have
+8 bits. `changes` sends the first epoch in full, and then as much as `direct`.
+
+Time: 3.5 CPU minutes and 3 GB per run, after a download of 350 MB.
+
+Command: `jax-dsgd sweep --config=pipeline_finetune --workdir=runs/pipeline_finetune`
+or one run:
+`jax-dsgd train --config=pipeline_finetune:changes_4 --workdir=runs/changes`.
+
+Reference: Wang et al., "Fine-tuning Language Models over Slow Networks using
+Activation Compression with Guarantees", arXiv 2206.01299.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import ml_collections
+
+from jax_dsgd.trainer.config import base
+
+
+def get_config(variant: str = 'changes_4') -> ml_collections.ConfigDict:
+  config = base.get_base()
+  config.update(
+    workers=1,
+    steps=24,
+    batch_size=16,
+    log_every=4,  # one epoch
+    eval_every=200,
+    eval_batches=4,
+    checkpoint_every=200,
+    sample_tokens=0,
+    clip_norm=1.0,
+    frozen=('embed/*',),  # Tied: stages would all-reduce its gradient.
+  )
+  # The first 64 windows, so that every example is visited often
+  config.dataset = {
+    'name': 'text',
+    'sequence_length': 32,
+    'test_fraction': 0.99811,
+  }
+  config.algorithm = {
+    'name': 'data_parallel',
+    'inner': {'name': 'adam', 'learning_rate': 5e-5},
+  }
+
+  changes = {
+    'name': 'pipelined_decoder',
+    'source': 'distilbert/distilgpt2',
+    'layers': (2, 2, 2),
+    'micro_batches': 4,
+    'bits': 4,
+    'gradient_bits': 8,
+    'memory': {'name': 'reference'},
+  }
+  direct = {**changes, 'memory': {'name': 'none'}}
+  variants: dict[str, dict[str, Any]] = {
+    'uncompressed': {'model': {**direct, 'bits': 32, 'gradient_bits': 32}},
+    'changes_4': {'model': changes},
+    'direct_4': {'model': direct},
+    'changes_2': {'model': {**changes, 'bits': 2}},
+    'direct_2': {'model': {**direct, 'bits': 2}},
+    # A few steps of a small model without a download, for the tests.
+    'smoke': {
+      'model': {
+        **changes,
+        'family': 'gpt2',
+        'source': '',
+        'width': 8,
+        'layers': (1, 1),
+      },
+      'steps': 4,
+    },
+  }
+  return base.select(config, variants, variant)
+
+
+def sweep(add: Callable[..., None]) -> None:
+  """Runs without compression, then AQ-SGD and direct quantization with 4 and 2 bits."""
+  add(variant='uncompressed')
+  for bits in (4, 2):
+    add(variant=f'changes_{bits}')
+    add(variant=f'direct_{bits}')
