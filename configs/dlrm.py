@@ -20,6 +20,10 @@ rate, but does not make the model better. For one group a rate of 0.4 is worse. 
 all runs a group is one emulated worker. Several workers that share its tables
 (`parallel.look_up`) would compute the same gradients.
 
+The variant `sparse` is `every_8_steps` with sparse gradients: a step updates only
+the rows that it looked up, with the same recurrence. Rounding errors differ: with
+seed 0 the normalized entropy is 0.792 instead of 0.793.
+
 Time: 2 s per run on 2 cores, and 5 s per method for compilation.
 
 Command: `jax-dsgd sweep --config=dlrm --workdir=runs/dlrm`
@@ -64,6 +68,10 @@ def get_config(variant: str = 'four_groups') -> ml_collections.ConfigDict:
     'four_groups': groups(4, 4.0),
     'not_scaled': groups(4, 1.0),
     'every_8_steps': groups(4, 4.0, period=8),
+  }
+  variants['sparse'] = {
+    **variants['every_8_steps'],
+    'model': {'name': 'dlrm', 'sparse': True},
   }
   # A few steps of a small run, for the tests.
   variants['smoke'] = {

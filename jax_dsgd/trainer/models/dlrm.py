@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 
 import jax
@@ -13,6 +14,14 @@ from jax_dsgd import checks
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _model
 from jax_dsgd.trainer.models.mlp import MLP
+
+_TABLES = 'tables/embedding'
+
+
+def _ids(rows: tuple[int, ...], x: jax.Array) -> dict[str, jax.Array]:
+  """Returns the rows that the last columns name in the array of all tables."""
+  first_rows = np.cumsum((0, *rows[:-1]), dtype=np.int32)
+  return {_TABLES: x[:, -len(rows) :].astype(jnp.int32) + first_rows[None]}
 
 
 class _DLRM(nnx.Module):
@@ -28,18 +37,21 @@ class _DLRM(nnx.Module):
     *,
     rngs: nnx.Rngs,
   ):
-    self.first_rows = tuple(int(sum(rows[:i])) for i in range(len(rows)))
+    self.rows = rows
     vectors = len(rows) + 1
     pairs = vectors * (vectors - 1) // 2
     self.bottom = MLP((numbers, *hidden, width), rngs=rngs)
     self.tables = nnx.Embed(sum(rows), width, rngs=rngs)
     self.top = MLP((width + pairs, *hidden, outputs), rngs=rngs)
 
-  def __call__(self, x: jax.Array) -> jax.Array:
-    numbers = x[:, : -len(self.first_rows)]
-    ids = x[:, -len(self.first_rows) :].astype(jnp.int32)
-    dense = self.bottom(numbers)
-    embedded = self.tables(ids + jnp.array(self.first_rows)[None])
+  def __call__(
+    self, x: jax.Array, looked_up: dict[str, jax.Array] | None = None
+  ) -> jax.Array:
+    dense = self.bottom(x[:, : -len(self.rows)])
+    if looked_up is None:
+      embedded = self.tables(_ids(self.rows, x)[_TABLES])
+    else:
+      embedded = looked_up[_TABLES]
 
     # Every pair of the vectors [B, 1 + tables, width], and that of the numbers.
     vectors = jnp.concatenate([dense[:, None], embedded], axis=1)
@@ -54,6 +66,7 @@ def dlrm(
   numbers: int = 4,
   width: int = 8,
   hidden: Sequence[int] = (32,),
+  sparse: bool = False,
 ) -> _model.Model:
   """Returns a model of clicks: an embedding per id, pairwise products, and two perceptrons.
 
@@ -63,6 +76,8 @@ def dlrm(
     numbers: how many columns are plain numbers.
     width: the length of an embedding.
     hidden: the widths of the hidden layers of both perceptrons.
+    sparse: whether a step computes gradients only for the rows that it looks up,
+      see `parallel.sparse_value_and_grad`. It needs the algorithm `sparse_2d`.
 
   Returns:
     The model. The paths of its tables begin with 'tables'.
@@ -85,9 +100,10 @@ def dlrm(
   hidden = _model.layer_sizes('dlrm: hidden', hidden)
   inputs = np.concatenate([dataset.inputs, dataset.test_inputs])
   rows = tuple(int(n) + 1 for n in inputs[:, numbers:].max(axis=0))
-  return _model.from_module(
+  model = _model.from_module(
     lambda rngs: _DLRM(
       numbers, rows, width, hidden, dataset.outputs, rngs=rngs
     ),
     outputs=dataset.outputs,
   )
+  return model._replace(ids=functools.partial(_ids, rows)) if sparse else model
