@@ -12,6 +12,10 @@ them. With a table of a million rows of 64 floats, and 8192 ids per device:
 
 The table and its moments are held between steps. Its gradient is dense, and is
 most of what a step needs temporarily.
+
+It then compares dense with sparse gradients on a table and on one ten times as
+long: by the compiler's estimates for CPU and, with the extra `aot`, for TPU, and
+by the measured time of a whole step on CPU. The results are in docs/embeddings.md.
 """
 
 from __future__ import annotations
@@ -159,7 +163,7 @@ class Growth(NamedTuple):
   temporary: int
 
 
-def _training(
+def compiled_step(
   devices: Sequence[Any],
   table: jax.ShapeDtypeStruct,
   sparse: bool,
@@ -208,11 +212,11 @@ def growth(
   devices: Sequence[Any], table: jax.ShapeDtypeStruct, *, sparse: bool
 ) -> Growth:
   """Compiles steps on an even number of devices, each of which holds such a table."""
-  whole, _ = _training(devices, table, sparse)
+  whole, _ = compiled_step(devices, table, sparse)
   # As `runtime.one_round` compiles it: XLA would count the loop of an average
   # as if it ran once.
   first = fragments.RoundStep(step=0, first=0)
-  between, _ = _training(devices, table, sparse, round_step=first)
+  between, _ = compiled_step(devices, table, sparse, round_step=first)
   costs = between.cost_analysis()
   return Growth(
     flops=costs['flops'],
@@ -223,7 +227,7 @@ def growth(
 
 def step_seconds(table: jax.ShapeDtypeStruct, *, sparse: bool) -> float:
   """Measures a whole step between averages, on two CPU devices, with new ids each time."""
-  program, (shapes, id_shape) = _training(jax.devices()[:2], table, sparse)
+  program, (shapes, id_shape) = compiled_step(jax.devices()[:2], table, sparse)
   carry = jax.tree.map(
     lambda x: jnp.zeros(x.shape, x.dtype, device=x.sharding), shapes
   )

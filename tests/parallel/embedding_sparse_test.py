@@ -131,11 +131,11 @@ def test_parameters_state_and_losses_are_those_of_the_dense_path(workers):
 
 
 @pytest.mark.slow
-def test_bfloat16_tables_differ_from_dense_ones_by_rounding():
+def test_bfloat16_tables_in_one_round_differ_from_dense_ones_by_rounding():
   ids = jax.tree.map(lambda x: x[:, :2], batches())
-  options = {'dtype': jnp.bfloat16, 'ids': ids}
-  (found, _), _ = train(ON_MESH, sparse_gradient, **options)
-  (expected, _), _ = train(ON_MESH, dense_gradient, **options)
+  round_fn = ON_MESH.spmd(runtime.one_round(step_of(sparse_gradient, METHOD)))
+  found, _ = round_fn(start(ON_MESH, METHOD, jnp.bfloat16), (ids, None))
+  expected, _ = train(EMULATED, dense_gradient, dtype=jnp.bfloat16, ids=ids)
   assert_close(found, expected, tolerance=2**-5)
 
 
@@ -152,14 +152,6 @@ def test_skipped_steps_and_inactive_groups_are_those_of_the_dense_path():
   assert_close(found, train(EMULATED, dense_gradient, tx, **options)[0])
   assert np.isnan(losses[3, 1]) and found[1].skipped[0] == 1
   assert all(np.isfinite(x).all() for x in jax.tree.leaves(found))
-
-
-@pytest.mark.slow
-def test_one_round_takes_the_steps_of_a_loop():
-  xs = (jax.tree.map(lambda x: x[:, :2], batches()), None)
-  round_fn = ON_MESH.spmd(runtime.one_round(step_of(sparse_gradient, METHOD)))
-  found = round_fn(start(ON_MESH, METHOD), xs)
-  assert_close(found, train(EMULATED, dense_gradient, ids=xs[0]))
 
 
 @pytest.mark.slow

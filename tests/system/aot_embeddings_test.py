@@ -19,11 +19,10 @@ pytestmark = [
 
 def test_a_narrow_table_that_fills_a_chip_is_never_copied():
   """Of width 64, which a TPU stores by columns; 13 GB of the chip's 16."""
-  chips = pods.devices('v5e:2x2', 1)
-  small, large = (
-    parallel.growth(chips, jax.ShapeDtypeStruct((rows, 64), 'f'), sparse=True)
-    for rows in (5_120_000, 51_200_000)
-  )
-  assert large.flops <= 1.2 * small.flops
-  assert large.accessed <= 1.2 * small.accessed
-  assert max(small.temporary, large.temporary) < 5e6
+  table = jax.ShapeDtypeStruct((51_200_000, 64), 'float32')
+  program, _ = parallel.compiled_step(pods.devices('v5e:2x2', 1), table, True)
+  # The loop of the average counts once. A single pass over the table would
+  # exceed each bound at least tenfold.
+  assert program.cost_analysis()['flops'] < 0.01 * table.size
+  assert program.cost_analysis()['bytes accessed'] < 0.4 * table.size
+  assert program.memory_analysis().temp_size_in_bytes < 5e6

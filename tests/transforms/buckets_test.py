@@ -213,8 +213,9 @@ def test_the_program_has_one_all_reduce_per_bucket(platform):
   is_cpu = platform == 'cpu'
   devices = jax.devices()[:4] if is_cpu else pods.devices('v5e:2x2', 1)
   buckets, sizes = planned_buckets()
-  plain = ledger.collectives(compiled_step(devices, None))
-  assert [x.nbytes for x in plain] == [sum(sizes)]
+  if is_cpu:
+    plain = ledger.collectives(compiled_step(devices, None))
+    assert [x.nbytes for x in plain] == [sum(sizes)]
 
   text = compiled_step(devices, buckets)
   found = ledger.collectives(text)

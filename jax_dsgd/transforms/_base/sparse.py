@@ -39,7 +39,8 @@ class SparseRows:
 
   `parallel.sparse_value_and_grad` makes them. `scale_by_rowwise_adagrad`,
   `average_copies`, `skip_nonfinite` and learning rates take them, and
-  `optax.apply_updates` adds them to a table in place. Other transforms raise.
+  `optax.apply_updates` adds them to a table in place. Gossip makes dense updates
+  of them; transforms that need a dense gradient raise.
 
   It is a leaf, not a pytree, so that no transform mistakes the rows of two
   workers for the same ones. So make and apply it within one jitted function.

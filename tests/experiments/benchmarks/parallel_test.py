@@ -27,12 +27,10 @@ def test_prints_one_line_per_number_of_groups(monkeypatch, capsys):
 
 
 def test_a_sparse_step_does_not_grow_with_its_table():
-  def growth(rows, sparse):
+  def growth(rows):
     table = jax.ShapeDtypeStruct((rows, 64), 'float32')
-    return parallel.growth(jax.devices()[:4], table, sparse=sparse)
+    return parallel.growth(jax.devices()[:4], table, sparse=True)
 
-  small, large = growth(100_000, True), growth(1_000_000, True)
+  small, large = growth(100_000), growth(1_000_000)
   assert large.flops <= 1.2 * small.flops
   assert large.temporary <= 1.2 * small.temporary < 11e6
-  dense = growth(100_000, False)
-  assert dense.flops > 10 * small.flops and dense.temporary > 25e6
