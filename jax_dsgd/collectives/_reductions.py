@@ -51,7 +51,11 @@ def sum(tree: PyTree, axis_name: Axes) -> PyTree:
     unchanged.
   """
   addends = communicated(tree)
-  if jax.tree.leaves(addends):
+  # XLA fails to partition an all-reduce of a sharded model over a single worker.
+  is_sharded = bool(jax.sharding.get_abstract_mesh().auto_axes)
+  if jax.tree.leaves(addends) and not (
+    is_sharded and worker_count(axis_name) == 1
+  ):
     addends = vary(addends, axis_name)
     if uses_gloo():
       add_up = functools.partial(_add_over_gloo, axis_name=axis_name)

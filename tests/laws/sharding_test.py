@@ -261,3 +261,20 @@ def test_statistics_that_an_earlier_release_kept_per_shard_are_joined(
     # Earlier releases did not mark their format.
     monkeypatch.setattr(checkpoints, '_readable', lambda step: (1, {}))
     assert checkpoints.restore(like)['moment'].tolist() == [[[1, 2, 3, 4]] * 2]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'name', ['allreduce_sgd', 'diloco', 'power_sgd', 'signum']
+)
+def test_a_single_worker_may_shard_its_model(name):
+  def step(workers, specs):
+    tx = of_row(name)
+    params = workers.replicate(PARAMS, specs)
+    gradients = workers.place(some_leaves(realistic.gradients(1)), specs)
+    return workers.spmd(tx.update)(gradients, workers.init(tx, params), params)[
+      0
+    ]
+
+  sharded = runtime.on_mesh(runtime.make_mesh(workers=1, model=2), AXIS)
+  assert_close(step(sharded, SPECS), step(runtime.emulate(1), None))
