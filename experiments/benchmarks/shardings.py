@@ -77,13 +77,16 @@ def planned_bytes(plan: planning.ShardingPlan, devices: int) -> float:
   return total
 
 
-def least_memory(make: Callable[..., planning.ShardingPlan]) -> int:
-  """Returns the smallest limit of memory for which a plan is said to fit."""
-  try:
-    make(memory=1)
-  except ValueError as error:
-    return int(re.findall(r'at least (\d+)', str(error))[0])
-  return 1
+def tightest(
+  make: Callable[..., planning.ShardingPlan],
+) -> tuple[int, planning.ShardingPlan]:
+  """Returns the limit of memory that the planner's errors lead to, and its plan."""
+  limit = 1
+  while True:
+    try:
+      return limit, make(memory=limit)
+    except ValueError as error:
+      limit = int(re.findall(r'at least (\d+)', str(error))[0])
 
 
 def compare(problem: Problem, mesh: Mesh) -> dict[str, str]:
@@ -103,7 +106,7 @@ def compare(problem: Problem, mesh: Mesh) -> dict[str, str]:
     compiled_cost.of(x, mesh.size).seconds(**SPEEDS)
     for x in baselines(problem, mesh)
   )
-  limit = least_memory(make)
+  limit, smallest = tightest(make)
   return {
     'predicted ms': f'{1e3 * plan.seconds:.4g}',
     'compiled ms': f'{1e3 * seconds:.4g}',
@@ -113,7 +116,7 @@ def compare(problem: Problem, mesh: Mesh) -> dict[str, str]:
     'MB': f'{plan.memory / 1e6:.0f}',
     'memory': f'{plan.memory / cost.memory:.2f}',
     'least MB': f'{limit / 1e6:.0f}',
-    'used': f'{compiled(make(memory=limit)).memory / limit:.2f}',
+    'used': f'{compiled(smallest).memory / limit:.2f}',
   }
 
 

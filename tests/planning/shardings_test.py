@@ -12,6 +12,8 @@ from jax.sharding import AbstractMesh, NamedSharding
 
 from jax_dsgd import algorithms, ledger, planning, runtime
 from jax_dsgd.planning._shardings import choices, layouts
+from jax_dsgd.planning._shardings import compiled as compiled_lib
+from jax_dsgd.planning._shardings import plan as plan_lib
 from jax_dsgd.planning._shardings.layouts import SUM, WHOLE, Axis
 
 DEVICES = 8
@@ -514,3 +516,33 @@ def test_a_planned_function_refuses_other_operations():
 
   with pytest.raises(ValueError, match='convert_element_type in place of red'):
     plan_for(loss, shape(8)).function(jnp.zeros(8, jnp.bfloat16))
+
+
+@pytest.mark.parametrize('axis_names', [None, ['model']])
+def test_on_accelerators_the_compiler_decides_whether_a_plan_fits(
+  axis_names, monkeypatch
+):
+  """The CPU's compiler stands in, with 300 kB that the estimate does not know."""
+  mesh = runtime.make_mesh(workers=1 if axis_names is None else 2, model=4)
+  args = {'in': shape(128, 128), 'out': shape(128, 128)}, (shape(512, 128),) * 2
+  make = functools.partial(
+    plan_for, mlp, *args, mesh=mesh, axis_names=axis_names
+  )
+  step_bytes = compiled_lib.step_bytes
+  asked = []
+
+  def padded(*arguments):
+    asked.append(step_bytes(*arguments) + 3e5)
+    return asked[-1]
+
+  monkeypatch.setattr(compiled_lib, 'step_bytes', padded)
+  monkeypatch.setattr(plan_lib, '_platform', lambda mesh: 'tpu')
+  free = make(memory=1e9)
+  assert not asked
+  limit = 1.2 * free.memory
+  smaller = make(memory=limit)
+  assert asked[0] > limit >= asked[-1]
+  assert asked[0] - 3e5 == pytest.approx(free.memory, rel=0.2)
+  assert smaller.memory < free.memory
+  with pytest.raises(ValueError, match='bytes are missing'):
+    make(memory=1.2 * smaller.memory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from jax.sharding import AbstractMesh, Mesh
 
 from jax_dsgd import checks
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.planning._shardings import constraints, search, splits
+from jax_dsgd.planning._shardings import compiled, constraints, search, splits
 from jax_dsgd.planning._shardings import memory as memory_lib
 from jax_dsgd.planning._shardings.graph import Graph
 from jax_dsgd.planning._shardings.layouts import Axis, conversion
@@ -21,6 +22,7 @@ from jax_dsgd.planning._shardings.program import PRODUCTS
 
 # The options of an operation grow exponentially with the axes.
 _MOST_AXES = 2
+_MOST_COMPILATIONS = 3
 
 
 class PlannedCollective(NamedTuple):
@@ -99,7 +101,8 @@ def plan_shardings(
     latency: seconds before a message starts to arrive.
     memory: bytes per device, for the arguments, the gradient and two moments of
       each parameter, and activations. A plan leaves room for a quarter more
-      gradients and activations than it estimates. None for no limit.
+      gradients and activations than it estimates. On a mesh of TPUs or GPUs, a
+      plan above half of the limit is also compiled to check it. None for no limit.
     axis_names: the one or two axes to split over; None for all. For workers
       that are slices of a mesh, all but the workers' axis.
 
@@ -125,33 +128,44 @@ def plan_shardings(
   flops = checks.number('plan_shardings: flops', flops, above=0)
   if memory is not None:
     memory = checks.number('plan_shardings: memory', memory, above=0)
+  args = jax.tree.map(_described, args)
+  parameters = len(jax.tree.leaves(args[:1]))
   with constraints.seeing(mesh, axis_names):
-    program = jax.make_jaxpr(function)(*jax.tree.map(_described, args))
+    program = jax.make_jaxpr(function)(*args)
     graph = Graph(
-      program,
-      len(jax.tree.leaves(args[:1])),
-      axes,
-      flops,
-      hoists=_platform(mesh) != 'cpu',
+      program, parameters, axes, flops, hoists=_platform(mesh) != 'cpu'
+    )
+  make = functools.partial(_plan, function, args, program, graph, mesh)
+  if memory is None:
+    return make(None)[0]
+
+  def compiled_bytes(plan):
+    if not isinstance(mesh, Mesh) or _platform(mesh) == 'cpu':
+      return 0
+    return compiled.step_bytes(
+      plan.function, args, plan.specs, mesh, axis_names
     )
 
-  # Choose a layout for each operation.
-  choice = search.choose(graph, memory)
+  return _fitting(make, compiled_bytes, memory)
+
+
+def _plan(
+  function: Callable[..., Any],
+  args: tuple[PyTree, ...],
+  program: Any,
+  graph: Graph,
+  mesh: Mesh | AbstractMesh,
+  limit: float | None,
+) -> tuple[ShardingPlan, float]:
+  """Returns the fastest plan within a limit, or else the smallest; and the bytes to reserve."""
+  choice = search.choose(graph, limit)
   peak = memory_lib.peak(graph, choice)
-  if memory is not None and peak.reserved > memory:
-    needed = math.ceil(peak.reserved)
-    raise ValueError(
-      f'plan_shardings: memory must be at least {needed} bytes per device for this '
-      f'function, got {memory:.4g}: {needed - memory:.4g} bytes are missing'
-      + ''.join(f'; {name} cannot be split' for name in _unsplit(graph)[:1])
-    )
-
   specs = [
-    constraints.spec_of(node.result()[option], axes)
+    constraints.spec_of(node.result()[option], graph.axes)
     for node, option in zip(graph.nodes, choice, strict=True)
     if node.operation.name == 'argument'
   ]
-  return ShardingPlan(
+  plan = ShardingPlan(
     specs=jax.tree.unflatten(jax.tree.structure(args), specs),
     function=constraints.constrained(
       function, args, program, constraints.of_plan(graph, choice), mesh
@@ -162,6 +176,38 @@ def plan_shardings(
     memory=peak.nbytes,
     unsplit=_unsplit(graph),
   )
+  return plan, peak.reserved
+
+
+def _fitting(
+  make: Callable[[float], tuple[ShardingPlan, float]],
+  compiled_bytes: Callable[[ShardingPlan], float],
+  memory: float,
+) -> ShardingPlan:
+  """Returns a plan that fits. Where the compiler needs more, it plans again for less."""
+  plan, reserved = make(memory)
+  needed = reserved if reserved > memory else math.inf
+  limit = memory
+  for _ in range(_MOST_COMPILATIONS):
+    if reserved > limit:
+      break
+    nbytes = compiled_bytes(plan) if 2 * plan.memory > memory else 0
+    if nbytes <= memory:
+      return plan
+    needed = min(needed, nbytes)
+    limit = reserved * max(memory / nbytes, 0.8)
+    plan, reserved = make(limit)
+
+  problem = (
+    f'holds less than the compiled step of this function, got {memory:.4g}'
+  )
+  if math.isfinite(needed):
+    problem = (
+      f'must be at least {math.ceil(needed)} bytes per device for this function, '
+      f'got {memory:.4g}: {needed - memory:.4g} bytes are missing'
+    )
+  causes = [f'; {name} cannot be split' for name in plan.unsplit[:1]]
+  raise ValueError(f'plan_shardings: memory {problem}{"".join(causes)}')
 
 
 def _described(x: Any) -> jax.ShapeDtypeStruct:
