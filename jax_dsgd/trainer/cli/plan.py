@@ -10,6 +10,7 @@ compares three plans, draws the fastest one, and prints a command for each kind.
   some blocks of a language model. So the model may be larger than any machine.
 
 With `--lost=4` it plans how the pipelines in `--workdir` resume without machine 4.
+With `--config.shards=4` it plans how workers of four machines shard their model.
 
 The laws of the cluster give the seconds of a machine's share if all take equal
 ones. Gradients are float32 and averaged in every step: a config that compresses
@@ -29,7 +30,7 @@ from absl import flags
 from matplotlib.figure import Figure
 
 from jax_dsgd import checks, clusters, planning, plots
-from jax_dsgd.trainer.assembly import build, pipelines, sizes
+from jax_dsgd.trainer.assembly import build, pipelines, sharded_plans, sizes
 from jax_dsgd.trainer.assembly.plans import (
   Step,
   choose_machines,
@@ -105,11 +106,15 @@ def _words(choice: command.Choice, fields: Mapping[str, Any]) -> list[str]:
 def train_command(choice: command.Choice, workers: int) -> str:
   """Returns the command that trains on so many machines with one device each."""
   words = _words(choice, {'workers': workers, 'runtime': 'mesh'})
-  words.append('--workdir=runs/plan')
-  if workers > 1:
-    words += [
+  return _on_each([*words, '--workdir=runs/plan'], workers)
+
+
+def _on_each(words: list[str], machines: int) -> str:
+  """Returns a command with the flags that join so many processes."""
+  if machines > 1:
+    words = words + [
       '--coordinator=HOST:PORT',
-      f'--processes={workers}',
+      f'--processes={machines}',
       '--process=I',
     ]
   return shlex.join(words)
@@ -132,6 +137,21 @@ def _print_pipelines(
   print(shlex.join(words))
 
 
+def _cluster(
+  path: str, settings: Mapping[str, Any], **required: Any
+) -> clusters.Cluster:
+  """Reads a cluster, for a config whose fields have the required values."""
+  for field, value in required.items():
+    if settings[field] != value:
+      raise errors.ConfigError(
+        f'config.{field} must be {value} for a plan, got {settings[field]!r}'
+      )
+  try:
+    return clusters.from_yaml(path)
+  except (OSError, ValueError) as error:
+    raise errors.ConfigError(f'--cluster: {error}') from error
+
+
 def read(choice: command.Choice, path: str) -> tuple[clusters.Cluster, Step]:
   """Returns the cluster of a file, and what a step of the config computes.
 
@@ -140,15 +160,7 @@ def read(choice: command.Choice, path: str) -> tuple[clusters.Cluster, Step]:
   """
   config = choice.config()
   settings = config.to_dict()
-  for field, value in (('cluster', None), ('shards', 1)):
-    if settings[field] != value:
-      raise errors.ConfigError(
-        f'config.{field} must be {value} for a plan, got {settings[field]!r}'
-      )
-  try:
-    cluster = clusters.from_yaml(path)
-  except (OSError, ValueError) as error:
-    raise errors.ConfigError(f'--cluster: {error}') from error
+  cluster = _cluster(path, settings, cluster=None, shards=1)
   config.runtime = 'emulate'
   experiment = build.experiment(config)
   staged = pipelines.in_parts(experiment)
@@ -208,6 +220,9 @@ def run(
     print('Pipelines: run in one process, with a device per machine:')
     _print_pipelines(choice, staged, workdir)
     print('If machine I is lost, plan again with --lost=I.')
+  print(
+    'To shard the model over N machines, plan again with --config.shards=N.'
+  )
   if equal is not None:
     members = ', '.join(str(x.stages[0].machines[0]) for x in equal.pipelines)
     print(f'Equal shares: run on each of machines {members}, with I from 0:')
@@ -275,12 +290,39 @@ def recover(
   return recovery
 
 
+def shard(
+  choice: command.Choice, path: str, *, workdir: str = 'runs/sharded'
+) -> planning.ShardingPlan:
+  """Prints how workers of `config.shards` machines split their model, and the command.
+
+  Raises:
+    errors.ConfigError: a wrong config or cluster, or the model does not fit.
+  """
+  config = choice.config()
+  cluster = _cluster(path, config.to_dict(), cluster=None, per_shard=False)
+  plan, fields, seconds, split = sharded_plans.of(config, cluster)
+  print(
+    f'Planned sharding: {seconds:.3g} s per step, {metrics.quantity(plan.memory)}B per machine'
+  )
+  for name, spec in split.items():
+    print(f'  {name}: {spec}')
+  print('  Other parameters are whole on each machine.')
+  for operation in plan.unsplit:
+    print(f'  Not split: {operation}')
+  print('Run on each machine, with I from 0:')
+  words = [*_words(choice, fields), f'--workdir={workdir}']
+  print(_on_each(words, cluster.size))
+  return plan
+
+
 def main(choice: command.Choice) -> None:
   """Plans for the cluster of the command line."""
   files = flags.FLAGS.cluster, flags.FLAGS.figure
   workdir = flags.FLAGS.workdir or _WORKDIR
   if lost := [loading.parse_value(x) for x in flags.FLAGS.lost]:
     recover(choice, *files, lost=lost, workdir=workdir)
+  elif choice.config().get('shards', 1) != 1:
+    shard(choice, files[0], workdir=flags.FLAGS.workdir or 'runs/sharded')
   else:
     run(choice, *files, workdir=workdir)
 

@@ -162,7 +162,7 @@ def test_the_printed_recovery_trains_as_an_uninterrupted_run(
 @pytest.mark.slow
 @pytest.mark.multihost
 def test_the_printed_commands_run_in_a_shell(tmp_path, monkeypatch):
-  """Pipelines, their recovery and equal shares on two processes train the same model."""
+  """Pipelines, their recovery, equal shares and a sharding train the same model."""
   monkeypatch.chdir(tmp_path)
   with socket.socket() as free:
     free.bind(('127.0.0.1', 0))
@@ -190,14 +190,35 @@ def test_the_printed_commands_run_in_a_shell(tmp_path, monkeypatch):
 
   asked = (
     'jax-dsgd plan --cluster=two.yaml --config=digits:allreduce --config.workers=2 '
-    '--config.steps=4 --config.log_every=2 --config.algorithm.learning_rate=0.1'
+    '--config.steps=4 --config.log_every=2 --config.algorithm.learning_rate=0.1 '
+    "\"--config.feed={'name': 'global_order'}\" \"--config.split={'name': 'iid'}\""
   )
   pipelines, equal = shell(asked)
   shell(f'{pipelines} --config.steps=2')
   shell(*shell(f'{asked} --lost=0'))
-  equal = equal.replace('HOST:PORT', address)
-  shell(*(equal.replace('--process=I', f'--process={i}') for i in range(2)))
+
+  def on_both(line):
+    line = line.replace('HOST:PORT', address)
+    shell(*(line.replace('--process=I', f'--process={i}') for i in range(2)))
+
+  on_both(equal)
   same_runs.assert_same_run('runs/pipelines', 'runs/plan')
+  on_both(*shell(f'{asked} --config.shards=2'))
+  same_runs.assert_same_run('runs/sharded', 'runs/plan')
+
+
+def test_a_sharding_is_planned_for_the_memory_of_the_machines(tmp_path, capsys):
+  choice = DIGITS._replace(overrides={'model.hidden': (512,), 'shards': 4})
+  found = plan.shard(choice, cluster(tmp_path, memory='5e5'))
+  assert found.memory <= 5e5 < 16 * 64 * 512
+  text = capsys.readouterr().out
+  assert "layer_0/kernel: P(None, 'model')" in text
+  (words,) = commands(text)
+  assert {'--config.workers=2', '--processes=8'} <= set(words)
+  with pytest.raises(errors.ConfigError, match=r'\d bytes are missing$'):
+    plan.shard(choice, cluster(tmp_path, memory='1e4'))
+  with pytest.raises(errors.ConfigError, match='must divide the 8 machines'):
+    plan.shard(choice._replace(overrides={'shards': 3}), cluster(tmp_path))
 
 
 @pytest.mark.parametrize(
