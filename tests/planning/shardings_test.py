@@ -546,3 +546,18 @@ def test_on_accelerators_the_compiler_decides_whether_a_plan_fits(
   assert smaller.memory < free.memory
   with pytest.raises(ValueError, match='bytes are missing'):
     make(memory=1.2 * smaller.memory)
+
+
+def test_a_plan_for_an_abstract_mesh_runs_on_the_mesh_that_is_set():
+  args = (
+    {'in': jnp.ones((8, 64)), 'out': jnp.ones((64, 8))},
+    (jnp.ones((8, 8)),) * 2,
+  )
+  plan = plan_for(mlp, *args, mesh=AbstractMesh((8,), ('model',)), flops=1e6)
+  assert plan.collectives
+  expected = mlp(*args)
+  with jax.set_mesh(runtime.make_mesh(model=8)):
+    assert jax.jit(plan.function)(*args) == pytest.approx(expected)
+  assert plan_for(mlp, *args, flops=1e6).function(*args) == pytest.approx(
+    expected
+  )

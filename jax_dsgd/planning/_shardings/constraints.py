@@ -107,11 +107,8 @@ def constrained(
 
   def run(*args):
     # Inside of `jax.shard_map`, the same program has other types.
-    with (
-      contextlib.nullcontext()
-      if _in_worker()
-      else seeing(mesh, mesh.axis_names)
-    ):
+    current = _current(mesh)
+    with seeing(current, set(current.axis_names) - set(current.manual_axes)):
       program, result = jax.make_jaxpr(function, return_shape=True)(*args)
     _require_same(places, program_lib.places(*program_lib.live(program.jaxpr)))
     results = evaluate.evaluate(program, jax.tree.leaves(args), constrain)
@@ -123,9 +120,10 @@ def constrained(
         f'ShardingPlan.function: arguments must have the planned shapes {shapes}, got '
         f'{jax.tree.map(np.shape, args)}'
       )
-    if _in_worker() or not mesh.explicit_axes:
+    current = _current(mesh)
+    if current.manual_axes or not current.explicit_axes:
       return run(*args)
-    with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+    with jax.sharding.use_abstract_mesh(current):
       return jax.sharding.auto_axes(run, out_sharding=PartitionSpec())(*args)
 
   return checked
@@ -141,8 +139,10 @@ def _require_same(planned: list[str], traced: list[str]) -> None:
       )
 
 
-def _in_worker() -> bool:
-  return bool(jax.sharding.get_abstract_mesh().manual_axes)
+def _current(mesh: Mesh | AbstractMesh) -> AbstractMesh:
+  """Returns the mesh of `jax.shard_map` or `jax.set_mesh`, and else the planned one."""
+  current = jax.sharding.get_abstract_mesh()
+  return mesh.abstract_mesh if current.empty else current
 
 
 def _apply(

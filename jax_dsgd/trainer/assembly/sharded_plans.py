@@ -14,7 +14,7 @@ from jax.sharding import AbstractMesh, NamedSharding
 from jax_dsgd import clusters, planning
 from jax_dsgd.trainer.aot import work
 from jax_dsgd.trainer.assembly import build
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.tasks import initial
 
 _FASTEST_LINK = 1e18  # stands for links that a cluster does not limit
@@ -49,7 +49,13 @@ def of(config: ml_collections.ConfigDict, cluster: clusters.Cluster) -> Sharded:
     )
   workers = cluster.size // shards
   plain: Any = copy.deepcopy(config)
-  plain.update(runtime='emulate', workers=workers, shards=1, sharding=None)
+  fields = {
+    'runtime': 'emulate',
+    'workers': workers,
+    'shards': 1,
+    'sharding': None,
+  }
+  loading.override(plain, fields)
   built = build.experiment(plain)
 
   machines = np.arange(cluster.size).reshape(workers, shards)

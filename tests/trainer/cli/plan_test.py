@@ -208,7 +208,8 @@ def test_the_printed_commands_run_in_a_shell(tmp_path, monkeypatch):
 
 
 def test_a_sharding_is_planned_for_the_memory_of_the_machines(tmp_path, capsys):
-  choice = DIGITS._replace(overrides={'model.hidden': (512,), 'shards': 4})
+  fields = {'model.hidden': (512,), 'shards': 4, 'sharding.name': 'planned'}
+  choice = DIGITS._replace(overrides=fields)
   found = plan.shard(choice, cluster(tmp_path, memory='5e5'))
   assert found.memory <= 5e5 < 16 * 64 * 512
   text = capsys.readouterr().out
