@@ -510,12 +510,20 @@ def test_a_function_with_its_own_shardings_computes_the_same(explicit):
   )
 
 
-def test_a_planned_function_refuses_other_operations():
+def test_a_planned_function_warns_of_other_operations():
   def loss(x):
     return jnp.sum(x.astype(jnp.float32))
 
-  with pytest.raises(ValueError, match='convert_element_type in place of red'):
-    plan_for(loss, shape(8)).function(jnp.zeros(8, jnp.bfloat16))
+  with pytest.warns(UserWarning, match='convert_element_type in place of the'):
+    assert plan_for(loss, shape(8)).function(jnp.ones(8, jnp.bfloat16)) == 8
+
+
+def test_a_plan_for_a_larger_mesh_than_the_one_that_is_set():
+  args = {'in': shape(8, 64), 'out': shape(64, 8)}, (shape(64, 8),) * 2
+  pod = AbstractMesh((64,), ('model',))
+  with jax.set_mesh(runtime.make_mesh(data=8)):
+    plan = plan_for(mlp, *args, mesh=pod, flops=1e6)
+  assert plan.specs == plan_for(mlp, *args, mesh=pod, flops=1e6).specs
 
 
 @pytest.mark.parametrize('axis_names', [None, ['model']])

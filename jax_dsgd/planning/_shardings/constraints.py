@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable, Collection, Mapping
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -72,17 +73,22 @@ def of_plan(graph: Graph, choice: np.ndarray) -> dict[Key, Constraint]:
   return constraints
 
 
+@contextlib.contextmanager
 def seeing(
   mesh: Mesh | AbstractMesh, axis_names: Collection[str]
-) -> contextlib.AbstractContextManager[Any]:
-  """Returns the context in which a model sees these axes, and the others as workers."""
+) -> Iterator[None]:
+  """Lets a model see these axes, and the others as workers."""
   types = {
     name: AxisType.Auto if name in axis_names else AxisType.Manual
     for name in mesh.axis_names
   }
-  return jax.sharding.use_abstract_mesh(
-    mesh.abstract_mesh.update_axis_types(types)
-  )
+  # Only the empty mesh may be followed by one of another size.
+  use = jax.sharding.use_abstract_mesh
+  with (
+    use(AbstractMesh((), ())),
+    use(mesh.abstract_mesh.update_axis_types(types)),
+  ):
+    yield
 
 
 def constrained(
@@ -110,7 +116,8 @@ def constrained(
     current = _current(mesh)
     with seeing(current, set(current.axis_names) - set(current.manual_axes)):
       program, result = jax.make_jaxpr(function, return_shape=True)(*args)
-    _require_same(places, program_lib.places(*program_lib.live(program.jaxpr)))
+    if not _is_planned(program, places):
+      return function(*args)
     results = evaluate.evaluate(program, jax.tree.leaves(args), constrain)
     return jax.tree.unflatten(jax.tree.structure(result), results)
 
@@ -129,14 +136,19 @@ def constrained(
   return checked
 
 
-def _require_same(planned: list[str], traced: list[str]) -> None:
+def _is_planned(program: Any, planned: list[str]) -> bool:
+  """Returns whether a program has the planned operations, and warns if not."""
+  traced = program_lib.places(*program_lib.live(program.jaxpr))
   for expected, name in itertools.zip_longest(planned, traced):
     if name != expected:
-      raise ValueError(
-        f'ShardingPlan.function: the function must have the planned operations, got {name} in '
-        f'place of {expected}; call it with the planned dtypes, and inside of the workers if it '
-        'was planned with axis_names'
+      warnings.warn(
+        f'ShardingPlan.function: runs without its constraints, because it has {name} in place '
+        f'of the planned {expected}; call it with the planned dtypes, and inside of the workers '
+        'if it was planned with axis_names',
+        stacklevel=2,
       )
+      return False
+  return True
 
 
 def _current(mesh: Mesh | AbstractMesh) -> AbstractMesh:
