@@ -346,7 +346,7 @@ def test_a_planned_model_sends_what_the_plan_says(chips):
       'in': jax.ShapeDtypeStruct((1024, 4096), jnp.float32),
       'out': jax.ShapeDtypeStruct((4096, 1024), jnp.float32),
     },
-    jax.ShapeDtypeStruct((256, 1024), jnp.float32),
+    jax.ShapeDtypeStruct((8192, 1024), jnp.float32),
   )
   plan = planning.plan_shardings(
     loss, *shapes, mesh=mesh, flops=1e14, bandwidth=5e10, latency=1e-6
