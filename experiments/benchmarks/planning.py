@@ -5,7 +5,7 @@
 Measured on two busy cores:
 
   four axes on a hierarchy (2, 8, 8)          0.01 s
-  24 transformer layers on 64 devices         1.1 s
+  24 transformer layers on 64 devices         1.6 s
   pipelines on 64 GPUs of three kinds        26 s
 
 The layers have attention and two dense layers, without normalization.
