@@ -1,0 +1,84 @@
+"""Result files, and the tables that pages show of them."""
+
+import numpy as np
+import pytest
+
+from experiments import records, tables
+
+FIELDS = {
+  'command': 'make it',
+  'kind': 'measured+simulated',
+  'seeds': range(3),
+  'columns': [('run',), ('loss', '', '.2f'), ('sent', 'bytes', ',.0f')],
+  'rows': [
+    ['a', np.float32([1, 2, 3]), 123456789],
+    ['b', [1, 2, np.inf], None],
+  ],
+}
+PAGE = 'before\n<!-- results: x -->\nold\n<!-- end -->\nafter\n'
+
+
+def test_a_page_shows_what_was_written(tmp_path):
+  written = records.write('x', folder=tmp_path, **FIELDS)
+  assert records.read('x', tmp_path) == written
+  assert [file.name for file in tmp_path.iterdir()] == ['x.json']
+  page = tables.refreshed(PAGE, tmp_path)
+  assert tables.refreshed(page, tmp_path) == page
+  assert page.startswith('before\n') and page.endswith('\nafter\n')
+  assert '\nold\n' not in page
+  assert '| a | 2.00\xa0±\xa01.00 | 123,456,789 |\n| b | inf | – |' in page
+  assert 'Measured and simulated; mean ± standard deviation of 3' in page
+  assert f'commit {written.commit}' in page and '`make it`' in page
+
+
+def test_a_copied_table_says_so(tmp_path):
+  fields = {**FIELDS, 'rows': [['a', {'mean': 1, 'std': 0.5}, 1]]}
+  with pytest.raises(ValueError, match='commit'):
+    records.write('x', folder=tmp_path, copied=True, **fields)
+  origin = {'commit': 'abc1234', 'hardware': {'cpu': 'CPU'}}
+  record = records.write('x', folder=tmp_path, copied=True, **origin, **fields)
+  text = tables.markdown(record)
+  assert '1.00\xa0±\xa00.50' in text
+  assert 'copied from the text of commit abc1234, not rerun' in text
+
+
+@pytest.mark.parametrize(
+  'change, message',
+  [
+    ({'kind': 'guessed'}, 'kind must be'),
+    ({'command': ''}, 'must not be empty'),
+    ({'rows': [['a', 1]]}, 'must have 3 cells'),
+    ({'rows': [['a', [1, 2], 1]]}, 'one number per seed'),
+    ({'rows': [['a', {'mean': 1, 'std': 0}, 1]]}, 'only copied tables'),
+    ({'curves': {'a': {'x': [1], 'y': []}}}, 'one length'),
+    ({'color': 'red'}, 'color'),
+  ],
+)
+def test_a_malformed_record_is_not_written(tmp_path, change, message):
+  with pytest.raises(ValueError, match=f'result x: .*{message}'):
+    records.write('x', folder=tmp_path, **{**FIELDS, **change})
+  assert not list(tmp_path.iterdir())
+
+
+def test_a_block_needs_its_end_and_its_file(tmp_path):
+  with pytest.raises(ValueError, match='must have an <!-- end -->'):
+    tables.refreshed(f'<!-- results: y -->\ntext\n{PAGE}', tmp_path)
+  with pytest.raises(ValueError, match='result x: '):
+    tables.refreshed(PAGE, tmp_path)
+
+
+@pytest.mark.parametrize('page', tables.pages(), ids=lambda page: page.name)
+def test_no_table_is_stale(page):
+  text = page.read_text(encoding='utf-8')
+  assert tables.refreshed(text) == text, 'run python -m experiments.tables'
+
+
+def test_every_result_is_well_formed_and_shown():
+  shown = set()
+  for page in tables.pages():
+    shown.update(tables.shown(page.read_text(encoding='utf-8')))
+  for config in records.ROOT.glob('configs/*.py'):
+    shown.update(tables.of_config(config.stem))
+  for name in records.names():
+    records.read(name)
+    assert name in shown, f'no page shows {name}'
