@@ -105,6 +105,7 @@ def refreshed(text: str, folder: pathlib.Path = records.FOLDER) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
+  """Rewrites the pages whose tables are stale."""
   parser = argparse.ArgumentParser(description=__doc__)
   parser.add_argument('pages', nargs='*', type=pathlib.Path)
   for page in parser.parse_args(argv).pages or pages():
