@@ -93,8 +93,9 @@ def get_config(variant: str = 'four_groups') -> ml_collections.ConfigDict:
 
 
 def sweep(add: Callable[..., None]) -> None:
-  """Runs four groups, then one."""
-  add(variant='four_groups')
-  add(variant='not_scaled')
-  add(variant='every_8_steps')
-  add(variant='one_group')
+  """Runs four groups, then one; then all again at twice the learning rate."""
+  variants = ('four_groups', 'not_scaled', 'every_8_steps', 'one_group')
+  for variant in variants:
+    add(variant=variant)
+  for variant in variants:
+    add(variant=variant, **{'algorithm.learning_rate': 0.2})
