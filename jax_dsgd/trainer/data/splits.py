@@ -47,6 +47,7 @@ def dirichlet(
   alpha: float = 0.3,
   min_examples: int = 1,
   seed: int = 0,
+  capped: bool = False,
 ) -> list[np.ndarray]:
   """Splits with label skew: divides each class in proportions from Dirichlet(alpha, ..., alpha).
 
@@ -60,6 +61,8 @@ def dirichlet(
       is large, the split is like `iid`.
     min_examples: the least size of a part.
     seed: the seed of the proportions, and of the choice of examples.
+    capped: whether a worker that has reached the mean size gets no share of
+      the later classes, as in NIID-Bench (arXiv:2102.02079).
 
   Returns:
     One sorted int32 index array per worker.
@@ -86,8 +89,13 @@ def dirichlet(
   parts: list[list[int]] = [[] for _ in range(workers)]
   for label in np.unique(labels):
     members = rng.permutation(np.flatnonzero(labels == label))
-    shares = np.cumsum(rng.dirichlet(np.full(workers, alpha)))[:-1]
-    cuts = np.round(shares * members.size).astype(int)
+    shares = rng.dirichlet(np.full(workers, alpha))
+    if capped:
+      has_room = np.array([len(part) * workers < labels.size for part in parts])
+      if not shares[has_room].any():  # A tiny alpha underflows.
+        shares[rng.choice(np.flatnonzero(has_room))] = 1
+      shares = shares * has_room / shares[has_room].sum()
+    cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(int)
     for part, piece in zip(parts, np.split(members, cuts), strict=True):
       part.extend(piece.tolist())
 
