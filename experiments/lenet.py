@@ -48,8 +48,12 @@ def apply(params: PyTree, images: jax.Array) -> jax.Array:
     x = _convolve_and_pool(x, **params[name])
   x = x.swapaxes(0, 3).reshape(len(images), -1)
   for name in ('dense_0', 'dense_1'):
-    x = jax.nn.relu(x @ params[name]['kernel'] + params[name]['bias'])
-  return x @ params['dense_2']['kernel'] + params['dense_2']['bias']
+    x = jax.nn.relu(_dense(x, **params[name]))
+  return _dense(x, **params['dense_2'])
+
+
+def _dense(x: jax.Array, kernel: jax.Array, bias: jax.Array) -> jax.Array:
+  return x @ kernel + bias[None]
 
 
 def _convolve_and_pool(

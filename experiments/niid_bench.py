@@ -25,7 +25,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from absl import flags
+from absl import flags, logging
 
 from experiments import lenet, records
 from jax_dsgd import algorithms, checkpoint, transforms
@@ -214,6 +214,7 @@ def result(runs: dict[int, dict[str, Any]]) -> dict[str, Any]:
 
 def main(_: Any) -> None:
   """Runs the seeds one after another, then writes the result."""
+  command.log_from(logging.WARNING)
   workdir = flags.FLAGS.workdir
   seeds = flags.FLAGS.seeds
   if not workdir:

@@ -28,6 +28,9 @@ BALANCED = make_dataset(np.arange(400) % 10, clients=np.arange(400) * 7 % 20)
 ALL = {
   'iid': splits.iid,
   'dirichlet': splits.dirichlet,
+  'dirichlet_capped': functools.partial(
+    splits.dirichlet, alpha=1e-4, capped=True
+  ),
   'dirichlet_sharp': functools.partial(
     splits.dirichlet, alpha=0.01, min_examples=3
   ),
@@ -102,6 +105,21 @@ def test_dirichlet_concentration():
   middle = _counts(splits.dirichlet(data, 5, alpha=1.0), labels)
   # The mean largest of 5 uniform shares is 0.457
   assert 300 < np.mean(middle.max(axis=0)) < 700
+
+
+@pytest.mark.parametrize('alpha', [1e-4, 0.5])
+def test_a_capped_worker_gets_no_class_after_the_mean_size(alpha):
+  labels = np.repeat(np.arange(10), 1000)
+
+  def late_examples(capped):
+    parts = splits.dirichlet(
+      make_dataset(labels), 5, alpha=alpha, capped=capped
+    )
+    counts = _counts(parts, labels)
+    is_full = counts.cumsum(axis=1) - counts >= 2000
+    return counts[is_full].sum()
+
+  assert late_examples(True) == 0 < late_examples(False)
 
 
 def test_dirichlet_proportions_have_the_variance_of_dirichlet():
