@@ -15,7 +15,7 @@ from jax_dsgd import paths
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.assembly import build, fields
 from jax_dsgd.trainer.config import errors, loading
-from jax_dsgd.trainer.results import metrics, report, timeline
+from jax_dsgd.trainer.results import metrics, progress, report, timeline
 
 # Longer names of folders are cut; file systems take up to 255 bytes.
 _LONGEST_NAME = 80
@@ -128,24 +128,26 @@ def _with_seed(run: Setting, number: int) -> Setting:
 def run(runs: Sequence[Setting], workdir: str) -> None:
   """Does the runs one after the other, then writes `table.txt` and `compare.png`.
 
-  A run that diverges is reported, and left out of both.
+  A run that diverges is reported, and left out of both. A terminal or a notebook
+  shows one progress bar; other outputs get one line per run.
 
   Raises:
     errors.ConfigError: a wrong value in any setting; then nothing is run. Or no
       run reached its last step.
   """
-  _check(runs, workdir)
-  finished = []
-  for i, setting in enumerate(runs):
-    print(f'[{i + 1}/{len(runs)}] {setting.name}', flush=True)
-    folder = setting.folder(workdir)
-    try:
-      summary = training.run(setting.config, folder)
-    except FloatingPointError as error:
-      print(f'stopped: {error}', flush=True)
-      continue
-    print(report.sentence(summary), flush=True)
-    finished.append(folder)
+  missing = _missing(runs, workdir)
+  diverged = set()
+  with progress.sweep(len(runs), done=len(runs) - len(missing)) as shown:
+    for setting in missing:
+      shown.begin(setting.name)
+      try:
+        summary = training.run(setting.config, setting.folder(workdir))
+      except FloatingPointError as error:
+        shown.end(f'stopped: {error}', failed=True)
+        diverged.add(setting.name)
+      else:
+        shown.end(report.sentence(summary))
+  finished = [x.folder(workdir) for x in runs if x.name not in diverged]
   if not finished:
     raise errors.ConfigError(
       f'none of the {len(runs)} runs reached its last step'
@@ -165,8 +167,9 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   print(figure)
 
 
-def _check(runs: Sequence[Setting], workdir: str) -> None:
-  """Checks the workdir of every run, and builds each setting with its first seed."""
+def _missing(runs: Sequence[Setting], workdir: str) -> list[Setting]:
+  """Returns the unfinished runs. Checks every workdir, and builds each setting once."""
+  missing = []
   checked = set()
   for run in runs:
     folder = run.folder(workdir)
@@ -176,3 +179,5 @@ def _check(runs: Sequence[Setting], workdir: str) -> None:
     if setting not in checked:
       build.experiment(run.config)
     checked.add(setting)
+    missing.append(run)
+  return missing

@@ -149,13 +149,15 @@ def test_runs_are_done_compared_and_not_done_again(
   workdir = tmp_path / 'runs'
   sweeps.run(runs, str(workdir))
   printed = capsys.readouterr().out
-  assert '[3/3] 02_variant=sign' in printed
+  lines = printed.split('\n\n')[0].splitlines()
+  assert [line[:8] for line in lines] == ['[1/3] 00', '[2/3] 01', '[3/3] 02']
   table = (workdir / 'table.txt').read_text()
   assert printed.count(table) == 1
   assert len(table.splitlines()) == 2 + 3
   assert (workdir / 'compare.png').stat().st_size > 10_000
   monkeypatch.setattr(training.build, 'experiment', None)
   sweeps.run(runs, str(workdir))
+  assert capsys.readouterr().out.startswith('3 of 3 runs finished earlier\n\n')
   assert (workdir / 'table.txt').read_text() == table
 
 

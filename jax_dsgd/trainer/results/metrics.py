@@ -13,7 +13,6 @@ import fcntl
 import json
 import math
 import os
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -26,7 +25,7 @@ from jax.experimental import multihost_utils
 from jax_dsgd import paths
 from jax_dsgd.compat import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import sinks, trackers
+from jax_dsgd.trainer.results import progress, sinks, trackers
 
 CONFIG = 'config.json'
 LINES = 'metrics.jsonl'
@@ -231,7 +230,7 @@ class Writer:
 
     self._tracker = tracker or trackers.Tracker()
     self._sink = None
-    self._bar = None
+    self._progress = None
     if jax.process_index() == 0:
       self._open(workdir, lines)
 
@@ -239,12 +238,7 @@ class Writer:
     with errors.config_errors('config.tracker'):
       self._tracker.start(workdir, read_config(workdir) or {}, self._start)
     self._sink = sinks.Sink(paths.of(workdir) / LINES, lines, start=self._start)
-    if sys.stderr.isatty():
-      import tqdm
-
-      self._bar = tqdm.tqdm(
-        initial=self._start, total=self._steps, unit='step', leave=False
-      )
+    self._progress = progress.Run(self._start, self._steps)
 
   def __enter__(self) -> Writer:
     jax.monitoring.register_event_duration_secs_listener(self._add_compilation)
@@ -252,7 +246,7 @@ class Writer:
 
   def __exit__(self, *exception: object) -> None:
     jax.monitoring.unregister_event_duration_listener(self._add_compilation)
-    for resource in (self._sink, self._bar):
+    for resource in (self._sink, self._progress):
       if resource is not None:
         resource.close()
     if self._sink is not None:
@@ -289,7 +283,8 @@ class Writer:
       finite = {name: x for name, x in values.items() if math.isfinite(x)}
       self._sink.add(self.last, finite)
       self._tracker.log(step, finite)
-      self._show(step, values)
+    if self._progress is not None:
+      self._show(self._progress, step, values)
 
   def flush(self) -> None:
     """Makes all lines durable. Call it before a checkpoint is saved."""
@@ -297,23 +292,22 @@ class Writer:
       self._sink.flush()
       self._tracker.flush()
 
-  def _show(self, step: int, values: Mapping[str, float]) -> None:
+  def _show(
+    self, shown: progress.Run, step: int, values: Mapping[str, float]
+  ) -> None:
     if self._last_step == self._start:
       sent = values['bytes_on_link'] - (self._last_bytes or 0)
       rate = quantity(sent / (step - self._start))
       # Local steps may not have sent anything yet.
       traffic = f', {rate}B on a link per step{modeled(values)}' if sent else ''
-      print(f'{self._title}{traffic}', flush=True)
+      shown.note(f'{self._title}{traffic}')
     # Compilation says nothing about the speed.
     seconds = time.monotonic() - self._start_time
     seconds -= self._compile_seconds - self._earlier_compile_seconds
     speed = (step - self._start) / max(seconds, 1e-9)
     remaining = (self._steps - step) / speed
 
-    if self._bar is not None:
-      self._bar.set_postfix_str(f'loss {values["loss"]:.4g}', refresh=False)
-      self._bar.update(step - self._last_step)
-    else:
+    if not shown.advance(step, values['loss']):
       others = ''.join(
         '  ' + form.format(values[name])
         for name, form in _SHOWN.items()

@@ -1,0 +1,72 @@
+import io
+import sys
+import types
+
+import jax
+import pytest
+
+from jax_dsgd.trainer.results import metrics, progress
+
+
+class Terminal(io.StringIO):
+  def isatty(self):
+    return True
+
+
+class Notebook(io.StringIO):
+  __module__ = 'ipykernel.iostream'
+
+
+def output_of_sweep(kind, folder, monkeypatch):
+  """Resumes a sweep of four runs after the first; the third diverges."""
+  stream = kind()
+  # Two streams that write to one screen
+  stdout = types.SimpleNamespace(write=stream.write, flush=stream.flush)
+  monkeypatch.setattr(sys, 'stdout', stdout)
+  monkeypatch.setattr(sys, 'stderr', stream)
+  with progress.sweep(4, done=1) as sweep:
+    for name in 'bcd':
+      sweep.begin(name)
+      with metrics.Writer(
+        str(folder), start=0, steps=2, title='title'
+      ) as writer:
+        for step in (1, 2):
+          writer.write(step, {'loss': 1.0, 'bytes_on_link': 0.0})
+      sweep.end('nan' if name == 'c' else 'fine', failed=name == 'c')
+    print('of the user')
+  assert sys.stdout is stdout and sys.stderr is stream
+  return stream.getvalue()
+
+
+@pytest.mark.parametrize('kind', [Terminal, Notebook])
+def test_a_sweep_has_one_bar_with_failures_above_it(
+  kind, tmp_path, monkeypatch
+):
+  output = output_of_sweep(kind, tmp_path, monkeypatch)
+  assert ' 25%|' in output and ' 75%|' in output and '[4/4] d' in output
+  assert 'step/s' not in output
+  left_on_screen = [line.rpartition('\r')[2] for line in output.split('\n')]
+  assert left_on_screen == [
+    '1 of 4 runs finished earlier',
+    '[3/4] c: nan',
+    'of the user',
+    '',
+  ]
+
+
+def test_a_log_has_one_line_per_run(tmp_path, monkeypatch):
+  assert output_of_sweep(io.StringIO, tmp_path, monkeypatch).split('\n')[
+    1:4
+  ] == [
+    '[2/4] b: fine',
+    '[3/4] c: nan',
+    '[4/4] d: fine',
+  ]
+  progress.note('after the sweep')
+  assert sys.stderr.getvalue().endswith('after the sweep\n')
+
+
+@pytest.mark.parametrize('kind', [Terminal, io.StringIO])
+def test_other_processes_show_nothing(kind, tmp_path, monkeypatch):
+  monkeypatch.setattr(jax, 'process_index', lambda: 1)
+  assert output_of_sweep(kind, tmp_path, monkeypatch) == 'of the user\n'
