@@ -1,7 +1,7 @@
 """Figures that compare methods: curves over several seeds, and topologies.
 
 * `curves` draws a measure against steps, bytes or seconds, one line per method,
-  with a band over seeds. `styles` gives each method its color and marker.
+  with its range over seeds. `styles` gives each method its color and marker.
 * `network` draws a topology as what it is: a ring, a grid, a star, a cube.
 * `pipelines` draws a step of planned pipelines, one row per machine.
 * `plus_minus` writes the mean of several seeds and its spread, for tables.
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jax_dsgd import planning, topologies
+from jax_dsgd import lines, planning, topologies
 
 __all__ = (
   'curves',
@@ -49,6 +49,8 @@ _COLORS = {
 }
 _KNOWN = {part: i for i, parts in enumerate(_COLORS.values()) for part in parts}
 _MARKERS = 'osD^vPX*'
+_MOST_BANDS = 3  # More of them mix to gray where they overlap.
+_MOST_BARS = 5  # A line with more points has an error bar only at its end.
 _AXES = {'steps': 'step', 'bytes': 'sent per worker', 'seconds': 'seconds'}
 
 
@@ -93,7 +95,8 @@ def curves(
   """Draws a measure of several methods, one line each.
 
   With several seeds, the line is their mean, and a band reaches from the lowest
-  to the highest.
+  to the highest; with more than three methods, an error bar at its end does, or
+  at each of up to five points. A line that would hide another one is dashed.
 
   Args:
     axes: where to draw.
@@ -104,9 +107,11 @@ def curves(
     log: whether y has a logarithmic axis. Subtract the best possible loss
       first: then a straight line is a constant rate.
     floor: on a logarithmic axis, values that are not above it are left out.
-    labels: whether to write each name at the end of its line.
+    labels: whether to write each name at the end of its line. If a name would
+      cover a line, a legend beside the axes has them all.
   """
-  ends = {}
+  drawn = []
+  seeds = []
   style = styles(results)
   for i, (name, (x, y)) in enumerate(results.items()):
     x = np.atleast_2d(np.asarray(x, float)).mean(0)
@@ -120,15 +125,16 @@ def curves(
     x = x[shown]
     y = y[:, shown]
     mean = mean[shown]
-    ends[name] = (x[-1], mean[-1])
 
     # Lines on top of one another stay visible: their markers are at different
     # places, in fractions of the figure.
     marks = (0.25 * (i + 0.5) / len(results), 0.25) if len(x) > 1 else None
-    axes.plot(x, mean, **style[name], markevery=marks, markersize=5, label=name)
+    drawn += axes.plot(
+      x, mean, **style[name], markevery=marks, markersize=5, label=name
+    )
     if len(y) > 1:
-      color = style[name]['color']
-      axes.fill_between(x, y.min(0), y.max(0), color=color, alpha=0.2, lw=0)
+      seeds.append((x, y, style[name]['color']))
+  _draw_ranges(axes, seeds)
 
   axes.set(xlabel=_AXES.get(along, along), ylabel=measure)
   axes.grid(True, which='major', color='#e5e5e5', linewidth=0.8)
@@ -137,8 +143,31 @@ def curves(
   _set_scales(axes, along, measure, log)
   if log and floor > 0:
     axes.set_ylim(bottom=floor)
+  lines.dash_covering(axes, drawn)
   if labels:
-    _label_ends(axes, ends, style)
+    lines.label(axes, drawn)
+
+
+def _draw_ranges(
+  axes: Axes, seeds: list[tuple[np.ndarray, np.ndarray, str]]
+) -> None:
+  """Draws the range over seeds of each x [points], y [seeds, points] and color."""
+  from matplotlib import transforms
+
+  ends = [x[-1] for x, _, _ in seeds]
+  for i, (x, y, color) in enumerate(seeds):
+    low, high = y.min(0), y.max(0)
+    if len(seeds) <= _MOST_BANDS:
+      axes.fill_between(x, low, high, color=color, alpha=0.2, lw=0)
+      continue
+    at = slice(None) if len(x) <= _MOST_BARS else slice(-1, None)
+    bars = axes.vlines(x[at], low[at], high[at], color=color, lw=1)
+    # Bars at the same x stand side by side, 2 points apart.
+    place = ends[:i].count(x[-1]) - (ends.count(x[-1]) - 1) / 2
+    shift = transforms.ScaledTranslation(
+      2 * place / 72, 0, axes.figure.dpi_scale_trans
+    )
+    bars.set_transform(axes.transData + shift)
 
 
 def _set_scales(axes: Axes, along: str, measure: str, log: bool) -> None:
@@ -164,64 +193,6 @@ def _set_log_ticks(axis: Axis) -> None:
   axis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if few else (1,)))
   axis.set_major_formatter(ticker.FormatStrFormatter('%g'))
   axis.set_minor_formatter(ticker.NullFormatter())
-
-
-def _label_ends(
-  axes: Axes,
-  ends: Mapping[str, tuple[float, float]],
-  style: Mapping[str, Mapping[str, Any]],
-) -> None:
-  """Writes names beside the ends of their lines, in the same colors."""
-  from matplotlib import patheffects
-
-  if not ends:
-    return
-  points = 9  # the size of the text
-  axes.get_ylim()  # completes the limits, on which the next line depends
-  scale = 72 / axes.figure.dpi
-  # [names, 2], in points
-  anchors = scale * axes.transData.transform(list(ends.values()))
-  widths = np.array([0.6 * points * len(name) for name in ends])
-  lowest = scale * axes.get_window_extent().y0 + points / 2
-  heights = _spread(anchors, widths, 1.3 * points, lowest)
-  outline = patheffects.withStroke(linewidth=2.5, foreground='white')
-  for (name, end), height, anchor in zip(
-    ends.items(), heights, anchors[:, 1], strict=True
-  ):
-    color = style[name]['color']
-    line = {'arrowstyle': '-', 'color': color, 'linewidth': 0.6, 'shrinkA': 0}
-    axes.annotate(
-      name,
-      end,
-      xytext=(9, height - anchor),
-      textcoords='offset points',
-      color=color,
-      fontsize=points,
-      va='center',
-      annotation_clip=False,
-      path_effects=[outline],
-      arrowprops={**line, 'relpos': (0, 0.5)},
-    )
-
-
-def _spread(
-  anchors: np.ndarray, widths: np.ndarray, distance: float, lowest: float
-) -> np.ndarray:
-  """Returns heights [n] near those of the anchors, at which no texts overlap."""
-  heights = anchors[:, 1].copy()
-  order = np.argsort(heights, kind='stable')
-  for _ in range(200):
-    heights = np.maximum(heights, lowest)
-    # Push neighbors that overlap apart, both by the same distance.
-    for i, low in enumerate(order):
-      for high in order[i + 1 :]:
-        left, right = sorted((low, high), key=lambda n: anchors[n, 0])
-        beside = anchors[left, 0] + widths[left] < anchors[right, 0]
-        missing = distance - (heights[high] - heights[low])
-        if missing > 0 and not beside:
-          heights[low] -= missing / 2
-          heights[high] += missing / 2
-  return heights
 
 
 def network(axes: Axes, topology: topologies.Topology) -> None:

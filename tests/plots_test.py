@@ -45,6 +45,32 @@ def test_curves_are_means_with_bands_over_seeds():
   assert to_hex(line.get_color()) == to_hex(band.get_facecolor()[0])
 
 
+def test_many_methods_have_error_bars_side_by_side_instead_of_bands():
+  y = np.array([[4.0, 2.0], [2.0, 1.0]])
+  axes = draw({f'method {i}': ([1, 2], y) for i in range(7)})
+  places = set()
+  for bars in axes.collections:
+    first, last = bars.get_segments()
+    assert (first.tolist(), last.tolist()) == (
+      [[1, 2], [1, 4]],
+      [[2, 1], [2, 2]],
+    )
+    places.add(round(bars.get_transform().transform(first)[0, 0]))
+  assert len(places) == 7
+
+
+def test_only_a_line_that_hides_another_is_dashed():
+  ends = {'below': 0.1, 'apart': 0.5, 'on top': 0.1001}
+  axes = draw({name: ([1, 2], [1.0, end]) for name, end in ends.items()})
+  assert [line.is_dashed() for line in axes.lines] == [False, False, True]
+
+
+def test_a_legend_replaces_names_that_would_cover_a_line():
+  axes = draw({'short': ([1, 2], [1, 0.1]), 'long': ([1, 2, 9], [2, 0.1, 0.1])})
+  assert not axes.texts
+  assert [x.get_text() for x in axes.get_legend().texts] == ['short', 'long']
+
+
 def test_values_below_the_floor_are_left_out():
   axes = draw({'dsgd': ([1, 2, 3], [1.0, 0.1, 0.01])}, floor=0.05)
   assert axes.lines[0].get_ydata().tolist() == [1.0, 0.1]

@@ -3,7 +3,7 @@
   jax-dsgd report --output=compare.png WORKDIR...
 
 A folder of a sweep that holds several seeds is one row with mean and standard
-deviation, and one line with a band from the lowest to the highest seed.
+deviation, and one line with the range from the lowest to the highest seed.
 """
 
 from __future__ import annotations

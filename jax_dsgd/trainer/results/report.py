@@ -93,7 +93,7 @@ def draw(
   along: str,
   label: str,
 ) -> None:
-  """Draws one line per name, with a band over seeds. Losses have a log scale.
+  """Draws one line per name, with its range over seeds. Losses have a log scale.
 
   Args:
     axes: where to draw.
