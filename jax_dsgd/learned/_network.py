@@ -12,11 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives, leaves
-from jax_dsgd.learned import _features
+from jax_dsgd.learned import _features, _theta
 from jax_dsgd.leaves import PyTree
-
-_STEP_SIZE = 1e-3  # lambda_1
-_LOG_SIZE = 1e-3  # lambda_2
 
 # How many entries go through the network at a time. On a CPU, what it computes
 # of them then stays in the cache.
@@ -100,7 +97,8 @@ def _apply(
   hidden = jax.nn.relu(hidden).reshape(len(hidden), -1)
   hidden = jax.nn.relu(_dense(theta['layer_1'], hidden))
   direction, size = _dense(theta['layer_2'], hidden)
-  return (-_STEP_SIZE * direction * jnp.exp(_LOG_SIZE * size)).reshape(shape)
+  scales = _theta.scales_of(theta)
+  return (-scales.step * direction * jnp.exp(scales.size * size)).reshape(shape)
 
 
 def _dense(layer: PyTree, x: jax.Array) -> jax.Array:

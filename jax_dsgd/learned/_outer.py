@@ -34,7 +34,7 @@ def learned_outer(
       D_k = x_k - x                             the displacement of worker k
       m, v, rows, columns <- moving averages of mean_k D_k and of its square
       (d, s) = network(features of each parameter)
-      x <- x - 0.001 d exp(0.001 s)
+      x <- x - lambda_1 d exp(lambda_2 s)       the scales are a part of theta
 
   Use it as `outer` of `transforms.local_steps`, with SGD as inner, on tasks like
   those that theta was trained on. Its features do not show the magnitude of a

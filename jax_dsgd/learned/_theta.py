@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import os
 import pathlib
@@ -19,17 +20,43 @@ _WIDTH = 32
 _FOLDER = pathlib.Path(__file__).parent / 'trained'
 
 
-def initial_theta(key: jax.Array, *, displacements: int = 1) -> PyTree:
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True)
+class Scales:
+  """The factors of the network's two outputs, by default those of the paper.
+
+  They are a part of theta without leaves, so meta-training does not change them.
+  """
+
+  step: float = 1e-3  # lambda_1
+  size: float = 1e-3  # lambda_2
+
+  def __post_init__(self) -> None:
+    for name in ('step', 'size'):
+      checks.number(f'{name}_scale', getattr(self, name), above=0, static=True)
+
+
+def initial_theta(
+  key: jax.Array,
+  *,
+  displacements: int = 1,
+  step_scale: float = Scales.step,
+  size_scale: float = Scales.size,
+) -> PyTree:
   """Returns the weights of a learned optimizer before meta-training.
 
   Args:
     key: a random key.
     displacements: how many displacements it reads: 1, their mean, for LOpt-A;
       the number of workers for LAgg-A.
+    step_scale: lambda_1 of `learned_outer`. The defaults are the paper's. For a
+      few thousand meta-steps, use 0.03 and a `size_scale` of 0.1.
+    size_scale: lambda_2.
 
   Returns:
     Nested dicts of float32 arrays: a network with two hidden layers of 32, and
-    the offsets of the seven decays.
+    the offsets of the seven decays. Scales other than the defaults are under the
+    key 'scales', which has no leaves.
 
   >>> theta = initial_theta(jax.random.key(0))
   >>> sum(x.size for x in jax.tree.leaves(theta))
@@ -38,7 +65,7 @@ def initial_theta(key: jax.Array, *, displacements: int = 1) -> PyTree:
   displacements = checks.integer('initial_theta: displacements', displacements)
   inputs = displacements + _features.OTHER_INPUTS
   widths = (inputs, _WIDTH, _WIDTH, 2)
-  theta = {
+  theta: dict[str, Any] = {
     'decay_offsets': {
       name: jnp.zeros(len(initial))
       for name, initial in _features.DECAYS.items()
@@ -53,6 +80,9 @@ def initial_theta(key: jax.Array, *, displacements: int = 1) -> PyTree:
       'kernel': weights / fan_in**0.5,
       'bias': jnp.zeros(shape[1]),
     }
+  scales = Scales(step=step_scale, size=size_scale)
+  if scales != Scales():
+    theta['scales'] = scales
   return theta
 
 
@@ -60,9 +90,11 @@ def trained_theta(name: str) -> PyTree:
   """Returns weights that were meta-trained.
 
   Args:
-    name: 'lopt_a', or 'lagg_a' for 8 workers, which come with the library; or
-      the workdir of a run of yours. Those of the first two are in `trained/`,
-      with their configs and curves.
+    name: the workdir of a run of yours, or weights that come with the library:
+      'lopt_a', from several small tasks; 'lopt_a_fashion', for an MLP on small
+      Fashion-MNIST; 'lopt_a_v1', the 'lopt_a' of release 0.1.0. The same names
+      with 'lagg_a' are LAgg-A for 8 workers. Their configs and curves are in
+      `trained/`.
 
   Raises:
     ValueError: another name, or a folder without `theta.npz`.
@@ -74,9 +106,12 @@ def trained_theta(name: str) -> PyTree:
   path = (_FOLDER / name if name in names else paths.of(name)) / 'theta.npz'
   if not path.exists():
     checks.choice('trained_theta: name', name, [*names, 'the workdir of a run'])
-  theta: dict[str, dict[str, jax.Array]] = {}
+  theta: dict[str, Any] = {}
   with path.open('rb') as stream, np.load(stream) as file:
     for leaf_path, array in file.items():
+      if leaf_path == 'scales':
+        theta['scales'] = Scales(*array.tolist())
+        continue
       group, leaf = leaf_path.split('/')
       theta.setdefault(group, {})[leaf] = jnp.asarray(array)
   return theta
@@ -88,8 +123,15 @@ def save_theta(folder: str, theta: PyTree) -> None:
     leaves.leaf_name(path): np.asarray(x)
     for path, x in jax.tree_util.tree_leaves_with_path(theta)
   }
+  if 'scales' in theta:
+    arrays['scales'] = np.array(dataclasses.astuple(theta['scales']))
   with paths.replacing(os.path.join(folder, 'theta.npz')) as file:
     np.savez(file, **arrays)
+
+
+def scales_of(theta: PyTree) -> Scales:
+  """Returns the output scales; those of the paper if theta names none."""
+  return theta.get('scales', Scales())
 
 
 def displacements_of(theta: PyTree) -> int:

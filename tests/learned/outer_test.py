@@ -314,7 +314,7 @@ def with_leaf(name, shape):
     ),
     (
       'lopt_b',
-      "name must be .*'lopt_a' or 'the workdir of a run', got 'lopt_b'",
+      "name must be .*'lopt_a', .* or 'the workdir of a run', got 'lopt_b'",
     ),
   ],
 )

@@ -1,0 +1,50 @@
+"""The output scales of theta, and the weights that come with the library."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+from jax_dsgd import learned
+
+
+def first_step(theta):
+  """The first outer step of eight workers on a vector."""
+  tx = learned.learned_outer(theta, axis_name='workers')
+  x = np.tile(np.float32([0.5, -1, 2]), (8, 1))
+  updates = np.float32(np.arange(24).reshape(8, 3) % 5 - 2) / 10
+
+  def step(updates, x):
+    return tx.update(updates, tx.init(x), x)[0]
+
+  return jax.jit(jax.vmap(step, axis_name='workers'))(updates, x)[0]
+
+
+# Computed by release 0.1.0, where these weights were 'lopt_a' and 'lagg_a'.
+RELEASED = {
+  'lopt_a_v1': [0.0195102189, -0.0187335331, 0.0180223845],
+  'lagg_a_v1': [0.0160601940, -0.0176675916, 0.0098293442],
+}
+
+
+@pytest.mark.parametrize('name', RELEASED)
+def test_released_weights_take_the_steps_that_they_took(name):
+  """The tolerance is for the rounding of other CPUs."""
+  np.testing.assert_allclose(first_step(name), RELEASED[name], rtol=1e-6)
+
+
+def test_scales_are_saved_and_used(tmp_path):
+  theta = learned.initial_theta(
+    jax.random.key(0), step_scale=0.03, size_scale=0.1
+  )
+  theta = optax.tree.zeros_like(theta)  # which must not reach the scales
+  theta['layer_2']['bias'] = np.float32([5, 2])
+  learned.save_theta(str(tmp_path), theta)
+  expected = -0.03 * 5 * np.exp(0.1 * 2)
+  np.testing.assert_allclose(first_step(str(tmp_path)), expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize('name', ['step_scale', 'size_scale'])
+def test_scales_must_be_positive(name):
+  with pytest.raises(ValueError, match=f'{name} must be a number .* got 0'):
+    learned.initial_theta(jax.random.key(0), **{name: 0})
