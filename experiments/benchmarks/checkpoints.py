@@ -6,7 +6,6 @@ turn. Between two saves it waits until the last one is written, as training woul
 
 from __future__ import annotations
 
-import statistics
 import tempfile
 import threading
 import time
@@ -17,6 +16,9 @@ import numpy as np
 import orbax.checkpoint as ocp
 from absl import app, flags, logging
 
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import checkpoint
 
 
@@ -32,7 +34,7 @@ def blocked_seconds(save: Callable[[int], object], step: int) -> float:
 
 
 def main(_: list[str]) -> None:
-  """Prints the median and the range of both, and their ratio."""
+  """Prints the ratio of the medians, and the ranges of both."""
   logging.set_verbosity(logging.ERROR)
   rng = np.random.default_rng(0)
   size = flags.FLAGS.megabytes * 10**6 // (4 * 32)
@@ -54,16 +56,18 @@ def main(_: list[str]) -> None:
     for step in range(flags.FLAGS.saves + 1):
       for name, save in saves.items():
         seconds[name].append(blocked_seconds(save, step))
-  medians = {}
-  for name, (_warmup, *times) in seconds.items():
-    medians[name] = statistics.median(times)
-    print(
-      f'{name:12} {medians[name]:.3f} s ({min(times):.3f} to {max(times):.3f})'
-    )
-  print(f'ratio {medians["Checkpoints"] / medians["Orbax"]:.2f}')
+  times = {name: 1e3 * np.array(x[1:]) for name, x in seconds.items()}
+  median = np.median(times['Checkpoints'])
+  row = {
+    Column('State', 'MB'): flags.FLAGS.megabytes,
+    Column('Training blocks', 'ms', '.0f'): median,
+    Column('/ Orbax', '', '.2f'): median / np.median(times['Orbax']),
+    **{Detail(x, 'ms'): reporting.span(times[x], '.0f') for x in times},
+  }
+  reporting.Table('checkpoints', 'checkpoints', [row]).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_integer('megabytes', 1000, 'The size of the state.')
   flags.DEFINE_integer('saves', 9, 'Measured saves of each.')
-  app.run(main)
+  app.run(reporting.recordable(main))

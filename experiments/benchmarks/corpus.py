@@ -19,12 +19,18 @@ from concurrent import futures
 import numpy as np
 from absl import app, flags
 
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.data.text import corpora, documents, tokenization
 
 LENGTH = 1024
 BATCH = 64
 STEPS = 2000
+_TOKENIZER = 'openai-community/gpt2'  # of the stored result
+_SPEED = Detail('Million tokens/s', '', '.0f')
+_RATIO = Detail('Time / memmap', '', '.1f')
 
 
 def private_megabytes() -> float:
@@ -65,7 +71,7 @@ def baseline_seconds(cache: pathlib.Path) -> float:
   return time.perf_counter() - start
 
 
-def measure(file: pathlib.Path, tokenizer: str) -> str:
+def measure(file: pathlib.Path, tokenizer: str) -> reporting.Row:
   """Opens and reads a corpus, and returns the figures."""
   cache = file.parent / 'cache'
   os.environ['JAX_DSGD_CACHE'] = str(cache)
@@ -83,19 +89,23 @@ def measure(file: pathlib.Path, tokenizer: str) -> str:
       reading = stream_seconds(corpus)
     finally:
       done.set()
-  return (
-    f'opens in {opening:.1f} s; private memory {before:.0f} MB after imports, '
-    f'{peak.result():.0f} MB at peak; {STEPS * BATCH * LENGTH / reading / 1e6:.0f} M '
-    f'tokens/s, {reading / baseline_seconds(cache):.1f} x the time of np.memmap'
-  )
+  return {
+    Detail('After imports', 'MB', '.0f'): before,
+    Column('Peak private memory', 'MB', '.0f'): peak.result(),
+    Column('Time to open', 's', '.3g'): opening,
+    _SPEED: STEPS * BATCH * LENGTH / reading / 1e6,
+    _RATIO: reading / baseline_seconds(cache),
+  }
 
 
 def main(_: list[str]) -> None:
   """Prints a line per size, with a cold and a warm cache."""
   tokenizer = flags.FLAGS.tokenizer
+  reporting.require(tokenizer == _TOKENIZER, f'--tokenizer={_TOKENIZER}')
   text = gzip.decompress(documents.SHAKESPEARE.read_bytes())[: 10**6]
   token_bytes = 2 * len(tokenization.load(tokenizer).encode(text.decode()))
   spawn = multiprocessing.get_context('spawn')
+  rows = []
   for megabytes in map(int, flags.FLAGS.megabytes):
     with tempfile.TemporaryDirectory() as folder:
       file = pathlib.Path(folder) / 'corpus.txt'
@@ -104,10 +114,20 @@ def main(_: list[str]) -> None:
       for cache in ('cold', 'warm'):
         with futures.ProcessPoolExecutor(1, spawn) as pool:
           figures = pool.submit(measure, file, tokenizer).result()
-        print(f'{megabytes} MB of tokens, {cache}: {figures}', flush=True)
+        rows.append(
+          {Column('Tokens', 'MB'): megabytes, 'Cache': cache, **figures}
+        )
+  speeds = reporting.span((x[_SPEED] for x in rows), '.0f')
+  ratios = reporting.span((x[_RATIO] for x in rows), '.1f')
+  note = (
+    f'Batches arrive at {speeds} million tokens per second from the page cache, '
+    f'in {ratios} times the time of `np.memmap` slices.'
+  )
+  words = f'corpus --tokenizer={_TOKENIZER}'
+  reporting.Table('corpus', words, rows, note=note).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_list('megabytes', '100,1000', 'Sizes, at 2 bytes per token.')
   flags.DEFINE_string('tokenizer', 'bytes', "'bytes' or a Hugging Face name.")
-  app.run(main)
+  app.run(reporting.recordable(main, free=['tokenizer']))

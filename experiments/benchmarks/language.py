@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import resource
+import shlex
 import statistics
 import subprocess
 import sys
@@ -23,6 +24,9 @@ import jax
 import optax
 from absl import app, flags, logging
 
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import checks, compressors, memories, trainer, transforms
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
@@ -31,10 +35,17 @@ from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import initial
 
 _STEPS = 8
+# The texts of the stored results. The first is in Debian's package linux-doc-6.1.
+_TEXTS = {
+  'run': 'process/*.rst.txt',
+  'step': 'process/*.rst.txt',
+  'nanogpt': 'tinyshakespeare.txt',
+}
+Rows = list[reporting.Row]
 
 
-def run(path: str) -> None:
-  """Prints the CPU time, the peak memory and the test loss of the command."""
+def run(path: str) -> Rows:
+  """Returns the CPU time, the peak memory and the test loss of the command."""
   with tempfile.TemporaryDirectory() as folder:
     command = [
       sys.executable,
@@ -50,10 +61,13 @@ def run(path: str) -> None:
     )
     lines = metrics.read(f'{folder}/run')
   used = resource.getrusage(resource.RUSAGE_CHILDREN)
-  print(
-    f'{used.ru_utime + used.ru_stime:.0f} CPU s, {used.ru_maxrss * 1024 / 1e9:.2f} GB, '
-    f'test loss {lines[0]["initial_test_loss"]:.3f} -> {lines[-1]["test_loss"]:.3f}'
-  )
+  row = {
+    Column('CPU time', 's', '.0f'): used.ru_utime + used.ru_stime,
+    Column('Peak memory', 'GB', '.1f'): used.ru_maxrss * 1024 / 1e9,
+    Column('Test loss before', '', '.3f'): lines[0]['initial_test_loss'],
+    Column('After', '', '.3f'): lines[-1]['test_loss'],
+  }
+  return [row]
 
 
 def by_trainer(experiment: build.Experiment) -> Iterator[float]:
@@ -111,8 +125,8 @@ def by_hand(experiment: build.Experiment, *, one_copy: bool) -> Iterator[float]:
     yield float(value.mean())
 
 
-def step(path: str) -> None:
-  """Prints the median CPU seconds per step of three loops that take turns."""
+def step(path: str) -> Rows:
+  """Returns the median CPU seconds per step of three loops that take turns."""
   experiment = build.experiment(
     trainer.load_config('finetune', {'dataset.path': path})
   )
@@ -129,15 +143,19 @@ def step(path: str) -> None:
       losses[name] = next(loop)
       seconds[name].append(time.process_time() - start)
   medians = {name: statistics.median(x[1:]) for name, x in seconds.items()}
-  for name, median in medians.items():
-    print(
-      f'{name:28} {median:5.2f} CPU s, the trainer takes '
-      f'{medians["trainer"] / median:.2f} x; last loss {losses[name]:.4f}'
-    )
+  return [
+    {
+      'Loop': name,
+      Detail('CPU time', 's', '.2f'): median,
+      Column('Trainer / loop', '', '.2f'): medians['trainer'] / median,
+      Detail('Last loss', '', '.4f'): losses[name],
+    }
+    for name, median in medians.items()
+  ]
 
 
-def nanogpt(path: str) -> None:
-  """Prints the validation loss, for which nanoGPT's README gives 1.88."""
+def nanogpt(path: str) -> Rows:
+  """Returns the validation loss, beside that in nanoGPT's README."""
   config = base.get_base()
   config.update(
     seed=flags.FLAGS.seed,
@@ -179,19 +197,27 @@ def nanogpt(path: str) -> None:
     },
   }
   with tempfile.TemporaryDirectory() as workdir:
-    print(f'validation loss {trainer.run(config, workdir)["test_loss"]:.3f}')
+    loss = trainer.run(config, workdir)['test_loss']
+  return [{Column('Published'): 1.88, Column('Measured', '', '.3f'): loss}]
 
 
 def main(argv: list[str]) -> None:
   """Runs the parts that the command line names."""
   logging.set_verbosity(logging.ERROR)
   parts = {'run': run, 'step': step, 'nanogpt': nanogpt}
-  for name in argv[1:] or ['run', 'step']:
+  path = flags.FLAGS.path
+  names = argv[1:] or ['run', 'step']
+  for name in names:
     checks.choice('a part', name, parts)
-    parts[name](flags.FLAGS.path)
+    reporting.require(path.endswith(_TEXTS[name]), f'--path={_TEXTS[name]}')
+  for name in names:
+    words = f'language {name} --path={shlex.quote(_TEXTS[name])}'
+    rows = parts[name](path)
+    result = name if name == 'nanogpt' else f'language_{name}'
+    reporting.Table(result, words, rows, seeds=[0]).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_string('path', '', 'The text; the shipped Shakespeare if empty.')
   flags.DEFINE_integer('seed', 0, 'The seed of `nanogpt`.')
-  app.run(main)
+  app.run(reporting.recordable(main, free=['path']))

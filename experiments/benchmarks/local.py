@@ -9,13 +9,7 @@ one, with donated arguments. The models are a small transformer on 16 lines of
 text, and 4 and 400 leaves whose gradient is a single pass over the parameters,
 where every additional pass shows. The two programs take turns, so that both run
 under the same conditions. The ratio is that of the fastest measurements. Goal: at
-most 1.05.
-
-On two cores, the transformer has ratios of 1.00 (a step) and 0.96 (a round of 30
-steps). Where a gradient costs a single pass, the goal is missed: 1.9 to 2.1 for a
-step, 1.1 for a round. On a mesh, XLA for CPUs copies donated buffers of
-which a program takes a row. For TPU it does not: the compiled step of AdamW
-reads and writes as many bytes as without the library.
+most 1.05. docs/performance.md has the table.
 
 The second table shows a round of FedAvg for 250, 500 and 1,000 clients that
 `control` samples, each with a small convolutional network, emulated on one
@@ -33,7 +27,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -42,7 +36,9 @@ import numpy as np
 import optax
 from absl import app, flags
 
-from experiments.benchmarks import overhead
+from experiments.benchmarks import overhead, reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import algorithms, runtime, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
@@ -205,6 +201,21 @@ def _federated_round_in_new_process(clients: int) -> dict[str, float]:
   return json.loads(output.splitlines()[-1])
 
 
+def print_ratios(
+  problems: Mapping[str, Problem], period: int, rounds: int
+) -> None:
+  """Prints the time of a step and of a round over that of plain optax."""
+  rows = []
+  for name, problem in problems.items():
+    row: dict[Column | str, Any] = {'Model': name}
+    for title, steps in (('Step', None), ('Round', period)):
+      found = compare(problem, rounds=rounds, period=steps)
+      row[Detail(title, 'ms', '.2f')] = 1e3 * found.library
+      row[Column(f'{title} / optax', '', '.2f')] = found.ratio
+    rows.append(row)
+  reporting.Table('local_overhead', 'local', rows).show()
+
+
 def main(argv: Sequence[str]) -> None:
   """Prints one line per model, then one line per number of clients."""
   if len(argv) > 1:
@@ -224,22 +235,9 @@ def main(argv: Sequence[str]) -> None:
     '4 leaves': one_pass(4, flags.FLAGS.entries),
     '400 leaves': one_pass(400, flags.FLAGS.entries),
   }
+  print_ratios(problems, flags.FLAGS.period, flags.FLAGS.measurements)
   print(
-    f'{"model":>12} {"steps":>6} {"optax, ms":>10} {"local, ms":>10} {"ratio":>6}'
-  )
-  for name, problem in problems.items():
-    for period in (None, flags.FLAGS.period):
-      plain, local, ratio = compare(
-        problem, rounds=flags.FLAGS.measurements, period=period
-      )
-      print(
-        f'{name:>12} {period or 1:>6} {1e3 * plain:>10.2f} {1e3 * local:>10.2f} '
-        f'{ratio:>6.3f}',
-        flush=True,
-      )
-
-  print(
-    f'\n{"clients":>8} {"s per round":>11} {"ms per client":>13} {"peak, GiB":>10}'
+    f'{"clients":>8} {"s per round":>11} {"ms per client":>13} {"peak, GiB":>10}'
   )
   for clients in (250, 500, 1000):
     result = _federated_round_in_new_process(clients)
@@ -261,4 +259,4 @@ if __name__ == '__main__':
   )
   flags.DEFINE_integer('steps', 5, 'Local steps per round.')
   flags.DEFINE_integer('rounds', 3, 'Measured rounds.')
-  app.run(main)
+  app.run(reporting.recordable(main))

@@ -2,22 +2,13 @@
 
   python -m experiments.benchmarks.meta
 
-The first line compares an outer step of LOpt-A with three others: the matrix
+The table compares an outer step of LOpt-A with three others: the matrix
 products of its network alone, one large product with as many multiplications,
 and a step of Adam. The other lines are meta-steps of `experiments.meta_train`:
 pairs of trainings of an MLP with 19,000 parameters, and eight workers that take
 four local steps per round.
 
-Measured on two cores that were shared with many other programs, so compare only
-numbers of one line:
-
-  1,000,000 parameters: LOpt-A 205 ms, its products 597 ms, one product 87 ms, Adam 2 ms
-  meta-step of 8 pairs, 50 rounds: 6 s
-
-The network needs some 2,000 multiplications per parameter. It computes them for a
-few thousand parameters at a time, which stay in the cache. That is why the step
-is faster than its products alone, whose results go through memory. But it cannot
-come near Adam: it is for rounds of many local steps, whose gradients cost more.
+docs/performance.md has the table.
 """
 
 from __future__ import annotations
@@ -31,7 +22,8 @@ import optax
 from absl import app
 
 from experiments import meta_train
-from experiments.benchmarks import timing
+from experiments.benchmarks import reporting, timing
+from experiments.records import Column
 from jax_dsgd import learned
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import loading
@@ -63,16 +55,15 @@ def print_steps(width: int, *, repeats: int) -> None:
 
   programs = {
     'LOpt-A': step(learned.learned_outer(theta, axis_name='workers')),
-    'its products': functools.partial(products, kernels, inputs),
-    'one product': functools.partial(jax.jit(jnp.dot), square, square),
+    'Its products': functools.partial(products, kernels, inputs),
+    'One product': functools.partial(jax.jit(jnp.dot), square, square),
     'Adam': step(optax.adam(1e-3)),
   }
   seconds = timing.fastest(*programs.values(), repeats=repeats)
-  line = ', '.join(
-    f'{name} {1e3 * x:.1f} ms'
-    for name, x in zip(programs, seconds, strict=True)
-  )
-  print(f'{width**2} parameters: {line}', flush=True)
+  row = {Column('Parameters', '', ',.0f'): width**2}
+  for name, x in zip(programs, seconds, strict=True):
+    row[Column(name, 'ms', '.3g')] = 1e3 * x
+  reporting.Table('learned_step', 'meta', [row]).show()
 
 
 def print_meta_steps(
@@ -108,4 +99,4 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main))

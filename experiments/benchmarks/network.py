@@ -4,7 +4,7 @@
 
 Every host is a network namespace of this machine, so this needs Linux, root,
 and the package iproute2. `--torch` is a Python that has PyTorch; without it
-only this library is measured. The same command continues where it stopped. It
+only this library is measured. The same command resumes. It
 ends with a table per task, and `network.png` in the workdir.
 
 Both libraries train the same models from the same parameters on the same
@@ -27,11 +27,10 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments.benchmarks import hosts, network_tasks
-from jax_dsgd import plots
+from experiments.benchmarks import figures, hosts, network_tasks, reporting
+from experiments.records import Column
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.results import report
 
 HOSTS = 4
 LIBRARY = 'jax_dsgd'
@@ -47,15 +46,7 @@ TORCH_METHODS = {
 # megabits per second. Those at the highest speed end at the target.
 CALLS = {1000: 60, 100: 3, 10: 2}
 FASTEST = max(CALLS)
-# The lines of the figure; the tables have all methods.
-SHOWN = (
-  'DDP allreduce',
-  'DDP float16',
-  'DDP local',
-  'PowerSGD',
-  'signs',
-  'local signs',
-)
+SHOWN = figures.SHOWN
 
 
 class Group:
@@ -208,40 +199,54 @@ def seconds_to_target(
   return first + (np.array(calls) - 1) * np.mean(steady(measured, 'seconds'))
 
 
-def table(rows: Sequence[dict[str, Any]], task: str) -> str:
-  """Returns one line per method, with means over seeds.
+def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
+  """Returns one row per method.
 
   The columns are MB per step that the kernel and the ledger count on a host's
-  link, the median milliseconds per step at each speed, and the seconds to the
-  target ± their standard deviation.
+  link, the median milliseconds per step at each speed, and each seed's seconds
+  to the target.
   """
+  period = network_tasks.PERIOD
+  rates = sorted({row['rate'] for row in select(rows, task=task)})
+  seeds = sorted({row['seed'] for row in select(rows, task=task)})
   lines = []
   for library, method in _methods(rows, task):
     fields = {'task': task, 'library': library, 'method': method}
     mine = select(rows, **fields)
-    sent = np.mean(steady(mine, 'bytes'))
+    sent = np.mean(steady(mine, 'bytes')) / period / 1e6
     counted = [
-      row['counted'] / len(row['seconds']) for row in mine if 'counted' in row
+      x['counted'] / len(x['seconds']) / period / 1e6
+      for x in mine
+      if 'counted' in x
     ]
     line = {
-      'method': _name(library, method),
-      'MB': f'{sent / network_tasks.PERIOD / 1e6:.3f}',
-      'ledger': f'{np.mean(counted) / network_tasks.PERIOD / 1e6:.3f}'
-      if counted
-      else '-',
+      'Method': _name(library, method),
+      Column('MB', '', '.3f'): sent,
+      Column('Ledger', '', '.3f'): np.mean(counted) if counted else None,
     }
-    rates = sorted({row['rate'] for row in select(rows, task=task)})
     for rate in rates:
       calls = steady(select(mine, rate=rate), 'seconds')
-      line[f'ms at {rate}'] = (
-        f'{1e3 * np.median(calls) / network_tasks.PERIOD:.1f}' if calls else '-'
-      )
+      median = 1e3 * np.median(calls) / period if calls else None
+      line[Column(f'ms at {rate}', '', '.1f')] = median
     for rate in rates:
       seconds = seconds_to_target(rows, **fields, rate=rate)
       reached = seconds.size > 0 and np.isfinite(seconds).all()
-      line[f's at {rate}'] = plots.plus_minus(seconds) if reached else '-'
+      cell = seconds.tolist() if reached else None
+      line[Column(f's at {rate}', '', '.3g')] = cell
     lines.append(line)
-  return report.align(lines)
+  target = network_tasks.TASKS[task].target
+  return reporting.Table(
+    f'network_{task}',
+    'network --workdir=runs/network --torch=PYTHON',
+    lines,
+    seeds=seeds,
+    note=f'{task.capitalize()}: time to a test loss of {target:g}.',
+  )
+
+
+def table(rows: Sequence[dict[str, Any]], task: str) -> str:
+  """Returns the table of a task as text."""
+  return _table(rows, task).text()
 
 
 def _methods(
@@ -263,30 +268,15 @@ def _name(library: str, method: str) -> str:
 
 def figure(rows: Sequence[dict[str, Any]], tasks: Sequence[str]) -> Figure:
   """Draws the seconds to the target against the speed of the links."""
-  image = Figure(figsize=(11, 4.2), layout='constrained', dpi=110)
-  every_axes = image.subplots(1, len(tasks), squeeze=False)[0]
-  for axes, task in zip(every_axes, tasks, strict=True):
-    lines = {}
-    rates = sorted({row['rate'] for row in select(rows, task=task)})
-    for library, method in _methods(rows, task):
-      if _name(library, method) not in SHOWN:
-        continue
-      fields = {'task': task, 'library': library, 'method': method}
-      seconds = [seconds_to_target(rows, **fields, rate=x) for x in rates]
-      lines[_name(library, method)] = (rates, np.stack(seconds, axis=1))
-    plots.curves(axes, lines, along='Mbit/s', measure='seconds')
-    axes.set_xscale('log')
-    axes.set_xticks(rates, map(str, rates), minor=False)
-    axes.minorticks_off()
-    target = network_tasks.TASKS[task].target
-    axes.set_title(f'{task}: time to a test loss of {target:g}', loc='left')
-  return image
+  found = [_table(rows, task) for task in tasks]
+  return figures.network({x.note.removesuffix('.'): x.record() for x in found})
 
 
 def main(argv: Sequence[str]) -> None:
   """Measures what the workdir does not have yet, and prints the tables."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
+  reporting.require(flags.FLAGS.torch, '--torch')
   folder = pathlib.Path(flags.FLAGS.workdir)
   folder.mkdir(parents=True, exist_ok=True)
   lines = folder / 'runs.jsonl'
@@ -304,7 +294,7 @@ def main(argv: Sequence[str]) -> None:
       sys.exit(f'error: {error}')
   rows = read(lines)
   for task in flags.FLAGS.tasks:
-    print(f'\n{task}\n{table(rows, task)}')
+    _table(rows, task).show()
   figure(rows, flags.FLAGS.tasks).savefig(folder / 'network.png')
 
 
@@ -316,4 +306,4 @@ if __name__ == '__main__':
   flags.DEFINE_list('rates', list(map(str, CALLS)), 'Speeds in Mbit/s.')
   flags.DEFINE_integer('seeds', 3, 'How many runs of each.')
   flags.mark_flag_as_required('workdir')
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main, free=['torch', 'tasks']))

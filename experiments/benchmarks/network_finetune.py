@@ -21,13 +21,13 @@ from typing import Any
 import numpy as np
 from absl import app, flags
 
-from experiments.benchmarks import hosts, network
+from experiments.benchmarks import hosts, network, reporting
 from experiments.benchmarks.network import LIBRARY, TORCH
 from experiments.benchmarks.network_finetune_jax import PERIOD
+from experiments.records import Column
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.results import report
 
 Run = dict[str, Any]
 
@@ -166,7 +166,37 @@ def _per_step(runs: Sequence[Run], column: str, rate: int) -> float:
   return float(np.median([x[column] / x['steps'] for x in calls]))
 
 
-def tables(rows: Sequence[Run], steps: int) -> str:
+def _step_row(runs: Sequence[Run], peer: Sequence[Run]) -> reporting.Row:
+  """Returns the cost of a method's step, also over that of its peer in PyTorch."""
+  row: dict[Column | str, Any] = {
+    Column('MB', '', '.1f'): _per_step(runs, 'bytes', RATES[0]) / 1e6,
+    Column('CPU s', '', '.2f'): _per_step(runs, 'cpu_seconds', RATES[0]),
+  }
+  counts = []
+  for rate in sorted(RATES):
+    seconds = _per_step(runs, 'seconds', rate)
+    ratio = seconds / _per_step(peer, 'seconds', rate) if peer else None
+    row[Column(f's at {rate}', '', '.2f')] = seconds
+    row[Column(f'/ DDP at {rate}', '', '.2f')] = ratio
+    calls = network.select(runs[0]['timed'], rate=rate)
+    counts.append(str(sum(x['steps'] for x in calls)))
+  return row | {'Timed steps': ', '.join(counts)}
+
+
+def _target_row(runs: Sequence[Run], target: float) -> reporting.Row:
+  """Returns the time to the target at the best learning rate, or a lower bound."""
+  best = min(runs, key=lambda x: (steps_to(target, x), min(x['losses'])))
+  needed = min(steps_to(target, best), PERIOD * (len(best['losses']) - 1))
+  cells = {Column('Steps', '', '.1f'): needed}
+  for rate in sorted(RATES):
+    seconds = needed * _per_step(runs, 'seconds', rate)
+    cells[Column(f's at {rate}', '', '.0f')] = seconds
+  if min(best['losses']) > target:
+    cells = {key: f'> {x:{key.format}}' for key, x in cells.items()}
+  return {Column('Learning rate', '', '.0e'): best['learning_rate'], **cells}
+
+
+def tables(rows: Sequence[Run], steps: int) -> list[reporting.Table]:
   """Returns the times per step, and the times to the target."""
   target, _ = baseline(rows, steps)
   per_step = []
@@ -176,37 +206,19 @@ def tables(rows: Sequence[Run], steps: int) -> str:
     ours = network.select(rows, library=LIBRARY, method=method)
     for runs in filter(None, (ours, peer)):
       name = method if runs is ours else network.TORCH_METHODS[method]
-      best = min(runs, key=lambda x: (steps_to(target, x), min(x['losses'])))
-      needed = min(steps_to(target, best), PERIOD * (len(best['losses']) - 1))
-      more = '' if min(best['losses']) <= target else '> '
-      step = {
-        'method': name,
-        'MB': f'{_per_step(runs, "bytes", RATES[0]) / 1e6:.1f}',
-        'CPU s': f'{_per_step(runs, "cpu_seconds", RATES[0]):.2f}',
-      }
-      total = {
-        'method': name,
-        'learning rate': f'{best["learning_rate"]:g}',
-        'steps': f'{more}{needed:.1f}',
-      }
-      for rate in sorted(RATES):
-        seconds = _per_step(runs, 'seconds', rate)
-        calls = network.select(runs[0]['timed'], rate=rate)
-        count = sum(x['steps'] for x in calls)
-        step[f's at {rate}'] = f'{seconds:.2f} ({count})'
-        step[f'/ DDP at {rate}'] = (
-          f'{seconds / _per_step(peer, "seconds", rate):.2f}'
-          if peer and runs is ours
-          else '-'
-        )
-        total[f's at {rate}'] = f'{more}{needed * seconds:.0f}'
-      per_step.append(step)
-      to_target.append(total)
-  return (
-    f'Per step; in parentheses, how many steps were timed\n{report.align(per_step)}\n\n'
-    f'From a held-out loss of {rows[0]["losses"][0]:.2f} to {target:.2f}: '
-    f'steps times seconds per step\n{report.align(to_target)}'
-  )
+      step = _step_row(runs, peer if runs is ours else [])
+      per_step.append({'Method': name, **step})
+      to_target.append({'Method': name, **_target_row(runs, target)})
+  words = 'network_finetune --workdir=runs/lm --torch=PYTHON'
+  note = f'From a held-out loss of {rows[0]["losses"][0]:.2f} to {target:.2f}.'
+  return [
+    reporting.Table(
+      'network_lm_step', words, per_step, seeds=[0], note='Per step.'
+    ),
+    reporting.Table(
+      'network_lm_target', words, to_target, seeds=[0], note=note
+    ),
+  ]
 
 
 def complete(folder: pathlib.Path, settings: Settings, torch: str) -> list[Run]:
@@ -268,7 +280,8 @@ def main(argv: Sequence[str]) -> None:
     rows = complete(pathlib.Path(values.workdir), settings, values.torch)
   except (hosts.NotPermittedError, OSError) as error:
     sys.exit(f'error: {error}')
-  print(f'\n{tables(rows, settings.steps)}')
+  for table in tables(rows, settings.steps):
+    table.show()
 
 
 if __name__ == '__main__':
@@ -280,4 +293,4 @@ if __name__ == '__main__':
     'learning_rate', [1e-4, 2e-4, 5e-5], 'Those to try; repeat the flag.'
   )
   flags.mark_flags_as_required(['workdir', 'torch'])
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main, free=['torch']))

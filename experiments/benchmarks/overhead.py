@@ -21,7 +21,9 @@ import optax
 from absl import app, flags
 from jax.sharding import PartitionSpec
 
-from experiments.benchmarks import timing
+from experiments.benchmarks import reporting, timing
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import algorithms, runtime
 from jax_dsgd.leaves import PyTree
 
@@ -127,20 +129,27 @@ def measure(leaves: int, entries: int, count: int, rounds: int) -> Comparison:
   )
 
 
+def print_table(entries: int, count: int, rounds: int) -> None:
+  """Prints one row per model."""
+  rows = []
+  for leaves in (4, 400):
+    found = measure(leaves, entries, count, rounds)
+    row = {
+      'Leaves': str(leaves),
+      Detail('By hand', 'ms', '.2f'): 1e3 * found.reference,
+      Detail('Library', 'ms', '.2f'): 1e3 * found.library,
+      Column('Library / by hand', '', '.3f'): found.ratio,
+    }
+    rows.append(row)
+  reporting.Table('overhead', 'overhead', rows).show()
+
+
 def main(argv: Sequence[str]) -> None:
-  """Prints one line per model."""
+  """Prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   jax.config.update('jax_num_cpu_devices', flags.FLAGS.workers)
-  print(f'{"leaves":>6} {"by hand, ms":>12} {"library, ms":>12} {"ratio":>6}')
-  for leaves in (4, 400):
-    hand, library, ratio = measure(
-      leaves, flags.FLAGS.entries, flags.FLAGS.workers, flags.FLAGS.rounds
-    )
-    print(
-      f'{leaves:>6} {1e3 * hand:>12.2f} {1e3 * library:>12.2f} {ratio:>6.3f}',
-      flush=True,
-    )
+  print_table(flags.FLAGS.entries, flags.FLAGS.workers, flags.FLAGS.rounds)
 
 
 if __name__ == '__main__':
@@ -149,4 +158,4 @@ if __name__ == '__main__':
   )
   flags.DEFINE_integer('entries', 4_000_000, 'Entries of the model.')
   flags.DEFINE_integer('rounds', 40, 'Measurements of each step.')
-  app.run(main)
+  app.run(reporting.recordable(main))

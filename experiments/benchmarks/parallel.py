@@ -3,15 +3,7 @@
   python -m experiments.benchmarks.parallel
 
 It compiles one training step for eight devices, and counts the bytes of one of
-them. With a table of a million rows of 64 floats, and 8192 ids per device:
-
-  groups  lookups  of the ideal  between groups      table  by the formula       held  temporary
-  1       5.28 MB         1.000         0.00 MB   32.00 MB        32.00 MB   32.50 MB   64.50 MB
-  2       5.28 MB         1.000        65.00 MB   64.00 MB        64.00 MB   65.00 MB  130.00 MB
-  4       5.28 MB         1.000       130.00 MB  128.00 MB       128.00 MB  130.00 MB  260.00 MB
-
-The table and its moments are held between steps. Its gradient is dense, and is
-most of what a step needs temporarily.
+them, with a table of a million rows of 64 floats and 8192 ids per device.
 
 It then compares dense with sparse gradients on a table and on one ten times as
 long: by the compiler's estimates for CPU and, with the extra `aot`, for TPU, and
@@ -22,20 +14,21 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
-from absl import app
+from absl import app, flags
 
-from experiments.benchmarks import timing
-from jax_dsgd import algorithms, fragments, ledger, parallel, runtime
+from experiments.benchmarks import reporting, timing
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
+from jax_dsgd import algorithms, costs, fragments, ledger, parallel, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.results import report
 
 _DEVICES = 8
 _IDS = 256  # per device, in the steps of `Growth`
@@ -134,18 +127,23 @@ def print_embeddings(
   table = []
   for groups in (1, 2, 4):
     found = embedding(groups, rows=rows, width=width, batch=batch)
+    lookups = costs.link_bytes(
+      'all-to-all', found.exchanged, _DEVICES // groups
+    )
+    average = costs.link_bytes('all-reduce', found.synchronized, groups)
     row = {
-      'groups': str(groups),
-      'lookups': f'{found.exchanged / 1e6:.2f} MB',
-      'of the ideal': f'{found.exchanged / found.ideal:.3f}',
-      'between groups': f'{found.synchronized / 1e6:.2f} MB',
-      'table': f'{found.table / 1e6:.2f} MB',
-      'by the formula': f'{found.formula / 1e6:.2f} MB',
-      'held': f'{found.held / 1e6:.2f} MB',
-      'temporary': f'{found.temporary / 1e6:.2f} MB',
+      Column('Groups'): groups,
+      Column('Lookups', 'MB', '.2f'): lookups / 1e6,
+      Column('/ ideal', '', '.3f'): found.exchanged / found.ideal,
+      Column('Average', 'MB', '.1f'): average / 1e6,
+      Column('Shard', 'MB', '.1f'): found.table / 1e6,
+      Detail('By the formula', 'MB', '.1f'): found.formula / 1e6,
+      Column('Held', 'MB', '.1f'): found.held / 1e6,
+      Column('Temporary', 'MB', '.1f'): found.temporary / 1e6,
     }
     table.append(row)
-  print(report.align(table))
+  words = 'parallel --part=groups'
+  reporting.Table('embedding_groups', words, table, 'compiled').show()
 
 
 class Growth(NamedTuple):
@@ -217,10 +215,10 @@ def growth(
   # as if it ran once.
   first = fragments.RoundStep(step=0, first=0)
   between, _ = compiled_step(devices, table, sparse, round_step=first)
-  costs = between.cost_analysis()
+  estimates = between.cost_analysis()
   return Growth(
-    flops=costs['flops'],
-    accessed=costs['bytes accessed'],
+    flops=estimates['flops'],
+    accessed=estimates['bytes accessed'],
     temporary=whole.memory_analysis().temp_size_in_bytes,
   )
 
@@ -245,26 +243,41 @@ def step_seconds(table: jax.ShapeDtypeStruct, *, sparse: bool) -> float:
   return timing.fastest(step, repeats=len(batches) - 1)[0]
 
 
-def print_growth(
+def growth_rows(
   platform: str, devices: Sequence[Any], rows: int, width: int, dtype: str
-) -> None:
-  """Prints the costs of a table and of one ten times as long, dense and sparse."""
-  lines = []
+) -> Iterator[reporting.Row]:
+  """Yields the costs of a table and of one ten times as long, dense and sparse."""
   for sparse in (False, True):
     for length in (rows, 10 * rows):
       table = jax.ShapeDtypeStruct((length, width), dtype)
       found = growth(devices, table, sparse=sparse)
-      line = {
-        platform: 'sparse' if sparse else 'dense',
-        'shard': f'{ledger.payload_bytes(table) / 1e6:.0f} MB',
-        'MFLOP': f'{found.flops / 1e6:.2f}',
-        'accessed': f'{found.accessed / 1e6:.1f} MB',
-        'temporary': f'{found.temporary / 1e6:.2f} MB',
+      on_cpu = platform == 'CPU'
+      yield {
+        'Device': platform,
+        Column('Width'): width,
+        'Gradients': 'sparse' if sparse else 'dense',
+        Column('Shard', 'MB', ',.0f'): ledger.payload_bytes(table) / 1e6,
+        Column('MFLOP', '', ',.4g'): found.flops / 1e6,
+        Column('Accessed', 'MB', ',.0f'): None
+        if on_cpu
+        else found.accessed / 1e6,
+        Column('Temporary', 'MB', ',.5g'): round(found.temporary / 1e6, 1),
+        Column('Step', 'ms', ',.4g'): (
+          1e3 * step_seconds(table, sparse=sparse) if on_cpu else None
+        ),
       }
-      if platform == 'CPU':
-        line['measured'] = f'{1e3 * step_seconds(table, sparse=sparse):.2f} ms'
-      lines.append(line)
-  print(f'\n{dtype}, width {width}\n{report.align(lines)}', flush=True)
+
+
+def print_growth(rows: int = 102_400) -> None:
+  """Prints the costs of steps on CPU and, with libtpu, of longer tables on TPU."""
+  lines = list(growth_rows('CPU', jax.devices()[:4], rows, 64, 'float32'))
+  if importlib.util.find_spec('libtpu'):
+    chips = pods.devices('v5e:2x2', slices=1)
+    lines += growth_rows('v5e', chips, 10 * rows, 64, 'float32')
+    lines += growth_rows('v5e', chips, 5 * rows, 128, 'float32')
+    lines += growth_rows('v5e, bfloat16', chips, 5 * rows, 128, 'bfloat16')
+  words = 'parallel --part=steps'
+  reporting.Table('embedding_steps', words, lines, 'compiled+measured').show()
 
 
 def main(argv: Sequence[str]) -> None:
@@ -272,14 +285,14 @@ def main(argv: Sequence[str]) -> None:
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   jax.config.update('jax_num_cpu_devices', _DEVICES)
-  print_embeddings()
-  print_growth('CPU', jax.devices()[:4], 102_400, 64, 'float32')
-  if importlib.util.find_spec('libtpu'):
-    chips = pods.devices('v5e:2x2', slices=1)
-    print_growth('TPU v5e', chips, 1_024_000, 64, 'float32')
-    print_growth('TPU v5e', chips, 512_000, 128, 'float32')
-    print_growth('TPU v5e', chips, 512_000, 128, 'bfloat16')
+  if 'groups' in flags.FLAGS.part:
+    print_embeddings()
+  if 'steps' in flags.FLAGS.part:
+    reporting.require(importlib.util.find_spec('libtpu'), 'the extra aot')
+    print_growth()
 
 
 if __name__ == '__main__':
-  command.run_plain(main)
+  parts = ['groups', 'steps']
+  flags.DEFINE_multi_enum('part', parts, parts, 'What to measure.')
+  command.run_plain(reporting.recordable(main, free=['part']))

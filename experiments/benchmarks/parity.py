@@ -21,12 +21,17 @@ import optax
 from absl import app
 from flax import traverse_util
 
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora
 
 SOURCES = ('distilbert/distilgpt2', 'HuggingFaceTB/SmolLM2-135M')
+_LOGITS = Column('Logit error', '', '.1e')
+_LOSS = Detail('Loss error', '', '.1e')
 
 
 def reference(source: str, tokens: np.ndarray) -> tuple[np.ndarray, float]:
@@ -80,13 +85,12 @@ def trained(
 
 
 def compare(
-  label: str,
   model: models.Model,
   params: PyTree,
   data: datasets.Dataset,
   source: str = '',
-) -> bool:
-  """Compares with a source, or else with the export; returns whether the goals are met."""
+) -> reporting.Row:
+  """Returns the differences from a source, or else from the export."""
   assert model.export is not None
   assert model.token_losses is not None
   inputs = data.inputs[:1]
@@ -98,40 +102,39 @@ def compare(
     logits, expected = reference(source or folder, tokens)
   error = float(np.abs(jax.jit(model.apply)(params, inputs) - logits).max())
   loss = float(jax.jit(model.token_losses)(params, inputs, targets).mean())
-  print(
-    f'{label:<44} {error:>11.1e} {loss:>9.5f} {expected:>13.5f}', flush=True
-  )
-  return error <= 1e-3 and abs(loss - expected) <= 1e-4
+  return {_LOGITS: error, _LOSS: abs(loss - expected)}
 
 
 def main(argv: Sequence[str]) -> None:
   """Prints one line per comparison, and fails if a goal is missed."""
+  reporting.require(not argv[1:], 'the default models')
   jax.config.update('jax_default_matmul_precision', 'highest')
-  print(f'{"model":<44} {"logit error":>11} {"loss":>9} {"transformers":>13}')
-  met = []
+  rows = []
+
+  def add(name, weights, *args):
+    rows.append({'Model': name, 'Weights': weights, **compare(*args)})
+
   for source in argv[1:] or SOURCES:
     data = corpora.text(tokenizer=source, sequence_length=128)
     full = models.pretrained(data, source=source)
     lora = models.pretrained(data, source=source, lora_rank=8, lora_alpha=16)
-    met += [
-      compare(source, full, initial(full), data, source),
-      compare('  trained, exported', full, trained(full, data, 1e-3), data),
-      compare('  LoRA, exported', lora, trained(lora, data, 0.1), data),
-    ]
+    add(source, 'as loaded', full, initial(full), data, source)
+    add(source, 'trained, exported', full, trained(full, data, 1e-3), data)
+    add(source, 'LoRA, exported', lora, trained(lora, data, 0.1), data)
   data = corpora.text(sequence_length=128)
   small = {
-    'GPT-2 without biases, exported': models.gpt2(
-      data, bias=False, context=256
-    ),
-    'untied Llama, exported': models.llama(
+    'GPT-2 without biases': models.gpt2(data, bias=False, context=256),
+    'untied Llama': models.llama(
       data, kv_heads=2, tied=False, rope_theta=500.0
     ),
   }
-  for label, model in small.items():
-    met.append(compare(label, model, trained(model, data, 0.3), data))
-  if not all(met):
+  for name, model in small.items():
+    add(name, 'trained, exported', model, trained(model, data, 0.3), data)
+  note = f'Losses agree within {max(x[_LOSS] for x in rows):.0e}.'
+  reporting.Table('parity', 'parity', rows, note=note).show()
+  if not all(x[_LOGITS] <= 1e-3 and x[_LOSS] <= 1e-4 for x in rows):
     raise SystemExit('A goal is missed.')
 
 
 if __name__ == '__main__':
-  app.run(main)
+  app.run(reporting.recordable(main))

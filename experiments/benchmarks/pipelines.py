@@ -8,33 +8,27 @@ nothing here, times (M + S - 1) / M. Both compute the same micro-batches with th
 same layers, on as many virtual devices as stages. The two steps take turns, so
 that both run under the same conditions. Goal: at most 1.1 times the ideal.
 
-On two cores, with M = 2 S, 4 S and 8 S:
-
-  S   bits   of the ideal
-  2     32   1.03, 1.06, 1.09
-  2      4   1.10, 1.10, 1.08
-  4     32   1.05, 1.09, 1.11
-  4      4   1.06, 1.11, 1.12
-
+docs/pipelines.md has the table, for which `--record` measures 2 and 4 stages.
 Four stages can share two cores, because a stage that waits computes too.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from absl import app, flags
 
-from experiments.benchmarks import timing
+from experiments.benchmarks import reporting, timing
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import compressors, memories, parallel, runtime
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.results import report
 
 _LAYERS = 8
 _BATCH = 64  # examples of a micro-batch
@@ -139,33 +133,39 @@ def _whole_gradient(layers: jax.Array, batch: jax.Array) -> jax.Array:
   return jax.grad(loss)(layers)
 
 
+def print_table(counts: Sequence[int], *, width: int, repeats: int) -> None:
+  """Prints a row per number of stages and of bits."""
+  rows = []
+  for stages, bits in itertools.product(counts, (None, 4)):
+    row = {Column('Stages S'): stages, Column('Bits'): bits or 32}
+    for factor in (2, 4, 8):
+      found = measure(
+        stages,
+        micro_batches=factor * stages,
+        width=width,
+        bits=bits,
+        repeats=repeats,
+      )
+      row[Column(f'M = {factor} S', '', '.2f')] = found.ratio
+      row[Detail(f'M = {factor} S', 'ms', '.1f')] = 1e3 * found.seconds
+    rows.append(row)
+  reporting.Table('gpipe', 'pipelines', rows).show()
+
+
 def main(argv: Sequence[str]) -> None:
-  """Prints one line per number of micro-batches."""
+  """Prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  stages = flags.FLAGS.stages
+  counts = [2, 4] if reporting.is_recording() else [flags.FLAGS.stages]
   # A stage that waits must not lend its core to the others.
   os.environ['XLA_FLAGS'] = '--xla_cpu_multi_thread_eigen=false'
   jax.config.update('jax_platforms', 'cpu')
-  jax.config.update('jax_num_cpu_devices', stages)
-  rows = []
-  for micro_batches in (stages * np.array([2, 4, 8])).tolist():
-    for bits in (None, 4):
-      found = measure(
-        stages, micro_batches=micro_batches, width=512, bits=bits, repeats=25
-      )
-      row = {
-        'micro-batches': str(micro_batches),
-        'bits': str(bits or 32),
-        'ms': f'{1e3 * found.seconds:.1f}',
-        'of the ideal': f'{found.ratio:.2f}',
-      }
-      rows.append(row)
-  print(report.align(rows))
+  jax.config.update('jax_num_cpu_devices', max(counts))
+  print_table(counts, width=512, repeats=25)
 
 
 if __name__ == '__main__':
   flags.DEFINE_integer(
     'stages', 2, 'The number of stages, which divides 8.', lower_bound=2
   )
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main))

@@ -2,13 +2,8 @@
 
   python -m experiments.benchmarks.planning
 
-Measured on two busy cores:
-
-  four axes on a hierarchy (2, 8, 8)          0.01 s
-  24 transformer layers on 64 devices         1.6 s
-  pipelines on 64 GPUs of three kinds        26 s
-
-The layers have attention and two dense layers, without normalization.
+docs/plan.md has the table. The transformer's layers have attention and two dense
+layers, without normalization.
 """
 
 from __future__ import annotations
@@ -20,6 +15,8 @@ import jax
 import jax.numpy as jnp
 from absl import app
 
+from experiments.benchmarks import reporting
+from experiments.records import Column
 from jax_dsgd import clusters, planning
 
 
@@ -83,12 +80,16 @@ def main(argv: Sequence[str]) -> None:
   """Prints the seconds of each planner."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
+  rows = []
   for planner in PLANNERS:
     start = time.perf_counter()
     planner()
     seconds = time.perf_counter() - start
-    print(f'{planner.__name__:<15} {seconds:6.2f} s', flush=True)
+    rows.append(
+      {'Planner': f'`{planner.__name__}`', Column('Time', 's', '.3g'): seconds}
+    )
+  reporting.Table('planners', 'planning', rows).show()
 
 
 if __name__ == '__main__':
-  app.run(main)
+  app.run(reporting.recordable(main))

@@ -5,12 +5,7 @@
 The hosts are network namespaces of this machine, so this needs Linux, root, and
 the package iproute2. `planning.calibrate` measures the links with all-reduces
 between pairs of hosts. From these, the cost model predicts what each program of
-collectives takes between all four.
-
-Measured on two cores that other programs used at the same time: at 100 Mbit/s,
-reductions took 0.6 to 1.3 times the predicted seconds. At 1,000 Mbit/s, where a
-reduction is as short as the wait for a core, it was 0.7 to 16 times.
-`docs/plan.md` has the figure.
+collectives takes between all four. docs/plan.md has the table.
 """
 
 from __future__ import annotations
@@ -26,10 +21,10 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments.benchmarks import hosts, reductions
+from experiments.benchmarks import hosts, reductions, reporting
+from experiments.records import Column
 from jax_dsgd import planning, processes
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.results import report
 
 RATES = (100, 1000)  # megabits per second
 LEVELS = (2, 2)  # programs treat the four hosts as two pairs
@@ -63,7 +58,7 @@ def measure() -> None:
       print(json.dumps(fields), flush=True)
 
 
-def table(rows: Sequence[Mapping[str, Any]]) -> str:
+def _table(rows: Sequence[Mapping[str, Any]]) -> reporting.Table:
   """Returns the median milliseconds per speed and size, and the range of the error."""
   lines = []
   for rate in RATES:
@@ -73,17 +68,21 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
       ]
       predicted = np.array([row['predicted'] for row in chosen])
       measured = np.array([row['measured'] for row in chosen])
-      ratios = measured / predicted
       lines.append(
         {
-          'Mbit/s': str(rate),
-          'kB': f'{nbytes / 1e3:g}',
-          'predicted ms': f'{1e3 * np.median(predicted):.1f}',
-          'measured ms': f'{1e3 * np.median(measured):.1f}',
-          'measured / predicted': f'{ratios.min():.2f} to {ratios.max():.2f}',
+          Column('Link', 'Mbit/s'): rate,
+          Column('Size', 'kB'): nbytes / 1e3,
+          Column('Predicted', 'ms', '.1f'): 1e3 * np.median(predicted),
+          Column('Measured', 'ms', '.1f'): 1e3 * np.median(measured),
+          'Measured / predicted': reporting.span(measured / predicted),
         }
       )
-  return report.align(lines)
+  return reporting.Table('predictions', 'predictions', lines)
+
+
+def table(rows: Sequence[Mapping[str, Any]]) -> str:
+  """Returns the table as text."""
+  return _table(rows).text()
 
 
 def figure(rows: Sequence[Mapping[str, Any]]) -> Figure:
@@ -123,10 +122,10 @@ def main(argv: Sequence[str]) -> None:
     rows = [row for rate in RATES for row in measure_on_hosts(rate)]
   except hosts.NotPermittedError as error:
     sys.exit(f'error: {error}')
-  print(table(rows))
+  _table(rows).show()
   figure(rows).savefig(options.figure)
 
 
 if __name__ == '__main__':
   flags.DEFINE_string('figure', 'predictions.png', 'The file of the figure.')
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main, free=['figure']))

@@ -9,17 +9,21 @@ the pseudo-gradient of four steps of AdamW. x is all matrices of the blocks.
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from absl import app
 
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import compressors, transforms
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.results import report
 from jax_dsgd.trainer.tasks import initial
 
 SOURCE = 'distilbert/distilgpt2'
@@ -79,18 +83,25 @@ def squared_error(
   return jnp.square(optax.tree.norm(error) / optax.tree.norm(tree))
 
 
-def main() -> None:
-  """Prints a table per sample."""
-  for name, tree in samples().items():
-    lines = []
-    for compressor in FORMATS:
-      line = {name: compressor.name}
-      for tile in (0, 32, 256):
-        error = squared_error(tree, compressor, tile)
-        line[f'tiles of {tile}' if tile else 'plain'] = f'{error:.3f}'
-      lines.append(line)
-    print(f'\n{report.align(lines)}', flush=True)
+def main(argv: Sequence[str]) -> None:
+  """Prints a row per format."""
+  if len(argv) > 1:
+    raise app.UsageError(f'unexpected arguments {argv[1:]}')
+  trees = samples()
+  rows = []
+  for compressor in FORMATS:
+    row: dict[Column | str, Any] = {'Format': f'`{compressor.name}`'}
+    for name, tree in trees.items():
+      columns = {
+        0: Column(name.capitalize(), '', '.3f'),
+        32: Detail(name.capitalize(), 'tiles of 32', '.3f'),
+        256: Column(name.capitalize(), 'rotated', '.3f'),
+      }
+      for tile, column in columns.items():
+        row[column] = float(squared_error(tree, compressor, tile))
+    rows.append(row)
+  reporting.Table('quality', 'quality', rows, seeds=[0]).show()
 
 
 if __name__ == '__main__':
-  main()
+  app.run(reporting.recordable(main))

@@ -18,12 +18,12 @@ import optax
 from absl import app
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from experiments.benchmarks import compiled_cost
+from experiments.benchmarks import compiled_cost, reporting
 from experiments.benchmarks.sharding_models import PROBLEMS, Problem
+from experiments.records import Column
 from jax_dsgd import planning, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.aot import pods
-from jax_dsgd.trainer.results import report
 
 SPEEDS = {'flops': 1e13, 'bandwidth': 1e10, 'latency': 1e-6}
 
@@ -89,8 +89,8 @@ def tightest(
       limit = int(re.findall(r'at least (\d+)', str(error))[0])
 
 
-def compare(problem: Problem, mesh: Mesh) -> dict[str, str]:
-  """Returns the cells of a model's row."""
+def compare(problem: Problem, mesh: Mesh) -> list[reporting.Row]:
+  """Returns a model's row of times, and its row of memory."""
   make = functools.partial(
     planning.plan_shardings, problem.loss, *problem.args, mesh=mesh, **SPEEDS
   )
@@ -107,29 +107,34 @@ def compare(problem: Problem, mesh: Mesh) -> dict[str, str]:
     for x in baselines(problem, mesh)
   )
   limit, smallest = tightest(make)
-  return {
-    'predicted ms': f'{1e3 * plan.seconds:.4g}',
-    'compiled ms': f'{1e3 * seconds:.4g}',
-    '/ data parallel': f'{seconds / data_parallel:.2f}',
-    '/ FSDP': f'{seconds / fsdp:.2f}',
-    'bytes': f'{planned_bytes(plan, mesh.size) / cost.link_bytes:.2f}',
-    'MB': f'{plan.memory / 1e6:.0f}',
-    'memory': f'{plan.memory / cost.memory:.2f}',
-    'least MB': f'{limit / 1e6:.0f}',
-    'used': f'{compiled(smallest).memory / limit:.2f}',
+  sent = planned_bytes(plan, mesh.size)
+  times = {
+    Column('Predicted', 'ms', '.4g'): 1e3 * plan.seconds,
+    Column('Compiled', 'ms', '.4g'): 1e3 * seconds,
+    Column('/ data parallel', '', '.2f'): seconds / data_parallel,
+    Column('/ FSDP', '', '.2f'): seconds / fsdp,
+    Column('Link bytes', '', '.2f'): sent / cost.link_bytes,
   }
+  memory = {
+    Column('Predicted', 'MB', '.0f'): plan.memory / 1e6,
+    Column('/ compiled', '', '.2f'): plan.memory / cost.memory,
+    Column('Smallest limit', 'MB', '.0f'): limit / 1e6,
+    Column('Share used', '', '.2f'): compiled(smallest).memory / limit,
+  }
+  return [times, memory]
 
 
 def main(argv: Sequence[str]) -> None:
   """Prints a row for each model."""
   if unknown := set(argv[1:]) - set(PROBLEMS):
     raise SystemExit(f'a model must be among {list(PROBLEMS)}, got {unknown}')
+  reporting.require(not argv[1:], 'all models')
   mesh = runtime.make_mesh(devices=pods.devices('v5e:2x4', 1), model=8)
-  names = argv[1:] or PROBLEMS
-  print(
-    report.align([{'model': x} | compare(PROBLEMS[x](), mesh) for x in names])
-  )
+  found = {x: compare(PROBLEMS[x](), mesh) for x in argv[1:] or PROBLEMS}
+  for i, name in enumerate(['shardings_time', 'shardings_memory']):
+    rows = [{'Model': model, **cells[i]} for model, cells in found.items()]
+    reporting.Table(name, 'shardings', rows, 'compiled').show()
 
 
 if __name__ == '__main__':
-  app.run(main)
+  app.run(reporting.recordable(main))

@@ -1,6 +1,6 @@
 """Runs every policy on Ray with one straggler, beside what the simulator predicts.
 
-  python -m experiments.benchmarks.stragglers --figure=docs/_static/stragglers.png
+  python -m experiments.benchmarks.stragglers --figure=stragglers.png
 
 Eight processes train an MLP on the digits. Their gradients are real, and each step
 is stretched to `--seconds`, on one of them to five times as long. So the cores of
@@ -25,8 +25,10 @@ import jax
 import numpy as np
 import optax
 from absl import flags, logging
-from matplotlib.figure import Figure
 
+from experiments.benchmarks import figures, reporting
+from experiments.benchmarks.reporting import Detail
+from experiments.records import Column
 from jax_dsgd import (
   actors,
   algorithms,
@@ -41,7 +43,6 @@ from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import jobs
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
-from jax_dsgd.trainer.results import report
 from jax_dsgd.trainer.tasks import traces
 
 _PARTS = ('throughput', 'target', 'driver', 'subnets', 'kills')
@@ -49,10 +50,11 @@ _PARTS = ('throughput', 'target', 'driver', 'subnets', 'kills')
 _AXIS: Any = {'axis_name': 'workers'}
 _BATCH = 32
 _TARGET = 0.3  # test loss
+_SEEDS = (0, 1, 2)
 _LEARNING_RATES = (0.35, 0.5, 0.7, 1.0, 1.4)
 # Of the thresholds 1, 2 and 4, this one has the highest simulated throughput.
 _PRAGUE = simulation.group_generator(3, threshold=1)
-Rows = Iterator[dict[str, str]]
+Rows = Iterator[reporting.Row]
 
 
 def _job(
@@ -182,7 +184,6 @@ def _equal(x: Any, y: Any) -> str:
 
 def throughput(pool: actors.Ray) -> Rows:
   """Examples per second that went into the model, simulated and measured."""
-  times = {}
   for name, (method, policy, steps, cluster) in _systems().items():
     job = _job(method, workers=cluster.size)
     records = actors.Records(log_every=steps)
@@ -195,31 +196,13 @@ def throughput(pool: actors.Ray) -> Rows:
       if policy is not None:
         examples = (trace.steps * trace.examples).sum()
       rates.append(examples / trace.seconds[-1])
-    times[name] = 1000 / np.array(rates)
     yield {
-      'system': name,
-      'simulated': f'{rates[0]:.0f}',
-      'measured': f'{rates[1]:.0f}',
-      'error': f'{rates[0] / rates[1] - 1:+.0%}',
-      'replays': _equal(actors.replay(job, run.trace), run.params),
+      'System': name,
+      Column('Simulated', '', '.0f'): rates[0],
+      Column('Measured', '', '.0f'): rates[1],
+      Column('Error', '', '+.0%'): rates[0] / rates[1] - 1,
+      'Exact replay': _equal(actors.replay(job, run.trace), run.params),
     }
-  if flags.FLAGS.figure:
-    _draw(times).savefig(flags.FLAGS.figure)
-
-
-def _draw(times: dict[str, np.ndarray]) -> Figure:
-  figure = Figure(figsize=(7, 4.6), layout='constrained', dpi=110)
-  axes = figure.subplots()
-  names = sorted(times, key=lambda name: -times[name][1])
-  predicted, measured = np.array([times[name] for name in names]).T
-  axes.barh(names, measured, color='#56B4E9', label='measured on Ray')
-  axes.plot(
-    predicted, names, 'k|', markersize=12, label='predicted by the simulator'
-  )
-  axes.set_xlabel('seconds per 1,000 examples, with one worker 5 times slower')
-  axes.spines[['top', 'right']].set_visible(False)
-  axes.legend(frameon=False)
-  return figure
 
 
 def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
@@ -245,9 +228,9 @@ def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
 def target(pool: actors.Ray) -> Rows:
   """Seconds to the target loss on 3 seeds, with learning rates tuned on 2 others."""
   means = []
-  for make, policy in (
-    (algorithms.allreduce_sgd, simulation.bulk()),
-    (algorithms.prague_sgd, _PRAGUE),
+  for name, make, policy in (
+    ('synchronous', algorithms.allreduce_sgd, simulation.bulk()),
+    ('Prague', algorithms.prague_sgd, _PRAGUE),
   ):
 
     def seconds(learning_rate, seeds, pool, make=make, policy=policy):
@@ -259,13 +242,13 @@ def target(pool: actors.Ray) -> Rows:
     best = min(
       _LEARNING_RATES, key=lambda x: sum(seconds(x, (3, 4), actors.Emulated()))
     )
-    times = seconds(best, (0, 1, 2), pool)
+    times = seconds(best, _SEEDS, pool)
     means.append(np.mean(times))
     yield {
-      'policy': policy.name,
-      'learning rate': f'{best:g}',
-      'seconds': ', '.join(f'{x:.1f}' for x in times),
-      'speedup': f'{means[0] / means[-1]:.2f}',
+      'System': name,
+      Detail('Learning rate'): best,
+      Column('Wall time', 's', '.1f'): times,
+      Column('Speedup', '', '.1f'): means[0] / means[-1],
     }
 
 
@@ -290,7 +273,8 @@ def driver(pool: actors.Ray) -> Rows:
   """Bytes through the driver per task, between checkpoints, by the kernel's counters."""
   for name in ('Prague', 'synchronous', 'ASP'):
     method, policy, _, _ = _systems()[name]
-    for width in (16, 256, 16384):
+    row: dict[Column | str, Any] = {'System': name}
+    for width, model in ((16, '4.8 kB'), (16384, '4.9 MB')):
       counters = []
       records = actors.Records(
         log_every=100, should_stop=lambda x=counters: x.append(own_traffic())
@@ -299,12 +283,11 @@ def driver(pool: actors.Ray) -> Rows:
         _job(method, width=width), policy, steps=40, pool=pool, records=records
       )
       on_sockets, shared = (counters[-1] - counters[0]) / run.trace.steps.sum()
-      yield {
-        'system': name,
-        'model': f'{sum(x.nbytes for x in jax.tree.leaves(run.params)):,}',
-        'sockets': f'{on_sockets:,.0f}',
-        'shared memory': f'{shared:,.0f}',
-      }
+      row[Column(f'Model of {model}', 'kB', '.1f')] = (
+        on_sockets + shared
+      ) / 1e3
+      row[Detail(f'Shared memory at {model}', 'kB', '.1f')] = shared / 1e3
+    yield row
 
 
 def subnets(pool: actors.Ray) -> Rows:
@@ -319,10 +302,10 @@ def subnets(pool: actors.Ray) -> Rows:
       method, job().params, runtime.emulate(8), rounds=10, local_steps=5
     )
     yield {
-      'budget': str(budget),
-      'sent': f'{sent:,.0f}',
-      'ledger': f'{counted:,.0f}',
-      'ratio': f'{sent / counted:.2f}',
+      Column('Budget'): budget,
+      Detail('Sent', 'B', ',.0f'): float(sent),
+      Detail('Ledger', 'B', ',.0f'): float(counted),
+      Column('Sent / ledger', '', '.2f'): float(sent / counted),
     }
 
 
@@ -356,13 +339,12 @@ def kills(pool: actors.Ray) -> Rows:
       run = actors.train(
         job, policy, steps=10_000, pool=pool, cluster=cluster, records=records
       )
-    used = run.trace.steps.sum()
     yield {
-      'system': name,
-      'restarts': str(run.restarts),
-      'tasks used': str(used),
-      'lost, or running at the end': str(submit.call_count - used),
-      'replays': _equal(actors.replay(job, run.trace), run.params),
+      'System': name,
+      Detail('Restarts'): run.restarts,
+      Column('Tasks begun'): submit.call_count,
+      Column('Tasks used'): run.trace.steps.sum(),
+      'Exact replay': _equal(actors.replay(job, run.trace), run.params),
     }
 
 
@@ -372,7 +354,17 @@ def main(_: Any) -> None:
   with actors.Ray() as pool:
     for part in (throughput, target, driver, subnets, kills):
       if part.__name__ in flags.FLAGS.part:
-        print(f'\n{part.__doc__}\n{report.align(list(part(pool)))}', flush=True)
+        print(part.__doc__, flush=True)
+        table = reporting.Table(
+          f'ray_{part.__name__}',
+          f'stragglers --part={part.__name__}',
+          list(part(pool)),
+          kind='measured+simulated' if part is throughput else 'measured',
+          seeds=_SEEDS if part is target else [0],
+        )
+        table.show()
+        if part is throughput and flags.FLAGS.figure:
+          figures.stragglers(table.record()).savefig(flags.FLAGS.figure)
 
 
 if __name__ == '__main__':
@@ -381,4 +373,4 @@ if __name__ == '__main__':
   flags.DEFINE_string(
     'figure', None, 'A PNG of predicted against measured time.'
   )
-  command.run_plain(main)
+  command.run_plain(reporting.recordable(main, free=['part', 'figure']))

@@ -30,12 +30,15 @@ from jax.extend import core
 from jax.sharding import AbstractMesh, AxisType, NamedSharding, PartitionSpec
 
 from experiments.benchmarks import compressors as on_cpu
+from experiments.benchmarks import reporting
+from experiments.benchmarks.reporting import Detail
 from experiments.benchmarks.update_cases import (
   AXIS,
   COMPRESSORS,
   METHODS,
   TREES,
 )
+from experiments.records import Column
 from jax_dsgd import compressors, costs, fragments, runtime
 from jax_dsgd.trainer.aot import kernels, pods, schedule
 
@@ -233,6 +236,7 @@ _BLOCKS = ('8bit', '4bit', 'sign', 'block_top_k')
 _ALL = (
   *_BLOCKS,
   '8bit_server',
+  '8bit_server_rows',
   'sharded',
   'sharded_rows',
   'demo',
@@ -242,7 +246,9 @@ _SERVERS = ('sign_server', 'top_k_server', 'demo_server', 'sparse_loco_server')
 _LOCAL = ('diloco', 'diloco_host')
 _LAYERS = ('large', 'gpt2_layer', 'llama_layer')
 MEASURES = {
-  'cycles': Measure(cycles, 'cycles', _LAYERS, _BLOCKS, True),
+  'cycles': Measure(
+    cycles, 'cycles', (*_LAYERS, 'embedding', 'llama'), _BLOCKS, True
+  ),
   'compile': Measure(compile_seconds, 's', ['large'], _ALL, True),
   'memory': Measure(memory, 'bytes', ['llama'], _LOCAL, True),
   'peak': Measure(peak, 'bytes', ['llama'], _LOCAL, True),
@@ -256,6 +262,25 @@ MEASURES = {
     (*_ALL, 'top_k', *_SERVERS),
   ),
 }
+# Per table: its kind, and the column of each measure. `cycles` has one per tree.
+TABLES = {
+  'cycles': ('compiled', {'cycles': Column('Cycles')}),
+  'traced': (
+    'computed',
+    {'link': Column('Link bytes'), 'equations': Column('Equations')},
+  ),
+  'times': (
+    'measured',
+    {
+      'compile': Column('Compilation'),
+      'trace': Column('Tracing'),
+      'encode': Column('Encoding'),
+    },
+  ),
+  'memory': ('compiled', {'memory': Column('Memory'), 'peak': Detail('Peak')}),
+}
+# The ratios of a measure, by method and tree
+Ratios = dict[str, dict[str, float]]
 
 
 def _prepare(name: str, dump: str) -> None:
@@ -271,11 +296,12 @@ def _prepare(name: str, dump: str) -> None:
     compile_seconds(Case('plain', 'large'))  # The first compilation is slower.
 
 
-def print_measure(name: str, cases: Sequence[Case], timeout: float) -> None:
+def print_measure(name: str, cases: Sequence[Case], timeout: float) -> Ratios:
   """Prints one line per case. They run in a process that a timeout can end."""
   measure = MEASURES[name]
   pending = list(cases)
   plain = {}
+  ratios = {case.method: {} for case in cases if case.method != 'plain'}
   while pending:
     with (
       tempfile.TemporaryDirectory() as dump,
@@ -291,18 +317,38 @@ def print_measure(name: str, cases: Sequence[Case], timeout: float) -> None:
         except multiprocessing.TimeoutError:
           print(f'{label} no result in {timeout:g} s', flush=True)
           break
+        print(f'{label} {value:.3g} {measure.unit or ""}', flush=True)
         if case.method == 'plain':
           plain[case.tree] = value
-        if measure.unit is None:
-          print(f'{label} {value:>6.2f}', flush=True)
         else:
-          ratio = value / plain.get(case.tree, math.nan)
-          print(
-            f'{label} {ratio:>6.2f}  {value:.3g} {measure.unit}', flush=True
-          )
+          divisor = plain.get(case.tree, math.nan) if measure.unit else 1
+          ratios[case.method][case.tree] = value / divisor
       else:
         pool.close()  # libtpu prints a stack trace if it is terminated.
         pool.join()
+  return ratios
+
+
+def print_table(name: str, found: dict[str, Ratios]) -> None:
+  """Prints a row per method. A cell is the range over trees, except for cycles."""
+  kind, columns = TABLES[name]
+  measured = {x: found[x] for x in columns if found.get(x)}
+  rows = []
+  for method in dict.fromkeys(x for each in measured.values() for x in each):
+    row: dict[Column | str, Any] = {'Method': method}
+    for measure, ratios in measured.items():
+      by_tree = ratios.get(method, {})
+      if measure == 'cycles':
+        trees = dict.fromkeys(x for each in ratios.values() for x in each)
+        row |= {Column(x, '', '.3g'): by_tree.get(x) for x in trees}
+      else:
+        row[columns[measure]] = (
+          reporting.span(by_tree.values()) if by_tree else None
+        )
+    rows.append(row)
+  if rows:
+    words = f'updates --measures={",".join(columns)}'
+    reporting.Table(f'updates_{name}', words, rows, kind).show()
 
 
 def main(argv: Sequence[str]) -> None:
@@ -315,9 +361,15 @@ def main(argv: Sequence[str]) -> None:
     if unknown := set(getattr(chosen, flag)) - set(table):
       raise SystemExit(f'--{flag} must be among {list(table)}, got {unknown}')
   options = int(chosen.workers), chosen.dtype, chosen.emulate, chosen.profile
+  for _, columns in TABLES.values():
+    selected = columns.keys() & chosen.measures
+    together = f'the measures {",".join(columns)} together'
+    reporting.require(len(selected) in (0, len(columns)), together)
+  found = {}
   for name in chosen.measures:
     measure = MEASURES[name]
     if measure.needs_libtpu and importlib.util.find_spec('libtpu') is None:
+      reporting.require(False, 'the extra aot')
       print(f'{name:<10} needs libtpu (the extra aot)')
       continue
     methods = chosen.methods or measure.methods
@@ -327,7 +379,9 @@ def main(argv: Sequence[str]) -> None:
       methods = [method for method in methods if method in COMPRESSORS]
     trees = chosen.trees or measure.trees
     cases = [Case(x, tree, *options) for tree in trees for x in methods]
-    print_measure(name, cases, chosen.timeout)
+    found[name] = print_measure(name, cases, chosen.timeout)
+  for name in TABLES:
+    print_table(name, found)
 
 
 if __name__ == '__main__':
@@ -339,4 +393,4 @@ if __name__ == '__main__':
   flags.DEFINE_bool('emulate', False, 'Compile all workers for one chip.')
   flags.DEFINE_bool('profile', False, 'Print where the cycles go.')
   flags.DEFINE_float('timeout', 300, 'Seconds per case.', lower_bound=0)
-  app.run(main)
+  app.run(reporting.recordable(main, free=['measures']))

@@ -1,13 +1,8 @@
-"""The benchmark of learned outer steps prints a line; no times are tested."""
-
-import re
+"""The benchmark of learned outer steps records a row; no times are tested."""
 
 from experiments.benchmarks import meta
 
 
-def test_a_step_beside_others(capsys):
+def test_a_step_beside_others(recorded):
   meta.print_steps(4, repeats=1)
-  line = capsys.readouterr().out
-  assert re.sub(r'[\d.]+ ms', 'T', line) == (
-    '16 parameters: LOpt-A T, its products T, one product T, Adam T\n'
-  )
+  assert recorded('learned_step').rows[0][0] == 16

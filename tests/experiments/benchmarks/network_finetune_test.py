@@ -40,15 +40,18 @@ def complete(rows):
   return rows
 
 
-def test_the_tables():
-  text = network_finetune.tables(complete([]), SETTINGS.steps)
+def test_the_tables(recorded, capsys):
+  for table in network_finetune.tables(complete([]), SETTINGS.steps):
+    table.show()
+    recorded(table.name)
+  text = capsys.readouterr().out
   assert 'loss of 5.00 to 3.50' in text
   assert {' '.join(line.split()) for line in text.splitlines()} >= {
-    'all-reduce 250.0 1.00 21.00 (1) 0.95 3.00 (4) 0.75',
-    'DDP float16 125.0 2.00 12.00 (2) - 3.00 (4) -',
-    'DDP allreduce 2 12.0 264 48',
-    'DDP PowerSGD 2 > 24.0 > 48 > 48',
-    'local 4 bits 2 16.0 32 18',  # 13.7 steps, in whole rounds
+    'all-reduce 250.0 1.00 21.00 0.95 3.00 0.75 1, 4',
+    'DDP float16 125.0 2.00 12.00 – 3.00 – 2, 4',
+    'DDP allreduce 2e+00 12.0 264 48',
+    'DDP PowerSGD 2e+00 > 24.0 > 48 > 48',
+    'local 4 bits 2e+00 16.0 32 18',  # 13.7 steps, in whole rounds
   }
 
 

@@ -66,7 +66,7 @@ def runs():
           'library': library,
           'seconds': [seconds / (10 if fastest else 1)] * count,
           'bytes': [8e6] * count,
-          'losses': [1.0] * (count - 1) + [0.1] if fastest else [],
+          'losses': [5.0] * (count - 1) + [0.1] if fastest else [],
         }
         if library == network.LIBRARY:
           run['counted'] = 4e6 * count
@@ -75,15 +75,23 @@ def runs():
 
 
 def test_the_table_has_both_libraries():
-  head, _, torch, signs = network.table(runs(), 'digits').splitlines()
-  assert head.split('  ')[0] == 'method'
+  _, head, _, torch, signs = network.table(runs(), 'digits').splitlines()
+  assert head.split('  ')[0] == 'Method'
   assert torch.split() == (
-    'DDP allreduce 1.000 - 100.0 10.0 2.4 ± 0.8 0.24 ± 0.08'.split()
+    'DDP allreduce 1.000 – 100.0 10.0 2.4 ± 0.8 0.24 ± 0.08'.split()
   )
   assert signs.split() == (
-    'signs 1.000 0.500 10.0 1.0 0.40 ± 0.08 0.040 ± 0.008'.split()
+    'signs 1.000 0.500 10.0 1.0 0.4 ± 0.08 0.04 ± 0.008'.split()
   )
   assert len(head) <= 100
+
+
+@pytest.mark.parametrize('task', network_tasks.TASKS)
+def test_the_record_has_the_seconds_of_each_seed(task, recorded):
+  rows = runs() + [x | {'rate': 10} for x in network.select(runs(), rate=100)]
+  network._table([x | {'task': task} for x in rows], task).show()
+  seconds = recorded(f'network_{task}').cell('DDP allreduce', 's at 10')
+  assert seconds == [1.6, 2.4, 3.2]
 
 
 def test_a_method_that_misses_the_target_has_no_seconds():
@@ -95,8 +103,8 @@ def test_a_method_that_misses_the_target_has_no_seconds():
   seconds = network.seconds_to_target(missed, **fields, rate=100)
   assert np.isinf(seconds).tolist() == [False, True, False]
   assert network.table(missed, 'digits').splitlines()[-1].split()[-2:] == [
-    '-',
-    '-',
+    '–',
+    '–',
   ]
 
 

@@ -16,14 +16,22 @@ def test_an_embedding_step_sends_and_holds_what_it_must():
   assert found.synchronized == found.table * 17 // 16
 
 
-def test_prints_one_line_per_number_of_groups(monkeypatch, capsys):
-  lines = iter(
-    parallel.Embedding(groups, 2, 2, 3, 4, 5, 6, 7) for groups in (1, 2, 4)
-  )
+def test_records_link_bytes_per_number_of_groups(monkeypatch, recorded):
+  lines = iter(parallel.Embedding(x, *[8e6] * 7) for x in (1, 2, 4))
   monkeypatch.setattr(parallel, 'embedding', lambda *_, **__: next(lines))
   parallel.print_embeddings()
-  _, _, *rows = capsys.readouterr().out.splitlines()
-  assert [row.split()[0] for row in rows] == ['1', '2', '4']
+  rows = [row[:4] for row in recorded('embedding_groups').rows]
+  assert rows == [[1, 7, 1, 0], [2, 6, 1, 8], [4, 4, 1, 12]]
+
+
+def test_records_both_gradients_at_two_sizes(monkeypatch, recorded):
+  found = parallel.Growth(flops=1e6, accessed=2e6, temporary=3e6)
+  monkeypatch.setattr(parallel, 'growth', lambda *_, **__: found)
+  monkeypatch.setattr(parallel, 'step_seconds', lambda *_, **__: 0.004)
+  monkeypatch.setattr(parallel.pods, 'devices', lambda *_, **__: [])
+  parallel.print_growth(rows=1000)
+  last_on_cpu = recorded('embedding_steps').rows[3]
+  assert last_on_cpu == ['CPU', 64, 'sparse', 2.56, 1, None, 3, 4]
 
 
 def test_a_sparse_step_does_not_grow_with_its_table():

@@ -24,3 +24,12 @@ def test_both_steps_compute_the_gradient_of_the_same_loss(monkeypatch):
   np.testing.assert_allclose(
     staged.reshape(-1, 16, 16), whole.mean(axis=0), rtol=1e-5
   )
+
+
+def test_the_record_has_a_row_per_stages_and_bits(monkeypatch, recorded):
+  def measure(stages, *, micro_batches, **_):
+    return pipelines.Step(seconds=1, ratio=micro_batches)
+
+  monkeypatch.setattr(pipelines, 'measure', measure)
+  pipelines.print_table([2], width=16, repeats=1)
+  assert recorded('gpipe').rows == [[2, 32, 4, 8, 16], [2, 4, 4, 8, 16]]

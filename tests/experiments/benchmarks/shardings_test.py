@@ -52,6 +52,18 @@ def test_a_plan_costs_what_it_predicts_and_no_more_than_the_baselines(name):
   assert cost.seconds(**SPEEDS) <= bound * best
 
 
+@pytest.mark.slow
+def test_the_records_compare_a_plan_with_its_program(monkeypatch, recorded):
+  monkeypatch.setattr(shardings, 'PROBLEMS', {'mlp': SMALL['biased_mlp']})
+  monkeypatch.setattr(shardings.pods, 'devices', lambda *_: jax.devices())
+  monkeypatch.setattr(shardings, 'SPEEDS', SPEEDS)
+  shardings.main([''])
+  assert recorded('shardings_time').cell('mlp', '/ FSDP') <= 1.05
+  assert recorded('shardings_memory').cell('mlp', 'Predicted') > 0
+  with pytest.raises(SystemExit, match='--record needs all models'):
+    shardings.main(['', 'mlp'])
+
+
 def test_products_count_as_often_as_their_loop_runs():
   def run(x, kernel):
     def layer(x, _):

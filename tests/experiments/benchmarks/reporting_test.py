@@ -1,0 +1,254 @@
+"""`--record` writes the tables of the docs, and nothing else overwrites them."""
+
+import contextlib
+import itertools
+import sys
+import types
+from unittest import mock
+
+import jax
+import numpy as np
+import pytest
+from absl import flags
+
+from experiments import records
+from experiments.benchmarks import (
+  checkpoints,
+  corpus,
+  figures,
+  language,
+  local,
+  overhead,
+  parity,
+  planning,
+  predictions,
+  pretraining,
+  quality,
+  reporting,
+  stragglers,
+  updates,
+)
+from jax_dsgd import actors, trainer
+
+
+@pytest.fixture
+def set_flags(monkeypatch):
+  def replace(module, **values):
+    parsed = types.SimpleNamespace(FLAGS=types.SimpleNamespace(**values))
+    monkeypatch.setattr(module, 'flags', parsed)
+
+  return replace
+
+
+@pytest.fixture
+def run(monkeypatch, tmp_path):
+  """Runs the command line of a benchmark with the flags `size` and `figure`."""
+  values = flags.FlagValues()
+  monkeypatch.setattr(records, 'FOLDER', tmp_path)
+  monkeypatch.setattr(flags, 'FLAGS', values)
+  for name in ('size', 'figure'):
+    flags.DEFINE_string(name, '1', '', values, module_name=sys.argv[0])
+  row = {'Run': 'a', reporting.Detail('Time', 'ms'): 2}
+  table = reporting.Table('toy', 'toy', [row])
+  main = reporting.recordable(lambda _: table.show(), free=['figure'])
+  return lambda *words: main(values(['toy', *words]))
+
+
+def test_details_are_printed_and_stored_beside_the_table(run, capsys):
+  run('--record', '--figure=2')
+  assert capsys.readouterr().out.split()[-2:] == ['a', '2']
+  record = records.read('toy', records.FOLDER)
+  assert (record.rows, record.data) == ([['a']], {'Time ms': [2]})
+
+
+def test_other_runs_write_nothing(run, tmp_path):
+  run()
+  with pytest.raises(SystemExit, match='--record needs the default of --size$'):
+    run('--record', '--size=2')
+  assert not list(tmp_path.iterdir())
+
+
+def test_the_network_figure_has_the_strongest_rival():
+  record = records.read('network_digits')
+  (axes,) = figures.network({'': record}).axes
+  lines = {line.get_label(): line.get_ydata() for line in axes.get_lines()}
+  at_10, _ = records.mean_and_std(record.cell('DDP PowerSGD', 's at 10'))
+  assert lines['DDP PowerSGD'][0] == at_10
+
+
+@pytest.mark.slow
+def test_one_command_draws_the_figures(tmp_path):
+  figures.main([f'--folder={tmp_path}'])
+  assert {x.stem for x in tmp_path.iterdir()} == {'network', 'stragglers'}
+
+
+def test_predictions(recorded, set_flags, monkeypatch):
+  def on_hosts(rate):
+    times = {'rate': rate, 'predicted': 0.01, 'measured': 0.02}
+    return [times | {'nbytes': x} for x in predictions.SIZES]
+
+  monkeypatch.setattr(predictions, 'measure_on_hosts', on_hosts)
+  set_flags(predictions, process=None, figure=records.FOLDER / 'a.svg')
+  predictions.main([''])
+  assert recorded('predictions').rows[0] == [100, 100, 10, 20, '2.00']
+
+
+def test_planners(recorded, monkeypatch, clock):
+  monkeypatch.setattr(planning, 'PLANNERS', [planning.plan_mesh])
+  clock(planning, [3])
+  planning.main([''])
+  assert recorded('planners').rows == [['`plan_mesh`', 3]]
+
+
+def test_overheads(recorded, monkeypatch):
+  found = overhead.Comparison(2, 3, 1.5)
+  monkeypatch.setattr(overhead, 'measure', lambda *_: found)
+  monkeypatch.setattr(local, 'compare', lambda *_, **__: found)
+  overhead.print_table(400, 2, 1)
+  local.print_ratios({'model': None}, 3, 1)
+  assert recorded('overhead').rows == [['4', 1.5], ['400', 1.5]]
+  assert recorded('local_overhead').rows == [['model', 1.5, 1.5]]
+
+
+def test_updates(recorded):
+  def ratios(measure):
+    by_tree = {x: 1 + i for i, x in enumerate(measure.trees)}
+    return dict.fromkeys(measure.methods, by_tree)
+
+  found = {name: ratios(x) for name, x in updates.MEASURES.items()}
+  for name in updates.TABLES:
+    updates.print_table(name, found)
+    recorded(f'updates_{name}')
+  assert recorded('updates_cycles').cell('sign', 'llama') == 5
+  assert recorded('updates_times').cell('sign', 'Encoding') == '1.00 to 3.00'
+  assert recorded('updates_times').cell('demo', 'Tracing') is None
+
+
+def test_half_a_table_is_not_recorded(recorded, set_flags):
+  options = dict.fromkeys(['dtype', 'emulate', 'profile'])
+  set_flags(
+    updates, measures=['link'], methods=[], trees=[], workers=4, **options
+  )
+  with pytest.raises(SystemExit, match='link,equations together'):
+    updates.main([''])
+
+
+def test_quality(recorded, monkeypatch):
+  trees = {'gradient': 1, 'pseudo-gradient': 2}
+  monkeypatch.setattr(quality, 'samples', lambda: trees)
+  monkeypatch.setattr(quality, 'squared_error', lambda x, _, tile: x + tile)
+  quality.main([''])
+  assert recorded('quality').rows[0][1:] == [1, 257, 2, 258]
+
+
+@pytest.mark.slow
+def test_checkpoints(recorded, set_flags, monkeypatch):
+  def blocked(save, step):
+    save(step)
+    return next(seconds)
+
+  seconds = iter([9, 9, 2, 3])  # The first saves do not count.
+  monkeypatch.setattr(checkpoints, 'blocked_seconds', blocked)
+  monkeypatch.setattr(checkpoints.logging, 'set_verbosity', lambda _: None)
+  set_flags(checkpoints, megabytes=1, saves=1)
+  checkpoints.main([''])
+  assert recorded('checkpoints').rows == [[1, 3000, 1.5]]
+
+
+@pytest.mark.slow
+def test_corpus(recorded, set_flags, monkeypatch):
+  def in_process(*_):
+    return corpus.futures.ThreadPoolExecutor(1)
+
+  monkeypatch.setenv('JAX_DSGD_CACHE', '')  # Restored after the test
+  monkeypatch.setattr(corpus.futures, 'ProcessPoolExecutor', in_process)
+  monkeypatch.setattr(corpus, 'STEPS', 10)
+  load = corpus.tokenization.load
+  monkeypatch.setattr(corpus.tokenization, 'load', lambda *_: load('bytes'))
+  set_flags(corpus, megabytes=[1], tokenizer='openai-community/gpt2')
+  corpus.main([''])
+  assert [x[:2] for x in recorded('corpus').rows] == [[1, 'cold'], [1, 'warm']]
+
+
+def test_language(recorded, set_flags, monkeypatch):
+  """The runs are scripted."""
+  line = {'initial_test_loss': 4.0, 'test_loss': 3.0}
+  monkeypatch.setattr(language, 'subprocess', mock.Mock())
+  monkeypatch.setattr(language, 'logging', mock.Mock())
+  monkeypatch.setattr(language.metrics, 'read', lambda _: [line])
+  monkeypatch.setattr(language.trainer, 'run', lambda *_: line)
+  monkeypatch.setattr(language.build, 'experiment', lambda _: None)
+  for loop in ('by_trainer', 'by_hand'):
+    monkeypatch.setattr(language, loop, lambda *_, **__: itertools.repeat(1.0))
+  ticks = types.SimpleNamespace(process_time=itertools.count().__next__)
+  monkeypatch.setattr(language, 'time', ticks)
+
+  set_flags(language, path='doc/process/*.rst.txt', seed=0)
+  language.main([''])
+  assert recorded('language_run').rows[0][2:] == [4, 3]
+  assert recorded('language_step').rows[0] == ['trainer', 1]
+  with pytest.raises(SystemExit, match='--path=tinyshakespeare.txt'):
+    language.main(['', 'nanogpt'])
+  set_flags(language, path='tinyshakespeare.txt', seed=0)
+  language.main(['', 'nanogpt'])
+  assert recorded('nanogpt').rows == [[1.88, 3]]
+
+
+@pytest.mark.slow
+def test_parity_records_a_missed_goal(recorded, monkeypatch):
+  monkeypatch.setattr(parity, 'SOURCES', ())
+  monkeypatch.setattr(
+    parity, 'trained', lambda model, *_: parity.initial(model)
+  )
+  monkeypatch.setattr(parity, 'reference', lambda *_: (np.array(100.0), 0.0))
+  monkeypatch.setattr(parity.jax.config, 'update', lambda *_: None)
+  with pytest.raises(SystemExit, match='A goal is missed'):
+    parity.main([''])
+  assert all(row[2] > 99 for row in recorded('parity').rows)
+
+
+@pytest.mark.slow
+def test_pretraining(recorded, monkeypatch):
+  fields = {'runtime': 'mesh', 'workers': 2}
+  config = trainer.load_config('finetune:smoke', fields)
+  monkeypatch.setattr(pretraining, 'VARIANTS', ['smoke'])
+  monkeypatch.setattr(pretraining.trainer, 'load_config', lambda _: config)
+  monkeypatch.setattr(pretraining.pods, 'devices', lambda *_: jax.devices()[:2])
+  pretraining.main([''])
+  ((_, held, _, _, share, _),) = recorded('pretraining').rows
+  assert 0 < held < 1e-3
+  assert share is None
+
+
+@pytest.mark.slow
+def test_stragglers(recorded, set_flags, monkeypatch):
+  """Short runs on emulated actors, of which none is killed."""
+  train = actors.train
+  systems = stragglers._systems
+
+  def short(job, policy=None, *, steps, records=None, **options):
+    if records and 'cluster' not in options:  # The part `driver` counts here.
+      records.should_stop()
+    return train(job, policy, steps=min(steps, 10), **options)
+
+  def few():
+    return dict.fromkeys(
+      ['Prague', 'synchronous', 'ASP', 'SSP'], systems()['SSP']
+    )
+
+  set_flags(stragglers, part=stragglers._PARTS, seconds=0.25, figure=None)
+  monkeypatch.setattr(stragglers, '_systems', few)
+  monkeypatch.setattr(stragglers, '_seconds_to_target', lambda *_: 2.0)
+  monkeypatch.setattr(stragglers.command, 'log_from', lambda _: None)
+  monkeypatch.setattr(actors, 'train', short)
+  monkeypatch.setattr(
+    actors, 'Ray', lambda: contextlib.nullcontext(actors.Emulated())
+  )
+  stragglers.main([''])
+  for part in stragglers._PARTS:
+    recorded(f'ray_{part}')
+  assert recorded('ray_throughput').cell('SSP', 'Exact replay') == 'yes'
+  assert recorded('ray_subnets').rows == [
+    [0.25, pytest.approx(0.90, abs=0.01)],
+    [0.5, pytest.approx(0.95, abs=0.01)],
+  ]
