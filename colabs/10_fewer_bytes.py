@@ -133,11 +133,11 @@ def train(tx):
 #
 # The usual way is to average gradients in every step. We compare it with:
 #
-# * **Rarely.** Workers train alone for 100 steps, and then average their models.
-# * **One bit.** After every 4 steps workers send how their models changed, with
+# * **Local Adam.** Workers train alone for 100 steps, and then average their models.
+# * **Signs.** After every 4 steps workers send how their models changed, with
 #   one bit per entry. A *residual* remembers what the bits did not say, and adds
 #   it to the next message.
-# * **Four bits, Muon.** This is MuLoCo. It takes 12 steps with another optimizer,
+# * **MuLoCo.** It takes 12 steps with another optimizer,
 #   Muon, and adds a momentum to the averages. Four bits per entry are sent.
 #
 # The other methods use Adam.
@@ -167,10 +167,10 @@ def compressed(compressor):
 
 
 methods = {
-  'every step': optax.chain(mean, adam(0.01)),
-  'rarely': local_adam(100, mean),
-  'one bit': local_adam(4, compressed(compressors.scaled_sign())),
-  'four bits, Muon': dsgd.algorithms.muloco(
+  'all-reduce': optax.chain(mean, adam(0.01)),
+  'local Adam': local_adam(100, mean),
+  'signs': local_adam(4, compressed(compressors.scaled_sign())),
+  'MuLoCo': dsgd.algorithms.muloco(
     optax.cosine_decay_schedule(0.01, steps),
     period=12,
     axis_name='workers',
@@ -190,6 +190,7 @@ dsgd.plots.curves(
   {name: (measured, losses) for name, (_, losses) in results.items()},
   measure='test loss',
   log=False,
+  labels=False,
 )
 dsgd.plots.curves(
   right,
@@ -201,21 +202,25 @@ dsgd.plots.curves(
   measure='',
   log=False,
 )
-left.set_title('The same number of steps')
-right.set_title('The same number of bytes')
-right.set_xscale('log')
+left.legend(frameon=False)
+left.set_title('Loss against steps')
+right.set(
+  title='The same runs against bytes', xlabel='bytes on a link, per worker'
+)
 plt.show()
 
-most = results['every step'][0][0]
+most = results['all-reduce'][0][0]
 for name, (sent, losses) in results.items():
   final = dsgd.plots.plus_minus(losses[:, -1])
   print(f'{name:15} {most / sent[0]:4.0f} x fewer bytes, test loss {final}')
 
 # %% [markdown]
+# Error bars reach from the lowest to the highest of five seeds.
+#
 # Muon with four bits ends where Adam ends with an average in every step, and sends
 # 94 times fewer bytes. The two ways to save with Adam cost 0.4 nats per character.
 #
-# The right figure says what this means for a slow network: while the usual method
+# The right figure says what this means for a slow network: while all-reduce
 # sends its first six averages, MuLoCo sends all that it needs.
 #
 # This is a small model, and few steps. `configs/low_communication.py` compares

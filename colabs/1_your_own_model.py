@@ -127,7 +127,7 @@ for name, method in methods.items():
 # %%
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
 dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
-axes.set_xlabel('sent on a link')
+axes.set_xlabel('bytes on a link, per worker')
 axes.set_title('The same loss, with 8 and 16 times fewer bytes')
 plt.show()
 for name, (on_link, losses) in results.items():

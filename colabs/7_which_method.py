@@ -156,7 +156,8 @@ for name, (tx, policy) in methods.items():
 # %% [markdown]
 # ## How long does it take?
 #
-# We simulate these rounds on networks of many speeds. The dotted line is yours.
+# We simulate these rounds on networks of many speeds. A dashed line lies on top of
+# another one. The error bars at the right reach from the lowest to the highest of five seeds.
 
 # %%
 speeds = np.geomspace(0.1, 1000, 17)  # gigabits per second
@@ -177,15 +178,23 @@ predictions = {
 }
 
 figure, axes = plt.subplots(figsize=(8, 4.5), layout='constrained')
+axes.set_xscale('log')
 dsgd.plots.curves(
   axes,
   {name: (speeds, seconds) for name, seconds in predictions.items()},
   along='link speed in Gbit/s',
-  measure='predicted seconds',
+  measure='simulated seconds of training',
 )
-axes.set_xscale('log')
 axes.xaxis.set_major_formatter('{x:g}')
 axes.axvline(gigabits, color='0.4', linestyle=':')
+axes.text(
+  gigabits,
+  1,
+  'your network',
+  ha='center',
+  va='bottom',
+  transform=axes.get_xaxis_transform(),
+)
 plt.show()
 
 # %% [markdown]
