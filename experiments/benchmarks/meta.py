@@ -60,7 +60,7 @@ def print_steps(width: int, *, repeats: int) -> None:
     'Adam': step(optax.adam(1e-3)),
   }
   seconds = timing.fastest(*programs.values(), repeats=repeats)
-  row = {Column('Parameters', '', ',.0f'): width**2}
+  row: dict[Column, float] = {Column('Parameters', '', ',.0f'): width**2}
   for name, x in zip(programs, seconds, strict=True):
     row[Column(name, 'ms', '.3g')] = 1e3 * x
   reporting.Table('learned_step', 'meta', [row]).show()

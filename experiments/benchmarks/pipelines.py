@@ -137,7 +137,10 @@ def print_table(counts: Sequence[int], *, width: int, repeats: int) -> None:
   """Prints a row per number of stages and of bits."""
   rows = []
   for stages, bits in itertools.product(counts, (None, 4)):
-    row = {Column('Stages S'): stages, Column('Bits'): bits or 32}
+    row: dict[Column, float] = {
+      Column('Stages S'): stages,
+      Column('Bits'): bits or 32,
+    }
     for factor in (2, 4, 8):
       found = measure(
         stages,

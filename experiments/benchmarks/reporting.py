@@ -17,8 +17,8 @@ from experiments import records, tables
 from experiments.records import Column
 from jax_dsgd.trainer.results import report
 
-# The cells of a row by their columns; a title alone heads a column of text.
-Row = Mapping[Column | str, Any]
+# The cells of a row by their `Column`; a title alone heads a column of text.
+Row = Mapping[Any, Any]
 Main = Callable[[Any], None]
 
 
@@ -100,7 +100,7 @@ def span(values: Iterable[float], spec: str = '.2f') -> str:
 
 def is_recording() -> bool:
   """Whether the command line has `--record`."""
-  return 'record' in flags.FLAGS and flags.FLAGS['record'].value
+  return 'record' in flags.FLAGS and bool(flags.FLAGS.record)
 
 
 def require(condition: Any, what: str) -> None:
