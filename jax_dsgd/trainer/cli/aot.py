@@ -1,7 +1,8 @@
-"""Compiles the training steps of a config for TPU pods and GPUs that are not there.
+"""Compiles the training steps of a config ahead of time (AOT), for TPU pods and GPUs.
 
-`jax-dsgd aot --topology=v5e:4x4 --slices=4
---config=billion:pod` shows what one device needs and does in a step:
+  jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=billion:pod
+
+It shows what one device needs and does in a step:
 memory (also of evaluation), work, the share of the peak by the compiler's
 estimate, messages, and how much is computed while these are on their way. It
 needs libtpu (`pip install '.[aot]'`), runs on any machine, and computes nothing.

@@ -37,7 +37,7 @@ flags.DEFINE_string('coordinator', None, 'host:port of process 0.')
 flags.DEFINE_integer('processes', None, 'The number of processes.')
 flags.DEFINE_integer('process', None, 'Which one this is, from 0.')
 flags.DEFINE_float(
-  'patience', 1800, 'End after so many seconds if a process hangs.'
+  'patience', 1800, 'The timeout in seconds for a process that hangs.'
 )
 flags.DEFINE_integer(
   'initialization_timeout',

@@ -1,8 +1,7 @@
 """Lists the shipped configs, or describes one: its claim, results, variants and file.
 
-Examples:
-  jax-dsgd configs
-  jax-dsgd configs digits
+jax-dsgd configs
+jax-dsgd configs digits
 """
 
 from __future__ import annotations

@@ -19,6 +19,12 @@ import threading
 from collections.abc import Callable, Container
 from typing import IO
 
+# The default and the help of each flag
+FLAGS = {
+  'processes': (2, 'The number of processes.'),
+  'devices': (1, 'The virtual CPU devices of each process.'),
+}
+
 
 def start(
   words: list[str], *, processes: int, devices: int
@@ -80,12 +86,9 @@ def main(subcommands: Container[str] = ()) -> None:
     description=__doc__,
     formatter_class=argparse.RawDescriptionHelpFormatter,
   )
-  parser.add_argument(
-    '--processes', type=int, default=2, help='how many (default: 2)'
-  )
-  parser.add_argument(
-    '--devices', type=int, default=1, help='virtual CPU devices of each process'
-  )
+  for name, (default, text) in FLAGS.items():
+    text += f' (default: {default})'
+    parser.add_argument(f'--{name}', type=int, default=default, help=text)
   parser.add_argument(
     'words', nargs=argparse.REMAINDER, help='what to start, and its flags'
   )

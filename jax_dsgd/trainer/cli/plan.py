@@ -12,7 +12,7 @@ compares three plans, draws the fastest one, and prints a command for each kind.
 With `--lost=4` it plans how the pipelines in `--workdir` resume without machine 4.
 With `--config.shards=4` it plans how workers of four machines shard their model.
 
-The laws of the cluster give the seconds of a machine's share if all take equal
+The time distributions of the cluster give the seconds of a machine's share if all take equal
 ones. Gradients are float32 and averaged in every step: a config that compresses
 them, or sends less often, needs less. Memory is that of the parameters, their
 gradient and two moments, and in pipelines of the activations between blocks.
