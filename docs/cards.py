@@ -30,13 +30,24 @@ MODEL = {'kernel': jnp.zeros((128, 128)), 'bias': jnp.zeros(128)}
 # The examples of the tests send a quarter of 12 entries; here it is a hundredth.
 ON_A_LAYER = {'fraction': 0.01, 'warmup': (), 'warmup_steps': 0}
 
+_DENSE = 2 * 4 * (laws.W - 1) / laws.W
+# Introduces the tables.
+COLUMNS = f"""
+"On a link" is the bytes per parameter and step on the busiest worker's link, with
+{laws.W} workers. A ring all-reduce of float32 gradients puts {_DENSE:g} there. Signs and
+top-k entries are all-gathered, so their link bytes grow with the number of workers;
+see :doc:`/choose`. "Keeps" is the bytes of state per parameter, next to the model.
+Both are counted on a layer of 128 x 128: sparse methods send 1 % of the entries, and
+rounds have at most 4 steps. The card of a method has the arguments.
+"""
+
 
 class Card(NamedTuple):
   """What is measured of an algorithm.
 
   Attributes:
     summary: the first line of its docstring.
-    sent: bytes per parameter and step that a worker sends.
+    sent: bytes per parameter and step on the busiest worker's link.
     kept: bytes per parameter that a worker keeps, next to the model.
     arguments: the arguments of the example that matter for both.
   """
@@ -66,7 +77,12 @@ def measure(name: str) -> Card:
   in_rounds = optax.tree.get_all_with_path(state, 'anchor')
   period = arguments['period'] if in_rounds else 1
   nbytes = simulation.message_bytes(
-    tx, MODEL, laws.WORKERS, rounds=12 // period, local_steps=period
+    tx,
+    MODEL,
+    laws.WORKERS,
+    rounds=12 // period,
+    local_steps=period,
+    on_link=True,
   )
   parameters = sum(x.size for x in jax.tree.leaves(MODEL))
   kept = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(state))
@@ -147,8 +163,8 @@ def card(name: str) -> Iterator[str]:
   measured = measure(name)
   arguments = measured.arguments.items()
   example = ', '.join(f'``{key}={value}``' for key, value in arguments)
-  sends = f'{measured.sent:.3g} B per parameter and step'
-  yield f'   :Sends: {sends}{", with " if example else ""}{example}'
+  sends = f'{measured.sent:.3g} B per parameter and step on a link, with {laws.W} workers'
+  yield f'   :Sends: {sends}{" and " if example else ""}{example}'
   yield f'   :Keeps: {round(measured.kept, 1):g} B per parameter, next to the model'
 
   # Where it comes from, and where it is used.
@@ -174,7 +190,7 @@ def table(names: list[str]) -> Iterator[str]:
     '   :widths: 25 55 10 10',
     '',
   )
-  yield from ('   * - Algorithm', '     -', '     - Sends', '     - Keeps')
+  yield from ('   * - Algorithm', '     -', '     - On a link', '     - Keeps')
   for name in names:
     measured = measure(name)
     yield f'   * - :py:obj:`~algorithms.{name}`'
