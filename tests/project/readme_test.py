@@ -1,39 +1,51 @@
-"""The table of systems in README resolves, and its links lead somewhere."""
+"""The headlines of README follow from the results, and its links lead to all pages."""
 
 import pathlib
 import re
 
 import pytest
 
-import jax_dsgd
+from experiments import records
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
 
 
-def systems():
-  section = README.split('## The 42 systems')[1].split('\n## ')[0]
-  rows = re.findall(
-    r'^\| (.+) \| arXiv (\d{4}\.\d{5}) \| (.+) \|$', section, re.MULTILINE
+def speedup(result, column, method, baseline):
+  record = records.read(result)
+  fast, _ = records.mean_and_std(record.cell(method, column))
+  slow, _ = records.mean_and_std(record.cell(baseline, column))
+  return f'{slow / fast:.2g}'
+
+
+@pytest.mark.parametrize(
+  ('task', 'result', 'mbits', 'method'),
+  [
+    ('MLP', 'network_digits', 10, 'local signs'),
+    ('transformer', 'network_text', 10, 'local signs'),
+    ('fine-tuning', 'network_lm_target', 100, 'PowerSGD'),
+  ],
+)
+def test_speedups_over_ddp_are_those_of_the_results(
+  task, result, mbits, method
+):
+  (row,) = re.findall(rf'^\| {task} .* \|$', README, re.MULTILINE)
+  conditions, _, *shown = row.strip('| ').split(' | ')
+  assert (
+    f' {mbits} Mbit/s, {len(records.read(result).seeds)} seed' in conditions
   )
-  return [[cell.strip() for cell in row] for row in rows]
+  assert shown == [
+    speedup(result, f's at {mbits}', method, baseline)
+    for baseline in ('DDP allreduce', 'DDP PowerSGD')
+  ]
 
 
-def test_all_systems_are_listed_once():
-  listed = [arxiv for _, arxiv, _ in systems()]
-  assert len(listed) == len(set(listed)) == 42
+def test_the_speedup_on_ray_is_that_of_the_result():
+  times = speedup('ray_target', 'Wall time', 'Prague', 'synchronous')
+  assert f'Prague reaches a test loss {times} times sooner' in README
 
 
-@pytest.mark.parametrize('row', systems(), ids=lambda row: row[0])
-def test_what_to_call_exists_and_cites_the_paper(row):
-  _, arxiv, names = row
-  for name in re.findall(r'`([\w.]+)`', names):
-    target = jax_dsgd
-    for part in name.split('.'):
-      target = getattr(target, part)
-    assert f'arXiv {arxiv}' in re.sub(r'\s+', ' ', target.__doc__)
-
-
-def test_every_link_leads_somewhere():
-  links = re.findall(r'\]\(([^)#]+)\)', README)
-  assert links and all((ROOT / link).exists() for link in links)
+def test_links_lead_somewhere_and_to_every_page():
+  links = {ROOT / x for x in re.findall(r'\]\(([^)#]+)', README)}
+  assert not {link for link in links if not link.exists()}
+  assert set(ROOT.glob('docs/*.md')) - links == {ROOT / 'docs' / 'index.md'}
