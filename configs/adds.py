@@ -1,36 +1,29 @@
 """Ten clients have about four roles of Shakespeare each, and hold half of the model.
 
-Claim: clients that train subnets save bytes only at first, also if they learn
-which units their text needs. Subnets reach 40 % with fewer bytes than whole models,
-45 % with slightly more, and 48 % with half more. Learned subnets are not better
-than random ones. The paper of ADDS reports large savings. (Its equations are a
+Claim: clients that train subnets save bytes only at first, even if they learn
+which units their text needs. Subnets reach a low accuracy with fewer bytes than
+whole models, but higher ones with more. Learned subnets are not better than
+random ones. The paper of ADDS reports large savings. (Its equations are a
 reconstruction, see `algorithms.adds`.)
 
-Expected: the accuracy of the next character on 5,023 test examples, and the
-rounds and MB on a client's link until the paper's targets were first reached;
-mean ± standard deviation of 5 seeds:
+Results: experiments/results/adds.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun adds` writes
+the file.
 
-  run      rounds to 40 %      MB  rounds to 45 %        MB    at the end   MB
-  fed_avg              40      31       124 ± 11     96 ± 9  50.0 ± 0.2 %  388
-  random           56 ± 9  23 ± 4       256 ± 17    105 ± 7  48.4 ± 0.4 %  411
-  adds            60 ± 14  25 ± 6       276 ± 26   114 ± 11  48.1 ± 0.3 %  411
-
-The third target is 50 %. Three of the five seeds reached it with whole models,
-after 350 to 430 rounds, and none did with subnets.
+The targets are the paper's. Its third, 50 %, was reached by some seeds with whole
+models, and by none with subnets. The accuracy is evaluated at equal bytes: every
+10 rounds of FedAvg, and every 20 of the others.
 
 A client sends the values that it holds, and its mask as bits. These bytes are
-modeled; with `--config.runtime=ray` clients really send only subnets. The accuracy was
-evaluated every 8 MB: every 10 rounds of FedAvg, and every 20 of the others. The
-learning rate, 2, was the best of 0.5, 1 and 2 for FedAvg with a smaller model and
-one seed; 4 diverges. It was not tuned for subnets, and neither was the rate at
-which they are learned, so the comparison favors whole models.
+modeled; with `--config.runtime=ray`, clients really send only subnets.
 
-Time: 3 minutes per run of FedAvg and 10 minutes per run of the others, on one
-core, and an hour for all on two.
+Tuning: the learning rate, 2, was the best of 0.5, 1 and 2 for FedAvg with a
+smaller model and one seed; 4 diverges. Neither it nor the learning rate of the
+masks was tuned for subnets, so the comparison favors whole models.
 
-Command: `jax-dsgd sweep --config=adds --workdir=runs/adds`
-with `--seeds=5`, then `jax-dsgd report --target=0.45 runs/adds/0*` for
-the steps, 20 per round.
+Time: about two CPU hours for the sweep.
+
+Command: `jax-dsgd sweep --config=adds --workdir=runs/adds` with `--seeds=5`.
 """
 
 from __future__ import annotations

@@ -1,32 +1,27 @@
 """Ten clients know two of ten classes each, and hold half of a small network.
 
 Claim: with labels as skewed as this, random subnets are as good as whole models
-that cost the same bytes. Subnets that clients learn (ADDS) are ahead at first,
-and behind at the end: probably because units then serve the two classes of few
-clients, and no longer all ten.
+that cost the same bytes. Subnets that clients learn (ADDS) are more accurate than
+whole models at first, and less accurate at the end: probably because units then
+serve the two classes of few clients, and no longer all ten.
 
-Expected: the accuracy on 10,000 test examples; mean ± standard deviation of 5
-seeds. All runs send 4 MB over a client's link:
+Results: experiments/results/adds_label_skew.json in the repository, shown on this
+experiment's page in the documentation.
+`python -m experiments.rerun adds_label_skew` writes the file.
 
-  run      after a tenth  at the end
-  fed_avg       55 ± 3 %    69 ± 3 %
-  dropout       53 ± 3 %    68 ± 2 %
-  random        62 ± 2 %    70 ± 2 %
-  adds          64 ± 2 %    66 ± 2 %
+`dropout` is FedAvg whose clients drop half of the hidden units for each example,
+and send all of them. Subnets cost half the bytes, and so take twice as many local
+steps: this is why they lead after a tenth of the run. The labels are those that a
+random network, the teacher, gives to random examples.
 
-`dropout` is FedAvg whose clients leave out half of the hidden units of each
-example, and send all of them. Subnets cost half the bytes, and so take twice as
-many local steps: this is why they are ahead after a tenth. The classes are those
-that a random network, the teacher, gives to random examples.
+Tuning: with one seed and three times the length, learning rates from 0.03 to 1
+were tried, and from 0.1 to 10 for the masks. `adds` ended below `fed_avg` and
+`random` with all of them.
 
-One seed of three times the length, with learning rates from 0.03 to 1, and rates
-of the masks from 0.1 to 10: `fed_avg` ended between 65 and 68 %, `random` at
-69 %, and `adds` between 55 and 62 %.
+Time: a few CPU minutes for the sweep.
 
-Time: 10 s per run on one core, and 3 minutes for all.
-
-Command: `jax-dsgd sweep --config=adds_label_skew --workdir=runs/skew`
-with `--seeds=5`.
+Command: `jax-dsgd sweep --config=adds_label_skew --workdir=runs/skew` with
+`--seeds=5`.
 """
 
 from __future__ import annotations

@@ -1,25 +1,17 @@
 """Four machines of very different speeds train a small transformer.
 
-Claim: steps take 0.58, 0.75, 1.51 and 3.33 seconds. In DiLoCo all machines wait
-for the slowest one. Asynchronous local SGD with delayed Nesterov momentum
-reaches the final loss of DiLoCo in two thirds of the time. A Nesterov step at
-every push (`naive`) diverges at the same outer rate of 0.7; at a tenth of that
-rate (`naive_slow`) it converges, but is behind delayed momentum.
+Claim: in DiLoCo, all machines wait for the slowest one. Asynchronous local SGD
+with delayed Nesterov momentum reaches the final loss of DiLoCo sooner, with more
+link bytes. A Nesterov step at every push (`naive`) diverges at the same outer
+learning rate of 0.7. At a tenth of it (`naive_slow`) it converges, to a higher
+loss than delayed momentum.
 
-Expected after 800 simulated seconds: the test loss in nats per character, mean ±
-standard deviation of 5 seeds. `to diloco` is the simulated time, in seconds, at
-which a run reaches the final loss of DiLoCo with the same seed:
+Results: experiments/results/async_local_sgd.json in the repository, shown on this
+experiment's page in the documentation.
+`python -m experiments.rerun async_local_sgd` writes the file.
 
-  run                test loss  MB on a link  to diloco
-  diloco           2.55 ± 0.03         1.329    800 ± 0
-  naive                 19 ± 4         2.807          -
-  naive_slow       2.57 ± 0.05         2.807          -
-  delayed          2.48 ± 0.04         2.807   538 ± 77
-  delayed_pinned   2.43 ± 0.05         2.807   441 ± 61
-  delayed_dylu     2.55 ± 0.03         4.727          -
-  delayed_dylu_40  2.50 ± 0.03         2.511   567 ± 92
-
-Two results differ from the paper:
+Steps take 0.58, 0.75, 1.51 and 3.33 simulated seconds. Two results differ from
+the paper:
 
 * Fewer local steps for slow machines (DyLU) do not help here. With 20 steps for
   the fastest machine, pushes are smaller and more frequent, and the run ends
@@ -28,16 +20,17 @@ Two results differ from the paper:
 * It does no harm to pin the shards of the data to machines (`delayed_pinned`),
   perhaps because all texts are by one author.
 
-The rates were hardly tuned, and only with seed 0. With an inner rate of 0.005,
-after 1600 seconds, the losses were 2.481 (diloco), 2.470 (naive_slow), 2.410
-(delayed), 2.317 (delayed_pinned), 2.551 (delayed_dylu) and 2.488
-(delayed_dylu_40). The loss of an asynchronous run is measured on up to 512 test
+Link bytes are those of one worker. The link of a parameter server carries those
+of all four. The loss of an asynchronous run is measured on up to 512 test
 examples, that of DiLoCo on all.
 
-Time: 15 s to 25 s per run on 2 cores.
+Tuning: hardly any, and only with seed 0. An inner learning rate of 0.005 for
+twice the time gave the same conclusions.
 
-Command: `jax-dsgd sweep --config=async_local_sgd --workdir=runs/async`
-with `--seeds=5`, or one run:
+Time: about a quarter of a CPU hour for the sweep.
+
+Command: `jax-dsgd sweep --config=async_local_sgd --workdir=runs/async` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=async_local_sgd:delayed --workdir=runs/d`.
 
 Reference: Liu et al., "Asynchronous Local-SGD Training for Language Modeling",

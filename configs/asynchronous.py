@@ -9,8 +9,7 @@ Ray with `--config.runtime=ray`. Each variant is a method:
 * `async_sgd`
 * `async_local_sgd`: slower workers do fewer local steps.
 * `decoupled_diloco`: so they do here. One fragment of the model at a time is sent
-  and merged, while all train on. On two busy cores, 2.2 of the 4 workers were in
-  time for a merge on average.
+  and merged, while all train on. On busy cores, some workers miss a merge.
 * `dap_sgd`: with an l1 term.
 * `dgs`: 2 % of the entries in both directions.
 

@@ -1,27 +1,22 @@
 """A transformer of a billion parameters, on four slices of a TPU pod.
 
-Claim: DiLoCo between slices sends 24 times fewer bytes than a mean in every
-step, and with 8 bits per entry 47 times fewer. Rounding costs nothing; so few
-synchronizations cost a little.
+Claim: DiLoCo between slices synchronizes once in 24 steps, and so sends 24 times
+fewer bytes than an all-reduce in every step. With 8 bits per entry, its link
+bytes halve again. The quantization does not change the loss; the rare
+synchronization raises it a little.
 
-The small models, which train anywhere, are the same program with other sizes.
-Expected after 480 steps on Shakespeare's 32 longest roles, mean ± standard
-deviation of 5 seeds:
+Results: experiments/results/billion.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun billion`
+writes the file.
 
-  run                test loss   MB on a link   fewer
-  mean_every_step  2.34 ± 0.03         88.750   1.0 x
-  diloco           2.44 ± 0.03          3.698  24.0 x
-  compressed       2.43 ± 0.03          1.880  47.2 x
-
-The variants `pod` and `pod_compressed` have the full size: 20 layers of width
-2,048, sharded over the 16 chips of each slice. They are there to be compiled for
-TPUs that you do not have:
+The sweep trains small models on Shakespeare's 32 longest roles, with the same
+program. The variants `pod` and `pod_compressed` have the full size: 20 layers of
+width 2,048, sharded over the 16 chips of each slice. They are for AOT
+compilation, which needs no TPU and a few CPU minutes:
 
   jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=billion:pod
 
-This takes less than two minutes of one core. Each of the 64 chips holds 1.3 GB of
-its 16, needs 2.3 GB more for a step, and sends 252 MB to the other slices, once
-in 24 steps. With these arguments, 8 of the 24 steps run while it is sent:
+With these arguments, 8 of the 24 steps overlap with the synchronization:
 
   --config.whole_rounds=true --config.algorithm.delay=8 --config.log_every=24
 
@@ -29,11 +24,10 @@ For the memory with other compressors:
 
   python -m experiments.benchmarks.large_model
 
-Time: about 10 s per run on two busy cores, and 20 s for compilation.
+Time: a few CPU minutes for the sweep.
 
-Command: `jax-dsgd sweep --config=billion --workdir=runs/billion`
-with `--seeds=5`, or one run:
-`jax-dsgd train --config=billion --workdir=runs/diloco`.
+Command: `jax-dsgd sweep --config=billion --workdir=runs/billion` with
+`--seeds=5`, or one run: `jax-dsgd train --config=billion --workdir=runs/diloco`.
 """
 
 from __future__ import annotations

@@ -4,24 +4,20 @@ Claim: the final model of local SGD knows the last block, and little of the
 others. MM-PSGD keeps an averaged model for each block, which classifies its own
 block well, for the same bytes. MC-PSGD also trains a separate model for each
 block. It is equally good and sends twice the bytes: blocks of classes do not
-conflict if each has its own model. On the last block neither method is better
+conflict if each has its own model. On the last block, neither method is better
 than the final model of local SGD.
 
-Expected after 1600 steps: the test accuracy in percent on 359 images, where
-each block is classified by its own model; mean ± standard deviation of 5 seeds:
+Results: experiments/results/block_cyclic.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun block_cyclic`
+writes the file.
 
-  run        all blocks  0 and 1  2 and 3  4 and 5  6 and 7  8 and 9     MB
-  local_sgd      35 ± 4   38 ± 6   11 ± 3   14 ± 8   16 ± 8   98 ± 2  1.928
-  mm_psgd    99.3 ± 0.5   99 ± 1   99 ± 1  100 ± 1      100   98 ± 2  1.928
-  mc_psgd    99.3 ± 0.3  100 ± 1   99 ± 1  100 ± 1      100   98 ± 2  3.856
-
-The last two have an easier task: the model of a block distinguishes two
+MM-PSGD and MC-PSGD have an easier task: the model of a block distinguishes two
 classes, not ten.
 
-Time: 1 s per run on 2 cores, and 4 s per method for compilation.
+Time: about a CPU minute for the sweep.
 
-Command: `jax-dsgd sweep --config=block_cyclic --workdir=runs/blocks`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=block_cyclic --workdir=runs/blocks` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=block_cyclic:mm_psgd --workdir=runs/mm`.
 """
 

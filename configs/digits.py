@@ -1,34 +1,22 @@
 """Eight workers with skewed labels learn handwritten digits; most methods send little.
 
 Claim: on the 8 x 8 digits with Dirichlet(0.3) labels, no method here can be
-distinguished from synchronous SGD after the same number of steps, and their
-links carry 8 to 28 times fewer bytes. The exception is gossip of whole models
-(`dsgd`), which needs no server, but no fewer bytes. Majority vote (`signum`)
-tolerates this skew.
+distinguished from synchronous SGD after the same number of steps, and their links
+carry several times fewer bytes. The exception is gossip of whole models (`dsgd`),
+which needs no server, but saves no bytes. Majority vote (`signum`) tolerates this
+skew.
 
-Expected after 1000 steps: the accuracy on 359 test images, mean ± standard
-deviation of 5 seeds, each with its own split and test images. The worst local
-model is as accurate as the averaged one:
+Results: experiments/results/digits.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun digits`
+writes the file.
 
-  run        test accuracy   MB on a link   fewer
-  allreduce   97.8 ± 1.0 %        134.470   1.0 x
-  topk        97.7 ± 0.8 %          8.148  16.5 x
-  ef_sign     97.8 ± 0.9 %         16.926   7.9 x
-  signum      97.5 ± 0.4 %         16.926   7.9 x
-  choco       98.1 ± 0.7 %          4.836  27.8 x
-  dsgd        98.1 ± 0.9 %        153.680   0.9 x
-  local_sgd   98.2 ± 0.8 %         16.809   8.0 x
+Two variants are not in the sweep: `signum_iid` has no skew, and in `fed_avg` half
+of the workers take part in each round.
 
-Two variants are not in the sweep: `signum_iid`, without the skew, has 97.6 ±
-0.8 %, and `fed_avg`, where half of the workers take part in each round, has
-98.2 ± 0.8 %.
+Time: a few CPU minutes for the sweep.
 
-Time: 2 s per run on 2 cores, and 4 s per method for compilation; two minutes
-for the sweep with 5 seeds.
-
-Command: `jax-dsgd sweep --config=digits --workdir=runs/digits`
-with `--seeds=5`, or one run:
-`jax-dsgd train --config=digits:topk --workdir=runs/topk`.
+Command: `jax-dsgd sweep --config=digits --workdir=runs/digits` with `--seeds=5`,
+or one run: `jax-dsgd train --config=digits:topk --workdir=runs/topk`.
 """
 
 from __future__ import annotations

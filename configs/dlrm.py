@@ -2,33 +2,27 @@
 
 Claim: four groups learn to predict clicks as well as one, at the same learning
 rate, if the second moments of the tables are scaled by their number. Otherwise
-the steps are half as long, and the loss is higher. Averages every 8 steps are
+the steps are half as long, and the loss is higher. Averaging every 8 steps is
 enough.
 
-Expected after one pass over 100,000 impressions: the normalized entropy, the
-test loss divided by that of a constant prediction; mean ± standard deviation of
-5 seeds on the same data:
+Results: experiments/results/dlrm.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun dlrm` writes
+the file.
 
-  run            rate 0.1       rate 0.2      MB on a link
-  one_group      0.80 ± 0.02    0.79 ± 0.02         0.000
-  four_groups    0.80 ± 0.01    0.799 ± 0.009     172.996
-  every_8_steps  0.80 ± 0.01    0.80 ± 0.01        25.252
-  not_scaled     0.833 ± 0.006  0.80 ± 0.02       172.996
+The normalized entropy is the test loss divided by that of a constant prediction.
+At twice the learning rate of 0.1, the scale makes no difference: it saves the
+search for another learning rate, but does not make the model better. For one
+group, 0.4 is worse.
 
-At twice the rate the scale makes no difference: it saves the search for another
-rate, but does not make the model better. For one group a rate of 0.4 is worse. In
-all runs a group is one emulated worker. Several workers that share its tables
-(`parallel.look_up`) would compute the same gradients.
+In all runs, a group is one emulated worker. Several workers that share its tables
+(`parallel.look_up`) would compute the same gradients. The variant `sparse` is
+`every_8_steps` with sparse gradients: a step updates only the rows that it looked
+up. The recurrence is the same, and only rounding errors differ.
 
-The variant `sparse` is `every_8_steps` with sparse gradients: a step updates only
-the rows that it looked up, with the same recurrence. Rounding errors differ: with
-seed 0 the normalized entropy is 0.792 instead of 0.793.
+Time: a few CPU minutes for the sweep.
 
-Time: 2 s per run on 2 cores, and 5 s per method for compilation.
-
-Command: `jax-dsgd sweep --config=dlrm --workdir=runs/dlrm`
-with `--seeds=5`, or one run:
-`jax-dsgd train --config=dlrm:four_groups --workdir=runs/four`.
+Command: `jax-dsgd sweep --config=dlrm --workdir=runs/dlrm` with `--seeds=5`, or
+one run: `jax-dsgd train --config=dlrm:four_groups --workdir=runs/four`.
 """
 
 from __future__ import annotations

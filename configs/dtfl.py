@@ -1,58 +1,37 @@
 """Ten clients of five speeds learn the digits, and a server trains what is too slow for them.
 
-Claim: if slow clients train only the first layers of the model, and a server
-the others at the same time (DTFL), the same accuracy takes less time than with
-FedAvg. How much less depends on the activations that clients send. The paper
-reports up to 80 % less. That is what comes out with the sizes in its public
-code, which are a tenth of the real ones. With the real sizes it is 17 %.
+Claim: if slow clients train only the first layers of the model, and a server the
+others at the same time (DTFL), a round takes less time than with FedAvg. How much
+less depends on the activations that clients send. The paper reports up to 80 %
+less time to an accuracy. Such a saving appears with the sizes in its public code
+(`dtfl_tenth`), which are a tenth of the real ones. With the real sizes (`dtfl`),
+the saving is much smaller.
 
-Expected on 359 test images: mean ± standard deviation of 5 seeds, for the first
-evaluation with an accuracy of 90 %, in simulated seconds. FedAvg and DTFL differ
-in time and not in rounds:
+Results: experiments/results/dtfl.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun dtfl` writes
+the file.
 
-  run         rounds to 90 %     sim. s  accuracy after 60 rounds
-  fed_avg             26 ± 3   666 ± 87                  96 ± 1 %
-  dtfl                27 ± 3   555 ± 71                  96 ± 1 %
-  dtfl_tenth          27 ± 6   141 ± 34              95.2 ± 0.7 %
-  tier_1              24 ± 4  620 ± 110              95.4 ± 0.8 %
-  tier_2              23 ± 3   655 ± 78                  95 ± 1 %
-  tier_3              22 ± 3   460 ± 64              95.4 ± 0.8 %
-  tier_4              24 ± 4   503 ± 83                  95 ± 1 %
-  tier_5              26 ± 4   632 ± 97                  95 ± 1 %
-  tier_6              33 ± 8  1011 ± 252                 94 ± 1 %
+FedAvg and DTFL differ in the time of a round; their rounds to the target differ
+only by noise. In the last six runs, all clients are in one tier. As in the paper,
+a larger part at the client is not always slower, because it sends less.
 
-The learning rate, 0.1, is the same for all; with 0.3 some runs
-diverged. A round of `dtfl` takes 20 % less than one of `fed_avg`, whatever the
-target; the rest is noise in the number of rounds.
+The scheduler gives the whole model to the eight fastest clients. It minimizes the
+time of a round, and does not know that rounds with all clients in tier 3 or 4,
+which are as long, may teach more: their advantage is within the noise. Links are
+those of the public code, in MiB/s. With the Mbit/s of the paper and the real
+sizes, the scheduler leaves the whole model with every client, which is FedAvg.
 
-In the last six all clients are in one tier. As in the paper, a larger part at
-the client is not always slower, because it sends less.
+What is simulated: a step costs what a batch of 100 images costs with ResNet-56,
+and in tier 3 it sends 12.5 MiB of activations. What is trained: an MLP with six
+hidden layers, which has as many tiers. With `--config.runtime=ray`, a client
+holds only its tier, and sends the activations of the MLP.
+`jax-dsgd clients runs/dtfl/00*/seed=0` shows who holds which digits.
 
-The scheduler gives the whole model to the eight fastest clients. It minimizes
-the seconds of a round, and does not know that rounds with all clients in tier 3
-or 4, which are as long, may teach more: their advantage is within the noise.
+Tuning: the learning rate, 0.1, is the same for all; with 0.3 some runs diverged.
 
-Links are those of the public code, in MiB/s. With the Mbit/s of the paper, the
-scheduler leaves the whole model with every client, which is FedAvg. Seconds of a
-round of 50 batches by `planning.plan_tiers`; FedAvg takes 142:
+Time: a few CPU minutes for the sweep.
 
-  activations   Mbit/s  MiB/s
-  real             142    114
-  a tenth          104     29
-
-What is simulated: a step costs what a batch of 100 images costs with ResNet-56.
-What is trained: a perceptron with six hidden layers, which has as many tiers.
-The bytes in the tables of the sweep are those of its parameters. Each client
-sends 3.3 MB of them, and in tier 3 also 12.5 MiB of simulated activations per
-step. With `--config.runtime=ray`, a client holds only its tier, and sends the
-activations of the perceptron.
-
-Time: 5 s per run on one core, 4 minutes for all 45.
-
-Command: `jax-dsgd sweep --config=dtfl --workdir=runs/dtfl`
-with `--seeds=5`, then `jax-dsgd report --target=0.9 runs/dtfl/0*` for
-the steps (9 per round) and simulated seconds to 90 %, and
-`jax-dsgd clients runs/dtfl/00*/seed=0` for who holds which digits.
+Command: `jax-dsgd sweep --config=dtfl --workdir=runs/dtfl` with `--seeds=5`.
 """
 
 from __future__ import annotations

@@ -1,48 +1,41 @@
 """Eight learners of two speeds fail and return: who should wait for whom?
 
 Claim: with Decoupled DiLoCo nobody waits, and a failure stops only the learner
-that fails. But the synchronizer must give the others 1.6 seconds after the first
-report, which is about one step. If it merges only the first report, the work of
-all others is lost, and the loss is far worse. If it waits for all reports, fast
-learners wait for slow ones, and the loss is slightly worse.
+that fails. But the synchronizer must give the others a grace period after the
+first report: here 1.6 seconds, about one step. If it merges only the first
+report, the work of all others is lost, and the loss is far higher. If it waits
+for all reports, fast learners wait for slow ones, and the loss is slightly
+higher.
 
-Expected after 900 simulated seconds, on the next character of 4,294 test examples:
-mean ± standard deviation of 5 seeds. `useful` is the share of all learners' time
-that went into merged work:
-
-  run                 test loss  MB on a link  useful
-  data_parallel     2.15 ± 0.04        90.840    54 %
-  all               2.19 ± 0.01         5.483    76 %
-  first             2.39 ± 0.02         7.677    12 %
-  first_with_grace  2.15 ± 0.01         7.559    86 %
-  plain_mean        2.15 ± 0.02         7.558    86 %
+Results: experiments/results/failures.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun failures`
+writes the file.
 
 Two results differ from what one may expect:
 
-* More useful time did not give a lower loss than data-parallel training, which
-  takes half of the steps here, and 12 times more bytes. Perhaps the model is too
-  small: it has 28,000 parameters.
+* More goodput did not give a lower loss than data-parallel training, which takes
+  fewer steps here, and sends many more bytes. Perhaps the model is too small: it
+  has 28,000 parameters.
 * The radial mean of the paper cannot be distinguished from a plain one.
 
-All times are simulated. Nothing here measures a real cluster, and messages cost
-next to nothing. A learner is up for 12 minutes on average, and down for 96
-seconds. Data-parallel training is elastic: it continues with the learners that are
-up, but all of them stop for 30 seconds whenever one leaves or returns.
+All times are simulated, and messages cost next to nothing. A learner is up for 12
+minutes on average, and down for 96 seconds. Data-parallel training is elastic: it
+continues with the learners that are up, but all of them stop for 30 seconds
+whenever one leaves or returns.
 
-These numbers decide the useful time, and were chosen to bring it near that of the
-paper: 58 % for elastic data-parallel training, and 88 % for eight learners. So the
-agreement confirms nothing. The paper also counts work that is not merged as
-useful: by that measure `first` has 86 %.
+These settings decide the goodput, and were chosen to bring it near that of the
+paper: 58 % for elastic data-parallel training, and 88 % for eight learners. So
+the agreement confirms nothing. The paper also counts work that is not merged as
+goodput; by that measure, `first` equals `first_with_grace`.
 
-The rates were tuned on the test loss of seed 0, which is one of the five.
-Data-parallel training ends at 2.54, 2.33, 2.21 and 2.29 with 0.001, 0.003, 0.01 and
-0.03, and `first_with_grace` at 2.23, 2.17 and 2.29 with the first three. The others
-have the rate of the latter.
+Tuning: on the test loss of seed 0, which is one of the five. Learning rates of
+0.001, 0.003, 0.01 and 0.03 were tried for data-parallel training, and the first
+three for `first_with_grace`, whose best the others use.
 
-Time: 4 minutes of one core for the 25 runs.
+Time: a few CPU minutes for the sweep.
 
-Command: `jax-dsgd sweep --config=failures --workdir=runs/failures`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=failures --workdir=runs/failures` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=failures:first --workdir=runs/first`.
 
 Reference: Douillard et al., "Decoupled DiLoCo for Resilient Distributed

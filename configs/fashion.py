@@ -1,26 +1,20 @@
 """Eight workers with skewed labels learn Fashion-MNIST with a small convolutional network.
 
-Claim: the methods that save bytes on small problems also save them here. With 1
-% of the entries, or one average in 8 steps, a run of 400 steps loses two to
-three points of accuracy compared with synchronous SGD. Links carry 17 and 8
-times fewer bytes.
+Claim: the methods that save bytes on small problems also save them here, with
+Dirichlet(0.3) labels. But with 1 % of the entries, or one average in 8 steps,
+this short run ends a few points of accuracy below synchronous SGD.
 
-Expected after 400 steps with Dirichlet(0.3) labels: the test accuracy of the
-averaged model, mean ± standard deviation of 5 seeds, each with its own split:
-
-  run        test accuracy   MB on a link   fewer
-  allreduce   86.9 ± 0.5 %        145.987   1.0 x
-  topk        84.1 ± 0.3 %          8.820  16.6 x
-  local_sgd   84.9 ± 0.6 %         18.249   8.0 x
+Results: experiments/results/fashion.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun fashion`
+writes the file.
 
 Data: the Debian package `dataset-fashion-mnist`, or the four files in
 `config.dataset.directory`.
 
-Time: about 30 s per run on 2 cores, half of it for two evaluations of nine
-models on 10,000 images.
+Time: about a quarter of a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=fashion --workdir=runs/fashion`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=fashion --workdir=runs/fashion` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=fashion:topk --workdir=runs/topk`.
 """
 

@@ -1,31 +1,25 @@
 """598 roles of Shakespeare are clients, ten of which train in each round: federated averaging.
 
 Claim: FedSGD averages one gradient per client and round. Federated averaging
-needs 17 times fewer rounds if each client goes through its text once per round,
-and 80 times fewer if five times.
+needs far fewer rounds and bytes to a test loss of 2.5 if each client trains for
+one epoch per round, and fewer still with five.
 
-Expected: the rounds until the test loss, in nats per character (4.37 before
-training), is below 2.5, and the bytes on a worker's link until then; mean ±
-standard deviation of 5 seeds. A worker plays a new client in each round:
+Results: experiments/results/fed_avg.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun fed_avg`
+writes the file.
 
-  run         rounds to 2.5   MB on a link   fewer  loss at the end  after rounds
-  fed_sgd         360 ± 150         47.330   1.0 x        2.3 ± 0.1           600
-  fed_avg_1          21 ± 2          2.792  17.0 x      2.20 ± 0.03            60
-  fed_avg_5       4.4 ± 0.9          0.585  80.9 x      2.10 ± 0.02            20
+A worker plays a new client in each round, and clients are weighted by their
+number of lines. The loss is evaluated every 20, 5 and 2 rounds. The longest
+roles, a quarter of the clients, do not finish their epochs: a round ends after 25
+and 125 steps of ten lines. FedSGD takes 50 lines per client, some of them twice
+if a client has fewer.
 
-The loss was evaluated every 20, 5 and 2 rounds. The learning rate is 1 in all
-runs; FedSGD diverges with 2. Clients are weighted by their number of lines. The
-longest roles, a quarter of the clients, do not finish their epochs: a round
-ends after 25 and 125 steps of ten lines. FedSGD takes 50 lines per client, some
-of them twice if a client has fewer.
+Tuning: the learning rate is 1 in all runs; FedSGD diverges with 2.
 
-Time: about a minute per run on 2 cores, and 15 minutes for the sweep with 5
-seeds.
+Time: about half a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=fed_avg --workdir=runs/fed_avg`
-with `--seeds=5`,
-then `jax-dsgd report --target=2.5 runs/fed_avg/0*`
-for the numbers of steps (1, 25 and 125 per round).
+Command: `jax-dsgd sweep --config=fed_avg --workdir=runs/fed_avg` with
+`--seeds=5`.
 """
 
 from __future__ import annotations

@@ -1,21 +1,21 @@
 """Fine-tunes a pretrained language model on your text.
 
-Claim: an 8-bit mean fine-tunes distilgpt2 as well as a plain all-reduce, with a
-quarter of the bytes. DiLoCo and LoRA send less, and end with a higher loss.
+Claim: an 8-bit all-reduce fine-tunes distilgpt2 as well as a plain one, with
+about a quarter of the bytes. DiLoCo and LoRA send less, and end with a higher
+loss.
 
-Expected after 32 steps on Shakespeare's plays, from a test loss of 4.92, with one
-seed, 2,048 test tokens, and learning rates that are not tuned:
+Results: experiments/results/finetune.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun finetune`
+writes the file.
 
-  run         test loss   MB on a link    fewer
-  allreduce        4.50         10,485    1.0 x
-  compressed       4.50          2,663    3.9 x
-  diloco           4.60          1,311    8.0 x
-  lora             4.54             75  138.9 x
+The text is Shakespeare's plays. The learning rates are not tuned, and one seed
+cannot rank losses that are close. The sweep downloads 350 MB, and needs 9 GB of
+memory.
 
-Time: about 3 CPU minutes per run, after a download of 350 MB. The sweep needs 9 GB.
+Time: about a quarter of a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=finetune --workdir=runs/finetune`
-or one run on your own text:
+Command: `jax-dsgd sweep --config=finetune --workdir=runs/finetune` or one run on
+your own text:
 `jax-dsgd train --config=finetune --config.dataset.path=my.txt --workdir=run`.
 """
 

@@ -1,43 +1,29 @@
 """Sixteen workers on a ring, each with two of the ten digits, learn all ten without a server.
 
-Claim: with two classes per worker and a constant learning rate, Momentum
-Tracking is as accurate as synchronous SGD with momentum, for the averaged model
-and for the worst local model. DSGD with the same momentum, rate and number of
-steps is not: its worst local model is 3 % to 4 % behind. Exact diffusion and
-gradient tracking, without momentum and with their own rates, cannot be
+Claim: with two classes per worker and a constant learning rate, Momentum Tracking
+is as accurate as synchronous SGD with momentum, for the averaged model and for
+the worst local model. DSGD with the same momentum, learning rate and steps
+(`dsgdm`) is not: its worst local model is less accurate. Exact diffusion and
+gradient tracking, without momentum and with their own learning rates, cannot be
 distinguished from Momentum Tracking.
 
-Expected after 1000 steps: the accuracy in percent on 359 test images, mean ±
-standard deviation of 5 seeds, each with its own split and test images:
+Results: experiments/results/gossip.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun gossip`
+writes the file.
 
-  run                  averaged       worst   MB on a link   fewer
-  allreduce          97.2 ± 0.5  97.2 ± 0.5         36.075   1.0 x
-  dsgd               97.3 ± 0.9  95.6 ± 0.7         38.480   0.9 x
-  exact_diffusion    97.9 ± 0.6  97.5 ± 0.9         38.480   0.9 x
-  gradient_tracking  98.0 ± 0.6  97.5 ± 0.8         76.960   0.5 x
-  dsgdm              96.9 ± 0.8    94 ± 1           38.480   0.9 x
-  d_psgd             96.6 ± 0.7    90 ± 2           38.480   0.9 x
-  qg_dsgdm           96.4 ± 0.8  96.0 ± 0.8         38.480   0.9 x
-  momentum_tracking  97.7 ± 0.6  97.5 ± 0.6         76.960   0.5 x
-  sgp                97.5 ± 0.8  96.2 ± 1.0         19.244   1.9 x
-  choco              97.9 ± 0.8    94 ± 1            1.236  29.2 x
-  squarm             95.4 ± 0.6    81 ± 4            1.205  29.9 x
-  wagma              97.3 ± 0.6  97.3 ± 0.6         38.240   0.9 x
+Averaged models differ little; the worst local model distinguishes the methods.
+`wagma` is evaluated right after it has averaged all workers, and `d_psgd` right
+after a local step, before neighbors correct it.
 
-Averaged models hardly differ. The worst local model distinguishes the methods.
+Tuning: hardly any. In 600 steps, gradient tracking collapses with a learning rate
+of 0.5. The worst model of `squarm` is far less accurate with five local steps and
+a tenth of the entries; if also the learning rate is 0.1 and the consensus rate
+0.8, the models diverge.
 
-wagma is evaluated right after it has averaged all workers, and d_psgd right
-after a local step, before neighbors correct it. Tried for 600 steps: gradient
-tracking with a rate of 0.5 collapses to 10 %. The worst model of squarm has 47
-% with five local steps and a tenth of the entries; if also the rate is 0.1 and
-the consensus rate is 0.8, the models diverge. The rates were hardly tuned.
+Time: a few CPU minutes for the sweep.
 
-Time: 10 s per run on 2 cores; about two minutes for the twelve runs of the
-sweep.
-
-Command: `jax-dsgd sweep --config=gossip --workdir=runs/gossip`
-with `--seeds=5`, or one run:
-`jax-dsgd train --config=gossip:dsgdm --workdir=runs/dsgdm`.
+Command: `jax-dsgd sweep --config=gossip --workdir=runs/gossip` with `--seeds=5`,
+or one run: `jax-dsgd train --config=gossip:dsgdm --workdir=runs/dsgdm`.
 """
 
 from __future__ import annotations

@@ -1,29 +1,25 @@
 """Batches that grow save most messages of small ones, and lose little accuracy.
 
-Claim: with LARS, a warm-up and smoothed labels, a batch that grows from 1,024 to
-4,096 examples sends 8 times fewer bytes than one of 256, and is one point behind
-it after 8 epochs of Fashion-MNIST. A batch of 4,096 from the start sends 16 times
-fewer, and is more than two points behind.
+Claim: with LARS, a warm-up and label smoothing, a batch that grows from 1,024 to
+4,096 examples sends 8 times fewer bytes than one of 256, and loses a little
+accuracy on Fashion-MNIST. A batch of 4,096 from the start sends 16 times fewer,
+and loses more.
 
-Expected after 1872 steps, mean ± standard deviation of 5 seeds:
+Results: experiments/results/large_batch.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun large_batch`
+writes the file.
 
-  run       test accuracy   MB on a link   fewer
-  small      86.8 ± 0.2 %        333.498   1.0 x
-  large      84.2 ± 0.2 %         20.844  16.0 x
-  growing    85.7 ± 0.1 %         41.687   8.0 x
-
-Tried, with one seed and half as many epochs: rates of 0.7, 1.5, 5 and 10 for the
-growing batch (83.4, 83.7, 81.6 and 10 %), and 1, 2, 5 and 10 for the large one
-(80.5, 82.4, 79.8 and 62.9 %). The rate of the small batch was not tuned.
+Tuning: with one seed and half as many epochs, learning rates of 0.7, 1.5, 5 and
+10 were tried for the growing batch, and 1, 2, 5 and 10 for the large one. That of
+the small batch was not tuned.
 
 Data: the Debian package `dataset-fashion-mnist`, or the four files in
 `config.dataset.directory`.
 
-Time: about 20 s per run on two busy cores, and 10 minutes for the sweep with 5
-seeds.
+Time: about a quarter of a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=large_batch --workdir=runs/large_batch`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=large_batch --workdir=runs/large_batch` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=large_batch:growing --workdir=runs/growing`.
 """
 

@@ -1,37 +1,27 @@
 """Eight workers with some of Shakespeare's 32 longest roles each average 40 times in 960 steps.
 
-Claim: for equal bytes, every local method is far ahead of synchronous steps on
-large batches, which see the same text. Those with SGD and AdamW are behind an
-average in every step, which sends 24 times more bytes. With so few rounds,
-momentum on the averages does not help them: SlowMo cannot be distinguished from
-local SGD, nor DiLoCo and sign momentum from plain averages of AdamW. (Their
-papers report gains in much longer runs.) MuLoCo, which is DiLoCo with Muon
-inside, is far ahead of them, and even of the average of SGD in every step.
+Claim: for equal bytes, every local method reaches a far lower loss than
+synchronous steps on large batches, which see the same text. Those with SGD and
+AdamW end above an all-reduce in every step, which sends 24 times more bytes. With
+so few rounds, outer momentum does not help them: SlowMo cannot be distinguished
+from local SGD, nor DiLoCo from plain averages of AdamW, and sign momentum is no
+better. (Their papers report gains in much longer runs.) MuLoCo, which is DiLoCo
+with Muon inside, has the lowest loss, below even SGD with an all-reduce in every
+step.
 
-Expected: the test loss in nats per character (4.37 before training), mean ±
-standard deviation of 5 seeds:
+Results: experiments/results/local_updates.json in the repository, shown on this
+experiment's page in the documentation.
+`python -m experiments.rerun local_updates` writes the file.
 
-  run              test loss   MB on a link   fewer
-  allreduce      2.07 ± 0.02        124.079   1.0 x
-  large_batch    3.13 ± 0.09          5.170  24.0 x
-  local_sgd      2.25 ± 0.02          5.170  24.0 x
-  slow_mo        2.28 ± 0.04          5.170  24.0 x
-  local_adamw    2.39 ± 0.07          5.170  24.0 x
-  diloco         2.44 ± 0.05          5.170  24.0 x
-  muloco         1.99 ± 0.04          5.170  24.0 x
-  sign_momentum  2.47 ± 0.04          5.170  24.0 x
+Tuning: hardly any, and only with seed 0. Two learning rates were tried for
+all-reduce, local SGD, SlowMo, DiLoCo and MuLoCo, three for sign momentum, and one
+for large batches and local AdamW. MuLoCo's outer learning rate and momentum do
+not bring DiLoCo near MuLoCo.
 
-The rates were hardly tuned, and only with seed 0. With 0.3 instead of 0.1,
-all-reduce ends at the same loss, local SGD at 2.250 and SlowMo at 2.296. DiLoCo
-ends at 2.489 with 0.02 instead of 0.005, and sign momentum at 2.678 with 0.005
-instead of 0.02, and at 3.273 with 0.002. MuLoCo ends at 2.055 with 0.005 instead
-of 0.02, and DiLoCo at 2.403 with MuLoCo's outer rate and momentum. For large
-batches and local AdamW only one rate was tried.
+Time: about a quarter of a CPU hour for the sweep.
 
-Time: 15 to 20 s per run on 2 cores.
-
-Command: `jax-dsgd sweep --config=local_updates --workdir=runs/local`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=local_updates --workdir=runs/local` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=local_updates:diloco --workdir=runs/d`.
 """
 

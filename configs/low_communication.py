@@ -1,39 +1,27 @@
 """Eight workers train a transformer, and may send a hundredth of the usual bytes.
 
-Claim: the local optimizer matters more than the compression. MuLoCo takes steps of
-Muon, and sends 4 bits per entry. For every seed it ends below Adam that averages
-in every step. But Muon too is better if it averages in every step. Methods with
-Adam lose most if they average rarely or send few entries, and least if they send
-all entries with few bits.
+Claim: the inner optimizer matters more than the compression. MuLoCo takes steps
+of Muon, and sends 4 bits per entry. It ends at a lower loss than Adam with an
+all-reduce in every step. But Muon too is better with an all-reduce in every step.
+Methods with Adam lose most if they average rarely or send few entries, and least
+if they send all entries with few bits.
 
-Expected after 600 steps: the test loss in nats per character, mean ± standard
-deviation of 5 seeds:
-
-  run                test loss   MB on a link    fewer
-  mean_every_step  2.31 ± 0.06         77.549    1.0 x
-  muon_every_step  2.01 ± 0.02         77.549    1.0 x
-  muloco           2.20 ± 0.05          0.850   91.3 x
-  local_signs      2.40 ± 0.04          0.695  111.6 x
-  local_4_bits     2.42 ± 0.05          0.850   91.3 x
-  local_adam       2.51 ± 0.02          0.775  100.0 x
-  diloco           2.56 ± 0.01          0.775  100.0 x
-  no_loco          2.53 ± 0.02          0.739  105.0 x
-  cocktail_sgd     2.51 ± 0.02          0.848   91.4 x
-  sparse_loco      2.47 ± 0.04          0.739  104.9 x
-  demo             2.58 ± 0.05          0.773  100.3 x
+Results: experiments/results/low_communication.json in the repository, shown on
+this experiment's page in the documentation.
+`python -m experiments.rerun low_communication` writes the file.
 
 This says little about large models. Here DiLoCo applies its momentum only six
 times, and DeMo sends 184 bytes per step and worker.
 
-For each method, four learning rates were tried with seed 0, each twice the one
-before; for `muon_every_step`, six; for `demo` and `sparse_loco`, three (the
-latter was within 0.01 at twice its rate). The periods and fractions follow from the bytes.
-Where bits and steps can be traded, a few other periods were tried too.
+Tuning: for each method, four learning rates were tried with seed 0, each twice
+the one before; six for `muon_every_step`, and three for `demo` and `sparse_loco`.
+The periods and fractions follow from the bytes. Where bits and steps can be
+traded, a few other periods were tried too.
 
-Time: 10 to 15 s per run on 2 cores, and up to 25 s to compile.
+Time: about half a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=low_communication --workdir=runs/low`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=low_communication --workdir=runs/low` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=low_communication:muloco --workdir=runs/muloco`.
 """
 

@@ -1,29 +1,22 @@
 """A transformer in three stages, which send each other activations of 2 bits per entry.
 
-Claim: if stages send how each example's activations changed since its last
-visit (AQ-SGD), 4 bits per entry reach the loss of uncompressed training, and 2
-bits come closer to it than if the activations themselves are rounded (`direct`).
+Claim: if stages send how each example's activations changed since its last visit
+(AQ-SGD), 4 bits per entry reach the loss of uncompressed training, and 2 bits
+come closer to it than if the activations themselves are quantized (`direct`).
+With 4 bits, the test loss does not distinguish the two.
 
-Expected after 400 steps, in which each example is visited some 14 times: the loss
-in nats per character, on the training set (mean of the last 50 steps) and on the
-test set; mean ± standard deviation of 5 seeds. MB are those that the three stages
-send together:
+Results: experiments/results/pipeline.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun pipeline`
+writes the file.
 
-  run           training loss  test loss    MB sent  fewer
-  uncompressed  2.350 ± 0.019  2.53 ± 0.02    157.3  1.0 x
-  changes_2     2.433 ± 0.031  2.56 ± 0.03     34.8  4.5 x
-  changes_4     2.356 ± 0.020  2.53 ± 0.02     39.3  4.0 x
-  direct_2      2.513 ± 0.047  2.62 ± 0.04     25.2  6.2 x
-  direct_4      2.378 ± 0.018  2.53 ± 0.02     30.1  5.2 x
+Each example is visited about 14 times. Gradients have 8 bits, which is most of
+what is sent. In the first epoch of 29 steps, `changes` sends everything in full;
+after that, as much as `direct`.
 
-Gradients have 8 bits, which is most of what is sent. In the first 29 steps, the
-first epoch, `changes` sends everything in full; after that as much as `direct`.
-With 4 bits, the test loss does not show a difference between the two.
+Time: a few CPU minutes for the sweep.
 
-Time: 10 s to 30 s per run on one core, mostly for compilation.
-
-Command: `jax-dsgd sweep --config=pipeline --workdir=runs/pipeline`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=pipeline --workdir=runs/pipeline` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=pipeline:changes_2 --workdir=runs/changes`.
 
 Reference: Wang et al., "Fine-tuning Language Models over Slow Networks using

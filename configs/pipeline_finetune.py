@@ -4,26 +4,24 @@ Claim: with AQ-SGD (`changes`), the training loss follows that of uncompressed
 training more closely than with direct quantization. With 4 bits the difference is
 small; with 2 bits it is large. The test loss shows no advantage of AQ-SGD.
 
-Expected after 6 epochs of 64 windows of 32 tokens from Shakespeare's plays, in
-three stages, with a frozen embedding. Measured with one seed and the same learning
-rate, which is not tuned. The training loss is the mean of the last epoch, through
-the compressed boundaries. The test loss is that of the plain model on 2,048 tokens,
-5.394 before training. MB are those that the three stages send together:
+Results: experiments/results/pipeline_finetune.json in the repository, shown on
+this experiment's page in the documentation.
+`python -m experiments.rerun pipeline_finetune` writes the file.
 
-  run           training loss  test loss  MB sent  fewer
-  uncompressed          3.455      5.086    226.5  1.0 x
-  changes_4             3.458      5.085     73.9  3.1 x
-  direct_4              3.496      5.073     43.4  5.2 x
-  changes_2             3.505      5.067     68.0  3.3 x
-  direct_2              3.850      4.939     36.3  6.2 x
+Three stages train on 64 windows of 32 tokens from Shakespeare's plays, with a
+frozen embedding. All runs have the same learning rate, which is not tuned. The
+training loss is measured through the compressed boundaries, and the test loss
+with the plain model, on 2,048 tokens. The runs that fit the few training tokens
+least have the lowest test loss.
 
-The runs that fit these 2,045 tokens least have the lowest test loss. Gradients have
-8 bits. `changes` sends the first epoch in full, and then as much as `direct`.
+Gradients have 8 bits. `changes` sends the first epoch in full, and then as much
+as `direct`. The sweep downloads 350 MB, and a run needs 3 GB of memory.
 
-Time: 3.5 CPU minutes and 3 GB per run, after a download of 350 MB.
+Time: about 20 CPU minutes for the sweep.
 
-Command: `jax-dsgd sweep --config=pipeline_finetune --workdir=runs/pipeline_finetune`
-or one run:
+Command:
+`jax-dsgd sweep --config=pipeline_finetune --workdir=runs/pipeline_finetune` or
+one run:
 `jax-dsgd train --config=pipeline_finetune:changes_4 --workdir=runs/changes`.
 
 Reference: Wang et al., "Fine-tuning Language Models over Slow Networks using

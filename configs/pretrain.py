@@ -3,13 +3,12 @@
 Claim: streaming DiLoCo sends 24 times fewer bytes than an all-reduce in every
 step, one fragment at a time. In a run of only 20 rounds, its loss is higher.
 
-The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
-and needs no download. Expected after 480 steps, with one seed and no tuning:
+Results: experiments/results/pretrain.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun pretrain`
+writes the file.
 
-  run            test loss   MB on a link   fewer
-  data_parallel       2.25        112.620   1.0 x
-  diloco              2.85          4.692  24.0 x
-  streaming           2.35          4.692  24.0 x
+The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
+without tuning, and needs no download.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
@@ -18,9 +17,9 @@ hyperparameters are not tuned:
 
   jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=pretrain:llama_1b
 
-This takes three minutes of one core. docs/language_models.md has the figures.
+This takes a few CPU minutes. docs/language_models.md has the figures.
 
-Time: about 30 CPU seconds per run, with compilation.
+Time: a few CPU minutes for the sweep.
 
 Command: `jax-dsgd sweep --config=pretrain --workdir=runs/pretrain`, or one run:
 `jax-dsgd train --config=pretrain --workdir=runs/streaming`.

@@ -1,30 +1,24 @@
-"""Eight workers with different optima, no noise and a constant rate: where does each method stop?
+"""Eight workers with different optima and no noise: where does each method stop?
 
-Claim: with full batches and a constant rate, only synchronous SGD reaches the
-least mean loss. Top-k with a residual fluctuates around it, because what is not
-sent at once is applied late. Local SGD stops where local steps have pulled it.
-In gossip each worker keeps its own model. These models are further apart the
-weaker the mixing is (most for compressed gossip), and so their mean is wrong
-too.
+Claim: with full batches and a constant learning rate, only synchronous SGD
+reaches the minimum of the mean loss. Top-k with error feedback fluctuates around
+it, because what is not sent at once is applied late. Local SGD stops where client
+drift has pulled it. In gossip, each worker keeps its own model. These models are
+further apart the weaker the mixing is (most for compressed gossip), and so their
+mean is wrong too.
 
-Expected after 2000 steps: the loss above the least one, mean ± standard
-deviation of 5 seeds, each with other quadratics. Zero is 3e-7 in float32:
+Results: experiments/results/quadratics.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun quadratics`
+writes the file.
 
-  run        averaged model  worst local model   MB on a link  fewer
-  allreduce               0                  0          0.448  1.0 x
-  topk        0.009 ± 0.001      0.009 ± 0.001          0.252  1.8 x
-  choco         0.08 ± 0.03          2.0 ± 0.3          0.072  6.2 x
-  dsgd        0.005 ± 0.001        0.11 ± 0.04          0.512  0.9 x
-  local_sgd   0.018 ± 0.008      0.018 ± 0.008          0.056  8.0 x
+The learning rate is the reason: with
+`--config.algorithm.learning_rate=0.01 --config.steps=20000`, the averaged models
+of the last four runs come much closer to the minimum.
 
-The learning rate is the reason: with `--config.algorithm.learning_rate=0.01
---config.steps=20000` the averaged models of the last four runs reach 1e-4,
-0.0095, 8e-5 and 4e-4 (seed 0).
+Time: about a CPU minute for the sweep.
 
-Time: 1 s per run on 2 cores, and 3 s per method for compilation.
-
-Command: `jax-dsgd sweep --config=quadratics --workdir=runs/quadratics`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=quadratics --workdir=runs/quadratics` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=quadratics:topk --workdir=runs/topk`.
 """
 

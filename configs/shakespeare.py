@@ -1,38 +1,30 @@
 """Eight workers with some of Shakespeare's 32 longest roles each predict the next character.
 
-Claim: after the same number of steps, error feedback with the largest 3 % of
-the entries, or with one bit per entry, ends within 1 % of the loss of dense
-training, and a link carries 5 and 8 times fewer bytes. PowerSGD of rank 2 needs
-20 times fewer, and is 3 % behind.
+Claim: after the same number of steps, error feedback with the largest 3 % of the
+entries, or with one bit per entry, ends close to the loss of dense training, with
+several times fewer link bytes. PowerSGD of rank 2 sends the fewest bytes, and
+ends at a slightly higher loss.
 
-Expected after 1500 steps: the test loss in nats per character (4.37 before
-training), mean ± standard deviation of 5 seeds:
+Results: experiments/results/shakespeare.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun shakespeare`
+writes the file.
 
-  run            test loss   MB on a link   fewer
-  allreduce  1.978 ± 0.007        645.792   1.0 x
-  topk       1.981 ± 0.007        116.361   5.5 x
-  powersgd     2.04 ± 0.02         31.542  20.5 x
-  ef_sign      1.99 ± 0.01         81.144   8.0 x
-  signum       2.03 ± 0.01         81.144   8.0 x
-  cd_adam      2.43 ± 0.07         81.144   8.0 x
-  local_sgd    2.12 ± 0.01         64.579  10.0 x
-  one_peer   1.997 ± 0.010        369.024   1.8 x
+`topk` and signs save fewer link bytes than their payloads suggest, since every
+link of an all-gather also carries the payloads of others. `one_peer` is gossip on
+a one-peer exponential graph, which needs no server; its worst local model is as
+good as the averaged one.
 
-Payloads are smaller than that: `topk` hands over 22 times fewer bytes than
-`allreduce`, and signs 32 times fewer. But every link of a gather also carries
-the payloads of others. `one_peer` is gossip on a one-peer exponential graph,
-which needs no server; its worst local model is as good as the averaged one.
+Tuning: the learning rates of `allreduce` and `powersgd` are tuned. For the others
+one or two were tried, and for `cd_adam` certainly not the best. Small batches and
+many steps matter, probably because noise then limits the learning rate, and error
+feedback, which applies updates late, tolerates less curvature. With 64 lines of
+64 characters per step and 600 steps, `topk` and `powersgd` ended clearly above
+`allreduce`.
 
-The rates of `allreduce` and `powersgd` are tuned. For the others one or two were
-tried, and for `cd_adam` certainly not the best. Small batches and many steps
-matter, probably because noise then limits the learning rate, and a residual,
-which is applied late, tolerates less curvature: with 64 lines of 64 characters
-per step and 600 steps, `topk` was 7 % and `powersgd` 12 % above `allreduce`.
+Time: about a quarter of a CPU hour for the sweep.
 
-Time: about 15 s per run on 2 cores, and ten minutes for the sweep with 5 seeds.
-
-Command: `jax-dsgd sweep --config=shakespeare --workdir=runs/shakespeare`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=shakespeare --workdir=runs/shakespeare` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=shakespeare:topk --workdir=runs/topk`.
 """
 

@@ -1,25 +1,23 @@
 """Two workers of four devices each train a transformer that no single device holds.
 
-Claim: 40 averages of the models end where an average in every step does, and
-send 24 times fewer bytes between the workers. With so few rounds, DiLoCo's
-momentum on the averages is behind, as with eight workers
-(`configs/local_updates.py`). Inside a worker, XLA moves what its sharded model
+Claim: 40 averages of the models end at the loss of an all-reduce in every step,
+and send 24 times fewer bytes between the workers. With so few rounds, DiLoCo's
+outer momentum gives a higher loss. (With eight workers it does not help either,
+see `configs/local_updates.py`.) Inside a worker, XLA moves what its sharded model
 needs.
 
-Expected after 960 steps on Shakespeare's 32 longest roles, split over two
-workers, for seeds 0 to 4 (mean ± standard deviation):
+Results: experiments/results/sharded.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun sharded`
+writes the file.
 
-  run                test loss   MB on a link   fewer
-  mean_every_step  2.08 ± 0.05         70.902   1.0 x
-  local_adamw      2.11 ± 0.05          2.954  24.0 x
-  diloco           2.37 ± 0.08          2.954  24.0 x
+The text is Shakespeare's 32 longest roles. The mesh needs 8 devices; on CPU,
+`JAX_NUM_CPU_DEVICES=8` makes them. `--config.runtime=emulate --config.shards=1`
+gives the same numbers on one device.
 
-Time: half a minute per run on 2 cores with `--config.runtime=emulate
---config.shards=1`, which gives the same numbers. The mesh itself needs 8
-devices; on CPU, `JAX_NUM_CPU_DEVICES=8` makes them.
+Time: about a quarter of a CPU hour for the sweep.
 
-Command: `jax-dsgd sweep --config=sharded --workdir=runs/sharded`,
-or one run: `jax-dsgd train --config=sharded --workdir=runs/diloco`.
+Command: `jax-dsgd sweep --config=sharded --workdir=runs/sharded` with
+`--seeds=5`, or one run: `jax-dsgd train --config=sharded --workdir=runs/diloco`.
 """
 
 from __future__ import annotations

@@ -1,41 +1,34 @@
 """Twenty workers learn the digits, two of them five times slower: should the others wait?
 
-Claim: for the loss at a given simulated time, it matters more who waits for
-whom than how old the gradients are. It is slowest to wait for all workers
-(BSP), or for all that are five steps behind (SSP). ASP, where nobody waits, and
-PSP, where each worker waits for one other, drawn at random, reach the final
-loss of BSP in a quarter of its time. If each round takes the 18 fastest
-workers, it takes a third or less. Groups of four without a server (partial
-all-reduce, with the filter for workers that fall behind) take somewhat longer,
-and send most.
+Claim: for the loss at a given simulated time, who waits for whom matters more
+than how stale the gradients are. It is slowest to wait for all workers (BSP), or
+for all that are five steps behind (SSP). ASP, where nobody waits, and PSP, where
+each worker waits for one other, drawn at random, reach the final loss of BSP
+several times sooner. Rounds of the 18 fastest workers (`fastest`) take about as
+long, and put the most bytes on a worker's link. Groups of four without a server
+(partial all-reduce, with the filter for slow workers) take somewhat longer, and
+send about as much as ASP.
 
-Expected after 145 simulated seconds, on 359 test images: mean ± standard
-deviation of 5 seeds. `to bsp` is the simulated time, in seconds, at which a run
-reaches the final test loss of BSP with the same seed:
+Results: experiments/results/stragglers.json in the repository, shown on this
+experiment's page in the documentation. `python -m experiments.rerun stragglers`
+writes the file.
 
-  run                  test loss      accuracy   MB on a link    to bsp
-  bsp                0.33 ± 0.03      92 ± 2 %          0.253   144 ± 4
-  ssp                0.28 ± 0.04      93 ± 2 %          0.314  115 ± 12
-  psp                0.13 ± 0.03      96 ± 1 %          1.199    35 ± 2
-  asp                0.12 ± 0.02  96.5 ± 0.5 %          1.301    31 ± 3
-  fastest            0.14 ± 0.03      96 ± 1 %          1.890    41 ± 7
-  partial_allreduce  0.15 ± 0.03      96 ± 1 %          1.372    53 ± 6
+The last four end at losses that cannot be distinguished. So stale gradients do
+little harm at this learning rate, and the sampling of PSP has little to repair.
+With seed 0, the 18 fastest workers never include the two slow ones, so the model
+does not learn from their examples.
 
-The last four end at losses that cannot be distinguished. So gradients that are
-19 updates old on average do little harm at this rate, and the sampling of PSP
-has little to repair. With seed 0 the 18 fastest workers never include the two
-slow ones, so the model does not learn from their examples.
+Link bytes are those of one worker in one direction. `fastest` counts a ring of
+all workers, and partial all-reduce one within the group. The others use a
+parameter server, whose link carries the pushes of all 20 workers in, and as many
+answers out: it is the busiest link of all runs. A step of `bsp`, `ssp`, `psp` and
+`asp` is a push; a step of `fastest` is a round; a step of `partial_allreduce` is
+the averaging step of one group.
 
-Bytes: `fastest` counts a ring of all workers, and partial all-reduce one within
-the group. The others count pushes, but not the answers of the server. A
-step of `bsp`, `ssp`, `psp` and `asp` is a push; a step of `fastest` is a round;
-a step of `partial_allreduce` is the averaging step of one group.
+Time: a few CPU minutes for the sweep.
 
-Time: 5 s to 10 s per run on 2 shared cores; one minute for the six runs of the
-sweep.
-
-Command: `jax-dsgd sweep --config=stragglers --workdir=runs/stragglers`
-with `--seeds=5`, or one run:
+Command: `jax-dsgd sweep --config=stragglers --workdir=runs/stragglers` with
+`--seeds=5`, or one run:
 `jax-dsgd train --config=stragglers:psp --workdir=runs/psp`.
 """
 

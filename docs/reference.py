@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import io
 import pathlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,11 +13,13 @@ from types import ModuleType
 
 import cards
 import docstrings
+import matplotlib.figure
+import trainer_reference
 
 import jax_dsgd
+from experiments import figures, records, tables
 from jax_dsgd import trainer
-from jax_dsgd.trainer.cli import main as cli
-from jax_dsgd.trainer.config import schema
+from jax_dsgd.trainer.assembly import names as config_names
 
 DOCS = pathlib.Path(__file__).parent
 ROOT = DOCS.parent
@@ -24,13 +27,10 @@ FOLDERS = ('algorithms', 'experiments', 'notebooks', 'reference')
 # What the other modules are made of; `import jax_dsgd` does not show them.
 PARTS = ('collectives', 'exchange')
 
-ALGORITHMS = """
-Published methods, each as one function that returns an optax transform. The
-tables have the bytes that a worker sends per parameter and step, and those that
-it keeps per parameter next to the model. Both are measured on an example: sparse
-methods send 1 % of the entries, and rounds have 4 steps or fewer. An all-reduce
-of float32 gradients sends 4.
-"""
+ALGORITHMS = (
+  '\nPublished methods, each as one function that returns an optax transform.\n'
+  + cards.COLUMNS
+)
 FAMILY = """
 The figures show runs of the tests: how far the models are from the optimum, on
 eight workers with quadratic losses. Their minima differ, except for methods that
@@ -38,7 +38,8 @@ need like data.
 """
 EXPERIMENTS = """
 Each experiment is a file in ``configs/`` that compares methods on one problem.
-It states its claim, the numbers to expect, what was tried, and the command.
+Its page has the claim, the results, what was tuned, and the command.
+:doc:`/results` says how to rerun them.
 """
 NOTEBOOKS = """
 Each notebook runs in Colab or Jupyter in about a minute, without an accelerator.
@@ -123,16 +124,36 @@ def notebook_pages() -> Iterator[tuple[str, str]]:
 
 
 def experiment_pages() -> Iterator[tuple[str, str]]:
-  """Yields the docstring and the figure of each config, and the page that lists them."""
-  summaries = {}
+  """Yields the page and the figure of each config, and the page that lists them."""
+  titles = {}
   for config in cards.config_files():
-    text = ast.get_docstring(ast.parse(config.read_text()))
-    summaries[config.stem] = summary_of(text)
-    page = heading(config.stem) + docstrings.to_rst(text or '', table_indent=2)
-    if (ROOT / 'experiments' / 'figures' / f'{config.stem}.png').is_file():
-      page += f'\n.. image:: ../../experiments/figures/{config.stem}.png\n'
-    yield f'experiments/{config.stem}.rst', page
-  yield 'experiments/index.rst', index('Experiments', EXPERIMENTS, summaries)
+    name = config.stem
+    text = ast.get_docstring(ast.parse(config.read_text())) or ''
+    titles[name] = summary_of(text)
+    results = [tables.markdown(records.read(x)) for x in tables.of_config(name)]
+    if figure := figures.of_config(name):
+      yield f'experiments/{name}.svg', svg(figure)
+      results.append(f'![The results of {name}]({name}.svg)')
+    # The results replace the paragraph that says where they are.
+    claim, *rest = re.split(r'^Results: (?:.+\n?)+', text, flags=re.M)
+    parts = [f'# {name}', rst_block(claim), *results, *map(rst_block, rest)]
+    yield f'experiments/{name}.md', '\n\n'.join(parts) + '\n'
+  yield 'experiments/index.rst', index('Experiments', EXPERIMENTS, titles)
+
+
+def rst_block(text: str) -> str:
+  """Returns a part of a config's docstring as a block of a Markdown page."""
+  if not text.strip():
+    return ''
+  return f'```{{eval-rst}}\n{docstrings.to_rst(text, table_indent=2)}```'
+
+
+def svg(figure: matplotlib.figure.Figure) -> str:
+  """Returns a figure as SVG, with the same text in every build."""
+  file = io.StringIO()
+  with matplotlib.rc_context({'svg.hashsalt': 'jax_dsgd'}):
+    figure.savefig(file, format='svg', metadata={'Date': None})
+  return file.getvalue()
 
 
 # Algorithms and modules
@@ -165,26 +186,23 @@ def module_pages() -> Iterator[tuple[str, str]]:
       text += [describe(module, member) for member in names]
     yield f'reference/{name}.rst', '\n'.join(text)
   summaries['trainer'] = (
-    'The commands, config fields and functions of the trainer.'
+    'The functions of the trainer, its models and its data.'
   )
   yield 'reference/trainer.md', '\n'.join(trainer_page())
   yield 'reference/index.rst', index('Modules', MODULES, summaries)
 
 
 def trainer_page() -> Iterator[str]:
-  """Yields the lines of the trainer's reference, from its tables of commands and fields."""
-  yield '# trainer\n\n## Commands\n\n`jax-dsgd COMMAND --help` lists the flags.\n'
-  yield '| Command | What it does |\n|---|---|'
-  yield from (f'| `{name}` | {x.summary} |' for name, x in cli.COMMANDS.items())
-  yield "\n## Config fields\n\nAn object is `{'name': function, argument: value, ...}`."
-  yield 'A run may resume with other values of fields marked †.\n'
-  yield '| Field | Type | Default | Meaning |\n|---|---|---|---|'
-  for name, field in schema.FIELDS.items():
-    mark = ' †' if field.may_change else ''
-    yield f'| `{name}`{mark} | {field.type.text} | `{field.default!r}` | {field.meaning} |'
+  """Yields the lines of the trainer's functions, and of those that a config can name."""
+  yield '# trainer\n\n[Trainer reference](../trainer.md) lists the commands and config fields.'
   yield '\n## Functions\n\n```{eval-rst}'
   yield from (describe(trainer, name) for name in reversed(trainer.__all__))
   yield '```\n'
+  for kind, title in trainer_reference.KINDS.items():
+    yield f'## {title}\n\n```{{eval-rst}}'
+    for name, function in sorted(config_names.candidates(kind).items()):
+      yield f'.. autofunction:: {function.__module__}.{name}\n   :no-index:\n'
+    yield '```\n'
 
 
 def describe(module: ModuleType, name: str) -> str:

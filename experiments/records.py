@@ -42,11 +42,12 @@ DIGITS = 6  # significant digits of a stored float; integers are exact
 
 
 class Column(NamedTuple):
-  """The head of a column. `format` is that of Python's `format`, as in '.2f'."""
+  """The head of a column. A number is shown as `format(scale * number, format)`."""
 
   title: str
   unit: str = ''
   format: str = 'g'
+  scale: float = 1
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -220,7 +221,7 @@ def _check(record: Record) -> None:
   if not (record.columns and record.rows):
     raise ValueError('columns and rows must not be empty')
   for column in record.columns:
-    format(1.0, column.format)
+    format(1.0 * column.scale, column.format)
   for row in record.rows:
     if len(row) != len(record.columns):
       raise ValueError(f'a row must have {len(record.columns)} cells: {row}')

@@ -42,7 +42,7 @@ def cell_text(cell: Any, column: records.Column) -> str:
     return '–'
   if isinstance(cell, str):
     return cell.replace('|', r'\|')
-  mean, std = records.mean_and_std(cell)
+  mean, std = (column.scale * x for x in records.mean_and_std(cell))
   text = format(mean, column.format)
   # No-break spaces keep a figure on one line.
   return f'{text}\xa0±\xa0{std:{column.format}}' if std > 0 else text

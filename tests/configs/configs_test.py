@@ -111,8 +111,10 @@ def test_digits_sweeps_every_kind_of_method():
 def test_docstring_says_what_to_expect_and_how(name):
   text = loading.load(_path(name)).__doc__
   assert text is not None
-  for word in ('Claim:', 'Expected', 'Time:', 'Command:'):
+  for word in ('Claim:', 'Results:', 'Time:', 'Command:'):
     assert word in text
+  assert f'experiments/results/{name}.json' in text
+  assert '±' not in text, 'measured figures belong in the result file'
   command = re.search(
     r'Command: `jax-dsgd sweep --config=(\S+) --workdir=\S+`', text
   )

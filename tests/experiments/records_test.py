@@ -78,7 +78,8 @@ def test_every_result_is_well_formed_and_shown():
   for page in tables.pages():
     shown.update(tables.shown(page.read_text(encoding='utf-8')))
   for config in records.ROOT.glob('configs/*.py'):
-    shown.update(tables.of_config(config.stem))
+    if 'def sweep(' in config.read_text():  # Only these have a page.
+      shown.update(tables.of_config(config.stem))
   for name in records.names():
     records.read(name)
     assert name in shown, f'no page shows {name}'

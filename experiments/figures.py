@@ -1,0 +1,170 @@
+"""Draws the figures of the configs from their result files.
+
+`python -m experiments.figures` writes docs/_static/overview.png, and
+`python -m experiments.figures CONFIG ...` writes CONFIG.png into `--folder`. The
+documentation draws the same figures when it is built.
+"""
+
+from __future__ import annotations
+
+import argparse
+import pathlib
+import sys
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from experiments import records, summaries
+from jax_dsgd import plots
+
+OVERVIEW = records.ROOT / 'docs' / '_static' / 'overview.png'
+# The unit and the label of each x axis
+_ALONG = {
+  'step': ('steps', 'step'),
+  summaries.BYTES: ('bytes', 'link bytes per worker'),
+  summaries.SECONDS: ('seconds', 'simulated seconds'),
+}
+_METRICS = {
+  'accuracy': 'test accuracy',
+  'test_loss': 'test loss',
+  'test_loss_worst': "worst worker's test loss",
+}
+# The config, title, subtitle, x axis, and the label of each run shown
+_PANELS = [
+  (
+    'digits',
+    'Fewer bytes',
+    'eight workers learn digits',
+    summaries.BYTES,
+    {'allreduce': 'all-reduce', 'ef_sign': 'signs', 'topk': 'top 1 %'},
+  ),
+  (
+    'gossip',
+    'Decentralized',
+    'sixteen workers on a ring know two digits each',
+    'step',
+    {
+      'allreduce': 'all-reduce',
+      'dsgdm': 'gossip',
+      'momentum_tracking': 'with tracking',
+    },
+  ),
+  (
+    'stragglers',
+    'Stragglers',
+    'two of twenty workers are five times slower',
+    summaries.SECONDS,
+    {'bsp': 'wait for all (BSP)', 'psp': 'for one (PSP)'},
+  ),
+]
+
+
+def overview() -> Figure:
+  """Returns the three comparisons that open the documentation."""
+  canvas = Figure(figsize=(13, 4), layout='constrained', dpi=110)
+  for axes, panel in zip(canvas.subplots(1, 3), _PANELS, strict=True):
+    config, title, subtitle, along, labels = panel
+    _draw_curves(axes, config, along, labels, at_ends=True)
+    axes.set_title(title, loc='left', fontsize=14, pad=22)
+    axes.text(0, 1.03, subtitle, transform=axes.transAxes, color='#555555')
+  return canvas
+
+
+def of_config(config: str) -> Figure | None:
+  """Returns a config's curves, or else its final losses or accuracies.
+
+  Returns None for a config without a summary, and for a result with neither
+  curves nor several seeds.
+  """
+  if config not in summaries.SUMMARIES:
+    return None
+  record = records.read(config)
+  if not record.curves:
+    return _final_values(record) if len(record.seeds) > 1 else None
+  along = summaries.SUMMARIES[config].along
+  canvas = Figure(figsize=(10, 4.2), layout='constrained', dpi=110)
+  panels = canvas.subplots(1, len(along), sharey=True)
+  for axes, name in zip(panels, along, strict=True):
+    _draw_curves(axes, config, name, {x: x for x in record.curves})
+    axes.label_outer()
+  handles, labels = panels[0].get_legend_handles_labels()
+  canvas.legend(handles, labels, loc='outside right center', frameon=False)
+  seeds = len(record.seeds)
+  canvas.suptitle(
+    f'mean and range of {seeds} seeds' if seeds > 1 else 'one seed'
+  )
+  return canvas
+
+
+def _draw_curves(
+  axes: Axes,
+  config: str,
+  along: str,
+  labels: Mapping[str, str],
+  at_ends: bool = False,
+) -> None:
+  """Draws the stored curves of the runs in `labels`."""
+  curves = records.read(config).curves
+  metric = summaries.SUMMARIES[config].curve
+  lines = {
+    label: (curves[run][along], np.transpose(curves[run][metric]))
+    for run, label in labels.items()
+  }
+  unit, text = _ALONG[along]
+  plots.curves(
+    axes,
+    lines,
+    along=unit,
+    measure=_METRICS[metric],
+    log=metric != 'accuracy',
+    labels=at_ends,
+  )
+  axes.set_xlabel(text)
+
+
+def _final_values(record: records.Record) -> Figure:
+  """Returns one point per run, with the standard deviation over seeds."""
+  titles = (*_METRICS.values(), 'normalized entropy')
+  column = next(x for x in record.columns if x.title in titles)
+  runs = [row[0] for row in record.rows]
+  cells = [records.mean_and_std(record.cell(x, column.title)) for x in runs]
+  means, stds = column.scale * np.transpose(cells)
+  canvas = Figure(
+    figsize=(7, 1 + 0.3 * len(runs)), layout='constrained', dpi=110
+  )
+  axes = canvas.subplots()
+  axes.errorbar(means, runs, xerr=stds, fmt='o', color='#0072B2')
+  unit = f' ({column.unit})' if column.unit else ''
+  spread = f'mean ± standard deviation of {len(record.seeds)} seeds'
+  axes.set(
+    xlabel=f'{column.title}{unit}, {spread}', ylim=(len(runs) - 0.5, -0.5)
+  )
+  axes.grid(color='#e5e5e5')
+  axes.spines[['top', 'right']].set_visible(False)
+  return canvas
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+  """Writes the overview, or the figures of some configs."""
+  parser = argparse.ArgumentParser(description=__doc__)
+  parser.add_argument('configs', nargs='*', metavar='CONFIG')
+  parser.add_argument('--folder', type=pathlib.Path, default='runs')
+  flags = parser.parse_args(argv)
+  if not flags.configs:
+    overview().savefig(OVERVIEW)
+    print(OVERVIEW)
+  for config in flags.configs:
+    if config not in summaries.SUMMARIES:
+      sys.exit(f'CONFIG must be of {list(summaries.SUMMARIES)}, got {config!r}')
+    figure = of_config(config)
+    if figure is None:
+      sys.exit(f'{config} has no figure: its result has one seed and no curves')
+    flags.folder.mkdir(parents=True, exist_ok=True)
+    figure.savefig(flags.folder / f'{config}.png')
+    print(flags.folder / f'{config}.png')
+
+
+if __name__ == '__main__':
+  main()
