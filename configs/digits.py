@@ -1,10 +1,10 @@
 """Eight workers with skewed labels learn handwritten digits; most methods send little.
 
-Claim: on the 8 x 8 digits with Dirichlet(0.3) labels, no method here can be
-distinguished from synchronous SGD after the same number of steps, and their links
+Claim: on the 8 x 8 digits with Dirichlet(0.3) labels, no method here differs in
+accuracy from synchronous SGD after the same number of steps, and their links
 carry several times fewer bytes. The exception is gossip of whole models (`dsgd`),
 which needs no server, but saves no bytes. Majority vote (`signum`) tolerates this
-skew.
+skew, though its test loss rises late in the run.
 
 Results: experiments/results/digits.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun digits`

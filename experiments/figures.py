@@ -75,10 +75,10 @@ def overview() -> Figure:
 def of_config(config: str) -> Figure | None:
   """Returns a config's curves, or else its final losses or accuracies.
 
-  Returns None for a config without a summary, and for a result with neither
+  Returns None for a config without a summary or a result, and for a result with neither
   curves nor several seeds.
   """
-  if config not in summaries.SUMMARIES:
+  if config not in summaries.SUMMARIES or config not in records.names():
     return None
   record = records.read(config)
   if not record.curves:
@@ -160,7 +160,7 @@ def main(argv: Sequence[str] | None = None) -> None:
       sys.exit(f'CONFIG must be of {list(summaries.SUMMARIES)}, got {config!r}')
     figure = of_config(config)
     if figure is None:
-      sys.exit(f'{config} has no figure: its result has one seed and no curves')
+      sys.exit(f'{config} has no result with curves or several seeds')
     flags.folder.mkdir(parents=True, exist_ok=True)
     figure.savefig(flags.folder / f'{config}.png')
     print(flags.folder / f'{config}.png')

@@ -107,19 +107,13 @@ def _first_accuracy(run: Run, first: Run) -> np.ndarray:
   return run.column('accuracy')[1][:, 0]
 
 
-def _last_epoch_loss(run: Run, first: Run) -> np.ndarray:
-  """Returns the mean training loss of the last sixth of the steps."""
-  steps, losses = run.column('loss')
-  return losses[:, steps > steps[-1] * 5 / 6].mean(1)
-
-
 _LOSS = _last('test_loss', records.Column('test loss', '', '.3f'))
 _ACCURACY = _last('accuracy', _percent('test accuracy'))
 _WORST = _last('accuracy_worst', _percent('worst local model'))
 _LINK = _last(BYTES, _megabytes('link bytes'))
 _SENT = (_LINK, Measure(records.Column('times fewer', '', '.1f'), _fewer))
 _SERVER = Measure(_megabytes("server's link bytes"), _server_bytes)
-_TRAINING = records.Column('training loss', '', '.3f')
+_TRAINING = _last('loss', records.Column('training loss', '', '.3f'))
 _TIMED = (SECONDS, BYTES)
 _NATS = 'in nats per character'
 
@@ -215,12 +209,12 @@ SUMMARIES = {
   'pipeline': Summary(
     f'After 400 steps, {_NATS}. The training loss is the mean of the last 50 '
     'steps. Link bytes are the sum over the three stages.',
-    [_last('loss', _TRAINING), _LOSS, *_SENT],
+    [_TRAINING, _LOSS, *_SENT],
   ),
   'pipeline_finetune': Summary(
     'distilgpt2 after 6 epochs. The training loss is the mean of the last '
     'epoch. Link bytes are the sum over the three stages.',
-    [Measure(_TRAINING, _last_epoch_loss), _LOSS, *_SENT],
+    [_TRAINING, _LOSS, *_SENT],
     seeds=1,
   ),
   'pretrain': Summary(

@@ -116,7 +116,7 @@ def test_docstring_says_what_to_expect_and_how(name):
   assert f'experiments/results/{name}.json' in text
   assert '±' not in text, 'measured figures belong in the result file'
   command = re.search(
-    r'Command: `jax-dsgd sweep --config=(\S+) --workdir=\S+`', text
+    r'Command:\s`jax-dsgd sweep --config=(\S+) --workdir=\S+`', text
   )
   assert command is not None
   assert command[1] == name
