@@ -182,7 +182,7 @@ for name, tx in methods.items():
   averaged = models.mean(1)
   of_steps = jax.vmap(mean_loss, in_axes=(0, None))
   losses[name] = jax.vmap(of_steps)(averaged, data) - best[:, None]
-  nbytes[name] = dsgd.ledger.bytes_sent(states)[:, 0]  # of the first worker
+  nbytes[name] = dsgd.ledger.bytes_on_link(states)[:, 0]  # of worker 0
 
 # %% [markdown]
 # ## Steps and bytes
@@ -207,12 +207,14 @@ dsgd.plots.curves(
 )
 left.set_title('As many steps down to 0.001 ...')
 right.set_title('... but not as many bytes')
+right.set_xlabel('bytes on a link, per worker')
 plt.show()
 
 # %% [markdown]
-# The lines are means of five seeds, and the bands reach from the lowest to the
-# highest. In each step, signs and the top 5 % are 28 and 13 times fewer bytes than
-# an all-reduce.
+# The lines are means of five seeds, and the error bars reach from the lowest to
+# the highest. With signs and the top 5 %, a link carries 7 and 3 times fewer bytes
+# per step than in an all-reduce. The messages are 4 times smaller still, but every
+# worker receives those of all others.
 #
 # Three methods stop at a distance from the best loss. The notebooks about
 # compression, gossip and local updates say why, and what to do about it.
@@ -287,4 +289,4 @@ train_all = jax.vmap(train(emulated, sketched), in_axes=(None, 0, 0))
 models, states = train_all(start, *data)
 final = jax.vmap(mean_loss)(models[:, :, -1].mean(1), data) - best
 print('loss above the best:', dsgd.plots.plus_minus(final))
-print('bytes per step:     ', dsgd.ledger.bytes_sent(states)[0, 0, 0])
+print('link bytes per step:', dsgd.ledger.bytes_on_link(states)[0, 0, 0])

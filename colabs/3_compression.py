@@ -94,14 +94,14 @@ for name, members in families.items():
   results[name] = (savings, np.transpose(errors))
 
 figure, axes = plt.subplots(figsize=(8, 4.2), layout='constrained')
+axes.set(xscale='log', title='Good compressors are at the bottom right')
 dsgd.plots.curves(
   axes,
   results,
-  along='times fewer bytes than float32',
+  along='times smaller message than in float32',
   measure='relative error',
 )
 axes.axhline(1, color='0.4', linestyle=':')
-axes.set(xscale='log', title='Good compressors are at the bottom right')
 axes.xaxis.set_major_formatter('{x:g}')
 plt.show()
 
@@ -191,7 +191,9 @@ for i, axes in enumerate((left, right)):
     {name: (np.arange(800), values[i]) for name, values in results.items()},
     measure='squared distance to the best' if axes is left else '',
     floor=1e-8,
+    labels=False,
   )
+left.legend(frameon=False, loc='lower left')
 left.set_title('All workers want the same model')
 right.set_title('Each worker wants another model')
 plt.show()
@@ -214,6 +216,9 @@ plt.show()
 # The library counts bytes from the shapes of the messages. The compiled program
 # lists them as well. Here we compile one step of several methods for eight
 # devices, and compare.
+#
+# The figure shows what a link carries. A ring adds up summable messages on the
+# way, but signs and top-k entries go to every other worker.
 
 # %%
 methods = {
@@ -228,7 +233,7 @@ methods = {
 
 
 def bytes_of_step(tx):
-  """Returns the bytes that a worker sends: counted, and in the program."""
+  """Returns the payload as counted and as compiled, and the link bytes."""
   mesh = dsgd.runtime.make_mesh(workers=num_workers)
   on_mesh = dsgd.runtime.on_mesh(mesh, 'workers')
   gradients = on_mesh.replicate(gradient)
@@ -236,23 +241,25 @@ def bytes_of_step(tx):
   step = on_mesh.spmd(tx.update).lower(gradients, state).compile()
   _, state = step(gradients, state)
   sent = dsgd.ledger.collectives(step.as_text())
-  return int(dsgd.ledger.bytes_sent(state)[0]), sum(x.nbytes for x in sent)
+  counted = int(dsgd.ledger.bytes_sent(state)[0])
+  on_link = int(dsgd.ledger.bytes_on_link(state)[0])
+  return counted, sum(x.nbytes for x in sent), on_link
 
 
 if jax.device_count() >= num_workers:
   table = {name: bytes_of_step(tx) for name, tx in methods.items()}
-  for name, (counted, compiled) in table.items():
+  for name, (counted, compiled, _) in table.items():
     print(f'{name:12} {counted:8,} bytes counted, {compiled:8,} in the program')
 
 # %%
 if jax.device_count() >= num_workers:
-  sizes = np.array([counted for counted, _ in table.values()])
+  sizes = np.array([on_link for _, _, on_link in table.values()])
   colors = [style['color'] for style in dsgd.plots.styles(table).values()]
   figure, axes = plt.subplots(figsize=(8, 3), layout='constrained')
   bars = axes.barh(list(table), sizes / 1e3, color=colors)
   labels = [f'{saving:.0f} x fewer' for saving in sizes[0] / sizes]
   axes.bar_label(bars, ['', *labels[1:]], padding=4)
-  axes.set(xlim=(0, 600), xlabel='kB sent per worker and step')
+  axes.set_xlabel('kB on a link per step, with 8 workers')
   axes.spines[['top', 'right']].set_visible(False)
   axes.invert_yaxis()
   plt.show()

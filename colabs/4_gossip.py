@@ -233,6 +233,6 @@ choco = dsgd.algorithms.choco_sgd(
 results['CHOCO, signs'] = train(choco)
 for name in ('DSGD', 'CHOCO, signs'):
   _, worst, states = results[name]
-  nbytes = dsgd.ledger.bytes_sent(states)[0, 0] / 400
+  nbytes = dsgd.ledger.bytes_on_link(states)[0, 0] / 400
   error = dsgd.plots.plus_minus(worst[:, -1])
-  print(f'{name:13} {nbytes:4.0f} bytes per step, error of the worst {error}')
+  print(f'{name:13} {nbytes:4.0f} link bytes per step, worst error {error}')

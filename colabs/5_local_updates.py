@@ -209,7 +209,7 @@ def train_network(tx, steps, batch):
   states, losses = jax.jit(jax.vmap(run))(
     teachers, students, centers, test_inputs
   )
-  return dsgd.ledger.bytes_sent(states)[:, 0], losses
+  return dsgd.ledger.bytes_on_link(states)[:, 0], losses
 
 
 mean = dsgd.transforms.mean_over('workers')
@@ -231,6 +231,7 @@ results = {
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
 dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
 axes.set_title('The same bytes, the same examples')
+axes.set_xlabel('bytes on a link, per worker')
 plt.show()
 for name, (_, losses) in results.items():
   print(f'{name:17} test loss {dsgd.plots.plus_minus(losses[:, -1])}')
