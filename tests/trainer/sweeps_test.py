@@ -179,6 +179,21 @@ def test_a_run_that_diverges_does_not_stop_the_others(path, tmp_path, capsys):
     sweeps.run(runs[:1], str(tmp_path / 'runs'))
 
 
+@pytest.mark.slow
+def test_a_sweep_on_two_processes_goes_on_after_a_divergence(tmp_path):
+  sweep = (
+    "def sweep(add):\n  add(**{'algorithm.learning_rate': 1e30})\n  add()\n"
+  )
+  (tmp_path / 'tiny.py').write_text(CONFIG + sweep)
+  command = [sys.executable, '-m', 'jax_dsgd.trainer', 'launch', 'sweep']
+  command += ['--config=tiny.py', '--config.runtime=mesh', '--workdir=runs']
+  done = subprocess.run(
+    command, cwd=tmp_path, capture_output=True, text=True, timeout=300
+  )
+  assert done.returncode == 0, done.stdout
+  assert done.stdout.count('stopped: ') == done.stdout.count('[2/2] ') == 1
+
+
 def test_a_wrong_value_ends_a_sweep_before_its_first_run(tmp_path):
   wrong = {'name': 'topk_sgd', 'learning_rate': 0.1, 'fraction': 2}
   (tmp_path / 'wrong.py').write_text(
