@@ -64,11 +64,14 @@ def measure(name: str) -> Card:
   make = laws.ROWS[name].make
   given = getattr(make, 'keywords', {})
   arguments = {key: ON_A_LAYER.get(key, value) for key, value in given.items()}
+  arguments.pop('basis', None)  # The tests have tiny tiles.
   for key, value in arguments.items():
     if value is laws.TOP_QUARTER:
       arguments[key] = compressors.top_k(0.01)
   if name == 'prague_sgd':  # its example chooses groups, as the trace does here
     make = algorithms.prague_sgd
+  if name == 'distributed_muon':  # by default it takes only stacks of matrices
+    arguments['hidden'] = 'kernel'
   tx = make(0.05, axis_name=laws.AXIS, **arguments)
 
   state = jax.eval_shape(
@@ -187,7 +190,7 @@ def table(names: list[str]) -> Iterator[str]:
   yield from (
     '.. list-table::',
     '   :header-rows: 1',
-    '   :widths: 25 55 10 10',
+    '   :widths: 24 52 14 10',
     '',
   )
   yield from ('   * - Algorithm', '     -', '     - On a link', '     - Keeps')

@@ -1,7 +1,9 @@
 """Lists the shipped configs, or describes one: its claim, results, variants and file.
 
-jax-dsgd configs
-jax-dsgd configs digits
+For example:
+
+  jax-dsgd configs
+  jax-dsgd configs digits
 """
 
 from __future__ import annotations
