@@ -38,8 +38,6 @@ _PUBLISHED = '88.09 ± 0.29'
 _DEPARTURES = (
   "Initial weights and batch orders come from JAX's and NumPy's generators, "
   "with the distributions of PyTorch's.",
-  'The split rounds the cuts of a class to the nearest example, not down.',
-  'A client with fewer than 10 examples would be filled up, not redrawn.',
   'Convolutions are matrix products, so float32 sums have another order.',
 )
 
@@ -49,6 +47,7 @@ class Settings(NamedTuple):
 
   clients: int = 10
   alpha: float = 0.5
+  split_seed: int = 42  # The reference has one split for all its runs.
   rounds: int = 50
   epochs: int = 10
   batch_size: int = 64
@@ -144,7 +143,7 @@ def train(
     alpha=settings.alpha,
     min_examples=10,
     capped=True,
-    seed=seed,
+    seed=settings.split_seed,
   )
   sizes = [len(part) for part in parts]
   run_round = round_function(sizes, settings)
@@ -233,5 +232,5 @@ def main(_: Any) -> None:
 
 
 if __name__ == '__main__':
-  flags.DEFINE_list('seeds', ['42'], "Seeds; 42 is the reference's default.")
+  flags.DEFINE_list('seeds', ['42'], 'Seeds of the weights and batches.')
   command.run_plain(main)

@@ -10,7 +10,7 @@ import optax
 import pytest
 
 from experiments import lenet, niid_bench, records
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data import datasets, splits
 
 RNG = np.random.default_rng(0)
 IMAGES = RNG.random((40, 28, 28, 1), np.float32)
@@ -129,3 +129,15 @@ def test_an_interrupted_run_resumes_and_gives_a_result(tmp_path, monkeypatch):
     'niid', folder=tmp_path, **niid_bench.result({0: whole})
   )
   assert record.cell('fed_avg', 'last round') == pytest.approx([accuracy])
+
+
+@pytest.mark.slow
+def test_the_clients_have_the_sizes_of_the_reference():
+  """One example more can add a batch of one to every epoch, so sizes must be exact."""
+  try:
+    data = datasets.fashion_mnist()
+  except FileNotFoundError:
+    pytest.skip('Fashion-MNIST is not installed')
+  parts = splits.dirichlet(data, 10, alpha=0.5, capped=True, seed=42)
+  sizes = [6370, 2405, 6357, 6470, 7449, 6873, 4416, 8072, 4399, 7189]
+  assert [len(part) for part in parts] == sizes

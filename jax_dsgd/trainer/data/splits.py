@@ -62,7 +62,8 @@ def dirichlet(
     min_examples: the least size of a part.
     seed: the seed of the proportions, and of the choice of examples.
     capped: whether a worker that has reached the mean size gets no share of
-      the later classes, as in NIID-Bench (arXiv:2102.02079).
+      the later classes, and cuts are rounded down. For the same seed this is
+      the split of Flower's NIID-Bench, unless a part must be filled up.
 
   Returns:
     One sorted int32 index array per worker.
@@ -94,8 +95,10 @@ def dirichlet(
       has_room = np.array([len(part) * workers < labels.size for part in parts])
       if not shares[has_room].any():  # A tiny alpha underflows.
         shares[rng.choice(np.flatnonzero(has_room))] = 1
-      shares = shares * has_room / shares[has_room].sum()
-    cuts = np.round(np.cumsum(shares)[:-1] * members.size).astype(int)
+      shares *= has_room
+      shares /= shares.sum()
+    cuts = np.cumsum(shares)[:-1] * members.size
+    cuts = (cuts if capped else np.round(cuts)).astype(int)
     for part, piece in zip(parts, np.split(members, cuts), strict=True):
       part.extend(piece.tolist())
 

@@ -119,7 +119,8 @@ def test_a_capped_worker_gets_no_class_after_the_mean_size(alpha):
     is_full = counts.cumsum(axis=1) - counts >= 2000
     return counts[is_full].sum()
 
-  assert late_examples(True) == 0 < late_examples(False)
+  # Rounding down may leave one example per class to the last worker.
+  assert late_examples(True) < 10 < late_examples(False)
 
 
 def test_dirichlet_proportions_have_the_variance_of_dirichlet():
