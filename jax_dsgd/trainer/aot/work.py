@@ -9,7 +9,7 @@ from jax.extend import core
 
 
 def flops(program: Any, *, remat: bool = True) -> int:
-  """Returns the floating point operations of a jaxpr's matrix products, on all devices.
+  """Returns the floating point operations of matrix products and convolutions, on all devices.
 
   XLA's own analysis counts the body of a loop once. Here a scan counts as often
   as it runs, and other loops once. Pallas kernels do not count.
@@ -37,9 +37,20 @@ def flops(program: Any, *, remat: bool = True) -> int:
       left = equation.invars[0].aval.shape
       (product,) = equation.outvars
       total += 2 * product.aval.size * math.prod(left[i] for i in contracted)
+    if equation.primitive.name == 'conv_general_dilated':
+      total += _convolution_flops(equation)
     inner = sum(flops(x, remat=remat) for x in _inner_programs(equation))
     total += _runs(equation) * inner
   return total
+
+
+def _convolution_flops(equation: Any) -> int:
+  """Returns two operations per output and kernel entry, without the zeros of a dilated input."""
+  kernel = equation.invars[1].aval
+  features = kernel.shape[equation.params['dimension_numbers'].rhs_spec[0]]
+  outputs = equation.outvars[0].aval.size
+  dilation = math.prod(equation.params['lhs_dilation'])
+  return 2 * outputs * (kernel.size // features) // dilation
 
 
 def _runs(equation: Any) -> int:
