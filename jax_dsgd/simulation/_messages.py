@@ -21,6 +21,7 @@ def message_bytes(
   *,
   rounds: int = 1,
   local_steps: int = 1,
+  on_link: bool = False,
 ) -> float:
   """Returns the bytes that a worker sends per round, for `simulate_rounds`.
 
@@ -37,6 +38,8 @@ def message_bytes(
     rounds: the number of rounds, over which the mean is taken: more than one if
       rounds differ, as with a dense warm-up.
     local_steps: steps per round.
+    on_link: whether to count what the busiest link carries
+      (`ledger.bytes_on_link`) instead of payloads.
 
   Raises:
     ValueError: the rounds of the transform have another number of steps.
@@ -47,6 +50,8 @@ def message_bytes(
   >>> sparse = algorithms.topk_sgd(0.1, 0.01, axis_name='workers')
   >>> [message_bytes(tx, params, runtime.emulate(4)) for tx in (dense, sparse)]
   [40004.0, 600.0]
+  >>> message_bytes(sparse, params, runtime.emulate(4), on_link=True)  # an all-gather
+  1800.0
   """
   tx = optax.with_extra_args_support(checks.transform('message_bytes: tx', tx))
   steps = rounds * local_steps
@@ -88,7 +93,8 @@ def message_bytes(
   check_rounds(
     'message_bytes', counters, rounds=rounds, local_steps=local_steps
   )
-  return float(np.max(ledger.bytes_sent(counters))) / rounds
+  count = ledger.bytes_on_link if on_link else ledger.bytes_sent
+  return float(np.max(count(counters))) / rounds
 
 
 def check_rounds(
