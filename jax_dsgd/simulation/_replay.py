@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import numpy.typing as npt
 import optax
 
 from jax_dsgd import checks, runtime, servers, transforms
@@ -19,6 +20,15 @@ from jax_dsgd.simulation._traces.round_trace import RoundTrace
 
 def _record_nothing(params: PyTree) -> PyTree:
   return ()
+
+
+def _record_if(
+  condition: jax.Array, record: Callable[[PyTree], PyTree], params: PyTree
+) -> PyTree:
+  """Returns `record(params)`, or zeros without computing it."""
+  record = jax.jit(record)  # One trace serves both branches.
+  zeros = optax.tree.zeros_like(jax.eval_shape(record, params))
+  return jax.lax.cond(condition, record, lambda _: zeros, params)
 
 
 class Replayed(NamedTuple):
@@ -48,6 +58,7 @@ def replay_events(
   params: PyTree,
   *,
   record: Callable[[PyTree], PyTree] = _record_nothing,
+  record_at: npt.ArrayLike | None = None,
 ) -> Replayed:
   """Runs a parameter server in the order of a trace.
 
@@ -61,6 +72,8 @@ def replay_events(
     gradient: `(params, work) -> gradient` of the loss on one batch.
     params: the initial parameters.
     record: a function of the server's parameters, called after each event.
+    record_at: the indices of the only events after which `record` is called, for
+      one that is expensive. The history then has one entry per index.
 
   Returns:
     The final states, the history, and the bytes per message.
@@ -111,7 +124,10 @@ def replay_events(
     worker = jax.lax.cond(event['pulls'], pull, lambda: worker)
     workers = _set_row(workers, event['worker'], worker)
     shards = _set_row(shards, event['shard'], shard)
-    return (server, workers, shards), record(server.params)
+    carry = (server, workers, shards)
+    if record_at is None:
+      return carry, record(server.params)
+    return carry, _record_if(event['records'], record, server.params)
 
   @jax.jit
   def replay(params: PyTree, events: dict[str, jax.Array]) -> Any:
@@ -124,13 +140,17 @@ def replay_events(
 
   columns = ('worker', 'shard', 'pushes', 'pulls', 'steps', 'examples')
   events = {name: jnp.asarray(getattr(trace, name)) for name in columns}
+  chosen = slice(None) if record_at is None else np.asarray(record_at)
+  records = np.zeros(len(trace.worker), bool)
+  records[chosen] = True
+  events['records'] = jnp.asarray(records)
   (server, workers, shards), history = replay(params, events)
   push_bytes, answer_bytes = servers.message_bytes(method, params)
   return Replayed(
     server=server,
     workers=workers,
     shards=shards,
-    history=history,
+    history=jax.tree.map(lambda x: x[chosen], history),
     push_bytes=push_bytes,
     answer_bytes=answer_bytes,
   )

@@ -382,3 +382,20 @@ def test_a_round_that_says_no_group_is_refused():
     runtime.emulate(2).spmd(lambda x: tx.update(x, tx.init(x), x))(
       jnp.zeros((2, 3))
     )
+
+
+def test_record_runs_only_after_the_chosen_events():
+  trace = sim.simulate_events(UNEVEN, sim.asp(), events=40)
+  method = servers.async_sgd(0.1)
+  calls = []
+
+  def record(x):
+    jax.debug.callback(lambda: calls.append(1))
+    return x
+
+  done = sim.replay_events(
+    trace, method, gradient, jnp.zeros(D), record=record, record_at=[39, 20]
+  )
+  np.testing.assert_allclose(done.history, models(trace, method)[[39, 20]])
+  jax.effects_barrier()
+  assert len(calls) == 2
