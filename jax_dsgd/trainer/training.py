@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -17,6 +19,7 @@ from jax_dsgd.trainer.engines import on_ray, pacing, pipelined, replay, spmd
 from jax_dsgd.trainer.results import (
   inputs,
   metrics,
+  progress,
   report,
   timeline,
   trackers,
@@ -143,7 +146,7 @@ def _train(
   if program is None:
     replay.events(experiment, writer)
     return
-  with processes.Watch(seconds=patience) as watch:
+  with _watching(patience) as watch:
     outputs = {'checkpoints': checkpoints, 'writer': writer, 'watch': watch}
     if isinstance(program, pipelined.Program):
       state = pipelined.train(experiment, program, **outputs)
@@ -155,7 +158,19 @@ def _train(
   text = sample()
   if text is not None and jax.process_index() == 0:
     paths.write_text(os.path.join(writer.workdir, 'sample.txt'), text)
-    print(f'sample: {text!r}', flush=True)
+    progress.note(f'sample: {text!r}')
+
+
+@contextlib.contextmanager
+def _watching(patience: float) -> Iterator[processes.Watch]:
+  """Watches the processes. All see a divergence, so a sweep can go on after it."""
+  with processes.Watch(seconds=patience) as watch:
+    try:
+      yield watch
+      return
+    except FloatingPointError as error:
+      diverged = error
+  raise diverged
 
 
 def _store_inputs(

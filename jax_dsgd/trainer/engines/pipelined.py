@@ -17,7 +17,7 @@ from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, pipelines
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import spmd, steps, throughput
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import metrics, progress
 from jax_dsgd.trainer.tasks import initial, sampling
 
 
@@ -187,7 +187,7 @@ def _begin(
   if not task.weights():
     return state, {}
   loss = _evaluate(experiment, program, state)['test_loss']
-  print(f'test loss before training {loss:.4g}', flush=True)
+  progress.note(f'test loss before training {loss:.4g}')
   return state, {'initial_test_loss': loss}
 
 

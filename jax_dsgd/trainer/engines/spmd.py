@@ -22,7 +22,7 @@ from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.engines import pacing, steps, throughput
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import metrics, progress
 from jax_dsgd.trainer.tasks import evaluation, initial, traces
 
 
@@ -265,8 +265,7 @@ def _begin(
   if not experiment.task.weights():
     return rows, {}
   loss = program.evaluate(rows)['test_loss']
-  if jax.process_index() == 0:
-    print(f'test loss before training {loss:.4g}', flush=True)
+  progress.note(f'test loss before training {loss:.4g}')
   return rows, {'initial_test_loss': loss}
 
 
