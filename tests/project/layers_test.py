@@ -27,6 +27,7 @@ FILES = sorted(set(ROOT.rglob('*.py')) - set(TRAINER_FILES))
 LAYERS = {
   'shards': -1,
   'checks': 0,
+  'lines': 0,
   'paths': 0,
   'compat': 0,
   'leaves': 0,
@@ -72,7 +73,8 @@ APPLICATION = {
     'training', 'exporting', 'sweeps', 'cli', '__main__',
   ],
   'experiments': [
-    'rounds', 'meta_train', 'meta_compare', 'benchmarks',
+    'records', 'tables', 'summaries', 'rerun', 'figures', 'leaderboard', 'lenet', 'niid_bench',
+    'rounds', 'meta_tasks', 'meta_tuning', 'meta_train', 'meta_compare', 'benchmarks',
     'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
   ],
 }  # fmt: skip
@@ -83,6 +85,7 @@ INTERNAL = {
   'shards',
   'checks',
   'leaves',
+  'lines',
   'matrices',
   'paths',
   'collectives',
@@ -175,6 +178,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
     'paths': {'etils', 'fsspec'},
     'checkpoint': {'etils', 'orbax'},
     'plots': {'matplotlib'},
+    'lines': {'matplotlib'},
   }
   allowed |= extra.get(own, set())
   if own in PLAIN:

@@ -1,0 +1,1 @@
+"""Compares methods on one task: test loss against link bytes and simulated time."""

@@ -1,0 +1,187 @@
+"""The runs that are done, and the result files that show them.
+
+leaderboard.json holds every finished run, so it is all that resuming needs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import pathlib
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from experiments import records
+from experiments.leaderboard import networks, ranking, tuning
+from experiments.leaderboard.entry import Entry
+from experiments.leaderboard.task import Task
+from experiments.records import Column
+
+NAME = 'leaderboard'
+COMMAND = 'python -m experiments.leaderboard'
+TUNING_SEED = 0
+SEEDS = (1, 2, 3, 4, 5)
+BASELINE = 'adamw'  # Its loss after half of the steps is the target.
+
+
+@dataclasses.dataclass
+class Progress:
+  """What an entry has done.
+
+  Attributes:
+    fingerprint: that of the entry's code.
+    commits: those at which it ran.
+    trials: the hyperparameters and the final loss of each tuning run.
+    runs: the fields of a `training.Run` per seed, with the best hyperparameters.
+  """
+
+  fingerprint: str
+  commits: list[str] = dataclasses.field(default_factory=list)
+  trials: list[tuning.Trial] = dataclasses.field(default_factory=list)
+  runs: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+
+  @property
+  def is_done(self) -> bool:
+    """Whether all seeds have run."""
+    return len(self.runs) == len(SEEDS)
+
+  @property
+  def losses(self) -> np.ndarray:
+    """The test losses, [seeds, evaluations]."""
+    return np.array([run['losses'] for run in self.runs], float)
+
+
+@dataclasses.dataclass(frozen=True)
+class Board:
+  """The entries of a task, and the folder of their results."""
+
+  task: Task
+  entries: Mapping[str, Entry]
+  folder: pathlib.Path = records.FOLDER
+
+  def read(self) -> dict[str, Progress]:
+    """Returns the progress of every entry. One whose code has changed starts anew.
+
+    Raises:
+      ValueError: the stored runs are of another task.
+    """
+    stored = self._stored()
+    result = {}
+    for name, entry in self.entries.items():
+      progress = Progress(**stored.get(name, {'fingerprint': ''}))
+      progress.trials = [(x, float(loss)) for x, loss in progress.trials]
+      is_current = progress.fingerprint == entry.fingerprint
+      result[name] = progress if is_current else Progress(entry.fingerprint)
+    return result
+
+  def finished(self) -> dict[str, Progress]:
+    """Returns the entries whose seeds have all run, from the lowest final loss on."""
+    done = [x for x in self.read().items() if x[1].is_done]
+    return dict(sorted(done, key=lambda x: x[1].losses[:, -1].mean()))
+
+  def save(self, name: str, progress: Progress) -> None:
+    """Stores an entry's progress beside that of the others, and rewrites the tables."""
+    data = self._stored() | {name: dataclasses.asdict(progress)}
+    data = {key: data[key] for key in self.entries if key in data}
+    origin = {'folder': self.folder, 'command': COMMAND, 'seeds': SEEDS}
+    records.write(
+      NAME,
+      kind='measured',
+      data={'_task': self.task._asdict(), **data},
+      **self._losses(self.read() | {name: progress}),
+      **origin,
+    )
+    if BASELINE in (finished := self.finished()):
+      table = self._times(finished)
+      records.write(f'{NAME}-seconds', kind='simulated', **table, **origin)
+
+  def seconds(self, name: str, progress: Progress, network: str) -> np.ndarray:
+    """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
+    links = networks.NETWORKS[network]
+    return np.array(
+      [
+        networks.seconds(
+          self.entries[name], self.task, links, run['link_bytes'], seed
+        )
+        for seed, run in zip(SEEDS, progress.runs, strict=True)
+      ]
+    )
+
+  def _stored(self) -> dict[str, Any]:
+    if NAME not in records.names(self.folder):
+      return {}
+    data = dict(records.read(NAME, self.folder).data)
+    if data.pop('_task') != self.task._asdict():
+      raise ValueError(
+        f'{self.folder / NAME}.json holds runs of another task: delete it to run all anew'
+      )
+    return data
+
+  def _losses(self, entries: Mapping[str, Progress]) -> dict[str, Any]:
+    """Returns the table of final losses, with unfinished entries at its end."""
+    done = {name: x for name, x in entries.items() if x.is_done}
+    final = {name: x.losses[:, -1].tolist() for name, x in done.items()}
+    rows = []
+    for name, rank in ranking.ranks(final).items():
+      progress = done[name]
+      values = tuning.best(progress.trials).values()
+      link_bytes = [run['link_bytes'] for run in progress.runs]
+      tuned = [', '.join(f'{x:.2g}' for x in values), len(progress.trials)]
+      family = self.entries[name].family
+      rows.append([name, family, rank, final[name], link_bytes, *tuned])
+    rows += [
+      [name, entry.family, None, 'not run yet', None, None, None]
+      for name, entry in self.entries.items()
+      if name not in done
+    ]
+    columns = [
+      *map(Column, ('entry', 'family', 'rank')),
+      Column('test loss', '', '.3f'),
+      Column('link bytes', 'MB', ',.1f', 1e-6),
+      *map(Column, ('learning rates', 'trials')),
+    ]
+    note = 'The final loss in nats per byte. A second learning rate is the outer one.'
+    return {'columns': columns, 'rows': rows, 'note': note}
+
+  def _times(self, finished: Mapping[str, Progress]) -> dict[str, Any]:
+    """Returns the table of the seconds until the target loss."""
+    target = target_loss(finished)
+    columns = [Column('entry')]
+    rows: dict[str, list[Any]] = {name: [name] for name in finished}
+    for network in networks.NETWORKS:
+      times = {}
+      for name, progress in finished.items():
+        seconds = self.seconds(name, progress, network)
+        curves = zip(seconds, progress.losses, strict=True)
+        times[name] = [seconds_to(target, *curve) for curve in curves]
+      reached = {name: x for name, x in times.items() if max(x) < math.inf}
+      ranks = ranking.ranks(reached)
+      columns += [Column(network, 's', ',.1f'), Column('rank')]
+      for name, row in rows.items():
+        row += [reached.get(name), ranks.get(name)]
+    note = (
+      f'Seconds to a test loss of {target:.2f}, which `{BASELINE}` has after half of its '
+      'steps. A dash: not every seed got there.'
+    )
+    return {'columns': columns, 'rows': list(rows.values()), 'note': note}
+
+
+def target_loss(finished: Mapping[str, Progress]) -> float:
+  """Returns the mean loss of the baseline after half of its steps."""
+  losses = finished[BASELINE].losses
+  return float(losses[:, losses.shape[1] // 2 - 1].mean())
+
+
+def seconds_to(target: float, seconds: np.ndarray, losses: np.ndarray) -> float:
+  """Returns when a curve first reaches a loss, interpolated; infinity if never.
+
+  >>> seconds_to(2.0, np.array([10, 20, 30]), np.array([3.0, 2.5, 1.5]))
+  25.0
+  """
+  reached = np.flatnonzero(losses <= target)
+  if not reached.size:
+    return math.inf
+  points = [reached[0], max(reached[0] - 1, 0)]
+  return float(np.interp(target, losses[points], seconds[points]))

@@ -1,0 +1,32 @@
+"""MuLoCo: local steps of Muon, and pseudo-gradients of 4 bits with error feedback."""
+
+from __future__ import annotations
+
+import optax
+
+from experiments.leaderboard.task import Task
+from jax_dsgd import algorithms, compressors, memories, transforms
+
+FAMILY = 'local steps'
+START = {'learning_rate': 0.008, 'outer_rate': 0.9}
+COLLECTIVES = ('all-to-all', 'all-gather')
+EXCHANGES = 1
+
+
+def method(
+  task: Task, learning_rate: float, outer_rate: float
+) -> optax.GradientTransformation:
+  mean = transforms.compressed_mean(
+    compressors.scaled_blocks(bits=4),
+    axis_name=task.axis_name,
+    memory=memories.residual(),
+    server=memories.residual(),
+  )
+  return algorithms.muloco(
+    task.schedule(learning_rate),
+    task.period,
+    axis_name=task.axis_name,
+    hidden='blocks/*',
+    outer_rate=outer_rate,
+    mean=mean,
+  )

@@ -1,0 +1,152 @@
+"""Trains one entry once, on emulated workers."""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+from experiments.leaderboard import networks
+from experiments.leaderboard.entry import Entry
+from experiments.leaderboard.task import Task
+from jax_dsgd import ledger, servers, simulation
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import base
+from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.tasks import initial
+
+
+class Run(NamedTuple):
+  """The result of a run.
+
+  Attributes:
+    losses: the test loss of the averaged model at each evaluation; infinite
+      after a divergence.
+    link_bytes: what the busiest worker's link carried, in one direction.
+    cpu_seconds: with compilation.
+  """
+
+  losses: list[float]
+  link_bytes: int
+  cpu_seconds: float
+
+
+class Trainer:
+  """Runs a task. The model's programs are compiled once for all runs."""
+
+  def __init__(self, task: Task):
+    self.task = task
+    built = self._experiment(seed=0)
+    self._workers = built.workers
+    self._model = built.task
+    self._gradients = built.workers.spmd(self._gradient)
+    self._init = jax.jit(built.task.init)
+
+    data = built.task.data
+    last = len(data.test_inputs) - 1
+    chosen = np.linspace(0, last, task.test_sequences).astype(int)
+    mask = np.ones(task.test_sequences, np.float32)
+    test = (data.test_inputs[chosen], data.test_targets[chosen], mask)
+    size = math.gcd(task.test_sequences, task.batch_size)
+    self._test = tuple(x.reshape(-1, size, *x.shape[1:]) for x in test)
+    self.test_loss = jax.jit(self._test_loss)
+
+  def initial_params(self, seed: int) -> PyTree:
+    """Returns the model before training."""
+    if weights := self._model.weights():
+      return initial.arrays(self._model.init, weights, seed=seed)
+    return self._init(jax.random.key(seed))
+
+  def run(self, entry: Entry, values: Mapping[str, float], seed: int) -> Run:
+    """Trains with these hyperparameters. The seed draws the model and the batches."""
+    start = time.process_time()
+    method = entry.method(self.task, **values)
+    is_server = isinstance(method, servers.ParameterServer)
+    train = self._replay if is_server else self._train
+    stream = self._experiment(seed).stream
+    losses, link_bytes = train(method, self.initial_params(seed), stream, seed)
+    losses = [x if math.isfinite(x) else math.inf for x in losses]
+    losses += [math.inf] * (self.task.evaluations - len(losses))
+    return Run(losses, link_bytes, round(time.process_time() - start, 1))
+
+  def _experiment(self, seed: int) -> build.Experiment:
+    task = self.task
+    config = base.get_base()
+    config.update(seed=seed, workers=task.workers, batch_size=task.batch_size)
+    config.dataset = {'name': 'text', 'sequence_length': task.sequence_length}
+    config.model = dict(task.model)
+    return build.experiment(config)
+
+  def _gradient(self, params: PyTree, batch: Any) -> PyTree:
+    """Returns one worker's gradient, clipped to a norm of 1."""
+    gradient = self._model.gradient(params, batch, {}, jax.random.key(0))
+    return optax.clip_by_global_norm(1.0).update(gradient, ())[0]
+
+  def _test_loss(self, params: PyTree) -> jax.Array:
+    sums = jax.lax.map(
+      lambda batch: self._model.evaluate(params, batch, {}), self._test
+    )
+    return sums['loss'].sum() / sums['count'].sum()
+
+  def _train(
+    self, tx: Any, params: PyTree, stream: streams.Stream, seed: int
+  ) -> tuple[list[float], int]:
+    """Runs a transform in lockstep."""
+    del seed
+    workers = self._workers
+    params = workers.replicate(params)
+    state = workers.init(tx, params)
+
+    @functools.partial(jax.jit, donate_argnums=(0, 1))
+    @workers.spmd
+    def update(params, state, gradients):
+      updates, state = tx.update(gradients, state, params)
+      return optax.apply_updates(params, updates), state
+
+    span = self.task.steps // self.task.evaluations
+    losses = []
+    for start in range(0, self.task.steps, span):
+      inputs, targets = stream.read(start, span, workers.local).batch
+      for i in range(span):
+        gradients = self._gradients(params, (inputs[:, i], targets[:, i]))
+        params, state = jax.block_until_ready(update(params, state, gradients))
+      averaged = jax.tree.map(lambda x: x.mean(0), params)
+      losses.append(float(self.test_loss(averaged)))
+      if not math.isfinite(losses[-1]):
+        break
+    return losses, int(np.max(ledger.bytes_on_link(state)))
+
+  def _replay(
+    self,
+    server: servers.ParameterServer,
+    params: PyTree,
+    stream: streams.Stream,
+    seed: int,
+  ) -> tuple[list[float], int]:
+    """Runs a parameter server, with its pushes in the order of a simulated network."""
+    task = self.task
+    nbytes = max(servers.message_bytes(server, params))
+    network = networks.NETWORKS[networks.REPLAYED]
+    trace, evaluated = networks.pushes(task, network, nbytes, seed)
+    steps = np.bincount(trace.shard, weights=trace.steps)
+    batch_at = stream.on_device(int(steps.max()))
+
+    def gradient(params, work):
+      return self._gradient(params, batch_at(work.count, work.shard))
+
+    replayed = simulation.replay_events(
+      trace,
+      server,
+      gradient,
+      params,
+      record=self._test_loss,
+      record_at=evaluated,
+    )
+    return replayed.history.tolist(), nbytes * task.rounds

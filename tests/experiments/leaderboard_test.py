@@ -1,0 +1,277 @@
+"""The leaderboard: its entries, tuning, clock and ranks, and resuming."""
+
+import math
+
+import filelock
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from experiments import records
+from experiments.leaderboard import (
+  board,
+  entry,
+  figure,
+  networks,
+  protocol,
+  ranking,
+  task,
+  training,
+  tuning,
+)
+from jax_dsgd import ledger, planning, runtime, servers
+
+ENTRIES = entry.load_all()
+TINY = task.Task(
+  model={'name': 'gpt2', 'width': 8, 'depth': 1, 'heads': 1},
+  workers=2,
+  rounds=2,
+  period=8,
+  batch_size=4,
+  sequence_length=8,
+  evaluations=2,
+  test_sequences=8,
+)
+FILE = """
+FAMILY = 'dense'
+START = {'learning_rate': 1.0}
+def method(task, learning_rate): return %r
+"""
+
+
+def tune(loss, **start):
+  trials = []
+  while values := tuning.next_values(start, trials):
+    trials.append((values, loss(**values)))
+  return trials
+
+
+@pytest.mark.parametrize('optimum', [1, 0.7, 1 / 64, 100])
+def test_tuning_spends_its_budget_and_ends_inside_its_grid(optimum):
+  trials = tune(
+    lambda a, b: math.log(a / optimum) ** 2 + (b - 2) ** 2, a=1, b=1
+  )
+  best = tuning.best(trials)
+  assert len(trials) >= tuning.BUDGET
+  assert optimum / 1.5 < best['a'] < 1.5 * optimum and best['b'] == 2
+  for name, value in best.items():
+    tried = [values[name] for values, _ in trials]
+    assert min(tried) < value < max(tried)
+
+
+def test_tuning_refines_leaves_divergence_and_gives_up_on_a_slope():
+  trials = tune(lambda a: math.log(a / 1.3) ** 2, a=1)
+  assert len(trials) == tuning.BUDGET and tuning.best(trials) == {'a': 1.414}
+  trials = tune(lambda a: math.inf if a > 0.02 else -a, a=1)
+  assert 0.01 < tuning.best(trials)['a'] <= 0.02
+  with pytest.raises(ValueError, match='still at an edge'):
+    tune(lambda a: a, a=1)
+
+
+def test_no_two_ranks_lie_within_the_noise():
+  samples = {'a': [1, 1.01, 1.02], 'b': [1.1, 1.11, 1.12], 'c': [3, 3.1, 3.2]}
+  assert ranking.ranks(samples) == {'a': 1, 'b': 2, 'c': 3}
+  # This one cannot be told from a or b.
+  assert ranking.ranks(samples | {'noisy': [0.8, 1.2, 1.6]}) == {
+    'a': 1,
+    'b': 1,
+    'noisy': 1,
+    'c': 4,
+  }
+  assert ranking.ranks(samples | {'failed': [4, 4, math.inf]})['failed'] == 4
+
+
+def test_the_clock_agrees_with_the_cost_model():
+  link = networks.NETWORKS['regional']
+  idle = networks.Network(latency=0.0, bandwidth=math.inf)
+  fixed = task.SCRATCH
+
+  def total(name, network, messages):
+    link_bytes = messages * planning.link_bytes(
+      'all-reduce', 4e5, fixed.workers
+    )
+    return networks.seconds(ENTRIES[name], fixed, network, link_bytes, 0)[-1]
+
+  one = planning.ring_seconds('all-reduce', 4e5, 8, **link._asdict())
+  for name, messages in (('adamw', fixed.steps), ('diloco', fixed.rounds)):
+    waiting = total(name, link, messages) - total(name, idle, messages)
+    assert waiting == pytest.approx(messages * one)
+  # Local steps wait less for the slowest worker, and overlap hides a fast link.
+  compute = fixed.steps * networks.STEP.mean
+  assert compute < total('diloco', idle, 0) < total('adamw', idle, 0)
+  fast = networks.NETWORKS['data center']
+  assert total('streaming_diloco', fast, 72) == total(
+    'streaming_diloco', idle, 72
+  )
+
+
+def test_there_are_entries_of_all_families():
+  assert {x.family for x in ENTRIES.values()} == set(entry.FAMILIES)
+  assert len(ENTRIES) >= 14 and board.BASELINE in ENTRIES
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ENTRIES)
+def test_an_entry_exchanges_as_often_as_it_declares(name):
+  tx = ENTRIES[name].method(TINY, **ENTRIES[name].start)
+  is_server = isinstance(tx, servers.ParameterServer)
+  assert is_server == (ENTRIES[name].family == 'asynchronous')
+  if is_server:
+    return
+  workers = runtime.emulate(TINY.workers)
+  params = workers.replicate({'blocks': {'kernel': jnp.ones((4, 16, 16))}})
+  state = workers.init(tx, params)
+  update = workers.spmd(tx.update)
+  sent = [0]
+  for _ in range(TINY.period):
+    _, state = update(params, state, params)
+    sent.append(ledger.bytes_on_link(state).max())
+  exchanges = ENTRIES[name].exchanges or TINY.period
+  assert np.count_nonzero(np.diff(sent)) == exchanges
+
+
+@pytest.mark.parametrize(
+  ('old', 'new', 'message'),
+  [
+    ('def method', 'def other', 'x.py must define method'),
+    ("'dense'", "'sparse'", 'x.py: FAMILY'),
+    ('learning_rate', 'lr', 'learning_rate'),
+    ('START', "COLLECTIVES = 'send'\nSTART", 'COLLECTIVES must be a tuple'),
+  ],
+)
+def test_a_wrong_entry_gets_one_line(tmp_path, old, new, message):
+  (tmp_path / 'x.py').write_text((FILE % 0).replace(old, new))
+  with pytest.raises(ValueError, match=message):
+    entry.load_all(tmp_path)
+
+
+class Scripted:
+  """A trainer whose final loss is what `method` returns, at a learning rate of 2."""
+
+  task = TINY
+
+  def __init__(self, limit=math.inf):
+    self.calls = []
+    self.limit = limit
+
+  def __call__(self):
+    return self
+
+  def run(self, entry, values, seed):
+    if len(self.calls) >= self.limit:
+      raise KeyboardInterrupt
+    self.calls.append((entry.name, seed))
+    loss = entry.method(TINY, **values) + seed / 100
+    loss += math.log2(values['learning_rate'] / 2) ** 2
+    return training.Run([loss + 1, loss], 1000, 0.0)
+
+  def initial_params(self, seed):
+    return 9.0
+
+  test_loss = float
+
+
+def board_of(folder, **losses):
+  for name, loss in losses.items():
+    (folder / f'{name}.py').write_text(FILE % loss)
+  return board.Board(TINY, entry.load_all(folder), folder)
+
+
+def complete(results, trainer=None):
+  trainer = trainer or Scripted()
+  protocol.run(results, [*results.entries], trainer, results.folder)
+  return trainer.calls
+
+
+def test_an_interrupted_board_resumes_and_repeats_no_run(tmp_path):
+  results = board_of(tmp_path, adamw=3, other=2, worse=5)
+  first = Scripted(limit=13)
+  with pytest.raises(KeyboardInterrupt):
+    complete(results, first)
+  assert records.read(board.NAME, tmp_path).cell('other', 'rank') is None
+  seeds = [0] * tuning.BUDGET + [*board.SEEDS]
+  expected = [(name, seed) for name in results.entries for seed in seeds]
+  assert first.calls + complete(results) == expected
+
+  table = records.read(board.NAME, tmp_path)
+  assert [row[0] for row in table.rows] == ['other', 'adamw', 'worse']
+  assert table.cell('other', 'test loss') == [2.01, 2.02, 2.03, 2.04, 2.05]
+  times = records.read(f'{board.NAME}-seconds', tmp_path)
+  assert times.cell('worse', 'regional') is None
+  assert max(times.cell('other', 'regional')) < min(
+    times.cell('adamw', 'internet')
+  )
+  assert len(figure.draw(results).legends[0].texts) == 3
+
+
+def test_only_new_and_changed_entries_run(tmp_path):
+  complete(board_of(tmp_path, adamw=3, changed=2))
+  (tmp_path / 'adamw.py').write_text(
+    '"""A docstring."""  # and a comment' + FILE % 3
+  )
+  results = board_of(tmp_path, changed=1, new=4, claimed=5)
+  with filelock.FileLock(tmp_path / 'claimed.lock'):
+    assert {name for name, _ in complete(results)} == {'changed', 'new'}
+  other_task = board.Board(TINY._replace(rounds=4), results.entries, tmp_path)
+  with pytest.raises(ValueError, match='another task'):
+    complete(other_task)
+
+
+def test_a_check_fails_on_another_result(tmp_path):
+  results = board_of(tmp_path, adamw=3)
+  complete(results)
+  protocol.check(results, 'adamw', Scripted())
+  file = tmp_path / 'leaderboard.json'
+  stored = file.read_text()
+  for old, new in ((':1000', ':1001'), ('3.0', '3.1')):
+    file.write_text(stored.replace(old, new))
+    with pytest.raises(ValueError, match='stored'):
+      protocol.check(results, 'adamw', Scripted())
+
+
+def test_the_best_three_and_the_baseline_are_fine_tuned_once(tmp_path):
+  results = board_of(tmp_path, adamw=9, a=4, b=3, c=2, d=1)
+  with pytest.raises(ValueError, match='not known before'):
+    protocol.fine_tune(results, Scripted())
+  complete(results)
+  trainer = Scripted()
+  for _ in range(2):
+    protocol.fine_tune(results, trainer)
+  assert [name for name, _ in trainer.calls] == ['d', 'c', 'b', 'adamw']
+  table = records.read(protocol.PRETRAINED, tmp_path)
+  assert table.cell('adamw', 'learning rate') == 1e-4
+
+
+def test_the_stored_runs_are_of_the_present_task_and_entries():
+  stored = records.read(board.NAME)
+  assert {row[0] for row in stored.rows} == set(ENTRIES)
+  finished = board.Board(task.SCRATCH, ENTRIES).finished()
+  ranked = [name for name in ENTRIES if stored.cell(name, 'rank')]
+  assert sorted(finished) == sorted(ranked)
+
+
+@pytest.mark.slow
+def test_one_worker_is_plain_optax_and_a_server_learns():
+  trainer = training.Trainer(TINY._replace(workers=1))
+  values = {'learning_rate': 0.01}
+  result = trainer.run(ENTRIES['adamw'], values, seed=3)
+
+  tx = optax.chain(optax.clip_by_global_norm(1.0), TINY.adamw(0.01))
+  built = trainer._experiment(seed=3)
+  params = built.task.init(jax.random.key(3))
+
+  def step(carry, batch):
+    gradient = built.task.gradient(carry[0], batch, {}, jax.random.key(0))
+    updates, state = tx.update(gradient, carry[1], carry[0])
+    return (optax.apply_updates(carry[0], updates), state), None
+
+  batches = [x[0] for x in built.stream.read(0, TINY.steps, np.arange(1)).batch]
+  (params, _), _ = jax.lax.scan(step, (params, tx.init(params)), batches)
+  assert result.losses[-1] == pytest.approx(trainer.test_loss(params), 1e-4)
+
+  values['outer_rate'] = 0.5
+  served = trainer.run(ENTRIES['async_local_sgd'], values, seed=3)
+  assert served.losses[1] < served.losses[0] < math.log(257)
+  assert served.link_bytes == TINY.rounds * ledger.payload_bytes(params)
