@@ -1,9 +1,9 @@
 """Ten clients know two of ten classes each, and hold half of a small network.
 
 Claim: with labels as skewed as this, random subnets are as good as whole models
-that cost the same bytes. Subnets that clients learn (ADDS) are more accurate than
-whole models at first, and less accurate at the end: probably because units then
-serve the two classes of few clients, and no longer all ten.
+that cost about the same bytes. Subnets that clients learn (ADDS) are more
+accurate than whole models at first, and less accurate at the end: probably
+because units then serve the two classes of few clients, and no longer all ten.
 
 Results: experiments/results/adds_label_skew.json in the repository, shown on this
 experiment's page in the documentation.

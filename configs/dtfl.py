@@ -17,9 +17,10 @@ a larger part at the client is not always slower, because it sends less.
 
 The scheduler gives the whole model to the eight fastest clients. It minimizes the
 time of a round, and does not know that rounds with all clients in tier 3 or 4,
-which are as long, may teach more: their advantage is within the noise. Links are
-those of the public code, in MiB/s. With the Mbit/s of the paper and the real
-sizes, the scheduler leaves the whole model with every client, which is FedAvg.
+which are about as long, may teach more: their advantage is within the noise.
+Links are those of the public code, in MiB/s. With the Mbit/s of the paper and the
+real sizes, the scheduler leaves the whole model with every client, which is
+FedAvg.
 
 What is simulated: a step costs what a batch of 100 images costs with ResNet-56,
 and in tier 3 it sends 12.5 MiB of activations. What is trained: an MLP with six
