@@ -268,5 +268,8 @@ plt.show()
 # its steps are too short. Near the minimum, workers move less and less. SGD then
 # takes smaller steps, but the network does not: it jumps around the minimum.
 #
-# So use it for trainings like those it has learned from. The library comes with a
-# `theta` from more tasks: `algorithms.lopt_a(0.5, axis_name='workers')`.
+# So use it for trainings like those it has learned from. This notebook has the
+# paper's output scales; `initial_theta(key, step_scale=0.03, size_scale=0.1)` allows
+# longer steps. The library comes with weights that were meta-trained with those:
+# `algorithms.lopt_a(0.5, axis_name='workers')`. `docs/learned.md` compares them
+# with tuned SlowMo.

@@ -53,6 +53,8 @@ def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
   """Returns a config of `experiments.meta_train`, or of `experiments.meta_compare`."""
   if variant == 'compare':
     return _comparison()
+  if variant == 'results':
+    return _results()
   config = ml_collections.ConfigDict({
     'seed': 0,
     'workers': 8,
@@ -62,30 +64,63 @@ def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
     'rounds': (20, 100),  # the shortest and the longest training
     'deviation': 0.01,  # of the perturbations of theta
     'largest_loss': 5.0,  # larger ones count as this
-    'steps': 1200,
-    'log_every': 20,
+    'step_scale': 0.03,  # of the network's outputs; the paper has 0.001 for both
+    'size_scale': 0.1,
+    'start_from': '',  # trained weights or a workdir; '' for random weights
+    'log_offset': 0.1,  # the meta-loss is log(1 + loss / this); 0 for the loss
+    'steps': 1500,
+    'log_every': 50,
     'checkpoint_every': 200,
-    # Pairs of trainings that run at the same time, and on how many data sets
-    'tasks': {
-      'teacher': {'trainings': 5, 'datasets': 64, **_teacher()},
-      'digits': {'trainings': 1, 'datasets': 1, **_digits(hidden=(32,))},
-      'quadratics': {'trainings': 2, 'datasets': 64, **_quadratics()},
-    },
+    'tasks': _mixture(digits=2, quadratics=1),
   })  # fmt: skip
-  config.optimizer = {
+  config.optimizer = _adamw(config, peak=3e-3)
+  return base.select(config, _variants(config), variant)
+
+
+def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
+  return {
     'name': 'adamw',
+    'b2': 0.99,
     'learning_rate': {
       'name': 'warmup_cosine_decay_schedule',
       'init_value': 0.0,
-      'peak_value': 3e-3,
+      'peak_value': peak,
       'warmup_steps': 50,
       'decay_steps': config.get_ref('steps'),
-      'end_value': 3e-4,
+      'end_value': round(peak / 10, 12),
     },
   }
-  variants: dict[str, dict[str, Any]] = {
+
+
+def _variants(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
+  gathered = {'displacements': config.get_ref('workers')}
+  fashion = {
+    'rounds': (40, 120),
+    'log_offset': 0.0,
+    'tasks': {'fashion': {'trainings': 4, 'datasets': 1, **_fashion((32,))}},
+  }
+  fine = {**fashion, 'seed': 1, 'optimizer': _adamw(config, peak=7e-4)}
+  return {
     'lopt_a': {},
-    'lagg_a': {'displacements': config.get_ref('workers')},
+    'lagg_a': {**gathered, 'start_from': 'lopt_a', 'steps': 400},
+    'warm_up': {
+      'log_offset': 0.0,
+      'steps': 3000,
+      'tasks': _mixture(digits=1, quadratics=2),
+    },
+    'warm_up_fashion': {**fashion, 'start_from': 'runs/warm_up', 'steps': 2000},
+    'lopt_a_fashion': {
+      **fine,
+      'start_from': 'runs/warm_up_fashion',
+      'steps': 1200,
+    },
+    'lagg_a_fashion': {
+      **fine,
+      **gathered,
+      'start_from': 'lopt_a_fashion',
+      'seed': 2,
+      'steps': 700,
+    },
     'images_and_text': {
       'tasks': {
         'clothes': {'trainings': 2, 'datasets': 1, **_clothes(_MLP)},
@@ -106,16 +141,16 @@ def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
       'tasks': {'quadratics': {'trainings': 8, 'datasets': 2, **_quadratics()}},
     },
   }
-  return base.select(config, variants, variant)
 
 
 def _comparison() -> ml_collections.ConfigDict:
-  """Tuples are values to try."""
+  """Tuples are the first values to try, see `meta_tuning.search`."""
   return ml_collections.ConfigDict({
     'workers': 8,
     'period': 4,
     'rounds': 50,
     'seeds': 5,
+    'tuning_seeds': 3,
     'tasks': {
       'teacher': _teacher(),
       'digits': _digits(hidden=(32,)),
@@ -125,34 +160,64 @@ def _comparison() -> ml_collections.ConfigDict:
     'methods': {
       'local SGD': {
         'name': 'local_sgd',
-        'learning_rate': (0.1, 0.2, 0.5, 1.0, 2.0),
+        'learning_rate': (0.125, 0.25, 0.5, 1.0, 2.0),
       },
       'SlowMo': {
         'name': 'slow_mo',
-        'learning_rate': (0.2, 0.5, 1.0),
-        'slow_momentum': (0.5, 0.7, 0.9),
-        'slow_rate': (0.5, 1.0),
+        'learning_rate': (0.25, 0.5, 1.0),
+        'slow_momentum': (0.6, 0.8, 0.9),
+        'slow_rate': (1.0, 2.0, 4.0),
       },
       'DiLoCo': {
         'name': 'diloco',
-        'inner': {'name': 'adamw', 'learning_rate': (0.003, 0.01, 0.03)},
-        'outer_rate': (0.4, 0.7, 1.0),
-        'outer_momentum': (0.5, 0.9),
+        'inner': {'name': 'adamw', 'learning_rate': (0.01, 0.02, 0.04)},
+        'outer_rate': (0.5, 1.0, 2.0),
+        'outer_momentum': (0.6, 0.8, 0.9),
       },
       'FedAdam': {
         'name': 'fed_opt',
-        'learning_rate': (0.2, 0.5, 1.0),
+        'learning_rate': (0.25, 0.5, 1.0),
         'outer': {
           'name': 'adam',
-          'learning_rate': (0.003, 0.01, 0.03, 0.1),
+          'learning_rate': (0.02, 0.04, 0.08),
+          'b1': (0.8, 0.9),
           'b2': 0.99,
           'eps': 1e-3,
         },
       },
-      'LOpt-A': {'name': 'lopt_a', 'learning_rate': 0.5},
-      'LAgg-A': {'name': 'lagg_a', 'learning_rate': 0.5},
+      'LOpt-A': _learned('lopt_a'),
+      'LAgg-A': _learned('lagg_a'),
     },
   })  # fmt: skip
+
+
+def _results() -> ml_collections.ConfigDict:
+  """The tables of docs/learned.md: all shipped weights, and Fashion-MNIST too."""
+  settings = _comparison().to_dict()
+  baselines = ('local SGD', 'SlowMo', 'FedAdam', 'DiLoCo')
+  methods = {name: settings['methods'][name] for name in baselines}
+  for suffix in ('_fashion', '', '_v1'):
+    for method in ('lopt_a', 'lagg_a'):
+      methods[method + suffix] = _learned(method + suffix)
+  longer = {'rounds': 100, 'tuning_seeds': 2}
+  tasks = {
+    'fashion': {**_fashion((32,)), **longer, 'skip': ('DiLoCo',)},
+    'wider': {**_fashion((64,)), **longer, 'skip': ('FedAdam', 'DiLoCo')},
+    **settings['tasks'],
+  }
+  return ml_collections.ConfigDict({
+    **settings,
+    'tasks': tasks,
+    'methods': methods,
+    'record': 'learned',  # the prefix of the files in experiments/results
+    'rows': tuple(methods),
+    'columns': tuple(tasks),
+  })  # fmt: skip
+
+
+def _learned(theta: str) -> dict[str, Any]:
+  name = 'lopt_a' if theta.startswith('lopt_a') else 'lagg_a'
+  return {'name': name, 'learning_rate': 0.5, 'theta': theta}
 
 
 # Kinds of tasks
@@ -161,12 +226,32 @@ _MLP = {'name': 'mlp', 'hidden': (32,)}
 _CNN = {'name': 'cnn', 'channels': (4, 8), 'hidden': 16}
 
 
+def _mixture(digits: int, quadratics: int) -> dict[str, Any]:
+  """Pairs of trainings that run at the same time, and on how many data sets."""
+  return {
+    'teacher': {'trainings': 5, 'datasets': 64, **_teacher()},
+    'digits': {'trainings': digits, 'datasets': 1, **_digits(hidden=(32,))},
+    'quadratics': {'trainings': quadratics, 'datasets': 64, **_quadratics()},
+  }
+
+
 def _teacher() -> dict[str, Any]:
   return {
     'dataset': {'name': 'teacher'},
     'model': {'name': 'mlp', 'hidden': (32,)},
     'learning_rate': 0.5,
     'batch_size': 16,
+  }
+
+
+def _fashion(hidden: tuple[int, ...]) -> dict[str, Any]:
+  """With 32 hidden units, the authors' small task."""
+  name = 'experiments.meta_tasks:small_fashion_mnist'
+  return {
+    'dataset': {'name': name, 'directory': ''},
+    'model': {'name': 'mlp', 'hidden': hidden},
+    'learning_rate': 0.5,
+    'batch_size': 128,
   }
 
 

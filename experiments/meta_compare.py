@@ -1,26 +1,31 @@
-"""Compares learned outer optimizers with methods that are tuned on the test tasks.
+"""Compares learned outer optimizers with tuned methods.
 
 `python -m experiments.meta_compare --config=lopt_a:compare --workdir=runs/compare`
-trains on new tasks, with every combination of the values that the config lists
-for a method. It prints the best, and writes them to `table.txt`.
+tunes each method on each task, and then trains with new seeds. It prints the
+results, and writes them to `table.txt`. The same command again resumes.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
+import json
 import os
-from collections.abc import Mapping
+import zlib
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from absl import flags
+from jax import flatten_util
 
-from experiments import rounds
-from jax_dsgd import ledger, paths, plots
+from experiments import meta_tuning, records, rounds
+from jax_dsgd import checks, paths, plots
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.results import metrics, report
 
 _HELD_OUT = 1000  # Seeds of tasks that meta-training does not use
@@ -44,7 +49,7 @@ class Result(NamedTuple):
 def measure(
   settings: Mapping[str, Any], family: rounds.Family, method: Mapping[str, Any]
 ) -> Result:
-  """Trains with every combination of the listed values of a method, all seeds at once.
+  """Trains with every combination of the listed values of a method, without tuning.
 
   Args:
     settings: the variant `compare` of a config.
@@ -52,53 +57,14 @@ def measure(
     method: a nested dict that names an algorithm. A tuple lists the values to
       try.
   """
-  paths_and_values, treedef = jax.tree_util.tree_flatten_with_path(
-    method, is_leaf=lambda x: isinstance(x, tuple)
-  )
-  values = [value for _, value in paths_and_values]
-  listed = [i for i, value in enumerate(values) if isinstance(value, tuple)]
-  points = list(itertools.product(*(values[i] for i in listed)))
-  titles = [
-    jax.tree_util.keystr(paths_and_values[i][0], simple=True, separator='.')
-    for i in listed
-  ]
-
-  def train(point, seed, data):
-    chosen = list(values)
-    for i, value in zip(listed, point, strict=True):
-      chosen[i] = value
-    tx = names.construct(
-      'algorithm',
-      treedef.unflatten(chosen),
-      field='config.methods',
-      context={'axis_name': rounds.AXIS, 'period': settings['period']},
-    )
-    training = rounds.start(tx, data, seed, seed, workers=settings['workers'])
-    training, losses = rounds.train(
-      family,
-      tx,
-      training,
-      data,
-      jax.random.key(seed),
-      workers=settings['workers'],
-      period=settings['period'],
-      rounds=settings['rounds'],
-    )
-    return losses, training.state
-
-  seeds = jnp.arange(settings['seeds'])
-  over_seeds = jax.vmap(train, in_axes=(None, 0, None))
-  over_points = jax.vmap(over_seeds, in_axes=(0, None, None))
-  columns = tuple(jnp.array(column) for column in zip(*points, strict=True))
-  run = over_points if listed else over_seeds
-  losses, state = jax.jit(run)(columns, seeds, family.data)
+  grid = meta_tuning.grid_of(method)
+  points = list(itertools.product(*grid.values()))
+  train = meta_tuning.trainer(settings, family, method)
+  runs = [[train(x, seed) for seed in range(settings['seeds'])] for x in points]
   return Result(
-    losses=np.asarray(losses).reshape(len(points), len(seeds), -1),
-    settings=[
-      ', '.join(f'{t} {x:g}' for t, x in zip(titles, point, strict=True))
-      for point in points
-    ],
-    link_bytes=np.max(ledger.bytes_on_link(state)) / settings['rounds'],
+    losses=np.array([[run.losses for run in row] for row in runs]),
+    settings=[meta_tuning.describe(grid, point) for point in points],
+    link_bytes=float(runs[0][0].link_bytes),
   )
 
 
@@ -123,44 +89,222 @@ def best(result: Result) -> Best:
 
 def table(results: Mapping[str, Mapping[str, Best]]) -> str:
   """Returns a table for each measure, with a row per method and a column per family of tasks."""
+  methods = dict.fromkeys(itertools.chain(*results.values()))
   tables = []
   for title, field in (('mean loss', 'mean'), ('final loss', 'final')):
     rows = [
       {title: method}
       | {
         task: plots.plus_minus(getattr(found[method], field))
+        if method in found
+        else ''
         for task, found in results.items()
       }
-      for method in next(iter(results.values()))
+      for method in methods
     ]
     tables.append(report.align(rows))
   return '\n\n'.join(tables)
 
 
-def main(choice: command.Choice) -> None:
-  """Prints the best of each method, and writes the tables to the workdir."""
-  settings = choice.config().to_dict()
-  seeds = range(_HELD_OUT, _HELD_OUT + settings['seeds'])
-  results: dict[str, dict[str, Best]] = {}
-  for task, spec in settings['tasks'].items():
-    family = rounds.family(spec, seeds=seeds, models=settings['seeds'])
-    results[task] = {}
-    for name, method in settings['methods'].items():
-      result = measure(settings, family, method)
-      found = best(result)
-      results[task][name] = found
-      print(
-        f'{task}, {name}: mean loss {plots.plus_minus(found.mean)} ({found.settings[0]}), '
-        f'final {plots.plus_minus(found.final)} ({found.settings[1]}), '
-        f'{result.link_bytes / 1e3:.1f} kB on a link per round',
-        flush=True,
+class _Task:
+  """Tunes and evaluates methods on one task. The first seeds are the reported ones."""
+
+  def __init__(self, settings: Mapping[str, Any]):
+    self.settings = settings
+    count = settings['seeds'] + settings['tuning_seeds']
+    self.seeds = range(settings['seeds'])
+    self.tuning_seeds = range(settings['seeds'], count)
+    self.trainers: dict[str, Callable[..., meta_tuning.Run]] = {}
+
+  @functools.cached_property
+  def family(self) -> rounds.Family:
+    count = self.tuning_seeds.stop
+    seeds = range(_HELD_OUT, _HELD_OUT + count)
+    return rounds.family(self.settings, seeds=seeds, models=count)
+
+  def test_loss(self, params: PyTree, seed: int) -> float:
+    data = names.construct(
+      'dataset',
+      self.settings['dataset'],
+      field='config.tasks.dataset',
+      context={'seed': _HELD_OUT + seed},
+    )
+    mask = np.ones(len(data.test_targets), np.float32)
+    batch = (data.test_inputs, data.test_targets, mask)
+    sums = jax.jit(self.family.task.evaluate)(params, batch, {})
+    return float(sums['loss'] / sums['count'])
+
+  def evaluate(
+    self, method: Mapping[str, Any], theta: PyTree
+  ) -> dict[str, Any]:
+    """Returns JSON values. The mean and the final loss each have their own tuning."""
+    if repr(method) not in self.trainers:
+      trainer = meta_tuning.trainer(self.settings, self.family, method)
+      self.trainers[repr(method)] = trainer
+    train = functools.partial(self.trainers[repr(method)], theta=theta)
+    grid = meta_tuning.grid_of(method)
+
+    @functools.cache
+    def tuning_curve(point):
+      return np.mean([train(point, x).losses for x in self.tuning_seeds], 0)
+
+    @functools.cache
+    def reported_runs(point):
+      return [train(point, seed) for seed in self.seeds]
+
+    for_mean = for_final = ()
+    if grid:
+      for_mean = meta_tuning.search(lambda x: tuning_curve(x).mean(), grid)
+      for_final = meta_tuning.search(
+        lambda x: tuning_curve(x)[-_FINAL:].mean(), grid
       )
-  text = table(results)
+    runs = reported_runs(for_final)
+    losses = np.array([run.losses for run in runs])
+    return {
+      'mean': [float(np.mean(x.losses)) for x in reported_runs(for_mean)],
+      'final': losses[:, -_FINAL:].mean(1).tolist(),
+      'test': [self.test_loss(runs[x].params, x) for x in self.seeds],
+      'curve': losses.mean(0).tolist(),
+      'settings': [
+        meta_tuning.describe(grid, x) for x in (for_mean, for_final)
+      ],
+      'tried': tuning_curve.cache_info().currsize,
+      'link_bytes': float(runs[0].link_bytes),
+    }
+
+
+def compare(
+  settings: Mapping[str, Any], workdir: str
+) -> dict[str, dict[str, Any]]:
+  """Returns the results by task and method, and reuses those that the workdir has.
+
+  Args:
+    settings: the variant `compare` of a config. A task may set its own `rounds`
+      and `tuning_seeds`, and `skip` methods.
+    workdir: where `results.json` keeps the results, by all that they depend on.
+  """
+  file = paths.of(workdir) / 'results.json'
+  saved = json.loads(file.read_text()) if file.exists() else {}
+  shared = {x: settings[x] for x in ('workers', 'period', 'rounds', 'seeds')}
+  shared['tuning_seeds'] = settings.get('tuning_seeds', 3)
+  with errors.config_errors():
+    for field, value in shared.items():
+      checks.integer(f'config.{field}', value)
+
+  results: dict[str, dict[str, Any]] = {x: {} for x in settings['tasks']}
+  for title, spec in settings['tasks'].items():
+    task = _Task(shared | {x: spec[x] for x in spec if x != 'skip'})
+    for name, method in settings['methods'].items():
+      if name in spec.get('skip', ()):
+        continue
+      method = dict(method)
+      theta = None
+      if 'theta' in method:
+        with errors.config_errors('config.methods'):
+          theta = meta_tuning.folded_theta(method.pop('theta'))
+      checksum = zlib.crc32(np.array(flatten_util.ravel_pytree(theta)[0]).data)
+      key = json.dumps([task.settings, method, checksum], sort_keys=True)
+      if key not in saved:
+        saved[key] = task.evaluate(method, theta)
+        if jax.process_index() == 0:
+          paths.write_text(str(file), json.dumps(saved))
+      results[title][name] = saved[key]
+      print(f'{title}, {name}: {_summary(saved[key])}', flush=True)
+  return results
+
+
+def _summary(result: Mapping[str, Any]) -> str:
+  mean, final, test = (
+    plots.plus_minus(np.array(result[x])) for x in ('mean', 'final', 'test')
+  )
+  for_mean, for_final = (x or 'not tuned' for x in result['settings'])
+  return (
+    f'mean loss {mean} ({for_mean}), final {final} ({for_final}), test {test}, '
+    f'{result["link_bytes"] / 1e3:.1f} kB on a link per round'
+  )
+
+
+def rounds_to_reach(
+  curve: Sequence[float], baseline: Sequence[float]
+) -> int | None:
+  """Returns the first round with a loss as low as the baseline's last; None for never.
+
+  Both losses are means over the last five rounds.
+
+  >>> rounds_to_reach([9, 3, 3, 3, 3, 3, 1, 1], [9, 8, 7, 5, 4, 3, 2, 1])
+  6
+  """
+  window = np.ones(_FINAL) / _FINAL
+  target = np.convolve(baseline, window, 'valid')[-1]
+  (reached,) = np.nonzero(np.convolve(curve, window, 'valid') <= target)
+  return int(reached[0]) + _FINAL if len(reached) else None
+
+
+def write_records(
+  settings: Mapping[str, Any], results: Mapping[str, Any], **fields: Any
+) -> None:
+  """Writes one result file per metric, with a row per method and a column per task."""
+  results = {title: results[title] for title in settings['columns']}
+  notes = {
+    'rounds': "Rounds to reach tuned SlowMo's final training loss.",
+    'final': 'Final training loss.',
+    'mean': 'Mean training loss over all rounds.',
+    'test': 'Test loss after the last round.',
+  }
+
+  def cell(task, method, metric):
+    if method not in task:
+      return None
+    if metric != 'rounds':
+      return task[method][metric]
+    reached = rounds_to_reach(task[method]['curve'], task['SlowMo']['curve'])
+    return reached or 'not reached'
+
+  tuning = {
+    f'{title}, {name}': {x: result[x] for x in ('settings', 'tried')}
+    for title, task in results.items()
+    for name, result in task.items()
+    if result['tried']
+  }
+  for metric, note in notes.items():
+    style = 'g' if metric == 'rounds' else '.3f'
+    columns = [records.Column(title, format=style) for title in results]
+    records.write(
+      f'{settings["record"]}_{metric}',
+      kind='measured',
+      seeds=range(_HELD_OUT, _HELD_OUT + settings['seeds']),
+      note=note,
+      columns=[records.Column('method'), *columns],
+      rows=[
+        [method, *(cell(task, method, metric) for task in results.values())]
+        for method in settings['rows']
+      ],
+      data=tuning if metric == 'final' else {},
+      **fields,
+    )
+
+
+def main(choice: command.Choice) -> None:
+  """Prints the results, and writes the tables to the workdir."""
+  settings = choice.config().to_dict()
   workdir = flags.FLAGS.workdir
   with metrics.locked(workdir):
+    results = compare(settings, workdir)
+    text = table({
+      title: {
+        name: Best(np.array(x['mean']), np.array(x['final']), x['settings'])
+        for name, x in task.items()
+      }
+      for title, task in results.items()
+    })  # fmt: skip
     if jax.process_index() == 0:
       paths.write_text(os.path.join(workdir, 'table.txt'), text + '\n')
   print(text)
+  if settings.get('record') and not choice.overrides:
+    rerun = f'--config={flags.FLAGS.config} --workdir=runs/{choice.variant}'
+    write_records(
+      settings, results, command=f'python -m experiments.meta_compare {rerun}'
+    )
 
 
 if __name__ == '__main__':

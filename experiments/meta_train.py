@@ -1,7 +1,7 @@
 """Trains a learned outer optimizer on many small trainings.
 
 `python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`;
-the same command again continues the run, or finds it finished. The workdir then
+the same command again resumes the run, or finds it finished. The workdir then
 holds `theta.npz`, for `learned.learned_outer`, and the figure `report.png`.
 """
 
@@ -104,10 +104,11 @@ def program(settings: Mapping[str, Any]) -> Program:
     for name, family in families.items()
   }
 
+  theta = _first_theta(settings)
+
   @jax.jit
   def init(data):
     key = jax.random.key(settings['seed'])
-    theta = learned.initial_theta(key, displacements=settings['displacements'])
     slots = {
       name: jax.vmap(
         functools.partial(_new_slot, settings, family), in_axes=(0, None, None)
@@ -166,6 +167,41 @@ def program(settings: Mapping[str, Any]) -> Program:
   return Program(init=init, advance=advance, data=data)
 
 
+def _first_theta(settings: Mapping[str, Any]) -> PyTree:
+  """Returns random weights, or the trained ones that `start_from` names.
+
+  The configs of earlier releases have neither that field nor the scales.
+  """
+  displacements = settings['displacements']
+  scales = {
+    x: settings[x] for x in ('step_scale', 'size_scale') if x in settings
+  }
+  with errors.config_errors():
+    theta = learned.initial_theta(
+      jax.random.key(settings['seed']), displacements=displacements, **scales
+    )
+    if not settings.get('start_from'):
+      return theta
+    trained = learned.trained_theta(settings['start_from'])
+  if trained.get('scales') != theta.get('scales'):
+    raise errors.ConfigError(
+      'config.step_scale and config.size_scale must be those of config.start_from, '
+      f'{trained.get("scales", "both 0.001")}'
+    )
+
+  # LAgg-A starts from LOpt-A by sharing the weights of the mean among workers.
+  kernel = trained['layer_0']['kernel']
+  missing = len(theta['layer_0']['kernel']) - len(kernel)
+  if missing not in (0, displacements - 1):
+    raise errors.ConfigError(
+      f'config.start_from must be LOpt-A or read config.displacements={displacements}, '
+      f'got weights for {displacements - missing}'
+    )
+  shared = jnp.repeat(kernel[:1] / (missing + 1), missing + 1, axis=0)
+  trained['layer_0']['kernel'] = jnp.concatenate([shared, kernel[1:]])
+  return trained
+
+
 def _trainings(count: int) -> runtime.Workers:
   """Returns the axis of trainings, spread over the devices if these divide it."""
   devices = jax.device_count()
@@ -222,11 +258,14 @@ def _piece(
   new = _new_slot(settings, family, new_key, theta, data)
   slot = leaves.select(slot.left > 0, slot, new)
 
+  # Both have one task. Outside the pair's `vmap`, they gather their batches once.
+  task = slot.evolution.pair.task[0]
+
   def unroll(theta, training, key):
     training, losses = rounds.train(
       family,
       _method(settings, family, theta),
-      training,
+      training._replace(task=task),
       data,
       key,
       workers=settings['workers'],
@@ -236,6 +275,9 @@ def _piece(
     # One training that explodes would outweigh all others.
     loss = losses.mean()
     limited = jnp.minimum(loss, settings['largest_loss'])
+    if offset := settings.get('log_offset'):
+      # Under a logarithm, tasks and rounds with small losses count too.
+      limited = jnp.log1p(limited / offset)
     return training, jnp.where(jnp.isfinite(loss), limited, loss)
 
   result, evolution = learned.evolution_gradient(
@@ -328,7 +370,7 @@ def save_figure(workdir: str) -> None:
   }
   canvas = Figure(figsize=(7, 4), layout='constrained', dpi=120)
   axes = canvas.add_subplot()
-  label = 'mean training loss'
+  label = 'meta-loss'
   plots.curves(axes, curves, along='meta-steps', measure=label)
   figures.save(canvas, os.path.join(workdir, 'report.png'))
 
