@@ -27,6 +27,8 @@ from tests.laws import algorithms_test as laws
 ROOT = pathlib.Path(__file__).parent.parent
 # What is sent and kept is measured on a layer of this size.
 MODEL = {'kernel': jnp.zeros((128, 128)), 'bias': jnp.zeros(128)}
+# For a method that gives each worker whole matrices
+STACK = {'kernel': jnp.zeros((laws.W, 128, 128))}
 # The examples of the tests send a quarter of 12 entries; here it is a hundredth.
 ON_A_LAYER = {'fraction': 0.01, 'warmup': (), 'warmup_steps': 0}
 
@@ -37,8 +39,9 @@ COLUMNS = f"""
 {laws.W} workers. A ring all-reduce of float32 gradients puts {_DENSE:g} there. Signs and
 top-k entries are all-gathered, so their link bytes grow with the number of workers;
 see :doc:`/choose`. "Keeps" is the bytes of state per parameter, next to the model.
-Both are counted on a layer of 128 x 128: sparse methods send 1 % of the entries, and
-rounds have at most 4 steps. The card of a method has the arguments.
+Both are counted on a layer of 128 x 128, or {laws.W} for ``distributed_muon``. Sparse methods
+send 1 % of the entries, and rounds have at most 4 steps.
+The card of a method has the arguments.
 """
 
 
@@ -64,30 +67,34 @@ def measure(name: str) -> Card:
   make = laws.ROWS[name].make
   given = getattr(make, 'keywords', {})
   arguments = {key: ON_A_LAYER.get(key, value) for key, value in given.items()}
-  arguments.pop('basis', None)  # The tests have tiny tiles.
   for key, value in arguments.items():
     if value is laws.TOP_QUARTER:
       arguments[key] = compressors.top_k(0.01)
   if name == 'prague_sgd':  # its example chooses groups, as the trace does here
     make = algorithms.prague_sgd
-  if name == 'distributed_muon':  # by default it takes only stacks of matrices
-    arguments['hidden'] = 'kernel'
+  if name == 'demo':  # its example has tiny tiles
+    make = algorithms.demo
+    del arguments['basis']
+  model = MODEL
+  if name == 'distributed_muon':
+    model = STACK
+    arguments['hidden'] = [('kernel', (-2, -1))]
   tx = make(0.05, axis_name=laws.AXIS, **arguments)
 
   state = jax.eval_shape(
-    laws.WORKERS.spmd(tx.init), laws.WORKERS.replicate(MODEL)
+    laws.WORKERS.spmd(tx.init), laws.WORKERS.replicate(model)
   )
   in_rounds = optax.tree.get_all_with_path(state, 'anchor')
   period = arguments['period'] if in_rounds else 1
   nbytes = simulation.message_bytes(
     tx,
-    MODEL,
+    model,
     laws.WORKERS,
     rounds=12 // period,
     local_steps=period,
     on_link=True,
   )
-  parameters = sum(x.size for x in jax.tree.leaves(MODEL))
+  parameters = sum(x.size for x in jax.tree.leaves(model))
   kept = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(state))
   shown = int | float | tuple | compressors.Compressor | topologies.Topology
   return Card(
