@@ -81,7 +81,8 @@ def of_config(config: str) -> Figure | None:
   if config not in summaries.SUMMARIES or config not in records.names():
     return None
   record = records.read(config)
-  if not record.curves:
+  points = [len(x) for curve in record.curves.values() for x in curve.values()]
+  if max(points, default=0) < 3:  # Two evaluations are no curve.
     return _final_values(record) if len(record.seeds) > 1 else None
   along = summaries.SUMMARIES[config].along
   canvas = Figure(figsize=(10, 4.2), layout='constrained', dpi=110)
@@ -132,10 +133,14 @@ def _final_values(record: records.Record) -> Figure:
   cells = [records.mean_and_std(record.cell(x, column.title)) for x in runs]
   means, stds = column.scale * np.transpose(cells)
   canvas = Figure(
-    figsize=(7, 1 + 0.3 * len(runs)), layout='constrained', dpi=110
+    figsize=(9, 1 + 0.3 * len(runs)), layout='constrained', dpi=110
   )
   axes = canvas.subplots()
-  axes.errorbar(means, runs, xerr=stds, fmt='o', color='#0072B2')
+  # A run that diverged would hide the differences between the others.
+  means[means > 3 * np.median(means)] = np.nan
+  axes.errorbar(means, range(len(runs)), xerr=stds, fmt='o', color='#0072B2')
+  notes = np.where(np.isnan(means), ' (off the scale)', '')
+  axes.set_yticks(range(len(runs)), np.char.add(runs, notes).tolist())
   unit = f' ({column.unit})' if column.unit else ''
   spread = f'mean ± standard deviation of {len(record.seeds)} seeds'
   axes.set(
