@@ -127,7 +127,7 @@ def _draw_curves(
 
 def _final_values(record: records.Record) -> Figure:
   """Returns one point per run, with the standard deviation over seeds."""
-  titles = (*_METRICS.values(), 'normalized entropy')
+  titles = (*_METRICS.values(), 'normalized entropy', 'rounds to 2.5')
   column = next(x for x in record.columns if x.title in titles)
   runs = [row[0] for row in record.rows]
   cells = [records.mean_and_std(record.cell(x, column.title)) for x in runs]
@@ -137,7 +137,8 @@ def _final_values(record: records.Record) -> Figure:
   )
   axes = canvas.subplots()
   # A run that diverged would hide the differences between the others.
-  means[means > 3 * np.median(means)] = np.nan
+  if column.title == 'test loss':
+    means[means > 3 * np.median(means)] = np.nan
   axes.errorbar(means, range(len(runs)), xerr=stds, fmt='o', color='#0072B2')
   notes = np.where(np.isnan(means), ' (off the scale)', '')
   axes.set_yticks(range(len(runs)), np.char.add(runs, notes).tolist())
