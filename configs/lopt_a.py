@@ -1,43 +1,20 @@
 """For `experiments.meta_train` in a checkout: a network learns the outer step of local SGD.
 
-Claim: after two minutes of meta-training, LOpt-A is ahead of tuned local SGD,
-except on quadratics. Outer momentum and FedAdam, tuned on the very tasks of the
-test, are mostly ahead of it. It has the least final loss only on the digits, by
-less than the spread. The paper reports that it is ahead of SlowMo too, after
-10,000 meta-steps instead of 1,200. On quadratics it loses by far, because its
-features hide how large a displacement is.
+Claim: meta-trained on the authors' small task, Fashion-MNIST at 8 x 8, LOpt-A and
+LAgg-A reach the loss of tuned SlowMo in just over half the rounds. The gain
+transfers to a wider model, but not to digits. The general weights, from three
+small tasks, match SlowMo on one of them and lose on the other two. LAgg-A puts
+four times as many bytes on each link as the other methods.
 
-Expected: training losses of eight workers with four local steps per round, over
-50 rounds and at their end. Means ± standard deviations of 5 seeds, each with a
-new teacher or new quadratics. The digits are those of meta-training, with new
-initial models; `deeper` learns them with another network, which meta-training
-has not seen. In each cell a method has the best of its settings.
+Results: docs/learned.md, from experiments/results/learned_*.json.
 
-  mean loss         digits        deeper    quadratics       teacher
-  local SGD    0.33 ± 0.01   0.48 ± 0.02   0.04 ± 0.02   0.49 ± 0.05
-  SlowMo     0.209 ± 0.007   0.31 ± 0.02   0.04 ± 0.02   0.40 ± 0.05
-  DiLoCo     0.193 ± 0.008   0.24 ± 0.02   0.19 ± 0.09   0.38 ± 0.05
-  FedAdam      0.21 ± 0.02   0.30 ± 0.02   0.18 ± 0.07   0.37 ± 0.05
-  LOpt-A       0.28 ± 0.01   0.37 ± 0.02     0.6 ± 0.3   0.47 ± 0.04
-  LAgg-A       0.26 ± 0.01   0.34 ± 0.02     0.5 ± 0.2   0.46 ± 0.04
-
-  final loss        digits         deeper     quadratics       teacher
-  local SGD    0.09 ± 0.02    0.10 ± 0.03          3e-14   0.36 ± 0.04
-  SlowMo     0.014 ± 0.005  0.022 ± 0.004          3e-14   0.24 ± 0.04
-  DiLoCo     0.024 ± 0.006  0.028 ± 0.005           1e-6   0.24 ± 0.05
-  FedAdam    0.015 ± 0.008  0.022 ± 0.006  0.005 ± 0.002   0.21 ± 0.05
-  LOpt-A     0.009 ± 0.004    0.06 ± 0.05    0.06 ± 0.06   0.27 ± 0.04
-  LAgg-A     0.009 ± 0.004    0.02 ± 0.01    0.01 ± 0.01   0.27 ± 0.05
-
-All send the same bytes per round, except LAgg-A: it puts four times as many on
-each link, so its rows are not at equal communication.
-
-Time: two minutes of one core for each network, half of them to compile; five
-minutes for the comparison.
+Time: two CPU minutes for the default variant, and 25 for all shipped weights.
+Ten CPU minutes for the results.
 
 Command: `python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`,
-and with `configs/lopt_a.py:lagg_a` for LAgg-A. The comparison is
-`python -m experiments.meta_compare --config=lopt_a:compare --workdir=runs/compare`.
+and with `lopt_a:lagg_a` for LAgg-A. The results are from
+`python -m experiments.meta_compare --config=lopt_a:results --workdir=runs/results`.
+The variant `compare` needs no Fashion-MNIST, and writes only to its workdir.
 """
 
 from __future__ import annotations

@@ -34,7 +34,8 @@ def lopt_a(
       the trained weights.
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
-    theta: the weights of the network, see `learned.learned_outer`.
+    theta: the weights of the network, or their name, see
+      `learned.trained_theta`. 'lopt_a_v1' gives those of release 0.1.0.
 
   Returns:
     A transform that needs `params`. Sends the model once per round. State: five

@@ -8,8 +8,16 @@ import jax
 import numpy as np
 import pytest
 
-from experiments import meta_compare, meta_train, rounds
-from jax_dsgd.trainer.config import loading
+from experiments import (
+  meta_compare,
+  meta_tasks,
+  meta_train,
+  meta_tuning,
+  records,
+  rounds,
+)
+from jax_dsgd import learned
+from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.data import synthetic
 from jax_dsgd.trainer.results import metrics
 
@@ -35,6 +43,7 @@ def test_continues_and_drops_what_is_not_finite(tmp_path):
   assert (tmp_path / 'report.png').is_file()
   theta = np.load(tmp_path / 'theta.npz')
   assert all(np.isfinite(x).all() for x in theta.values())
+  assert theta['scales'].tolist() == [config.step_scale, config.size_scale]
   assert meta_train.run(config, str(tmp_path)) == summary
 
   # As if it had been stopped after its second step.
@@ -90,3 +99,52 @@ def test_images_and_text_are_tasks_too():
   new_state, losses = jax.eval_shape(made.advance, state, made.data, 0, 1)
   assert new_state == state
   assert losses.keys() == {'clothes', 'convolutions', 'characters'}
+
+
+def test_lagg_a_starts_from_the_weights_of_lopt_a():
+  settings = loading.load(CONFIG).get_config('lagg_a').to_dict()
+  kernel = meta_train._first_theta(settings)['layer_0']['kernel']
+  of_mean = learned.trained_theta('lopt_a')['layer_0']['kernel']
+  np.testing.assert_allclose(np.sum(kernel[:8], 0), of_mean[0], atol=1e-6)
+  np.testing.assert_array_equal(kernel[8:], of_mean[1:])
+  for wrong, message in (
+    ({'start_from': 'lopt_a_v1'}, 'must be those of config.start_from'),
+    ({'start_from': 'lagg_a', 'displacements': 1}, 'got weights for 8'),
+  ):
+    with pytest.raises(errors.ConfigError, match=message):
+      meta_train._first_theta(settings | wrong)
+
+
+def test_search_leaves_the_grid_and_avoids_divergence():
+  def loss(point):
+    rate, momentum = point
+    distance = np.log(rate / 5.6) ** 2 + np.log((1 - momentum) / 0.025) ** 2
+    return np.nan if rate == 0.5 else distance
+
+  grid = {'slow_rate': (0.5, 1.0), 'slow_momentum': (0.6, 0.8)}
+  assert meta_tuning.search(loss, grid) == pytest.approx((4 * 2**0.5, 0.975))
+
+
+def test_images_shrink_as_by_bilinear_resizing():
+  images = np.random.default_rng(0).uniform(-1, 1, (2, 28, 28, 1))
+  expected = jax.image.resize(images, (2, 8, 8, 1), 'bilinear', antialias=False)
+  np.testing.assert_allclose(
+    2 * meta_tasks._shrink(images) - 1, expected.reshape(2, 64), atol=1e-5
+  )
+
+
+@pytest.mark.slow
+def test_published_losses_of_the_shipped_weights(tmp_path, monkeypatch):
+  """Reruns two cells, and then resumes without training."""
+  settings = loading.load(CONFIG).get_config('results').to_dict()
+  settings['tasks'] = {'digits': settings['tasks']['digits']}
+  weights = ('lopt_a', 'lopt_a_v1')
+  settings['methods'] = {x: settings['methods'][x] for x in weights}
+  results = meta_compare.compare(settings, str(tmp_path))
+  for name in weights:
+    published = records.read('learned_mean').cell(name, 'digits')
+    mean = np.mean(results['digits'][name]['mean'])
+    assert mean == pytest.approx(np.mean(published), abs=np.std(published))
+
+  monkeypatch.setattr(meta_tuning, 'trainer', None)
+  assert meta_compare.compare(settings, str(tmp_path)) == results
