@@ -101,7 +101,9 @@ def folded_theta(name: str) -> PyTree:
   if scales := theta.pop('scales', None):
     default = type(scales)()
     factors = np.array([scales.step / default.step, scales.size / default.size])
-    theta['layer_2'] = jax.tree.map(lambda x: x * factors, theta['layer_2'])
+    theta['layer_2'] = jax.tree.map(
+      lambda x: x @ np.diag(factors), theta['layer_2']
+    )
   return theta
 
 
