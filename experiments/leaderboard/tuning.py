@@ -23,7 +23,7 @@ def next_values(start: Values, trials: Sequence[Trial]) -> Values | None:
 
   Each trial halves or doubles one value of the best trial so far, and once those
   are tried, takes smaller factors. After `BUDGET` trials, the grid is only
-  widened, for as long as a best value is the smallest or largest one tried.
+  widened, until the best trial has a worse neighbor on both sides of each value.
 
   Raises:
     ValueError: the optimum is still at an edge after many trials.
@@ -48,9 +48,11 @@ def next_values(start: Values, trials: Sequence[Trial]) -> Values | None:
 
 def _beyond_edges(center: Values, tried: Sequence[Values]) -> Iterator[Values]:
   for name, value in center.items():
-    if value <= min(x[name] for x in tried):
+    # The best learning rate depends on the other values, so these must be equal.
+    line = [x[name] for x in tried if {**x, name: value} == center]
+    if value <= min(line):
       yield _scaled(center, name, 1 / 2)
-    if value >= max(x[name] for x in tried):
+    if value >= max(line):
       yield _scaled(center, name, 2)
 
 
