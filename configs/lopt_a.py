@@ -2,13 +2,13 @@
 
 Claim: meta-trained on the authors' small task, Fashion-MNIST at 8 x 8, LOpt-A and
 LAgg-A reach the loss of tuned SlowMo in just over half the rounds. The gain
-transfers to a wider model, but not to digits. The general weights, from three
+transfers to a wider model, but not to digits. The `_v2` weights, from three
 small tasks, match SlowMo on one of them and lose on the other two. LAgg-A puts
 four times as many bytes on each link as the other methods.
 
 Results: docs/learned.md, from experiments/results/learned_*.json.
 
-Time: two CPU minutes for the default variant, and 25 for all shipped weights.
+Time: two CPU minutes for the default variant, and 30 for all shipped weights.
 Ten CPU minutes for the results.
 
 Command: `python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`,
@@ -41,14 +41,10 @@ def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
     'rounds': (20, 100),  # the shortest and the longest training
     'deviation': 0.01,  # of the perturbations of theta
     'largest_loss': 5.0,  # larger ones count as this
-    'step_scale': 0.03,  # of the network's outputs; the paper has 0.001 for both
-    'size_scale': 0.1,
-    'start_from': '',  # trained weights or a workdir; '' for random weights
-    'log_offset': 0.1,  # the meta-loss is log(1 + loss / this); 0 for the loss
-    'steps': 1500,
-    'log_every': 50,
+    'steps': 1200,
+    'log_every': 20,
     'checkpoint_every': 200,
-    'tasks': _mixture(digits=2, quadratics=1),
+    'tasks': _mixture(digits=1, quadratics=2),
   })  # fmt: skip
   config.optimizer = _adamw(config, peak=3e-3)
   return base.select(config, _variants(config), variant)
@@ -57,7 +53,6 @@ def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
 def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
   return {
     'name': 'adamw',
-    'b2': 0.99,
     'learning_rate': {
       'name': 'warmup_cosine_decay_schedule',
       'init_value': 0.0,
@@ -71,16 +66,31 @@ def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
 
 def _variants(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
   gathered = {'displacements': config.get_ref('workers')}
+  v2 = {
+    'step_scale': 0.03,  # of the network's outputs; the paper has 0.001 for both
+    'size_scale': 0.1,
+    'start_from': '',  # trained weights or a workdir; '' for random weights
+    'log_offset': 0.1,  # the meta-loss is log(1 + loss / this); 0 for the loss
+    'steps': 1500,
+    'log_every': 50,
+    'optimizer': {**_adamw(config, peak=3e-3), 'b2': 0.99},
+    'tasks': _mixture(digits=2, quadratics=1),
+  }
   fashion = {
+    **v2,
     'rounds': (40, 120),
     'log_offset': 0.0,
     'tasks': {'fashion': {'trainings': 4, 'datasets': 1, **_fashion((32,))}},
   }
-  fine = {**fashion, 'seed': 1, 'optimizer': _adamw(config, peak=7e-4)}
+  slower = {**_adamw(config, peak=7e-4), 'b2': 0.99}
+  fine = {**fashion, 'seed': 1, 'optimizer': slower}
   return {
     'lopt_a': {},
-    'lagg_a': {**gathered, 'start_from': 'lopt_a', 'steps': 400},
+    'lagg_a': gathered,
+    'lopt_a_v2': v2,
+    'lagg_a_v2': {**v2, **gathered, 'start_from': 'lopt_a_v2', 'steps': 400},
     'warm_up': {
+      **v2,
       'log_offset': 0.0,
       'steps': 3000,
       'tasks': _mixture(digits=1, quadratics=2),
@@ -173,7 +183,7 @@ def _results() -> ml_collections.ConfigDict:
   settings = _comparison().to_dict()
   baselines = ('local SGD', 'SlowMo', 'FedAdam', 'DiLoCo')
   methods = {name: settings['methods'][name] for name in baselines}
-  for suffix in ('_fashion', '', '_v1'):
+  for suffix in ('_fashion', '_v2', ''):
     for method in ('lopt_a', 'lagg_a'):
       methods[method + suffix] = _learned(method + suffix)
   longer = {'rounds': 100, 'tuning_seeds': 2}

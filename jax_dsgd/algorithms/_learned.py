@@ -35,7 +35,7 @@ def lopt_a(
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
     theta: the weights of the network, or their name, see
-      `learned.trained_theta`. 'lopt_a_v1' gives those of release 0.1.0.
+      `learned.trained_theta`.
 
   Returns:
     A transform that needs `params`. Sends the model once per round. State: five

@@ -91,8 +91,8 @@ def trained_theta(name: str) -> PyTree:
 
   Args:
     name: the workdir of a run of yours, or weights that come with the library:
-      'lopt_a', from several small tasks; 'lopt_a_fashion', for an MLP on small
-      Fashion-MNIST; 'lopt_a_v1', the 'lopt_a' of release 0.1.0. The same names
+      'lopt_a', from several small tasks; 'lopt_a_v2', with larger output scales;
+      'lopt_a_fashion', for an MLP on small Fashion-MNIST. The same names
       with 'lagg_a' are LAgg-A for 8 workers. Their configs and curves are in
       `trained/`.
 

@@ -1,6 +1,7 @@
 """Meta-training on tiny tasks, with one on each of eight devices."""
 
 import dataclasses
+import json
 import pathlib
 import shutil
 
@@ -101,15 +102,25 @@ def test_images_and_text_are_tasks_too():
   assert losses.keys() == {'clothes', 'convolutions', 'characters'}
 
 
+@pytest.mark.parametrize('method', ['lopt_a', 'lagg_a'])
+@pytest.mark.parametrize('suffix', ['', '_v2', '_fashion'])
+def test_shipped_weights_have_the_config_of_their_variant(method, suffix):
+  """So a released workdir also resumes with its command."""
+  settings = loading.load(CONFIG).get_config(method + suffix).to_dict()
+  folder = records.ROOT / 'jax_dsgd' / 'learned' / 'trained' / (method + suffix)
+  stored = json.loads((folder / 'config.json').read_text())
+  assert json.loads(json.dumps(settings)) == stored
+
+
 def test_lagg_a_starts_from_the_weights_of_lopt_a():
-  settings = loading.load(CONFIG).get_config('lagg_a').to_dict()
+  settings = loading.load(CONFIG).get_config('lagg_a_v2').to_dict()
   kernel = meta_train._first_theta(settings)['layer_0']['kernel']
-  of_mean = learned.trained_theta('lopt_a')['layer_0']['kernel']
+  of_mean = learned.trained_theta('lopt_a_v2')['layer_0']['kernel']
   np.testing.assert_allclose(np.sum(kernel[:8], 0), of_mean[0], atol=1e-6)
   np.testing.assert_array_equal(kernel[8:], of_mean[1:])
   for wrong, message in (
-    ({'start_from': 'lopt_a_v1'}, 'must be those of config.start_from'),
-    ({'start_from': 'lagg_a', 'displacements': 1}, 'got weights for 8'),
+    ({'start_from': 'lopt_a'}, 'must be those of config.start_from'),
+    ({'start_from': 'lagg_a_v2', 'displacements': 1}, 'got weights for 8'),
   ):
     with pytest.raises(errors.ConfigError, match=message):
       meta_train._first_theta(settings | wrong)
@@ -138,7 +149,7 @@ def test_published_losses_of_the_shipped_weights(tmp_path, monkeypatch):
   """Reruns two cells, and then resumes without training."""
   settings = loading.load(CONFIG).get_config('results').to_dict()
   settings['tasks'] = {'digits': settings['tasks']['digits']}
-  weights = ('lopt_a', 'lopt_a_v1')
+  weights = ('lopt_a', 'lopt_a_v2')
   settings['methods'] = {x: settings['methods'][x] for x in weights}
   results = meta_compare.compare(settings, str(tmp_path))
   for name in weights:

@@ -20,10 +20,10 @@ def first_step(theta):
   return jax.jit(jax.vmap(step, axis_name='workers'))(updates, x)[0]
 
 
-# Computed by release 0.1.0, where these weights were 'lopt_a' and 'lagg_a'.
+# Computed by release 0.1.0
 RELEASED = {
-  'lopt_a_v1': [0.0195102189, -0.0187335331, 0.0180223845],
-  'lagg_a_v1': [0.0160601940, -0.0176675916, 0.0098293442],
+  'lopt_a': [0.0195102189, -0.0187335331, 0.0180223845],
+  'lagg_a': [0.0160601940, -0.0176675916, 0.0098293442],
 }
 
 
