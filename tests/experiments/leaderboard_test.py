@@ -1,6 +1,7 @@
 """The leaderboard: its entries, tuning, clock and ranks, and resuming."""
 
 import math
+import re
 
 import filelock
 import jax
@@ -59,6 +60,18 @@ def test_tuning_spends_its_budget_and_ends_inside_its_grid(optimum):
   for name, value in best.items():
     tried = [values[name] for values, _ in trials]
     assert min(tried) < value < max(tried)
+
+
+def test_tuning_follows_a_valley():
+  def loss(a, b):
+    return math.log2(a * b) ** 2 + (math.log2(b) + 3) ** 2
+
+  trials = tune(loss, a=1, b=1)
+  best = tuning.best(trials)
+  for name in best:
+    for factor in (0.5, 2):
+      assert loss(**{**best, name: factor * best[name]}) >= loss(**best)
+  assert best['a'] > 1
 
 
 def test_tuning_refines_leaves_divergence_and_gives_up_on_a_slope():
@@ -275,3 +288,15 @@ def test_one_worker_is_plain_optax_and_a_server_learns():
   served = trainer.run(ENTRIES['async_local_sgd'], values, seed=3)
   assert served.losses[1] < served.losses[0] < math.log(257)
   assert served.link_bytes == TINY.rounds * ledger.payload_bytes(params)
+
+
+def test_the_page_describes_the_networks():
+  page = (records.ROOT / 'docs' / 'leaderboard.md').read_text()
+  nbytes = 4 * 120_640
+  assert 'and 120,640 parameters' in page
+  for name, link in networks.NETWORKS.items():
+    seconds = planning.ring_seconds('all-reduce', nbytes, 8, **link._asdict())
+    ratio = float(f'{seconds / networks.STEP.mean:.2g}')
+    assert re.search(
+      rf'\| {name} .* {1e3 * link.latency:g} ms \| {ratio:g} \|', page
+    )

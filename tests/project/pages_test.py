@@ -39,15 +39,3 @@ def test_the_blocks_of_a_page_run_in_order(page):
       expected, printed.getvalue(), options
     )
     assert same, f'{code}\nprints\n{printed.getvalue()}\ninstead of\n{expected}'
-
-
-def test_results_are_those_of_the_experiments():
-  """Each `a ± b` on the page is in the docstring of a config that its row names."""
-  page = (ROOT / 'docs' / 'choose.md').read_text()
-  rows = [row for row in page.splitlines() if '±' in row and row[0] == '|']
-  assert len(rows) >= 5
-  for row in rows:
-    names = re.findall(r'\(experiments/(\w+)\)', row)
-    texts = [(ROOT / 'configs' / f'{name}.py').read_text() for name in names]
-    for result in re.findall(r'[\d.]+ ± [\d.]+', row):
-      assert any(result in text for text in texts), f'{result} in {names}'
