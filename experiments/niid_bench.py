@@ -1,4 +1,4 @@
-"""Reproduces one cell of Flower's NIID-Bench: FedAvg on Fashion-MNIST at Dirichlet(0.5).
+"""Reruns one cell of Flower's NIID-Bench: FedAvg on Fashion-MNIST at Dirichlet(0.5).
 
   python -m experiments.niid_bench --workdir=runs/niid_bench
 
