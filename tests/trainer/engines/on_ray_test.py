@@ -89,7 +89,7 @@ def test_a_preempted_run_saves_and_resumes_only_on_ray(tmp_path, monkeypatch):
   monkeypatch.setattr(
     metrics.Writer,
     '_show',
-    lambda self, step, values: (
+    lambda self, bar, step, values: (
       step == 2 and signal.raise_signal(signal.SIGTERM)
     ),
   )
