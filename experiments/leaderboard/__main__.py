@@ -67,8 +67,7 @@ def _run(args: argparse.Namespace) -> None:
   else:
     protocol.run(results, args.entries or [*results.entries], trainer, _LOCKS)
   with protocol.writing(_LOCKS):
-    for name, progress in [*results.finished().items()][:1]:
-      results.save(name, progress)
+    results.save({})
     tables.main([str(_PAGE)])
     figure.draw(results).savefig(_FIGURE)
   name = protocol.PRETRAINED if args.pretrained else board.NAME

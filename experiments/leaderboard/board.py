@@ -81,21 +81,26 @@ class Board:
     done = [x for x in self.read().items() if x[1].is_done]
     return dict(sorted(done, key=lambda x: x[1].losses[:, -1].mean()))
 
-  def save(self, name: str, progress: Progress) -> None:
-    """Stores an entry's progress beside that of the others, and rewrites the tables."""
-    data = self._stored() | {name: dataclasses.asdict(progress)}
-    data = {key: data[key] for key in self.entries if key in data}
-    origin = {'folder': self.folder, 'command': COMMAND, 'seeds': SEEDS}
+  def save(self, changed: Mapping[str, Progress]) -> None:
+    """Stores the progress of some entries beside the rest, and rewrites the tables."""
+    data = self._stored()
+    fields = {'folder': self.folder, 'command': COMMAND, 'seeds': SEEDS}
+    if data and not changed:
+      # The caption names the commit and the machine of the last run.
+      last = records.read(NAME, self.folder)
+      fields |= {key: getattr(last, key) for key in records.origin()}
+    data |= {name: dataclasses.asdict(x) for name, x in changed.items()}
+    data = {name: data[name] for name in self.entries if name in data}
     records.write(
       NAME,
       kind='measured',
       data={'_task': self.task._asdict(), **data},
-      **self._losses(self.read() | {name: progress}),
-      **origin,
+      **self._losses({**self.read(), **changed}),
+      **fields,
     )
     if BASELINE in (finished := self.finished()):
       table = self._times(finished)
-      records.write(f'{NAME}-seconds', kind='simulated', **table, **origin)
+      records.write(f'{NAME}-seconds', kind='simulated', **table, **fields)
 
   def seconds(self, name: str, progress: Progress, network: str) -> np.ndarray:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""

@@ -32,7 +32,7 @@ def run(
     with claim:
       for progress in _advance(board, name, trainer):
         with writing(locks):
-          board.save(name, progress)
+          board.save({name: progress})
 
 
 def writing(locks: pathlib.Path) -> contextlib.AbstractContextManager[object]:

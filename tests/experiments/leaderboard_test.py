@@ -232,6 +232,18 @@ def test_only_new_and_changed_entries_run(tmp_path):
     complete(other_task)
 
 
+def test_rewriting_the_tables_keeps_the_origin_of_the_runs(
+  tmp_path, monkeypatch
+):
+  results = board_of(tmp_path, adamw=3)
+  complete(results)
+  stored = records.read(board.NAME, tmp_path)
+  later = records.origin() | {'commit': 'later'}
+  monkeypatch.setattr(records, 'origin', lambda: later)
+  results.save({})
+  assert records.read(board.NAME, tmp_path) == stored
+
+
 def test_a_check_fails_on_another_result(tmp_path):
   results = board_of(tmp_path, adamw=3)
   complete(results)
