@@ -23,7 +23,7 @@ NAME = 'leaderboard'
 COMMAND = 'python -m experiments.leaderboard'
 TUNING_SEED = 0
 SEEDS = (1, 2, 3, 4, 5)
-BASELINE = 'adamw'  # Its loss after half of the steps is the target.
+BASELINE = 'adamw'  # Its losses are the targets.
 
 
 @dataclasses.dataclass
@@ -151,32 +151,44 @@ class Board:
     return {'columns': columns, 'rows': rows, 'note': note}
 
   def _times(self, finished: Mapping[str, Progress]) -> dict[str, Any]:
-    """Returns the table of the seconds until the target loss."""
-    target = target_loss(finished)
-    columns = [Column('entry')]
-    rows: dict[str, list[Any]] = {name: [name] for name in finished}
+    """Returns the table of the seconds until each target loss."""
+    columns = [Column('entry'), Column('target', '', '.2f')]
+    for network in networks.NETWORKS:
+      columns += [Column(network, 's', ',.1f'), Column('rank')]
+    rows = []
+    for target in target_losses(finished):
+      reached = {
+        name: progress
+        for name, progress in finished.items()
+        if (progress.losses.min(1) <= target).all()
+      }
+      rows += self._rows_of(target, reached)
+    note = (
+      f'Seconds to the test losses that all seeds of `{BASELINE}` have after a quarter and '
+      'after half of their steps. An entry is listed if all its seeds get there.'
+    )
+    return {'columns': columns, 'rows': rows, 'note': note}
+
+  def _rows_of(
+    self, target: float, entries: Mapping[str, Progress]
+  ) -> list[list[Any]]:
+    rows: dict[str, list[Any]] = {name: [name, target] for name in entries}
     for network in networks.NETWORKS:
       times = {}
-      for name, progress in finished.items():
+      for name, progress in entries.items():
         seconds = self.seconds(name, progress, network)
         curves = zip(seconds, progress.losses, strict=True)
         times[name] = [seconds_to(target, *curve) for curve in curves]
-      reached = {name: x for name, x in times.items() if max(x) < math.inf}
-      ranks = ranking.ranks(reached)
-      columns += [Column(network, 's', ',.1f'), Column('rank')]
-      for name, row in rows.items():
-        row += [reached.get(name), ranks.get(name)]
-    note = (
-      f'Seconds to a test loss of {target:.2f}, which `{BASELINE}` has after half of its '
-      'steps. A dash: not every seed got there.'
-    )
-    return {'columns': columns, 'rows': list(rows.values()), 'note': note}
+      for name, rank in ranking.ranks(times).items():
+        rows[name] += [times[name], rank]
+    return list(rows.values())
 
 
-def target_loss(finished: Mapping[str, Progress]) -> float:
-  """Returns the mean loss of the baseline after half of its steps."""
-  losses = finished[BASELINE].losses
-  return float(losses[:, losses.shape[1] // 2 - 1].mean())
+def target_losses(finished: Mapping[str, Progress]) -> list[float]:
+  """Returns the baseline's highest loss after a quarter and after half of its steps."""
+  losses = finished[BASELINE].losses.max(0)
+  points = {math.ceil(len(losses) / parts) - 1 for parts in (4, 2)}
+  return losses[sorted(points)].tolist()
 
 
 def seconds_to(target: float, seconds: np.ndarray, losses: np.ndarray) -> float:

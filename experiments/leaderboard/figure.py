@@ -42,7 +42,8 @@ def draw(board: board_lib.Board) -> Figure:
     axes.grid(color='#e5e5e5')
     axes.spines[['top', 'right']].set_visible(False)
     if board_lib.BASELINE in finished:
-      axes.axhline(board_lib.target_loss(finished), color='gray', ls=':')
+      for target in board_lib.target_losses(finished):
+        axes.axhline(target, color='gray', ls=':')
   for axes in panels[::2]:
     axes.set_ylabel('test loss')
   by_bytes.set(xlabel='link bytes per worker', title='any network')

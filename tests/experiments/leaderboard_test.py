@@ -212,7 +212,7 @@ def test_an_interrupted_board_resumes_and_repeats_no_run(tmp_path):
   assert [row[0] for row in table.rows] == ['other', 'adamw', 'worse']
   assert table.cell('other', 'test loss') == [2.01, 2.02, 2.03, 2.04, 2.05]
   times = records.read(f'{board.NAME}-seconds', tmp_path)
-  assert times.cell('worse', 'regional') is None
+  assert [row[0] for row in times.rows] == ['other', 'adamw']
   assert max(times.cell('other', 'regional')) < min(
     times.cell('adamw', 'internet')
   )
