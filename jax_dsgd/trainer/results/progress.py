@@ -5,12 +5,17 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import sys
+import warnings
 from collections.abc import Iterator
 from typing import Any
 
 import jax
 import tqdm
-from tqdm import contrib
+
+with warnings.catch_warnings():
+  # In a notebook it asks for widgets, which these text bars do not use.
+  warnings.simplefilter('ignore', tqdm.TqdmWarning)
+  from tqdm import contrib
 
 # The name of the run comes last, where a narrow terminal cuts the line.
 _SWEEP_FORMAT = (
