@@ -294,7 +294,8 @@ def test_one_worker_is_plain_optax_and_a_server_learns():
 
   batches = [x[0] for x in built.stream.read(0, TINY.steps, np.arange(1)).batch]
   (params, _), _ = jax.lax.scan(step, (params, tx.init(params)), batches)
-  assert result.losses[-1] == pytest.approx(trainer.test_loss(params), 1e-4)
+  expected = float(trainer.test_loss(params))
+  assert result.losses[-1] == pytest.approx(expected, 1e-4)
 
   values['outer_rate'] = 0.5
   served = trainer.run(ENTRIES['async_local_sgd'], values, seed=3)

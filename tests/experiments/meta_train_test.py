@@ -37,6 +37,7 @@ def test_continues_and_drops_what_is_not_finite(tmp_path):
   config = loading.load(CONFIG).get_config('smoke')
   name = f'{broken_if_odd.__module__}:{broken_if_odd.__name__}'
   config.tasks.quadratics.dataset = {'name': name}
+  config.update(step_scale=0.03, size_scale=0.1, log_offset=0.1)
   summary = meta_train.run(config, str(tmp_path))
   assert summary['steps'] == 4
   assert 0 < summary['dropped'] < 4 * 8  # of eight pairs in each step
