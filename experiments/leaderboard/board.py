@@ -90,7 +90,8 @@ class Board:
       last = records.read(NAME, self.folder)
       fields |= {key: getattr(last, key) for key in records.origin()}
     data |= {name: dataclasses.asdict(x) for name, x in changed.items()}
-    data = {name: data[name] for name in self.entries if name in data}
+    # Another process may have loaded more entries: their runs stay.
+    data = dict(sorted(data.items()))
     records.write(
       NAME,
       kind='measured',
