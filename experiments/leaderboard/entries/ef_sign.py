@@ -1,0 +1,22 @@
+"""Scaled signs of gradients with error feedback in both directions, then AdamW."""
+
+from __future__ import annotations
+
+import optax
+
+from experiments.leaderboard.task import Task
+from jax_dsgd import compressors, memories, transforms
+
+FAMILY = 'compression'
+START = {'learning_rate': 0.004}
+COLLECTIVES = ('all-to-all', 'all-gather')
+
+
+def method(task: Task, learning_rate: float) -> optax.GradientTransformation:
+  mean = transforms.compressed_mean(
+    compressors.scaled_sign(),
+    axis_name=task.axis_name,
+    memory=memories.residual(),
+    server=memories.residual(),
+  )
+  return optax.chain(mean, task.adamw(learning_rate))
