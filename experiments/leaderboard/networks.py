@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 import numpy as np
 
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
-from jax_dsgd import clusters, simulation
+from jax_dsgd import clusters, planning, simulation
 
 
 class Network(NamedTuple):
@@ -27,6 +28,7 @@ REPLAYED = (
   'regional'  # orders the pushes on which a parameter server is trained
 )
 STEP = clusters.log_normal(0.004, 0.1)  # a worker's time for one step
+_ON_A_RING = {'all-to-all': 'reduce-scatter', 'send': 'collective-permute'}
 
 
 def seconds(
@@ -39,11 +41,11 @@ def seconds(
 
   # Workers wait for the slowest before each exchange.
   exchanges = task.rounds * (entry.exchanges or task.period)
-  durations = _step_seconds(task, seed).reshape(task.workers, exchanges, -1)
-  compute = durations.sum(2).max(0)
+  durations = _step_seconds(task.workers, task.steps, seed)
+  compute = durations.reshape(task.workers, exchanges, -1).sum(2).max(0)
 
-  hops = sum(_hops(kind, task.workers) for kind in entry.collectives)
-  transfer = hops * network.latency + link_bytes / exchanges / network.bandwidth
+  latency = sum(_latency(x, task.workers, network) for x in entry.collectives)
+  transfer = latency + link_bytes / exchanges / network.bandwidth
   exposed = max(transfer - entry.overlap * STEP.mean, 0)
   return np.cumsum((compute + exposed).reshape(task.evaluations, -1).sum(1))
 
@@ -70,15 +72,15 @@ def pushes(
   return trace, np.flatnonzero(trace.pushes)[span - 1 : count : span]
 
 
-def _step_seconds(task: Task, seed: int) -> np.ndarray:
+@functools.cache
+def _step_seconds(workers: int, steps: int, seed: int) -> np.ndarray:
   """Returns the compute times, [workers, steps]."""
-  cluster = clusters.uniform(task.workers, law=STEP)
+  cluster = clusters.uniform(workers, law=STEP)
   samplers = cluster.samplers(np.random.SeedSequence(seed))
-  return np.array([[x(0.0, 1) for _ in range(task.steps)] for x in samplers])
+  return np.array([[x(0.0, 1) for _ in range(steps)] for x in samplers])
 
 
-def _hops(kind: str, workers: int) -> int:
-  """Returns how many messages of a collective follow one another, on a ring."""
-  if kind == 'send':
-    return 1
-  return (2 if kind == 'all-reduce' else 1) * (workers - 1)
+def _latency(kind: str, workers: int, network: Network) -> float:
+  """Returns the seconds of a collective without bytes, on a ring."""
+  kind = _ON_A_RING.get(kind, kind)
+  return planning.ring_seconds(kind, 0, workers, **network._asdict())

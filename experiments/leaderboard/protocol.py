@@ -123,6 +123,7 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
   done = {}
   if PRETRAINED in records.names(board.folder):
     done = dict(records.read(PRETRAINED, board.folder).data)
+  before = float(trainer().test_loss(trainer().initial_params(SEEDS[0])))
   runs = {}
   for name in dict.fromkeys([*list(finished)[:3], board_lib.BASELINE]):
     values = dict(tuning.best(finished[name].trials))
@@ -133,16 +134,12 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
       done[name] = {'key': key, **result._asdict()}
     runs[name] = done[name]
     # All that is done stays stored, in case the next run is interrupted.
-    _save_fine_tuning(board, trainer(), runs, done)
+    _save_fine_tuning(board, before, runs, done)
 
 
 def _save_fine_tuning(
-  board: Board,
-  trainer: training.Trainer,
-  runs: dict[str, dict],
-  done: dict[str, dict],
+  board: Board, before: float, runs: dict[str, dict], done: dict[str, dict]
 ) -> None:
-  before = float(trainer.test_loss(trainer.initial_params(SEEDS[0])))
   records.write(
     PRETRAINED,
     folder=board.folder,

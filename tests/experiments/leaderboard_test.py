@@ -232,6 +232,14 @@ def test_only_new_and_changed_entries_run(tmp_path):
     complete(other_task)
 
 
+def test_a_process_keeps_the_runs_of_an_entry_that_it_did_not_load(tmp_path):
+  earlier = board_of(tmp_path, adamw=3)
+  later = board_of(tmp_path, new=2)
+  protocol.run(later, ['new'], Scripted(), tmp_path)
+  complete(earlier)
+  assert list(later.finished()) == ['new', 'adamw']
+
+
 def test_rewriting_the_tables_keeps_the_origin_of_the_runs(
   tmp_path, monkeypatch
 ):
