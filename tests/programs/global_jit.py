@@ -53,6 +53,7 @@ def main():
   for step, batch in zip(range(STEPS), batches(), strict=False):
     batch = jax.device_put(batch, sharded)
     params, opt_state, loss = train_step(params, opt_state, batch)
+    jax.block_until_ready(loss)  # for virtual devices
     if step % 40 == 39:
       print(f'step {step + 1}: loss {loss:.3f}')
   return float(loss), train_step, (params, opt_state, batch)

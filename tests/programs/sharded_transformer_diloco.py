@@ -90,6 +90,7 @@ def main():
   for step, tokens in zip(range(STEPS), batches(), strict=False):
     tokens = workers.split(tokens)
     params, opt_state, loss = train_step(params, opt_state, tokens)
+    jax.block_until_ready(loss)  # for virtual devices
     if step % 20 == 19:
       print(f'step {step + 1}: loss {loss.mean():.3f}')
   return float(loss.mean()), train_step, (params, opt_state, tokens)
