@@ -1,4 +1,4 @@
-"""Lists the shipped configs, or describes one: its claim, results, variants and file.
+"""Lists the shipped configs, or describes one: its claim, command, variants and file.
 
 For example:
 
@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> None:
       print(
         textwrap.fill(f'{name:19}{summary}', 100, subsequent_indent=' ' * 19)
       )
-    print('\n`jax-dsgd configs NAME` shows its results, command and variants.')
+    print('\n`jax-dsgd configs NAME` shows its claim, command and variants.')
 
 
 def execute() -> None:
