@@ -18,6 +18,7 @@ from experiments.benchmarks import (
   figures,
   language,
   local,
+  offload,
   overhead,
   parity,
   planning,
@@ -205,6 +206,17 @@ def test_parity_records_a_missed_goal(recorded, monkeypatch):
   with pytest.raises(SystemExit, match='A goal is missed'):
     parity.main([''])
   assert all(row[2] > 99 for row in recorded('parity').rows)
+
+
+@pytest.mark.slow
+def test_offload(recorded, monkeypatch):
+  model = {'name': 'gpt2', 'width': 8, 'depth': 1, 'heads': 1}
+  fields = {'model': model, 'dataset.sequence_length': 8}
+  monkeypatch.setattr(offload, 'FIELDS', fields)
+  monkeypatch.setattr(offload.pods, 'devices', lambda *_: jax.devices()[:2])
+  offload.main([''])
+  adamw, diloco, _ = (row[1] for row in recorded('offload').rows)
+  assert diloco == pytest.approx(5 / 3 * adamw, rel=0.1)
 
 
 @pytest.mark.slow
