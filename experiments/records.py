@@ -85,6 +85,11 @@ class Record:
   )
   data: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
+  @property
+  def origin(self) -> dict[str, Any]:
+    """The fields that `origin` returned when the table was measured."""
+    return {x: getattr(self, x) for x in ('commit', 'modified', 'hardware')}
+
   def cell(self, row: str, column: str) -> Any:
     """Returns a cell by the first cell of its row and the title of its column."""
     titles = [x.title for x in self.columns]

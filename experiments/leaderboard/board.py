@@ -87,8 +87,7 @@ class Board:
     fields = {'folder': self.folder, 'command': COMMAND, 'seeds': SEEDS}
     if data and not changed:
       # The caption names the commit and the machine of the last run.
-      last = records.read(NAME, self.folder)
-      fields |= {key: getattr(last, key) for key in records.origin()}
+      fields |= records.read(NAME, self.folder).origin
     data |= {name: dataclasses.asdict(x) for name, x in changed.items()}
     # Another process may have loaded more entries: their runs stay.
     data = dict(sorted(data.items()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import pathlib
 from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import filelock
 
@@ -120,9 +121,10 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
   baseline = tuning.best(finished[board_lib.BASELINE].trials)
   factor = _FINE_TUNING_RATE / baseline['learning_rate']
 
-  done = {}
+  done, origin = {}, {}
   if PRETRAINED in records.names(board.folder):
-    done = dict(records.read(PRETRAINED, board.folder).data)
+    stored = records.read(PRETRAINED, board.folder)
+    done, origin = dict(stored.data), stored.origin
   before = float(trainer().test_loss(trainer().initial_params(SEEDS[0])))
   runs = {}
   for name in dict.fromkeys([*list(finished)[:3], board_lib.BASELINE]):
@@ -132,13 +134,14 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
     if done.get(name, {}).get('key') != key:
       result = _reported(trainer(), board, name, values, SEEDS[0])
       done[name] = {'key': key, **result._asdict()}
+      origin = records.origin()
     runs[name] = done[name]
     # All that is done stays stored, in case the next run is interrupted.
-    _save_fine_tuning(board, before, runs, done)
+    _save_fine_tuning(board, before, runs, data=done, **origin)
 
 
 def _save_fine_tuning(
-  board: Board, before: float, runs: dict[str, dict], done: dict[str, dict]
+  board: Board, before: float, runs: dict[str, dict], **fields: Any
 ) -> None:
   records.write(
     PRETRAINED,
@@ -157,5 +160,5 @@ def _save_fine_tuning(
       [name, x['losses'][-1], x['link_bytes'], x['key'][1]['learning_rate']]
       for name, x in runs.items()
     ],
-    data=done,
+    **fields,
   )

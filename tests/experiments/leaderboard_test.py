@@ -245,11 +245,14 @@ def test_rewriting_the_tables_keeps_the_origin_of_the_runs(
 ):
   results = board_of(tmp_path, adamw=3)
   complete(results)
-  stored = records.read(board.NAME, tmp_path)
+  protocol.fine_tune(results, Scripted())
+  names = (board.NAME, protocol.PRETRAINED)
+  stored = [records.read(name, tmp_path) for name in names]
   later = records.origin() | {'commit': 'later'}
   monkeypatch.setattr(records, 'origin', lambda: later)
   results.save({})
-  assert records.read(board.NAME, tmp_path) == stored
+  protocol.fine_tune(results, Scripted())
+  assert [records.read(name, tmp_path) for name in names] == stored
 
 
 def test_a_check_fails_on_another_result(tmp_path):
