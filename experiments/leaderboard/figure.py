@@ -47,6 +47,7 @@ def draw(board: board_lib.Board) -> Figure:
   for axes in panels[::2]:
     axes.set_ylabel('test loss')
   by_bytes.set(xlabel='link bytes per worker', title='any network')
+  by_bytes.xaxis.set_major_locator(ticker.LogLocator())
   by_bytes.xaxis.set_major_formatter(ticker.EngFormatter(unit='B'))
   for axes, (name, link) in zip(
     by_time, networks.NETWORKS.items(), strict=True

@@ -11,23 +11,21 @@ from scipy import stats
 _LEVEL = 0.05
 
 
-def ranks(samples: Mapping[str, Sequence[float]]) -> dict[str, int]:
-  """Returns a rank per name, from the lowest mean on.
+def ranks(samples: Mapping[str, Sequence[float]]) -> dict[str, str]:
+  """Returns the ranks that each name may have, from the lowest mean on.
 
-  A new rank begins only where everything before is significantly lower than
-  everything after, by a two-sided Welch's t-test at 5 %.
+  The range leaves out one rank for each sample that is significantly lower or
+  higher, by a two-sided Welch's t-test at 5 %.
 
   >>> ranks({'a': [1.0, 1.2, 1.1], 'b': [1.1, 1.0, 1.3], 'c': [2.0, 2.1, 2.2]})
-  {'a': 1, 'b': 1, 'c': 3}
+  {'a': '1–2', 'b': '1–2', 'c': '3'}
   """
-  names = sorted(samples, key=lambda name: float(np.mean(samples[name])))
   result = {}
-  rank = 1
-  for i, name in enumerate(names):
-    pairs = ((samples[a], samples[b]) for a in names[:i] for b in names[i:])
-    if all(is_lower(low, high) for low, high in pairs):
-      rank = i + 1
-    result[name] = rank
+  for name in sorted(samples, key=lambda name: float(np.mean(samples[name]))):
+    others = [x for other, x in samples.items() if other != name]
+    first = 1 + sum(is_lower(x, samples[name]) for x in others)
+    last = len(samples) - sum(is_lower(samples[name], x) for x in others)
+    result[name] = f'{first}–{last}' if first < last else str(first)
   return result
 
 

@@ -85,15 +85,15 @@ def test_tuning_refines_leaves_divergence_and_gives_up_on_a_slope():
 
 def test_no_two_ranks_lie_within_the_noise():
   samples = {'a': [1, 1.01, 1.02], 'b': [1.1, 1.11, 1.12], 'c': [3, 3.1, 3.2]}
-  assert ranking.ranks(samples) == {'a': 1, 'b': 2, 'c': 3}
-  # This one cannot be told from a or b.
+  assert ranking.ranks(samples) == {'a': '1', 'b': '2', 'c': '3'}
+  # This one cannot be told from a or b, but a stays ahead of b.
   assert ranking.ranks(samples | {'noisy': [0.8, 1.2, 1.6]}) == {
-    'a': 1,
-    'b': 1,
-    'noisy': 1,
-    'c': 4,
+    'a': '1–2',
+    'b': '2–3',
+    'noisy': '1–3',
+    'c': '4',
   }
-  assert ranking.ranks(samples | {'failed': [4, 4, math.inf]})['failed'] == 4
+  assert ranking.ranks(samples | {'failed': [4, 4, math.inf]})['failed'] == '4'
 
 
 def test_the_clock_agrees_with_the_cost_model():
