@@ -21,7 +21,7 @@ _MARKERS = 'osD^vPX*'
 def draw(board: board_lib.Board) -> Figure:
   """Returns the curves of all finished entries, with the final loss marked."""
   finished = board.finished()
-  canvas = Figure(figsize=(11, 7), layout='constrained', dpi=100)
+  canvas = Figure(figsize=(11, 9), layout='constrained', dpi=100)
   by_bytes, *by_time = panels = canvas.subplots(2, 2, sharey=True).ravel()
   for name, style in _styles(board.entries).items():
     if (progress := finished.get(name)) is None:
