@@ -98,8 +98,6 @@ class Board:
       **self._losses({**self.read(), **changed}),
       **fields,
     )
-    if changed and not any(x.is_done for x in changed.values()):
-      return
     if BASELINE in (finished := self.finished()):
       table = self._times(finished)
       records.write(f'{NAME}-seconds', kind='simulated', **table, **fields)

@@ -232,6 +232,15 @@ def test_only_new_and_changed_entries_run(tmp_path):
     complete(other_task)
 
 
+def test_a_changed_entry_leaves_both_tables_until_it_has_run(tmp_path):
+  complete(board_of(tmp_path, adamw=3, changed=2))
+  with pytest.raises(KeyboardInterrupt):
+    complete(board_of(tmp_path, changed=1), Scripted(limit=1))
+  assert records.read(board.NAME, tmp_path).cell('changed', 'rank') is None
+  times = records.read(f'{board.NAME}-seconds', tmp_path)
+  assert [row[0] for row in times.rows] == ['adamw']
+
+
 def test_a_process_keeps_the_runs_of_an_entry_that_it_did_not_load(tmp_path):
   earlier = board_of(tmp_path, adamw=3)
   later = board_of(tmp_path, new=2)
