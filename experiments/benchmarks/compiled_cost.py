@@ -5,13 +5,13 @@ from __future__ import annotations
 import collections
 import math
 import re
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
 
 from jax_dsgd import costs, ledger
-from jax_dsgd.trainer.aot import schedule
+from jax_dsgd.trainer.aot import memory, schedule
 
 _SIZES = re.compile(r'\[([\d,]*)\]')
 _CALLS = re.compile(r'calls=%?([\w.\-]+)')
@@ -34,18 +34,12 @@ class Cost(NamedTuple):
 def of(lowered: jax.stages.Lowered, devices: int) -> Cost:
   """Compiles a program for a mesh with one axis. Loops count as often as they run."""
   compiled = lowered.compile()
-  sizes: Any = compiled.memory_analysis()
-  held = (
-    sizes.argument_size_in_bytes
-    + sizes.output_size_in_bytes
-    - sizes.alias_size_in_bytes
-  )
-  # Only the second figure has what stays in VMEM.
-  memory = max(held + sizes.temp_size_in_bytes, sizes.peak_memory_in_bytes)
-  return _read(compiled.as_text() or '', devices, memory)
+  sizes = memory.of(compiled)
+  needed = max(sizes.held + sizes.temporary, sizes.peak)
+  return _read(compiled.as_text() or '', devices, needed)
 
 
-def _read(text: str, devices: int, memory: float) -> Cost:
+def _read(text: str, devices: int, needed: float) -> Cost:
   program = schedule.read(text)
   runs = _runs(program)
   flops = 0
@@ -63,7 +57,7 @@ def _read(text: str, devices: int, memory: float) -> Cost:
     times = runs[x.computation]
     link_bytes += times * costs.link_bytes(x.kind, x.nbytes, devices)
     messages += times * costs.ring_steps(x.kind, devices)[0]
-  return Cost(flops, link_bytes, messages, memory)
+  return Cost(flops, link_bytes, messages, needed)
 
 
 def _runs(program: schedule.Schedule) -> dict[str, int]:

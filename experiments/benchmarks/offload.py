@@ -16,7 +16,7 @@ from absl import app
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import trainer
-from jax_dsgd.trainer.aot import pods
+from jax_dsgd.trainer.aot import memory, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.engines import spmd
@@ -39,11 +39,11 @@ def measure(variant: str, offload: bool, chips: Sequence[Any]) -> reporting.Row:
   fields = {'runtime': 'mesh', 'workers': len(chips), 'offload': offload}
   config = trainer.load_config(f'finetune:{variant}', fields | FIELDS)
   traced = spmd.trace(build.experiment(config, devices=chips))
-  memory: Any = traced.lower().compile().memory_analysis()
+  found = memory.of(traced.lower().compile())
   sizes = {
-    'Held between steps': memory.argument_size_in_bytes,
-    'Temporary': memory.temp_size_in_bytes,
-    'Held on the host': memory.host_alias_size_in_bytes,
+    'Held between steps': found.held,
+    'Temporary': found.temporary,
+    'Held on the host': found.on_host,
   }
   return {Column(title, 'GB', '.2f', 1e-9): x for title, x in sizes.items()}
 

@@ -1,9 +1,10 @@
-"""Memory and share of the peak of `configs/pretrain.py` on a pod, by AOT compilation.
+"""Memory and share of the peak of the configs for pods, by AOT compilation.
 
   python -m experiments.benchmarks.pretraining    # needs the extra `aot`
 
-It compiles both large variants for four slices of 16 TPU v5e chips, as
-`jax-dsgd aot` does. Nothing runs on a TPU. docs/language_models.md has the table.
+It compiles the large variants of `pretrain` and `billion` for four slices of 16 TPU
+v5e chips, as `jax-dsgd aot` does. Nothing runs on a TPU. docs/language_models.md
+and the page of `billion` have the tables.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from absl import app
 
 from experiments.benchmarks import reporting
 from experiments.records import Column
-from jax_dsgd import trainer
-from jax_dsgd.trainer.aot import pods, schedule, work
+from jax_dsgd import ledger, trainer
+from jax_dsgd.trainer.aot import memory, pods, schedule, work
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.engines import spmd
@@ -29,13 +30,8 @@ def measure(config: Any, chips: Sequence[Any]) -> reporting.Row:
   experiment = build.experiment(config, devices=chips)
   traced = spmd.trace(experiment)
   compiled = traced.lower().compile()
-  step: Any = compiled.memory_analysis()
-  test: Any = (
-    spmd.trace_evaluation(experiment).lower().compile().memory_analysis()
-  )
-  held = step.argument_size_in_bytes + step.output_size_in_bytes
-  held -= step.alias_size_in_bytes
-  evaluation = test.temp_size_in_bytes + test.output_size_in_bytes
+  step = memory.of(compiled)
+  test = memory.of(spmd.trace_evaluation(experiment).lower().compile())
   cycles = schedule.read(compiled.as_text() or '').cycles
   peak = len(chips) * cycles * pods.FLOPS_PER_CYCLE.get(chips[0].device_kind, 0)
 
@@ -43,16 +39,35 @@ def measure(config: Any, chips: Sequence[Any]) -> reporting.Row:
     return work.flops(traced.jaxpr.jaxpr, remat=remat) / peak if peak else None
 
   return {
-    Column('Held', 'GB', '.2f'): held / 1e9,
-    Column('Training', 'GB', '.2f'): step.temp_size_in_bytes / 1e9,
-    Column('Evaluation', 'GB', '.2f'): evaluation / 1e9,
+    Column('Held', 'GB', '.2f'): step.held / 1e9,
+    Column('Training', 'GB', '.2f'): step.temporary / 1e9,
+    Column('Evaluation', 'GB', '.2f'): (test.temporary + test.outputs) / 1e9,
     Column('Share of peak', '', '.0%'): share(remat=False),
     Column('With remat', '', '.0%'): share(remat=True),
   }
 
 
+def measure_round(config: Any, chips: Sequence[Any]) -> reporting.Row:
+  """Returns the memory of one chip, and what it sends in the step that synchronizes."""
+  experiment = build.experiment(config, devices=chips)
+  compiled = spmd.trace(experiment).lower().compile()
+  step = memory.of(compiled)
+  text = compiled.as_text() or ''
+  program = schedule.read(text)
+  sent = sum(
+    x.nbytes * program.start_of(x.computation, x.name)[1]
+    for x in ledger.collectives(text)
+    if x.between_slices
+  )
+  return {
+    Column('parameters and state', 'GB', '.1f'): step.held / 1e9,
+    Column('temporary memory of a step', 'GB', '.1f'): step.temporary / 1e9,
+    Column('sent to other slices per round', 'MB', '.0f'): sent / 1e6,
+  }
+
+
 def main(argv: Sequence[str]) -> None:
-  """Prints a row per variant."""
+  """Prints a table per config."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   chips = pods.devices('v5e:4x4', 4)
@@ -61,6 +76,12 @@ def main(argv: Sequence[str]) -> None:
     for x in VARIANTS
   ]
   reporting.Table('pretraining', 'pretraining', rows, 'compiled').show()
+  row = measure_round(trainer.load_config('billion:pod'), chips)
+  rows = [{'variant': 'pod', **row}]
+  note = 'The full size, for one of 64 chips with 16 GB.'
+  reporting.Table(
+    'billion-pod', 'pretraining', rows, 'compiled', note=note
+  ).show()
 
 
 if __name__ == '__main__':

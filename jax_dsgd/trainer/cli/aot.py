@@ -14,13 +14,12 @@ needs JAX's CUDA plugin (`pip install '.[cuda]'`), and shows memory and messages
 from __future__ import annotations
 
 import collections
-from typing import Any
 
 import jax
 from absl import flags
 
 from jax_dsgd import ledger
-from jax_dsgd.trainer.aot import pods, schedule, traffic, work
+from jax_dsgd.trainer.aot import memory, pods, schedule, traffic, work
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
@@ -97,15 +96,10 @@ def _messages(text: str, program: schedule.Schedule, inside: str) -> list[str]:
 
 
 def _memory(compiled: jax.stages.Compiled) -> str:
-  memory: Any = compiled.memory_analysis()
-  held = (
-    memory.argument_size_in_bytes
-    + memory.output_size_in_bytes
-    - memory.alias_size_in_bytes
-  )
+  sizes = memory.of(compiled)
   return (
-    f'{metrics.quantity(held)}B held, '
-    f'{metrics.quantity(memory.temp_size_in_bytes)}B temporary'
+    f'{metrics.quantity(sizes.held)}B held, '
+    f'{metrics.quantity(sizes.temporary)}B temporary'
   )
 
 
@@ -148,8 +142,8 @@ def main(choice: command.Choice) -> None:
     raise errors.ConfigError(
       f'the config does not fit on the device: {reason}'
     ) from error
-  memory: Any = evaluation.memory_analysis()
-  needed = memory.temp_size_in_bytes + memory.output_size_in_bytes
+  sizes = memory.of(evaluation)
+  needed = sizes.temporary + sizes.outputs
   print(f'  evaluation        {metrics.quantity(needed)}B temporary')
 
 

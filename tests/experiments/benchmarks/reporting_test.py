@@ -230,6 +230,7 @@ def test_pretraining(recorded, monkeypatch):
   ((_, held, _, _, share, _),) = recorded('pretraining').rows
   assert 0 < held < 1e-3
   assert share is None
+  assert recorded('billion-pod').rows[0][:2] == ['pod', held]
 
 
 @pytest.mark.slow
