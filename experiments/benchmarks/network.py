@@ -8,13 +8,15 @@ only this library is measured. The same command resumes. It
 ends with a table per task, and `network.png` in the workdir.
 
 Both libraries train the same models from the same parameters on the same
-batches. Runs at 1,000 Mbit/s go on to a fixed test loss, with several seeds. The
-loss after a step does not depend on the network. So the seconds to this loss at
-any speed are the number of steps, times the seconds per step measured there.
+batches. The loss after a step does not depend on the network, so each seed trains
+to a fixed test loss only once. The seconds to this loss are its number of steps,
+times the seconds per step of short runs at each speed. For these, the methods
+take turns, because the speed of a machine drifts.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import pathlib
@@ -42,10 +44,14 @@ TORCH_METHODS = {
   'PowerSGD': 'DDP PowerSGD',
   'local steps': 'DDP local',
 }
-# How many calls of `network_tasks.PERIOD` steps are measured at each speed, in
-# megabits per second. Those at the highest speed end at the target.
-CALLS = {1000: 60, 100: 3, 10: 2}
+# How many calls of `network_tasks.PERIOD` steps a turn times at each speed, in
+# megabits per second
+CALLS = {1000: 3, 100: 2, 10: 2}
 FASTEST = max(CALLS)
+MOST_CALLS = 60  # of a run to the target
+TURNS = 4
+# The link decides the time of a turn this long, in seconds. It is not repeated.
+_LINK_BOUND = 10
 SHOWN = figures.SHOWN
 
 
@@ -92,7 +98,7 @@ class Group:
 def save_task(folder: pathlib.Path, task: str, seed: int) -> str:
   """Writes the parameters, batches and data of a run for PyTorch; returns the file."""
   file = folder / f'{task}-{seed}.npz'
-  steps = network_tasks.PERIOD * CALLS[FASTEST]
+  steps = network_tasks.PERIOD * MOST_CALLS
   config = network_tasks.config(
     task, 'all-reduce', workers=HOSTS, seed=seed, steps=steps
   )
@@ -115,21 +121,27 @@ def save_task(folder: pathlib.Path, task: str, seed: int) -> str:
 
 
 def missing_runs(rows: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-  """Yields the runs that the flags ask for and that are not measured yet."""
-  fields = ('task', 'method', 'library', 'rate', 'seed')
-  done = {tuple(row[field] for field in fields) for row in rows}
-  wanted = (
-    (task, method, library, rate, seed)
-    for task in flags.FLAGS.tasks
-    for method in flags.FLAGS.methods
-    for library in (LIBRARY, TORCH)
-    for rate in map(int, flags.FLAGS.rates)
-    for seed in range(flags.FLAGS.seeds if rate == FASTEST else 1)
-    if library == LIBRARY or (flags.FLAGS.torch and method in TORCH_METHODS)
-  )
-  for run in wanted:
-    if run not in done:
-      yield dict(zip(fields, run, strict=True))
+  """Yields the next run that the flags ask for, given the rows, to which the caller appends.
+
+  A run with a `turn` is timed. The others train to the target.
+  """
+  chosen = flags.FLAGS
+  for task in chosen.tasks:
+    cases = [
+      {'task': task, 'method': method, 'library': library}
+      for method in chosen.methods
+      for library in (LIBRARY, TORCH)
+      if library == LIBRARY or (chosen.torch and method in TORCH_METHODS)
+    ]
+    for case, seed in itertools.product(cases, range(chosen.seeds)):
+      if not trained(rows, **case, seed=seed):
+        yield case | {'rate': FASTEST, 'seed': seed}
+    rates = map(int, chosen.rates)
+    for rate, turn, case in itertools.product(rates, range(TURNS), cases):
+      earlier = timed(rows, **case, rate=rate)
+      is_slow = any(sum(x['seconds']) > _LINK_BOUND for x in earlier)
+      if len(earlier) <= turn and not is_slow:
+        yield case | {'rate': rate, 'seed': 0, 'turn': turn}
 
 
 def measure(
@@ -145,10 +157,12 @@ def measure(
     python = flags.FLAGS.torch if library == TORCH else sys.executable
     groups[library] = Group(network, library, python)
   network.set_rate(run['rate'])
-  arguments = {'method': run['method'], 'calls': CALLS[run['rate']]}
-  arguments['target'] = None
-  if run['rate'] == FASTEST:
-    arguments['target'] = network_tasks.TASKS[run['task']].target
+  arguments = {'method': run['method']}
+  if 'turn' in run:
+    arguments |= {'calls': CALLS[run['rate']], 'target': None}
+  else:
+    target = network_tasks.TASKS[run['task']].target
+    arguments |= {'calls': MOST_CALLS, 'target': target}
   if library == TORCH:
     arguments['file'] = save_task(folder, run['task'], run['seed'])
   else:
@@ -170,6 +184,20 @@ def select(
   return [row for row in rows if fields.items() <= row.items()]
 
 
+def trained(
+  rows: Sequence[dict[str, Any]], **fields: Any
+) -> list[dict[str, Any]]:
+  """Returns the runs to the target with these fields."""
+  return [row for row in select(rows, **fields) if row['losses']]
+
+
+def timed(
+  rows: Sequence[dict[str, Any]], **fields: Any
+) -> list[dict[str, Any]]:
+  """Returns the turns with these fields."""
+  return [row for row in select(rows, **fields) if 'turn' in row]
+
+
 def steady(rows: Sequence[dict[str, Any]], column: str) -> list[float]:
   """Returns the 'seconds' or 'bytes' of all calls but the first of each run.
 
@@ -189,14 +217,14 @@ def seconds_to_target(
   """
   target = network_tasks.TASKS[fields['task']].target
   calls = []
-  for run in select(rows, **fields | {'rate': FASTEST}):
+  for run in trained(rows, **fields | {'rate': FASTEST}):
     reached = np.flatnonzero(np.array(run['losses']) <= target)
     calls.append(reached[0] + 1 if reached.size else np.inf)
-  measured = select(rows, **fields)
+  measured = timed(rows, **fields)
   if not measured:
     return np.full(len(calls), np.nan)
-  first = np.mean([run['seconds'][0] for run in measured])
-  return first + (np.array(calls) - 1) * np.mean(steady(measured, 'seconds'))
+  first = np.median([run['seconds'][0] for run in measured])
+  return first + (np.array(calls) - 1) * np.median(steady(measured, 'seconds'))
 
 
 def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
@@ -207,7 +235,7 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
   to the target.
   """
   period = network_tasks.PERIOD
-  rates = sorted({row['rate'] for row in select(rows, task=task)})
+  rates = sorted({row['rate'] for row in timed(rows, task=task)})
   seeds = sorted({row['seed'] for row in select(rows, task=task)})
   lines = []
   for library, method in _methods(rows, task):
@@ -225,7 +253,7 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
       Column('Ledger', '', '.3f'): np.mean(counted) if counted else None,
     }
     for rate in rates:
-      calls = steady(select(mine, rate=rate), 'seconds')
+      calls = steady(timed(mine, rate=rate), 'seconds')
       median = 1e3 * np.median(calls) / period if calls else None
       line[Column(f'ms at {rate}', '', '.1f')] = median
     for rate in rates:
@@ -280,19 +308,19 @@ def main(argv: Sequence[str]) -> None:
   folder = pathlib.Path(flags.FLAGS.workdir)
   folder.mkdir(parents=True, exist_ok=True)
   lines = folder / 'runs.jsonl'
-  wanted = list(missing_runs(read(lines)))
-  if wanted:
+  rows = read(lines)
+  if any(missing_runs(rows)):
     try:
       with hosts.connected(HOSTS) as network:
         groups: dict[str, Group] = {}
-        for run in wanted:
+        for run in missing_runs(rows):
           row = measure(network, groups, folder, run)
+          rows.append(row)
           with lines.open('a', encoding='utf-8') as file:
             file.write(json.dumps(row) + '\n')
           print(*run.values(), flush=True)
     except hosts.NotPermittedError as error:
       sys.exit(f'error: {error}')
-  rows = read(lines)
   for task in flags.FLAGS.tasks:
     _table(rows, task).show()
   figure(rows, flags.FLAGS.tasks).savefig(folder / 'network.png')
@@ -304,6 +332,6 @@ if __name__ == '__main__':
   flags.DEFINE_list('tasks', tasks, 'Which tasks to train.')
   flags.DEFINE_list('methods', list(network_tasks.METHODS), 'Which methods.')
   flags.DEFINE_list('rates', list(map(str, CALLS)), 'Speeds in Mbit/s.')
-  flags.DEFINE_integer('seeds', 3, 'How many runs of each.')
+  flags.DEFINE_integer('seeds', 3, 'Runs to the target.')
   flags.mark_flag_as_required('workdir')
   command.run_plain(reporting.recordable(main, free=['torch', 'tasks']))

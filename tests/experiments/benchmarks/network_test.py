@@ -1,8 +1,10 @@
 """The network benchmark: what it counts, and two real hosts where that is permitted."""
 
+import itertools
 import pathlib
 import subprocess
 import sys
+import types
 
 import jax
 import jax.numpy as jnp
@@ -54,24 +56,60 @@ def runs():
     (network.LIBRARY, 'signs', 4, 0.08),
     (network.TORCH, 'all-reduce', 2, 0.8),
   ):
-    for rate in (100, 1000):
-      for seed in range(3):
-        fastest = rate == 1000
-        count = calls + seed if fastest else 2
-        run = {
-          'task': 'digits',
-          'rate': rate,
-          'seed': seed,
-          'method': method,
-          'library': library,
-          'seconds': [seconds / (10 if fastest else 1)] * count,
-          'bytes': [8e6] * count,
-          'losses': [5.0] * (count - 1) + [0.1] if fastest else [],
-        }
-        if library == network.LIBRARY:
-          run['counted'] = 4e6 * count
-        made.append(run)
+    case = {'task': 'digits', 'method': method, 'library': library}
+    for seed in range(3):
+      losses = [5.0] * (calls + seed - 1) + [0.1]
+      run = {'rate': 1000, 'seed': seed, 'seconds': [99.0] * len(losses)}
+      made.append(case | run | {'losses': losses})
+    for rate, turn in itertools.product((100, 1000), range(3)):
+      # The machine is slow in one turn.
+      call = seconds * 100 / rate * (3 if turn == 1 else 1)
+      run = {'rate': rate, 'seed': 0, 'turn': turn, 'seconds': [call] * 2}
+      made.append(case | run | {'losses': []})
+  for run in made:
+    run['bytes'] = [8e6] * len(run['seconds'])
+    if run['library'] == network.LIBRARY:
+      run['counted'] = 4e6 * len(run['seconds'])
   return made
+
+
+def complete(rows, seconds_of):
+  for run in network.missing_runs(rows):
+    losses = [] if 'turn' in run else [0.1]
+    measured = {'seconds': [seconds_of(run)] * 2, 'bytes': [1, 1]}
+    rows.append(run | measured | {'losses': losses})
+  return rows
+
+
+@pytest.fixture
+def digits_at_100(monkeypatch):
+  chosen = types.SimpleNamespace(
+    tasks=['digits'], methods=network_tasks.METHODS, rates=['100'], seeds=3
+  )
+  chosen.torch = 'python'
+  monkeypatch.setattr(network, 'flags', types.SimpleNamespace(FLAGS=chosen))
+
+
+def test_a_machine_that_gets_slower_hardly_favors_a_method(digits_at_100):
+  """All methods are equally fast. The time of a call doubles during the turns."""
+  ticks = itertools.count()
+  count = 12 * network.TURNS
+  rows = complete([], lambda run: 'turn' in run and 1 + next(ticks) / count)
+  seconds = [row[3] for row in network._table(rows, 'digits').record().rows]
+  assert len(seconds) == 12
+  assert max(seconds) / min(seconds) < 1.2
+
+
+def test_it_resumes_anywhere_and_times_slow_runs_once(digits_at_100):
+  def seconds_of(run):
+    return 20.0 if run['method'] == 'all-reduce' else 1.0
+
+  rows = complete([], seconds_of)
+  ours = network.select(rows, library=network.LIBRARY)
+  assert len(network.timed(ours, method='all-reduce')) == 1
+  assert len(network.timed(ours, method='signs')) == network.TURNS
+  for count in range(len(rows) + 1):
+    assert complete(rows[:count], seconds_of) == rows
 
 
 def test_the_table_has_both_libraries():
