@@ -37,13 +37,21 @@ def of_config(config: str, folder: pathlib.Path = records.FOLDER) -> list[str]:
 
 
 def cell_text(cell: Any, column: records.Column) -> str:
-  """Returns a cell as text. Seeds that all agree show no deviation."""
+  """Returns a cell as text. Seeds that all agree show no deviation.
+
+  A format that counts significant digits shows two of the deviation.
+
+  >>> cell_text([374.6, 420, 465.4], records.Column('s', '', '.3g')).split()
+  ['420', '±', '45']
+  """
   if cell is None:
     return '–'
   if isinstance(cell, str):
     return cell.replace('|', r'\|')
   mean, std = (column.scale * x for x in records.mean_and_std(cell))
   text = format(mean, column.format)
+  if column.format.endswith('g'):
+    std = float(f'{std:.2g}')
   # No-break spaces keep a figure on one line.
   return f'{text}\xa0±\xa0{std:{column.format}}' if std > 0 else text
 
