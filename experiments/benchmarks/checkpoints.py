@@ -29,7 +29,8 @@ def blocked_seconds(save: Callable[[int], object], step: int) -> float:
   save(step)
   seconds = time.perf_counter() - start
   for thread in set(threading.enumerate()) - before:
-    thread.join(20)  # Pools never end.
+    if thread.is_alive():  # Not yet, if another thread is just starting it
+      thread.join(20)  # Pools never end.
   return seconds
 
 
