@@ -8,7 +8,7 @@ of as many plain steps. One worker runs on a mesh, so that the condition is a re
 one, with donated arguments. The models are a small transformer on 16 lines of
 text, and 4 and 400 leaves whose gradient is a single pass over the parameters,
 where every additional pass shows. The two programs take turns, so that both run
-under the same conditions. The ratio is that of the fastest measurements. Goal: at
+under the same conditions. The ratio is the median over the turns. Goal: at
 most 1.05. docs/performance.md has the table.
 
 The second table shows a round of FedAvg for 250, 500 and 1,000 clients that

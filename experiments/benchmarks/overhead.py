@@ -5,7 +5,7 @@
 A step of `allreduce_sgd` with momentum on a mesh of two workers is compared
 with `jax.lax.pmean` and `optax.sgd` in a hand-written `shard_map`, for models
 of 4 and of 400 leaves. The two steps take turns, so that both run under the
-same conditions. The ratio is that of the fastest measurements.
+same conditions. The ratio is the median over the turns.
 Goal: at most 1.03.
 """
 
@@ -46,10 +46,7 @@ class Run:
 
 
 class Comparison(NamedTuple):
-  """The fastest measurements of two steps, in seconds, and their ratio.
-
-  Other programs on the machine can only make a step slower.
-  """
+  """The fastest measurements of two steps, in seconds, and the median ratio."""
 
   reference: float
   library: float
@@ -60,7 +57,7 @@ def compare(
   reference: Run, library: Run, *, rounds: int, tolerance: float
 ) -> Comparison:
   """Measures two steps in turn, and checks that both compute the same parameters."""
-  by_reference, by_library = timing.fastest(reference, library, repeats=rounds)
+  found = Comparison(*timing.paired(reference, library, repeats=rounds))
   differences = jax.tree.map(
     lambda a, b: float(jnp.max(jnp.abs(a - b))),
     reference.params,
@@ -68,7 +65,7 @@ def compare(
   )
   if max(jax.tree.leaves(differences)) > tolerance:
     raise AssertionError('the two steps do not compute the same parameters')
-  return Comparison(by_reference, by_library, by_library / by_reference)
+  return found
 
 
 def gradient(params: PyTree, batch: jax.Array) -> PyTree:

@@ -81,9 +81,9 @@ def measure(
     workers.split(batch),
   )
 
-  seconds, without = timing.fastest(pipeline, data_parallel, repeats=repeats)
+  _, seconds, ratio = timing.paired(data_parallel, pipeline, repeats=repeats)
   bubble = (micro_batches + stages - 1) / micro_batches
-  return Step(seconds=seconds, ratio=seconds / without / bubble)
+  return Step(seconds=seconds, ratio=ratio / bubble)
 
 
 def _staged_gradient(

@@ -10,10 +10,11 @@ from experiments.benchmarks import local, timing
 @pytest.mark.parametrize(
   ('is_text', 'period'), [(False, None), (False, 3), (True, None)]
 )
-def test_the_fastest_call_of_each_side_counts(is_text, period, clock):
+def test_a_lucky_call_does_not_decide_the_ratio(is_text, period, clock):
   problem = local.text() if is_text else local.one_pass(leaves=2, entries=100)
-  clock(timing, [1, 1, 4, 6, 2, 8])  # They take turns; the first calls compile.
-  assert local.compare(problem, rounds=2, period=period) == (2, 6, 3)
+  # They take turns; the first calls compile.
+  clock(timing, [1, 1, 4, 8, 2, 8, 3, 6])
+  assert local.compare(problem, rounds=3, period=period) == (2, 6, 2)
 
 
 def test_sides_that_compute_different_models_are_not_timed(monkeypatch):

@@ -12,14 +12,14 @@ def test_both_steps_compute_the_gradient_of_the_same_loss(monkeypatch):
   """A benchmark of two different things would say nothing."""
   gradients = []
 
-  def fastest(*programs, repeats):
+  def paired(*programs, repeats):
     gradients.extend(jax.device_get(program()) for program in programs)
-    return [1.0 for _ in programs]
+    return 1.0, 1.0, 1.0
 
-  monkeypatch.setattr(timing, 'fastest', fastest)
+  monkeypatch.setattr(timing, 'paired', paired)
   found = pipelines.measure(2, micro_batches=4, width=16, bits=None, repeats=1)
   assert found.ratio == 4 / 5  # the bubble's ideal, for equal seconds
-  staged, whole = gradients
+  whole, staged = gradients
   # Each device has the mean over its own half, and each stage its own layers.
   np.testing.assert_allclose(
     staged.reshape(-1, 16, 16), whole.mean(axis=0), rtol=1e-5
