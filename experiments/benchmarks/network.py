@@ -198,6 +198,13 @@ def timed(
   return [row for row in select(rows, **fields) if 'turn' in row]
 
 
+def _timings(
+  rows: Sequence[dict[str, Any]], **fields: Any
+) -> list[dict[str, Any]]:
+  """Returns the turns, or without any all runs, as in the workdir of an earlier release."""
+  return timed(rows, **fields) or select(rows, **fields)
+
+
 def steady(rows: Sequence[dict[str, Any]], column: str) -> list[float]:
   """Returns the 'seconds' or 'bytes' of all calls but the first of each run.
 
@@ -220,7 +227,7 @@ def seconds_to_target(
   for run in trained(rows, **fields | {'rate': FASTEST}):
     reached = np.flatnonzero(np.array(run['losses']) <= target)
     calls.append(reached[0] + 1 if reached.size else np.inf)
-  measured = timed(rows, **fields)
+  measured = _timings(rows, **fields)
   if not measured:
     return np.full(len(calls), np.nan)
   first = np.median([run['seconds'][0] for run in measured])
@@ -235,7 +242,7 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
   to the target.
   """
   period = network_tasks.PERIOD
-  rates = sorted({row['rate'] for row in timed(rows, task=task)})
+  rates = sorted({row['rate'] for row in select(rows, task=task)})
   seeds = sorted({row['seed'] for row in select(rows, task=task)})
   lines = []
   for library, method in _methods(rows, task):
@@ -253,7 +260,7 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
       Column('Ledger', '', '.3f'): np.mean(counted) if counted else None,
     }
     for rate in rates:
-      calls = steady(timed(mine, rate=rate), 'seconds')
+      calls = steady(_timings(mine, rate=rate), 'seconds')
       median = 1e3 * np.median(calls) / period if calls else None
       line[Column(f'ms at {rate}', '', '.1f')] = median
     for rate in rates:

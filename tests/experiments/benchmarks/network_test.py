@@ -132,6 +132,17 @@ def test_the_record_has_the_seconds_of_each_seed(task, recorded):
   assert seconds == [1.6, 2.4, 3.2]
 
 
+def test_a_workdir_without_turns_keeps_its_times():
+  old = network.trained(runs()) + network.select(runs(), rate=100, turn=0)
+  for run in old:
+    run.pop('turn', None)
+  record = network._table(old, 'digits').record()
+  assert record.cell('DDP allreduce', 'ms at 1000') == 99e3 / PERIOD
+  assert record.cell('DDP allreduce', 's at 100') == pytest.approx(
+    [1.6, 2.4, 3.2]
+  )
+
+
 def test_a_method_that_misses_the_target_has_no_seconds():
   missed = runs()
   for run in missed:
