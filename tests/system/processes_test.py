@@ -311,8 +311,16 @@ def test_the_hosts_of_two_tpu_slices_find_each_other(cluster, monkeypatch):
   assert found == ('localhost:8482', 4, 3)
 
 
+@pytest.fixture
+def foreground():
+  """A script's background jobs inherit a SIGINT that is ignored."""
+  inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+  yield
+  signal.signal(signal.SIGINT, inherited)
+
+
 @pytest.mark.parametrize('number', [signal.SIGTERM, signal.SIGINT])
-def test_a_single_process_stops_after_a_signal_too(number):
+def test_a_single_process_stops_after_a_signal_too(number, foreground):
   processes.start()
   with processes.Watch(seconds=0.01) as watch:
     watch.mark(0, 'batch')
@@ -324,7 +332,7 @@ def test_a_single_process_stops_after_a_signal_too(number):
   assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_a_second_ctrl_c_ends_the_program():
+def test_a_second_ctrl_c_ends_the_program(foreground):
   with processes.Watch(), pytest.raises(KeyboardInterrupt):
     signal.raise_signal(signal.SIGINT)
     signal.raise_signal(signal.SIGINT)
