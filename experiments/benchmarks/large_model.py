@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import optax
@@ -21,7 +21,7 @@ from absl import app, flags
 
 from experiments.benchmarks import accelerators
 from jax_dsgd import algorithms, compressors, ledger, memories, transforms
-from jax_dsgd.trainer.aot import pods
+from jax_dsgd.trainer.aot import memory, pods, schedule
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import loading
 
@@ -68,14 +68,13 @@ def cost_of(
     .compile()
   )
   seconds = time.perf_counter() - start
-  memory: Any = program.memory_analysis()
+  sizes = memory.of(program)
+  text = program.as_text() or ''
   return Cost(
-    held=memory.argument_size_in_bytes,
-    temporary=memory.temp_size_in_bytes,
-    sent=sum(
-      x.nbytes
-      for x in ledger.collectives(program.as_text() or '')
-      if x.between_slices
+    held=sizes.held,
+    temporary=sizes.temporary,
+    sent=schedule.read(text).bytes_of(
+      x for x in ledger.collectives(text) if x.between_slices
     ),
     seconds=seconds,
   )

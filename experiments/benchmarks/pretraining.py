@@ -53,11 +53,8 @@ def measure_round(config: Any, chips: Sequence[Any]) -> reporting.Row:
   compiled = spmd.trace(experiment).lower().compile()
   step = memory.of(compiled)
   text = compiled.as_text() or ''
-  program = schedule.read(text)
-  sent = sum(
-    x.nbytes * program.start_of(x.computation, x.name)[1]
-    for x in ledger.collectives(text)
-    if x.between_slices
+  sent = schedule.read(text).bytes_of(
+    x for x in ledger.collectives(text) if x.between_slices
   )
   return {
     Column('parameters and state', 'GB', '.1f'): step.held / 1e9,

@@ -10,8 +10,10 @@ from __future__ import annotations
 import dataclasses
 import functools
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
+
+from jax_dsgd import ledger
 
 _COMPUTATION = re.compile(r'^(ENTRY )?%?([\w.\-]+) \(.*\{\s*$')
 _INSTRUCTION = re.compile(
@@ -110,6 +112,12 @@ class Schedule:
     fusion, runs = self._fusions[computation]
     continues = computation.startswith('async_collective_fusion')
     return fusion, 0 if continues or fusion.startswith(_FUSED_DONE) else runs
+
+  def bytes_of(self, collectives: Iterable[ledger.Collective]) -> int:
+    """Returns the bytes of the operands of some collectives, over all their runs."""
+    return sum(
+      x.nbytes * self.start_of(x.computation, x.name)[1] for x in collectives
+    )
 
   @functools.cached_property
   def _fusions(self) -> dict[str, tuple[str, int]]:

@@ -80,13 +80,10 @@ def _messages(text: str, program: schedule.Schedule, inside: str) -> list[str]:
   for (between_slices, kind, dtypes), members in sorted(groups.items()):
     place = 'between slices' if between_slices else inside
     starts = [program.start_of(x.computation, x.name) for x in members]
-    runs = [count for _, count in starts]
-    nbytes = sum(
-      n * member.nbytes for n, member in zip(runs, members, strict=True)
-    )
+    runs = sum(count for _, count in starts)
     line = (
-      f'  {place:16}  {kind:18} {sum(runs):5} x {dtypes:9} '
-      f'{metrics.quantity(nbytes)}B'
+      f'  {place:16}  {kind:18} {runs:5} x {dtypes:9} '
+      f'{metrics.quantity(program.bytes_of(members))}B'
     )
     if program.cycles:
       share = program.share_during({name for name, _ in starts})

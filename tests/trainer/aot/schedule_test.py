@@ -1,5 +1,6 @@
 """What runs while messages are on their way, read from the text of a program."""
 
+from jax_dsgd import ledger
 from jax_dsgd.trainer.aot import schedule, traffic
 
 PROGRAM = """
@@ -25,6 +26,11 @@ ENTRY %main (x: f32[8]) -> f32[8] {
   ROOT %fusion.4 = f32[8]{0} fusion(%while.3), kind=kLoop, calls=%f, backend_config={"estimated_cycles":"50"}
 }
 """  # noqa: E501
+
+
+def test_a_collective_in_a_loop_sends_its_bytes_in_every_iteration():
+  collectives = [x for x in ledger.collectives(PROGRAM) if x.kind != 'send']
+  assert schedule.read(PROGRAM).bytes_of(collectives) == 5 * 8 * 4
 
 
 def test_loops_count_as_often_as_they_run():
