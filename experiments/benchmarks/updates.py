@@ -269,13 +269,10 @@ TABLES = {
     'computed',
     {'link': Column('Link bytes'), 'equations': Column('Equations')},
   ),
+  'compilation': ('measured', {'compile': Column('Compilation')}),
   'times': (
     'measured',
-    {
-      'compile': Column('Compilation'),
-      'trace': Column('Tracing'),
-      'encode': Column('Encoding'),
-    },
+    {'trace': Column('Tracing'), 'encode': Column('Encoding')},
   ),
   'memory': ('compiled', {'memory': Column('Memory'), 'peak': Detail('Peak')}),
 }

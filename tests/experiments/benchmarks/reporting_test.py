@@ -122,7 +122,7 @@ def test_updates(recorded):
     recorded(f'updates_{name}')
   assert recorded('updates_cycles').cell('sign', 'llama') == 5
   assert recorded('updates_times').cell('sign', 'Encoding') == '1.00 to 3.00'
-  assert recorded('updates_times').cell('demo', 'Tracing') is None
+  assert recorded('updates_traced').cell('top_k', 'Equations') is None
 
 
 def test_half_a_table_is_not_recorded(recorded, set_flags):
