@@ -13,14 +13,13 @@ from __future__ import annotations
 import os
 import resource
 import shlex
-import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 
 import jax
+import numpy as np
 import optax
 from absl import app, flags, logging
 
@@ -126,7 +125,7 @@ def by_hand(experiment: build.Experiment, *, one_copy: bool) -> Iterator[float]:
 
 
 def step(path: str) -> Rows:
-  """Returns the median CPU seconds per step of three loops that take turns."""
+  """Compares the CPU time per step of three loops, by the median ratio over turns."""
   experiment = build.experiment(
     trainer.load_config('finetune', {'dataset.path': path})
   )
@@ -135,23 +134,35 @@ def step(path: str) -> Rows:
     'by hand, a model per worker': by_hand(experiment, one_copy=False),
     'by hand, one model': by_hand(experiment, one_copy=True),
   }
-  seconds: dict[str, list[float]] = {name: [] for name in loops}
+  seconds: dict[str, list[np.ndarray]] = {name: [] for name in loops}
   losses = {}
   for _ in range(_STEPS):
     for name, loop in loops.items():
-      start = time.process_time()
+      start = _cpu_seconds()
       losses[name] = next(loop)
-      seconds[name].append(time.process_time() - start)
-  medians = {name: statistics.median(x[1:]) for name, x in seconds.items()}
-  return [
-    {
-      'Loop': name,
-      Detail('CPU time', 's', '.2f'): median,
-      Column('Trainer / loop', '', '.2f'): medians['trainer'] / median,
-      Detail('Last loss', '', '.4f'): losses[name],
-    }
-    for name, median in medians.items()
-  ]
+      seconds[name].append(_cpu_seconds() - start)
+  rows = []
+  for name, turns in seconds.items():
+    # The first turn compiles.
+    ratios = np.divide(seconds['trainer'][1:], turns[1:])  # [turns, 2]
+    total, user = np.median(ratios, 0)
+    rows.append(
+      {
+        'Loop': name,
+        Detail('CPU time', 's', '.2f'): np.median(turns[1:], 0)[0],
+        Column('Trainer / loop', '', '.2f'): total,
+        'Range': reporting.span(ratios[:, 0]),
+        Column('User time only', '', '.2f'): user,
+        Detail('Last loss', '', '.4f'): losses[name],
+      }
+    )
+  return rows
+
+
+def _cpu_seconds() -> np.ndarray:
+  """Returns this process's CPU time, and its user time, which omits page faults."""
+  used = os.times()
+  return np.array([used.user + used.system, used.user])
 
 
 def nanogpt(path: str) -> Rows:
