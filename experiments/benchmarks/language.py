@@ -16,6 +16,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 
 import jax
@@ -33,7 +34,8 @@ from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import initial
 
-_STEPS = 8
+_STEPS = 8  # of `run`
+_TURNS = 7  # of `step`
 # The texts of the stored results. The first is in Debian's package linux-doc-6.1.
 _TEXTS = {
   'run': 'process/*.rst.txt',
@@ -73,7 +75,7 @@ def by_trainer(experiment: build.Experiment) -> Iterator[float]:
   """Yields the loss of each step of the trainer."""
   program = spmd.program(experiment, capacity=1)
   rows = program.init()
-  for number in range(_STEPS):
+  for number in range(2 * _TURNS):
     rows, losses = program.advance(rows, program.feed(number), 1)
     jax.block_until_ready(rows)
     yield float(losses.mean())
@@ -117,7 +119,7 @@ def by_hand(experiment: build.Experiment, *, one_copy: bool) -> Iterator[float]:
   compiled = jax.jit(
     train_step if one_copy else workers.spmd(train_step), donate_argnums=(0, 1)
   )
-  for number in range(_STEPS):
+  for number in range(2 * _TURNS):
     batch = experiment.stream.read(number, 1, workers.local).batch
     batch = [x.reshape(-1, x.shape[-1]) if one_copy else x[:, 0] for x in batch]
     params, state, value = jax.block_until_ready(compiled(params, state, batch))
@@ -134,35 +136,29 @@ def step(path: str) -> Rows:
     'by hand, a model per worker': by_hand(experiment, one_copy=False),
     'by hand, one model': by_hand(experiment, one_copy=True),
   }
-  seconds: dict[str, list[np.ndarray]] = {name: [] for name in loops}
+  seconds: dict[str, list[float]] = {name: [] for name in loops}
   losses = {}
-  for _ in range(_STEPS):
+  for _ in range(_TURNS):
     for name, loop in loops.items():
-      start = _cpu_seconds()
+      # Page faults cost more after a loop that freed less memory, so only a
+      # loop's second step in a row is timed.
+      next(loop)
+      start = time.process_time()
       losses[name] = next(loop)
-      seconds[name].append(_cpu_seconds() - start)
+      seconds[name].append(time.process_time() - start)
   rows = []
   for name, turns in seconds.items():
-    # The first turn compiles.
-    ratios = np.divide(seconds['trainer'][1:], turns[1:])  # [turns, 2]
-    total, user = np.median(ratios, 0)
+    ratios = np.divide(seconds['trainer'], turns)
     rows.append(
       {
         'Loop': name,
-        Detail('CPU time', 's', '.2f'): np.median(turns[1:], 0)[0],
-        Column('Trainer / loop', '', '.2f'): total,
-        'Range': reporting.span(ratios[:, 0]),
-        Column('User time only', '', '.2f'): user,
+        Detail('CPU time', 's', '.2f'): np.median(turns),
+        Column('Trainer / loop', '', '.2f'): np.median(ratios),
+        'Range': reporting.span(ratios),
         Detail('Last loss', '', '.4f'): losses[name],
       }
     )
   return rows
-
-
-def _cpu_seconds() -> np.ndarray:
-  """Returns this process's CPU time, and its user time, which omits page faults."""
-  used = os.times()
-  return np.array([used.user + used.system, used.user])
 
 
 def nanogpt(path: str) -> Rows:

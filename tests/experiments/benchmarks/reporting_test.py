@@ -181,15 +181,14 @@ def test_language(recorded, set_flags, monkeypatch):
   monkeypatch.setattr(language.build, 'experiment', lambda _: None)
   for loop in ('by_trainer', 'by_hand'):
     monkeypatch.setattr(language, loop, lambda *_, **__: itertools.repeat(1.0))
-  # Per turn, the readings of (CPU time, user time) around each of the three loops
-  readings = [(0, 0), (6, 2), (0, 0), (3, 2), (0, 0), (2, 1)]
-  clock = map(np.array, itertools.cycle(readings))
-  monkeypatch.setattr(language, '_cpu_seconds', clock.__next__)
+  readings = itertools.cycle([0, 6, 0, 3, 0, 2])  # around each of three loops
+  ticks = types.SimpleNamespace(process_time=readings.__next__)
+  monkeypatch.setattr(language, 'time', ticks)
 
   set_flags(language, path='doc/process/*.rst.txt', seed=0)
   language.main([''])
   assert recorded('language_run').rows[0][2:] == [4, 3]
-  assert recorded('language_step').rows[2][1:] == [3, '3.00', 2]
+  assert recorded('language_step').rows[2][1:] == [3, '3.00']
   with pytest.raises(SystemExit, match='--path=tinyshakespeare.txt'):
     language.main(['', 'nanogpt'])
   set_flags(language, path='tinyshakespeare.txt', seed=0)
