@@ -21,7 +21,7 @@ Tuning: the learning rate, 2, was the best of 0.5, 1 and 2 for FedAvg with a
 smaller model and one seed; 4 diverges. Neither it nor the learning rate of the
 masks was tuned for subnets, so the comparison favors whole models.
 
-Time: about two CPU hours for the sweep.
+Time: about three quarters of a CPU hour for the sweep.
 
 Command: `jax-dsgd sweep --config=adds --workdir=runs/adds` with `--seeds=5`.
 """
