@@ -11,7 +11,7 @@ writes the file.
 Data: the Debian package `dataset-fashion-mnist`, or the four files in
 `config.dataset.directory`.
 
-Time: about a quarter of a CPU hour for the sweep.
+Time: about 9 CPU minutes for the sweep.
 
 Command: `jax-dsgd sweep --config=fashion --workdir=runs/fashion` with
 `--seeds=5`, or one run:

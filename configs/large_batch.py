@@ -16,7 +16,7 @@ the small batch was not tuned.
 Data: the Debian package `dataset-fashion-mnist`, or the four files in
 `config.dataset.directory`.
 
-Time: about a quarter of a CPU hour for the sweep.
+Time: about 3 CPU minutes for the sweep.
 
 Command: `jax-dsgd sweep --config=large_batch --workdir=runs/large_batch` with
 `--seeds=5`, or one run:

@@ -14,7 +14,7 @@ The text is Shakespeare's 32 longest roles. The mesh needs 8 devices; on CPU,
 `JAX_NUM_CPU_DEVICES=8` makes them. `--config.runtime=emulate --config.shards=1`
 gives the same numbers on one device.
 
-Time: about a quarter of a CPU hour for the sweep.
+Time: about 4 CPU minutes for the sweep.
 
 Command: `jax-dsgd sweep --config=sharded --workdir=runs/sharded` with
 `--seeds=5`, or one run: `jax-dsgd train --config=sharded --workdir=runs/diloco`.
