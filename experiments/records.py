@@ -9,8 +9,7 @@
     rows=[['topk', [97.2, 98.1, 97.8]]],
   )
 
-A cell is text, a number, None, or a list with one number per seed. A table that
-was copied from an earlier text may also hold `{'mean': m, 'std': s}`.
+A cell is text, a number, None, or a list with one number per seed.
 `python -m experiments.tables` writes the tables into the pages.
 """
 
@@ -141,8 +140,6 @@ def names(folder: pathlib.Path = FOLDER) -> list[str]:
 
 def mean_and_std(cell: Any) -> tuple[float, float]:
   """Returns the mean and the sample standard deviation of a numeric cell."""
-  if isinstance(cell, Mapping):
-    return cell['mean'], cell['std']
   values = [float(x) for x in cell] if isinstance(cell, list) else [cell]
   if len(values) == 1:
     return values[0], 0.0
@@ -242,10 +239,6 @@ def _check_cell(cell: Any, record: Record) -> None:
     per_seed = cell and len(cell) == len(record.seeds)
     if not (per_seed and all(map(_is_number, cell))):
       raise ValueError(f'a list must hold one number per seed, got {cell}')
-  elif isinstance(cell, dict):
-    numbers = all(map(_is_number, cell.values()))
-    if not (record.copied and cell.keys() == {'mean', 'std'} and numbers):
-      raise ValueError(f'only copied tables hold a mean and a std, got {cell}')
   elif not (cell is None or isinstance(cell, str) or _is_number(cell)):
     raise ValueError(f'a cell must be text, a number or a list, got {cell!r}')
 

@@ -88,17 +88,15 @@ def differences(stored: records.Record, fresh: records.Record) -> Iterator[str]:
   for name, column in itertools.product(names, stored.columns):
     old = stored.cell(name, column.title)
     new = fresh.cell(name, column.title)
-    if not _agree(old, new, column, len(fresh.seeds), stored.copied):
+    if not _agree(old, new, column, len(fresh.seeds)):
       texts = [tables.cell_text(cell, column) for cell in (old, new)]
       yield f'{name}, {column.title}: stored {texts[0]}, got {texts[1]}'
 
 
-def _agree(
-  old: Any, new: Any, column: records.Column, seeds: int, copied: bool
-) -> bool:
+def _agree(old: Any, new: Any, column: records.Column, seeds: int) -> bool:
   if isinstance(old, str | None) or isinstance(new, str | None):
     return old == new
-  if isinstance(old, int) and not copied:
+  if isinstance(old, int):
     return old == new
   _, std = records.mean_and_std(old)
   stored, _ = records.mean_and_std(

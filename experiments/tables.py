@@ -64,7 +64,7 @@ def caption(record: records.Record) -> str:
     parts.append(f'seed {record.seeds[0]}')
   elif record.seeds:
     cells = (cell for row in record.rows for cell in row)
-    spread = any(isinstance(cell, list | dict) for cell in cells)
+    spread = any(isinstance(cell, list) for cell in cells)
     prefix = 'mean ± standard deviation of ' if spread else ''
     parts.append(f'{prefix}{len(record.seeds)} seeds')
 

@@ -32,13 +32,11 @@ def test_a_page_shows_what_was_written(tmp_path):
 
 
 def test_a_copied_table_says_so(tmp_path):
-  fields = {**FIELDS, 'rows': [['a', {'mean': 1, 'std': 0.5}, 1]]}
   with pytest.raises(ValueError, match='commit'):
-    records.write('x', folder=tmp_path, copied=True, **fields)
+    records.write('x', folder=tmp_path, copied=True, **FIELDS)
   origin = {'commit': 'abc1234', 'hardware': {'cpu': 'CPU'}}
-  record = records.write('x', folder=tmp_path, copied=True, **origin, **fields)
+  record = records.write('x', folder=tmp_path, copied=True, **origin, **FIELDS)
   text = tables.markdown(record)
-  assert '1.00\xa0±\xa00.50' in text
   assert 'copied from the text of commit abc1234, not rerun' in text
 
 
@@ -49,7 +47,7 @@ def test_a_copied_table_says_so(tmp_path):
     ({'command': ''}, 'must not be empty'),
     ({'rows': [['a', 1]]}, 'must have 3 cells'),
     ({'rows': [['a', [1, 2], 1]]}, 'one number per seed'),
-    ({'rows': [['a', {'mean': 1, 'std': 0}, 1]]}, 'only copied tables'),
+    ({'rows': [['a', {'mean': 1, 'std': 0}, 1]]}, 'a cell must be'),
     ({'curves': {'a': {'x': [1], 'y': []}}}, 'one length'),
     ({'color': 'red'}, 'color'),
   ],

@@ -25,11 +25,8 @@ def test_a_result_has_the_runs_and_the_columns_of_its_sweep(name):
     x.variant for x in settings
   ]
   assert len(record.seeds) == summary.seeds
-  if record.copied:
-    titles = {column.title for column in summaries.columns(summary)}
-    assert {column.title for column in record.columns} <= titles
-  else:
-    assert record.columns == summaries.columns(summary)
+  assert not record.copied
+  assert record.columns == summaries.columns(summary)
 
 
 def test_runs_on_a_cluster_are_compared_at_the_same_second():
