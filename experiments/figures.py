@@ -85,18 +85,29 @@ def of_config(config: str) -> Figure | None:
   if max(points, default=0) < 3:  # Two evaluations are no curve.
     return _final_values(record) if len(record.seeds) > 1 else None
   along = summaries.SUMMARIES[config].along
+  diverged = _diverged(record)
+  shown = {x: x for x in record.curves if x not in diverged}
   canvas = Figure(figsize=(10, 4.2), layout='constrained', dpi=110)
   panels = canvas.subplots(1, len(along), sharey=True)
   for axes, name in zip(panels, along, strict=True):
-    _draw_curves(axes, config, name, {x: x for x in record.curves})
+    _draw_curves(axes, config, name, shown)
     axes.label_outer()
   handles, labels = panels[0].get_legend_handles_labels()
   canvas.legend(handles, labels, loc='outside right center', frameon=False)
   seeds = len(record.seeds)
-  canvas.suptitle(
-    f'mean and range of {seeds} seeds' if seeds > 1 else 'one seed'
-  )
+  title = f'mean and range of {seeds} seeds' if seeds > 1 else 'one seed'
+  if diverged:
+    title += f'; diverged and not drawn: {", ".join(diverged)}'
+  canvas.suptitle(title)
   return canvas
+
+
+def _diverged(record: records.Record) -> list[str]:
+  """Returns the runs whose test loss more than doubles; they would flatten the others."""
+  losses = {run: x.get('test_loss') for run, x in record.curves.items()}
+  return [
+    run for run, x in losses.items() if x and np.mean(x[-1]) > 2 * np.mean(x[0])
+  ]
 
 
 def _draw_curves(
@@ -123,6 +134,8 @@ def _draw_curves(
     labels=at_ends,
   )
   axes.set_xlabel(text)
+  if unit != 'bytes':
+    axes.locator_params('x', nbins=6)  # More labels of five digits overlap.
 
 
 def _final_values(record: records.Record) -> Figure:
