@@ -38,6 +38,7 @@ from absl import app, flags
 
 from jax_dsgd import compressors
 from jax_dsgd.trainer.aot import kernels, pods, schedule, traffic
+from jax_dsgd.trainer.cli import command
 
 _PAYLOADS = 4  # the payloads that `receive` averages
 MEMBERS: tuple[compressors.Compressor, ...] = (
@@ -237,4 +238,4 @@ if __name__ == '__main__':
   flags.DEFINE_integer('rows', 16384, 'Rows of the leaf.', lower_bound=1)
   flags.DEFINE_integer('columns', 4096, 'Columns of the leaf.', lower_bound=1)
   flags.DEFINE_string('only', '', 'A regular expression of compressors.')
-  app.run(main)
+  command.run_plain(main)

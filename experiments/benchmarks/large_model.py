@@ -23,6 +23,7 @@ from experiments.benchmarks import accelerators
 from jax_dsgd import algorithms, compressors, ledger, memories, transforms
 from jax_dsgd.trainer.aot import memory, pods, schedule
 from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import loading
 
 
@@ -107,4 +108,4 @@ def main(argv: Sequence[str]) -> None:
 if __name__ == '__main__':
   flags.DEFINE_integer('depth', 20, 'Layers of the model.', lower_bound=1)
   flags.DEFINE_string('only', '', 'A regular expression of compressors.')
-  app.run(main)
+  command.run_plain(main)

@@ -15,7 +15,6 @@ from typing import Any
 
 import jax
 import optax
-from absl import app
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from experiments.benchmarks import compiled_cost, reporting
@@ -24,6 +23,7 @@ from experiments.records import Column
 from jax_dsgd import planning, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.aot import pods
+from jax_dsgd.trainer.cli import command
 
 SPEEDS = {'flops': 1e13, 'bandwidth': 1e10, 'latency': 1e-6}
 
@@ -137,4 +137,4 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  app.run(reporting.recordable(main))
+  command.run_plain(reporting.recordable(main))

@@ -1,5 +1,8 @@
 """The benchmarks run and print what they claim; their times are not tested."""
 
+import subprocess
+import sys
+
 import numpy as np
 import pytest
 
@@ -129,3 +132,19 @@ def test_predictions_are_compared_with_measured_seconds():
   (axes,) = predictions.figure(rows).axes
   points, *_ = axes.get_lines()
   np.testing.assert_allclose(points.get_ydata()[:3], [30, 10, 20])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'name', ['accelerators', 'large_model', 'offload', 'pretraining', 'shardings']
+)
+def test_a_missing_tpu_compiler_is_one_line(name):
+  program = (
+    "import runpy, sys; sys.modules['libtpu'] = None; "
+    f"runpy.run_module('experiments.benchmarks.{name}', run_name='__main__', alter_sys=True)"
+  )
+  done = subprocess.run(
+    [sys.executable, '-c', program], capture_output=True, text=True, check=False
+  )
+  (line,) = done.stderr.splitlines()
+  assert done.returncode == 1 and 'libtpu is not installed' in line
