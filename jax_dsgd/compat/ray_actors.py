@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pathlib
+import re
 import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -176,7 +177,7 @@ class Server:
     newest = self._checkpoints.latest_step()
     folder = self._trace_path(version).parent
     for name in paths.entries(folder):
-      if name != f'{newest}.npz':
+      if re.fullmatch(r'\d+\.npz', name) and name != f'{newest}.npz':
         (folder / name).unlink()
     self.trace().save(self._trace_path(version))
     self._checkpoints.save(

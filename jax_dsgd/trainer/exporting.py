@@ -17,7 +17,7 @@ from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import tasks
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.results import metrics, weights
+from jax_dsgd.trainer.results import inputs, metrics, weights
 from jax_dsgd.trainer.tasks import initial
 
 
@@ -67,7 +67,12 @@ def export(
   with errors.config_errors('--out'):
     extras.require_module('safetensors', 'experiments')
     target = paths.absolute(out)
-    if target.is_file() or paths.entries(target):
+    # Even a file of another name, such as an index of shards, changes what loads.
+    if names := paths.entries(target):
+      raise ValueError(
+        f'{out} must be a new or empty folder, but has {min(names)}'
+      )
+    if target.is_file():
       raise ValueError(f'{out} must be a new or empty folder')
   with errors.config_errors('--workdir'):
     saved = weights.of_run(workdir, step)
@@ -99,8 +104,7 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   from safetensors import numpy as safetensors
 
   settings = metrics.read_config(workdir) or {}
-  dataset = corpora.described(os.path.join(workdir, weights.CORPUS))
-  dataset = dataset or tasks.construct(settings, 'dataset')
+  dataset = inputs.corpus(workdir) or tasks.construct(settings, 'dataset')
   model = tasks.construct(settings, 'model', dataset=dataset)
   with errors.config_errors('--workdir'):
     params = weights.into(jax.eval_shape(model.init, jax.random.key(0)), saved)

@@ -12,13 +12,23 @@ import jax
 import ml_collections
 
 from jax_dsgd import paths
-from jax_dsgd.trainer import training
+from jax_dsgd.trainer import ownership, training
 from jax_dsgd.trainer.assembly import build, fields
 from jax_dsgd.trainer.config import errors, loading
-from jax_dsgd.trainer.results import metrics, progress, report, timeline
+from jax_dsgd.trainer.results import (
+  metrics,
+  progress,
+  report,
+  timeline,
+  workdirs,
+)
 
 # Longer names of folders are cut; file systems take up to 255 bytes.
 _LONGEST_NAME = 80
+_TABLE = 'table.txt'
+_FIGURE = 'compare.png'
+# Where the command keeps JAX's compilation cache
+COMPILED = 'compiled'
 
 
 class Setting(NamedTuple):
@@ -39,9 +49,9 @@ class Setting(NamedTuple):
   def folder(self, workdir: str) -> str:
     """Returns its workdir. A sweep of format 1 has its one seed in the folder of the setting."""
     setting = os.path.join(workdir, os.path.dirname(self.name))
-    earlier = metrics.read_config(setting)
-    if earlier is not None and earlier['seed'] == self.config.seed:
-      return setting
+    if metrics.CONFIG in ownership.owned(setting):
+      if (metrics.read_config(setting) or {}).get('seed') == self.config.seed:
+        return setting
     return os.path.join(workdir, self.name)
 
   def command(
@@ -132,10 +142,16 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   shows one progress bar; other outputs get one line per run.
 
   Raises:
-    errors.ConfigError: a wrong value in any setting; then nothing is run. Or no
-      run reached its last step.
+    errors.ConfigError: a wrong value in any setting, or a foreign file with a name
+      that the sweep needs; then nothing is run. Or no run reached its last step.
   """
+  earlier = _earlier_outputs(runs, workdir)
+  folders = [f'{x}/' for x in (COMPILED, *(run.name for run in runs))]
+  ownership.require_free(workdir, [_TABLE, _FIGURE, *folders], own=earlier)
   missing = _missing(runs, workdir)
+  with errors.config_errors(f'--workdir={workdir}'):
+    paths.make_folder(workdir)
+    ownership.begin(workdir, own=earlier)
   diverged = set()
   with progress.sweep(len(runs), done=len(runs) - len(missing)) as shown:
     for setting in missing:
@@ -160,24 +176,35 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   first = runs[0].config
   module = timeline if first.cluster or first.runtime == 'ray' else report
   table = module.table(finished)
-  paths.write_text(os.path.join(workdir, 'table.txt'), table + '\n')
+  ownership.write_text(workdir, _TABLE, table + '\n')
   print(f'\n{table}\n')
-  figure = os.path.join(workdir, 'compare.png')
+  figure = os.path.join(workdir, _FIGURE)
+  ownership.claim(workdir, _FIGURE)
   module.compare(finished, figure)
   print(figure)
 
 
+def _earlier_outputs(runs: Sequence[Setting], workdir: str) -> list[str]:
+  """Returns the table and the figure of a sweep whose release wrote no manifest."""
+  entries = paths.entries(workdir)
+  if ownership.MANIFEST in entries or entries.get(_TABLE, True):
+    return []
+  header = (paths.of(workdir) / _TABLE).read_bytes().split()[:1]
+  has_runs = any(ownership.owned(run.folder(workdir)) for run in runs)
+  return [_TABLE, _FIGURE] if header == [b'run'] and has_runs else []
+
+
 def _missing(runs: Sequence[Setting], workdir: str) -> list[Setting]:
   """Returns the unfinished runs. Checks every workdir, and builds each setting once."""
+  by_setting: dict[str, list[tuple[Setting, workdirs.Workdir]]] = {}
   missing = []
-  checked = set()
   for run in runs:
-    folder = run.folder(workdir)
-    if metrics.finished(folder, run.config.to_dict()) is not None:
-      continue
-    setting = os.path.dirname(run.name)
-    if setting not in checked:
-      build.experiment(run.config)
-    checked.add(setting)
-    missing.append(run)
+    folder = workdirs.Workdir(run.folder(workdir), run.config.to_dict())
+    if folder.finished() is None:
+      by_setting.setdefault(os.path.dirname(run.name), []).append((run, folder))
+      missing.append(run)
+  for seeds in by_setting.values():
+    experiment = build.experiment(seeds[0][0].config)
+    for _, folder in seeds:
+      training.require_free(experiment, folder)
   return missing

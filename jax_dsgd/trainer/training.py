@@ -12,20 +12,19 @@ import jax
 import ml_collections
 from absl import logging
 
-from jax_dsgd import checkpoint, paths, processes
+from jax_dsgd import checkpoint, processes
 from jax_dsgd.trainer.assembly import build, fields, names, pipelines
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.engines import on_ray, pacing, pipelined, replay, spmd
 from jax_dsgd.trainer.results import (
   inputs,
   metrics,
-  progress,
   report,
-  timeline,
   trackers,
   weights,
+  workdirs,
 )
-from jax_dsgd.trainer.tasks import sampling, traces
+from jax_dsgd.trainer.tasks import sampling
 
 # None replays a parameter server.
 _Program = spmd.Program | pipelined.Program | None
@@ -50,8 +49,8 @@ def run(
     The summary, as in `summary.json`: the measures after the last step.
 
   Raises:
-    errors.ConfigError: a wrong field, or a workdir of another config; nothing is
-      written.
+    errors.ConfigError: a wrong field, a workdir of another config, or a foreign file
+      with a name that the run needs; nothing is written.
     FloatingPointError: a loss that is not finite.
     errors.StoppedError: the run was told to end, and has saved its step.
   """
@@ -61,7 +60,8 @@ def run(
   if schema.is_on_ray(settings) and not is_pipelined:
     return on_ray.run(config, workdir)
   fields.check(settings)
-  summary = metrics.finished(workdir, settings)
+  folder = workdirs.Workdir(workdir, settings)
+  summary = folder.finished()
   if summary is not None:
     if jax.process_index() == 0:
       print(f'finished earlier: {workdir}', flush=True)
@@ -69,6 +69,7 @@ def run(
 
   # Build everything first: a wrong config writes nothing.
   experiment = (pipelines if is_pipelined else build).experiment(config)
+  require_free(experiment, folder)
   program = _program(experiment)
   tracker = settings.get('tracker') and names.construct(
     'tracker', settings['tracker'], field='config.tracker', context={}
@@ -76,8 +77,21 @@ def run(
   if metrics.read_config(workdir) is None:
     with errors.config_errors('config.model'):
       experiment.task.weights()
-  with metrics.locked(workdir):
-    return _run(experiment, program, workdir, patience, tracker)
+  # The workdir stores every field, also those that the config left out.
+  folder.config = experiment.config
+  with folder.locked():
+    return _run(experiment, program, folder, patience, tracker)
+
+
+def require_free(
+  experiment: build.Experiment, workdir: workdirs.Workdir
+) -> None:
+  """Raises `errors.ConfigError` if a run would replace a foreign file."""
+  workdir.require_free(
+    experiment.task,
+    traced=experiment.trace is not None,
+    replayed=experiment.server is not None,
+  )
 
 
 def _program(experiment: build.Experiment) -> _Program:
@@ -91,7 +105,7 @@ def _program(experiment: build.Experiment) -> _Program:
 def _run(
   experiment: build.Experiment,
   program: _Program,
-  workdir: str,
+  workdir: workdirs.Workdir,
   patience: float,
   tracker: trackers.Tracker | None,
 ) -> dict[str, Any]:
@@ -99,39 +113,27 @@ def _run(
   settings = experiment.config
   steps = settings['steps']
   with checkpoint.Checkpoints(
-    os.path.join(workdir, 'checkpoints')
+    os.path.join(workdir.path, 'checkpoints')
   ) as checkpoints:
     with errors.config_errors():
       start = checkpoints.latest_step() or 0
     if start > steps:
       raise errors.ConfigError(
-        f'config.steps must be >= {start}, the step that {workdir} is at, got {steps}'
+        f'config.steps must be >= {start}, the step that {workdir.path} is at, got {steps}'
       )
     if not start:
-      _store_inputs(experiment, program, workdir)
+      _store_inputs(experiment, program, workdir.path)
     else:
-      program = _resumed_program(experiment, program, workdir)
-    metrics.save_config(workdir, settings)
-    if experiment.trace is not None and jax.process_index() == 0:
-      experiment.trace.save(os.path.join(workdir, traces.FILE))
-    with metrics.Writer(
-      workdir,
-      start=start,
-      steps=steps,
-      title=_title(experiment),
-      tracker=tracker,
+      program = _resumed_program(experiment, program, workdir.path)
+    with workdir.start(
+      start, title=_title(experiment), tracker=tracker, trace=experiment.trace
     ) as writer:
-      _train(experiment, program, checkpoints, writer, patience)
+      text = _train(experiment, program, checkpoints, writer, patience)
 
-  # The summary is written last, since it marks the run as finished.
-  summary = {
-    'steps': steps,
-    'entries': experiment.entries,
-    **writer.last,
-  }
-  module = report if experiment.trace is None else timeline
-  module.save_figure(workdir)
-  metrics.save(workdir, metrics.SUMMARY, summary)
+  if text is not None:
+    workdir.save_sample(text)
+  summary = {'steps': steps, 'entries': experiment.entries, **writer.last}
+  workdir.finish(summary, timed=experiment.trace is not None)
   return summary
 
 
@@ -141,11 +143,11 @@ def _train(
   checkpoints: checkpoint.Checkpoints,
   writer: metrics.Writer,
   patience: float,
-) -> None:
-  """Runs the engine of a program, and shows a sample of the trained model."""
+) -> str | None:
+  """Runs the engine of a program, and returns a sample of the trained model."""
   if program is None:
     replay.events(experiment, writer)
-    return
+    return None
   with _watching(patience) as watch:
     outputs = {'checkpoints': checkpoints, 'writer': writer, 'watch': watch}
     if isinstance(program, pipelined.Program):
@@ -155,10 +157,7 @@ def _train(
       rows = spmd.train(experiment, program, **outputs)
       sample = functools.partial(_sample, experiment, program, rows)
   checkpoints.latest_step()  # Waits for the commit.
-  text = sample()
-  if text is not None and jax.process_index() == 0:
-    paths.write_text(os.path.join(writer.workdir, 'sample.txt'), text)
-    progress.note(f'sample: {text!r}')
+  return sample()
 
 
 @contextlib.contextmanager

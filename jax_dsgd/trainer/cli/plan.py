@@ -40,7 +40,7 @@ from jax_dsgd.trainer.assembly.plans import (
 from jax_dsgd.trainer.assembly.plans import share_equally as share_equally
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors, layouts, loading
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import figures, metrics
 
 flags.DEFINE_string('cluster', None, 'The YAML file of the cluster.')
 flags.DEFINE_string('figure', 'plan.png', 'The file of the figure.')
@@ -232,7 +232,7 @@ def run(
 
 def _save_figure(plan: planning.PipelinePlan, output: str) -> None:
   with errors.config_errors('--figure'):
-    draw(plan).savefig(output)
+    figures.save(draw(plan), output)
   print(f'figure: {output}')
 
 
@@ -319,10 +319,13 @@ def main(choice: command.Choice) -> None:
   """Plans for the cluster of the command line."""
   files = flags.FLAGS.cluster, flags.FLAGS.figure
   workdir = flags.FLAGS.workdir or _WORKDIR
-  if lost := [loading.parse_value(x) for x in flags.FLAGS.lost]:
-    recover(choice, *files, lost=lost, workdir=workdir)
-  elif choice.config().get('shards', 1) != 1:
+  lost = [loading.parse_value(x) for x in flags.FLAGS.lost]
+  if not lost and choice.config().get('shards', 1) != 1:
     shard(choice, files[0], workdir=flags.FLAGS.workdir or 'runs/sharded')
+    return
+  figures.require_free(files[1], 'move it, or take another --figure')
+  if lost:
+    recover(choice, *files, lost=lost, workdir=workdir)
   else:
     run(choice, *files, workdir=workdir)
 

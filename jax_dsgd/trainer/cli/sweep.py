@@ -61,7 +61,7 @@ def main(choice: command.Choice) -> None:
       print(setting.command(path, workdir, command.train_words()))
   elif index is None:
     command.log_from(logging.WARNING)
-    _cache_compilations(os.path.join(workdir, 'compiled'))
+    _cache_compilations(os.path.join(workdir, sweeps.COMPILED))
     sweeps.run(chosen, workdir)
   else:
     command.log_from(logging.INFO)

@@ -18,7 +18,7 @@ from jax_dsgd import actors, servers, simulation
 from jax_dsgd.compat import ray_config
 from jax_dsgd.trainer.assembly import fields, jobs, names
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import inputs, metrics, timeline, weights
+from jax_dsgd.trainer.results import inputs, metrics, weights, workdirs
 from jax_dsgd.trainer.tasks import initial, traces
 
 _RESUME = 'the same command resumes from the last checkpoint'
@@ -42,19 +42,22 @@ def run(
     The summary, as in `summary.json`.
 
   Raises:
-    errors.ConfigError: a wrong field, a workdir of another config, or a lost process.
+    errors.ConfigError: a wrong field, a workdir of another config, a foreign file
+      with a name that the run needs, or a lost process.
     FloatingPointError: a loss that is not finite.
     errors.StoppedError: the run was told to end, and has saved its step.
   """
   stored = config.to_dict()
   settings = _settings(stored)
-  summary = metrics.finished(workdir, stored)
+  folder = workdirs.Workdir(workdir, stored)
+  summary = folder.finished()
   if summary is not None:
     return summary
   setup = jobs.setup(settings)
+  folder.require_free(setup.experiment.task, traced=True, replayed=False)
   try:
     with errors.config_errors(), contextlib.ExitStack() as stack:
-      output = _Output(setup, stored, workdir, stack)
+      output = _Output(setup, folder, stack)
       pool = actors.Ray(
         address or settings['address'],
         resources=settings['resources'],
@@ -85,7 +88,7 @@ def check(config: ml_collections.ConfigDict, workdir: str) -> str:
     errors.ConfigError: the run is not finished, or the parameters differ.
   """
   settings = _settings(config.to_dict())
-  if metrics.finished(workdir, config.to_dict()) is None:
+  if workdirs.Workdir(workdir, config.to_dict()).finished() is None:
     raise errors.ConfigError(
       f'{workdir} must hold a finished run of this config to replay'
     )
@@ -128,20 +131,18 @@ class _Output:
   def __init__(
     self,
     setup: jobs.Setup,
-    config: Mapping[str, Any],
-    workdir: str,
+    workdir: workdirs.Workdir,
     stack: contextlib.ExitStack,
   ):
     self._setup = setup
     self._settings = setup.experiment.config
-    self._config = config
     self._workdir = workdir
     self._stack = stack
     self._writer: Any = None
     self._stops = threading.Event()
-    self._is_new = metrics.read_config(workdir) is None
+    self._is_new = metrics.read_config(workdir.path) is None
     if not self._is_new:
-      stack.enter_context(metrics.locked(workdir))
+      stack.enter_context(workdir.locked())
 
   def records(self) -> actors.Records:
     """Returns the config's intervals in rounds, and the hooks that write."""
@@ -150,7 +151,7 @@ class _Output:
       for name in ('log_every', 'eval_every', 'checkpoint_every')
     }
     return actors.Records(
-      self._workdir,
+      self._workdir.path,
       **intervals,
       on_start=self._start,
       on_log=self._log,
@@ -176,13 +177,11 @@ class _Output:
     summary['seconds'] = float(trace.seconds[-1])
     if isinstance(trace, simulation.EventTrace):
       summary['staleness'] = float(trace.staleness[trace.pushes].mean())
-      if 'method' in self._config:  # These count both directions.
+      if 'method' in self._workdir.config:  # These count both directions.
         method: Any = job.method
         sizes = servers.message_bytes(method, job.params)
         summary['bytes_sent'] = float(trace.link_bytes(*sizes).mean())
-    if self._writer.last:
-      timeline.save_figure(self._workdir)
-    metrics.save(self._workdir, metrics.SUMMARY, summary)
+    self._workdir.finish(summary, timed=True)
     return summary
 
   def _start(self, round_: int) -> None:
@@ -193,19 +192,16 @@ class _Output:
       'tracker', settings['tracker'], field='config.tracker', context={}
     )
     if self._is_new:
-      self._stack.enter_context(metrics.locked(self._workdir))
+      self._stack.enter_context(self._workdir.locked())
     if round_:
-      inputs.require_same_text(task, self._workdir)
+      inputs.require_same_text(task, self._workdir.path)
     else:
       frozen = task.init_frozen and initial.arrays(
         task.init_frozen, task.weights(), seed=settings['seed']
       )
-      inputs.store(task, frozen, self._workdir)
-    metrics.save_config(self._workdir, self._config)
-    writer = metrics.Writer(
-      self._workdir,
-      start=round_ * self._setup.period,
-      steps=settings['steps'],
+      inputs.store(task, frozen, self._workdir.path)
+    writer = self._workdir.start(
+      round_ * self._setup.period,
       title=f'{settings["workers"]} workers on Ray, a model with {experiment.entries:,} parameters',
       tracker=tracker,
     )

@@ -14,7 +14,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -30,7 +30,7 @@ from jax_dsgd.trainer.results import progress, sinks, trackers
 CONFIG = 'config.json'
 LINES = 'metrics.jsonl'
 SUMMARY = 'summary.json'
-_FORMAT = 'format.json'
+FORMAT = 'format.json'
 _LOCK = 'lock'
 _SHOWN = {
   'accuracy': 'accuracy {:.4f}',
@@ -62,7 +62,7 @@ def locked(workdir: str) -> Iterator[None]:
     with errors.config_errors(f'--workdir={workdir}'):
       paths.make_folder(workdir)
       if jax.process_index() == 0 and not paths.is_bucket(workdir):
-        file = open(os.path.join(workdir, _LOCK), 'w', encoding='utf-8')
+        file = open(os.path.join(workdir, _LOCK), 'a', encoding='utf-8')
         stack.enter_context(file)
         try:
           fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -85,7 +85,7 @@ def locked(workdir: str) -> Iterator[None]:
 
 def save_config(workdir: str, config: Mapping[str, Any]) -> None:
   """Writes the config of a run, and the format of its workdir."""
-  save(workdir, _FORMAT, {'format': stored.FORMAT})
+  save(workdir, FORMAT, {'format': stored.FORMAT})
   save(workdir, CONFIG, config)
 
 
@@ -96,8 +96,8 @@ def read_config(workdir: str) -> dict[str, Any] | None:
     errors.ConfigError: it cannot be read, or is of a later release.
   """
   with errors.config_errors():
-    if marked := _load(os.path.join(workdir, _FORMAT)):
-      stored.require_known(workdir, marked['format'])
+    if marked := _load(os.path.join(workdir, FORMAT)):
+      stored.require_known(workdir, marked.get('format', 0))
     config = _load(os.path.join(workdir, CONFIG))
   return None if config is None else configs.upgrade(config)
 
@@ -122,7 +122,7 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   }
   old = _comparable(defaults | saved)
   new = _comparable(configs.upgrade(config))
-  if _FORMAT not in paths.entries(workdir):
+  if FORMAT not in paths.entries(workdir):
     old |= {name: new[name] for name in stored.table_options(old, new)}
   may_change = [name for name, field in table.items() if field.may_change]
   if schema.is_on_ray(saved) or schema.is_on_ray(config):
@@ -198,6 +198,7 @@ class Writer:
     title: describes the run; printed with the bytes per step once these are
       known.
     tracker: also gets the metrics.
+    before_flush: is called before each checkpoint, which it prevents by raising.
 
   Attributes:
     last: the metrics of the last log step, on every process.
@@ -211,12 +212,14 @@ class Writer:
     steps: int,
     title: str,
     tracker: trackers.Tracker | None = None,
+    before_flush: Callable[[], None] | None = None,
   ):
     lines = [line for line in read(workdir) if line['step'] <= start]
     self.workdir = workdir
     self._start = start
     self._steps = steps
     self._title = title
+    self._before_flush = before_flush
 
     # The last line, and the time when the run began; a continued run adds its
     # earlier seconds.
@@ -288,6 +291,8 @@ class Writer:
 
   def flush(self) -> None:
     """Makes all lines durable. Call it before a checkpoint is saved."""
+    if self._before_flush is not None:
+      self._before_flush()
     if self._sink is not None:
       self._sink.flush()
       self._tracker.flush()
@@ -351,15 +356,20 @@ def _describe(value: Any) -> str:
   return 'unset' if value is _UNSET else repr(value)
 
 
-def _load(path: str) -> Any:
+def _load(path: str) -> dict[str, Any] | None:
   try:
-    return json.loads(paths.of(path).read_bytes())
+    value = json.loads(paths.of(path).read_bytes())
   except (FileNotFoundError, NotADirectoryError):
     return None
-  except json.JSONDecodeError as error:
+  except (RecursionError, UnicodeError, json.JSONDecodeError) as error:
     raise errors.ConfigError(
       f'{path} must be JSON: {error}; take another --workdir'
     ) from error
+  if not isinstance(value, dict):
+    raise errors.ConfigError(
+      f'{path} must be a JSON object; take another --workdir'
+    )
+  return value
 
 
 def _flatten(

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jax_dsgd import paths
-from jax_dsgd.trainer import extras
+from jax_dsgd.trainer import extras, ownership
 
 __all__ = ('Tracker', 'wandb')
 
@@ -61,7 +61,8 @@ class _Wandb(Tracker):
 
     folder = paths.absolute(workdir)
     if 'wandb_id' not in paths.entries(folder):
-      paths.write_text(folder / 'wandb_id', secrets.token_hex(8))
+      ownership.write_text(folder, 'wandb_id', secrets.token_hex(8))
+    ownership.claim(folder, 'wandb/')
     defaults = {
       'id': (folder / 'wandb_id').read_text(),
       'resume': 'allow',

@@ -12,7 +12,7 @@ import numpy as np
 
 from jax_dsgd import checkpoint, leaves, paths
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.trainer import extras
+from jax_dsgd.trainer import extras, ownership
 from jax_dsgd.trainer.results import metrics, stages
 
 Readers = dict[str, Callable[[], np.ndarray]]
@@ -23,19 +23,24 @@ STATS = 'batch_stats/'  # The names of batch statistics begin with it.
 CORPUS = 'corpus'
 FROZEN = 'frozen'
 REPLAYED = 'model'
+DESCRIPTION = f'{CORPUS}/corpus.json'
 
 
 def save(workdir: str, folder: str, params: PyTree) -> None:
   """Stores parameters that no checkpoint holds, in place of earlier ones."""
+  _require_own(workdir, folder)
   with checkpoint.Checkpoints(os.path.join(workdir, folder), keep=1) as stored:
-    stored.save((stored.latest_step() or 0) + 1, params)
+    step = (stored.latest_step() or 0) + 1
+    ownership.claim(workdir, f'{folder}/{step}')
+    stored.save(step, params)
 
 
 def stored(workdir: str, folder: str, step: int | None = None) -> Readers:
-  """Returns the leaves in a folder of a workdir; none if it is empty or absent."""
+  """Returns the leaves in a folder of a workdir; none if the run stored none there."""
   path = os.path.join(workdir, folder)
-  if not paths.entries(path):
+  if not paths.entries(path) or ownership.is_foreign(workdir, folder):
     return {}
+  _require_own(workdir, folder)
   with checkpoint.Checkpoints(path, alone=True) as checkpoints:
     return checkpoints.readers(step)
 
@@ -100,6 +105,12 @@ def into(like: PyTree, readers: Readers) -> PyTree:
     return value
 
   return jax.tree_util.tree_map_with_path(read_leaf, like)
+
+
+def _require_own(workdir: str, folder: str) -> None:
+  """Raises if a folder has foreign checkpoints, which Orbax would read or prune."""
+  if ownership.manifest(workdir):
+    ownership.require_free(workdir, [f'{folder}/STEP'])
 
 
 def _decode(dtype: str, shape: list[int], data: bytes) -> np.ndarray:

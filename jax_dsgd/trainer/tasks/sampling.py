@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,6 +17,14 @@ from jax_dsgd.trainer.tasks.task import Task
 
 _PROMPT = 8  # tokens
 _TEMPERATURE = 0.8
+
+
+def can_sample(task: Task) -> bool:
+  """Whether a task has a model, and a tokenizer that decodes its outputs."""
+  data = task.data
+  return bool(
+    task.model and isinstance(data, corpora.Corpus) and data.tokenizer
+  )
 
 
 def sample(
@@ -33,12 +42,10 @@ def sample(
   Returns:
     The prompt and its continuation; None for data without a tokenizer.
   """
-  data = task.data
-  model = task.model
-  if not (
-    count and model and isinstance(data, corpora.Corpus) and data.tokenizer
-  ):
+  if not (count and can_sample(task)):
     return None
+  data: Any = task.data
+  model: Any = task.model
   prompt = data.test_inputs[:1][0, :_PROMPT]
   total = len(prompt) + count
   window = min(total, data.inputs.shape[1])

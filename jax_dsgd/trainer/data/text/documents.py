@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
 from jax_dsgd import checks, paths
+from jax_dsgd.trainer import ownership
 
 Column = str | Sequence[str]
 
@@ -54,10 +55,14 @@ def kind(file: pathlib.Path) -> str:
 
 
 def find(path: paths.PathLike) -> tuple[list[pathlib.Path], list[str]]:
-  """Returns the sorted files of a file, folder or glob, and the names that a folder skips."""
+  """Returns the sorted files of a file, folder or glob, and the names that a folder skips.
+
+  What runs have written is no data, so a workdir may be inside the folder.
+  """
   location = paths.absolute(os.path.expanduser(path))
   if location.is_dir():
-    found = sorted(_glob(location, ['**', '*']), key=str)
+    found = ownership.without_outputs(_glob(location, ['**', '*']), location)
+    found.sort(key=str)
     files = _distinct(_of_folder(found))
     if not files:
       raise ValueError(
@@ -72,7 +77,8 @@ def find(path: paths.PathLike) -> tuple[list[pathlib.Path], list[str]]:
   parts = os.path.expanduser(path).split('/')
   fixed = next((i for i, x in enumerate(parts) if re.search(r'[*?[]', x)), -1)
   folder = paths.absolute(''.join(f'{x}/' for x in parts[:fixed]))
-  files = _distinct(_glob(folder, parts[fixed:]))
+  found = ownership.without_outputs(_glob(folder, parts[fixed:]), folder)
+  files = _distinct(found)
   if not files:
     raise FileNotFoundError(f'no file matches {location}')
   return files, []

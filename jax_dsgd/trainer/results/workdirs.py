@@ -1,0 +1,152 @@
+"""The workdir of a run: its lock, its config, its metrics and its summary."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import jax
+
+from jax_dsgd.trainer import ownership
+from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.results import (
+  metrics,
+  progress,
+  report,
+  timeline,
+  trackers,
+  weights,
+)
+from jax_dsgd.trainer.tasks import sampling, traces
+from jax_dsgd.trainer.tasks.task import Task
+
+_CHECKPOINTS = ('checkpoints/STEP', 'checkpoints/damaged/')
+_FIRST = (metrics.FORMAT, metrics.CONFIG, metrics.LINES)
+_FIGURE = 'report.png'
+_SAMPLE = 'sample.txt'
+_OF_ACTORS = ('journal.npz', 'measured_cluster.yaml', traces.FILE)
+
+
+class Workdir:
+  """The folder of one run. It refuses to replace a file that the run did not write.
+
+  Call `finished`, `require_free`, and then within `locked`: `start` and `finish`.
+  Nothing is written before `locked`.
+
+  Attributes:
+    path: a local folder, or a `gs://` URL.
+    config: the config of the run, as it is stored.
+  """
+
+  def __init__(self, path: str | os.PathLike[str], config: Mapping[str, Any]):
+    self.path = os.fspath(path)
+    self.config = config
+    self._id = secrets.token_hex(8)
+
+  def finished(self) -> dict[str, Any] | None:
+    """Returns the summary if the run is finished, else None.
+
+    Raises:
+      errors.ConfigError: the folder holds another run, or a foreign file with a
+        name that every run needs.
+    """
+    ownership.require_free(self.path, (*_FIRST, metrics.SUMMARY))
+    return metrics.finished(self.path, self.config)
+
+  def require_free(self, task: Task, *, traced: bool, replayed: bool) -> None:
+    """Raises `errors.ConfigError` if the run would replace a foreign file.
+
+    Args:
+      task: the loss and its data.
+      traced: whether the run has the trace of a simulated cluster.
+      replayed: whether it simulates a parameter server.
+    """
+    names = [*self._from_the_start(), _FIGURE]
+    if isinstance(task.data, corpora.Corpus):
+      names.append(weights.DESCRIPTION)
+    if task.init_frozen and not self.config.get('pipelines'):
+      names.append(f'{weights.FROZEN}/STEP')
+    if traced:
+      names.append(traces.FILE)
+    if not schema.is_on_ray(self.config):
+      if replayed:
+        names.append(f'{weights.REPLAYED}/STEP')
+      elif self.config.get('sample_tokens') and sampling.can_sample(task):
+        names.append(_SAMPLE)
+    ownership.require_free(self.path, names)
+
+  @contextlib.contextmanager
+  def locked(self) -> Iterator[None]:
+    """Creates the folder, and makes this run its only writer.
+
+    Where locks do not reach other hosts, the run that started last is the writer,
+    and an earlier one ends before its next checkpoint.
+    """
+    with metrics.locked(self.path):
+      ownership.begin(self.path, self._id)
+      ownership.claim(self.path, *self._from_the_start())
+      yield
+
+  def start(
+    self,
+    step: int,
+    *,
+    title: str,
+    tracker: trackers.Tracker | None = None,
+    trace: traces.Trace | None = None,
+  ) -> metrics.Writer:
+    """Stores the config and a simulated trace, and opens the metrics after a step."""
+    metrics.save_config(self.path, self.config)
+    if trace is not None and jax.process_index() == 0:
+      ownership.claim(self.path, traces.FILE)
+      trace.save(os.path.join(self.path, traces.FILE))
+    return metrics.Writer(
+      self.path,
+      start=step,
+      steps=self.config['steps'],
+      title=title,
+      tracker=tracker,
+      before_flush=self._require_writer,
+    )
+
+  def save_sample(self, text: str) -> None:
+    """Writes and shows a text that the trained model generated."""
+    if jax.process_index() == 0:
+      progress.note(f'sample: {text!r}')
+      self._require_writer()
+      ownership.write_text(self.path, _SAMPLE, text)
+
+  def finish(self, summary: Mapping[str, Any], *, timed: bool) -> None:
+    """Writes the figure, and last the summary, which marks the run as finished.
+
+    Args:
+      summary: the metrics after the last step.
+      timed: whether the figure shows the run's trace.
+    """
+    self._require_writer()
+    if 'step' in summary:
+      ownership.claim(self.path, _FIGURE)
+      (timeline if timed else report).save_figure(self.path)
+    ownership.claim(self.path, metrics.SUMMARY)
+    metrics.save(self.path, metrics.SUMMARY, summary)
+
+  def _from_the_start(self) -> Iterable[str]:
+    """Yields the names that are claimed at once, as others write these files."""
+    yield from _FIRST
+    yield from _CHECKPOINTS
+    if schema.is_on_ray(self.config):
+      yield from _OF_ACTORS
+    if self.config.get('profile'):
+      yield 'profile/'
+
+  def _require_writer(self) -> None:
+    if jax.process_index() == 0:
+      found = ownership.manifest(self.path)
+      if found and found.get('writer') != self._id:
+        raise errors.ConfigError(
+          f'--workdir={self.path}: another run has started in this folder, so this one ends'
+        )
