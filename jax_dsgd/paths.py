@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import functools
 import io
 import os
 import pathlib
 import re
+import secrets
 from collections.abc import Iterator
 from typing import IO, Any
 
@@ -17,9 +20,11 @@ _MOUNTS = pathlib.Path('/proc/self/mounts')
 def of(path: PathLike) -> pathlib.Path:
   """Returns a local path, or for `gs://...` an `etils.epath.Path`, which has the same methods.
 
+  A path in a bucket sees the writes of other processes at once, and opens `io` streams.
+
   Raises:
     ValueError: another scheme, which would otherwise become a local folder; or
-      the extra `gcs` is missing.
+      gcsfs is missing.
 
   >>> of('hdfs://host/run')
   Traceback (most recent call last):
@@ -35,7 +40,6 @@ def of(path: PathLike) -> pathlib.Path:
     )
 
   import fsspec
-  from etils import epath
 
   try:
     fsspec.get_filesystem_class('gcs')
@@ -43,8 +47,19 @@ def of(path: PathLike) -> pathlib.Path:
     raise ValueError(
       f"{text} needs gcsfs: pip install 'jax-dsgd[gcs]'"
     ) from error
-  remote: Any = epath.Path(text)
-  return remote
+  return _bucket_path_class()(text)
+
+
+def for_orbax(path: PathLike) -> Any:
+  """Returns a plain `epath.Path`, for which etils chooses TensorFlow or gcsfs.
+
+  Orbax also builds paths from strings, so only this keeps it to one client.
+  """
+  from etils import epath
+
+  if is_bucket(path):
+    _bucket_client()  # Turns off the listing cache.
+  return epath.Path(os.fspath(path))
 
 
 def is_bucket(path: PathLike) -> bool:
@@ -60,16 +75,25 @@ def absolute(path: PathLike) -> pathlib.Path:
 
 @contextlib.contextmanager
 def replacing(path: PathLike) -> Iterator[IO[bytes]]:
-  """Yields a buffer that replaces a file at the end: readers see all of it or nothing."""
+  """Yields a buffer that replaces a file at the end: readers see all of it or nothing.
+
+  It needs no lock. Of concurrent writers, the last one wins.
+  """
   target = of(path)
   buffer = io.BytesIO()
   yield buffer
   if is_bucket(target):  # An object appears only when it is complete.
     target.write_bytes(buffer.getvalue())
-  else:
-    partial = target.with_name(f'{target.name}.new')
+    return
+  partial = target.with_name(f'.{secrets.token_hex(8)}.new')
+  try:
     partial.write_bytes(buffer.getvalue())
     partial.replace(target)
+  except OSError as error:
+    raise OSError(error.errno, error.strerror, str(target)) from None
+  finally:
+    with contextlib.suppress(OSError):
+      partial.unlink()
 
 
 def write_text(path: PathLike, text: str) -> None:
@@ -101,7 +125,8 @@ def entries(folder: PathLike) -> dict[str, bool]:
       with os.scandir(folder) as found:
         return {entry.name: entry.is_dir() for entry in found}
     prefix = f'{of(folder)}/'.removeprefix('gs://')
-    listed = _bucket_client().ls(prefix.rstrip('/'), detail=True)
+    with _os_errors(folder):
+      listed = _bucket_client().ls(prefix.rstrip('/'), detail=True)
   except (FileNotFoundError, NotADirectoryError):
     return {}
   # A listing may include a placeholder of the folder itself.
@@ -121,8 +146,9 @@ def files(folder: pathlib.Path) -> Iterator[str]:
 def move_file(source: pathlib.Path, target: pathlib.Path) -> None:
   """Moves one file; in a bucket by a copy on the server."""
   if is_bucket(source):
-    _bucket_client().cp_file(str(source), str(target))
-    source.unlink()
+    with _os_errors(source):
+      _bucket_client().cp_file(str(source), str(target))
+      _bucket_client().rm_file(str(source))
   else:
     os.renames(source, target)
 
@@ -133,8 +159,71 @@ def make_folder(path: PathLike) -> None:
     os.makedirs(path, exist_ok=True)
 
 
-def _bucket_client() -> Any:
-  import fsspec
+def generation(file: PathLike) -> str | None:
+  """Returns the version of an object in a bucket, which every write changes."""
+  with _os_errors(file):
+    return _bucket_client().info(os.fspath(file)).get('generation')
 
-  # Other clients and other processes write too, so listings must not be cached.
-  return fsspec.filesystem('gcs', use_listings_cache=False)
+
+def _bucket_client() -> Any:
+  """Returns the gcsfs client that etils, and so Orbax, uses, without its listing cache."""
+  from etils.epath import backend
+
+  client = backend.fsspec_backend.fs('gs://')
+  # Listings never expire, and gcsfs answers from them that a new object is missing.
+  client.dircache.use_listings_cache = False
+  client.dircache.clear()
+  return client
+
+
+@functools.cache
+def _bucket_path_class() -> type:
+  """Returns the class of paths in buckets. Only they need etils."""
+  from etils.epath import backend, gpath
+
+  class BucketPath(gpath.PosixGPath):
+    """Uses gcsfs even if TensorFlow, whose files are no `io` streams, is installed."""
+
+    @property
+    def _backend(self) -> Any:
+      _bucket_client()  # Turns off the listing cache.
+      return backend.fsspec_backend
+
+    def exists(self) -> bool:
+      with _os_errors(self):
+        return super().exists()
+
+    def is_dir(self) -> bool:
+      with _os_errors(self):
+        return super().is_dir()
+
+    def open(self, *args: Any, **kwargs: Any) -> Any:
+      with _os_errors(self):
+        return super().open(*args, **kwargs)
+
+    def write_bytes(self, data: bytes) -> int:
+      with _os_errors(self):
+        return super().write_bytes(data)
+
+    def __reduce__(self) -> Any:
+      return of, (str(self),)
+
+  return BucketPath
+
+
+@contextlib.contextmanager
+def _os_errors(path: PathLike) -> Iterator[None]:
+  """Turns the `HttpError` of gcsfs, such as 401 or 503, into an `OSError`."""
+  try:
+    yield
+  except Exception as error:
+    status = getattr(error, 'code', None)
+    if isinstance(error, OSError) or not isinstance(status, int):
+      raise
+    if status == 401:
+      reason = (
+        'no valid credentials; run `gcloud auth application-default login`'
+      )
+      raise OSError(errno.EACCES, reason, os.fspath(path)) from error
+    reason = f'Cloud Storage answered HTTP {status}'
+    raise OSError(errno.EIO, reason, os.fspath(path)) from error

@@ -7,7 +7,6 @@ import os
 import pathlib
 import types
 
-import fsspec
 import hypothesis
 import jax
 import pytest
@@ -108,24 +107,22 @@ def clock(monkeypatch):
 
 @pytest.fixture
 def bucket(tmp_path_factory, monkeypatch):
-  """The URL of a local stand-in for a bucket. No cloud client starts."""
-  from orbax.checkpoint._src.path import gcs_utils
-
-  store = object_store.ObjectStore
-  monkeypatch.setattr(
-    store, 'root', tmp_path_factory.mktemp('buckets'), raising=False
-  )
-  monkeypatch.setenv('EPATH_USE_TF', '0')
-  for scheme in store.protocol:
-    fsspec.register_implementation(scheme, store, clobber=True)
-  # Orbax has two more clients: TensorStore's, and one that asks for the kind of bucket.
-  monkeypatch.setattr(gcs_utils, 'get_bucket', lambda name: None)
-  monkeypatch.setattr(
-    gcs_utils,
-    'get_kvstore_for_gcs',
-    lambda path: {'driver': 'file', 'path': str(store.local(path))},
-  )
+  """The URL of a local stand-in for an empty bucket. No cloud client starts."""
+  object_store.install(monkeypatch, tmp_path_factory.mktemp('buckets'))
   return 'gs://bucket'
+
+
+@pytest.fixture
+def bucket_with_tensorflow(bucket, monkeypatch):
+  """The same where TensorFlow is installed, as in Colab."""
+  object_store.install_tensorflow(monkeypatch)
+  return bucket
+
+
+@pytest.fixture
+def locks_per_host(monkeypatch):
+  """Lets each thread be a host that does not see the locks of the others."""
+  monkeypatch.setattr('fcntl.flock', lambda *args: None)
 
 
 @pytest.fixture

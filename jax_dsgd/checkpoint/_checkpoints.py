@@ -87,6 +87,8 @@ class Checkpoints:
         mode=ocp.options.AtomicityMode.COMMIT_FILE,
         allow_legacy_atomic_rename=True,
       )
+    if self._is_primary:
+      _files.fill_empty_bucket(directory)
     if self._shared:
       _files.require_shared(directory)
     elif alone:
@@ -96,7 +98,9 @@ class Checkpoints:
       options.multiprocessing_options = ocp.options.MultiprocessingOptions(
         primary_host=index, active_processes={index}
       )
-    self._manager = ocp.CheckpointManager(directory, options=options)
+    self._manager = ocp.CheckpointManager(
+      paths.for_orbax(directory), options=options
+    )
     self._steps = _files.steps(directory)  # Found here, or saved since
     # It would ask JAX at which step to stop, by the same counter as
     # `processes.Watch`, which then would never be told.

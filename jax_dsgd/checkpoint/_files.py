@@ -10,7 +10,6 @@ import json
 import os
 import pathlib
 import secrets
-import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -36,6 +35,18 @@ class Condition(enum.IntEnum):
   WHOLE = 0
   DAMAGED = 1
   UNCOMMITTED = 2  # A save to an object store that did not finish
+
+
+def fill_empty_bucket(directory: pathlib.Path) -> None:
+  """Writes an empty object if the bucket has none.
+
+  With a role for objects only, gcsfs takes an empty bucket for a missing one, and
+  fails when Orbax creates a folder.
+  """
+  if paths.is_bucket(directory) and not paths.entries(directory):
+    name = str(directory).split('/')[2]
+    if not paths.of(f'gs://{name}').exists():
+      paths.write_text(directory / '.keep', '')
 
 
 def require_shared(directory: pathlib.Path) -> None:
@@ -135,8 +146,8 @@ def move_aside(folder: pathlib.Path) -> None:
   # The checksums go last, so that an interrupted move leaves a damaged step.
   for name in sorted(paths.files(folder), key=lambda name: name == CHECKSUMS):
     paths.move_file(folder / name, target / name)
-  if not paths.is_bucket(folder) and folder.exists():
-    shutil.rmtree(folder)  # Only empty folders are left.
+  # Only empty folders are left, or the objects with which TensorFlow marks them.
+  paths.for_orbax(folder).rmtree(missing_ok=True)
 
 
 class Sealer(threading.Thread):

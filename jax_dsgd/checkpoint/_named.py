@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves
+from jax_dsgd import leaves, paths
 from jax_dsgd.leaves import PyTree
 
 
@@ -46,16 +46,14 @@ def widened(saved: dict[str, str], expected: dict[str, str]) -> dict[str, str]:
 def read_leaf(folder: pathlib.Path, name: str) -> np.ndarray:
   """Reads one leaf of a stored tree, without waiting for other processes."""
   import orbax.checkpoint as ocp
-  from etils import epath
 
   only = ocp.args.PyTreeRestore(
     item={name: 0},
     restore_args={name: ocp.RestoreArgs(restore_type=np.ndarray)},
     partial_restore=True,
   )
-  return ocp.PyTreeCheckpointHandler().restore(epath.Path(folder), args=only)[
-    name
-  ]
+  handler = ocp.PyTreeCheckpointHandler()
+  return handler.restore(paths.for_orbax(folder), args=only)[name]
 
 
 def row_count(descriptions: Iterable[str]) -> int:

@@ -17,6 +17,7 @@ import pytest
 
 from jax_dsgd import checkpoint, paths
 from jax_dsgd.checkpoint import _files
+from tests import object_store
 
 LIKE = {'x': np.zeros((4, 100), np.float32)}
 
@@ -246,7 +247,9 @@ def test_saving_does_not_wait_for_checksums(tmp_path, monkeypatch):
     assert checkpoints.restore(LIKE)['x'].mean() == 3
 
 
-@pytest.mark.parametrize('storage', ['bucket', 'fuse'])
+@pytest.mark.parametrize(
+  'storage', ['bucket', 'bucket_with_tensorflow', 'fuse']
+)
 def test_an_object_store_counts_only_whole_and_committed_steps(
   storage, request
 ):
@@ -263,6 +266,18 @@ def test_an_object_store_counts_only_whole_and_committed_steps(
     assert checkpoints.restore(LIKE)['x'].mean() == 0
   assert _files.steps(folder) == {2, 3}
   assert list(paths.files(folder / 'damaged' / '3')) == damaged
+
+
+def test_new_checkpoints_are_seen_in_a_listed_bucket(bucket, tmp_path):
+  save_steps(tmp_path, 1, 2).close()
+  for step in (1, 2):
+    # Another process writes.
+    shutil.copytree(
+      tmp_path / str(step), object_store.local(f'{bucket}/run/{step}')
+    )
+    with checkpoint.Checkpoints(f'{bucket}/run', alone=True) as checkpoints:
+      assert checkpoints.restore(LIKE)['x'].mean() == step
+      assert checkpoints.readers()['x']().mean() == step
 
 
 @pytest.mark.parametrize(

@@ -227,7 +227,7 @@ def _idx(array: np.ndarray) -> bytes:
 
 
 def _write_fashion(folder: pathlib.Path) -> None:
-  folder.mkdir(parents=True, exist_ok=True)
+  paths.make_folder(folder)
   images = np.array([0, 51, 102, 255], np.uint8).repeat(6).reshape(2, 3, 4)
   for prefix, count in (('train', 2), ('t10k', 1)):
     labels = np.array([7, 9][:count], np.uint8)

@@ -236,7 +236,8 @@ def test_a_huge_or_truncated_archive_is_refused(tmp_path):
     readers.arrays(str(path))
 
 
-def test_files_in_a_bucket(bucket):
+def test_files_in_a_bucket(bucket_with_tensorflow):
+  bucket = bucket_with_tensorflow
   paths.write_text(f'{bucket}/x.csv', TABLE)
   with paths.replacing(f'{bucket}/x.npz') as file:
     np.savez(file, inputs=np.array(ROWS)[:, :2], targets=np.array(ROWS)[:, 2])

@@ -86,10 +86,7 @@ def digest(file: pathlib.Path) -> str:
 def _stamp(file: pathlib.Path) -> Any:
   """Returns what every write to a file changes, or None if it is to be read."""
   if paths.is_bucket(file):
-    import fsspec
-
-    client = fsspec.filesystem('gcs', use_listings_cache=False)
-    return client.info(str(file)).get('generation')
+    return paths.generation(file)
   if not file.is_file():
     raise ValueError(
       f'{file} must be a regular file, not a pipe or broken link'

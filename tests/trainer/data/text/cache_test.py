@@ -38,15 +38,10 @@ def test_a_change_that_keeps_size_and_mtime_is_seen(large, monkeypatch):
 
 
 def test_an_object_is_read_again_only_in_a_new_generation(bucket, monkeypatch):
-  store = object_store.ObjectStore
-  info = store.info
-  metadata = {}
-  monkeypatch.setattr(store, 'info', lambda *x, **_: info(*x) | metadata)
   for generation in (1, 2):
-    metadata['generation'] = str(generation)
     path = write(f'{bucket}/a.bin', samples.raw([generation] * 20))
     assert read(path) == [generation] * 20
-  monkeypatch.setattr(store, '_open', None)
+  monkeypatch.setattr(object_store.ObjectStore, '_open', None)
   assert read(path) == [2] * 20
 
 

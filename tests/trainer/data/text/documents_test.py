@@ -27,11 +27,10 @@ FILES = {
 }
 
 
-@pytest.fixture(params=['local', 'bucket'])
+@pytest.fixture(params=['local', 'bucket_with_tensorflow'])
 def root(request):
-  return (
-    'data' if request.param == 'local' else request.getfixturevalue('bucket')
-  )
+  name = request.param
+  return 'data' if name == 'local' else request.getfixturevalue(name)
 
 
 @pytest.mark.parametrize('name', FILES)
