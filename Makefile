@@ -17,7 +17,7 @@ NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runt
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install environments train test test-slow docs lint format types core-newest notebooks wheel clean
+.PHONY: install environments train test test-slow docs lint format types core-newest notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.train` run in every folder.
 install: .venv/installed
@@ -82,6 +82,11 @@ endif
 	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt '.[lm,test,colab]'
 	@.venv313/bin/python -m pip uninstall -qq -y jax-dsgd
 	@touch $@
+
+# Without pins, as users install it. The results change with the package index, so `.ci/run` leaves it out.
+VERSIONS ?= newest lowest
+installs:
+	for versions in $(VERSIONS); do $(PYTHON) .ci/installs.py $$versions || exit; done
 
 # For the first cell of a notebook in Colab.
 wheel: install

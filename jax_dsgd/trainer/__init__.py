@@ -44,4 +44,6 @@ def __getattr__(name: str) -> Any:
   if name not in _LAZY:
     raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
   extras.require('experiments')
-  return getattr(importlib.import_module(f'{__name__}.{_LAZY[name]}'), name)
+  with extras.naming_broken_packages():
+    module = importlib.import_module(f'{__name__}.{_LAZY[name]}')
+  return getattr(module, name)

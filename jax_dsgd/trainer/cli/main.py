@@ -87,15 +87,22 @@ def main() -> None:
 
 def execute(name: str) -> None:
   """Runs a command with the flags of `sys.argv`."""
-  # `launch` also starts users' own programs, and passes their flags on.
-  is_launch = name == 'launch'
   try:
     checks.choice('the command', name, COMMANDS)
-    if not is_launch:
-      extras.require('experiments')
-  except (ValueError, extras.MissingExtraError) as error:
+  except ValueError as error:
+    sys.exit(f'error: {error}')
+  try:
+    with extras.naming_broken_packages():
+      _execute(name)
+  except extras.MissingExtraError as error:
     sys.exit(f'error: {error}')
 
+
+def _execute(name: str) -> None:
+  # `launch` also starts users' own programs, and passes their flags on.
+  is_launch = name == 'launch'
+  if not is_launch:
+    extras.require('experiments')
   module = importlib.import_module(f'{__package__}.{name}')
   if is_launch:
     module.main(subcommands=COMMANDS)
