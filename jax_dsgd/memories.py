@@ -104,6 +104,8 @@ class ReferenceState(NamedTuple):
   reference: PyTree
   received: PyTree  # r: the reduction of all workers' references, float32
 
+  coupled = ('reference', 'received')  # See `membership`
+
 
 def none() -> Memory:
   """Remembers nothing: what compression drops is lost.

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd import checks, leaves
+from jax_dsgd import checks, leaves, membership
 from jax_dsgd.leaves import PyTree
 
 
@@ -35,7 +32,8 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
 
   Args:
     rows: a tree whose leaves have a leading axis of W rows.
-      Resize the parameters and the state of their optimizer together.
+      Resize the parameters and the state of their optimizer together, and pass
+      all W rows: references and trackers hold a share of every worker.
     count: the new number of rows.
 
   Raises:
@@ -43,6 +41,7 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
       numbers of rows; a leaf in chunks of which only a group of workers has all;
       the state of sharded embedding tables or of pipeline stages.
 
+  >>> import jax.numpy as jnp
   >>> resize_workers({'x': jnp.array([1.0, 3.0]), 'step': jnp.array([7, 8])}, 3)['x'].tolist()
   [2.0, 2.0, 2.0]
   """
@@ -51,31 +50,11 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
   if all(leaf.shape[0] == count for leaf in jax.tree.leaves(rows)):
     return rows
 
-  _refuse_partitions(rows)
+  membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
   rows = jax.tree.map(_on_auto_axes, rows)
-  push_sum_weight = optax.tree.get(rows, 'push_sum_weight')
-
-  def resize(leaf, cut):
-    if cut is not None:
-      return leaves.cut_again(leaf, cut, count)
-    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
-      return _resize_keys(leaf, count)
-    if jnp.issubdtype(leaf.dtype, jnp.inexact):
-      wide = leaves.at_least_float32(leaf)
-      # The weights themselves sum to the number of workers.
-      weight = None if leaf is push_sum_weight else push_sum_weight
-      mean = jnp.average(wide, 0, weight)
-      # Without rounding where all have the same.
-      is_equal = (wide == wide[:1]).all(0)
-      row = jnp.where(is_equal, wide[0], mean).astype(leaf.dtype)
-    else:
-      row = jnp.asarray(
-        max(np.asarray(leaf), key=lambda row: tuple(np.ravel(row)))
-      )
-    return jnp.broadcast_to(row, (count, *leaf.shape[1:]))
-
-  return _map_with_cuts(resize, rows)
+  is_old = np.ones(jax.tree.leaves(rows)[0].shape[0], bool)
+  return membership.new_rows(rows, is_old, count)
 
 
 def _require_rows(rows: PyTree) -> None:
@@ -91,20 +70,6 @@ def _require_rows(rows: PyTree) -> None:
     )
 
 
-def _refuse_partitions(rows: PyTree) -> None:
-  """Raises for a state whose class says that its rows are `partitioned`, and no replicas."""
-
-  def is_partitioned(node):
-    return isinstance(getattr(type(node), 'partitioned', None), str)
-
-  for path, node in jax.tree_util.tree_leaves_with_path(rows, is_partitioned):
-    if is_partitioned(node):
-      raise ValueError(
-        f'resize_workers: {leaves.leaf_name(path)!r} cannot be averaged, since workers hold '
-        f'different parts of {node.partitioned}'
-      )
-
-
 def _on_auto_axes(x: Any) -> Any:
   """Returns an array in the same place; Explicit axes would refuse `x[0]`."""
   sharding = getattr(x, 'sharding', None)
@@ -113,25 +78,6 @@ def _on_auto_axes(x: Any) -> Any:
   mesh: Any = sharding.mesh  # of devices, as x is an array
   sharding = NamedSharding(leaves.with_auto_axes(mesh), sharding.spec)
   return jax.device_put(x, sharding)
-
-
-def _resize_keys(keys: jax.Array, count: int) -> jax.Array:
-  old = keys.shape[0]
-  words = jax.random.key_data(keys)
-  if bool((words == words[:1]).all()):
-    return jnp.broadcast_to(keys[0], (count, *keys.shape[1:]))
-  if count <= old:
-    return keys[:count]
-  added = [jax.random.fold_in(keys[i % old], i) for i in range(old, count)]
-  return jnp.concatenate([keys, jnp.stack(added)])
-
-
-def _map_with_cuts(
-  function: Callable[[Any, leaves.Cut | None], Any], rows: PyTree
-) -> PyTree:
-  """Replaces every leaf by a function of it, and of how it is cut."""
-  arrays, structure = jax.tree.flatten(rows)
-  return structure.unflatten(map(function, arrays, leaves.cuts_of(rows)))
 
 
 def _require_one_chunk_per_worker(rows: PyTree) -> None:
@@ -148,7 +94,7 @@ def _require_one_chunk_per_worker(rows: PyTree) -> None:
 
 def with_rows(rows: PyTree, count: int) -> PyTree:
   """Returns the shapes of a state with another number of rows, which all devices hold."""
-  _refuse_partitions(rows)
+  membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
 
   def shape_of(x, cut):
@@ -161,7 +107,8 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
       sharding = NamedSharding(sharding.mesh, spec)
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding)
 
-  return _map_with_cuts(shape_of, rows)
+  arrays, structure = jax.tree.flatten(rows)
+  return structure.unflatten(map(shape_of, arrays, leaves.cuts_of(rows)))
 
 
 def resize_like(rows: PyTree, like: PyTree) -> PyTree:

@@ -216,6 +216,8 @@ class DiffusionState(NamedTuple):
 
   previous: PyTree
 
+  coupled = 'use correct_diffusion(mix)'  # See `membership`
+
 
 def correct_diffusion(function: Function, *args: Any, **kwargs: Any) -> Any:
   """Without `mix`, it was chained before the mixing, and saw its effect in `params`."""

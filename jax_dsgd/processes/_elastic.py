@@ -6,7 +6,7 @@ import collections
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh
 
-from jax_dsgd import checkpoint, checks, leaves, runtime
+from jax_dsgd import checkpoint, checks, leaves, membership, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.processes import _cluster
 
@@ -23,6 +23,14 @@ _TIMES = 'jax_dsgd/elastic/times'
 Step = Callable[[int, PyTree], tuple[PyTree, Any]]
 _Shards = dict[Any, np.ndarray]  # by device
 _CONNECTED: collections.Counter[tuple[int, ...]] = collections.Counter()
+
+
+class _Saved(NamedTuple):
+  """What a process can go back to."""
+
+  shards: list[_Shards]  # by leaf
+  number: int  # of calls so far
+  count: int  # of the workers that made the last call
 
 
 def elastic_steps(
@@ -39,11 +47,16 @@ def elastic_steps(
   `start(elastic=seconds)`.
 
   * If a process dies, the others repeat the step that it has interrupted, with
-    a mean over fewer workers. They keep their parameters, moments and memories.
-  * The same command starts it again. It joins at the next step: it gets the
-    mean of the others' rows, by the rule of `checkpoint.resize_workers`.
+    a mean over fewer workers.
+  * The same command starts it again. It joins at the next step.
   * If process 0 dies, which connects the others, all end. The same command
-    continues from its last checkpoint, with its row on all workers.
+    resumes from its last checkpoint, which holds the row of one worker.
+
+  After each such change, all workers continue from the mean of the rows that are
+  left, by the rule of `checkpoint.resize_workers`. So keep what belongs to one
+  worker, such as its data, outside of the rows. After a loss, the state that
+  holds the lost worker's share restarts at zero: the references of EF21, DIANA
+  and CHOCO, the corrections of tracking and exact diffusion, and dual variables.
 
   Args:
     build: called at the start, and whenever a process has left or joined, with
@@ -61,12 +74,13 @@ def elastic_steps(
 
   Raises:
     ValueError: a state of which each worker holds a chunk, as that of
-      `transforms.sharded`: a chunk is lost with its worker.
+      `transforms.sharded`: a chunk is lost with its worker. Likewise sharded
+      embedding tables and pipeline stages. A leaf without one row per worker.
   """
   steps = checks.integer('elastic_steps: steps', steps)
   save_every = checks.integer('elastic_steps: save_every', save_every)
   number = 0
-  saved: list[_Shards] = []
+  saved: _Saved | None = None
   known: list[Any] = []
   rows: PyTree = None
   train: Step
@@ -83,10 +97,10 @@ def elastic_steps(
           if devices != known:
             workers = _workers(devices)
             rows, train = build(workers)
-            _refuse_chunks(rows)
-            if not saved and checkpoints is not None:
-              saved, number = _load(checkpoints, rows)
-            rows, number = _share(workers, rows, saved, number)
+            _require_whole_rows(workers, rows)
+            if saved is None and checkpoints is not None:
+              saved = _load(checkpoints, rows)
+            rows, number = _share(workers, rows, saved)
             known = devices
             if number >= steps:  # An earlier run has finished.
               break
@@ -95,9 +109,10 @@ def elastic_steps(
         known = []
         continue
       number += 1
-      saved = [_to_host(x) for x in jax.tree.leaves(rows)]
+      shards = [_to_host(x) for x in jax.tree.leaves(rows)]
+      saved = _Saved(shards, number, count=len(known))
       if checkpoints is not None and number % save_every == 0:
-        checkpoints.save(number, [[*shards.values()][0] for shards in saved])
+        checkpoints.save(number, _first_row(shards))
       try:
         yield number, rows, output
       except GeneratorExit:  # The caller has left the loop.
@@ -105,8 +120,10 @@ def elastic_steps(
   _wait_for_others()
 
 
-def _refuse_chunks(rows: PyTree) -> None:
+def _require_whole_rows(workers: runtime.Workers, rows: PyTree) -> None:
   """Refuses states that cannot go on without one of the workers."""
+  workers.require_rows(rows)
+  membership.refuse_partitions('elastic_steps', rows)
   for name, _, _ in leaves.chunks_by_name(rows):
     raise ValueError(
       f'elastic_steps: leaf {name!r} must be whole on every worker, got a chunk on each, which '
@@ -114,20 +131,22 @@ def _refuse_chunks(rows: PyTree) -> None:
     )
 
 
-def _load(
-  checkpoints: checkpoint.Checkpoints, rows: PyTree
-) -> tuple[list[_Shards], int]:
-  """Returns the row of the newest checkpoint for each device of this process, and its number."""
+def _load(checkpoints: checkpoint.Checkpoints, rows: PyTree) -> _Saved | None:
+  """Returns the row of the newest checkpoint, for each device of this process."""
   number = checkpoints.latest_step()
   if number is None:
-    return [], 0
+    return None
   own = [_to_host(x) for x in jax.tree.leaves(rows)]
-  row = checkpoints.restore([[*shards.values()][0] for shards in own], number)
-  saved = [
-    {device: new for device in shards}
-    for shards, new in zip(own, row, strict=True)
+  row = checkpoints.restore(_first_row(own), number)
+  shards = [
+    dict.fromkeys(devices, new) for devices, new in zip(own, row, strict=True)
   ]
-  return saved, number
+  # The rows of all other workers are lost, however many there were.
+  return _Saved(shards, number, count=jax.device_count() + 1)
+
+
+def _first_row(shards: list[_Shards]) -> list[np.ndarray]:
+  return [next(iter(by_device.values())) for by_device in shards]
 
 
 def _alive() -> contextlib.AbstractContextManager[list[Any]]:
@@ -179,61 +198,68 @@ def _to_host(x: jax.Array) -> _Shards:
 
 
 def _share(
-  workers: runtime.Workers, rows: PyTree, saved: list[_Shards], number: int
+  workers: runtime.Workers, rows: PyTree, saved: _Saved | None
 ) -> tuple[PyTree, int]:
-  """Returns the rows of all workers: their own, or a mean for those who have none.
+  """Returns the rows with which the workers continue, and the number of calls so far.
 
   Args:
     workers: those that there are now.
     rows: those of a new run.
-    saved: the leaves that this process had before; empty if it is new.
-    number: how many calls it has done.
-
-  Returns:
-    The rows, and how many calls those have done that are not new.
+    saved: what this process had before; None if it is new.
   """
   arrays, structure = jax.tree.flatten(rows)
-  own = [_words(x) for x in arrays]
-  if saved:
-    own = [_on_devices(x, old) for x, old in zip(own, saved, strict=True)]
-  done = number if saved else -1
-  numbers = np.full(len(workers.local), done, np.int32)
+  numbers, counts = _progress(workers, saved)
+  is_old = counts > 0
+  if not is_old.any():
+    return rows, 0
+  if saved is not None:
+    arrays = list(map(_on_devices, arrays, saved.shards))
+  number = int(numbers.max())
 
-  def fill(own, numbers):
-    filled = [
-      _fill(x, numbers >= 0, like) for x, like in zip(own, arrays, strict=True)
-    ]
-    return filled, jnp.maximum(numbers.max(), 0)
+  def renew(rows):
+    # No two workers that ever join get the same id.
+    first_id = number * jax.device_count()
+    rows = membership.new_rows(rows, is_old, workers.count, first_id=first_id)
+    if is_old.sum() < counts.max():
+      rows = membership.restart_coupled('elastic_steps', rows)
+    return rows
 
-  shardings = [x.sharding for x in arrays]
-  fill = jax.jit(fill, out_shardings=(shardings, workers.replicated))
-  filled, number = fill(own, workers.place_local(numbers))
-  return jax.tree.unflatten(structure, filled), int(number)
+  shardings = jax.tree.map(lambda x: x.sharding, rows)
+  renew = jax.jit(renew, out_shardings=shardings)
+  return renew(structure.unflatten(arrays)), number
+
+
+def _progress(
+  workers: runtime.Workers, saved: _Saved | None
+) -> tuple[np.ndarray, np.ndarray]:
+  """Returns the `number` and `count` that each worker has saved; 0 for a new one."""
+  assert workers.mesh is not None
+  own = np.zeros((len(workers.local), 2), np.int32)
+  for i, device in enumerate(workers.mesh.devices[workers.local]):
+    if saved is not None and all(device in x for x in saved.shards):
+      own[i] = saved.number, saved.count
+  gather = jax.jit(_identity, out_shardings=workers.replicated)
+  table = np.asarray(gather(workers.place_local(own)))
+  return table[:, 0], table[:, 1]
+
+
+def _identity(x: jax.Array) -> jax.Array:
+  return x
 
 
 def _on_devices(like: jax.Array, shards: _Shards) -> jax.Array:
-  """Returns an array like another one, of what each device held before."""
+  """Returns an array with what each device held before, if anything."""
+  words = _words(like)
   data = [
-    jax.device_put(shards[shard.device], shard.device)
-    for shard in like.addressable_shards
+    jax.device_put(shards.get(shard.device, shard.data), shard.device)
+    for shard in words.addressable_shards
   ]
-  return jax.make_array_from_single_device_arrays(
-    like.shape, like.sharding, data
+  x = jax.make_array_from_single_device_arrays(
+    words.shape, words.sharding, data
   )
-
-
-def _fill(x: jax.Array, is_old: jax.Array, like: jax.Array) -> jax.Array:
-  """Gives new workers the mean of the old rows, or the largest of integers."""
-  old = is_old.reshape(-1, *[1] * (x.ndim - 1))
-  if jnp.issubdtype(x.dtype, jnp.inexact):
-    wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
-    row = jnp.where(old, wide, 0).sum(0) / jnp.maximum(is_old.sum(), 1)
-  else:
-    row = jnp.where(old, x, jnp.zeros_like(x)).max(0)
-  filled = jnp.where(old | ~is_old.any(), x, row.astype(x.dtype))
   if jnp.issubdtype(like.dtype, jax.dtypes.prng_key):
-    return jax.random.wrap_key_data(filled, impl=jax.random.key_impl(like))
-  return filled
+    return jax.random.wrap_key_data(x, impl=jax.random.key_impl(like))
+  return x
 
 
 def _words(x: jax.Array) -> jax.Array:

@@ -23,7 +23,6 @@ from jax_dsgd import (
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 COUNT = 3
-PERIOD = 5
 TARGETS = np.random.default_rng(0).normal(size=(COUNT, 6)).astype(np.float32)
 pytestmark = pytest.mark.multihost
 
@@ -36,7 +35,9 @@ def main(port, index):
 
   def build(workers):
     starts.append(workers.count)
-    tx = algorithms.local_sgd(0.2, PERIOD, axis_name='workers')
+    tx = algorithms.ef21_sgd(
+      0.2, compressor=compressors.top_k(0.5), axis_name='workers'
+    )
 
     def step(params, state, own, target):
       updates, state = tx.update(params - target, state, params)
@@ -51,19 +52,21 @@ def main(port, index):
 
   first = None
   for number, (params, _, own), _ in processes.elastic_steps(
-    build, 10**6, directory=f'row{worker}', save_every=PERIOD
+    build, 10**6, directory=f'row{worker}', save_every=5
   ):
     count = starts[-1]
     if first is None or count != first[1]:
       first = (number, count)
     own = float(own.addressable_data(0)[0])
     print(f'step {number}, {count} workers, own {own}', flush=True)
-    came_back = first[0] > 1 and count == COUNT
-    if came_back and number > first[0] + 25 and number % PERIOD == 0:
+    # After each change, the optimum is that of the workers that there are.
+    if number == first[0] + 60:
       np.testing.assert_allclose(
-        params.addressable_data(0)[0], TARGETS.mean(0), atol=0.05
+        params.addressable_data(0)[0], TARGETS[:count].mean(0), atol=1e-3
       )
-      break
+      print(f'solved by {count}', flush=True)
+      if first[0] > 1 and count == COUNT:
+        break
     time.sleep(0.02)
 
 
@@ -102,7 +105,7 @@ def test_a_worker_dies_and_comes_back(tmp_path):
   try:
     wait_for('step 7,', logs[0])
     children[2].kill()
-    wait_for('2 workers', logs[0])
+    wait_for('solved by 2', logs[0])
     children.append(start(2, logs[3]))
     codes = [child.wait(90) for child in children]
   finally:
@@ -113,12 +116,13 @@ def test_a_worker_dies_and_comes_back(tmp_path):
 
   lines = [log.read_text().splitlines() for log in logs]
   steps = [[line for line in text if line.startswith('step')] for text in lines]
-  # No step is lost or done twice, and those who stay keep what they have.
+  # No step is lost or done twice, and all get the mean of those who stay.
   for index in (0, 1):
     numbers = [int(line.split()[1][:-1]) for line in steps[index]]
     assert numbers == list(range(1, len(numbers) + 1))
-    assert all(line.endswith(f'own {10.0 + index}') for line in steps[index])
-  assert 'own 10.5' in steps[3][0]  # the mean of the others
+    values = [float(line.split()[-1]) for line in steps[index]]
+    assert list(dict.fromkeys(values)) == [10.0 + index, 10.5]
+  assert 'own 10.5' in steps[3][0]
   assert steps[3][0].split()[1] != '1,'
   assert steps[3][-1].split()[1] == steps[0][-1].split()[1]
   # Process 0 alone saves.

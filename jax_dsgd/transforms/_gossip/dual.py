@@ -34,6 +34,8 @@ class DualState(NamedTuple):
   # Its references are s, what each worker sent last
   exchange: exchange.ExchangeState
 
+  coupled = ('price', 'ascended')  # See `membership`
+
 
 def chebyshev(topology: topologies.Topology, rounds: int) -> tuple[float, ...]:
   """Returns the weights that make several rounds of mixing fastest.

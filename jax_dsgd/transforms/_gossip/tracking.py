@@ -66,6 +66,8 @@ class TrackState(NamedTuple):
   correction: PyTree
   mix: Any  # the state of the mixing transform
 
+  coupled = ('correction',)  # See `membership`
+
 
 def track_gradients(
   mix: optax.GradientTransformation,
@@ -135,6 +137,8 @@ class DiffusionState(NamedTuple):
   # c: what the last mixing changed, float32; sums to 0 over workers
   correction: PyTree
   mix: Any  # the state of the mixing transform
+
+  coupled = ('correction',)  # See `membership`
 
 
 def correct_diffusion(

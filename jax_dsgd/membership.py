@@ -1,0 +1,164 @@
+"""The one rule by which the state of workers continues with other workers.
+
+Private to the library; `checkpoint.resize_workers` describes the rule. The class
+of a state may have these attributes:
+
+* `partitioned`: a text, if workers hold different parts of what it names. Such
+  rows cannot be averaged.
+* `coupled`: the fields that satisfy an equation over all workers, such as a sum
+  of 0. The mean of all rows satisfies it too, but not that of some rows: after a
+  loss they restart at zero. If zero does not satisfy it, a text that says what
+  to use instead.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import leaves
+from jax_dsgd.leaves import PyTree
+
+
+def new_rows(
+  rows: PyTree, is_old: np.ndarray, count: int, *, first_id: int = 0
+) -> PyTree:
+  """Returns the rows of the new members, from those of the old ones.
+
+  Under `jit`, it needs only all-reduces of rows that are on different devices.
+
+  Args:
+    rows: a tree whose leaves have a leading axis of W rows.
+    is_old: [W], which of these hold a state. Others are ignored.
+    count: the new number of rows.
+    first_id: new worker i derives its keys from `first_id + i`.
+
+  >>> new_rows(jnp.array([1.0, jnp.nan, 3.0]), np.array([True, False, True]), 3).tolist()
+  [2.0, 2.0, 2.0]
+  """
+  found = optax.tree.get_all_with_path(rows, 'push_sum_weight')
+  push_sum_weights = [weight for _, weight in found]
+  weights = jnp.asarray(is_old, jnp.float32)
+  if push_sum_weights:
+    per_worker = push_sum_weights[0].reshape(len(is_old), -1)[:, 0]
+    weights = jnp.where(is_old, per_worker, 0)
+
+  def renew(leaf, cut):
+    if cut is not None:
+      return leaves.cut_again(leaf, cut, count)
+    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+      return _new_keys(leaf, is_old, count, first_id)
+    if any(leaf is weight for weight in push_sum_weights):
+      row = jnp.ones_like(leaf, shape=leaf.shape[1:])  # They sum to `count`.
+    elif jnp.issubdtype(leaf.dtype, jnp.inexact):
+      row = _mean_row(leaf, weights)
+    else:
+      row = _largest_row(leaf, is_old)
+    return jnp.broadcast_to(row, (count, *leaf.shape[1:]))
+
+  arrays, structure = jax.tree.flatten(rows)
+  return structure.unflatten(map(renew, arrays, leaves.cuts_of(rows)))
+
+
+def restart_coupled(where: str, rows: PyTree) -> PyTree:
+  """Returns rows with zeros in the fields that hold the share of a lost worker."""
+
+  def is_coupled(node):
+    return isinstance(getattr(type(node), 'coupled', None), tuple | str)
+
+  def restart(path, node):
+    if not is_coupled(node):
+      return node
+    if isinstance(node.coupled, str):
+      raise ValueError(
+        f'{where}: {leaves.leaf_name(path)!r} cannot continue without a lost worker: '
+        f'{node.coupled}'
+      )
+    fields = restart_coupled(where, node._asdict())
+    for name in node.coupled:
+      fields[name] = jax.tree.map(jnp.zeros_like, fields[name])
+    return node._replace(**fields)
+
+  return jax.tree_util.tree_map_with_path(restart, rows, is_leaf=is_coupled)
+
+
+def refuse_partitions(where: str, rows: PyTree) -> None:
+  """Raises for a state whose class says that its rows are `partitioned`, and no replicas."""
+
+  def is_partitioned(node):
+    return isinstance(getattr(type(node), 'partitioned', None), str)
+
+  for path, node in jax.tree_util.tree_leaves_with_path(rows, is_partitioned):
+    if is_partitioned(node):
+      raise ValueError(
+        f'{where}: {leaves.leaf_name(path)!r} cannot be averaged, since workers hold '
+        f'different parts of {node.partitioned}'
+      )
+
+
+def _per_row(values: Any, x: jax.Array) -> jax.Array:
+  """Returns one value per worker, in a shape that broadcasts against rows."""
+  return jnp.reshape(values, (-1, *[1] * (x.ndim - 1)))
+
+
+@jax.jit
+def _mean_row(x: jax.Array, weights: jax.Array) -> jax.Array:
+  """Returns the weighted mean of rows, without rounding where they are equal."""
+  wide = leaves.at_least_float32(x)
+  weights = _per_row(weights, x)
+  counts = weights > 0
+  mean = jnp.where(counts, weights * wide, 0).sum(0) / weights.sum()
+  is_first = _per_row(jnp.arange(len(x)) == jnp.argmax(counts), x)
+  first = jnp.where(is_first, wide, 0).sum(0)
+  is_equal = (~counts | (wide == first[None])).all(0)
+  return jnp.where(is_equal, first, mean).astype(x.dtype)
+
+
+@jax.jit
+def _largest_row(x: jax.Array, is_old: jax.Array) -> jax.Array:
+  """Returns the largest of the old rows of integers, in lexicographic order."""
+  if not x.size:
+    return jnp.zeros(x.shape[1:], x.dtype)
+  flat = x.reshape(len(x), -1)
+  lowest = flat.min()
+
+  def largest(candidates):
+    return jnp.where(candidates[:, None], flat, lowest).max(0)
+
+  def is_smaller(candidates):
+    return candidates[:, None] & (flat < largest(candidates)[None])
+
+  def narrow(candidates):
+    """Drops the candidates that lose in the first entry in which any differ."""
+    smaller = is_smaller(candidates)
+    return candidates & ~smaller[:, jnp.argmax(smaller.any(0))]
+
+  winners = jax.lax.while_loop(lambda x: is_smaller(x).any(), narrow, is_old)
+  return largest(winners).reshape(x.shape[1:])
+
+
+def _new_keys(
+  keys: jax.Array, is_old: np.ndarray, count: int, first_id: int
+) -> jax.Array:
+  """Returns a shared key for all; else old workers keep theirs, and new ones derive one."""
+  old = np.flatnonzero(is_old)
+  members = np.arange(count)
+  stays = np.isin(members, old)
+  words = jax.random.key_data(keys)
+  is_shared = (words[old] == words[old[:1]]).all()
+  inherited = words[np.where(stays, members, old[members % len(old)])]
+
+  impl = jax.random.key_impl(keys)
+  fold_in = jax.random.fold_in
+  for _ in keys.shape[1:]:
+    fold_in = jax.vmap(fold_in, (0, None))
+  derived = jax.vmap(fold_in)(
+    jax.random.wrap_key_data(inherited, impl=impl), first_id + members
+  )
+  keeps = is_shared | _per_row(stays, inherited)
+  words = jnp.where(keeps, inherited, jax.random.key_data(derived))
+  return jax.random.wrap_key_data(words, impl=impl)

@@ -1,0 +1,237 @@
+"""After workers leave or join, every method solves the problem of the new members.
+
+`elastic_steps` runs in this process, with a script of which devices are alive.
+"""
+
+import contextlib
+import functools
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from jax_dsgd import (
+  algorithms,
+  checkpoint,
+  memories,
+  parallel,
+  processes,
+  runtime,
+  topologies,
+  transforms,
+)
+from jax_dsgd.compat import adapters
+from jax_dsgd.processes import _elastic
+from tests.laws import algorithms_test as methods
+from tests.laws.algorithms_test import AXIS, ROWS, D, W, optimum, problem
+
+ALL = tuple(range(W))
+HALF = (1, 2, 5, 7)
+REFUSED = {
+  'cocktail_sgd': 'would be lost with its worker',
+  'quantized_adam': 'would be lost with its worker',
+  'distributed_muon': 'would be lost with its worker',
+  'lagg_a': 'theta must be for 4 workers',
+}
+
+
+def method_of(name, members):
+  """The method of a row, with the topology and the values per worker of these members."""
+  row = ROWS[name]
+  count = len(members)
+  ring = topologies.ring(count)
+  lazy_ring = topologies.from_matrix((np.eye(count) + ring.matrix()) / 2)
+  if name == 'lazy_dual_ascent':
+    return algorithms.lazy_dual_ascent(
+      ring, axis_name=AXIS, convexity=0.5, smoothness=5.0
+    )
+  make = row.make
+  if name == 'hierarchical_dsgd':
+    make = methods.on_one_chip(
+      partial(algorithms.hierarchical_dsgd, topology=ring)
+    )
+  topology = {
+    'exact_diffusion': lazy_ring,
+    'stochastic_gradient_push': topologies.directed_ring(count),
+    'wagma_sgd': topologies.one_peer_hypercube(count),
+  }.get(name, ring)
+  arguments = {}
+  for key, value in getattr(make, 'keywords', {}).items():
+    if key == 'topology':
+      arguments[key] = topology
+    elif key == 'pairs':
+      arguments[key] = topologies.random_pairs(count, 64, seed=0)
+    elif key in ('examples', 'steps'):
+      arguments[key] = [value[w] for w in members]
+  schedule = optax.linear_schedule(row.rate, 0.0, row.steps)
+  rate = row.rate if row.constant else schedule
+  return make(rate, axis_name=AXIS, **arguments)
+
+
+def program_of(name, members):
+  """The first rows, and `(rows, steps) -> rows`, on emulated workers, which are faster."""
+  tx = optax.with_extra_args_support(method_of(name, members))
+  workers = runtime.emulate(len(members))
+  A, c = (np.float32(x[list(members)]) for x in problem(ROWS[name].spread))
+
+  def step(x, state, A, c):
+    gradients, grad_fn = transforms.gradients_of(lambda x: A @ (x - c), x)
+    updates, state = tx.update(gradients, state, x, grad_fn=grad_fn)
+    return x + updates, state
+
+  @jax.jit
+  def advance(rows, steps):
+    def step_of_all(_, rows):
+      return workers.spmd(step)(*rows, A, c)
+
+    return jax.lax.fori_loop(0, steps, step_of_all, rows)
+
+  x = jnp.zeros((len(members), D))
+  return (x, workers.spmd(tx.init)(x)), advance
+
+
+@pytest.fixture
+def elastic(monkeypatch):
+  """`elastic(build, *members)` returns the rows after one call with each set of members."""
+
+  def run(build, *script, calls=None, **options):
+    alive = [[jax.devices()[w] for w in members] for members in script]
+
+    def next_members():
+      return contextlib.nullcontext(alive.pop(0) if alive else [])
+
+    monkeypatch.setattr(_elastic, '_alive', next_members)
+    steps = processes.elastic_steps(build, calls or len(script), **options)
+    return [rows for _, rows, _ in steps]
+
+  return run
+
+
+def members_of(workers):
+  return tuple(device.id for device in workers.mesh.devices)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ROWS)
+def test_a_method_forgets_who_the_members_were(name, elastic):
+  row = ROWS[name]
+  programs = functools.cache(partial(program_of, name))
+  home = jax.devices()[0]
+
+  def train(members, rows, steps):
+    return programs(members)[1](jax.device_put(rows, home), steps)
+
+  # The change comes inside a round, when the state has adapted to the data.
+  first = row.steps // 10 | 1
+  steps = [first, row.steps - first]
+
+  def build(workers):
+    members = members_of(workers)
+
+    def call(number, rows):
+      return workers.place(train(members, rows, steps[number])), None
+
+    return workers.place(programs(members)[0]), call
+
+  def error(members, rows):
+    """The largest distance of a worker to the optimum, relative to its norm."""
+    A, c = (x[list(members)] for x in problem(row.spread))
+    weights = getattr(row.make, 'keywords', {}).get('examples')
+    best = optimum(A, c, None if weights is None else weights[list(members)])
+    distances = np.linalg.norm(np.asarray(rows[0]) - best, axis=1)
+    return distances.max() / np.linalg.norm(best)
+
+  if name in REFUSED:
+    with pytest.raises(ValueError, match=REFUSED[name]):
+      elastic(build, ALL, HALF)
+    return
+  # Below this error, rounding and noise decide which run is closer.
+  floor = max(1e-4, row.error / 10)
+  for before, after in [(ALL, HALF), (HALF, ALL)]:
+    alone = error(after, train(after, programs(after)[0], row.steps))
+    changed = error(after, elastic(build, before, after)[-1])
+    assert changed <= 2 * max(alone, floor), f'from {before} to {after}'
+
+
+def build_idle(workers):
+  """Rows that tell the workers apart, and that training does not change."""
+  ids = jnp.array(members_of(workers))
+  values = 1.0 + ids
+  rows = {
+    'x': values,
+    'meter': jnp.stack([ids // 2, 9 - ids], axis=1),
+    'memory': memories.ReferenceState(reference=values, received=2 * values),
+    'own_key': jax.random.split(jax.random.key(0), workers.count),
+    'shared_key': jnp.broadcast_to(jax.random.key(1), (workers.count, 2)),
+  }
+  return workers.place(rows), lambda number, rows: (rows, None)
+
+
+def plain(rows):
+  def as_list(x):
+    is_key = jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    return (jax.random.key_data(x) if is_key else x).tolist()
+
+  return jax.tree.map(as_list, rows)
+
+
+def test_a_join_is_a_resize(elastic):
+  before, after = elastic(build_idle, (1, 3), (1, 3, 4))
+  expected = plain(checkpoint.resize_workers(before, 3))
+  after = plain(after)
+  # A new key also depends on the step.
+  assert after.pop('own_key')[:2] == expected.pop('own_key')[:2]
+  assert after == expected
+
+
+def test_workers_that_replace_others_get_no_share_or_key_of_theirs(elastic):
+  script = [(0, 1, 3), (0, 1, 4), (0, 4, 5)]
+  first, second, third = map(plain, elastic(build_idle, *script))
+  assert second['x'] == [1.5] * 3
+  assert second['meter'] == [[0, 9]] * 3
+  assert second['memory'] == ([0.0] * 3, [0.0] * 3)
+  assert third['shared_key'] == first['shared_key']
+  assert third['own_key'][:2] == [first['own_key'][0], second['own_key'][2]]
+  keys = {tuple(key) for x in (first, second, third) for key in x['own_key']}
+  assert len(keys) == 5
+
+
+def test_the_row_of_a_checkpoint_holds_no_share_of_the_others(
+  elastic, tmp_path
+):
+  elastic(build_idle, (0, 1), directory=str(tmp_path))
+  (rows,) = elastic(build_idle, (0, 1), calls=2, directory=str(tmp_path))
+  assert rows['x'].tolist() == [1.0] * 2
+  assert plain(rows['memory']) == ([0.0] * 2, [0.0] * 2)
+
+
+def test_the_weights_of_push_sum_sum_to_the_new_number(elastic):
+  def build(workers):
+    x = jnp.array([1.0, 3.0, 9.0])[: workers.count]
+    weight = jnp.array([0.25, 0.75, 2.0])[: workers.count]
+    rows = workers.place((x, {'push_sum_weight': weight}))
+    return rows, lambda number, rows: (rows, None)
+
+  x, state = elastic(build, (0, 1, 2), (0, 1))[-1]
+  assert x.tolist() == [2.5] * 2
+  assert state['push_sum_weight'].tolist() == [1.0] * 2
+
+
+@pytest.mark.parametrize(
+  'state, message',
+  [
+    (adapters.DiffusionState, r'use correct_diffusion\(mix\)'),
+    (lambda x: parallel.BoundaryState(*[x] * 5), 'parts of a pipeline'),
+    (lambda x: x.sum(), 'one row per worker'),
+  ],
+)
+def test_a_state_that_cannot_lose_a_worker_raises(elastic, state, message):
+  def build(workers):
+    rows = state(workers.replicate(jnp.zeros(2)))
+    return rows, lambda number, rows: (rows, None)
+
+  with pytest.raises(ValueError, match=message):
+    elastic(build, (0, 1), (0,))
