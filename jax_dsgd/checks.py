@@ -8,12 +8,15 @@ numbers pass wherever Python's do; booleans never count as numbers.
 from __future__ import annotations
 
 import difflib
+import json
 import math
 import os
 from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
+
+_MAX_JSON_DEPTH = 100
 
 
 def constant(where: str, value: Any, kind: str = 'number') -> None:
@@ -212,6 +215,36 @@ def transform(where: str, value: Any) -> Any:
   raise ValueError(
     f'{where} must be an optax transform, such as optax.sgd(0.1), got {value!r}'
   )
+
+
+def json_object(where: str, content: bytes) -> dict[str, Any]:
+  """Parses a JSON object that is shallow enough for recursive code to walk.
+
+  >>> json_object('config.json', b'[1]')
+  Traceback (most recent call last):
+  ValueError: config.json must be a JSON object, got [1]
+  """
+  too_deep = f'{where} must be nested at most {_MAX_JSON_DEPTH} levels deep'
+  try:
+    value = json.loads(content)
+  except ValueError as error:
+    raise ValueError(f'{where} must be JSON: {error}') from None
+  except RecursionError:
+    raise ValueError(too_deep) from None
+
+  level = [value]
+  for _ in range(_MAX_JSON_DEPTH):
+    level = [
+      child
+      for node in level
+      if isinstance(node, dict | list)
+      for child in (node.values() if isinstance(node, dict) else node)
+    ]
+  if any(isinstance(node, dict | list) for node in level):
+    raise ValueError(too_deep)
+  if not isinstance(value, dict):
+    raise ValueError(f'{where} must be a JSON object, got {brief(value)}')
+  return value
 
 
 def _interval(

@@ -131,8 +131,8 @@ def _main(main: Function, choice: Any = None, *, argv: Any = None) -> None:
     command = find('trainer.cli.command')
     words, overrides = command.take_overrides(argv)
     command.parse_flags(words)
-    path, _, variant = command.flags.FLAGS.config.partition(':')
-    choice = command.Choice(path, variant or None, overrides)
+    split = find('trainer.config.loading.split')
+    choice = command.Choice(*split(command.flags.FLAGS.config), overrides)
   main(choice)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import importlib.util
 import inspect
-import json
 import os
 import pathlib
 import re
@@ -84,7 +83,8 @@ def load(path: str) -> ModuleType:
 def _stored(path: str) -> ModuleType:
   """Returns a module whose config is the `config.json` of a workdir, of any release."""
   with errors.config_errors(path):
-    settings = configs.upgrade(json.loads(paths.of(path).read_bytes()))
+    content = paths.of(path).read_bytes()
+    settings = configs.upgrade(checks.json_object('the file', content))
   settings = schema.defaults(schema.table_of(settings)) | settings
   module = ModuleType('stored_config')
   vars(module).update(
@@ -94,13 +94,21 @@ def _stored(path: str) -> ModuleType:
 
 
 def split(choice: str) -> tuple[str, str | None]:
-  """Returns the path and the variant of `PATH[:variant]`.
+  """Returns the path and the variant of `PATH[:variant]`, which may both have colons.
 
-  >>> split('digits:topk'), split('gs://bucket/run/config.json')
-  (('digits', 'topk'), ('gs://bucket/run/config.json', None))
+  The path is the longest beginning that ends in `.py` or `.json`, preferably a
+  file that exists. Without one, it ends at the first colon.
+
+  >>> split('digits:topk'), split('gs://bucket/12:30/config.json')
+  (('digits', 'topk'), ('gs://bucket/12:30/config.json', None))
   """
-  path, *variant = re.split(':(?!//)', choice, maxsplit=1)
-  return path, ''.join(variant) or None
+  suffixes = re.finditer(r'\.(py|json)(?=:|$)', choice)
+  files = [choice[: suffix.end()] for suffix in suffixes]
+  if files:
+    path = max(files, key=lambda file: (os.path.isfile(file), len(file)))
+  else:
+    path = re.split(':(?!//)', choice)[0]
+  return path, choice[len(path) + 1 :] or None
 
 
 def read(module: ModuleType, variant: str | None) -> ml_collections.ConfigDict:
@@ -178,7 +186,8 @@ def parse_value(text: str) -> Any:
   try:
     with warnings.catch_warnings(action='ignore'):  # Of text such as `1in`
       return ast.literal_eval(text)
-  except (ValueError, SyntaxError, TypeError):
+  except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    # The last two are how Python's parser reports deep nesting.
     return text
 
 

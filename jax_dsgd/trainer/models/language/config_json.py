@@ -60,12 +60,7 @@ _IMPLEMENTED: dict[str, tuple[Any, ...]] = {
 
 def load(path: pathlib.Path) -> dict[str, Any]:
   """Returns the object in a JSON file."""
-  try:
-    content = json.loads(path.read_bytes())
-  except ValueError as error:
-    raise ValueError(f'{path} must be JSON: {error}') from error
-  checks.instance(str(path), content, dict, 'a JSON object')
-  return content
+  return checks.json_object(str(path), path.read_bytes())
 
 
 def read(source: str) -> tuple[Architecture, dict[str, Any]]:
