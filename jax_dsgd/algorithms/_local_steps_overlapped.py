@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checks, leaves, transforms
@@ -160,7 +161,7 @@ def streaming_diloco(
     mean = transforms.mean_over(axis_name)
   outer = optax.chain(
     checks.transform('streaming_diloco: mean', mean),
-    optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True),
+    _marked(optax.sgd(outer_rate, momentum=outer_momentum, nesterov=True)),
   )
   outer = transforms.skip_empty(outer, axis_name=axis_name)
 
@@ -189,10 +190,51 @@ def streaming_diloco(
     return divided(leaves.communicated(params)).init(params)
 
   def update(updates, state, params=None, **extra):
+    state = _in_round(state, period, whole=bool(extra.get('round_step')))
     return divided(state.anchor).update(updates, state, params, **extra)
 
   with_fragments({})  # Checks the other arguments now.
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+class FragmentMomentumState(optax.TraceState):
+  """The outer momentum of `streaming_diloco`. Migrations recognize it."""
+
+  __slots__ = ()
+
+
+def _marked(sgd: optax.GradientTransformation) -> optax.GradientTransformation:
+  """Returns SGD with its momentum in a `FragmentMomentumState`."""
+
+  def mark(state):
+    return tuple(
+      FragmentMomentumState(*x) if isinstance(x, optax.TraceState) else x
+      for x in state
+    )
+
+  def init(params):
+    return mark(sgd.init(params))
+
+  def update(updates, state, params=None):
+    updates, state = sgd.update(updates, state, params)
+    return updates, mark(state)
+
+  return optax.GradientTransformation(init, update)
+
+
+def _in_round(
+  state: transforms.LocalStepsState, period: int, *, whole: bool
+) -> transforms.LocalStepsState:
+  """Resolves step -1 of a migrated checkpoint: the last step of the round before.
+
+  A `whole` round cannot begin there, so it begins as the first one does, in which
+  nothing arrives that it has not sent.
+  """
+  is_before = state.step < 0
+  return state._replace(
+    step=jnp.where(is_before, 0 if whole else period - 1, state.step),
+    round=jnp.where(is_before, 0 if whole else state.round - 1, state.round),
+  )
 
 
 def _divide(

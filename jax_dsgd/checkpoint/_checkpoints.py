@@ -206,6 +206,8 @@ class Checkpoints:
         self._ocp.utils.to_shape_dtype_struct, _named.by_name(target)
       )
       arrays = self._read(step, shapes)
+    if not marked:
+      arrays = _migrate.upgrade_counters(arrays, target)
     state = _named.into(target, arrays)
     return _resize.resize_like(state, like) if resized else state
 

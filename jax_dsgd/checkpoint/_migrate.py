@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from jax_dsgd import matrices
 from jax_dsgd.checkpoint import _named
 from jax_dsgd.compat import (
   stored_matrices,
+  stored_rounds,
   stored_shards,
   stored_states,
   stored_tiles,
@@ -34,3 +37,8 @@ def upgrade(
   return stored_matrices.upgrade(
     stored_shards.upgrade(arrays, changes), expected
   )
+
+
+def upgrade_counters(arrays: dict[str, Any], like: PyTree) -> dict[str, Any]:
+  """Migrates the restored leaves that have changed their meaning, but not their shape."""
+  return stored_rounds.upgrade(arrays, like)
