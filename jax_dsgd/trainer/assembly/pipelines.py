@@ -20,6 +20,7 @@ from jax_dsgd.trainer.config import errors, layouts, schema
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import losses, staged_transformer
 from jax_dsgd.trainer.models.language import staged as staged_lib
+from jax_dsgd.trainer.tasks import evaluation
 from jax_dsgd.trainer.tasks.task import Task
 
 CUT_MODELS = (*staged_lib.FAMILIES, 'large_transformer')
@@ -197,7 +198,13 @@ def in_parts(experiment: build.Experiment) -> Staged:
     last=last,
   )
   layers = jax.tree.leaves(whole_shapes(experiment.task)['blocks'])[0].shape[0]
-  return Staged(model, model._replace(last=evaluate), to_parts, layers)
+  evaluated = model._replace(last=evaluate)
+  of_block = decoder.max_attention_logits
+  if experiment.config['log_attention_logit'] and of_block:
+    evaluated = evaluation.with_max_logit(
+      evaluated, lambda params, x: of_block(params['blocks'], x)
+    )
+  return Staged(model, evaluated, to_parts, layers)
 
 
 def _decoder(experiment: build.Experiment) -> staged_lib.StagedDecoder | None:

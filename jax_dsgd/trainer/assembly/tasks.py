@@ -38,9 +38,17 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
   model: models.Model = construct(
     settings, 'model', dataset=dataset, workers=clients
   )
+  if settings['log_attention_logit'] and model.max_attention_logits is None:
+    raise errors.ConfigError(
+      'config.log_attention_logit must be False with a model that reports no attention '
+      f'logits, got True with {settings["model"]["name"]}'
+    )
   with errors.config_errors('config.dataset'):
     whole = supervised_task(
-      model, dataset, label_smoothing=settings.get('label_smoothing', 0.0)
+      model,
+      dataset,
+      label_smoothing=settings.get('label_smoothing', 0.0),
+      log_attention_logit=settings['log_attention_logit'],
     )
   with errors.config_errors('config.frozen'):
     built = initial.freeze(

@@ -156,6 +156,12 @@ _OPTIONAL = {
     'Caps an evaluation at so many times `batch_size` examples, evenly spaced in the test set.',
     may_change=True,
   ),
+  'log_attention_logit': Field(
+    _BOOL,
+    False,
+    'Evaluations also log `max_attention_logit`, the largest logit of any layer and head.',
+    may_change=True,
+  ),
   'sample_tokens': Field(
     _NATURAL,
     32,

@@ -18,7 +18,7 @@ from jax_dsgd.trainer.assembly import build, pipelines
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import spmd, steps, throughput
 from jax_dsgd.trainer.results import metrics, progress
-from jax_dsgd.trainer.tasks import initial, sampling
+from jax_dsgd.trainer.tasks import evaluation, initial, sampling
 
 
 class Program(NamedTuple):
@@ -216,10 +216,9 @@ def _evaluate(
   """Returns the metrics on the test set, computed in micro-batches by the first pipeline."""
   batches = pipelines.evaluation_batches(experiment)
   sums = [program.evaluator.apply(state, batch) for batch in batches]
-  totals = jax.tree.map(lambda *x: np.sum(x, dtype=np.float64), *sums)
-  measured = experiment.task.measures(totals).items()
+  measured = evaluation.of_batches(experiment.task, sums).items()
   # There is one model, which is also the worst.
-  return {name + x: float(y) for name, y in measured for x in ('', '_worst')}
+  return {name + x: y for name, y in measured for x in ('', '_worst')}
 
 
 def sample(

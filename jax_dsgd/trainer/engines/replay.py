@@ -10,6 +10,7 @@ from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.data import feeds, streams
 from jax_dsgd.trainer.results import metrics, weights
 from jax_dsgd.trainer.tasks import evaluation, initial, traces
+from jax_dsgd.trainer.tasks.task import MAX_LOGIT
 
 
 def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
@@ -52,7 +53,7 @@ def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
     # worker.
     line |= {
       f'{name}_worst': line[name]
-      for name in ('test_loss', 'accuracy')
+      for name in ('test_loss', 'accuracy', MAX_LOGIT)
       if name in line
     }
     line['bytes_sent'] = float(bytes_sent[step - 1])

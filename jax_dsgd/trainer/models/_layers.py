@@ -39,6 +39,18 @@ def scan(blocks: Any, x: jax.Array, *per_block: Any, remat: bool) -> jax.Array:
   return scanned(blocks, x, per_block)
 
 
+def max_attention_logits(blocks: Any, x: jax.Array) -> jax.Array:
+  """Runs stacked blocks on x; returns each position's largest attention logit, [B, T]."""
+
+  def run(block, x):
+    x = spread_batch(x)
+    return block(x), block.max_attention_logits(x)
+
+  scanned = nnx.scan(run, in_axes=(0, nnx.Carry), out_axes=(nnx.Carry, 0))
+  _, by_block = scanned(blocks, x)
+  return by_block.max(0)
+
+
 def inner_axes() -> dict[str, int]:
   """Returns the sizes of the mesh axes over which XLA partitions a worker."""
   mesh = jax.sharding.get_abstract_mesh()

@@ -59,6 +59,9 @@ class Model(NamedTuple):
     ids: inputs -> the rows to look up in each embedding table, by its path, for
       `parallel.sparse_value_and_grad`. `apply` then also takes `(inputs, vectors)`
       as inputs, with None for the tables. None for dense gradients.
+    max_attention_logits: (params, inputs) -> the largest attention logit of each
+      position [B, T], over all layers, heads and the keys that it sees. None for
+      a model without attention.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -75,6 +78,7 @@ class Model(NamedTuple):
   layers: Mapping[str, Callable[..., Any]] | None = None
   heads: Mapping[str, Callable[..., Any]] | None = None
   ids: Callable[[jax.Array], PyTree] | None = None
+  max_attention_logits: Callable[..., jax.Array] | None = None
 
 
 def from_module(

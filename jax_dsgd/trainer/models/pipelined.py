@@ -144,6 +144,10 @@ class _PipelinedTransformer(transformer.LargeTransformer):
       x = self._run_stages(x, numbers)
     return self.head(self.norm(x))
 
+  def max_attention_logits(self, tokens: jax.Array) -> jax.Array:
+    """Returns those of the tokens that follow the example's number."""
+    return super().max_attention_logits(tokens[:, 1:])
+
   def _run_stages(self, x: jax.Array, numbers: jax.Array) -> jax.Array:
     structure, blocks = nnx.split(self.blocks)
     x, references = self.stages.run(

@@ -23,9 +23,15 @@ def in_parts(model: _model.Model, heads: int) -> staged.StagedDecoder:
   sizes = vocabulary, len(shapes['positions']), width, depth, heads
   abstract = nnx.eval_shape(lambda: LargeTransformer(*sizes, rngs=nnx.Rngs(0)))
 
-  def call(name, params, x):
+  def module(name, params):
     graphdef, _ = nnx.split(getattr(abstract, name))
-    return nnx.merge(graphdef, nnx.State(params), copy=True)(x)
+    return nnx.merge(graphdef, nnx.State(params), copy=True)
+
+  def call(name, params, x):
+    return module(name, params)(x)
+
+  def max_attention_logits(params, x):
+    return module('blocks', params).max_attention_logits(x)
 
   def first(params, batch, key=None):
     tokens, _ = batch
@@ -59,4 +65,5 @@ def in_parts(model: _model.Model, heads: int) -> staged.StagedDecoder:
     to_parts=to_parts,
     from_parts=lambda x: {**x['first'], **x['last'], 'blocks': x['layers']},
     logits=logits,
+    max_attention_logits=max_attention_logits,
   )

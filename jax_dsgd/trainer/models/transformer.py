@@ -12,6 +12,7 @@ from flax import nnx
 from jax_dsgd import checks
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _layers, _model
+from jax_dsgd.trainer.models.language import attention
 
 
 class _Block(nnx.Module):
@@ -43,15 +44,23 @@ class _Block(nnx.Module):
     self.mlp_out = linear(4 * width, width, kernel_init=scaled)
 
   def __call__(self, x: jax.Array) -> jax.Array:
+    attended = attention.plain(*self._project(x))
+    x = x + self.attention_out(attended.reshape(x.shape))
+    return x + self.mlp_out(jax.nn.gelu(self.mlp_in(self.norm_1(x))))
+
+  def max_attention_logits(self, x: jax.Array) -> jax.Array:
+    """Returns each position's largest attention logit, from the block's input."""
+    query, key, _ = self._project(x)
+    return attention.max_logits(query, key)
+
+  def _project(self, x: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
     batch, length, width = x.shape
     projected = self.query_key_value(self.norm_0(x))
     projected = projected.reshape(
       batch, length, 3, self.heads, width // self.heads
     )
     query, key, value = (projected[:, :, i] for i in range(3))
-    attended = jax.nn.dot_product_attention(query, key, value, is_causal=True)
-    x = x + self.attention_out(attended.reshape(x.shape))
-    return x + self.mlp_out(jax.nn.gelu(self.mlp_in(self.norm_1(x))))
+    return query, key, value
 
 
 class Transformer(nnx.Module):
@@ -86,9 +95,22 @@ class Transformer(nnx.Module):
 
   def __call__(self, tokens: jax.Array) -> jax.Array:
     """Returns the logits of every next token."""
-    x = self.embed(tokens) + self.positions[None, : tokens.shape[1]]
-    x = self._run_blocks(x.astype(self.dtype))
+    x = self._run_blocks(self._embed_tokens(tokens))
     return self.head(self.norm(x))
+
+  def max_attention_logits(self, tokens: jax.Array) -> jax.Array:
+    """Returns each position's largest attention logit in any block, [B, T]."""
+    x = self._embed_tokens(tokens)
+    by_block = []
+    for i in range(self.depth):
+      block = getattr(self, f'block_{i}')
+      by_block.append(block.max_attention_logits(x))
+      x = block(x)
+    return jnp.stack(by_block).max(0)
+
+  def _embed_tokens(self, tokens: jax.Array) -> jax.Array:
+    x = self.embed(tokens) + self.positions[None, : tokens.shape[1]]
+    return x.astype(self.dtype)
 
   def _make_blocks(
     self, make: Callable[[nnx.Rngs], _Block], rngs: nnx.Rngs
@@ -106,6 +128,11 @@ class LargeTransformer(Transformer):
   """One program for all blocks, whose parameters are stacked along a first axis."""
 
   dtype = jnp.bfloat16
+
+  def max_attention_logits(self, tokens: jax.Array) -> jax.Array:
+    """Returns each position's largest attention logit in any block, [B, T]."""
+    x = self._embed_tokens(tokens)
+    return _layers.max_attention_logits(self.blocks, x)
 
   def _make_blocks(
     self, make: Callable[[nnx.Rngs], _Block], rngs: nnx.Rngs
@@ -197,7 +224,15 @@ def language_model(
       f'transformer: heads must divide width {width}, got {heads}'
     )
   vocabulary = dataset.outputs
-  return _model.from_module(
-    lambda rngs: module(vocabulary, length, width, depth, heads, rngs=rngs),
-    outputs=vocabulary,
-  )
+
+  def build(rngs):
+    return module(vocabulary, length, width, depth, heads, rngs=rngs)
+
+  def max_attention_logits(params, tokens):
+    abstract = nnx.eval_shape(lambda: build(nnx.Rngs(0)))
+    graphdef, _, unused = nnx.split(abstract, nnx.Param, ...)
+    merged = nnx.merge(graphdef, nnx.State(params), unused, copy=True)
+    return merged.max_attention_logits(tokens)
+
+  model = _model.from_module(build, outputs=vocabulary)
+  return model._replace(max_attention_logits=max_attention_logits)

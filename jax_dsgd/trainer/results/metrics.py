@@ -36,6 +36,7 @@ _SHOWN = {
   'accuracy': 'accuracy {:.4f}',
   'perplexity': 'test perplexity {:.4g}',
   'gradient_norm': 'gradient norm {:.3g}',
+  'max_attention_logit': 'max attention logit {:.3g}',
   'tokens_per_second': '{:,.0f} tokens/s',
   'mfu': 'MFU {:.1%}',
 }

@@ -5,10 +5,9 @@ A config names one of `__all__` and its keyword arguments.
 
 from __future__ import annotations
 
-import collections
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -16,12 +15,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import runtime
+from jax_dsgd import parallel, runtime
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.data import batches, blocks, datasets
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks import placement
-from jax_dsgd.trainer.tasks.task import Task
+from jax_dsgd.trainer.tasks.task import MAX_LOGIT, Task, max_logit, total
 
 __all__ = (
   'Evaluation',
@@ -147,11 +146,11 @@ def measure_function(
       for test in _chunks(task.data, part, (count, size)):
         sums, distance = jax.device_get(batch_sums(rows, frozen, test, k))
         calls.append(sums)
-      totals.append(jax.tree.map(_sum_over_batches, *calls))
+      totals.append([_over_batches(x) for x in zip(*calls, strict=True)])
     # [parts] for the averaged model, [parts, workers] for the workers' own.
     averaged, local = jax.tree.map(lambda *x: np.stack(x), *totals)
-    whole = task.measures(_sum_over_parts(averaged))
-    by_worker = task.measures(_sum_over_parts(local))
+    whole = task.measures(total(averaged))
+    by_worker = task.measures(total(local))
     by_part = task.measures(averaged)
 
     result = {'consensus_distance': float(distance)}
@@ -236,7 +235,7 @@ def on_samples(
   def measure(params):
     def of(examples):
       sums = jax.lax.map(lambda x: task.evaluate(params, x, {}), examples)
-      return task.measures(jax.tree.map(jnp.sum, sums))
+      return task.measures(total(sums))
 
     return {'loss': of(train)['test_loss'], **of(test)}
 
@@ -250,12 +249,45 @@ def on_test_set(
   data = task.data
   evaluate = jax.jit(task.evaluate)
   params = jax.device_put(params)
-  totals = collections.defaultdict(float)
   part = _spaced(range(len(data.test_inputs)), most)
-  for batch in _chunks(data, part, (batch_size,)):
-    for name, value in evaluate(params, batch, {}).items():
-      totals[name] += float(value)
+  sums = [
+    jax.device_get(evaluate(params, batch, {}))
+    for batch in _chunks(data, part, (batch_size,))
+  ]
+  return of_batches(task, sums)
+
+
+def of_batches(task: Task, sums: Sequence[PyTree]) -> dict[str, float]:
+  """Returns the metrics of one model, from what `Task.evaluate` returned for each batch."""
+  totals = total(jax.tree.map(lambda *x: np.array(x, np.float64), *sums))
   return {name: float(x) for name, x in task.measures(totals).items()}
+
+
+def with_max_logit(
+  parts: parallel.StagedModel, of_layer: Callable[..., jax.Array]
+) -> parallel.StagedModel:
+  """Adds `MAX_LOGIT` to the parts of `Task.evaluate`. It travels with the activation.
+
+  Args:
+    parts: their batch is `(inputs, targets, mask)`, and their result the sums.
+    of_layer: `(params, x) -> [B, T]`, the largest attention logits of one layer.
+  """
+
+  def first(params, batch, **keywords):
+    x = parts.first(params, batch, **keywords)
+    return x, jnp.full(x.shape[:2], -jnp.inf, jnp.float32)
+
+  def layer(params, carry, **keywords):
+    x, largest = carry
+    largest = jnp.maximum(largest, of_layer(params, x))
+    return parts.layer(params, x, **keywords), largest
+
+  def last(params, carry, batch, **keywords):
+    x, largest = carry
+    sums = parts.last(params, x, batch, **keywords)
+    return sums | max_logit(largest, *batch[1:])
+
+  return parts._replace(first=first, layer=layer, last=last)
 
 
 def _rows_are_equal(rows: PyTree) -> jax.Array:
@@ -271,13 +303,13 @@ def _parts_by_block(
   return tuple(np.flatnonzero(block == m) for m in range(count))
 
 
-def _sum_over_parts(sums: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-  return jax.tree.map(lambda x: x.sum(0), sums)
-
-
-def _sum_over_batches(*calls: np.ndarray) -> np.ndarray:
-  # In order, so that equal models get equal sums.
-  return np.concatenate(calls).cumsum(0, dtype=np.float64)[-1]
+def _over_batches(calls: Sequence[PyTree]) -> dict[str, np.ndarray]:
+  sums = jax.tree.map(lambda *x: np.concatenate(x, dtype=np.float64), *calls)
+  # Added in order, so that equal models get equal sums.
+  return {
+    name: x.max(0) if name == MAX_LOGIT else x.cumsum(0)[-1]
+    for name, x in sums.items()
+  }
 
 
 def _spaced(part: np.ndarray | range, most: int | None) -> np.ndarray | range:

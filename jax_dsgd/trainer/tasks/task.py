@@ -23,6 +23,8 @@ from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.models import losses
 
 Batch = tuple[Any, ...]
+# The one result of `Task.evaluate` that is a maximum, and not a sum
+MAX_LOGIT = 'max_attention_logit'
 
 
 class Task(NamedTuple):
@@ -45,7 +47,7 @@ class Task(NamedTuple):
     tiers: the largest tier of the loss; 0 if the model cannot be split.
     evaluate: `(params, (inputs, targets, mask), batch_stats) -> sums` over the
       examples of a batch with mask 1: `loss`, `correct` and `count`. Sums of
-      several batches may be added.
+      several batches may be added; `total` also handles `MAX_LOGIT`.
     data: the training set and the test set.
     model: the model.
     init_frozen: like `init`, with None for all but the frozen leaves; None if
@@ -143,7 +145,7 @@ class Task(NamedTuple):
       `test_loss`, above the least possible loss where that is known, and
       `accuracy` for classes. For two classes, such as clicks, also
       `normalized_entropy`: the loss divided by that of a constant prediction.
-      For sequences of tokens, `perplexity`.
+      For sequences of tokens, `perplexity`. `MAX_LOGIT` if the sums have it.
     """
     result = {'test_loss': sums['loss'] / sums['count'] - self.data.floor}
     # The accuracy of a text would be how often the likeliest symbol was right:
@@ -159,7 +161,27 @@ class Task(NamedTuple):
         frequency = np.bincount(labels) / labels.size
         entropy = -np.sum(frequency * np.log(frequency))
         result['normalized_entropy'] = sums['loss'] / sums['count'] / entropy
+    if MAX_LOGIT in sums:
+      result[MAX_LOGIT] = sums[MAX_LOGIT]
     return result
+
+
+def total(sums: Mapping[str, Any]) -> dict[str, Any]:
+  """Combines results of `Task.evaluate` that are stacked along a first axis."""
+  return {
+    name: x.max(0) if name == MAX_LOGIT else x.sum(0)
+    for name, x in sums.items()
+  }
+
+
+def max_logit(
+  logits: jax.Array, targets: jax.Array, mask: jax.Array
+) -> dict[str, jax.Array]:
+  """Returns `MAX_LOGIT` of a batch from that of each position [B, T], without padding."""
+  # A masked position matters if a later target counts, as in a prompt.
+  weights = losses.target_weights(targets, mask)
+  matters = jax.lax.cummax(weights, axis=1, reverse=True) > 0
+  return {MAX_LOGIT: jnp.max(logits, where=matters, initial=-jnp.inf)}
 
 
 def supervised_task(
@@ -167,6 +189,7 @@ def supervised_task(
   dataset: datasets.Dataset,
   *,
   label_smoothing: float = 0.0,
+  log_attention_logit: bool = False,
 ) -> Task:
   """Returns the task of fitting a model to a data set.
 
@@ -175,6 +198,8 @@ def supervised_task(
     dataset: the data set.
     label_smoothing: how much of each label the training loss spreads evenly over
       all classes.
+    log_attention_logit: whether `evaluate` also returns `MAX_LOGIT`, if the model
+      has attention. It takes a second forward pass.
 
   >>> task = supervised_task(models.linear(datasets.digits()), datasets.digits())
   >>> params = task.init(jax.random.key(0))
@@ -226,6 +251,14 @@ def supervised_task(
   def evaluate(params, batch, batch_stats):
     inputs, targets, mask = batch
     params = for_model(params)
+    sums = loss_sums(params, batch, batch_stats)
+    if log_attention_logit and model.max_attention_logits is not None:
+      logits = model.max_attention_logits(params, inputs)
+      sums |= max_logit(logits, targets, mask)
+    return sums
+
+  def loss_sums(params, batch, batch_stats):
+    inputs, targets, mask = batch
     if model.token_losses is not None:
       each = model.token_losses(params, inputs, jnp.maximum(targets, 0))
       weights = losses.target_weights(targets, mask)

@@ -17,6 +17,7 @@ from jax_dsgd.trainer.models import _layers, _varying
 
 _Kernel = Callable[..., jax.Array]
 _BLOCK = 512  # queries and keys in one step of the splash kernel
+_QUERIES = 128  # whose scores `max_logits` holds at a time
 
 
 def plain(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
@@ -32,6 +33,27 @@ def fused(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
   if jax.sharding.get_abstract_mesh().manual_axes:
     kernel = _on_each_device(kernel)
   return kernel(query, key, value)
+
+
+def max_logits(query: jax.Array, key: jax.Array) -> jax.Array:
+  """Returns each position's largest logit q k / sqrt(D), over heads and causal keys.
+
+  The result is float32, [B, T]. Memory grows with T, and not with T x T.
+  """
+  batch, length, _, width = query.shape
+  grouped = query.reshape(batch, length, key.shape[2], -1, width)
+
+  def of_position(row):
+    position, queries = row  # [B, kv_heads, heads / kv_heads, D]
+    scores = jnp.einsum(
+      'bkgd,bskd->bkgs', queries, key, preferred_element_type=jnp.float32
+    )
+    is_visible = jnp.arange(length)[None, None, None] <= position
+    return jnp.where(is_visible, scores, -jnp.inf).max((1, 2, 3))
+
+  rows = (jnp.arange(length), grouped.swapaxes(0, 1))
+  largest = jax.lax.map(of_position, rows, batch_size=_QUERIES)
+  return largest.T / math.sqrt(width)
 
 
 def _kernel(query: jax.Array, key: jax.Array) -> _Kernel | None:

@@ -116,24 +116,51 @@ class _Block(nnx.Module):
     self.norm_1 = _norm(arch, options, rngs)
     self.mlp_in = linear(arch.width, arch.mlp_width)
     self.mlp_out = linear(arch.mlp_width, arch.width, scaled)
+    # Last, because a norm draws a key: the other leaves start as without it.
+    if arch.qk_norm:
+      head_norm = functools.partial(
+        nnx.RMSNorm,
+        arch.head_width,
+        epsilon=arch.norm_epsilon,
+        dtype=jnp.dtype(options.dtype),
+        rngs=rngs,
+      )
+      self.query_norm = head_norm()
+      self.key_norm = head_norm()
 
-  def __call__(self, x: jax.Array, key: jax.Array | None) -> jax.Array:
+  def __call__(self, x: jax.Array, key: jax.Array | None = None) -> jax.Array:
     keys = (None, None) if key is None else jax.random.split(key)
     x += _dropout(self._attend(self.norm_0(x)), self.options.dropout, keys[0])
     return x + _dropout(
       self._mlp(self.norm_1(x)), self.options.dropout, keys[1]
     )
 
-  def _attend(self, x: jax.Array) -> jax.Array:
-    batch, length, _ = x.shape
-    by_head = (batch, length, -1, self.arch.head_width)
+  def max_attention_logits(self, x: jax.Array) -> jax.Array:
+    """Returns each position's largest attention logit, from the block's input."""
+    query, key, _ = self._project(self.norm_0(x))
+    return attention.max_logits(query, key)
+
+  def _project(self, x: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+    """Returns the queries, keys and values that attention gets, [B, T, heads, D]."""
+    by_head = (*x.shape[:2], -1, self.arch.head_width)
     if self.arch.is_llama:
-      query = _rotate(self.query(x).reshape(by_head), self.arch)
-      key = _rotate(self.key(x).reshape(by_head), self.arch)
+      query = self.query(x).reshape(by_head)
+      key = self.key(x).reshape(by_head)
       value = self.value(x).reshape(by_head)
     else:
       projected = self.query_key_value(x).reshape(by_head)
       query, key, value = jnp.split(projected, 3, axis=2)
+    if self.arch.qk_norm:
+      query = _layers.spread_batch(self.query_norm(query))
+      key = _layers.spread_batch(self.key_norm(key))
+    if self.arch.is_llama:
+      query = _rotate(query, self.arch)
+      key = _rotate(key, self.arch)
+    return query, key, value
+
+  def _attend(self, x: jax.Array) -> jax.Array:
+    batch, length, _ = x.shape
+    query, key, value = self._project(x)
     attend = (
       attention.fused if self.options.fused_attention else attention.plain
     )
@@ -185,6 +212,11 @@ class Decoder(nnx.Module):
     block_keys = None if keys is None else keys[1:]
     x = _layers.scan(self.blocks, x, block_keys, remat=self.options.remat)
     return self.output(x)
+
+  def max_attention_logits(self, tokens: jax.Array) -> jax.Array:
+    """Returns each position's largest attention logit in any block, [B, T]."""
+    x = self.embed_tokens(tokens, None)
+    return _layers.max_attention_logits(self.blocks, x)
 
   def embed_tokens(self, tokens: jax.Array, key: jax.Array | None) -> jax.Array:
     """Returns the input of the first block, [B, T, width]."""

@@ -7,6 +7,7 @@ import os
 from typing import Any
 
 import jax
+from absl import logging
 from flax import nnx
 
 from jax_dsgd import checks
@@ -18,8 +19,8 @@ from jax_dsgd.trainer.models.language.settings import Architecture, Options
 _OPTIONS = tuple(field.name for field in dataclasses.fields(Options))
 # The fields of `Architecture` that a user can set.
 _FIELDS = {
-  'gpt2': (*config_json.FIELDS['gpt2'], 'bias'),
-  'llama': tuple(config_json.FIELDS['llama']),
+  'gpt2': (*config_json.FIELDS['gpt2'], 'bias', 'qk_norm'),
+  'llama': (*config_json.FIELDS['llama'], 'qk_norm'),
 }
 
 
@@ -32,8 +33,8 @@ def gpt2(
     dataset: tokens [N, T] with one target each.
     source: a Hugging Face name or a folder; '' to train from scratch.
     **options: those of `pretrained`. From scratch also `width`, `depth`, `heads`,
-      `mlp_width`, `bias`, `tied` and `norm_epsilon`, and `vocabulary` and
-      `context`, which default to those of the data set.
+      `mlp_width`, `bias`, `tied`, `norm_epsilon` and `qk_norm`, and `vocabulary`
+      and `context`, which default to those of the data set.
 
   Returns:
     The model. Each parameter of the blocks has a first axis of size `depth`.
@@ -178,9 +179,12 @@ def _functions(
     module = decoder.Decoder(arch, options, nnx.Rngs(key))
     return nnx.to_pure_dict(nnx.state(module))
 
-  def decode(params, inputs, key=None):
+  def module_of(params):
     params = jax.tree.map(jax.numpy.asarray, params)
-    return nnx.merge(graphdef, nnx.State(params), copy=True)(inputs, key)
+    return nnx.merge(graphdef, nnx.State(params), copy=True)
+
+  def decode(params, inputs, key=None):
+    return module_of(params)(inputs, key)
 
   def apply(params, inputs):
     return head.logits(*decode(params, inputs))
@@ -191,8 +195,19 @@ def _functions(
   def token_losses(params, inputs, targets, *, smoothing=0.0, key=None):
     return head.cross_entropy(*decode(params, inputs, key), targets, smoothing)
 
+  def max_attention_logits(params, inputs):
+    return module_of(params).max_attention_logits(inputs)
+
   def export(params, folder):
     folder.mkdir(parents=True, exist_ok=True)
+    if arch.qk_norm:
+      logging.warning(
+        'the %s of transformers has no qk_norm, so this export is plain safetensors '
+        'without config.json; load it with config.initial_weights',
+        arch.family,
+      )
+      tensors.write_plain(params, folder)
+      return
     tensors.write(arch, params, folder, lora_scale=options.lora_scale)
     config_json.write(config, folder)
 
@@ -204,4 +219,5 @@ def _functions(
     trainable=('*/lora_a', '*/lora_b') if options.lora_rank else ('*',),
     token_losses=token_losses,
     export=export,
+    max_attention_logits=max_attention_logits,
   )

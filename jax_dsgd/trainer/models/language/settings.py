@@ -38,6 +38,8 @@ class Architecture:
     norm_epsilon: added to the variance in each norm.
     rope_theta: the base of RoPE's wavelengths.
     rope_scaling: None for plain RoPE.
+    qk_norm: whether the queries and keys of each head pass an RMSNorm, before
+      RoPE. The heads of a block share its two learned scales.
   """
 
   family: str
@@ -54,6 +56,7 @@ class Architecture:
   norm_epsilon: float = 1e-5
   rope_theta: float = 10_000.0
   rope_scaling: RopeScaling | None = None
+  qk_norm: bool = False
 
   def __post_init__(self) -> None:
     for name in ('vocabulary', 'context', 'width', 'depth', 'heads'):
@@ -62,7 +65,7 @@ class Architecture:
       setattr(self, name, checks.integer(name, getattr(self, name), at_least=0))
     for name in ('norm_epsilon', 'rope_theta'):
       checks.number(name, getattr(self, name), above=0)
-    for name in ('bias', 'tied'):
+    for name in ('bias', 'tied', 'qk_norm'):
       checks.instance(name, getattr(self, name), bool, 'True or False')
     if self.width % self.heads:
       raise ValueError(

@@ -30,6 +30,8 @@ class StagedDecoder(NamedTuple):
       embedding is `'shared'`.
     from_parts: the inverse of `to_parts`.
     logits: `(params['last'], x, *, shared=None) -> logits` [B, T, vocabulary].
+    max_attention_logits: `(params of one layer, its input) -> [B, T]`, the largest
+      attention logit of each position.
   """
 
   model: _model.Model
@@ -37,6 +39,7 @@ class StagedDecoder(NamedTuple):
   to_parts: Callable[[PyTree], PyTree]
   from_parts: Callable[[PyTree], PyTree]
   logits: Callable[..., jax.Array]
+  max_attention_logits: Callable[..., jax.Array] | None = None
 
 
 def staged_decoder(
@@ -79,8 +82,20 @@ def staged_decoder(
     outer = {name: x for part in modules for name, x in params[part].items()}
     return {**outer, 'blocks': params['layers']}
 
+  def max_attention_logits(params, x):
+    graphdef, _ = nnx.split(abstract.blocks)
+    block = nnx.merge(graphdef, nnx.State(params), copy=True)
+    return block.max_attention_logits(x)
+
   parts, logits = _parts(abstract)
-  return StagedDecoder(model, parts, to_parts, from_parts, logits)
+  return StagedDecoder(
+    model=model,
+    parts=parts,
+    to_parts=to_parts,
+    from_parts=from_parts,
+    logits=logits,
+    max_attention_logits=max_attention_logits,
+  )
 
 
 def _parts(

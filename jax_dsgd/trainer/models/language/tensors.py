@@ -207,6 +207,17 @@ def _by_name(params: PyTree) -> dict[Any, Any]:
   return traverse_util.flatten_dict(params, sep='/')
 
 
+def write_plain(params: PyTree, folder: pathlib.Path) -> None:
+  """Writes model.safetensors with the names of the leaves, and adapters unmerged."""
+  extras.require_module('safetensors', 'experiments')
+  import safetensors.numpy
+
+  tensors = {
+    name: np.ascontiguousarray(x) for name, x in _by_name(params).items()
+  }
+  safetensors.numpy.save_file(tensors, folder / _FILE)
+
+
 def write(
   arch: Architecture, params: PyTree, folder: pathlib.Path, *, lora_scale: float
 ) -> None:
