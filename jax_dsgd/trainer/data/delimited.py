@@ -9,11 +9,12 @@ import io
 import itertools
 import re
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 # On a tie the first one wins: `1,5;2,5` has decimal commas.
 _DELIMITERS = '\t;,| '
 _SAMPLE_ROWS = 1000
+_WORD = re.compile(r'\w')
 # In lower case
 MISSING = frozenset(
   ('', '?', 'na', 'n/a', '#n/a', '<na>', 'nan', 'null', r'\n')
@@ -50,6 +51,8 @@ def layout(
   lines, notes = _decode(content)
   lines[:skip_lines] = ['\n'] * min(skip_lines, len(lines))
   delimiter = delimiter or max(_DELIMITERS, key=lambda x: _agreement(lines, x))
+  if delimiter == ' ':
+    lines = _stripped(lines)
   rows = _rows(lines, delimiter)
   sample = list(itertools.islice(rows, _SAMPLE_ROWS))
   width = _usual_width(sample)
@@ -63,6 +66,13 @@ def layout(
   names = [''] * width
   if header:
     names = _names(sample.pop(0), sample, width)
+
+  # Most files have one row per line, which is checked much faster.
+  first = sample[0].line
+  regular = _regular_lines(lines[first - 1 :], delimiter, len(names))
+  if regular:
+    numbers = list(range(first, first + len(regular)))
+    return Layout(''.join(regular).encode(), delimiter, names, numbers, notes)
 
   body = io.BytesIO()
   numbers = []
@@ -78,6 +88,21 @@ def layout(
   return Layout(body.getvalue(), delimiter, names, numbers, notes)
 
 
+def _regular_lines(lines: list[str], delimiter: str, width: int) -> list[str]:
+  """Returns the lines up to the last row, if each is a whole row of this width; else []."""
+  end = len(lines)
+  while not lines[end - 1].strip():
+    end -= 1
+  lines = lines[:end]
+  if not all(map(_WORD.search, lines)):  # Perhaps an empty row
+    return []
+  try:
+    widths = list(map(len, _reader(lines, delimiter)))
+  except csv.Error:
+    return []
+  return lines if widths == [width] * end + [0] else []
+
+
 def _decode(content: bytes) -> tuple[list[str], list[str]]:
   """Returns the lines of a file, and a note if its encoding is a guess."""
   is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -86,19 +111,23 @@ def _decode(content: bytes) -> tuple[list[str], list[str]]:
       lines = io.TextIOWrapper(io.BytesIO(content), encoding).readlines()
     except UnicodeError:
       continue
-    if not any('\0' in line for line in lines):
+    if '\0' not in ''.join(lines):
       return lines, ['read as Windows-1252'] if encoding == 'cp1252' else []
   raise ValueError('a table must be text: save it as CSV in UTF-8')
 
 
+def _stripped(lines: list[str]) -> list[str]:
+  return [line.strip() + '\n' for line in lines]
+
+
+def _reader(lines: list[str], delimiter: str) -> Any:
+  """Returns a `csv.reader` of the lines and an empty one, which only an open quote joins."""
+  return csv.reader([*lines, '\n'], delimiter=delimiter, skipinitialspace=True)
+
+
 def _rows(lines: list[str], delimiter: str) -> Iterator[_Row]:
   """Yields the rows that are not empty. A quoted cell may span lines."""
-  if delimiter == ' ':
-    lines = [line.strip() + '\n' for line in lines]
-  # Only an open quote joins the added line to a row.
-  reader = csv.reader(
-    [*lines, '\n'], delimiter=delimiter, skipinitialspace=True
-  )
+  reader = _reader(lines, delimiter)
   start = 0
   try:
     for cells in reader:
@@ -121,9 +150,14 @@ def _usual_width(rows: list[_Row]) -> int:
 def _agreement(lines: list[str], delimiter: str) -> int:
   """Counts the first rows that a delimiter cuts into the same number of columns."""
   content = (x for x in lines if x.strip() and not x.startswith('# '))
+  sample = list(itertools.islice(content, 100))
+  if not any(delimiter in line for line in sample):
+    return 0
   rows = []
   try:
-    for row in _rows(list(itertools.islice(content, 100)), delimiter):
+    for row in _rows(
+      _stripped(sample) if delimiter == ' ' else sample, delimiter
+    ):
       rows.append(row)
   except ValueError:
     pass  # The sample may end inside a quoted cell.
@@ -168,30 +202,38 @@ def _has_header(rows: list[_Row], width: int) -> bool:
   if len(rows[0].cells) != width:
     return any(_number(cell) is None for cell in rows[0].cells)
   table = [row.cells for row in rows if len(row.cells) == width]
-  numbers = []  # pairs of a first cell and the cells below it
-  words = []
-  for column in zip(*table, strict=True):
-    first, *below = map(str.strip, column)
-    below = [cell for cell in below if cell.lower() not in MISSING]
-    if _number(first) is not None:
-      numbers.append((first, below))
-    elif first.lower() not in MISSING:
-      words.append((first, below))
+  firsts = [cell.strip() for cell in table[0]]
+  numbers = [i for i, cell in enumerate(firsts) if _number(cell) is not None]
+  words = [
+    i
+    for i, cell in enumerate(firsts)
+    if _number(cell) is None and cell.lower() not in MISSING
+  ]
 
-  recurs = any(first in below for first, below in words)
+  def below(i):
+    """Yields the cells under a first one, lazily: most columns need only one."""
+    cells = (row[i].strip() for row in itertools.islice(table, 1, None))
+    return (cell for cell in cells if cell.lower() not in MISSING)
+
   above_numbers = any(
-    below and all(_number(cell) is not None for cell in below if cell != first)
-    for first, below in words
+    all(_number(x) is not None for x in below(i) if x != firsts[i])
+    and any(below(i))
+    for i in words
   )
+  if above_numbers and not numbers:
+    return True
+  recurs = any(firsts[i] in below(i) for i in words)
   if not numbers:
-    verdict = True if above_numbers or not recurs else None
+    verdict = None if recurs else True
   elif recurs:
     verdict = False
   elif above_numbers:
-    verdict = all(first.isdigit() for first, _ in numbers) or None
+    verdict = all(firsts[i].isdigit() for i in numbers) or None
   else:
-    has_label = any(2 * len(set(below)) <= len(below) for _, below in words)
-    verdict = _are_names(numbers, has_label=has_label)
+    labels = (list(below(i)) for i in words)
+    has_label = any(2 * len(set(cells)) <= len(cells) for cells in labels)
+    pairs = [(firsts[i], list(below(i))) for i in numbers]
+    verdict = _are_names(pairs, has_label=has_label)
   if verdict is None:
     raise ValueError(
       f'line {rows[0].line} may hold names or an example, '
