@@ -71,10 +71,15 @@ def signature(value):
   ]
 
 
+def _text(default):
+  """Leaves out paths, which depend on where the checkout is."""
+  return '...' if isinstance(default, pathlib.Path) else repr(default)
+
+
 def _default(parameter):
   if parameter.default is parameter.empty:
     return ''
-  text = repr(parameter.default)
+  text = _text(parameter.default)
   return '=...' if '<' in text else f'={text}'
 
 
@@ -94,7 +99,7 @@ class _ParsedError(Exception):
   """Ends a command when it would parse its flags, and holds their defaults."""
 
 
-def _flags_of(module):
+def _flags_of(command):
   def stop_absl(*args, **kwargs):
     own = [
       flag
@@ -102,24 +107,24 @@ def _flags_of(module):
       for flag in members
       if owner == sys.argv[0] or owner.startswith(PACKAGES)
     ]
-    raise _ParsedError({flag.name: repr(flag.default) for flag in own})
+    raise _ParsedError({flag.name: _text(flag.default) for flag in own})
 
-  def stop_argparse(parser):
+  def stop_argparse(parser, *args):
     own = [x for x in parser._actions if x.option_strings and x.dest != 'help']
-    raise _ParsedError({x.dest: repr(x.default) for x in own})
+    raise _ParsedError({x.dest: _text(x.default) for x in own})
 
   app.run = stop_absl
   argparse.ArgumentParser.parse_args = stop_argparse
-  sys.argv = [module]
+  sys.argv = command.split()
   try:
-    runpy.run_module(module, run_name='__main__', alter_sys=True)
+    runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)
   except _ParsedError as parsed:
     return parsed.args[0]
-  raise AssertionError(f'{module} is no command')
+  raise AssertionError(f'{command} is no command')
 
 
 def commands(modules):
-  """The flags of each `python -m MODULE` with their defaults, from a process each."""
+  """The flags of each `python -m MODULE [COMMAND]` with their defaults, from a process each."""
   context = multiprocessing.get_context('forkserver')
   context.set_forkserver_preload(['jax_dsgd', 'flax.nnx', 'matplotlib.figure'])
   with context.Pool(1, maxtasksperchild=1) as pool:

@@ -10,10 +10,25 @@ import warnings
 import pytest
 
 from jax_dsgd.compat import configs
+from jax_dsgd.trainer.assembly import names
 from tests.project.releases import interface
 
 FILES = sorted(pathlib.Path(__file__).parent.glob('*/interface.jsonl'))
 
+# Of 0bd8b73: the modules that no page, config, warning or earlier path led to.
+# All other recorded names are public.
+INTERNAL = {
+  'jax_dsgd.compat': 'adapters compression_config configs deprecation experiments '
+  'library modules ray_config stored stored_matrices stored_shards stored_states '
+  'stored_tiles',
+  'jax_dsgd.trainer': 'extras',
+  'jax_dsgd.trainer.aot': 'kernels memory',
+  'jax_dsgd.trainer.assembly': 'jobs pipelines plans sharded_plans sizes tasks',
+  'jax_dsgd.trainer.config': 'layouts schema',
+  'jax_dsgd.trainer.engines': 'pacing pipelined steps throughput',
+  'jax_dsgd.trainer.results': 'figures inputs progress runs sinks stages weights',
+  'jax_dsgd.trainer.tasks': 'initial placement sampling',
+}
 # Of 60c01fe: calls and attributes of instances that work, but that today's
 # signatures and classes do not show. See `old_calls_test.py`.
 ADAPTED = {
@@ -109,6 +124,9 @@ def test_which_signatures_are_compatible(new, expected):
 def test_names_and_signatures(released):
   broken = {}
   for name, old in released['names'].items():
+    package, _, module = name.partition(':')[0].rpartition('.')
+    if module in INTERNAL.get(package, '').split():
+      continue
     if released['is_first'] and name.startswith('experiments.benchmarks'):
       continue  # Only their commands are kept.
     try:
@@ -120,7 +138,7 @@ def test_names_and_signatures(released):
     if old is not None and (new is None or not accepts(new, old)):
       broken[name] = new
   known = [*ADAPTED.items(), *CHANGED.items()] if released['is_first'] else []
-  expected = {f'{module}:{x}' for module, names in known for x in names.split()}
+  expected = {f'{module}:{x}' for module, text in known for x in text.split()}
   assert broken.keys() == expected, broken
 
 
@@ -140,6 +158,8 @@ def test_commands_and_flags(released, found):
 def test_config_fields_and_variants(released):
   defaults = importlib.import_module('configs.base').get_base().to_dict()
   assert defaults | configs.upgrade(released['defaults']) == defaults
+  for kind, choices in released.get('choices', {}).items():
+    assert set(choices) <= names.candidates(kind).keys(), kind
   for choice, fields in released['configs'].items():
     module, variant = choice.split(':')
     config = importlib.import_module(module).get_config(variant)

@@ -2,9 +2,10 @@
 
 Run it in a checkout of the release, with the folder to write to:
 
-  PYTHONPATH=. python PATH/TO/record.py PATH/TO/releases/COMMIT
+  PYTHONPATH=$PWD python PATH/TO/record.py PATH/TO/releases/COMMIT
 """
 
+import contextlib
 import importlib
 import json
 import pathlib
@@ -38,13 +39,30 @@ def configs():
   return {'defaults': common, 'configs': found}
 
 
+def choices():
+  """The names that a config may give to each kind of object."""
+  from jax_dsgd.trainer.assembly import names
+
+  def ours(kind):
+    functions = names.candidates(kind).items()
+    return sorted(
+      k for k, x in functions if x.__module__.startswith('jax_dsgd')
+    )
+
+  return {kind: ours(kind) for kind in names._NAMESPACES if ours(kind)}
+
+
 def write_interface(file):
+  from jax_dsgd.trainer.cli import main
+
   commands = [
     x for x, source in interface.modules('.') if "== '__main__'" in source
   ]
+  commands += [f'jax_dsgd.trainer {name}' for name in main.COMMANDS]
   sections = {
     'commands': interface.commands(commands),
     'names': interface.names('.'),
+    'choices': choices(),
     **configs(),
   }
   rows = ([kind, *item] for kind, x in sections.items() for item in x.items())
@@ -59,7 +77,7 @@ def write_library_files(folder):
 
   names = [x for x in dir(dsgd.algorithms) if not x.startswith('_')]
   outcomes = {}
-  for name in names:
+  for name in [*program.CHAINS, *names]:
     rows = program.train(name, program.init(name), program.SAVED)
     with dsgd.checkpoint.Checkpoints(folder / 'checkpoints' / name) as saved:
       saved.save(program.SAVED, rows)
@@ -70,36 +88,56 @@ def write_library_files(folder):
   dsgd.learned.save_theta(folder, dsgd.learned.initial_theta(jax.random.key(0)))
 
 
-def write_workdirs(folder):
-  import program
+def write_workdirs():
+  import runs
 
-  from experiments import train
-  from experiments.servers import run
+  from jax_dsgd import trainer
+  from jax_dsgd.trainer import sweeps
 
-  for choice, overrides in program.WORKDIRS.items():
-    name, variant = choice.split(':')
-    config = importlib.import_module(f'configs.{name}').get_config(variant)
-    for field, value in overrides.items():
-      config[field] = value
-    if name == 'asynchronous':
-      run.run(config, str(folder / name), address='local')
-    else:
-      train.run(config, str(folder / name))
+  runs.write_inputs()
+  for name in runs.RUNS:
+    trainer.run(runs.config(name), f'workdirs/{name}')
+    trainer.export(f'workdirs/{name}', f'exports/{name}')
+  sweeps.run(runs.sweep(), 'sweep')
 
 
-def without_pictures_and_events(member):
-  is_output = member.name.endswith('.png') or 'tfevents' in member.name
-  return None if is_output else member
+def without_owner(member):
+  return member.replace(uid=0, gid=0, uname='', gname='', deep=False)
+
+
+def shrink_pictures(folder):
+  """Keeps the names and the metadata of the figures, at a hundredth of the size."""
+  from PIL import Image, PngImagePlugin
+
+  for file in folder.rglob('*.png'):
+    with Image.open(file) as picture:
+      metadata = PngImagePlugin.PngInfo()
+      for key, value in picture.text.items():
+        metadata.add_text(key, value)
+      small = picture.resize((16, 16))
+    small.save(file, pnginfo=metadata)
 
 
 def main(output):
+  import jax
+
+  import jax_dsgd
+
+  if pathlib.Path(jax_dsgd.__file__).parents[1] != pathlib.Path.cwd():
+    sys.exit(f'jax_dsgd must be of this checkout, got {jax_dsgd.__file__}')
+  jax.config.update('jax_num_cpu_devices', 8)
   output.mkdir(exist_ok=True)
   write_interface(output / 'interface.jsonl')
   with tempfile.TemporaryDirectory() as folder:
-    write_workdirs(pathlib.Path(folder, 'workdirs'))
+    # TensorBoard puts the name of the host into those of its files.
+    host = mock.patch('tensorboardX.event_file_writer.socket')
+    with contextlib.chdir(folder), host as socket:
+      socket.gethostname.return_value = 'host'
+      write_workdirs()
+    shrink_pictures(pathlib.Path(folder))
     write_library_files(pathlib.Path(folder))
     with tarfile.open(output / 'stored.tar.xz', 'w:xz') as archive:
-      archive.add(folder, '.', filter=without_pictures_and_events)
+      archive.add(folder, '.', filter=without_owner)
 
 
 if __name__ == '__main__':

@@ -9,7 +9,6 @@ import tempfile
 
 import numpy as np
 import program
-import record
 from configs.launch import asynchronous
 
 import jax_dsgd as dsgd
@@ -42,8 +41,13 @@ def write(folder):
     trace.save(folder / f'{name}.npz')
 
 
+def without_pictures_and_events(member):
+  is_output = member.name.endswith('.png') or 'tfevents' in member.name
+  return None if is_output else member
+
+
 if __name__ == '__main__':
   with tempfile.TemporaryDirectory() as temporary:
     write(pathlib.Path(temporary))
     with tarfile.open(f'{sys.argv[1]}/stored.tar.xz', 'w:xz') as archive:
-      archive.add(temporary, '.', filter=record.without_pictures_and_events)
+      archive.add(temporary, '.', filter=without_pictures_and_events)

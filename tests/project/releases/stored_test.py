@@ -36,8 +36,10 @@ def outcomes_of(release):
     )
 
 
-OUTCOMES = {release: outcomes_of(release) for release in ('60c01fe', '838597a')}
+EARLY = ('60c01fe', '838597a')  # Before the trainer was in the package
+OUTCOMES = {release: outcomes_of(release) for release in (*EARLY, '0bd8b73')}
 every_release = pytest.mark.parametrize('release', OUTCOMES)
+early_releases = pytest.mark.parametrize('release', EARLY)
 pytestmark = pytest.mark.filterwarnings('ignore:.* is migrated from format 1')
 
 
@@ -75,7 +77,7 @@ def test_a_checkpoint_resumes(stored, name):
   like = jax.tree.map(lambda x: x.update(sharding=device), like)
   for release in (x for x in OUTCOMES if name in OUTCOMES[x]):
     rows = restore(stored / release, name, like)
-    if name == 'streaming_diloco':
+    if name == 'streaming_diloco' and release in EARLY:
       # Fragments are sent one step earlier now, and nothing else has changed.
       rows['state'] = rows['state']._replace(step=rows['state'].step - 1)
     outcome = program.outcome(program.train(method, rows, program.MORE))
@@ -84,9 +86,10 @@ def test_a_checkpoint_resumes(stored, name):
     if (release, name) == ('60c01fe', 'linear_ef_sgd'):
       # `random_k` draws other entries now, so only the bytes can be compared.
       outcome, expected = outcome[:, -1], expected[:, -1]
-    if name == 'signum':  # One vote on the first entry is that of a zero.
+    if name == 'signum' and release in EARLY:
+      # One vote on the first entry is that of a zero.
       outcome, expected = outcome[:, 1:], expected[:, 1:]
-    if name in OTHER_STEPS:
+    if name in OTHER_STEPS and release in EARLY:
       assert distance(outcome) < distance(program.outcome(rows))
       same = OTHER_STEPS[name]
       outcome, expected = outcome[:, :same], expected[:, :same]
@@ -154,10 +157,11 @@ def test_traces_open(stored, release):
     )
 
 
-def test_learned_weights_open(stored):
+@pytest.mark.parametrize('release', ['838597a', '0bd8b73'])
+def test_learned_weights_open(stored, release):
   jax.tree.map(
     lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6),
-    dsgd.learned.trained_theta(str(stored / '838597a')),
+    dsgd.learned.trained_theta(str(stored / release)),
     dsgd.learned.initial_theta(jax.random.key(0)),
   )
 
@@ -219,7 +223,7 @@ def test_a_sweep_finds_the_run_that_has_no_folder_for_its_seed(stored):
 
 
 @pytest.mark.sampled
-@every_release
+@early_releases
 def test_the_workdir_of_a_run_on_ray_replays(stored, release):
   workdir = stored / release / 'workdirs' / 'asynchronous'
   settings = config_of('asynchronous:smoke').to_dict()
@@ -233,7 +237,7 @@ def test_the_workdir_of_a_run_on_ray_replays(stored, release):
 
 
 @pytest.mark.sampled
-@every_release
+@early_releases
 def test_the_workdir_of_a_run_on_ray_resumes(
   stored, release, tmp_path, emulated_ray
 ):

@@ -1,0 +1,109 @@
+"""The runs of a user of the trainer, from release 0bd8b73 on, and the files that they read.
+
+The stored workdirs are of these runs, so their numbers must not change. All paths
+are relative to the folder of a release's stored files.
+"""
+
+import pathlib
+
+from jax_dsgd import trainer
+from jax_dsgd.trainer import sweeps
+
+MIDDLE = 4  # The step of the first checkpoint
+_SHORT = {
+  'workers': 2,
+  'steps': 8,
+  'log_every': 2,
+  'eval_every': 4,
+  'checkpoint_every': MIDDLE,
+}
+_SMALL = {'model': {'name': 'mlp', 'hidden': (4,)}}
+_TEXT = {
+  'batch_size': 4,
+  'eval_batches': 2,
+  'sample_tokens': 8,
+  'dataset.path': 'inputs/sums.txt',
+  'dataset.sequence_length': 8,
+}
+# The source is the export of the run 'text', with its tokenizer.
+_LORA = {
+  'model': {'name': 'pretrained', 'source': 'exports/text', 'lora_rank': 2},
+  'algorithm.inner.learning_rate': 0.02,
+}
+_PIPELINES = {
+  'machines': ((0, 1), (2,)),
+  'layers': ((1, 1), (2,)),
+  'micro_batches': (3, 1),
+}
+
+# By the name of the workdir: a shipped config, and overrides
+RUNS = {
+  'digits': ('digits:topk', _SHORT | _SMALL),
+  'table': (
+    'digits:choco',
+    _SHORT
+    | _SMALL
+    | {
+      'workers': 4,
+      'batch_size': 8,
+      'dataset': {'name': 'arrays', 'path': 'inputs/table.csv'},
+    },
+  ),
+  'adds': ('adds:smoke', _SHORT | {'workers': 4}),
+  'stragglers': ('stragglers:smoke', _SMALL),
+  'text': (
+    'pretrain:smoke',
+    _SHORT
+    | _TEXT
+    | {
+      'dataset.tokenizer': 'characters',
+      'model.width': 8,
+      'model.mlp_width': 16,
+      'algorithm.period': 4,
+      'algorithm.fragments': 2,
+    },
+  ),
+  'lora': ('finetune:lora', _SHORT | _TEXT | _LORA),
+  'sharded': (
+    'finetune:smoke',
+    _SHORT | _TEXT | {'runtime': 'mesh', 'shards': 2, 'per_shard': True},
+  ),
+  'pipelines': (
+    'finetune:lora',
+    _SHORT | _TEXT | _LORA | {'runtime': 'mesh', 'pipelines': _PIPELINES},
+  ),
+  'lora_on_ray': (
+    'finetune:diloco',
+    _SHORT
+    | _TEXT
+    | _LORA
+    | {
+      'runtime': 'ray',
+      'algorithm.period': 2,
+    },
+  ),
+  'digits_on_ray': ('digits:allreduce', _SHORT | _SMALL | {'runtime': 'ray'}),
+  'asynchronous': ('asynchronous:smoke', _SMALL),
+}
+
+
+def config(name):
+  return trainer.load_config(*RUNS[name])
+
+
+def sweep():
+  """The first two runs of a shipped sweep."""
+  return sweeps.settings('digits', _SHORT | _SMALL | {'steps': MIDDLE})[:2]
+
+
+def write_inputs():
+  folder = pathlib.Path('inputs')
+  folder.mkdir()
+  sums = (f'{a} plus {b} is {a + b}.\n' for a in range(9) for b in range(9))
+  (folder / 'sums.txt').write_text(''.join(sums))
+  colors = ('red', 'green', 'blue')
+  rows = (
+    f'{i * 7 % 11 / 4},{colors[i % 3]},{"yes" if i % 5 < 2 else "no"}\n'
+    for i in range(200)
+  )
+  (folder / 'table.csv').write_text('size,color,label\n' + ''.join(rows))

@@ -1,0 +1,121 @@
+"""The workdirs of release 0bd8b73 are found finished, resume, and are exported."""
+
+import json
+import pathlib
+import shutil
+
+import numpy as np
+import pytest
+from safetensors import numpy as safetensors
+
+from jax_dsgd import simulation, trainer
+from jax_dsgd.trainer import sweeps
+from jax_dsgd.trainer.engines import on_ray
+from jax_dsgd.trainer.results import metrics, report
+from tests.project.releases import runs, stored_test
+
+# Who pushes when depends on the machine.
+RACES = 'asynchronous'
+
+
+@pytest.fixture(scope='module')
+def unpacked(tmp_path_factory):
+  folder = tmp_path_factory.mktemp('0bd8b73')
+  with stored_test.archive_of('0bd8b73') as archive:
+    members = [x for x in archive if not x.name.startswith('./checkpoints')]
+    archive.extractall(folder, members, filter='data')
+  return folder
+
+
+@pytest.fixture(autouse=True)
+def in_the_folder_of_the_release(unpacked, monkeypatch, emulated_ray):
+  monkeypatch.chdir(unpacked)
+
+
+def contents(folder):
+  files = (x for x in pathlib.Path(folder).rglob('*') if x.is_file())
+  return {x.relative_to(folder): x.read_bytes() for x in files}
+
+
+def summary_of(name):
+  return json.loads(pathlib.Path('workdirs', name, 'summary.json').read_text())
+
+
+def without_times(line):
+  return {k: x for k, x in line.items() if 'second' not in k}
+
+
+def interrupted(name, folder):
+  """Copies a workdir, as if its run had been killed before the last checkpoint."""
+  workdir = shutil.copytree(f'workdirs/{name}', folder / name)
+  (workdir / 'summary.json').unlink()
+  if name != 'stragglers':  # A replay has no checkpoints.
+    shutil.rmtree(workdir / 'checkpoints' / str(runs.config(name).steps))
+  return workdir
+
+
+def assert_same_export(workdir, name, out, atol):
+  trainer.export(workdir, out)
+  expected = contents(f'exports/{name}')
+  found = contents(out)
+  for file, data in expected.items():
+    if file.suffix == '.json':
+      assert json.loads(found[file]).items() >= json.loads(data).items(), file
+      continue
+    old, new = map(safetensors.load, (data, found[file]))
+    assert new.keys() == old.keys()
+    for key, x in old.items():
+      np.testing.assert_allclose(new[key], x, 0, atol, err_msg=key, strict=True)
+
+
+@pytest.mark.parametrize('name', runs.RUNS)
+def test_the_same_command_finds_the_run_finished(name):
+  workdir = f'workdirs/{name}'
+  before = contents(workdir)
+  assert trainer.run(runs.config(name), workdir) == summary_of(name)
+  assert name in report.table([workdir])
+  assert contents(workdir) == before
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', runs.RUNS)
+def test_the_export_is_that_of_the_release(name, tmp_path):
+  assert_same_export(f'workdirs/{name}', name, tmp_path / 'out', atol=1e-6)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', [x for x in runs.RUNS if x != RACES])
+def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
+  workdir = interrupted(name, tmp_path)
+  lines = metrics.read(str(workdir))
+  summary = trainer.run(trainer.load_config(workdir / 'config.json'), workdir)
+
+  resumed = metrics.read(str(workdir))
+  if name != 'stragglers':  # With their times: these steps were not repeated.
+    assert resumed[:2] == lines[:2] and lines[1]['step'] == runs.MIDDLE
+  for new, old in zip(
+    [*resumed, summary], [*lines, summary_of(name)], strict=True
+  ):
+    expected = without_times(old)
+    found = {key: new[key] for key in expected}
+    assert found == pytest.approx(expected, rel=1e-4, abs=1e-6)
+  assert_same_export(workdir, name, tmp_path / 'out', atol=1e-4)
+
+
+def test_a_parameter_server_on_ray_resumes_its_trace(tmp_path):
+  workdir = interrupted(RACES, tmp_path)
+  before = simulation.EventTrace.load(workdir / 'trace.npz')
+  config = runs.config(RACES)
+  trainer.run(config, workdir)
+  trace = simulation.EventTrace.load(workdir / 'trace.npz')
+  old, new = (x.seconds[x.pushes].tolist() for x in (before, trace))
+  assert len(new) == 12 and new[:8] == old[:8]
+  assert 'bit for bit' in on_ray.check(config, str(workdir))
+
+
+def test_a_sweep_finds_its_runs_finished(tmp_path):
+  folder = shutil.copytree('sweep', tmp_path / 'sweep')
+  settings = runs.sweep()
+  before = [contents(x.folder(str(folder))) for x in settings]
+  sweeps.run(settings, str(folder))
+  assert [contents(x.folder(str(folder))) for x in settings] == before
