@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import re
+import unicodedata
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,6 +16,10 @@ from jax_dsgd import checks
 from jax_dsgd.trainer.data import cells, delimited
 
 MAX_CATEGORIES = 1000
+# Spaces, invisible characters, HTML tags and terminal colors
+_DECORATION = re.compile(
+  r'[\s\xad\u200b-\u200f\ufeff]|</?[a-z]+>|\x1b\[[\d;]*m'
+)
 
 Columns = Sequence[str | int] | str | int
 
@@ -95,7 +101,7 @@ def read(
   encoded = [columns[i].key for i in features if columns[i].is_text]
   if encoded:
     notes.append(f'one-hot {checks.brief(encoded)}')
-  notes += _case_notes([columns[i] for i in (label, *features)])
+  notes += _spelling_notes([columns[i] for i in (label, *features)])
   targets = columns[label].values[columns[label].codes][complete]
   if targets.dtype == object:
     notes[0] += f' with {checks.brief(sorted(set(targets)))}'
@@ -203,13 +209,20 @@ def _target(
   return values, missing
 
 
-def _case_notes(columns: list[cells.Column]) -> list[str]:
-  """Shows texts that differ only in case. They stay apart, as `Aa` and `AA` must."""
+@functools.lru_cache(1024)
+def _bare(text: str) -> str:
+  """Returns a text without case, markup, spaces and the punctuation around it."""
+  folded = unicodedata.normalize('NFKC', text).casefold()
+  return _DECORATION.sub('', folded).strip('.,;:!?*_`"\'') or text
+
+
+def _spelling_notes(columns: list[cells.Column]) -> list[str]:
+  """Shows texts that look like one category. They stay apart, as `Aa` and `AA` must."""
   found = []
   for column in columns:
     spellings = collections.defaultdict(list)
     for text in column.values if column.is_text else ():
-      spellings[text.casefold()].append(text)
+      spellings[_bare(text)].append(text)
     found += [(column, texts) for texts in spellings.values() if len(texts) > 1]
   if not found:
     return []
@@ -222,7 +235,7 @@ def _case_notes(columns: list[cells.Column]) -> list[str]:
     shown.append(f'{" and ".join(places)} in column {column.key!r}')
   if len(found) > 3:
     shown.append(f'and {len(found) - 3:,} more')
-  return [f'kept apart, although they differ only in case: {", ".join(shown)}']
+  return [f'similar spellings are separate categories: {", ".join(shown)}']
 
 
 def _require_classes(column: cells.Column, count: int) -> None:

@@ -52,12 +52,29 @@ def test_categories_that_differ_in_case_are_shown_and_keep_their_features():
   assert inputs.argmax(1).tolist() == [1, 2, 0, 1]
   assert targets.tolist() == [1, 2, 0, 2]
   assert notes[-1] == (
-    "kept apart, although they differ only in case: 'No' (line 4) and 'no' (line 2) in "
+    "similar spellings are separate categories: 'No' (line 4) and 'no' (line 2) in "
     "column 'y', 'BERN' (line 4) and 'Bern' (line 2) in column 'city'"
   )
 
 
-def test_the_note_on_case_stays_short():
+@pytest.mark.parametrize(
+  'one, other, is_shown',
+  [
+    ('<=50K', '<=50K.', True),
+    ('Bern', 'Ｂｅｒｎ', True),
+    ('Bern', 'Be\u200brn', True),
+    ('Bern', '<b>Bern</b>', True),
+    ('<50K', '>50K', False),
+    ('A+', 'A-', False),
+    ('*', '**', False),
+  ],
+)
+def test_which_spellings_are_shown(one, other, is_shown):
+  *_, notes = read(f'a,y\n{one},0\n{other},1\n')
+  assert notes[-1].startswith('similar spellings') == is_shown
+
+
+def test_the_note_on_spellings_stays_short():
   rows = [[f'c{i}' for i in range(50)], ['Aa'] * 50, ['AA'] * 50]
   *_, notes = read('\n'.join(map(','.join, rows)))
   assert notes[-1].endswith("in column 'c1', and 47 more")
