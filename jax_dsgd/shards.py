@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 import jax
 from jax.sharding import PartitionSpec
@@ -14,8 +14,10 @@ PyTree = Any
 Path = tuple[Any, ...]
 Function = TypeVar('Function', bound=Callable[..., Any])
 
-# The name scope of operations that are meant to see one shard at a time
-SCOPE = 'exchange'
+# The name scopes of operations that are meant to see one shard at a time: the
+# library's, and the one that users put around their own compression
+SCOPE = 'dsgd_exchange'
+SCOPES = (SCOPE, 'exchange')
 
 # The `Layout` while `per_shard` traces a transform on whole leaves, else None
 current = jax.make_user_context(None)
@@ -30,6 +32,15 @@ def part_of_exchange(function: Function) -> Function:
       return function(*args, **kwargs)
 
   return cast(Function, scoped)
+
+
+@runtime_checkable
+class HasChannel(Protocol):
+  """The state of an exchange, whose channel always keeps a row per shard."""
+
+  def without_channel(self) -> Self:
+    """Returns the state with None in place of the channel's arrays."""
+    ...
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

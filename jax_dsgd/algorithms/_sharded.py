@@ -35,8 +35,8 @@ def distributed_muon(
       and for steps, both with error feedback; None to send float32.
     momentum: b.
     weight_decay: l, for matrices.
-    rest: the optimizer of all other leaves, which must treat entries one by one;
-      None for Adam with the same rate.
+    rest: the optimizer of all other leaves, which must treat entries one by one,
+      or `init` warns; None for Adam with the same learning rate.
     hidden: the matrices that get Muon, as patterns or rules; see `muloco`. None
       for all stacks of matrices, and no single ones. Of an ambiguous leaf, the
       last two axes are matrices.

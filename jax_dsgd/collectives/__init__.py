@@ -41,6 +41,7 @@ from jax_dsgd.collectives._axes import (
 )
 from jax_dsgd.collectives._branches import (
   communicates,
+  is_collective,
   own_results,
   require_equal_updates,
   require_uniform_branches,
@@ -70,6 +71,7 @@ __all__ = (
   'communicates',
   'gather',
   'in_buckets',
+  'is_collective',
   'mean',
   'mean_of_holders',
   'mean_of_payloads',

@@ -231,10 +231,15 @@ def _check(eqn: Any, decides: bool, axis_name: str) -> None:
 def communicates(jaxpr: Any, axis_name: str) -> bool:
   """Whether a program has a collective over the axis."""
   return any(
-    (_names_axis(eqn, axis_name) and eqn.primitive.name not in _LOCAL)
+    is_collective(eqn, axis_name)
     or any(communicates(inner, axis_name) for inner in _inner_jaxprs(eqn))
     for eqn in jaxpr.eqns
   )
+
+
+def is_collective(eqn: Any, axis_name: str) -> bool:
+  """Whether an equation itself communicates over the axis."""
+  return _names_axis(eqn, axis_name) and eqn.primitive.name not in _LOCAL
 
 
 def _names_axis(eqn: Any, axis_name: str) -> bool:

@@ -33,6 +33,10 @@ class ExchangeState(NamedTuple):
   channel: Any
   bytes_sent: jax.Array
 
+  def without_channel(self) -> ExchangeState:
+    """Returns the state with None in place of the channel's arrays."""
+    return self._replace(channel=jax.tree.map(lambda x: None, self.channel))
+
 
 def init(
   params: PyTree, *, memory: memories.Memory, channel: Channel, seed: int

@@ -110,5 +110,6 @@ def _require_shardable(tree: PyTree, layout: shards.Layout) -> None:
     if any(spec) and not any(layout.spec(path, x)):
       raise ValueError(
         f'per_shard: this transform needs whole leaves, and sends leaf {leaves.leaf_name(path)!r} '
-        f'of shape {shape} as {x.shape}, which has no shards: wrap only its mean, or drop per_shard'
+        f'of shape {shape} as {x.shape}, which has no shards: wrap only its mean, drop per_shard, '
+        'or pass whole_leaves=False to run all of it on each shard'
       )

@@ -2,25 +2,43 @@
 
 A transform that is entrywise apart from its exchange runs on shards as a whole.
 Any other one sees whole leaves, which XLA partitions, and only its channels run
-on shards. Either way the state has one row per shard.
+on shards. If it cannot, as when it cuts leaves up before its channels, it too
+runs on shards as a whole, provided that it works leaf by leaf. The state always
+has one row per shard.
 """
 
 from __future__ import annotations
 
-import collections
 import warnings
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, PartitionSpec
 
-from jax_dsgd import checks, collectives, leaves, shards
+from jax_dsgd import checks, collectives, entrywise, leaves, shards
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.runtime import _entrywise, _modules
+from jax_dsgd.runtime import _modules
 
 Transform = optax.GradientTransformationExtraArgs
+
+_BESIDE_EXCHANGE = entrywise.outside(*shards.SCOPES)
+# Of shapes and types that do not fit, and of an axis that is not bound
+_TRACING_ERRORS = (
+  AssertionError,
+  LookupError,
+  NameError,
+  TypeError,
+  ValueError,
+)
+
+
+class _Programs(NamedTuple):
+  """A transform traced for two shapes; None where that fails."""
+
+  on_shard: entrywise.Program | None
+  on_leaves: entrywise.Program | None
 
 
 def per_shard(
@@ -28,6 +46,7 @@ def per_shard(
   specs: PyTree,
   mesh: Mesh | None,
   axis_name: collectives.Axes,
+  whole_leaves: bool | None,
 ) -> Transform:
   """See `Workers.per_shard`."""
   mesh_axes = () if mesh is None else mesh.axis_names
@@ -37,6 +56,10 @@ def per_shard(
     raise ValueError(
       "per_shard: workers must be on a mesh that has more axes than the workers' axis "
       f'{axis_name!r}, got {f"axes {mesh_axes}" if mesh_axes else "emulated workers"}'
+    )
+  if not isinstance(whole_leaves, bool | None):
+    raise ValueError(
+      f'per_shard: whole_leaves must be True, False or None, got {whole_leaves!r}'
     )
   inner = optax.with_extra_args_support(checks.transform('per_shard: tx', tx))
   by_shapes: dict[Any, Transform] = {}
@@ -48,8 +71,8 @@ def per_shard(
       by_leaf = dict(jax.tree.leaves_with_path(jax.tree.broadcast(specs, tree)))
       params = {p: (shape, by_leaf.get(p, jax.P())) for p, shape in shapes}
       layout = shards.Layout(inner_axes, own_axes, params)
-      wrap = _on_shards if _is_entrywise(inner, tree, layout) else _on_leaves
-      by_shapes[shapes] = wrap(inner, layout)
+      like = jax.tree.map(leaves.shape_of, tree)
+      by_shapes[shapes] = _choose(inner, like, layout, whole_leaves)
     return by_shapes[shapes]
 
   def init(params):
@@ -68,34 +91,135 @@ def per_shard(
   return Transform(init, update)
 
 
-def _is_entrywise(tx: Transform, params: PyTree, layout: shards.Layout) -> bool:
-  """Whether a transform, apart from its exchange, gives the same result on shards."""
+def _choose(
+  tx: Transform, like: PyTree, layout: shards.Layout, whole_leaves: bool | None
+) -> Transform:
+  """Returns the transform on shards or on whole leaves, for parameters like these."""
+  if whole_leaves is False:
+    return _on_shards(tx, layout)
+  programs = _trace(tx, like, layout, {})
+  if _is_for_shards(programs, layout) or _is_entrywise(programs):
+    return _on_shards(tx, layout)
+  if whole_leaves:
+    return _on_leaves(tx, layout)
+  return _prefer_leaves(tx, like, layout, programs)
 
-  def trace(shapes):
-    def first_step():
-      x = _zeros(shapes)
-      tx.update(x, tx.init(x), x)
 
-    with warnings.catch_warnings(action='ignore'):
-      return jax.make_jaxpr(layout.map(first_step, (), PartitionSpec()))().jaxpr
+def _prefer_leaves(
+  tx: Transform, like: PyTree, layout: shards.Layout, programs: _Programs
+) -> Transform:
+  """Runs a transform on whole leaves; if it fails there, on shards where that is right."""
+  on_leaves = _on_leaves(tx, layout)
+  on_shards = _on_shards(tx, layout)
+  chosen = None
 
-  try:
-    on_shard = trace(jax.tree.map_with_path(layout.shard, params))
-    # A transform that reduces over the shards itself was written for them.
-    if any(collectives.communicates(on_shard, name) for name in layout.axes):
-      return True
-    on_leaves = trace(params)
-  except (LookupError, TypeError, ValueError):
-    # It needs whole shapes, or an argument such as `grad_fn`. Any other error
-    # is raised again when it runs.
+  def init(params):
+    try:
+      return on_leaves.init(params)
+    except _TRACING_ERRORS:
+      # Without programs, `update` decides: it may need further arguments.
+      if programs.on_shard is not None and _needs_leaves(programs, layout):
+        raise
+    return on_shards.init(params)
+
+  def update(updates, state, params=None, **extra):
+    nonlocal chosen
+    if chosen is not None:
+      return chosen.update(updates, state, params, **extra)
+    traced = programs
+    if traced.on_shard is None:
+      traced = _trace(tx, like, layout, extra)
+
+    try:
+      results = on_leaves.update(updates, state, params, **extra)
+    except _TRACING_ERRORS:
+      if _needs_leaves(traced, layout):
+        raise
+      results = on_shards.update(updates, state, params, **extra)
+      _warn_of_shards(traced, layout)
+      chosen = on_shards
+    else:
+      _warn_of_own_code(traced)
+      chosen = on_leaves
+    return results
+
+  return Transform(init, update)
+
+
+def _needs_leaves(programs: _Programs, layout: shards.Layout) -> bool:
+  """Whether a transform fails on shards, or is wrong there.
+
+  The scale of a leaf may be that of a shard. But a global norm would let the
+  copies of replicated leaves diverge, and a part of a matrix is no substitute.
+  """
+  if programs.on_shard is None:
+    return True
+  if programs.on_leaves is None or _is_for_shards(programs, layout):
     return False
-  first, second = map(_entrywise.signature, (on_shard, on_leaves))
-  return collections.Counter(first) == collections.Counter(second)
+  on_shard, on_leaves = map(entrywise.without_diagnostics, programs)
+  changed = entrywise.differences(on_shard, on_leaves, _BESIDE_EXCHANGE)
+  if any(x.is_matrix_product for x in changed):
+    return True
+  return bool(changed) and entrywise.joins_leaves(on_shard)
 
 
-def _zeros(like: PyTree) -> PyTree:
-  """Returns zeros that have only the shapes and dtypes of a tree."""
-  return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), like)
+def _warn_of_shards(programs: _Programs, layout: shards.Layout) -> None:
+  """Warns if a transform that runs on shards was meant to give other results."""
+  if programs.on_leaves is None or _is_for_shards(programs, layout):
+    return
+  if not _is_entrywise(programs):
+    warnings.warn(
+      'per_shard: this transform cannot run on whole leaves, so its norms and scales are those '
+      'of a shard; pass whole_leaves=False to accept that, or chain what needs whole leaves '
+      'outside of per_shard',
+      stacklevel=2,
+    )
+
+
+def _warn_of_own_code(programs: _Programs) -> None:
+  """Warns of the user's code that combines entries: it may be meant for a shard."""
+  if programs.on_shard is None or programs.on_leaves is None:
+    return
+  on_shard, on_leaves = map(entrywise.without_diagnostics, programs)
+  changed = entrywise.differences(
+    on_shard, on_leaves, entrywise.outside(shards.SCOPE)
+  )
+  if line := next((x.user_line for x in changed if x.user_line), None):
+    warnings.warn(
+      f'per_shard: the code at {line} is not entrywise and sees whole leaves, so its scales and '
+      'k are not those of a shard; pass whole_leaves=False to run the transform on each shard, '
+      'as in version 0.1.0, or whole_leaves=True to keep whole leaves',
+      stacklevel=2,
+    )
+
+
+def _trace(
+  tx: Transform, like: PyTree, layout: shards.Layout, extra: Mapping[str, Any]
+) -> _Programs:
+  """Traces a transform as it would run on one device, for both shapes."""
+  programs = {}  # `shard_map` can only return arrays.
+
+  def on_device():
+    shard = jax.tree.map_with_path(layout.shard, like)
+    for name, shapes in (('on_shard', shard), ('on_leaves', like)):
+      programs[name] = entrywise.trace(tx, shapes, layout.worker_axes, extra)
+
+  jax.eval_shape(layout.map(on_device, (), PartitionSpec()))
+  return _Programs(**programs)
+
+
+def _is_for_shards(programs: _Programs, layout: shards.Layout) -> bool:
+  """Whether a transform reduces over the shards itself."""
+  return programs.on_shard is not None and any(
+    collectives.communicates(programs.on_shard, name) for name in layout.axes
+  )
+
+
+def _is_entrywise(programs: _Programs) -> bool:
+  """Whether a transform, apart from its exchange, gives the same result on shards."""
+  if programs.on_shard is None or programs.on_leaves is None:
+    return False
+  return not entrywise.differences(*programs, _BESIDE_EXCHANGE)
 
 
 def _on_shards(tx: Transform, layout: shards.Layout) -> Transform:
@@ -150,7 +274,7 @@ def _on_leaves(tx: Transform, layout: shards.Layout) -> Transform:
 
   def update(updates, state, params=None, **extra):
     like = updates if params is None else params
-    shapes = jax.eval_shape(lambda: init_whole(_zeros(like)))
+    shapes = jax.eval_shape(lambda: init_whole(entrywise.zeros(like)))
     specs = layout.specs(_without_channels(shapes))
     join = layout.map(shards.drop_axis, (layout.rows,), specs)
     whole = leaves.merge(join(_without_channels(state)), state)
@@ -165,12 +289,10 @@ def _on_leaves(tx: Transform, layout: shards.Layout) -> Transform:
 def _without_channels(state: PyTree) -> PyTree:
   """Puts None in place of the arrays of channels, which always have a row per shard."""
 
-  def is_exchange(node):
-    return type(node).__name__ == 'ExchangeState'
+  def has_channel(node):
+    return isinstance(node, shards.HasChannel)
 
   def drop(node):
-    if not is_exchange(node):
-      return node
-    return node._replace(channel=jax.tree.map(lambda x: None, node.channel))
+    return node.without_channel() if has_channel(node) else node
 
-  return jax.tree.map(drop, state, is_leaf=is_exchange)
+  return jax.tree.map(drop, state, is_leaf=has_channel)

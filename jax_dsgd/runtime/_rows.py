@@ -7,6 +7,19 @@ import jax.numpy as jnp
 
 from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
+from jax_dsgd.runtime import _modules
+
+
+def repeat(tree: PyTree, count: int) -> PyTree:
+  """Returns equal rows of a tree, apart from the random streams of Flax NNX."""
+
+  def own_streams(keys):
+    return jax.vmap(_modules.fold_in)(keys, jnp.arange(count))
+
+  rows = jax.tree.map(
+    lambda x: jnp.broadcast_to(x, (count, *jnp.shape(x))), tree
+  )
+  return _modules.map_streams(own_streams, rows)
 
 
 def cut(batch: PyTree, count: int, parts: str = 'workers') -> PyTree:

@@ -148,19 +148,9 @@ class Workers(WorkerAxis):
         PartitionSpec of each leaf over the mesh's other axes, or a prefix of
         that tree. No device holds a whole row then.
     """
-
-    def own_streams(keys):
-      return jax.vmap(_modules.fold_in)(keys, jnp.arange(self.count))
-
-    def to_rows(tree):
-      rows = jax.tree.map(
-        lambda x: jnp.broadcast_to(x, (self.count, *jnp.shape(x))), tree
-      )
-      return _modules.map_streams(own_streams, rows)
-
-    copy = to_rows
+    copy = functools.partial(_rows.repeat, count=self.count)
     if self.sharding is not None:
-      copy = jax.jit(to_rows, out_shardings=self._shardings(specs))
+      copy = jax.jit(copy, out_shardings=self._shardings(specs))
     return leaves.merge(copy(_modules.arrays(tree)), tree)
 
   def place(self, rows: PyTree, specs: PyTree = None) -> PyTree:
@@ -247,7 +237,11 @@ class Workers(WorkerAxis):
     return init(params)
 
   def per_shard(
-    self, tx: optax.GradientTransformation, specs: PyTree
+    self,
+    tx: optax.GradientTransformation,
+    specs: PyTree,
+    *,
+    whole_leaves: bool | None = None,
   ) -> optax.GradientTransformationExtraArgs:
     """Runs the exchange of a transform on each device's own shard of the model.
 
@@ -260,19 +254,25 @@ class Workers(WorkerAxis):
 
     Everything else computes what it does on whole leaves, such as clipping,
     trust ratios and Muon. Dion, and lazy, robust and group means send whole
-    leaves. Put your own compression inside `jax.named_scope('exchange')`.
+    leaves. Your own code that is not entrywise sees whole leaves too, and warns.
 
     Args:
       tx: a mean, or a whole algorithm.
       specs: the PartitionSpec of each parameter over the mesh's other axes, or
         a prefix of that tree.
+      whole_leaves: False runs all of `tx` on each shard, as your own compression
+        needs; norms are then those of a shard. True keeps whole leaves without a
+        warning. None runs on shards, with a warning, what works leaf by leaf and
+        cannot see whole leaves, such as `clip_by_block_rms` chained with `demo`.
 
     Raises:
-      ValueError: emulated workers, or a mesh without another axis. In `init`,
-        a transform that needs whole leaves and also cuts them up before its
-        exchange, such as `distributed_muon`, or clipping chained with `demo`.
+      ValueError: emulated workers, or a mesh without another axis. In `init`, a
+        transform that needs whole leaves and cuts them up before its exchange,
+        such as `distributed_muon`, or a global norm chained with `demo`.
     """
-    return _per_shard.per_shard(tx, specs, self.mesh, self.axis_name)
+    return _per_shard.per_shard(
+      tx, specs, self.mesh, self.axis_name, whole_leaves
+    )
 
   # One model for all workers: a program with a global batch.
 

@@ -44,11 +44,11 @@ SGD = optax.sgd(0.1)
 NO_CLIP = optax.clip_by_global_norm(1e9)
 
 
-def train(tx, workers=SLICES):
+def train(tx, workers=SLICES, **options):
   """How four steps move the model, and the last state."""
   specs = None if workers.mesh is None else SPECS
   tx = optax.with_extra_args_support(
-    workers.per_shard(tx, specs) if specs else tx
+    workers.per_shard(tx, specs, **options) if specs else tx
   )
 
   def run(start, state, first):
@@ -152,8 +152,9 @@ def test_any_transform_sees_whole_leaves(name):
   tx = NOT_ENTRYWISE[name]
   x = realistic.gradients(W)['head'][:, :8]
   specs = jax.P(None, 'model') if name == 'centralize' else jax.P('model')
+  per_shard = SLICES.per_shard(tx, specs, whole_leaves=True)
   assert_close(
-    SLICES.spmd(functools.partial(step, SLICES.per_shard(tx, specs)))(x),
+    SLICES.spmd(functools.partial(step, per_shard))(x),
     runtime.emulate(W).spmd(functools.partial(step, tx))(x),
   )
 
@@ -237,16 +238,139 @@ def test_clipping_costs_one_scalar_and_keeps_the_copies_of_a_bias_equal(
   )
 
 
-@pytest.mark.parametrize(
-  'make',
-  [
-    lambda: of_row('distributed_muon'),
-    lambda: optax.chain(CLIP, of_row('demo')),
-  ],
+TWO_LEAVES = {
+  name: np.float32([[[0], [1], [3], [4]]] * W) for name in ('first', 'second')
+}
+
+
+def first_step(tx, extra=None, **options):
+  """The function from gradients in two shards to the first updates."""
+  tx = SLICES.per_shard(tx, jax.P('model'), **options)
+  return SLICES.spmd(lambda x: tx.update(x, tx.init(x), x, **(extra or {}))[0])
+
+
+def top_1(u):
+  return jnp.where(u == u.max(), u, 0)
+
+
+def library_top_1(u):
+  compressor = compressors.top_k(k=1)
+  key = jax.random.key(0)
+  return compressor.decode(compressor.encode(key, u), u, key)
+
+
+def marked_top_1(u):
+  with jax.named_scope('exchange'):
+    return top_1(u)
+
+
+NEEDS_VALUE = optax.GradientTransformationExtraArgs(
+  optax.init_empty_state,
+  lambda u, state, params, *, value: (optax.tree.scale(value, u), state),
 )
-def test_what_cannot_be_right_raises(make):
+VALUE = {'value': 1.0}
+BLOCK_RMS = optax.clip_by_block_rms(1.0)
+
+
+def test_own_compression_sees_whole_leaves_and_warns_unless_told():
+  def updates(**options):
+    step = first_step(on_each_leaf(top_1), **options)
+    return step(TWO_LEAVES)['first'][0, :, 0].tolist()
+
+  line = f'sharding_test.py:{top_1.__code__.co_firstlineno + 1} '
+  with pytest.warns(UserWarning, match=f'{line}.*whole_leaves=False'):
+    assert updates() == [0, 0, 0, 4]
+  assert updates(whole_leaves=True) == [0, 0, 0, 4]
+  assert updates(whole_leaves=False) == [0, 1, 0, 4]
+  with pytest.raises(ValueError, match='whole_leaves must be True, False or'):
+    updates(whole_leaves='no')
+
+
+OWN_COMPRESSION = {
+  'jitted': on_each_leaf(jax.jit(top_1)),
+  'from a compressor': on_each_leaf(library_top_1),
+  'from optax': on_each_leaf(lambda u: optax.tree.norm(u) * jnp.sign(u)),
+  'marked, beside a norm': optax.chain(CLIP, on_each_leaf(marked_top_1)),
+  'with an argument': optax.chain(on_each_leaf(top_1), NEEDS_VALUE),
+  'in local steps': diloco(on_each_leaf(top_1), SGD),
+}
+
+
+@pytest.mark.parametrize('name', OWN_COMPRESSION)
+def test_own_compression_is_found(name):
+  with pytest.warns(
+    UserWarning, match='per_shard: the code at .*sharding_test'
+  ):
+    jax.eval_shape(first_step(OWN_COMPRESSION[name], VALUE), TWO_LEAVES)
+
+
+def test_own_code_that_changes_no_update_does_not_warn():
+  log_norm = optax.GradientTransformation(
+    lambda params: jnp.zeros(()),
+    lambda updates, state, params: (updates, optax.tree.norm(updates)),
+  )
+  halve = on_each_leaf(lambda u: u / 2)
+  jax.eval_shape(first_step(optax.chain(log_norm, halve, CLIP)), TWO_LEAVES)
+
+
+def in_basis():
+  """A mean that cuts leaves up, and loses nothing."""
+  return transforms.in_basis(compressed(compressors.identity()), 2)
+
+
+@pytest.mark.parametrize(
+  'links',
+  [
+    (BLOCK_RMS, in_basis()),
+    (in_basis(), BLOCK_RMS),
+    (BLOCK_RMS, in_basis(), NEEDS_VALUE),
+  ],
+  ids=['before', 'after', 'with an argument'],
+)
+def test_what_works_leaf_by_leaf_runs_on_shards_if_it_must(links):
+  with pytest.warns(UserWarning, match='scales are those of a shard'):
+    updates = first_step(optax.chain(*links), VALUE)(TWO_LEAVES)
+  expected = [0, 1, *np.array([3, 4]) / np.sqrt(12.5)]
+  np.testing.assert_allclose(updates['first'][0, :, 0], expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+  'tx',
+  [
+    optax.chain(in_basis(), NEEDS_VALUE),
+    optax.chain(on_each_leaf(lambda u: u * np.ones((2, 1))), in_basis()),
+    optax.chain(on_each_leaf(lambda u: jax.lax.psum(u, 'model')), NEEDS_VALUE),
+    # Its branches differ in what varies over the workers.
+    optax.contrib.reduce_on_plateau(),
+  ],
+  ids=['entrywise', 'shape of a shard', 'sum over shards', 'types'],
+)
+def test_what_runs_only_on_shards_and_is_right_there_does_not_warn(tx):
+  jax.eval_shape(first_step(tx, VALUE), TWO_LEAVES)
+
+
+@pytest.mark.parametrize(
+  ('tx', 'options'),
+  [
+    (of_row('distributed_muon'), {}),
+    (optax.chain(CLIP, of_row('demo')), {}),
+    (optax.chain(of_row('demo'), CLIP), {}),
+    (optax.chain(BLOCK_RMS, of_row('demo')), {'whole_leaves': True}),
+  ],
+  ids=['cut matrices', 'global norm before', 'global norm after', 'told'],
+)
+def test_what_cannot_be_right_raises(tx, options):
   with pytest.raises(ValueError, match='per_shard: this transform needs whole'):
-    train(make())
+    train(tx, **options)
+
+
+def test_a_lazy_mean_has_the_same_state_from_both_inits():
+  tx = SLICES.per_shard(of_row('sasg'), jax.P('model'))
+  inits = SLICES.spmd(tx.init), functools.partial(SLICES.init, tx)
+  first, second = (
+    jax.tree.map(jnp.shape, jax.eval_shape(init, TWO_LEAVES)) for init in inits
+  )
+  assert first == second
 
 
 def test_statistics_that_an_earlier_release_kept_per_shard_are_joined(

@@ -106,6 +106,112 @@ def test_uncompressed_it_is_adam_with_an_eighth_of_the_state(workers):
       assert x.sharding.shard_shape(x.shape) == (1, *x.shape[1:])
 
 
+def trace_step(inner, workers=WORKERS, whole_axes=0):
+  tx = sharded(
+    inner, identity, memory=nothing, server=nothing, whole_axes=whole_axes
+  )
+  params = workers.replicate(random_rows(shapes=ODD_SHAPES))
+  state = jax.eval_shape(lambda: workers.init(tx, params))
+  update = functools.partial(tx.update, value=1.0)
+  jax.eval_shape(workers.spmd(update), params, state, params)
+
+
+def muon_of(name):
+  """Muon on the last two axes of one leaf."""
+  axes = optax.contrib.MuonDimensionNumbers(-2, -1)
+  muon = optax.contrib.muon(0.1, muon_weight_dimension_numbers=axes)
+  return optax.masked(muon, {key: key == name for key in ODD_SHAPES})
+
+
+def normalize_over_workers(u, params):
+  return u / jnp.sqrt(jax.lax.psum(jnp.sum(u**2), AXIS) / (W * u.size))
+
+
+ODD_SHAPES = {'kernel': (8, 3), 'experts': (2, 4, 3, 2), 'scale': ()}
+ADAM = optax.adam(0.1)
+CLIP = optax.clip_by_global_norm(1.0)
+CLIP_SHARDED = transforms.clip_sharded(1.0, axis_name=AXIS)
+SCHEDULE = optax.cosine_decay_schedule(0.1, 10)
+PLATEAU = optax.contrib.reduce_on_plateau()  # It needs the argument `value`.
+NOT_ENTRYWISE = {
+  'global norm': CLIP,
+  'block rms': optax.clip_by_block_rms(1.0),
+  'muon': optax.contrib.muon(0.1),
+  'lars': optax.lars(0.1),
+  'adafactor': optax.adafactor(0.1),
+  'prodigy': optax.contrib.prodigy(),
+  'lamb after clip_sharded': optax.chain(CLIP_SHARDED, optax.lamb(0.1)),
+  'with an argument': optax.chain(CLIP, PLATEAU),
+  'mask by size': optax.adamw(
+    0.1, mask=lambda tree: jax.tree.map(lambda x: x.size > 10, tree)
+  ),
+}
+RIGHT_ON_CHUNKS = {
+  'schedule': optax.inject_hyperparams(optax.adamw)(SCHEDULE),
+  'accumulation': optax.MultiSteps(ADAM, 2).gradient_transformation(),
+  'partition': optax.partition(
+    {'kernel': ADAM, 'experts': optax.lion(0.1), 'scale': optax.set_to_zero()},
+    {name: name for name in ODD_SHAPES},
+  ),
+  'flatten': optax.flatten(ADAM),
+  'diagnostics': optax.zero_nans(),
+  'with an argument': optax.chain(ADAM, PLATEAU),
+  'skip_nonfinite': transforms.skip_nonfinite(ADAM, axis_name=AXIS),
+  'own sum over workers': optax.masked(
+    optax.stateless_with_tree_map(normalize_over_workers),
+    {name: name != 'scale' for name in ODD_SHAPES},
+  ),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', NOT_ENTRYWISE)
+def test_an_optimizer_that_is_not_entrywise_warns(name):
+  with pytest.warns(UserWarning, match='sharded: the optimizer is not entry'):
+    trace_step(NOT_ENTRYWISE[name])
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', RIGHT_ON_CHUNKS)
+def test_an_optimizer_that_is_right_on_chunks_does_not_warn(name):
+  trace_step(RIGHT_ON_CHUNKS[name])
+
+
+def test_init_warns_of_a_global_norm_and_names_the_right_forms(workers):
+  tx = sharded(CLIP, identity, memory=nothing, server=nothing)
+  with pytest.warns(UserWarning, match='mean_over.*clip_sharded.*_muon'):
+    jax.eval_shape(workers.spmd(tx.init), same_start())
+
+
+def test_muon_is_right_only_on_matrices_that_stay_whole():
+  trace_step(muon_of('experts'), whole_axes=2)
+  with pytest.warns(UserWarning, match='not entrywise'):
+    trace_step(muon_of('kernel'), whole_axes=2)
+
+
+def test_one_worker_has_the_whole_norm():
+  trace_step(CLIP, runtime.emulate(1))
+
+
+def test_distributed_muon_warns_of_its_other_optimizer():
+  tx = algorithms.distributed_muon(0.1, axis_name=AXIS, rest=CLIP, hidden='*')
+  with pytest.warns(UserWarning, match='not entrywise'):
+    jax.eval_shape(WORKERS.spmd(tx.init), same_start())
+
+
+def test_the_form_that_is_named_for_muon_takes_its_steps():
+  shapes = {'kernel': (8, 24)}
+  plain = optax.chain(transforms.mean_over(AXIS), optax.contrib.muon(0.1))
+  named = algorithms.distributed_muon(0.1, axis_name=AXIS, hidden='*')
+  start = same_start(shapes)
+  gradients = random_rows(2, W, shapes=shapes)
+  assert_close(
+    train(named, WORKERS, start, gradients)[0],
+    train(plain, WORKERS, start, gradients)[0],
+    atol=1e-5,
+  )
+
+
 def test_only_packed_bytes_are_sent():
   """Four bits per entry to the owners, and four bits per entry of a chunk to all."""
   workers = runtime.on_mesh(runtime.make_mesh(workers=W), AXIS)

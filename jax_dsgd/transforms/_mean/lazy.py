@@ -230,7 +230,8 @@ def _last_payload_channel(
   def init(like):
     coder = compressors.for_tree(compressor, like, jax.random.key(0))
     shapes = jax.eval_shape(coder.encode, like)
-    return collectives.vary_like_any(jax.tree.map(jnp.zeros_like, shapes), like)
+    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+    return collectives.vary_like_any(zeros, like)
 
   def send(tree, state, key, time):
     workers = collectives.worker_count(axis_name)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import warnings
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -13,11 +15,13 @@ from jax_dsgd import (
   checks,
   collectives,
   compressors,
+  entrywise,
   exchange,
   leaves,
   ledger,
   memories,
 )
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import as_updates
@@ -82,8 +86,9 @@ def sharded(
 
   Args:
     inner: the optimizer, with its learning rate. It must treat entries one by
-      one, as Adam does; to clip the norm of the mean gradient, chain it behind
-      `clip_sharded`. It sees chunks in float32, with as many axes as their leaves.
+      one, as Adam does, or `init` warns. To clip the norm of the mean gradient,
+      chain it after `clip_sharded`; for Muon see `algorithms.distributed_muon`.
+      It sees chunks in float32, with as many axes as their leaves.
     compressor: C, a compressor, or a policy (`compressors.by_leaf`). A leaf
       without one is not shared: each worker steps it alone.
     axis_name: the workers' axis.
@@ -141,6 +146,7 @@ def sharded(
     compressor, axis_name=axis_name, whole_axes=whole_axes
   )
   mean = mean_through(to_owners, memory, axis_name=axis_name, seed=seed)
+  check = _EntrywiseCheck(inner, axis_name)
 
   def own_chunks(tree):
     """Returns this worker's chunks, and None for leaves that are not shared."""
@@ -159,6 +165,7 @@ def sharded(
     x = leaves.communicated(params)
     chunks = leaves.merge(own_chunks(x), leaves.at_least_float32(x))
     whole = exchange.select_sent(to_owners, x)
+    check.at_init(chunks, x)
     init_answers = functools.partial(
       exchange.init, memory=server, channel=to_all(x), seed=seed
     )
@@ -182,10 +189,12 @@ def sharded(
     answers_state = state.answers.state
     exact, _ = server.prepare(answers_state.memory, chunks)
     extra.pop('grad_fn', None)  # a function of whole parameters
+    owned = leaves.merge(exact, leaves.at_least_float32(x))
+    check.at_update(owned, x, extra)
     answers, owned_state = inner.update(
       leaves.at_least_float32(gradients),
       state.owned_state.state,
-      leaves.merge(exact, leaves.at_least_float32(x)),
+      owned,
       **extra,
     )
 
@@ -265,6 +274,56 @@ def clip_sharded(
     return leaves.merge(clipped, updates), ClipShardedState(bytes_sent)
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+class _EntrywiseCheck:
+  """Warns if an optimizer takes other steps on chunks than on whole leaves."""
+
+  def __init__(
+    self, inner: optax.GradientTransformationExtraArgs, axis_name: str
+  ) -> None:
+    self._inner = inner
+    self._axis_name = axis_name
+    self._needs_arguments = False
+
+  def at_init(self, chunks: PyTree, params: PyTree) -> None:
+    """Checks an optimizer that needs no further arguments."""
+    if not leaves.is_placeholder(params):
+      self._needs_arguments = not self._check(chunks, params, {})
+
+  def at_update(
+    self, chunks: PyTree, params: PyTree, extra: Mapping[str, Any]
+  ) -> None:
+    """Checks any other one in its first step."""
+    if self._needs_arguments:
+      self._needs_arguments = False
+      self._check(chunks, params, extra)
+
+  def _check(
+    self, chunks: PyTree, params: PyTree, extra: Mapping[str, Any]
+  ) -> bool:
+    """Returns whether the optimizer could be traced."""
+
+    def whole(chunk, x):
+      # The chunk of a scalar is a vector, and nothing of it is cut.
+      return jax.ShapeDtypeStruct(x.shape or chunk.shape, chunk.dtype)
+
+    programs = []
+    for like in (chunks, jax.tree.map(whole, chunks, params)):
+      program = entrywise.trace(self._inner, like, self._axis_name, extra)
+      if program is None:
+        return False
+      programs.append(entrywise.without_diagnostics(program))
+    select = entrywise.within_worker(self._axis_name)
+    if entrywise.differences(programs[0], programs[1], select):
+      warnings.warn(
+        'sharded: the optimizer is not entrywise, but sees only one chunk of each leaf, so its '
+        f'steps are wrong; use optax.chain(transforms.mean_over({self._axis_name!r}), optimizer). '
+        'To keep the state sharded, use transforms.clip_sharded for clip_by_global_norm, and '
+        "algorithms.distributed_muon(hidden='*') for Muon",
+        stacklevel=3,
+      )
+    return True
 
 
 def _round_step(step: jax.Array, x: jax.Array) -> jax.Array:
