@@ -32,6 +32,11 @@ _VECTOR = re.compile(
   r'(^|[/_])(scale|bias)$|(norm|(^|[/_])ln)[_\d]*(/weight)?$', re.I
 )
 _STACK = re.compile(r'(layers|blocks|scan[^/]*)/$', re.I)
+_BLOCK = re.compile(r'(block|layer|(^|/)h)s?[_/.]?\d+(/|$)', re.I)
+_EMBEDDING = re.compile(r'embed|(^|/)w[tp]e(/|$)', re.I)
+_OUTPUT = re.compile(
+  r'(^|[/_])(head|logits|classifier|readout)(/kernel|/weight|)$', re.I
+)
 _ATTENTION = re.compile(r'(.*/|)(query|key|value|out)(/kernel|)')
 
 
@@ -115,6 +120,16 @@ class Layout(dict[str, View]):
       lambda path, *xs: function(self.get(leaves.leaf_name(path)), *xs), *trees
     )
 
+  def muon_dimensions(self, tree: PyTree) -> PyTree:
+    """Returns the axes for `optax.contrib.muon`; None for other and for ambiguous leaves."""
+
+    def dimensions(view, x):
+      if view is None or view.is_guess:
+        return None
+      return optax.contrib.MuonDimensionNumbers(view.inputs, view.outputs)
+
+    return self.map(dimensions, tree)
+
 
 def layout(tree: PyTree, rules: Rules | Layout = (), where: str = '') -> Layout:
   """Returns the view of every leaf: that of the first rule that matches, or an inferred one.
@@ -143,8 +158,29 @@ def layout(tree: PyTree, rules: Rules | Layout = (), where: str = '') -> Layout:
   return views
 
 
-def hidden(views: Layout, rules: Rules) -> Layout:
-  """Returns the views of the matrices that a pattern matches."""
+def is_embedding(name: str) -> bool:
+  """Whether a leaf is named as a table of embeddings."""
+  return bool(_EMBEDDING.search(name))
+
+
+def hidden(views: Layout, rules: Rules | None) -> Layout:
+  """Returns the views of the matrices that a pattern matches.
+
+  Without rules, they are those in repeated blocks. If there are none, they are all
+  but embeddings and the output layer.
+  """
+  if rules is None:
+    inner = {
+      name: view
+      for name, view in hidden(views, '*').items()
+      if not is_embedding(name) and not _OUTPUT.search(name)
+    }
+    in_blocks = {
+      name: view
+      for name, view in inner.items()
+      if _BLOCK.search(name) or (view.stack and not view.is_guess)
+    }
+    return Layout(in_blocks or inner)
   patterns = [pattern for pattern, _ in check(rules, '')]
   return Layout(
     (name, view)
@@ -178,7 +214,11 @@ def check(rules: Any, where: str) -> list[tuple[str, tuple[Shape, ...]]]:
 
 
 def warn(
-  views: Layout, rules: Rules | Layout, where: str, *, selects: bool = False
+  views: Layout,
+  rules: Rules | Layout | None,
+  where: str,
+  *,
+  selects: bool = False,
 ) -> None:
   """Warns of patterns that match nothing, and of leaves whose axes are ambiguous.
 
@@ -191,7 +231,7 @@ def warn(
   if isinstance(rules, Layout) or not views:
     return
   used = hidden(views, rules) if selects else views
-  for pattern, axes in check(rules, where):
+  for pattern, axes in check(rules or (), where):
     if pattern != '*' and not fnmatch.filter(views if axes else used, pattern):
       warnings.warn(
         f'{where}: {pattern!r} matches no matrix; leaves have names such as {list(views)[:3]}',
@@ -214,13 +254,14 @@ def warn(
 
 def with_layout(
   make: Callable[[Layout], optax.GradientTransformation],
-  rules: Rules,
+  rules: Rules | None,
   where: str,
   *,
   selects: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
   """Returns a transform that is made for the views of its tree. See `warn` for arguments."""
-  check(rules, where)
+  axes: Any = () if selects and rules is None else rules
+  check(axes, where)
   make(Layout())  # Checks the other arguments now.
 
   def made_for(views):
@@ -228,12 +269,12 @@ def with_layout(
     return optax.with_extra_args_support(make(used))
 
   def init(params):
-    views = layout(params, rules, where)
+    views = layout(params, axes, where)
     warn(views, rules, where, selects=selects)
     return made_for(views).init(params)
 
   def update(updates, state, params=None, **extra):
-    tx = made_for(layout(updates, rules, where))
+    tx = made_for(layout(updates, axes, where))
     return tx.update(updates, state, params, **extra)
 
   return optax.GradientTransformationExtraArgs(init, update)

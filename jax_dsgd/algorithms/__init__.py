@@ -1,5 +1,7 @@
 """Published methods: short functions, named as in their papers, that return chains of transforms.
 
+* Around any optimizer, which is the form for transformers: `compressed_updates`,
+  `sparse_updates`, `majority_vote`, `gossip`.
 * Synchronous means, exact or compressed: `allreduce_sgd`, `lsgd`,
   `large_batch_sgd`, `d_qsgd`, `signum`, `power_sgd`; with orthonormalized steps
   `dion`, `dion2`.
@@ -105,6 +107,12 @@ from jax_dsgd.algorithms._momentum import (
   scaled_momentum_sgd,
   synchronous_dgs,
 )
+from jax_dsgd.algorithms._optimizer_first import (
+  compressed_updates,
+  gossip,
+  majority_vote,
+  sparse_updates,
+)
 from jax_dsgd.algorithms._orthonormal import dion, dion2
 from jax_dsgd.algorithms._sharded import distributed_muon
 from jax_dsgd.algorithms._synchronous import (
@@ -130,6 +138,7 @@ __all__ = (
   'cd_adam',
   'choco_sgd',
   'cocktail_sgd',
+  'compressed_updates',
   'd_ef_sgd',
   'd_psgd',
   'd_qsgd',
@@ -154,6 +163,7 @@ __all__ = (
   'fed_opt',
   'fed_prox',
   'geo_mesh',
+  'gossip',
   'gradient_tracking',
   'hierarchical_dsgd',
   'lagg_a',
@@ -163,6 +173,7 @@ __all__ = (
   'local_sgd',
   'lopt_a',
   'lsgd',
+  'majority_vote',
   'mc_psgd',
   'mm_psgd',
   'momentum_tracking',
@@ -182,6 +193,7 @@ __all__ = (
   'slow_mo',
   'sparse_2d',
   'sparse_loco',
+  'sparse_updates',
   'squarm_sgd',
   'stochastic_gradient_push',
   'streaming_diloco',

@@ -10,7 +10,7 @@ import optax
 
 from jax_dsgd import compressors, memories, transforms
 from jax_dsgd.algorithms import _server
-from jax_dsgd.algorithms._float32 import in_float32
+from jax_dsgd.float32 import in_float32
 
 
 def cd_adam(

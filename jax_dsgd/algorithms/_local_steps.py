@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import jax
 import optax
 
-from jax_dsgd import checks, leaves, matrices, transforms
-from jax_dsgd.algorithms._float32 import in_float32
+from jax_dsgd import checks, matrices, transforms
 from jax_dsgd.transforms import OnSync, Period
 
 
@@ -183,7 +181,7 @@ def muloco(
   period: Period = 30,
   *,
   axis_name: str,
-  hidden: matrices.Rules = '*',
+  hidden: matrices.Rules | None = '*',
   outer_rate: float = 0.9,
   outer_momentum: float = 0.8,
   mean: optax.GradientTransformation | None = None,
@@ -200,14 +198,9 @@ def muloco(
       optimizers, because Muon's steps are scaled to the size of AdamW's.
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
-    hidden: the pattern of the paths of hidden matrices, as for file names. The
-      default also matches embeddings and the output layer: for a transformer
-      pass one such as '*block*'. Scanned layers and the head axes of Flax's
-      attention are inferred. For other layouts pass a list of patterns and rules
-      `(pattern, (input axes, output axes))`, such as `[('*/wq', (1, (2, 3))),
-      '*block*']`. The axes are those of `optax.contrib.MuonDimensionNumbers`;
-      all others are a stack, and `((), -1)` is a stack of vectors. Convolutions
-      and ambiguous leaves get AdamW.
+    hidden: the matrices that get Muon, see `transforms.muon_adamw`. The default
+      also matches embeddings and the output layer: for a transformer pass None, or
+      a pattern such as '*block*'.
     outer_rate: the learning rate of the outer SGD; 0.7 for one worker.
     outer_momentum: the momentum of the outer SGD; 0.6 for one worker.
     mean: what averages the displacements, see `diloco`. The paper sends 4 bits
@@ -238,29 +231,8 @@ def muloco(
     agreed less than those of AdamW, and the loss was lower all the same. Here
     AdamW has Nesterov momentum, as in optax's Muon.
   """
-
-  def dimensions(view, x):
-    if view is None or view.is_guess:
-      return None
-    return optax.contrib.MuonDimensionNumbers(view.inputs, view.outputs)
-
-  def muon(views):
-    return optax.contrib.muon(
-      learning_rate,
-      beta=0.9,
-      adam_b2=0.99,
-      muon_weight_dimension_numbers=lambda tree: views.map(dimensions, tree),
-      consistent_rms=0.2,
-    )
-
-  inner = in_float32(
-    matrices.with_layout(muon, hidden, 'muloco: hidden', selects=True)
-  )
   return diloco(
-    # Optax's Nesterov momentum makes integers NaN.
-    optax.masked(
-      inner, lambda params: jax.tree.map(leaves.is_communicated, params)
-    ),
+    transforms.muon_adamw(learning_rate, hidden=hidden),
     period,
     axis_name=axis_name,
     outer_rate=outer_rate,

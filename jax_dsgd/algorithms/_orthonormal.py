@@ -9,7 +9,7 @@ import jax
 import optax
 
 from jax_dsgd import checks, matrices, memories, transforms
-from jax_dsgd.algorithms._float32 import in_float32
+from jax_dsgd.float32 import in_float32
 
 
 def dion(

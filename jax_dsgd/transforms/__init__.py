@@ -30,6 +30,7 @@ families, by the names of the files:
   and their `SparseRows`, and `accumulate` for larger batches. `gradients_of`
   gives `grad_fn` to methods that take gradients themselves, and
   `transform_gradients` puts clipping or weight decay in front of these.
+* An optimizer for each worker: `muon_adamw`.
 * For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,
@@ -67,6 +68,7 @@ from jax_dsgd.transforms._gradients.momentum import (
   momentum_from_learning_rate,
   sign_momentum,
 )
+from jax_dsgd.transforms._gradients.muon import muon_adamw
 from jax_dsgd.transforms._gradients.nonfinite import skip_nonfinite
 from jax_dsgd.transforms._gradients.orthogonalize import orthogonalize
 from jax_dsgd.transforms._gradients.proximal import (
@@ -193,6 +195,7 @@ __all__ = (
   'mix_push_sum',
   'mix_without_waiting',
   'momentum_from_learning_rate',
+  'muon_adamw',
   'norm_clipping',
   'only_when_active',
   'orthogonalize',

@@ -545,6 +545,11 @@ TRANSFORMS = {
     alone=orthogonalize(lambda u: [u]),
     communicates=False,
   ),
+  'muon_adamw': Row(
+    [lambda n: transforms.muon_adamw(0.1)],
+    optax.contrib.muon(0.1, beta=0.9, adam_b2=0.99, consistent_rms=0.2),
+    communicates=False,
+  ),
   'scale_by_rowwise_adagrad': Row(
     [lambda n: transforms.scale_by_rowwise_adagrad(moment_scale=n)],
     rowwise_adagrad,

@@ -31,12 +31,14 @@ LAYERS = {
   'paths': 0,
   'compat': 0,
   'leaves': 0,
+  'float32': 1,
   'fragments': 1,
   'topologies': 1,
   'clusters': 1,
   'codes': 1,
   'ledger': 1,
   'matrices': 1,
+  'membership': 1,
   'compressors': 2,
   'collectives': 2,
   'costs': 3,
@@ -69,8 +71,8 @@ ADAPTERS = {
 # The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {
   'jax_dsgd.trainer': [
-    'extras', 'config', 'data', 'models', 'tasks', 'aot', 'results', 'assembly', 'engines',
-    'training', 'exporting', 'sweeps', 'cli', '__main__',
+    'extras', 'config', 'ownership', 'data', 'models', 'tasks', 'aot', 'results', 'assembly',
+    'engines', 'training', 'exporting', 'sweeps', 'cli', '__main__',
   ],
   'experiments': [
     'records', 'tables', 'summaries', 'rerun', 'figures', 'leaderboard', 'lenet', 'niid_bench',
@@ -81,12 +83,14 @@ APPLICATION = {
 # What the top `__init__` does not show: helpers, and the parts that transforms
 # are built of.
 INTERNAL = {
+  'float32',
   'fragments',
   'shards',
   'checks',
   'leaves',
   'lines',
   'matrices',
+  'membership',
   'paths',
   'collectives',
   'compat',

@@ -1,4 +1,4 @@
-"""Float32 states for the adaptive optimizers that algorithms build themselves."""
+"""Float32 states for the adaptive optimizers that the library builds. Private to it."""
 
 from __future__ import annotations
 
