@@ -2,7 +2,8 @@
 
 Claim: an 8-bit all-reduce fine-tunes distilgpt2 as well as a plain one, with
 about a quarter of the bytes. DiLoCo and LoRA send less, and end with a higher
-loss.
+loss. The variants `top_k`, `signs`, `vote` and `gossip` run AdamW on each worker,
+and send 1 % or one bit of each update; they are not in the sweep.
 
 Results: experiments/results/finetune.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun finetune`
@@ -61,6 +62,7 @@ def get_config(variant: str = 'compressed') -> ml_collections.ConfigDict:
     'allreduce': {'algorithm': allreduce},
     'compressed': {'algorithm': compressed},
     'diloco': {'algorithm': {'name': 'diloco', 'inner': adamw, 'period': 8}},
+    **base.families(adamw, vote_rate=2e-5),
     'lora': {
       'algorithm': {**allreduce, 'inner': {**adamw, 'learning_rate': 1e-3}},
       'model': {**model, 'lora_rank': 8},

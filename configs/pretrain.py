@@ -8,7 +8,9 @@ experiment's page in the documentation. `python -m experiments.rerun pretrain`
 writes the file.
 
 The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
-without tuning, and needs no download.
+without tuning, and needs no download. The variants `top_k`, `signs`, `vote` and
+`gossip` run Muon on each worker, and send 1 % or one bit of each update; `muon` is
+their dense baseline. These five are not in the sweep.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
@@ -70,6 +72,7 @@ def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
       }
     },
     'streaming': {'algorithm': streaming},
+    **_with_muon(config),
     **_full_size(config),
     # A few steps, for the tests.
     'smoke': {
@@ -80,6 +83,17 @@ def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
     },
   }
   return base.select(config, variants, variant)
+
+
+def _with_muon(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
+  """Returns dense Muon, and a variant for each family of methods around it."""
+  # After a shorter warmup, attention saturates on some seeds.
+  muon = {'name': 'muon_adamw', 'learning_rate': _schedule(config, 0.03, 5)}
+  variants = {
+    'muon': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
+    **base.families(muon, vote_rate=_schedule(config, 0.008, 5)),
+  }
+  return {name: x | {'no_decay': None} for name, x in variants.items()}
 
 
 def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
@@ -135,20 +149,26 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
   return {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
 
 
-def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
-  """Returns AdamW with a warmup over 5 % of the steps, and a cosine decay to a tenth."""
+def _schedule(
+  config: ml_collections.ConfigDict, peak: float, parts: int
+) -> dict[str, Any]:
+  """Returns a warmup over one of so many parts of the steps, and a cosine decay to a tenth."""
   steps = config.get_ref('steps')
-  schedule = {
+  return {
     'name': 'warmup_cosine_decay_schedule',
     'init_value': 0.0,
     'peak_value': peak,
-    'warmup_steps': steps // 20,
+    'warmup_steps': steps // parts,
     'decay_steps': steps,
     'end_value': peak / 10,
   }
+
+
+def _adamw(config: ml_collections.ConfigDict, peak: float) -> dict[str, Any]:
+  """Returns AdamW with a warmup over 5 % of the steps."""
   return {
     'name': 'adamw',
-    'learning_rate': schedule,
+    'learning_rate': _schedule(config, peak, 20),
     'b2': 0.95,
     'weight_decay': 0.1,
   }

@@ -12,7 +12,7 @@ import optax
 
 from jax_dsgd import clusters, runtime, servers, simulation, transforms
 from jax_dsgd.compat import configs
-from jax_dsgd.trainer.assembly import fields, names, optimizers, tasks
+from jax_dsgd.trainer.assembly import fields, names, optimizers, order, tasks
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import batches, feeds, streams
 from jax_dsgd.trainer.data.text import corpora
@@ -288,6 +288,7 @@ def _algorithm(
     field='config.algorithm',
     context={**context, **tasks.decay_mask(settings, task), 'wrap_mean': wrap},
   )
+  order.warn_of_late_optimizer(settings['algorithm'], context, task)
   server = None
   if isinstance(tx, servers.ParameterServer):
     fields.check_server(settings)

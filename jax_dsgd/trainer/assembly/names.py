@@ -32,7 +32,7 @@ from jax_dsgd import (
 )
 from jax_dsgd.compat import modules
 from jax_dsgd.trainer import models
-from jax_dsgd.trainer.assembly import optimizers
+from jax_dsgd.trainer.assembly import muon, optimizers
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import (
   blocks,
@@ -73,7 +73,11 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'memory': {memories: memories.Memory},
   'learning_rate': {optax: optax.Schedule},
   'period': {optax: optax.Schedule},
-  'inner': {optax.contrib: _ANY_TRANSFORM, optax: _ANY_TRANSFORM},
+  'inner': {
+    optax.contrib: _ANY_TRANSFORM,
+    optax: _ANY_TRANSFORM,
+    muon: _ANY_TRANSFORM,
+  },
   'outer': {optax.contrib: _ANY_TRANSFORM, optax: _ANY_TRANSFORM},
   'mean': {transforms: _TRANSFORM},
   'prox': {transforms: transforms.Prox},

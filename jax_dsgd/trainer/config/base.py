@@ -90,3 +90,35 @@ def decaying(config: ml_collections.ConfigDict, rate: float) -> dict[str, Any]:
     'init_value': rate,
     'decay_steps': steps,
   }
+
+
+def families(
+  inner: Mapping[str, Any], *, vote_rate: float | Mapping[str, Any]
+) -> dict[str, dict[str, Any]]:
+  """Returns the variants `top_k`, `signs`, `vote` and `gossip` around an optimizer.
+
+  Args:
+    inner: the optimizer of each worker.
+    vote_rate: the learning rate of the vote, by which every entry moves.
+  """
+  server = {'name': 'residual'}
+  algorithms = {
+    'top_k': {'name': 'sparse_updates', 'fraction': 0.01},
+    'signs': {'name': 'compressed_updates', 'server': server},
+    'vote': {
+      'name': 'majority_vote',
+      'inner': {**inner, 'learning_rate': 1.0},
+      'learning_rate': vote_rate,
+      'server': server,
+    },
+    'gossip': {
+      'name': 'gossip',
+      'topology': {'name': 'ring'},
+      'compressor': {'name': 'scaled_sign'},
+      'consensus_rate': 0.8,
+    },
+  }
+  return {
+    name: {'algorithm': {'inner': dict(inner)} | algorithm}
+    for name, algorithm in algorithms.items()
+  }
