@@ -38,12 +38,10 @@ def main():
   jax.set_mesh(mesh)
   graphdef, params, stats = nnx.split(Model(nnx.Rngs(0)), nnx.Param, ...)
   workers = dsgd.runtime.on_mesh(mesh, 'data')
-  signs = dsgd.transforms.compressed_mean(
-    dsgd.compressors.scaled_sign(),
-    axis_name='data',
-    memory=dsgd.memories.residual(),
+  signs = dsgd.algorithms.compressed_updates(
+    optax.adamw(3e-3), axis_name='data'
   )
-  tx = optax.chain(workers.reduce(signs), optax.adamw(3e-3))
+  tx = workers.reduce(signs)
   opt_state = tx.init(params)
 
   def loss_fn(params, batch, stats):

@@ -44,7 +44,7 @@ def main():
   )
   workers = dsgd.runtime.on_mesh(mesh, 'data')
   mean = dsgd.transforms.compressed_mean(
-    dsgd.compressors.top_k(0.01),
+    dsgd.compressors.scaled_blocks(bits=4),
     axis_name='data',
     memory=dsgd.memories.residual(),
   )
