@@ -42,6 +42,7 @@ LAYERS = {
   'compressors': 2,
   'collectives': 2,
   'costs': 3,
+  'entrywise': 3,
   'runtime': 4,
   'checkpoint': 4,
   'processes': 5,
@@ -95,6 +96,7 @@ INTERNAL = {
   'collectives',
   'compat',
   'costs',
+  'entrywise',
   'exchange',
 }
 PLAIN = {'checks', 'topologies', 'clusters', 'codes'}  # without jax
