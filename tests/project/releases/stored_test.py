@@ -77,9 +77,6 @@ def test_a_checkpoint_resumes(stored, name):
   like = jax.tree.map(lambda x: x.update(sharding=device), like)
   for release in (x for x in OUTCOMES if name in OUTCOMES[x]):
     rows = restore(stored / release, name, like)
-    if name == 'streaming_diloco' and release in EARLY:
-      # Fragments are sent one step earlier now, and nothing else has changed.
-      rows['state'] = rows['state']._replace(step=rows['state'].step - 1)
     outcome = program.outcome(program.train(method, rows, program.MORE))
     expected = OUTCOMES[release][name]
     assert np.isfinite(outcome).all()
