@@ -88,6 +88,9 @@ class ObjectStore(fsspec.AbstractFileSystem):
 
   def info(self, path, **options):
     name = self._strip_protocol(path)
+    # A cached listing of the grandparent also answers that it is missing.
+    if name.count('/') > 1:
+      self._ls_from_cache(self._parent(name))
     if '/' in name and (cached := self._ls_from_cache(name)):
       itself = (x for x in cached if x['name'] == name)
       return next(itself, {'name': name, 'type': 'directory', 'size': 0})

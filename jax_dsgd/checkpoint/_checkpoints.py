@@ -69,9 +69,7 @@ class Checkpoints:
     self._keep = keep
     self._saving: int | None = None  # The step that may not be committed yet
     self._sealers: dict[int, _files.Sealer] = {}
-    self._conditions: dict[
-      int, int
-    ] = {}  # By step, for those that were checked
+    self._conditions: dict[int, int] = {}  # Of the steps that were checked
     self._directory = directory = paths.absolute(directory)
     self._target = directory  # The folder of the last save
     self._shared = jax.process_count() > 1 and not alone
@@ -98,9 +96,8 @@ class Checkpoints:
       options.multiprocessing_options = ocp.options.MultiprocessingOptions(
         primary_host=index, active_processes={index}
       )
-    self._manager = ocp.CheckpointManager(
-      paths.for_orbax(directory), options=options
-    )
+    self._manager = _files.open_manager(directory, options)
+    self._folders = _files.Folders(directory)
     self._steps = _files.steps(directory)  # Found here, or saved since
     # It would ask JAX at which step to stop, by the same counter as
     # `processes.Watch`, which then would never be told.
@@ -112,7 +109,8 @@ class Checkpoints:
     Python's numbers come back as arrays.
 
     Raises:
-      ValueError: a step that is not after the newest checkpoint.
+      ValueError: a step that is not after the newest checkpoint, also if another
+        run has begun that one since.
       OSError: the disk is full. As saving is asynchronous, the next call of any
         method says so. Earlier checkpoints stay complete.
     """
@@ -121,6 +119,10 @@ class Checkpoints:
       raise ValueError(
         f'step must be after the newest checkpoint in {self._directory}, of step {newest}, '
         f'got {step}'
+      )
+    if self._on_primary(self._folders.claim, step, 'saved'):
+      raise ValueError(
+        f'another run has saved step {step} or later in {self._directory}: start only one'
       )
     self._move_damaged_aside()
     # Orbax is about to remove the oldest, so they need no checksums any more.
@@ -348,7 +350,8 @@ class Checkpoints:
 
   def _is_whole(self, step: int) -> bool:
     """Whether the files of a checkpoint are as they were written. Process 0 reads them."""
-    if step not in self._conditions:
+    # Another host may have committed it since.
+    if self._conditions.get(step) in (None, _files.Condition.UNCOMMITTED):
       condition = self._on_primary(_files.condition, step, 'read')
       if condition == _files.Condition.DAMAGED:
         warnings.warn(

@@ -25,6 +25,7 @@ CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'
 _COMMIT = 'commit_success.txt'
 _METADATA = '_CHECKPOINT_METADATA'
+_UNFINISHED = '.orbax-checkpoint-tmp'
 # What Orbax writes into the folder of a step. Other files there are the user's.
 _OWN = (_METADATA, _COMMIT, 'leaves', 'state')
 
@@ -78,12 +79,43 @@ def steps(directory: pathlib.Path) -> set[int]:
   return {int(x) for x in names if x.isdecimal() and x == str(int(x))}
 
 
+class Folders:
+  """The folders of steps, finished or not, that a writer has found or made itself."""
+
+  def __init__(self, directory: pathlib.Path):
+    self._known = set(paths.entries(directory))
+
+  def claim(self, folder: pathlib.Path) -> int:
+    """Returns 1 if another writer has begun this step or a later one, else takes it.
+
+    It needs no lock. Orbax would replace the files of that writer.
+    """
+    for name in paths.entries(folder.parent).keys() - self._known:
+      step = name.removesuffix(_UNFINISHED)
+      if step.isdecimal() and int(step) >= int(folder.name):
+        return 1
+    self._known |= {folder.name, folder.name + _UNFINISHED}
+    return 0
+
+
 def metadata(folder: pathlib.Path) -> dict[str, Any]:
   """Returns what Orbax noted about a step; nothing if that is missing or cut off."""
   try:
     return json.loads((folder / _METADATA).read_bytes())
-  except (FileNotFoundError, ValueError):
+  except (FileNotFoundError, ValueError, RecursionError):
     return {}
+
+
+def open_manager(directory: pathlib.Path, options: Any) -> Any:
+  """Returns Orbax's `CheckpointManager`, which reads the metadata of all steps."""
+  import orbax.checkpoint as ocp
+
+  try:
+    return ocp.CheckpointManager(paths.for_orbax(directory), options=options)
+  except RecursionError:
+    raise ValueError(
+      f'a file {directory}/STEP/{_METADATA} is nested too deeply: move that step away'
+    ) from None
 
 
 def condition(folder: pathlib.Path) -> Condition:
@@ -102,7 +134,7 @@ def condition(folder: pathlib.Path) -> Condition:
   text = (folder / CHECKSUMS).read_bytes()
   try:
     listed = dict(json.loads(text))
-  except (TypeError, ValueError):
+  except (TypeError, ValueError, RecursionError):
     return Condition.DAMAGED
   try:
     same = all(
@@ -126,7 +158,7 @@ def require_manifest(folder: pathlib.Path) -> None:
   that cannot be read, and then remove the oldest one.
   """
   if not paths.is_object_store(folder):
-    folder = folder.with_suffix('.orbax-checkpoint-tmp')
+    folder = folder.with_suffix(_UNFINISHED)
   names = paths.entries(folder / 'state')
   has_parts = any(name.startswith('ocdbt.process') for name in names)
   if has_parts and 'manifest.ocdbt' not in names:

@@ -157,6 +157,17 @@ def test_a_run_goes_on_when_reads_work_again(tmp_path):
     assert checkpoints.restore(LIKE)['x'].mean() == 9500
 
 
+def test_deeply_nested_json_gives_one_line(tmp_path):
+  save_steps(tmp_path, 3, 7).close()
+  (tmp_path / '7' / 'checksums.json').write_text('[' * 10**5)
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    with pytest.warns(UserWarning, match='step 7 in .* is damaged'):
+      assert checkpoints.latest_step() == 3
+  (tmp_path / '7' / '_CHECKPOINT_METADATA').write_text('[' * 10**5)
+  with pytest.raises(ValueError, match='is nested too deeply'):
+    checkpoint.Checkpoints(tmp_path)
+
+
 def test_files_of_the_user_are_not_verified(tmp_path):
   save_steps(tmp_path, 9000, 9500).close()
   (tmp_path / '9500' / 'eval.json').write_text('{}')
@@ -266,6 +277,38 @@ def test_an_object_store_counts_only_whole_and_committed_steps(
     assert checkpoints.restore(LIKE)['x'].mean() == 0
   assert _files.steps(folder) == {2, 3}
   assert list(paths.files(folder / 'damaged' / '3')) == damaged
+
+
+@pytest.mark.parametrize('storage', ['tmp_path', 'bucket'])
+def test_of_two_writers_without_a_lock_the_slower_one_ends(storage, request):
+  folder = paths.of(request.getfixturevalue(storage)) / 'run'
+  with checkpoint.Checkpoints(folder) as slower:
+    with save_steps(folder, 2) as faster:
+      for step in (1, 2):
+        with pytest.raises(ValueError, match='another run has saved step'):
+          slower.save(step, LIKE)
+      assert faster.restore(LIKE)['x'].mean() == 2
+
+
+def test_a_save_that_another_writer_has_begun_is_left_alone(tmp_path):
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    (tmp_path / '2.orbax-checkpoint-tmp').mkdir()
+    with pytest.raises(ValueError, match='another run has saved step'):
+      checkpoints.save(2, LIKE)
+  # One that was there at the start is that of a killed run.
+  with save_steps(tmp_path, 2) as checkpoints:
+    assert checkpoints.latest_step() == 2
+
+
+def test_a_step_that_another_writer_commits_is_not_moved_aside(fuse, tmp_path):
+  save_steps(tmp_path, 2).close()
+  folder = paths.of(fuse) / '2'
+  shutil.copytree(tmp_path / '2' / 'state', folder / 'state')
+  with checkpoint.Checkpoints(fuse) as checkpoints:
+    assert checkpoints.latest_step() is None
+    shutil.copytree(tmp_path / '2', folder, dirs_exist_ok=True)
+    with pytest.raises(ValueError, match='must be after the newest'):
+      checkpoints.save(2, LIKE)
 
 
 def test_new_checkpoints_are_seen_in_a_listed_bucket(bucket, tmp_path):
