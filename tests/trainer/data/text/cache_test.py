@@ -1,9 +1,14 @@
 """Only complete encodings of the same content are reused."""
 
+import concurrent.futures
+import errno
+import itertools
+import json
 import os
 import pathlib
 import subprocess
 import sys
+import types
 
 import pytest
 
@@ -64,7 +69,7 @@ def test_a_text_that_changes_during_encoding_is_not_kept(monkeypatch):
   assert read(write('a.txt', OLD)) == samples.ids_of(OLD)
 
 
-@pytest.mark.parametrize('name', ['data', 'entry.json'])
+@pytest.mark.parametrize('name', ['*.data', 'entry.json'])
 def test_a_truncated_entry_is_written_again(name):
   corpora.text(path=write('a.txt', OLD))
   os.truncate(next(pathlib.Path('.cache').glob(f'*/{name}')), 4)
@@ -75,6 +80,80 @@ def test_an_unusable_cache_names_its_setting(monkeypatch):
   monkeypatch.setenv('JAX_DSGD_CACHE', write('a.txt', OLD))
   with pytest.raises(ValueError, match='JAX_DSGD_CACHE'):
     read()
+
+
+@pytest.fixture(params=['per host', 'none'])
+def hosts(request, locks_per_host, monkeypatch):
+  """Each writer is on another host, whose locks are local or not supported."""
+
+  def unsupported(*args):
+    raise OSError(errno.ENOSYS, 'no locks')
+
+  boots = map(str, itertools.count())
+  boot_id = types.SimpleNamespace(exists=lambda: True, read_text=boots.__next__)
+  monkeypatch.setattr(cache, '_BOOT_ID', boot_id, raising=False)
+  if request.param == 'none':
+    monkeypatch.setattr('fcntl.flock', unsupported)
+
+
+def test_a_host_that_starts_later_leaves_the_file_of_another(hosts):
+  def write_beside_another(stream):
+    stream.write(b'sa')
+    with pytest.raises(ZeroDivisionError):
+      in_thread(cache.entry, 'key', lambda stream: 1 / 0)
+    stream.write(b'me')
+
+  assert cache.entry('key', write_beside_another)[0].read_text() == 'same'
+
+
+@pytest.mark.parametrize('sees_the_other', [True, False])
+def test_a_host_that_ends_later_replaces_no_file(
+  hosts, sees_the_other, monkeypatch
+):
+  """NFS may hide a new entry for a minute, and a replaced file is stale on other hosts."""
+  opened = []
+
+  def write_beside_another(stream):
+    file, _ = in_thread(
+      cache.entry, 'key', lambda stream: stream.write(b'same')
+    )
+    opened.append((file, file.stat().st_ino))
+    if not sees_the_other:
+      monkeypatch.setattr(cache, '_complete', lambda folder: None)
+    return stream.write(b'same')
+
+  file, value = cache.entry('key', write_beside_another)
+  [(other, inode)] = opened
+  assert (file.read_text(), value) == ('same', 4)
+  assert other.stat().st_ino == inode
+  assert len(list(file.parent.glob('*.data'))) == 2 - sees_the_other
+
+
+def in_thread(function, *args):
+  with concurrent.futures.ThreadPoolExecutor(1) as pool:
+    return pool.submit(function, *args).result()
+
+
+def test_only_old_partial_files_of_other_hosts_are_removed():
+  folder = pathlib.Path('.cache', cache.key_of([1, 'key']))
+  os.utime(write(folder / 'a-old.partial', ''), (0, 0))
+  write(folder / 'a-new.partial', '')
+  cache.remembered('key', int)
+  assert [x.name for x in folder.glob('*.partial')] == ['a-new.partial']
+
+
+def test_an_entry_of_release_0_2_is_used():
+  folder = pathlib.Path('.cache', cache.key_of([1, 'key']))
+  write(folder / 'data', 'old')
+  write(folder / 'entry.json', json.dumps({'value': 7, 'bytes': 3}))
+  file, value = cache.entry('key', None)
+  assert (file.read_text(), value) == ('old', 7)
+
+
+@pytest.mark.parametrize('text', ['[' * 10**5, '[1]', '{}'], ids=len)
+def test_a_damaged_record_is_written_again(text):
+  write(f'.cache/{cache.key_of([1, "key"])}/entry.json', text)
+  assert cache.remembered('key', lambda: 7) == 7
 
 
 WRITER = """

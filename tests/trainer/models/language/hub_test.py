@@ -1,5 +1,6 @@
 """Downloads from a small Hub on loopback, and from its closed port."""
 
+import concurrent.futures
 import http.server
 import threading
 
@@ -27,7 +28,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def stop_hub(tmp_path, monkeypatch):
-  server = http.server.HTTPServer(('127.0.0.1', 0), Handler)
+  server = http.server.ThreadingHTTPServer(('127.0.0.1', 0), Handler)
   threading.Thread(target=server.serve_forever, args=(0.01,)).start()
   url = f'http://127.0.0.1:{server.server_port}'
   for name, value in {
@@ -57,6 +58,18 @@ def test_the_cache_answers_without_a_network(stop_hub):
     stop_hub()
   with pytest.raises(ConnectionError, match=r'not cached.*check the network'):
     hub.file('our/model', 'model.safetensors')
+
+
+def test_two_hosts_download_into_one_cache(
+  stop_hub, locks_per_host, monkeypatch
+):
+  """Before huggingface_hub 1.18, both append to one file."""
+  both = threading.Barrier(2, timeout=60)
+  get = Handler.do_GET
+  monkeypatch.setattr(Handler, 'do_GET', lambda self: (both.wait(), get(self)))
+  with concurrent.futures.ThreadPoolExecutor(2) as pool:
+    files = list(pool.map(hub.file, ['our/model'] * 2, ['config.json'] * 2))
+  assert [file.read_text() for file in files] == ['{}', '{}']
 
 
 def test_a_missing_file_differs_from_a_missing_model(stop_hub):
