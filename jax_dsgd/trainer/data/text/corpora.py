@@ -237,7 +237,7 @@ def described(folder: paths.PathLike) -> Corpus | None:
       tokenizer=tokenizer and tokenization.Tokenizer(**tokenizer),
       fingerprint=description['fingerprint'],
     )
-  except (ValueError, KeyError, TypeError) as error:
+  except (ValueError, KeyError, TypeError, RecursionError) as error:
     raise ValueError(f'{file} is damaged ({error})') from None
 
 

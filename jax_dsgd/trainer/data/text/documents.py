@@ -124,6 +124,11 @@ def read(
       progress(done)
 
 
+def blocks_of(text: str) -> Iterator[str]:
+  """Yields a text in blocks."""
+  return (text[i : i + BLOCK] for i in range(0, len(text), BLOCK))
+
+
 def _glob(folder: pathlib.Path, pattern: list[str]) -> Iterator[pathlib.Path]:
   """Yields matching files, also in buckets. As in a shell, wildcards skip hidden names."""
   first, *rest = pattern
@@ -274,12 +279,19 @@ def _columns(present: list[str], column: Column, where: str) -> list[str]:
 def _document(record: dict[str, Any], column: Column, where: str) -> Document:
   names = _columns(list(record), column, where)
   for name in names:
-    try:
-      record[name].encode()  # JSON can escape half of a surrogate pair.
-    except (AttributeError, UnicodeError):
+    # JSON can escape half of a surrogate pair.
+    if not isinstance(record[name], str) or _has_surrogate(record[name]):
       raise ValueError(
         f'{where}: {name!r} must be Unicode text, got {checks.brief(record[name])}'
-      ) from None
-  text = record[names[-1]]
-  blocks = [text[i : i + BLOCK] for i in range(0, len(text), BLOCK)]
+      )
+  blocks = blocks_of(record[names[-1]])
   return Document(blocks, record[names[0]] if names[1:] else None, where)
+
+
+def _has_surrogate(text: str) -> bool:
+  try:
+    for block in blocks_of(text):
+      block.encode()
+  except UnicodeError:
+    return True
+  return False

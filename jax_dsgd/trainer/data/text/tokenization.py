@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import pathlib
@@ -13,6 +12,7 @@ from typing import Any
 from jax_dsgd import paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import hub
+from jax_dsgd.trainer.data.text import cuts
 
 _END_OF_TEXT = '<|endoftext|>'
 _USUAL_ENDS = (_END_OF_TEXT, '<|end_of_text|>', '</s>', '<eos>', '[SEP]')
@@ -23,8 +23,6 @@ _SETTINGS = (
   'unk_token',
   'chat_template',
 )
-_WORD_END = re.compile(r'(?<=\S)\s|(?<=\w)\W')
-_CONTEXT = 512  # Characters on each side of a cut
 
 
 class Tokenizer:
@@ -37,6 +35,8 @@ class Tokenizer:
     size: the largest id plus 1.
     prefix: the ids that begin every document, such as Llama's `<s>`.
     eos: the id that ends every document, or None.
+    boundary: matches where a long text may be cut between words.
+    cuts_words: whether a long word may be cut too, with the same ids.
   """
 
   def __init__(self, definition: dict[str, Any], settings: dict[str, Any]):
@@ -53,9 +53,12 @@ class Tokenizer:
     self.size = 1 + max(self.vocabulary.values())
 
     model = definition['model']
-    self._has_merges = model.get('merges') != []
+    has_merges = model.get('merges') != []
+    self.boundary = cuts.WORD_END if has_merges else re.compile('')
+    # Unigram breaks ties by the rounding of a sum over the whole word.
+    self.cuts_words = not isinstance(model['vocab'], list)
     self._is_characters = not (
-      self._has_merges
+      has_merges
       or model.get('unk_token')
       or model.get('byte_fallback')
       or definition.get('pre_tokenizer')
@@ -101,36 +104,16 @@ class Tokenizer:
     return self._backend.decode(list(map(int, ids)), skip_special_tokens=False)
 
   def pieces(self, blocks: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """Cuts a text into overlapping pieces that can be encoded independently.
-
-    A piece repeats the end of the one before, since tokenizers treat the start of
-    a text specially.
+    """Cuts a text between words, into pieces that can be encoded independently.
 
     Yields:
       A piece and how many of its first ids to skip. The remaining ids of all
       pieces are those of the whole text.
     """
-    boundary = _WORD_END if self._has_merges else re.compile('')
-    text = ''
-    skip = 0
-    for block in blocks:
-      start = len(text)
-      text += block
-      if start < _CONTEXT:
-        continue
-      # Cut at the end of a word, if what follows changes no token before it.
-      cuts = boundary.finditer(text, start, len(text) - _CONTEXT)
-      for match in itertools.islice(cuts, 64):
-        cut = match.start()
-        around = text[cut - _CONTEXT : cut + _CONTEXT]
-        before, both = self.encode_batch([around[:_CONTEXT], around])
-        if both[: len(before)] == before:
-          yield text[:cut], skip
-          text = text[cut - _CONTEXT :]
-          skip = len(before)
-          break
-    if text:
-      yield text, skip
+    found = cuts.pieces(
+      self.encode_batch, blocks, self.boundary, in_words=False
+    )
+    return ((piece.text, piece.skip) for piece in found)
 
   def save(self, folder: paths.PathLike) -> None:
     """Writes the files that `transformers.AutoTokenizer` loads."""

@@ -142,9 +142,10 @@ def test_a_description_needs_no_text(bucket):
 
   counting(50).save('run')
   assert corpora.described('run').tokenizer is None
-  write('run/corpus.json', '{')
-  with pytest.raises(ValueError, match='damaged'):
-    corpora.described('run')
+  for text in ('{', '[' * 10**5):
+    write('run/corpus.json', text)
+    with pytest.raises(ValueError, match='damaged'):
+      corpora.described('run')
 
 
 def test_the_default_has_a_document_per_role():
