@@ -218,7 +218,7 @@ ROWS = {
     with_inner_sgd(algorithms.compressed_updates), 0.02, 3000, 0.01, 0, 2 + 4,
   ),
   'sparse_updates': Row(
-    partial(with_inner_sgd(algorithms.sparse_updates), decay=1.0),
+    partial(with_inner_sgd(algorithms.sparse_updates), fraction=0.25, decay=1.0),
     0.02, 3000, 0.01, 0, 2 + 4 + 4,
   ),
   'majority_vote': Row(

@@ -109,7 +109,7 @@ def method(name, workers, **options):
     sized['topology'] = topologies.from_matrix(
       (np.eye(workers) + sized['topology'].matrix()) / 2
     )
-  if name in ('demo', 'sparse_loco'):
+  if name in ('demo', 'sparse_loco', 'sparse_updates'):
     sized |= {'fraction': 1 / 64, 'basis': None}
   make = ROWS[name].make
   given = {
