@@ -148,9 +148,18 @@ def found():
   return {}
 
 
-def test_commands_and_flags(released, found):
-  found |= interface.commands(sorted(released['commands'].keys() - found))
-  for command, flags in released['commands'].items():
+@pytest.mark.parametrize(
+  'benchmarks', [False, pytest.param(True, marks=pytest.mark.slow)]
+)
+def test_commands_and_flags(released, found, benchmarks):
+  commands = {
+    command: flags
+    for command, flags in released['commands'].items()
+    if ('.benchmarks.' in command) == benchmarks
+  }
+  assert commands
+  found |= interface.commands(sorted(commands.keys() - found))
+  for command, flags in commands.items():
     assert flags.items() <= found[command].items(), command
 
 
