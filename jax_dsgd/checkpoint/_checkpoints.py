@@ -199,7 +199,8 @@ class Checkpoints:
     target = _resize.with_rows(like, rows) if resized else like
     expected = _named.descriptions(target)
     found = _named.widened(saved, expected) if widen else saved
-    if found != expected and not marked and _migrate.applies(saved, expected):
+    version = marked.get('format')
+    if found != expected and _migrate.applies(saved, expected, version):
       arrays = self._migrate(step, saved, target)
     else:
       # Compare the leaves first, so that errors name them.
@@ -281,7 +282,7 @@ class Checkpoints:
   def _migrate(
     self, step: int, saved: dict[str, str], like: PyTree
   ) -> dict[str, Any]:
-    """Reads a checkpoint of format 1 or 2 to the host, and returns today's leaves by name."""
+    """Reads a checkpoint of an earlier format to the host, and returns today's leaves by name."""
     old = self._read(step, jax.tree.map(_named.on_host, saved))
     arrays = {name: np.array(old[name]) for name in saved}
     targets = _named.by_name(like)

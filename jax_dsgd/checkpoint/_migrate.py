@@ -1,4 +1,4 @@
-"""Chains the migrations of checkpoints of formats 1 and 2."""
+"""Chains the migrations of checkpoints of earlier formats."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ from jax_dsgd.compat import (
 from jax_dsgd.leaves import PyTree
 
 
-def applies(saved: dict[str, str], expected: dict[str, str]) -> bool:
-  """Whether a migration may explain why the leaves differ."""
+def applies(
+  saved: dict[str, str], expected: dict[str, str], version: int | None
+) -> bool:
+  """Whether a migration may explain why the leaves differ; unmarked formats have no version."""
+  if version is not None:
+    return version == 3 and stored_matrices.moves_only_moments(saved, expected)
   joined = saved | stored_shards.changed(saved, expected)
   return stored_states.is_format_1(saved) or stored_matrices.applies(
     joined, expected

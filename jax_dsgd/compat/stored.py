@@ -1,7 +1,7 @@
 """The formats of what releases store, and the migrations of their traces and metrics.
 
 Format 1 is that of release 60c01fe, and format 2 that of 838597a. Neither is
-marked. Migrations happen in memory while a file is read.
+marked. Format 3 is that of 0bd8b73. Migrations happen in memory while a file is read.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 3
+FORMAT = 4
 
 
 def require_known(where: object, version: int) -> None:

@@ -1,4 +1,4 @@
-"""Migrates the states of formats 1 and 2 whose methods took other axes as matrices.
+"""Migrates the states of formats 1 to 3 whose methods took other axes as matrices.
 
 What was computed for the wrong matrices starts again from zeros; a zero Q is drawn
 anew. 16-bit sums are widened. Parameters, counters and all other leaves stay.
@@ -17,7 +17,7 @@ import numpy as np
 # The dtype and shape of each leaf, by name: 'float32[8, 4]'
 Descriptions = Mapping[str, str]
 
-# Of `muloco` and `dion`: a moment of a parameter, which may now have the other optimizer
+# Of Muon and `dion`: a moment of a parameter, which may now have the other optimizer
 _MOMENT = re.compile(
   r'(.*inner_states/)(?:muon|adam|True|False)/inner_state/(?:\d+/)*(?:memory/)?\w+/(.+)'
 )
@@ -35,6 +35,14 @@ def applies(saved: Descriptions, expected: Descriptions) -> bool:
   return all(
     name in restarted or _widened(saved.get(name, '')) == expected.get(name)
     for name, _ in saved.items() ^ expected.items()
+  )
+
+
+def moves_only_moments(saved: Descriptions, expected: Descriptions) -> bool:
+  """Whether the only difference is which leaves get Muon, as for a config's `muon` in format 3."""
+  differences = saved.items() ^ expected.items()
+  return applies(saved, expected) and all(
+    _MOMENT.fullmatch(name) for name, _ in differences
   )
 
 

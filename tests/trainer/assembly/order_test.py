@@ -4,7 +4,8 @@ import jax
 import optax
 import pytest
 
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd import trainer
+from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import loading
 from tests.trainer import tiny
 
@@ -54,11 +55,11 @@ def moments_of_muon(model, inner):
   config = 'digits' if model['name'] == 'mlp' else 'finetune:smoke'
   built = build.experiment(loading.load_config(config, fields))
   state = jax.eval_shape(built.tx.init, built.shapes)
-  names = [
+  paths = [
     jax.tree_util.keystr(path, simple=True, separator='/')
     for path, _ in jax.tree.leaves_with_path(state)
   ]
-  return {x.partition('/mu/')[2] for x in names if '/muon/' in x} - {''}
+  return {x.partition('/mu/')[2] for x in paths if '/muon/' in x} - {''}
 
 
 @pytest.mark.parametrize('name', ['muon', 'muon_adamw'])
@@ -75,3 +76,21 @@ def test_muon_stays_optax_s_where_that_is_right():
     {'name': 'mlp'}, {'name': f'{optax.contrib.__name__}:muon'}
   )
   assert found
+
+
+@pytest.mark.slow
+def test_a_run_of_format_3_with_muon_on_the_wrong_leaves_resumes(
+  tmp_path, monkeypatch
+):
+  def run(steps):
+    inner = {'name': 'muon', 'learning_rate': 0.02}
+    algorithm = {'name': 'data_parallel', 'inner': inner}
+    fields = {'algorithm': algorithm, 'steps': steps, 'sample_tokens': 0}
+    return trainer.run(loading.load_config('finetune:smoke', fields), tmp_path)
+
+  with monkeypatch.context() as patch:
+    patch.setattr('jax_dsgd.compat.stored.FORMAT', 3)
+    patch.setitem(names.candidates('inner'), 'muon', optax.contrib.muon)
+    before = run(4)
+  with pytest.warns(UserWarning, match='optimizer state restart from zero'):
+    assert run(8)['test_loss'] < before['test_loss']
