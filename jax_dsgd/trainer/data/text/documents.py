@@ -201,8 +201,9 @@ def _decoded(stream: Any) -> Iterator[IO[str]]:
 def _require_text(text: str, line: int) -> None:
   if bad := _NOT_TEXT.search(text):
     line += text.count('\n', 0, bad.start())
+    remove = 'remove its NUL bytes, or ' if bad[0] == '\0' else ''
     raise ValueError(
-      f'line {line} is not UTF-8 text: save the file as UTF-8, plain or with gzip'
+      f'line {line} is not UTF-8 text: {remove}save the file as UTF-8, plain or with gzip'
     )
 
 

@@ -113,6 +113,7 @@ def test_prompts_are_masked_and_stay_with_their_completions(
     ('a.parquet', FILES['a.parquet'][:-9], {}, 'a.parquet: .*Parquet'),
     ('a.parquet', samples.table([*RECORDS, {}]), {}, 'row 5: .* got None'),
     ('a.txt', b'a\n' * 70000 + b'caf\xe9', {}, 'a.txt: line 70001 is not UTF-8'),
+    ('a.txt', b'a\nb\0', {}, 'line 2 .* remove its NUL bytes'),
     ('a.txt', '', {}, 'at least 2 tokens, got 0'),
     ('a.txt', 'abc', {}, 'too short'),
     ('a.csv', 'abc', {'column': 'text'}, 'column needs'),
