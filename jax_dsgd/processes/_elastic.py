@@ -137,7 +137,7 @@ def _load(checkpoints: checkpoint.Checkpoints, rows: PyTree) -> _Saved | None:
   if number is None:
     return None
   own = [_to_host(x) for x in jax.tree.leaves(rows)]
-  row = checkpoints.restore(_first_row(own), number)
+  row: list[np.ndarray] = checkpoints.restore(_first_row(own), number)
   shards = [
     dict.fromkeys(devices, new) for devices, new in zip(own, row, strict=True)
   ]
