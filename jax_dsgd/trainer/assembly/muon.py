@@ -26,7 +26,8 @@ def muon(
   if 'muon_weight_dimension_numbers' in options:
     return plain
 
-  def for_layout(views):
+  def for_tree(tree):
+    views = matrices.layout(tree)
     is_plain = not any(
       matrices.is_embedding(name) or (view.stack and not view.is_guess)
       for name, view in views.items()
@@ -38,4 +39,9 @@ def muon(
       learning_rate, muon_weight_dimension_numbers=dimensions, **options
     )
 
-  return matrices.with_layout(for_layout, (), 'muon')
+  def update(updates, state, params=None, **extra):
+    return for_tree(updates).update(updates, state, params)
+
+  return optax.GradientTransformationExtraArgs(
+    lambda params: for_tree(params).init(params), update
+  )
