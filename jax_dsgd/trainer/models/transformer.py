@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -231,7 +232,7 @@ def language_model(
   def max_attention_logits(params, tokens):
     abstract = nnx.eval_shape(lambda: build(nnx.Rngs(0)))
     graphdef, _, unused = nnx.split(abstract, nnx.Param, ...)
-    merged = nnx.merge(graphdef, nnx.State(params), unused, copy=True)
+    merged: Any = nnx.merge(graphdef, nnx.State(params), unused, copy=True)
     return merged.max_attention_logits(tokens)
 
   model = _model.from_module(build, outputs=vocabulary)
