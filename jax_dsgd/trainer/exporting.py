@@ -51,9 +51,9 @@ def export(
 ) -> None:
   """Writes the averaged model of a run into a folder.
 
-  GPT-2 and Llama get the format of transformers, with LoRA merged. Other models
-  become `model.safetensors` with the names of their leaves. A run on `text`
-  adds its tokenizer.
+  GPT-2 and Llama get the format of transformers, with LoRA merged. Other models,
+  and those with QK-norm, become `model.safetensors` with the names of their leaves.
+  A run on `text` adds its tokenizer.
 
   Args:
     workdir: the folder of the run.
