@@ -13,6 +13,7 @@ of a state may have these attributes:
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -22,6 +23,13 @@ import optax
 
 from jax_dsgd import leaves
 from jax_dsgd.leaves import PyTree
+
+# Keys by which a state with `coupled` fields shows after it has become a dict
+_COUPLED_KEYS = (
+  {'reference', 'received'},
+  {'correction', 'mix'},
+  {'price', 'ascended'},
+)
 
 
 def new_rows(
@@ -67,16 +75,23 @@ def new_rows(
 def restart_coupled(where: str, rows: PyTree) -> PyTree:
   """Returns rows with zeros in the fields that hold the share of a lost worker."""
 
+  def coupled_of(node):
+    if isinstance(node, Mapping) and any(x <= set(node) for x in _COUPLED_KEYS):
+      return (
+        'pass the optimizer state as init returns it, not converted to dicts'
+      )
+    return getattr(type(node), 'coupled', None)
+
   def is_coupled(node):
-    return isinstance(getattr(type(node), 'coupled', None), tuple | str)
+    return isinstance(coupled_of(node), tuple | str)
 
   def restart(path, node):
     if not is_coupled(node):
       return node
-    if isinstance(node.coupled, str):
+    if isinstance(remedy := coupled_of(node), str):
       raise ValueError(
         f'{where}: {leaves.leaf_name(path)!r} cannot continue without a lost worker: '
-        f'{node.coupled}'
+        f'{remedy}'
       )
     fields = restart_coupled(where, node._asdict())
     for name in node.coupled:

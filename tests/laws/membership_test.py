@@ -16,6 +16,7 @@ import pytest
 from jax_dsgd import (
   algorithms,
   checkpoint,
+  membership,
   memories,
   parallel,
   processes,
@@ -235,3 +236,15 @@ def test_a_state_that_cannot_lose_a_worker_raises(elastic, state, message):
 
   with pytest.raises(ValueError, match=message):
     elastic(build, (0, 1), (0,))
+
+
+@pytest.mark.parametrize(
+  'name',
+  ['ef21_sgd', 'gradient_tracking', 'exact_diffusion', 'lazy_dual_ascent'],
+)
+def test_a_share_in_a_state_of_dicts_is_not_kept_silently(name):
+  serialization = pytest.importorskip('flax.serialization')
+  tx = ROWS[name].make(0.1, axis_name=AXIS)
+  rows = jax.eval_shape(methods.WORKERS.spmd(tx.init), jnp.zeros((W, D)))
+  with pytest.raises(ValueError, match='not converted to dicts$'):
+    membership.restart_coupled('here', serialization.to_state_dict(rows))
