@@ -19,7 +19,7 @@ from typing import Any
 
 import jax
 
-from jax_dsgd import paths
+from jax_dsgd import checks, paths
 from jax_dsgd.trainer.config import errors
 
 MANIFEST = 'jax_dsgd_files.json'
@@ -220,10 +220,9 @@ def _last_step(folder: pathlib.Path) -> int | None:
 def _json(file: pathlib.Path) -> dict[str, Any]:
   """Returns the object in a file; an empty one if it is missing or holds something else."""
   try:
-    value = json.loads(file.read_bytes())
-  except (FileNotFoundError, IsADirectoryError, RecursionError, ValueError):
+    return checks.json_object(str(file), file.read_bytes())
+  except (FileNotFoundError, IsADirectoryError, ValueError):
     return {}
-  return value if isinstance(value, dict) else {}
 
 
 def _save(folder: paths.PathLike, files: Files, writer: str | None) -> None:

@@ -22,7 +22,7 @@ import numpy as np
 from absl import logging
 from jax.experimental import multihost_utils
 
-from jax_dsgd import paths
+from jax_dsgd import checks, paths
 from jax_dsgd.compat import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import progress, sinks, trackers
@@ -177,7 +177,7 @@ def read(workdir: str) -> list[dict[str, Any]]:
     with (paths.of(workdir) / LINES).open('rb') as file:
       for text in file:
         lines.append(stored.upgrade_metrics(json.loads(text)))
-  except (FileNotFoundError, json.JSONDecodeError):
+  except (FileNotFoundError, RecursionError, json.JSONDecodeError):
     pass
   return lines
 
@@ -359,18 +359,13 @@ def _describe(value: Any) -> str:
 
 def _load(path: str) -> dict[str, Any] | None:
   try:
-    value = json.loads(paths.of(path).read_bytes())
+    content = paths.of(path).read_bytes()
   except (FileNotFoundError, NotADirectoryError):
     return None
-  except (RecursionError, UnicodeError, json.JSONDecodeError) as error:
-    raise errors.ConfigError(
-      f'{path} must be JSON: {error}; take another --workdir'
-    ) from error
-  if not isinstance(value, dict):
-    raise errors.ConfigError(
-      f'{path} must be a JSON object; take another --workdir'
-    )
-  return value
+  try:
+    return checks.json_object(path, content)
+  except ValueError as error:
+    raise errors.ConfigError(f'{error}; take another --workdir') from error
 
 
 def _flatten(
