@@ -259,13 +259,7 @@ def install(monkeypatch, root):
     'get_kvstore_for_gcs',
     lambda path: {'driver': 'file', 'path': str(local(path))},
   )
-  if hasattr(gcs_utils, '_get_storage_control_client'):
-    _install_bucket_layout(monkeypatch, gcs_utils)
-  else:
-    monkeypatch.setattr(gcs_utils, 'get_bucket', lambda name: None)
 
-
-def _install_bucket_layout(monkeypatch, gcs_utils):
   def forbidden():
     raise AssertionError('the role lacks storage.buckets.get')
 
