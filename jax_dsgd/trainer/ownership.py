@@ -197,7 +197,7 @@ def _inferred(folder: pathlib.Path) -> Files:
   has_begun = entries.keys() & {'checkpoints', 'format.json', 'lock'}
   if not (has_begun and config.keys() >= {'seed', 'steps'}):
     return {}
-  names = list(_FROM_THE_START)
+  names: list[str] = list(_FROM_THE_START)
   if 'steps' in _json(folder / 'summary.json'):
     names += ['summary.json', *_AT_THE_END]
   elif _last_step(folder) == config['steps']:
