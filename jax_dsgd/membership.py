@@ -93,7 +93,7 @@ def restart_coupled(where: str, rows: PyTree) -> PyTree:
         f'{where}: {leaves.leaf_name(path)!r} cannot continue without a lost worker: '
         f'{remedy}'
       )
-    fields = restart_coupled(where, node._asdict())
+    fields = {k: restart_coupled(where, x) for k, x in node._asdict().items()}
     for name in node.coupled:
       fields[name] = jax.tree.map(jnp.zeros_like, fields[name])
     return node._replace(**fields)
