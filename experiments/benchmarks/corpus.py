@@ -61,7 +61,7 @@ def stream_seconds(corpus: corpora.Corpus) -> float:
 
 def baseline_seconds(cache: pathlib.Path) -> float:
   """Times as many slices of `np.memmap` at random offsets, without epochs or masks."""
-  file = max(cache.glob('*/data'), key=os.path.getsize)
+  file = max(cache.glob('*/*'), key=os.path.getsize)
   tokens = np.memmap(file, np.uint16, 'r')
   rng = np.random.default_rng(0)
   start = time.perf_counter()

@@ -10,7 +10,8 @@ from tests.laws.algorithms_test import AXIS, ROWS, WORKERS, D, W, problem
 
 A, C = (x.astype(np.float32) for x in problem(3.0))
 RUN = """allreduce_sgd d_qsgd diloco distributed_sign_momentum fed_avg fed_opt fed_prox lagg_a
-local_sgd lopt_a lsgd mm_psgd muloco prague_sgd scaled_momentum_sgd slow_mo wagma_sgd""".split()
+local_sgd lopt_a lsgd majority_vote mm_psgd muloco prague_sgd scaled_momentum_sgd slow_mo
+wagma_sgd""".split()
 
 
 def loss(x, shards, key=None):

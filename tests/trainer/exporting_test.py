@@ -137,6 +137,7 @@ def test_a_checkpoint_of_bfloat16_weights_resumes_with_master_weights(tmp_path):
   )
   with checkpoint.Checkpoints(tmp_path / 'checkpoints') as stored:
     stored.save(1, rows)
+  metrics.save_config(str(tmp_path), config.to_dict())
   trainer.run(config, tmp_path)
   expected = np.full(128, 0.5, np.float32)
   np.testing.assert_array_equal(
