@@ -372,10 +372,10 @@ class Workers(WorkerAxis):
   ) -> optax.GradientTransformationExtraArgs:
     """Makes one gradient of one per worker, in a program with one copy of the parameters.
 
-    Put it first in a chain, in front of any optimizer. What stands behind it
-    sees one mean gradient. The state of `tx` has one row per worker; the rest
-    of the optimizer's state is as usual. Clipping of each worker's own gradient
-    goes into `tx`.
+    Put it first in a chain: what follows sees one mean gradient. With top-k or
+    signs, put an adaptive optimizer into `tx`, as `algorithms.compressed_updates`
+    does. The state of `tx` has one row per worker; the rest of the state is as
+    usual. Clipping of each worker's own gradient goes into `tx`.
 
     Args:
       tx: a transform after which all workers hold the same updates, such as
