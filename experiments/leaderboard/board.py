@@ -22,6 +22,7 @@ from experiments.records import Column
 NAME = 'leaderboard'
 COMMAND = 'python -m experiments.leaderboard'
 TUNING_SEED = 0
+TUNING_SEEDS = (TUNING_SEED, 100)  # The second confirms the best values.
 SEEDS = (1, 2, 3, 4, 5)
 BASELINE = 'adamw'  # Its losses are the targets.
 

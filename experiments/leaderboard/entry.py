@@ -15,6 +15,7 @@ FOLDER = pathlib.Path(__file__).with_name('entries')
 FAMILIES = (
   'dense',
   'compression',
+  'error feedback',
   'sign momentum',
   'local steps',
   'gossip',

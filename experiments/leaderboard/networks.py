@@ -60,9 +60,13 @@ def pushes(
     synchronous run has at its evaluations.
   """
   count = task.workers * task.rounds
+  # Half a round lets equal workers continue from the same model, as in the paper.
+  grace = task.period * STEP.mean / 2
   trace = simulation.simulate_events(
     clusters.uniform(task.workers, law=STEP, **network._asdict()),
-    simulation.dynamic_local_updates(task.period, least=task.period),
+    simulation.dynamic_local_updates(
+      task.period, least=task.period, grace=grace
+    ),
     events=2 * count + task.workers,  # at most one pull per push
     up_bytes=nbytes,
     down_bytes=nbytes,

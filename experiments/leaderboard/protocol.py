@@ -12,7 +12,7 @@ import filelock
 from experiments import records
 from experiments.leaderboard import board as board_lib
 from experiments.leaderboard import training, tuning
-from experiments.leaderboard.board import SEEDS, TUNING_SEED, Board
+from experiments.leaderboard.board import SEEDS, TUNING_SEEDS, Board
 from experiments.records import Column
 
 PRETRAINED = f'{board_lib.NAME}-pretrained'
@@ -52,10 +52,13 @@ def _advance(
     trial = (
       None
       if progress.runs
-      else tuning.next_values(entry.start, progress.trials)
+      else tuning.next_values(entry.start, progress.trials, len(TUNING_SEEDS))
     )
     values = trial or tuning.best(progress.trials)
-    seed = TUNING_SEED if trial else SEEDS[len(progress.runs)]
+    if trial:
+      seed = TUNING_SEEDS[len(tuning.losses_of(trial, progress.trials))]
+    else:
+      seed = SEEDS[len(progress.runs)]
     result = _reported(trainer(), board, name, values, seed)
     if trial:
       progress.trials.append((values, result.losses[-1]))

@@ -1,15 +1,17 @@
-"""The fixed tasks of the leaderboard, and the inner optimizer that entries share."""
+"""The fixed tasks of the leaderboard, and the inner optimizers that entries share."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import optax
 
+from jax_dsgd import transforms
+
 
 class Task(NamedTuple):
-  """What is equal for all entries. The data is the shipped text, split IID.
+  """What is equal for all entries.
 
   Attributes:
     model: as in a config of the trainer.
@@ -21,6 +23,9 @@ class Task(NamedTuple):
     evaluations: how often the test loss is measured, at equal distances.
     test_sequences: on how many sequences, evenly spaced in the held-out text.
     axis_name: the name of the workers' axis.
+    warmup: the fraction of the steps in which the learning rate rises.
+    sources: each worker's text files, where None is the shipped plays; by
+      default all workers share those plays, split IID.
   """
 
   model: Mapping[str, Any]
@@ -32,6 +37,8 @@ class Task(NamedTuple):
   evaluations: int
   test_sequences: int
   axis_name: str = 'workers'
+  warmup: float = 0.05
+  sources: Sequence[str | None] | None = None
 
   @property
   def steps(self) -> int:
@@ -39,18 +46,23 @@ class Task(NamedTuple):
     return self.rounds * self.period
 
   def schedule(self, learning_rate: float) -> optax.Schedule:
-    """Returns a warmup over 5 % of the steps, and a cosine decay to a tenth."""
-    return optax.warmup_cosine_decay_schedule(
-      init_value=learning_rate / 100,
-      peak_value=learning_rate,
-      warmup_steps=self.steps // 20,
+    """Returns a linear warmup, and a cosine decay to a tenth."""
+    shape = optax.warmup_cosine_decay_schedule(
+      init_value=0.01,
+      peak_value=1.0,
+      warmup_steps=int(self.warmup * self.steps),
       decay_steps=self.steps,
-      end_value=learning_rate / 10,
+      end_value=0.1,
     )
+    return lambda step: learning_rate * shape(step)
 
   def adamw(self, learning_rate: float) -> optax.GradientTransformation:
     """Returns AdamW with this schedule."""
     return optax.adamw(self.schedule(learning_rate), b2=0.99, weight_decay=0.01)
+
+  def muon(self, learning_rate: float) -> optax.GradientTransformation:
+    """Returns Muon with this schedule, and AdamW outside the hidden matrices."""
+    return transforms.muon_adamw(self.schedule(learning_rate))
 
 
 SCRATCH = Task(
@@ -62,6 +74,7 @@ SCRATCH = Task(
   sequence_length=64,
   evaluations=12,
   test_sequences=512,
+  warmup=0.2,
 )
 PRETRAINED = Task(
   model={'name': 'pretrained', 'source': 'distilbert/distilgpt2'},

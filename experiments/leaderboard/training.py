@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -15,7 +15,7 @@ import optax
 from experiments.leaderboard import networks
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
-from jax_dsgd import ledger, servers, simulation
+from jax_dsgd import ledger, servers, simulation, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
@@ -39,14 +39,14 @@ class Run(NamedTuple):
 
 
 class Trainer:
-  """Runs a task. The model's programs are compiled once for all runs."""
+  """Runs a task. Runs of one entry in a row share their compiled programs."""
 
   def __init__(self, task: Task):
     self.task = task
     built = self._experiment(seed=0)
     self._workers = built.workers
     self._model = built.task
-    self._gradients = built.workers.spmd(self._gradient)
+    self._step = functools.lru_cache(1)(self._compile)
     self._init = jax.jit(built.task.init)
 
     data = built.task.data
@@ -68,10 +68,17 @@ class Trainer:
     """Trains with these hyperparameters. The seed draws the model and the batches."""
     start = time.process_time()
     method = entry.method(self.task, **values)
-    is_server = isinstance(method, servers.ParameterServer)
-    train = self._replay if is_server else self._train
+    params = self.initial_params(seed)
     stream = self._experiment(seed).stream
-    losses, link_bytes = train(method, self.initial_params(seed), stream, seed)
+    if isinstance(method, servers.ParameterServer):
+      losses, link_bytes = self._replay(method, params, stream, seed)
+    else:
+      others = dict(values)
+      learning_rate = others.pop('learning_rate')
+      step = functools.partial(
+        self._step(entry.method, **others), learning_rate
+      )
+      losses, link_bytes = self._train(method, step, params, stream)
     losses = [x if math.isfinite(x) else math.inf for x in losses]
     losses += [math.inf] * (self.task.evaluations - len(losses))
     return Run(losses, link_bytes, round(time.process_time() - start, 1))
@@ -95,28 +102,47 @@ class Trainer:
     )
     return sums['loss'].sum() / sums['count'].sum()
 
+  def _compile(
+    self, method: Callable[..., Any], **values: float
+  ) -> Callable[..., Any]:
+    """Returns the step of a transform, one program for all learning rates and seeds."""
+    # On a CPU, one worker after the other is up to twice as fast as a batch of them.
+    gradient = jax.custom_batching.sequential_vmap(self._gradient)
+
+    def step(learning_rate, params, state, batch):
+      tx = method(self.task, learning_rate=learning_rate, **values)
+
+      def on_worker(params, state, batch):
+        gradients, grad_fn = transforms.gradients_of(
+          lambda x: gradient(x, batch), params
+        )
+        updates, state = optax.with_extra_args_support(tx).update(
+          gradients, state, params, grad_fn=grad_fn
+        )
+        return optax.apply_updates(params, updates), state
+
+      return self._workers.spmd(on_worker)(params, state, batch)
+
+    return jax.jit(step, donate_argnums=(1, 2))
+
   def _train(
-    self, tx: Any, params: PyTree, stream: streams.Stream, seed: int
+    self,
+    tx: optax.GradientTransformation,
+    step: Callable[..., Any],
+    params: PyTree,
+    stream: streams.Stream,
   ) -> tuple[list[float], int]:
     """Runs a transform in lockstep."""
-    del seed
     workers = self._workers
     params = workers.replicate(params)
     state = workers.init(tx, params)
-
-    @functools.partial(jax.jit, donate_argnums=(0, 1))
-    @workers.spmd
-    def update(params, state, gradients):
-      updates, state = tx.update(gradients, state, params)
-      return optax.apply_updates(params, updates), state
-
     span = self.task.steps // self.task.evaluations
     losses = []
     for start in range(0, self.task.steps, span):
       inputs, targets = stream.read(start, span, workers.local).batch
       for i in range(span):
-        gradients = self._gradients(params, (inputs[:, i], targets[:, i]))
-        params, state = jax.block_until_ready(update(params, state, gradients))
+        batch = (inputs[:, i], targets[:, i])
+        params, state = jax.block_until_ready(step(params, state, batch))
       averaged = jax.tree.map(lambda x: x.mean(0), params)
       losses.append(float(self.test_loss(averaged)))
       if not math.isfinite(losses[-1]):

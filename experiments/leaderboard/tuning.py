@@ -2,31 +2,45 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 
 Values = Mapping[str, float]
 Trial = tuple[Values, float]  # hyperparameters, and the final test loss
 
-BUDGET = 5  # runs, before any widening
-_MOST = 20
+BUDGET = 20  # the most trials of an entry
 
 
 def best(trials: Sequence[Trial]) -> Values:
-  """Returns the values with the lowest loss; if all diverged, the smallest."""
-  return min(trials, key=lambda x: (x[1], math.prod(x[0].values())))[0]
+  """Returns the values whose highest loss is lowest; if all diverged, the smallest."""
+  return min(
+    (values for values, _ in trials),
+    key=lambda x: (max(losses_of(x, trials)), math.prod(x.values())),
+  )
 
 
-def next_values(start: Values, trials: Sequence[Trial]) -> Values | None:
+def losses_of(values: Values, trials: Sequence[Trial]) -> list[float]:
+  """Returns the losses of the trials with these values, one per seed."""
+  return [loss for tried, loss in trials if _are_close(values, tried)]
+
+
+def next_values(
+  start: Values, trials: Sequence[Trial], seeds: int = 1
+) -> Values | None:
   """Returns the hyperparameters to try next, or None if tuning is finished.
 
-  Each trial halves or doubles one value of the best trial so far, and once those
-  are tried, takes smaller factors. After `BUDGET` trials, the grid is only
-  widened, until the best trial has a worse neighbor on both sides of each value.
+  Each trial halves or doubles one of the best values so far, until these have a
+  worse neighbor on both sides of each. They are then tried on further seeds, and
+  count with their highest loss. So a learning rate beside a cliff gives way to a
+  neighbor, with which the search goes on.
+
+  Args:
+    start: the values of the first trial.
+    trials: those so far.
+    seeds: how many trials the best values need.
 
   Raises:
-    ValueError: the optimum is still at an edge after many trials.
+    ValueError: the optimum is still at an edge after `BUDGET` trials.
 
   >>> next_values({'learning_rate': 0.1}, [({'learning_rate': 0.1}, 2.0)])
   {'learning_rate': 0.05}
@@ -34,42 +48,23 @@ def next_values(start: Values, trials: Sequence[Trial]) -> Values | None:
   if not trials:
     return dict(start)
   center = best(trials)
-  tried = [values for values, _ in trials]
-  candidates = _beyond_edges(center, tried)
-  if len(trials) < BUDGET:
-    candidates = itertools.chain(candidates, _neighbors(center))
-  values = next((x for x in candidates if not _is_among(x, tried)), None)
-  if values and len(trials) >= _MOST:
+  values = next(
+    (x for x in _neighbors(center) if not losses_of(x, trials)), None
+  )
+  if values is None:
+    return center if len(losses_of(center, trials)) < seeds else None
+  if len(trials) >= BUDGET:
     raise ValueError(
       f'the best of {len(trials)} trials is still at an edge, {center}: change START'
     )
   return values
 
 
-def _beyond_edges(center: Values, tried: Sequence[Values]) -> Iterator[Values]:
-  for name, value in center.items():
-    # The best learning rate depends on the other values, so these must be equal.
-    line = [x[name] for x in tried if {**x, name: value} == center]
-    if value <= min(line):
-      yield _scaled(center, name, 1 / 2)
-    if value >= max(line):
-      yield _scaled(center, name, 2)
-
-
 def _neighbors(center: Values) -> Iterator[Values]:
-  for level in itertools.count():
-    factor = 2 ** (1 / 2**level)
-    for name in center:
-      yield _scaled(center, name, 1 / factor)
-      yield _scaled(center, name, factor)
+  for name, value in center.items():
+    for factor in (1 / 2, 2):
+      yield {**center, name: float(f'{value * factor:.4g}')}
 
 
-def _scaled(values: Values, name: str, factor: float) -> Values:
-  return {**values, name: float(f'{values[name] * factor:.4g}')}
-
-
-def _is_among(values: Values, tried: Sequence[Values]) -> bool:
-  return any(
-    all(math.isclose(values[name], x[name], rel_tol=0.01) for name in values)
-    for x in tried
-  )
+def _are_close(first: Values, second: Values) -> bool:
+  return all(math.isclose(first[x], second[x], rel_tol=0.01) for x in first)

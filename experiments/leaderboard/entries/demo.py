@@ -8,7 +8,7 @@ from experiments.leaderboard.task import Task
 from jax_dsgd import algorithms
 
 FAMILY = 'compression'
-START = {'learning_rate': 0.002}
+START = {'learning_rate': 0.008}
 COLLECTIVES = ('all-gather',)
 
 

@@ -8,7 +8,7 @@ from experiments.leaderboard.task import Task
 from jax_dsgd import algorithms
 
 FAMILY = 'local steps'
-START = {'learning_rate': 0.004, 'outer_rate': 0.7}
+START = {'learning_rate': 0.004, 'outer_rate': 0.35}
 EXCHANGES = 1
 
 

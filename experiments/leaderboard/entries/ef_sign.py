@@ -1,4 +1,4 @@
-"""Scaled signs of gradients with error feedback in both directions, then AdamW."""
+"""The wrong order: the signs of `signs_adamw`, but of the gradients, and AdamW after them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import optax
 from experiments.leaderboard.task import Task
 from jax_dsgd import compressors, memories, transforms
 
-FAMILY = 'compression'
+FAMILY = 'error feedback'
 START = {'learning_rate': 0.004}
 COLLECTIVES = ('all-to-all', 'all-gather')
 

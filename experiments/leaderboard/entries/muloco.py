@@ -8,7 +8,7 @@ from experiments.leaderboard.task import Task
 from jax_dsgd import algorithms, compressors, memories, transforms
 
 FAMILY = 'local steps'
-START = {'learning_rate': 0.008, 'outer_rate': 0.9}
+START = {'learning_rate': 0.016, 'outer_rate': 0.9}
 COLLECTIVES = ('all-to-all', 'all-gather')
 EXCHANGES = 1
 

@@ -8,7 +8,7 @@ from experiments.leaderboard.task import Task
 from jax_dsgd import algorithms
 
 FAMILY = 'local steps'
-START = {'learning_rate': 0.004, 'outer_rate': 1.0}
+START = {'learning_rate': 0.008, 'outer_rate': 1.0}
 COLLECTIVES = ('all-gather',)
 EXCHANGES = 1
 

@@ -1,0 +1,20 @@
+"""AdamW on each worker, then scaled signs of its update with error feedback in both directions."""
+
+from __future__ import annotations
+
+import optax
+
+from experiments.leaderboard.task import Task
+from jax_dsgd import algorithms, memories
+
+FAMILY = 'error feedback'
+START = {'learning_rate': 0.016}
+COLLECTIVES = ('all-to-all', 'all-gather')
+
+
+def method(task: Task, learning_rate: float) -> optax.GradientTransformation:
+  return algorithms.compressed_updates(
+    task.adamw(learning_rate),
+    axis_name=task.axis_name,
+    server=memories.residual(),
+  )
