@@ -1,6 +1,6 @@
 """Tunes and runs the entries that have no result yet, and writes tables and figure.
 
-  python -m experiments.leaderboard [ENTRY ...] [--check | --pretrained]
+  python -m experiments.leaderboard [ENTRY ...] [--non-iid | --pretrained] [--check]
 
 The same command resumes. Several processes share the entries between them.
 """
@@ -15,13 +15,11 @@ from collections.abc import Sequence
 from experiments import records, tables
 from experiments.leaderboard import (
   board,
-  entry,
+  boards,
   figure,
   protocol,
-  task,
   training,
 )
-from jax_dsgd import checks
 
 _LOCKS = records.ROOT / 'runs' / 'leaderboard'
 _PAGE = records.ROOT / 'docs' / 'leaderboard.md'
@@ -38,25 +36,28 @@ def main(argv: Sequence[str] | None = None) -> None:
   parser.add_argument('entries', nargs='*', help='by default all')
   mode = parser.add_mutually_exclusive_group()
   mode.add_argument(
-    '--check', action='store_true', help='rerun one seed, and compare'
+    '--non-iid', action='store_true', help='the task with a text per worker'
   )
   mode.add_argument(
-    '--pretrained', action='store_true', help='fine-tune with the best three'
+    '--pretrained', action='store_true', help='fine-tune distilgpt2'
+  )
+  parser.add_argument(
+    '--check', action='store_true', help='rerun one seed, and compare'
   )
   try:
     _run(parser.parse_args(argv))
-  except ValueError as error:
+  except (ValueError, FileNotFoundError) as error:
     sys.exit(f'leaderboard: {error}')
   except KeyboardInterrupt:
     sys.exit('leaderboard: interrupted; the same command resumes')
 
 
 def _run(args: argparse.Namespace) -> None:
-  results = board.Board(task.SCRATCH, entry.load_all())
-  for name in args.entries:
-    checks.choice('an entry', name, list(results.entries))
-  trained = task.PRETRAINED if args.pretrained else task.SCRATCH
-  trainer = functools.cache(lambda: training.Trainer(trained))
+  if args.check and args.pretrained:
+    raise ValueError('--check needs several seeds, and --pretrained has one')
+  make = boards.non_iid if args.non_iid else boards.scratch
+  results = (boards.pretrained if args.pretrained else make)(args.entries)
+  trainer = functools.cache(lambda: training.Trainer(results.task))
   if args.check:
     for name in args.entries or results.finished():
       protocol.check(results, name, trainer)
@@ -67,11 +68,12 @@ def _run(args: argparse.Namespace) -> None:
   else:
     protocol.run(results, args.entries or [*results.entries], trainer, _LOCKS)
   with protocol.writing(_LOCKS):
-    results.save({})
+    if not args.pretrained:
+      results.save({})
     tables.main([str(_PAGE)])
-    figure.draw(results).savefig(_FIGURE)
-  name = protocol.PRETRAINED if args.pretrained else board.NAME
-  print(tables.markdown(records.read(name)))
+    if results.name == board.NAME:
+      figure.draw(results).savefig(_FIGURE)
+  print(tables.markdown(records.read(results.name)))
 
 
 if __name__ == '__main__':

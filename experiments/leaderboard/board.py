@@ -1,6 +1,6 @@
 """The runs that are done, and the result files that show them.
 
-leaderboard.json holds every finished run, so it is all that resuming needs.
+A board's result file holds every finished run, so it is all that resuming needs.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -36,17 +36,19 @@ class Progress:
     commits: those at which it ran.
     trials: the hyperparameters and the final loss of each tuning run.
     runs: the fields of a `training.Run` per seed, with the best hyperparameters.
+    seeds: how many such runs it needs.
   """
 
   fingerprint: str
   commits: list[str] = dataclasses.field(default_factory=list)
   trials: list[tuning.Trial] = dataclasses.field(default_factory=list)
   runs: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+  seeds: int = len(SEEDS)
 
   @property
   def is_done(self) -> bool:
     """Whether all seeds have run."""
-    return len(self.runs) == len(SEEDS)
+    return len(self.runs) == self.seeds
 
   @property
   def losses(self) -> np.ndarray:
@@ -56,11 +58,21 @@ class Progress:
 
 @dataclasses.dataclass(frozen=True)
 class Board:
-  """The entries of a task, and the folder of their results."""
+  """The entries of a task, and their results.
+
+  Attributes:
+    task: the task.
+    entries: by name.
+    folder: that of the result files.
+    name: of the result file. What follows `NAME` is the command's flag.
+    seeds: those of the runs with the tuned hyperparameters.
+  """
 
   task: Task
   entries: Mapping[str, Entry]
   folder: pathlib.Path = records.FOLDER
+  name: str = NAME
+  seeds: Sequence[int] = SEEDS
 
   def read(self) -> dict[str, Progress]:
     """Returns the progress of every entry. One whose code has changed starts anew.
@@ -75,6 +87,7 @@ class Board:
       progress.trials = [(x, float(loss)) for x, loss in progress.trials]
       is_current = progress.fingerprint == entry.fingerprint
       result[name] = progress if is_current else Progress(entry.fingerprint)
+      result[name].seeds = len(self.seeds)
     return result
 
   def finished(self) -> dict[str, Progress]:
@@ -85,21 +98,22 @@ class Board:
   def save(self, changed: Mapping[str, Progress]) -> None:
     """Stores the progress of some entries beside the rest, and rewrites the tables."""
     data = self._stored()
-    fields = {'folder': self.folder, 'command': COMMAND, 'seeds': SEEDS}
+    command = COMMAND + self.name.replace(f'{NAME}-', ' --').removeprefix(NAME)
+    fields = {'folder': self.folder, 'command': command, 'seeds': self.seeds}
     if data and not changed:
       # The caption names the commit and the machine of the last run.
-      fields |= records.read(NAME, self.folder).origin
+      fields |= records.read(self.name, self.folder).origin
     data |= {name: dataclasses.asdict(x) for name, x in changed.items()}
     # Another process may have loaded more entries: their runs stay.
     data = dict(sorted(data.items()))
     records.write(
-      NAME,
+      self.name,
       kind='measured',
       data={'_task': self.task._asdict(), **data},
       **self._losses({**self.read(), **changed}),
       **fields,
     )
-    if BASELINE in (finished := self.finished()):
+    if self.name == NAME and BASELINE in (finished := self.finished()):
       table = self._times(finished)
       records.write(f'{NAME}-seconds', kind='simulated', **table, **fields)
 
@@ -111,17 +125,17 @@ class Board:
         networks.seconds(
           self.entries[name], self.task, links, run['link_bytes'], seed
         )
-        for seed, run in zip(SEEDS, progress.runs, strict=True)
+        for seed, run in zip(self.seeds, progress.runs, strict=True)
       ]
     )
 
   def _stored(self) -> dict[str, Any]:
-    if NAME not in records.names(self.folder):
+    if self.name not in records.names(self.folder):
       return {}
-    data = dict(records.read(NAME, self.folder).data)
+    data = dict(records.read(self.name, self.folder).data)
     if data.pop('_task') != self.task._asdict():
       raise ValueError(
-        f'{self.folder / NAME}.json holds runs of another task: delete it to run all anew'
+        f'{self.folder / self.name}.json holds runs of another task: delete it to run all anew'
       )
     return data
 
@@ -136,19 +150,24 @@ class Board:
       link_bytes = [run['link_bytes'] for run in progress.runs]
       tuned = [', '.join(f'{x:.2g}' for x in values), len(progress.trials)]
       family = self.entries[name].family
-      rows.append([name, family, rank, final[name], link_bytes, *tuned])
+      losses = [final[name], max(final[name])]
+      rows.append([name, family, rank, *losses, link_bytes, *tuned])
     rows += [
-      [name, entry.family, None, 'not run yet', None, None, None]
+      [name, entry.family, None, 'not run yet', None, None, None, None]
       for name, entry in self.entries.items()
       if name not in done
     ]
     columns = [
       *map(Column, ('entry', 'family', 'rank')),
       Column('test loss', '', '.3f'),
+      Column('worst seed', '', '.3f'),
       Column('link bytes', 'MB', ',.1f', 1e-6),
-      *map(Column, ('learning rates', 'trials')),
+      *map(Column, ('tuned values', 'trials')),
     ]
-    note = 'The final loss in nats per byte. A second learning rate is the outer one.'
+    note = (
+      'The final loss in nats per byte. Tuned values are the learning rate, the outer one, '
+      'and the horizon of the outer momentum.'
+    )
     return {'columns': columns, 'rows': rows, 'note': note}
 
   def _times(self, finished: Mapping[str, Progress]) -> dict[str, Any]:

@@ -12,11 +12,13 @@ import filelock
 from experiments import records
 from experiments.leaderboard import board as board_lib
 from experiments.leaderboard import training, tuning
-from experiments.leaderboard.board import SEEDS, TUNING_SEEDS, Board
+from experiments.leaderboard.board import TUNING_SEED, TUNING_SEEDS, Board
 from experiments.records import Column
 
 PRETRAINED = f'{board_lib.NAME}-pretrained'
-_FINE_TUNING_RATE = 1e-4  # of the baseline; the others keep their ratio to it
+_FINE_TUNING_RATE = (
+  1e-4  # the baseline's first; the others keep their ratio to it
+)
 
 Trainer = Callable[[], training.Trainer]  # Builds it only if a run is missing.
 
@@ -27,7 +29,9 @@ def run(
   """Does the missing runs of these entries, but not of one that another process has."""
   for name in names:
     try:
-      claim = filelock.FileLock(locks / f'{name}.lock').acquire(blocking=False)
+      claim = filelock.FileLock(locks / f'{board.name}-{name}.lock').acquire(
+        blocking=False
+      )
     except filelock.Timeout:
       continue
     with claim:
@@ -58,7 +62,7 @@ def _advance(
     if trial:
       seed = TUNING_SEEDS[len(tuning.losses_of(trial, progress.trials))]
     else:
-      seed = SEEDS[len(progress.runs)]
+      seed = board.seeds[len(progress.runs)]
     result = _reported(trainer(), board, name, values, seed)
     if trial:
       progress.trials.append((values, result.losses[-1]))
@@ -97,7 +101,7 @@ def check(board: Board, name: str, trainer: Trainer) -> None:
   if not progress.is_done:
     raise ValueError(f'{name} has no result to check')
   values = tuning.best(progress.trials)
-  result = _reported(trainer(), board, name, values, SEEDS[0])
+  result = _reported(trainer(), board, name, values, board.seeds[0])
   link_bytes = progress.runs[0]['link_bytes']
   if result.link_bytes != link_bytes:
     raise ValueError(
@@ -111,57 +115,65 @@ def check(board: Board, name: str, trainer: Trainer) -> None:
 
 
 def fine_tune(board: Board, trainer: Trainer) -> None:
-  """Runs the three entries with the lowest loss, and the baseline, on another task.
-
-  Raises:
-    ValueError: an entry is not finished.
-  """
-  finished = board.finished()
-  if missing := [name for name in board.entries if name not in finished]:
-    raise ValueError(
-      f'the best three are not known before {missing[0]} has run'
-    )
-  baseline = tuning.best(finished[board_lib.BASELINE].trials)
-  factor = _FINE_TUNING_RATE / baseline['learning_rate']
-
-  done, origin = {}, {}
+  """Tunes the learning rate of every entry on a pretrained model, with one seed."""
+  task = trainer().task._asdict()
+  done = {}
   if PRETRAINED in records.names(board.folder):
-    stored = records.read(PRETRAINED, board.folder)
-    done, origin = dict(stored.data), stored.origin
-  before = float(trainer().test_loss(trainer().initial_params(SEEDS[0])))
-  runs = {}
-  for name in dict.fromkeys([*list(finished)[:3], board_lib.BASELINE]):
-    values = dict(tuning.best(finished[name].trials))
-    values['learning_rate'] = float(f'{factor * values["learning_rate"]:.2g}')
-    key = [finished[name].fingerprint, values, trainer().task._asdict()]
+    done = dict(records.read(PRETRAINED, board.folder).data)
+  before = float(trainer().test_loss(trainer().initial_params(TUNING_SEED)))
+  baseline = board.entries[board_lib.BASELINE]
+  factor = _FINE_TUNING_RATE / baseline.start['learning_rate']
+  for name in dict.fromkeys([baseline.name, *board.entries]):
+    entry = board.entries[name]
+    key = [entry.fingerprint, task]
     if done.get(name, {}).get('key') != key:
-      result = _reported(trainer(), board, name, values, SEEDS[0])
-      done[name] = {'key': key, **result._asdict()}
-      origin = records.origin()
-    runs[name] = done[name]
-    # All that is done stays stored, in case the next run is interrupted.
-    _save_fine_tuning(board, before, runs, data=done, **origin)
+      done[name] = {'key': key, 'trials': []}
+    trials = done[name]['trials']
+    trials[:] = [(x, float(loss)) for x, loss in trials]
+    rate = float(f'{factor * entry.start["learning_rate"]:.2g}')
+    while values := tuning.next_values({'learning_rate': rate}, trials):
+      all_values = {**entry.start, **values}
+      result = _reported(trainer(), board, name, all_values, TUNING_SEED)
+      trials.append((values, result.losses[-1]))
+      done[name]['link_bytes'] = result.link_bytes
+      _save_fine_tuning(board, before, done)
 
 
 def _save_fine_tuning(
-  board: Board, before: float, runs: dict[str, dict], **fields: Any
+  board: Board, before: float, done: dict[str, Any]
 ) -> None:
+  """Writes all trials, and a row for each entry whose tuning is finished."""
+  task = done[board_lib.BASELINE]['key'][1]
+  best_gain = before - min(
+    float(x) for _, x in done[board_lib.BASELINE]['trials']
+  )
+  rows = []
+  for name, entry in board.entries.items():
+    stored = done.get(name, {})
+    is_current = stored.get('key') == [entry.fingerprint, task]
+    trials = [(x, float(y)) for x, y in stored['trials']] if is_current else []
+    if tuning.next_values(entry.start, trials):
+      rows.append([name, 'not run yet', None, None, None, None])
+      continue
+    loss = min(x for _, x in trials)
+    gain = (before - loss) / best_gain
+    rate = tuning.best(trials)['learning_rate']
+    rows.append([name, loss, gain, stored['link_bytes'], rate, len(trials)])
   records.write(
     PRETRAINED,
     folder=board.folder,
     command=f'{board_lib.COMMAND} --pretrained',
     kind='measured',
-    seeds=SEEDS[:1],
-    note=f'In nats per token, from {before:.3f} before fine-tuning.',
+    seeds=[TUNING_SEED],
+    note=f'The best trial in nats per token, from {before:.3f} before fine-tuning.',
     columns=[
       Column('entry'),
       Column('test loss', '', '.3f'),
+      Column(f"share of {board_lib.BASELINE}'s gain", '%', '.0f', 100),
       Column('link bytes', 'MB', ',.0f', 1e-6),
       Column('learning rate'),
+      Column('trials'),
     ],
-    rows=[
-      [name, x['losses'][-1], x['link_bytes'], x['key'][1]['learning_rate']]
-      for name, x in runs.items()
-    ],
-    **fields,
+    rows=rows,
+    data=done,
   )

@@ -76,13 +76,32 @@ SCRATCH = Task(
   test_sequences=512,
   warmup=0.2,
 )
+# The texts are in Debian 12's packages dict-wn, linux-doc-6.1 and python3.11.
+NON_IID = Task(
+  model={'name': 'llama', 'width': 96, 'depth': 3, 'heads': 3},
+  workers=4,
+  rounds=36,
+  period=24,
+  batch_size=16,
+  sequence_length=64,
+  evaluations=4,
+  test_sequences=512,
+  warmup=0.2,
+  sources=[
+    None,
+    '/usr/share/dictd/wn.dict.dz',
+    '/usr/share/doc/linux-doc-6.1/html/_sources/admin-guide',
+    '/usr/lib/python3.11/[a-z]*.py',
+  ],
+)
 PRETRAINED = Task(
   model={'name': 'pretrained', 'source': 'distilbert/distilgpt2'},
   workers=2,
-  rounds=4,
+  rounds=13,
   period=8,
   batch_size=2,
   sequence_length=128,
   evaluations=1,
   test_sequences=32,
+  warmup=0.2,
 )

@@ -19,7 +19,8 @@ from jax_dsgd import ledger, servers, simulation, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
-from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.data import datasets, streams
+from jax_dsgd.trainer.data.text import corpora, documents
 from jax_dsgd.trainer.tasks import initial
 
 
@@ -43,17 +44,23 @@ class Trainer:
 
   def __init__(self, task: Task):
     self.task = task
+    self._paths = [x or str(documents.SHAKESPEARE) for x in task.sources or ()]
     built = self._experiment(seed=0)
     self._workers = built.workers
     self._model = built.task
     self._step = functools.lru_cache(1)(self._compile)
     self._init = jax.jit(built.task.init)
 
-    data = built.task.data
-    last = len(data.test_inputs) - 1
-    chosen = np.linspace(0, last, task.test_sequences).astype(int)
-    mask = np.ones(task.test_sequences, np.float32)
-    test = (data.test_inputs[chosen], data.test_targets[chosen], mask)
+    # Every source has the same weight in the test loss.
+    sources = [built.task.data]
+    if task.sources:
+      sources = [
+        corpora.text(path=path, sequence_length=task.sequence_length)
+        for path in self._paths
+      ]
+    count = task.test_sequences // len(sources)
+    parts = [_test_batch(data, count) for data in sources]
+    test = map(np.concatenate, zip(*parts, strict=True))
     size = math.gcd(task.test_sequences, task.batch_size)
     self._test = tuple(x.reshape(-1, size, *x.shape[1:]) for x in test)
     self.test_loss = jax.jit(self._test_loss)
@@ -88,6 +95,9 @@ class Trainer:
     config = base.get_base()
     config.update(seed=seed, workers=task.workers, batch_size=task.batch_size)
     config.dataset = {'name': 'text', 'sequence_length': task.sequence_length}
+    if self._paths:
+      config.dataset.path = self._paths
+      config.split = {'name': 'by_client'}
     config.model = dict(task.model)
     return build.experiment(config)
 
@@ -106,15 +116,13 @@ class Trainer:
     self, method: Callable[..., Any], **values: float
   ) -> Callable[..., Any]:
     """Returns the step of a transform, one program for all learning rates and seeds."""
-    # On a CPU, one worker after the other is up to twice as fast as a batch of them.
-    gradient = jax.custom_batching.sequential_vmap(self._gradient)
 
     def step(learning_rate, params, state, batch):
       tx = method(self.task, learning_rate=learning_rate, **values)
 
       def on_worker(params, state, batch):
         gradients, grad_fn = transforms.gradients_of(
-          lambda x: gradient(x, batch), params
+          lambda x: self._gradient(x, batch), params
         )
         updates, state = optax.with_extra_args_support(tx).update(
           gradients, state, params, grad_fn=grad_fn
@@ -176,3 +184,10 @@ class Trainer:
       record_at=evaluated,
     )
     return replayed.history.tolist(), nbytes * task.rounds
+
+
+def _test_batch(data: datasets.Dataset, count: int) -> tuple[np.ndarray, ...]:
+  """Returns the inputs, targets and mask of evenly spaced test sequences."""
+  chosen = np.linspace(0, len(data.test_inputs) - 1, count).astype(int)
+  mask = np.ones(count, np.float32)
+  return data.test_inputs[chosen], data.test_targets[chosen], mask

@@ -1,0 +1,53 @@
+"""Which entries run on which task. Each function also takes further entries by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from experiments.leaderboard import board, entry, protocol, task
+from jax_dsgd import checks
+
+# These tell nothing that another entry does not. Their files stay for programs
+# that import them.
+RETIRED = (
+  'local_adamw',
+  'no_loco',
+  'signum',
+  'sparse_loco',
+  'streaming_diloco',
+  'top_k',
+  'top_k_updates',
+)
+_RECIPES = ('top_k', 'signs', 'vote', 'gossip')
+
+
+def scratch(names: Sequence[str] = ()) -> board.Board:
+  """Returns the main board, which has every entry that is not retired."""
+  return board.Board(task.SCRATCH, _entries(names, lambda x: x not in RETIRED))
+
+
+def non_iid(names: Sequence[str] = ()) -> board.Board:
+  """Returns the board of the four families with Muon, on a text per worker."""
+  chosen = ['adamw', 'muon', *(f'{x}_muon' for x in _RECIPES)]
+  return board.Board(
+    task.NON_IID,
+    _entries(names, chosen.__contains__),
+    name=f'{board.NAME}-non-iid',
+    seeds=board.SEEDS[:3],
+  )
+
+
+def pretrained(names: Sequence[str] = ()) -> board.Board:
+  """Returns the four families with AdamW, for `protocol.fine_tune`."""
+  chosen = ['adamw', *(f'{x}_adamw' for x in _RECIPES)]
+  entries = _entries(names, chosen.__contains__)
+  return board.Board(task.PRETRAINED, entries, name=protocol.PRETRAINED)
+
+
+def _entries(
+  names: Sequence[str], is_chosen: Callable[[str], bool]
+) -> dict[str, entry.Entry]:
+  entries = entry.load_all()
+  for name in names:
+    checks.choice('an entry', name, list(entries))
+  return {x: entries[x] for x in entries if x in names or is_chosen(x)}
