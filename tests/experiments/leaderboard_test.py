@@ -1,5 +1,6 @@
 """The leaderboard: its entries, tuning, clock and ranks, and resuming."""
 
+import dataclasses
 import math
 import re
 
@@ -13,6 +14,7 @@ import pytest
 from experiments import records
 from experiments.leaderboard import (
   board,
+  boards,
   entry,
   figure,
   networks,
@@ -22,7 +24,7 @@ from experiments.leaderboard import (
   training,
   tuning,
 )
-from jax_dsgd import ledger, planning, runtime, servers
+from jax_dsgd import ledger, planning, runtime, servers, transforms
 
 ENTRIES = entry.load_all()
 TINY = task.Task(
@@ -50,12 +52,11 @@ def tune(loss, **start):
 
 
 @pytest.mark.parametrize('optimum', [1, 0.7, 1 / 64, 100])
-def test_tuning_spends_its_budget_and_ends_inside_its_grid(optimum):
+def test_tuning_ends_inside_its_grid(optimum):
   trials = tune(
     lambda a, b: math.log(a / optimum) ** 2 + (b - 2) ** 2, a=1, b=1
   )
   best = tuning.best(trials)
-  assert len(trials) >= tuning.BUDGET
   assert optimum / 1.5 < best['a'] < 1.5 * optimum and best['b'] == 2
   for name, value in best.items():
     tried = [values[name] for values, _ in trials]
@@ -74,9 +75,17 @@ def test_tuning_follows_a_valley():
   assert best['a'] > 1
 
 
-def test_tuning_refines_leaves_divergence_and_gives_up_on_a_slope():
-  trials = tune(lambda a: math.log(a / 1.3) ** 2, a=1)
-  assert len(trials) == tuning.BUDGET and tuning.best(trials) == {'a': 1.414}
+@pytest.mark.parametrize(('cliff', 'expected'), [(4, 2), (2, 1), (1, 0.5)])
+def test_a_rate_that_fails_on_the_second_seed_gives_way(cliff, expected):
+  trials = []
+  while values := tuning.next_values({'a': 1}, trials, seeds=2):
+    fails = tuning.losses_of(values, trials) and values['a'] >= cliff
+    trials.append((values, 9 if fails else abs(math.log2(values['a'] / 1.9))))
+  assert tuning.best(trials) == {'a': expected}
+  assert len(tuning.losses_of({'a': expected}, trials)) == 2
+
+
+def test_tuning_leaves_divergence_and_gives_up_on_a_slope():
   trials = tune(lambda a: math.inf if a > 0.02 else -a, a=1)
   assert 0.01 < tuning.best(trials)['a'] <= 0.02
   with pytest.raises(ValueError, match='still at an edge'):
@@ -121,8 +130,27 @@ def test_the_clock_agrees_with_the_cost_model():
 
 
 def test_there_are_entries_of_all_families():
-  assert {x.family for x in ENTRIES.values()} == set(entry.FAMILIES)
-  assert len(ENTRIES) >= 14 and board.BASELINE in ENTRIES
+  shown = boards.scratch().entries
+  assert {x.family for x in shown.values()} == set(entry.FAMILIES)
+  assert set(ENTRIES) - set(shown) == set(boards.RETIRED)
+  for recipe in ('top_k', 'signs', 'vote', 'gossip'):
+    assert shown[f'{recipe}_adamw'].family == shown[f'{recipe}_muon'].family
+    assert f'{recipe}_muon' in boards.non_iid().entries
+    assert f'{recipe}_adamw' in boards.pretrained().entries
+
+
+def test_a_retired_entry_runs_by_name():
+  assert 'signum' in boards.scratch(['signum']).entries
+  with pytest.raises(ValueError, match='an entry'):
+    boards.scratch(['sigma'])
+
+
+def test_equal_workers_mostly_continue_from_the_same_model_of_the_server():
+  """Without a grace period, each would continue from the pushes before its own."""
+  network = networks.NETWORKS[networks.REPLAYED]
+  trace, _ = networks.pushes(task.SCRATCH, network, 482_560, seed=1)
+  pushed = np.cumsum(trace.pushes)[~trace.pushes]
+  assert np.mean(pushed % task.SCRATCH.workers == 0) > 0.9
 
 
 @pytest.mark.sampled
@@ -136,10 +164,15 @@ def test_an_entry_exchanges_as_often_as_it_declares(name):
   workers = runtime.emulate(TINY.workers)
   params = workers.replicate({'blocks': {'kernel': jnp.ones((4, 16, 16))}})
   state = workers.init(tx, params)
-  update = workers.spmd(tx.update)
+
+  @workers.spmd
+  def update(x, state):
+    gradients, grad_fn = transforms.gradients_of(lambda x: x, x)
+    return tx.update(gradients, state, x, grad_fn=grad_fn)
+
   sent = [0]
   for _ in range(TINY.period):
-    _, state = update(params, state, params)
+    _, state = update(params, state)
     sent.append(ledger.bytes_on_link(state).max())
   exchanges = ENTRIES[name].exchanges or TINY.period
   assert np.count_nonzero(np.diff(sent)) == exchanges
@@ -161,11 +194,12 @@ def test_a_wrong_entry_gets_one_line(tmp_path, old, new, message):
 
 
 class Scripted:
-  """A trainer whose final loss is what `method` returns, at a learning rate of 2."""
+  """A trainer whose final loss is what `method` returns, at the best learning rate."""
 
   task = TINY
 
-  def __init__(self, limit=math.inf):
+  def __init__(self, limit=math.inf, optimum=2):
+    self.optimum = optimum
     self.calls = []
     self.limit = limit
 
@@ -176,8 +210,8 @@ class Scripted:
     if len(self.calls) >= self.limit:
       raise KeyboardInterrupt
     self.calls.append((entry.name, seed))
-    loss = entry.method(TINY, **values) + seed / 100
-    loss += math.log2(values['learning_rate'] / 2) ** 2
+    loss = entry.method(TINY, **values) + seed % 100 / 100
+    loss += math.log2(values['learning_rate'] / self.optimum) ** 2
     return training.Run([loss + 1, loss], 1000, 0.0)
 
   def initial_params(self, seed):
@@ -204,13 +238,15 @@ def test_an_interrupted_board_resumes_and_repeats_no_run(tmp_path):
   with pytest.raises(KeyboardInterrupt):
     complete(results, first)
   assert records.read(board.NAME, tmp_path).cell('other', 'rank') is None
-  seeds = [0] * tuning.BUDGET + [*board.SEEDS]
+  # The rates 1, 0.5, 2 and 4, then 2 on the second seed
+  seeds = [0, 0, 0, 0, 100, *board.SEEDS]
   expected = [(name, seed) for name in results.entries for seed in seeds]
   assert first.calls + complete(results) == expected
 
   table = records.read(board.NAME, tmp_path)
   assert [row[0] for row in table.rows] == ['other', 'adamw', 'worse']
   assert table.cell('other', 'test loss') == [2.01, 2.02, 2.03, 2.04, 2.05]
+  assert table.cell('other', 'worst seed') == 2.05
   times = records.read(f'{board.NAME}-seconds', tmp_path)
   assert [row[0] for row in times.rows] == ['other', 'adamw']
   assert max(times.cell('other', 'regional')) < min(
@@ -225,7 +261,7 @@ def test_only_new_and_changed_entries_run(tmp_path):
     '"""A docstring."""  # and a comment' + FILE % 3
   )
   results = board_of(tmp_path, changed=1, new=4, claimed=5)
-  with filelock.FileLock(tmp_path / 'claimed.lock'):
+  with filelock.FileLock(tmp_path / 'leaderboard-claimed.lock'):
     assert {name for name, _ in complete(results)} == {'changed', 'new'}
   other_task = board.Board(TINY._replace(rounds=4), results.entries, tmp_path)
   with pytest.raises(ValueError, match='another task'):
@@ -254,13 +290,13 @@ def test_rewriting_the_tables_keeps_the_origin_of_the_runs(
 ):
   results = board_of(tmp_path, adamw=3)
   complete(results)
-  protocol.fine_tune(results, Scripted())
+  protocol.fine_tune(results, Scripted(optimum=1e-4))
   names = (board.NAME, protocol.PRETRAINED)
   stored = [records.read(name, tmp_path) for name in names]
   later = records.origin() | {'commit': 'later'}
   monkeypatch.setattr(records, 'origin', lambda: later)
   results.save({})
-  protocol.fine_tune(results, Scripted())
+  protocol.fine_tune(results, Scripted(optimum=1e-4))
   assert [records.read(name, tmp_path) for name in names] == stored
 
 
@@ -276,25 +312,48 @@ def test_a_check_fails_on_another_result(tmp_path):
       protocol.check(results, 'adamw', Scripted())
 
 
-def test_the_best_three_and_the_baseline_are_fine_tuned_once(tmp_path):
-  results = board_of(tmp_path, adamw=9, a=4, b=3, c=2, d=1)
-  with pytest.raises(ValueError, match='not known before'):
-    protocol.fine_tune(results, Scripted())
-  complete(results)
-  trainer = Scripted()
-  for _ in range(2):
-    protocol.fine_tune(results, trainer)
-  assert [name for name, _ in trainer.calls] == ['d', 'c', 'b', 'adamw']
+def test_fine_tuning_resumes_and_compares_gains_with_the_baseline(tmp_path):
+  results = board_of(tmp_path, a=6, adamw=5)
+  first = Scripted(limit=6, optimum=2e-4)
+  with pytest.raises(KeyboardInterrupt):
+    protocol.fine_tune(results, first)
   table = records.read(protocol.PRETRAINED, tmp_path)
-  assert table.cell('adamw', 'learning rate') == 1e-4
+  assert table.cell('a', 'test loss') == 'not run yet'
+  second = Scripted(optimum=2e-4)
+  protocol.fine_tune(results, second)
+  assert first.calls + second.calls == [('adamw', 0)] * 4 + [('a', 0)] * 4
+  table = records.read(protocol.PRETRAINED, tmp_path)
+  assert table.rows[0] == ['a', 6, (9 - 6) / (9 - 5), 1000, 2e-4, 4]
+
+
+def test_a_second_board_has_its_own_file_and_seeds(tmp_path):
+  main = board_of(tmp_path, adamw=3)
+  second = dataclasses.replace(main, name='leaderboard-non-iid', seeds=(1, 2))
+  assert [seed for _, seed in complete(second)][-3:] == [100, 1, 2]
+  assert records.names(tmp_path) == [second.name] and not main.finished()
+  table = records.read(second.name, tmp_path)
+  assert table.command == f'{board.COMMAND} --non-iid'
+  assert table.cell('adamw', 'test loss') == [3.01, 3.02]
 
 
 def test_the_stored_runs_are_of_the_present_task_and_entries():
-  stored = records.read(board.NAME)
-  assert {row[0] for row in stored.rows} == set(ENTRIES)
-  finished = board.Board(task.SCRATCH, ENTRIES).finished()
-  ranked = [name for name in ENTRIES if stored.cell(name, 'rank')]
-  assert sorted(finished) == sorted(ranked)
+  results = boards.scratch()
+  stored = records.read(results.name)
+  assert {row[0] for row in stored.rows} == set(results.entries)
+  ranked = [name for name in results.entries if stored.cell(name, 'rank')]
+  assert sorted(results.finished()) == sorted(ranked)
+
+
+@pytest.mark.slow
+def test_each_worker_reads_its_text_and_all_count_equally(tmp_path):
+  sources = [tmp_path / 'a.txt', tmp_path / 'b.txt']
+  sources[0].write_text('a' * 1000)
+  sources[1].write_text('b' * 9000)
+  trainer = training.Trainer(TINY._replace(sources=[*map(str, sources)]))
+  inputs, _ = trainer._experiment(0).stream.read(0, 4, np.arange(2)).batch
+  assert [set(x.flat) for x in inputs] == [{ord('a')}, {ord('b')}]
+  first_tokens = trainer._test[0][..., 0].ravel().tolist()
+  assert first_tokens == [ord('a')] * 4 + [ord('b')] * 4
 
 
 @pytest.mark.slow
