@@ -21,7 +21,7 @@ import json
 import os
 import pathlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -136,12 +136,21 @@ def missing_runs(rows: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     for case, seed in itertools.product(cases, range(chosen.seeds)):
       if not trained(rows, **case, seed=seed):
         yield case | {'rate': FASTEST, 'seed': seed}
-    rates = map(int, chosen.rates)
-    for rate, turn, case in itertools.product(rates, range(TURNS), cases):
-      earlier = timed(rows, **case, rate=rate)
-      is_slow = any(sum(x['seconds']) > _LINK_BOUND for x in earlier)
-      if len(earlier) <= turn and not is_slow:
-        yield case | {'rate': rate, 'seed': 0, 'turn': turn}
+    for run in missing_turns(rows, cases, map(int, chosen.rates)):
+      yield run | {'seed': 0}
+
+
+def missing_turns(
+  rows: Sequence[dict[str, Any]],
+  cases: Sequence[dict[str, Any]],
+  rates: Iterable[int],
+) -> Iterator[dict[str, Any]]:
+  """Yields the next case to time, with its `rate` and `turn`."""
+  for rate, turn, case in itertools.product(rates, range(TURNS), cases):
+    earlier = timed(rows, **case, rate=rate)
+    is_slow = any(sum(x['seconds']) > _LINK_BOUND for x in earlier)
+    if len(earlier) <= turn and not is_slow:
+      yield case | {'rate': rate, 'turn': turn}
 
 
 def measure(
@@ -163,11 +172,37 @@ def measure(
   else:
     target = network_tasks.TASKS[run['task']].target
     arguments |= {'calls': MOST_CALLS, 'target': target}
+  arguments |= {
+    x: run[x] for x in ('calls', 'target', 'learning_rate') if x in run
+  }
   if library == TORCH:
     arguments['file'] = save_task(folder, run['task'], run['seed'])
   else:
     arguments |= {'task': run['task'], 'seed': run['seed']}
   return run | groups[library].run(**arguments)
+
+
+def complete(
+  folder: pathlib.Path,
+  missing: Callable[[Sequence[dict[str, Any]]], Iterator[dict[str, Any]]],
+) -> list[dict[str, Any]]:
+  """Measures the runs that `missing(rows)` yields, and returns all rows of a workdir."""
+  folder.mkdir(parents=True, exist_ok=True)
+  lines = folder / 'runs.jsonl'
+  rows = read(lines)
+  if any(missing(rows)):
+    try:
+      with hosts.connected(HOSTS) as network:
+        groups: dict[str, Group] = {}
+        for run in missing(rows):
+          row = measure(network, groups, folder, run)
+          rows.append(row)
+          with lines.open('a', encoding='utf-8') as file:
+            file.write(json.dumps(row) + '\n')
+          print(*run.values(), flush=True)
+    except hosts.NotPermittedError as error:
+      sys.exit(f'error: {error}')
+  return rows
 
 
 def read(lines: pathlib.Path) -> list[dict[str, Any]]:
@@ -227,11 +262,17 @@ def seconds_to_target(
   for run in trained(rows, **fields | {'rate': FASTEST}):
     reached = np.flatnonzero(np.array(run['losses']) <= target)
     calls.append(reached[0] + 1 if reached.size else np.inf)
-  measured = _timings(rows, **fields)
+  return seconds_of(np.array(calls), _timings(rows, **fields))
+
+
+def seconds_of(
+  calls: np.ndarray, measured: Sequence[dict[str, Any]]
+) -> np.ndarray:
+  """Returns the seconds of so many calls, from the runs that were timed."""
   if not measured:
     return np.full(len(calls), np.nan)
   first = np.median([run['seconds'][0] for run in measured])
-  return first + (np.array(calls) - 1) * np.median(steady(measured, 'seconds'))
+  return first + (calls - 1) * np.median(steady(measured, 'seconds'))
 
 
 def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
@@ -313,21 +354,7 @@ def main(argv: Sequence[str]) -> None:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   reporting.require(flags.FLAGS.torch, '--torch')
   folder = pathlib.Path(flags.FLAGS.workdir)
-  folder.mkdir(parents=True, exist_ok=True)
-  lines = folder / 'runs.jsonl'
-  rows = read(lines)
-  if any(missing_runs(rows)):
-    try:
-      with hosts.connected(HOSTS) as network:
-        groups: dict[str, Group] = {}
-        for run in missing_runs(rows):
-          row = measure(network, groups, folder, run)
-          rows.append(row)
-          with lines.open('a', encoding='utf-8') as file:
-            file.write(json.dumps(row) + '\n')
-          print(*run.values(), flush=True)
-    except hosts.NotPermittedError as error:
-      sys.exit(f'error: {error}')
+  rows = complete(folder, missing_runs)
   for task in flags.FLAGS.tasks:
     _table(rows, task).show()
   figure(rows, flags.FLAGS.tasks).savefig(folder / 'network.png')

@@ -20,7 +20,7 @@ import optax
 from jax.experimental import multihost_utils
 
 from experiments.benchmarks import hosts, network_tasks
-from jax_dsgd import ledger, processes
+from jax_dsgd import ledger, processes, transforms
 from jax_dsgd.trainer.assembly import build
 
 PERIOD = network_tasks.PERIOD
@@ -47,8 +47,8 @@ def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
 
   Returns:
     `init(key) -> rows`, the parameters and states of all workers;
-    `advance(rows, batches) -> rows` after PERIOD steps, which donates the rows;
-    and `test_loss(params)` of one model.
+    `advance(rows, batches, learning_rate=None) -> rows` after PERIOD steps, which
+    donates the rows; and `test_loss(params)` of one model.
   """
   experiment = build_run(task, method, seed=0)
   workers = experiment.workers
@@ -60,14 +60,26 @@ def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
     params = workers.replicate(problem.init(key))
     return params, workers.init(experiment.tx, params)
 
-  def advance(rows, batches):
+  def tx_at(learning_rate):
+    if learning_rate is None:
+      return experiment.tx
+    return network_tasks.recipe(
+      method, learning_rate, axis_name=workers.axis_name, n=workers.count
+    )
+
+  @functools.partial(jax.jit, donate_argnums=0)
+  def advance(rows, batches, learning_rate=None):
     def step(rows, batch):
       params, state = rows
-      gradients = problem.gradient(params, batch, {}, key)
-      updates, state = experiment.tx.update(gradients, state, params)
+      gradients, grad_fn = transforms.gradients_of(
+        lambda x: problem.gradient(x, batch, {}, key), params
+      )
+      updates, state = tx_at(learning_rate).update(
+        gradients, state, params, grad_fn=grad_fn
+      )
       return (optax.apply_updates(params, updates), state), None
 
-    return jax.lax.scan(step, rows, batches)[0]
+    return workers.spmd(lambda *x: jax.lax.scan(step, *x)[0])(rows, batches)
 
   @jax.jit
   def test_loss(params):
@@ -76,21 +88,27 @@ def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
     batch = (data.test_inputs, data.test_targets, mask)
     return problem.measures(problem.evaluate(params, batch, {}))['test_loss']
 
-  return init, jax.jit(workers.spmd(advance), donate_argnums=0), test_loss
+  return init, advance, test_loss
 
 
 def run(
-  task: str, method: str, seed: int, calls: int, target: float | None
+  task: str,
+  method: str,
+  seed: int,
+  calls: int,
+  target: float | None,
+  learning_rate: float | None = None,
 ) -> dict[str, Any]:
   """Trains, and measures every call of PERIOD steps.
 
   Args:
     task: a name of `network_tasks.TASKS`.
-    method: one of `network_tasks.METHODS`.
+    method: one of `network_tasks.METHODS` or `RECIPES`.
     seed: the seed of the run.
     calls: the largest number of calls.
     target: the run ends when the model of process 0 has this test loss; None to
       train without evaluation.
+    learning_rate: that of a recipe.
 
   Returns:
     For each call its seconds, the bytes on the link of process 0, and the test
@@ -110,14 +128,14 @@ def run(
   key = jax.random.key(seed)
   if (task, method) not in _WARM:
     _WARM.add((task, method))
-    jax.block_until_ready(advance(init(key), batches(0)))
+    jax.block_until_ready(advance(init(key), batches(0), learning_rate))
   rows = jax.block_until_ready(init(key))
   result: dict[str, Any] = {'seconds': [], 'bytes': [], 'losses': []}
   for call in range(calls):
     multihost_utils.sync_global_devices('call')
     sent = hosts.bytes_on_link()
     start = time.perf_counter()
-    rows = jax.block_until_ready(advance(rows, batches(call)))
+    rows = jax.block_until_ready(advance(rows, batches(call), learning_rate))
     result['seconds'].append(time.perf_counter() - start)
     result['bytes'].append(hosts.bytes_on_link() - sent)
     if target is not None:

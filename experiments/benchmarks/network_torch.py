@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -89,6 +90,51 @@ class Model(nn.Module):
     return dense(norm(x, 'norm'), 'head')
 
 
+class Muon:
+  """`torch.optim.Muon` for the blocks' matrices, and AdamW for the rest, as `muon_adamw`."""
+
+  def __init__(self, model: nn.Module, learning_rate: float):
+    hidden, others = [], []
+    for name, x in model.named_parameters():
+      (hidden if 'block' in name and x.ndim == 2 else others).append(x)
+    muon = torch.optim.Muon(
+      hidden,
+      learning_rate,
+      weight_decay=0,
+      momentum=0.9,
+      adjust_lr_fn='match_rms_adamw',
+    )
+    self.optimizers = (muon, _adamw(others, learning_rate))
+
+  def zero_grad(self) -> None:
+    """Clears the gradients."""
+    for optimizer in self.optimizers:
+      optimizer.zero_grad()
+
+  def step(self) -> None:
+    """Steps in float32, as the library does: a CPU may take 20 times longer in bfloat16."""
+    with mock.patch.object(torch.Tensor, 'bfloat16', torch.Tensor.clone):
+      for optimizer in self.optimizers:
+        optimizer.step()
+
+
+def _adamw(params: Any, learning_rate: float) -> torch.optim.Optimizer:
+  return torch.optim.AdamW(
+    params, learning_rate, betas=(0.9, 0.99), weight_decay=0, fused=True
+  )
+
+
+def _optimizer(model: Model, name: str, learning_rate: float | None) -> Any:
+  """Returns 'Muon' or 'AdamW', or without a learning rate the optimizer of the task."""
+  if learning_rate is not None and name == 'Muon':
+    return Muon(model, learning_rate)
+  if learning_rate is not None:
+    return _adamw(model.parameters(), learning_rate)
+  if 'positions' in model.names:
+    return torch.optim.Adam(model.parameters(), lr=2e-3)
+  return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+
+
 def distribute(
   model: nn.Module, optimizer: torch.optim.Optimizer, method: str
 ) -> tuple[nn.Module, Any]:
@@ -116,16 +162,21 @@ def distribute(
 
 
 def run(
-  file: str, method: str, calls: int, target: float | None
+  file: str,
+  method: str,
+  calls: int,
+  target: float | None,
+  learning_rate: float | None = None,
 ) -> dict[str, list[float]]:
   """Trains, and measures like `network_jax.run`.
 
   Args:
     file: an archive with the parameters, the batches of all hosts and the test
       set, see `network.save_task`.
-    method: a name of `network_tasks.METHODS`.
+    method: a name of `network_tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, '.
     calls: the largest number of calls.
     target: the run ends at this test loss; None to train without evaluation.
+    learning_rate: that of an optimizer in the method's name.
   """
   with np.load(file) as archive:
     arrays = dict(archive)
@@ -148,11 +199,9 @@ def run(
 
   def start() -> tuple[nn.Module, Any, nn.Module]:
     model = Model(weights)
-    if 'positions' in weights:
-      optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
-    else:
-      optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    return *distribute(model, optimizer, method), model
+    name, _, hook = method.rpartition(', ')
+    optimizer = _optimizer(model, name, learning_rate)
+    return *distribute(model, optimizer, hook), model
 
   def advance(net: nn.Module, optimizer: Any, first: int) -> None:
     for batch in batches[first : first + PERIOD]:
