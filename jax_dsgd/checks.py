@@ -19,6 +19,14 @@ import numpy as np
 _MAX_JSON_DEPTH = 100
 
 
+class UnboundAxisError(ValueError):
+  """A collective was called outside of a runtime that binds its axis."""
+
+
+class NoGradFnError(ValueError):
+  """A transform that takes gradients itself was called without `grad_fn`."""
+
+
 def constant(where: str, value: Any, kind: str = 'number') -> None:
   """Refuses a JAX array where the program depends on the value.
 

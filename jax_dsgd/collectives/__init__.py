@@ -9,7 +9,8 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   `vary_like_any`, `require_varying`, `require_varying_like`).
 * Branches: `require_uniform_branches` refuses communication that one worker's
   values decide about; `require_equal_updates` refuses a transform after which
-  workers differ; `own_results` finds what differs, `communicates` a collective.
+  workers differ; `own_results` finds what differs, `communicates` a collective
+  among the `equations` of a program.
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
   `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
@@ -41,6 +42,7 @@ from jax_dsgd.collectives._axes import (
 )
 from jax_dsgd.collectives._branches import (
   communicates,
+  equations,
   is_collective,
   own_results,
   require_equal_updates,
@@ -69,6 +71,7 @@ __all__ = (
   'axis_names',
   'bucket_of',
   'communicates',
+  'equations',
   'gather',
   'in_buckets',
   'is_collective',

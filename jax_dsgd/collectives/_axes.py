@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves
+from jax_dsgd import checks, leaves
 from jax_dsgd.leaves import PyTree
 
 # One axis, or several of a mesh that hold the workers together, the outermost
@@ -31,7 +31,7 @@ def worker_count(axis_name: Axes) -> int:
   try:
     return jax.lax.axis_size(axis_names(axis_name))
   except NameError:
-    raise ValueError(
+    raise checks.UnboundAxisError(
       f'axis_name must be bound by an enclosing runtime.emulate(...).spmd, '
       f'runtime.on_mesh(...).spmd, vmap, shard_map or pmap, got {axis_name!r}'
     ) from None

@@ -230,11 +230,15 @@ def _check(eqn: Any, decides: bool, axis_name: str) -> None:
 
 def communicates(jaxpr: Any, axis_name: str) -> bool:
   """Whether a program has a collective over the axis."""
-  return any(
-    is_collective(eqn, axis_name)
-    or any(communicates(inner, axis_name) for inner in _inner_jaxprs(eqn))
-    for eqn in jaxpr.eqns
-  )
+  return any(is_collective(eqn, axis_name) for eqn in equations(jaxpr))
+
+
+def equations(jaxpr: Any) -> Iterator[Any]:
+  """Yields the equations of a program, with those inside its calls, branches and loops."""
+  for eqn in jaxpr.eqns:
+    yield eqn
+    for inner in _inner_jaxprs(eqn):
+      yield from equations(inner)
 
 
 def is_collective(eqn: Any, axis_name: str) -> bool:

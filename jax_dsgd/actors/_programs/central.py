@@ -14,30 +14,25 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, simulation, transforms
+from jax_dsgd import checks, exchange, leaves, simulation, transforms
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import local
 from jax_dsgd.actors._programs.program import Program
 from jax_dsgd.leaves import PyTree
-
-# What tracing the server's part may raise, and what that means
-_REASONS = {
-  'out_axes': 'leave all workers with the same model and state, or end in mix_groups or '
-  'mix_without_waiting; for error feedback use a parameter server',
-  'axis_name must be bound': 'not shard its state over workers',
-  'grad_fn': 'not compute further gradients where it communicates',
-}
 
 
 @contextlib.contextmanager
 def _in_terms_of_actors() -> Iterator[None]:
   try:
     yield
-  except ValueError as error:
-    for sign, reason in _REASONS.items():
-      if sign in str(error):
-        raise ValueError(f'on actors, a method must {reason}') from None
-    raise
+  except checks.UnboundAxisError:
+    raise ValueError(
+      'on actors, a method must not shard its state over workers'
+    ) from None
+  except checks.NoGradFnError:
+    raise ValueError(
+      'on actors, a method must not compute further gradients where it communicates'
+    ) from None
 
 
 class Central(Program):
@@ -109,9 +104,18 @@ class Central(Program):
     ones = np.ones(job.workers, np.int32)
     control = transforms.Control(active=ones > 0, weight=1.0 * ones, steps=ones)
     rows = [payload] * job.workers
+    arguments = (job.params, state, rows, control)
     with _in_terms_of_actors():
-      self._merge.eval_shape(job.params, state, rows, control)
-    if 'ExchangeState' in str(jax.tree.structure(state)):
+      try:
+        self._merge.eval_shape(*arguments)
+      except ValueError:
+        # This raises the same, unless the cause is that the rows differ.
+        jax.eval_shape(functools.partial(self._first_row, 0), *arguments)
+        raise ValueError(
+          'on actors, a method must leave all workers with the same model and state, or end in '
+          'mix_groups or mix_without_waiting; for error feedback use a parameter server'
+        ) from None
+    if any(map(_is_exchange, jax.tree.leaves(state, is_leaf=_is_exchange))):
       warnings.warn(
         'on actors, workers send dense payloads, and the compression of this method runs on '
         'the server; the methods of `servers` send compressed payloads',
@@ -120,19 +124,27 @@ class Central(Program):
 
   @functools.cached_property
   def _merge(self) -> Any:
+    return jax.jit(functools.partial(self._first_row, None))
+
+  def _first_row(
+    self,
+    float_axis: int | None,
+    params: PyTree,
+    state: Any,
+    payloads: Any,
+    control: transforms.Control,
+  ) -> tuple[PyTree, Any]:
+    """Runs `update` on all rows. With `float_axis=None`, no float may depend on the row."""
+
     def update(params, state, payload, control):
       new = self.update(params, state, payload, control)
       return floats(new), new
 
-    def merge(params, state, payloads, control):
-      rows = jax.tree.map(lambda *x: jnp.stack(x), *payloads)
-      # `vmap` raises if a float depends on the row. Byte counters may.
-      _, new = jax.vmap(
-        update, (None, None, 0, 0), (None, 0), axis_name=self.job.axis_name
-      )(params, state, rows, control)
-      return jax.tree.map(lambda x: x[0], new)
-
-    return jax.jit(merge)
+    rows = jax.tree.map(lambda *x: jnp.stack(x), *payloads)
+    _, new = jax.vmap(
+      update, (None, None, 0, 0), (float_axis, 0), axis_name=self.job.axis_name
+    )(params, state, rows, control)
+    return jax.tree.map(lambda x: x[0], new)
 
 
 class Gradients(Central):
@@ -248,3 +260,7 @@ class LocalSteps(local.Local, Central):
 def floats(tree: PyTree) -> list[Any]:
   """Returns the leaves that are floats."""
   return list(filter(leaves.is_communicated, jax.tree.leaves(tree)))
+
+
+def _is_exchange(node: Any) -> bool:
+  return isinstance(node, exchange.ExchangeState)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -12,14 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, simulation, transforms
+from jax_dsgd import collectives, leaves, simulation, transforms
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs.program import Program, Terms
 from jax_dsgd.leaves import PyTree
-
-_COLLECTIVE = re.compile(
-  r'= (psum|pmax|pmin|ppermute|all_gather|all_to_all|reduce_scatter)'
-)
 
 
 def transform_of(job: _job.Job) -> optax.GradientTransformationExtraArgs:
@@ -59,10 +54,15 @@ def parts_of(job: _job.Job) -> dict[str, dict[str, Any]]:
 
   axes = [(job.axis_name, job.workers)]
   program = jax.make_jaxpr(step, axis_env=axes)(job.params)
-  if cut.parts and (found := _COLLECTIVE.search(str(program))):
+  found = [
+    eqn.primitive.name
+    for eqn in collectives.equations(program.jaxpr)
+    if collectives.is_collective(eqn, job.axis_name)
+  ]
+  if cut.parts and found:
     raise ValueError(
       f'on actors, a method must communicate only through {", ".join(cut.parts)}, '
-      f'but its local steps have a {found[1]}'
+      f'but its local steps have a {found[0]}'
     )
   return cut.parts
 

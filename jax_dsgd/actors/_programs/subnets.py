@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves, simulation, transforms
+from jax_dsgd import collectives, leaves, simulation, transforms
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import partial
 from jax_dsgd.leaves import PyTree
@@ -212,7 +212,12 @@ class Subnets(partial.Partial):
 
     arguments = (whole, masked, self._first_batch())
     with jax.default_matmul_precision('highest'):
-      has_16_bits = 'f16[' in str(gradients.trace(*arguments).jaxpr)
+      program = gradients.trace(*arguments).jaxpr
+      has_16_bits = any(
+        getattr(x.aval, 'dtype', None) in (jnp.float16, jnp.bfloat16)
+        for eqn in collectives.equations(program)
+        for x in (*eqn.invars, *eqn.outvars)
+      )
       actual, expected, by_unit = gradients(*arguments)
     if not partial.agree(actual, expected, 3e-2 if has_16_bits else 1e-4):
       raise ValueError(

@@ -206,7 +206,7 @@ def require_grad_fn(
       not its gradient, since something in front has changed them.
   """
   if params is None or not callable(grad_fn):
-    raise ValueError(
+    raise checks.NoGradFnError(
       f'{name} needs params and grad_fn: call gradients, grad_fn = transforms.gradients_of('
       'function, params), then update(gradients, state, params, grad_fn=grad_fn)'
     )
