@@ -21,8 +21,7 @@ the paper:
   perhaps because all texts are by one author.
 
 Link bytes are those of one worker. The link of a parameter server carries those
-of all four. The loss of an asynchronous run is measured on up to 512 test
-examples, that of DiLoCo on all.
+of all four.
 
 Tuning: hardly any, and only with seed 0. An inner learning rate of 0.005 for
 twice the time gave the same conclusions.
@@ -51,7 +50,12 @@ from jax_dsgd.trainer.config import base
 def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
   config = base.get_base()
   config.update(
-    workers=4, batch_size=64, log_every=8, checkpoint_every=2000, local_steps=20
+    workers=4,
+    batch_size=64,
+    log_every=8,
+    eval_every=8,
+    checkpoint_every=2000,
+    local_steps=20,
   )
   config.dataset = {
     'name': 'shakespeare',
@@ -130,6 +134,7 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
     **base.SMALL_TEXT,
     'steps': 8,
     'log_every': 4,
+    'eval_every': 4,
   }
   return base.select(config, variants, variant)
 

@@ -45,7 +45,7 @@ from jax_dsgd.trainer.config import base
 def get_config(variant: str = 'psp') -> ml_collections.ConfigDict:
   config = base.get_base()
   config.update(
-    workers=20, batch_size=320, eval_every=10, checkpoint_every=1000
+    workers=20, batch_size=320, eval_every=20, checkpoint_every=1000
   )
   config.split = {'name': 'dirichlet', 'alpha': 0.3, 'min_examples': 16}
   config.model = {'name': 'mlp', 'hidden': (32,)}
@@ -99,6 +99,7 @@ def get_config(variant: str = 'psp') -> ml_collections.ConfigDict:
       'policy': {'name': 'group_generator', 'size': 4, 'threshold': 4},
       'steps': 615,
       'log_every': 5,
+      'eval_every': 10,
     },
   }
   # A few steps of a small run, for the tests.

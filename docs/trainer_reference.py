@@ -44,6 +44,11 @@ An object is `{'name': function, argument: value, ...}`. The function is one of 
 of the library (`algorithms`, `servers`, `clusters`, `simulation`),
 or your own `'package.module:function'`.
 A run may resume with other values of the fields marked †.
+
+One of four engines runs a config: `pipelined` if it has `pipelines`, `ray` with that runtime,
+`replay` for a parameter server on a simulated cluster, and otherwise `spmd`. A field that is set
+for an engine outside its column raises. Only `address`, `resources`, `timeout`, `restarts` and
+`peak_flops`, which change no result, log a warning instead.
 """
 
 
@@ -105,11 +110,12 @@ def _fields() -> Iterator[str]:
       f'`{name}`' + '\xa0†' * field.may_change,
       field.type.text,
       f'`{field.default!r}`',
+      'all' if field.engines == schema.ENGINES else ', '.join(field.engines),
       field.meaning,
     )
     for name, field in schema.FIELDS.items()
   )
-  yield from _table(('Field', 'Type', 'Default', 'Meaning'), rows)
+  yield from _table(('Field', 'Type', 'Default', 'Engines', 'Meaning'), rows)
 
 
 def _arguments(function: Callable[..., Any]) -> str:

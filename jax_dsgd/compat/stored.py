@@ -6,7 +6,7 @@ marked. Format 3 is that of 0bd8b73. Migrations happen in memory while a file is
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -52,3 +52,12 @@ def table_options(
     return set()
   options = ('categorical', 'decimal', 'delimiter', 'header', 'regression')
   return {f'dataset.{x}' for x in options} & (config.keys() - saved.keys())
+
+
+def unread_by_replay(entries: Collection[str]) -> set[str]:
+  """Returns the fields that the run with these files ignored, so that they may differ.
+
+  Up to format 3, a simulated parameter server stored its model and no checkpoint.
+  """
+  is_old = 'model' in entries and 'jax_dsgd_files.json' not in entries
+  return {'eval_every', 'checkpoint_every'} if is_old else set()

@@ -26,8 +26,9 @@ as its loss.
   and give each worker its `Assignment`. `actors` calls them for real workers, whose
   running work arrives `LATER`.
 * Traces and their replay: `EventTrace` and `RoundTrace` save to a file;
-  `replay_events` runs a parameter server in the order of a trace,
-  `replay_rounds` a transform, which receives the rows of `controls`.
+  `replay_events` runs a parameter server in the order of a trace, as
+  `replay_in_spans` does in pieces; `replay_rounds` runs
+  a transform, which receives the rows of `controls`.
 """
 
 from jax_dsgd.simulation._clocks.events import simulate_events
@@ -76,6 +77,7 @@ from jax_dsgd.simulation._replay import (
   batch_sizes,
   controls,
   replay_events,
+  replay_in_spans,
   replay_rounds,
 )
 from jax_dsgd.simulation._schedulers.arrivals import RoundScheduler
@@ -121,6 +123,7 @@ __all__ = (
   'psp',
   'quorum',
   'replay_events',
+  'replay_in_spans',
   'replay_rounds',
   'simulate_events',
   'simulate_rounds',

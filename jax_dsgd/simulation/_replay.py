@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -86,13 +87,86 @@ def replay_events(
   >>> round(float(done.server.params), 1)
   2.0
   """
+  chosen = slice(None) if record_at is None else np.asarray(record_at)
+  records = np.zeros(len(trace.worker), bool)
+  records[chosen] = True
+  replay_event = _event_function(trace, method, gradient)
 
-  def replay_event(
-    carry: Any, event: dict[str, jax.Array]
-  ) -> tuple[Any, PyTree]:
-    server, workers, shards = carry
-    worker = _row(workers, event['worker'])
-    shard = _row(shards, event['shard'])
+  def step(state: PyTree, event: Any) -> tuple[PyTree, PyTree]:
+    index, is_recorded = event
+    state = replay_event(index, state)
+    params = state['server'].params
+    if record_at is None:
+      return state, record(params)
+    return state, _record_if(is_recorded, record, params)
+
+  @jax.jit
+  def replay(params: PyTree, events: Any) -> Any:
+    return jax.lax.scan(step, _initial(trace, method, params), events)
+
+  state, history = replay(params, (np.arange(len(records)), records))
+  push_bytes, answer_bytes = servers.message_bytes(method, params)
+  return Replayed(
+    **state,
+    history=jax.tree.map(lambda x: x[chosen], history),
+    push_bytes=push_bytes,
+    answer_bytes=answer_bytes,
+  )
+
+
+def replay_in_spans(
+  trace: EventTrace, method: servers.ParameterServer, gradient: servers.Gradient
+) -> tuple[Callable[[PyTree], PyTree], Callable[..., PyTree]]:
+  """Returns `replay_events` in pieces, between which you can evaluate, save or stop.
+
+  Args:
+    trace: as in `replay_events`.
+    method: the asynchronous method.
+    gradient: `(params, work) -> gradient` of the loss on one batch.
+
+  Returns:
+    `init(params) -> state`, a dict with the first three fields of `Replayed`; and
+    `advance(state, start, stop) -> state` after the events from `start` to before
+    `stop`. Under `jax.jit`, one compilation serves all spans.
+
+  >>> from jax_dsgd import clusters, servers, simulation
+  >>> trace = simulation.simulate_events(clusters.uniform(2), simulation.asp(), events=202)
+  >>> sgd = servers.ParameterServer(optax.sgd(0.1), optax.sgd(1.0))
+  >>> init, advance = replay_in_spans(trace, sgd, lambda x, work: x - 2)
+  >>> state = advance(advance(init(jnp.zeros(())), 0, 100), 100, 202)
+  >>> round(float(state['server'].params), 1)
+  2.0
+  """
+  replay_event = _event_function(trace, method, gradient)
+
+  def advance(state: PyTree, start: Any, stop: Any) -> PyTree:
+    return jax.lax.fori_loop(start, stop, replay_event, state)
+
+  return functools.partial(_initial, trace, method), advance
+
+
+def _initial(
+  trace: EventTrace, method: servers.ParameterServer, params: PyTree
+) -> PyTree:
+  return {
+    'server': servers.init_server(method, params),
+    'workers': _repeat(servers.init_worker(method, params), trace.workers),
+    'shards': _repeat(servers.init_shard(method, params), trace.workers),
+  }
+
+
+def _event_function(
+  trace: EventTrace, method: servers.ParameterServer, gradient: servers.Gradient
+) -> Callable[[jax.Array, PyTree], PyTree]:
+  """Returns `(index, state) -> state` after the event of that index."""
+  columns = ('worker', 'shard', 'pushes', 'pulls', 'steps', 'examples')
+  events = {name: jnp.asarray(getattr(trace, name)) for name in columns}
+
+  def replay_event(index: jax.Array, state: PyTree) -> PyTree:
+    event = _row(events, index)
+    server = state['server']
+    worker = _row(state['workers'], event['worker'])
+    shard = _row(state['shards'], event['shard'])
 
     # A push: the worker computes at the parameters that it pulled last, and the
     # server applies it.
@@ -122,38 +196,13 @@ def replay_events(
       return servers.answer(method, server, worker, event['worker'])[1]
 
     worker = jax.lax.cond(event['pulls'], pull, lambda: worker)
-    workers = _set_row(workers, event['worker'], worker)
-    shards = _set_row(shards, event['shard'], shard)
-    carry = (server, workers, shards)
-    if record_at is None:
-      return carry, record(server.params)
-    return carry, _record_if(event['records'], record, server.params)
+    return {
+      'server': server,
+      'workers': _set_row(state['workers'], event['worker'], worker),
+      'shards': _set_row(state['shards'], event['shard'], shard),
+    }
 
-  @jax.jit
-  def replay(params: PyTree, events: dict[str, jax.Array]) -> Any:
-    carry = (
-      servers.init_server(method, params),
-      _repeat(servers.init_worker(method, params), trace.workers),
-      _repeat(servers.init_shard(method, params), trace.workers),
-    )
-    return jax.lax.scan(replay_event, carry, events)
-
-  columns = ('worker', 'shard', 'pushes', 'pulls', 'steps', 'examples')
-  events = {name: jnp.asarray(getattr(trace, name)) for name in columns}
-  chosen = slice(None) if record_at is None else np.asarray(record_at)
-  records = np.zeros(len(trace.worker), bool)
-  records[chosen] = True
-  events['records'] = jnp.asarray(records)
-  (server, workers, shards), history = replay(params, events)
-  push_bytes, answer_bytes = servers.message_bytes(method, params)
-  return Replayed(
-    server=server,
-    workers=workers,
-    shards=shards,
-    history=jax.tree.map(lambda x: x[chosen], history),
-    push_bytes=push_bytes,
-    answer_bytes=answer_bytes,
-  )
+  return replay_event
 
 
 def controls(trace: RoundTrace) -> transforms.Control:

@@ -17,7 +17,7 @@ from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import tasks
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.results import inputs, metrics, weights
+from jax_dsgd.trainer.results import metrics, weights, workdirs
 from jax_dsgd.trainer.tasks import initial
 
 
@@ -104,7 +104,7 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   from safetensors import numpy as safetensors
 
   settings = metrics.read_config(workdir) or {}
-  dataset = inputs.corpus(workdir) or tasks.construct(settings, 'dataset')
+  dataset = workdirs.corpus(workdir) or tasks.construct(settings, 'dataset')
   model = tasks.construct(settings, 'model', dataset=dataset)
   with errors.config_errors('--workdir'):
     params = weights.into(jax.eval_shape(model.init, jax.random.key(0)), saved)

@@ -20,7 +20,7 @@ from typing import Any
 import jax
 
 from jax_dsgd import checks, paths
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 
 MANIFEST = 'jax_dsgd_files.json'
 # The SHA-256 of each file by its name; None for one that grows or may be edited.
@@ -202,6 +202,9 @@ def _inferred(folder: pathlib.Path) -> Files:
     names += ['summary.json', *_AT_THE_END]
   elif _last_step(folder) == config['steps']:
     names += _AT_THE_END
+  # Ray and simulated parameter servers, which had no checkpoints, wrote no sample.
+  if schema.is_on_ray(config) or not _occupants(folder, 'checkpoints/STEP'):
+    names = [x for x in names if x != 'sample.txt']
   return dict.fromkeys(
     x
     for x in names

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -12,22 +11,21 @@ import jax
 import ml_collections
 from absl import logging
 
-from jax_dsgd import checkpoint, processes
-from jax_dsgd.trainer.assembly import build, fields, names, pipelines
+from jax_dsgd import processes
+from jax_dsgd.trainer.assembly import build, fields, pipelines
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.engines import on_ray, pacing, pipelined, replay, spmd
+from jax_dsgd.trainer.engines import loop, on_ray, pipelined, replay, spmd
 from jax_dsgd.trainer.results import (
-  inputs,
-  metrics,
   report,
   trackers,
-  weights,
   workdirs,
 )
-from jax_dsgd.trainer.tasks import sampling
 
-# None replays a parameter server.
-_Program = spmd.Program | pipelined.Program | None
+_ENGINES = {
+  'spmd': spmd.Engine,
+  'pipelined': pipelined.Engine,
+  'replay': replay.Engine,
+}
 
 
 def run(
@@ -56,8 +54,8 @@ def run(
   """
   settings = config.to_dict()
   workdir = os.fspath(workdir)
-  is_pipelined = settings.get('pipelines') is not None
-  if schema.is_on_ray(settings) and not is_pipelined:
+  kind = schema.engine_of(settings)
+  if kind == 'ray':
     return on_ray.run(config, workdir)
   fields.check(settings)
   folder = workdirs.Workdir(workdir, settings)
@@ -68,19 +66,17 @@ def run(
     return summary
 
   # Build everything first: a wrong config writes nothing.
-  experiment = (pipelines if is_pipelined else build).experiment(config)
+  experiment = (pipelines if kind == 'pipelined' else build).experiment(config)
   require_free(experiment, folder)
-  program = _program(experiment)
-  tracker = settings.get('tracker') and names.construct(
-    'tracker', settings['tracker'], field='config.tracker', context={}
-  )
-  if metrics.read_config(workdir) is None:
-    with errors.config_errors('config.model'):
-      experiment.task.weights()
+  fields.warn_of_unused(experiment.config, experiment.engine)
+  engine = _ENGINES[experiment.engine](experiment)
+  tracker = build.construct(experiment.config, 'tracker', {})
+  if folder.stored_config() is None:
+    _require_weights(experiment)
   # The workdir stores every field, also those that the config left out.
   folder.config = experiment.config
   with folder.locked():
-    return _run(experiment, program, folder, patience, tracker)
+    return _run(engine, folder, patience, tracker)
 
 
 def require_free(
@@ -90,74 +86,37 @@ def require_free(
   workdir.require_free(
     experiment.task,
     traced=experiment.trace is not None,
-    replayed=experiment.server is not None,
+    replayed=experiment.engine == 'replay',
   )
 
 
-def _program(experiment: build.Experiment) -> _Program:
-  if experiment.config['pipelines'] is not None:
-    return pipelined.program(experiment)
-  if experiment.server is not None:
-    return None
-  return spmd.program(experiment, capacity=pacing.capacity(experiment))
-
-
 def _run(
-  experiment: build.Experiment,
-  program: _Program,
+  engine: loop.Engine,
   workdir: workdirs.Workdir,
   patience: float,
   tracker: trackers.Tracker | None,
 ) -> dict[str, Any]:
   """Trains from the newest checkpoint on, and writes everything."""
-  settings = experiment.config
-  steps = settings['steps']
-  with checkpoint.Checkpoints(
-    os.path.join(workdir.path, 'checkpoints')
-  ) as checkpoints:
-    with errors.config_errors():
-      start = checkpoints.latest_step() or 0
-    if start > steps:
-      raise errors.ConfigError(
-        f'config.steps must be >= {start}, the step that {workdir.path} is at, got {steps}'
-      )
-    if not start:
-      _store_inputs(experiment, program, workdir.path)
+  experiment = engine.experiment
+  with workdir.checkpoints() as (checkpoints, start):
+    if start:
+      engine = _resumed(engine, workdir)
     else:
-      program = _resumed_program(experiment, program, workdir.path)
+      _require_weights(experiment)
+      workdir.store_inputs(experiment.task, engine.frozen())
     with workdir.start(
       start, title=_title(experiment), tracker=tracker, trace=experiment.trace
     ) as writer:
-      text = _train(experiment, program, checkpoints, writer, patience)
+      with _watching(patience) as watch:
+        loop.train(engine, checkpoints=checkpoints, writer=writer, watch=watch)
+      checkpoints.latest_step()  # Waits for the commit.
+      text = engine.sample()
 
-  if text is not None:
-    workdir.save_sample(text)
+  workdir.save_sample(text)
+  steps = experiment.config['steps']
   summary = {'steps': steps, 'entries': experiment.entries, **writer.last}
   workdir.finish(summary, timed=experiment.trace is not None)
   return summary
-
-
-def _train(
-  experiment: build.Experiment,
-  program: _Program,
-  checkpoints: checkpoint.Checkpoints,
-  writer: metrics.Writer,
-  patience: float,
-) -> str | None:
-  """Runs the engine of a program, and returns a sample of the trained model."""
-  if program is None:
-    replay.events(experiment, writer)
-    return None
-  with _watching(patience) as watch:
-    outputs = {'checkpoints': checkpoints, 'writer': writer, 'watch': watch}
-    if isinstance(program, pipelined.Program):
-      state = pipelined.train(experiment, program, **outputs)
-      sample = functools.partial(pipelined.sample, experiment, program, state)
-    else:
-      rows = spmd.train(experiment, program, **outputs)
-      sample = functools.partial(_sample, experiment, program, rows)
-  checkpoints.latest_step()  # Waits for the commit.
-  return sample()
 
 
 @contextlib.contextmanager
@@ -172,72 +131,41 @@ def _watching(patience: float) -> Iterator[processes.Watch]:
   raise diverged
 
 
-def _store_inputs(
-  experiment: build.Experiment, program: _Program, workdir: str
-) -> None:
-  """Stores once what resuming and exporting need besides a checkpoint."""
+def _require_weights(experiment: build.Experiment) -> None:
   with errors.config_errors('config.model'):
     experiment.task.weights()
-  frozen = None  # The checkpoints of pipelines include them.
-  if isinstance(program, spmd.Program) and program.frozen:
-    frozen = program.frozen()
-  inputs.store(experiment.task, frozen, workdir)
 
 
-def _resumed_program(
-  experiment: build.Experiment, program: _Program, workdir: str
-) -> _Program:
-  """Returns the program that resumes from a workdir's checkpoint."""
-  before = (metrics.read_config(workdir) or experiment.config).get('pipelines')
-  if (before is None) != (experiment.config['pipelines'] is None):
-    raise errors.ConfigError(
-      f'config.pipelines must be {"None" if before is None else "set"} as in the run that '
-      f'{workdir} holds; or take another --workdir with --config.initial_weights={workdir}'
-    )
-  resumed = _resumed(experiment, workdir)
-  if isinstance(program, pipelined.Program):
-    return program._replace(before=before)
-  return program if resumed is experiment else _program(resumed)
-
-
-def _resumed(experiment: build.Experiment, workdir: str) -> build.Experiment:
-  """Checks that the data is unchanged, and takes all weights from the workdir."""
+def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
+  """Checks that the data is unchanged; returns an engine with all weights from the workdir."""
+  experiment = engine.experiment
   task = experiment.task
   settings = experiment.config
-  inputs.require_same_text(task, workdir)
+  earlier = workdir.stored_config() or settings
+  before = earlier.get('pipelines')
+  if (before is None) != (settings['pipelines'] is None):
+    raise errors.ConfigError(
+      f'config.pipelines must be {"None" if before is None else "set"} as in the run that '
+      f'{workdir.path} holds; or take another --workdir with '
+      f'--config.initial_weights={workdir.path}'
+    )
+  workdir.require_same_text(task)
+  if before is None and (task.weights is not dict or task.init_frozen):
+    frozen = workdir.frozen(task)
+    task = task._replace(weights=lambda: frozen)
+    engine = _ENGINES[experiment.engine](experiment._replace(task=task))
+  engine.resume_from(earlier)
+
   is_global = settings['feed']['name'] == 'global_order' or (
     build.is_streamed(settings, task) and settings['split']['name'] == 'iid'
   )
-  earlier = metrics.read_config(workdir) or settings
   if earlier['workers'] != settings['workers'] and not is_global:
     logging.warning(
       'the data is split anew for %d workers, so this epoch repeats and skips examples; '
       'the feed global_order does not',
       settings['workers'],
     )
-
-  if settings['pipelines'] or (task.weights is dict and not task.init_frozen):
-    return experiment
-  with errors.config_errors(workdir):
-    frozen = weights.stored(workdir, weights.FROZEN)
-    if task.init_frozen and not frozen:
-      raise ValueError(
-        f'the folder {weights.FROZEN!r} with the frozen leaves is missing'
-      )
-  return experiment._replace(task=task._replace(weights=lambda: frozen))
-
-
-def _sample(
-  experiment: build.Experiment, program: spmd.Program, rows: Any
-) -> str | None:
-  del rows['state']  # Frees memory for the sample.
-  return sampling.sample(
-    experiment.task,
-    experiment.workers,
-    rows,
-    program.frozen and program.frozen(),
-    count=experiment.config['sample_tokens'],
-  )
+  return engine
 
 
 def _title(experiment: build.Experiment) -> str:

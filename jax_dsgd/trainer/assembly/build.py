@@ -50,6 +50,11 @@ class Experiment(NamedTuple):
   trace: traces.Trace | None = None
 
   @property
+  def engine(self) -> str:
+    """Which of `schema.ENGINES` runs it."""
+    return schema.engine_of(self.config, has_server=self.server is not None)
+
+  @property
   def stream(self) -> streams.Stream:
     """The batches of the run."""
     return streams.from_feed(self.task.data, self.feed)

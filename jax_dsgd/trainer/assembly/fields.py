@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
+
+from absl import logging
 
 from jax_dsgd.compat import configs
 from jax_dsgd.trainer.assembly import names
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import errors, kinds, schema
+
+# These cannot change a result, and releases ignore them on other engines. So they
+# warn there, and all other fields raise.
+_HARMLESS = ('address', 'resources', 'timeout', 'restarts', 'peak_flops')
+_REASONS = {'pipelined': 'pipelines', 'ray': "config.runtime='ray'"}
 
 
 class Round(NamedTuple):
@@ -38,9 +45,10 @@ def check(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       'config.skip_nonfinite must be False with config.offload, got True'
     )
-  if settings['runtime'] == 'ray':
-    _check_ray(settings)
-  elif (settings['cluster'] is None) != (settings['policy'] is None):
+  engine = schema.engine_of(settings)
+  require_engine(settings, engine)
+  has_one = (settings['cluster'] is None) != (settings['policy'] is None)
+  if has_one and settings['runtime'] != 'ray':
     missing = 'cluster' if settings['cluster'] is None else 'policy'
     other = 'policy' if missing == 'cluster' else 'cluster'
     raise errors.ConfigError(
@@ -49,7 +57,7 @@ def check(settings: Mapping[str, Any]) -> None:
 
   # The objects.
   for name, field in schema.FIELDS.items():
-    if field.type is schema.OBJECT and settings[name] is not None:
+    if field.type is kinds.OBJECT and settings[name] is not None:
       names.check(name, settings[name], field=f'config.{name}')
   whole_rounds(settings)
 
@@ -65,7 +73,7 @@ def _check_sharding(settings: Mapping[str, Any]) -> None:
 
 
 def _require_defaults(
-  settings: Mapping[str, Any], fields: tuple[str, ...], reason: str
+  settings: Mapping[str, Any], fields: Iterable[str], reason: str
 ) -> None:
   for name in fields:
     default = schema.FIELDS[name].default
@@ -75,16 +83,24 @@ def _require_defaults(
       )
 
 
-def _check_ray(settings: Mapping[str, Any]) -> None:
-  fields = (
-    'offload',
-    'per_shard',
-    'whole_rounds',
-    'skip_nonfinite',
-    'profile',
-    'evaluation',
-  )
-  _require_defaults(settings, fields, "config.runtime='ray'")
+def _unsupported(engine: str) -> list[str]:
+  return [
+    x for x, field in schema.FIELDS.items() if engine not in field.engines
+  ]
+
+
+def require_engine(settings: Mapping[str, Any], engine: str) -> None:
+  """Raises `errors.ConfigError` for a field that is set, and that an engine cannot follow."""
+  server = f'the parameter server {settings["algorithm"]["name"]}'
+  refused = (x for x in _unsupported(engine) if x not in _HARMLESS)
+  _require_defaults(settings, refused, _REASONS.get(engine, server))
+
+
+def warn_of_unused(settings: Mapping[str, Any], engine: str) -> None:
+  """Logs the fields that are set, and that an engine has no use for."""
+  for name in _unsupported(engine):
+    if settings[name] != schema.FIELDS[name].default:
+      logging.warning('config.%s has no effect on the engine %s', name, engine)
 
 
 def whole_rounds(settings: Mapping[str, Any]) -> Round | None:
@@ -137,13 +153,4 @@ def check_server(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       f"config.runtime must be 'emulate' or 'ray' {with_server}, got {settings['runtime']!r}"
     )
-  for field in ('skip_nonfinite', 'offload'):
-    if settings.get(field):
-      raise errors.ConfigError(
-        f'config.{field} must be False {with_server}, got True'
-      )
-  for field in ('profile', 'eval_batches'):
-    if settings.get(field) is not None:
-      raise errors.ConfigError(
-        f'config.{field} must be None {with_server}, got {settings[field]}'
-      )
+  require_engine(schema.completed(settings), 'replay')

@@ -33,7 +33,7 @@ from jax_dsgd import (
 from jax_dsgd.compat import modules
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import muon, optimizers
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import errors, kinds
 from jax_dsgd.trainer.data import (
   blocks,
   datasets,
@@ -263,7 +263,7 @@ def _public_names(module: ModuleType) -> Sequence[str]:
 def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
   """Returns the function that a nested dict names, and the arguments that it sets."""
   with errors.config_errors():
-    schema.check_object(field, spec)
+    kinds.check_object(field, spec)
   name = spec['name']
   function = _find(kind, name, f'{field}.name')
   given = {key: value for key, value in spec.items() if key != 'name'}

@@ -15,8 +15,8 @@ import optax
 from jax_dsgd import leaves, parallel, planning
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
-from jax_dsgd.trainer.assembly import build, names, tasks
-from jax_dsgd.trainer.config import errors, layouts, schema
+from jax_dsgd.trainer.assembly import build, fields, names, tasks
+from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import losses, staged_transformer
 from jax_dsgd.trainer.models.language import staged as staged_lib
@@ -24,18 +24,6 @@ from jax_dsgd.trainer.tasks import evaluation
 from jax_dsgd.trainer.tasks.task import Task
 
 CUT_MODELS = (*staged_lib.FAMILIES, 'large_transformer')
-# Fields that pipelines cannot follow
-_UNSUPPORTED = (
-  'shards',
-  'sharding',
-  'per_shard',
-  'offload',
-  'whole_rounds',
-  'skip_nonfinite',
-  'evaluation',
-  'cluster',
-  'policy',
-)
 
 
 class Staged(NamedTuple):
@@ -70,18 +58,8 @@ def experiment(config: ml_collections.ConfigDict) -> build.Experiment:
     raise errors.ConfigError(
       f"config.runtime must be 'emulate' or 'mesh' with pipelines, got {settings['runtime']!r}"
     )
-  _require_defaults(schema.completed(settings))
   built, _ = build.without_cluster({**settings, 'runtime': 'emulate'})
   return built._replace(config={**built.config, 'runtime': settings['runtime']})
-
-
-def _require_defaults(settings: Mapping[str, Any]) -> None:
-  for name in _UNSUPPORTED:
-    default = schema.FIELDS[name].default
-    if settings[name] != default:
-      raise errors.ConfigError(
-        f'config.{name} must be {default} with pipelines, got {settings[name]}'
-      )
 
 
 def runner(
@@ -127,7 +105,7 @@ def _optimizer(
 ) -> optax.GradientTransformation:
   """Returns the optimizer of a synchronous config, for parameters in parts."""
   settings = experiment.config
-  _require_defaults(settings)
+  fields.require_engine(settings, 'pipelined')
   fed = experiment.stream.read(0, 1, np.arange(1))
   if fed.examples is not None or fed.control is not None:
     raise errors.ConfigError(

@@ -10,7 +10,7 @@ import jax
 
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import names
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import errors, kinds, schema
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.results import weights
 from jax_dsgd.trainer.tasks import initial
@@ -52,7 +52,7 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
     )
   with errors.config_errors('config.frozen'):
     built = initial.freeze(
-      whole, schema.patterns(settings['frozen']), trainable=model.trainable
+      whole, kinds.patterns(settings['frozen']), trainable=model.trainable
     )
   if path := settings['initial_weights']:
     built = built._replace(
@@ -63,7 +63,7 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
 
 def decay_mask(settings: Mapping[str, Any], task: Task) -> dict[str, Any]:
   """Returns `config.no_decay` as the arguments by which optax's optimizers take it."""
-  patterns = schema.patterns(settings['no_decay'])
+  patterns = kinds.patterns(settings['no_decay'])
   if not patterns or task.model is None:
     return {}
   arguments = {'mask', 'weight_decay_mask'} & names.unset_arguments(

@@ -3,26 +3,13 @@
 from __future__ import annotations
 
 import copy
-import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jax_dsgd import checks
-from jax_dsgd.trainer.config import errors, layouts
+from jax_dsgd.trainer.config import errors, kinds, layouts
 
-
-class Type(NamedTuple):
-  """The values of a field.
-
-  Attributes:
-    text: describes them in the docs.
-    check: `(where, value)`, raises `ValueError` for any other value.
-    per_worker: whether the field holds one such value for each worker.
-  """
-
-  text: str
-  check: Callable[[str, Any], object]
-  per_worker: bool = False
+ENGINES = ('spmd', 'pipelined', 'replay', 'ray')
 
 
 class Field(NamedTuple):
@@ -33,180 +20,122 @@ class Field(NamedTuple):
     default: its value unless set, also in workdirs that are older than the field.
     meaning: what it does.
     may_change: whether a run may resume with another value.
+    engines: those that follow it. On the others it must have its default.
   """
 
-  type: Type
+  type: kinds.Type
   default: Any
   meaning: str
   may_change: bool = False
+  engines: tuple[str, ...] = ENGINES
 
-
-def _check_bool(where: str, value: Any) -> None:
-  checks.instance(where, value, bool, 'True or False')
-
-
-def check_object(where: str, value: Any) -> None:
-  """Raises `ValueError` unless the value is a dict with a name."""
-  if not isinstance(value, Mapping) or 'name' not in value:
-    raise ValueError(
-      f"{where} must be {{'name': ..., argument: value}}, got {value!r}"
-    )
-
-
-def _check_text(where: str, value: Any) -> None:
-  checks.instance(where, value, str, 'a string')
-
-
-def patterns(value: Any) -> tuple[str, ...]:
-  """Returns the patterns of a field that holds none, one or several."""
-  if value is None:
-    return ()
-  return tuple(value) if isinstance(value, tuple | list) else (value,)
-
-
-def _check_patterns(where: str, value: Any) -> None:
-  for pattern in patterns(value):
-    checks.instance(where, pattern, str, 'one or more strings')
-
-
-def _check_window(where: str, value: Any) -> None:
-  if not isinstance(value, tuple | list) or len(value) != 2:
-    raise ValueError(f'{where} must be (start, stop), got {value!r}')
-  start = checks.integer(f'{where}[0]', value[0], at_least=0)
-  checks.integer(f'{where}[1]', value[1], at_least=start + 1)
-
-
-def _check_resources(where: str, value: Any) -> None:
-  checks.instance(where, value, dict, "a dict, such as {'GPU': 1}")
-  for name, amount in value.items():
-    checks.number(f'{where}.{name}', amount, above=0)
-
-
-OBJECT = Type('object', check_object)
-_BOOL = Type('bool', _check_bool)
-_COUNT = Type('int >= 1', checks.integer)
-_NATURAL = Type('int >= 0', functools.partial(checks.integer, at_least=0))
-_FRACTION = Type(
-  'float in [0, 1)', functools.partial(checks.number, at_least=0, below=1)
-)
-_POSITIVE = Type('float > 0', functools.partial(checks.number, above=0))
-_DELAYS = Type(
-  'float >= 0', functools.partial(checks.number, at_least=0), per_worker=True
-)
-_RUNTIME = Type(
-  'str',
-  functools.partial(
-    checks.choice, choices=('emulate', 'mesh', 'emulate_on_mesh', 'ray')
-  ),
-)
-_PATTERNS = Type('patterns', _check_patterns)
 
 # A config that is not made from the base may leave these out.
 _OPTIONAL = {
   'clip_norm': Field(
-    _POSITIVE,
+    kinds.POSITIVE,
     None,
     'Clips gradients to this global norm: with `data_parallel` the all-reduced gradient, '
     "otherwise each worker's own.",
   ),
   'accumulation': Field(
-    _COUNT,
+    kinds.COUNT,
     1,
     'Gradient accumulation: the micro-batches into which a worker cuts its part of `batch_size`.',
     may_change=True,
   ),
   'offload': Field(
-    _BOOL,
+    kinds.BOOL,
     False,
     'Keeps the anchor and outer state of local steps in host memory (`Workers.init`).',
     may_change=True,
   ),
   'sharding': Field(
-    OBJECT,
+    kinds.OBJECT,
     None,
     "How a worker's model is split over its `shards`. `{'name': 'planned'}` asks "
     '`planning.plan_shardings`.',
     may_change=True,
   ),
   'pipelines': Field(
-    Type('dict', layouts.check),
+    kinds.Type('dict', layouts.check),
     None,
     'Trains on uneven pipelines, as `jax-dsgd plan` prints them: `machines` and `layers` of '
     "each pipeline's stages, its `micro_batches`, and the machines that are `lost`.",
     may_change=True,
   ),
   'no_decay': Field(
-    _PATTERNS,
+    kinds.PATTERNS,
     None,
     "The leaves that an optax optimizer's weight decay skips, as in `('*bias', '*scale')`.",
   ),
   'frozen': Field(
-    _PATTERNS,
+    kinds.PATTERNS,
     None,
     'Leaves that are not trained. They are not sent, and have no optimizer state.',
   ),
   'initial_weights': Field(
-    Type('str', _check_text),
+    kinds.TEXT,
     None,
     "A workdir whose averaged model the run starts from, or safetensors with the leaves' names.",
   ),
   'eval_batches': Field(
-    _COUNT,
+    kinds.COUNT,
     None,
     'Caps an evaluation at so many times `batch_size` examples, evenly spaced in the test set.',
     may_change=True,
   ),
   'log_attention_logit': Field(
-    _BOOL,
+    kinds.BOOL,
     False,
     'Evaluations also log `max_attention_logit`, the largest logit of any layer and head.',
     may_change=True,
   ),
   'sample_tokens': Field(
-    _NATURAL,
+    kinds.NATURAL,
     32,
     'The tokens that a run on `text` generates at the end.',
     may_change=True,
   ),
   'peak_flops': Field(
-    _POSITIVE,
+    kinds.POSITIVE,
     None,
     'The FLOP/s of one device, for MFU. Common TPUs and GPUs are known.',
     may_change=True,
   ),
   'profile': Field(
-    Type('(start, stop)', _check_window),
+    kinds.WINDOW,
     None,
     "Runs JAX's profiler from step `start` to step `stop`, into the workdir's `profile`.",
     may_change=True,
   ),
   'tracker': Field(
-    OBJECT,
+    kinds.OBJECT,
     None,
     "Where metrics go besides TensorBoard, such as `{'name': 'wandb'}`.",
     may_change=True,
   ),
   'address': Field(
-    Type('str', _check_text),
+    kinds.TEXT,
     'local',
     'On Ray: `HOST:PORT` of a cluster, `auto`, or `local` to start one on loopback.',
     may_change=True,
   ),
   'resources': Field(
-    Type('dict', _check_resources),
+    kinds.RESOURCES,
     None,
     "On Ray: what each worker requests, such as `{'GPU': 1}`; by default an accelerator if "
     'there are any.',
     may_change=True,
   ),
   'timeout': Field(
-    _POSITIVE,
+    kinds.POSITIVE,
     120.0,
     'On Ray: the seconds per task, without compilation, after which an actor is restarted.',
     may_change=True,
   ),
   'restarts': Field(
-    _NATURAL,
+    kinds.NATURAL,
     10,
     'On Ray: how often each actor may be restarted.',
     may_change=True,
@@ -215,19 +144,19 @@ _OPTIONAL = {
 
 FIELDS = {
   'seed': Field(
-    _NATURAL,
+    kinds.NATURAL,
     0,
     'Seeds the initial model, the split, the batches and the algorithm.',
   ),
-  'workers': Field(_COUNT, 8, 'The number of workers.', may_change=True),
+  'workers': Field(kinds.COUNT, 8, 'The number of workers.', may_change=True),
   'clients': Field(
-    _COUNT,
+    kinds.COUNT,
     8,
     'The number of parts of the data. It follows `workers`; set it if the feed samples clients.',
     may_change=True,
   ),
   'runtime': Field(
-    _RUNTIME,
+    kinds.RUNTIME,
     'emulate',
     '`emulate`: all workers on one device. `mesh`: one device per worker. '
     '`emulate_on_mesh`: emulated workers, spread over all devices. '
@@ -235,85 +164,105 @@ FIELDS = {
     may_change=True,
   ),
   'shards': Field(
-    _COUNT,
+    kinds.COUNT,
     1,
     "Devices per worker on a mesh. Each holds a shard of the worker's model.",
     may_change=True,
   ),
   'per_shard': Field(
-    _BOOL,
+    kinds.BOOL,
     False,
     'Each device compresses and sends its own shard of the model (`Workers.per_shard`).',
   ),
   'steps': Field(
-    _COUNT,
+    kinds.COUNT,
     100,
     'Training steps; for a parameter server, pushes.',
     may_change=True,
   ),
-  'batch_size': Field(_COUNT, 256, 'Examples per step, over all workers.'),
+  'batch_size': Field(kinds.COUNT, 256, 'Examples per step, over all workers.'),
   'label_smoothing': Field(
-    _FRACTION, 0.0, 'The label smoothing of the training loss.'
+    kinds.FRACTION, 0.0, 'The label smoothing of the training loss.'
   ),
   'log_every': Field(
-    _COUNT,
+    kinds.COUNT,
     10,
     'Steps per line of `metrics.jsonl`, which has their mean loss.',
     may_change=True,
   ),
   'eval_every': Field(
-    _COUNT,
+    kinds.COUNT,
     50,
     'Steps between evaluations on the test set. The last step is evaluated too.',
     may_change=True,
   ),
   'checkpoint_every': Field(
-    _COUNT,
+    kinds.COUNT,
     100,
     'Steps between checkpoints. The last step is saved too.',
     may_change=True,
   ),
   'whole_rounds': Field(
-    _BOOL,
+    kinds.BOOL,
     False,
     'Compiles each round of local steps as one program, so that communication can overlap with '
     'training (`runtime.one_round`). `steps` and all intervals must be multiples of the period.',
   ),
   'skip_nonfinite': Field(
-    _BOOL, False, 'All workers skip a step in which any gradient is not finite.'
+    kinds.BOOL,
+    False,
+    'All workers skip a step in which any gradient is not finite.',
   ),
-  'dataset': Field(OBJECT, {'name': 'digits'}, 'The training and test data.'),
+  'dataset': Field(
+    kinds.OBJECT, {'name': 'digits'}, 'The training and test data.'
+  ),
   'split': Field(
-    OBJECT, {'name': 'iid'}, 'How the data is partitioned over clients.'
+    kinds.OBJECT, {'name': 'iid'}, 'How the data is partitioned over clients.'
   ),
   'feed': Field(
-    OBJECT,
+    kinds.OBJECT,
     {'name': 'own_parts'},
     'Which examples each worker gets at each step.',
   ),
-  'model': Field(OBJECT, {'name': 'mlp'}, 'The model.'),
+  'model': Field(kinds.OBJECT, {'name': 'mlp'}, 'The model.'),
   'algorithm': Field(
-    OBJECT,
+    kinds.OBJECT,
     {'name': 'allreduce_sgd', 'learning_rate': 0.1},
     'A method of `algorithms`, `data_parallel`, or with a cluster one of `servers`.',
   ),
   'evaluation': Field(
-    OBJECT,
+    kinds.OBJECT,
     {'name': 'trained_model'},
     'Which model is evaluated on the test set.',
   ),
   'cluster': Field(
-    OBJECT,
+    kinds.OBJECT,
     None,
     'The machines on which time is simulated. On Ray, tasks are slowed to its compute times.',
   ),
-  'policy': Field(OBJECT, None, 'Who waits for whom on the cluster.'),
+  'policy': Field(kinds.OBJECT, None, 'Who waits for whom on the cluster.'),
   'local_steps': Field(
-    _COUNT,
+    kinds.COUNT,
     1,
     'Steps per round or push on the cluster, unless the policy decides.',
   ),
   **_OPTIONAL,
+}
+
+# The fields that not every engine follows
+_ONLY_ON = {
+  (
+    'spmd',
+  ): 'shards sharding per_shard offload whole_rounds skip_nonfinite evaluation',
+  ('pipelined',): 'pipelines',
+  ('ray',): 'address resources timeout restarts',
+  ('spmd', 'replay', 'ray'): 'cluster policy local_steps',
+  ('spmd', 'pipelined', 'replay'): 'profile peak_flops',
+}
+FIELDS |= {
+  name: FIELDS[name]._replace(engines=engines)
+  for engines, names in _ONLY_ON.items()
+  for name in names.split()
 }
 
 # Configs with `method` for `algorithm`, which `compat.ray_config` translates
@@ -326,23 +275,27 @@ RAY_FIELDS = {
   'steps': FIELDS['steps']._replace(default=400),
   'model': FIELDS['model']._replace(default={'name': 'mlp', 'hidden': (64,)}),
   'method': Field(
-    OBJECT,
+    kinds.OBJECT,
     {'name': 'async_sgd', 'learning_rate': 0.1},
     'A method of `servers`.',
   ),
-  'batch_size': Field(_COUNT, 32, 'Examples per local step of one worker.'),
+  'batch_size': Field(
+    kinds.COUNT, 32, 'Examples per local step of one worker.'
+  ),
   'local_steps': Field(
-    _COUNT._replace(per_worker=True), (1, 1, 1, 1), 'Steps between two pushes.'
+    kinds.COUNT._replace(per_worker=True),
+    (1, 1, 1, 1),
+    'Steps between two pushes.',
   ),
   'delays': Field(
-    _DELAYS, (0.0, 0.005, 0.01, 0.02), 'Seconds of sleep per local step.'
+    kinds.DELAYS, (0.0, 0.005, 0.01, 0.02), 'Seconds of sleep per local step.'
   ),
   'patience': Field(
-    _POSITIVE,
+    kinds.POSITIVE,
     120.0,
     'The timeout in seconds after which a process counts as lost.',
   ),
-  'restarts': Field(_NATURAL, 10, 'How often a worker may be restarted.'),
+  'restarts': Field(kinds.NATURAL, 10, 'How often a worker may be restarted.'),
 }
 
 
@@ -355,6 +308,15 @@ def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
 def is_on_ray(settings: Mapping[str, Any]) -> bool:
   """Returns whether a config runs on Ray."""
   return table_of(settings) is RAY_FIELDS or settings.get('runtime') == 'ray'
+
+
+def engine_of(settings: Mapping[str, Any], *, has_server: bool = False) -> str:
+  """Returns which of `ENGINES` runs a config, given whether its algorithm is a server."""
+  if settings.get('pipelines') is not None:
+    return 'pipelined'
+  if is_on_ray(settings):
+    return 'ray'
+  return 'replay' if has_server else 'spmd'
 
 
 def defaults(table: Mapping[str, Field]) -> dict[str, Any]:
@@ -386,7 +348,9 @@ def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:
         field.type.check(f'config.{name}', value)
 
 
-def _check_each(where: str, values: Any, kind: Type, workers: int) -> None:
+def _check_each(
+  where: str, values: Any, kind: kinds.Type, workers: int
+) -> None:
   if not hasattr(values, '__len__') or len(values) != workers:
     raise ValueError(
       f'{where} must have one number per worker, {workers}, got {values}'

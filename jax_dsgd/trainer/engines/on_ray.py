@@ -16,10 +16,10 @@ from absl import logging
 
 from jax_dsgd import actors, servers, simulation
 from jax_dsgd.compat import ray_config
-from jax_dsgd.trainer.assembly import fields, jobs, names
+from jax_dsgd.trainer.assembly import build, fields, jobs
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import inputs, metrics, weights, workdirs
-from jax_dsgd.trainer.tasks import initial, traces
+from jax_dsgd.trainer.results import weights, workdirs
+from jax_dsgd.trainer.tasks import initial, sampling, traces
 
 _RESUME = 'the same command resumes from the last checkpoint'
 
@@ -54,6 +54,7 @@ def run(
   if summary is not None:
     return summary
   setup = jobs.setup(settings)
+  fields.warn_of_unused(settings, 'ray')
   folder.require_free(setup.experiment.task, traced=True, replayed=False)
   try:
     with errors.config_errors(), contextlib.ExitStack() as stack:
@@ -140,7 +141,7 @@ class _Output:
     self._stack = stack
     self._writer: Any = None
     self._stops = threading.Event()
-    self._is_new = metrics.read_config(workdir.path) is None
+    self._is_new = workdir.stored_config() is None
     if not self._is_new:
       stack.enter_context(workdir.locked())
 
@@ -181,25 +182,30 @@ class _Output:
         method: Any = job.method
         sizes = servers.message_bytes(method, job.params)
         summary['bytes_sent'] = float(trace.link_bytes(*sizes).mean())
+    task = self._setup.experiment.task
+    if (count := self._settings['sample_tokens']) and sampling.can_sample(task):
+      text = sampling.of_model(task, done.params, self._frozen(), count=count)
+      self._workdir.save_sample(text)
     self._workdir.finish(summary, timed=True)
     return summary
+
+  def _frozen(self) -> Any:
+    task = self._setup.experiment.task
+    return task.init_frozen and initial.arrays(
+      task.init_frozen, task.weights(), seed=self._settings['seed']
+    )
 
   def _start(self, round_: int) -> None:
     settings = self._settings
     experiment = self._setup.experiment
     task = experiment.task
-    tracker = settings['tracker'] and names.construct(
-      'tracker', settings['tracker'], field='config.tracker', context={}
-    )
+    tracker = build.construct(settings, 'tracker', {})
     if self._is_new:
       self._stack.enter_context(self._workdir.locked())
     if round_:
-      inputs.require_same_text(task, self._workdir.path)
+      self._workdir.require_same_text(task)
     else:
-      frozen = task.init_frozen and initial.arrays(
-        task.init_frozen, task.weights(), seed=settings['seed']
-      )
-      inputs.store(task, frozen, self._workdir.path)
+      self._workdir.store_inputs(task, self._frozen())
     writer = self._workdir.start(
       round_ * self._setup.period,
       title=f'{settings["workers"]} workers on Ray, a model with {experiment.entries:,} parameters',

@@ -1,105 +1,162 @@
-"""Runs a parameter server on its trace, in one compiled scan over the events."""
+"""The engine of a parameter server on a simulated cluster: it replays the trace."""
 
 from __future__ import annotations
 
+import functools
+import tempfile
+from collections.abc import Mapping
+from typing import Any
+
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import servers, simulation
+from jax_dsgd import checkpoint, processes, servers, simulation
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, optimizers
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds, streams
+from jax_dsgd.trainer.engines import loop
 from jax_dsgd.trainer.results import metrics, weights
-from jax_dsgd.trainer.tasks import evaluation, initial, traces
-from jax_dsgd.trainer.tasks.task import MAX_LOGIT
+from jax_dsgd.trainer.tasks import evaluation, initial, sampling, traces
+
+
+class Engine(loop.Engine):
+  """Replays the events of a trace. A step is a push.
+
+  Its `loss` is that of the server's model on up to 512 training examples. It
+  also logs `bytes_received` by answers, per worker, and the mean `staleness`.
+  """
+
+  def __init__(self, experiment: build.Experiment):
+    super().__init__(experiment)
+    trace = experiment.trace
+    if not isinstance(trace, simulation.EventTrace) or not experiment.server:
+      raise ValueError('replay needs an experiment with a parameter server')
+    self.capacity = experiment.config['log_every']
+    self._trace = trace
+    self._server = experiment.server
+    self._pushes = np.flatnonzero(trace.pushes)
+    self._bytes = servers.message_bytes(self._server, experiment.shapes)
+    self._state: Any = None
+
+  @functools.cached_property
+  def _frozen(self) -> PyTree:
+    init = self.experiment.task.init_frozen
+    return init and self._arrays(init)
+
+  def frozen(self) -> PyTree:
+    return self._frozen
+
+  def resume_from(self, earlier: Mapping[str, Any]) -> None:
+    # The state belongs to a trace, which these fields decide.
+    for name in ('workers', 'clients'):
+      now = self.experiment.config[name]
+      if earlier[name] != now:
+        raise errors.ConfigError(
+          f'config.{name} must be {earlier[name]} to resume a parameter server, got {now}'
+        )
+
+  def begin(
+    self, checkpoints: checkpoint.Checkpoints, writer: metrics.Writer
+  ) -> None:
+    experiment = self.experiment
+    self._workdir = writer.workdir
+    self._task = task = experiment.task.with_frozen(self.frozen())
+    gradient = _gradient_function(experiment._replace(task=task), self._trace)
+    init, advance = simulation.replay_in_spans(
+      self._trace, self._server, gradient
+    )
+    self._advance = jax.jit(advance, donate_argnums=0)
+    on_samples = evaluation.on_samples(
+      task,
+      experiment.config['seed'],
+      experiment.config['batch_size'] // task.accumulation,
+    )
+    self._loss = jax.jit(lambda params: on_samples(params)['loss'])
+    if checkpoints.latest_step():
+      self._state = checkpoints.restore(jax.eval_shape(init, experiment.shapes))
+    else:
+      # Leaves that share a buffer could not be donated.
+      self._state = jax.tree.map(
+        jnp.copy, jax.jit(init)(self._arrays(task.init))
+      )
+
+  def advance(self, fed: int, count: int) -> None:
+    start = int(self._pushes[fed - 1]) + 1 if fed else 0
+    stop = int(self._pushes[fed + count - 1]) + 1
+    self._state = jax.block_until_ready(self._advance(self._state, start, stop))
+
+  def batches(self, step: int, count: int) -> float:
+    pushes = self._pushes[step : step + count]
+    examples = self._trace.steps[pushes] @ self._trace.examples[pushes]
+    return float(examples) / self.experiment.config['batch_size']
+
+  def measure(self, start: int, end: int) -> dict[str, float]:
+    trace = self._trace
+    last = self._pushes[end - 1]
+    loss = float(self._loss(self._params))
+    if not np.isfinite(loss):
+      raise FloatingPointError(
+        f'the loss is {loss} at push {end}, after {trace.seconds[last]:.4g} simulated '
+        'seconds: lower config.algorithm.learning_rate'
+      )
+    push_bytes, answer_bytes = self._bytes
+    sent = push_bytes * end / trace.workers
+    answers = int(trace.pulls[: last + 1].sum())
+    return {
+      'loss': loss,
+      'bytes_sent': sent,
+      'bytes_on_link': sent,
+      'bytes_received': answer_bytes * answers / trace.workers,
+      'staleness': float(trace.staleness[self._pushes[start:end]].mean()),
+      **traces.measures_at(trace, end, local_steps=1),
+    }
+
+  def evaluate(self) -> dict[str, float]:
+    config = self.experiment.config
+    cap = config['eval_batches']
+    measured = evaluation.on_test_set(
+      self._task,
+      self._params,
+      config['batch_size'] // self._task.accumulation,
+      most=cap and cap * config['batch_size'],
+    )
+    return evaluation.with_worst(measured)
+
+  def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
+    checkpoints.save(step, self._state)
+    if step == self.experiment.config['steps']:
+      weights.save(self._workdir, weights.REPLAYED, self._params)
+
+  def sample(self) -> str | None:
+    count = self.experiment.config['sample_tokens']
+    return sampling.of_model(
+      self._task, self._params, self.frozen(), count=count
+    )
+
+  @property
+  def _params(self) -> PyTree:
+    return self._state['server'].params
+
+  def _arrays(self, init: Any) -> PyTree:
+    task = self.experiment.task
+    return initial.arrays(
+      init, task.weights(), seed=self.experiment.config['seed']
+    )
 
 
 def events(experiment: build.Experiment, writer: metrics.Writer) -> None:
-  """Replays the trace of a parameter server, then writes a line every `log_every` pushes.
-
-  A line holds `loss`, the loss of the server's model on up to 512 training
-  examples, and its measures on up to 512 test examples; `bytes_sent` by pushes
-  and `bytes_received` by answers, per worker; the mean `staleness` since the
-  last line; `simulated_seconds` and `useful_time`.
-
-  Raises:
-    FloatingPointError: a loss that is not finite, with its push and time.
-  """
-  trace = experiment.trace
-  server = experiment.server
-  if not isinstance(trace, simulation.EventTrace) or server is None:
-    raise ValueError(
-      'replay.events needs an experiment with a parameter server'
-    )
-  replayed = _replay(experiment, trace, server, writer.workdir)
-
-  # Keep the events that are pushes, which are the steps of the run.
-  pushes = np.flatnonzero(trace.pushes)
-  history = jax.tree.map(lambda x: np.asarray(x)[pushes], replayed.history)
-  _require_finite(history['loss'], trace.seconds[pushes])
-  bytes_sent = (
-    replayed.push_bytes * np.cumsum(trace.pushes)[pushes] / trace.workers
-  )
-  bytes_received = (
-    replayed.answer_bytes * np.cumsum(trace.pulls)[pushes] / trace.workers
-  )
-  staleness = trace.staleness[pushes]
-
-  last = 0
-  steps = experiment.config['steps']
-  every = experiment.config['log_every']
-  for step in [*range(every, steps, every), steps]:
-    line = {name: float(values[step - 1]) for name, values in history.items()}
-    # There is one model, so that its measures are also those of the worst
-    # worker.
-    line |= {
-      f'{name}_worst': line[name]
-      for name in ('test_loss', 'accuracy', MAX_LOGIT)
-      if name in line
-    }
-    line['bytes_sent'] = float(bytes_sent[step - 1])
-    line['bytes_on_link'] = line['bytes_sent']
-    line['bytes_received'] = float(bytes_received[step - 1])
-    line['staleness'] = float(staleness[last:step].mean())
-    line |= traces.measures_at(trace, step, local_steps=1)
-    writer.write(step, line)
-    last = step
-  weights.save(writer.workdir, weights.REPLAYED, replayed.server.params)
-
-
-def _replay(
-  experiment: build.Experiment,
-  trace: simulation.EventTrace,
-  server: servers.ParameterServer,
-  workdir: str,
-) -> simulation.Replayed:
-  task = experiment.task
-  seed = experiment.config['seed']
-  params = initial.arrays(task.init, task.weights(), seed=seed)
-  if task.init_frozen:
-    frozen = initial.arrays(task.init_frozen, task.weights(), seed=seed)
-    weights.save(workdir, weights.FROZEN, frozen)
-    experiment = experiment._replace(task=task.with_frozen(frozen))
-  return simulation.replay_events(
-    trace,
-    server,
-    _gradient_function(experiment, trace),
-    params,
-    record=evaluation.on_samples(
-      experiment.task,
-      seed,
-      experiment.config['batch_size'] // task.accumulation,
-    ),
-  )
-
-
-def _require_finite(losses: np.ndarray, seconds: np.ndarray) -> None:
-  finite = np.isfinite(losses)
-  if not finite.all():
-    push = int(np.argmin(finite))
-    raise FloatingPointError(
-      f'the loss is {losses[push]} at push {push + 1}, after {seconds[push]:.4g} simulated '
-      'seconds: lower config.algorithm.learning_rate'
-    )
+  """Runs `loop.train` on a parameter server from its first push, and stores the model."""
+  engine = Engine(experiment)
+  if frozen := engine.frozen():
+    weights.save(writer.workdir, weights.FROZEN, frozen)
+  with (
+    tempfile.TemporaryDirectory() as folder,
+    checkpoint.Checkpoints(folder, alone=True) as checkpoints,
+  ):
+    watch = processes.Watch()
+    loop.train(engine, checkpoints=checkpoints, writer=writer, watch=watch)
 
 
 def _gradient_function(

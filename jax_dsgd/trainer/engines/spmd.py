@@ -1,4 +1,4 @@
-"""The one training loop: the same for every algorithm and every runtime."""
+"""The engine of transforms: one program for all workers, emulated or on a mesh."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.engines import pacing, steps, throughput
-from jax_dsgd.trainer.results import metrics, progress
-from jax_dsgd.trainer.tasks import evaluation, initial, traces
+from jax_dsgd.trainer.engines import loop, pacing, steps
+from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.tasks import evaluation, initial, sampling, traces
 
 
 class Program(NamedTuple):
@@ -189,6 +189,82 @@ def _batch_shapes(experiment: build.Experiment, span: int) -> PyTree:
   return workers.place(fed), steps.key_data(experiment, 0, span)
 
 
+class Engine(loop.Engine):
+  """Runs a `Program`.
+
+  Attributes:
+    rows: the state of the run, see `Program`.
+  """
+
+  def __init__(self, experiment: build.Experiment, made: Program | None = None):
+    super().__init__(experiment)
+    self._program = made or program(
+      experiment, capacity=pacing.capacity(experiment)
+    )
+    self.capacity = self._program.capacity or experiment.config['log_every']
+    self.rows: PyTree = None
+    self._losses: list[np.ndarray] = []
+
+  def frozen(self) -> PyTree:
+    return self._program.frozen and self._program.frozen()
+
+  def begin(
+    self, checkpoints: checkpoint.Checkpoints, writer: metrics.Writer
+  ) -> None:
+    self.rows = self._program.init()
+    if checkpoints.latest_step():
+      self.rows = checkpoints.restore(self.rows, resize=True, widen=True)
+    held = _device_bytes((self.rows, self.frozen()))
+    writer.describe(
+      f'{metrics.quantity(held)}B of parameters and state per device'
+    )
+
+  @contextlib.contextmanager
+  def feeding(self, start: int) -> Iterator[loop.Feed]:
+    experiment = self.experiment
+    workers = experiment.workers
+    span = self.capacity
+    stop = experiment.config['steps']
+    if not isinstance(experiment.task.data, corpora.Corpus) or start == stop:
+      yield lambda step, count: self._program.feed(step)
+      return
+
+    with streams.prefetched(
+      experiment.stream, start=start, stop=stop, workers=workers.local
+    ) as take:
+
+      def feed(step, count):
+        # The compiled call takes `span` steps, and runs the first `count`.
+        fed = jax.tree.map(lambda x: x[:, np.arange(span) % count], take(count))
+        return workers.place_local(fed), steps.key_data(experiment, step, span)
+
+      yield feed
+
+  def advance(self, fed: Any, count: int) -> None:
+    self.rows, losses = self._program.advance(self.rows, fed, count)
+    self._losses.append(losses)
+
+  def measure(self, start: int, end: int) -> dict[str, float]:
+    losses, self._losses = np.concatenate(self._losses), []
+    return _metrics(self.experiment, self.rows, losses, start)
+
+  def evaluate(self) -> dict[str, float]:
+    return self._program.evaluate(self.rows)
+
+  def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
+    checkpoints.save(step, self.rows)
+
+  def sample(self) -> str | None:
+    del self.rows['state']  # Frees memory for the sample.
+    return sampling.sample(
+      self.experiment.task,
+      self.experiment.workers,
+      self.rows,
+      self.frozen(),
+      count=self.experiment.config['sample_tokens'],
+    )
+
+
 def train(
   experiment: build.Experiment,
   program: Program,
@@ -197,99 +273,13 @@ def train(
   writer: metrics.Writer,
   watch: processes.Watch,
 ) -> PyTree:
-  """Trains from the newest checkpoint, or from the start, and returns the last rows.
-
-  Raises:
-    errors.StoppedError: after SIGTERM, when the step reached is saved.
-    FloatingPointError: a loss that is not finite, with its step and worker.
-      With `skip_nonfinite` it is raised only if all steps since the last line
-      had one.
-  """
-  config = experiment.config
-  start = checkpoints.latest_step() or 0
-  rows, first = _begin(experiment, program, checkpoints)
-  held = _device_bytes((rows, program.frozen and program.frozen()))
-  writer.describe(
-    f'{metrics.quantity(held)}B of parameters and state per device'
-  )
-  span = program.capacity or config['log_every']
-  pace = pacing.Pace(experiment, span)
-  meter = throughput.Meter(experiment)
-  profiler = throughput.Profiler(config.get('profile'), writer.workdir)
-  with (
-    _feeding(experiment, program, start, span) as feed,
-    contextlib.closing(profiler),
-  ):
-    for step, due in spans(config, start):
-      # Train up to the next log step, or until a signal.
-      end = step
-      losses = []
-      stops = False
-      while end < due and not stops:
-        count = min(pace.steps, profiler.until(end, due) - end)
-        with profiler.around(end, count), meter.timing(count):
-          watch.mark(end, 'batches')
-          batches = feed(end, count)
-          watch.mark(end, 'training steps')
-          with pace.timing(count):
-            rows, new_losses = program.advance(rows, batches, count)
-        losses.append(new_losses)
-        end += count
-        stops = watch.should_stop() and end < config['steps']
-
-      line = _metrics(experiment, rows, np.concatenate(losses), step)
-      if _is_due(end, 'eval_every', config):
-        line |= program.evaluate(rows)
-      writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
-
-      if stops or _is_due(end, 'checkpoint_every', config):
-        watch.mark(end, 'checkpoint')
-        writer.flush()
-        checkpoints.save(end, rows)
-      if stops:
-        raise errors.StoppedError(
-          f'stopped at step {end}; the same command continues'
-        )
-  return rows
+  """Runs `loop.train` on a program, and returns the last rows."""
+  engine = Engine(experiment, program)
+  loop.train(engine, checkpoints=checkpoints, writer=writer, watch=watch)
+  return engine.rows
 
 
-def _begin(
-  experiment: build.Experiment,
-  program: Program,
-  checkpoints: checkpoint.Checkpoints,
-) -> tuple[PyTree, dict[str, float]]:
-  """Returns the rows to train from, and the test loss of weights that were loaded."""
-  rows = program.init()
-  if checkpoints.latest_step():
-    return checkpoints.restore(rows, resize=True, widen=True), {}
-  if not experiment.task.weights():
-    return rows, {}
-  loss = program.evaluate(rows)['test_loss']
-  progress.note(f'test loss before training {loss:.4g}')
-  return rows, {'initial_test_loss': loss}
-
-
-@contextlib.contextmanager
-def _feeding(
-  experiment: build.Experiment, program: Program, start: int, span: int
-) -> Iterator[Callable[[int, int], PyTree]]:
-  """Yields `(step, count) -> batches` for consecutive calls. A corpus is prefetched."""
-  workers = experiment.workers
-  stop = experiment.config['steps']
-  if not isinstance(experiment.task.data, corpora.Corpus) or start == stop:
-    yield lambda step, count: program.feed(step)
-    return
-
-  with streams.prefetched(
-    experiment.stream, start=start, stop=stop, workers=workers.local
-  ) as take:
-
-    def feed(step, count):
-      # The compiled call takes `span` steps, and runs the first `count`.
-      fed = jax.tree.map(lambda x: x[:, np.arange(span) % count], take(count))
-      return workers.place_local(fed), steps.key_data(experiment, step, span)
-
-    yield feed
+spans = loop.spans
 
 
 def _metrics(
@@ -332,28 +322,6 @@ def _device_bytes(rows: PyTree) -> int:
     for shard in leaf.addressable_shards
     if shard.device == device and leaf.sharding.memory_kind != 'pinned_host'
   )
-
-
-def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:
-  """Cuts the steps after `start` wherever a line, an evaluation or a checkpoint is due.
-
-  >>> config = {'steps': 10, 'log_every': 4, 'eval_every': 6, 'checkpoint_every': 100}
-  >>> list(spans(config, 0))
-  [(0, 4), (4, 6), (6, 8), (8, 10)]
-  """
-  periods = [
-    config[name] for name in ('log_every', 'eval_every', 'checkpoint_every')
-  ]
-  while start < config['steps']:
-    end = min(
-      config['steps'], *((start // period + 1) * period for period in periods)
-    )
-    yield start, end
-    start = end
-
-
-def _is_due(step: int, period: str, config: Mapping[str, Any]) -> bool:
-  return step % config[period] == 0 or step == config['steps']
 
 
 def _mean_loss(

@@ -30,14 +30,14 @@ _PEAK_TFLOPS = {
 class Meter:
   """Measures a run on a corpus, without compilation, evaluation and checkpoints."""
 
-  def __init__(self, experiment: build.Experiment):
-    self._per_step = _per_step(experiment)
+  def __init__(self, experiment: build.Experiment, devices: int):
+    self._per_step = _per_step(experiment, devices)
     self._is_compiled = False
     self._steps = 0
     self._seconds = 0.0
 
   @contextlib.contextmanager
-  def timing(self, steps: int) -> Iterator[None]:
+  def timing(self, steps: float) -> Iterator[None]:
     """Times a call of so many steps, unless it is the first."""
     start = time.perf_counter()
     yield
@@ -56,7 +56,7 @@ class Meter:
     return {name: speed * x for name, x in self._per_step.items()}
 
 
-def _per_step(experiment: build.Experiment) -> dict[str, float]:
+def _per_step(experiment: build.Experiment, devices: int) -> dict[str, float]:
   """Returns each metric at one step per second."""
   model = experiment.task.model
   if model is None or not isinstance(experiment.task.data, corpora.Corpus):
@@ -81,8 +81,7 @@ def _per_step(experiment: build.Experiment) -> dict[str, float]:
   }
   known = 1e12 * _PEAK_TFLOPS.get(jax.devices()[0].device_kind, 0)
   if peak := experiment.config['peak_flops'] or known:
-    sharding = experiment.workers.sharding
-    rates['mfu'] = flops / (peak * (sharding.num_devices if sharding else 1))
+    rates['mfu'] = flops / (peak * devices)
   return rates
 
 

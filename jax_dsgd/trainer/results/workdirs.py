@@ -1,4 +1,4 @@
-"""The workdir of a run: its lock, its config, its metrics and its summary."""
+"""The workdir of a run: its lock, config, inputs, checkpoints, metrics, figure and summary."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Any
 
 import jax
 
+from jax_dsgd import checkpoint
+from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data.text import corpora
@@ -57,6 +59,10 @@ class Workdir:
     ownership.require_free(self.path, (*_FIRST, metrics.SUMMARY))
     return metrics.finished(self.path, self.config)
 
+  def stored_config(self) -> dict[str, Any] | None:
+    """Returns the config that the folder has now; None before the first `start`."""
+    return metrics.read_config(self.path)
+
   def require_free(self, task: Task, *, traced: bool, replayed: bool) -> None:
     """Raises `errors.ConfigError` if the run would replace a foreign file.
 
@@ -72,11 +78,10 @@ class Workdir:
       names.append(f'{weights.FROZEN}/STEP')
     if traced:
       names.append(traces.FILE)
-    if not schema.is_on_ray(self.config):
-      if replayed:
-        names.append(f'{weights.REPLAYED}/STEP')
-      elif self.config.get('sample_tokens') and sampling.can_sample(task):
-        names.append(_SAMPLE)
+    if replayed:
+      names.append(f'{weights.REPLAYED}/STEP')
+    if self.config.get('sample_tokens', True) and sampling.can_sample(task):
+      names.append(_SAMPLE)
     ownership.require_free(self.path, names)
 
   @contextlib.contextmanager
@@ -90,6 +95,48 @@ class Workdir:
       ownership.begin(self.path, self._id)
       ownership.claim(self.path, *self._from_the_start())
       yield
+
+  @contextlib.contextmanager
+  def checkpoints(self) -> Iterator[tuple[checkpoint.Checkpoints, int]]:
+    """Yields the checkpoints, and the step of the newest; 0 without any."""
+    folder = os.path.join(self.path, 'checkpoints')
+    with checkpoint.Checkpoints(folder) as checkpoints:
+      with errors.config_errors():
+        start = checkpoints.latest_step() or 0
+      if start > self.config['steps']:
+        raise errors.ConfigError(
+          f'config.steps must be >= {start}, the step that {self.path} is at, '
+          f'got {self.config["steps"]}'
+        )
+      yield checkpoints, start
+
+  def store_inputs(self, task: Task, frozen: PyTree) -> None:
+    """Stores the description of a corpus, and the frozen leaves unless they are None."""
+    if isinstance(task.data, corpora.Corpus) and jax.process_index() == 0:
+      ownership.claim(self.path, weights.DESCRIPTION)
+      task.data.save(os.path.join(self.path, weights.CORPUS))
+    if frozen is not None:
+      weights.save(self.path, weights.FROZEN, frozen)
+
+  def require_same_text(self, task: Task) -> None:
+    """Raises `errors.ConfigError` if a corpus has changed since the run began."""
+    if isinstance(task.data, corpora.Corpus):
+      before = corpus(self.path)
+      if before and before.fingerprint != task.data.fingerprint:
+        raise errors.ConfigError(
+          f'config.dataset must have the text and the tokenizer that {self.path} was trained '
+          f'on; for new data, take another --workdir with --config.initial_weights={self.path}'
+        )
+
+  def frozen(self, task: Task) -> weights.Readers:
+    """Returns the stored frozen leaves; raises `errors.ConfigError` if they are missing."""
+    with errors.config_errors(self.path):
+      frozen = weights.stored(self.path, weights.FROZEN)
+      if task.init_frozen and not frozen:
+        raise ValueError(
+          f'the folder {weights.FROZEN!r} with the frozen leaves is missing'
+        )
+    return frozen
 
   def start(
     self,
@@ -113,9 +160,9 @@ class Workdir:
       before_flush=self._require_writer,
     )
 
-  def save_sample(self, text: str) -> None:
-    """Writes and shows a text that the trained model generated."""
-    if jax.process_index() == 0:
+  def save_sample(self, text: str | None) -> None:
+    """Writes and shows a text that the trained model generated, if there is one."""
+    if text is not None and jax.process_index() == 0:
       progress.note(f'sample: {text!r}')
       self._require_writer()
       ownership.write_text(self.path, _SAMPLE, text)
@@ -150,3 +197,10 @@ class Workdir:
         raise errors.ConfigError(
           f'--workdir={self.path}: another run has started in this folder, so this one ends'
         )
+
+
+def corpus(workdir: str) -> corpora.Corpus | None:
+  """Returns the corpus of a run, without examples; None if it had other data."""
+  if ownership.is_foreign(workdir, weights.DESCRIPTION):
+    return None
+  return corpora.described(os.path.join(workdir, weights.CORPUS))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -30,7 +30,7 @@ __all__ = (
 )
 
 _CALL_BYTES = 16 << 20  # of test examples in one compiled call
-# Examples of the training set, and of the test set, measured after every event
+# Examples of the training set, and of the test set, that `on_samples` measures
 _MEASURED = 512
 
 
@@ -261,6 +261,11 @@ def of_batches(task: Task, sums: Sequence[PyTree]) -> dict[str, float]:
   """Returns the metrics of one model, from what `Task.evaluate` returned for each batch."""
   totals = total(jax.tree.map(lambda *x: np.array(x, np.float64), *sums))
   return {name: float(x) for name, x in task.measures(totals).items()}
+
+
+def with_worst(measured: Mapping[str, float]) -> dict[str, float]:
+  """Adds the metrics of the worst worker's model to those of the only model."""
+  return {name + x: y for name, y in measured.items() for x in ('', '_worst')}
 
 
 def with_max_logit(

@@ -76,3 +76,13 @@ def sample(
   local = (rows['params'], rows['batch_stats'])
   tokens = generate(local, frozen, np.pad(prompt, (0, count)))
   return data.tokenizer.decode(np.asarray(tokens).tolist())
+
+
+def of_model(
+  task: Task, params: PyTree, frozen: PyTree = None, *, count: int
+) -> str | None:
+  """Like `sample`, for one model without batch statistics."""
+  if not (count and can_sample(task)):
+    return None
+  rows = {'params': jax.tree.map(lambda x: x[None], params), 'batch_stats': {}}
+  return sample(task, runtime.emulate(1), rows, frozen, count=count)

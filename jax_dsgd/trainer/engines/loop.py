@@ -1,0 +1,167 @@
+"""The training loop: spans, stopping, evaluation, logging and saving, for any `Engine`."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from jax_dsgd import checkpoint, processes
+from jax_dsgd.leaves import PyTree
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.engines import pacing, throughput
+from jax_dsgd.trainer.results import metrics, progress
+
+Feed = Callable[[int, int], Any]  # (step, count) -> what `Engine.advance` takes
+
+
+class Engine(abc.ABC):
+  """Holds the state of a run, and takes its steps. The constructor computes nothing large.
+
+  Attributes:
+    experiment: the objects of the run.
+    capacity: the most steps of one `advance`.
+  """
+
+  capacity = 1
+
+  def __init__(self, experiment: build.Experiment):
+    self.experiment = experiment
+
+  @property
+  def devices(self) -> int:
+    """How many devices compute."""
+    sharding = self.experiment.workers.sharding
+    return sharding.num_devices if sharding else 1
+
+  def frozen(self) -> PyTree:
+    """Returns the frozen leaves that its checkpoints leave out; None without any."""
+    return None
+
+  def resume_from(self, earlier: Mapping[str, Any]) -> None:  # noqa: B027
+    """Takes the config that saved the checkpoint; raises `errors.ConfigError` if it must."""
+
+  @abc.abstractmethod
+  def begin(
+    self, checkpoints: checkpoint.Checkpoints, writer: metrics.Writer
+  ) -> None:
+    """Restores the newest checkpoint, or without one makes the initial state."""
+
+  def feeding(self, start: int) -> contextlib.AbstractContextManager[Feed]:
+    """Yields the input of consecutive calls; by default their first step."""
+    return contextlib.nullcontext(lambda step, count: step)
+
+  @abc.abstractmethod
+  def advance(self, fed: Any, count: int) -> None:
+    """Takes so many steps, and waits for them."""
+
+  def batches(self, step: int, count: int) -> float:
+    """Returns the examples of `count` steps, in units of `config.batch_size`."""
+    return count
+
+  @abc.abstractmethod
+  def measure(self, start: int, end: int) -> dict[str, float]:
+    """Returns the metrics of the steps since the last call, with `loss` and the bytes.
+
+    Raises:
+      FloatingPointError: a loss that is not finite.
+    """
+
+  @abc.abstractmethod
+  def evaluate(self) -> dict[str, float]:
+    """Returns the metrics on the test set."""
+
+  @abc.abstractmethod
+  def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
+    """Saves the state."""
+
+  @abc.abstractmethod
+  def sample(self) -> str | None:
+    """Returns a text that the trained model generates, if any. It may discard the state."""
+
+
+def train(
+  engine: Engine,
+  *,
+  checkpoints: checkpoint.Checkpoints,
+  writer: metrics.Writer,
+  watch: processes.Watch,
+) -> None:
+  """Trains from the newest checkpoint, or from the start, to `config.steps`.
+
+  Raises:
+    errors.StoppedError: after SIGTERM, when the step reached is saved.
+    FloatingPointError: a loss that is not finite.
+  """
+  config = engine.experiment.config
+  start = checkpoints.latest_step() or 0
+  engine.begin(checkpoints, writer)
+  first = {} if start else _before_training(engine)
+  pace = pacing.Pace(engine.experiment, engine.capacity)
+  meter = throughput.Meter(engine.experiment, engine.devices)
+  profiler = throughput.Profiler(config.get('profile'), writer.workdir)
+  with engine.feeding(start) as feed, contextlib.closing(profiler):
+    for step, due in spans(config, start):
+      # Train up to the next log step, or until a signal.
+      end = step
+      stops = False
+      while end < due and not stops:
+        count = min(pace.steps, profiler.until(end, due) - end)
+        with (
+          profiler.around(end, count),
+          meter.timing(engine.batches(end, count)),
+        ):
+          watch.mark(end, 'batches')
+          fed = feed(end, count)
+          watch.mark(end, 'training steps')
+          with pace.timing(count):
+            engine.advance(fed, count)
+        end += count
+        stops = watch.should_stop() and end < config['steps']
+
+      line = engine.measure(step, end)
+      if _is_due(end, 'eval_every', config):
+        line |= engine.evaluate()
+      writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
+
+      if stops or _is_due(end, 'checkpoint_every', config):
+        watch.mark(end, 'checkpoint')
+        writer.flush()
+        engine.save(checkpoints, end)
+      if stops:
+        raise errors.StoppedError(
+          f'stopped at step {end}; the same command continues'
+        )
+
+
+def _before_training(engine: Engine) -> dict[str, float]:
+  """Returns the test loss of weights that were loaded."""
+  if not engine.experiment.task.weights():
+    return {}
+  loss = engine.evaluate()['test_loss']
+  progress.note(f'test loss before training {loss:.4g}')
+  return {'initial_test_loss': loss}
+
+
+def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:
+  """Cuts the steps after `start` wherever a line, an evaluation or a checkpoint is due.
+
+  >>> config = {'steps': 10, 'log_every': 4, 'eval_every': 6, 'checkpoint_every': 100}
+  >>> list(spans(config, 0))
+  [(0, 4), (4, 6), (6, 8), (8, 10)]
+  """
+  periods = [
+    config[name] for name in ('log_every', 'eval_every', 'checkpoint_every')
+  ]
+  while start < config['steps']:
+    end = min(
+      config['steps'], *((start // period + 1) * period for period in periods)
+    )
+    yield start, end
+    start = end
+
+
+def _is_due(step: int, period: str, config: Mapping[str, Any]) -> bool:
+  return step % config[period] == 0 or step == config['steps']

@@ -1,0 +1,164 @@
+"""A config field means the same on all four engines, or raises."""
+
+import logging
+import os
+import signal
+
+import jax
+import numpy as np
+import pytest
+from safetensors import numpy as safetensors
+
+from jax_dsgd import checkpoint, trainer
+from jax_dsgd.trainer.assembly import build, fields
+from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.results import metrics, trackers
+from tests.trainer import tiny
+
+pytestmark = pytest.mark.usefixtures('emulated_ray')
+
+ENGINES = {
+  'spmd': {},
+  'pipelined': {
+    'pipelines': {'machines': [[0]], 'layers': [[1]], 'micro_batches': [2]}
+  },
+  'replay': {
+    'algorithm': {'name': 'async_local_sgd', 'inner': tiny.ADAMW},
+    'cluster': {'name': 'with_stragglers', 'fraction': 0.5, 'factor': 1.5},
+    'policy': {'name': 'asp'},
+  },
+  'ray': {'runtime': 'ray'},
+}
+# A value other than the default, for each field that some engine does not follow
+OTHER = {
+  'sharding': {'name': 'planned'},
+  'shards': 2,
+  'per_shard': True,
+  'offload': True,
+  'whole_rounds': True,
+  'skip_nonfinite': True,
+  'evaluation': {'name': 'trained_model_by_block', 'blocks': 2},
+  'cluster': {'name': 'uniform'},
+  'policy': {'name': 'bulk'},
+  'local_steps': 2,
+  'profile': (1, 2),
+}
+HARMLESS = {
+  'address': 'auto',
+  'resources': {'GPU': 1},
+  'timeout': 1.0,
+  'restarts': 1,
+  'peak_flops': 1e9,
+}
+
+
+class Tracker(trackers.Tracker):
+  """Keeps the steps, and sends SIGTERM at one of them."""
+
+  steps = []
+  signals_at = None
+
+  def log(self, step, metrics):
+    Tracker.steps.append(step)
+    if step == Tracker.signals_at:
+      os.kill(os.getpid(), signal.SIGTERM)
+
+
+def config_of(engine, **fields):
+  generic = {
+    'workers': 2,
+    'batch_size': 4,
+    'steps': 10,
+    'log_every': 2,
+    'eval_every': 4,
+    'checkpoint_every': 6,
+    'eval_batches': 3,
+    'sample_tokens': 2,
+    'frozen': 'bias',
+    'dataset': {
+      'name': 'text',
+      'tokenizer': 'characters',
+      'sequence_length': 6,
+    },
+    'feed': {'name': 'own_parts'},
+    'tracker': {'name': 'tests.trainer.engines.all_engines_test:Tracker'},
+  }
+  return tiny.config(**generic | ENGINES[engine] | fields)
+
+
+def test_there_is_a_case_for_each_engine_and_field():
+  assert tuple(ENGINES) == schema.ENGINES
+  special = {k for k, x in schema.FIELDS.items() if x.engines != schema.ENGINES}
+  assert special == {'pipelines', *OTHER, *HARMLESS}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('engine', ENGINES)
+def test_every_generic_field(engine, tmp_path, monkeypatch):
+  config = config_of(engine)
+  whole, resumed = str(tmp_path / 'whole'), str(tmp_path / 'resumed')
+  monkeypatch.setattr(Tracker, 'steps', [])
+  summary = trainer.run(config, whole)
+
+  # Logging, evaluation, the tracker, checkpoints and the sample
+  lines = metrics.read(whole)
+  assert [x['step'] for x in lines] == Tracker.steps == [2, 4, 6, 8, 10]
+  assert [x['step'] for x in lines if 'test_loss' in x] == [4, 8, 10]
+  with checkpoint.Checkpoints(f'{whole}/checkpoints') as checkpoints:
+    assert checkpoints.latest_step() == 10 and checkpoints.readers(6)
+  assert len((tmp_path / 'whole' / 'sample.txt').read_text()) == 6 + 2
+
+  # The exported model has the logged loss, on `eval_batches` batches.
+  trainer.export(whole, tmp_path / 'out')
+  params = safetensors.load_file(tmp_path / 'out' / 'model.safetensors')
+  data = build.without_cluster(config_of('spmd').to_dict())[0].task.data
+  chosen = np.arange(12) * len(data.test_inputs) // 12
+  loss = tiny.loss(params, data.test_inputs[chosen], data.test_targets[chosen])
+  assert summary['test_loss'] == pytest.approx(float(loss), rel=1e-5)
+
+  # SIGTERM saves between two checkpoints, and the run resumes to the same bits.
+  monkeypatch.setattr(Tracker, 'signals_at', 2)
+  with pytest.raises(errors.StoppedError):
+    trainer.run(config, resumed)
+  with checkpoint.Checkpoints(f'{resumed}/checkpoints') as checkpoints:
+    stopped = checkpoints.latest_step()
+  assert 2 <= stopped <= 4
+  Tracker.steps.clear()
+  assert trainer.run(config, resumed)['test_loss'] == summary['test_loss']
+  assert Tracker.steps == [x for x in (4, 6, 8, 10) if x > stopped]
+  models = map(trainer.load_params, (whole, resumed))
+  jax.tree.map(np.testing.assert_array_equal, *models)
+
+
+def unsupported(fields):
+  return [
+    (engine, name)
+    for engine in ENGINES
+    for name in fields
+    if engine not in schema.FIELDS[name].engines
+  ]
+
+
+@pytest.mark.parametrize(('engine', 'name'), unsupported(OTHER))
+def test_a_field_that_an_engine_cannot_follow_raises(engine, name, tmp_path):
+  config = config_of(engine, **{name: OTHER[name]})
+  with pytest.raises(errors.ConfigError, match=rf'config\.{name}\b'):
+    trainer.run(config, tmp_path / 'run')
+  assert not (tmp_path / 'run').exists()
+
+
+@pytest.mark.parametrize(('engine', 'name'), unsupported(HARMLESS))
+def test_a_field_without_effect_warns(engine, name, caplog):
+  settings = config_of(engine, **{name: HARMLESS[name]}).to_dict()
+  with caplog.at_level(logging.WARNING):
+    fields.warn_of_unused(settings, engine)
+  assert caplog.messages == [
+    f'config.{name} has no effect on the engine {engine}'
+  ]
+
+
+def test_a_server_does_not_resume_with_other_workers(tmp_path):
+  small = {'dataset': {'name': 'tests.trainer.tiny:data'}, 'frozen': None}
+  trainer.run(config_of('replay', **small, steps=2), tmp_path)
+  with pytest.raises(errors.ConfigError, match='config.workers must be 2 to'):
+    trainer.run(config_of('replay', **small, workers=4), tmp_path)
