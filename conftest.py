@@ -10,17 +10,14 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-# A deprecated entry point, whose import warns. It has no doctests.
-collect_ignore_glob = ['experiments/launch/asynchronous.py']
+# Old paths of other modules, without doctests. Importing the first warns.
+collect_ignore_glob = [
+  'experiments/launch/asynchronous.py',
+  'jax_dsgd/compat/ray_*.py',
+]
 # PyTorch is optional: only benchmarks compare with it.
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
   collect_ignore_glob += ['experiments/benchmarks/network*_torch.py']
-# The library is also tested without the trainer's dependencies.
-if importlib.util.find_spec('ml_collections') is None:
-  collect_ignore_glob += [
-    'jax_dsgd/compat/compression_config.py',
-    'jax_dsgd/compat/ray_*.py',
-  ]
 
 
 @pytest.fixture(autouse=True, scope='session')

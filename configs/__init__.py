@@ -1,5 +1,10 @@
 """The runs: a file each, with the claim it shows, the number to expect and the command."""
 
-from jax_dsgd.compat import modules
+import contextlib
 
-modules.install(__name__)
+# Only a checkout has the old modules. In a wheel, this package has another name.
+if __name__ == 'configs':
+  with contextlib.suppress(ModuleNotFoundError):
+    from experiments.compat import finder
+
+    finder.install(__name__)

@@ -4,6 +4,6 @@ import importlib.util
 
 # The PyTorch side of a benchmark may run in an environment without JAX.
 if importlib.util.find_spec('optax'):
-  from jax_dsgd.compat import modules
+  from experiments.compat import finder
 
-  modules.install(__name__)
+  finder.install(__name__)

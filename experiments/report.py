@@ -1,9 +1,9 @@
 """`python -m experiments.report` is `jax-dsgd report`."""
 
-from jax_dsgd.compat import modules
+from experiments.compat import finder
 from jax_dsgd.trainer.cli import main as cli
 
 if __name__ == '__main__':
   cli.execute('report')
 else:
-  modules.forward(__name__)
+  finder.forward(__name__)

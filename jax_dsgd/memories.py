@@ -35,6 +35,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import checks, leaves
+from jax_dsgd.formats import deprecation
 from jax_dsgd.leaves import PyTree
 
 __all__ = (
@@ -326,6 +327,7 @@ def momentum_correction(momentum: float) -> Memory:
   )
 
 
+@deprecation.takes_old_calls
 def reference(*, step: StepSize = 1.0) -> Memory:
   """Sends differences to a shared copy: as x converges, the compression error vanishes.
 

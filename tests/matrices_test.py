@@ -10,7 +10,7 @@ import pytest
 
 from jax_dsgd import algorithms, matrices
 from jax_dsgd.checkpoint import _named
-from jax_dsgd.compat import stored_matrices
+from jax_dsgd.formats import stored_matrices
 from tests.laws import realistic
 
 

@@ -1,10 +1,11 @@
 """`python -m experiments.launch.asynchronous` is a deprecated name of `jax-dsgd serve`."""
 
-from jax_dsgd.compat import deprecation, modules
+from experiments.compat import finder
+from jax_dsgd.formats import deprecation
 from jax_dsgd.trainer.cli import main as cli
 
 if __name__ == '__main__':
   deprecation.warn('experiments.launch.asynchronous', 'jax-dsgd serve')
   cli.execute('serve')
 else:
-  modules.forward(__name__)
+  finder.forward(__name__)

@@ -1,9 +1,9 @@
 """`python -m experiments.launch.local` is `jax-dsgd launch`."""
 
-from jax_dsgd.compat import modules
+from experiments.compat import finder
 from jax_dsgd.trainer.cli import launch
 
 if __name__ == '__main__':
   launch.main()
 else:
-  modules.forward(__name__)
+  finder.forward(__name__)

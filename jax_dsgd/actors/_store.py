@@ -19,7 +19,7 @@ import numpy as np
 
 from jax_dsgd import checkpoint, leaves, paths, simulation
 from jax_dsgd.actors import _drivers
-from jax_dsgd.compat import stored
+from jax_dsgd.formats import stored
 
 _JOURNAL = 'journal.npz'
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import optax
 
 from jax_dsgd import checks, matrices, transforms
+from jax_dsgd.formats import deprecation
 from jax_dsgd.transforms import OnSync, Period
 
 
+@deprecation.takes_old_calls
 def local_sgd(
   learning_rate: optax.ScalarOrSchedule,
   period: Period,
@@ -61,6 +63,7 @@ def local_sgd(
   return transforms.local_steps(inner, outer, period, on_sync=on_sync)
 
 
+@deprecation.takes_old_calls
 def slow_mo(
   learning_rate: optax.ScalarOrSchedule,
   period: Period,

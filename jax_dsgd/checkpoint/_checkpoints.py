@@ -17,7 +17,7 @@ from jax.experimental import multihost_utils
 
 from jax_dsgd import paths
 from jax_dsgd.checkpoint import _files, _migrate, _named, _resize
-from jax_dsgd.compat import stored, stored_states
+from jax_dsgd.formats import stored, stored_states
 from jax_dsgd.leaves import PyTree
 
 # Seconds for checksums after an exception, such as that of a preempted run

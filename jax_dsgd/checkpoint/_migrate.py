@@ -8,7 +8,7 @@ import numpy as np
 
 from jax_dsgd import matrices
 from jax_dsgd.checkpoint import _named
-from jax_dsgd.compat import (
+from jax_dsgd.formats import (
   stored_matrices,
   stored_rounds,
   stored_shards,

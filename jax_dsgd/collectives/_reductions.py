@@ -25,6 +25,7 @@ from jax_dsgd.collectives._buffers import (
   through_buffers,
   through_flat_buffers,
 )
+from jax_dsgd.formats import deprecation
 from jax_dsgd.leaves import (
   PyTree,
   communicated,
@@ -233,6 +234,7 @@ def _sum_as(
   return _map_communicated(lambda x, y: y.astype(x.dtype), tree, total)
 
 
+@deprecation.takes_old_calls
 def mean_of_payloads(payloads: PyTree, axis_name: Axes) -> PyTree:
   """Averages payloads over workers in one all-reduce per dtype.
 

@@ -1,1 +1,1 @@
-"""Internal: keeps the programs and stored files of earlier releases working."""
+"""Internal: keeps the library calls of earlier releases working."""

@@ -22,9 +22,8 @@ from jax_dsgd import (
   simulation,
   transforms,
 )
-from jax_dsgd.compat.deprecation import warn
+from jax_dsgd.formats.deprecation import find, warn
 from jax_dsgd.leaves import PyTree
-from jax_dsgd.simulation._policies.policy import new_progress
 
 Function = Callable[..., Any]
 
@@ -190,7 +189,9 @@ def new_view(init: Function, self: Any, *args: Any, **kwargs: Any) -> None:
   if len(args) + len(kwargs) == 3 and 'progress' not in kwargs:
     warn('View without progress', 'the view that a simulation gives a policy')
     cluster = args[0] if args else kwargs['cluster']
-    kwargs['progress'] = new_progress(cluster.size)
+    kwargs['progress'] = find('simulation._policies.policy.new_progress')(
+      cluster.size
+    )
   init(self, *args, **kwargs)
 
 

@@ -7,8 +7,9 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from jax_dsgd.compat import adapters, configs, deprecation
-from jax_dsgd.compat.deprecation import find
+from jax_dsgd.compat import adapters
+from jax_dsgd.formats import configs, deprecation
+from jax_dsgd.formats.deprecation import find
 
 
 def _moved(module: str, names: str) -> dict[str, str]:

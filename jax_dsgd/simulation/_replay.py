@@ -13,6 +13,7 @@ import numpy.typing as npt
 import optax
 
 from jax_dsgd import checks, runtime, servers, transforms
+from jax_dsgd.formats import deprecation
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.simulation._messages import check_rounds
 from jax_dsgd.simulation._traces.event_trace import EventTrace
@@ -240,6 +241,7 @@ def batch_sizes(trace: RoundTrace) -> np.ndarray:
   return np.where(trace.active, trace.examples, largest)
 
 
+@deprecation.takes_old_calls
 def replay_rounds(
   trace: RoundTrace,
   tx: optax.GradientTransformation,

@@ -29,7 +29,7 @@ LAYERS = {
   'checks': 0,
   'lines': 0,
   'paths': 0,
-  'compat': 0,
+  'formats': 0,
   'leaves': 0,
   'float32': 1,
   'fragments': 1,
@@ -57,17 +57,7 @@ LAYERS = {
   'algorithms': 9,
   'plots': 9,
   'actors': 10,
-}
-# These parts of `compat` adapt the library, so they are above it.
-ADAPTERS = {
-  'adapters',
-  'compression_config',
-  'experiments',
-  'library',
-  'modules',
-  'ray_actors',
-  'ray_config',
-  'ray_program',
+  'compat': 11,
 }
 # The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {
@@ -76,6 +66,7 @@ APPLICATION = {
     'engines', 'training', 'exporting', 'sweeps', 'cli', '__main__',
   ],
   'experiments': [
+    'compat',
     'records', 'tables', 'summaries', 'rerun', 'figures', 'leaderboard', 'lenet', 'niid_bench',
     'rounds', 'meta_tasks', 'meta_tuning', 'meta_train', 'meta_compare', 'benchmarks',
     'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
@@ -85,6 +76,7 @@ APPLICATION = {
 # are built of.
 INTERNAL = {
   'float32',
+  'formats',
   'fragments',
   'shards',
   'checks',
@@ -99,6 +91,9 @@ INTERNAL = {
   'entrywise',
   'exchange',
 }
+MOST_LINES = (
+  320  # of code in a file: without docstrings, comments and blank lines
+)
 PLAIN = {'checks', 'topologies', 'clusters', 'codes'}  # without jax
 COLLECTIVES = {
   'all_gather',
@@ -153,14 +148,11 @@ def test_every_unit_has_a_layer():
 @every_file
 def test_a_file_imports_lower_layers_or_its_own_folder(file):
   own = unit(file)
-  if own == 'compat' and file.stem in ADAPTERS:
-    return
   for name in imports(file):
     parts = name.split('.')
     if parts[0] == 'jax_dsgd' and own is not None:
       other = parts[1]
       assert other in LAYERS, f'{file}: imports {name}'
-      assert other != 'compat' or not ADAPTERS.intersection(parts[2:3]), name
       below = LAYERS[other] < LAYERS[own]
       assert other == own or below, (
         f'{file}: {own} imports {name} of a layer that is not lower'
@@ -178,7 +170,6 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
   extra = {
     'topologies': {'scipy'},
     'planning': {'scipy'},
-    'compat': {'scipy'},
     'clusters': {'yaml'},
     'actors': {'scipy', 'yaml'},
     'paths': {'etils', 'fsspec'},
@@ -281,7 +272,16 @@ def test_names_and_lengths_of_files(file):
     'common',
     'misc',
   }
-  assert len(file.read_text().splitlines()) <= 400
+  text = file.read_text().splitlines()
+  docstrings = {
+    i
+    for node in ast.walk(tree_of(file))
+    if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef)
+    and ast.get_docstring(node)
+    for i in range(node.body[0].lineno - 1, node.body[0].end_lineno)
+  }
+  code = [x for i, x in enumerate(text) if i not in docstrings]
+  assert sum(bool(x.split('#')[0].strip()) for x in code) <= MOST_LINES
 
 
 def lines_of_code(function, text):

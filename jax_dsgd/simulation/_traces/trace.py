@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from jax_dsgd import checks, paths
-from jax_dsgd.compat import stored
+from jax_dsgd.formats import stored
 
 
 class Trace:

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import clusters, runtime, servers, simulation, transforms
-from jax_dsgd.compat import configs
+from jax_dsgd.formats import configs
 from jax_dsgd.trainer.assembly import fields, names, optimizers, order, tasks
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import batches, feeds, streams

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from absl import logging
 
-from jax_dsgd.compat import configs
+from jax_dsgd.formats import configs
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors, kinds, schema
 

@@ -30,7 +30,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.compat import modules
+from jax_dsgd.formats import modules
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import muon, optimizers
 from jax_dsgd.trainer.config import errors, kinds

@@ -17,7 +17,7 @@ from typing import Any
 import ml_collections
 
 from jax_dsgd import checks, paths
-from jax_dsgd.compat import configs
+from jax_dsgd.formats import configs
 from jax_dsgd.trainer.config import errors, schema
 
 

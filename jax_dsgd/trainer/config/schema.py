@@ -265,7 +265,7 @@ FIELDS |= {
   for name in names.split()
 }
 
-# Configs with `method` for `algorithm`, which `compat.ray_config` translates
+# Configs with `method` for `algorithm`, which `assembly.ray_config` translates
 RAY_FIELDS = {
   **{
     name: FIELDS[name]

@@ -15,8 +15,7 @@ import numpy as np
 from absl import logging
 
 from jax_dsgd import actors, servers, simulation
-from jax_dsgd.compat import ray_config
-from jax_dsgd.trainer.assembly import build, fields, jobs
+from jax_dsgd.trainer.assembly import build, fields, jobs, ray_config
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import weights, workdirs
 from jax_dsgd.trainer.tasks import initial, sampling, traces

@@ -17,7 +17,7 @@ import jax
 import optax
 
 from jax_dsgd import checks, leaves
-from jax_dsgd.compat import deprecation
+from jax_dsgd.formats import deprecation
 from jax_dsgd.leaves import PyTree
 
 Function = Callable[[PyTree], PyTree]

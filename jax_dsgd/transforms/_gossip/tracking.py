@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checks, collectives, leaves
+from jax_dsgd.formats import deprecation
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import as_updates
@@ -141,6 +142,7 @@ class DiffusionState(NamedTuple):
   coupled = ('correction',)  # See `membership`
 
 
+@deprecation.takes_old_calls
 def correct_diffusion(
   mix: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:

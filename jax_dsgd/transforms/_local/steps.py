@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checks, collectives, ledger
+from jax_dsgd.formats import deprecation
 from jax_dsgd.fragments import Stacked
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
@@ -46,6 +47,7 @@ class LocalStepsState(NamedTuple):
   outer: Any
 
 
+@deprecation.takes_old_calls
 def local_steps(
   inner: optax.GradientTransformation,
   outer: optax.GradientTransformation,

@@ -13,8 +13,10 @@ import numpy as np
 import optax
 import pytest
 
+import jax_dsgd
 import jax_dsgd as dsgd
-from jax_dsgd.compat import configs, library
+from jax_dsgd.compat import library
+from jax_dsgd.formats import configs, deprecation
 from jax_dsgd.trainer.assembly import fields
 from jax_dsgd.trainer.config import base, errors, loading
 from tests.project.releases import old_calls
@@ -155,3 +157,33 @@ def test_an_old_script_trains_and_its_report_is_read(tmp_path):
   assert run.reached(0.0) == (first['step'], first['bytes_sent'])
   assert run.reached(2.0) is None
   assert len(report.figure(run).axes) == 4
+
+
+def test_an_old_module_leaves_the_functions_of_today_alone():
+  from experiments import loop, report, timeline
+  from jax_dsgd.trainer.engines import spmd
+  from jax_dsgd.trainer.results import report as new_report
+
+  assert loop.train is not spmd.train and report.load is not new_report.load
+  for old in (
+    loop.train,
+    loop.program,
+    report.load,
+    report.figure,
+    timeline.figure,
+  ):
+    today = getattr(sys.modules[old.__module__], old.__name__)
+    assert today is old.__wrapped__ and not hasattr(today, '__wrapped__')
+  assert not hasattr(new_report.Run.__new__, '__wrapped__')
+  run = report.Run('name', {}, {0: []})
+  assert type(run) is new_report.Run and isinstance(run, report.Run)
+
+
+def test_only_a_function_that_says_so_takes_old_calls():
+  with pytest.raises(TypeError, match='diloco must be marked'):
+    deprecation.adapt(jax_dsgd.algorithms, 'diloco', None)
+
+
+def test_a_module_of_a_checkout_is_missing_in_one_line():
+  with pytest.raises(ImportError, match='^old needs a checkout'):
+    deprecation.alias_of_checkout('old', 'absent_package.compat.module')

@@ -61,7 +61,9 @@ def test_lines_are_those_of_a_run_by_hand(tmp_path):
   assert [line['loss'] for line in lines] == pytest.approx(
     [losses[s - 1] for s in (3, 6, 7)], rel=1e-4
   )
-  assert [line['test_loss'] for line in lines] == pytest.approx([line['loss'] for line in lines], rel=1e-6)
+  assert [line['test_loss'] for line in lines] == pytest.approx(
+    [line['loss'] for line in lines], rel=1e-6
+  )
   assert [line['staleness'] for line in lines] == pytest.approx([2 / 3, 1, 1])
   assert [line['bytes_sent'] for line in lines] == [
     4 * size * s / 2 for s in (3, 6, 7)

@@ -1,4 +1,4 @@
-"""The import paths of earlier releases, and where their names are now."""
+"""Makes the import paths of earlier releases importable in a checkout."""
 
 from __future__ import annotations
 
@@ -11,48 +11,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from jax_dsgd.compat import configs, deprecation, experiments
+from experiments.compat import old_names
+from jax_dsgd.formats import configs, deprecation, modules
 
-# Like `MOVED`, for the paths that only release 60c01fe had. These warn.
-_DEPRECATED = {
-  'experiments.launch.actors': ['..compat.ray_actors'],
-  'experiments.launch.asynchronous': ['engines.on_ray', 'cli.serve'],
-  'experiments.launch.program': ['..compat.ray_program'],
-  'experiments.simulate': ['tasks.traces'],
-}
-# Old module -> the modules of `jax_dsgd.trainer` that have its names. A package
-# stands for the modules in it too.
-MOVED = {
-  **_DEPRECATED,
-  'configs.base': ['config.base', 'config.errors', 'config.loading'],
-  'experiments.build': ['assembly.build'],
-  'experiments.clients': ['cli.clients'],
-  'experiments.command': ['cli.command', 'config.errors'],
-  'experiments.data': ['data'],
-  'experiments.evaluation': ['tasks.evaluation'],
-  'experiments.fields': ['assembly.fields'],
-  'experiments.launch.aot': ['cli.aot'],
-  'experiments.launch.local': ['cli.launch'],
-  'experiments.launch.pods': ['aot.pods'],
-  'experiments.launch.schedule': ['aot.schedule'],
-  'experiments.launch.traffic': ['aot.traffic'],
-  'experiments.launch.work': ['aot.work'],
-  'experiments.loop': ['engines.spmd'],
-  'experiments.metrics': ['results.metrics'],
-  'experiments.models': ['models'],
-  'experiments.names': ['assembly.names'],
-  'experiments.plan': ['cli.plan'],
-  'experiments.replay': ['engines.replay'],
-  'experiments.report': ['results.report', 'cli.report'],
-  'experiments.servers.actors': ['..compat.ray_actors'],
-  'experiments.servers.program': ['..compat.ray_program'],
-  'experiments.servers.run': ['engines.on_ray', 'cli.serve'],
-  'experiments.sweep': ['sweeps', 'cli.sweep'],
-  'experiments.task': ['tasks.task'],
-  'experiments.timeline': ['results.timeline'],
-  'experiments.traces': ['tasks.traces'],
-  'experiments.train': ['training', 'cli.train'],
-}
 # Importing one of these defined flags, which programs may read.
 _FLAGS = {
   'experiments.loop': 'command',
@@ -64,20 +25,9 @@ _FLAGS = {
 }
 
 
-def current_name(name: Any) -> Any:
-  """Returns a config's `'module:function'` with today's path; other values as they are.
-
-  >>> current_name('experiments.data.splits:iid')
-  'jax_dsgd.trainer.data.splits:iid'
-  """
-  module, colon, function = str(name).partition(':')
-  targets = _targets(module)
-  return f'{targets[0]}:{function}' if colon and targets else name
-
-
 def forward(name: str) -> None:
   """Gives the module of this name the names that it had before they moved."""
-  targets = _targets(name)
+  targets = modules.targets_of(name)
 
   def public_names() -> list[str]:
     modules = map(importlib.import_module, targets)
@@ -103,8 +53,8 @@ def forward(name: str) -> None:
       importlib.import_module(f'{name}.{member}')
       delattr(sys.modules[name], member)
 
-  experiments.install(name)
-  if name in _DEPRECATED:
+  old_names.install(name)
+  if name in modules.DEPRECATED:
     deprecation.warn(name, targets[0])
   elif name in configs.FILES:
     deprecation.warn(name, f'configs.{configs.FILES[name][1]}')
@@ -117,18 +67,6 @@ def install(package: str) -> None:
   never affected.
   """
   sys.meta_path.append(_Finder(package))
-
-
-def _targets(name: str) -> list[str]:
-  if name in configs.FILES:
-    return [configs.FILES[name][0]]
-  if name in MOVED:
-    relative = [x if x.startswith('.') else f'.{x}' for x in MOVED[name]]
-    return [
-      importlib.util.resolve_name(x, 'jax_dsgd.trainer') for x in relative
-    ]
-  package, _, module = name.rpartition('.')
-  return [f'{x}.{module}' for x in _targets(package)] if package else []
 
 
 class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
@@ -144,7 +82,7 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
       return None
     if fullname == 'configs.launch':
       return ModuleSpec(fullname, None, is_package=True)  # An empty package
-    targets = _targets(fullname)
+    targets = modules.targets_of(fullname)
     spec = importlib.util.find_spec(targets[0]) if targets else None
     if spec is None:
       return None

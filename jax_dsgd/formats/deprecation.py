@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 import operator
 import pkgutil
 import sys
+import typing
 import warnings
 from collections.abc import Callable, Mapping
 from types import ModuleType
@@ -16,6 +18,8 @@ from typing import Any
 Adapter = Callable[..., Any]
 # Old name -> today's path in `jax_dsgd`, or (advice, a substitute).
 Names = Mapping[str, str | tuple[str, Any]]
+_F = typing.TypeVar('_F', bound=Callable[..., Any])
+_ADAPTERS: dict[Callable[..., Any], Adapter] = {}
 
 # Packages that may be on the stack between a program and an old name.
 _LIBRARIES = {
@@ -43,7 +47,9 @@ def warn(old: str, new: str) -> None:
 
 
 def _is_library(module: str) -> bool:
-  is_forwarder = module == 'experiments.launch.asynchronous'
+  is_forwarder = module.startswith(
+    ('experiments.compat.', 'experiments.launch.asynchronous')
+  )
   return is_forwarder or module.partition('.')[0] in _LIBRARIES
 
 
@@ -88,18 +94,49 @@ def add_attribute(
   cls.__getattr__ = lookup
 
 
-def adapt(owner: Any, name: str, adapter: Adapter) -> None:
-  """Sends the calls of a function or method through an adapter. Its signature stays."""
-  function = getattr(owner, name)
+def alias_of_checkout(old: str, new: str) -> None:
+  """Makes a module that is being imported the same as one that a wheel does not have."""
+  try:
+    sys.modules[old] = importlib.import_module(new)
+  except ModuleNotFoundError as error:
+    if not f'{new}.'.startswith(f'{error.name}.'):
+      raise
+    raise ImportError(
+      f'{old} needs a checkout of jax_dsgd on the path; without one, use jax_dsgd.actors'
+    ) from None
+
+
+def takes_old_calls(function: _F) -> _F:
+  """Marks a function whose calls of release 60c01fe are translated by `compat.library`."""
 
   @functools.wraps(function)
-  def adapted(*args, **kwargs):
+  def call(*args, **kwargs):
+    return _ADAPTERS[call](function, *args, **kwargs)
+
+  _ADAPTERS[call] = operator.call
+  return typing.cast(_F, call)
+
+
+def adapted(function: _F, adapter: Adapter) -> _F:
+  """Returns a function with the same signature whose calls go through an adapter."""
+
+  @functools.wraps(function)
+  def call(*args, **kwargs):
     return adapter(function, *args, **kwargs)
 
-  setattr(owner, name, staticmethod(adapted) if name == '__new__' else adapted)
-  if isinstance(owner, ModuleType):
-    # Pickle looks for a function in the module that defines it.
-    setattr(sys.modules[function.__module__], name, adapted)
+  return typing.cast(_F, call)
+
+
+def adapt(owner: Any, name: str, adapter: Adapter) -> None:
+  """Sends the calls of a method, or of a function that `takes_old_calls`, through an adapter."""
+  function = getattr(owner, name)
+  if isinstance(owner, type):
+    method = adapted(function, adapter)
+    setattr(owner, name, staticmethod(method) if name == '__new__' else method)
+  elif function in _ADAPTERS:
+    _ADAPTERS[function] = adapter
+  else:
+    raise TypeError(f'{name} must be marked with takes_old_calls')
 
 
 def rename_arguments(owner: Any, name: str, renamed: Mapping[str, str]) -> None:

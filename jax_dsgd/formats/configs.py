@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jax_dsgd.compat import deprecation
+from jax_dsgd.formats import deprecation
 
 _RUNTIMES = {'simulate': 'emulate', 'spread': 'emulate_on_mesh'}
 _ALGORITHMS = {'dgs_sgd': 'synchronous_dgs'}
@@ -18,7 +18,10 @@ ARGUMENTS = {
 }
 # Removed config -> the module with its values, and the config to use instead.
 FILES = {
-  'configs.compression': ('jax_dsgd.compat.compression_config', 'shakespeare'),
+  'configs.compression': (
+    'experiments.compat.compression_config',
+    'shakespeare',
+  ),
   'configs.launch.asynchronous': ('configs.asynchronous', 'asynchronous'),
 }
 

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jax_dsgd import ledger, processes, runtime, simulation
-from jax_dsgd.compat import configs, deprecation
-from jax_dsgd.compat.deprecation import find, warn
+from jax_dsgd.formats import configs, deprecation
+from jax_dsgd.formats.deprecation import find, warn
 from jax_dsgd.leaves import PyTree
 
 Function = Callable[..., Any]
@@ -120,7 +120,7 @@ def _parse_flags(argv: Sequence[str]) -> list[str]:
   return [*command.parse_flags(words), *fields]
 
 
-# Adapters, see `deprecation.adapt`.
+# Adapters, see `deprecation.adapted`.
 
 
 def _main(main: Function, choice: Any = None, *, argv: Any = None) -> None:
@@ -205,12 +205,22 @@ def _load(load: Function, workdirs: Any = None, *, workdir: Any = None) -> Any:
   return Run(run.name, run.config, *run.seeds.values())
 
 
-def _new_run(new: Function, cls: Any, *args: Any, **kwargs: Any) -> Any:
-  """The last field was the list `lines`."""
-  if 'lines' in kwargs or (len(args) == 3 and isinstance(args[2], list)):
-    warn('report.Run(lines=)', 'seeds={seed: lines}')
-    return Run(*args, **kwargs)
-  return new(cls, *args, **kwargs)
+def _run_class(today: Any) -> type:
+  """Returns today's `report.Run` for the old module, where the last field was the list `lines`."""
+
+  class Meta(type):
+    def __instancecheck__(cls, value: Any) -> bool:
+      return isinstance(value, today | Run)
+
+  def new(function, cls, *args, **kwargs):
+    if 'lines' in kwargs or (len(args) == 3 and isinstance(args[2], list)):
+      warn('report.Run(lines=)', 'seeds={seed: lines}')
+      return Run(*args, **kwargs)
+    return function(today, *args, **kwargs)
+
+  return Meta(
+    'Run', (today,), {'__new__': deprecation.adapted(today.__new__, new)}
+  )
 
 
 def _figure(figure: Function, run: Any, *args: Any, **kwargs: Any) -> Any:
@@ -259,7 +269,6 @@ _CALLS = (
   ('experiments.loop', 'engines.spmd', 'train', _train),
   ('experiments.report', 'results.report', 'figure', _figure),
   ('experiments.report', 'results.report', 'load', _load),
-  ('experiments.report', 'results.report.Run', '__new__', _new_run),
   ('experiments.sweep', 'cli.sweep', 'main', _main),
   ('experiments.timeline', 'results.timeline', 'figure', _figure),
   ('experiments.train', 'cli.train', 'main', _main),
@@ -267,7 +276,8 @@ _CALLS = (
 
 
 def install(module: str) -> None:
-  """Attaches what an old module had, when it is imported."""
+  """Attaches what an old module had, when it is imported. Today's functions stay as they are."""
+  own = vars(sys.modules[module])
   if module in NAMES:
     deprecation.add_names(sys.modules[module], NAMES[module])
   if module in _MEMBERS:
@@ -275,7 +285,10 @@ def install(module: str) -> None:
     deprecation.add_names(find(member), names)
   for old, owner, name, adapter in _CALLS:
     if old == module:
-      deprecation.adapt(find(f'trainer.{owner}'), name, adapter)
+      function = find(f'trainer.{owner}.{name}')
+      own[name] = deprecation.adapted(function, adapter)
+  if module == 'experiments.report':
+    own['Run'] = _run_class(find('trainer.results.report.Run'))
   if module == 'experiments.build':
     experiment = find('trainer.assembly.build.Experiment')
     deprecation.add_attribute(experiment, 'dataset', 'task.data')

@@ -1,0 +1,1 @@
+"""Internal: the modules that `experiments` and `configs` had in earlier releases."""

@@ -1,0 +1,72 @@
+"""The import paths of earlier releases, and where their names are now."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jax_dsgd.formats import configs
+
+# Like `MOVED`, for the paths that only release 60c01fe had. These warn.
+DEPRECATED = {
+  'experiments.launch.actors': ['experiments.compat.ray_actors'],
+  'experiments.launch.asynchronous': ['engines.on_ray', 'cli.serve'],
+  'experiments.launch.program': ['experiments.compat.ray_program'],
+  'experiments.simulate': ['tasks.traces'],
+}
+# Old module -> the modules that have its names, below `jax_dsgd.trainer` or in
+# `experiments`. A package stands for the modules in it too.
+MOVED = {
+  **DEPRECATED,
+  'configs.base': ['config.base', 'config.errors', 'config.loading'],
+  'experiments.build': ['assembly.build'],
+  'experiments.clients': ['cli.clients'],
+  'experiments.command': ['cli.command', 'config.errors'],
+  'experiments.data': ['data'],
+  'experiments.evaluation': ['tasks.evaluation'],
+  'experiments.fields': ['assembly.fields'],
+  'experiments.launch.aot': ['cli.aot'],
+  'experiments.launch.local': ['cli.launch'],
+  'experiments.launch.pods': ['aot.pods'],
+  'experiments.launch.schedule': ['aot.schedule'],
+  'experiments.launch.traffic': ['aot.traffic'],
+  'experiments.launch.work': ['aot.work'],
+  'experiments.loop': ['engines.spmd'],
+  'experiments.metrics': ['results.metrics'],
+  'experiments.models': ['models'],
+  'experiments.names': ['assembly.names'],
+  'experiments.plan': ['cli.plan'],
+  'experiments.replay': ['engines.replay'],
+  'experiments.report': ['results.report', 'cli.report'],
+  'experiments.servers.actors': ['experiments.compat.ray_actors'],
+  'experiments.servers.program': ['experiments.compat.ray_program'],
+  'experiments.servers.run': ['engines.on_ray', 'cli.serve'],
+  'experiments.sweep': ['sweeps', 'cli.sweep'],
+  'experiments.task': ['tasks.task'],
+  'experiments.timeline': ['results.timeline'],
+  'experiments.traces': ['tasks.traces'],
+  'experiments.train': ['training', 'cli.train'],
+}
+
+
+def current_name(name: Any) -> Any:
+  """Returns a config's `'module:function'` with today's path; other values as they are.
+
+  >>> current_name('experiments.data.splits:iid')
+  'jax_dsgd.trainer.data.splits:iid'
+  """
+  module, colon, function = str(name).partition(':')
+  targets = targets_of(module)
+  return f'{targets[0]}:{function}' if colon and targets else name
+
+
+def targets_of(name: str) -> list[str]:
+  """Returns the modules that have the names of an old one; none if it is not old."""
+  if name in configs.FILES:
+    return [configs.FILES[name][0]]
+  if name in MOVED:
+    return [
+      x if x.startswith('experiments.') else f'jax_dsgd.trainer.{x}'
+      for x in MOVED[name]
+    ]
+  package, _, module = name.rpartition('.')
+  return [f'{x}.{module}' for x in targets_of(package)] if package else []
