@@ -1,22 +1,26 @@
 """Published methods: short functions, named as in their papers, that return chains of transforms.
 
-* Around any optimizer, which is the form for transformers: `compressed_updates`,
-  `sparse_updates`, `majority_vote`, `gossip`.
-* Synchronous means, exact or compressed: `allreduce_sgd`, `lsgd`,
-  `large_batch_sgd`, `d_qsgd`, `signum`, `power_sgd`; with orthonormalized steps
-  `dion`, `dion2`.
-* Error feedback: `topk_sgd`, `ef_sign_sgd`, `d_ef_sgd`, `linear_ef_sgd`,
-  `saef_sgd`, `sasg`; with compressed differences `diana`, `ef21_sgd`,
-  `ef21_momentum_sgd`; over slow links `demo`, `cocktail_sgd`.
-* Adaptive: `cd_adam`, `one_bit_adam`, `quantized_adam`; with a part of the state on
-  each worker `distributed_muon`.
-* Gossip: `dsgd`, `d_psgd`, `hierarchical_dsgd`, `stochastic_gradient_push`,
+The first method of each of the next four families runs any optimizer on each
+worker, and then exchanges its update. That is the form for AdamW and Muon, which
+do not tolerate the delay of error feedback before them.
+
+* Compression: `sparse_updates`, `d_qsgd`, `power_sgd`; over slow links `demo`,
+  `cocktail_sgd`; with orthonormalized steps `dion`, `dion2`.
+* Error feedback: `compressed_updates`, `topk_sgd`, `ef_sign_sgd`, `d_ef_sgd`,
+  `linear_ef_sgd`, `saef_sgd`, `sasg`; with compressed differences `diana`,
+  `ef21_sgd`, `ef21_momentum_sgd`.
+* Sign momentum: `majority_vote`, `signum`; with local steps
+  `distributed_sign_momentum`.
+* Gossip: `gossip`, `dsgd`, `d_psgd`, `hierarchical_dsgd`, `stochastic_gradient_push`,
   `wagma_sgd`, `prague_sgd`; compressed `choco_sgd`, `deep_squeeze`,
   `squarm_sgd`.
 * Gossip on heterogeneous data: `gradient_tracking`, `momentum_tracking`,
   `exact_diffusion`, `decent_lam`, `qg_dsgdm`, `lazy_dual_ascent`.
-* Local steps: `local_sgd`, `slow_mo`, `diloco`, `muloco`,
-  `distributed_sign_momentum`; overlapped with communication `overlap_local_sgd`,
+* Dense: `allreduce_sgd`, `lsgd`, `large_batch_sgd`.
+* Adaptive: `cd_adam`, `one_bit_adam`, `quantized_adam`; with a part of the state on
+  each worker `distributed_muon`.
+* Local steps: `local_sgd`, `slow_mo`, `diloco`, `muloco`;
+  overlapped with communication `overlap_local_sgd`,
   `streaming_diloco`, `dream_ddp`; on machines that fail `decoupled_diloco`; over
   slow links `sparse_loco`, `no_loco`, `geo_mesh`; with a trained network `lopt_a`,
   `lagg_a`.
@@ -49,10 +53,19 @@ the method finds the minimum of the mean loss.
 """
 
 from jax_dsgd.algorithms._adaptive import cd_adam, one_bit_adam, quantized_adam
+from jax_dsgd.algorithms._compression import (
+  cocktail_sgd,
+  d_qsgd,
+  demo,
+  power_sgd,
+  sparse_updates,
+)
 from jax_dsgd.algorithms._cyclic_data import mc_psgd, mm_psgd
+from jax_dsgd.algorithms._dense import allreduce_sgd, lsgd
 from jax_dsgd.algorithms._differences import diana, ef21_momentum_sgd, ef21_sgd
 from jax_dsgd.algorithms._embeddings import sparse_2d
 from jax_dsgd.algorithms._error_feedback import (
+  compressed_updates,
   d_ef_sgd,
   ef_sign_sgd,
   linear_ef_sgd,
@@ -60,36 +73,36 @@ from jax_dsgd.algorithms._error_feedback import (
   sasg,
   topk_sgd,
 )
-from jax_dsgd.algorithms._error_feedback_slow_links import cocktail_sgd, demo
 from jax_dsgd.algorithms._federated import (
+  adds,
   bvr_l_sgd,
   fed_avg,
   fed_opt,
   fed_prox,
   scaffold,
 )
-from jax_dsgd.algorithms._federated_subnets import adds
 from jax_dsgd.algorithms._gossip import (
+  choco_sgd,
   d_psgd,
+  deep_squeeze,
   dsgd,
+  gossip,
   hierarchical_dsgd,
   prague_sgd,
+  squarm_sgd,
   stochastic_gradient_push,
   wagma_sgd,
-)
-from jax_dsgd.algorithms._gossip_compressed import (
-  choco_sgd,
-  deep_squeeze,
-  squarm_sgd,
 )
 from jax_dsgd.algorithms._large_batches import large_batch_sgd
 from jax_dsgd.algorithms._learned import lagg_a, lopt_a
 from jax_dsgd.algorithms._local_steps import (
   diloco,
-  distributed_sign_momentum,
+  geo_mesh,
   local_sgd,
   muloco,
+  no_loco,
   slow_mo,
+  sparse_loco,
 )
 from jax_dsgd.algorithms._local_steps_decoupled import decoupled_diloco
 from jax_dsgd.algorithms._local_steps_overlapped import (
@@ -97,29 +110,16 @@ from jax_dsgd.algorithms._local_steps_overlapped import (
   overlap_local_sgd,
   streaming_diloco,
 )
-from jax_dsgd.algorithms._local_steps_slow_links import (
-  geo_mesh,
-  no_loco,
-  sparse_loco,
-)
 from jax_dsgd.algorithms._momentum import (
   dgc_sgd,
   scaled_momentum_sgd,
   synchronous_dgs,
 )
-from jax_dsgd.algorithms._optimizer_first import (
-  compressed_updates,
-  gossip,
-  majority_vote,
-  sparse_updates,
-)
 from jax_dsgd.algorithms._orthonormal import dion, dion2
 from jax_dsgd.algorithms._sharded import distributed_muon
-from jax_dsgd.algorithms._synchronous import (
-  allreduce_sgd,
-  d_qsgd,
-  lsgd,
-  power_sgd,
+from jax_dsgd.algorithms._sign_momentum import (
+  distributed_sign_momentum,
+  majority_vote,
   signum,
 )
 from jax_dsgd.algorithms._tracking import (

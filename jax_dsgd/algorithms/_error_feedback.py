@@ -1,10 +1,80 @@
-"""Methods that add what compression dropped to the next message: error feedback."""
+"""Error feedback: methods that add what compression dropped to the next message."""
 
 from __future__ import annotations
 
 import optax
 
-from jax_dsgd import compressors, memories, transforms
+from jax_dsgd import (
+  checks,
+  compressors,
+  memories,
+  transforms,
+)
+
+
+def compressed_updates(
+  inner: optax.GradientTransformation,
+  compressor: compressors.CompressorOrPolicy | None = None,
+  *,
+  axis_name: str,
+  server: memories.Memory | None = None,
+  seed: int = 0,
+) -> optax.GradientTransformationExtraArgs:
+  """Averages the updates of each worker's optimizer, compressed with error feedback.
+
+      u_w = inner's step;   c_w = C(u_w + e_w);   e_w <- u_w + e_w - c_w
+      x <- x + mean_w c_w
+
+  Use it with signs or a few bits per entry. For a small fraction of the entries,
+  use `sparse_updates`.
+
+  Args:
+    inner: the optimizer, such as `transforms.muon_adamw`. Every worker keeps its
+      own state.
+    compressor: C, a contractive compressor or a policy of them; None for
+      `compressors.scaled_sign()`.
+    axis_name: the name of the workers' axis.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
+    seed: the seed of random compressors.
+
+  Returns:
+    A transform. Sends one payload per step: by default 1 bit per entry and 4 bytes
+    per leaf. State: e, and the state of `inner`.
+
+  Raises:
+    ValueError: a compressor that is not contractive.
+
+  >>> tx = compressed_updates(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # every worker minimizes |x - (1, 3)|^2 / 2
+  ...   updates, state = update(x - jnp.array([[1.0, 3.0]]), state, x)
+  ...   x = x + updates
+  >>> print(x[0].round(1))
+  [1. 3.]
+
+  Reference: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847,
+    with any optimizer in place of SGD.
+  """
+  compressor = compressors.require_contractive(
+    'compressed_updates: compressor',
+    compressors.scaled_sign() if compressor is None else compressor,
+  )
+  mean = transforms.compressed_mean(
+    compressor,
+    axis_name=axis_name,
+    memory=memories.residual(),
+    server=server,
+    seed=seed,
+  )
+  return optax.chain(
+    transforms.only_when_active(
+      checks.transform('compressed_updates: inner', inner)
+    ),
+    mean,
+  )
 
 
 def topk_sgd(

@@ -1,10 +1,22 @@
-"""Methods that take many local steps between means over workers."""
+"""Methods that take many local steps between exchanges."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+import numpy as np
 import optax
 
-from jax_dsgd import checks, matrices, transforms
+from jax_dsgd import (
+  checks,
+  collectives,
+  compressors,
+  matrices,
+  memories,
+  topologies,
+  transforms,
+)
+from jax_dsgd.algorithms import _tiled
 from jax_dsgd.formats import deprecation
 from jax_dsgd.transforms import OnSync, Period
 
@@ -244,69 +256,223 @@ def muloco(
   )
 
 
-def distributed_sign_momentum(
+def sparse_loco(
   inner: optax.GradientTransformation,
-  learning_rate: optax.ScalarOrSchedule,
-  period: Period = 12,
+  period: int = 30,
   *,
   axis_name: str,
-  b1: float = 0.95,
-  b2: float = 0.98,
+  fraction: float = 1 / 64,
+  decay: float = 0.95,
   outer_rate: float = 1.0,
-  weight_decay: float = 0.1,
+  matrix_axes: matrices.Rules = (),
+  server: memories.Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-  """Trains locally, then steps by the sign of a momentum of mean displacements.
+  """Trains locally, and averages the largest entries of the pseudo-gradients, two bits each.
 
-      d = (x - mean_w x_w) / lr;   c = b1 m + (1 - b1) d;   m <- b2 m + (1 - b2) d
-      x <- x - e lr (sign(c) + l x)
+      end of a round    p_w = (x - x_w) + d e_w;   c_w = C(p_w);   e_w <- p_w - c_w
+                        x_i <- x_i - a (mean of c_w,i over the workers that sent entry i)
 
-  Use it for transformers. It is Lion with one round in place of one gradient:
-  one worker with SGD as inner and period 1 is `optax.lion(e lr, b1, b2,
-  weight_decay=l)`.
-
-  Under a schedule, lr in the outer step is the mean learning rate of the round's
-  steps, and not that of a single step; see `transforms.in_local_units`.
+  Use it to train language models over links of some hundred Mbit/s. The
+  residual e acts as a momentum: with a momentum on top the method is worse.
 
   Args:
     inner: the local optimizer, AdamW in the paper. Every worker keeps its own
-      moments.
-    learning_rate: lr, the rate of `inner`: a float or a schedule over local
-      steps.
-    period: local steps per round: an int, or a schedule over rounds.
+      state.
+    period: local steps per round.
     axis_name: the name of the workers' axis.
-    b1: the weight of the momentum in c.
-    b2: the decay of the momentum.
-    outer_rate: e.
-    weight_decay: l.
+    fraction: the part of each 64 x 64 tile that is sent. As in the authors' code,
+      tiles shrink to divisors of a matrix's sides and still send as many entries,
+      and so does each part of 64 entries of a vector.
+    decay: d.
+    outer_rate: a.
+    matrix_axes: rules `(pattern, (input axes, output axes))` for leaves whose
+      matrices cannot be inferred; see `muloco`.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.mean_of_senders`.
 
   Returns:
-    A transform that needs `params`. Sends the whole model once per round, since
-    the sign is taken of the mean. State: two copies of the model, and the state
-    of `inner`.
+    A transform that needs `params`. Sends 18 bits per chosen entry and round:
+    with the default fraction, 113 times less than the model. State: two copies
+    of the model, and the state of `inner`.
 
-  >>> tx = distributed_sign_momentum(optax.sgd(0.02), 0.02, 4, axis_name='workers', weight_decay=0)
+  >>> tx = sparse_loco(optax.sgd(0.1), 4, axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> targets = jnp.array([[0.0, 9.0], [1.0, 9.0], [2.0, 9.0], [3.0, 9.0]])
+  >>> for _ in range(400):  # worker w minimizes |x - target_w|^2 / 2
+  ...   updates, state = update(x - targets, state, x)
+  ...   x = x + updates
+  >>> print(x[0].round(1))
+  [1.5 9. ]
+
+  Reference: Sarfi et al., "Communication Efficient LLM Pre-training with
+    SparseLoCo", arXiv 2508.15706. Its code also packs indices, and scales
+    pseudo-gradients down to their median norm. See `compressors.binned` for zeros,
+    and `demo` for sides that are padded.
+  """
+  checks.number(
+    'sparse_loco: fraction', fraction, above=0, at_most=1, static=True
+  )
+
+  def mean_of_tiles(views):
+    def compressor(name, like):
+      view = views[name]._replace(shape=like.shape)  # It may be a shard.
+      return _tiled.binned_top_k(fraction, view)
+
+    return transforms.mean_of_senders(
+      compressor,
+      axis_name=axis_name,
+      memory=memories.residual(decay=decay),
+      server=server,
+    )
+
+  mean = matrices.with_layout(
+    mean_of_tiles, matrix_axes, 'sparse_loco: matrix_axes'
+  )
+  return transforms.local_steps(
+    inner, optax.chain(mean, optax.sgd(outer_rate)), period
+  )
+
+
+def no_loco(
+  inner: optax.GradientTransformation,
+  pairs: topologies.Topology,
+  period: int = 50,
+  *,
+  axis_name: str,
+  outer_rate: float = 0.7,
+  outer_momentum: float = 0.5,
+) -> optax.GradientTransformationExtraArgs:
+  """Trains locally, then averages models in pairs that change each round, with momentum.
+
+      end of a round    m_w <- b m_w + a (mean of the pair's x - z_w)
+                        z_w <- z_w + m_w;   x_w <- z_w
+
+  Use it for many workers without a center: nobody waits for more than one
+  other. Workers never agree exactly, and on heterogeneous data they stay apart.
+
+  Args:
+    inner: the local optimizer, Adam in the paper. Every worker keeps its own
+      state.
+    pairs: who meets whom, such as `topologies.random_pairs(workers, rounds,
+      seed=0)`.
+    period: local steps per round.
+    axis_name: the name of the workers' axis.
+    outer_rate: a.
+    outer_momentum: b; with 0.9 workers drift apart.
+
+  Returns:
+    A transform that needs `params`. Sends the model to one worker per round.
+    State: two copies of the model, and the state of `inner`.
+
+  >>> from jax_dsgd import topologies
+  >>> tx = no_loco(optax.sgd(0.01), topologies.random_pairs(4, 16, seed=0), 4, axis_name='workers')
   >>> x = jnp.zeros(4)
   >>> state = jax.vmap(tx.init)(x)
   >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
   >>> for _ in range(1000):  # worker w minimizes (x - w)^2 / 2
   ...   updates, state = update(x - jnp.arange(4.0), state, x)
   ...   x = x + updates
-  >>> print(x.round(1))
-  [1.5 1.5 1.5 1.5]
+  >>> print(x.mean().round(1))
+  1.5
 
-  Reference: Yu, Zhou, Xie, Xu, Zhang, Liu, Kar, "Distributed Sign Momentum with
-    Local Steps for Training Transformers", arXiv 2411.17866, as in its code.
-    The paper's convergence theorems are about another sign, a random one whose
-    mean is proportional to c. They do not cover the plain sign used here.
+  Reference: Kolehmainen et al., "NoLoCo: No-all-reduce Low Communication Training
+    Method for Large Models", arXiv 2506.10911. Its code sends two models; one is
+    enough, since both are scaled by a.
   """
-  lion = optax.chain(
-    transforms.sign_momentum(b1, b2),
-    optax.add_decayed_weights(weight_decay),
-    optax.scale(-outer_rate),
-  )
   outer = optax.chain(
-    transforms.mean_over(axis_name),
-    transforms.in_local_units(lion, learning_rate, period),
+    optax.scale(-1.0),
+    transforms.mix_neighbors(pairs, axis_name=axis_name),
+    optax.trace(outer_momentum),
+    optax.scale(outer_rate),
   )
-  outer = transforms.skip_empty(outer, axis_name=axis_name)
   return transforms.local_steps(inner, outer, period)
+
+
+def geo_mesh(
+  inner: optax.GradientTransformation,
+  period: int,
+  *,
+  axis_name: str,
+  steps: Sequence[int] | None = None,
+  tokens: Sequence[float] | None = None,
+  server: memories.Memory | None = None,
+) -> optax.GradientTransformationExtraArgs:
+  """Gives slow workers fewer local steps, and averages one bit per entry by tokens.
+
+      end of a round    p_w = (n_w / mean n) (x - x_w) + e_w;   c_w = C(p_w);   e_w <- p_w - c_w
+                        x <- x - mean_w c_w,   C(p) = |p|_1 / d sign(p)
+
+  Here n_w is the number of tokens that worker w reads in a round. Use it for
+  accelerators of different speeds that only the internet connects, if their
+  data is alike: then nobody waits. On heterogeneous data the method settles near
+  the minimum of the fast workers.
+
+  Args:
+    inner: the local optimizer, Lion in the paper. Every worker keeps its own
+      state, so a schedule counts its own steps. For one that all workers follow
+      together, make the whole method with `optax.inject_hyperparams`.
+    period: local steps per round of the fastest worker.
+    axis_name: the name of the workers' axis.
+    steps: local steps of each worker, in proportion to its speed, up to the
+      period; None for the period.
+    tokens: n_w, one number per worker; None for `steps`, which is right for
+      equal batches.
+    server: None, or `memories.residual()` for link bytes that do not grow with
+      the number of workers; see `transforms.compressed_mean`.
+
+  Returns:
+    A transform that needs `params`. Sends `ceil(n / 8) + 4` bytes per leaf of n
+    entries and round. State: two copies of the model, and the state of `inner`.
+
+  Raises:
+    ValueError: steps that are not positive integers, tokens that are not
+      positive.
+
+  >>> tx = geo_mesh(optax.sgd(0.01), 4, axis_name='workers', steps=[4, 4, 2, 2])
+  >>> x = jnp.zeros(4)
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(1000):  # every worker minimizes (x - 3)^2 / 2
+  ...   updates, state = update(x - 3, state, x)
+  ...   x = x + updates
+  >>> print(x.round(1))
+  [3. 3. 3. 3.]
+
+  Reference: "GeoMesh", arXiv 2609.18388. This is a reconstruction from secondary
+    texts. They do not say whether the paper uses error feedback, as here, or how
+    it chooses batch sizes. Its times to a target perplexity were not reproduced.
+  """
+  mean = transforms.compressed_mean(
+    compressors.scaled_sign(),
+    axis_name=axis_name,
+    memory=memories.residual(),
+    server=server,
+  )
+  outer = optax.chain(mean, optax.sgd(1.0))
+  if tokens is not None:
+    outer = optax.chain(_scale_by_share('tokens', tokens, axis_name), outer)
+  elif steps is not None:
+    outer = optax.chain(_scale_by_share('steps', steps, axis_name), outer)
+  tx = transforms.local_steps(inner, outer, period)
+  return (
+    tx
+    if steps is None
+    else transforms.limit_local_steps(tx, steps, axis_name=axis_name)
+  )
+
+
+def _scale_by_share(
+  argument: str, amounts: Sequence[float], axis_name: str
+) -> optax.GradientTransformation:
+  """Scales updates by n_w / mean n, so that their plain mean is the weighted one."""
+  counts = checks.array(f'geo_mesh: {argument}', amounts, np.shape(amounts))
+  shares = counts / counts.mean()
+
+  def scale(updates, params):
+    return optax.tree.scale(
+      collectives.worker_entry(shares, axis_name), updates
+    )
+
+  return optax.stateless(scale)
