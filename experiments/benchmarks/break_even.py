@@ -31,6 +31,8 @@ from absl import app, flags
 from ml_collections import config_flags
 
 from experiments.benchmarks import compressors as benchmark
+from experiments.benchmarks import reporting
+from experiments.records import Column
 from jax_dsgd import compressors, planning
 from jax_dsgd.trainer.assembly import build
 
@@ -74,13 +76,7 @@ def link_bytes(
 
 def print_table(entries: int, workers: int, rounds: int) -> None:
   """Measures every compressor, and prints one line for each."""
-  print(
-    f'{entries} float32 entries per model, {workers} workers with one core each'
-  )
-  print(
-    f'{"compressor":<50} {"bytes per step":>14} {"per link":>12} {"compute, ms":>11} '
-    f'{"pays below, Gbit/s":>18}'
-  )
+  rows = []
   x = jnp.asarray(benchmark.gradient(entries))
   for compressor, _ in benchmark.MEMBERS:
     row = benchmark.measure(compressor, x, rounds=rounds)
@@ -94,12 +90,17 @@ def print_table(entries: int, workers: int, rounds: int) -> None:
       seconds=seconds,
     )
     per_link = link_bytes(compressor, row.payload_bytes, workers=workers)
-    pays_below = f'{8e-9 * speed:.2f}' if speed else 'never'
-    print(
-      f'{compressor.name:<50} {row.payload_bytes:>14} {per_link:>12.0f} {1e3 * seconds:>11.2f} '
-      f'{pays_below:>18}',
-      flush=True,
+    rows.append(
+      {
+        'compressor': compressor.name,
+        reporting.Detail('payload', 'B', '.0f'): row.payload_bytes,
+        Column('link bytes', '', ',.0f'): per_link,
+        Column('compute', 'ms', '.1f', 1e3): seconds,
+        Column('pays below', 'Gbit/s', '.2f', 8e-9): speed or 'never',
+      }
     )
+  note = f'Per step, for {entries:,} float32 entries and {workers} workers with one core each.'
+  reporting.Table('break_even', 'break_even', rows, note=note).show()
 
 
 def main(argv: Sequence[str]) -> None:
@@ -129,4 +130,4 @@ if __name__ == '__main__':
   flags.DEFINE_integer(
     'repeats', 3, 'Number of measurements; the fastest counts.'
   )
-  app.run(main)
+  app.run(reporting.recordable(main))

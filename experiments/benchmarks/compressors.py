@@ -21,7 +21,8 @@ import jax.numpy as jnp
 import numpy as np
 from absl import app, flags
 
-from experiments.benchmarks import timing
+from experiments.benchmarks import reporting, timing
+from experiments.records import Column
 from jax_dsgd import compressors, ledger
 
 _PAYLOADS = 4  # the payloads that `apply` averages
@@ -155,25 +156,29 @@ def print_table(entries: int, rounds: int) -> None:
   """Measures every compressor, and prints one line for each."""
   x = gradient(entries)
   copy = seconds_of_copy(x, rounds)
-  print(
-    f'numpy copy of {entries} float32: {1e3 * copy:.2f} ms, {4e-9 * entries / copy:.1f} GB/s'
-  )
-  print(
-    f'{"compressor":<50} {"fewer bytes":>11} {"encode, ms":>10} {"decode, ms":>10} '
-    f'{"apply, ms":>9} {"GB/s":>6} {"of copy":>7} {"goal":>5} {"error":>7}'
-  )
   leaf = jax.device_put(x)
+  rows = []
   for compressor, goal in MEMBERS:
     row = measure(compressor, leaf, rounds=rounds)
-    both = row.encode + row.decode
     # Time the copy again: the machine may have become slower.
-    of_copy = min(copy, seconds_of_copy(x, rounds)) / both
-    print(
-      f'{compressor.name:<50} {4 * entries / row.payload_bytes:>11.1f} {1e3 * row.encode:>10.2f} '
-      f'{1e3 * row.decode:>10.2f} {1e3 * row.apply:>9.2f} {4e-9 * entries / both:>6.2f} '
-      f'{of_copy:>7.3f} {"" if goal is None else goal:>5} {row.error:>7.2g}',
-      flush=True,
+    of_copy = min(copy, seconds_of_copy(x, rounds)) / (row.encode + row.decode)
+    rows.append(
+      {
+        'compressor': compressor.name,
+        Column('times fewer bytes', '', '.1f'): 4 * entries / row.payload_bytes,
+        Column('encode', 'ms', '.1f', 1e3): row.encode,
+        Column('decode', 'ms', '.1f', 1e3): row.decode,
+        Column('apply', 'ms', '.1f', 1e3): row.apply,
+        reporting.Detail('speed', 'GB/s', '.2f', 1e-9): 4
+        * entries
+        / (row.encode + row.decode),
+        Column('of copy', '', '.3f'): of_copy,
+        Column('goal'): goal,
+        Column('relative error', '', '.2g'): row.error,
+      }
     )
+  note = f'NumPy copies the {entries:,} float32 entries in {1e3 * copy:.1f} ms.'
+  reporting.Table('compressors', 'compressors', rows, note=note).show()
 
 
 def main(argv: Sequence[str]) -> None:
@@ -191,4 +196,4 @@ if __name__ == '__main__':
   flags.DEFINE_integer(
     'rounds', 5, 'Number of measurements; the fastest counts.'
   )
-  app.run(main)
+  app.run(reporting.recordable(main))

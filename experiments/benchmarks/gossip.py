@@ -9,10 +9,8 @@ first row is plain SGD without mixing. Goal: a ratio of at most 1.3 between
 1,024 and 64 workers. Steps run in one program, as in the training loop. The
 programs take turns, and the fastest measurement of each counts.
 
-Gradients are computed for 32 workers at a time (`Workers.spmd(...,
-at_once=32)`). On two CPU cores the ratio is then 1.1, that of plain SGD is 1.0,
-and gossip takes a tenth of the time. With all gradients at once the ratio is
-1.5 to 1.6, because 64 models fit into the cache and 1,024 do not.
+Gradients are computed for 32 workers at a time (`Workers.spmd(..., at_once=32)`),
+because 64 models fit into the cache and 1,024 do not.
 
 The second table shows the number of rounds until the distance to the mean has
 fallen by 1e3 from the worst start: counted with emulated workers, and predicted
@@ -34,6 +32,8 @@ import optax
 from absl import app, flags
 from matplotlib.figure import Figure
 
+from experiments.benchmarks import reporting
+from experiments.records import Column
 from jax_dsgd import algorithms, runtime, topologies, transforms
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.trainer import models
@@ -164,20 +164,22 @@ def print_speeds(
   counts: Sequence[int], *, hidden: int, batch: int, repeats: int
 ) -> None:
   """Prints one line for plain SGD, and one per graph."""
+  rows = []
+  entries = 0
   for graph in (None, *TIMED):
     times, entries = measure(
       graph, counts, hidden=hidden, batch=batch, repeats=repeats
     )
-    if graph is None:
-      print(
-        f'{entries} parameters, {batch} examples per worker; microseconds per step and worker'
-      )
-      print(f'{"":<22}' + ''.join(f'{n:>8}' for n in counts) + f'{"ratio":>8}')
-    columns = ''.join(f'{t:>8.1f}' for t in times)
-    print(
-      f'{graph or "no mixing":<22}{columns}{times[-1] / times[0]:>8.2f}',
-      flush=True,
+    columns = (Column(f'{n} workers', 'µs', '.1f') for n in counts)
+    rows.append(
+      {
+        'topology': graph or 'no mixing',
+        **dict(zip(columns, times, strict=True)),
+        Column('ratio', '', '.2f'): times[-1] / times[0],
+      }
     )
+  note = f'A step per worker, with {entries:,} parameters and {batch} examples.'
+  reporting.Table('gossip_speed', 'gossip', rows, note=note).show()
 
 
 class Consensus(NamedTuple):
@@ -347,4 +349,4 @@ if __name__ == '__main__':
     'repeats', 5, 'Measurements of each program.', lower_bound=1
   )
   flags.DEFINE_string('figure', None, 'File for the figure; none by default.')
-  app.run(main)
+  app.run(reporting.recordable(main, free=['figure']))

@@ -21,7 +21,8 @@ import numpy as np
 import optax
 from absl import app, flags
 
-from experiments.benchmarks import timing
+from experiments.benchmarks import reporting, timing
+from experiments.records import Column
 from jax_dsgd import ledger, memories, runtime, transforms
 
 Shapes = dict[str, tuple[int, ...]]
@@ -126,17 +127,22 @@ def main(argv: Sequence[str]) -> None:
   """Prints one line per model."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  print(
-    f'{"model":>10} {"MB":>7} {"sent, MB":>9} {"ms":>8} {"GB/s":>6} {"of a copy":>10}'
-  )
+  rows = []
   for name, shapes in {'resnet18': resnet18(), 'gpt 6x512': gpt()}.items():
     row = measure(shapes, flags.FLAGS.rank, flags.FLAGS.rounds)
-    print(
-      f'{name:>10} {row.gradient_bytes / 1e6:>7.1f} {row.sent_bytes / 1e6:>9.3f} '
-      f'{1e3 * row.seconds:>8.1f} {row.gradient_bytes / row.seconds / 1e9:>6.2f} '
-      f'{row.copy_seconds / row.seconds:>10.3f}',
-      flush=True,
+    rows.append(
+      {
+        'model': name,
+        Column('gradient', 'MB', '.1f', 1e-6): row.gradient_bytes,
+        Column('sent', 'MB', '.3f', 1e-6): row.sent_bytes,
+        Column('step', 'ms', '.1f', 1e3): row.seconds,
+        reporting.Detail('speed', 'GB/s', '.2f', 1e-9): row.gradient_bytes
+        / row.seconds,
+        Column('of a copy', '', '.3f'): row.copy_seconds / row.seconds,
+      }
     )
+  note = f'At rank {flags.FLAGS.rank}.'
+  reporting.Table('low_rank', 'low_rank', rows, note=note).show()
 
 
 if __name__ == '__main__':
@@ -145,4 +151,4 @@ if __name__ == '__main__':
     'rounds', 7, 'Number of measurements; the fastest counts.'
   )
   os.sched_setaffinity(0, {0})  # one core; before JAX makes its threads
-  app.run(main)
+  app.run(reporting.recordable(main))

@@ -18,6 +18,8 @@ import jax
 import jax.numpy as jnp
 from absl import app, flags
 
+from experiments.benchmarks import reporting
+from experiments.records import Column
 from jax_dsgd import clusters, servers, simulation
 
 _GOAL = 10.0  # seconds per million simulated events
@@ -44,20 +46,22 @@ def _cluster(workers: int) -> clusters.Cluster:
 def print_simulations(workers: int, events: int) -> None:
   """Simulates every policy, and prints one line for each."""
   cluster = _cluster(workers)
-  print(f'{events} events of {workers} workers')
-  print(
-    f'{"policy":<12} {"seconds":>8} {"events/s":>10} {"simulated, s":>12} {"of the goal":>11}'
-  )
+  rows = []
   for policy in _POLICIES:
     start = time.process_time()
     trace = simulation.simulate_events(cluster, policy, events=events)
     seconds = time.process_time() - start
-    of_goal = seconds / events * 1e6 / _GOAL
-    print(
-      f'{policy.name:<12} {seconds:>8.2f} {events / seconds:>10.0f} {trace.seconds[-1]:>12.1f} '
-      f'{of_goal:>10.0%}',
-      flush=True,
+    rows.append(
+      {
+        'policy': policy.name,
+        Column('CPU time', 's', '.1f'): seconds,
+        Column('events per second', '', ',.0f'): events / seconds,
+        Column('simulated time', 's', ',.1f'): trace.seconds[-1],
+        Column('of the goal', '%', '.0f', 100): seconds / events * 1e6 / _GOAL,
+      }
     )
+  note = f'{events:,} events of {workers:,} workers.'
+  reporting.Table('simulation_events', 'simulation', rows, note=note).show()
 
 
 def print_replays(workers: int, events: int) -> None:
@@ -84,19 +88,21 @@ def print_replays(workers: int, events: int) -> None:
     rows = (8 * work.count + jnp.arange(8)) % 32
     return jax.grad(loss)(params, x[work.shard, rows], y[work.shard, rows])
 
-  print(
-    f'replay of {events} events of {workers} workers, {sum(p.size for p in params)} parameters'
-  )
-  print(
-    f'{"method":<12} {"compile, s":>10} {"seconds":>8} {"events/s":>10} {"of the goal":>11}'
-  )
+  rows = []
   for name, method in _METHODS.items():
     compile_seconds, seconds = _time_replay(trace, method, gradient, params)
-    print(
-      f'{name:<12} {compile_seconds:>10.2f} {seconds:>8.2f} {events / seconds:>10.0f} '
-      f'{events / seconds / _RATE:>10.0%}',
-      flush=True,
+    rows.append(
+      {
+        'method': name,
+        Column('compilation', 's', '.1f'): compile_seconds,
+        Column('replay', 's', '.1f'): seconds,
+        Column('events per second', '', ',.0f'): events / seconds,
+        Column('of the goal', '%', '.0f', 100): events / seconds / _RATE,
+      }
     )
+  entries = sum(p.size for p in params)
+  note = f'{events:,} events of {workers} workers, with {entries:,} parameters.'
+  reporting.Table('simulation_replays', 'simulation', rows, note=note).show()
 
 
 def _time_replay(
@@ -129,4 +135,4 @@ if __name__ == '__main__':
   flags.DEFINE_integer('workers', 1000, 'Number of workers.', lower_bound=5)
   flags.DEFINE_integer('events', 1_000_000, 'Simulated events.', lower_bound=1)
   flags.DEFINE_integer('replayed', 20_000, 'Replayed events.', lower_bound=64)
-  app.run(main)
+  app.run(reporting.recordable(main))

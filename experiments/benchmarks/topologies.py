@@ -20,6 +20,8 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
+from experiments.benchmarks import reporting
+from experiments.records import Column
 from jax_dsgd import topologies
 
 SIZES = (4, 16, 64, 256, 1024)
@@ -170,6 +172,20 @@ def figure(rows: Sequence[Row]) -> Figure:
   return canvas
 
 
+def _summary(rows: Sequence[Row]) -> reporting.Table:
+  """Returns the models that the busiest worker sends until any disagreement shrinks by e."""
+  model_bytes = 4 * flags.FLAGS.entries
+  lines: dict[str, dict] = {}
+  for row in rows:
+    line = lines.setdefault(row.family, {'topology': row.family})
+    column = Column(f'{row.workers} workers', '', ',.1f')
+    line[column] = row.rounds * row.step_bytes / model_bytes
+  note = 'Models that the busiest worker sends until any disagreement has shrunk by a factor of e.'
+  return reporting.Table(
+    'topologies', 'topologies', [*lines.values()], kind='computed', note=note
+  )
+
+
 def main(argv: Sequence[str]) -> None:
   """Prints the table and draws the figure."""
   if len(argv) > 1:
@@ -177,6 +193,7 @@ def main(argv: Sequence[str]) -> None:
   rows = list(
     table(flags.FLAGS.entries, [n for n in SIZES if n <= flags.FLAGS.most])
   )
+  _summary(rows).show()
   if flags.FLAGS.figure:
     figure(rows).savefig(flags.FLAGS.figure)
 
@@ -189,4 +206,4 @@ if __name__ == '__main__':
     'most', max(SIZES), 'Largest number of workers.', lower_bound=4
   )
   flags.DEFINE_string('figure', None, 'File for the figure; none by default.')
-  app.run(main)
+  app.run(reporting.recordable(main, free=['figure']))

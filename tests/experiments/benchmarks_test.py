@@ -25,8 +25,8 @@ def few(monkeypatch):
 
 def test_one_line_per_compressor(few, capsys):
   benchmark.print_table(entries=3000, rounds=1)
-  first, header, cast, random = capsys.readouterr().out.splitlines()
-  assert first.startswith('numpy copy of 3000 float32')
+  first, header, _, cast, random, _ = capsys.readouterr().out.splitlines()
+  assert first.startswith('NumPy copies the 3,000 float32')
   assert header.split()[0] == 'compressor'
   assert cast.split()[:2] == ["cast('bfloat16')", '2.0']
   assert random.split()[:2] == ['random_k(fraction=0.01)', '100.0']
@@ -72,9 +72,9 @@ def test_break_even_by_hand():
 
 def test_break_even_prints_bytes(few, capsys):
   break_even.print_table(entries=3000, workers=8, rounds=1)
-  lines = capsys.readouterr().out.splitlines()
+  lines = capsys.readouterr().out.splitlines()[1:]
   # 7 payloads of 6000
-  assert lines[2].split()[:3] == ["cast('bfloat16')", '6000', '42000']
+  assert lines[2].split()[:3] == ["cast('bfloat16')", '6000', '42,000']
   assert lines[2].split()[-1] == 'never'
   assert lines[3].split()[:3] == ['random_k(fraction=0.01)', '120', '210']
 
@@ -84,10 +84,10 @@ def test_gossip_times_workers_and_counts_the_predicted_rounds(
   monkeypatch, capsys
 ):
   gossip.print_speeds((2, 4), hidden=3, batch=2, repeats=1)
-  first, header, *lines = capsys.readouterr().out.splitlines()
+  first, header, _, *lines, _ = capsys.readouterr().out.splitlines()
   # 64 x 3 + 3 + 3 x 10 + 10
-  assert first.startswith('235 parameters, 2 examples')
-  assert header.split() == ['2', '4', 'ratio']
+  assert '235 parameters and 2 examples' in first
+  assert header.split()[1::3] == ['2', '4', 'ratio']
   assert [line[:22].strip() for line in lines] == ['no mixing', *gossip.TIMED]
   graphs = {
     name: gossip.GRAPHS[name] for name in ('ring', 'one_peer_exponential')
