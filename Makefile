@@ -7,13 +7,12 @@ PINS := constraints/py$(if $(filter 3.11,$(shell $(PYTHON) -c \
   'import sys; print("%d.%d" % sys.version_info[:2])')),311,313).txt
 
 BIN := .venv/bin
-PYTEST := -m pytest -n 2 --max-worker-restart=0 --dist=loadfile --doctest-modules
+PYTEST := -m pytest -n 2 --max-worker-restart=0 --dist=loadfile --doctest-modules --durations=30
 ALL := tests jax_dsgd experiments configs
-# What depends on JAX's own interfaces; every example of the library is a test too.
+# What depends on JAX's own interfaces.
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
   tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
-  tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan \
-  jax_dsgd --ignore=jax_dsgd/trainer
+  tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -35,9 +35,9 @@ def _token_cache(tmp_path_factory):
 
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects
 def pytest_collection_modifyitems(items):
-  """Marks all but a fixed eighth of the cases of each `sampled` test, and of doctests, as slow.
+  """Marks all but a fixed sixteenth of the cases of each `sampled` test, and of doctests, as slow.
 
-  Each test gets another eighth. Tests that share a cached result pass the same
+  Each test gets another sixteenth. Tests that share a cached result pass the same
   argument to the marker, and so get the same cases.
   """
   cases = collections.defaultdict(list)
@@ -49,5 +49,5 @@ def pytest_collection_modifyitems(items):
       cases[item.function].append((key, item))
   for group in cases.values():
     group.sort(key=lambda case: hashlib.sha1(case[0].encode()).digest())
-    for _, item in group[math.ceil(len(group) / 8) :]:
+    for _, item in group[math.ceil(len(group) / 16) :]:
       item.add_marker('slow')

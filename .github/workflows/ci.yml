@@ -15,7 +15,11 @@ concurrency:
 jobs:
   check:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        targets: [docs lint types test, test-slow, core-newest]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -25,4 +29,4 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: constraints/*.txt
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.targets }}

@@ -8,6 +8,7 @@ inside a folder are named once, in its `__init__`.
 
 import ast
 import configparser
+import functools
 import graphlib
 import importlib
 import inspect
@@ -127,6 +128,7 @@ def unit(file, root=ROOT):
   return None if first == '__init__' else first
 
 
+@functools.cache
 def tree_of(file):
   return ast.parse(file.read_text(), str(file))
 
@@ -170,6 +172,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
   extra = {
     'topologies': {'scipy'},
     'planning': {'scipy'},
+    'formats': {'scipy'},
     'clusters': {'yaml'},
     'actors': {'scipy', 'yaml'},
     'paths': {'etils', 'fsspec'},

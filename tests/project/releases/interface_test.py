@@ -148,15 +148,9 @@ def found():
   return {}
 
 
-@pytest.mark.parametrize(
-  'benchmarks', [False, pytest.param(True, marks=pytest.mark.slow)]
-)
-def test_commands_and_flags(released, found, benchmarks):
-  commands = {
-    command: flags
-    for command, flags in released['commands'].items()
-    if ('.benchmarks.' in command) == benchmarks
-  }
+@pytest.mark.slow
+def test_commands_and_flags(released, found):
+  commands = released['commands']
   assert commands
   found |= interface.commands(sorted(commands.keys() - found))
   for command, flags in commands.items():
