@@ -94,10 +94,11 @@ class Trainer:
     task = self.task
     config = base.get_base()
     config.update(seed=seed, workers=task.workers, batch_size=task.batch_size)
-    config.dataset = {'name': 'text', 'sequence_length': task.sequence_length}
+    dataset = {'name': 'text', 'sequence_length': task.sequence_length}
     if self._paths:
-      config.dataset.path = self._paths
+      dataset['path'] = self._paths
       config.split = {'name': 'by_client'}
+    config.dataset = dataset
     config.model = dict(task.model)
     return build.experiment(config)
 

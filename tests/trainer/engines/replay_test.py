@@ -1,10 +1,14 @@
+import shutil
+
 import jax
+import numpy as np
 import pytest
 
-from jax_dsgd import simulation
-from jax_dsgd.trainer import training
+from jax_dsgd import simulation, trainer
+from jax_dsgd.trainer import ownership, training
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
+from jax_dsgd.trainer.engines import replay
 from jax_dsgd.trainer.results import metrics
 
 
@@ -119,3 +123,75 @@ def test_a_loss_that_is_not_finite_stops_with_its_push_and_time(tmp_path):
     FloatingPointError, match=r'at push \d+, after \d+ simulated seconds: lower'
   ):
     training.run(config, str(tmp_path))
+
+
+ADAM = {'name': 'adam', 'learning_rate': 0.1}
+SERVERS = {
+  'async_local_sgd': {'inner': ADAM},
+  'async_sgd': {'learning_rate': 0.1},
+  'dc_asgd': {'learning_rate': 0.1, 'strength': 0.1},
+  'dgs': {'learning_rate': 0.1, 'fraction': 0.5},
+  'fed_buff': {'inner': ADAM, 'outer': ADAM, 'buffer': 3},
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', SERVERS)
+def test_a_finished_run_continues_as_a_longer_one(name, tmp_path):
+  law = {'name': 'log_normal', 'seconds': 1.0, 'sigma': 0.5}
+  fields = {
+    'algorithm': {'name': name, **SERVERS[name]},
+    'cluster': {'name': 'uniform', 'law': law},
+    'policy': {'name': 'dynamic_local_updates', 'steps': 3, 'least': 1},
+  }
+  training.run(_config(**fields, steps=4), tmp_path / 'resumed')
+  models = []
+  for folder in (tmp_path / 'resumed', tmp_path / 'whole'):
+    training.run(_config(**fields, steps=9), folder)
+    models.append(trainer.load_params(folder))
+  jax.tree.map(np.testing.assert_array_equal, *models)
+  assert [x['step'] for x in metrics.read(tmp_path / 'resumed')] == [3, 4, 6, 9]
+
+
+def test_all_test_examples_count(tmp_path):
+  dataset = {
+    'name': 'quadratics',
+    'clients': 2,
+    'dimension': 3,
+    'examples': 600,
+  }
+  config = _config(dataset=dataset, batch_size=256)
+  summary = training.run(config, tmp_path)
+  data = build.experiment(config).task.data
+  kernel = trainer.load_params(tmp_path)['layer_0']['kernel'][:, 0]
+  loss = 0.5 * np.mean((data.test_inputs @ kernel - data.test_targets) ** 2)
+  assert len(data.test_inputs) > 512
+  assert summary['test_loss'] == pytest.approx(loss - data.floor, rel=1e-4)
+
+
+def test_a_workdir_without_checkpoints_keeps_its_result_and_foreign_files(
+  tmp_path,
+):
+  summary = training.run(_config(), tmp_path)
+  # As releases up to 0.2.0 left it, which ignored these two fields
+  shutil.rmtree(tmp_path / 'checkpoints')
+  (tmp_path / ownership.MANIFEST).unlink()
+  (tmp_path / 'sample.txt').write_text('mine')
+  assert (
+    training.run(_config(eval_every=5, checkpoint_every=2), tmp_path) == summary
+  )
+  assert 'sample.txt' not in ownership.owned(tmp_path)
+  assert trainer.load_params(tmp_path)['layer_0']['kernel'].shape == (3, 1)
+
+
+def test_events_writes_the_lines_and_the_model_of_a_run(tmp_path):
+  summary = training.run(_config(), tmp_path / 'run')
+  folder = str(tmp_path / 'events')
+  experiment = build.experiment(_config())
+  with metrics.locked(folder):
+    metrics.save_config(folder, experiment.config)
+    with metrics.Writer(folder, start=0, steps=7, title='') as writer:
+      replay.events(experiment, writer)
+  assert writer.last['test_loss'] == summary['test_loss']
+  models = map(trainer.load_params, (folder, tmp_path / 'run'))
+  jax.tree.map(np.testing.assert_array_equal, *models)
