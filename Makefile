@@ -15,6 +15,8 @@ NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runt
   tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
+# glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
+test test-slow core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
 .PHONY: install environments train test test-slow docs lint format types core-newest notebooks installs wheel clean
 

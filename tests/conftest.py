@@ -34,6 +34,9 @@ if jax.__version_info__ < (0, 11):
   ]
 os.environ['XLA_FLAGS'] = ' '.join([os.environ.get('XLA_FLAGS', ''), *_FLAGS])
 
+# Source lines in lowered programs cost a tenth of a test, below pytest's deep stack.
+jax.config.update('jax_traceback_in_locations_limit', 0)
+
 # Strict dtype promotion stays off: optax.adam and optax.MultiSteps do not trace
 # under it.
 jax.config.update('jax_numpy_rank_promotion', 'raise')
