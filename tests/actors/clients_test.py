@@ -206,14 +206,9 @@ def compiled(name, trace):
   return jax.tree.map(lambda x: np.asarray(x).mean(0), params), state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-  'name',
-  [
-    'adds',
-    'dtfl',
-    pytest.param('clipped_subnets', marks=pytest.mark.slow),
-    pytest.param('shared_heads', marks=pytest.mark.slow),
-  ],
+  'name', ['adds', 'dtfl', 'clipped_subnets', 'shared_heads']
 )
 def test_a_run_with_kills_is_the_compiled_method_and_replays(name):
   job, policy = SYSTEMS[name]

@@ -384,6 +384,7 @@ def test_groups_on_demand_reach_consensus():
   assert spreads[1] < 0.2 * spreads[0]
 
 
+@pytest.mark.slow
 def test_the_filter_is_faster_than_all_reduce_where_one_is_slow():
   """At 100 seconds with like data; with unlike data the share of the slow worker is lost."""
   policies = {

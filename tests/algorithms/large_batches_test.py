@@ -39,6 +39,7 @@ def test_two_half_batches_are_one_batch():
   assert np.abs(whole - params).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_a_batch_that_doubles_halves_the_variance():
   """Of SGD on x^2 / 2 with noise: rate / (batch (2 - rate)), for 20,000 runs at once."""
   tx = transforms.accumulate(

@@ -110,7 +110,7 @@ def test_a_kernel_pads_rows_with_zeros(compressor, interpreted):
   jax.tree.map(close, found, expected)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('block', 'k'), [(4096, 64), (1856, 64), (1024, 10), (32, 1)]
 )

@@ -74,6 +74,7 @@ def test_each_epoch_has_each_example_once():
   assert (batches[[2, 5], 2:] == -1).all()
 
 
+@pytest.mark.slow
 def test_a_round_is_fed_avg_with_plain_convolutions():
   parts = np.split(np.arange(14), [4])
   rng = np.random.default_rng(0)

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from jax_dsgd import learned
 
@@ -32,6 +33,7 @@ def total(theta, truncated=False):
   return sum(losses)
 
 
+@pytest.mark.slow
 def test_unbiased_where_truncated_gradients_are_not():
   def estimate(key):
     def piece(state, key):

@@ -114,10 +114,9 @@ def assert_close(found, expected, tolerance=1e-5):
   jax.tree.map(compare, found, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-  'workers',
-  [pytest.param(EMULATED, marks=pytest.mark.slow), ON_MESH],
-  ids=['emulated', 'mesh'],
+  'workers', [EMULATED, ON_MESH], ids=['emulated', 'mesh']
 )
 def test_parameters_state_and_losses_are_those_of_the_dense_path(workers):
   found = train(workers, sparse_gradient)

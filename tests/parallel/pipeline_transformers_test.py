@@ -154,11 +154,12 @@ def linen_reference():
   return params, mean_over_micro_batches(loss)(params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('schedule', 'kind', 'layers'),
   [
     (SCHEDULES[1], 'mesh', [2, 0, 1]),
-    pytest.param(SCHEDULES[0], 'emulated', [1, 2], marks=pytest.mark.slow),
+    (SCHEDULES[0], 'emulated', [1, 2]),
   ],
 )
 def test_a_flax_transformer_has_its_plain_gradient(schedule, kind, layers):

@@ -178,13 +178,14 @@ class Recording(checkpoint.Checkpoints):
     return {x: functools.partial(record, x, read) for x, read in found}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('name', 'saved', 'resumes'),
   [
     # The other pipeline has all lost layers.
-    pytest.param('two', 1, 2, marks=pytest.mark.slow),
+    ('two', 1, 2),
     ('one', 2, 2),
-    pytest.param('one', 1, 1, marks=pytest.mark.slow),
+    ('one', 1, 1),
   ],
 )
 def test_training_goes_on_without_a_machine(tmp_path, name, saved, resumes):

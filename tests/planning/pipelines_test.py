@@ -277,6 +277,7 @@ def pipeline_gradients(pipeline, params, batches):
   }
 
 
+@pytest.mark.slow
 def test_uneven_pipelines_train_as_one_device():
   """Stages of 4 + 8 and 6 + 6 layers, 6 and 3 micro-batches, and one weighted mean per layer."""
   laws = tuple(map(clusters.constant, [2.0, 1.0, 2.2, 2.2]))

@@ -76,6 +76,7 @@ def test_both_programs_learn(name):
   assert run(changed).loss < 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('name', 'others'),
   # The mean of the loss, and of two statistics of 128 features.
@@ -87,6 +88,7 @@ def test_a_step_sends_what_the_ledger_counts(name, others):
   assert (total - others) * program.steps == program.counted
 
 
+@pytest.mark.slow
 def test_slices_send_only_the_shards_of_the_model_and_once_per_round():
   program = run('sharded_transformer_diloco')
   # The others are those of the model inside a worker.

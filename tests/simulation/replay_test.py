@@ -340,6 +340,7 @@ def losses(skew, seconds=(60.0,), rate=0.03):
   return np.array(ends)
 
 
+@pytest.mark.slow
 def test_an_interior_sample_wins_in_the_middle_of_a_run_and_not_at_its_ends():
   asp, *inner, bsp = losses(0.5, (10.0, 40.0, 80.0), rate=0.01)
   inner = np.min(inner, axis=0)

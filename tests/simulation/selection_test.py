@@ -45,6 +45,7 @@ def test_the_rule_helps_modestly():
   assert rule[2] < psp[2]
 
 
+@pytest.mark.slow
 def test_availability_alone_starves_rare_labels():
   psp, alone = measured(sim.at_random), measured(sim.availability_only)
   assert psp[1] == pytest.approx(0.062, abs=0.01)
@@ -52,6 +53,7 @@ def test_availability_alone_starves_rare_labels():
   assert alone[2] > psp[2]
 
 
+@pytest.mark.slow
 def test_the_inverse_gives_rare_labels_most():
   shares = [
     measured(score)[1]

@@ -106,6 +106,7 @@ def test_a_finished_run_is_not_run_again(tmp_path, monkeypatch, capsys):
     training.run(_config(steps=5, workers=2), str(tmp_path))
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_continues_to_the_same_bits(tmp_path, monkeypatch):
   training.run(_config(steps=25), str(tmp_path / 'whole'))
 

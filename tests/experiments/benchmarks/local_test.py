@@ -25,6 +25,7 @@ def test_sides_that_compute_different_models_are_not_timed(monkeypatch):
     local.compare(local.one_pass(leaves=2, entries=100), rounds=1)
 
 
+@pytest.mark.slow
 def test_the_fastest_round_of_clients_counts(clock):
   clock(local, [1, 5, 3])
   found = local.federated_round(clients=3, steps=2, rounds=2)

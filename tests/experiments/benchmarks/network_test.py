@@ -197,6 +197,7 @@ def test_two_hosts_send_what_the_ledger_counts(two, monkeypatch):
   assert sum(run['seconds']) > 0.8 * run['counted'] * 8 / 100e6
 
 
+@pytest.mark.slow
 def test_nothing_stays_after_a_signal():
   program = (
     'from experiments.benchmarks import hosts\n'

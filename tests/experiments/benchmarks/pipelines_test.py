@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import jax
 import numpy as np
+import pytest
 
 from experiments.benchmarks import pipelines, timing
 
 
+@pytest.mark.slow
 def test_both_steps_compute_the_gradient_of_the_same_loss(monkeypatch):
   """A benchmark of two different things would say nothing."""
   gradients = []

@@ -74,7 +74,7 @@ def played(request, tmp_path_factory):
   return settings, second.server.state, second.server.trace()
 
 
-@pytest.mark.sampled('played')
+@pytest.mark.slow
 def test_the_replay_is_bitwise(played):
   settings, server, trace = played
   again = program.replay(settings, trace)
@@ -189,6 +189,7 @@ def test_an_unfinished_run_has_nothing_to_replay(tmp_path):
     driver.check(config(), str(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_model_that_is_not_finite_is_not_saved(tmp_path):
   machines = Machines(
     config(**{'method.learning_rate': 1e30}).to_dict(), tmp_path

@@ -93,6 +93,7 @@ def test_a_checkpoint_resumes(stored, name):
     np.testing.assert_allclose(outcome, expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_migrated_checkpoint_goes_to_a_mesh_of_fewer_workers(stored):
   whole = restore(stored / '60c01fe', 'choco_sgd', program.init('choco_sgd'))
   expected = dsgd.checkpoint.resize_workers(whole, 2)
@@ -219,7 +220,7 @@ def test_a_sweep_finds_the_run_that_has_no_folder_for_its_seed(stored):
   )
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @early_releases
 def test_the_workdir_of_a_run_on_ray_replays(stored, release):
   workdir = stored / release / 'workdirs' / 'asynchronous'
@@ -233,7 +234,7 @@ def test_the_workdir_of_a_run_on_ray_replays(stored, release):
   )
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @early_releases
 def test_the_workdir_of_a_run_on_ray_resumes(
   stored, release, tmp_path, emulated_ray

@@ -85,7 +85,7 @@ def test_the_export_is_that_of_the_release(name, tmp_path):
   assert_same_export(f'workdirs/{name}', name, tmp_path / 'out', atol=1e-6)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('name', [x for x in runs.RUNS if x != RACES])
 def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
   workdir = interrupted(name, tmp_path)

@@ -42,7 +42,7 @@ def test_a_config_gives_the_model_of_the_compiled_engine(
   chex.assert_trees_all_close(*models, atol=2e-5, rtol=0)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('name', 'fields'),
   [
@@ -84,6 +84,7 @@ def test_a_sweep_compares_runs_by_measured_time(tmp_path):
   report.compare(folders, str(tmp_path / 'by_step.png'))
 
 
+@pytest.mark.slow
 def test_a_preempted_run_saves_and_resumes_only_on_ray(tmp_path, monkeypatch):
   fields = SMALL | {'log_every': 1}
   monkeypatch.setattr(

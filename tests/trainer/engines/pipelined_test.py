@@ -37,6 +37,7 @@ def language(model, **fields):
   )
 
 
+@pytest.mark.slow
 def test_unequal_shares_of_masked_targets(tmp_path, monkeypatch):
   """Any model can take them. The run is stopped, and resumes without a machine."""
   fields = {'clip_norm': 0.5, 'no_decay': 'bias', 'log_every': 1}

@@ -35,7 +35,7 @@ def config(**fields):
   return tiny.config(**{'workers': 2, 'batch_size': 8} | fields)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('case', CASES)
 def test_a_planned_run_equals_an_emulated_one(case, tmp_path):
   planned = config(**CASES[case], **PLANNED)

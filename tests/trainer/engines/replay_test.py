@@ -135,7 +135,7 @@ SERVERS = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('name', SERVERS)
 def test_a_finished_run_continues_as_a_longer_one(name, tmp_path):
   law = {'name': 'log_normal', 'seconds': 1.0, 'sigma': 0.5}

@@ -51,7 +51,7 @@ _STREAMING = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'overrides',
   [

@@ -47,7 +47,7 @@ def assert_equal(tree, other):
   jax.tree.map(np.testing.assert_array_equal, tree, other)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('tier', [1, 2, 3])
 def test_each_part_has_the_gradient_of_its_own_loss(tier, params):
   """By hand: a small network for the client, and one on its outputs for the server."""

@@ -12,7 +12,7 @@ from jax_dsgd.trainer.results import metrics
 NAME = 'price_$5_to_$10.csv'
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('storage', ['bucket', 'fuse'])
 def test_a_sweep_writes_everything_and_resumes(
   storage, request, tmp_path, monkeypatch

@@ -129,6 +129,7 @@ def test_an_algorithm_without_such_models_is_refused(blocks):
     spmd.program(build.experiment(config))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('most', [None, 20])
 def test_streaming_counts_every_example_once(most, monkeypatch):
   monkeypatch.setattr(evaluation, '_CALL_BYTES', 8000)  # 4 batches of 7

@@ -60,7 +60,7 @@ def gpu(monkeypatch):
   return device
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('kind', KINDS)
 def test_splash_gives_each_worker_its_own_gradient(kind, tpu):
   rng = np.random.default_rng(0)
