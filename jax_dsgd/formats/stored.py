@@ -6,7 +6,7 @@ marked. Format 3 is that of 0bd8b73. Migrations happen in memory while a file is
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -54,10 +54,12 @@ def table_options(
   return {f'dataset.{x}' for x in options} & (config.keys() - saved.keys())
 
 
-def unread_by_replay(entries: Collection[str]) -> set[str]:
-  """Returns the fields that the run with these files ignored, so that they may differ.
+def unread_by_replay(
+  saved: Mapping[str, Any], has_checkpoints: bool
+) -> set[str]:
+  """Returns the fields that a stored run ignored, so that they may differ.
 
-  Up to format 3, a simulated parameter server stored its model and no checkpoint.
+  Up to format 3, a simulated parameter server saved no checkpoints.
   """
-  is_old = 'model' in entries and 'jax_dsgd_files.json' not in entries
+  is_old = saved.get('cluster') is not None and not has_checkpoints
   return {'eval_every', 'checkpoint_every'} if is_old else set()

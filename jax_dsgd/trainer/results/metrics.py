@@ -125,9 +125,10 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   new = _comparable(configs.upgrade(config))
   if FORMAT not in paths.entries(workdir):
     old |= {name: new[name] for name in stored.table_options(old, new)}
+  has_checkpoints = bool(paths.entries(os.path.join(workdir, 'checkpoints')))
   old |= {
-    name: new[name]
-    for name in stored.unread_by_replay(paths.entries(workdir)) & new.keys()
+    x: new[x]
+    for x in stored.unread_by_replay(saved, has_checkpoints) & new.keys()
   }
   may_change = [name for name, field in table.items() if field.may_change]
   if schema.is_on_ray(saved) or schema.is_on_ray(config):

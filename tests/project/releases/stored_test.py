@@ -193,11 +193,12 @@ def test_a_workdir_is_found_finished_and_resumes(stored, release, choice):
   # As if the run had been killed before its last checkpoint. A replay has none.
   (workdir / 'summary.json').unlink()
   is_replay = choice == 'stragglers:smoke'
-  if not is_replay:
+  config = trainer.load_config(workdir / 'config.json')
+  if is_replay:  # Its release evaluated at each log step instead.
+    config.eval_every = config.log_every
+  else:
     shutil.rmtree(workdir / 'checkpoints' / '8')
-  resumed = train.run(
-    trainer.load_config(workdir / 'config.json'), str(workdir)
-  )
+  resumed = train.run(config, str(workdir))
   assert is_replay or metrics.read(str(workdir))[:2] == lines[:2]
   assert (resumed['bytes_on_link'] is None) == (release == '60c01fe')
   for name in summary.keys() - {'seconds', 'compile_seconds'}:

@@ -90,7 +90,10 @@ def test_the_export_is_that_of_the_release(name, tmp_path):
 def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
   workdir = interrupted(name, tmp_path)
   lines = metrics.read(str(workdir))
-  summary = trainer.run(trainer.load_config(workdir / 'config.json'), workdir)
+  config = trainer.load_config(workdir / 'config.json')
+  if name == 'stragglers':  # Its release evaluated at each log step instead.
+    config.eval_every = config.log_every
+  summary = trainer.run(config, workdir)
 
   resumed = metrics.read(str(workdir))
   if name != 'stragglers':  # With their times: these steps were not repeated.
