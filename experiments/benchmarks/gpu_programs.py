@@ -102,9 +102,11 @@ def of_run(run: Callable[[], Any], kinds: Sequence[str]) -> Needs:
 def of_config(name: str) -> Needs:
   """Compiles the programs of a shipped config."""
   config = trainer.load_config(name)
-  if schema.engine_of(config.to_dict()) == 'spmd':
-    with contextlib.suppress(_IsReplayedError):
-      return {gpu: [_of_transforms(config, gpu)] for gpu in gpus.GPUS}
+  engine = schema.engine_of(config.to_dict())
+  if engine == 'spmd' and config.runtime == 'emulate':
+    engine = build.experiment(config).engine  # It may have a parameter server.
+  if engine == 'spmd':
+    return {gpu: [_of_transforms(config, gpu)] for gpu in gpus.GPUS}
   smoke = trainer.load_config(f'{name}:smoke')
   with mock.patch.object(actors, 'Ray', _InThisProcess):
     return of_run(lambda: trainer.run(smoke, 'run'), list(gpus.GPUS))
@@ -118,10 +120,6 @@ class _InThisProcess(actors.Emulated, contextlib.nullcontext):
     self.enter_result = self
 
 
-class _IsReplayedError(Exception):
-  """The method of a config is a parameter server."""
-
-
 def _of_transforms(config: Any, gpu: str) -> int:
   is_single = config.runtime in ('emulate', 'emulate_on_mesh')
   if is_single:
@@ -129,8 +127,6 @@ def _of_transforms(config: Any, gpu: str) -> int:
   count = 1 if is_single else config.workers * config.shards
   chips = pods.devices(f'{gpu}:{min(count, _HOST)}', -(-count // _HOST))
   experiment = build.experiment(config, devices=chips)
-  if experiment.engine != 'spmd':
-    raise _IsReplayedError
   return ahead_of_time.programs(experiment, chips[0]).most_bytes
 
 
