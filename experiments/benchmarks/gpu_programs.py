@@ -20,6 +20,7 @@ import pathlib
 import runpy
 import sys
 import tempfile
+import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -27,6 +28,7 @@ from unittest import mock
 
 import jax
 from absl import app, flags
+from jax._src import callback
 from jax._src.interpreters import pxla
 from jax.extend import core
 
@@ -75,6 +77,10 @@ def recorded() -> Iterator[list[Any]]:
   found += programs
 
 
+def _no_callback(_: Any, __: Any, token: Any, *args: Any, **kwargs: Any) -> Any:
+  return [], token, None
+
+
 def bytes_on(gpu: str, program: Any) -> int:
   """Compiles a recorded program; returns its memory, as if no argument were donated."""
   sharding = jax.sharding.SingleDeviceSharding(pods.devices(f'{gpu}:1', 1)[0])
@@ -87,7 +93,9 @@ def bytes_on(gpu: str, program: Any) -> int:
   function = jax.jit(
     core.jaxpr_as_fun(program), out_shardings=sharding, keep_unused=True
   )
-  sizes = memory.of(function.lower(*arguments).compile())
+  # A call to the host cannot be lowered without a device, so it is left out.
+  with mock.patch.object(callback, 'emit_python_callback', _no_callback):
+    sizes = memory.of(function.lower(*arguments).compile())
   return sizes.held + sizes.temporary
 
 
@@ -179,8 +187,14 @@ def main(argv: Sequence[str]) -> None:
     if not file.exists():
       print(name, flush=True)
       with multiprocessing.get_context('spawn').Pool(1) as pool:
-        file.write_text(json.dumps(pool.apply(measure, (name,))))
+        try:
+          file.write_text(json.dumps(pool.apply(measure, (name,))))
+        except Exception:  # The others still run.
+          traceback.print_exc()
+          continue
     results[name] = json.loads(file.read_text())
+  if failed := [x for x in flags.FLAGS.only or names if x not in results]:
+    raise SystemExit(f'these do not compile: {", ".join(failed)}')
   table(results).show()
 
 
