@@ -105,13 +105,13 @@ def test_fsdp_scatters_the_gradient_of_the_output_layer(batch_size):
   assert {x.kind for x in large} == {'reduce-scatter'}
 
 
-def test_a_config_that_does_not_fit_gets_one_line(run_aot):
+def test_aot_says_that_a_config_does_not_fit(run_aot):
   model = GPT2['model'] | {'width': 4096, 'depth': 8}
   dense = {'name': 'allreduce_sgd', 'learning_rate': 0.1, 'momentum': 0.9}
-  with pytest.raises(errors.ConfigError, match=r'does not fit.*Tesla T4$'):
-    run_aot(
-      't4:1', 'finetune:smoke', model=model, algorithm=dense, no_decay=None
-    )
+  text = run_aot(
+    't4:1', 'finetune:smoke', model=model, algorithm=dense, no_decay=None
+  )
+  assert re.search(r'^It does not fit: .*Tesla T4\.$', text, re.M)
 
 
 def test_the_flags_of_the_user_are_kept(monkeypatch):

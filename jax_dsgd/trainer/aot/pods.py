@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from typing import Any
 
 import jax
@@ -20,6 +19,7 @@ FLOPS_PER_CYCLE = {
   'TPU v5 lite': 2 * 4 * 128**2,
   'TPU v5': 2 * 8 * 128**2,
 }
+_OR_GPUS = f'or one of the GPUs {", ".join(gpus.GPUS)}'
 
 
 def devices(topology: str, slices: int) -> list[Any]:
@@ -42,11 +42,6 @@ def devices(topology: str, slices: int) -> list[Any]:
     raise errors.ConfigError(
       f'--topology={topology} must give the number of GPUs, such as {kind}:1'
     )
-  if not is_gpu and not re.fullmatch(r'(tpu|v)\d+[a-z_]*', kind):
-    raise errors.ConfigError(
-      f'--topology={topology} must name a TPU slice, such as v5e:4x4, or one of '
-      f'the GPUs {", ".join(gpus.GPUS)}'
-    )
   try:
     if is_gpu:
       return gpus.devices(gpus.GPUS[kind], int(count), slices)
@@ -57,7 +52,7 @@ def devices(topology: str, slices: int) -> list[Any]:
     need = (
       "needs JAX's CUDA plugin (the extra cuda)"
       if is_gpu
-      else 'must be one that libtpu knows (the extra aot)'
+      else f'must be one that libtpu knows (the extra aot), {_OR_GPUS}'
     )
     raise errors.ConfigError(
       f'--topology={topology} {need}: {error}'
@@ -72,7 +67,7 @@ def _tpus(topology: str, slices: int) -> list[Any]:
     TPU_WORKER_HOSTNAMES='localhost',
     ALLOW_MULTIPLE_LIBTPU_LOAD='1',
   )
-  with errors.config_errors(f'--topology={topology}'):
+  with errors.config_errors(f'--topology={topology} (a TPU slice, {_OR_GPUS})'):
     extras.require('aot')
   # One device per chip, as on a real v4.
   options = {'chip_config_name': 'megacore'} if topology[:3] == 'v4:' else {}

@@ -184,14 +184,14 @@ def main(choice: command.Choice) -> None:
 
 
 def _fit(needed: int, gpu: gpus.Gpu) -> str:
-  """Says that a config fits on a GPU, or raises `errors.ConfigError`."""
+  """Says whether a config fits on a GPU."""
   share = needed / gpu.memory
   amount = (
     f'it needs {metrics.quantity(needed)}B of the '
     f'{metrics.quantity(gpu.memory)}B of one {gpu.name}'
   )
   if share > _MOST_SHARE:
-    raise errors.ConfigError(f'the config does not fit on the device: {amount}')
+    return f'It does not fit: {amount}.'
   if share > _DEFAULT_SHARE:
     return f'It fits only with XLA_PYTHON_CLIENT_MEM_FRACTION={_MOST_SHARE}: {amount}.'
   return f'It fits: {amount}.'
