@@ -12,6 +12,7 @@ import gzip
 import math
 import os
 import pathlib
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -22,6 +23,7 @@ __all__ = (
   'Dataset',
   'digits',
   'fashion_mnist',
+  'mnist',
   'shakespeare',
 )
 
@@ -30,7 +32,7 @@ MASKED = -100  # A target of a sequence that the loss ignores
 _FILES = pathlib.Path(__file__).parent / 'files'
 _FASHION_SYSTEM = '/usr/share/datasets/fashion-mnist'
 _FASHION_KERAS = '~/.keras/datasets/fashion-mnist'
-_FASHION_NAMES = (
+_IDX_NAMES = (
   'train-images-idx3-ubyte.gz',
   'train-labels-idx1-ubyte.gz',
   't10k-images-idx3-ubyte.gz',
@@ -228,26 +230,40 @@ def fashion_mnist(*, directory: str = '') -> Dataset:
   Reference: Xiao, Rasul and Vollgraf, "Fashion-MNIST", arXiv:1708.07747.
   """
   folder = _fashion_folder(directory)
-  train_images, train_labels, test_images, test_labels = (
-    idx.read(folder / name, ndim=3 if 'images' in name else 1)
-    for name in _FASHION_NAMES
-  )
-  for images, labels in (
-    (train_images, train_labels),
-    (test_images, test_labels),
-  ):
-    if len(images) != len(labels) or labels.max(initial=0) > 9:
-      raise ValueError(
-        f'{folder}: {len(images)} images do not match {len(labels)} labels in 0..9'
-      )
-  scale = np.float32(127.5)
-  return _ten_classes(
-    'fashion_mnist',
-    train_images[..., None] / scale - 1,
-    train_labels.astype(np.int32),
-    test_images[..., None] / scale - 1,
-    test_labels.astype(np.int32),
-  )
+  return _idx_images('fashion_mnist', [folder / x for x in _IDX_NAMES])
+
+
+def mnist(*, directory: str = '') -> Dataset:
+  """Returns MNIST: 60,000 + 10,000 gray images of handwritten digits, scaled to [-1, 1].
+
+  Args:
+    directory: the folder of the four IDX files, gzipped or not, local or
+      `gs://...`. By default `$JAX_DSGD_DATA/mnist`; no other folder is tried.
+
+  Returns:
+    float32 images [N, 28, 28, 1] and int32 classes [N].
+
+  Raises:
+    FileNotFoundError: if a file is missing.
+    ValueError: if a file is damaged, or is that of Fashion-MNIST.
+
+  Reference: LeCun, Bottou, Bengio and Haffner, "Gradient-Based Learning Applied
+    to Document Recognition", Proceedings of the IEEE 86(11), 1998.
+  """
+  root = os.environ.get('JAX_DSGD_DATA', '')
+  if not (directory or root):
+    raise FileNotFoundError(
+      'mnist: directory must name the folder of the four IDX files, or '
+      'JAX_DSGD_DATA a folder that holds mnist/'
+    )
+  folder = paths.of(directory or os.path.join(root, 'mnist'))
+  data = _idx_images('mnist', [idx.find(folder, x) for x in _IDX_NAMES])
+  # Both have the same file names, but only Fashion-MNIST has equal classes.
+  if np.bincount(data.targets).tolist() == [6000] * 10:
+    raise ValueError(
+      f'mnist: {folder} holds Fashion-MNIST, which is the data set fashion_mnist'
+    )
+  return data
 
 
 def whole_number(name: str, value: object, *, least: int) -> int:
@@ -264,6 +280,21 @@ def whole_number(name: str, value: object, *, least: int) -> int:
   ):
     raise ValueError(f'{name} must be an integer >= {least}, got {value!r}')
   return int(value)
+
+
+def _idx_images(name: str, files: Sequence[pathlib.Path]) -> Dataset:
+  """Reads the files of `_IDX_NAMES`."""
+  parts = []
+  for image_file, label_file in (files[:2], files[2:]):
+    images = idx.read(image_file, ndim=3)
+    labels = idx.read(label_file, ndim=1)
+    if len(images) != len(labels) or labels.max(initial=0) > 9:
+      raise ValueError(
+        f'{image_file.parent}: {len(images)} images do not match {len(labels)} labels in 0..9'
+      )
+    parts.append(images[..., None] / np.float32(127.5) - 1)
+    parts.append(labels.astype(np.int32))
+  return _ten_classes(name, *parts)
 
 
 def _ten_classes(
@@ -324,7 +355,7 @@ def _fashion_folder(directory: str) -> pathlib.Path:
   )
   folders = [paths.of(folder) for folder in candidates if folder]
   for folder in folders:
-    if all((folder / name).exists() for name in _FASHION_NAMES):
+    if all((folder / name).exists() for name in _IDX_NAMES):
       return folder
   raise FileNotFoundError(
     f'Fashion-MNIST is in none of {", ".join(map(str, folders))}: install the Debian package '

@@ -10,8 +10,23 @@ import zlib
 import numpy as np
 
 
+def find(folder: pathlib.Path, name: str) -> pathlib.Path:
+  """Returns a published file such as `t10k-images-idx3-ubyte.gz`, also if it was unpacked.
+
+  Raises:
+    FileNotFoundError: if the folder does not have it.
+  """
+  unpacked = name.removesuffix('.gz')
+  # The archives hold their files as `t10k-images.idx3-ubyte`.
+  for spelling in (name, unpacked, unpacked.replace('-idx', '.idx')):
+    file = folder / spelling
+    if file.exists() and not file.is_dir():
+      return file
+  raise FileNotFoundError(f'{folder} must have the file {name} or {unpacked}')
+
+
 def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
-  """Reads a gzipped IDX file of uint8.
+  """Reads an IDX file of uint8, which is gzipped if its name ends in `.gz`.
 
   The format is: the bytes 0, 0, 8 (for uint8) and ndim, big-endian uint32
   sizes, then the data.
@@ -24,8 +39,9 @@ def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
     ValueError: if the file is damaged, or holds something else; the message
       names it.
   """
+  raw = path.read_bytes()
   try:
-    raw = gzip.decompress(path.read_bytes())
+    raw = gzip.decompress(raw) if path.suffix == '.gz' else raw
   except (EOFError, gzip.BadGzipFile, zlib.error) as error:
     raise ValueError(
       f'{path}: truncated or damaged gzip file ({error})'

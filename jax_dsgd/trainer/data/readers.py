@@ -16,9 +16,9 @@ import numpy as np
 
 from jax_dsgd import checks, paths
 from jax_dsgd.trainer.data import arrays as own_arrays
-from jax_dsgd.trainer.data import datasets, tables
+from jax_dsgd.trainer.data import datasets, svmlight, tables
 
-__all__ = ('arrays',)
+__all__ = ('arrays', 'libsvm')
 
 # The names of arrays in a file, and those that Keras gives them.
 _KERAS = {
@@ -112,17 +112,67 @@ def arrays(
   return own_arrays.standardized(dataset) if standardize else dataset
 
 
+def libsvm(
+  path: str,
+  *,
+  test_path: str = '',
+  regression: bool = False,
+  test_fraction: float = 0.2,
+  seed: int = 0,
+) -> datasets.Dataset:
+  """Reads a file in the format of LIBSVM, and prints what it found.
+
+  A line is `label index:value ...`. The features become dense, and are not scaled.
+
+  Args:
+    path: the file, local or `gs://...`. It may be compressed with gzip, bzip2 or xz.
+    test_path: the file of the test set; '' to hold out random examples.
+    regression: whether labels are values, also if all are whole numbers.
+    test_fraction: the fraction of examples that is held out without `test_path`.
+    seed: the seed of their choice.
+
+  Raises:
+    ValueError: a file that is damaged or too large; the message names the line.
+    FileNotFoundError: if there is no such file.
+  """
+  files = []
+  for name in (path, test_path) if test_path else (path,):
+    content = _file('libsvm', name).read_bytes()
+    try:
+      files.append(svmlight.parse(content))
+    except ValueError as error:
+      raise ValueError(f'libsvm: {name}: {error}') from None
+  inputs = svmlight.dense(files)
+  labels = [x.labels for x in files]
+  if not regression and all(map(own_arrays.is_whole, labels)):
+    labels = [x.astype(np.int64) for x in labels]
+  dataset = own_arrays.from_arrays(
+    inputs[0],
+    labels[0],
+    test=(inputs[1], labels[1]) if test_path else None,
+    name=paths.of(path).name,
+    test_fraction=test_fraction,
+    seed=seed,
+  )
+  print_once(f'{path}: {_describe(dataset)}')
+  return dataset
+
+
 def _existing(path: str) -> pathlib.Path:
   """Returns the path of a file of a known kind."""
-  file = paths.of(path)
-  if file.suffix.lower() not in ('.npz', '.csv', '.tsv', '.txt'):
+  if paths.of(path).suffix.lower() not in ('.npz', '.csv', '.tsv', '.txt'):
     raise ValueError(
       f'arrays: path must end in .npz, .csv, .tsv or .txt, got {path!r}'
     )
+  return _file('arrays', path)
+
+
+def _file(reader: str, path: str) -> pathlib.Path:
+  file = paths.of(path)
   if not file.exists() or file.is_dir():
     folder = '' if paths.is_bucket(path) else f' in {os.getcwd()}'
     raise FileNotFoundError(
-      f'arrays: path must be a file that exists, got {path!r}{folder}'
+      f'{reader}: path must be a file that exists, got {path!r}{folder}'
     )
   return file
 

@@ -86,7 +86,26 @@ def dirichlet(
   least = datasets.whole_number('min_examples', min_examples, least=1)
   rng = _generator('dirichlet', dataset, workers, least, seed)
 
-  # Divide each class in random proportions.
+  parts = divide_classes(labels, workers, rng, alpha=alpha, capped=capped)
+
+  # Fill up the parts that are too small.
+  for part in parts:
+    while len(part) < least:
+      # Has more than `least`: there are at least W * least examples
+      donor = max(parts, key=len)
+      part.append(donor.pop(rng.integers(len(donor))))
+  return _sorted(parts)
+
+
+def divide_classes(
+  labels: np.ndarray,
+  workers: int,
+  rng: np.random.Generator | np.random.RandomState,
+  *,
+  alpha: float,
+  capped: bool,
+) -> list[list[int]]:
+  """Returns the parts of `dirichlet` before small ones are filled up."""
   parts: list[list[int]] = [[] for _ in range(workers)]
   for label in np.unique(labels):
     members = rng.permutation(np.flatnonzero(labels == label))
@@ -101,14 +120,7 @@ def dirichlet(
     cuts = (cuts if capped else np.round(cuts)).astype(int)
     for part, piece in zip(parts, np.split(members, cuts), strict=True):
       part.extend(piece.tolist())
-
-  # Fill up the parts that are too small.
-  for part in parts:
-    while len(part) < least:
-      # Has more than `least`: there are at least W * least examples
-      donor = max(parts, key=len)
-      part.append(donor.pop(rng.integers(len(donor))))
-  return _sorted(parts)
+  return parts
 
 
 def classes_per_worker(

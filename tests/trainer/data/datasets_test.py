@@ -47,6 +47,7 @@ def test_public_names_are_the_constructors():
     'Dataset',
     'digits',
     'fashion_mnist',
+    'mnist',
     'shakespeare',
   }
   assert all(hasattr(datasets, name) for name in datasets.__all__)
@@ -247,6 +248,37 @@ def nowhere(monkeypatch, tmp_path):
   monkeypatch.setenv('HOME', str(tmp_path / 'home'))
   monkeypatch.setattr(datasets, '_FASHION_SYSTEM', str(tmp_path / 'system'))
   return tmp_path
+
+
+@pytest.mark.parametrize('dot', [None, '-', '.'])
+def test_mnist_reads_packed_and_unpacked_files(nowhere, monkeypatch, dot):
+  _write_fashion(nowhere / 'mnist')
+  expected = datasets.fashion_mnist(directory=str(nowhere / 'mnist'))
+  for file in list((nowhere / 'mnist').iterdir()) if dot else ():
+    unpacked = file.with_name(file.stem.replace('-idx', f'{dot}idx'))
+    unpacked.write_bytes(gzip.decompress(file.read_bytes()))
+    file.unlink()
+  monkeypatch.setenv('JAX_DSGD_DATA', str(nowhere))
+  data = datasets.mnist()
+  assert data.name == 'mnist' and data.targets.tolist() == [7, 9]
+  np.testing.assert_array_equal(data.inputs, expected.inputs)
+
+
+def test_mnist_is_never_fashion_mnist(nowhere):
+  system = nowhere / 'system'
+  _write_fashion(system)
+  with pytest.raises(FileNotFoundError, match='directory must name'):
+    datasets.mnist()
+  with pytest.raises(FileNotFoundError, match='train-images-idx3-ubyte.gz'):
+    datasets.mnist(directory=str(nowhere))
+  labels = np.arange(10, dtype=np.uint8).repeat(6000)
+  for kind, array in (
+    ('labels-idx1', labels),
+    ('images-idx3', labels[:, None, None]),
+  ):
+    (system / f'train-{kind}-ubyte.gz').write_bytes(gzip.compress(_idx(array)))
+  with pytest.raises(ValueError, match='holds Fashion-MNIST'):
+    datasets.mnist(directory=str(system))
 
 
 def test_fashion_mnist_reads_idx(nowhere):
