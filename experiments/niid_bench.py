@@ -56,6 +56,21 @@ class Settings(NamedTuple):
   weight_decay: float = 1e-5
 
 
+def split(dataset: datasets.Dataset, settings: Settings) -> list[np.ndarray]:
+  """Returns the clients' examples, as Flower drew them when it made its table.
+
+  Its code has since changed to `default_rng`, as `splits.dirichlet` has it.
+  """
+  parts = splits.divide_classes(
+    dataset.targets,
+    settings.clients,
+    np.random.RandomState(settings.split_seed),
+    alpha=settings.alpha,
+    capped=True,
+  )
+  return [np.sort(np.array(part, np.int32)) for part in parts]
+
+
 def client_batches(
   part: np.ndarray, settings: Settings, rng: np.random.Generator
 ) -> np.ndarray:
@@ -137,14 +152,7 @@ def train(
     The `params`, the `sizes` of the clients, and for each round the test
     `accuracy` in percent and the `cpu_seconds`.
   """
-  parts = splits.dirichlet(
-    dataset,
-    settings.clients,
-    alpha=settings.alpha,
-    min_examples=10,
-    capped=True,
-    seed=settings.split_seed,
-  )
+  parts = split(dataset, settings)
   sizes = [len(part) for part in parts]
   run_round = round_function(sizes, settings)
   # The reference has pixels in [0, 1], the data set in [-1, 1].
@@ -155,7 +163,9 @@ def train(
     'accuracy': jnp.zeros(settings.rounds),
     'cpu_seconds': jnp.zeros(settings.rounds),
   }
-  with checkpoint.Checkpoints(os.path.join(workdir, f'seed_{seed}')) as saved:
+  # Folders named `seed_N` hold runs on the split of `default_rng`.
+  folder = os.path.join(workdir, f'published_split_seed_{seed}')
+  with checkpoint.Checkpoints(folder) as saved:
     done = saved.latest_step() or 0
     if done:
       run = saved.restore(run)

@@ -142,3 +142,6 @@ def test_the_clients_have_the_sizes_of_the_reference():
   parts = splits.dirichlet(data, 10, alpha=0.5, capped=True, seed=42)
   sizes = [6370, 2405, 6357, 6470, 7449, 6873, 4416, 8072, 4399, 7189]
   assert [len(part) for part in parts] == sizes
+  published = [6177, 8084, 6229, 6240, 6467, 5880, 6180, 7126, 3910, 3707]
+  parts = niid_bench.split(data, niid_bench.Settings())
+  assert [len(part) for part in parts] == published
