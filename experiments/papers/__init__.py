@@ -1,0 +1,1 @@
+"""Experiments of published papers: one module each, with a function `table`."""

@@ -1,0 +1,124 @@
+"""CD-Adam against AMSGrad, on logistic regression and on a small transformer.
+
+The code of arXiv 2111.00705, github.com/jinghuichen/CD-Adam (055733a), differs from
+`algorithms.cd_adam` in two details: it corrects the bias of the moments, and has
+one scale for the whole model. Both are tried here. The regression has 20 workers
+with full batches of a9a, and the nonconvex penalty 0.1 sum x^2 / (1 + x^2).
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from experiments.benchmarks import reporting
+from experiments.papers import emulation, study, tasks
+from experiments.papers.emulation import AXIS
+from experiments.records import Column
+from jax_dsgd import algorithms, compressors, memories, runtime, transforms
+from jax_dsgd.trainer.data import splits
+
+SEEDS = (0, 1, 2)
+STEPS = 1500
+GRADIENT_NORM = 1e-3
+
+
+def _corrected(learning_rate: Any) -> Any:
+  """CD-Adam with bias correction."""
+  signs, memory = compressors.scaled_sign(), memories.reference()
+  return optax.chain(
+    transforms.compressed_mean(signs, memory=memory, **AXIS),
+    transforms.recompress(signs, memory=memory),
+    optax.amsgrad(learning_rate, b2=0.99),
+  )
+
+
+_cd_adam = functools.partial(algorithms.cd_adam, **AXIS)
+METHODS: dict[str, Callable[[Any], Any]] = {
+  'AMSGrad': functools.partial(_cd_adam, compressor=compressors.identity()),
+  'CD-Adam': _cd_adam,
+  'with bias correction': _corrected,
+  'with one scale': lambda x: optax.flatten(_cd_adam(x)),
+  'with both': lambda x: optax.flatten(_corrected(x)),
+}
+
+
+@functools.cache
+def _regression(name: str) -> Callable[..., jax.Array]:
+  """Returns `(examples by worker, learning rate) -> gradient norm after each step`."""
+
+  def loss(x, signed):
+    return tasks.logistic_loss(x, signed) + 0.1 * jnp.sum(x**2 / (1 + x**2))
+
+  @jax.jit
+  def norms(data, learning_rate):
+    tx = METHODS[name](learning_rate)
+
+    def train(signed):
+      def step(row, _):
+        gradient = jax.grad(loss)(row[0], signed)
+        return emulation.step(tx, loss, row, signed), gradient
+
+      x = jnp.zeros(signed.shape[1])
+      return jax.lax.scan(step, (x, tx.init(x)), length=500)[1]
+
+    gradients = runtime.emulate(len(data), **AXIS).spmd(train)(data)
+    return jnp.linalg.norm(gradients.mean(0), axis=1)
+
+  return norms
+
+
+@study.kept
+def regress(name: str, _: int, learning_rate: float) -> study.Metrics:
+  """Returns the steps until the gradient is small; nothing in it is random."""
+  signed = tasks.signed_examples('a9a')
+  data = signed[: len(signed) // 20 * 20].reshape(20, -1, signed.shape[1])
+  small = np.flatnonzero(_regression(name)(data, learning_rate) < GRADIENT_NORM)
+  return {'steps': small[0] if small.size else math.inf}
+
+
+@functools.cache
+def _workers(name: str) -> emulation.Emulation:
+  def method(learning_rate):
+    return METHODS[name](emulation.cosine(learning_rate, STEPS))
+
+  return emulation.Emulation(tasks.shakespeare(32), method, 8)
+
+
+@study.kept
+def run(name: str, seed: int, learning_rate: float) -> study.Metrics:
+  """Returns the metrics of the transformer, whose workers have roles of their own."""
+  workers = _workers(name)
+  parts = splits.by_client(workers.task.dataset, 8, seed=seed)
+  indices = emulation.batches(parts, STEPS, 2, seed)
+  params = workers.train(indices, seed, learning_rate=learning_rate)
+  return workers.task.test_metrics(params)
+
+
+def table() -> study.Table:
+  """Returns both results of each variant, with tuned learning rates."""
+  rows = []
+  for name in METHODS:
+    start = {'learning_rate': 0.004}
+    convex = study.tuned(regress, name, start=start, by='steps')
+    values = study.tuned(run, name, start=start, by='test_loss')
+    runs = study.by_seed(run, name, seeds=SEEDS, **values)
+    steps = regress(name, study.TUNING_SEED, **convex)['steps']
+    rows.append(
+      {
+        'Method': name,
+        Column('a9a: steps to a gradient norm of 0.001', '', '.0f'): steps,
+        Column('Transformer: test loss', '', '.3f'): runs['test_loss'],
+        reporting.Detail('Tuned on a9a'): study.text(convex),
+        study.TUNED: study.text(values),
+      }
+    )
+  note = 'The transformer takes 1,500 steps.'
+  return study.Table(rows, note, SEEDS, needs_data=True)
