@@ -82,8 +82,10 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
     'nesterov': True,
   }
   # Twenty steps per push on every machine, or fewer on slower machines.
-  equal = {'name': 'dynamic_local_updates', 'steps': 20, 'least': 20}
-  uneven = {'name': 'dynamic_local_updates', 'steps': 20}
+  # With DyLU, the grace period covers a step of the slowest machine.
+  policy = {'name': 'dynamic_local_updates', 'steps': 20}
+  equal = {**policy, 'least': 20, 'grace': 0.5}
+  uneven = {**policy, 'least': 3, 'grace': 3.5}
   # `steps` are what fits into 800 simulated seconds: local steps of DiLoCo,
   # pushes of the others.
   variants: dict[str, dict[str, Any]] = {
@@ -120,18 +122,19 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
       'policy': {**equal, 'pinned': True},
       'steps': 160,
     },
-    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 262},
+    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 272},
     # On average as many steps per push as if all machines take twenty.
     'delayed_dylu_40': {
       'algorithm': delayed,
       'policy': {**uneven, 'steps': 40},
-      'steps': 146,
+      'steps': 136,
     },
   }
   # A few steps of a small run, for the tests.
   variants['smoke'] = {
     **variants['delayed_dylu'],
     **base.SMALL_TEXT,
+    'policy': policy,
     'steps': 8,
     'log_every': 4,
     'eval_every': 4,
