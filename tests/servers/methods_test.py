@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import clusters, servers, transforms
+from jax_dsgd import algorithms, clusters, servers, transforms
 from jax_dsgd import simulation as sim
 
 # The four speeds of asynchronous local SGD, and one quadratic per shard of
@@ -345,3 +345,33 @@ def test_the_outer_rate_may_be_a_schedule():
 def test_the_optimizer_behind_a_buffer_sees_control():
   outer = optax.chain(transforms.discount_staleness(1.0), optax.scale(-1.0))
   assert pushes(servers.fed_buff(SGD, 2, outer=outer), [0, 3]) == [0, -0.25]
+
+
+@pytest.mark.parametrize('grace, sigma', [(0, 0.05), (5, 0.05), (50, 0)])
+def test_on_equal_machines_a_grace_period_makes_it_diloco(grace, sigma):
+  inner, period, rounds = optax.adamw(0.01), 10, 8
+  centers = jnp.asarray(CENTERS, jnp.float32)
+  tx = algorithms.diloco(inner, period, axis_name='workers')
+
+  def diloco(center):
+    def step(row, _):
+      updates, state = tx.update(row[0] - center, row[1], row[0])
+      return (row[0] + updates, state), None
+
+    x = jnp.zeros(8)
+    return jax.lax.scan(step, (x, tx.init(x)), length=period * rounds)[0][0]
+
+  expected = jax.vmap(diloco, axis_name='workers')(centers)[0]
+  cluster = clusters.uniform(4, law=clusters.log_normal(1.0, sigma))
+  policy = sim.dynamic_local_updates(period, least=period, grace=grace)
+  trace = sim.simulate_events(cluster, policy, events=12 * rounds)
+  done = sim.replay_events(
+    trace,
+    servers.async_local_sgd(inner, 4),
+    lambda x, work: x - centers[work.shard],
+    jnp.zeros(8),
+    record=lambda x: x,
+  )
+  last = done.history[np.flatnonzero(trace.pushes)[4 * rounds - 1]]
+  difference = np.abs(last - expected).max()
+  assert difference < 1e-6 if grace else difference > 0.01

@@ -74,6 +74,17 @@ def test_who_arrives_within_the_grace_joins():
   assert none.pulls[none.pushes].all()
 
 
+@pytest.mark.parametrize('seconds', [(1.0, 1.0, 1.0), (0.5, 0.75, 3.0)])
+@pytest.mark.parametrize('grace', [2.5, 1000.0])
+def test_a_grace_period_that_covers_all_gives_synchronous_rounds(
+  seconds, grace
+):
+  cluster = clusters.Cluster('c', tuple(map(clusters.constant, seconds)))
+  policy = sim.dynamic_local_updates(1, least=1, grace=grace)
+  trace = sim.simulate_events(cluster, policy, until=4.1 * max(seconds))
+  assert trace.staleness[trace.pushes].tolist() == [0, 1, 2] * 4
+
+
 HOG = clusters.Cluster(
   'cpu and gpu',
   (clusters.constant(1 / 40), clusters.constant(1 / 4000, overhead=0.05)),

@@ -73,13 +73,16 @@ def dynamic_local_updates(
 
     # Wait for tasks that began before this period and arrive in it. A real
     # server learns this only at the end of the period.
-    arrivals = view.arrivals[view.started <= schedule.grace_start]
+    is_awaited = view.started <= schedule.grace_start
+    is_awaited[schedule.waiting] = False
+    arrivals = view.arrivals[is_awaited]
     if (arrivals == LATER).any():
       return Deadline(schedule.grace_end)
-    if ((arrivals <= schedule.grace_end) & (arrivals > view.time)).any():
+    if (arrivals <= schedule.grace_end).any():
       return []
     earlier = sorted(schedule.waiting[:-1])
     schedule.waiting.clear()
+    schedule.grace_end = -np.inf  # The period ends early.
     return [worker, *earlier]
 
   def amount(view: View, worker: int) -> Task:
