@@ -2,12 +2,13 @@
 
 Claim: for equal bytes, every local method reaches a far lower loss than
 synchronous steps on large batches, which see the same text. Those with SGD and
-AdamW end above an all-reduce in every step, which sends 24 times more bytes. With
-so few rounds, outer momentum does not help them: SlowMo cannot be distinguished
-from local SGD, nor DiLoCo from plain averages of AdamW, and sign momentum is no
-better. (Their papers report gains in much longer runs.) MuLoCo, which is DiLoCo
-with Muon inside, has the lowest loss, below even SGD with an all-reduce in every
-step.
+AdamW end above an all-reduce in every step, which sends 24 times more bytes. MuLoCo,
+which is DiLoCo with Muon inside, has the lowest loss, below even SGD with an
+all-reduce in every step.
+
+The outer momenta are not tuned, and those of sign momentum remember more rounds than
+the run has. So this is no test of them: `python -m experiments.papers sign_momentum`
+compares it with SlowMo, both tuned and around AdamW, over 300 rounds.
 
 Results: experiments/results/local_updates.json in the repository, shown on this
 experiment's page in the documentation.

@@ -1,14 +1,14 @@
-"""AutoHet's uneven pipeline against an equal split, on devices with injected slowdowns.
+"""AutoHet's uneven pipeline against an equal split, on a fast and a slow device.
 
-Four CPU devices are the stages of one pipeline of 12 layers. A sleep in each pass of
-a layer stands for its time on a fast or a slow GPU (arXiv 2512.20953). The schedule,
-the messages and the update are those of `parallel.PlannedPipelines`.
+Two CPU devices, with a core each, are the stages of a pipeline of 12 layers (arXiv
+2512.20953). A busy loop in each pass of a layer makes one device slower. The
+schedule, the messages and the update are those of `parallel.PlannedPipelines`.
 """
 
 from __future__ import annotations
 
 import multiprocessing
-import time
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -22,55 +22,57 @@ from jax_dsgd import clusters, parallel, planning
 
 LAYERS = 12
 MICRO_BATCHES = 12
-# The seconds of one layer for one micro-batch, by machine
-CLUSTERS = {
-  'two are 2 times slower': (0.01, 0.01, 0.02, 0.02),
-  'one is 3 times slower': (0.01, 0.01, 0.01, 0.03),
-}
+WIDTH = 64
+SLOWDOWNS = (2.0, 3.0)
+_ITERATIONS = 300_000  # of a forward pass on the fast device
 
 
-def _sleep(x: jax.Array, seconds: jax.Array) -> jax.Array:
-  def sleep(x, seconds):
-    time.sleep(float(seconds))
-    return x
-
-  return jax.pure_callback(
-    sleep, jax.ShapeDtypeStruct(x.shape, x.dtype), x, seconds
-  )
+def _busy(x: jax.Array, work: jax.Array) -> jax.Array:
+  """Returns x after a sequential loop, which XLA cannot remove."""
+  count = (_ITERATIONS * work).astype(jnp.int32)
+  bounded = jax.lax.fori_loop(0, count, lambda _, y: jnp.cos(y), x.sum())
+  return jnp.where(bounded > 2, 0, x)
 
 
 @jax.custom_vjp
-def _slow(x: jax.Array, seconds: jax.Array) -> jax.Array:
-  """The identity, with a third of its time forward, and two thirds backward."""
-  return _sleep(x, seconds / 3)
+def _slow(x: jax.Array, work: jax.Array) -> jax.Array:
+  """The identity, whose backward pass takes twice as long as its forward pass."""
+  return _busy(x, work)
 
 
 _slow.defvjp(
-  lambda x, seconds: (x, seconds),
-  lambda seconds, cotangent: (_sleep(cotangent, 2 * seconds / 3), None),
+  lambda x, work: (x, work),
+  lambda work, cotangent: (_busy(cotangent, 2 * work), None),
 )
 
 
 def _layer(params: Any, x: jax.Array) -> jax.Array:
-  return _slow(jnp.tanh(x @ params['kernel']), params['seconds'])
+  return _slow(jnp.tanh(x @ params['kernel']), params['work'])
 
 
-def seconds(planned: tuple[float, ...], real: tuple[float, ...]) -> float:
-  """Returns the time of a step, of the plan for one cluster on another."""
-  plan = _plan(planned)
-  per_layer = np.zeros(LAYERS, np.float32)
+def _plan(works: Sequence[float]) -> planning.PipelinePlan:
+  cluster = clusters.Cluster('mixed', tuple(map(clusters.constant, works)))
+  return planning.plan_pipelines(
+    cluster, layers=LAYERS, micro_batches=MICRO_BATCHES, pipelines=1
+  )
+
+
+def seconds(assumed: Sequence[float], works: Sequence[float]) -> float:
+  """Returns the time of a step on machines of `works`, with the plan for `assumed`."""
+  plan = _plan(assumed)
+  work = np.zeros(LAYERS, np.float32)
   for (machine,), layers, _ in plan.pipelines[0].stages:
-    per_layer[layers] = real[machine]
+    work[layers] = works[machine]
   model = parallel.StagedModel(
     first=lambda params, batch: batch,
     layer=_layer,
     last=lambda params, x, batch: jnp.mean(x**2),
   )
   run = parallel.PlannedPipelines(model, optax.sgd(0.1), plan)
-  kernels = np.tile(np.eye(16, dtype=np.float32), (LAYERS, 1, 1))
-  layers = {'kernel': kernels, 'seconds': per_layer}
+  kernels = np.tile(np.eye(WIDTH, dtype=np.float32), (LAYERS, 1, 1))
+  layers = {'kernel': kernels, 'work': work}
   state = run.init({'first': (), 'layers': layers, 'last': ()})
-  batch = np.ones((MICRO_BATCHES, 16), np.float32)
+  batch = np.ones((MICRO_BATCHES, WIDTH), np.float32)
 
   def step(state):
     state, _ = run.step(state, batch)
@@ -80,43 +82,38 @@ def seconds(planned: tuple[float, ...], real: tuple[float, ...]) -> float:
   return on_hosts.median_seconds(step, state, calls=3)
 
 
-def _plan(speeds: tuple[float, ...]) -> planning.PipelinePlan:
-  cluster = clusters.Cluster('mixed', tuple(map(clusters.constant, speeds)))
-  return planning.plan_pipelines(
-    cluster, layers=LAYERS, micro_batches=MICRO_BATCHES, pipelines=1
-  )
-
-
-def _use_four_devices() -> None:
-  jax.config.update('jax_num_cpu_devices', 4)
+def _use_two_devices() -> None:
+  jax.config.update('jax_num_cpu_devices', 2)
 
 
 @study.kept
 def timed() -> study.Metrics:
-  """Returns the times of the equal split and of the plan, from a process with four devices."""
-  with multiprocessing.get_context('spawn').Pool(1, _use_four_devices) as pool:
+  """Returns the times on the fast device alone, with an equal split, and with the plan."""
+  with multiprocessing.get_context('spawn').Pool(1, _use_two_devices) as pool:
     return {
-      name: [pool.apply(seconds, (x, real)) for x in ((0.01,) * 4, real)]
-      for name, real in CLUSTERS.items()
+      'alone': pool.apply(seconds, ([1], [1])),
+      'equal': [pool.apply(seconds, ([1, 1], [1, x])) for x in SLOWDOWNS],
+      'planned': [pool.apply(seconds, ([1, x], [1, x])) for x in SLOWDOWNS],
     }
 
 
 def table() -> study.Table:
-  """Returns the predicted and the measured speedup on each cluster."""
+  """Returns the speedups of the plan at each slowdown."""
+  times = timed()
   rows = []
-  for name, (equal, uneven) in timed().items():
-    plan = _plan(CLUSTERS[name])
+  for i, slowdown in enumerate(SLOWDOWNS):
+    stages = _plan([1, slowdown]).pipelines[0].stages
+    layers = {x.machines[0]: len(x.layers) for x in stages}
+    planned = times['planned'][i]
     rows.append(
       {
-        'Of four machines': name,
-        'Layers per stage': ', '.join(
-          str(len(x.layers)) for x in plan.pipelines[0].stages
-        ),
-        Column('Step, equal split', 's', '.2f'): equal,
-        Column('Step, planned', 's', '.2f'): uneven,
-        Column('Speedup', '', '.2f'): equal / uneven,
-        Column('Predicted speedup', '', '.2f'): plan.symmetric_seconds
-        / plan.seconds,
+        Column('Slowdown of the second device'): slowdown,
+        Column('Its layers in the plan'): layers.get(1, 0),
+        Column('Speedup over an equal split', '', '.2f'): times['equal'][i]
+        / planned,
+        Column('Speedup over the fast device alone', '', '.2f'): times['alone']
+        / planned,
       }
     )
-  return study.Table(rows, 'A layer takes 10 ms on a fast machine.')
+  note = f'A step on the fast device alone takes {times["alone"]:.2f} s.'
+  return study.Table(rows, note)

@@ -9,13 +9,11 @@ with full batches of a9a, and the nonconvex penalty 0.1 sum x^2 / (1 + x^2).
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from experiments.benchmarks import reporting
@@ -27,7 +25,7 @@ from jax_dsgd.trainer.data import splits
 
 SEEDS = (0, 1, 2)
 STEPS = 1500
-GRADIENT_NORM = 1e-3
+_ROUNDING = 1e-6  # Tuning does not tell smaller gradient norms apart.
 
 
 def _corrected(learning_rate: Any) -> Any:
@@ -48,6 +46,10 @@ METHODS: dict[str, Callable[[Any], Any]] = {
   'with one scale': lambda x: optax.flatten(_cd_adam(x)),
   'with both': lambda x: optax.flatten(_corrected(x)),
 }
+_ON_ONE_VECTOR = {
+  'with one scale': 'CD-Adam',
+  'with both': 'with bias correction',
+}
 
 
 @functools.cache
@@ -63,8 +65,10 @@ def _regression(name: str) -> Callable[..., jax.Array]:
 
     def train(signed):
       def step(row, _):
-        gradient = jax.grad(loss)(row[0], signed)
-        return emulation.step(tx, loss, row, signed), gradient
+        x, state = row
+        gradient = jax.grad(loss)(x, signed)
+        updates, state = tx.update(gradient, state, x)
+        return (x + updates, state), gradient
 
       x = jnp.zeros(signed.shape[1])
       return jax.lax.scan(step, (x, tx.init(x)), length=500)[1]
@@ -77,11 +81,11 @@ def _regression(name: str) -> Callable[..., jax.Array]:
 
 @study.kept
 def regress(name: str, _: int, learning_rate: float) -> study.Metrics:
-  """Returns the steps until the gradient is small; nothing in it is random."""
+  """Returns the mean gradient norm of the last 50 steps; nothing in it is random."""
   signed = tasks.signed_examples('a9a')
   data = signed[: len(signed) // 20 * 20].reshape(20, -1, signed.shape[1])
-  small = np.flatnonzero(_regression(name)(data, learning_rate) < GRADIENT_NORM)
-  return {'steps': small[0] if small.size else math.inf}
+  norm = float(_regression(name)(data, learning_rate)[-50:].mean())
+  return {'norm': norm, 'score': max(norm, _ROUNDING)}
 
 
 @functools.cache
@@ -107,18 +111,20 @@ def table() -> study.Table:
   rows = []
   for name in METHODS:
     start = {'learning_rate': 0.004}
-    convex = study.tuned(regress, name, start=start, by='steps')
+    # A single vector has one scale anyway.
+    alike = _ON_ONE_VECTOR.get(name, name)
+    convex = study.tuned(regress, alike, start=start, by='score')
+    norm = regress(alike, study.TUNING_SEED, **convex)['norm']
     values = study.tuned(run, name, start=start, by='test_loss')
     runs = study.by_seed(run, name, seeds=SEEDS, **values)
-    steps = regress(name, study.TUNING_SEED, **convex)['steps']
     rows.append(
       {
         'Method': name,
-        Column('a9a: steps to a gradient norm of 0.001', '', '.0f'): steps,
+        Column('a9a: gradient norm', '', '.6f'): norm,
         Column('Transformer: test loss', '', '.3f'): runs['test_loss'],
         reporting.Detail('Tuned on a9a'): study.text(convex),
         study.TUNED: study.text(values),
       }
     )
-  note = 'The transformer takes 1,500 steps.'
+  note = 'The regression takes 500 steps, and the transformer 1,500.'
   return study.Table(rows, note, SEEDS, needs_data=True)

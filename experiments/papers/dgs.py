@@ -25,8 +25,8 @@ MBIT = 40
 WORKERS = 8
 STEP_SECONDS = 0.1
 BATCH = 64
-TARGET = 95.0
-MOST_PUSHES = 1500
+TARGET = 94.0
+MOST_PUSHES = 2500
 EVERY = 25
 METHODS = {'ASGD': servers.async_sgd, 'DGS': servers.dgs}
 _CLUSTER = clusters.uniform(WORKERS, law=clusters.log_normal(STEP_SECONDS, 0.1))
@@ -62,10 +62,10 @@ def _replay(name: str) -> Callable[..., jax.Array]:
 
 @study.kept
 def replayed(name: str, seed: int, learning_rate: float) -> study.Metrics:
-  """Returns the pushes to the target."""
+  """Returns the pushes to the target; if it is missed, all of them and the last error."""
   accuracy = np.asarray(_replay(name)(jax.random.key(seed), learning_rate))
   reached = EVERY * (1 + np.flatnonzero(accuracy >= TARGET))
-  return {'pushes': min(reached, default=math.inf)}
+  return {'pushes': min(reached, default=MOST_PUSHES + 100 - accuracy[-1])}
 
 
 def _read(shard: int, step: int, examples: int) -> Any:

@@ -1,8 +1,8 @@
 """Lazy dual gradients against SSDA and MSDA: logistic regression on a 5 x 5 torus.
 
 Each of 25 workers has 10 examples of heart_scale. The baselines of arXiv 2008.01748
-solve the inner problem exactly. Here they get the number of inner steps with the
-fewest messages, and among those the fewest gradients, as the lazy methods do.
+solve the inner problem exactly. Here every method gets the inner steps and the
+threshold with the least product of messages and gradients.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def table() -> study.Table:
       x: run(rounds, *x) for x in itertools.product(INNER_STEPS, thresholds)
     }
     (inner_steps, lazy), best = min(
-      runs.items(), key=lambda x: (x[1]['messages'], x[1]['gradients'])
+      runs.items(), key=lambda x: x[1]['messages'] * x[1]['gradients']
     )
     rows.append(
       {

@@ -93,6 +93,8 @@ def tuned(
   while values := tuning.next_values(start, trials):
     score = float(run(*args, TUNING_SEED, **values)[by])
     trials.append((values, math.inf if math.isnan(score) else score))
+    if len(trials) > 2 and all(math.isinf(x) for _, x in trials):
+      raise ValueError(f'{args}: no run near {dict(start)} has a finite {by}')
   return dict(tuning.best(trials))
 
 

@@ -67,8 +67,9 @@ def cd_adam(
   [0.2 0.2 0.2 0.2 0.2]
 
   Reference: Wang, Lin, Chen, "Communication-Compressed Adaptive Gradient Method
-    for Distributed Nonconvex Optimization", arXiv 2111.00705; defaults and
-    recurrence as recalled, not re-checked.
+    for Distributed Nonconvex Optimization", arXiv 2111.00705. Its code also
+    corrects the bias of the moments, and has one scale for the whole model, as
+    `optax.flatten` gives. The defaults are as recalled.
   """
   compressor = compressors.scaled_sign() if compressor is None else compressor
   compressor = compressors.require_contractive(

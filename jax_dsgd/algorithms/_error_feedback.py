@@ -414,8 +414,8 @@ def sasg(
     fraction: the fraction of the entries of each leaf that are sent; 1 is LASG.
     axis_name: the name of the workers' axis.
     weight: alpha; 0 sends at every step. It compares a change of gradients with
-      a distance, so it grows with W^2 / D times a squared curvature; the paper
-      has O(1 / lr) (not checked).
+      a distance, so it grows with W^2 / D times a squared curvature; the authors'
+      code has W / (2 lr).
     window: D, how many steps the rule looks back, and the longest time without
       a message.
     server: None, or `memories.residual()` for link bytes that do not grow with
