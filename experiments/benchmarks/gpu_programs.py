@@ -42,6 +42,7 @@ from jax_dsgd.trainer.engines import ahead_of_time
 
 NOTEBOOKS = pathlib.Path(__file__).parents[2] / 'colabs'
 _LEAST_EQUATIONS = 20  # Smaller programs are single operations of JAX's own.
+_ON_MESH = ('shard_map', 'sharding_constraint')
 _HOST = 8  # GPUs, for configs that need several devices
 # Per GPU: the bytes of each program
 Needs = dict[str, list[int]]
@@ -62,8 +63,8 @@ def recorded() -> Iterator[list[Any]]:
   def spy(program, *args, **kwargs):
     lowered = lower(program, *args, **kwargs)
     equations = list(_equations(program.jaxpr))
-    is_mapped = any(x.primitive.name == 'shard_map' for x in equations)
-    if len(equations) >= _LEAST_EQUATIONS and not is_mapped:
+    is_on_mesh = any(x.primitive.name in _ON_MESH for x in equations)
+    if len(equations) >= _LEAST_EQUATIONS and not is_on_mesh:
       programs[program] = None
     return lowered
 

@@ -35,7 +35,9 @@ def show(name: str, *, record: bool) -> None:
   if record:
     data = ' --data=DATA' if result.needs_data else ''
     command = f'python -m {__package__} {name}{data} --record'
-    records.write(table.name, **table.fields() | origin | {'command': command})
+    fields = table.fields() | origin
+    fields['command'] = command
+    records.write(table.name, **fields)
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -69,7 +69,7 @@ def _inner(steps: int) -> optax.GradientTransformation:
     optax.GradientTransformation(adam.init, update),
     optax.add_decayed_weights(1e-3),
     optax.scale_by_learning_rate(
-      lambda t: jnp.where(t % PERIOD == 0, 2e-4, cosine(t))
+      lambda t: jnp.where(jnp.mod(t, PERIOD) == 0, 2e-4, cosine(t))
     ),
   )
 

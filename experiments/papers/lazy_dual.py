@@ -43,7 +43,7 @@ def _minimum(signed: np.ndarray) -> np.ndarray:
   def gradient(x):
     return PENALTY * x - signed.T @ (1 / (1 + np.exp(signed @ x))) / len(signed)
 
-  return scipy.optimize.fsolve(gradient, np.zeros(signed.shape[1]))
+  return scipy.optimize.root(gradient, np.zeros(signed.shape[1])).x
 
 
 @study.kept

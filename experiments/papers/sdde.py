@@ -7,6 +7,8 @@ and the largest curvature at the minimum.
 
 from __future__ import annotations
 
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -22,7 +24,7 @@ STEPS = 200  # per worker
 BATCH = 1024
 
 
-def _loss(x: jax.Array, signed: jax.Array) -> jax.Array:
+def _loss(x: jax.Array, signed: Any) -> jax.Array:
   return tasks.logistic_loss(x, signed) + 1e-3 / 2 * x @ x
 
 

@@ -34,7 +34,7 @@ def _adamw(learning_rate: Any) -> optax.GradientTransformation:
 
 
 def _dense(learning_rate: Any) -> Any:
-  return algorithms.data_parallel(_adamw(learning_rate), **AXIS)
+  return optax.chain(transforms.mean_over(**AXIS), _adamw(learning_rate))
 
 
 def _slow_mo(learning_rate: Any, odds: Any = 0.0) -> Any:

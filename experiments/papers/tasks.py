@@ -83,7 +83,8 @@ def of(
   """Returns a task whose inputs are `features` of those of the data set."""
   train = features(dataset.inputs), dataset.targets
   test = features(dataset.test_inputs), dataset.test_targets
-  return Task(dataset, *jax.device_put((train, test)), jax.jit(init), apply)
+  train, test = jax.device_put((train, test))
+  return Task(dataset, train, test, jax.jit(init), apply)
 
 
 @functools.cache

@@ -93,6 +93,7 @@ def timed() -> study.Metrics:
         cluster=_cluster(8, STEPS, per_task),
         records=actors.Records(log_every=rounds),
       )
+      assert isinstance(run.trace, simulation.RoundTrace)
       speed = STEPS / np.nanmax(run.trace.finished)
       results[name] = speed, run.metrics[-1]['test_loss']
   return results
