@@ -32,6 +32,7 @@ from jax._src import callback
 from jax._src.interpreters import pxla
 from jax.extend import core
 
+from experiments import meta_train
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import actors, devices, trainer
@@ -111,6 +112,9 @@ def of_run(run: Callable[[], Any], kinds: Sequence[str]) -> Needs:
 def of_config(name: str) -> Needs:
   """Compiles the programs of a shipped config."""
   config = trainer.load_config(name)
+  if 'runtime' not in config:  # It meta-trains.
+    smoke = trainer.load_config(f'{name}:smoke')
+    return of_run(lambda: meta_train.run(smoke, 'run'), list(gpus.GPUS))
   engine = schema.engine_of(config.to_dict())
   if engine == 'spmd' and config.runtime == 'emulate':
     engine = build.experiment(config).engine  # It may have a parameter server.
