@@ -204,7 +204,6 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  flags.DEFINE_string('workdir', None, 'The folder of the results.')
   flags.DEFINE_list('only', [], 'Some configs and notebooks.')
   flags.mark_flag_as_required('workdir')
   app.run(reporting.recordable(main, free=['workdir']))
