@@ -116,14 +116,24 @@ def table() -> study.Table:
     start = {'learning_rate': first}
     values = study.tuned(run, *setting, start=start, by='rounds')
     runs = study.by_seed(run, *setting, seeds=SEEDS, **values)
+    half = values['learning_rate'] / 2
+    slower = run(*setting, study.TUNING_SEED, learning_rate=half)
     rows.append(
       {
         'Split': split,
         'Method': 'FedSGD' if batch == EXAMPLES else f'FedAvg, batch {batch}',
         Column('Published rounds', '', ',.0f'): published,
-        Column('Our rounds', '', ',.0f'): runs['rounds'],
+        Column('Our rounds', '', ',.0f'): study.or_missed(runs['rounds']),
+        Column('At half of our learning rate', '', ',.0f'): slower['rounds'],
         study.TUNED: study.text(values),
       }
     )
-  note = 'Until the test accuracy is 97 %.'
+  start = {'learning_rate': 0.2}
+  other = ('IID', 10, 'PyTorch')
+  values = study.tuned(run, *other, start=start, by='rounds')
+  rounds = np.mean(study.by_seed(run, *other, seeds=SEEDS, **values)['rounds'])
+  note = (
+    'Until the test accuracy is 97 %. The last column is of the tuning seed. With '
+    f"PyTorch's initialization, the first row needs {rounds:.0f} rounds."
+  )
   return study.Table(rows, note, SEEDS, needs_data=True)

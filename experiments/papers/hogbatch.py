@@ -100,7 +100,9 @@ def table() -> study.Table:
     rows.append(
       {
         'Devices': name,
-        Column(f'Time to a loss of {TARGET}', 's', '.2f'): runs['seconds'],
+        Column(f'Time to a loss of {TARGET}', 's', '.2f'): study.or_missed(
+          runs['seconds']
+        ),
         Column('Mean loss over 1.5 s', '', '.3f'): runs['loss'],
         study.TUNED: study.text(values | {'power': power}),
       }

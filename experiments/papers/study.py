@@ -106,6 +106,16 @@ def by_seed(
   return {name: [x[name] for x in runs] for name in runs[0]}
 
 
+def or_missed(values: Sequence[float]) -> Sequence[float] | str:
+  """Returns the cell of the seeds' costs to a target, where inf is a miss.
+
+  >>> or_missed([1.0, math.inf])
+  'missed by 1 of 2 seeds'
+  """
+  missed = sum(map(math.isinf, values))
+  return f'missed by {missed} of {len(values)} seeds' if missed else values
+
+
 def text(values: Mapping[str, float]) -> str:
   """Returns hyperparameters as the cell of `TUNED`.
 
