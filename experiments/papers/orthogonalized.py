@@ -1,8 +1,8 @@
 """Orthogonalized SGD against weighted sums of the losses, on three exits for MNIST.
 
-A nested MLP has a classifier after each of its layers (arXiv 2008.06635). One
-worker trains it with momentum. Learning rates are tuned for the mean accuracy of
-the exits, on other seeds.
+A nested MLP has a classifier after each of its layers (arXiv 2008.06635). The first
+layer has only 8 units, so that the exits compete for them. One worker trains it with
+momentum. Learning rates are tuned for the mean accuracy of the exits, on other seeds.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _trainer(is_orthogonalized: bool) -> Callable[..., jax.Array]:
   """Returns `(keys, weights, learning rate) -> test accuracy [keys, exits]`."""
   task = tasks.mnist(side=14)
   dataset = arrays.from_arrays(*task.test)  # Only its sizes matter.
-  exits = models.anytime(dataset, hidden=(16, 16, 16))
+  exits = models.anytime(dataset, hidden=(8, 32, 32))
 
   def train(data, test, weights, learning_rate, key):
     tx = optax.sgd(emulation.cosine(learning_rate, STEPS), momentum=0.9)
