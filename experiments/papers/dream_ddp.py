@@ -17,10 +17,10 @@ from experiments.papers.emulation import AXIS
 from experiments.records import Column
 from jax_dsgd import algorithms, runtime
 
-MBIT = 80
+MBIT = 160
 LAYERS = 4
 WIDTH = 512
-BATCH = 3000
+BATCH = 1500
 LEARNING_RATE = 0.01
 
 
@@ -58,7 +58,7 @@ def seconds() -> dict[str, float]:
     times[name] = on_hosts.median_seconds(
       lambda rows, run=run: run(rows, batches)[0],
       (params, workers.init(tx, params)),
-      calls=5,
+      calls=11,
     )
   return times
 

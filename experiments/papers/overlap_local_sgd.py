@@ -23,12 +23,15 @@ from jax_dsgd.trainer.data import splits
 SEEDS = (0, 1, 2)
 MBIT = 200
 WIDTHS = (784, 512, 10)
-BATCH = 12_000  # in the timed runs
+BATCH = 4000  # in the timed runs
 STEPS = 1000  # in the emulated runs
 METHODS = {
   'all-reduce': algorithms.allreduce_sgd,
   'local SGD': functools.partial(algorithms.local_sgd, period=2),
   'Overlap-Local-SGD': algorithms.overlap_local_sgd,
+  'Overlap-Local-SGD, no anchor momentum': functools.partial(
+    algorithms.overlap_local_sgd, anchor_momentum=0.0
+  ),
 }
 _SILENT = 'no communication'
 
@@ -59,10 +62,10 @@ def seconds_on_sites(address: str) -> dict[str, float]:
         workers=2,
         batch_size=BATCH,
       )
-      records = actors.Records(log_every=10)
+      records = actors.Records(log_every=4)
       run = actors.train_across_sites(job, steps=50, pool=pool, records=records)
       times = [x['training_seconds'] for x in run.metrics[:-1]]
-      seconds[name] = float(np.median(np.diff(times))) / 10
+      seconds[name] = float(np.median(np.diff(times))) / 4
   return seconds
 
 
@@ -77,14 +80,14 @@ def seconds_on_mesh() -> dict[str, float]:
       return emulation.step(tx, _loss, row, batch, **extra), None
 
     scan = functools.partial(jax.lax.scan, step)
-    if name == 'Overlap-Local-SGD':
+    if name.startswith('Overlap'):
       scan = runtime.one_round(step, 2, delay=2)
     two_steps = jax.jit(workers.spmd(scan))
     params = workers.replicate(tasks.init_mlp(WIDTHS, jax.random.key(0)))
     seconds[name] = 0.5 * on_hosts.median_seconds(
       lambda rows, run=two_steps: run(rows, batches)[0],
       (params, workers.init(tx, params)),
-      calls=8,
+      calls=15,
     )
   return seconds
 
