@@ -35,7 +35,7 @@ def _phases(path: str, like: Any) -> list[int]:
 
 def seconds() -> dict[str, float]:
   """Returns the time of a round of each method."""
-  workers = runtime.on_mesh(runtime.make_mesh(workers=2), 'workers')
+  workers = on_hosts.one_worker_per_host()
   widths = (WIDTH,) * (LAYERS + 1)
   params = workers.replicate(tasks.init_mlp(widths, jax.random.key(0)))
   batches = workers.replicate(jnp.ones((LAYERS, BATCH, WIDTH)))
@@ -58,7 +58,7 @@ def seconds() -> dict[str, float]:
     times[name] = on_hosts.median_seconds(
       lambda rows, run=run: run(rows, batches)[0],
       (params, workers.init(tx, params)),
-      calls=11,
+      calls=7,
     )
   return times
 

@@ -63,7 +63,7 @@ def seconds() -> dict[str, list[float]]:
 @study.kept
 def timed() -> study.Metrics:
   """Returns the result of `seconds`."""
-  return on_hosts.as_mesh(seconds, MBIT, devices=2)
+  return on_hosts.as_mesh(seconds, MBIT)
 
 
 def table() -> study.Table:

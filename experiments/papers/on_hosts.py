@@ -20,19 +20,19 @@ import numpy as np
 
 from experiments import records
 from experiments.benchmarks import hosts, sites_cluster
-from jax_dsgd import processes
+from jax_dsgd import processes, runtime
 
 _ENVIRONMENT = {'PYTHONPATH': str(records.ROOT), 'JAX_PLATFORMS': 'cpu'}
 
 
-def as_mesh(function: Callable[[], Any], mbit: float, devices: int = 1) -> Any:
-  """Calls a function on both hosts, each on a core of its own and connected by Gloo."""
+def as_mesh(function: Callable[[], Any], mbit: float) -> Any:
+  """Calls a function on both hosts, each with one core and two devices, over Gloo."""
   with hosts.connected(2) as network, tempfile.TemporaryDirectory() as folder:
     network.set_rate(mbit)
     environment = _ENVIRONMENT | {
       'JAX_COORDINATOR_ADDRESS': f'{network.addresses[0]}:29400',
       'JAX_NUM_PROCESSES': '2',
-      'JAX_NUM_CPU_DEVICES': str(devices),
+      'JAX_NUM_CPU_DEVICES': '2',
     }
     first, _ = (
       sites_cluster.Command(
@@ -61,6 +61,18 @@ def as_ray_driver(function: Callable[..., Any], mbit: float, *args: Any) -> Any:
       _ENVIRONMENT | cluster.token,
     )
     return _result(driver)
+
+
+def one_worker_per_host() -> runtime.Workers:
+  """Returns workers on the first device of each host.
+
+  The idle device gives XLA a second thread. With one, it computes nothing while it
+  waits for Gloo.
+  """
+  devices = [jax.local_devices(process_index=i)[0] for i in range(2)]
+  return runtime.on_mesh(
+    runtime.make_mesh(devices=devices, workers=2), 'workers'
+  )
 
 
 def median_seconds(

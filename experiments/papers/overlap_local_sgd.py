@@ -1,8 +1,9 @@
 """Overlap-Local-SGD hides its all-reduce, if the runtime lets a transfer run beside it.
 
-Two hosts train an MLP of 1.6 MB, on a link at which an all-reduce adds about a third
-to a step, as in arXiv 2002.09539. The period is 2, the pull 0.6, and the anchor's
-momentum 0.7. Accuracy is measured apart, with eight emulated workers on MNIST.
+Two hosts train an MLP of 0.4 MB, on a link at which an all-reduce about doubles a
+step. In arXiv 2002.09539 it adds a third, which two shared cores cannot resolve. The
+period is 2, the pull 0.6, and the anchor's momentum 0.7. Accuracy is measured apart,
+with eight emulated workers on MNIST.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from jax_dsgd import actors, algorithms, runtime
 from jax_dsgd.trainer.data import splits
 
 SEEDS = (0, 1, 2)
-MBIT = 200
-WIDTHS = (784, 512, 10)
-BATCH = 4000  # in the timed runs
+MBIT = 20
+WIDTHS = (256, 400, 10)
+BATCH = 14_000  # in the timed runs
 STEPS = 1000  # in the emulated runs
 METHODS = {
   'all-reduce': algorithms.allreduce_sgd,
@@ -62,16 +63,16 @@ def seconds_on_sites(address: str) -> dict[str, float]:
         workers=2,
         batch_size=BATCH,
       )
-      records = actors.Records(log_every=4)
-      run = actors.train_across_sites(job, steps=50, pool=pool, records=records)
-      times = [x['training_seconds'] for x in run.metrics[:-1]]
-      seconds[name] = float(np.median(np.diff(times))) / 4
+      records = actors.Records(log_every=16)
+      run = actors.train_across_sites(job, steps=33, pool=pool, records=records)
+      times = [x['training_seconds'] for x in run.metrics[:2]]
+      seconds[name] = (times[1] - times[0]) / 16
   return seconds
 
 
 def seconds_on_mesh() -> dict[str, float]:
   """Returns the same for one compiled program per round."""
-  workers = runtime.on_mesh(runtime.make_mesh(workers=2), 'workers')
+  workers = on_hosts.one_worker_per_host()
   batches = workers.replicate(jnp.ones((2, BATCH)))
   seconds = {}
   for name, tx in _timed_methods().items():
@@ -80,14 +81,14 @@ def seconds_on_mesh() -> dict[str, float]:
       return emulation.step(tx, _loss, row, batch, **extra), None
 
     scan = functools.partial(jax.lax.scan, step)
-    if name.startswith('Overlap'):
-      scan = runtime.one_round(step, 2, delay=2)
+    if name not in (_SILENT, 'all-reduce'):
+      scan = runtime.one_round(step, 2, delay=0 if name == 'local SGD' else 2)
     two_steps = jax.jit(workers.spmd(scan))
     params = workers.replicate(tasks.init_mlp(WIDTHS, jax.random.key(0)))
     seconds[name] = 0.5 * on_hosts.median_seconds(
       lambda rows, run=two_steps: run(rows, batches)[0],
       (params, workers.init(tx, params)),
-      calls=15,
+      calls=7,
     )
   return seconds
 

@@ -33,7 +33,7 @@ def seconds() -> list[float]:
 @study.kept
 def timed() -> study.Metrics:
   """Returns the result of `seconds`."""
-  return {'seconds': on_hosts.as_mesh(seconds, MBIT, devices=2)}
+  return {'seconds': on_hosts.as_mesh(seconds, MBIT)}
 
 
 def table() -> study.Table:
