@@ -66,8 +66,8 @@ def as_ray_driver(function: Callable[..., Any], mbit: float, *args: Any) -> Any:
 def one_worker_per_host() -> runtime.Workers:
   """Returns workers on the first device of each host.
 
-  The idle device gives XLA a second thread. With one, it computes nothing while it
-  waits for Gloo.
+  The idle device gives XLA a second thread, without which it cannot compute while
+  it waits for Gloo.
   """
   devices = [jax.local_devices(process_index=i)[0] for i in range(2)]
   return runtime.on_mesh(

@@ -1,7 +1,7 @@
 """Overlap-Local-SGD hides its all-reduce, if the runtime lets a transfer run beside it.
 
-Two hosts train an MLP of 0.4 MB, on a link at which an all-reduce about doubles a
-step. In arXiv 2002.09539 it adds a third, which two shared cores cannot resolve. The
+Two hosts train an MLP of 0.4 MB, on a link at which an all-reduce takes longer than
+a step. In arXiv 2002.09539 it adds a third, which two shared cores cannot resolve. The
 period is 2, the pull 0.6, and the anchor's momentum 0.7. Accuracy is measured apart,
 with eight emulated workers on MNIST.
 """
