@@ -26,8 +26,8 @@ def _prox(x: jax.Array, learning_rate: jax.typing.ArrayLike) -> jax.Array:
   return u @ jnp.diag(jnp.maximum(values - PENALTY * learning_rate, 0)) @ v
 
 
-def _rate(pushes: jax.Array) -> jax.Array:
-  return 1 / (100 + pushes)
+def _rate(pushes: jax.typing.ArrayLike) -> jax.Array:
+  return 1 / jnp.add(100, pushes)
 
 
 METHODS = {

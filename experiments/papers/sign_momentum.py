@@ -47,12 +47,13 @@ def _slow_mo(learning_rate: Any, odds: Any = 0.0) -> Any:
   return transforms.local_steps(_adamw(learning_rate), outer, PERIOD)
 
 
-def _signs(learning_rate: Any, outer_rate: Any, **decays: float) -> Any:
+def _signs(learning_rate: Any, outer_step: Any, **decays: float) -> Any:
+  """Sign momentum, whose outer step is tuned apart from the inner learning rate."""
   return algorithms.distributed_sign_momentum(
     _adamw(learning_rate),
     _schedule(learning_rate),
     PERIOD,
-    outer_rate=outer_rate,
+    outer_rate=outer_step / learning_rate,
     **decays,
     **AXIS,
   )
@@ -63,9 +64,9 @@ METHODS = {
   'AdamW, all-reduce in every step': (_dense, {'learning_rate': 0.01}),
   'local AdamW': (_slow_mo, {'learning_rate': 0.01}),
   'SlowMo': (_slow_mo, {'learning_rate': 0.01, 'odds': 1.0}),
-  'sign momentum, decays 0.95 and 0.98': (_signs, {'learning_rate': 0.01, 'outer_rate': 1.0}),
+  'sign momentum, decays 0.95 and 0.98': (_signs, {'learning_rate': 0.01, 'outer_step': 0.04}),
   'sign momentum, decays 0.5': (
-    functools.partial(_signs, b1=0.5, b2=0.5), {'learning_rate': 0.01, 'outer_rate': 2.0}),
+    functools.partial(_signs, b1=0.5, b2=0.5), {'learning_rate': 0.01, 'outer_step': 0.04}),
 }  # fmt: skip
 
 
