@@ -2,29 +2,23 @@
 
 Claim: in DiLoCo, all machines wait for the slowest one. Asynchronous local SGD
 with delayed Nesterov momentum reaches the final loss of DiLoCo sooner, with more
-link bytes. A Nesterov step at every push (`naive`) diverges at the same outer
-learning rate of 0.7. At a tenth of it (`naive_slow`) it converges, to a higher
-loss than delayed momentum.
+link bytes. Fewer local steps for slow machines (DyLU) let all finish within one
+grace period, and reach it in a quarter to a third of the time. A Nesterov step at
+every push (`naive`) diverges at the same outer learning rate of 0.7, and converges
+at a tenth of it (`naive_slow`).
 
 Results: experiments/results/async_local_sgd.json in the repository, shown on this
 experiment's page in the documentation.
 `python -m experiments.rerun async_local_sgd` writes the file.
 
-Steps take 0.58, 0.75, 1.51 and 3.33 simulated seconds. Two results differ from
-the paper:
-
-* Fewer local steps for slow machines (DyLU) do not help here. With 20 steps for
-  the fastest machine, pushes are smaller and more frequent, and the run ends
-  where DiLoCo does. With 40 steps, a push has as many steps on average as in
-  the other runs, and the run cannot be distinguished from 20 steps for all.
-* It does no harm to pin the shards of the data to machines (`delayed_pinned`),
-  perhaps because all texts are by one author.
+Steps take 0.58, 0.75, 1.51 and 3.33 simulated seconds. Unlike in the paper, it does
+no harm to pin the shards of the data to machines (`delayed_pinned`), perhaps because
+all texts are by one author.
 
 Link bytes are those of one worker. The link of a parameter server carries those
 of all four.
 
-Tuning: hardly any, and only with seed 0. An inner learning rate of 0.005 for
-twice the time gave the same conclusions.
+Tuning: hardly any, and only with seed 0.
 
 Time: about a quarter of a CPU hour for the sweep.
 

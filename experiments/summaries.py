@@ -133,8 +133,9 @@ SUMMARIES = {
     curve='accuracy',
   ),
   'async_local_sgd': Summary(
-    f'After 800 simulated seconds, {_NATS}. The last column is the time to the '
-    'final loss of DiLoCo with the same seed.',
+    'At the last evaluation before the shortest run ends, near 790 simulated '
+    f'seconds, {_NATS}. The last column is the time to that loss of DiLoCo with the '
+    'same seed.',
     [
       *(_LOSS, _LINK, _SERVER),
       Measure(records.Column('to diloco', 's', '.0f'), _seconds_to_first),

@@ -1,5 +1,6 @@
-"""docs/systems.md lists 42 systems, whose functions and commands exist."""
+"""docs/systems.md lists 41 systems, whose functions and commands exist."""
 
+import collections
 import functools
 import importlib.util
 import pathlib
@@ -8,18 +9,21 @@ import re
 import pytest
 
 import jax_dsgd
+from experiments import records
 from jax_dsgd.trainer.config import loading
 
 ROOT = pathlib.Path(__file__).parents[2]
 PAGE = (ROOT / 'docs' / 'systems.md').read_text()
-ROWS = re.findall(r'^\| (.+) \| .+ \| (yes|partly|no) \| (.+) \|$', PAGE, re.M)
 ENTRIES = re.findall(
-  r'^\*\*([^*]+)\*\* \(\[arXiv ([\d.]+)\]\(https://arxiv.org/abs/\2\)\)'
-  r'(?:.+\n)+\n\* Call: (.+)\n\* Run: (.+)$',
+  r'^\*\*([^*]+)\*\* \(\[arXiv ([\d.]+)\]\(https://arxiv.org/abs/\2\)\)\. Reproduced: .+\n\n'
+  r'\* Paper: (?:.+\n)+?\* Ours: (?:.+\n)+?\* Call: (.+)\n\* Run: (.+)$',
   PAGE,
   re.M,
 )
-PLACES = {'real workers', 'emulated', 'simulated', 'compiled', 'predicted'}
+VERDICTS = re.findall(
+  r'Reproduced: \*\*(yes|partly|no)\*\*, (.+)\.$', PAGE, re.M
+)
+PLACES = {'real workers', 'emulated', 'simulated', 'compiled'}
 
 
 def quoted(text):
@@ -30,10 +34,18 @@ def resolve(name):
   return functools.reduce(getattr, name.split('.'), jax_dsgd)
 
 
-def test_each_system_has_one_row_and_one_entry():
-  assert [row[0] for row in ROWS] == [entry[0] for entry in ENTRIES]
-  assert len(ENTRIES) == len({entry[1] for entry in ENTRIES}) == 42
-  assert {row[2] for row in ROWS} <= PLACES
+def test_each_system_stands_once_and_is_counted():
+  assert len(VERDICTS) == len(ENTRIES) == len({x[1] for x in ENTRIES}) == 41
+  assert {place for _, place in VERDICTS} <= PLACES
+  counts = collections.Counter(verdict for verdict, _ in VERDICTS)
+  assert (
+    '{yes} are reproduced, {partly} partly, and {no} not'.format(**counts)
+    in PAGE
+  )
+  summary = (
+    'of {yes}, show the claims of {partly} in part, and contradict {no}.'
+  )
+  assert summary.format(**counts) in (ROOT / 'README.md').read_text()
 
 
 @pytest.mark.parametrize('entry', ENTRIES, ids=lambda entry: entry[0])
@@ -60,8 +72,7 @@ def test_the_command_names_what_exists(entry):
   for command in quoted(entry[3]):
     configs = re.findall(r'--config=(\S+)', command)
     modules = re.findall(r' (experiments\.\S+)', command)
-    tests = re.findall(r'^pytest (\S+)(?: -k (\w+))?$', command)
-    assert configs or modules or tests
+    assert configs or modules
     for choice in configs:
       name, variant = loading.split(choice)
       module = loading.load(name)
@@ -71,5 +82,6 @@ def test_the_command_names_what_exists(entry):
       source = pathlib.Path(importlib.util.find_spec(module).origin).read_text()
       for part in re.findall(r'--part=(\w+)', command):
         assert f'def {part}(' in source
-    for file, word in tests:
-      assert re.search(rf'def test_\w*{word}', (ROOT / file).read_text())
+    if 'experiments.papers' in modules:
+      record = records.read(f'paper_{command.split()[3]}')
+      assert record.command == f'{command} --record'
