@@ -1,4 +1,4 @@
-"""SASG, LASG, top-k and SGD on MNIST: uploads until the test accuracy is above 98 %.
+"""SASG, top-k and SGD on MNIST: uploads until the test accuracy is above 98 %.
 
 Settings and published figures are those of `FullConnect_MNIST.ipynb` and
 `log_seed/FC-MNIST.txt` in github.com/xiaogdeng/SASG (bdbbc41), the code of arXiv
@@ -27,14 +27,12 @@ TEST_EVERY = 100
 METHODS = {
   'SGD': functools.partial(algorithms.allreduce_sgd, 0.05),
   'top 1 %': functools.partial(algorithms.topk_sgd, 0.05, 0.01),
-  'LASG': functools.partial(algorithms.sasg, 0.05, 1.0, weight=100.0),
   'SASG': functools.partial(algorithms.sasg, 0.05, 0.01, weight=100.0),
 }
 # The uploads of the authors' five seeds
 PUBLISHED = {
   'SGD': (69_000, 66_000, 55_000, 56_000, 59_000),
   'top 1 %': (69_000, 66_000, 55_000, 51_000, 70_000),
-  'LASG': (39_520, 33_800, 32_961, 32_653, 32_413),
   'SASG': (27_029, 24_312, 23_791, 21_624, 22_121),
 }
 
