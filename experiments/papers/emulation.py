@@ -84,7 +84,7 @@ class Emulation:
 @jax.jit
 def model(rows: Rows) -> PyTree:
   """Returns the mean of the workers' parameters."""
-  return jax.tree.map(lambda x: x.mean(0), rows[0])
+  return runtime.average(rows[0])
 
 
 def cosine(learning_rate: Any, steps: int, end: float = 0.0) -> optax.Schedule:
