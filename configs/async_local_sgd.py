@@ -116,12 +116,12 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
       'policy': {**equal, 'pinned': True},
       'steps': 160,
     },
-    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 272},
+    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 276},
     # On average as many steps per push as if all machines take twenty.
     'delayed_dylu_40': {
       'algorithm': delayed,
       'policy': {**uneven, 'steps': 40},
-      'steps': 136,
+      'steps': 140,
     },
   }
   # A few steps of a small run, for the tests.
