@@ -33,7 +33,7 @@ install: .venv/installed
 environments: .venv/docs .venv-torch/installed .venv-cuda/installed $(if $(PYTHON313),.venv313/installed)
 
 train: install
-	$(BIN)/jax-dsgd sweep --config=digits --workdir=runs/digits --seeds=5
+	$(BIN)/jax-dsgd sweep --config=families --workdir=runs/families
 
 test: install
 	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'

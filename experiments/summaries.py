@@ -111,7 +111,7 @@ _LOSS = _last('test_loss', records.Column('test loss', '', '.3f'))
 _ACCURACY = _last('accuracy', _percent('test accuracy'))
 _WORST = _last('accuracy_worst', _percent('worst local model'))
 _LINK = _last(BYTES, _megabytes('link bytes'))
-_SENT = (_LINK, Measure(records.Column('times fewer', '', '.1f'), _fewer))
+_SENT = (_LINK, Measure(records.Column('times fewer bytes', '', '.1f'), _fewer))
 _SERVER = Measure(_megabytes("server's link bytes"), _server_bytes)
 _TRAINING = _last('loss', records.Column('training loss', '', '.3f'))
 _TIMED = (SECONDS, BYTES)
@@ -138,7 +138,9 @@ SUMMARIES = {
     'same seed.',
     [
       *(_LOSS, _LINK, _SERVER),
-      Measure(records.Column('to diloco', 's', '.0f'), _seconds_to_first),
+      Measure(
+        records.Column("time to DiLoCo's loss", 's', '.0f'), _seconds_to_first
+      ),
     ],
     along=_TIMED,
   ),
@@ -189,6 +191,7 @@ SUMMARIES = {
     [_LOSS, _LINK, _last('useful_time', _percent('goodput'))],
     along=_TIMED,
   ),
+  'families': Summary(f'After 400 steps, {_NATS}.', [_LOSS, *_SENT], seeds=3),
   'fashion': Summary(
     'After 400 steps. Each seed has its own split.', [_ACCURACY, *_SENT]
   ),
@@ -242,7 +245,9 @@ SUMMARIES = {
     'is the time to the final loss of BSP with the same seed.',
     [
       *(_LOSS, _ACCURACY, _LINK, _SERVER),
-      Measure(records.Column('to bsp', 's', '.0f'), _seconds_to_first),
+      Measure(
+        records.Column("time to BSP's loss", 's', '.0f'), _seconds_to_first
+      ),
     ],
     along=_TIMED,
   ),

@@ -53,6 +53,7 @@ def test_all_are_found():
       'dlrm',
       'dtfl',
       'failures',
+      'families',
       'fashion',
       'fed_avg',
       'finetune',
