@@ -49,8 +49,9 @@ def label(axes: Axes, lines: Sequence[Line2D]) -> None:
   vertices = [_vertices(axes, line) for line in lines]
   ends = np.array([x[-1] for x in vertices])  # [lines, 2]
   widths = np.array([0.6 * _TEXT * len(str(x.get_label())) for x in lines])
-  lowest = 72 / axes.figure.dpi * axes.get_window_extent().y0 + _TEXT / 2
-  heights = _spread(ends, widths, 1.3 * _TEXT, lowest)
+  bottom, top = 72 / axes.figure.dpi * axes.get_window_extent().intervaly
+  limits = bottom + _TEXT / 2, top - _TEXT / 2
+  heights = _spread(ends, widths, 1.3 * _TEXT, limits)
 
   x, y = np.concatenate([_samples(x) for x in vertices]).T
   left = ends[:, :1] + _TEXT  # [lines, 1]
@@ -93,13 +94,16 @@ def _annotate(axes: Axes, line: Line2D, shift: float) -> None:
 
 
 def _spread(
-  anchors: np.ndarray, widths: np.ndarray, distance: float, lowest: float
+  anchors: np.ndarray,
+  widths: np.ndarray,
+  distance: float,
+  limits: tuple[float, float],
 ) -> np.ndarray:
   """Returns heights [n] near those of the anchors, at which no texts overlap."""
   heights = anchors[:, 1].copy()
   order = np.argsort(heights, kind='stable')
   for _ in range(200):
-    heights = np.maximum(heights, lowest)
+    heights = np.clip(heights, *limits)
     # Push neighbors that overlap apart, both by the same distance.
     for i, low in enumerate(order):
       for high in order[i + 1 :]:

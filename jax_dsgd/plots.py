@@ -142,7 +142,9 @@ def curves(
   axes.spines[['top', 'right']].set_visible(False)
   _set_scales(axes, along, measure, log)
   if log and floor > 0:
-    axes.set_ylim(bottom=floor)
+    # The floor of another panel may have fixed a shared axis below these lines.
+    top, highest = axes.get_ylim()[1], axes.dataLim.y1
+    axes.set_ylim(floor, 2 * highest if highest > top else top)
   lines.dash_covering(axes, drawn)
   if labels:
     lines.label(axes, drawn)

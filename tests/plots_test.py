@@ -77,9 +77,25 @@ def test_values_below_the_floor_are_left_out():
   assert axes.texts[0].xy == (2, 0.1)
 
 
+def test_the_floor_of_one_panel_does_not_clip_the_next():
+  left, right = Figure().subplots(1, 2, sharey=True)
+  plots.curves(left, {'low': ([1, 2], [1.0, 0.1])}, floor=0.01)
+  plots.curves(right, {'high': ([1, 2], [1.0, 50.0])}, floor=0.01)
+  bottom, top = right.get_ylim()
+  assert bottom == 0.01 and top > 50
+
+
 def test_one_worker_that_sends_nothing_has_no_line_along_bytes():
   axes = draw({'alone': ([0, 0], [1.0, 0.5])}, along='bytes')
   assert not axes.lines
+
+
+def test_names_at_the_top_stay_inside_the_axes():
+  lines = {f'method {i}': ([1, 2], [0.1, 1.0]) for i in range(6)}
+  axes = draw(lines)
+  axes.figure.draw_without_rendering()
+  tops = [text.get_window_extent().y1 for text in axes.texts]
+  assert len(tops) == 6 and max(tops) < axes.get_window_extent().y1 + 5
 
 
 def test_names_at_equal_ends_do_not_overlap():
