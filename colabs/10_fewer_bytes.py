@@ -7,221 +7,195 @@
 # ---
 
 # %% [markdown]
-# # 10. A hundred times fewer bytes
+# # 10. From your pmap loop to the four families
 #
-# Eight workers train one language model. Usually they average their gradients in
-# every step. On a slow network they may have to send a hundred times less.
-#
-# This notebook trains the same model both ways, and shows what the savings cost.
+# This notebook starts with a usual `pmap` program, which trains a small transformer
+# with an all-reduce in every step. It deletes one line, and then trains with sign
+# momentum, error feedback, gossip and compression. It takes a few minutes on a CPU.
 
 # %%
+import jax
+
+# A CPU can pretend to be four devices. This must come first.
+jax.config.update('jax_num_cpu_devices', 4)
+
 from pydoc_data import topics
 
-import jax
 import jax.numpy as jnp
 import matplotlib.pyplot as plt
 import numpy as np
 import optax
 
 import jax_dsgd as dsgd
-from jax_dsgd import compressors, memories, transforms
+from jax_dsgd import algorithms, compressors, memories, topologies, transforms
 
-num_workers = 8
-num_seeds = 5
-workers = dsgd.runtime.emulate(num_workers)
+devices = jax.devices() if jax.device_count() > 1 else jax.devices('cpu')
+count = len(devices)
 
 # %% [markdown]
-# ## Text that every Python has
+# ## Your model
 #
-# The model learns to write like Python's own manual. Each worker has one eighth
-# of the text. The last pages are for the test.
+# A transformer of one layer learns the characters of Python's own manual. The last
+# pages are held out. Nothing here knows about workers.
 
 # %%
 text = ''.join(topics.topics.values())
 alphabet, codes = np.unique(list(text), return_inverse=True)
-test_codes = codes[-20_000:]
-size = (len(codes) - len(test_codes)) // num_workers
-parts = codes[: num_workers * size].reshape(num_workers, size)
-
-# %% [markdown]
-# ## The model
-#
-# A small network sees eight characters, and predicts the next one. The loss is in
-# nats per character.
-
-# %%
-context = 8
-width = 64
+length, width = 32, 48
+windows = np.lib.stride_tricks.sliding_window_view(codes, length + 1)
+train_set, test_set = windows[:-20_000], windows[-19_000::length]
 
 
-def init(key):
-  keys = jax.random.split(key, 3)
-  fan_in = 16 * context
+def init(seed=0):
+  rng = np.random.default_rng(seed)
+
+  def matrix(*shape):
+    return np.float32(0.05 * rng.normal(size=shape))
+
   return {
-    'embedding': jax.random.normal(keys[0], (len(alphabet), 16)),
-    'hidden': jax.random.normal(keys[1], (fan_in, width)) / fan_in**0.5,
-    'output': jax.random.normal(keys[2], (width, len(alphabet))) / width,
+    'embedding': matrix(len(alphabet), width),
+    'position': matrix(length, width),
+    'block': {
+      'qkv': matrix(width, 3 * width),
+      'out': matrix(width, width),
+      'up': matrix(width, 4 * width),
+      'down': matrix(4 * width, width),
+    },
+    'output': matrix(width, len(alphabet)),
   }
 
 
-def apply(params, characters):
-  seen = params['embedding'][characters].reshape(len(characters), -1)
-  return jnp.tanh(seen @ params['hidden']) @ params['output']
-
-
-def loss(params, text, starts):
-  """Returns the mean loss of the characters that follow some contexts."""
-  lines = text[starts[:, None] + np.arange(context + 1)]
-  logits = apply(params, lines[:, :-1])
-  losses = optax.softmax_cross_entropy_with_integer_labels(logits, lines[:, -1])
+def loss_fn(params, batch):
+  block, norm = params['block'], jax.nn.standardize
+  x = params['embedding'][batch[:, :-1]] + params['position']
+  qkv = (norm(x) @ block['qkv']).reshape(len(x), length, 6, -1)  # 2 heads
+  heads = jax.nn.dot_product_attention(*jnp.split(qkv, 3, 2), is_causal=True)
+  x += heads.reshape(x.shape) @ block['out']
+  x += jax.nn.gelu(norm(x) @ block['up']) @ block['down']
+  logits = norm(x) @ params['output']
+  losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch[:, 1:])
   return losses.mean()
 
 
-num_parameters = sum(x.size for x in init(jax.random.key(0)).values())
-print(f'{len(text):,} characters, {num_parameters:,} parameters')
-
 # %% [markdown]
-# ## Training
+# ## Your loop
 #
-# The training loop is the same for all methods. It does not know how a method
-# communicates.
+# Every device computes a gradient, `pmean` averages them, and the optimizer steps.
+# Here that is Muon for the matrices of the block, and AdamW for the rest.
 
 # %%
-steps = 500
-batch = 32
+steps = 400
 
 
-def train(tx):
-  """Returns the bytes on a link, and test losses after every 100 steps.
+def schedule(peak):
+  return optax.warmup_cosine_decay_schedule(0.0, peak, steps // 5, steps)
 
-  They are [seeds] and [seeds, steps / 100].
-  """
 
-  def train_worker(key, params, part):
-    def step(carry, key):
-      params, state = carry
-      starts = jax.random.randint(key, (batch,), 0, size - context)
-      gradient = jax.grad(loss)(params, part, starts)
-      updates, state = tx.update(gradient, state, params)
-      return (optax.apply_updates(params, updates), state), None
+def muon(learning_rate):
+  return transforms.muon_adamw(learning_rate, hidden='block/*')
 
-    def hundred_steps(carry, keys):
-      carry, _ = jax.lax.scan(step, carry, keys)
-      return carry, carry[0]
 
-    keys = jax.random.split(key, (steps // 100, 100))
-    start = (params, tx.init(params))
-    (_, state), models = jax.lax.scan(hundred_steps, start, keys)
-    return state, models
+def dense_step(tx, params, opt_state, batch):
+  gradients = jax.grad(loss_fn)(params, batch)
+  gradients = jax.lax.pmean(gradients, 'batch')
+  updates, opt_state = tx.update(gradients, opt_state, params)
+  return optax.apply_updates(params, updates), opt_state
 
-  def run(key):
-    keys = jax.random.split(key, num_workers)
-    params = workers.replicate(init(key))
-    states, models = workers.spmd(train_worker)(keys, params, parts)
-    averaged = dsgd.runtime.average(models)
-    starts = np.arange(0, len(test_codes) - context, 10)
-    losses = jax.vmap(loss, (0, None, None))(averaged, test_codes, starts)
-    return states, losses
 
-  keys = jax.random.split(jax.random.key(0), num_seeds)
-  states, losses = jax.jit(jax.vmap(run))(keys)
-  return dsgd.ledger.bytes_on_link(states)[:, 0], losses
+@jax.jit
+def evaluate(params):
+  return loss_fn(jax.tree.map(lambda x: x.mean(0), params), test_set)
 
+
+def train(step, tx):
+  """Returns the test loss after every 40 steps, and the optimizer's state."""
+  pmap = {'axis_name': 'batch', 'devices': devices}
+  train_step = jax.pmap(lambda *arrays: step(tx, *arrays), **pmap)
+  params = jax.tree.map(lambda x: np.stack([x] * count), init())
+  opt_state = jax.pmap(tx.init, **pmap)(params)
+  rng = np.random.default_rng(0)
+  losses = []
+  for number in range(1, steps + 1):
+    batch = train_set[rng.integers(len(train_set), size=(count, 8))]
+    params, opt_state = train_step(params, opt_state, batch)
+    jax.block_until_ready(params)  # for virtual devices
+    if number % 40 == 0:
+      losses.append(float(evaluate(jax.device_get(params))))
+  return losses, opt_state
+
+
+dense_losses, _ = train(dense_step, muon(schedule(0.04)))
+print(f'test loss {dense_losses[-1]:.3f} nats per character')
 
 # %% [markdown]
-# ## Three ways to send little
+# ## Delete the pmean
 #
-# The usual way is to average gradients in every step. We compare it with:
-#
-# * **Local Adam.** Workers train alone for 100 steps, and then average their models.
-# * **Signs.** After every 4 steps workers send how their models changed, with
-#   one bit per entry. A *residual* remembers what the bits did not say, and adds
-#   it to the next message.
-# * **MuLoCo.** It takes 12 steps with another optimizer,
-#   Muon, and adds a momentum to the averages. Four bits per entry are sent.
-#
-# The other methods use Adam.
+# From now on the optimizer communicates. `grad_fn` is for methods that take their
+# gradient at another point than the parameters; the others ignore it.
 
 
 # %%
-def adam(rate):
-  return optax.adam(optax.cosine_decay_schedule(rate, steps))
+def step(tx, params, opt_state, batch):
+  gradient = jax.grad(lambda params: loss_fn(params, batch))
+  gradients, grad_fn = transforms.gradients_of(gradient, params)
+  updates, opt_state = tx.update(gradients, opt_state, params, grad_fn=grad_fn)
+  return optax.apply_updates(params, updates), opt_state
 
 
-def local_adam(period, mean):
-  """Trains alone for some steps, then applies the mean of all changes."""
-  outer = optax.chain(mean, optax.sgd(1.0))
-  return transforms.local_steps(adam(0.005), outer, period)
+# %% [markdown]
+# ## Wrap the optimizer
+#
+# Each device runs Muon on its own gradient, and then exchanges little of its update.
+#
+# * **Sign momentum** steps along the majority's signs. Only signs count, so the
+#   learning rate moves out of the optimizer.
+# * **Error feedback** sends signs and a scale, and adds what they lose to the next update.
+# * **Gossip** keeps a model per device, and sends signs to two neighbors on a ring.
+# * **Compression** sends the largest 1 % of the entries.
+#
+# With `server`, link bytes do not grow with the number of devices.
 
-
-mean = transforms.mean_over('workers')
-
-
-def compressed(compressor):
-  return transforms.compressed_mean(
-    compressor,
-    axis_name='workers',
-    memory=memories.residual(),
-    server=memories.residual(),  # for the way back
-  )
-
-
+# %%
+axis = {'axis_name': 'batch'}
+server = memories.residual()
 methods = {
-  'all-reduce': optax.chain(mean, adam(0.01)),
-  'local Adam': local_adam(100, mean),
-  'signs': local_adam(4, compressed(compressors.scaled_sign())),
-  'MuLoCo': dsgd.algorithms.muloco(
-    optax.cosine_decay_schedule(0.01, steps),
-    period=12,
-    axis_name='workers',
-    hidden='hidden',
-    mean=compressed(compressors.scaled_blocks(4)),
+  'sign momentum': algorithms.majority_vote(
+    muon(1.0), schedule(0.01), server=server, **axis
   ),
+  'error feedback': algorithms.compressed_updates(
+    muon(schedule(0.04)), server=server, **axis
+  ),
+  'gossip': algorithms.gossip(
+    muon(schedule(0.04)),
+    topologies.ring(count),
+    compressors.scaled_sign(),
+    consensus_rate=0.8,
+    **axis,
+  ),
+  'top 1 %': algorithms.sparse_updates(muon(schedule(0.02)), 0.01, **axis),
 }
-results = {name: train(tx) for name, tx in methods.items()}
+
+model_bytes = dsgd.ledger.payload_bytes(init())
+dense_bytes = steps * dsgd.planning.link_bytes('all-reduce', model_bytes, count)
+shares = np.arange(1, 11) / 10
+curves = {'all-reduce': (dense_bytes * shares, dense_losses)}
+for name, tx in methods.items():
+  losses, opt_state = train(step, tx)
+  link_bytes = dsgd.ledger.bytes_on_link(opt_state)[0]
+  curves[name] = (link_bytes * shares, losses)
+  fewer = dense_bytes / link_bytes
+  print(f'{name:15} test loss {losses[-1]:.3f}, {fewer:.0f} times fewer bytes')
 
 # %%
-figure, (left, right) = plt.subplots(
-  1, 2, figsize=(11, 4), sharey=True, layout='constrained'
-)
-measured = np.arange(100, steps + 1, 100)
-dsgd.plots.curves(
-  left,
-  {name: (measured, losses) for name, (_, losses) in results.items()},
-  measure='test loss',
-  log=False,
-  labels=False,
-)
-dsgd.plots.curves(
-  right,
-  {
-    name: (sent[0] * measured / steps, losses)
-    for name, (sent, losses) in results.items()
-  },
-  along='bytes',
-  measure='',
-  log=False,
-)
-left.legend(frameon=False)
-left.set_title('Loss against steps')
-right.set(
-  title='The same runs against bytes', xlabel='bytes on a link, per worker'
-)
+figure, axes = plt.subplots(figsize=(8, 4), layout='constrained')
+dsgd.plots.curves(axes, curves, along='bytes', measure='test loss', log=False)
+axes.set_xlabel('link bytes per device')
 plt.show()
 
-most = results['all-reduce'][0][0]
-for name, (sent, losses) in results.items():
-  final = dsgd.plots.plus_minus(losses[:, -1])
-  print(f'{name:15} {most / sent[0]:4.0f} x fewer bytes, test loss {final}')
-
 # %% [markdown]
-# Error bars reach from the lowest to the highest of five seeds.
+# All runs take the same steps, so a line that is further to the left sends less.
+# This is one seed of a short, untuned run. The leaderboard of the manual has longer ones,
+# with tuning and five seeds.
 #
-# Muon with four bits ends where Adam ends with an average in every step, and sends
-# 94 times fewer bytes. The two ways to save with Adam cost 0.4 nats per character.
-#
-# The right figure says what this means for a slow network: while all-reduce
-# sends its first six averages, MuLoCo sends all that it needs.
-#
-# This is a small model, and few steps. `configs/low_communication.py` compares
-# more methods on a transformer, where some do not work at all.
+# In a checkpoint, save every device's row of `opt_state`: moments and residuals now
+# differ between devices.

@@ -56,19 +56,17 @@ graph = nnx.graphdef(Network(nnx.Rngs(0)))
 # ## Ten lines for eight workers
 #
 # `value_and_grad` gives each worker an eighth of the batch, and returns one
-# gradient per worker. `reduce` makes one gradient of them. Here each worker sends
-# only the largest 1 % of its entries, and keeps the rest for later.
-#
-# The parameters and the optimizer stay as they are.
+# gradient per worker. `reduce` runs a method on these, and returns one update. Here
+# each worker runs your optimizer, sends one bit per entry of its update, and adds
+# what the bits lose to its next one. That is *error feedback*.
 
 # %%
 workers = dsgd.runtime.emulate(8)
-top_k = dsgd.transforms.compressed_mean(
-  dsgd.compressors.top_k(0.01),
-  axis_name='workers',
-  memory=dsgd.memories.residual(),
+steps = 400
+adamw = optax.adamw(optax.cosine_decay_schedule(0.01, steps))
+tx = workers.reduce(
+  dsgd.algorithms.compressed_updates(adamw, axis_name='workers')
 )
-tx = optax.chain(workers.reduce(top_k), optax.sgd(0.5))
 
 
 @jax.jit(static_argnums=0)
@@ -85,13 +83,14 @@ def train_step(tx, params, state, batch):
 # %% [markdown]
 # ## What does it save?
 #
-# We train with five seeds, and compare with the exact mean of all gradients.
+# We train with five seeds, and compare with the exact mean of all gradients, and with
+# a majority vote on the signs of the workers' updates.
 # `bytes_on_link` counts what the network carries: every worker receives the
 # compressed messages of all others.
 
 
 # %%
-def train(tx, seed, steps=400):
+def train(tx, seed):
   """Returns the bytes on a link, and the test loss, every ten steps."""
   rng = np.random.default_rng(seed)
   params = nnx.state(Network(nnx.Rngs(seed)), nnx.Param)
@@ -108,16 +107,16 @@ def train(tx, seed, steps=400):
 
 
 evaluate = jax.jit(loss)
-signs = dsgd.transforms.compressed_mean(
-  dsgd.compressors.scaled_sign(),
-  axis_name='workers',
-  memory=dsgd.memories.residual(),
-)
 all_reduce = dsgd.transforms.mean_over('workers')
+# Every entry moves by the learning rate, so that must be lower.
+vote_rate = optax.cosine_decay_schedule(0.0025, steps)
+vote = dsgd.algorithms.majority_vote(
+  optax.adamw(1.0), vote_rate, axis_name='workers'
+)
 methods = {
-  'all-reduce': optax.chain(workers.reduce(all_reduce), optax.sgd(0.5)),
-  'signs': optax.chain(workers.reduce(signs), optax.sgd(0.5)),
-  'top 1 %': tx,
+  'all-reduce': optax.chain(workers.reduce(all_reduce), adamw),
+  'error feedback': tx,
+  'sign momentum': workers.reduce(vote),
 }
 results = {}
 for name, method in methods.items():
@@ -128,12 +127,12 @@ for name, method in methods.items():
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
 dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
 axes.set_xlabel('bytes on a link, per worker')
-axes.set_title('The same loss, with 8 and 16 times fewer bytes')
+axes.set_title('One bit per entry: 8 times fewer link bytes')
 plt.show()
 for name, (on_link, losses) in results.items():
   final = dsgd.plots.plus_minus(losses[:, -1])
   print(
-    f'{name:10} test loss {final}, {on_link[0, -1] / 1e6:6.3f} MB on a link'
+    f'{name:14} test loss {final}, {on_link[0, -1] / 1e6:6.3f} MB on a link'
   )
 
 # %% [markdown]
@@ -142,4 +141,4 @@ for name, (on_link, losses) in results.items():
 # the left sends less.
 #
 # The next notebook builds such methods from parts. Notebook 7 helps to choose a
-# method for your network.
+# method for your network, and notebook 10 starts from a `pmap` program.

@@ -82,7 +82,7 @@ def distances(topology, rounds=40):
     of_rounds = jax.vmap(dsgd.runtime.consensus_distance, in_axes=1)(values)
     return of_rounds / of_rounds[0]
 
-  return jax.jit(jax.vmap(run))(start)
+  return np.maximum(jax.jit(jax.vmap(run))(start), 2e-5)
 
 
 figure, axes = plt.subplots(figsize=(8, 4), layout='constrained')
@@ -96,7 +96,8 @@ axes.set_xlabel('round')
 plt.show()
 
 # %% [markdown]
-# `one_peer_exponential` has the exact mean after four rounds, so its line ends.
+# `one_peer_exponential` has the exact mean after four rounds. The figure draws
+# distances below 0.00002 at that value.
 
 # %% [markdown]
 # ## Theory predicts it
@@ -220,15 +221,16 @@ plt.show()
 #
 # CHOCO compresses gossip. Each worker sends the difference between its model and
 # a copy that its neighbors have. Here only the signs are sent, and one scale.
-# The price is that the models are farther apart.
+# The price is that the models are farther apart. `gossip` takes any optimizer;
+# notebook 10 trains a language model with it.
 
 # %%
-choco = dsgd.algorithms.choco_sgd(
-  rate,
+choco = dsgd.algorithms.gossip(
+  optax.sgd(rate),
   ring,
   dsgd.compressors.scaled_sign(),
   axis_name='workers',
-  consensus_rate=0.3,
+  consensus_rate=0.8,
 )
 results['CHOCO, signs'] = train(choco)
 for name in ('DSGD', 'CHOCO, signs'):
