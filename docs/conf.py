@@ -38,8 +38,9 @@ nb_execution_mode = 'off'
 myst_enable_extensions = ['attrs_block', 'colon_fence']
 myst_heading_anchors = 3
 
-# The text says which values an argument may have.
-autodoc_typehints = 'none'
+autodoc_typehints = 'signature'
+python_use_unqualified_type_names = True
+python_maximum_signature_line_length = 100
 autodoc_preserve_defaults = True
 add_module_names = False
 napoleon_numpy_docstring = False

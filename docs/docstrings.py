@@ -1,14 +1,16 @@
 """How sphinx reads the library's docstrings: Google style, with formulas and plain names.
 
-In a docstring an indented paragraph is a formula, and a word in backticks is
-code. If it names a function of the library, it becomes a link.
+In a docstring an indented paragraph is a formula or a table, and a word in backticks
+is code. If it names a function of the library, it becomes a link.
 """
 
 from __future__ import annotations
 
 import re
+import textwrap
 from typing import Any
 
+import formulas
 from docutils import nodes
 from sphinx import addnodes
 
@@ -37,7 +39,7 @@ def to_rst(docstring: str, table_indent: int = 4) -> str:
     if first.lstrip().startswith('>>>'):
       pass
     elif first.startswith(' ' * table_indent) and section not in _SECTIONS:
-      paragraph = f'.. code-block:: text\n\n{paragraph}'
+      paragraph = _block(paragraph)
     elif first.startswith('Reference: '):
       # The lines after the first are indented, and would be a quotation.
       paragraph = prose(' '.join(paragraph.split()))
@@ -48,6 +50,13 @@ def to_rst(docstring: str, table_indent: int = 4) -> str:
       paragraph = _separate_lists(prose(paragraph))
     converted.append(paragraph)
   return '\n\n'.join([*converted, ''])
+
+
+def _block(paragraph: str) -> str:
+  """Typesets a formula. Tables and programs keep their columns."""
+  if not formulas.is_formula(paragraph):
+    return f'.. code-block:: text\n\n{paragraph}'
+  return f'.. math::\n\n{textwrap.indent(formulas.to_latex(paragraph), "   ")}'
 
 
 def prose(text: str) -> str:

@@ -14,6 +14,7 @@ from types import ModuleType
 import cards
 import docstrings
 import matplotlib.figure
+import runtimes
 import trainer_reference
 
 import jax_dsgd
@@ -26,6 +27,8 @@ ROOT = DOCS.parent
 FOLDERS = ('algorithms', 'experiments', 'notebooks', 'reference')
 # What the other modules are made of; `import jax_dsgd` does not show them.
 PARTS = ('collectives', 'exchange')
+# The list of families in the docstring of a module
+_ITEMS = re.compile(r'^\* (.*?)(?=^\* |^$)', re.M | re.S)
 
 ALGORITHMS = (
   '\nPublished methods, each as one function that returns an optax transform.\n'
@@ -42,7 +45,7 @@ Its page has the claim, the results, what was tuned, and the command.
 :doc:`/results` says how to rerun them.
 """
 NOTEBOOKS = """
-Each notebook runs in Colab or Jupyter in about a minute, without an accelerator.
+Each notebook runs in Colab or Jupyter in a few minutes at most, without an accelerator.
 """
 MODULES = 'The modules of ``jax_dsgd``. Published methods are in :doc:`/algorithms/index`.'
 
@@ -171,6 +174,7 @@ def algorithm_pages() -> Iterator[tuple[str, str]]:
     yield f'algorithms/{pages[-1]}.rst', page
     for name in names:
       yield f'algorithms/{name}.svg', cards.figure(name)
+  yield 'algorithms/runtimes.md', runtimes.page(families(jax_dsgd.algorithms))
   yield 'algorithms/index.rst', '\n'.join([*text, contents(pages)])
 
 
@@ -181,6 +185,9 @@ def module_pages() -> Iterator[tuple[str, str]]:
     module = importlib.import_module(f'jax_dsgd.{name}')
     summaries[name] = summary_of(module.__doc__)
     text = [heading(name), f'.. automodule:: {module.__name__}', '']
+    if name == 'transforms':
+      yield from family_pages(module)
+      continue
     for family, names in families(module).items():
       text.append(heading(family, '-'))
       text += [describe(module, member) for member in names]
@@ -190,6 +197,26 @@ def module_pages() -> Iterator[tuple[str, str]]:
   )
   yield 'reference/trainer.md', '\n'.join(trainer_page())
   yield 'reference/index.rst', index('Modules', MODULES, summaries)
+
+
+def family_pages(module: ModuleType) -> Iterator[tuple[str, str]]:
+  """Yields a page for each family of a large module, and one with a table of each."""
+  short = module.__name__.rpartition('.')[2]
+  # The tables replace the list in the docstring.
+  prose = _ITEMS.sub('', module.__doc__ or '')
+  text = [heading(short), f'.. py:module:: {module.__name__}', '']
+  text.append(docstrings.to_rst(prose))
+  pages = []
+  for family, names in families(module).items():
+    pages.append(f'{short}_{family.lower().replace(" ", "_")}')
+    members = (describe(module, name) for name in names)
+    yield f'reference/{pages[-1]}.rst', '\n'.join([heading(family), *members])
+    text += [heading(family, '-'), '.. list-table::', '   :widths: 30 70', '']
+    for name in names:
+      summary = docstrings.prose(summary_of(getattr(module, name).__doc__))
+      text += [f'   * - :py:obj:`~{short}.{name}`', f'     - {summary}']
+    text.append('')
+  yield f'reference/{short}.rst', '\n'.join([*text, contents(pages)])
 
 
 def trainer_page() -> Iterator[str]:
@@ -221,8 +248,7 @@ def families(module: ModuleType) -> dict[str, list[str]]:
     or inspect.isclass(getattr(module, name))
   ]
   found: dict[str, list[str]] = {}
-  items = re.findall(r'^\* (.*?)(?=^\* |^$)', module.__doc__ or '', re.M | re.S)
-  for item in items:
+  for item in _ITEMS.findall(module.__doc__ or ''):
     title = re.split(r'[:,]', item)[0].replace('`', '')
     names = [name for name in re.findall(r'`(\w+)`', item) if name in left]
     if names:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import pathlib
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -126,7 +127,9 @@ def _arguments(function: Callable[..., Any]) -> str:
     for x in inspect.signature(function).parameters.values()
     if x.name not in ('seed', *names._OF_THE_RUN)
   )
-  return ', '.join(f'`{x}`' for x in shown)
+  text = ', '.join(f'`{x}`' for x in shown)
+  # 5e10 instead of 50000000000.0
+  return re.sub(r'(\d)(0{6,})\.0', lambda x: f'{x[1]}e{len(x[2])}', text)
 
 
 def _objects() -> Iterator[str]:

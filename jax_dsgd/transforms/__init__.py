@@ -1,8 +1,7 @@
 """Transforms: optax gradient transformations for training on several workers.
 
 Chain them with any optax transform. Those that communicate take `axis_name`,
-and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`). The
-families, by the names of the files:
+and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
 
 * Means over workers: `mean_over`, `compressed_mean`, `mean_of_senders`, `low_rank_mean`,
   `lazy_mean`, `vote_majority`. `sharded` runs an optimizer between the two ways of

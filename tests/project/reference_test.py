@@ -4,7 +4,7 @@ import importlib
 
 import pytest
 
-from docs import trainer_reference
+from docs import formulas, runtimes, trainer_reference
 
 
 def test_the_reference_of_the_trainer_is_current():
@@ -26,3 +26,41 @@ def test_cards_count_link_bytes(monkeypatch):
   assert dense == pytest.approx(4 * 2 * 7 / 8, rel=0.01)
   assert signs == pytest.approx(7 / 8, rel=0.02)
   assert low_rank < signs
+
+
+@pytest.mark.parametrize(
+  ('block', 'latex'),
+  [
+    (
+      'end of a round   c_w = C(p_w);   x <- x - lr m / sqrt(v + b1)',
+      r'{ll} \text{end} \ \text{of} \ \text{a} \ \text{round} & c _{w} = C ( p _{w} ) \\[3pt] '
+      r'& x \leftarrow x - \text{lr} \, m / \sqrt { v + b_1 }',
+    ),
+    (
+      'x_k+1 = a mean_w |u|^2',
+      r'{l} x _{k + 1} = a \ \operatorname{mean} _{w} \, \lvert u \rvert ^{2}',
+    ),
+  ],
+)
+def test_a_recurrence_is_typeset_with_a_line_per_statement(block, latex):
+  assert formulas.is_formula(block)
+  text = ' '.join(formulas.to_latex(block).split())
+  assert text == rf'\begin{{array}}{latex} \end{{array}}'
+
+
+def test_a_table_with_a_formula_in_it_keeps_its_columns():
+  assert not formulas.is_formula(
+    "memory   own    state\nresidual   C(x)   e' = x"
+  )
+
+
+def test_the_table_of_runtimes_tells_the_families_apart():
+  assert runtimes.row('majority_vote') == ['–', 'yes', 'yes', 'yes', 'yes']
+  assert runtimes.row('sparse_updates') == [
+    '`grad_fn`',
+    'no',
+    'yes',
+    'yes',
+    'no',
+  ]
+  assert runtimes.row('distributed_muon') == ['–', 'yes', 'no', 'no', 'no']
