@@ -10,13 +10,14 @@ from __future__ import annotations
 import argparse
 import pathlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from experiments import records, summaries
+from experiments.leaderboard import boards, figure
 from jax_dsgd import plots
 
 OVERVIEW = records.ROOT / 'docs' / '_static' / 'overview.png'
@@ -31,45 +32,11 @@ _METRICS = {
   'test_loss': 'test loss',
   'test_loss_worst': "worst worker's test loss",
 }
-# The config, title, subtitle, x axis, and the label of each run shown
-_PANELS = [
-  (
-    'digits',
-    'Fewer bytes',
-    'eight workers learn digits',
-    summaries.BYTES,
-    {'allreduce': 'all-reduce', 'ef_sign': 'signs', 'topk': 'top 1 %'},
-  ),
-  (
-    'gossip',
-    'Decentralized',
-    'sixteen workers on a ring know two digits each',
-    'step',
-    {
-      'allreduce': 'all-reduce',
-      'dsgdm': 'gossip',
-      'momentum_tracking': 'with tracking',
-    },
-  ),
-  (
-    'stragglers',
-    'Stragglers',
-    'two of twenty workers are five times slower',
-    summaries.SECONDS,
-    {'bsp': 'wait for all (BSP)', 'psp': 'for one (PSP)'},
-  ),
-]
 
 
 def overview() -> Figure:
-  """Returns the three comparisons that open the documentation."""
-  canvas = Figure(figsize=(13, 4), layout='constrained', dpi=110)
-  for axes, panel in zip(canvas.subplots(1, 3), _PANELS, strict=True):
-    config, title, subtitle, along, labels = panel
-    _draw_curves(axes, config, along, labels, at_ends=True)
-    axes.set_title(title, loc='left', fontsize=14, pad=22)
-    axes.text(0, 1.03, subtitle, transform=axes.transAxes, color='#555555')
-  return canvas
+  """Returns the figure that opens the README and the documentation."""
+  return figure.headline(boards.scratch())
 
 
 def of_config(config: str) -> Figure | None:
@@ -86,7 +53,7 @@ def of_config(config: str) -> Figure | None:
     return _final_values(record) if len(record.seeds) > 1 else None
   along = summaries.SUMMARIES[config].along
   diverged = _diverged(record)
-  shown = {x: x for x in record.curves if x not in diverged}
+  shown = [x for x in record.curves if x not in diverged]
   canvas = Figure(figsize=(10, 4.2), layout='constrained', dpi=110)
   panels = canvas.subplots(1, len(along), sharey=True)
   for axes, name in zip(panels, along, strict=True):
@@ -111,18 +78,13 @@ def _diverged(record: records.Record) -> list[str]:
 
 
 def _draw_curves(
-  axes: Axes,
-  config: str,
-  along: str,
-  labels: Mapping[str, str],
-  at_ends: bool = False,
+  axes: Axes, config: str, along: str, runs: Sequence[str]
 ) -> None:
-  """Draws the stored curves of the runs in `labels`."""
+  """Draws the stored curves of some runs."""
   curves = records.read(config).curves
   metric = summaries.SUMMARIES[config].curve
   lines = {
-    label: (curves[run][along], np.transpose(curves[run][metric]))
-    for run, label in labels.items()
+    run: (curves[run][along], np.transpose(curves[run][metric])) for run in runs
   }
   unit, text = _ALONG[along]
   plots.curves(
@@ -131,7 +93,7 @@ def _draw_curves(
     along=unit,
     measure=_METRICS[metric],
     log=metric != 'accuracy',
-    labels=at_ends,
+    labels=False,
   )
   axes.set_xlabel(text)
   if unit != 'bytes':
@@ -177,11 +139,11 @@ def main(argv: Sequence[str] | None = None) -> None:
   for config in flags.configs:
     if config not in summaries.SUMMARIES:
       sys.exit(f'CONFIG must be of {list(summaries.SUMMARIES)}, got {config!r}')
-    figure = of_config(config)
-    if figure is None:
+    canvas = of_config(config)
+    if canvas is None:
       sys.exit(f'{config} has no result with curves or several seeds')
     flags.folder.mkdir(parents=True, exist_ok=True)
-    figure.savefig(flags.folder / f'{config}.png')
+    canvas.savefig(flags.folder / f'{config}.png')
     print(flags.folder / f'{config}.png')
 
 

@@ -172,27 +172,26 @@ class Board:
 
   def _times(self, finished: Mapping[str, Progress]) -> dict[str, Any]:
     """Returns the table of the seconds until each target loss."""
-    columns = [Column('entry'), Column('target', '', '.2f')]
+    columns = [Column('entry')]
     for network in networks.NETWORKS:
       columns += [Column(network, 's', ',.1f'), Column('rank')]
-    rows = []
-    for target in target_losses(finished):
-      reached = {
-        name: progress
-        for name, progress in finished.items()
-        if (progress.losses.min(1) <= target).all()
-      }
-      rows += self._rows_of(target, reached)
+    target = target_losses(finished)[-1]
+    reached = {
+      name: progress
+      for name, progress in finished.items()
+      if (progress.losses.min(1) <= target).all()
+    }
+    rows = self._rows_of(target, reached)
     note = (
-      f'Seconds to the test losses that all seeds of `{BASELINE}` have after a quarter and '
-      'after half of their steps. An entry is listed if all its seeds get there.'
+      f'Seconds to a test loss of {target:.2f}, which all seeds of `{BASELINE}` have after '
+      'half of their steps. An entry is listed if all its seeds get there.'
     )
     return {'columns': columns, 'rows': rows, 'note': note}
 
   def _rows_of(
     self, target: float, entries: Mapping[str, Progress]
   ) -> list[list[Any]]:
-    rows: dict[str, list[Any]] = {name: [name, target] for name in entries}
+    rows: dict[str, list[Any]] = {name: [name] for name in entries}
     for network in networks.NETWORKS:
       times = {}
       for name, progress in entries.items():

@@ -14,73 +14,133 @@ from experiments.leaderboard import board as board_lib
 from experiments.leaderboard import entry, networks
 
 # Okabe and Ito's colors, one per family
-_COLORS = (
-  '#000000',
-  '#0072B2',
-  '#56B4E9',
-  '#D55E00',
-  '#009E73',
-  '#E69F00',
-  '#CC79A7',
+_COLORS = dict(
+  zip(
+    entry.FAMILIES,
+    '#000000 #0072B2 #56B4E9 #D55E00 #009E73 #E69F00 #CC79A7'.split(),
+    strict=True,
+  )
 )
-_MARKERS = 'osD^vPX*'
+_BEST = 5  # entries that a panel labels
+_LEGEND: dict[str, Any] = {
+  'loc': 'upper right',
+  'edgecolor': 'white',
+  'framealpha': 1,
+}
+# The entries on the front page, and their labels
+_HEADLINE = {
+  'muon': 'dense Muon',
+  'adamw': 'dense AdamW',
+  'vote_muon': 'sign momentum',
+  'signs_muon': 'error feedback',
+  'gossip_muon': 'gossip',
+  'top_k_muon': 'compression (top 1 %)',
+  'muloco_signs': 'DiLoCo with Muon and signs',
+}
+# By entry: x [points], and the test losses [seeds, points]
+Curves = Mapping[str, tuple[np.ndarray, np.ndarray]]
 
 
 def draw(board: board_lib.Board) -> Figure:
-  """Returns the curves of all finished entries, with the final loss marked."""
-  finished = board.finished()
-  canvas = Figure(figsize=(11, 9), layout='constrained', dpi=100)
+  """Returns the curves of all finished entries. Each panel labels its best, and grays the rest."""
+  finished = {
+    name: progress
+    for name, progress in board.finished().items()
+    if np.isfinite(progress.losses).all()
+  }
+  has_baseline = board_lib.BASELINE in finished
+  targets = board_lib.target_losses(finished) if has_baseline else []
+  canvas = Figure(figsize=(11, 8), layout='constrained', dpi=100)
   by_bytes, *by_time = panels = canvas.subplots(2, 2, sharey=True).ravel()
-  for name, style in _styles(board.entries).items():
-    if (progress := finished.get(name)) is None:
-      continue
-    losses = progress.losses
-    shares = np.arange(1, losses.shape[1] + 1) / losses.shape[1]
-    total = np.mean([run['link_bytes'] for run in progress.runs])
-    _curve(by_bytes, total * shares, losses, label=name, **style)
-    for axes, network in zip(by_time, networks.NETWORKS, strict=True):
-      seconds = board.seconds(name, progress, network).mean(0)
-      _curve(axes, seconds, losses, **style)
 
-  for axes in panels:
-    axes.set_xscale('log')
-    axes.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 3)))
-    axes.xaxis.set_major_formatter(ticker.FormatStrFormatter('%g'))
-    axes.xaxis.set_minor_formatter(ticker.NullFormatter())
-    axes.grid(color='#e5e5e5')
-    axes.spines[['top', 'right']].set_visible(False)
-    if board_lib.BASELINE in finished:
-      for target in board_lib.target_losses(finished):
-        axes.axhline(target, color='gray', ls=':')
-  for axes in panels[::2]:
-    axes.set_ylabel('test loss')
-  by_bytes.set(xlabel='link bytes per worker', title='any network')
-  by_bytes.xaxis.set_major_locator(ticker.LogLocator())
-  by_bytes.xaxis.set_major_formatter(ticker.EngFormatter(unit='B'))
-  for axes, (name, link) in zip(
+  best = {name: name for name in list(finished)[:_BEST]}
+  _draw_curves(by_bytes, board, _against_bytes(finished), best)
+  _set_bytes(by_bytes)
+  by_bytes.set_title('any network')
+  by_bytes.legend(title='lowest final loss', **_LEGEND)
+
+  for axes, (network, link) in zip(
     by_time, networks.NETWORKS.items(), strict=True
   ):
+    curves = {
+      name: (board.seconds(name, progress, network).mean(0), progress.losses)
+      for name, progress in finished.items()
+    }
+    fastest = _fastest(curves, targets[-1] if targets else 0.0)
+    _draw_curves(axes, board, curves, {name: name for name in fastest})
     speed = ticker.EngFormatter(unit='bit/s')(8 * link.bandwidth)
-    title = f'{name}: {speed}, {1e3 * link.latency:g} ms'
+    title = f'{network}: {speed}, {1e3 * link.latency:g} ms'
     axes.set(xlabel='simulated seconds', title=title)
-  canvas.legend(loc='outside right center', frameon=False)
+    axes.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 3)))
+    axes.xaxis.set_major_formatter('{x:,g}')
+    axes.legend(title='first at the target', **_LEGEND)
+    for target in targets[-1:]:
+      axes.axhline(target, color='gray', ls=':')
+  for axes in panels[::2]:
+    axes.set_ylabel('test loss')
   return canvas
 
 
-def _styles(entries: Mapping[str, entry.Entry]) -> dict[str, dict[str, Any]]:
-  """Returns a color per family, and a marker per entry of it."""
-  styles = {}
-  for family, color in zip(entry.FAMILIES, _COLORS, strict=True):
-    names = [name for name, x in entries.items() if x.family == family]
-    for i, name in enumerate(names):
-      styles[name] = {'color': color, 'marker': _MARKERS[i % len(_MARKERS)]}
-  return styles
+def headline(board: board_lib.Board) -> Figure:
+  """Returns the figure of the front page: the four families with Muon, beside dense training."""
+  finished = board.finished()
+  curves = _against_bytes({name: finished[name] for name in _HEADLINE})
+  dense_bytes = curves['muon'][0][-1]
+  labels = {}
+  for name, (nbytes, losses) in curves.items():
+    fewer = dense_bytes / nbytes[-1]
+    saving = f', {fewer:.0f}× fewer bytes' if fewer > 1 else ''
+    labels[name] = f'{_HEADLINE[name]}: {losses[:, -1].mean():.2f}{saving}'
+  canvas = Figure(figsize=(10, 4), layout='constrained', dpi=110)
+  axes = canvas.subplots()
+  _draw_curves(axes, board, curves, labels)
+  _set_bytes(axes)
+  axes.set(ylabel='test loss (nats per byte)', ylim=(1.62, 2.32))
+  axes.set_xlim(left=4e5)
+  canvas.legend(title='final loss', loc='outside right center', frameon=False)
+  return canvas
 
 
-def _curve(axes: Axes, x: np.ndarray, losses: np.ndarray, **style: Any) -> None:
-  """Draws the mean of losses [seeds, points], and their final spread."""
-  if not np.isfinite(losses).all():
-    return
-  axes.plot(x, losses.mean(0), color=style['color'], lw=1, alpha=0.45)
-  final = losses[:, -1]
-  axes.errorbar(x[-1], final.mean(), final.std(ddof=1), ls='', **style)
+def _against_bytes(finished: Mapping[str, board_lib.Progress]) -> Curves:
+  curves = {}
+  for name, progress in finished.items():
+    points = progress.losses.shape[1]
+    total = np.mean([run['link_bytes'] for run in progress.runs])
+    curves[name] = total * np.arange(1, points + 1) / points, progress.losses
+  return curves
+
+
+def _fastest(curves: Curves, target: float) -> list[str]:
+  """Returns the entries whose mean curves reach a loss first."""
+  seconds = {
+    name: board_lib.seconds_to(target, x, losses.mean(0))
+    for name, (x, losses) in curves.items()
+  }
+  return sorted(seconds, key=lambda name: seconds[name])[:_BEST]
+
+
+def _draw_curves(
+  axes: Axes, board: board_lib.Board, curves: Curves, labels: Mapping[str, str]
+) -> None:
+  """Draws means, and for entries with a label also the spread of the final loss."""
+  for name, (x, losses) in curves.items():
+    if name not in labels:
+      axes.plot(x, losses.mean(0), color='#cccccc', lw=1)
+  colors = []
+  for name, label in labels.items():
+    x, losses = curves[name]
+    color = _COLORS[board.entries[name].family]
+    dashes = ('-', '--', ':')[colors.count(color) % 3]
+    colors.append(color)
+    axes.plot(x, losses.mean(0), color=color, ls=dashes, label=label)
+    final = losses[:, -1]
+    axes.errorbar(x[-1], final.mean(), final.std(ddof=1), fmt='o', color=color)
+  axes.set_xscale('log')
+  axes.xaxis.set_minor_formatter(ticker.NullFormatter())
+  axes.grid(color='#eeeeee')
+  axes.spines[['top', 'right']].set_visible(False)
+
+
+def _set_bytes(axes: Axes) -> None:
+  axes.set_xlabel('link bytes per worker')
+  axes.xaxis.set_major_formatter(ticker.EngFormatter(unit='B'))

@@ -252,7 +252,8 @@ def test_an_interrupted_board_resumes_and_repeats_no_run(tmp_path):
   assert max(times.cell('other', 'regional')) < min(
     times.cell('adamw', 'internet')
   )
-  assert len(figure.draw(results).legends[0].texts) == 3
+  labels = figure.draw(results).axes[0].get_legend().texts
+  assert [x.get_text() for x in labels] == ['other', 'adamw', 'worse']
 
 
 def test_only_new_and_changed_entries_run(tmp_path):
