@@ -19,7 +19,7 @@ from experiments.records import Column
 from jax_dsgd import algorithms, ledger
 from jax_dsgd.trainer.data import splits
 
-SEEDS = (0,)
+SEEDS = (0, 1)
 WORKERS = 10
 BATCH = 10
 EPOCHS = 20
