@@ -246,7 +246,8 @@ def write_records(
   """Writes one result file per metric, with a row per method and a column per task."""
   results = {title: results[title] for title in settings['columns']}
   notes = {
-    'rounds': "Rounds to reach tuned SlowMo's final training loss.",
+    'rounds': "Rounds to reach tuned SlowMo's final training loss, "
+    'on the tasks where another method does.',
     'final': 'Final training loss.',
     'mean': 'Mean training loss over all rounds.',
     'test': 'Test loss after the last round.',
@@ -260,6 +261,10 @@ def write_records(
     reached = rounds_to_reach(task[method]['curve'], task['SlowMo']['curve'])
     return reached or 'not reached'
 
+  def is_contested(task):
+    rivals = (x for x in settings['rows'] if x != 'SlowMo')
+    return any(isinstance(cell(task, x, 'rounds'), int) for x in rivals)
+
   tuning = {
     f'{title}, {name}': {x: result[x] for x in ('settings', 'tried')}
     for title, task in results.items()
@@ -268,7 +273,12 @@ def write_records(
   }
   for metric, note in notes.items():
     style = 'g' if metric == 'rounds' else '.3f'
-    columns = [records.Column(title, format=style) for title in results]
+    shown = {
+      title: task
+      for title, task in results.items()
+      if metric != 'rounds' or is_contested(task)
+    }
+    columns = [records.Column(title, format=style) for title in shown]
     records.write(
       f'{settings["record"]}_{metric}',
       kind='measured',
@@ -276,7 +286,7 @@ def write_records(
       note=note,
       columns=[records.Column('method'), *columns],
       rows=[
-        [method, *(cell(task, method, metric) for task in results.values())]
+        [method, *(cell(task, method, metric) for task in shown.values())]
         for method in settings['rows']
       ],
       data=tuning if metric == 'final' else {},

@@ -39,21 +39,34 @@ def of_config(config: str, folder: pathlib.Path = records.FOLDER) -> list[str]:
 def cell_text(cell: Any, column: records.Column) -> str:
   """Returns a cell as text. Seeds that all agree show no deviation.
 
-  A format that counts significant digits shows two of the deviation.
+  With a format that counts significant digits, the deviation has the decimals of the mean.
 
-  >>> cell_text([374.6, 420, 465.4], records.Column('s', '', '.3g')).split()
-  ['420', '±', '45']
+  >>> cell_text([83.6, 99.6, 115.6], records.Column('s', '', '.3g')).split()
+  ['99.6', '±', '16.0']
+  >>> cell_text(1693.6, records.Column('ms', '', '.1f'))
+  '1,693.6'
+  >>> cell_text(0.00018, records.Column('error', '', '.1e'))
+  '1.8e-4'
   """
   if cell is None:
     return '–'
   if isinstance(cell, str):
     return cell.replace('|', r'\|')
   mean, std = (column.scale * x for x in records.mean_and_std(cell))
-  text = format(mean, column.format)
-  if column.format.endswith('g'):
-    std = float(f'{std:.2g}')
+  spec = column.format
+  if not std > 0:
+    return _number(mean, spec)
+  # '#' keeps trailing zeros.
+  if spec.endswith('g') and 'e' not in (digits := format(mean, f'#{spec}')):
+    spec = f'.{len(digits.partition(".")[2])}f'
   # No-break spaces keep a figure on one line.
-  return f'{text}\xa0±\xa0{std:{column.format}}' if std > 0 else text
+  return f'{_number(mean, spec)}\xa0±\xa0{_number(std, spec)}'
+
+
+def _number(value: float, spec: str) -> str:
+  """Returns a number with thousands separators, and an exponent without padding."""
+  grouped = re.sub(r',?(\.\d+)?([efg%])$', r',\1\2', spec, count=1)
+  return re.sub(r'e\+?(-?)0*(?=\d)', r'e\1', format(value, grouped))
 
 
 def caption(record: records.Record) -> str:

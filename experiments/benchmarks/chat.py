@@ -27,7 +27,7 @@ _STEPS = 12
 _END = '<|im_end|>'
 _ERRORS = (
   Column('Loss error in transformers', '', '.0e'),
-  Column('in peft', '', '.0e'),
+  Column('Loss error in peft', '', '.0e'),
 )
 
 
@@ -86,7 +86,7 @@ def measure(source: str, python: str, folder: pathlib.Path) -> reporting.Row:
     Column('Test loss before', '', '.3f'): json.loads(lines[0])[
       'initial_test_loss'
     ],
-    Column('After', '', '.4f'): loss,
+    Column('Test loss after', '', '.4f'): loss,
     _ERRORS[0]: abs(judged['loss'] - loss),
     _ERRORS[1]: abs(judged['adapter_loss'] - loss),
     Column('Right answers that stop'): sum(

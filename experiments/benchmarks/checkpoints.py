@@ -62,7 +62,7 @@ def main(_: list[str]) -> None:
   row = {
     Column('State', 'MB'): flags.FLAGS.megabytes,
     Column('Training blocks', 'ms', '.0f'): median,
-    Column('/ Orbax', '', '.2f'): median / np.median(times['Orbax']),
+    Column('Ratio to Orbax', '', '.2f'): median / np.median(times['Orbax']),
     **{Detail(x, 'ms'): reporting.span(times[x], '.0f') for x in times},
   }
   reporting.Table('checkpoints', 'checkpoints', [row]).show()

@@ -6,7 +6,7 @@ Speeds are in bytes of the float32 input per second. Encode and decode write
 into donated buffers, as the copy writes into an existing array: for a new array
 of 100 MB, page faults cost more than most compressors. `apply` is how a step
 uses payloads: it decodes four of them and subtracts their mean from the
-parameters, in one program. The column `of copy` compares encode and decode
+parameters, in one program. The `speed over a copy` compares encode and decode
 together with the copy.
 """
 
@@ -172,7 +172,7 @@ def print_table(entries: int, rounds: int) -> None:
         reporting.Detail('speed', 'GB/s', '.2f', 1e-9): 4
         * entries
         / (row.encode + row.decode),
-        Column('of copy', '', '.3f'): of_copy,
+        Column('speed over a copy', '', '.3f'): of_copy,
         Column('goal'): goal,
         Column('relative error', '', '.2g'): row.error,
       }

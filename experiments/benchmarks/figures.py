@@ -48,8 +48,8 @@ def network(panels: Mapping[str, records.Record]) -> Figure:
 
 def _draw_methods(axes: Axes, record: records.Record) -> None:
   """Draws means with bars of one standard deviation. PyTorch's lines are dashed."""
-  titles = [x.title for x in record.columns if x.title.startswith('s at ')]
-  rates = [int(title.removeprefix('s at ')) for title in titles]
+  titles = [x.title for x in record.columns if x.title.startswith('Time at ')]
+  rates = [int(title.split()[2].replace(',', '')) for title in titles]
   for name in (row[0] for row in record.rows if row[0] in SHOWN):
     cells = [record.cell(name, title) or np.nan for title in titles]
     mean, std = np.transpose([records.mean_and_std(x) for x in cells])
@@ -59,7 +59,7 @@ def _draw_methods(axes: Axes, record: records.Record) -> None:
     axes.vlines(rates, mean - std, mean + std, color=color)
   axes.set(xscale='log', yscale='log')
   axes.set(xlabel='link speed (Mbit/s)', ylabel='seconds')
-  axes.set_xticks(rates, map(str, rates))
+  axes.set_xticks(rates, [f'{x:,}' for x in rates])
   axes.yaxis.get_major_locator().set_params(subs=(1, 3))  # pyright: ignore[reportCallIssue]
   axes.yaxis.set_major_formatter('{x:g}')
   axes.minorticks_off()

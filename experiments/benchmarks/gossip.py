@@ -175,7 +175,7 @@ def print_speeds(
       {
         'topology': graph or 'no mixing',
         **dict(zip(columns, times, strict=True)),
-        Column('ratio', '', '.2f'): times[-1] / times[0],
+        Column('largest over smallest', '', '.2f'): times[-1] / times[0],
       }
     )
   note = f'A step per worker, with {entries:,} parameters and {batch} examples.'

@@ -3,8 +3,8 @@
   python -m experiments.benchmarks.gpu_updates
   python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
 
-No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md, which also explains the
-columns. It takes about five minutes.
+No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. docs/performance.md
+explains the columns. It takes about five minutes.
 """
 
 from __future__ import annotations
@@ -161,10 +161,10 @@ def table(methods: Sequence[str]) -> reporting.Table:
     shares = overlap(method)
     row = {
       'Method': method,
-      Column('Memory traffic, large', 'x plain', '.2f'): traffic(
+      Column('Memory traffic, large', '× plain', '.2f'): traffic(
         method, 'large'
       ),
-      Column('Memory traffic, gpt2_layer', 'x plain', '.2f'): traffic(
+      Column('Memory traffic, gpt2_layer', '× plain', '.2f'): traffic(
         method, 'gpt2_layer'
       ),
       Column('Kernels', '', '.0f'): launches.count(layer, 'kernel', 'product'),

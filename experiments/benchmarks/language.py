@@ -66,7 +66,7 @@ def run(path: str) -> Rows:
     Column('CPU time', 's', '.0f'): used.ru_utime + used.ru_stime,
     Column('Peak memory', 'GB', '.1f'): used.ru_maxrss * 1024 / 1e9,
     Column('Test loss before', '', '.3f'): lines[0]['initial_test_loss'],
-    Column('After', '', '.3f'): lines[-1]['test_loss'],
+    Column('Test loss after', '', '.3f'): lines[-1]['test_loss'],
   }
   return [row]
 
@@ -153,7 +153,7 @@ def step(path: str) -> Rows:
       {
         'Loop': name,
         Detail('CPU time', 's', '.2f'): np.median(turns),
-        Column('Trainer / loop', '', '.2f'): np.median(ratios),
+        Column("Trainer's time over the loop's", '', '.2f'): np.median(ratios),
         'Range': reporting.span(ratios),
         Detail('Last loss', '', '.4f'): losses[name],
       }
@@ -205,7 +205,7 @@ def nanogpt(path: str) -> Rows:
   }
   with tempfile.TemporaryDirectory() as workdir:
     loss = trainer.run(config, workdir)['test_loss']
-  return [{Column('Published'): 1.88, Column('Measured', '', '.3f'): loss}]
+  return [{Column('Published loss'): 1.88, Column('Our loss', '', '.3f'): loss}]
 
 
 def main(argv: list[str]) -> None:

@@ -211,7 +211,7 @@ def print_ratios(
     for title, steps in (('Step', None), ('Round', period)):
       found = compare(problem, rounds=rounds, period=steps)
       row[Detail(title, 'ms', '.2f')] = 1e3 * found.library
-      row[Column(f'{title} / optax', '', '.2f')] = found.ratio
+      row[Column(f'{title} time over optax', '', '.2f')] = found.ratio
     rows.append(row)
   reporting.Table('local_overhead', 'local', rows).show()
 

@@ -4,7 +4,7 @@
 
 The benchmark measures one step of `low_rank_mean` with a residual and a donated
 state, on the leaves of a ResNet-18 and of a GPT with 6 layers of width 512. The
-column `of a copy` compares its speed, in gradient bytes per second, with
+`speed over a copy` compares its speed, in gradient bytes per second, with
 `numpy.copyto` in the same run. Goal: 0.08 at rank 4. It measures the arithmetic
 of one worker; nothing is sent.
 """
@@ -138,7 +138,7 @@ def main(argv: Sequence[str]) -> None:
         Column('step', 'ms', '.1f', 1e3): row.seconds,
         reporting.Detail('speed', 'GB/s', '.2f', 1e-9): row.gradient_bytes
         / row.seconds,
-        Column('of a copy', '', '.3f'): row.copy_seconds / row.seconds,
+        Column('speed over a copy', '', '.3f'): row.copy_seconds / row.seconds,
       }
     )
   note = f'At rank {flags.FLAGS.rank}.'

@@ -297,18 +297,20 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
     ]
     line = {
       'Method': _name(library, method),
-      Column('MB', '', '.3f'): sent,
-      Column('Ledger', '', '.3f'): np.mean(counted) if counted else None,
+      Column('Link bytes per step', 'MB', '.3f'): sent,
+      Column('By the ledger', 'MB', '.3f'): np.mean(counted)
+      if counted
+      else None,
     }
     for rate in rates:
       calls = steady(_timings(mine, rate=rate), 'seconds')
       median = 1e3 * np.median(calls) / period if calls else None
-      line[Column(f'ms at {rate}', '', '.1f')] = median
+      line[reporting.Detail(f'Step at {rate:,} Mbit/s', 'ms', '.1f')] = median
     for rate in rates:
       seconds = seconds_to_target(rows, **fields, rate=rate)
       reached = seconds.size > 0 and np.isfinite(seconds).all()
       cell = seconds.tolist() if reached else None
-      line[Column(f's at {rate}', '', '.3g')] = cell
+      line[Column(f'Time at {rate:,} Mbit/s', 's', '.3g')] = cell
     lines.append(line)
   target = network_tasks.TASKS[task].target
   return reporting.Table(

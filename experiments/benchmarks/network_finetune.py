@@ -169,18 +169,18 @@ def _per_step(runs: Sequence[Run], column: str, rate: int) -> float:
 def _step_row(runs: Sequence[Run], peer: Sequence[Run]) -> reporting.Row:
   """Returns the cost of a method's step, also over that of its peer in PyTorch."""
   row: dict[Column | str, Any] = {
-    Column('MB', '', '.1f'): _per_step(runs, 'bytes', RATES[0]) / 1e6,
-    Column('CPU s', '', '.2f'): _per_step(runs, 'cpu_seconds', RATES[0]),
+    Column('Link bytes', 'MB', '.1f'): _per_step(runs, 'bytes', RATES[0]) / 1e6,
+    Column('CPU time', 's', '.2f'): _per_step(runs, 'cpu_seconds', RATES[0]),
   }
   counts = []
   for rate in sorted(RATES):
     seconds = _per_step(runs, 'seconds', rate)
     ratio = seconds / _per_step(peer, 'seconds', rate) if peer else None
-    row[Column(f's at {rate}', '', '.2f')] = seconds
-    row[Column(f'/ DDP at {rate}', '', '.2f')] = ratio
+    row[Column(f'Step at {rate:,} Mbit/s', 's', '.2f')] = seconds
+    row[Column(f'Ratio to DDP at {rate:,} Mbit/s', '', '.2f')] = ratio
     calls = network.select(runs[0]['timed'], rate=rate)
     counts.append(str(sum(x['steps'] for x in calls)))
-  return row | {'Timed steps': ', '.join(counts)}
+  return row | {reporting.Detail('Timed steps'): ', '.join(counts)}
 
 
 def _target_row(runs: Sequence[Run], target: float) -> reporting.Row:
@@ -190,7 +190,7 @@ def _target_row(runs: Sequence[Run], target: float) -> reporting.Row:
   cells = {Column('Steps', '', '.1f'): needed}
   for rate in sorted(RATES):
     seconds = needed * _per_step(runs, 'seconds', rate)
-    cells[Column(f's at {rate}', '', '.0f')] = seconds
+    cells[Column(f'Time at {rate:,} Mbit/s', 's', '.0f')] = seconds
   if min(best['losses']) > target:
     cells = {key: f'> {x:{key.format}}' for key, x in cells.items()}
   return {Column('Learning rate', '', '.0e'): best['learning_rate'], **cells}

@@ -98,7 +98,9 @@ def table(rows: Sequence[Run]) -> reporting.Table:
       line = {
         'Method': f'DDP {method}' if library == TORCH else method,
         Column('Learning rate'): turns[0]['learning_rate'],
-        Column('MB', '', '.3f'): np.mean(network.steady(turns, 'bytes'))
+        Column('Link bytes per step', 'MB', '.3f'): np.mean(
+          network.steady(turns, 'bytes')
+        )
         / period
         / 1e6,
         Column('Steps', '', '.0f'): (period * calls).tolist()
@@ -107,7 +109,7 @@ def table(rows: Sequence[Run]) -> reporting.Table:
       }
       for rate in sorted(network.CALLS):
         seconds = network.seconds_of(calls, network.select(turns, rate=rate))
-        line[Column(f's at {rate}', '', '.3g')] = (
+        line[Column(f'Time at {rate:,} Mbit/s', 's', '.3g')] = (
           seconds.tolist() if is_reached else None
         )
       lines.append(line)

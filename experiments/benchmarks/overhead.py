@@ -135,7 +135,7 @@ def print_table(entries: int, count: int, rounds: int) -> None:
       'Leaves': str(leaves),
       Detail('By hand', 'ms', '.2f'): 1e3 * found.reference,
       Detail('Library', 'ms', '.2f'): 1e3 * found.library,
-      Column('Library / by hand', '', '.3f'): found.ratio,
+      Column('Time over the hand-written step', '', '.3f'): found.ratio,
     }
     rows.append(row)
   reporting.Table('overhead', 'overhead', rows).show()

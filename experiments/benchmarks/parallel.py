@@ -7,7 +7,7 @@ them, with a table of a million rows of 64 floats and 8192 ids per device.
 
 It then compares dense with sparse gradients on a table and on one ten times as
 long: by the compiler's estimates for CPU and, with the extra `aot`, for TPU, and
-by the measured time of a whole step on CPU. The results are in docs/embeddings.md.
+by the measured time of a whole step on CPU. The results are in docs/benchmarks_plans.md.
 """
 
 from __future__ import annotations
@@ -133,12 +133,13 @@ def print_embeddings(
     average = costs.link_bytes('all-reduce', found.synchronized, groups)
     row = {
       Column('Groups'): groups,
-      Column('Lookups', 'MB', '.2f'): lookups / 1e6,
-      Column('/ ideal', '', '.3f'): found.exchanged / found.ideal,
-      Column('Average', 'MB', '.1f'): average / 1e6,
+      Column('Link bytes of lookups', 'MB', '.2f'): lookups / 1e6,
+      Column('Ratio to the ideal lookup', '', '.3f'): found.exchanged
+      / found.ideal,
+      Column('Link bytes of an average', 'MB', '.1f'): average / 1e6,
       Column('Shard', 'MB', '.1f'): found.table / 1e6,
       Detail('By the formula', 'MB', '.1f'): found.formula / 1e6,
-      Column('Held', 'MB', '.1f'): found.held / 1e6,
+      Column('Shard and moments', 'MB', '.1f'): found.held / 1e6,
       Column('Temporary', 'MB', '.1f'): found.temporary / 1e6,
     }
     table.append(row)

@@ -8,7 +8,7 @@ nothing here, times (M + S - 1) / M. Both compute the same micro-batches with th
 same layers, on as many virtual devices as stages. The two steps take turns, so
 that both run under the same conditions. Goal: at most 1.1 times the ideal.
 
-docs/pipelines.md has the table, for which `--record` measures 2 and 4 stages.
+docs/benchmarks_plans.md has the table, for which `--record` measures 2 and 4 stages.
 Four stages can share two cores, because a stage that waits computes too.
 """
 
@@ -149,7 +149,7 @@ def print_table(counts: Sequence[int], *, width: int, repeats: int) -> None:
         bits=bits,
         repeats=repeats,
       )
-      row[Column(f'M = {factor} S', '', '.2f')] = found.ratio
+      row[Column(f'M = {factor} S', '× ideal time', '.2f')] = found.ratio
       row[Detail(f'M = {factor} S', 'ms', '.1f')] = 1e3 * found.seconds
     rows.append(row)
   reporting.Table('gpipe', 'pipelines', rows).show()

@@ -2,7 +2,7 @@
 
   python -m experiments.benchmarks.planning
 
-docs/plan.md has the table. The transformer's layers have attention and two dense
+docs/benchmarks_plans.md has the table. The transformer's layers have attention and two dense
 layers, without normalization.
 """
 

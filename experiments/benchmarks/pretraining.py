@@ -3,7 +3,7 @@
   python -m experiments.benchmarks.pretraining    # needs the extra `aot`
 
 It compiles the large variants of `pretrain` and `billion` for four slices of 16 TPU
-v5e chips, as `jax-dsgd aot` does. Nothing runs on a TPU. docs/language_models.md
+v5e chips, as `jax-dsgd aot` does. Nothing runs on a TPU. docs/benchmarks_trainer.md
 and the page of `billion` have the tables.
 """
 
@@ -39,11 +39,14 @@ def measure(config: Any, chips: Sequence[Any]) -> reporting.Row:
     return work.flops(traced.jaxpr.jaxpr, remat=remat) / peak if peak else None
 
   return {
-    Column('Held', 'GB', '.2f'): step.held / 1e9,
-    Column('Training', 'GB', '.2f'): step.temporary / 1e9,
-    Column('Evaluation', 'GB', '.2f'): (test.temporary + test.outputs) / 1e9,
-    Column('Share of peak', '', '.0%'): share(remat=False),
-    Column('With remat', '', '.0%'): share(remat=True),
+    Column('Parameters and state', 'GB', '.2f'): step.held / 1e9,
+    Column('Temporary in training', 'GB', '.2f'): step.temporary / 1e9,
+    Column('Temporary in evaluation', 'GB', '.2f'): (
+      test.temporary + test.outputs
+    )
+    / 1e9,
+    Column('Share of peak FLOP/s', '', '.0%'): share(remat=False),
+    Column('Share with remat', '', '.0%'): share(remat=True),
   }
 
 

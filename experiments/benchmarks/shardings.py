@@ -111,15 +111,17 @@ def compare(problem: Problem, mesh: Mesh) -> list[reporting.Row]:
   times = {
     Column('Predicted', 'ms', '.4g'): 1e3 * plan.seconds,
     Column('Compiled', 'ms', '.4g'): 1e3 * seconds,
-    Column('/ data parallel', '', '.2f'): seconds / data_parallel,
-    Column('/ FSDP', '', '.2f'): seconds / fsdp,
-    Column('Link bytes', '', '.2f'): sent / cost.link_bytes,
+    Column('Time over data parallelism', '', '.2f'): seconds / data_parallel,
+    Column('Time over FSDP', '', '.2f'): seconds / fsdp,
+    Column('Predicted over compiled link bytes', '', '.2f'): sent
+    / cost.link_bytes,
   }
   memory = {
     Column('Predicted', 'MB', '.0f'): plan.memory / 1e6,
-    Column('/ compiled', '', '.2f'): plan.memory / cost.memory,
+    Column('Predicted over compiled', '', '.2f'): plan.memory / cost.memory,
     Column('Smallest limit', 'MB', '.0f'): limit / 1e6,
-    Column('Share used', '', '.2f'): compiled(smallest).memory / limit,
+    Column('Share of that limit used', '', '.2f'): compiled(smallest).memory
+    / limit,
   }
   return [times, memory]
 

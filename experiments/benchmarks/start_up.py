@@ -107,7 +107,7 @@ def table(config: str) -> reporting.Table:
   rows = [
     {
       'Measure': title,
-      Column('Without either', '', '.2f'): cold[name],
+      Column('Without cache and allocator', '', '.2f'): cold[name],
       Column('With both', '', '.2f'): warm[name],
       Column('Ratio', '', '.2f'): warm[name] / (cold[name] or np.nan),
     }

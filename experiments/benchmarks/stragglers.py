@@ -4,7 +4,7 @@
 
 Eight processes train an MLP on the digits. Their gradients are real, and each step
 is stretched to `--seconds`, on one of them to five times as long. So the cores of
-this machine do not decide the result. `docs/ray.md` has the tables.
+this machine do not decide the result. `docs/benchmarks_sites.md` has the tables.
 """
 
 from __future__ import annotations
@@ -198,8 +198,8 @@ def throughput(pool: actors.Ray) -> Rows:
       rates.append(examples / trace.seconds[-1])
     yield {
       'System': name,
-      Column('Simulated', '', '.0f'): rates[0],
-      Column('Measured', '', '.0f'): rates[1],
+      Column('Simulated', 'examples/s', '.0f'): rates[0],
+      Column('Measured', 'examples/s', '.0f'): rates[1],
       Column('Error', '', '+.0%'): rates[0] / rates[1] - 1,
       'Exact replay': _equal(actors.replay(job, run.trace), run.params),
     }
@@ -305,7 +305,7 @@ def subnets(pool: actors.Ray) -> Rows:
       Column('Budget'): budget,
       Detail('Sent', 'B', ',.0f'): float(sent),
       Detail('Ledger', 'B', ',.0f'): float(counted),
-      Column('Sent / ledger', '', '.2f'): float(sent / counted),
+      Column("Bytes sent over the ledger's", '', '.2f'): float(sent / counted),
     }
 
 

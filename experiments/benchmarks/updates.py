@@ -267,14 +267,26 @@ TABLES = {
   'cycles': ('compiled', {'cycles': Column('Cycles')}),
   'traced': (
     'computed',
-    {'link': Column('Link bytes'), 'equations': Column('Equations')},
+    {
+      'link': Column('Link bytes', '× plain'),
+      'equations': Column('Program size, 64 over 8 workers'),
+    },
   ),
-  'compilation': ('measured', {'compile': Column('Compilation')}),
+  'compilation': (
+    'measured',
+    {'compile': Column('Compilation time', '× plain')},
+  ),
   'times': (
     'measured',
-    {'trace': Column('Tracing'), 'encode': Column('Encoding')},
+    {
+      'trace': Column('Tracing time', '× plain'),
+      'encode': Column('Encoding time, matrices over vectors'),
+    },
   ),
-  'memory': ('compiled', {'memory': Column('Memory'), 'peak': Detail('Peak')}),
+  'memory': (
+    'compiled',
+    {'memory': Column('Peak memory', '× plain'), 'peak': Detail('Peak')},
+  ),
 }
 # The ratios of a measure, by method and tree
 Ratios = dict[str, dict[str, float]]
@@ -337,7 +349,7 @@ def print_table(name: str, found: dict[str, Ratios]) -> None:
       by_tree = ratios.get(method, {})
       if measure == 'cycles':
         trees = dict.fromkeys(x for each in ratios.values() for x in each)
-        row |= {Column(x, '', '.3g'): by_tree.get(x) for x in trees}
+        row |= {Column(x, '× plain', '.2f'): by_tree.get(x) for x in trees}
       else:
         row[columns[measure]] = (
           reporting.span(by_tree.values()) if by_tree else None

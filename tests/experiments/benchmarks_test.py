@@ -87,7 +87,7 @@ def test_gossip_times_workers_and_counts_the_predicted_rounds(
   first, header, _, *lines, _ = capsys.readouterr().out.splitlines()
   # 64 x 3 + 3 + 3 x 10 + 10
   assert '235 parameters and 2 examples' in first
-  assert header.split()[1::3] == ['2', '4', 'ratio']
+  assert header.split()[1::3] == ['2', '4', 'largest']
   assert [line[:22].strip() for line in lines] == ['no mixing', *gossip.TIMED]
   graphs = {
     name: gossip.GRAPHS[name] for name in ('ring', 'one_peer_exponential')

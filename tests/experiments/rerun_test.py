@@ -46,7 +46,8 @@ def test_runs_on_a_cluster_are_compared_at_the_same_second():
   fields = summaries.fields(summaries.SUMMARIES['stragglers'], runs)
   bsp, fast, slow = (_row(fields, run.name) for run in runs)
   assert (fast['test loss'], fast['link bytes']) == (1, 300)
-  assert (bsp['to bsp'], fast['to bsp'], slow['to bsp']) == (30, 20, None)
+  times = [x["time to BSP's loss"] for x in (bsp, fast, slow)]
+  assert times == [30, 20, None]
   assert bsp["server's link bytes"] == 4 * 500
   assert fast["server's link bytes"] is None
 
@@ -63,9 +64,12 @@ def test_rounds_and_bytes_are_those_of_the_first_loss_below_the_target():
 
 def test_the_overview_shows_the_stored_curves():
   line = figures.overview().axes[0].lines[0]
-  curve = records.read('digits').curves['allreduce']
-  np.testing.assert_allclose(line.get_xdata(), curve['bytes_on_link'])
-  np.testing.assert_allclose(line.get_ydata(), np.mean(curve['test_loss'], 1))
+  board = records.read('leaderboard')
+  assert line.get_label().startswith('dense Muon')
+  assert line.get_xdata()[-1] == board.cell('muon', 'link bytes')[0]
+  assert line.get_ydata()[-1] == pytest.approx(
+    np.mean(board.cell('muon', 'test loss'))
+  )
 
 
 def test_a_figure_names_the_diverged_run_that_it_leaves_out():

@@ -49,9 +49,9 @@ def test_the_tables(recorded, capsys):
   assert {' '.join(line.split()) for line in text.splitlines()} >= {
     'all-reduce 250.0 1.00 21.00 0.95 3.00 0.75 1, 4',
     'DDP float16 125.0 2.00 12.00 – 3.00 – 2, 4',
-    'DDP allreduce 2e+00 12.0 264 48',
-    'DDP PowerSGD 2e+00 > 24.0 > 48 > 48',
-    'local 4 bits 2e+00 16.0 32 18',  # 13.7 steps, in whole rounds
+    'DDP allreduce 2e0 12.0 264 48',
+    'DDP PowerSGD 2e0 > 24.0 > 48 > 48',
+    'local 4 bits 2e0 16.0 32 18',  # 13.7 steps, in whole rounds
   }
 
 

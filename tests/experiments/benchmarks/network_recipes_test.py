@@ -36,8 +36,8 @@ def test_both_libraries_are_tuned_and_timed_at_their_best_rate():
   record = network_recipes.table(rows).record()
   for name in ('DDP AdamW, PowerSGD', 'Muon, signs'):
     assert record.cell(name, 'Steps') == [80, 88, 96]
-    assert record.cell(name, 's at 10') == [10, 11, 12]
-    assert record.cell(name, 'MB') == 1
+    assert record.cell(name, 'Time at 10 Mbit/s') == [10, 11, 12]
+    assert record.cell(name, 'Link bytes per step') == 1
 
 
 def test_it_resumes_anywhere():
@@ -50,7 +50,8 @@ def test_a_seed_that_diverges_leaves_no_time():
   rows = complete([])
   network.trained(rows, method='Muon, vote', seed=1)[0]['losses'][-1] = math.nan
   assert (
-    network_recipes.table(rows).record().cell('Muon, vote', 's at 10') is None
+    network_recipes.table(rows).record().cell('Muon, vote', 'Time at 10 Mbit/s')
+    is None
   )
 
 

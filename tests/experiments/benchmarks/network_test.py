@@ -128,7 +128,9 @@ def test_the_table_has_both_libraries():
 def test_the_record_has_the_seconds_of_each_seed(task, recorded):
   rows = runs() + [x | {'rate': 10} for x in network.select(runs(), rate=100)]
   network._table([x | {'task': task} for x in rows], task).show()
-  seconds = recorded(f'network_{task}').cell('DDP allreduce', 's at 10')
+  seconds = recorded(f'network_{task}').cell(
+    'DDP allreduce', 'Time at 10 Mbit/s'
+  )
   assert seconds == [1.6, 2.4, 3.2]
 
 
@@ -137,8 +139,9 @@ def test_a_workdir_without_turns_keeps_its_times():
   for run in old:
     run.pop('turn', None)
   record = network._table(old, 'digits').record()
-  assert record.cell('DDP allreduce', 'ms at 1000') == 99e3 / PERIOD
-  assert record.cell('DDP allreduce', 's at 100') == pytest.approx(
+  row = [x[0] for x in record.rows].index('DDP allreduce')
+  assert record.data['Step at 1,000 Mbit/s ms'][row] == 99e3 / PERIOD
+  assert record.cell('DDP allreduce', 'Time at 100 Mbit/s') == pytest.approx(
     [1.6, 2.4, 3.2]
   )
 

@@ -73,7 +73,9 @@ def test_the_network_figure_has_the_strongest_rival():
   record = records.read('network_digits')
   (axes,) = figures.network({'': record}).axes
   lines = {line.get_label(): line.get_ydata() for line in axes.get_lines()}
-  at_10, _ = records.mean_and_std(record.cell('DDP PowerSGD', 's at 10'))
+  at_10, _ = records.mean_and_std(
+    record.cell('DDP PowerSGD', 'Time at 10 Mbit/s')
+  )
   assert lines['DDP PowerSGD'][0] == at_10
 
 
@@ -121,8 +123,16 @@ def test_updates(recorded):
     updates.print_table(name, found)
     recorded(f'updates_{name}')
   assert recorded('updates_cycles').cell('sign', 'llama') == 5
-  assert recorded('updates_times').cell('sign', 'Encoding') == '1.00 to 3.00'
-  assert recorded('updates_traced').cell('top_k', 'Equations') is None
+  assert (
+    recorded('updates_times').cell(
+      'sign', 'Encoding time, matrices over vectors'
+    )
+    == '1.00 to 3.00'
+  )
+  assert (
+    recorded('updates_traced').cell('top_k', 'Program size, 64 over 8 workers')
+    is None
+  )
 
 
 def test_half_a_table_is_not_recorded(recorded, set_flags):

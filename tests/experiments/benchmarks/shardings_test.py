@@ -58,7 +58,7 @@ def test_the_records_compare_a_plan_with_its_program(monkeypatch, recorded):
   monkeypatch.setattr(shardings.pods, 'devices', lambda *_: jax.devices())
   monkeypatch.setattr(shardings, 'SPEEDS', SPEEDS)
   shardings.main([''])
-  assert recorded('shardings_time').cell('mlp', '/ FSDP') <= 1.05
+  assert recorded('shardings_time').cell('mlp', 'Time over FSDP') <= 1.05
   assert recorded('shardings_memory').cell('mlp', 'Predicted') > 0
   with pytest.raises(SystemExit, match='--record needs all models'):
     shardings.main(['', 'mlp'])
