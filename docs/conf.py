@@ -67,6 +67,7 @@ def setup(app):
   # Before napoleon, which has priority 500.
   app.connect('autodoc-process-docstring', docstrings.convert, priority=400)
   app.connect('autodoc-process-docstring', cards.insert, priority=450)
+  app.connect('autodoc-process-signature', docstrings.written_signature)
   app.connect('autodoc-skip-member', docstrings.skip_field)
   app.connect('doctree-read', docstrings.link_names)
   app.connect('missing-reference', docstrings.find_name)

@@ -6,6 +6,8 @@ is code. If it names a function of the library, it becomes a link.
 
 from __future__ import annotations
 
+import ast
+import inspect
 import re
 import textwrap
 from typing import Any
@@ -84,6 +86,32 @@ def _separate_lists(paragraph: str) -> str:
     if '\n    - ' in paragraph
     else paragraph
   )
+
+
+def written_signature(
+  app, what, name, value, options, signature, returned
+) -> tuple[str, str | None] | None:
+  """Returns a signature as its source has it; autodoc would expand aliases such as `PyTree`."""
+  del app, name, options, returned
+  if signature is None or what not in ('function', 'method', 'class'):
+    return None
+  try:
+    node = ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
+  except (OSError, TypeError):  # It is made at run time.
+    return None
+  if isinstance(node, ast.ClassDef):
+    inits = [x for x in node.body if getattr(x, 'name', '') == '__init__']
+    fields = [ast.unparse(x) for x in node.body if isinstance(x, ast.AnnAssign)]
+    if not inits:
+      return (
+        (f'({", ".join(fields)})', None) if issubclass(value, tuple) else None
+      )
+    node = inits[0]
+  if not isinstance(node, ast.FunctionDef):
+    return None
+  arguments = re.sub(r'^(self|cls)\b(, )?', '', ast.unparse(node.args))
+  returns = node.returns if what != 'class' else None
+  return f'({arguments})', ast.unparse(returns) if returns else None
 
 
 def skip_field(app, what, name, value, skip, options) -> bool | None:

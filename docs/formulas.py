@@ -12,11 +12,11 @@ import re
 import textwrap
 
 _RELATION = re.compile(r' (?:=|<-|>=|~) ')
-_COLUMNS = re.compile(r'(?<![,;\s])\s{3,}')
-_STATEMENTS = re.compile(r';\s+|(?<=,)\s{3,}')
+_COLUMNS = re.compile(r'(?<![,;\s])\s{3,}(?![\s=]|<-)')
+_STATEMENTS = re.compile(r';\s{2,}|(?<=,)\s{3,}')
 _SCRIPT = r'\{[^}]*\}|\([^)]*\)|-?\w+(?:[,+-]\w)?(?!\w)'
 _TOKEN = re.compile(
-  r"`[^`]*`|[A-Za-z]+(?:_[a-z]{3,})*(?:-[a-z]{2,})?(?:'s\b)?\d?"
+  r"`[^`]*`|grad_fn|top_k|[A-Za-z]{2,}(?:[_.-][a-z]{3,})*|[A-Za-z]\d?|'s\b"
   rf'|[_^](?:{_SCRIPT})|<-|<=|>=|\.\.\.|\d+(?:\.\d+)?|\S'
 )
 _SYMBOLS = {
@@ -46,15 +46,19 @@ def is_formula(block: str) -> bool:
 def to_latex(block: str) -> str:
   r"""Returns a formula as an array, with a column each for labels, statements and remarks."""
   rows = []
-  for line in textwrap.dedent(block).splitlines():
+  lines = textwrap.dedent(block).splitlines()
+  has_labels = any(_split(line)[0] for line in lines)
+  for line in lines:
     label, formula, remark = _split(line)
+    if has_labels and not label and not line.startswith(' '):
+      label = 'always'  # It would seem to continue the case above it.
     for statement in _STATEMENTS.split(formula):
       rows.append([_math(label), _math(statement), ''])
       label = ''
     rows[-1][2] = _math(remark)
   used = [i for i in range(3) if any(row[i] for row in rows)]
-  lines = (' & '.join(row[i] for i in used) for row in rows)
-  body = ' \\\\[3pt]\n'.join(lines)
+  cells = (' & '.join(row[i] for i in used) for row in rows)
+  body = ' \\\\[3pt]\n'.join(cells)
   return f'\\begin{{array}}{{{"l" * len(used)}}}\n{body}\n\\end{{array}}'
 
 
@@ -93,24 +97,27 @@ def _math(text: str) -> str:
 
 
 def _is_word(token: str) -> bool:
-  return token[:2].isalpha() and len(token) > 1 and token != 'lr'
+  return bool(re.match(r"[A-Za-z'][A-Za-z]", token)) and token != 'lr'
 
 
 def _is_operand(token: str, brackets: str) -> bool:
-  return bool(re.match(r'[\w^`]', token)) or token in tuple(brackets)
+  return bool(re.match(r"[\w^`]|'s", token)) or token in tuple(brackets)
 
 
 def _token(token: str, before: str, after: str) -> str:
   """Returns a token as LaTeX; the text around it tells the article from the symbol a."""
   if token[0] in '_^':
-    script = token[1:-1] if token[1] in '{(' else token[1:]
-    return f'{token[0]}{{{_math(script)}}}'
+    script = token[2:-1] if token[1] in '{(' else token[1:]
+    are_indices = len(script) == 2 and script.isalpha()
+    return f'{token[0]}{{{script if are_indices else _math(script)}}}'
   if token == 'sqrt':
     return r'\sqrt'
   if token in _OPERATORS and after.startswith('_'):
     return _OPERATORS[token]
-  if token == '*' and not before.endswith(' '):
-    return '^*'
+  if token in '*+-' and before[-1:].isalpha() and not after[:1].isalnum():
+    return f'^{token}'
+  if token == '-' and before[-1:].isalpha() and _is_word(after):
+    return r'\text{-}'
   if token == '|':  # The spaces around a bar depend on its side.
     return r'\rvert' if before.count('|') % 2 else r'\lvert'
   if token in '⟨⟩':
@@ -122,6 +129,6 @@ def _token(token: str, before: str, after: str) -> str:
   if token[0] == '`':
     return f'\\texttt{{{token[1:-1]}}}'
   is_article = token == 'a' and re.match(r' [a-z]{4,}(?![\w(])', after)
-  if is_article or (token[0].isalpha() and len(token) > 1):
+  if is_article or token == "'s" or (token[0].isalpha() and len(token) > 1):
     return f'\\text{{{token}}}'
   return token

@@ -37,7 +37,8 @@ and across sites.** The table shows where they differ.
 * On **Ray with a policy**, [fast workers need not wait for stragglers](../ray.md).
 
 Rows are for the arguments on each algorithm's card. With a policy, `adds` also runs on
-[suitable models](../small_clients.md), and `decoupled_diloco` without fragments. Parameter
+[suitable models](../small_clients.md), and `decoupled_diloco` without fragments. `prague_sgd`
+gets its groups from a policy, and elsewhere from your own `control`. Parameter
 servers (`servers`) run in simulated time, and on Ray with a policy.
 """
 COLUMNS = (

@@ -349,7 +349,7 @@ def print_table(name: str, found: dict[str, Ratios]) -> None:
       by_tree = ratios.get(method, {})
       if measure == 'cycles':
         trees = dict.fromkeys(x for each in ratios.values() for x in each)
-        row |= {Column(x, '× plain', '.2f'): by_tree.get(x) for x in trees}
+        row |= {Column(x, '× plain', '.3g'): by_tree.get(x) for x in trees}
       else:
         row[columns[measure]] = (
           reporting.span(by_tree.values()) if by_tree else None

@@ -1,9 +1,13 @@
 """The reference pages say what the code does."""
 
+import ast
 import importlib
+import pathlib
+import re
 
 import pytest
 
+import jax_dsgd
 from docs import formulas, runtimes, trainer_reference
 
 
@@ -46,6 +50,24 @@ def test_a_recurrence_is_typeset_with_a_line_per_statement(block, latex):
   assert formulas.is_formula(block)
   text = ' '.join(formulas.to_latex(block).split())
   assert text == rf'\begin{{array}}{latex} \end{{array}}'
+
+
+def test_typesetting_keeps_every_symbol_and_bracket_of_every_recurrence():
+  docstrings = [
+    ast.get_docstring(node) or ''
+    for file in pathlib.Path(jax_dsgd.__file__).parent.rglob('*.py')
+    for node in ast.walk(ast.parse(file.read_text()))
+    if isinstance(node, ast.FunctionDef)
+  ]
+  blocks = re.findall(r'(?<=\n\n)(?: {4}.*\n)+', '\n\n'.join(docstrings))
+  blocks = [x for x in blocks if formulas.is_formula(x)]
+  assert len(blocks) > 100
+  for block in blocks:
+    latex = formulas.to_latex(block)
+    assert set(re.findall(r'[A-Za-z\d]', block)) <= set(latex), block
+    assert latex.count('{') == latex.count('}'), block
+    assert latex.count('(') == latex.count(')') or '[0, 1)' in block, block
+    assert latex.count('lvert') == latex.count('rvert'), block
 
 
 def test_a_table_with_a_formula_in_it_keeps_its_columns():
