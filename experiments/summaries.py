@@ -133,7 +133,7 @@ SUMMARIES = {
     curve='accuracy',
   ),
   'async_local_sgd': Summary(
-    'At the last evaluation before the shortest run ends, near 790 simulated '
+    "At the last evaluation within DiLoCo's 800 simulated "
     f'seconds, {_NATS}. The last column is the time to that loss of DiLoCo with the '
     'same seed.',
     [

@@ -10,6 +10,7 @@ import inspect
 import json
 import math
 import pathlib
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ TUNED = reporting.Detail('Tuned')
 Metrics = dict[str, Any]
 Run = Callable[..., Metrics]
 
+_SHARED = ('emulation.py', 'on_hosts.py', 'tasks.py')
 _WORKDIR = contextvars.ContextVar[pathlib.Path | None]('workdir', default=None)
 
 
@@ -55,8 +57,16 @@ def resuming(workdir: pathlib.Path) -> Iterator[None]:
     _WORKDIR.reset(token)
 
 
+def _code_of(run: Run) -> str:
+  """Returns a run's file without its seeds and its table, and the files that all share."""
+  own = pathlib.Path(inspect.getfile(run)).read_text()
+  own = re.sub(r'(?m)^SEEDS = .*$', '', own.partition('\ndef table(')[0])
+  shared = (pathlib.Path(__file__).with_name(x) for x in _SHARED)
+  return own + ''.join(x.read_text() for x in shared)
+
+
 def kept(run: Run) -> Run:
-  """Returns a function that runs once per workdir, source code and arguments."""
+  """Returns a function that runs once per workdir, code of its experiment, and arguments."""
 
   @functools.wraps(run)
   def resumed(*args, **kwargs):
@@ -64,7 +74,7 @@ def kept(run: Run) -> Run:
     if workdir is None:
       return run(*args, **kwargs)
     call = json.dumps([run.__name__, args, kwargs], sort_keys=True)
-    digest = hashlib.sha256((inspect.getsource(run) + call).encode())
+    digest = hashlib.sha256((_code_of(run) + call).encode())
     folder = workdir / run.__module__.rpartition('.')[2]
     file = folder / f'{digest.hexdigest()[:16]}.json'
     if not file.exists():

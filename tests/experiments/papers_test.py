@@ -2,6 +2,7 @@
 
 import importlib
 import math
+import runpy
 
 import jax
 import numpy as np
@@ -37,6 +38,21 @@ def test_tuning_finds_the_best_value_and_repeats_no_run(tmp_path):
       runs = study.by_seed(bowl, 2.0, seeds=(0, 1), **values)
     assert (values, runs) == ({'learning_rate': 2.0}, {'loss': [0, 1]})
     assert CALLS == [0.5, 0.25, 1, 2, 4, 2, 2]
+
+
+def test_a_changed_constant_runs_anew_but_other_seeds_do_not(tmp_path):
+  def value(constant, seeds):
+    file = tmp_path / 'experiment.py'
+    file.write_text(
+      f'SEEDS = {seeds}\nCONSTANT = {constant}\n'
+      "def run(): return {'value': [CONSTANT, SEEDS]}\n"
+    )
+    with study.resuming(tmp_path):
+      return study.kept(runpy.run_path(str(file), run_name='x')['run'])()[
+        'value'
+      ]
+
+  assert [value(1, 0), value(2, 0), value(2, 1)] == [[1, 0], [2, 0], [2, 0]]
 
 
 def test_tuning_ends_where_every_run_diverges():
