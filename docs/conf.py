@@ -35,6 +35,7 @@ exclude_patterns = ['_build']
 
 # Notebooks are shown as they are stored.
 nb_execution_mode = 'off'
+nb_merge_streams = True
 myst_enable_extensions = ['attrs_block', 'colon_fence']
 myst_heading_anchors = 3
 

@@ -96,9 +96,13 @@ def written_signature(
   if signature is None or what not in ('function', 'method', 'class'):
     return None
   try:
-    node = ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
+    source = textwrap.dedent(inspect.getsource(value))
   except (OSError, TypeError):  # It is made at run time.
     return None
+  # Types are shown without their private modules.
+  node = ast.parse(re.sub(r'(?<![\w.])_[a-z]\w*\.(?=[A-Z])', '', source)).body[
+    0
+  ]
   if isinstance(node, ast.ClassDef):
     inits = [x for x in node.body if getattr(x, 'name', '') == '__init__']
     fields = [ast.unparse(x) for x in node.body if isinstance(x, ast.AnnAssign)]

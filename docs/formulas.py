@@ -44,7 +44,7 @@ def is_formula(block: str) -> bool:
 
 
 def to_latex(block: str) -> str:
-  r"""Returns a formula as an array, with a column each for labels, statements and remarks."""
+  r"""Returns a formula as an array, with a column of labels if it has any."""
   rows = []
   lines = textwrap.dedent(block).splitlines()
   has_labels = any(_split(line)[0] for line in lines)
@@ -53,13 +53,13 @@ def to_latex(block: str) -> str:
     if has_labels and not label and not line.startswith(' '):
       label = 'always'  # It would seem to continue the case above it.
     for statement in _STATEMENTS.split(formula):
-      rows.append([_math(label), _math(statement), ''])
+      rows.append(f'{_math(label)} & ' * has_labels + _math(statement))
       label = ''
-    rows[-1][2] = _math(remark)
-  used = [i for i in range(3) if any(row[i] for row in rows)]
-  cells = (' & '.join(row[i] for i in used) for row in rows)
-  body = ' \\\\[3pt]\n'.join(cells)
-  return f'\\begin{{array}}{{{"l" * len(used)}}}\n{body}\n\\end{{array}}'
+    if remark:
+      rows[-1] += rf' \qquad {_math(remark)}'
+  body = ' \\\\[3pt]\n'.join(rows)
+  columns = 'll' if has_labels else 'l'
+  return f'\\begin{{array}}{{{columns}}}\n{body}\n\\end{{array}}'
 
 
 def _split(line: str) -> tuple[str, str, str]:

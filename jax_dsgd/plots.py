@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 # Okabe and Ito's colors, which everyone can tell apart. A method whose name
 # contains one of these parts has that color; the longest part decides.
 _COLORS = {
-  '#000000': ('allreduce', 'synchronous', 'everystep', 'bsp'),
+  '#000000': ('allreduce', 'dense', 'synchronous', 'everystep', 'bsp'),
   '#0072B2': ('top', 'scaffold', 'psp'),
   '#D55E00': ('sign', 'asp'),
   '#009E73': ('tracking', 'local', 'fedavg'),
