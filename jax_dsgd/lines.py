@@ -49,8 +49,8 @@ def label(axes: Axes, lines: Sequence[Line2D]) -> None:
   vertices = [_vertices(axes, line) for line in lines]
   ends = np.array([x[-1] for x in vertices])  # [lines, 2]
   widths = np.array([0.6 * _TEXT * len(str(x.get_label())) for x in lines])
-  bottom, top = 72 / axes.figure.dpi * axes.get_window_extent().intervaly
-  limits = bottom + _TEXT / 2, top - _TEXT / 2
+  box, points = axes.get_window_extent(), 72 / axes.figure.dpi
+  limits = points * box.y0 + _TEXT / 2, points * box.y1 - _TEXT / 2
   heights = _spread(ends, widths, 1.3 * _TEXT, limits)
 
   x, y = np.concatenate([_samples(x) for x in vertices]).T

@@ -14,7 +14,7 @@ from experiments.leaderboard import board as board_lib
 from experiments.leaderboard import entry, networks
 
 # Okabe and Ito's colors, one per family
-_COLORS = dict(
+_COLORS: dict[str, str] = dict(
   zip(
     entry.FAMILIES,
     '#000000 #0072B2 #56B4E9 #D55E00 #009E73 #E69F00 #CC79A7'.split(),
