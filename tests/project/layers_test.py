@@ -69,7 +69,7 @@ APPLICATION = {
   ],
   'experiments': [
     'compat',
-    'records', 'tables', 'summaries', 'rerun', 'figures', 'leaderboard', 'lenet', 'niid_bench',
+    'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'figures', 'lenet', 'niid_bench',
     'rounds', 'meta_tasks', 'meta_tuning', 'meta_train', 'meta_compare', 'benchmarks', 'papers',
     'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
   ],
