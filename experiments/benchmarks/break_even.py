@@ -94,7 +94,7 @@ def print_table(entries: int, workers: int, rounds: int) -> None:
       {
         'compressor': compressor.name,
         reporting.Detail('payload', 'B', '.0f'): row.payload_bytes,
-        Column('link bytes', 'MB', '.2f', 1e-6): per_link,
+        Column('link bytes', 'MB', '.3g', 1e-6): per_link,
         Column('compute', 'ms', '.1f', 1e3): seconds,
         Column('pays below', 'Gbit/s', '.2f', 8e-9): speed or 'never',
       }

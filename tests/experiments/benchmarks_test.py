@@ -73,10 +73,10 @@ def test_break_even_by_hand():
 def test_break_even_prints_bytes(few, capsys):
   break_even.print_table(entries=3000, workers=8, rounds=1)
   lines = capsys.readouterr().out.splitlines()[1:]
-  # 7 payloads of 6000
-  assert lines[2].split()[:3] == ["cast('bfloat16')", '6000', '42,000']
+  # 7 payloads of 6,000 bytes, in MB
+  assert lines[2].split()[:3] == ["cast('bfloat16')", '6,000', '0.042']
   assert lines[2].split()[-1] == 'never'
-  assert lines[3].split()[:3] == ['random_k(fraction=0.01)', '120', '210']
+  assert lines[3].split()[:3] == ['random_k(fraction=0.01)', '120', '0.00021']
 
 
 @pytest.mark.slow
