@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
+import textwrap
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -20,6 +21,7 @@ from jax_dsgd.trainer.results import report
 # The cells of a row by their `Column`; a title alone heads a column of text.
 Row = Mapping[Any, Any]
 Main = Callable[[Any], None]
+_TERMINAL_WIDTH = 100
 
 
 class Detail(Column):
@@ -46,7 +48,7 @@ class Table:
     return [Column(x) if isinstance(x, str) else x for x in self.rows[0]]
 
   def text(self) -> str:
-    """Returns the note and the aligned table."""
+    """Returns the note and the aligned table, with wrapped titles if it is too wide."""
     lines = []
     for row in self.rows:
       line = {}
@@ -54,7 +56,12 @@ class Table:
         unit = f' ({column.unit})' if column.unit else ''
         line[column.title + unit] = tables.cell_text(cell, column)
       lines.append(line)
-    return f'{self.note}\n{report.align(lines)}'.lstrip()
+    table = report.align(lines)
+    if table.index('\n') > _TERMINAL_WIDTH:
+      table = report.align(
+        [{textwrap.fill(k, 12): v for k, v in x.items()} for x in lines]
+      )
+    return f'{self.note}\n{table}' if self.note else table
 
   def fields(self) -> dict[str, Any]:
     """Returns the arguments of `records.write`."""

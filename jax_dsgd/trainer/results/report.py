@@ -247,25 +247,28 @@ def spread(measure: str, values: np.ndarray) -> str:
 def align(rows: Sequence[Mapping[str, str]]) -> str:
   """Returns rows as a table: names on the left, numbers on the right.
 
+  A title may have several lines.
+
   >>> print(align([{'run': 'a', 'steps': '10'}, {'run': 'long', 'steps': '5'}]))
   run   steps
   -----------
   a        10
   long      5
   """
-  titles = list(rows[0])
-  widths = [
-    max(len(title), *(len(row[title]) for row in rows)) for title in titles
-  ]
+  titles = [title.split('\n') for title in rows[0]]
+  height = max(map(len, titles))
+  titles = [[''] * (height - len(title)) + title for title in titles]
+  head = list(zip(*titles, strict=True))
+  body = [list(row.values()) for row in rows]
+  widths = [max(map(len, column)) for column in zip(*head, *body, strict=True)]
 
   def line(cells: Sequence[str]) -> str:
     padded = [x.rjust(width) for x, width in zip(cells, widths, strict=True)]
     padded[0] = cells[0].ljust(widths[0])
     return '  '.join(padded)
 
-  head = line(titles)
-  body = [line(list(row.values())) for row in rows]
-  return '\n'.join([head, '-' * len(head), *body])
+  rule = '-' * len(line(head[0]))
+  return '\n'.join([*map(line, head), rule, *map(line, body)])
 
 
 def sentence(summary: Mapping[str, Any]) -> str:

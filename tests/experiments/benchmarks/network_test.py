@@ -95,7 +95,9 @@ def test_a_machine_that_gets_slower_hardly_favors_a_method(digits_at_100):
   ticks = itertools.count()
   count = 12 * network.TURNS
   rows = complete([], lambda run: 'turn' in run and 1 + next(ticks) / count)
-  seconds = [row[3] for row in network._table(rows, 'digits').record().rows]
+  seconds = (
+    network._table(rows, 'digits').record().data['Step at 100 Mbit/s ms']
+  )
   assert len(seconds) == 12
   assert max(seconds) / min(seconds) < 1.2
 
@@ -113,15 +115,16 @@ def test_it_resumes_anywhere_and_times_slow_runs_once(digits_at_100):
 
 
 def test_the_table_has_both_libraries():
-  _, head, _, torch, signs = network.table(runs(), 'digits').splitlines()
-  assert head.split('  ')[0] == 'Method'
+  _, *head, rule, torch, signs = network.table(runs(), 'digits').splitlines()
+  assert head[-1].split()[0] == 'Method'
+  assert [x[-12:].strip() for x in head] == ['Time at', '1,000 Mbit/s', '(s)']
   assert torch.split() == (
-    'DDP allreduce 1.000 – 100.0 10.0 2.4 ± 0.8 0.24 ± 0.08'.split()
+    'DDP allreduce 1.000 – 100.0 10.0 2.40 ± 0.80 0.240 ± 0.080'.split()
   )
   assert signs.split() == (
-    'signs 1.000 0.500 10.0 1.0 0.4 ± 0.08 0.04 ± 0.008'.split()
+    'signs 1.000 0.500 10.0 1.0 0.400 ± 0.080 0.0400 ± 0.0080'.split()
   )
-  assert len(head) <= 100
+  assert len(rule) <= 100
 
 
 @pytest.mark.parametrize('task', network_tasks.TASKS)
