@@ -25,7 +25,7 @@ def few(monkeypatch):
 
 def test_one_line_per_compressor(few, capsys):
   benchmark.print_table(entries=3000, rounds=1)
-  first, header, _, cast, random, _ = capsys.readouterr().out.splitlines()
+  first, *_, header, _, cast, random, _ = capsys.readouterr().out.splitlines()
   assert first.startswith('NumPy copies the 3,000 float32')
   assert header.split()[0] == 'compressor'
   assert cast.split()[:2] == ["cast('bfloat16')", '2.0']
