@@ -25,9 +25,10 @@ def few(monkeypatch):
 
 def test_one_line_per_compressor(few, capsys):
   benchmark.print_table(entries=3000, rounds=1)
-  first, *_, header, _, cast, random, _ = capsys.readouterr().out.splitlines()
+  first, *head, _, cast, random, _ = capsys.readouterr().out.splitlines()
   assert first.startswith('NumPy copies the 3,000 float32')
-  assert header.split()[0] == 'compressor'
+  assert len(head) == 2
+  assert head[-1].split()[0] == 'compressor'
   assert cast.split()[:2] == ["cast('bfloat16')", '2.0']
   assert random.split()[:2] == ['random_k(fraction=0.01)', '100.0']
 
