@@ -47,6 +47,6 @@ __all__ = (
   'transforms',
 )
 
-__version__ = '0.3.0'
+__version__ = '0.4.0'
 
 _old_names.install()
