@@ -16,7 +16,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jax_dsgd import paths
-from jax_dsgd.checkpoint import _files, _migrate, _named, _resize
+from jax_dsgd.checkpoint import _event_loops, _files, _migrate, _named, _resize
 from jax_dsgd.formats import stored, stored_states
 from jax_dsgd.leaves import PyTree
 
@@ -65,6 +65,7 @@ class Checkpoints:
     # Orbax is slow to import, and only runs with checkpoints need it.
     import orbax.checkpoint as ocp
 
+    _event_loops.drain_on_error()
     self._ocp = ocp
     self._keep = keep
     self._saving: int | None = None  # The step that may not be committed yet

@@ -1,5 +1,6 @@
 """No read error, damage or foreign file costs a checkpoint."""
 
+import asyncio
 import contextlib
 import errno
 import gc
@@ -14,9 +15,10 @@ import threading
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import tensorstore
 
 from jax_dsgd import checkpoint, paths
-from jax_dsgd.checkpoint import _files
+from jax_dsgd.checkpoint import _event_loops, _files
 from tests import object_store
 
 LIKE = {'x': np.zeros((4, 100), np.float32)}
@@ -77,12 +79,13 @@ def test_a_damaged_checkpoint_gives_way_to_the_one_before(tmp_path, damage):
     assert float(checkpoints.restore(like)['x'].mean()) == 8.0
 
 
-def test_a_full_disk_leaves_the_checkpoints_before(tmp_path):
+@pytest.mark.parametrize('arrays', [1, 40])
+def test_a_full_disk_leaves_the_checkpoints_before(tmp_path, arrays):
   command = ['mount', '-t', 'tmpfs', '-o', 'size=1m', 'tmpfs', str(tmp_path)]
   if subprocess.run(command, capture_output=True, check=False).returncode:
     pytest.skip('mounting a small disk is not permitted here')
   noise = np.random.default_rng(0).normal(size=(4, 10_000)).astype(np.float32)
-  state = {'x': jnp.asarray(noise)}
+  state = {'x': jnp.split(noise, arrays, axis=1)}
   try:
     other_file = tmp_path / 'other'
     checkpoints = checkpoint.Checkpoints(tmp_path / 'run')
@@ -98,11 +101,45 @@ def test_a_full_disk_leaves_the_checkpoints_before(tmp_path):
     with checkpoint.Checkpoints(tmp_path / 'run') as checkpoints:
       assert checkpoints.latest_step() == 1
       restored = checkpoints.restore(state)
-      np.testing.assert_array_equal(restored['x'], noise)
+      np.testing.assert_array_equal(np.hstack(restored['x']), noise)
       checkpoints.save(2, state)
       assert checkpoints.latest_step() == 2
   finally:
     subprocess.run(['umount', str(tmp_path)], check=True)
+
+
+@pytest.mark.parametrize(
+  ('seconds', 'timeout', 'expected'),
+  [(0.1, 300, 'finished'), (300, 0.1, 'canceled')],
+)
+def test_no_write_outlives_a_failed_save(
+  tmp_path, monkeypatch, seconds, timeout, expected
+):
+  """The write of one array fails while that of another is in flight."""
+  real_open = tensorstore.open
+  calls = itertools.count()
+  outcomes = []
+
+  async def open_array(spec, **options):
+    call = next(calls) if options.get('create') else None
+    if call == 0:
+      try:
+        await asyncio.sleep(seconds)
+      except asyncio.CancelledError:
+        outcomes.append('canceled')
+        raise
+      outcomes.append('finished')
+    if call is not None:
+      raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return await real_open(spec, **options)
+
+  monkeypatch.setattr(tensorstore, 'open', open_array)
+  monkeypatch.setattr(_event_loops, '_TIMEOUT', timeout)
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    checkpoints.save(1, {'x': jnp.zeros(3), 'y': jnp.ones(3)})
+    with pytest.raises(OSError, match='the checkpoint of step 1 is not saved'):
+      checkpoints.latest_step()
+    assert outcomes == [expected]
 
 
 def fail_from(patch, folder, first, count=10**6):
@@ -237,7 +274,7 @@ def test_the_last_complete_checkpoint_survives_an_error_at_any_operation(
     outcomes.add(step)
     if not failed:
       break
-  gc.collect()  # Orbax abandons coroutines after an error, which would warn in later tests.
+  gc.collect()  # An abandoned coroutine warns here, not in a later test.
   assert outcomes == {1, 2} and promised == 2
 
 
