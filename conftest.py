@@ -1,14 +1,13 @@
-"""Which tests are left to `make test-slow`, and the names that doctests use without imports."""
+"""The plugins that choose and time tests, and the names that doctests use without imports."""
 
-import collections
-import hashlib
 import importlib.util
-import math
 
 import jax
 import jax.numpy as jnp
 import optax
 import pytest
+
+pytest_plugins = ['tests.selection', 'tests.durations']
 
 # Old paths of other modules, without doctests. Importing the first warns.
 collect_ignore_glob = [
@@ -35,23 +34,3 @@ def _token_cache(tmp_path_factory):
   with pytest.MonkeyPatch.context() as patch:
     patch.setenv('JAX_DSGD_CACHE', str(tmp_path_factory.mktemp('tokens')))
     yield
-
-
-@pytest.hookimpl(tryfirst=True)  # Before `-m` selects
-def pytest_collection_modifyitems(items):
-  """Marks all but a fixed sixteenth of the cases of each `sampled` test, and of doctests, as slow.
-
-  Each test gets another sixteenth. Tests that share a cached result pass the same
-  argument to the marker, and so get the same cases.
-  """
-  cases = collections.defaultdict(list)
-  for item in items:
-    if isinstance(item, pytest.DoctestItem):
-      cases['doctests'].append((item.name, item))
-    elif marker := item.get_closest_marker('sampled'):
-      key = f'{marker.args or item.originalname}{item.callspec.id}'
-      cases[item.function].append((key, item))
-  for group in cases.values():
-    group.sort(key=lambda case: hashlib.sha1(case[0].encode()).digest())
-    for _, item in group[math.ceil(len(group) / 16) :]:
-      item.add_marker('slow')

@@ -20,7 +20,7 @@ from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.models.language import attention
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.every_commit]
 GPT2 = {
   'model': {
     'name': 'gpt2',
@@ -44,6 +44,7 @@ def run_aot(capsys):
   return run
 
 
+@pytest.mark.sampled(seconds=12)
 @pytest.mark.parametrize('gpu', gpus.GPUS)
 def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   gpu, run_aot, caplog
@@ -56,6 +57,7 @@ def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   assert 'It fits: ' in text
 
 
+@pytest.mark.sampled(seconds=12)
 @pytest.mark.parametrize(
   ('variant', 'gpu'),
   [
@@ -87,6 +89,7 @@ def test_attention_within_documents_compiles_for_a_t4():
   assert {re.search(r'\w+', x)[0] for x in products} == {'f32'}
 
 
+@pytest.mark.sampled(seconds=12)
 @pytest.mark.parametrize('batch_size', [8, 512])  # One chunk of logits, or two
 def test_fsdp_scatters_the_gradient_of_the_output_layer(batch_size):
   fields = GPT2 | {
