@@ -7,7 +7,10 @@ PINS := constraints/py$(if $(filter 3.11,$(shell $(PYTHON) -c \
   'import sys; print("%d.%d" % sys.version_info[:2])')),311,313).txt
 
 BIN := .venv/bin
-PYTEST := -m pytest -n 2 --max-worker-restart=0 --dist=loadfile --doctest-modules --durations=30
+# SHARE=commit runs only CI's share of the slow cases: see tests/selection.py. JOBS=1 uses one core.
+JOBS := 2
+PYTEST := -m pytest -n $(JOBS) --max-worker-restart=0 --dist=loadfile --doctest-modules --durations=30 \
+  $(if $(SHARE),--share=$(SHARE))
 ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces.
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
@@ -18,7 +21,8 @@ unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
 test test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
-.PHONY: install environments train test test-slow test-gpu docs lint format types core-newest notebooks installs wheel clean
+.PHONY: install environments train test test-slow test-gpu test-all durations \
+  docs lint format types core-newest notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.train` run in every folder.
 install: .venv/installed
@@ -38,13 +42,22 @@ train: install
 test: install
 	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'
 
+# Two rules, so that `make --keep-going` runs the second after the first has failed.
+test-slow:: test-gpu
 # The notebooks run on Python 3.13, as in Colab, if there is one: see core-newest.
-test-slow: install .venv-torch/installed test-gpu
+test-slow:: install .venv-torch/installed
 	$(BIN)/python $(PYTEST) $(ALL) -m slow $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
 
 # Compiles for GPUs without one. The plugin stays out of .venv, where JAX would look for a driver.
 test-gpu: .venv-cuda/installed
-	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) tests/gpu
+	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) --changed-seconds=40 tests/gpu
+
+test-all:
+	$(MAKE) --keep-going SHARE= test test-slow core-newest
+
+# Stores which files are long, from the output of a run: make durations LOG=ci.log
+durations: install
+	$(BIN)/python -m tests.durations $(or $(LOG),$(error LOG must name the output of a run))
 
 .venv-cuda/installed: constraints/cuda.txt .venv/installed
 	@echo "test-gpu: pip makes .venv-cuda from constraints/cuda.txt"
@@ -87,7 +100,7 @@ core-newest notebooks:
 	@echo "$@: skipped, no working python3.13 here"
 else
 core-newest: .venv313/installed
-	.venv313/bin/python $(PYTEST) $(NEWEST)
+	.venv313/bin/python $(PYTEST) --changed-seconds=80 $(NEWEST)
 
 # Runs the notebooks and stores their outputs. NOTEBOOKS=3_compression makes one.
 notebooks: .venv313/installed
@@ -95,11 +108,14 @@ notebooks: .venv313/installed
 endif
 
 # It has what the library needs, but not the library: tests take that from here,
-# and notebooks from a wheel.
+# and notebooks from a wheel. pip builds a copy, since the install of .venv may write jax_dsgd.egg-info meanwhile.
 .venv313/installed: setup.cfg constraints/py313.txt
 	@echo "core-newest: $(PYTHON313) makes .venv313, pinned by constraints/py313.txt"
 	@$(PYTHON313) -m venv --clear .venv313
-	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt '.[lm,test,colab]'
+	@mkdir .venv313/source
+	@cp -R jax_dsgd configs setup.cfg pyproject.toml README.md LICENSE .venv313/source
+	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt './.venv313/source[lm,test,colab]'
+	@rm -rf .venv313/source
 	@.venv313/bin/python -m pip uninstall -qq -y jax-dsgd
 	@touch $@
 

@@ -22,6 +22,8 @@ jobs:
         targets: [docs lint types test, test-slow, core-newest]
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # The history chooses the share of the tests.
       - uses: actions/setup-python@v5
         with:
           python-version: |

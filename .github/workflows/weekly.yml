@@ -1,4 +1,4 @@
-name: Installs
+name: Weekly
 
 on:
   schedule:
@@ -9,6 +9,20 @@ permissions:
   contents: read
 
 jobs:
+  all-tests:
+    runs-on: ubuntu-latest
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: |
+            3.13
+            3.11
+          cache: pip
+          cache-dependency-path: constraints/*.txt
+      - run: make test-all
+
   unpinned:
     runs-on: ubuntu-latest
     timeout-minutes: 20
