@@ -1,5 +1,8 @@
 """Communication-efficient, decentralized and asynchronous SGD.
 
+Start with `compression`, `error_feedback`, `sign_momentum`, `gossip` or `local_steps`
+around your optimizer. `algorithms` has the published methods, and `transforms` their parts.
+
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`.
 """
@@ -25,6 +28,13 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd.compat import library as _old_names
+from jax_dsgd.transforms._methods.five import (
+  compression,
+  error_feedback,
+  gossip,
+  local_steps,
+  sign_momentum,
+)
 
 __all__ = (
   'actors',
@@ -32,9 +42,13 @@ __all__ = (
   'checkpoint',
   'clusters',
   'codes',
+  'compression',
   'compressors',
+  'error_feedback',
+  'gossip',
   'learned',
   'ledger',
+  'local_steps',
   'memories',
   'parallel',
   'planning',
@@ -42,6 +56,7 @@ __all__ = (
   'processes',
   'runtime',
   'servers',
+  'sign_momentum',
   'simulation',
   'topologies',
   'transforms',

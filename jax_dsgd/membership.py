@@ -52,6 +52,7 @@ def new_rows(
   """
   found = optax.tree.get_all_with_path(rows, 'push_sum_weight')
   push_sum_weights = [weight for _, weight in found]
+  owners = [x for _, x in optax.tree.get_all_with_path(rows, 'row_owner')]
   weights = jnp.asarray(is_old, jnp.float32)
   if push_sum_weights:
     per_worker = push_sum_weights[0].reshape(len(is_old), -1)[:, 0]
@@ -64,6 +65,10 @@ def new_rows(
       return _new_keys(leaf, is_old, count, first_id)
     if any(leaf is weight for weight in push_sum_weights):
       row = jnp.ones_like(leaf, shape=leaf.shape[1:])  # They sum to `count`.
+    elif any(leaf is owner for owner in owners):
+      row = jnp.zeros_like(
+        leaf, shape=leaf.shape[1:]
+      )  # Any worker may take it.
     elif jnp.issubdtype(leaf.dtype, jnp.inexact):
       row = _mean_row(leaf, weights)
     else:

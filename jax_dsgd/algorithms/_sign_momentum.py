@@ -21,15 +21,15 @@ def majority_vote(
 ) -> optax.GradientTransformationExtraArgs:
   """Steps in the direction that the optimizers of most workers vote for.
 
-      u_w = inner's step;   x <- x + lr sign(sum_w sign(u_w))
+      u_w + d = inner's step and its weight decay;   x <- x + lr (sign(sum_w sign(u_w)) + d)
 
   With SGD and momentum this is `signum`, and with Muon it is SignMuon. Use it for
   one bit per entry without a residual. On skewed data the majority overrules a
   minority with large gradients. Entries with a tie do not move.
 
   Args:
-    inner: the optimizer, such as `transforms.muon_adamw(1.0)`. Only the signs of
-      its updates count, so its own learning rate can be any positive constant.
+    inner: the optimizer, such as `transforms.muon_adamw(1.0)`. Its own learning
+      rate scales only its weight decay, so 1 gives the decay of dense training.
       Every worker keeps its own state.
     learning_rate: lr, the length of the step of every entry; a float or a schedule.
     axis_name: the name of the workers' axis.
@@ -39,6 +39,10 @@ def majority_vote(
   Returns:
     A transform. Sends 1 bit per entry and 4 bytes per leaf, once per step. State:
     that of `inner`.
+
+  Warns:
+    UserWarning: weight decay that cannot be applied after the vote, see
+      `transforms.decay_after`.
 
   >>> tx = majority_vote(optax.adam(1.0), optax.linear_schedule(0.1, 0.0, 200), axis_name='workers')
   >>> x = jnp.zeros(3)
@@ -53,12 +57,25 @@ def majority_vote(
   Reference: Bernstein et al., "signSGD with Majority Vote is Communication
     Efficient And Fault Tolerant", arXiv 1810.05291; SignMuon, arXiv 2605.16311.
   """
-  return optax.chain(
-    transforms.only_when_active(
-      checks.transform('majority_vote: inner', inner)
-    ),
+  vote = transforms.decay_after(
+    checks.transform('majority_vote: inner', inner),
     transforms.vote_majority(axis_name=axis_name, server=server),
-    optax.scale_by_learning_rate(learning_rate, flip_sign=False),
+    axis_name=axis_name,
+  )
+  tx = optax.chain(
+    vote, optax.scale_by_learning_rate(learning_rate, flip_sign=False)
+  )
+
+  # Checkpoints hold the three states side by side.
+  def flat(state):
+    return *state[0], state[1]
+
+  def update(updates, state, params=None, **extra):
+    updates, state = tx.update(updates, (state[:2], state[2]), params, **extra)
+    return updates, flat(state)
+
+  return optax.GradientTransformationExtraArgs(
+    lambda params: flat(tx.init(params)), update
   )
 
 

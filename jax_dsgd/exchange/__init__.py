@@ -5,9 +5,9 @@ channel, and records what was lost. The table in `memories` shows what results.
 
 A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
-`two_phase_mean_channel` and `two_phase_senders_channel` (compressed both ways)
-or `mixing_channel` (the
-neighbors of a topology). `chunk_mean_channel` and `all_chunks_channel` are the
+`two_phase_mean_channel`, `two_phase_residual_channel` and
+`two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
+`mixing_channel` (the neighbors of a topology). `chunk_mean_channel` and `all_chunks_channel` are the
 two ways of a mean, for what happens between them. `count_messages`,
 `count_all_reduce` and `count_held` count the bytes of transforms that need no
 channel. `warn_above_dense` and `warn_of_costly_gather` compare with an all-reduce.
@@ -36,11 +36,13 @@ from jax_dsgd.exchange._exchange import (
   select_sent,
   update,
 )
+from jax_dsgd.exchange._pooling import pool_small_leaves
 from jax_dsgd.exchange._two_phase import (
   all_chunks_channel,
   chunk_mean_channel,
   own_chunks,
   two_phase_mean_channel,
+  two_phase_residual_channel,
   two_phase_senders_channel,
 )
 
@@ -60,9 +62,11 @@ __all__ = (
   'mean_channel',
   'mixing_channel',
   'own_chunks',
+  'pool_small_leaves',
   'select_sent',
   'senders_mean_channel',
   'two_phase_mean_channel',
+  'two_phase_residual_channel',
   'two_phase_senders_channel',
   'update',
   'warn_above_dense',

@@ -54,6 +54,18 @@ def chunk_at(parts: jax.Array, index: jax.Array, chunk: Like) -> jax.Array:
   )
 
 
+def with_chunk(
+  x: jax.Array, index: jax.Array, chunk: jax.Array, workers: int
+) -> jax.Array:
+  """Returns a leaf with one of its chunks replaced."""
+  like = Like(chunk.shape, chunk.dtype)
+  part = chunk.reshape(_part_shape(like))
+  parts = jax.lax.dynamic_update_slice_in_dim(
+    joined(x, workers, like), part, index * len(part), 0
+  )
+  return _unpadded(parts, x)
+
+
 def through_lanes(x: jax.Array) -> jax.Array:
   """Returns x. TPU reshapes a long vector from or to a matrix faster in two steps."""
   if not _is_long(x) or x.size % _LANES:

@@ -21,14 +21,14 @@ class ExchangeState(NamedTuple):
 
   Attributes:
     count: exchanges so far, int32; the time of the topology and of the keys.
-    key: equal on all workers.
+    key: equal on all workers; None for a channel that draws nothing.
     memory: the memory's state; None at leaves that are not communicated.
     channel: the channel's own state.
     bytes_sent: see `ledger.bytes_sent`.
   """
 
   count: jax.Array
-  key: jax.Array
+  key: Any
   memory: Any
   channel: Any
   bytes_sent: jax.Array
@@ -39,9 +39,12 @@ class ExchangeState(NamedTuple):
 
 
 def init(
-  params: PyTree, *, memory: memories.Memory, channel: Channel, seed: int
+  params: PyTree, *, memory: memories.Memory, channel: Channel, seed: int | None
 ) -> ExchangeState:
-  """Returns the state before the first exchange of trees like params."""
+  """Returns the state before the first exchange of trees like params.
+
+  Without a seed it holds no typed key, which NumPy and Flax could not store.
+  """
   _require_real(params)
   like = select_sent(channel, params)
   channel_state = on_shards(channel).init(like)
@@ -49,7 +52,7 @@ def init(
     channel_state = leaves.opaque()
   counters = {
     'count': jnp.zeros((), jnp.int32),
-    'key': jax.random.key(seed),
+    'key': None if seed is None else jax.random.key(seed),
     'bytes_sent': ledger.new_meter(),
   }
   return ExchangeState(
@@ -107,7 +110,8 @@ def update(
   send = channel.send
   if memory.kind == 'residual' and channel.send_with_error is not None:
     send = channel.send_with_error
-  key = jax.random.fold_in(state.key, state.count)
+  key = jax.random.key(0) if state.key is None else state.key
+  key = jax.random.fold_in(key, state.count)
   delivery = send(message, state.channel, key, state.count)
   lost = delivery.lost
   if lost is None:

@@ -96,6 +96,48 @@ def two_phase_mean_channel(
   )
 
 
+def two_phase_residual_channel(
+  compressor: compressors.Compressor, *, axis_name: str
+) -> Channel:
+  """R = the mean in two phases, whose errors all go into the workers' residuals.
+
+  The owner of a chunk averages its own part uncompressed. So its residual is free
+  there, and takes W times what the way back loses. The channel has no state, and
+  the state of an exchange does not depend on the number of workers.
+  """
+
+  def send(tree, state, key, time):
+    workers = collectives.worker_count(axis_name)
+    worker = collectives.worker_index(axis_name)
+    coder = _coder_of_worker(compressor, tree, key, axis_name)
+    chunks = jax.tree.map(
+      lambda x: _chunks.chunk_like((x.size,), workers, 0), tree
+    )
+    mean = _send_to_owners(coder, tree, chunks, axis_name)
+
+    def with_own_error(chunk, lost):
+      parts = _chunks.joined(lost, workers, leaves.shape_of(chunk))
+      return chunk + _chunks.chunk_at(parts, worker, chunk) / workers
+
+    message = jax.tree.map(with_own_error, mean.received, mean.lost)
+    answer = _send_to_all(coder, message, axis_name)
+    lost = jax.tree.map(
+      lambda x, error: _chunks.with_chunk(x, worker, workers * error, workers),
+      mean.lost,
+      answer.lost,
+    )
+    return Delivery(
+      own=jax.tree.map(jnp.subtract, tree, lost),
+      received=answer.received,
+      state=state,
+      nbytes=mean.nbytes + answer.nbytes,
+      on_link=(mean.on_link or 0) + (answer.on_link or 0),
+      lost=lost,
+    )
+
+  return Channel(lambda like: (), send)
+
+
 def two_phase_senders_channel(
   compressor: compressors.CompressorOrPolicy,
   *,

@@ -4,7 +4,8 @@ Chain them with any optax transform. Those that communicate take `axis_name`,
 and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
 
 * Means over workers: `mean_over`, `compressed_mean`, `mean_of_senders`, `low_rank_mean`,
-  `lazy_mean`, `vote_majority`. `sharded` runs an optimizer between the two ways of
+  `lazy_mean`, `vote_majority`; `decay_after` keeps weight decay out of them.
+  `sharded` runs an optimizer between the two ways of
   a mean, with a part of its state on each worker, and `clip_sharded` clips in it.
   `recompress`, `step_ahead` and
   `average_residual` refine a compressed mean; `in_basis` runs one on the
@@ -63,6 +64,7 @@ from jax_dsgd.transforms._gossip.tracking import (
 )
 from jax_dsgd.transforms._gossip.wait_avoiding import mix_without_waiting
 from jax_dsgd.transforms._gradients.accumulate import accumulate
+from jax_dsgd.transforms._gradients.decay import decay_after
 from jax_dsgd.transforms._gradients.momentum import (
   momentum_from_learning_rate,
   sign_momentum,
@@ -106,7 +108,7 @@ from jax_dsgd.transforms._mean.compressed import (
   compressed_mean,
   mean_of_senders,
 )
-from jax_dsgd.transforms._mean.dense import mean_over, vote_majority
+from jax_dsgd.transforms._mean.dense import mean_over
 from jax_dsgd.transforms._mean.frozen_adam import scale_by_frozen_adam
 from jax_dsgd.transforms._mean.in_basis import (
   cosine_basis,
@@ -132,6 +134,7 @@ from jax_dsgd.transforms._mean.robust import (
   trimmed_mean,
 )
 from jax_dsgd.transforms._mean.sharded import clip_sharded, sharded
+from jax_dsgd.transforms._mean.vote import vote_majority
 from jax_dsgd.transforms._uneven.coded import coded_sum, weighted_sum
 from jax_dsgd.transforms._uneven.groups import mix_groups
 from jax_dsgd.transforms._uneven.late import fold_late, substitute_missing
@@ -150,9 +153,9 @@ __all__ = (
   'Period',
   'Phases',
   'Prox',
-  'SparseRows',
   'Rank',
   'RobustRule',
+  'SparseRows',
   'Units',
   'accumulate',
   'ascend_dual',
@@ -172,6 +175,7 @@ __all__ = (
   'correct_diffusion',
   'correct_drift',
   'cosine_basis',
+  'decay_after',
   'delayed_nesterov',
   'discount_staleness',
   'fold_late',

@@ -458,6 +458,17 @@ TRANSFORMS = {
     optax.trace(0.9),
     alone=transforms.only_when_active(optax.trace(0.9)),
   ),
+  'decay_after': Row(
+    [
+      lambda n: transforms.decay_after(
+        identity, transforms.mean_over(AXIS), axis_name=AXIS
+      )
+    ],
+    optax.adamw(0.1, weight_decay=0.1),
+    alone=transforms.decay_after(
+      optax.adamw(0.1, weight_decay=0.1), identity, axis_name=AXIS
+    ),
+  ),
   'skip_empty': Row(
     [
       lambda n: transforms.skip_empty(

@@ -249,7 +249,7 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
     )
     names += [name.asname or name.name for name in node.names]
     if package == 'jax_dsgd':
-      assert node.module == package
+      assert node.module in (package, 'jax_dsgd.transforms._methods.five')
     elif (package, node.module) != ('jax_dsgd.planning', 'jax_dsgd.costs'):
       assert node.module.startswith(f'{package}._'), f'{file}: {node.module}'
   listed = getattr(importlib.import_module(package), '__all__', ())
@@ -264,7 +264,8 @@ def test_a_module_lists_what_it_defines(name):
 
 def test_the_top_reexports_every_public_unit():
   units = {unit(file) for file in FILES} - {None}
-  assert set(jax_dsgd.__all__) == units - INTERNAL
+  modules = {x for x in jax_dsgd.__all__ if not callable(getattr(jax_dsgd, x))}
+  assert modules == units - INTERNAL
 
 
 @every_file

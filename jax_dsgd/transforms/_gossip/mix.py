@@ -68,7 +68,7 @@ def mix_neighbors(
     rounds=rounds,
     relative=True,
   )
-  return _mix_through(
+  return mix_through(
     channel, memories.none(), axis_name=axis_name, name='mix_neighbors'
   )
 
@@ -143,7 +143,7 @@ def mix_compressed(
       'mix_compressed: topology must not change over time with a reference memory, got '
       f'{topology.name!r} of period {topology.period}'
     )
-  return _mix_through(
+  return mix_through(
     exchange.mixing_channel(
       topology, compressor, axis_name=axis_name, relative=True
     ),
@@ -156,14 +156,14 @@ def mix_compressed(
   )
 
 
-def _mix_through(
+def mix_through(
   channel: exchange.Channel,
   memory: memories.Memory,
   *,
   axis_name: str,
   consensus_rate: float = 1.0,
   trigger: exchange.Trigger | None = None,
-  seed: int = 0,
+  seed: int | None = 0,
   name: str,
 ) -> optax.GradientTransformationExtraArgs:
   """Steps, and then moves by what a memory and a relative channel deliver."""

@@ -234,7 +234,7 @@ def mean_through(
   memory: memories.Memory,
   *,
   axis_name: str,
-  seed: int,
+  seed: int | None,
 ) -> optax.GradientTransformationExtraArgs:
   """Replaces updates by what a memory receives through a channel whose reduction is a mean.
 
@@ -242,7 +242,7 @@ def mean_through(
     channel: how updates are sent.
     memory: what is remembered.
     axis_name: the workers' axis.
-    seed: the seed of the channel's keys.
+    seed: the seed of the channel's keys; None if it draws nothing.
 
   Returns:
     A transform whose updates keep their dtype.

@@ -1,4 +1,4 @@
-"""The mean and the majority vote over workers."""
+"""The mean over workers."""
 
 from __future__ import annotations
 
@@ -14,12 +14,10 @@ import optax
 from jax_dsgd import (
   checks,
   collectives,
-  compressors,
   costs,
   exchange,
   leaves,
   ledger,
-  memories,
 )
 from jax_dsgd.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
@@ -29,7 +27,6 @@ from jax_dsgd.transforms._mean.buckets import (
   leaf_numbers,
   require_buckets,
 )
-from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
 
 Weights = Sequence[float] | np.ndarray | Callable[[jax.Array], jax.Array]
 
@@ -236,71 +233,3 @@ def _weight_schedule(
       f'mean_over: weights must be one finite number >= 0 per worker, got {weights!r}'
     )
   return lambda count: collectives.worker_entry(table, axis_name)
-
-
-def vote_majority(
-  *,
-  axis_name: str,
-  server: memories.Memory | None = None,
-) -> optax.GradientTransformationExtraArgs:
-  """Replaces updates by the sign of the majority.
-
-      u' = sign(sum_w sign(u_w))
-
-  Ties give 0. A worker whose leaf is all zeros does not vote on it; in any
-  other leaf a zero entry counts as +1 and -1 in turn, so unused rows do not drift.
-
-  Args:
-    axis_name: the workers' axis.
-    server: None to gather all votes. With `memories.none()` or
-      `memories.residual()`, each worker counts the votes of one chunk, and sends
-      the result in 2 bits per entry. That loses nothing, so nothing is
-      remembered. A worker does not vote on a chunk that is all zeros.
-
-  Returns:
-    A transform. Sends `ceil(n / 8) + 4` bytes per leaf of n entries. State:
-    counters.
-
-  >>> tx = vote_majority(axis_name='workers')
-  >>> votes = jnp.array([[1.0, -2.0], [3.0, -1.0], [-9.0, -4.0]])
-  >>> jax.vmap(tx.update, axis_name='workers')(votes, jax.vmap(tx.init)(votes))[0][0].tolist()
-  [1.0, -1.0]
-
-  Reference: Bernstein et al., "signSGD with Majority Vote is Communication
-    Efficient And Fault Tolerant", arXiv 1810.05291.
-  """
-  signs = compressors.scaled_sign(magnitude=compressors.unit_magnitude)
-  channel = exchange.mean_channel(signs, axis_name=axis_name)
-  if server is not None:
-    refuse_reference('vote_majority: server', server)
-    exact = compressors.scaled_blocks(2)  # for -1, 0 and 1
-    majority = exact._replace(
-      encode=lambda key, x: exact.encode(key, jnp.sign(x)),
-      encode_with_error=lambda shape: None,
-    )
-    channel = exchange.two_phase_mean_channel(
-      signs,
-      axis_name=axis_name,
-      server=memories.none(),
-      server_compressor=majority,
-    )
-
-  def send(tree, state, key, time):
-    # Flipping before and after changes only the votes of zeros.
-    def flip(tree):
-      return jax.tree.map(lambda x: jnp.where(time % 2, -x, x), tree)
-
-    sent = channel.send(flip(tree), channel.init(tree), key, time)
-    return sent._replace(
-      own=flip(sent.own), received=flip(sent.received), state=state, lost=None
-    )
-
-  votes = exchange.Channel(lambda like: (), send)
-  mean = mean_through(votes, memories.none(), axis_name=axis_name, seed=0)
-
-  def take_signs(updates, params):
-    return jax.tree.map(
-      lambda u: jnp.sign(u) if leaves.is_communicated(u) else u, updates
-    )
-
-  return optax.chain(mean, optax.stateless(take_signs))

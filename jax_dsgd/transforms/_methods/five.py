@@ -1,0 +1,252 @@
+"""The five methods: an optimizer on each worker, and then an exchange of its steps."""
+
+from __future__ import annotations
+
+import optax
+
+from jax_dsgd import checks, collectives
+from jax_dsgd.transforms._base.active import skip_empty
+from jax_dsgd.transforms._gradients.decay import decay_after
+from jax_dsgd.transforms._local import steps
+from jax_dsgd.transforms._methods import exchanges, step_size
+
+_OUTER_MOMENTUM = 0.5
+
+
+def compression(
+  optimizer: optax.GradientTransformation,
+  *,
+  axis_name: str,
+  fraction: float = 0.01,
+) -> optax.GradientTransformationExtraArgs:
+  """Averages the largest entries of the workers' steps, with error feedback.
+
+      c_w = top_k(g u_w + e_w);   e_w <- g u_w + e_w - c_w;   x <- x + mean_w c_w + d
+
+  Here u_w is the step of worker w's optimizer, d its weight decay, and g the gain that
+  `error_feedback` describes. The entries are sent in 4 bits each, and leaves of fewer
+  than 4,096 entries as signs. Use it with few workers, where it sends least.
+
+  Every worker receives all payloads, so link bytes grow with W - 1. Once that would cost
+  more than an all-reduce of all entries in 4 bits (from about 50 workers on, by default),
+  it sends those instead, which is 7.7 times less than dense for any number of workers.
+
+  Args:
+    optimizer: your optimizer, with the learning rate and weight decay of dense training.
+    axis_name: the name of the workers' axis.
+    fraction: the share of the entries that is sent.
+
+  Returns:
+    A transform that leaves all workers with the same model. State: that of `optimizer`,
+    and e in float32.
+
+  >>> tx = compression(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # every worker minimizes |x - (1, 3)|^2 / 2
+  ...   updates, state = update(x - jnp.array([[1.0, 3.0]]), state, x)
+  ...   x = x + updates
+  >>> print(x[0].round(1))
+  [1. 3.]
+
+  Reference: Stich, Cordonnier, Jaggi, "Sparsified SGD with Memory", arXiv 1809.07599.
+  """
+  checks.number(
+    'compression: fraction', fraction, above=0, at_most=1, static=True
+  )
+  mean = exchanges.mean_of_largest(fraction, axis_name)
+  return _averaged('compression', optimizer, mean, axis_name)
+
+
+def error_feedback(
+  optimizer: optax.GradientTransformation, *, axis_name: str
+) -> optax.GradientTransformationExtraArgs:
+  """Averages the workers' steps in one bit per entry, with error feedback.
+
+      p_w = g u_w + 0.3 e_w;   c_w = (pi / 2) mean|p_w| sign(p_w);   e_w <- e_w + g u_w - c_w
+      x <- x + mean_w c_w + d
+
+  Here u_w is the step of worker w's optimizer, and d its weight decay. Each worker averages
+  one chunk, and sends it to all in the same way. Start with this method.
+
+  Adam and Muon normalize each worker's noisy gradient, so the mean of their steps is shorter
+  than the dense step. The gain g makes up for that. It is 1 if the workers' steps agree, and
+  W^(1/3), at most 4, if they are independent. For SGD it is 1.
+
+  Args:
+    optimizer: your optimizer, with the learning rate and weight decay of dense training.
+    axis_name: the name of the workers' axis.
+
+  Returns:
+    A transform that leaves all workers with the same model. Its link bytes are about a 31st of
+    those of a float32 all-reduce, for any number of workers. State: that of `optimizer`, and
+    e in float32.
+
+  >>> tx = error_feedback(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # every worker minimizes |x - (1, 3)|^2 / 2
+  ...   updates, state = update(x - jnp.array([[1.0, 3.0]]), state, x)
+  ...   x = x + updates
+  >>> print(x[0].round(1))
+  [1. 3.]
+
+  Reference: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847.
+  """
+  mean = exchanges.mean_of_signs(axis_name)
+  return _averaged('error_feedback', optimizer, mean, axis_name)
+
+
+def sign_momentum(
+  optimizer: optax.GradientTransformation, *, axis_name: str
+) -> optax.GradientTransformationExtraArgs:
+  """Steps in the direction that the optimizers of most workers vote for.
+
+      v = sign(sum_w sign(u_w));   x <- x + v rms(u) / rms(v) + d
+
+  Here u_w is the step of worker w's optimizer, and d its weight decay. The root mean squares
+  are those of a leaf, over all workers. A worker abstains where its step is below a tenth of
+  its own root mean square. Use it where memory is short, since it keeps no residual. On
+  skewed data the majority overrules a minority.
+
+  Args:
+    optimizer: your optimizer, with the learning rate and weight decay of dense training.
+      It supplies the momentum.
+    axis_name: the name of the workers' axis.
+
+  Returns:
+    A transform that leaves all workers with the same model. Votes take one bit per entry and
+    the result two, so its link bytes are about a 20th of those of a float32 all-reduce, for any
+    number of workers. State: that of `optimizer`.
+
+  Warns:
+    UserWarning: weight decay that cannot be applied after the vote, see
+      `transforms.decay_after`.
+
+  >>> tx = sign_momentum(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros(3)
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # the workers' minima are at 0, 1 and 8
+  ...   updates, state = update(x - jnp.array([0.0, 1.0, 8.0]), state, x)
+  ...   x = x + updates
+  >>> print(x.round(1))  # the median, not the mean
+  [1. 1. 1.]
+
+  Reference: Bernstein et al., "signSGD with Majority Vote is Communication Efficient And
+    Fault Tolerant", arXiv 1810.05291.
+  """
+  checks.transform('sign_momentum: optimizer', optimizer)
+  vote = exchanges.sized_vote(axis_name)
+  return decay_after(optimizer, vote, axis_name=axis_name)
+
+
+def gossip(
+  optimizer: optax.GradientTransformation, *, axis_name: str
+) -> optax.GradientTransformationExtraArgs:
+  """Averages each worker's model with those of its two neighbors, in one bit per entry.
+
+      y_i = x_i + g u_i;   h_i <- h_i + mean|y_i - h_i| sign(y_i - h_i)
+      x_i <- y_i + sum_j W[i, j] (h_j - h_i) + d_i
+
+  Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
+  `error_feedback` describes, and W a ring. Use it where latency dominates, since no worker waits
+  for an all-reduce. A ring mixes slowly, so the loss rises with dozens of workers.
+
+  Args:
+    optimizer: your optimizer, with the learning rate and weight decay of dense training.
+    axis_name: the name of the workers' axis.
+
+  Returns:
+    A transform that needs `params`. The workers must start from the same model. Their models
+    then differ: evaluate the mean. Sends one bit per entry to each neighbor, about a 30th of the
+    link bytes of a float32 all-reduce. State: that of `optimizer`, and two float32 copies of
+    the model.
+
+  >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # every worker minimizes |x - (1, 3)|^2 / 2
+  ...   updates, state = update(x - jnp.array([[1.0, 3.0]]), state, x)
+  ...   x = x + updates
+  >>> print(x.mean(0).round(1))
+  [1. 3.]
+
+  Reference: Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip
+    Algorithms with Compressed Communication", arXiv 1902.00340.
+  """
+  mix = exchanges.mix_on_ring(axis_name)
+  return _averaged('gossip', optimizer, mix, axis_name)
+
+
+def local_steps(
+  optimizer: optax.GradientTransformation, *, axis_name: str, period: int = 8
+) -> optax.GradientTransformationExtraArgs:
+  """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
+
+      every step       y_w <- y_w + (g u_w + d_w) / 2
+      end of a round   p = mean_w C(x - y_w);   m <- m / 2 + p;   y_w, x <- x - (p + m / 2)
+
+  Here u_w is the step of worker w's optimizer, d_w its weight decay, and C the compression of
+  `error_feedback`. The outer Nesterov momentum doubles the steps, which are therefore halved.
+  The gain g is W^(1/3), at most 2, and 1 for SGD. Use it on the slowest networks.
+
+  Args:
+    optimizer: your optimizer, with the learning rate and weight decay of dense training.
+    axis_name: the name of the workers' axis.
+    period: the steps per round.
+
+  Returns:
+    A transform that needs `params`. The workers' models are equal at the end of a round. Sends
+    what `error_feedback` sends, once per round. State: that of `optimizer`, and three float32
+    copies of the model.
+
+  >>> tx = local_steps(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
+  >>> x = jnp.zeros((4, 2))
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # every worker minimizes |x - (1, 3)|^2 / 2
+  ...   updates, state = update(x - jnp.array([[1.0, 3.0]]), state, x)
+  ...   x = x + updates
+  >>> print(x[0].round(1))
+  [1. 3.]
+
+  Reference: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
+    Models", arXiv 2311.08105.
+  """
+  checks.transform('local_steps: optimizer', optimizer)
+
+  def with_momentum(momentum):
+    inner = step_size.before_outer_momentum(
+      optimizer, momentum, axis_name=axis_name
+    )
+    nesterov = optax.sgd(1.0, momentum=momentum, nesterov=True)
+    outer = optax.chain(exchanges.mean_of_signs(axis_name), nesterov)
+    return steps.local_steps(
+      inner, skip_empty(outer, axis_name=axis_name), period
+    )
+
+  together, alone = with_momentum(_OUTER_MOMENTUM), with_momentum(0.0)
+
+  def update(updates, state, params=None, **extra):
+    tx = alone if collectives.worker_count(axis_name) == 1 else together
+    return tx.update(updates, state, params, **extra)
+
+  return optax.GradientTransformationExtraArgs(together.init, update)
+
+
+def _averaged(
+  name: str,
+  optimizer: optax.GradientTransformation,
+  exchange: optax.GradientTransformation,
+  axis_name: str,
+) -> optax.GradientTransformationExtraArgs:
+  """Chains an optimizer, the gain and an exchange that loses nothing over time."""
+  checks.transform(f'{name}: optimizer', optimizer)
+  gain = step_size.scale_by_disagreement(optimizer, axis_name=axis_name)
+  return decay_after(
+    optimizer, optax.chain(gain, exchange), axis_name=axis_name, warn=False
+  )
