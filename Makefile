@@ -37,7 +37,7 @@ install: .venv/installed
 environments: .venv/docs .venv-torch/installed .venv-cuda/installed $(if $(PYTHON313),.venv313/installed)
 
 train: install
-	$(BIN)/jax-dsgd sweep --config=families --workdir=runs/families
+	$(BIN)/jax-dsgd sweep --config=methods --workdir=runs/methods
 
 test: install
 	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'

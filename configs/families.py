@@ -8,7 +8,8 @@ Results: experiments/results/families.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun families`
 writes the file.
 
-This is what `make train` runs. The leaderboard has longer runs of the same recipes.
+These recipes are chains from the catalog, each with its own learning rate. The config
+`methods` runs the five methods with their defaults.
 
 Tuning: with seed 0, each learning rate is better than half and than twice its value.
 

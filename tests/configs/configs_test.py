@@ -59,7 +59,7 @@ def test_all_are_found():
       'finetune',
       'gossip',
     ),
-    *('large_batch', 'local_updates', 'low_communication'),
+    *('large_batch', 'local_updates', 'low_communication', 'methods'),
     *('pipeline', 'pipeline_finetune', 'pretrain', 'quadratics'),
     *('shakespeare', 'sharded', 'stragglers'),
   ]

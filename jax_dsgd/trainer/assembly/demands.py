@@ -77,7 +77,8 @@ def require_descent(
   algorithm: Mapping[str, Any], context: Mapping[str, Any]
 ) -> None:
   """Raises `errors.ConfigError` for a transform in place of an optimizer, which would ascend."""
-  for key in () if ':' in algorithm['name'] else ('inner', 'outer', 'rest'):
+  keys = ('optimizer', 'inner', 'outer', 'rest')
+  for key in () if ':' in algorithm['name'] else keys:
     spec = algorithm.get(key)
     if not isinstance(spec, Mapping) or ':' in spec['name']:
       continue

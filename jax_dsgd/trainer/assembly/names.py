@@ -18,6 +18,7 @@ import jax
 import numpy as np
 import optax
 
+import jax_dsgd
 from jax_dsgd import (
   algorithms,
   checks,
@@ -62,7 +63,9 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'split': {splits: list[np.ndarray]},
   'feed': {feeds: feeds.Feed},
   'model': {models: models.Model},
+  'method': {jax_dsgd: _TRANSFORM},
   'algorithm': {
+    jax_dsgd: _TRANSFORM,  # The catalog has another `gossip`, see `_read`.
     algorithms: _TRANSFORM,
     optimizers: _TRANSFORM,
     servers: servers.ParameterServer,
@@ -260,6 +263,8 @@ def _map_objects(
   for key, value in given.items():
     if key == _variadic(function):
       mapped[key] = of_sequence(value, f'{field}.{key}')
+    elif key == 'optimizer' and function in candidates('method').values():
+      mapped[key] = visit('inner', value, field=f'{field}.{key}')
     elif _is_object(key, value):
       mapped[key] = visit(_KINDS.get(key, key), value, field=f'{field}.{key}')
   return mapped
@@ -278,6 +283,8 @@ def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
     kinds.check_object(field, spec)
   name = spec['name']
   function = _find(kind, name, f'{field}.name')
+  if kind == 'algorithm' and 'optimizer' in spec:
+    function = candidates('method').get(name, function)
   given = {key: value for key, value in spec.items() if key != 'name'}
   parameters = inspect.signature(function).parameters.values()
   if any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):

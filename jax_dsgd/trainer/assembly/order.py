@@ -43,7 +43,7 @@ def warn_of_late_optimizer(
     warnings.warn(
       f'config.algorithm: error feedback with {mean["compressor"]["name"]} delays the gradients, '
       f'so {optimizer} after it trains poorly; run the optimizer first, with the algorithm '
-      'compressed_updates for signs, or sparse_updates for top-k',
+      'error_feedback for signs, or compression for top-k',
       stacklevel=2,
     )
 

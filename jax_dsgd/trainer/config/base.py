@@ -14,6 +14,14 @@ import ml_collections
 from jax_dsgd import checks
 from jax_dsgd.trainer.config import errors, schema
 
+# The functions at the top of the package, and the variants that run them
+METHODS = (
+  'compression',
+  'error_feedback',
+  'sign_momentum',
+  'gossip',
+  'local_steps',
+)
 # The data and the model of small runs on text, for the tests
 SMALL_TEXT = {
   'dataset': {'name': 'shakespeare', 'sequence_length': 16, 'roles': 8},
@@ -89,6 +97,18 @@ def decaying(config: ml_collections.ConfigDict, rate: float) -> dict[str, Any]:
     'name': 'cosine_decay_schedule',
     'init_value': rate,
     'decay_steps': steps,
+  }
+
+
+def methods(optimizer: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+  """Returns a variant for each of the five methods around an optimizer.
+
+  >>> methods({'name': 'adamw', 'learning_rate': 0.1})['gossip']
+  {'algorithm': {'name': 'gossip', 'optimizer': {'name': 'adamw', 'learning_rate': 0.1}}}
+  """
+  return {
+    name: {'algorithm': {'name': name, 'optimizer': dict(optimizer)}}
+    for name in METHODS
   }
 
 

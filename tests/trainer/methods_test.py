@@ -1,0 +1,63 @@
+"""The five methods in configs, together with the other features of the trainer."""
+
+import numpy as np
+import pytest
+
+from jax_dsgd import trainer
+from jax_dsgd.trainer.assembly import build, names
+from jax_dsgd.trainer.config import base, errors
+
+every_method = pytest.mark.parametrize('method', base.METHODS)
+SHORT = {'steps': 16, 'log_every': 8, 'eval_every': 8, 'checkpoint_every': 8}
+SMALL = {
+  **SHORT,
+  'workers': 2,
+  'batch_size': 8,
+  'eval_batches': 2,
+  'dataset': base.SMALL_TEXT['dataset'],
+  'model': {**base.SMALL_TEXT['model'], 'width': 32},
+}
+
+
+def config_of(method, **fields):
+  return trainer.load_config(f'methods:{method}', SMALL | fields)
+
+
+def test_the_variants_are_the_functions_at_the_top():
+  assert sorted(base.METHODS) == sorted(names.candidates('method'))
+
+
+def test_the_arguments_tell_which_gossip_a_config_means():
+  def arguments(**spec):
+    return names.unset_arguments('algorithm', spec, field='config.algorithm')
+
+  adam = {'name': 'adam', 'learning_rate': 0.1}
+  assert 'topology' in arguments(name='gossip', inner=adam)
+  assert 'topology' not in arguments(name='gossip', optimizer=adam)
+
+
+def test_an_optimizer_that_ascends_is_refused():
+  config = config_of('gossip')
+  config.algorithm.optimizer = {'name': 'scale_by_adam'}
+  with pytest.raises(errors.ConfigError, match='optimizer: .* upwards'):
+    build.experiment(config)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@every_method
+def test_a_method_trains_on_shards_beside_frozen_leaves(method, tmp_path):
+  fields = {'runtime': 'mesh', 'shards': 2, 'per_shard': True}
+  config = config_of(method, frozen='*scale', skip_nonfinite=True, **fields)
+  summary = trainer.run(config, tmp_path)
+  assert summary['test_loss'] < 4
+  assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@every_method
+def test_sites_give_the_emulated_loss(method, tmp_path, emulated_ray):
+  emulated = trainer.run(config_of(method), tmp_path / 'emulated')
+  sites = trainer.run(config_of(method, runtime='ray'), tmp_path / 'sites')
+  np.testing.assert_allclose(sites['test_loss'], emulated['test_loss'], 0.01)
