@@ -1,6 +1,7 @@
 """Tunes and runs the entries that have no result yet, and writes tables and figure.
 
   python -m experiments.leaderboard [ENTRY ...] [--non-iid | --pretrained] [--check]
+  python -m experiments.leaderboard --transfer WIKITEXT_FILE ...
 
 The same command resumes. Several processes share the entries between them.
 """
@@ -19,6 +20,7 @@ from experiments.leaderboard import (
   figure,
   protocol,
   training,
+  transfer,
 )
 
 _LOCKS = records.ROOT / 'runs' / 'leaderboard'
@@ -41,6 +43,12 @@ def main(argv: Sequence[str] | None = None) -> None:
   mode.add_argument(
     '--pretrained', action='store_true', help='fine-tune distilgpt2'
   )
+  mode.add_argument(
+    '--transfer',
+    nargs='+',
+    metavar='FILE',
+    help="the five methods with two workers, and on WikiText-2's files",
+  )
   parser.add_argument(
     '--check', action='store_true', help='rerun one seed, and compare'
   )
@@ -55,6 +63,13 @@ def main(argv: Sequence[str] | None = None) -> None:
 def _run(args: argparse.Namespace) -> None:
   if args.check and args.pretrained:
     raise ValueError('--check needs several seeds, and --pretrained has one')
+  if args.transfer:
+    if args.check or args.entries:
+      raise ValueError('--transfer takes neither entries nor --check')
+    transfer.run(args.transfer, _LOCKS)
+    tables.main([str(_PAGE)])
+    print(tables.markdown(records.read(transfer.NAME)))
+    return
   make = boards.non_iid if args.non_iid else boards.scratch
   results = (boards.pretrained if args.pretrained else make)(args.entries)
   trainer = functools.cache(lambda: training.Trainer(results.task))

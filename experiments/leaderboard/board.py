@@ -117,6 +117,11 @@ class Board:
       table = self._times(finished)
       records.write(f'{NAME}-seconds', kind='simulated', **table, **fields)
 
+  def values(self, name: str, progress: Progress) -> tuning.Values:
+    """Returns the hyperparameters of an entry's seeds."""
+    entry = self.entries[name]
+    return tuning.best(progress.trials) if entry.tuned else entry.start
+
   def seconds(self, name: str, progress: Progress, network: str) -> np.ndarray:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
     links = networks.NETWORKS[network]
@@ -146,7 +151,7 @@ class Board:
     rows = []
     for name, rank in ranking.ranks(final).items():
       progress = done[name]
-      values = tuning.best(progress.trials).values()
+      values = self.values(name, progress).values()
       link_bytes = [run['link_bytes'] for run in progress.runs]
       tuned = [', '.join(f'{x:.2g}' for x in values), len(progress.trials)]
       family = self.entries[name].family
@@ -166,7 +171,7 @@ class Board:
     ]
     note = (
       'The final loss in nats per byte. Tuned values are the learning rate, the outer one, '
-      'and the horizon of the outer momentum.'
+      'and the horizon of the outer momentum. An entry with 0 trials takes the dense one.'
     )
     return {'columns': columns, 'rows': rows, 'note': note}
 

@@ -9,6 +9,7 @@ from jax_dsgd import checks
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.
+_RECIPES = ('top_k', 'signs', 'vote', 'gossip')
 RETIRED = (
   'demo',
   'local_adamw',
@@ -19,8 +20,8 @@ RETIRED = (
   'streaming_diloco',
   'top_k',
   'top_k_updates',
+  *(f'{x}_{optimizer}' for x in _RECIPES for optimizer in ('adamw', 'muon')),
 )
-_RECIPES = ('top_k', 'signs', 'vote', 'gossip')
 
 
 def scratch(names: Sequence[str] = ()) -> board.Board:

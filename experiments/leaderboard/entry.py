@@ -37,6 +37,7 @@ class Entry(NamedTuple):
       latency; the bytes are counted.
     exchanges: per round; None for one in every step.
     overlap: the local steps that run while an exchange is in flight.
+    tuned: whether hyperparameters are searched; otherwise they stay at `start`.
   """
 
   name: str
@@ -47,6 +48,7 @@ class Entry(NamedTuple):
   collectives: tuple[str, ...] = ('all-reduce',)
   exchanges: int | None = None
   overlap: int = 0
+  tuned: bool = True
 
 
 def load_all(folder: pathlib.Path = FOLDER) -> dict[str, Entry]:
@@ -82,6 +84,7 @@ def load(file: pathlib.Path) -> Entry:
   if entry.exchanges is not None:
     checks.integer(f'{file.name}: EXCHANGES', entry.exchanges)
   checks.integer(f'{file.name}: OVERLAP', entry.overlap, at_least=0)
+  checks.instance(f'{file.name}: TUNED', entry.tuned, bool, 'True or False')
   return entry
 
 

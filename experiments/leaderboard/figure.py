@@ -31,11 +31,11 @@ _LEGEND: dict[str, Any] = {
 _HEADLINE = {
   'muon': 'dense Muon',
   'adamw': 'dense AdamW',
-  'vote_muon': 'sign momentum',
-  'signs_muon': 'error feedback',
-  'gossip_muon': 'gossip',
-  'top_k_muon': 'compression (top 1 %)',
-  'muloco_signs': 'DiLoCo with Muon and signs',
+  'muon_error_feedback': 'error feedback',
+  'muon_sign_momentum': 'sign momentum',
+  'muon_gossip': 'gossip',
+  'muon_compression': 'compression',
+  'muon_local_steps': 'local steps',
 }
 # By entry: x [points], and the test losses [seeds, points]
 Curves = Mapping[str, tuple[np.ndarray, np.ndarray]]
@@ -82,7 +82,7 @@ def draw(board: board_lib.Board) -> Figure:
 
 
 def headline(board: board_lib.Board) -> Figure:
-  """Returns the figure of the front page: the four families with Muon, beside dense training."""
+  """Returns the figure of the front page: the five methods with Muon, beside dense training."""
   finished = board.finished()
   curves = _against_bytes({name: finished[name] for name in _HEADLINE})
   dense_bytes = curves['muon'][0][-1]

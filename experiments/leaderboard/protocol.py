@@ -55,10 +55,10 @@ def _advance(
   while not progress.is_done:
     trial = (
       None
-      if progress.runs
+      if progress.runs or not entry.tuned
       else tuning.next_values(entry.start, progress.trials, len(TUNING_SEEDS))
     )
-    values = trial or tuning.best(progress.trials)
+    values = trial or board.values(name, progress)
     if trial:
       seed = TUNING_SEEDS[len(tuning.losses_of(trial, progress.trials))]
     else:
@@ -100,7 +100,7 @@ def check(board: Board, name: str, trainer: Trainer) -> None:
   progress = board.read()[name]
   if not progress.is_done:
     raise ValueError(f'{name} has no result to check')
-  values = tuning.best(progress.trials)
+  values = board.values(name, progress)
   result = _reported(trainer(), board, name, values, board.seeds[0])
   link_bytes = progress.runs[0]['link_bytes']
   if result.link_bytes != link_bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -40,10 +40,14 @@ class Run(NamedTuple):
 
 
 class Trainer:
-  """Runs a task. Runs of one entry in a row share their compiled programs."""
+  """Runs a task. Runs of one entry in a row share their compiled programs.
 
-  def __init__(self, task: Task):
+  With `text`, all workers share these files in place of the shipped plays.
+  """
+
+  def __init__(self, task: Task, text: Sequence[str] = ()):
     self.task = task
+    self._text = list(text)
     self._paths = [x or str(documents.SHAKESPEARE) for x in task.sources or ()]
     built = self._experiment(seed=0)
     self._workers = built.workers
@@ -95,6 +99,8 @@ class Trainer:
     config = base.get_base()
     config.update(seed=seed, workers=task.workers, batch_size=task.batch_size)
     dataset = {'name': 'text', 'sequence_length': task.sequence_length}
+    if self._text:
+      dataset['path'] = self._text
     if self._paths:
       dataset['path'] = self._paths
       config.split = {'name': 'by_client'}

@@ -22,6 +22,7 @@ from experiments.leaderboard import (
   ranking,
   task,
   training,
+  transfer,
   tuning,
 )
 from jax_dsgd import ledger, planning, runtime, servers, transforms
@@ -134,9 +135,17 @@ def test_there_are_entries_of_all_families():
   assert {x.family for x in shown.values()} == set(entry.FAMILIES)
   assert set(ENTRIES) - set(shown) == set(boards.RETIRED)
   for recipe in ('top_k', 'signs', 'vote', 'gossip'):
-    assert shown[f'{recipe}_adamw'].family == shown[f'{recipe}_muon'].family
     assert f'{recipe}_muon' in boards.non_iid().entries
     assert f'{recipe}_adamw' in boards.pretrained().entries
+
+
+@pytest.mark.parametrize('name', transfer.METHOD_ENTRIES)
+def test_a_method_has_the_learning_rate_of_dense_and_no_tuning(name):
+  results = boards.scratch()
+  dense = name.partition('_')[0]
+  done = results.read()
+  assert not done[name].trials
+  assert results.values(name, done[name]) == results.values(dense, done[dense])
 
 
 def test_a_retired_entry_runs_by_name():
@@ -156,7 +165,8 @@ def test_equal_workers_mostly_continue_from_the_same_model_of_the_server():
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', ENTRIES)
 def test_an_entry_exchanges_as_often_as_it_declares(name):
-  tx = ENTRIES[name].method(TINY, **ENTRIES[name].start)
+  period = task.SCRATCH.period
+  tx = ENTRIES[name].method(TINY._replace(period=period), **ENTRIES[name].start)
   is_server = isinstance(tx, servers.ParameterServer)
   assert is_server == (ENTRIES[name].family == 'asynchronous')
   if is_server:
@@ -171,10 +181,10 @@ def test_an_entry_exchanges_as_often_as_it_declares(name):
     return tx.update(gradients, state, x, grad_fn=grad_fn)
 
   sent = [0]
-  for _ in range(TINY.period):
+  for _ in range(period):
     _, state = update(params, state)
     sent.append(ledger.bytes_on_link(state).max())
-  exchanges = ENTRIES[name].exchanges or TINY.period
+  exchanges = ENTRIES[name].exchanges or period
   assert np.count_nonzero(np.diff(sent)) == exchanges
 
 
@@ -325,6 +335,28 @@ def test_fine_tuning_resumes_and_compares_gains_with_the_baseline(tmp_path):
   assert first.calls + second.calls == [('adamw', 0)] * 4 + [('a', 0)] * 4
   table = records.read(protocol.PRETRAINED, tmp_path)
   assert table.rows[0] == ['a', 6, (9 - 6) / (9 - 5), 1000, 2e-4, 4]
+
+
+def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
+  tmp_path, monkeypatch
+):
+  calls = []
+
+  class Trainer:
+    def __init__(self, task, text):
+      self.optimum = 0.004 if text else 0.016
+
+    def run(self, entry, values, seed):
+      calls.append(entry.name)
+      loss = 2 + math.log2(values['learning_rate'] / self.optimum) ** 2
+      return training.Run([loss + 0.25 * (not entry.tuned)], 0, 0.0)
+
+  monkeypatch.setattr(training, 'Trainer', Trainer)
+  for _ in range(2):  # The second call resumes.
+    transfer.run(['wikitext.txt'], tmp_path, tmp_path)
+  assert calls.count('adamw_gossip') == len(transfer.SETTINGS)
+  for name, *cells in records.read(transfer.NAME, tmp_path).rows:
+    assert cells == [2 if name in transfer.OPTIMIZERS else '+0.250'] * 3
 
 
 def test_a_second_board_has_its_own_file_and_seeds(tmp_path):

@@ -1,0 +1,17 @@
+"""`sign_momentum` with its defaults around AdamW, at the learning rate of dense AdamW."""
+
+from __future__ import annotations
+
+import optax
+
+import jax_dsgd as dsgd
+from experiments.leaderboard.task import Task
+
+FAMILY = 'sign momentum'
+START = {'learning_rate': 0.016}
+TUNED = False
+COLLECTIVES = ('all-to-all', 'all-gather')
+
+
+def method(task: Task, learning_rate: float) -> optax.GradientTransformation:
+  return dsgd.sign_momentum(task.adamw(learning_rate), axis_name=task.axis_name)

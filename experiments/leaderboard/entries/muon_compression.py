@@ -1,0 +1,17 @@
+"""`compression` with its defaults around Muon, at the learning rate of dense Muon."""
+
+from __future__ import annotations
+
+import optax
+
+import jax_dsgd as dsgd
+from experiments.leaderboard.task import Task
+
+FAMILY = 'compression'
+START = {'learning_rate': 0.016}
+TUNED = False
+COLLECTIVES = ('all-gather',)
+
+
+def method(task: Task, learning_rate: float) -> optax.GradientTransformation:
+  return dsgd.compression(task.muon(learning_rate), axis_name=task.axis_name)

@@ -1,0 +1,119 @@
+"""The five methods with their defaults, on another text and another number of workers."""
+
+from __future__ import annotations
+
+import functools
+import pathlib
+from collections.abc import Sequence
+from typing import Any
+
+import filelock
+
+from experiments import records
+from experiments.leaderboard import (
+  board,
+  entry,
+  protocol,
+  task,
+  training,
+  tuning,
+)
+from experiments.records import Column
+from jax_dsgd.trainer.config.base import METHODS
+
+NAME = f'{board.NAME}-transfer'
+OPTIMIZERS = ('muon', 'adamw')
+METHOD_ENTRIES = [
+  f'{optimizer}_{method}' for optimizer in OPTIMIZERS for method in METHODS
+]
+# The text and the workers. The main board has the plays with eight workers.
+SETTINGS = (('WikiText-2', 2), ('plays', 2), ('WikiText-2', 8))
+_SEED = board.SEEDS[0]
+
+
+def run(
+  wikitext: Sequence[str],
+  locks: pathlib.Path,
+  folder: pathlib.Path = records.FOLDER,
+  base: task.Task = task.SCRATCH,
+) -> None:
+  """Does the missing runs, but not those of an optimizer that another process has."""
+  entries = entry.load_all()
+
+  @functools.lru_cache(1)
+  def trainer(text, workers):
+    files = wikitext if text == 'WikiText-2' else ()
+    return training.Trainer(base._replace(workers=workers), files)
+
+  def loss(name, setting, values, seed):
+    """Returns the stored loss of a run, after training it if necessary."""
+    key = f'{name}, {setting}, {values}, {seed}'
+    if key not in _stored(folder):
+      result = trainer(*setting).run(entries[name], values, seed)
+      print(f'{key}: test loss {result.losses[-1]:.4f}', flush=True)
+      with protocol.writing(locks):
+        row = [name, *setting, seed, values['learning_rate'], result.losses[-1]]
+        _save(folder, {**_stored(folder), key: row})
+    return float(_stored(folder)[key][-1])
+
+  def compare(dense):
+    """Tunes the dense optimizer on WikiText-2, and gives its learning rate to the methods."""
+    start, trials = entries[dense].start, []
+    while values := tuning.next_values(start, trials):
+      trials.append(
+        (values, loss(dense, SETTINGS[0], values, board.TUNING_SEED))
+      )
+    for setting in SETTINGS:
+      values = start if setting[0] == 'plays' else tuning.best(trials)
+      for name in [dense, *(x for x in METHOD_ENTRIES if x.startswith(dense))]:
+        loss(name, setting, values, _SEED)
+
+  for dense in OPTIMIZERS:
+    try:
+      claim = filelock.FileLock(locks / f'{NAME}-{dense}.lock').acquire(
+        blocking=False
+      )
+    except filelock.Timeout:
+      continue
+    with claim:
+      compare(dense)
+
+
+def _stored(folder: pathlib.Path) -> dict[str, Any]:
+  is_stored = NAME in records.names(folder)
+  return dict(records.read(NAME, folder).data) if is_stored else {}
+
+
+def _save(folder: pathlib.Path, runs: dict[str, Any]) -> None:
+  """Writes all runs, and a table of the dense losses and each method's gap to them."""
+  losses = {
+    (name, text, workers): float(loss)
+    for name, text, workers, seed, _, loss in runs.values()
+    if seed == _SEED
+  }
+
+  def cell(name, setting):
+    own = losses.get((name, *setting))
+    if own is None or name in OPTIMIZERS:
+      return own
+    return f'{own - losses[name.partition("_")[0], *setting]:+.3f}'
+
+  shown = sorted(SETTINGS, key=lambda x: (x[0].lower(), x[1]))
+  records.write(
+    NAME,
+    folder=folder,
+    command=f'{board.COMMAND} --transfer FILE ...',
+    kind='measured',
+    seeds=[_SEED],
+    note='The dense test loss in nats per byte, and how far each method ends above it.',
+    columns=[
+      Column('entry'),
+      *(Column(f'{text}, {count} workers', '', '.3f') for text, count in shown),
+    ],
+    rows=[
+      [name, *(cell(name, setting) for setting in shown)]
+      for dense in OPTIMIZERS
+      for name in [dense, *(x for x in METHOD_ENTRIES if x.startswith(dense))]
+    ],
+    data=runs,
+  )
