@@ -83,15 +83,14 @@ def _default(parameter):
   return '=...' if '<' in text else f'={text}'
 
 
-def names(root):
-  """The signature of every public name, by 'module:name'."""
+def signatures(names):
+  """The signature of each pair of a module and a name, by 'module:name'."""
   found = {}
-  for module, source in modules(root):
-    for name in defined(source):
-      value = getattr(importlib.import_module(module), name)
-      found[f'{module}:{name}'] = signature(value)
-      for member in attributes(value):
-        found[f'{module}:{name}.{member}'] = signature(getattr(value, member))
+  for module, name in sorted(names):
+    value = getattr(importlib.import_module(module), name)
+    found[f'{module}:{name}'] = signature(value)
+    for member in attributes(value):
+      found[f'{module}:{name}.{member}'] = signature(getattr(value, member))
   return found
 
 

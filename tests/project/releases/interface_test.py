@@ -163,6 +163,10 @@ def test_config_fields_and_variants(released):
   assert defaults | configs.upgrade(released['defaults']) == defaults
   for kind, choices in released.get('choices', {}).items():
     assert set(choices) <= names.candidates(kind).keys(), kind
+  for choice, old in released.get('arguments', {}).items():
+    kind, name = choice.split(':')
+    new = interface.signature(names.candidates(kind)[name])
+    assert accepts(new, old), choice
   for choice, fields in released['configs'].items():
     module, variant = choice.split(':')
     config = importlib.import_module(module).get_config(variant)

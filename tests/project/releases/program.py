@@ -82,9 +82,27 @@ CHAINS = {
 }
 
 
+def _with_server(name, **overrides):
+  return algorithm(name, server=dsgd.memories.residual(), **overrides)
+
+
+# The four families as guides and configs call them, from release 0719e36 on
+FAMILIES = {
+  'compressed_gossip': lambda: algorithm(
+    'gossip', compressor=dsgd.compressors.scaled_sign(), consensus_rate=0.8
+  ),
+  'signs_with_server': lambda: _with_server('compressed_updates'),
+  'signum_with_server': lambda: _with_server('signum'),
+  'top_k_with_server': lambda: _with_server('sparse_updates'),
+  'vote_with_server': lambda: _with_server(
+    'majority_vote', inner=optax.adam(1.0), learning_rate=_DECAY
+  ),
+}
+
+
 def algorithm(name, **overrides):
-  if name in CHAINS:
-    return CHAINS[name]()
+  if name in CHAINS | FAMILIES:
+    return (CHAINS | FAMILIES)[name]()
   make = getattr(dsgd.algorithms, name)
   arguments = {
     key: ARGUMENTS[key]
@@ -155,6 +173,40 @@ def outcome(rows):
   sent = np.broadcast_to(dsgd.ledger.bytes_sent(rows['state']), W)
   columns = [*jax.tree.leaves(rows['params']), sent]
   return np.hstack([np.reshape(x, (W, -1)) for x in columns]).astype(np.float32)
+
+
+def on_sites(workdir, steps, absences=()):
+  """Trains with compressed gossip across three emulated sites, or resumes."""
+
+  def method(members):
+    return algorithm(
+      'gossip',
+      topology=dsgd.topologies.ring(members),
+      compressor=dsgd.compressors.scaled_sign(),
+      consensus_rate=0.5,
+    )
+
+  def loss(params, batch, key):
+    errors = jax.tree.map(lambda x, y: jnp.sum((x - y[0]) ** 2), params, batch)
+    return sum(jax.tree.leaves(errors)) / 2
+
+  def read(site, step, examples):
+    return jax.tree.map(lambda x: x[site : site + examples], _targets())
+
+  job = dsgd.actors.Job(
+    method=method,
+    params=jax.tree.map(lambda x: x[0] / 3, _targets()),
+    workers=3,
+    batch_size=1,
+    loss=loss,
+    read=read,
+  )
+  return dsgd.actors.train_across_sites(
+    job,
+    steps=steps,
+    pool=dsgd.actors.Emulated(absences),
+    records=dsgd.actors.Records(workdir, log_every=1),
+  )
 
 
 def traces():

@@ -1,6 +1,7 @@
 """Records a release: its interface, and files that it has written.
 
-Run it in a checkout of the release, with the folder to write to:
+List its runs in `runs.OF_RELEASE`. Then run this in a checkout of the release, with
+the folder to write to:
 
   PYTHONPATH=$PWD python PATH/TO/record.py PATH/TO/releases/COMMIT
 """
@@ -9,6 +10,7 @@ import contextlib
 import importlib
 import json
 import pathlib
+import shutil
 import sys
 import tarfile
 import tempfile
@@ -16,6 +18,7 @@ from unittest import mock
 
 import interface
 import numpy as np
+import public
 
 
 def configs():
@@ -52,17 +55,26 @@ def choices():
   return {kind: ours(kind) for kind in names._NAMESPACES if ours(kind)}
 
 
-def write_interface(file):
-  from jax_dsgd.trainer.cli import main
+def arguments(listed):
+  """The signatures of the functions that only a config can name, by 'kind:name'."""
+  from jax_dsgd.trainer.assembly import names
 
-  commands = [
-    x for x, source in interface.modules('.') if "== '__main__'" in source
-  ]
-  commands += [f'jax_dsgd.trainer {name}' for name in main.COMMANDS]
+  known = [getattr(importlib.import_module(x), name) for x, name in listed]
+  return {
+    f'{kind}:{name}': interface.signature(function)
+    for kind, found in choices().items()
+    for name, function in sorted(names.candidates(kind).items())
+    if name in found and not any(function is x for x in known)
+  }
+
+
+def write_interface(file):
+  names = public.listed() | public.used()
   sections = {
-    'commands': interface.commands(commands),
-    'names': interface.names('.'),
+    'commands': interface.commands(public.commands()),
+    'names': interface.signatures(names),
     'choices': choices(),
+    'arguments': arguments(names),
     **configs(),
   }
   rows = ([kind, *item] for kind, x in sections.items() for item in x.items())
@@ -75,9 +87,8 @@ def write_library_files(folder):
 
   import jax_dsgd as dsgd
 
-  names = [x for x in dir(dsgd.algorithms) if not x.startswith('_')]
   outcomes = {}
-  for name in [*program.CHAINS, *names]:
+  for name in [*program.CHAINS, *program.FAMILIES, *dsgd.algorithms.__all__]:
     rows = program.train(name, program.init(name), program.SAVED)
     with dsgd.checkpoint.Checkpoints(folder / 'checkpoints' / name) as saved:
       saved.save(program.SAVED, rows)
@@ -85,17 +96,22 @@ def write_library_files(folder):
   np.savez(folder / 'outcomes.npz', **outcomes)
   for name, trace in program.traces().items():
     trace.save(folder / f'{name}.npz')
+  program.on_sites(folder / 'sites', program.SAVED, absences=[(2, 2, 4)])
+  with tempfile.TemporaryDirectory() as copy:
+    shutil.copytree(folder / 'sites', copy, dirs_exist_ok=True)
+    run = program.on_sites(copy, program.SAVED + program.MORE)
+  np.savez(folder / 'sites.npz', **run.params)
   dsgd.learned.save_theta(folder, dsgd.learned.initial_theta(jax.random.key(0)))
 
 
-def write_workdirs():
+def write_workdirs(release):
   import runs
 
   from jax_dsgd import trainer
   from jax_dsgd.trainer import sweeps
 
   runs.write_inputs()
-  for name in runs.RUNS:
+  for name in runs.OF_RELEASE[release]:
     trainer.run(runs.config(name), f'workdirs/{name}')
     trainer.export(f'workdirs/{name}', f'exports/{name}')
   sweeps.run(runs.sweep(), 'sweep')
@@ -133,7 +149,7 @@ def main(output):
     host = mock.patch('tensorboardX.event_file_writer.socket')
     with contextlib.chdir(folder), host as socket:
       socket.gethostname.return_value = 'host'
-      write_workdirs()
+      write_workdirs(output.name)
     shrink_pictures(pathlib.Path(folder))
     write_library_files(pathlib.Path(folder))
     with tarfile.open(output / 'stored.tar.xz', 'w:xz') as archive:

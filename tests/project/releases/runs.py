@@ -26,14 +26,22 @@ _TEXT = {
   'dataset.sequence_length': 8,
 }
 # The source is the export of the run 'text', with its tokenizer.
-_LORA = {
+_LORA_MODEL = {
   'model': {'name': 'pretrained', 'source': 'exports/text', 'lora_rank': 2},
-  'algorithm.inner.learning_rate': 0.02,
 }
+_LORA = _LORA_MODEL | {'algorithm.inner.learning_rate': 0.02}
 _PIPELINES = {
   'machines': ((0, 1), (2,)),
   'layers': ((1, 1), (2,)),
   'micro_batches': (3, 1),
+}
+_FAMILIES = _SHORT | {
+  'batch_size': 8,
+  'eval_batches': 2,
+  'sample_tokens': 8,
+  'dataset.sequence_length': 16,
+  'dataset.roles': 8,
+  'model.width': 8,
 }
 
 # By the name of the workdir: a shipped config, and overrides
@@ -84,6 +92,26 @@ RUNS = {
   ),
   'digits_on_ray': ('digits:allreduce', _SHORT | _SMALL | {'runtime': 'ray'}),
   'asynchronous': ('asynchronous:smoke', _SMALL),
+  'replay': ('stragglers:smoke', _SMALL | {'checkpoint_every': 20}),
+  'vote': ('families:vote', _FAMILIES),
+  'signs_on_sites': ('families:signs', _FAMILIES | {'runtime': 'ray'}),
+  'gossip': ('families:gossip', _FAMILIES | {'workers': 4}),
+  'top_k': ('families:top_k', _FAMILIES),
+  'vote_with_decay': (
+    'finetune:vote',
+    _SHORT | _TEXT | _LORA_MODEL | {'algorithm.learning_rate': 0.002},
+  ),
+}
+# The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
+OF_RELEASE = {
+  '0bd8b73': (
+    'digits table adds stragglers text lora sharded pipelines lora_on_ray '
+    'digits_on_ray asynchronous'
+  ).split(),
+  '0719e36': (
+    'table replay text sharded pipelines lora_on_ray asynchronous vote '
+    'signs_on_sites gossip top_k vote_with_decay'
+  ).split(),
 }
 
 

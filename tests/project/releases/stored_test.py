@@ -37,7 +37,7 @@ def outcomes_of(release):
 
 
 EARLY = ('60c01fe', '838597a')  # Before the trainer was in the package
-OUTCOMES = {release: outcomes_of(release) for release in (*EARLY, '0bd8b73')}
+OUTCOMES = {x: outcomes_of(x) for x in (*EARLY, '0bd8b73', '0719e36')}
 every_release = pytest.mark.parametrize('release', OUTCOMES)
 early_releases = pytest.mark.parametrize('release', EARLY)
 pytestmark = pytest.mark.filterwarnings('ignore:.* is migrated from format 1')
@@ -91,6 +91,17 @@ def test_a_checkpoint_resumes(stored, name):
       same = OTHER_STEPS[name]
       outcome, expected = outcome[:, :same], expected[:, :same]
     np.testing.assert_allclose(outcome, expected, rtol=1e-4, atol=1e-5)
+
+
+def test_a_program_across_sites_resumes(stored):
+  """Its checkpoint is from after a site has left and joined again."""
+  folder = stored / '0719e36'
+  run = program.on_sites(folder / 'sites', program.SAVED + program.MORE)
+  assert run.metrics[0]['step'] == program.SAVED + 1
+  with np.load(folder / 'sites.npz') as expected:
+    chex.assert_trees_all_close(
+      run.params, dict(expected), rtol=1e-4, atol=1e-5
+    )
 
 
 @pytest.mark.slow
@@ -155,7 +166,7 @@ def test_traces_open(stored, release):
     )
 
 
-@pytest.mark.parametrize('release', ['838597a', '0bd8b73'])
+@pytest.mark.parametrize('release', ['838597a', '0bd8b73', '0719e36'])
 def test_learned_weights_open(stored, release):
   jax.tree.map(
     lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6),

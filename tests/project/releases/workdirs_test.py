@@ -1,5 +1,6 @@
-"""The workdirs of release 0bd8b73 are found finished, resume, and are exported."""
+"""The workdirs of releases from 0bd8b73 on are found finished, resume, and are exported."""
 
+import functools
 import json
 import pathlib
 import shutil
@@ -17,20 +18,28 @@ from tests.project.releases import runs, stored_test
 
 # Who pushes when depends on the machine.
 RACES = 'asynchronous'
+RUNS = [(x, name) for x, names in runs.OF_RELEASE.items() for name in names]
+# This replay of 0bd8b73 has no checkpoints, and evaluated at each log step.
+OLD_REPLAY = 'stragglers'
+every_release = pytest.mark.parametrize('release', runs.OF_RELEASE)
 
 
 @pytest.fixture(scope='module')
 def unpacked(tmp_path_factory):
-  folder = tmp_path_factory.mktemp('0bd8b73')
-  with stored_test.archive_of('0bd8b73') as archive:
-    members = [x for x in archive if not x.name.startswith('./checkpoints')]
-    archive.extractall(folder, members, filter='data')
-  return folder
+  @functools.cache
+  def unpack(release):
+    folder = tmp_path_factory.mktemp(release)
+    with stored_test.archive_of(release) as archive:
+      members = [x for x in archive if not x.name.startswith('./checkpoints')]
+      archive.extractall(folder, members, filter='data')
+    return folder
+
+  return unpack
 
 
 @pytest.fixture(autouse=True)
-def in_the_folder_of_the_release(unpacked, monkeypatch, emulated_ray):
-  monkeypatch.chdir(unpacked)
+def in_the_folder_of_the_release(release, unpacked, monkeypatch, emulated_ray):
+  monkeypatch.chdir(unpacked(release))
 
 
 def contents(folder):
@@ -50,10 +59,18 @@ def interrupted(name, folder):
   """Copies a workdir, as if its run had been killed before the last checkpoint."""
   workdir = shutil.copytree(f'workdirs/{name}', folder / name)
   (workdir / 'summary.json').unlink()
-  if name != 'stragglers':  # A replay has no checkpoints.
+  if name != OLD_REPLAY:
     steps = (workdir / 'checkpoints').iterdir()
     shutil.rmtree(max(steps, key=lambda folder: int(folder.name)))
   return workdir
+
+
+def settings_of(data):
+  """Reads an exported JSON file, without the folder into which it was unpacked."""
+  settings = json.loads(data)
+  if base := settings.get('base_model_name_or_path'):
+    settings['base_model_name_or_path'] = pathlib.Path(base).parts[-2:]
+  return settings
 
 
 def assert_same_export(workdir, name, out, atol):
@@ -62,7 +79,7 @@ def assert_same_export(workdir, name, out, atol):
   found = contents(out)
   for file, data in expected.items():
     if file.suffix == '.json':
-      assert json.loads(found[file]).items() >= json.loads(data).items(), file
+      assert settings_of(found[file]).items() >= settings_of(data).items(), file
       continue
     old, new = map(safetensors.load, (data, found[file]))
     assert new.keys() == old.keys()
@@ -70,7 +87,7 @@ def assert_same_export(workdir, name, out, atol):
       np.testing.assert_allclose(new[key], x, 0, atol, err_msg=key, strict=True)
 
 
-@pytest.mark.parametrize('name', runs.RUNS)
+@pytest.mark.parametrize(('release', 'name'), RUNS)
 def test_the_same_command_finds_the_run_finished(name):
   workdir = f'workdirs/{name}'
   before = contents(workdir)
@@ -80,24 +97,27 @@ def test_the_same_command_finds_the_run_finished(name):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', runs.RUNS)
+@pytest.mark.parametrize(('release', 'name'), RUNS)
 def test_the_export_is_that_of_the_release(name, tmp_path):
   assert_same_export(f'workdirs/{name}', name, tmp_path / 'out', atol=1e-6)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('name', [x for x in runs.RUNS if x != RACES])
+@pytest.mark.parametrize(
+  ('release', 'name'), [x for x in RUNS if x[1] != RACES]
+)
 def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
   workdir = interrupted(name, tmp_path)
   lines = metrics.read(str(workdir))
   config = trainer.load_config(workdir / 'config.json')
-  if name == 'stragglers':  # Its release evaluated at each log step instead.
+  if name == OLD_REPLAY:
     config.eval_every = config.log_every
   summary = trainer.run(config, workdir)
 
   resumed = metrics.read(str(workdir))
-  if name != 'stragglers':  # With their times: these steps were not repeated.
-    assert resumed[:2] == lines[:2] and lines[1]['step'] == runs.MIDDLE
+  if name != OLD_REPLAY:  # With their times: these steps were not repeated.
+    assert resumed[:2] == lines[:2]
+    assert lines[1]['step'] == (40 if name == 'replay' else runs.MIDDLE)
   for new, old in zip(
     [*resumed, summary], [*lines, summary_of(name)], strict=True
   ):
@@ -108,6 +128,7 @@ def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
 
 
 @pytest.mark.slow
+@every_release
 def test_a_parameter_server_on_ray_resumes_its_trace(tmp_path):
   workdir = interrupted(RACES, tmp_path)
   before = simulation.EventTrace.load(workdir / 'trace.npz')
@@ -121,6 +142,7 @@ def test_a_parameter_server_on_ray_resumes_its_trace(tmp_path):
   chex.assert_trees_all_close(trainer.load_params(workdir), replayed, atol=1e-5)
 
 
+@every_release
 def test_a_sweep_finds_its_runs_finished(tmp_path):
   folder = shutil.copytree('sweep', tmp_path / 'sweep')
   settings = runs.sweep()
