@@ -76,6 +76,11 @@ SCRATCH = Task(
   test_sequences=512,
   warmup=0.2,
 )
+WIKITEXT = SCRATCH._replace(
+  model={'name': 'gpt2', 'width': 32, 'depth': 2, 'heads': 2},
+  sequence_length=32,
+  evaluations=1,
+)
 # The texts are in Debian 12's packages dict-wn, linux-doc-6.1 and python3.11.
 NON_IID = Task(
   model={'name': 'llama', 'width': 96, 'depth': 3, 'heads': 3},

@@ -27,7 +27,7 @@ METHOD_ENTRIES = [
   f'{optimizer}_{method}' for optimizer in OPTIMIZERS for method in METHODS
 ]
 # The text and the workers. The main board has the plays with eight workers.
-SETTINGS = (('WikiText-2', 2), ('plays', 2), ('WikiText-2', 8))
+SETTINGS = (('WikiText-2', 2), ('WikiText-2', 8), ('plays', 2))
 _SEED = board.SEEDS[0]
 
 
@@ -35,15 +35,15 @@ def run(
   wikitext: Sequence[str],
   locks: pathlib.Path,
   folder: pathlib.Path = records.FOLDER,
-  base: task.Task = task.SCRATCH,
 ) -> None:
   """Does the missing runs, but not those of an optimizer that another process has."""
   entries = entry.load_all()
 
   @functools.lru_cache(1)
   def trainer(text, workers):
-    files = wikitext if text == 'WikiText-2' else ()
-    return training.Trainer(base._replace(workers=workers), files)
+    if text == 'plays':
+      return training.Trainer(task.SCRATCH._replace(workers=workers), ())
+    return training.Trainer(task.WIKITEXT._replace(workers=workers), wikitext)
 
   def loss(name, setting, values, seed):
     """Returns the stored loss of a run, after training it if necessary."""

@@ -7,10 +7,11 @@ A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
 `two_phase_mean_channel`, `two_phase_residual_channel` and
 `two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
-`mixing_channel` (the neighbors of a topology). `chunk_mean_channel` and `all_chunks_channel` are the
-two ways of a mean, for what happens between them. `count_messages`,
-`count_all_reduce` and `count_held` count the bytes of transforms that need no
-channel. `warn_above_dense` and `warn_of_costly_gather` compare with an all-reduce.
+`mixing_channel` (the neighbors of a topology). `chunk_mean_channel` and
+`all_chunks_channel` are the two ways of a mean, for what happens between them.
+`count_messages`, `count_all_reduce` and `count_held` count the bytes of transforms
+that need no channel. `warn_above_dense` and `warn_of_costly_gather` compare with an
+all-reduce.
 """
 
 from jax_dsgd.exchange._channels import (

@@ -290,9 +290,9 @@ def vote(rows):
 
 def test_majority_votes():
   # Columns: a tie, a majority against one large entry, unanimous, and two zeros
-  # that count as +1.
+  # that cancel.
   rows = [[1, 9, -2, 0.0], [-1, -1, -3, -0.0], [1, -1, -1, -1], [-1, -1, -9, 1]]
-  assert vote(rows)[0].tolist() == [0, -1, -1, 1]
+  assert vote(rows)[0].tolist() == [0, -1, -1, 0]
   assert (vote(rows) == vote(rows)[:1]).all()
   # A leaf of zeros does not vote, and nobody moves one that is zero everywhere.
   assert vote([[0, 0], [0, 0], [-1, 1]])[0].tolist() == [-1, 1]

@@ -123,7 +123,9 @@ def normalizes(
   floats = leaves.communicated(params)
 
   def response(x):
-    state = leaves.merge(x['moments'], optimizer.init(params))
+    state = optimizer.init(params)
+    moments = jax.tree.map(lambda m: m + x['moments'], _moments(state))
+    state = leaves.merge(moments, state)
 
     def step(grads):
       grads = leaves.merge(grads, params)
@@ -132,9 +134,8 @@ def normalizes(
 
     return {'change': jax.jvp(step, (x['grads'],), (x['direction'],))[1]}
 
+  inputs = {'grads': floats, 'direction': floats, 'moments': 0.0}
   try:
-    moments = _moments(jax.eval_shape(lambda: optimizer.init(params)))
-    inputs = {'grads': floats, 'direction': floats, 'moments': moments}
     reads = _dependencies(response, inputs)['change']
   except _NOT_DIFFERENTIABLE:
     return False
