@@ -11,7 +11,15 @@ from flax import serialization
 from flax.training import train_state
 
 import jax_dsgd as dsgd
-from jax_dsgd import ledger, membership, planning, runtime, transforms
+from jax_dsgd import (
+  collectives,
+  leaves,
+  ledger,
+  membership,
+  planning,
+  runtime,
+  transforms,
+)
 
 AXIS = 'workers'
 METHODS = {
@@ -282,6 +290,24 @@ def test_a_resume_from_one_row_repairs_itself(name, row):
   assert error_of(train(copies, 21, 1000)) < 1.2 * error_of(end)
 
 
+@pytest.mark.sampled('run_of')
+@every_method
+def test_sites_go_on_without_a_lost_worker(name):
+  """What restarts comes from `init`, at each survivor's own parameters."""
+  _, middle, end, _ = run_of(name)
+  tx = METHODS[name](DECAYING)
+  params, state = jax.tree.map(lambda x: x[1:], middle)
+  anew = membership.restarted(jax.tree.map(lambda x: x[0], state), joins=False)
+  state = jax.tree.map_with_path(
+    lambda path, x, fresh: fresh if leaves.path_text(path) in anew else x,
+    state,
+    jax.vmap(tx.init)(params),
+  )
+  rows = trainer(tx, noisy, runtime.emulate(3))((params, state), 21, 1000)
+  assert error_of(rows) < 2 * error_of(end)
+  assert np.ptp(rows[0]['kernel'], axis=0).max() < 1e-3
+
+
 @pytest.mark.parametrize('name', ['compression', 'error_feedback'])
 def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
   _, middle, _, train = run_of(name)
@@ -403,3 +429,53 @@ def test_an_inactive_worker_keeps_the_shared_model(name):
 def test_a_method_names_a_wrong_optimizer(name):
   with pytest.raises(ValueError, match=f'{name}: optimizer must be'):
     METHODS[name](optax.adam)
+
+
+AWKWARD = {
+  'half': jnp.ones((64, 128), jnp.bfloat16),
+  'single': jnp.ones((3, 700)),
+  'scalar': jnp.ones(()),
+  'empty': jnp.ones((0, 2)),
+  'count': jnp.array(3),
+}
+
+
+def are_floats(tree):
+  return jax.tree.map(lambda x: jnp.issubdtype(x.dtype, jnp.floating), tree)
+
+
+@pytest.mark.sampled
+@every_method
+@pytest.mark.parametrize('platform', ['cuda', 'tpu'])
+def test_awkward_leaves_keep_their_types_in_a_scan_on_a_mesh(name, platform):
+  """With an injected learning rate, and a state that is made inside the program."""
+
+  def make(learning_rate):
+    return METHODS[name](optax.masked(optax.adamw(learning_rate), are_floats))
+
+  tx = optax.inject_hyperparams(make, hyperparam_dtype=jnp.float32)(0.1)
+
+  def train(params):
+    def step(carry, _):
+      params, state = carry
+      updates, state = tx.update(params, state, params)
+      return (optax.apply_updates(params, updates), state), None
+
+    state = collectives.vary(tx.init(params), AXIS)
+    return jax.lax.scan(step, (params, state), length=2)[0][0]
+
+  workers = runtime.on_mesh(runtime.make_mesh(workers=4), AXIS)
+  rows = rows_of(AWKWARD, 4)
+  traced = jax.jit(workers.spmd(train)).trace(rows)
+  traced.lower(lowering_platforms=(platform,))
+  assert {k: x.dtype for k, x in traced.out_info.items()} == {
+    k: x.dtype for k, x in AWKWARD.items()
+  }
+
+
+@pytest.mark.sampled
+@every_method
+def test_optax_finds_the_copies_of_the_parameters(name):
+  tx = METHODS[name](optax.adam(0.1))
+  state = optax.tree.map_params(tx, lambda x: None, tx.init(PARAMS))
+  assert max(x.size for x in jax.tree.leaves(state)) <= 4

@@ -474,6 +474,9 @@ def public_members():
   """Public functions, classes and methods of public classes, by dotted name, with their owner."""
   for name in jax_dsgd.__all__:
     module = getattr(jax_dsgd, name)
+    if inspect.isfunction(module):
+      yield name, module
+      continue
     for member in module.__all__:
       value = getattr(module, member)
       if inspect.isfunction(value) or inspect.isclass(value):
@@ -496,7 +499,7 @@ def arguments_of(function):
 
 
 def test_the_members_of_every_unit_are_seen():
-  assert {name.split('.')[0] for name in MEMBERS} == {
+  assert {name.split('.')[0] for name in MEMBERS if '.' in name} == {
     unit(file) for file in FILES
   } - {None} - INTERNAL
   assert {

@@ -1,9 +1,17 @@
 """The headlines of README follow from the results, and its links lead to all pages."""
 
+import functools
 import pathlib
 import re
 
+import jax
+import pytest
+
 from experiments import records
+from experiments.leaderboard import task, training
+from jax_dsgd import ledger, planning, runtime
+from jax_dsgd.trainer.config import base
+from tests.project.pages_test import BLOCKS
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
@@ -25,8 +33,48 @@ def gaps(result, baseline, rows):
   return [mean(result, x, 'test loss') - dense for x in rows]
 
 
+def table():
+  """Returns the README's figures by method: the saving, and the gap with each optimizer."""
+  rows = re.findall(r'^\| `(\w+)` \|.*?\|(.*)\|$', README, re.MULTILINE)
+  return {name: [float(x) for x in cells.split('|')] for name, cells in rows}
+
+
+@pytest.mark.parametrize('name', base.METHODS)
+def test_the_table_is_that_of_the_leaderboard(name):
+  (fewer,) = ratios('leaderboard', 'link bytes', 'muon', [f'muon_{name}'])
+  above = [
+    gaps('leaderboard', x, [f'{x}_{name}'])[0] for x in ('muon', 'adamw')
+  ]
+  assert table()[name] == [round(fewer), *(round(x, 3) for x in above)]
+
+
+@functools.cache
+def leaderboard_model():
+  trainer = training.Trainer(task.SCRATCH)
+  return jax.eval_shape(lambda: trainer.initial_params(0))
+
+
+@pytest.mark.parametrize('name', base.METHODS)
+def test_the_compiled_step_of_a_line_saves_what_the_table_says(name):
+  methods = {}
+  exec(BLOCKS.search(README)[1], methods)
+  tx, count = methods[name], task.SCRATCH.workers
+  workers = runtime.on_mesh(runtime.make_mesh(workers=count), 'workers')
+  params = jax.eval_shape(workers.replicate, leaderboard_model())
+  state = jax.eval_shape(jax.vmap(tx.init), params)
+  step = jax.jit(workers.spmd(tx.update)).lower(params, state, params).compile()
+  nbytes = sum(
+    planning.link_bytes(x.kind, x.nbytes, count)
+    for x in ledger.collectives(step.as_text())
+  )
+  steps = 8 if name == 'local_steps' else 1  # per exchange
+  model_bytes = ledger.payload_bytes(leaderboard_model())
+  fewer = steps * planning.link_bytes('all-reduce', model_bytes, count) / nbytes
+  assert fewer == pytest.approx(table()[name][0], abs=0.5, rel=0.01)
+
+
 def test_the_claims_about_loss_and_bytes_are_those_of_the_leaderboard():
-  one_bit = 'vote_muon', 'signs_muon', 'gossip_muon'
+  one_bit = 'muon_sign_momentum', 'muon_error_feedback', 'muon_gossip'
   fewer = ratios('leaderboard', 'link bytes', 'muon', one_bit)
   assert (
     f'with {min(fewer):.0f} to {max(fewer):.0f} times fewer bytes on' in TEXT
@@ -34,7 +82,7 @@ def test_the_claims_about_loss_and_bytes_are_those_of_the_leaderboard():
   assert 'within 0.03 of the dense loss' in TEXT
   assert max(gaps('leaderboard', 'muon', one_bit)) < 0.03
 
-  families = *one_bit, 'top_k_muon'
+  families = 'vote_muon', 'signs_muon', 'gossip_muon', 'top_k_muon'
   above = gaps('leaderboard-non-iid', 'muon', families)
   assert f'end {min(above):.2f} to {max(above):.2f} above dense Muon' in TEXT
   assert max(gaps('leaderboard-non-iid', 'adamw', families)) < 0

@@ -55,6 +55,15 @@ def test_a_method_trains_on_shards_beside_frozen_leaves(method, tmp_path):
 
 
 @pytest.mark.slow
+def test_whole_rounds_give_the_loss_of_single_steps(tmp_path):
+  steps, rounds = (
+    trainer.run(config_of('local_steps', whole_rounds=x), tmp_path / str(x))
+    for x in (False, True)
+  )
+  np.testing.assert_allclose(rounds['test_loss'], steps['test_loss'], 0.01)
+
+
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_method
 def test_sites_give_the_emulated_loss(method, tmp_path, emulated_ray):

@@ -24,6 +24,7 @@ from jax_dsgd import (
   memories,
   topologies,
 )
+from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._gossip.mix import mix_through
 from jax_dsgd.transforms._mean.compressed import mean_through
 from jax_dsgd.transforms._mean.vote import abstention, ballot_channel
@@ -170,21 +171,27 @@ def mix_on_ring(axis_name: str) -> Transform:
     )
     return channel.send(tree, state, key, time)
 
-  # Workers start from equal parameters, so these need not be sent.
-  def init_references(like):
-    return memories.ReferenceState(
-      reference=jax.tree.map(jnp.copy, leaves.at_least_float32(like)),
-      received=leaves.zeros(like),
-    )
-
   mix = mix_through(
     exchange.Channel(lambda like: (), send),
-    memories.reference()._replace(init=init_references),
+    memories.reference(),
     axis_name=axis_name,
     seed=None,
     name='gossip',
   )
-  return _owned(mix, _restart_differences, axis_name)
+
+  # Workers start from equal parameters, so these need not be sent. This is not done in
+  # `init`, from which references also restart when members change and models differ.
+  def update(updates, state, params=None, **extra):
+    require_params('gossip', params)
+    reference = leaves.select(
+      state.count == 0,
+      leaves.at_least_float32(leaves.communicated(params)),
+      state.memory.reference,
+    )
+    state = state._replace(memory=state.memory._replace(reference=reference))
+    return mix.update(updates, state, params, **extra)
+
+  return _owned(Transform(mix.init, update), _restart_differences, axis_name)
 
 
 def _owned(
