@@ -31,7 +31,7 @@ def with_mean(compressor, inner='adamw', memory='residual'):
   ],
 )
 def test_error_feedback_before_an_adaptive_optimizer_warns(compressor, inner):
-  with pytest.warns(UserWarning, match=f'{inner} after it .* sparse_updates'):
+  with pytest.warns(UserWarning, match=f'{inner} after it .* compression'):
     build.experiment(with_mean(compressor, inner))
 
 
