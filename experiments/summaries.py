@@ -210,7 +210,7 @@ SUMMARIES = {
   'large_batch': Summary('After 8 epochs.', [_ACCURACY, *_SENT]),
   'local_updates': Summary(f'After 960 steps, {_NATS}.', [_LOSS, *_SENT]),
   'low_communication': Summary(f'After 600 steps, {_NATS}.', [_LOSS, *_SENT]),
-  'methods': Summary(f'After 400 steps, {_NATS}.', [_LOSS, *_SENT], seeds=3),
+  'methods': Summary(f'After 400 steps, {_NATS}.', [_LOSS, *_SENT], seeds=1),
   'pipeline': Summary(
     f'After 400 steps, {_NATS}. The training loss is the mean of the last 50 '
     'steps. Link bytes are the sum over the three stages.',

@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     '--transfer',
     nargs='+',
     metavar='FILE',
-    help="the five methods with two workers, and on WikiText-2's files",
+    help="the methods with two workers, and on WikiText-2's files",
   )
   parser.add_argument(
     '--check', action='store_true', help='rerun one seed, and compare'

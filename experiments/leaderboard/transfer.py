@@ -1,4 +1,4 @@
-"""The five methods with their defaults, on another text and another number of workers."""
+"""The methods with their defaults, on another text and another number of workers."""
 
 from __future__ import annotations
 
@@ -23,12 +23,14 @@ from jax_dsgd.trainer.config.base import METHODS
 
 NAME = f'{board.NAME}-transfer'
 OPTIMIZERS = ('muon', 'adamw')
-METHOD_ENTRIES = [
-  f'{optimizer}_{method}' for optimizer in OPTIMIZERS for method in METHODS
-]
 # The text and the workers. The main board has the plays with eight workers.
 SETTINGS = (('WikiText-2', 2), ('WikiText-2', 8), ('plays', 2))
 _SEED = board.SEEDS[0]
+
+
+def _compared(dense: str) -> list[str]:
+  """Returns a dense entry, and the methods that exchange in every step around it."""
+  return [dense, *(f'{dense}_{x}' for x in METHODS if x != 'local_steps')]
 
 
 def run(
@@ -65,7 +67,7 @@ def run(
       )
     for setting in SETTINGS:
       values = start if setting[0] == 'plays' else tuning.best(trials)
-      for name in [dense, *(x for x in METHOD_ENTRIES if x.startswith(dense))]:
+      for name in _compared(dense):
         loss(name, setting, values, _SEED)
 
   for dense in OPTIMIZERS:
@@ -113,7 +115,7 @@ def _save(folder: pathlib.Path, runs: dict[str, Any]) -> None:
     rows=[
       [name, *(cell(name, setting) for setting in shown)]
       for dense in OPTIMIZERS
-      for name in [dense, *(x for x in METHOD_ENTRIES if x.startswith(dense))]
+      for name in _compared(dense)
     ],
     data=runs,
   )

@@ -139,7 +139,7 @@ def test_there_are_entries_of_all_families():
     assert f'{recipe}_adamw' in boards.pretrained().entries
 
 
-@pytest.mark.parametrize('name', transfer.METHOD_ENTRIES)
+@pytest.mark.parametrize('name', [x for x in ENTRIES if not ENTRIES[x].tuned])
 def test_a_method_has_the_learning_rate_of_dense_and_no_tuning(name):
   results = boards.scratch()
   dense = name.partition('_')[0]

@@ -10,7 +10,10 @@ from jax_dsgd.transforms._gradients.decay import decay_after
 from jax_dsgd.transforms._local import steps
 from jax_dsgd.transforms._methods import exchanges, step_size
 
-_OUTER_MOMENTUM = 0.5
+# A round's first outer step is 0.7 times its pseudo-gradient. Above 1 it overshoots, and
+# AdamW on a transformer does not recover.
+_OUTER_RATE = 0.4
+_OUTER_MOMENTUM = 0.75
 
 
 def compression(
@@ -187,12 +190,13 @@ def local_steps(
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
-      every step       y_w <- y_w + (g u_w + d_w) / 2
-      end of a round   p = mean_w C(x - y_w);   m <- m / 2 + p;   y_w, x <- x - (p + m / 2)
+      every step       y_w <- y_w + (g u_w + d_w) / 1.6
+      end of a round   p = mean_w C(x - y_w);   m <- 0.75 m + p;   x <- x - 0.4 (p + 0.75 m)
 
   Here u_w is the step of worker w's optimizer, d_w its weight decay, and C the compression of
-  `error_feedback`. The outer Nesterov momentum doubles the steps, which are therefore halved.
-  The gain g is W^(1/3), at most 2, and 1 for SGD. Use it on the slowest networks.
+  `error_feedback`. Every round starts from x. Over time the outer Nesterov momentum multiplies
+  by 1.6, which the local steps make up for. The gain g is W^(1/3), at most 1.6, and 1 for SGD.
+  Use it on the slowest networks, and preferably around Muon.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -219,17 +223,18 @@ def local_steps(
   """
   checks.transform('local_steps: optimizer', optimizer)
 
-  def with_momentum(momentum):
-    inner = step_size.before_outer_momentum(
-      optimizer, momentum, axis_name=axis_name
+  def with_outer(rate, momentum):
+    inner = step_size.before_outer_gain(
+      optimizer, rate / (1 - momentum), axis_name=axis_name
     )
-    nesterov = optax.sgd(1.0, momentum=momentum, nesterov=True)
+    nesterov = optax.sgd(rate, momentum=momentum, nesterov=True)
     outer = optax.chain(exchanges.mean_of_signs(axis_name), nesterov)
     return steps.local_steps(
       inner, skip_empty(outer, axis_name=axis_name), period
     )
 
-  together, alone = with_momentum(_OUTER_MOMENTUM), with_momentum(0.0)
+  together = with_outer(_OUTER_RATE, _OUTER_MOMENTUM)
+  alone = with_outer(1.0, 0.0)
 
   def update(updates, state, params=None, **extra):
     tx = alone if collectives.worker_count(axis_name) == 1 else together

@@ -89,12 +89,12 @@ def scale_by_disagreement(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def before_outer_momentum(
-  optimizer: optax.GradientTransformation, momentum: float, *, axis_name: str
+def before_outer_gain(
+  optimizer: optax.GradientTransformation, outer_gain: float, *, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-  """Returns the local optimizer under an outer momentum b, which multiplies by 1 / (1 - b).
+  """Returns the local optimizer under an outer one that multiplies by a over time.
 
-      u' = (1 - b) (g u + d),   g = min(W^(1/3), 1 / (1 - b)), or 1 if it does not normalize
+      u' = (g u + d) / a,   g = min(W^(1/3), a), or 1 if it does not normalize
 
   So the weight decay d ends up as in dense training, and no local step is longer than u.
   """
@@ -103,7 +103,7 @@ def before_outer_momentum(
     gain = 1.0
     if probes.normalizes(optimizer, params, extra):
       workers = collectives.worker_count(axis_name)
-      gain = min(workers ** (1 / 3), 1 / (1 - momentum))
+      gain = min(workers ** (1 / 3), outer_gain)
     return optax.tree.scale(gain, updates), state
 
   gain = optax.GradientTransformationExtraArgs(optax.identity().init, scale)
@@ -112,7 +112,7 @@ def before_outer_momentum(
   # The outer transform decides who is active.
   def update(updates, state, params=None, *, control=None, **extra):
     updates, state = tx.update(updates, state, params, **extra)
-    return optax.tree.scale(1 - momentum, updates), state
+    return optax.tree.scale(1 / outer_gain, updates), state
 
   return optax.GradientTransformationExtraArgs(tx.init, update)
 
