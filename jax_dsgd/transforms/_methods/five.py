@@ -164,9 +164,9 @@ def gossip(
 
   Returns:
     A transform that needs `params`. The workers must start from the same model. Their models
-    then differ: evaluate the mean. Sends one bit per entry to each neighbor, about a 30th of the
-    link bytes of a float32 all-reduce. State: that of `optimizer`, and two float32 copies of
-    the model.
+    then differ: evaluate the mean. Sends one bit per entry to each neighbor, which is 21 to 32
+    times fewer link bytes than a float32 all-reduce. State: that of `optimizer`, and two
+    float32 copies of the model.
 
   >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
