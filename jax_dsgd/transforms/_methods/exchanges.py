@@ -7,7 +7,7 @@ may run outside of the workers' axis. A single worker exchanges nothing.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -49,7 +49,7 @@ class OwnedState(NamedTuple):
   """The state of an exchange, and the worker that it belongs to."""
 
   row_owner: jax.Array  # that worker's index + 1; 0 before the first step
-  exchange: exchange.ExchangeState
+  exchange: Any  # an `exchange.ExchangeState`
 
   coupled = ('row_owner',)  # See `membership`
 
