@@ -62,7 +62,7 @@ def test_labels_are_values_if_asked_or_not_whole(tmp_path):
     (b'1 -1:2', "'-1:2'"),
     (b'1 2:1 2:3', 'index 2 twice'),
     (b'# nothing', 'must have lines'),
-    (gzip.compress(b'1 1:1')[:-9], 'truncated'),
+    (gzip.compress(b'1 1:1', mtime=0)[:-9], 'truncated'),
     (b'1 99999999999999:1', 'memory'),
   ],
 )
