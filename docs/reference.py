@@ -180,7 +180,7 @@ def algorithm_pages() -> Iterator[tuple[str, str]]:
 
 def module_pages() -> Iterator[tuple[str, str]]:
   """Yields a page for each other module, and the page that lists them."""
-  methods = list(config_names.candidates('method'))
+  methods = list(config_names.METHODS)
   summaries = {'methods': 'The five methods at the top of the package.'}
   members = (describe(jax_dsgd, name) for name in methods)
   yield 'reference/methods.rst', '\n'.join([heading('Five methods'), *members])

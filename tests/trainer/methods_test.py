@@ -1,8 +1,10 @@
 """The five methods in configs, together with the other features of the trainer."""
 
 import numpy as np
+import optax
 import pytest
 
+import jax_dsgd as dsgd
 from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import base, errors
@@ -24,7 +26,19 @@ def config_of(method, **fields):
 
 
 def test_the_variants_are_the_functions_at_the_top():
-  assert sorted(base.METHODS) == sorted(names.candidates('method'))
+  functions = [x for x in dsgd.__all__ if callable(getattr(dsgd, x))]
+  assert sorted(base.METHODS) == functions
+
+
+def own(method, optimizer):
+  return optax.identity()._replace(init=(method, optimizer))
+
+
+def test_a_users_function_gets_these_arguments_as_they_are(monkeypatch):
+  monkeypatch.setattr(optax, 'own', own, raising=False)
+  spec = {'name': 'optax:own', 'method': 'all-reduce', 'optimizer': 'adam'}
+  built = names.construct('algorithm', spec, field='x', context={})
+  assert built.init == ('all-reduce', 'adam')
 
 
 def test_the_arguments_tell_which_gossip_a_config_means():

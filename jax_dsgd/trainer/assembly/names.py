@@ -34,7 +34,7 @@ from jax_dsgd import (
 from jax_dsgd.formats import modules
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import muon, optimizers
-from jax_dsgd.trainer.config import errors, kinds
+from jax_dsgd.trainer.config import base, errors, kinds
 from jax_dsgd.trainer.data import (
   blocks,
   datasets,
@@ -63,7 +63,6 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'split': {splits: list[np.ndarray]},
   'feed': {feeds: feeds.Feed},
   'model': {models: models.Model},
-  'method': {jax_dsgd: _TRANSFORM},
   'algorithm': {
     jax_dsgd: _TRANSFORM,  # The catalog has another `gossip`, see `_read`.
     algorithms: _TRANSFORM,
@@ -92,6 +91,8 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'sharding': {shardings: shardings.Planner},
   'tracker': {trackers: trackers.Tracker},
 }
+# The five methods at the top of the package
+METHODS = {name: getattr(jax_dsgd, name) for name in base.METHODS}
 # Arguments whose name is not that of their kind
 _KINDS = {
   'server': 'memory',
@@ -263,7 +264,7 @@ def _map_objects(
   for key, value in given.items():
     if key == _variadic(function):
       mapped[key] = of_sequence(value, f'{field}.{key}')
-    elif key == 'optimizer' and function in candidates('method').values():
+    elif key == 'optimizer' and function in METHODS.values():
       mapped[key] = visit('inner', value, field=f'{field}.{key}')
     elif _is_object(key, value):
       mapped[key] = visit(_KINDS.get(key, key), value, field=f'{field}.{key}')
@@ -284,7 +285,7 @@ def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
   name = spec['name']
   function = _find(kind, name, f'{field}.name')
   if kind == 'algorithm' and 'optimizer' in spec:
-    function = candidates('method').get(name, function)
+    function = METHODS.get(name, function)
   given = {key: value for key, value in spec.items() if key != 'name'}
   parameters = inspect.signature(function).parameters.values()
   if any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
