@@ -66,7 +66,9 @@ def run(
         (values, loss(dense, SETTINGS[0], values, board.TUNING_SEED))
       )
     for setting in SETTINGS:
-      values = start if setting[0] == 'plays' else tuning.best(trials)
+      values = tuning.best(trials)
+      if setting[0] == 'plays':  # The methods' entries have the main board's.
+        values = entries[_compared(dense)[1]].start
       for name in _compared(dense):
         loss(name, setting, values, _SEED)
 

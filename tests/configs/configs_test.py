@@ -128,7 +128,8 @@ def test_schedules_follow_the_number_of_steps(name):
   config = loading.load(_path(name)).get_config()
   config.steps = 77
   algorithm = config.to_dict()['algorithm']
-  rate = algorithm.get('inner', algorithm)['learning_rate']
+  optimizer = algorithm.get('optimizer') or algorithm.get('inner', algorithm)
+  rate = optimizer['learning_rate']
   assert rate['decay_steps'] == 77 if isinstance(rate, dict) else rate > 0
 
 
