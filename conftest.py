@@ -9,11 +9,8 @@ import pytest
 
 pytest_plugins = ['tests.selection', 'tests.durations']
 
-# Old paths of other modules, without doctests. Importing the first warns.
-collect_ignore_glob = [
-  'experiments/launch/asynchronous.py',
-  'jax_dsgd/compat/ray_*.py',
-]
+# An old path of another module, without doctests. Importing it warns.
+collect_ignore_glob = ['experiments/launch/asynchronous.py']
 # PyTorch is optional: only benchmarks compare with it.
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
   collect_ignore_glob += ['experiments/benchmarks/network*_torch.py']

@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import algorithms, checks, membership, runtime, topologies
+from jax_dsgd import algorithms, runtime, topologies
+from jax_dsgd._internal import checks, membership
 from tests import conftest  # noqa: F401, the devices and the cache of the tests
 from tests.laws import actors_test, membership_test
 from tests.laws import algorithms_test as laws

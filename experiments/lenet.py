@@ -12,7 +12,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 # For `jax.jit`: XLA otherwise drops the barriers of `_patches` before it fuses.
 COMPILER_OPTIONS = {

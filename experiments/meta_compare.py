@@ -21,8 +21,9 @@ from absl import flags
 from jax import flatten_util
 
 from experiments import meta_tuning, records, rounds
-from jax_dsgd import checks, paths, plots
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import plots
+from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors

@@ -21,17 +21,9 @@ from absl import flags, logging
 from matplotlib.figure import Figure
 
 from experiments import rounds
-from jax_dsgd import (
-  checkpoint,
-  checks,
-  learned,
-  leaves,
-  ledger,
-  plots,
-  runtime,
-  transforms,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint, learned, ledger, plots, runtime, transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors

@@ -12,7 +12,7 @@ import numpy as np
 
 from experiments import rounds
 from jax_dsgd import learned, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 
 Point = tuple[float, ...]  # one value per hyperparameter

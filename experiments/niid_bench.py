@@ -29,7 +29,7 @@ from absl import flags, logging
 
 from experiments import lenet, records
 from jax_dsgd import algorithms, checkpoint, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import datasets, splits

@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import runtime, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.tasks.task import Task, supervised_task
 

@@ -27,7 +27,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.compat import library as _old_names
+from jax_dsgd._internal.compat import library as _old_names
 from jax_dsgd.transforms._methods.five import (
   compression,
   error_feedback,

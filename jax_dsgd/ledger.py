@@ -32,8 +32,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import shards
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import shards
+from jax_dsgd._internal.leaves import PyTree
 
 __all__ = (
   'Collective',

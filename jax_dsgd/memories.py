@@ -34,9 +34,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks, leaves
-from jax_dsgd.formats import deprecation
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.formats import deprecation
+from jax_dsgd._internal.leaves import PyTree
 
 __all__ = (
   'Memory', 'MomentumCorrectionState', 'MomentumResidualState',

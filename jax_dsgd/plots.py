@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jax_dsgd import lines, planning, topologies
+from jax_dsgd import planning, topologies
+from jax_dsgd._internal import lines
 
 __all__ = (
   'curves',

@@ -7,7 +7,6 @@ import pytest
 
 from jax_dsgd import (
   algorithms,
-  checks,
   clusters,
   codes,
   compressors,
@@ -17,6 +16,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from jax_dsgd._internal import checks
 
 
 @pytest.mark.parametrize('value', [3, np.int64(3), np.uint8(3)], ids=repr)

@@ -136,7 +136,7 @@ def fuse(tmp_path_factory, monkeypatch):
   mounts.write_text(
     f'root / ext4 rw 0 0\nbucket {folder} fuse.gcsfuse rw 0 0\n'
   )
-  monkeypatch.setattr('jax_dsgd.paths._MOUNTS', mounts)
+  monkeypatch.setattr('jax_dsgd._internal.paths._MOUNTS', mounts)
   rename = os.rename
 
   def unsupported(*args):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
 
 
 def mixed_tree():

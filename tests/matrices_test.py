@@ -8,9 +8,10 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import algorithms, matrices
+from jax_dsgd import algorithms
+from jax_dsgd._internal import matrices
+from jax_dsgd._internal.formats import stored_matrices
 from jax_dsgd.checkpoint import _named
-from jax_dsgd.formats import stored_matrices
 from tests.laws import realistic
 
 

@@ -7,7 +7,7 @@ import pickle
 import pytest
 from etils import epath
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from tests import object_store
 
 LOOKS = {

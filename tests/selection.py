@@ -106,7 +106,8 @@ def recent_changes(root: pathlib.Path) -> list[Change]:
 
 def _test_file(path: str) -> str:
   """Returns the test file that is named after a source file."""
-  source = pathlib.PurePosixPath(path.removeprefix('jax_dsgd/'))
+  path = path.removeprefix('jax_dsgd/').removeprefix('_internal/')
+  source = pathlib.PurePosixPath(path)
   return f'tests/{source.with_name(source.stem.lstrip("_"))}_test.py'
 
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jax_dsgd import costs, ledger
+from jax_dsgd import ledger
+from jax_dsgd._internal import costs
 from jax_dsgd.trainer.aot import memory, schedule
 
 _SIZES = re.compile(r'\[([\d,]*)\]')

@@ -35,7 +35,7 @@ from matplotlib.figure import Figure
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import algorithms, runtime, topologies, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import losses

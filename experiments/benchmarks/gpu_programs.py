@@ -35,7 +35,8 @@ from jax.extend import core
 from experiments import meta_train
 from experiments.benchmarks import reporting
 from experiments.records import Column
-from jax_dsgd import actors, devices, trainer
+from jax_dsgd import actors, trainer
+from jax_dsgd._internal import devices
 from jax_dsgd.trainer.aot import gpus, memory, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import loading, schema

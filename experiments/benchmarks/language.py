@@ -27,7 +27,8 @@ from absl import app, flags, logging
 from experiments.benchmarks import reporting
 from experiments.benchmarks.reporting import Detail
 from experiments.records import Column
-from jax_dsgd import checks, compressors, memories, trainer, transforms
+from jax_dsgd import compressors, memories, trainer, transforms
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.engines import spmd

@@ -40,7 +40,7 @@ from experiments.benchmarks import overhead, reporting
 from experiments.benchmarks.reporting import Detail
 from experiments.records import Column
 from jax_dsgd import algorithms, runtime, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import losses

@@ -13,7 +13,7 @@ from jax.experimental import multihost_utils
 
 from experiments.benchmarks import hosts, network_jax, network_tasks
 from jax_dsgd import compressors, memories, runtime, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.tasks import initial

@@ -25,7 +25,7 @@ from experiments.benchmarks import reporting, timing
 from experiments.benchmarks.reporting import Detail
 from experiments.records import Column
 from jax_dsgd import algorithms, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 Step = Callable[[PyTree, Any, PyTree], tuple[PyTree, Any]]
 

@@ -25,8 +25,9 @@ from absl import app, flags
 from experiments.benchmarks import reporting, timing
 from experiments.benchmarks.reporting import Detail
 from experiments.records import Column
-from jax_dsgd import algorithms, costs, fragments, ledger, parallel, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import algorithms, ledger, parallel, runtime
+from jax_dsgd._internal import costs, fragments
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.cli import command
 

@@ -24,7 +24,7 @@ from flax import traverse_util
 from experiments.benchmarks import reporting
 from experiments.benchmarks.reporting import Detail
 from experiments.records import Column
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora

@@ -13,7 +13,7 @@ import optax
 from flax import linen as nn
 from flax import nnx
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 

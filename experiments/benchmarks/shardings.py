@@ -21,7 +21,7 @@ from experiments.benchmarks import compiled_cost, reporting
 from experiments.benchmarks.sharding_models import PROBLEMS, Problem
 from experiments.records import Column
 from jax_dsgd import planning, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.cli import command
 

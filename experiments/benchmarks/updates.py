@@ -39,7 +39,8 @@ from experiments.benchmarks.update_cases import (
   TREES,
 )
 from experiments.records import Column
-from jax_dsgd import compressors, costs, fragments, runtime
+from jax_dsgd import compressors, runtime
+from jax_dsgd._internal import costs, fragments
 from jax_dsgd.trainer.aot import kernels, pods, schedule
 
 _SLICES = {4: 'v5e:2x2', 8: 'v5e:2x4', 16: 'v5e:4x4', 64: 'v5e:8x8'}

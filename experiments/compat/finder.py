@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from experiments.compat import old_names
-from jax_dsgd.formats import configs, deprecation, modules
+from jax_dsgd._internal.formats import configs, deprecation, modules
 
 # Importing one of these defined flags, which programs may read.
 _FLAGS = {

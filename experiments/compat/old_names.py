@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jax_dsgd import ledger, processes, runtime, simulation
-from jax_dsgd.formats import configs, deprecation
-from jax_dsgd.formats.deprecation import find, warn
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.formats import configs, deprecation
+from jax_dsgd._internal.formats.deprecation import find, warn
+from jax_dsgd._internal.leaves import PyTree
 
 Function = Callable[..., Any]
 

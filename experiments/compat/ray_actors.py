@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from experiments.compat import ray_program as program
-from jax_dsgd import checkpoint, paths, servers, simulation
+from jax_dsgd import checkpoint, servers, simulation
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.tasks import traces
 
 # A worker's state between two computations.

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import servers, simulation
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import streams

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from experiments.leaderboard import board, entry, protocol, task
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.

@@ -9,7 +9,7 @@ import runpy
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 FOLDER = pathlib.Path(__file__).with_name('entries')
 FAMILIES = (

@@ -16,7 +16,7 @@ from experiments.leaderboard import networks
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
 from jax_dsgd import ledger, servers, simulation, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.data import datasets, streams

@@ -12,7 +12,7 @@ import optax
 
 from experiments.papers import tasks
 from jax_dsgd import runtime, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 AXIS: Any = {'axis_name': 'workers'}
 Rows = tuple[PyTree, PyTree]  # the parameters and the states of all workers

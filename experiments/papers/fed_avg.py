@@ -21,7 +21,7 @@ import optax
 from experiments.papers import emulation, study, tasks
 from experiments.records import Column
 from jax_dsgd import algorithms, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import splits
 
 SEEDS = (0, 1)

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from experiments.papers import study
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets, readers
 from jax_dsgd.trainer.models import losses

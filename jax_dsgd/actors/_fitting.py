@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks, clusters, simulation
+from jax_dsgd import clusters, simulation
+from jax_dsgd._internal import checks
 from jax_dsgd.actors._flows import central as central_flows
 from jax_dsgd.actors._flows import peers, pushes
 from jax_dsgd.actors._flows.flow import Row, rows_of

@@ -12,9 +12,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, codes, servers, transforms
+from jax_dsgd import codes, servers, transforms
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._tiers import Tiers
-from jax_dsgd.leaves import PyTree
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

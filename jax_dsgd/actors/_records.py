@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.actors._flows.flow import Flow
 
 # Log steps that may wait for an evaluation, each of which may keep a model alive

@@ -17,9 +17,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, leaves, paths, simulation
+from jax_dsgd import checkpoint, simulation
+from jax_dsgd._internal import leaves, paths
+from jax_dsgd._internal.formats import stored
 from jax_dsgd.actors import _drivers
-from jax_dsgd.formats import stored
 
 _JOURNAL = 'journal.npz'
 

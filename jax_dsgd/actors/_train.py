@@ -10,14 +10,15 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jax_dsgd import checks, clusters, simulation
+from jax_dsgd import clusters, simulation
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _drivers, _fitting, _job, _records, _speeds, _store
 from jax_dsgd.actors._flows.flow import Flow, rows_of
 from jax_dsgd.actors._pools.emulated import Emulated
 from jax_dsgd.actors._pools.on_ray import Ray
 from jax_dsgd.actors._pools.pool import Pool
 from jax_dsgd.actors._programs import central, choice, pushes
-from jax_dsgd.leaves import PyTree
 
 Trace = simulation.EventTrace | simulation.RoundTrace
 

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal.float32 import in_float32
 from jax_dsgd.algorithms import _server
-from jax_dsgd.float32 import in_float32
 
 
 def cd_adam(

@@ -7,14 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  checks,
-  compressors,
-  leaves,
-  matrices,
-  memories,
-  transforms,
-)
+from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal import checks, leaves, matrices
 from jax_dsgd.algorithms import _server, _tiled
 
 # Smaller leaves are biases and scales, of which 1 % would be one entry.

@@ -9,7 +9,8 @@ from __future__ import annotations
 import jax
 import optax
 
-from jax_dsgd import checks, compressors, memories, transforms
+from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal import checks
 from jax_dsgd.algorithms import _server
 
 

@@ -7,7 +7,8 @@ from typing import Any
 import jax
 import optax
 
-from jax_dsgd import leaves, transforms
+from jax_dsgd import transforms
+from jax_dsgd._internal import leaves
 from jax_dsgd.transforms import Period
 
 

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import (
-  checks,
-  compressors,
-  memories,
-  transforms,
-)
+from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal import checks
 
 
 def compressed_updates(

@@ -10,13 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  leaves,
-  transforms,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms import OnSync, Period
 
 

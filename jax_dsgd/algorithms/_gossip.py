@@ -5,13 +5,8 @@ from __future__ import annotations
 import jax
 import optax
 
-from jax_dsgd import (
-  checks,
-  compressors,
-  memories,
-  topologies,
-  transforms,
-)
+from jax_dsgd import compressors, memories, topologies, transforms
+from jax_dsgd._internal import checks
 
 
 def gossip(

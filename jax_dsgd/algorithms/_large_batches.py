@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, costs, matrices, transforms
+from jax_dsgd import collectives, transforms
+from jax_dsgd._internal import checks, costs, matrices
 
 # From the number of an update, from 0
 _OfUpdate = Callable[[jax.Array], jax.Array]

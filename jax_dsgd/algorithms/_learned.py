@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import (
-  collectives,
-  costs,
-  exchange,
-  learned,
-  leaves,
-  ledger,
-  transforms,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, learned, ledger, transforms
+from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms import Period
 
 

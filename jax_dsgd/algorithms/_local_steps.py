@@ -7,17 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  matrices,
-  memories,
-  topologies,
-  transforms,
-)
+from jax_dsgd import collectives, compressors, memories, topologies, transforms
+from jax_dsgd._internal import checks, matrices
+from jax_dsgd._internal.formats import deprecation
 from jax_dsgd.algorithms import _tiled
-from jax_dsgd.formats import deprecation
 from jax_dsgd.transforms import OnSync, Period
 
 

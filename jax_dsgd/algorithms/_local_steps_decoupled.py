@@ -5,9 +5,10 @@ from __future__ import annotations
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, leaves, transforms
-from jax_dsgd import fragments as fragments_lib
-from jax_dsgd.fragments import Stacked
+from jax_dsgd import transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import fragments as fragments_lib
+from jax_dsgd._internal.fragments import Stacked
 from jax_dsgd.transforms import Control
 
 

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, leaves, transforms
-from jax_dsgd import fragments as fragments_lib
-from jax_dsgd.fragments import Part, Stacked
+from jax_dsgd import transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import fragments as fragments_lib
+from jax_dsgd._internal.fragments import Part, Stacked
 from jax_dsgd.transforms import Phases
 
 

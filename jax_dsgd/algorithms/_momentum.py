@@ -9,15 +9,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  leaves,
-  memories,
-  transforms,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, memories, transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 def scaled_momentum_sgd(

@@ -8,8 +8,9 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jax_dsgd import checks, matrices, memories, transforms
-from jax_dsgd.float32 import in_float32
+from jax_dsgd import memories, transforms
+from jax_dsgd._internal import checks, matrices
+from jax_dsgd._internal.float32 import in_float32
 
 
 def dion(

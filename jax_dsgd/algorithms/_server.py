@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from jax_dsgd import compressors, leaves, memories
+from jax_dsgd import compressors, memories
+from jax_dsgd._internal import leaves
 
 
 def of_reference(

@@ -6,7 +6,8 @@ import warnings
 
 import optax
 
-from jax_dsgd import compressors, matrices, memories, transforms
+from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal import matrices
 
 
 def distributed_muon(

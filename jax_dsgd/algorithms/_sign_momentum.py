@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import (
-  checks,
-  memories,
-  transforms,
-)
+from jax_dsgd import memories, transforms
+from jax_dsgd._internal import checks
 from jax_dsgd.transforms import Period
 
 

@@ -6,7 +6,8 @@ import math
 
 import jax
 
-from jax_dsgd import compressors, leaves, matrices
+from jax_dsgd import compressors
+from jax_dsgd._internal import leaves, matrices
 
 SIDE = 64  # of a full tile, in the code of both methods
 

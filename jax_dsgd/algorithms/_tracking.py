@@ -7,7 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 import optax
 
-from jax_dsgd import checks, topologies, transforms
+from jax_dsgd import topologies, transforms
+from jax_dsgd._internal import checks
 
 
 def gradient_tracking(

@@ -15,10 +15,10 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
+from jax_dsgd._internal.formats import stored, stored_states
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.checkpoint import _event_loops, _files, _migrate, _named, _resize
-from jax_dsgd.formats import stored, stored_states
-from jax_dsgd.leaves import PyTree
 
 # Seconds for checksums after an exception, such as that of a preempted run
 _GRACE = 2

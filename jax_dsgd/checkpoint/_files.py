@@ -19,7 +19,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 
 CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'

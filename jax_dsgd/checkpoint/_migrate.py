@@ -6,16 +6,16 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import matrices
-from jax_dsgd.checkpoint import _named
-from jax_dsgd.formats import (
+from jax_dsgd._internal import matrices
+from jax_dsgd._internal.formats import (
   stored_matrices,
   stored_rounds,
   stored_shards,
   stored_states,
   stored_tiles,
 )
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.checkpoint import _named
 
 
 def applies(

@@ -12,8 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves, paths
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves, paths
+from jax_dsgd._internal.leaves import PyTree
 
 
 def by_name(tree: PyTree) -> dict[str, Any]:

@@ -9,8 +9,8 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd import checks, leaves, membership
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves, membership
+from jax_dsgd._internal.leaves import PyTree
 
 
 def resize_workers(rows: PyTree, count: int) -> PyTree:

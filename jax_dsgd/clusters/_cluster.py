@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.clusters._laws import Law, Sampler
 
 _MOST_RESTARTS = 10_000

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.clusters import _laws
 from jax_dsgd.clusters._cluster import Availability, Cluster
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 Sampler = Callable[[float, float], float]
 # Random numbers per call of NumPy, which costs as much as a hundred of them

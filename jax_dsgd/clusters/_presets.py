@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.clusters._cluster import Availability, Cluster
 from jax_dsgd.clusters._laws import Law, constant, log_normal
 

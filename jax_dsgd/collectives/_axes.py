@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 # One axis, or several of a mesh that hold the workers together, the outermost
 # first.

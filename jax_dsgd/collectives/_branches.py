@@ -10,10 +10,10 @@ import jax.numpy as jnp
 import optax
 from jax.extend import core
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _jaxprs
 from jax_dsgd.collectives._axes import Axes, axis_names, cut_axis
-from jax_dsgd.leaves import PyTree
 
 # Primitives that name an axis and send nothing.
 _LOCAL = ('axis_index', 'pvary')

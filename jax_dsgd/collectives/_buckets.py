@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import devices, leaves
+from jax_dsgd._internal import devices, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives._axes import cut_axis
-from jax_dsgd.leaves import PyTree
 
 # On GPUs. Each bucket costs the latency of its messages.
 _MOST_BUCKETS = 8

@@ -10,10 +10,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import shards
+from jax_dsgd._internal import shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _buckets, _words
 from jax_dsgd.collectives._axes import uses_gloo
-from jax_dsgd.leaves import PyTree
 
 _LARGE_BYTES = 1 << 15  # Smaller leaves share a flat buffer.
 # From here on, the copy out of a gathered stack costs more than another message.

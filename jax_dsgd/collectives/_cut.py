@@ -17,9 +17,9 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _axes, _branches, _jaxprs, _swaps
 from jax_dsgd.collectives._jaxprs import Function
-from jax_dsgd.leaves import PyTree
 
 Stage = Callable[..., Sequence[Any]]  # `(port, *inputs) -> outputs`
 

@@ -8,10 +8,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import leaves, shards, topologies
+from jax_dsgd import topologies
+from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives._axes import uniform, vary, worker_count, worker_entry
 from jax_dsgd.collectives._reductions import all_to_all, permute
-from jax_dsgd.leaves import PyTree
 
 
 def mix(

@@ -11,8 +11,8 @@ from typing import Any
 
 import jax
 
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _swaps
-from jax_dsgd.leaves import PyTree
 
 # Programs on several devices deadlock if two threads start them in other orders.
 _DEVICES = threading.RLock()

@@ -12,7 +12,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import shards
+from jax_dsgd._internal import shards
+from jax_dsgd._internal.leaves import PyTree, communicated, merge, to_rows
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
@@ -22,7 +23,6 @@ from jax_dsgd.collectives._axes import (
   worker_index,
 )
 from jax_dsgd.collectives._reductions import by_dtype, sum
-from jax_dsgd.leaves import PyTree, communicated, merge, to_rows
 
 
 @shards.part_of_exchange

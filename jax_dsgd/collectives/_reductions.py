@@ -10,7 +10,16 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import shards
+from jax_dsgd._internal import shards
+from jax_dsgd._internal.formats import deprecation
+from jax_dsgd._internal.leaves import (
+  PyTree,
+  communicated,
+  from_rows,
+  is_communicated,
+  merge,
+  to_rows,
+)
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
@@ -25,15 +34,6 @@ from jax_dsgd.collectives._buffers import (
   is_alone_over_gloo,
   through_buffers,
   through_flat_buffers,
-)
-from jax_dsgd.formats import deprecation
-from jax_dsgd.leaves import (
-  PyTree,
-  communicated,
-  from_rows,
-  is_communicated,
-  merge,
-  to_rows,
 )
 
 

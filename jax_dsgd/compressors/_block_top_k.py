@@ -8,7 +8,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors import _one_pass, _sparse_kernels, _tiles
 from jax_dsgd.compressors._compressor import (
   Compressor,

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload
-from jax_dsgd.leaves import PyTree
 
 
 def then(first: Compressor, second: Compressor) -> Compressor:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 Payload = Any
 Like = jax.ShapeDtypeStruct

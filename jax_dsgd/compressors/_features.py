@@ -7,7 +7,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors._bits import magnitude_bits
 from jax_dsgd.compressors._compressor import Compressor
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors._bits import in_blocks, pack, reduce_blocks, unpack
 from jax_dsgd.compressors._compressor import Compressor
 

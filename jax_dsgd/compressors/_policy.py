@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors._compressor import Compressor, Like
 from jax_dsgd.compressors._dense import identity
 

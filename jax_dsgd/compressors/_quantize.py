@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors import _one_pass, _sum, _tiles
 from jax_dsgd.compressors._bits import (
   in_blocks,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.compressors import _tiles
 from jax_dsgd.compressors._bits import (
   flat_index,

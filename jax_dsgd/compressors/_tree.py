@@ -10,11 +10,11 @@ from typing import Any, NamedTuple, cast
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import devices, leaves, shards
+from jax_dsgd._internal import devices, leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.compressors import _one_pass, _tiles
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload, Scatter
 from jax_dsgd.compressors._policy import CompressorOrPolicy
-from jax_dsgd.leaves import PyTree
 
 _LARGE = 1 << 20  # entries of a leaf that a GPU encodes in its own kernels
 

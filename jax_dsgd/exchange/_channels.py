@@ -9,18 +9,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import (
-  collectives,
-  compressors,
-  costs,
-  devices,
-  leaves,
-  ledger,
-  topologies,
-)
+from jax_dsgd import collectives, compressors, ledger, topologies
+from jax_dsgd._internal import costs, devices, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange._counting import warn_above_dense
 from jax_dsgd.exchange._stacks import stack_vectors
-from jax_dsgd.leaves import PyTree
 
 
 class Delivery(NamedTuple):

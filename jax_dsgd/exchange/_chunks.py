@@ -16,8 +16,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import collectives, compressors, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 Like = jax.ShapeDtypeStruct
 

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import collectives, costs, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, ledger
+from jax_dsgd._internal import costs
+from jax_dsgd._internal.leaves import PyTree
 
 # The kind of a collective, the bytes of one worker, and the size of the group
 Traffic = tuple[str, int, int]

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import collectives, leaves, ledger, memories, shards
+from jax_dsgd import collectives, ledger, memories
+from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange._channels import Channel
 from jax_dsgd.exchange._per_shard import on_shards
-from jax_dsgd.leaves import PyTree
 
 Trigger = Callable[[jax.Array, jax.Array], jax.Array]
 

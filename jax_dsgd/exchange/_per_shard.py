@@ -5,9 +5,10 @@ from __future__ import annotations
 import jax
 from jax.sharding import PartitionSpec
 
-from jax_dsgd import collectives, leaves, shards
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange._channels import Channel, Delivery
-from jax_dsgd.leaves import PyTree
 
 
 def on_shards(channel: Channel) -> Channel:

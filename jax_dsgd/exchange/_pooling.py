@@ -6,7 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import collectives, costs, leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import costs, leaves
 from jax_dsgd.exchange._channels import Channel
 
 # A chunk's scale and padding take about 40 bits. With one bit per entry, they are 4 %

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import compressors, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import compressors
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 _LONGEST = 1 << 14  # entries of a vector that is copied into a stack
 

@@ -8,15 +8,9 @@ from __future__ import annotations
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import (
-  collectives,
-  compressors,
-  costs,
-  leaves,
-  ledger,
-  memories,
-  shards,
-)
+from jax_dsgd import collectives, compressors, ledger, memories
+from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import (
   Channel,
@@ -25,7 +19,6 @@ from jax_dsgd.exchange._channels import (
   has_compressor,
 )
 from jax_dsgd.exchange._counting import warn_above_dense
-from jax_dsgd.leaves import PyTree
 
 
 def two_phase_mean_channel(

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import flatten_util
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 Unroll = Callable[[PyTree, Any, jax.Array], tuple[Any, jax.Array]]
 

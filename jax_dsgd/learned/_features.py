@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
 
 # The decays before meta-training
 DECAYS = {

@@ -11,9 +11,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import collectives, leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.learned import _features, _theta
-from jax_dsgd.leaves import PyTree
 
 # How many entries go through the network at a time. On a CPU, what it computes
 # of them then stays in the cache.

@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, exchange, leaves, ledger, transforms
+from jax_dsgd import collectives, exchange, ledger, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.learned import _features, _network, _theta
-from jax_dsgd.leaves import PyTree
 
 
 class GatherState(NamedTuple):

@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves, paths
+from jax_dsgd._internal import checks, leaves, paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.learned import _features
-from jax_dsgd.leaves import PyTree
 
 _WIDTH = 32
 _FOLDER = pathlib.Path(__file__).parent / 'trained'

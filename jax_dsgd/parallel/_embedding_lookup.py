@@ -9,8 +9,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks, collectives, leaves, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 def look_up(

@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import ledger
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 def shard_tables(

@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.parallel._pipeline_boundary import Boundary, BoundaryState
 from jax_dsgd.parallel._pipeline_model import StagedModel

@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, collectives, compressors, leaves, ledger, memories
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, ledger, memories
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_samples
 from jax_dsgd.parallel._pipeline_samples import Visit
 

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks, collectives
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 
 _PARTS = ('first', 'layer', 'last')
 # Folded into the key of a micro-batch. Layer i has the number 1 + i.

@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import collectives, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel._pipeline_boundary import Boundary, BoundaryState
 from jax_dsgd.parallel._pipeline_model import StagedModel, branch
 from jax_dsgd.parallel._pipeline_samples import Visit

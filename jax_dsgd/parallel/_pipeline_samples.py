@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.compressors import Compressor
-from jax_dsgd.leaves import PyTree
 
 # For compressors that need none
 _KEY = 0

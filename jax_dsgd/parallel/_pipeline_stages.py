@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 def split_stages(params: PyTree, layers: Sequence[int]) -> PyTree:

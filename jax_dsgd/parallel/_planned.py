@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checkpoint, checks, leaves, planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint, planning
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel import _planned_parts, _planned_passes
 from jax_dsgd.parallel._pipeline_model import StagedModel
 from jax_dsgd.parallel._planned_parts import Part

@@ -9,8 +9,8 @@ import jax
 import numpy as np
 import optax
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel._pipeline_model import StagedModel
 
 

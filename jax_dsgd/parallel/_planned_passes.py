@@ -11,8 +11,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import leaves, ledger, planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import ledger, planning
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel._pipeline_model import StagedModel
 from jax_dsgd.parallel._planned_parts import Part
 

@@ -31,7 +31,7 @@ the network.
 Times are seconds, sizes bytes, and bandwidths bytes per second.
 """
 
-from jax_dsgd.costs import (
+from jax_dsgd._internal.costs import (
   Instruction,
   Placement,
   Program,

@@ -11,7 +11,8 @@ import numpy as np
 from numpy import typing as npt
 from scipy.sparse import csgraph
 
-from jax_dsgd import checks, topologies
+from jax_dsgd import topologies
+from jax_dsgd._internal import checks
 from jax_dsgd.planning._model.formulas import consensus_seconds, gossip_seconds
 
 _BATCH = 64  # graphs whose cost is computed together in the search

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 Batch = TypeVar('Batch')
 

@@ -14,8 +14,9 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh
 
-from jax_dsgd import checkpoint, checks, leaves, membership, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint, runtime
+from jax_dsgd._internal import checks, leaves, membership
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.processes import _cluster
 
 _TIMES = 'jax_dsgd/elastic/times'

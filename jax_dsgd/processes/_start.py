@@ -11,7 +11,7 @@ import jax
 import optax
 from jax.experimental import multihost_utils
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.processes import _cluster, _lifelines, _roll_call
 
 

@@ -11,8 +11,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jax_dsgd import collectives, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 @dataclasses.dataclass(frozen=True)

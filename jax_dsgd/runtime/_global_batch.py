@@ -11,8 +11,9 @@ import numpy as np
 import optax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
-from jax_dsgd import checks, collectives, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules, _rows
 from jax_dsgd.runtime._axis import WorkerAxis
 

@@ -8,8 +8,8 @@ from typing import Any
 import jax
 import jax.core
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._round import has_rounds

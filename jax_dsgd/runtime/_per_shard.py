@@ -17,8 +17,9 @@ import jax
 import optax
 from jax.sharding import Mesh, PartitionSpec
 
-from jax_dsgd import checks, collectives, entrywise, leaves, shards
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, entrywise, leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules
 
 Transform = optax.GradientTransformationExtraArgs

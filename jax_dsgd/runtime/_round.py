@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 from jax.interpreters import partial_eval
 
-from jax_dsgd import checks
-from jax_dsgd.fragments import RoundStep, Timing
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.fragments import RoundStep, Timing
+from jax_dsgd._internal.leaves import PyTree
 
 Step = Callable[..., tuple[PyTree, PyTree]]
 

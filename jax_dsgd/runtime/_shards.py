@@ -8,8 +8,9 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jax_dsgd import checks, collectives, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime._modules import is_key
 
 

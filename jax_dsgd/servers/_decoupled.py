@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import checks, transforms
-from jax_dsgd.fragments import Stacked
+from jax_dsgd import transforms
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.fragments import Stacked
 from jax_dsgd.servers._fragments import FragmentServer
 from jax_dsgd.servers._server import ParameterServer
 

@@ -17,9 +17,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import fragments, leaves, transforms
-from jax_dsgd.fragments import Stacked
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import transforms
+from jax_dsgd._internal import fragments, leaves
+from jax_dsgd._internal.fragments import Stacked
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.servers import _server
 from jax_dsgd.servers._server import ServerState, ShardState, WorkerState
 

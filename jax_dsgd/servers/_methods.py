@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import checks, compressors, memories, transforms
+from jax_dsgd import compressors, memories, transforms
+from jax_dsgd._internal import checks
 from jax_dsgd.servers._server import ParameterServer
 from jax_dsgd.transforms import Prox
 

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import compressors, ledger, memories, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 Payload = Any
 

@@ -12,9 +12,10 @@ import numpy as np
 import numpy.typing as npt
 import optax
 
-from jax_dsgd import checks, runtime, servers, transforms
-from jax_dsgd.formats import deprecation
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import runtime, servers, transforms
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.formats import deprecation
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.simulation._messages import check_rounds
 from jax_dsgd.simulation._traces.event_trace import EventTrace
 from jax_dsgd.simulation._traces.round_trace import RoundTrace

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.topologies import _coloring, _mixing
 from jax_dsgd.topologies._topology import Round, Topology
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.topologies._edges_and_matrices import from_edges
 from jax_dsgd.topologies._mixing import unreachable
 from jax_dsgd.topologies._topology import Topology, circulant, equal_weights

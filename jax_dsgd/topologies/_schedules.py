@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.topologies._graphs import complete, exact_log2
 from jax_dsgd.topologies._topology import (
   Round,

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from scipy import sparse
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.topologies import _mixing
 
 

@@ -14,7 +14,7 @@ import numpy as np
 from absl import logging
 from flax import traverse_util
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import initial_weights, tasks
 from jax_dsgd.trainer.config import errors

@@ -19,7 +19,7 @@ from typing import Any
 
 import jax
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.config import errors, schema
 
 MANIFEST = 'jax_dsgd_files.json'

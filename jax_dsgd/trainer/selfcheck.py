@@ -20,7 +20,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.models.language import attention
 
 PLAIN = 'plain'

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 
 COMPILED = 'compiled'
 # Sites have no workdir, so each machine keeps its own programs.

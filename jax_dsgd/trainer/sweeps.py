@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import ml_collections
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import ownership, start_up, training
 from jax_dsgd.trainer.assembly import fields, pins
 from jax_dsgd.trainer.config import errors, loading

@@ -12,8 +12,9 @@ import ml_collections
 import optax
 from absl import logging
 
-from jax_dsgd import checks, processes
-from jax_dsgd.formats import configs
+from jax_dsgd import processes
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import start_up
 from jax_dsgd.trainer.assembly import build, fields, pins, pipelines, schedules
 from jax_dsgd.trainer.config import errors, schema

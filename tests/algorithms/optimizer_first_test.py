@@ -10,11 +10,11 @@ from jax_dsgd import (
   algorithms,
   compressors,
   ledger,
-  matrices,
   runtime,
   topologies,
   transforms,
 )
+from jax_dsgd._internal import matrices
 
 W = 4
 AXIS = {'axis_name': 'workers'}

@@ -17,7 +17,8 @@ import numpy as np
 import pytest
 import tensorstore
 
-from jax_dsgd import checkpoint, paths
+from jax_dsgd import checkpoint
+from jax_dsgd._internal import paths
 from jax_dsgd.checkpoint import _event_loops, _files
 from tests import object_store
 

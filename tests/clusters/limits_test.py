@@ -6,7 +6,8 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from jax_dsgd import clusters, paths, simulation
+from jax_dsgd import clusters, simulation
+from jax_dsgd._internal import paths
 
 KIND = '  - {count: 6, law: {constant: {seconds: 1.0}}}\n'
 FILE = 'workers:\n' + KIND

@@ -11,11 +11,11 @@ from jax_dsgd import (
   algorithms,
   collectives,
   compressors,
-  leaves,
   memories,
   runtime,
   transforms,
 )
+from jax_dsgd._internal import leaves
 from jax_dsgd.exchange import _chunks
 
 AXIS = 'workers'

@@ -5,7 +5,8 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import algorithms, compressors, devices, runtime
+from jax_dsgd import algorithms, compressors, runtime
+from jax_dsgd._internal import devices
 from jax_dsgd.collectives import _buckets
 from jax_dsgd.compressors import _tree
 from jax_dsgd.trainer.models.language import head

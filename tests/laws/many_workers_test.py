@@ -12,14 +12,8 @@ import pytest
 from jax.extend import core
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
-from jax_dsgd import (
-  algorithms,
-  collectives,
-  costs,
-  memories,
-  topologies,
-  transforms,
-)
+from jax_dsgd import algorithms, collectives, memories, topologies, transforms
+from jax_dsgd._internal import costs
 from tests.laws.algorithms_test import AXIS, ROWS, optimum, problem, trajectory
 from tests.laws.transform_examples import TRANSFORMS
 

@@ -17,7 +17,6 @@ import pytest
 from jax_dsgd import (
   algorithms,
   checkpoint,
-  membership,
   memories,
   parallel,
   processes,
@@ -25,8 +24,9 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from jax_dsgd._internal import membership
+from jax_dsgd._internal.compat import adapters
 from jax_dsgd.actors._sites import rows as site_rows
-from jax_dsgd.compat import adapters
 from jax_dsgd.processes import _elastic
 from tests.laws import algorithms_test as methods
 from tests.laws.algorithms_test import AXIS, ROWS, D, W, optimum, problem

@@ -11,15 +11,8 @@ from flax import serialization
 from flax.training import train_state
 
 import jax_dsgd as dsgd
-from jax_dsgd import (
-  collectives,
-  leaves,
-  ledger,
-  membership,
-  planning,
-  runtime,
-  transforms,
-)
+from jax_dsgd import collectives, ledger, planning, runtime, transforms
+from jax_dsgd._internal import leaves, membership
 
 AXIS = 'workers'
 METHODS = {

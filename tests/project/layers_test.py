@@ -18,6 +18,7 @@ import sys
 import pytest
 
 import jax_dsgd
+from jax_dsgd._internal.formats import modules as old_paths
 from tests.project.releases import interface
 
 ROOT = pathlib.Path(jax_dsgd.__file__).parent
@@ -74,26 +75,10 @@ APPLICATION = {
     'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
   ],
 }  # fmt: skip
-# What the top `__init__` does not show: helpers, and the parts that transforms
-# are built of.
-INTERNAL = {
-  'float32',
-  'formats',
-  'fragments',
-  'shards',
-  'checks',
-  'devices',
-  'leaves',
-  'lines',
-  'matrices',
-  'membership',
-  'paths',
-  'collectives',
-  'compat',
-  'costs',
-  'entrywise',
-  'exchange',
-}
+# What the top `__init__` does not show: the private package, and the parts that
+# authors of transforms import.
+PRIVATE = {x.stem for x in (ROOT / '_internal').glob('[!_]*')}
+INTERNAL = PRIVATE | {'collectives', 'exchange'}
 MOST_LINES = (
   320  # of code in a file: without docstrings, comments and blank lines
 )
@@ -126,7 +111,8 @@ every_file = pytest.mark.parametrize(
 
 def unit(file, root=ROOT):
   """The module or the folder that a file belongs to; None for the top `__init__`."""
-  first = file.relative_to(root).parts[0].removesuffix('.py')
+  parts = [x for x in file.relative_to(root).parts if x != '_internal']
+  first = parts[0].removesuffix('.py')
   return None if first == '__init__' else first
 
 
@@ -153,7 +139,7 @@ def test_every_unit_has_a_layer():
 def test_a_file_imports_lower_layers_or_its_own_folder(file):
   own = unit(file)
   for name in imports(file):
-    parts = name.split('.')
+    parts = name.replace('._internal.', '.').split('.')
     if parts[0] == 'jax_dsgd' and own is not None:
       other = parts[1]
       assert other in LAYERS, f'{file}: imports {name}'
@@ -250,7 +236,10 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
     names += [name.asname or name.name for name in node.names]
     if package == 'jax_dsgd':
       assert node.module in (package, 'jax_dsgd.transforms._methods.five')
-    elif (package, node.module) != ('jax_dsgd.planning', 'jax_dsgd.costs'):
+    elif (package, node.module) != (
+      'jax_dsgd.planning',
+      'jax_dsgd._internal.costs',
+    ):
       assert node.module.startswith(f'{package}._'), f'{file}: {node.module}'
   listed = getattr(importlib.import_module(package), '__all__', ())
   assert sorted(names) == sorted(set(listed))
@@ -260,6 +249,11 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
 def test_a_module_lists_what_it_defines(name):
   defined = interface.defined((ROOT / f'{name}.py').read_text())
   assert defined == sorted(getattr(jax_dsgd, name).__all__)
+
+
+def test_the_source_uses_no_earlier_path():
+  for file in FILES + EXPERIMENT_FILES:
+    assert not list(filter(old_paths.renamed, imports(file))), file
 
 
 def test_the_top_reexports_every_public_unit():
@@ -388,7 +382,7 @@ def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
   layers = [*APPLICATION[package], None]
   own = unit(file, ROOT.parent / package.replace('.', '/'))
   for name in imports(file):
-    parts = name.split('.')
+    parts = name.replace('._internal.', '.').split('.')
     assert parts[0] != 'configs', f'{file} must load {name} by its name'
     if name.startswith(f'{package}.'):
       other = name.removeprefix(f'{package}.').split('.')[0]

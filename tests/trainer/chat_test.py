@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from experiments.benchmarks import chat
-from jax_dsgd import paths, trainer
+from jax_dsgd import trainer
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import pins, tasks
 from jax_dsgd.trainer.data.text import corpora

@@ -10,7 +10,8 @@ from absl import flags
 from absl.testing import flagsaver
 from matplotlib.figure import Figure
 
-from jax_dsgd import checkpoint, paths, trainer
+from jax_dsgd import checkpoint, trainer
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import ownership, sweeps
 from jax_dsgd.trainer.cli import report as report_command
 from jax_dsgd.trainer.data.text import documents

@@ -5,7 +5,8 @@ import pytest
 from absl import flags
 from absl.testing import flagsaver
 
-from jax_dsgd import compressors, devices
+from jax_dsgd import compressors
+from jax_dsgd._internal import devices
 from jax_dsgd.trainer import selfcheck
 from jax_dsgd.trainer.cli import selfcheck as cli
 from jax_dsgd.trainer.config import errors

@@ -19,7 +19,7 @@ from unittest import mock
 
 import jax
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 # What all workers request, or each of them; None for an accelerator if there is one
 Wanted = Mapping[str, float] | Sequence[Mapping[str, float]] | None

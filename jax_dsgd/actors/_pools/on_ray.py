@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Self
 
 import jax
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._pools import connection, host, pool, ray_sites
 from jax_dsgd.actors._pools.pool import SERVER, Change, Order, Pool, Ref, Result

@@ -14,11 +14,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, exchange, leaves, simulation, transforms
+from jax_dsgd import exchange, simulation, transforms
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import local
 from jax_dsgd.actors._programs.program import Program
-from jax_dsgd.leaves import PyTree
 
 
 @contextlib.contextmanager

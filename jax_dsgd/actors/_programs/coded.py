@@ -10,9 +10,9 @@ import jax
 import numpy as np
 
 from jax_dsgd import codes, servers, simulation
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs.central import Gradients
-from jax_dsgd.leaves import PyTree
 
 
 class Coded(Gradients):

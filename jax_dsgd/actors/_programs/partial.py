@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import central
-from jax_dsgd.leaves import PyTree
 
 Counters = dict[str, Any]  # the integers of an optimizer's state, by path
 

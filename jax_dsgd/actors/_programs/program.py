@@ -9,9 +9,10 @@ from typing import Any
 import jax
 import numpy as np
 
-from jax_dsgd import leaves, servers, simulation
+from jax_dsgd import servers, simulation
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
-from jax_dsgd.leaves import PyTree
 
 Terms = Sequence[tuple[float, Any]]  # of a weighted sum of trees
 

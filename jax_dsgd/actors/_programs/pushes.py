@@ -10,9 +10,9 @@ import jax
 import numpy as np
 
 from jax_dsgd import servers, simulation
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs.program import Program
-from jax_dsgd.leaves import PyTree
 
 
 class Pushes(Program):

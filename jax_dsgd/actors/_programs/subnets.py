@@ -11,10 +11,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import collectives, leaves, simulation, transforms
+from jax_dsgd import collectives, simulation, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import partial
-from jax_dsgd.leaves import PyTree
 
 ByLayer = dict[str, Any]
 

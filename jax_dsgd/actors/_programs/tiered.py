@@ -10,11 +10,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, simulation, transforms
+from jax_dsgd import simulation, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._programs import local, partial
 from jax_dsgd.actors._tiers import Tiers
-from jax_dsgd.leaves import PyTree
 
 
 class _Payload(NamedTuple):

@@ -7,11 +7,11 @@ import math
 import time
 from collections.abc import Sequence
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import site
 from jax_dsgd.actors._sites.learner import Learner, Members
 from jax_dsgd.actors._sites.roster import Roster
-from jax_dsgd.leaves import PyTree
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 

@@ -12,14 +12,15 @@ from typing import Any, Self
 
 import numpy as np
 
-from jax_dsgd import checkpoint, checks, clusters, membership, simulation
+from jax_dsgd import checkpoint, clusters, simulation
+from jax_dsgd._internal import checks, membership
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _speeds, _store
 from jax_dsgd.actors._pools.pool import Pool
 from jax_dsgd.actors._sites import admission, roster, rows, site, storage
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.history import History
 from jax_dsgd.actors._sites.learner import Members
-from jax_dsgd.leaves import PyTree
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 

@@ -13,8 +13,8 @@ import numpy as np
 import optax
 
 from jax_dsgd import ledger, servers, transforms
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
-from jax_dsgd.leaves import PyTree
 
 Members = tuple[int, ...]  # sites, in the order of their ranks
 Row = dict[str, PyTree]  # 'params', 'state' and 'batch_stats' of one site

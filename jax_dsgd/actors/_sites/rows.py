@@ -11,9 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jax_dsgd import leaves, runtime, transforms
+from jax_dsgd import runtime, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites.learner import Row
-from jax_dsgd.leaves import PyTree
 
 AXIS = 'model'  # of the devices inside a site
 Named = Mapping[str, Any]  # leaves by the text of their paths

@@ -14,11 +14,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jax_dsgd import collectives, membership, runtime
+from jax_dsgd import collectives, runtime
+from jax_dsgd._internal import membership
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import inbox, rows
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.learner import Data, Learner, Members, Row
-from jax_dsgd.leaves import PyTree
 
 Deliver = Callable[..., object]  # `Inbox.deliver` of a site, from anywhere
 Identity = Mapping[str, str | float]  # what must be equal on all sites

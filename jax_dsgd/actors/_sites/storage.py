@@ -9,11 +9,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, leaves
+from jax_dsgd import checkpoint
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows as rows_lib
 from jax_dsgd.actors._sites.history import History
-from jax_dsgd.leaves import PyTree
 
 _HISTORY = 'history'
 

@@ -11,7 +11,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, checks, paths
+from jax_dsgd import checkpoint
+from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors import _job
 from jax_dsgd.actors._pools.on_ray import Ray
 from jax_dsgd.actors._pools.pool import Pool
@@ -20,7 +22,6 @@ from jax_dsgd.actors._records import Records
 from jax_dsgd.actors._sites.driver import Sites
 from jax_dsgd.actors._sites.learner import OfJob
 from jax_dsgd.actors._train import Run
-from jax_dsgd.leaves import PyTree
 
 
 def train_across_sites(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from jax_dsgd import checks
-from jax_dsgd.costs import ring_steps
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.costs import ring_steps
 
 _KINDS = ('all-reduce', 'reduce-scatter', 'all-gather')
 _ALGORITHMS = ('ring', 'halving_doubling', 'tree')

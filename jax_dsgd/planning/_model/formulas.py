@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 def exposed_seconds(

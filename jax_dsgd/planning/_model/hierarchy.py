@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks, clusters
+from jax_dsgd import clusters
+from jax_dsgd._internal import checks
 from jax_dsgd.planning._model.algorithms import (
   algorithms_of,
   collective_seconds,

@@ -10,8 +10,9 @@ import jax
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from jax_dsgd import checks, leaves, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import ledger
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._overlap.schedules import Message
 
 # Primitives whose results are ready only when they end.

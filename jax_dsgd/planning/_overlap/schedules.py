@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 class Message(NamedTuple):

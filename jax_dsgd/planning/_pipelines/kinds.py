@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jax_dsgd import checks, clusters
+from jax_dsgd import clusters
+from jax_dsgd._internal import checks
 from jax_dsgd.planning._pipelines.rows import Units, Work
 
 Kinds = list[list[int]]

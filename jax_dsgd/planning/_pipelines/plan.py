@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks, clusters
-from jax_dsgd.costs import ring_seconds
+from jax_dsgd import clusters
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.costs import ring_seconds
 from jax_dsgd.planning._model.hierarchy import COPIES
 from jax_dsgd.planning._pipelines import kinds as kinds_lib
 from jax_dsgd.planning._pipelines import search

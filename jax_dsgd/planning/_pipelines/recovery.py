@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy  # Loads `scipy.optimize` on first use.
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.planning._pipelines.plan import PipelinePlan, Stage, weights_of
 
 

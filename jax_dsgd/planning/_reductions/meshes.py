@@ -6,8 +6,8 @@ import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from jax_dsgd import checks
-from jax_dsgd.costs import Placement, Program, enumerate_placements
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.costs import Placement, Program, enumerate_placements
 from jax_dsgd.planning._model.hierarchy import Hierarchy
 from jax_dsgd.planning._reductions.plan import ProgramPlan, plan_program
 

@@ -7,8 +7,13 @@ import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from jax_dsgd import checks
-from jax_dsgd.costs import Instruction, Program, pieces_sent, valid_instructions
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.costs import (
+  Instruction,
+  Program,
+  pieces_sent,
+  valid_instructions,
+)
 from jax_dsgd.planning._model.hierarchy import Hierarchy
 
 

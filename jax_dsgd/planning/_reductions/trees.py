@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 class TreePlan(NamedTuple):

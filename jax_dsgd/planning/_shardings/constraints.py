@@ -19,7 +19,7 @@ from jax.sharding import (
   PartitionSpec,
 )
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._shardings import evaluate
 from jax_dsgd.planning._shardings import program as program_lib
 from jax_dsgd.planning._shardings.graph import Graph

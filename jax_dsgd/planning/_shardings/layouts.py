@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jax_dsgd.costs import ring_seconds
+from jax_dsgd._internal.costs import ring_seconds
 
 WHOLE = -1
 SUM = -2

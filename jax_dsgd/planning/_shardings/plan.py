@@ -12,8 +12,8 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, Mesh
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._shardings import compiled, constraints, search, splits
 from jax_dsgd.planning._shardings import memory as memory_lib
 from jax_dsgd.planning._shardings.graph import Graph

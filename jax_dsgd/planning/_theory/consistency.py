@@ -15,7 +15,7 @@ import math
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 def elastic_constant(

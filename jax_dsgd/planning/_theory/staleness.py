@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 class BestStep(NamedTuple):

@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks, clusters, codes
+from jax_dsgd import clusters, codes
+from jax_dsgd._internal import checks
 
 
 class TreeTrace(NamedTuple):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.simulation._policies.policy import Policy, View
 
 

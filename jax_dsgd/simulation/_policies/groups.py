@@ -7,7 +7,7 @@ import collections
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.simulation._policies.policy import (
   Groups,
   Policy,

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks, clusters
+from jax_dsgd import clusters
+from jax_dsgd._internal import checks
 
 # The arrival time of work that is still running. Any time computed from it means
 # "later".

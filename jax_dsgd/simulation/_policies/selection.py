@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.simulation._policies.policy import Policy, View
 
 Score = Callable[[np.ndarray, np.ndarray, np.random.Generator], np.ndarray]

@@ -7,7 +7,8 @@ import dataclasses
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks, planning
+from jax_dsgd import planning
+from jax_dsgd._internal import checks
 from jax_dsgd.simulation._policies.policy import Policy, Split, Task, View
 
 

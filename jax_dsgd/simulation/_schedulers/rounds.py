@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks, clusters, costs
+from jax_dsgd import clusters
+from jax_dsgd._internal import checks, costs
 from jax_dsgd.simulation._policies.policy import (
   Assignment,
   Groups,

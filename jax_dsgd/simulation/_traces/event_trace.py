@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.simulation._traces.trace import Trace, check_times, describe
 
 

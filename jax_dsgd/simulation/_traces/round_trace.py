@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from jax_dsgd import checks, costs
+from jax_dsgd._internal import checks, costs
 from jax_dsgd.simulation._traces.trace import Trace, check_times, describe
 
 

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from jax_dsgd import checks, paths
-from jax_dsgd.formats import stored
+from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.formats import stored
 
 
 class Trace:

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import clusters, runtime, servers, simulation, transforms
-from jax_dsgd.formats import configs
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import (
   demands,
   fields,

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 from absl import logging
 
-from jax_dsgd import matrices
+from jax_dsgd._internal import matrices
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.tasks.task import Task

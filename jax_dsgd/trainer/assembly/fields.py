@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from absl import logging
 
-from jax_dsgd import devices
-from jax_dsgd.formats import configs
+from jax_dsgd._internal import devices
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors, kinds, schema
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import optax
 
-from jax_dsgd import matrices
+from jax_dsgd._internal import matrices
 from jax_dsgd.transforms import muon_adamw
 
 __all__ = ('muon', 'muon_adamw')

@@ -21,7 +21,6 @@ import optax
 import jax_dsgd
 from jax_dsgd import (
   algorithms,
-  checks,
   clusters,
   codes,
   compressors,
@@ -31,7 +30,8 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.formats import modules
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.formats import modules
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import muon, optimizers
 from jax_dsgd.trainer.config import base, errors, kinds

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import leaves, transforms
+from jax_dsgd import transforms
+from jax_dsgd._internal import leaves
 
 __all__ = ('data_parallel',)
 

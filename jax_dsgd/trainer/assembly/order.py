@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jax_dsgd import compressors, leaves
+from jax_dsgd import compressors
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.tasks.task import Task
 

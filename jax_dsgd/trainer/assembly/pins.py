@@ -12,7 +12,7 @@ import numpy as np
 from absl import logging
 from jax.experimental import multihost_utils
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.assembly import initial_weights, names, tasks
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import hub

@@ -12,8 +12,9 @@ import ml_collections
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, parallel, planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import parallel, planning
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import build, fields, names, tasks
 from jax_dsgd.trainer.config import errors, layouts

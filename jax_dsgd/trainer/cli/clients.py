@@ -19,8 +19,8 @@ import numpy as np
 from absl import logging
 from matplotlib.figure import Figure
 
-from jax_dsgd import paths
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors, loading

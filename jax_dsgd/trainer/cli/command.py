@@ -15,7 +15,8 @@ import ml_collections
 from absl import app, flags, logging
 
 import jax_dsgd
-from jax_dsgd import paths, processes, trainer
+from jax_dsgd import processes, trainer
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.config import errors, loading, schema
 
 flags.DEFINE_string(

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from absl import flags
 
 import jax_dsgd
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
 
 

@@ -29,7 +29,8 @@ from typing import Any
 from absl import flags
 from matplotlib.figure import Figure
 
-from jax_dsgd import checks, clusters, planning, plots
+from jax_dsgd import clusters, planning, plots
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.assembly import build, pipelines, sharded_plans, sizes
 from jax_dsgd.trainer.assembly.plans import (
   Step,

@@ -19,7 +19,7 @@ import jax
 from absl import flags, logging
 
 import jax_dsgd
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer import selfcheck
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors

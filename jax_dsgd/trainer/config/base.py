@@ -11,7 +11,7 @@ from typing import Any
 
 import ml_collections
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.config import errors, schema
 
 # The functions at the top of the package, and the variants that run them

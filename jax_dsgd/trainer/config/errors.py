@@ -32,7 +32,7 @@ def config_errors(field: str | None = None) -> Iterator[None]:
     field: the dotted field that the line begins with; None if the message names
       it already.
 
-  >>> from jax_dsgd import checks
+  >>> from jax_dsgd._internal import checks
   >>> with config_errors():
   ...   checks.integer('config.steps', 0)
   Traceback (most recent call last):

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 class Type(NamedTuple):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 Layout = Mapping[str, Any]
 _KEYS = ('machines', 'layers', 'micro_batches', 'lost')

@@ -16,8 +16,8 @@ from typing import Any
 
 import ml_collections
 
-from jax_dsgd import checks, paths
-from jax_dsgd.formats import configs
+from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.config import errors, schema
 
 

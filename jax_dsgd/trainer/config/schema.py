@@ -6,7 +6,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.config import errors, kinds, layouts
 
 ENGINES = ('spmd', 'pipelined', 'replay', 'ray', 'sites')

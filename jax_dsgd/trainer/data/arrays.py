@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import datasets
 
 __all__ = ('from_arrays', 'standardized')

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.data import idx
 
 __all__ = (
@@ -267,7 +267,7 @@ def mnist(*, directory: str = '') -> Dataset:
 
 
 def whole_number(name: str, value: object, *, least: int) -> int:
-  """Returns the value as an int, like `jax_dsgd.checks.integer`, which would import JAX.
+  """Returns the value as an int, like `checks.integer`, which would import JAX.
 
   >>> whole_number('steps', 0, least=1)
   Traceback (most recent call last):

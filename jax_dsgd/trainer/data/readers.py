@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import numpy as np
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data import arrays as own_arrays
 from jax_dsgd.trainer.data import datasets, svmlight, tables
 

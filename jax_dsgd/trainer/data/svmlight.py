@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import delimited
 
 _UNPACK_BY_MAGIC = {

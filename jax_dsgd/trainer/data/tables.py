@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import cells, delimited
 
 MAX_CATEGORIES = 1000

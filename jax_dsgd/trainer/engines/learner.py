@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import actors, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.data import feeds
 from jax_dsgd.trainer.engines import spmd, steps

@@ -12,8 +12,9 @@ import jax
 import numpy as np
 import optax
 
-from jax_dsgd import checkpoint, leaves, parallel, planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint, parallel, planning
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, pipelines
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import loop, spmd, steps

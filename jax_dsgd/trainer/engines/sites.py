@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import actors, checkpoint, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import learner, loop, on_ray, pacing, spmd

@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, parallel, runtime, transforms
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import parallel, runtime, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.data import feeds, streams
 from jax_dsgd.trainer.engines import pacing

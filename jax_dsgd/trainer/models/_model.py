@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 
 Array = jax.Array | np.ndarray

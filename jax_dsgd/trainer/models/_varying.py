@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import jax
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 
 def unmarked(x: jax.Array) -> jax.Array:

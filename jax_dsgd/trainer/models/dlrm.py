@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _model
 from jax_dsgd.trainer.models.mlp import MLP

@@ -12,15 +12,9 @@ import numpy as np
 from flax import nnx
 from jax.sharding import PartitionSpec
 
-from jax_dsgd import (
-  checks,
-  compressors,
-  ledger,
-  memories,
-  parallel,
-  runtime,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import compressors, ledger, memories, parallel, runtime
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _model, _varying, transformer
 from jax_dsgd.trainer.models.language import staged

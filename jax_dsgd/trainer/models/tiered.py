@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _model
 from jax_dsgd.trainer.models.mlp import MLP

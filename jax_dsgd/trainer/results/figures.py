@@ -9,7 +9,7 @@ import jax
 from matplotlib.figure import Figure
 from PIL import ExifTags, Image
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.config import errors
 

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.results import metrics
 

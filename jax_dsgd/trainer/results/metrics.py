@@ -22,8 +22,8 @@ import numpy as np
 from absl import logging
 from jax.experimental import multihost_utils
 
-from jax_dsgd import checks, paths
-from jax_dsgd.formats import configs, modules, stored
+from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.formats import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import progress, sinks, trackers
 

@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Mapping
 from typing import Any
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import extras, ownership
 
 __all__ = ('Tracker', 'wandb')

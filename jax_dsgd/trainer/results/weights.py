@@ -13,8 +13,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, leaves, paths
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint
+from jax_dsgd._internal import leaves, paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import extras, ownership
 from jax_dsgd.trainer.results import metrics, stages
 from jax_dsgd.trainer.tasks import iterates

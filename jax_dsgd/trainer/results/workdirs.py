@@ -11,8 +11,9 @@ from typing import Any
 import jax
 from absl import logging
 
-from jax_dsgd import checkpoint, paths
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import checkpoint
+from jax_dsgd._internal import paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import datasets

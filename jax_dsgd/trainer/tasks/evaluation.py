@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import parallel, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import batches, blocks, datasets
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks import iterates, placement

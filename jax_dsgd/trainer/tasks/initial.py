@@ -10,8 +10,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.tasks.task import Task
 

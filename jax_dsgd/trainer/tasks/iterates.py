@@ -16,7 +16,7 @@ import numpy as np
 import optax
 from absl import logging
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.tasks import initial
 
 _Read = Callable[[], np.ndarray]

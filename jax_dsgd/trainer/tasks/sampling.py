@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import leaves, runtime
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import runtime
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks import iterates, placement
 from jax_dsgd.trainer.tasks.task import Task

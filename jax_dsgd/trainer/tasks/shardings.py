@@ -8,7 +8,7 @@ import jax
 from jax.sharding import AbstractMesh, Mesh
 
 from jax_dsgd import planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.tasks import initial
 from jax_dsgd.trainer.tasks.task import Batch, Task
 

@@ -16,8 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves, planning
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import planning
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora

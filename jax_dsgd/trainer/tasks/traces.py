@@ -11,8 +11,9 @@ import dataclasses
 import jax
 import numpy as np
 
-from jax_dsgd import clusters, paths, servers, simulation
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import clusters, servers, simulation
+from jax_dsgd._internal import paths
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import feeds
 
 Trace = simulation.EventTrace | simulation.RoundTrace

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 import optax
 
-from jax_dsgd import checks, collectives
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import (
   contribution_weight,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 
 def require_params(name: str, params: PyTree | None) -> None:

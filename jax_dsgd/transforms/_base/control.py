@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, collectives
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 
 
 class Control(NamedTuple):

@@ -16,9 +16,9 @@ from typing import Any
 import jax
 import optax
 
-from jax_dsgd import checks, leaves
-from jax_dsgd.formats import deprecation
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.formats import deprecation
+from jax_dsgd._internal.leaves import PyTree
 
 Function = Callable[[PyTree], PyTree]
 

@@ -9,8 +9,8 @@ import jax
 import optax
 from jax.interpreters import partial_eval
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 # What callbacks and custom VJPs raise in forward-mode differentiation
 _NOT_DIFFERENTIABLE = (NotImplementedError, TypeError, ValueError)

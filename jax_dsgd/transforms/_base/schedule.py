@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks, fragments, leaves
-from jax_dsgd.fragments import RoundStep, Stacked
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, fragments, leaves
+from jax_dsgd._internal.fragments import RoundStep, Stacked
+from jax_dsgd._internal.leaves import PyTree
 
 Period = int | Callable[[jax.Array], jax.Array]
 Phases = Callable[[str, jax.ShapeDtypeStruct], Sequence[int]]

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, NoReturn
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 _ADVICE = (
   'use algorithms.sparse_2d with a pattern `tables` that matches this leaf, and put other '

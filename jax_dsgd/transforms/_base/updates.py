@@ -7,11 +7,9 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import (
-  collectives,
-  leaves,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 
 def apply_in_float32(params: PyTree, updates: PyTree) -> PyTree:

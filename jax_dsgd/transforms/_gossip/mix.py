@@ -7,15 +7,8 @@ from collections.abc import Sequence
 import jax
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  exchange,
-  leaves,
-  memories,
-  topologies,
-)
+from jax_dsgd import collectives, compressors, exchange, memories, topologies
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import apply_in_float32, as_updates
 

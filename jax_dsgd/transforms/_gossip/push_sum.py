@@ -8,14 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  collectives,
-  compressors,
-  exchange,
-  leaves,
-  memories,
-  topologies,
-)
+from jax_dsgd import collectives, compressors, exchange, memories, topologies
+from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import apply_in_float32, as_updates
 

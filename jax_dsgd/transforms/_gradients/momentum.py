@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 # In float32: the momentum where the learning rate is 0
 _LARGEST_BELOW_ONE = 1 - 2.0**-24

@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, leaves, matrices
-from jax_dsgd.float32 import in_float32
+from jax_dsgd._internal import checks, leaves, matrices
+from jax_dsgd._internal.float32 import in_float32
 
 _ADAM_B2 = 0.99
 _RMS = 0.2  # of AdamW's updates

@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 # A remainder below this fraction of the gradient is rounding error, and its
 # direction means nothing. Two passes in float32 leave about 1e-7.

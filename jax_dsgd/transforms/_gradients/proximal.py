@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
 
 
 class StagesState(NamedTuple):

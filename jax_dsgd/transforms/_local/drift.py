@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, exchange, leaves, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 
 def is_offloaded(tree: PyTree) -> bool:

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 _NEVER = 2**31 - 1  # the length of a round that does not end
 

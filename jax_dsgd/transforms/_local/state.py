@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 
 OnSync = Callable[[Any, PyTree], Any]
 

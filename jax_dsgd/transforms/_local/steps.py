@@ -11,10 +11,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, ledger
-from jax_dsgd.formats import deprecation
-from jax_dsgd.fragments import Stacked
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, ledger
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.formats import deprecation
+from jax_dsgd._internal.fragments import Stacked
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field

@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, collectives, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import Control
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 from jax_dsgd.transforms._local.steps import LocalStepsState

@@ -11,8 +11,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, devices, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives
+from jax_dsgd._internal import devices, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.schedule import Due, Fragment, Schedule
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload

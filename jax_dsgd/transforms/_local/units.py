@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
 from jax_dsgd.transforms._base.schedule import Period
 
 

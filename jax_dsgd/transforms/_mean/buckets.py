@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 Buckets = Sequence[Sequence[int | str]]
 

@@ -8,14 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  exchange,
-  leaves,
-  memories,
-)
+from jax_dsgd import collectives, compressors, exchange, memories
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._base.control import control_field
 
 

@@ -11,15 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  costs,
-  exchange,
-  leaves,
-  ledger,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import checks, costs, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import contribution_weight, control_field
 from jax_dsgd.transforms._mean.buckets import (

@@ -9,15 +9,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  exchange,
-  leaves,
-  memories,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, exchange, memories
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import contribution_weight
 from jax_dsgd.transforms._mean.compressed import mean_channel, mean_through
 

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import checks, leaves, matrices, shards
+from jax_dsgd._internal import checks, leaves, matrices, shards
 
 
 def in_basis(

@@ -11,17 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  costs,
-  exchange,
-  leaves,
-  ledger,
-  memories,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, exchange, ledger, memories
+from jax_dsgd._internal import checks, costs, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 from jax_dsgd.transforms._mean.compressed import mean_channel

@@ -8,17 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  costs,
-  exchange,
-  leaves,
-  ledger,
-  matrices,
-  memories,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, ledger, memories
+from jax_dsgd._internal import checks, costs, leaves, matrices
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._mean.compressed import mean_through
 
 Rank = int | Callable[[str, jax.ShapeDtypeStruct], int]

@@ -9,18 +9,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  costs,
-  exchange,
-  leaves,
-  ledger,
-  matrices,
-  memories,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, exchange, ledger, memories
+from jax_dsgd._internal import checks, costs, leaves, matrices
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._mean import low_rank
 from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
 from jax_dsgd.transforms._mean.low_rank import Rank, matmul, orthonormalize

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, exchange, leaves, ledger
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._base.control import contribution_weight
 
 

@@ -8,8 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks, collectives, exchange, ledger, memories
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, ledger, memories
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 
 

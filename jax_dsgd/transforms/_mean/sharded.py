@@ -11,17 +11,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  checks,
-  collectives,
-  compressors,
-  entrywise,
-  exchange,
-  leaves,
-  ledger,
-  memories,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, exchange, ledger, memories
+from jax_dsgd._internal import checks, entrywise, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import as_updates

@@ -6,7 +6,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, compressors, exchange, leaves, memories
+from jax_dsgd import collectives, compressors, exchange, memories
+from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
 
 # Stands for a zero: it has a sign, and a message of nothing else counts as empty.

@@ -17,13 +17,12 @@ import optax
 from jax_dsgd import (
   collectives,
   compressors,
-  costs,
   exchange,
-  leaves,
   ledger,
   memories,
   topologies,
 )
+from jax_dsgd._internal import costs, leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._gossip.mix import mix_through
 from jax_dsgd.transforms._mean.compressed import mean_through

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd import checks, collectives
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._gradients.decay import decay_after
 from jax_dsgd.transforms._local import steps

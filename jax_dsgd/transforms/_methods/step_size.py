@@ -9,8 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import collectives, compressors, exchange, leaves, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors, exchange, ledger
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._gradients.decay import decay_after
 

@@ -8,15 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import (
-  codes,
-  collectives,
-  costs,
-  exchange,
-  leaves,
-  ledger,
-)
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import codes, collectives, exchange, ledger
+from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import (
   control_field,
   required_control_field,

@@ -9,7 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import collectives, leaves, ledger
+from jax_dsgd import collectives, ledger
+from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import (
   control_field,

@@ -8,8 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, exchange, leaves, ledger
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import required_control_field
 
 

@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import required_control_field
 

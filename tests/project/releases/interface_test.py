@@ -9,7 +9,7 @@ import warnings
 
 import pytest
 
-from jax_dsgd.formats import configs
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import names
 from tests.project.releases import interface
 

@@ -15,7 +15,7 @@ from flax import nnx, traverse_util
 
 import jax_dsgd as dsgd
 from jax_dsgd import trainer
-from jax_dsgd.formats import stored_states
+from jax_dsgd._internal.formats import stored_states
 from tests.project.releases import nnx_program, program, stored_test
 from tests.project.releases.stored_test import stored as stored
 

@@ -1,6 +1,7 @@
 """Programs of release 60c01fe warn and compute what they did; today's are unaffected."""
 
 import copy
+import importlib
 import inspect
 import json
 import pathlib
@@ -15,8 +16,8 @@ import pytest
 
 import jax_dsgd
 import jax_dsgd as dsgd
-from jax_dsgd.compat import library
-from jax_dsgd.formats import configs, deprecation
+from jax_dsgd._internal.compat import library
+from jax_dsgd._internal.formats import configs, deprecation, modules
 from jax_dsgd.trainer.assembly import fields
 from jax_dsgd.trainer.config import base, errors, loading
 from tests.project.releases import old_calls
@@ -184,6 +185,20 @@ def test_only_a_function_that_says_so_takes_old_calls():
     deprecation.adapt(jax_dsgd.algorithms, 'diloco', None)
 
 
-def test_a_module_of_a_checkout_is_missing_in_one_line():
-  with pytest.raises(ImportError, match='^old needs a checkout'):
-    deprecation.alias_of_checkout('old', 'absent_package.compat.module')
+def test_a_module_of_a_checkout_is_missing_in_one_line(monkeypatch):
+  monkeypatch.setitem(modules.RENAMED, 'jax_dsgd.old', 'absent.compat.module')
+  with pytest.raises(ImportError, match='^jax_dsgd.old needs a checkout'):
+    importlib.import_module('jax_dsgd.old')
+
+
+@pytest.mark.parametrize('old', [*modules.RENAMED, 'jax_dsgd.formats.stored'])
+def test_an_earlier_path_gives_the_same_module(old):
+  new = importlib.import_module(modules.renamed(old))
+  assert importlib.import_module(old) is new
+  assert new.__spec__.name == modules.renamed(old)
+
+
+def test_an_internal_module_is_still_an_attribute(monkeypatch):
+  monkeypatch.delitem(vars(jax_dsgd), 'leaves', raising=False)
+  assert jax_dsgd.leaves.__name__ == 'jax_dsgd._internal.leaves'
+  assert not hasattr(jax_dsgd, 'absent')

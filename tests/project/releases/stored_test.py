@@ -19,7 +19,7 @@ from experiments import metrics, report, train
 from experiments.servers import actors
 from experiments.servers import program as server_program
 from jax_dsgd import trainer
-from jax_dsgd.formats import stored_states
+from jax_dsgd._internal.formats import stored_states
 from jax_dsgd.trainer import sweeps
 from jax_dsgd.trainer.engines import on_ray
 from tests.project.releases import program
@@ -144,7 +144,7 @@ def test_payloads_of_an_old_layout_are_sent_anew():
 def test_the_files_of_a_later_release_are_refused(tmp_path, monkeypatch):
   state = {'x': np.ones(2)}
   with monkeypatch.context() as patch:
-    patch.setattr('jax_dsgd.formats.stored.FORMAT', 99)
+    patch.setattr('jax_dsgd._internal.formats.stored.FORMAT', 99)
     metrics.save_config(tmp_path, {})
     program.traces()['events'].save(tmp_path / 'trace.npz')
     with dsgd.checkpoint.Checkpoints(tmp_path / 'checkpoints') as saved:

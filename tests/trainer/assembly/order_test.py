@@ -89,7 +89,7 @@ def test_a_run_of_format_3_with_muon_on_the_wrong_leaves_resumes(
     return trainer.run(loading.load_config('finetune:smoke', fields), tmp_path)
 
   with monkeypatch.context() as patch:
-    patch.setattr('jax_dsgd.formats.stored.FORMAT', 3)
+    patch.setattr('jax_dsgd._internal.formats.stored.FORMAT', 3)
     patch.setitem(names.candidates('inner'), 'muon', optax.contrib.muon)
     before = run(4)
   with pytest.warns(UserWarning, match='optimizer state restart from zero'):

@@ -9,7 +9,7 @@ import struct
 import numpy as np
 import pytest
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.data import datasets, synthetic
 
 FILES = pathlib.Path(datasets.__file__).parent / 'files'

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.data import readers
 
 NUMBERS = st.floats(allow_nan=False, allow_infinity=False, width=32)

@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from jax_dsgd import paths, simulation
+from jax_dsgd import simulation
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import sweeps
 from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.results import metrics

@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Callable
 from typing import IO, Any
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 
 _VERSION = 1  # Raise it when the same key would get other content.
 _LARGE = 2**24  # Bytes from which a local file is not read at every start

@@ -11,7 +11,7 @@ import unicodedata
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data.text import tokenization
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import datasets, feeds, readers
 from jax_dsgd.trainer.data.text import (

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 Encode = Callable[[list[str]], list[list[int]]]
 

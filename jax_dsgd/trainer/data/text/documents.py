@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.data.text import cache, chats, contents, records
 

@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks, paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data.text import documents, encoding, token_files, windows
 
 Paths = paths.PathLike | Sequence[paths.PathLike]

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import numpy as np
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer.data.text import cache, tokenization, windows
 
 # llm.c begins with 256 int32: magic number, version, number of tokens, zeros.

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from jax_dsgd import paths
+from jax_dsgd._internal import paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.data.text import cuts

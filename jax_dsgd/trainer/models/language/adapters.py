@@ -7,7 +7,7 @@ import pathlib
 
 import numpy as np
 
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.models.language import config_json, tensors
 from jax_dsgd.trainer.models.language.settings import Architecture, Options

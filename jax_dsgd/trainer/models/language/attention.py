@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jax_dsgd import devices
+from jax_dsgd._internal import devices
 from jax_dsgd.trainer.models import _layers, _varying
 
 _Kernel = Callable[..., jax.Array]

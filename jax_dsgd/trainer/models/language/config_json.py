@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.models.language.settings import Architecture, RopeScaling
 

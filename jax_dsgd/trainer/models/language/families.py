@@ -13,8 +13,8 @@ import jax
 from absl import logging
 from flax import nnx
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _layers, _model
 from jax_dsgd.trainer.models.language import (

@@ -7,7 +7,7 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import devices
+from jax_dsgd._internal import devices
 from jax_dsgd.trainer.models import _layers
 
 _LOGITS_PER_CHUNK = 2**26  # per worker and device: 268 MB

@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jax_dsgd import checks, parallel
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import parallel
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.models import _model
 from jax_dsgd.trainer.models.language import decoder, families, head

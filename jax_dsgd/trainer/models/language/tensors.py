@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from flax import traverse_util
 
-from jax_dsgd import checks
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.models.language import config_json

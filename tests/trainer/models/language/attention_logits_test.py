@@ -6,7 +6,8 @@ import jax
 import numpy as np
 import pytest
 
-from jax_dsgd import matrices, trainer
+from jax_dsgd import trainer
+from jax_dsgd._internal import matrices
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import build, tasks
 from jax_dsgd.trainer.data import datasets

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 from jax._src.cudnn import fused_attention_stablehlo as cudnn
 
-from jax_dsgd import devices, runtime
+from jax_dsgd import runtime
+from jax_dsgd._internal import devices
 from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.models.language import attention
 

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from jax_dsgd.formats import stored_states
+from jax_dsgd._internal.formats import stored_states
 
 
 def upgrade(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:

@@ -7,9 +7,9 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from jax_dsgd.compat import adapters
-from jax_dsgd.formats import configs, deprecation
-from jax_dsgd.formats.deprecation import find
+from jax_dsgd._internal.compat import adapters
+from jax_dsgd._internal.formats import aliases, configs, deprecation
+from jax_dsgd._internal.formats.deprecation import find
 
 
 def _moved(module: str, names: str) -> dict[str, str]:
@@ -164,6 +164,7 @@ _CALLS = {
 @functools.cache
 def install() -> None:
   """Attaches the tables to the library, once."""
+  aliases.install('jax_dsgd')
   for path, renamed in _ARGUMENTS.items():
     deprecation.rename_arguments(*_split(path), renamed)
   for path, (old, new) in _FIELDS.items():

@@ -23,8 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 
 # Keys by which a state with `coupled` fields shows after it has become a dict
 _COUPLED_KEYS = (

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 _SUMS = ('all-reduce', 'reduce-scatter', 'reduce')
 _COLLECTIVES = (*_SUMS, 'all-gather', 'broadcast')

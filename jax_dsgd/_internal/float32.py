@@ -5,7 +5,7 @@ from __future__ import annotations
 import jax
 import optax
 
-from jax_dsgd import leaves
+from jax_dsgd._internal import leaves
 
 
 def in_float32(

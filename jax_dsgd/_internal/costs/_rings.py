@@ -17,7 +17,7 @@ from __future__ import annotations
 import numpy as np
 from numpy import typing as npt
 
-from jax_dsgd import checks
+from jax_dsgd._internal import checks
 
 _RING_KINDS = (
   'all-reduce',

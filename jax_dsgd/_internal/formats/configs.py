@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jax_dsgd.formats import deprecation
+from jax_dsgd._internal.formats import deprecation
 
 _RUNTIMES = {'simulate': 'emulate', 'spread': 'emulate_on_mesh'}
 _ALGORITHMS = {'dgs_sgd': 'synchronous_dgs'}
@@ -69,5 +69,5 @@ def current_file(path: str) -> str:
 
 
 def _file_of(module: str) -> str:
-  checkout = pathlib.Path(__file__).resolve().parents[2]
+  checkout = pathlib.Path(__file__).resolve().parents[3]
   return f'{checkout.joinpath(*module.split("."))}.py'

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jax_dsgd import shards
+from jax_dsgd._internal import shards
 
 PyTree = Any
 

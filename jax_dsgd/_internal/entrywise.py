@@ -24,8 +24,9 @@ import optax
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from jax_dsgd import collectives, compressors, leaves, shards
-from jax_dsgd.leaves import PyTree
+from jax_dsgd import collectives, compressors
+from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 
 Program = Any  # a jaxpr
 # Returns the equations of a program that are compared.
@@ -52,7 +53,7 @@ _BUILDING_BLOCKS = (
   *(x.__path__[0] + os.sep for x in (jax, optax, compressors)),
   *(str(x.__file__) for x in (contextlib, functools, leaves)),
 )
-_LIBRARY = os.path.dirname(__file__) + os.sep
+_LIBRARY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class Operation(NamedTuple):

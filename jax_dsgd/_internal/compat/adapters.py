@@ -15,15 +15,15 @@ from jax_dsgd import (
   codes,
   compressors,
   exchange,
-  leaves,
   memories,
   runtime,
   servers,
   simulation,
   transforms,
 )
-from jax_dsgd.formats.deprecation import find, warn
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.formats.deprecation import find, warn
+from jax_dsgd._internal.leaves import PyTree
 
 Function = Callable[..., Any]
 

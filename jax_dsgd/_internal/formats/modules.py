@@ -4,8 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from jax_dsgd.formats import configs
+from jax_dsgd._internal.formats import configs
 
+_INTERNAL = (
+  'checks compat costs devices entrywise float32 formats fragments leaves lines '
+  'matrices membership paths shards'
+)
+# Old module -> the same module today. A package stands for the modules in it too.
+RENAMED = {
+  **{f'jax_dsgd.{x}': f'jax_dsgd._internal.{x}' for x in _INTERNAL.split()},
+  'jax_dsgd.compat.ray_actors': 'experiments.compat.ray_actors',
+  'jax_dsgd.compat.ray_program': 'experiments.compat.ray_program',
+}
 # Like `MOVED`, for the paths that only release 60c01fe had. These warn.
 DEPRECATED = {
   'experiments.launch.actors': ['experiments.compat.ray_actors'],
@@ -57,6 +67,19 @@ def current_name(name: Any) -> Any:
   module, colon, function = str(name).partition(':')
   targets = targets_of(module)
   return f'{targets[0]}:{function}' if colon and targets else name
+
+
+def renamed(name: str) -> str | None:
+  """Returns today's path of a module that was renamed as a whole.
+
+  >>> renamed('jax_dsgd.formats.stored')
+  'jax_dsgd._internal.formats.stored'
+  """
+  if name in RENAMED:
+    return RENAMED[name]
+  package, _, module = name.rpartition('.')
+  new = renamed(package) if package else None
+  return new and f'{new}.{module}'
 
 
 def targets_of(name: str) -> list[str]:

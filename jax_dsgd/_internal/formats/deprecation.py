@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import inspect
 import operator
 import pkgutil
-import sys
 import typing
 import warnings
 from collections.abc import Callable, Mapping
@@ -92,18 +90,6 @@ def add_attribute(
     return (get or operator.attrgetter(new))(self)
 
   cls.__getattr__ = lookup
-
-
-def alias_of_checkout(old: str, new: str) -> None:
-  """Makes a module that is being imported the same as one that a wheel does not have."""
-  try:
-    sys.modules[old] = importlib.import_module(new)
-  except ModuleNotFoundError as error:
-    if not f'{new}.'.startswith(f'{error.name}.'):
-      raise
-    raise ImportError(
-      f'{old} needs a checkout of jax_dsgd on the path; without one, use jax_dsgd.actors'
-    ) from None
 
 
 def takes_old_calls(function: _F) -> _F:

@@ -15,8 +15,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import checks, leaves
-from jax_dsgd.leaves import PyTree
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
 
 # Patterns of paths; a mapping also gives the layer axis, which is otherwise 0.
 Stacked = str | Sequence[str] | Mapping[str, int]
