@@ -12,17 +12,18 @@
 * `replay` computes the parameters of a run again from its trace.
 """
 
-from jax_dsgd.actors._job import Job
-from jax_dsgd.actors._pools.connection import without_cloud_detection
-from jax_dsgd.actors._pools.emulated import Emulated
-from jax_dsgd.actors._pools.on_ray import Ray
-from jax_dsgd.actors._pools.pool import LostError
-from jax_dsgd.actors._records import Records
+from jax_dsgd.actors._policies.train import period_of, replay, train
+from jax_dsgd.actors._pools import Emulated, Ray
+from jax_dsgd.actors._shared.connection import (
+  LostError,
+  without_cloud_detection,
+)
+from jax_dsgd.actors._shared.jobs import Job
+from jax_dsgd.actors._shared.records import Records, Run
+from jax_dsgd.actors._shared.tiers import Tiers
 from jax_dsgd.actors._sites.driver import Sites
 from jax_dsgd.actors._sites.learner import Learner
 from jax_dsgd.actors._sites.training import train_across_sites
-from jax_dsgd.actors._tiers import Tiers
-from jax_dsgd.actors._train import Run, period_of, replay, train
 
 __all__ = (
   'Emulated',

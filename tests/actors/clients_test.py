@@ -19,7 +19,7 @@ from jax_dsgd import (
   trainer,
   transforms,
 )
-from jax_dsgd.actors._programs import choice
+from jax_dsgd.actors._policies.programs import choice
 from jax_dsgd.trainer.results import report
 from tests.actors import jobs
 from tests.trainer.engines.on_ray_test import config

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from jax_dsgd import actors, runtime, servers, simulation
-from jax_dsgd.actors._programs import choice
+from jax_dsgd.actors._policies.programs import choice
 from tests.actors import jobs
 
 STEPS = 24

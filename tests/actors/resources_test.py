@@ -4,7 +4,7 @@ import types
 
 import pytest
 
-from jax_dsgd.actors._pools import connection
+from jax_dsgd.actors._shared import connection
 
 
 def cluster(*nodes):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from experiments.benchmarks import start_up as benchmark
-from jax_dsgd.actors._pools import connection
+from jax_dsgd.actors._shared import connection
 
 FAULTS = """
 import resource, sys, threading

@@ -15,8 +15,7 @@ import numpy as np
 from jax_dsgd import checkpoint, clusters, simulation
 from jax_dsgd._internal import checks, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors import _speeds, _store
-from jax_dsgd.actors._pools.pool import Pool
+from jax_dsgd.actors._shared import speeds
 from jax_dsgd.actors._sites import admission, roster, rows, site, storage
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.history import History
@@ -44,7 +43,7 @@ class Sites:
   def __init__(
     self,
     source: roster.Source,
-    pool: Pool,
+    pool: roster.Launcher,
     *,
     min_sites: int | None = None,
     shards: int | Sequence[int] = 1,
@@ -160,11 +159,11 @@ class Sites:
     learner = self.learner
     trace = self._history.trace(learner.workers, learner.batch_size)
     prior = clusters.uniform(learner.workers)
-    fitted, text = _speeds.fitted(
+    fitted, text = speeds.fitted(
       trace, prior, batch=learner.batch_size, work={}
     )
     if workdir:
-      _store.save_measured(workdir, trace, text)
+      speeds.save_measured(workdir, trace, text)
     return trace, fitted
 
   def replay(self, checkpoints: checkpoint.Checkpoints) -> PyTree:

@@ -14,7 +14,7 @@ import optax
 
 from jax_dsgd import ledger, servers, transforms
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors import _job
+from jax_dsgd.actors._shared import jobs
 
 Members = tuple[int, ...]  # sites, in the order of their ranks
 Row = dict[str, PyTree]  # 'params', 'state' and 'batch_stats' of one site
@@ -87,8 +87,8 @@ class Learner(abc.ABC):
 class OfJob(Learner):
   """The learner of a job. If that has only shapes, the driver sends the parameters."""
 
-  def __init__(self, source: _job.Source):
-    self._job = job = _job.built(source)
+  def __init__(self, source: jobs.Source):
+    self._job = job = jobs.built(source)
     is_server = isinstance(job.method, servers.ParameterServer)
     if is_server or job.code or job.control:
       raise ValueError(
@@ -100,7 +100,7 @@ class OfJob(Learner):
     shapes = jax.eval_shape(lambda x: x, job.params)
     self.shapes = {'params': shapes, 'batch_stats': {}}
     self._method = functools.cache(
-      lambda count: optax.with_extra_args_support(_job.method_of(job, count))
+      lambda count: optax.with_extra_args_support(jobs.method_of(job, count))
     )
 
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
@@ -117,7 +117,7 @@ class OfJob(Learner):
     return {'params': params, 'batch_stats': {}}, None
 
   def read(self, site: int, step: int, members: Members) -> Data:
-    batch = _job.read(self._job, site, step, self.batch_size)
+    batch = jobs.read(self._job, site, step, self.batch_size)
     numbers = {'worker': site, 'shard': site, 'count': step}
     numbers['examples'] = self.batch_size
     return batch, servers.Work(**jax.tree.map(np.int32, numbers))
@@ -126,7 +126,7 @@ class OfJob(Learner):
     self, frozen: PyTree, row: Row, data: Data
   ) -> tuple[PyTree, Any]:
     batch, work = data
-    loss, gradients = _job.value_and_grad(
+    loss, gradients = jobs.value_and_grad(
       self._job, row['params'], batch, None, work
     )
     return gradients, loss

@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
-from typing import Any
+from typing import Any, Protocol
 
 import jax
 
@@ -54,6 +54,16 @@ class Roster(abc.ABC):
   @abc.abstractmethod
   def close(self) -> None:
     """Ends all sites."""
+
+
+class Launcher(Protocol):
+  """What `Sites` needs of a pool, such as `Ray` or `Emulated`."""
+
+  def sites(
+    self, source: Source, learner: Learner, shards: Sequence[int]
+  ) -> Roster:
+    """Starts the sites, with `shards[i]` devices for site i."""
+    ...
 
 
 class Threads(Roster):

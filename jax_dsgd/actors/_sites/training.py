@@ -14,21 +14,19 @@ import numpy as np
 from jax_dsgd import checkpoint
 from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors import _job
-from jax_dsgd.actors._pools.on_ray import Ray
-from jax_dsgd.actors._pools.pool import Pool
-from jax_dsgd.actors._programs.local import mean_of_rows
-from jax_dsgd.actors._records import Records
+from jax_dsgd.actors._shared import jobs
+from jax_dsgd.actors._shared.records import Records, Run
 from jax_dsgd.actors._sites.driver import Sites
 from jax_dsgd.actors._sites.learner import OfJob
-from jax_dsgd.actors._train import Run
+from jax_dsgd.actors._sites.ray_sites import RayLauncher
+from jax_dsgd.actors._sites.roster import Launcher
 
 
 def train_across_sites(
-  job: _job.Source,
+  job: jobs.Source,
   *,
   steps: int,
-  pool: Pool | None = None,
+  pool: Launcher | None = None,
   records: Records | None = None,
   min_sites: int | None = None,
   shards: int | Sequence[int] = 1,
@@ -78,7 +76,7 @@ def train_across_sites(
   steps = checks.integer('steps', steps)
   records = records or Records()
   params = None
-  if isinstance(job, _job.Job) and job.init is None:
+  if isinstance(job, jobs.Job) and job.init is None:
     # A joiner need not download the initial parameters.
     params = jax.device_get(jax.tree.map(jnp.asarray, job.params))
     job = dataclasses.replace(job, params=jax.eval_shape(lambda x: x, params))
@@ -86,7 +84,7 @@ def train_across_sites(
   with contextlib.ExitStack() as stack:
     sites = Sites(
       functools.partial(OfJob, job),
-      pool or stack.enter_context(Ray()),
+      pool or stack.enter_context(RayLauncher()),
       min_sites=min_sites,
       shards=shards,
       params=params,
@@ -104,7 +102,7 @@ def train_across_sites(
     records.on_start(start)
     metrics, rows = _run(sites, records, start, steps)
     trace, fitted = sites.measured(records.workdir)
-    params = jax.tree.map(mean_of_rows, jax.device_get(rows['params']))
+    params = jax.tree.map(jobs.mean_of_rows, jax.device_get(rows['params']))
     return Run(params, trace, metrics, fitted, sites.restarts)
 
 

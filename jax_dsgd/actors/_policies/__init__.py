@@ -1,0 +1,1 @@
+"""Policies on real workers: a driver hands out tasks, and decides who waits for whom."""

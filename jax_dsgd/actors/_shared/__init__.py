@@ -1,0 +1,1 @@
+"""What policies and sites share: jobs, records, and the connection to Ray."""
