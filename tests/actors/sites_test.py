@@ -96,7 +96,7 @@ def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(caplog):
     sites.advance(16)
     rows = sites.rows()
     trace, _ = sites.measured()
-  # Loading reads step 0, and only the step of the void exchange is repeated.
+  # Loading reads step 0, and only the step of the aborted exchange is repeated.
   assert [x for shard, x in reads if shard == 0] == [
     0,
     *range(8),
@@ -151,11 +151,11 @@ def test_a_site_that_dies_between_two_messages_leaves_a_run_that_replays(
     inbox = roster._sites[1][0].inbox
     deliver = inbox.deliver
 
-    def lossy(epoch, tag, sender, message):
-      if (epoch, tag, sender) != (1, swaps, 2):
-        return deliver(epoch, tag, sender, message)
+    def lossy(quorum_id, tag, sender, message):
+      if (quorum_id, tag, sender) != (1, swaps, 2):
+        return deliver(quorum_id, tag, sender, message)
       roster._outages[:] = [(2, 0, 0)]
-      victim.inbox.void(epoch)
+      victim.inbox.abort(quorum_id)
 
     monkeypatch.setattr(inbox, 'deliver', lossy)
     sites.start(checkpoints)
@@ -172,11 +172,11 @@ def test_a_site_that_dies_between_two_messages_leaves_a_run_that_replays(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'name', ['start', 'refusal', 'regroup', 'metrics', 'evaluate', 'leaves']
+  'name', ['start', 'obstacle', 'reconfigure', 'metrics', 'evaluate', 'leaves']
 )
 @pytest.mark.parametrize('victim', [0, 2])
 def test_a_site_may_be_lost_in_any_call(name, victim, monkeypatch, tmp_path):
-  """The calls `refusal` and `regroup` are those with which site 2 joins, from site 0."""
+  """The calls `obstacle` and `reconfigure` are those with which site 2 joins, from site 0."""
   job = job_of(streaming())
   with (
     sites_of(job, [(2, 0, 8)], min_sites=1) as sites,
@@ -185,8 +185,8 @@ def test_a_site_may_be_lost_in_any_call(name, victim, monkeypatch, tmp_path):
     roster = sites._roster
     call = roster.call
 
-    def losing(called, arguments, epoch):
-      results = call(called, arguments, epoch)
+    def losing(called, arguments, quorum_id):
+      results = call(called, arguments, quorum_id)
       is_due = victim in results and (
         len(results) == 3 or name in ('start', 'leaves')
       )

@@ -30,7 +30,9 @@ LAYERS = {
   'shards': -1,
   'checks': 0,
   'devices': 0,
+  'intervals': 0,
   'lines': 0,
+  'needs': 0,
   'paths': 0,
   'formats': 0,
   'leaves': 0,
@@ -69,10 +71,8 @@ APPLICATION = {
     'assembly', 'engines', 'training', 'exporting', 'sweeps', 'selfcheck', 'cli', '__main__',
   ],
   'experiments': [
-    'compat',
-    'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'figures', 'lenet', 'niid_bench',
-    'rounds', 'meta_tasks', 'meta_tuning', 'meta_train', 'meta_compare', 'benchmarks', 'papers',
-    'clients', 'launch', 'plan', 'report', 'servers', 'sweep', 'train',
+    'compat', 'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'figures', 'niid',
+    'meta', 'benchmarks', 'papers',
   ],
 }  # fmt: skip
 # What the top `__init__` does not show: the private package, and the parts that
@@ -151,6 +151,27 @@ def test_a_file_imports_lower_layers_or_its_own_folder(file):
       assert other == own or not any(
         part.startswith('_') for part in parts[1:]
       ), name
+
+
+# The parts of `actors`, and the others that each may import
+IN_ACTORS = {
+  '_shared': set(),
+  '_policies': {'_shared'},
+  '_sites': {'_shared'},
+  '_pools': {'_shared', '_policies', '_sites'},
+}
+
+
+def test_policies_and_sites_do_not_import_each_other():
+  root = ROOT / 'actors'
+  files = [x for x in root.rglob('*.py') if unit(x, root)]
+  assert {unit(x, root) for x in files} == IN_ACTORS.keys()
+  for file in files:
+    own = unit(file, root)
+    for name in imports(file):
+      if name.split('.')[:2] == ['jax_dsgd', 'actors']:
+        other = name.removeprefix('jax_dsgd.actors.').split('.')[0]
+        assert other in {own, *IN_ACTORS[own]}, f'{file} imports {name}'
 
 
 @every_file

@@ -1,4 +1,4 @@
-"""Which sites may train: those that equal the driver, once there are enough."""
+"""Which sites may join a quorum, and how many a quorum needs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,13 @@ _LOG = logging.getLogger('jax_dsgd.actors')
 
 
 def minimum(min_sites: int | None, workers: int, lost_part: str) -> int:
-  """Returns the sites that a run needs to go on, given what it would lose with one."""
+  """Returns the size of the smallest quorum.
+
+  Args:
+    min_sites: the user's minimum, if any.
+    workers: the number of sites.
+    lost_part: the state that is lost with any one site; '' if there is none.
+  """
   if min_sites is None:
     return workers if lost_part else 1
   checks.integer('min_sites', min_sites, at_most=workers)
@@ -38,8 +44,11 @@ def per_site(shards: int | Sequence[int], workers: int) -> list[int]:
   return [checks.integer('shards', x) for x in counts]
 
 
-class Gate:
-  """Compares each site with the driver, and in what that lacks with the first site."""
+class Admission:
+  """Admits the sites whose versions, data and weights match the driver's.
+
+  Values that the driver lacks are compared with those of the first site.
+  """
 
   def __init__(self, roster: Roster, learner: Learner, frozen: PyTree):
     self._roster = roster
@@ -49,17 +58,17 @@ class Gate:
     self._has_started = False
 
   def wait_for(self, count: int) -> None:
-    """Waits for the first sites, and raises the fault of any."""
+    """Waits for the first sites, and raises if any fails to load or to match."""
     while (found := len(self.ready())) < count:
-      self._roster.wait(f'{found} of at least {count} sites are there')
-    # Sites that start together should not have to join.
+      self._roster.wait(f'only {found} of at least {count} sites are ready')
+    # Wait briefly for the rest: a site in the first quorum need not heal.
     end = time.monotonic() + self._roster.grace
     while len(self.ready()) < self._workers and time.monotonic() < end:
       time.sleep(0.1)
     self._has_started = True
 
   def ready(self) -> Members:
-    """Returns the sites that may train. A faulty one does not end a run that has started."""
+    """Returns the admitted sites, in the order of their ranks."""
     admitted = []
     for index, loaded in sorted(self._roster.ready().items()):
       fault = loaded
@@ -68,15 +77,19 @@ class Gate:
       if not isinstance(fault, Exception):
         admitted.append(index)
       elif self._has_started:
+        # One faulty site must not end a run that has started.
         _LOG.warning('site %d cannot join this run: %s', index, fault)
         self._roster.dismiss(index)
       else:
+        # At the start, it probably shows a mistake in the setup.
         raise fault
     return tuple(admitted)
 
   def _difference(self, index: int, loaded: site.Identity) -> Exception | None:
+    """Returns an error that names the first mismatch; None if there is none."""
     for name, x in loaded.items():
       expected, owner = self._expected.setdefault(name, (x, f'site {index}'))
+      # Norms of weights round differently on other devices.
       if isinstance(x, float) and math.isclose(
         x, float(expected), rel_tol=1e-5
       ):

@@ -1,4 +1,4 @@
-"""Who was a member when, and what each site has sent and waited. Checkpoints hold it."""
+"""The quorums of a run, and the traffic and times of its sites. Checkpoints store it."""
 
 from __future__ import annotations
 
@@ -18,50 +18,58 @@ class History:
   """The record of a run.
 
   Attributes:
-    changes: `[step, members, kept]`; kept is None at a start or a checkpoint.
-    turns: `[steps done, start, end, [[site, seconds of computation], ...]]`.
+    changes: `[step, members, survivors]` for each quorum. `survivors` is None if it
+      began at step 0 or from a checkpoint.
+    segments: `[steps done, start, end, [[site, seconds of computation], ...]]`.
     totals: the metrics that add up, such as 'site0_bytes'.
   """
 
   changes: list[Any] = dataclasses.field(default_factory=list)
-  turns: list[Any] = dataclasses.field(default_factory=list)
+  segments: list[Any] = dataclasses.field(default_factory=list)
   totals: dict[str, float] = dataclasses.field(default_factory=dict)
 
   @classmethod
   def decoded(cls, array: np.ndarray) -> Self:
     """Undoes `encoded`."""
-    return cls(**json.loads(np.asarray(array).tobytes()))
+    stored = json.loads(np.asarray(array).tobytes())
+    return cls(stored['changes'], stored['turns'], stored['totals'])
 
   def encoded(self) -> np.ndarray:
-    """Returns the bytes of a JSON text."""
-    return np.frombuffer(json.dumps(vars(self)).encode(), np.uint8)
+    """Returns the bytes of a JSON text, in which the segments are named 'turns'."""
+    stored = {
+      'changes': self.changes,
+      'turns': self.segments,
+      'totals': self.totals,
+    }
+    return np.frombuffer(json.dumps(stored).encode(), np.uint8)
 
   @property
   def seconds(self) -> float:
-    """When the last turn ended."""
-    return self.turns[-1][2] if self.turns else 0.0
+    """When the last segment ended."""
+    return self.segments[-1][2] if self.segments else 0.0
 
   def add(self, name: str, amount: float) -> None:
     """Adds to one of the totals."""
     self.totals[name] = self.totals.get(name, 0.0) + amount
 
   def add_change(
-    self, step: int, members: Members, kept: Members | None
+    self, step: int, members: Members, survivors: Members | None
   ) -> None:
-    """Notes new members, and forgets the turns after their first step."""
-    while self.turns and self.turns[-1][0] > step:
-      self.turns.pop()
-    self.changes.append([step, members, kept])
+    """Records a new quorum, and drops the segments that were rolled back."""
+    while self.segments and self.segments[-1][0] > step:
+      self.segments.pop()
+    self.changes.append([step, members, survivors])
 
-  def add_turn(
+  def add_segment(
     self, step: int, start: float, end: float, seconds: Mapping[int, float]
   ) -> None:
-    """Notes a turn, and how long each member computed in it."""
+    """Records a segment, and how long each member computed in it."""
     for site, computed in seconds.items():
       self.add(f'site{site}_waiting_seconds', max(end - start - computed, 0))
-    if step > (self.turns[-1][0] if self.turns else 0):
+    # A segment that only drained an exchange, or was aborted, may add no step.
+    if step > (self.segments[-1][0] if self.segments else 0):
       by_site = [[site, round(x, 5)] for site, x in seconds.items()]
-      self.turns.append([step, round(start, 5), round(end, 5), by_site])
+      self.segments.append([step, round(start, 5), round(end, 5), by_site])
 
   def text(self, members: Members) -> str:
     """Returns the bytes and the waiting time of some sites."""
@@ -72,13 +80,13 @@ class History:
     )
 
   def trace(self, workers: int, batch_size: int) -> simulation.RoundTrace:
-    """Returns one round per turn, in which the members are active."""
-    computed = np.full((len(self.turns), workers), np.nan)
-    for row, (*_, by_site) in zip(computed, self.turns, strict=True):
+    """Returns one round per segment, in which the members are active."""
+    computed = np.full((len(self.segments), workers), np.nan)
+    for row, (*_, by_site) in zip(computed, self.segments, strict=True):
       for site, seconds in by_site:
         if site < workers:  # The run may have resumed with fewer.
           row[site] = seconds
-    steps, start, end = np.reshape([x[:3] for x in self.turns], (-1, 3)).T
+    steps, start, end = np.reshape([x[:3] for x in self.segments], (-1, 3)).T
     active = np.isfinite(computed)
     started = np.where(active, start[:, None], np.nan)
     return simulation.RoundTrace(

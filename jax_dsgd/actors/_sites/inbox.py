@@ -7,12 +7,12 @@ from collections.abc import Collection, Hashable
 from typing import Any
 
 
-class VoidError(Exception):
-  """The driver has ended this group of members, since one of them is lost."""
+class AbortedError(Exception):
+  """The quorum was aborted, so its messages will not arrive."""
 
 
 class Inbox:
-  """Keeps messages until they are needed. Each group of members has an *epoch*.
+  """Keeps messages by quorum, tag and sender until they are needed. It is thread-safe.
 
   Attributes:
     awaited: the sites that this one is waiting for.
@@ -23,38 +23,42 @@ class Inbox:
     self.awaited: frozenset[int] = frozenset()
     self.arrivals = 0
     self._messages: dict[tuple[int, Hashable, int], Any] = {}
-    self._void = -1  # The newest epoch that has ended
+    self._aborted = -1  # The id of the newest quorum that has ended
     self._changed = threading.Condition()
 
   def deliver(
-    self, epoch: int, tag: Hashable, sender: int, message: Any
+    self, quorum_id: int, tag: Hashable, sender: int, message: Any
   ) -> None:
-    """Adds a message."""
+    """Adds a message, unless its quorum was aborted."""
     with self._changed:
-      if epoch > self._void:
-        self._messages[epoch, tag, sender] = message
+      if quorum_id > self._aborted:
+        self._messages[quorum_id, tag, sender] = message
         self.arrivals += 1
         self._changed.notify_all()
 
-  def void(self, epoch: int) -> None:
-    """Ends an epoch and those before it."""
+  def abort(self, quorum_id: int) -> None:
+    """Ends a quorum and all earlier ones: drops their messages, and wakes `take`."""
     with self._changed:
-      self._void = max(self._void, epoch)
-      self._messages = {k: x for k, x in self._messages.items() if k[0] > epoch}
+      self._aborted = max(self._aborted, quorum_id)
+      self._messages = {
+        k: x for k, x in self._messages.items() if k[0] > quorum_id
+      }
       self._changed.notify_all()
 
   def take(
-    self, epoch: int, tag: Hashable, senders: Collection[int]
+    self, quorum_id: int, tag: Hashable, senders: Collection[int]
   ) -> dict[int, Any]:
-    """Waits for a message from each sender, or raises `VoidError`."""
+    """Waits for a message from each sender, or raises `AbortedError`."""
 
     def is_over():
-      missing = (x for x in senders if (epoch, tag, x) not in self._messages)
-      self.awaited = frozenset(() if epoch <= self._void else missing)
+      missing = (
+        x for x in senders if (quorum_id, tag, x) not in self._messages
+      )
+      self.awaited = frozenset(() if quorum_id <= self._aborted else missing)
       return not self.awaited
 
     with self._changed:
       self._changed.wait_for(is_over)
-      if epoch <= self._void:
-        raise VoidError
-      return {x: self._messages.pop((epoch, tag, x)) for x in senders}
+      if quorum_id <= self._aborted:
+        raise AbortedError
+      return {x: self._messages.pop((quorum_id, tag, x)) for x in senders}

@@ -1,4 +1,9 @@
-"""Sites as Ray actors. Payloads go from actor to actor, and never through the driver."""
+"""Sites as Ray actors. Payloads go from actor to actor, and never through the driver.
+
+While a call runs, the driver polls a heartbeat of each site. A site is lost if its
+actor dies, its heartbeat times out, or it makes no progress without waiting for a
+peer. The driver then kills it, requests a new actor, and aborts the quorum.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,9 @@ _COMPILE_EVENTS = '/jax/core/compile/'
 
 
 class _Status(NamedTuple):
-  moves: int
+  """The answer to a heartbeat."""
+
+  progress: int
   is_compiling: bool
   awaited: frozenset[int]
 
@@ -70,20 +77,21 @@ class _Host:
     return os.getpid(), socket.gethostname()
 
   def status(self) -> _Status:
-    """Tells whether the site moves."""
+    """Answers a heartbeat."""
     site = self._site
-    moves = site.moves + site.inbox.arrivals
-    return _Status(moves, self._compilations > 0, site.inbox.awaited)
+    progress = site.progress + site.inbox.arrivals
+    return _Status(progress, self._compilations > 0, site.inbox.awaited)
 
   def _count_compilation(
     self, change: int, event: str, *_: Any, **__: Any
   ) -> None:
     if event.startswith(_COMPILE_EVENTS):
       self._compilations += change
-      self._site.moves += 1
+      self._site.progress += 1
 
 
 def _mail(handle: Any, name: str, *args: Any) -> None:
+  """Calls a method of a site's inbox, even while the site computes. It does not wait."""
   handle.mail.options(concurrency_group='aside').remote(name, *args)
 
 
@@ -97,8 +105,8 @@ class _Actor:
   loaded: Identity | Exception | None = None
   heartbeat: Any = None  # The reference to a status that has not come yet
   status: _Status = _Status(0, False, frozenset())
-  heard: float = math.inf
-  moved: float = math.inf
+  heard: float = math.inf  # when it last answered a heartbeat
+  progressed: float = math.inf  # when it last showed progress
 
 
 class RayLauncher(connection.Connection):
@@ -155,15 +163,16 @@ class Actors(roster.Roster):
     return {index: x for index, x in loaded.items() if x is not None}
 
   def call(
-    self, name: str, arguments: Mapping[int, Sequence[Any]], epoch: int
+    self, name: str, arguments: Mapping[int, Sequence[Any]], quorum_id: int
   ) -> dict[int, Any]:
     start = time.monotonic()
     actors = {index: self._actors[index] for index in arguments}
     running = {}
     for index, actor in actors.items():
       running[actor.handle.call.remote(name, *arguments[index])] = index
-      actor.heard = actor.moved = start
+      actor.heard = actor.progressed = start
       actor.status = actor.status._replace(awaited=frozenset())
+    # Training ends a wait for sites, so the next one is timed anew.
     self._waiting = None if name == 'advance' else self._waiting
 
     results = {}
@@ -174,7 +183,7 @@ class Actors(roster.Roster):
       lost = {}
       for ref in done:
         index = running.pop(ref)
-        actors[index].moved = time.monotonic()
+        actors[index].progressed = time.monotonic()
         try:
           results[index] = self._get(ref)
         except _DiedError:
@@ -182,14 +191,16 @@ class Actors(roster.Roster):
         except jax.errors.JaxRuntimeError as error:  # Such as a failed GPU
           lost[index] = f'failed with {" ".join(str(error).split())[:200]!r}'
       if not done:
+        # No site has finished within a heartbeat: look for hung ones.
         lost = self._hung(actors, set(running.values()), name, start)
       for index, reason in lost.items():
+        # Abort. The survivors stop waiting for the lost site, and still report.
         self._restart(index, reason)
         results.pop(index, None)
         del actors[index]
         running = {ref: x for ref, x in running.items() if x != index}
         for actor in actors.values():
-          _mail(actor.handle, 'void', epoch)
+          _mail(actor.handle, 'abort', quorum_id)
     return results
 
   def address(self, site: int) -> Deliver:
@@ -201,6 +212,7 @@ class Actors(roster.Roster):
 
   def wait(self, reason: str) -> None:
     coming = {k: x for k, x in self._actors.items() if x.loaded is None}
+    # A site without an actor was dismissed, or has no restart left.
     if not coming and len(self._actors) < len(self._restarts):
       raise connection.LostError(f'no further site will come, but {reason}')
     self._waiting = self._waiting or connection.Waiting(self._ray)
@@ -229,6 +241,7 @@ class Actors(roster.Roster):
     )
 
   def _restart(self, index: int, reason: str) -> None:
+    """Kills a lost site, and requests a new actor if it has restarts left."""
     self.dismiss(index)
     self.restarted += 1
     if not self._restarts[index]:
@@ -239,15 +252,17 @@ class Actors(roster.Roster):
     self._actors[index] = self._start(index)
 
   def _check_loading(self, index: int, actor: _Actor) -> None:
+    """Polls an actor that is starting, and sets `loaded` once it is ready or has failed."""
     try:
-      if actor.where and self._is_there(actor.where):
+      if actor.where and self._is_ready(actor.where):
+        # It has a machine now. Waiting for one has no timeout, but loading has.
         self._processes[index], machine = self._get(actor.where)
         _LOG.info(
           'site %d is process %d on %s', index, self._processes[index], machine
         )
         actor.where = None
         actor.heard = time.monotonic()
-      if not actor.where and self._is_there(actor.loading):
+      if not actor.where and self._is_ready(actor.loading):
         actor.loaded = self._get(actor.loading)
       elif time.monotonic() > actor.heard + connection.PREPARATION:
         self._restart(index, 'did not load the job')
@@ -265,7 +280,7 @@ class Actors(roster.Roster):
     name: str,
     start: float,
   ) -> dict[int, str]:
-    """Takes the heartbeats, and returns the sites that hold up a call, with the reasons."""
+    """Polls the heartbeats, and returns the sites that block a call, with the reasons."""
     now = time.monotonic()
     # Evaluations and downloads show no progress.
     limit = self._timeout + connection.PREPARATION * (name != 'advance')
@@ -277,34 +292,38 @@ class Actors(roster.Roster):
       except _DiedError:
         hung[index] = 'died'
       if now > actor.heard + self._timeout:
+        # The process is frozen, or the driver cannot reach it.
         hung[index] = f'did not answer {timeout}'
       elif index in running and not actor.status.awaited:
-        if now > actor.moved + limit:
+        # It is alive and waits for no peer, so it must make progress.
+        if now > actor.progressed + limit:
           hung[index] = f'did not finish a step {timeout}'
 
-    # If all wait for each other, a link between sites is cut.
+    # If all wait for each other, a link between sites is cut. Drop the site for which
+    # the most are waiting.
     awaited = collections.Counter(
       x for i in running for x in actors[i].status.awaited if x in actors
     )
-    stalled = now - max(actor.moved for actor in actors.values())
+    stalled = now - max(actor.progressed for actor in actors.values())
     if awaited and not hung and stalled > limit + 4 * _HEARTBEAT:
       hung[awaited.most_common(1)[0][0]] = f'did not reach its peers {timeout}'
     return hung
 
   def _listen(self, actor: _Actor, *, may_compile: bool) -> None:
-    if actor.heartbeat and self._is_there(actor.heartbeat):
+    """Reads the answer to a heartbeat, and sends the next. Compiling is progress."""
+    if actor.heartbeat and self._is_ready(actor.heartbeat):
       status = self._get(actor.heartbeat)
       actor.heard = time.monotonic()
       is_compiling = status.is_compiling and may_compile
-      if is_compiling or status.moves != actor.status.moves:
-        actor.moved = actor.heard
+      if is_compiling or status.progress != actor.status.progress:
+        actor.progressed = actor.heard
       actor.status = status
       actor.heartbeat = None
     if actor.heartbeat is None:
       status = actor.handle.status.options(concurrency_group='aside')
       actor.heartbeat = status.remote()
 
-  def _is_there(self, ref: Any) -> bool:
+  def _is_ready(self, ref: Any) -> bool:
     return bool(self._ray.wait([ref], timeout=0)[0])
 
   def _get(self, ref: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from typing import Any, Protocol
 
@@ -16,7 +16,7 @@ Source = Callable[[], Learner]
 
 
 class Roster(abc.ABC):
-  """Starts sites, calls them, and starts those again that are lost.
+  """Starts sites, calls them, and restarts those that are lost.
 
   Attributes:
     restarted: how many sites were lost.
@@ -32,16 +32,16 @@ class Roster(abc.ABC):
 
   @abc.abstractmethod
   def call(
-    self, name: str, arguments: Mapping[int, Sequence[Any]], epoch: int
+    self, name: str, arguments: Mapping[int, Sequence[Any]], quorum_id: int
   ) -> dict[int, Any]:
     """Calls a method of `Site` on some sites; returns the results of those that are not lost.
 
-    If one is lost, the epoch is void for the others.
+    If one is lost, it aborts the quorum on the others, so that none waits for its messages.
     """
 
   @abc.abstractmethod
   def address(self, site: int) -> Deliver:
-    """Returns how peers reach a site."""
+    """Returns the function with which peers send to a site."""
 
   @abc.abstractmethod
   def dismiss(self, site: int) -> None:
@@ -49,7 +49,7 @@ class Roster(abc.ABC):
 
   @abc.abstractmethod
   def wait(self, reason: str) -> None:
-    """Waits a little for more sites, and raises if none will come."""
+    """Waits briefly for more sites, and raises if none will come."""
 
   @abc.abstractmethod
   def close(self) -> None:
@@ -67,7 +67,7 @@ class Launcher(Protocol):
 
 
 class Threads(Roster):
-  """Sites in this process. An outage is a site, and the steps at which it goes and returns."""
+  """Sites in this process. An outage is `(site, step of its loss, step of its return)`."""
 
   def __init__(
     self,
@@ -95,12 +95,13 @@ class Threads(Roster):
     return {index: loaded for index, (_, loaded) in self._sites.items()}
 
   def call(
-    self, name: str, arguments: Mapping[int, Sequence[Any]], epoch: int
+    self, name: str, arguments: Mapping[int, Sequence[Any]], quorum_id: int
   ) -> dict[int, Any]:
     sites = {index: self._sites[index][0] for index in arguments}
     running = {}
     for index, args in arguments.items():
       if name == 'advance':
+        # A site stops at the step of its outage.
         ends = [lost for site, lost, _ in self._outages if site == index]
         args = [int(min([args[0], *ends])), *args[1:]]
       call = self._threads.submit(getattr(sites[index], name), *args)
@@ -114,11 +115,13 @@ class Threads(Roster):
         if name == 'advance':
           self._step = max(self._step, results[index].step)
           if self._begin_outages([index], results[index].step):
+            # Like a real site that dies, it reports nothing.
             del self._sites[index], results[index]
             self.restarted += 1
-            _void(sites, epoch)
+            _abort(sites, quorum_id)
     except BaseException:
-      _void(sites, epoch)
+      # The other threads would wait for this site's messages forever.
+      _abort(sites, quorum_id)
       raise
     return results
 
@@ -129,15 +132,17 @@ class Threads(Roster):
     del self._sites[site]
 
   def wait(self, reason: str) -> None:
+    # Time is counted in steps, so skip to the next return.
     self._step = min(self._returns.values(), default=float('inf'))
     if self._step == float('inf'):
       raise ValueError(f'no further site will come, but {reason}')
 
   def close(self) -> None:
-    _void({index: site for index, (site, _) in self._sites.items()}, 1 << 62)
+    _abort({index: site for index, (site, _) in self._sites.items()}, 1 << 62)
     self._threads.shutdown()
 
-  def _begin_outages(self, sites: Any, step: int) -> bool:
+  def _begin_outages(self, sites: Collection[int], step: int) -> bool:
+    """Starts the outages of these sites that are due; returns whether there were any."""
     begun = [x for x in self._outages if x[0] in sites and x[1] <= step]
     for outage in begun:
       self._outages.remove(outage)
@@ -145,6 +150,6 @@ class Threads(Roster):
     return bool(begun)
 
 
-def _void(sites: Mapping[int, Site], epoch: int) -> None:
+def _abort(sites: Mapping[int, Site], quorum_id: int) -> None:
   for site in sites.values():
-    site.inbox.void(epoch)
+    site.inbox.abort(quorum_id)

@@ -1,4 +1,4 @@
-"""One site: its row, its steps, and the rows to which it may have to go back."""
+"""One site: it takes steps, rolls back after an abort, and heals. See `driver`."""
 
 from __future__ import annotations
 
@@ -25,29 +25,30 @@ Deliver = Callable[..., object]  # `Inbox.deliver` of a site, from anywhere
 Identity = Mapping[str, str | float]  # what must be equal on all sites
 
 
-class Group(NamedTuple):
-  """The members from some step on, and how each is reached."""
+class Quorum(NamedTuple):
+  """The sites that train together from a step on, with the address of each."""
 
-  epoch: int
+  id: int
   step: int
   peers: Mapping[int, Deliver]
 
 
 class Report(NamedTuple):
-  """All that the driver learns of a turn.
+  """What a member tells the driver after a segment.
 
   Attributes:
-    step: the steps that the site has done.
-    settled: the same, or the step of its oldest exchange that has not ended.
-    starts_round: whether no round of local steps has begun.
+    step: the steps that the site has taken.
+    committable: the steps before its oldest exchange that is in flight or aborted;
+      `step` if there is none.
+    starts_round: whether it is between two rounds of local steps, or has none.
     losses: by step.
-    seconds: those of the turn, without the time in which the site waited for others.
+    seconds: the duration of the segment, without the time in which the site waited for others.
     sent: the bytes of its payloads.
-    received: the same of its peers.
+    received: the bytes of the payloads that it received.
   """
 
   step: int
-  settled: int
+  committable: int
   starts_round: bool
   losses: dict[int, float]
   seconds: float
@@ -56,7 +57,7 @@ class Report(NamedTuple):
 
 
 def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
-  """Returns what a process has installed and has read."""
+  """Returns the versions, shapes and fingerprints by which a site is admitted."""
   versions = {}
   for name in ('jax-dsgd', 'jax', 'optax'):
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
@@ -73,20 +74,22 @@ def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
 
 
 class Site:
-  """Does what the driver calls. Only its `inbox` is used from other threads.
+  """Holds one row, and executes the calls of the driver, one at a time.
+
+  Only its attributes may be used from other threads.
 
   Attributes:
     inbox: the messages of its peers.
-    moves: a counter that grows while it works.
+    progress: a counter that grows while it works, for heartbeats.
   """
 
   def __init__(self, index: int):
     self.inbox = inbox.Inbox()
-    self.moves = 0
+    self.progress = 0
     self._index = index
     self._step = 0
-    # By step: the row before it, and its last exchange, until the driver counts it
-    self._open: dict[int, tuple[Row, futures.Future[Any]]] = {}
+    # By step that communicates, until its commit: the row before it, and its last exchange
+    self._uncommitted: dict[int, tuple[Row, futures.Future[Any]]] = {}
     self._traffic = [0, 0, 0.0]  # bytes sent and received, and seconds waited
     self._reported = list(self._traffic)
 
@@ -120,7 +123,7 @@ class Site:
     norm = float(port.compute(rows.magnitude, self._row))
     return known | {'norm of the initial weights': norm}
 
-  def refusal(self, members: Members) -> str:
+  def obstacle(self, members: Members) -> str:
     """Returns why the method cannot run on these members; '' if it can."""
     try:
       self._cut(members)
@@ -128,61 +131,76 @@ class Site:
       return str(error)
     return ''
 
-  def start(self, group: Group, named: rows.Named) -> None:
-    """Begins with the leaves of a checkpoint; those that are missing are new."""
-    self._enter(group)
-    with contextlib.suppress(inbox.VoidError):
-      if 'state' in self._row and not group.step:
+  def start(self, quorum: Quorum, named: rows.Named) -> None:
+    """Enters a quorum with the leaves of a checkpoint; missing ones are initialized."""
+    self._enter(quorum)
+    with contextlib.suppress(inbox.AbortedError):
+      if 'state' in self._row and not quorum.step:
+        # This site has trained, but the run restarts without a checkpoint.
         self._row, self._frozen = self._port.compute(self._init)
-      self._renew(named)
+      self._rebuild(named)
 
-  def regroup(self, group: Group, kept: Members) -> int:
-    """Goes on with other members, of which those that are not `kept` join.
+  def reconfigure(self, quorum: Quorum, survivors: Members) -> int:
+    """Enters a new quorum. Survivors roll back to its step, and the others heal.
 
     Returns:
       The bytes that this site has downloaded.
     """
-    if group.step in self._open:
-      self._row = self._open[group.step][0]
-    self._enter(group)
-    with contextlib.suppress(inbox.VoidError):
-      if self._index not in kept:
-        (named,) = self.inbox.take(group.epoch, 'row', kept[:1]).values()
-        self._renew(named)
+    if quorum.step in self._uncommitted:
+      # Roll back. Otherwise a survivor is at that step already.
+      self._row = self._uncommitted[quorum.step][0]
+    self._enter(quorum)
+    with contextlib.suppress(inbox.AbortedError):
+      if self._index not in survivors:
+        # Heal from the first survivor.
+        (named,) = self.inbox.take(quorum.id, 'row', survivors[:1]).values()
+        self._rebuild(named)
         return rows.nbytes(named.values())
       row = self._port.arrived(self._row)
-      joiners = group.peers.keys() - kept
-      if joiners and self._index == kept[0]:
+      joiners = quorum.peers.keys() - survivors
+      if joiners and self._index == survivors[0]:
+        # Send the joiners all leaves but those that they initialize themselves.
         named = rows.for_joiner(row, membership.restarted(row, joins=True))
         for site in joiners:
-          group.peers[site](group.epoch, 'row', self._index, named)
-      anew = membership.restarted(row, joins=False)
-      self._renew({k: x for k, x in rows.by_name(row).items() if k not in anew})
+          quorum.peers[site](quorum.id, 'row', self._index, named)
+      # A survivor keeps its row, except for the leaves that depend on the members.
+      restarted = membership.restarted(row, joins=False)
+      self._rebuild(
+        {k: x for k, x in rows.by_name(row).items() if k not in restarted}
+      )
     return 0
 
-  def advance(self, stop: int, counted: int, settles: bool) -> Report:
-    """Takes steps up to `stop`, the end of a round, or one that communicates.
+  def advance(self, stop: int, committed: int, drain: bool) -> Report:
+    """Runs one segment: up to `stop`, the end of a round, or a step that communicates.
+
+    Without an abort, all members end at the same step. An abort ends the segment early,
+    and the report then tells the driver how far this site can commit.
 
     Args:
-      stop: the most steps that are done afterwards.
-      counted: the driver will not go back to a step before this one.
-      settles: whether to wait for the exchange in flight at `stop`.
+      stop: the step at which the segment ends at the latest.
+      committed: the steps that are committed, whose old rows can be freed.
+      drain: whether to wait for the exchange in flight at `stop`.
     """
     start = time.perf_counter()
     port = self._port
     port.blocked = 0.0
-    self._open = {k: x for k, x in self._open.items() if k >= counted}
+    self._uncommitted = {
+      k: x for k, x in self._uncommitted.items() if k >= committed
+    }
     losses = {}
     starts_round = False
-    with contextlib.suppress(inbox.VoidError):
+    with contextlib.suppress(inbox.AbortedError):
       while self._step < stop:
         loss = self._take_step()
         losses[self._step - 1] = loss
-        if self._step - 1 in self._open or self._rounds_begun() == [False]:
+        # Report after an exchange, for its commit, and after a round, for joiners.
+        has_sent = self._step - 1 in self._uncommitted
+        if has_sent or self._rounds_begun() == [False]:
           break
-      # At most one exchange stays in flight, so at most two old rows are kept.
-      exchanges = [exchange for _, exchange in self._open.values()]
-      in_flight = 0 if settles and self._step == stop else 1
+      # Only the newest step's exchange may stay in flight. So the driver can commit the
+      # others, and at most two old rows are kept.
+      exchanges = [exchange for _, exchange in self._uncommitted.values()]
+      in_flight = 0 if drain and self._step == stop else 1
       for exchange in exchanges[: len(exchanges) - in_flight]:
         port.wait(exchange)
       starts_round = not any(self._rounds_begun())
@@ -194,7 +212,7 @@ class Site:
     self._reported = now
     return Report(
       step=self._step,
-      settled=self._settled()[0],
+      committable=self._committable()[0],
       starts_round=starts_round,
       losses=losses,
       seconds=float(time.perf_counter() - start - min(port.blocked, waited)),
@@ -204,7 +222,7 @@ class Site:
 
   def metrics(self) -> Mapping[str, float]:
     """Returns the metrics of the newest row that has no result in flight."""
-    return self._port.compute(self._learner.metrics, self._settled()[1])
+    return self._port.compute(self._learner.metrics, self._committable()[1])
 
   def evaluate(self) -> Mapping[str, float]:
     """Returns the metrics of this site's model."""
@@ -217,6 +235,7 @@ class Site:
     return [(key, None if key in known else x) for key, x in hashed]
 
   def _take_step(self) -> float:
+    """Takes one step, and returns its loss. Its exchanges may still be in flight."""
     port = self._port
     self._row = row = port.arrived(self._row, wait=False)
     if self._mesh is not None:
@@ -228,11 +247,12 @@ class Site:
       new, loss = update(port, self._frozen, row, data, self._gradient_at(data))
       loss = float(port.arrived(loss))
     finally:
+      # If the step began an exchange, keep the old row, even after an abort.
       if port.newest is not before and port.newest is not None:
-        self._open[self._step] = row, port.newest
+        self._uncommitted[self._step] = row, port.newest
     self._row = new
     self._step += 1
-    self.moves += 1
+    self.progress += 1
     return loss
 
   def _read(self) -> Data:
@@ -244,13 +264,15 @@ class Site:
     return self._port.compute(self._gradient, self._frozen, row, data)
 
   def _rounds_begun(self) -> list[bool]:
+    """Returns whether each `local_steps` is inside a round, without duplicates."""
     nodes = rows.rounds_of(self._row['state'])
     return sorted(
       {bool(np.asarray(self._port.arrived(x.step)).any()) for x in nodes}
     )
 
-  def _settled(self) -> tuple[int, Row]:
-    for step, (row, exchange) in self._open.items():
+  def _committable(self) -> tuple[int, Row]:
+    """Returns the step and the row before the oldest exchange that has not succeeded."""
+    for step, (row, exchange) in self._uncommitted.items():
       if not exchange.done() or exchange.exception():
         return step, row
     return self._step, self._row
@@ -280,23 +302,24 @@ class Site:
       self._port.compute(trace)
     return self._programs[key]
 
-  def _enter(self, group: Group) -> None:
-    """Leaves the old group, and connects to the new one."""
-    self.inbox.void(group.epoch - 1)
-    self._members = members = tuple(group.peers)
-    self._step = group.step
-    self._open = {}
+  def _enter(self, quorum: Quorum) -> None:
+    """Aborts all earlier quorums, and connects to the members of this one."""
+    self.inbox.abort(quorum.id - 1)
+    self._members = members = tuple(quorum.peers)
+    self._step = quorum.step
+    self._uncommitted = {}
+    # All members swap in the same order, so a counter matches their messages.
     tags = itertools.count()
 
     def swap(parcels, senders):
       tag = next(tags)
       for rank, parcel in parcels.items():
-        group.peers[members[rank]](group.epoch, tag, self._index, parcel)
+        quorum.peers[members[rank]](quorum.id, tag, self._index, parcel)
         self._traffic[0] += rows.nbytes(parcel.values())
-      self.moves += 1
+      self.progress += 1
       start = time.perf_counter()
       try:
-        taken = self.inbox.take(group.epoch, tag, [members[x] for x in senders])
+        taken = self.inbox.take(quorum.id, tag, [members[x] for x in senders])
       finally:
         self._traffic[2] += time.perf_counter() - start
       self._traffic[1] += sum(rows.nbytes(x.values()) for x in taken.values())
@@ -304,8 +327,8 @@ class Site:
 
     self._port = collectives.Port(members.index(self._index), swap, self._mesh)
 
-  def _renew(self, named: rows.Named) -> None:
-    """Makes the state of the present members, with these leaves in place of new ones."""
+  def _rebuild(self, named: rows.Named) -> None:
+    """Initializes the state for the current quorum, and overwrites it with these leaves."""
     port = self._port
     model = {name: self._row[name] for name in self._learner.shapes}
     model = port.compute(rows.placed, rows.filled(model, named), self._mesh)

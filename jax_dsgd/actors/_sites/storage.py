@@ -75,9 +75,8 @@ def load(
   if checkpoints is None or not checkpoints.latest_step():
     return 0, None, History()
   step, history = history_of(checkpoints)
-  count = len(
-    history.changes[-1][1]
-  )  # Some of these sites may no longer exist.
+  # The members of the last quorum, some of which may no longer exist
+  count = len(history.changes[-1][1])
   like = jax.tree.map(
     lambda x: jnp.zeros((count, *x.shape), x.dtype),
     learner_lib.row_shapes(learner, (0,) * count),

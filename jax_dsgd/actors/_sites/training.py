@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import checkpoint
-from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal import checks, intervals, paths
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._shared import jobs
 from jax_dsgd.actors._shared.records import Records, Run
@@ -34,10 +34,11 @@ def train_across_sites(
   """Trains any transform on sites that come and go. Only its payloads travel.
 
   Each worker of the job is a site, and reads the shard with its number. While all are
-  there, the result is that of `runtime.emulate`.
+  connected, the result is that of `runtime.emulate`.
 
-  * If a site dies or hangs, the others repeat the exchange in flight without it.
-  * A new or restarted site joins between two rounds, with the state of a peer. Its
+  * If a site dies or hangs, the others abort the exchange in flight, and repeat it
+    without that site.
+  * A new or restarted site joins between two rounds, and heals from a peer. Its
     residuals and the moments of its local steps start anew.
   * At each change, references, trackers and the residuals of `server=` restart on all.
   * If the method does not fit the number of members, the run waits for more.
@@ -51,8 +52,8 @@ def train_across_sites(
     pool: where the sites run; None starts a local `Ray` for this run.
     records: what is logged and stored. Metrics are means over the members, each of
       which evaluates its own model.
-    min_sites: the run starts once so many are there, and waits while fewer are. With
-      None it starts with all, and goes on with any number.
+    min_sites: the minimum number of sites. Training pauses while fewer are connected.
+      With None it starts with all, and continues with any number.
     shards: the devices over which a site shards its model, or one number per site.
 
   Returns:
@@ -107,17 +108,18 @@ def train_across_sites(
 
 
 def _run(
-  sites: Sites, records: Records, step: int, steps: int
+  sites: Sites, records: Records, first: int, steps: int
 ) -> tuple[list[dict[str, float]], PyTree]:
   """Trains from a step on; returns the metrics and the last rows."""
-  eval_every = records.eval_every or records.log_every
-  save_every = records.checkpoint_every if records.workdir else steps
+  config = {
+    'steps': steps,
+    'log_every': records.log_every,
+    'eval_every': records.eval_every or records.log_every,
+    'checkpoint_every': records.checkpoint_every if records.workdir else steps,
+  }
   metrics = []
-  while step < steps:
-    start = step
-    periods = (records.log_every, eval_every, save_every)
-    step = min(steps, *((start // x + 1) * x for x in periods))
-    evaluates = step % eval_every == 0 or step == steps
+  for start, step in intervals.spans(config, first):
+    evaluates = intervals.is_due(step, 'eval_every', config)
     sites.advance(step, settle=evaluates)
     losses = [sites.losses.pop(x).values() for x in range(start, step)]
     loss = float(np.mean([np.mean([*x], dtype=np.float64) for x in losses]))
@@ -130,7 +132,7 @@ def _run(
     records.on_log(metrics[-1])
 
     is_last = records.should_stop() or step == steps
-    if is_last or step % save_every == 0:
+    if is_last or intervals.is_due(step, 'checkpoint_every', config):
       records.on_save()
       rows = sites.save()
       if is_last:
