@@ -46,9 +46,18 @@ of the library (`algorithms`, `servers`, `clusters`, `simulation`),
 or your own `'package.module:function'`.
 A run may resume with other values of the fields marked †.
 
-One of five engines runs a config: `pipelined` if it has `pipelines`, `replay` for a parameter
-server on a simulated cluster, and otherwise `spmd`. With `runtime='ray'` it is `sites`, or `ray`
-for a policy, a cluster or a parameter server. A field that is set for an engine outside its column
+One of five engines runs a config. The first row that applies decides, and the run logs it.
+
+| If | Engine |
+|---|---|
+| `pipelines` is set | `pipelined` |
+| `runtime` is not `ray`, and the algorithm is a parameter server | `replay` |
+| `runtime` is not `ray` | `spmd` |
+| `policy` or `cluster` is set, or the run in the workdir began under a policy | `ray` |
+| the algorithm is a parameter server, or needs a policy (`prague_sgd`, `adds`) | `ray` |
+| otherwise | `sites` |
+
+A field that is set for an engine outside its column
 raises. Only `address`, `resources`, `timeout`, `restarts`, `min_sites` and `peak_flops`, which
 change no result, log a warning instead.
 """

@@ -1,24 +1,24 @@
-"""Turns a config into a run: picks the engine, and writes the workdir."""
+"""Turns a config into a run: chooses the engine, and writes the workdir."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-import jax
 import ml_collections
 import optax
 from absl import logging
 
 from jax_dsgd import processes
-from jax_dsgd._internal import checks
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import start_up
-from jax_dsgd.trainer.assembly import build, fields, pins, pipelines, schedules
+from jax_dsgd.trainer.assembly import build, fields, pins, pipelines
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.engines import (
+  lifecycle,
   loop,
   on_ray,
   pipelined,
@@ -27,7 +27,6 @@ from jax_dsgd.trainer.engines import (
   spmd,
 )
 from jax_dsgd.trainer.results import (
-  report,
   trackers,
   workdirs,
 )
@@ -38,6 +37,7 @@ _ENGINES = {
   'replay': replay.Engine,
   'sites': sites.Engine,
 }
+require_free = lifecycle.require_free
 
 
 def run(
@@ -78,10 +78,11 @@ def run(
 def check_replay(config: ml_collections.ConfigDict, workdir: str) -> str:
   """Repeats a finished run on Ray in this process; see `on_ray.check`."""
   folder = workdirs.Workdir(workdir, config.to_dict())
-  if schema.engine_of(folder.config) == 'sites' and not folder.has_journal():
-    experiment = pinned_experiment(config, folder)
-    if experiment.engine == 'sites' and folder.finished():
-      return sites.check(experiment, folder)
+  # `on_ray.check` also reports a run that is unfinished, or not on Ray.
+  if schema.is_on_ray(folder.config) and folder.finished():
+    choice, built = _choose_engine(config, folder)
+    if choice.engine == 'sites':
+      return sites.check(built(), folder)
   return on_ray.check(config, workdir)
 
 
@@ -89,26 +90,25 @@ def _build_and_run(
   config: ml_collections.ConfigDict, workdir: str, patience: float, cache: bool
 ) -> dict[str, Any]:
   settings = config.to_dict()
-  kind = schema.engine_of(settings)
   folder = workdirs.Workdir(workdir, settings)
-  if kind == 'ray' or kind == 'sites' and folder.has_journal():
-    return on_ray.run(config, workdir)
-  fields.check(settings)
-  summary = pins.finished(folder)
+  summary = lifecycle.finished(folder)
   if summary is not None:
-    if jax.process_index() == 0:
-      print(f'finished earlier: {workdir}', flush=True)
     return summary
 
-  # Build everything first: a wrong config writes nothing.
-  experiment = pinned_experiment(config, folder)
-  engine = _engine_of(experiment)
-  if engine is None:
+  choice, built = _choose_engine(config, folder)
+  if choice.engine == 'ray':
+    # Under a policy, steps are events, so this engine has its own loop.
+    lifecycle.log_choice(choice)
     return on_ray.run(config, workdir)
+
+  # Build everything first: a wrong config writes nothing.
+  experiment = built()
+  engine = _ENGINES[choice.engine](experiment)
   require_free(experiment, folder)
-  fields.warn_of_unused(experiment.config, experiment.engine)
+  fields.warn_of_unused(experiment.config, choice.engine)
   fields.warn_of_bfloat16(experiment.config)
   tracker = build.construct(experiment.config, 'tracker', {})
+  lifecycle.log_choice(choice)
   # The workdir stores every field, also those that the config left out.
   folder.config = schema.completed(configs.upgrade(settings))
   with contextlib.ExitStack() as stack:
@@ -136,43 +136,18 @@ def pinned_experiment(
   return (pipelines if is_pipelined else build).experiment(config)
 
 
-def _engine_of(experiment: build.Experiment) -> loop.Engine | None:
-  """Returns the engine; None on Ray for a method that needs a policy, and gets the default one."""
-  if experiment.engine == 'ray':
-    return None
-  try:
-    engine = _ENGINES[experiment.engine](experiment)
-  except errors.ConfigError as error:
-    needs_policy = isinstance(error.__cause__, checks.NoControlError)
-    if needs_policy and experiment.engine == 'sites':
-      return None
-    raise
-  if experiment.engine == 'sites' and _has_subnets(experiment):
-    return None
-  return engine
-
-
-def _has_subnets(experiment: build.Experiment) -> bool:
-  """Whether clients train subnets, which only a policy's server sends as smaller arrays."""
-
-  def is_subnet(node):
-    return {'logits', 'start'} <= set(getattr(node, '_fields', ()))
-
-  workers = experiment.workers
-  rows = jax.eval_shape(workers.replicate, experiment.shapes)
-  state = workers.init(experiment.tx, rows)
-  return any(map(is_subnet, jax.tree.leaves(state, is_leaf=is_subnet)))
-
-
-def require_free(
-  experiment: build.Experiment, workdir: workdirs.Workdir
-) -> None:
-  """Raises `errors.ConfigError` if a run would replace a foreign file."""
-  workdir.require_free(
-    experiment.task,
-    traced=experiment.trace is not None,
-    replayed=experiment.engine == 'replay',
+def _choose_engine(
+  config: ml_collections.ConfigDict, folder: workdirs.Workdir
+) -> tuple[schema.Choice, Callable[[], build.Experiment]]:
+  """Returns the choice, and a function that builds the experiment at most once."""
+  built = functools.cache(lambda: pinned_experiment(config, folder))
+  choice = schema.choose_engine(
+    folder.config,
+    has_journal=folder.has_journal(),
+    has_server=lambda: built().server is not None,
+    policy_need=lambda: sites.policy_need(built()),
   )
+  return choice, built
 
 
 def _run(
@@ -193,12 +168,12 @@ def _run(
       engine = _resumed(engine, workdir)
     else:
       _require_weights(experiment)
-      workdir.store_inputs(experiment.task, engine.frozen())
-    schedules.warn(experiment.config, start, workdir.stored_config())
+    lifecycle.prepare(experiment, workdir, start, engine.frozen)
     if not is_connected:
       stack.enter_context(engine.connected())
+    title = lifecycle.title(experiment)
     with workdir.start(
-      start, title=_title(experiment), tracker=tracker, trace=experiment.trace
+      start, title=title, tracker=tracker, trace=experiment.trace
     ) as writer:
       with _watching(patience) as watch:
         loop.train(engine, checkpoints=checkpoints, writer=writer, watch=watch)
@@ -206,12 +181,10 @@ def _run(
       text = engine.sample()
     added = engine.finish(workdir.path)
 
-  workdir.save_sample(text)
-  steps = experiment.config['steps']
-  summary = {'steps': steps, 'entries': experiment.entries, **writer.last}
-  summary |= added
-  workdir.finish(summary, timed=engine.is_timed or experiment.trace is not None)
-  return summary
+  timed = engine.is_timed or experiment.trace is not None
+  return lifecycle.finish(
+    experiment, workdir, writer.last | added, sample=text, timed=timed
+  )
 
 
 @contextlib.contextmanager
@@ -232,7 +205,7 @@ def _require_weights(experiment: build.Experiment) -> None:
 
 
 def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
-  """Checks that the data is unchanged; returns an engine with all weights from the workdir."""
+  """Returns an engine with all weights from the workdir, if it can resume that run."""
   experiment = engine.experiment
   task = experiment.task
   settings = experiment.config
@@ -244,7 +217,6 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
       f'{workdir.path} holds; or take another --workdir with '
       f'--config.initial_weights={workdir.path}'
     )
-  workdir.require_same_text(task.data)
   if before is None and (task.weights is not dict or task.init_frozen):
     frozen = workdir.frozen(task)
     if task.weights is not dict:
@@ -252,7 +224,7 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
       shapes = experiment.shapes
       task = task._replace(init=lambda key: optax.tree.zeros_like(shapes))
     task = task._replace(weights=lambda: frozen)
-    engine = _ENGINES[experiment.engine](experiment._replace(task=task))
+    engine = type(engine)(experiment._replace(task=task))
   engine.resume_from(earlier)
 
   is_global = settings['feed']['name'] == 'global_order' or (
@@ -265,14 +237,3 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
       settings['workers'],
     )
   return engine
-
-
-def _title(experiment: build.Experiment) -> str:
-  workers = report.describe_workers(experiment.config)
-  if experiment.config['shards'] > 1:
-    workers += f' with {experiment.config["shards"]} devices each'
-  if jax.process_count() > 1:
-    workers += f', {jax.process_count()} processes'
-  frozen = sum(x.size for x in jax.tree.leaves(experiment.frozen_shapes))
-  kinds = f' trained and {frozen:,} frozen' if frozen else ''
-  return f'{workers}, a model with {experiment.entries:,}{kinds} parameters'

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -24,7 +24,7 @@ from jax_dsgd.trainer.assembly import (
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import batches, feeds, streams
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.tasks import evaluation, traces
+from jax_dsgd.trainer.tasks import evaluation, initial, traces
 from jax_dsgd.trainer.tasks.task import Task
 
 Devices = Sequence[Any]
@@ -61,7 +61,7 @@ class Experiment(NamedTuple):
 
   @property
   def engine(self) -> str:
-    """Which of `schema.ENGINES` runs it."""
+    """Its `schema.engine_of`. On Ray, its workdir or its method may still ask for a policy."""
     return schema.engine_of(self.config, has_server=self.server is not None)
 
   @property
@@ -95,6 +95,16 @@ class Experiment(NamedTuple):
     return jax.tree.map(
       lambda x, spec: x.update(sharding=whole.update(spec=spec)), shapes, specs
     )
+
+  def initial(self, init: Callable[[jax.Array], Any], like: Any = None) -> Any:
+    """Returns the leaves of `init`, loaded or drawn with the run's seed; see `initial.arrays`."""
+    seed = self.config['seed']
+    return initial.arrays(init, self.task.weights(), seed=seed, like=like)
+
+  def frozen(self, sharded: Callable[[Any], Any] = lambda x: x) -> Any:
+    """Builds the frozen leaves; None without any. `sharded` may reshard `frozen_shapes`."""
+    init = self.task.init_frozen
+    return init and self.initial(init, sharded(self.frozen_shapes))
 
   @property
   def micro_batch(self) -> int:

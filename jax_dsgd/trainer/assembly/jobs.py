@@ -15,7 +15,7 @@ from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.models import losses
-from jax_dsgd.trainer.tasks import evaluation, initial
+from jax_dsgd.trainer.tasks import evaluation
 from jax_dsgd.trainer.tasks.task import Task
 
 
@@ -87,15 +87,12 @@ def _job(
     steps = stream(examples).read(step, 1, np.array([shard]))
     return jax.tree.map(lambda x: x[0, 0], steps.batch)
 
-  whole = task
-  if task.init_frozen:
-    frozen = initial.arrays(task.init_frozen, task.weights(), seed=seed)
-    whole = task.with_frozen(frozen)
+  whole = task.with_frozen(built.frozen())
   tiers = _tiers(built)
   return actors.Job(
     method=built.server or built.tx,
     params=built.shapes,
-    init=lambda: initial.arrays(task.init, task.weights(), seed=seed),
+    init=lambda: built.initial(task.init),
     loss=tiers,
     value_and_grad=None if tiers else _value_and_grad(built, whole),
     read=read,

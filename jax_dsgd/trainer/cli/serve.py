@@ -12,7 +12,7 @@ from absl import flags, logging
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import schema
-from jax_dsgd.trainer.engines import on_ray
+from jax_dsgd.trainer.engines import lifecycle, on_ray
 from jax_dsgd.trainer.results import report
 
 flags.DEFINE_string(
@@ -34,11 +34,14 @@ def main(choice: command.Choice) -> None:
     print(training.check_replay(config, workdir))
     return
   address = None if flags.FLAGS.address == 'local' else flags.FLAGS.address
-  if schema.engine_of(config.to_dict()) == 'sites':
+  chosen = schema.choose_engine(config.to_dict())
+  if chosen.engine == 'sites':
     if address:
       config.address = address
     summary = training.run(config, workdir)
   else:
+    if chosen.engine == 'ray':  # Other configs raise below.
+      lifecycle.log_choice(chosen)
     summary = on_ray.run(config, workdir, address=address)
   print(report.sentence(summary))
 

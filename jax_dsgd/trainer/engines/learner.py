@@ -15,7 +15,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.data import feeds
 from jax_dsgd.trainer.engines import spmd, steps
-from jax_dsgd.trainer.tasks import evaluation, initial, iterates
+from jax_dsgd.trainer.tasks import evaluation, iterates
 
 Members = tuple[int, ...]
 Row = dict[str, PyTree]
@@ -50,16 +50,15 @@ class Learner(actors.Learner):
     return self._methods[key]
 
   def init(self, sharded: Callable[[PyTree], PyTree]) -> tuple[Row, PyTree]:
-    task = self._experiment.task
+    experiment = self._experiment
+    task = experiment.task
 
     def arrays(init):
       like = sharded(jax.eval_shape(init, jax.random.key(0)))
-      seed = self._experiment.config['seed']
-      return initial.arrays(init, task.weights(), seed=seed, like=like)
+      return experiment.initial(init, like)
 
     stats = arrays(lambda _: {'batch_stats': task.init_stats()})
-    frozen = task.init_frozen and arrays(task.init_frozen)
-    return {'params': arrays(task.init), **stats}, frozen
+    return {'params': arrays(task.init), **stats}, experiment.frozen(sharded)
 
   def read(self, site: int, step: int, members: Members) -> tuple[Any, Any]:
     experiment = self._experiment

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import abc
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from jax_dsgd import checkpoint, processes
+from jax_dsgd._internal import intervals
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
@@ -113,7 +114,7 @@ def train(
   meter = throughput.Meter(engine.experiment, engine.devices)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
   with engine.feeding(start) as feed, contextlib.closing(profiler):
-    for step, due in spans(config, start):
+    for step, due in intervals.spans(config, start):
       # Train up to the next log step, or until a signal.
       end = step
       stops = False
@@ -132,11 +133,11 @@ def train(
         stops = watch.should_stop() and end < config['steps']
 
       line = engine.measure(step, end)
-      if _is_due(end, 'eval_every', config):
+      if intervals.is_due(end, 'eval_every', config):
         line |= engine.evaluate()
       writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
 
-      if stops or _is_due(end, 'checkpoint_every', config):
+      if stops or intervals.is_due(end, 'checkpoint_every', config):
         watch.mark(end, 'checkpoint')
         writer.flush()
         engine.save(checkpoints, end)
@@ -153,25 +154,3 @@ def _before_training(engine: Engine) -> dict[str, float]:
   loss = engine.evaluate()['test_loss']
   progress.note(f'test loss before training {loss:.4g}')
   return {'initial_test_loss': loss}
-
-
-def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:
-  """Cuts the steps after `start` wherever a line, an evaluation or a checkpoint is due.
-
-  >>> config = {'steps': 10, 'log_every': 4, 'eval_every': 6, 'checkpoint_every': 100}
-  >>> list(spans(config, 0))
-  [(0, 4), (4, 6), (6, 8), (8, 10)]
-  """
-  periods = [
-    config[name] for name in ('log_every', 'eval_every', 'checkpoint_every')
-  ]
-  while start < config['steps']:
-    end = min(
-      config['steps'], *((start // period + 1) * period for period in periods)
-    )
-    yield start, end
-    start = end
-
-
-def _is_due(step: int, period: str, config: Mapping[str, Any]) -> bool:
-  return step % config[period] == 0 or step == config['steps']

@@ -22,9 +22,9 @@ from jax_dsgd.trainer.assembly import (
   jobs,
   pins,
   ray_config,
-  schedules,
 )
 from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.engines import lifecycle
 from jax_dsgd.trainer.results import inputs, weights, workdirs
 from jax_dsgd.trainer.tasks import initial, sampling, traces
 
@@ -99,16 +99,15 @@ def run(
     FloatingPointError: a loss that is not finite.
     errors.StoppedError: the run was told to end, and has saved its step.
   """
-  stored = config.to_dict()
-  settings = _settings(stored)
-  folder = workdirs.Workdir(workdir, stored)
-  summary = pins.finished(folder)
+  folder = workdirs.Workdir(workdir, config.to_dict())
+  settings = _settings(folder.config)
+  summary = lifecycle.finished(folder)
   if summary is not None:
     return summary
   settings = pins.pinned(settings, folder)
   setup = jobs.setup(settings)
   fields.warn_of_unused(settings, 'ray')
-  folder.require_free(setup.experiment.task, traced=True, replayed=False)
+  lifecycle.require_free(setup.experiment, folder)
   with in_one_line(), contextlib.ExitStack() as stack:
     output = _Output(setup, folder, stack)
     with pool_of(settings, address) as pool:
@@ -212,12 +211,7 @@ class _Output:
       raise errors.StoppedError(f'stopped and saved; {_RESUME}')
     trace = done.trace
     job = self._setup.job
-    summary = {
-      'steps': steps,
-      'entries': self._setup.experiment.entries,
-      **self._writer.last,
-      'restarts': done.restarts,
-    }
+    summary = {**self._writer.last, 'restarts': done.restarts}
     if 'test_loss' not in summary and job.evaluate:  # No step was left to do.
       summary |= job.evaluate(done.params)
     summary['seconds'] = float(trace.seconds[-1])
@@ -227,23 +221,20 @@ class _Output:
         method: Any = job.method
         sizes = servers.message_bytes(method, job.params)
         summary['bytes_sent'] = float(trace.link_bytes(*sizes).mean())
-    task = self._setup.experiment.task
+    experiment = self._setup.experiment
+    task = experiment.task
+    text = None
     if (count := self._settings['sample_tokens']) and sampling.can_sample(task):
-      text = sampling.of_model(task, done.params, self._frozen(), count=count)
-      self._workdir.save_sample(text)
-    self._workdir.finish(summary, timed=True)
-    return summary
-
-  def _frozen(self) -> Any:
-    task = self._setup.experiment.task
-    return task.init_frozen and initial.arrays(
-      task.init_frozen, task.weights(), seed=self._settings['seed']
+      frozen = experiment.frozen()
+      text = sampling.of_model(task, done.params, frozen, count=count)
+    return lifecycle.finish(
+      experiment, self._workdir, summary, sample=text, timed=True
     )
 
   def _require_same_frozen(self) -> None:
     """Actors have no workdir, so they read the frozen leaves from their origin again."""
     stored = weights.stored(self._workdir.path, weights.FROZEN)
-    now = initial.by_name(self._frozen()) if stored else {}
+    now = initial.by_name(self._setup.experiment.frozen()) if stored else {}
     loaded = self._setup.experiment.task.weights() if stored else {}
     for name in now.keys() & stored.keys() & loaded.keys():
       if not np.array_equal(now[name], stored[name]()):
@@ -253,24 +244,16 @@ class _Output:
         )
 
   def _start(self, round_: int) -> None:
-    settings = self._settings
     experiment = self._setup.experiment
-    task = experiment.task
-    tracker = build.construct(settings, 'tracker', {})
+    tracker = build.construct(self._settings, 'tracker', {})
     if self._is_new:
       self._stack.enter_context(self._workdir.locked())
-    if round_:
-      self._workdir.require_same_text(task.data)
-      self._require_same_frozen()
-    else:
-      self._workdir.store_inputs(task, self._frozen())
     start = round_ * self._setup.period
-    schedules.warn(settings, start, self._workdir.stored_config())
-    writer = self._workdir.start(
-      start,
-      title=f'{settings["workers"]} workers on Ray, a model with {experiment.entries:,} parameters',
-      tracker=tracker,
-    )
+    lifecycle.prepare(experiment, self._workdir, start, experiment.frozen)
+    if start:
+      self._require_same_frozen()
+    title = lifecycle.title(experiment)
+    writer = self._workdir.start(start, title=title, tracker=tracker)
     self._writer = self._stack.enter_context(writer)
     if threading.current_thread() is threading.main_thread():
       for number in (signal.SIGINT, signal.SIGTERM):

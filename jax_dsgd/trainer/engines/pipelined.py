@@ -19,7 +19,7 @@ from jax_dsgd.trainer.assembly import build, pipelines
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import loop, spmd, steps
 from jax_dsgd.trainer.results import metrics
-from jax_dsgd.trainer.tasks import evaluation, initial, sampling
+from jax_dsgd.trainer.tasks import evaluation, sampling
 
 
 class Engine(loop.Engine):
@@ -68,14 +68,11 @@ class Engine(loop.Engine):
       with errors.config_errors('--workdir'):
         self._state = self._run.restore(checkpoints, like, recovery=recovery)
     else:
-      seed = self.experiment.config['seed']
       with _on_host():
-        trees = [
-          initial.arrays(init, task.weights(), seed=seed)
-          for init in (task.init, task.init_frozen)
-          if init is not None
-        ]
-      params = jax.tree.map(np.asarray, functools.reduce(leaves.merge, trees))
+        params = self.experiment.initial(task.init)
+        if task.init_frozen:
+          params = leaves.merge(params, self.experiment.frozen())
+      params = jax.tree.map(np.asarray, params)
       self._state = self._run.init(self._staged.to_parts(params))
     held = max(map(_nbytes, self._state.machines.values()))
     writer.describe(

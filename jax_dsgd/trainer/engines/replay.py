@@ -18,7 +18,7 @@ from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds, streams
 from jax_dsgd.trainer.engines import loop
 from jax_dsgd.trainer.results import metrics, weights
-from jax_dsgd.trainer.tasks import evaluation, initial, sampling, traces
+from jax_dsgd.trainer.tasks import evaluation, sampling, traces
 
 
 class Engine(loop.Engine):
@@ -39,14 +39,10 @@ class Engine(loop.Engine):
     self._pushes = np.flatnonzero(trace.pushes)
     self._bytes = servers.message_bytes(self._server, experiment.shapes)
     self._state: Any = None
-
-  @functools.cached_property
-  def _frozen(self) -> PyTree:
-    init = self.experiment.task.init_frozen
-    return init and self._arrays(init)
+    self._frozen = functools.cache(experiment.frozen)
 
   def frozen(self) -> PyTree:
-    return self._frozen
+    return self._frozen()
 
   def resume_from(self, earlier: Mapping[str, Any]) -> None:
     # The state belongs to a trace, which these fields decide.
@@ -79,7 +75,7 @@ class Engine(loop.Engine):
     else:
       # Leaves that share a buffer could not be donated.
       self._state = jax.tree.map(
-        jnp.copy, jax.jit(init)(self._arrays(task.init))
+        jnp.copy, jax.jit(init)(experiment.initial(task.init))
       )
 
   def advance(self, fed: int, count: int) -> None:
@@ -137,12 +133,6 @@ class Engine(loop.Engine):
   @property
   def _params(self) -> PyTree:
     return self._state['server'].params
-
-  def _arrays(self, init: Any) -> PyTree:
-    task = self.experiment.task
-    return initial.arrays(
-      init, task.weights(), seed=self.experiment.config['seed']
-    )
 
 
 def events(experiment: build.Experiment, writer: metrics.Writer) -> None:

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import actors, checkpoint, runtime
+from jax_dsgd._internal import intervals, needs
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
@@ -27,12 +28,11 @@ class Engine(loop.Engine):
   def __init__(self, experiment: build.Experiment):
     super().__init__(experiment)
     self.capacity = pacing.capacity(experiment)
-    # Its shapes show a wrong config before Ray starts.
-    self._program = spmd.program(experiment, capacity=self.capacity)
+    self._frozen = functools.cache(experiment.frozen)
     self._rows: PyTree = None
 
   def frozen(self) -> PyTree:
-    return self._program.frozen and self._program.frozen()
+    return self._frozen()
 
   @contextlib.contextmanager
   def connected(self) -> Iterator[None]:
@@ -48,8 +48,7 @@ class Engine(loop.Engine):
 
   def advance(self, fed: Any, count: int) -> None:
     end = fed + count
-    config = self.experiment.config
-    evaluates = end % config['eval_every'] == 0 or end == config['steps']
+    evaluates = intervals.is_due(end, 'eval_every', self.experiment.config)
     self._sites.advance(end, settle=evaluates)
 
   def batches(self, step: int, count: int) -> float:
@@ -89,6 +88,17 @@ class Engine(loop.Engine):
     trace, _ = self._sites.measured(workdir)
     seconds = float(trace.seconds[-1])
     return {'restarts': self._sites.restarts, 'seconds': seconds}
+
+
+def policy_need(experiment: build.Experiment) -> str:
+  """Traces a step; returns why its method declares that it needs a policy, or ''.
+
+  Raises:
+    errors.ConfigError: the shapes show a wrong config, before Ray starts.
+  """
+  with needs.collecting() as reasons:
+    spmd.program(experiment, capacity=pacing.capacity(experiment))
+  return reasons[0] if reasons else ''
 
 
 def check(experiment: build.Experiment, workdir: workdirs.Workdir) -> str:

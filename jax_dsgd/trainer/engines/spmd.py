@@ -16,6 +16,7 @@ from jax_dsgd import (
   ledger,
   processes,
 )
+from jax_dsgd._internal import intervals
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
@@ -25,7 +26,6 @@ from jax_dsgd.trainer.engines import loop, pacing, steps
 from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import (
   evaluation,
-  initial,
   iterates,
   sampling,
   traces,
@@ -90,14 +90,9 @@ def program(
     models = workers.spmd(experiment.evaluation.models)
     jax.eval_shape(models, shapes['params'], shapes['state'])
 
-  def arrays(init, like):
-    return initial.arrays(
-      init, task.weights(), seed=experiment.config['seed'], like=like
-    )
-
   def init():
-    params = arrays(task.init, shapes['params'])
-    stats = arrays(
+    params = experiment.initial(task.init, shapes['params'])
+    stats = experiment.initial(
       lambda _: {'batch_stats': task.init_stats()},
       {'batch_stats': shapes['batch_stats']},
     )
@@ -107,11 +102,7 @@ def program(
       **stats,
     }
 
-  @functools.cache
-  def frozen():
-    return task.init_frozen and arrays(
-      task.init_frozen, experiment.frozen_shapes
-    )
+  frozen = functools.cache(experiment.frozen)
 
   def feed(step):
     fed = experiment.stream.read(step, span, workers.local)
@@ -290,7 +281,7 @@ def train(
   return engine.rows
 
 
-spans = loop.spans
+spans = intervals.spans
 
 
 def _metrics(

@@ -11,8 +11,11 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, needs
 from jax_dsgd._internal.leaves import PyTree
+
+# The fields of `Control` that a policy of rounds supplies, with a value of each
+_FROM_A_POLICY = {'active': True, 'weight': 1.0, 'group': 0}
 
 
 class Control(NamedTuple):
@@ -59,11 +62,12 @@ def control_field(extra: dict[str, Any], field: str) -> Any:
 def required_control_field(extra: dict[str, Any], field: str, name: str) -> Any:
   """Returns a field of the extra argument `control`, which the transform `name` needs."""
   value = control_field(extra, field)
-  if value is None:
-    raise checks.NoControlError(
-      f'{name} needs control.{field}: call update(..., control=control)'
-    )
-  return value
+  if value is not None:
+    return value
+  need = f'{name} needs control.{field}'
+  if field in _FROM_A_POLICY and needs.declare_policy(need):
+    return jnp.asarray(_FROM_A_POLICY[field])  # Only shapes are traced.
+  raise checks.NoControlError(f'{need}: call update(..., control=control)')
 
 
 def contribution_weight(extra: dict[str, Any]) -> jax.Array | None:
