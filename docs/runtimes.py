@@ -18,13 +18,13 @@ import optax
 from jax_dsgd import algorithms, runtime, topologies
 from jax_dsgd._internal import checks, membership
 from tests import conftest  # noqa: F401, the devices and the cache of the tests
-from tests.laws import actors_test, membership_test
 from tests.laws import algorithms_test as laws
+from tests.laws import membership_test, runtimes_test
 
 _INTRODUCTION = """\
 # Methods and runtimes
 
-**Every algorithm runs in your own `pmap` or `shard_map`, on emulated workers, on a mesh,
+**Every method runs in your own `pmap` or `shard_map`, on emulated workers, on a mesh,
 and across sites.** The table shows where they differ.
 [Run on a cluster](../cluster.md) says when to use which runtime.
 
@@ -35,10 +35,12 @@ and across sites.** The table shows where they differ.
 * With **`elastic_steps`**, a mesh [goes on without a lost process](../cluster.md#elastic-training).
 * **Sites may leave**, and [training goes on](../sites.md#when-members-change). Other methods
   wait for a lost site.
-* On **Ray with a policy**, [fast workers need not wait for stragglers](../ray.md).
+* On **Ray with a policy**, [fast workers need not wait for stragglers](../ray.md). Where
+  this says no, remove the policy, to run across sites.
 
-Rows are for the arguments on each algorithm's card. With a policy, `adds` also runs on
-[suitable models](../small_clients.md), and `decoupled_diloco` without fragments. `prague_sgd`
+Rows are for the arguments on each algorithm's card, and for AdamW wherever a method takes an
+optimizer. With a policy, `adds` also runs on [suitable models](../small_clients.md),
+`decoupled_diloco` without fragments, and `majority_vote` around plain SGD. `prague_sgd`
 gets its groups from a policy, and elsewhere from your own `control`. Parameter
 servers (`servers`) run in simulated time, and on Ray with a policy.
 """
@@ -50,7 +52,7 @@ COLUMNS = (
   'Ray with a policy',
 )
 _TWO_AXES = runtime.emulate({laws.AXIS: laws.W // 2, 'chips': 2})
-# The examples of these methods bind their second axis, or choose their groups.
+# The examples of these methods bind their second axis.
 _UNWRAPPED = {
   'lsgd': functools.partial(algorithms.lsgd, inner_axis_name='chips'),
   'hierarchical_dsgd': functools.partial(
@@ -58,7 +60,6 @@ _UNWRAPPED = {
     topology=topologies.ring(laws.W // 2),
     inner_axis_name='chips',
   ),
-  'prague_sgd': algorithms.prague_sgd,
 }
 
 
@@ -73,11 +74,13 @@ def _error(function: Callable[[], Any]) -> ValueError | None:
 
 
 def row(name: str) -> list[str]:
-  """Returns the cells of an algorithm, in the order of `COLUMNS`."""
-  make = _UNWRAPPED.get(name, laws.ROWS[name].make)
-  tx = optax.with_extra_args_support(make(0.05, axis_name=laws.AXIS))
-  has_chips = 'inner_axis_name' in getattr(make, 'keywords', {})
-  workers = _TWO_AXES if has_chips else laws.WORKERS
+  """Returns the cells of an algorithm or of 'jax_dsgd.METHOD', in the order of `COLUMNS`."""
+  workers = laws.WORKERS
+  tx = runtimes_test.example(name)
+  if name in _UNWRAPPED:
+    workers = _TWO_AXES
+    tx = _UNWRAPPED[name](0.05, axis_name=laws.AXIS)
+  tx = optax.with_extra_args_support(tx)
   params = jnp.zeros(laws.D)
   rows = jnp.zeros((laws.W, laws.D))
 
@@ -100,17 +103,17 @@ def row(name: str) -> list[str]:
     _error(reduced_step) is None,
     not refusal,
     not (membership.lost_with_a_worker(state) or has_fixed_count),
-    name in actors_test.RUN,
+    name in runtimes_test.UNDER_A_POLICY,
   )
   return [extra, *('yes' if x else 'no' for x in runs)]
 
 
 def page(families: Mapping[str, Sequence[str]]) -> str:
-  """Returns the page, with the algorithms of each family together."""
-  lines = [_INTRODUCTION, f'| Algorithm | Family | {" | ".join(COLUMNS)} |']
+  """Returns the page: the five methods, and then the algorithms by family."""
+  lines = [_INTRODUCTION, f'| Method | Family | {" | ".join(COLUMNS)} |']
   lines.append('|---|---|' + ':-:|' * len(COLUMNS))
-  for family, names in families.items():
+  for family, names in {'Five methods': runtimes_test.FIVE, **families}.items():
     for name in names:
-      cells = ' | '.join(row(name))
-      lines.append(f'| `~algorithms.{name}` | {family} | {cells} |')
+      link = name if name in runtimes_test.FIVE else f'~algorithms.{name}'
+      lines.append(f'| `{link}` | {family} | {" | ".join(row(name))} |')
   return '\n'.join([*lines, ''])

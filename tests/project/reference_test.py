@@ -77,7 +77,9 @@ def test_a_table_with_a_formula_in_it_keeps_its_columns():
 
 
 def test_the_table_of_runtimes_tells_the_families_apart():
-  assert runtimes.row('majority_vote') == ['–', 'yes', 'yes', 'yes', 'yes']
+  assert runtimes.row('majority_vote') == ['–', 'yes', 'yes', 'yes', 'no']
+  assert runtimes.row('diloco')[-1] == 'yes'
+  assert runtimes.row('jax_dsgd.gossip') == ['–', 'no', 'yes', 'yes', 'no']
   assert runtimes.row('sparse_updates') == [
     '`grad_fn`',
     'no',

@@ -1,20 +1,22 @@
 """Configs across sites, which are threads here."""
 
 import contextlib
+import logging
 import os
 import subprocess
 import sys
 import threading
 
 import chex
+import optax
 import pytest
 
-from jax_dsgd import actors, trainer
+from jax_dsgd import actors, trainer, transforms
 from jax_dsgd.actors._sites import inbox
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.engines import learner, on_ray
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import metrics, workdirs
 from tests.trainer import tiny
 
 pytestmark = pytest.mark.usefixtures('emulated_ray')
@@ -35,6 +37,7 @@ BATCH_NORM = {
   'split': {'name': 'iid'},
 }
 DILOCO = {'name': 'diloco', 'inner': tiny.ADAMW, 'period': 2}
+PRAGUE = {'name': 'prague_sgd', 'learning_rate': 0.1}
 
 
 def config(name, fields):
@@ -111,16 +114,80 @@ def test_a_run_that_a_policy_began_keeps_its_path(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_method_that_needs_a_policy_gets_the_default_one(tmp_path):
-  prague = {'name': 'prague_sgd', 'learning_rate': 0.1}
-  trainer.run(tiny.config(runtime='ray', algorithm=prague), tmp_path)
+@pytest.mark.parametrize(
+  ('make', 'reason'),
+  [
+    (lambda: tiny.config(runtime='ray', algorithm=PRAGUE), 'mix_groups'),
+    (lambda: config('adds_label_skew:smoke', {}), 'sample_subnets'),
+  ],
+  ids=['prague_sgd', 'adds'],
+)
+def test_a_method_that_needs_a_policy_gets_the_default_one(
+  make, reason, tmp_path, caplog
+):
+  with caplog.at_level(logging.INFO, 'absl'):
+    trainer.run(make(), tmp_path)
   assert (tmp_path / 'journal.npz').exists()
+  assert f'is ray, since the algorithm needs a policy: {reason}' in caplog.text
 
 
-@pytest.mark.slow
-def test_subnets_keep_the_server_that_sends_smaller_arrays(tmp_path):
-  trainer.run(config('adds_label_skew:smoke', {}), tmp_path)
-  assert (tmp_path / 'journal.npz').exists()
+def in_groups(*, axis_name, own_groups=False):
+  """A user's wrapper, whose state does not show what is inside."""
+  mix = transforms.mix_groups(axis_name=axis_name)
+
+  def update(updates, state, params, *, control=None, **extra):
+    if own_groups:
+      control = transforms.Control(group=0)
+    inner = mix.init(params)
+    return mix.update(updates, inner, params, control=control, **extra)[0], ()
+
+  wrapper = optax.GradientTransformationExtraArgs(lambda params: (), update)
+  return optax.chain(optax.sgd(0.1), wrapper)
+
+
+def summed(*, axis_name):
+  return optax.chain(
+    transforms.weighted_sum(axis_name=axis_name), optax.sgd(0.1)
+  )
+
+
+@pytest.mark.parametrize(
+  ('fields', 'engine', 'reason'),
+  [
+    ({}, 'sites', 'without a policy'),
+    ({'policy': {'name': 'bulk'}}, 'ray', 'config.policy is set'),
+    ({'cluster': {'name': 'uniform'}}, 'ray', 'config.cluster is set'),
+    (
+      {'algorithm': {'name': 'async_sgd', 'learning_rate': 0.1}},
+      'ray',
+      'is a parameter server',
+    ),
+    ({'algorithm': {'name': f'{__name__}:summed'}}, 'ray', 'control.weight'),
+    ({'algorithm': {'name': f'{__name__}:in_groups'}}, 'ray', 'control.group'),
+    (
+      {'algorithm': {'name': f'{__name__}:in_groups', 'own_groups': True}},
+      'sites',
+      'without a policy',
+    ),
+  ],
+)
+def test_the_engine_on_ray_and_its_reason(fields, engine, reason, tmp_path):
+  chosen = tiny.config(runtime='ray', **fields)
+  folder = workdirs.Workdir(tmp_path, chosen.to_dict())
+  choice, _ = training._choose_engine(chosen, folder)
+  assert choice.engine == engine and choice.reason.endswith(reason)
+
+
+def test_a_missing_control_still_raises_on_other_runtimes(tmp_path):
+  with pytest.raises(errors.ConfigError, match='needs control.group: call'):
+    trainer.run(tiny.config(algorithm=PRAGUE), tmp_path)
+
+
+def test_under_a_policy_the_error_points_to_sites(tmp_path):
+  method = {'name': 'sign_momentum', 'optimizer': tiny.ADAMW}
+  fields = {'runtime': 'ray', 'algorithm': method, 'policy': {'name': 'bulk'}}
+  with pytest.raises(errors.ConfigError, match='remove the policy, to run acr'):
+    trainer.run(tiny.config(**fields), tmp_path)
 
 
 def test_a_delayed_payload_travels_while_sites_compute(tmp_path, monkeypatch):

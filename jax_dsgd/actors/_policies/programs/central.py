@@ -18,7 +18,7 @@ from jax_dsgd import exchange, simulation, transforms
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._policies.programs import local
-from jax_dsgd.actors._policies.programs.program import Program
+from jax_dsgd.actors._policies.programs.program import Program, unsupported
 from jax_dsgd.actors._shared import jobs
 
 
@@ -27,12 +27,12 @@ def _in_terms_of_actors() -> Iterator[None]:
   try:
     yield
   except checks.UnboundAxisError:
-    raise ValueError(
-      'on actors, a method must not shard its state over workers'
+    raise unsupported(
+      'a method must not shard its state over workers'
     ) from None
   except checks.NoGradFnError:
-    raise ValueError(
-      'on actors, a method must not compute further gradients where it communicates'
+    raise unsupported(
+      'a method must not compute further gradients where it communicates'
     ) from None
 
 
@@ -87,8 +87,8 @@ class Central(Program):
     ]
     pairs = zip(*map(floats, results), strict=True)
     if not all(np.array_equal(x, y, equal_nan=True) for x, y in pairs):
-      raise ValueError(
-        'on actors, a method must ignore workers that are not active, but this one reads '
+      raise unsupported(
+        'a method must ignore workers that are not active, but this one reads '
         'their gradients'
       )
 
@@ -112,9 +112,9 @@ class Central(Program):
       except ValueError:
         # This raises the same, unless the cause is that the rows differ.
         jax.eval_shape(functools.partial(self._first_row, 0), *arguments)
-        raise ValueError(
-          'on actors, a method must leave all workers with the same model and state, or end in '
-          'mix_groups or mix_without_waiting; for error feedback use a parameter server'
+        raise unsupported(
+          'a method must leave all workers with the same model and state, or end in '
+          'mix_groups or mix_without_waiting'
         ) from None
     if any(map(_is_exchange, jax.tree.leaves(state, is_leaf=_is_exchange))):
       warnings.warn(
@@ -187,9 +187,9 @@ class LocalSteps(local.Local, Central):
     schedule = sync.schedule
     overlaps = schedule.delay or schedule.phases or sync.before_step
     if overlaps or sync.pull != 1 or callable(parts['period']):
-      raise ValueError(
-        'on actors, local steps must merge the whole model after a fixed period, without '
-        'fragments, delay or partial pull; for fragments use servers.async_decoupled_diloco'
+      raise unsupported(
+        'local steps must merge the whole model after a fixed period, without '
+        'fragments, delay or partial pull (servers.async_decoupled_diloco has fragments)'
       )
     self.period = parts['period']
     self._new_round = jax.jit(self._after_round)

@@ -11,7 +11,7 @@ from jax_dsgd.actors._policies.programs import (
   subnets,
   tiered,
 )
-from jax_dsgd.actors._policies.programs.program import Program
+from jax_dsgd.actors._policies.programs.program import Program, unsupported
 from jax_dsgd.actors._shared import jobs
 from jax_dsgd.actors._shared.tiers import Tiers
 
@@ -39,4 +39,4 @@ def program_of(job: jobs.Job) -> Program:
       return central.LocalSteps(job, parts['local_steps'])
     case ['mix_groups' | 'mix_without_waiting' as name]:
       return local.Peers(job, parts[name].get('matrix_at'))
-  raise ValueError(f'on actors, a method cannot combine {" and ".join(parts)}')
+  raise unsupported(f'a method cannot combine {" and ".join(parts)}')

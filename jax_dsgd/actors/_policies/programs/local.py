@@ -13,7 +13,11 @@ import optax
 from jax_dsgd import collectives, simulation, transforms
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._policies.programs.program import Program, Terms
+from jax_dsgd.actors._policies.programs.program import (
+  Program,
+  Terms,
+  unsupported,
+)
 from jax_dsgd.actors._shared import jobs
 
 
@@ -47,7 +51,7 @@ def parts_of(job: jobs.Job) -> dict[str, dict[str, Any]]:
     for name, parts in list(cut.parts.items())[-1:]:
       returned = list(map(id, jax.tree.leaves(updates)))
       if returned != list(map(id, jax.tree.leaves(parts['updates']))):
-        raise ValueError(f'on actors, {name} must be last in its method')
+        raise unsupported(f'{name} must be last in its method')
     if on_sync := cut.parts.get('local_steps', {}).get('on_sync'):
       map_rounds(lambda node: on_sync(node.inner, params), state)
 
@@ -59,8 +63,8 @@ def parts_of(job: jobs.Job) -> dict[str, dict[str, Any]]:
     if collectives.is_collective(eqn, job.axis_name)
   ]
   if cut.parts and found:
-    raise ValueError(
-      f'on actors, a method must communicate only through {", ".join(cut.parts)}, '
+    raise unsupported(
+      f'a method must communicate only through {", ".join(cut.parts)}, '
       f'but its local steps have a {found[0]}'
     )
   return cut.parts

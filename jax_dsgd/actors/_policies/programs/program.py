@@ -17,6 +17,14 @@ from jax_dsgd.actors._shared import jobs
 Terms = Sequence[tuple[float, Any]]  # of a weighted sum of trees
 
 
+def unsupported(rule: str) -> ValueError:
+  """Returns the error for a method that breaks a rule of policies, which sites do not have."""
+  return ValueError(
+    f'under a policy, {rule}; remove the policy, to run across sites (in a config set policy '
+    'and cluster to None, in Python call actors.train_across_sites)'
+  )
+
+
 class Program(abc.ABC):
   """The functions of a job. They keep nothing between calls, so a lost actor loses no state.
 

@@ -13,7 +13,7 @@ import optax
 from jax_dsgd import simulation, transforms
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._policies.programs import local, partial
+from jax_dsgd.actors._policies.programs import partial
 from jax_dsgd.actors._shared import jobs
 from jax_dsgd.actors._shared.tiers import Tiers
 
@@ -87,7 +87,7 @@ class Tiered(partial.Partial):
     for worker, payload in payloads.items():
       models[worker] = self._complete(models[worker], payload)
     rows, state = self._synchronize(params, state, _stack(models), control)
-    return jax.tree.map(local.mean_of_rows, jax.device_get(rows)), state
+    return jax.tree.map(jobs.mean_of_rows, jax.device_get(rows)), state
 
   def check(self) -> None:
     """Raises nothing: the models of clients may differ."""
