@@ -25,7 +25,7 @@ test test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_
 .PHONY: install environments train test test-slow test-gpu test-all durations \
   docs lint format types core-newest notebooks installs wheel clean
 
-# The .pth file lets `python -m experiments.train` run in every folder.
+# The .pth file lets `python -m experiments.rerun` run in every folder.
 install: .venv/installed
 
 .venv/installed: setup.cfg $(PINS)

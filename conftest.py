@@ -9,11 +9,10 @@ import pytest
 
 pytest_plugins = ['tests.selection', 'tests.durations']
 
-# An old path of another module, without doctests. Importing it warns.
-collect_ignore_glob = ['experiments/launch/asynchronous.py']
 # PyTorch is optional: only benchmarks compare with it.
+collect_ignore_glob = []
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
-  collect_ignore_glob += ['experiments/benchmarks/network*_torch.py']
+  collect_ignore_glob += ['experiments/benchmarks/slow_links/*_torch.py']
 if not importlib.util.find_spec('peft'):
   collect_ignore_glob += ['experiments/benchmarks/chat_torch.py']
 if not importlib.util.find_spec('torchft'):

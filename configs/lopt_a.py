@@ -1,4 +1,4 @@
-"""For `experiments.meta_train` in a checkout: a network learns the outer step of local SGD.
+"""For `experiments.meta.train` in a checkout: a network learns the outer step of local SGD.
 
 Claim: meta-trained on the authors' small task, Fashion-MNIST at 8 x 8, LOpt-A and
 LAgg-A reach the loss of tuned SlowMo in just over half the rounds. The gain
@@ -11,9 +11,9 @@ Results: docs/benchmarks_learned.md, from experiments/results/learned_*.json.
 Time: two CPU minutes for the default variant, and 30 for all shipped weights.
 Ten CPU minutes for the results.
 
-Command: `python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`,
+Command: `python -m experiments.meta.train --config=lopt_a --workdir=runs/lopt_a`,
 and with `lopt_a:lagg_a` for LAgg-A. The results are from
-`python -m experiments.meta_compare --config=lopt_a:results --workdir=runs/results`.
+`python -m experiments.meta.compare --config=lopt_a:results --workdir=runs/results`.
 The variant `compare` needs no Fashion-MNIST, and writes only to its workdir.
 """
 
@@ -27,7 +27,7 @@ from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'lopt_a') -> ml_collections.ConfigDict:
-  """Returns a config of `experiments.meta_train`, or of `experiments.meta_compare`."""
+  """Returns a config of `experiments.meta.train`, or of `experiments.meta.compare`."""
   if variant == 'compare':
     return _comparison()
   if variant == 'results':
@@ -131,7 +131,7 @@ def _variants(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
 
 
 def _comparison() -> ml_collections.ConfigDict:
-  """Tuples are the first values to try, see `meta_tuning.search`."""
+  """Tuples are the first values to try, see `experiments.meta.tuning.search`."""
   return ml_collections.ConfigDict({
     'workers': 8,
     'period': 4,
@@ -233,7 +233,7 @@ def _teacher() -> dict[str, Any]:
 
 def _fashion(hidden: tuple[int, ...]) -> dict[str, Any]:
   """With 32 hidden units, the authors' small task."""
-  name = 'experiments.meta_tasks:small_fashion_mnist'
+  name = 'experiments.meta.tasks:small_fashion_mnist'
   return {
     'dataset': {'name': name, 'directory': ''},
     'model': {'name': 'mlp', 'hidden': hidden},

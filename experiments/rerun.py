@@ -48,9 +48,9 @@ def measure(
     raise ValueError(f'{workdir} has runs of an unknown commit; delete it')
   if missing():
     _stamp(stamp, resumed=len(missing()) < len(folders))
-    command = [sys.executable, '-m', 'experiments.sweep', *summary.flags]
-    command += [f'--config={config}', f'--workdir={workdir}']
-    command += [f'--seeds={seeds}']
+    command = [sys.executable, '-m', 'jax_dsgd.trainer', 'sweep']
+    command += [*summary.flags, f'--config={config}']
+    command += [f'--workdir={workdir}', f'--seeds={seeds}']
     subprocess.run(command, cwd=records.ROOT, check=False)
   if unfinished := missing():
     raise ValueError(f'{unfinished[0]} did not reach its last step')

@@ -36,8 +36,9 @@ import jax
 import jax.numpy as jnp
 from absl import app, flags
 
+from experiments.benchmarks import kernels
 from jax_dsgd import compressors
-from jax_dsgd.trainer.aot import kernels, launches, pods, schedule, traffic
+from jax_dsgd.trainer.aot import launches, pods, schedule, traffic
 from jax_dsgd.trainer.cli import command
 
 _PAYLOADS = 4  # the payloads that `receive` averages

@@ -32,8 +32,8 @@ from jax._src import callback
 from jax._src.interpreters import pxla
 from jax.extend import core
 
-from experiments import meta_train
 from experiments.benchmarks import reporting
+from experiments.meta import train as meta_train
 from experiments.records import Column
 from jax_dsgd import actors, trainer
 from jax_dsgd._internal import devices

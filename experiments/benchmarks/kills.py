@@ -52,7 +52,8 @@ _FIELDS = {
 def start(workdir: str) -> list[subprocess.Popen[str]]:
   """Starts the run, or continues it."""
   words = [
-    'experiments.train',
+    'jax_dsgd.trainer',
+    'train',
     f'--config={_CONFIG}:smoke',
     '--config.runtime=mesh',
     f'--workdir={workdir}',

@@ -4,7 +4,7 @@
 
 The table compares an outer step of LOpt-A with three others: the matrix
 products of its network alone, one large product with as many multiplications,
-and a step of Adam. The other lines are meta-steps of `experiments.meta_train`:
+and a step of Adam. The other lines are meta-steps of `experiments.meta.train`:
 pairs of trainings of an MLP with 19,000 parameters, and eight workers that take
 four local steps per round.
 
@@ -21,8 +21,8 @@ import jax.numpy as jnp
 import optax
 from absl import app
 
-from experiments import meta_train
 from experiments.benchmarks import reporting, timing
+from experiments.meta import train as meta_train
 from experiments.records import Column
 from jax_dsgd import learned
 from jax_dsgd.trainer.cli import command

@@ -19,7 +19,7 @@ import torchft
 from torch.nn import functional
 from torchft import coordination, local_sgd
 
-from experiments.benchmarks import network_torch
+from experiments.benchmarks.slow_links import network_torch
 
 _LIGHTHOUSE_PORT = 29510
 

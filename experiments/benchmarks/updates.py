@@ -30,7 +30,7 @@ from jax.extend import core
 from jax.sharding import AbstractMesh, AxisType, NamedSharding, PartitionSpec
 
 from experiments.benchmarks import compressors as on_cpu
-from experiments.benchmarks import reporting
+from experiments.benchmarks import kernels, reporting
 from experiments.benchmarks.reporting import Detail
 from experiments.benchmarks.update_cases import (
   AXIS,
@@ -41,7 +41,7 @@ from experiments.benchmarks.update_cases import (
 from experiments.records import Column
 from jax_dsgd import compressors, runtime
 from jax_dsgd._internal import costs, fragments
-from jax_dsgd.trainer.aot import kernels, pods, schedule
+from jax_dsgd.trainer.aot import pods, schedule
 
 _SLICES = {4: 'v5e:2x2', 8: 'v5e:2x4', 16: 'v5e:4x4', 64: 'v5e:8x8'}
 _COLLECTIVES = {

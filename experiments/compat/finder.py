@@ -1,4 +1,4 @@
-"""Makes the import paths of earlier releases importable in a checkout."""
+"""Keeps the import paths and the `python -m` commands of earlier releases in a checkout."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import importlib.abc
 import importlib.util
 import sys
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
-from experiments.compat import old_names
-from jax_dsgd._internal.formats import configs, deprecation, modules
+from jax_dsgd._internal.formats import aliases, configs, deprecation, modules
 
 # Importing one of these defined flags, which programs may read.
 _FLAGS = {
@@ -25,8 +24,11 @@ _FLAGS = {
 }
 
 
-def forward(name: str) -> None:
+def _forward(name: str) -> None:
   """Gives the module of this name the names that it had before they moved."""
+  # Imported here, since `install` also runs without JAX.
+  from experiments.compat import old_names
+
   targets = modules.targets_of(name)
 
   def public_names() -> list[str]:
@@ -60,17 +62,31 @@ def forward(name: str) -> None:
     deprecation.warn(name, f'configs.{configs.FILES[name][1]}')
 
 
+def execute(name: str) -> None:
+  """Runs the command of `jax-dsgd` that an old module stands for."""
+  from jax_dsgd.trainer.cli import launch, main
+
+  command = modules.COMMANDS[name]
+  if name in modules.DEPRECATED:
+    deprecation.warn(name, f'jax-dsgd {command}')
+  if command == 'launch':
+    launch.main()  # Here `train` is a module of the user's, and no subcommand.
+  else:
+    main.execute(command)
+
+
 def install(package: str) -> None:
   """Makes the old modules of a checkout's `experiments` or `configs` importable.
 
   These packages call it themselves, so a user's package of the same name is
   never affected.
   """
+  aliases.install(package)
   sys.meta_path.append(_Finder(package))
 
 
 class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-  """Finds the old modules of a package that no longer have a file."""
+  """Finds the old modules of a package whose names moved to other modules."""
 
   def __init__(self, package: str):
     self._prefix = f'{package}.'
@@ -80,14 +96,24 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
   ) -> ModuleSpec | None:
     if not fullname.startswith(self._prefix):
       return None
-    if fullname == 'configs.launch':
-      return ModuleSpec(fullname, None, is_package=True)  # An empty package
+    if fullname in modules.EMPTY:
+      return ModuleSpec(fullname, None, is_package=True)
     targets = modules.targets_of(fullname)
     spec = importlib.util.find_spec(targets[0]) if targets else None
     if spec is None:
       return None
     is_package = spec.submodule_search_locations is not None
-    return ModuleSpec(fullname, self, is_package=is_package)
+    return ModuleSpec(fullname, self, origin=spec.origin, is_package=is_package)
 
   def exec_module(self, module: ModuleType) -> None:
-    forward(module.__name__)
+    _forward(module.__name__)
+
+  def get_code(self, fullname: str) -> CodeType | None:
+    """Returns what `python -m` runs; None if the module was no command."""
+    if fullname not in modules.COMMANDS:
+      return None
+    source = (
+      f'"""`python -m {fullname}` is `jax-dsgd {modules.COMMANDS[fullname]}`."""\n'
+      f'from experiments.compat import finder; finder.execute({fullname!r})'
+    )
+    return compile(source, f'<{fullname}>', 'exec')

@@ -5,7 +5,7 @@
 * Its weights: `trained_theta` for those that come with the library,
   `initial_theta` for new ones, `save_theta`.
 * Meta-training by persistent evolution strategies: `evolution_gradient`,
-  `start_evolution`. `experiments.meta_train` is the whole program.
+  `start_evolution`. `experiments.meta.train` is the whole program.
 """
 
 from jax_dsgd.learned._evolution import (

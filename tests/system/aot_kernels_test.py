@@ -8,8 +8,9 @@ import sys
 import jax
 import pytest
 
+from experiments.benchmarks import kernels
 from jax_dsgd import compressors, runtime
-from jax_dsgd.trainer.aot import kernels, pods
+from jax_dsgd.trainer.aot import pods
 
 
 def needs_libtpu(test):

@@ -1,4 +1,4 @@
-"""Makes the earlier path of a renamed module import today's module."""
+"""Makes the earlier path of a renamed module import or run today's module."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import importlib.abc
 import importlib.util
 import sys
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from jax_dsgd._internal.formats import modules
@@ -43,11 +43,19 @@ class _Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     except ModuleNotFoundError as error:
       if not f'{new}.'.startswith(f'{error.name}.'):
         raise
+      advice = '; without one, use jax_dsgd.actors' if '.ray_' in new else ''
       raise ImportError(
-        f'{fullname} needs a checkout of jax_dsgd on the path; without one, use '
-        'jax_dsgd.actors'
+        f'{fullname} needs a checkout of jax_dsgd on the path{advice}'
       ) from None
-    return spec and ModuleSpec(fullname, self, loader_state=spec)
+    return spec and ModuleSpec(
+      fullname, self, origin=spec.origin, loader_state=spec
+    )
+
+  def get_code(self, fullname: str) -> CodeType:
+    """Returns what `python -m` runs: the code of today's module."""
+    old = self.find_spec(fullname, None)
+    assert old is not None
+    return old.loader_state.loader.get_code(old.loader_state.name)
 
   def exec_module(self, module: ModuleType) -> None:
     assert module.__spec__ is not None

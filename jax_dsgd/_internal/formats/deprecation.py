@@ -45,9 +45,7 @@ def warn(old: str, new: str) -> None:
 
 
 def _is_library(module: str) -> bool:
-  is_forwarder = module.startswith(
-    ('experiments.compat.', 'experiments.launch.asynchronous')
-  )
+  is_forwarder = module.startswith('experiments.compat.')
   return is_forwarder or module.partition('.')[0] in _LIBRARIES
 
 

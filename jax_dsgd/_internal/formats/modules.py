@@ -1,4 +1,7 @@
-"""The import paths of earlier releases, and where their names are now."""
+"""The import paths of earlier releases, and where their names are now.
+
+`experiments` also reads this module and `aliases` where JAX is not installed.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,28 @@ _INTERNAL = (
   'checks compat costs devices entrywise float32 formats fragments leaves lines '
   'matrices membership paths shards'
 )
+_LINKS = 'experiments.benchmarks.slow_links'
 # Old module -> the same module today. A package stands for the modules in it too.
 RENAMED = {
   **{f'jax_dsgd.{x}': f'jax_dsgd._internal.{x}' for x in _INTERNAL.split()},
   'jax_dsgd.compat.ray_actors': 'experiments.compat.ray_actors',
   'jax_dsgd.compat.ray_program': 'experiments.compat.ray_program',
+  'jax_dsgd.trainer.aot.kernels': 'experiments.benchmarks.kernels',
+  'experiments.benchmarks.network': f'{_LINKS}.network',
+  'experiments.benchmarks.network_finetune': f'{_LINKS}.finetune',
+  'experiments.benchmarks.network_finetune_jax': f'{_LINKS}.finetune_jax',
+  'experiments.benchmarks.network_finetune_torch': f'{_LINKS}.finetune_torch',
+  'experiments.benchmarks.network_jax': f'{_LINKS}.network_jax',
+  'experiments.benchmarks.network_recipes': f'{_LINKS}.recipes',
+  'experiments.benchmarks.network_tasks': f'{_LINKS}.tasks',
+  'experiments.benchmarks.network_torch': f'{_LINKS}.network_torch',
+  'experiments.lenet': 'experiments.niid.lenet',
+  'experiments.meta_compare': 'experiments.meta.compare',
+  'experiments.meta_tasks': 'experiments.meta.tasks',
+  'experiments.meta_train': 'experiments.meta.train',
+  'experiments.meta_tuning': 'experiments.meta.tuning',
+  'experiments.niid_bench': 'experiments.niid.bench',
+  'experiments.rounds': 'experiments.meta.rounds',
 }
 # Like `MOVED`, for the paths that only release 60c01fe had. These warn.
 DEPRECATED = {
@@ -56,6 +76,20 @@ MOVED = {
   'experiments.traces': ['tasks.traces'],
   'experiments.train': ['training', 'cli.train'],
 }
+# Old packages that had no names of their own.
+EMPTY = ('configs.launch', 'experiments.launch', 'experiments.servers')
+# Old module -> the command of `jax-dsgd` that `python -m` runs for it.
+COMMANDS = {
+  'experiments.clients': 'clients',
+  'experiments.launch.aot': 'aot',
+  'experiments.launch.asynchronous': 'serve',
+  'experiments.launch.local': 'launch',
+  'experiments.plan': 'plan',
+  'experiments.report': 'report',
+  'experiments.servers.run': 'serve',
+  'experiments.sweep': 'sweep',
+  'experiments.train': 'train',
+}
 
 
 def current_name(name: Any) -> Any:
@@ -63,10 +97,12 @@ def current_name(name: Any) -> Any:
 
   >>> current_name('experiments.data.splits:iid')
   'jax_dsgd.trainer.data.splits:iid'
+  >>> current_name('experiments.meta_tasks:small_fashion_mnist')
+  'experiments.meta.tasks:small_fashion_mnist'
   """
   module, colon, function = str(name).partition(':')
-  targets = targets_of(module)
-  return f'{targets[0]}:{function}' if colon and targets else name
+  new = renamed(module) or next(iter(targets_of(module)), None)
+  return f'{new}:{function}' if colon and new else name
 
 
 def renamed(name: str) -> str | None:

@@ -6,8 +6,10 @@ import inspect
 import json
 import pathlib
 import pickle
+import runpy
 import subprocess
 import sys
+import warnings
 
 import jax
 import numpy as np
@@ -19,6 +21,7 @@ import jax_dsgd as dsgd
 from jax_dsgd._internal.compat import library
 from jax_dsgd._internal.formats import configs, deprecation, modules
 from jax_dsgd.trainer.assembly import fields
+from jax_dsgd.trainer.cli import launch, main
 from jax_dsgd.trainer.config import base, errors, loading
 from tests.project.releases import old_calls
 
@@ -191,11 +194,43 @@ def test_a_module_of_a_checkout_is_missing_in_one_line(monkeypatch):
     importlib.import_module('jax_dsgd.old')
 
 
-@pytest.mark.parametrize('old', [*modules.RENAMED, 'jax_dsgd.formats.stored'])
+NEED_TORCH = [x for x in modules.RENAMED if x.endswith('_torch')]
+
+
+@pytest.mark.parametrize(
+  'old',
+  [*sorted(modules.RENAMED.keys() - NEED_TORCH), 'jax_dsgd.formats.stored'],
+)
 def test_an_earlier_path_gives_the_same_module(old):
   new = importlib.import_module(modules.renamed(old))
   assert importlib.import_module(old) is new
   assert new.__spec__.name == modules.renamed(old)
+
+
+@pytest.mark.parametrize('old', NEED_TORCH)
+def test_an_earlier_command_starts_without_jax(old):
+  """`-S` hides all installed packages, so it ends at its own import of NumPy."""
+  command = [sys.executable, '-S', '-m', old]
+  done = subprocess.run(
+    command, cwd=ROOT, capture_output=True, text=True, check=False
+  )
+  assert f'{modules.renamed(old).replace(".", "/")}.py", line' in done.stderr
+  assert done.stderr.endswith("No module named 'numpy'\n")
+
+
+@pytest.mark.parametrize('old', modules.COMMANDS)
+def test_an_earlier_command_runs_that_of_today(old, monkeypatch):
+  started = []
+  monkeypatch.setattr(main, 'execute', started.append)
+  monkeypatch.setattr(launch, 'main', lambda: started.append('launch'))
+  monkeypatch.delitem(sys.modules, old, raising=False)
+  with warnings.catch_warnings(record=True, action='always') as warned:
+    runpy.run_module(old, run_name='__main__')
+  name = old.rpartition('.')[2]
+  others = {'asynchronous': 'serve', 'local': 'launch', 'run': 'serve'}
+  assert started == [others.get(name, name)]
+  # Python shows a DeprecationWarning only if it is raised in `__main__`.
+  assert [x.filename for x in warned] == [f'<{old}>'] * (name == 'asynchronous')
 
 
 def test_an_internal_module_is_still_an_attribute(monkeypatch):

@@ -11,11 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from experiments.benchmarks import hosts, network, network_tasks
+from experiments.benchmarks import hosts
+from experiments.benchmarks.slow_links import network, tasks
 from jax_dsgd import ledger, runtime
 
-ROOT = pathlib.Path(__file__).parents[3]
-PERIOD = network_tasks.PERIOD
+ROOT = pathlib.Path(__file__).parents[4]
+PERIOD = tasks.PERIOD
 N = 32 * 64  # entries of the model below
 # Bytes on the link of one of four workers in a round of 8 steps: an all-reduce
 # puts 2 x 3/4 of an operand on it, a gather 3 operands, and gossip on a ring 2.
@@ -31,11 +32,9 @@ ON_LINK = {
 }
 
 
-@pytest.mark.parametrize('method', network_tasks.METHODS)
+@pytest.mark.parametrize('method', tasks.METHODS)
 def test_the_bytes_on_a_link_of_every_method(method):
-  tx = network_tasks.algorithm(
-    task='digits', method=method, axis_name='workers', n=4
-  )
+  tx = tasks.algorithm(task='digits', method=method, axis_name='workers', n=4)
 
   def one_round(x):
     def step(carry, _):
@@ -84,7 +83,7 @@ def complete(rows, seconds_of):
 @pytest.fixture
 def digits_at_100(monkeypatch):
   chosen = types.SimpleNamespace(
-    tasks=['digits'], methods=network_tasks.METHODS, rates=['100'], seeds=3
+    tasks=['digits'], methods=tasks.METHODS, rates=['100'], seeds=3
   )
   chosen.torch = 'python'
   monkeypatch.setattr(network, 'flags', types.SimpleNamespace(FLAGS=chosen))
@@ -127,7 +126,7 @@ def test_the_table_has_both_libraries():
   assert len(rule) <= 100
 
 
-@pytest.mark.parametrize('task', network_tasks.TASKS)
+@pytest.mark.parametrize('task', tasks.TASKS)
 def test_the_record_has_the_seconds_of_each_seed(task, recorded):
   rows = runs() + [x | {'rate': 10} for x in network.select(runs(), rate=100)]
   network._table([x | {'task': task} for x in rows], task).show()

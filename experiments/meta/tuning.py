@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from experiments import rounds
+from experiments.meta import rounds
 from jax_dsgd import learned, ledger
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names

@@ -1,4 +1,4 @@
-"""One host of `network_finetune` that trains with transformers and DistributedDataParallel."""
+"""One host of `finetune` that trains with transformers and DistributedDataParallel."""
 
 # PyTorch is no dependency.
 # pyright: reportMissingImports=false
@@ -14,7 +14,8 @@ import torch.distributed as dist
 import transformers
 from torch.nn import functional
 
-from experiments.benchmarks import hosts, network_torch
+from experiments.benchmarks import hosts
+from experiments.benchmarks.slow_links import network_torch
 
 
 def _loss(model: torch.nn.Module, windows: torch.Tensor) -> torch.Tensor:

@@ -1,6 +1,6 @@
 """The four families with Muon on four hosts with slow links, beside a tuned DDP.
 
-  python -m experiments.benchmarks.network_recipes --workdir=runs/recipes --torch=python3
+  python -m experiments.benchmarks.slow_links.recipes --workdir=runs/recipes --torch=python3
 
 The model, the hosts and the timing are those of the task `text` in `network`. Here
 every method has its own tuned learning rate, and PyTorch runs with AdamW and with
@@ -17,15 +17,16 @@ from typing import Any
 import numpy as np
 from absl import app, flags
 
-from experiments.benchmarks import network, network_tasks, reporting
-from experiments.benchmarks.network import FASTEST, LIBRARY, TORCH
+from experiments.benchmarks import reporting
+from experiments.benchmarks.slow_links import network, tasks
+from experiments.benchmarks.slow_links.network import FASTEST, LIBRARY, TORCH
 from experiments.leaderboard import tuning
 from experiments.records import Column
 from jax_dsgd.trainer.cli import command
 
 Run = dict[str, Any]
 
-TARGET = network_tasks.TASKS['text'].target
+TARGET = tasks.TASKS['text'].target
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
 # The learning rates at which tuning starts
@@ -36,7 +37,7 @@ METHODS = {
     'AdamW, PowerSGD': 0.004,
     'Muon, PowerSGD': 0.004,
   },
-  LIBRARY: network_tasks.RECIPES,
+  LIBRARY: tasks.RECIPES,
 }
 
 
@@ -85,7 +86,7 @@ def missing_runs(
 
 def table(rows: Sequence[Run]) -> reporting.Table:
   """Returns one row per method, with each seed's steps and seconds to the target."""
-  period = network_tasks.PERIOD
+  period = tasks.PERIOD
   lines = []
   for library, methods in METHODS.items():
     for method in methods:
@@ -115,7 +116,7 @@ def table(rows: Sequence[Run]) -> reporting.Table:
       lines.append(line)
   return reporting.Table(
     'network_recipes',
-    'network_recipes --workdir=runs/recipes --torch=PYTHON',
+    'slow_links.recipes --workdir=runs/recipes --torch=PYTHON',
     lines,
     seeds=SEEDS,
     note=f'Text, all methods tuned: time to a test loss of {TARGET:g}.',

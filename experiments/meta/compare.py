@@ -1,6 +1,6 @@
 """Compares learned outer optimizers with tuned methods.
 
-`python -m experiments.meta_compare --config=lopt_a:compare --workdir=runs/compare`
+`python -m experiments.meta.compare --config=lopt_a:compare --workdir=runs/compare`
 tunes each method on each task, and then trains with new seeds. It prints the
 results, and writes them to `table.txt`. The same command again resumes.
 """
@@ -20,9 +20,11 @@ import numpy as np
 from absl import flags
 from jax import flatten_util
 
-from experiments import meta_tuning, records, rounds
+from experiments import records
+from experiments.meta import rounds, tuning
 from jax_dsgd import plots
 from jax_dsgd._internal import checks, paths
+from jax_dsgd._internal.formats import modules
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.cli import command
@@ -58,13 +60,13 @@ def measure(
     method: a nested dict that names an algorithm. A tuple lists the values to
       try.
   """
-  grid = meta_tuning.grid_of(method)
+  grid = tuning.grid_of(method)
   points = list(itertools.product(*grid.values()))
-  train = meta_tuning.trainer(settings, family, method)
+  train = tuning.trainer(settings, family, method)
   runs = [[train(x, seed) for seed in range(settings['seeds'])] for x in points]
   return Result(
     losses=np.array([[run.losses for run in row] for row in runs]),
-    settings=[meta_tuning.describe(grid, point) for point in points],
+    settings=[tuning.describe(grid, point) for point in points],
     link_bytes=float(runs[0][0].link_bytes),
   )
 
@@ -115,7 +117,7 @@ class _Task:
     count = settings['seeds'] + settings['tuning_seeds']
     self.seeds = range(settings['seeds'])
     self.tuning_seeds = range(settings['seeds'], count)
-    self.trainers: dict[str, Callable[..., meta_tuning.Run]] = {}
+    self.trainers: dict[str, Callable[..., tuning.Run]] = {}
 
   @functools.cached_property
   def family(self) -> rounds.Family:
@@ -140,10 +142,10 @@ class _Task:
   ) -> dict[str, Any]:
     """Returns JSON values. The mean and the final loss each have their own tuning."""
     if repr(method) not in self.trainers:
-      trainer = meta_tuning.trainer(self.settings, self.family, method)
+      trainer = tuning.trainer(self.settings, self.family, method)
       self.trainers[repr(method)] = trainer
     train = functools.partial(self.trainers[repr(method)], theta=theta)
-    grid = meta_tuning.grid_of(method)
+    grid = tuning.grid_of(method)
 
     @functools.cache
     def tuning_curve(point):
@@ -155,8 +157,8 @@ class _Task:
 
     for_mean = for_final = ()
     if grid:
-      for_mean = meta_tuning.search(lambda x: tuning_curve(x).mean(), grid)
-      for_final = meta_tuning.search(
+      for_mean = tuning.search(lambda x: tuning_curve(x).mean(), grid)
+      for_final = tuning.search(
         lambda x: tuning_curve(x)[-_FINAL:].mean(), grid
       )
     runs = reported_runs(for_final)
@@ -166,9 +168,7 @@ class _Task:
       'final': losses[:, -_FINAL:].mean(1).tolist(),
       'test': [self.test_loss(runs[x].params, x) for x in self.seeds],
       'curve': losses.mean(0).tolist(),
-      'settings': [
-        meta_tuning.describe(grid, x) for x in (for_mean, for_final)
-      ],
+      'settings': [tuning.describe(grid, x) for x in (for_mean, for_final)],
       'tried': tuning_curve.cache_info().currsize,
       'link_bytes': float(runs[0].link_bytes),
     }
@@ -186,6 +186,7 @@ def compare(
   """
   file = paths.of(workdir) / 'results.json'
   saved = json.loads(file.read_text()) if file.exists() else {}
+  saved = {_current(key): result for key, result in saved.items()}
   shared = {x: settings[x] for x in ('workers', 'period', 'rounds', 'seeds')}
   shared['tuning_seeds'] = settings.get('tuning_seeds', 3)
   with errors.config_errors():
@@ -202,9 +203,9 @@ def compare(
       theta = None
       if 'theta' in method:
         with errors.config_errors('config.methods'):
-          theta = meta_tuning.folded_theta(method.pop('theta'))
+          theta = tuning.folded_theta(method.pop('theta'))
       checksum = zlib.crc32(np.array(flatten_util.ravel_pytree(theta)[0]).data)
-      key = json.dumps([task.settings, method, checksum], sort_keys=True)
+      key = _current(json.dumps([task.settings, method, checksum]))
       if key not in saved:
         saved[key] = task.evaluate(method, theta)
         if jax.process_index() == 0:
@@ -212,6 +213,15 @@ def compare(
       results[title][name] = saved[key]
       print(f'{title}, {name}: {_summary(saved[key])}', flush=True)
   return results
+
+
+def _current(key: str) -> str:
+  """Returns a key of `results.json`, sorted and with today's paths of moved functions."""
+
+  def rename(fields):
+    return {k: modules.current_name(x) for k, x in fields.items()}
+
+  return json.dumps(json.loads(key, object_hook=rename), sort_keys=True)
 
 
 def _summary(result: Mapping[str, Any]) -> str:
@@ -266,7 +276,7 @@ def write_records(
     rivals = (x for x in settings['rows'] if x != 'SlowMo')
     return any(isinstance(cell(task, x, 'rounds'), int) for x in rivals)
 
-  tuning = {
+  tuned = {
     f'{title}, {name}': {x: result[x] for x in ('settings', 'tried')}
     for title, task in results.items()
     for name, result in task.items()
@@ -290,7 +300,7 @@ def write_records(
         [method, *(cell(task, method, metric) for task in shown.values())]
         for method in settings['rows']
       ],
-      data=tuning if metric == 'final' else {},
+      data=tuned if metric == 'final' else {},
       **fields,
     )
 
@@ -314,7 +324,7 @@ def main(choice: command.Choice) -> None:
   if settings.get('record') and not choice.overrides:
     rerun = f'--config={flags.FLAGS.config} --workdir=runs/{choice.variant}'
     write_records(
-      settings, results, command=f'python -m experiments.meta_compare {rerun}'
+      settings, results, command=f'python -m experiments.meta.compare {rerun}'
     )
 
 

@@ -1,6 +1,6 @@
 """Reruns one cell of Flower's NIID-Bench: FedAvg on Fashion-MNIST at Dirichlet(0.5).
 
-  python -m experiments.niid_bench --workdir=runs/niid_bench
+  python -m experiments.niid.bench --workdir=runs/niid_bench
 
 It saves a checkpoint after each round, and the same command resumes. When all
 rounds of all seeds are done, it writes the result `niid_bench`.
@@ -27,7 +27,8 @@ import numpy as np
 import optax
 from absl import flags, logging
 
-from experiments import lenet, records
+from experiments import records
+from experiments.niid import lenet
 from jax_dsgd import algorithms, checkpoint, transforms
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.cli import command
@@ -192,7 +193,7 @@ def result(runs: dict[int, dict[str, Any]]) -> dict[str, Any]:
   curves = [run['accuracy'] for run in runs.values()]
   seeds = ','.join(map(str, runs))
   return {
-    'command': f'python -m experiments.niid_bench --workdir=runs/niid_bench --seeds={seeds}',
+    'command': f'python -m experiments.niid.bench --workdir=runs/niid_bench --seeds={seeds}',
     'kind': 'measured',
     'seeds': list(runs),
     'note': 'Test accuracy of FedAvg on Fashion-MNIST, with 10 emulated clients.',

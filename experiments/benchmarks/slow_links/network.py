@@ -1,6 +1,6 @@
 """Methods on four hosts with slow links, beside PyTorch's DistributedDataParallel.
 
-  python -m experiments.benchmarks.network --workdir=runs/network --torch=python3
+  python -m experiments.benchmarks.slow_links.network --workdir=runs/network --torch=python3
 
 Every host is a network namespace of this machine, so this needs Linux, root,
 and the package iproute2. `--torch` is a Python that has PyTorch; without it
@@ -29,7 +29,8 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
-from experiments.benchmarks import figures, hosts, network_tasks, reporting
+from experiments.benchmarks import figures, hosts, reporting
+from experiments.benchmarks.slow_links import tasks
 from experiments.records import Column
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
@@ -44,7 +45,7 @@ TORCH_METHODS = {
   'PowerSGD': 'DDP PowerSGD',
   'local steps': 'DDP local',
 }
-# How many calls of `network_tasks.PERIOD` steps a turn times at each speed, in
+# How many calls of `tasks.PERIOD` steps a turn times at each speed, in
 # megabits per second
 CALLS = {1000: 3, 100: 2, 10: 2}
 FASTEST = max(CALLS)
@@ -68,15 +69,16 @@ class Group:
     self._library = library
     count = len(network.names)
     address = network.addresses[0]
+    program = benchmark.removeprefix('network_')  # as earlier releases had it
     self._processes = []
     for i in range(count):
       environment = {'OMP_NUM_THREADS': '1', 'PYTHONPATH': os.getcwd()}
       if library == TORCH:
-        words = [f'experiments.benchmarks.{benchmark}_torch']
+        words = [f'experiments.benchmarks.slow_links.{program}_torch']
         environment |= {'MASTER_ADDR': address, 'MASTER_PORT': '29500'}
         environment |= {'RANK': str(i), 'WORLD_SIZE': str(count)}
       else:
-        words = [f'experiments.benchmarks.{benchmark}_jax']
+        words = [f'experiments.benchmarks.slow_links.{program}_jax']
         words += [f'--coordinator={address}:29400', f'--processes={count}']
         words += [f'--process={i}']
         environment |= {'JAX_PLATFORMS': 'cpu', 'JAX_NUM_CPU_DEVICES': '1'}
@@ -98,8 +100,8 @@ class Group:
 def save_task(folder: pathlib.Path, task: str, seed: int) -> str:
   """Writes the parameters, batches and data of a run for PyTorch; returns the file."""
   file = folder / f'{task}-{seed}.npz'
-  steps = network_tasks.PERIOD * MOST_CALLS
-  config = network_tasks.config(
+  steps = tasks.PERIOD * MOST_CALLS
+  config = tasks.config(
     task, 'all-reduce', workers=HOSTS, seed=seed, steps=steps
   )
   experiment = build.experiment(config)
@@ -170,7 +172,7 @@ def measure(
   if 'turn' in run:
     arguments |= {'calls': CALLS[run['rate']], 'target': None}
   else:
-    target = network_tasks.TASKS[run['task']].target
+    target = tasks.TASKS[run['task']].target
     arguments |= {'calls': MOST_CALLS, 'target': target}
   arguments |= {
     x: run[x] for x in ('calls', 'target', 'learning_rate') if x in run
@@ -257,7 +259,7 @@ def seconds_to_target(
     rows: all runs.
     fields: the library, the task, the method and the rate.
   """
-  target = network_tasks.TASKS[fields['task']].target
+  target = tasks.TASKS[fields['task']].target
   calls = []
   for run in trained(rows, **fields | {'rate': FASTEST}):
     reached = np.flatnonzero(np.array(run['losses']) <= target)
@@ -282,7 +284,7 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
   link, the median milliseconds per step at each speed, and each seed's seconds
   to the target.
   """
-  period = network_tasks.PERIOD
+  period = tasks.PERIOD
   rates = sorted({row['rate'] for row in select(rows, task=task)})
   seeds = sorted({row['seed'] for row in select(rows, task=task)})
   lines = []
@@ -312,10 +314,10 @@ def _table(rows: Sequence[dict[str, Any]], task: str) -> reporting.Table:
       cell = seconds.tolist() if reached else None
       line[Column(f'Time at {rate:,} Mbit/s', 's', '.3g')] = cell
     lines.append(line)
-  target = network_tasks.TASKS[task].target
+  target = tasks.TASKS[task].target
   return reporting.Table(
     f'network_{task}',
-    'network --workdir=runs/network --torch=PYTHON',
+    'slow_links.network --workdir=runs/network --torch=PYTHON',
     lines,
     seeds=seeds,
     note=f'{task.capitalize()}: time to a test loss of {target:g}.',
@@ -334,7 +336,7 @@ def _methods(
   found = {(x['library'], x['method']) for x in select(rows, task=task)}
   return [
     (library, method)
-    for method in network_tasks.METHODS
+    for method in tasks.METHODS
     for library in (LIBRARY, TORCH)
     if (library, method) in found
   ]
@@ -363,10 +365,9 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == '__main__':
-  tasks = list(network_tasks.TASKS)
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch.')
-  flags.DEFINE_list('tasks', tasks, 'Which tasks to train.')
-  flags.DEFINE_list('methods', list(network_tasks.METHODS), 'Which methods.')
+  flags.DEFINE_list('tasks', list(tasks.TASKS), 'Which tasks to train.')
+  flags.DEFINE_list('methods', list(tasks.METHODS), 'Which methods.')
   flags.DEFINE_list('rates', list(map(str, CALLS)), 'Speeds in Mbit/s.')
   flags.DEFINE_integer('seeds', 3, 'Runs to the target.')
   flags.mark_flag_as_required('workdir')

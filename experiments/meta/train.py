@@ -1,6 +1,6 @@
 """Trains a learned outer optimizer on many small trainings.
 
-`python -m experiments.meta_train --config=lopt_a --workdir=runs/lopt_a`;
+`python -m experiments.meta.train --config=lopt_a --workdir=runs/lopt_a`;
 the same command again resumes the run, or finds it finished. The workdir then
 holds `theta.npz`, for `learned.learned_outer`, and the figure `report.png`.
 """
@@ -20,7 +20,7 @@ import optax
 from absl import flags, logging
 from matplotlib.figure import Figure
 
-from experiments import rounds
+from experiments.meta import rounds
 from jax_dsgd import checkpoint, learned, ledger, plots, runtime, transforms
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree

@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 on two hosts with slow links, beside PyTorch's DDP.
 
-  python -m experiments.benchmarks.network_finetune --workdir=runs/lm --torch=python3
+  python -m experiments.benchmarks.slow_links.finetune --workdir=runs/lm --torch=python3
 
 `--torch` is a Python with PyTorch and transformers. Like `network`, this needs
 Linux, root and iproute2, and the same command resumes. docs/network.md describes
@@ -21,9 +21,10 @@ from typing import Any
 import numpy as np
 from absl import app, flags
 
-from experiments.benchmarks import hosts, network, reporting
-from experiments.benchmarks.network import LIBRARY, TORCH
-from experiments.benchmarks.network_finetune_jax import PERIOD
+from experiments.benchmarks import hosts, reporting
+from experiments.benchmarks.slow_links import network
+from experiments.benchmarks.slow_links.finetune_jax import PERIOD
+from experiments.benchmarks.slow_links.network import LIBRARY, TORCH
 from experiments.records import Column
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.data import hub
@@ -209,7 +210,7 @@ def tables(rows: Sequence[Run], steps: int) -> list[reporting.Table]:
       step = _step_row(runs, peer if runs is ours else [])
       per_step.append({'Method': name, **step})
       to_target.append({'Method': name, **_target_row(runs, target)})
-  words = 'network_finetune --workdir=runs/lm --torch=PYTHON'
+  words = 'slow_links.finetune --workdir=runs/lm --torch=PYTHON'
   note = f'From a held-out loss of {rows[0]["losses"][0]:.2f} to {target:.2f}.'
   return [
     reporting.Table(
@@ -244,7 +245,7 @@ def complete(folder: pathlib.Path, settings: Settings, torch: str) -> list[Run]:
     if not any(missing_runs(rows, library, settings)):
       continue
     with hosts.connected(HOSTS) as links:
-      group = network.Group(links, library, python, 'network_finetune')
+      group = network.Group(links, library, python, 'finetune')
       group.run(source=str(weights.parent), file=str(folder / 'tokens.npz'))
       for run in missing_runs(rows, library, settings):
         row: Run = measure(group.run, links.set_rate, run) | {

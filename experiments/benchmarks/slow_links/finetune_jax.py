@@ -1,4 +1,4 @@
-"""One host of `network_finetune` that trains with this library."""
+"""One host of `finetune` that trains with this library."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import numpy as np
 import optax
 from jax.experimental import multihost_utils
 
-from experiments.benchmarks import hosts, network_jax, network_tasks
+from experiments.benchmarks import hosts
+from experiments.benchmarks.slow_links import network_jax, tasks
 from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models
@@ -29,7 +30,7 @@ def _four_bits(axis_name: str) -> optax.GradientTransformation:
   )
 
 
-MEANS = network_tasks.MEANS | {'4 bits': _four_bits}
+MEANS = tasks.MEANS | {'4 bits': _four_bits}
 
 
 def algorithm(

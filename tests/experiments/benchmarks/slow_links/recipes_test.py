@@ -7,16 +7,16 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from experiments.benchmarks import network, network_recipes, network_tasks
+from experiments.benchmarks.slow_links import network, recipes, tasks
 from jax_dsgd import ledger, runtime, transforms
 
-LIBRARIES = list(network_recipes.METHODS)
+LIBRARIES = list(recipes.METHODS)
 BEST = 0.016
 
 
 def complete(rows):
   """The loss meets the target after 10 calls at the best rate, and 30 more per factor of 2."""
-  for run in network_recipes.missing_runs(rows, LIBRARIES):
+  for run in recipes.missing_runs(rows, LIBRARIES):
     losses = []
     if run['target']:
       needed = 9.5 + 30 * abs(math.log2(run['learning_rate'] / BEST))
@@ -33,7 +33,7 @@ def complete(rows):
 def test_both_libraries_are_tuned_and_timed_at_their_best_rate():
   rows = complete([])
   assert {x['learning_rate'] for x in network.timed(rows)} == {BEST}
-  record = network_recipes.table(rows).record()
+  record = recipes.table(rows).record()
   for name in ('DDP AdamW, PowerSGD', 'Muon, signs'):
     assert record.cell(name, 'Steps') == [80, 88, 96]
     assert record.cell(name, 'Time at 10 Mbit/s') == [10, 11, 12]
@@ -50,19 +50,18 @@ def test_a_seed_that_diverges_leaves_no_time():
   rows = complete([])
   network.trained(rows, method='Muon, vote', seed=1)[0]['losses'][-1] = math.nan
   assert (
-    network_recipes.table(rows).record().cell('Muon, vote', 'Time at 10 Mbit/s')
-    is None
+    recipes.table(rows).record().cell('Muon, vote', 'Time at 10 Mbit/s') is None
   )
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('method', network_tasks.RECIPES)
+@pytest.mark.parametrize('method', tasks.RECIPES)
 def test_a_recipe_takes_a_traced_rate_and_sends_a_twentieth(method):
   workers = runtime.emulate(4)
   params = workers.replicate({'block_0': {'kernel': jnp.ones((64, 64))}})
 
   def tx(rate):
-    return network_tasks.recipe(method, rate, axis_name='workers', n=4)
+    return tasks.recipe(method, rate, axis_name='workers', n=4)
 
   @jax.jit
   def one_round(rate, state):
@@ -71,9 +70,9 @@ def test_a_recipe_takes_a_traced_rate_and_sends_a_twentieth(method):
         gradients, grad_fn = transforms.gradients_of(lambda x: x, x)
         return tx(rate).update(gradients, state, x, grad_fn=grad_fn)[1], None
 
-      return jax.lax.scan(step, state, length=network_tasks.PERIOD)[0]
+      return jax.lax.scan(step, state, length=tasks.PERIOD)[0]
 
     return workers.spmd(run)(params, state)
 
   sent = ledger.bytes_on_link(one_round(0.01, workers.init(tx(0.01), params)))
-  assert 0 < sent.max() < network_tasks.PERIOD * 1.5 * 4 * 64 * 64 / 20
+  assert 0 < sent.max() < tasks.PERIOD * 1.5 * 4 * 64 * 64 / 20

@@ -9,7 +9,8 @@ import numpy as np
 import optax
 import pytest
 
-from experiments import lenet, niid_bench, records
+from experiments import records
+from experiments.niid import bench, lenet
 from jax_dsgd.trainer.data import datasets, splits
 
 RNG = np.random.default_rng(0)
@@ -19,7 +20,7 @@ PARAMS = jax.tree.map(
   lambda x: RNG.normal(0, 0.1, x.shape).astype(np.float32),
   jax.eval_shape(lenet.init, jax.random.key(0)),
 )
-SETTINGS = niid_bench.Settings(
+SETTINGS = bench.Settings(
   clients=2, rounds=2, epochs=2, batch_size=4, weight_decay=0.1
 )
 
@@ -67,7 +68,7 @@ def plain_client(batches):
 
 def test_each_epoch_has_each_example_once():
   part = np.arange(10, 20)
-  batches = niid_bench.client_batches(part, SETTINGS, np.random.default_rng(0))
+  batches = bench.client_batches(part, SETTINGS, np.random.default_rng(0))
   first, second = batches.reshape(2, 12)
   assert sorted(first[:10]) == sorted(second[:10]) == part.tolist()
   assert (first != second).any()
@@ -78,8 +79,8 @@ def test_each_epoch_has_each_example_once():
 def test_a_round_is_fed_avg_with_plain_convolutions():
   parts = np.split(np.arange(14), [4])
   rng = np.random.default_rng(0)
-  batches = [niid_bench.client_batches(part, SETTINGS, rng) for part in parts]
-  run_round = niid_bench.round_function([4, 10], SETTINGS)
+  batches = [bench.client_batches(part, SETTINGS, rng) for part in parts]
+  run_round = bench.round_function([4, 10], SETTINGS)
   params = run_round(PARAMS, (IMAGES, LABELS), batches)
   expected = np.average([plain_client(x) for x in batches], 0, weights=[4, 10])
   actual = np.concatenate([np.ravel(x) for x in jax.tree.leaves(params)])
@@ -103,7 +104,7 @@ def test_an_interrupted_run_resumes_and_gives_a_result(tmp_path, monkeypatch):
     'made', IMAGES, LABELS, IMAGES, LABELS, 10, clients, ('0',)
   )
   # One compilation for all runs, and a count of their rounds
-  compiled = functools.cache(niid_bench.round_function)
+  compiled = functools.cache(bench.round_function)
   calls = []
 
   def round_function(sizes, settings):
@@ -115,20 +116,18 @@ def test_an_interrupted_run_resumes_and_gives_a_result(tmp_path, monkeypatch):
 
     return run_round
 
-  monkeypatch.setattr(niid_bench, 'round_function', round_function)
+  monkeypatch.setattr(bench, 'round_function', round_function)
   with pytest.raises(KeyboardInterrupt):
-    niid_bench.train(data, SETTINGS, 0, str(tmp_path / 'a'))
-  resumed = niid_bench.train(data, SETTINGS, 0, str(tmp_path / 'a'))
+    bench.train(data, SETTINGS, 0, str(tmp_path / 'a'))
+  resumed = bench.train(data, SETTINGS, 0, str(tmp_path / 'a'))
   assert len(calls) == 3
-  whole = niid_bench.train(data, SETTINGS, 0, str(tmp_path / 'b'))
+  whole = bench.train(data, SETTINGS, 0, str(tmp_path / 'b'))
   for name in ('params', 'accuracy'):
     chex.assert_trees_all_equal(resumed[name], whole[name])
 
   logits = jax.jit(plain_lenet)(whole['params'], (IMAGES + 1) / 2)
   accuracy = 100 * np.mean(np.asarray(logits).argmax(1) == LABELS)
-  record = records.write(
-    'niid', folder=tmp_path, **niid_bench.result({0: whole})
-  )
+  record = records.write('niid', folder=tmp_path, **bench.result({0: whole}))
   assert record.cell('fed_avg', 'last round') == pytest.approx([accuracy])
 
 
@@ -143,5 +142,5 @@ def test_the_clients_have_the_sizes_of_the_reference():
   sizes = [6370, 2405, 6357, 6470, 7449, 6873, 4416, 8072, 4399, 7189]
   assert [len(part) for part in parts] == sizes
   published = [6177, 8084, 6229, 6240, 6467, 5880, 6180, 7126, 3910, 3707]
-  parts = niid_bench.split(data, niid_bench.Settings())
+  parts = bench.split(data, bench.Settings())
   assert [len(part) for part in parts] == published

@@ -96,7 +96,7 @@ MEANS = {
 LOCAL = {'local steps': _dense, 'local signs': _signs}
 GOSSIP = 'gossip signs'
 METHODS = (*MEANS, *LOCAL, GOSSIP)
-# The methods of `network_recipes`, and the learning rate at which tuning starts
+# The methods of `recipes`, and the learning rate at which tuning starts
 RECIPES = {
   'Muon, top 1 %': 0.008,
   'Muon, signs': 0.008,

@@ -1,6 +1,6 @@
 """One host of the network benchmark that trains with PyTorch's DistributedDataParallel.
 
-It trains the models of `network_tasks` from the same parameters on the same
+It trains the models of `tasks` from the same parameters on the same
 batches, with the communication hooks that come with PyTorch. It reads and
 answers lines as `network_jax` does, and needs only PyTorch.
 """
@@ -173,7 +173,7 @@ def run(
   Args:
     file: an archive with the parameters, the batches of all hosts and the test
       set, see `network.save_task`.
-    method: a name of `network_tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, '.
+    method: a name of `tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, '.
     calls: the largest number of calls.
     target: the run ends at this test loss; None to train without evaluation.
     learning_rate: that of an optimizer in the method's name.

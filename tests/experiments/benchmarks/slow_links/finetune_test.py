@@ -1,9 +1,9 @@
 """The driver of the fine-tuning benchmark, on scripted hosts."""
 
-from experiments.benchmarks import network, network_finetune
-from experiments.benchmarks.network import LIBRARY, TORCH
+from experiments.benchmarks.slow_links import finetune, network
+from experiments.benchmarks.slow_links.network import LIBRARY, TORCH
 
-SETTINGS = network_finetune.Settings('', 8, 12, learning_rates=[1, 2, 0.5])
+SETTINGS = finetune.Settings('', 8, 12, learning_rates=[1, 2, 0.5])
 MBIT = {'all-reduce': 2000, 'float16': 1000, 'PowerSGD': 0, 'local 4 bits': 100}
 PROGRESS = {
   'all-reduce': 1,
@@ -30,18 +30,18 @@ def measure(run):
       'bytes': steps * mbit * 1e6 / 8,
     }
 
-  return network_finetune.measure(call, rates.append, run)
+  return finetune.measure(call, rates.append, run)
 
 
 def complete(rows):
   for library in (TORCH, LIBRARY):
-    for run in network_finetune.missing_runs(rows, library, SETTINGS):
+    for run in finetune.missing_runs(rows, library, SETTINGS):
       rows.append(measure(run))
   return rows
 
 
 def test_the_tables(recorded, capsys):
-  for table in network_finetune.tables(complete([]), SETTINGS.steps):
+  for table in finetune.tables(complete([]), SETTINGS.steps):
     table.show()
     recorded(table.name)
   text = capsys.readouterr().out
@@ -57,7 +57,7 @@ def test_the_tables(recorded, capsys):
 
 def test_steps_are_interpolated():
   run = {'method': 'float16', 'losses': [5, 4, 3]}
-  assert network_finetune.steps_to(3.75, run) == 5
+  assert finetune.steps_to(3.75, run) == 5
 
 
 def test_both_libraries_try_the_same_learning_rates():

@@ -19,18 +19,19 @@ import numpy as np
 import optax
 from jax.experimental import multihost_utils
 
-from experiments.benchmarks import hosts, network_tasks
+from experiments.benchmarks import hosts
+from experiments.benchmarks.slow_links import tasks
 from jax_dsgd import ledger, processes, transforms
 from jax_dsgd.trainer.assembly import build
 
-PERIOD = network_tasks.PERIOD
+PERIOD = tasks.PERIOD
 
 
 def build_run(
   task: str, method: str, seed: int, steps: int = PERIOD
 ) -> build.Experiment:
   """Returns the objects of a run with one worker per process."""
-  config = network_tasks.config(
+  config = tasks.config(
     task, method, workers=jax.process_count(), seed=seed, steps=steps
   )
   config.runtime = 'mesh'
@@ -63,7 +64,7 @@ def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
   def tx_at(learning_rate):
     if learning_rate is None:
       return experiment.tx
-    return network_tasks.recipe(
+    return tasks.recipe(
       method, learning_rate, axis_name=workers.axis_name, n=workers.count
     )
 
@@ -102,8 +103,8 @@ def run(
   """Trains, and measures every call of PERIOD steps.
 
   Args:
-    task: a name of `network_tasks.TASKS`.
-    method: one of `network_tasks.METHODS` or `RECIPES`.
+    task: a name of `tasks.TASKS`.
+    method: one of `tasks.METHODS` or `RECIPES`.
     seed: the seed of the run.
     calls: the largest number of calls.
     target: the run ends when the model of process 0 has this test loss; None to

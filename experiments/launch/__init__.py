@@ -1,1 +1,0 @@
-"""Entry points of `jax-dsgd launch` and `jax-dsgd aot`."""

@@ -1,0 +1,1 @@
+"""Meta-trains outer optimizers (`train`), and compares them with tuned methods (`compare`)."""

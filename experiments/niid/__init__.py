@@ -1,0 +1,1 @@
+"""One cell of Flower's NIID-Bench (`bench`), and its model."""
