@@ -6,6 +6,7 @@ import contextlib
 import errno
 import functools
 import io
+import itertools
 import os
 import pathlib
 import re
@@ -100,6 +101,17 @@ def write_text(path: PathLike, text: str) -> None:
   """Writes a file completely or not at all."""
   with replacing(path) as file:
     file.write(text.encode())
+
+
+def keep_copy(path: PathLike) -> pathlib.Path:
+  """Copies `NAME.SUFFIX` to the first free `NAME.old1.SUFFIX` and so on, and returns that."""
+  file = of(path)
+  names = (f'{file.stem}.old{k}{file.suffix}' for k in itertools.count(1))
+  taken = {name.lower() for name in entries(file.parent)}
+  copy = file.parent / next(x for x in names if x.lower() not in taken)
+  with replacing(copy) as buffer:
+    buffer.write(file.read_bytes())
+  return copy
 
 
 def is_object_store(path: PathLike) -> bool:

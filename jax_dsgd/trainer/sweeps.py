@@ -12,6 +12,7 @@ import jax
 import ml_collections
 
 from jax_dsgd._internal import paths
+from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import ownership, start_up, training
 from jax_dsgd.trainer.assembly import fields, pins
 from jax_dsgd.trainer.config import errors, loading
@@ -48,11 +49,15 @@ class Setting(NamedTuple):
 
   def folder(self, workdir: str) -> str:
     """Returns its workdir. A sweep of format 1 has its one seed in the folder of the setting."""
-    setting = os.path.join(workdir, os.path.dirname(self.name))
+    name, seed = os.path.split(self.name)
+    earlier = configs.earlier_setting(name)
+    if earlier != name and earlier in paths.entries(workdir):
+      name = earlier
+    setting = os.path.join(workdir, name)
     if metrics.CONFIG in ownership.owned(setting):
       if (metrics.read_config(setting) or {}).get('seed') == self.config.seed:
         return setting
-    return os.path.join(workdir, self.name)
+    return os.path.join(setting, seed)
 
   def command(
     self, path: str, workdir: str, train: Sequence[str] = ('jax-dsgd', 'train')
@@ -148,7 +153,7 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
   earlier = _earlier_outputs(runs, workdir)
   folders = [f'{x}/' for x in (COMPILED, *(run.name for run in runs))]
   ownership.require_free(workdir, [_TABLE, _FIGURE, *folders], own=earlier)
-  missing = _missing(runs, workdir)
+  missing = _missing(_as_stored(runs, workdir), workdir)
   with errors.config_errors(f'--workdir={workdir}'):
     paths.make_folder(workdir)
     ownership.begin(workdir, own=earlier)
@@ -192,6 +197,16 @@ def _earlier_outputs(runs: Sequence[Setting], workdir: str) -> list[str]:
   header = (paths.of(workdir) / _TABLE).read_bytes().split()[:1]
   has_runs = any(ownership.owned(run.folder(workdir)) for run in runs)
   return [_TABLE, _FIGURE] if header == [b'run'] and has_runs else []
+
+
+def _as_stored(runs: Sequence[Setting], workdir: str) -> list[Setting]:
+  """Returns runs that follow the stored first seed of their setting; see `pins.as_stored`."""
+  first: dict[str, str] = {}
+  result = []
+  for run in runs:
+    folder = first.setdefault(os.path.dirname(run.name), run.folder(workdir))
+    result.append(run._replace(config=pins.as_stored(run.config, folder)))
+  return result
 
 
 def _missing(runs: Sequence[Setting], workdir: str) -> list[Setting]:

@@ -67,6 +67,7 @@ def run(
     FloatingPointError: a loss that is not finite.
     errors.StoppedError: the run was told to end, and has saved its step.
   """
+  config = pins.as_stored(config, workdir)
   with contextlib.ExitStack() as stack:
     if schema.is_on_ray(config.to_dict()):
       stack.enter_context(on_ray.driver_on_cpu())
@@ -77,6 +78,7 @@ def run(
 
 def check_replay(config: ml_collections.ConfigDict, workdir: str) -> str:
   """Repeats a finished run on Ray in this process; see `on_ray.check`."""
+  config = pins.as_stored(config, workdir)
   folder = workdirs.Workdir(workdir, config.to_dict())
   # `on_ray.check` also reports a run that is unfinished, or not on Ray.
   if schema.is_on_ray(folder.config) and folder.finished():

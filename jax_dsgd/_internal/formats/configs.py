@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pathlib
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -24,6 +26,15 @@ FILES = {
   ),
   'configs.launch.asynchronous': ('configs.asynchronous', 'asynchronous'),
 }
+_OPTAX_MUON = 'optax.contrib:muon'
+_METHOD_FIELDS = ('algorithm', 'method')
+# The values of `async_local_sgd` without and with a grace period. Release 0.3.0 had
+# the second ones under the names of the first.
+_GRACE_POLICIES = {
+  'grace': ((None, 0.5), (None, 3.5)),
+  'least': ((None, 3),),
+}
+_GRACE_STEPS = ((262, 276), (146, 140))
 
 
 def upgrade(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -57,6 +68,77 @@ def _upgrade(
         algorithm[new] = algorithm.pop(old)
         report(f'config.algorithm.{old}', new)
   return upgraded
+
+
+def with_optax_muon(settings: Mapping[str, Any]) -> dict[str, Any]:
+  """Returns a config in which `muon` has optax's choice of leaves, as up to release 0.2.0."""
+
+  def rename(value):
+    if isinstance(value, list | tuple):
+      return type(value)(map(rename, value))
+    if not isinstance(value, Mapping):
+      return value
+    renamed = {key: rename(x) for key, x in value.items()}
+    if value.get('name') == 'muon':
+      renamed['name'] = _OPTAX_MUON
+    return renamed
+
+  methods = {x: rename(settings[x]) for x in _METHOD_FIELDS if x in settings}
+  return {**settings, **methods}
+
+
+def as_stored(
+  settings: Mapping[str, Any], saved: Mapping[str, Any]
+) -> dict[str, Any]:
+  """Returns a config with a stored run's values, where releases read one command differently.
+
+  Malformed values are left to the checks of the config.
+  """
+  result = dict(settings)
+  methods = json.dumps([saved.get(x) for x in _METHOD_FIELDS])
+  if f'"{_OPTAX_MUON}"' in methods and '"muon"' not in methods:
+    result = with_optax_muon(settings)
+  if _is_async_local_sgd(settings) and _is_async_local_sgd(saved):
+    result |= _stored_grace(settings, saved)
+  return result
+
+
+def _is_async_local_sgd(settings: Mapping[str, Any]) -> bool:
+  cluster = settings.get('cluster')
+  return (
+    isinstance(cluster, Mapping)
+    and isinstance(settings.get('policy'), Mapping)
+    and os.path.basename(str(cluster.get('path'))) == 'async_local_sgd.yaml'
+  )
+
+
+def _stored_grace(
+  settings: Mapping[str, Any], saved: Mapping[str, Any]
+) -> dict[str, Any]:
+  """Returns the policy and the steps of a run that differs in its shipped grace period."""
+
+  def is_among(pairs, first, second):
+    return (first, second) in pairs or (second, first) in pairs
+
+  policy = dict(settings['policy'])
+  for name, pairs in _GRACE_POLICIES.items():
+    if is_among(pairs, policy.get(name), saved['policy'].get(name)):
+      if policy.pop(name, None) is None:
+        policy[name] = saved['policy'].get(name)
+  if policy == settings['policy']:
+    return {}
+  if is_among(_GRACE_STEPS, settings.get('steps'), saved.get('steps')):
+    return {'policy': policy, 'steps': saved['steps']}
+  return {'policy': policy}
+
+
+def earlier_setting(name: str) -> str:
+  """Returns the folder that a setting of a shipped sweep had up to release 0.3.0.
+
+  >>> earlier_setting('03_variant=delayed_grace'), earlier_setting('01_variant=topk')
+  ('03_variant=delayed', '01_variant=topk')
+  """
+  return re.sub(r'^(\d+_variant=(naive|delayed)\w*)_grace$', r'\1', name)
 
 
 def current_file(path: str) -> str:

@@ -54,12 +54,16 @@ def table_options(
   return {f'dataset.{x}' for x in options} & (config.keys() - saved.keys())
 
 
-def unread_by_replay(
-  saved: Mapping[str, Any], has_checkpoints: bool
-) -> set[str]:
-  """Returns the fields that a stored run ignored, so that they may differ.
+def ignored_fields(saved: Mapping[str, Any], has_checkpoints: bool) -> set[str]:
+  """Returns the fields that a stored run ignored, so that they may differ."""
+  if saved.get('pipelines') is not None:
+    return {'local_steps'}
+  # Up to format 3, a simulated parameter server saved no checkpoints.
+  if saved.get('cluster') is not None and not has_checkpoints:
+    return {'eval_every', 'checkpoint_every', 'evaluation'}
+  return set()
 
-  Up to format 3, a simulated parameter server saved no checkpoints.
-  """
-  is_old = saved.get('cluster') is not None and not has_checkpoints
-  return {'eval_every', 'checkpoint_every'} if is_old else set()
+
+def has_optax_muon(saved: Mapping[str, Any], version: int) -> bool:
+  """Whether `muon` is optax's in a stored config, which may be a copy without its format."""
+  return version <= 3 and 'new_schedule' not in saved

@@ -19,7 +19,7 @@ from jax_dsgd.trainer.tasks.task import Task
 _NEEDS = {
   'one gradient per example': 'dpsgd differentially_private_aggregate',
   'a slow and a fast copy of the parameters': 'lookahead',
-  'gradients at adversarial points': 'sam',
+  'a gradient function of its own, unless opaque_mode=False': 'sam',
   'the loss in each update': (
     'momo momo_adam polyak_sgd scale_by_polyak reduce_on_plateau sophia '
     'scale_by_backtracking_linesearch scale_by_zoom_linesearch'
@@ -44,7 +44,7 @@ def check(
     is_scheduled: whether it runs under a policy on Ray.
 
   Raises:
-    errors.ConfigError: one would not be trained or evaluated as optax documents.
+    errors.ConfigError: one would not be trained as optax documents.
   """
   algorithm = settings['algorithm']
   is_server = algorithm['name'] in names.candidates('server')
@@ -54,16 +54,22 @@ def check(
     if module not in ('', 'optax', 'optax.contrib') or spec is algorithm:
       continue
     need = next((x for x, y in _NEEDS.items() if name in y.split()), None)
-    if need and spec.get('linesearch', True) is not None:
+    if need and not _does_without(name, spec):
       raise errors.ConfigError(
         f'{field}: {name} needs {need}, which the trainer does not provide'
       )
-    if (
-      name.startswith('schedule_free') and not evaluates_state
-    ):  # See `tasks.iterates`.
-      raise errors.ConfigError(
-        f'{field}: {name} is evaluated at a point in its state, which pipelines, parameter '
-        'servers and policies on Ray do not keep with the model'
+    if name == 'sam':
+      logging.warning(
+        '%s: between its sync steps, sam is evaluated and saved at an adversarial point',
+        field,
+      )
+    # See `tasks.iterates`.
+    if name.startswith('schedule_free') and not evaluates_state:
+      logging.warning(
+        '%s: %s is evaluated and exported at the point of its gradients, since pipelines, '
+        'parameter servers and policies on Ray do not keep its average with the model',
+        field,
+        name,
       )
     if name in _LAYERWISE and _has_scanned_layers(task):
       logging.warning(
@@ -71,6 +77,13 @@ def check(
         field,
         name,
       )
+
+
+def _does_without(name: str, spec: Mapping[str, Any]) -> bool:
+  """Whether the arguments of an optimizer turn off what it needs."""
+  if name == 'sam':
+    return not spec.get('opaque_mode')
+  return spec.get('linesearch', True) is None
 
 
 def require_descent(

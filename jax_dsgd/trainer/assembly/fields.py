@@ -22,6 +22,8 @@ _HARMLESS = (
   'min_sites',
   'peak_flops',
 )
+# Release 0.2.0 ignored these too, on one engine each.
+_IGNORED = {'pipelined': ('local_steps',), 'replay': ('evaluation',)}
 _REASONS = {
   'pipelined': 'pipelines',
   'ray': "config.runtime='ray' under a policy",
@@ -104,7 +106,8 @@ def _unsupported(engine: str) -> list[str]:
 def require_engine(settings: Mapping[str, Any], engine: str) -> None:
   """Raises `errors.ConfigError` for a field that is set, and that an engine cannot follow."""
   server = f'the parameter server {settings["algorithm"]["name"]}'
-  refused = (x for x in _unsupported(engine) if x not in _HARMLESS)
+  ignored = (*_HARMLESS, *_IGNORED.get(engine, ()))
+  refused = (x for x in _unsupported(engine) if x not in ignored)
   _require_defaults(settings, refused, _REASONS.get(engine, server))
 
 

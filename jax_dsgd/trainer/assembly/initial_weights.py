@@ -1,4 +1,4 @@
-"""Reads `config.initial_weights`, and requires the function that they were trained in."""
+"""Reads `config.initial_weights`, and warns if they were trained in another function."""
 
 from __future__ import annotations
 
@@ -82,10 +82,10 @@ def read(
         f'{"lacks" if name in shapes else "also has"} {name!r}; '
         'weights of Hugging Face go into config.model.source'
       )
-    _require_same_function(path, definition(spec, model))
+    _warn_of_other_function(path, definition(spec, model))
     for name in found:  # Checks each shape, with one leaf in memory.
       weights.into({name: shapes[name]}, found)
-    _require_same_tokens(path, dataset)
+    _warn_of_other_tokens(path, dataset)
     _warn_of_own_arguments(path, spec)
   return found
 
@@ -105,25 +105,30 @@ def _stored_definition(path: str) -> dict[str, Any]:
   return definition(spec, model)
 
 
-def _require_same_function(path: str, now: Mapping[str, Any]) -> None:
+def _warn_of_other_function(path: str, now: Mapping[str, Any]) -> None:
   before = _stored_definition(path)
   for key in sorted(before.keys() & now.keys()):
     if before[key] != now[key]:
-      raise ValueError(
-        f'{path} was trained with {key}={before[key]!r}, which config.model must have too, '
-        f'got {now[key]!r}'
+      logging.warning(
+        '%s was trained with %s=%r, but config.model has %r',
+        path,
+        key,
+        before[key],
+        now[key],
       )
 
 
-def _require_same_tokens(path: str, dataset: datasets.Dataset) -> None:
+def _warn_of_other_tokens(path: str, dataset: datasets.Dataset) -> None:
   now = dataset.tokenizer if isinstance(dataset, corpora.Corpus) else None
   if now and (name := tokenizer_of(path)):
     if changed := tokenization.first_difference(
       corpora.load_tokenizer(name), now
     ):
-      raise ValueError(
-        f'{path} was trained with another tokenizer, in which {changed}; leave '
-        'config.dataset.tokenizer unset to use that one'
+      logging.warning(
+        '%s was trained with another tokenizer, in which %s; leave '
+        'config.dataset.tokenizer unset to use that one',
+        path,
+        changed,
       )
 
 

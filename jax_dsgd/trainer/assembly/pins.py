@@ -8,19 +8,49 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
+import ml_collections
 import numpy as np
 from absl import logging
 from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import paths
+from jax_dsgd._internal.formats import configs
+from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import initial_weights, names, tasks
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.data.text import cache, tokenization
 from jax_dsgd.trainer.models.language import config_json
-from jax_dsgd.trainer.results import inputs, weights, workdirs
+from jax_dsgd.trainer.results import (
+  cluster_files,
+  inputs,
+  metrics,
+  weights,
+  workdirs,
+)
 
 Settings = Mapping[str, Any]
+
+
+def as_stored(
+  config: ml_collections.ConfigDict, workdir: paths.PathLike
+) -> ml_collections.ConfigDict:
+  """Returns a config as the release read it that began a workdir; see `configs.as_stored`."""
+  with errors.config_errors(f'--workdir={workdir}'):
+    if metrics.CONFIG not in ownership.owned(workdir):
+      return config
+  settings = config.to_dict()
+  saved = metrics.read_config(os.fspath(workdir)) or {}
+  stored = configs.as_stored(settings, saved)
+  changed = [x for x in settings if repr(stored[x]) != repr(settings[x])]
+  for name in changed:
+    logging.warning(
+      'config.%s stays %s, with which the run in %s began',
+      name,
+      stored[name],
+      workdir,
+    )
+  return ml_collections.ConfigDict(stored) if changed else config
 
 
 def finished(folder: workdirs.Workdir) -> dict[str, Any] | None:
@@ -48,6 +78,7 @@ def pinned(settings: Settings, folder: workdirs.Workdir) -> dict[str, Any]:
   Raises:
     errors.ConfigError: a source that is not found, or a file that has changed.
   """
+  settings = cluster_files.located(settings, folder.path)
   if not folder.has_checkpoint():
     folder.inputs = _resolved(settings, _inherited(settings))
     return inputs.applied(settings, folder.inputs)

@@ -139,8 +139,8 @@ def describe(workdir: str) -> dict[str, str]:
   counts = label_counts(parts, labels)
   accuracy = client_accuracy(counts, by_label)
   output = os.path.join(workdir, 'clients.png')
-  figures.require_free(output, 'move it')
-  figures.save(figure(counts, accuracy), output)
+  with errors.config_errors():
+    figures.save(figure(counts, accuracy), output)
   return {
     'run': str(paths.of(workdir)),
     'worst client': f'{100 * accuracy.min():.1f} %',

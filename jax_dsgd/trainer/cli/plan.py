@@ -324,7 +324,6 @@ def main(choice: command.Choice) -> None:
   if not lost and choice.config().get('shards', 1) != 1:
     shard(choice, files[0], workdir=flags.FLAGS.workdir or 'runs/sharded')
     return
-  figures.require_free(files[1], 'move it, or take another --figure')
   if lost:
     recover(choice, *files, lost=lost, workdir=workdir)
   else:

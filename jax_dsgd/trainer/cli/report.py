@@ -14,7 +14,7 @@ from absl import flags
 
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.results import figures, report
+from jax_dsgd.trainer.results import report
 
 flags.DEFINE_string('output', 'compare.png', 'The file of the figure.')
 flags.DEFINE_float(
@@ -28,7 +28,6 @@ def main(argv: Sequence[str]) -> None:
   """Compares the workdirs on the command line."""
   if len(argv) < 2:
     raise errors.ConfigError('the command must name the workdirs to compare')
-  figures.require_free(flags.FLAGS.output, 'move it, or take another --output')
   with errors.config_errors():
     report.compare(argv[1:], flags.FLAGS.output)
   print(report.table(argv[1:], flags.FLAGS.target))

@@ -6,35 +6,21 @@ import os
 from typing import Any
 
 import jax
+from absl import logging
 from matplotlib.figure import Figure
 from PIL import ExifTags, Image
 
 from jax_dsgd._internal import paths
 from jax_dsgd.trainer import ownership
-from jax_dsgd.trainer.config import errors
 
 _MARK = 'a figure of jax-dsgd'
 
 
-def require_free(path: paths.PathLike, remedy: str) -> None:
-  """Raises `errors.ConfigError` if `save` would replace a file that it did not write."""
-  with errors.config_errors():
-    file = paths.of(_with_suffix(path))
-    is_free = not file.exists() or (
-      file.is_file()
-      and (
-        _MARK.encode() in file.read_bytes()
-        or file.name in ownership.owned(file.parent)
-      )
-    )
-  if not is_free:
-    raise errors.ConfigError(
-      f'{file} is not marked as {_MARK}, so it is not replaced: {remedy}'
-    )
-
-
 def save(figure: Figure, path: paths.PathLike) -> None:
-  """Writes a figure from the first process, in the format of its suffix, or as PNG."""
+  """Writes a figure from the first process, in the format of its suffix, or as PNG.
+
+  An existing file that is not known as such a figure is kept under another name.
+  """
   if jax.process_index() != 0:
     return
   # Titles and legends hold users' names, in which `$` is no mathematics.
@@ -45,6 +31,22 @@ def save(figure: Figure, path: paths.PathLike) -> None:
   kind = path.rpartition('.')[2].lower()
   with paths.replacing(path) as file:
     figure.savefig(file, format=kind, **_marking(kind))
+    if _is_foreign(path):
+      logging.warning(
+        '%s is not marked as %s, so it is kept as %s',
+        path,
+        _MARK,
+        paths.keep_copy(path),
+      )
+
+
+def _is_foreign(path: str) -> bool:
+  file = paths.of(path)
+  return (
+    file.is_file()
+    and _MARK.encode() not in file.read_bytes()
+    and file.name not in ownership.owned(file.parent)
+  )
 
 
 def _with_suffix(path: paths.PathLike) -> str:

@@ -25,7 +25,7 @@ from jax.experimental import multihost_utils
 from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.formats import configs, modules, stored
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import progress, sinks, trackers
+from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
 
 CONFIG = 'config.json'
 LINES = 'metrics.jsonl'
@@ -97,10 +97,14 @@ def read_config(workdir: str) -> dict[str, Any] | None:
     errors.ConfigError: it cannot be read, or is of a later release.
   """
   with errors.config_errors():
-    if marked := _load(os.path.join(workdir, FORMAT)):
-      stored.require_known(workdir, marked.get('format', 0))
+    version = (_load(os.path.join(workdir, FORMAT)) or {}).get('format', 0)
+    stored.require_known(workdir, version)
     config = _load(os.path.join(workdir, CONFIG))
-  return None if config is None else configs.upgrade(config)
+  if config is None:
+    return None
+  if stored.has_optax_muon(config, version):
+    config = configs.with_optax_muon(config)
+  return configs.upgrade(config)
 
 
 def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -121,17 +125,17 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   defaults = {
     name: table[name].default for name in table.keys() & config.keys()
   }
-  old = _comparable(defaults | saved)
-  new = _comparable(configs.upgrade(config))
+  has_checkpoints = bool(paths.entries(os.path.join(workdir, 'checkpoints')))
+  ignored = dict.fromkeys(stored.ignored_fields(saved, has_checkpoints))
+  old = _comparable(defaults | saved | ignored)
+  new = _comparable(configs.upgrade(config) | ignored)
   old.pop('new_schedule', None)
   has_new_schedule = new.pop('new_schedule', False)
   if FORMAT not in paths.entries(workdir):
     old |= {name: new[name] for name in stored.table_options(old, new)}
-  has_checkpoints = bool(paths.entries(os.path.join(workdir, 'checkpoints')))
-  old |= {
-    x: new[x]
-    for x in stored.unread_by_replay(saved, has_checkpoints) & new.keys()
-  }
+  before, now = map(cluster_files.path_of, (saved, config))
+  if before != now and cluster_files.has_moved(before, now, workdir):
+    old['cluster.path'] = now
   may_change = [name for name, field in table.items() if field.may_change]
   if schema.is_on_ray(saved) or schema.is_on_ray(config):
     # A policy's state and a trace belong to their workers.

@@ -19,6 +19,7 @@ from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import (
+  cluster_files,
   inputs,
   metrics,
   progress,
@@ -92,6 +93,8 @@ class Workdir:
       names.append(weights.DESCRIPTION)
     if task.init_frozen and not self.config.get('pipelines'):
       names.append(f'{weights.FROZEN}/STEP')
+    if cluster_files.path_of(self.config):
+      names.append(cluster_files.COPY)
     if traced:
       names.append(traces.FILE)
     if replayed:
@@ -170,10 +173,11 @@ class Workdir:
     tracker: trackers.Tracker | None = None,
     trace: traces.Trace | None = None,
   ) -> metrics.Writer:
-    """Stores the config and a simulated trace, and opens the metrics after a step."""
+    """Stores the config, its cluster and a simulated trace, and opens the metrics after a step."""
     if self.inputs or inputs.FILE in paths.entries(self.path):
       ownership.claim(self.path, inputs.FILE)
       metrics.save(self.path, inputs.FILE, self.inputs)
+    self._store_cluster()
     # It allows one change.
     once = {'new_schedule': False} if 'new_schedule' in self.config else {}
     metrics.save_config(self.path, {**self.config, **once})
@@ -209,6 +213,15 @@ class Workdir:
       (timeline if timed else report).save_figure(self.path)
     ownership.claim(self.path, metrics.SUMMARY)
     metrics.save(self.path, metrics.SUMMARY, summary)
+
+  def _store_cluster(self) -> None:
+    path = cluster_files.path_of(self.config)
+    if path and jax.process_index() == 0:
+      if content := cluster_files.content(path, self.path):
+        ownership.claim(self.path, cluster_files.COPY)
+        copy = os.path.join(self.path, cluster_files.COPY)
+        with paths.replacing(copy) as file:
+          file.write(content)
 
   def _from_the_start(self) -> Iterable[str]:
     """Yields the names that are claimed at once, as others write these files."""

@@ -6,6 +6,7 @@ iterate z. The state is found by the names of its leaves, which checkpoints have
 
 from __future__ import annotations
 
+import collections
 import functools
 import types
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -29,22 +30,15 @@ def needs_state(state: PyTree) -> bool:
 
 
 def evaluated(params: PyTree, state: PyTree) -> PyTree:
-  """Returns the model of one worker; with other optimizers, its parameters.
-
-  Raises:
-    ValueError: the state has other leaves than the parameters, or two iterates of one.
-  """
+  """Returns the model of one worker; with other optimizers, its parameters."""
   held = initial.by_name(state)
   trained = initial.by_name(params)
   averages = {}
-  for name, z, b1 in _iterates(held):
-    fits = name in trained and held[z].shape == trained[name].shape
-    if not fits or name in averages:
-      raise ValueError(
-        'to be evaluated, a schedule-free optimizer must be the only one, and get whole '
-        'leaves of the model'
-      )
-    averages[name] = _average(trained[name], held[z], held[b1])
+  for name, z, b1 in _of_parameters(held, trained):
+    if held[z].shape == trained[name].shape:
+      averages[name] = _average(trained[name], held[z], held[b1])
+    else:
+      _warn_of_no_average(name)
   if not averages:
     return params
   return jax.tree.structure(params).unflatten((trained | averages).values())
@@ -57,15 +51,36 @@ def of_checkpoint(
 
   def read(name: str, z: str, b1: str) -> np.ndarray:
     rows, iterates = params[name](), state[z]()
-    if rows.shape != iterates.shape:  # Releases up to 0.2.0 ran such configs.
-      logging.warning('%s is the point of its gradients, not the average', name)
+    if rows.shape != iterates.shape:
+      _warn_of_no_average(name)
       return rows
     return _average(
       rows, iterates, state[b1]().reshape(-1, *[1] * (rows.ndim - 1))
     )
 
-  found = (x for x in _iterates(state) if x[0] in params)
+  found = _of_parameters(state, params)
   return {**params, **{x[0]: functools.partial(read, *x) for x in found}}
+
+
+def _of_parameters(
+  state: Collection[str], params: Collection[str]
+) -> Iterator[tuple[str, str, str]]:
+  """Yields those of `_iterates` that are the only iterate of a parameter."""
+  found = list(_iterates(state))
+  counts = collections.Counter(name for name, _, _ in found)
+  for name, z, b1 in found:
+    if name in params and counts[name] == 1:
+      yield name, z, b1
+    else:
+      _warn_of_no_average(name)
+
+
+def _warn_of_no_average(name: str) -> None:
+  logging.warning(
+    '%s is the point of its gradients, not the average: that needs one schedule-free '
+    'optimizer, which gets whole leaves of the model',
+    name,
+  )
 
 
 def _average(y: Any, z: Any, b1: Any) -> Any:
