@@ -1,16 +1,18 @@
-"""The one rule by which the state of workers continues with other workers.
+"""The rules by which the state of workers continues with other workers.
 
-Private to the library; `checkpoint.resize_workers` describes the rule. The class
-of a state may have these attributes:
+After a resize all workers get the mean row; see `checkpoint.resize_workers`. When
+members of a running job change, survivors keep their rows. The class of a state may
+have these attributes:
 
 * `partitioned`: a text, if workers hold different parts of what it names. Such
   rows cannot be averaged.
 * `coupled`: the fields that satisfy an equation over all workers, such as a sum
-  of 0. The mean of all rows satisfies it too, but not that of some rows: after a
-  loss they restart at zero. If zero does not satisfy it, a text that says what
-  to use instead.
+  of 0. The mean of all rows satisfies it too, but the rows of other members do
+  not, so these fields restart at zero. If zero does not satisfy it, a text that
+  says what to use instead.
 * `private`: the fields whose floats concern one worker alone. Across sites, a joiner
   starts these anew, and copies the others from a peer.
+* `replicated`: the fields that are equal on all workers. Nothing in them is private.
 """
 
 from __future__ import annotations
@@ -50,9 +52,8 @@ def new_rows(
   >>> new_rows(jnp.array([1.0, jnp.nan, 3.0]), np.array([True, False, True]), 3).tolist()
   [2.0, 2.0, 2.0]
   """
-  found = optax.tree.get_all_with_path(rows, 'push_sum_weight')
-  push_sum_weights = [weight for _, weight in found]
-  owners = [x for _, x in optax.tree.get_all_with_path(rows, 'row_owner')]
+  push_sum_weights = _named(rows, 'push_sum_weight')
+  owners = _named(rows, 'row_owner')
   weights = jnp.asarray(is_old, jnp.float32)
   if push_sum_weights:
     per_worker = push_sum_weights[0].reshape(len(is_old), -1)[:, 0]
@@ -66,9 +67,8 @@ def new_rows(
     if any(leaf is weight for weight in push_sum_weights):
       row = jnp.ones_like(leaf, shape=leaf.shape[1:])  # They sum to `count`.
     elif any(leaf is owner for owner in owners):
-      row = jnp.zeros_like(
-        leaf, shape=leaf.shape[1:]
-      )  # Any worker may take it.
+      # Any worker may take it.
+      row = jnp.zeros_like(leaf, shape=leaf.shape[1:])
     elif jnp.issubdtype(leaf.dtype, jnp.inexact):
       row = _mean_row(leaf, weights)
     else:
@@ -79,8 +79,30 @@ def new_rows(
   return structure.unflatten(map(renew, arrays, leaves.cuts_of(rows)))
 
 
+def with_joiners(rows: PyTree, is_old: np.ndarray, *, first_id: int) -> PyTree:
+  """Returns rows in which survivors keep their own, and joiners get those of `new_rows`.
+
+  >>> is_old = np.array([True, False, True])
+  >>> with_joiners(jnp.array([1.0, jnp.nan, 3.0]), is_old, first_id=0).tolist()
+  [1.0, 2.0, 3.0]
+  """
+  push_sum_weights = _named(rows, 'push_sum_weight')
+
+  def merge(own, new):
+    if jnp.issubdtype(own.dtype, jax.dtypes.prng_key):
+      return new  # Survivors have kept theirs.
+    survives = _per_row(is_old, own)
+    if any(own is weight for weight in push_sum_weights):
+      # The mean weight divides the step size, so it must stay 1.
+      own = own / _mean_row(own, jnp.asarray(is_old, jnp.float32))
+    return jnp.where(survives, own, new)
+
+  new = new_rows(rows, is_old, len(is_old), first_id=first_id)
+  return jax.tree.map(merge, rows, new)
+
+
 def restart_coupled(where: str, rows: PyTree) -> PyTree:
-  """Returns rows with zeros in the fields that hold the share of a lost worker."""
+  """Returns rows with zeros in the fields that hold a share of each earlier member."""
 
   def coupled_of(node):
     if isinstance(node, Mapping) and any(x <= set(node) for x in _COUPLED_KEYS):
@@ -135,7 +157,7 @@ def restarted(tree: PyTree, *, joins: bool) -> set[str]:
     leaves.cuts_of(tree),
     _in_fields(tree, 'coupled'),
     _in_fields(tree, 'private'),
-    _in_silent_exchanges(tree),
+    _in_fields(tree, 'replicated'),
     strict=True,
   ):
     is_own = is_private and not is_replica and leaves.is_communicated(x)
@@ -162,20 +184,9 @@ def lost_with_a_worker(state: PyTree) -> str:
   return ''
 
 
-def _in_silent_exchanges(tree: PyTree) -> list[bool]:
-  """Returns which leaves belong to an exchange that sends nothing.
-
-  Its memory is that of a server, of which each worker has a copy: see `recompress`.
-  """
-
-  def is_exchange(node):
-    return {'memory', 'bytes_sent'} <= set(getattr(node, '_fields', ()))
-
-  return [
-    is_exchange(node) and not np.asarray(node.bytes_sent).any()
-    for node in jax.tree.leaves(tree, is_leaf=is_exchange)
-    for _ in jax.tree.leaves(node)
-  ]
+def _named(tree: PyTree, field: str) -> list[Any]:
+  """Returns the fields with a name, which they keep when a state becomes a dict."""
+  return [x for _, x in optax.tree.get_all_with_path(tree, field)]
 
 
 def _in_fields(tree: PyTree, attribute: str) -> list[bool]:

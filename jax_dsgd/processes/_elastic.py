@@ -31,7 +31,6 @@ class _Saved(NamedTuple):
 
   shards: list[_Shards]  # by leaf
   number: int  # of calls so far
-  count: int  # of the workers that made the last call
 
 
 def elastic_steps(
@@ -48,16 +47,15 @@ def elastic_steps(
   `start(elastic=seconds)`.
 
   * If a process dies, the others repeat the step that it has interrupted, with
-    a mean over fewer workers.
-  * The same command starts it again. It joins at the next step.
+    a mean over fewer workers. They keep their parameters, moments and residuals.
+  * The same command starts it again. It joins at the next step, with the mean of
+    the others' rows, by the rule of `checkpoint.resize_workers`.
   * If process 0 dies, which connects the others, all end. The same command
-    resumes from its last checkpoint, which holds the row of one worker.
+    resumes from its last checkpoint, with the row of one worker on all.
 
-  After each such change, all workers continue from the mean of the rows that are
-  left, by the rule of `checkpoint.resize_workers`. So keep what belongs to one
-  worker, such as its data, outside of the rows. After a loss, the state that
-  holds the lost worker's share restarts at zero: the references of EF21, DIANA
-  and CHOCO, the corrections of tracking and exact diffusion, and dual variables.
+  After each such change, the state that holds a share of every worker restarts at
+  zero: the references of EF21, DIANA and CHOCO, the corrections of tracking and
+  exact diffusion, and dual variables.
 
   Args:
     build: called at the start, and whenever a process has left or joined, with
@@ -111,7 +109,7 @@ def elastic_steps(
         continue
       number += 1
       shards = [_to_host(x) for x in jax.tree.leaves(rows)]
-      saved = _Saved(shards, number, count=len(known))
+      saved = _Saved(shards, number)
       if checkpoints is not None and number % save_every == 0:
         checkpoints.save(number, _first_row(shards))
       try:
@@ -142,8 +140,7 @@ def _load(checkpoints: checkpoint.Checkpoints, rows: PyTree) -> _Saved | None:
   shards = [
     dict.fromkeys(devices, new) for devices, new in zip(own, row, strict=True)
   ]
-  # The rows of all other workers are lost, however many there were.
-  return _Saved(shards, number, count=jax.device_count() + 1)
+  return _Saved(shards, number)
 
 
 def _first_row(shards: list[_Shards]) -> list[np.ndarray]:
@@ -209,8 +206,8 @@ def _share(
     saved: what this process had before; None if it is new.
   """
   arrays, structure = jax.tree.flatten(rows)
-  numbers, counts = _progress(workers, saved)
-  is_old = counts > 0
+  numbers = _progress(workers, saved)
+  is_old = numbers > 0
   if not is_old.any():
     return rows, 0
   if saved is not None:
@@ -220,28 +217,23 @@ def _share(
   def renew(rows):
     # No two workers that ever join get the same id.
     first_id = number * jax.device_count()
-    rows = membership.new_rows(rows, is_old, workers.count, first_id=first_id)
-    if is_old.sum() < counts.max():
-      rows = membership.restart_coupled('elastic_steps', rows)
-    return rows
+    rows = membership.with_joiners(rows, is_old, first_id=first_id)
+    return membership.restart_coupled('elastic_steps', rows)
 
   shardings = jax.tree.map(lambda x: x.sharding, rows)
   renew = jax.jit(renew, out_shardings=shardings)
   return renew(structure.unflatten(arrays)), number
 
 
-def _progress(
-  workers: runtime.Workers, saved: _Saved | None
-) -> tuple[np.ndarray, np.ndarray]:
-  """Returns the `number` and `count` that each worker has saved; 0 for a new one."""
+def _progress(workers: runtime.Workers, saved: _Saved | None) -> np.ndarray:
+  """Returns the number of calls that each worker has saved; 0 for a new one."""
   assert workers.mesh is not None
-  own = np.zeros((len(workers.local), 2), np.int32)
+  own = np.zeros(len(workers.local), np.int32)
   for i, device in enumerate(workers.mesh.devices[workers.local]):
     if saved is not None and all(device in x for x in saved.shards):
-      own[i] = saved.number, saved.count
+      own[i] = saved.number
   gather = jax.jit(_identity, out_shardings=workers.replicated)
-  table = np.asarray(gather(workers.place_local(own)))
-  return table[:, 0], table[:, 1]
+  return np.asarray(gather(workers.place_local(own)))
 
 
 def _identity(x: jax.Array) -> jax.Array:

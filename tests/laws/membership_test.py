@@ -17,6 +17,7 @@ import pytest
 from jax_dsgd import (
   algorithms,
   checkpoint,
+  compressors,
   memories,
   parallel,
   processes,
@@ -207,20 +208,42 @@ def plain(rows):
   return jax.tree.map(as_list, rows)
 
 
-def test_a_join_is_a_resize(elastic):
-  before, after = elastic(build_idle, (1, 3), (1, 3, 4))
-  expected = plain(checkpoint.resize_workers(before, 3))
-  after = plain(after)
-  # A new key also depends on the step.
-  assert after.pop('own_key')[:2] == expected.pop('own_key')[:2]
-  assert after == expected
+def test_survivors_keep_their_rows_and_a_joiner_gets_their_mean(elastic):
+  before, lost, joined = elastic(build_idle, (1, 3, 4), (1, 3), (1, 3, 4))
+  kept = plain(jax.tree.map(lambda x: x[:2], before))
+  mean = plain(checkpoint.resize_workers(lost, 3))
+  lost, joined = plain(lost), plain(joined)
+  assert lost == kept | {'memory': ([0.0] * 2, [0.0] * 2)}
+  for name in ('x', 'meter', 'shared_key'):
+    assert joined[name] == [*kept[name], mean[name][2]]
+  assert joined['own_key'][:2] == kept['own_key']
+
+
+def test_coupled_fields_restart_after_a_join(elastic):
+  """They belong to a topology, which has changed."""
+  rows = plain(elastic(build_idle, (1, 3), (1, 3, 4))[-1])
+  assert rows['memory'] == ([0.0] * 3, [0.0] * 3)
+
+
+@pytest.mark.parametrize('count', [1, 2])
+def test_a_joining_site_copies_a_servers_residual_but_not_a_peers(count):
+  signs = compressors.scaled_sign()
+  memory = memories.residual()
+  tx = optax.chain(
+    transforms.compressed_mean(signs, axis_name=AXIS, memory=memory),
+    transforms.recompress(signs, memory=memory),
+  )
+  x = jnp.ones((count, D))
+  step = runtime.emulate(count).spmd(lambda x: tx.update(x, tx.init(x))[1])
+  row = jax.tree.map(lambda x: x[0], step(x))
+  assert membership.restarted(row, joins=True) == {'0/memory/residual'}
 
 
 def test_workers_that_replace_others_get_no_share_or_key_of_theirs(elastic):
   script = [(0, 1, 3), (0, 1, 4), (0, 4, 5)]
   first, second, third = map(plain, elastic(build_idle, *script))
-  assert second['x'] == [1.5] * 3
-  assert second['meter'] == [[0, 9]] * 3
+  assert second['x'] == [1.0, 2.0, 1.5]
+  assert second['meter'] == [[0, 9], [0, 8], [0, 9]]
   assert second['memory'] == ([0.0] * 3, [0.0] * 3)
   assert third['shared_key'] == first['shared_key']
   assert third['own_key'][:2] == [first['own_key'][0], second['own_key'][2]]
@@ -244,9 +267,9 @@ def test_the_weights_of_push_sum_sum_to_the_new_number(elastic):
     rows = workers.place((x, {'push_sum_weight': weight}))
     return rows, lambda number, rows: (rows, None)
 
-  x, state = elastic(build, (0, 1, 2), (0, 1))[-1]
-  assert x.tolist() == [2.5] * 2
-  assert state['push_sum_weight'].tolist() == [1.0] * 2
+  x, state = elastic(build, (0, 1, 2), (0, 1, 3))[-1]
+  assert x.tolist() == [1.0, 3.0, 2.5]
+  assert state['push_sum_weight'].tolist() == [0.5, 1.5, 1.0]
 
 
 @pytest.mark.parametrize(

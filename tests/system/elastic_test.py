@@ -116,12 +116,12 @@ def test_a_worker_dies_and_comes_back(tmp_path):
 
   lines = [log.read_text().splitlines() for log in logs]
   steps = [[line for line in text if line.startswith('step')] for text in lines]
-  # No step is lost or done twice, and all get the mean of those who stay.
+  # No step is lost or done twice, and those who stay keep their rows.
   for index in (0, 1):
     numbers = [int(line.split()[1][:-1]) for line in steps[index]]
     assert numbers == list(range(1, len(numbers) + 1))
     values = [float(line.split()[-1]) for line in steps[index]]
-    assert list(dict.fromkeys(values)) == [10.0 + index, 10.5]
+    assert set(values) == {10.0 + index}
   assert 'own 10.5' in steps[3][0]
   assert steps[3][0].split()[1] != '1,'
   assert steps[3][-1].split()[1] == steps[0][-1].split()[1]

@@ -7,6 +7,13 @@ import optax
 from jax_dsgd import compressors, exchange, memories
 
 
+class RecompressState(exchange.ExchangeState):
+  """The state of `recompress`: each worker has a copy of the server's memory."""
+
+  __slots__ = ()
+  replicated = ('memory',)  # See `membership`
+
+
 def recompress(
   compressor: compressors.CompressorOrPolicy,
   *,
@@ -55,12 +62,13 @@ def recompress(
   )
 
   def init(params):
-    return exchange.init(params, memory=memory, channel=channel, seed=seed)
+    state = exchange.init(params, memory=memory, channel=channel, seed=seed)
+    return RecompressState(*state)
 
   def update(updates, state, params=None):
     _, received, new_state = exchange.update(
       updates, state, memory=memory, channel=channel
     )
-    return optax.tree.cast_like(received, updates), new_state
+    return optax.tree.cast_like(received, updates), RecompressState(*new_state)
 
   return optax.GradientTransformation(init, update)
