@@ -234,11 +234,10 @@ def removed_configs():
 
 @call
 def parts_of_a_run():
-  from experiments.data import datasets
-  from experiments.models import losses
-
   from configs import base
   from experiments import build, loop
+  from experiments.data import datasets
+  from experiments.models import losses
 
   config = base.get_base()
   config.update(runtime='simulate', workers=2, batch_size=4, log_every=2)

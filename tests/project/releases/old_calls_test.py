@@ -80,9 +80,8 @@ def test_an_adapted_function_can_be_pickled():
 
 
 def test_an_old_module_does_not_hide_the_function_of_its_name():
-  from experiments.models.mlp import mlp
-
   from experiments import models
+  from experiments.models.mlp import mlp
 
   assert models.mlp is mlp
 
