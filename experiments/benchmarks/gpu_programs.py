@@ -39,7 +39,7 @@ from jax_dsgd import actors, trainer
 from jax_dsgd._internal import devices
 from jax_dsgd.trainer.aot import gpus, memory, pods
 from jax_dsgd.trainer.assembly import build
-from jax_dsgd.trainer.config import loading, schema
+from jax_dsgd.trainer.config import engine_choice, loading
 from jax_dsgd.trainer.engines import ahead_of_time
 
 NOTEBOOKS = pathlib.Path(__file__).parents[2] / 'colabs'
@@ -116,7 +116,7 @@ def of_config(name: str) -> Needs:
   if 'runtime' not in config:  # It meta-trains.
     smoke = trainer.load_config(f'{name}:smoke')
     return of_run(lambda: meta_train.run(smoke, 'run'), list(gpus.GPUS))
-  engine = schema.engine_of(config.to_dict())
+  engine = engine_choice.engine_of(config.to_dict())
   if engine == 'spmd' and config.runtime == 'emulate':
     engine = build.experiment(config).engine  # It may have a parameter server.
   if engine == 'spmd':

@@ -16,7 +16,7 @@ from jax_dsgd import processes
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import start_up
 from jax_dsgd.trainer.assembly import build, fields, pins, pipelines
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.engines import (
   lifecycle,
   loop,
@@ -134,16 +134,16 @@ def pinned_experiment(
   pinned = pins.pinned(settings, folder)
   if pinned != settings:
     config = ml_collections.ConfigDict(pinned)
-  is_pipelined = schema.engine_of(settings) == 'pipelined'
+  is_pipelined = engine_choice.engine_of(settings) == 'pipelined'
   return (pipelines if is_pipelined else build).experiment(config)
 
 
 def _choose_engine(
   config: ml_collections.ConfigDict, folder: workdirs.Workdir
-) -> tuple[schema.Choice, Callable[[], build.Experiment]]:
+) -> tuple[engine_choice.Choice, Callable[[], build.Experiment]]:
   """Returns the choice, and a function that builds the experiment at most once."""
   built = functools.cache(lambda: pinned_experiment(config, folder))
-  choice = schema.choose_engine(
+  choice = engine_choice.choose_engine(
     folder.config,
     has_journal=folder.has_journal(),
     has_server=lambda: built().server is not None,

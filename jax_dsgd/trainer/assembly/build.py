@@ -10,7 +10,7 @@ import ml_collections
 import numpy as np
 import optax
 
-from jax_dsgd import clusters, runtime, servers, simulation, transforms
+from jax_dsgd import runtime, servers, simulation, transforms
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import (
   demands,
@@ -19,9 +19,10 @@ from jax_dsgd.trainer.assembly import (
   optimizers,
   order,
   schedules,
+  simulated,
   tasks,
 )
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.data import batches, feeds, streams
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks import evaluation, initial, traces
@@ -61,8 +62,10 @@ class Experiment(NamedTuple):
 
   @property
   def engine(self) -> str:
-    """Its `schema.engine_of`. On Ray, its workdir or its method may still ask for a policy."""
-    return schema.engine_of(self.config, has_server=self.server is not None)
+    """Its engine. On Ray, its workdir or its method may still ask for a policy."""
+    return engine_choice.engine_of(
+      self.config, has_server=self.server is not None
+    )
 
   @property
   def stream(self) -> streams.Stream:
@@ -166,7 +169,7 @@ def experiment(
   policy = construct(settings, 'policy', context)
   if not isinstance(policy, simulation.Policy):
     raise errors.ConfigError("config.runtime must be 'ray' with a tree code")
-  trace = _simulate(built, cluster, policy, batch=context['batch_size'])
+  trace = simulated.trace(built, cluster, policy, batch=context['batch_size'])
   context['batch_size'] = int(trace.examples.max())
   feed = feed_of(settings, context)
   if isinstance(trace, simulation.RoundTrace):
@@ -380,65 +383,6 @@ def task_and_parts(
   return task, tasks.construct(
     settings, 'split', dataset=task.data, workers=clients
   )
-
-
-def _simulate(
-  built: Experiment,
-  cluster: clusters.Cluster,
-  policy: simulation.Policy,
-  *,
-  batch: int,
-) -> traces.Trace:
-  """Simulates the run on a cluster, with the messages of its algorithm."""
-  if cluster.size != built.workers.count:
-    raise errors.ConfigError(
-      f'config.cluster must have config.workers={built.workers.count} workers, '
-      f'got {cluster!r} with {cluster.size}'
-    )
-  steps = built.config['steps']
-  seed = built.config['seed']
-  local_steps = built.config['local_steps']
-  policy = policy.with_steps(local_steps)
-
-  # Events of a parameter server: the trace ends with the last push of the run.
-  if built.server is not None:
-    with errors.config_errors('config.policy'):
-      return traces.of_pushes(
-        cluster,
-        policy,
-        built.server,
-        params=built.shapes,
-        pushes=steps,
-        batch=batch,
-        seed=seed,
-      )
-
-  # Rounds of any other algorithm.
-  rounds = -(-steps // local_steps)
-  with errors.config_errors('config.algorithm'):
-    message_bytes = simulation.message_bytes(
-      built.tx,
-      built.shapes,
-      built.workers,
-      rounds=rounds,
-      local_steps=local_steps,
-    )
-  with errors.config_errors('config.policy'):
-    trace = simulation.simulate_rounds(
-      cluster,
-      policy,
-      rounds=rounds,
-      message_bytes=message_bytes,
-      batch=batch,
-      seed=seed,
-    )
-  largest_tier = trace.tier.max(initial=0)
-  if largest_tier > built.task.tiers:
-    raise errors.ConfigError(
-      f'config.model must have tier {largest_tier}, which config.policy gives to a client, got '
-      f'{built.config["model"]["name"]} with {built.task.tiers} tiers'
-    )
-  return trace
 
 
 def require_no_batch_stats(task: Task, server: str) -> None:

@@ -10,7 +10,7 @@ from absl import logging
 from jax_dsgd._internal import devices
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import names
-from jax_dsgd.trainer.config import errors, kinds, schema
+from jax_dsgd.trainer.config import engine_choice, errors, kinds, schema
 
 # These cannot change a result, and releases ignore them on other engines. So they
 # warn there, and all other fields raise.
@@ -59,7 +59,7 @@ def check(settings: Mapping[str, Any]) -> None:
     raise errors.ConfigError(
       'config.skip_nonfinite must be False with config.offload, got True'
     )
-  engine = schema.engine_of(settings)
+  engine = engine_choice.engine_of(settings)
   require_engine(settings, engine)
   has_one = (settings['cluster'] is None) != (settings['policy'] is None)
   if has_one and settings['runtime'] != 'ray':

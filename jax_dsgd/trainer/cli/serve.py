@@ -11,7 +11,7 @@ from absl import flags, logging
 
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.cli import command
-from jax_dsgd.trainer.config import schema
+from jax_dsgd.trainer.config import engine_choice
 from jax_dsgd.trainer.engines import lifecycle, on_ray
 from jax_dsgd.trainer.results import report
 
@@ -34,7 +34,7 @@ def main(choice: command.Choice) -> None:
     print(training.check_replay(config, workdir))
     return
   address = None if flags.FLAGS.address == 'local' else flags.FLAGS.address
-  chosen = schema.choose_engine(config.to_dict())
+  chosen = engine_choice.choose_engine(config.to_dict())
   if chosen.engine == 'sites':
     if address:
       config.address = address

@@ -10,7 +10,7 @@ from absl import logging
 
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, fields, pins, ray_config, schedules
-from jax_dsgd.trainer.config import schema
+from jax_dsgd.trainer.config import engine_choice
 from jax_dsgd.trainer.results import report, workdirs
 
 
@@ -23,7 +23,7 @@ def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
   return summary
 
 
-def log_choice(choice: schema.Choice) -> None:
+def log_choice(choice: engine_choice.Choice) -> None:
   """Logs the engine of a run, and why it was chosen."""
   if jax.process_index() == 0:
     logging.info('the engine is %s, since %s', choice.engine, choice.reason)

@@ -24,7 +24,7 @@ from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.formats import configs, modules, stored
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
 
 CONFIG = 'config.json'
@@ -139,7 +139,10 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   may_change = [name for name, field in table.items() if field.may_change]
   if schema.is_on_ray(saved) or schema.is_on_ray(config):
     # A policy's state and a trace belong to their workers.
-    are_sites = {schema.engine_of(saved), schema.engine_of(config)} == {'sites'}
+    are_sites = {
+      engine_choice.engine_of(saved),
+      engine_choice.engine_of(config),
+    } == {'sites'}
     fixed = ('runtime',) if are_sites else ('runtime', 'workers')
     may_change = [x for x in may_change if x not in fixed]
   summary = _load(os.path.join(workdir, SUMMARY))
