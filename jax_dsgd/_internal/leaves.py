@@ -135,6 +135,12 @@ def parts_by_size(tree: PyTree, count: int) -> list[list[str]]:
   return parts
 
 
+def nodes(tree: PyTree, kind: type) -> list[Any]:
+  """Returns the outermost nodes of a type."""
+  found = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, kind))
+  return [x for x in found if isinstance(x, kind)]
+
+
 def with_auto_axes(mesh: Mesh) -> Mesh:
   """Returns a mesh along whose axes XLA divides the work, also if they were Explicit."""
   axis_types = (AxisType.Auto,) * len(mesh.axis_names)

@@ -33,6 +33,7 @@ _COUPLED_KEYS = (
   {'reference', 'received'},
   {'correction', 'mix'},
   {'price', 'ascended'},
+  {'dual', 'row_owner'},
 )
 
 

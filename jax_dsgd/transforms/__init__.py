@@ -64,6 +64,7 @@ from jax_dsgd.transforms._gossip.tracking import (
 )
 from jax_dsgd.transforms._gossip.wait_avoiding import mix_without_waiting
 from jax_dsgd.transforms._gradients.accumulate import accumulate
+from jax_dsgd.transforms._gradients.bias import correct_bias
 from jax_dsgd.transforms._gradients.decay import decay_after
 from jax_dsgd.transforms._gradients.momentum import (
   momentum_from_learning_rate,
@@ -175,6 +176,7 @@ __all__ = (
   'correct_diffusion',
   'correct_drift',
   'cosine_basis',
+  'correct_bias',
   'decay_after',
   'delayed_nesterov',
   'discount_staleness',

@@ -22,6 +22,11 @@ METHODS = {
 }
 SHARED_MODEL = ['compression', 'error_feedback', 'sign_momentum']
 every_method = pytest.mark.parametrize('name', METHODS)
+NON_IID = {
+  name: functools.partial(method, non_iid=True)
+  for name, method in METHODS.items()
+  if name != 'sign_momentum'
+}
 
 
 def rows_of(tree, count):
@@ -74,9 +79,13 @@ def test_there_are_five():
 
 @every_method
 @pytest.mark.sampled
-def test_one_worker_is_plain_optax(name):
-  optimizer = optax.adamw(0.1, weight_decay=0.1)
-  params, state = trained(METHODS[name](optimizer), noisy, PARAMS, 1, 20)
+@pytest.mark.parametrize('optimizer', [optax.adamw, optax.contrib.muon])
+def test_one_worker_is_plain_optax(name, optimizer):
+  method = (NON_IID if optimizer is not optax.adamw else {}).get(
+    name, METHODS[name]
+  )
+  optimizer = optimizer(0.1, weight_decay=0.1)
+  params, state = trained(method(optimizer), noisy, PARAMS, 1, 20)
   expected, _ = trained(optimizer, noisy, PARAMS, 1, 20)
   for key in PARAMS:
     np.testing.assert_allclose(params[key], expected[key], atol=1e-5)
@@ -444,7 +453,8 @@ def test_awkward_leaves_keep_their_types_in_a_scan_on_a_mesh(name, platform):
   """With an injected learning rate, and a state that is made inside the program."""
 
   def make(learning_rate):
-    return METHODS[name](optax.masked(optax.adamw(learning_rate), are_floats))
+    method = (METHODS | NON_IID if platform == 'cuda' else METHODS)[name]
+    return method(optax.masked(optax.adamw(learning_rate), are_floats))
 
   tx = optax.inject_hyperparams(make, hyperparam_dtype=jnp.float32)(0.1)
 
@@ -471,4 +481,4 @@ def test_awkward_leaves_keep_their_types_in_a_scan_on_a_mesh(name, platform):
 def test_optax_finds_the_copies_of_the_parameters(name):
   tx = METHODS[name](optax.adam(0.1))
   state = optax.tree.map_params(tx, lambda x: None, tx.init(PARAMS))
-  assert max(x.size for x in jax.tree.leaves(state)) <= 4
+  assert not {x.shape for x in jax.tree.leaves(state)} & {(64, 64), (7,)}

@@ -458,6 +458,16 @@ TRANSFORMS = {
     optax.trace(0.9),
     alone=transforms.only_when_active(optax.trace(0.9)),
   ),
+  'correct_bias': Row(
+    [
+      lambda n: transforms.correct_bias(
+        lambda mean: optax.chain(optax.scale(-0.1), mean),
+        transforms.mean_over(AXIS),
+        axis_name=AXIS,
+      )
+    ],
+    optax.sgd(0.1),
+  ),
   'decay_after': Row(
     [
       lambda n: transforms.decay_after(

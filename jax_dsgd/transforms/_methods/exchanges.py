@@ -6,6 +6,7 @@ may run outside of the workers' axis. A single worker exchanges nothing.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ from jax_dsgd.transforms._mean.vote import abstention, ballot_channel
 Transform = optax.GradientTransformationExtraArgs
 
 _SPARSE_FROM = 4096  # entries of a leaf
+_LARGEST_RING = 8  # workers
 _ABSTAIN_BELOW = 0.1  # of the root mean square of a leaf's step
 
 
@@ -41,6 +43,7 @@ def _whole_magnitude(x: jax.Array) -> jax.Array:
 
 _SIGNS = compressors.scaled_sign()
 _WHOLE_SIGNS = compressors.scaled_sign(magnitude=_whole_magnitude)
+_SLOW_RESIDUAL = memories.residual(release=0.3)
 _FOUR_BITS = compressors.scaled_blocks(4)
 
 
@@ -53,16 +56,17 @@ class OwnedState(NamedTuple):
   coupled = ('row_owner',)  # See `membership`
 
 
-def mean_of_signs(axis_name: str) -> Transform:
+def mean_of_signs(
+  axis_name: str, memory: memories.Memory = _SLOW_RESIDUAL
+) -> Transform:
   """Averages in two phases of one bit per entry, with error feedback.
 
-  These signs delay nothing, so the residual holds only noise. It is released in parts.
+  These signs delay nothing, so the residual holds only noise. By default it is released in parts.
   """
   channel = exchange.pool_small_leaves(
     exchange.two_phase_residual_channel(_WHOLE_SIGNS, axis_name=axis_name),
     axis_name=axis_name,
   )
-  memory = memories.residual(release=0.3)
   mean = mean_through(channel, memory, axis_name=axis_name, seed=None)
   return _owned(mean, _restart_residual, axis_name)
 
@@ -160,13 +164,38 @@ def _even_ballot(time: jax.Array, axis_name: str) -> exchange.Channel:
   return exchange.pool_small_leaves(ballot, axis_name=axis_name)
 
 
-def mix_on_ring(axis_name: str) -> Transform:
-  """Runs CHOCO gossip with signs, on a ring of as many workers as the axis has."""
+@functools.cache
+def topology_of(workers: int) -> topologies.Topology:
+  """Returns a graph in which every worker sends to two others, and which mixes at every size.
+
+  Up to eight workers it is a ring, which needs about W^2 / 13 steps to shrink a disagreement
+  by a factor of e. Beyond that, worker i sends to -2 i - 1 and -2 i - 2 (mod W), so a value
+  reaches all workers in log2 W steps. All weights are 1 / 3.
+
+  >>> np.flatnonzero(topology_of(32).matrix()[:, 3]).tolist()
+  [3, 24, 25]
+
+  Reference: Imase, Itoh, "A Design for Directed Graphs with Minimum Diameter", IEEE
+    Transactions on Computers 32(8), 1983.
+  """
+  if workers <= _LARGEST_RING:
+    return topologies.ring(workers)
+  senders = np.arange(workers)
+  matrix = np.eye(workers) / 3
+  for offset in (1, 2):
+    matrix[(-2 * senders - offset) % workers, senders] += 1 / 3
+  return topologies.from_matrix(matrix, name='imase_itoh')
+
+
+def mix_with_neighbors(
+  axis_name: str, compressor: compressors.Compressor = _SIGNS
+) -> Transform:
+  """Runs CHOCO gossip, on a graph of as many workers as the axis has."""
 
   def send(tree, state, key, time):
-    ring = topologies.ring(collectives.worker_count(axis_name))
+    topology = topology_of(collectives.worker_count(axis_name))
     channel = exchange.mixing_channel(
-      ring, _SIGNS, axis_name=axis_name, relative=True
+      topology, compressor, axis_name=axis_name, relative=True
     )
     return channel.send(tree, state, key, time)
 
@@ -236,16 +265,17 @@ def _restart_differences(
 
   The worker whose row was copied must restart too, and only its neighbors can tell it.
   """
-  workers = collectives.worker_count(axis_name)
-  offsets = sorted({1, workers - 1})
+  (round_,) = topology_of(collectives.worker_count(axis_name)).rounds
+  worker = collectives.worker_index(axis_name)
   is_copy = False
-  for offset in offsets:
-    destinations = np.roll(np.arange(workers), offset)
+  for destinations in round_.destinations:
     other = collectives.permute(state.row_owner, destinations, axis_name)
-    is_copy |= (other > 0) & (other == state.row_owner)
+    is_neighbor = jnp.asarray(destinations)[worker] != worker
+    is_copy |= is_neighbor & (other > 0) & (other == state.row_owner)
+  nbytes = 4 * len(round_.destinations)
   memory = state.exchange.memory
   received = jax.tree.map(lambda x: jnp.where(is_copy, 0, x), memory.received)
   return state.exchange._replace(
     memory=memory._replace(received=received),
-    bytes_sent=ledger.add(state.exchange.bytes_sent, 4 * len(offsets)),
+    bytes_sent=ledger.add(state.exchange.bytes_sent, nbytes),
   )

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import optax
 
-from jax_dsgd import collectives
+from jax_dsgd import memories
 from jax_dsgd._internal import checks
-from jax_dsgd.transforms._base.active import skip_empty
+from jax_dsgd.transforms._gradients.bias import correct_bias
 from jax_dsgd.transforms._gradients.decay import decay_after
-from jax_dsgd.transforms._local import steps
-from jax_dsgd.transforms._methods import exchanges, step_size
+from jax_dsgd.transforms._methods import drift, exchanges, rounds, step_size
 
-# A round's first outer step is 0.7 times its pseudo-gradient. Above 1 it overshoots, and
-# AdamW on a transformer does not recover.
-_OUTER_RATE = 0.4
-_OUTER_MOMENTUM = 0.75
+Transform = optax.GradientTransformationExtraArgs
+
+_ROUND_DECAY = 0.5  # of the residual of `local_steps`
+_DUAL_GAIN = 0.015  # per step
+_LARGEST_DUAL_GAIN = 0.2  # per exchange
 
 
 def compression(
@@ -22,6 +24,7 @@ def compression(
   *,
   axis_name: str,
   fraction: float = 0.01,
+  non_iid: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
@@ -39,6 +42,7 @@ def compression(
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     fraction: the share of the entries that is sent.
+    non_iid: whether the workers' data differ; see `error_feedback`.
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
@@ -60,11 +64,14 @@ def compression(
     'compression: fraction', fraction, above=0, at_most=1, static=True
   )
   mean = exchanges.mean_of_largest(fraction, axis_name)
-  return _averaged('compression', optimizer, mean, axis_name)
+  return _averaged('compression', optimizer, mean, axis_name, non_iid)
 
 
 def error_feedback(
-  optimizer: optax.GradientTransformation, *, axis_name: str
+  optimizer: optax.GradientTransformation,
+  *,
+  axis_name: str,
+  non_iid: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
@@ -81,6 +88,9 @@ def error_feedback(
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
+    non_iid: whether the workers' data differ. Their normalized steps are then biased, which
+      `transforms.correct_bias` removes. It costs one more float32 copy of the model, and an
+      all-reduce of two numbers per leaf. The state's `client_drift` tells whether you need it.
 
   Returns:
     A transform that leaves all workers with the same model. Its link bytes are about a 31st of
@@ -100,7 +110,7 @@ def error_feedback(
   Reference: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847.
   """
   mean = exchanges.mean_of_signs(axis_name)
-  return _averaged('error_feedback', optimizer, mean, axis_name)
+  return _averaged('error_feedback', optimizer, mean, axis_name, non_iid)
 
 
 def sign_momentum(
@@ -113,7 +123,8 @@ def sign_momentum(
   Here u_w is the step of worker w's optimizer, and d its weight decay. The root mean squares
   are those of a leaf, over all workers. A worker abstains where its step is below a tenth of
   its own root mean square. Use it where memory is short, since it keeps no residual. On
-  skewed data the majority overrules a minority.
+  non-IID data the majority overrules a minority, which no dual variable corrects: use
+  `error_feedback` there.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -143,25 +154,31 @@ def sign_momentum(
     Fault Tolerant", arXiv 1810.05291.
   """
   checks.transform('sign_momentum: optimizer', optimizer)
-  vote = exchanges.sized_vote(axis_name)
+  vote = drift.measure_drift(exchanges.sized_vote(axis_name))
   return decay_after(optimizer, vote, axis_name=axis_name)
 
 
 def gossip(
-  optimizer: optax.GradientTransformation, *, axis_name: str
+  optimizer: optax.GradientTransformation,
+  *,
+  axis_name: str,
+  non_iid: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-  """Averages each worker's model with those of its two neighbors, in one bit per entry.
+  """Averages each worker's model with those of two neighbors, in one bit per entry.
 
       y_i = x_i + g u_i;   h_i <- h_i + mean|y_i - h_i| sign(y_i - h_i)
       x_i <- y_i + sum_j W[i, j] (h_j - h_i) + d_i
 
   Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
-  `error_feedback` describes, and W a ring. Use it where latency dominates, since no worker waits
-  for an all-reduce. A ring mixes slowly, so the loss rises with dozens of workers.
+  `error_feedback` describes, and W the mixing matrix. Up to eight workers that is a ring. Beyond,
+  worker i sends to -2 i - 1 and -2 i - 2, so a step reaches all workers in a logarithmic number
+  of hops. Use it where latency dominates, since no worker waits for an all-reduce.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
+    non_iid: whether the workers' data differ; see `error_feedback`. Its small all-reduce is
+      needed only in the next step.
 
   Returns:
     A transform that needs `params`. The workers must start from the same model. Their models
@@ -182,32 +199,45 @@ def gossip(
   Reference: Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
-  mix = exchanges.mix_on_ring(axis_name)
-  return _averaged('gossip', optimizer, mix, axis_name)
+  mix = exchanges.mix_with_neighbors(axis_name)
+  return _averaged('gossip', optimizer, mix, axis_name, non_iid)
 
 
 def local_steps(
-  optimizer: optax.GradientTransformation, *, axis_name: str, period: int = 8
+  optimizer: optax.GradientTransformation,
+  *,
+  axis_name: str,
+  period: int = 8,
+  non_iid: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
-      every step       y_w <- y_w + (g u_w + d_w) / 1.6
-      end of a round   p = mean_w C(x - y_w);   m <- 0.75 m + p;   x <- x - 0.4 (p + 0.75 m)
+      every step       y_w <- y_w + (g u_w + d_w) / a,   a = r / (1 - b)
+      end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
 
-  Here u_w is the step of worker w's optimizer, d_w its weight decay, and C the compression of
-  `error_feedback`. Every round starts from x. Over time the outer Nesterov momentum multiplies
-  by 1.6, which the local steps make up for. The gain g is W^(1/3), at most 1.6, and 1 for SGD.
-  Use it on the slowest networks, and preferably around Muon.
+  Here u_w is the step of worker w's optimizer, and d_w its weight decay. C sends the signs of
+  `error_feedback`, with a residual that decays by half per round. Every round starts from x.
+  The gain g is W^(1/3), at most a, and 1 for SGD. The rest follows from the period:
+
+      optimizer   period       r      b      factor of g
+      Muon        up to 8      1      0.46   1
+                  36 or more   0.74   0.6    0.64
+      others      up to 8      0.4    0.75   1
+                  36 or more   0.4    0.75   0.64
+
+  Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient. Use this method
+  on the slowest networks, and preferably around Muon.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     period: the steps per round.
+    non_iid: whether the workers' data differ; see `error_feedback`.
 
   Returns:
     A transform that needs `params`. The workers' models are equal at the end of a round. Sends
     what `error_feedback` sends, once per round. State: that of `optimizer`, and three float32
-    copies of the model.
+    copies of the model; five with Muon.
 
   >>> tx = local_steps(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -220,39 +250,55 @@ def local_steps(
   [1. 3.]
 
   Reference: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
-    Models", arXiv 2311.08105.
+    Models", arXiv 2311.08105; the slow momentum is that of MT-DAO, arXiv 2510.05361.
   """
   checks.transform('local_steps: optimizer', optimizer)
 
-  def with_outer(rate, momentum):
-    inner = step_size.before_outer_gain(
-      optimizer, rate / (1 - momentum), axis_name=axis_name
-    )
-    nesterov = optax.sgd(rate, momentum=momentum, nesterov=True)
-    outer = optax.chain(exchanges.mean_of_signs(axis_name), nesterov)
-    return steps.local_steps(
-      inner, skip_empty(outer, axis_name=axis_name), period
-    )
+  checks.integer('local_steps: period', period)
+  checks.instance('local_steps: non_iid', non_iid, bool, 'True or False')
 
-  together = with_outer(_OUTER_RATE, _OUTER_MOMENTUM)
-  alone = with_outer(1.0, 0.0)
+  def method(mean):
+    return rounds.in_rounds(optimizer, mean, period, axis_name=axis_name)
 
-  def update(updates, state, params=None, **extra):
-    tx = alone if collectives.worker_count(axis_name) == 1 else together
-    return tx.update(updates, state, params, **extra)
-
-  return optax.GradientTransformationExtraArgs(together.init, update)
+  memory = memories.residual(decay=_ROUND_DECAY)
+  mean = exchanges.mean_of_signs(axis_name, memory)
+  return _around(method, mean, axis_name, non_iid, period, _ROUND_DECAY)
 
 
 def _averaged(
   name: str,
   optimizer: optax.GradientTransformation,
-  exchange: optax.GradientTransformation,
+  exchange: Transform,
   axis_name: str,
-) -> optax.GradientTransformationExtraArgs:
+  non_iid: bool,
+) -> Transform:
   """Chains an optimizer, the gain and an exchange that loses nothing over time."""
   checks.transform(f'{name}: optimizer', optimizer)
-  gain = step_size.scale_by_disagreement(optimizer, axis_name=axis_name)
-  return decay_after(
-    optimizer, optax.chain(gain, exchange), axis_name=axis_name, warn=False
+  checks.instance(f'{name}: non_iid', non_iid, bool, 'True or False')
+
+  def method(exchange):
+    return step_size.with_gain(optimizer, exchange, axis_name=axis_name)
+
+  return _around(method, exchange, axis_name, non_iid)
+
+
+def _around(
+  method: Callable[[Transform], Transform],
+  exchange: Transform,
+  axis_name: str,
+  non_iid: bool,
+  period: int = 1,
+  residual_decay: float = 1.0,
+) -> Transform:
+  """Builds a method around an exchange that measures the client drift, and may correct it."""
+  exchange = drift.measure_drift(exchange, period)
+  if not non_iid:
+    return method(exchange)
+  gain = min(_DUAL_GAIN * period, _LARGEST_DUAL_GAIN)
+  return correct_bias(
+    method,
+    exchange,
+    axis_name=axis_name,
+    gain=gain,
+    residual_decay=residual_decay,
   )

@@ -30,6 +30,19 @@ class AgreementState(NamedTuple):
   bytes_sent: jax.Array  # see `ledger.bytes_sent`
 
 
+def with_gain(
+  optimizer: optax.GradientTransformation,
+  exchange: optax.GradientTransformation,
+  *,
+  axis_name: str,
+) -> optax.GradientTransformationExtraArgs:
+  """Chains an optimizer, `scale_by_disagreement` and an exchange, and then applies the decay."""
+  gain = scale_by_disagreement(optimizer, axis_name=axis_name)
+  return decay_after(
+    optimizer, optax.chain(gain, exchange), axis_name=axis_name, warn=False
+  )
+
+
 def scale_by_disagreement(
   optimizer: optax.GradientTransformation, *, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
@@ -62,7 +75,7 @@ def scale_by_disagreement(
       return updates, state
 
     # Compare signs where both workers move.
-    own = jnp.sign(_sample(steps))
+    own = jnp.sign(sample(steps))
     key = jax.random.key(0)
     payload = _SIGNS.encode(key, own)
     neighbors = np.roll(np.arange(workers), 1)
@@ -90,37 +103,11 @@ def scale_by_disagreement(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def before_outer_gain(
-  optimizer: optax.GradientTransformation, outer_gain: float, *, axis_name: str
-) -> optax.GradientTransformationExtraArgs:
-  """Returns the local optimizer under an outer one that multiplies by a over time.
-
-      u' = (g u + d) / a,   g = min(W^(1/3), a), or 1 if it does not normalize
-
-  So the weight decay d ends up as in dense training, and no local step is longer than u.
-  """
-
-  def scale(updates, state, params=None, **extra):
-    gain = 1.0
-    if probes.normalizes(optimizer, params, extra):
-      workers = collectives.worker_count(axis_name)
-      gain = min(workers ** (1 / 3), outer_gain)
-    return optax.tree.scale(gain, updates), state
-
-  gain = optax.GradientTransformationExtraArgs(optax.identity().init, scale)
-  tx = decay_after(optimizer, gain, axis_name=axis_name, warn=False)
-
-  # The outer transform decides who is active.
-  def update(updates, state, params=None, *, control=None, **extra):
-    updates, state = tx.update(updates, state, params, **extra)
-    return optax.tree.scale(1 / outer_gain, updates), state
-
-  return optax.GradientTransformationExtraArgs(tx.init, update)
-
-
-def _sample(tree: PyTree) -> jax.Array:
+def sample(tree: PyTree) -> jax.Array:
   """Returns about `_SAMPLES` entries of a tree, the same ones on all workers."""
   arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
+  if not sum(x.size for x in arrays):
+    return jnp.zeros(0, jnp.float32)
   weights = np.array([min(x.size, _LARGE_LEAF) for x in arrays])
   counts = np.ceil(weights * min(_SAMPLES / weights.sum(), 1)).astype(int)
   rng = np.random.default_rng(0)

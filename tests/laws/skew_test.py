@@ -1,0 +1,121 @@
+"""The five methods on non-IID data, and gossip with many workers."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from jax_dsgd import runtime, transforms
+from jax_dsgd._internal import leaves, membership
+from jax_dsgd.transforms._methods import exchanges
+from tests.laws.methods_test import (
+  METHODS,
+  NON_IID,
+  noisy,
+  rows_of,
+  trace_step,
+  trained,
+  trainer,
+)
+
+MINIMA = np.float32([-1, -1, -1, 7])  # Their mean is 1, and their median -1.
+ADAM = optax.adam(optax.linear_schedule(0.02, 0.0, 3000))
+START = jnp.zeros((64, 64))
+corrected = pytest.mark.parametrize('name', NON_IID)
+
+
+def skewed(params, worker, step):
+  return noisy(params, worker, step) + 1 - jnp.asarray(MINIMA)[worker]
+
+
+@functools.cache
+def run_of(name):
+  """The rows after 200 steps, and the trainer."""
+  tx = NON_IID[name](ADAM)
+  train = trainer(tx, skewed, runtime.emulate(4))
+  return train(rows_of((START, tx.init(START)), 4), 0, 200), train
+
+
+def assert_sums_to_zero(state):
+  dual = np.asarray(optax.tree.get(state, 'dual'))
+  assert np.abs(dual).mean() > 0.05
+  np.testing.assert_allclose(dual.sum(0), 0, atol=2e-3)
+
+
+@corrected
+@pytest.mark.sampled('run_of')
+def test_the_dual_variables_lead_to_the_minimum_of_the_mean_loss(name):
+  middle, train = run_of(name)
+  params, _ = train(middle, 200, 3000)
+  assert params.mean() == pytest.approx(1, abs=0.1)
+  assert_sums_to_zero(middle[1])
+
+
+@pytest.mark.parametrize('name', METHODS)
+@pytest.mark.sampled
+def test_the_client_drift_tells_skew_from_noise(name):
+  def gradient(params, worker, step):
+    skew = {'iid': noisy, 'skewed': skewed}
+    return skew[data](params, worker, step)
+
+  found = {}
+  for data in ('iid', 'skewed'):
+    _, state = trained(METHODS[name](ADAM), gradient, START, 4, 400)
+    found[data] = optax.tree.get(state, 'client_drift').mean()
+  assert abs(found['iid']) < 0.1 and found['skewed'] > 0.3
+
+
+@corrected
+@pytest.mark.sampled('run_of')
+def test_the_sum_stays_zero_after_a_resume_from_one_row_or_a_resize(name):
+  middle, train = run_of(name)
+  copies = rows_of(jax.tree.map(lambda x: x[3], middle), 4)
+  resized = membership.new_rows(middle, np.ones(4, bool), 4)
+  for rows in (copies, resized):
+    assert_sums_to_zero(train(rows, 200, 264)[1])
+
+
+@corrected
+@pytest.mark.sampled('run_of')
+def test_the_dual_variables_restart_when_members_change(name):
+  (_, state), _ = run_of(name)
+  assert not optax.tree.get(membership.restart_coupled('', state), 'dual').any()
+  row = jax.tree.map(lambda x: x[0], state)
+  (dual,) = (
+    leaves.path_text(path)
+    for path, _ in jax.tree.leaves_with_path(row)
+    if leaves.path_text(path).endswith('dual')
+  )
+  assert dual in membership.restarted(row, joins=False)
+
+
+def test_an_inactive_worker_is_refused():
+  tx = NON_IID['error_feedback'](ADAM)
+  update = functools.partial(tx.update, control=transforms.Control(active=True))
+  with pytest.raises(ValueError, match='every worker takes part'):
+    trace_step(tx._replace(update=update), START, 2)
+
+
+@pytest.mark.parametrize('count', [*range(2, 34), 100, 127, 512])
+def test_gossip_mixes_in_a_logarithmic_number_of_steps(count):
+  topology = exchanges.topology_of(count)
+  assert topology.row_stochastic and topology.column_stochastic
+  assert len(topology.rounds[0].destinations) <= 2
+  power = np.linalg.matrix_power(topology.matrix(), 4 * count.bit_length())
+  assert np.linalg.norm(power - 1 / count, 2) < 0.05
+
+
+@pytest.mark.parametrize('count', [9, 10, 16, 100])
+@pytest.mark.sampled
+def test_compressed_gossip_reaches_consensus_also_from_one_row(count):
+  tx = METHODS['gossip'](optax.adam(optax.linear_schedule(0.05, 0.0, 400)))
+  train = trainer(tx, noisy, runtime.emulate(count))
+  params = jnp.zeros(64)
+  middle = train(rows_of((params, tx.init(params)), count), 0, 21)
+  for rows in (middle, rows_of(jax.tree.map(lambda x: x[2], middle), count)):
+    params = train(rows, 21, 500)[0]
+    assert np.ptp(params, axis=0).max() < 1e-3
+    assert np.mean((params - 1) ** 2) < 0.01
