@@ -8,6 +8,7 @@ import jax_dsgd as dsgd
 from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import base, errors
+from jax_dsgd.trainer.engines import skew
 
 every_method = pytest.mark.parametrize('method', base.METHODS)
 SHORT = {'steps': 16, 'log_every': 8, 'eval_every': 8, 'checkpoint_every': 8}
@@ -66,6 +67,41 @@ def test_a_method_trains_on_shards_beside_frozen_leaves(method, tmp_path):
   summary = trainer.run(config, tmp_path)
   assert summary['test_loss'] < 4
   assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10
+
+
+@pytest.mark.parametrize(
+  ('values', 'warns'),
+  [((0.5, 0.5, 0.5, 0.5), True), ((0.5, 0.5, 0.1, 0.5, 0.5), False)],
+)
+def test_only_a_drift_that_stays_high_warns_once(values, warns, recwarn):
+  alarm = skew.Alarm({'name': 'gossip'})
+  for i, value in enumerate(values):
+    alarm.observe(50 * i, {'client_drift': value})
+  assert len(recwarn) == warns
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('split', 'non_iid', 'warns'),
+  [
+    ({'name': 'iid'}, False, False),
+    ({'name': 'classes_per_worker', 'classes': 1}, False, True),
+    ({'name': 'classes_per_worker', 'classes': 1}, True, False),
+  ],
+)
+def test_skewed_labels_warn_until_they_are_corrected(
+  split, non_iid, warns, tmp_path, recwarn
+):
+  optimizer = {'name': 'adam', 'learning_rate': 0.003}
+  algorithm = {'name': 'error_feedback', 'optimizer': optimizer}
+  fields = {'algorithm': algorithm | {'non_iid': non_iid}, 'split': split}
+  fields |= {'steps': 500, 'log_every': 100, 'eval_every': 500}
+  summary = trainer.run(
+    trainer.load_config('digits:allreduce', fields), tmp_path
+  )
+  assert any('non_iid=True' in str(x.message) for x in recwarn) == warns
+  assert (summary['client_drift'] > 0.3) == warns
+  assert (summary['accuracy'] < 0.92) == warns
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from jax_dsgd._internal import intervals
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.engines import pacing, throughput
+from jax_dsgd.trainer.engines import pacing, skew, throughput
 from jax_dsgd.trainer.results import metrics, progress
 
 Feed = Callable[[int, int], Any]  # (step, count) -> what `Engine.advance` takes
@@ -113,6 +113,7 @@ def train(
   pace = pacing.Pace(engine.experiment, engine.capacity)
   meter = throughput.Meter(engine.experiment, engine.devices)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
+  alarm = skew.Alarm(config['algorithm'])
   with engine.feeding(start) as feed, contextlib.closing(profiler):
     for step, due in intervals.spans(config, start):
       # Train up to the next log step, or until a signal.
@@ -133,6 +134,7 @@ def train(
         stops = watch.should_stop() and end < config['steps']
 
       line = engine.measure(step, end)
+      alarm.observe(end, line)
       if intervals.is_due(end, 'eval_every', config):
         line |= engine.evaluate()
       writer.write(end, line | meter.metrics() | (first if step == 0 else {}))

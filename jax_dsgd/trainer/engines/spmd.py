@@ -16,7 +16,7 @@ from jax_dsgd import (
   ledger,
   processes,
 )
-from jax_dsgd._internal import intervals
+from jax_dsgd._internal import intervals, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
@@ -30,6 +30,7 @@ from jax_dsgd.trainer.tasks import (
   sampling,
   traces,
 )
+from jax_dsgd.transforms._methods import drift
 
 
 class Program(NamedTuple):
@@ -313,14 +314,11 @@ def state_metrics(rows: PyTree) -> dict[str, float]:
   if skipped is not None:
     # Equal on all workers: one on this process knows it.
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
-  for node in jax.tree.leaves(state, is_leaf=_is_clip_state):
-    if _is_clip_state(node):
-      line['gradient_norm'] = float(node.gradient_norm.mean())
+  for node in leaves.nodes(state, optimizers.ClipState):
+    line['gradient_norm'] = float(node.gradient_norm.mean())
+  for node in leaves.nodes(state, drift.DriftState):
+    line['client_drift'] = float(node.client_drift.mean())
   return line
-
-
-def _is_clip_state(x: Any) -> bool:
-  return isinstance(x, optimizers.ClipState)
 
 
 def _device_bytes(rows: PyTree) -> int:
