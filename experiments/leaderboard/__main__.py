@@ -1,7 +1,7 @@
 """Tunes and runs the entries that have no result yet, and writes tables and figure.
 
   python -m experiments.leaderboard [ENTRY ...] [--non-iid | --pretrained] [--check]
-  python -m experiments.leaderboard --transfer WIKITEXT_FILE ...
+  python -m experiments.leaderboard [ENTRY ...] --study NAME [FILE ...]
 
 The same command resumes. Several processes share the entries between them.
 """
@@ -19,9 +19,10 @@ from experiments.leaderboard import (
   boards,
   figure,
   protocol,
+  studies,
   training,
-  transfer,
 )
+from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / 'leaderboard'
 _PAGE = records.ROOT / 'docs' / 'leaderboard.md'
@@ -44,10 +45,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     '--pretrained', action='store_true', help='fine-tune distilgpt2'
   )
   mode.add_argument(
-    '--transfer',
+    '--study',
     nargs='+',
-    metavar='FILE',
-    help="the methods with two workers, and on WikiText-2's files",
+    metavar=('NAME', 'FILE'),
+    help=f'a small board: {", ".join(studies.STUDIES)}',
   )
   parser.add_argument(
     '--check', action='store_true', help='rerun one seed, and compare'
@@ -63,12 +64,15 @@ def main(argv: Sequence[str] | None = None) -> None:
 def _run(args: argparse.Namespace) -> None:
   if args.check and args.pretrained:
     raise ValueError('--check needs several seeds, and --pretrained has one')
-  if args.transfer:
-    if args.check or args.entries:
-      raise ValueError('--transfer takes neither entries nor --check')
-    transfer.run(args.transfer, _LOCKS)
-    tables.main([str(_PAGE)])
-    print(tables.markdown(records.read(transfer.NAME)))
+  if args.study:
+    if args.check:
+      raise ValueError('--study takes no --check')
+    name, *files = args.study
+    checks.choice('--study', name, list(studies.STUDIES))
+    studies.run(name, files, _LOCKS, only=args.entries)
+    with protocol.writing(_LOCKS):
+      tables.main([str(_PAGE)])
+    print(tables.markdown(records.read(studies.result_name(name))))
     return
   make = boards.non_iid if args.non_iid else boards.scratch
   results = (boards.pretrained if args.pretrained else make)(args.entries)

@@ -25,6 +25,10 @@ TUNING_SEED = 0
 TUNING_SEEDS = (TUNING_SEED, 100)  # The second confirms the best values.
 SEEDS = (1, 2, 3, 4, 5)
 BASELINE = 'adamw'  # Its losses are the targets.
+SAVINGS = (
+  Column('times fewer than float32', '', ',.0f'),
+  Column('than bfloat16', '', ',.0f'),
+)
 
 
 @dataclasses.dataclass
@@ -120,7 +124,13 @@ class Board:
   def values(self, name: str, progress: Progress) -> tuning.Values:
     """Returns the hyperparameters of an entry's seeds."""
     entry = self.entries[name]
-    return tuning.best(progress.trials) if entry.tuned else entry.start
+    if entry.tuned:
+      return tuning.best(progress.trials)
+    dense = self.read().get(name.partition('_')[0])
+    if dense is None or not dense.trials:
+      return entry.start
+    rate = tuning.best(dense.trials)['learning_rate']
+    return {**entry.start, 'learning_rate': rate}
 
   def seconds(self, name: str, progress: Progress, network: str) -> np.ndarray:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
@@ -148,6 +158,9 @@ class Board:
     """Returns the table of final losses, with unfinished entries at its end."""
     done = {name: x for name, x in entries.items() if x.is_done}
     final = {name: x.losses[:, -1].tolist() for name, x in done.items()}
+    dense_bytes = (
+      done[BASELINE].runs[0]['link_bytes'] if BASELINE in done else None
+    )
     rows = []
     for name, rank in ranking.ranks(final).items():
       progress = done[name]
@@ -156,9 +169,10 @@ class Board:
       tuned = [', '.join(f'{x:.2g}' for x in values), len(progress.trials)]
       family = self.entries[name].family
       losses = [final[name], max(final[name])]
-      rows.append([name, family, rank, *losses, link_bytes, *tuned])
+      fewer = savings(dense_bytes, link_bytes[0])
+      rows.append([name, family, rank, *losses, link_bytes, *fewer, *tuned])
     rows += [
-      [name, entry.family, None, 'not run yet', None, None, None, None]
+      [name, entry.family, None, 'not run yet', *[None] * 6]
       for name, entry in self.entries.items()
       if name not in done
     ]
@@ -167,6 +181,7 @@ class Board:
       Column('test loss', '', '.3f'),
       Column('worst seed', '', '.3f'),
       Column('link bytes', 'MB', ',.1f', 1e-6),
+      *SAVINGS,
       *map(Column, ('tuned values', 'trials')),
     ]
     note = (
@@ -206,6 +221,17 @@ class Board:
       for name, rank in ranking.ranks(times).items():
         rows[name] += [times[name], rank]
     return list(rows.values())
+
+
+def savings(dense: float | None, own: float | None) -> list[float | None]:
+  """Returns how many times fewer bytes than an all-reduce in float32 and bfloat16 these are.
+
+  >>> savings(800, 25), savings(800, 800)
+  ([32.0, 16.0], [None, None])
+  """
+  if not (dense and own) or own >= dense:
+    return [None, None]
+  return [dense / own, dense / 2 / own]
 
 
 def target_losses(finished: Mapping[str, Progress]) -> list[float]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from experiments.leaderboard import board, entry, protocol, task
+from experiments.leaderboard import board, entry, protocol, task, variants
 from jax_dsgd._internal import checks
+from jax_dsgd.trainer.config.base import METHODS
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.
@@ -14,6 +15,7 @@ RETIRED = (
   'demo',
   'local_adamw',
   'muloco',
+  'muloco_signs',
   'no_loco',
   'signum',
   'sparse_loco',
@@ -24,14 +26,25 @@ RETIRED = (
 )
 
 
+_LONG_ROUNDS = f'muon_local_steps_{variants.LONG_PERIOD}'
+
+
 def scratch(names: Sequence[str] = ()) -> board.Board:
   """Returns the main board, which has every entry that is not retired."""
-  return board.Board(task.SCRATCH, _entries(names, lambda x: x not in RETIRED))
+  chosen = {*entry.load_all(), _LONG_ROUNDS} - set(RETIRED)
+  return board.Board(task.SCRATCH, _entries(names, chosen.__contains__))
 
 
 def non_iid(names: Sequence[str] = ()) -> board.Board:
-  """Returns the board of the four families with Muon, on a text per worker."""
-  chosen = ['adamw', 'muon', *(f'{x}_muon' for x in _RECIPES)]
+  """Returns the board of the five methods with Muon, on a text per worker."""
+  chosen = [
+    'adamw',
+    'muon',
+    'muon_error_feedback',
+    'muon_sign_momentum',
+    *(f'muon_{x}_non_iid' for x in variants.CORRECTED),
+    f'{_LONG_ROUNDS}_non_iid',
+  ]
   return board.Board(
     task.NON_IID,
     _entries(names, chosen.__contains__),
@@ -41,8 +54,8 @@ def non_iid(names: Sequence[str] = ()) -> board.Board:
 
 
 def pretrained(names: Sequence[str] = ()) -> board.Board:
-  """Returns the four families with AdamW, for `protocol.fine_tune`."""
-  chosen = ['adamw', *(f'{x}_adamw' for x in _RECIPES)]
+  """Returns the five methods with AdamW, for `protocol.fine_tune`."""
+  chosen = ['adamw', *(f'adamw_{x}' for x in METHODS)]
   entries = _entries(names, chosen.__contains__)
   return board.Board(task.PRETRAINED, entries, name=protocol.PRETRAINED)
 
@@ -50,7 +63,7 @@ def pretrained(names: Sequence[str] = ()) -> board.Board:
 def _entries(
   names: Sequence[str], is_chosen: Callable[[str], bool]
 ) -> dict[str, entry.Entry]:
-  entries = entry.load_all()
+  entries = variants.load_all()
   for name in names:
     checks.choice('an entry', name, list(entries))
   return {x: entries[x] for x in entries if x in names or is_chosen(x)}

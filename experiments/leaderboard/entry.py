@@ -37,7 +37,8 @@ class Entry(NamedTuple):
       latency; the bytes are counted.
     exchanges: per round; None for one in every step.
     overlap: the local steps that run while an exchange is in flight.
-    tuned: whether hyperparameters are searched; otherwise they stay at `start`.
+    tuned: whether hyperparameters are searched; otherwise they stay at `start`, but an
+      entry named after a dense one, as `muon_gossip` is, takes its learning rate.
   """
 
   name: str
@@ -46,7 +47,7 @@ class Entry(NamedTuple):
   family: str
   start: Mapping[str, float]
   collectives: tuple[str, ...] = ('all-reduce',)
-  exchanges: int | None = None
+  exchanges: float | None = None
   overlap: int = 0
   tuned: bool = True
 

@@ -40,7 +40,7 @@ def seconds(
     return trace.seconds[evaluated]
 
   # Workers wait for the slowest before each exchange.
-  exchanges = task.rounds * (entry.exchanges or task.period)
+  exchanges = round(task.rounds * (entry.exchanges or task.period))
   durations = _step_seconds(task.workers, task.steps, seed)
   compute = durations.reshape(task.workers, exchanges, -1).sum(2).max(0)
 

@@ -13,6 +13,7 @@ from experiments import records
 from experiments.leaderboard import board as board_lib
 from experiments.leaderboard import training, tuning
 from experiments.leaderboard.board import TUNING_SEED, TUNING_SEEDS, Board
+from experiments.leaderboard.entry import Entry
 from experiments.records import Column
 
 PRETRAINED = f'{board_lib.NAME}-pretrained'
@@ -27,17 +28,25 @@ def run(
   board: Board, names: Sequence[str], trainer: Trainer, locks: pathlib.Path
 ) -> None:
   """Does the missing runs of these entries, but not of one that another process has."""
+  for name in claimed(names, locks, board.name):
+    for progress in _advance(board, name, trainer):
+      with writing(locks):
+        board.save({name: progress})
+
+
+def claimed(
+  names: Sequence[str], locks: pathlib.Path, prefix: str
+) -> Iterator[str]:
+  """Yields the names that no other process has, and holds each one's lock meanwhile."""
   for name in names:
     try:
-      claim = filelock.FileLock(locks / f'{board.name}-{name}.lock').acquire(
+      claim = filelock.FileLock(locks / f'{prefix}-{name}.lock').acquire(
         blocking=False
       )
     except filelock.Timeout:
       continue
     with claim:
-      for progress in _advance(board, name, trainer):
-        with writing(locks):
-          board.save({name: progress})
+      yield name
 
 
 def writing(locks: pathlib.Path) -> contextlib.AbstractContextManager[object]:
@@ -131,12 +140,23 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
     trials = done[name]['trials']
     trials[:] = [(x, float(loss)) for x, loss in trials]
     rate = float(f'{factor * entry.start["learning_rate"]:.2g}')
-    while values := tuning.next_values({'learning_rate': rate}, trials):
+    if not entry.tuned:
+      rate = tuning.best(done[baseline.name]['trials'])['learning_rate']
+    while values := _next_trial(entry, {'learning_rate': rate}, trials):
       all_values = {**entry.start, **values}
       result = _reported(trainer(), board, name, all_values, TUNING_SEED)
       trials.append((values, result.losses[-1]))
       done[name]['link_bytes'] = result.link_bytes
       _save_fine_tuning(board, before, done)
+
+
+def _next_trial(
+  entry: Entry, start: tuning.Values, trials: Sequence[tuning.Trial]
+) -> tuning.Values | None:
+  """Returns the values to try next. An entry that is not tuned has one trial."""
+  return (
+    tuning.next_values(start, trials) if entry.tuned or not trials else None
+  )
 
 
 def _save_fine_tuning(
@@ -152,7 +172,7 @@ def _save_fine_tuning(
     stored = done.get(name, {})
     is_current = stored.get('key') == [entry.fingerprint, task]
     trials = [(x, float(y)) for x, y in stored['trials']] if is_current else []
-    if tuning.next_values(entry.start, trials):
+    if _next_trial(entry, entry.start, trials):
       rows.append([name, 'not run yet', None, None, None, None])
       continue
     loss = min(x for _, x in trials)

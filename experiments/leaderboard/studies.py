@@ -1,123 +1,236 @@
-"""The methods with their defaults, on another text and another number of workers."""
+"""Small boards: the methods with their defaults, where no one has tuned them."""
 
 from __future__ import annotations
 
 import functools
 import pathlib
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
-import filelock
+import numpy as np
 
 from experiments import records
 from experiments.leaderboard import (
   board,
-  entry,
   protocol,
   task,
   training,
   tuning,
+  variants,
 )
 from experiments.records import Column
 from jax_dsgd.trainer.config.base import METHODS
 
-NAME = f'{board.NAME}-transfer'
-OPTIMIZERS = ('muon', 'adamw')
-# The text and the workers. The main board has the plays with eight workers.
-SETTINGS = (('WikiText-2', 2), ('WikiText-2', 8), ('plays', 2))
-_SEED = board.SEEDS[0]
+
+class Setting(NamedTuple):
+  """A task, and where the dense learning rate comes from.
+
+  Attributes:
+    task: the task.
+    tuned_in: the setting in which dense training is tuned; None for the main board.
+    reads_text: whether the text is that of the command's files.
+    split: that of MNIST, if the task is to classify it.
+  """
+
+  task: task.Task
+  tuned_in: str | None
+  reads_text: bool = False
+  split: Mapping[str, Any] | None = None
 
 
-def _compared(dense: str) -> list[str]:
-  """Returns a dense entry, and the methods that exchange in every step around it."""
-  return [dense, *(f'{dense}_{x}' for x in METHODS if x != 'local_steps')]
+class Study(NamedTuple):
+  """The entries that run in some settings.
+
+  Attributes:
+    settings: by name.
+    columns: the settings that are shown. Bytes are those of the last.
+    entries: each dense entry, and then those that are compared with it.
+    seeds: of each cell.
+    files: what the command needs.
+  """
+
+  settings: Mapping[str, Setting]
+  columns: Sequence[str]
+  entries: Sequence[str]
+  seeds: Sequence[int] = board.SEEDS[:1]
+  files: str = ''
+
+
+def _around(optimizers: Sequence[str], methods: Sequence[str]) -> list[str]:
+  return [x for y in optimizers for x in (y, *(f'{y}_{z}' for z in methods))]
+
+
+_WIKITEXT = 'WikiText-2, 2 workers'
+_SMALL = task.SCRATCH._replace(rounds=36, evaluations=1)
+_LARGE = _SMALL._replace(
+  model={'name': 'gpt2', 'width': 128, 'depth': 6, 'heads': 4}
+)
+_SORTED = {'name': 'classes_per_worker', 'classes': 1}
+STUDIES = {
+  'transfer': Study(
+    settings={
+      'plays, 2 workers': Setting(task.SCRATCH._replace(workers=2), None),
+      _WIKITEXT: Setting(task.WIKITEXT._replace(workers=2), _WIKITEXT, True),
+      'WikiText-2, 8 workers': Setting(task.WIKITEXT, _WIKITEXT, True),
+    },
+    columns=('plays, 2 workers', _WIKITEXT, 'WikiText-2, 8 workers'),
+    entries=_around(
+      variants.OPTIMIZERS, [x for x in METHODS if x != 'local_steps']
+    ),
+    files="WikiText-2's files",
+  ),
+  'labels': Study(
+    settings={
+      'IID': Setting(task.MNIST, 'sorted by label', split={'name': 'iid'}),
+      'sorted by label': Setting(task.MNIST, 'sorted by label', split=_SORTED),
+    },
+    columns=('IID', 'sorted by label'),
+    entries=_around(
+      variants.OPTIMIZERS,
+      sorted([*METHODS, *(f'{x}_non_iid' for x in variants.CORRECTED)]),
+    ),
+    seeds=board.SEEDS[:3],
+    files="the folder of MNIST's files",
+  ),
+  'workers': Study(
+    settings={'32 workers': Setting(task.MANY_WORKERS, '32 workers')},
+    columns=('32 workers',),
+    entries=_around(
+      ['muon'],
+      [
+        'uncompressed',
+        'compression',
+        'error_feedback',
+        'sign_momentum',
+        'gossip_uncompressed',
+        'gossip',
+        'local_steps_uncompressed',
+        'local_steps',
+      ],
+    ),
+    seeds=board.SEEDS[:2],
+  ),
+  'size': Study(
+    settings={
+      '0.12 M parameters': Setting(_SMALL, None),
+      # One worker with the whole batch is dense training at an eighth of Muon's cost.
+      'one worker': Setting(_LARGE._replace(workers=1), 'one worker'),
+      '1.2 M parameters': Setting(_LARGE, 'one worker'),
+    },
+    columns=('0.12 M parameters', '1.2 M parameters'),
+    entries=_around(['muon'], ['error_feedback', 'local_steps']),
+  ),
+}
 
 
 def run(
-  wikitext: Sequence[str],
+  name: str,
+  files: Sequence[str],
   locks: pathlib.Path,
+  *,
+  only: Sequence[str] = (),
   folder: pathlib.Path = records.FOLDER,
 ) -> None:
-  """Does the missing runs, but not those of an optimizer that another process has."""
-  entries = entry.load_all()
+  """Does a study's missing runs, but not those of an entry that another process has."""
+  study = STUDIES[name]
+  if bool(files) != bool(study.files):
+    raise ValueError(f'--study {name} takes {study.files or "no files"}')
+  if unknown := set(only) - set(study.entries):
+    raise ValueError(f'--study {name} has no entry {min(unknown)}')
+  entries = variants.load_all()
+  trainer = functools.cache(lambda x: _trainer(study.settings[x], files))
 
-  @functools.lru_cache(1)
-  def trainer(text, workers):
-    if text == 'plays':
-      return training.Trainer(task.SCRATCH._replace(workers=workers), ())
-    return training.Trainer(task.WIKITEXT._replace(workers=workers), wikitext)
-
-  def loss(name, setting, values, seed):
+  def loss(entry, setting, values, seed):
     """Returns the stored loss of a run, after training it if necessary."""
-    key = f'{name}, {setting}, {values}, {seed}'
-    if key not in _stored(folder):
-      result = trainer(*setting).run(entries[name], values, seed)
-      print(f'{key}: test loss {result.losses[-1]:.4f}', flush=True)
+    key = f'{entry}; {setting}; {values["learning_rate"]:g}; {seed}'
+    if key not in _stored(name, folder):
+      result = trainer(setting).run(entries[entry], values, seed)
+      print(f'{key}: {result.losses[-1]:.4f}', flush=True)
+      row = [entry, setting, seed, result.losses[-1], result.link_bytes]
       with protocol.writing(locks):
-        row = [name, *setting, seed, values['learning_rate'], result.losses[-1]]
-        _save(folder, {**_stored(folder), key: row})
-    return float(_stored(folder)[key][-1])
+        _save(name, folder, {**_stored(name, folder), key: row})
+    return float(_stored(name, folder)[key][3])
 
-  def compare(dense):
-    """Tunes the dense optimizer on WikiText-2, and gives its learning rate to the methods."""
-    start, trials = entries[dense].start, []
-    while values := tuning.next_values(start, trials):
-      trials.append(
-        (values, loss(dense, SETTINGS[0], values, board.TUNING_SEED))
-      )
-    for setting in SETTINGS:
-      values = tuning.best(trials)
-      if setting[0] == 'plays':  # The methods' entries have the main board's.
-        values = entries[_compared(dense)[1]].start
-      for name in _compared(dense):
-        loss(name, setting, values, _SEED)
+  def dense_values(entry, setting):
+    dense = _dense(entry)
+    if setting is None:  # The methods' entries have the main board's.
+      return entries[f'{dense}_error_feedback'].start
+    trials = []
+    while values := tuning.next_values(entries[dense].start, trials):
+      trials.append((values, loss(dense, setting, values, board.TUNING_SEED)))
+    return tuning.best(trials)
 
-  for dense in OPTIMIZERS:
-    try:
-      claim = filelock.FileLock(locks / f'{NAME}-{dense}.lock').acquire(
-        blocking=False
-      )
-    except filelock.Timeout:
-      continue
-    with claim:
-      compare(dense)
+  for entry in protocol.claimed(only or study.entries, locks, name):
+    for setting in study.columns:
+      values = dense_values(entry, study.settings[setting].tuned_in)
+      for seed in study.seeds:
+        loss(entry, setting, values, seed)
 
 
-def _stored(folder: pathlib.Path) -> dict[str, Any]:
-  is_stored = NAME in records.names(folder)
-  return dict(records.read(NAME, folder).data) if is_stored else {}
+def result_name(name: str) -> str:
+  """Returns the name of a study's result file."""
+  return f'{board.NAME}-{name}'
 
 
-def _save(folder: pathlib.Path, runs: dict[str, Any]) -> None:
-  """Writes all runs, and a table of the dense losses and each method's gap to them."""
-  losses = {
-    (name, text, workers): float(loss)
-    for name, text, workers, seed, _, loss in runs.values()
-    if seed == _SEED
-  }
+def _dense(entry: str) -> str:
+  return entry.partition('_')[0]
 
-  def cell(name, setting):
-    own = losses.get((name, *setting))
-    if own is None or name in OPTIMIZERS:
-      return own
-    return f'{own - losses[name.partition("_")[0], *setting]:+.3f}'
 
-  shown = sorted(SETTINGS, key=lambda x: (x[0].lower(), x[1]))
+def _trainer(setting: Setting, files: Sequence[str]) -> training.Trainer:
+  if setting.split is None:
+    return training.Trainer(setting.task, files if setting.reads_text else ())
+  images = {'name': 'mnist', 'directory': files[0]}
+  return training.Trainer(
+    setting.task, images={'dataset': images, 'split': dict(setting.split)}
+  )
+
+
+def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
+  if result_name(name) not in records.names(folder):
+    return {}
+  return dict(records.read(result_name(name), folder).data)
+
+
+def _save(name: str, folder: pathlib.Path, runs: dict[str, Any]) -> None:
+  """Writes all runs, and a table of the dense results and each method's gap to them."""
+  study = STUDIES[name]
+  results = {tuple(x[:3]): (float(x[3]), x[4]) for x in runs.values()}
+  has_classes = study.settings[study.columns[0]].split is not None
+  digits = '.1f' if has_classes else '.3f'
+
+  def mean(entry, setting, part=0):
+    found = [
+      results.get((entry, setting, x), (None, None)) for x in study.seeds
+    ]
+    values: Any = [x[part] for x in found]
+    return None if None in values else float(np.mean(values))
+
+  def gap(entry, setting):
+    own, dense = mean(entry, setting), mean(_dense(entry), setting)
+    if entry == _dense(entry) or own is None or dense is None:
+      return dense if entry == _dense(entry) else None
+    return f'{own - dense:+{digits}}'
+
+  def saving(entry):
+    own, dense = (mean(x, study.columns[-1], 1) for x in (entry, _dense(entry)))
+    return board.savings(dense, own)
+
+  metric = 'error in %' if has_classes else 'loss in nats per byte'
   records.write(
-    NAME,
+    result_name(name),
     folder=folder,
-    command=f'{board.COMMAND} --transfer FILE ...',
+    command=f'{board.COMMAND} --study {name}' + ' FILE ...' * bool(study.files),
     kind='measured',
-    seeds=[_SEED],
-    note='The dense test loss in nats per byte, and how far each method ends above it.',
+    seeds=study.seeds,
+    note=f'The dense test {metric}, and how far each method ends above it.',
     columns=[
       Column('entry'),
-      *(Column(f'{text}, {count} workers', '', '.3f') for text, count in shown),
+      *(Column(x, '', digits) for x in study.columns),
+      *board.SAVINGS,
     ],
     rows=[
-      [name, *(cell(name, setting) for setting in shown)]
-      for dense in OPTIMIZERS
-      for name in _compared(dense)
+      [x, *(gap(x, setting) for setting in study.columns), *saving(x)]
+      for x in study.entries
     ],
     data=runs,
   )

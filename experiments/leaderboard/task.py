@@ -81,6 +81,18 @@ WIKITEXT = SCRATCH._replace(
   sequence_length=32,
   evaluations=1,
 )
+MANY_WORKERS = WIKITEXT._replace(workers=32, batch_size=32, rounds=36)
+MNIST = Task(
+  model={'name': 'mlp', 'hidden': [32, 64]},
+  workers=8,
+  rounds=20,
+  period=24,
+  batch_size=128,
+  sequence_length=1,
+  evaluations=1,
+  test_sequences=10_000,
+  warmup=0.2,
+)
 # The texts are in Debian 12's packages dict-wn, linux-doc-6.1 and python3.11.
 NON_IID = Task(
   model={'name': 'llama', 'width': 96, 'depth': 3, 'heads': 3},

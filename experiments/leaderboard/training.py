@@ -42,11 +42,19 @@ class Run(NamedTuple):
 class Trainer:
   """Runs a task. Runs of one entry in a row share their compiled programs.
 
-  With `text`, all workers share these files in place of the shipped plays.
+  With `text`, all workers share these files in place of the shipped plays. With
+  `images`, the `dataset` and `split` of a config, the test loss is the error in %.
   """
 
-  def __init__(self, task: Task, text: Sequence[str] = ()):
+  def __init__(
+    self,
+    task: Task,
+    text: Sequence[str] = (),
+    *,
+    images: Mapping[str, Any] | None = None,
+  ):
     self.task = task
+    self._images = images
     self._text = list(text)
     self._paths = [x or str(documents.SHAKESPEARE) for x in task.sources or ()]
     built = self._experiment(seed=0)
@@ -106,6 +114,8 @@ class Trainer:
       config.split = {'name': 'by_client'}
     config.dataset = dataset
     config.model = dict(task.model)
+    for field, value in (self._images or {}).items():
+      config[field] = value
     return build.experiment(config)
 
   def _gradient(self, params: PyTree, batch: Any) -> PyTree:
@@ -117,6 +127,8 @@ class Trainer:
     sums = jax.lax.map(
       lambda batch: self._model.evaluate(params, batch, {}), self._test
     )
+    if self._images:
+      return 100 * (1 - sums['correct'].sum() / sums['count'].sum())
     return sums['loss'].sum() / sums['count'].sum()
 
   def _compile(

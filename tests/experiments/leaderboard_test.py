@@ -20,12 +20,13 @@ from experiments.leaderboard import (
   networks,
   protocol,
   ranking,
+  studies,
   task,
   training,
-  transfer,
   tuning,
 )
 from jax_dsgd import ledger, planning, runtime, servers, transforms
+from jax_dsgd.trainer.config import base
 
 ENTRIES = entry.load_all()
 TINY = task.Task(
@@ -134,18 +135,21 @@ def test_there_are_entries_of_all_families():
   shown = boards.scratch().entries
   assert {x.family for x in shown.values()} == set(entry.FAMILIES)
   assert set(ENTRIES) - set(shown) == set(boards.RETIRED)
-  for recipe in ('top_k', 'signs', 'vote', 'gossip'):
-    assert f'{recipe}_muon' in boards.non_iid().entries
-    assert f'{recipe}_adamw' in boards.pretrained().entries
+  for method in base.METHODS:
+    assert any(x.startswith(f'muon_{method}') for x in boards.non_iid().entries)
+    assert f'adamw_{method}' in boards.pretrained().entries
 
 
-@pytest.mark.parametrize('name', [x for x in ENTRIES if not ENTRIES[x].tuned])
-def test_a_method_has_the_learning_rate_of_dense_and_no_tuning(name):
-  results = boards.scratch()
-  dense = name.partition('_')[0]
+@pytest.mark.parametrize('make', [boards.scratch, boards.non_iid])
+def test_a_method_has_the_learning_rate_of_dense_and_no_tuning(make):
+  results = make()
   done = results.read()
-  assert not done[name].trials
-  assert results.values(name, done[name]) == results.values(dense, done[dense])
+  for name in [x for x in done if not results.entries[x].tuned]:
+    dense = name.partition('_')[0]
+    assert not done[name].trials
+    assert results.values(name, done[name]) == results.values(
+      dense, done[dense]
+    )
 
 
 def test_a_retired_entry_runs_by_name():
@@ -349,14 +353,18 @@ def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
     def run(self, entry, values, seed):
       calls.append(entry.name)
       loss = 2 + math.log2(values['learning_rate'] / self.optimum) ** 2
-      return training.Run([loss + 0.25 * (not entry.tuned)], 0, 0.0)
+      nbytes = 800 if entry.tuned else 25
+      return training.Run([loss + 0.25 * (not entry.tuned)], nbytes, 0.0)
 
   monkeypatch.setattr(training, 'Trainer', Trainer)
   for _ in range(2):  # The second call resumes.
-    transfer.run(['wikitext.txt'], tmp_path, tmp_path)
-  assert calls.count('adamw_gossip') == len(transfer.SETTINGS)
-  for name, *cells in records.read(transfer.NAME, tmp_path).rows:
-    assert cells == [2 if name in transfer.OPTIMIZERS else '+0.250'] * 3
+    studies.run('transfer', ['wikitext.txt'], tmp_path, folder=tmp_path)
+  assert calls.count('adamw_gossip') == 3
+  for name, *cells in records.read('leaderboard-transfer', tmp_path).rows:
+    is_dense = '_' not in name
+    assert cells == (
+      [2] * 3 + [None] * 2 if is_dense else ['+0.250'] * 3 + [32, 16]
+    )
 
 
 def test_a_second_board_has_its_own_file_and_seeds(tmp_path):

@@ -1,0 +1,74 @@
+"""Entries that call one of the five methods with an argument, or without its compression."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import optax
+
+import jax_dsgd as dsgd
+from experiments.leaderboard import entry
+from experiments.leaderboard.task import SCRATCH, Task
+from jax_dsgd import compressors, transforms
+from jax_dsgd.transforms._methods import exchanges, rounds, step_size
+
+OPTIMIZERS = ('muon', 'adamw')
+CORRECTED = ('compression', 'error_feedback', 'gossip', 'local_steps')
+LONG_PERIOD = 36
+
+Optimizer = optax.GradientTransformation
+
+
+def load_all() -> dict[str, entry.Entry]:
+  """Returns the entries of the files, and their variants."""
+  entries = entry.load_all()
+
+  def add(name: str, base: str, call: Callable[..., Any], **options: Any):
+    optimizer = base.partition('_')[0]
+
+    def method(task: Task, learning_rate: float) -> Optimizer:
+      inner = getattr(task, optimizer)(learning_rate)
+      return call(inner, axis_name=task.axis_name, **options)
+
+    like = entries[base]
+    if 'period' in options:
+      like = like._replace(exchanges=SCRATCH.period / options['period'])
+    fingerprint = f'{call.__name__} {options}'
+    entries[name] = like._replace(
+      name=name, method=method, fingerprint=fingerprint
+    )
+
+  for optimizer in OPTIMIZERS:
+    for method in CORRECTED:
+      name = f'{optimizer}_{method}'
+      add(f'{name}_non_iid', name, getattr(dsgd, method), non_iid=True)
+    local = f'{optimizer}_local_steps'
+    long = f'{local}_{LONG_PERIOD}'
+    add(long, local, dsgd.local_steps, period=LONG_PERIOD)
+    add(
+      f'{long}_non_iid',
+      local,
+      dsgd.local_steps,
+      period=LONG_PERIOD,
+      non_iid=True,
+    )
+  add('muon_uncompressed', 'muon_error_feedback', _mean)
+  add('muon_gossip_uncompressed', 'muon_gossip', _gossip)
+  add('muon_local_steps_uncompressed', 'muon_local_steps', _local_steps)
+  return entries
+
+
+def _mean(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
+  mean = transforms.mean_over(axis_name)
+  return step_size.with_gain(optimizer, mean, axis_name=axis_name)
+
+
+def _gossip(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
+  mix = exchanges.mix_with_neighbors(axis_name, compressors.identity())
+  return step_size.with_gain(optimizer, mix, axis_name=axis_name)
+
+
+def _local_steps(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
+  mean = transforms.mean_over(axis_name)
+  return rounds.in_rounds(optimizer, mean, 8, axis_name=axis_name)
