@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 
 from experiments.leaderboard import board, entry, protocol, task, variants
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.config.base import METHODS
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.
@@ -40,7 +39,6 @@ def non_iid(names: Sequence[str] = ()) -> board.Board:
   chosen = [
     'adamw',
     'muon',
-    'muon_error_feedback',
     'muon_sign_momentum',
     *(f'muon_{x}_non_iid' for x in variants.CORRECTED),
     f'{_LONG_ROUNDS}_non_iid',
@@ -54,8 +52,8 @@ def non_iid(names: Sequence[str] = ()) -> board.Board:
 
 
 def pretrained(names: Sequence[str] = ()) -> board.Board:
-  """Returns the five methods with AdamW, for `protocol.fine_tune`."""
-  chosen = ['adamw', *(f'adamw_{x}' for x in METHODS)]
+  """Returns the four families and local steps with AdamW, for `protocol.fine_tune`."""
+  chosen = ['adamw', *(f'{x}_adamw' for x in _RECIPES), 'adamw_local_steps']
   entries = _entries(names, chosen.__contains__)
   return board.Board(task.PRETRAINED, entries, name=protocol.PRETRAINED)
 

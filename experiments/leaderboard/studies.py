@@ -61,7 +61,7 @@ def _around(optimizers: Sequence[str], methods: Sequence[str]) -> list[str]:
 
 
 _WIKITEXT = 'WikiText-2, 2 workers'
-_SMALL = task.SCRATCH._replace(rounds=36, evaluations=1)
+_SMALL = task.SCRATCH._replace(rounds=24, evaluations=1)
 _LARGE = _SMALL._replace(
   model={'name': 'gpt2', 'width': 128, 'depth': 6, 'heads': 4}
 )
@@ -89,7 +89,7 @@ STUDIES = {
       variants.OPTIMIZERS,
       sorted([*METHODS, *(f'{x}_non_iid' for x in variants.CORRECTED)]),
     ),
-    seeds=board.SEEDS[:3],
+    seeds=board.SEEDS[:2],
     files="the folder of MNIST's files",
   ),
   'workers': Study(

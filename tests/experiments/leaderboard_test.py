@@ -137,7 +137,7 @@ def test_there_are_entries_of_all_families():
   assert set(ENTRIES) - set(shown) == set(boards.RETIRED)
   for method in base.METHODS:
     assert any(x.startswith(f'muon_{method}') for x in boards.non_iid().entries)
-    assert f'adamw_{method}' in boards.pretrained().entries
+  assert 'adamw_local_steps' in boards.pretrained().entries
 
 
 @pytest.mark.parametrize('make', [boards.scratch, boards.non_iid])

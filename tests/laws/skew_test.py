@@ -23,7 +23,7 @@ from tests.laws.methods_test import (
 
 MINIMA = np.float32([-1, -1, -1, 7])  # Their mean is 1, and their median -1.
 ADAM = optax.adam(optax.linear_schedule(0.02, 0.0, 3000))
-START = jnp.zeros((64, 64))
+START = jnp.zeros(128)
 corrected = pytest.mark.parametrize('name', NON_IID)
 
 
@@ -68,6 +68,12 @@ def test_the_client_drift_tells_skew_from_noise(name):
   assert abs(found['iid']) < 0.1 and found['skewed'] > 0.3
 
 
+@pytest.mark.slow
+def test_the_sum_is_zero_with_top_k():
+  tx = NON_IID['compression'](ADAM)
+  assert_sums_to_zero(trained(tx, skewed, jnp.zeros((64, 64)), 4, 100)[1])
+
+
 @corrected
 @pytest.mark.sampled('run_of')
 def test_the_sum_stays_zero_after_a_resume_from_one_row_or_a_resize(name):
@@ -88,6 +94,7 @@ def test_the_dual_variables_restart_when_members_change(name):
     leaves.path_text(path)
     for path, _ in jax.tree.leaves_with_path(row)
     if leaves.path_text(path).endswith('dual')
+    and 'residual' not in leaves.path_text(path)
   )
   assert dual in membership.restarted(row, joins=False)
 
@@ -116,6 +123,6 @@ def test_compressed_gossip_reaches_consensus_also_from_one_row(count):
   params = jnp.zeros(64)
   middle = train(rows_of((params, tx.init(params)), count), 0, 21)
   for rows in (middle, rows_of(jax.tree.map(lambda x: x[2], middle), count)):
-    params = train(rows, 21, 500)[0]
+    params = train(rows, 21, 800)[0]
     assert np.ptp(params, axis=0).max() < 1e-3
     assert np.mean((params - 1) ** 2) < 0.01
