@@ -36,7 +36,7 @@ from experiments.benchmarks import reporting
 from experiments.meta import train as meta_train
 from experiments.records import Column
 from jax_dsgd import actors, trainer
-from jax_dsgd._internal import devices
+from jax_dsgd._internal import devices, jaxprs
 from jax_dsgd.trainer.aot import gpus, memory, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import engine_choice, loading
@@ -50,12 +50,6 @@ _HOST = 8  # GPUs, for configs that need several devices
 Needs = dict[str, list[int]]
 
 
-def _equations(jaxpr: Any) -> Iterator[Any]:
-  yield from jaxpr.eqns
-  for inner in core.subjaxprs(jaxpr):
-    yield from _equations(inner)
-
-
 @contextlib.contextmanager
 def recorded() -> Iterator[list[Any]]:
   """Collects the programs that are lowered for one device, traced as for a T4."""
@@ -64,7 +58,7 @@ def recorded() -> Iterator[list[Any]]:
 
   def spy(program, *args, **kwargs):
     lowered = lower(program, *args, **kwargs)
-    equations = list(_equations(program.jaxpr))
+    equations = list(jaxprs.equations(program.jaxpr))
     is_on_mesh = any(x.primitive.name in _ON_MESH for x in equations)
     if len(equations) >= _LEAST_EQUATIONS and not is_on_mesh:
       programs[program] = None

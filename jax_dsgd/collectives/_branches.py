@@ -10,9 +10,8 @@ import jax.numpy as jnp
 import optax
 from jax.extend import core
 
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _jaxprs
 from jax_dsgd.collectives._axes import Axes, axis_names, cut_axis
 
 # Primitives that name an axis and send nothing.
@@ -174,8 +173,8 @@ def _cond(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
 
 
 def _while(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
-  condition, body = (x.jaxpr for x in _jaxprs.while_programs(eqn))
-  of_condition, of_body, start = _jaxprs.while_operands(eqn, own)
+  condition, body = (x.jaxpr for x in jaxprs.while_programs(eqn))
+  of_condition, of_body, start = jaxprs.while_operands(eqn, own)
   carry = _fixed_point(
     lambda carry: _own_values(body, of_body + carry, axis_name), start
   )
@@ -186,7 +185,7 @@ def _while(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
 
 def _scan(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
   (jaxpr,) = _inner_jaxprs(eqn)
-  constants, start, xs = _jaxprs.scan_operands(eqn, own)
+  constants, start, xs = jaxprs.scan_operands(eqn, own)
 
   def step(carry):
     return _own_values(jaxpr, constants + carry + xs, axis_name)
@@ -247,4 +246,4 @@ def names_axis(eqn: Any, axis_name: str) -> bool:
 
 
 def _inner_jaxprs(eqn: Any) -> Iterator[Any]:
-  return (closed.jaxpr for closed in _jaxprs.inner(eqn))
+  return (closed.jaxpr for closed in jaxprs.inner(eqn))

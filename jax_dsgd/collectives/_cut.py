@@ -17,9 +17,10 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
+from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _axes, _branches, _jaxprs, _swaps
-from jax_dsgd.collectives._jaxprs import Function
+from jax_dsgd.collectives import _axes, _branches, _swaps
 
 Stage = Callable[..., Sequence[Any]]  # `(port, *inputs) -> outputs`
 
@@ -79,12 +80,12 @@ def cut_at_collectives(
 def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
   """Evaluates a program with `rank` for `axis_index`, and no call around a collective."""
   jaxpr = closed.jaxpr
-  values = _jaxprs.bound(closed, args)
+  values = jaxprs.bound(closed, args)
   for eqn in jaxpr.eqns:
     inputs = eqn.invars
     if any(
       _branches.names_axis(x, axis)
-      for inner in _jaxprs.inner(eqn)
+      for inner in jaxprs.inner(eqn)
       for x in _branches.equations(inner.jaxpr)
     ):
       run = _traced_again(
@@ -95,11 +96,11 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
     ):
       run = functools.partial(_rank_or_operands, rank)
     else:
-      inputs = _jaxprs.variables(inputs)
-      run = _jaxprs.as_function(jaxpr, inputs, eqn.outvars, [eqn])
-    results = run(*_jaxprs.read(values, inputs))
+      inputs = jaxprs.variables(inputs)
+      run = jaxprs.as_function(jaxpr, inputs, eqn.outvars, [eqn])
+    results = run(*jaxprs.read(values, inputs))
     values.update(zip(eqn.outvars, results, strict=True))
-  return _jaxprs.read(values, jaxpr.outvars)
+  return jaxprs.read(values, jaxpr.outvars)
 
 
 def _rank_or_operands(rank: Any, *operands: Any) -> Sequence[Any]:
@@ -112,21 +113,21 @@ def _traced_again(
 ) -> Function:
   """Returns a call, a branch or a loop around the converted programs inside it."""
   name = eqn.primitive.name
-  inner = list(map(convert, _jaxprs.inner(eqn)))
+  inner = list(map(convert, jaxprs.inner(eqn)))
 
   def cond(index, *args):
     return jax.lax.switch(index, inner, *args)
 
   def loop(*args):
-    test, body = map(convert, _jaxprs.while_programs(eqn))
-    of_test, of_body, carry = _jaxprs.while_operands(eqn, args)
+    test, body = map(convert, jaxprs.while_programs(eqn))
+    of_test, of_body, carry = jaxprs.while_operands(eqn, args)
     return jax.lax.while_loop(
       lambda x: test(*of_test, *x)[0], lambda x: body(*of_body, *x), carry
     )
 
   def scan(*args):
-    constants, carry, xs = _jaxprs.scan_operands(eqn, args)
-    steps = _jaxprs.scan_steps(eqn)
+    constants, carry, xs = jaxprs.scan_operands(eqn, args)
+    steps = jaxprs.scan_steps(eqn)
 
     def step(carry, x):
       results = inner[0](*constants, *carry, *x)
@@ -135,7 +136,7 @@ def _traced_again(
     carry, ys = jax.lax.scan(step, carry, xs, len(steps), steps.step < 0)
     return [*carry, *ys]
 
-  if name in _jaxprs.CALLS:
+  if name in jaxprs.CALLS:
     return inner[0]
   if name not in ('cond', 'while', 'scan'):
     raise ValueError(
@@ -148,32 +149,32 @@ def _program(closed: Any, axis: str, count: int) -> Stage:
   """Returns a function that runs a program in stages: compute, send, compute."""
   jaxpr = closed.jaxpr
   stages = []
-  needed = set(_jaxprs.variables(jaxpr.outvars))
+  needed = set(jaxprs.variables(jaxpr.outvars))
   for eqns, kind in reversed(_in_stages(jaxpr, axis)):
     inputs = [v for eqn in eqns for v in eqn.invars]
     outputs = [v for eqn in eqns for v in eqn.outvars]
     if kind == 'compute':
       made = set(outputs)
-      inputs = [v for v in _jaxprs.variables(inputs) if v not in made]
+      inputs = [v for v in jaxprs.variables(inputs) if v not in made]
       outputs = [v for v in outputs if v in needed]
-      stage = _compiled(_jaxprs.as_function(jaxpr, inputs, outputs, eqns))
+      stage = _compiled(jaxprs.as_function(jaxpr, inputs, outputs, eqns))
     elif kind == 'send':
       stage = _messages(eqns, axis, count)
     else:
       stage = _IN_PYTHON[eqns[0].primitive.name](eqns[0], axis, count)
-    last_uses = set(_jaxprs.variables(inputs)) - needed
+    last_uses = set(jaxprs.variables(inputs)) - needed
     needed |= last_uses
     stages.insert(0, (stage, inputs, outputs, last_uses))
 
   def run(port, *args):
-    values = _jaxprs.bound(closed, args)
+    values = jaxprs.bound(closed, args)
     for stage, inputs, outputs, last_uses in stages:
       values.update(
-        zip(outputs, stage(port, *_jaxprs.read(values, inputs)), strict=True)
+        zip(outputs, stage(port, *jaxprs.read(values, inputs)), strict=True)
       )
       for v in last_uses:
         del values[v]
-    return _jaxprs.read(values, jaxpr.outvars)
+    return jaxprs.read(values, jaxpr.outvars)
 
   return run
 
@@ -187,7 +188,7 @@ def _in_stages(jaxpr: Any, axis: str) -> list[tuple[list[Any], str]]:
   while waiting:
     local, sent, nested, later = [], [], [], []
     for eqn in waiting:
-      if not known.issuperset(_jaxprs.variables(eqn.invars)):
+      if not known.issuperset(jaxprs.variables(eqn.invars)):
         later.append(eqn)
       elif _branches.is_collective(eqn, axis):
         sent.append(eqn)
@@ -204,13 +205,13 @@ def _in_stages(jaxpr: Any, axis: str) -> list[tuple[list[Any], str]]:
 
 
 def _communicates(eqn: Any, axis: str) -> bool:
-  return any(_branches.communicates(x.jaxpr, axis) for x in _jaxprs.inner(eqn))
+  return any(_branches.communicates(x.jaxpr, axis) for x in jaxprs.inner(eqn))
 
 
 def _is_run_if(eqn: Any) -> bool:
   """Whether a loop runs on a flag. In Python, it needs no other operand unless it runs."""
   is_loop = eqn.primitive.name == 'while'
-  return is_loop and not _jaxprs.while_programs(eqn)[0].jaxpr.eqns
+  return is_loop and not jaxprs.while_programs(eqn)[0].jaxpr.eqns
 
 
 def _compiled(function: Function) -> Stage:
@@ -244,7 +245,7 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
 
 
 def _while(eqn: Any, axis: str, count: int) -> Stage:
-  test, body = (_program(x, axis, count) for x in _jaxprs.while_programs(eqn))
+  test, body = (_program(x, axis, count) for x in jaxprs.while_programs(eqn))
   communicates = _communicates(eqn, axis)
 
   def stage(port, *args):
@@ -252,13 +253,13 @@ def _while(eqn: Any, axis: str, count: int) -> Stage:
       return bool(port.arrived(test(port, *constants, *carry)[0]))
 
     def iterate(*args):
-      of_test, of_body, carry = _jaxprs.while_operands(eqn, args)
+      of_test, of_body, carry = jaxprs.while_operands(eqn, args)
       while True:
         carry = body(port, *of_body, *carry)
         if not goes_on(of_test, carry):
           return carry
 
-    of_test, _, carry = _jaxprs.while_operands(eqn, args)
+    of_test, _, carry = jaxprs.while_operands(eqn, args)
     if not goes_on(of_test, carry):
       return carry
     if communicates:
@@ -269,18 +270,18 @@ def _while(eqn: Any, axis: str, count: int) -> Stage:
 
 
 def _cond(eqn: Any, axis: str, count: int) -> Stage:
-  branches = [_program(x, axis, count) for x in _jaxprs.inner(eqn)]
+  branches = [_program(x, axis, count) for x in jaxprs.inner(eqn)]
   return lambda port, i, *args: branches[int(port.arrived(i))](port, *args)
 
 
 def _scan(eqn: Any, axis: str, count: int) -> Stage:
-  (body,) = (_program(x, axis, count) for x in _jaxprs.inner(eqn))
-  steps = _jaxprs.scan_steps(eqn)
+  (body,) = (_program(x, axis, count) for x in jaxprs.inner(eqn))
+  steps = jaxprs.scan_steps(eqn)
   rows_at = _compiled(lambda i, *xs: [x[i] for x in xs])
   stack = _compiled(lambda *ys: [jnp.stack(y) for y in zip(*ys, strict=True)])
 
   def stage(port, *args):
-    constants, carry, xs = _jaxprs.scan_operands(eqn, args)
+    constants, carry, xs = jaxprs.scan_operands(eqn, args)
     ys = {}
     for i in steps:
       results = body(port, *constants, *carry, *rows_at(port, i, *xs))

@@ -31,6 +31,7 @@ LAYERS = {
   'checks': 0,
   'devices': 0,
   'intervals': 0,
+  'jaxprs': 0,
   'lines': 0,
   'needs': 0,
   'paths': 0,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import Any
 
@@ -11,7 +10,7 @@ from jax.extend import core
 from jax.interpreters import partial_eval
 
 from jax_dsgd import ledger
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._overlap.schedules import Message
 
@@ -119,13 +118,4 @@ def _flops(eqn: Any, inner: list[Any]) -> float:
   if name in _CONTROL_FLOW:
     longest = max(_flops_until(x, [0.0] * len(x.invars), 0.0)[1] for x in inner)
     return longest * eqn.params.get('length', 1)
-  entries = sum(getattr(v.aval, 'size', 0) for v in eqn.outvars)
-  if name == 'dot_general':
-    (contracted, _), _ = eqn.params['dimension_numbers']
-    shape = eqn.invars[0].aval.shape
-    return 2 * entries * math.prod(shape[axis] for axis in contracted)
-  if name == 'conv_general_dilated':
-    kernel = eqn.invars[1].aval
-    features = kernel.shape[eqn.params['dimension_numbers'].rhs_spec[0]]
-    return 2 * entries * kernel.size / features
-  return entries
+  return jaxprs.flops(eqn)

@@ -7,12 +7,12 @@ from typing import Any
 
 import jax
 
+from jax_dsgd._internal import jaxprs
 from jax_dsgd.planning._shardings.program import (
   CUSTOM,
   DROPPED,
   INLINED,
   RECOMPUTED,
-  inner_program,
   is_mark,
   live,
   loop_counts,
@@ -59,7 +59,7 @@ def _evaluate(
     if name == 'scan':
       results = _evaluate_loop(eqn, operands, constrain, place)
     elif name in INLINED:
-      results = _evaluate(*inner_program(eqn), operands, constrain, place)
+      results = _evaluate(*jaxprs.called(eqn), operands, constrain, place)
     elif name in RECOMPUTED:
       results = _evaluate_recomputed(eqn, operands, constrain, place)
     elif name in CUSTOM:
@@ -99,7 +99,7 @@ def _evaluate_recomputed(
   """Evaluates a `jax.checkpoint`."""
 
   def run(*inputs):
-    return _evaluate(*inner_program(eqn), list(inputs), constrain, place)
+    return _evaluate(*jaxprs.called(eqn), list(inputs), constrain, place)
 
   return jax.checkpoint(
     run, prevent_cse=eqn.params['prevent_cse'], policy=eqn.params['policy']

@@ -12,13 +12,12 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, Mesh
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, jaxprs
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._shardings import compiled, constraints, search, splits
 from jax_dsgd.planning._shardings import memory as memory_lib
 from jax_dsgd.planning._shardings.graph import Graph
 from jax_dsgd.planning._shardings.layouts import Axis, conversion
-from jax_dsgd.planning._shardings.program import PRODUCTS
 
 # The options of an operation grow exponentially with the axes.
 _MOST_AXES = 2
@@ -280,7 +279,7 @@ def _unsplit(graph: Graph) -> tuple[str, ...]:
     values = operation.operands + operation.results
     is_unknown = not splits.has_rule(operation.name)
     if any(x.shape for x in values) and (
-      is_unknown or operation.name in PRODUCTS
+      is_unknown or operation.name in jaxprs.PRODUCTS
     ):
       names.append(str(operation))
   return tuple(dict.fromkeys(names))

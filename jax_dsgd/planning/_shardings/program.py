@@ -10,25 +10,17 @@ import jax
 import jax.numpy as jnp
 from jax.extend import source_info_util
 
+from jax_dsgd._internal import jaxprs
 from jax_dsgd.planning._shardings import splits as splits_lib
 from jax_dsgd.planning._shardings.splits import Shape, Split
 
-# Primitives that run another program once, and the parameter that has it
-CALLS = {
-  'jit': 'jaxpr',
-  'closed_call': 'call_jaxpr',
-  'remat2': 'jaxpr',
-  'checkpoint': 'jaxpr',
-  'custom_jvp_call': 'call_jaxpr',
-  'custom_vjp_call': 'call_jaxpr',
-}
+# The kinds of `jaxprs.CALLS`
 INLINED = ('jit', 'closed_call')
 RECOMPUTED = ('remat2', 'checkpoint')
 # These have derivatives of their own, so they are evaluated as a whole.
 CUSTOM = ('custom_jvp_call', 'custom_vjp_call')
 # The model's own constraints, which a plan replaces
 DROPPED = ('sharding_constraint', 'reshard')
-PRODUCTS = ('dot_general', 'conv_general_dilated')
 
 
 @dataclasses.dataclass(eq=False)
@@ -135,16 +127,10 @@ def places(*eqns: Any) -> list[str]:
     if name == 'scan':
       names += places(*live(eqn.params['jaxpr'].jaxpr))
     elif name in INLINED + RECOMPUTED:
-      names += places(*live(inner_program(eqn)[0]))
+      names += places(*live(jaxprs.called(eqn)[0]))
     elif name not in CUSTOM and not is_mark(eqn):
       names.append(name)
   return names
-
-
-def inner_program(eqn: Any) -> tuple[Any, list[Any]]:
-  """Returns the program that an equation calls, and its constants."""
-  inner = eqn.params[CALLS[eqn.primitive.name]]
-  return getattr(inner, 'jaxpr', inner), getattr(inner, 'consts', [])
 
 
 def loop_counts(eqn: Any) -> tuple[int, int]:
@@ -200,11 +186,11 @@ def _walk(
       results = _walk_loop(eqn, operands, body, place)
     elif name in CUSTOM:
       inputs = _copies(operands, body, place, 0)
-      results = _walk(inner_program(eqn)[0], inputs, body, None)
+      results = _walk(jaxprs.called(eqn)[0], inputs, body, None)
       results = _copies(results, body, place, len(operands))
-    elif name in CALLS:
+    elif name in jaxprs.CALLS:
       first = len(body)
-      results = _walk(inner_program(eqn)[0], operands, body, place)
+      results = _walk(jaxprs.called(eqn)[0], operands, body, place)
       for operation in body[first:]:
         operation.sources += (eqn.source_info,) if operation.sources else ()
     else:
@@ -305,20 +291,12 @@ def _operation(eqn: Any, operands: list[Value], place: int | None) -> Operation:
   elif len(set(result_shapes)) == 1 or name == 'split':
     splits = splits_lib.splits_of(name, eqn.params, shapes, result_shapes[0])
 
-  # Each entry of a product or a convolution is a sum of products.
-  flops = float(sum(math.prod(shape) for shape in result_shapes))
-  if name == 'dot_general':
-    (sums, _), _ = eqn.params['dimension_numbers']
-    flops *= 2 * math.prod(shapes[0][d] for d in sums)
-  elif name == 'conv_general_dilated':
-    channels = eqn.params['dimension_numbers'].rhs_spec[0]
-    flops *= 2 * math.prod(shapes[1]) // shapes[1][channels]
   return Operation(
     name,
     operands,
     results,
     splits,
-    flops,
+    float(jaxprs.flops(eqn)),
     place=place,
     sources=(eqn.source_info,),
     axis_names=tuple(by_axis),

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad
 
+from jax_dsgd._internal import jaxprs
 from jax_dsgd.planning._shardings import evaluate
 from jax_dsgd.planning._shardings import program as program_lib
 
@@ -131,8 +132,8 @@ def _flatten(
     operands = [read(variable) for variable in eqn.invars]
     if name == 'scan':
       results = _flatten_loop(eqn, operands, step, times)
-    elif name in program_lib.CALLS:
-      inner, _ = program_lib.inner_program(eqn)
+    elif name in jaxprs.CALLS:
+      inner, _ = jaxprs.called(eqn)
       results = _flatten(inner, operands, step, times)
     else:
       results = list(map(_array, eqn.outvars))

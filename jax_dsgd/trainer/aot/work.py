@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from jax.extend import core
+from jax_dsgd._internal import jaxprs
 
 
 def flops(program: Any, *, remat: bool = True) -> int:
@@ -32,25 +32,11 @@ def flops(program: Any, *, remat: bool = True) -> int:
       equation.source_info.name_stack
     ):
       continue
-    if equation.primitive.name == 'dot_general':
-      (contracted, _), _ = equation.params['dimension_numbers']
-      left = equation.invars[0].aval.shape
-      (product,) = equation.outvars
-      total += 2 * product.aval.size * math.prod(left[i] for i in contracted)
-    if equation.primitive.name == 'conv_general_dilated':
-      total += _convolution_flops(equation)
-    inner = sum(flops(x, remat=remat) for x in _inner_programs(equation))
+    if equation.primitive.name in jaxprs.PRODUCTS:
+      total += jaxprs.flops(equation)
+    inner = sum(flops(x.jaxpr, remat=remat) for x in jaxprs.inner(equation))
     total += _runs(equation) * inner
   return total
-
-
-def _convolution_flops(equation: Any) -> int:
-  """Returns two operations per output and kernel entry, without the zeros of a dilated input."""
-  kernel = equation.invars[1].aval
-  features = kernel.shape[equation.params['dimension_numbers'].rhs_spec[0]]
-  outputs = equation.outvars[0].aval.size
-  dilation = math.prod(equation.params['lhs_dilation'])
-  return 2 * outputs * (kernel.size // features) // dilation
 
 
 def _runs(equation: Any) -> int:
@@ -61,14 +47,3 @@ def _runs(equation: Any) -> int:
     sizes = equation.params['mesh'].shape
     return math.prod(sizes[x] for x in equation.params['newly_manual_axes'])
   return 1
-
-
-def _inner_programs(equation: Any) -> list[core.Jaxpr]:
-  found = []
-  for value in equation.params.values():
-    for x in value if isinstance(value, (tuple, list)) else (value,):
-      if isinstance(x, core.ClosedJaxpr):
-        found.append(x.jaxpr)
-      elif isinstance(x, core.Jaxpr):
-        found.append(x)
-  return found

@@ -1,7 +1,8 @@
-"""Takes jaxprs apart. Only this file reads the parameters of their calls and loops."""
+"""Takes jaxprs apart: their calls, their loops, and the work of their equations."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -9,14 +10,16 @@ from jax.extend import core
 
 Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
 
-CALLS = (
-  'jit',
-  'closed_call',
-  'custom_jvp_call',
-  'custom_vjp_call',
-  'remat2',
-  'checkpoint',
-)
+# Primitives that run another program once, and the parameter that has it
+CALLS = {
+  'jit': 'jaxpr',
+  'closed_call': 'call_jaxpr',
+  'remat2': 'jaxpr',
+  'checkpoint': 'jaxpr',
+  'custom_jvp_call': 'call_jaxpr',
+  'custom_vjp_call': 'call_jaxpr',
+}
+PRODUCTS = ('dot_general', 'conv_general_dilated')
 
 
 def inner(eqn: Any) -> Iterator[Any]:
@@ -27,6 +30,39 @@ def inner(eqn: Any) -> Iterator[Any]:
         yield x
       elif isinstance(x, core.Jaxpr):
         yield core.ClosedJaxpr(x, [None] * len(x.constvars))
+
+
+def called(eqn: Any) -> tuple[Any, list[Any]]:
+  """Returns the program that one of `CALLS` runs, and its constants."""
+  program = eqn.params[CALLS[eqn.primitive.name]]
+  return getattr(program, 'jaxpr', program), getattr(program, 'consts', [])
+
+
+def equations(jaxpr: Any) -> Iterator[Any]:
+  """Yields the equations of a program, and those of all programs inside it."""
+  for eqn in jaxpr.eqns:
+    yield eqn
+    for closed in inner(eqn):
+      yield from equations(closed.jaxpr)
+
+
+def flops(eqn: Any) -> int:
+  """Returns the floating point operations of an equation, without the programs inside it.
+
+  `PRODUCTS` count two per term of their sums, and others one per entry of their results.
+  """
+  entries = sum(getattr(v.aval, 'size', 0) for v in eqn.outvars)
+  if eqn.primitive.name == 'dot_general':
+    (contracted, _), _ = eqn.params['dimension_numbers']
+    shape = eqn.invars[0].aval.shape
+    return 2 * entries * math.prod(shape[axis] for axis in contracted)
+  if eqn.primitive.name == 'conv_general_dilated':
+    shape = eqn.invars[1].aval.shape
+    _, *summed = eqn.params['dimension_numbers'].rhs_spec
+    terms = entries * math.prod(shape[axis] for axis in summed)
+    # A transposed convolution dilates its input with zeros, which do not count.
+    return 2 * terms // math.prod(eqn.params['lhs_dilation'])
+  return entries
 
 
 def while_programs(eqn: Any) -> tuple[Any, Any]:
