@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from jax_dsgd.trainer.aot import schedule
 from jax_dsgd.trainer.aot.schedule import Instruction
-from jax_dsgd.trainer.aot.traffic import hbm_bytes
+from jax_dsgd.trainer.aot.traffic import fusion_bytes, hbm_bytes
 
 _NAMES_MEMORY = (
   'add-dependency',
@@ -29,9 +29,6 @@ _CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%([\w.\-]+)')
 _BRANCHES = re.compile(r'branch_computations=\{(.*?)\}')
 _TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TARGET = re.compile(r'custom_call_target="(.*?)"')
-_PICKS = ('slice', 'dynamic-slice', 'gather')
-_IN_PLACE = ('dynamic-update-slice', 'scatter')
-_SECTOR = 32  # bytes that the memory moves for a single entry
 
 
 class Launch(NamedTuple):
@@ -86,7 +83,9 @@ def _launches(
       yield Launch('message', 1, operands, x)
     elif x.kind == 'fusion':
       body = program.computations[_CALLED.findall(x.line)[0]]
-      yield Launch('kernel', 1, _of_fusion(x, body), x)
+      inputs = [types[name] for name in x.operands]
+      nbytes = fusion_bytes(x.result, inputs, body, on_gpu=True)
+      yield Launch('kernel', 1, nbytes, x)
     else:
       target = ''.join(_TARGET.findall(x.line))
       is_product = target.startswith('__cublas')
@@ -114,29 +113,3 @@ def _inside(
   ]
   for y in (min if idle else max)(choices, key=traffic):
     yield y._replace(runs=y.runs * (int(trips[1]) if trips else 1))
-
-
-def _of_fusion(fusion: Instruction, body: Sequence[Instruction]) -> int:
-  """Returns the bytes of a fusion, which may read parts and update in place."""
-  sizes = {x.name: hbm_bytes(x.result) for x in body}
-
-  def needed(name: str) -> int:
-    total = 0
-    for user in (x for x in body if name in x.operands):
-      is_first = user.operands[0] == name
-      if user.kind == 'bitcast':
-        total += sizes[name] if user is body[-1] else needed(user.name)
-      elif is_first and user.kind in _PICKS:
-        total += sizes[user.name]
-      elif not (is_first and user.kind in _IN_PLACE):
-        return sizes[name]
-    return min(total, sizes[name])
-
-  written = hbm_bytes(fusion.result)
-  for x in body:
-    if x.kind == 'dynamic-update-slice':
-      written += sizes[x.operands[1]] - sizes[x.name]
-    elif x.kind == 'scatter':  # Each float reads and writes a sector.
-      written += 2 * _SECTOR * sizes[x.operands[-1]] // 4 - sizes[x.name]
-  parameters = (x.name for x in body if x.kind == 'parameter')
-  return max(written, 0) + sum(map(needed, parameters))

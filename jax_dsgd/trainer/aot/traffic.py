@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 
 from jax_dsgd.trainer.aot.schedule import Instruction, Schedule
 
 _ARRAY = re.compile(r'\b([a-z]+)(\d*)\w*\[([\d,]*)\](\{[^}]*\})?')
 _FUSED = re.compile(r'calls=%?([\w.\-]+)')
+_SLICES = ('slice', 'dynamic-slice')
+_SECTOR = 32  # bytes that a GPU's memory moves for a single entry
 # These only name memory, or count where they start.
 _FREE = (
   *('parameter', 'constant', 'bitcast', 'tuple', 'get-tuple-element'),
@@ -47,9 +50,8 @@ def _of_computation(program: Schedule, instructions: list[Instruction]) -> int:
     operands = [results.get(x, '') for x in instruction.operands]
     if fused := _FUSED.search(instruction.line):
       body = program.computations[fused[1]]
-      nbytes += _written(instruction.result, body)
-      nbytes += sum(_read(x, body, i) for i, x in enumerate(operands))
-    elif instruction.kind in ('slice', 'dynamic-slice'):
+      nbytes += fusion_bytes(instruction.result, operands, body, on_gpu=False)
+    elif instruction.kind in _SLICES:
       size = sum(_size(*x[:3]) for x in _ARRAY.findall(instruction.result))
       nbytes += min(size, hbm_bytes(operands[0])) + hbm_bytes(
         instruction.result
@@ -68,28 +70,50 @@ def _moved(arrays: str) -> int:
   return size * sum('S(' not in layout for *_, layout in found)
 
 
-def _read(operand: str, body: list[Instruction], index: int) -> int:
-  """Returns what a fusion reads of an operand: all of it, or slices."""
-  (name,) = (x.name for x in body if f' parameter({index})' in x.line)
-  nbytes = 0
-  for user in body:
-    if name not in user.operands:
-      continue
-    if user.kind in ('slice', 'dynamic-slice'):
-      nbytes += hbm_bytes(user.result)
-    elif user.kind != 'dynamic-update-slice' or user.operands[0] != name:
-      return hbm_bytes(operand)
-  return min(nbytes, hbm_bytes(operand))
+def fusion_bytes(
+  result: str,
+  operands: Sequence[str],
+  body: Sequence[Instruction],
+  *,
+  on_gpu: bool,
+) -> int:
+  """Returns what a fusion reads and writes. It may read slices, and update in place.
 
+  Args:
+    result: the type of its result.
+    operands: the types of its operands.
+    body: its instructions.
+    on_gpu: whether gathers and scatters count by their entries too, and a bitcast
+      by what is read of it.
+  """
+  sizes = {x.name: hbm_bytes(x.result) for x in body}
+  picks = (*_SLICES, 'gather') if on_gpu else _SLICES
+  in_place = ('dynamic-update-slice', *['scatter'] * on_gpu)
 
-def _written(result: str, body: list[Instruction]) -> int:
-  """Returns what a fusion writes: its result, but only the slices that it updates."""
-  nbytes = hbm_bytes(result)
-  results = {x.name: x.result for x in body}
+  def read(name: str, whole: int) -> int:
+    nbytes = 0
+    for user in (x for x in body if name in x.operands):
+      is_first = user.operands[0] == name
+      if on_gpu and user.kind == 'bitcast':
+        nbytes += whole if user is body[-1] else read(user.name, whole)
+      elif is_first and user.kind in picks:
+        nbytes += sizes[user.name]
+      elif not (is_first and user.kind in in_place):
+        return whole
+    return min(nbytes, whole)
+
+  written = hbm_bytes(result)
   for x in body:
     if x.kind == 'dynamic-update-slice':
-      nbytes -= hbm_bytes(x.result) - hbm_bytes(results[x.operands[1]])
-  return max(nbytes, 0)
+      written += sizes[x.operands[1]] - sizes[x.name]
+    elif x.kind in in_place:  # A scatter reads and writes a sector per float.
+      written += 2 * _SECTOR * sizes[x.operands[-1]] // 4 - sizes[x.name]
+
+  nbytes = max(written, 0)
+  for index, operand in enumerate(operands):
+    (name,) = (x.name for x in body if f' parameter({index})' in x.line)
+    nbytes += read(name, hbm_bytes(operand))
+  return nbytes
 
 
 def hbm_bytes(arrays: str) -> int:

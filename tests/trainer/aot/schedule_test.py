@@ -1,7 +1,7 @@
 """What runs while messages are on their way, read from the text of a program."""
 
 from jax_dsgd import ledger
-from jax_dsgd.trainer.aot import schedule, traffic
+from jax_dsgd.trainer.aot import launches, schedule, traffic
 
 PROGRAM = """
 %layer (x: f32[8]) -> f32[8] {
@@ -65,6 +65,25 @@ ENTRY %main (x: f32[9,8], i: s32[]) -> f32[8] {
 }
 """)
   assert traffic.total(program) == 4 * 8 + 4 * 8
+
+
+def test_only_gpus_count_a_gather_by_its_entries():
+  text = """
+%fused (p0: f32[72], p1: s32[2]) -> f32[2,8] {
+  %p0 = f32[72]{0} parameter(0)
+  %p1 = s32[2]{0} parameter(1)
+  %rows = f32[9,8]{1,0} bitcast(%p0)
+  ROOT %gather.1 = f32[2,8]{1,0} gather(%rows, %p1), slice_sizes={1,8}
+}
+
+ENTRY %main (x: f32[72], i: s32[2]) -> f32[2,8] {
+  %x = f32[72]{0} parameter(0)
+  %i = s32[2]{0} parameter(1)
+  ROOT %fusion.1 = f32[2,8]{1,0} fusion(%x, %i), kind=kLoop, calls=%fused
+}
+"""
+  assert launches.traffic(launches.read(text)) == 4 * (16 + 2 + 16)
+  assert traffic.total(schedule.read(text)) == 4 * (72 + 2 + 16)
 
 
 def test_a_fused_collective_counts_once_and_kernels_have_no_cycles():
