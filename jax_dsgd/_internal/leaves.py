@@ -23,6 +23,9 @@ from jax_dsgd._internal import shards
 
 PyTree = Any
 
+# Smaller leaves are biases and scales, of which 1 % would be one entry.
+SPARSE_FROM = 4096
+
 
 def leaf_name(path: Sequence[Any]) -> str:
   """Returns the name of a parameter, 'encoder/kernel'.

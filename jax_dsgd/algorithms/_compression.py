@@ -11,9 +11,6 @@ from jax_dsgd import compressors, memories, transforms
 from jax_dsgd._internal import checks, leaves, matrices
 from jax_dsgd.algorithms import _server, _tiled
 
-# Smaller leaves are biases and scales, of which 1 % would be one entry.
-_SPARSE_FROM = 4096
-
 
 def sparse_updates(
   inner: optax.GradientTransformation,
@@ -79,7 +76,7 @@ def sparse_updates(
     large = {
       leaves.leaf_name(path)
       for path, x in jax.tree.leaves_with_path(leaves.communicated(tree))
-      if jnp.size(x) >= _SPARSE_FROM
+      if jnp.size(x) >= leaves.SPARSE_FROM
     }
 
     def compressor(name, like):

@@ -55,6 +55,13 @@ def chunk_at(parts: jax.Array, index: jax.Array, chunk: Like) -> jax.Array:
   )
 
 
+def chunk_of(
+  x: jax.Array, index: jax.Array, chunk: Like, workers: int
+) -> jax.Array:
+  """Returns one chunk of a leaf."""
+  return chunk_at(joined(x, workers, chunk), index, chunk)
+
+
 def with_chunk(
   x: jax.Array, index: jax.Array, chunk: jax.Array, workers: int
 ) -> jax.Array:

@@ -109,8 +109,8 @@ def two_phase_residual_channel(
     mean = _send_to_owners(coder, tree, chunks, axis_name)
 
     def with_own_error(chunk, lost):
-      parts = _chunks.joined(lost, workers, leaves.shape_of(chunk))
-      return chunk + _chunks.chunk_at(parts, worker, chunk) / workers
+      own = _chunks.chunk_of(lost, worker, leaves.shape_of(chunk), workers)
+      return chunk + own / workers
 
     message = jax.tree.map(with_own_error, mean.received, mean.lost)
     answer = _send_to_all(coder, message, axis_name)
@@ -209,8 +209,7 @@ def own_chunks(tree: PyTree, *, axis_name: str, whole_axes: int) -> PyTree:
 
   def own(x):
     chunk = _chunks.chunk_like(x.shape, workers, whole_axes)
-    parts = _chunks.joined(x, workers, chunk)
-    return _chunks.through_lanes(_chunks.chunk_at(parts, worker, chunk))
+    return _chunks.through_lanes(_chunks.chunk_of(x, worker, chunk, workers))
 
   return jax.tree.map(own, leaves.at_least_float32(tree))
 
