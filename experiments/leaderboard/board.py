@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import pathlib
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from experiments.leaderboard import networks, ranking, tuning
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
 from experiments.records import Column
+from jax_dsgd._internal import paths
 
 NAME = 'leaderboard'
 COMMAND = 'python -m experiments.leaderboard'
@@ -79,11 +81,7 @@ class Board:
   seeds: Sequence[int] = SEEDS
 
   def read(self) -> dict[str, Progress]:
-    """Returns the progress of every entry. One whose code has changed starts anew.
-
-    Raises:
-      ValueError: the stored runs are of another task.
-    """
+    """Returns the progress of every entry. One whose code or task has changed starts anew."""
     stored = self._stored()
     result = {}
     for name, entry in self.entries.items():
@@ -102,6 +100,13 @@ class Board:
   def save(self, changed: Mapping[str, Progress]) -> None:
     """Stores the progress of some entries beside the rest, and rewrites the tables."""
     data = self._stored()
+    if not data and self._data().keys() - {'_task'}:
+      file = self.folder / f'{self.name}.json'
+      copy = paths.keep_copy(file)
+      warnings.warn(
+        f'{file} held runs of another task, which are kept as {copy}',
+        stacklevel=2,
+      )
     command = COMMAND + self.name.replace(f'{NAME}-', ' --').removeprefix(NAME)
     fields = {'folder': self.folder, 'command': command, 'seeds': self.seeds}
     if data and not changed:
@@ -144,15 +149,15 @@ class Board:
       ]
     )
 
-  def _stored(self) -> dict[str, Any]:
+  def _data(self) -> dict[str, Any]:
     if self.name not in records.names(self.folder):
       return {}
-    data = dict(records.read(self.name, self.folder).data)
-    if data.pop('_task') != self.task._asdict():
-      raise ValueError(
-        f'{self.folder / self.name}.json holds runs of another task: delete it to run all anew'
-      )
-    return data
+    return dict(records.read(self.name, self.folder).data)
+
+  def _stored(self) -> dict[str, Any]:
+    """Returns the stored progress by entry; none if it is of another task."""
+    data = self._data()
+    return data if data.pop('_task', None) == self.task._asdict() else {}
 
   def _losses(self, entries: Mapping[str, Progress]) -> dict[str, Any]:
     """Returns the table of final losses, with unfinished entries at its end."""

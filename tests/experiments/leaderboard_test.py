@@ -279,8 +279,8 @@ def test_only_new_and_changed_entries_run(tmp_path):
   with filelock.FileLock(tmp_path / 'leaderboard-claimed.lock'):
     assert {name for name, _ in complete(results)} == {'changed', 'new'}
   other_task = board.Board(TINY._replace(rounds=4), results.entries, tmp_path)
-  with pytest.raises(ValueError, match='another task'):
-    complete(other_task)
+  with pytest.warns(UserWarning, match='another task'):
+    assert {name for name, _ in complete(other_task)} == set(results.entries)
 
 
 def test_a_changed_entry_leaves_both_tables_until_it_has_run(tmp_path):

@@ -75,8 +75,8 @@ def test_the_overview_shows_the_stored_curves():
 def test_a_figure_names_the_diverged_run_that_it_leaves_out():
   figure = figures.of_config('async_local_sgd')
   drawn = {line.get_label() for line in figure.axes[0].lines}
-  assert set(records.read('async_local_sgd').curves) - drawn == {'naive'}
-  assert figure.get_suptitle().endswith('diverged and not drawn: naive')
+  assert set(records.read('async_local_sgd').curves) - drawn == {'naive_grace'}
+  assert figure.get_suptitle().endswith('diverged and not drawn: naive_grace')
 
 
 def test_runs_of_an_unknown_commit_are_not_reused(tmp_path):

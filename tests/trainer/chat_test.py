@@ -196,7 +196,7 @@ def task_from(weights, folder, **fields):
 
 
 def test_initial_weights_bring_their_function_and_their_tokenizer(
-  run, tmp_path
+  run, tmp_path, caplog
 ):
   folder, config, _ = run
   scratch = {'name': 'llama', 'width': 16, 'lora_rank': 2}
@@ -217,19 +217,20 @@ def test_initial_weights_bring_their_function_and_their_tokenizer(
     ({'model': scratch | {'lora_alpha': 2}}, 'trained with lora_alpha=6'),
     (
       {'model': scratch | {'lora_tokens': 'a'}},
-      r'trained with lora_tokens=\[258\]',
+      'trained with lora_tokens=[258]',
     ),
     ({'model': scratch, **other}, 'another tokenizer, in which the id 0'),
   ]:
-    with pytest.raises(trainer.ConfigError, match=message):
-      task_from(folder / 'run', tmp_path, **fields)
+    assert message not in caplog.text
+    task_from(folder / 'run', tmp_path, **fields)
+    assert message in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
   'model', [{'name': 'transformer'}, {'name': 'llama', 'qk_norm': True}]
 )
-def test_a_plain_export_brings_its_heads(model, tmp_path):
+def test_a_plain_export_brings_its_heads(model, tmp_path, caplog):
   model = {**model, 'width': 8, 'depth': 1}
   dataset = {'name': 'text', 'sequence_length': 8}
   config = chat_runs.config(
@@ -242,8 +243,14 @@ def test_a_plain_export_brings_its_heads(model, tmp_path):
   again = trainer.run(config, tmp_path / 'again')
   assert again['initial_test_loss'] == pytest.approx(summary['test_loss'])
   config.model = model | {'heads': 2}
-  with pytest.raises(trainer.ConfigError, match='trained with heads=1'):
-    trainer.run(config, tmp_path / 'other')
+  assert 'trained with heads=1' not in caplog.text
+  if model.get('qk_norm'):  # The scales of its norms have the width of a head.
+    with pytest.raises(trainer.ConfigError, match='must be stored with shape'):
+      trainer.run(config, tmp_path / 'other')
+  else:
+    other = trainer.run(config, tmp_path / 'other')
+    assert other['initial_test_loss'] != again['initial_test_loss']
+  assert 'trained with heads=1' in caplog.text
 
 
 def test_a_tokenizer_that_does_not_fit_the_source_is_reported(run, caplog):

@@ -239,24 +239,24 @@ def test_a_sweep_without_a_manifest_owns_its_table(tmp_path):
     sweep(tmp_path)
 
 
-def test_report_replaces_only_its_own_figure(trained, tmp_path):
+def test_report_keeps_every_figure_that_it_did_not_draw(trained, tmp_path):
+  plant(tmp_path, ['compare.png', 'compare.old1.png'])
   flags.FLAGS.mark_as_parsed()
   with flagsaver.flagsaver(output=str(tmp_path / 'compare')):
     for _ in range(2):
       report_command.main(['report', str(trained)])
-    Figure().savefig(tmp_path / 'compare.png')
-    before = contents(tmp_path)
-    with pytest.raises(trainer.ConfigError, match='compare.png is not marked'):
-      report_command.main(['report', str(trained)])
-  assert contents(tmp_path) == before
+  kept = {x.name: x.read_text() for x in tmp_path.glob('compare.old*')}
+  assert kept == {'compare.old1.png': MINE, 'compare.old2.png': MINE}
 
 
 @pytest.mark.parametrize(
   'suffix', ['png', 'pdf', 'svg', 'eps', 'jpg', 'tiff', 'webp']
 )
 def test_every_format_of_a_figure_is_marked(tmp_path, suffix):
-  figures.save(Figure((1, 1)), tmp_path / f'own.{suffix}')
-  figures.require_free(tmp_path / f'own.{suffix}', '')
-  Figure((1, 1)).savefig(tmp_path / f'foreign.{suffix}')
-  with pytest.raises(trainer.ConfigError, match='is not marked'):
-    figures.require_free(tmp_path / f'foreign.{suffix}', '')
+  file = tmp_path / f'figure.{suffix}'
+  Figure((1, 1)).savefig(file)
+  foreign = file.read_bytes()
+  for _ in range(2):
+    figures.save(Figure((1, 1)), file)
+  (kept,) = tmp_path.glob('figure.old*')
+  assert kept.read_bytes() == foreign != file.read_bytes()

@@ -28,11 +28,11 @@ FILES = {
 }
 _OPTAX_MUON = 'optax.contrib:muon'
 _METHOD_FIELDS = ('algorithm', 'method')
-# The values of `async_local_sgd` without and with a grace period. Release 0.3.0 had
-# the second ones under the names of the first.
+# What a variant of `async_local_sgd` has had: nothing in release 0.2.0, the paper's
+# grace period in 0.3.0, and the defaults today.
 _GRACE_POLICIES = {
-  'grace': ((None, 0.5), (None, 3.5)),
-  'least': ((None, 3),),
+  'grace': ((None, 0.0, 0.5), (None, 0.0, 3.5)),
+  'least': ((None, 5, 3),),
 }
 _GRACE_STEPS = ((262, 276), (146, 140))
 
@@ -117,14 +117,15 @@ def _stored_grace(
 ) -> dict[str, Any]:
   """Returns the policy and the steps of a run that differs in its shipped grace period."""
 
-  def is_among(pairs, first, second):
-    return (first, second) in pairs or (second, first) in pairs
+  def is_among(groups, first, second):
+    return any(first in group and second in group for group in groups)
 
   policy = dict(settings['policy'])
-  for name, pairs in _GRACE_POLICIES.items():
-    if is_among(pairs, policy.get(name), saved['policy'].get(name)):
-      if policy.pop(name, None) is None:
-        policy[name] = saved['policy'].get(name)
+  for name, groups in _GRACE_POLICIES.items():
+    if is_among(groups, policy.get(name), saved['policy'].get(name)):
+      policy.pop(name, None)
+      if name in saved['policy']:
+        policy[name] = saved['policy'][name]
   if policy == settings['policy']:
     return {}
   if is_among(_GRACE_STEPS, settings.get('steps'), saved.get('steps')):

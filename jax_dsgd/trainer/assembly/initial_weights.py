@@ -48,6 +48,9 @@ def inherited(path: str, spec: Mapping[str, Any]) -> dict[str, Any]:
     known = [x for x in config_json.FIELDS.get(family, ()) if x in _INHERITED]
     known += _OF_ADAPTERS if spec.get('lora_rank') else ()
   stored = _stored_definition(path)
+  if 'heads' in spec and spec['heads'] != stored.get('heads'):
+    # Their defaults follow the number of heads.
+    known = [x for x in known if x not in ('kv_heads', 'head_width')]
   return {x: stored[x] for x in known if x in stored and x not in spec}
 
 

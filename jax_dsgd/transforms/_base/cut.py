@@ -24,5 +24,8 @@ class Cut:
   def record(self, name: str, **parts: Any) -> None:
     """Notes the parts of a transform, among them the `updates` that it returns."""
     if name in self.parts:
-      raise ValueError(f'a method on actors must contain {name} only once')
+      raise ValueError(
+        f'under a policy, a method must contain {name} only once; remove the policy, to run '
+        'across sites'
+      )
     self.parts[name] = parts

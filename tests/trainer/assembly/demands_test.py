@@ -44,7 +44,7 @@ EXCEPTIONS = {
 PARTS = """conditionally_mask conditionally_transform differentially_private_aggregate freeze
 masked measure_with_ema multi_transform partition reduce_on_plateau selective_transform
 snapshot stateless stateless_with_tree_map""".split()
-# Whole optimizers that are refused
+# Whole optimizers that `data_parallel` cannot run
 REFUSED = 'dpsgd lbfgs lookahead momo momo_adam polyak_sgd sam sophia'.split()
 
 
@@ -148,16 +148,13 @@ def test_the_schedule_free_average_is_evaluated_and_exported(
   )
 
 
-SERVER = {'cluster': {'name': 'uniform'}, 'policy': {'name': 'asp'}}
-
-
 @pytest.mark.parametrize(
   ('fields', 'message'),
   [
     ({'algorithm.inner': {'name': 'scale_by_adam'}}, 'inner: scale_by_adam follows the'),
     ({'algorithm.inner': {'name': 'adadelta'}}, 'give it a learning_rate'),
     ({'algorithm.inner': {'name': 'chain', 'args': [spec_of('dpsgd')]}}, r'args\[0\]: dpsgd '),
-    ({'algorithm': {'name': 'async_local_sgd', 'inner': FREE}, **SERVER}, 'a point in its state'),
+    ({'algorithm.inner': spec_of('sam') | {'opaque_mode': True}}, 'unless opaque_mode=False'),
   ],
 )  # fmt: skip
 def test_a_refusal_names_the_cause(fields, message):
