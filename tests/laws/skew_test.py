@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import runtime, transforms
+from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd.transforms._methods import exchanges
 from tests.laws.methods_test import (
@@ -69,9 +69,12 @@ def test_the_client_drift_tells_skew_from_noise(name):
 
 
 @pytest.mark.slow
-def test_the_sum_is_zero_with_top_k():
-  tx = NON_IID['compression'](ADAM)
-  assert_sums_to_zero(trained(tx, skewed, jnp.zeros((64, 64)), 4, 100)[1])
+def test_the_dual_variables_settle_although_top_k_delays_them():
+  """It sends an entry once in 100 steps. An oscillation leaves an error of 0.03."""
+  tx = NON_IID['compression'](optax.adam(0.02))
+  params, state = trained(tx, skewed, jnp.zeros((64, 64)), 4, 1000)
+  assert np.mean((params - 1) ** 2) < 0.01
+  assert_sums_to_zero(state)
 
 
 @corrected
@@ -97,6 +100,20 @@ def test_the_dual_variables_restart_when_members_change(name):
     and 'residual' not in leaves.path_text(path)
   )
   assert dual in membership.restarted(row, joins=False)
+
+
+def test_a_residual_per_chunk_is_refused():
+  mean = transforms.compressed_mean(
+    compressors.scaled_sign(),
+    axis_name='workers',
+    memory=memories.residual(),
+    server=memories.residual(),
+  )
+  tx = transforms.correct_bias(
+    lambda x: optax.chain(ADAM, x), mean, axis_name='workers'
+  )
+  with pytest.raises(ValueError, match='leave out server='):
+    jax.vmap(tx.init, axis_name='workers')(rows_of(START, 4))
 
 
 def test_an_inactive_worker_is_refused():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from jax_dsgd import collectives, ledger, memories
 from jax_dsgd import exchange as exchange_lib
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 
 Transform = optax.GradientTransformationExtraArgs
@@ -22,11 +24,12 @@ class BiasState(NamedTuple):
   """The state of `correct_bias`, in the place of that of its exchange."""
 
   dual: PyTree  # in float32; the sum over workers is 0
+  scales: jax.Array  # gain s of each leaf
   row_owner: jax.Array  # this worker's index + 1; 0 before the first exchange
   bytes_sent: jax.Array  # see `ledger.bytes_sent`
   exchange: Any
 
-  coupled = ('dual', 'row_owner')  # See `membership`
+  coupled = ('dual', 'scales', 'row_owner')  # See `membership`
 
 
 def correct_bias(
@@ -36,16 +39,19 @@ def correct_bias(
   axis_name: str,
   gain: float = 0.015,
   residual_decay: float = 1.0,
+  is_gossip: bool = False,
 ) -> Transform:
   """Corrects each worker's gradient by a dual variable, so that their steps agree.
 
-      u_w = optimizer(g_w + h_w);   v_w = exchange(u_w);   h_w <- h_w + gain s (u_w - v_w)
+      u_w = optimizer(g_w + h_w + gain s e_w);   v_w = exchange(u_w)
+      h_w <- h_w + gain s (u_w - (e_w' - e_w) - v_w)
 
   Adam and Muon normalize each worker's gradient, so on non-IID data the mean of their steps
   vanishes where the mean gradient does not. The dual variable h_w grows until it cancels
   the worker's share of the difference. The scale s turns steps into gradients: it is the
-  ratio of their root mean squares in a leaf, over all workers. What error feedback holds
-  back does not count in u_w, so the sum of all h_w stays 0.
+  ratio of their root mean squares in a leaf, over all workers. What compression holds
+  back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
+  corrects the gradient directly, since with that delay h_w would oscillate.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
@@ -54,13 +60,16 @@ def correct_bias(
     axis_name: the workers' axis.
     gain: the step size of the dual variable, per exchange.
     residual_decay: the `decay` of the exchange's `memories.residual`.
+    is_gossip: whether the exchange mixes models through a `memories.reference`. Then e_w is
+      the model minus its reference.
 
   Returns:
     A transform that also all-reduces 8 bytes per leaf in each exchange. State: one more
     float32 copy of the model. It restarts at zero when the workers change.
 
   Raises:
-    ValueError: `control.active` is set, since the sum needs every worker.
+    ValueError: `control.active` is set, since the sum needs every worker; or the exchange has
+      a residual per chunk, as with `server=`.
 
   >>> from jax_dsgd import transforms
   >>> adam = optax.adam(optax.linear_schedule(0.1, 0.0, 600))
@@ -95,11 +104,13 @@ def correct_bias(
       )
     grads = leaves.communicated(updates, params)
     (own,) = leaves.nodes(state, BiasState)
+    dual = own.dual
+    scales = _by_leaf(own.scales, dual)
+    for held_back in _held_back(own.exchange, params, is_gossip):
+      dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, held_back)
     is_copy = _is_copy(own, axis_name)
     corrected = jax.tree.map(
-      lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype),
-      grads,
-      own.dual,
+      lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype), grads, dual
     )
     return tx.update(
       leaves.merge(corrected, updates),
@@ -117,16 +128,6 @@ def _with_dual_ascent(
 ) -> Transform:
   """Moves the dual variable by the difference between a worker's step and the exchanged one."""
 
-  def init(params):
-    state = BiasState(
-      dual=leaves.zeros(leaves.communicated(params)),
-      row_owner=jnp.zeros((), jnp.int32),
-      bytes_sent=ledger.new_meter(),
-      exchange=(),
-    )
-    state = collectives.vary_like_any(state, params)
-    return state._replace(exchange=exchange.init(params))
-
   def update(updates, state, params=None, *, gradient_squares, **extra):
     result, exchange_state = exchange.update(
       updates, state.exchange, params, **extra
@@ -137,40 +138,73 @@ def _with_dual_ascent(
       return result, state._replace(exchange=exchange_state)
 
     # One all-reduce gives the scales, and tells all workers if any row is a copy.
-    own = (
-      gradient_squares,
-      _mean_squares(steps),
-      jnp.float32(_is_copy(state, axis_name)),
-    )
+    is_copy = jnp.float32(_is_copy(state, axis_name))
+    own = (gradient_squares, _mean_squares(steps), is_copy)
     gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
     scales = gain * jnp.sqrt(
       gradient_squares / jnp.where(step_squares > 0, step_squares, jnp.inf)
     )
-    scales = jax.tree.unflatten(jax.tree.structure(steps), list(scales))
 
     # These differences sum to 0 over the workers.
     difference = optax.tree.sub(steps, leaves.communicated(result, params))
     for old, new in zip(
       _residuals(state.exchange), _residuals(exchange_state), strict=True
     ):
-      held_back = optax.tree.add_scale(new, -residual_decay, old)
-      difference = optax.tree.sub(difference, held_back)
+      unsent = optax.tree.add_scale(new, -residual_decay, old)
+      difference = optax.tree.sub(difference, unsent)
     dual = jax.tree.map(
       lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
       state.dual,
-      scales,
+      _by_leaf(scales, steps),
       difference,
     )
     owner = collectives.worker_index(axis_name) + 1
     message = ('all-reduce', ledger.payload_bytes(own), workers)
     return result, BiasState(
       dual=dual,
+      scales=collectives.vary_like(scales, state.scales),
       row_owner=collectives.vary_like(owner, state.row_owner),
       bytes_sent=exchange_lib.count_messages(state.bytes_sent, [message]),
       exchange=exchange_state,
     )
 
-  return Transform(init, update)
+  return Transform(functools.partial(_init, exchange), update)
+
+
+def _init(exchange: Transform, params: PyTree) -> BiasState:
+  dual = leaves.zeros(leaves.communicated(params))
+  exchange_state = exchange.init(params)
+  shapes = [x.shape for x in jax.tree.leaves(dual)]
+  for residual in _residuals(exchange_state):
+    if [x.shape for x in jax.tree.leaves(residual)] != shapes:
+      raise ValueError(
+        "correct_bias: the exchange's residual must have the shapes of the parameters, "
+        'got one per chunk; leave out server='
+      )
+  state = BiasState(
+    dual=dual,
+    scales=jnp.zeros(len(shapes), jnp.float32),
+    row_owner=jnp.zeros((), jnp.int32),
+    bytes_sent=ledger.new_meter(),
+    exchange=(),
+  )
+  state = collectives.vary_like_any(state, params)
+  return state._replace(exchange=exchange_state)
+
+
+def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
+  """Returns the parts of a worker's earlier steps that no other worker has seen."""
+  if not is_gossip:
+    return _residuals(state)
+  require_params('correct_bias', params)
+  return [
+    optax.tree.sub(leaves.communicated(params), x.reference)
+    for x in leaves.nodes(state, memories.ReferenceState)
+  ]
+
+
+def _by_leaf(values: jax.Array, like: PyTree) -> PyTree:
+  return jax.tree.unflatten(jax.tree.structure(like), list(values))
 
 
 def _is_copy(state: BiasState, axis_name: str) -> jax.Array:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import optax
 
@@ -262,7 +263,9 @@ def local_steps(
 
   memory = memories.residual(decay=_ROUND_DECAY)
   mean = exchanges.mean_of_signs(axis_name, memory)
-  return _around(method, mean, axis_name, non_iid, period, _ROUND_DECAY)
+  return _around(
+    method, mean, axis_name, non_iid, period, residual_decay=_ROUND_DECAY
+  )
 
 
 def _averaged(
@@ -279,7 +282,8 @@ def _averaged(
   def method(exchange):
     return step_size.with_gain(optimizer, exchange, axis_name=axis_name)
 
-  return _around(method, exchange, axis_name, non_iid)
+  is_gossip = name == 'gossip'
+  return _around(method, exchange, axis_name, non_iid, is_gossip=is_gossip)
 
 
 def _around(
@@ -288,7 +292,7 @@ def _around(
   axis_name: str,
   non_iid: bool,
   period: int = 1,
-  residual_decay: float = 1.0,
+  **options: Any,
 ) -> Transform:
   """Builds a method around an exchange that measures the client drift, and may correct it."""
   exchange = drift.measure_drift(exchange, period)
@@ -296,9 +300,5 @@ def _around(
     return method(exchange)
   gain = min(_DUAL_GAIN * period, _LARGEST_DUAL_GAIN)
   return correct_bias(
-    method,
-    exchange,
-    axis_name=axis_name,
-    gain=gain,
-    residual_decay=residual_decay,
+    method, exchange, axis_name=axis_name, gain=gain, **options
   )
