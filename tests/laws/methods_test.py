@@ -390,7 +390,7 @@ SMALL_MODEL = [
     ('compression', 7),
     ('error_feedback', 26),
     ('sign_momentum', 18),
-    ('gossip', 26),
+    ('gossip', 13),
     ('local_steps', 26),  # in the step that ends a round
   ],
 )

@@ -124,15 +124,16 @@ def test_an_inactive_worker_is_refused():
 
 
 @pytest.mark.parametrize('count', [*range(2, 34), 100, 127, 512])
-def test_gossip_mixes_in_a_logarithmic_number_of_steps(count):
+def test_gossip_mixes_at_every_size(count):
   topology = exchanges.topology_of(count)
-  assert topology.row_stochastic and topology.column_stochastic
-  assert len(topology.rounds[0].destinations) <= 2
-  power = np.linalg.matrix_power(topology.matrix(), 4 * count.bit_length())
-  assert np.linalg.norm(power - 1 / count, 2) < 0.05
+  matrix = topology.matrix()
+  assert topology.row_stochastic
+  np.testing.assert_array_equal(matrix, matrix.T)
+  assert len(topology.rounds[0].destinations) <= 4
+  assert np.linalg.norm(matrix - 1 / count, 2) < np.exp(-1 / 9)
 
 
-@pytest.mark.parametrize('count', [9, 10, 16, 100])
+@pytest.mark.parametrize('count', [9, 10, 32, 100])
 @pytest.mark.sampled
 def test_compressed_gossip_reaches_consensus_also_from_one_row(count):
   tx = METHODS['gossip'](optax.adam(optax.linear_schedule(0.05, 0.0, 400)))
@@ -140,6 +141,6 @@ def test_compressed_gossip_reaches_consensus_also_from_one_row(count):
   params = jnp.zeros(64)
   middle = train(rows_of((params, tx.init(params)), count), 0, 21)
   for rows in (middle, rows_of(jax.tree.map(lambda x: x[2], middle), count)):
-    params = train(rows, 21, 800)[0]
+    params = train(rows, 21, 1200)[0]
     assert np.ptp(params, axis=0).max() < 1e-3
     assert np.mean((params - 1) ** 2) < 0.01

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jax_dsgd import (
@@ -166,25 +165,21 @@ def _even_ballot(time: jax.Array, axis_name: str) -> exchange.Channel:
 
 @functools.cache
 def topology_of(workers: int) -> topologies.Topology:
-  """Returns a graph in which every worker sends to two others, and which mixes at every size.
+  """Returns an undirected graph of low degree that mixes at every size.
 
   Up to eight workers it is a ring, which needs about W^2 / 13 steps to shrink a disagreement
-  by a factor of e. Beyond that, worker i sends to -2 i - 1 and -2 i - 2 (mod W), so a value
-  reaches all workers in log2 W steps. All weights are 1 / 3.
+  by a factor of e. Beyond that it is an expander of degree 4, which needs at most 9.
+  A directed graph would mix with two neighbors, but its complex eigenvalues make CHOCO
+  diverge where the references lag.
 
-  >>> np.flatnonzero(topology_of(32).matrix()[:, 3]).tolist()
-  [3, 24, 25]
-
-  Reference: Imase, Itoh, "A Design for Directed Graphs with Minimum Diameter", IEEE
-    Transactions on Computers 32(8), 1983.
+  >>> topology_of(32).matrix()[3].nonzero()[0].tolist()
+  [3, 7, 17, 23, 29]
   """
   if workers <= _LARGEST_RING:
     return topologies.ring(workers)
-  senders = np.arange(workers)
-  matrix = np.eye(workers) / 3
-  for offset in (1, 2):
-    matrix[(-2 * senders - offset) % workers, senders] += 1 / 3
-  return topologies.from_matrix(matrix, name='imase_itoh')
+  # From the matrix it takes four permutations, and from the edges five.
+  matrix = topologies.random_regular(workers, 4, seed=0).matrix()
+  return topologies.from_matrix(matrix, name='expander')
 
 
 def mix_with_neighbors(

@@ -165,15 +165,15 @@ def gossip(
   axis_name: str,
   non_iid: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-  """Averages each worker's model with those of two neighbors, in one bit per entry.
+  """Averages each worker's model with those of a few neighbors, in one bit per entry.
 
       y_i = x_i + g u_i;   h_i <- h_i + mean|y_i - h_i| sign(y_i - h_i)
       x_i <- y_i + sum_j W[i, j] (h_j - h_i) + d_i
 
   Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
   `error_feedback` describes, and W the mixing matrix. Up to eight workers that is a ring. Beyond,
-  worker i sends to -2 i - 1 and -2 i - 2, so a step reaches all workers in a logarithmic number
-  of hops. Use it where latency dominates, since no worker waits for an all-reduce.
+  each has four neighbors in an expander graph, so a step reaches all workers in a logarithmic
+  number of hops. Use it where latency dominates, since no worker waits for an all-reduce.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -184,8 +184,8 @@ def gossip(
   Returns:
     A transform that needs `params`. The workers must start from the same model. Their models
     then differ: evaluate the mean. Sends one bit per entry to each neighbor, which is 21 to 32
-    times fewer link bytes than a float32 all-reduce. State: that of `optimizer`, and two
-    float32 copies of the model.
+    times fewer link bytes than a float32 all-reduce on a ring, and about 15 times fewer beyond.
+    State: that of `optimizer`, and two float32 copies of the model.
 
   >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
