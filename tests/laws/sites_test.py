@@ -11,6 +11,7 @@ import pytest
 from jax_dsgd import actors, ledger, transforms
 from jax_dsgd.actors._sites.learner import OfJob
 from tests.laws.algorithms_test import AXIS, ROWS, WORKERS, D, W, problem
+from tests.laws.methods_test import METHODS, NON_IID
 
 A, C = (x.astype(np.float32) for x in problem(3.0))
 STEPS = 10
@@ -57,11 +58,28 @@ def rows_across_sites(job):
     return sites.rows()
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize('name', ROWS)
-def test_a_method_gives_the_emulated_numbers_through_the_cut(name):
+FIVE = {
+  **METHODS,
+  **{f'{name}_non_iid': method for name, method in NON_IID.items()},
+  **{
+    f'{name}_delay': functools.partial(METHODS[name], delay=1)
+    for name in ('error_feedback', 'sign_momentum')
+  },
+  'non_iid_delay': functools.partial(NON_IID['error_feedback'], delay=1),
+}
+
+
+def example(name):
+  if name.startswith('five_'):
+    return FIVE[name.removeprefix('five_')](optax.adamw(0.05))
   row = ROWS[name]
-  job = job_of(row.make(min(row.rate, 0.05), axis_name=AXIS, **row.in_short))
+  return row.make(min(row.rate, 0.05), axis_name=AXIS, **row.in_short)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', [*ROWS, *(f'five_{x}' for x in FIVE)])
+def test_a_method_gives_the_emulated_numbers_through_the_cut(name):
+  job = job_of(example(name))
   x, state = emulated(job)
   rows = rows_across_sites(job)
   assert np.linalg.norm(x - job.params[None]) > 1e-3

@@ -66,24 +66,9 @@ def decay_after(
 
   def update(updates, state, params=None, **extra):
     old_state, exchange_state = state
-    use = probes.decay_of(inner, updates, old_state, params, extra)
-    if warn and use.exists and not use.is_decoupled:
-      warnings.warn(
-        "the optimizer's weight decay cannot be separated from its step, so after a sign it "
-        'is a full step toward 0 where there is no gradient; use decoupled decay, as adamw does',
-        stacklevel=2,
-      )
-
-    # The local step.
-    decay = None
-    if use.is_decoupled:
-      steps, inner_state, decay = probes.step_and_decay(
-        inner, updates, old_state, params, extra
-      )
-      floats = leaves.communicated(steps, params)
-      steps = leaves.merge(jax.tree.map(_without, floats, decay), steps)
-    else:
-      steps, inner_state = inner.update(updates, old_state, params, **extra)
+    steps, inner_state, decay, use = split_decay(
+      inner, updates, old_state, params, extra, warn=warn
+    )
 
     active = control_field(extra, 'active')
     if active is not None and decay is not None:
@@ -104,6 +89,34 @@ def decay_after(
     return steps, (inner_state, exchange_state)
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def split_decay(
+  inner: optax.GradientTransformationExtraArgs,
+  grads: PyTree,
+  state: Any,
+  params: PyTree,
+  extra: dict[str, Any],
+  *,
+  warn: bool,
+) -> tuple[PyTree, Any, PyTree | None, probes.Decay]:
+  """Returns a step without its decay, the new state, that decay or None, and its kind."""
+  use = probes.decay_of(inner, grads, state, params, extra)
+  if warn and use.exists and not use.is_decoupled:
+    warnings.warn(
+      "the optimizer's weight decay cannot be separated from its step, so after a sign it "
+      'is a full step toward 0 where there is no gradient; use decoupled decay, as adamw does',
+      stacklevel=3,
+    )
+  if not use.is_decoupled:
+    steps, new_state = inner.update(grads, state, params, **extra)
+    return steps, new_state, None, use
+  steps, new_state, decay = probes.step_and_decay(
+    inner, grads, state, params, extra
+  )
+  floats = leaves.communicated(steps, params)
+  steps = leaves.merge(jax.tree.map(_without, floats, decay), steps)
+  return steps, new_state, decay, use
 
 
 def _without(update: jax.Array, decay: jax.Array) -> jax.Array:

@@ -12,6 +12,7 @@ from jax_dsgd._internal import checks
 from jax_dsgd.transforms._gradients.bias import correct_bias
 from jax_dsgd.transforms._gradients.decay import decay_after
 from jax_dsgd.transforms._methods import drift, exchanges, rounds, step_size
+from jax_dsgd.transforms._methods.delay import one_step_late
 
 Transform = optax.GradientTransformationExtraArgs
 
@@ -73,6 +74,7 @@ def error_feedback(
   *,
   axis_name: str,
   non_iid: bool = False,
+  delay: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
@@ -92,6 +94,10 @@ def error_feedback(
     non_iid: whether the workers' data differ. Their normalized steps are then biased, which
       `transforms.correct_bias` removes. It costs one more float32 copy of the model, and an
       all-reduce of two numbers per leaf. The state's `client_drift` tells whether you need it.
+    delay: the steps until the result of an exchange is applied, 0 or 1. With 1, each worker
+      uses its own step meanwhile, so across sites the exchange overlaps the next gradient.
+      The models then differ by one step: evaluate their mean. It needs `params`, and one more
+      float32 copy of the model.
 
   Returns:
     A transform that leaves all workers with the same model. Its link bytes are about a 31st of
@@ -110,12 +116,13 @@ def error_feedback(
 
   Reference: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847.
   """
+  checks.integer('error_feedback: delay', delay, at_least=0, at_most=1)
   mean = exchanges.mean_of_signs(axis_name)
-  return _averaged('error_feedback', optimizer, mean, axis_name, non_iid)
+  return _averaged('error_feedback', optimizer, mean, axis_name, non_iid, delay)
 
 
 def sign_momentum(
-  optimizer: optax.GradientTransformation, *, axis_name: str
+  optimizer: optax.GradientTransformation, *, axis_name: str, delay: int = 0
 ) -> optax.GradientTransformationExtraArgs:
   """Steps in the direction that the optimizers of most workers vote for.
 
@@ -131,6 +138,7 @@ def sign_momentum(
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
       It supplies the momentum.
     axis_name: the name of the workers' axis.
+    delay: the steps until the result of a vote is applied, 0 or 1; see `error_feedback`.
 
   Returns:
     A transform that leaves all workers with the same model. Votes take one bit per entry and
@@ -155,7 +163,10 @@ def sign_momentum(
     Fault Tolerant", arXiv 1810.05291.
   """
   checks.transform('sign_momentum: optimizer', optimizer)
+  checks.integer('sign_momentum: delay', delay, at_least=0, at_most=1)
   vote = drift.measure_drift(exchanges.sized_vote(axis_name))
+  if delay:
+    return one_step_late(optimizer, vote, warn=True)
   return decay_after(optimizer, vote, axis_name=axis_name)
 
 
@@ -274,13 +285,16 @@ def _averaged(
   exchange: Transform,
   axis_name: str,
   non_iid: bool,
+  delay: int = 0,
 ) -> Transform:
   """Chains an optimizer, the gain and an exchange that loses nothing over time."""
   checks.transform(f'{name}: optimizer', optimizer)
   checks.instance(f'{name}: non_iid', non_iid, bool, 'True or False')
 
   def method(exchange):
-    return step_size.with_gain(optimizer, exchange, axis_name=axis_name)
+    return step_size.with_gain(
+      optimizer, exchange, axis_name=axis_name, delay=delay
+    )
 
   is_gossip = name == 'gossip'
   return _around(method, exchange, axis_name, non_iid, is_gossip=is_gossip)

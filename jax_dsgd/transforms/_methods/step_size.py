@@ -14,6 +14,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._gradients.decay import decay_after
+from jax_dsgd.transforms._methods.delay import one_step_late
 
 _SAMPLES = 512  # entries whose signs a worker compares with its neighbor's
 _LARGE_LEAF = 2**14  # Larger leaves get no more samples: they may be frozen.
@@ -35,12 +36,14 @@ def with_gain(
   exchange: optax.GradientTransformation,
   *,
   axis_name: str,
+  delay: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
   """Chains an optimizer, `scale_by_disagreement` and an exchange, and then applies the decay."""
   gain = scale_by_disagreement(optimizer, axis_name=axis_name)
-  return decay_after(
-    optimizer, optax.chain(gain, exchange), axis_name=axis_name, warn=False
-  )
+  scaled = optax.chain(gain, exchange)
+  if delay:
+    return one_step_late(optimizer, scaled, warn=False)
+  return decay_after(optimizer, scaled, axis_name=axis_name, warn=False)
 
 
 def scale_by_disagreement(
