@@ -71,7 +71,10 @@ def test_the_client_drift_tells_skew_from_noise(name):
 @pytest.mark.slow
 def test_the_dual_variables_settle_although_top_k_delays_them():
   """It sends an entry once in 100 steps. An oscillation leaves an error of 0.03."""
-  tx = NON_IID['compression'](optax.adam(0.02))
+  mean = exchanges.mean_of_largest(0.01, 'workers')
+  tx = transforms.correct_bias(
+    lambda x: optax.chain(optax.adam(0.02), x), mean, axis_name='workers'
+  )
   params, state = trained(tx, skewed, jnp.zeros((64, 64)), 4, 1000)
   assert np.mean((params - 1) ** 2) < 0.01
   assert_sums_to_zero(state)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import optax
 
 from jax_dsgd import memories
@@ -17,8 +18,9 @@ from jax_dsgd.transforms._methods.delay import one_step_late
 Transform = optax.GradientTransformationExtraArgs
 
 _ROUND_DECAY = 0.5  # of the residual of `local_steps`
-_DUAL_GAIN = 0.015  # per step
-_LARGEST_DUAL_GAIN = 0.2  # per exchange
+_DUAL_GAIN = 0.015
+# By period. In longer rounds the dual variable gathers more noise than it removes bias.
+_ROUND_DUAL_GAINS = {1: _DUAL_GAIN, 8: 8 * _DUAL_GAIN, 36: 0.05}
 
 
 def compression(
@@ -66,7 +68,11 @@ def compression(
     'compression: fraction', fraction, above=0, at_most=1, static=True
   )
   mean = exchanges.mean_of_largest(fraction, axis_name)
-  return _averaged('compression', optimizer, mean, axis_name, non_iid)
+  # An entry waits 1 / fraction steps, and the dual variable must be slower than that.
+  gain = min(_DUAL_GAIN, 0.3 * fraction)
+  return _averaged(
+    'compression', optimizer, mean, axis_name, non_iid, gain=gain
+  )
 
 
 def error_feedback(
@@ -212,7 +218,7 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   mix = exchanges.mix_with_neighbors(axis_name)
-  return _averaged('gossip', optimizer, mix, axis_name, non_iid)
+  return _averaged('gossip', optimizer, mix, axis_name, non_iid, is_gossip=True)
 
 
 def local_steps(
@@ -274,8 +280,10 @@ def local_steps(
 
   memory = memories.residual(decay=_ROUND_DECAY)
   mean = exchanges.mean_of_signs(axis_name, memory)
+  gains = _ROUND_DUAL_GAINS
+  gain = float(np.interp(period, list(gains), list(gains.values())))
   return _around(
-    method, mean, axis_name, non_iid, period, residual_decay=_ROUND_DECAY
+    method, mean, axis_name, non_iid, period, gain, residual_decay=_ROUND_DECAY
   )
 
 
@@ -286,6 +294,7 @@ def _averaged(
   axis_name: str,
   non_iid: bool,
   delay: int = 0,
+  **options: Any,
 ) -> Transform:
   """Chains an optimizer, the gain and an exchange that loses nothing over time."""
   checks.transform(f'{name}: optimizer', optimizer)
@@ -296,8 +305,7 @@ def _averaged(
       optimizer, exchange, axis_name=axis_name, delay=delay
     )
 
-  is_gossip = name == 'gossip'
-  return _around(method, exchange, axis_name, non_iid, is_gossip=is_gossip)
+  return _around(method, exchange, axis_name, non_iid, **options)
 
 
 def _around(
@@ -306,13 +314,13 @@ def _around(
   axis_name: str,
   non_iid: bool,
   period: int = 1,
+  gain: float = _DUAL_GAIN,
   **options: Any,
 ) -> Transform:
   """Builds a method around an exchange that measures the client drift, and may correct it."""
   exchange = drift.measure_drift(exchange, period)
   if not non_iid:
     return method(exchange)
-  gain = min(_DUAL_GAIN * period, _LARGEST_DUAL_GAIN)
   return correct_bias(
     method, exchange, axis_name=axis_name, gain=gain, **options
   )
