@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from experiments.leaderboard import board, entry, protocol, task, variants
 from jax_dsgd._internal import checks
+from jax_dsgd.trainer.config.base import METHODS
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.
@@ -39,8 +40,9 @@ def non_iid(names: Sequence[str] = ()) -> board.Board:
   chosen = [
     'adamw',
     'muon',
-    'muon_sign_momentum',
+    *(f'muon_{x}' for x in METHODS),
     *(f'muon_{x}_non_iid' for x in variants.CORRECTED),
+    _LONG_ROUNDS,
     f'{_LONG_ROUNDS}_non_iid',
   ]
   return board.Board(
@@ -52,8 +54,8 @@ def non_iid(names: Sequence[str] = ()) -> board.Board:
 
 
 def pretrained(names: Sequence[str] = ()) -> board.Board:
-  """Returns the four families and local steps with AdamW, for `protocol.fine_tune`."""
-  chosen = ['adamw', *(f'{x}_adamw' for x in _RECIPES), 'adamw_local_steps']
+  """Returns the five methods with AdamW, for `protocol.fine_tune`."""
+  chosen = ['adamw', *(f'adamw_{x}' for x in METHODS)]
   entries = _entries(names, chosen.__contains__)
   return board.Board(task.PRETRAINED, entries, name=protocol.PRETRAINED)
 

@@ -36,6 +36,7 @@ _HEADLINE = {
   'muon_gossip': 'gossip',
   'muon_compression': 'compression',
   'muon_local_steps': 'local steps',
+  'muon_local_steps_36': 'local steps, period 36',
 }
 # By entry: x [points], and the test losses [seeds, points]
 Curves = Mapping[str, tuple[np.ndarray, np.ndarray]]
@@ -96,7 +97,7 @@ def headline(board: board_lib.Board) -> Figure:
   _draw_curves(axes, board, curves, labels)
   _set_bytes(axes)
   axes.set(ylabel='test loss (nats per byte)', ylim=(1.62, 2.32))
-  axes.set_xlim(left=4e5)
+  axes.set_xlim(left=2e5)
   canvas.legend(title='final loss', loc='outside right center', frameon=False)
   return canvas
 
