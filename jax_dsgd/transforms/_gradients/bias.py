@@ -59,7 +59,8 @@ def correct_bias(
       vote does not.
     axis_name: the workers' axis.
     gain: the step size of the dual variable, per exchange.
-    residual_decay: the `decay` of the exchange's `memories.residual`.
+    residual_decay: the `decay` of the exchange's `memories.residual`. One that decays holds
+      mostly noise, and does not correct the gradient.
     is_gossip: whether the exchange mixes models through a `memories.reference`. Then e_w is
       the model minus its reference.
 
@@ -105,9 +106,10 @@ def correct_bias(
     grads = leaves.communicated(updates, params)
     (own,) = leaves.nodes(state, BiasState)
     dual = own.dual
-    scales = _by_leaf(own.scales, dual)
-    for held_back in _held_back(own.exchange, params, is_gossip):
-      dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, held_back)
+    if residual_decay == 1:
+      scales = _by_leaf(own.scales, dual)
+      for held_back in _held_back(own.exchange, params, is_gossip):
+        dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, held_back)
     is_copy = _is_copy(own, axis_name)
     corrected = jax.tree.map(
       lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype), grads, dual
