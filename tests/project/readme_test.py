@@ -76,16 +76,52 @@ def test_the_compiled_step_of_a_line_saves_what_the_table_says(name):
 def test_the_claims_about_loss_and_bytes_are_those_of_the_leaderboard():
   one_bit = 'muon_sign_momentum', 'muon_error_feedback', 'muon_gossip'
   fewer = ratios('leaderboard', 'link bytes', 'muon', one_bit)
-  assert (
-    f'with {min(fewer):.0f} to {max(fewer):.0f} times fewer bytes on' in TEXT
-  )
-  assert 'within 0.03 of the dense loss' in TEXT
-  assert max(gaps('leaderboard', 'muon', one_bit)) < 0.03
+  assert f'with {min(fewer):.0f} to {max(fewer):.0f} times fewer.' in TEXT
+  local = 'muon_local_steps', 'muon_local_steps_36'
+  short, long = ratios('leaderboard', 'link bytes', 'muon', local)
+  assert f'within 0.03 of the dense loss with {short:.0f} times fewer' in TEXT
+  assert max(gaps('leaderboard', 'muon', [*one_bit, local[0]])) < 0.03
+  assert f'that of dense AdamW with {long:,.0f} times fewer' in TEXT
+  assert gaps('leaderboard', 'adamw', local)[1] < 0
 
-  families = 'vote_muon', 'signs_muon', 'gossip_muon', 'top_k_muon'
-  above = gaps('leaderboard-non-iid', 'muon', families)
-  assert f'end {min(above):.2f} to {max(above):.2f} above dense Muon' in TEXT
-  assert max(gaps('leaderboard-non-iid', 'adamw', families)) < 0
+  assert 'only error feedback and gossip end within 0.03' in TEXT
+  names = [row[0] for row in records.read('leaderboard-non-iid').rows]
+  above = gaps('leaderboard-non-iid', 'muon', names)
+  assert {x for x, gap in zip(names, above, strict=True) if gap < 0.03} == {
+    'muon',
+    'muon_error_feedback_non_iid',
+    'muon_gossip_non_iid',
+  }
+
+
+BOARDS = {
+  'loss-and-link-bytes': ('leaderboard', 'test loss'),
+  'non-iid-text': ('leaderboard-non-iid', 'test loss'),
+  'a-pretrained-model': ('leaderboard-pretrained', 'test loss'),
+  '32-workers': ('leaderboard-workers', '32 workers'),
+  'sorted-labels': ('leaderboard-labels', 'sorted by label'),
+}
+ADVICE = re.compile(r'md#([\w-]+)\) \| `(\w+)\((\w+)(.*)\)` \|(.*)\|')
+
+
+def advised(anchor, method, optimizer, argument):
+  """Returns the cells of a row of "Choose a method", from its board."""
+  result, column = BOARDS[anchor]
+  suffix = {'': '', ', period=36': '_36', ', non_iid=True': '_non_iid'}
+  name = f'{optimizer}_{method}{suffix[argument]}'
+  if column == 'test loss':
+    gap = f'{gaps(result, optimizer, [name])[0]:+.3f}'
+    (fewer,) = ratios(result, 'link bytes', optimizer, [name])
+  else:
+    gap = records.read(result).cell(name, column)
+    fewer = mean(result, name, 'times fewer than float32')
+  return f' {gap.lstrip("+")} | {fewer:,.0f} | {fewer / 2:,.0f} '
+
+
+def test_the_advice_is_that_of_the_boards():
+  rows = ADVICE.findall((ROOT / 'docs' / 'choose.md').read_text())
+  assert {row[0] for row in rows} == set(BOARDS)
+  assert [row[-1] for row in rows] == [advised(*row[:-1]) for row in rows]
 
 
 def test_the_speedups_over_ddp_are_those_of_the_result():
