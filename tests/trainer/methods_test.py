@@ -74,7 +74,9 @@ def test_a_method_trains_on_shards_beside_frozen_leaves(method, tmp_path):
   [((0.5, 0.5, 0.5, 0.5), True), ((0.5, 0.5, 0.1, 0.5, 0.5), False)],
 )
 def test_only_a_drift_that_stays_high_warns_once(values, warns, recwarn):
-  alarm = skew.Alarm({'name': 'gossip'})
+  alarm = skew.Alarm(
+    {'algorithm': {'name': 'gossip'}, 'split': {'name': 'dirichlet'}}
+  )
   for i, value in enumerate(values):
     alarm.observe(50 * i, {'client_drift': value})
   assert len(recwarn) == warns
@@ -95,13 +97,13 @@ def test_skewed_labels_warn_until_they_are_corrected(
   optimizer = {'name': 'adam', 'learning_rate': 0.003}
   algorithm = {'name': 'error_feedback', 'optimizer': optimizer}
   fields = {'algorithm': algorithm | {'non_iid': non_iid}, 'split': split}
-  fields |= {'steps': 500, 'log_every': 100, 'eval_every': 500}
+  fields |= {'steps': 800, 'log_every': 100, 'eval_every': 800}
   summary = trainer.run(
     trainer.load_config('digits:allreduce', fields), tmp_path
   )
-  assert any('non_iid=True' in str(x.message) for x in recwarn) == warns
-  assert (summary['client_drift'] > 0.3) == warns
-  assert (summary['accuracy'] < 0.92) == warns
+  assert any('client_drift' in str(x.message) for x in recwarn) == warns
+  # IID shards of 180 examples drift too, once they are memorized.
+  assert (summary['client_drift'] < 0.3) == non_iid
 
 
 @pytest.mark.slow

@@ -113,7 +113,7 @@ def train(
   pace = pacing.Pace(engine.experiment, engine.capacity)
   meter = throughput.Meter(engine.experiment, engine.devices)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
-  alarm = skew.Alarm(config['algorithm'])
+  alarm = skew.Alarm(config)
   with engine.feeding(start) as feed, contextlib.closing(profiler):
     for step, due in intervals.spans(config, start):
       # Train up to the next log step, or until a signal.

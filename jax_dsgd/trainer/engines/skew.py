@@ -6,19 +6,24 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from jax_dsgd.transforms._methods import drift
-
 # IID data give about 0.04, and up to 0.16 in local steps; sorted labels give 0.4 to 0.9.
 _HIGH = 0.3
+_STEPS = 96  # those between two new values of the metric
 
 
 class Alarm:
-  """Warns once if the metric `client_drift` is high for two of its windows."""
+  """Warns once if the metric `client_drift` stays high.
 
-  def __init__(self, algorithm: Mapping[str, Any]):
-    self._algorithm = algorithm
+  With an IID split it is silent. There the metric rises only when the workers have
+  memorized their small shards, which a dual variable would not improve.
+  """
+
+  def __init__(self, config: Mapping[str, Any]):
+    self._algorithm = config['algorithm']
+    # A dual variable needs a few hundred steps to grow.
+    self._patience = _STEPS * (5 if self._algorithm.get('non_iid') else 1)
     self._high_since: int | None = None
-    self._has_warned = False
+    self._is_silent = (config.get('split') or {}).get('name') == 'iid'
 
   def observe(self, step: int, line: Mapping[str, float]) -> None:
     """Takes the metrics of a log step."""
@@ -27,8 +32,8 @@ class Alarm:
       self._high_since = None
     elif self._high_since is None:
       self._high_since = step
-    elif step - self._high_since >= drift.WINDOW and not self._has_warned:
-      self._has_warned = True
+    elif step - self._high_since >= self._patience and not self._is_silent:
+      self._is_silent = True
       warnings.warn(
         f'client_drift is {value:.2f} at step {step}: the workers have different data, so '
         f'the mean of their steps is biased; {self._remedy()}',

@@ -30,7 +30,6 @@ from jax_dsgd.trainer.tasks import (
   sampling,
   traces,
 )
-from jax_dsgd.transforms._methods import drift
 
 
 class Program(NamedTuple):
@@ -316,8 +315,8 @@ def state_metrics(rows: PyTree) -> dict[str, float]:
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
   for node in leaves.nodes(state, optimizers.ClipState):
     line['gradient_norm'] = float(node.gradient_norm.mean())
-  for node in leaves.nodes(state, drift.DriftState):
-    line['client_drift'] = float(node.client_drift.mean())
+  for _, drift in optax.tree.get_all_with_path(state, 'client_drift'):
+    line['client_drift'] = float(drift.mean())
   return line
 
 
