@@ -275,6 +275,7 @@ def error_of(rows):
   return float(jnp.mean((rows[0]['kernel'] - 1) ** 2))
 
 
+@pytest.mark.sampled('run_of')
 @every_method
 def test_a_resume_through_flax_serialization_is_exact(name):
   start, middle, end, train = run_of(name)
@@ -284,6 +285,7 @@ def test_a_resume_through_flax_serialization_is_exact(name):
   jax.tree.map(np.testing.assert_array_equal, train(restored, 21, 1000), end)
 
 
+@pytest.mark.sampled('run_of')
 @every_method
 @pytest.mark.parametrize('row', [0, 2])
 def test_a_resume_from_one_row_repairs_itself(name, row):
@@ -310,6 +312,7 @@ def test_sites_go_on_without_a_lost_worker(name):
   assert np.ptp(rows[0]['kernel'], axis=0).max() < 1e-3
 
 
+@pytest.mark.sampled('run_of')
 @pytest.mark.parametrize('name', ['compression', 'error_feedback'])
 def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
   _, middle, _, train = run_of(name)
