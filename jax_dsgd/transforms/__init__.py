@@ -25,6 +25,7 @@ and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
   `average_copies` needs no second copy of the parameters.
 * Gradients and steps: `correct_drift`, `pull_to_start` and
   `recursive_gradients`, each with its `renew_...` rule for `local_steps`;
+  `correct_bias` for normalized steps on non-IID data;
   `proximal`, `reduce_variance`, `orthogonalize`, `sign_momentum`,
   `skip_nonfinite`, `stages`, `scale_by_rowwise_adagrad` for embedding tables
   and their `SparseRows`, and `accumulate` for larger batches. `gradients_of`

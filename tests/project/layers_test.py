@@ -415,6 +415,9 @@ def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
       assert parts[1] not in {'collectives', 'exchange'}, (
         f'{file} imports {name}'
       )
+      # An ablation of the five methods must be made of their own parts.
+      if file.name == 'variants.py' and parts[2:3] == ['_methods']:
+        continue
       assert not any(part.startswith('_') for part in parts), (
         f'{file} imports {name}'
       )

@@ -130,7 +130,8 @@ def _with_dual_ascent(
 ) -> Transform:
   """Moves the dual variable by the difference between a worker's step and the exchanged one."""
 
-  def update(updates, state, params=None, *, gradient_squares, **extra):
+  def update(updates, state, params=None, **extra):
+    gradient_squares = extra.pop('gradient_squares')
     result, exchange_state = exchange.update(
       updates, state.exchange, params, **extra
     )
