@@ -244,7 +244,8 @@ def local_steps(
                   36 or more   0.4    0.75   0.64
 
   Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient. Use this method
-  on the slowest networks, and preferably around Muon.
+  on the slowest networks, and preferably around Muon. Because the residual decays, entries that
+  few workers train move too little, and those without a gradient drift.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
