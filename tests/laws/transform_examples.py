@@ -461,12 +461,10 @@ TRANSFORMS = {
   'correct_bias': Row(
     [
       lambda n: transforms.correct_bias(
-        lambda mean: optax.chain(optax.scale(-0.1), mean),
-        transforms.mean_over(AXIS),
-        axis_name=AXIS,
+        lambda mean: mean, transforms.mean_over(AXIS), axis_name=AXIS
       )
     ],
-    optax.sgd(0.1),
+    identity,
   ),
   'decay_after': Row(
     [

@@ -61,8 +61,10 @@ def test_a_command_warns_and_trains_as_it_did(name, warning, caplog):
   summary = trainer.run(undone_runs.config(name), 'new')
   assert warning in caplog.text
   stored = read(f'{name}/summary.json')
+  # A second Adam normalizes rounding errors, which depend on the tests' XLA flags.
+  tolerance = 5e-3 if name == 'schedule_free_twice' else 1e-4
   for key in ('loss', 'test_loss'):
-    assert summary[key] == pytest.approx(stored[key], rel=1e-4)
+    assert summary[key] == pytest.approx(stored[key], rel=tolerance)
 
 
 @pytest.mark.parametrize(
