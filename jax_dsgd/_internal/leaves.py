@@ -144,6 +144,17 @@ def nodes(tree: PyTree, kind: type) -> list[Any]:
   return [x for x in found if isinstance(x, kind)]
 
 
+def map_nodes(
+  function: Callable[[Any], Any], tree: PyTree, kind: Any
+) -> PyTree:
+  """Replaces the outermost nodes of a type."""
+  return jax.tree.map(
+    lambda x: function(x) if isinstance(x, kind) else x,
+    tree,
+    is_leaf=lambda x: isinstance(x, kind),
+  )
+
+
 def with_auto_axes(mesh: Mesh) -> Mesh:
   """Returns a mesh along whose axes XLA divides the work, also if they were Explicit."""
   axis_types = (AxisType.Auto,) * len(mesh.axis_names)

@@ -142,16 +142,7 @@ WITH_VOTES = {
   'majority_vote_with_server': vote_of_catalog(dsgd.memories.none()),
 }
 # Votes cancel in pairs of workers, so an odd number is another case.
-LOSES_RARE_STEPS = pytest.mark.xfail(
-  raises=AssertionError,
-  reason='a known fault: the residual of local_steps decays in every leaf, though only '
-  "Muon's matrices need that",
-)
-CASES = [
-  pytest.param(x, count, marks=[LOSES_RARE_STEPS] * (x == 'local_steps'))
-  for count in (8, 5)
-  for x in WITH_VOTES
-]
+CASES = [(name, count) for count in (8, 5) for name in WITH_VOTES]
 
 
 @functools.cache

@@ -38,7 +38,7 @@ def correct_bias(
   *,
   axis_name: str,
   gain: float = 0.015,
-  residual_decay: float = 1.0,
+  anticipate: bool = True,
   is_gossip: bool = False,
 ) -> Transform:
   """Corrects each worker's gradient by a dual variable, so that their steps agree.
@@ -56,11 +56,10 @@ def correct_bias(
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
     exchange: a mean or gossip, also compressed. It must keep the sum over workers, which a
-      vote does not.
+      vote and a decaying residual do not.
     axis_name: the workers' axis.
     gain: the step size of the dual variable, per exchange.
-    residual_decay: the `decay` of the exchange's `memories.residual`. One that decays holds
-      mostly noise, and does not correct the gradient.
+    anticipate: whether e_w corrects the gradient. After local steps it holds mostly noise.
     is_gossip: whether the exchange mixes models through a `memories.reference`. Then e_w is
       the model minus its reference.
 
@@ -91,7 +90,7 @@ def correct_bias(
   checks.number('correct_bias: gain', gain, above=0)
   checks.transform('correct_bias: exchange', exchange)
   ascent = _with_dual_ascent(
-    optax.with_extra_args_support(exchange), gain, residual_decay, axis_name
+    optax.with_extra_args_support(exchange), gain, axis_name
   )
   tx = optax.with_extra_args_support(
     checks.transform('correct_bias: what method returns', method(ascent))
@@ -106,7 +105,7 @@ def correct_bias(
     grads = leaves.communicated(updates, params)
     (own,) = leaves.nodes(state, BiasState)
     dual = own.dual
-    if residual_decay == 1:
+    if anticipate:
       scales = _by_leaf(own.scales, dual)
       for held_back in _held_back(own.exchange, params, is_gossip):
         dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, held_back)
@@ -126,7 +125,7 @@ def correct_bias(
 
 
 def _with_dual_ascent(
-  exchange: Transform, gain: float, residual_decay: float, axis_name: str
+  exchange: Transform, gain: float, axis_name: str
 ) -> Transform:
   """Moves the dual variable by the difference between a worker's step and the exchanged one."""
 
@@ -153,7 +152,7 @@ def _with_dual_ascent(
     for old, new in zip(
       _residuals(state.exchange), _residuals(exchange_state), strict=True
     ):
-      unsent = optax.tree.add_scale(new, -residual_decay, old)
+      unsent = optax.tree.sub(new, old)
       difference = optax.tree.sub(difference, unsent)
     dual = jax.tree.map(
       lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),

@@ -55,18 +55,16 @@ class OwnedState(NamedTuple):
   coupled = ('row_owner',)  # See `membership`
 
 
-def mean_of_signs(
-  axis_name: str, memory: memories.Memory = _SLOW_RESIDUAL
-) -> Transform:
+def mean_of_signs(axis_name: str) -> Transform:
   """Averages in two phases of one bit per entry, with error feedback.
 
-  These signs delay nothing, so the residual holds only noise. By default it is released in parts.
+  These signs delay nothing, so the residual holds only noise. It is released in parts.
   """
   channel = exchange.pool_small_leaves(
     exchange.two_phase_residual_channel(_WHOLE_SIGNS, axis_name=axis_name),
     axis_name=axis_name,
   )
-  mean = mean_through(channel, memory, axis_name=axis_name, seed=None)
+  mean = mean_through(channel, _SLOW_RESIDUAL, axis_name=axis_name, seed=None)
   return _owned(mean, _restart_residual, axis_name)
 
 

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import optax
 
-from jax_dsgd import memories
 from jax_dsgd._internal import checks
 from jax_dsgd.transforms._gradients.bias import correct_bias
 from jax_dsgd.transforms._gradients.decay import decay_after
@@ -17,7 +16,6 @@ from jax_dsgd.transforms._methods.delay import one_step_late
 
 Transform = optax.GradientTransformationExtraArgs
 
-_ROUND_DECAY = 0.5  # of the residual of `local_steps`
 _DUAL_GAIN = 0.015
 # By period. In longer rounds the dual variable gathers more noise than it removes bias.
 _ROUND_DUAL_GAINS = {1: _DUAL_GAIN, 8: 8 * _DUAL_GAIN, 36: 0.05}
@@ -234,8 +232,8 @@ def local_steps(
       end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
 
   Here u_w is the step of worker w's optimizer, and d_w its weight decay. C sends the signs of
-  `error_feedback`, with a residual that decays by half per round. Every round starts from x.
-  The gain g is W^(1/3), at most a, and 1 for SGD. The rest follows from the period:
+  `error_feedback`. In Muon's matrices its residual decays by 0.7 per round. Every round starts
+  from x. The gain g is W^(1/3), at most a, and 1 for SGD. The rest follows from the period:
 
       optimizer   period       r      b      factor of g
       Muon        up to 8      1      0.46   1
@@ -244,8 +242,7 @@ def local_steps(
                   36 or more   0.4    0.75   0.64
 
   Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient. Use this method
-  on the slowest networks, and preferably around Muon. Because the residual decays, entries that
-  few workers train move too little, and those without a gradient drift.
+  on the slowest networks, and preferably around Muon.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -279,12 +276,11 @@ def local_steps(
   def method(mean):
     return rounds.in_rounds(optimizer, mean, period, axis_name=axis_name)
 
-  memory = memories.residual(decay=_ROUND_DECAY)
-  mean = exchanges.mean_of_signs(axis_name, memory)
+  mean = exchanges.mean_of_signs(axis_name)
   gains = _ROUND_DUAL_GAINS
   gain = float(np.interp(period, list(gains), list(gains.values())))
   return _around(
-    method, mean, axis_name, non_iid, period, gain, residual_decay=_ROUND_DECAY
+    method, mean, axis_name, non_iid, period, gain, anticipate=False
   )
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import collectives
+from jax_dsgd import collectives, memories
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
@@ -26,6 +26,7 @@ _PERIODS = (
 _OUTER_GAIN = 1.85
 _SLOW_DECAY = 0.97
 _USUAL_DECAY = 0.9
+_RESIDUAL_DECAY = 0.7  # per round, in Muon's matrices
 
 
 class Settings(NamedTuple):
@@ -53,6 +54,7 @@ def in_rounds(
 ) -> Transform:
   """Takes local steps, and applies outer momentum to the exchanged sum of a round's steps."""
   negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
+  exchange = _with_fading_residual(exchange, optimizer)
 
   def build(settings):
     inner = _before_outer(optimizer, settings, axis_name)
@@ -91,18 +93,50 @@ def settings_of(
   """
   shortness = _PERIODS[0] / float(np.clip(period, *_PERIODS))
   damping = shortness**0.3
-  if not _is_muon(jax.eval_shape(optimizer.init, params)):
+  if not _muon_states(optimizer, params):
     return Settings(learning_rate=0.4, momentum=0.75, damping=damping)
   learning_rate = shortness**0.2
   momentum = 1 - learning_rate / _OUTER_GAIN
   return Settings(learning_rate, momentum, damping, has_slow_momentum=True)
 
 
-def _is_muon(state: Any) -> bool:
-  def is_leaf(node):
-    return isinstance(node, optax.contrib.MuonState)
+def _muon_states(
+  optimizer: optax.GradientTransformation, params: PyTree
+) -> list[optax.contrib.MuonState]:
+  state = jax.eval_shape(optimizer.init, params)
+  return leaves.nodes(state, optax.contrib.MuonState)
 
-  return any(map(is_leaf, jax.tree.leaves(state, is_leaf)))
+
+def _with_fading_residual(
+  exchange: optax.GradientTransformation,
+  optimizer: optax.GradientTransformation,
+) -> Transform:
+  """Lets the residual of Muon's matrices decay before each exchange.
+
+  Their steps are dense, so it holds only noise. In other leaves, such as embeddings, it also
+  holds the steps of rare entries, and what must be taken back from unused ones.
+  """
+  exchange = optax.with_extra_args_support(exchange)
+
+  def update(updates, state, params=None, **extra):
+    matrices = {
+      path
+      for muon in _muon_states(optimizer, updates if params is None else params)
+      for path, _ in jax.tree.leaves_with_path(muon.mu)
+    }
+
+    def fade(path, residual):
+      return _RESIDUAL_DECAY * residual if path in matrices else residual
+
+    def fade_all(memory):
+      return memory._replace(
+        residual=jax.tree.map_with_path(fade, memory.residual)
+      )
+
+    state = leaves.map_nodes(fade_all, state, memories.ResidualState)
+    return exchange.update(updates, state, params, **extra)
+
+  return Transform(exchange.init, update)
 
 
 def _slow_momentum(axis_name: str) -> Transform:
