@@ -4,7 +4,8 @@ Start with `compression`, `error_feedback`, `sign_momentum`, `gossip` or `local_
 around your optimizer. `algorithms` has the published methods, and `transforms` their parts.
 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
-code runs on one chip, on a mesh and on a pod: see `runtime`.
+code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows
+what a step really sends.
 """
 
 from jax_dsgd import (
@@ -28,6 +29,7 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd._internal.compat import library as _old_names
+from jax_dsgd.runtime import audit
 from jax_dsgd.transforms._methods.five import (
   compression,
   error_feedback,
@@ -39,6 +41,7 @@ from jax_dsgd.transforms._methods.five import (
 __all__ = (
   'actors',
   'algorithms',
+  'audit',
   'checkpoint',
   'clusters',
   'codes',

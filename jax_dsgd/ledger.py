@@ -3,7 +3,7 @@
 Transforms count the bytes of their payloads in their state; `bytes_sent` reads
 them. `collectives` reads the operands of every collective from the text of a
 compiled program, which checks the first count. `payload_bytes` is the size of
-one payload.
+one payload. `audit` compares both counts for your step.
 
 Both count what a worker hands to the network, once per message. The network may
 carry it more often: on a ring of W workers an all-reduce of b bytes puts 2 b
@@ -32,7 +32,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import shards
+from jax_dsgd._internal import notes, shards
 from jax_dsgd._internal.leaves import PyTree
 
 __all__ = (
@@ -222,7 +222,8 @@ def add(
   """
   if isinstance(nbytes, jax.Array):
     amounts = jnp.stack([nbytes, nbytes if on_link is None else on_link])
-    low = meter[1::2] + amounts
+    with notes.scope(notes.MODELED, 0):
+      low = meter[1::2] + amounts
     carry = (low < amounts).astype(jnp.uint32)
     return jnp.stack([meter[::2] + carry, low], axis=1).reshape(4)
 
@@ -234,7 +235,8 @@ def add(
     table = np.ceil(amount).astype(np.int64)
     high = jnp.asarray((table // _WORD).astype(np.uint32))[index]
     low = jnp.asarray((table % _WORD).astype(np.uint32))[index]
-    new_low = meter[start + 1] + low
+    with notes.scope(notes.LEDGER, table.max() if start else 0):
+      new_low = meter[start + 1] + low
     carry = (new_low < low).astype(jnp.uint32)
     words += [meter[start] + high + carry, new_low]
   return jnp.stack(words)

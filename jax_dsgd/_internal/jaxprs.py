@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import jax
 from jax.extend import core
 
 Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
@@ -19,6 +20,7 @@ CALLS = {
   'custom_jvp_call': 'call_jaxpr',
   'custom_vjp_call': 'call_jaxpr',
 }
+CONTROL_FLOW = ('cond', 'while', 'scan')
 PRODUCTS = ('dot_general', 'conv_general_dilated')
 
 
@@ -112,6 +114,39 @@ def as_function(
   info = jaxpr.debug_info._replace(arg_names=None, result_paths=None)
   part = core.Jaxpr([], inputs, outputs, eqns, debug_info=info)
   return core.jaxpr_as_fun(core.ClosedJaxpr(part, ()))
+
+
+def traced_again(eqn: Any, convert: Callable[[Any], Function]) -> Function:
+  """Returns a call, a branch or a loop around the converted programs inside it."""
+  name = eqn.primitive.name
+  programs = list(map(convert, inner(eqn)))
+
+  def cond(index, *args):
+    return jax.lax.switch(index, programs, *args)
+
+  def loop(*args):
+    test, body = map(convert, while_programs(eqn))
+    of_test, of_body, carry = while_operands(eqn, args)
+    return jax.lax.while_loop(
+      lambda x: test(*of_test, *x)[0], lambda x: body(*of_body, *x), carry
+    )
+
+  def scan(*args):
+    constants, carry, xs = scan_operands(eqn, args)
+    steps = scan_steps(eqn)
+
+    def step(carry, x):
+      results = programs[0](*constants, *carry, *x)
+      return results[: len(carry)], results[len(carry) :]
+
+    carry, ys = jax.lax.scan(
+      step, carry, xs, len(steps), steps.step < 0, eqn.params['unroll']
+    )
+    return [*carry, *ys]
+
+  if name in CALLS:
+    return programs[0]
+  return {'cond': cond, 'while': loop, 'scan': scan}[name]
 
 
 def _split(values: Sequence[Any], first: int, second: int) -> list[list[Any]]:

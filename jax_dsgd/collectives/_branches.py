@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -69,46 +70,47 @@ def require_equal_updates(
   Raises:
     ValueError: naming the first leaf that differs, such as behind gossip.
   """
-  state = tx.init(params)
-  program = jax.jit(tx.update).trace(params, state, params).jaxpr.jaxpr
-  memory_count = len(jax.tree.leaves(state))
-  differs = [
-    _updates_differ(program, memory_count, name)
-    for name in axis_names(axis_name)
-  ]
-  own = [any(along) for along in zip(*differs, strict=True)]
-  for (path, x), is_own in zip(
-    jax.tree_util.tree_leaves_with_path(params), own, strict=True
-  ):
-    if is_own and leaves.is_communicated(x):
+  own = own_parts(tx, params, axis_name).updates
+  for path, is_own in jax.tree.leaves_with_path(own):
+    if is_own:
       raise ValueError(
         f'reduce: the transform must leave all workers with equal updates, as a mean does, got '
         f'different ones of leaf {leaves.leaf_name(path)!r}. Gossip and local steps need one '
-        'model per worker: see Workers.spmd'
+        'model per worker: see Workers.wrap_step or Workers.spmd'
       )
 
 
-def _updates_differ(
-  program: Any, memory_count: int, axis_name: str
-) -> list[bool]:
-  """Returns which updates may differ along an axis.
+class OwnParts(NamedTuple):
+  """Which leaves of a transform's updates and state may differ between workers."""
 
-  Args:
-    program: the jaxpr of `update(gradients, state, params)`.
-    memory_count: how many of its inputs are leaves of the state.
-    axis_name: the axis.
+  updates: PyTree
+  state: PyTree
+  communicates: bool
+
+
+def own_parts(
+  tx: optax.GradientTransformation, params: PyTree, axis_name: Axes
+) -> OwnParts:
+  """Returns what may differ after any number of steps from equal parameters.
+
+  Called inside `shard_map`, with shapes alone.
   """
-  count = (len(program.invars) - memory_count) // 2
-  gradients = [True] * count
-  shared = [False] * count
+  state = tx.init(params)
+  program = jax.jit(tx.update).trace(params, state, params).jaxpr.jaxpr
+  is_sent = list(map(leaves.is_communicated, jax.tree.leaves(params)))
+  count = len(is_sent)
 
-  def step(remembered):
-    return _own_values(program, gradients + remembered + shared, axis_name)
+  def step(name, own):
+    """From the parameters and the state to the same after one update."""
+    own = _own_values(program, is_sent + own[count:] + own[:count], name)
+    return [x and y for x, y in zip(own, is_sent, strict=False)] + own[count:]
 
-  remembered = _fixed_point(
-    lambda remembered: step(remembered)[count:], [False] * memory_count
-  )
-  return step(remembered)[:count]
+  start = [False] * len(program.outvars)
+  names = axis_names(axis_name)
+  by_axis = [_fixed_point(functools.partial(step, x), start) for x in names]
+  own = [any(along) for along in zip(*by_axis, strict=True)]
+  updates, state = jax.tree.structure((params, state)).unflatten(own)
+  return OwnParts(updates, state, any(communicates(program, x) for x in names))
 
 
 def own_results(

@@ -88,8 +88,12 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
       for inner in jaxprs.inner(eqn)
       for x in _branches.equations(inner.jaxpr)
     ):
-      run = _traced_again(
-        eqn, axis, lambda x: functools.partial(_with_rank, x, axis, rank)
+      if eqn.primitive.name not in (*jaxprs.CALLS, *jaxprs.CONTROL_FLOW):
+        raise ValueError(
+          f'the method cannot be cut: it uses the axis {axis!r} inside a {eqn.primitive.name}'
+        )
+      run = jaxprs.traced_again(
+        eqn, lambda x: functools.partial(_with_rank, x, axis, rank)
       )
     elif _branches.names_axis(eqn, axis) and not _branches.is_collective(
       eqn, axis
@@ -106,43 +110,6 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
 def _rank_or_operands(rank: Any, *operands: Any) -> Sequence[Any]:
   """Stands for `axis_index`, which has no operands, and for a change of their type."""
   return operands or [rank]
-
-
-def _traced_again(
-  eqn: Any, axis: str, convert: Callable[[Any], Function]
-) -> Function:
-  """Returns a call, a branch or a loop around the converted programs inside it."""
-  name = eqn.primitive.name
-  inner = list(map(convert, jaxprs.inner(eqn)))
-
-  def cond(index, *args):
-    return jax.lax.switch(index, inner, *args)
-
-  def loop(*args):
-    test, body = map(convert, jaxprs.while_programs(eqn))
-    of_test, of_body, carry = jaxprs.while_operands(eqn, args)
-    return jax.lax.while_loop(
-      lambda x: test(*of_test, *x)[0], lambda x: body(*of_body, *x), carry
-    )
-
-  def scan(*args):
-    constants, carry, xs = jaxprs.scan_operands(eqn, args)
-    steps = jaxprs.scan_steps(eqn)
-
-    def step(carry, x):
-      results = inner[0](*constants, *carry, *x)
-      return results[: len(carry)], results[len(carry) :]
-
-    carry, ys = jax.lax.scan(step, carry, xs, len(steps), steps.step < 0)
-    return [*carry, *ys]
-
-  if name in jaxprs.CALLS:
-    return inner[0]
-  if name not in ('cond', 'while', 'scan'):
-    raise ValueError(
-      f'the method cannot be cut: it uses the axis {axis!r} inside a {name}'
-    )
-  return {'cond': cond, 'while': loop, 'scan': scan}[name]
 
 
 def _program(closed: Any, axis: str, count: int) -> Stage:

@@ -4,13 +4,12 @@
 * Meshes: `make_mesh`, `make_placed_mesh`; `fsdp_specs` shards a model on one.
 * Gradients: `value_and_grad` weights padded batches, and accumulates.
 * Rounds: `one_round` runs a whole round of local steps as one program.
+* Bytes: `audit` reports what a compiled step sends between workers.
 * Results: `average`, `consensus_distance`.
 
-There are two ways to use workers. If methods keep one model per worker, such as
-local steps and gossip, write the step of ONE worker and run it with
-`Workers.spmd`, as below. If your program has one copy of the parameters and a
-batch that is sharded over a mesh, keep it, and let `Workers.value_and_grad` and
-`Workers.reduce` average the gradients.
+There are two ways to use workers. Write the step of ONE worker and run it with
+`Workers.spmd`, as below. Or keep a program with one global `jit`, and wrap its
+optimizer and its step: `Workers.wrap_optimizer` and `Workers.wrap_step`.
 
 The step of one worker calls transforms that were built with the workers' axis
 name. Outside of the step, everything that belongs to workers is
@@ -40,6 +39,8 @@ communicates and is chosen by the values of one worker, as in
 [0.75, 0.75, 0.75, 0.75]
 """
 
+from jax_dsgd.runtime._audit.report import Audit, audit
+from jax_dsgd.runtime._global_jit.rows import WorkerState
 from jax_dsgd.runtime._gradients import value_and_grad
 from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
 from jax_dsgd.runtime._round import one_round
@@ -48,7 +49,10 @@ from jax_dsgd.runtime._shards import fsdp_specs
 from jax_dsgd.runtime._workers import Workers
 
 __all__ = (
+  'Audit',
+  'WorkerState',
   'Workers',
+  'audit',
   'average',
   'consensus_distance',
   'emulate',

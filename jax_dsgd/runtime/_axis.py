@@ -32,6 +32,13 @@ class WorkerAxis:
     names = collectives.axis_names(self.axis_name)
     return dict(zip(names, self.sizes or (self.count,), strict=True))
 
+  @property
+  def inner_axes(self) -> dict[str, int]:
+    """The size of each axis of the mesh inside a worker; none if a worker is one device."""
+    sizes = {} if self.mesh is None else self.mesh.shape
+    inner = {name: n for name, n in sizes.items() if name not in self.axes}
+    return inner if math.prod(inner.values()) > 1 else {}
+
   def run(
     self,
     function: Callable[..., Any],
@@ -58,7 +65,15 @@ class WorkerAxis:
     def run_worker(rows, shared):
       row = jax.tree.map(lambda x: x[0], rows)
       shared = collectives.vary(shared, self.axis_name)
-      results = collectives.vary(checked(*row, *shared), self.axis_name)
+      try:
+        results = collectives.vary(checked(*row, *shared), self.axis_name)
+      except ValueError as error:
+        if 'should be of type `Manual`' not in str(error):
+          raise
+        raise ValueError(
+          "a NamedSharding cannot constrain a value inside one worker's function: pass its "
+          f'PartitionSpec alone, without the axis {self.axis_name!r}, or use Workers.wrap_step'
+        ) from error
       return jax.tree.map(lambda x: x[None], results)
 
     spec = PartitionSpec(self.axis_name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -14,8 +15,13 @@ from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime import _modules, _rows
+from jax_dsgd.runtime import _modules, _pins, _rows
 from jax_dsgd.runtime._axis import WorkerAxis
+
+_SHARD_ROWS = (
+  "put that axis first in the shardings of reduce's state, as Workers.sharding does, or use "
+  'Workers.wrap_step'
+)
 
 
 def mean_gradient(
@@ -65,7 +71,7 @@ def value_and_grad(
       gradient_of_worker, rows=(rows,), shared=shared
     )
     if averaged:
-      gradients = _first(workers, gradients)
+      gradients = first(workers, gradients)
     if has_aux:
       losses, aux = value
       return (losses.mean(), aux), gradients
@@ -78,13 +84,22 @@ def reduce(
   workers: WorkerAxis, tx: optax.GradientTransformationExtraArgs
 ) -> optax.GradientTransformationExtraArgs:
   """See `Workers.reduce`."""
+  axis = None if workers.mesh is None else workers.axis_name
+
+  def annotate_rows(names, rows):
+    inner = workers.inner_axes
+    is_per_shard = rows.shape[1:2] == (math.prod(inner.values()),)
+    if inner and is_per_shard and rows.ndim == len(names) + 2:
+      return (axis, tuple(inner), *[None] * len(names))
+    return (axis, *names)
 
   def init(params):
     if leaves.is_placeholder(params):
       return tx.init(params)
     params = _modules.parameters(params)
     _require_equal_updates(workers, tx, params)
-    return workers.run(tx.init, rows=(), shared=(params,))
+    state = workers.run(tx.init, rows=(), shared=(params,))
+    return _modules.map_annotations(annotate_rows, state)
 
   # Other extra arguments are meant for the optimizer behind the mean.
   def update(updates, state, params=None, *, control=None, **_):
@@ -95,12 +110,34 @@ def reduce(
       extra = {} if control is None else {'control': control}
       return tx.update(updates, state, params, **extra)
 
+    # The method needs the annotations of the parameters, as its `init` made them.
+    structure = jax.tree.structure(state)
+    state = _annotated_like(updates, state)
+    state = _pins.checked(workers, state, params, fix=_SHARD_ROWS)
     updates, state = workers.run(
       update_of_worker, rows=(updates, state, control), shared=(params,)
     )
-    return _first(workers, updates), state
+    return first(workers, updates), structure.unflatten(jax.tree.leaves(state))
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _annotated_like(params: PyTree, state: PyTree) -> PyTree:
+  """Gives each of Flax's boxes in a state the annotation of its parameter."""
+  boxes = {
+    path: jax.tree.structure(x)
+    for path, x in jax.tree.leaves_with_path(params, _modules.is_box)
+    if _modules.is_box(x)
+  }
+
+  def annotate(path, x):
+    ends = (path[start:] for start in range(len(path) + 1))
+    box = next((boxes[end] for end in ends if end in boxes), None)
+    if box is None or not _modules.is_box(x):
+      return x
+    return box.unflatten(jax.tree.leaves(x))
+
+  return jax.tree.map_with_path(annotate, state, is_leaf=_modules.is_box)
 
 
 def _arrays_in(tree: PyTree) -> PyTree:
@@ -119,7 +156,7 @@ def _require_equal_updates(
     params = collectives.vary(params, workers.axis_name)
     collectives.require_equal_updates(tx, params, workers.axis_name)
 
-  _trace_worker(workers, check, params)
+  trace_worker(workers, check, params)
 
 
 def _require_mean_gradient(
@@ -146,13 +183,13 @@ def _require_mean_gradient(
         )
 
   batch = jax.eval_shape(lambda rows: jax.tree.map(lambda x: x[0], rows), rows)
-  _trace_worker(workers, check, batch, shared)
+  trace_worker(workers, check, batch, shared)
 
 
-def _trace_worker(
-  workers: WorkerAxis, check: Callable[..., None], *args: PyTree
-) -> None:
-  """Calls a function for one worker, with shapes alone.
+def trace_worker(
+  workers: WorkerAxis, check: Callable[..., Any], *args: PyTree
+) -> Any:
+  """Calls a function for one worker with shapes alone, and returns its static result.
 
   Types record what differs between workers, but only on a mesh. So the function
   is traced on one, which needs no devices.
@@ -163,8 +200,11 @@ def _trace_worker(
     axis_types=(AxisType.Auto,) * len(workers.axes),
   )
 
+  result = None
+
   def run(*args):
-    check(*args)
+    nonlocal result
+    result = check(*args)
     return ()
 
   in_shards = jax.shard_map(
@@ -175,6 +215,7 @@ def _trace_worker(
     axis_names=set(workers.axes),
   )
   jax.eval_shape(in_shards, *args)
+  return result
 
 
 def _require_one_gradient_per_worker(updates: PyTree, count: int) -> None:
@@ -187,7 +228,7 @@ def _require_one_gradient_per_worker(updates: PyTree, count: int) -> None:
       )
 
 
-def _first(workers: WorkerAxis, rows: PyTree) -> PyTree:
+def first(workers: WorkerAxis, rows: PyTree) -> PyTree:
   """Returns one of several equal rows; on a mesh each device keeps its own, and sends nothing."""
 
   def drop_axis(rows):

@@ -16,7 +16,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 
 
-def _is_a(module: str, name: str) -> Callable[[Any], bool]:
+def is_a(module: str, name: str) -> Callable[[Any], bool]:
   """Returns a test for a class, which has no instances before its module is imported."""
   cls = getattr(sys.modules.get(module), name, ())
   return lambda x: isinstance(x, cls)
@@ -42,7 +42,7 @@ class _Static:
 
 def _map_module_leaves(function: Callable[[Any], Any], tree: PyTree) -> PyTree:
   in_module = functools.partial(jax.tree.map, function)
-  return _map_nodes(in_module, tree, _is_a('equinox', 'Module'))
+  return _map_nodes(in_module, tree, is_a('equinox', 'Module'))
 
 
 def hide(tree: PyTree) -> PyTree:
@@ -96,6 +96,43 @@ def filtered(jitted: Callable[..., Any]) -> Callable[..., Any]:
   return _FilterJit(jitted) if 'equinox' in sys.modules else jitted
 
 
+# Flax: boxes around parameters hold their sharding annotations.
+
+
+def is_box(x: Any) -> bool:
+  """Whether a node is a variable of NNX, or an annotated parameter of Linen."""
+  is_annotated = is_a('flax.core.meta', 'AxisMetadata')
+  return is_annotated(x) or is_a('flax.nnx', 'Variable')(x)
+
+
+def unbox(tree: PyTree) -> PyTree:
+  """Returns the tree with the arrays of Flax's boxes in their place."""
+  return _map_nodes(lambda box: jax.tree.leaves(box)[0], tree, is_box)
+
+
+def map_annotations(
+  function: Callable[[tuple[Any, ...], Any], tuple[Any, ...]], tree: PyTree
+) -> PyTree:
+  """Replaces the axis names of every annotated box by `function(names, array)`."""
+
+  def annotate(box):
+    if is_a('flax.core.meta', 'Partitioned')(box):
+      return box.replace(names=function(tuple(box.names), box.value))
+    if not is_a('flax.nnx', 'Variable')(box):
+      return box
+    box = jax.tree.map(
+      lambda x: x, box
+    )  # A copy, whose array stays where it is
+    for key in ('out_sharding', 'optimizer_sharding'):
+      names = box.get_metadata().get(key)
+      if isinstance(names, (tuple, jax.P)):
+        new = function(tuple(names), unbox(box))
+        box.set_metadata(key, jax.P(*new) if isinstance(names, jax.P) else new)
+    return box
+
+  return _map_nodes(annotate, tree, is_box)
+
+
 # Flax NNX: modules hold their random streams, and change in place.
 
 
@@ -118,7 +155,7 @@ def fold_in(tree: PyTree, index: jax.Array) -> PyTree:
 
 def map_streams(function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
   """Applies a function to the keys of NNX's random streams, such as those of dropout."""
-  return _map_nodes(function, tree, _is_a('flax.nnx', 'RngKey'))
+  return _map_nodes(function, tree, is_a('flax.nnx', 'RngKey'))
 
 
 def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:
@@ -147,8 +184,8 @@ def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:
 
 def _variables(tree: PyTree) -> dict[str, tuple[bool, Any]]:
   """Returns the arrays of NNX objects by name, and whether each is a parameter."""
-  is_object = _is_a('flax.nnx', 'Pytree')
-  is_param = _is_a('flax.nnx', 'Param')
+  is_object = is_a('flax.nnx', 'Pytree')
+  is_param = is_a('flax.nnx', 'Param')
   objects = jax.tree.map(
     lambda x: x if is_object(x) else None, tree, is_leaf=is_object
   )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -34,16 +36,27 @@ def fsdp_specs(tree: PyTree, mesh: Mesh, axis_name: str) -> PyTree:
   {'bias': P(), 'kernel': P(None, 'model')}
   """
   checks.choice('fsdp_specs: axis_name', axis_name, mesh.axis_names)
-  size = mesh.shape[axis_name]
+  axes = {axis_name: mesh.shape[axis_name]}
+  return jax.tree.map(lambda x: fsdp_spec(x.shape, axes), leaves.arrays(tree))
 
-  def spec_of(x):
-    even = [n if n % size == 0 else 0 for n in x.shape]
-    if not any(even):
-      return PartitionSpec()
-    largest = even.index(max(even))
-    return PartitionSpec(*[None] * largest, axis_name)
 
-  return jax.tree.map(spec_of, leaves.arrays(tree))
+def fsdp_spec(shape: Sequence[int], axes: Mapping[str, int]) -> PartitionSpec:
+  """Returns the spec that cuts the largest dimension which these axes divide."""
+  even = [n if n % math.prod(axes.values()) == 0 else 0 for n in shape]
+  if not any(even):
+    return PartitionSpec()
+  return PartitionSpec(*[None] * even.index(max(even)), tuple(axes))
+
+
+def without_axes(spec: PartitionSpec, axes: Collection[str]) -> PartitionSpec:
+  """Returns a spec without some axes of the mesh."""
+
+  def drop(names):
+    if not isinstance(names, (str, tuple)):
+      return names
+    return tuple(x for x in jax.tree.leaves(names) if x not in axes) or None
+
+  return PartitionSpec(*map(drop, spec))
 
 
 def row_shardings(

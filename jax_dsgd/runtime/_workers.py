@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -25,6 +25,9 @@ from jax_dsgd.runtime import (
   _shards,
 )
 from jax_dsgd.runtime._axis import WorkerAxis
+from jax_dsgd.runtime._global_jit import optimizer
+from jax_dsgd.runtime._global_jit import rows as rows_lib
+from jax_dsgd.runtime._global_jit import step as step_lib
 
 
 @dataclasses.dataclass(frozen=True)
@@ -274,7 +277,109 @@ class Workers(WorkerAxis):
       tx, specs, self.mesh, self.axis_name, whole_leaves
     )
 
-  # One model for all workers: a program with a global batch.
+  # A program with one global `jit`: its step stays as it is.
+
+  def wrap_optimizer(
+    self,
+    method: optax.GradientTransformation,
+    *,
+    specs: PyTree = None,
+    refresh: int = 100,
+  ) -> optax.GradientTransformationExtraArgs:
+    """Returns a method as the optimizer of a step that `wrap_step` wraps.
+
+    The program keeps its one copy of the parameters. Under local steps and gossip,
+    each worker's own model is in the state, and the step computes its gradient
+    there. The parameters are then the model at the end of the last round, or
+    under gossip the mean of the models.
+
+    Args:
+      method: such as `dsgd.error_feedback(optimizer, axis_name=...)`. It sees
+        parameters without Flax's boxes, and gets no `grad_fn`.
+      specs: if a worker has several devices, the PartitionSpec or sharding of each
+        parameter, or a prefix of that tree. The method runs on each shard, as with
+        `per_shard`. None cuts each leaf along its largest dimension, and XLA moves
+        gradients inside a worker where your model is sharded otherwise.
+      refresh: under gossip, the steps between the dense all-reduces that set the
+        parameters to the mean. The first period also has one after 1, 2, 4, ...
+        steps. The ledger counts them, and they do not change the workers' models.
+
+    Returns:
+      A transform whose state is a `WorkerState`. Its `update` needs `params`.
+
+    Raises:
+      ValueError: in `init`, for a method that does not communicate.
+    """
+    method = checks.transform('wrap_optimizer: method', method)
+    wrapped = optimizer.Optimizer(
+      self,
+      optax.with_extra_args_support(method),
+      specs,
+      checks.integer('wrap_optimizer: refresh', refresh),
+    )
+    return optax.GradientTransformationExtraArgs(wrapped.init, wrapped.update)
+
+  def wrap_step(
+    self,
+    step: Callable[..., Any],
+    *,
+    batch: str | Sequence[str] = 'batch',
+    batch_axis: int = 0,
+    metrics: str | Mapping[str, str] | None = None,
+  ) -> Callable[..., Any]:
+    """Runs the unchanged step of a global `jit` on each worker's part of the batch.
+
+    The step calls the `update` of `wrap_optimizer`, and its loss is a mean over the
+    batch. Each worker draws its own random numbers from the step's keys. Where the
+    step divides by a scalar of the batch alone, such as its number of real tokens,
+    that is the mean over workers, so padded batches are weighted. Constraints lose
+    the workers' axis. NNX objects are updated in place.
+
+    >>> import jax_dsgd as dsgd
+    >>> workers = dsgd.runtime.emulate(2)
+    >>> tx = workers.wrap_optimizer(dsgd.algorithms.allreduce_sgd(0.5, axis_name='workers'))
+    >>> def step(x, state, batch):
+    ...   loss, grads = jax.value_and_grad(lambda x: 0.5 * jnp.mean((x - batch) ** 2))(x)
+    ...   updates, state = tx.update(grads, state, x)
+    ...   return x + updates, state, loss
+    >>> step = jax.jit(workers.wrap_step(step, metrics='mean'))
+    >>> x, state, loss = step(jnp.zeros(()), tx.init(jnp.zeros(())), jnp.arange(4.0))
+    >>> x.tolist(), loss.tolist()
+    (0.75, 1.75)
+
+    Args:
+      step: your training step, without its `jit`.
+      batch: the names of its parameters that hold examples.
+      batch_axis: the axis of the examples in their leaves.
+      metrics: what the results are that depend on the batch: 'mean', 'sum', 'max' or
+        'min' over it. A mapping gives that by name, or by a pattern as for file
+        names, and the first one that fits counts. A running total stays one.
+        Results with an axis of examples are concatenated.
+
+    Returns:
+      A function with the same arguments and results. Put your `jit` around it.
+
+    Raises:
+      ValueError: when traced, naming a result that `metrics` does not describe, or
+        what the step must change.
+    """
+    return step_lib.wrap_step(self, step, batch, batch_axis, metrics)
+
+  def shard_rows(self, shardings: PyTree, state: PyTree = None) -> PyTree:
+    """Corrects the shardings that a program pins, for the state of `wrap_optimizer`.
+
+    Without it, XLA would gather the state of all workers in every step.
+
+    Args:
+      shardings: shardings or PartitionSpecs of your training state.
+      state: that state or its shapes, if `shardings` is only a prefix of it.
+
+    Returns:
+      The same tree, in which every `WorkerState` is sharded by worker.
+    """
+    return rows_lib.shard_rows(self, shardings, state)
+
+  # One model for all workers, with one gradient per worker.
 
   def value_and_grad(
     self,
@@ -375,7 +480,9 @@ class Workers(WorkerAxis):
     Put it first in a chain: what follows sees one mean gradient. With top-k or
     signs, put an adaptive optimizer into `tx`, as `algorithms.compressed_updates`
     does. The state of `tx` has one row per worker; the rest of the state is as
-    usual. Clipping of each worker's own gradient goes into `tx`.
+    usual. Clipping of each worker's own gradient goes into `tx`. Flax's annotations
+    of the state begin with the workers' axis, and `update` warns under a `jit`
+    that does not shard it by worker. Prefer `wrap_step`, which takes all methods.
 
     Args:
       tx: a transform after which all workers hold the same updates, such as

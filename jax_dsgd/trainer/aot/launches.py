@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from jax_dsgd._internal import hlo
 from jax_dsgd.trainer.aot import schedule
 from jax_dsgd.trainer.aot.schedule import Instruction
 from jax_dsgd.trainer.aot.traffic import fusion_bytes, hbm_bytes
@@ -25,8 +26,6 @@ _NAMES_MEMORY = (
   'tuple',
 )
 _MESSAGE = re.compile(r'all-|async-|collective-|reduce-scatter')
-_CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%([\w.\-]+)')
-_BRANCHES = re.compile(r'branch_computations=\{(.*?)\}')
 _TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TARGET = re.compile(r'custom_call_target="(.*?)"')
 
@@ -82,7 +81,7 @@ def _launches(
     elif _MESSAGE.match(x.kind):
       yield Launch('message', 1, operands, x)
     elif x.kind == 'fusion':
-      body = program.computations[_CALLED.findall(x.line)[0]]
+      body = program.computations[hlo.called(x)[0]]
       inputs = [types[name] for name in x.operands]
       nbytes = fusion_bytes(x.result, inputs, body, on_gpu=True)
       yield Launch('kernel', 1, nbytes, x)
@@ -105,11 +104,6 @@ def _inside(
     yield Launch('wait', 1, 0, x)
     if idle and x.kind == 'while':
       return
-  branches = _BRANCHES.search(x.line)
-  names = re.findall(r'%([\w.\-]+)', branches[1]) if branches else None
-  choices = [
-    list(_launches(program, name, idle))
-    for name in names or _CALLED.findall(x.line)
-  ]
+  choices = [list(_launches(program, name, idle)) for name in hlo.called(x)]
   for y in (min if idle else max)(choices, key=traffic):
     yield y._replace(runs=y.runs * (int(trips[1]) if trips else 1))

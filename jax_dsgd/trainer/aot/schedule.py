@@ -11,41 +11,15 @@ import dataclasses
 import functools
 import re
 from collections.abc import Collection, Iterable, Iterator
-from typing import NamedTuple
 
 from jax_dsgd import ledger
+from jax_dsgd._internal import hlo
+from jax_dsgd._internal.hlo import Instruction
 
-_COMPUTATION = re.compile(r'^(ENTRY )?%?([\w.\-]+) \(.*\{\s*$')
-_INSTRUCTION = re.compile(
-  r'^\s*(?:ROOT )?%?([\w.\-]+) = (\(.*?\)|\S+) ([\w\-]+)\((.*?)\)'
-)
-_NAME = re.compile(r'%?([\w.\-]+)')
 _CYCLES = re.compile(r'"estimated_cycles":"(\d+)"')
-_CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%?([\w.\-]+)')
-_CONDITION = re.compile(r'condition=%?([\w.\-]+)')
-_KNOWN_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
-_TRIPS = re.compile(r' = [su]32\[\]\S* constant\((\d+)\)')
 _FUSED_START = 'async-collective-start'
 _FUSED_DONE = 'async-collective-done'
 _RENDEZVOUS = re.compile(r'_xla_host_transfer_rendezvous="([^"]+)"')
-
-
-class Instruction(NamedTuple):
-  """One instruction of a schedule.
-
-  Attributes:
-    name: its name.
-    result: the type of its result.
-    kind: such as 'fusion', 'while' or 'all-gather-start'.
-    operands: the names of its operands.
-    line: its text.
-  """
-
-  name: str
-  result: str
-  kind: str
-  operands: tuple[str, ...]
-  line: str
 
 
 @dataclasses.dataclass(frozen=True)
@@ -127,7 +101,7 @@ class Schedule:
       for computation, runs in self.runs.items()
       for x in self.computations[computation]
       if x.kind == 'fusion'
-      for called in _CALLED.findall(x.line)
+      for called in hlo.called(x)
     }
 
   def share_during(self, starts: Collection[str]) -> float:
@@ -169,15 +143,9 @@ class Schedule:
     """Yields the computations that an instruction runs, and how often."""
     if instruction.kind not in ('while', 'conditional', 'call'):
       return
-    trips = 1
-    if known := _KNOWN_TRIPS.search(instruction.line):  # on GPUs
-      trips = int(known[1])
-    elif condition := _CONDITION.search(instruction.line):
-      lines = [x.line for x in self.computations[condition[1]]]
-      found = _TRIPS.findall('\n'.join(lines))
-      trips = int(found[0]) if len(found) == 1 else 1
-    for called in _CALLED.findall(instruction.line):
-      yield called, trips
+    trips = hlo.trips(instruction, self.computations)
+    for called in hlo.called(instruction):
+      yield called, 1 if trips is None else trips
 
 
 def _messages(instructions: list[Instruction]) -> Iterator[tuple[int, int]]:
@@ -207,17 +175,4 @@ def read(hlo_text: str) -> Schedule:
   Args:
     hlo_text: `jax.jit(f).lower(...).compile().as_text()`.
   """
-  computations: dict[str, list[Instruction]] = {}
-  entry = current = ''
-  for line in re.sub(r'/\*.*?\*/', '', hlo_text).splitlines():
-    if header := _COMPUTATION.match(line):
-      current = header[2]
-      computations[current] = []
-      if header[1]:
-        entry = current
-    elif found := _INSTRUCTION.match(line):
-      name, result, kind, operands = found.groups()
-      computations[current].append(
-        Instruction(name, result, kind, tuple(_NAME.findall(operands)), line)
-      )
-  return Schedule(computations, entry)
+  return Schedule(*hlo.read(hlo_text))

@@ -108,7 +108,16 @@ def program(
     fed = experiment.stream.read(step, span, workers.local)
     return workers.place_local(fed), steps.key_data(experiment, step, span)
 
+  is_audited = workers.mesh is None or workers.count == 1
+
   def advance(rows, batches, count):
+    nonlocal is_audited
+    if not is_audited:
+      is_audited = True
+      # The call below reuses this compilation.
+      steps.warn_of_excess(
+        chunk.lower(rows, *batches, count, frozen()), workers
+      )
     rows, losses = chunk(rows, *batches, count, frozen())
     return rows, np.asarray(losses)[:count]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ from jax_dsgd.trainer.tasks import placement
 # How many emulated workers compute gradients at once: more models than these
 # leave the cache.
 _GRADIENTS_AT_ONCE = 32
+_NEGLIGIBLE_BYTES = 1 << 16  # such as the losses of one call
 
 
 def loss_and_gradient(
@@ -136,6 +138,24 @@ def chunk_function(experiment: build.Experiment) -> Any:
     return jax.lax.fori_loop(0, count // period, iteration, (rows, losses))
 
   return chunk
+
+
+def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
+  """Warns if compiled steps send far more between workers than the ledger counts."""
+  try:
+    audit = runtime.Audit.of(lowered, workers.axis_name)
+  except NotImplementedError as error:
+    warnings.warn(f'the compiled step was not audited: {error}', stacklevel=2)
+    return
+  if audit.ledger is None:
+    return
+  sent, counted = sum(audit.between), sum(audit.ledger)
+  if sent - counted > max(counted / 2, _NEGLIGIBLE_BYTES):
+    warnings.warn(
+      f'the compiled step sends {sent:,} bytes between workers, but bytes_on_link counts '
+      f'{counted:,}; the largest part is the {audit.transfers[0]}',
+      stacklevel=2,
+    )
 
 
 def sparse_step(

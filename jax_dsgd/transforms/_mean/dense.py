@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import checks, costs, leaves
+from jax_dsgd._internal import checks, costs, leaves, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import contribution_weight, control_field
@@ -134,11 +134,13 @@ def mean_over(
     axes, add_up, messages = _route(
       optax.tree.cast(sent, dtype), axis_name, inner_axis_name, program, members
     )
+    with notes.dense(sent):
+      count = state.count + 1
     mask = control_field(extra, 'mask')
     if mask is not None:
       mask = _mask_of(sent, mask)
       bytes_sent = exchange.count_held(state.bytes_sent, sent, mask, axes)
-      new_state = MeanState(count=state.count + 1, bytes_sent=bytes_sent)
+      new_state = MeanState(count=count, bytes_sent=bytes_sent)
       mean = collectives.in_buckets(
         lambda x: collectives.mean_of_holders(
           x, _mask_of(x, mask), axes, weight
@@ -152,7 +154,7 @@ def mean_over(
       workers = collectives.worker_count(axis_name)
       messages.append(('all-reduce', 4, workers))
     bytes_sent = exchange.count_messages(state.bytes_sent, messages)
-    new_state = MeanState(count=state.count + 1, bytes_sent=bytes_sent)
+    new_state = MeanState(count=count, bytes_sent=bytes_sent)
     mean = collectives.mean(
       sent, axes, weight, add_up=add_up, own_if_empty=False, dtype=dtype
     )

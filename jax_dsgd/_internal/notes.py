@@ -1,0 +1,40 @@
+"""Notes byte counts in a program's metadata, so that `audit` reads them without a run.
+
+A note is the name scope of one addition. It changes nothing that is computed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+
+import jax
+
+from jax_dsgd._internal import shards
+from jax_dsgd._internal.shards import PyTree
+
+LEDGER = 'dsgd_ledger'  # link bytes that a meter counts
+MODELED = 'dsgd_modeled'  # a count that depends on values
+DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
+
+
+def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[None]:
+  """Notes the bytes of one device, as their sum over all devices that count them."""
+  mesh = jax.sharding.get_abstract_mesh()
+  layout = shards.current.value
+  axes = {*mesh.manual_axes, *(layout.axes if layout else ())}
+  devices = math.prod(mesh.shape.get(name, 1) for name in axes)
+  return jax.named_scope(f'{kind}_{math.ceil(nbytes) * devices}')
+
+
+def dense(tree: PyTree) -> contextlib.AbstractContextManager[None]:
+  """Notes the size of a tree that is exchanged."""
+  shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
+  return scope(DENSE, 4 * sum(map(math.prod, shapes)))
+
+
+def read(kind: str, line: str) -> int | None:
+  """Returns the bytes that an HLO instruction notes; None without such a note."""
+  found = re.search(rf' add\(.*op_name="[^"]*\b{kind}_(\d+)', line)
+  return int(found[1]) if found else None

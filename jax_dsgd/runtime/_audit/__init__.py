@@ -1,0 +1,1 @@
+"""What a compiled step sends between workers, beside what its ledger counts."""

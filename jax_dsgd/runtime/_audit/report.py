@@ -1,0 +1,221 @@
+"""`audit`, its report, and the causes that it names."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import costs, notes
+from jax_dsgd.runtime._audit import traffic
+from jax_dsgd.runtime._audit.traffic import Transfer
+
+_TOLERANCE = 1.2
+_METRICS = 256  # bytes, for the means of a few scalars
+_SHOWN = 5  # collectives
+
+
+class LinkBytes(NamedTuple):
+  """The bytes of one worker: in every step, and in addition at the end of a round."""
+
+  step: int
+  round: int
+
+
+@dataclasses.dataclass(frozen=True)
+class Audit:
+  """What a compiled step sends. `str` gives the report that `audit` prints.
+
+  Attributes:
+    workers: the number of workers.
+    between: the bytes on a worker's link to the others.
+    ledger: what `ledger.bytes_on_link` counts for all its devices; None if no transform
+      counts, or if the count depends on values.
+    dense: the link bytes of a float32 all-reduce of what the method exchanges; None if unknown.
+    inside: the bytes that a worker's devices send to each other.
+    transfers: the collectives, from the most bytes between workers on.
+    findings: for each excess of `between` over 1.2 times `ledger`, a line with its likely cause.
+  """
+
+  workers: int
+  between: LinkBytes
+  ledger: LinkBytes | None
+  dense: int | None
+  inside: LinkBytes
+  transfers: tuple[Transfer, ...] = dataclasses.field(repr=False)
+  findings: tuple[str, ...]
+
+  @classmethod
+  def of(cls, lowered: Any, axis_name: collectives.Axes | None = None) -> Audit:
+    """Compiles a `jax.stages.Lowered`, and audits it without printing."""
+    compiled = lowered.compile()
+    worker_of = _worker_of_device(compiled, axis_name)
+    workers = len(set(worker_of))
+    transfers = traffic.transfers(compiled.as_text(), worker_of)
+
+    # The notes are sums over all devices.
+    text = lowered.as_text('hlo', debug_info=True)
+    counts = traffic.noted(text, notes.LEDGER)
+    ledger = None
+    if counts and not traffic.noted(text, notes.MODELED):
+      ledger = _sum((nbytes / workers, when) for nbytes, when in counts)
+    size = sum(nbytes for nbytes, _ in traffic.noted(text, notes.DENSE))
+    dense = costs.link_bytes('all-reduce', size / workers, workers)
+    return cls(
+      workers=workers,
+      between=_sum((x.between, x.every_step) for x in transfers),
+      ledger=ledger,
+      dense=round(dense) or None,
+      inside=_sum((x.inside, x.every_step) for x in transfers),
+      transfers=tuple(transfers),
+      findings=_findings(transfers, ledger, len(worker_of) // workers),
+    )
+
+  def __str__(self) -> str:
+    def row(name, nbytes):
+      return f'{name:<28}' + ''.join(f'{x:>15,}' for x in nbytes)
+
+    lines = [
+      f'{f"Bytes per worker, of {self.workers}":<28}{"every step":>15}{"per round":>15}',
+      row('between workers', self.between),
+    ]
+    if self.ledger is not None:
+      lines.append(row('the ledger', self.ledger))
+    if self.dense is not None:
+      lines.append(row('a dense all-reduce', [self.dense]))
+    if any(self.inside):
+      lines.append(row('inside a worker', self.inside))
+    if largest := [x for x in self.transfers[:_SHOWN] if x.between]:
+      lines.append('Largest between workers:')
+    for x in largest:
+      when = 'step' if x.every_step else 'round'
+      lines.append(f'{x.between:>15,} per {when:<6}{x}')
+    return '\n'.join([*lines, *self.findings])
+
+
+def audit(
+  step: Any,
+  /,
+  *args: Any,
+  axis_name: collectives.Axes | None = None,
+  **kwargs: Any,
+) -> Audit:
+  """Prints what a compiled step sends between workers, beside the ledger and dense.
+
+  The ledger counts what a method means to send. The program may send more: a
+  forgotten `pmean`, a state that pinned shardings gather, or a payload that every
+  device of a worker repeats. The step is compiled but not run, so nothing is donated.
+
+  The bytes are those on a link, with collectives as rings. "Per round" is what runs
+  under a condition, or in a loop of unknown length. A `scan` counts with its length.
+
+  Args:
+    step: a function from `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
+    *args: its arguments, or their shapes with shardings.
+    axis_name: the mesh axis of the workers, or several; None if there is only one.
+    **kwargs: its keyword arguments.
+
+  Returns:
+    The figures of the report.
+
+  Raises:
+    ValueError: a step that is not jitted, or that does not run on a mesh with that axis.
+
+  >>> def step(x):
+  ...   return jax.lax.pmean(x, 'workers')
+  >>> result = audit(jax.pmap(step, 'workers'), jnp.ones((4, 100)))  # doctest: +ELLIPSIS
+  Bytes per worker, of 4           every step      per round
+  between workers                         600              0
+  ...
+  """
+  if not hasattr(step, 'lower'):
+    raise ValueError(
+      f'audit: step must be a function from jax.jit or jax.pmap, got {step!r}'
+    )
+  lowered = step.lower(*args, **kwargs)
+  result = Audit.of(getattr(lowered, 'lowered', lowered), axis_name)
+  print(result)
+  return result
+
+
+def _worker_of_device(
+  compiled: Any, axis_name: collectives.Axes | None
+) -> np.ndarray:
+  """Returns the worker of each device, in the order in which the program numbers them."""
+  shardings = (compiled.input_shardings, compiled.output_shardings)
+  meshes = [
+    x.mesh
+    for x in jax.tree.leaves(shardings)
+    if isinstance(x, NamedSharding) and x.mesh.size > 1
+  ]
+  if not meshes:
+    raise ValueError(
+      'audit: the step must run on a mesh of several devices, got none; emulated workers '
+      'send nothing'
+    )
+  for mesh in meshes:
+    names = tuple(name for name, size in mesh.shape.items() if size > 1)
+    if axis_name is not None:
+      names = collectives.axis_names(axis_name)
+    if set(names) <= set(mesh.axis_names) and (axis_name or len(names) == 1):
+      places = np.indices(mesh.axis_sizes).reshape(len(mesh.axis_names), -1)
+      return np.ravel_multi_index(
+        tuple(places[mesh.axis_names.index(name)] for name in names),
+        [mesh.shape[name] for name in names],
+      )
+  raise ValueError(
+    f"audit: axis_name must name the workers' axis among {meshes[0].axis_names}, got "
+    f'{axis_name!r}'
+  )
+
+
+def _sum(parts: Iterable[tuple[float, bool]]) -> LinkBytes:
+  totals = [0.0, 0.0]
+  for nbytes, every_step in parts:
+    totals[not every_step] += nbytes
+  return LinkBytes(*map(round, totals))
+
+
+def _findings(
+  transfers: list[Transfer], ledger: LinkBytes | None, devices: int
+) -> tuple[str, ...]:
+  """Names the cause where a step, or a round, sends more than the ledger counts."""
+  if ledger is None:
+    return ()
+  findings = []
+  every_step = sum(x.between for x in transfers if x.every_step)
+  for when, counted in ledger._asdict().items():
+    part = [x for x in transfers if x.every_step == (when == 'step')]
+    sent = sum(x.between for x in part)
+    if when == 'round':  # A method may count outside of the branch that sends.
+      counted += max(ledger.step - every_step, 0)
+    if sent > _TOLERANCE * counted + _METRICS:
+      findings.append(
+        f'Each {when} sends {sent:,} bytes where the ledger counts {counted:,}: '
+        f'{_cause(part, sent - counted, devices)}.'
+      )
+  return tuple(findings)
+
+
+def _cause(transfers: list[Transfer], excess: int, devices: int) -> str:
+  """Explains an excess of bytes, for workers of so many devices."""
+  others = [x for x in transfers if not x.of_method]
+  is_method = 2 * sum(x.between for x in others) < excess
+  if is_method and devices > 1:
+    return (
+      f"the {devices} devices of a worker repeat the method's payload; use Workers.per_shard "
+      'or Workers.wrap_optimizer'
+    )
+  largest = transfers[0] if is_method else others[0]
+  advice = {
+    'all-reduce': 'if it averages gradients, remove that pmean, also an axis_name of '
+    'DynamicScale; under a global jit, use Workers.wrap_step',
+    'all-gather': "if it gathers the optimizer's state, shard that by worker, as "
+    'Workers.shard_rows does',
+  }.get(largest.kind, 'check the shardings there')
+  return f'see the {largest}; {advice}'

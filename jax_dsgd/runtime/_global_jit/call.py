@@ -1,0 +1,163 @@
+"""Traces a user's step as a function from arrays to arrays, also one that changes NNX objects."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.runtime import _modules
+from jax_dsgd.runtime._global_jit import optimizer
+from jax_dsgd.runtime._global_jit.rows import WorkerState
+
+
+class Arrays(NamedTuple):
+  """Describes the arrays among the arguments or the results of a step."""
+
+  names: list[str]
+  is_row: list[bool]  # whether each belongs to a `WorkerState`
+  rebuild: Callable[[Sequence[Any]], PyTree]  # the tree, with other arrays
+
+
+class Traced(NamedTuple):
+  """The program of a step. Its results are what it returns, and the state of its objects."""
+
+  closed: Any  # a `ClosedJaxpr`
+  results: Arrays
+
+
+class Call:
+  """A step with its arguments.
+
+  Attributes:
+    arrays: the arrays among the arguments.
+    arguments: describes them. A name begins with that of the step's parameter.
+  """
+
+  def __init__(self, step: Callable[..., Any], *args: Any, **kwargs: Any):
+    self._step = step
+    self._bound = inspect.signature(step).bind(*args, **kwargs)
+    named = dict(self._bound.arguments)
+    self._objects = _objects(named)
+    self._graph, state = None, {}
+    if self._objects:
+      self._graph, state = sys.modules['flax.nnx'].split(self._objects)
+    plain = _replace_objects(named, _Placeholder)
+    self.arrays, self.arguments = _flatten((plain, state), named)
+
+  def trace(self, types: Sequence[Any]) -> Traced:
+    """Traces the step on arrays of these types.
+
+    Raises:
+      optimizer.HasRowsError: with the indices of rows whose type the arguments do not
+        show, as after `nnx.split`.
+    """
+    results = None
+
+    def run(*arrays):
+      nonlocal results
+      try:
+        outputs, results = self._run(arrays)
+      except optimizer.HasRowsError as error:
+        ids = set(map(id, jax.tree.leaves(error.args)))
+        found = [i for i, x in enumerate(arrays) if id(x) in ids]
+        raise optimizer.HasRowsError(found) from None
+      return outputs
+
+    token = optimizer.new_states.set([])
+    try:
+      closed = jax.make_jaxpr(run)(*types)
+    finally:
+      optimizer.new_states.reset(token)
+    assert results is not None
+    return Traced(closed, results)
+
+  def finish(self, traced: Traced, outputs: Sequence[Any]) -> Any:
+    """Updates the caller's objects, and returns what the step returns."""
+    returned, state = traced.results.rebuild(outputs)
+    if self._objects:
+      sys.modules['flax.nnx'].update(self._objects, state)
+    return returned
+
+  def _run(self, arrays: Sequence[Any]) -> tuple[list[Any], Arrays]:
+    plain, state = self.arguments.rebuild(arrays)
+    nnx: Any = sys.modules.get('flax.nnx')
+    objects = nnx.merge(self._graph, state) if self._objects else {}
+    named = leaves.map_nodes(lambda x: objects[x.name], plain, _Placeholder)
+    bound = inspect.BoundArguments(self._bound.signature, named)
+    returned = self._step(*bound.args, **bound.kwargs)
+    state = nnx.state(objects) if objects else {}
+    return _flatten((returned, state), (objects, optimizer.new_states.get()))
+
+
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True)
+class _Placeholder:
+  name: str
+
+
+def _replace_objects(tree: PyTree, replace: Callable[[str], Any]) -> PyTree:
+  is_object = _modules.is_a('flax.nnx', 'Pytree')
+  return jax.tree.map_with_path(
+    lambda path, x: replace(leaves.path_text(path)) if is_object(x) else x,
+    tree,
+    is_leaf=is_object,
+  )
+
+
+def _objects(tree: PyTree) -> dict[str, Any]:
+  """Returns the NNX objects of a tree, by name."""
+  is_object = _modules.is_a('flax.nnx', 'Pytree')
+  return {
+    leaves.path_text(path): x
+    for path, x in jax.tree.leaves_with_path(tree, is_object)
+    if is_object(x)
+  }
+
+
+def _flatten(pair: PyTree, typed: PyTree) -> tuple[list[Any], Arrays]:
+  """Returns the arrays of two trees. All other leaves are static.
+
+  Args:
+    pair: the trees.
+    typed: has the `WorkerState`s whose type is lost in the state of an NNX object.
+  """
+  flat, structure = jax.tree.flatten_with_path(pair)
+  states = [
+    path
+    for path, x in jax.tree.leaves_with_path(pair, _is_state)
+    if _is_state(x)
+  ]
+  ids = set(map(id, jax.tree.leaves(leaves.nodes(typed, WorkerState))))
+
+  def is_row(path, x):
+    is_boxed = path[-1] == jax.tree_util.GetAttrKey('value')
+    is_in_state = any(path[: len(start)] == start for start in states)
+    return is_in_state or (is_boxed and id(x) in ids)
+
+  found = {
+    i: (path, x)
+    for i, (path, x) in enumerate(flat)
+    if isinstance(x, (jax.Array, np.ndarray))
+  }
+
+  def rebuild(arrays):
+    new = dict(zip(found, arrays, strict=True))
+    return structure.unflatten(new.get(i, x) for i, (_, x) in enumerate(flat))
+
+  return [x for _, x in found.values()], Arrays(
+    names=[leaves.leaf_name(path[1:]) for path, _ in found.values()],
+    is_row=[is_row(path, x) for path, x in found.values()],
+    rebuild=rebuild,
+  )
+
+
+def _is_state(x: Any) -> bool:
+  return isinstance(x, WorkerState)

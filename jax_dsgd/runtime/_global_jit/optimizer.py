@@ -1,0 +1,293 @@
+"""The optimizer of a program with one copy of the parameters.
+
+Its `update` computes nothing. It leaves a marker in the trace of the step, and
+`wrap_step` runs the method there, on each worker.
+
+Under gossip and local steps the workers' models differ. The state then holds each
+model's offset from the program's parameters. These follow the method's anchor if it
+has one that all workers share, and else the mean of the models.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.extend import core
+from jax.sharding import PartitionSpec
+
+from jax_dsgd import collectives, ledger
+from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.runtime import _global_batch, _modules, _per_shard, _shards
+from jax_dsgd.runtime._axis import WorkerAxis
+from jax_dsgd.runtime._global_jit import rows
+from jax_dsgd.runtime._global_jit.rows import WorkerState
+
+Transform = optax.GradientTransformationExtraArgs
+
+# While `wrap_step` traces a step: the states that `update` has returned
+new_states: contextvars.ContextVar[list[WorkerState] | None] = (
+  contextvars.ContextVar('new_states', default=None)
+)
+
+
+class HasRowsError(Exception):
+  """`update` got the rows of all workers. Its argument is that state."""
+
+
+class Operands(NamedTuple):
+  """The arguments of `update`, without Flax's boxes."""
+
+  grads: PyTree
+  state: WorkerState
+  params: PyTree
+  extra: dict[str, Any]
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Optimizer:
+  """A method and its workers. `Workers.wrap_optimizer` describes the fields."""
+
+  workers: WorkerAxis
+  method: Transform
+  specs: PyTree
+  refresh: int
+
+  def init(self, params: PyTree) -> WorkerState:
+    """Returns the rows of all workers."""
+    params = _modules.unbox(_modules.parameters(params))
+    if not jax.tree.leaves(params):
+      # Such as the placeholder of `optax.tree.map_params`: no leaf is like a parameter.
+      raise ValueError(
+        'wrap_optimizer: params must have arrays, got none; take the shardings of the '
+        'state from Workers.shard_rows'
+      )
+    workers = rows.with_auto_axes(self.workers)
+
+    def init(params):
+      kind = self._kind_of_model(workers, params)
+      init_worker = functools.partial(self._init_worker, *kind)
+      state = workers.run(init_worker, (), (params,), check_vma=False)
+      if workers.mesh is None:
+        return state
+      return jax.lax.with_sharding_constraint(state, rows.sharding_of(workers))
+
+    spec = getattr(rows.sharding_of(self.workers), 'spec', None)
+    return jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
+
+  def update(
+    self, grads: PyTree, state: WorkerState, params: PyTree = None, **extra: Any
+  ) -> tuple[PyTree, WorkerState]:
+    """Marks the place of the update in the step that is being traced."""
+    returned = new_states.get()
+    if returned is None:
+      raise ValueError(
+        'wrap_optimizer: update must be called in a step that Workers.wrap_step has wrapped'
+      )
+    if params is None:
+      raise ValueError('wrap_optimizer: update needs params, got None')
+    if jnp.ndim(_modules.unbox(state.steps)):
+      raise HasRowsError(state)
+    extra = {name: x for name, x in extra.items() if not callable(x)}
+    operands = Operands(grads, state, _modules.parameters(params), extra)
+    arrays, structure = jax.tree.flatten(_modules.unbox(operands))
+    results = marker.bind(*arrays, optimizer=self, structure=structure)
+    updates, state = jax.tree.structure((grads, state)).unflatten(results)
+    returned.append(state)
+    return updates, state
+
+  def own_model(self, params: PyTree, state: WorkerState) -> PyTree:
+    """Returns the model of one worker, from its row."""
+
+    def add(params, state):
+      model = optax.apply_updates(leaves.communicated(params), state.offsets)
+      return leaves.merge(model, params), state
+
+    return self._on_shards(add, state, params)[0]
+
+  def update_worker(
+    self, operands: Operands, shared: PyTree
+  ) -> tuple[PyTree, WorkerState]:
+    """Returns the update of the program's parameters `shared`, and one worker's new row."""
+    grads, state, model, extra = operands
+    is_anchored = state.offsets is not None and state.bytes_sent is None
+    if is_anchored:
+      _, state = self._on_shards(_start_anchor, state, shared)
+    method = self._sharded_method(model)
+    updates, method_state = method.update(grads, state.method, model, **extra)
+    state = state._replace(steps=state.steps + 1, method=method_state)
+    dtypes = jax.tree.map(_update_dtype, grads, model)
+    if state.offsets is not None:
+      model = optax.apply_updates(model, updates)
+      follow = functools.partial(self._follow, dtypes)
+      updates, state = self._on_shards(follow, state, shared, model)
+    return jax.tree.map(jnp.astype, updates, dtypes), state
+
+  def _init_worker(
+    self, is_own: bool, is_anchored: bool, params: PyTree
+  ) -> WorkerState:
+    def init(params, _):
+      floats = leaves.communicated(params)
+      return params, WorkerState(
+        steps=jnp.zeros((), jnp.int32),
+        method=None,
+        offsets=leaves.zeros(floats) if is_own else None,
+        bytes_sent=ledger.new_meter() if is_own and not is_anchored else None,
+      )
+
+    _, state = self._on_shards(init, None, params)
+    return state._replace(method=self._sharded_method(params).init(params))
+
+  def _kind_of_model(
+    self, workers: WorkerAxis, params: PyTree
+  ) -> tuple[bool, bool]:
+    """Returns whether the workers' models differ, and whether they share an anchor."""
+    if workers.count == 1:
+      return False, False
+
+    def analyze(params):
+      params = collectives.vary(params, workers.axis_name)
+      return collectives.own_parts(self.method, params, workers.axis_name)
+
+    own = _global_batch.trace_worker(workers, analyze, params)
+    if not own.communicates:
+      raise ValueError(
+        f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
+        'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing'
+      )
+    anchor = _anchor(own.state)
+    floats = jax.tree.structure(leaves.communicated(params))
+    is_whole = jax.tree.structure(anchor) == floats
+    return (
+      any(jax.tree.leaves(own.updates)),
+      is_whole and not any(jax.tree.leaves(anchor)),
+    )
+
+  def _follow(
+    self, dtypes: PyTree, shared: PyTree, model: PyTree, state: WorkerState
+  ) -> tuple[PyTree, WorkerState]:
+    """Moves the program's parameters to the anchor, or from time to time to the mean."""
+    floats = leaves.communicated(shared)
+    start, model = leaves.at_least_float32((floats, leaves.communicated(model)))
+    if state.bytes_sent is None:
+      updates = optax.tree.sub(_anchor(state.method), start)
+    else:
+      updates, state = self._mean_if_due(optax.tree.sub(model, start), state)
+
+    # The offsets take up what the program will lose by rounding.
+    updates = leaves.merge(updates, optax.tree.zeros_like(shared))
+    updates = jax.tree.map(jnp.astype, updates, dtypes)
+    moved = optax.apply_updates(floats, leaves.communicated(updates, shared))
+    return updates, state._replace(offsets=optax.tree.sub(model, moved))
+
+  def _mean_if_due(
+    self, offsets: PyTree, state: WorkerState
+  ) -> tuple[PyTree, WorkerState]:
+    """Returns the mean offset after 1, 2, 4, ... steps and then in each period, else zeros."""
+    axis_name, steps = self.workers.axis_name, state.steps
+    is_early = (steps < self.refresh) & (steps & (steps - 1) == 0)
+    is_due = is_early | (steps % self.refresh == 0)
+
+    def average():
+      nbytes = ledger.payload_bytes(offsets)
+      on_link = costs.link_bytes('all-reduce', nbytes, self.workers.count)
+      meter = ledger.add(state.bytes_sent, nbytes, on_link=on_link)
+      return collectives.mean(offsets, axis_name), meter
+
+    mean, meter = jax.lax.cond(
+      collectives.uniform(is_due, axis_name),
+      average,
+      lambda: (optax.tree.zeros_like(offsets), state.bytes_sent),
+    )
+    return mean, state._replace(bytes_sent=meter)
+
+  def _specs_of(self, params: PyTree) -> PyTree:
+    """Returns how the state is sharded inside a worker, by parameter."""
+    if self.specs is None:
+      inner = self.workers.inner_axes
+      return jax.tree.map(lambda x: _shards.fsdp_spec(x.shape, inner), params)
+
+    def inside(x):
+      return _shards.without_axes(getattr(x, 'spec', x), self.workers.axes)
+
+    specs = jax.tree.map(inside, _modules.unbox(self.specs))
+    return jax.tree.broadcast(specs, params)
+
+  def _sharded_method(self, params: PyTree) -> Transform:
+    if not self.workers.inner_axes:
+      return self.method
+    mesh, axis_name = self.workers.mesh, self.workers.axis_name
+    specs = self._specs_of(params)
+    return _per_shard.per_shard(self.method, specs, mesh, axis_name, None)
+
+  def _on_shards(
+    self, function: Callable[..., Any], state: Any, *trees: PyTree
+  ) -> tuple[PyTree, WorkerState]:
+    """Calls `function(*trees, state) -> (tree, state)` on each device of a worker."""
+    inner = tuple(self.workers.inner_axes)
+    if not inner:
+      return function(*trees, state)
+
+    def on_device(trees, state):
+      tree, state = function(*trees, shards.drop_axis(state))
+      return tree, shards.add_axis(state)
+
+    specs, by_device = self._specs_of(trees[0]), PartitionSpec(inner)
+    layout = shards.Layout(inner, tuple(self.workers.axes), {})
+    in_specs = ((specs,) * len(trees), by_device)
+    return layout.map(on_device, in_specs, (specs, by_device))(trees, state)
+
+
+def _has_anchor(node: Any) -> bool:
+  return 'anchor' in getattr(node, '_fields', ())
+
+
+def _anchor(state: PyTree) -> PyTree:
+  """Returns the model from which a method's rounds start; None without exactly one."""
+  found = list(filter(_has_anchor, jax.tree.leaves(state, _has_anchor)))
+  return found[0].anchor if len(found) == 1 else None
+
+
+def _start_anchor(
+  params: PyTree, state: WorkerState
+) -> tuple[PyTree, WorkerState]:
+  """Takes the first anchor from the first step, since programs load weights after `init`."""
+
+  def start(node):
+    if not _has_anchor(node):
+      return node
+    floats = leaves.at_least_float32(leaves.communicated(params))
+    anchor = leaves.select(state.steps == 0, floats, node.anchor)
+    return node._replace(anchor=anchor)
+
+  return params, jax.tree.map(start, state, is_leaf=_has_anchor)
+
+
+def _update_dtype(grad: Any, param: Any) -> Any:
+  if not jnp.issubdtype(grad.dtype, jnp.inexact):
+    return param.dtype
+  return jnp.promote_types(grad.dtype, param.dtype)
+
+
+def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:
+  del optimizer
+  operands = structure.unflatten(types)
+
+  def update(grad, param):
+    return param.update(dtype=_update_dtype(grad, param), weak_type=False)
+
+  updates = jax.tree.map(update, operands.grads, operands.params)
+  return jax.tree.leaves((updates, operands.state))
+
+
+# From the leaves of `Operands` to those of the updates and the new state
+marker = core.Primitive('update_of_workers')
+marker.multiple_results = True
+marker.def_abstract_eval(_types_of_results)

@@ -1,0 +1,121 @@
+"""The state of a wrapped optimizer, and how it lies on the mesh."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.runtime._axis import WorkerAxis
+
+
+class WorkerState(NamedTuple):
+  """The state of `Workers.wrap_optimizer`. Every leaf has a leading axis of workers.
+
+  If a worker has several devices, a second axis has one row for each of them.
+
+  Attributes:
+    steps: the number of updates so far.
+    method: the state of the method.
+    offsets: each worker's model minus the program's parameters, in float32; None if
+      all workers have the same model.
+    bytes_sent: what averaging the models has sent, see `ledger.bytes_sent`; None if the
+      method has a shared model of its own.
+  """
+
+  steps: jax.Array
+  method: Any
+  offsets: PyTree
+  bytes_sent: jax.Array | None
+
+
+def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
+  """Returns the sharding of every leaf of a `WorkerState`."""
+  if workers.mesh is None or not workers.inner_axes:
+    return workers.sharding
+  spec = PartitionSpec(workers.axis_name, tuple(workers.inner_axes))
+  return NamedSharding(workers.mesh, spec)
+
+
+def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
+  """See `Workers.shard_rows`."""
+  if state is not None:
+    shardings = jax.tree.broadcast(
+      shardings, state, is_leaf=lambda x: x is None
+    )
+  if not leaves.nodes(shardings, WorkerState):
+    raise ValueError(
+      'shard_rows: shardings must have a leaf for each array of the state of wrap_optimizer; '
+      'for a prefix, such as one sharding for all, also pass the state or its shapes'
+    )
+  rows = sharding_of(workers)
+
+  def correct(pinned):
+    if rows is None:
+      return pinned
+    return rows.spec if isinstance(pinned, PartitionSpec) else rows
+
+  return leaves.map_nodes(
+    lambda node: jax.tree.map(correct, node), shardings, WorkerState
+  )
+
+
+def is_counter(view: Any) -> bool:
+  """Whether a leaf of a view is an integer scalar. These count as equal on all workers."""
+  return not view.ndim and jnp.issubdtype(view.dtype, jnp.integer)
+
+
+def to_view(workers: WorkerAxis, row: jax.Array) -> jax.Array:
+  """Returns a leaf of one worker's state as its step sees it: counters are scalars."""
+  is_by_device = workers.inner_axes and row.ndim == 1
+  return (
+    row[0] if is_by_device and jnp.issubdtype(row.dtype, jnp.integer) else row
+  )
+
+
+def type_of_view(workers: WorkerAxis, name: str, rows: Any) -> Any:
+  """Returns the type of `to_view` of one of the rows."""
+  leading = (workers.count, math.prod(workers.inner_axes.values()))
+  leading = leading[: 1 + bool(workers.inner_axes)]
+  if rows.shape[: len(leading)] != leading:
+    raise ValueError(
+      f'wrap_step: the shape of {name!r} must begin with {leading}, as from init on these '
+      f'workers, got {rows.shape}'
+    )
+  row = jax.ShapeDtypeStruct(rows.shape[1:], rows.dtype)
+  return jax.eval_shape(lambda row: to_view(workers, row), row)
+
+
+def from_view(workers: WorkerAxis, view: jax.Array) -> jax.Array:
+  """Undoes `to_view`."""
+  inner = workers.inner_axes
+  if inner and not view.ndim:
+    return jnp.broadcast_to(view, (math.prod(inner.values()),))
+  return view
+
+
+def with_auto_axes(workers: WorkerAxis) -> WorkerAxis:
+  """Returns the same workers, on a mesh whose axes are all Auto."""
+  if workers.mesh is None or workers.sharding is None:
+    return workers
+  mesh = leaves.with_auto_axes(workers.mesh)
+  sharding = NamedSharding(mesh, workers.sharding.spec)
+  return dataclasses.replace(workers, mesh=mesh, sharding=sharding)
+
+
+def on_auto_axes(
+  workers: WorkerAxis, function: Callable[..., PyTree], specs: PyTree
+) -> Callable[..., PyTree]:
+  """Runs a function with Auto axes. On an Explicit mesh, its results get these specs."""
+  if workers.mesh is None or not workers.mesh.explicit_axes:
+    return function
+  mesh = workers.mesh
+  shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
+  return jax.sharding.auto_axes(function, out_sharding=shardings)

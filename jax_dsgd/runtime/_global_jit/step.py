@@ -1,0 +1,225 @@
+"""Runs the unchanged step of a program with one global `jit` on each worker.
+
+The step is traced twice. The trace on one worker's examples runs on every worker, and
+gives the updates, the new state and all results that depend on the batch. The trace on
+the global batch gives the other results, such as the new parameters and a count of
+examples. Nothing else of it is computed.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend import core
+from jax.sharding import PartitionSpec
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import checks, jaxprs
+from jax_dsgd.runtime import _global_batch, _pins
+from jax_dsgd.runtime._axis import WorkerAxis
+from jax_dsgd.runtime._global_jit import optimizer, results, rows, worker
+from jax_dsgd.runtime._global_jit.call import Call
+from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
+
+
+def wrap_step(
+  workers: WorkerAxis,
+  step: Callable[..., Any],
+  batch: str | Sequence[str],
+  batch_axis: int,
+  metrics: results.Metrics,
+) -> Callable[..., Any]:
+  """See `Workers.wrap_step`."""
+  batch = tuple(batch) if isinstance(batch, (tuple, list)) else (batch,)
+  for name in batch:
+    parameters = tuple(inspect.signature(step).parameters)
+    checks.choice('wrap_step: batch', name, parameters)
+  batch_axis = checks.integer('wrap_step: batch_axis', batch_axis, at_least=0)
+  patterns = results.patterns_of(metrics)
+
+  @functools.wraps(step)
+  def wrapped(*args, **kwargs):
+    call = Call(step, *args, **kwargs)
+    traces = Traces(workers, call, batch, batch_axis)
+    arrays = _with_checked_shardings(traces, call.arrays)
+
+    # What the workers compute.
+    row_spec = getattr(rows.sharding_of(workers), 'spec', None)
+    whole = traces.whole.closed.jaxpr
+    specs = (
+      {
+        i: row_spec if traces.is_row_result[i] else _spec(whole.outvars[i])
+        for i in traces.own_results
+      },
+      [_spec(v) for v in _shared_values(traces, whole)],
+    )
+    on_workers = functools.partial(_on_workers, traces, patterns)
+    outputs, shared = rows.on_auto_axes(workers, on_workers, specs)(
+      arrays, traces.part.closed.consts
+    )
+
+    outputs |= _other_results(traces, arrays, shared)
+    return call.finish(traces.whole, [outputs[i] for i in sorted(outputs)])
+
+  return wrapped
+
+
+def _spec(atom: Any) -> PartitionSpec:
+  return atom.aval.sharding.spec
+
+
+def _with_checked_shardings(traces: Traces, arrays: list[Any]) -> list[Any]:
+  whole = traces.whole.closed.jaxpr
+  params = [
+    jax.tree.map(lambda v: v.aval, operands_of(eqn).params)
+    for eqn in markers(whole)
+  ]
+  state = {i: x for i, x in enumerate(arrays) if traces.is_row[i]}
+  state = _pins.checked(
+    traces.workers,
+    state,
+    params,
+    fix='pass the shardings that you pin through Workers.shard_rows',
+  )
+  return [state.get(i, x) for i, x in enumerate(arrays)]
+
+
+def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
+  """Returns the variables that are equal on all workers, and that only they know.
+
+  These are the counters of the state, and the updates.
+  """
+  state = [v for v, x in zip(jaxpr.invars, traces.is_row, strict=True) if x]
+  updates = []
+  for eqn in markers(jaxpr):
+    count = len(jax.tree.leaves(operands_of(eqn).grads))
+    updates += eqn.outvars[:count]
+    state += eqn.outvars[count:]
+  return updates + [v for v in state if rows.is_counter(v.aval)]
+
+
+def _on_workers(
+  traces: Traces,
+  patterns: Mapping[str, str],
+  arrays: list[Any],
+  constants: list[Any],
+) -> tuple[dict[int, Any], list[Any]]:
+  """Returns the results that differ between workers by position, and the shared values."""
+  workers = rows.with_auto_axes(traces.workers)
+  own, shared = {}, {}
+  for i, x in enumerate(arrays):
+    if traces.is_batch[i]:
+      axis = traces.batch_axis
+      shape = (*x.shape[:axis], workers.count, -1, *x.shape[axis + 1 :])
+      own[i] = jnp.moveaxis(x.reshape(shape), axis, 0)
+    else:
+      (own if traces.is_row[i] else shared)[i] = x
+  outputs, equal = workers.run(
+    functools.partial(_one_worker, traces, workers),
+    (own,),
+    (shared, constants),
+    check_vma=False,
+  )
+
+  for i, x in outputs.items():
+    name = traces.whole.results.names[i]
+    shape = traces.whole.closed.out_avals[i].shape
+    if traces.is_row_result[i]:
+      if workers.mesh is not None:
+        sharding = rows.sharding_of(workers)
+        outputs[i] = jax.lax.with_sharding_constraint(x, sharding)
+    elif x.shape[1:] != shape:
+      outputs[i] = results.concatenate(name, x, shape)
+    else:
+      reduction = results.reduction_of(name, x.dtype, patterns)
+      start = shared.get(traces.start_of_total(i))
+      outputs[i] = results.reduce(x, reduction, start)
+  return outputs, _global_batch.first(workers, equal)
+
+
+def _one_worker(
+  traces: Traces,
+  workers: WorkerAxis,
+  own: dict[int, Any],
+  shared: dict[int, Any],
+  constants: list[Any],
+) -> tuple[dict[int, Any], list[Any]]:
+  """Runs the step of one worker. Arguments and results are by position."""
+  jaxpr = traces.part.closed.jaxpr
+  arrays = shared | own
+
+  # The step sees the worker's own model in place of the parameters.
+  models = traces.own_models
+  for eqn, (params, state) in models.items():
+    model = eqn.params['optimizer'].own_model(
+      *jax.tree.map(arrays.get, (params, state))
+    )
+    arrays |= zip(jax.tree.leaves(params), jax.tree.leaves(model), strict=True)
+  for i in own:
+    if traces.is_row[i]:
+      arrays[i] = rows.to_view(workers, own[i])
+
+  def update(eqn, args):
+    operands = eqn.params['structure'].unflatten(args)
+    state = jax.tree.map(lambda x: rows.from_view(workers, x), operands.state)
+    params = operands.params
+    if eqn in models:
+      params = jax.tree.map(shared.get, models[eqn][0])
+    updates, state = eqn.params['optimizer'].update_worker(
+      operands._replace(state=state), params
+    )
+    state = jax.tree.map(lambda x: rows.to_view(workers, x), state)
+    return jax.tree.leaves((updates, state))
+
+  wanted = [jaxpr.outvars[i] for i in traces.own_results]
+  program = jaxpr.replace(
+    outvars=wanted + _shared_values(traces, jaxpr),
+    debug_info=jaxpr.debug_info._replace(result_paths=None),
+  )
+  index = collectives.worker_index(workers.axis_name)
+  values = worker.Interpreter(workers, index, update).run(
+    core.ClosedJaxpr(program, constants),
+    traces.sources,
+    *(arrays[i] for i in sorted(arrays)),
+  )
+  outputs = {
+    i: rows.from_view(workers, x) if traces.is_row_result[i] else x
+    for i, x in zip(traces.own_results, map(jnp.asarray, values), strict=False)
+  }
+  return outputs, values[len(wanted) :]
+
+
+def _other_results(
+  traces: Traces, arrays: list[Any], shared: list[Any]
+) -> dict[int, Any]:
+  """Returns by position the results that are equal on all workers, from the global trace."""
+  closed = traces.whole.closed
+  jaxpr = closed.jaxpr
+  values = jaxprs.bound(closed, arrays)
+  for v, is_row in zip(jaxpr.invars, traces.is_row, strict=True):
+    if is_row:
+      del values[v]
+  values.update(zip(_shared_values(traces, jaxpr), shared, strict=True))
+  wanted = {
+    i: v for i, v in enumerate(jaxpr.outvars) if i not in traces.own_results
+  }
+
+  needed = dict.fromkeys(jaxprs.variables(list(wanted.values())))
+  eqns = []
+  for eqn in reversed(jaxpr.eqns):
+    is_needed = any(v in needed for v in eqn.outvars)
+    if is_needed and eqn.primitive is not optimizer.marker:
+      eqns.insert(0, eqn)
+      needed.update(dict.fromkeys(jaxprs.variables(eqn.invars)))
+
+  # A call may take a row for the sake of another of its results.
+  computed = {v for eqn in eqns for v in eqn.outvars}
+  inputs = [v for v in needed if v not in computed]
+  args = [values[v] if v in values else jnp.zeros_like(v.aval) for v in inputs]
+  run = jaxprs.as_function(jaxpr, inputs, list(wanted.values()), eqns)
+  return dict(zip(wanted, map(jnp.asarray, run(*args)), strict=True))

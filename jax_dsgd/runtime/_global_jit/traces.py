@@ -1,0 +1,200 @@
+"""The two traces of a step, and what follows from them about its arguments and results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import NamedSharding
+
+from jax_dsgd._internal import jaxprs
+from jax_dsgd.runtime import _shards
+from jax_dsgd.runtime._axis import WorkerAxis
+from jax_dsgd.runtime._global_jit import optimizer, rows, worker
+from jax_dsgd.runtime._global_jit.call import Call, Traced
+
+
+class Traces:
+  """A step, traced on the global batch and on one worker's examples.
+
+  Both traces see one worker's state. Positions count the arrays of a `Call`.
+
+  Attributes:
+    is_batch: whether each argument has examples.
+    is_row: whether each argument belongs to a `WorkerState`.
+    is_row_result: the same for each result.
+    whole: the trace on the global batch.
+    part: the trace on one worker's examples.
+    sources: those of each argument, see `worker.sources`.
+    own_results: the positions of the results that differ between workers.
+    own_models: for each marker in `part` whose workers have their own models, the
+      positions of its parameters and of its state.
+  """
+
+  def __init__(
+    self, workers: WorkerAxis, call: Call, batch: Sequence[str], batch_axis: int
+  ):
+    if not any(isinstance(x, jax.core.Tracer) for x in call.arrays):
+      raise ValueError(
+        'wrap_step: the wrapped step must run under jit: write jax.jit(workers.wrap_step(...))'
+      )
+    self.workers = workers
+    self.batch_axis = batch_axis
+    self._call = call
+    self.is_batch = [x.split('/')[0] in batch for x in call.arguments.names]
+    if not any(self.is_batch):
+      raise ValueError(
+        f'wrap_step: the batch {batch} must have arrays, got none'
+      )
+    self.is_row = list(call.arguments.is_row)
+    self.whole = self._trace_whole()
+    self.part = self._trace_part()
+    self.is_row_result = self.whole.results.is_row
+
+    jaxpr = self.part.closed.jaxpr
+    self._origin = worker.origin(jaxpr)
+    self._positions = {v: i for i, v in enumerate(jaxpr.invars)}
+    self.sources = [self._source(i, v.aval) for v, i in self._positions.items()]
+    self.own_results = self._own_results()
+    self.own_models = {
+      eqn: jax.tree.map(self._position, (operands.params, operands.state))
+      for eqn in markers(jaxpr)
+      if (operands := operands_of(eqn)).state.offsets is not None
+    }
+
+  def start_of_total(self, result: int) -> int | None:
+    """Returns the position of x, for a result of the form x + y with an argument x."""
+    _, eqn = self._origin(self.part.closed.jaxpr.outvars[result])
+    while eqn is not None and eqn.primitive.name == 'convert_element_type':
+      _, eqn = self._origin(eqn.invars[0])
+    if eqn is None or eqn.primitive.name != 'add':
+      return None
+    for term in eqn.invars:
+      term, cast = self._origin(term)
+      if cast is not None and cast.primitive.name == 'convert_element_type':
+        term = cast.invars[0]
+      if jaxprs.variables([term]) and term in self._positions:
+        return self._positions[term]
+    return None
+
+  def _trace_whole(self) -> Traced:
+    while True:
+      try:
+        traced = self._call.trace(self._types(is_part=False))
+        break
+      except optimizer.HasRowsError as error:
+        (found,) = error.args
+        if all(self.is_row[i] for i in found):
+          raise ValueError(
+            'wrap_step: the state that update gets must be an argument of the step'
+          ) from None
+        self.is_row = [x or i in found for i, x in enumerate(self.is_row)]
+    jaxpr = traced.closed.jaxpr
+    everywhere = [
+      x for x in jaxprs.equations(jaxpr) if x.primitive is optimizer.marker
+    ]
+    if not everywhere or len(everywhere) > len(markers(jaxpr)):
+      raise ValueError(
+        'wrap_step: the step must call the update of wrap_optimizer itself, outside of any jit, '
+        'scan or cond: wrap the innermost step, and put optax.MultiSteps and the like inside '
+        'wrap_optimizer'
+      )
+    return traced
+
+  def _trace_part(self) -> Traced:
+    types = self._types(is_part=True)
+    try:
+      traced = self._call.trace(types)
+    except Exception as error:
+      raise ValueError(
+        f"wrap_step: the step must also run on one worker's 1/{self.workers.count} of the batch: "
+        "take sizes from the batch's shape, and remove the workers' axis from Explicit "
+        f'shardings. It raised: {str(error).splitlines()[0]}'
+      ) from error
+    if traced.results.names != self.whole.results.names:
+      raise ValueError(
+        'wrap_step: the number of results must not depend on the size of the batch'
+      )
+    return traced
+
+  def _types(self, *, is_part: bool) -> list[Any]:
+    types = []
+    for i, x in enumerate(self._call.arrays):
+      name = self._call.arguments.names[i]
+      if self.is_row[i]:
+        x = rows.type_of_view(self.workers, name, x)
+      elif self.is_batch[i] and is_part:
+        x = self._type_of_part(name, jax.typeof(x))
+      types.append(x)
+    return types
+
+  def _type_of_part(self, name: str, x: Any) -> jax.ShapeDtypeStruct:
+    """Returns the type of one worker's examples, sharded as the batch is where it can be."""
+    axis, count = self.batch_axis, self.workers.count
+    if x.ndim <= axis or x.shape[axis] % count:
+      raise ValueError(
+        f'wrap_step: axis {axis} of {name!r} must have examples for each of {count} workers, got '
+        f'the shape {x.shape}: set batch_axis, or pass what has no examples as another argument'
+      )
+    shape = (*x.shape[:axis], x.shape[axis] // count, *x.shape[axis + 1 :])
+    mesh, spec = x.sharding.mesh, x.sharding.spec
+    if not mesh.explicit_axes:
+      return jax.ShapeDtypeStruct(shape, x.dtype)
+    if shape[axis] % math.prod(
+      mesh.shape[a] for a in jax.tree.leaves(spec[axis])
+    ):
+      spec = _shards.without_axes(spec, self.workers.axes)
+    sharding = NamedSharding(mesh, spec)
+    return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
+
+  def _source(self, i: int, x: Any) -> int:
+    if self.is_batch[i]:
+      return worker.BATCH
+    if self.is_row[i]:
+      return 0 if rows.is_counter(x) else worker.ROWS
+    is_weight = x.ndim and jnp.issubdtype(x.dtype, jnp.inexact)
+    return worker.WEIGHTS if is_weight else 0
+
+  def _own_results(self) -> list[int]:
+    jaxpr = self.part.closed.jaxpr
+    shapes = {
+      v.aval.shape
+      for eqn in markers(jaxpr)
+      for v in jax.tree.leaves(operands_of(eqn).params)
+    }
+    own = []
+    for i, source in enumerate(worker.sources(jaxpr, self.sources)):
+      differs = source & (worker.BATCH | worker.ROWS)
+      if differs or self.is_row_result[i]:
+        own.append(i)
+      shape = self.whole.closed.out_avals[i].shape
+      is_model = source & worker.UPDATES and shape and shape in shapes
+      if differs and is_model and not self.is_row_result[i]:
+        raise ValueError(
+          f'wrap_step: the result {self.whole.results.names[i]!r} depends on the updates and on '
+          "one worker's batch, so the workers' parameters would differ: to skip steps that are "
+          'not finite, put transforms.skip_nonfinite around the method'
+        )
+    return own
+
+  def _position(self, atom: Any) -> int:
+    atom, _ = self._origin(atom)
+    if not jaxprs.variables([atom]) or atom not in self._positions:
+      raise ValueError(
+        'wrap_step: with gossip or local steps, update must get the parameters and the state as '
+        'they are among the arguments of the step: cast a copy for the loss instead'
+      )
+    return self._positions[atom]
+
+
+def markers(jaxpr: Any) -> list[Any]:
+  """Returns the equations at which a step calls `update`."""
+  return [eqn for eqn in jaxpr.eqns if eqn.primitive is optimizer.marker]
+
+
+def operands_of(marker: Any) -> optimizer.Operands:
+  """Returns the variables that a marker takes."""
+  return marker.params['structure'].unflatten(marker.invars)
