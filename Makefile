@@ -14,6 +14,7 @@ PYTEST := -m pytest -n $(JOBS) --max-worker-restart=0 --dist=loadfile --doctest-
 ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces.
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
+  tests/project/one_jit_programs_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py \
   tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \
   tests/laws/sites_test.py tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan

@@ -7,9 +7,9 @@
 # ---
 
 # %% [markdown]
-# # 1. Your own model, eight workers, ten lines
+# # 1. Your own model, eight workers, four lines
 #
-# This notebook trains a Flax model on eight workers. Only ten lines differ from
+# This notebook trains a Flax model on eight workers. Only four lines differ from
 # the program for one device. Then it shows what compression saves.
 
 # %%
@@ -53,26 +53,24 @@ def loss(params, batch):
 graph = nnx.graphdef(Network(nnx.Rngs(0)))
 
 # %% [markdown]
-# ## Ten lines for eight workers
+# ## Four lines for eight workers
 #
-# `value_and_grad` gives each worker an eighth of the batch, and returns one
-# gradient per worker. `reduce` runs a method on these, and returns one update. Here
-# each worker runs your optimizer, sends one bit per entry of its update, and adds
-# what the bits lose to its next one. That is *error feedback*.
+# The step is that of plain optax. `wrap_step` runs it on each worker's eighth of the
+# batch, and `wrap_optimizer` puts a method in the optimizer's place. Here each
+# worker runs your optimizer, sends one bit per entry of its update, and adds what
+# the bits lose to its next one. That is *error feedback*.
 
 # %%
 workers = dsgd.runtime.emulate(8)
 steps = 400
 adamw = optax.adamw(optax.cosine_decay_schedule(0.01, steps))
-tx = workers.reduce(
-  dsgd.algorithms.compressed_updates(adamw, axis_name='workers')
-)
+tx = workers.wrap_optimizer(dsgd.error_feedback(adamw, axis_name='workers'))
 
 
 @jax.jit(static_argnums=0)
+@workers.wrap_step
 def train_step(tx, params, state, batch):
-  _, gradients = workers.value_and_grad(loss)(params, batch)
-  updates, state = tx.update(gradients, state, params)
+  updates, state = tx.update(jax.grad(loss)(params, batch), state, params)
   return optax.apply_updates(params, updates), state
 
 
@@ -85,8 +83,7 @@ def train_step(tx, params, state, batch):
 #
 # We train with five seeds, and compare with the exact mean of all gradients, and with
 # a majority vote on the signs of the workers' updates.
-# `bytes_on_link` counts what the network carries: every worker receives the
-# compressed messages of all others.
+# `bytes_on_link` counts what the network carries.
 
 
 # %%
@@ -107,16 +104,12 @@ def train(tx, seed):
 
 
 evaluate = jax.jit(loss)
-all_reduce = dsgd.transforms.mean_over('workers')
-# Every entry moves by the learning rate, so that must be lower.
-vote_rate = optax.cosine_decay_schedule(0.0025, steps)
-vote = dsgd.algorithms.majority_vote(
-  optax.adamw(1.0), vote_rate, axis_name='workers'
-)
+all_reduce = optax.chain(dsgd.transforms.mean_over('workers'), adamw)
+vote = dsgd.sign_momentum(adamw, axis_name='workers')
 methods = {
-  'all-reduce': optax.chain(workers.reduce(all_reduce), adamw),
+  'all-reduce': workers.wrap_optimizer(all_reduce),
   'error feedback': tx,
-  'sign momentum': workers.reduce(vote),
+  'sign momentum': workers.wrap_optimizer(vote),
 }
 results = {}
 for name, method in methods.items():
@@ -127,7 +120,7 @@ for name, method in methods.items():
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
 dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
 axes.set_xlabel('bytes on a link, per worker')
-axes.set_title('One bit per entry: 8 times fewer link bytes')
+axes.set_title('One bit per entry: a fraction of the link bytes')
 plt.show()
 for name, (on_link, losses) in results.items():
   final = dsgd.plots.plus_minus(losses[:, -1])

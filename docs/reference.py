@@ -184,7 +184,9 @@ def module_pages() -> Iterator[tuple[str, str]]:
   summaries = {'methods': 'The five methods at the top of the package.'}
   members = (describe(jax_dsgd, name) for name in methods)
   yield 'reference/methods.rst', '\n'.join([heading('Five methods'), *members])
-  for name in sorted({*jax_dsgd.__all__, *PARTS} - {'algorithms', *methods}):
+  for name in sorted(
+    {*jax_dsgd.__all__, *PARTS} - {'algorithms', 'audit', *methods}
+  ):
     module = importlib.import_module(f'jax_dsgd.{name}')
     summaries[name] = summary_of(module.__doc__)
     text = [heading(name), f'.. automodule:: {module.__name__}', '']

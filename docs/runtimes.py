@@ -30,8 +30,8 @@ and across sites.** The table shows where they differ.
 
 * **Your step passes** an [extra argument](../extend.md#a-transform) to `update`. The
   trainer does that for you.
-* **One copy of the parameters** suffices with [`workers.reduce`](../add_to_your_program.md).
-  Other methods need a model per worker.
+* **One copy of the parameters** suffices where all workers get the same update. For other
+  methods, [`wrap_optimizer`](../add_to_your_program.md#gossip-and-local-steps) keeps a model per worker.
 * With **`elastic_steps`**, a mesh [goes on without a lost process](../cluster.md#elastic-training).
 * **Sites may leave**, and [training goes on](../sites.md#when-members-change). Other methods
   wait for a lost site.

@@ -75,7 +75,7 @@ def worker_entry(table: np.ndarray, axis_name: Axes) -> jax.Array | float:
 
 def vary(tree: PyTree, axis_name: Axes) -> PyTree:
   """Returns the same values, typed as varying over the axis."""
-  names = [name for name in axis_names(axis_name) if _types_are_checked(name)]
+  names = [name for name in axis_names(axis_name) if types_are_checked(name)]
   return jax.tree.map(lambda x: _vary_leaf(x, names), tree) if names else tree
 
 
@@ -117,7 +117,7 @@ def require_varying(
   Raises:
     ValueError: naming the first such leaf.
   """
-  if not _types_are_checked(axis_name):
+  if not types_are_checked(axis_name):
     return
   for name, tree in (('updates', updates), ('params', params)):
     sent = leaves.communicated(tree)
@@ -167,7 +167,7 @@ def uses_gloo() -> bool:
   return is_cpu and jax.process_count() > 1
 
 
-def _types_are_checked(axis_name: Axes) -> bool:
+def types_are_checked(axis_name: Axes) -> bool:
   """Whether types record what varies over the axis: `shard_map` with `check_vma=True`."""
   varying = _varying_axes(worker_index(axis_name))
   return varying.issuperset(axis_names(axis_name))

@@ -13,7 +13,12 @@ from jax.extend import core
 
 from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives._axes import Axes, axis_names, cut_axis
+from jax_dsgd.collectives._axes import (
+  Axes,
+  axis_names,
+  cut_axis,
+  types_are_checked,
+)
 
 # Primitives that name an axis and send nothing.
 _LOCAL = ('axis_index', 'pvary')
@@ -102,7 +107,9 @@ def own_parts(
 
   def step(name, own):
     """From the parameters and the state to the same after one update."""
-    own = _own_values(program, is_sent + own[count:] + own[:count], name)
+    # Without types that record what varies, the rules are those of a cut.
+    with cut_axis(cut_axis.value if types_are_checked(name) else name):
+      own = _own_values(program, is_sent + own[count:] + own[:count], name)
     return [x and y for x, y in zip(own, is_sent, strict=False)] + own[count:]
 
   start = [False] * len(program.outvars)

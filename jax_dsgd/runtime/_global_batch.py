@@ -113,7 +113,7 @@ def reduce(
     # The method needs the annotations of the parameters, as its `init` made them.
     structure = jax.tree.structure(state)
     state = _annotated_like(updates, state)
-    state = _pins.checked(workers, state, params, fix=_SHARD_ROWS)
+    state = _pins.checked(workers, state, params, fix=_SHARD_ROWS, inputs=True)
     updates, state = workers.run(
       update_of_worker, rows=(updates, state, control), shared=(params,)
     )
@@ -187,7 +187,10 @@ def _require_mean_gradient(
 
 
 def trace_worker(
-  workers: WorkerAxis, check: Callable[..., Any], *args: PyTree
+  workers: WorkerAxis,
+  check: Callable[..., Any],
+  *args: PyTree,
+  check_vma: bool = True,
 ) -> Any:
   """Calls a function for one worker with shapes alone, and returns its static result.
 
@@ -213,8 +216,14 @@ def trace_worker(
     in_specs=PartitionSpec(),
     out_specs=PartitionSpec(),
     axis_names=set(workers.axes),
+    check_vma=check_vma,
   )
-  jax.eval_shape(in_shards, *args)
+  if workers.mesh is None:  # The caller may have set another mesh.
+    shapes = jax.tree.map(leaves.shape_of, jax.eval_shape(lambda x: x, args))
+    with jax.sharding.use_abstract_mesh(mesh):
+      jax.eval_shape(in_shards, *shapes)
+  else:
+    jax.eval_shape(in_shards, *args)
   return result
 
 

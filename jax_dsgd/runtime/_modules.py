@@ -110,6 +110,15 @@ def unbox(tree: PyTree) -> PyTree:
   return _map_nodes(lambda box: jax.tree.leaves(box)[0], tree, is_box)
 
 
+def annotation(x: Any) -> tuple[Any, ...]:
+  """Returns the axis names of a box or an Explicit array, by dimension; () if it has none."""
+  array = unbox(x)
+  if any(spec := jax.typeof(array).sharding.spec):
+    return tuple(spec)
+  names = getattr(x, 'out_sharding', None) or getattr(x, 'names', ())
+  return tuple(getattr(names, 'spec', names))
+
+
 def map_annotations(
   function: Callable[[tuple[Any, ...], Any], tuple[Any, ...]], tree: PyTree
 ) -> PyTree:

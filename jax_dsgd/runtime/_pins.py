@@ -24,7 +24,12 @@ _DIMENSIONS = re.compile(r'#sdy\.sharding<.*?, \[(\{.*\})?\]')
 
 
 def checked(
-  workers: WorkerAxis, rows: PyTree, params: PyTree, *, fix: str
+  workers: WorkerAxis,
+  rows: PyTree,
+  params: PyTree,
+  *,
+  fix: str,
+  inputs: bool = False,
 ) -> PyTree:
   """Returns the rows. Warns if they are not sharded by worker, or if the parameters are.
 
@@ -33,6 +38,8 @@ def checked(
     rows: a state with one row per worker.
     params: the one copy of the parameters.
     fix: what to do about the rows.
+    inputs: whether to check the rows among the program's arguments too, and not only among
+      its results. They show the effect of a constraint in the previous step.
   """
   arrays, structure = jax.tree.flatten(rows)
   if workers.mesh is None or workers.count == 1 or not arrays:
@@ -45,6 +52,7 @@ def checked(
       params=tuple(x.shape for x in jax.tree.leaves(leaves.arrays(params))),
       axes=tuple(name for name, size in workers.axes.items() if size > 1),
       fix=fix,
+      inputs=inputs,
     )
   return structure.unflatten(arrays)
 
@@ -57,6 +65,7 @@ def _lower(
   params: tuple[Shape, ...],
   axes: tuple[str, ...],
   fix: str,
+  inputs: bool,
 ) -> list[Any]:
   main = ctx.module_context.module.body.operations[0]
   arguments = _shardings(main, main.type.inputs, 'arg_attrs')
@@ -68,7 +77,7 @@ def _lower(
   # Arrays are told by their shapes, so all arrays of a shape must be affected.
   if any(
     rows in side and all(x and not names_axis(x[:1]) for x in side[rows])
-    for side in (arguments, results)
+    for side in (results, arguments)[: 1 + inputs]
   ):
     warnings.warn(
       f"the optimizer's state is not sharded over the workers' axis {axes[0]!r}, so XLA may "

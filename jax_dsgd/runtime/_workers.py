@@ -298,8 +298,9 @@ class Workers(WorkerAxis):
         parameters without Flax's boxes, and gets no `grad_fn`.
       specs: if a worker has several devices, the PartitionSpec or sharding of each
         parameter, or a prefix of that tree. The method runs on each shard, as with
-        `per_shard`. None cuts each leaf along its largest dimension, and XLA moves
-        gradients inside a worker where your model is sharded otherwise.
+        `per_shard`. None takes them from Explicit types and from Flax's annotations
+        with mesh axes, and else cuts the largest dimensions. Where your model is
+        sharded otherwise, XLA moves gradients and updates inside the worker.
       refresh: under gossip, the steps between the dense all-reduces that set the
         parameters to the mean. The first period also has one after 1, 2, 4, ...
         steps. The ledger counts them, and they do not change the workers' models.

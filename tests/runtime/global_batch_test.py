@@ -7,8 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen, nnx
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
+import jax_dsgd as dsgd
 from jax_dsgd import (
   compressors,
   ledger,
@@ -257,3 +259,72 @@ def test_a_parameter_without_a_mean_gradient_is_named():
 
   with pytest.raises(ValueError, match="averaged=True .* leaf 'bias'"):
     workers.value_and_grad(forgetful, averaged=True)(params, batch)
+
+
+def sharded_workers():
+  return runtime.on_mesh(runtime.make_mesh(data=2, model=2), 'data')
+
+
+SIGNS_OF_ADAM = dsgd.error_feedback(optax.adam(0.1), axis_name='data')
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('side', ['in_shardings', 'out_shardings'])
+def test_reduce_warns_if_its_rows_are_pinned_as_replicated(side):
+  workers = sharded_workers()
+  tx = workers.reduce(SIGNS_OF_ADAM)
+  params = jnp.ones((8, 8))
+  args = (jnp.ones((2, 8, 8)), tx.init(params), params)
+  jax.jit(tx.update).lower(*args)
+  update = jax.jit(tx.update, **{side: workers.replicated})
+  with pytest.warns(
+    UserWarning, match="not sharded over the workers' axis 'data'"
+  ):
+    update.lower(*jax.device_get(args))
+
+
+@pytest.mark.slow
+def test_reduce_puts_the_workers_axis_into_the_annotations_of_linen():
+  tx = sharded_workers().reduce(SIGNS_OF_ADAM)
+  params = {'kernel': linen.Partitioned(jnp.ones((33, 8)), (None, 'model'))}
+  state = tx.init(params)
+  specs = optax.tree.get(linen.get_partition_spec(state), 'mu')
+  assert specs == {'kernel': jax.P('data', None, 'model')}
+  gradients = jax.tree.map(lambda x: jnp.stack([x, x]), params)
+  updates, new_state = jax.jit(tx.update)(gradients, state, params)
+  assert jax.tree.structure((updates, new_state)) == jax.tree.structure(
+    (params, state)
+  )
+
+
+@pytest.mark.slow
+def test_reduce_puts_the_workers_axis_into_the_annotations_of_nnx():
+  workers = sharded_workers()
+  with jax.set_mesh(workers.mesh):
+    annotation = {'out_sharding': (None, 'model')}
+    layer = nnx.Linear(33, 8, rngs=nnx.Rngs(0), kernel_metadata=annotation)
+    optimizer = nnx.Optimizer(
+      layer, workers.reduce(SIGNS_OF_ADAM), wrt=nnx.Param
+    )
+    specs = {
+      x.sharding.spec
+      for x in jax.tree.leaves(optimizer)
+      if x.shape == (2, 33, 8)
+    }
+    assert specs == {jax.P('data', None, 'model')}
+    assert layer.kernel.out_sharding == (None, 'model')
+    gradients = jax.tree.map(
+      lambda x: jnp.ones((2, *x.shape)), nnx.state(layer)
+    )
+    optimizer.update(layer, gradients)
+    np.testing.assert_allclose(layer.bias[...], -0.1, atol=0.08)
+
+
+def test_a_named_sharding_in_the_loss_is_explained():
+  workers = sharded_workers()
+  columns = jax.NamedSharding(workers.mesh, jax.P(None, 'model'))
+  gradient = workers.value_and_grad(
+    lambda w, x: jax.lax.with_sharding_constraint(x @ w, columns).mean()
+  )
+  with pytest.raises(ValueError, match='pass its PartitionSpec alone'):
+    jax.eval_shape(gradient, jnp.ones((8, 8)), jnp.ones((4, 8)))

@@ -15,10 +15,7 @@ from jax_dsgd._internal import costs, hlo, notes
 
 _FRAME = re.compile(r'stack_frame_id=(\d+)')
 _SOURCE = re.compile(r'source_file="(.*?)" source_line=(\d+)')
-_PRIMITIVE = re.compile(
-  r'op_name="[^"]*\b(p(sum|m|permute)|all_|reduce_sc)\w*"'
-)
-_OURS = re.compile(r'jax_dsgd[/\\]collectives[/\\]')
+_OURS = re.compile(r'jax_dsgd.collectives._(reductions|programs|mixing)\.py')
 
 
 class Transfer(NamedTuple):
@@ -82,7 +79,6 @@ def transfers(text: str, worker_of: np.ndarray) -> list[Transfer]:
       source = lines.get(frame[1], '')
     elif place := _SOURCE.search(instruction.line):
       source = f'{place[1]}:{place[2]}'
-    is_ours = _OURS.search(source) and _PRIMITIVE.search(instruction.line)
     result.append(
       Transfer(
         kind=collective.kind,
@@ -91,7 +87,7 @@ def transfers(text: str, worker_of: np.ndarray) -> list[Transfer]:
         inside=round(inside),
         every_step=every_step,
         source=source,
-        of_method=bool(is_ours),
+        of_method=bool(_OURS.search(source)),
       )
     )
   return sorted(result, key=lambda x: (-x.between, -x.inside))

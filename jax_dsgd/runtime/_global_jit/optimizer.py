@@ -59,16 +59,22 @@ class Optimizer:
   method: Transform
   specs: PyTree
   refresh: int
+  # By the shapes of the parameters, the spec of each inside a worker, as `init` chose it
+  _layouts: dict[Any, list[PartitionSpec]] = dataclasses.field(
+    default_factory=dict
+  )
 
   def init(self, params: PyTree) -> WorkerState:
     """Returns the rows of all workers."""
-    params = _modules.unbox(_modules.parameters(params))
+    boxed = _modules.parameters(params)
+    params = _modules.unbox(boxed)
     if not jax.tree.leaves(params):
       # Such as the placeholder of `optax.tree.map_params`: no leaf is like a parameter.
       raise ValueError(
         'wrap_optimizer: params must have arrays, got none; take the shardings of the '
         'state from Workers.shard_rows'
       )
+    self._layouts[_shapes(params)] = self._choose_specs(boxed)
     workers = rows.with_auto_axes(self.workers)
 
     def init(params):
@@ -79,7 +85,7 @@ class Optimizer:
         return state
       return jax.lax.with_sharding_constraint(state, rows.sharding_of(workers))
 
-    spec = getattr(rows.sharding_of(self.workers), 'spec', None)
+    spec = rows.spec_of(self.workers)
     return jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
 
   def update(
@@ -123,12 +129,12 @@ class Optimizer:
     method = self._sharded_method(model)
     updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
-    dtypes = jax.tree.map(_update_dtype, grads, model)
+    like = jax.tree.map(_type_of_update, grads, model)
     if state.offsets is not None:
       model = optax.apply_updates(model, updates)
-      follow = functools.partial(self._follow, dtypes)
+      follow = functools.partial(self._follow, like)
       updates, state = self._on_shards(follow, state, shared, model)
-    return jax.tree.map(jnp.astype, updates, dtypes), state
+    return jax.tree.map(lambda x, y: x.astype(y.dtype), updates, like), state
 
   def _init_worker(
     self, is_own: bool, is_anchored: bool, params: PyTree
@@ -152,11 +158,12 @@ class Optimizer:
     if workers.count == 1:
       return False, False
 
-    def analyze(params):
-      params = collectives.vary(params, workers.axis_name)
-      return collectives.own_parts(self.method, params, workers.axis_name)
-
-    own = _global_batch.trace_worker(workers, analyze, params)
+    own = _global_batch.trace_worker(
+      workers,
+      lambda x: collectives.own_parts(self.method, x, workers.axis_name),
+      params,
+      check_vma=False,  # `optax.adafactor` and `optax.MultiSteps` fail with it.
+    )
     if not own.communicates:
       raise ValueError(
         f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
@@ -171,21 +178,22 @@ class Optimizer:
     )
 
   def _follow(
-    self, dtypes: PyTree, shared: PyTree, model: PyTree, state: WorkerState
+    self, like: PyTree, shared: PyTree, model: PyTree, state: WorkerState
   ) -> tuple[PyTree, WorkerState]:
     """Moves the program's parameters to the anchor, or from time to time to the mean."""
     floats = leaves.communicated(shared)
-    start, model = leaves.at_least_float32((floats, leaves.communicated(model)))
+    start = leaves.at_least_float32(floats)
+    model = _rounded(leaves.communicated(model), floats)
     if state.bytes_sent is None:
       updates = optax.tree.sub(_anchor(state.method), start)
     else:
       updates, state = self._mean_if_due(optax.tree.sub(model, start), state)
 
     # The offsets take up what the program will lose by rounding.
-    updates = leaves.merge(updates, optax.tree.zeros_like(shared))
-    updates = jax.tree.map(jnp.astype, updates, dtypes)
-    moved = optax.apply_updates(floats, leaves.communicated(updates, shared))
-    return updates, state._replace(offsets=optax.tree.sub(model, moved))
+    updates = _rounded(updates, leaves.communicated(like, shared))
+    moved = _rounded(optax.tree.add(start, updates), floats)
+    state = state._replace(offsets=optax.tree.sub(model, moved))
+    return leaves.merge(updates, optax.tree.zeros_like(shared)), state
 
   def _mean_if_due(
     self, offsets: PyTree, state: WorkerState
@@ -208,17 +216,38 @@ class Optimizer:
     )
     return mean, state._replace(bytes_sent=meter)
 
-  def _specs_of(self, params: PyTree) -> PyTree:
-    """Returns how the state is sharded inside a worker, by parameter."""
+  def _choose_specs(self, boxed: PyTree) -> list[PartitionSpec]:
+    """Returns how the state of each parameter is sharded inside a worker.
+
+    The shardings of concrete arrays do not count, since `jax.eval_shape` of `init` must
+    describe the same state.
+    """
+    params = _modules.unbox(boxed)
     if self.specs is None:
-      inner = self.workers.inner_axes
-      return jax.tree.map(lambda x: _shards.fsdp_spec(x.shape, inner), params)
+      specs = map(_modules.annotation, jax.tree.leaves(boxed, _modules.is_box))
+    else:
+      given = jax.tree.broadcast(_modules.unbox(self.specs), params)
+      specs = (getattr(x, 'spec', x) for x in jax.tree.leaves(given))
 
-    def inside(x):
-      return _shards.without_axes(getattr(x, 'spec', x), self.workers.axes)
+    def complete(spec, x):
+      axes = self.workers.inner_axes
+      if (
+        x.ndim < 2
+      ):  # XLA would move vectors between workers to cut them otherwise.
+        axes = {
+          k: n for k, n in axes.items() if k in jax.tree.leaves(tuple(spec))
+        }
+      return _shards.completed_spec(spec, x.shape, axes)
 
-    specs = jax.tree.map(inside, _modules.unbox(self.specs))
-    return jax.tree.broadcast(specs, params)
+    return list(map(complete, specs, jax.tree.leaves(params)))
+
+  def _specs_of(self, params: PyTree) -> PyTree:
+    if _shapes(params) not in self._layouts:
+      raise ValueError(
+        'wrap_optimizer: init must see these parameters before update, also when you resume; '
+        'jax.eval_shape(tx.init, params) suffices'
+      )
+    return jax.tree.structure(params).unflatten(self._layouts[_shapes(params)])
 
   def _sharded_method(self, params: PyTree) -> Transform:
     if not self.workers.inner_axes:
@@ -243,6 +272,10 @@ class Optimizer:
     layout = shards.Layout(inner, tuple(self.workers.axes), {})
     in_specs = ((specs,) * len(trees), by_device)
     return layout.map(on_device, in_specs, (specs, by_device))(trees, state)
+
+
+def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:
+  return tuple(jnp.shape(x) for x in jax.tree.leaves(params))
 
 
 def _has_anchor(node: Any) -> bool:
@@ -270,10 +303,22 @@ def _start_anchor(
   return params, jax.tree.map(start, state, is_leaf=_has_anchor)
 
 
-def _update_dtype(grad: Any, param: Any) -> Any:
-  if not jnp.issubdtype(grad.dtype, jnp.inexact):
-    return param.dtype
-  return jnp.promote_types(grad.dtype, param.dtype)
+def _rounded(tree: PyTree, like: PyTree) -> PyTree:
+  """Rounds to the dtypes of `like`, in float32 or wider. XLA may skip a pair of casts."""
+
+  def round_leaf(x, like):
+    info = jnp.finfo(like.dtype)
+    return jax.lax.reduce_precision(x, info.nexp, info.nmant)
+
+  return jax.tree.map(round_leaf, leaves.at_least_float32(tree), like)
+
+
+def _type_of_update(grad: Any, param: Any) -> jax.ShapeDtypeStruct:
+  is_float = jnp.issubdtype(grad.dtype, jnp.inexact)
+  dtype = (
+    jnp.promote_types(grad.dtype, param.dtype) if is_float else param.dtype
+  )
+  return jax.ShapeDtypeStruct(param.shape, dtype)
 
 
 def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:
@@ -281,7 +326,9 @@ def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:
   operands = structure.unflatten(types)
 
   def update(grad, param):
-    return param.update(dtype=_update_dtype(grad, param), weak_type=False)
+    return param.update(
+      dtype=_type_of_update(grad, param).dtype, weak_type=False
+    )
 
   updates = jax.tree.map(update, operands.grads, operands.params)
   return jax.tree.leaves((updates, operands.state))

@@ -35,6 +35,14 @@ class WorkerState(NamedTuple):
   offsets: PyTree
   bytes_sent: jax.Array | None
 
+  def __getattr__(self, name: str) -> Any:
+    """Also has the fields of the method's state, such as `hyperparams`."""
+    if name not in getattr(self.method, '_fields', ()):
+      raise AttributeError(
+        f'WorkerState has no field {name!r}; look in its field method'
+      )
+    return getattr(self.method, name)
+
 
 def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
   """Returns the sharding of every leaf of a `WorkerState`."""
@@ -42,6 +50,12 @@ def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
     return workers.sharding
   spec = PartitionSpec(workers.axis_name, tuple(workers.inner_axes))
   return NamedSharding(workers.mesh, spec)
+
+
+def spec_of(workers: WorkerAxis) -> PartitionSpec:
+  """Returns the spec of every leaf of a `WorkerState` on the program's mesh."""
+  sharding = workers.mesh and sharding_of(workers)
+  return sharding.spec if sharding else PartitionSpec()
 
 
 def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
@@ -114,8 +128,8 @@ def on_auto_axes(
   workers: WorkerAxis, function: Callable[..., PyTree], specs: PyTree
 ) -> Callable[..., PyTree]:
   """Runs a function with Auto axes. On an Explicit mesh, its results get these specs."""
-  if workers.mesh is None or not workers.mesh.explicit_axes:
+  mesh = workers.mesh or jax.sharding.get_abstract_mesh()
+  if not mesh.explicit_axes:
     return function
-  mesh = workers.mesh
   shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
   return jax.sharding.auto_axes(function, out_sharding=shardings)

@@ -49,7 +49,7 @@ def wrap_step(
     arrays = _with_checked_shardings(traces, call.arrays)
 
     # What the workers compute.
-    row_spec = getattr(rows.sharding_of(workers), 'spec', None)
+    row_spec = rows.spec_of(workers)
     whole = traces.whole.closed.jaxpr
     specs = (
       {
@@ -201,8 +201,8 @@ def _other_results(
   closed = traces.whole.closed
   jaxpr = closed.jaxpr
   values = jaxprs.bound(closed, arrays)
-  for v, is_row in zip(jaxpr.invars, traces.is_row, strict=True):
-    if is_row:
+  for i, v in enumerate(jaxpr.invars):
+    if traces.is_row[i] or traces.is_batch[i]:
       del values[v]
   values.update(zip(_shared_values(traces, jaxpr), shared, strict=True))
   wanted = {
@@ -217,7 +217,7 @@ def _other_results(
       eqns.insert(0, eqn)
       needed.update(dict.fromkeys(jaxprs.variables(eqn.invars)))
 
-  # A call may take a row for the sake of another of its results.
+  # A call may take a row or the batch for the sake of another of its results.
   computed = {v for eqn in eqns for v in eqn.outvars}
   inputs = [v for v in needed if v not in computed]
   args = [values[v] if v in values else jnp.zeros_like(v.aval) for v in inputs]

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding
 
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import optimizer, rows, worker
 from jax_dsgd.runtime._global_jit.call import Call, Traced
+
+_PUT_INSIDE = (
+  'to accumulate over calls or to skip steps, pass the method to wrap_optimizer inside '
+  'transforms.accumulate or transforms.skip_nonfinite'
+)
 
 
 class Traces:
@@ -83,7 +87,7 @@ class Traces:
   def _trace_whole(self) -> Traced:
     while True:
       try:
-        traced = self._call.trace(self._types(is_part=False))
+        traced = self._trace(1)
         break
       except optimizer.HasRowsError as error:
         (found,) = error.args
@@ -99,15 +103,13 @@ class Traces:
     if not everywhere or len(everywhere) > len(markers(jaxpr)):
       raise ValueError(
         'wrap_step: the step must call the update of wrap_optimizer itself, outside of any jit, '
-        'scan or cond: wrap the innermost step, and put optax.MultiSteps and the like inside '
-        'wrap_optimizer'
+        f'scan or cond: wrap the innermost step, and {_PUT_INSIDE}'
       )
     return traced
 
   def _trace_part(self) -> Traced:
-    types = self._types(is_part=True)
     try:
-      traced = self._call.trace(types)
+      traced = self._trace(self.workers.count)
     except Exception as error:
       raise ValueError(
         f"wrap_step: the step must also run on one worker's 1/{self.workers.count} of the batch: "
@@ -120,34 +122,48 @@ class Traces:
       )
     return traced
 
-  def _types(self, *, is_part: bool) -> list[Any]:
+  def _trace(self, parts: int) -> Traced:
+    """Traces the step on one of so many parts of the batch.
+
+    Explicit shardings in the step may name the workers' axis or not, and the batch's
+    type must agree with them.
+    """
+    try:
+      return self._call.trace(self._types(parts, ()))
+    except optimizer.HasRowsError:
+      raise
+    except Exception as error:
+      mesh = self.workers.mesh or jax.sharding.get_abstract_mesh()
+      if not mesh.explicit_axes:
+        raise
+      with contextlib.suppress(type(error)):
+        return self._call.trace(self._types(parts, self.workers.axes))
+      raise
+
+  def _types(self, parts: int, dropped: Collection[str]) -> list[Any]:
     types = []
     for i, x in enumerate(self._call.arrays):
       name = self._call.arguments.names[i]
       if self.is_row[i]:
         x = rows.type_of_view(self.workers, name, x)
-      elif self.is_batch[i] and is_part:
-        x = self._type_of_part(name, jax.typeof(x))
+      elif self.is_batch[i]:
+        x = self._type_of_part(name, jax.typeof(x), parts, dropped)
       types.append(x)
     return types
 
-  def _type_of_part(self, name: str, x: Any) -> jax.ShapeDtypeStruct:
-    """Returns the type of one worker's examples, sharded as the batch is where it can be."""
+  def _type_of_part(
+    self, name: str, x: Any, parts: int, dropped: Collection[str]
+  ) -> jax.ShapeDtypeStruct:
     axis, count = self.batch_axis, self.workers.count
     if x.ndim <= axis or x.shape[axis] % count:
       raise ValueError(
         f'wrap_step: axis {axis} of {name!r} must have examples for each of {count} workers, got '
         f'the shape {x.shape}: set batch_axis, or pass what has no examples as another argument'
       )
-    shape = (*x.shape[:axis], x.shape[axis] // count, *x.shape[axis + 1 :])
-    mesh, spec = x.sharding.mesh, x.sharding.spec
-    if not mesh.explicit_axes:
-      return jax.ShapeDtypeStruct(shape, x.dtype)
-    if shape[axis] % math.prod(
-      mesh.shape[a] for a in jax.tree.leaves(spec[axis])
-    ):
-      spec = _shards.without_axes(spec, self.workers.axes)
-    sharding = NamedSharding(mesh, spec)
+    shape = (*x.shape[:axis], x.shape[axis] // parts, *x.shape[axis + 1 :])
+    sharding = x.sharding.update(
+      spec=_shards.without_axes(x.sharding.spec, dropped)
+    )
     return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
 
   def _source(self, i: int, x: Any) -> int:
@@ -170,13 +186,15 @@ class Traces:
       differs = source & (worker.BATCH | worker.ROWS)
       if differs or self.is_row_result[i]:
         own.append(i)
-      shape = self.whole.closed.out_avals[i].shape
-      is_model = source & worker.UPDATES and shape and shape in shapes
-      if differs and is_model and not self.is_row_result[i]:
+      shape = jaxpr.outvars[i].aval.shape
+      is_reduced = shape == self.whole.closed.out_avals[i].shape
+      # Batch statistics have the shapes of biases.
+      rank = 1 if source & worker.UPDATES else 2
+      is_model = shape in shapes and len(shape) >= rank
+      if differs and is_reduced and is_model and not self.is_row_result[i]:
         raise ValueError(
-          f'wrap_step: the result {self.whole.results.names[i]!r} depends on the updates and on '
-          "one worker's batch, so the workers' parameters would differ: to skip steps that are "
-          'not finite, put transforms.skip_nonfinite around the method'
+          f'wrap_step: the result {self.whole.results.names[i]!r} has the shape of a parameter and '
+          f'differs between workers, so every step would all-reduce it: {_PUT_INSIDE}'
         )
     return own
 

@@ -8,7 +8,8 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import ledger, runtime, trainer, transforms
+from jax_dsgd import algorithms, ledger, runtime, trainer, transforms
+from jax_dsgd.trainer import training
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.engines import pacing, spmd, steps
@@ -217,3 +218,25 @@ def test_a_config_that_is_older_than_these_fields_builds():
   with config.unlocked():
     del config.accumulation, config.frozen, config.tracker
   assert build.experiment(config).task.accumulation == 1
+
+
+def signs_after_a_forgotten_mean(learning_rate, *, axis_name):
+  forgotten = optax.stateless(
+    lambda x, _: optax.tree.add(x, jax.lax.pmean(x, axis_name))
+  )
+  signs = algorithms.compressed_updates(
+    optax.sgd(learning_rate), axis_name=axis_name
+  )
+  return optax.chain(forgotten, signs)
+
+
+@pytest.mark.slow
+def test_a_run_on_a_mesh_warns_if_it_sends_far_more_than_it_logs(tmp_path):
+  config = tiny.config(runtime='mesh')
+  config.model = {'name': 'tests.trainer.tiny:model', 'width': 128}
+  name = f'{__name__}:signs_after_a_forgotten_mean'
+  config.algorithm = {'name': name, 'learning_rate': 0.1}
+  with pytest.warns(
+    UserWarning, match='compiled step sends .* all-reduce of f32'
+  ):
+    training.run(config, str(tmp_path))

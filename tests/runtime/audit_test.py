@@ -1,0 +1,188 @@
+"""`audit` reads from a compiled step what the ledger would count, and finds what it would not."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax.training.dynamic_scale import DynamicScale
+
+import jax_dsgd as dsgd
+from jax_dsgd import ledger, planning, runtime, transforms
+from jax_dsgd._internal import hlo
+from tests.laws.methods_test import METHODS, NON_IID
+
+W = 4
+AXIS = 'workers'
+SGD = optax.sgd(0.1, momentum=0.9)
+SIGNS = dsgd.error_feedback(SGD, axis_name=AXIS)
+PARAMS = {'kernel': np.ones((128, 128), np.float32)}
+DENSE = planning.link_bytes('all-reduce', PARAMS['kernel'].nbytes, W)
+BATCH = np.ones((W, 2, 128), np.float32)
+slow = pytest.mark.slow
+pytestmark = pytest.mark.every_commit
+
+
+@pytest.fixture(autouse=True, scope='module')
+def _source_lines():
+  """Restores the source lines that other tests leave out, also from the cache."""
+  options = {
+    'jax_traceback_in_locations_limit': 10,
+    'jax_compilation_cache_include_metadata_in_key': True,
+  }
+  before = {name: getattr(jax.config, name) for name in options}
+  for name, value in options.items():
+    jax.config.update(name, value)
+  yield
+  for name, value in before.items():
+    jax.config.update(name, value)
+
+
+def loss(params, batch):
+  return jnp.mean(jnp.sin(batch @ params['kernel']))
+
+
+def step_of(tx, gradient=jax.grad(loss)):  # noqa: B008
+  def step(params, state, batch):
+    updates, state = tx.update(gradient(params, batch), state, params)
+    return optax.apply_updates(params, updates), state
+
+  return step
+
+
+def pmapped(tx, **options):
+  params = jax.tree.map(lambda x: np.stack([x] * W), PARAMS)
+  state = jax.pmap(tx.init, AXIS)(params)
+  return jax.pmap(step_of(tx, **options), AXIS), params, state, BATCH
+
+
+EXAMPLES = {
+  **METHODS,
+  **{f'{name}-non_iid': method for name, method in NON_IID.items()},
+  'delay': functools.partial(dsgd.error_feedback, axis_name=AXIS, delay=1),
+  'dense': lambda tx: optax.chain(transforms.mean_over(AXIS), tx),
+  'diloco': lambda tx: dsgd.algorithms.diloco(tx, 8, axis_name=AXIS),
+  'low_rank': lambda tx: transforms.low_rank_mean(
+    2, axis_name=AXIS, memory=dsgd.memories.residual()
+  ),
+  'changing_graph': lambda tx: transforms.mix_neighbors(
+    dsgd.topologies.one_peer_exponential(W), axis_name=AXIS
+  ),
+}
+
+
+@pytest.mark.sampled(seconds=3)
+@pytest.mark.parametrize('name', EXAMPLES)
+def test_the_program_sends_what_a_run_counts(name):
+  step, params, state, batch = pmapped(EXAMPLES[name](SGD))
+  audit = dsgd.audit(step, params, state, batch)
+  for _ in range(8):
+    params, state = jax.block_until_ready(step(params, state, batch))
+  in_rounds = name.startswith(('local_steps', 'diloco'))
+  for nbytes in (audit.between, audit.ledger):
+    # The exchange of a delay is a loop that runs in every step.
+    total = 8 * nbytes.step + (1 if in_rounds else 8) * nbytes.round
+    assert total == pytest.approx(ledger.bytes_on_link(state)[0], abs=8)
+  assert (audit.between.step == 0) == (in_rounds or name == 'delay')
+  assert (audit.dense, audit.findings, audit.inside) == (DENSE, (), (0, 0))
+
+
+@slow
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_it_finds_a_forgotten_pmean_with_its_line(name, capsys):
+  def gradient(params, batch):
+    return jax.lax.pmean(jax.grad(loss)(params, batch), AXIS)
+
+  audit = dsgd.audit(*pmapped(METHODS[name](SGD), gradient=gradient))
+  line = gradient.__code__.co_firstlineno + 1
+  (finding,) = audit.findings
+  assert (
+    f'all-reduce of f32[128,128] at runtime/audit_test.py:{line}' in finding
+  )
+  assert audit.between.step - audit.ledger.step == DENSE
+  assert finding in capsys.readouterr().out
+
+
+@slow
+def test_it_finds_the_pmean_of_dynamic_scale():
+  def gradient(params, batch):
+    return DynamicScale().value_and_grad(loss, axis_name=AXIS)(params, batch)[3]
+
+  (finding,) = dsgd.audit(*pmapped(SIGNS, gradient=gradient)).findings
+  assert 'at training/dynamic_scale.py' in finding
+
+
+@slow
+def test_it_finds_gathered_state():
+  workers = runtime.on_mesh(runtime.make_mesh(workers=W), AXIS)
+  tx = workers.wrap_optimizer(SIGNS)
+  step = jax.jit(
+    workers.wrap_step(step_of(tx)), out_shardings=workers.replicated
+  )
+  with pytest.warns(UserWarning, match='not sharded'):
+    audit = dsgd.audit(step, PARAMS, tx.init(PARAMS), BATCH)
+  assert audit.between.step > 4 * DENSE
+  assert 'all-gather' in audit.findings[0] and 'shard_rows' in audit.findings[0]
+
+
+@slow
+@pytest.mark.parametrize('order', [('workers', 'model'), ('model', 'workers')])
+def test_it_finds_payloads_that_shards_repeat(order):
+  sizes = {'workers': W, 'model': 2}
+  mesh = runtime.make_mesh(**{name: sizes[name] for name in order})
+  workers = runtime.on_mesh(mesh, AXIS)
+  specs = {'kernel': jax.P('model')}
+  params = workers.replicate(PARAMS, specs)
+
+  def audit(tx):
+    args = params, workers.init(tx, params), workers.place(BATCH)
+    return dsgd.audit(workers.spmd(step_of(tx)), *args, axis_name=AXIS)
+
+  repeated, sharded = audit(SIGNS), audit(workers.per_shard(SIGNS, specs))
+  assert repeated.between.step == 2 * repeated.ledger.step
+  assert 'per_shard' in repeated.findings[0]
+  assert sharded.between == sharded.ledger and not sharded.findings
+  assert sharded.inside.step and sharded.dense == DENSE
+
+
+@slow
+def test_a_scan_counts_with_its_length():
+  def mean(x, _):
+    return jax.lax.pmean(jnp.sin(x), AXIS), None
+
+  step = jax.pmap(lambda x: jax.lax.scan(mean, x, length=5)[0], AXIS)
+  audit = dsgd.audit(step, np.ones((W, 100), np.float32))
+  assert (audit.between, audit.ledger) == ((5 * 600, 0), None)
+
+
+@slow
+def test_bad_input_gets_one_line():
+  mesh = runtime.make_mesh(a=2, b=2)
+  x = jax.device_put(np.ones((4, 4)), jax.NamedSharding(mesh, jax.P('a', 'b')))
+  with pytest.raises(ValueError, match=r'must be a function from jax\.jit'):
+    dsgd.audit(np.sum, x)
+  with pytest.raises(ValueError, match='must run on a mesh'):
+    dsgd.audit(jax.jit(jnp.sum), np.ones(2))
+  for name in (None, 'c'):
+    with pytest.raises(ValueError, match=r"among \('a', 'b'\)"):
+      dsgd.audit(jax.jit(jnp.sum), x, axis_name=name)
+
+
+@pytest.mark.parametrize(
+  ('text', 'expected'),
+  [
+    ('{}', [[0, 1, 2, 3]]),
+    ('{{0,3},{1,2}}', [[0, 3], [1, 2]]),
+    ('[2,2]<=[4]', [[0, 1], [2, 3]]),
+    ("mesh['a'=2,'b'=2] {'a'}", [[0, 2], [1, 3]]),
+    ("mesh['a'=2,'b'=2], device_ids=([2,2]T(1,0)) {'a'}", [[0, 1], [2, 3]]),
+    ("mesh['a'=2,'b'=2], device_ids=(0,3,1,2) {'b'}", [[0, 3], [1, 2]]),
+    ("mesh['a'=4] {'a':(1)2}", [[0, 2], [1, 3]]),
+    ("mesh['a'=4] {'a':(2)2}", [[0, 1], [2, 3]]),
+  ],
+)
+def test_every_notation_of_groups_is_read(text, expected):
+  line = f'all-reduce(%x), replica_groups={text}, to_apply=%add'
+  assert hlo.groups(hlo.Instruction('', '', '', (), line), 4) == expected
