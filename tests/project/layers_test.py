@@ -259,7 +259,11 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
     )
     names += [name.asname or name.name for name in node.names]
     if package == 'jax_dsgd':
-      assert node.module in (package, 'jax_dsgd.transforms._methods.five')
+      assert node.module in (
+        package,
+        'jax_dsgd.runtime',
+        'jax_dsgd.transforms._methods.five',
+      )
     elif (package, node.module) != (
       'jax_dsgd.planning',
       'jax_dsgd._internal.costs',

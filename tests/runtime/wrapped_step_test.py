@@ -9,6 +9,9 @@ from flax import nnx
 
 import jax_dsgd as dsgd
 from jax_dsgd import ledger, runtime, transforms
+from jax_dsgd._internal import checks
+from tests.laws import algorithms_test as laws
+from tests.laws import runtimes_test
 from tests.laws.methods_test import METHODS
 
 W = 4
@@ -96,6 +99,35 @@ def test_a_method_computes_what_it_does_with_a_model_per_worker(name, make):
       )
   refreshes = 5 * PARAMS['kernel'].nbytes * (name == 'gossip')
   assert (ledger.bytes_sent(state) == ledger.bytes_sent(rows) + refreshes).all()
+
+
+@pytest.mark.rotated(seconds=2)
+@pytest.mark.parametrize('name', dsgd.algorithms.__all__)
+def test_every_algorithm_fits_or_points_to_spmd(name):
+  method, workers = runtimes_test.example(name), laws.WORKERS
+  params = jnp.ones(laws.D)
+  batch = np.float32(np.random.default_rng(0).normal(size=(laws.W, laws.D)))
+  options = {'loss': lambda x, batch: jnp.mean((x[None] - batch) ** 2)}
+  tx = workers.wrap_optimizer(method)
+  models = workers.replicate(params)
+  rows = workers.init(method, models)
+  reference = workers.spmd(step_of(method, **options))
+  try:
+    jax.eval_shape(reference, models, rows, workers.split(batch))
+  except (checks.NoGradFnError, checks.NoControlError):
+    with pytest.raises(ValueError, match=r'run it with Workers\.spmd'):
+      tx.init(params)
+    return
+
+  step, state = (
+    jax.jit(workers.wrap_step(step_of(tx, **options))),
+    tx.init(params),
+  )
+  for _ in range(7):
+    params, state, _ = step(params, state, batch)
+    models, rows, _ = reference(models, rows, workers.split(batch))
+  offsets = jnp.zeros_like(models) if state.offsets is None else state.offsets
+  assert_close(params[None] + offsets, models)
 
 
 @pytest.mark.rotated(seconds=2)

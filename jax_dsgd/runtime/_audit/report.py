@@ -116,9 +116,9 @@ def audit(
 
   Args:
     step: a function from `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
-    *args: its arguments, or their shapes with shardings.
+    args: its arguments, or their shapes with shardings.
     axis_name: the mesh axis of the workers, or several; None if there is only one.
-    **kwargs: its keyword arguments.
+    kwargs: its keyword arguments.
 
   Returns:
     The figures of the report.

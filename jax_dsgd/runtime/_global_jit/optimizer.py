@@ -23,7 +23,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, ledger
-from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal import checks, costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -158,12 +158,17 @@ class Optimizer:
     if workers.count == 1:
       return False, False
 
-    own = _global_batch.trace_worker(
-      workers,
-      lambda x: collectives.own_parts(self.method, x, workers.axis_name),
-      params,
-      check_vma=False,  # `optax.adafactor` and `optax.MultiSteps` fail with it.
-    )
+    try:
+      own = _global_batch.trace_worker(
+        workers,
+        lambda x: collectives.own_parts(self.method, x, workers.axis_name),
+        params,
+        check_vma=False,  # `optax.adafactor` and `optax.MultiSteps` fail with it.
+      )
+    except (checks.NoGradFnError, checks.NoControlError) as error:
+      raise ValueError(
+        'wrap_optimizer: the method must not need grad_fn or control: run it with Workers.spmd'
+      ) from error
     if not own.communicates:
       raise ValueError(
         f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
