@@ -31,7 +31,7 @@ and across sites.** The table shows where they differ.
 * **Your step passes** an [extra argument](../extend.md#a-transform) to `update`. The
   trainer does that for you.
 * **One copy of the parameters** suffices where all workers get the same update. For other
-  methods, [`wrap_optimizer`](../add_to_your_program.md#gossip-and-local-steps) keeps a model per worker.
+  methods, [`wrap_optimizer`](../add_to_your_program.md) keeps a model per worker.
 * With **`elastic_steps`**, a mesh [goes on without a lost process](../cluster.md#elastic-training).
 * **Sites may leave**, and [training goes on](../sites.md#when-members-change). Other methods
   wait for a lost site.

@@ -107,6 +107,17 @@ def bound(closed: Any, args: Sequence[Any]) -> dict[Any, Any]:
   return dict(zip(names, [*closed.consts, *args], strict=True))
 
 
+def needed_for(outputs: Sequence[Any], eqns: Sequence[Any]) -> list[Any]:
+  """Returns those of a program's equations from which some values are computed."""
+  needed = set(variables(outputs))
+  found = []
+  for eqn in reversed(eqns):
+    if not needed.isdisjoint(eqn.outvars):
+      found.append(eqn)
+      needed.update(variables(eqn.invars))
+  return found[::-1]
+
+
 def as_function(
   jaxpr: Any, inputs: Sequence[Any], outputs: Sequence[Any], eqns: Sequence[Any]
 ) -> Function:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+from typing import Any
 
 import jax
 
@@ -19,7 +20,7 @@ MODELED = 'dsgd_modeled'  # a count that depends on values
 DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 
 
-def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[None]:
+def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:
   """Notes the bytes of one device, as their sum over all devices that count them."""
   mesh = jax.sharding.get_abstract_mesh()
   layout = shards.current.value
@@ -28,7 +29,7 @@ def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[None]:
   return jax.named_scope(f'{kind}_{math.ceil(nbytes) * devices}')
 
 
-def dense(tree: PyTree) -> contextlib.AbstractContextManager[None]:
+def dense(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
   """Notes the size of a tree that is exchanged."""
   shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
   return scope(DENSE, 4 * sum(map(math.prod, shapes)))

@@ -218,7 +218,7 @@ def trace_worker(
     axis_names=set(workers.axes),
     check_vma=check_vma,
   )
-  if workers.mesh is None:  # The caller may have set another mesh.
+  if isinstance(mesh, AbstractMesh):  # The caller may have set another mesh.
     shapes = jax.tree.map(leaves.shape_of, jax.eval_shape(lambda x: x, args))
     with jax.sharding.use_abstract_mesh(mesh):
       jax.eval_shape(in_shards, *shapes)

@@ -11,6 +11,7 @@ import warnings
 from typing import Any
 
 import jax
+import jax.core
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 

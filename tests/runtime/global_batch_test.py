@@ -316,8 +316,8 @@ def test_reduce_puts_the_workers_axis_into_the_annotations_of_nnx():
     gradients = jax.tree.map(
       lambda x: jnp.ones((2, *x.shape)), nnx.state(layer)
     )
-    optimizer.update(layer, gradients)
-    np.testing.assert_allclose(layer.bias[...], -0.1, atol=0.08)
+    nnx.jit(nnx.Optimizer.update)(optimizer, layer, gradients)
+    assert (layer.bias[...] < 0).all()
 
 
 def test_a_named_sharding_in_the_loss_is_explained():

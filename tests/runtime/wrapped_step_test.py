@@ -167,6 +167,18 @@ def test_a_running_total_counts_its_start_once():
   assert_close(total, 100 + BATCH.sum())
 
 
+@slow
+@pytest.mark.parametrize('scale', [1, 1 / len(BATCH)])
+def test_a_loss_that_is_a_sum_warns_also_beside_a_metric_that_is_a_mean(scale):
+  step, *args = wrapped(
+    loss=lambda p, x: scale * errors(p, x).sum(),
+    more=mean_error,
+    metrics='mean',
+  )
+  with pytest.warns(UserWarning, match='a sum over the batch.* 4 times'):
+    step.trace(*args, BATCH)
+
+
 def in_micro_batches(params, batch):
   def part(batch):
     return errors(params, batch).mean(where=batch[:, 0] != 0)
@@ -228,6 +240,42 @@ def test_constraints_and_a_shard_map_in_the_loss_send_nothing_between_workers():
   assert_close(first_step(program, batch), first_step(dense()))
   audit = dsgd.audit(step, *args, batch, axis_name=AXIS)
   assert audit.between == audit.ledger
+
+
+@pytest.mark.rotated(seconds=15)
+@pytest.mark.parametrize(
+  ('name', 'options'),
+  [
+    ('error_feedback', {'delay': 1}),
+    ('gossip', {'non_iid': True}),
+    ('local_steps', {'period': 2}),
+    ('sign_momentum', {}),
+  ],
+)
+def test_muon_on_shards_equals_per_shard_with_a_model_per_worker(name, options):
+  workers = on_mesh(model=2)
+  muon = transforms.muon_adamw(0.02)
+  method, specs = METHODS[name](muon, **options), {'kernel': jax.P('model')}
+  tx = workers.wrap_optimizer(method, specs=specs, refresh=1)
+  step, args = (
+    jax.jit(workers.wrap_step(step_of(tx))),
+    (PARAMS, tx.init(PARAMS)),
+  )
+  sharded = workers.per_shard(method, specs)
+  reference, models = (
+    workers.spmd(step_of(sharded)),
+    workers.replicate(PARAMS, specs),
+  )
+  rows = models, workers.init(sharded, models)
+  for _ in range(4):
+    *args, _ = jax.block_until_ready(step(*args, BATCH))
+    *rows, _ = jax.block_until_ready(reference(*rows, workers.split(BATCH)))
+  params, state = jax.device_get(args)
+  if state.offsets is None:
+    own = np.stack([params['kernel']] * W)
+  else:
+    own = params['kernel'] + state.offsets['kernel'].reshape(W, 8, 8)
+  assert_close(own, rows[0]['kernel'])
 
 
 @slow

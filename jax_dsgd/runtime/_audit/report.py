@@ -164,10 +164,8 @@ def _worker_of_device(
       names = collectives.axis_names(axis_name)
     if set(names) <= set(mesh.axis_names) and (axis_name or len(names) == 1):
       places = np.indices(mesh.axis_sizes).reshape(len(mesh.axis_names), -1)
-      return np.ravel_multi_index(
-        tuple(places[mesh.axis_names.index(name)] for name in names),
-        [mesh.shape[name] for name in names],
-      )
+      along = [places[mesh.axis_names.index(name)] for name in names]
+      return np.unique(along, axis=1, return_inverse=True)[1].ravel()
   raise ValueError(
     f"audit: axis_name must name the workers' axis among {meshes[0].axis_names}, got "
     f'{axis_name!r}'

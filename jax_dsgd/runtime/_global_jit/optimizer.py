@@ -64,7 +64,7 @@ class Optimizer:
     default_factory=dict
   )
 
-  def init(self, params: PyTree) -> WorkerState:
+  def init(self, params: PyTree) -> PyTree:
     """Returns the rows of all workers."""
     boxed = _modules.parameters(params)
     params = _modules.unbox(boxed)
@@ -89,8 +89,8 @@ class Optimizer:
     return jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
 
   def update(
-    self, grads: PyTree, state: WorkerState, params: PyTree = None, **extra: Any
-  ) -> tuple[PyTree, WorkerState]:
+    self, updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any
+  ) -> tuple[PyTree, PyTree]:
     """Marks the place of the update in the step that is being traced."""
     returned = new_states.get()
     if returned is None:
@@ -102,10 +102,10 @@ class Optimizer:
     if jnp.ndim(_modules.unbox(state.steps)):
       raise HasRowsError(state)
     extra = {name: x for name, x in extra.items() if not callable(x)}
-    operands = Operands(grads, state, _modules.parameters(params), extra)
+    operands = Operands(updates, state, _modules.parameters(params), extra)
     arrays, structure = jax.tree.flatten(_modules.unbox(operands))
     results = marker.bind(*arrays, optimizer=self, structure=structure)
-    updates, state = jax.tree.structure((grads, state)).unflatten(results)
+    updates, state = jax.tree.structure((updates, state)).unflatten(results)
     returned.append(state)
     return updates, state
 
@@ -204,22 +204,27 @@ class Optimizer:
     self, offsets: PyTree, state: WorkerState
   ) -> tuple[PyTree, WorkerState]:
     """Returns the mean offset after 1, 2, 4, ... steps and then in each period, else zeros."""
-    axis_name, steps = self.workers.axis_name, state.steps
+    axis_name, steps, meter = (
+      self.workers.axis_name,
+      state.steps,
+      state.bytes_sent,
+    )
+    assert meter is not None
     is_early = (steps < self.refresh) & (steps & (steps - 1) == 0)
     is_due = is_early | (steps % self.refresh == 0)
 
     def average():
       nbytes = ledger.payload_bytes(offsets)
       on_link = costs.link_bytes('all-reduce', nbytes, self.workers.count)
-      meter = ledger.add(state.bytes_sent, nbytes, on_link=on_link)
-      return collectives.mean(offsets, axis_name), meter
+      counted = ledger.add(meter, nbytes, on_link=on_link)
+      return collectives.mean(offsets, axis_name), counted
 
-    mean, meter = jax.lax.cond(
+    mean, bytes_sent = jax.lax.cond(
       collectives.uniform(is_due, axis_name),
       average,
-      lambda: (optax.tree.zeros_like(offsets), state.bytes_sent),
+      lambda: (optax.tree.zeros_like(offsets), meter),
     )
-    return mean, state._replace(bytes_sent=meter)
+    return mean, state._replace(bytes_sent=bytes_sent)
 
   def _choose_specs(self, boxed: PyTree) -> list[PartitionSpec]:
     """Returns how the state of each parameter is sharded inside a worker.

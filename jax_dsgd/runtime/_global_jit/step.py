@@ -35,7 +35,7 @@ def wrap_step(
   metrics: results.Metrics,
 ) -> Callable[..., Any]:
   """See `Workers.wrap_step`."""
-  batch = tuple(batch) if isinstance(batch, (tuple, list)) else (batch,)
+  batch = tuple(jax.tree.leaves(batch))
   for name in batch:
     parameters = tuple(inspect.signature(step).parameters)
     checks.choice('wrap_step: batch', name, parameters)
@@ -209,13 +209,11 @@ def _other_results(
     i: v for i, v in enumerate(jaxpr.outvars) if i not in traces.own_results
   }
 
-  needed = dict.fromkeys(jaxprs.variables(list(wanted.values())))
-  eqns = []
-  for eqn in reversed(jaxpr.eqns):
-    is_needed = any(v in needed for v in eqn.outvars)
-    if is_needed and eqn.primitive is not optimizer.marker:
-      eqns.insert(0, eqn)
-      needed.update(dict.fromkeys(jaxprs.variables(eqn.invars)))
+  others = [x for x in jaxpr.eqns if x.primitive is not optimizer.marker]
+  eqns = jaxprs.needed_for(list(wanted.values()), others)
+  needed = jaxprs.variables(
+    [*wanted.values(), *(v for x in eqns for v in x.invars)]
+  )
 
   # A call may take a row or the batch for the sake of another of its results.
   computed = {v for eqn in eqns for v in eqn.outvars}

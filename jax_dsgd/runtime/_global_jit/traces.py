@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections.abc import Collection, Sequence
 from typing import Any
 
 import jax
+import jax.core
 import jax.numpy as jnp
+from jax.extend import core
 
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _shards
@@ -63,6 +66,7 @@ class Traces:
     self._positions = {v: i for i, v in enumerate(jaxpr.invars)}
     self.sources = [self._source(i, v.aval) for v, i in self._positions.items()]
     self.own_results = self._own_results()
+    self._warn_of_summed_loss()
     self.own_models = {
       eqn: jax.tree.map(self._position, (operands.params, operands.state))
       for eqn in markers(jaxpr)
@@ -198,6 +202,19 @@ class Traces:
         )
     return own
 
+  def _warn_of_summed_loss(self) -> None:
+    """A mean divides by a count from the batch, or by a constant that follows its size."""
+    jaxpr = self.part.closed.jaxpr
+    eqns = _for_gradients(jaxpr)
+    if self.workers.count == 1 or worker.has_count(jaxpr, eqns, self.sources):
+      return
+    if _constants(eqns) == _constants(_for_gradients(self.whole.closed.jaxpr)):
+      warnings.warn(
+        'wrap_step: the loss seems to be a sum over the batch, so the mean over workers is '
+        f'{self.workers.count} times smaller than your gradient: divide by the size of the batch',
+        stacklevel=2,
+      )
+
   def _position(self, atom: Any) -> int:
     atom, _ = self._origin(atom)
     if not jaxprs.variables([atom]) or atom not in self._positions:
@@ -206,6 +223,20 @@ class Traces:
         'they are among the arguments of the step: cast a copy for the loss instead'
       )
     return self._positions[atom]
+
+
+def _for_gradients(jaxpr: Any) -> list[Any]:
+  grads = [operands_of(eqn).grads for eqn in markers(jaxpr)]
+  return jaxprs.needed_for(jax.tree.leaves(grads), jaxpr.eqns)
+
+
+def _constants(eqns: Sequence[Any]) -> set[str]:
+  """Returns the scalars that are written into equations, also into those inside them."""
+  inside = [
+    y for x in eqns for p in jaxprs.inner(x) for y in jaxprs.equations(p.jaxpr)
+  ]
+  atoms = [v for eqn in (*eqns, *inside) for v in eqn.invars]
+  return {str(v.val) for v in atoms if isinstance(v, core.Literal)}
 
 
 def markers(jaxpr: Any) -> list[Any]:

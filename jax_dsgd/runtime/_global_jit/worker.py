@@ -47,6 +47,20 @@ def sources(jaxpr: Any, inputs: Sequence[int]) -> list[int]:
   return _read(known, jaxpr.outvars)
 
 
+def has_count(jaxpr: Any, eqns: Sequence[Any], inputs: Sequence[int]) -> bool:
+  """Whether some of a program's equations divide by a scalar of the batch alone."""
+  known = dict(zip(jaxpr.invars, inputs, strict=True))
+  for eqn in eqns:
+    operands = _read(known, eqn.invars)
+    if _divides_by_count(eqn, operands) or any(
+      has_count(x.jaxpr, x.jaxpr.eqns, _inner_sources(eqn, x.jaxpr, operands))
+      for x in jaxprs.inner(eqn)
+    ):
+      return True
+    known.update(zip(eqn.outvars, _sources_of(eqn, operands), strict=True))
+  return False
+
+
 def origin(jaxpr: Any) -> Callable[[Any], tuple[Any, Any]]:
   """Returns a function that looks through changes of sharding, to a value and its equation."""
   made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
@@ -97,7 +111,7 @@ class Interpreter:
       return self._shard_map(eqn, args)
     if name in _DRAWS:
       args = _modules.fold_in(args, self.index)
-    if name == 'div' and inputs[1] == BATCH and _is_float_scalar(args[1]):
+    if _divides_by_count(eqn, inputs):
       args[1] = collectives.mean(args[1], self.workers.axis_name)
 
     params = {
@@ -166,8 +180,11 @@ def _at_source_of(eqn: Any) -> Any:
   )
 
 
-def _is_float_scalar(x: Any) -> bool:
-  return not jnp.ndim(x) and jnp.issubdtype(jnp.result_type(x), jnp.floating)
+def _divides_by_count(eqn: Any, inputs: Sequence[int]) -> bool:
+  if eqn.primitive.name != 'div' or inputs[1] != BATCH:
+    return False
+  divisor = eqn.invars[1].aval
+  return not divisor.ndim and jnp.issubdtype(divisor.dtype, jnp.floating)
 
 
 def _without_shardings(value: Any) -> Any:

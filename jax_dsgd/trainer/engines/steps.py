@@ -151,9 +151,12 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
     return
   sent, counted = sum(audit.between), sum(audit.ledger)
   if sent - counted > max(counted / 2, _NEGLIGIBLE_BYTES):
+    advice = ''
+    if workers.inner_axes:
+      advice = '; the devices of a worker each send what they all hold, see config.per_shard'
     warnings.warn(
       f'the compiled step sends {sent:,} bytes between workers, but bytes_on_link counts '
-      f'{counted:,}; the largest part is the {audit.transfers[0]}',
+      f'{counted:,}; the largest part is the {audit.transfers[0]}{advice}',
       stacklevel=2,
     )
 

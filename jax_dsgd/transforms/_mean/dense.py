@@ -134,13 +134,11 @@ def mean_over(
     axes, add_up, messages = _route(
       optax.tree.cast(sent, dtype), axis_name, inner_axis_name, program, members
     )
-    with notes.dense(sent):
-      count = state.count + 1
     mask = control_field(extra, 'mask')
     if mask is not None:
       mask = _mask_of(sent, mask)
       bytes_sent = exchange.count_held(state.bytes_sent, sent, mask, axes)
-      new_state = MeanState(count=count, bytes_sent=bytes_sent)
+      new_state = _after(state, sent, bytes_sent)
       mean = collectives.in_buckets(
         lambda x: collectives.mean_of_holders(
           x, _mask_of(x, mask), axes, weight
@@ -154,7 +152,7 @@ def mean_over(
       workers = collectives.worker_count(axis_name)
       messages.append(('all-reduce', 4, workers))
     bytes_sent = exchange.count_messages(state.bytes_sent, messages)
-    new_state = MeanState(count=count, bytes_sent=bytes_sent)
+    new_state = _after(state, sent, bytes_sent)
     mean = collectives.mean(
       sent, axes, weight, add_up=add_up, own_if_empty=False, dtype=dtype
     )
@@ -167,6 +165,11 @@ def _mask_of(tree: PyTree, mask: PyTree) -> PyTree:
   """Returns the mask of the leaves of a tree, which may be some of those that the mask has."""
   by_path = dict(jax.tree_util.tree_leaves_with_path(mask))
   return jax.tree_util.tree_map_with_path(lambda path, x: by_path[path], tree)
+
+
+def _after(state: MeanState, sent: PyTree, bytes_sent: jax.Array) -> MeanState:
+  with notes.dense(sent):
+    return MeanState(count=state.count + 1, bytes_sent=bytes_sent)
 
 
 def _route(

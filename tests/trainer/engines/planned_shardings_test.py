@@ -36,6 +36,8 @@ def config(**fields):
 
 
 @pytest.mark.slow
+# The plans of tiny models replicate most leaves, so each device all-reduces them.
+@pytest.mark.filterwarnings('ignore:the compiled step sends')
 @pytest.mark.parametrize('case', CASES)
 def test_a_planned_run_equals_an_emulated_one(case, tmp_path):
   planned = config(**CASES[case], **PLANNED)
