@@ -118,6 +118,12 @@ def needed_for(outputs: Sequence[Any], eqns: Sequence[Any]) -> list[Any]:
   return found[::-1]
 
 
+def with_results(jaxpr: Any, results: Sequence[Any]) -> Any:
+  """Returns a program that has other values as its results."""
+  info = jaxpr.debug_info._replace(result_paths=None)
+  return jaxpr.replace(outvars=list(results), debug_info=info)
+
+
 def as_function(
   jaxpr: Any, inputs: Sequence[Any], outputs: Sequence[Any], eqns: Sequence[Any]
 ) -> Function:

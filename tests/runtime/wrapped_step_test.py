@@ -159,12 +159,38 @@ def test_results_keep_their_meaning():
 def test_a_running_total_counts_its_start_once():
   tx = EMULATED.wrap_optimizer(MEAN)
 
+  def totals(total, batch):
+    return {
+      'plain': total + batch.sum(),
+      'chained': batch.sum() + total + (batch > 0).sum() + len(batch),
+      'decayed': 0.9 * total + 0.1 * batch.sum(0),
+    }
+
   def step(params, state, batch, total):
-    return step_of(tx)(params, state, batch)[:2], total + batch.sum()
+    return step_of(tx)(params, state, batch)[:2], totals(total, batch)
 
   step = jax.jit(EMULATED.wrap_step(step, metrics='sum'))
-  _, total = step(PARAMS, tx.init(PARAMS), BATCH, 100.0)
-  assert_close(total, 100 + BATCH.sum())
+  _, actual = step(PARAMS, tx.init(PARAMS), BATCH, 100.0)
+  assert_close(actual, jax.jit(totals)(100.0, BATCH))
+
+
+@slow
+def test_a_metric_after_the_update_sees_the_model_of_its_worker():
+  method = dsgd.local_steps(SGD, axis_name=AXIS)
+  tx = EMULATED.wrap_optimizer(method)
+
+  def step(params, state, batch, tx=tx):
+    params, state, _ = step_of(tx)(params, state, batch)
+    return params, state, mean_error(params, batch)
+
+  actual = jax.jit(EMULATED.wrap_step(step, metrics='mean'))(
+    PARAMS, tx.init(PARAMS), BATCH
+  )
+  models = EMULATED.replicate(PARAMS)
+  expected = EMULATED.spmd(lambda *row: step(*row, method))(
+    models, EMULATED.init(method, models), EMULATED.split(BATCH)
+  )
+  assert_close(actual[2], expected[2].mean())
 
 
 @slow

@@ -120,8 +120,8 @@ class Optimizer:
 
   def update_worker(
     self, operands: Operands, shared: PyTree
-  ) -> tuple[PyTree, WorkerState]:
-    """Returns the update of the program's parameters `shared`, and one worker's new row."""
+  ) -> tuple[PyTree, PyTree, WorkerState]:
+    """Returns the updates of one worker's model and of the parameters `shared`, and its row."""
     grads, state, model, extra = operands
     is_anchored = state.offsets is not None and state.bytes_sent is None
     if is_anchored:
@@ -130,11 +130,15 @@ class Optimizer:
     updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
     like = jax.tree.map(_type_of_update, grads, model)
+    of_shared = updates
     if state.offsets is not None:
       model = optax.apply_updates(model, updates)
       follow = functools.partial(self._follow, like)
-      updates, state = self._on_shards(follow, state, shared, model)
-    return jax.tree.map(lambda x, y: x.astype(y.dtype), updates, like), state
+      of_shared, state = self._on_shards(follow, state, shared, model)
+    both = (updates, of_shared)
+    return *jax.tree.map(
+      lambda x, y: x.astype(y.dtype), both, (like, like)
+    ), state
 
   def _init_worker(
     self, is_own: bool, is_anchored: bool, params: PyTree

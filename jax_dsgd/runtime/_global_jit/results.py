@@ -44,12 +44,16 @@ def reduction_of(name: str, dtype: Any, patterns: Mapping[str, str]) -> str:
 
 
 def reduce(
-  rows: jax.Array, reduction: str, start: jax.Array | None
+  rows: jax.Array, reduction: str, starts: list[jax.Array]
 ) -> jax.Array:
-  """Reduces a result over the workers. A running total counts its `start` once."""
-  if reduction == 'sum' and start is not None:
-    return (start + (rows - start).sum(0)).astype(rows.dtype)
-  return getattr(rows, reduction)(0).astype(rows.dtype)
+  """Reduces a result over the workers. A sum counts the terms `starts` only once."""
+  if reduction != 'sum':
+    return getattr(rows, reduction)(0).astype(rows.dtype)
+  start = jnp.zeros_like(rows)
+  for x in starts:
+    start += jax.vmap(lambda x: jnp.broadcast_to(x, rows.shape[1:]))(x)
+  is_first = jax.lax.broadcasted_iota(int, rows.shape, 0) == 0
+  return jnp.where(is_first, rows, rows - start).sum(0).astype(rows.dtype)
 
 
 def concatenate(

@@ -119,7 +119,7 @@ def _on_workers(
       own[i] = jnp.moveaxis(x.reshape(shape), axis, 0)
     else:
       (own if traces.is_row[i] else shared)[i] = x
-  outputs, equal = workers.run(
+  outputs, starts, equal = workers.run(
     functools.partial(_one_worker, traces, workers),
     (own,),
     (shared, constants),
@@ -137,8 +137,7 @@ def _on_workers(
       outputs[i] = results.concatenate(name, x, shape)
     else:
       reduction = results.reduction_of(name, x.dtype, patterns)
-      start = shared.get(traces.start_of_total(i))
-      outputs[i] = results.reduce(x, reduction, start)
+      outputs[i] = results.reduce(x, reduction, starts[i])
   return outputs, _global_batch.first(workers, equal)
 
 
@@ -148,50 +147,56 @@ def _one_worker(
   own: dict[int, Any],
   shared: dict[int, Any],
   constants: list[Any],
-) -> tuple[dict[int, Any], list[Any]]:
-  """Runs the step of one worker. Arguments and results are by position."""
+) -> tuple[dict[int, Any], dict[int, Any], list[Any]]:
+  """Runs one worker's step. Returns its results and their starts, and the shared values."""
   jaxpr = traces.part.closed.jaxpr
-  arrays = shared | own
-
-  # The step sees the worker's own model in place of the parameters.
-  models = traces.own_models
-  for eqn, (params, state) in models.items():
-    model = eqn.params['optimizer'].own_model(
-      *jax.tree.map(arrays.get, (params, state))
-    )
-    arrays |= zip(jax.tree.leaves(params), jax.tree.leaves(model), strict=True)
-  for i in own:
-    if traces.is_row[i]:
-      arrays[i] = rows.to_view(workers, own[i])
+  shared_updates = {}  # by variable; the step itself goes on with the worker's own
 
   def update(eqn, args):
     operands = eqn.params['structure'].unflatten(args)
     state = jax.tree.map(lambda x: rows.from_view(workers, x), operands.state)
     params = operands.params
-    if eqn in models:
-      params = jax.tree.map(shared.get, models[eqn][0])
-    updates, state = eqn.params['optimizer'].update_worker(
+    if eqn in traces.own_models:
+      params = jax.tree.map(shared.get, traces.own_models[eqn][0])
+    updates, of_shared, state = eqn.params['optimizer'].update_worker(
       operands._replace(state=state), params
+    )
+    shared_updates.update(
+      zip(eqn.outvars, jax.tree.leaves(of_shared), strict=False)
     )
     state = jax.tree.map(lambda x: rows.to_view(workers, x), state)
     return jax.tree.leaves((updates, state))
 
-  wanted = [jaxpr.outvars[i] for i in traces.own_results]
-  program = jaxpr.replace(
-    outvars=wanted + _shared_values(traces, jaxpr),
-    debug_info=jaxpr.debug_info._replace(result_paths=None),
-  )
+  equal = _shared_values(traces, jaxpr)
+  wanted = {i: jaxpr.outvars[i] for i in traces.own_results}
+  variables, structure = jax.tree.flatten((wanted, traces.starts, equal))
   index = collectives.worker_index(workers.axis_name)
   values = worker.Interpreter(workers, index, update).run(
-    core.ClosedJaxpr(program, constants),
+    core.ClosedJaxpr(jaxprs.with_results(jaxpr, variables), constants),
     traces.sources,
-    *(arrays[i] for i in sorted(arrays)),
+    *_arguments(traces, own, shared),
   )
-  outputs = {
-    i: rows.from_view(workers, x) if traces.is_row_result[i] else x
-    for i, x in zip(traces.own_results, map(jnp.asarray, values), strict=False)
-  }
-  return outputs, values[len(wanted) :]
+  outputs, starts, values = structure.unflatten(map(jnp.asarray, values))
+  for i, x in outputs.items():
+    if traces.is_row_result[i]:
+      outputs[i] = rows.from_view(workers, x)
+  return outputs, starts, list(map(shared_updates.get, equal, values))
+
+
+def _arguments(
+  traces: Traces, own: dict[int, Any], shared: dict[int, Any]
+) -> list[Any]:
+  """Returns what one worker's step sees: its own model in place of the parameters."""
+  arrays = shared | own
+  for eqn, (params, state) in traces.own_models.items():
+    model = eqn.params['optimizer'].own_model(
+      *jax.tree.map(arrays.get, (params, state))
+    )
+    arrays |= zip(jax.tree.leaves(params), jax.tree.leaves(model), strict=True)
+  return [
+    rows.to_view(traces.workers, x) if traces.is_row[i] else x
+    for i, x in sorted(arrays.items())
+  ]
 
 
 def _other_results(

@@ -37,6 +37,8 @@ class Traces:
     part: the trace on one worker's examples.
     sources: those of each argument, see `worker.sources`.
     own_results: the positions of the results that differ between workers.
+    starts: for each of these that is no row, its terms in `part` that come from other
+      arguments than the batch, as the start of a running total does.
     own_models: for each marker in `part` whose workers have their own models, the
       positions of its parameters and of its state.
   """
@@ -66,6 +68,7 @@ class Traces:
     self._positions = {v: i for i, v in enumerate(jaxpr.invars)}
     self.sources = [self._source(i, v.aval) for v, i in self._positions.items()]
     self.own_results = self._own_results()
+    self.starts = self._starts()
     self._warn_of_summed_loss()
     self.own_models = {
       eqn: jax.tree.map(self._position, (operands.params, operands.state))
@@ -73,20 +76,29 @@ class Traces:
       if (operands := operands_of(eqn)).state.offsets is not None
     }
 
-  def start_of_total(self, result: int) -> int | None:
-    """Returns the position of x, for a result of the form x + y with an argument x."""
-    _, eqn = self._origin(self.part.closed.jaxpr.outvars[result])
-    while eqn is not None and eqn.primitive.name == 'convert_element_type':
-      _, eqn = self._origin(eqn.invars[0])
-    if eqn is None or eqn.primitive.name != 'add':
-      return None
-    for term in eqn.invars:
-      term, cast = self._origin(term)
-      if cast is not None and cast.primitive.name == 'convert_element_type':
-        term = cast.invars[0]
-      if jaxprs.variables([term]) and term in self._positions:
-        return self._positions[term]
-    return None
+  def _starts(self) -> dict[int, list[Any]]:
+    jaxpr = self.part.closed.jaxpr
+    terms = {
+      i: jaxprs.variables(self._terms(jaxpr.outvars[i]))
+      for i in self.own_results
+      if not self.is_row_result[i]
+    }
+    flat = jax.tree.leaves(terms)
+    inputs = [x or worker.WEIGHTS for x in self.sources]
+    sources = worker.sources(jaxprs.with_results(jaxpr, flat), inputs)
+    shared = {
+      v
+      for v, source in zip(flat, sources, strict=True)
+      if source and not source & (worker.BATCH | worker.ROWS)
+    }
+    return {i: [v for v in x if v in shared] for i, x in terms.items()}
+
+  def _terms(self, atom: Any) -> list[Any]:
+    """Returns the values whose sum this one is."""
+    atom, eqn = self._origin(atom)
+    if eqn is None or eqn.primitive.name not in ('add', 'convert_element_type'):
+      return [atom]
+    return [x for operand in eqn.invars for x in self._terms(operand)]
 
   def _trace_whole(self) -> Traced:
     while True:
