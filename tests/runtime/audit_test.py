@@ -22,7 +22,6 @@ PARAMS = {'kernel': np.ones((128, 128), np.float32)}
 DENSE = planning.link_bytes('all-reduce', PARAMS['kernel'].nbytes, W)
 BATCH = np.ones((W, 2, 128), np.float32)
 slow = pytest.mark.slow
-pytestmark = pytest.mark.every_commit
 
 
 @pytest.fixture(autouse=True, scope='module')

@@ -22,7 +22,6 @@ MEAN = optax.chain(transforms.mean_over(AXIS), SGD)
 PARAMS = {'kernel': np.float32(np.random.default_rng(0).normal(0, 0.1, (8, 8)))}
 BATCH = np.float32(np.random.default_rng(1).normal(size=(16, 8)))
 slow = pytest.mark.slow
-pytestmark = pytest.mark.every_commit
 
 
 def on_mesh(**inside):
