@@ -15,7 +15,7 @@ _NAME = re.compile(r'%?([\w.\-]+)')
 _CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%?([\w.\-]+)')
 _BRANCHES = re.compile(r'branch_computations=\{(.*?)\}')
 _CONDITION = re.compile(r'condition=%?([\w.\-]+)')
-_KNOWN_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
+KNOWN_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TRIPS = re.compile(r' = [su](?:32|64)\[\]\S* constant\((\d+)\)')
 
 # The three notations of groups: a list, a transposed range, and axes of a mesh
@@ -76,7 +76,7 @@ def called(instruction: Instruction) -> list[str]:
 
 def trips(instruction: Instruction, computations: Computations) -> int | None:
   """Returns how often an instruction runs what it calls; None if the text does not tell."""
-  if known := _KNOWN_TRIPS.search(instruction.line):
+  if known := KNOWN_TRIPS.search(instruction.line):
     return int(known[1])
   if condition := _CONDITION.search(instruction.line):
     found = _TRIPS.findall(

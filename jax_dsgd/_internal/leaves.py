@@ -145,13 +145,11 @@ def nodes(tree: PyTree, kind: type) -> list[Any]:
 
 
 def map_nodes(
-  function: Callable[[Any], Any], tree: PyTree, kind: Any
+  function: Callable[[Any], Any], tree: PyTree, is_node: Callable[[Any], bool]
 ) -> PyTree:
-  """Replaces the outermost nodes of a type."""
+  """Applies a function to some nodes of a tree."""
   return jax.tree.map(
-    lambda x: function(x) if isinstance(x, kind) else x,
-    tree,
-    is_leaf=lambda x: isinstance(x, kind),
+    lambda x: function(x) if is_node(x) else x, tree, is_leaf=is_node
   )
 
 

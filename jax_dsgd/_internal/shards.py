@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 import jax
@@ -59,9 +59,7 @@ class Layout:
 
   def param_of(self, path: Path) -> tuple[tuple[int, ...], PartitionSpec]:
     """Returns the shape and spec of the parameter whose path ends this one, or a scalar's."""
-    ends = (path[start:] for start in range(len(path) + 1))
-    found = (self.params[end] for end in ends if end in self.params)
-    return next(found, ((), PartitionSpec()))
+    return next(by_ending(path, self.params), ((), PartitionSpec()))
 
   def spec(self, path: Path, x: Any) -> PartitionSpec:
     """Returns the spec of a leaf of a state or message: that of its parameter, where it fits."""
@@ -114,6 +112,12 @@ class Layout:
   def rows(self) -> PartitionSpec:
     """The spec of a state with one row per shard."""
     return PartitionSpec(self.axes)
+
+
+def by_ending(path: Path, by_path: Mapping[Path, Any]) -> Iterator[Any]:
+  """Yields the values whose paths end this one, from the longest on."""
+  ends = (path[start:] for start in range(len(path) + 1))
+  return (by_path[end] for end in ends if end in by_path)
 
 
 def on_device(path: Path, x: Any) -> Any:

@@ -13,7 +13,7 @@ import optax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules, _pins, _rows
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -131,8 +131,7 @@ def _annotated_like(params: PyTree, state: PyTree) -> PyTree:
   }
 
   def annotate(path, x):
-    ends = (path[start:] for start in range(len(path) + 1))
-    box = next((boxes[end] for end in ends if end in boxes), None)
+    box = next(shards.by_ending(path, boxes), None)
     if box is None or not _modules.is_box(x):
       return x
     return box.unflatten(jax.tree.leaves(x))

@@ -22,15 +22,6 @@ def is_a(module: str, name: str) -> Callable[[Any], bool]:
   return lambda x: isinstance(x, cls)
 
 
-def _map_nodes(
-  function: Callable[[Any], Any], tree: PyTree, is_node: Callable[[Any], bool]
-) -> PyTree:
-  """Applies a function to some nodes of a tree."""
-  return jax.tree.map(
-    lambda x: function(x) if is_node(x) else x, tree, is_leaf=is_node
-  )
-
-
 # Equinox: activation functions, flags and rates are leaves, but not arrays.
 
 
@@ -42,7 +33,7 @@ class _Static:
 
 def _map_module_leaves(function: Callable[[Any], Any], tree: PyTree) -> PyTree:
   in_module = functools.partial(jax.tree.map, function)
-  return _map_nodes(in_module, tree, is_a('equinox', 'Module'))
+  return leaves.map_nodes(in_module, tree, is_a('equinox', 'Module'))
 
 
 def hide(tree: PyTree) -> PyTree:
@@ -54,7 +45,9 @@ def hide(tree: PyTree) -> PyTree:
 
 def show(tree: PyTree) -> PyTree:
   """Undoes `hide`."""
-  return _map_nodes(lambda x: x.value, tree, lambda x: isinstance(x, _Static))
+  return leaves.map_nodes(
+    lambda x: x.value, tree, lambda x: isinstance(x, _Static)
+  )
 
 
 def arrays(tree: PyTree) -> PyTree:
@@ -107,7 +100,7 @@ def is_box(x: Any) -> bool:
 
 def unbox(tree: PyTree) -> PyTree:
   """Returns the tree with the arrays of Flax's boxes in their place."""
-  return _map_nodes(lambda box: jax.tree.leaves(box)[0], tree, is_box)
+  return leaves.map_nodes(lambda box: jax.tree.leaves(box)[0], tree, is_box)
 
 
 def annotation(x: Any) -> tuple[Any, ...]:
@@ -129,9 +122,8 @@ def map_annotations(
       return box.replace(names=function(tuple(box.names), box.value))
     if not is_a('flax.nnx', 'Variable')(box):
       return box
-    box = jax.tree.map(
-      lambda x: x, box
-    )  # A copy, whose array stays where it is
+    # A copy, whose array stays where it is.
+    box = jax.tree.map(lambda x: x, box)
     for key in ('out_sharding', 'optimizer_sharding'):
       names = box.get_metadata().get(key)
       if isinstance(names, (tuple, jax.P)):
@@ -139,7 +131,7 @@ def map_annotations(
         box.set_metadata(key, jax.P(*new) if isinstance(names, jax.P) else new)
     return box
 
-  return _map_nodes(annotate, tree, is_box)
+  return leaves.map_nodes(annotate, tree, is_box)
 
 
 # Flax NNX: modules hold their random streams, and change in place.
@@ -159,12 +151,12 @@ def fold_in(tree: PyTree, index: jax.Array) -> PyTree:
     folded = jax.vmap(jax.random.fold_in, (0, None))(keys.reshape(-1), index)
     return folded.reshape(keys.shape)
 
-  return _map_nodes(fold, tree, is_key)
+  return leaves.map_nodes(fold, tree, is_key)
 
 
 def map_streams(function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
   """Applies a function to the keys of NNX's random streams, such as those of dropout."""
-  return _map_nodes(function, tree, is_a('flax.nnx', 'RngKey'))
+  return leaves.map_nodes(function, tree, is_a('flax.nnx', 'RngKey'))
 
 
 def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime._modules import is_key
 
@@ -158,8 +158,7 @@ def like_params(state: PyTree, params: PyTree) -> PyTree:
   by_path = dict(jax.tree.leaves_with_path(params))
 
   def sharding_of(path, x):
-    ends = (path[start:] for start in range(len(path) + 1))
-    found = (_sharding_like(x, by_path[end]) for end in ends if end in by_path)
+    found = (_sharding_like(x, p) for p in shards.by_ending(path, by_path))
     return next((s for s in found if s is not None), None)
 
   return jax.tree_util.tree_map_with_path(sharding_of, state)

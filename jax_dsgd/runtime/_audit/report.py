@@ -11,7 +11,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import costs, notes
+from jax_dsgd._internal import costs, hlo, notes
 from jax_dsgd.runtime._audit import traffic
 from jax_dsgd.runtime._audit.traffic import Transfer
 
@@ -59,12 +59,12 @@ class Audit:
     transfers = traffic.transfers(compiled.as_text(), worker_of)
 
     # The notes are sums over all devices.
-    text = lowered.as_text('hlo', debug_info=True)
-    counts = traffic.noted(text, notes.LEDGER)
+    program = hlo.read(lowered.as_text('hlo', debug_info=True))
+    counts = traffic.noted(program, notes.LEDGER)
     ledger = None
-    if counts and not traffic.noted(text, notes.MODELED):
+    if counts and not traffic.noted(program, notes.MODELED):
       ledger = _sum((nbytes / workers, when) for nbytes, when in counts)
-    size = sum(nbytes for nbytes, _ in traffic.noted(text, notes.DENSE))
+    size = sum(nbytes for nbytes, _ in traffic.noted(program, notes.DENSE))
     dense = costs.link_bytes('all-reduce', size / workers, workers)
     return cls(
       workers=workers,

@@ -13,6 +13,8 @@ import numpy as np
 from jax_dsgd import ledger
 from jax_dsgd._internal import costs, hlo, notes
 
+Program = tuple[hlo.Computations, str]  # as from `hlo.read`
+
 _FRAME = re.compile(r'stack_frame_id=(\d+)')
 _SOURCE = re.compile(r'source_file="(.*?)" source_line=(\d+)')
 _OURS = re.compile(r'jax_dsgd.collectives._(reductions|programs|mixing)\.py')
@@ -70,7 +72,7 @@ def transfers(text: str, worker_of: np.ndarray) -> list[Transfer]:
     return found[instruction.name].nbytes if instruction.name in found else None
 
   result = []
-  for instruction, count, every_step in _runs(text, weight):
+  for instruction, count, every_step in _runs(hlo.read(text), weight):
     collective = found[instruction.name]
     groups = hlo.groups(instruction, len(worker_of))
     between, inside = count * _link_bytes(collective, groups, worker_of)
@@ -93,7 +95,7 @@ def transfers(text: str, worker_of: np.ndarray) -> list[Transfer]:
   return sorted(result, key=lambda x: (-x.between, -x.inside))
 
 
-def noted(text: str, kind: str) -> list[tuple[int, bool]]:
+def noted(program: Program, kind: str) -> list[tuple[int, bool]]:
   """Returns the bytes of a lowered program's notes, and whether each is in every step."""
 
   def weight(instruction):
@@ -101,18 +103,18 @@ def noted(text: str, kind: str) -> list[tuple[int, bool]]:
 
   return [
     (count * (weight(instruction) or 0), every_step)
-    for instruction, count, every_step in _runs(text, weight)
+    for instruction, count, every_step in _runs(program, weight)
   ]
 
 
 def _runs(
-  text: str, weight: Callable[[hlo.Instruction], int | None]
+  program: Program, weight: Callable[[hlo.Instruction], int | None]
 ) -> list[_Run]:
   """Returns the runs of the instructions that have a weight.
 
   Of several branches the heaviest counts. A loop of unknown length counts once, as a branch.
   """
-  computations, entry = hlo.read(text)
+  computations, entry = program
 
   def total(runs):
     return sum(x.count * (weight(x.instruction) or 0) for x in runs)

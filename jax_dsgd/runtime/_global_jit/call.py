@@ -15,7 +15,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules
 from jax_dsgd.runtime._global_jit import optimizer
-from jax_dsgd.runtime._global_jit.rows import WorkerState
+from jax_dsgd.runtime._global_jit.rows import WorkerState, is_state
 
 
 class Arrays(NamedTuple):
@@ -90,7 +90,9 @@ class Call:
     plain, state = self.arguments.rebuild(arrays)
     nnx: Any = sys.modules.get('flax.nnx')
     objects = nnx.merge(self._graph, state) if self._objects else {}
-    named = leaves.map_nodes(lambda x: objects[x.name], plain, _Placeholder)
+    named = leaves.map_nodes(
+      lambda x: objects[x.name], plain, lambda x: isinstance(x, _Placeholder)
+    )
     bound = inspect.BoundArguments(self._bound.signature, named)
     returned = self._step(*bound.args, **bound.kwargs)
     state = nnx.state(objects) if objects else {}
@@ -131,9 +133,7 @@ def _flatten(pair: PyTree, typed: PyTree) -> tuple[list[Any], Arrays]:
   """
   flat, structure = jax.tree.flatten_with_path(pair)
   states = [
-    path
-    for path, x in jax.tree.leaves_with_path(pair, _is_state)
-    if _is_state(x)
+    path for path, x in jax.tree.leaves_with_path(pair, is_state) if is_state(x)
   ]
   ids = set(map(id, jax.tree.leaves(leaves.nodes(typed, WorkerState))))
 
@@ -157,7 +157,3 @@ def _flatten(pair: PyTree, typed: PyTree) -> tuple[list[Any], Arrays]:
     is_row=[is_row(path, x) for path, x in found.values()],
     rebuild=rebuild,
   )
-
-
-def _is_state(x: Any) -> bool:
-  return isinstance(x, WorkerState)

@@ -208,11 +208,9 @@ class Optimizer:
     self, offsets: PyTree, state: WorkerState
   ) -> tuple[PyTree, WorkerState]:
     """Returns the mean offset after 1, 2, 4, ... steps and then in each period, else zeros."""
-    axis_name, steps, meter = (
-      self.workers.axis_name,
-      state.steps,
-      state.bytes_sent,
-    )
+    axis_name = self.workers.axis_name
+    steps = state.steps
+    meter = state.bytes_sent
     assert meter is not None
     is_early = (steps < self.refresh) & (steps & (steps - 1) == 0)
     is_due = is_early | (steps % self.refresh == 0)
@@ -245,9 +243,8 @@ class Optimizer:
 
     def complete(spec, x):
       axes = self.workers.inner_axes
-      if (
-        x.ndim < 2
-      ):  # XLA would move vectors between workers to cut them otherwise.
+      # XLA would move vectors between workers to cut them otherwise.
+      if x.ndim < 2:
         axes = {
           k: n for k, n in axes.items() if k in jax.tree.leaves(tuple(spec))
         }
@@ -308,13 +305,11 @@ def _start_anchor(
   """Takes the first anchor from the first step, since programs load weights after `init`."""
 
   def start(node):
-    if not _has_anchor(node):
-      return node
     floats = leaves.at_least_float32(leaves.communicated(params))
     anchor = leaves.select(state.steps == 0, floats, node.anchor)
     return node._replace(anchor=anchor)
 
-  return params, jax.tree.map(start, state, is_leaf=_has_anchor)
+  return params, leaves.map_nodes(start, state, _has_anchor)
 
 
 def _rounded(tree: PyTree, like: PyTree) -> PyTree:

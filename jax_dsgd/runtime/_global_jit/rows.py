@@ -44,6 +44,11 @@ class WorkerState(NamedTuple):
     return getattr(self.method, name)
 
 
+def is_state(node: Any) -> bool:
+  """Whether a node of a tree is a `WorkerState`."""
+  return isinstance(node, WorkerState)
+
+
 def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
   """Returns the sharding of every leaf of a `WorkerState`."""
   if workers.mesh is None or not workers.inner_axes:
@@ -77,7 +82,7 @@ def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
     return rows.spec if isinstance(pinned, PartitionSpec) else rows
 
   return leaves.map_nodes(
-    lambda node: jax.tree.map(correct, node), shardings, WorkerState
+    lambda node: jax.tree.map(correct, node), shardings, is_state
   )
 
 

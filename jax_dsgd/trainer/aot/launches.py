@@ -26,7 +26,6 @@ _NAMES_MEMORY = (
   'tuple',
 )
 _MESSAGE = re.compile(r'all-|async-|collective-|reduce-scatter')
-_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TARGET = re.compile(r'custom_call_target="(.*?)"')
 
 
@@ -99,7 +98,7 @@ def _inside(
   program: schedule.Schedule, x: Instruction, idle: bool
 ) -> Iterator[Launch]:
   """Yields the launches of a call, a condition or a loop."""
-  trips = _TRIPS.search(x.line)
+  trips = hlo.KNOWN_TRIPS.search(x.line)
   if x.kind != 'call' and not trips:
     yield Launch('wait', 1, 0, x)
     if idle and x.kind == 'while':

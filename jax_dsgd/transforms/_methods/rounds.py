@@ -133,7 +133,9 @@ def _with_fading_residual(
         residual=jax.tree.map_with_path(fade, memory.residual)
       )
 
-    state = leaves.map_nodes(fade_all, state, memories.ResidualState)
+    state = leaves.map_nodes(
+      fade_all, state, lambda x: isinstance(x, memories.ResidualState)
+    )
     return exchange.update(updates, state, params, **extra)
 
   return Transform(exchange.init, update)
