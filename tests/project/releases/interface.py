@@ -98,7 +98,7 @@ class _ParsedError(Exception):
   """Ends a command when it would parse its flags, and holds their defaults."""
 
 
-def _default(value):
+def _flag_default(value):
   """The text of a flag's default, which must not depend on the installation."""
   return 'sys.executable' if value == sys.executable else _text(value)
 
@@ -111,11 +111,11 @@ def _flags_of(command):
       for flag in members
       if owner == sys.argv[0] or owner.startswith(PACKAGES)
     ]
-    raise _ParsedError({flag.name: _default(flag.default) for flag in own})
+    raise _ParsedError({flag.name: _flag_default(flag.default) for flag in own})
 
   def stop_argparse(parser, *args):
     own = [x for x in parser._actions if x.option_strings and x.dest != 'help']
-    raise _ParsedError({x.dest: _default(x.default) for x in own})
+    raise _ParsedError({x.dest: _flag_default(x.default) for x in own})
 
   app.run = stop_absl
   argparse.ArgumentParser.parse_args = stop_argparse
