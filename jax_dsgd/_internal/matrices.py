@@ -37,6 +37,11 @@ _EMBEDDING = re.compile(r'embed|(^|/)w[tp]e(/|$)', re.I)
 _OUTPUT = re.compile(
   r'(^|[/_])(head|logits|classifier|readout)(/kernel|/weight|)$', re.I
 )
+# Names that `hidden` does not know, of embeddings and output layers
+_TABLE = re.compile(
+  r'(^|[/_.])(emb|embs|tok|tokens?|vocab|lm|output|unembed)[_\d]*(/(kernel|weight|w))?$',
+  re.I,
+)
 _ATTENTION = re.compile(r'(.*/|)(query|key|value|out)(/kernel|)')
 
 
@@ -237,6 +242,9 @@ def warn(
         f'{where}: {pattern!r} matches no matrix; leaves have names such as {list(views)[:3]}',
         stacklevel=3,
       )
+  if selects and rules is None:
+    used = Layout(_in_blocks(views) | used)
+    _warn_of_names(views, where)
   guesses = {
     name: view.shape
     for name, view in used.items()
@@ -250,6 +258,50 @@ def warn(
       f'rule (pattern, (input axes, output axes)), such as [({name!r}, (-2, -1))] for a stack',
       stacklevel=3,
     )
+
+
+def _in_blocks(views: Layout) -> dict[str, View]:
+  """Returns the matrices of numbered and of scanned blocks, without their embeddings."""
+  scanned = _scanned({name: view.shape for name, view in views.items()})
+  return {
+    name: view
+    for name, view in hidden(views, '*').items()
+    if (_BLOCK.search(name) or name in scanned) and not _is_table(name)
+  }
+
+
+def _is_table(name: str) -> bool:
+  """Whether a leaf itself or its module is named as an embedding or an output layer."""
+  own = re.sub('/(kernel|table|value|w|weight)$', '', name).rpartition('/')[2]
+  return is_embedding(own) or bool(_OUTPUT.search(name))
+
+
+def _warn_of_names(views: Layout, where: str) -> None:
+  """Warns where names may mislead the default of `hidden`, which stored states depend on."""
+  chosen = hidden(views, None)
+  in_blocks = _in_blocks(views)
+  candidates = in_blocks if in_blocks else hidden(views, '*')
+  missed = [
+    name
+    for name, view in candidates.items()
+    if name not in chosen
+    and is_embedding(name)
+    and not (view.is_guess or _is_table(name))
+  ]
+  tables = [x for x in chosen if x not in in_blocks and _TABLE.search(x)]
+  for names, doubt in (
+    (missed, 'left out as embeddings, by the name of an outer module'),
+    (
+      tables,
+      'taken as hidden matrices, but may be embeddings or output layers',
+    ),
+  ):
+    if names:
+      warnings.warn(
+        f'{where}: leaves such as {names[:3]} are {doubt}; name the hidden matrices by '
+        'patterns, and check them with transforms.describe_muon',
+        stacklevel=4,
+      )
 
 
 def with_layout(

@@ -193,6 +193,7 @@ def muloco(
   outer_rate: float = 0.9,
   outer_momentum: float = 0.8,
   mean: optax.GradientTransformation | None = None,
+  newton_schulz_dtype: str = 'float32',
 ) -> optax.GradientTransformationExtraArgs:
   """Runs DiLoCo with Muon as the local optimizer.
 
@@ -213,6 +214,7 @@ def muloco(
     outer_momentum: the momentum of the outer SGD; 0.6 for one worker.
     mean: what averages the displacements, see `diloco`. The paper sends 4 bits
       per entry both ways, as `transforms.compressed_mean` does with a `server`.
+    newton_schulz_dtype: see `transforms.muon_adamw`.
 
   Returns:
     A transform that needs `params`. Sends what `mean` sends once per round: by
@@ -240,7 +242,9 @@ def muloco(
     AdamW has Nesterov momentum, as in optax's Muon.
   """
   return diloco(
-    transforms.muon_adamw(learning_rate, hidden=hidden),
+    transforms.muon_adamw(
+      learning_rate, hidden=hidden, newton_schulz_dtype=newton_schulz_dtype
+    ),
     period,
     axis_name=axis_name,
     outer_rate=outer_rate,

@@ -4,7 +4,8 @@ Every function takes this worker's values and the name of the workers' axis, and
 gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
 `jax.pmap`.
 
-* Axes: `worker_count`, `worker_index`, `worker_key`, `worker_entry`, and the
+* Axes: `worker_count`, `worker_index`, `worker_key`, `worker_entry`,
+  `is_emulated`, the `inner_axes` of a worker, and the
   types of values that differ between workers (`vary`, `vary_like`,
   `vary_like_any`, `require_varying`, `require_varying_like`).
 * Branches: `require_uniform_branches` refuses communication that one worker's
@@ -32,6 +33,8 @@ from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
   cut_axis,
+  inner_axes,
+  is_emulated,
   require_varying,
   require_varying_like,
   uniform,
@@ -83,7 +86,9 @@ __all__ = (
   'equations',
   'gather',
   'in_buckets',
+  'inner_axes',
   'is_collective',
+  'is_emulated',
   'mean',
   'mean_of_holders',
   'mean_of_payloads',

@@ -156,6 +156,21 @@ def is_emulated(axis_name: Axes) -> bool:
   return not set(axis_names(axis_name)) <= set(mesh_axes)
 
 
+def inner_axes() -> dict[str, int]:
+  """Returns the axes of the mesh that span one worker's devices, with their sizes.
+
+  Under a global `jit` there are none, since any axis may then cross the slow links.
+  """
+  mesh = jax.sharding.get_abstract_mesh()
+  if not mesh.manual_axes and cut_axis.value is None:
+    return {}
+  return {
+    name: size
+    for name, size in mesh.shape.items()
+    if size > 1 and name not in mesh.manual_axes
+  }
+
+
 def uses_gloo() -> bool:
   """Whether the enclosing mesh consists of CPUs in several processes.
 

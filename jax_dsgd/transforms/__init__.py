@@ -31,7 +31,8 @@ and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
   and their `SparseRows`, and `accumulate` for larger batches. `gradients_of`
   gives `grad_fn` to methods that take gradients themselves, and
   `transform_gradients` puts clipping or weight decay in front of these.
-* An optimizer for each worker: `muon_adamw`.
+* An optimizer for each worker: `muon_adamw`, whose choice of leaves
+  `describe_muon` lists.
 * For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,
@@ -72,6 +73,7 @@ from jax_dsgd.transforms._gradients.momentum import (
   sign_momentum,
 )
 from jax_dsgd.transforms._gradients.muon import muon_adamw
+from jax_dsgd.transforms._gradients.muon_leaves import describe_muon
 from jax_dsgd.transforms._gradients.nonfinite import skip_nonfinite
 from jax_dsgd.transforms._gradients.orthogonalize import orthogonalize
 from jax_dsgd.transforms._gradients.proximal import (
@@ -180,6 +182,7 @@ __all__ = (
   'correct_bias',
   'decay_after',
   'delayed_nesterov',
+  'describe_muon',
   'discount_staleness',
   'fold_late',
   'geometric_median',

@@ -39,9 +39,13 @@ def muon(
       learning_rate, muon_weight_dimension_numbers=dimensions, **options
     )
 
+  def init(params):
+    tx = for_tree(params)
+    if tx is not plain:
+      matrices.warn(matrices.layout(params), None, 'muon', selects=True)
+    return tx.init(params)
+
   def update(updates, state, params=None, **extra):
     return for_tree(updates).update(updates, state, params)
 
-  return optax.GradientTransformationExtraArgs(
-    lambda params: for_tree(params).init(params), update
-  )
+  return optax.GradientTransformationExtraArgs(init, update)
