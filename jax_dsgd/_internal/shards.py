@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Self, TypeVar, cast, runtime_checkable
 
 import jax
@@ -112,6 +112,36 @@ class Layout:
   def rows(self) -> PartitionSpec:
     """The spec of a state with one row per shard."""
     return PartitionSpec(self.axes)
+
+
+def completed_spec(
+  spec: Sequence[Any], shape: Sequence[int], axes: Mapping[str, int]
+) -> PartitionSpec:
+  """Returns a spec that cuts a leaf evenly along all of these axes that it can.
+
+  Axes stay where `spec` has them. Each other one cuts the largest dimension that it divides.
+
+  >>> completed_spec(('a', 'other'), (8, 6), {'a': 2, 'b': 2, 'c': 5})
+  P('a', 'b')
+  """
+  sizes = list(shape)
+  cuts: list[list[str]] = [[] for _ in shape]
+  given = {x: i for i, names in enumerate(spec) for x in jax.tree.leaves(names)}
+  for name in (*given, *(x for x in axes if x not in given)):
+    even = [
+      i for i, n in enumerate(sizes) if name in axes and n % axes[name] == 0
+    ]
+    if even:
+      i = (
+        given[name]
+        if given.get(name) in even
+        else max(even, key=sizes.__getitem__)
+      )
+      cuts[i].append(name)
+      sizes[i] //= axes[name]
+  while cuts and not cuts[-1]:
+    cuts.pop()
+  return PartitionSpec(*(tuple(names) or None for names in cuts))
 
 
 def by_ending(path: Path, by_path: Mapping[Path, Any]) -> Iterator[Any]:

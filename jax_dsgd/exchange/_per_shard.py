@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import jax
 from jax.sharding import PartitionSpec
 
@@ -24,6 +26,45 @@ def on_shards(channel: Channel) -> Channel:
     send=mark(channel.send),
     send_with_error=mark(channel.send_with_error or channel.send),
   )
+
+
+def from_each_device(channel: Channel, *, axis_name: str) -> Channel:
+  """Lets each device of a worker send its own part, also outside of `Workers.per_shard`.
+
+  Leaves are cut as their types say, or else as by `runtime.fsdp_specs`. If they are sharded
+  in another way, XLA moves them inside the worker. The channel must have no state, so that
+  of an exchange does not depend on the devices. Bytes are counted per worker.
+  """
+
+  def send(tree, state, key, time):
+    axes = collectives.inner_axes()
+    # A site sends through its host, once for all devices.
+    if not axes or collectives.is_emulated(axis_name):
+      return channel.send(tree, state, key, time)
+
+    def shape_and_spec(x):
+      known = jax.typeof(x).sharding.spec
+      return x.shape, shards.completed_spec(known, x.shape, axes)
+
+    def like_tree(result):
+      if not jax.sharding.get_abstract_mesh().explicit_axes:
+        return result
+      shardings = jax.tree.map(lambda x: jax.typeof(x).sharding, tree)
+      return jax.sharding.reshard(result, shardings)
+
+    params = {p: shape_and_spec(x) for p, x in jax.tree.leaves_with_path(tree)}
+    layout = shards.Layout(tuple(axes), (axis_name,), params)
+    sent = _sharded(channel, layout).send(tree, state, key, time)
+    devices = math.prod(axes.values())
+    return sent._replace(
+      own=like_tree(sent.own),
+      received=like_tree(sent.received),
+      lost=like_tree(sent.lost),
+      nbytes=devices * sent.nbytes,
+      on_link=None if sent.on_link is None else devices * sent.on_link,
+    )
+
+  return Channel(channel.init, send)
 
 
 def _with_rows(channel: Channel, layout: shards.Layout) -> Channel:

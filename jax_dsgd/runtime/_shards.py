@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection
 from typing import Any
 
 import jax
@@ -37,38 +37,8 @@ def fsdp_specs(tree: PyTree, mesh: Mesh, axis_name: str) -> PyTree:
   checks.choice('fsdp_specs: axis_name', axis_name, mesh.axis_names)
   axes = {axis_name: mesh.shape[axis_name]}
   return jax.tree.map(
-    lambda x: completed_spec((), x.shape, axes), leaves.arrays(tree)
+    lambda x: shards.completed_spec((), x.shape, axes), leaves.arrays(tree)
   )
-
-
-def completed_spec(
-  spec: Sequence[Any], shape: Sequence[int], axes: Mapping[str, int]
-) -> PartitionSpec:
-  """Returns a spec that cuts a leaf evenly along all of these axes that it can.
-
-  Axes stay where `spec` has them. Each other one cuts the largest dimension that it divides.
-
-  >>> completed_spec(('a', 'other'), (8, 6), {'a': 2, 'b': 2, 'c': 5})
-  P('a', 'b')
-  """
-  sizes = list(shape)
-  cuts: list[list[str]] = [[] for _ in shape]
-  given = {x: i for i, names in enumerate(spec) for x in jax.tree.leaves(names)}
-  for name in (*given, *(x for x in axes if x not in given)):
-    even = [
-      i for i, n in enumerate(sizes) if name in axes and n % axes[name] == 0
-    ]
-    if even:
-      i = (
-        given[name]
-        if given.get(name) in even
-        else max(even, key=sizes.__getitem__)
-      )
-      cuts[i].append(name)
-      sizes[i] //= axes[name]
-  while cuts and not cuts[-1]:
-    cuts.pop()
-  return PartitionSpec(*(tuple(names) or None for names in cuts))
 
 
 def without_axes(spec: PartitionSpec, axes: Collection[str]) -> PartitionSpec:

@@ -25,7 +25,7 @@ from jax.sharding import PartitionSpec
 from jax_dsgd import collectives, ledger
 from jax_dsgd._internal import checks, costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime import _global_batch, _modules, _per_shard, _shards
+from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import rows
 from jax_dsgd.runtime._global_jit.rows import WorkerState
@@ -248,7 +248,7 @@ class Optimizer:
         axes = {
           k: n for k, n in axes.items() if k in jax.tree.leaves(tuple(spec))
         }
-      return _shards.completed_spec(spec, x.shape, axes)
+      return shards.completed_spec(spec, x.shape, axes)
 
     return list(map(complete, specs, jax.tree.leaves(params)))
 

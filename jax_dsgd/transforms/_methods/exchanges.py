@@ -29,6 +29,7 @@ from jax_dsgd.transforms._mean.compressed import mean_through
 from jax_dsgd.transforms._mean.vote import abstention, ballot_channel
 
 Transform = optax.GradientTransformationExtraArgs
+Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
 
 _SPARSE_FROM = 4096  # entries of a leaf
 _LARGEST_RING = 8  # workers
@@ -64,8 +65,7 @@ def mean_of_signs(axis_name: str) -> Transform:
     exchange.two_phase_residual_channel(_WHOLE_SIGNS, axis_name=axis_name),
     axis_name=axis_name,
   )
-  mean = mean_through(channel, _SLOW_RESIDUAL, axis_name=axis_name, seed=None)
-  return _owned(mean, _restart_residual, axis_name)
+  return _mean(channel.send, _SLOW_RESIDUAL, axis_name)
 
 
 def mean_of_largest(fraction: float, axis_name: str) -> Transform:
@@ -98,11 +98,7 @@ def mean_of_largest(fraction: float, axis_name: str) -> Transform:
       return dense.send(tree, state, key, time)
     return (gathered.send_with_error or gathered.send)(tree, state, key, time)
 
-  channel = exchange.Channel(lambda like: (), send)
-  mean = mean_through(
-    channel, memories.residual(), axis_name=axis_name, seed=None
-  )
-  return _owned(mean, _restart_residual, axis_name)
+  return _mean(send, memories.residual(), axis_name)
 
 
 def sized_vote(axis_name: str) -> Transform:
@@ -139,9 +135,7 @@ def sized_vote(axis_name: str) -> Transform:
       + costs.link_bytes('all-reduce', own_squares.nbytes, workers),
     )
 
-  channel = exchange.Channel(lambda like: (), send)
-  mean = mean_through(channel, memories.none(), axis_name=axis_name, seed=None)
-  return _owned(mean, _restart_residual, axis_name)
+  return _mean(send, memories.none(), axis_name)
 
 
 def _even_ballot(time: jax.Array, axis_name: str) -> exchange.Channel:
@@ -193,7 +187,7 @@ def mix_with_neighbors(
     return channel.send(tree, state, key, time)
 
   mix = mix_through(
-    exchange.Channel(lambda like: (), send),
+    _channel(send, axis_name),
     memories.reference(),
     axis_name=axis_name,
     seed=None,
@@ -213,6 +207,18 @@ def mix_with_neighbors(
     return mix.update(updates, state, params, **extra)
 
   return _owned(Transform(mix.init, update), _restart_differences, axis_name)
+
+
+def _channel(send: Send, axis_name: str) -> exchange.Channel:
+  """Returns a channel without state, in which each device of a worker sends its own shard."""
+  channel = exchange.Channel(lambda like: (), send)
+  return exchange.from_each_device(channel, axis_name=axis_name)
+
+
+def _mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
+  channel = _channel(send, axis_name)
+  mean = mean_through(channel, memory, axis_name=axis_name, seed=None)
+  return _owned(mean, _restart_residual, axis_name)
 
 
 def _owned(
