@@ -13,7 +13,7 @@ from jax_dsgd import collectives, compressors, ledger, topologies
 from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange._counting import warn_above_dense
-from jax_dsgd.exchange._stacks import stack_vectors
+from jax_dsgd.exchange._stacks import stack_equal
 
 
 class Delivery(NamedTuple):
@@ -90,13 +90,13 @@ def mean_channel(
   def send(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    coder, stacks = stack_vectors(coder, tree)
+    coder, stacks = stack_equal(coder, tree)
     return reduce(coder, coder.encode(stacks), state)
 
   def send_with_error(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    coder, stacks = stack_vectors(coder, tree)
+    coder, stacks = stack_equal(coder, tree)
     payloads, lost = coder.encode_with_error(stacks)
     return reduce(coder, payloads, state)._replace(lost=lost)
 
@@ -158,7 +158,7 @@ def senders_mean_channel(
   def send(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    coder, stacks = stack_vectors(coder, tree)
+    coder, stacks = stack_equal(coder, tree)
     lost = None
     if devices.platform() == 'gpu':  # There `own` need not be stored.
       payloads, lost = coder.encode_with_error(stacks)
@@ -266,7 +266,8 @@ def mixing_channel(
   def send(tree, state, key, time):
     worker = collectives.worker_index(axis_name)
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
-    payloads = coder.encode(tree)
+    coder, stacks = stack_equal(coder, tree, vectors=False)
+    payloads = coder.encode(stacks)
     own = coder.decode(payloads)
 
     # The first round sends the payloads, the others what was mixed before.

@@ -1,7 +1,7 @@
-"""Compresses equal vectors in one batch, such as the biases of all layers.
+"""Compresses equal leaves in one batch, such as the biases or the kernels of all layers.
 
-Most leaves of a model are vectors. One by one, they take longer to trace and to
-compile than its matrices.
+One by one, they take time to trace and to compile in proportion to their number.
+Each leaf of a stack keeps its own key and payload, so results do not change.
 """
 
 from __future__ import annotations
@@ -14,18 +14,24 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import compressors
-from jax_dsgd._internal import leaves
+from jax_dsgd import collectives, compressors
+from jax_dsgd._internal import devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 
-_LONGEST = 1 << 14  # entries of a vector that is copied into a stack
+# The indices of the leaves in each stack
+Groups = list[list[int]]
+
+_SMALL = 1 << 14  # entries of a leaf that shares a stack with all equal ones
+_LARGEST = 1 << 26  # entries of a stack, which is a copy
+# Stacks per shape, so that the last layers are sent during the backward pass
+_PARTS = 3
 
 
 class _Structure(NamedTuple):
   """The structure of a tree, and which of its leaves each stack holds."""
 
   treedef: Any
-  groups: list[list[int]]
+  groups: Groups
 
   def unflatten(self, stacks: Sequence[jax.Array]) -> PyTree:
     arrays = {}
@@ -35,40 +41,77 @@ class _Structure(NamedTuple):
     return self.treedef.unflatten([arrays[i] for i in range(len(arrays))])
 
 
-def stack_vectors(
-  coder: compressors.TreeCoder, tree: PyTree
-) -> tuple[compressors.TreeCoder, list[jax.Array]]:
-  """Returns a coder that encodes stacks and decodes to the tree, and the stacks.
+def groups_of(coder: compressors.TreeCoder, *, vectors: bool) -> Groups:
+  """Groups equal leaves: on GPUs all, and elsewhere short ones if `vectors`.
 
-  Each vector keeps its own key and payload.
+  The kernels of CPUs and TPUs take single matrices. Sites may have other devices than
+  each other, and must agree on their messages.
   """
-  groups = collections.defaultdict(list)
+  is_gpu = devices.platform() == 'gpu' and collectives.cut_axis.value is None
+  equal = collections.defaultdict(list)
   for i, (compressor, like, _) in enumerate(coder.leaves):
-    is_short = like.ndim == 1 and like.size <= _LONGEST
-    is_stacked = is_short and not compressor.summable
-    groups[(id(compressor), like) if is_stacked else i].append(i)
+    is_vector = vectors and like.ndim == 1 and like.size <= _SMALL
+    is_stacked = (is_gpu or is_vector) and not compressor.summable
+    equal[(id(compressor), like) if is_stacked else i].append(i)
 
+  groups = []
+  for members in equal.values():
+    size = coder.leaves[members[0]].shape.size
+    length = len(members)
+    if size > _SMALL:
+      length = max(min(-(-length // _PARTS), _LARGEST // size), 1)
+    groups += [members[i : i + length] for i in range(0, len(members), length)]
+  return sorted(groups)
+
+
+def stack(tree: PyTree, groups: Groups) -> list[jax.Array]:
+  """Returns one array per group. A single leaf gets no further axis."""
   arrays = jax.tree.leaves(tree)
-  coders = []
-  stacks = []
-  for group in groups.values():
+  return [
+    jnp.stack([arrays[i] for i in x]) if len(x) > 1 else arrays[x[0]]
+    for x in groups
+  ]
+
+
+def stacked(
+  coder: compressors.TreeCoder, groups: Groups, axis: int = 0
+) -> compressors.TreeCoder:
+  """Returns the coder that encodes the result of `stack`, and decodes to the tree.
+
+  The payloads of a group are stacked along `axis`.
+  """
+
+  def of_group(group):
     leaf = coder.leaves[group[0]]
-    x = arrays[group[0]]
-    if len(group) > 1:
-      x = jnp.stack([arrays[i] for i in group])
-      keys = jnp.stack([coder.leaves[i].key for i in group])
-      leaf = compressors.LeafCoder(
-        batched(leaf.compressor), leaves.shape_of(x), keys
-      )
-    coders.append(leaf)
-    stacks.append(x)
-  structure = _Structure(coder.structure, list(groups.values()))
-  return compressors.TreeCoder(tuple(coders), structure), stacks
+    if len(group) == 1:
+      return leaf
+    like = leaf.shape
+    return compressors.LeafCoder(
+      batched(leaf.compressor, axis),
+      jax.ShapeDtypeStruct((len(group), *like.shape), like.dtype),
+      jnp.stack([coder.leaves[i].key for i in group]),
+    )
+
+  structure = _Structure(coder.structure, groups)
+  return compressors.TreeCoder(tuple(map(of_group, groups)), structure)
+
+
+def stack_equal(
+  coder: compressors.TreeCoder, tree: PyTree, *, vectors: bool = True
+) -> tuple[compressors.TreeCoder, list[jax.Array]]:
+  """Returns the coder of a tree's stacks, and the stacks."""
+  groups = groups_of(coder, vectors=vectors)
+  return stacked(coder, groups), stack(tree, groups)
 
 
 @leaves.cached
-def batched(compressor: compressors.Compressor) -> compressors.Compressor:
-  """Returns the compressor of a stack of vectors, which takes one key per vector."""
+def batched(
+  compressor: compressors.Compressor, axis: int = 0
+) -> compressors.Compressor:
+  """Returns the compressor of a stack of leaves, which takes one key per leaf."""
+
+  def encode(key, x):
+    return compressors.LeafCoder(compressor, leaves.shape_of(x), key).encode(x)
 
   def mapped(method, axis, data, *arguments):
     *rest, like, keys = arguments
@@ -79,11 +122,17 @@ def batched(compressor: compressors.Compressor) -> compressors.Compressor:
 
     return jax.vmap(of_row, (axis, 0))(data, keys)
 
+  def decode_sum(payloads, like, keys):
+    total = mapped(methods.decode_sum, axis + 1, payloads, like, keys)
+    # XLA would compile the whole sum again for each matrix that it is sliced into.
+    return jax.lax.optimization_barrier(total) if like.ndim > 2 else total
+
+  methods = compressors.LeafCoder
   return compressors.Compressor(
     name=compressor.name,
-    encode=jax.vmap(compressor.encode),
-    decode=functools.partial(mapped, compressors.LeafCoder.decode, 0),
-    decode_sum=functools.partial(mapped, compressors.LeafCoder.decode_sum, 1),
-    senders=functools.partial(mapped, compressors.LeafCoder.senders, 1),
+    encode=jax.vmap(encode, out_axes=axis),
+    decode=functools.partial(mapped, methods.decode, axis),
+    decode_sum=decode_sum,
+    senders=functools.partial(mapped, methods.senders, axis + 1),
     by_feature=True,  # The stack keeps its axes.
   )

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax_dsgd import collectives, compressors, ledger, memories
 from jax_dsgd._internal import costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.exchange import _chunks
+from jax_dsgd.exchange import _chunks, _stacks
 from jax_dsgd.exchange._channels import (
   Channel,
   Delivery,
@@ -258,8 +258,9 @@ def _send_to_owners(
     of_nonzeros: whether zeros do not count in the mean.
   """
   workers = collectives.worker_count(axis_name)
-  of_leaves, of_own = _chunk_coders(coder, chunks, axis_name)
-  payloads, lost = of_leaves.encode_with_error(tree)
+  groups = _stacks.groups_of(coder, vectors=False)
+  of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
+  payloads, lost = of_leaves.encode_with_error(_stacks.stack(tree, groups))
   received = collectives.all_to_all(payloads, axis_name)
 
   means = []
@@ -283,7 +284,7 @@ def _send_to_owners(
   )
   return Delivery(
     own=of_leaves.decode(payloads),
-    received=coder.unflatten(means),
+    received=of_own.unflatten(means),
     state=(),
     nbytes=nbytes if workers > 1 else 0,
     on_link=on_link,
@@ -307,8 +308,9 @@ def _send_to_all(
     x._replace(key=jax.random.fold_in(x.key, workers)) for x in coder.leaves
   )
   coder = coder._replace(leaves=tuple(folded))
-  of_leaves, of_own = _chunk_coders(coder, chunks, axis_name)
-  payloads, lost = of_own.encode_with_error(chunks)
+  groups = _stacks.groups_of(coder, vectors=False)
+  of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
+  payloads, lost = of_own.encode_with_error(_stacks.stack(chunks, groups))
   filler = gather_filler(payloads)
   gathered, _ = collectives.gather((payloads, filler), axis_name)
   nbytes = ledger.payload_bytes((payloads, filler))
@@ -323,7 +325,10 @@ def _send_to_all(
 
 
 def _chunk_coders(
-  coder: compressors.TreeCoder, chunks: PyTree, axis_name: str
+  coder: compressors.TreeCoder,
+  chunks: PyTree,
+  groups: _stacks.Groups,
+  axis_name: str,
 ) -> tuple[compressors.TreeCoder, compressors.TreeCoder]:
   """Returns the coder of all chunks of every leaf, and that of this worker's chunks."""
   workers = collectives.worker_count(axis_name)
@@ -336,6 +341,8 @@ def _chunk_coders(
     of_leaves.append(leaf._replace(compressor=cut.all))
     key = jax.random.fold_in(leaf.key, worker)
     of_own.append(compressors.LeafCoder(cut.one, chunk, key))
-  return coder._replace(leaves=tuple(of_leaves)), coder._replace(
-    leaves=tuple(of_own)
+  # The payloads of all chunks keep the workers as their first axis.
+  return (
+    _stacks.stacked(coder._replace(leaves=tuple(of_leaves)), groups, axis=1),
+    _stacks.stacked(coder._replace(leaves=tuple(of_own)), groups),
   )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
@@ -18,6 +20,7 @@ from jax_dsgd.transforms._methods.delay import one_step_late
 
 _SAMPLES = 512  # entries whose signs a worker compares with its neighbor's
 _LARGE_LEAF = 2**14  # Larger leaves get no more samples: they may be frozen.
+_EQUAL_LEAVES = 4  # Each sampled leaf takes time to compile.
 _DECAY = 0.98
 _LARGEST_GAIN = 4.0
 _SIGNS = compressors.scaled_blocks(2, block=_SAMPLES)  # for -1, 0 and 1
@@ -111,11 +114,25 @@ def sample(tree: PyTree) -> jax.Array:
   arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
   if not sum(x.size for x in arrays):
     return jnp.zeros(0, jnp.float32)
-  weights = np.array([min(x.size, _LARGE_LEAF) for x in arrays])
+  weights = _weights([x.shape for x in arrays])
   counts = np.ceil(weights * min(_SAMPLES / weights.sum(), 1)).astype(int)
   rng = np.random.default_rng(0)
   parts = []
   for x, count in zip(arrays, counts, strict=True):
+    if not count:
+      continue
     entries = rng.choice(x.size, count, replace=False)
     parts.append(x[np.unravel_index(entries, x.shape)].astype(jnp.float32))
   return jnp.concatenate(parts)
+
+
+def _weights(shapes: Sequence[tuple[int, ...]]) -> np.ndarray:
+  """Returns each leaf's share of the sample. Of equal large leaves, a few stand for all."""
+  weights = np.array([min(math.prod(x), _LARGE_LEAF) for x in shapes], float)
+  for shape in set(shapes):
+    equal = np.flatnonzero([x == shape for x in shapes])
+    if math.prod(shape) > _LARGE_LEAF and len(equal) > _EQUAL_LEAVES:
+      chosen = np.linspace(0, len(equal) - 1, _EQUAL_LEAVES).astype(int)
+      weights[equal] = 0
+      weights[equal[chosen]] = _LARGE_LEAF * len(equal) / _EQUAL_LEAVES
+  return weights
