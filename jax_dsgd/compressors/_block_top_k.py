@@ -14,11 +14,9 @@ from jax_dsgd.compressors._compressor import (
   Compressor,
   Scatter,
   check_share,
-  index_dtype,
 )
-from jax_dsgd.compressors._selection import largest_of_rows
+from jax_dsgd.compressors._selection import largest_of_rows, whole_rows
 from jax_dsgd.compressors._sparsify import (
-  add_at_indices,
   senders_at,
   sum_at_indices,
 )
@@ -52,8 +50,7 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     block, or `4 n` bytes if fraction = 1.
 
   Raises:
-    ValueError: a fraction outside (0, 1], or a block outside 1..65536; a leaf
-      of 2^31 entries or more, when it is encoded.
+    ValueError: a fraction outside (0, 1], or a block outside 1..65536.
 
   >>> c = block_top_k(0.5, block=2)
   >>> payload = c.encode(jax.random.key(0), jnp.array([1.0, -3.0, 0.2, 0.5, 4.0]))
@@ -79,7 +76,6 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     )
 
   def encode(key, x):
-    index_dtype(x.size)  # refuses leaves that are too large
     if has_columns(x.shape):
       return encode_columns(x)
     flat = x.reshape(-1).astype(jnp.float32)
@@ -180,10 +176,10 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     )
 
   def add(payloads, like):
-    return sum_at_indices(in_leaf(payloads, like), like, None)
+    return add_to(payloads, jnp.zeros(like.shape, jnp.float32))
 
-  def in_leaf(payloads, like):
-    """Returns the payloads with indices into the flat leaf."""
+  def add_to(payloads, leaf):
+    """Scatters by block, since an index into the flat leaf may exceed 32 bits."""
     within = payloads['indices'].astype(jnp.int32)
 
     def along(axis):
@@ -191,13 +187,20 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
         jnp.int32, within.shape, within.ndim + axis
       )
 
-    if has_columns(like.shape):
-      blocks, column = along(-3), along(-1)
-      indices = (blocks * block + within) * like.shape[-1] + column
+    if has_columns(leaf.shape):
+      matrix = leaf.reshape(-1, leaf.shape[-1])
+      rows, columns = along(-3) * block + within, along(-1)
     else:
-      # Indices beyond the end belong to the padding. The scatter drops them.
-      indices = along(-2) * min(block, like.size) + within
-    return {'indices': indices, 'values': payloads['values']}
+      length = min(block, leaf.size)
+      matrix = jnp.pad(leaf.ravel(), (0, -leaf.size % length))
+      matrix = matrix.reshape(-1, length)
+      rows, columns = along(-2), within
+    total = matrix.at[rows.ravel(), columns.ravel()].add(
+      payloads['values'].ravel()
+    )
+    if total.size > leaf.size:
+      total = total.ravel()[: leaf.size]
+    return total.reshape(leaf.shape)
 
   def place_in_columns(payloads, like):
     """Compares each row with the indices, because TPU scatters entries one by one."""
@@ -223,7 +226,7 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
   return Compressor(
     name=f'block_top_k({share}, block={block})',
     encode=encode,
-    decode=Scatter(decode_sum, lambda x, y: add_at_indices(in_leaf(x, y), y)),
+    decode=Scatter(decode_sum, add_to),
     decode_sum=decode_sum,
     encode_with_error=encode_with_error,
     delta=delta,
@@ -233,6 +236,7 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
 
 def _sort_rows(rows: jax.Array, k: int) -> dict[str, jax.Array]:
   """Returns the payload of float32 rows, each of which is a block."""
+  rows = whole_rows(rows)
   indices = largest_of_rows(rows, k)
   values = jnp.take_along_axis(rows, indices, axis=1, mode='promise_in_bounds')
   return {'indices': indices.astype(jnp.uint16), 'values': values}

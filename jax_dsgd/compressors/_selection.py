@@ -26,6 +26,19 @@ def searches_groups(n: int, k: int) -> bool:
   return 2 * GROUP * k <= n
 
 
+def whole_rows(rows: jax.Array) -> jax.Array:
+  """Keeps each row of [R, n] on one device, where XLA partitions a worker.
+
+  Inside `shard_map`, its partitioner aborts on a gather from an array that is sharded
+  along both axes.
+  """
+  mesh = jax.sharding.get_abstract_mesh()
+  if not (mesh.manual_axes and mesh.auto_axes):
+    return rows
+  axes = mesh.auto_axes if len(rows) > 1 else None
+  return jax.lax.with_sharding_constraint(rows, jax.P(axes, None))
+
+
 def largest_of_rows(rows: jax.Array, k: int) -> jax.Array:
   """Returns the indices [R, k] of the k largest magnitudes of each row of float32 [R, n].
 
