@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd._internal import checks, leaves, membership
+from jax_dsgd._internal import checks, leaves, membership, shards
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -93,7 +93,10 @@ def _require_one_chunk_per_worker(rows: PyTree) -> None:
 
 
 def with_rows(rows: PyTree, count: int) -> PyTree:
-  """Returns the shapes of a state with another number of rows, which all devices hold."""
+  """Returns the shapes of a state with another number of rows.
+
+  The devices of the workers cannot hold one row each, so they share another axis.
+  """
   membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
 
@@ -103,8 +106,10 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
       shape[cut.axis] = math.ceil(cut.length / count)
     sharding = _on_device(x)
     if isinstance(sharding, NamedSharding):
-      spec = PartitionSpec(None, *sharding.spec[1:])
-      sharding = NamedSharding(sharding.mesh, spec)
+      used = jax.tree.leaves(tuple(sharding.spec))
+      axes = {name: sharding.mesh.shape[name] for name in used}
+      spec = shards.completed_spec(sharding.spec[1:], shape[1:], axes)
+      sharding = NamedSharding(sharding.mesh, PartitionSpec(None, *spec))
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding)
 
   arrays, structure = jax.tree.flatten(rows)
@@ -113,9 +118,13 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
 
 def resize_like(rows: PyTree, like: PyTree) -> PyTree:
   """Resizes rows to the number of workers of `like`, and distributes them in the same way."""
-  resized = resize_workers(rows, jax.tree.leaves(like)[0].shape[0])
-  shardings = jax.tree.map(_on_device, like)
-  placed = jax.jit(lambda rows: rows, out_shardings=shardings)(resized)
+  count = jax.tree.leaves(like)[0].shape[0]
+  # In one program, no device holds more than its part of the old and of the new rows.
+  resize = jax.jit(
+    lambda rows: resize_workers(rows, count),
+    out_shardings=jax.tree.map(_on_device, like),
+  )
+  placed = resize(jax.tree.map(_on_auto_axes, rows))
   # An offloaded leaf needs `device_put`, or its type does not record its memory.
   return jax.tree.map(lambda x, y: jax.device_put(x, y.sharding), placed, like)
 

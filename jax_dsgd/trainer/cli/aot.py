@@ -3,7 +3,7 @@
   jax-dsgd aot --topology=v5e:4x4 --slices=4 --config=billion:pod
 
 It shows what one device needs and does in a step:
-memory (also of evaluation), work, the share of the peak by the compiler's
+memory (also of evaluation and of a resume), work, the share of the peak by the compiler's
 estimate, messages, and how much is computed while these are on their way. It
 needs libtpu (`pip install '.[aot]'`), runs on any machine, and computes nothing.
 
@@ -32,7 +32,7 @@ from jax_dsgd.trainer.aot import (
 from jax_dsgd.trainer.assembly import build, fields
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.engines import ahead_of_time
+from jax_dsgd.trainer.engines import ahead_of_time, steps
 from jax_dsgd.trainer.results import metrics
 
 flags.DEFINE_string(
@@ -179,7 +179,11 @@ def main(choice: command.Choice) -> None:
   print(_described(programs.traced, programs.training, used, kind))
   needed = metrics.quantity(programs.evaluation_bytes)
   print(f'  evaluation        {needed}B temporary')
+  same, halved = map(metrics.quantity, programs.resume_bytes)
+  print(f'  resume            {same}B held; {halved}B from twice the workers')
   if gpu := gpus.named(kind):
+    if experiment.workers.mesh is not None and experiment.workers.count > 1:
+      steps.warn_of_excess(programs.lowered, experiment.workers)
     print(_fit(programs.most_bytes, gpu))
 
 

@@ -216,10 +216,14 @@ class Engine(loop.Engine):
   def begin(
     self, checkpoints: checkpoint.Checkpoints, writer: metrics.Writer
   ) -> None:
-    self.rows = self._program.init()
     if checkpoints.latest_step():
-      self.rows = checkpoints.restore(self.rows, resize=True, widen=True)
-    elif self.experiment.workers.sharding is None:
+      # Only a fresh state shows the shardings that the compiler chooses. It is freed
+      # first, so that the devices never hold two.
+      like = jax.tree.map(_described, self._program.init())
+      self.rows = checkpoints.restore(like, resize=True, widen=True)
+    else:
+      self.rows = self._program.init()
+    if self.experiment.workers.sharding is None:
       # Committed, as restored rows are, so that both compile to one cached program.
       self.rows = jax.tree.map(
         lambda x: jax.device_put(x, x.sharding), self.rows
@@ -327,6 +331,10 @@ def state_metrics(rows: PyTree) -> dict[str, float]:
   for _, drift in optax.tree.get_all_with_path(state, 'client_drift'):
     line['client_drift'] = float(drift.mean())
   return line
+
+
+def _described(x: jax.Array) -> jax.ShapeDtypeStruct:
+  return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding)
 
 
 def _device_bytes(rows: PyTree) -> int:
