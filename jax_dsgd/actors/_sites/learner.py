@@ -33,12 +33,15 @@ class Learner(abc.ABC):
     batch_size: the examples of one site per step.
     axis_name: the workers' axis in the method.
     shapes: those of 'params' and 'batch_stats'.
+    gradient_point: `(params, state) -> params` that `gradient` gets, as
+      `transforms.step_ahead` has it; None for the site's own.
   """
 
   workers: int
   batch_size: int
   axis_name: str
   shapes: Row
+  gradient_point: Callable[[PyTree, PyTree], PyTree] | None = None
 
   @abc.abstractmethod
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
@@ -102,6 +105,8 @@ class OfJob(Learner):
     self._method = functools.cache(
       lambda count: optax.with_extra_args_support(jobs.method_of(job, count))
     )
+    method = self._method(job.workers)
+    self.gradient_point = getattr(method, 'gradient_point', None)
 
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
     return self._method(len(members))
@@ -139,7 +144,10 @@ class OfJob(Learner):
     _, grad_fn = transforms.gradients_of(
       lambda x: self.gradient(frozen, {'params': x}, data)[0], params, gradients
     )
-    updates, state = tx.update(gradients, row['state'], params, grad_fn=grad_fn)
+    extra = {'stepped_ahead': True} if self.gradient_point else {}
+    updates, state = tx.update(
+      gradients, row['state'], params, grad_fn=grad_fn, **extra
+    )
     params = optax.apply_updates(params, updates)
     return row | {'params': params, 'state': state}, loss
 

@@ -115,6 +115,7 @@ class Site:
 
     self._init = lambda: learner.init(lambda x: jax.tree.map(with_sharding, x))
     self._gradient = programs.setdefault(mesh, jax.jit(gradient))
+    self._point = learner.gradient_point and jax.jit(learner.gradient_point)
     self._row, self._frozen = port.compute(self._init)
     self._data = self._read()
     self._like = jax.eval_shape(lambda x: x, self._gradient_at(self._data))
@@ -261,6 +262,10 @@ class Site:
 
   def _gradient_at(self, data: Data) -> Any:
     row = {name: self._row[name] for name in self._learner.shapes}
+    if self._point and 'state' in self._row:
+      row['params'] = self._port.compute(
+        self._point, row['params'], self._row['state']
+      )
     return self._port.compute(self._gradient, self._frozen, row, data)
 
   def _rounds_begun(self) -> list[bool]:

@@ -10,13 +10,13 @@ import ml_collections
 import numpy as np
 import optax
 
-from jax_dsgd import runtime, servers, simulation, transforms
+from jax_dsgd import runtime, servers, simulation
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer.assembly import (
   demands,
   fields,
+  methods,
   names,
-  optimizers,
   order,
   schedules,
   simulated,
@@ -29,6 +29,8 @@ from jax_dsgd.trainer.tasks import evaluation, initial, traces
 from jax_dsgd.trainer.tasks.task import Task
 
 Devices = Sequence[Any]
+
+_PLANNED = ('sharding', 'pipelines')
 
 
 class Experiment(NamedTuple):
@@ -47,6 +49,7 @@ class Experiment(NamedTuple):
     trace: the schedule of events on a simulated cluster; None without a
       cluster.
     examples: how many each worker has; None if the feed samples clients, or streams.
+    gradient_point: see `methods.Method`.
   """
 
   config: dict[str, Any]
@@ -59,6 +62,7 @@ class Experiment(NamedTuple):
   server: servers.ParameterServer | None = None
   trace: traces.Trace | None = None
   examples: Sequence[int] | None = None
+  gradient_point: methods.Point | None = None
 
   @property
   def engine(self) -> str:
@@ -88,6 +92,9 @@ class Experiment(NamedTuple):
     if self.task.init_frozen is None:
       return None
     shapes = jax.eval_shape(self.task.init_frozen, jax.random.key(0))
+    # Plans and pipelines are made for float32.
+    if self.task.model and not any(map(self.config.get, _PLANNED)):
+      shapes = initial.narrowed(shapes, self.task.model.narrow)
     whole = self.workers.replicated
     if self.config['shards'] == 1 or self.workers.mesh is None:
       return jax.tree.map(lambda x: x.update(sharding=whole), shapes)
@@ -238,7 +245,7 @@ def without_cluster(
   }
 
   demands.check(settings, task, is_scheduled=not clips)
-  tx, server = _algorithm(settings, context, workers, task, clips)
+  method = _algorithm(settings, context, workers, task, clips)
   demands.require_descent(algorithm, context)
   order.warn_of_late_optimizer(algorithm, context, task)
   built = Experiment(
@@ -246,11 +253,12 @@ def without_cluster(
     workers=workers,
     task=task,
     feed=feed_of(settings, context),
-    tx=optax.with_extra_args_support(tx),
+    tx=method.tx,
     evaluation=construct(settings, 'evaluation', context),
     round=fields.whole_rounds(settings),
-    server=server,
+    server=method.server,
     examples=context['examples'],
+    gradient_point=method.gradient_point,
   )
   return built, context
 
@@ -269,8 +277,7 @@ def algorithm_of(
     'n': count,
     'examples': built.examples and [built.examples[x] for x in members],
   }
-  tx, _ = _algorithm(built.config, context, built.workers, built.task, True)
-  return optax.with_extra_args_support(tx)
+  return _algorithm(built.config, context, built.workers, built.task, True).tx
 
 
 def _workers(settings: Mapping[str, Any], devices: Devices) -> runtime.Workers:
@@ -324,44 +331,13 @@ def _algorithm(
   workers: runtime.Workers,
   task: Task,
   clips: bool,
-) -> tuple[optax.GradientTransformation, servers.ParameterServer | None]:
-  """Returns the algorithm with what other fields put around it, and its parameter server."""
-  is_data_parallel = settings['algorithm']['name'] == 'data_parallel'
-
-  def wrap(tx):
-    if settings['per_shard']:
-      with errors.config_errors('config.per_shard'):
-        tx = workers.per_shard(tx, _specs(settings, workers, task))
-        # Raises for a method that cannot run on shards.
-        shapes = jax.eval_shape(task.init, jax.random.key(0))
-        workers.init(
-          tx, workers.place(jax.eval_shape(workers.replicate, shapes))
-        )
-    if not (settings['clip_norm'] or isinstance(task.data, corpora.Corpus)):
-      return tx
-    # Outside of `per_shard`, so that methods such as DeMo still run on shards.
-    clip = optimizers.clip(settings['clip_norm'])
-    if is_data_parallel:
-      return optax.chain(tx, clip)
-    return transforms.transform_gradients(clip, tx)
-
-  tx = names.construct(
-    'algorithm',
-    settings['algorithm'],
-    field='config.algorithm',
-    context={**context, **tasks.decay_mask(settings, task), 'wrap_mean': wrap},
-  )
-  server = None
-  if isinstance(tx, servers.ParameterServer):
+) -> methods.Method:
+  specs = _specs(settings, workers, task)
+  method = methods.of(settings, context, workers, task, specs, clips=clips)
+  if method.server is not None:
     fields.check_server(settings)
     require_no_batch_stats(task, settings['algorithm']['name'])
-    server = tx
-    tx = server.inner
-  if clips and not is_data_parallel:
-    tx = wrap(tx)
-  if settings['skip_nonfinite']:
-    tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
-  return tx, server
+  return method
 
 
 def task_and_parts(

@@ -37,6 +37,7 @@ class Learner(actors.Learner):
     self.axis_name = experiment.workers.axis_name
     stats = jax.eval_shape(experiment.task.init_stats)
     self.shapes = {'params': experiment.shapes, 'batch_stats': stats}
+    self.gradient_point = experiment.gradient_point
     self._stream = experiment.stream
     self._methods: dict[Any, Any] = {}
     self._is_weighted = 'examples' in names.unset_arguments(

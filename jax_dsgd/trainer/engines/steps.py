@@ -55,8 +55,10 @@ def update(
   control: transforms.Control | None,
   **extra: Any,
 ) -> tuple[PyTree, PyTree]:
-  """Returns one worker's next parameters and state."""
+  """Returns one worker's next parameters and state, from the gradient at `gradient_point`."""
   task = experiment.task.with_frozen(frozen)
+  if experiment.gradient_point is not None:
+    extra['stepped_ahead'] = True
   _, grad_fn = transforms.gradients_of(
     lambda params: task.gradient(params, *data), params, gradients
   )
@@ -103,12 +105,15 @@ def chunk_function(experiment: build.Experiment) -> Any:
         return placement.spmd(
           workers, functools.partial(sparse_step, experiment, **extra), frozen
         )(rows, data, control)
+      point = rows['params']
+      if experiment.gradient_point is not None:
+        point = workers.spmd(experiment.gradient_point)(point, rows['state'])
       loss, batch_stats, gradients = placement.spmd(
         workers,
         functools.partial(loss_and_gradient, experiment),
         frozen,
         at_once=_GRADIENTS_AT_ONCE,
-      )(rows['params'], *data)
+      )(point, *data)
       params, state = placement.spmd(
         workers, functools.partial(update, experiment, **extra), frozen
       )(rows['params'], rows['state'], gradients, data, control)
@@ -153,7 +158,10 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
   if sent - counted > max(counted / 2, _NEGLIGIBLE_BYTES):
     advice = ''
     if workers.inner_axes:
-      advice = '; the devices of a worker each send what they all hold, see config.per_shard'
+      advice = (
+        '; the devices of a worker each send what they all hold: use one of the five methods, '
+        'such as error_feedback, or config.per_shard without config.sharding'
+      )
     warnings.warn(
       f'the compiled step sends {sent:,} bytes between workers, but bytes_on_link counts '
       f'{counted:,}; the largest part is the {audit.transfers[0]}{advice}',

@@ -67,6 +67,8 @@ class Model(NamedTuple):
     definition: what determines its function beside the parameters, as JSON values.
       Weights that were trained under another are refused.
     export_adapter: like `export`, for its adapters alone; None without any.
+    narrow: patterns of the leaves that are expected to fit bfloat16, and that it also
+      takes in that dtype. If frozen, they are held so, unless a loaded value would change.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -87,6 +89,7 @@ class Model(NamedTuple):
   masks_documents: bool = False
   definition: Mapping[str, Any] | None = None
   export_adapter: Callable[[PyTree, pathlib.Path], None] | None = None
+  narrow: tuple[str, ...] = ()
 
 
 def from_module(

@@ -75,7 +75,8 @@ def of_run(workdir: str, step: int | None = None) -> Readers:
     trained = stored(workdir, REPLAYED)
   if not trained:
     raise ValueError(f'{workdir} must have a checkpoint, but has none')
-  return stored(workdir, FROZEN) | trained
+  frozen = stored(workdir, FROZEN).items()
+  return {x: functools.partial(_widened, read) for x, read in frozen} | trained
 
 
 def file_of(path: str) -> pathlib.Path | None:
@@ -150,6 +151,11 @@ def _below(readers: Readers, prefix: str) -> Readers:
     for name, read in readers.items()
     if f'{name}/'.startswith(f'{prefix}/')
   }
+
+
+def _widened(read: Callable[[], np.ndarray]) -> np.ndarray:
+  x = read()
+  return x.astype(np.float32) if x.dtype == jnp.bfloat16 else x
 
 
 def _average(read: Callable[[], np.ndarray]) -> np.ndarray:

@@ -62,7 +62,8 @@ def arrays(
   """Returns initial parameters on their devices.
 
   Loaded leaves go from the host to their shards, one at a time. The others come
-  from one program, so that no device ever holds a whole model.
+  from one program, so that no device ever holds a whole model. A loaded leaf that
+  bfloat16 would round is float32 instead.
 
   Args:
     init: makes random parameters.
@@ -78,7 +79,10 @@ def arrays(
 
   def draw():
     drawn = by_name(init(jax.random.key(seed)))
-    return {x: jnp.broadcast_to(drawn[x], shapes[x].shape) for x in random}
+    return {
+      x: jnp.broadcast_to(drawn[x].astype(shapes[x].dtype), shapes[x].shape)
+      for x in random
+    }
 
   made = jax.jit(draw, out_shardings=random)() if random else {}
   return jax.tree.structure(like).unflatten(
@@ -86,8 +90,30 @@ def arrays(
   )
 
 
+def narrowed(shapes: PyTree, patterns: Sequence[str]) -> PyTree:
+  """Returns shapes in which the leaves that match a pattern are bfloat16."""
+
+  def narrow(path, x):
+    name = leaves.path_text(path)
+    is_narrow = any(fnmatch.fnmatchcase(name, y) for y in patterns)
+    return x.update(dtype=jnp.bfloat16) if is_narrow else x
+
+  return jax.tree.map_with_path(narrow, shapes)
+
+
+def _fits_bfloat16(value: np.ndarray) -> bool:
+  """Whether the lower half of each float32 is zero, which takes no copy to find out."""
+  if value.dtype == jnp.bfloat16:
+    return True
+  halves = np.ascontiguousarray(value, '<f4').reshape(-1).view('<u2')
+  return not halves[::2].any()
+
+
 def _placed(value: np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
-  rows = np.broadcast_to(np.asarray(value, like.dtype), like.shape)
+  dtype = like.dtype
+  if dtype == jnp.bfloat16 and not _fits_bfloat16(np.asarray(value)):
+    dtype = np.float32
+  rows = np.broadcast_to(np.asarray(value, dtype), like.shape)
   if like.sharding is None:
     return jnp.array(rows).block_until_ready()
   return jax.make_array_from_callback(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -12,6 +13,12 @@ from jax_dsgd import collectives, exchange, ledger, memories
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
+
+
+class _StepAhead(optax.GradientTransformationExtraArgs):
+  """A transform that tells where it takes its gradient."""
+
+  gradient_point: Callable[[PyTree, Any], PyTree]
 
 
 def step_ahead(
@@ -33,9 +40,11 @@ def step_ahead(
 
   Returns:
     A transform that needs `params` and the extra argument `grad_fn` (see
-    `gradients_of`), and replaces the gradient that it is given. It costs no
-    second gradient, since XLA removes the ignored one. Sends what inner sends,
-    and has its state.
+    `gradients_of`), and replaces the gradient that it is given. XLA removes the
+    ignored gradient, unless the step uses it, as for a logged norm. To be sure of one
+    pass, take the loss and the gradient at its `gradient_point(params, state)`, and
+    call `update` with `stepped_ahead=True`, as the trainer does. Sends what inner
+    sends, and has its state.
 
   Raises:
     ValueError: a fraction outside [0, 1], an inner state with no or several
@@ -69,19 +78,24 @@ def step_ahead(
     _residual_in(inner_state, 'step_ahead')
     return inner_state
 
-  def update(updates, state, params=None, *, grad_fn=None, **extra):
-    grad_fn = require_grad_fn('step_ahead', updates, params, grad_fn)
-
-    # Look ahead: x + a e, where e is None at leaves that are not sent.
+  def gradient_point(params, state):
+    # x + a e, where e is None at leaves that are not sent.
     def add_residual(x, e):
       return x if e is None else (x + fraction * e).astype(x.dtype)
 
-    residual = _residual_in(state, 'step_ahead')
-    ahead = jax.tree.map(add_residual, params, residual)
-    gradients, grad_fn = grad_fn.at(ahead)
-    return inner.update(gradients, state, params, grad_fn=grad_fn, **extra)
+    return jax.tree.map(add_residual, params, _residual_in(state, 'step_ahead'))
 
-  return optax.GradientTransformationExtraArgs(init, update)
+  def update(
+    updates, state, params=None, *, grad_fn=None, stepped_ahead=False, **extra
+  ):
+    grad_fn = require_grad_fn('step_ahead', updates, params, grad_fn)
+    if not stepped_ahead:
+      updates, grad_fn = grad_fn.at(gradient_point(params, state))
+    return inner.update(updates, state, params, grad_fn=grad_fn, **extra)
+
+  tx = _StepAhead(init, update)
+  tx.gradient_point = gradient_point
+  return tx
 
 
 class AverageResidualState(NamedTuple):

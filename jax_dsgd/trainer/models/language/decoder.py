@@ -42,7 +42,7 @@ class _Linear(nnx.Module):
       self.lora_b = nnx.Param(jnp.zeros((rank, outputs), jnp.float32))
 
   def __call__(self, x: jax.Array) -> jax.Array:
-    y = x @ _layers.gather(self.kernel[...], x)
+    y = _times(x, self.kernel[...])
     if self.bias is not None:
       y += _layers.gather(self.bias[None, None], x)
     if self.options.lora_rank:
@@ -51,6 +51,17 @@ class _Linear(nnx.Module):
         self.options.lora_scale * self.lora_b[...], x
       )
     return _layers.spread_batch(y)
+
+
+def _times(x: jax.Array, kernel: jax.Array) -> jax.Array:
+  """Returns x W. The backward pass widens a narrow W again, so no wide copy is kept."""
+
+  def product(x, kernel):
+    return x @ _layers.gather(kernel, x)
+
+  if kernel.dtype.itemsize < x.dtype.itemsize:
+    product = jax.checkpoint(product)
+  return product(x, kernel)
 
 
 class _Table(nnx.Embed):
@@ -77,7 +88,8 @@ class _Table(nnx.Embed):
     table = self.embedding[...]
     if not self.tokens:
       return table
-    return table.at[np.array(self.tokens)].add(self.lora_rows[...])
+    rows = self.lora_rows[...]
+    return table.astype(rows.dtype).at[np.array(self.tokens)].add(rows)
 
 
 def _norm(

@@ -291,6 +291,9 @@ def _functions(
   adapted = ('*/lora_a', '*/lora_b') + ('*/lora_rows',) * bool(
     options.lora_tokens
   )
+  dtype = options.dtype
+  if source.name:
+    dtype = source.config.get('dtype') or source.config.get('torch_dtype')
   return _model.Model(
     init=init,
     apply=apply,
@@ -301,4 +304,5 @@ def _functions(
     max_attention_logits=max_attention_logits,
     masks_documents=options.document_mask,
     definition=_definition(arch, options),
+    narrow=('*/kernel', '*/embedding') if dtype == 'bfloat16' else (),
   )

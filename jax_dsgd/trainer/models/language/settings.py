@@ -111,7 +111,7 @@ class Options:
 
   Attributes:
     dtype: that of activations and matrix products, 'float32' or 'bfloat16'.
-      Parameters, logits and the loss are always float32.
+      Trained parameters, logits and the loss are always float32.
     remat: whether the backward pass recomputes the activations inside a block.
     fused_attention: whether to use a fused kernel where there is one.
     dropout: the rate on the embeddings and on each residual branch.

@@ -1,0 +1,113 @@
+"""The algorithm of a config, with what other fields put around it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import optax
+
+from jax_dsgd import exchange, runtime, servers, transforms
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.trainer.assembly import names, optimizers, tasks
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.tasks.task import Task
+
+Point = Callable[[PyTree, PyTree], PyTree]
+
+
+class Method(NamedTuple):
+  """An algorithm.
+
+  Attributes:
+    tx: its transform; for a parameter server, the optimizer of the workers.
+    server: its parameter server, if it has one.
+    gradient_point: `(params, state of tx) -> params` at which it takes its gradient,
+      see `transforms.step_ahead`; None for the parameters themselves.
+  """
+
+  tx: optax.GradientTransformationExtraArgs
+  server: servers.ParameterServer | None = None
+  gradient_point: Point | None = None
+
+
+def of(
+  settings: Mapping[str, Any],
+  context: Mapping[str, Any],
+  workers: runtime.Workers,
+  task: Task,
+  specs: PyTree,
+  *,
+  clips: bool,
+) -> Method:
+  """Builds `config.algorithm`. Without `clips`, the caller clips each worker's gradient."""
+  is_data_parallel = settings['algorithm']['name'] == 'data_parallel'
+  has_norm = bool(settings['clip_norm']) or isinstance(
+    task.data, corpora.Corpus
+  )
+
+  def wrap(tx):
+    if settings['per_shard']:
+      tx = _per_shard(tx, workers, task, specs)
+    if not has_norm:
+      return tx
+    # Outside of `per_shard`, so that methods such as DeMo still run on shards.
+    clip = optimizers.clip(settings['clip_norm'])
+    if is_data_parallel:
+      return optax.chain(tx, clip)
+    return transforms.transform_gradients(clip, tx)
+
+  tx = names.construct(
+    'algorithm',
+    settings['algorithm'],
+    field='config.algorithm',
+    context={**context, **tasks.decay_mask(settings, task), 'wrap_mean': wrap},
+  )
+  server = None
+  if isinstance(tx, servers.ParameterServer):
+    server = tx
+    tx = server.inner
+  point = getattr(tx, 'gradient_point', None)
+  if point and settings['per_shard']:
+    point = _point_of_shards(point, workers, specs)
+  if clips and not is_data_parallel:
+    tx = wrap(tx)
+  if settings['skip_nonfinite']:
+    tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
+  return Method(optax.with_extra_args_support(tx), server, point)
+
+
+def _per_shard(
+  tx: optax.GradientTransformation,
+  workers: runtime.Workers,
+  task: Task,
+  specs: PyTree,
+) -> optax.GradientTransformation:
+  with errors.config_errors('config.per_shard'):
+    tx = workers.per_shard(tx, specs)
+    # Raises for a method that cannot run on shards.
+    shapes = jax.eval_shape(task.init, jax.random.key(0))
+    workers.init(tx, workers.place(jax.eval_shape(workers.replicate, shapes)))
+  return tx
+
+
+def _point_of_shards(
+  point: Point, workers: runtime.Workers, specs: PyTree
+) -> Point:
+  """Returns the same function for a state with one row per shard."""
+
+  def of_shard(params, state, _):
+    return point(params, state), state
+
+  def of_rows(params, state):
+    # The wrappers around the algorithm have no such rows.
+    exchanges = leaves.nodes(state, exchange.ExchangeState)
+    return sharded.update(params, exchanges)[0]
+
+  tx = optax.GradientTransformation(optax.identity().init, of_shard)
+  with errors.config_errors('config.per_shard'):
+    sharded = workers.per_shard(tx, specs, whole_leaves=False)
+  return of_rows
