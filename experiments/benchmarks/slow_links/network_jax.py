@@ -64,9 +64,7 @@ def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
   def tx_at(learning_rate):
     if learning_rate is None:
       return experiment.tx
-    return tasks.recipe(
-      method, learning_rate, axis_name=workers.axis_name, n=workers.count
-    )
+    return tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
 
   @functools.partial(jax.jit, donate_argnums=0)
   def advance(rows, batches, learning_rate=None):

@@ -1,4 +1,4 @@
-"""The four families with Muon on four hosts with slow links, beside a tuned DDP.
+"""The five methods with Muon on four hosts with slow links, beside a tuned DDP.
 
   python -m experiments.benchmarks.slow_links.recipes --workdir=runs/recipes --torch=python3
 

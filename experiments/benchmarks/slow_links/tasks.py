@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import ml_collections
 import optax
 
-from jax_dsgd import algorithms, compressors, memories, topologies, transforms
+import jax_dsgd
+from jax_dsgd import compressors, memories, topologies, transforms
 from jax_dsgd.trainer.config import base
 
 # Steps per round of the methods with local steps, and per compiled call
@@ -97,44 +98,15 @@ LOCAL = {'local steps': _dense, 'local signs': _signs}
 GOSSIP = 'gossip signs'
 METHODS = (*MEANS, *LOCAL, GOSSIP)
 # The methods of `recipes`, and the learning rate at which tuning starts
-RECIPES = {
-  'Muon, top 1 %': 0.008,
-  'Muon, signs': 0.008,
-  'Muon, vote': 0.002,
-  'Muon, gossip': 0.008,
-  'Muon, local signs': 0.008,
-}
+RECIPES = {f'Muon, {name}': 0.008 for name in base.METHODS}
 
 
 def recipe(
-  method: str, learning_rate: float, *, axis_name: str, n: int
+  method: str, learning_rate: float, *, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-  """Returns one of `RECIPES` for n workers. The learning rate may be traced."""
-  muon = transforms.muon_adamw(learning_rate)
-  two_ways = {'axis_name': axis_name, 'server': memories.residual()}
-  signs = compressors.scaled_sign()
-  match method.removeprefix('Muon, '):
-    case 'top 1 %':
-      return algorithms.sparse_updates(muon, 0.01, axis_name=axis_name)
-    case 'signs':
-      return algorithms.compressed_updates(muon, signs, **two_ways)
-    case 'vote':
-      return algorithms.majority_vote(muon, learning_rate, **two_ways)
-    case 'gossip':
-      return algorithms.gossip(
-        muon, topologies.ring(n), signs, axis_name=axis_name, consensus_rate=0.8
-      )
-  mean = transforms.compressed_mean(
-    signs, memory=memories.residual(), **two_ways
-  )
-  return algorithms.diloco(
-    muon,
-    PERIOD,
-    axis_name=axis_name,
-    outer_rate=0.9,
-    outer_momentum=0.5,
-    mean=mean,
-  )
+  """Returns one of `RECIPES`, with its defaults. The learning rate may be traced."""
+  make = getattr(jax_dsgd, method.removeprefix('Muon, '))
+  return make(transforms.muon_adamw(learning_rate), axis_name=axis_name)
 
 
 def algorithm(
@@ -142,7 +114,7 @@ def algorithm(
 ) -> optax.GradientTransformationExtraArgs:
   """Returns a method with the optimizer of a task, for n workers."""
   if method in RECIPES:
-    return recipe(method, RECIPES[method], axis_name=axis_name, n=n)
+    return recipe(method, RECIPES[method], axis_name=axis_name)
   optimizer = TASKS[task].optimizer()
   if method in MEANS:
     return optax.chain(MEANS[method](axis_name), optimizer)

@@ -34,7 +34,7 @@ def test_both_libraries_are_tuned_and_timed_at_their_best_rate():
   rows = complete([])
   assert {x['learning_rate'] for x in network.timed(rows)} == {BEST}
   record = recipes.table(rows).record()
-  for name in ('DDP AdamW, PowerSGD', 'Muon, signs'):
+  for name in ('DDP AdamW, PowerSGD', 'Muon, error_feedback'):
     assert record.cell(name, 'Steps') == [80, 88, 96]
     assert record.cell(name, 'Time at 10 Mbit/s') == [10, 11, 12]
     assert record.cell(name, 'Link bytes per step') == 1
@@ -48,9 +48,14 @@ def test_it_resumes_anywhere():
 
 def test_a_seed_that_diverges_leaves_no_time():
   rows = complete([])
-  network.trained(rows, method='Muon, vote', seed=1)[0]['losses'][-1] = math.nan
+  network.trained(rows, method='Muon, sign_momentum', seed=1)[0]['losses'][
+    -1
+  ] = math.nan
   assert (
-    recipes.table(rows).record().cell('Muon, vote', 'Time at 10 Mbit/s') is None
+    recipes.table(rows)
+    .record()
+    .cell('Muon, sign_momentum', 'Time at 10 Mbit/s')
+    is None
   )
 
 
@@ -61,7 +66,7 @@ def test_a_recipe_takes_a_traced_rate_and_sends_a_twentieth(method):
   params = workers.replicate({'block_0': {'kernel': jnp.ones((64, 64))}})
 
   def tx(rate):
-    return tasks.recipe(method, rate, axis_name='workers', n=4)
+    return tasks.recipe(method, rate, axis_name='workers')
 
   @jax.jit
   def one_round(rate, state):
