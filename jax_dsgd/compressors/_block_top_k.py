@@ -15,7 +15,7 @@ from jax_dsgd.compressors._compressor import (
   Scatter,
   check_share,
 )
-from jax_dsgd.compressors._selection import largest_of_rows, whole_rows
+from jax_dsgd.compressors._selection import largest_of_rows, unsharded
 from jax_dsgd.compressors._sparsify import (
   senders_at,
   sum_at_indices,
@@ -236,7 +236,7 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
 
 def _sort_rows(rows: jax.Array, k: int) -> dict[str, jax.Array]:
   """Returns the payload of float32 rows, each of which is a block."""
-  rows = whole_rows(rows)
+  rows = unsharded(rows, by_rows=True)
   indices = largest_of_rows(rows, k)
   values = jnp.take_along_axis(rows, indices, axis=1, mode='promise_in_bounds')
   return {'indices': indices.astype(jnp.uint16), 'values': values}

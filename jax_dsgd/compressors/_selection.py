@@ -26,17 +26,22 @@ def searches_groups(n: int, k: int) -> bool:
   return 2 * GROUP * k <= n
 
 
-def whole_rows(rows: jax.Array) -> jax.Array:
-  """Keeps each row of [R, n] on one device, where XLA partitions a worker.
+def _is_partitioned() -> bool:
+  """Whether this is inside a `shard_map` that leaves some axes to XLA."""
+  mesh = jax.sharding.get_abstract_mesh()
+  return bool(mesh.manual_axes and mesh.auto_axes)
+
+
+def unsharded(x: jax.Array, *, by_rows: bool = False) -> jax.Array:
+  """Keeps an array, or each of its rows, on one device where XLA partitions a worker.
 
   Inside `shard_map`, its partitioner aborts on a gather from an array that is sharded
-  along both axes.
+  along both a gathered axis and a batch axis, such as that of `vmap`.
   """
-  mesh = jax.sharding.get_abstract_mesh()
-  if not (mesh.manual_axes and mesh.auto_axes):
-    return rows
-  axes = mesh.auto_axes if len(rows) > 1 else None
-  return jax.lax.with_sharding_constraint(rows, jax.P(axes, None))
+  if not _is_partitioned():
+    return x
+  axes = jax.sharding.get_abstract_mesh().auto_axes
+  return jax.lax.with_sharding_constraint(x, jax.P(axes if by_rows else None))
 
 
 def largest_of_rows(rows: jax.Array, k: int) -> jax.Array:
@@ -105,7 +110,7 @@ def largest_of_all(x: jax.Array) -> jax.Array:
     indices = rows * x.shape[-1] + word % x.shape[-1]
     return indices[jnp.argmax(magnitude_bits(entries_at(x, indices)))]
 
-  flat = x.reshape(-1)
+  flat = unsharded(x.reshape(-1))
   bits = magnitude_bits(flat)
   block = min(256, flat.size)
   start = (
@@ -126,7 +131,7 @@ def entries_at(x: jax.Array, indices: jax.Array) -> jax.Array:
   It does not flatten the leaf, which would copy a matrix on TPU.
   """
   if x.ndim < 2:
-    return x.reshape(-1)[indices]
+    return unsharded(x.reshape(-1))[indices]
   rows = x.reshape(-1, x.shape[-1])
   return rows.at[indices // x.shape[-1], indices % x.shape[-1]].get(
     mode='promise_in_bounds'
@@ -197,7 +202,7 @@ def marked_indices(
 
   counts = jax.lax.population_count(words).astype(jnp.int32)
   word, rank = place_of_ranks(counts, slots)
-  bit = _index_of_bit(words[word], rank)
+  bit = _index_of_bit(unsharded(words)[word], rank)
 
   # Undo the rotation.
   word = word + start
@@ -230,11 +235,10 @@ def place_of_ranks(
     place = jnp.minimum(place, counts.size - 1)
     return place, rank - (ends - counts)[place]
 
-  return jax.lax.platform_dependent(
-    counts,
-    tpu=functools.partial(place_in_tree, ranks=ranks),
-    default=by_bisection,
-  )
+  in_tree = functools.partial(place_in_tree, ranks=ranks)
+  if _is_partitioned():  # There `searchsorted` fails to trace in JAX 0.10.
+    return in_tree(counts)
+  return jax.lax.platform_dependent(counts, tpu=in_tree, default=by_bisection)
 
 
 def place_in_tree(counts: jax.Array, ranks: int) -> tuple[jax.Array, jax.Array]:
@@ -258,7 +262,7 @@ def place_in_tree(counts: jax.Array, ranks: int) -> tuple[jax.Array, jax.Array]:
     place = jnp.zeros_like(rank)
     for ends in reversed(levels):
       # Padding is behind the last place, where only ranks beyond the sum end.
-      row = ends[jnp.minimum(place, ends.shape[0] - 1)]
+      row = unsharded(ends)[jnp.minimum(place, ends.shape[0] - 1)]
       is_before = row <= rank[:, None]
       place = place * _LANES + jnp.sum(is_before, axis=1, dtype=jnp.int32)
       rank -= jnp.max(jnp.where(is_before, row, 0), axis=1)

@@ -18,7 +18,11 @@ from jax_dsgd.compressors._compressor import (
   check_share,
   index_dtype,
 )
-from jax_dsgd.compressors._selection import largest_of_rows, random_indices
+from jax_dsgd.compressors._selection import (
+  largest_of_rows,
+  random_indices,
+  unsharded,
+)
 from jax_dsgd.compressors._sign import unpack_signs
 
 
@@ -64,6 +68,7 @@ def top_k(fraction: float | None = None, *, k: int | None = None) -> Compressor:
     count = share.count(flat.size)
     if count == flat.size:
       return {'values': flat}
+    flat = unsharded(flat)
     indices = largest_of_rows(flat[None], count)[0]
     return {'indices': indices.astype(dtype), 'values': flat[indices]}
 
@@ -290,7 +295,7 @@ def _drawn_length(shape: tuple[int, ...], count: int) -> int:
 def _pieces_at(x: jax.Array, pieces: jax.Array, length: int) -> jax.Array:
   """Returns pieces of rows, [pieces, length]; single entries as [pieces]."""
   if length == 1:
-    return x.reshape(-1)[pieces]
+    return unsharded(x.reshape(-1))[pieces]
   rows = x.reshape(-1, x.shape[-1])
   numbers = jax.lax.GatherDimensionNumbers(
     offset_dims=(1,), collapsed_slice_dims=(0,), start_index_map=(0, 1)

@@ -213,7 +213,7 @@ def importance_sampling(
 
     # Probabilities, from magnitudes relative to the largest.
     expected = _expected_count(flat.size, slots)
-    top = jnp.abs(flat[largest_of_all(flat)])
+    top = jnp.abs(entries_at(flat, largest_of_all(flat)))
     units = _probabilities(jnp.abs(flat) / jnp.where(top > 0, top, 1), expected)
 
     # Systematic sampling.
@@ -224,9 +224,10 @@ def importance_sampling(
     )
 
     # Divide by the probabilities; a NaN anywhere in the leaf stays visible.
-    p = units[indices].astype(jnp.float32) * jnp.float32(2.0**-_UNIT_BITS)
+    p = entries_at(units, indices).astype(jnp.float32)
+    p *= jnp.float32(2.0**-_UNIT_BITS)
     values = jnp.where(
-      filled, flat[indices] / jnp.maximum(p, 2.0**-_UNIT_BITS), 0
+      filled, entries_at(flat, indices) / jnp.maximum(p, 2.0**-_UNIT_BITS), 0
     )
     values = jnp.where(jnp.isnan(top), jnp.nan, values)
     return {'indices': indices.astype(index_dtype(flat.size)), 'values': values}
