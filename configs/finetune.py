@@ -2,9 +2,10 @@
 
 Claim: an 8-bit all-reduce fine-tunes distilgpt2 as well as a plain one, with
 about a quarter of the bytes. DiLoCo and LoRA send less, and end with a higher
-loss. The variants `top_k`, `signs`, `vote` and `gossip` run AdamW on each worker,
-and send 1 % or one bit of each update. `chat` trains LoRA adapters of an instruct
-model on a file of messages. These are not in the sweep.
+loss. The variants `error_feedback`, `sign_momentum`, `compression` and `local_steps`
+run these methods around AdamW. `top_k`, `signs`, `vote` and `gossip` are recipes of
+the catalog, which need `per_shard` with `shards`. `chat` trains LoRA adapters of an
+instruct model on a file of messages. These are not in the sweep.
 
 Results: experiments/results/finetune.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun finetune`
@@ -64,6 +65,7 @@ def get_config(variant: str = 'compressed') -> ml_collections.ConfigDict:
     'allreduce': {'algorithm': allreduce},
     'compressed': {'algorithm': compressed},
     'diloco': {'algorithm': {'name': 'diloco', 'inner': adamw, 'period': 8}},
+    **base.methods(adamw),
     **base.families(adamw, vote_rate=2e-5),
     'lora': {'algorithm': of_adapters, 'model': {**model, 'lora_rank': 8}},
     'chat': {

@@ -8,9 +8,10 @@ experiment's page in the documentation. `python -m experiments.rerun pretrain`
 writes the file.
 
 The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
-without tuning, and needs no download. The variants `top_k`, `signs`, `vote` and
-`gossip` run Muon on each worker, and send 1 % or one bit of each update; `muon` is
-their dense baseline. These five are not in the sweep.
+without tuning, and needs no download. The variants `error_feedback`, `sign_momentum`,
+`compression` and `local_steps` run these methods around Muon. `top_k`, `signs`, `vote`
+and `gossip` are recipes of the catalog, which need `per_shard` with `shards`. `muon` is
+the dense baseline of both. These nine are not in the sweep.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
@@ -86,11 +87,12 @@ def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
 
 
 def _with_muon(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
-  """Returns dense Muon, and a variant for each family of methods around it."""
+  """Returns dense Muon, and the methods and the recipes around it; `gossip` is the recipe."""
   # After a shorter warmup, attention saturates on some seeds.
   muon = {'name': 'muon_adamw', 'learning_rate': _schedule(config, 0.03, 5)}
   variants = {
     'muon': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
+    **base.methods(muon),
     **base.families(muon, vote_rate=_schedule(config, 0.008, 5)),
   }
   return {name: x | {'no_decay': None} for name, x in variants.items()}

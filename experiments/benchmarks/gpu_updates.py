@@ -4,12 +4,14 @@
   python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
 
 No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. docs/performance.md
-explains the columns. It takes about five minutes.
+explains the columns. It takes about ten minutes.
 """
 
 from __future__ import annotations
 
 import functools
+import os
+import statistics
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -18,6 +20,7 @@ import jax.numpy as jnp
 import optax
 from absl import app, flags
 
+import jax_dsgd
 from experiments.benchmarks import reporting, update_cases
 from experiments.benchmarks.update_cases import AXIS, TREES, Shapes
 from experiments.records import Column
@@ -66,6 +69,15 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
     _MEAN, _muon(newton_schulz_dtype='bfloat16')
   ),
 }
+# The methods whose compilation is timed, and the leaves
+_TIMED = {
+  **{x: METHODS[x] for x in ('compressed_updates', 'sparse_updates')},
+  **{
+    x: functools.partial(getattr(jax_dsgd, x), _ADAMW, axis_name=AXIS)
+    for x in ('error_feedback', 'compression')
+  },
+}
+_MANY: Shapes = [(768, 3072)] * 30
 
 
 def compiled(
@@ -74,7 +86,17 @@ def compiled(
   gradient: Callable[[Any, Any], Any],
   gpu: str = 'h100',
 ) -> jax.stages.Compiled:
-  """Compiles a step on hosts with one GPU each.
+  """Compiles the program of `lowered`."""
+  return lowered(tx, shapes, gradient, gpu).compile()
+
+
+def lowered(
+  tx: optax.GradientTransformation,
+  shapes: Shapes,
+  gradient: Callable[[Any, Any], Any],
+  gpu: str = 'h100',
+) -> jax.stages.Lowered:
+  """Lowers a step on hosts with one GPU each.
 
   Args:
     tx: the method.
@@ -100,7 +122,7 @@ def compiled(
   program = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
   with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
     traced = program.trace(params, workers.init(tx, params), params)
-  return traced.lower().compile()
+  return traced.lower()
 
 
 @functools.cache
@@ -177,13 +199,39 @@ def table(methods: Sequence[str]) -> reporting.Table:
   return reporting.Table('gpu_updates', 'gpu_updates', rows, 'compiled')
 
 
+def compilation_table(turns: int = 3) -> reporting.Table:
+  """Returns the CPU time of compilation over plain's, with that of the assembler."""
+
+  def seconds(make):
+    jax.clear_caches()
+    program = lowered(make(), _MANY, lambda _, x: x)
+    start = sum(os.times()[:4])
+    program.compile()
+    return sum(os.times()[:4]) - start
+
+  methods = {'plain': METHODS['plain'], **_TIMED}
+  times = [{k: seconds(x) for k, x in methods.items()} for _ in range(turns)]
+  rows = [
+    {
+      'Method': name,
+      Column('Compilation, 30 matrices', '× plain', '.1f'): statistics.median(
+        x[name] / x['plain'] for x in times
+      ),
+    }
+    for name in _TIMED
+  ]
+  return reporting.Table('gpu_compilation', 'gpu_updates', rows)
+
+
 def main(argv: Sequence[str]) -> None:
-  """Prints the table."""
+  """Prints the table, and without `--methods` that of compilation."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   if unknown := set(flags.FLAGS.methods) - set(METHODS):
     raise SystemExit(f'--methods must be among {list(METHODS)}, got {unknown}')
   table(flags.FLAGS.methods).show()
+  if flags.FLAGS.methods == list(METHODS):
+    compilation_table().show()
 
 
 if __name__ == '__main__':

@@ -55,6 +55,7 @@ def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   assert fused == (0 if gpu == 't4' else 4)  # Two layers, two passes
   assert ('no product faster' in caplog.text) == (gpu == 't4')
   assert 'It fits: ' in text
+  assert re.search(r'resume +\S+ .?B held', text)
 
 
 @pytest.mark.sampled(seconds=12)
@@ -72,6 +73,13 @@ def test_pretrain_compiles_with_each_family(variant, gpu, run_aot):
   text = run_aot(f'{gpu}:4', f'pretrain:{variant}', runtime='mesh')
   sent = {'streaming': 'all-', 'gossip': 'collective-permute'}
   assert re.search(f'between GPUs +{sent.get(variant, "all-gather")}', text)
+
+
+@pytest.mark.rotated(seconds=15)
+def test_aot_warns_of_shards_that_repeat_a_payload(run_aot):
+  fields = {'runtime': 'mesh', 'shards': 2, 'model.width': 256}
+  with pytest.warns(UserWarning, match='use one of the five methods'):
+    run_aot('h100:4', 'pretrain:signs', workers=2, **fields)
 
 
 def test_attention_within_documents_compiles_for_a_t4():

@@ -75,7 +75,9 @@ def test_a_recipe_sends_few_bytes_and_never_waits_for_the_host(method, gpu):
 def test_newton_schulz_multiplies_in_bfloat16():
   found = gpu_updates.update('muon_bfloat16', 'large')
   products = [x.instruction.result for x in found if x.kind == 'product']
-  assert [re.search(r'\w+', x)[0] for x in products] == ['bf16'] * 30
+  assert [re.search(r'\w+', x)[0] for x in products] == [
+    'bf16'
+  ] * 15  # One batch
   wide = gpu_updates.update('muon', 'large')
   assert launches.traffic(found) < 0.7 * launches.traffic(wide)
 

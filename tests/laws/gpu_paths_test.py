@@ -12,6 +12,7 @@ from jax_dsgd.compressors import _tree
 from jax_dsgd.trainer.models.language import head
 from tests.laws import sites_test
 from tests.laws.algorithms_test import AXIS, ROWS
+from tests.laws.methods_test import METHODS
 from tests.laws.transforms_test import (
   COMMUNICATING,
   W,
@@ -71,6 +72,27 @@ def test_a_method_with_a_path_of_its_own_gives_the_same_numbers(
       x[:, 0] = 0  # This worker sends nothing.
     params = jax.tree.map(np.zeros_like, random_tree(W))
     return run(make(), workers, params, gradients)
+
+  assert_close(for_gpus(train), train())
+
+
+@pytest.mark.sampled(seconds=4)
+@pytest.mark.parametrize('name', [*COMMUNICATING, *METHODS])
+def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
+  def tree(*rows, seed):
+    rng = np.random.default_rng(seed)
+    # Leaves differ in scale, so that a stack must not share one.
+    return {
+      f'kernel_{i}': (1 + i) * rng.normal(size=(*rows, 4, 6)).astype('f')
+      for i in range(4)
+    }
+
+  def train():
+    is_method = name in METHODS
+    tx = (
+      METHODS[name](optax.sgd(0.1)) if is_method else COMMUNICATING[name][1](W)
+    )
+    return run(tx, on_a_mesh(), tree(W, seed=1), tree(8, W, seed=0))
 
   assert_close(for_gpus(train), train())
 

@@ -63,9 +63,14 @@ def test_an_optimizer_that_ascends_is_refused():
 @pytest.mark.slow
 @pytest.mark.sampled
 @every_method
-def test_a_method_trains_on_shards_beside_frozen_leaves(method, tmp_path):
-  fields = {'runtime': 'mesh', 'shards': 2, 'per_shard': True}
+def test_a_method_resumes_on_other_shards_beside_frozen_leaves(
+  method, tmp_path
+):
+  fields = {'runtime': 'mesh', 'shards': 2}
   config = config_of(method, frozen='*scale', skip_nonfinite=True, **fields)
+  config.steps = 8
+  trainer.run(config, tmp_path)
+  config.update(steps=16, shards=4)
   summary = trainer.run(config, tmp_path)
   assert summary['test_loss'] < 4
   assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from jax_dsgd import exchange, runtime, servers, transforms
-from jax_dsgd._internal import leaves
+from jax_dsgd import runtime, servers, transforms
+from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names, optimizers, tasks
 from jax_dsgd.trainer.config import errors
@@ -99,12 +99,12 @@ def _point_of_shards(
 ) -> Point:
   """Returns the same function for a state with one row per shard."""
 
-  def of_shard(params, state, _):
-    return point(params, state), state
+  def of_shard(updates, state, params=None):
+    return point(updates, state), state
 
   def of_rows(params, state):
     # The wrappers around the algorithm have no such rows.
-    exchanges = leaves.nodes(state, exchange.ExchangeState)
+    exchanges = leaves.nodes(state, shards.HasChannel)
     return sharded.update(params, exchanges)[0]
 
   tx = optax.GradientTransformation(optax.identity().init, of_shard)

@@ -186,7 +186,8 @@ FIELDS = {
   'per_shard': Field(
     kinds.BOOL,
     False,
-    'Each device compresses and sends its own shard of the model (`Workers.per_shard`).',
+    'Each device compresses and sends its own shard of the model (`Workers.per_shard`). The five '
+    'methods do so without it.',
   ),
   'steps': Field(
     kinds.COUNT,

@@ -90,6 +90,9 @@ def muon_adamw(
   rules, splits = muon_leaves.without_splits(hidden, where)
 
   def for_views(views):
+    for name, view in views.items():  # Raises in `init` already.
+      muon_leaves.widths(name, view, splits)
+
     def labels(tree):
       return views.map(
         lambda view, x: 'muon' if muon_leaves.gets_muon(view) else 'adam', tree

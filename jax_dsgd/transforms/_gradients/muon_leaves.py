@@ -7,9 +7,6 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-import jax
-import numpy as np
-
 from jax_dsgd._internal import leaves, matrices
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.matrices import Axes
@@ -72,10 +69,11 @@ def without_splits(hidden: Any, where: str) -> tuple[Any, Splits]:
   rules = []
   splits = []
   for rule in hidden:
-    parts = 1
+    parts: Any = 1
     if isinstance(rule, list | tuple) and len(rule) == 3:
       *rule, parts = rule
-    if not (np.size(parts) and all(map(_is_count, jax.tree.leaves(parts)))):
+    counts = parts if isinstance(parts, list | tuple) else [parts]
+    if not (counts and all(map(_is_count, counts))):
       raise ValueError(
         f'{where} must split a kernel by a number of parts or by their proportions, such as 3 '
         f'or (4, 1, 1), got {parts!r}'
@@ -83,7 +81,9 @@ def without_splits(hidden: Any, where: str) -> tuple[Any, Splits]:
     rules.append(rule)
     ((pattern, axes),) = matrices.check([rule], where)
     if axes:
-      splits.append((pattern, tuple(parts) if np.ndim(parts) else (1,) * parts))
+      splits.append(
+        (pattern, (1,) * parts if _is_count(parts) else tuple(counts))
+      )
   return rules, splits
 
 
@@ -101,4 +101,4 @@ def widths(name: str, view: matrices.View, splits: Splits) -> list[int]:
 
 
 def _is_count(x: Any) -> bool:
-  return isinstance(x, int | np.integer) and not isinstance(x, bool) and x > 0
+  return type(x) is int and x > 0

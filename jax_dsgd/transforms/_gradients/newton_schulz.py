@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import collections
+import functools
 import math
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -45,9 +47,7 @@ def orthonormalize(
   mesh = jax.sharding.get_abstract_mesh()
   axes = {name: size for name, size in mesh.shape.items() if name in names}
 
-  def run(stacks):
-    return _in_batches(stacks, dtype, axes)
-
+  run: Any = functools.partial(_in_batches, dtype=dtype, axes=axes)
   # Explicit types would refuse to slice and concatenate sharded axes.
   if to_auto := tuple(name for name in axes if name in mesh.explicit_axes):
     run = jax.sharding.auto_axes(run, axes=to_auto, out_sharding=shardings)
@@ -63,10 +63,11 @@ def _in_batches(
   def is_tall(x):
     return x.shape[-2] > x.shape[-1]
 
-  def spread(batch):
+  def sharded(batch, axis):
     if count == 1:
       return batch
-    return jax.lax.with_sharding_constraint(batch, PartitionSpec(tuple(axes)))
+    spec = PartitionSpec(*[None] * axis, tuple(axes))
+    return jax.lax.with_sharding_constraint(batch, spec)
 
   wide = [x.mT if is_tall(x) else x for x in stacks]
   flat = [x.reshape(math.prod(x.shape[:-2]), *x.shape[-2:]) for x in wide]
@@ -75,7 +76,11 @@ def _in_batches(
     ends = np.cumsum([len(flat[i]) for i in members])
     batch = jnp.concatenate([flat[i] for i in members])
     batch = jnp.pad(batch, ((0, -len(batch) % count), (0, 0), (0, 0)))
-    batch = spread(_iterate(spread(_normalized(batch, dtype))))
+    # Two all-to-alls, from and to the shards of FSDP. Without the outer constraints,
+    # XLA would also move matrices to pad and to split the batch.
+    longest = 1 + int(np.argmax(batch.shape[1:]))
+    batch = sharded(sharded(_normalized(batch, dtype), longest), 0)
+    batch = sharded(sharded(_iterate(batch), 0), longest)
     for i, x in zip(members, jnp.split(batch, ends), strict=False):
       x = x.reshape(wide[i].shape).astype(wide[i].dtype)
       results[i] = x.mT if is_tall(stacks[i]) else x

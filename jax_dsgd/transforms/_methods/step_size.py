@@ -122,7 +122,11 @@ def sample(tree: PyTree) -> jax.Array:
     if not count:
       continue
     entries = rng.choice(x.size, count, replace=False)
-    parts.append(x[np.unravel_index(entries, x.shape)].astype(jnp.float32))
+    sharding = jax.typeof(x).sharding
+    # Explicit axes ask where the entries go.
+    whole = sharding.update(spec=jax.P()) if any(sharding.spec) else None
+    part = x.at[np.unravel_index(entries, x.shape)].get(out_sharding=whole)
+    parts.append(part.astype(jnp.float32))
   return jnp.concatenate(parts)
 
 

@@ -3,9 +3,10 @@
 import jax
 import pytest
 
-from jax_dsgd import trainer
+from jax_dsgd import runtime, trainer
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.tasks import shardings
 from tests.trainer import tiny
 from tests.trainer.same_runs import assert_same_run
@@ -48,6 +49,16 @@ def test_a_planned_run_equals_an_emulated_one(case, tmp_path):
   trainer.run(planned, str(tmp_path / 'planned'))
   trainer.run(config(**CASES[case]), str(tmp_path / 'plain'))
   assert_same_run(tmp_path / 'planned', tmp_path / 'plain')
+
+
+@pytest.mark.rotated(seconds=10)
+def test_a_method_sends_no_payload_twice_under_a_plan():
+  method = {'name': 'error_feedback', 'optimizer': tiny.ADAMW}
+  model = {'name': 'gpt2', **SMALL, 'width': 128}
+  planned = config(algorithm=method, model=model, **PLANNED)
+  experiment = build.experiment(planned)
+  audit = runtime.Audit.of(spmd.trace(experiment).lower(), 'workers')
+  assert audit.dense > 25 * sum(audit.between)
 
 
 @pytest.mark.slow

@@ -1,5 +1,7 @@
 """The options of the language models, and their loss."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -7,6 +9,7 @@ import optax
 import pytest
 
 from jax_dsgd import runtime
+from jax_dsgd._internal import jaxprs
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.aot import work
 from jax_dsgd.trainer.models.language import head
@@ -87,6 +90,41 @@ def test_the_loss_in_chunks_is_that_of_optax(limit, monkeypatch):
   assert ('scan' in str(jax.make_jaxpr(chunked)(*arguments))) == (limit == 50)
 
 
+@pytest.mark.parametrize(
+  ('logits', 'kept'), [(1000, 1000), (30, 1000), (30, 100)]
+)
+def test_the_loss_in_bfloat16_is_that_of_float32(logits, kept, monkeypatch):
+  monkeypatch.setattr(head, '_LOGITS_PER_CHUNK', logits)
+  monkeypatch.setattr(head, '_KEPT_PER_CHUNK', kept)
+  rng = np.random.default_rng(0)
+  hidden, table = (
+    jnp.asarray(rng.normal(size=x), 'bfloat16') for x in [(3, 5, 6), (11, 6)]
+  )
+  # Logits near -100, as GPT-2 has them
+  hidden, table = hidden.at[..., 0].set(10), table.at[:, 0].set(-10)
+  table = table.astype('float32')
+  targets = rng.integers(11, size=(3, 5))
+  weights = rng.random(size=(3, 5))
+
+  @functools.partial(jax.value_and_grad, argnums=(0, 1))
+  def loss(hidden, table):
+    return jnp.vdot(head.cross_entropy(hidden, table, targets, 0.1), weights)
+
+  found, gradients = jax.jit(loss)(hidden, table)
+  expected, exact = jax.jit(loss)(hidden.astype('float32'), table)
+  np.testing.assert_allclose(found, expected, rtol=1e-5)
+  for x, y in zip(gradients, exact, strict=True):
+    assert np.linalg.norm(x - y) < 0.02 * np.linalg.norm(y)
+  program = jax.make_jaxpr(loss)(hidden, table).jaxpr
+  products = [
+    x for x in jaxprs.equations(program) if x.primitive.name == 'dot_general'
+  ]
+  operands = {
+    v.aval.dtype.name for x in products for v in x.invars if v.aval.ndim > 1
+  }
+  assert operands == {'bfloat16'}
+
+
 def test_the_gradient_of_the_loss_does_not_hold_all_logits():
   targets = np.zeros((32, 1024), np.int32)
   gradient = jax.grad(lambda *x: head.cross_entropy(*x, targets).sum(), (0, 1))
@@ -97,9 +135,10 @@ def test_the_gradient_of_the_loss_does_not_hold_all_logits():
   assert memory.temp_size_in_bytes < 0.2 * 4 * targets.size * 50257
 
 
-def test_a_target_outside_the_vocabulary_has_no_loss():
+@pytest.mark.parametrize('dtype', ['float32', 'bfloat16'])
+def test_a_target_outside_the_vocabulary_has_no_loss(dtype):
   losses = jax.jit(head.cross_entropy)(
-    np.ones((1, 3, 2)), np.ones((4, 2)), np.array([[-100, 3, 4]])
+    jnp.ones((1, 3, 2), dtype), np.ones((4, 2)), np.array([[-100, 3, 4]])
   )
   np.testing.assert_allclose(losses, [[np.nan, np.log(4), np.nan]], rtol=1e-6)
 
@@ -110,6 +149,7 @@ def test_a_target_outside_the_vocabulary_has_no_loss():
 )
 def test_fsdp_has_the_gradients_of_emulated_workers(dtype, error, monkeypatch):
   monkeypatch.setattr(head, '_LOGITS_PER_CHUNK', 50)
+  monkeypatch.setattr(head, '_KEPT_PER_CHUNK', 100)
   model = models.llama(DATA, width=16, dtype=dtype, remat=True)
   params = jax.jit(model.init)(jax.random.key(0))
   tokens = np.random.default_rng(0).integers(11, size=(2, 4, 7))

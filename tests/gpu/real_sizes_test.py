@@ -1,0 +1,116 @@
+"""The ratios of the benchmark `real_sizes` at a small size, and what fails only at large ones."""
+
+import functools
+
+import jax
+import optax
+import pytest
+
+from experiments.benchmarks import gpu_updates, real_sizes
+from experiments.benchmarks.update_cases import AXIS
+from jax_dsgd import algorithms, runtime, trainer, transforms
+from jax_dsgd.trainer.aot import gpus, launches, pods
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.engines import spmd
+
+pytestmark = [pytest.mark.slow, pytest.mark.every_commit]
+LLAMA = {'width': 512, 'depth': 8, 'heads': 4, 'mlp_width': 2048}
+SMALL = real_sizes.Size(LLAMA, tokens=64)
+
+
+@functools.cache
+def cost(optimizer, method):
+  return real_sizes.cost(SMALL, optimizer, method)
+
+
+@pytest.mark.sampled(seconds=30)
+@pytest.mark.parametrize(
+  ('method', 'saving'),
+  [
+    ('error_feedback', 30),
+    ('sign_momentum', 20),
+    ('gossip', 22),
+    ('compression', 60),
+    ('local_steps', 30),
+  ],
+)
+def test_a_method_on_shards_saves_its_bytes(method, saving):
+  own, dense = cost('AdamW', method), cost('AdamW', real_sizes.DENSE)
+  assert dense.between > saving * own.between
+  assert own.between == pytest.approx(own.ledger, rel=0.02)
+  assert own.inside < 1.05 * dense.inside
+  assert own.flops < 1.05 * dense.flops
+
+
+@pytest.mark.rotated(seconds=30)
+def test_muon_sends_its_shard_twice_inside_a_worker():
+  muon, adamw = (cost(x, real_sizes.DENSE) for x in ('Muon', 'AdamW'))
+  shard = adamw.held / 3  # beside two moments
+  assert muon.inside - adamw.inside < 2 * shard
+  assert muon.between == adamw.between
+
+
+@pytest.mark.rotated(seconds=15)
+def test_lora_holds_two_bytes_per_frozen_weight():
+  size = SMALL._replace(model=LLAMA | {'lora_rank': 1})
+  held = real_sizes.cost(size, 'AdamW', real_sizes.DENSE).held
+  weights = 8 * (4 * 512**2 + 3 * 512 * 2048)
+  assert held * size.shards == pytest.approx(2 * weights, rel=0.05)
+
+
+@pytest.mark.rotated(seconds=15)
+def test_a_step_of_gpt2_moves_less_than_45_gigabytes():
+  fields = {'runtime': 'mesh', 'workers': 1, 'batch_size': 8}
+  config = trainer.load_config('pretrain:data_parallel', fields)
+  config.dataset.sequence_length = 1024
+  config.model = trainer.load_config('pretrain:gpt2_124m').model.to_dict()
+  experiment = build.experiment(config, devices=pods.devices('h100:1', 1))
+  with gpus.with_cudnn(gpus.GPUS['h100']):
+    text = spmd.trace(experiment).lower().compile().as_text()
+  assert launches.traffic(launches.read(text)) < 45e9
+
+
+@pytest.mark.sampled(seconds=10)
+@pytest.mark.parametrize(
+  ('method', 'shape'),
+  [
+    # The partitioner aborted where it cut both axes of a few rows.
+    (algorithms.sparse_updates, (4096,)),
+    (algorithms.cocktail_sgd, (4096,)),
+    (algorithms.sparse_updates, (40, 5120, 13_824)),
+    (algorithms.sparse_updates, (41, 5000, 13_824)),
+  ],
+  ids=['few_blocks', 'few_chunks', 'columns_of_13b', 'flat_blocks_of_13b'],
+)
+def test_top_k_compiles_on_shards(method, shape):
+  mesh = runtime.make_mesh(
+    devices=pods.devices('h100:8', 4), workers=4, model=8
+  )
+  workers = runtime.on_mesh(mesh, AXIS)
+  tx = method(optax.sgd(0.1), axis_name=AXIS)
+
+  def step(x, state):
+    gradients, grad_fn = transforms.gradients_of(lambda x: x, x)
+    return tx.update(gradients, state, x, grad_fn=grad_fn)
+
+  specs = runtime.fsdp_specs(
+    jax.ShapeDtypeStruct(shape, 'float32'), mesh, 'model'
+  )
+  x = workers.place(jax.ShapeDtypeStruct((4, *shape), 'float32'), specs)
+  lowered = jax.jit(workers.spmd(step)).lower(x, workers.init(tx, x))
+  audit = runtime.Audit.of(lowered, AXIS)
+  assert 0 < sum(audit.between) < audit.dense
+
+
+@pytest.mark.sampled(seconds=12)
+@pytest.mark.parametrize(
+  'method', ['compressed_updates', 'sign_server', 'sparse_updates', 'gossip']
+)
+def test_a_further_equal_matrix_adds_few_kernels(method):
+  def kernels(count):
+    shapes = [(256, 256)] * count
+    tx = gpu_updates.METHODS[method]()
+    text = gpu_updates.compiled(tx, shapes, lambda _, x: x).as_text()
+    return launches.count(launches.read(text), 'kernel')
+
+  assert kernels(12) - kernels(6) <= 3 * 6

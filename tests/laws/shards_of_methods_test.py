@@ -1,0 +1,86 @@
+"""The five methods on workers with several devices, without `per_shard`."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+from jax_dsgd import ledger, runtime
+from tests.laws.methods_test import AXIS, METHODS, NON_IID
+
+SHAPES = {'kernel': (256, 512), 'bias': (512,), 'odd': (3,)}
+VARIANTS = METHODS | {f'{x}_non_iid': f for x, f in NON_IID.items()}
+
+
+def random_rows(seed):
+  rng = np.random.default_rng(seed)
+  return {k: rng.normal(size=(2, *x)).astype('f') for k, x in SHAPES.items()}
+
+
+def on_slices(axis_type='Auto'):
+  types = (getattr(jax.sharding.AxisType, axis_type),) * 2
+  mesh = jax.make_mesh((2, 4), (AXIS, 'model'), axis_types=types)
+  return runtime.on_mesh(mesh, AXIS)
+
+
+def train(tx, workers, specs):
+  """Returns the parameters and the state after 8 steps, and the audit of a step."""
+  tx = optax.with_extra_args_support(tx)
+
+  @jax.jit
+  @workers.spmd
+  def step(params, state, targets):
+    updates, state = tx.update(optax.tree.sub(params, targets), state, params)
+    return optax.apply_updates(params, updates), state
+
+  with jax.set_mesh(workers.mesh):
+    params = workers.place(jax.tree.map(np.zeros_like, random_rows(0)), specs)
+    targets = workers.place(random_rows(1), specs)
+    rows = params, workers.init(tx, params)
+    for _ in range(8):
+      rows = jax.block_until_ready(step(*rows, targets))
+    return rows, runtime.Audit.of(step.lower(*rows, targets), AXIS)
+
+
+def fsdp(workers):
+  one = jax.tree.map(lambda x: x[0], random_rows(0))
+  return runtime.fsdp_specs(one, workers.mesh, 'model')
+
+
+@pytest.mark.sampled(seconds=8)
+@pytest.mark.parametrize('name', VARIANTS)
+def test_a_method_sends_and_computes_what_per_shard_does(name):
+  workers = on_slices()
+  tx = VARIANTS[name](optax.adam(0.1))
+  (params, state), audit = train(tx, workers, fsdp(workers))
+  asked = workers.per_shard(tx, fsdp(workers), whole_leaves=True)
+  (expected, _), _ = train(asked, workers, fsdp(workers))
+  for leaf in SHAPES:
+    # A sign near 0 may differ.
+    assert np.mean(abs(params[leaf] - expected[leaf]) > 1e-4) < 0.01
+  assert not audit.findings
+  assert audit.dense > 19 * sum(audit.between)
+  exchanges = 1 if name.startswith('local_steps') else 8
+  assert ledger.bytes_on_link(state).mean() == pytest.approx(
+    exchanges * sum(audit.between), rel=0.15
+  )
+
+
+@pytest.mark.sampled(seconds=5)
+@pytest.mark.parametrize('name', METHODS)
+@pytest.mark.parametrize('layout', ['replicated', 'other_axis', 'explicit'])
+def test_no_sharding_repeats_a_payload(name, layout):
+  workers = on_slices('Explicit' if layout == 'explicit' else 'Auto')
+  specs = dict.fromkeys(SHAPES, jax.P())
+  if layout != 'replicated':
+    specs['kernel'] = jax.P('model')
+  (params, state), audit = train(METHODS[name](optax.adam(0.1)), workers, specs)
+  assert not audit.findings
+  assert audit.dense > 19 * sum(audit.between)
+  # The state has whole leaves, and so resumes on other devices.
+  emulated = jax.eval_shape(
+    jax.vmap(METHODS[name](optax.adam(0.1)).init), random_rows(0)
+  )
+  assert jax.tree.map(np.shape, state) == jax.tree.map(np.shape, emulated)
+  mean = random_rows(1)['kernel'].mean(0)
+  assert np.vdot(np.asarray(params['kernel'])[0], mean) > 0
