@@ -97,7 +97,7 @@ def cost(size: Size, optimizer: str, method: str) -> Cost:
     between=sum(audit.between) / size.shards,
     ledger=sum(audit.ledger or ()) / size.shards,
     inside=sum(audit.inside) / size.shards,
-    flops=work.flops(traced.jaxpr.jaxpr) / devices,
+    flops=work.flops(traced.jaxpr.jaxpr, platform='cuda') / devices,
   )
 
 

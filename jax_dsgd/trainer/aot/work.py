@@ -8,7 +8,9 @@ from typing import Any
 from jax_dsgd._internal import jaxprs
 
 
-def flops(program: Any, *, remat: bool = True) -> int:
+def flops(
+  program: Any, *, remat: bool = True, platform: str | None = None
+) -> int:
   """Returns the floating point operations of matrix products and convolutions, on all devices.
 
   XLA's own analysis counts the body of a loop once. Here a scan counts as often
@@ -17,6 +19,7 @@ def flops(program: Any, *, remat: bool = True) -> int:
   Args:
     program: the jaxpr.
     remat: whether to count what the backward pass recomputes.
+    platform: whose branch of `platform_dependent` counts, such as 'cuda'; None for all.
 
   >>> import jax, jax.numpy as jnp
   >>> def power(x):
@@ -34,9 +37,22 @@ def flops(program: Any, *, remat: bool = True) -> int:
       continue
     if equation.primitive.name in jaxprs.PRODUCTS:
       total += jaxprs.flops(equation)
-    inner = sum(flops(x.jaxpr, remat=remat) for x in jaxprs.inner(equation))
+    inner = sum(
+      flops(x.jaxpr, remat=remat, platform=platform)
+      for x in _inner(equation, platform)
+    )
     total += _runs(equation) * inner
   return total
+
+
+def _inner(equation: Any, platform: str | None) -> list[Any]:
+  """Returns the programs inside an equation that run on a platform."""
+  programs = list(jaxprs.inner(equation))
+  names = equation.params.get('branches_platforms')
+  if not (platform and names):
+    return programs
+  pairs = zip(programs, names, strict=True)  # The default is last.
+  return [x for x, y in pairs if y is None or platform in y][:1]
 
 
 def _runs(equation: Any) -> int:

@@ -72,7 +72,8 @@ def _described(
 ) -> str:
   text = compiled.as_text() or ''
   program = schedule.read(text)
-  flops = work.flops(traced.jaxpr.jaxpr) // devices
+  platform = 'cuda' if gpus.named(device_kind) else None
+  flops = work.flops(traced.jaxpr.jaxpr, platform=platform) // devices
   lines = [
     'On one device:',
     f'  memory            {_memory(compiled)}',

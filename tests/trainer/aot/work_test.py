@@ -75,3 +75,14 @@ def test_the_gradients_of_a_strided_convolution_take_the_same_time():
   messages = planning.gradient_messages(loss, params, compute=2.0)
   ready = sorted(x.ready for x in messages)
   assert ready == pytest.approx([1, 2], abs=0.02)
+
+
+@pytest.mark.parametrize(('platform', 'products'), [('tpu', 2), ('cuda', 1)])
+def test_only_the_branch_of_a_platform_counts(platform, products):
+  def power(x):
+    return jax.lax.platform_dependent(
+      x, tpu=lambda x: x @ x @ x, default=lambda x: x @ x
+    )
+
+  program = jax.make_jaxpr(power)(jax.numpy.eye(10)).jaxpr
+  assert work.flops(program, platform=platform) == 2000 * products
