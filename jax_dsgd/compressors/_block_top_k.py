@@ -17,6 +17,7 @@ from jax_dsgd.compressors._compressor import (
 )
 from jax_dsgd.compressors._selection import largest_of_rows, unsharded
 from jax_dsgd.compressors._sparsify import (
+  add_at_indices,
   senders_at,
   sum_at_indices,
 )
@@ -179,7 +180,7 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     return add_to(payloads, jnp.zeros(like.shape, jnp.float32))
 
   def add_to(payloads, leaf):
-    """Scatters by block, since an index into the flat leaf may exceed 32 bits."""
+    """Scatters by rows and columns, since a flat index may exceed 32 bits."""
     within = payloads['indices'].astype(jnp.int32)
 
     def along(axis):
@@ -190,10 +191,12 @@ def block_top_k(fraction: float, *, block: int = 1024) -> Compressor:
     if has_columns(leaf.shape):
       matrix = leaf.reshape(-1, leaf.shape[-1])
       rows, columns = along(-3) * block + within, along(-1)
+    elif leaf.size < 2**31 - block:
+      # Indices beyond the end belong to the padding. The scatter drops them.
+      indices = along(-2) * min(block, leaf.size) + within
+      return add_at_indices(payloads | {'indices': indices}, leaf)
     else:
-      length = min(block, leaf.size)
-      matrix = jnp.pad(leaf.ravel(), (0, -leaf.size % length))
-      matrix = matrix.reshape(-1, length)
+      matrix = jnp.pad(leaf.ravel(), (0, -leaf.size % block)).reshape(-1, block)
       rows, columns = along(-2), within
     total = matrix.at[rows.ravel(), columns.ravel()].add(
       payloads['values'].ravel()
