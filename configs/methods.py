@@ -56,7 +56,9 @@ def get_config(variant: str = 'error_feedback') -> ml_collections.ConfigDict:
     'warmup_steps': steps // 5,
     'decay_steps': steps,
   }
-  muon = {'name': 'muon_adamw', 'learning_rate': schedule}
+  # Queries, keys and values as matrices of their own. With another model, set it to None.
+  hidden = (('*/query_key_value/kernel', (-2, -1), 3), 'block*')
+  muon = {'name': 'muon_adamw', 'learning_rate': schedule, 'hidden': hidden}
   variants: dict[str, dict[str, Any]] = {
     'dense': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
     **base.methods(muon),
