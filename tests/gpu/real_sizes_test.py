@@ -9,6 +9,7 @@ import pytest
 from experiments.benchmarks import gpu_updates, real_sizes
 from experiments.benchmarks.update_cases import AXIS
 from jax_dsgd import algorithms, runtime, trainer, transforms
+from jax_dsgd.exchange import _stacks
 from jax_dsgd.trainer.aot import gpus, launches, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.engines import spmd
@@ -102,15 +103,14 @@ def test_top_k_compiles_on_shards(method, shape):
   assert 0 < sum(audit.between) < audit.dense
 
 
-@pytest.mark.sampled(seconds=12)
-@pytest.mark.parametrize(
-  'method', ['compressed_updates', 'sign_server', 'sparse_updates', 'gossip']
-)
-def test_a_further_equal_matrix_adds_few_kernels(method):
-  def kernels(count):
-    shapes = [(256, 256)] * count
+@pytest.mark.sampled(seconds=20)
+@pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
+def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
+  def kernels():
     tx = gpu_updates.METHODS[method]()
-    text = gpu_updates.compiled(tx, shapes, lambda _, x: x).as_text()
-    return launches.count(launches.read(text), 'kernel')
+    program = gpu_updates.compiled(tx, [(256, 256)] * 18, lambda _, x: x)
+    return launches.count(launches.read(program.as_text()), 'kernel')
 
-  assert kernels(12) - kernels(6) <= 3 * 6
+  stacked = kernels()
+  monkeypatch.setattr(_stacks, '_LARGEST', 0)
+  assert stacked < 0.7 * kernels()

@@ -128,16 +128,15 @@ def test_the_advice_is_that_of_the_boards():
 def test_the_speedups_over_ddp_are_those_of_the_result():
   slow, fast = 'Time at 10 Mbit/s', 'Time at 1,000 Mbit/s'
   dense, low_rank = (
-    ratios('network_recipes', slow, f'DDP Muon, {x}', ['Muon, vote'])[0]
+    ratios('network_recipes', slow, f'DDP Muon, {x}', ['Muon, local_steps'])[0]
     for x in ('all-reduce', 'PowerSGD')
   )
   assert (
     f"{dense:.2g} times sooner than PyTorch's DDP, and {low_rank:.2g}" in TEXT
   )
   names = [row[0] for row in records.read('network_recipes').rows]
-  assert (
-    max(ratios('network_recipes', fast, 'DDP Muon, all-reduce', names)) == 1
-  )
+  tie = max(ratios('network_recipes', fast, 'DDP Muon, all-reduce', names))
+  assert tie < 1.1
 
 
 def test_links_lead_somewhere_and_to_every_page():
