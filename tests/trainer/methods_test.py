@@ -70,7 +70,7 @@ def test_a_method_resumes_on_other_shards_beside_frozen_leaves(
   config = config_of(method, frozen='*scale', skip_nonfinite=True, **fields)
   config.steps = 8
   trainer.run(config, tmp_path)
-  config.update(steps=16, shards=4)
+  config.update(steps=16, shards=4, new_schedule=True)
   summary = trainer.run(config, tmp_path)
   assert summary['test_loss'] < 4
   assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10

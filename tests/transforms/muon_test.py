@@ -52,6 +52,7 @@ def test_each_singular_value_follows_the_polynomial(
   np.testing.assert_allclose(found, by_svd(x), atol=1e-4)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('scale', [1e-6, 1e6])
 @pytest.mark.parametrize('shape', [(8, 32), (128, 512), (64, 64)])
 def test_bfloat16_is_stable_at_every_rank(shape, scale):
@@ -65,7 +66,9 @@ def test_bfloat16_is_stable_at_every_rank(shape, scale):
   assert (error < 0.1 * np.linalg.norm(by_svd(x)[:2], axis=(1, 2))).all()
 
 
-@pytest.mark.parametrize('dtype', ['float32', 'complex64'])
+@pytest.mark.parametrize(
+  'dtype', ['float32', pytest.param('complex64', marks=pytest.mark.rotated)]
+)
 def test_steps_and_states_are_those_of_optax(dtype):
   shapes = {
     'blocks/a': (2, 6, 24),

@@ -113,18 +113,14 @@ def _iterate(x: jax.Array) -> jax.Array:
   """Takes five steps X <- (a I + b R + c R^2) X with R = X X', for [batch, n, m >= n].
 
   Each step is a polynomial in R. So several steps can be multiplied as n x n matrices, and
-  applied to X once. The rounding errors of R then grow 12 times per step, and after five
-  steps bfloat16 diverges on matrices of low rank. R is therefore computed from X again after
-  two steps, or after three where products are more precise than bfloat16.
+  applied to X once. The rounding errors of R then grow 12 times per step, so R is computed
+  from X again after two steps. In bfloat16, in which TPUs also multiply, it is after every
+  step: two at once double the error, and five diverge on matrices of low rank.
   """
-  # Rounded as the products round them, so that their powers agree.
-  a, b, c = np.array(COEFFICIENTS, x.real.dtype).tolist()
+  a, b, c = COEFFICIENTS
   _, rows, columns = x.shape
-  runs = (2, 3)
-  if columns <= _OBLONG * rows:
-    runs = (1, 1, 1, 1, 1)
-  elif x.dtype == jnp.bfloat16 or devices.platform() == 'tpu':
-    runs = (2, 2, 1)
+  is_precise = x.dtype != jnp.bfloat16 and devices.platform() != 'tpu'
+  runs = (2, 3) if is_precise and columns > _OBLONG * rows else (1,) * 5
 
   # The factor of a step is a I + `step`, and that of k steps a^k I + `total`.
   # Without their large diagonals, they are rounded less.
