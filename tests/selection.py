@@ -235,7 +235,7 @@ def pytest_addoption(parser):
   parser.addoption(
     '--changed-seconds',
     type=float,
-    default=200,
+    default=100,
     help='The estimated seconds that changed cases may add to a share.',
   )
 
