@@ -82,7 +82,7 @@ def without_splits(hidden: Any, where: str) -> tuple[Any, Splits]:
     ((pattern, axes),) = matrices.check([rule], where)
     if axes:
       splits.append(
-        (pattern, (1,) * parts if _is_count(parts) else tuple(counts))
+        (pattern, tuple(counts) if counts is parts else (1,) * counts[0])
       )
   return rules, splits
 
