@@ -10,6 +10,9 @@ import jax.numpy as jnp
 # The others are asked. AOT compilation knows only a GPU's name.
 _BEFORE_AMPERE = ('Tesla T4',)
 
+# Whether `plan_shardings` traces the program, and will choose its shardings
+is_planned = jax.make_user_context(False)
+
 
 def platform(mesh: Any = None) -> str:
   """Returns 'cpu', 'gpu' or 'tpu': that of a mesh, the enclosing one, or the default device.

@@ -19,6 +19,7 @@ from jax.sharding import (
   PartitionSpec,
 )
 
+from jax_dsgd._internal import devices
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._shardings import evaluate
 from jax_dsgd.planning._shardings import program as program_lib
@@ -87,6 +88,7 @@ def seeing(
   with (
     use(AbstractMesh((), ())),
     use(mesh.abstract_mesh.update_axis_types(types)),
+    devices.is_planned(True),
   ):
     yield
 

@@ -61,6 +61,12 @@ def test_a_method_sends_no_payload_twice_under_a_plan():
   assert audit.dense > 25 * sum(audit.between)
 
 
+@pytest.mark.rotated(seconds=3)
+def test_a_plan_splits_every_operation_of_a_model_in_bfloat16():
+  model = {'name': 'gpt2', 'dtype': 'bfloat16', **SMALL}
+  assert not build.experiment(config(model=model, **PLANNED)).task.plan.unsplit
+
+
 @pytest.mark.slow
 def test_a_run_with_fsdp_resumes_under_a_plan(tmp_path):
   fields = {'log_every': 1, 'eval_every': 1}

@@ -44,6 +44,8 @@ def cross_entropy(
   shards = _layers.batch_shards(hidden)
   tokens = batch * length // shards
   is_narrow = hidden.dtype == jnp.bfloat16 and devices.platform() != 'tpu'
+  # A plan could not split the reduction of `_in_one_pass`.
+  is_narrow &= not devices.is_planned.value
   most = _KEPT_PER_CHUNK if is_narrow else _LOGITS_PER_CHUNK
   chunks = _chunk_count(tokens * len(table), most)
   losses_of = _narrow_losses if is_narrow else _wide_losses
