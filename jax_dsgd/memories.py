@@ -385,7 +385,7 @@ def reference(*, step: StepSize = 1.0) -> Memory:
     own = jax.tree.map(jnp.add, state.reference, sent)
     received = jax.tree.map(jnp.add, state.received, reduced)
     # With a < 1 the shared copies follow more slowly than what is returned.
-    new_state = ReferenceState(
+    new_state = state._replace(
       reference=jax.tree_util.tree_map_with_path(
         add_step, state.reference, sent
       ),

@@ -10,6 +10,8 @@ have these attributes:
   of 0. The mean of all rows satisfies it too, but the rows of other members do
   not, so these fields restart at zero. If zero does not satisfy it, a text that
   says what to use instead.
+* `of_model`: those `coupled` fields that follow the model. They restart at a model that
+  all members share, since from zero their first messages would throw the models apart.
 * `private`: the fields whose floats concern one worker alone. Across sites, a joiner
   starts these anew, and copies the others from a peer.
 * `replicated`: the fields that are equal on all workers. Nothing in them is private.
@@ -17,7 +19,7 @@ have these attributes:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -35,6 +37,8 @@ _COUPLED_KEYS = (
   {'price', 'ascended'},
   {'dual', 'row_owner'},
 )
+# Fields by which the state of an optimizer with moments shows
+_MOMENTS = {'mu', 'nu', 'ema', 'v', 'exp_avg'}
 
 
 def new_rows(
@@ -103,7 +107,7 @@ def with_joiners(rows: PyTree, is_old: np.ndarray, *, first_id: int) -> PyTree:
 
 
 def restart_coupled(where: str, rows: PyTree) -> PyTree:
-  """Returns rows with zeros in the fields that hold a share of each earlier member."""
+  """Restarts the fields that hold a share of each earlier member, at zero or at their mean."""
 
   def coupled_of(node):
     if isinstance(node, Mapping) and any(x <= set(node) for x in _COUPLED_KEYS):
@@ -115,6 +119,9 @@ def restart_coupled(where: str, rows: PyTree) -> PyTree:
   def is_coupled(node):
     return isinstance(coupled_of(node), tuple | str)
 
+  def common(x):
+    return jnp.broadcast_to(_mean_row(x, jnp.ones(len(x))), x.shape)
+
   def restart(path, node):
     if not is_coupled(node):
       return node
@@ -125,7 +132,9 @@ def restart_coupled(where: str, rows: PyTree) -> PyTree:
       )
     fields = {k: restart_coupled(where, x) for k, x in node._asdict().items()}
     for name in node.coupled:
-      fields[name] = jax.tree.map(jnp.zeros_like, fields[name])
+      follows_model = name in getattr(node, 'of_model', ())
+      start = common if follows_model else jnp.zeros_like
+      fields[name] = jax.tree.map(start, fields[name])
     return node._replace(**fields)
 
   return jax.tree_util.tree_map_with_path(restart, rows, is_leaf=is_coupled)
@@ -145,13 +154,19 @@ def refuse_partitions(where: str, rows: PyTree) -> None:
       )
 
 
-def restarted(tree: PyTree, *, joins: bool) -> set[str]:
+def restarted(
+  tree: PyTree, *, joins: bool, corrects_bias: bool = True
+) -> set[str]:
   """Returns the leaves of one worker that start anew when sites change, by name.
 
   Args:
     tree: the worker's state, with anything around it.
     joins: whether this worker is new, and copies the other leaves from a peer.
+    corrects_bias: whether private moments stay consistent with the count of their bias
+      correction. Those of `moments` restart with it, and others are copied with it.
   """
+  counted = _names_in(tree, _has_moments) if corrects_bias else set()
+  with_count = moments(tree)
   names = set()
   for (path, x), cut, is_coupled, is_private, is_replica in zip(
     jax.tree.leaves_with_path(tree),
@@ -161,10 +176,46 @@ def restarted(tree: PyTree, *, joins: bool) -> set[str]:
     _in_fields(tree, 'replicated'),
     strict=True,
   ):
-    is_own = is_private and not is_replica and leaves.is_communicated(x)
+    name = leaves.path_text(path)
+    may_restart = leaves.is_communicated(x)
+    if name in counted:
+      may_restart = name in with_count
+    is_own = is_private and not is_replica and may_restart
     if cut or is_coupled or joins and is_own:
-      names.add(leaves.path_text(path))
+      names.add(name)
   return names
+
+
+def moments(tree: PyTree) -> set[str]:
+  """Returns the leaves of optax's moments, with the counts of their bias correction."""
+
+  def is_plain(node):
+    # The count of Prodigy and its relatives also drives their schedule.
+    is_optax = type(node).__module__.startswith('optax')
+    return _has_moments(node) and is_optax and 'exp_avg' not in node._fields
+
+  return _names_in(tree, is_plain)
+
+
+def model_references(row: PyTree) -> dict[str, str]:
+  """Returns, by name, the leaf of `row['params']` that each leaf of an `of_model` field follows."""
+
+  def follows_model(node):
+    return hasattr(type(node), 'of_model')
+
+  params = {'params': row['params']}
+  shapes = {
+    leaves.path_text(p): x.shape for p, x in jax.tree.leaves_with_path(params)
+  }
+  found = {}
+  for path, node in jax.tree.leaves_with_path(row, follows_model):
+    for field in node.of_model if follows_model(node) else ():
+      start = (*path, jax.tree_util.GetAttrKey(field))
+      copy = {'params': getattr(node, field)}
+      for inner, x in jax.tree.leaves_with_path(copy):
+        if shapes.get(name := leaves.path_text(inner)) == x.shape:
+          found[leaves.path_text((*start, *inner[1:]))] = name
+  return found
 
 
 def lost_with_a_worker(state: PyTree) -> str:
@@ -183,6 +234,22 @@ def lost_with_a_worker(state: PyTree) -> str:
     if is_special(node):
       return f'a part of the state {leaves.leaf_name(path)!r}'
   return ''
+
+
+def _has_moments(node: Any) -> bool:
+  """Whether a state holds moments and a count of steps."""
+  fields = set(getattr(node, '_fields', ()))
+  return bool(fields & _MOMENTS and fields & {'count', 't'})
+
+
+def _names_in(tree: PyTree, is_node: Callable[[Any], bool]) -> set[str]:
+  """Returns the names of the leaves inside some nodes."""
+  return {
+    leaves.path_text((*path, *inner))
+    for path, node in jax.tree.leaves_with_path(tree, is_node)
+    if is_node(node)
+    for inner, _ in jax.tree.leaves_with_path(node)
+  }
 
 
 def _named(tree: PyTree, field: str) -> list[Any]:

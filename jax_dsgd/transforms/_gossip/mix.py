@@ -13,6 +13,13 @@ from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import apply_in_float32, as_updates
 
 
+class ModelReferenceState(memories.ReferenceState):
+  """The reference memory of gossip, whose copies follow the parameters."""
+
+  __slots__ = ()
+  of_model = ('reference',)  # See `membership`
+
+
 def mix_neighbors(
   topology: topologies.Topology,
   *,
@@ -162,7 +169,10 @@ def mix_through(
   """Steps, and then moves by what a memory and a relative channel deliver."""
 
   def init(params):
-    return exchange.init(params, memory=memory, channel=channel, seed=seed)
+    state = exchange.init(params, memory=memory, channel=channel, seed=seed)
+    if isinstance(state.memory, memories.ReferenceState):
+      state = state._replace(memory=ModelReferenceState(*state.memory))
+    return state
 
   def update(updates, state, params=None, **extra):
     require_params(name, params)

@@ -194,8 +194,7 @@ def mix_with_neighbors(
     name='gossip',
   )
 
-  # Workers start from equal parameters, so these need not be sent. This is not done in
-  # `init`, from which references also restart when members change and models differ.
+  # Workers start from equal parameters, so these need not be sent.
   def update(updates, state, params=None, **extra):
     require_params('gossip', params)
     reference = leaves.select(
