@@ -19,7 +19,7 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
 * Separate programs: `cut_at_collectives` binds the axis for them;
-  each worker sends through a `Port`.
+  each worker sends through a `Port`, which may raise `OtherProcessError`.
 
 Trees are sent in few buffers, with one collective each. Small leaves that are
 gathered or permuted share one flat buffer per word size (1, 2 or 4 bytes).
@@ -58,7 +58,7 @@ from jax_dsgd.collectives._branches import (
 from jax_dsgd.collectives._buckets import bucket_of, in_buckets
 from jax_dsgd.collectives._cut import cut_at_collectives
 from jax_dsgd.collectives._mixing import mix, mix_by_matrix, require_size
-from jax_dsgd.collectives._ports import Port
+from jax_dsgd.collectives._ports import OtherProcessError, Port
 from jax_dsgd.collectives._programs import program_messages, sum_by_program
 from jax_dsgd.collectives._reductions import (
   all_agree,
@@ -75,6 +75,7 @@ from jax_dsgd.collectives._reductions import (
 
 __all__ = (
   'Axes',
+  'OtherProcessError',
   'Port',
   'all_agree',
   'all_to_all',

@@ -20,7 +20,7 @@ from jax.interpreters import partial_eval
 from jax_dsgd._internal import jaxprs
 from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _axes, _branches, _swaps
+from jax_dsgd.collectives import _axes, _branches, _slices, _swaps
 
 Stage = Callable[..., Sequence[Any]]  # `(port, *inputs) -> outputs`
 
@@ -198,8 +198,12 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
         f'the method cannot be cut: it has a {name}{" in groups" * has_groups} over {axis!r}'
       )
 
+  by_slices = functools.cache(lambda mesh: _slices.swapper(eqns, count, mesh))
+
   def stage(port, *operands):
     def send(*operands):
+      if port.is_multi_process:
+        return by_slices(port.mesh)(port, *operands)
       arrays = list(map(np.asarray, jax.device_get(operands)))
       results = _swaps.run(
         eqns, arrays, rank=port.rank, count=count, swap=port.swap

@@ -10,12 +10,17 @@ from concurrent import futures
 from typing import Any
 
 import jax
+import numpy as np
 
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _swaps
 
 # Programs on several devices deadlock if two threads start them in other orders.
 _DEVICES = threading.RLock()
+
+
+class OtherProcessError(Exception):
+  """Another process of this worker has failed in `Port.together`."""
 
 
 class _InFlight:
@@ -28,6 +33,10 @@ class _InFlight:
 
 class Port:
   """Runs one worker's exchanges in order, in a thread beside its computation.
+
+  If the worker's mesh spans several processes, each has a port of its own, and swaps its
+  slice of every operand with the same process of the other workers. Its computation then
+  waits for each exchange, since all processes must start their programs in one order.
 
   Attributes:
     rank: this worker's index on the axis.
@@ -48,6 +57,24 @@ class Port:
     self.blocked = 0.0
     self._thread = futures.ThreadPoolExecutor(1)
     self._local = threading.local()
+
+  @property
+  def is_multi_process(self) -> bool:
+    """Whether the worker is several processes."""
+    return self.mesh is not None and self.mesh.is_multi_process
+
+  def together(self, function: Callable[[], Any]) -> Any:
+    """Runs a function on the host of each process. If it raises on one, it raises on all."""
+    if not self.is_multi_process:
+      return function()
+    try:
+      result = function()
+    except Exception:
+      self._all_agree(False)
+      raise
+    if not self._all_agree(True):
+      raise OtherProcessError
+    return result
 
   def on_mesh(self) -> contextlib.AbstractContextManager[Any]:
     """Returns the context in which this worker's programs are traced and run."""
@@ -93,4 +120,15 @@ class Port:
       return run(*self.arrived(args))
 
     self.newest = self._thread.submit(in_order, self.newest)
+    if self.is_multi_process:
+      with contextlib.suppress(Exception):  # Its results raise it.
+        self.wait(self.newest)
     return [_InFlight(self.newest, i) for i in range(outputs)]
+
+  def _all_agree(self, vote: bool) -> bool:
+    """Returns whether all processes of this worker vote True."""
+    assert self.mesh is not None
+    sharding = jax.NamedSharding(self.mesh, jax.P(self.mesh.axis_names))
+    votes = np.full(len(self.mesh.local_devices), vote)
+    votes = jax.make_array_from_process_local_data(sharding, votes)
+    return bool(self.compute(jax.numpy.all, votes))
