@@ -58,6 +58,7 @@ COMMANDS = {
     "Compare the methods and kernels on this machine's devices with the CPU."
   ),
   'launch': Command('Start a command on several processes of this machine.'),
+  'node': Command('Keep the Ray node of this machine alive, for sites.'),
   'serve': Command('Train on Ray, or replay the trace of such a run.', _RUN),
 }
 _HELP = {'-h', '--help', '-help', '--helpshort'}
@@ -102,13 +103,14 @@ def execute(name: str) -> None:
 
 
 def _execute(name: str) -> None:
-  # `launch` also starts users' own programs, and passes their flags on.
-  is_launch = name == 'launch'
-  if not is_launch:
+  # These also serve users' own programs, and pass flags on.
+  if name not in ('launch', 'node'):
     extras.require('experiments')
   module = importlib.import_module(f'{__package__}.{name}')
-  if is_launch:
+  if name == 'launch':
     module.main(subcommands=COMMANDS)
+  elif name == 'node':
+    module.main()
   elif _HELP.intersection(sys.argv[1:]):
     print(_help(module, COMMANDS[name]))
   else:
