@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 from jax.extend import core
+from jax.interpreters import partial_eval
 
 Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
 
@@ -116,6 +117,11 @@ def needed_for(outputs: Sequence[Any], eqns: Sequence[Any]) -> list[Any]:
       found.append(eqn)
       needed.update(variables(eqn.invars))
   return found[::-1]
+
+
+def used_inputs(jaxpr: Any) -> list[bool]:
+  """Returns for each input whether a result depends on it."""
+  return partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
 
 
 def with_results(jaxpr: Any, results: Sequence[Any]) -> Any:

@@ -32,7 +32,11 @@ class Emulated(EmulatedPool):
   """
 
   def sites(
-    self, source: roster.Source, learner: Learner, shards: Sequence[int]
+    self,
+    source: roster.Source,
+    learner: Learner,
+    shards: Sequence[int],
+    hosts: int = 1,
   ) -> roster.Roster:
-    """Starts sites that share the driver's learner and devices."""
+    """Starts sites that share the driver's learner and devices, whatever `hosts` is."""
     return roster.Threads(learner, shards, self._outages)

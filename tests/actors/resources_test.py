@@ -34,7 +34,7 @@ def test_the_default_is_an_accelerator_per_shard(nodes, shards, expected):
   ('wanted', 'shards', 'message'),
   [
     (None, [1] * 9, 'do not fit .*; resources={} runs them on CPU$'),
-    (None, [8], 'a slice of several hosts cannot be a site$'),
+    (None, [8], 'for a site of several machines, set hosts$'),
     ([{'TPU': 4}], [4, 4], 'one for each of 2 sites, got 1$'),
   ],
 )

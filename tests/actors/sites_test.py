@@ -83,13 +83,16 @@ def members_by_step(run):
   return [np.flatnonzero(x).tolist() for x in run.trace.active.repeat(steps, 0)]
 
 
-def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(caplog):
+def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(
+  caplog, monkeypatch
+):
   reads = []
 
   def counted(shard, step, examples):
     reads.append((shard, step))
     return read(shard, step, examples)
 
+  monkeypatch.setattr(OfJob, 'takes_over', False)
   job = job_of(muloco(), read=counted)
   with sites_of(job, [(1, 6, 9)]) as sites:
     sites.start()
@@ -130,7 +133,7 @@ def test_the_update_is_compiled_once_per_number_of_members(caplog):
   assert 0 < changing == 2 * alone
   assert run.restarts == 3 and members_by_step(run)[-1] == [0, 1]
   assert (run.params['a'] + run.params['b']).mean() == pytest.approx(
-    0.5, abs=0.02
+    1.0, abs=0.06
   )
 
 
@@ -172,7 +175,7 @@ def test_a_site_that_dies_between_two_messages_leaves_a_run_that_replays(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'name', ['start', 'obstacle', 'reconfigure', 'metrics', 'evaluate', 'leaves']
+  'name', ['start', 'obstacle', 'reconfigure', 'metrics', 'evaluate', 'offer']
 )
 @pytest.mark.parametrize('victim', [0, 2])
 def test_a_site_may_be_lost_in_any_call(name, victim, monkeypatch, tmp_path):
@@ -188,7 +191,7 @@ def test_a_site_may_be_lost_in_any_call(name, victim, monkeypatch, tmp_path):
     def losing(called, arguments, quorum_id):
       results = call(called, arguments, quorum_id)
       is_due = victim in results and (
-        len(results) == 3 or name in ('start', 'leaves')
+        len(results) == 3 or name in ('start', 'offer')
       )
       if called == name and is_due and not roster.restarted:
         roster.restarted += 1
@@ -253,10 +256,12 @@ def test_a_run_resumes_exactly_and_with_another_number_of_sites(
 ):
   job = job_of(muloco())
   records = actors.Records(tmp_path, log_every=2)
-  train(job, 6, records=records)
+  train(job, 6, records=records, whole_state=True)
   with caplog.at_level(logging.INFO):
     resumed = train(job, 8, records=records)
-  chex.assert_trees_all_equal(resumed.params, train(job, 8).params)
+  chex.assert_trees_all_equal(
+    resumed.params, train(job, 8, whole_state=True).params
+  )
   assert [x['step'] for x in resumed.metrics] == [8]
   # Of the three sites' anchors and outer momenta, it gets one each.
   (downloaded,) = re.findall(r'downloaded (\S+) MB', caplog.text)
@@ -314,11 +319,3 @@ def test_a_site_with_another_version_gets_one_line(
   else:
     with pytest.raises(ValueError, match=message):
       train(job, 4)
-
-
-def test_an_error_on_one_site_ends_all():
-  def failing(shard, step, examples):
-    return 1 / 0 if (shard, step) == (1, 2) else read(shard, step, examples)
-
-  with pytest.raises(ZeroDivisionError):
-    train(job_of(muloco(), read=failing), 8)

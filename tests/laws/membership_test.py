@@ -121,19 +121,24 @@ def members_of(workers):
 def across_sites(name, rows, before, after):
   """The rows of new members by the rule of sites, which keep theirs or copy one."""
   assert not membership.lost_with_a_worker(rows)
-  rows = jax.tree.map(site_rows.on_host, {'params': rows[0], 'state': rows[1]})
+  rows = {'params': rows[0], 'state': rows[1]}
   kept = [x for x in after if x in before]
   named = []
   for site in after:
     rank = before.index(site if site in kept else kept[0])
     row = jax.tree.map(lambda x, rank=rank: x[rank], rows)
-    anew = membership.restarted(row, joins=site not in kept)
+    anew = membership.restarted(row, joins=False)
     own = {k: x for k, x in site_rows.by_name(row).items() if k not in anew}
-    named.append(own if site in kept else site_rows.for_joiner(row, anew))
+    named.append(
+      own if site in kept else site_rows.shared(site_rows.at_anchor(row))
+    )
   x = np.stack([given['params'] for given in named])
+  common = dict.fromkeys(membership.model_references(row), x[0])
   state = runtime.emulate(len(after)).spmd(method_of(name, after).init)(x)
   states = [
-    site_rows.filled({'state': jax.tree.map(lambda x, i=i: x[i], state)}, given)
+    site_rows.replaced(
+      {'state': jax.tree.map(lambda x, i=i: x[i], state)}, given | common
+    )
     for i, given in enumerate(named)
   ]
   return x, jax.tree.map(lambda *x: jnp.stack(x), *states)['state']

@@ -1,8 +1,13 @@
 """Real sites on Ray are killed, hang and come late. `tests/actors/sites_test.py` has the rules."""
 
+import functools
+import io
+import logging
 import os
 import re
+import shutil
 import signal
+import tempfile
 import time
 
 import chex
@@ -99,6 +104,143 @@ def test_killed_and_hung_sites_are_named_and_join_again(tmp_path):
     'the members are the sites [0]',
     'the members are the sites [0',
   ]
+
+
+def of_two_processes():
+  import jax
+  import optax
+
+  import jax_dsgd as dsgd
+
+  axis = {'axis_name': 'workers'}
+  adam = optax.adam(0.01)
+  rng = np.random.default_rng(0)
+  params = {'w': rng.normal(size=(64, 48)).astype('f4'), 'b': np.ones(7, 'f4')}
+
+  def job(
+    method, read=lambda *x: np.random.default_rng(x).normal(size=(4, 64))
+  ):
+    return actors.Job(
+      method=method,
+      params=params,
+      loss=lambda x, batch, key: ((batch @ x['w'])[:, :7] - x['b'][None]).var(),
+      read=read,
+      evaluate=lambda x: {'size': optax.tree.norm(x)},
+      workers=2,
+      batch_size=4,
+    )
+
+  def script():
+    os.kill(int(re.findall(r'site 1 is process (\d+)', log.getvalue())[-1]), 9)
+    for members in (1, 2):
+      yield False
+      while lines[-1]['members'] != members:
+        yield False
+    yield True
+
+  log, lines = io.StringIO(), []
+  logging.basicConfig(stream=log, level='INFO')
+  train = functools.partial(actors.train_across_sites, shards=4, hosts=2)
+  with actors.Ray() as pool, tempfile.TemporaryDirectory() as workdir:
+    # Both phases of an exchange, and gossip's permutations and references
+    method = optax.chain(
+      dsgd.error_feedback(adam, **axis), dsgd.gossip(optax.identity(), **axis)
+    )
+    records = actors.Records(
+      workdir, log_every=4, on_log=lines.append, should_stop=script().__next__
+    )
+    run = train(job(method), steps=10**6, pool=pool, records=records)
+    assert run.restarts == 1, log.getvalue()
+    first = train(job(method), steps=4, pool=actors.Emulated()).metrics[0]
+    for name in ('loss', 'size', 'bytes_on_link'):
+      assert lines[0][name] == pytest.approx(first[name], rel=1e-5)
+    assert lines[0]['site0_bytes'] == pytest.approx(
+      first['site0_bytes'], rel=0.1
+    )
+
+    # Its checkpoint resumes on sites of one process, and theirs on sites of two.
+    steps = lines[-1]['step']
+    records = actors.Records(workdir)
+    again = train(
+      job(method), steps=steps, pool=actors.Emulated(), records=records
+    )
+    chex.assert_trees_all_equal(again.params, run.params)
+    options = {'steps': steps + 2, 'records': records, 'whole_state': True}
+    train(job(method), pool=actors.Emulated(), **options)
+    shutil.copytree(workdir, f'{workdir}/copy')
+    options['steps'] += 2
+    expected = train(job(method), pool=actors.Emulated(), **options)
+
+    def failing(shard, step, examples):
+      if step == steps + 4 and jax.process_index() == 1:
+        raise OSError('only here')
+      return job(method).read(shard, step, examples)
+
+    options |= {
+      'steps': steps + 9,
+      'records': actors.Records(f'{workdir}/copy'),
+    }
+    with pytest.raises(OSError, match=f'step {steps + 4} is saved'):
+      train(job(method, failing), pool=pool, **options)
+    options['steps'] = steps + 4
+    saved = train(job(method), pool=actors.Emulated(), **options)
+    chex.assert_trees_all_close(saved.params, expected.params, atol=1e-5)
+
+
+def test_a_site_of_two_processes_is_lost_and_saved_as_a_whole(tmp_path):
+  run_alone(tmp_path, of_two_processes)
+
+
+def on_machines():
+  import ray
+  from ray import cluster_utils
+
+  def machine():
+    with actors.without_cloud_detection():
+      return nodes.add_node(num_cpus=0, num_gpus=2, object_store_memory=10**8)
+
+  def sites_by_machine():
+    records = ray._private.state.actors().values()
+    live = [x['Address']['NodeID'] for x in records if x['State'] == 'ALIVE']
+    return [live.count(x.node_id) for x in machines]
+
+  def until_members(count, placed):
+    while (lines[-1]['members'], sites_by_machine()) != (count, placed):
+      yield False
+
+  def script():
+    yield from until_members(2, [2])  # As there is only one, they share it.
+    machines.append(machine())
+    yield from until_members(2, [1, 1])
+    nodes.remove_node(machines.pop())
+    yield from until_members(1, [1])
+    for _ in range(30):
+      assert sites_by_machine() == [1]
+      yield False
+    machines.append(machine())
+    yield from until_members(2, [1, 1])
+    yield True
+
+  with actors.without_cloud_detection():
+    nodes = cluster_utils.Cluster()
+    nodes.add_node(num_cpus=0, include_dashboard=False)
+  machines, lines = [machine()], []
+  records = actors.Records(
+    log_every=4, on_log=lines.append, should_stop=script().__next__
+  )
+  with actors.Ray(nodes.address) as pool:
+    job = job_of(streaming(), 2)
+    run = actors.train_across_sites(
+      job, steps=10**6, pool=pool, records=records
+    )
+  assert run.restarts == 1
+  nodes.shutdown()
+
+
+def test_a_site_waits_for_a_machine_of_its_own(tmp_path, ray_on_loopback):
+  assert 'site 1 moves to a machine that is idle' in run_alone(
+    tmp_path, on_machines
+  )
 
 
 def late_machine():

@@ -67,7 +67,8 @@ class Connection:
         the run waits for machines that have them.
       timeout: seconds per task, without compilation and injected delays, after
         which an actor is restarted. Across sites, it is per step and per exchange.
-      restarts: how often each actor may be restarted in a run.
+      restarts: how often each actor may be restarted in a run. For a site, only losses in
+        a row count.
     """
     self._address = address
     self._wanted = checked(resources)
@@ -88,13 +89,15 @@ class Connection:
       self._has_connected = False
       self._ray.shutdown()
 
-  def _connect(self, shards: Sequence[int]) -> list[dict[str, float]]:
-    """Connects if need be, and returns what each worker requests."""
+  def _connect(
+    self, shards: Sequence[int], hosts: int = 1
+  ) -> list[dict[str, float]]:
+    """Connects if need be, and returns what each of a worker's `hosts` requests."""
     if not self._ray.is_initialized():
       connect(self._ray, self._address)
       self._has_connected = True
     may_grow = self._address != 'local'
-    return worker_resources(self._ray, self._wanted, shards, may_grow)
+    return worker_resources(self._ray, self._wanted, shards, may_grow, hosts)
 
   def _kill_all(self) -> None:
     for actor in self._actors.values():
@@ -169,15 +172,20 @@ def checked(wanted: Wanted) -> Wanted:
 
 
 def worker_resources(
-  ray: Any, wanted: Wanted, shards: Sequence[int], may_grow: bool
+  ray: Any,
+  wanted: Wanted,
+  shards: Sequence[int],
+  may_grow: bool,
+  hosts: int = 1,
 ) -> list[dict[str, float]]:
   """Returns what each worker requests.
 
   Args:
     ray: the module.
     wanted: what the user has asked for.
-    shards: the devices of each worker.
+    shards: the devices of each worker, per process.
     may_grow: whether nodes may still come, as on an autoscaling cluster.
+    hosts: the processes of each worker, each of which makes the request.
 
   Raises:
     ValueError: the workers will never fit.
@@ -189,7 +197,7 @@ def worker_resources(
       f'resources must be one dict, or one for each of {len(shards)} sites, got {len(requests)}'
     )
   if wanted is None:
-    requests = _accelerators(nodes, shards)
+    requests = _accelerators(nodes, [*shards] * hosts)[: len(shards)]
     if may_grow and not requests[0]:
       _LOG.warning(
         'no node has an accelerator now, so the workers run on CPU; to make an autoscaler start '
@@ -197,8 +205,8 @@ def worker_resources(
       )
   requests = [dict(x or {}) for x in requests]
   for request in filter(None, () if may_grow else requests):
-    count = requests.count(request)
-    if _places(nodes, request) < count:
+    count = requests.count(request) * hosts
+    if places(nodes, request) < count:
       total = {x: sum(node.get(x, 0) for node in nodes) for x in request}
       remedy = '; resources={} runs them on CPU' * (wanted is None)
       raise ValueError(
@@ -236,9 +244,10 @@ class Waiting:
     _LOG.warning('waiting for %.0f s: %s', seconds, reason)
 
 
-def _places(
+def places(
   nodes: Sequence[Mapping[str, float]], resources: Mapping[str, float]
 ) -> int:
+  """Returns how many actors with some resources fit the nodes."""
   return sum(
     min(int(node.get(x, 0) / n + 1e-6) for x, n in resources.items())
     for node in nodes
@@ -250,12 +259,12 @@ def _accelerators(
 ) -> list[dict[str, float]]:
   """Returns the default requests: an accelerator per shard, or a share of a GPU."""
   for kind in _ACCELERATORS:
-    if not (total := _places(nodes, {kind: 1})):
+    if not (total := places(nodes, {kind: 1})):
       continue
-    if not _places(nodes, {kind: max(shards)}):
+    if not places(nodes, {kind: max(shards)}):
       raise ValueError(
-        f'shards must be at most the {kind}s of one node, got {max(shards)}: a slice of several '
-        'hosts cannot be a site'
+        f'shards must be at most the {kind}s of one node, got {max(shards)}: for a site of several '
+        'machines, set hosts'
       )
     if kind == 'GPU' and max(shards) == 1:
       # Ray counts in ten-thousandths.

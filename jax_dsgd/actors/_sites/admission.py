@@ -34,14 +34,24 @@ def minimum(min_sites: int | None, workers: int, lost_part: str) -> int:
   return min_sites
 
 
-def per_site(shards: int | Sequence[int], workers: int) -> list[int]:
+def per_site(
+  shards: int | Sequence[int], workers: int, hosts: int
+) -> list[int]:
   """Returns the devices of each site."""
   counts = list(shards) if isinstance(shards, Sequence) else [shards] * workers
   if len(counts) != workers:
     raise ValueError(
       f'shards must be one number, or one for each of {workers} sites, got {shards}'
     )
-  return [checks.integer('shards', x) for x in counts]
+  counts = [checks.integer('shards', x) for x in counts]
+  is_even = (
+    len(set(counts)) == 1 and counts[0] % checks.integer('hosts', hosts) == 0
+  )
+  if hosts != 1 and not is_even:
+    raise ValueError(
+      f'shards must be a multiple of hosts={hosts}, and equal on all sites, got {shards}'
+    )
+  return counts
 
 
 class Admission:
@@ -79,7 +89,10 @@ class Admission:
       elif self._has_started:
         # One faulty site must not end a run that has started.
         _LOG.warning('site %d cannot join this run: %s', index, fault)
-        self._roster.dismiss(index)
+        if fault is loaded:  # A disk or a download may work the next time.
+          self._roster.restart(index, 'did not load the job')
+        else:
+          self._roster.dismiss(index)
       else:
         # At the start, it probably shows a mistake in the setup.
         raise fault

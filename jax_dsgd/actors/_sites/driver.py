@@ -6,14 +6,15 @@ grows with every reconfiguration. The driver calls all members at once. In one s
 other, and report. The driver then *commits* the steps whose exchanges have finished
 on every member that reported. If a site is lost during any call, the quorum is
 *aborted*: the survivors stop waiting for messages, and roll back to the last commit.
-A site that joins *heals*: it copies the state of a survivor.
+A site that joins *heals*: it copies the shared state of a survivor, see `joins`.
 
-States, in which `_has_quorum` is true only in the first:
+States, in which `Group.has_quorum` is true only in the first:
 
-    training   a site is lost                      -> aborted
-               a new site is ready between rounds  -> commit all steps, heal it -> training
+    training   a site is lost, or raises           -> aborted
+               a new site is ready between rounds  -> commit all steps, begin its download
+               its download has ended              -> commit all steps, heal it -> training
     aborted    the survivors can train alone       -> roll back -> training
-               otherwise                           -> waiting
+               otherwise                           -> save -> waiting
     waiting    enough sites are ready              -> roll back, heal the new ones -> training
                the same, but state was lost        -> restore the checkpoint -> training
 
@@ -22,38 +23,42 @@ begins in `waiting`, without members.
 
 Invariants:
 
-1. `_committed <= _step`. Only restoring a checkpoint undoes a committed step.
-2. While training, all members have taken `_step` steps. After an abort, `_step` is
-   `_committed`, and the survivors may be further until they are reconfigured.
-3. Every survivor can return to step `_committed`. It is at that step, or the step has
+1. `committed <= step`. Only restoring a checkpoint undoes a committed step.
+2. While training, all members have taken `step` steps. After an abort, `step` is
+   `committed`, and the survivors may be further until they are reconfigured.
+3. Every survivor can return to step `committed`. It is at that step, or the step has
    an exchange, and it has kept its row from before it. See `Site.advance`.
 4. Every message carries the id of its quorum, and is read only in that quorum.
 5. Evaluations, downloads and checkpoints see only committed steps. Losses and metrics
    do not wait for a commit; a repeated step replaces its losses.
 6. A change of members enters the history once all members have completed it. These
-   changes are all that `replay` needs to repeat the run.
+   changes, and the calls of a catch-up, are all that `replay` needs to repeat the run.
+7. A site that holds the state is dropped only for its own fault, never for a slow
+   transfer. The last one is not dropped for an error: the run is saved, and ends.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import logging
 import os
-import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Self
+from collections.abc import Callable, Mapping, Sequence
+from typing import Self
 
+import jax
 import numpy as np
 
 from jax_dsgd import checkpoint, clusters, simulation
-from jax_dsgd._internal import checks, membership
+from jax_dsgd._internal import checks, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._shared import speeds
+from jax_dsgd.actors._shared import connection, speeds
 from jax_dsgd.actors._sites import admission, roster, rows, site, storage
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites.history import History
+from jax_dsgd.actors._sites.group import Group
+from jax_dsgd.actors._sites.history import Change, History
+from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
+from jax_dsgd.actors._sites.saver import Request, Saver
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 
@@ -70,7 +75,6 @@ class Sites:
 
   Attributes:
     learner: the driver's own.
-    members: the sites of the current quorum.
     losses: by step, each member's loss. Remove those that you have read.
   """
 
@@ -81,6 +85,7 @@ class Sites:
     *,
     min_sites: int | None = None,
     shards: int | Sequence[int] = 1,
+    hosts: int = 1,
     params: PyTree = None,
     frozen: PyTree = None,
     learner: learner_lib.Learner | None = None,
@@ -92,34 +97,32 @@ class Sites:
       pool: where the sites run.
       min_sites: see `train_across_sites`.
       shards: see `train_across_sites`.
+      hosts: see `train_across_sites`.
       params: the initial parameters, if the driver sends them.
       frozen: the frozen leaves that the sites must have, if the driver knows them.
       learner: the result of `source`, if you have it.
     """
     self.learner = learner = learner or source()
-    self.members: Members = ()
     self.losses: dict[int, dict[int, float]] = {}
     everyone = tuple(range(learner.workers))
     state = learner_lib.row_shapes(learner, everyone)['state']
     self._lost_part = membership.lost_with_a_worker(state)
     self._minimum = admission.minimum(min_sites, len(everyone), self._lost_part)
     self._first_minimum = min_sites or len(everyone)
-    shards = admission.per_site(shards, len(everyone))
-    self._open_roster = lambda: pool.sites(source, learner, shards)
-    self._initial = rows.by_name({'params': params})
+    self._shards = shards = admission.per_site(shards, len(everyone), hosts)
+    self._open_roster = lambda: pool.sites(source, learner, shards, hosts)
+    self._initial = storage.State(named=rows.on_host({'params': params}))
     self._frozen = frozen
-    self._checkpoints: checkpoint.Checkpoints | None = None
-    self._history = History()
-    self._obstacles: dict[Members, str] = {}
-    self._quorum_id = 0
-    self._has_quorum = False
-    self._step = 0  # the steps that the members have taken
-    self._committed = 0  # those of them that no abort can undo
+    self._group: Group = None  # type: ignore  # until it is entered
+    self._whole_state: bool | None = None
     self._target = 0  # the steps that the caller has asked for
-    self._starts_round = False  # whether a site may join at `_step`
 
   def __enter__(self) -> Self:
     self._roster = self._open_roster()
+    self._group = Group(self._roster, self.losses)
+    self._group.before_failure = self._save_before_the_end
+    self._saver = Saver(self._group, self.learner)
+    self._joins = Joins(self._group, meanwhile=self._saver.poll)
     self._admission = admission.Admission(
       self._roster, self.learner, self._frozen
     )
@@ -131,72 +134,124 @@ class Sites:
     return self
 
   def __exit__(self, *exception: object) -> None:
+    self._saver.cancel()
+    self._joins.cancel()
     self._roster.close()
+
+  @property
+  def members(self) -> Members:
+    """The sites of the current quorum."""
+    return self._group.members if self._group else ()
 
   @property
   def restarts(self) -> int:
     """How many sites were lost since this object was entered."""
     return self._roster.restarted
 
-  def start(self, checkpoints: checkpoint.Checkpoints | None = None) -> int:
-    """Begins at the newest checkpoint, or without one at step 0; returns that step."""
-    self._checkpoints = checkpoints
+  @property
+  def batches(self) -> int:
+    """The batches per step: those of the members, and those that they take over."""
+    return (
+      self.learner.workers if self._group.keeps_batch else len(self.members)
+    )
+
+  @property
+  def failure(self) -> str:
+    """One line about the error on all sites that has ended the run; else ''."""
+    return self._group.failure if self._group else ''
+
+  def start(
+    self,
+    checkpoints: checkpoint.Checkpoints | None = None,
+    *,
+    whole_state: bool | None = None,
+    on_save: Callable[[], object] = str,
+  ) -> int:
+    """Begins at the newest checkpoint, or without one at step 0; returns that step.
+
+    Args:
+      checkpoints: where the run is saved, also when it must wait for sites, and when all fail.
+      whole_state: see `train_across_sites`.
+      on_save: is called before each checkpoint.
+    """
+    self._saver.checkpoints = checkpoints
+    self._saver.on_save = on_save
+    self._whole_state = bool(self._lost_part) or whole_state
     self._ensure_quorum()
-    self._target = self._step
-    self._origin = time.monotonic() - self._history.seconds
-    return self._step
+    self._target = self._group.step
+    self._group.set_clock()
+    return self._target
 
   def advance(self, stop: int, *, settle: bool = False) -> None:
     """Trains until `stop` steps are taken; with `settle`, until they are also committed."""
     self._target = checks.integer('stop', stop, at_least=self._target)
+    group = self._group
     while (
-      not self._has_quorum or (self._committed if settle else self._step) < stop
+      not group.has_quorum or (group.committed if settle else group.step) < stop
     ):
       self._ensure_quorum()
-      self._run_segment(stop, drain=settle)
+      group.run_segment(stop, drain=settle)
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and the traffic of each site."""
     measured = _combined(self._call_members('metrics', settle=False))
-    measured |= {'members': len(self.members), 'training_seconds': self._now()}
-    return measured | dict(sorted(self._history.totals.items()))
+    measured['members'] = len(self.members)
+    measured['training_seconds'] = self._group.now()
+    return measured | dict(sorted(self._group.history.totals.items()))
 
   def evaluate(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`."""
     measured = _combined(self._call_members('evaluate', settle=True))
-    _LOG.info('step %d: %s', self._step, self._history.text(self.members))
+    group = self._group
+    _LOG.info('step %d: %s', group.step, group.history.text(group.members))
     return measured
+
+  def checkpoint(self, *, wait: bool = False) -> None:
+    """Saves the current step. Without `wait`, it travels while the sites train on.
+
+    Such a checkpoint is skipped if the one before it is still on its way.
+    """
+    self.advance(self._target, settle=True)
+    if not wait:
+      self._saver.begin()
+      return
+    self._saver.flush()
+    if not self._saver.is_saved():
+      self._download(self._saver.request, saves=True)
+
+  def finish(self) -> PyTree:
+    """Saves the last step, and returns rows whose mean is the mean of the members' models.
+
+    With the whole state these are `rows`. Otherwise they are one row without 'state'.
+    """
+    saver = self._saver
+
+    def request():
+      needed = saver.request(mean=True)
+      return needed._replace(site=None) if saver.is_saved() else needed
+
+    state = self._download(request, saves=True)
+    return state.rows or jax.tree.map_with_path(
+      lambda path, like: rows.from_words(
+        state.named[leaves.path_text(path)][None], like
+      ),
+      self.learner.shapes,
+    )
 
   def rows(self) -> PyTree:
     """Downloads the members' rows, [members, ...]. Equal leaves are sent once."""
-    while True:  # An abort restarts the download, with the next quorum.
-      self.advance(self._target, settle=True)
-      download = storage.Download()
-      for index in self.members:
-        if self._has_quorum:
-          results = self._call('leaves', {index: [download.known()]})
-          download.add(results.get(index, ()))
-      if self._has_quorum:
-        _LOG.info(
-          'step %d: the driver has downloaded %.3g MB of state',
-          self._step,
-          download.nbytes / 1e6,
-        )
-        return download.rows(learner_lib.row_shapes(self.learner, self.members))
+    return self._download(lambda: Request(whole=True), saves=False).rows
 
   def save(self) -> PyTree:
     """Saves the members' rows into the checkpoints of `start`, if any, and returns them."""
-    downloaded = self.rows()
-    if self._checkpoints is not None:
-      storage.save(self._checkpoints, self._step, downloaded, self._history)
-    return downloaded
+    return self._download(lambda: Request(whole=True), saves=True).rows
 
   def measured(
     self, workdir: str | os.PathLike[str] | None = None
   ) -> tuple[simulation.RoundTrace, clusters.Cluster]:
     """Returns the trace from step 0 on and a cluster fitted to it; a workdir gets both."""
     learner = self.learner
-    trace = self._history.trace(learner.workers, learner.batch_size)
+    trace = self._group.history.trace(learner.workers, learner.batch_size)
     prior = clusters.uniform(learner.workers)
     fitted, text = speeds.fitted(
       trace, prior, batch=learner.batch_size, work={}
@@ -211,23 +266,41 @@ class Sites:
     Call it in place of `start`, with all sites connected.
     """
     step, history = storage.history_of(checkpoints)
-    self._origin = time.monotonic()
-    for first, members, survivors in [*history.changes, (step, (), None)]:
-      if max(members, default=0) >= self.learner.workers:
+    group = self._group
+    group.history.whole_state = history.origin is None
+    for change in [*history.changes, Change(step, (), None)]:
+      if max(change.members, default=0) >= self.learner.workers:
         raise ValueError(f'the run had more than {self.learner.workers} sites')
-      while self._committed < first:
-        self._run_segment(first, drain=True)
-      self._target = first
-      if survivors is not None:
-        self._reconfigure(tuple(members), tuple(survivors))
-      elif members:
-        # The run started here, or resumed from the checkpoint of this step.
-        self._start_from(tuple(members), first, self.rows() if first else None)
+      while group.committed < change.step:
+        group.run_segment(change.step, drain=True)
+      self._target = change.step
+      if change.members:
+        self._repeat(change._replace(members=tuple(change.members)))
     return self.rows()
+
+  def _repeat(self, change: Change) -> None:
+    """Makes one change of a history."""
+    group = self._group
+    while not set(change.members) <= set(self._admission.ready()):
+      self._roster.wait('a site that has failed is needed again')
+    if change.event in ('keep_base', 'catch_up'):
+      self._joins.repeat(change)
+    elif change.survivors is not None:
+      group.members = tuple(change.survivors)
+      if change.members != group.members:
+        self._joins.heal(change.members, is_exact=True)
+      group.form(change)
+    elif not change.step:
+      self._start_from(change, self._initial)
+    else:  # The run resumed from the checkpoint of this step.
+      origin = change.origin
+      request = Request(False, *origin[:2]) if origin else Request(whole=True)
+      self._start_from(change, self._download(lambda: request, saves=False))
 
   def _ensure_quorum(self) -> None:
     """Blocks until there is a quorum, and admits new sites between two rounds."""
     while True:
+      self._saver.poll()
       with contextlib.suppress(_SiteLostError):
         if self._transition(self._admission.ready()):
           return
@@ -238,131 +311,145 @@ class Sites:
     Args:
       ready: all admitted sites, among them the members.
     """
-    if self._has_quorum:
-      can_grow = ready != self.members and self._starts_round
-      if not can_grow or self._obstacle(ready):
-        # Nobody can join now. New sites stay ready, and are considered again.
-        return True
-      if self._committed < self._step:
-        # Joiners must heal from committed state: finish the exchange in flight.
-        self._run_segment(self._step, drain=True)
-      else:
-        # All steps are committed, and a round begins: heal the joiners.
-        self._reconfigure(ready, survivors=self.members)
-    elif not (self._lost_part or self._obstacle(self.members)):
+    group = self._group
+    if group.has_quorum:
+      return self._tend(ready)
+    if not (self._lost_part or self._obstacle(group.members)):
       # The survivors suffice. They roll back, and new sites wait for a round to end.
-      self._reconfigure(self.members, survivors=self.members)
-    elif reason := self._obstacle(ready):
+      self._reconfigure({})
+      return False
+
+    has_state = bool(group.members) and not self._lost_part
+    if has_state and not self._saver.is_running:
+      # The run must wait, and meanwhile the last survivor may be lost too.
+      self._saver.begin()
+    if reason := self._obstacle(ready):
       # No quorum is possible, even with every site that is ready.
-      self._roster.wait(reason)
-    elif self.members and not self._lost_part:
+      self._wait(reason)
+    elif has_state and group.members:
       # The survivors need the new sites, so these heal even inside a round.
-      self._reconfigure(ready, survivors=self.members)
+      self._reconfigure(self._joins.heal(ready))
     else:
       # The run begins, or the survivors lack some of the state.
       self._restore(ready)
+    return False
+
+  def _tend(self, ready: Members) -> bool:
+    """Like `_transition`, while there is a quorum."""
+    group, joins = self._group, self._joins
+    if self._saver.is_due and group.committed == group.step:
+      self._saver.begin()
+      return False
+    if not group.starts_round or joins.is_downloading:
+      return True
+    if not joins.has_begun and (
+      ready == group.members or self._obstacle(ready)
+    ):
+      # Nobody can join now. New sites stay ready, and are considered again.
+      is_full = len(group.members) == self.learner.workers
+      if is_full and not (self._lost_part or self._saver.is_running):
+        moved = self._roster.move_one()
+        group.lose([] if moved is None else [moved])
+      return group.has_quorum
+    if group.committed < group.step:
+      # Joiners must heal from committed state: finish the exchange in flight.
+      group.run_segment(group.step, drain=True)
+      return False
+    if healed := joins.heal(ready):
+      self._reconfigure(healed)
+    group.starts_round = False  # Train a round before the next attempt.
     return False
 
   def _obstacle(self, members: Members) -> str:
     """Returns why these sites cannot be a quorum; '' if they can."""
     if len(members) < self._minimum:
       return f'only {len(members)} of at least {self._minimum} sites are ready'
-    if members not in self._obstacles:
-      # Each site traces the method for these members, which may raise there.
-      answers = self._call('obstacle', dict.fromkeys(members, [members]))
-      if len(answers) < len(members):
-        raise _SiteLostError
-      self._obstacles[members] = max(answers.values())
-    return self._obstacles[members]
+    reason = self._group.obstacle(members)
+    if reason is None:
+      self._joins.cancel()  # It may have been one of the joiners.
+      raise _SiteLostError
+    return reason
+
+  def _wait(self, reason: str) -> None:
+    """Waits briefly for more sites, and watches the survivors."""
+    self._group.call_members('ping')
+    try:
+      self._roster.wait(reason)
+    except (connection.LostError, ValueError):
+      self._save_before_the_end()
+      raise
 
   def _restore(self, members: Members) -> None:
     """Forms a quorum at the newest checkpoint, or without one at step 0."""
-    step, saved, history = storage.load(self._checkpoints, self.learner)
-    if self._history.changes:
+    group, checkpoints = self._group, self._saver.checkpoints
+    self._joins.cancel()
+    self._saver.cancel()
+    step, state, history = 0, self._initial, History()
+    if checkpoints is not None and checkpoints.latest_step():
+      step, state, history = storage.load(checkpoints, self.learner)
+    if group.history.changes:
       # This driver has trained already. Its steps are lost, but their traffic was real.
       _LOG.warning(
         'the run goes back to step %d, since %s',
         step,
         f'{self._lost_part} was lost' if self._lost_part else 'all were lost',
       )
-      history.totals = self._history.totals
-    self._history = history
-    self._start_from(members, step, saved)
+      history.totals = group.history.totals
+    if self._whole_state is not None:
+      history.whole_state = self._whole_state
+    group.history = history
+    origin = history.origin and history.origin._replace(repeats={})
+    if self._start_from(Change(step, members, None, 'quorum', origin), state):
+      _LOG.info('step %d: the members are the sites %s', step, list(members))
 
-  def _start_from(self, members: Members, step: int, saved: PyTree) -> None:
-    """Forms a quorum from saved rows, or with None from the initial parameters."""
-    named = [self._initial] * len(members)
-    if saved is not None:
-      named = storage.by_member(saved, len(members))
-    self._step = step
-    quorum = self._new_quorum(members)
-    self._call('start', {x: [quorum, named[i]] for i, x in enumerate(members)})
-    if not self._has_quorum:
-      # The abort may have interrupted any site, so none is a survivor.
-      self.members = ()
+  def _start_from(self, change: Change, state: storage.State) -> bool:
+    """Sends a state to sites, and forms their quorum; returns whether it holds."""
+    self._group.members = ()
+    sinks = {index: self._roster.shelves(index) for index in change.members}
+    results = storage.upload(state, sinks, self._shards, site.STATE).result()
+    failed = {k: x for k, x in results.items() if isinstance(x, Exception)}
+    for index, error in failed.items():
+      self._roster.restart(index, f'did not receive the state, since {error}')
+    return not failed and self._group.form(change)
+
+  def _reconfigure(self, healed: Mapping[int, int]) -> None:
+    """Forms a quorum of the survivors and the sites that have healed, if they suffice."""
+    group = self._group
+    survivors = group.members
+    members = tuple(sorted({*survivors, *healed}))
+    if not survivors or self._obstacle(members):
       return
-    self._history.add_change(step, members, None)
-    self._starts_round = not step
-    _LOG.info('step %d: the members are the sites %s', step, list(members))
+    if group.form(Change(group.committed, members, survivors, 'quorum')):
+      joins = ''.join(
+        f'; site {x} has joined, with {nbytes / 1e6:.3g} MB from site {survivors[0]}'
+        for x, nbytes in healed.items()
+      )
+      text = 'step %d: the members are the sites %s%s'
+      _LOG.warning(text, group.step, list(members), joins)
 
-  def _reconfigure(self, members: Members, survivors: Members) -> None:
-    """Forms a quorum at the last commit. Members that are not survivors heal."""
-    quorum = self._new_quorum(members)
-    arguments = dict.fromkeys(members, [quorum, survivors])
-    downloads = self._call('reconfigure', arguments)
-    if not self._has_quorum:
-      # The joiners may not have healed, so they must join again.
-      self.members = tuple(x for x in self.members if x in survivors)
-      return
-    self._history.add_change(self._step, members, survivors)
-    self._starts_round = False  # Unknown until the members report again
-    joins = ''.join(
-      f'; site {x} has joined, with {downloads[x] / 1e6:.3g} MB from site {survivors[0]}'
-      for x in members
-      if x not in survivors
-    )
-    _LOG.warning(
-      'step %d: the members are the sites %s%s',
-      self._step,
-      list(members),
-      joins,
-    )
+  def _download(
+    self, request: Callable[[], Request], *, saves: bool
+  ) -> storage.State:
+    """Downloads at the target step, again after each abort."""
+    while True:
+      self.advance(self._target, settle=True)
+      state = self._saver.download(request(), saves=saves)
+      if state is not None and (saves or self._group.has_quorum):
+        return state
 
-  def _new_quorum(self, members: Members) -> site.Quorum:
-    """Enters the state `training`, and returns what the members must be told."""
-    self._quorum_id += 1
-    self.members = members
-    self._committed = self._step
-    self._has_quorum = True
-    peers = {index: self._roster.address(index) for index in members}
-    return site.Quorum(self._quorum_id, self._step, peers)
-
-  def _run_segment(self, stop: int, *, drain: bool) -> None:
-    """Lets the members train up to their next exchange, and commits what has finished."""
-    start = self._now()
-    arguments = dict.fromkeys(self.members, [stop, self._committed, drain])
-    reports: Mapping[int, site.Report] = self._call('advance', arguments)
-    if not reports:  # All members were lost.
-      return
-
-    # Commit. After an abort, the survivors resume here.
-    self._committed = min(x.committable for x in reports.values())
-    self._step = self._committed
-    if self._has_quorum:
-      # The members agree on their step, and may be ahead of an exchange in flight.
-      (self._step,) = {x.step for x in reports.values()}
-      self._starts_round = all(x.starts_round for x in reports.values())
-
-    # Record losses, traffic and times.
-    losses = collections.defaultdict(dict)
-    for index, report in reports.items():
-      for step, loss in report.losses.items():
-        losses[step][index] = loss
-      self._history.add(f'site{index}_bytes', report.sent)
-      self._history.add('bytes_received', report.received / len(reports))
-    self.losses |= losses
-    seconds = {index: x.seconds for index, x in reports.items()}
-    self._history.add_segment(self._step, start, self._now(), seconds)
+  def _save_before_the_end(self) -> str:
+    """Saves the survivors' last commit, if it can; returns a text about the newest checkpoint."""
+    group, saver = self._group, self._saver
+    if saver.checkpoints is None:
+      return ''
+    # The error that ends the run matters more than one of this attempt.
+    with contextlib.suppress(Exception):
+      saver.flush()
+      is_whole = not self._lost_part or group.members == group.history.members
+      while group.members and is_whole and not saver.is_saved():
+        saver.download(saver.request(), saves=True)
+    step = saver.checkpoints.latest_step()
+    return f'; step {step} is saved' if step else ''
 
   def _call_members(
     self, name: str, *, settle: bool
@@ -370,21 +457,9 @@ class Sites:
     """Calls all members at the target step, until a call ends without an abort."""
     while True:
       self.advance(self._target, settle=settle)
-      results = self._call(name, dict.fromkeys(self.members, ()))
-      if self._has_quorum:
+      results = self._group.call_members(name)
+      if self._group.has_quorum:
         return [results[index] for index in self.members]
-
-  def _call(self, name: str, arguments: Mapping[int, Any]) -> dict[int, Any]:
-    """Calls some sites. Losing any of them, even a candidate, aborts the quorum."""
-    results = self._roster.call(name, arguments, self._quorum_id)
-    if lost := arguments.keys() - results.keys():
-      self.members = tuple(x for x in self.members if x not in lost)
-      self._has_quorum = False
-      self._step = self._committed
-    return results
-
-  def _now(self) -> float:
-    return time.monotonic() - self._origin
 
 
 def _combined(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:

@@ -2,15 +2,51 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
 from jax_dsgd import simulation
 from jax_dsgd.actors._sites.learner import Members
+
+_QUORUMS = ('quorum', 'format 4')
+
+
+class Origin(NamedTuple):
+  """Describes a checkpoint of the shared state.
+
+  Attributes:
+    site: whose shared state it is.
+    has_mean: whether its model is the mean over the members instead.
+    repeats: the leaves that are left out, each with the name of an equal one.
+  """
+
+  site: int
+  has_mean: bool
+  repeats: Mapping[str, str] = {}
+
+
+class Change(NamedTuple):
+  """A new quorum, or a call on the members that changes their state.
+
+  Attributes:
+    step: the last commit.
+    members: the sites concerned.
+    survivors: those that have kept their rows. It is None if the quorum began at step 0 or
+      from a checkpoint.
+    event: 'quorum', 'format 4' for a quorum of that format, or the name of the call.
+    origin: that of the checkpoint from which the quorum began.
+  """
+
+  step: int
+  members: Members
+  survivors: Members | None
+  event: str = 'format 4'
+  origin: Origin | None = None
 
 
 @dataclasses.dataclass
@@ -18,30 +54,49 @@ class History:
   """The record of a run.
 
   Attributes:
-    changes: `[step, members, survivors]` for each quorum. `survivors` is None if it
-      began at step 0 or from a checkpoint.
-    segments: `[steps done, start, end, [[site, seconds of computation], ...]]`.
+    changes: all that `Sites.replay` must repeat, in order.
+    segments: `[steps done, start, end, [[site, seconds of computation, batches], ...]]`.
     totals: the metrics that add up, such as 'site0_bytes'.
+    whole_state: whether the run saves the whole state.
+    origin: where the one row of its checkpoint is from; None for all members' rows.
   """
 
-  changes: list[Any] = dataclasses.field(default_factory=list)
+  changes: list[Change] = dataclasses.field(default_factory=list)
   segments: list[Any] = dataclasses.field(default_factory=list)
   totals: dict[str, float] = dataclasses.field(default_factory=dict)
+  whole_state: bool = False
+  origin: Origin | None = None
 
   @classmethod
   def decoded(cls, array: np.ndarray) -> Self:
-    """Undoes `encoded`."""
+    """Undoes `encoded`. Format 4 has neither events nor batches, and the whole state."""
     stored = json.loads(np.asarray(array).tobytes())
-    return cls(stored['changes'], stored['turns'], stored['totals'])
+    changes = [Change(*x) for x in stored['changes']]
+    origin = stored.get('origin')
+    return cls(
+      [x._replace(origin=x.origin and Origin(*x.origin)) for x in changes],
+      stored['turns'],
+      stored['totals'],
+      stored.get('whole_state', True),
+      origin and Origin(*origin),
+    )
 
   def encoded(self) -> np.ndarray:
     """Returns the bytes of a JSON text, in which the segments are named 'turns'."""
-    stored = {
-      'changes': self.changes,
-      'turns': self.segments,
-      'totals': self.totals,
-    }
+    stored = dict(vars(self))
+    stored['turns'] = stored.pop('segments')
     return np.frombuffer(json.dumps(stored).encode(), np.uint8)
+
+  def copy(self, **fields: Any) -> Self:
+    """Returns the history as it is now, with some fields replaced."""
+    copies = {name: copy.copy(x) for name, x in vars(self).items()}
+    return type(self)(**copies | fields)
+
+  @property
+  def members(self) -> Members:
+    """The members of the last quorum."""
+    quorums = (x for x in reversed(self.changes) if x.event in _QUORUMS)
+    return tuple(next(quorums).members)
 
   @property
   def seconds(self) -> float:
@@ -52,23 +107,25 @@ class History:
     """Adds to one of the totals."""
     self.totals[name] = self.totals.get(name, 0.0) + amount
 
-  def add_change(
-    self, step: int, members: Members, survivors: Members | None
-  ) -> None:
-    """Records a new quorum, and drops the segments that were rolled back."""
-    while self.segments and self.segments[-1][0] > step:
+  def add_change(self, change: Change) -> None:
+    """Records a change, and drops the segments that were rolled back."""
+    while self.segments and self.segments[-1][0] > change.step:
       self.segments.pop()
-    self.changes.append([step, members, survivors])
+    self.changes.append(change)
 
   def add_segment(
-    self, step: int, start: float, end: float, seconds: Mapping[int, float]
+    self,
+    step: int,
+    start: float,
+    end: float,
+    work: Mapping[int, tuple[float, int]],
   ) -> None:
-    """Records a segment, and how long each member computed in it."""
-    for site, computed in seconds.items():
+    """Records a segment, with each member's seconds of computation and batches."""
+    for site, (computed, _) in work.items():
       self.add(f'site{site}_waiting_seconds', max(end - start - computed, 0))
     # A segment that only drained an exchange, or was aborted, may add no step.
     if step > (self.segments[-1][0] if self.segments else 0):
-      by_site = [[site, round(x, 5)] for site, x in seconds.items()]
+      by_site = [[site, round(x, 5), n] for site, (x, n) in work.items()]
       self.segments.append([step, round(start, 5), round(end, 5), by_site])
 
   def text(self, members: Members) -> str:
@@ -81,19 +138,23 @@ class History:
 
   def trace(self, workers: int, batch_size: int) -> simulation.RoundTrace:
     """Returns one round per segment, in which the members are active."""
-    computed = np.full((len(self.segments), workers), np.nan)
-    for row, (*_, by_site) in zip(computed, self.segments, strict=True):
-      for site, seconds in by_site:
-        if site < workers:  # The run may have resumed with fewer.
-          row[site] = seconds
     steps, start, end = np.reshape([x[:3] for x in self.segments], (-1, 3)).T
+    steps = np.diff(steps, prepend=0).astype(int)
+    computed = np.full((len(steps), workers), np.nan)
+    examples = np.zeros(computed.shape, int)
+    for i, (*_, by_site) in enumerate(self.segments):
+      for site, seconds, *batches in by_site:
+        if site < workers:  # The run may have resumed with fewer.
+          computed[i, site] = seconds
+          per_step = batches[0] / steps[i] if batches else 1
+          examples[i, site] = round(batch_size * max(per_step, 1))
     active = np.isfinite(computed)
     started = np.where(active, start[:, None], np.nan)
     return simulation.RoundTrace(
       seconds=end,
       active=active,
-      steps=active * np.diff(steps, prepend=0).astype(int)[:, None],
-      examples=active * batch_size,
+      steps=active * steps[:, None],
+      examples=examples,
       weight=active / np.maximum(active.sum(1, keepdims=True), 1),
       staleness=np.zeros_like(active, int),
       group=active - 1,

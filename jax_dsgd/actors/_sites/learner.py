@@ -35,6 +35,8 @@ class Learner(abc.ABC):
     shapes: those of 'params' and 'batch_stats'.
     gradient_point: `(params, state) -> params` that `gradient` gets, as
       `transforms.step_ahead` has it; None for the site's own.
+    takes_over: whether the members compute the batches of absent sites, in turn. `read`
+      then gets these sites, and all sites as `members`.
   """
 
   workers: int
@@ -42,6 +44,7 @@ class Learner(abc.ABC):
   axis_name: str
   shapes: Row
   gradient_point: Callable[[PyTree, PyTree], PyTree] | None = None
+  takes_over = False
 
   @abc.abstractmethod
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
@@ -90,6 +93,8 @@ class Learner(abc.ABC):
 class OfJob(Learner):
   """The learner of a job. If that has only shapes, the driver sends the parameters."""
 
+  takes_over = True
+
   def __init__(self, source: jobs.Source):
     self._job = job = jobs.built(source)
     is_server = isinstance(job.method, servers.ParameterServer)
@@ -115,7 +120,10 @@ class OfJob(Learner):
     def placed(x, like):
       if isinstance(x, jax.ShapeDtypeStruct):
         return jnp.zeros(like.shape, like.dtype, device=like.sharding)
-      return jax.device_put(np.asarray(x, like.dtype), like.sharding)
+      x = np.asarray(x, like.dtype)
+      if like.sharding is None:
+        return jax.device_put(x)
+      return jax.make_array_from_callback(x.shape, like.sharding, x.__getitem__)
 
     params = self._job.init() if self._job.init else self._job.params
     params = jax.tree.map(placed, params, sharded(self.shapes['params']))

@@ -1,8 +1,8 @@
 """Sites as Ray actors. Payloads go from actor to actor, and never through the driver.
 
-While a call runs, the driver polls a heartbeat of each site. A site is lost if its
-actor dies, its heartbeat times out, or it makes no progress without waiting for a
-peer. The driver then kills it, requests a new actor, and aborts the quorum.
+While a call runs, the driver polls a heartbeat of each site. A site is lost if one of its
+actors dies, its heartbeat times out, or it makes no progress without waiting for a
+peer. The driver then kills all its actors, requests new ones, and aborts the quorum.
 """
 
 from __future__ import annotations
@@ -12,117 +12,71 @@ import dataclasses
 import functools
 import logging
 import math
-import os
-import socket
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 
 from jax_dsgd.actors._shared import connection
-from jax_dsgd.actors._sites import roster
+from jax_dsgd.actors._sites import host, roster, stepper, transfers
 from jax_dsgd.actors._sites.learner import Learner
-from jax_dsgd.actors._sites.site import Deliver, Identity, Site
+from jax_dsgd.actors._sites.links import Deliver
+from jax_dsgd.actors._sites.placement import Placement
+from jax_dsgd.actors._sites.site import Failure, Identity, Report
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 _HEARTBEAT = 0.5  # seconds
-_COMPILE_EVENTS = '/jax/core/compile/'
+_PIECE_MARGIN = 10.0  # seconds that a piece of state has, besides the timeout
 
 
-class _Status(NamedTuple):
-  """The answer to a heartbeat."""
-
-  progress: int
-  is_compiling: bool
-  awaited: frozenset[int]
-
-
-class _Host:
-  """An actor. Its inbox and its status are served by a second thread."""
-
-  def __init__(self, index: int):
-    self._site = Site(index)
-    self._compilations = 0  # that have begun and not ended
-
-  def load(
-    self, source: roster.Source, shards: int, options: Mapping[str, Any]
-  ) -> Identity:
-    """Builds the learner, with the driver's JAX options."""
-    connection.take_over(options)
-    jax.config.update('jax_num_cpu_devices', shards)
-    devices = jax.local_devices()
-    if jax.process_count() > 1 or len(devices) < shards:
-      raise ValueError(
-        f'a site must be one process with {shards} devices, got {len(devices)} devices in each '
-        f'of {jax.process_count()}: a slice of several hosts cannot be a site'
-      )
-    count = self._count_compilation
-    jax.monitoring.register_scalar_listener(functools.partial(count, 1))
-    jax.monitoring.register_event_duration_secs_listener(
-      functools.partial(count, -1)
-    )
-    return self._site.load(source(), devices[:shards], {})
-
-  def call(self, name: str, *args: Any) -> Any:
-    """Calls a method of the site."""
-    return getattr(self._site, name)(*args)
-
-  def mail(self, name: str, *args: Any) -> None:
-    """Calls a method of the inbox."""
-    getattr(self._site.inbox, name)(*args)
-
-  def where(self) -> tuple[int, str]:
-    """Returns the process and its machine."""
-    return os.getpid(), socket.gethostname()
-
-  def status(self) -> _Status:
-    """Answers a heartbeat."""
-    site = self._site
-    progress = site.progress + site.inbox.arrivals
-    return _Status(progress, self._compilations > 0, site.inbox.awaited)
-
-  def _count_compilation(
-    self, change: int, event: str, *_: Any, **__: Any
-  ) -> None:
-    if event.startswith(_COMPILE_EVENTS):
-      self._compilations += change
-      self._site.progress += 1
-
-
-def _mail(handle: Any, name: str, *args: Any) -> None:
-  """Calls a method of a site's inbox, even while the site computes. It does not wait."""
-  handle.mail.options(concurrency_group='aside').remote(name, *args)
+class _DiedError(Exception):
+  """An actor, or the node with its result, is gone."""
 
 
 @dataclasses.dataclass
 class _Actor:
-  """The driver's record of one process. Times are those of `time.monotonic`."""
+  """The driver's record of one site. Lists have one item per process.
 
-  handle: Any
-  where: Any  # The reference to its first answer; None once that has come
-  loading: Any
+  Times are those of `time.monotonic`.
+  """
+
+  handles: list[Any]
+  group: Any  # Its placement group; None for one process
+  excluded: frozenset[str]  # the nodes that were full when it was requested
+  where: list[Any]  # The references to its first answers
+  loading: list[Any]
+  nodes: Sequence[str] = ()  # once it is placed
   loaded: Identity | Exception | None = None
-  heartbeat: Any = None  # The reference to a status that has not come yet
-  status: _Status = _Status(0, False, frozenset())
+  heartbeat: list[Any] | None = None  # The references to a status in flight
+  status: host.Status = host.Status(0, False, frozenset())
   heard: float = math.inf  # when it last answered a heartbeat
   progressed: float = math.inf  # when it last showed progress
+  is_dismissed: bool = False
 
 
 class RayLauncher(connection.Connection):
   """Starts sites as actors on a Ray cluster."""
 
   def sites(
-    self, source: roster.Source, learner: Learner, shards: Sequence[int]
+    self,
+    source: roster.Source,
+    learner: Learner,
+    shards: Sequence[int],
+    hosts: int = 1,
   ) -> roster.Roster:
-    """Connects, and requests one actor per site."""
+    """Connects, and requests one actor per process of each site."""
     self._kill_all()
-    resources = self._connect(shards)
+    devices = [x // hosts for x in shards]
+    resources = self._connect(devices, hosts)
+    if hosts == 1:
+      devices = list(map(connection.devices, shards, resources))
+    is_limited = self._address != 'local' and self._wanted is None
     return Actors(
       self._ray,
       source,
-      list(map(connection.devices, shards, resources)),
-      resources,
+      devices,
+      Placement(self._ray, resources, hosts, is_limited=is_limited),
       timeout=self._timeout,
       restarts=self._most_restarts,
       processes=self.processes,
@@ -130,32 +84,38 @@ class RayLauncher(connection.Connection):
 
 
 class Actors(roster.Roster):
-  """One actor per site. A lost one is requested again, and waits for a machine."""
+  """The actors of all sites. A lost site is requested again, and waits for its machines."""
 
   grace = 10.0
+  patience = 1.0
 
   def __init__(
     self,
     ray: Any,
     source: roster.Source,
-    shards: Sequence[int],
-    resources: Sequence[Mapping[str, float]],
+    devices: Sequence[int],
+    placement: Placement,
     *,
     timeout: float,
     restarts: int,
     processes: dict[int, int],
   ):
+    super().__init__(restarts)
     self._ray = ray
     self._source = source
-    self._shards = shards
-    self._resources = resources
+    self._devices = devices  # of each process, by site
+    self._placement = placement
     self._timeout = timeout
-    self._restarts = dict.fromkeys(range(len(shards)), restarts)  # those left
     self._processes = processes
     self._waiting: connection.Waiting | None = None
-    self._actors = {index: self._start(index) for index in self._restarts}
+    self._actors: dict[int, _Actor] = {}
+    self._due: dict[int, float] = {}  # when each lost site is requested again
+    for index in range(len(devices)):
+      self._start(index)
 
   def ready(self) -> Mapping[int, Identity | Exception]:
+    for index in [k for k, x in self._due.items() if x <= time.monotonic()]:
+      self._start(index)
     for index, actor in list(self._actors.items()):
       if actor.loaded is None:
         self._check_loading(index, actor)
@@ -169,109 +129,162 @@ class Actors(roster.Roster):
     actors = {index: self._actors[index] for index in arguments}
     running = {}
     for index, actor in actors.items():
-      running[actor.handle.call.remote(name, *arguments[index])] = index
+      for handle in actor.handles:
+        running[handle.call.remote(name, *arguments[index])] = index
       actor.heard = actor.progressed = start
       actor.status = actor.status._replace(awaited=frozenset())
     # Training ends a wait for sites, so the next one is timed anew.
     self._waiting = None if name == 'advance' else self._waiting
 
-    results = {}
+    results = collections.defaultdict(list)
     while running:
       done, _ = self._ray.wait(
         [*running], timeout=_HEARTBEAT, fetch_local=False
       )
       lost = {}
+      has_failed = False
       for ref in done:
         index = running.pop(ref)
         actors[index].progressed = time.monotonic()
         try:
-          results[index] = self._get(ref)
+          results[index] += self._get([ref])
+          has_failed = isinstance(results[index][-1], Failure)
         except _DiedError:
           lost[index] = 'died'
         except jax.errors.JaxRuntimeError as error:  # Such as a failed GPU
-          lost[index] = f'failed with {" ".join(str(error).split())[:200]!r}'
+          lost[index] = f'failed with {stepper.described(error)}'
       if not done:
         # No site has finished within a heartbeat: look for hung ones.
         lost = self._hung(actors, set(running.values()), name, start)
       for index, reason in lost.items():
-        # Abort. The survivors stop waiting for the lost site, and still report.
-        self._restart(index, reason)
+        self.restart(index, reason)
         results.pop(index, None)
         del actors[index]
         running = {ref: x for ref, x in running.items() if x != index}
-        for actor in actors.values():
-          _mail(actor.handle, 'abort', quorum_id)
-    return results
+      if lost or has_failed:
+        # Abort. The survivors stop waiting for that site, and still report.
+        for handle in (x for actor in actors.values() for x in actor.handles):
+          _mail(handle, 'abort', quorum_id)
+    return {index: _of_site(x) for index, x in results.items()}
 
-  def address(self, site: int) -> Deliver:
-    return functools.partial(_mail, self._actors[site].handle, 'deliver')
+  def address(self, site: int) -> list[Deliver]:
+    handles = self._actors[site].handles
+    return [functools.partial(_mail, x, 'deliver') for x in handles]
+
+  def shelves(self, site: int) -> list[transfers.Endpoint]:
+    actor = self._actors[site]
+    return [self._endpoint(site, actor, x) for x in actor.handles]
+
+  def move_one(self) -> int | None:
+    crowded = self._placement.full(self._taken(), over=1)
+    for index, actor in sorted(self._actors.items(), reverse=True):
+      if not crowded.isdisjoint(actor.nodes):
+        _LOG.warning('site %d moves to a machine that is idle', index)
+        self.dismiss(index)
+        self._start(index)
+        return index
+    return None
 
   def dismiss(self, site: int) -> None:
     self._processes.pop(site, None)
-    self._ray.kill(self._actors.pop(site).handle)
+    actor = self._actors.pop(site)
+    actor.is_dismissed = True
+    for handle in actor.handles:
+      self._ray.kill(handle)
+    if actor.group is not None:
+      self._ray.util.remove_placement_group(actor.group)
 
   def wait(self, reason: str) -> None:
     coming = {k: x for k, x in self._actors.items() if x.loaded is None}
     # A site without an actor was dismissed, or has no restart left.
-    if not coming and len(self._actors) < len(self._restarts):
+    if not (coming or self._due) and len(self._actors) < len(self._devices):
       raise connection.LostError(f'no further site will come, but {reason}')
     self._waiting = self._waiting or connection.Waiting(self._ray)
-    pending = [self._resources[k] for k, x in coming.items() if x.where]
-    self._waiting.note(reason, pending)
+    unplaced = [index for index, x in coming.items() if not x.nodes]
+    if any(coming[x].excluded for x in unplaced):
+      reason += f'; the sites {unplaced} wait for machines of their own'
+    self._waiting.note(reason, [self._placement.resources[x] for x in unplaced])
     time.sleep(0.1)
 
   def close(self) -> None:
     for index in list(self._actors):
       self.dismiss(index)
 
-  def _start(self, index: int) -> _Actor:
-    options = connection.actor_options(self._resources[index])
-    # Only results that the driver needs come from a site: small ones may go inline.
-    del options['runtime_env']['env_vars']['RAY_max_direct_call_object_size']
-    # A heartbeat must not wait behind the download of an earlier call.
-    options['allow_out_of_order_execution'] = True
-    remote = self._ray.remote(concurrency_groups={'aside': 1}, **options)
-    handle = remote(_Host).remote(index)
-    return _Actor(
-      handle,
-      where=handle.where.options(concurrency_group='aside').remote(),
-      loading=handle.load.remote(
-        self._source, self._shards[index], connection.jax_options()
-      ),
-    )
+  def _request(self, site: int) -> None:
+    # The delay doubles with each loss in a row, so the restarts outlast a fault of minutes.
+    delay = min(2 ** (self.losses[site] - 1) - 1, 300)
+    self._due[site] = time.monotonic() + delay
+    if not delay:
+      self._start(site)
 
-  def _restart(self, index: int, reason: str) -> None:
-    """Kills a lost site, and requests a new actor if it has restarts left."""
-    self.dismiss(index)
-    self.restarted += 1
-    if not self._restarts[index]:
-      _LOG.warning('site %d %s, and has no restart left', index, reason)
-      return
-    _LOG.warning('site %d %s, and is restarted', index, reason)
-    self._restarts[index] -= 1
-    self._actors[index] = self._start(index)
+  def _taken(self) -> list[str]:
+    return [node for actor in self._actors.values() for node in actor.nodes]
+
+  def _start(self, index: int) -> None:
+    self._due.pop(index, None)
+    excluded = self._placement.full(self._taken())
+    by_process, group = self._placement.options(index, excluded)
+    handles = []
+    for options in by_process:
+      remote = self._ray.remote(
+        concurrency_groups=host.CONCURRENCY_GROUPS,
+        # A heartbeat must not wait behind the download of an earlier call.
+        allow_out_of_order_execution=True,
+        **options,
+      )
+      handles.append(remote(host.Host).remote(index))
+    where = [
+      x.where.options(concurrency_group='aside').remote() for x in handles
+    ]
+    job = self._source, connection.jax_options(), self._devices[index]
+    loading = [
+      x.load.remote(*job, (i, len(handles)), where[0])
+      for i, x in enumerate(handles)
+    ]
+    self._actors[index] = _Actor(handles, group, excluded, where, loading)
 
   def _check_loading(self, index: int, actor: _Actor) -> None:
-    """Polls an actor that is starting, and sets `loaded` once it is ready or has failed."""
+    """Polls a site that is starting, and sets `loaded` once it is ready or has failed."""
     try:
-      if actor.where and self._is_ready(actor.where):
-        # It has a machine now. Waiting for one has no timeout, but loading has.
-        self._processes[index], machine = self._get(actor.where)
-        _LOG.info(
-          'site %d is process %d on %s', index, self._processes[index], machine
-        )
-        actor.where = None
-        actor.heard = time.monotonic()
-      if not actor.where and self._is_ready(actor.loading):
-        actor.loaded = self._get(actor.loading)
+      if not actor.nodes and not self._place(index, actor):
+        return
+      # One process may fail while the others wait for it.
+      done, _ = self._ray.wait(
+        actor.loading, num_returns=len(actor.loading), timeout=0
+      )
+      if len(results := self._get(done)) == len(actor.loading):
+        numbers = [number for number, _ in results]
+        by_number = dict(zip(numbers, actor.handles, strict=True))
+        actor.handles = [by_number[x] for x in sorted(numbers)]
+        actor.loaded = results[0][1]
       elif time.monotonic() > actor.heard + connection.PREPARATION:
-        self._restart(index, 'did not load the job')
+        self.restart(index, 'did not load the job')
     except _DiedError:
-      self._restart(index, 'died')
+      self.restart(index, 'died')
     except Exception as error:  # Whatever the user's code has raised there
       text = ' '.join(str(error).split())
       actor.loaded = ValueError(f'on site {index}: {text or repr(error)}')
       actor.loaded.__cause__ = error
+
+  def _place(self, index: int, actor: _Actor) -> bool:
+    """Returns whether a site has its machines now. Waiting for them has no timeout."""
+    full = self._placement.full(self._taken())
+    places = self._get(actor.where) if self._is_ready(actor.where) else []
+    if (
+      actor.excluded - full
+      and not places
+      or any(x.node in full for x in places)
+    ):
+      # A machine has become free, or another site was there first.
+      self.dismiss(index)
+      self._start(index)
+      return False
+    for place in places:
+      _LOG.info('site %d is process %d on %s', index, place.pid, place.machine)
+      self._processes.setdefault(index, place.pid)
+      actor.heard = time.monotonic()
+    actor.nodes = [x.node for x in places]
+    return bool(places)
 
   def _hung(
     self,
@@ -282,7 +295,7 @@ class Actors(roster.Roster):
   ) -> dict[int, str]:
     """Polls the heartbeats, and returns the sites that block a call, with the reasons."""
     now = time.monotonic()
-    # Evaluations and downloads show no progress.
+    # Evaluations show no progress.
     limit = self._timeout + connection.PREPARATION * (name != 'advance')
     timeout = f'within the timeout of {self._timeout:g} s'
     hung = {}
@@ -310,9 +323,14 @@ class Actors(roster.Roster):
     return hung
 
   def _listen(self, actor: _Actor, *, may_compile: bool) -> None:
-    """Reads the answer to a heartbeat, and sends the next. Compiling is progress."""
+    """Reads the answers to a heartbeat, and sends the next. Compiling is progress."""
     if actor.heartbeat and self._is_ready(actor.heartbeat):
-      status = self._get(actor.heartbeat)
+      answers = self._get(actor.heartbeat)
+      status = host.Status(
+        progress=sum(x.progress for x in answers),
+        is_compiling=any(x.is_compiling for x in answers),
+        awaited=frozenset().union(*(x.awaited for x in answers)),
+      )
       actor.heard = time.monotonic()
       is_compiling = status.is_compiling and may_compile
       if is_compiling or status.progress != actor.status.progress:
@@ -320,22 +338,66 @@ class Actors(roster.Roster):
       actor.status = status
       actor.heartbeat = None
     if actor.heartbeat is None:
-      status = actor.handle.status.options(concurrency_group='aside')
-      actor.heartbeat = status.remote()
+      actor.heartbeat = [
+        x.status.options(concurrency_group='aside').remote()
+        for x in actor.handles
+      ]
 
-  def _is_ready(self, ref: Any) -> bool:
-    return bool(self._ray.wait([ref], timeout=0)[0])
+  def _endpoint(
+    self, site: int, actor: _Actor, handle: Any
+  ) -> transfers.Endpoint:
+    """Returns the shelf of a process, for use in other threads."""
+    method = handle.shelf.options(concurrency_group='shelf')
 
-  def _get(self, ref: Any) -> Any:
-    """Returns a value, or raises what the site raised."""
+    def submit(name, *args):
+      # After the end of a run, a call to Ray would start a new cluster.
+      return None if actor.is_dismissed else method.remote(name, *args)
+
+    def call(name, *args):
+      # Hashing a large state shows no progress.
+      margin = connection.PREPARATION if name == 'manifest' else _PIECE_MARGIN
+      end = time.monotonic() + self._timeout + margin
+      refs = [submit(name, *args)]
+      while not actor.is_dismissed and time.monotonic() < end:
+        if self._ray.wait(refs, timeout=0.2)[0]:
+          try:
+            return self._get(refs)[0]
+          except Exception as error:  # It may be that of the other end.
+            raise transfers.TransferError('a process has failed') from error
+      raise transfers.TransferError(
+        f'site {site} was lost'
+        if actor.is_dismissed
+        else f'a piece did not arrive within the timeout of {self._timeout:g} s'
+      )
+
+    return transfers.Endpoint(call, submit)
+
+  def _is_ready(self, refs: list[Any]) -> bool:
+    return not self._ray.wait(refs, num_returns=len(refs), timeout=0)[1]
+
+  def _get(self, refs: list[Any]) -> list[Any]:
+    """Returns values, or raises what a site raised."""
     errors = self._ray.exceptions
     try:
-      return self._ray.get(ref, timeout=connection.PREPARATION)
+      return self._ray.get(refs, timeout=connection.PREPARATION)
     except errors.RayTaskError as error:
+      if isinstance(error.cause, errors.RayError):  # An argument was lost.
+        raise _DiedError from None
       raise error.cause from error
     except errors.RayError:
       raise _DiedError from None
 
 
-class _DiedError(Exception):
-  """An actor, or the node with its result, is gone."""
+def _mail(handle: Any, name: str, *args: Any) -> None:
+  """Calls a method of a site's inbox, even while the site computes. It does not wait."""
+  handle.mail.options(concurrency_group='aside').remote(name, *args)
+
+
+def _of_site(results: Sequence[Any]) -> Any:
+  """Returns the result of a site, from those of its processes, which agree on their steps."""
+  first = next((x for x in results if isinstance(x, Failure)), results[0])
+  if not isinstance(first, Report):
+    return first
+  return first._replace(
+    sent=sum(x.sent for x in results), received=sum(x.received for x in results)
+  )

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import abc
+import collections
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from typing import Any, Protocol
 
 import jax
 
+from jax_dsgd.actors._sites import transfers
 from jax_dsgd.actors._sites.learner import Learner
-from jax_dsgd.actors._sites.site import Deliver, Identity, Site
+from jax_dsgd.actors._sites.links import Deliver
+from jax_dsgd.actors._sites.site import Failure, Identity, Site
 
 Source = Callable[[], Learner]
+
+_LOG = logging.getLogger('jax_dsgd.actors')
 
 
 class Roster(abc.ABC):
@@ -20,11 +26,34 @@ class Roster(abc.ABC):
 
   Attributes:
     restarted: how many sites were lost.
+    losses: by site, how often it was lost in a row. The driver resets it.
     grace: the seconds that a run waits for more sites than it needs to start.
+    patience: the seconds for which the members wait for a joiner's download, before they
+      train on without it. With None, they wait for every transfer.
   """
 
-  restarted = 0
   grace = 0.0
+  patience: float | None = None
+
+  def __init__(self, restarts: int):
+    self.restarted = 0
+    self.losses: collections.Counter[int] = collections.Counter()
+    self._most_restarts = restarts
+
+  def restart(self, site: int, reason: str) -> None:
+    """Ends a site that is lost, and requests it again if it has restarts left."""
+    self.dismiss(site)
+    self.restarted += 1
+    self.losses[site] += 1
+    if self.losses[site] > self._most_restarts:
+      _LOG.warning('site %d %s, and has no restart left', site, reason)
+    else:
+      _LOG.warning('site %d %s, and is restarted', site, reason)
+      self._request(site)
+
+  def move_one(self) -> int | None:
+    """Restarts a site that shares its machine while another is idle; returns that site."""
+    return None
 
   @abc.abstractmethod
   def ready(self) -> Mapping[int, Identity | Exception]:
@@ -36,12 +65,17 @@ class Roster(abc.ABC):
   ) -> dict[int, Any]:
     """Calls a method of `Site` on some sites; returns the results of those that are not lost.
 
-    If one is lost, it aborts the quorum on the others, so that none waits for its messages.
+    If one is lost or returns a `Failure`, it aborts the quorum on all, so that none waits
+    for messages.
     """
 
   @abc.abstractmethod
-  def address(self, site: int) -> Deliver:
-    """Returns the function with which peers send to a site."""
+  def address(self, site: int) -> list[Deliver]:
+    """Returns the functions with which peers send to the processes of a site."""
+
+  @abc.abstractmethod
+  def shelves(self, site: int) -> list[transfers.Endpoint]:
+    """Returns the shelves of the processes of a site."""
 
   @abc.abstractmethod
   def dismiss(self, site: int) -> None:
@@ -55,14 +89,22 @@ class Roster(abc.ABC):
   def close(self) -> None:
     """Ends all sites."""
 
+  @abc.abstractmethod
+  def _request(self, site: int) -> None:
+    """Asks for a new process of a site."""
+
 
 class Launcher(Protocol):
   """What `Sites` needs of a pool, such as `Ray` or `Emulated`."""
 
   def sites(
-    self, source: Source, learner: Learner, shards: Sequence[int]
+    self,
+    source: Source,
+    learner: Learner,
+    shards: Sequence[int],
+    hosts: int = 1,
   ) -> Roster:
-    """Starts the sites, with `shards[i]` devices for site i."""
+    """Starts the sites. Site i has `shards[i]` devices, in `hosts` processes."""
     ...
 
 
@@ -75,11 +117,12 @@ class Threads(Roster):
     shards: Sequence[int],
     outages: Sequence[tuple[int, float, float]],
   ):
+    super().__init__(restarts=10)
     self._learner = learner
     self._shards = shards
     self._programs: dict[Any, Any] = {}
     self._threads = futures.ThreadPoolExecutor(learner.workers)
-    self._sites: dict[int, tuple[Site, Identity]] = {}
+    self._sites: dict[int, tuple[Site, Identity | Exception]] = {}
     self._outages = sorted(outages, key=lambda x: x[1])
     self._returns = dict.fromkeys(range(learner.workers), 0.0)
     self._step = 0.0
@@ -89,7 +132,10 @@ class Threads(Roster):
     for index in [k for k, x in self._returns.items() if x <= self._step]:
       site = Site(index)
       devices = jax.local_devices()[: self._shards[index]]
-      loaded = site.load(self._learner, devices, self._programs)
+      try:
+        loaded = site.load(self._learner, devices, self._programs)
+      except Exception as error:  # Whatever the user's code has raised
+        loaded = error
       self._sites[index] = site, loaded
       del self._returns[index]
     return {index: loaded for index, (_, loaded) in self._sites.items()}
@@ -104,15 +150,16 @@ class Threads(Roster):
         # A site stops at the step of its outage.
         ends = [lost for site, lost, _ in self._outages if site == index]
         args = [int(min([args[0], *ends])), *args[1:]]
-      call = self._threads.submit(getattr(sites[index], name), *args)
-      running[call] = index
+      running[self._threads.submit(sites[index].call, name, *args)] = index
 
     results = {}
     try:
       for call in futures.as_completed(running):
         index = running[call]
         results[index] = call.result()
-        if name == 'advance':
+        if isinstance(results[index], Failure):
+          _abort(sites, quorum_id)
+        elif name == 'advance':
           self._step = max(self._step, results[index].step)
           if self._begin_outages([index], results[index].step):
             # Like a real site that dies, it reports nothing.
@@ -125,8 +172,11 @@ class Threads(Roster):
       raise
     return results
 
-  def address(self, site: int) -> Deliver:
-    return self._sites[site][0].inbox.deliver
+  def address(self, site: int) -> list[Deliver]:
+    return [self._sites[site][0].inbox.deliver]
+
+  def shelves(self, site: int) -> list[transfers.Endpoint]:
+    return [transfers.local(self._sites[site][0].shelf)]
 
   def dismiss(self, site: int) -> None:
     del self._sites[site]
@@ -140,6 +190,10 @@ class Threads(Roster):
   def close(self) -> None:
     _abort({index: site for index, (site, _) in self._sites.items()}, 1 << 62)
     self._threads.shutdown()
+
+  def _request(self, site: int) -> None:
+    # Like a real site, it takes longer after each loss in a row.
+    self._returns[site] = self._step + 2 ** (self.losses[site] - 1) - 1
 
   def _begin_outages(self, sites: Collection[int], step: int) -> bool:
     """Starts the outages of these sites that are due; returns whether there were any."""

@@ -1,9 +1,12 @@
-"""A site's row on its devices and on the host, and what a joiner gets of it."""
+"""A site's row on its devices and on the host, and what a joiner gets of it.
+
+On the host, each process of a site has its *part* of a leaf: the shards of its devices,
+or all of a leaf that is not sharded. A random key is its words there.
+"""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -12,12 +15,12 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import runtime, transforms
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites.learner import Row
+from jax_dsgd.actors._sites.shelf import Arrays
 
 AXIS = 'model'  # of the devices inside a site
-Named = Mapping[str, Any]  # leaves by the text of their paths
 
 
 def by_name(tree: PyTree) -> dict[str, Any]:
@@ -25,13 +28,20 @@ def by_name(tree: PyTree) -> dict[str, Any]:
   return {leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(tree)}
 
 
+def mesh_of(devices: Sequence[Any]) -> Mesh | None:
+  """Returns the mesh of a site; None for one device."""
+  if len({x.process_index for x in devices}) > 1:
+    # The devices of a process are neighbors, so its shards form one part.
+    ordered = sorted(devices, key=lambda x: (x.process_index, x.id))
+    return Mesh(np.array(ordered), (AXIS,))
+  if len(devices) > 1:
+    return runtime.make_mesh(devices=devices, **{AXIS: len(devices)})
+  return None
+
+
 def sharding_of(x: Any, mesh: Mesh | None) -> NamedSharding | None:
   """Returns how a site holds a leaf: floats as in FSDP, and others on all devices."""
-  if mesh is None:
-    return None
-  is_float = leaves.is_communicated(x)
-  spec = runtime.fsdp_specs(x, mesh, AXIS) if is_float else PartitionSpec()
-  return NamedSharding(mesh, spec)
+  return None if mesh is None else NamedSharding(mesh, _spec(x, mesh))
 
 
 def placed(tree: PyTree, mesh: Mesh | None) -> PyTree:
@@ -60,20 +70,75 @@ def spread(batch: PyTree, mesh: Mesh | None) -> PyTree:
   """Divides the examples of a batch among a site's devices, if they are enough."""
   if mesh is None or any(len(x) % mesh.size for x in jax.tree.leaves(batch)):
     return batch
-  return jax.device_put(batch, NamedSharding(mesh, PartitionSpec(AXIS)))
+  sharding = NamedSharding(mesh, PartitionSpec(AXIS))
+  return jax.tree.map(
+    lambda x: jax.make_array_from_callback(x.shape, sharding, x.__getitem__),
+    jax.tree.map(np.asarray, batch),
+  )
 
 
-def on_host(x: Any) -> Any:
-  """Returns a leaf that can be sent."""
-  return jax.device_get(x) if _is_key(x) else np.asarray(x)
+def on_host(tree: PyTree) -> dict[str, np.ndarray]:
+  """Returns this process's parts of the leaves, by name. A repeated leaf stays one object."""
+  named = by_name(tree)
+  parts = {id(x): x for x in named.values()}
+  parts = {key: _own_part(x) for key, x in parts.items()}
+  return {name: parts[id(x)] for name, x in named.items()}
 
 
-def digest(x: Any) -> bytes:
-  """Returns a hash of a leaf on the host."""
-  words = np.asarray(jax.random.key_data(x)) if _is_key(x) else x
-  hashed = hashlib.sha1(f'{x.dtype}{x.shape}'.encode(), usedforsecurity=False)
-  hashed.update(np.ravel(words).view(np.uint8).data)
-  return hashed.digest()
+def parts(x: np.ndarray, devices: int, hosts: int) -> list[np.ndarray]:
+  """Returns the part of a whole leaf for each process of a site."""
+  axis = _sharded_axis(_spec(x, jax.sharding.AbstractMesh((devices,), (AXIS,))))
+  return [x] * hosts if hosts == 1 or axis is None else np.split(x, hosts, axis)
+
+
+def whole(parts: Sequence[np.ndarray], like: Any) -> np.ndarray:
+  """Undoes `parts`."""
+  for axis, size in enumerate(like.shape):
+    if parts[0].shape[axis] != size:
+      return np.concatenate(parts, axis)
+  return parts[0]
+
+
+def filled(tree: PyTree, named: Arrays, mesh: Mesh | None = None) -> PyTree:
+  """Returns a tree with those of the parts that fit in place of its own leaves."""
+
+  def fill(path, x):
+    part = named.get(leaves.path_text(path))
+    like = words_like(x)
+    sharding = sharding_of(like, mesh)
+    if part is None or part.shape != _part_shape(like.shape, sharding):
+      return x
+    part = part.astype(like.dtype, copy=False)
+    if sharding is None:
+      array = jax.device_put(part)
+    else:
+      array = jax.make_array_from_process_local_data(sharding, part, like.shape)
+    return from_words(array, x)
+
+  return jax.tree.map_with_path(fill, tree)
+
+
+def replaced(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
+  """Like `filled`, for whole leaves that are on the devices already."""
+
+  def replace(path, x):
+    new = named.get(leaves.path_text(path), x)
+    return new if new.shape == x.shape else x
+
+  return jax.tree.map_with_path(replace, tree)
+
+
+def words_like(x: Any) -> Any:
+  """Returns the shape and the dtype of a whole leaf on the host."""
+  return jax.eval_shape(jax.random.key_data, x) if _is_key(x) else x
+
+
+def from_words(x: Any, like: Any) -> Any:
+  """Returns a random key from its words, and any other leaf as it is."""
+  if not _is_key(like):
+    return x
+  impl = jax.random.key_impl(jnp.zeros((), like.dtype))
+  return jax.random.wrap_key_data(x, impl=impl)
 
 
 @jax.jit
@@ -90,35 +155,87 @@ def nbytes(arrays: Collection[Any]) -> int:
 
 def rounds_of(state: PyTree) -> list[transforms.LocalStepsState]:
   """Returns the states of the outermost `local_steps`."""
-
-  def has_rounds(node):
-    return isinstance(node, transforms.LocalStepsState)
-
-  return list(filter(has_rounds, jax.tree.leaves(state, is_leaf=has_rounds)))
+  return leaves.nodes(state, transforms.LocalStepsState)
 
 
-def for_joiner(row: Row, restarted: Collection[str]) -> Named:
-  """Returns what a peer sends to a joiner: all leaves but some.
+def at_anchor(row: Row) -> Row:
+  """Returns a row whose parameters are the anchor, if it has one and is not inside a round."""
 
-  Between two rounds the joiner starts from the anchor, which so is sent only once.
+  def has_anchor(node):
+    return 'anchor' in getattr(node, '_fields', ())
+
+  anchors = {}
+  for node in filter(has_anchor, jax.tree.leaves(row['state'], has_anchor)):
+    is_local = isinstance(node, transforms.LocalStepsState)
+    if not np.any(np.asarray(node.step) if is_local else False):
+      anchors |= by_name({'params': node.anchor})
+
+  def start(path, x):
+    anchor = anchors.get(leaves.path_text(path), x)
+    if anchor.shape != x.shape:
+      return x
+    return anchor if anchor.dtype == x.dtype else anchor.astype(x.dtype)
+
+  return row | jax.tree.map_with_path(start, {'params': row['params']})
+
+
+def model(row: Row) -> Row:
+  """Returns the parameters and batch statistics, without rounding errors around the anchor.
+
+  So sites whose models are equal up to rounding offer the same bits.
   """
-  row = jax.tree.map(on_host, row)
-  named = {k: x for k, x in by_name(row).items() if k not in restarted}
-  for node in (x for x in rounds_of(row['state']) if not x.step.any()):
-    for name, anchor in by_name({'params': node.anchor}).items():
-      if name in named and named[name].shape == anchor.shape:
-        named[name] = anchor.astype(named[name].dtype, copy=False)
-  return named
+
+  def denoised(own, anchor):
+    return anchor if anchor is own or _is_rounding(own, anchor) else own
+
+  params = jax.tree.map(denoised, row['params'], at_anchor(row)['params'])
+  return {name: row[name] for name in row if name != 'state'} | {
+    'params': params
+  }
 
 
-def filled(tree: PyTree, named: Named) -> PyTree:
-  """Returns a tree with those of the leaves that fit in place of its own."""
+def shared(row: Row, *, corrects_bias: bool = True) -> Mapping[str, Any]:
+  """Returns the *shared state* by name: the leaves that a joiner does not start anew."""
+  own = membership.restarted(row, joins=True, corrects_bias=corrects_bias)
+  return {name: x for name, x in by_name(row).items() if name not in own}
 
-  def fill(path, x):
-    given = named.get(leaves.path_text(path), x)
-    return given if given.shape == x.shape else x
 
-  return jax.tree.map_with_path(fill, tree)
+@jax.jit
+def _is_rounding(x: jax.Array, y: jax.Array) -> jax.Array:
+  """Whether two leaves differ by less than the rounding of their largest entry."""
+  largest = jnp.abs(y).max(initial=0)
+  return jnp.abs(x - y).max(initial=0) <= 2 * jnp.finfo(x.dtype).eps * largest
+
+
+def _spec(x: Any, mesh: Any) -> PartitionSpec:
+  is_float = leaves.is_communicated(x)
+  return runtime.fsdp_specs(x, mesh, AXIS) if is_float else PartitionSpec()
+
+
+def _sharded_axis(spec: PartitionSpec) -> int | None:
+  return next((i for i, names in enumerate(spec) if names), None)
+
+
+def _part_shape(
+  shape: Sequence[int], sharding: NamedSharding | None
+) -> tuple[int, ...]:
+  shape = list(shape)
+  if sharding and (axis := _sharded_axis(sharding.spec)) is not None:
+    own = len(sharding.addressable_devices)
+    shape[axis] = shape[axis] * own // sharding.num_devices
+  return tuple(shape)
+
+
+def _own_part(x: Any) -> np.ndarray:
+  x = jax.random.key_data(x) if _is_key(x) else x
+  if not isinstance(x, jax.Array) or x.is_fully_addressable:
+    return np.asarray(x)
+  sharding: Any = x.sharding
+  axis = _sharded_axis(sharding.spec)
+  if axis is None:
+    return np.asarray(x.addressable_data(0))
+  shards = sorted(x.addressable_shards, key=lambda x: x.index[axis].start)
+  return np.concatenate([np.asarray(x.data) for x in shards], axis)
 
 
 def _is_key(x: Any) -> bool:

@@ -3,34 +3,29 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib.metadata
-import itertools
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from concurrent import futures
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
 
-from jax_dsgd import collectives, runtime
+from jax_dsgd import collectives
 from jax_dsgd._internal import membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._sites import inbox, rows
-from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites.learner import Data, Learner, Members, Row
+from jax_dsgd.actors._sites import catch_up, inbox, links, rows, shelf, stepper
+from jax_dsgd.actors._sites.learner import Learner, Members, Row
+from jax_dsgd.actors._sites.links import Quorum
 
-Deliver = Callable[..., object]  # `Inbox.deliver` of a site, from anywhere
 Identity = Mapping[str, str | float]  # what must be equal on all sites
+# What a site offers: its row, its shared state, or its parameters and batch statistics
+Kind = Literal['whole', 'shared', 'model']
+# The labels under which a site receives a state, and its difference to a newer one
+STATE, DIFFERENCE = 'state', 'difference'
 
-
-class Quorum(NamedTuple):
-  """The sites that train together from a step on, with the address of each."""
-
-  id: int
-  step: int
-  peers: Mapping[int, Deliver]
+_ABORTS = (inbox.AbortedError, collectives.OtherProcessError)
 
 
 class Report(NamedTuple):
@@ -45,6 +40,9 @@ class Report(NamedTuple):
     seconds: the duration of the segment, without the time in which the site waited for others.
     sent: the bytes of its payloads.
     received: the bytes of the payloads that it received.
+    batches: its own, and those that it has taken over.
+    nonfinite: how many of its last gradients in a row were not finite.
+    notes: its warnings.
   """
 
   step: int
@@ -54,6 +52,16 @@ class Report(NamedTuple):
   seconds: float
   sent: int
   received: int
+  batches: int
+  nonfinite: int
+  notes: Sequence[str]
+
+
+class Failure(NamedTuple):
+  """The result of a call that has raised, with the step to which the site can return."""
+
+  error: Exception
+  committable: int
 
 
 def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
@@ -76,100 +84,109 @@ def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
 class Site:
   """Holds one row, and executes the calls of the driver, one at a time.
 
+  A site of several processes has one such object in each, and all get every call.
   Only its attributes may be used from other threads.
 
   Attributes:
     inbox: the messages of its peers.
-    progress: a counter that grows while it works, for heartbeats.
+    shelf: the state that it sends or receives.
   """
 
-  def __init__(self, index: int):
+  def __init__(self, index: int, process: int = 0):
     self.inbox = inbox.Inbox()
-    self.progress = 0
+    self.shelf = shelf.Shelf()
     self._index = index
+    self._process = process
     self._step = 0
+    self._stepper: Any = None
     # By step that communicates, until its commit: the row before it, and its last exchange
     self._uncommitted: dict[int, tuple[Row, futures.Future[Any]]] = {}
-    self._traffic = [0, 0, 0.0]  # bytes sent and received, and seconds waited
-    self._reported = list(self._traffic)
+    self._base: shelf.Arrays = {}  # See `catch_up`
+
+  @property
+  def progress(self) -> int:
+    """A counter that grows while it works, for heartbeats."""
+    batches = self._stepper.batches if self._stepper else 0
+    return batches + self.inbox.arrivals
 
   def load(
     self, learner: Learner, devices: Sequence[Any], programs: dict[Any, Any]
   ) -> Identity:
     """Makes the model, and compiles its gradient. Sites may share the dict `programs`."""
     self._learner = learner
-    self._programs = programs
-    self._mesh = mesh = None
-    if len(devices) > 1:
-      mesh = runtime.make_mesh(devices=devices, **{rows.AXIS: len(devices)})
-      self._mesh = mesh
-    self._members = tuple(range(learner.workers))
-    self._port = port = collectives.Port(0, lambda *_: {}, mesh)
-
-    def with_sharding(x):
-      return x.update(sharding=rows.sharding_of(x, mesh))
-
-    def gradient(frozen, row, data):
-      gradients, others = learner.gradient(frozen, row, data)
-      return rows.constrained(gradients, mesh), others
-
-    self._init = lambda: learner.init(lambda x: jax.tree.map(with_sharding, x))
-    self._gradient = programs.setdefault(mesh, jax.jit(gradient))
-    self._point = learner.gradient_point and jax.jit(learner.gradient_point)
-    self._row, self._frozen = port.compute(self._init)
-    self._data = self._read()
-    self._like = jax.eval_shape(lambda x: x, self._gradient_at(self._data))
-    self._cut(self._members)
-    known = port.compute(identity, learner, self._frozen)
+    self._stepper = stepper.Stepper(self._index, learner, devices, programs)
+    self._mesh = self._stepper.mesh
+    self._port = port = collectives.Port(0, lambda *_: {}, self._mesh)
+    self._row = self._stepper.initial()
+    self._stepper.prepare(self._row)
+    known = port.compute(identity, learner, self._stepper.frozen)
     norm = float(port.compute(rows.magnitude, self._row))
     return known | {'norm of the initial weights': norm}
+
+  def call(self, name: str, *args: Any) -> Any:
+    """Calls a method. An error becomes a `Failure`, unless it is one of the devices."""
+    try:
+      return getattr(self, name)(*args)
+    except jax.errors.JaxRuntimeError:
+      raise
+    except Exception as error:
+      return Failure(error, self._committable()[0])
+
+  def ping(self) -> None:
+    """Does nothing. The driver calls it to watch a site that is idle."""
 
   def obstacle(self, members: Members) -> str:
     """Returns why the method cannot run on these members; '' if it can."""
     try:
-      self._cut(members)
+      self._stepper.cut(members)
     except ValueError as error:
       return str(error)
     return ''
 
-  def start(self, quorum: Quorum, named: rows.Named) -> None:
-    """Enters a quorum with the leaves of a checkpoint; missing ones are initialized."""
-    self._enter(quorum)
-    with contextlib.suppress(inbox.AbortedError):
+  def start(self, quorum: Quorum) -> bool:
+    """Enters a quorum with the leaves that it has received; missing ones are initialized.
+
+    Returns:
+      Whether the members keep the global batch.
+    """
+    keeps_batch = self._enter(quorum)
+    named = self._received(STATE)
+    self._base = {}
+    with contextlib.suppress(*_ABORTS):
       if 'state' in self._row and not quorum.step:
         # This site has trained, but the run restarts without a checkpoint.
-        self._row, self._frozen = self._port.compute(self._init)
+        self._row = self._stepper.initial()
       self._rebuild(named)
+      if quorum.step:
+        # A checkpoint without references has one model, which all members start from.
+        references = membership.model_references(self._row).items()
+        self._fill({k: named[x] for k, x in references if k not in named})
+    return keeps_batch
 
-  def reconfigure(self, quorum: Quorum, survivors: Members) -> int:
+  def reconfigure(self, quorum: Quorum, survivors: Members) -> bool:
     """Enters a new quorum. Survivors roll back to its step, and the others heal.
 
     Returns:
-      The bytes that this site has downloaded.
+      Whether the members keep the global batch.
     """
-    if quorum.step in self._uncommitted:
-      # Roll back. Otherwise a survivor is at that step already.
-      self._row = self._uncommitted[quorum.step][0]
-    self._enter(quorum)
-    with contextlib.suppress(inbox.AbortedError):
-      if self._index not in survivors:
-        # Heal from the first survivor.
-        (named,) = self.inbox.take(quorum.id, 'row', survivors[:1]).values()
-        self._rebuild(named)
-        return rows.nbytes(named.values())
-      row = self._port.arrived(self._row)
-      joiners = quorum.peers.keys() - survivors
-      if joiners and self._index == survivors[0]:
-        # Send the joiners all leaves but those that they initialize themselves.
-        named = rows.for_joiner(row, membership.restarted(row, joins=True))
-        for site in joiners:
-          quorum.peers[site](quorum.id, 'row', self._index, named)
-      # A survivor keeps its row, except for the leaves that depend on the members.
-      restarted = membership.restarted(row, joins=False)
-      self._rebuild(
-        {k: x for k, x in rows.by_name(row).items() if k not in restarted}
-      )
-    return 0
+    is_survivor = self._index in survivors
+    if is_survivor:
+      self._roll_back(quorum.step)
+    keeps_batch = self._enter(quorum)
+    with contextlib.suppress(*_ABORTS):
+      if is_survivor:
+        # It keeps its row, except for the leaves that depend on the members.
+        restarted = membership.restarted(self._row, joins=False)
+        kept = rows.by_name(self._row).items()
+        self._rebuild({}, {k: x for k, x in kept if k not in restarted})
+      else:
+        self._rebuild(
+          catch_up.applied(self._received(STATE), self._received(DIFFERENCE))
+        )
+        self._row = self._port.compute(rows.at_anchor, self._row)
+      if not quorum.is_format_4:
+        self._renew_references()
+    return keeps_batch
 
   def advance(self, stop: int, committed: int, drain: bool) -> Report:
     """Runs one segment: up to `stop`, the end of a round, or a step that communicates.
@@ -183,6 +200,7 @@ class Site:
       drain: whether to wait for the exchange in flight at `stop`.
     """
     start = time.perf_counter()
+    batches = self._stepper.batches
     port = self._port
     port.blocked = 0.0
     self._uncommitted = {
@@ -190,13 +208,14 @@ class Site:
     }
     losses = {}
     starts_round = False
-    with contextlib.suppress(inbox.AbortedError):
+    with contextlib.suppress(*_ABORTS):
       while self._step < stop:
         loss = self._take_step()
         losses[self._step - 1] = loss
         # Report after an exchange, for its commit, and after a round, for joiners.
         has_sent = self._step - 1 in self._uncommitted
-        if has_sent or self._rounds_begun() == [False]:
+        begun = self._rounds_begun()
+        if has_sent or begun == [False] or not (begun or self._is_full):
           break
       # Only the newest step's exchange may stay in flight. So the driver can commit the
       # others, and at most two old rows are kept.
@@ -207,10 +226,10 @@ class Site:
       starts_round = not any(self._rounds_begun())
 
     # The thread of exchanges may still be adding to these.
-    sent, received, waited = np.subtract(
-      now := list(self._traffic), self._reported
-    )
-    self._reported = now
+    traffic = self._links.traffic.copy()
+    sent, received, waited = traffic - self._reported
+    self._reported = traffic
+    notes, self._stepper.notes = self._stepper.notes, []
     return Report(
       step=self._step,
       committable=self._committable()[0],
@@ -219,6 +238,9 @@ class Site:
       seconds=float(time.perf_counter() - start - min(port.blocked, waited)),
       sent=int(sent),
       received=int(received),
+      batches=self._stepper.batches - batches,
+      nonfinite=self._stepper.nonfinite,
+      notes=notes,
     )
 
   def metrics(self) -> Mapping[str, float]:
@@ -227,13 +249,36 @@ class Site:
 
   def evaluate(self) -> Mapping[str, float]:
     """Returns the metrics of this site's model."""
-    return self._port.compute(self._learner.evaluate, self._frozen, self._row)
+    evaluate = self._learner.evaluate
+    return self._port.compute(evaluate, self._stepper.frozen, self._row)
 
-  def leaves(self, known: Collection[bytes]) -> list[tuple[bytes, Any]]:
-    """Returns the hash of each leaf of the row, and the leaf unless its hash is known."""
-    arrays = map(rows.on_host, jax.tree.leaves(self._port.arrived(self._row)))
-    hashed = ((rows.digest(x), x) for x in arrays)
-    return [(key, None if key in known else x) for key, x in hashed]
+  def offer(self, step: int, label: Hashable, kind: Kind) -> None:
+    """Puts leaves of the last commit on the shelf, from where they travel while it trains."""
+    self._roll_back(step)
+    views = {'whole': lambda x: x, 'shared': self._shared, 'model': rows.model}
+    view = self._port.compute(views[kind], self._row)
+    self.shelf.put(label, rows.on_host(view))
+
+  def keep_base(self, step: int) -> None:
+    """Keeps the shared state that a joiner is downloading."""
+    self._roll_back(step)
+    self._base = rows.on_host(self._port.compute(self._shared, self._row))
+
+  def catch_up(self, step: int, label: Hashable | None) -> None:
+    """Moves to the state that a joiner can reach from the base. The donor offers the way."""
+    self._roll_back(step)
+    base, self._base = self._base, {}
+    now = rows.on_host(self._port.compute(self._shared, self._row))
+    sent = catch_up.difference(base, now, membership.moments(self._row))
+    if label is not None:
+      self.shelf.put(label, sent)
+    new = dict(catch_up.applied(base, sent))
+    for name, own in rows.on_host({'params': self._row['params']}).items():
+      if not np.array_equal(
+        own, now[name]
+      ):  # They keep their distance to the anchor.
+        new[name] = new[name] + (own - now[name])
+    self._fill(new)
 
   def _take_step(self) -> float:
     """Takes one step, and returns its loss. Its exchanges may still be in flight."""
@@ -241,32 +286,15 @@ class Site:
     self._row = row = port.arrived(self._row, wait=False)
     if self._mesh is not None:
       self._row = row = port.compute(lambda: rows.placed(row, self._mesh))
-    data = self._read()
     before = port.newest
     try:
-      _, update = self._cut(self._members)
-      new, loss = update(port, self._frozen, row, data, self._gradient_at(data))
-      loss = float(port.arrived(loss))
+      self._row, loss = self._stepper.step(port, row, self._step)
     finally:
       # If the step began an exchange, keep the old row, even after an abort.
       if port.newest is not before and port.newest is not None:
         self._uncommitted[self._step] = row, port.newest
-    self._row = new
     self._step += 1
-    self.progress += 1
     return loss
-
-  def _read(self) -> Data:
-    batch, others = self._learner.read(self._index, self._step, self._members)
-    return rows.spread(batch, self._mesh), others
-
-  def _gradient_at(self, data: Data) -> Any:
-    row = {name: self._row[name] for name in self._learner.shapes}
-    if self._point and 'state' in self._row:
-      row['params'] = self._port.compute(
-        self._point, row['params'], self._row['state']
-      )
-    return self._port.compute(self._gradient, self._frozen, row, data)
 
   def _rounds_begun(self) -> list[bool]:
     """Returns whether each `local_steps` is inside a round, without duplicates."""
@@ -282,61 +310,61 @@ class Site:
         return step, row
     return self._step, self._row
 
-  def _cut(self, members: Members) -> tuple[Any, Any]:
-    """Returns `init` and `update` of the method of these members."""
-    learner = self._learner
-    tx = learner.method(members)
-    key = tx, len(members), self._mesh
+  def _roll_back(self, step: int) -> None:
+    """Returns to the last commit. Without an old row, this site is at that step already."""
+    row = self._uncommitted[step][0] if step in self._uncommitted else self._row
+    self._row = self._port.compute(rows.placed, row, self._mesh)
+    self._uncommitted = {}
+    self._step = step
 
-    def trace():
-      if key in self._programs:
-        return
-      cut = functools.partial(
-        collectives.cut_at_collectives,
-        axis_name=learner.axis_name,
-        count=len(members),
-      )
-      row = learner_lib.row_shapes(learner, members)
-      like = self._frozen, row, self._data, self._like
-      self._programs[key] = (
-        cut(lambda x: rows.constrained(tx.init(x), self._mesh), row['params']),
-        cut(functools.partial(learner.update, tx), *like),
-      )
-
-    if key not in self._programs:
-      self._port.compute(trace)
-    return self._programs[key]
-
-  def _enter(self, quorum: Quorum) -> None:
+  def _enter(self, quorum: Quorum) -> bool:
     """Aborts all earlier quorums, and connects to the members of this one."""
     self.inbox.abort(quorum.id - 1)
-    self._members = members = tuple(quorum.peers)
+    members = tuple(quorum.peers)
     self._step = quorum.step
     self._uncommitted = {}
-    # All members swap in the same order, so a counter matches their messages.
-    tags = itertools.count()
+    self._is_full = len(members) == self._learner.workers
+    self._is_format_4 = quorum.is_format_4
+    self._links = links.Links(
+      quorum,
+      self._index,
+      self._process,
+      self.inbox,
+      allows_nan=lambda: self._stepper.is_guarded,
+    )
+    self._reported = self._links.traffic.copy()
+    rank = members.index(self._index)
+    self._port = collectives.Port(rank, self._links.swap, self._mesh)
+    self._init = self._stepper.cut(members).init
+    return self._stepper.enter(members, takes_over=not quorum.is_format_4)
 
-    def swap(parcels, senders):
-      tag = next(tags)
-      for rank, parcel in parcels.items():
-        quorum.peers[members[rank]](quorum.id, tag, self._index, parcel)
-        self._traffic[0] += rows.nbytes(parcel.values())
-      self.progress += 1
-      start = time.perf_counter()
-      try:
-        taken = self.inbox.take(quorum.id, tag, [members[x] for x in senders])
-      finally:
-        self._traffic[2] += time.perf_counter() - start
-      self._traffic[1] += sum(rows.nbytes(x.values()) for x in taken.values())
-      return {members.index(site): x for site, x in taken.items()}
+  def _shared(self, row: Row) -> Mapping[str, Any]:
+    """Returns the shared state, in which the anchor stands for the parameters if it can."""
+    return rows.shared(rows.at_anchor(row), corrects_bias=not self._is_format_4)
 
-    self._port = collectives.Port(members.index(self._index), swap, self._mesh)
+  def _received(self, label: str) -> shelf.Arrays:
+    named = self.shelf.get(label)
+    self.shelf.drop(label)
+    return named
 
-  def _rebuild(self, named: rows.Named) -> None:
-    """Initializes the state for the current quorum, and overwrites it with these leaves."""
+  def _fill(self, named: shelf.Arrays) -> None:
+    self._row = self._port.compute(rows.filled, self._row, named, self._mesh)
+
+  def _rebuild(
+    self, named: shelf.Arrays, kept: Mapping[str, jax.Array] | None = None
+  ) -> None:
+    """Initializes the state for the current quorum, except for received and kept leaves."""
     port = self._port
     model = {name: self._row[name] for name in self._learner.shapes}
-    model = port.compute(rows.placed, rows.filled(model, named), self._mesh)
-    init, _ = self._cut(self._members)
-    row = model | {'state': port.arrived(init(port, model['params']))}
-    self._row = port.compute(rows.placed, rows.filled(row, named), self._mesh)
+    model = port.compute(rows.filled, model, named, self._mesh)
+    row = model | {'state': port.arrived(self._init(port, model['params']))}
+    row = rows.replaced(row, kept or {})
+    self._row = port.compute(rows.placed, row, self._mesh)
+    self._fill({k: x for k, x in named.items() if k.startswith('state')})
+
+  def _renew_references(self) -> None:
+    """Restarts the references of gossip at a model that all members put together."""
+    if references := membership.model_references(self._row):
+      params = rows.on_host({'params': self._row['params']})
+      own = {name: params[x] for name, x in references.items()}
+      self._fill(self._port.together(lambda: self._links.common(own)))

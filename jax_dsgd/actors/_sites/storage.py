@@ -1,9 +1,16 @@
-"""The checkpoints of sites: one row per member, as on a mesh, and the history."""
+"""The checkpoints of sites, and how their leaves get from and to the sites.
+
+A checkpoint holds the history, and either of these:
+
+* The *whole state*: one row per member, as on a mesh.
+* The *shared state*: one row of the leaves that a joiner copies. A leaf that equals an earlier
+  one, as the anchor equals the parameters between two rounds, is left out.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,48 +21,102 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows as rows_lib
+from jax_dsgd.actors._sites import shelf, transfers
 from jax_dsgd.actors._sites.history import History
+from jax_dsgd.actors._sites.shelf import Arrays
+
+Offers = Sequence[transfers.Offer]  # of the processes of one site
 
 _HISTORY = 'history'
 
 
+class State(NamedTuple):
+  """State on the driver: all members' `rows`, or else leaves by name that all sites get."""
+
+  rows: PyTree = None
+  named: Arrays = {}
+
+
 class Download:
-  """Collects the results of `Site.leaves`, one site after the other."""
+  """Brings leaves to the driver. Those that it already has are not sent again.
 
-  def __init__(self):
-    self._arrays: dict[bytes, Any] = {}
-    self._hashes: list[list[bytes]] = []
+  Attributes:
+    nbytes: the bytes that were sent.
+  """
 
-  @property
-  def nbytes(self) -> int:
-    """The bytes that were sent."""
-    return rows_lib.nbytes(self._arrays.values())
+  def __init__(self, transfer: transfers.Transfer, like: PyTree):
+    self.nbytes = 0
+    self._transfer = transfer
+    self._like = like
+    self._shelf = shelf.Shelf()
 
-  def known(self) -> set[bytes]:
-    """Returns the hashes of the leaves that need not be sent again."""
-    return set(self._arrays)
+  def named(self, offers: Offers) -> Arrays:
+    """Returns the whole leaves that a site offers. Equal ones are one object."""
+    by_process = []
+    for offer in offers:
+      sink = transfers.local(self._shelf)
+      self.nbytes += self._transfer.copy(offer, sink, '', is_here=True)
+      by_process.append(self._shelf.get(''))
+    like = rows_lib.by_name(self._like)
+    joined, named = {}, {}
+    for name in by_process[0]:
+      parts = [x[name] for x in by_process]
+      if (key := (like[name].shape, *map(id, parts))) not in joined:
+        joined[key] = rows_lib.whole(parts, like[name])
+      named[name] = joined[key]
+    return named
 
-  def add(self, hashed: Iterable[tuple[bytes, Any]]) -> None:
-    """Adds the row of the next member."""
-    self._hashes.append([key for key, _ in hashed])
-    self._arrays |= {key: x for key, x in hashed if x is not None}
+  def rows(self, by_site: Sequence[Offers]) -> PyTree:
+    """Returns the rows of some sites, [sites, ...]."""
+    named = [self.named(x) for x in by_site]
 
-  def rows(self, like: PyTree) -> PyTree:
-    """Returns the rows, in the structure of one."""
-    by_leaf = zip(*self._hashes, strict=True)
-    return jax.tree.structure(like).unflatten(
-      jnp.stack([self._arrays[key] for key in keys]) for keys in by_leaf
-    )
+    def stack(path, like):
+      name = leaves.path_text(path)
+      rows = np.stack([x[name] for x in named])
+      return rows_lib.from_words(jnp.asarray(rows), like)
+
+    return jax.tree.map_with_path(stack, self._like)
+
+  def mean(self, by_site: Sequence[Offers]) -> Arrays:
+    """Returns the mean of what some sites offer, which is exact where they are equal."""
+    first = self.named(by_site[0])
+    sums = {}
+    for offers in by_site[1:]:
+      for name, x in self.named(offers).items():
+        if leaves.is_communicated(x) and not np.array_equal(x, first[name]):
+          difference = np.subtract(x, first[name], dtype=_wide(x))
+          sums[name] = sums.get(name, 0) + difference
+      if sums:  # Hold one site's model at a time.
+        self._shelf.drop('')
+    return {**first} | {
+      name: np.asarray(first[name] + x / len(by_site), first[name].dtype)
+      for name, x in sums.items()
+    }
+
+
+def is_finite(state: State) -> bool:
+  """Whether the parameters are finite."""
+  named = state.named or rows_lib.by_name(state.rows)
+  params = (x for name, x in named.items() if name.split('/')[0] == 'params')
+  return all(np.isfinite(x).all() for x in params if leaves.is_communicated(x))
 
 
 def save(
-  checkpoints: checkpoint.Checkpoints, step: int, rows: PyTree, history: History
+  checkpoints: checkpoint.Checkpoints, step: int, state: State, history: History
 ) -> None:
-  """Saves a step. Raises `FloatingPointError` for a model that is not finite."""
-  floats = filter(leaves.is_communicated, jax.tree.leaves(rows['params']))
-  if not all(np.isfinite(x).all() for x in floats):
-    raise FloatingPointError(f'the model is not finite at step {step}')
-  checkpoints.save(step, rows | {_HISTORY: history.encoded()})
+  """Starts writing a step. For the shared state, the history has its origin."""
+  tree = state.rows
+  if history.origin is not None:
+    first, repeats, tree = {}, {}, {}
+    for name, x in state.named.items():
+      # Readers of the model find all of its leaves.
+      if id(x) in first and name.startswith('state') and x.size:
+        repeats[name] = first[id(x)]
+      else:
+        first.setdefault(id(x), name)
+        tree[name] = jax.device_put(x[None])  # Orbax would copy a NumPy array.
+    history = history.copy(origin=history.origin._replace(repeats=repeats))
+  checkpoints.save(step, tree | {_HISTORY: history.encoded()})
 
 
 def history_of(checkpoints: checkpoint.Checkpoints) -> tuple[int, History]:
@@ -69,28 +130,62 @@ def history_of(checkpoints: checkpoint.Checkpoints) -> tuple[int, History]:
 
 
 def load(
-  checkpoints: checkpoint.Checkpoints | None, learner: learner_lib.Learner
-) -> tuple[int, PyTree, History]:
-  """Returns the step, the rows and the history of the newest checkpoint; no rows without one."""
-  if checkpoints is None or not checkpoints.latest_step():
-    return 0, None, History()
+  checkpoints: checkpoint.Checkpoints, learner: learner_lib.Learner
+) -> tuple[int, State, History]:
+  """Returns the step, the state and the history of the newest checkpoint."""
   step, history = history_of(checkpoints)
   # The members of the last quorum, some of which may no longer exist
-  count = len(history.changes[-1][1])
+  count = len(history.members)
+  like = learner_lib.row_shapes(learner, (0,) * count)
+  if origin := history.origin:
+    shared = rows_lib.shared(like).items()
+    like = {
+      k: rows_lib.words_like(x) for k, x in shared if k not in origin.repeats
+    }
+    count = 1
   like = jax.tree.map(
-    lambda x: jnp.zeros((count, *x.shape), x.dtype),
-    learner_lib.row_shapes(learner, (0,) * count),
+    lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), like
   )
   size = checkpoints.readers()[_HISTORY]()
   rows = checkpoints.restore(like | {_HISTORY: size})
   del rows[_HISTORY]
-  return step, rows, history
+  if origin is None:
+    return step, State(rows), history
+  named = {name: np.asarray(x)[0, ...] for name, x in rows.items()}
+  named |= {name: named[x] for name, x in origin.repeats.items()}
+  return step, State(named=named), history
 
 
-def by_member(rows: PyTree, count: int) -> list[rows_lib.Named]:
-  """Returns the leaves of each of so many members, see `checkpoint.resize_workers`."""
-  named = rows_lib.by_name(checkpoint.resize_workers(rows, count))
-  return [
-    {name: rows_lib.on_host(x[i]) for name, x in named.items()}
-    for i in range(count)
-  ]
+def upload(
+  state: State,
+  sinks: Mapping[int, Sequence[transfers.Endpoint]],
+  shards: Sequence[int],
+  label: str,
+) -> transfers.Transfer:
+  """Starts sending each process its parts. Rows are resized, see `checkpoint.resize_workers`."""
+  by_site = dict.fromkeys(sinks, state.named)
+  if state.rows is not None:
+    rows = rows_lib.on_host(checkpoint.resize_workers(state.rows, len(sinks)))
+    for rank, site in enumerate(sinks):
+      by_site[site] = {name: x[rank, ...] for name, x in rows.items()}
+
+  source = shelf.Shelf()
+  offered: dict[int, list[transfers.Offer]] = {}
+  for site, named in by_site.items():
+    if id(named) in offered:
+      continue
+    hosts = len(sinks[site])
+    parts = {
+      k: rows_lib.parts(x, shards[site], hosts) for k, x in named.items()
+    }
+    labels = [(site, process) for process in range(hosts)]
+    for process, name in enumerate(labels):
+      source.put(name, {k: x[process] for k, x in parts.items()})
+    endpoint = transfers.local(source)
+    offered[id(named)] = [transfers.Offer(endpoint, x) for x in labels]
+  offers = {site: offered[id(named)] for site, named in by_site.items()}
+  return transfers.send(offers, sinks, label)
+
+
+def _wide(x: np.ndarray) -> Any:
+  return jnp.promote_types(x.dtype, np.float32)

@@ -30,16 +30,18 @@ def train_across_sites(
   records: Records | None = None,
   min_sites: int | None = None,
   shards: int | Sequence[int] = 1,
+  hosts: int = 1,
+  whole_state: bool | None = None,
 ) -> Run:
   """Trains any transform on sites that come and go. Only its payloads travel.
 
   Each worker of the job is a site, and reads the shard with its number. While all are
   connected, the result is that of `runtime.emulate`.
 
-  * If a site dies or hangs, the others abort the exchange in flight, and repeat it
-    without that site.
-  * A new or restarted site joins between two rounds, and heals from a peer. Its
-    residuals and the moments of its local steps start anew.
+  * If a site dies, hangs, raises or has a gradient that is not finite, the others abort
+    the exchange in flight, and repeat it without that site. They take over its shard.
+  * A new or restarted site downloads the state of a peer while the others train, and joins
+    between two rounds. Its residuals and the moments of its local steps start anew.
   * At each change, references, trackers and the residuals of `server=` restart on all.
   * If the method does not fit the number of members, the run waits for more.
   * The chunks of a sharded optimizer are lost with their site. The run then waits for
@@ -55,6 +57,10 @@ def train_across_sites(
     min_sites: the minimum number of sites. Training pauses while fewer are connected.
       With None it starts with all, and continues with any number.
     shards: the devices over which a site shards its model, or one number per site.
+    hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
+    whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
+      for bit. Otherwise they hold what a joiner copies, from one site. With None, a new run
+      saves only that, and a resumed one continues as before.
 
   Returns:
     The mean of the members' models, the trace and the metrics.
@@ -62,7 +68,8 @@ def train_across_sites(
   Raises:
     ValueError: a method that cannot be cut, a site with other versions or weights, a
       workdir of another run, or an unreachable address.
-    FloatingPointError: a loss that is not finite.
+    FloatingPointError: a loss or a gradient that is not finite on all sites. Any other
+      error on all sites is raised too. The last step before it is saved.
     LostError: too few sites are left, and no further one comes.
 
   >>> from jax_dsgd import actors, algorithms
@@ -70,9 +77,9 @@ def train_across_sites(
   ...   method=algorithms.ef_sign_sgd(0.05, axis_name='workers'), params=jnp.zeros(()),
   ...   loss=lambda x, batch, key: jnp.mean((x - batch) ** 2),
   ...   read=lambda shard, step, examples: np.full(examples, shard), workers=3, batch_size=1)
-  >>> pool = actors.Emulated([(2, 10, 99)])  # The last site is lost at step 10.
+  >>> pool = actors.Emulated([(2, 10, 99)])  # The others take over the last site's shard.
   >>> print(train_across_sites(job, steps=60, pool=pool).params.round(2))
-  0.5
+  1.0
   """
   steps = checks.integer('steps', steps)
   records = records or Records()
@@ -88,6 +95,7 @@ def train_across_sites(
       pool or stack.enter_context(RayLauncher()),
       min_sites=min_sites,
       shards=shards,
+      hosts=hosts,
       params=params,
     )
     stack.enter_context(sites)
@@ -95,7 +103,9 @@ def train_across_sites(
     if records.workdir:
       folder = paths.absolute(records.workdir) / 'checkpoints'
       checkpoints = stack.enter_context(checkpoint.Checkpoints(folder))
-    start = sites.start(checkpoints)
+    start = sites.start(
+      checkpoints, whole_state=whole_state, on_save=records.on_save
+    )
     if start > steps:
       raise ValueError(
         f'steps must be >= {start}, the step that {records.workdir} is at, got {steps}'
@@ -122,19 +132,19 @@ def _run(
     evaluates = intervals.is_due(step, 'eval_every', config)
     sites.advance(step, settle=evaluates)
     losses = [sites.losses.pop(x).values() for x in range(start, step)]
-    loss = float(np.mean([np.mean([*x], dtype=np.float64) for x in losses]))
-    if not np.isfinite(loss):
+    means = np.array([np.mean([*x], dtype=np.float64) for x in losses])
+    # A method that skips steps may leave some that are not finite.
+    if not np.isfinite(means).any():
       raise FloatingPointError(
         f'the loss is not finite at step {step}: lower the learning rate'
       )
+    loss = float(means[np.isfinite(means)].mean())
     line = {'step': step, 'loss': loss, **sites.metrics()}
     metrics.append(line | (sites.evaluate() if evaluates else {}))
     records.on_log(metrics[-1])
 
-    is_last = records.should_stop() or step == steps
-    if is_last or intervals.is_due(step, 'checkpoint_every', config):
-      records.on_save()
-      rows = sites.save()
-      if is_last:
-        return metrics, rows
-  return metrics, sites.rows()
+    if records.should_stop() or step == steps:
+      break
+    if intervals.is_due(step, 'checkpoint_every', config):
+      sites.checkpoint()
+  return metrics, sites.finish()

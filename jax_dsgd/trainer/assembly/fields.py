@@ -20,6 +20,8 @@ _HARMLESS = (
   'timeout',
   'restarts',
   'min_sites',
+  'hosts',
+  'whole_state',
   'peak_flops',
 )
 # Release 0.2.0 ignored these too, on one engine each.

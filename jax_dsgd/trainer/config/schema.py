@@ -144,7 +144,7 @@ _OPTIONAL = {
   'restarts': Field(
     kinds.NATURAL,
     10,
-    'On Ray: how often each actor may be restarted.',
+    'On Ray: how often each actor may be restarted. For a site, only losses in a row count.',
     may_change=True,
   ),
   'min_sites': Field(
@@ -152,6 +152,19 @@ _OPTIONAL = {
     None,
     'Across sites: the minimum number of sites. Training pauses while fewer are connected. By '
     'default it starts with all, and continues with any number.',
+    may_change=True,
+  ),
+  'hosts': Field(
+    kinds.COUNT,
+    1,
+    'Across sites: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.',
+    may_change=True,
+  ),
+  'whole_state': Field(
+    kinds.BOOL,
+    None,
+    'Across sites: whether checkpoints hold the state of every site, for a bit-exact resume. '
+    'By default a new run saves what a joiner copies, and a resumed one continues as before.',
     may_change=True,
   ),
 }
@@ -270,7 +283,7 @@ _ONLY_ON = {
   ('spmd', 'sites'): 'shards whole_rounds skip_nonfinite evaluation',
   ('pipelined',): 'pipelines',
   ('ray', 'sites'): 'address resources timeout restarts',
-  ('sites',): 'min_sites',
+  ('sites',): 'min_sites hosts whole_state',
   ('spmd', 'replay', 'ray'): 'cluster policy',
   ('spmd', 'replay', 'ray', 'sites'): 'local_steps',
   ('spmd', 'pipelined', 'replay'): 'profile peak_flops',

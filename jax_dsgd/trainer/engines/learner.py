@@ -43,6 +43,9 @@ class Learner(actors.Learner):
     self._is_weighted = 'examples' in names.unset_arguments(
       'algorithm', config['algorithm'], field='config.algorithm'
     )
+    # Where sites have weights of their own, another's batch would get the wrong one.
+    has_control = experiment.feed.control(0, 1) is not None
+    self.takes_over = not (self._is_weighted or has_control)
 
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
     key = members if self._is_weighted else len(members)

@@ -84,6 +84,9 @@ class Engine(abc.ABC):
   def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
     """Saves the state."""
 
+  def stop(self) -> None:  # noqa: B027
+    """Completes the last `save`, before the run ends early."""
+
   @abc.abstractmethod
   def sample(self) -> str | None:
     """Returns a text that the trained model generates, if any. It may discard the state."""
@@ -144,6 +147,7 @@ def train(
         writer.flush()
         engine.save(checkpoints, end)
       if stops:
+        engine.stop()
         raise errors.StoppedError(
           f'stopped at step {end}; the same command continues'
         )

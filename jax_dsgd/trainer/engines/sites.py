@@ -17,7 +17,12 @@ from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import learner, loop, on_ray, pacing, spmd
 from jax_dsgd.trainer.results import metrics, workdirs
-from jax_dsgd.trainer.tasks import sampling
+from jax_dsgd.trainer.tasks import iterates, sampling
+
+_LOWER = (
+  'lower config.algorithm.learning_rate, or set config.skip_nonfinite if such '
+  'batches are rare'
+)
 
 
 class Engine(loop.Engine):
@@ -39,12 +44,33 @@ class Engine(loop.Engine):
     config = self.experiment.config
     with on_ray.in_one_line(), on_ray.pool_of(config) as pool:
       with _sites(self.experiment, pool, self.frozen()) as self._sites:
-        yield
+        try:
+          yield
+        except Exception as error:
+          if not (failure := self._sites.failure):
+            raise
+          if isinstance(error, FloatingPointError):
+            raise FloatingPointError(f'{failure}; {_LOWER}') from error
+          raise errors.ConfigError(failure) from error
 
   def begin(
     self, checkpoints: checkpoint.Checkpoints, writer: metrics.Writer
   ) -> None:
-    self._sites.start(checkpoints)
+    experiment = self.experiment
+    whole_state = experiment.config['whole_state']
+    state = jax.eval_shape(
+      lambda x: experiment.workers.init(
+        experiment.tx, experiment.workers.replicate(x)
+      ),
+      experiment.shapes,
+    )
+    if iterates.needs_state(
+      state
+    ):  # The model to export is in each site's own state.
+      whole_state = True
+    self._sites.start(
+      checkpoints, whole_state=whole_state, on_save=writer.flush
+    )
 
   def advance(self, fed: Any, count: int) -> None:
     end = fed + count
@@ -52,7 +78,7 @@ class Engine(loop.Engine):
     self._sites.advance(end, settle=evaluates)
 
   def batches(self, step: int, count: int) -> float:
-    return count * len(self._sites.members) / self.experiment.config['workers']
+    return count * self._sites.batches / self.experiment.config['workers']
 
   def measure(self, start: int, end: int) -> dict[str, float]:
     line = self._sites.metrics()
@@ -72,16 +98,21 @@ class Engine(loop.Engine):
     return self._sites.evaluate()
 
   def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
-    rows = self._sites.save()
-    self._rows = rows if step == self.experiment.config['steps'] else None
+    if step == self.experiment.config['steps']:
+      self._rows = self._sites.finish()
+    else:
+      self._sites.checkpoint()
+
+  def stop(self) -> None:
+    self._sites.checkpoint(wait=True)
 
   def sample(self) -> str | None:
     task = self.experiment.task
     count = self.experiment.config['sample_tokens']
     if not (count and sampling.can_sample(task)):
       return None
-    rows = self._rows or self._sites.rows()
-    workers = runtime.emulate(len(self._sites.members))
+    rows = self._rows or self._sites.finish()
+    workers = runtime.emulate(len(jax.tree.leaves(rows['params'])[0]))
     return sampling.sample(task, workers, rows, self.frozen(), count=count)
 
   def finish(self, workdir: str) -> dict[str, Any]:
@@ -115,7 +146,8 @@ def check(experiment: build.Experiment, workdir: workdirs.Workdir) -> str:
     workdir.checkpoints() as (checkpoints, _),
     _sites(experiment, actors.Emulated(), None) as sites,
   ):
-    rows = {'params': sites.replay(checkpoints)['params']}
+    sites.replay(checkpoints)
+    rows = {'params': sites.finish()['params']}
     readers = checkpoints.readers()
     for path, x in jax.tree.leaves_with_path(rows):
       name = jax.tree_util.keystr(path, simple=True, separator='/')
@@ -135,6 +167,7 @@ def _sites(
     pool,
     min_sites=config['min_sites'],
     shards=config['shards'],
+    hosts=config['hosts'],
     frozen=frozen,
     learner=learner.Learner(experiment),
   )

@@ -1,0 +1,221 @@
+"""The members of a run as the driver knows them: its calls to them, and their commits."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import logging
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NoReturn
+
+from jax_dsgd.actors._sites import site, stepper, transfers
+from jax_dsgd.actors._sites.history import Change, History
+from jax_dsgd.actors._sites.learner import Members
+from jax_dsgd.actors._sites.links import Quorum
+from jax_dsgd.actors._sites.roster import Roster
+
+_LOG = logging.getLogger('jax_dsgd.actors')
+_WATCH_SECONDS = 0.5
+# A method that skips steps would otherwise let one site stop all the others.
+_MOST_NONFINITE = 5
+
+
+class Group:
+  """Calls sites, and keeps the invariants of `driver` when some are lost.
+
+  Attributes:
+    roster: all sites.
+    history: the record of the run.
+    members: the sites of the current quorum, or its survivors.
+    has_quorum: whether the members can train.
+    step: the steps that the members have taken.
+    committed: those of them that no abort can undo.
+    starts_round: whether a site may join at `step`.
+    keeps_batch: whether the members also compute the batches of absent sites.
+    losses: by step, each member's loss.
+    failure: one line about the error on all sites that has ended the run; else ''.
+    before_failure: saves the run at that error, and returns a text about it.
+  """
+
+  def __init__(self, roster: Roster, losses: dict[int, dict[int, float]]):
+    self.roster = roster
+    self.history = History()
+    self.members: Members = ()
+    self.has_quorum = False
+    self.step = 0
+    self.committed = 0
+    self.starts_round = False
+    self.keeps_batch = True
+    self.losses = losses
+    self.failure = ''
+    self.before_failure: Callable[[], str] = str
+    self._quorum_id = 0
+    self._labels = itertools.count()
+    self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss
+    self._obstacles: dict[Members, str] = {}
+    self._origin = time.monotonic()
+
+  def set_clock(self) -> None:
+    """Lets `now` continue from the end of the history."""
+    self._origin = time.monotonic() - self.history.seconds
+
+  def now(self) -> float:
+    """Returns the seconds since step 0, without those between two drivers."""
+    return time.monotonic() - self._origin
+
+  def call(self, name: str, arguments: Mapping[int, Any]) -> dict[int, Any]:
+    """Calls some sites. Losing any of them, even a candidate, aborts the quorum.
+
+    A site that raises is lost too, unless no other is left. Then this raises its error.
+    """
+    results = self.roster.call(name, arguments, self._quorum_id)
+    failed = {k: x for k, x in results.items() if isinstance(x, site.Failure)}
+    results = {k: x for k, x in results.items() if k not in failed}
+    others = set(self.members) - arguments.keys()
+    if failed and not results and not others:
+      self._fail(failed, can_save=name not in ('start', 'reconfigure'))
+    for index, failure in failed.items():
+      reason = f'failed with {stepper.described(failure.error)}'
+      self.roster.restart(index, reason)
+    self.lose(arguments.keys() - results.keys())
+    return results
+
+  def call_members(self, name: str, *args: Any) -> dict[int, Any]:
+    """Calls all members with the same arguments."""
+    return self.call(name, dict.fromkeys(self.members, args))
+
+  def lose(self, sites: Collection[int]) -> None:
+    """Aborts the quorum without these sites, if there are any."""
+    for index in sites:
+      self._lost_at[index] = max(self.step, self._lost_at.get(index, 0))
+    if sites:
+      self.members = tuple(x for x in self.members if x not in sites)
+      self.has_quorum = False
+      self.step = self.committed
+
+  def obstacle(self, members: Members) -> str | None:
+    """Returns why the method cannot run on these sites, or ''; None if one was lost meanwhile."""
+    if members not in self._obstacles:
+      # Each site traces the method for these members, which may raise there.
+      answers = self.call('obstacle', dict.fromkeys(members, [members]))
+      if len(answers) < len(members):
+        return None
+      self._obstacles[members] = max(answers.values())
+    return self._obstacles[members]
+
+  def form(self, change: Change) -> bool:
+    """Forms a quorum, whose new sites have received their state; returns whether it holds."""
+    members, survivors = change.members, change.survivors
+    self._quorum_id += 1
+    self.members = members
+    self.step = self.committed = change.step
+    self.has_quorum = True
+    peers = {index: self.roster.address(index) for index in members}
+    is_old = change.event == 'format 4'
+    quorum = Quorum(self._quorum_id, change.step, peers, is_old)
+    if survivors is None:
+      answers = self.call_members('start', quorum)
+    else:
+      answers = self.call_members('reconfigure', quorum, survivors)
+    if not self.has_quorum:
+      # The abort may have interrupted any new site, so these must join again.
+      self.members = tuple(x for x in self.members if x in (survivors or ()))
+      return False
+    self.history.add_change(change)
+    self.keeps_batch = all(answers.values())
+    # Otherwise it is unknown until the members report again.
+    self.starts_round = survivors is None and not change.step
+    return True
+
+  def new_label(self) -> int:
+    """Returns a label for an offer."""
+    return next(self._labels)
+
+  def offers(self, index: int, label: int) -> list[transfers.Offer]:
+    """Returns what the processes of a site hold under a label."""
+    return [transfers.Offer(x, label) for x in self.roster.shelves(index)]
+
+  def offer(
+    self, sites: Collection[int], kind: site.Kind
+  ) -> dict[int, list[transfers.Offer]] | None:
+    """Lets members offer leaves of the last commit; None if one was lost."""
+    label = self.new_label()
+    offers = {index: self.offers(index, label) for index in sites}
+    arguments = dict.fromkeys(sites, (self.committed, label, kind))
+    if len(self.call('offer', arguments)) == len(sites):
+      return offers
+    for offer in itertools.chain(*offers.values()):
+      offer.endpoint.submit('drop', label)
+    return None
+
+  def watch(
+    self, transfer: transfers.Transfer, meanwhile: Callable[[], object] = str
+  ) -> None:
+    """Waits for a transfer, and notices the members that are lost meanwhile."""
+    while not transfer.wait(_WATCH_SECONDS):
+      self.call_members('ping')
+      meanwhile()
+
+  def run_segment(self, stop: int, *, drain: bool) -> None:
+    """Lets the members train up to their next exchange, and commits what has finished."""
+    start = self.now()
+    reports: Mapping[int, site.Report] = self.call_members(
+      'advance', stop, self.committed, drain
+    )
+    if not reports:  # All members were lost.
+      return
+
+    # Commit. After an abort, the survivors resume here.
+    self.committed = min(x.committable for x in reports.values())
+    self.step = self.committed
+    if self.has_quorum:
+      # The members agree on their step, and may be ahead of an exchange in flight.
+      (self.step,) = {x.step for x in reports.values()}
+      self.starts_round = all(x.starts_round for x in reports.values())
+    self._record(reports, start)
+    self._judge(reports)
+
+  def _record(self, reports: Mapping[int, site.Report], start: float) -> None:
+    """Records losses, traffic and times."""
+    losses = collections.defaultdict(dict)
+    for index, report in reports.items():
+      for step, loss in report.losses.items():
+        losses[step][index] = loss
+      self.history.add(f'site{index}_bytes', report.sent)
+      self.history.add('bytes_received', report.received / len(reports))
+      for note in report.notes:
+        _LOG.warning('site %d %s', index, note)
+        self.keeps_batch = False
+    self.losses |= losses
+    work = {index: (x.seconds, x.batches) for index, x in reports.items()}
+    self.history.add_segment(self.step, start, self.now(), work)
+
+  def _judge(self, reports: Mapping[int, site.Report]) -> None:
+    """Drops sites whose gradients stay bad, and forgives those that have finished a round."""
+    has_healthy = any(not x.nonfinite for x in reports.values())
+    for index, report in reports.items():
+      is_further = self.committed > self._lost_at.get(index, 0)
+      if has_healthy and report.nonfinite >= _MOST_NONFINITE:
+        reason = f'had no finite gradient for {report.nonfinite} steps'
+        self.roster.restart(index, reason)
+        self.lose([index])
+      elif is_further and report.starts_round and not report.nonfinite:
+        self.roster.losses[index] = 0
+
+  def _fail(
+    self, failed: Mapping[int, site.Failure], *, can_save: bool
+  ) -> NoReturn:
+    """Saves the state of the sites that came furthest, and raises their error."""
+    step = max(x.committable for x in failed.values())
+    last = {k: x.error for k, x in failed.items() if x.committable == step}
+    error = last[min(last)]
+    if not self.failure:  # Otherwise the attempt to save has failed.
+      self.failure = f'all sites failed with {stepper.described(error)}'
+      self.members = tuple(x for x in self.members if x in last)
+      self.has_quorum = False
+      self.step = self.committed = step
+      if can_save and self.members:
+        self.failure += self.before_failure()
+      error.add_note(self.failure)
+    raise error

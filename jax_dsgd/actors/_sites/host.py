@@ -1,0 +1,143 @@
+"""The Ray actor that is one process of a site."""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import traceback
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+
+from jax_dsgd.actors._shared import connection
+from jax_dsgd.actors._sites import roster, stepper
+from jax_dsgd.actors._sites.site import Failure, Identity, Site
+
+# Threads beside the one that computes: for messages and heartbeats, and for the shelf
+CONCURRENCY_GROUPS = {'aside': 1, 'shelf': 2}
+
+_COMPILE_EVENTS = '/jax/core/compile/'
+
+
+class Place(NamedTuple):
+  """Where a process runs, and the address at which it could coordinate its site."""
+
+  pid: int
+  machine: str
+  node: str
+  coordinator: str
+
+
+class Status(NamedTuple):
+  """The answer to a heartbeat."""
+
+  progress: int
+  is_compiling: bool
+  awaited: frozenset[int]
+
+
+class Host:
+  """Serves the driver and the peers. A site is one such actor per process."""
+
+  def __init__(self, index: int):
+    self._index = index
+    self._site = Site(index)
+    self._compilations = 0  # that have begun and not ended
+    self._compile_events = 0
+
+  def where(self) -> Place:
+    """Returns the place of this process."""
+    ray = connection.import_ray()
+    address = ray.util.get_node_ip_address()
+    family = socket.AF_INET6 if ':' in address else socket.AF_INET
+    with socket.socket(family) as free:
+      free.bind((address, 0))
+      port = free.getsockname()[1]
+    address = f'[{address}]' if ':' in address else address
+    node = ray.get_runtime_context().get_node_id()
+    return Place(os.getpid(), socket.gethostname(), node, f'{address}:{port}')
+
+  def load(
+    self,
+    source: roster.Source,
+    options: Mapping[str, Any],
+    devices: int,
+    process: tuple[int, int],
+    first: Place,
+  ) -> tuple[int, Identity]:
+    """Builds the learner, and returns the index that JAX gives this process.
+
+    Args:
+      source: builds the learner.
+      options: the driver's JAX options.
+      devices: those of this process.
+      process: its number, and the number of processes of the site.
+      first: the place of the first of them.
+    """
+    connection.take_over(options)
+    jax.config.update('jax_num_cpu_devices', devices)
+    number, hosts = process
+    if hosts > 1:
+      jax.distributed.initialize(
+        first.coordinator,
+        hosts,
+        number,
+        cluster_detection_method='deactivate',
+        coordinator_bind_address=first.coordinator,
+      )
+    found = jax.local_devices()
+    if jax.process_count() != hosts or len(found) < devices:
+      raise ValueError(
+        f'a site must have {devices} devices in each of hosts={hosts} processes, '
+        f'got {len(found)} in each of {jax.process_count()}'
+      )
+    count = self._count_compilation
+    jax.monitoring.register_scalar_listener(functools.partial(count, 1))
+    jax.monitoring.register_event_duration_secs_listener(
+      functools.partial(count, -1)
+    )
+    # On TPUs the runtime numbers the processes.
+    self._site = Site(self._index, jax.process_index())
+    used = [x for i in range(hosts) for x in jax.local_devices(i)[:devices]]
+    return jax.process_index(), self._site.load(source(), used, {})
+
+  def call(self, name: str, *args: Any) -> Any:
+    """Calls a method of the site."""
+    result = self._site.call(name, *args)
+    if isinstance(result, Failure):
+      return result._replace(error=_portable(result.error))
+    return result
+
+  def mail(self, name: str, *args: Any) -> None:
+    """Calls a method of the inbox."""
+    getattr(self._site.inbox, name)(*args)
+
+  def shelf(self, name: str, *args: Any) -> Any:
+    """Calls a method of the shelf."""
+    return getattr(self._site.shelf, name)(*args)
+
+  def status(self) -> Status:
+    """Answers a heartbeat."""
+    progress = self._site.progress + self._compile_events
+    return Status(progress, self._compilations > 0, self._site.inbox.awaited)
+
+  def _count_compilation(
+    self, change: int, event: str, *_: Any, **__: Any
+  ) -> None:
+    if event.startswith(_COMPILE_EVENTS):
+      self._compilations += change
+      self._compile_events += 1
+
+
+def _portable(error: Exception) -> Exception:
+  """Returns an error that the driver can unpickle, with this process's traceback as a note."""
+  pickle = connection.import_ray().cloudpickle
+  where = ''.join(traceback.format_tb(error.__traceback__))
+  try:
+    error = pickle.loads(pickle.dumps(error))
+  except Exception:
+    error = RuntimeError(stepper.described(error))
+  error.add_note(f'On the site:\n{where}')
+  return error

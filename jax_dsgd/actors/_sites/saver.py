@@ -1,0 +1,204 @@
+"""Brings the state of the members to the driver while they train on, and saves it."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from jax_dsgd import checkpoint
+from jax_dsgd.actors._shared import connection
+from jax_dsgd.actors._sites import learner as learner_lib
+from jax_dsgd.actors._sites import storage, transfers
+from jax_dsgd.actors._sites.group import Group
+from jax_dsgd.actors._sites.history import History, Origin
+
+_LOG = logging.getLogger('jax_dsgd.actors')
+_ATTEMPTS = 3  # of a download that fails in a row, although no site is lost
+
+
+class Request(NamedTuple):
+  """What a download brings.
+
+  Attributes:
+    whole: the rows of all members. Then the other fields do not matter.
+    site: the member whose shared state it brings, if any.
+    mean: the mean of the members' models.
+  """
+
+  whole: bool = False
+  site: int | None = None
+  mean: bool = False
+
+
+class _Running(NamedTuple):
+  step: int
+  history: History
+  transfer: transfers.Transfer
+
+
+class Saver:
+  """Runs at most one download at a time. No site is ever dropped because of it.
+
+  Attributes:
+    checkpoints: where it saves; None for nowhere.
+    on_save: is called before each checkpoint.
+    is_due: whether the last checkpoint has failed, and should be tried again.
+  """
+
+  def __init__(self, group: Group, learner: learner_lib.Learner):
+    self.checkpoints: checkpoint.Checkpoints | None = None
+    self.on_save: Callable[[], object] = str
+    self.is_due = False
+    self._group = group
+    self._learner = learner
+    self._running: _Running | None = None
+    self._saved = 0  # the newest step that it has saved
+    self._failures = 0
+
+  @property
+  def is_running(self) -> bool:
+    """Whether a checkpoint is on its way to the driver."""
+    return self._running is not None
+
+  def is_saved(self) -> bool:
+    """Whether the last commit needs no checkpoint."""
+    if self.checkpoints is None or self._group.committed <= self._saved:
+      return True
+    return not self._saved and self._group.committed <= (
+      self.checkpoints.latest_step() or 0
+    )
+
+  def request(self, *, mean: bool = False) -> Request:
+    """Returns what a checkpoint holds now. The whole state needs all of the last quorum."""
+    group = self._group
+    if group.history.whole_state and group.members == group.history.members:
+      return Request(whole=True)
+    # After a failure, ask another site.
+    site = group.members[self._failures % len(group.members)]
+    return Request(site=site, mean=mean)
+
+  def begin(self) -> None:
+    """Starts a checkpoint of the last commit, unless one is running."""
+    self.is_due = False
+    if self._running is not None:
+      _LOG.info(
+        'step %d is not saved, since step %d is still on its way',
+        self._group.committed,
+        self._running.step,
+      )
+    elif not self.is_saved():
+      self._running = self._start(self.request())
+      self.is_due = self._running is None
+      self.poll(None if self._group.roster.patience is None else 0)
+
+  def poll(self, seconds: float | None = 0) -> None:
+    """Saves the running checkpoint, if its download ends within some time."""
+    if self._running is not None and self._running.transfer.wait(seconds):
+      running, self._running = self._running, None
+      state = self._result(running)
+      self.is_due = state is None and self._failures < _ATTEMPTS
+      if state is not None:
+        self._save(running, state)
+
+  def flush(self) -> None:
+    """Waits for the running checkpoint if it is of the last commit; else cancels it."""
+    self.poll()
+    if (
+      self._running is not None and self._running.step == self._group.committed
+    ):
+      self._group.watch(self._running.transfer)
+      self.poll()
+    self.cancel()
+
+  def cancel(self) -> None:
+    """Gives up the running checkpoint, if any."""
+    if self._running is not None:
+      self._running.transfer.cancel()
+    self._running = None
+
+  def download(self, request: Request, *, saves: bool) -> storage.State | None:
+    """Waits for a download of the last commit; None if it must be tried again.
+
+    Raises:
+      connection.LostError: it keeps failing, although the members answer.
+      FloatingPointError: a model to save that is not finite.
+    """
+    group = self._group
+    members = group.members
+    if saves:
+      self.flush()
+    if (running := self._start(request)) is None:
+      return None
+    group.watch(running.transfer)
+    if (state := self._result(running)) is None:
+      group.call_members('ping')
+      if group.members == members and self._failures >= _ATTEMPTS:
+        raise connection.LostError(
+          'the driver cannot download the state of the sites'
+        )
+    elif saves and not self.is_saved():
+      self._save(running, state)
+    return state
+
+  def _start(self, request: Request) -> _Running | None:
+    """Lets the sites offer their leaves, and starts the thread; None if one was lost."""
+    group = self._group
+    members = group.members
+    wanted = {'whole': members} if request.whole else {}
+    if not request.whole and request.site is not None:
+      wanted['shared'] = (request.site,)
+    if not request.whole and request.mean:
+      wanted['model'] = members
+    offers = {}
+    for kind, sites in wanted.items():
+      if (offered := group.offer(sites, kind)) is None:  # type: ignore
+        return None
+      offers[kind] = list(offered.values())
+    like = learner_lib.row_shapes(self._learner, group.history.members)
+
+    def work(transfer):
+      download = storage.Download(transfer, like)
+      if request.whole:
+        state = storage.State(download.rows(offers['whole']))
+      else:
+        named = (
+          {**download.named(*offers['shared'])} if 'shared' in offers else {}
+        )
+        named |= download.mean(offers['model']) if request.mean else {}
+        state = storage.State(named=named)
+      return state, storage.is_finite(state), download.nbytes
+
+    origin = None if request.whole else Origin(request.site or 0, request.mean)
+    read = [x for by_site in offers.values() for x in itertools.chain(*by_site)]
+    history = group.history.copy(origin=origin)
+    return _Running(group.committed, history, transfers.Transfer(work, read))
+
+  def _result(self, running: _Running) -> storage.State | None:
+    try:
+      state, _, nbytes = running.transfer.result()
+    except transfers.TransferError as error:
+      _LOG.warning(
+        'step %d: the download has failed, since %s', running.step, error
+      )
+      self._failures += 1
+      return None
+    self._failures = 0
+    _LOG.info(
+      'step %d: the driver has downloaded %.3g MB of state',
+      running.step,
+      nbytes / 1e6,
+    )
+    return state
+
+  def _save(self, running: _Running, state: storage.State) -> None:
+    assert self.checkpoints is not None
+    _, is_finite, _ = running.transfer.result()
+    if not is_finite:
+      raise FloatingPointError(
+        f'the model is not finite at step {running.step}'
+      )
+    self.on_save()
+    storage.save(self.checkpoints, running.step, state, running.history)
+    self._saved = running.step

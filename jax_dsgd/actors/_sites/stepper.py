@@ -1,0 +1,263 @@
+"""One site's step: its gradient, the test that it is finite, and the update that is cut."""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import jaxprs, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.actors._sites import learner as learner_lib
+from jax_dsgd.actors._sites import rows
+from jax_dsgd.actors._sites.learner import Data, Learner, Members, Row
+
+# Fields of the states of `skip_nonfinite`, `optax.apply_if_finite` and `optax.zero_nans`
+_GUARDS = ('skipped', 'notfinite_count', 'found_nan')
+
+
+class _Cut(NamedTuple):
+  """The programs of a method for some number of members."""
+
+  init: Callable[..., PyTree]
+  update: Callable[..., tuple[Row, Any]]
+  reads_batch: Callable[[], bool]  # whether `update` takes gradients of its own
+
+
+class Stepper:
+  """Holds the programs and the frozen leaves of a site.
+
+  Attributes:
+    mesh: the site's devices; None for one.
+    frozen: the frozen leaves.
+    batches: the number of batches so far.
+    nonfinite: how many gradients in a row were not finite, and were left to the method.
+    is_guarded: whether the method is known to handle values that are not finite.
+    notes: warnings for the driver, which removes them.
+  """
+
+  def __init__(
+    self,
+    index: int,
+    learner: Learner,
+    devices: Sequence[Any],
+    programs: dict[Any, Any],
+  ):
+    """Compiles nothing. Sites may share the dict `programs`."""
+    self.mesh = mesh = rows.mesh_of(devices)
+    self.frozen: PyTree = None
+    self.batches = 0
+    self.nonfinite = 0
+    self.is_guarded = False
+    self.notes: list[str] = []
+    self._index = index
+    self._learner = learner
+    self._programs = programs
+    self._everyone = tuple(range(learner.workers))
+    self._absent: Members = ()  # the sites whose batches the members take over
+    self._port = collectives.Port(0, lambda *_: {}, mesh)
+
+    def gradient(frozen, row, data):
+      gradients, others = learner.gradient(frozen, row, data)
+      return (rows.constrained(gradients, mesh), others), _is_finite(gradients)
+
+    self._gradient = programs.setdefault(mesh, jax.jit(gradient))
+    self._point = learner.gradient_point and jax.jit(learner.gradient_point)
+
+  def initial(self) -> Row:
+    """Returns the first row, without 'state'."""
+
+    def with_sharding(x):
+      return x.update(sharding=rows.sharding_of(x, self.mesh))
+
+    row, self.frozen = self._port.compute(
+      self._learner.init, lambda x: jax.tree.map(with_sharding, x)
+    )
+    return row
+
+  def prepare(self, row: Row) -> None:
+    """Compiles the gradient, and traces the method for all sites."""
+    self._data = self._read(self._index, 0, self._everyone)
+    gradient, _ = self._gradient_at(row, self._data)
+    self._like = jax.eval_shape(lambda x: x, gradient)
+    self.cut(self._everyone)
+    state = learner_lib.row_shapes(self._learner, self._everyone)['state']
+    self._skips = any(optax.tree.get_all_with_path(state, x) for x in _GUARDS)
+    self.is_guarded = self._skips
+
+  def enter(self, members: Members, *, takes_over: bool) -> bool:
+    """Sets the members of the next steps; returns whether they keep the global batch."""
+    self._members = members
+    absent = tuple(x for x in self._everyone if x not in members)
+    # A second gradient inside the method would see only the site's own batch.
+    takes_over = takes_over and bool(absent) and self._learner.takes_over
+    is_possible = takes_over and not self.cut(members).reads_batch()
+    self._absent = absent if is_possible else ()
+    return is_possible or not absent
+
+  def step(
+    self, port: collectives.Port, row: Row, step: int
+  ) -> tuple[Row, float]:
+    """Returns the next row, whose exchanges may still be in flight, and the loss.
+
+    Raises:
+      FloatingPointError: a gradient or a loss that is not finite.
+    """
+    readers = self._everyone if self._absent else self._members
+    data = self._read(self._index, step, readers)
+    model = {name: row[name] for name in self._learner.shapes}
+    if self._point:
+      model['params'] = port.compute(self._point, row['params'], row['state'])
+    (gradients, others), is_finite = self._gradient_at(model, data, port)
+    if self._absent:
+      gradients = self._with_absent(gradients, port.arrived(model), step)
+    del model
+    arguments = self.frozen, row, data, (gradients, others)
+    update = self.cut(self._members).update
+
+    # Nothing has been sent yet, so a bad gradient harms no other site.
+    self.nonfinite = 0 if is_finite else self.nonfinite + 1
+    if not (is_finite or self.is_guarded):
+      self.is_guarded = self._stays_finite(port, update, arguments)
+      if not self.is_guarded:
+        raise FloatingPointError(
+          f'the gradient is not finite at step {step + 1}'
+        )
+
+    row, loss = update(port, *arguments)
+    loss = float(port.arrived(loss))
+    if not (np.isfinite(loss) or self._skips):
+      raise FloatingPointError(f'the loss is not finite at step {step + 1}')
+    return row, loss
+
+  def cut(self, members: Members) -> _Cut:
+    """Returns the programs of the method of these members."""
+    tx = self._learner.method(members)
+    key = tx, len(members), self.mesh
+
+    def trace():
+      if key not in self._programs:  # Another site may have been first.
+        self._programs[key] = self._traced(tx, members)
+
+    if key not in self._programs:
+      self._port.compute(trace)
+    return self._programs[key]
+
+  def _traced(self, tx: Any, members: Members) -> _Cut:
+    learner = self._learner
+    axis = learner.axis_name, len(members)
+    cut = functools.partial(
+      collectives.cut_at_collectives, axis_name=axis[0], count=axis[1]
+    )
+    row = learner_lib.row_shapes(learner, members)
+    update = functools.partial(learner.update, tx)
+    frozen = jax.eval_shape(lambda x: x, self.frozen)
+    like = frozen, row, self._data, self._like
+
+    def reads_batch():
+      with collectives.cut_axis(axis[0]):
+        jaxpr = jax.make_jaxpr(update, axis_env=[axis])(*like).jaxpr
+      used = jax.tree.structure(like).unflatten(jaxprs.used_inputs(jaxpr))
+      _, _, (batch, _), _ = used
+      return any(jax.tree.leaves(batch))
+
+    return _Cut(
+      init=cut(
+        lambda x: rows.constrained(tx.init(x), self.mesh), row['params']
+      ),
+      update=cut(update, *like),
+      reads_batch=functools.cache(lambda: self._port.compute(reads_batch)),
+    )
+
+  def _read(self, site: int, step: int, members: Members) -> Data:
+    batch, others = self._port.together(
+      lambda: self._learner.read(site, step, members)
+    )
+    return rows.spread(batch, self.mesh), others
+
+  def _gradient_at(
+    self, model: Row, data: Data, port: collectives.Port | None = None
+  ) -> tuple[Any, bool]:
+    port = port or self._port
+    gradient, is_finite = port.compute(self._gradient, self.frozen, model, data)
+    self.batches += 1
+    return gradient, bool(is_finite)
+
+  def _with_absent(self, gradients: PyTree, model: Row, step: int) -> PyTree:
+    """Adds the gradients of the absent sites' batches that are this site's turn.
+
+    The sum is scaled so that the members' mean is the mean over all batches. If this site
+    cannot use another's data, it stops trying until the members change.
+    """
+    members = self._members
+    count = 1
+    for turn, site in enumerate(self._absent, step * len(self._absent)):
+      if members[turn % len(members)] != self._index:
+        continue
+      try:
+        data = self._read(site, step, self._everyone)
+        (other, _), is_finite = self._gradient_at(model, data)
+        if not is_finite:
+          raise FloatingPointError('the gradient is not finite')
+      except jax.errors.JaxRuntimeError:
+        raise
+      except Exception as error:  # Whatever the user's reader has raised
+        self.notes.append(
+          f'cannot take over the data of site {site} at step {step + 1}: {described(error)}'
+        )
+        self._absent = ()
+        return self._port.compute(_scaled, gradients, 1 / count)
+      gradients = self._port.compute(_added, gradients, other)
+      count += 1
+    share = len(members) / len(self._everyone)
+    return self._port.compute(_scaled, gradients, share)
+
+  def _stays_finite(
+    self, port: collectives.Port, update: Any, arguments: Sequence[Any]
+  ) -> bool:
+    """Rehearses an update without messages, as if all peers sent what this site sends."""
+
+    def echo(parcels, senders):
+      own = dict(collections.ChainMap(*parcels.values()))
+      return dict.fromkeys(senders, own)
+
+    rehearsal = collectives.Port(port.rank, echo, self.mesh)
+    row, _ = update(rehearsal, *port.arrived(arguments))
+    # Scalars may be diagnostics, such as the norm of the gradient.
+    state = [
+      x for x in jax.tree.leaves(rehearsal.arrived(row['state'])) if x.ndim
+    ]
+    return bool(rehearsal.compute(_is_finite, (row['params'], state)))
+
+
+def described(error: BaseException) -> str:
+  """Returns the type and the message of an error in one short line."""
+  text = ' '.join(str(error).split())[:300]
+  return f'{type(error).__name__}: {text}' if text else type(error).__name__
+
+
+@jax.jit
+def _is_finite(tree: PyTree) -> jax.Array:
+  """Whether the squared norm is finite, as second moments and scales need it."""
+  return jnp.isfinite(rows.magnitude(tree))
+
+
+@jax.jit
+def _added(total: PyTree, gradients: PyTree) -> PyTree:
+  return jax.tree.map(
+    lambda x, y: x + y if leaves.is_communicated(x) else x, total, gradients
+  )
+
+
+@jax.jit
+def _scaled(gradients: PyTree, factor: float) -> PyTree:
+  return jax.tree.map(
+    lambda x: x * factor if leaves.is_communicated(x) else x, gradients
+  )
