@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
+from experiments.benchmarks import latency
+
 _SETTINGS = pathlib.Path('/etc/netns')
 _SENT = pathlib.Path('/sys/class/net/eth0/statistics/tx_bytes')
 
@@ -102,6 +104,22 @@ class Hosts:
           f'tbf rate {mbit}mbit burst {burst}kb latency 100ms'
         )
 
+  def add_latency(self, milliseconds: float) -> None:
+    """Delays every round trip between two hosts by so long."""
+    taps = [f'tap{i}' for i in range(len(self.names))]
+    for i, tap in enumerate(taps):
+      # Each port gets a bridge of its own, and the relay joins these.
+      _run(f'ip -n {self.switch} tuntap add mode tap {tap}')
+      _run(f'ip -n {self.switch} link add bridge{i} up type bridge')
+      for device in (tap, f'port{i}'):
+        _run(f'ip -n {self.switch} link set {device} master bridge{i} up')
+    relay = [sys.executable, latency.__file__, str(milliseconds / 2000), *taps]
+    command = ['ip', 'netns', 'exec', self.switch, *relay]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    self._processes.append(process)
+    if not (process.stdout and process.stdout.readline()):
+      raise NotPermittedError('latency needs /dev/net/tun')
+
   def start(
     self, host: int, command: Sequence[str], environment: Mapping[str, str]
   ) -> subprocess.Popen[str]:
@@ -126,11 +144,15 @@ class Hosts:
     by_name = {x['ifname']: x['stats64']['rx']['bytes'] for x in ports}
     return [by_name[f'port{i}'] for i in range(len(self.names))]
 
+  def processes(self, host: int) -> list[int]:
+    """Returns the ids of the processes of a host."""
+    return list(map(int, _run(f'ip netns pids {self.names[host]}').split()))
+
   def kill(self, host: int) -> None:
     """Ends every process of a host, as a preemption does."""
-    for pid in _run(f'ip netns pids {self.names[host]}').split():
+    for pid in self.processes(host):
       with contextlib.suppress(ProcessLookupError):
-        os.kill(int(pid), signal.SIGKILL)
+        os.kill(pid, signal.SIGKILL)
 
   def make(self) -> None:
     """Makes the hosts, the switch and the links."""

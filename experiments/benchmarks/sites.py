@@ -9,16 +9,12 @@ This needs Linux, root and iproute2. The same command skips the parts that are d
 from __future__ import annotations
 
 import contextlib
-import itertools
+import functools
 import json
-import os
 import pathlib
-import re
 import shutil
-import signal
 import sys
 import tempfile
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -27,21 +23,20 @@ import numpy as np
 from absl import app, flags, logging
 
 from experiments.benchmarks import hosts as hosts_lib
-from experiments.benchmarks import reporting, sites_cluster
+from experiments.benchmarks import reporting, sites_cluster, sites_faults
 from experiments.benchmarks.sites_cluster import Command
 from experiments.records import Column
 from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import loading
-from jax_dsgd.trainer.results import metrics, weights
+from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import initial
 
 SITES = 3
 PERIOD = 4
 BATCH = 4  # per site
 TIMED_ROUNDS = 30
-TIMEOUT = 5.0
 CONFIG = ('low_communication', 'muloco')
 FIELDS = {
   'workers': SITES,
@@ -57,12 +52,8 @@ FIELDS = {
   'algorithm.period': PERIOD,
   'algorithm.learning_rate.init_value': 0.004,
 }
-# The machine of the last site is started by the first of them.
-FAULTS = (
-  'late site',
-  *3 * ('kill', 'hang', 'cut link', 'kill', 'driver'),
-  *('preemption', 'hang', 'cut link', 'preemption'),
-)
+LATENCY = 100  # milliseconds per round trip, in the run with faults
+FAULTS = sites_faults.FAULTS
 _COMMAND = 'sites --workdir=runs/sites --torch=PYTHON'
 _WARM_ROUNDS = 3
 
@@ -97,11 +88,8 @@ class _Bench:
 
   def on_sites(self, name: str, rounds: int, **fields: Any) -> Command:
     """Starts a driver on the first host."""
-    fields |= {'runtime': 'ray', 'steps': rounds * PERIOD, 'timeout': TIMEOUT}
-    fields |= {
-      'address': self.cluster.address,
-      'resources': self.cluster.resources,
-    }
+    fields |= {'runtime': 'ray', 'steps': rounds * PERIOD}
+    fields['address'] = self.cluster.address
     return self.train(name, fields, 0, **self.cluster.token)
 
 
@@ -121,8 +109,7 @@ def _time_sites(bench: _Bench) -> dict[str, float]:
   bench.cluster.start_and_wait(range(SITES))
   result = _timed([bench.on_sites('sites', TIMED_ROUNDS)])
   last = metrics.read(str(bench.folder / 'sites'))[-1]
-  result['ledger'] = last['bytes_on_link'] / TIMED_ROUNDS
-  return result | {'compilations': max(bench.cluster.compilations())}
+  return result | {'ledger': last['bytes_on_link'] / TIMED_ROUNDS}
 
 
 def _time_mesh(bench: _Bench) -> dict[str, float]:
@@ -165,108 +152,27 @@ def _undisturbed(bench: _Bench) -> dict[str, float]:
   return trainer.run(config, bench.folder / 'undisturbed')
 
 
-class _Faults:
-  """Injects a fault whenever all sites have done two rounds together, and reads the log."""
-
-  def __init__(self, bench: _Bench):
-    self._bench = bench
-    self._left = list(FAULTS)
-    self._victims = itertools.cycle((1, 2))
-    self._processes: dict[int, int] = {}
-    self._step = self._whole_rounds = self._members = 0
-    self._is_pending = (
-      False  # Whether the driver has yet to notice the last fault
-    )
-    self.result = dict.fromkeys(
-      ('faults', 'lost_rounds', 'download', 'unequal'), 0.0
-    )
-
-  def run(self) -> None:
-    """Trains to the last round."""
-    self._bench.cluster.start_and_wait(range(SITES - 1))
-    self._driver = self._start_driver()
-    while line := self._driver.next_line():
-      self._read(line.text)
-      if line.step and self._left and not self._is_pending:
-        needed = SITES - (self._left[0] == 'late site')
-        self._whole_rounds += self._members == needed
-        if self._whole_rounds >= 2:
-          self._inject(self._left.pop(0))
-    self._compare_anchors()
-
-  def _start_driver(self) -> Command:
-    rounds = flags.FLAGS.rounds
-    fields = {'min_sites': 2, 'checkpoint_every': 20 * PERIOD}
-    return self._bench.on_sites('faults', rounds, **fields)
-
-  def _read(self, text: str) -> None:
-    if found := re.search(r'site (\d) is process (\d+)', text):
-      self._processes[int(found[1])] = int(found[2])
-    if found := re.search(
-      r'step (\d+): the members are the sites (\[.*?\])', text
-    ):
-      self._members = len(json.loads(found[2]))
-      self._is_pending = False
-      lost = max(self._step - int(found[1]), 0)
-      self.result['lost_rounds'] += lost / PERIOD
-    if found := re.search(r'joined, with (\S+) MB', text):
-      self.result['download'] = max(
-        self.result['download'], 1e6 * float(found[1])
-      )
-    if found := re.search(r'step (\d+)/', text):
-      self._step = int(found[1])
-
-  def _inject(self, fault: str) -> None:
-    hosts = self._bench.hosts
-    victim = next(self._victims)
-    self.result['faults'] += 1
-    self._whole_rounds = 0
-    self._is_pending = True
-    print(f'step {self._step}: {fault}', flush=True)
-    if fault in ('kill', 'hang'):
-      how = signal.SIGKILL if fault == 'kill' else signal.SIGSTOP
-      os.kill(self._processes[victim], how)
-    elif fault == 'cut link':
-      hosts.set_link(victim, is_up=False)
-      threading.Timer(
-        TIMEOUT + 2, lambda: hosts.set_link(victim, is_up=True)
-      ).start()
-    elif fault == 'driver':
-      self._driver.process.kill()
-      self._driver.process.wait()
-      self._step = (
-        self._compare_anchors()
-      )  # It may lose the rounds after this one.
-      self._driver = self._start_driver()
-    else:
-      victim = SITES - 1 if fault == 'late site' else victim
-      hosts.kill(victim)
-      self._bench.cluster.start(victim)
-
-  def _compare_anchors(self) -> int:
-    """Counts the anchors of the newest checkpoint that differ; returns its step."""
-    folder = self._bench.folder / 'faults'
-    steps = [
-      int(x.name) for x in folder.glob('checkpoints/*') if x.name.isdigit()
-    ]
-    if not steps:
-      return 0
-    saved = weights.stored(str(folder), 'checkpoints')
-    anchors = [read() for name, read in saved.items() if '/anchor/' in name]
-    if not anchors:
-      raise ValueError(f'{folder} has no anchors')
-    self.result['unequal'] += sum(bool((x != x[:1]).any()) for x in anchors)
-    return max(steps)
-
-
 def _with_faults(bench: _Bench) -> dict[str, float]:
-  faults = _Faults(bench)
+  bench.hosts.add_latency(LATENCY)
+  dataset = {
+    'name': f'{sites_faults.__name__}:text',
+    'folder': str(bench.folder),
+  }
+  start = functools.partial(
+    bench.on_sites,
+    'faults',
+    flags.FLAGS.rounds,
+    min_sites=2,
+    checkpoint_every=10 * PERIOD,
+    dataset=FIELDS['dataset'] | dataset,
+  )
+  faults = sites_faults.Faults(bench.cluster, bench.folder, start)
   faults.run()
   lines = metrics.read(str(bench.folder / 'faults'))
   return faults.result | {
     'test_loss': lines[-1]['test_loss'],
+    'spread': lines[-1]['test_loss_worst'] - lines[-1]['test_loss'],
     'members': float(np.mean([x['members'] for x in lines])),
-    'compilations': max(bench.cluster.compilations()),
   }
 
 
@@ -306,24 +212,24 @@ def tables(
     ]
     note = f'Per round of {PERIOD} steps and host, at 100 Mbit/s.'
     yield reporting.Table('sites_rounds', _COMMAND, rows, seeds=[0], note=note)
-  if done.keys() >= {'sites', 'faults', 'undisturbed'}:
+  if done.keys() >= {'faults', 'undisturbed'}:
     faults, calm = done['faults'], done['undisturbed']
     values = {
       'Faults': f'{faults["faults"]:.0f}',
       'Members, on average': f'{faults["members"]:.2f}',
       "Finished rounds lost, besides those since a killed driver's checkpoint": (
-        f'{faults["lost_rounds"]:g}'
+        f'{faults["lost_steps"] / PERIOD:g}'
       ),
-      'Leaves of the anchor that differ between sites': f'{faults["unequal"]:.0f}',
       'Test loss': f'{faults["test_loss"]:.3f}',
       'Test loss without faults': f'{calm["test_loss"]:.3f}',
+      "The worst site's test loss above the mean": f'{faults["spread"]:.6f}',
+      'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
       "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
-      'Compilations of the update per process, with 2 and 3 members': (
-        f'{faults["compilations"] / done["sites"]["compilations"]:g}'
-      ),
     }
     rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
-    note = f'{calm["steps"] // PERIOD} rounds.'
+    note = (
+      f'{calm["steps"] // PERIOD} rounds, with {LATENCY} ms per round trip.'
+    )
     yield reporting.Table('sites_faults', _COMMAND, rows, seeds=[0], note=note)
 
 
@@ -357,6 +263,6 @@ def main(argv: Sequence[str]) -> None:
 if __name__ == '__main__':
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch and torchft.')
   flags.DEFINE_multi_enum('parts', [*PARTS], [*PARTS], 'What to run.')
-  flags.DEFINE_integer('rounds', 400, 'The rounds of the run with faults.')
+  flags.DEFINE_integer('rounds', 500, 'The rounds of the run with faults.')
   flags.mark_flag_as_required('workdir')
   command.run_plain(reporting.recordable(main, free=['torch']))

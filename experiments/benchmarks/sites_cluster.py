@@ -72,6 +72,7 @@ class Cluster:
   """Host i is a node with the resource `site<i>`. Host 0 is also the head.
 
   Attributes:
+    hosts: its machines.
     address: that of the head.
     resources: what each site requests.
     token: the variables with which nodes and drivers authenticate.
@@ -80,7 +81,7 @@ class Cluster:
   def __init__(
     self, hosts: hosts_lib.Hosts, folder: pathlib.Path, sessions: str
   ):
-    self._hosts = hosts
+    self.hosts = hosts
     self._folder = folder
     self._sessions = sessions
     self.address = f'{hosts.addresses[0]}:{_RAY_PORT}'
@@ -94,22 +95,19 @@ class Cluster:
     """Starts the node of a host."""
     place = [f'--address={self.address}']
     if not host:
-      place = ['--head', f'--port={_RAY_PORT}', '--include-dashboard=false']
-      place += ['--disable-usage-stats', f'--temp-dir={self._sessions}']
+      place = ['--head', f'--port={_RAY_PORT}', f'--temp-dir={self._sessions}']
     words = [
-      *(sys.executable, '-u', '-m', __name__, 'start', '--block', *place),
-      f'--node-ip-address={self._hosts.addresses[host]}',
+      *(sys.executable, '-m', 'jax_dsgd.trainer', 'node', *place),
+      f'--node-ip-address={self.hosts.addresses[host]}',
       f'--resources={{"site{host}": 1}}',
       '--num-cpus=0',
       '--object-store-memory=500000000',
     ]
     environment = self.token | {
-      'RAY_USAGE_STATS_ENABLED': '0',
       'RAY_worker_niceness': '0',
-      'JAX_LOG_COMPILES': '1',
     }
     log = self._folder / f'node{host}.log'
-    return Command(self._hosts, host, words, log, environment)
+    return Command(self.hosts, host, words, log, environment)
 
   def start_and_wait(self, hosts: Sequence[int]) -> None:
     """Starts some nodes, one after the other."""
@@ -117,12 +115,6 @@ class Cluster:
       node = self.start(host)
       while (line := node.next_line()) and 'runtime started' not in line.text:
         pass
-
-  def compilations(self) -> list[int]:
-    """Returns how many pieces of a cut each process of the last session has compiled."""
-    logs = pathlib.Path(self._sessions, 'session_latest', 'logs')
-    texts = (file.read_text() for file in logs.glob('worker-*.err'))
-    return [text.count('Compiling jit(piece)') for text in texts]
 
 
 if __name__ == '__main__':
