@@ -22,7 +22,8 @@ from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _axes, _branches, _slices, _swaps
 
-Stage = Callable[..., Sequence[Any]]  # `(port, *inputs) -> outputs`
+# `(port, inputs) -> outputs`. It may empty the list, to free each input after its last use.
+Stage = Callable[[Any, list[Any]], Sequence[Any]]
 
 
 def cut_at_collectives(
@@ -42,7 +43,9 @@ def cut_at_collectives(
     count: the number of workers.
 
   Returns:
-    `(port, *arguments) -> results`. It donates nothing.
+    `(port, *arguments) -> results`. It donates nothing. Its keyword `release` is a function that
+    it calls once it holds the leaves: drop your references there, and each is freed after its
+    last use.
 
   Raises:
     ValueError: communication that one worker's values decide about, or that is
@@ -67,8 +70,10 @@ def cut_at_collectives(
   program = _program(core.ClosedJaxpr(jaxpr, closed.consts), axis_name, count)
   structure = jax.tree.structure(shapes)
 
-  def run(port, *args):
-    results = program(port, np.int32(port.rank), *jax.tree.leaves(args))
+  def run(port, *args, release=lambda: None):
+    inputs = [np.int32(port.rank), *jax.tree.leaves(args)]
+    release()
+    results = program(port, inputs)
     return structure.unflatten(
       jnp.asarray(x) if isinstance(v, core.Literal) else x
       for x, v in zip(results, jaxpr.outvars, strict=True)
@@ -133,14 +138,15 @@ def _program(closed: Any, axis: str, count: int) -> Stage:
     needed |= last_uses
     stages.insert(0, (stage, inputs, outputs, last_uses))
 
-  def run(port, *args):
+  def run(port, args):
     values = jaxprs.bound(closed, args)
+    args.clear()
+    values = {v: x for v, x in values.items() if v in needed}
     for stage, inputs, outputs, last_uses in stages:
-      values.update(
-        zip(outputs, stage(port, *jaxprs.read(values, inputs)), strict=True)
-      )
+      operands = jaxprs.read(values, inputs)
       for v in last_uses:
         del values[v]
+      values.update(zip(outputs, stage(port, operands), strict=True))
     return jaxprs.read(values, jaxpr.outvars)
 
   return run
@@ -186,7 +192,7 @@ def _compiled(function: Function) -> Stage:
   def piece(*args):
     return function(*args)
 
-  return lambda port, *args: port.compute(piece, *args)
+  return lambda port, args: port.compute(piece, *args)
 
 
 def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
@@ -200,7 +206,7 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
 
   by_slices = functools.cache(lambda mesh: _slices.swapper(eqns, count, mesh))
 
-  def stage(port, *operands):
+  def stage(port, operands):
     def send(*operands):
       if port.is_multi_process:
         return by_slices(port.mesh)(port, *operands)
@@ -219,30 +225,36 @@ def _while(eqn: Any, axis: str, count: int) -> Stage:
   test, body = (_program(x, axis, count) for x in jaxprs.while_programs(eqn))
   communicates = _communicates(eqn, axis)
 
-  def stage(port, *args):
-    def goes_on(constants, carry):
-      return bool(port.arrived(test(port, *constants, *carry)[0]))
+  def stage(port, args):
+    of_test, of_body, carry = jaxprs.while_operands(eqn, args)
+    args.clear()
 
-    def iterate(*args):
-      of_test, of_body, carry = jaxprs.while_operands(eqn, args)
+    def goes_on():
+      return bool(port.arrived(test(port, [*of_test, *carry])[0]))
+
+    def iterate():
       while True:
-        carry = body(port, *of_body, *carry)
-        if not goes_on(of_test, carry):
+        inputs = (
+          port.arrived([*of_body, *carry])
+          if communicates
+          else [*of_body, *carry]
+        )
+        carry.clear()
+        carry.extend(body(port, inputs))
+        if not goes_on():
           return carry
 
-    of_test, _, carry = jaxprs.while_operands(eqn, args)
-    if not goes_on(of_test, carry):
+    if not goes_on():
       return carry
-    if communicates:
-      return port.exchange(iterate, args, len(carry))
-    return iterate(*args)
+    outputs = len(carry)
+    return port.exchange(iterate, (), outputs) if communicates else iterate()
 
   return stage
 
 
 def _cond(eqn: Any, axis: str, count: int) -> Stage:
   branches = [_program(x, axis, count) for x in jaxprs.inner(eqn)]
-  return lambda port, i, *args: branches[int(port.arrived(i))](port, *args)
+  return lambda port, args: branches[int(port.arrived(args.pop(0)))](port, args)
 
 
 def _scan(eqn: Any, axis: str, count: int) -> Stage:
@@ -251,13 +263,13 @@ def _scan(eqn: Any, axis: str, count: int) -> Stage:
   rows_at = _compiled(lambda i, *xs: [x[i] for x in xs])
   stack = _compiled(lambda *ys: [jnp.stack(y) for y in zip(*ys, strict=True)])
 
-  def stage(port, *args):
+  def stage(port, args):
     constants, carry, xs = jaxprs.scan_operands(eqn, args)
     ys = {}
     for i in steps:
-      results = body(port, *constants, *carry, *rows_at(port, i, *xs))
+      results = body(port, [*constants, *carry, *rows_at(port, [i, *xs])])
       carry, ys[i] = results[: len(carry)], results[len(carry) :]
-    return [*carry, *stack(port, *(ys[i] for i in sorted(ys)))]
+    return [*carry, *stack(port, [ys[i] for i in sorted(ys)])]
 
   return stage
 

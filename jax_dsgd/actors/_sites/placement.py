@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import ipaddress
 import math
+import os
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -15,6 +16,9 @@ _NODE = 'ray.io/node-id'
 _SLICE = 'ray.io/tpu-slice-name'
 _REFRESH_SECONDS = 5.0
 _TOKEN = {'memory': 2**20}  # A placement group must reserve something.
+# By default, glibc reuses freed leaves of a few MB so badly that a site on CPUs takes three
+# times the memory of its arrays. So map them one by one, in huge pages.
+_MALLOC = 'glibc.malloc.mmap_threshold=2097152:glibc.malloc.hugetlb=1'
 
 
 class Placement:
@@ -65,7 +69,10 @@ class Placement:
     resources = self.resources[site]
     options = connection.actor_options(resources)
     # Only results that the driver needs come from a site: small ones may go inline.
-    del options['runtime_env']['env_vars']['RAY_max_direct_call_object_size']
+    variables = options['runtime_env']['env_vars']
+    del variables['RAY_max_direct_call_object_size']
+    if variables.get('JAX_PLATFORMS') == 'cpu':
+      variables['GLIBC_TUNABLES'] = os.environ.get('GLIBC_TUNABLES', _MALLOC)
     selector = {_NODE: f'!in({",".join(sorted(excluded))})'} if excluded else {}
     if self._hosts == 1:
       return [

@@ -115,11 +115,14 @@ class Stepper:
     model = {name: row[name] for name in self._learner.shapes}
     if self._point:
       model['params'] = port.compute(self._point, row['params'], row['state'])
-    (gradients, others), is_finite = self._gradient_at(model, data, port)
+    gradient, is_finite = self._gradient_at(model, data, port)
+    gradient = list(
+      gradient
+    )  # The update empties it, to free the gradient early.
     if self._absent:
-      gradients = self._with_absent(gradients, port.arrived(model), step)
+      gradient[0] = self._with_absent(gradient[0], port.arrived(model), step)
     del model
-    arguments = self.frozen, row, data, (gradients, others)
+    arguments = self.frozen, row, data, gradient
     update = self.cut(self._members).update
 
     # Nothing has been sent yet, so a bad gradient harms no other site.
@@ -131,7 +134,7 @@ class Stepper:
           f'the gradient is not finite at step {step + 1}'
         )
 
-    row, loss = update(port, *arguments)
+    row, loss = update(port, *arguments, release=gradient.clear)
     loss = float(port.arrived(loss))
     if not (np.isfinite(loss) or self._skips):
       raise FloatingPointError(f'the loss is not finite at step {step + 1}')
