@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging as python_logging
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -38,29 +38,38 @@ def final_loss(
 ) -> tuple[float, float]:
   """Returns the test loss, and the mean number of members."""
   absences = [(x, round(a * steps), round(b * steps)) for x, a, b in outages]
+
+  @contextlib.contextmanager
+  def trained(folder, stop):
+    with (
+      actors.Sites(lambda: of_config, actors.Emulated(absences)) as sites,
+      checkpoint.Checkpoints(folder) as checkpoints,
+    ):
+      sites.start(checkpoints)
+      sites.advance(stop)
+      yield sites
+
   with tempfile.TemporaryDirectory() as folder:
-    for stop in [*(round(x * steps) for x in resumes), steps]:
-      with contextlib.ExitStack() as stack:
-        sites = actors.Sites(lambda: of_config, actors.Emulated(absences))
-        stack.enter_context(sites)
-        sites.start(stack.enter_context(checkpoint.Checkpoints(folder)))
-        sites.advance(stop)
-        if stop == steps:
-          trace, _ = sites.measured()
-          return sites.evaluate()['test_loss'], trace.steps.sum() / steps
+    for fraction in resumes:
+      with trained(folder, round(fraction * steps)) as sites:
         sites.checkpoint(wait=True)
-  raise AssertionError
+    with trained(folder, steps) as sites:
+      trace, _ = sites.measured()
+      return sites.evaluate()['test_loss'], trace.steps.sum() / steps
 
 
-def table(seeds: Sequence[int], **fields: Any) -> reporting.Table:
+def table(
+  seeds: Sequence[int], methods: Iterable[str], **fields: Any
+) -> reporting.Table:
   """Runs each method undisturbed, with outages and with resumes."""
   rows, members = [], []
-  for method in base.METHODS:
+  for method in methods:
     losses = []
     for seed in seeds:
       config = loading.read(loading.load('methods'), method)
       loading.override(config, {'runtime': 'ray', 'seed': seed, **fields})
-      run = learner.of_config(config.to_dict()), config.steps
+      settings: Any = config.to_dict()
+      run = learner.of_config(settings), settings['steps']
       churned, mean = final_loss(*run, outages=OUTAGES)
       members.append(mean)
       resumed, _ = final_loss(*run, resumes=RESUMES)
@@ -87,7 +96,7 @@ def main(argv: Sequence[str]) -> None:
   python_logging.getLogger('jax_dsgd.actors').setLevel('ERROR')
   with tempfile.TemporaryDirectory() as folder:
     start_up.cache_compilations(folder)
-    table(list(range(flags.FLAGS.seeds))).show()
+    table(list(range(flags.FLAGS.seeds)), base.METHODS).show()
 
 
 if __name__ == '__main__':

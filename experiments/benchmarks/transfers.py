@@ -240,7 +240,7 @@ def tables(
   rows = [
     {
       'Model': case.split(':')[0],
-      Column('Sites', '', 'd'): int(case.split(':')[1]),
+      Column('Sites', '', '.0f'): int(case.split(':')[1]),
       Column('Round', 's', '.1f'): x['round'],
       in_models('Checkpoint'): x['checkpoint'] / x['model'],
       in_rounds('Its pause'): x['checkpoint_pause'] / x['round'],
@@ -284,7 +284,7 @@ def tables(
     f"Not run: distilgpt2's ratios times the size in float32, at {MBIT} Mbit/s."
   )
   yield reporting.Table(
-    'sites_on_paper', 'transfers', rows, kind='simulated', note=note
+    'sites_on_paper', 'transfers', rows, kind='computed', note=note
   )
 
 

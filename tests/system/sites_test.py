@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import tempfile
 import time
 
@@ -17,7 +18,7 @@ import pytest
 from jax_dsgd import actors
 from jax_dsgd.trainer.config import loading
 from jax_dsgd.trainer.results import metrics
-from tests.system.ray_test import started, until
+from tests.system.ray_test import session, started, until
 
 pytest.importorskip('ray')
 pytestmark = [pytest.mark.multihost, pytest.mark.slow]
@@ -241,6 +242,28 @@ def test_a_site_waits_for_a_machine_of_its_own(tmp_path, ray_on_loopback):
   assert 'site 1 moves to a machine that is idle' in run_alone(
     tmp_path, on_machines
   )
+
+
+def test_a_node_comes_back_after_its_raylet_has_ended(
+  tmp_path, ray_on_loopback
+):
+  with socket.create_server(('127.0.0.1', 0)) as free:
+    port = free.getsockname()[1]
+  words = ['-m', 'jax_dsgd.trainer', 'node', '--head', f'--port={port}']
+  words += ['--node-ip-address=127.0.0.1', '--num-cpus=0']
+  with started(tmp_path, *words) as (process, log):
+    until(lambda: 'block forever' in log.read_text(), log)
+    commands = session(process.pid).items()
+    (raylet,) = (
+      pid for pid, x in commands if x.split('\0')[0].endswith('raylet')
+    )
+    os.kill(raylet, signal.SIGTERM)  # `ray start --block` ignores this.
+    until(lambda: log.read_text().count('block forever') == 2, log)
+    process.terminate()
+  assert process.returncode == 0
+  with started(tmp_path, *words, '--no-such-flag') as (process, log):
+    pass
+  assert process.returncode == 2 and 'No such option' in log.read_text()
 
 
 def late_machine():

@@ -8,10 +8,8 @@ peer. The driver then kills all its actors, requests new ones, and aborts the qu
 from __future__ import annotations
 
 import collections
-import dataclasses
 import functools
 import logging
-import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -23,36 +21,11 @@ from jax_dsgd.actors._sites import host, roster, stepper, transfers
 from jax_dsgd.actors._sites.learner import Learner
 from jax_dsgd.actors._sites.links import Deliver
 from jax_dsgd.actors._sites.placement import Placement
+from jax_dsgd.actors._sites.remote import DiedError, Remote
 from jax_dsgd.actors._sites.site import Failure, Identity, Report
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 _HEARTBEAT = 0.5  # seconds
-_PIECE_MARGIN = 10.0  # seconds that a piece of state has, besides the timeout
-
-
-class _DiedError(Exception):
-  """An actor, or the node with its result, is gone."""
-
-
-@dataclasses.dataclass
-class _Actor:
-  """The driver's record of one site. Lists have one item per process.
-
-  Times are those of `time.monotonic`.
-  """
-
-  handles: list[Any]
-  group: Any  # Its placement group; None for one process
-  excluded: frozenset[str]  # the nodes that were full when it was requested
-  where: list[Any]  # The references to its first answers
-  loading: list[Any]
-  nodes: Sequence[str] = ()  # once it is placed
-  loaded: Identity | Exception | None = None
-  heartbeat: list[Any] | None = None  # The references to a status in flight
-  status: host.Status = host.Status(0, False, frozenset())
-  heard: float = math.inf  # when it last answered a heartbeat
-  progressed: float = math.inf  # when it last showed progress
-  is_dismissed: bool = False
 
 
 class RayLauncher(connection.Connection):
@@ -108,7 +81,7 @@ class Actors(roster.Roster):
     self._timeout = timeout
     self._processes = processes
     self._waiting: connection.Waiting | None = None
-    self._actors: dict[int, _Actor] = {}
+    self._actors: dict[int, Remote] = {}
     self._due: dict[int, float] = {}  # when each lost site is requested again
     for index in range(len(devices)):
       self._start(index)
@@ -147,9 +120,9 @@ class Actors(roster.Roster):
         index = running.pop(ref)
         actors[index].progressed = time.monotonic()
         try:
-          results[index] += self._get([ref])
+          results[index] += actors[index].get([ref])
           has_failed = isinstance(results[index][-1], Failure)
-        except _DiedError:
+        except DiedError:
           lost[index] = 'died'
         except jax.errors.JaxRuntimeError as error:  # Such as a failed GPU
           lost[index] = f'failed with {stepper.described(error)}'
@@ -173,7 +146,7 @@ class Actors(roster.Roster):
 
   def shelves(self, site: int) -> list[transfers.Endpoint]:
     actor = self._actors[site]
-    return [self._endpoint(site, actor, x) for x in actor.handles]
+    return [actor.endpoint(x, self._timeout) for x in actor.handles]
 
   def move_one(self) -> int | None:
     crowded = self._placement.full(self._taken(), over=1)
@@ -241,9 +214,11 @@ class Actors(roster.Roster):
       x.load.remote(*job, (i, len(handles)), where[0])
       for i, x in enumerate(handles)
     ]
-    self._actors[index] = _Actor(handles, group, excluded, where, loading)
+    self._actors[index] = Remote(
+      self._ray, handles, group, excluded, where, loading
+    )
 
-  def _check_loading(self, index: int, actor: _Actor) -> None:
+  def _check_loading(self, index: int, actor: Remote) -> None:
     """Polls a site that is starting, and sets `loaded` once it is ready or has failed."""
     try:
       if not actor.nodes and not self._place(index, actor):
@@ -252,24 +227,24 @@ class Actors(roster.Roster):
       done, _ = self._ray.wait(
         actor.loading, num_returns=len(actor.loading), timeout=0
       )
-      if len(results := self._get(done)) == len(actor.loading):
+      if len(results := actor.get(done)) == len(actor.loading):
         numbers = [number for number, _ in results]
         by_number = dict(zip(numbers, actor.handles, strict=True))
         actor.handles = [by_number[x] for x in sorted(numbers)]
         actor.loaded = results[0][1]
       elif time.monotonic() > actor.heard + connection.PREPARATION:
         self.restart(index, 'did not load the job')
-    except _DiedError:
+    except DiedError:
       self.restart(index, 'died')
     except Exception as error:  # Whatever the user's code has raised there
       text = ' '.join(str(error).split())
       actor.loaded = ValueError(f'on site {index}: {text or repr(error)}')
       actor.loaded.__cause__ = error
 
-  def _place(self, index: int, actor: _Actor) -> bool:
+  def _place(self, index: int, actor: Remote) -> bool:
     """Returns whether a site has its machines now. Waiting for them has no timeout."""
     full = self._placement.full(self._taken())
-    places = self._get(actor.where) if self._is_ready(actor.where) else []
+    places = actor.get(actor.where) if actor.is_ready(actor.where) else []
     if (
       actor.excluded - full
       and not places
@@ -288,7 +263,7 @@ class Actors(roster.Roster):
 
   def _hung(
     self,
-    actors: Mapping[int, _Actor],
+    actors: Mapping[int, Remote],
     running: set[int],
     name: str,
     start: float,
@@ -301,8 +276,8 @@ class Actors(roster.Roster):
     hung = {}
     for index, actor in actors.items():
       try:
-        self._listen(actor, may_compile=now < start + connection.PREPARATION)
-      except _DiedError:
+        actor.listen(may_compile=now < start + connection.PREPARATION)
+      except DiedError:
         hung[index] = 'died'
       if now > actor.heard + self._timeout:
         # The process is frozen, or the driver cannot reach it.
@@ -321,71 +296,6 @@ class Actors(roster.Roster):
     if awaited and not hung and stalled > limit + 4 * _HEARTBEAT:
       hung[awaited.most_common(1)[0][0]] = f'did not reach its peers {timeout}'
     return hung
-
-  def _listen(self, actor: _Actor, *, may_compile: bool) -> None:
-    """Reads the answers to a heartbeat, and sends the next. Compiling is progress."""
-    if actor.heartbeat and self._is_ready(actor.heartbeat):
-      answers = self._get(actor.heartbeat)
-      status = host.Status(
-        progress=sum(x.progress for x in answers),
-        is_compiling=any(x.is_compiling for x in answers),
-        awaited=frozenset().union(*(x.awaited for x in answers)),
-      )
-      actor.heard = time.monotonic()
-      is_compiling = status.is_compiling and may_compile
-      if is_compiling or status.progress != actor.status.progress:
-        actor.progressed = actor.heard
-      actor.status = status
-      actor.heartbeat = None
-    if actor.heartbeat is None:
-      actor.heartbeat = [
-        x.status.options(concurrency_group='aside').remote()
-        for x in actor.handles
-      ]
-
-  def _endpoint(
-    self, site: int, actor: _Actor, handle: Any
-  ) -> transfers.Endpoint:
-    """Returns the shelf of a process, for use in other threads."""
-    method = handle.shelf.options(concurrency_group='shelf')
-
-    def submit(name, *args):
-      # After the end of a run, a call to Ray would start a new cluster.
-      return None if actor.is_dismissed else method.remote(name, *args)
-
-    def call(name, *args):
-      # Hashing a large state shows no progress.
-      margin = connection.PREPARATION if name == 'manifest' else _PIECE_MARGIN
-      end = time.monotonic() + self._timeout + margin
-      refs = [submit(name, *args)]
-      while not actor.is_dismissed and time.monotonic() < end:
-        if self._ray.wait(refs, timeout=0.2)[0]:
-          try:
-            return self._get(refs)[0]
-          except Exception as error:  # It may be that of the other end.
-            raise transfers.TransferError('a process has failed') from error
-      raise transfers.TransferError(
-        f'site {site} was lost'
-        if actor.is_dismissed
-        else f'a piece did not arrive within the timeout of {self._timeout:g} s'
-      )
-
-    return transfers.Endpoint(call, submit)
-
-  def _is_ready(self, refs: list[Any]) -> bool:
-    return not self._ray.wait(refs, num_returns=len(refs), timeout=0)[1]
-
-  def _get(self, refs: list[Any]) -> list[Any]:
-    """Returns values, or raises what a site raised."""
-    errors = self._ray.exceptions
-    try:
-      return self._ray.get(refs, timeout=connection.PREPARATION)
-    except errors.RayTaskError as error:
-      if isinstance(error.cause, errors.RayError):  # An argument was lost.
-        raise _DiedError from None
-      raise error.cause from error
-    except errors.RayError:
-      raise _DiedError from None
 
 
 def _mail(handle: Any, name: str, *args: Any) -> None:

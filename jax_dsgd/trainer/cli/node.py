@@ -26,6 +26,14 @@ from unittest import mock
 
 from jax_dsgd import actors
 
+# The default and the help of each flag
+FLAGS = {
+  'service': (
+    False,
+    'Print a systemd unit that runs this command at each boot, and exit.',
+  )
+}
+
 _PAUSE = 5.0  # seconds between two nodes
 _WRONG_FLAG = 2  # the exit status of `ray start`
 _SERVICE = """\
@@ -92,17 +100,15 @@ def main() -> None:
     allow_abbrev=False,
   )
   parser.add_argument(
-    '--service',
-    action='store_true',
-    help='Print a systemd unit that runs this command at each boot, and exit.',
+    '--service', action='store_true', help=FLAGS['service'][1]
   )
   arguments, words = parser.parse_known_args()
-  if importlib.util.find_spec('ray') is None:
-    sys.exit("error: ray is not installed: pip install 'jax-dsgd[async]'")
   if not {'--head', '--address'} & {x.partition('=')[0] for x in words}:
     sys.exit('error: node needs --head, or the --address=HOST:PORT of the head')
   if arguments.service:
     print(service(words))
+  elif importlib.util.find_spec('ray') is None:
+    sys.exit("error: ray is not installed: pip install 'jax-dsgd[async]'")
   else:
     sys.exit(supervise(words))
 

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks
 
+ENGINES = ('spmd', 'pipelined', 'replay', 'ray', 'sites')
+
 
 class Type(NamedTuple):
   """The values of a field.
@@ -21,6 +23,24 @@ class Type(NamedTuple):
   text: str
   check: Callable[[str, Any], object]
   per_worker: bool = False
+
+
+class Field(NamedTuple):
+  """A field of a config.
+
+  Attributes:
+    type: its values.
+    default: its value unless set, also in workdirs that are older than the field.
+    meaning: what it does.
+    may_change: whether a run may resume with another value.
+    engines: those that follow it. On the others it must have its default.
+  """
+
+  type: Type
+  default: Any
+  meaning: str
+  may_change: bool = False
+  engines: tuple[str, ...] = ENGINES
 
 
 def _check_bool(where: str, value: Any) -> None:

@@ -1,21 +1,18 @@
-"""The tables of the benchmark of sites, and what it reads from the driver's log."""
+"""The tables of the benchmarks of sites, and what they read from the driver's log."""
 
-from experiments.benchmarks import sites
+import os
+
+import pytest
+
+from experiments.benchmarks import churn, sites, sites_faults, transfers
 
 
 def test_the_tables_have_the_stored_layout(recorded):
+  names = 'faults members lost_steps spread catch_ups test_loss'.split()
   done = {
-    'sites': {
-      'seconds': 3.0,
-      'bytes': 110.0,
-      'ledger': 100.0,
-      'compilations': 6,
-    },
+    'sites': {'seconds': 3.0, 'bytes': 110.0, 'ledger': 100.0},
     'mesh': {'seconds': 2.0, 'bytes': 105.0},
-    'faults': dict.fromkeys(
-      ('faults', 'members', 'lost_rounds', 'unequal', 'test_loss'), 1.0
-    )
-    | {'download': 80.0, 'compilations': 12},
+    'faults': dict.fromkeys(names, 1.0) | {'download': 80.0},
     'undisturbed': {'test_loss': 1.0, 'entries': 10, 'steps': 8},
   }
   for table in sites.tables(done):
@@ -27,12 +24,44 @@ def test_the_tables_have_the_stored_layout(recorded):
 
 def test_a_step_back_over_a_logged_round_counts_as_lost():
   assert len(sites.FAULTS) == 20
-  faults = sites._Faults(None)
-  for line in (
-    'step 40/800  loss 2',
-    'step 43: the members are the sites [0, 2]',
-  ):
-    faults._read(line)
-  assert faults.result['lost_rounds'] == 0
-  faults._read(f'step {40 - sites.PERIOD}: the members are the sites [0]')
-  assert faults.result['lost_rounds'] == 1
+  faults = sites_faults.Faults(None, None, None)
+  faults.read('step 40/800  loss 2')
+  faults.read('step 43: the members are the sites [0, 2]')
+  assert faults.result['lost_steps'] == 0
+  faults.read('step 36: the members are the sites [0]')
+  assert faults.result['lost_steps'] == 4
+
+
+def test_the_text_goes_bad_only_in_the_marked_process(tmp_path):
+  data = sites_faults.text(sequence_length=8, folder=str(tmp_path))
+  (tmp_path / '1').write_text('reader')
+  assert data.inputs[:2].max() < data.outputs
+  (tmp_path / str(os.getpid())).write_text('NaN')
+  assert data.inputs[:2].min() >= data.outputs
+
+
+def test_the_table_on_paper_scales_the_measured_ratios(recorded):
+  case = dict.fromkeys(
+    ('round', 'checkpoint_pause', 'join_pause', 'first_round'), 1.0
+  )
+  case |= {
+    'model': 10,
+    'checkpoint': 30,
+    'join': 22.5,
+    'driver': 40,
+    'site': 100,
+  }
+  for table in transfers.tables({'distilgpt2:2': case}):
+    table.show()
+  # A model of 4 GB takes 16 / 3 minutes at 100 Mbit/s.
+  expected = [16, 32 / 3, 4 / 3, 16e9, 40e9]
+  assert recorded('sites_on_paper').rows[0][1:] == pytest.approx(
+    expected, rel=1e-4
+  )
+
+
+@pytest.mark.slow
+def test_churn_pairs_its_runs():
+  (row,) = churn.table([0], ['smoke'], steps=20).rows
+  _, calm, churned, resumed = row.values()
+  assert max(map(abs, churned + resumed)) < 0.1 * calm[0] and churned != [0]

@@ -30,7 +30,9 @@ def test_help_and_version(console):
   assert '--workdir' not in console('report', '--help')
 
 
-@pytest.mark.parametrize('name', sorted(main.COMMANDS.keys() - {'launch'}))
+@pytest.mark.parametrize(
+  'name', sorted(main.COMMANDS.keys() - {'launch', 'node'})
+)
 def test_the_help_of_a_command_has_an_example(console, name):
   assert f'jax-dsgd {name}' in console(name, '--help')
 
@@ -39,6 +41,7 @@ def test_the_help_of_a_command_has_an_example(console, name):
   ('words', 'message'),
   [
     (['trian'], "did you mean 'train'"),
+    (['node', '--port=1'], 'needs --head'),
     (['launch'], 'needs a command'),
     (['launch', '--processes=0', 'train'], 'at least 1'),
   ],
@@ -46,6 +49,18 @@ def test_the_help_of_a_command_has_an_example(console, name):
 def test_a_wrong_command_gets_one_line(console, words, message):
   with pytest.raises(SystemExit, match=f'^error: .*{message}.*$'):
     console(*words)
+
+
+def test_a_service_runs_the_same_node_and_holds_no_token(console, monkeypatch):
+  monkeypatch.setenv('RAY_AUTH_MODE', 'token')
+  monkeypatch.setenv('RAY_AUTH_TOKEN', 'secret')
+  flags = ['--address=[fe80::1%eth0]:6379', '--resources={"far": 1}']
+  unit = console('node', '--service', *flags)
+  assert 'secret' not in unit and 'Environment=RAY_AUTH_MODE=token' in unit
+  assert (
+    """node '--address=[fe80::1%%eth0]:6379' '--resources={"far": 1}'\n"""
+    in unit
+  )
 
 
 def test_configs_are_listed_and_described(capsys):

@@ -1,0 +1,102 @@
+"""The driver's record of the Ray actors of one site, and how it reads their answers."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from jax_dsgd.actors._shared import connection
+from jax_dsgd.actors._sites import host, transfers
+from jax_dsgd.actors._sites.site import Identity
+
+_PIECE_MARGIN = 10.0  # seconds that a piece of state has, besides the timeout
+
+
+class DiedError(Exception):
+  """An actor, or the node with its result, is gone."""
+
+
+@dataclasses.dataclass
+class Remote:
+  """One site. Lists have one item per process, and times are those of `time.monotonic`."""
+
+  ray: Any
+  handles: list[Any]
+  group: Any  # Its placement group; None for one process
+  excluded: frozenset[str]  # the nodes that were full when it was requested
+  where: list[Any]  # The references to its first answers
+  loading: list[Any]
+  nodes: Sequence[str] = ()  # once it is placed
+  loaded: Identity | Exception | None = None
+  heartbeat: list[Any] | None = None  # The references to a status in flight
+  status: host.Status = host.Status(0, False, frozenset())
+  heard: float = math.inf  # when it last answered a heartbeat
+  progressed: float = math.inf  # when it last showed progress
+  is_dismissed: bool = False
+
+  def is_ready(self, refs: list[Any]) -> bool:
+    """Whether all of these answers have come."""
+    return not self.ray.wait(refs, num_returns=len(refs), timeout=0)[1]
+
+  def get(self, refs: list[Any]) -> list[Any]:
+    """Returns answers, or raises `DiedError` or what the site has raised."""
+    errors = self.ray.exceptions
+    try:
+      return self.ray.get(refs, timeout=connection.PREPARATION)
+    except errors.RayTaskError as error:
+      if isinstance(error.cause, errors.RayError):  # An argument was lost.
+        raise DiedError from None
+      raise error.cause from error
+    except errors.RayError:
+      raise DiedError from None
+
+  def listen(self, *, may_compile: bool) -> None:
+    """Reads the answers to a heartbeat, and sends the next. Compiling is progress."""
+    if self.heartbeat and self.is_ready(self.heartbeat):
+      answers = self.get(self.heartbeat)
+      status = host.Status(
+        progress=sum(x.progress for x in answers),
+        is_compiling=any(x.is_compiling for x in answers),
+        awaited=frozenset().union(*(x.awaited for x in answers)),
+      )
+      self.heard = time.monotonic()
+      is_compiling = status.is_compiling and may_compile
+      if is_compiling or status.progress != self.status.progress:
+        self.progressed = self.heard
+      self.status = status
+      self.heartbeat = None
+    if self.heartbeat is None:
+      self.heartbeat = [
+        x.status.options(concurrency_group='aside').remote()
+        for x in self.handles
+      ]
+
+  def endpoint(self, handle: Any, timeout: float) -> transfers.Endpoint:
+    """Returns the shelf of a process, for use in other threads."""
+    method = handle.shelf.options(concurrency_group='shelf')
+
+    def submit(name, *args):
+      # After the end of a run, a call to Ray would start a new cluster.
+      return None if self.is_dismissed else method.remote(name, *args)
+
+    def call(name, *args):
+      # Hashing a large state shows no progress.
+      margin = connection.PREPARATION if name == 'manifest' else _PIECE_MARGIN
+      end = time.monotonic() + timeout + margin
+      refs = [submit(name, *args)]
+      while not self.is_dismissed and time.monotonic() < end:
+        if self.ray.wait(refs, timeout=0.2)[0]:
+          try:
+            return self.get(refs)[0]
+          except Exception as error:  # It may be that of the other end.
+            raise transfers.TransferError('a process has failed') from error
+      raise transfers.TransferError(
+        'the site was lost'
+        if self.is_dismissed
+        else f'a piece did not arrive within the timeout of {timeout:g} s'
+      )
+
+    return transfers.Endpoint(call, submit)

@@ -1,0 +1,55 @@
+"""The fields of a config that say how it runs on Ray. They are part of `schema.FIELDS`."""
+
+from __future__ import annotations
+
+from jax_dsgd.trainer.config import kinds
+from jax_dsgd.trainer.config.kinds import Field
+
+FIELDS = {
+  'address': Field(
+    kinds.TEXT,
+    'local',
+    'On Ray: `HOST:PORT` of a cluster, `auto`, or `local` to start one on loopback.',
+    may_change=True,
+  ),
+  'resources': Field(
+    kinds.RESOURCES,
+    None,
+    "On Ray: what each worker requests, such as `{'GPU': 1}`; by default an accelerator per "
+    'shard if there are any. Sites may have a list, with one such dict each.',
+    may_change=True,
+  ),
+  'timeout': Field(
+    kinds.POSITIVE,
+    120.0,
+    'On Ray: the seconds per task, step or exchange, without compilation, after which an actor '
+    'is restarted.',
+    may_change=True,
+  ),
+  'restarts': Field(
+    kinds.NATURAL,
+    10,
+    'On Ray: how often each actor may be restarted. For a site, only losses in a row count.',
+    may_change=True,
+  ),
+  'min_sites': Field(
+    kinds.COUNT,
+    None,
+    'Across sites: the minimum number of sites. Training pauses while fewer are connected. By '
+    'default it starts with all, and continues with any number.',
+    may_change=True,
+  ),
+  'hosts': Field(
+    kinds.COUNT,
+    1,
+    'Across sites: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.',
+    may_change=True,
+  ),
+  'whole_state': Field(
+    kinds.BOOL,
+    None,
+    'Across sites: whether checkpoints hold the state of every site, for a bit-exact resume. '
+    'By default a new run saves what a joiner copies, and a resumed one continues as before.',
+    may_change=True,
+  ),
+}
