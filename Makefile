@@ -70,10 +70,11 @@ durations: install
 	@touch $@
 
 # transformers and peft check our exports. They need another version of tokenizers than the pins.
-.venv-torch/installed: constraints/torch.txt
+.venv-torch/installed: constraints/torch.txt constraints/templates.txt
 	@echo "test-slow: $(PYTHON) makes .venv-torch from constraints/torch.txt"
 	@$(PYTHON) -m venv --clear .venv-torch
 	@.venv-torch/bin/python -m pip install -qq --disable-pip-version-check -r constraints/torch.txt
+	@.venv-torch/bin/python -m pip install -qq --disable-pip-version-check --no-deps -r constraints/templates.txt
 	@touch $@
 
 docs: .venv/docs

@@ -16,7 +16,7 @@ import numpy as np
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data import arrays as own_arrays
-from jax_dsgd.trainer.data import datasets, svmlight, tables
+from jax_dsgd.trainer.data import compression, datasets, svmlight, tables
 
 __all__ = ('arrays', 'libsvm')
 
@@ -44,7 +44,8 @@ def arrays(
   An `.npz` file has the arrays `inputs` and `targets`, or `x_train` and
   `y_train` as those of Keras. It may have `test_inputs` and `test_targets`
   (`x_test`, `y_test`), and `clients`; see `from_arrays`. A table (`.csv`,
-  `.tsv`, `.txt`) has one example per line. Columns of text are one-hot encoded.
+  `.tsv`, `.txt`) has one example per line, and may be compressed.
+  Columns of text are one-hot encoded.
 
   Args:
     path: the file, local or `gs://...`.
@@ -78,10 +79,8 @@ def arrays(
   try:
     with file.open('rb') as stream:
       if file.suffix.lower() != '.npz':
-        checks.fits_in_memory('the table', 6 * stream.seek(0, os.SEEK_END))
-        stream.seek(0)
         inputs, targets, notes = tables.read(
-          stream.read(),
+          compression.whole(stream, 'the table', 6),
           tables.Options(**options),
           target=target,
           regression=regression,
@@ -160,7 +159,9 @@ def libsvm(
 
 def _existing(path: str) -> pathlib.Path:
   """Returns the path of a file of a known kind."""
-  if paths.of(path).suffix.lower() not in ('.npz', '.csv', '.tsv', '.txt'):
+  name = paths.of(path).name.lower()
+  is_table = compression.plain_name(name).endswith(('.csv', '.tsv', '.txt'))
+  if not (is_table or name.endswith('.npz')):
     raise ValueError(
       f'arrays: path must end in .npz, .csv, .tsv or .txt, got {path!r}'
     )

@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import lzma
+import io
 import math
-import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import delimited
-
-_UNPACK_BY_MAGIC = {
-  b'\x1f\x8b': gzip.decompress,
-  b'BZh': bz2.decompress,
-  b'\xfd7zXZ': lzma.decompress,
-}
+from jax_dsgd.trainer.data import compression, delimited
 
 
 class Examples(NamedTuple):
@@ -41,7 +32,8 @@ def parse(content: bytes) -> Examples:
   [3]
   """
   labels, rows, indices, values = [], [], [], []
-  lines, _ = delimited.decode(_unpacked(content))
+  content = compression.whole(io.BytesIO(content), 'the file', 6)
+  lines, _ = delimited.decode(content)
   for number, line in enumerate(lines, 1):
     words = line.partition('#')[0].split()
     if not words:
@@ -73,16 +65,6 @@ def dense(files: Sequence[Examples]) -> list[np.ndarray]:
     matrix[examples.rows, np.array(examples.indices) - first] = examples.values
     matrices.append(matrix)
   return matrices
-
-
-def _unpacked(content: bytes) -> bytes:
-  for magic, unpack in _UNPACK_BY_MAGIC.items():
-    if content.startswith(magic):
-      try:
-        return unpack(content)
-      except (EOFError, OSError, lzma.LZMAError, zlib.error) as error:
-        raise ValueError(f'truncated or damaged archive ({error})') from None
-  return content
 
 
 def _entries(words: Sequence[str]) -> dict[int, float]:

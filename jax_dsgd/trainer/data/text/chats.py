@@ -1,198 +1,203 @@
-"""Encodes a chat through its tokenizer's template, with the assistant's turns as targets."""
+"""Encodes chats through their tokenizer's template, with the assistant's turns as targets."""
 
 from __future__ import annotations
 
-import datetime
+import bisect
+import contextlib
 import functools
+import itertools
 import json
+import operator
 import os
 import re
-import unicodedata
-from collections.abc import Callable
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.data.text import tokenization
+from jax_dsgd.trainer.data.text import messages, templates, tokenization
 
-Message = dict[str, Any]
+Chat = messages.Chat
 
-ROLES = ('system', 'developer', 'user', 'assistant', 'tool')
-_SHAREGPT_ROLES = {'human': 'user', 'gpt': 'assistant'}
-_STAND_IN = {'role': 'assistant', 'content': '\U0010fffd'}  # Private use
-# With today's date, a run would have other tokens when it resumes.
-_DATE = datetime.datetime(2025, 1, 1)
+_AT_ONCE = 2**19  # characters that are encoded in parallel
 
 
-class Chat(NamedTuple):
-  """The messages of a record, the first that may be a target, and the tools."""
+class Encoded(NamedTuple):
+  """A chat as tokens.
 
-  messages: list[Message]
-  first_target: int = 0
-  tools: Any = None
+  Attributes:
+    ids: those of transformers' `apply_chat_template`, with `~id` for no target.
+    ends: the ids that end its turns; None stands for a turn without such a token.
+    lost: the kinds of what the template has left out, such as 'tool calls'.
+  """
+
+  ids: list[int]
+  ends: set[int | None]
+  lost: list[str]
 
 
-def of_columns(values: list[Any], tools: Any) -> Chat:
-  """Returns the chat of a list of messages, or of those of prompt and completion."""
-  *prompt, completion = ([*map(_message, _from_json(x))] for x in values)
-  before = prompt[0] if prompt else []
-  return Chat(before + completion, len(before), _from_json(tools or []) or None)
+class Encoder(contextlib.AbstractContextManager):
+  """Runs a tokenizer's template in another process, which starts with the first chat."""
+
+  def __init__(self, tokenizer: tokenization.Tokenizer):
+    self._tokenizer = tokenizer
+    self._process: Any = None
+    special = (
+      x for x, i in tokenizer.vocabulary.items() if i in tokenizer.special
+    )
+    self._special = functools.cache(lambda: _any_of(special))
+    # The text between a special token and a turn is nearly always the same.
+    self._encode = functools.lru_cache(16)(
+      lambda x: tokenizer.encode_batch([x])[0]
+    )
+
+  def __exit__(self, *exception: object) -> None:
+    if self._process is not None:
+      self._process.kill()
+      self._process.communicate()
+
+  def encode(self, chats: Sequence[tuple[Chat, str]]) -> Iterator[Encoded]:
+    """Encodes chats, each with its place for errors. Use all results before the next call."""
+    pending, size = [], 0
+    for i, found in enumerate(self._rendered(chats)):
+      pending.append(found)
+      size += len(found[0])
+      if size >= _AT_ONCE or i == len(chats) - 1:
+        for (text, spans, lost, _), ids in zip(
+          pending, self._ids(pending), strict=True
+        ):
+          yield Encoded(*self._masked(text, spans, ids), lost)
+        pending, size = [], 0
+
+  def _rendered(self, chats: Sequence[tuple[Chat, str]]) -> Iterator[list[Any]]:
+    """Yields the result of `templates.Renderer.rendered` for each chat, and its place."""
+    if not chats:
+      return
+    process = self._process or self._start(chats[0][1])
+    batch = [json.dumps(chat[:3], default=str) for chat, _ in chats]
+    with contextlib.suppress(BrokenPipeError):  # Its status says why.
+      print(json.dumps(batch), file=process.stdin, flush=True)
+    for _, where in chats:
+      line = process.stdout.readline()
+      answer = (
+        json.loads(line) if line.endswith('\n') else _ended(process.wait())
+      )
+      if isinstance(answer, str):
+        raise ValueError(f'{where}: {answer}')
+      yield [*answer, where]
+
+  def _start(self, where: str) -> Any:
+    settings = self._tokenizer.settings
+    if not settings.get('chat_template'):
+      raise ValueError(
+        f'{where}: messages need a tokenizer with a chat template: take an instruct model, '
+        'or set `tokenizer` to one, or to a folder with a chat_template.jinja'
+      )
+    extras.require_module('jinja2', 'lm')
+    extras.require_version('jinja2', '3.1.6')  # Earlier sandboxes have holes.
+    self._process = subprocess.Popen(
+      [sys.executable, '-P', templates.__file__],
+      env=os.environ | {'PYTHONPATH': os.pathsep.join(filter(None, sys.path))},
+      stdin=subprocess.PIPE,
+      stdout=subprocess.PIPE,
+      text=True,
+    )
+    used = {k: x for k, x in settings.items() if k.endswith('_token') and x}
+    used['chat_template'] = settings['chat_template']
+    print(json.dumps(used), file=self._process.stdin)
+    return self._process
+
+  def _ids(self, rendered: Sequence[list[Any]]) -> list[list[int]]:
+    try:
+      return self._tokenizer.encode_batch([x[0] for x in rendered])
+    except ValueError as error:
+      if len(rendered) == 1:
+        raise ValueError(f'{rendered[0][-1]}: {error}') from None
+    return [self._ids([x])[0] for x in rendered]
+
+  def _masked(
+    self, text: str, spans: Sequence[Sequence[int]], ids: list[int]
+  ) -> tuple[list[int], set[int | None]]:
+    """Makes targets of each turn and the special token after it; returns also these tokens."""
+    tokenizer = self._tokenizer
+    positions, numbers = self._anchors(text, ids)
+
+    def prefix(stop):
+      """Returns how many ids the text up to a position shares with the whole, and has."""
+      i = bisect.bisect_right(positions, stop) - 1
+      first = numbers[i]
+      own = (
+        self._encode(text[positions[i] : stop]) if stop > positions[i] else []
+      )
+      whole = ids[first : first + len(own)]
+      shared = (
+        len(own) if own == whole else tokenization.common_length(own, whole)
+      )
+      return first + shared, first + len(own)
+
+    masked = list(map(operator.invert, ids))
+    ends = set()
+    for start, stop in spans:
+      # A token that spans the turn's start is a target, as with a prompt.
+      first, _ = prefix(start)
+      last, end = _end_of_turn(ids, *prefix(stop), tokenizer)
+      masked[first:last] = ids[first:last]
+      ends.add(end)
+    return masked, ends
+
+  def _anchors(self, text: str, ids: list[int]) -> tuple[list[int], list[int]]:
+    """Returns the positions of special tokens, in the text and in its ids, after a 0.
+
+    No token spans them, so a part of the text can be encoded from there.
+    """
+    tokenizer = self._tokenizer
+    matches = list(self._special().finditer(text))
+    is_special = map(tokenizer.special.__contains__, ids)
+    numbers = list(itertools.compress(itertools.count(), is_special))
+    if [tokenizer.vocabulary[x[0]] for x in matches] != [
+      ids[i] for i in numbers
+    ]:
+      return [0], [0]
+    return [0, *(x.start() for x in matches)], [0, *numbers]
 
 
 def encode(
   chat: Chat, tokenizer: tokenization.Tokenizer
 ) -> tuple[list[int], set[int | None]]:
-  """Returns the ids of transformers' `apply_chat_template`, with `~id` for no target.
+  """Returns the `ids` and `ends` of one chat. For many, use an `Encoder`."""
+  with Encoder(tokenizer) as encoder:
+    (encoded,) = encoder.encode([(chat, 'the chat')])
+  return encoded.ids, encoded.ends
 
-  A turn is the text that changes with its message, and the special token after it.
-  So a template needs no `generation` blocks, and may render the last turn specially.
 
-  Returns:
-    The ids, and those that end turns; None stands for a turn without such a token.
-  """
-  render = _renderer(tokenizer, chat.tools)
-  text = render(chat.messages)
-  (ids,) = tokenizer.encode_batch([text])
-  masked = [~x for x in ids]
-  ends = set()
-  for i, message in enumerate(chat.messages):
-    is_target = message['role'] == 'assistant' and message.get('weight', 1)
-    if i < chat.first_target or not is_target:
-      continue
-    other = render([*chat.messages[:i], _STAND_IN, *chat.messages[i + 1 :]])
-    if other == text:
-      continue
-    start = len(os.path.commonprefix([text, other]))
-    after = os.path.commonprefix([text[start:][::-1], other[start:][::-1]])
-    stop = len(text) - len(after)
-    before, content = tokenizer.encode_batch([text[:start], text[:stop]])
-    # A token that spans the turn's start is a target, as with a prompt.
-    first = tokenization.common_length(before, ids)
-    last, end = _end_of_turn(ids, content, tokenizer)
-    masked[first:last] = ids[first:last]
-    ends.add(end)
-  return masked, ends
+def _any_of(tokens: Iterator[str]) -> re.Pattern[str]:
+  longest_first = sorted(tokens, key=len, reverse=True)
+  return re.compile('|'.join(map(re.escape, longest_first)) or '(?!)')
+
+
+def _ended(status: int) -> str:
+  """Says why the process of a template has ended."""
+  if status == -signal.SIGPROF:
+    return f'the chat template does not end within {templates.SECONDS} s'
+  return f'the chat template has ended its process with the status {status}'
 
 
 def _end_of_turn(
-  ids: list[int], content: list[int], tokenizer: tokenization.Tokenizer
+  ids: list[int], shared: int, length: int, tokenizer: tokenization.Tokenizer
 ) -> tuple[int, int | None]:
-  """Returns the number of ids up to the end of a turn, and its end token."""
-  shared = tokenization.common_length(content, ids)
+  """Returns the number of ids up to the end of a turn, and its end token.
+
+  Args:
+    ids: those of the chat.
+    shared: how many of them the text up to the end of the turn has too.
+    length: how many ids that text has.
+    tokenizer: the tokenizer.
+  """
   for i in range(shared, len(ids)):
     if ids[i] in tokenizer.special:
       return i + 1, ids[i]
-    if i >= len(content) and tokenizer.decode(ids[i : i + 1]).strip():
+    if i >= length and tokenizer.decode(ids[i : i + 1]).strip():
       return i, None
   return len(ids), None
-
-
-def _from_json(value: Any) -> list[Any]:
-  """Returns a list, which a table holds as the text of JSON."""
-  try:
-    parsed = json.loads(value) if isinstance(value, str) else value
-  except (ValueError, RecursionError):
-    parsed = None
-  if not isinstance(parsed, list):
-    raise ValueError(
-      f'messages and tools must be lists, or lists in JSON, got {checks.brief(value)}'
-    )
-  return parsed
-
-
-def _message(value: Any) -> Message:
-  """Returns a message with `role` and `content`, without the nulls that Parquet adds."""
-  fields = value if isinstance(value, dict) else {}
-  message = {key: x for key, x in fields.items() if x is not None}
-  if 'role' not in message and isinstance(message.get('from'), str):
-    role = message.pop('from')
-    message['role'] = _SHAREGPT_ROLES.get(role, role)
-    message['content'] = message.pop('value', None)
-  content = message.get('content', '' if message.get('tool_calls') else None)
-  role = message.get('role')
-  if not (isinstance(role, str) and isinstance(content, str)):
-    raise ValueError(
-      f'a message must have a role and a content of text, got {checks.brief(value)}'
-    )
-  if message.get('weight', 1) not in (0, 1):
-    raise ValueError(f'a weight must be 0 or 1, got {message["weight"]!r}')
-  bare = unicodedata.normalize('NFKC', role).lower().strip(' .:')
-  return message | {'role': bare} if bare in ROLES else message
-
-
-def _renderer(
-  tokenizer: tokenization.Tokenizer, tools: Any
-) -> Callable[[list[Message]], str]:
-  source = tokenizer.settings.get('chat_template')
-  if isinstance(source, list):
-    named = {x['name']: x['template'] for x in source}
-    source = (tools and named.get('tool_use')) or named.get('default')
-  if not source:
-    raise ValueError(
-      'messages need a tokenizer with a chat template: take an instruct model, or set '
-      '`tokenizer` to one, or to a folder with a chat_template.jinja'
-    )
-  extras.require_module('jinja2', 'lm')
-  extras.require_version('jinja2', '3.1.6')  # Earlier sandboxes have holes.
-  tokens = {
-    key: x
-    for key, x in tokenizer.settings.items()
-    if key.endswith('_token') and x
-  }
-
-  def render(messages: list[Message]) -> str:
-    try:
-      return _compiled(source).render(
-        messages=messages,
-        tools=tools,
-        documents=None,
-        add_generation_prompt=False,
-        **tokens,
-      )
-    except Exception as error:  # A template can raise anything.
-      raise ValueError(
-        f'the chat template fails ({type(error).__name__}: {error})'
-      ) from None
-
-  return render
-
-
-@functools.lru_cache(4)
-def _compiled(source: str) -> Any:
-  """Compiles someone else's template in Jinja's sandbox, with what transformers offers it."""
-  from jinja2 import exceptions, sandbox, utils
-
-  def namespace(*args: Any, **values: Any) -> Any:
-    return Namespace(public(dict(*args, **values)))
-
-  def public(values: dict[Any, Any]) -> dict[Any, Any]:
-    # With a name such as `__html__`, a namespace could pose as another object.
-    if any(str(name).startswith('_') for name in values):
-      raise exceptions.SecurityError('a name in a namespace begins with _')
-    return values
-
-  class Namespace(utils.Namespace):
-    def __setitem__(self, name: str, value: Any) -> None:
-      public({name: value})
-      super().__setitem__(name, value)
-
-  def refuse(message: str) -> None:
-    raise ValueError(message)
-
-  environment = sandbox.ImmutableSandboxedEnvironment(
-    trim_blocks=True, lstrip_blocks=True, extensions=['jinja2.ext.loopcontrols']
-  )
-  environment.filters['tojson'] = functools.partial(
-    json.dumps, ensure_ascii=False
-  )
-  environment.globals.update(
-    dict=lambda *args, **values: dict(*args, **values),  # Not the class itself
-    namespace=namespace,
-    raise_exception=refuse,
-    strftime_now=lambda form: _DATE.strftime(form),
-  )
-  # A `generation` block renders its body in a scope of its own.
-  source = re.sub(
-    r'(\{%[-+]?\s*(?:end)?)generation(?=\s*[-+]?%\})', r'\1with', source
-  )
-  return environment.from_string(source)

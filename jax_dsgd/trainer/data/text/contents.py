@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import codecs
-import contextlib
-import gzip
 import io
 import re
 from collections.abc import Iterator
 from typing import IO, Any
 
+from jax_dsgd._internal import checks
+from jax_dsgd.trainer.data import compression
+
 PARQUET = 'Parquet'
 _HEAD = 2**16
+_LONG_LINE = 2**24
 _SIGNATURES = {
   rb'PAR1\x15': PARQUET,
-  rb'PK\x03\x04': 'a ZIP archive, such as a file of Excel, Word or PyTorch',
+  rb'PK\x03\x04': 'a ZIP archive of several files, such as one of Excel, Word or PyTorch',
   rb'\xd0\xcf\x11\xe0': 'a file of Excel or Word',
   rb'%PDF-\d': 'a PDF',
   rb'ARROW1\0': 'an Arrow table',
@@ -28,27 +30,27 @@ _SIGNATURES = {
 _NOT_TEXT = re.compile('[\0\ud800-\udfff]')
 
 
-@contextlib.contextmanager
-def decoded(stream: Any) -> Iterator[IO[str]]:
-  """Opens bytes as text with universal newlines, and leaves them open."""
-  stream = unzipped(stream)
-  is_wide = stream.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-  stream.seek(0)
+def decoded(stream: Any) -> IO[str]:
+  """Opens the unpacked bytes as text with universal newlines. Closing it leaves them open."""
+  start = compression.unpacked(stream).read(2)
+  is_wide = start in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
   encoding = 'utf-16' if is_wide else 'utf-8-sig'
-  text = io.TextIOWrapper(stream, encoding, errors='surrogateescape')
-  try:
-    yield text
-  finally:
-    if not text.closed:
-      text.detach()
+  content = compression.unpacked(stream)
+  return io.TextIOWrapper(content, encoding, errors='surrogateescape')
 
 
-def unzipped(stream: Any) -> Any:
-  """Returns the content of a file from its start, whether or not it is gzipped."""
-  stream.seek(0)
-  is_gzip = stream.read(2) == b'\x1f\x8b'
-  stream.seek(0)
-  return gzip.GzipFile(fileobj=stream, mode='rb') if is_gzip else stream
+def lines(text: IO[str]) -> Iterator[str]:
+  """Yields the lines of a text, and raises `ValueError` before one fills the memory."""
+  parts = []
+  while part := text.readline(_LONG_LINE):
+    parts.append(part)
+    if len(part) < _LONG_LINE or part.endswith('\n'):
+      yield ''.join(parts)
+      parts = []
+    else:
+      checks.fits_in_memory('a line', 6 * _LONG_LINE * len(parts))
+  if parts:
+    yield ''.join(parts)
 
 
 def require_text(text: str, line: int) -> None:
@@ -57,7 +59,7 @@ def require_text(text: str, line: int) -> None:
     line += text.count('\n', 0, bad.start())
     remove = 'remove its NUL bytes, or ' if bad[0] == '\0' else ''
     raise ValueError(
-      f'line {line} is not UTF-8 text: {remove}save the file as UTF-8, plain or with gzip'
+      f'line {line} is not UTF-8 text: {remove}save the file as UTF-8'
     )
 
 
@@ -68,8 +70,7 @@ def head(stream: IO[bytes]) -> str:
 
 
 def binary_format(stream: IO[bytes]) -> str | None:
-  """Describes a format that has a signature; None for any other."""
-  stream.seek(0)
+  """Describes the format that the next bytes are the signature of; None for any other."""
   start = stream.read(32)
   return next((x for y, x in _SIGNATURES.items() if re.match(y, start)), None)
 

@@ -44,6 +44,8 @@ class Corpus(datasets.Dataset):
       up to 0.2.0 has saved the corpus.
     document_mask: whether `~id` stands for the first input of each document.
     is_corrected: whether those releases made other tokens of the same files.
+    is_new: whether release 0.3.0 may have done so; None if it, or an earlier one, has
+      saved the corpus.
   """
 
   tokenizer: tokenization.Tokenizer | None = None
@@ -52,6 +54,7 @@ class Corpus(datasets.Dataset):
   ends: tuple[int, ...] | None = ()
   document_mask: bool = False
   is_corrected: bool = False
+  is_new: bool | None = False
 
   def feed(
     self,
@@ -117,6 +120,7 @@ class Corpus(datasets.Dataset):
       'fingerprint': self.fingerprint,
       'sources': self.client_names,
       'ends': self.ends,
+      'is_new': self.is_new,
       'tokenizer': tokenizer
       and {'definition': tokenizer.definition, 'settings': tokenizer.settings},
     }
@@ -150,7 +154,7 @@ def text(
     test_path: the test files, like `path`.
     column: the name of the text or the messages in a record, or those of a prompt,
       which is masked, and its completion. The default is `('prompt', 'completion')`
-      if both exist, else `'text'`, else `'messages'`.
+      if both exist, else `'text'`, `'messages'`, Alpaca's columns, or the one with chats.
     stride: the distance of training windows; 0 for `sequence_length`.
     vocabulary: the vocabulary size; 0 for that of the tokenizer or token files.
     document_mask: whether attention stays inside each document or record.
@@ -208,7 +212,10 @@ def text(
 
   names = tuple(entry.name for entry in entries)
   summary = _summary(names, len(files), train, test, outputs, skipped)
-  for line in (summary, *remarks, *packing.remarks(notes, length)):
+  remarks += [*sources.other_splits(entries), *packing.remarks(notes, length)]
+  if path and notes[0].first:
+    remarks.append(f'the first record, with its ⟦targets⟧: {notes[0].first}')
+  for line in (summary, *remarks):
     readers.print_once(line)
   return _corpus(
     windows.Windows(train, length, stride),
@@ -220,6 +227,7 @@ def text(
     ends=tuple(sorted({end for x in notes for end in x.ends})),
     document_mask=document_mask,
     is_corrected=any(x.is_corrected for x in notes),
+    is_new=any(x.is_new for x in notes),
   )
 
 
@@ -241,6 +249,7 @@ def described(folder: paths.PathLike) -> Corpus | None:
       tokenizer=tokenizer and tokenization.Tokenizer(**tokenizer),
       fingerprint=description['fingerprint'],
       ends=None if ends is None else tuple(ends),
+      is_new=description.get('is_new'),
     )
   except (ValueError, KeyError, TypeError, RecursionError) as error:
     raise ValueError(f'{file} is damaged ({error})') from None

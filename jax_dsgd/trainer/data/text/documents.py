@@ -7,13 +7,19 @@ import fnmatch
 import os
 import pathlib
 import re
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import ownership
-from jax_dsgd.trainer.data.text import cache, chats, contents, records
+from jax_dsgd.trainer.data import compression
+from jax_dsgd.trainer.data.text import (
+  cache,
+  columns,
+  contents,
+  messages,
+  records,
+)
 
 Column = records.Column
 
@@ -38,24 +44,35 @@ _READERS = {
 _IN_FOLDERS = re.compile(
   r'\.((txt|md|rst|jsonl|ndjson)(\.gz)?|json\.gz|parquet)$', re.IGNORECASE
 )
+# What a folder gives that has none of these but a README; the Hub's own files are no data.
+_IN_OTHER_FOLDERS = re.compile(
+  r'(?!(dataset_(info|infos|dict)|state)\.json$).*\.(txt|md|rst|jsonl|ndjson|json|csv|tsv|parquet)'
+)
+_VERSION = 2  # of `inspect`
 
 
 class Document(NamedTuple):
   """A text in consecutive blocks, its prompt if it is a completion, and its place.
 
   A chat is a prompt without a text.
+
+  Attributes:
+    remark: what a user should know about the columns of its file.
+    is_new: whether release 0.3.0 may have read it differently.
   """
 
   blocks: Iterable[str]
-  prompt: str | chats.Chat | None = None
+  prompt: str | messages.Chat | None = None
   where: str = ''
+  remark: str = ''
+  is_new: bool = False
 
 
 def kind(file: pathlib.Path) -> str:
   """Returns the format of a file, by its name."""
   if file == SHAKESPEARE:
     return 'roles'
-  _, suffix = os.path.splitext(file.name.lower().removesuffix('.gz'))
+  _, suffix = os.path.splitext(compression.plain_name(file.name))
   return _KINDS.get(suffix, 'text')
 
 
@@ -66,7 +83,7 @@ def inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
     ValueError: its content cannot be what its name says.
   """
   if paths.is_bucket(file):  # An object is read once per generation.
-    key = ['inspect', str(file), paths.generation(file), column]
+    key = ['inspect', _VERSION, str(file), paths.generation(file), column]
     return tuple(cache.remembered(key, lambda: _inspect(file, column)))
   if file == SHAKESPEARE or not file.is_file():
     return kind(file), None
@@ -77,11 +94,12 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
   named = kind(file)
   with _errors_of(file), file.open('rb') as stream:
     found = contents.binary_format(stream)
-    if found == contents.PARQUET and named == 'parquet':
-      return named, None
+    if found == contents.PARQUET and named != 'tokens':
+      return 'parquet', None
+    if named not in ('tokens', 'parquet'):
+      found = contents.binary_format(compression.unpacked(stream))
     if found:
-      remedy = 'name it .parquet' if found == contents.PARQUET else 'convert it'
-      raise ValueError(f'its content is {found}: {remedy}')
+      raise ValueError(f'its content is {found}: convert or unpack it')
     if named in ('tokens', 'parquet'):
       return named, None
     head = contents.head(stream)
@@ -96,6 +114,12 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
   plain = f'{file} is read as plain text'
   if named == 'table' and not (header or column):
     return 'text', f'{plain}, with its header: for records, set `column`'
+  titles = head.split('\n')[: header.lines - 1] if header else []
+  if named == 'table' and any(re.match(r'(?!sep=)\W*\w', x) for x in titles):
+    return (
+      named,
+      f'{file}: line {len(titles) + 1} is the header, and those above it are skipped',
+    )
   if named == 'text' and (is_json or has_columns):
     content, suffix = ('JSON', 'jsonl') if is_json else ('a table', 'csv')
     return (
@@ -170,13 +194,12 @@ def read(
         found = (
           _roles(stream)
           if read_as == 'roles'
-          else (
-            _document(record, column, where)
-            for record, where in _READERS[read_as](stream, column)
-          )
+          else _documents(_READERS[read_as](stream, column), column)
         )
         for document in tracked(found):
-          yield document._replace(where=f'{file}: {document.where}')
+          remark = document.remark and f'{file}: {document.remark}'
+          where = f'{file}: {document.where}'
+          yield document._replace(where=where, remark=remark)
       done += stream.seek(0, os.SEEK_END)
       progress(done)
 
@@ -214,12 +237,19 @@ def _of_folder(files: list[pathlib.Path]) -> list[pathlib.Path]:
   """Selects the files of a folder that are data."""
   tokens = [x for x in files if kind(x) == 'tokens']
   texts = [x for x in files if _IN_FOLDERS.search(x.name)]
+  if not tokens and all(map(_is_readme, texts)):
+    names = {x: compression.plain_name(x.name) for x in files}
+    texts = [x for x in files if _IN_OTHER_FOLDERS.fullmatch(names[x])]
   # nanoGPT and llm.c leave the text beside its tokens.
   if not texts or any('train' in re.split('[_.-]', x.name) for x in tokens):
     return tokens
   if any(kind(x) != 'text' for x in texts):
-    return [x for x in texts if not x.name.lower().startswith('readme.')]
+    return [x for x in texts if not _is_readme(x)]
   return texts
+
+
+def _is_readme(file: pathlib.Path) -> bool:
+  return file.name.lower().startswith('readme.')
 
 
 @contextlib.contextmanager
@@ -227,12 +257,13 @@ def _errors_of(file: pathlib.Path) -> Iterator[None]:
   """Turns what a damaged file raises into one line with its name."""
   try:
     yield
+  except MemoryError:
+    raise ValueError(f'{file}: its records do not fit in memory') from None
   except (
     ValueError,
     OSError,
-    EOFError,
     NotImplementedError,
-    zlib.error,
+    *compression.ERRORS,
   ) as error:
     raise ValueError(f'{file}: {" ".join(str(error).split())}') from None
 
@@ -252,27 +283,61 @@ def _roles(stream: IO[bytes]) -> Iterator[Document]:
     yield Document([record.partition('\n')[2]])
 
 
-def _document(record: dict[str, Any], column: Column, where: str) -> Document:
-  names = records.columns(list(record), column, where)
-  values = [record[name] for name in names]
-  # A table holds messages as the text of JSON.
-  is_json = names[-1] in records.CHATS and re.match(
-    r'\s*\[\s*\{', str(values[-1])[:99]
-  )
-  if is_json or all(isinstance(x, list) for x in values):
-    try:
-      chat = chats.of_columns(values, record.get(records.TOOLS))
-    except ValueError as error:
-      raise ValueError(f'{where}: {error}') from None
-    return Document((), chat, where)
-  for name, value in zip(names, values, strict=True):
+def _documents(found: records.Records, column: Column) -> Iterator[Document]:
+  """Yields the document of each record. The first decides whether texts may be chats."""
+  has_chats = None
+  for record, where in found:
+    choice = columns.choose(record, column, where)
+    values = [record[name] for name in choice.names]
+    is_first = has_chats is None
+    if is_first:
+      # A completion alone may look like messages, and still be the text to learn.
+      has_chats = messages.is_chat(values[0])
+    # A table holds messages as text.
+    is_named = choice.names[-1] in columns.CHATS
+    is_text = isinstance(values[0], str) and (
+      has_chats or is_named and re.match(r'\s*\[\s*\{', values[0])
+    )
+    is_list = any(isinstance(x, list) for x in values)
+    if (is_text or is_list) and not choice.is_instruction:
+      document = _of_chat(record, values, where)
+      is_new = document.is_new or bool(is_text and not is_named)
+    else:
+      document = _of_texts(choice, values, where)
+      is_new = False
+    # Earlier releases took an empty column rather than the next one.
+    is_new |= not column and [choice] != columns.by_name(*record)[:1]
+    if is_first and not column:
+      is_chat = isinstance(document.prompt, messages.Chat)
+      remark = columns.remark(record, choice, is_chat=is_chat)
+      document = document._replace(remark=remark)
+    yield document._replace(is_new=is_new) if is_new else document
+
+
+def _of_chat(record: dict[str, Any], values: list[Any], where: str) -> Document:
+  others = record.get(columns.TOOLS), record.get(columns.SYSTEM)
+  try:
+    chat = messages.of_columns(values, *others)
+  except (ValueError, RecursionError) as error:
+    raise ValueError(f'{where}: {error}') from None
+  return Document((), chat, where, is_new=not chat.is_plain)
+
+
+def _of_texts(
+  choice: columns.Choice, values: list[Any], where: str
+) -> Document:
+  *prompt, completion = zip(choice.names, values, strict=True)
+  if choice.is_instruction:
+    prompt = [(name, x) for name, x in prompt if not messages.is_empty(x)]
+  for name, value in (*prompt, completion):
     # JSON can escape half of a surrogate pair.
     if not isinstance(value, str) or _has_surrogate(value):
       raise ValueError(
         f'{where}: {name!r} must be Unicode text, got {checks.brief(value)}'
       )
+  joined = ''.join(x + '\n\n' * choice.is_instruction for _, x in prompt)
   return Document(
-    blocks_of(values[-1]), values[0] if names[1:] else None, where
+    blocks_of(completion[1]), joined if values[1:] else None, where
   )
 
 

@@ -20,6 +20,7 @@ from jax_dsgd.trainer.data.text import (
   chats,
   cuts,
   documents,
+  messages,
   packing,
   tokenization,
   windows,
@@ -27,7 +28,9 @@ from jax_dsgd.trainer.data.text import (
 
 Files = Sequence[pathlib.Path]
 _BATCH = 2**20  # Characters that are encoded in parallel
-_VERSION = 2  # Raise it when the same files get other tokens.
+_VERSION = 3  # Raise it when the same files get other tokens.
+_CHATS = 256  # that are rendered at a time
+_SHOWN = 64  # tokens of a first text
 _TAIL = 256  # Characters in which a text's own end token is sought
 
 
@@ -86,6 +89,8 @@ def encode(
   def write(stream, in_words=tokenizer.cuts_words):
     encoder = _Encoder(tokenizer, window, document_mask, in_words)
     encoder.counts['is_corrected'] = 'table' in dict(content[1])
+    # Release 0.3.0 could take a row for the header.
+    encoder.counts['is_new'] = any(map(_is_table, files))
     try:
       with contextlib.closing(
         _read(files, column, content, 'Encoding')
@@ -100,7 +105,9 @@ def encode(
   reading = [tokenizer.definition, tokenizer.settings, window, document_mask]
   file, summary = cache.entry([content, versions, reading], write)
   notes = packing.Notes(
-    **summary.pop('counts'), ends=tuple(summary.pop('ends'))
+    **summary.pop('counts'),
+    ends=tuple(summary.pop('ends')),
+    lost=tuple(summary.pop('lost').items()),
   )
   return windows.Shard(file, dtype, offset=0, notes=notes, **summary)
 
@@ -116,6 +123,7 @@ class _Encoder:
   # The fields of `packing.Notes`
   counts: Any = dataclasses.field(default_factory=collections.Counter)
   ends: set[int | None] = dataclasses.field(default_factory=set)
+  lost: Any = dataclasses.field(default_factory=collections.Counter)
 
   def write(
     self, stream: IO[bytes], found: Iterable[documents.Document], dtype: str
@@ -123,7 +131,7 @@ class _Encoder:
     """Writes the tokens, and returns their number and digest, and the notes."""
     sha = hashlib.sha256()
     size = 0
-    for batch in _batches(x for y in found for x in self._pieces(y)):
+    for batch in _batches(self._all_pieces(found)):
       tokens = array.array('i')
       for piece, ids in zip(
         batch, _encoded(batch, self.tokenizer), strict=True
@@ -134,6 +142,9 @@ class _Encoder:
           if len(part) > room:
             tokens.extend([~0] * room)
           tokens.extend(part)
+          if part and 'first' not in self.counts:
+            shown = part if self.window else part[:_SHOWN]
+            self.counts['first'] = packing.marked(shown, self.tokenizer.decode)
           if self.document_mask and piece.is_first and part:
             tokens[-len(part)] = ~(max(part[0], ~part[0]) + windows.START)
       data = np.asarray(tokens).astype(dtype, copy=False).data
@@ -144,6 +155,7 @@ class _Encoder:
       'size': size,
       'digest': sha.hexdigest(),
       'counts': self.counts,
+      'lost': self.lost,
       'ends': sorted(x for x in self.ends if x is not None),
     }
 
@@ -160,12 +172,46 @@ class _Encoder:
       packing.parts(ids, self.window, self.tokenizer.prefix) if needed else ()
     )
 
-  def _pieces(self, document: documents.Document) -> Iterator[_Piece]:
-    blocks, prompt, where = document
-    if (prompt is not None) != bool(self.window):
+  def _all_pieces(
+    self, found: Iterable[documents.Document]
+  ) -> Iterator[_Piece]:
+    with chats.Encoder(self.tokenizer) as encoder:
+      for is_chat, group in itertools.groupby(
+        map(self._noted, found), lambda x: isinstance(x.prompt, messages.Chat)
+      ):
+        if not is_chat:
+          yield from (x for document in group for x in self._pieces(document))
+        while is_chat and (some := list(itertools.islice(group, _CHATS))):
+          yield from self._of_chats(
+            encoder, [(x.prompt, x.where) for x in some]
+          )
+
+  def _noted(self, document: documents.Document) -> documents.Document:
+    if (document.prompt is not None) != bool(self.window):
       raise ValueError(
-        f'{where}: all documents of a source must have a prompt or messages, or none'
+        f'{document.where}: all documents of a source must have a prompt or messages, or none'
       )
+    self.counts['is_new'] |= document.is_new
+    if document.remark:
+      self.counts.setdefault('columns', document.remark)
+    return document
+
+  def _of_chats(
+    self, encoder: chats.Encoder, found: Sequence[tuple[Any, str]]
+  ) -> Iterator[_Piece]:
+    counts = self.counts
+    for (chat, _), encoded in zip(found, encoder.encode(found), strict=True):
+      self.ends |= encoded.ends
+      self.lost.update(encoded.lost)
+      counts['unended'] += None in encoded.ends
+      counts['missing'] += any('is_missing' in x for x in chat.messages)
+      counts['other_roles'] += any(
+        x['role'] not in messages.ROLES for x in chat.messages
+      )
+      yield _Piece('', 0, encoded.ids, [])
+
+  def _pieces(self, document: documents.Document) -> Iterator[_Piece]:
+    blocks, prompt, *_ = document
     if prompt is None:
       yield from self._of_text(iter(blocks))
     elif isinstance(prompt, str):
@@ -174,17 +220,6 @@ class _Encoder:
       if len(text) > cuts.LONG:
         piece = _long_record(piece, self.tokenizer, self.in_words)
       yield piece
-    else:
-      try:
-        ids, ends = chats.encode(prompt, self.tokenizer)
-      except ValueError as error:
-        raise ValueError(f'{where}: {error}') from None
-      self.ends |= ends
-      self.counts['unended'] += None in ends
-      self.counts['other_roles'] += any(
-        x['role'] not in chats.ROLES for x in prompt.messages
-      )
-      yield _Piece('', 0, ids, [])
 
   def _of_text(self, blocks: Iterator[str]) -> Iterator[_Piece]:
     head = next(blocks, '')
@@ -227,6 +262,10 @@ class _Encoder:
     has_end = text[-_TAIL:].rstrip().endswith(end)
     self.counts['is_corrected'] |= has_end
     return [] if has_end else [eos]
+
+
+def _is_table(file: pathlib.Path) -> bool:
+  return documents.kind(file) == 'table'
 
 
 def _content(files: Files, column: documents.Column) -> Any:

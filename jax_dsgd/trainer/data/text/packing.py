@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import collections
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
+
+# Of the first record: the characters at each end of a prompt or a target, and how many of these
+_SHOWN = 150
+_PARTS = 12
 
 
 class Notes(NamedTuple):
@@ -20,6 +26,11 @@ class Notes(NamedTuple):
     other_roles: the chats with a role that is not a usual one.
     ends: the ids that end documents, or turns of the assistant.
     is_corrected: whether release 0.2.0 made other tokens of these files.
+    is_new: whether release 0.3.0 may have done so.
+    missing: the chats with a message whose content is null.
+    lost: how many chats the template has left something out of, by its kind.
+    columns: a remark on the columns that were taken.
+    first: the beginning of the first record, with its targets marked.
   """
 
   records: int = 0
@@ -30,6 +41,11 @@ class Notes(NamedTuple):
   other_roles: int = 0
   ends: tuple[int, ...] = ()
   is_corrected: int = 0
+  is_new: int = 0
+  missing: int = 0
+  lost: tuple[tuple[str, int], ...] = ()
+  columns: str = ''
+  first: str = ''
 
 
 def needed(ids: Sequence[int]) -> int:
@@ -75,6 +91,22 @@ def parts(
     yield part.tolist()
 
 
+def marked(ids: Sequence[int], decode: Callable[[Iterable[int]], str]) -> str:
+  r"""Returns the text of some ids in one line, with targets in brackets and long parts shortened.
+
+  >>> marked([~97, 98, 10], lambda ids: bytes(ids).decode())
+  'a⟦b\\n⟧'
+  """
+  parts = []
+  for is_target, group in itertools.groupby(ids, lambda x: x >= 0):
+    text = decode(max(x, ~x) for x in group)
+    if len(text) > 2 * _SHOWN:
+      text = f'{text[:_SHOWN]} … {text[-_SHOWN:]}'
+    text = ''.join(x if x.isprintable() else repr(x)[1:-1] for x in text)
+    parts.append(f'⟦{text}⟧' if is_target else text)
+  return ''.join(parts[:_PARTS]) + ' …' * (len(parts) > _PARTS)
+
+
 def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
   """Yields what a user must know about the records of some sources."""
   records, skipped, cut, _, unended, other_roles = map(
@@ -88,6 +120,15 @@ def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
     )
   if skipped:
     yield f'{skipped:,} of {records:,} records have no target, and are skipped'
+  yield from [x.columns for x in found if x.columns][:1]
+  lost = sum(
+    (collections.Counter(dict(x.lost)) for x in found), collections.Counter()
+  )
+  for kind, count in lost.items():
+    effect = '; turns with a call are no targets' * (kind == 'tool calls')
+    yield f'the chat template drops {kind} in {count:,} of {records:,} records{effect}'
+  if missing := sum(x.missing for x in found):
+    yield f'{missing:,} chats have a message whose content is null; it is no target'
   if other_roles:
     yield (
       f'{other_roles:,} chats have a role other than system, user, assistant or tool; its turns '

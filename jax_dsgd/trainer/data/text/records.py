@@ -1,28 +1,24 @@
-"""Reads the records of JSON, CSV and Parquet files, and selects their columns."""
+"""Reads the records of JSON, CSV and Parquet files."""
 
 from __future__ import annotations
 
 import csv
 import itertools
 import json
-import os
 import re
 from collections.abc import Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import delimited, readers
-from jax_dsgd.trainer.data.text import contents
+from jax_dsgd.trainer.data import compression, delimited, readers
+from jax_dsgd.trainer.data.text import columns, contents, messages
 
-Column = str | Sequence[str]
+Column = columns.Column
 Records = Iterator[tuple[dict[str, Any], str]]  # Each with its place
 
-TOOLS = 'tools'
-CHATS = ('messages', 'conversations')
-_PAIR = ('prompt', 'completion')
-# `text` is first: beside `messages`, it is what a template has rendered.
-_SINGLE = ('text', *CHATS)
 _TITLE_LINES = 10  # The most lines above a header
+_DELIMITERS = ',;\t|'
+_COPIES = 6  # of a table or a JSON document in memory
 
 
 class Header(NamedTuple):
@@ -33,59 +29,84 @@ class Header(NamedTuple):
   dialect: dict[str, Any]
 
 
-def columns(present: list[str], column: Column, where: str) -> list[str]:
-  """Returns the name of the text or chat, or those of prompt and completion."""
-  if not column:
-    found = set(_PAIR) & set(present)
-    single = next((x for x in _SINGLE if x in present), None)
-    is_pair = len(found) == 2 or (found and not single)
-    column = _PAIR if is_pair else single or 'text'
-  names = [column] if isinstance(column, str) else list(column)
-  for name in names:
-    if name not in present:
-      raise ValueError(
-        f'{where} must have the column {name!r}, got {checks.brief(present)}: set `column`'
-      )
-  return names
-
-
 def header(text: str, column: Column) -> Header | None:
-  """Finds the line that names a wanted column, in the beginning of a table."""
+  """Finds the line that names a wanted column, or one of chats, in the beginning of a table."""
+  csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
   wanted = [column] if isinstance(column, str) else column
-  wanted = {x.lower(): x for x in (wanted if column else (*_PAIR, *_SINGLE))}
+  spelled = {
+    x.lower(): x for x in (*columns.KNOWN, *(wanted if column else ()))
+  }
+  lines = text.split('\n')
   found = []
-  for number, line in enumerate(text.split('\n')[:_TITLE_LINES], 1):
-    for delimiter in ',;\t|':
+  for number, line in enumerate(lines[:_TITLE_LINES], 1):
+    for delimiter in _DELIMITERS:
       # Unless the header has such spaces too, they belong to the text.
       dialect = {
         'delimiter': delimiter,
         'skipinitialspace': f'{delimiter} ' in line,
       }
-      cells = [x.strip() for x in next(csv.reader([line], **dialect), [])]
-      if hits := len(wanted.keys() & map(str.lower, cells)):
-        names = [
-          x if x in wanted.values() else wanted.get(x.lower(), x) for x in cells
-        ]
+      cells = _cells(line, dialect)
+      names = [x if x in wanted else spelled.get(x.lower(), x) for x in cells]
+      usual = {x for choice in columns.by_name(*names) for x in choice.names}
+      hits = len(
+        set(names) & (set(wanted) if column else usual | set(columns.USUAL))
+      )
+      if not (hits or column) and _is_above_chat(lines[number - 1 :], dialect):
+        hits = 0.5
+      if hits > 1 or hits and not _is_row(cells, lines[: number - 1]):
         found.append((hits, Header(number, names, dialect)))
   return max(found, key=lambda x: x[0])[1] if found else None
 
 
+def _cells(line: str, dialect: dict[str, Any]) -> list[str]:
+  return [x.strip() for x in next(csv.reader([line], **dialect), [])]
+
+
+def _are_names(cells: Sequence[str]) -> bool:
+  """Whether cells could be a header. pandas leaves the first one empty, for its index."""
+  names = cells[1:] if cells[1:] and not cells[0] else cells
+  return bool(names) and all(re.fullmatch(r'[^\W\d][\w .-]*', x) for x in names)
+
+
+def _is_above_chat(lines: Sequence[str], dialect: dict[str, Any]) -> bool:
+  """Whether the first line has names, and the next row a chat under one of them."""
+  names = _cells(lines[0], dialect)
+  row = next(csv.reader(lines[1:], **dialect), [])
+  is_table = _are_names(names) and len(row) <= len(names)
+  is_quoted = any('"' in x for x in lines[1:2]) and lines[1][:1] not in '[{'
+  return is_table and is_quoted and any(map(messages.looks_like_chat, row))
+
+
+def _is_row(cells: Sequence[str], above: Sequence[str]) -> bool:
+  """Whether a line is data, since those above it hold another header and are no title."""
+  if not above or not above[-1].strip(f'{_DELIMITERS} '):
+    return False
+  for line, delimiter in itertools.product(above, _DELIMITERS):
+    names = _cells(line, {'delimiter': delimiter})
+    is_wide = len(names) >= max(len(cells), 2) and f'{delimiter} ' not in line
+    is_column = len(names) == len(cells) == 1 and len(above) > 2
+    if (is_wide or is_column and line is above[0]) and _are_names(names):
+      return True
+  return False
+
+
 def of_table(stream: IO[bytes], column: Column) -> Records:
   """Yields the rows of a CSV file."""
-  checks.fits_in_memory('the table', 6 * stream.seek(0, os.SEEK_END))
-  lines, notes = delimited.decode(contents.unzipped(stream).read())
+  content = compression.whole(stream, 'the table', _COPIES)
+  lines, notes = delimited.decode(content)
   for note in notes:
     readers.print_once(f'a table is not UTF-8, and is {note}')
-  found = header(''.join(lines[:_TITLE_LINES]), column)
+  found = header(''.join(lines[: _TITLE_LINES + 1]), column)
   if found is None:
     raise ValueError(
       f'a header must name the column {column!r}, got {checks.brief("".join(lines[:1]))}'
     )
   start, names, dialect = found
-  for name in columns(names, column, 'the header'):
-    if names.count(name) > 1:
-      raise ValueError(f'several columns are named {name!r}')
-  csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
+  if column or set(names) & set(columns.USUAL):
+    choice = columns.choose(dict.fromkeys(names), column, 'the header')
+    for name in choice.names:
+      if names.count(name) > 1:
+        raise ValueError(f'several columns are named {name!r}')
   reader = csv.reader(lines[start:], strict=True, **dialect)
   where = f'line {start + 1}'
   try:
@@ -103,34 +124,77 @@ def of_table(stream: IO[bytes], column: Column) -> Records:
 
 
 def of_json(stream: IO[bytes], column: Column) -> Records:
-  """Yields the objects of JSON Lines, or of one array."""
-  is_array = re.match(r'\s*\[', contents.head(stream))
-  if is_array:
-    checks.fits_in_memory('the JSON array', 6 * stream.seek(0, os.SEEK_END))
+  """Yields the objects of JSON Lines, or the records of one array or object."""
+  for value, where in _values(stream):
+    if isinstance(value, list) and messages.is_chat(value):
+      value = {columns.CHATS[0]: value}
+    if not isinstance(value, dict):
+      raise ValueError(
+        f'{where} must be one JSON object, got {checks.brief(value)}'
+      )
+    yield value, where
+
+
+def _values(stream: IO[bytes]) -> Iterator[tuple[Any, str]]:
+  head = contents.head(stream).lstrip()
+  if head.startswith('[') or re.match(r'\{\s*\n', head):
+    compression.require_fit(stream, 'the JSON document', _COPIES)
+    rule = 'the file must be one JSON array, or one object per line'
+    with contents.decoded(stream) as text:
+      yield from _of_document(_parsed(text.read(), 1, rule), 'record 1')
+    return
   with contents.decoded(stream) as text:
-    if is_array:
-      rule = 'the file must be one JSON array, or one object per line'
-      values = zip(
-        _parsed(text.read(), 1, rule),
-        (f'record {i}' for i in itertools.count(1)),
-        strict=False,
-      )
-    else:
-      values = (
-        (_parsed(x, i, f'line {i} must be one JSON object'), f'line {i}')
-        for i, x in enumerate(text, 1)
-        if not x.isspace()
-      )
-    for value, where in values:
-      if not isinstance(value, dict):
-        raise ValueError(
-          f'{where} must be one JSON object, got {checks.brief(value)}'
-        )
-      yield value, where
+    values = (
+      (_parsed(x, i, f'line {i} must be one JSON object'), f'line {i}')
+      for i, x in enumerate(contents.lines(text), 1)
+      if not x.isspace()
+    )
+    first = list(itertools.islice(values, 2))
+    yield from _of_document(*first[0]) if len(first) == 1 else first
+    yield from values
+
+
+def _of_document(value: Any, where: str) -> Iterator[tuple[Any, str]]:
+  """Yields the records of a file's only value, in any of the layouts of pandas."""
+  records = _laid_out(value) if isinstance(value, dict) and value else value
+  if not isinstance(records, list) or messages.is_chat(records):
+    yield value, where
+  else:
+    yield from ((x, f'record {i}') for i, x in enumerate(records, 1))
+
+
+def _laid_out(table: dict[str, Any]) -> list[Any] | None:
+  """Returns the records in an object; None if it is one itself."""
+  values = list(table.values())
+  if any(isinstance(table.get(x), str) for x in columns.KNOWN):
+    return None
+  if all(isinstance(table.get(x), list) for x in ('columns', 'data')):
+    return [dict(zip(table['columns'], x, strict=True)) for x in table['data']]
+  if all(isinstance(x, dict) for x in values):
+    if all(map(str.isdecimal, table)):  # By row
+      return values
+    if all(x.keys() == values[0].keys() for x in values):  # By column
+      return [{name: x[i] for name, x in table.items()} for i in values[0]]
+  # In a column of chats, each item is a list of messages itself.
+  chats = [table[x] for x in columns.CHATS if isinstance(table.get(x), list)]
+  is_one_chat = any(x and not isinstance(x[0], list) for x in chats)
+  if is_one_chat or any(map(messages.is_chat, values)):
+    return None
+  lists = {k: x for k, x in table.items() if isinstance(x, list) and x}
+  nested = [k for k, x in lists.items() if isinstance(x[0], dict)]
+  if len(nested) > 1:
+    raise ValueError(
+      f'the file must hold one list of records, got {checks.brief(nested)}: save each in a file'
+    )
+  if nested:
+    return table[nested[0]]
+  if len(lists) == len(table) and len(set(map(len, values))) == 1:
+    return [dict(zip(table, x, strict=True)) for x in zip(*values, strict=True)]
+  return None
 
 
 def of_parquet(stream: IO[bytes], column: Column) -> Records:
-  """Yields the rows of a Parquet file, with the columns that are used."""
+  """Yields the rows of a Parquet file. After the first, they have only the columns that matter."""
   from pyarrow import parquet
 
   # Without a buffer size, a whole row group is read at once.
@@ -138,12 +202,17 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
     stream, buffer_size=2**20, pre_buffer=False, page_checksum_verification=True
   )
   present = table.schema_arrow.names
-  names = columns(present, column, 'the table') + [TOOLS] * (TOOLS in present)
+  sample = next(table.iter_batches(1, use_threads=False), None)
+  first = sample.to_pylist()[:1] if sample else []
+  choice = columns.choose(
+    [*first, dict.fromkeys(present)][0], column, 'the table'
+  )
+  names = [x for x in present if x in (*choice.names, *columns.KNOWN)]
   batches = table.iter_batches(256, columns=names, use_threads=False)
   rows = (row for batch in batches for row in batch.to_pylist())
   number = 0
   for number, row in enumerate(rows, 1):
-    yield row, f'row {number}'
+    yield first.pop() if first else row, f'row {number}'
   if number != table.metadata.num_rows:  # pyarrow skips pages of unknown types.
     raise ValueError(
       f'damaged: read {number} of {table.metadata.num_rows} rows'

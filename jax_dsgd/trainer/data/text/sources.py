@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pathlib
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -11,6 +12,10 @@ from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data.text import documents, encoding, token_files, windows
 
 Paths = paths.PathLike | Sequence[paths.PathLike]
+
+_SPLIT = re.compile(
+  r'(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])', re.IGNORECASE
+)
 
 
 class Entry(NamedTuple):
@@ -69,10 +74,7 @@ def find(
 
 def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
   """Checks the contents against the names and `column`, and returns a remark on them."""
-  if len(_listed('column', column)) > 2:
-    raise ValueError(
-      f'column must name a text, or a prompt and a completion, got {column!r}'
-    )
+  _listed('column', column)
   kinds, found = zip(
     *(documents.inspect(x, column) for x in files), strict=True
   )
@@ -83,6 +85,20 @@ def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
   remarks = [x for x in found if x]
   others = f' ({len(remarks) - 1:,} more such files)' * (len(remarks) > 1)
   return [x + others for x in remarks[:1]]
+
+
+def other_splits(entries: Sequence[Entry]) -> list[str]:
+  """Returns a remark if files that are named as a test split are training data."""
+  for entry in entries:
+    # Only the names that tell its files apart count.
+    top = os.path.commonpath(entry.files)
+    found = [x for x in entry.files if _SPLIT.search(os.path.relpath(x, top))]
+    if 0 < len(found) < len(entry.files):
+      others = f' ({len(found) - 1:,} more such files)' * (len(found) > 1)
+      return [
+        f'{found[0]} is training data too{others}: to hold it out, set `test_path`'
+      ]
+  return []
 
 
 def tokens(
@@ -99,8 +115,10 @@ def tokens(
         'with their `tokenizer`'
       )
     if 0 < encoded.notes.skipped == encoded.notes.records:
+      lost = ''.join(f'; the template drops {x}' for x, _ in encoded.notes.lost)
       raise ValueError(
         f"{entry.name} must have a target: a completion, or a message of the role 'assistant'"
+        f'{lost}'
       )
     source = [encoded]
   if windows.size(source) < 2:

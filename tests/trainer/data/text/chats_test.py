@@ -1,11 +1,13 @@
 """A chat has the ids of its template, and the assistant's turns as targets."""
 
+import io
 import itertools
 import json
 
+import pandas
 import pytest
 
-from jax_dsgd.trainer.data.text import chats, corpora, tokenization
+from jax_dsgd.trainer.data.text import chats, corpora, templates, tokenization
 from tests.trainer.data.text import samples
 from tests.trainer.data.text.samples import chat, write
 
@@ -49,6 +51,8 @@ SHAREGPT = [
   }
   for x in MESSAGES
 ]
+PAIR = {'prompt': MESSAGES[:3], 'completion': MESSAGES[3:]}
+FRAME = pandas.DataFrame({'id': [1], 'dialog': [MESSAGES]})
 UNWEIGHTED = [MESSAGES[0], MESSAGES[1] | {'weight': 0}, *MESSAGES[2:]]
 
 
@@ -61,7 +65,17 @@ UNWEIGHTED = [MESSAGES[0], MESSAGES[1] | {'weight': 0}, *MESSAGES[2:]]
     ('a.json', json.dumps([{'conversations': SHAREGPT}]), RENDERED),
     ('a.csv', samples.csv_text([{'id': 1, 'messages': json.dumps(MESSAGES)}]), RENDERED),
     ('a.parquet', samples.table([{'messages': UNWEIGHTED}]), LAST),
-    ('pair.jsonl', json.dumps({'prompt': MESSAGES[:3], 'completion': MESSAGES[3:]}), LAST),
+    ('other.csv', samples.csv_text([{'id': 1, 'dialog': json.dumps(MESSAGES)}]), RENDERED),
+    ('pandas.csv', FRAME.to_csv(), RENDERED),
+    ('numpy.csv', pandas.read_parquet(io.BytesIO(FRAME.to_parquet())).to_csv(), RENDERED),
+    ('other.parquet', FRAME.to_parquet(), RENDERED),
+    ('text.jsonl', json.dumps({'text': json.dumps(RECORD)}), RENDERED),
+    ('mixed.parquet', samples.table([{'text': None} | RECORD]), RENDERED),
+    ('bare.json', json.dumps([MESSAGES]), RENDERED),
+    ('null.jsonl', json.dumps(chat('a', None, 'B', 'C')), LAST.replace(':B', ':', 1)),
+    ('pair.csv', samples.csv_text([{k: json.dumps(x) for k, x in PAIR.items()}]), LAST),
+    ('answer.jsonl', json.dumps(PAIR | {'completion': 'C'}), LAST),
+    ('pair.jsonl', json.dumps(PAIR), LAST),
   ],
   ids=lambda x: x[:12] if isinstance(x, str) else '',
 )  # fmt: skip
@@ -122,6 +136,9 @@ def test_tools_are_a_prompt_and_their_calls_are_targets():
     ('{{ messages.pop() }}', MESSAGES, 'SecurityError'),
     ('{% set x = namespace() %}{% set x.__html__ = 1 %}', MESSAGES, 'SecurityError'),
     ("{% include 'a.jsonl' %}", MESSAGES, 'no loader'),
+    ("{{ 'a' * 300000000 }}", MESSAGES, 'writes 300,000,000 characters|too much memory'),
+    ("{{ messages[0].content.ljust(2 ** 36) }}", MESSAGES, 'line 1: .* too much memory'),
+    ('{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}', MESSAGES, 'RecursionError'),
     (samples.TEMPLATE, MESSAGES[:1], "must have a target: .* role 'assistant'"),
     (samples.TEMPLATE, ['a'], "line 1: a message must have a role .*got 'a'"),
     (samples.TEMPLATE, [{'role': 'user', 'content': [{'type': 'image'}]}], 'content of text'),
@@ -131,6 +148,53 @@ def test_a_bad_chat_or_template_gets_one_line(template, messages, message):
   with pytest.raises(ValueError, match=message) as error:
     read('a.jsonl', json.dumps({'messages': messages}), template)
   assert '\n' not in str(error.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'template',
+  [
+    '{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}',
+    '{{ 9 ** (9 ** 8 + messages | length) > 0 }}',  # One operation
+  ],
+)
+def test_a_template_that_does_not_end_is_stopped(template):
+  with pytest.raises(ValueError, match='line 1: .* does not end within 10 s$'):
+    read('a.jsonl', json.dumps(RECORD), template)
+
+
+def test_what_a_template_drops_is_counted_and_a_dropped_call_is_no_target(
+  capsys,
+):
+  call = {'role': 'assistant', 'tool_calls': [{'name': 'f', 'arguments': '{}'}]}
+  thinking = MESSAGES[3] | {'reasoning_content': 'Hmm.'}
+  record = {
+    'messages': [MESSAGES[0], call, MESSAGES[2], thinking],
+    'tools': [{'name': 'f'}],
+  }
+  text, _ = read(
+    'a.jsonl', samples.json_lines([record, RECORD]), sequence_length=50
+  )
+  assert text == LAST.replace(':B', ':', 1)
+  printed = capsys.readouterr().err
+  for kind in ('tool calls', 'tools', 'reasoning'):
+    assert f'the chat template drops {kind} in 1 of 2 records' in printed
+  shown = text.replace('[', '⟦').replace(']', '⟧').replace('\n', '\\n')
+  assert f'the first record, with its ⟦targets⟧: {shown}\n' in printed
+
+
+@pytest.mark.parametrize('turns', [4, 400])
+def test_the_renderings_of_a_chat_do_not_grow_with_its_turns(turns):
+  renderer = templates.Renderer({'chat_template': samples.TEMPLATE})
+  render, calls = renderer._render, []
+  renderer._render = lambda *args, **options: (
+    calls.append(1) or render(*args, **options)
+  )
+  text, spans, _ = renderer.rendered(
+    chat(*map(str, range(turns)))['messages'], 0, None, 0
+  )
+  assert [int(text[slice(*x)]) for x in spans] == list(range(1, turns, 2))
+  assert len(calls) == 3
 
 
 def test_a_misspelled_role_is_reported(capsys):

@@ -1,13 +1,18 @@
 """Every format gives the tokens of its documents, or one line about its fault."""
 
+import bz2
 import contextlib
 import gzip
+import io
 import itertools
 import json
+import lzma
 import os
 import pathlib
 
 import numpy as np
+import pandas
+import pyarrow
 import pytest
 
 from jax_dsgd.trainer.data.text import corpora, documents, packing
@@ -18,7 +23,28 @@ TEXTS = ['Grüße,\n  世界 🙂\n', 'one\u2028line', 'the last one']
 RECORDS = [{'id': 1, 'text': text} for text in [*TEXTS, '']]
 LINES = samples.json_lines(RECORDS)
 PAIR = '{"prompt": "a", "completion": "b"}\n'
+CHAT = samples.chat('a', 'b')['messages']
+FRAME = pandas.DataFrame(RECORDS)
+
+
+def zipped():
+  buffer = io.BytesIO()
+  FRAME.to_csv(buffer, compression='zip')
+  return buffer.getvalue()
+
+
 FILES = {
+  **{
+    f'{x}.json': FRAME.to_json(orient=x, indent=i % 2)
+    for i, x in enumerate(['columns', 'index', 'split', 'table'])
+  },
+  'lists.json': json.dumps(FRAME.to_dict('list')),
+  'a.csv.zip': zipped(),
+  'a.parquet.gzip': FRAME.to_parquet(compression='gzip'),
+  'a.jsonl.zst': pyarrow.compress(LINES.encode(), 'zstd', asbytes=True),
+  'a.jsonl.bz2': bz2.compress(LINES.encode()),
+  'packed.jsonl': lzma.compress(LINES.encode()),
+  'title.csv': 'Exported on May 3, 2024\n' + samples.csv_text(RECORDS),
   'a.jsonl': LINES,
   'a.JSONL.gz': gzip.compress(LINES.encode()),
   'windows.json': LINES.replace('\n', '\r\n\r\n').encode('utf-8-sig'),
@@ -187,7 +213,11 @@ def test_records_that_are_read_as_text_get_a_remark(
     ('a.json', 'prompt,completion\na,b', {}, 'a table, and no JSON: name it .csv'),
     ('a.csv', PAIR, {}, 'JSON, and no table: name it .jsonl'),
     ('a.csv', b'PK\3\4', {}, 'its content is a ZIP archive'),
-    ('a.txt', FILES['a.parquet'], {}, 'its content is Parquet: name it .parquet'),
+    ('a.txt', gzip.compress(b'%PDF-1.7'), {}, 'its content is a PDF'),
+    ('a.jsonl.zst', FILES['a.jsonl.zst'][:-9], {}, 'a.jsonl.zst: .*[Tt]runcated'),
+    ('a.jsonl', lzma.compress(LINES.encode())[:-9], {}, 'a.jsonl: Compressed file'),
+    ('a.json', json.dumps({'train': RECORDS, 'test': RECORDS}), {}, 'one list of records'),
+    ('a.jsonl', json.dumps(dict.fromkeys('ab', CHAT)), {}, r"chats in the columns \['a', 'b'\]"),
     ('a.bin', 'a line\n' * 100, {}, 'its content is text'),
     ('a.csv', 'prompt,completion\n"a\nb",c\nd,e,f', {}, 'line 4 .*3 cells for 2'),
     ('a.csv', 'prompt,completion\na,"b', {}, 'line 2 must be a row of CSV'),
@@ -226,6 +256,73 @@ def test_bad_input_gets_one_line(name, content, options, message):
   with pytest.raises(ValueError, match=message) as error:
     corpora.text(path=write(name, content), **options)
   assert '\n' not in str(error.value)
+
+
+@pytest.mark.parametrize(
+  'content',
+  [
+    'question,answer,kind\nWhere?,There.,text\nWho?,She.,image\n',
+    ',kind,size\n0,text,1\n1,image,2\n',
+    'q;a\n"Which word?\ntext\n";That.\n',
+    'word\nfile\nline\ntext\npage\n',
+  ],
+)
+def test_a_row_with_the_cell_text_is_no_header(content):
+  corpus = corpora.text(
+    path=write('a.csv', content), test_path=write('b.txt', 'abc')
+  )
+  assert samples.parts(corpus)[0] == samples.ids_of(content)
+
+
+ALPACA = {'instruction': 'Add.', 'input': '1 2', 'output': '3'}
+
+
+@pytest.mark.parametrize(
+  'name, serialize',
+  [
+    ('a.json', json.dumps),
+    ('a.csv', samples.csv_text),
+    ('a.parquet', samples.table),
+  ],
+)
+def test_alpaca_s_columns_are_a_prompt_and_its_completion(
+  name, serialize, capsys
+):
+  path = write(name, serialize([ALPACA, ALPACA | {'input': None}]))
+  options = {'test_path': write('b.txt', 'abc'), 'sequence_length': 21}
+  for column in ('', tuple(ALPACA)):
+    corpus = corpora.text(path=path, column=column, **options)
+    assert shown(corpus.inputs) == ['Add.\n\n1 2\n\n3$Add.\n\n3$']
+    assert shown(corpus.targets) == ['----------3$------3$-']
+  assert "the prompt is 'instruction' and 'input'" in capsys.readouterr().err
+
+
+def test_other_columns_and_splits_that_could_be_meant_are_named(capsys):
+  lines = samples.json_lines([{'text': 'abc' * 9, 'dialog': CHAT, **ALPACA}])
+  for name in ('train-00000', 'test-00000', 'latest'):
+    write(f'test/data/{name}.jsonl.xz', lzma.compress(lines.encode()))
+  write('test/README.md', 'about')
+  assert samples.tokens(corpora.text(path='test')) == samples.ids_of(
+    *['abc' * 9] * 3
+  )
+  printed = capsys.readouterr().err
+  assert "'text' is read, and not 'dialog', 'instruction'" in printed
+  assert 'test-00000.jsonl.xz is training data too: to hold' in printed
+
+
+@pytest.mark.parametrize(
+  'name, start',
+  [
+    ('a.json.gz', '[{"text": "'),
+    ('a.jsonl.gz', '{"text": "'),
+    ('a.csv.gz', 'text\n'),
+  ],
+)
+def test_the_memory_guard_counts_unpacked_bytes(name, start, monkeypatch):
+  write(name, gzip.compress(start.encode() + b'a' * 2**25, 1))
+  monkeypatch.setattr(os, 'sysconf', lambda name: 10_000)
+  with pytest.raises(ValueError, match='must fit in the 0.1 GB of memory'):
+    corpora.text(path=name)
 
 
 def test_a_damaged_table_loses_no_rows_silently():
