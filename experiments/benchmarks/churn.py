@@ -80,8 +80,8 @@ def table(
       {
         'Method': f'`{method}`',
         Column('Undisturbed test loss', '', '.3f'): list(calm),
-        Column('Cost of eight outages', '', '+.3f'): list(churned - calm),
-        Column('Cost of two resumes', '', '+.3f'): list(resumed - calm),
+        Column('Cost of eight outages', '', '.3f'): list(churned - calm),
+        Column('Cost of two resumes', '', '.3f'): list(resumed - calm),
       }
     )
   note = f'The outages leave {np.mean(members):.2f} of 4 members on average.'
