@@ -9,17 +9,11 @@ import itertools
 import json
 import os
 import pathlib
-import secrets
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
-import jax
-import numpy as np
-from jax.experimental import multihost_utils
-
-from jax_dsgd._internal import paths
+from jax_dsgd._internal import paths, sharing
 
 CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'
@@ -52,21 +46,8 @@ def fill_empty_bucket(directory: pathlib.Path) -> None:
 
 def require_shared(directory: pathlib.Path) -> None:
   """Raises if a process does not see what process 0 writes to the directory."""
-  number = np.int32(secrets.randbits(31))
-  if jax.process_index() == 0:
-    paths.make_folder(directory)
-    (directory / f'shared-{number}').write_bytes(b'')
-  # The others learn the name only once the file exists. If they looked earlier,
-  # NFS would cache for up to a minute that it is missing.
-  mark = directory / f'shared-{multihost_utils.broadcast_one_to_all(number)}'
-  deadline = time.monotonic() + 5
-  while not mark.exists() and time.monotonic() < deadline:
-    time.sleep(0.1)
-  sees = np.ravel(multihost_utils.process_allgather(np.array(mark.exists())))
-  if jax.process_index() == 0:
-    mark.unlink()
-  if not sees.all():
-    blind = ', '.join(map(str, np.flatnonzero(~sees)))
+  if processes := sharing.blind_processes(directory):
+    blind = ', '.join(map(str, processes))
     raise ValueError(
       f'Checkpoints: directory must be one that all processes share, got {directory}, which is '
       f'another folder on process {blind}'

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from jax_dsgd._internal import paths
+from jax_dsgd._internal import compilations, paths
 
 COMPILED = 'compiled'
 # Sites have no workdir, so each machine keeps its own programs.
@@ -20,14 +20,21 @@ _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8
 
 
 def cache_compilations(folder: str) -> None:
-  """Lets JAX keep compiled programs in a local folder, unless the user has named another."""
+  """Lets JAX keep compiled programs in a local folder, unless the user has named another.
+
+  All processes must call it, since they must share the cache.
+  """
   settings: Any = jax.config  # type checkers do not know its attributes
-  if settings.jax_compilation_cache_dir is not None or paths.is_bucket(folder):
-    return
-  folder = os.path.abspath(os.path.expanduser(folder))
-  if not os.path.isfile(folder):
-    settings.update('jax_compilation_cache_dir', folder)
-    settings.update('jax_persistent_cache_min_compile_time_secs', 0.1)
+  if settings.jax_compilation_cache_dir is None and not paths.is_bucket(folder):
+    folder = os.path.abspath(os.path.expanduser(folder))
+    if not os.path.isfile(folder):
+      settings.update('jax_compilation_cache_dir', folder)
+      settings.update('jax_persistent_cache_min_compile_time_secs', 0.1)
+  compilations.replace_unreadable_entries()
+  if (
+    jax.distributed.is_initialized()
+  ):  # Asking for the processes would take the devices.
+    compilations.turn_off_unless_shared()
 
 
 def keep_freed_memory() -> bool:

@@ -15,7 +15,14 @@ from absl import logging
 from jax_dsgd import processes
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import start_up
-from jax_dsgd.trainer.assembly import build, fields, pins, pipelines
+from jax_dsgd.trainer.assembly import (
+  build,
+  fields,
+  pins,
+  pipelines,
+  ray_config,
+  tasks,
+)
 from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.engines import (
   lifecycle,
@@ -74,6 +81,26 @@ def run(
       if cache:
         start_up.cache_compilations(start_up.ON_EACH_MACHINE)
     return _build_and_run(config, os.fspath(workdir), patience, cache)
+
+
+def dry_run(config: ml_collections.ConfigDict, workdir: str) -> str:
+  """Builds a run, which prints what it reads, and returns its title. It writes no workdir."""
+  config = pins.as_stored(config, workdir)
+  folder = workdirs.Workdir(workdir, config.to_dict())
+  folder.finished()  # Raises if it holds another run.
+  translated = ml_collections.ConfigDict(ray_config.translated(folder.config))
+  return lifecycle.title(pinned_experiment(translated, folder))
+
+
+def show_text(config: ml_collections.ConfigDict, workdir: str) -> None:
+  """Reads the user's text of a config, if it has one, which prints its first record."""
+  settings = config.to_dict()
+  data = settings['dataset']
+  if data['name'] == 'text' and data.get('path'):
+    # For LoRA, the weights would be downloaded too.
+    settings['model'].pop('lora_rank', None)
+    folder = workdirs.Workdir(workdir, settings)
+    tasks.construct(pins.pinned(settings, folder), 'dataset')
 
 
 def check_replay(config: ml_collections.ConfigDict, workdir: str) -> str:

@@ -40,6 +40,8 @@ LAYERS = {
   'formats': 0,
   'leaves': 0,
   'float32': 1,
+  'sharing': 1,
+  'compilations': 2,
   'fragments': 1,
   'topologies': 1,
   'clusters': 1,

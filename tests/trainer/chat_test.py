@@ -3,16 +3,19 @@
 import json
 import pathlib
 import shutil
+from unittest import mock
 
 import jax
 import numpy as np
 import pytest
+from safetensors import numpy as safetensors
 
 from experiments.benchmarks import chat
 from jax_dsgd import trainer
 from jax_dsgd._internal import paths
-from jax_dsgd.trainer import models
+from jax_dsgd.trainer import models, training
 from jax_dsgd.trainer.assembly import pins, tasks
+from jax_dsgd.trainer.data import hub, readers
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import inputs, workdirs
 from tests.trainer import chat_runs
@@ -183,6 +186,80 @@ def test_a_workdir_of_an_earlier_release_resumes_as_it_began(tmp_path, caplog):
     trainer.run(chat_runs.config(tmp_path, source, steps=steps, **fields), run)
   assert 'made wrong tokens' in caplog.text
   assert 'lora_rows' not in trainer.load_params(run)['embed']
+
+
+def test_a_workdir_of_0_3_0_resumes_on_corrected_chats_and_a_newer_one_does_not(
+  tmp_path, caplog
+):
+  def corpus(**record):
+    path = samples.write(
+      f'{tmp_path}/a.jsonl', samples.json_lines([record] * 9)
+    )
+    tokenizer = samples.chat_tokenizer(tmp_path / 'tokenizer')
+    return corpora.text(path=path, tokenizer=tokenizer, sequence_length=32)
+
+  # That release left out the column `system`.
+  workdir = workdirs.Workdir(tmp_path / 'run', {})
+  corpus(**chat_runs.CHATS[0]).save(tmp_path / 'run/corpus')
+  corrected = corpus(**chat_runs.CHATS[0], system='!')
+  with pytest.raises(trainer.ConfigError, match='must have the text'):
+    workdir.require_same_text(corrected)
+  file = tmp_path / 'run/corpus/corpus.json'
+  file.write_text(
+    json.dumps({k: x for k, x in read_json(file).items() if k != 'is_new'})
+  )
+  workdir.require_same_text(corrected)
+  assert 'made wrong tokens' in caplog.text
+  with pytest.raises(trainer.ConfigError, match='must have the text'):
+    workdir.require_same_text(corpus(**chat_runs.CHATS[2]))
+
+
+@pytest.mark.parametrize('row', ['trained', 'twin', 'mean', 'zero'])
+def test_lora_trains_the_row_of_the_source_s_own_end_if_it_is_untrained(
+  row, tmp_path
+):
+  source = pathlib.Path(chat_runs.source(tmp_path / 'source'))
+  (source / 'generation_config.json').write_text('{"eos_token_id": [257, 258]}')
+  stored = safetensors.load_file(source / 'model.safetensors')
+  table = stored['model.embed_tokens.weight']
+  rows = {'twin': table[5] + 1e-3, 'mean': table.mean(0), 'zero': 0}
+  table[258] = rows.get(row, table[258])
+  safetensors.save_file(stored, source / 'model.safetensors')
+  settings = chat_runs.config(tmp_path, str(source)).to_dict()
+  settings = pins.pinned(settings, workdirs.Workdir(tmp_path / 'run', settings))
+  definition = tasks.task(settings, clients=2).model.definition
+  assert definition.get('lora_tokens') == (None if row == 'trained' else [258])
+
+
+@pytest.mark.slow
+def test_a_run_from_the_hub_resumes_offline_in_another_folder(
+  tmp_path, monkeypatch
+):
+  source = pathlib.Path(chat_runs.source(tmp_path / ('a' * 40)))
+
+  def served(name, file, revision=''):
+    return source / file if (source / file).exists() else None
+
+  monkeypatch.setattr(hub, 'file', served)
+  config = chat_runs.config(tmp_path, 'somebody/model', steps=4)
+  whole = trainer.run(config, tmp_path / 'whole')
+  config.steps = 2
+  trainer.run(config, tmp_path / 'cut')
+  monkeypatch.setattr(hub, 'file', mock.Mock(side_effect=ConnectionError))
+  config.steps = 4
+  moved = (tmp_path / 'cut').rename(tmp_path / 'moved')
+  assert trainer.run(config, moved)['test_loss'] == whole['test_loss']
+
+
+def test_a_dry_run_shows_the_first_record_and_writes_no_workdir(
+  run, tmp_path, capsys
+):
+  config = chat_runs.config(tmp_path, str(run[0] / 'source'))
+  for show in (training.dry_run, training.show_text):
+    readers.print_once.cache_clear()
+    show(config, str(tmp_path / 'run'))
+    assert 'user:0?<end>\\nassistant:⟦ok<end>⟧' in capsys.readouterr().err
+  assert not (tmp_path / 'run').exists()
 
 
 def task_from(weights, folder, **fields):

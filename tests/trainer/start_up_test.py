@@ -69,7 +69,7 @@ def test_a_resumed_run_loads_its_step_and_a_wrong_config_writes_nothing(
       JAX_DEBUG_LOG_MODULES='jax._src.compiler',
     )
 
-  assert train('--config.batch_size=-1').returncode == 1
+  assert train('--config.batch_size=-1').returncode == 78
   assert not workdir.exists()
   hit = "cache hit for 'jit_chunk'"
   first = train('--config.steps=20')
@@ -98,3 +98,41 @@ def test_the_benchmark_has_each_measure_of_both_starts():
   rows = benchmark.table('finetune:smoke').rows
   assert len(rows) == 5
   assert all(np.isfinite(list(row.values())[1:3]).all() for row in rows)
+
+
+CACHED = """
+import sys
+import jax
+from jax_dsgd import processes
+from jax_dsgd.trainer import start_up
+
+processes.start()
+start_up.cache_compilations(sys.argv[1].format(jax.process_index()))
+jax.config.update('jax_persistent_cache_min_compile_time_secs', 0)
+jax.monitoring.register_event_listener(lambda event, **_: print(event))
+jax.jit(lambda x: x + 1)(1.0)
+"""
+
+
+@pytest.mark.slow
+def test_an_entry_that_was_cut_short_is_replaced(tmp_path):
+  python('-c', CACHED, tmp_path)
+  (entry,) = tmp_path.glob('jit__lambda*-cache')
+  entry.write_bytes(entry.read_bytes()[:50])
+  assert (
+    'is unreadable, and is replaced' in python('-c', CACHED, tmp_path).stderr
+  )
+  assert 'cache_hits' in python('-c', CACHED, tmp_path).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.multihost
+@pytest.mark.parametrize('folder', ['shared', 'of_host{}'])
+def test_processes_use_the_cache_only_if_they_share_it(folder, tmp_path):
+  (tmp_path / 'program.py').write_text(CACHED)
+  launch = ['-m', 'jax_dsgd.trainer', 'launch', tmp_path / 'program.py']
+  done = python(*launch, tmp_path / folder)
+  assert done.returncode == 0, done.stdout
+  is_shared = folder == 'shared'
+  assert ('process 1 does not share' in done.stdout) != is_shared
+  assert any(tmp_path.glob('*/jit__lambda*')) == is_shared

@@ -19,7 +19,7 @@ from unittest import mock
 
 import jax
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, compilations
 
 # What all workers request, or each of them; None for an accelerator if there is one
 Wanted = Mapping[str, float] | Sequence[Mapping[str, float]] | None
@@ -158,6 +158,7 @@ def take_over(options: Mapping[str, Any]) -> None:
   for name, value in options.items():
     is_folder = name == _CACHE and value
     jax.config.update(name, os.path.expanduser(value) if is_folder else value)
+  compilations.replace_unreadable_entries()
 
 
 def checked(wanted: Wanted) -> Wanted:

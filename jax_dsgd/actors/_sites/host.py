@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jax_dsgd._internal import compilations
 from jax_dsgd.actors._shared import connection
 from jax_dsgd.actors._sites import roster, stepper
 from jax_dsgd.actors._sites.site import Failure, Identity, Site
@@ -80,6 +81,7 @@ class Host:
     jax.config.update('jax_num_cpu_devices', devices)
     number, hosts = process
     if hosts > 1:
+      compilations.turn_off()  # Each machine has a cache of its own.
       jax.distributed.initialize(
         first.coordinator,
         hosts,

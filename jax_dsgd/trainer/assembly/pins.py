@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Mapping
@@ -17,10 +18,10 @@ from jax_dsgd._internal import paths
 from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import initial_weights, names, tasks
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.data.text import cache, tokenization
-from jax_dsgd.trainer.models.language import config_json
+from jax_dsgd.trainer.models.language import config_json, untrained
 from jax_dsgd.trainer.results import (
   cluster_files,
   inputs,
@@ -127,7 +128,7 @@ def _inherited(settings: Settings) -> inputs.Record:
       if model.get('revision') in (None, '', earlier['model'].get('revision')):
         found = inputs.read(path).get('model', {})
         record['model'] |= {
-          x: found[x] for x in ('revision', 'stored') if x in found
+          x: found[x] for x in ('revision', 'stored', 'untrained') if x in found
         }
         record['adapts_source'] = inputs.adapts_source(path)
   return record
@@ -144,7 +145,11 @@ def _resolved(settings: Settings, known: inputs.Record) -> inputs.Record:
       found = config_json.resolve(
         source, _commit(source, revision, 'config.json')
       )
-    model |= {'revision': found.commit, 'stored': _stored(found)}
+      model |= {'revision': found.commit, 'stored': _stored(found)}
+      options = settings['model'] | model
+      if options.get('lora_rank') and options.get('lora_tokens') is None:
+        if ids := untrained.ends(found):
+          model['untrained'] = ids
     if len(set(_of_processes(cache.key_of(model)))) > 1:
       raise errors.ConfigError(
         f'config.model.source: {source} must have the same config.json on all hosts'
@@ -228,13 +233,19 @@ def _warn_of_changed_folder(
 def _with_tokenizer(
   settings: dict[str, Any], folder: workdirs.Workdir
 ) -> dict[str, Any]:
-  """Returns a config that takes the stored tokenizer, if its own file or folder is gone."""
+  """Returns a config that takes the stored tokenizer, unless its own is a file that exists."""
   name = _tokenizer(settings)
   data = settings['dataset']
-  is_local = name not in ('', 'bytes', 'characters') and not data.get(
-    'revision'
-  )
-  if not is_local or paths.of(os.path.expanduser(name)).exists():
+  if name in ('', 'bytes', 'characters'):
     return settings
+  if not data.get('revision'):
+    if paths.of(os.path.expanduser(name)).exists():
+      return settings
+  elif schema.is_on_ray(
+    settings
+  ):  # Actors on other machines do not see the workdir.
+    with contextlib.suppress(OSError):
+      hub.file(name, 'tokenizer.json', data['revision'])
+      return settings
   stored = workdirs.tokenizer(folder.path)
   return settings | {'dataset': data | {'tokenizer': stored or name}}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import subprocess
@@ -17,6 +16,7 @@ from absl import app, flags, logging
 import jax_dsgd
 from jax_dsgd import processes, trainer
 from jax_dsgd._internal import paths
+from jax_dsgd.trainer.cli import status
 from jax_dsgd.trainer.config import errors, loading, schema
 
 flags.DEFINE_string(
@@ -65,12 +65,11 @@ flags.DEFINE_integer(
   lower_bound=0,
   upper_bound=255,
 )
-_STORAGE_ERRORS = (
-  errno.ENOSPC,
-  errno.EDQUOT,
-  errno.EIO,
-  errno.ESTALE,
-  errno.EROFS,
+flags.DEFINE_bool(
+  'dry_run',
+  False,
+  'Train nothing, and write nothing. Print the first record of a text with its targets; '
+  '`train` also checks the config, and `sweep` prints the commands of its runs.',
 )
 
 
@@ -169,7 +168,11 @@ def _start_processes(choice: Choice) -> None:
       heartbeat_timeout=flags.FLAGS.heartbeat_timeout,
       shutdown_timeout=flags.FLAGS.shutdown_timeout,
     )
-  except (RuntimeError, ValueError) as error:
+  except RuntimeError as error:
+    differs = 'must have the same' in str(error)
+    kind = errors.ConfigError if differs else errors.TransientError
+    raise kind(str(error)) from error
+  except ValueError as error:
     raise errors.ConfigError(str(error)) from error
 
 
@@ -243,7 +246,8 @@ def parse_flags(argv: Sequence[str]) -> list[str]:
 def in_one_line(function: Callable[..., Any]) -> Callable[..., Any]:
   """Returns the function, which now ends the program with one line on a user's error.
 
-  Other exceptions are bugs, and keep their traceback.
+  Its status tells whether a restart can help. Other exceptions are bugs, and keep their
+  traceback.
   """
 
   def guarded(*args: Any) -> Any:
@@ -254,15 +258,15 @@ def in_one_line(function: Callable[..., Any]) -> Callable[..., Any]:
       sys.exit(flags.FLAGS['preemption_exit_code'].value)
     except (errors.ConfigError, FloatingPointError) as error:
       logging.debug('the command ends with an error', exc_info=True)
-      sys.exit(f'error: {error}')
+      status.fail(error)
     except (
       BrokenPipeError
     ):  # The reader of the output has ended, as `head` does.
       sys.exit(1)
     except OSError as error:
-      if error.errno not in _STORAGE_ERRORS:
+      if error.errno not in status.STORAGE_ERRORS:
         raise
-      sys.exit(f'error: {error}')
+      status.fail(error)
 
   return guarded
 

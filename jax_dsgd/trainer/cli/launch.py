@@ -19,6 +19,8 @@ import threading
 from collections.abc import Callable, Container
 from typing import IO
 
+from jax_dsgd.trainer.cli import status
+
 # The default and the help of each flag
 FLAGS = {
   'processes': (2, 'The number of processes.'),
@@ -119,4 +121,8 @@ def main(subcommands: Container[str] = ()) -> None:
     thread.start()
   for thread in threads:
     thread.join()
-  sys.exit(next((child.returncode for child in children if child.wait()), 0))
+  failures = [child.returncode for child in children if child.wait()]
+  # The others have only lost the process that knows the cause.
+  sys.exit(
+    status.PERMANENT if status.PERMANENT in failures else [*failures, 0][0]
+  )

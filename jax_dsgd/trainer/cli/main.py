@@ -13,6 +13,7 @@ from absl import flags
 import jax_dsgd
 from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
+from jax_dsgd.trainer.cli import status
 
 
 class Command(NamedTuple):
@@ -34,11 +35,12 @@ _PROCESSES = (
 )
 COMMANDS = {
   'train': Command(
-    'Train a config, or resume its run.', (*_RUN, *_PROCESSES, 'patience')
+    'Train a config, or resume its run.',
+    (*_RUN, 'dry_run', *_PROCESSES, 'patience'),
   ),
   'sweep': Command(
     "Run all settings of a config's sweep, and compare them.",
-    (*_RUN, *_PROCESSES),
+    (*_RUN, 'dry_run', *_PROCESSES),
   ),
   'export': Command(
     'Write the averaged model of a run, for others to load.', ('workdir',)
@@ -94,12 +96,12 @@ def execute(name: str) -> None:
   try:
     checks.choice('the command', name, COMMANDS)
   except ValueError as error:
-    sys.exit(f'error: {error}')
+    status.fail(error)
   try:
     with extras.naming_broken_packages():
       _execute(name)
   except extras.MissingExtraError as error:
-    sys.exit(f'error: {error}')
+    status.fail(error)
 
 
 def _execute(name: str) -> None:

@@ -28,9 +28,6 @@ flags.DEFINE_integer(
 flags.DEFINE_integer(
   'index', None, 'Do only this run, counted from 0.', lower_bound=0
 )
-flags.DEFINE_bool(
-  'dry_run', False, 'Print the commands of the runs, and run nothing.'
-)
 
 
 def main(choice: command.Choice) -> None:
@@ -48,6 +45,12 @@ def main(choice: command.Choice) -> None:
   if flags.FLAGS.dry_run:
     for setting in chosen:
       print(setting.command(path, workdir, command.train_words()))
+    try:
+      training.show_text(chosen[0].config, chosen[0].folder(workdir))
+    except (
+      errors.ConfigError
+    ) as error:  # The data may be only where the runs will be.
+      logging.warning('cannot show the first record: %s', error)
   elif index is None:
     command.log_from(logging.WARNING)
     # The programs are the same for all seeds of a setting.

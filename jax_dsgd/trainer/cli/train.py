@@ -19,6 +19,9 @@ from jax_dsgd.trainer.results import report
 def main(choice: command.Choice) -> None:
   """Trains and prints the summary."""
   command.log_from(logging.INFO)
+  if flags.FLAGS.dry_run:
+    print(training.dry_run(choice.config(), flags.FLAGS.workdir))
+    return
   summary = training.run(
     choice.config(),
     flags.FLAGS.workdir,

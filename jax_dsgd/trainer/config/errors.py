@@ -16,6 +16,10 @@ class ConfigError(Exception):
   """
 
 
+class TransientError(ConfigError):
+  """An error after which the same command may succeed, such as a lost process."""
+
+
 class VariantError(ConfigError):
   """An unknown variant of a config; `variants` are those that it has."""
 

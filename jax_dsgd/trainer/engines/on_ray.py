@@ -31,7 +31,7 @@ from jax_dsgd.trainer.tasks import initial, sampling, traces
 _RESUME = 'the same command resumes from the last checkpoint'
 
 
-class LostError(errors.ConfigError):
+class LostError(errors.TransientError):
   """A process cannot be brought back: one line that names it, and what to do."""
 
 

@@ -78,7 +78,7 @@ def locked(workdir: str) -> Iterator[None]:
     if jax.process_count() > 1:  # All end with the same line.
       is_free = multihost_utils.broadcast_one_to_all(np.array(is_free))
     if not is_free:
-      raise errors.ConfigError(
+      raise errors.TransientError(
         f'--workdir={workdir}: another run writes to this folder now; wait for it, or take another'
       )
     yield

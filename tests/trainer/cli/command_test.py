@@ -1,4 +1,9 @@
+import errno
+import os
 import pathlib
+import re
+import shlex
+import signal
 import subprocess
 import sys
 from unittest import mock
@@ -73,6 +78,60 @@ def test_flags_set_the_timeouts_and_the_status_after_sigterm():
   assert [start.call_args.kwargs[name] for name in names] == [1, 2, 3]
 
 
+@pytest.mark.parametrize(
+  ('cause', 'status'),
+  [
+    (ValueError('a typo'), 78),
+    (FileNotFoundError(errno.ENOENT, 'no such data'), 78),
+    (FloatingPointError('the loss is nan'), 78),
+    (ConnectionError('the Hub cannot be reached'), 1),
+    (OSError(errno.EIO, 'the disk has failed'), 1),
+    (errors.TransientError('a site is lost'), 1),
+  ],
+)
+def test_the_status_says_whether_a_restart_can_help(cause, status, capsys):
+  def failing():
+    with errors.config_errors('config.dataset'):
+      raise cause
+
+  with pytest.raises(SystemExit) as end:
+    command.in_one_line(failing)()
+  assert end.value.code == status
+  assert capsys.readouterr().err.endswith(f'{cause}\n')
+
+
+@pytest.mark.slow
+def test_the_restart_loop_of_the_guide_ends_on_a_typo_and_survives_a_kill(
+  tmp_path,
+):
+  guide = (ROOT / 'docs' / 'cluster.md').read_text()
+  (loop,) = re.findall(r'```bash\n(for attempt.*?)```', guide, re.DOTALL)
+
+  def started(*fields):
+    words = [sys.executable, '-m', 'jax_dsgd.trainer', 'train', *fields]
+    words += ['--config=digits:smoke', f'--workdir={tmp_path}/run']
+    # Each attempt notes its process.
+    script = f'echo $$ >> {tmp_path}/attempts; exec {shlex.join(words)}'
+    return subprocess.Popen(
+      ['bash', '-c', loop.replace('COMMAND', shlex.join(['sh', '-c', script]))],
+      stderr=subprocess.PIPE,
+      text=True,
+    )
+
+  def attempts():
+    return (tmp_path / 'attempts').read_text().split()
+
+  with started('--config.stpes=5') as process:
+    assert "did you mean 'steps'" in process.communicate(timeout=120)[1]
+  assert process.returncode == 78 and len(attempts()) == 1
+  every = [f'--config.{x}_every=2000' for x in ('log', 'eval', 'checkpoint')]
+  with started('--config.steps=30000', *every) as process:
+    next(x for x in process.stderr if 'step 4000/' in x)
+    os.kill(int(attempts()[-1]), signal.SIGKILL)
+    assert 'step 30000/' in process.communicate(timeout=300)[1]
+  assert process.returncode == 0 and len(attempts()) == 3
+
+
 def run_training(*flags):
   command = [sys.executable, '-m', 'experiments.train']
   command += ['--config=configs/digits.py:smoke', *flags]
@@ -84,7 +143,7 @@ def run_training(*flags):
 @pytest.mark.slow
 def test_the_program_ends_with_one_line_and_no_traceback(tmp_path):
   done = run_training('--config.nope=1', f'--workdir={tmp_path / "new"}')
-  assert done.returncode == 1
+  assert done.returncode == 78
   last = done.stderr.strip().splitlines()[-1]
   assert last.startswith("error: a field of config must be 'accumulation', ")
   assert last.endswith(" or 'workers', got 'nope'")

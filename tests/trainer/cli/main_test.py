@@ -81,7 +81,7 @@ main.main()
   done = subprocess.run(
     [sys.executable, '-c', code, 'train'], capture_output=True, text=True
   )
-  assert done.returncode == 1
+  assert done.returncode == 78
   assert (
     done.stderr
     == "error: flax is not installed: pip install 'jax-dsgd[experiments]'\n"

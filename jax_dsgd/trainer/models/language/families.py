@@ -120,6 +120,7 @@ def build(
   revision = fields.pop('revision', '')
   # A run passes the source's settings that its workdir has stored, as JSON.
   stored = fields.pop('stored', None)
+  untrained = fields.pop('untrained', ())  # See `untrained.ends`
   given = {key: fields.pop(key) for key in _OPTIONS if key in fields}
   tokenizer = getattr(dataset, 'tokenizer', None)
   eos = getattr(tokenizer, 'eos', None)
@@ -145,7 +146,8 @@ def build(
       # The rows of a token that ended nothing so far are hardly trained.
       is_old = getattr(dataset, 'ends', ()) is None  # See `Corpus.ends`
       is_adapted = given.get('lora_rank') and source and not is_old
-      tokens = [x for x in ends if is_adapted and x not in found.ends]
+      trained = set(found.ends) - set(untrained)
+      tokens = [x for x in ends if is_adapted and x not in trained]
     options = Options(
       **given,
       lora_tokens=_ids(tokens, getattr(tokenizer, 'vocabulary', {}), arch),

@@ -136,6 +136,18 @@ class Pretrained(Mapping[str, Callable[[], np.ndarray]]):
     return leaf
 
 
+def output_rows(source: str, commit: str, arch: Architecture) -> np.ndarray:
+  """Returns the output layer of a pretrained model, [vocabulary, width]."""
+  name = f'{MODULES[arch.family]["embed"]}.weight' if arch.tied else _HEAD
+  try:
+    places = _places(source, commit, arch)
+    if name not in places:
+      raise ValueError(f'the tensor {name} is missing')
+    return np.asarray(_tensor(*places[name]), np.float32)
+  except ValueError as error:
+    raise ValueError(f'weights of {source!r}: {error}') from error
+
+
 def _places(source: str, commit: str, arch: Architecture) -> dict[str, _Place]:
   """Returns where each parameter of a pretrained model is stored."""
   embedding = f'{MODULES[arch.family]["embed"]}.weight'

@@ -1,0 +1,78 @@
+"""Keeps JAX's persistent compilation cache from slowing or hanging a run that resumes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from typing import Any
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+from jax.experimental.compilation_cache import compilation_cache
+
+from jax_dsgd._internal import paths, sharing
+
+_LOG = logging.getLogger('absl')
+_CONFIG: Any = jax.config  # Type checkers do not know its attributes.
+
+
+@functools.cache
+def replace_unreadable_entries() -> None:
+  """Lets JAX replace an entry that a kill or a full disk has cut short.
+
+  It neither writes entries atomically nor overwrites them, and no public hook sees a failed read.
+  """
+  from jax._src import compilation_cache as private
+  from jax._src import distributed
+
+  read = getattr(private, 'get_executable_and_time', None)
+  if read is None:
+    return
+
+  def read_or_remove(key: str, *args: Any, **kwargs: Any) -> Any:
+    try:
+      return read(key, *args, **kwargs)
+    except Exception as error:  # Of zlib, Zstandard or XLA
+      _LOG.warning(
+        'the compiled program %s is unreadable, and is replaced: %s', key, error
+      )
+    if distributed.global_state.process_id == 0:  # Only this one writes.
+      with contextlib.suppress(OSError, ValueError):
+        (paths.of(_CONFIG.jax_compilation_cache_dir) / f'{key}-cache').unlink()
+    return None, None
+
+  private.get_executable_and_time = read_or_remove
+
+
+def turn_off() -> None:
+  """Makes this process compile every program."""
+  jax.config.update('jax_enable_compilation_cache', False)
+  compilation_cache.reset_cache()
+
+
+def turn_off_unless_shared() -> None:
+  """Turns the cache off if some processes cannot read it. All must call this.
+
+  Only process 0 writes entries. If it alone finds one, it skips the compilation, in which GPUs
+  share the work of autotuning, and the others wait for its share.
+  """
+  if jax.process_count() == 1:
+    return
+  folder = (
+    _CONFIG.jax_enable_compilation_cache and _CONFIG.jax_compilation_cache_dir
+  )
+  kind = np.array([bool(folder), bool(folder) and paths.is_bucket(folder)])
+  kinds = np.asarray(multihost_utils.process_allgather(kind))
+  blind = np.flatnonzero((kinds != kinds[0]).any(1)).tolist()
+  if not blind and folder and not paths.is_bucket(folder):
+    blind = sharing.blind_processes(paths.of(folder))
+  if blind:
+    turn_off()
+    if jax.process_index() == 0:
+      _LOG.warning(
+        'the compilation cache is off, since process %d does not share that of process 0: '
+        'set JAX_COMPILATION_CACHE_DIR to one folder that all hosts see',
+        blind[0],
+      )
