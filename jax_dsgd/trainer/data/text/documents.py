@@ -291,8 +291,8 @@ def _documents(found: records.Records, column: Column) -> Iterator[Document]:
     values = [record[name] for name in choice.names]
     is_first = has_chats is None
     if is_first:
-      # A completion alone may look like messages, and still be the text to learn.
-      has_chats = messages.is_chat(values[0])
+      # A completion that is a whole chat may be the very text to learn.
+      has_chats = messages.is_chat(values[0]) or messages.is_answer(values[-1])
     # A table holds messages as text.
     is_named = choice.names[-1] in columns.CHATS
     is_text = isinstance(values[0], str) and (
@@ -307,9 +307,11 @@ def _documents(found: records.Records, column: Column) -> Iterator[Document]:
       is_new = False
     # Earlier releases took an empty column rather than the next one.
     is_new |= not column and [choice] != columns.by_name(*record)[:1]
-    if is_first and not column:
+    if is_first:
       is_chat = isinstance(document.prompt, messages.Chat)
-      remark = columns.remark(record, choice, is_chat=is_chat)
+      remark = '' if column else columns.remark(record, choice, is_chat=is_chat)
+      if not is_chat and any(map(messages.looks_like_chat, map(str, values))):
+        remark = f'{where} looks like messages, but is read as plain text'
       document = document._replace(remark=remark)
     yield document._replace(is_new=is_new) if is_new else document
 

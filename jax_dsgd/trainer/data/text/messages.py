@@ -7,6 +7,7 @@ No field is null or empty, except for the content. The arguments of a call are a
 from __future__ import annotations
 
 import ast
+import itertools
 import json
 import math
 import re
@@ -70,6 +71,11 @@ def is_chat(value: Any) -> bool:
   return isinstance(first, dict) and bool(first.keys() & {'role', 'from'})
 
 
+def is_answer(value: Any) -> bool:
+  """Whether a value is a chat that the assistant begins, as a completion does."""
+  return is_chat(value) and _listed(value)[0].get('role') == 'assistant'
+
+
 def of_columns(values: Sequence[Any], tools: Any, system: Any = None) -> Chat:
   """Returns the chat of a list of messages, or of a prompt and its completion.
 
@@ -80,6 +86,8 @@ def of_columns(values: Sequence[Any], tools: Any, system: Any = None) -> Chat:
       return Chat(values[0])
   roles = ('user', 'assistant') if len(values) == 2 else (None,)
   written = [_turns(x, role) for x, role in zip(values, roles, strict=True)]
+  if any(map(_is_padded, itertools.chain(*written))):
+    written = _without_nulls(written)
   *prompt, completion = ([*map(_message, x)] for x in written)
   before = prompt[0] if prompt else []
   found = before + completion
@@ -94,7 +102,7 @@ def of_columns(values: Sequence[Any], tools: Any, system: Any = None) -> Chat:
 
 
 def _turns(value: Any, role: str | None) -> list[Any]:
-  if role and isinstance(value, str) and not is_chat(value):
+  if role and isinstance(value, str) and not looks_like_chat(value):
     return [{'role': role, 'content': value}]
   return _list_of(value)
 
@@ -136,6 +144,13 @@ def _without_nulls(value: Any) -> Any:
   if isinstance(value, dict):
     return {k: _without_nulls(x) for k, x in value.items() if x is not None}
   return [*map(_without_nulls, value)] if isinstance(value, list) else value
+
+
+def _is_padded(value: Any) -> bool:
+  """Whether Arrow has written a message. Elsewhere, a null argument is data."""
+  if not isinstance(value, dict) or value.get('role') == 'assistant':
+    return False
+  return any(value.get(x, '') is None for x in ('tool_calls', 'function_call'))
 
 
 def _message(value: Any) -> Message:
@@ -203,14 +218,16 @@ def _content(content: Any, role: str, thoughts: list[Any], value: Any) -> str:
 
 def _call(call: Any) -> Any:
   """Returns a call as OpenAI nests it, with an object of arguments."""
-  call = _without_nulls(_parsed(call) if isinstance(call, str) else call)
+  call = _parsed(call) if isinstance(call, str) else call
   if not isinstance(call, dict):
     return call
+  call = {k: x for k, x in call.items() if x is not None}
   if 'function' not in call and 'name' in call:
     function = {k: call.pop(k) for k in ('name', 'arguments') if k in call}
     call['function'] = function
   if isinstance(function := call.get('function'), dict):
-    function['arguments'] = _object(function.get('arguments') or {})
+    arguments = _object(function.get('arguments') or {})
+    call['function'] = function | {'arguments': arguments}
   return {'type': 'function'} | call
 
 

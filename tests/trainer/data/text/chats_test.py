@@ -52,6 +52,7 @@ SHAREGPT = [
   for x in MESSAGES
 ]
 PAIR = {'prompt': MESSAGES[:3], 'completion': MESSAGES[3:]}
+QUESTION = {'prompt': 'a', 'completion': json.dumps(MESSAGES[1:])}
 FRAME = pandas.DataFrame({'id': [1], 'dialog': [MESSAGES]})
 UNWEIGHTED = [MESSAGES[0], MESSAGES[1] | {'weight': 0}, *MESSAGES[2:]]
 
@@ -74,6 +75,7 @@ UNWEIGHTED = [MESSAGES[0], MESSAGES[1] | {'weight': 0}, *MESSAGES[2:]]
     ('bare.json', json.dumps([MESSAGES]), RENDERED),
     ('null.jsonl', json.dumps(chat('a', None, 'B', 'C')), LAST.replace(':B', ':', 1)),
     ('pair.csv', samples.csv_text([{k: json.dumps(x) for k, x in PAIR.items()}]), LAST),
+    ('question.csv', samples.csv_text([QUESTION]), RENDERED),
     ('answer.jsonl', json.dumps(PAIR | {'completion': 'C'}), LAST),
     ('pair.jsonl', json.dumps(PAIR), LAST),
   ],
@@ -195,6 +197,16 @@ def test_the_renderings_of_a_chat_do_not_grow_with_its_turns(turns):
   )
   assert [int(text[slice(*x)]) for x in spans] == list(range(1, turns, 2))
   assert len(calls) == 3
+
+
+def test_damaged_messages_are_not_trained_as_text_without_a_word(capsys):
+  damaged = {'prompt': json.dumps(MESSAGES)[:-2], 'completion': 'C'}
+  read('a.jsonl', json.dumps(damaged), sequence_length=256)
+  assert 'line 1 looks like messages, but is read as' in capsys.readouterr().err
+  with pytest.raises(
+    ValueError, match='line 2: messages and tools must be lists'
+  ):
+    read('a.jsonl', samples.json_lines([QUESTION, damaged]))
 
 
 def test_a_misspelled_role_is_reported(capsys):

@@ -153,6 +153,11 @@ def test_every_tool_s_record_has_the_same_normal_form(name):
     assert padded['tool_calls'][0]['function']['arguments']['adults'] is None
 
 
+def test_a_null_argument_that_is_no_padding_stays():
+  messages = [PLAIN[1], *answered(1, 'tide', 'at 14:05', port=None)]
+  assert chat_of({'messages': messages})[0] == messages
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(
   not TORCH.exists(), reason='`make test-slow` installs transformers'
