@@ -187,10 +187,14 @@ def drive(model: str, workers: int, address: str) -> dict[str, float]:
     actors.Ray(address, resources=resources) as pool,
   ):
     start_up.cache_compilations(f'{folder}/compiled')
-    # What a site needs without a model: its runtime, and a compiler that has run.
-    with actors.Sites(_source('none', workers), pool) as sites:
-      sites.start()
-      sites.advance(PERIOD, settle=True)
+    # Without a model, a process has its runtime, and a compiler and a writer that have run.
+    with (
+      actors.Sites(_source('none', workers), pool) as sites,
+      checkpoint.Checkpoints(f'{folder}/idle') as saved,
+    ):
+      sites.start(saved)
+      sites.advance(PERIOD)
+      sites.checkpoint(wait=True)
       idle = max(map(_memory, pool.processes.values()))
     with (
       actors.Sites(_source(model, workers), pool) as sites,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import os
 import socket
 import traceback
@@ -108,6 +109,9 @@ class Host:
   def call(self, name: str, *args: Any) -> Any:
     """Calls a method of the site."""
     result = self._site.call(name, *args)
+    if name in ('start', 'reconfigure'):
+      # The traceback of an abort is a cycle, which holds two rows on the devices.
+      gc.collect()
     if isinstance(result, Failure):
       return result._replace(error=_portable(result.error))
     return result

@@ -60,7 +60,7 @@ class Actors(roster.Roster):
   """The actors of all sites. A lost site is requested again, and waits for its machines."""
 
   grace = 10.0
-  patience = 1.0
+  patience = 0.25
 
   def __init__(
     self,
