@@ -4,7 +4,8 @@
 
 Each site and the driver has a network namespace, with a link of 100 Mbit/s. The method is
 DiLoCo in 4 bits around Lion, whose state is 5.5 models on two sites. The last site is
-killed after a checkpoint. This needs Linux, root and iproute2.
+killed after a checkpoint. This needs Linux, root and iproute2. The namespaces cannot reach
+the Hub, so distilgpt2 must be in its cache, as after a run of the config `finetune`.
 """
 
 from __future__ import annotations

@@ -261,6 +261,22 @@ def test_a_joiner_whose_donor_is_lost_takes_another(monkeypatch, caplog):
   np.testing.assert_array_equal(*anchors)
 
 
+def test_the_difference_of_a_join_that_was_given_up_is_not_applied(monkeypatch):
+  with sites_of(distinct_job('muloco'), [(2, 2, 4)]) as sites:
+    sites.start()
+    gate = Gate(sites, monkeypatch)
+    sites.advance(16)
+    gate.open(sites._joins._transfer)
+    sites._roster.patience = None
+    with monkeypatch.context() as once:
+      once.setattr(sites, '_reconfigure', lambda healed: None)
+      sites.advance(20)
+    assert sites.members == (0, 1)
+    sites.advance(28)
+    anchors = sites.rows()['state'].anchor['a']
+  np.testing.assert_array_equal(anchors[2], anchors[0])
+
+
 def test_a_run_that_waits_saves_before_its_last_site_is_lost(
   tmp_path, monkeypatch, caplog
 ):

@@ -322,11 +322,14 @@ class Sites:
     has_state = bool(group.members) and not self._lost_part
     if has_state and not self._saver.is_running:
       # The run must wait, and meanwhile the last survivor may be lost too.
+      survivors = group.members
       self._saver.begin()
+      if group.members != survivors:
+        raise _SiteLostError
     if reason := self._obstacle(ready):
       # No quorum is possible, even with every site that is ready.
       self._wait(reason)
-    elif has_state and group.members:
+    elif has_state:
       # The survivors need the new sites, so these heal even inside a round.
       self._reconfigure(self._joins.heal(ready))
     else:
@@ -419,7 +422,8 @@ class Sites:
     members = tuple(sorted({*survivors, *healed}))
     if not survivors or self._obstacle(members):
       return
-    if group.form(Change(group.committed, members, survivors, 'quorum')):
+    change = Change(group.committed, members, survivors, 'quorum')
+    if group.form(change, has_caught_up=self._joins.has_caught_up):
       joins = ''.join(
         f'; site {x} has joined, with {nbytes / 1e6:.3g} MB from site {survivors[0]}'
         for x, nbytes in healed.items()

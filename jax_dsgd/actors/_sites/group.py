@@ -51,7 +51,7 @@ class Group:
     self.failure = ''
     self.before_failure: Callable[[], str] = str
     self._quorum_id = 0
-    self._labels = itertools.count()
+    self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss
     self._obstacles: dict[Members, str] = {}
     self._origin = time.monotonic()
@@ -104,7 +104,7 @@ class Group:
       self._obstacles[members] = max(answers.values())
     return self._obstacles[members]
 
-  def form(self, change: Change) -> bool:
+  def form(self, change: Change, *, has_caught_up: bool = False) -> bool:
     """Forms a quorum, whose new sites have received their state; returns whether it holds."""
     members, survivors = change.members, change.survivors
     self._quorum_id += 1
@@ -117,7 +117,9 @@ class Group:
     if survivors is None:
       answers = self.call_members('start', quorum)
     else:
-      answers = self.call_members('reconfigure', quorum, survivors)
+      answers = self.call_members(
+        'reconfigure', quorum, survivors, has_caught_up
+      )
     if not self.has_quorum:
       # The abort may have interrupted any new site, so these must join again.
       self.members = tuple(x for x in self.members if x in (survivors or ()))

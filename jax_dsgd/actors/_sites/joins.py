@@ -19,13 +19,18 @@ _LOG = logging.getLogger('jax_dsgd.actors')
 
 
 class Joins:
-  """At most one download at a time, for all sites that were ready when it began."""
+  """At most one download at a time, for all sites that were ready when it began.
+
+  Attributes:
+    has_caught_up: whether the last joiners have received a difference besides the state.
+  """
 
   def __init__(self, group: Group, meanwhile: Callable[[], object]):
     self._group = group
     self._meanwhile = meanwhile  # is called while the driver waits
     self._transfer: transfers.Transfer | None = None
     self._donor = 0
+    self.has_caught_up = False
 
   @property
   def has_begun(self) -> bool:
@@ -56,6 +61,7 @@ class Joins:
       The sites that now have the state of this step, with the bytes that each has received.
     """
     group = self._group
+    self.has_caught_up = self._transfer is not None
     if self._transfer is not None:
       downloaded = self._completed(self._transfer)
       self._transfer = None
@@ -82,9 +88,12 @@ class Joins:
   def repeat(self, change: Change, label: int | None = None) -> None:
     """Records a call that changes the members' state, and makes it. No abort can stop it."""
     self._group.history.add_change(change)
-    arguments = {index: [change.step] for index in change.members}
-    for index in arguments if change.event == 'catch_up' else ():
-      arguments[index].append(label if index == self._donor else None)  # type: ignore
+    arguments = {
+      index: [change.step, label]
+      if index == self._donor and label
+      else [change.step]
+      for index in change.members
+    }
     self._group.call(change.event, arguments)
 
   def _caught_up(self, downloaded: Mapping[int, int]) -> Mapping[int, int]:

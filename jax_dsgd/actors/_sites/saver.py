@@ -10,9 +10,10 @@ from typing import NamedTuple
 from jax_dsgd import checkpoint
 from jax_dsgd.actors._shared import connection
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites import storage, transfers
+from jax_dsgd.actors._sites import site, storage, transfers
 from jax_dsgd.actors._sites.group import Group
 from jax_dsgd.actors._sites.history import History, Origin
+from jax_dsgd.actors._sites.learner import Members
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 _ATTEMPTS = 3  # of a download that fails in a row, although no site is lost
@@ -76,8 +77,8 @@ class Saver:
     if group.history.whole_state and group.members == group.history.members:
       return Request(whole=True)
     # After a failure, ask another site.
-    site = group.members[self._failures % len(group.members)]
-    return Request(site=site, mean=mean)
+    asked = group.members[self._failures % len(group.members)]
+    return Request(site=asked, mean=mean)
 
   def begin(self) -> None:
     """Starts a checkpoint of the last commit, unless one is running."""
@@ -146,14 +147,16 @@ class Saver:
     """Lets the sites offer their leaves, and starts the thread; None if one was lost."""
     group = self._group
     members = group.members
-    wanted = {'whole': members} if request.whole else {}
+    wanted: dict[site.Kind, Members] = (
+      {'whole': members} if request.whole else {}
+    )
     if not request.whole and request.site is not None:
       wanted['shared'] = (request.site,)
     if not request.whole and request.mean:
       wanted['model'] = members
     offers = {}
     for kind, sites in wanted.items():
-      if (offered := group.offer(sites, kind)) is None:  # type: ignore
+      if (offered := group.offer(sites, kind)) is None:
         return None
       offers[kind] = list(offered.values())
     like = learner_lib.row_shapes(self._learner, group.history.members)

@@ -163,7 +163,9 @@ class Site:
         self._fill({k: named[x] for k, x in references if k not in named})
     return keeps_batch
 
-  def reconfigure(self, quorum: Quorum, survivors: Members) -> bool:
+  def reconfigure(
+    self, quorum: Quorum, survivors: Members, has_caught_up: bool
+  ) -> bool:
     """Enters a new quorum. Survivors roll back to its step, and the others heal.
 
     Returns:
@@ -180,8 +182,11 @@ class Site:
         kept = rows.by_name(self._row).items()
         self._rebuild({}, {k: x for k, x in kept if k not in restarted})
       else:
+        named, difference = self._received(STATE), self._received(DIFFERENCE)
+        assert named, 'a joiner must have received the state'
+        # Otherwise a difference is left from a join that was given up.
         self._rebuild(
-          catch_up.applied(self._received(STATE), self._received(DIFFERENCE))
+          catch_up.applied(named, difference if has_caught_up else {})
         )
         self._row = self._port.compute(rows.at_anchor, self._row)
       if not quorum.is_format_4:
@@ -264,7 +269,7 @@ class Site:
     self._roll_back(step)
     self._base = rows.on_host(self._port.compute(self._shared, self._row))
 
-  def catch_up(self, step: int, label: Hashable | None) -> None:
+  def catch_up(self, step: int, label: Hashable | None = None) -> None:
     """Moves to the state that a joiner can reach from the base. The donor offers the way."""
     self._roll_back(step)
     base, self._base = self._base, {}
