@@ -178,7 +178,7 @@ def text(
     )
   entries, test_entries, skipped = sources.find(path, test_path)
   files = [file for entry in entries + test_entries for file in entry.files]
-  remarks = sources.inspect(files, column)
+  remarks = sources.inspect(files, column) + sources.other_splits(entries)
   is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
   if not test_entries and not is_fraction:
     raise ValueError(f'test_fraction must be in (0, 1), got {test_fraction!r}')
@@ -212,11 +212,7 @@ def text(
 
   names = tuple(entry.name for entry in entries)
   summary = _summary(names, len(files), train, test, outputs, skipped)
-  remarks += [*sources.other_splits(entries), *packing.remarks(notes, length)]
-  if path and notes[0].first:
-    remarks.append(f'the first record, with its ⟦targets⟧: {notes[0].first}')
-  for line in (summary, *remarks):
-    readers.print_once(line)
+  _report([summary, *remarks], notes, length, shows_record=bool(path))
   return _corpus(
     windows.Windows(train, length, stride),
     windows.Windows(test, length, length),
@@ -343,6 +339,21 @@ def _split(
       f'and {size - cut} test tokens'
     )
   return windows.split(source, cut)
+
+
+def _report(
+  lines: list[str],
+  notes: list[packing.Notes],
+  length: int,
+  *,
+  shows_record: bool,
+) -> None:
+  """Prints some lines, what encoding has found, and the first record."""
+  lines = [*lines, *packing.remarks(notes, length)]
+  if shows_record and notes[0].first:
+    lines.append(f'the first record, with its ⟦targets⟧: {notes[0].first}')
+  for line in lines:
+    readers.print_once(line)
 
 
 def _summary(

@@ -337,7 +337,7 @@ def _of_texts(
       raise ValueError(
         f'{where}: {name!r} must be Unicode text, got {checks.brief(value)}'
       )
-  joined = ''.join(x + '\n\n' * choice.is_instruction for _, x in prompt)
+  joined = '\n\n'.join(x for _, x in prompt) + '\n' * choice.is_instruction
   return Document(
     blocks_of(completion[1]), joined if values[1:] else None, where
   )

@@ -236,7 +236,7 @@ def _spans(
     )
 
   plain = [i for i in targets if _is_plain(messages[i])]
-  spans = {}
+  spans: dict[int, Any] = {}
   for numbers in dict.fromkeys(map(tuple, (targets, targets[:-1], plain))):
     with contextlib.suppress(ValueError):
       frames = (
@@ -372,7 +372,7 @@ def _serve() -> None:
       resource.setrlimit(resource.RLIMIT_AS, (_MEMORY + 200 * len(line), most))
     for chat in json.loads(line):
       try:
-        answer = renderer.rendered(*json.loads(chat), len(chat))
+        answer = renderer.rendered(*json.loads(chat), size=len(chat))
       except ValueError as error:
         answer = str(error)
       sys.stdout.write(json.dumps(answer) + '\n')

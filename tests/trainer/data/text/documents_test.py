@@ -289,11 +289,11 @@ def test_alpaca_s_columns_are_a_prompt_and_its_completion(
   name, serialize, capsys
 ):
   path = write(name, serialize([ALPACA, ALPACA | {'input': None}]))
-  options = {'test_path': write('b.txt', 'abc'), 'sequence_length': 21}
+  options = {'test_path': write('b.txt', 'abc'), 'sequence_length': 19}
   for column in ('', tuple(ALPACA)):
     corpus = corpora.text(path=path, column=column, **options)
-    assert shown(corpus.inputs) == ['Add.\n\n1 2\n\n3$Add.\n\n3$']
-    assert shown(corpus.targets) == ['----------3$------3$-']
+    assert shown(corpus.inputs) == ['Add.\n\n1 2\n3$Add.\n3$']
+    assert shown(corpus.targets) == ['---------3$-----3$-']
   assert "the prompt is 'instruction' and 'input'" in capsys.readouterr().err
 
 
