@@ -78,6 +78,7 @@ def test_a_second_gradient_that_is_not_finite_is_not_sent(caplog):
   ('how', 'error'), [(ZeroDivisionError,) * 2, (np.nan, FloatingPointError)]
 )
 @pytest.mark.parametrize('method', [muloco, METHODS['delayed']])
+@pytest.mark.slow
 def test_an_error_on_all_sites_ends_the_run_after_saving(
   method, how, error, tmp_path
 ):
@@ -106,6 +107,7 @@ def test_an_error_on_all_sites_ends_the_run_after_saving(
     ),
   ],
 )
+@pytest.mark.slow
 def test_a_method_that_handles_bad_gradients_gets_them_until_they_stay(
   guarded, caplog
 ):
@@ -126,6 +128,7 @@ def test_a_method_that_handles_bad_gradients_gets_them_until_they_stay(
   assert 'site 1 had no finite gradient for 5 steps' in caplog.text
 
 
+@pytest.mark.slow
 def test_restarts_count_losses_in_a_row(caplog):
   now_and_then = spoiled(
     OSError, lambda shard, step: (shard, step % 4) == (1, 3)
@@ -162,6 +165,7 @@ def test_survivors_keep_the_global_batch(absent):
   chex.assert_trees_all_close(run.params, train(job, 12).params, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_sites_with_data_of_their_own_go_on_without_the_absent_ones(caplog):
   private = spoiled(
     FileNotFoundError, lambda shard, step: shard == 2 and step > 2
@@ -235,6 +239,7 @@ def test_moments_whose_count_is_also_a_schedule_are_copied():
   ],
   ids=['five', 'algorithms'],
 )
+@pytest.mark.slow
 def test_a_change_or_a_resume_does_not_throw_gossips_models_apart(
   method, tmp_path
 ):

@@ -246,6 +246,7 @@ def test_a_slow_joiner_is_dropped_and_never_its_donor(monkeypatch, caplog):
   assert lost == ['2'] * 3 and sites.restarts == 4
 
 
+@pytest.mark.slow
 def test_a_joiner_whose_donor_is_lost_takes_another(monkeypatch, caplog):
   with sites_of(distinct_job('muloco'), [(2, 2, 4), (0, 10, 99)]) as sites:
     sites.start()
@@ -261,6 +262,7 @@ def test_a_joiner_whose_donor_is_lost_takes_another(monkeypatch, caplog):
   np.testing.assert_array_equal(*anchors)
 
 
+@pytest.mark.slow
 def test_the_difference_of_a_join_that_was_given_up_is_not_applied(monkeypatch):
   with sites_of(distinct_job('muloco'), [(2, 2, 4)]) as sites:
     sites.start()
@@ -277,6 +279,7 @@ def test_the_difference_of_a_join_that_was_given_up_is_not_applied(monkeypatch):
   np.testing.assert_array_equal(anchors[2], anchors[0])
 
 
+@pytest.mark.slow
 def test_a_run_that_waits_saves_before_its_last_site_is_lost(
   tmp_path, monkeypatch, caplog
 ):
@@ -299,6 +302,7 @@ def test_a_run_that_waits_saves_before_its_last_site_is_lost(
   assert 'goes back to step 11, since all were lost' in caplog.text
 
 
+@pytest.mark.slow
 def test_a_run_without_a_further_site_is_saved(tmp_path):
   run = functools.partial(
     train,

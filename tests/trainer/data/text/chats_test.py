@@ -138,7 +138,7 @@ def test_tools_are_a_prompt_and_their_calls_are_targets():
     ('{{ messages.pop() }}', MESSAGES, 'SecurityError'),
     ('{% set x = namespace() %}{% set x.__html__ = 1 %}', MESSAGES, 'SecurityError'),
     ("{% include 'a.jsonl' %}", MESSAGES, 'no loader'),
-    ("{{ 'a' * 300000000 }}", MESSAGES, 'writes 300,000,000 characters|too much memory'),
+    ('{{ messages[0].content * 300000000 }}', MESSAGES, 'writes 300,000,000 characters'),
     ("{{ messages[0].content.ljust(2 ** 36) }}", MESSAGES, 'line 1: .* too much memory'),
     ('{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}', MESSAGES, 'RecursionError'),
     (samples.TEMPLATE, MESSAGES[:1], "must have a target: .* role 'assistant'"),
