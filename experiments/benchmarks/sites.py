@@ -227,10 +227,15 @@ def tables(
       "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
     }
     rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
-    note = (
-      f'{calm["steps"] // PERIOD} rounds, with {LATENCY} ms per round trip.'
+    rounds = calm['steps'] // PERIOD
+    note = f'{rounds} rounds, with {LATENCY} ms per round trip.'
+    yield reporting.Table(
+      'sites_faults',
+      f'{_COMMAND} --rounds={rounds}',
+      rows,
+      seeds=[0],
+      note=note,
     )
-    yield reporting.Table('sites_faults', _COMMAND, rows, seeds=[0], note=note)
 
 
 def main(argv: Sequence[str]) -> None:
@@ -263,6 +268,6 @@ def main(argv: Sequence[str]) -> None:
 if __name__ == '__main__':
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch and torchft.')
   flags.DEFINE_multi_enum('parts', [*PARTS], [*PARTS], 'What to run.')
-  flags.DEFINE_integer('rounds', 500, 'The rounds of the run with faults.')
+  flags.DEFINE_integer('rounds', 400, 'The rounds of the run with faults.')
   flags.mark_flag_as_required('workdir')
-  command.run_plain(reporting.recordable(main, free=['torch']))
+  command.run_plain(reporting.recordable(main, free=['torch', 'rounds']))

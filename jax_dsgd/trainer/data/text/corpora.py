@@ -202,7 +202,7 @@ def text(
 
   train = [sources.tokens(entry, shards, encode) for entry in entries]
   test = [sources.tokens(entry, shards, encode) for entry in test_entries]
-  notes = [source[0].notes for source in train + test]
+  firsts = [source[0] for source in train + test]
   if stride != length and any(source[0].has_mask for source in train):
     raise ValueError(f'stride must be 0 with prompts or masks, got {stride}')
   if not test:
@@ -212,7 +212,7 @@ def text(
 
   names = tuple(entry.name for entry in entries)
   summary = _summary(names, len(files), train, test, outputs, skipped)
-  _report([summary, *remarks], notes, length, shows_record=bool(path))
+  _report([summary, *remarks], firsts, length, shows_record=bool(path))
   return _corpus(
     windows.Windows(train, length, stride),
     windows.Windows(test, length, length),
@@ -220,10 +220,10 @@ def text(
     client_names=names,
     tokenizer=loaded,
     fingerprint=_fingerprint(train, test, length, stride),
-    ends=tuple(sorted({end for x in notes for end in x.ends})),
+    ends=tuple(sorted({end for x in firsts for end in x.notes.ends})),
     document_mask=document_mask,
-    is_corrected=any(x.is_corrected for x in notes),
-    is_new=any(x.is_new for x in notes),
+    is_corrected=any(x.notes.is_corrected for x in firsts),
+    is_new=any(x.reading.is_new for x in firsts),
   )
 
 
@@ -343,15 +343,19 @@ def _split(
 
 def _report(
   lines: list[str],
-  notes: list[packing.Notes],
+  shards: list[windows.Shard],
   length: int,
   *,
   shows_record: bool,
 ) -> None:
   """Prints some lines, what encoding has found, and the first record."""
-  lines = [*lines, *packing.remarks(notes, length)]
-  if shows_record and notes[0].first:
-    lines.append(f'the first record, with its ⟦targets⟧: {notes[0].first}')
+  readings = [x.reading for x in shards]
+  lines = [
+    *lines,
+    *packing.remarks([x.notes for x in shards], length, readings),
+  ]
+  if shows_record and readings[0].first:
+    lines.append(f'the first record, with its ⟦targets⟧: {readings[0].first}')
   for line in lines:
     readers.print_once(line)
 

@@ -102,14 +102,17 @@ def encode(
     return write(stream, in_words=False)
 
   versions = [_VERSION, importlib.metadata.version('tokenizers')]
-  reading = [tokenizer.definition, tokenizer.settings, window, document_mask]
-  file, summary = cache.entry([content, versions, reading], write)
-  notes = packing.Notes(
-    **summary.pop('counts'),
-    ends=tuple(summary.pop('ends')),
+  settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
+  file, summary = cache.entry([content, versions, settings], write)
+  counts = summary.pop('counts')
+  reading = packing.Reading(
+    **{x: counts.pop(x) for x in packing.Reading._fields if x in counts},
     lost=tuple(summary.pop('lost').items()),
   )
-  return windows.Shard(file, dtype, offset=0, notes=notes, **summary)
+  notes = packing.Notes(**counts, ends=tuple(summary.pop('ends')))
+  return windows.Shard(
+    file, dtype, offset=0, notes=notes, reading=reading, **summary
+  )
 
 
 @dataclasses.dataclass
@@ -120,7 +123,7 @@ class _Encoder:
   window: int
   document_mask: bool
   in_words: bool
-  # The fields of `packing.Notes`
+  # The fields of `packing.Notes` and `packing.Reading`
   counts: Any = dataclasses.field(default_factory=collections.Counter)
   ends: set[int | None] = dataclasses.field(default_factory=set)
   lost: Any = dataclasses.field(default_factory=collections.Counter)

@@ -26,11 +26,6 @@ class Notes(NamedTuple):
     other_roles: the chats with a role that is not a usual one.
     ends: the ids that end documents, or turns of the assistant.
     is_corrected: whether release 0.2.0 made other tokens of these files.
-    is_new: whether release 0.3.0 may have done so.
-    missing: the chats with a message whose content is null.
-    lost: how many chats the template has left something out of, by its kind.
-    columns: a remark on the columns that were taken.
-    first: the beginning of the first record, with its targets marked.
   """
 
   records: int = 0
@@ -41,6 +36,19 @@ class Notes(NamedTuple):
   other_roles: int = 0
   ends: tuple[int, ...] = ()
   is_corrected: int = 0
+
+
+class Reading(NamedTuple):
+  """How the records of a source were understood.
+
+  Attributes:
+    is_new: whether release 0.3.0 may have made other tokens of these files.
+    missing: the chats with a message whose content is null.
+    lost: how many chats the template has left something out of, by its kind.
+    columns: a remark on the columns that were taken.
+    first: the beginning of the first record, with its targets marked.
+  """
+
   is_new: int = 0
   missing: int = 0
   lost: tuple[tuple[str, int], ...] = ()
@@ -107,7 +115,9 @@ def marked(ids: Sequence[int], decode: Callable[[Iterable[int]], str]) -> str:
   return ''.join(parts[:_PARTS]) + ' …' * (len(parts) > _PARTS)
 
 
-def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
+def remarks(
+  found: Sequence[Notes], length: int, readings: Sequence[Reading] = ()
+) -> Iterator[str]:
   """Yields what a user must know about the records of some sources."""
   records, skipped, cut, _, unended, other_roles = map(
     sum, [*zip(*found, strict=True)][:6]
@@ -120,14 +130,14 @@ def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
     )
   if skipped:
     yield f'{skipped:,} of {records:,} records have no target, and are skipped'
-  yield from [x.columns for x in found if x.columns][:1]
+  yield from [x.columns for x in readings if x.columns][:1]
   lost = sum(
-    (collections.Counter(dict(x.lost)) for x in found), collections.Counter()
+    (collections.Counter(dict(x.lost)) for x in readings), collections.Counter()
   )
   for kind, count in lost.items():
     effect = '; turns with a call are no targets' * (kind == 'tool calls')
     yield f'the chat template drops {kind} in {count:,} of {records:,} records{effect}'
-  if missing := sum(x.missing for x in found):
+  if missing := sum(x.missing for x in readings):
     yield f'{missing:,} chats have a message whose content is null; it is no target'
   if other_roles:
     yield (

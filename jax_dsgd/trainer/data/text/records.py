@@ -11,11 +11,13 @@ from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import compression, delimited, readers
-from jax_dsgd.trainer.data.text import columns, contents, messages
+from jax_dsgd.trainer.data.text import columns as columns_lib
+from jax_dsgd.trainer.data.text import contents, messages
 
-Column = columns.Column
+Column = columns_lib.Column
 Records = Iterator[tuple[dict[str, Any], str]]  # Each with its place
 
+CHATS, TOOLS = columns_lib.CHATS, columns_lib.TOOLS
 _TITLE_LINES = 10  # The most lines above a header
 _DELIMITERS = ',;\t|'
 _COPIES = 6  # of a table or a JSON document in memory
@@ -29,12 +31,17 @@ class Header(NamedTuple):
   dialect: dict[str, Any]
 
 
+def columns(present: list[str], column: Column, where: str) -> list[str]:
+  """Returns the columns that would be read, judged by their names alone."""
+  return list(columns_lib.choose(dict.fromkeys(present), column, where).names)
+
+
 def header(text: str, column: Column) -> Header | None:
   """Finds the line that names a wanted column, or one of chats, in the beginning of a table."""
   csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
   wanted = [column] if isinstance(column, str) else column
   spelled = {
-    x.lower(): x for x in (*columns.KNOWN, *(wanted if column else ()))
+    x.lower(): x for x in (*columns_lib.KNOWN, *(wanted if column else ()))
   }
   lines = text.split('\n')
   found = []
@@ -47,9 +54,11 @@ def header(text: str, column: Column) -> Header | None:
       }
       cells = _cells(line, dialect)
       names = [x if x in wanted else spelled.get(x.lower(), x) for x in cells]
-      usual = {x for choice in columns.by_name(*names) for x in choice.names}
+      usual = {
+        x for choice in columns_lib.by_name(*names) for x in choice.names
+      }
       hits = len(
-        set(names) & (set(wanted) if column else usual | set(columns.USUAL))
+        set(names) & (set(wanted) if column else usual | set(columns_lib.USUAL))
       )
       if not (hits or column) and _is_above_chat(lines[number - 1 :], dialect):
         hits = 0.5
@@ -102,9 +111,8 @@ def of_table(stream: IO[bytes], column: Column) -> Records:
       f'a header must name the column {column!r}, got {checks.brief("".join(lines[:1]))}'
     )
   start, names, dialect = found
-  if column or set(names) & set(columns.USUAL):
-    choice = columns.choose(dict.fromkeys(names), column, 'the header')
-    for name in choice.names:
+  if column or set(names) & set(columns_lib.USUAL):
+    for name in columns(names, column, 'the header'):
       if names.count(name) > 1:
         raise ValueError(f'several columns are named {name!r}')
   reader = csv.reader(lines[start:], strict=True, **dialect)
@@ -127,7 +135,7 @@ def of_json(stream: IO[bytes], column: Column) -> Records:
   """Yields the objects of JSON Lines, or the records of one array or object."""
   for value, where in _values(stream):
     if isinstance(value, list) and messages.is_chat(value):
-      value = {columns.CHATS[0]: value}
+      value = {CHATS[0]: value}
     if not isinstance(value, dict):
       raise ValueError(
         f'{where} must be one JSON object, got {checks.brief(value)}'
@@ -166,7 +174,7 @@ def _of_document(value: Any, where: str) -> Iterator[tuple[Any, str]]:
 def _laid_out(table: dict[str, Any]) -> list[Any] | None:
   """Returns the records in an object; None if it is one itself."""
   values = list(table.values())
-  if any(isinstance(table.get(x), str) for x in columns.KNOWN):
+  if any(isinstance(table.get(x), str) for x in columns_lib.KNOWN):
     return None
   if all(isinstance(table.get(x), list) for x in ('columns', 'data')):
     return [dict(zip(table['columns'], x, strict=True)) for x in table['data']]
@@ -176,7 +184,7 @@ def _laid_out(table: dict[str, Any]) -> list[Any] | None:
     if all(x.keys() == values[0].keys() for x in values):  # By column
       return [{name: x[i] for name, x in table.items()} for i in values[0]]
   # In a column of chats, each item is a list of messages itself.
-  chats = [table[x] for x in columns.CHATS if isinstance(table.get(x), list)]
+  chats = [table[x] for x in CHATS if isinstance(table.get(x), list)]
   is_one_chat = any(x and not isinstance(x[0], list) for x in chats)
   if is_one_chat or any(map(messages.is_chat, values)):
     return None
@@ -204,10 +212,10 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
   present = table.schema_arrow.names
   sample = next(table.iter_batches(1, use_threads=False), None)
   first = sample.to_pylist()[:1] if sample else []
-  choice = columns.choose(
+  choice = columns_lib.choose(
     [*first, dict.fromkeys(present)][0], column, 'the table'
   )
-  names = [x for x in present if x in (*choice.names, *columns.KNOWN)]
+  names = [x for x in present if x in (*choice.names, *columns_lib.KNOWN)]
   batches = table.iter_batches(256, columns=names, use_threads=False)
   rows = (row for batch in batches for row in batch.to_pylist())
   number = 0

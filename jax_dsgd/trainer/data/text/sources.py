@@ -115,7 +115,9 @@ def tokens(
         'with their `tokenizer`'
       )
     if 0 < encoded.notes.skipped == encoded.notes.records:
-      lost = ''.join(f'; the template drops {x}' for x, _ in encoded.notes.lost)
+      lost = ''.join(
+        f'; the template drops {x}' for x, _ in encoded.reading.lost
+      )
       raise ValueError(
         f"{entry.name} must have a target: a completion, or a message of the role 'assistant'"
         f'{lost}'
