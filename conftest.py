@@ -10,7 +10,7 @@ import pytest
 pytest_plugins = ['tests.selection', 'tests.durations']
 
 # PyTorch is optional: only benchmarks compare with it.
-collect_ignore_glob = []
+collect_ignore_glob = ['tests/trainer/data/text/referee.py']
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
   collect_ignore_glob += ['experiments/benchmarks/slow_links/*_torch.py']
 if not importlib.util.find_spec('peft'):

@@ -13,7 +13,7 @@ def test_the_tables_have_the_stored_layout(recorded):
     'sites': {'seconds': 3.0, 'bytes': 110.0, 'ledger': 100.0},
     'mesh': {'seconds': 2.0, 'bytes': 105.0},
     'faults': dict.fromkeys(names, 1.0) | {'download': 80.0},
-    'undisturbed': {'test_loss': 1.0, 'entries': 10, 'steps': 8},
+    'undisturbed': {'test_loss': 1.0, 'entries': 10, 'steps': 2000},
   }
   for table in sites.tables(done):
     table.show()

@@ -50,6 +50,8 @@ HARMLESS = {
   'timeout': 1.0,
   'restarts': 1,
   'min_sites': 1,
+  'hosts': 2,
+  'whole_state': True,
   'peak_flops': 1e9,
 }
 
