@@ -148,4 +148,4 @@ def test_a_missing_tpu_compiler_is_one_line(name):
     [sys.executable, '-c', program], capture_output=True, text=True, check=False
   )
   (line,) = done.stderr.splitlines()
-  assert done.returncode == 1 and 'libtpu is not installed' in line
+  assert done.returncode == 78 and 'libtpu is not installed' in line

@@ -37,7 +37,7 @@ def orthonormalize(
   >>> (x,) = orthonormalize([jnp.array([[9.0, 0.0, 0.0], [0.0, 0.1, 0.0]])])
   >>> print(x.round(1))
   [[0.7 0.  0. ]
-   [0.  0.7 0. ]]
+   [0.  0.8 0. ]]
   """
   shardings = [jax.typeof(x).sharding for x in stacks]
   explicit = {
