@@ -65,6 +65,6 @@ __all__ = (
   'transforms',
 )
 
-__version__ = '0.4.0'
+__version__ = '0.5.0'
 
 _old_names.install()

@@ -119,6 +119,7 @@ def _flags_of(command):
 
   app.run = stop_absl
   argparse.ArgumentParser.parse_args = stop_argparse
+  argparse.ArgumentParser.parse_known_args = stop_argparse
   sys.argv = command.split()
   try:
     runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)

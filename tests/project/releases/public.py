@@ -10,7 +10,7 @@ import re
 
 import interface
 
-from jax_dsgd.formats import modules as old_modules
+from jax_dsgd._internal.formats import modules as old_modules
 
 _TRAINER = 'jax_dsgd.trainer'
 _PACKAGES = (f'{_TRAINER}.data.', f'{_TRAINER}.models.')

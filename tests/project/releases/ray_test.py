@@ -89,7 +89,7 @@ def test_the_replay_is_bitwise(played):
   assert min(moved) > 1e-3
 
 
-@pytest.mark.sampled('played')
+@pytest.mark.sampled
 def test_the_replay_in_one_scan_is_equal_to_rounding(played):
   settings, server, trace = played
   part = program.program(settings)
@@ -101,7 +101,7 @@ def test_the_replay_in_one_scan_is_equal_to_rounding(played):
     np.testing.assert_allclose(x, kept, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.sampled('played')
+@pytest.mark.sampled
 def test_the_trace_says_who_pushed_and_forgets_pulls_of_which_nothing_came(
   played,
 ):

@@ -4,6 +4,8 @@ List its runs in `runs.OF_RELEASE`. Then run this in a checkout of the release, 
 the folder to write to:
 
   PYTHONPATH=$PWD python PATH/TO/record.py PATH/TO/releases/COMMIT
+
+Then run `record_own_states.py` in the same way.
 """
 
 import contextlib
@@ -134,7 +136,7 @@ def shrink_pictures(folder):
     small.save(file, pnginfo=metadata)
 
 
-def main(output):
+def use_this_checkout():
   import jax
 
   import jax_dsgd
@@ -142,6 +144,10 @@ def main(output):
   if pathlib.Path(jax_dsgd.__file__).parents[1] != pathlib.Path.cwd():
     sys.exit(f'jax_dsgd must be of this checkout, got {jax_dsgd.__file__}')
   jax.config.update('jax_num_cpu_devices', 8)
+
+
+def main(output):
+  use_this_checkout()
   output.mkdir(exist_ok=True)
   write_interface(output / 'interface.jsonl')
   with tempfile.TemporaryDirectory() as folder:

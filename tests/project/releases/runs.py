@@ -102,6 +102,31 @@ RUNS = {
     _SHORT | _TEXT | _LORA_MODEL | {'algorithm.learning_rate': 0.002},
   ),
 }
+# Runs of the five methods, whose recipes may improve
+METHODS = {
+  'compression': ('methods:compression', _FAMILIES),
+  'delayed_on_sites': (
+    'methods:error_feedback',
+    _FAMILIES | {'runtime': 'ray', 'algorithm.delay': 1},
+  ),
+  'sign_momentum': (
+    'finetune:sign_momentum',
+    _SHORT | _TEXT | _LORA_MODEL | {'algorithm.optimizer.learning_rate': 0.01},
+  ),
+  'skewed_gossip': (
+    'methods:gossip',
+    _FAMILIES | {'workers': 4, 'algorithm.non_iid': True},
+  ),
+  'sharded_local_steps': (
+    'methods:local_steps',
+    _FAMILIES | {'runtime': 'mesh', 'shards': 2, 'algorithm.period': 3},
+  ),
+  'local_steps_on_sites': (
+    'methods:local_steps',
+    _FAMILIES | {'runtime': 'ray', 'algorithm.period': 3},
+  ),
+}
+RUNS |= METHODS
 # The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
 OF_RELEASE = {
   '0bd8b73': (
@@ -112,6 +137,10 @@ OF_RELEASE = {
     'table replay text sharded pipelines lora_on_ray asynchronous vote '
     'signs_on_sites gossip top_k vote_with_decay'
   ).split(),
+  '0b032b8': [
+    *'table replay text pipelines lora_on_ray asynchronous'.split(),
+    *METHODS,
+  ],
 }
 
 

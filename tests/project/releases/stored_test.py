@@ -37,7 +37,8 @@ def outcomes_of(release):
 
 
 EARLY = ('60c01fe', '838597a')  # Before the trainer was in the package
-OUTCOMES = {x: outcomes_of(x) for x in (*EARLY, '0bd8b73', '0719e36')}
+LATER = ('0bd8b73', '0719e36', '0b032b8')
+OUTCOMES = {x: outcomes_of(x) for x in (*EARLY, *LATER)}
 every_release = pytest.mark.parametrize('release', OUTCOMES)
 early_releases = pytest.mark.parametrize('release', EARLY)
 pytestmark = pytest.mark.filterwarnings('ignore:.* is migrated from format 1')
@@ -93,9 +94,10 @@ def test_a_checkpoint_resumes(stored, name):
     np.testing.assert_allclose(outcome, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_a_program_across_sites_resumes(stored):
+@pytest.mark.parametrize('release', LATER[1:])
+def test_a_program_across_sites_resumes(stored, release):
   """Its checkpoint is from after a site has left and joined again."""
-  folder = stored / '0719e36'
+  folder = stored / release
   run = program.on_sites(folder / 'sites', program.SAVED + program.MORE)
   assert run.metrics[0]['step'] == program.SAVED + 1
   with np.load(folder / 'sites.npz') as expected:
@@ -166,7 +168,7 @@ def test_traces_open(stored, release):
     )
 
 
-@pytest.mark.parametrize('release', ['838597a', '0bd8b73', '0719e36'])
+@pytest.mark.parametrize('release', ['838597a', *LATER])
 def test_learned_weights_open(stored, release):
   jax.tree.map(
     lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6),

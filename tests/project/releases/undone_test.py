@@ -44,7 +44,7 @@ def test_survivors_of_elastic_steps_keep_their_rows():
   assert undone_runs.elastic_rows() == read('elastic.json')
 
 
-@pytest.mark.sampled(seconds=5)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'warning'),
   [
@@ -82,7 +82,7 @@ def test_a_run_is_found_finished(name, overrides):
   assert trainer.run(config, name) == read(f'{name}/summary.json')
 
 
-@pytest.mark.sampled(seconds=5)
+@pytest.mark.sampled
 @pytest.mark.parametrize('optimizer', ['muon', 'optax.contrib:muon'])
 def test_muon_resumes_on_the_leaves_that_it_began_with(optimizer):
   stored = read('muon/summary.json')
@@ -135,7 +135,7 @@ def test_further_seeds_of_a_sweep_keep_its_grace_period():
   assert second['policy'] == first['policy']
 
 
-@pytest.mark.sampled(seconds=5)
+@pytest.mark.sampled
 @both_releases
 def test_a_run_resumes_without_the_installation_that_began_it():
   workdir = 'sweep/03_variant=delayed/seed=0'

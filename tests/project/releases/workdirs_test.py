@@ -104,7 +104,7 @@ def test_the_export_is_that_of_the_release(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  ('release', 'name'), [x for x in RUNS if x[1] != RACES]
+  ('release', 'name'), [x for x in RUNS if x[1] not in (RACES, *runs.METHODS)]
 )
 def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
   workdir = interrupted(name, tmp_path)
@@ -133,6 +133,22 @@ def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
     )
   if not is_vote:
     assert_same_export(workdir, name, tmp_path / 'out', atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('release', 'name'), [x for x in RUNS if x[1] in runs.METHODS]
+)
+def test_a_run_of_the_five_methods_resumes_as_well_as_it_did(name, tmp_path):
+  """They promise a loss and bytes, not iterates."""
+  workdir = interrupted(name, tmp_path)
+  lines = metrics.read(str(workdir))
+  summary = trainer.run(trainer.load_config(workdir / 'config.json'), workdir)
+  assert metrics.read(str(workdir))[:2] == lines[:2]
+  saved, released = lines[1], summary_of(name)
+  progress = saved['test_loss'] - released['test_loss']
+  assert saved['test_loss'] - summary['test_loss'] > progress / 2 > 0
+  assert saved['bytes_sent'] < summary['bytes_sent'] <= released['bytes_sent']
 
 
 @pytest.mark.slow

@@ -1,0 +1,108 @@
+"""A user's program that stores the state of one of the five methods with its own code.
+
+No migration reaches such files, so the trees of these states must never change.
+`own_states.tar.xz` is of this program, so its numbers must not change either.
+"""
+
+import itertools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import jax_dsgd as dsgd
+
+SAVED = 11  # The step of the files, in the middle of a round
+MORE = 13  # The steps after it, up to the end of a round
+OPTIMIZERS = {
+  'adamw': optax.adamw(optax.linear_schedule(0.03, 0.01, 30)),
+  'muon': optax.contrib.muon(0.05, weight_decay=0.01),
+}
+OPTIONS = {'non_iid': True, 'delay': 1}
+VARIANTS = (
+  'compression',
+  'compression+non_iid',
+  'error_feedback',
+  'error_feedback+non_iid',
+  'error_feedback+delay',
+  'error_feedback+non_iid+delay',
+  'sign_momentum',
+  'sign_momentum+delay',
+  'gossip',
+  'gossip+non_iid',
+  'local_steps',
+  'local_steps+non_iid',
+)
+# By name, the mesh under `wrap_optimizer`. The program 'vmap' has none.
+MESHES = {'wrapped': {'workers': 4}, 'fsdp': {'workers': 4, 'fsdp': 2}}
+CASES = [
+  *map('-'.join, itertools.product(VARIANTS, OPTIMIZERS, ('vmap', 'wrapped'))),
+  *(f'{x}-adamw-fsdp' for x in VARIANTS if '+' not in x),
+]
+BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
+
+
+def initial_params():
+  """Flax's usual tree. The table is large enough for top-k, and mostly unused."""
+  kernel = np.cos(np.arange(32, dtype=np.float32) ** 2).reshape(8, 4) / 4
+  dense = {'kernel': jnp.asarray(kernel), 'bias': jnp.ones(4)}
+  return {'params': {'dense': dense, 'table': jnp.zeros((1024, 4))}}
+
+
+def loss(params, batch):
+  dense, table = params['params']['dense'], params['params']['table']
+  outputs = batch @ (dense['kernel'] + table[:8]) + dense['bias'][None]
+  return jnp.mean((outputs - 2 * batch[:, :4]) ** 2)
+
+
+class Program:
+  """Trains one case. What it stores is the pair of parameters and optimizer state."""
+
+  def __init__(self, case):
+    variant, optimizer, self.form = case.split('-')
+    name, *options = variant.split('+')
+    self.tx = getattr(dsgd, name)(
+      OPTIMIZERS[optimizer],
+      axis_name='workers',
+      **{x: OPTIONS[x] for x in options},
+    )
+    if self.form != 'vmap':
+      mesh = dsgd.runtime.make_mesh(**MESHES[self.form])
+      self.workers = dsgd.runtime.on_mesh(mesh, 'workers')
+      self.tx = self.workers.wrap_optimizer(self.tx)
+
+  def init(self):
+    params = initial_params()
+    if self.form != 'vmap':
+      return {'params': params, 'opt_state': self.tx.init(params)}
+    params = jax.tree.map(lambda x: jnp.stack([x] * 4), params)
+    return {'params': params, 'opt_state': jax.vmap(self.tx.init)(params)}
+
+  def step(self, saved, batch):
+    grads = jax.grad(loss)(saved['params'], batch)
+    updates, state = self.tx.update(grads, saved['opt_state'], saved['params'])
+    params = optax.apply_updates(saved['params'], updates)
+    return {'params': params, 'opt_state': state}
+
+  def trainer(self):
+    """Returns `train(saved, steps)`, which compiles once."""
+    if self.form == 'vmap':
+      step = jax.jit(jax.vmap(self.step, axis_name='workers'))
+      batch = BATCH.reshape(4, 4, 8)
+    else:
+      step = jax.jit(self.workers.wrap_step(self.step, batch='batch'))
+      batch = BATCH
+
+    def train(saved, steps):
+      for _ in range(steps):
+        saved = jax.device_get(step(saved, batch))
+      return saved
+
+    return lambda saved, steps: train(jax.device_get(saved), steps)
+
+  def loss(self, saved):
+    params = saved['params']
+    if self.form == 'vmap':
+      params = jax.tree.map(lambda x: x.mean(0), params)
+    return float(loss(params, BATCH))

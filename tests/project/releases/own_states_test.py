@@ -1,0 +1,68 @@
+"""States that users stored with Flax or Orbax open whole, without a migration."""
+
+import json
+import pathlib
+import tarfile
+
+import chex
+import jax
+import orbax.checkpoint as ocp
+import pytest
+from flax import serialization
+
+from tests.project.releases import own_states
+
+FILES = sorted(pathlib.Path(__file__).parent.glob('*/own_states.tar.xz'))
+# Each variant once, and each method with both optimizers and in both programs
+RESUMED = [
+  'compression-muon-wrapped',
+  'compression+non_iid-adamw-vmap',
+  'error_feedback-adamw-fsdp',
+  'error_feedback+non_iid-muon-vmap',
+  'error_feedback+delay-adamw-wrapped',
+  'error_feedback+non_iid+delay-adamw-vmap',
+  'sign_momentum-adamw-wrapped',
+  'sign_momentum+delay-muon-vmap',
+  'gossip-adamw-wrapped',
+  'gossip+non_iid-muon-vmap',
+  'local_steps-muon-vmap',
+  'local_steps+non_iid-adamw-wrapped',
+]
+
+
+@pytest.fixture(scope='module', params=FILES, ids=lambda file: file.parent.name)
+def stored(request, tmp_path_factory):
+  folder = tmp_path_factory.mktemp('own_states')
+  with tarfile.open(request.param) as archive:
+    archive.extractall(folder, filter='data')
+  return folder
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('case', own_states.CASES)
+def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
+  like = jax.eval_shape(own_states.Program(case).init)
+  data = (stored / case / 'flax.msgpack').read_bytes()
+
+  # Flax would ignore further keys of a dict, and other shapes.
+  chex.assert_trees_all_equal_shapes_and_dtypes(
+    serialization.to_state_dict(like), serialization.msgpack_restore(data)
+  )
+  device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+  like = jax.tree.map(lambda x: x.update(sharding=device), like)
+  with ocp.StandardCheckpointer() as checkpointer:
+    by_orbax = checkpointer.restore(stored / case / 'orbax', like)
+  chex.assert_trees_all_equal(by_orbax, serialization.from_bytes(like, data))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('case', RESUMED)
+def test_a_state_resumes_as_well_as_it_did(stored, case):
+  """The five methods promise a loss, not iterates."""
+  program = own_states.Program(case)
+  data = (stored / case / 'flax.msgpack').read_bytes()
+  saved = serialization.from_bytes(jax.eval_shape(program.init), data)
+  before, released = json.loads((stored / case / 'losses.json').read_text())
+  assert program.loss(saved) == pytest.approx(before, rel=1e-5)
+  after = program.loss(program.trainer()(saved, own_states.MORE))
+  assert before - after > (before - released) / 2 > 0
