@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import functools
 import os
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 from unittest import mock
 
+import jax
 from jax.experimental import topologies
 
 
@@ -100,6 +103,9 @@ def with_cudnn(gpu: Gpu | None) -> Iterator[None]:
 
   JAX asks the local machine for its cuDNN and its GPU, and has no option to skip
   that. Whether cuDNN accepts a call shows only on a device.
+
+  The kernel is compiled as an opaque call, which cannot run. Under its own name, XLA in
+  JAX 0.12.1 would ask cuDNN to build it, which fails without a device.
   """
   if gpu is None:
     yield
@@ -109,10 +115,21 @@ def with_cudnn(gpu: Gpu | None) -> Iterator[None]:
   def parsed(capability: str) -> tuple[int, ...]:
     return tuple(map(int, capability.split('.')))
 
+  name_of = cudnn.get_custom_call_name
   answers = {
+    'get_custom_call_name': lambda *x, **kwargs: _opaque(name_of(*x, **kwargs)),
     'check_cudnn_version': lambda: _CUDNN_VERSION,
     'check_compute_capability': lambda x: gpu.capability >= parsed(x),
     'is_cuda_compute_capability_equal': lambda x: gpu.capability == parsed(x),
   }
   with mock.patch.multiple(cudnn, **answers):
     yield
+
+
+@functools.cache
+def _opaque(target: str) -> str:
+  """Registers a stand-in for a custom call, and returns its name."""
+  name = f'aot{target}'
+  handler = jax.ffi.pycapsule(ctypes.CDLL(None).abort)
+  jax.ffi.register_ffi_target(name, handler, platform='CUDA', api_version=0)
+  return name

@@ -194,15 +194,7 @@ def _without_types(function: Callable[..., PyTree], *args: PyTree) -> PyTree:
   """Calls a function without `check_vma`, under which an axis of `vmap` has no index."""
   if not jax.sharding.get_abstract_mesh().manual_axes:
     return function(*args)
-
-  def unmarked(*args):
-    return function(*jax.tree.map(_varying.unmarked, args))
-
-  spec = PartitionSpec()
-  results = jax.shard_map(
-    unmarked, in_specs=spec, out_specs=spec, check_vma=False
-  )(*args)
-  return _varying.marked(results, args)
+  return _varying.unchecked(function, PartitionSpec(), *args)
 
 
 def pipelined_transformer(

@@ -156,27 +156,17 @@ def _on_each_device(kernel: _Kernel) -> _Kernel:
   workers. JAX's own gradient would then be summed over the workers. So both
   passes are mapped separately, and their results are marked as varying.
   """
-  axes = tuple(_layers.inner_axes())
-  spec = PartitionSpec(axes)
+  spec = PartitionSpec(tuple(_layers.inner_axes()))
 
-  def run(function, first, *others):
-    results = jax.shard_map(
-      function,
-      in_specs=spec,
-      out_specs=spec,
-      axis_names=set(axes),
-      check_vma=False,
-    )(first, *others)
-    return _varying.marked(results, first)
+  def run(function, *args):
+    return _varying.unchecked(function, spec, *args)
 
   def forward(query, key, value):
-    attended, vjp_fn = jax.vjp(
-      kernel, *map(_varying.unmarked, (query, key, value))
-    )
+    attended, vjp_fn = jax.vjp(kernel, query, key, value)
     return attended, jax.tree.map(lambda x: x[None], vjp_fn)  # [devices, ...]
 
   def backward(cotangent, vjp_fn):
-    return jax.tree.map(lambda x: x[0], vjp_fn)(_varying.unmarked(cotangent))
+    return jax.tree.map(lambda x: x[0], vjp_fn)(cotangent)
 
   @jax.custom_vjp
   def attend(query, key, value):
