@@ -32,7 +32,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import notes, shards
+from jax_dsgd._internal import leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 
 __all__ = (
@@ -121,7 +121,7 @@ def is_modeled(state: PyTree) -> bool:
   return any(
     (_rows_of_this_process(leaf)[..., 2] >= _MODELED).any()
     for path, leaf in jax.tree.leaves_with_path(state)
-    if _field_name(path) == 'bytes_sent'
+    if _is_meter(path, leaf)
   )
 
 
@@ -135,9 +135,7 @@ def mark_modeled(state: PyTree, where: jax.Array | bool = True) -> PyTree:
   flag = jnp.where(where, np.array([0, 0, _MODELED, 0], np.uint32), 0)
   return jax.tree.map_with_path(
     lambda path, x: (
-      x | jnp.broadcast_to(flag, x.shape)
-      if _field_name(path) == 'bytes_sent'
-      else x
+      x | jnp.broadcast_to(flag, x.shape) if _is_meter(path, x) else x
     ),
     state,
   )
@@ -147,7 +145,7 @@ def _read(state: PyTree, start: int) -> np.ndarray | int:
   """Returns the sum of the counters that begin at this word of each meter."""
   counts = []
   for path, leaf in jax.tree_util.tree_leaves_with_path(state):
-    if _field_name(path) == 'bytes_sent':
+    if _is_meter(path, leaf):
       meter = _rows_of_this_process(leaf).astype(np.int64)
       high = meter[..., start] % _MODELED
       counts.append(high * _WORD + meter[..., start + 1])
@@ -172,12 +170,13 @@ def _rows_of_this_process(x: jax.Array) -> np.ndarray:
   return np.concatenate([rows[start] for start in sorted(rows)])
 
 
-def _field_name(path: Sequence[Any]) -> str | None:
-  """Returns the name of a leaf's field, also where Flax NNX has put the leaf in a box."""
+def _is_meter(path: Sequence[Any], leaf: Any) -> bool:
+  """Whether a leaf is a byte counter, also in a box of Flax NNX, and no parameter of its name."""
   names = [getattr(key, 'name', getattr(key, 'key', None)) for key in path]
   if names and names[-1] == 'value':
     names.pop()
-  return names[-1] if names else None
+  is_named = names[-1:] == ['bytes_sent']
+  return is_named and not leaves.is_communicated(leaf)
 
 
 def payload_bytes(payload: PyTree) -> int:

@@ -430,6 +430,11 @@ def test_link_bytes_refuses_what_is_no_collective():
     planning.link_bytes('psum', 8, 2)
 
 
+def test_a_parameter_named_like_the_counter_is_not_counted():
+  params = {'bytes_sent': jnp.ones(4)}
+  assert ledger.bytes_sent(optax.TraceState(trace=params)) == 0
+
+
 def test_bytes_of_a_flax_optimizer():
   """It keeps every array of the state in a box."""
   nnx = pytest.importorskip('flax.nnx')

@@ -144,6 +144,20 @@ def nodes(tree: PyTree, kind: type) -> list[Any]:
   return [x for x in found if isinstance(x, kind)]
 
 
+def fields(tree: PyTree, name: str) -> list[Any]:
+  """Returns a field of the outermost states that have it, and no parameter of that name.
+
+  >>> fields([optax.TraceState(trace=1), {'trace': 2}], 'trace')
+  [1]
+  """
+
+  def has_field(node):
+    return name in getattr(node, '_fields', ())
+
+  states = filter(has_field, jax.tree.leaves(tree, is_leaf=has_field))
+  return [getattr(x, name) for x in states]
+
+
 def map_nodes(
   function: Callable[[Any], Any], tree: PyTree, is_node: Callable[[Any], bool]
 ) -> PyTree:

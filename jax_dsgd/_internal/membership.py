@@ -15,10 +15,13 @@ have these attributes:
 * `private`: the fields whose floats concern one worker alone. Across sites, a joiner
   starts these anew, and copies the others from a peer.
 * `replicated`: the fields that are equal on all workers. Nothing in them is private.
+* `linear`: the fields that hold a model or a step, so that any value near theirs is
+  valid too. Across sites, a catch-up rounds these. A linear `anchor` is the shared model.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -195,6 +198,22 @@ def moments(tree: PyTree) -> set[str]:
     return _has_moments(node) and is_optax and 'exp_avg' not in node._fields
 
   return _names_in(tree, is_plain)
+
+
+def linear(row: PyTree) -> set[str]:
+  """Returns the leaves that may be rounded: parameters, `linear` fields and optax's momentum."""
+  paths = [path for path, _ in jax.tree.leaves_with_path(row)]
+  listed = itertools.compress(paths, _in_fields(row, 'linear'))
+  return {
+    *map(leaves.path_text, listed),
+    *_names_in({'params': row['params']}, leaves.is_array),
+    *_names_in(row, lambda node: isinstance(node, optax.TraceState)),
+  }
+
+
+def has_anchor(node: Any) -> bool:
+  """Whether a state holds the shared model. A user's own `anchor` may be anything else."""
+  return 'anchor' in getattr(type(node), 'linear', ())
 
 
 def model_references(row: PyTree) -> dict[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any
@@ -57,6 +58,7 @@ class Port:
     self.blocked = 0.0
     self._thread = futures.ThreadPoolExecutor(1)
     self._local = threading.local()
+    self._waited: weakref.WeakSet[futures.Future[Any]] = weakref.WeakSet()
 
   @property
   def is_multi_process(self) -> bool:
@@ -102,9 +104,16 @@ class Port:
     """Returns the results of an exchange, or raises its error."""
     start = time.perf_counter()
     try:
-      return exchange.result()
+      results = exchange.result()
     finally:
       self.blocked += time.perf_counter() - start
+    if not getattr(self._local, 'is_exchanging', False):
+      self._waited.add(exchange)
+    return results
+
+  def has_waited(self, exchange: futures.Future[Any]) -> bool:
+    """Whether the computation has needed an exchange's results. Timing does not change that."""
+    return exchange in self._waited
 
   def exchange(
     self, run: Callable[..., Sequence[Any]], args: Sequence[Any], outputs: int

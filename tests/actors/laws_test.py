@@ -115,7 +115,7 @@ def test_a_grace_period_ends_at_its_deadline():
 
 # Compiled replays give stale work the current model or shard, and keep one stale
 # model of WAGMA.
-@pytest.mark.sampled('name')
+@pytest.mark.sampled
 @every('elastic_norm', 'elastic_variance', 'dylu', 'wagma')
 def test_actors_compute_what_the_compiled_method_computes(name):
   run = train(name)
@@ -146,7 +146,7 @@ def test_a_run_with_ten_kills_replays_bit_for_bit(name):
   assert_replays(name, run)
 
 
-@pytest.mark.sampled('name')
+@pytest.mark.sampled
 @every()
 def test_a_lost_worker_blocks_nobody_and_rejoins(name):
   run = train(name, until=75, outages=[(0, 2.5, 50.0)])
@@ -156,7 +156,7 @@ def test_a_lost_worker_blocks_nobody_and_rejoins(name):
   assert 0 in workers[times > 50]
 
 
-@pytest.mark.sampled('name')
+@pytest.mark.sampled
 @every()
 def test_a_run_resumes_with_the_state_of_its_policy(name, tmp_path):
   first = train(name, steps=17, outages=[(1, 1.5, 4.0)], workdir=tmp_path)

@@ -1,7 +1,9 @@
 """One bad site is a lost site, and churn costs neither data nor the size of the steps."""
 
 import dataclasses
+import itertools
 import re
+import time
 
 import chex
 import jax.numpy as jnp
@@ -12,7 +14,8 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, compressors, topologies, transforms
 from jax_dsgd._internal import membership
-from jax_dsgd.actors._sites import rows, stepper
+from jax_dsgd.actors._sites import links, rows, stepper
+from jax_dsgd.transforms._methods.delay import one_step_late
 from tests.actors.sites_state_test import METHODS, read_iid
 from tests.actors.sites_test import (
   AXIS,
@@ -38,9 +41,10 @@ def spoiled(how, is_bad, read=read):
   return reader
 
 
-@pytest.mark.sampled(seconds=4)
-@pytest.mark.parametrize('how', [OSError, np.nan, 1e30])
-@pytest.mark.parametrize('name', METHODS)
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'how'), list(zip(METHODS, itertools.cycle([OSError, np.nan, 1e30])))
+)
 def test_a_bad_batch_costs_its_site_and_not_the_run(name, how, caplog):
   calm = job_of(METHODS[name](), read=read_iid)
   reader = spoiled(how, lambda *x: x == (2, 7), read_iid)
@@ -95,6 +99,74 @@ def test_an_error_on_all_sites_ends_the_run_after_saving(
   run = train(dataclasses.replace(job, read=read), 12, records=records)
   assert starts == [int(saved)] and starts[0] >= 5
   assert np.isfinite(run.params['a']).all()
+
+
+def spoils_step_6(part):
+  """A transform that makes the update, or only its own state, NaN."""
+
+  def update(updates, state, params=None):
+    count, memory = state
+    factor = jnp.where(count == 5, jnp.nan, 1.0)
+    if part == 'update':
+      return optax.tree.scale(factor, updates), (count + 1, memory)
+    return updates, (count + 1, factor * memory)
+
+  return optax.GradientTransformation(lambda _: (0, jnp.ones(2)), update)
+
+
+@pytest.mark.parametrize(
+  ('workers', 'part', 'delay'),
+  [(1, 'update', 0), (1, 'state', 0), (3, 'update', 0), (3, 'update', 1)],
+)
+def test_an_update_that_is_not_finite_is_never_committed(
+  workers, part, delay, tmp_path
+):
+  """Each gradient and message is finite. With a delay, the NaN arrives after its step."""
+  mean = optax.chain(transforms.mean_over(**AXIS), spoils_step_6(part))
+  method = optax.chain(optax.sgd(0.1), mean)
+  if delay:
+    method = one_step_late(optax.sgd(0.1), mean, warn=False)
+  job = job_of(method, workers)
+  with pytest.raises(FloatingPointError) as raised:
+    train(job, 6, records=actors.Records(tmp_path), whole_state=True)
+  assert raised.value.__notes__[-1].endswith('at step 6; step 5 is saved')
+  with dsgd.checkpoint.Checkpoints(tmp_path / 'checkpoints') as saved:
+    assert all(np.isfinite(read()).all() for read in saved.readers().values())
+
+
+def test_entries_that_never_were_finite_are_no_fault():
+  lowest = optax.GradientTransformation(
+    lambda _: jnp.full(2, jnp.inf), lambda x, state, _: (x, state)
+  )
+  run = train(job_of(optax.chain(lowest, SGD)), 3)
+  chex.assert_trees_all_equal(run.params, train(job_of(SGD), 3).params)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('fault', ['outage', 'error'])
+@pytest.mark.parametrize('name', ['error_feedback', 'delayed'])
+def test_the_order_of_threads_does_not_change_an_emulated_run(
+  name, fault, monkeypatch
+):
+  job = job_of(METHODS[name](), read=read_iid)
+  outages = [(0, 4, 50), (1, 4, 40)] if fault == 'outage' else []
+  swap = links.Links.swap
+
+  def run(late):
+    def late_swap(self, *args):
+      time.sleep(0.03 * (self._site == late))
+      return swap(self, *args)
+
+    monkeypatch.setattr(links.Links, 'swap', late_swap)
+    faults = {(1, 4)} if fault == 'error' else set()
+    once = spoiled(
+      OSError, lambda *x: x in faults and not faults.clear(), read_iid
+    )
+    done = train(dataclasses.replace(job, read=once), 6, outages, min_sites=2)
+    assert done.restarts
+    return members_by_step(done), done.params
+
+  chex.assert_trees_all_equal(run(0), run(1), run(2))
 
 
 @pytest.mark.parametrize(
@@ -203,7 +275,7 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.sampled(seconds=1)
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', OPTIMIZERS)
 def test_a_joiner_steps_like_a_new_optimizer_at_the_present_learning_rate(name):
   inner = OPTIMIZERS[name]

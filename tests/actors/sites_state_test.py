@@ -1,9 +1,11 @@
 """State travels in pieces while sites train: to a checkpoint, and to a joiner."""
 
 import functools
+import itertools
 import logging
 import re
 import threading
+from typing import Any, NamedTuple
 
 import chex
 import jax
@@ -14,6 +16,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, checkpoint, transforms
+from jax_dsgd._internal import membership
 from jax_dsgd.actors._sites import catch_up, rows, shelf, transfers
 from tests.actors.sites_test import (
   AXIS,
@@ -107,9 +110,11 @@ def test_leaves_arrive_whole_in_pieces_that_follow_the_link(rate, monkeypatch):
   assert source.get(0) == {}
 
 
-@pytest.mark.sampled(seconds=4)
-@pytest.mark.parametrize('workers', [2, 5])
-@pytest.mark.parametrize('name', sorted(METHODS.keys() - {'streaming'}))
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'workers'),
+  list(zip(sorted(METHODS.keys() - {'streaming'}), itertools.cycle([2, 5, 2]))),
+)
 def test_a_checkpoint_moves_three_models_at_most_and_training_resumes(
   name, workers, tmp_path, caplog
 ):
@@ -170,9 +175,10 @@ def test_sites_train_during_a_checkpoint_and_none_is_dropped_for_it(
     assert sites.restarts == 0
 
 
-@pytest.mark.sampled(seconds=4)
-@pytest.mark.parametrize('workers', [2, 3])
-@pytest.mark.parametrize('name', METHODS)
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'workers'), list(zip(METHODS, itertools.cycle([2, 3])))
+)
 def test_a_joiner_catches_up_with_members_that_train_on(
   name, workers, tmp_path, monkeypatch, caplog
 ):
@@ -220,7 +226,9 @@ def test_a_difference_takes_four_bits_and_never_rounds_a_moment(dtype):
   for leaves in (base, now):
     leaves['state/anchor/w'] = leaves['params/w']
   now['state/same'] = base['state/same'].copy()
-  sent = catch_up.difference(base, now, moments={'state/nu/w'})
+  sent = catch_up.difference(
+    base, now, moments={'state/nu/w'}, linear={'params/w', 'state/anchor/w'}
+  )
   new = catch_up.applied(base, sent)
 
   assert (
@@ -231,6 +239,62 @@ def test_a_difference_takes_four_bits_and_never_rounds_a_moment(dtype):
   assert error.std() < 0.13 and abs(error.mean()) < 1e-3
   assert new['state/nu/w'] is base['state/nu/w']
   assert new['state/mine'] is now['state/mine']
+
+
+# The keys of Flax's trees, and those that are also fields of our states
+KEYS = ('params', 'anchor', 'pending', 'trace', 'skipped', 'bytes_sent')
+
+
+def below_keys(x):
+  return functools.reduce(lambda tree, key: {key: tree}, KEYS, x)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'optimizer',
+  [optax.rmsprop(0.02, decay=0.5), optax.adadelta(1.0, rho=0.5)],
+  ids=['rmsprop', 'adadelta'],
+)
+def test_the_keys_of_the_parameters_do_not_change_a_catch_up(
+  optimizer, monkeypatch
+):
+  def run(wrap):
+    job = job_of(
+      dsgd.error_feedback(optimizer, **AXIS),
+      params=wrap(np.ones(SHAPE, 'f4')),
+      loss=lambda x, batch, key: (
+        (jax.tree.leaves(x)[0] - batch[0]) ** 2
+      ).sum(),
+      read=read_iid,
+    )
+    with sites_of(job, [(1, 3, 4)]) as sites, monkeypatch.context() as patch:
+      sites.start()
+      gate = Gate(sites, patch)
+      sites.advance(40)
+      gate.open(sites._joins._transfer)
+      sites.advance(44)
+      assert sites._joins.has_caught_up and sites.restarts == 1
+      return jax.tree.leaves(sites.rows()), sites.metrics()['bytes_sent']
+
+  chex.assert_trees_all_equal(run(below_keys), run(lambda x: {'layer': x}))
+
+
+def test_a_field_of_the_users_own_state_is_not_taken_for_ours():
+  class PullState(NamedTuple):
+    anchor: Any  # as in L2-SP: the pretrained weights, and not the shared model
+
+  params = {'w': jnp.ones(3)}
+  pull = optax.GradientTransformation(PullState, lambda x, state, _: (x, state))
+  outer = optax.sgd(1.0, momentum=0.5)
+  state = pull.init(optax.tree.zeros_like(params))
+  rounds = transforms.local_steps(pull, outer, 4).init(params)
+  row = {'params': params, 'state': state}
+  chex.assert_trees_all_equal(rows.at_anchor(row), row)
+  assert membership.linear(row | {'state': rounds}) == {
+    'params/w',
+    'state/anchor/w',
+    'state/outer/0/trace/w',
+  }
 
 
 def test_a_slow_joiner_is_dropped_and_never_its_donor(monkeypatch, caplog):

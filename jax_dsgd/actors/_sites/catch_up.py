@@ -3,7 +3,8 @@
 The joiner has a *base*: the shared state of an earlier step, which each member has kept.
 The donor sends how its state differs from that base:
 
-* Parameters, anchors and outer momenta: the difference, in 4 bits per entry.
+* Parameters, anchors and outer momenta: the difference, in 4 bits per entry. See
+  `membership.linear`.
 * The moments of optax's optimizers: nothing. They return to the base with their count,
   since a rounded second moment may be zero or negative.
 * All other leaves that have changed: themselves.
@@ -23,14 +24,15 @@ import numpy as np
 
 from jax_dsgd.actors._sites.shelf import Arrays
 
-_LINEAR = {'params', 'anchor', 'pending', 'trace'}  # fields
 _ROUNDED_FROM = 1024  # entries of a leaf
 _BLOCK = 128  # entries that share a scale
 _LEVELS = 7  # on each side of zero
 _AT_ONCE = 2048  # blocks, which fit the cache
 
 
-def difference(base: Arrays, now: Arrays, moments: Collection[str]) -> Arrays:
+def difference(
+  base: Arrays, now: Arrays, moments: Collection[str], linear: Collection[str]
+) -> Arrays:
   """Returns what `applied` needs to get from the base to about these leaves."""
   encoded = {}  # The parameters may be the same object as the anchor.
   sent = {}
@@ -38,7 +40,7 @@ def difference(base: Arrays, now: Arrays, moments: Collection[str]) -> Arrays:
     old = base[name]
     if name in moments:
       continue
-    if not _is_rounded(name, x):
+    if not (name in linear and _is_large_float(x)):
       if not np.array_equal(x, old):
         sent[name] = x
       continue
@@ -52,18 +54,15 @@ def applied(base: Arrays, sent: Arrays) -> Arrays:
   """Returns the leaves that a `difference` leads to."""
   pairs = {(id(base[k]), id(x)): (base[k], x) for k, x in sent.items()}
   decode = functools.cache(lambda key: _decode(*pairs[key]))
+  # A leaf that travels as it is keeps its dtype, and a rounded float is bytes.
   return {**base} | {
-    name: decode((id(base[name]), id(x)))
-    if _is_rounded(name, base[name])
-    else x
+    name: x if x.dtype == base[name].dtype else decode((id(base[name]), id(x)))
     for name, x in sent.items()
   }
 
 
-def _is_rounded(name: str, x: np.ndarray) -> bool:
-  is_float = jnp.issubdtype(x.dtype, jnp.floating)
-  is_linear = not _LINEAR.isdisjoint(name.split('/'))
-  return is_float and is_linear and x.size >= _ROUNDED_FROM
+def _is_large_float(x: np.ndarray) -> bool:
+  return jnp.issubdtype(x.dtype, jnp.floating) and x.size >= _ROUNDED_FROM
 
 
 def _ranges(size: int) -> Iterator[tuple[slice, slice]]:

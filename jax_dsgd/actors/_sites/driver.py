@@ -4,7 +4,7 @@ A *quorum* is the set of sites that train together, its *members*, under an id t
 grows with every reconfiguration. The driver calls all members at once. In one such
 *segment* they train up to their next exchange, send their payloads directly to each
 other, and report. The driver then *commits* the steps whose exchanges have finished
-on every member that reported. If a site is lost during any call, the quorum is
+with finite results on every member that reported. If a site is lost during any call, the quorum is
 *aborted*: the survivors stop waiting for messages, and roll back to the last commit.
 A site that joins *heals*: it copies the shared state of a survivor, see `joins`.
 
@@ -340,8 +340,11 @@ class Sites:
   def _tend(self, ready: Members) -> bool:
     """Like `_transition`, while there is a quorum."""
     group, joins = self._group, self._joins
-    if self._saver.is_due and group.committed == group.step:
-      self._saver.begin()
+    if self._saver.is_due:
+      if group.committed < group.step:
+        group.run_segment(group.step, drain=True)
+      else:
+        self._saver.begin()
       return False
     if not group.starts_round or joins.is_downloading:
       return True

@@ -15,16 +15,26 @@ class Inbox:
   """Keeps messages by quorum, tag and sender until they are needed. It is thread-safe.
 
   Attributes:
-    awaited: the sites that this one is waiting for.
     arrivals: the number of messages so far.
   """
 
   def __init__(self):
-    self.awaited: frozenset[int] = frozenset()
     self.arrivals = 0
     self._messages: dict[tuple[int, Hashable, int], Any] = {}
+    self._needed: list[tuple[int, Hashable, int]] = []  # by `take`
     self._aborted = -1  # The id of the newest quorum that has ended
     self._changed = threading.Condition()
+
+  @property
+  def awaited(self) -> frozenset[int]:
+    """The sites that this one is waiting for."""
+    with self._changed:
+      return frozenset(
+        sender
+        for quorum_id, tag, sender in self._needed
+        if quorum_id > self._aborted
+        and (quorum_id, tag, sender) not in self._messages
+      )
 
   def deliver(
     self, quorum_id: int, tag: Hashable, sender: int, message: Any
@@ -49,16 +59,10 @@ class Inbox:
     self, quorum_id: int, tag: Hashable, senders: Collection[int]
   ) -> dict[int, Any]:
     """Waits for a message from each sender, or raises `AbortedError`."""
-
-    def is_over():
-      missing = (
-        x for x in senders if (quorum_id, tag, x) not in self._messages
-      )
-      self.awaited = frozenset(() if quorum_id <= self._aborted else missing)
-      return not self.awaited
-
     with self._changed:
-      self._changed.wait_for(is_over)
+      self._needed = [(quorum_id, tag, x) for x in senders]
+      self._changed.wait_for(lambda: not self.awaited)
+      self._needed = []
       if quorum_id <= self._aborted:
         raise AbortedError
       return {x: self._messages.pop((quorum_id, tag, x)) for x in senders}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import collections
 import logging
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from typing import Any, Protocol
@@ -157,15 +158,16 @@ class Threads(Roster):
       for call in futures.as_completed(running):
         index = running[call]
         results[index] = call.result()
-        if isinstance(results[index], Failure):
-          _abort(sites, quorum_id)
-        elif name == 'advance':
+        is_lost = isinstance(results[index], Failure)
+        if name == 'advance' and not is_lost:
           self._step = max(self._step, results[index].step)
-          if self._begin_outages([index], results[index].step):
+          if is_lost := self._begin_outages([index], results[index].step):
             # Like a real site that dies, it reports nothing.
             del self._sites[index], results[index]
             self.restarted += 1
-            _abort(sites, quorum_id)
+        if is_lost:
+          _wait_until_stuck({x: sites[index] for x, index in running.items()})
+          _abort(sites, quorum_id)
     except BaseException:
       # The other threads would wait for this site's messages forever.
       _abort(sites, quorum_id)
@@ -202,6 +204,24 @@ class Threads(Roster):
       self._outages.remove(outage)
       self._returns[outage[0]] = outage[2]
     return bool(begun)
+
+
+def _wait_until_stuck(running: Mapping[futures.Future[Any], Site]) -> None:
+  """Waits until each site is idle, or needs a message that no other site will send.
+
+  How far the sites have come by then does not depend on the order of their threads.
+  """
+  sites = running.values()
+  while True:
+    arrivals = sum(site.inbox.arrivals for site in sites)
+    is_stuck = all(
+      site.inbox.awaited or (call.done() and not site.is_exchanging)
+      for call, site in running.items()
+    )
+    # A message that has arrived meanwhile may have woken a site again.
+    if is_stuck and arrivals == sum(site.inbox.arrivals for site in sites):
+      return
+    time.sleep(0.001)
 
 
 def _abort(sites: Mapping[int, Site], quorum_id: int) -> None:

@@ -160,10 +160,7 @@ def rounds_of(state: PyTree) -> list[transforms.LocalStepsState]:
 
 def at_anchor(row: Row) -> Row:
   """Returns a row whose parameters are the anchor, if it has one and is not inside a round."""
-
-  def has_anchor(node):
-    return 'anchor' in getattr(node, '_fields', ())
-
+  has_anchor = membership.has_anchor
   anchors = {}
   for node in filter(has_anchor, jax.tree.leaves(row['state'], has_anchor)):
     is_local = isinstance(node, transforms.LocalStepsState)

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import membership
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import catch_up, inbox, links, rows, shelf, stepper
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
@@ -33,8 +33,7 @@ class Report(NamedTuple):
 
   Attributes:
     step: the steps that the site has taken.
-    committable: the steps before its oldest exchange that is in flight or aborted;
-      `step` if there is none.
+    committable: the steps whose exchanges it has waited for, and whose results are finite.
     starts_round: whether it is between two rounds of local steps, or has none.
     losses: by step.
     seconds: the duration of the segment, without the time in which the site waited for others.
@@ -99,8 +98,11 @@ class Site:
     self._process = process
     self._step = 0
     self._stepper: Any = None
-    # By step that communicates, until its commit: the row before it, and its last exchange
-    self._uncommitted: dict[int, tuple[Row, futures.Future[Any]]] = {}
+    self._port = collectives.Port(0, lambda *_: {})
+    # By step that communicates, until its commit: the row before it
+    self._uncommitted: dict[int, Row] = {}
+    # By step, until they are tested: its last exchange, and the leaves that were in flight
+    self._untested: dict[int, tuple[futures.Future[Any], Row]] = {}
     self._base: shelf.Arrays = {}  # See `catch_up`
 
   @property
@@ -108,6 +110,12 @@ class Site:
     """A counter that grows while it works, for heartbeats."""
     batches = self._stepper.batches if self._stepper else 0
     return batches + self.inbox.arrivals
+
+  @property
+  def is_exchanging(self) -> bool:
+    """Whether an exchange is running, which it also may between two calls."""
+    newest = self._port.newest
+    return newest is not None and not newest.done()
 
   def load(
     self, learner: Learner, devices: Sequence[Any], programs: dict[Any, Any]
@@ -224,11 +232,12 @@ class Site:
           break
       # Only the newest step's exchange may stay in flight. So the driver can commit the
       # others, and at most two old rows are kept.
-      exchanges = [exchange for _, exchange in self._uncommitted.values()]
       in_flight = 0 if drain and self._step == stop else 1
-      for exchange in exchanges[: len(exchanges) - in_flight]:
+      untested = list(self._untested.values())
+      for exchange, _ in untested[: len(untested) - in_flight]:
         port.wait(exchange)
       starts_round = not any(self._rounds_begun())
+    self._test_arrived()
 
     # The thread of exchanges may still be adding to these.
     traffic = self._links.traffic.copy()
@@ -274,7 +283,9 @@ class Site:
     self._roll_back(step)
     base, self._base = self._base, {}
     now = rows.on_host(self._port.compute(self._shared, self._row))
-    sent = catch_up.difference(base, now, membership.moments(self._row))
+    sent = catch_up.difference(
+      base, now, membership.moments(self._row), membership.linear(self._row)
+    )
     if label is not None:
       self.shelf.put(label, sent)
     new = dict(catch_up.applied(base, sent))
@@ -287,19 +298,37 @@ class Site:
 
   def _take_step(self) -> float:
     """Takes one step, and returns its loss. Its exchanges may still be in flight."""
-    port = self._port
-    self._row = row = port.arrived(self._row, wait=False)
+    port, row, step = self._port, self._row, self._step
     if self._mesh is not None:
       self._row = row = port.compute(lambda: rows.placed(row, self._mesh))
     before = port.newest
-    try:
-      self._row, loss = self._stepper.step(port, row, self._step)
-    finally:
-      # If the step began an exchange, keep the old row, even after an abort.
-      if port.newest is not before and port.newest is not None:
-        self._uncommitted[self._step] = row, port.newest
+    new_row, loss = self._stepper.step(port, row, step)
+
+    # Test what has arrived. The other leaves are tested before the step is committed.
+    exchange = port.newest
+    is_in_flight = exchange is not None and not port.has_waited(exchange)
+    new_row = new_row if is_in_flight else port.arrived(new_row)
+    self._stepper.require_finite(row, leaves.arrays(new_row), step)
+    if exchange is not None and exchange is not before:
+      self._uncommitted[step] = row
+      late = jax.tree.map(lambda x: None if leaves.is_array(x) else x, new_row)
+      self._untested[step] = exchange, late
+    self._row = new_row
     self._step += 1
     return loss
+
+  def _test_arrived(self) -> None:
+    """Tests the results of the exchanges that it has waited for, so that they can be committed.
+
+    An exchange that has merely ended does not count, or the step to which an abort
+    returns would depend on timing.
+    """
+    for step, (exchange, late) in list(self._untested.items()):
+      if not self._port.has_waited(exchange):
+        return
+      late = self._port.arrived(late)
+      self._stepper.require_finite(self._uncommitted[step], late, step)
+      del self._untested[step]
 
   def _rounds_begun(self) -> list[bool]:
     """Returns whether each `local_steps` is inside a round, without duplicates."""
@@ -309,17 +338,16 @@ class Site:
     )
 
   def _committable(self) -> tuple[int, Row]:
-    """Returns the step and the row before the oldest exchange that has not succeeded."""
-    for step, (row, exchange) in self._uncommitted.items():
-      if not exchange.done() or exchange.exception():
-        return step, row
+    """Returns the step and the row before the oldest exchange that is not tested."""
+    for step in self._untested:
+      return step, self._uncommitted[step]
     return self._step, self._row
 
   def _roll_back(self, step: int) -> None:
     """Returns to the last commit. Without an old row, this site is at that step already."""
-    row = self._uncommitted[step][0] if step in self._uncommitted else self._row
+    row = self._uncommitted.get(step, self._row)
     self._row = self._port.compute(rows.placed, row, self._mesh)
-    self._uncommitted = {}
+    self._uncommitted, self._untested = {}, {}
     self._step = step
 
   def _enter(self, quorum: Quorum) -> bool:
@@ -327,7 +355,7 @@ class Site:
     self.inbox.abort(quorum.id - 1)
     members = tuple(quorum.peers)
     self._step = quorum.step
-    self._uncommitted = {}
+    self._uncommitted, self._untested = {}, {}
     self._is_full = len(members) == self._learner.workers
     self._is_format_4 = quorum.is_format_4
     self._links = links.Links(

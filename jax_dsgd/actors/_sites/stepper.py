@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs, leaves
@@ -89,7 +88,7 @@ class Stepper:
     self._like = jax.eval_shape(lambda x: x, gradient)
     self.cut(self._everyone)
     state = learner_lib.row_shapes(self._learner, self._everyone)['state']
-    self._skips = any(optax.tree.get_all_with_path(state, x) for x in _GUARDS)
+    self._skips = any(leaves.fields(state, x) for x in _GUARDS)
     self.is_guarded = self._skips
 
   def enter(self, members: Members, *, takes_over: bool) -> bool:
@@ -139,6 +138,29 @@ class Stepper:
     if not (np.isfinite(loss) or self._skips):
       raise FloatingPointError(f'the loss is not finite at step {step + 1}')
     return row, loss
+
+  def require_finite(self, old: Row, new: Row, step: int) -> None:
+    """Raises `FloatingPointError` if a step has made an entry of the row infinite or NaN.
+
+    Args:
+      old: the row before the step.
+      new: the row after it, with None in place of leaves that are tested at another time.
+      step: the step.
+    """
+
+    def tested(row):
+      if not self._skips:
+        return row['params'], _without_scalars(row['state'])
+      # A guard may leave the state, and the models inside a round, to a later step.
+      return [x.anchor for x in rows.rounds_of(row['state'])] or row['params']
+
+    new = tested(new)
+    if self._port.compute(_is_finite, new):
+      return
+    before = rows.by_name(tested(self._port.arrived(old)))
+    for name, x in rows.by_name(new).items():
+      if self._port.compute(_is_spoiled, before[name], x):
+        raise FloatingPointError(f'the update is not finite at step {step + 1}')
 
   def cut(self, members: Members) -> _Cut:
     """Returns the programs of the method of these members."""
@@ -233,10 +255,7 @@ class Stepper:
 
     rehearsal = collectives.Port(port.rank, echo, self.mesh)
     row, _ = update(rehearsal, *port.arrived(arguments))
-    # Scalars may be diagnostics, such as the norm of the gradient.
-    state = [
-      x for x in jax.tree.leaves(rehearsal.arrived(row['state'])) if x.ndim
-    ]
+    state = _without_scalars(rehearsal.arrived(row['state']))
     return bool(rehearsal.compute(_is_finite, (row['params'], state)))
 
 
@@ -250,6 +269,18 @@ def described(error: BaseException) -> str:
 def _is_finite(tree: PyTree) -> jax.Array:
   """Whether the squared norm is finite, as second moments and scales need it."""
   return jnp.isfinite(rows.magnitude(tree))
+
+
+@jax.jit
+def _is_spoiled(old: jax.Array, new: jax.Array) -> jax.Array | bool:
+  """Whether an entry is no longer finite. A mask of -inf, for example, never was."""
+  is_float = leaves.is_communicated(new)
+  return is_float and (jnp.isfinite(old) & ~jnp.isfinite(new)).any()
+
+
+def _without_scalars(state: PyTree) -> PyTree:
+  """Drops what may be diagnostics, such as the norm of the gradient."""
+  return jax.tree.map(lambda x: x if x.ndim else None, state)
 
 
 @jax.jit

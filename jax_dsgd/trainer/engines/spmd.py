@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-import optax
 
 from jax_dsgd import (
   checkpoint,
@@ -322,13 +321,12 @@ def state_metrics(rows: PyTree) -> dict[str, float]:
   if ledger.is_modeled(rows):
     line['bytes_modeled'] = 1
   state = rows['state']
-  skipped = optax.tree.get(state, 'skipped')
-  if skipped is not None:
+  for skipped in leaves.fields(state, 'skipped'):
     # Equal on all workers: one on this process knows it.
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
   for node in leaves.nodes(state, optimizers.ClipState):
     line['gradient_norm'] = float(node.gradient_norm.mean())
-  for _, drift in optax.tree.get_all_with_path(state, 'client_drift'):
+  for drift in leaves.fields(state, 'client_drift'):
     line['client_drift'] = float(drift.mean())
   return line
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from jax_dsgd import parallel, runtime
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.data import batches, blocks, datasets
 from jax_dsgd.trainer.data.text import corpora
@@ -93,7 +93,7 @@ def block_models(dataset: datasets.Dataset, *, blocks: int) -> Evaluation:
   """
 
   def models(params, state):
-    found = optax.tree.get(state, 'models')
+    found = next(iter(leaves.fields(state, 'models')), None)
     if found is None or any(len(x) != blocks for x in jax.tree.leaves(found)):
       raise ValueError(
         f'block_models needs an algorithm that keeps {blocks} models, as mm_psgd and mc_psgd do'

@@ -48,6 +48,7 @@ class LocalStepsState(NamedTuple):
   outer: Any
 
   private = ('inner',)  # See `membership`
+  linear = ('anchor', 'pending')
 
 
 @deprecation.takes_old_calls

@@ -23,6 +23,8 @@ class DelayState(NamedTuple):
   inner: Any
   exchange: Any
 
+  linear = ('anchor',)  # See `membership`
+
 
 def one_step_late(
   optimizer: optax.GradientTransformation,
