@@ -1,0 +1,304 @@
+"""The five methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
+
+Only two random choices come from the library: the entries on which the gain compares
+signs, and the coin of a worker that abstains.
+"""
+
+import functools
+
+import jax
+import numpy as np
+
+from jax_dsgd.transforms._mean import vote
+from jax_dsgd.transforms._methods import step_size
+
+RATE, DECAY, B2 = 0.02, 0.3, 0.95
+EPS = 1.0  # Adam's. With a tiny one, all entries of a first step would tie in top-k.
+
+
+def each(function, *trees):
+  return {k: function(*(x[k] for x in trees)) for k in trees[0]}
+
+
+def leaf_mean(x):
+  """The mean over each worker's entries."""
+  return x.mean(tuple(range(1, x.ndim)), keepdims=True)
+
+
+def rms(x):
+  return np.sqrt(np.mean(x**2))
+
+
+def orthogonalized(x):
+  """Five Newton-Schulz steps, for matrices with more columns than rows."""
+  x = x / (np.linalg.norm(x, axis=(1, 2), keepdims=True) + EPS)
+  for _ in range(5):
+    gram = x @ x.swapaxes(1, 2)
+    x = 3.4445 * x + (-4.7750 * gram + 2.0315 * gram @ gram) @ x
+  return x * np.sqrt(x.shape[2] / x.shape[1])
+
+
+@functools.cache
+def _sample(sizes):
+  """The positions of the gain's entries, in the concatenated leaves."""
+  numbers = np.split(np.arange(sum(sizes), dtype='f4'), np.cumsum(sizes)[:-1])
+  return np.array(jax.jit(step_size.sample)(numbers), int)
+
+
+class Optimizer:
+  """AdamW; or optax's Muon, which gives vectors Nesterov's Adam without decay."""
+
+  def __init__(self, is_muon, zeros):
+    self.is_muon, self.t = is_muon, 0
+    self.m, self.v = dict(zeros), dict(zeros)
+
+  def steps(self, grads):
+    """Returns u."""
+    self.t += 1
+    return {k: -RATE * self._direction(k, g) for k, g in grads.items()}
+
+  def decay(self, x):
+    """Returns d."""
+    return each(
+      lambda x: -RATE * DECAY * x * (x.ndim == 3 or not self.is_muon), x
+    )
+
+  def _direction(self, k, g):
+    is_matrix = self.is_muon and g.ndim == 3
+    b, t = 0.95 if is_matrix else 0.9, self.t
+    self.m[k] = b * self.m[k] + (1 - b) * g
+    self.v[k] = B2 * self.v[k] + (1 - B2) * g**2
+    m = self.m[k] / (1 - b**t)
+    if self.is_muon:
+      m = b * self.m[k] / (1 - b ** (t + 1)) + (1 - b) * g / (1 - b**t)
+    if is_matrix:
+      return orthogonalized(m)
+    return m / (np.sqrt(self.v[k] / (1 - B2**t)) + EPS)
+
+
+class Method:
+  """What the methods share. `step(grads)` moves `x`.
+
+  Attributes:
+    margin: the relative distance of the closest decision, such as a sign, from its other
+      outcome. Rounding changes no decision of a run with a wide margin.
+  """
+
+  dual_gain = 0.015
+
+  def __init__(self, x, is_muon, non_iid=False, delay=0):
+    self.x, self.anchor = x, x
+    self.workers = len(x['bias'])
+    self.non_iid, self.delay = non_iid, delay
+    self.zeros = each(np.zeros_like, x)
+    self.optimizer = Optimizer(is_muon, self.zeros)
+    self.e, self.dual = self.zeros, self.zeros
+    self.scales = dict.fromkeys(x, 0.0)
+    self.disagreement = 0.0
+    self.margin = np.inf
+
+    self.sample = _sample(tuple(x[k][0].size for k in sorted(x)))
+
+  def step(self, grads):
+    grads = self.corrected(grads, self.held_back())
+    u = self.optimizer.steps(grads)
+    start = self.anchor if self.delay else self.x
+    start = each(np.add, start, self.optimizer.decay(start))
+    v = self.exchanged(self.with_gain(u), grads)
+    self.anchor = each(np.add, start, v)
+    self.x = each(np.add, start, u) if self.delay else self.anchor
+
+  def held_back(self):
+    return self.e
+
+  def corrected(self, grads, e):
+    """g + h + gain s e, see `correct_bias`."""
+    return each(
+      lambda g, h, s, e: g + h + s * e, grads, self.dual, self.scales, e
+    )
+
+  def exchanged(self, u, grads):
+    """v = exchange(u);   h <- h + gain s (u - (e' - e) - v)"""
+    e, v = self.e, self.exchange(u)
+    if self.non_iid:
+      self.scales = each(
+        lambda g, u: self.dual_gain * rms(g) / rms(u), grads, u
+      )
+      sent = each(lambda u, new, old: u - (new - old), u, self.e, e)
+      self.dual = each(
+        lambda h, s, u, v: h + s * (u - v), self.dual, self.scales, sent, v
+      )
+    return v
+
+  def with_gain(self, u):
+    """min(4, s^(-1/3)) u,   s = r + (1 - r) / W,   r = cos(pi q)"""
+    r = np.maximum(np.cos(np.pi * self.disagreement), 0)
+    gain = np.minimum(4, (r + (1 - r) / self.workers) ** (-1 / 3))
+    signs = self.sign(self.flat(u)[:, self.sample])
+    opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
+    self.disagreement = 0.98 * self.disagreement + 0.02 * opposite
+    return each(lambda u: (gain * u.T).T, u)
+
+  def sign(self, x, size=None):
+    self.margin = min(self.margin, np.abs(x).min() / (size or rms(x)))
+    return np.sign(x)
+
+  def scaled_sign(self, x):
+    return leaf_mean(np.abs(x)) * self.sign(x)
+
+  def flat(self, tree):
+    return np.hstack([tree[k].reshape(self.workers, -1) for k in sorted(tree)])
+
+  def unflat(self, flat):
+    bias, kernel = np.split(flat, [self.x['bias'].shape[1]], axis=1)
+    return {'bias': bias, 'kernel': kernel.reshape(self.x['kernel'].shape)}
+
+
+class ErrorFeedback(Method):
+  def exchange(self, u):
+    """p = u + 0.3 e;   c = (pi / 2) mean|p| sign(p);   e <- e + u - c"""
+    p = each(lambda u, e: u + 0.3 * e, u, self.e)
+
+    # Small leaves travel as one vector, each in units of its mean magnitude.
+    units = self.flat(each(lambda p: np.full_like(p, np.abs(p).mean()), p))
+    W = self.workers
+    chunks = (self.flat(p) / units).reshape(
+      W, W, -1
+    )  # [sender, owner, entries]
+
+    def signs(x):
+      return np.pi / 2 * np.abs(x).mean(-1, keepdims=True) * self.sign(x)
+
+    # An owner averages its own part uncompressed, and keeps the error of the way back.
+    own = np.arange(W), np.arange(W)
+    c = signs(chunks)
+    c[own] = chunks[own]
+    mean = c.mean(0)
+    v = signs(mean)
+    c[own] -= W * (mean - v)
+    c = self.unflat(units * c.reshape(W, -1))
+    self.e = each(lambda e, u, c: e + u - c, self.e, u, c)
+    return self.unflat(units * v.reshape(1, -1))
+
+
+class Compression(Method):
+  dual_gain = 0.003
+
+  def exchange(self, u):
+    """c = top_k(u + e);   e <- u + e - c"""
+    p = each(np.add, u, self.e)
+    c = each(
+      lambda p: self.top_k(p) if p[0].size >= 4096 else self.scaled_sign(p), p
+    )
+    self.e = each(np.subtract, p, c)
+    return each(lambda c: np.broadcast_to(c.mean(0), c.shape), c)
+
+  def top_k(self, p):
+    """The largest 10 of each 1,024 entries, in 7 levels on each side of zero."""
+    blocks = p.reshape(self.workers, -1, 1024)
+    threshold = np.sort(np.abs(blocks))[..., -11:-9].mean(-1, keepdims=True)
+    is_sent = self.sign(np.abs(blocks) - threshold, rms(p)) > 0
+    level = np.abs(blocks).max((1, 2), keepdims=True) / 7
+    self.sign((blocks / level)[is_sent] % 1 - 0.5, 7)
+    return (is_sent * level * np.round(blocks / level)).reshape(p.shape)
+
+
+class SignMomentum(Method):
+  def with_gain(self, u):
+    return u
+
+  def exchange(self, u):
+    """v = sign(sum_w sign(u_w));   v rms(u) / rms(v)"""
+    W, time = self.workers, self.optimizer.t - 1
+    coins = np.array(_abstentions(time, np.arange(W + W % 2)))
+
+    def result(u):
+      own_rms = np.sqrt(leaf_mean(u**2))
+      has_opinion = self.sign(np.abs(u) - 0.1 * own_rms, rms(u)) > 0
+      votes = np.where(has_opinion.T, np.sign(u).T, coins[:W]).T
+      v = np.sign(
+        votes.sum(0) + coins[W:].sum()
+      )  # An odd worker has a partner.
+      return np.broadcast_to(v * rms(u) / rms(v), u.shape)
+
+    return each(result, u)
+
+
+_abstentions = jax.jit(jax.vmap(vote.abstention, (None, 0)))
+
+
+class Gossip(Method):
+  h = None
+
+  def held_back(self):
+    return each(np.subtract, self.x, self.h or self.x)
+
+  def exchange(self, u):
+    """y = x + u;   h <- h + mean|y - h| sign(y - h);   u + sum_j W[i, j] (h_j - h_i)"""
+    self.h = each(
+      lambda x, u, h: h + self.scaled_sign(x + u - h),
+      self.x,
+      u,
+      self.h or self.x,
+    )
+    return each(
+      lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / 3,
+      u,
+      self.h,
+    )
+
+
+class LocalSteps(ErrorFeedback):
+  # By whether it is Muon, and by period: r, b, and the factor of g, to more digits
+  TABLE = {
+    (True, 8): (1, 1 - 1 / 1.85, 1),
+    (True, 36): (0.7402143, 0.5998841, 0.6368485),
+    (False, 8): (0.4, 0.75, 1),
+    (False, 36): (0.4, 0.75, 0.6368485),
+  }
+
+  def __init__(self, x, is_muon, non_iid=False, period=8):
+    super().__init__(x, is_muon, non_iid)
+    self.period = period
+    self.dual_gain = {8: 0.12, 36: 0.05}[period]
+    self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
+
+  def step(self, grads):
+    is_muon = self.optimizer.is_muon
+    r, b, factor = self.TABLE[is_muon, self.period]
+    a = r / (1 - b)
+    gain = factor * min(self.workers ** (1 / 3), a)
+
+    # y <- y + (g u + d) / a
+    grads = self.corrected(grads, self.zeros)
+    u = self.optimizer.steps(self.slower(grads) if is_muon else grads)
+    d = self.optimizer.decay(self.x)
+    self.x = each(lambda y, u, d: y + (gain * u + d) / a, self.x, u, d)
+    if self.optimizer.t % self.period:
+      return
+
+    # p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
+    if is_muon:
+      self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
+    moved = each(np.subtract, self.x, self.anchor)
+    p = each(np.negative, self.exchanged(moved, grads))
+    self.m = each(lambda m, p: b * m + p, self.m, p)
+    self.anchor = each(
+      lambda x, p, m: x - r * (p + b * m), self.anchor, p, self.m
+    )
+    self.x = self.anchor
+
+  def slower(self, grads):
+    """g + m_0.97 - m_0.9"""
+    self.slow = each(lambda m, g: 0.97 * m + 0.03 * g, self.slow, grads)
+    self.usual = each(lambda m, g: 0.9 * m + 0.1 * g, self.usual, grads)
+    return each(lambda g, x, y: g + x - y, grads, self.slow, self.usual)
+
+
+METHODS = {
+  'error_feedback': ErrorFeedback,
+  'compression': Compression,
+  'sign_momentum': SignMomentum,
+  'gossip': Gossip,
+  'local_steps': LocalSteps,
+}

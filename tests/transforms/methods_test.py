@@ -1,0 +1,90 @@
+"""The five methods follow the recurrences of their docstrings, step by step."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from tests.transforms import methods_reference as reference
+from tests.transforms.methods_reference import B2, DECAY, EPS, RATE, each
+
+OPTIMIZERS = {
+  'adamw': optax.adamw(RATE, b2=B2, eps=EPS, weight_decay=DECAY),
+  'muon': optax.contrib.muon(RATE, adam_b2=B2, eps=EPS, weight_decay=DECAY),
+}
+# The method, its options, and the number of workers
+VARIANTS = {
+  'error_feedback': ('error_feedback', {}, 4),
+  'error_feedback+non_iid': ('error_feedback', {'non_iid': True}, 4),
+  'error_feedback+delay': ('error_feedback', {'delay': 1}, 4),
+  'compression': ('compression', {}, 3),
+  'compression+non_iid': ('compression', {'non_iid': True}, 3),
+  'sign_momentum': ('sign_momentum', {}, 4),
+  'sign_momentum+delay': ('sign_momentum', {'delay': 1}, 3),
+  'gossip': ('gossip', {}, 5),
+  'gossip+non_iid': ('gossip', {'non_iid': True}, 4),
+  'local_steps': ('local_steps', {}, 8),
+  'local_steps+non_iid': ('local_steps', {'non_iid': True}, 4),
+  'local_steps+period': ('local_steps', {'period': 36}, 4),
+}
+
+
+def problem(name, workers, steps, seed):
+  """The first models, and the minimum of each step's batch, which differs by worker."""
+  rng = np.random.default_rng(seed)
+  shapes = {'bias': (32,), 'kernel': (8, 12)}
+  if name == 'compression':
+    shapes['kernel'] = (16, 256)
+
+  def normal(*leading):
+    return each(lambda x: rng.normal(size=(*leading, *x)).astype('f4'), shapes)
+
+  start = each(lambda x: np.stack([x / 8] * workers), normal())
+  minima = each(
+    lambda *x: sum(x), normal(), normal(workers), normal(steps, workers)
+  )
+  return start, minima
+
+
+def expected_run(name, optimizer, options, workers):
+  """A problem on which no rounding error changes a sign, and its models after each step."""
+  steps = 3 * options.get('period', 8) if name == 'local_steps' else 12
+  for seed in range(300):
+    start, minima = problem(name, workers, steps, seed)
+    method = reference.METHODS[name](
+      each(np.float64, start), optimizer == 'muon', **options
+    )
+    models = []
+    for t in range(steps):
+      method.step({k: x - minima[k][t] for k, x in method.x.items()})
+      models.append(method.x)
+    if method.margin > 2e-5:
+      return start, minima, each(lambda *x: np.stack(x), *models)
+  raise AssertionError('every problem has a close decision')
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('optimizer', OPTIMIZERS)
+@pytest.mark.parametrize('variant', VARIANTS)
+def test_a_method_follows_its_recurrence(variant, optimizer):
+  name, options, workers = VARIANTS[variant]
+  start, minima, expected = expected_run(name, optimizer, options, workers)
+  tx = getattr(dsgd, name)(
+    OPTIMIZERS[optimizer], axis_name='workers', **options
+  )
+
+  def step(carry, minimum):
+    x, state = carry
+    updates, state = tx.update(optax.tree.sub(x, minimum), state, x)
+    x = optax.apply_updates(x, updates)
+    return (x, state), x
+
+  def train(x, minima):
+    return jax.lax.scan(step, (x, tx.init(x)), minima)[1]
+
+  train = jax.vmap(train, (0, 1), 1, axis_name='workers')
+  for key, models in jax.jit(train)(start, minima).items():
+    np.testing.assert_allclose(
+      models, expected[key], rtol=0, atol=2e-4 * RATE, err_msg=key
+    )
