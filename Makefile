@@ -7,23 +7,27 @@ PINS := constraints/py$(if $(filter 3.11,$(shell $(PYTHON) -c \
   'import sys; print("%d.%d" % sys.version_info[:2])')),311,313).txt
 
 BIN := .venv/bin
-# SHARE=commit runs only CI's share of the slow cases: see tests/selection.py. JOBS=1 uses one core.
+# tests/selection.py defines the tiers. SHARD=2/6 runs the second sixth of the files. JOBS=1 uses one core.
 JOBS := 2
 PYTEST := -m pytest -n $(JOBS) --max-worker-restart=0 --dist=loadfile --doctest-modules --durations=30 \
-  $(if $(SHARE),--share=$(SHARE))
+  $(if $(SHARD),--shard=$(SHARD))
+# The slow cases that `test-slow` and `test-gpu` run, and the cases that `core-newest` runs
+SLOW_CASES := slow
+NEWEST_CASES := not slow or newest
 ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces.
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
   tests/project/one_jit_programs_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py \
   tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \
+  tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py \
   tests/laws/sites_test.py tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
-test test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
+test test-ci test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
-.PHONY: install environments train test test-slow test-gpu test-all durations \
+.PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-all durations \
   docs lint format types core-newest notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.rerun` run in every folder.
@@ -36,7 +40,7 @@ install: .venv/installed
 	@echo '$(CURDIR)' > "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/experiments.pth"
 	@touch $@
 
-environments: .venv/docs .venv-torch/installed .venv-cuda/installed $(if $(PYTHON313),.venv313/installed)
+environments: .venv/docs .venv-cuda/installed $(if $(PYTHON313),.venv313/cuda/installed)
 
 train: install
 	$(BIN)/jax-dsgd sweep --config=methods --workdir=runs/methods
@@ -44,30 +48,43 @@ train: install
 test: install
 	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'
 
-# Two rules, so that `make --keep-going` runs the second after the first has failed.
-test-slow:: test-gpu
+# What `.ci/run` adds to `make test`
+test-ci: SLOW_CASES := slow and ci
+test-ci: test-gpu test-ci-cpu
+
+test-slow: test-gpu test-slow-cpu
+
 # The notebooks run on Python 3.13, as in Colab, if there is one: see core-newest.
-test-slow:: install .venv-torch/installed
-	$(BIN)/python $(PYTEST) $(ALL) -m slow $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
+test-slow-cpu: .venv-torch/installed
+test-ci-cpu test-slow-cpu: install
+	$(BIN)/python $(PYTEST) $(ALL) -m '$(SLOW_CASES)' $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
 
 # Compiles for GPUs without one. The plugin stays out of .venv, where JAX would look for a driver.
 test-gpu: .venv-cuda/installed
-	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) --changed-seconds=40 tests/gpu
+	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) tests/gpu -m '$(SLOW_CASES)'
 
 test-all:
-	$(MAKE) --keep-going SHARE= test test-slow core-newest
+	$(MAKE) --keep-going test test-slow core-newest NEWEST_CASES='$(NEWEST_CASES) or notebook'
 
 # Stores which files are long, from the output of a run: make durations LOG=ci.log
 durations: install
 	$(BIN)/python -m tests.durations $(or $(LOG),$(error LOG must name the output of a run))
 
-.venv-cuda/installed: constraints/cuda.txt .venv/installed
-	@echo "test-gpu: pip makes .venv-cuda from constraints/cuda.txt"
-	@rm -rf .venv-cuda
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps --target .venv-cuda \
-	  $$($(BIN)/python -c 'import jax; print(*(f"jax-cuda12-{x}=={jax.__version__}" for x in ("plugin", "pjrt")))') \
+# Installs the CUDA plugin for the JAX of the Python $(1), into the folder of the target.
+define install_cuda
+	@echo "test-gpu: pip makes $(@D) from constraints/cuda.txt"
+	@rm -rf $(@D)
+	@$(1) -m pip install -qq --disable-pip-version-check --no-deps --target $(@D) \
+	  $$($(1) -c 'import jax; print(*(f"jax-cuda12-{x}=={jax.__version__}" for x in ("plugin", "pjrt")))') \
 	  -r constraints/cuda.txt
 	@touch $@
+endef
+
+.venv-cuda/installed: constraints/cuda.txt .venv/installed
+	$(call install_cuda,$(BIN)/python)
+
+.venv313/cuda/installed: constraints/cuda.txt .venv313/installed
+	$(call install_cuda,.venv313/bin/python)
 
 # transformers and peft check our exports. They need another version of tokenizers than the pins.
 .venv-torch/installed: constraints/torch.txt constraints/templates.txt
@@ -97,13 +114,14 @@ format: install
 types: install
 	$(BIN)/pyright
 
-# The notebooks and the core of the library on the newest JAX.
+# The notebooks, the core of the library and the trainer's steps, on the newest JAX that setup.cfg allows
 ifeq ($(PYTHON313),)
 core-newest notebooks:
 	@echo "$@: skipped, no working python3.13 here"
 else
-core-newest: .venv313/installed
-	.venv313/bin/python $(PYTEST) --changed-seconds=80 $(NEWEST)
+core-newest: .venv313/cuda/installed
+	.venv313/bin/python $(PYTEST) $(NEWEST) -m '$(NEWEST_CASES)'
+	PYTHONPATH=$(CURDIR)/.venv313/cuda .venv313/bin/python $(PYTEST) -n0 tests/gpu -m newest
 
 # Runs the notebooks and stores their outputs. NOTEBOOKS=3_compression makes one.
 notebooks: .venv313/installed
@@ -125,7 +143,8 @@ endif
 # Without pins, as users install it. The results change with the package index, so `.ci/run` leaves it out.
 VERSIONS ?= newest lowest
 installs:
-	for versions in $(VERSIONS); do $(PYTHON) .ci/installs.py $$versions || exit; done
+	$(if $(filter newest,$(VERSIONS)),$(or $(PYTHON313),$(PYTHON)) .ci/installs.py newest)
+	$(if $(filter lowest,$(VERSIONS)),$(PYTHON) .ci/installs.py lowest)
 
 # For the first cell of a notebook in Colab.
 wheel: install

@@ -12,10 +12,12 @@ from __future__ import annotations
 import argparse
 import configparser
 import json
+import os
 import pathlib
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 import venv
 
@@ -25,6 +27,7 @@ FINETUNE = (
   'train --config=finetune:smoke --config.dataset.path=my.txt --workdir=text '
   '--config.model.lora_rank=2 --config.algorithm.inner.learning_rate=0.01'
 )
+MAKE_TRAIN = 'sweep --config=methods --workdir=runs/methods'
 COMMANDS = (
   'train --config=shakespeare:smoke --workdir=run',
   'train --config=digits:smoke --config.dataset={"name":"arrays","path":"my.csv"} '
@@ -33,6 +36,7 @@ COMMANDS = (
   f'{FINETUNE} --config.steps=8',
   'export --workdir=text --out=my_model',
   'report run',
+  'train --config=pipeline:smoke --config.runtime=mesh --workdir=pipeline',
 )
 
 
@@ -46,7 +50,10 @@ def floors() -> dict[str, str]:
 
 
 def install(folder: pathlib.Path, *, lowest: bool) -> pathlib.Path:
-  """Installs a wheel into a new environment, and returns the folder of its commands."""
+  """Installs a wheel into a new environment, and returns the folder of its commands.
+
+  The README's programs run first with the library alone, which allows a newer JAX.
+  """
   # A copy, since the build leaves files beside its source.
   source = folder / 'source'
   source.mkdir()
@@ -57,20 +64,41 @@ def install(folder: pathlib.Path, *, lowest: bool) -> pathlib.Path:
   commands = folder / 'environment' / 'bin'
   pip = [commands / 'python', '-m', 'pip', '--disable-pip-version-check']
   pins = [f'{name}=={x}' for name, x in floors().items()] if lowest else []
-  subprocess.run(
-    [*pip, 'install', '-qq', '.[lm]', *pins], cwd=source, check=True
-  )
-  subprocess.run([*pip, 'freeze'], check=True)
+  for package in ('.[lm]',) if lowest else ('.', '.[lm]'):
+    install = [*pip, 'install', '-qq', package, 'pytest', *pins]
+    subprocess.run(install, cwd=source, check=True)
+    subprocess.run([*pip, 'freeze'], check=True)
+    run_readme(commands, folder)
   return commands
 
 
-def train(commands: pathlib.Path, folder: pathlib.Path) -> None:
+def run_readme(commands: pathlib.Path, folder: pathlib.Path) -> None:
+  """Runs the README's programs outside of the checkout, and compares what they print."""
+  test = ROOT / 'tests' / 'project' / 'pages_test.py'
+  alone = ['-c', os.devnull, '--noconftest', '-p', 'no:cacheprovider']
+  pytest = [commands / 'pytest', '-q', '--disable-warnings', *alone]
+  subprocess.run([*pytest, test, '-k', 'README'], cwd=folder, check=True)
+
+
+def require_pinned_jax(commands: pathlib.Path) -> None:
+  """Raises unless CI pins the JAX that pip has chosen."""
+  program = 'import jax; print(jax.__version__)'
+  output = subprocess.check_output(
+    [commands / 'python', '-c', program], text=True
+  )
+  file = 'py311.txt' if sys.version_info < (3, 12) else 'py313.txt'
+  pin = f'jax=={output.strip()}'
+  if pin not in (ROOT / 'constraints' / file).read_text().split():
+    raise SystemExit(f'constraints/{file} must have {pin}, which pip installs')
+
+
+def train(commands: pathlib.Path, folder: pathlib.Path, *more: str) -> None:
   """Trains, resumes and exports in an empty folder. Raises if a step fails."""
   folder.mkdir()
   (folder / 'my.txt').write_text('To be, or not to be.\n' * 200)
   rows = (f'{i % 7},{i % 3},{"ab"[i % 7 > 3]}\n' for i in range(400))
   (folder / 'my.csv').write_text('x,y,label\n' + ''.join(rows))
-  for command in COMMANDS:
+  for command in (*COMMANDS, *more):
     print(f'$ jax-dsgd {command}', flush=True)
     subprocess.run(
       [commands / 'jax-dsgd', *command.split()], cwd=folder, check=True
@@ -96,7 +124,11 @@ def main() -> None:
     folder = pathlib.Path(flags.folder or temporary).resolve()
     folder.mkdir(exist_ok=True)
     commands = install(folder, lowest=flags.versions == 'lowest')
-    train(commands, folder / 'empty')
+    if flags.versions == 'lowest':
+      train(commands, folder / 'empty')
+    else:
+      train(commands, folder / 'empty', MAKE_TRAIN)
+      require_pinned_jax(commands)
   print(f'the {flags.versions} versions train, resume and export')
 
 

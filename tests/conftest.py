@@ -149,3 +149,21 @@ def fuse(tmp_path_factory, monkeypatch):
   monkeypatch.setattr('fcntl.flock', unsupported)
   monkeypatch.setattr(os, 'rename', rename_file)
   return str(folder)
+
+
+@pytest.fixture(autouse=True)
+def _blank_figures(request, monkeypatch):
+  """Renders a run's figure only where figures are the subject: that is a fifth of a short run."""
+  folder = request.path.parent.name
+  is_trainer = 'trainer' in request.path.parts[-4:] or folder == 'releases'
+  if is_trainer and folder not in ('results', 'cli'):
+    from jax_dsgd.trainer.results import figures
+
+    save = figures.save
+
+    def save_blank(figure, *args):
+      figure.clear()
+      figure.set_size_inches(1, 1)
+      return save(figure, *args)
+
+    monkeypatch.setattr(figures, 'save', save_blank)

@@ -12,6 +12,8 @@ import sys
 
 import pytest
 
+from tests import selection
+
 ROOT = pathlib.Path(__file__).parents[1]
 STORED = ROOT / 'tests' / 'durations.txt'
 LEAST_STORED_SECONDS = 10
@@ -78,7 +80,7 @@ def pytest_runtest_makereport(item):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-  """Under xdist, starts long files first, so that the workers finish together."""
+  """Under xdist, starts the first files and then long ones, so that the workers finish together."""
   if not hasattr(config, 'workerinput'):
     return
   stored = _stored_seconds()
@@ -89,7 +91,7 @@ def pytest_collection_modifyitems(config, items):
 
   def length(item):
     path = _path(item.nodeid)
-    return seconds[path], cases[path], path
+    return path in selection.FIRST, seconds[path], cases[path], path
 
   items.sort(key=length, reverse=True)  # Stable: a file keeps its order.
 

@@ -19,11 +19,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [docs lint types test, test-slow, core-newest]
+        targets: [docs lint types test, test-ci, core-newest]
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0  # The history chooses the share of the tests.
       - uses: actions/setup-python@v5
         with:
           python-version: |

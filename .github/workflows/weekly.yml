@@ -11,7 +11,11 @@ permissions:
 jobs:
   all-tests:
     runs-on: ubuntu-latest
-    timeout-minutes: 150
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -21,11 +25,11 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: constraints/*.txt
-      - run: make test-all
+      - run: make test-all SHARD=${{ matrix.shard }}/6
 
   unpinned:
     runs-on: ubuntu-latest
-    timeout-minutes: 20
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
@@ -39,4 +43,4 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: make installs PYTHON=python VERSIONS=${{ matrix.versions }}
+      - run: make installs PYTHON=python PYTHON313= VERSIONS=${{ matrix.versions }}

@@ -14,7 +14,7 @@ from jax_dsgd.trainer.aot import gpus, launches, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.engines import spmd
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_commit]
+pytestmark = pytest.mark.slow
 LLAMA = {'width': 512, 'depth': 8, 'heads': 4, 'mlp_width': 2048}
 SMALL = real_sizes.Size(LLAMA, tokens=64)
 
@@ -24,7 +24,7 @@ def cost(optimizer, method):
   return real_sizes.cost(SMALL, optimizer, method)
 
 
-@pytest.mark.sampled(seconds=30)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('method', 'saving'),
   [
@@ -43,7 +43,6 @@ def test_a_method_on_shards_saves_its_bytes(method, saving):
   assert own.flops < 1.05 * dense.flops
 
 
-@pytest.mark.rotated(seconds=30)
 def test_muon_sends_its_shard_twice_inside_a_worker():
   muon, adamw = (cost(x, real_sizes.DENSE) for x in ('Muon', 'AdamW'))
   shard = adamw.held / 3  # beside two moments
@@ -51,7 +50,6 @@ def test_muon_sends_its_shard_twice_inside_a_worker():
   assert muon.between == adamw.between
 
 
-@pytest.mark.rotated(seconds=15)
 def test_lora_holds_two_bytes_per_frozen_weight():
   size = SMALL._replace(model=LLAMA | {'lora_rank': 1})
   held = real_sizes.cost(size, 'AdamW', real_sizes.DENSE).held
@@ -59,7 +57,6 @@ def test_lora_holds_two_bytes_per_frozen_weight():
   assert held * size.shards == pytest.approx(2 * weights, rel=0.05)
 
 
-@pytest.mark.rotated(seconds=15)
 def test_a_step_of_gpt2_moves_less_than_45_gigabytes():
   fields = {'runtime': 'mesh', 'workers': 1, 'batch_size': 8}
   config = trainer.load_config('pretrain:data_parallel', fields)
@@ -71,7 +68,7 @@ def test_a_step_of_gpt2_moves_less_than_45_gigabytes():
   assert launches.traffic(launches.read(text)) < 45e9
 
 
-@pytest.mark.sampled(seconds=10)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('method', 'shape'),
   [
@@ -103,7 +100,7 @@ def test_top_k_compiles_on_shards(method, shape):
   assert 0 < sum(audit.between) < audit.dense
 
 
-@pytest.mark.sampled(seconds=20)
+@pytest.mark.sampled
 @pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
 def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
   def kernels():

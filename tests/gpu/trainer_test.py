@@ -20,7 +20,7 @@ from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.models.language import attention
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_commit]
+pytestmark = pytest.mark.slow
 GPT2 = {
   'model': {
     'name': 'gpt2',
@@ -44,7 +44,7 @@ def run_aot(capsys):
   return run
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize('gpu', gpus.GPUS)
 def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   gpu, run_aot, caplog
@@ -58,7 +58,7 @@ def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   assert re.search(r'resume +\S+ .?B held', text)
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('variant', 'gpu'),
   [
@@ -75,7 +75,6 @@ def test_pretrain_compiles_with_each_family(variant, gpu, run_aot):
   assert re.search(f'between GPUs +{sent.get(variant, "all-gather")}', text)
 
 
-@pytest.mark.rotated(seconds=15)
 def test_aot_warns_of_shards_that_repeat_a_payload(run_aot):
   fields = {'runtime': 'mesh', 'shards': 2, 'model.width': 256}
   with pytest.warns(UserWarning, match='use one of the five methods'):
@@ -97,7 +96,7 @@ def test_attention_within_documents_compiles_for_a_t4():
   assert {re.search(r'\w+', x)[0] for x in products} == {'f32'}
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize('batch_size', [8, 512])  # One chunk of logits, or two
 def test_fsdp_scatters_the_gradient_of_the_output_layer(batch_size):
   fields = GPT2 | {

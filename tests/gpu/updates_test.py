@@ -13,7 +13,6 @@ from jax_dsgd.trainer.aot import launches
 
 pytestmark = [
   pytest.mark.slow,
-  pytest.mark.every_commit,
   pytest.mark.filterwarnings('ignore:gathering'),
 ]
 RECIPES = ('sparse_updates', 'compressed_updates', 'majority_vote', 'gossip')
@@ -27,7 +26,7 @@ def messages(found):
   return [x for x in found if x.kind == 'message']
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('method', 'most_traffic', 'most_sent'),
   [
@@ -47,7 +46,7 @@ def test_an_update_moves_and_sends_few_bytes(method, most_traffic, most_sent):
   assert 0 < own <= most_sent * plain
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'method', ['8bit', '4bit', 'sign', '8bit_server', *RECIPES[1:3]]
 )
@@ -55,13 +54,13 @@ def test_messages_start_during_the_backward_pass(method):
   assert gpu_updates.overlap(method).scheduled >= 0.5
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize('method', ['block_top_k', 'gossip'])
 def test_a_message_that_xla_schedules_late_needs_few_gradients(method):
   assert gpu_updates.overlap(method).possible >= 0.5
 
 
-@pytest.mark.sampled(seconds=12)
+@pytest.mark.sampled
 @pytest.mark.parametrize('gpu', ['t4', 'a100'])
 @pytest.mark.parametrize('method', RECIPES)
 def test_a_recipe_sends_few_bytes_and_never_waits_for_the_host(method, gpu):

@@ -16,7 +16,7 @@ def loss(params, tokens):
   return jnp.mean(jnp.tanh(x @ params['kernel']) ** 2)
 
 
-@pytest.mark.rotated(seconds=15)
+@pytest.mark.slow
 @pytest.mark.parametrize('name', METHODS)
 def test_hosts_send_what_the_ledger_counts(name):
   mesh = runtime.make_mesh(workers=2, fsdp=4, devices=pods.devices('h100:4', 2))

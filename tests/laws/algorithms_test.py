@@ -490,6 +490,7 @@ def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize(
   'name',
   # The row of prague_sgd sets `control` itself; dgc_sgd sends more at first.

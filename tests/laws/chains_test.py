@@ -100,7 +100,8 @@ def reference(name):
   return trajectory(make(name), transformed, jnp.ones(D))
 
 
-@pytest.mark.sampled('reference')
+@pytest.mark.sampled
+@pytest.mark.pairs('reference')
 @pytest.mark.parametrize('name', ROWS)
 def test_what_stands_in_front_acts_on_every_gradient(name):
   """A method behind a transform is the method on transformed gradients, or it is refused."""
@@ -113,7 +114,8 @@ def test_what_stands_in_front_acts_on_every_gradient(name):
   assert_equal_models(trajectory(tx, gradient, x), reference(name))
 
 
-@pytest.mark.sampled('reference')
+@pytest.mark.sampled
+@pytest.mark.pairs('reference')
 @pytest.mark.parametrize('name', ROWS)
 def test_a_method_may_train_a_part_of_the_parameters(name):
   """The loss sees the whole tree, and the others are constants."""
@@ -164,6 +166,7 @@ def test_a_plain_function_works_with_a_warning(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', ROWS)
 def test_a_skipped_step_never_happened(name):
   """After a NaN on one worker, everything goes on as if the step had not been."""
@@ -235,6 +238,7 @@ def skip_in_multi_steps(tx):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', ON_MESH)
 def test_a_worker_cannot_leave_the_others_alone(name, eight):
   """On a mesh they would wait forever for a worker that has a NaN."""

@@ -82,7 +82,7 @@ def test_a_mesh_gives_the_emulated_numbers(name):
 
 
 @both
-@pytest.mark.sampled(seconds=5)
+@pytest.mark.sampled
 def test_sites_go_on_when_one_is_lost_and_returns(name):
   def read(site, step, examples):
     return np.random.default_rng((site, step)).normal(size=(examples, 16))

@@ -30,6 +30,7 @@ def method(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', METHODS)
 def test_the_functions_of_optax_tree_take_every_state(name):
   tx = method(name)
@@ -91,6 +92,7 @@ def weights(model):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', METHODS)
 @pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is a stack')
 def test_every_method_takes_a_whole_equinox_module(name):

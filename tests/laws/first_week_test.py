@@ -46,6 +46,7 @@ TWO_CYCLES = optax.join_schedules(
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', RATED)
 def test_a_rate_of_zero_neither_divides_nor_stores_a_jump(name):
   """In a warm-up from 0, after the end of a decay, and in a restart."""
@@ -82,6 +83,7 @@ def only_in_the_first(steps, tx):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', SHARED_MODEL)
 def test_steps_in_which_nobody_takes_part_keep_the_shared_model(name):
   tx = only_in_the_first(8, ROWS[name].make(0.05, axis_name=AXIS))
@@ -109,6 +111,7 @@ def step_of(name, wrap=optax.with_extra_args_support):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', RATED)
 def test_integer_and_boolean_parameters_stay(name):
   """As in plain optax: their gradients are zeros, and optax turns these into floats."""
@@ -128,6 +131,7 @@ def test_integer_and_boolean_parameters_stay(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', RATED)
 def test_states_and_updates_keep_their_dtypes(name):
   """So that steps fit into a scan: a step whose types stay has these types in every step.
@@ -171,7 +175,8 @@ def scheduled(name):
   )[0]
 
 
-@pytest.mark.sampled('scheduled')
+@pytest.mark.sampled
+@pytest.mark.pairs('scheduled')
 @pytest.mark.parametrize('name', RATED)
 def test_rates_may_be_schedules_and_injected(name):
   """The rate of a schedule, given or injected, is that of the step.
@@ -236,7 +241,8 @@ def arguments_that_shape_the_program(name):
   }
 
 
-@pytest.mark.sampled('scheduled')
+@pytest.mark.sampled
+@pytest.mark.pairs('scheduled')
 @pytest.mark.parametrize(
   # prague_sgd needs groups, which its row adds
   'name',

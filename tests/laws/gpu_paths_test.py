@@ -42,6 +42,7 @@ def on_a_mesh():
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', COMMUNICATING)
 def test_a_transform_gives_the_same_numbers(name, run, for_gpus):
   def train():
@@ -76,7 +77,8 @@ def test_a_method_with_a_path_of_its_own_gives_the_same_numbers(
   assert_close(for_gpus(train), train())
 
 
-@pytest.mark.sampled(seconds=4)
+@pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', [*COMMUNICATING, *METHODS])
 def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
   def tree(*rows, seed):

@@ -82,6 +82,7 @@ def of_bias(path, shape):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.filterwarnings('ignore:muloco')  # The model has no matrix.
 @pytest.mark.parametrize('name', WITH_PERIOD)
 def test_a_round_takes_the_schedule_of_every_method(name):

@@ -133,6 +133,7 @@ WITH_SERVER = [name for name in ROWS if takes(name, 'server')]
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize(
   'name', [name for name in ROWS if name not in OF_EIGHT]
 )

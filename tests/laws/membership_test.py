@@ -145,6 +145,7 @@ def across_sites(name, rows, before, after):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', ROWS)
 def test_a_method_forgets_who_the_members_were(name, elastic):
   row = ROWS[name]

@@ -58,12 +58,21 @@ def trained(tx, gradient, params, count, steps):
   return trainer(tx, gradient, runtime.emulate(count))(rows, 0, steps)
 
 
+# Unoptimized programs would spend most of a test on drawing normal numbers.
+_NOISE = np.random.default_rng(0).normal(size=2**15).astype(np.float32)
+_NOISE = np.tile(_NOISE - _NOISE.mean(), 2)
+
+
 def noisy(params, worker, step):
   """The gradient of |x - 1|^2 / 2 with noise of size 1."""
   key = jax.random.fold_in(jax.random.key(worker), step)
-  return jax.tree.map(
-    lambda x: x - 1 + jax.random.normal(key, x.shape, x.dtype), params
-  )
+  start = jax.random.randint(key, (), 0, _NOISE.size // 2)
+
+  def gradient(x):
+    noise = jax.lax.dynamic_slice_in_dim(jnp.asarray(_NOISE), start, x.size)
+    return x - 1 + noise.reshape(x.shape).astype(x.dtype)
+
+  return jax.tree.map(gradient, params)
 
 
 def dense(optimizer):
@@ -153,7 +162,7 @@ def embeddings(name, count):
 
 
 @pytest.mark.parametrize(('name', 'count'), CASES)
-@pytest.mark.sampled('embeddings')
+@pytest.mark.sampled
 def test_an_entry_without_a_gradient_changes_as_under_the_dense_optimizer(
   name, count
 ):
@@ -171,7 +180,7 @@ def test_an_entry_without_a_gradient_changes_as_under_the_dense_optimizer(
 
 
 @pytest.mark.parametrize(('name', 'count'), CASES)
-@pytest.mark.sampled('embeddings')
+@pytest.mark.sampled
 def test_an_entry_that_few_workers_train_moves(name, count):
   """At least half as far as the plain mean of the workers' own steps would."""
   moved = embeddings(name, count)['undecayed'].mean((0, 2)) - 1
@@ -275,7 +284,7 @@ def error_of(rows):
   return float(jnp.mean((rows[0]['kernel'] - 1) ** 2))
 
 
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 @every_method
 def test_a_resume_through_flax_serialization_is_exact(name):
   start, middle, end, train = run_of(name)
@@ -285,7 +294,7 @@ def test_a_resume_through_flax_serialization_is_exact(name):
   jax.tree.map(np.testing.assert_array_equal, train(restored, 21, 1000), end)
 
 
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 @every_method
 @pytest.mark.parametrize('row', [0, 2])
 def test_a_resume_from_one_row_repairs_itself(name, row):
@@ -294,7 +303,7 @@ def test_a_resume_from_one_row_repairs_itself(name, row):
   assert error_of(train(copies, 21, 1000)) < 1.2 * error_of(end)
 
 
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 @every_method
 def test_sites_go_on_without_a_lost_worker(name):
   """What restarts comes from `init`, at each survivor's own parameters."""
@@ -312,7 +321,7 @@ def test_sites_go_on_without_a_lost_worker(name):
   assert np.ptp(rows[0]['kernel'], axis=0).max() < 1e-3
 
 
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', ['compression', 'error_feedback'])
 def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
   _, middle, _, train = run_of(name)
@@ -334,7 +343,7 @@ def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
 
 
 @every_method
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 def test_a_train_state_on_a_mesh_gives_the_emulated_numbers(name):
   """Its step passes nothing but gradients."""
   state = train_state.TrainState.create(

@@ -168,7 +168,8 @@ NO_EXACT_ZERO = (
 )  # fmt: skip
 
 
-@pytest.mark.sampled('shared_trainer')
+@pytest.mark.sampled
+@pytest.mark.pairs('shared_trainer')
 @pytest.mark.parametrize('name', METHODS)
 def test_what_has_no_gradient_stays_and_the_rest_trains(name):
   grads = excerpt(gradients())
@@ -198,7 +199,8 @@ def test_sparse_loco_moves_only_the_row_that_has_a_gradient():
 # Scale
 
 
-@pytest.mark.sampled('shared_trainer')
+@pytest.mark.sampled
+@pytest.mark.pairs('shared_trainer')
 @pytest.mark.parametrize('name', METHODS)
 def test_steps_shrink_with_the_problem_or_keep_their_size(name):
   def of_norm_1(x):

@@ -57,6 +57,7 @@ def around_adamw(name, **arguments):
 
 @pytest.mark.filterwarnings('ignore:on actors, workers send dense')
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', [*FIVE, *ROWS, 'majority_vote_of_sgd'])
 def test_under_a_policy_a_method_gives_the_compiled_numbers_or_raises(name):
   tx = example(name)

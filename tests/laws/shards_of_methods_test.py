@@ -47,7 +47,7 @@ def fsdp(workers):
   return runtime.fsdp_specs(one, workers.mesh, 'model')
 
 
-@pytest.mark.sampled(seconds=8)
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', VARIANTS)
 def test_a_method_sends_and_computes_what_per_shard_does(name):
   workers = on_slices()
@@ -66,7 +66,7 @@ def test_a_method_sends_and_computes_what_per_shard_does(name):
   )
 
 
-@pytest.mark.sampled(seconds=5)
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', METHODS)
 @pytest.mark.parametrize('layout', ['replicated', 'other_axis', 'explicit'])
 def test_no_sharding_repeats_a_payload(name, layout):

@@ -77,6 +77,7 @@ def example(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', [*ROWS, *(f'five_{x}' for x in FIVE)])
 def test_a_method_gives_the_emulated_numbers_through_the_cut(name):
   job = job_of(example(name))

@@ -46,7 +46,7 @@ def assert_sums_to_zero(state):
 
 
 @corrected
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 def test_the_dual_variables_lead_to_the_minimum_of_the_mean_loss(name):
   middle, train = run_of(name)
   params, _ = train(middle, 200, 3000)
@@ -81,7 +81,7 @@ def test_the_dual_variables_settle_although_top_k_delays_them():
 
 
 @corrected
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 def test_the_sum_stays_zero_after_a_resume_from_one_row_or_a_resize(name):
   middle, train = run_of(name)
   copies = rows_of(jax.tree.map(lambda x: x[3], middle), 4)
@@ -91,7 +91,7 @@ def test_the_sum_stays_zero_after_a_resume_from_one_row_or_a_resize(name):
 
 
 @corrected
-@pytest.mark.sampled('run_of')
+@pytest.mark.sampled
 def test_the_dual_variables_restart_when_members_change(name):
   (_, state), _ = run_of(name)
   assert not optax.tree.get(membership.restart_coupled('', state), 'dual').any()

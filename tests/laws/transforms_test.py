@@ -124,7 +124,7 @@ def emulated(make):
   return params, state, jax.tree.map(lambda *x: np.stack(x), *history)
 
 
-@pytest.mark.sampled('emulated')
+@pytest.mark.sampled
 @every_transform
 def test_a_scan_on_a_mesh_is_a_loop_of_emulated_workers(row, make, eight, run):
   on_mesh = run(make(W), eight, random_tree(W, seed=1), random_tree(STEPS, W))
@@ -136,6 +136,7 @@ def shapes_and_dtypes(tree):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @every_transform
 def test_a_state_made_inside_shard_map_fits_a_scan(row, make, eight):
   """With check_vma=True too: `init` returns values of the same types as `update`."""
@@ -151,7 +152,8 @@ def test_a_state_made_inside_shard_map_fits_a_scan(row, make, eight):
   jax.eval_shape(eight.spmd(worker), random_tree(W), random_tree(W, 3))
 
 
-@pytest.mark.sampled('emulated')
+@pytest.mark.sampled
+@pytest.mark.pairs('emulated')
 @pytest.mark.parametrize('name', TRANSFORMS, ids='{}-0'.format)
 def test_pmap_gives_the_same_as_vmap(name):
   make = TRANSFORMS[name].examples[0]
@@ -223,6 +225,7 @@ DTYPES = [
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @every_transform
 @pytest.mark.parametrize('dtypes', DTYPES, ids='-'.join)
 def test_state_and_updates_keep_their_types(row, make, dtypes):
@@ -250,6 +253,7 @@ def test_state_and_updates_keep_their_types(row, make, dtypes):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @pytest.mark.parametrize('name', TRANSFORMS)
 def test_composes_with_optax(name):
   """Inside a chain, a partition by labels and injected hyperparameters, for three steps."""
@@ -311,6 +315,7 @@ def mixed_tree(count):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @every_communicating
 def test_leaves_that_are_not_communicated_stay_and_cost_nothing(row, make):
   tx = row.for_integers or make(2)
@@ -335,6 +340,7 @@ def test_leaves_that_are_not_communicated_stay_and_cost_nothing(row, make):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @every_communicating
 def test_gradients_of_integers_pass(row, make):
   """`jax.grad(allow_int=True)` gives float0 for integers, and optax makes floats of zeros."""
@@ -457,6 +463,7 @@ def test_an_axis_that_is_not_bound_is_refused(name):
 
 
 @pytest.mark.sampled
+@pytest.mark.pairs
 @every_transform
 def test_extra_arguments_are_accepted(row, make):
   tx = optax.with_extra_args_support(make(2))

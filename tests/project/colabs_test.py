@@ -18,13 +18,6 @@ every_script = pytest.mark.parametrize(
 ignore_warnings = pytest.mark.filterwarnings('ignore')
 
 
-def in_ci(script):
-  """CI runs the notebook of the five methods on every commit, and the others in turn."""
-  if script.stem == '10_fewer_bytes':
-    return pytest.mark.every_commit
-  return pytest.mark.rotated(seconds=40)
-
-
 def outputs(notebook):
   return [x for cell in notebook.cells for x in cell.get('outputs', [])]
 
@@ -49,10 +42,8 @@ def test_a_stored_notebook_is_made_from_its_script_and_shows_a_figure(script):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-  'script',
-  [pytest.param(x, id=x.stem, marks=in_ci(x)) for x in build.SCRIPTS],
-)
+@pytest.mark.notebook
+@every_script
 @ignore_warnings
 def test_a_notebook_runs_without_warnings(script, installed):
   notebook = build.convert(script, build.address())
@@ -62,6 +53,7 @@ def test_a_notebook_runs_without_warnings(script, installed):
 
 
 @pytest.mark.slow
+@pytest.mark.notebook
 @ignore_warnings
 def test_the_first_cell_installs_an_uploaded_wheel(
   installed, tmp_path, monkeypatch

@@ -25,6 +25,8 @@ ROOT = pathlib.Path(jax_dsgd.__file__).parent
 TRAINER = ROOT / 'trainer'
 TRAINER_FILES = sorted(TRAINER.rglob('*.py'))
 FILES = sorted(set(ROOT.rglob('*.py')) - set(TRAINER_FILES))
+EXPERIMENTS = ROOT.parent / 'experiments'
+EXPERIMENT_FILES = TRAINER_FILES + sorted(EXPERIMENTS.rglob('*.py'))
 # From the bottom up; a file imports its own folder and lower layers.
 LAYERS = {
   'shards': -1,
@@ -109,9 +111,27 @@ COLLECTIVES = {
   'ragged_all_to_all',
 }
 
-every_file = pytest.mark.parametrize(
-  'file', FILES, ids=lambda f: str(f.relative_to(ROOT))
-)
+
+def for_every(subjects):
+  """Makes one test of a rule. It reports all subjects that break it."""
+
+  def decorate(rule):
+    def test():
+      assert subjects
+      faults = []
+      for subject in subjects:
+        try:
+          rule(subject)
+        except AssertionError as error:
+          faults.append(f'{subject}: {error}')
+      assert not faults, '\n'.join(faults)
+
+    return test
+
+  return decorate
+
+
+every_file = for_every(FILES)
 
 
 def unit(file, root=ROOT):
@@ -134,6 +154,15 @@ def imports(file, nodes=ast.walk):
     elif isinstance(node, ast.ImportFrom):
       assert node.level == 0, f'{file}:{node.lineno}: a relative import'
       yield from (f'{node.module}.{name.name}' for name in node.names)
+
+
+def test_a_rule_names_every_subject_that_breaks_it():
+  @for_every([1, 2, 3])
+  def is_even(x):
+    assert x % 2 == 0
+
+  with pytest.raises(AssertionError, match=r'(?s)^1: .*\n *3: '):
+    is_even()
 
 
 def test_every_unit_has_a_layer():
@@ -242,7 +271,7 @@ def test_collectives_is_seen_by_that_rule():
 INITS = [file for file in FILES if file.name == '__init__.py']
 
 
-@pytest.mark.parametrize('file', INITS, ids=lambda f: str(f.relative_to(ROOT)))
+@for_every(INITS)
 def test_an_init_holds_a_docstring_and_explicit_reexports(file):
   docstring, *body = tree_of(file).body
   assert isinstance(docstring, ast.Expr) and ast.get_docstring(tree_of(file)), (
@@ -292,7 +321,7 @@ def test_the_top_reexports_every_public_unit():
   assert modules == units - INTERNAL
 
 
-@every_file
+@for_every(FILES + EXPERIMENT_FILES)
 def test_names_and_lengths_of_files(file):
   assert file.stem.strip('_') not in {
     'utils',
@@ -339,7 +368,7 @@ MANY_PARAMETERS = {
 }
 
 
-@every_file
+@for_every(FILES + EXPERIMENT_FILES)
 def test_functions_are_short_and_take_few_arguments(file):
   text = file.read_text().splitlines()
   for node in ast.walk(tree_of(file)):
@@ -359,13 +388,7 @@ def test_functions_are_short_and_take_few_arguments(file):
 
 # The application
 
-EXPERIMENTS = ROOT.parent / 'experiments'
-EXPERIMENT_FILES = TRAINER_FILES + sorted(EXPERIMENTS.rglob('*.py'))
 CONFIG_FILES = sorted((ROOT.parent / 'configs').glob('[!_]*.py'))
-
-every_experiment_file = pytest.mark.parametrize(
-  'file', EXPERIMENT_FILES, ids=lambda f: str(f.relative_to(ROOT.parent))
-)
 
 
 @pytest.mark.parametrize('package', APPLICATION)
@@ -406,7 +429,7 @@ def test_engines_do_not_index_the_data():
   assert not named & {'inputs', 'targets', 'test_inputs', 'indices'}
 
 
-@every_experiment_file
+@for_every(EXPERIMENT_FILES)
 def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
   package = 'jax_dsgd.trainer' if file in TRAINER_FILES else 'experiments'
   layers = [*APPLICATION[package], None]
@@ -431,7 +454,7 @@ def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
       )
 
 
-@pytest.mark.parametrize('file', CONFIG_FILES, ids=lambda f: f.name)
+@for_every(CONFIG_FILES)
 def test_a_config_imports_only_the_base(file):
   allowed = {'jax_dsgd.trainer.config.base'}
   others = {
@@ -440,12 +463,6 @@ def test_a_config_imports_only_the_base(file):
     if name.split('.')[0] not in sys.stdlib_module_names
   }
   assert others <= allowed | {'ml_collections'}
-
-
-@every_experiment_file
-def test_experiment_files_keep_the_rules_of_length(file):
-  test_names_and_lengths_of_files(file)
-  test_functions_are_short_and_take_few_arguments(file)
 
 
 # Cycles
@@ -537,7 +554,7 @@ def test_the_members_of_every_unit_are_seen():
   } <= MEMBERS.keys()
 
 
-@pytest.mark.parametrize('name', MEMBERS)
+@for_every(MEMBERS)
 def test_a_public_member_has_a_docstring(name):
   value = MEMBERS[name]
   text = value.__doc__ or ''
@@ -552,7 +569,7 @@ FUNCTIONS = [
 ]
 
 
-@pytest.mark.parametrize('name', FUNCTIONS)
+@for_every(FUNCTIONS)
 def test_a_docstring_that_lists_arguments_lists_them_all(name):
   text = inspect.getdoc(MEMBERS[name])
   if 'Args:' in text:
@@ -586,9 +603,7 @@ def test_what_users_compose_is_seen():
   } <= set(COMPOSED)
 
 
-@pytest.mark.parametrize(
-  'name', [n for n in COMPOSED if arguments_of(MEMBERS[n])]
-)
+@for_every([n for n in COMPOSED if arguments_of(MEMBERS[n])])
 def test_what_users_compose_describes_its_arguments_and_what_it_returns(name):
   text = inspect.getdoc(MEMBERS[name])
   for section in ('Args:', 'Returns:'):

@@ -105,7 +105,7 @@ def test_a_program_changes_in_at_most_five_lines(name):
   assert 4 <= sum(x.startswith('+') for x in difflib.ndiff(before, after)) <= 5
 
 
-@pytest.mark.rotated(seconds=10)
+@pytest.mark.slow
 @every_program
 def test_with_a_plain_mean_a_program_computes_what_it_did(name):
   def all_reduce(optimizer, axis_name):
@@ -117,7 +117,7 @@ def test_with_a_plain_mean_a_program_computes_what_it_did(name):
   )
 
 
-@pytest.mark.rotated(seconds=15)
+@pytest.mark.slow
 @every_program
 @every_method
 def test_a_program_on_a_mesh_computes_what_emulated_workers_do(name, method):
@@ -134,7 +134,7 @@ def test_a_program_on_a_mesh_computes_what_emulated_workers_do(name, method):
   assert_close(on_mesh._replace(params=()), emulated._replace(params=()), 1e-3)
 
 
-@pytest.mark.rotated(seconds=25)
+@pytest.mark.slow
 @every_program
 @every_method
 def test_a_sharded_program_sends_what_the_ledger_counts_and_resumes(

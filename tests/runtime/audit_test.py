@@ -72,7 +72,7 @@ EXAMPLES = {
 }
 
 
-@pytest.mark.sampled(seconds=3)
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', EXAMPLES)
 def test_the_program_sends_what_a_run_counts(name):
   step, params, state, batch = pmapped(EXAMPLES[name](SGD))

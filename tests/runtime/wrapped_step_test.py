@@ -80,7 +80,7 @@ def test_wrap_step_without_a_step_is_a_decorator():
   np.testing.assert_allclose(loss, mean_error(PARAMS, BATCH), rtol=1e-5)
 
 
-@pytest.mark.rotated(seconds=5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'make', [lambda: EMULATED, on_mesh], ids=['emulated', 'mesh']
 )
@@ -112,7 +112,7 @@ def test_a_method_computes_what_it_does_with_a_model_per_worker(name, make):
   assert (ledger.bytes_sent(state) == ledger.bytes_sent(rows) + refreshes).all()
 
 
-@pytest.mark.rotated(seconds=2)
+@pytest.mark.slow
 @pytest.mark.parametrize('name', dsgd.algorithms.__all__)
 def test_every_algorithm_fits_or_points_to_spmd(name):
   method, workers = runtimes_test.example(name), laws.WORKERS
@@ -141,7 +141,7 @@ def test_every_algorithm_fits_or_points_to_spmd(name):
   assert_close(params[None] + offsets, models)
 
 
-@pytest.mark.rotated(seconds=2)
+@pytest.mark.slow
 @pytest.mark.parametrize('name', METHODS)
 def test_one_worker_is_plain_optax(name):
   program = wrapped(runtime.emulate(1), METHODS[name](SGD))
@@ -279,7 +279,7 @@ def test_constraints_and_a_shard_map_in_the_loss_send_nothing_between_workers():
   assert audit.between == audit.ledger
 
 
-@pytest.mark.rotated(seconds=15)
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('name', 'options'),
   [

@@ -67,7 +67,7 @@ def test_bfloat16_is_stable_at_every_rank(shape, scale):
 
 
 @pytest.mark.parametrize(
-  'dtype', ['float32', pytest.param('complex64', marks=pytest.mark.rotated)]
+  'dtype', ['float32', pytest.param('complex64', marks=pytest.mark.slow)]
 )
 def test_steps_and_states_are_those_of_optax(dtype):
   shapes = {
@@ -124,7 +124,7 @@ SHARDED = normal(
 )
 
 
-@pytest.mark.rotated(seconds=4)
+@pytest.mark.slow
 def test_each_device_of_a_worker_takes_whole_matrices():
   mesh = runtime.make_mesh(workers=2, model=4)
   workers = runtime.on_mesh(mesh, 'workers')
@@ -143,7 +143,7 @@ def test_each_device_of_a_worker_takes_whole_matrices():
   assert audit.inside.step < 3 * sum(x.nbytes for x in SHARDED.values())
 
 
-@pytest.mark.rotated(seconds=3)
+@pytest.mark.slow
 def test_leaves_with_explicit_axes_keep_their_shardings():
   tx = transforms.muon_adamw(0.1)
   expected = first_step(tx, SHARDED)

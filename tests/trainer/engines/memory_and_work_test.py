@@ -24,7 +24,7 @@ TOP_K = {'name': 'sparse_updates', 'inner': tiny.ADAMW, 'fraction': 0.1}
 WIDE = {'name': 'tests.trainer.tiny:model', 'width': 64}
 
 
-@pytest.mark.rotated(seconds=6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'fields', [{}, {'runtime': 'mesh', 'shards': 2, 'per_shard': True}]
 )
@@ -39,7 +39,7 @@ def test_step_ahead_takes_one_gradient(fields):
   assert 0 < of(TOP_K) == of({'name': 'data_parallel', 'inner': tiny.ADAMW})
 
 
-@pytest.mark.rotated(seconds=8)
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'fields', [{}, {'runtime': 'mesh', 'shards': 2, 'per_shard': True}]
 )
@@ -58,7 +58,7 @@ def test_that_gradient_is_the_one_that_step_ahead_would_take(fields):
     np.testing.assert_allclose(found[name], x, atol=1e-5)
 
 
-@pytest.mark.rotated(seconds=5)
+@pytest.mark.slow
 @pytest.mark.parametrize('kind', ['config', 'job'])
 def test_a_site_takes_one_gradient(kind, monkeypatch):
   job = actors.Job(
@@ -86,7 +86,7 @@ def test_a_site_takes_one_gradient(kind, monkeypatch):
   assert not calls
 
 
-@pytest.mark.rotated(seconds=6)
+@pytest.mark.slow
 @pytest.mark.parametrize(('workers', 'states'), [(4, 1), (2, 3)])
 def test_a_resume_holds_what_aot_counts(workers, states, tmp_path, monkeypatch):
   def held():
@@ -154,7 +154,7 @@ def test_frozen_matrices_are_bfloat16_unless_that_rounds_them(exact, tmp_path):
     )
 
 
-@pytest.mark.rotated(seconds=15)
+@pytest.mark.slow
 @pytest.mark.parametrize('name', ['gpt2', 'llama'])
 def test_frozen_bfloat16_changes_no_result(name, tmp_path):
   results = []

@@ -51,7 +51,7 @@ def test_a_planned_run_equals_an_emulated_one(case, tmp_path):
   assert_same_run(tmp_path / 'planned', tmp_path / 'plain')
 
 
-@pytest.mark.rotated(seconds=10)
+@pytest.mark.slow
 def test_a_method_sends_no_payload_twice_under_a_plan():
   method = {'name': 'error_feedback', 'optimizer': tiny.ADAMW}
   model = {'name': 'gpt2', **SMALL, 'width': 128}
@@ -61,7 +61,7 @@ def test_a_method_sends_no_payload_twice_under_a_plan():
   assert audit.dense > 25 * sum(audit.between)
 
 
-@pytest.mark.rotated(seconds=3)
+@pytest.mark.slow
 def test_a_plan_splits_every_operation_of_a_model_in_bfloat16():
   model = {'name': 'gpt2', 'dtype': 'bfloat16', **SMALL}
   assert not build.experiment(config(model=model, **PLANNED)).task.plan.unsplit
