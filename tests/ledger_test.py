@@ -432,7 +432,7 @@ def test_link_bytes_refuses_what_is_no_collective():
 
 def test_a_parameter_named_like_the_counter_is_not_counted():
   params = {'bytes_sent': jnp.ones(4)}
-  assert ledger.bytes_sent(optax.TraceState(trace=params)) == 0
+  assert ledger.bytes_sent({'mu': params}) == 0
 
 
 def test_bytes_of_a_flax_optimizer():

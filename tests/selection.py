@@ -2,9 +2,9 @@
 
 | Tier | `-m` | Cases |
 |---|---|---|
-| `make test` | `not slow` | unmarked tests; the `REPRESENTATIVES` of `sampled` ones and of doctests |
+| `make test` | `not slow` | unmarked tests; the `REPRESENTATIVES` of `sampled` ones |
 | `.ci/run` adds | `slow and ci` | those of the five methods, and `CI` |
-| on the newest JAX | `not slow or newest` | the first tier of the Makefile's `NEWEST`, and `NEWEST` |
+| on the newest JAX | `not slow or newest` | some files of the first tier, and `NEWEST` |
 | `make test-all` | | all |
 """
 
@@ -63,7 +63,11 @@ CI = (
   'tests/project/loss_scaling_test.py',
   # The releases
   'tests/project/releases/',
+  # One law for each member of the catalog
+  'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
+  'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',
   # System tests
+  'tests/system/ray_test.py::test_systems_run_on_loopback_and_leave_no_process',
   'tests/system/trainer_test.py::test_two_processes_equal_one_also_after_a_signal',
   'tests/system/sites_test.py::test_a_killed_driver_resumes_with_fewer_sites',
   'tests/system/wheel_test.py::test_a_shipped_config_trains_on_the_text_and_resumes',

@@ -240,6 +240,7 @@ def test_a_job_can_be_sent_to_actors(name):
   assert pickle.loads(pickle.dumps(SYSTEMS[name][0])).workers == W
 
 
+@pytest.mark.slow
 def test_subnets_transfer_what_the_ledger_says():
   run = train(*SYSTEMS['adds'])
   counted = ledger.bytes_sent(compiled('adds', run.trace)[1]).mean()
@@ -247,6 +248,7 @@ def test_subnets_transfer_what_the_ledger_says():
     assert 0.8 * counted < run.metrics[-1][direction] <= 1.1 * counted
 
 
+@pytest.mark.slow
 def test_clients_train_small_arrays_of_few_shapes(monkeypatch):
   job, policy = SYSTEMS['adds']
   program = choice.program_of(job)

@@ -76,6 +76,7 @@ def deliveries(trace):
 
 
 # In a simulation, these two release workers before a real server could.
+@pytest.mark.sampled
 @every('quorum', 'dylu_grace')
 @pytest.mark.parametrize('up', [None, 6])
 def test_answers_at_each_arrival_give_the_simulated_trace(name, up):
@@ -132,6 +133,7 @@ def test_actors_compute_what_the_compiled_method_computes(name):
   chex.assert_trees_all_close(run.params, expected, atol=2e-5, rtol=0)
 
 
+@pytest.mark.sampled
 @every()
 def test_a_run_with_ten_kills_replays_bit_for_bit(name):
   rng = np.random.default_rng(len(name))

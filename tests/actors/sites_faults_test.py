@@ -41,6 +41,7 @@ def spoiled(how, is_bad, read=read):
   return reader
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'how'), list(zip(METHODS, itertools.cycle([OSError, np.nan, 1e30])))
@@ -142,6 +143,7 @@ def test_entries_that_never_were_finite_are_no_fault():
   chex.assert_trees_all_equal(run.params, train(job_of(SGD), 3).params)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('fault', ['outage', 'error'])
 @pytest.mark.parametrize('name', ['error_feedback', 'delayed'])

@@ -110,6 +110,7 @@ def test_leaves_arrive_whole_in_pieces_that_follow_the_link(rate, monkeypatch):
   assert source.get(0) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'workers'),
@@ -175,6 +176,7 @@ def test_sites_train_during_a_checkpoint_and_none_is_dropped_for_it(
     assert sites.restarts == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'workers'), list(zip(METHODS, itertools.cycle([2, 3])))
@@ -249,6 +251,7 @@ def below_keys(x):
   return functools.reduce(lambda tree, key: {key: tree}, KEYS, x)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'optimizer',
@@ -297,6 +300,7 @@ def test_a_field_of_the_users_own_state_is_not_taken_for_ours():
   }
 
 
+@pytest.mark.slow
 def test_a_slow_joiner_is_dropped_and_never_its_donor(monkeypatch, caplog):
   with sites_of(distinct_job('muloco'), [(2, 2, 4)]) as sites:
     sites.start()

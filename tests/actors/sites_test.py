@@ -118,6 +118,7 @@ def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(
   assert 2 <= float(downloaded) / (2 * MODEL_MB) <= 2.1
 
 
+@pytest.mark.slow
 def test_the_update_is_compiled_once_per_number_of_members(caplog):
   def compilations(outages):
     caplog.clear()
@@ -137,6 +138,7 @@ def test_the_update_is_compiled_once_per_number_of_members(caplog):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('method', [muloco, streaming, lambda: gossip])
 @pytest.mark.parametrize('swaps', [2, 3])
@@ -173,6 +175,7 @@ def test_a_site_that_dies_between_two_messages_leaves_a_run_that_replays(
     np.testing.assert_array_equal(x[1:], x[:-1])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'name', ['start', 'obstacle', 'reconfigure', 'metrics', 'evaluate', 'offer']
@@ -238,6 +241,7 @@ def test_a_method_for_one_number_of_members_waits_for_them():
     train(job_of(gossip(3)), 4, [(1, 2, np.inf)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('has_workdir', [False, True])
 def test_chunks_of_an_optimizer_come_from_the_checkpoint(has_workdir, tmp_path):
   job = job_of(algorithms.distributed_muon(0.05, hidden='*', **AXIS))
@@ -251,6 +255,7 @@ def test_chunks_of_an_optimizer_come_from_the_checkpoint(has_workdir, tmp_path):
     train(job, 6, min_sites=2)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_exactly_and_with_another_number_of_sites(
   tmp_path, caplog
 ):
@@ -272,6 +277,7 @@ def test_a_run_resumes_exactly_and_with_another_number_of_sites(
   assert run.metrics[-1]['loss'] < resumed.metrics[-1]['loss']
 
 
+@pytest.mark.slow
 def test_sites_of_unequal_sizes_shard_their_models():
   job = job_of(algorithms.diloco(optax.adam(0.01), 2, **AXIS), batch_size=4)
   with sites_of(job, shards=(4, 2, 1)) as sites:

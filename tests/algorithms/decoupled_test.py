@@ -133,6 +133,7 @@ def test_a_round_has_at_least_one_step_per_fragment(fragments):
     )
 
 
+@pytest.mark.slow
 def test_the_extra_wait_saves_the_work_of_the_others():
   """Eight noisy learners that fail: the error after equal simulated time, with each quorum."""
   cluster = dataclasses.replace(

@@ -40,6 +40,7 @@ def train(tx, steps=3):
   return params, history, state
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('method', [algorithms.dion, algorithms.dion2])
 def test_everything_but_hidden_matrices_takes_the_other_optimizer(method):

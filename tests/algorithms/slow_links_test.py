@@ -220,6 +220,7 @@ def test_a_prime_vocabulary_is_padded_to_whole_tiles():
   assert ledger.bytes_sent(state)[0] == 2 * 64 * 18 / 8 + 16 + 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('basis', [4, transforms.cosine_basis(4)])
 def test_in_a_basis_every_leaf_is_restored(basis):
   """A transform of all coefficients acts as without a basis."""

@@ -95,6 +95,7 @@ def test_decent_lam_and_quasi_global_momentum_by_hand(quadratics):
   )
 
 
+@pytest.mark.slow
 def test_momentum_tracking_reaches_the_optimum_where_others_keep_a_bias(
   quadratics,
 ):

@@ -547,6 +547,7 @@ if __name__ == '__main__':
   resume(sys.argv[1])
 
 
+@pytest.mark.slow
 def test_importing_the_library_does_not_import_what_few_programs_need():
   heavy = {'orbax', 'matplotlib', 'scipy.optimize', 'flax'}
   code = f'import jax_dsgd, sys; print({heavy} & sys.modules.keys())'

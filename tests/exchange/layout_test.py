@@ -91,6 +91,7 @@ def test_more_layers_need_no_more_traces(server):
   assert traces(2) == traces(4) > 0
 
 
+@pytest.mark.slow
 def test_stacked_vectors_keep_their_keys():
   tree = [*normal(2, 1, 16), normal(1, 5), normal(1, 16)]
   tx = transforms.compressed_mean(

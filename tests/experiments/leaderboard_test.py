@@ -270,6 +270,7 @@ def test_an_interrupted_board_resumes_and_repeats_no_run(tmp_path):
   assert [x.get_text() for x in labels] == ['other', 'adamw', 'worse']
 
 
+@pytest.mark.slow
 def test_only_new_and_changed_entries_run(tmp_path):
   complete(board_of(tmp_path, adamw=3, changed=2))
   (tmp_path / 'adamw.py').write_text(

@@ -468,6 +468,7 @@ def test_every_method_has_a_row(require_examples):
   require_examples(algorithms, optax.GradientTransformation, ROWS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', ROWS)
 def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
   row = ROWS[name]

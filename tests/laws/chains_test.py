@@ -148,6 +148,7 @@ def test_accumulated_gradients_are_refused(name):
     trajectory(tx, gradient, jnp.ones(D))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', NEED_GRAD_FN)
 def test_a_plain_function_works_with_a_warning(name):

@@ -86,6 +86,7 @@ def test_round_trip_on_awkward_leaves(compressor):
       assert not np.asarray(y).reshape(-1)[16:32].any()
 
 
+@pytest.mark.sampled
 def test_tiny_and_huge_leaves_stay_finite(compressor):
   tiny, huge = of_rows(
     compressor, np.float32([1e-30, 1e30])[:, None] * vectors()[0]
@@ -560,6 +561,7 @@ def test_the_places_of_ranks_are_those_of_a_repeated_range(size, ranks):
     np.testing.assert_array_equal(rank[: len(expected)], within)
 
 
+@pytest.mark.slow
 def test_the_kth_largest_number():
   x = np.random.default_rng(0).integers(0, 2**31 - 1, 50, np.int32)
   x[:5] = x[5]  # ties
@@ -568,6 +570,7 @@ def test_the_kth_largest_number():
   assert found == np.sort(x)[::-1].tolist()
 
 
+@pytest.mark.slow
 def test_draws_by_importance_send_large_entries_always_and_zeros_never():
   x = np.zeros(100, np.float32)
   x[:50] = 0.01

@@ -52,6 +52,7 @@ def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
   np.testing.assert_allclose(params, before + own, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('name', 'options'),
   [*((x, {}) for x in NAMES), ('error_feedback', {'non_iid': True})],
@@ -68,6 +69,7 @@ def test_it_converges_also_after_a_resume_from_one_row(name, options):
     assert params.mean() == pytest.approx(float(expected.mean()), abs=0.03)
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.sampled
 def test_a_mesh_gives_the_emulated_numbers(name):
@@ -81,6 +83,7 @@ def test_a_mesh_gives_the_emulated_numbers(name):
   assert np.mean(np.abs(params - expected) > 1e-4) < 0.02
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.sampled
 def test_sites_go_on_when_one_is_lost_and_returns(name):

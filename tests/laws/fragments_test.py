@@ -70,6 +70,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', METHODS)
 def test_stacking_does_not_matter(name):

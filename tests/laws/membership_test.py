@@ -144,6 +144,7 @@ def across_sites(name, rows, before, after):
   return x, jax.tree.map(lambda *x: jnp.stack(x), *states)['state']
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.pairs
 @pytest.mark.parametrize('name', ROWS)
@@ -214,6 +215,7 @@ def plain(rows):
   return jax.tree.map(as_list, rows)
 
 
+@pytest.mark.slow
 def test_survivors_keep_their_rows_and_a_joiner_gets_their_mean(elastic):
   before, lost, joined = elastic(build_idle, (1, 3, 4), (1, 3), (1, 3, 4))
   kept = plain(jax.tree.map(lambda x: x[:2], before))

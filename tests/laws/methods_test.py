@@ -43,7 +43,8 @@ def trainer(tx, gradient, workers):
     updates, state = tx.update(gradients, state, params)
     return optax.apply_updates(params, updates), state
 
-  @jax.jit
+  # Hundreds of steps repay the optimization that other tests go without.
+  @jax.jit(compiler_options={'xla_backend_optimization_level': 1})
   def train(rows, start, stop):
     def body(i, rows):
       return step(*rows, jnp.full(workers.count, i))
@@ -161,6 +162,7 @@ def embeddings(name, count):
   return jax.tree.map(np.asarray, params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(('name', 'count'), CASES)
 @pytest.mark.sampled
 def test_an_entry_without_a_gradient_changes_as_under_the_dense_optimizer(
@@ -189,6 +191,7 @@ def test_an_entry_that_few_workers_train_moves(name, count):
     assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2 * whole
 
 
+@pytest.mark.slow
 def test_signum_moves_an_entry_that_one_worker_trains():
   tx = dsgd.algorithms.signum(RATE, axis_name=AXIS)
   params, _ = trained(tx, sparse_gradient, EMBEDDINGS, 8, STEPS)
@@ -197,6 +200,7 @@ def test_signum_moves_an_entry_that_one_worker_trains():
   assert np.abs(moved[UNUSED]).max() <= 1.01 * RATE
 
 
+@pytest.mark.slow
 def test_the_vote_stops_soon_after_an_entrys_last_gradient():
   """Adam's step there decays for hundreds of steps, and keeps its sign."""
 
@@ -238,6 +242,7 @@ def trace_step(tx, params, count):
   return state, jax.eval_shape(update, params, state, params)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('optimizer', COUPLED | DECOUPLED)
 def test_the_vote_warns_of_decay_that_it_cannot_separate(optimizer, recwarn):
   tx = METHODS['sign_momentum']((COUPLED | DECOUPLED)[optimizer])
@@ -294,6 +299,7 @@ def test_a_resume_through_flax_serialization_is_exact(name):
   jax.tree.map(np.testing.assert_array_equal, train(restored, 21, 1000), end)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_method
 @pytest.mark.parametrize('row', [0, 2])
@@ -303,6 +309,7 @@ def test_a_resume_from_one_row_repairs_itself(name, row):
   assert error_of(train(copies, 21, 1000)) < 1.2 * error_of(end)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @every_method
 def test_sites_go_on_without_a_lost_worker(name):
@@ -342,6 +349,7 @@ def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
   assert (next_params(resized, every) != next_params(resized, first)).any()
 
 
+@pytest.mark.slow
 @every_method
 @pytest.mark.sampled
 def test_a_train_state_on_a_mesh_gives_the_emulated_numbers(name):

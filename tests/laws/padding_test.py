@@ -70,6 +70,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('form', 'workers'),

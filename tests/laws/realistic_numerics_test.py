@@ -136,6 +136,7 @@ def same_draws(key, shape, dtype):
   return jnp.broadcast_to(draws.astype(dtype), shape)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', BY_LAYER)
 def test_a_scanned_layer_with_heads_moves_as_plain_matrices_do(name):

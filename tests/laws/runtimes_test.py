@@ -97,6 +97,7 @@ def test_under_a_policy_a_method_gives_the_compiled_numbers_or_raises(name):
   np.testing.assert_allclose(run.params, rows.mean(0), atol=2e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', AROUND_ADAMW)
 def test_across_sites_a_method_gives_the_emulated_numbers(name):

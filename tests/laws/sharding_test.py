@@ -124,6 +124,7 @@ WHOLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', WHOLE)
 def test_shards_take_the_steps_of_a_whole_model(name):

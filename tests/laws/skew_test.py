@@ -45,6 +45,7 @@ def assert_sums_to_zero(state):
   np.testing.assert_allclose(dual.sum(0), 0, atol=2e-3)
 
 
+@pytest.mark.slow
 @corrected
 @pytest.mark.sampled
 def test_the_dual_variables_lead_to_the_minimum_of_the_mean_loss(name):
@@ -136,6 +137,7 @@ def test_gossip_mixes_at_every_size(count):
   assert np.linalg.norm(matrix - 1 / count, 2) < np.exp(-1 / 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('count', [9, 10, 32, 100])
 @pytest.mark.sampled
 def test_compressed_gossip_reaches_consensus_also_from_one_row(count):

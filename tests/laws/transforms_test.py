@@ -90,6 +90,7 @@ def test_every_transform_has_examples(require_examples):
   require_examples(public, optax.GradientTransformation, TRANSFORMS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', TRANSFORMS)
 def test_one_worker_is_plain_optax(name, run):
   row = TRANSFORMS[name]
@@ -169,6 +170,7 @@ def test_pmap_gives_the_same_as_vmap(name):
   assert_close(jax.pmap(step, axis_name=AXIS)(gradients, params), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', WITH_COMPRESSOR)
 def test_a_policy_equals_its_compressors_leaf_by_leaf(name, run, eight):
@@ -424,6 +426,7 @@ def test_the_order_of_a_dict_does_not_matter(name):
   )
 
 
+@pytest.mark.sampled
 @every_communicating
 def test_gradients_that_were_summed_already_are_refused(row, make, eight):
   """Inside shard_map the gradient of a replicated value is a sum over workers."""

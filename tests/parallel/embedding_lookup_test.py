@@ -40,6 +40,7 @@ def sharded(whole):
   return parallel.shard_tables(whole, shards=SHARDS, groups=GROUPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'workers', [EMULATED, ON_MESH], ids=['emulated', 'mesh']
 )

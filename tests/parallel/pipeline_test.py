@@ -70,6 +70,7 @@ def in_stages(stages, layers):
   return losses, parallel.join_stages(gradients, layers)
 
 
+@pytest.mark.slow
 def test_one_stage_is_plain_training_bit_for_bit():
   stage = runtime.emulate(1, axis_name=AXIS)
   result = in_stages(stage, [3])
@@ -98,6 +99,7 @@ def test_loss_and_gradients_are_those_of_one_device():
   require_whole_gradient(*in_stages(stages, [2, 0, 1]))
 
 
+@pytest.mark.slow
 def test_alternating_passes_give_the_same_gradients():
   """1F1B, with as many micro-batches in flight as there are in all."""
   stages = runtime.emulate(3, axis_name=AXIS)

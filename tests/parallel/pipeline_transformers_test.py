@@ -256,6 +256,7 @@ SAMPLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('schedule', 'kind', 'ticks'),
   [

@@ -134,6 +134,7 @@ def train(run, state, stop):
   return state
 
 
+@pytest.mark.slow
 def test_unequal_pipelines_train_as_one_device():
   """With masked targets, dropout, a clip, a decay mask and a tied embedding."""
   run = runner('two')

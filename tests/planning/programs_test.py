@@ -83,6 +83,7 @@ def test_the_known_programs_are_found():
   } <= found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(('sizes', 'length'), [((2, 4), 4), ((2, 2, 2), 3)])
 def test_every_program_is_the_sum_on_eight_devices(sizes, length):
   axes = dict(zip('abc', sizes, strict=False))

@@ -174,6 +174,7 @@ LAYERS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', LAYERS)
 def test_a_layer_of_flax_is_split_over_the_batch(name):
   layer = LAYERS[name]

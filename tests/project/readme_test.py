@@ -54,6 +54,7 @@ def leaderboard_model():
   return jax.eval_shape(lambda: trainer.initial_params(0))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', base.METHODS)
 def test_the_compiled_step_of_a_line_saves_what_the_table_says(name):

@@ -119,6 +119,7 @@ def test_a_mean_equals_the_gradient_of_the_global_batch(runtime_name):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('mean', MEANS)
 def test_all_runtimes_give_the_same_numbers_and_one_model(mean):
@@ -177,6 +178,7 @@ def test_aux_has_one_row_per_worker():
     assert gradients.tolist() == [1.5, 7.5, 13.5, 19.5]
 
 
+@pytest.mark.slow
 def test_a_loss_gets_its_other_arguments_as_they_are():
   def loss(x, batch, transform, *, train):
     return jnp.mean(transform(x * batch)) if train else x

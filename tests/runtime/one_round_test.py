@@ -110,6 +110,7 @@ def test_a_round_equals_its_steps(targets, outer, options, control):
   jax.tree.map(assert_equal, carry, expected)
 
 
+@pytest.mark.slow
 def test_the_mean_stands_between_the_loops():
   """No collective is in a loop, also where workers shard their models."""
   mesh = runtime.make_mesh(workers=2, model=2)

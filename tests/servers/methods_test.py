@@ -292,6 +292,7 @@ def test_a_zeroing_prox_with_delay_cycles_forever():
   assert ends == {0: 0, 2: 2, 4: 4}
 
 
+@pytest.mark.slow
 def test_sparse_both_ways_ends_where_dense_does():
   """Sends a tenth of the values each way for a third more error: 0.28 and 0.21, all noise."""
   rng = np.random.default_rng(5)

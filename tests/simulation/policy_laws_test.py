@@ -161,6 +161,7 @@ def test_every_policy_has_a_row():
   )
 
 
+@pytest.mark.sampled
 @every_policy
 def test_a_seed_gives_the_same_trace(name):
   """One policy object runs twice, so it may not keep anything from its first run."""

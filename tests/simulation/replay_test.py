@@ -355,6 +355,7 @@ def test_an_interior_sample_wins_in_the_middle_of_a_run_and_not_at_its_ends():
   assert bsp < 0.8 * min(inner) < 0.8 * asp
 
 
+@pytest.mark.slow
 def test_asynchrony_wins_throughout_where_steps_are_small():
   asp, *inner, bsp = losses(0.0, (10.0, 40.0, 80.0), rate=0.003)
   assert (asp < np.min(inner, axis=0)).all() and (

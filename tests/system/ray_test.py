@@ -120,6 +120,7 @@ def systems():
       train(pool, jobs.job(jobs.SGD, workers=2, read=lambda *_: 1 / 0), None)
 
 
+@pytest.mark.slow
 def test_systems_run_on_loopback_and_leave_no_process(tmp_path):
   run_alone(tmp_path, systems)
 

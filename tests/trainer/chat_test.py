@@ -40,6 +40,7 @@ def run(tmp_path_factory):
   return folder, config, trainer.run(config, folder / 'run')
 
 
+@pytest.mark.slow
 def test_an_export_is_whole(run, bucket):
   folder, _, _ = run
   trainer.export(folder / 'run', folder / 'out')
@@ -83,6 +84,7 @@ def test_transformers_and_peft_have_the_loss_of_the_run(family, tied, tmp_path):
   ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize('make', [models.gpt2, models.llama])
 def test_with_a_document_mask_each_document_is_computed_alone(make, tmp_path):
   texts = ['one', 'the second', 'no. 3']
@@ -272,6 +274,7 @@ def task_from(weights, folder, **fields):
   return task, workdir.inputs
 
 
+@pytest.mark.slow
 def test_initial_weights_bring_their_function_and_their_tokenizer(
   run, tmp_path, caplog
 ):

@@ -38,6 +38,7 @@ def loss_of(params):
   )
 
 
+@pytest.mark.slow
 def test_the_exported_model_is_the_evaluated_one(run, tmp_path):
   workdir, summary = run
   trainer.export(workdir, tmp_path / 'new' / 'out')

@@ -57,6 +57,7 @@ def run(tmp_path_factory):
   return folder / 'run'
 
 
+@pytest.mark.slow
 def test_the_sample_recites_the_text(run):
   sample = (run / 'sample.txt').read_text()
   assert len(sample) == 40 and sample in LINE * 2

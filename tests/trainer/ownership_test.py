@@ -83,6 +83,7 @@ def workdir(trained, tmp_path):
   return shutil.copytree(trained, tmp_path / 'run')
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.usefixtures('emulated_ray')
 @pytest.mark.parametrize('command', COMMANDS)
@@ -121,6 +122,7 @@ def save_checkpoints(folder):
       checkpoints.save(step, {'mine': np.ones(2)})
 
 
+@pytest.mark.slow
 def test_checkpoints_that_a_user_adds_are_neither_pruned_nor_read(workdir):
   save_checkpoints(workdir / 'model')
   assert trainer.load_params(workdir).keys() == {'bias', 'embedding', 'kernel'}

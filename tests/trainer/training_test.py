@@ -210,6 +210,7 @@ def test_a_round_of_drawn_clients_is_federated_averaging_by_hand():
     np.testing.assert_allclose(row, np.mean(ends, axis=0), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_one_program_serves_every_span_of_steps():
   config = _config(log_every=4, eval_every=7, checkpoint_every=100)
   experiment = build.experiment(config)
@@ -237,6 +238,7 @@ class NoCompilation:
     assert not self.events
 
 
+@pytest.mark.slow
 def test_evaluation_is_that_of_the_averaged_and_of_the_worst_local_model():
   experiment = build.experiment(_config())
   parts = spmd.program(experiment)

@@ -69,6 +69,7 @@ def trained(on_sync, mix, steps=3):
   return rows, data
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'mix',

@@ -55,6 +55,7 @@ def test_the_warm_start_finds_the_best_approximation():
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'shape', [(2, 8), (8, 2), (1, 5), (5,), (), (3, 3, 4, 6)]
 )

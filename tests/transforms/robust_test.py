@@ -116,6 +116,7 @@ def errors_against(attack):
   return {name: train(mean) for name, mean in means.items()}
 
 
+@pytest.mark.slow
 def test_large_wrong_updates_move_only_the_mean():
   errors = errors_against(lambda honest: -10 * honest)
   plain = errors.pop('mean')

@@ -79,6 +79,7 @@ def workers(request):
   return runtime.on_mesh(runtime.make_mesh(workers=W), AXIS)
 
 
+@pytest.mark.slow
 def test_uncompressed_it_is_adam_with_an_eighth_of_the_state(workers):
   """Also behind a clipped norm, and with weight decay for matrices alone."""
 

@@ -190,7 +190,7 @@ class Sites:
       not group.has_quorum or (group.committed if settle else group.step) < stop
     ):
       self._ensure_quorum()
-      group.run_segment(stop, drain=settle)
+      group.run_segment(stop, drain=settle or self._saver.is_due)
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and the traffic of each site."""
@@ -340,11 +340,8 @@ class Sites:
   def _tend(self, ready: Members) -> bool:
     """Like `_transition`, while there is a quorum."""
     group, joins = self._group, self._joins
-    if self._saver.is_due:
-      if group.committed < group.step:
-        group.run_segment(group.step, drain=True)
-      else:
-        self._saver.begin()
+    if self._saver.is_due and group.committed == group.step:
+      self._saver.begin()
       return False
     if not group.starts_round or joins.is_downloading:
       return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import jax
+import pytest
 
 from experiments.benchmarks import parallel
 
@@ -34,6 +35,7 @@ def test_records_both_gradients_at_two_sizes(monkeypatch, recorded):
   assert last_on_cpu == ['CPU', 64, 'sparse', 2.56, 1, None, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_sparse_step_does_not_grow_with_its_table():
   def growth(rows):
     table = jax.ShapeDtypeStruct((rows, 64), 'float32')

@@ -13,6 +13,7 @@ from jax_dsgd.trainer.tasks import evaluation
 from tests.project.releases.stored_test import stored as stored
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('release', ['60c01fe', '838597a'])
 @pytest.mark.parametrize('name', ['digits', 'asynchronous'])
 def test_a_stored_workdir_is_exported(stored, release, name, tmp_path):

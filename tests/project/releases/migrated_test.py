@@ -74,6 +74,7 @@ def test_references_in_dicts_that_may_be_of_either_kind_raise():
     stored_states.upgrade(saved, like)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'name',
@@ -90,6 +91,7 @@ def test_format_1_is_migrated_alike_in_dicts_and_in_classes(stored, name):
   )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', nnx_program.PHASED)
 def test_fragments_are_sent_at_the_steps_of_the_release(
   migrated, name, tmp_path

@@ -89,6 +89,7 @@ def test_the_replay_is_bitwise(played):
   assert min(moved) > 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 def test_the_replay_in_one_scan_is_equal_to_rounding(played):
   settings, server, trace = played
@@ -129,6 +130,7 @@ def test_the_trace_says_who_pushed_and_forgets_pulls_of_which_nothing_came(
   assert trace.worker[trace.seconds == 0].tolist() == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_payloads_cross_and_not_models(tmp_path):
   settings = config('dgs_smoke').to_dict()
   machines = Machines(settings, tmp_path)

@@ -68,6 +68,7 @@ def distance(outcome):
 OTHER_STEPS = {'demo': 0, 'dion2': 4, 'sparse_loco': 0}  # columns that stay
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is a stack')
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', sorted(set().union(*OUTCOMES.values())))
@@ -187,6 +188,7 @@ def config_of(choice):
   return config
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('release', 'choice'),

@@ -44,6 +44,7 @@ def test_survivors_of_elastic_steps_keep_their_rows():
   assert undone_runs.elastic_rows() == read('elastic.json')
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'warning'),
@@ -67,6 +68,7 @@ def test_a_command_warns_and_trains_as_it_did(name, warning, caplog):
     assert summary[key] == pytest.approx(stored[key], rel=tolerance)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'overrides'),
   [
@@ -82,6 +84,7 @@ def test_a_run_is_found_finished(name, overrides):
   assert trainer.run(config, name) == read(f'{name}/summary.json')
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('optimizer', ['muon', 'optax.contrib:muon'])
 def test_muon_resumes_on_the_leaves_that_it_began_with(optimizer):
@@ -135,6 +138,7 @@ def test_further_seeds_of_a_sweep_keep_its_grace_period():
   assert second['policy'] == first['policy']
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @both_releases
 def test_a_run_resumes_without_the_installation_that_began_it():

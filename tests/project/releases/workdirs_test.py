@@ -87,6 +87,7 @@ def assert_same_export(workdir, name, out, atol):
       np.testing.assert_allclose(new[key], x, 0, atol, err_msg=key, strict=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(('release', 'name'), RUNS)
 def test_the_same_command_finds_the_run_finished(name):
   workdir = f'workdirs/{name}'

@@ -84,6 +84,7 @@ def loss_of(params):
   return float(tiny.loss(params, data.test_inputs, data.test_targets))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.filterwarnings('ignore:.* is deprecated:DeprecationWarning')
 @pytest.mark.parametrize('name', sorted(names.candidates('inner')))

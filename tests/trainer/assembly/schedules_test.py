@@ -17,6 +17,7 @@ def train(workdir, rate, steps, **fields):
   return trainer.load_params(workdir)['bias']
 
 
+@pytest.mark.slow
 def test_a_new_schedule_must_be_asked_for(tmp_path, caplog):
   short, long = (COSINE | {'decay_steps': x} for x in (3, 9))
   first = train(tmp_path, short, 3)

@@ -23,6 +23,7 @@ SCALARS = (
 VALUES = SCALARS | st.lists(SCALARS) | st.tuples(SCALARS, SCALARS)
 
 
+@pytest.mark.slow
 @given(VALUES)
 @example('2020')
 @example('true')

@@ -96,6 +96,7 @@ def test_there_is_a_case_for_each_engine_and_field():
   assert special == {'pipelines', *OTHER, *HARMLESS}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('engine', ENGINES)
 def test_every_generic_field(engine, tmp_path, monkeypatch):

@@ -23,6 +23,7 @@ def config(name, fields):
   return built
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'fields'),

@@ -31,6 +31,7 @@ def _config(**fields):
   return config
 
 
+@pytest.mark.slow
 def test_lines_are_those_of_a_run_by_hand(tmp_path):
   config = _config()
   training.run(config, str(tmp_path))
@@ -153,6 +154,7 @@ def test_a_finished_run_continues_as_a_longer_one(name, tmp_path):
   assert [x['step'] for x in metrics.read(tmp_path / 'resumed')] == [3, 4, 6, 9]
 
 
+@pytest.mark.slow
 def test_all_test_examples_count(tmp_path):
   dataset = {
     'name': 'quadratics',

@@ -52,6 +52,7 @@ def with_outages(monkeypatch, outages):
   monkeypatch.setattr(actors, 'Ray', lambda *args, **options: pool)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'fields'),
@@ -78,6 +79,7 @@ def test_a_config_gives_the_model_of_emulated_workers(name, fields, tmp_path):
   assert summaries[0]['members'] == config(name, fields).workers
 
 
+@pytest.mark.slow
 def test_masked_targets_weigh_sites_as_they_weigh_workers(tmp_path):
   for runtime in ('ray', 'emulate'):
     trainer.run(tiny.config(runtime=runtime), tmp_path / runtime)

@@ -54,6 +54,7 @@ def plain_optax():
   return params, losses, optax.tree.norm(gradients), test_loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   'fields',
   [

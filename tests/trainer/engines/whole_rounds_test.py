@@ -73,6 +73,7 @@ def test_a_run_in_whole_rounds_equals_one_in_steps(overrides):
   )
 
 
+@pytest.mark.slow
 def test_rounds_begin_when_nothing_is_being_sent():
   """With a delay, all workers have just used the mean when a call ends."""
   params, _ = _train(**{'algorithm.delay': 2})

@@ -19,6 +19,7 @@ def images():
   return data, models.cnn(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('make', 'sizes'), [(text, {'data': 2, 'model': 4}), (images, {'model': 8})]
 )

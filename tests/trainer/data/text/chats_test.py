@@ -57,6 +57,7 @@ FRAME = pandas.DataFrame({'id': [1], 'dialog': [MESSAGES]})
 UNWEIGHTED = [MESSAGES[0], MESSAGES[1] | {'weight': 0}, *MESSAGES[2:]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
   'name, content, expected',
   [

@@ -159,6 +159,7 @@ def expected_of(model, params):
   return np.asarray(logits)[data.test_targets >= 0].max()
 
 
+@pytest.mark.slow
 def test_the_average_and_the_worst_of_different_workers():
   experiment = build.experiment(config_of({**LLAMA, 'depth': 1}))
   model = experiment.task.model

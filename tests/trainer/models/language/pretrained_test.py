@@ -79,6 +79,7 @@ def test_names_without_prefix_buffers_and_a_tied_copy_are_read(tmp_path):
   np.testing.assert_equal(params, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('make', 'options'),
   [
