@@ -201,6 +201,22 @@ def test_signum_moves_an_entry_that_one_worker_trains():
 
 
 @pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'count'), list(zip(METHODS, (4, 8, 4, 4, 32), strict=True))
+)
+def test_a_small_leaf_converges_beside_a_mostly_unused_table(name, count):
+  """Both travel in one vector, where the table's few rows dominate the scale of a chunk."""
+
+  def gradient(params, worker, step):
+    grads = noisy(params, worker, step)
+    return grads | {'table': grads['table'].at[4:].set(0)}
+
+  params = {'bias': jnp.zeros(16), 'table': jnp.zeros((256, 8))}
+  params, _ = trained(METHODS[name](DECAYING), gradient, params, count, 1000)
+  assert np.mean((params['bias'] - 1) ** 2) < 0.05
+
+
 def test_the_vote_stops_soon_after_an_entrys_last_gradient():
   """Adam's step there decays for hundreds of steps, and keeps its sign."""
 

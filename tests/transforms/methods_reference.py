@@ -159,9 +159,14 @@ class ErrorFeedback(Method):
     """p = u + 0.3 e;   c = (pi / 2) mean|p| sign(p);   e <- e + u - c"""
     p = each(lambda u, e: u + 0.3 * e, u, self.e)
 
-    # Small leaves travel as one vector, each in units of its mean magnitude.
-    units = self.flat(each(lambda p: np.full_like(p, np.abs(p).mean()), p))
+    # Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`.
     W = self.workers
+    own = each(lambda p: leaf_mean(np.abs(p)) + 0 * p, p)
+    relative = np.abs(self.flat(p) / self.flat(own)).reshape(W, W, -1)
+    around = relative.mean(-1, keepdims=True) + 0 * relative
+    around = each(leaf_mean, self.unflat(around.reshape(W, -1)))
+    own = each(lambda x, s: x / np.maximum(s - 1, 1), own, around)
+    units = self.flat(each(lambda x: np.full_like(x, x.mean()), own))
     chunks = (self.flat(p) / units).reshape(
       W, W, -1
     )  # [sender, owner, entries]
@@ -170,12 +175,12 @@ class ErrorFeedback(Method):
       return np.pi / 2 * np.abs(x).mean(-1, keepdims=True) * self.sign(x)
 
     # An owner averages its own part uncompressed, and keeps the error of the way back.
-    own = np.arange(W), np.arange(W)
+    owned = np.arange(W), np.arange(W)
     c = signs(chunks)
-    c[own] = chunks[own]
+    c[owned] = chunks[owned]
     mean = c.mean(0)
     v = signs(mean)
-    c[own] -= W * (mean - v)
+    c[owned] -= W * (mean - v)
     c = self.unflat(units * c.reshape(W, -1))
     self.e = each(lambda e, u, c: e + u - c, self.e, u, c)
     return self.unflat(units * v.reshape(1, -1))
