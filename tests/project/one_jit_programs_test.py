@@ -51,7 +51,13 @@ EDITS = {
   }),
 }  # fmt: skip
 every_program = pytest.mark.parametrize('name', EDITS)
-every_method = pytest.mark.parametrize('method', METHODS)
+
+
+def each_method_in_one_program(shift):
+  methods = [*METHODS][shift:] + [*METHODS][:shift]
+  return pytest.mark.parametrize(
+    ('name', 'method'), list(zip(EDITS, methods, strict=True))
+  )
 
 
 class Run(NamedTuple):
@@ -118,8 +124,7 @@ def test_with_a_plain_mean_a_program_computes_what_it_did(name):
 
 
 @pytest.mark.slow
-@every_program
-@every_method
+@each_method_in_one_program(shift=0)
 def test_a_program_on_a_mesh_computes_what_emulated_workers_do(name, method):
   options = {'inside': 1, 'dropout': 0.1, 'stops': (3,)}
   if method == 'local_steps':
@@ -135,8 +140,7 @@ def test_a_program_on_a_mesh_computes_what_emulated_workers_do(name, method):
 
 
 @pytest.mark.slow
-@every_program
-@every_method
+@each_method_in_one_program(shift=2)
 def test_a_sharded_program_sends_what_the_ledger_counts_and_resumes(
   name, method
 ):

@@ -17,11 +17,11 @@ FILES = sorted(pathlib.Path(__file__).parent.glob('*/own_states.tar.xz'))
 RESUMED = [
   'compression-muon-wrapped',
   'compression+non_iid-adamw-vmap',
-  'error_feedback-adamw-fsdp',
+  'error_feedback-adamw-wrapped',
   'error_feedback+non_iid-muon-vmap',
   'error_feedback+delay-adamw-wrapped',
   'error_feedback+non_iid+delay-adamw-vmap',
-  'sign_momentum-adamw-wrapped',
+  'sign_momentum-adamw-fsdp',
   'sign_momentum+delay-muon-vmap',
   'gossip-adamw-wrapped',
   'gossip+non_iid-muon-vmap',

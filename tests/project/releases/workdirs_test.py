@@ -19,6 +19,9 @@ from tests.project.releases import runs, stored_test
 # Who pushes when depends on the machine.
 RACES = 'asynchronous'
 RUNS = [(x, name) for x, names in runs.OF_RELEASE.items() for name in names]
+# The five methods promise a loss and bytes, not iterates. From 0b032b8 on, sites save only
+# their shared state, and restart their moments.
+INEXACT = [('0b032b8', x) for x in (*runs.METHODS, 'lora_on_ray')]
 # This replay of 0bd8b73 has no checkpoints, and evaluated at each log step.
 OLD_REPLAY = 'stragglers'
 every_release = pytest.mark.parametrize('release', runs.OF_RELEASE)
@@ -105,7 +108,7 @@ def test_the_export_is_that_of_the_release(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  ('release', 'name'), [x for x in RUNS if x[1] not in (RACES, *runs.METHODS)]
+  ('release', 'name'), [x for x in RUNS if x[1] != RACES and x not in INEXACT]
 )
 def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
   workdir = interrupted(name, tmp_path)
@@ -137,11 +140,8 @@ def test_a_run_resumes_to_the_same_numbers(name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-  ('release', 'name'), [x for x in RUNS if x[1] in runs.METHODS]
-)
-def test_a_run_of_the_five_methods_resumes_as_well_as_it_did(name, tmp_path):
-  """They promise a loss and bytes, not iterates."""
+@pytest.mark.parametrize(('release', 'name'), INEXACT)
+def test_a_run_resumes_as_well_as_it_did(name, tmp_path):
   workdir = interrupted(name, tmp_path)
   lines = metrics.read(str(workdir))
   summary = trainer.run(trainer.load_config(workdir / 'config.json'), workdir)
