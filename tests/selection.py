@@ -76,6 +76,8 @@ CI = (
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu',
 )
 NEWEST = (
+  'jax_dsgd/transforms/_base/probes.py',
+  'tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate',
   'tests/system/accelerators_test.py',
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu[h100]',
   'tests/project/colabs_test.py::test_a_notebook_runs_without_warnings[10_fewer_bytes]',

@@ -154,11 +154,11 @@ class Stepper:
       # A guard may leave the state, and the models inside a round, to a later step.
       return [x.anchor for x in rows.rounds_of(row['state'])] or row['params']
 
-    new = tested(new)
-    if self._port.compute(_is_finite, new):
+    after = tested(new)
+    if self._port.compute(_is_finite, after):
       return
     before = rows.by_name(tested(self._port.arrived(old)))
-    for name, x in rows.by_name(new).items():
+    for name, x in rows.by_name(after).items():
       if self._port.compute(_is_spoiled, before[name], x):
         raise FloatingPointError(f'the update is not finite at step {step + 1}')
 
