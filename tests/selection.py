@@ -80,7 +80,6 @@ NEWEST = (
   'tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate',
   'tests/system/accelerators_test.py',
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu[h100]',
-  'tests/project/colabs_test.py::test_a_notebook_runs_without_warnings[10_fewer_bytes]',
   'tests/trainer/models/language/attention_test.py::test_splash_gives_each_worker_its_own_gradient[mesh]',
 )
 # The catalog has a `gossip` and a `local_steps` too, which then also run.
