@@ -156,7 +156,8 @@ def _blank_figures(request, monkeypatch):
   """Renders a run's figure only where figures are the subject: that is a fifth of a short run."""
   folder = request.path.parent.name
   is_trainer = 'trainer' in request.path.parts[-4:] or folder == 'releases'
-  if is_trainer and folder not in ('results', 'cli'):
+  draws = folder in ('results', 'cli') or request.path.name == 'sweeps_test.py'
+  if is_trainer and not draws:
     from jax_dsgd.trainer.results import figures
 
     save = figures.save

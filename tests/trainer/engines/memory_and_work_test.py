@@ -91,13 +91,15 @@ def test_a_site_takes_one_gradient(kind, monkeypatch):
 def test_a_resume_holds_what_aot_counts(workers, states, tmp_path, monkeypatch):
   def held():
     gc.collect()
-    return sum(
-      shard.data.nbytes
+    # Looking at a shard makes it a live array too, so each buffer counts once.
+    by_buffer = {
+      shard.data.unsafe_buffer_pointer(): shard.data.nbytes
       for x in jax.live_arrays()
       if x.size >= 64 * tiny.VOCABULARY
       for shard in x.addressable_shards
       if shard.device == jax.devices()[0]
-    )
+    }
+    return sum(by_buffer.values())
 
   into = checkpoint._named.into
   peaks = []
