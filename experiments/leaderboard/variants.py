@@ -10,8 +10,7 @@ import optax
 import jax_dsgd as dsgd
 from experiments.leaderboard import entry
 from experiments.leaderboard.task import SCRATCH, Task
-from jax_dsgd import compressors, transforms
-from jax_dsgd.transforms._methods import exchanges, rounds, step_size
+from jax_dsgd import compressors
 
 OPTIMIZERS = ('muon', 'adamw')
 CORRECTED = ('compression', 'error_feedback', 'gossip', 'local_steps')
@@ -59,16 +58,17 @@ def load_all() -> dict[str, entry.Entry]:
   return entries
 
 
+# The names of these functions are in the fingerprints of stored results.
 def _mean(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
-  mean = transforms.mean_over(axis_name)
-  return step_size.with_gain(optimizer, mean, axis_name=axis_name)
+  exact = compressors.identity()
+  return dsgd.compression(optimizer, axis_name=axis_name, compressor=exact)
 
 
 def _gossip(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
-  mix = exchanges.mix_with_neighbors(axis_name, compressors.identity())
-  return step_size.with_gain(optimizer, mix, axis_name=axis_name)
+  exact = compressors.identity()
+  return dsgd.gossip(optimizer, axis_name=axis_name, compressor=exact)
 
 
 def _local_steps(optimizer: Optimizer, *, axis_name: str) -> Optimizer:
-  mean = transforms.mean_over(axis_name)
-  return rounds.in_rounds(optimizer, mean, 8, axis_name=axis_name)
+  exact = compressors.identity()
+  return dsgd.local_steps(optimizer, axis_name=axis_name, compressor=exact)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
-from jax.extend import core
+from jax.extend import core, source_info_util
 from jax.interpreters import partial_eval
 
 Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
@@ -106,6 +106,17 @@ def bound(closed: Any, args: Sequence[Any]) -> dict[Any, Any]:
   """Returns the values with which a program begins, by variable."""
   names = [*closed.jaxpr.constvars, *closed.jaxpr.invars]
   return dict(zip(names, [*closed.consts, *args], strict=True))
+
+
+def evaluate(eqn: Any, args: Sequence[Any]) -> list[Any]:
+  """Returns the results of an equation. It keeps its source line and its name scopes."""
+  place = eqn.source_info
+  scopes = source_info_util.current_name_stack() + place.name_stack
+  params = eqn.primitive.get_bind_params(eqn.params)
+  with source_info_util.user_context(place.traceback, name_stack=scopes):
+    with eqn.ctx.manager:
+      results = eqn.primitive.bind(*args, **params)
+  return list(results) if eqn.primitive.multiple_results else [results]
 
 
 def needed_for(outputs: Sequence[Any], eqns: Sequence[Any]) -> list[Any]:

@@ -117,6 +117,20 @@ def merge(tree: PyTree, complete: PyTree) -> PyTree:
   )
 
 
+def pruned(tree: PyTree, part: PyTree) -> PyTree:
+  """Returns the tree with None wherever `part` has None.
+
+  >>> pruned({'x': 1, 'y': 2}, {'x': 0, 'y': None})
+  {'x': 1, 'y': None}
+  """
+  return jax.tree.map(
+    lambda x, y: None if x is None else y,
+    part,
+    tree,
+    is_leaf=lambda x: x is None,
+  )
+
+
 def parts_by_size(tree: PyTree, count: int) -> list[list[str]]:
   """Divides the leaves into parts of nearly equal size; returns the names in each.
 

@@ -18,6 +18,7 @@ from jax_dsgd._internal.shards import PyTree
 LEDGER = 'dsgd_ledger'  # link bytes that a meter counts
 MODELED = 'dsgd_modeled'  # a count that depends on values
 DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
+LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 
 
 def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:
@@ -39,3 +40,18 @@ def read(kind: str, line: str) -> int | None:
   """Returns the bytes that an HLO instruction notes; None without such a note."""
   found = re.search(rf' add\(.*op_name="[^"]*\b{kind}_(\d+)', line)
   return int(found[1]) if found else None
+
+
+def counts(
+  kind: str, by_name: dict[str, int]
+) -> contextlib.AbstractContextManager[Any]:
+  """Notes some numbers, each with a name of letters."""
+  return jax.named_scope(kind + ''.join(f'_{k}{n}' for k, n in by_name.items()))
+
+
+def read_counts(kind: str, text: str) -> list[dict[str, int]]:
+  """Returns the distinct `counts` in a program."""
+  notes = dict.fromkeys(re.findall(rf'\b{kind}((?:_[A-Za-z]+\d+)+)', text))
+  return [
+    {k: int(n) for k, n in re.findall(r'([A-Za-z]+)(\d+)', x)} for x in notes
+  ]

@@ -10,8 +10,8 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   `vary_like_any`, `require_varying`, `require_varying_like`).
 * Branches: `require_uniform_branches` refuses communication that one worker's
   values decide about; `require_equal_updates` refuses a transform after which
-  workers differ; `own_results` finds what differs, `communicates` a collective
-  among the `equations` of a program.
+  workers differ; `own_results` finds what differs, except after `assume_equal`,
+  and `communicates` a collective among the `equations` of a program.
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
   `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
@@ -47,6 +47,7 @@ from jax_dsgd.collectives._axes import (
   worker_key,
 )
 from jax_dsgd.collectives._branches import (
+  assume_equal,
   communicates,
   equations,
   is_collective,
@@ -74,6 +75,7 @@ from jax_dsgd.collectives._reductions import (
 )
 
 __all__ = (
+  'assume_equal',
   'Axes',
   'OtherProcessError',
   'Port',

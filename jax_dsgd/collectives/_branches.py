@@ -120,6 +120,16 @@ def own_parts(
   return OwnParts(updates, state, any(communicates(program, x) for x in names))
 
 
+@jax.jit
+def assume_equal(tree: PyTree) -> PyTree:
+  """Returns the same values, and tells `own_parts` that they are equal on all workers.
+
+  >>> assume_equal(jnp.ones(2)).tolist()
+  [1.0, 1.0]
+  """
+  return jax.tree.map(jnp.copy, tree)
+
+
 def own_results(
   function: Callable[..., PyTree], own: PyTree, shared: PyTree, axis_name: Axes
 ) -> PyTree:
@@ -163,6 +173,8 @@ def _own_values(jaxpr: Any, own: Sequence[bool], axis_name: str) -> list[bool]:
 def _call(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
   """Any other operation, or the call of a function."""
   name = eqn.primitive.name
+  if eqn.params.get('name') == 'assume_equal':
+    return [False] * len(eqn.outvars)
   if names_axis(eqn, axis_name):
     is_own = name == 'axis_index' or (any(own) and name not in _SHARED)
     return [is_own] * len(eqn.outvars)

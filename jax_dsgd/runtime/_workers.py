@@ -295,7 +295,8 @@ class Workers(WorkerAxis):
 
     Args:
       method: such as `dsgd.error_feedback(optimizer, axis_name=...)`. It sees
-        parameters without Flax's boxes, and gets no `grad_fn`.
+        parameters without Flax's boxes, and gets no `grad_fn`. An extra argument
+        `value` is averaged over the workers.
       specs: if a worker has several devices, the PartitionSpec or sharding of each
         parameter, or a prefix of that tree. The method runs on each shard, as with
         `per_shard`. None takes them from Explicit types and from Flax's annotations

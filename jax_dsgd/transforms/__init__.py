@@ -32,7 +32,7 @@ and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
   gives `grad_fn` to methods that take gradients themselves, and
   `transform_gradients` puts clipping or weight decay in front of these.
 * An optimizer for each worker: `muon_adamw`, whose choice of leaves
-  `describe_muon` lists.
+  `describe_muon` lists. `describe_optimizer` lists what the five methods find in any.
 * For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,
@@ -139,6 +139,7 @@ from jax_dsgd.transforms._mean.robust import (
 )
 from jax_dsgd.transforms._mean.sharded import clip_sharded, sharded
 from jax_dsgd.transforms._mean.vote import vote_majority
+from jax_dsgd.transforms._methods.guesses import describe_optimizer
 from jax_dsgd.transforms._uneven.coded import coded_sum, weighted_sum
 from jax_dsgd.transforms._uneven.groups import mix_groups
 from jax_dsgd.transforms._uneven.late import fold_late, substitute_missing
@@ -183,6 +184,7 @@ __all__ = (
   'decay_after',
   'delayed_nesterov',
   'describe_muon',
+  'describe_optimizer',
   'discount_staleness',
   'fold_late',
   'geometric_median',

@@ -15,6 +15,7 @@ import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, compressors, topologies, transforms
 from jax_dsgd._internal import membership
 from jax_dsgd.actors._sites import links, rows, stepper
+from jax_dsgd.transforms._methods import exchanges, recipe, stages
 from jax_dsgd.transforms._methods.delay import one_step_late
 from tests.actors.sites_state_test import METHODS, read_iid
 from tests.actors.sites_test import (
@@ -102,6 +103,21 @@ def test_an_error_on_all_sites_ends_the_run_after_saving(
   assert np.isfinite(run.params['a']).all()
 
 
+def delayed_method_that_spoils_step_6():
+  mean = exchanges.mean_of_signs('', 'workers', recipe.DEFAULT, None)
+
+  def update(updates, state, params=None, **extra):
+    factor = jnp.where(state.exchange.count == 5, jnp.nan, 1.0)
+    updates, state = mean.update(updates, state, params)
+    return optax.tree.scale(factor, updates), state
+
+  spoiled = mean._replace(update=update)
+  sgd = optax.sgd(0.1)
+  return one_step_late(
+    stages.Method('', sgd, spoiled, 'workers', 1.0, recipe.DEFAULT)
+  )
+
+
 def spoils_step_6(part):
   """A transform that makes the update, or only its own state, NaN."""
 
@@ -126,7 +142,7 @@ def test_an_update_that_is_not_finite_is_never_committed(
   mean = optax.chain(transforms.mean_over(**AXIS), spoils_step_6(part))
   method = optax.chain(optax.sgd(0.1), mean)
   if delay:
-    method = one_step_late(optax.sgd(0.1), mean, warn=False)
+    method = delayed_method_that_spoils_step_6()
   job = job_of(method, workers)
   with pytest.raises(FloatingPointError) as raised:
     train(job, 6, records=actors.Records(tmp_path), whole_state=True)

@@ -39,6 +39,7 @@ def test_one_worker_is_plain_optax(name):
 
 @both
 @pytest.mark.sampled
+@pytest.mark.filterwarnings('ignore:.*step has no momentum')
 def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
   """These gradients do not depend on the model, so the exchanges are the same."""
 

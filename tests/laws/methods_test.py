@@ -235,12 +235,12 @@ COUPLED = {
     optax.add_decayed_weights(0.1), optax.sgd(0.1, momentum=0.9)
   ),
   'lamb': optax.lamb(0.1, weight_decay=0.1),
+}
+DECOUPLED = {
   'l1': optax.chain(
     optax.adam(0.1),
     optax.stateless(lambda u, x: u - 0.01 * jnp.sign(x)),
   ),
-}
-DECOUPLED = {
   'adamw': optax.adamw(0.1),
   'lion': optax.lion(0.1),
   'clipped': optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.1)),

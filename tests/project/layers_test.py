@@ -446,8 +446,8 @@ def test_an_experiment_file_imports_lower_layers_or_its_own_folder(file):
       assert parts[1] not in {'collectives', 'exchange'}, (
         f'{file} imports {name}'
       )
-      # An ablation of the five methods must be made of their own parts.
-      if file.name == 'variants.py' and parts[2:3] == ['_methods']:
+      # An experiment may vary the constants of the five methods.
+      if parts[2:4] == ['_methods', 'recipe']:
         continue
       assert not any(part.startswith('_') for part in parts), (
         f'{file} imports {name}'

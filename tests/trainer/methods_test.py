@@ -33,6 +33,24 @@ def test_the_variants_are_the_functions_at_the_top():
   assert sorted(base.METHODS) == functions
 
 
+@pytest.mark.parametrize(
+  'spec',
+  [
+    {'name': 'local_steps', 'outer': 'muon', 'gain': 'normalized'},
+    {'name': 'local_steps', 'outer': {'name': 'sgd', 'learning_rate': 0.7}},
+    {'name': 'gossip', 'topology': {'name': 'complete'}, 'gain': 1.5},
+    {'name': 'compression', 'compressor': {'name': 'scaled_sign'}},
+  ],
+  ids=['word', 'outer', 'topology', 'compressor'],
+)
+def test_a_config_opens_a_method(spec):
+  spec = spec | {'optimizer': {'name': 'adam', 'learning_rate': 0.1}}
+  context = {'axis_name': 'workers', 'n': 2}
+  tx = names.construct('algorithm', spec, field='x', context=context)
+  slow = optax.tree.get(tx.init(np.zeros(4, np.float32)), 'slow')
+  assert (slow is not None) == (spec.get('outer') == 'muon')
+
+
 def own(method, optimizer):
   return optax.identity()._replace(init=(method, optimizer))
 

@@ -40,6 +40,8 @@ class Audit:
     inside: the bytes that a worker's devices send to each other.
     transfers: the collectives, from the most bytes between workers on.
     findings: for each excess of `between` over 1.2 times `ledger`, a line with its likely cause.
+    leaves: for each of the five methods in the step, its number of leaves, and how many are
+      frozen, normalized, decayed and Muon's; see `transforms.describe_optimizer`.
   """
 
   workers: int
@@ -49,6 +51,7 @@ class Audit:
   inside: LinkBytes
   transfers: tuple[Transfer, ...] = dataclasses.field(repr=False)
   findings: tuple[str, ...]
+  leaves: tuple[dict[str, int], ...] = dataclasses.field(default=(), hash=False)
 
   @classmethod
   def of(cls, lowered: Any, axis_name: collectives.Axes | None = None) -> Audit:
@@ -59,7 +62,8 @@ class Audit:
     transfers = traffic.transfers(compiled.as_text(), worker_of)
 
     # The notes are sums over all devices.
-    program = hlo.read(lowered.as_text('hlo', debug_info=True))
+    text = lowered.as_text('hlo', debug_info=True)
+    program = hlo.read(text)
     counts = traffic.noted(program, notes.LEDGER)
     ledger = None
     if counts and not traffic.noted(program, notes.MODELED):
@@ -74,6 +78,7 @@ class Audit:
       inside=_sum((x.inside, x.every_step) for x in transfers),
       transfers=tuple(transfers),
       findings=_findings(transfers, ledger, len(worker_of) // workers),
+      leaves=tuple(notes.read_counts(notes.LEAVES, text)),
     )
 
   def __str__(self) -> str:
@@ -90,6 +95,10 @@ class Audit:
       lines.append(row('a dense all-reduce', [self.dense]))
     if any(self.inside):
       lines.append(row('inside a worker', self.inside))
+    for counts in self.leaves:
+      (_, total), *kinds = counts.items()
+      found = ', '.join(f'{count} {kind}' for kind, count in kinds)
+      lines.append(f'Leaves of the method: {total} ({found})')
     if largest := [x for x in self.transfers[:_SHOWN] if x.between]:
       lines.append('Largest between workers:')
     for x in largest:

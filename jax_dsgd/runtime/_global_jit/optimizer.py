@@ -23,11 +23,11 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, ledger
-from jax_dsgd._internal import checks, costs, leaves, shards
+from jax_dsgd._internal import costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime import _global_batch, _modules, _per_shard
+from jax_dsgd.runtime import _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import rows
+from jax_dsgd.runtime._global_jit import models, rows
 from jax_dsgd.runtime._global_jit.rows import WorkerState
 
 Transform = optax.GradientTransformationExtraArgs
@@ -63,6 +63,8 @@ class Optimizer:
   _layouts: dict[Any, list[PartitionSpec]] = dataclasses.field(
     default_factory=dict
   )
+  # By the types of the parameters
+  _kinds: dict[Any, models.Kind] = dataclasses.field(default_factory=dict)
 
   def init(self, params: PyTree) -> PyTree:
     """Returns the rows of all workers."""
@@ -78,8 +80,7 @@ class Optimizer:
     workers = rows.with_auto_axes(self.workers)
 
     def init(params):
-      kind = self._kind_of_model(workers, params)
-      init_worker = functools.partial(self._init_worker, *kind)
+      init_worker = functools.partial(self._init_worker, self._kind(params))
       state = workers.run(init_worker, (), (params,), check_vma=False)
       if workers.mesh is None:
         return state
@@ -103,7 +104,10 @@ class Optimizer:
       raise HasRowsError(state)
     extra = {name: x for name, x in extra.items() if not callable(x)}
     operands = Operands(updates, state, _modules.parameters(params), extra)
-    arrays, structure = jax.tree.flatten(_modules.unbox(operands))
+    operands = _modules.unbox(operands)
+    if operands.state.offsets is not None:
+      self._kind(operands.params)  # It cannot be traced inside a worker.
+    arrays, structure = jax.tree.flatten(operands)
     results = marker.bind(*arrays, optimizer=self, structure=structure)
     updates, state = jax.tree.structure((updates, state)).unflatten(results)
     returned.append(state)
@@ -123,80 +127,73 @@ class Optimizer:
   ) -> tuple[PyTree, PyTree, WorkerState]:
     """Returns the updates of one worker's model and of the parameters `shared`, and its row."""
     grads, state, model, extra = operands
-    is_anchored = state.offsets is not None and state.bytes_sent is None
-    if is_anchored:
-      _, state = self._on_shards(_start_anchor, state, shared)
+    kind = None if state.offsets is None else self._kind(model)
+    if kind and kind.follows_anchor:
+      _, state = self._on_shards(models.with_changes, state, shared)
+    if 'value' in extra:  # The program means the loss of the global batch.
+      value = collectives.mean(
+        jnp.asarray(extra['value']), self.workers.axis_name
+      )
+      extra = extra | {'value': value}
     method = self._sharded_method(model)
     updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
     like = jax.tree.map(_type_of_update, grads, model)
     of_shared = updates
-    if state.offsets is not None:
+    if kind:
       model = optax.apply_updates(model, updates)
-      follow = functools.partial(self._follow, like)
+      follow = functools.partial(self._follow, kind, like)
       of_shared, state = self._on_shards(follow, state, shared, model)
     both = (updates, of_shared)
     return *jax.tree.map(
       lambda x, y: x.astype(y.dtype), both, (like, like)
     ), state
 
-  def _init_worker(
-    self, is_own: bool, is_anchored: bool, params: PyTree
-  ) -> WorkerState:
+  def _init_worker(self, kind: models.Kind, params: PyTree) -> WorkerState:
     def init(params, _):
       floats = leaves.communicated(params)
       return params, WorkerState(
         steps=jnp.zeros((), jnp.int32),
         method=None,
-        offsets=leaves.zeros(floats) if is_own else None,
-        bytes_sent=ledger.new_meter() if is_own and not is_anchored else None,
+        offsets=leaves.zeros(floats) if kind.has_offsets else None,
+        bytes_sent=ledger.new_meter() if kind.has_meter else None,
       )
 
     _, state = self._on_shards(init, None, params)
     return state._replace(method=self._sharded_method(params).init(params))
 
-  def _kind_of_model(
-    self, workers: WorkerAxis, params: PyTree
-  ) -> tuple[bool, bool]:
-    """Returns whether the workers' models differ, and whether they share an anchor."""
-    if workers.count == 1:
-      return False, False
-
-    try:
-      own = _global_batch.trace_worker(
-        workers,
-        lambda x: collectives.own_parts(self.method, x, workers.axis_name),
-        params,
-        check_vma=False,  # `optax.adafactor` and `optax.MultiSteps` fail with it.
+  def _kind(self, params: PyTree) -> models.Kind:
+    arrays, structure = jax.tree.flatten(params)
+    key = structure, *map(leaves.shape_of, arrays)
+    if key not in self._kinds:
+      workers = rows.with_auto_axes(self.workers)
+      self._kinds[key] = models.kind_of(
+        workers, self.method, structure.unflatten(key[1:])
       )
-    except (checks.NoGradFnError, checks.NoControlError) as error:
-      raise ValueError(
-        'wrap_optimizer: the method must not need grad_fn or control: run it with Workers.spmd'
-      ) from error
-    if not own.communicates:
-      raise ValueError(
-        f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
-        'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing'
-      )
-    anchor = _anchor(own.state)
-    floats = jax.tree.structure(leaves.communicated(params))
-    is_whole = jax.tree.structure(anchor) == floats
-    return (
-      any(jax.tree.leaves(own.updates)),
-      is_whole and not any(jax.tree.leaves(anchor)),
-    )
+    return self._kinds[key]
 
   def _follow(
-    self, like: PyTree, shared: PyTree, model: PyTree, state: WorkerState
+    self,
+    kind: models.Kind,
+    like: PyTree,
+    shared: PyTree,
+    model: PyTree,
+    state: WorkerState,
   ) -> tuple[PyTree, WorkerState]:
     """Moves the program's parameters to the anchor, or from time to time to the mean."""
     floats = leaves.communicated(shared)
     start = leaves.at_least_float32(floats)
     model = _rounded(leaves.communicated(model), floats)
-    if state.bytes_sent is None:
-      updates = optax.tree.sub(_anchor(state.method), start)
-    else:
-      updates, state = self._mean_if_due(optax.tree.sub(model, start), state)
+    updates = optax.tree.sub(model, start)
+
+    # A leaf that is equal on all workers, such as a frozen one, is its own mean.
+    own = leaves.pruned(updates, kind.own)
+    if kind.follows_anchor:
+      anchor = models.anchor_of(state.method, own)
+      own = optax.tree.sub(anchor, leaves.pruned(start, own))
+    elif jax.tree.leaves(own):
+      own, state = self._mean_if_due(own, state)
+    updates = leaves.merge(own, updates)
 
     # The offsets take up what the program will lose by rounding.
     updates = _rounded(updates, leaves.communicated(like, shared))
@@ -287,29 +284,6 @@ class Optimizer:
 
 def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:
   return tuple(jnp.shape(x) for x in jax.tree.leaves(params))
-
-
-def _has_anchor(node: Any) -> bool:
-  return 'anchor' in getattr(node, '_fields', ())
-
-
-def _anchor(state: PyTree) -> PyTree:
-  """Returns the model from which a method's rounds start; None without exactly one."""
-  found = list(filter(_has_anchor, jax.tree.leaves(state, _has_anchor)))
-  return found[0].anchor if len(found) == 1 else None
-
-
-def _start_anchor(
-  params: PyTree, state: WorkerState
-) -> tuple[PyTree, WorkerState]:
-  """Takes the first anchor from the first step, since programs load weights after `init`."""
-
-  def start(node):
-    floats = leaves.at_least_float32(leaves.communicated(params))
-    anchor = leaves.select(state.steps == 0, floats, node.anchor)
-    return node._replace(anchor=anchor)
-
-  return params, leaves.map_nodes(start, state, _has_anchor)
 
 
 def _rounded(tree: PyTree, like: PyTree) -> PyTree:

@@ -266,6 +266,10 @@ def _map_objects(
       mapped[key] = of_sequence(value, f'{field}.{key}')
     elif key == 'optimizer' and function in METHODS.values():
       mapped[key] = visit('inner', value, field=f'{field}.{key}')
+    elif (
+      isinstance(value, str) and key == 'outer' and function in METHODS.values()
+    ):
+      continue  # such as 'muon'
     elif _is_object(key, value):
       mapped[key] = visit(_KINDS.get(key, key), value, field=f'{field}.{key}')
   return mapped

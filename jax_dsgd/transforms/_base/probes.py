@@ -1,183 +1,283 @@
-"""Finds out what a user's optimizer does, from the dependencies in its traced step."""
+"""Traces a user's optimizer once, and tells for each leaf what it does."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import dataclasses
+import itertools
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
-from jax.interpreters import partial_eval
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import facts, splitting
+from jax_dsgd.transforms._base.facts import Fact
 
-# What callbacks and custom VJPs raise in forward-mode differentiation
-_NOT_DIFFERENTIABLE = (NotImplementedError, TypeError, ValueError)
+# Fields of optax's states. All start at zero, and the first two are no momentum.
+_ACCUMULATORS = ('acc_grads', 'grad_acc')
+_MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
 
 
-class Decay(NamedTuple):
-  """How an optimizer uses the parameters.
+@dataclasses.dataclass(frozen=True)
+class Guess:
+  """What an optimizer does with one leaf.
 
   Attributes:
-    exists: whether its updates or its state depend on them.
-    is_decoupled: whether they only add a term to the updates, which is equal on
-      workers with different gradients.
-    is_scheduled: whether that term depends on a step count or another scalar state.
+    is_frozen: whether no gradient reaches its updates.
+    is_normalized: whether the length of its step does not follow that of the gradient, as
+      in Adam; None if unknown.
+    decay: how the parameters enter the update. 'none'; 'decoupled': as an added term that is
+      equal on all workers; 'own': as one with a factor that may differ; 'coupled': through a
+      momentum or a normalization; 'sets': the optimizer computes new parameters itself.
+    is_plain: whether that term is the parameters times a scalar.
+    is_adaptive: whether its factor follows the size of the gradients, as in LAMB.
+    is_scheduled: whether it depends on the state, such as a step count.
+    has_momentum: whether earlier gradients are terms of its step.
+    is_muon: whether a `MuonState` holds its momentum.
+    is_matrix: whether its step is multiplied by itself as a matrix, as in any Muon.
+    rates: the shape of its learning rate, such as (12, 1, 1) for one per layer.
+    gain: the constant gain that the user has chosen; None otherwise.
   """
 
-  exists: bool
-  is_decoupled: bool = False
-  is_scheduled: bool = False
+  is_frozen: bool
+  is_normalized: bool | None
+  decay: str
+  is_plain: bool
+  is_adaptive: bool
+  is_scheduled: bool
+  has_momentum: bool
+  is_muon: bool
+  is_matrix: bool
+  rates: tuple[int, ...]
+  gain: Any = None
 
 
-def step_and_decay(
-  optimizer: optax.GradientTransformationExtraArgs,
-  grads: PyTree,
-  state: Any,
-  params: PyTree,
-  extra: dict[str, Any],
-) -> tuple[PyTree, Any, PyTree]:
-  """Returns the updates, the new state, and the part of the updates that is linear in params.
+class Step(NamedTuple):
+  """The result of an optimizer, in which `updates = steps + decay`.
 
-  That part is a directional derivative, so it has the optimizer's own mask and
-  schedule, and costs one multiplication.
+  Attributes:
+    updates: all leaves, also those that are not communicated.
+    steps: the communicated leaves.
+    decay: like `steps`, with None where there is none, or where it cannot be separated.
+    state: the optimizer's new state.
+    memory: see `Traced.step`.
   """
-  floats = leaves.communicated(params)
 
-  def step(floats):
-    updates, new_state = optimizer.update(
-      grads, state, leaves.merge(floats, params), **extra
+  updates: PyTree
+  steps: PyTree
+  decay: PyTree
+  state: Any
+  memory: Any
+
+
+class Traced:
+  """One call of an optimizer's `update`, which has not run yet.
+
+  Attributes:
+    guesses: a `Guess` for each communicated leaf of the updates.
+
+  >>> def guess(tx, x=jnp.ones(2)):
+  ...   found = Traced(tx, x, tx.init(x), x, {}).guesses
+  ...   return found.is_normalized, found.decay
+  >>> guess(optax.sgd(0.1)), guess(optax.adamw(0.1)), guess(optax.lamb(0.1, weight_decay=0.1))
+  ((False, 'none'), (True, 'decoupled'), (True, 'own'))
+  """
+
+  def __init__(
+    self,
+    optimizer: optax.GradientTransformation,
+    grads: PyTree,
+    state: Any,
+    params: PyTree,
+    extra: dict[str, Any],
+  ):
+    inputs = (
+      leaves.communicated(grads, params),
+      leaves.communicated(params),
+      leaves.arrays(extra),
+      _numbers(state),
     )
-    return leaves.communicated(updates, params), (updates, new_state)
 
-  _, decay, (updates, new_state) = jax.jvp(
-    step, (floats,), (floats,), has_aux=True
-  )
-  return updates, new_state, decay
+    self._static: Any = None
 
+    def update(*args):
+      *positional, named, own_state = map(
+        leaves.merge, args, (grads, params, extra, state)
+      )
+      results = optax.with_extra_args_support(optimizer).update(
+        positional[0], own_state, positional[1], **named
+      )
+      traced = jax.tree.map(_if_traced, results[0]), _numbers(results[1])
+      # The other leaves, such as functions. A tracer must not outlive this trace.
+      self._static = leaves.merge(jax.tree.map(lambda _: 0, traced), results)
+      return traced
 
-def decay_of(
-  optimizer: optax.GradientTransformationExtraArgs,
-  grads: PyTree,
-  state: Any,
-  params: PyTree | None,
-  extra: dict[str, Any],
-) -> Decay:
-  """Returns how an optimizer uses the parameters.
+    self._closed, shapes = jax.make_jaxpr(update, return_shape=True)(*inputs)
+    self._args = jax.tree.leaves(inputs)
+    self._structure = jax.tree.structure(shapes)
+    self._params = params
+    self._gradients = jax.tree.structure(inputs[0])
+    self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
+    found = facts.of_results(self._closed.jaxpr, self._inputs)
 
-  >>> def decay(tx, x=jnp.ones(2)):
-  ...   return decay_of(optax.with_extra_args_support(tx), x, tx.init(x), x, {})[:2]
-  >>> decay(optax.adam(0.1)), decay(optax.adamw(0.1)), decay(optax.lamb(0.1))
-  ((False, False), (True, True), (True, False))
-  """
-  if params is None:
-    return Decay(exists=False)
-  inputs = _inputs(grads, state, params, extra)
-
-  def arguments(x):
-    return (
-      leaves.merge(x['grads'], grads),
-      leaves.merge(x['moments'], leaves.merge(x['scalars'], state)),
-      leaves.merge(x['params'], params),
-      leaves.merge(x['extra'], extra),
+    floats = leaves.communicated(shapes[0], params)
+    found = leaves.pruned(self._structure.unflatten(found)[0], floats)
+    muon = {
+      path
+      for node in leaves.nodes(state, optax.contrib.MuonState)
+      for path, _ in jax.tree.leaves_with_path(node.mu)
+    }
+    self.guesses = jax.tree.map_with_path(
+      lambda path, _, fact: _guess(fact, path in muon), floats, found
     )
 
-  def plain(x):
-    *positional, named = arguments(x)
-    return {'all': leaves.arrays(optimizer.update(*positional, **named))}
+  def step(
+    self, correct: splitting.Correct | None = None, memory: Any = None
+  ) -> Step:
+    """Runs the optimizer, and separates its weight decay.
 
-  def split(x):
-    _, new_state, decay = step_and_decay(optimizer, *arguments(x))
-    return {'state': leaves.arrays(new_state), 'decay': decay}
+    Args:
+      correct: changes a gradient where it enters a momentum, after any clipping or guard.
+      memory: what `correct` keeps of each communicated leaf of the gradients.
+    """
+    run = splitting.Run(correct)
+    no_penalties = [None] * len(self._args)
+    by_leaf = correct and self._gradients.flatten_up_to(memory)
+    results, penalties, by_leaf = run.program(
+      self._closed, self._inputs, self._args, no_penalties, by_leaf
+    )
+    memory = correct and self._gradients.unflatten(by_leaf)
+    results = self._structure.unflatten(map(jnp.asarray, results))
+    updates, state = leaves.merge(results, self._static)
+    floats = leaves.communicated(updates, self._params)
+    penalties = leaves.pruned(self._structure.unflatten(penalties)[0], floats)
 
-  try:
-    reads = _dependencies(split, inputs)
-  except _NOT_DIFFERENTIABLE:
-    return Decay(exists=True)
-  if 'params' not in reads['decay'] | reads['state']:
-    # A term without a derivative, such as the sign of L1 decay, may remain.
-    return Decay(exists='params' in _dependencies(plain, inputs)['all'])
-  is_own = reads['decay'] & {'grads', 'moments', 'extra'}
-  return Decay(
-    exists=True,
-    is_decoupled=not is_own and 'params' not in reads['state'],
-    is_scheduled='scalars' in reads['decay'],
-  )
+    def decay_of(update, penalty, guess):
+      if guess.decay not in ('decoupled', 'own'):
+        return None
+      return update if guess.is_frozen else penalty
+
+    def step_of(update, decay, guess):
+      if guess.is_frozen:
+        return jnp.zeros_like(update)
+      return update if decay is None else _without(update, decay)
+
+    decay = jax.tree.map(decay_of, floats, penalties, self.guesses)
+    steps = jax.tree.map(step_of, floats, decay, self.guesses)
+    return Step(updates, steps, decay, state, memory)
+
+  def _facts_of_inputs(
+    self,
+    grads: PyTree,
+    params: PyTree,
+    extra: PyTree,
+    state: Any,
+    new_state: Any,
+  ) -> list[Fact]:
+    """Returns the facts of the arguments after any number of steps."""
+    gradient = Fact(sources=facts.OWN, degree=1, terms=facts.GRADIENT)
+    weights = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
+    count = len(jax.tree.leaves(grads))
+    fixed = [gradient._replace(leaves=1 << i) for i in range(count)]
+    fixed += [weights] * len(jax.tree.leaves(params))
+    fixed += [Fact(sources=facts.OWN)] * len(jax.tree.leaves(extra))
+    fields = _optax_fields(state)
+    if len(fields) != len(jax.tree.leaves(new_state)):
+      # Such a state fits no loop. Its first step must stand for all.
+      return fixed + [Fact(sources=facts.STATE)] * len(fields)
+
+    def step(carry):
+      results = facts.of_results(self._closed.jaxpr, fixed + carry)
+      return list(map(_stored, results[len(results) - len(carry) :], fields))
+
+    start = [
+      Fact(value=0.0) if x in _MOMENTS else Fact(sources=facts.STATE)
+      for x in fields
+    ]
+    return fixed + facts.fixed_point(step, start)
 
 
-def normalizes(
-  optimizer: optax.GradientTransformation,
-  params: PyTree,
-  extra: dict[str, Any],
-) -> bool:
-  """Whether an optimizer divides by a function of its moments, or takes signs.
-
-  The length of its step then does not depend on the noise of the gradient.
-
-  >>> sgd = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(0.1, momentum=0.9))
-  >>> [normalizes(tx, jnp.ones(2), {}) for tx in (sgd, optax.adam(0.1), optax.lion(0.1))]
-  [False, True, True]
-  """
-  optimizer = optax.with_extra_args_support(optimizer)
-  floats = leaves.communicated(params)
-
-  def response(x):
-    state = optimizer.init(params)
-    moments = jax.tree.map(lambda m: m + x['moments'], _moments(state))
-    state = leaves.merge(moments, state)
-
-    def step(grads):
-      grads = leaves.merge(grads, params)
-      updates, _ = optimizer.update(grads, state, params, **extra)
-      return leaves.communicated(updates, params)
-
-    return {'change': jax.jvp(step, (x['grads'],), (x['direction'],))[1]}
-
-  inputs = {'grads': floats, 'direction': floats, 'moments': 0.0}
-  try:
-    reads = _dependencies(response, inputs)['change']
-  except _NOT_DIFFERENTIABLE:
-    return False
-  return 'moments' in reads or 'direction' not in reads
+def with_decay(steps: PyTree, decay: PyTree) -> PyTree:
+  """Adds a tree that has None in place of some leaves."""
+  return jax.tree.map(lambda u, d: u if d is None else u + d, steps, decay)
 
 
-def _moments(state: Any) -> Any:
-  """Returns the floats of a state that are no scalars; None elsewhere."""
-  return jax.tree.map(
-    lambda x: x if leaves.is_communicated(x) and x.ndim else None, state
-  )
-
-
-def _inputs(
-  grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
-) -> dict[str, PyTree]:
-  """Returns the arrays that a step may read, by their role."""
-  return {
-    'grads': leaves.communicated(grads),
-    'moments': _moments(state),
-    'scalars': jax.tree.map(
-      lambda x: None if x.ndim else x, leaves.arrays(state)
+def _guess(fact: Fact, is_muon: bool) -> Guess:
+  is_frozen = not fact.sources & facts.OWN
+  decay = 'own' if fact.decay & facts.OWN else 'decoupled'
+  if is_frozen:
+    decay = 'none' if fact.value == 0 else 'decoupled'
+  elif fact.terms & (facts.SETS | facts.COUPLED):
+    decay = 'sets' if fact.terms & facts.SETS else 'coupled'
+  elif not fact.decay:
+    decay = 'none'
+  is_normalized = fact.degree is not None and fact.degree < 0.5
+  return Guess(
+    is_frozen=is_frozen,
+    is_normalized=None if fact.sources & facts.OPAQUE else is_normalized,
+    decay=decay,
+    is_plain=not fact.decay & facts.UNEVEN,
+    is_adaptive=bool(fact.decay & facts.ADAPTIVE),
+    is_scheduled=bool(
+      (fact.sources if is_frozen else fact.decay) & facts.STATE
     ),
-    'params': leaves.communicated(params),
-    'extra': leaves.arrays(extra),
-  }
+    has_momentum=bool(fact.terms & facts.MOMENTUM),
+    is_muon=is_muon,
+    is_matrix=bool(fact.terms & facts.MATRIX),
+    rates=fact.rates,
+  )
 
 
-def _dependencies(
-  function: Callable[[dict[str, PyTree]], dict[str, PyTree]],
-  inputs: dict[str, PyTree],
-) -> dict[str, set[str]]:
-  """Returns for each result of a function the inputs that it is computed from."""
+def _stored(fact: Fact, field: str) -> Fact:
+  """Returns the fact that a leaf of the new state has in the next step."""
+  if fact.value == 0:
+    return fact
+  fact = facts.coupled(fact)._replace(sources=fact.sources | facts.STATE)
+  if fact.terms & facts.GRADIENT and field not in _ACCUMULATORS:
+    terms = fact.terms & ~facts.GRADIENT | facts.MOMENTUM
+    return fact._replace(terms=terms, leaves=0)
+  return fact
 
-  def names(trees):
-    return [path[0].key for path, _ in jax.tree.leaves_with_path(trees)]
 
-  closed, results = jax.make_jaxpr(function, return_shape=True)(inputs)
-  found = {}
-  for result in results:
-    is_wanted = [name == result for name in names(results)]
-    _, is_read = partial_eval.dce_jaxpr(closed.jaxpr, is_wanted)
-    read = zip(names(inputs), is_read, strict=True)
-    found[result] = {name for name, flag in read if flag}
-  return found
+def _optax_fields(state: Any) -> list[str]:
+  """Returns for each leaf the field of `_MOMENTS` that holds it; '' if none does."""
+
+  def is_of_optax(node):
+    is_state = hasattr(node, '_fields')
+    return is_state and type(node).__module__.startswith('optax')
+
+  def fields(node):
+    if not is_of_optax(node):
+      return ['']
+    return [
+      name if name in _MOMENTS else inner
+      for name, x in node._asdict().items()
+      for inner in _optax_fields(x)
+    ]
+
+  nodes = jax.tree.leaves(state, is_leaf=is_of_optax)
+  return list(itertools.chain.from_iterable(map(fields, nodes)))
+
+
+def _if_traced(update: Any) -> Any:
+  """Returns an array, unless it is the empty gradient of an integer."""
+  return (
+    update if leaves.is_array(update) and update.dtype != jax.float0 else None
+  )
+
+
+def _numbers(state: Any) -> Any:
+  """Returns the arrays and Python's numbers of a state; None elsewhere."""
+  return jax.tree.map(
+    lambda x: x if leaves.is_array(x) or isinstance(x, int | float) else None,
+    state,
+  )
+
+
+def _without(update: jax.Array, decay: jax.Array) -> jax.Array:
+  """Returns the difference, and exactly 0 where it is only a rounding error."""
+  step = update - decay
+  rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(decay)
+  return jnp.where(jnp.abs(step) <= rounding, 0, step)

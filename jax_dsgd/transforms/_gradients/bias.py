@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jax_dsgd import collectives, ledger, memories
@@ -18,6 +18,8 @@ from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 
 Transform = optax.GradientTransformationExtraArgs
+
+_LARGEST_GROWTH = 4.0  # of a scale per exchange, so that one spike does little
 
 
 class BiasState(NamedTuple):
@@ -30,6 +32,13 @@ class BiasState(NamedTuple):
   exchange: Any
 
   coupled = ('dual', 'scales', 'row_owner')  # See `membership`
+
+
+class Sizes(NamedTuple):
+  """The mean squares of each leaf before an exchange."""
+
+  gradient: PyTree  # after the correction
+  lag: PyTree  # of what earlier steps have left in the exchange's memory
 
 
 def correct_bias(
@@ -52,6 +61,9 @@ def correct_bias(
   ratio of their root mean squares in a leaf, over all workers. What compression holds
   back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
   corrects the gradient directly, since with that delay h_w would oscillate.
+
+  The scale at most quadruples per exchange. It fades once the steps are far shorter than
+  e_w, as when the learning rate falls to 0.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
@@ -89,93 +101,44 @@ def correct_bias(
   """
   checks.number('correct_bias: gain', gain, above=0)
   checks.transform('correct_bias: exchange', exchange)
-  ascent = _with_dual_ascent(
-    optax.with_extra_args_support(exchange), gain, axis_name
-  )
+  exchange = optax.with_extra_args_support(exchange)
+
+  lag = (
+    4 + (0.3 if is_gossip else 1.5) / gain
+  )  # Top-k of 1 % holds back up to 60 steps.
+
+  def send(updates, state, params=None, **extra):
+    sizes = extra.pop('bias_sizes')
+    result, new = exchange.update(updates, state.exchange, params, **extra)
+    steps, mean = (leaves.communicated(x, params) for x in (updates, result))
+    both = (state.exchange, new)
+    state = ascend(state, steps, mean, both, sizes, gain, lag, axis_name)
+    return result, state._replace(exchange=new)
+
+  ascent = Transform(lambda params: init(params, exchange.init(params)), send)
   tx = optax.with_extra_args_support(
     checks.transform('correct_bias: what method returns', method(ascent))
   )
 
   def update(updates, state, params=None, **extra):
-    if control_field(extra, 'active') is not None:
-      raise ValueError(
-        'correct_bias: the dual variables sum to 0 only if every worker takes part, so '
-        'non_iid=True cannot run with control.active, as under a policy'
-      )
-    grads = leaves.communicated(updates, params)
     (own,) = leaves.nodes(state, BiasState)
-    dual = own.dual
-    if anticipate:
-      scales = _by_leaf(own.scales, dual)
-      for held_back in _held_back(own.exchange, params, is_gossip):
-        dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, held_back)
-    is_copy = _is_copy(own, axis_name)
-    corrected = jax.tree.map(
-      lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype), grads, dual
-    )
-    return tx.update(
-      leaves.merge(corrected, updates),
-      state,
+    updates, sizes = correct(
+      own,
+      updates,
       params,
-      gradient_squares=_mean_squares(corrected),
-      **extra,
+      extra,
+      axis_name,
+      anticipate=anticipate,
+      is_gossip=is_gossip,
     )
+    return tx.update(updates, state, params, bias_sizes=sizes, **extra)
 
   return Transform(tx.init, update)
 
 
-def _with_dual_ascent(
-  exchange: Transform, gain: float, axis_name: str
-) -> Transform:
-  """Moves the dual variable by the difference between a worker's step and the exchanged one."""
-
-  def update(updates, state, params=None, **extra):
-    gradient_squares = extra.pop('gradient_squares')
-    result, exchange_state = exchange.update(
-      updates, state.exchange, params, **extra
-    )
-    workers = collectives.worker_count(axis_name)
-    steps = leaves.at_least_float32(leaves.communicated(updates, params))
-    if workers == 1 or not jax.tree.leaves(steps):
-      return result, state._replace(exchange=exchange_state)
-
-    # One all-reduce gives the scales, and tells all workers if any row is a copy.
-    is_copy = jnp.float32(_is_copy(state, axis_name))
-    own = (gradient_squares, _mean_squares(steps), is_copy)
-    gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
-    scales = gain * jnp.sqrt(
-      gradient_squares / jnp.where(step_squares > 0, step_squares, jnp.inf)
-    )
-
-    # These differences sum to 0 over the workers.
-    difference = optax.tree.sub(steps, leaves.communicated(result, params))
-    for old, new in zip(
-      _residuals(state.exchange), _residuals(exchange_state), strict=True
-    ):
-      unsent = optax.tree.sub(new, old)
-      difference = optax.tree.sub(difference, unsent)
-    dual = jax.tree.map(
-      lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
-      state.dual,
-      _by_leaf(scales, steps),
-      difference,
-    )
-    owner = collectives.worker_index(axis_name) + 1
-    message = ('all-reduce', ledger.payload_bytes(own), workers)
-    return result, BiasState(
-      dual=dual,
-      scales=collectives.vary_like(scales, state.scales),
-      row_owner=collectives.vary_like(owner, state.row_owner),
-      bytes_sent=exchange_lib.count_messages(state.bytes_sent, [message]),
-      exchange=exchange_state,
-    )
-
-  return Transform(functools.partial(_init, exchange), update)
-
-
-def _init(exchange: Transform, params: PyTree) -> BiasState:
+def init(params: PyTree, exchange_state: Any) -> BiasState:
+  """Returns the first state, around that of an exchange."""
   dual = leaves.zeros(leaves.communicated(params))
-  exchange_state = exchange.init(params)
   shapes = [x.shape for x in jax.tree.leaves(dual)]
   for residual in _residuals(exchange_state):
     if [x.shape for x in jax.tree.leaves(residual)] != shapes:
@@ -194,6 +157,118 @@ def _init(exchange: Transform, params: PyTree) -> BiasState:
   return state._replace(exchange=exchange_state)
 
 
+def correct(
+  state: BiasState,
+  updates: PyTree,
+  params: PyTree,
+  extra: dict[str, Any],
+  axis_name: str,
+  *,
+  anticipate: bool,
+  is_gossip: bool,
+) -> tuple[PyTree, Sizes]:
+  """Returns g + h + gain s e, and the sizes that `ascend` needs."""
+  if control_field(extra, 'active') is not None:
+    raise ValueError(
+      'correct_bias: the dual variables sum to 0 only if every worker takes part, so '
+      'non_iid=True cannot run with control.active, as under a policy'
+    )
+  held_back = _held_back(state.exchange, params, is_gossip)
+  dual = state.dual
+  scales = _by_leaf(state.scales, dual)
+  for tree in held_back if anticipate else ():
+    dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, tree)
+  is_copy = _is_copy(state, axis_name)
+  corrected = jax.tree.map(
+    lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype),
+    leaves.communicated(updates, params),
+    dual,
+  )
+
+  # The user's guards come later, so these sizes must survive a NaN themselves.
+  def finite_square(g):
+    return _mean_square(jnp.where(jnp.isfinite(g), g, 0))
+
+  def lag(_, *parts):
+    return sum(_mean_square(x) for x in parts if x is not None)
+
+  references = leaves.nodes(state.exchange, memories.ReferenceState)
+  pending = [*held_back, *(x.received for x in references if is_gossip)]
+  return leaves.merge(corrected, updates), Sizes(
+    gradient=jax.tree.map(finite_square, corrected),
+    lag=jax.tree.map(lag, corrected, *pending),
+  )
+
+
+def ascend(
+  state: BiasState,
+  steps: PyTree,
+  result: PyTree,
+  exchange_states: tuple[Any, Any],
+  sizes: Sizes,
+  gain: float,
+  longest_lag: float,
+  axis_name: str,
+) -> BiasState:
+  """Moves the dual variable by the difference between a worker's step and the exchanged one.
+
+  Args:
+    state: the state before the exchange.
+    steps: what this worker gave the exchange; None in place of frozen leaves.
+    result: what it received.
+    exchange_states: those before and after it.
+    sizes: from `correct`.
+    gain: the step size.
+    longest_lag: the scale fades if the exchange holds back more than so many steps.
+    axis_name: the workers' axis.
+  """
+  workers = collectives.worker_count(axis_name)
+  steps = leaves.at_least_float32(steps)
+  if workers == 1 or not jax.tree.leaves(steps):
+    return state
+
+  # One all-reduce gives the scales, and tells all workers if any row is a copy.
+  step_squares = _as_vector(jax.tree.map(_mean_square, steps))
+  gradient_squares, lags = (_as_vector(leaves.pruned(x, steps)) for x in sizes)
+  fade = jnp.where(lags > 0, longest_lag**2 * step_squares / lags, 1)
+  is_copy = jnp.float32(_is_copy(state, axis_name))
+  own = (gradient_squares * jnp.minimum(fade, 1) ** 2, step_squares, is_copy)
+  gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
+  numbers = _by_leaf(np.arange(state.scales.size), state.dual)
+  places = np.array(jax.tree.leaves(leaves.pruned(numbers, steps)))
+  scales = _limited(
+    gain * jnp.sqrt(gradient_squares / step_squares), state.scales[places]
+  )
+
+  # These differences sum to 0 over the workers.
+  difference = optax.tree.sub(steps, result)
+  for old, new in zip(*map(_residuals, exchange_states), strict=True):
+    unsent = optax.tree.sub(
+      leaves.pruned(new, steps), leaves.pruned(old, steps)
+    )
+    difference = optax.tree.sub(difference, unsent)
+  dual = jax.tree.map(
+    lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
+    leaves.pruned(state.dual, steps),
+    _by_leaf(scales, steps),
+    difference,
+  )
+  owner = collectives.worker_index(axis_name) + 1
+  return state._replace(
+    dual=leaves.merge(dual, state.dual),
+    scales=jnp.asarray(state.scales).at[places].set(scales),
+    row_owner=collectives.vary_like(owner, state.row_owner),
+    bytes_sent=exchange_lib.count_all_reduce(state.bytes_sent, own, axis_name),
+  )
+
+
+def _limited(scales: jax.Array, old_scales: jax.Array) -> jax.Array:
+  """Returns 0 without a step, and at most a multiple of the last scale."""
+  scales = jnp.where(jnp.isfinite(scales), scales, 0)
+  limit = jnp.where(old_scales > 0, _LARGEST_GROWTH * old_scales, jnp.inf)
+  return jnp.minimum(scales, limit)
+
+
 def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
   """Returns the parts of a worker's earlier steps that no other worker has seen."""
   if not is_gossip:
@@ -205,7 +280,7 @@ def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
   ]
 
 
-def _by_leaf(values: jax.Array, like: PyTree) -> PyTree:
+def _by_leaf(values: Any, like: PyTree) -> PyTree:
   return jax.tree.unflatten(jax.tree.structure(like), list(values))
 
 
@@ -215,12 +290,12 @@ def _is_copy(state: BiasState, axis_name: str) -> jax.Array:
   return (owner > 0) & (owner != collectives.worker_index(axis_name) + 1)
 
 
-def _mean_squares(tree: PyTree) -> jax.Array:
-  """Returns one number per leaf."""
-  arrays = jax.tree.leaves(leaves.at_least_float32(tree))
-  return jnp.array(
-    [jnp.sum(x**2) / max(x.size, 1) for x in arrays], jnp.float32
-  )
+def _mean_square(x: jax.Array) -> jax.Array:
+  return jnp.sum(leaves.at_least_float32(x) ** 2) / max(x.size, 1)
+
+
+def _as_vector(scalars: PyTree) -> jax.Array:
+  return jnp.array(jax.tree.leaves(scalars), jnp.float32)
 
 
 def _residuals(state: Any) -> list[PyTree]:

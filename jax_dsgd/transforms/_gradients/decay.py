@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import warnings
 from typing import Any
 
@@ -14,6 +15,11 @@ from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes, sparse
 from jax_dsgd.transforms._base.control import control_field
+
+INSEPARABLE = (
+  'weight decay cannot be separated from its step, so after a sign it is a full step toward 0 '
+  'where there is no gradient; use decoupled decay, as adamw does'
+)
 
 
 def decay_after(
@@ -37,8 +43,8 @@ def decay_after(
     exchange: a transform of its steps, such as `vote_majority`.
     axis_name: the workers' axis.
     warn: whether to warn if `inner` uses the parameters in another way, as an L2
-      penalty before a momentum or LAMB's trust ratio does. Its whole update is then
-      exchanged.
+      penalty before a momentum or LAMB's trust ratio does. The whole update of such a
+      leaf is then exchanged.
 
   Returns:
     A transform with the state of `optax.chain(inner, exchange)`. Sends what
@@ -66,64 +72,51 @@ def decay_after(
 
   def update(updates, state, params=None, **extra):
     old_state, exchange_state = state
-    steps, inner_state, decay, use = split_decay(
-      inner, updates, old_state, params, extra, warn=warn
-    )
-
-    active = control_field(extra, 'active')
-    if active is not None and decay is not None:
-      is_anyone = ~collectives.all_agree(~jnp.asarray(active), axis_name)
-      decay = jax.tree.map(lambda d: jnp.where(is_anyone, d, 0), decay)
-      if use.is_scheduled:
-        # All workers must apply the same decay, so their step counts stay equal.
-        old_state = _with_scalars(is_anyone, inner_state, old_state)
-    if active is not None:
-      steps, inner_state = sparse.step_if(active, steps, inner_state, old_state)
+    traced = probes.Traced(inner, updates, old_state, params, extra)
+    traced.guesses = jax.tree.map(_only_shared, traced.guesses)
+    if warn and any(
+      x.decay == 'coupled' for x in jax.tree.leaves(traced.guesses)
+    ):
+      warnings.warn(f"the optimizer's {INSEPARABLE}", stacklevel=2)
+    step = if_active(traced.step(), old_state, traced.guesses, extra, axis_name)
 
     steps, exchange_state = exchange.update(
-      steps, exchange_state, params, **extra
+      leaves.merge(step.steps, step.updates), exchange_state, params, **extra
     )
-    if decay is not None:
-      floats = leaves.communicated(steps, params)
-      steps = leaves.merge(optax.tree.add(floats, decay), steps)
-    return steps, (inner_state, exchange_state)
+    floats = probes.with_decay(leaves.communicated(steps, params), step.decay)
+    return leaves.merge(floats, steps), (step.state, exchange_state)
 
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def split_decay(
-  inner: optax.GradientTransformationExtraArgs,
-  grads: PyTree,
-  state: Any,
-  params: PyTree,
+def if_active(
+  step: probes.Step,
+  old_state: Any,
+  guesses: PyTree,
   extra: dict[str, Any],
-  *,
-  warn: bool,
-) -> tuple[PyTree, Any, PyTree | None, probes.Decay]:
-  """Returns a step without its decay, the new state, that decay or None, and its kind."""
-  use = probes.decay_of(inner, grads, state, params, extra)
-  if warn and use.exists and not use.is_decoupled:
-    warnings.warn(
-      "the optimizer's weight decay cannot be separated from its step, so after a sign it "
-      'is a full step toward 0 where there is no gradient; use decoupled decay, as adamw does',
-      stacklevel=3,
-    )
-  if not use.is_decoupled:
-    steps, new_state = inner.update(grads, state, params, **extra)
-    return steps, new_state, None, use
-  steps, new_state, decay = probes.step_and_decay(
-    inner, grads, state, params, extra
+  axis_name: str,
+) -> probes.Step:
+  """Undoes the step of a worker that `control` says is not active, apart from its decay."""
+  active = control_field(extra, 'active')
+  if active is None:
+    return step
+  decay = step.decay
+  if jax.tree.leaves(decay):
+    is_anyone = ~collectives.all_agree(~jnp.asarray(active), axis_name)
+    decay = jax.tree.map(lambda d: jnp.where(is_anyone, d, 0), decay)
+    if any(x.is_scheduled for x in jax.tree.leaves(guesses)):
+      # All workers must apply the same decay, so their step counts stay equal.
+      old_state = _with_scalars(is_anyone, step.state, old_state)
+  (updates, steps), state = sparse.step_if(
+    active, (step.updates, step.steps), step.state, old_state
   )
-  floats = leaves.communicated(steps, params)
-  steps = leaves.merge(jax.tree.map(_without, floats, decay), steps)
-  return steps, new_state, decay, use
+  return step._replace(updates=updates, steps=steps, decay=decay, state=state)
 
 
-def _without(update: jax.Array, decay: jax.Array) -> jax.Array:
-  """Returns the difference, and exactly 0 where it is only a rounding error."""
-  step = update - decay
-  rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(decay)
-  return jnp.where(jnp.abs(step) <= rounding, 0, step)
+def _only_shared(guess: probes.Guess) -> probes.Guess:
+  """Counts a decay as coupled if it may differ between workers."""
+  is_shared = guess.decay in ('none', 'decoupled')
+  return guess if is_shared else dataclasses.replace(guess, decay='coupled')
 
 
 def _with_scalars(condition: jax.Array, new: PyTree, old: PyTree) -> Any:

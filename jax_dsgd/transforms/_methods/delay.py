@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd._internal import leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._base.probes import with_decay
 from jax_dsgd.transforms._base.updates import as_updates, run_if
-from jax_dsgd.transforms._gradients.decay import split_decay
+from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods.recipe import Recipe
 
 
 class DelayState(NamedTuple):
@@ -27,68 +32,135 @@ class DelayState(NamedTuple):
 
 
 def one_step_late(
-  optimizer: optax.GradientTransformation,
-  exchange: optax.GradientTransformation,
-  *,
-  warn: bool,
+  method: stages.Method,
 ) -> optax.GradientTransformationExtraArgs:
-  """Like `decay_after`, but each worker uses its own step until the exchanged one arrives.
+  """Runs the five `stages`, but each worker uses its own step until the exchanged one arrives.
 
-      x_w <- a + d + u_w;   a <- a + d + exchange(u_w)
+      x_w <- a + d + u_w + c_w;   a <- a + d + exchange(g u_w + c_w / 4)
 
   Here u_w is the optimizer's step for the gradient at x_w, and d its weight decay at the
-  anchor a. Every step starts from the anchor, so the models differ by one step at most,
-  whatever rounding, a resume or a change of members has done to them.
+  anchor a. Every step starts from the anchor, so the models differ by about one step. The term
+  c_w is 0, unless the program itself has moved x_w further from a than a step could, as
+  by loading or clamping. The anchor then follows, without a residual in those entries.
   """
-  optimizer = optax.with_extra_args_support(optimizer)
-  exchange = optax.with_extra_args_support(exchange)
 
   def init(params):
     floats = leaves.at_least_float32(leaves.communicated(params))
     return DelayState(
       # A copy, since the caller may donate both the parameters and the state.
       anchor=jax.tree.map(jnp.copy, floats),
-      inner=optimizer.init(params),
-      exchange=exchange.init(params),
+      inner=method.optimizer.init(params),
+      exchange=method.pack(
+        step_size.init(params), method.init_exchange(params)
+      ),
     )
 
   def update(updates, state, params=None, **extra):
-    require_params('delay=1', params)
-    if control_field(extra, 'active') is not None:
-      raise ValueError(
-        'delay must be 0 with control.active, as under a policy, got 1: a delayed '
-        'exchange needs every worker in every step'
-      )
+    _require_all_workers(params, extra)
+    floats = leaves.communicated(params)
+    _, exchange = method.unpack(state.exchange)
+
+    # Programs load their weights after `init`.
+    is_first = stages.owned(exchange).exchange.count == 0
+    start = collectives.assume_equal(leaves.at_least_float32(floats))
+    anchor = leaves.select(is_first, start, state.anchor)
 
     # The optimizer sees the anchor, so that its weight decay is equal on all workers.
-    floats = leaves.communicated(params)
-    shared = leaves.merge(optax.tree.cast_like(state.anchor, floats), params)
-    steps, inner_state, decay, _ = split_decay(
-      optimizer, updates, state.inner, shared, extra, warn=warn
+    shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
+    grads, sizes = method.correct(updates, exchange, params, extra)
+    traced = method.trace(grads, state.inner, shared, extra)
+    found, step = traced.guesses, traced.step()
+    anchor = leaves.merge(guesses.trained(anchor, found), start)
+    changes = jax.tree.map(
+      functools.partial(_change, method.recipe), floats, anchor, step.steps
     )
-    start = state.anchor
-    if decay is not None:
-      start = optax.tree.add(start, decay)
-
-    def advance(carry):
-      anchor, exchange_state = carry
-      result, exchange_state = exchange.update(
-        steps, exchange_state, shared, **extra
-      )
-      result = leaves.communicated(result, params)
-      return optax.tree.add(anchor, result), exchange_state
+    advance = functools.partial(
+      _advance, method, step, found, changes, shared, sizes, extra
+    )
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    anchor, exchange_state = run_if(
-      jnp.array(True), advance, (start, state.exchange)
+    new_anchor, stored = run_if(
+      jnp.array(True), advance, (anchor, state.exchange)
     )
 
     # Nothing below may read the loop's results, or the step would wait for them.
-    own = leaves.communicated(steps, params)
-    delta = optax.tree.add(optax.tree.sub(start, floats), own)
-    return as_updates(delta, steps, params), DelayState(
-      anchor=anchor, inner=inner_state, exchange=exchange_state
-    )
+    start = optax.tree.add(with_decay(anchor, step.decay), changes)
+    delta = optax.tree.add(optax.tree.sub(start, floats), step.steps)
+    new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
+    return as_updates(delta, step.updates, params), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _advance(
+  method: stages.Method,
+  step: probes.Step,
+  found: PyTree,
+  changes: PyTree,
+  params: PyTree,
+  sizes: Any,
+  extra: dict[str, Any],
+  carry: tuple[PyTree, Any],
+) -> tuple[PyTree, Any]:
+  """Moves the anchor by stages 3 to 5."""
+  anchor, stored = carry
+  agreement, exchange = method.unpack(stored)
+  steps, agreement = method.with_gain(step.steps, found, agreement)
+  decay, rest, exchange = method.shared_decay(
+    step.decay, found, exchange, params
+  )
+
+  # A change is sent again until the anchor has followed, so a residual would count it twice.
+  def with_change(u, c):
+    return (u + method.recipe.change_release * c).astype(u.dtype)
+
+  steps = jax.tree.map(with_change, with_decay(steps, rest), changes)
+  exchange = stages.map_residual(
+    lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
+  )
+
+  # No dual variable cancels a change, so it rests in a leaf that sends mostly those.
+  if sizes is not None:
+    gradient = jax.tree.map(_faded, sizes.gradient, step.steps, changes)
+    sizes = sizes._replace(gradient=gradient)
+
+  steps, exchange = method.send(steps, found, exchange, params, sizes, extra)
+  anchor = optax.tree.add(with_decay(anchor, decay), steps)
+  return anchor, method.pack(agreement, exchange)
+
+
+@shards.part_of_exchange
+def _change(
+  recipe: Recipe, x: jax.Array, anchor: jax.Array, step: jax.Array
+) -> jax.Array:
+  """Returns x - a where neither the last exchange nor rounding explains it, less one step.
+
+  That step brings a worker back that was merely left far away, as by a falling learning rate.
+  """
+  largest = jnp.abs(step).max().astype(anchor.dtype)
+  explained = jnp.where(
+    largest > 0,
+    recipe.change_in_steps * largest,
+    recipe.change_in_weights * jnp.abs(anchor).max(),
+  )
+  gap = x - anchor
+  is_changed = jnp.abs(gap) > explained + jnp.finfo(x.dtype).eps * jnp.abs(
+    anchor
+  )
+  return jnp.where(is_changed, gap - largest * jnp.sign(gap), 0)
+
+
+def _faded(square: jax.Array, step: jax.Array, change: jax.Array) -> jax.Array:
+  """Multiplies by the step's share of the squared message."""
+  own, other = leaves.squared_norm(step), leaves.squared_norm(change)
+  return square * jnp.where(other > 0, own / (own + other), 1)
+
+
+def _require_all_workers(params: PyTree, extra: dict[str, Any]) -> None:
+  require_params('delay=1', params)
+  if control_field(extra, 'active') is not None:
+    raise ValueError(
+      'delay must be 0 with control.active, as under a policy, got 1: a delayed '
+      'exchange needs every worker in every step'
+    )

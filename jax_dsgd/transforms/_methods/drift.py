@@ -7,74 +7,64 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._methods import step_size
-
-WINDOW = 96  # steps; long enough that a momentum forgets its noise
+from jax_dsgd.transforms._methods.recipe import Recipe
 
 
 class DriftState(NamedTuple):
-  """The state of `measure_drift`, in the place of that of its exchange."""
+  """The client drift, around the state of the exchange."""
 
   client_drift: jax.Array  # 0 until two windows have passed
   window_step: jax.Array  # the exchanges in the current window
-  offsets: (
-    jax.Array
-  )  # [2, samples]: the means of the current window and of the last one
+  # [2, samples]: the means of the current window and of the last one
+  offsets: jax.Array
   exchange: Any
 
   private = ('offsets',)  # See `membership`
 
 
-def measure_drift(
-  exchange: optax.GradientTransformationExtraArgs, period: int = 1
-) -> optax.GradientTransformationExtraArgs:
-  """Runs an exchange of steps, and records the client drift without communication.
+def init(params: PyTree, exchange_state: Any, recipe: Recipe) -> DriftState:
+  """Returns the first state. Its sample is as long as if no leaf were frozen."""
+  floats = leaves.communicated(params)
+  count = jax.eval_shape(lambda x: step_size.sample(x, recipe), floats).size
+  state = DriftState(
+    client_drift=jnp.zeros((), jnp.float32),
+    window_step=jnp.zeros((), jnp.int32),
+    offsets=jnp.zeros((2, count), jnp.float32),
+    exchange=(),
+  )
+  state = collectives.vary_like_any(state, params)
+  return state._replace(exchange=exchange_state)
+
+
+def measure(
+  state: DriftState, steps: PyTree, result: PyTree, period: int, recipe: Recipe
+) -> DriftState:
+  """Records the client drift from a worker's steps and their exchange, without communication.
 
       o_k = mean over window k of (u - exchange(u)) / rms(u);   drift = mean(o_k o_{k-1})
 
   The noise of two windows is independent, so the drift is the share of the squared step
   that persists. It is near 0 on IID data. It is measured on a sample of entries.
   """
-  window = math.ceil(WINDOW / period)
+  window = math.ceil(recipe.drift_window / period)
+  current, last = state.offsets
+  own = step_size.sample(steps, recipe)[: current.size]
+  shared = step_size.sample(result, recipe)[: current.size]
+  size = jnp.sqrt(jnp.mean(own**2))
+  offset = (own - shared) / jnp.where(size > 0, size * window, jnp.inf)
+  current += jnp.pad(offset, (0, current.size - own.size))
 
-  def init(params):
-    floats = leaves.communicated(params)
-    count = jax.eval_shape(step_size.sample, floats).size
-    state = DriftState(
-      client_drift=jnp.zeros((), jnp.float32),
-      window_step=jnp.zeros((), jnp.int32),
-      offsets=jnp.zeros((2, count), jnp.float32),
-      exchange=(),
-    )
-    state = collectives.vary_like_any(state, params)
-    return state._replace(exchange=exchange.init(params))
-
-  def update(updates, state, params=None, **extra):
-    result, exchange_state = exchange.update(
-      updates, state.exchange, params, **extra
-    )
-    if not state.offsets.size:
-      return result, state._replace(exchange=exchange_state)
-    own = step_size.sample(leaves.communicated(updates, params))
-    shared = step_size.sample(leaves.communicated(result, params))
-    size = jnp.sqrt(jnp.mean(own**2))
-    current, last = state.offsets
-    current += (own - shared) / jnp.where(size > 0, size * window, jnp.inf)
-
-    ends = state.window_step + 1 == window
-    return result, DriftState(
-      client_drift=jnp.where(
-        ends, jnp.mean(current * last), state.client_drift
-      ),
-      window_step=jnp.where(ends, 0, state.window_step + 1),
-      offsets=jnp.stack(
-        [jnp.where(ends, 0, current), jnp.where(ends, current, last)]
-      ),
-      exchange=exchange_state,
-    )
-
-  return optax.GradientTransformationExtraArgs(init, update)
+  ends = state.window_step + 1 == window
+  drift = jnp.sum(current * last) / own.size
+  return state._replace(
+    client_drift=jnp.where(ends, drift, state.client_drift),
+    window_step=jnp.where(ends, 0, state.window_step + 1),
+    offsets=jnp.stack(
+      [jnp.where(ends, 0, current), jnp.where(ends, current, last)]
+    ),
+  )

@@ -7,11 +7,13 @@ may run outside of the workers' axis. A single worker exchanges nothing.
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jax_dsgd import (
@@ -22,29 +24,17 @@ from jax_dsgd import (
   memories,
   topologies,
 )
-from jax_dsgd._internal import costs, leaves
-from jax_dsgd.transforms._base.arguments import require_params
-from jax_dsgd.transforms._gossip.mix import mix_through
-from jax_dsgd.transforms._mean.compressed import mean_through
-from jax_dsgd.transforms._mean.vote import abstention, ballot_channel
+from jax_dsgd._internal import checks, costs, leaves
+from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
+from jax_dsgd.transforms._mean.compressed import mean_through, with_memory
+from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
 Transform = optax.GradientTransformationExtraArgs
 Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
-
-_SPARSE_FROM = 4096  # entries of a leaf
-_LARGEST_RING = 8  # workers
-_ABSTAIN_BELOW = 0.1  # of the root mean square of a leaf's step
-
-
-def _whole_magnitude(x: jax.Array) -> jax.Array:
-  """Returns the scale with which signs pass a Gaussian vector whole, and not 64 % of it."""
-  return jnp.pi / 2 * compressors.mean_magnitude(x)
-
+# A graph, or a function from the number of workers to one
+Graph = topologies.Topology | Callable[[int], topologies.Topology]
 
 _SIGNS = compressors.scaled_sign()
-_WHOLE_SIGNS = compressors.scaled_sign(magnitude=_whole_magnitude)
-_SLOW_RESIDUAL = memories.residual(release=0.3)
-_FOUR_BITS = compressors.scaled_blocks(4)
 
 
 class OwnedState(NamedTuple):
@@ -56,30 +46,36 @@ class OwnedState(NamedTuple):
   coupled = ('row_owner',)  # See `membership`
 
 
-def mean_of_signs(axis_name: str) -> Transform:
-  """Averages in two phases of one bit per entry, with error feedback.
+def mean_of_signs(
+  name: str,
+  axis_name: str,
+  recipe: Recipe,
+  compressor: compressors.Compressor | None,
+) -> Transform:
+  """Averages in two phases, by default of one bit per entry, with error feedback."""
+  memory = memories.residual(release=recipe.release)
+  compressor = _checked(name, compressor) or _whole_signs(recipe.sign_scale)
+  return mean(_two_phases(compressor, axis_name).send, memory, axis_name)
 
-  These signs delay nothing, so the residual holds only noise. It is released in parts.
+
+def mean_of_largest(
+  fraction: float,
+  axis_name: str,
+  recipe: Recipe = DEFAULT,
+  compressor: compressors.Compressor | None = None,
+) -> Transform:
+  """Averages the largest entries with error feedback, or all in 4 bits if that sends less.
+
+  A user's compressor sends all leaves, for any number of workers.
   """
-  channel = exchange.pool_small_leaves(
-    exchange.two_phase_residual_channel(_WHOLE_SIGNS, axis_name=axis_name),
-    axis_name=axis_name,
-  )
-  return _mean(channel.send, _SLOW_RESIDUAL, axis_name)
+  few_bits = _few_bits(recipe.sparse_bits)
+  sparse = compressors.then(compressors.block_top_k(fraction), few_bits)
+  compressor = _checked('compression', compressor)
 
+  def policy(name, like):
+    return sparse if like.size >= recipe.sparse_from else _SIGNS
 
-def mean_of_largest(fraction: float, axis_name: str) -> Transform:
-  """Averages the largest entries with error feedback, or all in 4 bits if that sends less."""
-  sparse = compressors.then(compressors.block_top_k(fraction), _FOUR_BITS)
-
-  def compressor(name, like):
-    return sparse if like.size >= _SPARSE_FROM else _SIGNS
-
-  gathered = exchange.mean_channel(compressor, axis_name=axis_name)
-  dense = exchange.pool_small_leaves(
-    exchange.two_phase_residual_channel(_FOUR_BITS, axis_name=axis_name),
-    axis_name=axis_name,
-  )
+  gathered = exchange.mean_channel(compressor or policy, axis_name=axis_name)
 
   def send(tree, state, key, time):
     workers = collectives.worker_count(axis_name)
@@ -92,97 +88,55 @@ def mean_of_largest(fraction: float, axis_name: str) -> Transform:
       return costs.link_bytes(kind, nbytes, workers)
 
     # Two phases put as much on a link as an all-reduce.
-    if link_bytes('all-gather', compressor) > link_bytes(
-      'all-reduce', _FOUR_BITS
+    if compressor is None and (
+      link_bytes('all-gather', policy) > link_bytes('all-reduce', few_bits)
     ):
-      return dense.send(tree, state, key, time)
+      return _two_phases(few_bits, axis_name).send(tree, state, key, time)
     return (gathered.send_with_error or gathered.send)(tree, state, key, time)
 
-  return _mean(send, memories.residual(), axis_name)
-
-
-def sized_vote(axis_name: str) -> Transform:
-  """Steps by the majority's sign, with the root mean square of the workers' steps in each leaf."""
-
-  def send(tree, state, key, time):
-    steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
-    if not steps:
-      return exchange.Delivery(tree, tree, state, nbytes=0)
-    own_squares = jnp.stack([jnp.mean(x**2) for x in steps])
-    squares = collectives.mean(own_squares, axis_name)
-
-    # A worker abstains on tiny steps, such as what a momentum leaves of an old gradient.
-    blank = abstention(time, collectives.worker_index(axis_name))
-    votes = [
-      jnp.where(x**2 > _ABSTAIN_BELOW**2 * own_squares[i], jnp.sign(x), blank)
-      for i, x in enumerate(steps)
-    ]
-    sent = _even_ballot(time, axis_name).send(votes, state, key, time)
-
-    def sized(i, result):
-      signs = jnp.sign(result)
-      share = jnp.maximum(jnp.mean(signs**2), 1 / signs.size)
-      return signs * jnp.sqrt(squares[i] / share)
-
-    workers = collectives.worker_count(axis_name)
-    received = [sized(i, x) for i, x in enumerate(sent.received)]
-    return exchange.Delivery(
-      own=tree,
-      received=structure.unflatten(received),
-      state=state,
-      nbytes=sent.nbytes + own_squares.nbytes,
-      on_link=(sent.on_link or 0)
-      + costs.link_bytes('all-reduce', own_squares.nbytes, workers),
-    )
-
-  return _mean(send, memories.none(), axis_name)
-
-
-def _even_ballot(time: jax.Array, axis_name: str) -> exchange.Channel:
-  """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains."""
-  workers = collectives.worker_count(axis_name)
-
-  def add_partner(state, means):
-    partner = abstention(time, workers)
-    return jax.tree.map(
-      lambda x: jnp.round(workers * x) + partner, means
-    ), state
-
-  server = memories.none()
-  if workers % 2:
-    server = server._replace(prepare=add_partner)
-  ballot = ballot_channel(axis_name, server)
-  return exchange.pool_small_leaves(ballot, axis_name=axis_name)
+  return mean(send, memories.residual(), axis_name)
 
 
 @functools.cache
-def topology_of(workers: int) -> topologies.Topology:
-  """Returns an undirected graph of low degree that mixes at every size.
-
-  Up to eight workers it is a ring, which needs about W^2 / 13 steps to shrink a disagreement
-  by a factor of e. Beyond that it is an expander of degree 4, which needs at most 9.
-  A directed graph would mix with two neighbors, but its complex eigenvalues make CHOCO
-  diverge where the references lag.
+def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
+  """Returns an undirected graph of low degree that mixes at every size: a ring or an expander.
 
   >>> topology_of(32).matrix()[3].nonzero()[0].tolist()
   [3, 7, 17, 23, 29]
   """
-  if workers <= _LARGEST_RING:
+  if workers <= recipe.largest_ring:
     return topologies.ring(workers)
   # From the matrix it takes four permutations, and from the edges five.
-  matrix = topologies.random_regular(workers, 4, seed=0).matrix()
+  degree = recipe.expander_degree
+  matrix = topologies.random_regular(workers, degree, seed=0).matrix()
   return topologies.from_matrix(matrix, name='expander')
 
 
 def mix_with_neighbors(
-  axis_name: str, compressor: compressors.Compressor = _SIGNS
+  axis_name: str,
+  recipe: Recipe,
+  compressor: compressors.Compressor | None,
+  topology: Graph | None,
 ) -> Transform:
   """Runs CHOCO gossip, on a graph of as many workers as the axis has."""
+  compressor = _checked('gossip', compressor) or _SIGNS
+  if topology is None:
+    topology = functools.partial(topology_of, recipe=recipe)
+  elif not callable(topology):
+    _undirected(topology)
+
+  def graph():
+    workers = collectives.worker_count(axis_name)
+    chosen = _undirected(topology(workers)) if callable(topology) else topology
+    if chosen.size != workers:
+      raise ValueError(
+        f'gossip: topology must have {workers} workers, got {chosen.size}'
+      )
+    return chosen
 
   def send(tree, state, key, time):
-    topology = topology_of(collectives.worker_count(axis_name))
     channel = exchange.mixing_channel(
-      topology, compressor, axis_name=axis_name, relative=True
+      graph(), compressor, axis_name=axis_name, relative=True
     )
     return channel.send(tree, state, key, time)
 
@@ -196,7 +150,6 @@ def mix_with_neighbors(
 
   # Workers start from equal parameters, so these need not be sent.
   def update(updates, state, params=None, **extra):
-    require_params('gossip', params)
     reference = leaves.select(
       state.count == 0,
       leaves.at_least_float32(leaves.communicated(params)),
@@ -205,19 +158,83 @@ def mix_with_neighbors(
     state = state._replace(memory=state.memory._replace(reference=reference))
     return mix.update(updates, state, params, **extra)
 
-  return _owned(Transform(mix.init, update), _restart_differences, axis_name)
+  def repair(state, axis_name):
+    return _restart_differences(state, graph(), axis_name)
+
+  return _owned(Transform(mix.init, update), repair, axis_name)
+
+
+def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
+  """Returns the exchange that averages with a function and a memory."""
+  channel = _channel(send, axis_name)
+  tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
+  return _owned(tx, _restart_residual, axis_name)
+
+
+@functools.cache  # Leaves share the traces of one compressor.
+def _whole_signs(scale: float) -> compressors.Compressor:
+  return compressors.scaled_sign(
+    magnitude=lambda x: scale * compressors.mean_magnitude(x)
+  )
+
+
+_few_bits = functools.cache(compressors.scaled_blocks)
+
+
+def _two_phases(
+  compressor: compressors.Compressor, axis_name: str
+) -> exchange.Channel:
+  channel = exchange.two_phase_residual_channel(compressor, axis_name=axis_name)
+  return exchange.pool_small_leaves(channel, axis_name=axis_name)
+
+
+def _checked(name: str, compressor: Any) -> compressors.Compressor | None:
+  """Refuses a user's compressor whose error would grow in a memory."""
+  if compressor is None:
+    return None
+  example = 'a compressor, such as compressors.scaled_blocks(2)'
+  checks.instance(
+    f'{name}: compressor', compressor, compressors.Compressor, example
+  )
+  with_memory(name, compressor, memories.residual())
+  if name != 'compression' and _density(compressor) < 0.5:
+    warnings.warn(
+      f'{name}: {compressor!r} leaves out most entries, but this method is made for a quantizer '
+      'and may diverge; pass it to compression, or for gossip to transforms.mix_compressed',
+      stacklevel=4,
+    )
+  return compressor
+
+
+def _density(compressor: compressors.Compressor) -> float:
+  """Returns the share of a vector's entries that a compressor sends, if all are equally large."""
+  x = np.random.default_rng(0).choice([-1, 1], 4096).astype(np.float32)
+
+  @jax.jit
+  def density(x):
+    key = jax.random.key(0)
+    payload = compressor.encode(key, x)
+    return jnp.mean(compressor.decode(payload, leaves.shape_of(x), key) != 0)
+
+  with jax.ensure_compile_time_eval():
+    return float(density(x))
+
+
+def _undirected(topology: Any) -> topologies.Topology:
+  """Refuses a graph on which CHOCO diverges where the references lag, or loses the mean."""
+  require_row_stochastic('gossip', topology)
+  if topology.period > 1 or not topology.symmetric:
+    raise ValueError(
+      'gossip: topology must be undirected and must not change over time, as a ring or a '
+      f'torus, got {topology.name!r}; algorithms has methods for other graphs'
+    )
+  return topology
 
 
 def _channel(send: Send, axis_name: str) -> exchange.Channel:
   """Returns a channel without state, in which each device of a worker sends its own shard."""
   channel = exchange.Channel(lambda like: (), send)
   return exchange.from_each_device(channel, axis_name=axis_name)
-
-
-def _mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
-  channel = _channel(send, axis_name)
-  mean = mean_through(channel, memory, axis_name=axis_name, seed=None)
-  return _owned(mean, _restart_residual, axis_name)
 
 
 def _owned(
@@ -257,13 +274,13 @@ def _restart_residual(
 
 
 def _restart_differences(
-  state: OwnedState, axis_name: str
+  state: OwnedState, topology: topologies.Topology, axis_name: str
 ) -> exchange.ExchangeState:
   """Sets the differences to the neighbors' references to zero, where these are copies.
 
   The worker whose row was copied must restart too, and only its neighbors can tell it.
   """
-  (round_,) = topology_of(collectives.worker_count(axis_name)).rounds
+  (round_,) = topology.rounds
   worker = collectives.worker_index(axis_name)
   is_copy = False
   for destinations in round_.destinations:

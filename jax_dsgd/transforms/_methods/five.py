@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import numpy as np
 import optax
 
+from jax_dsgd import compressors
 from jax_dsgd._internal import checks
-from jax_dsgd.transforms._gradients.bias import correct_bias
-from jax_dsgd.transforms._gradients.decay import decay_after
-from jax_dsgd.transforms._methods import drift, exchanges, rounds, step_size
+from jax_dsgd.transforms._methods import exchanges, recipe, rounds, vote
 from jax_dsgd.transforms._methods.delay import one_step_late
-
-Transform = optax.GradientTransformationExtraArgs
-
-_DUAL_GAIN = 0.015
-# By period. In longer rounds the dual variable gathers more noise than it removes bias.
-_ROUND_DUAL_GAINS = {1: _DUAL_GAIN, 8: 8 * _DUAL_GAIN, 36: 0.05}
+from jax_dsgd.transforms._methods.every_step import in_every_step
+from jax_dsgd.transforms._methods.guesses import Gain
+from jax_dsgd.transforms._methods.stages import Method
 
 
 def compression(
@@ -27,6 +20,8 @@ def compression(
   axis_name: str,
   fraction: float = 0.01,
   non_iid: bool = False,
+  gain: Gain = 'auto',
+  compressor: compressors.Compressor | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
@@ -45,6 +40,9 @@ def compression(
     axis_name: the name of the workers' axis.
     fraction: the share of the entries that is sent.
     non_iid: whether the workers' data differ; see `error_feedback`.
+    gain: see `error_feedback`.
+    compressor: your own, for all leaves and any number of workers. With `non_iid`, also set
+      `fraction` to the share of the entries that it sends.
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
@@ -65,11 +63,22 @@ def compression(
   checks.number(
     'compression: fraction', fraction, above=0, at_most=1, static=True
   )
-  mean = exchanges.mean_of_largest(fraction, axis_name)
-  # An entry waits 1 / fraction steps, and the dual variable must be slower than that.
-  gain = min(_DUAL_GAIN, 0.3 * fraction)
-  return _averaged(
-    'compression', optimizer, mean, axis_name, non_iid, gain=gain
+  constants = recipe.current.get()
+  mean = exchanges.mean_of_largest(fraction, axis_name, constants, compressor)
+  dual_gain = min(
+    constants.dual_gain, constants.dual_gain_per_fraction * fraction
+  )
+  return in_every_step(
+    Method(
+      'compression',
+      optimizer,
+      mean,
+      axis_name,
+      gain,
+      constants,
+      non_iid,
+      dual_gain,
+    )
   )
 
 
@@ -79,6 +88,8 @@ def error_feedback(
   axis_name: str,
   non_iid: bool = False,
   delay: int = 0,
+  gain: Gain = 'auto',
+  compressor: compressors.Compressor | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
@@ -90,7 +101,8 @@ def error_feedback(
 
   Adam and Muon normalize each worker's noisy gradient, so the mean of their steps is shorter
   than the dense step. The gain g makes up for that. It is 1 if the workers' steps agree, and
-  W^(1/3), at most 4, if they are independent. For SGD it is 1.
+  W^(1/3), at most 4, if they are independent. For SGD it is 1. Frozen leaves are not sent.
+  `transforms.describe_optimizer` lists how each leaf is taken.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -102,11 +114,20 @@ def error_feedback(
       uses its own step meanwhile, so across sites the exchange overlaps the next gradient.
       The models then differ by one step: evaluate their mean. It needs `params`, and one more
       float32 copy of the model.
+    gain: 'auto' measures g for the leaves whose step is found to be normalized, 'normalized'
+      measures it regardless, and a number is a constant g. To choose by leaf, pass a prefix of
+      the parameters' tree with these, or a function from the parameters to one.
+    compressor: your own quantizer, in place of the signs. It gets flat chunks. A sparsifier
+      belongs in `compression`.
 
   Returns:
     A transform that leaves all workers with the same model. Its link bytes are about a 31st of
     those of a float32 all-reduce, for any number of workers. State: that of `optimizer`, and
     e in float32.
+
+  Warns:
+    UserWarning: the optimizer sets the parameters itself, as a schedule-free one does; it
+      normalizes or adapts its weight decay; or the length of its step is not understood.
 
   >>> tx = error_feedback(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -121,28 +142,46 @@ def error_feedback(
   Reference: Karimireddy et al., "Error Feedback Fixes SignSGD", arXiv 1901.09847.
   """
   checks.integer('error_feedback: delay', delay, at_least=0, at_most=1)
-  mean = exchanges.mean_of_signs(axis_name)
-  return _averaged('error_feedback', optimizer, mean, axis_name, non_iid, delay)
+  name, constants = 'error_feedback', recipe.current.get()
+  mean = exchanges.mean_of_signs(name, axis_name, constants, compressor)
+  method = Method(
+    name,
+    optimizer,
+    mean,
+    axis_name,
+    gain,
+    constants,
+    non_iid,
+    constants.dual_gain,
+  )
+  return one_step_late(method) if delay else in_every_step(method)
 
 
 def sign_momentum(
-  optimizer: optax.GradientTransformation, *, axis_name: str, delay: int = 0
+  optimizer: optax.GradientTransformation,
+  *,
+  axis_name: str,
+  delay: int = 0,
+  gain: Gain = 'auto',
 ) -> optax.GradientTransformationExtraArgs:
   """Steps in the direction that the optimizers of most workers vote for.
 
       v = sign(sum_w sign(u_w));   x <- x + v rms(u) / rms(v) + d
 
   Here u_w is the step of worker w's optimizer, and d its weight decay. The root mean squares
-  are those of a leaf, over all workers. A worker abstains where its step is below a tenth of
-  its own root mean square. Use it where memory is short, since it keeps no residual. On
-  non-IID data the majority overrules a minority, which no dual variable corrects: use
-  `error_feedback` there.
+  are those of a leaf, over all workers, or of a layer if the layers of a leaf have their own
+  learning rates. Where the optimizer does not normalize, as in SGD, rms(u) is that of the mean
+  step. A worker abstains where its step is below a tenth of its own root mean square. Use it
+  where memory is short, since it keeps no residual. On non-IID data the majority overrules a
+  minority, which no dual variable corrects: use `error_feedback` there.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
-      It supplies the momentum.
+      It must have a momentum.
     axis_name: the name of the workers' axis.
     delay: the steps until the result of a vote is applied, 0 or 1; see `error_feedback`.
+    gain: as in `error_feedback`. 'normalized' gives the vote the length of a worker's own step,
+      and a number that multiple of it.
 
   Returns:
     A transform that leaves all workers with the same model. Votes take one bit per entry and
@@ -150,8 +189,8 @@ def sign_momentum(
     number of workers. State: that of `optimizer`.
 
   Warns:
-    UserWarning: weight decay that cannot be applied after the vote, see
-      `transforms.decay_after`.
+    UserWarning: as `error_feedback`; an optimizer without momentum; weight decay that cannot be
+      applied after the vote; a learning rate per entry.
 
   >>> tx = sign_momentum(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros(3)
@@ -166,12 +205,13 @@ def sign_momentum(
   Reference: Bernstein et al., "signSGD with Majority Vote is Communication Efficient And
     Fault Tolerant", arXiv 1810.05291.
   """
-  checks.transform('sign_momentum: optimizer', optimizer)
   checks.integer('sign_momentum: delay', delay, at_least=0, at_most=1)
-  vote = drift.measure_drift(exchanges.sized_vote(axis_name))
-  if delay:
-    return one_step_late(optimizer, vote, warn=True)
-  return decay_after(optimizer, vote, axis_name=axis_name)
+  constants = recipe.current.get()
+  majority = vote.sized_vote(axis_name, constants)
+  method = Method(
+    'sign_momentum', optimizer, majority, axis_name, gain, constants
+  )
+  return one_step_late(method) if delay else in_every_step(method)
 
 
 def gossip(
@@ -179,6 +219,9 @@ def gossip(
   *,
   axis_name: str,
   non_iid: bool = False,
+  gain: Gain = 'auto',
+  compressor: compressors.Compressor | None = None,
+  topology: exchanges.Graph | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each worker's model with those of a few neighbors, in one bit per entry.
 
@@ -195,6 +238,10 @@ def gossip(
     axis_name: the name of the workers' axis.
     non_iid: whether the workers' data differ; see `error_feedback`. Its small all-reduce is
       needed only in the next step.
+    gain: see `error_feedback`.
+    compressor: your own quantizer, in place of the signs.
+    topology: your own undirected graph, or a function from the number of workers to one, such
+      as `topologies.complete`.
 
   Returns:
     A transform that needs `params`. The workers must start from the same model. Their models
@@ -215,8 +262,20 @@ def gossip(
   Reference: Koloskova, Stich, Jaggi, "Decentralized Stochastic Optimization and Gossip
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
-  mix = exchanges.mix_with_neighbors(axis_name)
-  return _averaged('gossip', optimizer, mix, axis_name, non_iid, is_gossip=True)
+  constants = recipe.current.get()
+  mix = exchanges.mix_with_neighbors(axis_name, constants, compressor, topology)
+  return in_every_step(
+    Method(
+      'gossip',
+      optimizer,
+      mix,
+      axis_name,
+      gain,
+      constants,
+      non_iid,
+      constants.dual_gain,
+    )
+  )
 
 
 def local_steps(
@@ -225,6 +284,9 @@ def local_steps(
   axis_name: str,
   period: int = 8,
   non_iid: bool = False,
+  gain: Gain = 'auto',
+  compressor: compressors.Compressor | None = None,
+  outer: rounds.Outer = 'auto',
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
@@ -241,14 +303,19 @@ def local_steps(
       others      up to 8      0.4    0.75   1
                   36 or more   0.4    0.75   0.64
 
-  Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient. Use this method
-  on the slowest networks, and preferably around Muon.
+  Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient and after your
+  clipping. Use this method on the slowest networks, and preferably around Muon.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     period: the steps per round.
     non_iid: whether the workers' data differ; see `error_feedback`.
+    gain: see `error_feedback`.
+    compressor: see `error_feedback`.
+    outer: 'auto' takes the settings of Muon if the optimizer has a `MuonState`; 'muon' and
+      'other' choose the row yourself. Or an optimizer that is applied to p, such as DiLoCo's
+      `optax.sgd(0.7, momentum=0.9, nesterov=True)`; then a = g = 1.
 
   Returns:
     A transform that needs `params`. The workers' models are equal at the end of a round. Sends
@@ -268,56 +335,26 @@ def local_steps(
   Reference: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
     Models", arXiv 2311.08105; the slow momentum is that of MT-DAO, arXiv 2510.05361.
   """
-  checks.transform('local_steps: optimizer', optimizer)
-
   checks.integer('local_steps: period', period)
-  checks.instance('local_steps: non_iid', non_iid, bool, 'True or False')
-
-  def method(mean):
-    return rounds.in_rounds(optimizer, mean, period, axis_name=axis_name)
-
-  mean = exchanges.mean_of_signs(axis_name)
-  gains = _ROUND_DUAL_GAINS
-  gain = float(np.interp(period, list(gains), list(gains.values())))
-  return _around(
-    method, mean, axis_name, non_iid, period, gain, anticipate=False
+  if isinstance(outer, str):
+    checks.choice('local_steps: outer', outer, ('auto', 'muon', 'other'))
+  else:
+    checks.transform('local_steps: outer', outer)
+  name, constants = 'local_steps', recipe.current.get()
+  mean = exchanges.mean_of_signs(name, axis_name, constants, compressor)
+  dual_gains = {1: constants.dual_gain, **dict(constants.round_dual_gains)}
+  dual_gain = float(
+    np.interp(period, list(dual_gains), list(dual_gains.values()))
   )
-
-
-def _averaged(
-  name: str,
-  optimizer: optax.GradientTransformation,
-  exchange: Transform,
-  axis_name: str,
-  non_iid: bool,
-  delay: int = 0,
-  **options: Any,
-) -> Transform:
-  """Chains an optimizer, the gain and an exchange that loses nothing over time."""
-  checks.transform(f'{name}: optimizer', optimizer)
-  checks.instance(f'{name}: non_iid', non_iid, bool, 'True or False')
-
-  def method(exchange):
-    return step_size.with_gain(
-      optimizer, exchange, axis_name=axis_name, delay=delay
-    )
-
-  return _around(method, exchange, axis_name, non_iid, **options)
-
-
-def _around(
-  method: Callable[[Transform], Transform],
-  exchange: Transform,
-  axis_name: str,
-  non_iid: bool,
-  period: int = 1,
-  gain: float = _DUAL_GAIN,
-  **options: Any,
-) -> Transform:
-  """Builds a method around an exchange that measures the client drift, and may correct it."""
-  exchange = drift.measure_drift(exchange, period)
-  if not non_iid:
-    return method(exchange)
-  return correct_bias(
-    method, exchange, axis_name=axis_name, gain=gain, **options
+  method = Method(
+    name,
+    optimizer,
+    mean,
+    axis_name,
+    gain,
+    constants,
+    non_iid,
+    dual_gain,
+    period,
   )
+  return rounds.in_rounds(method, outer)

@@ -1,41 +1,37 @@
-"""The inner and the outer optimizer of `local_steps`, as the period and the optimizer need them."""
+"""A method that exchanges once per round, and applies outer momentum to the result."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import functools
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import collectives, memories
-from jax_dsgd._internal import leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.active import skip_empty
-from jax_dsgd.transforms._gradients.decay import decay_after
-from jax_dsgd.transforms._local import steps
+from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.updates import run_if
+from jax_dsgd.transforms._local import offload
+from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
+from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods.recipe import Recipe
 
 Transform = optax.GradientTransformationExtraArgs
-
-_PERIODS = (
-  8,
-  36,
-)  # The settings are measured at these, and constant beyond them.
-_OUTER_GAIN = 1.85
-_SLOW_DECAY = 0.97
-_USUAL_DECAY = 0.9
-_RESIDUAL_DECAY = 0.7  # per round, in Muon's matrices
+Outer = str | optax.GradientTransformation
 
 
 class Settings(NamedTuple):
-  """The outer Nesterov momentum, and the length of local steps."""
+  """The outer optimizer, and the length of local steps."""
 
-  learning_rate: float
-  momentum: float
-  damping: float = 1.0
-  has_slow_momentum: bool = False
+  outer: optax.GradientTransformation
+  outer_gain: float = 1.0  # a, by which it multiplies over time
+  gain: float = 1.0  # g, of normalized steps
 
 
 class SlowMomentumState(NamedTuple):
@@ -45,155 +41,197 @@ class SlowMomentumState(NamedTuple):
   usual: PyTree
 
 
-def in_rounds(
-  optimizer: optax.GradientTransformation,
-  exchange: optax.GradientTransformation,
-  period: int,
-  *,
-  axis_name: str,
-) -> Transform:
-  """Takes local steps, and applies outer momentum to the exchanged sum of a round's steps."""
-  negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
-  exchange = _with_fading_residual(exchange, optimizer)
+def in_rounds(method: stages.Method, outer: Outer) -> Transform:
+  """Runs the `stages` with an exchange per round.
 
-  def build(settings):
-    inner = _before_outer(optimizer, settings, axis_name)
-    if settings.has_slow_momentum:
-      inner = optax.chain(_slow_momentum(axis_name), inner)
-    nesterov = optax.sgd(
-      settings.learning_rate, momentum=settings.momentum, nesterov=True
-    )
-    outer = optax.chain(negate, exchange, negate, nesterov)
-    return steps.local_steps(
-      inner, skip_empty(outer, axis_name=axis_name), period
-    )
-
-  def init(params):
-    return build(settings_of(optimizer, params, period)).init(params)
-
-  def update(updates, state, params=None, **extra):
-    settings = settings_of(
-      optimizer, updates if params is None else params, period
-    )
-    if collectives.worker_count(axis_name) == 1:
-      settings = settings._replace(learning_rate=1.0, momentum=0.0, damping=1.0)
-    return build(settings).update(updates, state, params, **extra)
-
-  return Transform(init, update)
-
-
-def settings_of(
-  optimizer: optax.GradientTransformation, params: PyTree, period: int
-) -> Settings:
-  """Returns the settings for an optimizer and a period.
-
-  Workers drift further apart in a longer round, so its steps are shorter, and more of the
-  outer step comes from momentum. With Muon's settings, AdamW on a transformer overshoots in
-  the first rounds and does not recover.
-  """
-  shortness = _PERIODS[0] / float(np.clip(period, *_PERIODS))
-  damping = shortness**0.3
-  if not _muon_states(optimizer, params):
-    return Settings(learning_rate=0.4, momentum=0.75, damping=damping)
-  learning_rate = shortness**0.2
-  momentum = 1 - learning_rate / _OUTER_GAIN
-  return Settings(learning_rate, momentum, damping, has_slow_momentum=True)
-
-
-def _muon_states(
-  optimizer: optax.GradientTransformation, params: PyTree
-) -> list[optax.contrib.MuonState]:
-  state = jax.eval_shape(optimizer.init, params)
-  return leaves.nodes(state, optax.contrib.MuonState)
-
-
-def _with_fading_residual(
-  exchange: optax.GradientTransformation,
-  optimizer: optax.GradientTransformation,
-) -> Transform:
-  """Lets the residual of Muon's matrices decay before each exchange.
-
-  Their steps are dense, so it holds only noise. In other leaves, such as embeddings, it also
-  holds the steps of rare entries, and what must be taken back from unused ones.
-  """
-  exchange = optax.with_extra_args_support(exchange)
-
-  def update(updates, state, params=None, **extra):
-    matrices = {
-      path
-      for muon in _muon_states(optimizer, updates if params is None else params)
-      for path, _ in jax.tree.leaves_with_path(muon.mu)
-    }
-
-    def fade(path, residual):
-      return _RESIDUAL_DECAY * residual if path in matrices else residual
-
-    def fade_all(memory):
-      return memory._replace(
-        residual=jax.tree.map_with_path(fade, memory.residual)
-      )
-
-    state = leaves.map_nodes(
-      fade_all, state, lambda x: isinstance(x, memories.ResidualState)
-    )
-    return exchange.update(updates, state, params, **extra)
-
-  return Transform(exchange.init, update)
-
-
-def _slow_momentum(axis_name: str) -> Transform:
-  """Replaces the momentum that follows by a slower one, as in MT-DAO.
-
-      g' = g + m_0.97 - m_0.9
-
-  Here m_b is the moving average of the gradient with decay b. A worker's small batch
-  needs the longer average, and the fresh gradient keeps it from oscillating.
-  """
-
-  def init(params):
-    def zeros():
-      floats = leaves.at_least_float32(leaves.communicated(params))
-      return jax.tree.map(jnp.zeros_like, floats)
-
-    return SlowMomentumState(slow=zeros(), usual=zeros())
-
-  def update(updates, state, params=None, **extra):
-    if collectives.worker_count(axis_name) == 1:
-      return updates, state
-    grads = leaves.communicated(updates, params)
-    slow = optax.tree.update_moment(grads, state.slow, _SLOW_DECAY, 1)
-    usual = optax.tree.update_moment(grads, state.usual, _USUAL_DECAY, 1)
-    mixed = optax.tree.add(grads, optax.tree.sub(slow, usual))
-    mixed = optax.tree.cast_like(mixed, grads)
-    return leaves.merge(mixed, updates), SlowMomentumState(slow, usual)
-
-  return Transform(init, update)
-
-
-def _before_outer(
-  optimizer: optax.GradientTransformation, settings: Settings, axis_name: str
-) -> Transform:
-  """Returns the local optimizer under an outer one that multiplies by a over time.
-
-      u' = (g u + d) / a,   g = damping min(W^(1/3), a), or 1 if it does not normalize
+      every step       y <- y + (g u + d) / a
+      end of a round   x <- x + outer(-exchange(y - x))
 
   So the weight decay d ends up as in dense training, and no local step is longer than u.
   """
-  outer_gain = settings.learning_rate / (1 - settings.momentum)
 
-  def scale(updates, state, params=None, **extra):
-    gain = 1.0
-    if probes.normalizes(optimizer, params, extra):
-      workers = collectives.worker_count(axis_name)
-      gain = settings.damping * min(workers ** (1 / 3), outer_gain)
-    return optax.tree.scale(gain, updates), state
+  def init(params):
+    inner = method.optimizer.init(params)
+    is_muon = outer == 'muon' or (
+      outer == 'auto' and bool(leaves.nodes(inner, optax.contrib.MuonState))
+    )
+    inner = inner, optax.EmptyState()
+    if is_muon:
+      floats = leaves.communicated(params)
+      inner = (
+        SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats)),
+        inner,
+      )
+    settings = _settings(method, outer, is_muon, workers=1)
+    return _rounds(method, settings, (None, inner), method.send).init(params)
 
-  gain = Transform(optax.identity().init, scale)
-  tx = decay_after(optimizer, gain, axis_name=axis_name, warn=False)
+  def update(updates, state, params=None, **extra):
+    require_params('local_steps', params)
+    is_muon = isinstance(state.inner[0], SlowMomentumState)
+    workers = collectives.worker_count(method.axis_name)
+    settings = _settings(method, outer, is_muon, workers)
+    if 'cut' not in extra:  # Then a server holds the anchor.
+      state = _with_changes(state, params, method.recipe)
 
-  # The outer transform decides who is active.
-  def update(updates, state, params=None, *, control=None, **extra):
-    updates, state = tx.update(updates, state, params, **extra)
-    return optax.tree.scale(1 / outer_gain, updates), state
+    # Correct the gradient, run the optimizer, and apply the gain and the decay.
+    grads, sizes = method.correct(updates, state.outer[1], params, extra)
+    found, step, inner = _step(method, grads, state.inner, params, extra)
+    steps = step_size.with_gain(step.steps, found, settings.gain)
+    steps = probes.with_decay(steps, step.decay)
+    shorter = optax.tree.scale(
+      1 / settings.outer_gain, guesses.trained(steps, found)
+    )
+    local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
-  return Transform(tx.init, update)
+    # Exchange at the end of a round. Frozen leaves take no part.
+    def send(moved, state, anchor, **extra):
+      if is_muon:
+        state = _with_fading_residual(state, found, method.recipe)
+      moved = leaves.merge(
+        guesses.trained(moved, found), optax.tree.zeros_like(moved)
+      )
+      return method.send(moved, found, state, anchor, sizes, extra)
+
+    rounds = _rounds(method, settings, (local, inner), send)
+    updates, state = rounds.update(updates, state, params, **extra)
+    frozen = jax.tree.map(lambda x, u: u if x.is_frozen else None, found, steps)
+    return leaves.merge(frozen, updates), state
+
+  return Transform(init, update)
+
+
+def _settings(
+  method: stages.Method, outer: Outer, is_muon: bool, workers: int
+) -> Settings:
+  """Returns the settings for an optimizer and a period; see `Recipe` for their reasons."""
+  if not isinstance(outer, str):
+    return Settings(outer)
+  if workers == 1:
+    return Settings(optax.sgd(1.0, momentum=0.0, nesterov=True))
+  recipe = method.recipe
+  period = float(
+    np.clip(method.period, recipe.short_period, recipe.long_period)
+  )
+  shortness = recipe.short_period / period
+  rate, momentum = recipe.outer_learning_rate, recipe.outer_momentum
+  if is_muon:
+    rate = shortness**recipe.muon_rate_exponent
+    momentum = 1 - rate / recipe.muon_outer_gain
+  outer_gain = rate / (1 - momentum)
+  gain = min(workers**recipe.gain_exponent, outer_gain)
+  return Settings(
+    outer=optax.sgd(rate, momentum=momentum, nesterov=True),
+    outer_gain=outer_gain,
+    gain=shortness**recipe.damping_exponent * gain,
+  )
+
+
+def _rounds(
+  method: stages.Method,
+  settings: Settings,
+  result: tuple[PyTree, Any],
+  send: Any,
+) -> Transform:
+  """Returns the catalog's rounds, around a local step whose result is known."""
+  local = Transform(lambda params: result[1], lambda *args, **extra: result)
+  negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
+  exchange = Transform(method.init_exchange, send)
+  outer = optax.chain(negate, exchange, negate, settings.outer)
+  outer = skip_empty(outer, axis_name=method.axis_name)
+  return local_steps(local, outer, method.period)
+
+
+def _step(
+  method: stages.Method,
+  grads: PyTree,
+  stored: Any,
+  params: PyTree,
+  extra: dict[str, Any],
+) -> tuple[PyTree, probes.Step, Any]:
+  """Runs the optimizer, with Muon's slow momentum. Returns the guesses, the step and its state."""
+  has_averages = isinstance(stored[0], SlowMomentumState)
+  averages, (inner, empty) = stored if has_averages else (None, stored)
+  extra = {
+    name: x
+    for name, x in extra.items()
+    if name not in ('control', 'round_step')
+  }
+  if averages is None or collectives.worker_count(method.axis_name) == 1:
+    traced = method.trace(grads, inner, params, extra)
+    step = traced.step()
+  else:
+    floats = leaves.communicated(grads, params)
+    grads = leaves.merge(collectives.vary_like(floats, averages.slow), grads)
+    traced = method.trace(grads, inner, params, extra)
+    by_leaf = jax.tree.map(SlowMomentumState, averages.slow, averages.usual)
+    step = traced.step(functools.partial(_slower, method.recipe), by_leaf)
+    averages = SlowMomentumState(
+      slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
+      usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
+    )
+  stored = step.state, empty
+  return traced.guesses, step, (averages, stored) if has_averages else stored
+
+
+def _slower(
+  recipe: Recipe, gradient: jax.Array, averages: SlowMomentumState
+) -> tuple[jax.Array, SlowMomentumState]:
+  """Replaces the momentum that a leaf's gradient enters by a slower one, as in MT-DAO.
+
+      g' = g + m_0.97 - m_0.9
+
+  Here m_b is the moving average of the gradient with decay b. The fresh gradient keeps the
+  slower momentum from oscillating.
+  """
+  # A guard may also discard the optimizer's state afterward.
+  finite = jnp.where(jnp.isfinite(gradient), gradient, 0).reshape(
+    averages.slow.shape
+  )
+  slow = optax.tree.update_moment(finite, averages.slow, recipe.slow_decay, 1)
+  usual = optax.tree.update_moment(
+    finite, averages.usual, recipe.usual_decay, 1
+  )
+  mixed = gradient + (slow - usual).reshape(gradient.shape)
+  return mixed.astype(gradient.dtype), SlowMomentumState(slow, usual)
+
+
+def _with_fading_residual(
+  state: stages.Nested, found: PyTree, recipe: Recipe
+) -> stages.Nested:
+  """Lets the residual of Muon's matrices decay.
+
+  In other leaves, such as embeddings, it also holds the steps of rare entries, and what must
+  be taken back from unused ones.
+  """
+  has_state = any(x.is_muon for x in jax.tree.leaves(found))
+
+  def fade(guess, residual):
+    is_muon = guess.is_muon if has_state else guess.is_matrix
+    return recipe.residual_decay * residual if is_muon else residual
+
+  return stages.map_residual(fade, found, state)
+
+
+def _with_changes(
+  state: LocalStepsState, params: PyTree, recipe: Recipe
+) -> LocalStepsState:
+  """Starts a round from the program's parameters, where it has changed them, as by loading."""
+  floats = leaves.communicated(params)
+  leaves.require_same_leaves(floats, state.anchor, 'anchor')
+  collectives.require_varying_like(params, state.anchor)
+
+  @shards.part_of_exchange
+  def adopt(anchor, x):
+    share = max(recipe.change_in_weights, 8 * float(jnp.finfo(x.dtype).eps))
+    rounding = jnp.where(state.round == 0, 0, share * jnp.abs(anchor).max())
+    return jnp.where(jnp.abs(x - anchor) > rounding, x, anchor)
+
+  def start(anchor):
+    return jax.tree.map(adopt, anchor, collectives.assume_equal(floats))
+
+  if offload.is_offloaded(state.anchor):
+    (anchor,) = offload.run_on_device(
+      state.step == 0, lambda x: (start(x),), (state.anchor,)
+    )
+    return state._replace(anchor=anchor)
+  return state._replace(anchor=run_if(state.step == 0, start, state.anchor))

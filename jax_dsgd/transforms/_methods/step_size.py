@@ -4,118 +4,98 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from jax_dsgd import collectives, compressors, exchange, ledger
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import probes
-from jax_dsgd.transforms._gradients.decay import decay_after
-from jax_dsgd.transforms._methods.delay import one_step_late
+from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
-_SAMPLES = 512  # entries whose signs a worker compares with its neighbor's
-_LARGE_LEAF = 2**14  # Larger leaves get no more samples: they may be frozen.
-_EQUAL_LEAVES = 4  # Each sampled leaf takes time to compile.
-_DECAY = 0.98
-_LARGEST_GAIN = 4.0
-_SIGNS = compressors.scaled_blocks(2, block=_SAMPLES)  # for -1, 0 and 1
+_signs = leaves.cached(lambda count: compressors.scaled_blocks(2, block=count))
 
 
 class AgreementState(NamedTuple):
-  """The state of `scale_by_disagreement`."""
+  """What the gain is measured from."""
 
   # The moving average of the share of opposite signs: 0.5 for independent steps
   disagreement: jax.Array
   bytes_sent: jax.Array  # see `ledger.bytes_sent`
 
 
-def with_gain(
-  optimizer: optax.GradientTransformation,
-  exchange: optax.GradientTransformation,
-  *,
+def init(params: PyTree) -> AgreementState:
+  """Returns the state of workers that agree."""
+  state = AgreementState(
+    disagreement=jnp.zeros((), jnp.float32), bytes_sent=ledger.new_meter()
+  )
+  return collectives.vary_like_any(state, params)
+
+
+def with_gain(steps: PyTree, guesses: PyTree, gain: Any) -> PyTree:
+  """Multiplies normalized steps by `gain`, and others by the user's constant, if any."""
+
+  def scale(u, guess):
+    factor = gain if guess.is_normalized else guess.gain
+    return u if factor is None else (factor * u).astype(u.dtype)
+
+  return jax.tree.map(scale, steps, guesses)
+
+
+def measured_gain(
+  steps: PyTree,
+  guesses: PyTree,
+  state: AgreementState,
   axis_name: str,
-  delay: int = 0,
-) -> optax.GradientTransformationExtraArgs:
-  """Chains an optimizer, `scale_by_disagreement` and an exchange, and then applies the decay."""
-  gain = scale_by_disagreement(optimizer, axis_name=axis_name)
-  scaled = optax.chain(gain, exchange)
-  if delay:
-    return one_step_late(optimizer, scaled, warn=False)
-  return decay_after(optimizer, scaled, axis_name=axis_name, warn=False)
+  recipe: Recipe,
+) -> tuple[jax.Array | None, AgreementState]:
+  """Returns the factor by which averaging will shorten normalized steps; None without any.
 
-
-def scale_by_disagreement(
-  optimizer: optax.GradientTransformation, *, axis_name: str
-) -> optax.GradientTransformationExtraArgs:
-  """Lengthens an optimizer's steps where averaging will shorten them.
-
-      u' = min(4, s^(-1/3)) u,   s = r + (1 - r) / W,   r = cos(pi q)
+      g = min(4, s^(-1/3)),   s = r + (1 - r) / W,   r = cos(pi q)
 
   Adam and Muon take steps of the same length on a noisy gradient as on the mean one,
   so the mean of W such steps with correlation r has s times the dense step's squared
-  norm. The full correction s^(-1/2) ends at a higher loss with gossip and top-k. The
-  share q of opposite signs is measured against one neighbor, on a sample of entries.
-  It is used from the next step on, so that the exchange does not wait for it.
-
-  The steps of an optimizer that does not normalize, such as SGD, stay as they are.
+  norm. The share q of opposite signs is measured against one neighbor, on a sample of
+  entries. It is used from the next step on, so that the exchange does not wait for it.
   """
+  workers = collectives.worker_count(axis_name)
+  normalized = jax.tree.map(
+    lambda u, guess: u if guess.is_normalized else None, steps, guesses
+  )
+  if workers == 1 or not jax.tree.leaves(normalized):
+    return None, state
 
-  def init(params):
-    state = AgreementState(
-      disagreement=jnp.zeros((), jnp.float32), bytes_sent=ledger.new_meter()
-    )
-    return collectives.vary_like_any(state, params)
+  # Compare signs where both workers move.
+  signs = _signs(recipe.samples)  # for -1, 0 and 1
+  own = jnp.sign(sample(normalized, recipe))
+  key = jax.random.key(0)
+  payload = signs.encode(key, own)
+  neighbors = np.roll(np.arange(workers), 1)
+  received = collectives.permute(payload, neighbors, axis_name)
+  products = own * signs.decode(received, leaves.shape_of(own), key)
+  compared = jnp.sum(products != 0)
+  change = jnp.sum(products < 0) / jnp.maximum(compared, 1) - state.disagreement
+  change = jnp.where(compared > 0, (1 - recipe.disagreement_decay) * change, 0)
+  message = ('collective-permute', ledger.payload_bytes(payload), workers)
+  new_state = AgreementState(
+    disagreement=state.disagreement + change.astype(jnp.float32),
+    bytes_sent=exchange.count_messages(state.bytes_sent, [message]),
+  )
 
-  def update(updates, state, params=None, **extra):
-    workers = collectives.worker_count(axis_name)
-    steps = leaves.communicated(updates, params)
-    like = updates if params is None else params
-    if workers == 1 or not jax.tree.leaves(steps):
-      return updates, state
-    if not probes.normalizes(optimizer, like, extra):
-      return updates, state
-
-    # Compare signs where both workers move.
-    own = jnp.sign(sample(steps))
-    key = jax.random.key(0)
-    payload = _SIGNS.encode(key, own)
-    neighbors = np.roll(np.arange(workers), 1)
-    received = collectives.permute(payload, neighbors, axis_name)
-    products = own * _SIGNS.decode(received, leaves.shape_of(own), key)
-    compared = jnp.sum(products != 0)
-    change = (
-      jnp.sum(products < 0) / jnp.maximum(compared, 1) - state.disagreement
-    )
-    nbytes = ledger.payload_bytes(payload)
-    new_state = AgreementState(
-      disagreement=state.disagreement
-      + jnp.where(compared > 0, (1 - _DECAY) * change, 0).astype(jnp.float32),
-      bytes_sent=exchange.count_messages(
-        state.bytes_sent, [('collective-permute', nbytes, workers)]
-      ),
-    )
-
-    correlation = jnp.maximum(jnp.cos(jnp.pi * state.disagreement), 0)
-    gain = (correlation + (1 - correlation) / workers) ** (-1 / 3)
-    gain = jnp.minimum(gain, _LARGEST_GAIN)
-    scaled = jax.tree.map(lambda u: (gain * u).astype(u.dtype), steps)
-    return leaves.merge(scaled, updates), new_state
-
-  return optax.GradientTransformationExtraArgs(init, update)
+  correlation = jnp.maximum(jnp.cos(jnp.pi * state.disagreement), 0)
+  gain = (correlation + (1 - correlation) / workers) ** -recipe.gain_exponent
+  return jnp.minimum(gain, recipe.largest_gain), new_state
 
 
-def sample(tree: PyTree) -> jax.Array:
-  """Returns about `_SAMPLES` entries of a tree, the same ones on all workers."""
+def sample(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
+  """Returns about `recipe.samples` entries of a tree, the same ones on all workers."""
   arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
   if not sum(x.size for x in arrays):
     return jnp.zeros(0, jnp.float32)
-  weights = _weights([x.shape for x in arrays])
-  counts = np.ceil(weights * min(_SAMPLES / weights.sum(), 1)).astype(int)
+  weights = _weights([x.shape for x in arrays], recipe)
+  counts = np.ceil(weights * min(recipe.samples / weights.sum(), 1)).astype(int)
   rng = np.random.default_rng(0)
   parts = []
   for x, count in zip(arrays, counts, strict=True):
@@ -130,13 +110,14 @@ def sample(tree: PyTree) -> jax.Array:
   return jnp.concatenate(parts)
 
 
-def _weights(shapes: Sequence[tuple[int, ...]]) -> np.ndarray:
+def _weights(shapes: Sequence[tuple[int, ...]], recipe: Recipe) -> np.ndarray:
   """Returns each leaf's share of the sample. Of equal large leaves, a few stand for all."""
-  weights = np.array([min(math.prod(x), _LARGE_LEAF) for x in shapes], float)
+  large, few = recipe.large_leaf, recipe.equal_leaves
+  weights = np.array([min(math.prod(x), large) for x in shapes], float)
   for shape in set(shapes):
     equal = np.flatnonzero([x == shape for x in shapes])
-    if math.prod(shape) > _LARGE_LEAF and len(equal) > _EQUAL_LEAVES:
-      chosen = np.linspace(0, len(equal) - 1, _EQUAL_LEAVES).astype(int)
+    if math.prod(shape) > large and len(equal) > few:
+      chosen = np.linspace(0, len(equal) - 1, few).astype(int)
       weights[equal] = 0
-      weights[equal[chosen]] = _LARGE_LEAF * len(equal) / _EQUAL_LEAVES
+      weights[equal[chosen]] = large * len(equal) / few
   return weights

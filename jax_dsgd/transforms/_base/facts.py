@@ -1,0 +1,366 @@
+"""What each value in the traced step of an optimizer is made of, found without running it.
+
+The length of a step follows from dimensional analysis. The gradient has degree 1, its
+square degree 2, and Adam's step degree 0. A clipping is taken to be inactive, and
+an epsilon to be negligible.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from jax.extend import core
+
+from jax_dsgd._internal import jaxprs
+
+# The sources of a value, as bits: what it depends on in any way.
+OWN = 1  # gradients or extra arguments, which differ between workers
+PARAMS = 2
+STATE = 4
+OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
+
+# Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
+GRADIENT = 16
+MOMENTUM = 32  # earlier gradients
+MATRIX = 64  # a product of the step with itself, as in Muon
+COUPLED = 128  # a penalty that has entered a momentum or a nonlinear function
+SETS = 256  # the step has met the parameters themselves, as in a projection
+WEIGHTS = 512  # the parameters, without a factor
+SCALED = 1024  # the parameters times a scalar
+UNEVEN = 2048  # a penalty that is not just such a multiple
+ADAPTIVE = 4096  # a penalty whose factor follows the size of the gradients
+STEP = GRADIENT | MOMENTUM
+_OF_PENALTY = WEIGHTS | SCALED | UNEVEN
+
+_LARGEST_EPSILON = (
+  1e-4  # A larger lower bound of a norm is a clipping threshold.
+)
+_SUMS = {'add', 'add_any', 'sub'}
+_MOVES = {
+  *'broadcast_in_dim convert_element_type copy expand_dims pvary reshape'.split(),
+  *'real reshard sharding_constraint slice split squeeze transpose unstack'.split(),
+}
+_LINEAR = {
+  *_SUMS,
+  *_MOVES,
+  *'all_gather all_to_all clamp concatenate conj dynamic_slice gather max min'.split(),
+  *'cumsum dynamic_update_slice neg pad psum psum_invariant reduce_precision'.split(),
+  *'rev scatter scatter-add scatter_add stack'.split(),
+}
+_NORMS = {'abs', 'argmax', 'reduce_max', 'reduce_min', 'reduce_sum'}
+_POWERS = {'square': 2, 'sqrt': 0.5, 'rsqrt': -0.5, 'cbrt': 1 / 3}
+_THRESHOLDS = {'lt', 'le', 'gt', 'ge'}
+_GUARDS = {'eq', 'ne', 'is_finite'}
+_PRODUCTS = {'mul', 'dot_general'}
+# The position of the result that has a degree; the others are orthonormal.
+_DECOMPOSITIONS = {'svd': 0, 'eigh': 1, 'qr': 1}
+
+
+class Fact(NamedTuple):
+  """What is known of a value.
+
+  Attributes:
+    value: the number in all its entries, if it is a constant.
+    sources: what it depends on.
+    degree: d, if c times the gradients give c^d times the value; None without gradients.
+    terms: what it holds.
+    decay: the sources of the penalty that was added to it, `UNEVEN` and `ADAPTIVE`; 0 if none.
+    leaves: as bits, the leaves whose gradient it holds.
+    rates: the shape of the constant factors of its step, such as a rate per layer.
+  """
+
+  value: float | None = None
+  sources: int = 0
+  degree: float | None = None
+  terms: int = 0
+  decay: int = 0
+  leaves: int = 0
+  rates: tuple[int, ...] = ()
+
+
+def of_variables(jaxpr: Any, inputs: Sequence[Fact]) -> dict[Any, Fact]:
+  """Returns the facts of a program's variables, from those of its inputs."""
+  known = dict(zip(jaxpr.invars, inputs, strict=True))
+  for eqn in jaxpr.eqns:
+    results = _of_equation(eqn, read(known, eqn.invars))
+    known.update(zip(eqn.outvars, results, strict=True))
+  return known
+
+
+def of_results(jaxpr: Any, inputs: Sequence[Fact]) -> list[Fact]:
+  """Returns the facts of a program's results."""
+  return read(of_variables(jaxpr, inputs), jaxpr.outvars)
+
+
+def read(known: dict[Any, Fact], atoms: Sequence[Any]) -> list[Fact]:
+  """Returns the facts of variables, constants and literals."""
+
+  def fact(atom):
+    if isinstance(atom, core.Var):
+      return known.get(atom, Fact())
+    is_real = np.ndim(atom.val) == 0 and np.isrealobj(atom.val)
+    return Fact(value=float(atom.val) if is_real else None)
+
+  return list(map(fact, atoms))
+
+
+def fixed_point(
+  step: Callable[[list[Fact]], Sequence[Fact]], carry: list[Fact]
+) -> list[Fact]:
+  """Returns what a state or the carry of a loop may hold after any number of steps."""
+  while True:
+    grown = [_join(x) for x in zip(carry, step(carry), strict=True)]
+    if grown == carry:
+      return carry
+    carry = grown
+
+
+def coupled(fact: Fact) -> Fact:
+  """Returns a fact whose penalty can no longer be told from its step."""
+  terms = fact.terms & ~_OF_PENALTY | (COUPLED if fact.decay else 0)
+  return fact._replace(terms=terms, decay=0)
+
+
+def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
+  """Returns which operand of a sum is a function of the parameters that joins a step."""
+  if eqn.primitive.name not in _SUMS:
+    return None
+  for i, (x, other) in enumerate((operands, operands[::-1])):
+    is_penalty = x.sources & PARAMS and not x.terms & STEP
+    is_step = other.terms & STEP or (x.terms and other.degree is not None)
+    if is_penalty and is_step and (x.terms or not x.degree):
+      return i
+  return None
+
+
+def _of_equation(eqn: Any, operands: list[Fact]) -> list[Fact]:
+  name = eqn.primitive.name
+  programs = [x.jaxpr for x in jaxprs.inner(eqn)]
+  if name in jaxprs.CALLS:
+    return of_results(jaxprs.called(eqn)[0], operands)
+  if name == 'cond':
+    branches = (of_results(x, operands[1:]) for x in programs)
+    return [_choice(operands[0], x) for x in zip(*branches, strict=True)]
+  if name in ('scan', 'while'):
+    return list(map(coupled, _of_loop(eqn, operands)))
+  if name in ('device_put', 'optimization_barrier'):
+    return operands
+  if name == 'shard_map':
+    return list(map(coupled, of_results(programs[0], operands)))
+  if name in _DECOMPOSITIONS:
+    fact = coupled(_join(operands))
+    unit = fact._replace(degree=fact.degree and 0, terms=0)
+    count = len(eqn.outvars)
+    return [fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)]
+  return [_of_primitive(eqn, operands)] * len(eqn.outvars)
+
+
+def _of_loop(eqn: Any, operands: list[Fact]) -> list[Fact]:
+  if eqn.primitive.name == 'scan':
+    body = next(jaxprs.inner(eqn)).jaxpr
+    constants, start, xs = jaxprs.scan_operands(eqn, operands)
+    decides = []
+  else:
+    body = jaxprs.while_programs(eqn)[1].jaxpr
+    decides, constants, start = jaxprs.while_operands(eqn, operands)
+    xs = []
+
+  def step(carry):
+    return of_results(body, constants + carry + xs)
+
+  carry = fixed_point(lambda carry: step(carry)[: len(carry)], start)
+  condition = Fact(sources=_join([Fact(), *decides]).sources)
+  results = carry + step(carry)[len(carry) :]
+  return [_choice(condition, [x]) for x in results]
+
+
+def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
+  name = eqn.primitive.name
+  if (value := _constant(name, [x.value for x in operands])) is not None:
+    return Fact(value=value)
+  if name == 'select_n':
+    condition, *cases = operands
+    is_guard = condition.sources & OWN and condition.degree is None
+    if eqn.invars[0].aval.size > 1 and not is_guard:
+      condition = condition._replace(sources=condition.sources | UNEVEN)
+    return _choice(condition, cases)
+
+  fact = _join(operands or [Fact()])._replace(value=None)
+  degree = _degree(eqn, operands)
+  if degree == 'unknown':
+    fact, degree = fact._replace(sources=fact.sources | OPAQUE), 0
+  if (i := penalty_in(eqn, operands)) is not None:
+    return _with_penalty(operands[1 - i], operands[i])
+  fact = fact._replace(degree=degree)
+
+  if name in _LINEAR or (name == 'integer_pow' and eqn.params['y'] == 1):
+    if name in ('max', 'min') and fact.decay:
+      fact = fact._replace(decay=fact.decay | OWN)
+    keeps_shape = eqn.outvars[0].aval.shape == eqn.invars[0].aval.shape
+    return fact if keeps_shape or name in _SUMS else fact._replace(rates=())
+  if _is_magnitude(eqn):
+    return Fact(sources=fact.sources, degree=degree)
+  if name in ('mul', 'div'):
+    return _product(eqn, operands, fact)
+  fact = coupled(fact)
+  if name == 'dot_general' and all(x.terms & STEP for x in operands):
+    fact = fact._replace(terms=fact.terms | MATRIX)
+  return fact
+
+
+def _with_penalty(step: Fact, penalty: Fact) -> Fact:
+  sets = SETS if penalty.terms & WEIGHTS else 0
+  uneven = 0 if penalty.terms == SCALED else UNEVEN
+  return step._replace(
+    sources=step.sources | penalty.sources,
+    terms=(step.terms or GRADIENT) | sets,
+    decay=step.decay | penalty.sources | uneven | _adaptive(penalty),
+  )
+
+
+def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
+  """Returns the fact of a step or a penalty times a factor."""
+  is_swapped = eqn.primitive.name == 'mul' and (
+    (operands[1].terms & STEP, operands[1].terms)
+    > (operands[0].terms & STEP, operands[0].terms)
+  )
+  x, factor = operands[:: -1 if is_swapped else 1]
+  shape = eqn.invars[not is_swapped].aval.shape
+  uneven = UNEVEN if np.prod(shape) > 1 or factor.terms else 0
+  if eqn.primitive.name == 'mul' and factor.terms & STEP:
+    return coupled(fact)
+  result = x._replace(value=None, sources=fact.sources, degree=fact.degree)
+  if not x.terms & STEP:
+    return result._replace(terms=x.terms and x.terms & UNEVEN | SCALED | uneven)
+  is_rate = factor.degree is None and np.prod(shape) > 1
+  return result._replace(
+    decay=x.decay and x.decay | factor.sources | uneven | _adaptive(factor),
+    rates=_broadcast([x.rates, shape]) if is_rate else x.rates,
+  )
+
+
+def _adaptive(factor: Fact) -> int:
+  return 0 if factor.degree is None else ADAPTIVE
+
+
+def _choice(condition: Fact, cases: Sequence[Fact]) -> Fact:
+  """Returns the fact of one of several values."""
+  fact = _join(cases)
+  if fact.value is not None:
+    return fact
+  if condition.degree is not None:  # The case below a threshold keeps most.
+    degrees = [x.degree or 0 for x in cases if x.value != 0]
+    fact = fact._replace(degree=max(degrees))
+    if not all(x.decay & ADAPTIVE for x in cases if x.decay):
+      fact = fact._replace(decay=fact.decay & ~ADAPTIVE)
+  return fact._replace(
+    sources=fact.sources | condition.sources & ~UNEVEN,
+    decay=fact.decay and fact.decay | condition.sources,
+  )
+
+
+def _join(facts: Sequence[Fact]) -> Fact:
+  """Returns the fact of a sum. For small gradients, the lowest degree dominates."""
+  if len(facts) == 1:
+    return facts[0]
+  values, sources, degrees, terms, decays, leaves, rates = zip(
+    *facts, strict=True
+  )
+  all_terms = _union(terms)
+  if all_terms & STEP:
+    all_terms = all_terms & ~_OF_PENALTY | (SETS if all_terms & WEIGHTS else 0)
+  elif len(set(terms)) > 1:
+    all_terms |= UNEVEN
+  degree = min((x for x in degrees if x is not None), default=None)
+  return Fact(
+    value=values[0] if len(set(values)) == 1 else None,
+    sources=_union(sources),
+    degree=degree and max(round(8 * degree) / 8, -8),  # So that loops end
+    terms=all_terms,
+    decay=_union(decays),
+    leaves=_union(leaves),
+    rates=_broadcast(rates),
+  )
+
+
+def _constant(name: str, values: list[Any]) -> float | None:
+  """Returns the value of a result, as far as zeros and thresholds need it."""
+  if (name in _PRODUCTS and 0 in values) or (name == 'div' and values[0] == 0):
+    return 0.0
+  if None in values or not values:
+    return None
+  if name in _MOVES:
+    return values[0]
+  if name in ('max', 'min'):
+    return {'max': max, 'min': min}[name](values)
+  keeps_zero = name in (
+    *_LINEAR,
+    *_NORMS,
+    'integer_pow',
+    'square',
+    'sqrt',
+    'sign',
+  )
+  return 0.0 if keeps_zero and not any(values) else None
+
+
+def _degree(eqn: Any, operands: list[Fact]) -> Any:
+  """Returns the degree of a result: None, a number or 'unknown'."""
+  name = eqn.primitive.name
+  known = [x.degree for x in operands if x.degree is not None]
+  if not known or name in _GUARDS:
+    return None
+  first, *others = (x.degree or 0 for x in operands)
+  exponent = eqn.params.get('y', _POWERS.get(name))
+  if name == 'pow':
+    exponent = operands[1].value
+  if exponent is not None:
+    return first * exponent
+  if name in _PRODUCTS:
+    return first + others[0]
+  if name in ('div', 'atan2'):
+    return first - others[0]
+  if name in ('sign', *_THRESHOLDS) or _is_at_threshold(name, operands):
+    return 0
+  if name in _SUMS and not any(x.terms & STEP for x in operands):
+    return max(known)  # The other term is an epsilon, such as Prodigy's.
+  is_known = name in (*_LINEAR, *_NORMS, 'stop_gradient') or not any(known)
+  return min(known) if is_known else 'unknown'
+
+
+def _is_at_threshold(name: str, operands: list[Fact]) -> bool:
+  """Whether max(norm, c) or min(c / norm, 1) is its constant for a small gradient."""
+  if name not in ('max', 'min'):
+    return False
+  limit, x = sorted(operands, key=lambda x: x.degree is not None)
+  if limit.degree is not None or not x.degree or x.terms & STEP:
+    return False
+  if name == 'min':
+    return x.degree < 0
+  is_small = limit.value is not None and limit.value <= _LARGEST_EPSILON
+  return x.degree > 0 and not is_small and not limit.sources & STATE
+
+
+def _is_magnitude(eqn: Any) -> bool:
+  """Whether a result has lost the signs or the entries of its operands."""
+  name = eqn.primitive.name
+  if name == 'integer_pow':
+    return eqn.params['y'] % 2 == 0
+  if name in _PRODUCTS:
+    is_inner = name == 'dot_general' and not eqn.outvars[0].aval.shape
+    return is_inner or (name == 'mul' and eqn.invars[0] is eqn.invars[1])
+  return name in (*_NORMS, *_POWERS, *_THRESHOLDS, *_GUARDS, 'pow')
+
+
+def _broadcast(shapes: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
+  shapes = [x for x in shapes if x]
+  longest = [x for x in shapes if len(x) == max(map(len, shapes))]
+  return tuple(map(max, zip(*longest, strict=True)))
+
+
+def _union(bits: Iterable[int]) -> int:
+  return functools.reduce(operator.or_, bits)

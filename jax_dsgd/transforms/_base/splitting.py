@@ -1,0 +1,154 @@
+"""Runs the traced step of an optimizer, and follows its penalties to the updates.
+
+A penalty, such as weight decay, is a function of the parameters that is added to a step.
+Its part in later values is found with all their factors held fixed, so it has the
+optimizer's own mask and schedule.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jax_dsgd._internal import jaxprs
+from jax_dsgd.transforms._base import facts
+from jax_dsgd.transforms._base.facts import Fact
+
+# From a leaf's gradient and memory to new ones
+Correct = Callable[[jax.Array, Any], tuple[jax.Array, Any]]
+# Values, the penalty in each or None, and the memory of each leaf
+Results = tuple[list[Any], list[Any], Any]
+
+_LINEAR_STEPS = (
+  'mul',
+  'integer_pow',
+  'convert_element_type',
+  'reshape',
+  'pvary',
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+  """Evaluates programs. `correct` changes each gradient where it enters a momentum."""
+
+  correct: Correct | None
+
+  def program(
+    self,
+    closed: Any,
+    inputs: Sequence[Fact],
+    args: Sequence[Any],
+    penalties: Sequence[Any],
+    memory: Any,
+  ) -> Results:
+    """Evaluates a program whose arguments have the facts `inputs`."""
+    jaxpr = closed.jaxpr
+    known = facts.of_variables(jaxpr, inputs)
+    values = jaxprs.bound(closed, args)
+    parts = dict(zip(jaxpr.invars, penalties, strict=True))
+    entering = _entering_momenta(jaxpr, known) if self.correct else {}
+
+    def parts_of(atoms):
+      return [parts.get(v) if jaxprs.variables([v]) else None for v in atoms]
+
+    for eqn in jaxpr.eqns:
+      for v in jaxprs.variables(eqn.invars):
+        if self.correct and v in entering:
+          i, memory = entering.pop(v), list(memory)
+          values[v], memory[i] = self.correct(values[v], memory[i])
+      results, new_parts, memory = self._equation(
+        eqn,
+        known,
+        jaxprs.read(values, eqn.invars),
+        parts_of(eqn.invars),
+        memory,
+      )
+      values.update(zip(eqn.outvars, results, strict=True))
+      parts.update(zip(eqn.outvars, new_parts, strict=True))
+    return jaxprs.read(values, jaxpr.outvars), parts_of(jaxpr.outvars), memory
+
+  def _equation(
+    self,
+    eqn: Any,
+    known: dict[Any, Fact],
+    args: list[Any],
+    parts: list[Any],
+    memory: Any,
+  ) -> Results:
+    operands = facts.read(known, eqn.invars)
+    has_penalty = [bool(x.decay) for x in facts.read(known, eqn.outvars)]
+    may_correct = self.correct and any(
+      x.terms & facts.STEP == facts.MOMENTUM for x in operands
+    )
+    name = eqn.primitive.name
+    if name in jaxprs.CALLS and (any(has_penalty) or may_correct):
+      closed = next(jaxprs.inner(eqn))
+      return self.program(closed, operands, args, parts, memory)
+    if name == 'cond' and (any(has_penalty) or may_correct):
+      branches = [
+        functools.partial(self._branch, closed, operands[1:], has_penalty)
+        for closed in jaxprs.inner(eqn)
+      ]
+      return jax.lax.switch(args[0], branches, args[1:], parts[1:], memory)
+    if not any(has_penalty):
+      return jaxprs.evaluate(eqn, args), [None] * len(has_penalty), memory
+
+    if (i := facts.penalty_in(eqn, operands)) is not None:
+      parts[i] = args[i]
+    moving = {i: x for i, x in enumerate(parts) if x is not None}
+
+    def apply(changed):
+      return jaxprs.evaluate(eqn, [changed.get(*x) for x in enumerate(args)])
+
+    primals = {i: args[i] for i in moving}
+    return *jax.jvp(apply, (primals,), (moving,)), memory
+
+  def _branch(
+    self,
+    closed: Any,
+    inputs: Sequence[Fact],
+    has_penalty: Sequence[bool],
+    *args: Any,
+  ) -> Results:
+    """Evaluates a branch, with a penalty of zero where only another branch has one."""
+    results, parts, memory = self.program(closed, inputs, *args)
+    parts = [
+      jnp.zeros_like(x) if part is None and is_wanted else part
+      for x, part, is_wanted in zip(results, parts, has_penalty, strict=True)
+    ]
+    return results, parts, memory
+
+
+def _entering_momenta(jaxpr: Any, known: dict[Any, Fact]) -> dict[Any, int]:
+  """Returns the gradients that are added to a momentum, and the index of their leaves.
+
+  Of a gradient and its constant multiples the earliest counts, so that Adam's second moment
+  and Nesterov's term see the same one.
+  """
+  made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
+
+  def earliest(v):
+    eqn = made_by.get(v)
+    if eqn is None or eqn.primitive.name not in _LINEAR_STEPS:
+      return v
+    operands = zip(eqn.invars, facts.read(known, eqn.invars), strict=True)
+    moving = [x for x, fact in operands if fact.degree is not None]
+    is_linear = len(moving) == 1 and eqn.params.get('y', 1) == 1
+    return earliest(moving[0]) if is_linear else v
+
+  found = {}
+  for eqn in jaxpr.eqns:
+    if eqn.primitive.name not in ('add', 'sub'):
+      continue
+    kinds = [x.terms & facts.STEP for x in facts.read(known, eqn.invars)]
+    if sorted(kinds) == [facts.GRADIENT, facts.MOMENTUM]:
+      v = earliest(eqn.invars[kinds.index(facts.GRADIENT)])
+      if known[v].leaves.bit_count() == 1:
+        found.setdefault(known[v].leaves.bit_length() - 1, v)
+  return {v: i for i, v in found.items()}

@@ -1,0 +1,192 @@
+"""Shows what the five methods take an optimizer to do, and warns where they cannot be right."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import probes
+from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd.transforms._gradients.decay import INSEPARABLE
+
+# 'auto', 'normalized' or a number; a prefix of the parameters' tree with these; or a
+# function from the parameters to such a tree
+Gain = PyTree | Callable[[PyTree], PyTree]
+
+_STEPS = {True: 'normalized', False: 'linear', None: 'unknown'}
+_DECAYS = {
+  'none': 'none',
+  'decoupled': 'decoupled',
+  'own': "decoupled, at each worker's rate",
+  'coupled': 'coupled',
+  'sets': 'sets the parameters',
+}
+
+
+def describe_optimizer(
+  optimizer: optax.GradientTransformation, params: PyTree, **extra: Any
+) -> str:
+  """Lists what the five methods take an optimizer to do with each leaf.
+
+  A frozen leaf is not sent. A normalized step gets the gain, which `gain=` overrules.
+  Decoupled decay is applied after the exchange. If any leaf counts as Muon, `local_steps`
+  takes Muon's outer settings, which `outer=` overrules. The optimizer is traced, and not run.
+
+  Args:
+    optimizer: what you would pass to a method.
+    params: the parameters, or their shapes.
+    extra: further arguments that its `update` needs, such as `value=0.0`.
+
+  Returns:
+    A table with one line per leaf.
+
+  >>> params = {'base': jnp.ones((4, 4)), 'head': jnp.ones((4, 2)), 'bias': jnp.ones(2)}
+  >>> by_leaf = {'base': optax.set_to_zero(), 'head': optax.adamw(0.1), 'bias': optax.sgd(0.1)}
+  >>> print(describe_optimizer(optax.partition(by_leaf, {x: x for x in params}), params))
+  leaf  step        momentum  Muon  decay
+  base  frozen      no        no    none
+  bias  linear      no        no    none
+  head  normalized  yes       no    decoupled
+  """
+  checks.transform('describe_optimizer: optimizer', optimizer)
+  rows: list[tuple[str, ...]] = [('leaf', 'step', 'momentum', 'Muon', 'decay')]
+
+  def trace(arrays):
+    model = leaves.merge(arrays, params)
+    # A constant 0 could make a step vanish.
+    named = jax.tree.map(
+      lambda x: np.float32(x) if isinstance(x, float) else x, extra
+    )
+    traced = probes.Traced(
+      optimizer, model, optimizer.init(model), model, named
+    )
+    for path, x in jax.tree.leaves_with_path(traced.guesses):
+      step = 'frozen' if x.is_frozen else _STEPS[x.is_normalized]
+      flags = ('yes' if flag else 'no' for flag in (x.has_momentum, x.is_muon))
+      rows.append((leaves.leaf_name(path), step, *flags, _DECAYS[x.decay]))
+
+  jax.eval_shape(trace, leaves.arrays(params))
+  widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+  return '\n'.join('  '.join(map(str.ljust, x, widths)).rstrip() for x in rows)
+
+
+def counts(guesses: PyTree) -> dict[str, int]:
+  """Returns how many leaves are of each kind, for `audit`."""
+  found = jax.tree.leaves(guesses)
+  return {
+    'leaves': len(found),
+    'frozen': sum(x.is_frozen for x in found),
+    'normalized': sum(bool(x.is_normalized) for x in found),
+    'decayed': sum(x.decay not in ('none', 'sets') for x in found),
+    'Muon': sum(x.is_muon for x in found),
+  }
+
+
+def trained(tree: PyTree, guesses: PyTree) -> PyTree:
+  """Returns the communicated leaves that are not frozen; None elsewhere."""
+  moving = jax.tree.map(lambda x: None if x.is_frozen else x, guesses)
+  return leaves.pruned(tree, moving)
+
+
+def check_gain(name: str, gain: Gain) -> None:
+  """Refuses a gain that is no positive number and none of the two words."""
+  where = f'{name}: gain'
+  for x in () if callable(gain) else jax.tree.leaves(gain, lambda x: x is None):
+    if isinstance(x, str):
+      checks.choice(where, x, ('auto', 'normalized'))
+    else:
+      checks.number(where, x, above=0)
+
+
+def overruled(name: str, guesses: PyTree, gain: Gain, like: PyTree) -> PyTree:
+  """Returns the guesses with the user's `gain`, for parameters like these."""
+  if callable(gain):
+    gain = gain(like)
+    check_gain(name, gain)
+
+  def overrule(choice, guess):
+    if not isinstance(choice, str):
+      return dataclasses.replace(guess, is_normalized=False, gain=choice)
+    if choice == 'normalized' and not guess.is_frozen:
+      return dataclasses.replace(guess, is_normalized=True)
+    return guess
+
+  def overrule_all(choice, subtree):
+    return jax.tree.map(lambda guess: overrule(choice, guess), subtree)
+
+  try:
+    return jax.tree.map(overrule_all, gain, guesses)
+  except ValueError as error:
+    raise ValueError(
+      f"{name}: gain must be a prefix of the parameters' tree, got {checks.brief(gain)}"
+    ) from error
+
+
+def rates_of(guess: Guess, shape: tuple[int, ...]) -> tuple[int, ...]:
+  """Returns the shape of a leaf's learning rate; () if its sizes would outweigh the votes."""
+  is_small = math.prod(guess.rates) <= max(math.prod(shape) // 32, 64)
+  return guess.rates if is_small and len(guess.rates) == len(shape) else ()
+
+
+def warn_of_doubts(
+  name: str, guesses: PyTree, steps: PyTree, *, is_vote: bool
+) -> None:
+  """Warns once of each reason for which a method cannot follow the dense optimizer."""
+  first_leaf = {}
+  for (path, guess), x in zip(
+    jax.tree.leaves_with_path(guesses), jax.tree.leaves(steps), strict=True
+  ):
+    for doubt in () if guess.is_frozen else _doubts(guess, x, is_vote):
+      first_leaf.setdefault(doubt, leaves.leaf_name(path))
+  for doubt, leaf in first_leaf.items():
+    place = f' in leaf {leaf!r},' if leaf else ''
+    warnings.warn(f"{name}:{place} the optimizer's {doubt}", stacklevel=3)
+
+
+def _doubts(guess: Guess, step: jax.Array, is_vote: bool) -> Iterator[str]:
+  if guess.decay == 'sets':
+    yield (
+      'update sets the parameters to a point of its own, which an exchange of steps does not '
+      'keep; put a projection after the method, and schedule_free around it. Otherwise average '
+      'the gradients before the optimizer, as transforms.compressed_mean can'
+    )
+    return
+  if guess.is_normalized is None:
+    yield (
+      'step is a function of the gradient whose length is not understood; pass '
+      "gain='normalized' if it does not grow with the gradient, as in Adam, or else gain=1"
+    )
+  if guess.decay == 'own' and guess.is_adaptive:
+    yield (
+      'weight decay cannot be separated from a rate that follows the gradients, which is not '
+      "the dense rate on one worker's batch; set it to 0, and chain a decay after the optimizer"
+    )
+  if not is_vote:
+    if guess.decay == 'coupled' and guess.is_normalized:
+      yield (
+        'penalty on the parameters enters its momentum or its normalization, so the gain makes '
+        'it stronger than in dense training; use decoupled decay, as adamw does, or pass gain=1'
+      )
+    return
+  is_uneven = guess.decay == 'own' and not (guess.is_plain or guess.is_adaptive)
+  if guess.decay == 'coupled' or is_uneven:
+    yield INSEPARABLE
+  if not guess.has_momentum:
+    yield (
+      'step has no momentum, so the vote follows the median of noisy steps and may diverge; '
+      'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
+    )
+  if guess.rates != rates_of(guess, jnp.shape(step)):
+    yield (
+      'step has a factor per entry, which a vote erases; chain that factor after the method'
+    )

@@ -1,0 +1,105 @@
+"""The constants of the five methods. Most were chosen on the leaderboard's GPT."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+import math
+from collections.abc import Iterator
+from typing import Any
+
+
+@dataclasses.dataclass(frozen=True)
+class Recipe:
+  """Each constant, below its reason."""
+
+  # The gain. The full correction, 1 / 2, ends at a higher loss with gossip and top-k.
+  gain_exponent: float = 1 / 3
+  # That of 64 workers. Beyond, a step would rest on a tiny measured correlation.
+  largest_gain: float = 4.0
+  # It averages the noise of the sample over 50 steps.
+  disagreement_decay: float = 0.98
+
+  # The sample of the gain and the drift. Its signs take 132 bytes.
+  samples: int = 512
+  # A larger leaf gets no more samples, since it may be a mostly unused table.
+  large_leaf: int = 2**14
+  # So many large leaves of one shape stand for all, since each takes time to compile.
+  equal_leaves: int = 4
+  # In steps. A momentum forgets its noise within a window.
+  drift_window: int = 96
+
+  # Signs. With this multiple of the mean magnitude they pass a Gaussian vector whole.
+  sign_scale: float = math.pi / 2
+  # Such signs delay nothing, so the residual holds only noise. A release of 1 diverges.
+  release: float = 0.3
+
+  # Top-k. Smaller leaves are biases and scales, of which 1 % would be one entry.
+  sparse_from: int = 4096
+  # The positions take 10 bits, so fewer bits per value would save little.
+  sparse_bits: int = 4
+
+  # The vote. Below this share of a leaf's step, a momentum only echoes an old gradient.
+  abstain_below: float = 0.1
+  # Random sums that give the length of SGD's mean step, within about 20 %.
+  sketch_size: int = 16
+
+  # Gossip. A ring of W workers needs about W^2 / 13 steps to mix.
+  largest_ring: int = 8
+  # Beyond it, an expander of this degree needs at most 9.
+  expander_degree: int = 4
+
+  # `non_iid`. The dual variable must be slower than a momentum.
+  dual_gain: float = 0.015
+  # In top-k an entry waits 1 / fraction steps, and it must be slower than that too.
+  dual_gain_per_fraction: float = 0.3
+  # By period. In long rounds it gathers more noise than it removes bias.
+  round_dual_gains: tuple[tuple[int, float], ...] = ((8, 0.12), (36, 0.05))
+  # Its scale fades beyond a residual of least_lag + dual_lag / gain steps. Signs have 7 to 13.
+  least_lag: float = 4.0
+  dual_lag: float = 0.3
+
+  # Local steps. The settings are measured at these periods, and constant beyond them.
+  short_period: int = 8
+  long_period: int = 36
+  # Workers drift further apart in a longer round, so its steps are shorter.
+  damping_exponent: float = 0.3
+  # With Muon's outer settings, AdamW overshoots in the first rounds and does not recover.
+  outer_learning_rate: float = 0.4
+  outer_momentum: float = 0.75
+  # What Muon's outer optimizer multiplies by over time, near W^(1/3) for eight workers
+  muon_outer_gain: float = 1.85
+  # In a longer round, more of Muon's outer step comes from momentum.
+  muon_rate_exponent: float = 0.2
+  # A worker's small batch needs a longer average than Muon's usual one.
+  slow_decay: float = 0.97
+  usual_decay: float = 0.9
+  # Per round. The steps of Muon's matrices are dense, so their residual holds only noise.
+  residual_decay: float = 0.7
+
+  # The program's own changes. With `delay`, no exchange moves an entry so many steps.
+  change_in_steps: float = 6.0
+  # Whole signs overshoot where all workers agree, so the anchor follows in parts.
+  change_release: float = 0.25
+  # Without a step to compare with: no rounding changes this share of a leaf's largest weight.
+  change_in_weights: float = 0.01
+
+
+DEFAULT = Recipe()
+current = contextvars.ContextVar('recipe', default=DEFAULT)
+
+
+@contextlib.contextmanager
+def varied(**changes: Any) -> Iterator[None]:
+  """Lets an experiment build methods with other constants.
+
+  >>> with varied(release=0.6):
+  ...   current.get().release
+  0.6
+  """
+  token = current.set(dataclasses.replace(current.get(), **changes))
+  try:
+    yield
+  finally:
+    current.reset(token)

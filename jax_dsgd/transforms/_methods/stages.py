@@ -1,0 +1,249 @@
+"""The stages of the five methods, in their order.
+
+    1  correct the gradient      with `non_iid`
+    2  run the optimizer         without its decay
+    3  apply the gain            see `step_size`
+    4  exchange the steps        of the leaves that are not frozen
+    5  add the decay
+
+`every_step`, `delay` and `rounds` each run them in one function.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jax_dsgd import collectives, exchange
+from jax_dsgd._internal import checks, leaves, notes, shards
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base import probes
+from jax_dsgd.transforms._gradients import bias
+from jax_dsgd.transforms._methods import drift, guesses, step_size
+from jax_dsgd.transforms._methods.exchanges import OwnedState
+from jax_dsgd.transforms._methods.recipe import Recipe
+
+# The state of stage 4: [BiasState around] DriftState around OwnedState
+Nested = bias.BiasState | drift.DriftState
+
+
+@dataclasses.dataclass(frozen=True)
+class Method:
+  """What one of the five calls has chosen.
+
+  Attributes:
+    name: that of the call.
+    optimizer: the user's.
+    exchange: from `exchanges` or `vote`.
+    axis_name: the workers' axis.
+    gain: the user's.
+    recipe: the constants.
+    non_iid: whether there is a dual variable.
+    dual_gain: its step size.
+    period: the steps per exchange.
+  """
+
+  name: str
+  optimizer: optax.GradientTransformation
+  exchange: optax.GradientTransformationExtraArgs
+  axis_name: str
+  gain: guesses.Gain
+  recipe: Recipe
+  non_iid: bool = False
+  dual_gain: float = 0.0
+  period: int = 1
+
+  def __post_init__(self):
+    checks.transform(f'{self.name}: optimizer', self.optimizer)
+    checks.instance(
+      f'{self.name}: non_iid', self.non_iid, bool, 'True or False'
+    )
+    guesses.check_gain(self.name, self.gain)
+
+  @property
+  def is_vote(self) -> bool:
+    """Whether the exchange is a vote, which chooses the length of its steps itself."""
+    return self.name == 'sign_momentum'
+
+  def init_exchange(self, params: PyTree) -> Nested:
+    """Returns the state of stage 4."""
+    state = drift.init(params, self.exchange.init(params), self.recipe)
+    return bias.init(params, state) if self.non_iid else state
+
+  def correct(
+    self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
+  ) -> tuple[PyTree, bias.Sizes | None]:
+    """Stage 1: adds the dual variable to the gradient."""
+    if not self.non_iid:
+      return grads, None
+    return bias.correct(
+      state,
+      grads,
+      params,
+      extra,
+      self.axis_name,
+      anticipate=self.name != 'local_steps',
+      is_gossip=self.name == 'gossip',
+    )
+
+  def trace(
+    self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
+  ) -> probes.Traced:
+    """Stage 2: traces the optimizer, whose `step` then runs it."""
+    traced = probes.Traced(self.optimizer, grads, state, params, extra)
+    like = grads if params is None else params
+    traced.guesses = guesses.overruled(
+      self.name, traced.guesses, self.gain, like
+    )
+    if collectives.worker_count(self.axis_name) > 1:
+      floats = leaves.pruned(like, traced.guesses)
+      guesses.warn_of_doubts(
+        self.name, traced.guesses, floats, is_vote=self.is_vote
+      )
+    return traced
+
+  def with_gain(
+    self, steps: PyTree, found: PyTree, state: Any
+  ) -> tuple[PyTree, Any]:
+    """Stage 3: lengthens the steps that averaging will shorten."""
+    gain = None
+    if not self.is_vote:
+      gain, state = step_size.measured_gain(
+        steps, found, state, self.axis_name, self.recipe
+      )
+    return step_size.with_gain(steps, found, gain), state
+
+  def send(
+    self,
+    steps: PyTree,
+    found: PyTree,
+    state: Nested,
+    params: PyTree,
+    sizes: Any,
+    extra: dict[str, Any],
+  ) -> tuple[PyTree, Nested]:
+    """Stage 4: exchanges the steps, and records how the result differs from them."""
+    own = guesses.trained(steps, found)
+    if not jax.tree.leaves(own):
+      return steps, state
+    old = owned(state)
+    memory = old.exchange.memory
+    if memory:
+      memory = memory._make(leaves.pruned(x, own) for x in memory)
+    result, new = self.exchange.update(
+      own,
+      old._replace(exchange=old.exchange._replace(memory=memory)),
+      None if params is None else leaves.pruned(params, own),
+      guesses=guesses.trained(found, found),
+      **extra,
+    )
+    new = leaves.merge(new, old)
+
+    with notes.counts(notes.LEAVES, guesses.counts(found)):
+      measured = drift.measure(
+        _drift(state), own, result, self.period, self.recipe
+      )
+    if isinstance(state, bias.BiasState):
+      lag = self.recipe.least_lag + self.recipe.dual_lag / self.dual_gain
+      state = bias.ascend(
+        state,
+        own,
+        result,
+        (old, new),
+        sizes,
+        self.dual_gain,
+        lag,
+        self.axis_name,
+      )._replace(exchange=measured)
+    else:
+      state = measured
+    return leaves.merge(result, steps), with_owned(state, new)
+
+  def shared_decay(
+    self, decay: PyTree, found: PyTree, state: Nested, params: PyTree
+  ) -> tuple[PyTree, PyTree, Nested]:
+    """For stage 5, splits a decay into what all workers add, and a rest for the exchange.
+
+    Under a guard or a plateau schedule, the rate of the decay may differ between workers. All
+    then take the mean rate, which costs an all-reduce of one number per leaf.
+    """
+    own = jax.tree.map(
+      lambda guess, d: d if guess.decay == 'own' else None, found, decay
+    )
+    no_rest = jax.tree.map(lambda _: None, found)
+    if (
+      not jax.tree.leaves(own) or collectives.worker_count(self.axis_name) == 1
+    ):
+      return decay, no_rest, state
+    weights = leaves.at_least_float32(leaves.pruned(params, own))
+    rates = jax.tree.map(_rate, own, weights)
+    means = collectives.mean(rates, self.axis_name)
+
+    def multiple(d, rate, x):
+      return (rate * x).astype(d.dtype)
+
+    def rest(guess, d, plain):
+      return None if plain is None or guess.is_plain else d - plain
+
+    plain = jax.tree.map(multiple, own, rates, weights)
+    inner = owned(state).exchange
+    meter = exchange.count_all_reduce(inner.bytes_sent, rates, self.axis_name)
+    counted = owned(state)._replace(exchange=inner._replace(bytes_sent=meter))
+    return (
+      leaves.merge(jax.tree.map(multiple, own, means, weights), decay),
+      jax.tree.map(rest, found, own, plain),
+      with_owned(state, counted),
+    )
+
+  def pack(self, agreement: Any, state: Nested) -> Any:
+    """Returns the states of stages 3 and 4 as they are stored."""
+    return state if self.is_vote else (agreement, state)
+
+  def unpack(self, stored: Any) -> tuple[Any, Nested]:
+    """Undoes `pack`."""
+    return (None, stored) if self.is_vote else stored
+
+
+def owned(state: Nested) -> OwnedState:
+  """Returns the state of the exchange itself."""
+  return _drift(state).exchange
+
+
+def with_owned(state: Nested, new: OwnedState) -> Nested:
+  """Replaces the state of the exchange itself."""
+  measured = _drift(state)._replace(exchange=new)
+  if isinstance(state, bias.BiasState):
+    return state._replace(exchange=measured)
+  return measured
+
+
+def map_residual(
+  function: Callable[..., Any], tree: PyTree, state: Nested
+) -> Nested:
+  """Replaces each leaf e of the residual, if there is one, by `function(leaf of tree, e)`."""
+  old = owned(state)
+  memory = old.exchange.memory
+  if not memory:
+    return state
+  memory = memory._replace(
+    residual=jax.tree.map(function, tree, memory.residual)
+  )
+  return with_owned(
+    state, old._replace(exchange=old.exchange._replace(memory=memory))
+  )
+
+
+def _drift(state: Nested) -> drift.DriftState:
+  return state.exchange if isinstance(state, bias.BiasState) else state
+
+
+@shards.part_of_exchange
+def _rate(decay: jax.Array, weights: jax.Array) -> jax.Array:
+  """Returns the multiple of the weights that is nearest to a decay."""
+  squares = jnp.sum(weights**2)
+  return jnp.sum(decay * weights) / jnp.where(squares > 0, squares, 1)
