@@ -46,6 +46,8 @@ CI = (
   'jax_dsgd/transforms/_methods/',
   'tests/transforms/methods_test.py',
   'tests/laws/methods_test.py',
+  'tests/transforms/guesses_test.py',
+  'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',

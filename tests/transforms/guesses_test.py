@@ -1,0 +1,289 @@
+"""What the five methods do with each kind of leaf, and the arguments that overrule them."""
+
+import dataclasses
+import pathlib
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from jax_dsgd import compressors, ledger, runtime, topologies, transforms
+from jax_dsgd.transforms._methods import recipe
+from tests.laws.methods_test import (
+  AXIS,
+  METHODS,
+  dense,
+  every_method,
+  noisy,
+  trace_step,
+  trained,
+)
+from tests.laws.optimizers_test import VARIANTS, exact, variant
+
+ADAM = optax.adam(0.01)
+SGD = optax.sgd(0.001, momentum=0.9)
+PAIR = {'a': jnp.zeros(256), 'b': jnp.zeros(256)}
+
+
+def by_leaf(**optimizers):
+  return optax.partition(optimizers, lambda x: {k: k for k in x})
+
+
+def mostly_noise(params, worker, step):
+  noise = noisy(optax.tree.ones_like(params), worker, step)
+  return jax.tree.map(lambda x: 20 * x - 1, noise)
+
+
+def moved(tx, params=PAIR, steps=600):
+  params, _ = trained(tx, mostly_noise, params, 8, steps)
+  return jax.tree.map(lambda x: float(x.mean()), params)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_sgd_beside_adam_gets_no_gain_unless_the_user_says_so(name):
+  def ratios(**options):
+    found = moved(exact(name, by_leaf(a=SGD, b=ADAM), **options))
+    return [found[k] / plain[k] for k in 'ab']
+
+  plain = moved(exact(name, by_leaf(a=SGD, b=ADAM), gain=1))
+  gain = 1.65  # A round has 1.6. Otherwise it rises from 1 to 1.9 in 200 steps.
+  assert ratios() == pytest.approx([1, gain], rel=0.06)
+  assert ratios(gain={'a': 'normalized', 'b': 3.0}) == pytest.approx(
+    [gain, 3], rel=0.06
+  )
+
+
+def test_the_vote_takes_steps_as_long_as_those_of_dense_sgd():
+  def length(tx):
+    before, after = (
+      trained(tx, mostly_noise, PAIR, 8, n)[0]['a'] for n in (50, 51)
+    )
+    return float(jnp.linalg.norm((after - before)[0]))
+
+  vote = length(METHODS['sign_momentum'](SGD))
+  assert vote / length(dense(SGD)) == pytest.approx(
+    1, abs=0.4
+  )  # A worker's own has 2.4.
+
+
+def test_the_vote_keeps_the_rates_of_scanned_layers():
+  factors = 0.5 ** np.arange(8, dtype=np.float32)
+  by_layer = optax.stateless(lambda u, _: u * factors[:, None, None])
+  tx = METHODS['sign_momentum'](optax.chain(ADAM, by_layer))
+  params, _ = trained(tx, noisy, jnp.full((8, 4, 4), -20.0), 4, 20)
+  np.testing.assert_allclose(
+    params[0].mean((1, 2)) + 20, 0.2 * factors, rtol=0.05
+  )
+
+
+def test_the_vote_warns_of_a_rate_per_entry():
+  by_entry = optax.stateless(
+    lambda u, _: u * np.linspace(0, 1, 256, dtype='f4')
+  )
+  with pytest.warns(UserWarning, match='factor per entry'):
+    trace_step(
+      METHODS['sign_momentum'](optax.chain(ADAM, by_entry)), PAIR['a'], 2
+    )
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', VARIANTS)
+def test_a_frozen_leaf_changes_neither_the_steps_nor_the_bytes(name):
+  """Alone, the trained leaf is the only one that is sent and sampled."""
+  frozen = by_leaf(a=optax.set_to_zero(), b=optax.adamw(0.01))
+  start = {'a': jnp.full((64, 64), 0.3, jnp.bfloat16), 'b': PAIR['b']}
+  both, state = trained(variant(name, frozen), noisy, start, 4, 24)
+  alone, expected = trained(
+    variant(name, optax.adamw(0.01)), noisy, {'b': PAIR['b']}, 4, 24
+  )
+  np.testing.assert_allclose(both['b'], alone['b'], atol=1e-5)
+  np.testing.assert_array_equal(both['a'][0], start['a'])
+  np.testing.assert_array_equal(
+    ledger.bytes_sent(state), ledger.bytes_sent(expected)
+  )
+
+
+def test_a_learning_rate_that_starts_at_zero_freezes_nothing():
+  for rate in (optax.linear_schedule(0.0, 1.0, 9), 0.0):
+    tx = optax.inject_hyperparams(optax.adam)(rate)
+    assert 'frozen' not in transforms.describe_optimizer(tx, PAIR)
+
+
+def audit_of(method, params):
+  workers = runtime.on_mesh(runtime.make_mesh(workers=4), AXIS)
+  tx = workers.wrap_optimizer(method)
+
+  def step(params, state, batch):
+    grads = jax.grad(lambda x: jnp.mean((batch @ x['a'] @ x['b']) ** 2))(params)
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+  state = jax.eval_shape(tx.init, params)
+  return dsgd.audit(
+    jax.jit(workers.wrap_step(step)), params, state, jnp.ones((4, 512))
+  )
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'is_inside'),
+  [('error_feedback', True), ('gossip', True), ('local_steps', False)],
+)
+def test_audit_neither_finds_nor_counts_a_frozen_base(name, is_inside, capsys):
+  if is_inside:
+    tx = METHODS[name](by_leaf(a=optax.set_to_zero(), b=optax.adamw(0.01)))
+  else:
+    tx = by_leaf(a=optax.set_to_zero(), b=METHODS[name](optax.adamw(0.01)))
+  report = audit_of(tx, {'a': jnp.ones((512, 512)), 'b': jnp.ones((512, 8))})
+  assert report.dense == 1.5 * 4 * 512 * 8
+  assert report.between.step < report.dense / 10
+  assert report.between.round <= report.dense / (1 if name == 'gossip' else 10)
+  counts = (
+    f'{1 + is_inside} ({is_inside:d} frozen, 1 normalized, 1 decayed, 0 Muon)'
+  )
+  assert f'Leaves of the method: {counts}' in capsys.readouterr().out
+
+
+@pytest.mark.sampled
+@every_method
+def test_a_plateau_schedule_sees_the_global_loss_under_one_jit(name):
+  plateau = optax.contrib.reduce_on_plateau(0.5, patience=2)
+  workers = runtime.emulate(4)
+  tx = workers.wrap_optimizer(
+    METHODS[name](optax.chain(optax.adamw(0.0), plateau))
+  )
+
+  @jax.jit
+  @workers.wrap_step
+  def step(params, state, batch):
+    loss, grads = jax.value_and_grad(
+      lambda x: jnp.mean((x[None] - batch) ** 2)
+    )(params)
+    updates, state = tx.update(grads, state, params, value=loss)
+    return params + updates, state
+
+  params = jnp.zeros(4)
+  state, expected = tx.init(params), plateau.init(params)
+  update = jax.jit(plateau.update)
+  for batch in np.float32(np.random.default_rng(0).normal(size=(12, 8, 4))):
+    params, state = step(params, state, batch)
+    _, expected = update(params, expected, value=np.mean(batch**2))
+  assert expected.scale < 1
+  np.testing.assert_array_equal(optax.tree.get(state, 'scale'), expected.scale)
+
+
+MATRIX = {'kernel': jnp.zeros((8, 8))}
+
+
+@pytest.mark.slow
+def test_local_steps_takes_ones_own_muon_for_muon_if_told():
+  muon = optax.contrib.muon(0.01)
+
+  def update(updates, state, params):
+    structure = jax.tree.structure(muon.init(params))
+    updates, state = muon.update(updates, structure.unflatten(state), params)
+    return updates, jax.tree.leaves(state)
+
+  own = optax.GradientTransformation(
+    lambda x: jax.tree.leaves(muon.init(x)), update
+  )
+  expected, told, untold, other = (
+    trained(METHODS['local_steps'](tx, outer=outer), noisy, MATRIX, 4, 24)[0][
+      'kernel'
+    ]
+    for tx, outer in (
+      (muon, 'auto'),
+      (own, 'muon'),
+      (own, 'auto'),
+      (muon, 'other'),
+    )
+  )
+  np.testing.assert_allclose(told, expected, atol=1e-5)
+  np.testing.assert_allclose(untold, other, atol=1e-5)
+  assert np.abs(told - untold).max() > 0.01
+
+
+def test_local_steps_with_an_outer_optimizer_and_no_compression_is_diloco():
+  outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
+  diloco = transforms.local_steps(optax.adamw(0.01), dense(outer), 8)
+  params, expected = (
+    trained(tx, noisy, PAIR['a'], 4, 24)[0]
+    for tx in (exact('local_steps', optax.adamw(0.01), outer=outer), diloco)
+  )
+  np.testing.assert_allclose(params, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+  'topology',
+  [topologies.complete, topologies.complete(4)],
+  ids=['function', 'graph'],
+)
+@pytest.mark.sampled
+def test_gossip_on_the_complete_graph_without_compression_is_dense_sgd(
+  topology,
+):
+  tx = exact('gossip', SGD, topology=topology)
+  params, expected = (
+    trained(x, noisy, PAIR['a'], 4, 10)[0] for x in (tx, dense(SGD))
+  )
+  np.testing.assert_allclose(params, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+  ('name', 'options', 'message'),
+  [
+    ('error_feedback', {'gain': 'normalised'}, "gain must be .*'normalized'"),
+    ('sign_momentum', {'gain': 0}, 'gain must be a number'),
+    ('compression', {'gain': {'c': 1.0}}, 'gain must be a prefix'),
+    ('gossip', {'gain': lambda params: None}, 'gain must be a number'),
+    ('local_steps', {'outer': 0.7}, 'outer must be'),
+    ('local_steps', {'outer': 'Muon'}, "outer must be .*'muon'"),
+    (
+      'gossip',
+      {'topology': topologies.exponential},
+      'topology must be undirected',
+    ),
+    ('gossip', {'topology': topologies.ring(3)}, 'must have 8 workers, got 3'),
+    ('gossip', {'topology': 'ring'}, 'topology must be'),
+    (
+      'error_feedback',
+      {'compressor': compressors.top_k},
+      'compressor must be a compressor',
+    ),
+  ],
+)
+def test_a_wrong_argument_gets_one_line(name, options, message):
+  with pytest.raises(ValueError, match=message):
+    trace_step(METHODS[name](ADAM, **options), PAIR, 8)
+
+
+def test_a_sparsifier_warns_where_it_may_diverge():
+  METHODS['compression'](ADAM, compressor=compressors.top_k(0.1))
+  METHODS['gossip'](ADAM, compressor=compressors.scaled_blocks(2))
+  with pytest.warns(UserWarning, match='pass it to compression'):
+    METHODS['gossip'](ADAM, compressor=compressors.top_k(0.1))
+
+
+def test_an_experiment_varies_a_constant():
+  with recipe.varied(sign_scale=1.0):
+    varied = METHODS['error_feedback'](ADAM)
+  plain = METHODS['error_feedback'](ADAM, compressor=compressors.scaled_sign())
+  params, expected = (
+    trained(x, noisy, PAIR['a'], 4, 5)[0] for x in (varied, plain)
+  )
+  np.testing.assert_allclose(params, expected, atol=1e-6)
+  assert recipe.current.get() == recipe.DEFAULT
+
+
+def test_the_methods_read_every_constant():
+  folder = pathlib.Path(recipe.__file__).parent
+  source = ''.join(x.read_text() for x in folder.glob('*.py'))
+  assert not [
+    x.name
+    for x in dataclasses.fields(recipe.Recipe)
+    if f'.{x.name}' not in source
+  ]
