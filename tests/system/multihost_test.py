@@ -1,5 +1,6 @@
 """Two processes of two devices train as four emulated workers do, and save together."""
 
+import faulthandler
 import functools
 import os
 import pathlib
@@ -29,7 +30,7 @@ from jax_dsgd import (
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 AXIS = 'workers'
-SECONDS = 60
+SECONDS = 240  # It takes 30 beside another job. This only ends a hang.
 
 
 def methods():
@@ -53,6 +54,7 @@ def train(workers, tx, steps=3):
   step = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
   for _ in range(steps):
     params, state = step(params, state, workers.place(targets()))
+    jax.block_until_ready(state)
   return params, state
 
 
@@ -77,7 +79,7 @@ def train_on_global_batches(workers, steps=3):
   own = np.array_split(targets(), jax.process_count())[jax.process_index()]
   batch = workers.place_local(own)
   for _ in range(steps):
-    params, state = step(params, state, batch)
+    params, state = jax.block_until_ready(step(params, state, batch))
   return params
 
 
@@ -103,6 +105,7 @@ def own_rows(x):
 
 def main(directory, process, port):
   """What each of the two processes does."""
+  faulthandler.dump_traceback_later(SECONDS - 30)
   jax.distributed.initialize(
     f'localhost:{port}', num_processes=2, process_id=int(process)
   )
