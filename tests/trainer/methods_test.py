@@ -67,8 +67,8 @@ def test_the_arguments_tell_which_gossip_a_config_means():
     return names.unset_arguments('algorithm', spec, field='config.algorithm')
 
   adam = {'name': 'adam', 'learning_rate': 0.1}
-  assert 'topology' in arguments(name='gossip', inner=adam)
-  assert 'topology' not in arguments(name='gossip', optimizer=adam)
+  assert 'non_iid' not in arguments(name='gossip', inner=adam)
+  assert 'non_iid' in arguments(name='gossip', optimizer=adam)
 
 
 def test_an_optimizer_that_ascends_is_refused():

@@ -42,7 +42,7 @@ def moved(tx, params=PAIR, steps=600):
   return jax.tree.map(lambda x: float(x.mean()), params)
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
 def test_sgd_beside_adam_gets_no_gain_unless_the_user_says_so(name):
   def ratios(**options):
@@ -57,6 +57,7 @@ def test_sgd_beside_adam_gets_no_gain_unless_the_user_says_so(name):
   )
 
 
+@pytest.mark.slow
 def test_the_vote_takes_steps_as_long_as_those_of_dense_sgd():
   def length(tx):
     before, after = (
@@ -207,6 +208,7 @@ def test_local_steps_takes_ones_own_muon_for_muon_if_told():
   assert np.abs(told - untold).max() > 0.01
 
 
+@pytest.mark.slow
 def test_local_steps_with_an_outer_optimizer_and_no_compression_is_diloco():
   outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
   diloco = transforms.local_steps(optax.adamw(0.01), dense(outer), 8)
@@ -268,6 +270,7 @@ def test_a_sparsifier_warns_where_it_may_diverge():
     METHODS['gossip'](ADAM, compressor=compressors.top_k(0.1))
 
 
+@pytest.mark.slow
 def test_an_experiment_varies_a_constant():
   with recipe.varied(sign_scale=1.0):
     varied = METHODS['error_feedback'](ADAM)
