@@ -80,6 +80,7 @@ def test_a_method_with_a_path_of_its_own_gives_the_same_numbers(
 @pytest.mark.sampled
 @pytest.mark.pairs
 @pytest.mark.parametrize('name', [*COMMUNICATING, *METHODS])
+@pytest.mark.filterwarnings('ignore:.*step has no momentum')
 def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
   def tree(*rows, seed):
     rng = np.random.default_rng(seed)

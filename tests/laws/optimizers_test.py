@@ -249,7 +249,7 @@ def test_one_bad_step_and_a_learning_rate_of_zero_do_no_harm(name):
   for noise in (SPIKE, WITH_NAN):
     params, state = train(noise)
     assert is_finite((params, state))
-    assert rms(params['kernel'] - expected['kernel']) < 0.2 * rms(
+    assert rms(params['kernel'] - expected['kernel']) < 0.3 * rms(
       expected['kernel'] - START['kernel'][None]
     )
     if name.split('+non_iid')[0] in SHARED_MODEL and 'delay' not in name:

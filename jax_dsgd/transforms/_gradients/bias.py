@@ -20,6 +20,13 @@ from jax_dsgd.transforms._base.control import control_field
 Transform = optax.GradientTransformationExtraArgs
 
 _LARGEST_GROWTH = 4.0  # of a scale per exchange, so that one spike does little
+# A lag is the size of e in steps, times the gain. Steps that shrink make it long, but so does a
+# residual of signs that winds up on skewed data, where the scale is still needed.
+_LONG_LAG = 0.3
+_SLOW_GROWTH = 1.02  # per exchange at a long lag; a residual drains faster
+_LONGEST_LAG = (
+  1.5  # Beyond it, gain s e would outgrow the gradient that s is taken from.
+)
 
 
 class BiasState(NamedTuple):
@@ -62,8 +69,8 @@ def correct_bias(
   back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
   corrects the gradient directly, since with that delay h_w would oscillate.
 
-  The scale at most quadruples per exchange. It fades once the steps are far shorter than
-  e_w, as when the learning rate falls to 0.
+  The scale at most quadruples per exchange. Once the steps are far shorter than e_w, it stops
+  growing and then fades, as when the learning rate falls to 0.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
@@ -103,16 +110,12 @@ def correct_bias(
   checks.transform('correct_bias: exchange', exchange)
   exchange = optax.with_extra_args_support(exchange)
 
-  lag = (
-    4 + (0.3 if is_gossip else 1.5) / gain
-  )  # Top-k of 1 % holds back up to 60 steps.
-
   def send(updates, state, params=None, **extra):
     sizes = extra.pop('bias_sizes')
     result, new = exchange.update(updates, state.exchange, params, **extra)
     steps, mean = (leaves.communicated(x, params) for x in (updates, result))
     both = (state.exchange, new)
-    state = ascend(state, steps, mean, both, sizes, gain, lag, axis_name)
+    state = ascend(state, steps, mean, both, sizes, gain, axis_name)
     return result, state._replace(exchange=new)
 
   ascent = Transform(lambda params: init(params, exchange.init(params)), send)
@@ -207,7 +210,6 @@ def ascend(
   exchange_states: tuple[Any, Any],
   sizes: Sizes,
   gain: float,
-  longest_lag: float,
   axis_name: str,
 ) -> BiasState:
   """Moves the dual variable by the difference between a worker's step and the exchanged one.
@@ -219,7 +221,6 @@ def ascend(
     exchange_states: those before and after it.
     sizes: from `correct`.
     gain: the step size.
-    longest_lag: the scale fades if the exchange holds back more than so many steps.
     axis_name: the workers' axis.
   """
   workers = collectives.worker_count(axis_name)
@@ -230,14 +231,15 @@ def ascend(
   # One all-reduce gives the scales, and tells all workers if any row is a copy.
   step_squares = _as_vector(jax.tree.map(_mean_square, steps))
   gradient_squares, lags = (_as_vector(leaves.pruned(x, steps)) for x in sizes)
-  fade = jnp.where(lags > 0, longest_lag**2 * step_squares / lags, 1)
-  is_copy = jnp.float32(_is_copy(state, axis_name))
-  own = (gradient_squares * jnp.minimum(fade, 1) ** 2, step_squares, is_copy)
-  gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
   numbers = _by_leaf(np.arange(state.scales.size), state.dual)
   places = np.array(jax.tree.leaves(leaves.pruned(numbers, steps)))
+  old_scales = state.scales[places]
+  is_copy = jnp.float32(_is_copy(state, axis_name))
+  calmed = _calmed(gradient_squares, step_squares, lags, old_scales, gain)
+  own = (calmed, step_squares, is_copy)
+  gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
   scales = _limited(
-    gain * jnp.sqrt(gradient_squares / step_squares), state.scales[places]
+    gain * jnp.sqrt(gradient_squares / step_squares), old_scales
   )
 
   # These differences sum to 0 over the workers.
@@ -260,6 +262,21 @@ def ascend(
     row_owner=collectives.vary_like(owner, state.row_owner),
     bytes_sent=exchange_lib.count_all_reduce(state.bytes_sent, own, axis_name),
   )
+
+
+def _calmed(
+  gradients: jax.Array,
+  steps: jax.Array,
+  lags: jax.Array,
+  old_scales: jax.Array,
+  gain: float,
+) -> jax.Array:
+  """Lowers a worker's mean squares of gradients where e is far longer than its steps."""
+  is_long = (lags > (4 + _LONG_LAG / gain) ** 2 * steps) & (old_scales > 0)
+  slow = (_SLOW_GROWTH * old_scales / gain * jnp.sqrt(steps)) ** 2
+  fade = jnp.where(lags > 0, (4 + _LONGEST_LAG / gain) ** 2 * steps / lags, 1)
+  faded = gradients * jnp.minimum(fade, 1) ** 2
+  return jnp.where(is_long, jnp.minimum(faded, slow), faded)
 
 
 def _limited(scales: jax.Array, old_scales: jax.Array) -> jax.Array:

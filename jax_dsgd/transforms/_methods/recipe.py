@@ -56,9 +56,6 @@ class Recipe:
   dual_gain_per_fraction: float = 0.3
   # By period. In long rounds it gathers more noise than it removes bias.
   round_dual_gains: tuple[tuple[int, float], ...] = ((8, 0.12), (36, 0.05))
-  # Its scale fades beyond a residual of least_lag + dual_lag / gain steps. Signs have 7 to 13.
-  least_lag: float = 4.0
-  dual_lag: float = 0.3
 
   # Local steps. The settings are measured at these periods, and constant beyond them.
   short_period: int = 8

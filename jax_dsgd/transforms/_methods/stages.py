@@ -149,7 +149,6 @@ class Method:
         _drift(state), own, result, self.period, self.recipe
       )
     if isinstance(state, bias.BiasState):
-      lag = self.recipe.least_lag + self.recipe.dual_lag / self.dual_gain
       state = bias.ascend(
         state,
         own,
@@ -157,7 +156,6 @@ class Method:
         (old, new),
         sizes,
         self.dual_gain,
-        lag,
         self.axis_name,
       )._replace(exchange=measured)
     else:
