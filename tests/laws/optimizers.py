@@ -128,11 +128,11 @@ def _with_penalty(penalty):
   )
 
 
-_L2 = optax.add_decayed_weights(DECAY)
 CHAINS = {
   'sgd_momentum': SGD,
-  'sgd_l2': optax.chain(_L2, SGD),
-  'adam_l2': optax.chain(_L2, ADAM),
+  # Its momentum multiplies the decay by ten.
+  'sgd_l2': optax.chain(optax.add_decayed_weights(DECAY / 10), SGD),
+  'adam_l2': optax.chain(optax.add_decayed_weights(DECAY), ADAM),
   'adagrad_ema': optax.chain(optax.adagrad(RATE), optax.ema(0.9)),
   'adafactor_momentum': optax.adafactor(
     RATE, 4, momentum=0.9, weight_decay_rate=RATE * DECAY

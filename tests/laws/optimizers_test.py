@@ -177,13 +177,14 @@ def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
 
 @functools.cache
 def bare(name):
-  return trainer(METHODS[name](scheduled(ADAMW)))(noise_of(3), 64)[0]
+  return trainer(exact(name, scheduled(ADAMW)))(noise_of(3), 64)[0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(('wrapper', 'name'), one_in_five(INERT))
 def test_a_wrapper_that_does_nothing_changes_nothing(wrapper, name):
-  tx = METHODS[name](scheduled(INERT[wrapper](ADAMW)))
+  """Without compression, since one rounding error may flip a sign."""
+  tx = exact(name, scheduled(INERT[wrapper](ADAMW)))
   params, _ = trainer(tx)(noise_of(3), 64)
   for key, x in bare(name).items():
     np.testing.assert_allclose(params[key], x, atol=1e-4)
@@ -227,7 +228,8 @@ def variant(name, optimizer):
   'outer', [lambda tx: tx, INERT['apply_if_finite']], ids=['bare', 'guarded']
 )
 def test_clipping_acts_before_the_slow_momentum_of_local_steps(outer):
-  clip, method = optax.clip_by_global_norm(1.0), METHODS['local_steps']
+  clip = optax.clip_by_global_norm(1.0)
+  method = functools.partial(exact, 'local_steps')
   inside = trainer(method(outer(optax.chain(clip, MUON))))(SPIKE, 64)[0]
   outside = trainer(optax.chain(clip, method(MUON)))(SPIKE, 64)[0]
   for key, x in inside.items():
