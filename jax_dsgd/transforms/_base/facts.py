@@ -139,18 +139,18 @@ def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
 
 def _of_equation(eqn: Any, operands: list[Fact]) -> list[Fact]:
   name = eqn.primitive.name
-  programs = [x.jaxpr for x in jaxprs.inner(eqn)]
   if name in jaxprs.CALLS:
     return of_results(jaxprs.called(eqn)[0], operands)
   if name == 'cond':
-    branches = (of_results(x, operands[1:]) for x in programs)
+    branches = (of_results(x.jaxpr, operands[1:]) for x in jaxprs.inner(eqn))
     return [_choice(operands[0], x) for x in zip(*branches, strict=True)]
   if name in ('scan', 'while'):
     return list(map(coupled, _of_loop(eqn, operands)))
   if name in ('device_put', 'optimization_barrier'):
     return operands
   if name == 'shard_map':
-    return list(map(coupled, of_results(programs[0], operands)))
+    body = next(jaxprs.inner(eqn)).jaxpr
+    return list(map(coupled, of_results(body, operands)))
   if name in _DECOMPOSITIONS:
     fact = coupled(_join(operands))
     unit = fact._replace(degree=fact.degree and 0, terms=0)

@@ -69,8 +69,8 @@ def correct_bias(
   back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
   corrects the gradient directly, since with that delay h_w would oscillate.
 
-  The scale at most quadruples per exchange. Once the steps are far shorter than e_w, it stops
-  growing and then fades, as when the learning rate falls to 0.
+  The scale at most quadruples per exchange. Once the steps are far shorter than e_w, it grows
+  only slowly and then fades, as when the learning rate falls to 0.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.

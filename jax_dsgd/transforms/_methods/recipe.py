@@ -9,6 +9,8 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
+from jax_dsgd._internal import leaves
+
 
 @dataclasses.dataclass(frozen=True)
 class Recipe:
@@ -36,7 +38,7 @@ class Recipe:
   release: float = 0.3
 
   # Top-k. Smaller leaves are biases and scales, of which 1 % would be one entry.
-  sparse_from: int = 4096
+  sparse_from: int = leaves.SPARSE_FROM
   # The positions take 10 bits, so fewer bits per value would save little.
   sparse_bits: int = 4
 
