@@ -7,6 +7,7 @@ import optax
 import pytest
 
 from jax_dsgd import runtime
+from jax_dsgd._internal import jaxprs
 from tests.laws.methods_test import AXIS, noisy
 from tests.laws.optimizers_test import rms, variant
 
@@ -87,3 +88,15 @@ def test_weights_that_are_loaded_inside_a_round_stay_under_one_jit(name):
       jnp.asarray(LOADED) if time == 11 else params, state, batch
     )
   assert 0 < rms(params - LOADED) < 0.02
+
+
+def test_the_loop_at_the_start_of_a_round_reduces_nothing():
+  """On shards that would be a collective beside the forward pass, which deadlocks on CPU."""
+  tx = variant('local_steps', optax.adam(1e-3))
+  trace = jax.make_jaxpr(tx.update, axis_env=[(AXIS, 4)])
+  jaxpr = trace(RANDOM, tx.init(RANDOM), RANDOM).jaxpr
+  first = next(x for x in jaxpr.eqns if x.primitive.name == 'while')
+  body = jaxprs.while_programs(first)[1].jaxpr
+  names = {x.primitive.name for x in jaxprs.equations(body)}
+  assert 'select_n' in names
+  assert not [x for x in names if x.startswith('reduce')]

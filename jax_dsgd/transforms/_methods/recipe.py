@@ -81,7 +81,7 @@ class Recipe:
   change_in_steps: float = 6.0
   # Whole signs overshoot where all workers agree, so the anchor follows in parts.
   change_release: float = 0.25
-  # Without a step to compare with: no rounding changes this share of a leaf's largest weight.
+  # Without a step to compare with: no rounding changes a weight by this share.
   change_in_weights: float = 0.01
 
 

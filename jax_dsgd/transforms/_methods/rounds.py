@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.active import skip_empty
@@ -220,10 +220,13 @@ def _with_changes(
   leaves.require_same_leaves(floats, state.anchor, 'anchor')
   collectives.require_varying_like(params, state.anchor)
 
-  @shards.part_of_exchange
+  # Entry by entry, since a reduction over shards would be a collective that nothing orders
+  # with those of the forward pass. On CPU, that can deadlock.
   def adopt(anchor, x):
-    share = max(recipe.change_in_weights, 8 * float(jnp.finfo(x.dtype).eps))
-    rounding = jnp.where(state.round == 0, 0, share * jnp.abs(anchor).max())
+    eps = float(jnp.finfo(x.dtype).eps)
+    share = max(recipe.change_in_weights, 8 * eps)
+    # The last term covers the rounding of the update that ended the round.
+    rounding = jnp.where(state.round == 0, 0, share * jnp.abs(anchor) + eps)
     return jnp.where(jnp.abs(x - anchor) > rounding, x, anchor)
 
   def start(anchor):
