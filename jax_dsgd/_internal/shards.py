@@ -21,6 +21,8 @@ SCOPES = (SCOPE, 'exchange')
 
 # The `Layout` while `per_shard` traces a transform on whole leaves, else None
 current = jax.make_user_context(None)
+# While a `Layout` maps a function over shards: the axes that cut each parameter, by its path
+_cuts = jax.make_user_context(())
 
 
 def part_of_exchange(function: Function) -> Function:
@@ -90,9 +92,13 @@ class Layout:
     self, function: Callable[..., Any], in_specs: PyTree, out_specs: PyTree
   ) -> Callable[..., Any]:
     """Runs a function on every shard. Its results do not record what varies."""
+    cuts = tuple(
+      (path, frozenset(jax.tree.leaves(tuple(spec))))
+      for path, (_, spec) in self.params.items()
+    )
 
     def on_shard(*args):
-      with current(None):
+      with current(None), _cuts(cuts):
         return function(*args)
 
     # check_vma=False: replicated leaves share buffers with sharded ones, so
@@ -153,6 +159,13 @@ def by_ending(path: Path, by_path: Mapping[Path, Any]) -> Iterator[Any]:
 def on_device(path: Path, x: Any) -> Any:
   """Returns the shape of the part of a leaf that this device sends."""
   return x if current.value is None else current.value.shard(path, x)
+
+
+def axes_of_leaves(tree: PyTree) -> list[frozenset[str]]:
+  """Returns the axes along which each shard differs. Along the others, devices hold copies."""
+  cuts = dict(_cuts.value)
+  paths = (path for path, _ in jax.tree.leaves_with_path(tree))
+  return [next(by_ending(path, cuts), frozenset()) for path in paths]
 
 
 def add_axis(tree: PyTree) -> PyTree:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import collections
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal import costs, leaves, shards
 from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import Channel
 
@@ -26,38 +28,43 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
   A mostly unused table has all its magnitude in a few chunks. Their signs would overshoot the
   other leaves in them, whose residuals would then grow without bound. So a leaf whose chunks
   have a mean magnitude s > 2 gets the magnitude s - 1, in place of 1.
+
+  Inside a worker, only leaves that are sharded along the same axes share a vector. Otherwise the
+  copies of a replicated leaf would get the scales of different shards, and drift apart.
   """
 
   def send(tree, state, key, time):
     workers = collectives.worker_count(axis_name)
     arrays, structure = jax.tree.flatten(leaves.at_least_float32(tree))
     sizes = np.array([x.size for x in arrays])
-    small = np.flatnonzero(sizes < _SHORT_CHUNK * workers)
-    if len(small) < 2 or sizes.mean() >= _SHORT_CHUNK * workers / 2:
+    axes = shards.axes_of_leaves(tree)
+    by_axes = collections.defaultdict(list)
+    for i in np.flatnonzero(sizes < _SHORT_CHUNK * workers).tolist():
+      by_axes[axes[i]].append(i)
+    groups = [x for x in by_axes.values() if len(x) > 1]
+    if not groups or sizes.mean() >= _SHORT_CHUNK * workers / 2:
       return channel.send(tree, state, key, time)
 
-    # One vector of the small leaves, each about as large as its chunks.
-    parts = [arrays[i].ravel() for i in small]
-    own_scales = jnp.stack([jnp.abs(arrays[i]).mean() for i in small])
-    around = _chunk_magnitudes(
-      _joined(parts, own_scales), sizes[small], workers
-    )
-    own_scales /= jnp.maximum(around - 1, 1)
+    # One vector for each group of small leaves, each about as large as its chunks.
+    parts = [[arrays[i].ravel() for i in group] for group in groups]
+    own_scales = jnp.concatenate([_scales(x, workers) for x in parts])
     scales = collectives.vary(
       collectives.mean(own_scales, axis_name), axis_name
     )
-    pool = _joined(parts, scales)
+    scales = jnp.split(scales, np.cumsum(list(map(len, groups)))[:-1])
+    small = {i for group in groups for i in group}
     large = [None if i in small else x for i, x in enumerate(arrays)]
-    sent = channel.send((large, pool), state, key, time)
+    sent = channel.send((large, *map(_joined, parts, scales)), state, key, time)
 
     def unpool(pooled):
       if pooled is None:
         return None
       result = list(pooled[0])
-      pieces = jnp.split(pooled[1], np.cumsum(sizes[small])[:-1])
-      for k, i in enumerate(small):
-        piece = (scales[k] * pieces[k]).reshape(arrays[i].shape)
-        result[i] = piece.astype(arrays[i].dtype)
+      for group, pool, scale in zip(groups, pooled[1:], scales, strict=True):
+        pieces = jnp.split(pool, np.cumsum(sizes[group])[:-1])
+        for k, i in enumerate(group):
+          piece = (scale[k] * pieces[k]).reshape(arrays[i].shape)
+          result[i] = piece.astype(arrays[i].dtype)
       return structure.unflatten(result)
 
     return sent._replace(
@@ -70,6 +77,14 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
     )
 
   return Channel(channel.init, send)
+
+
+def _scales(parts: list[jax.Array], workers: int) -> jax.Array:
+  """Returns this worker's scale of each leaf of a pool."""
+  scales = jnp.stack([jnp.abs(x).mean() for x in parts])
+  sizes = np.array([x.size for x in parts])
+  around = _chunk_magnitudes(_joined(parts, scales), sizes, workers)
+  return scales / jnp.maximum(around - 1, 1)
 
 
 def _joined(parts: list[jax.Array], scales: jax.Array) -> jax.Array:
