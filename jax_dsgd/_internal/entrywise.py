@@ -25,7 +25,7 @@ from jax.extend import core
 from jax.interpreters import partial_eval
 
 from jax_dsgd import collectives, compressors
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import dataflow, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 
 Program = Any  # a jaxpr
@@ -174,53 +174,48 @@ def within_worker(axis_name: str) -> Selection:
 def joins_leaves(program: Program) -> bool:
   """Whether a transform combines leaves outside of its exchange, as a global norm does."""
   inputs = frozenset(program.invars)
-  seen: set[frozenset[Any]] = set()
-  results = _sources(program, [frozenset([v]) for v in program.invars], seen)
-  before_exchange = any(len(sources & inputs) > 1 for sources in seen)
+  sources = _Sources()
+  results = sources.run(program, [frozenset([v]) for v in program.invars])
+  before_exchange = any(len(x & inputs) > 1 for x in sources.seen)
   after_exchange = sum(map(len, results)) > len(frozenset().union(*results))
   return before_exchange or after_exchange
 
 
-def _sources(
-  program: Program,
-  operands: Sequence[frozenset[Any]],
-  seen: set[frozenset[Any]],
-) -> list[frozenset[Any]]:
-  """Returns the leaves that each output depends on.
+class _Sources(dataflow.Analysis[frozenset[Any]]):
+  """The leaves that each value depends on. `seen` collects all such sets."""
 
-  Args:
-    program: the program.
-    operands: the leaves that its last inputs depend on.
-    seen: collects the leaves that each value depends on.
-  """
-  known = dict(zip(program.invars[::-1], operands[::-1], strict=False))
+  def __init__(self):
+    super().__init__()
+    self.seen: set[frozenset[Any]] = set()
+    self._callers: list[Any] = []
 
-  def sources(variables):
-    none = frozenset()
-    return [
-      known.get(v, none) if isinstance(v, core.Var) else none for v in variables
-    ]
+  def constant(self, atom: Any) -> frozenset[Any]:
+    return frozenset()
 
-  for eqn in program.eqns:
-    inputs = sources(eqn.invars)
-    inner = [
-      x for x in _inner_programs(eqn) if len(x.outvars) == len(eqn.outvars)
-    ]
+  def join(self, facts: Sequence[Any]) -> frozenset[Any]:
+    return frozenset().union(*facts)
+
+  def choice(self, eqn: Any, condition: Any, cases: Sequence[Any]) -> Any:
+    return self.join(cases)
+
+  def primitive(self, eqn: Any, operands: list[Any]) -> list[Any]:
+    if len(operands) == len(eqn.outvars):  # Such as a barrier
+      return operands
+    return [self.join(operands)] * len(eqn.outvars)
+
+  def equation(self, eqn: Any, operands: list[Any]) -> list[Any]:
+    self._callers.append(eqn)
     if _is_in(eqn, shards.SCOPES):
       # An exchange packs leaves together, so each array from it is a new leaf.
-      outputs = [
-        frozenset([object()] if v.aval.shape else []) for v in eqn.outvars
+      results = [
+        frozenset([(*self._callers, v)] if v.aval.shape else [])
+        for v in eqn.outvars
       ]
-    elif inner:
-      by_branch = [_sources(x, inputs, seen) for x in inner]
-      outputs = [frozenset().union(*x) for x in zip(*by_branch, strict=True)]
-    elif len(inputs) == len(eqn.outvars):  # Such as a barrier
-      outputs = inputs
     else:
-      outputs = [frozenset().union(*inputs)] * len(eqn.outvars)
-    known.update(zip(eqn.outvars, outputs, strict=True))
-    seen.update(outputs)
-  return sources(program.outvars)
+      results = super().equation(eqn, operands)
+    self._callers.pop()
+    self.seen.update(results)
+    return results
 
 
 def _operations(

@@ -16,6 +16,7 @@ Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
 CALLS = {
   'jit': 'jaxpr',
   'closed_call': 'call_jaxpr',
+  'eval_jaxpr': 'call_jaxpr',
   'remat2': 'jaxpr',
   'checkpoint': 'jaxpr',
   'custom_jvp_call': 'call_jaxpr',
@@ -33,6 +34,13 @@ def inner(eqn: Any) -> Iterator[Any]:
         yield x
       elif isinstance(x, core.Jaxpr):
         yield core.ClosedJaxpr(x, [None] * len(x.constvars))
+
+
+def is_call(eqn: Any) -> bool:
+  """Whether an equation runs one program on its operands, also if it is none of `CALLS`."""
+  arities = [(len(x.jaxpr.invars), len(x.jaxpr.outvars)) for x in inner(eqn)]
+  is_other = eqn.primitive.name.startswith((*CONTROL_FLOW, 'reduce'))
+  return arities == [(len(eqn.invars), len(eqn.outvars))] and not is_other
 
 
 def called(eqn: Any) -> tuple[Any, list[Any]]:

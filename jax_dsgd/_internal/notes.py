@@ -19,6 +19,16 @@ LEDGER = 'dsgd_ledger'  # link bytes that a meter counts
 MODELED = 'dsgd_modeled'  # a count that depends on values
 DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
+OWN_MODELS = 'dsgd_own_models'
+
+
+def keep_own_models() -> None:
+  """Notes that `wrap_optimizer` stores a model per worker for this method, even equal ones.
+
+  Users have stored such states, so their trees must stay.
+  """
+  with jax.named_scope(OWN_MODELS):
+    jax.lax.iota('int32', 1)
 
 
 def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:

@@ -9,9 +9,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend import core
 
-from jax_dsgd._internal import jaxprs, leaves
+from jax_dsgd._internal import dataflow, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives._axes import (
   Axes,
@@ -57,7 +56,7 @@ def require_uniform_branches(
     jaxpr = function.trace(*args).jaxpr.jaxpr
     own = [jnp.issubdtype(v.aval.dtype, jnp.inexact) for v in jaxpr.invars]
     for name in axis_names(axis_name):
-      _own_values(jaxpr, own, name)
+      _OwnValues(name).run(jaxpr, own)
     return function(*args)
 
   return checked
@@ -109,12 +108,14 @@ def own_parts(
     """From the parameters and the state to the same after one update."""
     # Without types that record what varies, the rules are those of a cut.
     with cut_axis(cut_axis.value if types_are_checked(name) else name):
-      own = _own_values(program, is_sent + own[count:] + own[:count], name)
+      own = _OwnValues(name).run(program, is_sent + own[count:] + own[:count])
     return [x and y for x, y in zip(own, is_sent, strict=False)] + own[count:]
 
   start = [False] * len(program.outvars)
   names = axis_names(axis_name)
-  by_axis = [_fixed_point(functools.partial(step, x), start) for x in names]
+  by_axis = [
+    _OwnValues(x).fixed_point(functools.partial(step, x), start) for x in names
+  ]
   own = [any(along) for along in zip(*by_axis, strict=True)]
   updates, state = jax.tree.structure((params, state)).unflatten(own)
   return OwnParts(updates, state, any(communicates(program, x) for x in names))
@@ -147,97 +148,55 @@ def own_results(
   is_own = [True] * len(jax.tree.leaves(own))
   is_own += [False] * len(jax.tree.leaves(shared))
   by_axis = [
-    _own_values(traced.jaxpr.jaxpr, is_own, name)
+    _OwnValues(name).run(traced.jaxpr.jaxpr, is_own)
     for name in axis_names(axis_name)
   ]
   results = [any(along) for along in zip(*by_axis, strict=True)]
   return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
 
 
-def _own_values(jaxpr: Any, own: Sequence[bool], axis_name: str) -> list[bool]:
-  """Returns which outputs are one worker's own values, from which inputs are."""
-  owned = {v for v, is_own in zip(jaxpr.invars, own, strict=True) if is_own}
+class _OwnValues(dataflow.Analysis[bool]):
+  """Whether each value is one worker's own, along an axis."""
 
-  for eqn in jaxpr.eqns:
-    inputs = [isinstance(v, core.Var) and v in owned for v in eqn.invars]
-    rule = _RULES.get(eqn.primitive.name, _call)
-    for v, is_own in zip(
-      eqn.outvars, rule(eqn, inputs, axis_name), strict=True
-    ):
-      # A value that was reduced does not vary by type. A cut has no such types.
-      if is_own and axis_name in (cut_axis.value, *v.aval.mat.varying):
-        owned.add(v)
-  return [isinstance(v, core.Var) and v in owned for v in jaxpr.outvars]
+  def __init__(self, axis_name: str):
+    super().__init__()
+    self._axis_name = axis_name
 
+  def constant(self, atom: Any) -> bool:
+    return False
 
-def _call(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
-  """Any other operation, or the call of a function."""
-  name = eqn.primitive.name
-  if eqn.params.get('name') == 'assume_equal':
-    return [False] * len(eqn.outvars)
-  if names_axis(eqn, axis_name):
-    is_own = name == 'axis_index' or (any(own) and name not in _SHARED)
+  def join(self, facts: Sequence[bool]) -> bool:
+    return any(facts)
+
+  def equation(self, eqn: Any, operands: list[bool]) -> list[bool]:
+    if eqn.params.get('name') == 'assume_equal':
+      return [False] * len(eqn.outvars)
+    if not eqn.outvars and eqn.primitive.name == 'cond':
+      self.choice(eqn, operands[0], ())
+    # A value that was reduced does not vary by type. A cut has no such types.
+    results = zip(eqn.outvars, super().equation(eqn, operands), strict=True)
+    return [
+      is_own and self._axis_name in (cut_axis.value, *v.aval.mat.varying)
+      for v, is_own in results
+    ]
+
+  def primitive(self, eqn: Any, operands: list[bool]) -> list[bool]:
+    name, is_own = eqn.primitive.name, any(operands)
+    if names_axis(eqn, self._axis_name):
+      is_own = name == 'axis_index' or (is_own and name not in _SHARED)
     return [is_own] * len(eqn.outvars)
-  for jaxpr in _inner_jaxprs(eqn):
-    if len(jaxpr.invars) == len(own) and len(jaxpr.outvars) == len(eqn.outvars):
-      return _own_values(jaxpr, own, axis_name)
-  return [any(own)] * len(eqn.outvars)
 
-
-def _cond(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
-  decides, *operands = own
-  _check(eqn, decides, axis_name)
-  by_branch = [
-    _own_values(jaxpr, operands, axis_name) for jaxpr in _inner_jaxprs(eqn)
-  ]
-  return [decides or any(outputs) for outputs in zip(*by_branch, strict=True)]
-
-
-def _while(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
-  condition, body = (x.jaxpr for x in jaxprs.while_programs(eqn))
-  of_condition, of_body, start = jaxprs.while_operands(eqn, own)
-  carry = _fixed_point(
-    lambda carry: _own_values(body, of_body + carry, axis_name), start
-  )
-  (decides,) = _own_values(condition, of_condition + carry, axis_name)
-  _check(eqn, decides, axis_name)
-  return [decides or is_own for is_own in carry]
-
-
-def _scan(eqn: Any, own: list[bool], axis_name: str) -> list[bool]:
-  (jaxpr,) = _inner_jaxprs(eqn)
-  constants, start, xs = jaxprs.scan_operands(eqn, own)
-
-  def step(carry):
-    return _own_values(jaxpr, constants + carry + xs, axis_name)
-
-  carry = _fixed_point(lambda carry: step(carry)[: len(carry)], start)
-  return carry + step(carry)[len(carry) :]
-
-
-_RULES = {'cond': _cond, 'while': _while, 'scan': _scan}
-
-
-def _fixed_point(
-  step: Callable[[list[bool]], list[bool]], carry: list[bool]
-) -> list[bool]:
-  """Returns what a loop's carry may hold after any number of iterations."""
-  while True:
-    new_carry = [x or y for x, y in zip(carry, step(carry), strict=True)]
-    if new_carry == carry:
-      return carry
-    carry = new_carry
-
-
-def _check(eqn: Any, decides: bool, axis_name: str) -> None:
-  if decides and any(
-    communicates(jaxpr, axis_name) for jaxpr in _inner_jaxprs(eqn)
-  ):
-    raise ValueError(
-      f'a {eqn.primitive.name} on values of one worker must not communicate over axis '
-      f'{axis_name!r}, since others may not take part: use transforms.skip_nonfinite instead of '
-      'optax.apply_if_finite, or reduce the condition over the workers'
-    )
+  def choice(self, eqn: Any, condition: bool, cases: Sequence[bool]) -> bool:
+    axis_name = self._axis_name
+    if condition and any(
+      communicates(x, axis_name) for x in _inner_jaxprs(eqn)
+    ):
+      raise ValueError(
+        f'a {eqn.primitive.name} on values of one worker must not communicate over axis '
+        f'{axis_name!r}, since others may not take part: use transforms.skip_nonfinite instead of '
+        'optax.apply_if_finite, or reduce the condition over the workers'
+      )
+    return condition or any(cases)
 
 
 def communicates(jaxpr: Any, axis_name: str) -> bool:

@@ -29,12 +29,13 @@ EXPERIMENTS = ROOT.parent / 'experiments'
 EXPERIMENT_FILES = TRAINER_FILES + sorted(EXPERIMENTS.rglob('*.py'))
 # From the bottom up; a file imports its own folder and lower layers.
 LAYERS = {
+  'jaxprs': -1,
   'shards': -1,
   'checks': 0,
   'devices': 0,
   'hlo': 0,
   'intervals': 0,
-  'jaxprs': 0,
+  'dataflow': 0,
   'lines': 0,
   'needs': 0,
   'notes': 0,

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, jaxprs, leaves, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -41,7 +41,7 @@ def kind_of(
   """Traces a method to find its `Kind`."""
   if workers.count == 1:
     return Kind()
-  parts = _own_parts(workers, method, params)
+  parts, is_kept = _own_parts(workers, method, params)
   floats = leaves.communicated(params)
   own = jax.tree.map(lambda x: x or None, leaves.pruned(parts.updates, floats))
   own_paths = [path for path, _ in jax.tree.leaves_with_path(own)]
@@ -53,15 +53,13 @@ def kind_of(
   is_own_anchor = _by_path(parts.state)
   follows_anchor = all(is_own_anchor.get(x) is False for x in own_paths)
 
-  # Users store these fields, so they also exist in two cases that no longer need them:
-  # with D-Adaptation, whose decay once differed by worker, and with a partial anchor.
-  adapts = leaves.nodes(parts.state, optax.contrib.DAdaptAdamWState)
-  has_offsets = any(jax.tree.leaves(parts.updates)) or bool(adapts)
+  # Users store these fields, so they also exist in cases that no longer need them.
+  has_offsets = any(jax.tree.leaves(parts.updates)) or is_kept
   anchors = leaves.fields(parts.state, 'anchor')
   is_whole = [jax.tree.structure(x) for x in anchors] == [
     jax.tree.structure(floats)
   ]
-  is_anchored = is_whole and follows_anchor
+  is_anchored = is_whole and follows_anchor and not is_kept
   return Kind(own, follows_anchor, has_offsets, has_offsets and not is_anchored)
 
 
@@ -98,16 +96,29 @@ def _own_parts(
   method: optax.GradientTransformationExtraArgs,
   params: PyTree,
 ) -> Any:
-  """Traces a method without extra arguments, or else with optax's `value`."""
+  """Traces a method without extra arguments, or else with optax's `value`.
+
+  Returns what differs between workers, and whether it calls `notes.keep_own_models`.
+  """
 
   def trace(**extra):
     def update(updates, state, params=None):
       return method.update(updates, state, params, **extra)
 
-    tx = optax.GradientTransformation(method.init, update)
+    def check(x):
+      tx = optax.GradientTransformation(method.init, update)
+      parts = collectives.own_parts(tx, x, workers.axis_name)
+      program = (
+        jax.jit(update).trace(x, tx.init(x), x).jaxpr.jaxpr
+      )  # It is cached.
+      scopes = (
+        str(x.source_info.name_stack) for x in jaxprs.equations(program)
+      )
+      return parts, any(notes.OWN_MODELS in x for x in scopes)
+
     return _global_batch.trace_worker(
       workers,
-      lambda x: collectives.own_parts(tx, x, workers.axis_name),
+      check,
       params,
       check_vma=False,  # `optax.adafactor` and `optax.MultiSteps` fail with it.
     )

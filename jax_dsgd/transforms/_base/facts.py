@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import functools
 import operator
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 from jax.extend import core
 
-from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal import dataflow, jaxprs
 
 # The sources of a value, as bits: what it depends on in any way.
 OWN = 1  # gradients or extra arguments, which differ between workers
@@ -82,41 +82,46 @@ class Fact(NamedTuple):
   rates: tuple[int, ...] = ()
 
 
-def of_variables(jaxpr: Any, inputs: Sequence[Fact]) -> dict[Any, Fact]:
-  """Returns the facts of a program's variables, from those of its inputs."""
-  known = dict(zip(jaxpr.invars, inputs, strict=True))
-  for eqn in jaxpr.eqns:
-    results = _of_equation(eqn, read(known, eqn.invars))
-    known.update(zip(eqn.outvars, results, strict=True))
-  return known
+class Facts(dataflow.Analysis[Fact]):
+  """Finds the facts of a program's values."""
 
-
-def of_results(jaxpr: Any, inputs: Sequence[Fact]) -> list[Fact]:
-  """Returns the facts of a program's results."""
-  return read(of_variables(jaxpr, inputs), jaxpr.outvars)
-
-
-def read(known: dict[Any, Fact], atoms: Sequence[Any]) -> list[Fact]:
-  """Returns the facts of variables, constants and literals."""
-
-  def fact(atom):
-    if isinstance(atom, core.Var):
-      return known.get(atom, Fact())
-    is_real = np.ndim(atom.val) == 0 and np.isrealobj(atom.val)
+  def constant(self, atom: Any) -> Fact:
+    """Returns a fact that has the value of a real scalar."""
+    is_scalar = isinstance(atom, core.Literal) and np.ndim(atom.val) == 0
+    is_real = is_scalar and np.isrealobj(atom.val)
     return Fact(value=float(atom.val) if is_real else None)
 
-  return list(map(fact, atoms))
+  def join(self, facts: Sequence[Fact]) -> Fact:
+    """Returns the fact of their sum."""
+    return _join(facts)
 
+  def choice(self, eqn: Any, condition: Fact, cases: Sequence[Fact]) -> Fact:
+    """Returns the fact of a branch or a loop. The test of a loop is no clipping."""
+    if eqn.primitive.name == 'while':
+      condition = Fact(sources=condition.sources)
+    return _choice(condition, cases)
 
-def fixed_point(
-  step: Callable[[list[Fact]], Sequence[Fact]], carry: list[Fact]
-) -> list[Fact]:
-  """Returns what a state or the carry of a loop may hold after any number of steps."""
-  while True:
-    grown = [_join(x) for x in zip(carry, step(carry), strict=True)]
-    if grown == carry:
-      return carry
-    carry = grown
+  def equation(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns facts whose penalty stays apart only through calls and branches."""
+    name = eqn.primitive.name
+    results = super().equation(eqn, operands)
+    is_other_call = name not in jaxprs.CALLS and jaxprs.is_call(eqn)
+    if is_other_call or name in ('scan', 'while'):
+      return list(map(coupled, results))
+    return results
+
+  def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of an operation's results."""
+    name, count = eqn.primitive.name, len(eqn.outvars)
+    if name in ('device_put', 'optimization_barrier'):
+      return operands
+    if name in _DECOMPOSITIONS:
+      fact = coupled(_join(operands))
+      unit = fact._replace(degree=fact.degree and 0, terms=0)
+      return [
+        fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
+      ]
+    return [_of_primitive(eqn, operands)] * count
 
 
 def coupled(fact: Fact) -> Fact:
@@ -135,47 +140,6 @@ def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
     if is_penalty and is_step and (x.terms or not x.degree):
       return i
   return None
-
-
-def _of_equation(eqn: Any, operands: list[Fact]) -> list[Fact]:
-  name = eqn.primitive.name
-  if name in jaxprs.CALLS:
-    return of_results(jaxprs.called(eqn)[0], operands)
-  if name == 'cond':
-    branches = (of_results(x.jaxpr, operands[1:]) for x in jaxprs.inner(eqn))
-    return [_choice(operands[0], x) for x in zip(*branches, strict=True)]
-  if name in ('scan', 'while'):
-    return list(map(coupled, _of_loop(eqn, operands)))
-  if name in ('device_put', 'optimization_barrier'):
-    return operands
-  if name == 'shard_map':
-    body = next(jaxprs.inner(eqn)).jaxpr
-    return list(map(coupled, of_results(body, operands)))
-  if name in _DECOMPOSITIONS:
-    fact = coupled(_join(operands))
-    unit = fact._replace(degree=fact.degree and 0, terms=0)
-    count = len(eqn.outvars)
-    return [fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)]
-  return [_of_primitive(eqn, operands)] * len(eqn.outvars)
-
-
-def _of_loop(eqn: Any, operands: list[Fact]) -> list[Fact]:
-  if eqn.primitive.name == 'scan':
-    body = next(jaxprs.inner(eqn)).jaxpr
-    constants, start, xs = jaxprs.scan_operands(eqn, operands)
-    decides = []
-  else:
-    body = jaxprs.while_programs(eqn)[1].jaxpr
-    decides, constants, start = jaxprs.while_operands(eqn, operands)
-    xs = []
-
-  def step(carry):
-    return of_results(body, constants + carry + xs)
-
-  carry = fixed_point(lambda carry: step(carry)[: len(carry)], start)
-  condition = Fact(sources=_join([Fact(), *decides]).sources)
-  results = carry + step(carry)[len(carry) :]
-  return [_choice(condition, [x]) for x in results]
 
 
 def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:

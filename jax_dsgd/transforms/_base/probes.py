@@ -120,7 +120,7 @@ class Traced:
     self._params = params
     self._gradients = jax.tree.structure(inputs[0])
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
-    found = facts.of_results(self._closed.jaxpr, self._inputs)
+    found = facts.Facts().run(self._closed.jaxpr, self._inputs)
 
     floats = leaves.communicated(shapes[0], params)
     found = leaves.pruned(self._structure.unflatten(found)[0], floats)
@@ -132,6 +132,22 @@ class Traced:
     self.guesses = jax.tree.map_with_path(
       lambda path, _, fact: _guess(fact, path in muon), floats, found
     )
+
+  def has_lagged_decay(self) -> bool:
+    """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
+    if not any(x.decay == 'own' for x in jax.tree.leaves(self.guesses)):
+      return False
+    inputs = [
+      Fact(sources=facts.STATE)
+      if x.sources & facts.STATE and not jnp.ndim(arg)
+      else x
+      for x, arg in zip(self._inputs, self._args, strict=True)
+    ]
+    updates, _ = self._structure.unflatten(
+      facts.Facts().run(self._closed.jaxpr, inputs)
+    )
+    found = jax.tree.leaves(updates, lambda x: isinstance(x, Fact))
+    return all(_guess(x, False).decay in ('none', 'decoupled') for x in found)
 
   def step(
     self, correct: splitting.Correct | None = None, memory: Any = None
@@ -189,14 +205,14 @@ class Traced:
       return fixed + [Fact(sources=facts.STATE)] * len(fields)
 
     def step(carry):
-      results = facts.of_results(self._closed.jaxpr, fixed + carry)
+      results = facts.Facts().run(self._closed.jaxpr, fixed + carry)
       return list(map(_stored, results[len(results) - len(carry) :], fields))
 
     start = [
       Fact(value=0.0) if x in _MOMENTS else Fact(sources=facts.STATE)
       for x in fields
     ]
-    return fixed + facts.fixed_point(step, start)
+    return fixed + facts.Facts().fixed_point(step, start)
 
 
 def with_decay(steps: PyTree, decay: PyTree) -> PyTree:

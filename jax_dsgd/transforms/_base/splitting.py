@@ -49,7 +49,8 @@ class Run:
   ) -> Results:
     """Evaluates a program whose arguments have the facts `inputs`."""
     jaxpr = closed.jaxpr
-    known = facts.of_variables(jaxpr, inputs)
+    known = facts.Facts()
+    known.run(jaxpr, inputs)
     values = jaxprs.bound(closed, args)
     parts = dict(zip(jaxpr.invars, penalties, strict=True))
     entering = _entering_momenta(jaxpr, known) if self.correct else {}
@@ -76,13 +77,13 @@ class Run:
   def _equation(
     self,
     eqn: Any,
-    known: dict[Any, Fact],
+    known: facts.Facts,
     args: list[Any],
     parts: list[Any],
     memory: Any,
   ) -> Results:
-    operands = facts.read(known, eqn.invars)
-    has_penalty = [bool(x.decay) for x in facts.read(known, eqn.outvars)]
+    operands = known.read(eqn.invars)
+    has_penalty = [bool(x.decay) for x in known.read(eqn.outvars)]
     may_correct = self.correct and any(
       x.terms & facts.STEP == facts.MOMENTUM for x in operands
     )
@@ -125,7 +126,7 @@ class Run:
     return results, parts, memory
 
 
-def _entering_momenta(jaxpr: Any, known: dict[Any, Fact]) -> dict[Any, int]:
+def _entering_momenta(jaxpr: Any, known: facts.Facts) -> dict[Any, int]:
   """Returns the gradients that are added to a momentum, and the index of their leaves.
 
   Of a gradient and its constant multiples the earliest counts, so that Adam's second moment
@@ -137,7 +138,7 @@ def _entering_momenta(jaxpr: Any, known: dict[Any, Fact]) -> dict[Any, int]:
     eqn = made_by.get(v)
     if eqn is None or eqn.primitive.name not in _LINEAR_STEPS:
       return v
-    operands = zip(eqn.invars, facts.read(known, eqn.invars), strict=True)
+    operands = zip(eqn.invars, known.read(eqn.invars), strict=True)
     moving = [x for x, fact in operands if fact.degree is not None]
     is_linear = len(moving) == 1 and eqn.params.get('y', 1) == 1
     return earliest(moving[0]) if is_linear else v
@@ -146,9 +147,10 @@ def _entering_momenta(jaxpr: Any, known: dict[Any, Fact]) -> dict[Any, int]:
   for eqn in jaxpr.eqns:
     if eqn.primitive.name not in ('add', 'sub'):
       continue
-    kinds = [x.terms & facts.STEP for x in facts.read(known, eqn.invars)]
+    kinds = [x.terms & facts.STEP for x in known.read(eqn.invars)]
     if sorted(kinds) == [facts.GRADIENT, facts.MOMENTUM]:
       v = earliest(eqn.invars[kinds.index(facts.GRADIENT)])
-      if known[v].leaves.bit_count() == 1:
-        found.setdefault(known[v].leaves.bit_length() - 1, v)
+      bits = known.known[v].leaves
+      if bits.bit_count() == 1:
+        found.setdefault(bits.bit_length() - 1, v)
   return {v: i for i, v in found.items()}

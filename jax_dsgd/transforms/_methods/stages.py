@@ -105,6 +105,10 @@ class Method:
       guesses.warn_of_doubts(
         self.name, traced.guesses, floats, is_vote=self.is_vote
       )
+    if self.name == 'gossip' or (
+      self.name != 'local_steps' and traced.has_lagged_decay()
+    ):
+      notes.keep_own_models()
     return traced
 
   def with_gain(
