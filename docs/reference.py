@@ -185,7 +185,7 @@ def module_pages() -> Iterator[tuple[str, str]]:
   members = (describe(jax_dsgd, name) for name in methods)
   yield 'reference/methods.rst', '\n'.join([heading('Five methods'), *members])
   for name in sorted(
-    {*jax_dsgd.__all__, *PARTS} - {'algorithms', 'audit', *methods}
+    {*jax_dsgd.__all__, *PARTS} - {'algorithms', 'audit', 'verify', *methods}
   ):
     module = importlib.import_module(f'jax_dsgd.{name}')
     summaries[name] = summary_of(module.__doc__)

@@ -5,7 +5,7 @@ around your optimizer. `algorithms` has the published methods, and `transforms` 
 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows
-what a step really sends.
+what a step really sends, and `verify` whether a wrapped step has kept its meaning.
 """
 
 from jax_dsgd import (
@@ -29,7 +29,7 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd._internal.compat import library as _old_names
-from jax_dsgd.runtime import audit
+from jax_dsgd.runtime import audit, verify
 from jax_dsgd.transforms._methods.five import (
   compression,
   error_feedback,
@@ -63,6 +63,7 @@ __all__ = (
   'simulation',
   'topologies',
   'transforms',
+  'verify',
 )
 
 __version__ = '0.5.0'

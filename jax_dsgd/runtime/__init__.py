@@ -5,6 +5,7 @@
 * Gradients: `value_and_grad` weights padded batches, and accumulates.
 * Rounds: `one_round` runs a whole round of local steps as one program.
 * Bytes: `audit` reports what a compiled step sends between workers.
+* Meaning: `verify` compares a wrapped step with the unwrapped one.
 * Results: `average`, `consensus_distance`.
 
 There are two ways to use workers. Write the step of ONE worker and run it with
@@ -40,7 +41,9 @@ communicates and is chosen by the values of one worker, as in
 """
 
 from jax_dsgd.runtime._audit.report import Audit, audit
+from jax_dsgd.runtime._global_jit.optimizer import WrappedOptimizer
 from jax_dsgd.runtime._global_jit.rows import WorkerState
+from jax_dsgd.runtime._global_jit.verify import Verification, verify
 from jax_dsgd.runtime._gradients import value_and_grad
 from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
 from jax_dsgd.runtime._round import one_round
@@ -50,8 +53,10 @@ from jax_dsgd.runtime._workers import Workers
 
 __all__ = (
   'Audit',
+  'Verification',
   'WorkerState',
   'Workers',
+  'WrappedOptimizer',
   'audit',
   'average',
   'consensus_distance',
@@ -62,4 +67,5 @@ __all__ = (
   'on_mesh',
   'one_round',
   'value_and_grad',
+  'verify',
 )

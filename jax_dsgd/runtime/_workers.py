@@ -285,7 +285,7 @@ class Workers(WorkerAxis):
     *,
     specs: PyTree = None,
     refresh: int = 100,
-  ) -> optax.GradientTransformationExtraArgs:
+  ) -> optimizer.WrappedOptimizer:
     """Returns a method as the optimizer of a step that `wrap_step` wraps.
 
     The program keeps its one copy of the parameters. Under local steps and gossip,
@@ -307,7 +307,8 @@ class Workers(WorkerAxis):
         steps. The ledger counts them, and they do not change the workers' models.
 
     Returns:
-      A transform whose state is a `WorkerState`. Its `update` needs `params`.
+      A transform whose state is a `WorkerState`. Its `update` needs `params`, and
+      its `mean_model` returns the current mean of the workers' models.
 
     Raises:
       ValueError: in `init`, for a method that does not communicate.
@@ -319,7 +320,7 @@ class Workers(WorkerAxis):
       specs,
       checks.integer('wrap_optimizer: refresh', refresh),
     )
-    return optax.GradientTransformationExtraArgs(wrapped.init, wrapped.update)
+    return optimizer.WrappedOptimizer(wrapped.init, wrapped.update)
 
   def wrap_step(
     self,
@@ -332,10 +333,10 @@ class Workers(WorkerAxis):
     """Runs the unchanged step of a global `jit` on each worker's part of the batch.
 
     The step calls the `update` of `wrap_optimizer`, and its loss is a mean over the
-    batch. Each worker draws its own random numbers from the step's keys. Where the
-    step divides by a scalar of the batch alone, such as its number of real tokens,
-    that is the mean over workers, so padded batches are weighted. Constraints lose
-    the workers' axis. NNX objects are updated in place.
+    batch. Counts that it divides by, such as its number of real tokens, are those of the
+    global batch, and so are its metrics. Each worker draws the random numbers of its own
+    examples. Where the step means something else on a part of the batch, it warns, and
+    `verify` measures the difference. NNX objects are updated in place.
 
     >>> import jax_dsgd as dsgd
     >>> workers = dsgd.runtime.emulate(2)
@@ -344,27 +345,27 @@ class Workers(WorkerAxis):
     ...   loss, grads = jax.value_and_grad(lambda x: 0.5 * jnp.mean((x - batch) ** 2))(x)
     ...   updates, state = tx.update(grads, state, x)
     ...   return x + updates, state, loss
-    >>> step = jax.jit(workers.wrap_step(step, metrics='mean'))
+    >>> step = jax.jit(workers.wrap_step(step))
     >>> x, state, loss = step(jnp.zeros(()), tx.init(jnp.zeros(())), jnp.arange(4.0))
     >>> x.tolist(), loss.tolist()
     (0.75, 1.75)
 
     Args:
       step: your training step, without its `jit`. If it is omitted, the result is a
-        decorator, as in `@workers.wrap_step(metrics='mean')`.
+        decorator, as in `@workers.wrap_step(batch='tokens')`.
       batch: the names of its parameters that hold examples.
       batch_axis: the axis of the examples in their leaves.
-      metrics: what the results are that depend on the batch: 'mean', 'sum', 'max' or
-        'min' over it. A mapping gives that by name, or by a pattern as for file
-        names, and the first one that fits counts. A running total stays one.
-        Results with an axis of examples are concatenated.
+      metrics: how to combine the results that do not follow from sums or extremes over
+        the batch, such as the norm of a worker's gradient: 'mean', 'sum', 'max' or 'min'.
+        A mapping gives that by name, or by a pattern as for file names, and the first
+        one that fits counts. Without it, they are averaged, with a warning. 'max' and
+        'min' also apply to any other result, as to find the worst worker's loss.
 
     Returns:
       A function with the same arguments and results. Put your `jit` around it.
 
     Raises:
-      ValueError: when traced, naming a result that `metrics` does not describe, or
-        what the step must change.
+      ValueError: when traced, naming what the step must change.
     """
     wrap = functools.partial(
       step_lib.wrap_step,
@@ -378,7 +379,8 @@ class Workers(WorkerAxis):
   def shard_rows(self, shardings: PyTree, state: PyTree = None) -> PyTree:
     """Corrects the shardings that a program pins, for the state of `wrap_optimizer`.
 
-    Without it, XLA would gather the state of all workers in every step.
+    Without it, XLA would gather the state of all workers in every step. The variables
+    of an `nnx.Optimizer` carry their sharding, so `nnx.get_named_sharding` needs no correction.
 
     Args:
       shardings: shardings or PartitionSpecs of your training state.

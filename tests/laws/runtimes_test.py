@@ -22,7 +22,7 @@ from tests.laws.sites_test import loss
 FIVE = [
   f'jax_dsgd.{name}'
   for name in jax_dsgd.__all__
-  if callable(getattr(jax_dsgd, name)) and name != 'audit'
+  if callable(getattr(jax_dsgd, name)) and name not in ('audit', 'verify')
 ]
 AROUND_ADAMW = FIVE + [
   name

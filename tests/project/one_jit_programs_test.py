@@ -25,18 +25,18 @@ EDITS = {
   'linen_lm': ('data', {
     'optax.adamw(schedule, eps=1e-4)': 'workers.wrap_optimizer(method({}))',
     'nn.logical_to_mesh_sharding(specs, mesh, RULES)': 'workers.shard_rows({})',
-    '    train_step,': "    workers.wrap_step(train_step, metrics='sum'),",
+    '    train_step,': "    workers.wrap_step(train_step),",
   }),
   'nnx_lm': ('data', {
     "by_example = jax.P('fsdp')": "by_example = jax.P(('data', 'fsdp'))",
     'optax.adamw(0.003, eps=1e-4)': 'workers.wrap_optimizer(method({}))',
-    'nnx.jit(train_step': "nnx.jit(workers.wrap_step(train_step, metrics='sum')",
+    'nnx.jit(train_step': "nnx.jit(workers.wrap_step(train_step)",
   }),
   'fsdp_gpt': ('replica', {
     'optax.chain(optax.clip_by_global_norm(10), optax.adamw(3e-3, eps=1e-4))':
       'workers.wrap_optimizer(method({}), specs=shardings)',
     'pin(train_step':
-      "pin(workers.wrap_step(train_step, batch='tokens', batch_axis=1, metrics='mean')",
+      "pin(workers.wrap_step(train_step, batch='tokens', batch_axis=1)",
   }),
   'equinox_mlp': ('batch', {
     'optax.adam(0.003, eps=1e-4)': 'workers.wrap_optimizer(method({}))',
@@ -47,7 +47,7 @@ EDITS = {
     'optax.adamw(optax.cosine_decay_schedule(0.003, 20), eps=1e-4)':
       'workers.wrap_optimizer(method({}))',
     'shardings = replicated': 'shardings = workers.shard_rows(replicated, jax.eval_shape(init, 0))',
-    '    update_fn,': "    workers.wrap_step(update_fn, metrics='mean'),",
+    '    update_fn,': "    workers.wrap_step(update_fn),",
   }),
 }  # fmt: skip
 every_program = pytest.mark.parametrize('name', EDITS)

@@ -340,9 +340,10 @@ def test_nnx_after_split_with_batch_statistics_and_a_learning_rate_in_the_state(
     optimizer.update(model, nnx.grad(lambda m: jnp.mean(m(batch) ** 3))(model))
     return nnx.state((model, optimizer))
 
-  step = jax.jit(EMULATED.wrap_step(step, metrics='mean'))
+  step = jax.jit(EMULATED.wrap_step(step))
   expected_mean = model.layers[0](BATCH).mean(0)
-  nnx.update((model, optimizer), step(state, BATCH))
+  with pytest.warns(UserWarning, match='gradient: a statistic'):
+    nnx.update((model, optimizer), step(state, BATCH))
   assert_close(model.layers[1].mean[...], expected_mean)
   assert optimizer.opt_state.steps[...].tolist() == [1] * W
   assert_close(
@@ -406,6 +407,68 @@ def test_pinned_rows_warn_until_shard_rows_corrects_them():
     jax.jit(step).lower(jax.device_put(PARAMS, workers.sharding), state, BATCH)
 
 
+@slow
+@pytest.mark.parametrize('inside', [1, 2])
+def test_the_variables_of_an_nnx_optimizer_carry_the_sharding_of_their_rows(
+  inside,
+):
+  workers = on_mesh(model=inside)
+  tx = workers.wrap_optimizer(MEAN)
+  model = nnx.Linear(8, 8, rngs=nnx.Rngs(0))
+  state = nnx.state(nnx.Optimizer(model, tx, wrt=nnx.Param))
+  expected = {x.sharding for x in jax.tree.leaves(state['opt_state'])}
+  for shardings in (
+    nnx.get_named_sharding(state, workers.mesh),
+    workers.shard_rows(workers.replicated, state),
+  ):
+    assert set(jax.tree.leaves(shardings['opt_state'])) == expected
+    assert set(jax.tree.leaves(shardings['step'])) == {workers.replicated}
+  optimizer = nnx.Optimizer(
+    model, workers.wrap_optimizer(METHODS['gossip'](SGD)), wrt=nnx.Param
+  )
+  params = nnx.state(model, nnx.Param)
+  assert_close(optimizer.tx.mean_model(params, optimizer.opt_state), params)
+  # Other callers store arrays, as they did.
+  assert isinstance(tx.init(nnx.state(model)).steps, jax.Array)
+
+
+@slow
+@pytest.mark.parametrize('name', METHODS)
+def test_the_copies_of_a_leaf_stay_equal_inside_a_worker(name):
+  mesh = runtime.make_mesh(workers=2, a=2, b=2)
+  workers = runtime.on_mesh(mesh, AXIS)
+  specs = {
+    'kernel': jax.P('a', 'b'),
+    'gain': jax.P('a'),
+    'bias': jax.P(),
+    'scale': jax.P(),
+  }
+  shardings = {key: jax.NamedSharding(mesh, x) for key, x in specs.items()}
+  options = {'local_steps': {'period': 2}}.get(name, {})
+  tx = workers.wrap_optimizer(
+    METHODS[name](optax.adam(0.01), **options), specs=specs
+  )
+
+  def loss(params, batch):
+    kernel = (
+      params['kernel'] * params['gain'][None]
+      + (params['bias'] * params['scale'])[None]
+    )
+    return mean_error({'kernel': kernel}, batch)
+
+  step = jax.jit(
+    workers.wrap_step(step_of(tx, loss)), out_shardings=(shardings, None, None)
+  )
+  params = jax.device_put(dict.fromkeys(specs, BATCH[0]) | PARAMS, shardings)
+  state = tx.init(params)
+  for _ in range(4):
+    params, state, _ = jax.block_until_ready(step(params, state, BATCH))
+  for x in params.values():
+    for shard in x.addressable_shards:
+      np.testing.assert_array_equal(shard.data, np.asarray(x)[shard.index])
+  assert (params['bias'] != BATCH[0]).any()
+
+
 def skips_alone(tx):
   def step(params, state, batch):
     new_params, state, _ = step_of(tx)(params, state, batch)
@@ -423,10 +486,14 @@ def casts_first(tx):
   return step
 
 
+def is_gradient_finite(params, batch):
+  return jnp.isfinite(jax.grad(mean_error)(params, batch)['kernel']).all()
+
+
 def maps_over_workers(tx):
   mesh = runtime.make_mesh(workers=W)
   by_worker = {'in_specs': jax.P(AXIS), 'out_specs': jax.P(AXIS)}
-  mixed = jax.shard_map(jnp.flip, mesh=mesh, **by_worker)
+  mixed = jax.shard_map(jnp.sin, mesh=mesh, **by_worker)
   return step_of(tx, lambda p, x: mean_error(p, mixed(x)))
 
 
@@ -434,8 +501,7 @@ def maps_over_workers(tx):
 @pytest.mark.parametrize(
   ('make_step', 'options', 'message'),
   [
-    (lambda tx: step_of(tx, more=mean_error), {}, "result '2' differs.*metrics="),
-    (lambda tx: step_of(tx, more=lambda p, x: (x > 0).sum()), {'metrics': 'mean'}, 'no mean'),
+    (lambda tx: step_of(tx, more=is_gradient_finite), {}, "result '2' differs.*metrics="),
     (step_of, {'metrics': 'median'}, 'metrics must be'),
     (step_of, {'batch': 'tokens'}, "with examples, must be .*'batch'"),
     (step_of, {'batch_axis': 2}, "axis 2 of 'batch' must have examples"),
@@ -482,3 +548,47 @@ def test_a_missing_part_is_named():
   step = EMULATED.wrap_step(step_of(outside), metrics='mean')
   with pytest.raises(ValueError, match=r'transforms\.accumulate'):
     jax.eval_shape(step, PARAMS, outside.init(PARAMS), BATCH)
+
+
+def test_three_lines_suffice_since_the_optimizer_keeps_its_workers():
+  tx = runtime.emulate(W).wrap_optimizer(MEAN)
+  step = jax.jit(tx.workers.wrap_step(step_of(tx, more=mean_error)))
+  actual = first_step((step, PARAMS, tx.init(PARAMS)))
+  assert_close(actual, first_step(dense(more=mean_error)))
+
+
+def lagged_decay():
+  def update(grads, scale, params):
+    updates = jax.tree.map(
+      lambda g, x: -0.1 * g - 0.01 * scale * x, grads, params
+    )
+    return updates, 0.9 * scale + 0.1 * optax.tree.norm(grads)
+
+  return optax.GradientTransformation(lambda _: jnp.ones(()), update)
+
+
+@slow
+@pytest.mark.filterwarnings('ignore:.*decay')
+@pytest.mark.parametrize(
+  ('name', 'optimizer', 'options', 'fields'),
+  [
+    ('gossip', optax.set_to_zero(), {}, (True, True)),
+    ('error_feedback', lagged_decay(), {}, (True, True)),
+    (
+      'error_feedback',
+      optax.contrib.dadapt_adamw(weight_decay=0.1),
+      {'delay': 1},
+      (True, True),
+    ),
+    ('local_steps', lagged_decay(), {}, (True, False)),
+    ('error_feedback', optax.lamb(0.1, weight_decay=0.1), {}, (False, False)),
+  ],
+)
+def test_a_state_has_the_fields_that_it_had_in_0_4_0(
+  name, optimizer, options, fields
+):
+  step, params, state = wrapped(method=METHODS[name](optimizer, **options))
+  assert (state.offsets is not None, state.bytes_sent is not None) == fields
+  assert jax.tree.structure(
+    step.eval_shape(params, state, BATCH)[1]
+  ) == jax.tree.structure(state)

@@ -28,7 +28,9 @@ def config_of(method, **fields):
 
 def test_the_variants_are_the_functions_at_the_top():
   functions = [
-    x for x in dsgd.__all__ if callable(getattr(dsgd, x)) and x != 'audit'
+    x
+    for x in dsgd.__all__
+    if callable(getattr(dsgd, x)) and x not in ('audit', 'verify')
   ]
   assert sorted(base.METHODS) == functions
 

@@ -9,7 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.core
 import numpy as np
+from jax.extend import core
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
@@ -74,6 +76,8 @@ class Call:
     token = optimizer.new_states.set([])
     try:
       closed = jax.make_jaxpr(run)(*types)
+      if closed.jaxpr.is_high:  # Such as `jax.checkpoint` with `jax_remat3`
+        closed = _lowered(closed)
     finally:
       optimizer.new_states.reset(token)
     assert results is not None
@@ -97,6 +101,28 @@ class Call:
     returned = self._step(*bound.args, **bound.kwargs)
     state = nnx.state(objects) if objects else {}
     return _flatten((returned, state), (objects, optimizer.new_states.get()))
+
+
+def _lowered(closed: Any) -> Any:
+  """Returns a program in which JAX's high-level primitives are expanded."""
+  jaxpr = closed.jaxpr
+
+  def run(constants, *args):
+    return jax.core.eval_jaxpr(jaxpr, constants, *args)
+
+  low = jax.jit(run).trace(closed.consts, *closed.in_avals).lojax.jaxpr
+  count = len(closed.consts)
+  return core.ClosedJaxpr(
+    core.Jaxpr(
+      [*low.jaxpr.constvars, *low.jaxpr.invars[:count]],
+      low.jaxpr.invars[count:],
+      low.jaxpr.outvars,
+      low.jaxpr.eqns,
+      low.jaxpr.effects,
+      jaxpr.debug_info,
+    ),
+    [*low.consts, *closed.consts],
+  )
 
 
 @jax.tree_util.register_static

@@ -25,7 +25,7 @@ from jax.sharding import PartitionSpec
 from jax_dsgd import collectives, ledger
 from jax_dsgd._internal import costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime import _modules, _per_shard
+from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import models, rows
 from jax_dsgd.runtime._global_jit.rows import WorkerState
@@ -87,7 +87,8 @@ class Optimizer:
       return jax.lax.with_sharding_constraint(state, rows.sharding_of(workers))
 
     spec = rows.spec_of(self.workers)
-    return jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
+    state = jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
+    return rows.annotated(self.workers, state)
 
   def update(
     self, updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any
@@ -122,6 +123,42 @@ class Optimizer:
 
     return self._on_shards(add, state, params)[0]
 
+  def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
+    """See `WrappedOptimizer.mean_model`."""
+    states = leaves.nodes(_modules.unbox(state), WorkerState)
+    if len(states) != 1:
+      raise ValueError(
+        f'mean_model: state must hold one state of wrap_optimizer, got {len(states)}'
+      )
+    if states[0].offsets is None:
+      return params
+    boxed = _modules.parameters(params)
+    mean = self._mean_model(
+      _modules.unbox(boxed), states[0]._replace(method=None)
+    )
+    return leaves.merge(
+      jax.tree.structure(boxed).unflatten(jax.tree.leaves(mean)), params
+    )
+
+  @functools.partial(jax.jit, static_argnums=0)
+  def _mean_model(self, params: PyTree, state: WorkerState) -> PyTree:
+    workers = rows.with_auto_axes(self.workers)
+
+    def of_worker(state, params):
+      offsets = collectives.mean(state.offsets, workers.axis_name)
+      return self.own_model(params, state._replace(offsets=offsets))
+
+    def mean(params, state):
+      models = workers.run(of_worker, (state,), (params,), check_vma=False)
+      return _global_batch.first(workers, models)
+
+    specs = jax.tree.map(lambda x: jax.typeof(x).sharding.spec, params)
+    return rows.on_auto_axes(self.workers, mean, specs)(params, state)
+
+  def is_stale(self, params: PyTree) -> bool:
+    """Whether the program's parameters may lag behind the workers' models."""
+    return self._kind(params).follows_anchor or self.refresh > 1
+
   def update_worker(
     self, operands: Operands, shared: PyTree
   ) -> tuple[PyTree, PyTree, WorkerState]:
@@ -138,7 +175,7 @@ class Optimizer:
     method = self._sharded_method(model)
     updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
-    like = jax.tree.map(_type_of_update, grads, model)
+    like = jax.tree.map(type_of_update, grads, model)
     of_shared = updates
     if kind:
       model = optax.apply_updates(model, updates)
@@ -282,6 +319,33 @@ class Optimizer:
     return layout.map(on_device, in_specs, (specs, by_device))(trees, state)
 
 
+class WrappedOptimizer(optax.GradientTransformationExtraArgs):
+  """The transform that `Workers.wrap_optimizer` returns."""
+
+  @property
+  def workers(self) -> Any:
+    """Its `Workers`, as in `tx.workers.wrap_step(step)`."""
+    return self._optimizer.workers
+
+  @property
+  def _optimizer(self) -> Optimizer:
+    bound: Any = self.init
+    return bound.__self__
+
+  def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
+    """Returns the current mean of the workers' models, to evaluate or export it.
+
+    Under gossip and local steps, the program's parameters are those of the last refresh or
+    round. This call takes one dense all-reduce, which the ledger does not count, and does
+    not change the training. Call it outside of the wrapped step.
+
+    Args:
+      params: the program's parameters.
+      state: the state of this optimizer.
+    """
+    return self._optimizer.mean_model(params, state)
+
+
 def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:
   return tuple(jnp.shape(x) for x in jax.tree.leaves(params))
 
@@ -296,7 +360,8 @@ def _rounded(tree: PyTree, like: PyTree) -> PyTree:
   return jax.tree.map(round_leaf, leaves.at_least_float32(tree), like)
 
 
-def _type_of_update(grad: Any, param: Any) -> jax.ShapeDtypeStruct:
+def type_of_update(grad: Any, param: Any) -> jax.ShapeDtypeStruct:
+  """Returns the shape and dtype of the update of a leaf."""
   is_float = jnp.issubdtype(grad.dtype, jnp.inexact)
   dtype = (
     jnp.promote_types(grad.dtype, param.dtype) if is_float else param.dtype
@@ -310,7 +375,7 @@ def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:
 
   def update(grad, param):
     return param.update(
-      dtype=_type_of_update(grad, param).dtype, weak_type=False
+      dtype=type_of_update(grad, param).dtype, weak_type=False
     )
 
   updates = jax.tree.map(update, operands.grads, operands.params)

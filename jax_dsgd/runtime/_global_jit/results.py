@@ -3,17 +3,38 @@
 from __future__ import annotations
 
 import fnmatch
+import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jax_dsgd._internal import checks
+from jax_dsgd.runtime._global_jit import axes, examples, facts
+from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
 
 Metrics = str | Mapping[str, str] | None
 
 _REDUCTIONS = ('mean', 'sum', 'max', 'min')
+
+
+class Plan(NamedTuple):
+  """How to make a result from the workers' rows.
+
+  Attributes:
+    how: one of the reductions, 'first' if the rows are equal, or 'join'.
+    is_global: whether the rows are the global values, and not the workers' own.
+    cause: why it is not the unwrapped result.
+    is_declared: whether `metrics` names it.
+    blocks: for 'join', how often its entries pass through all workers.
+  """
+
+  how: str
+  is_global: bool
+  cause: Cause
+  is_declared: bool = False
+  blocks: int = 1
 
 
 def patterns_of(metrics: Metrics) -> dict[str, str]:
@@ -26,29 +47,67 @@ def patterns_of(metrics: Metrics) -> dict[str, str]:
   return patterns
 
 
-def reduction_of(name: str, dtype: Any, patterns: Mapping[str, str]) -> str:
-  """Returns the reduction of the first pattern that fits a result's name, or its end."""
-  for pattern, reduction in patterns.items():
-    if not any(fnmatch.fnmatchcase(name, x + pattern) for x in ('', '*/')):
-      continue
-    if reduction == 'mean' and not jnp.issubdtype(dtype, jnp.inexact):
-      raise ValueError(
-        f'wrap_step: the result {name!r} has the dtype {dtype}, so it is no mean: say what it '
-        f"is, as in metrics={{{name!r}: 'sum', '*': 'mean'}}"
-      )
-    return reduction
-  raise ValueError(
-    f'wrap_step: the result {name!r} differs between workers: say what it is over the batch, '
-    f"with metrics='mean' or 'sum', or by name, as in metrics={{{name or '*'!r}: 'sum'}}"
-  )
+def plan(
+  name: str,
+  fact: Fact,
+  atoms: tuple[Any, Any],
+  patterns: Mapping[str, str],
+  count: int,
+) -> Plan:
+  """Returns the plan of a result, from its variables for one worker and for the global batch."""
+  own, whole = (x.aval for x in atoms)
+  if (axis := axes.axis_of(*atoms, count)) == axes.IRREGULAR:
+    raise ValueError(
+      f'wrap_step: the result {name!r} must have at most one axis of examples, got the shape '
+      f"{whole.shape}, and {own.shape} on one worker's examples"
+    )
+  if axis is not None:
+    blocks = fact.blocks * math.prod(own.shape[:axis])
+    cause = fact.error
+    if not fact.has_global and fact.degrees - {0}:
+      cause = cause or Cause(Reason.SIZE)
+    if blocks.denominator > 1 or own.size % blocks:
+      cause, blocks = Cause(Reason.REGROUPED), math.prod(own.shape[:axis])
+    return Plan('join', True, cause, blocks=int(blocks))
+
+  declared = _declared(name, patterns)
+  is_float = jnp.issubdtype(own.dtype, jnp.inexact)
+  is_cheap = not fact.bits & facts.LARGE or own.size > examples.LARGEST_SUM
+  is_equal = count == 1 or not fact.bits & facts.UNEQUAL
+  if declared in ('max', 'min'):
+    return Plan(declared, False, fact.cause, True)
+  # One reduction at the end is cheapest, since a sum may be inside a loop.
+  is_linear = fact.bits & facts.SUM and not fact.cause
+  if (
+    is_linear and fact.degrees in ({0}, {1}) and (is_float or 1 in fact.degrees)
+  ):
+    return Plan('sum' if 1 in fact.degrees else 'mean', False, Cause())
+  if count == 1 or (fact.has_global and is_cheap and (is_equal or is_float)):
+    return Plan(
+      'first' if is_equal else 'mean', True, fact.error, bool(declared)
+    )
+
+  how = declared or ('sum' if 1 in fact.degrees and is_linear else 'mean')
+  if how == 'mean' and not is_float:
+    raise ValueError(
+      f'wrap_step: the result {name!r} differs between workers, and with the dtype {own.dtype} it '
+      f"is no mean: say what it is, as in metrics={{{name or '*'!r}: 'max'}}"
+    )
+  cause = fact.cause
+  if fact.degrees not in ({0}, {1}, set()):
+    cause = cause or Cause(Reason.STATISTIC)
+  return Plan(how, False, cause, bool(declared))
 
 
-def reduce(
-  rows: jax.Array, reduction: str, starts: list[jax.Array]
+def combine(
+  rows: jax.Array, plan: Plan, shape: tuple[int, ...], starts: list[jax.Array]
 ) -> jax.Array:
-  """Reduces a result over the workers. A sum counts the terms `starts` only once."""
-  if reduction != 'sum':
-    return getattr(rows, reduction)(0).astype(rows.dtype)
+  """Returns a result of this shape. A sum counts the terms `starts` only once."""
+  if plan.how == 'join':
+    blocks = rows.reshape(len(rows), plan.blocks, rows[0].size // plan.blocks)
+    return blocks.swapaxes(0, 1).reshape(shape)
+  if plan.how != 'sum':
+    return getattr(rows, plan.how)(0).astype(rows.dtype)
   start = jnp.zeros_like(rows)
   for x in starts:
     start += jax.vmap(lambda x: jnp.broadcast_to(x, rows.shape[1:]))(x)
@@ -56,15 +115,9 @@ def reduce(
   return jnp.where(is_first, rows, rows - start).sum(0).astype(rows.dtype)
 
 
-def concatenate(
-  name: str, rows: jax.Array, shape: tuple[int, ...]
-) -> jax.Array:
-  """Joins a result that has an axis of examples, and this shape for the global batch."""
-  count, *own = rows.shape
-  for axis, size in enumerate(own):
-    if (*own[:axis], count * size, *own[axis + 1 :]) == shape:
-      return jnp.moveaxis(rows, 0, axis).reshape(shape)
-  raise ValueError(
-    f'wrap_step: the result {name!r} must have at most one axis of examples, got the shape '
-    f"{shape}, and {tuple(own)} on one worker's examples"
-  )
+def _declared(name: str, patterns: Mapping[str, str]) -> str | None:
+  """Returns the reduction of the first pattern that fits a result's name, or its end."""
+  for pattern, reduction in patterns.items():
+    if any(fnmatch.fnmatchcase(name, x + pattern) for x in ('', '*/')):
+      return reduction
+  return None

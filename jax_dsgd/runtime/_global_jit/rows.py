@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import inspect
 import math
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,6 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.runtime import _modules
 from jax_dsgd.runtime._axis import WorkerAxis
 
 
@@ -69,7 +73,7 @@ def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
     shardings = jax.tree.broadcast(
       shardings, state, is_leaf=lambda x: x is None
     )
-  if not leaves.nodes(shardings, WorkerState):
+  if not any(map(_has_rows, jax.tree.leaves(shardings, _has_rows))):
     raise ValueError(
       'shard_rows: shardings must have a leaf for each array of the state of wrap_optimizer; '
       'for a prefix, such as one sharding for all, also pass the state or its shapes'
@@ -82,7 +86,39 @@ def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
     return rows.spec if isinstance(pinned, PartitionSpec) else rows
 
   return leaves.map_nodes(
-    lambda node: jax.tree.map(correct, node), shardings, is_state
+    lambda node: jax.tree.map(correct, node), shardings, _has_rows
+  )
+
+
+def annotated(workers: WorkerAxis, state: WorkerState) -> WorkerState:
+  """Boxes the arrays of a new state with their sharding, if `nnx.Optimizer` asks for it.
+
+  That class boxes them anyway, and keeps our annotations. For any other caller, boxes would
+  change the tree that it stores.
+  """
+  is_optimizer, frame = (
+    _modules.is_a('flax.nnx', 'Optimizer'),
+    inspect.currentframe(),
+  )
+  while frame := frame and frame.f_back:
+    if frame.f_code.co_name == '__init__' and is_optimizer(
+      frame.f_locals.get('self')
+    ):
+      box = functools.partial(
+        sys.modules['flax.nnx'].Variable,
+        out_sharding=tuple(spec_of(workers)),
+        eager_sharding=False,
+        has_worker_rows=True,
+      )
+      return jax.tree.map(box, state)
+  return state
+
+
+def _has_rows(node: Any) -> bool:
+  """Also knows the variables of `annotated`, since the state of an NNX object has no types."""
+  is_variable = _modules.is_a('flax.nnx', 'Variable')(node)
+  return is_state(node) or (
+    is_variable and 'has_worker_rows' in node.get_metadata()
   )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -22,9 +22,18 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import checks, jaxprs
 from jax_dsgd.runtime import _global_batch, _pins
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import optimizer, results, rows, worker
+from jax_dsgd.runtime._global_jit import (
+  advice,
+  optimizer,
+  results,
+  rows,
+  worker,
+)
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
+
+# The attribute of a wrapped step that holds the step, and a function from a `Call` to `Traces`
+TRACES = '_dsgd_traces'
 
 
 def wrap_step(
@@ -43,31 +52,44 @@ def wrap_step(
   batch_axis = checks.integer('wrap_step: batch_axis', batch_axis, at_least=0)
   patterns = results.patterns_of(metrics)
 
+  def traces_of(call):
+    return Traces(workers, call, batch, batch_axis, patterns)
+
   @functools.wraps(step)
   def wrapped(*args, **kwargs):
     call = Call(step, *args, **kwargs)
-    traces = Traces(workers, call, batch, batch_axis)
+    traces = traces_of(call)
+    advice.warn(traces)
     arrays = _with_checked_shardings(traces, call.arrays)
-
-    # What the workers compute.
-    row_spec = rows.spec_of(workers)
-    whole = traces.whole.closed.jaxpr
-    specs = (
-      {
-        i: row_spec if traces.is_row_result[i] else _spec(whole.outvars[i])
-        for i in traces.own_results
-      },
-      [_spec(v) for v in _shared_values(traces, whole)],
+    outputs, shared = on_workers(
+      traces, arrays, optimizer.Optimizer.update_worker
     )
-    on_workers = functools.partial(_on_workers, traces, patterns)
-    outputs, shared = rows.on_auto_axes(workers, on_workers, specs)(
-      arrays, traces.part.closed.consts
-    )
-
-    outputs |= _other_results(traces, arrays, shared)
+    outputs |= other_results(traces, arrays, shared)
     return call.finish(traces.whole, [outputs[i] for i in sorted(outputs)])
 
+  wrapped.__dict__[TRACES] = step, traces_of
   return wrapped
+
+
+def on_workers(
+  traces: Traces, arrays: list[Any], update: Callable[..., Any]
+) -> tuple[dict[int, Any], list[Any]]:
+  """Returns the results that differ between workers by position, and the shared values.
+
+  `update` is like `Optimizer.update_worker`. The shared values begin with its updates.
+  """
+  row_spec = rows.spec_of(traces.workers)
+  whole = traces.whole.closed.jaxpr
+  specs = (
+    {
+      i: row_spec if traces.is_row_result[i] else _spec(whole.outvars[i])
+      for i in traces.own_results
+    },
+    [_spec(v) for v in _shared_values(traces, whole)],
+  )
+  run = functools.partial(_on_auto_axes, traces, update)
+  run = rows.on_auto_axes(traces.workers, run, specs)
+  return run(arrays, traces.part.closed.consts)
 
 
 def _spec(atom: Any) -> PartitionSpec:
@@ -104,13 +126,12 @@ def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
   return updates + [v for v in state if rows.is_counter(v.aval)]
 
 
-def _on_workers(
+def _on_auto_axes(
   traces: Traces,
-  patterns: Mapping[str, str],
+  update: Callable[..., Any],
   arrays: list[Any],
   constants: list[Any],
 ) -> tuple[dict[int, Any], list[Any]]:
-  """Returns the results that differ between workers by position, and the shared values."""
   workers = rows.with_auto_axes(traces.workers)
   own, shared = {}, {}
   for i, x in enumerate(arrays):
@@ -121,30 +142,29 @@ def _on_workers(
     else:
       (own if traces.is_row[i] else shared)[i] = x
   outputs, starts, equal = workers.run(
-    functools.partial(_one_worker, traces, workers),
+    functools.partial(_one_worker, traces, workers, update),
     (own,),
     (shared, constants),
     check_vma=False,
   )
 
   for i, x in outputs.items():
-    name = traces.whole.results.names[i]
     shape = traces.whole.closed.out_avals[i].shape
     if traces.is_row_result[i]:
       if workers.mesh is not None:
         sharding = rows.sharding_of(workers)
         outputs[i] = jax.lax.with_sharding_constraint(x, sharding)
-    elif x.shape[1:] != shape:
-      outputs[i] = results.concatenate(name, x, shape)
+    elif traces.plans[i].how == 'first':
+      outputs[i] = _global_batch.first(workers, x)
     else:
-      reduction = results.reduction_of(name, x.dtype, patterns)
-      outputs[i] = results.reduce(x, reduction, starts[i])
+      outputs[i] = results.combine(x, traces.plans[i], shape, starts[i])
   return outputs, _global_batch.first(workers, equal)
 
 
 def _one_worker(
   traces: Traces,
   workers: WorkerAxis,
+  update_worker: Callable[..., Any],
   own: dict[int, Any],
   shared: dict[int, Any],
   constants: list[Any],
@@ -159,8 +179,8 @@ def _one_worker(
     params = operands.params
     if eqn in traces.own_models:
       params = jax.tree.map(shared.get, traces.own_models[eqn][0])
-    updates, of_shared, state = eqn.params['optimizer'].update_worker(
-      operands._replace(state=state), params
+    updates, of_shared, state = update_worker(
+      eqn.params['optimizer'], operands._replace(state=state), params
     )
     shared_updates.update(
       zip(eqn.outvars, jax.tree.leaves(of_shared), strict=False)
@@ -168,20 +188,25 @@ def _one_worker(
     state = jax.tree.map(lambda x: rows.to_view(workers, x), state)
     return jax.tree.leaves((updates, state))
 
-  equal = _shared_values(traces, jaxpr)
-  wanted = {i: jaxpr.outvars[i] for i in traces.own_results}
-  variables, structure = jax.tree.flatten((wanted, traces.starts, equal))
   index = collectives.worker_index(workers.axis_name)
   values = worker.Interpreter(workers, index, update).run(
-    core.ClosedJaxpr(jaxprs.with_results(jaxpr, variables), constants),
-    traces.sources,
-    *_arguments(traces, own, shared),
+    core.ClosedJaxpr(jaxpr, constants),
+    traces.examples,
+    *map(worker.Value, _arguments(traces, own, shared)),
   )
-  outputs, starts, values = structure.unflatten(map(jnp.asarray, values))
-  for i, x in outputs.items():
+  found = worker.read(values, jaxpr.outvars, traces.whole.closed.jaxpr.outvars)
+  outputs = {}
+  for i in traces.own_results:
     if traces.is_row_result[i]:
-      outputs[i] = rows.from_view(workers, x)
-  return outputs, starts, list(map(shared_updates.get, equal, values))
+      outputs[i] = rows.from_view(workers, jnp.asarray(found[i].own))
+    else:
+      is_global = traces.plans[i].is_global
+      outputs[i] = jnp.asarray(found[i].whole if is_global else found[i].own)
+  starts = jax.tree.map(lambda v: jnp.asarray(values[v].own), traces.starts)
+  equal = [
+    shared_updates.get(v, values[v].own) for v in _shared_values(traces, jaxpr)
+  ]
+  return outputs, starts, equal
 
 
 def _arguments(
@@ -200,7 +225,7 @@ def _arguments(
   ]
 
 
-def _other_results(
+def other_results(
   traces: Traces, arrays: list[Any], shared: list[Any]
 ) -> dict[int, Any]:
   """Returns by position the results that are equal on all workers, from the global trace."""

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.core
 import jax.numpy as jnp
-from jax.extend import core
 
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _shards
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import optimizer, rows, worker
+from jax_dsgd.runtime._global_jit import (
+  examples,
+  facts,
+  optimizer,
+  results,
+  rows,
+  rules,
+  worker,
+)
 from jax_dsgd.runtime._global_jit.call import Call, Traced
 
 _PUT_INSIDE = (
@@ -35,16 +41,25 @@ class Traces:
     is_row_result: the same for each result.
     whole: the trace on the global batch.
     part: the trace on one worker's examples.
-    sources: those of each argument, see `worker.sources`.
+    trained: the positions of the parameters.
+    examples: the analysis of `part`.
+    results: the facts of its results.
+    found: the causes that hold for the whole step.
     own_results: the positions of the results that differ between workers.
-    starts: for each of these that is no row, its terms in `part` that come from other
-      arguments than the batch, as the start of a running total does.
+    plans: for each of these that is no row, how to combine it.
+    starts: for each of those, its terms in `part` that come from other arguments than the
+      batch, as the start of a running total does.
     own_models: for each marker in `part` whose workers have their own models, the
       positions of its parameters and of its state.
   """
 
   def __init__(
-    self, workers: WorkerAxis, call: Call, batch: Sequence[str], batch_axis: int
+    self,
+    workers: WorkerAxis,
+    call: Call,
+    batch: Sequence[str],
+    batch_axis: int,
+    patterns: Mapping[str, str],
   ):
     if not any(isinstance(x, jax.core.Tracer) for x in call.arrays):
       raise ValueError(
@@ -64,34 +79,56 @@ class Traces:
     self.is_row_result = self.whole.results.is_row
 
     jaxpr = self.part.closed.jaxpr
-    self._origin = worker.origin(jaxpr)
+    self._made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
     self._positions = {v: i for i, v in enumerate(jaxpr.invars)}
-    self.sources = [self._source(i, v.aval) for v, i in self._positions.items()]
-    self.own_results = self._own_results()
-    self.starts = self._starts()
-    self._warn_of_summed_loss()
     self.own_models = {
       eqn: jax.tree.map(self._position, (operands.params, operands.state))
       for eqn in markers(jaxpr)
       if (operands := operands_of(eqn)).state.offsets is not None
     }
+    self.trained = self._trained()
 
-  def _starts(self) -> dict[int, list[Any]]:
+    self.found: set[facts.Cause] = set()
+    context = rules.Context(workers.count, bool(self.own_models), self.found)
+    self.examples = examples.Examples(
+      self.part.closed, self.whole.closed, context
+    )
+    inputs = [self._fact(i, v.aval) for v, i in self._positions.items()]
+    self.results = self.examples.run(jaxpr, inputs)
+    self.own_results = self._own_results()
+    self.plans, self.starts = {}, {}
+    for i in self.own_results:
+      if not self.is_row_result[i]:
+        name = self.whole.results.names[i]
+        atoms = jaxpr.outvars[i], self.whole.closed.jaxpr.outvars[i]
+        self.plans[i] = results.plan(
+          name, self.results[i], atoms, patterns, workers.count
+        )
+        self.starts[i] = self._starts(atoms[0])
+
+  def _trained(self) -> set[int]:
     jaxpr = self.part.closed.jaxpr
-    terms = {
-      i: jaxprs.variables(self._terms(jaxpr.outvars[i]))
-      for i in self.own_results
-      if not self.is_row_result[i]
+    params = jax.tree.leaves([operands_of(x).params for x in markers(jaxpr)])
+    others = [x for x in jaxpr.eqns if x.primitive is not optimizer.marker]
+    used = [v for x in jaxprs.needed_for(params, others) for v in x.invars]
+    found = map(self._positions.get, jaxprs.variables(params + used))
+    return {
+      i
+      for i in found
+      if i is not None and not self.is_batch[i] and not self.is_row[i]
     }
-    flat = jax.tree.leaves(terms)
-    inputs = [x or worker.WEIGHTS for x in self.sources]
-    sources = worker.sources(jaxprs.with_results(jaxpr, flat), inputs)
-    shared = {
-      v
-      for v, source in zip(flat, sources, strict=True)
-      if source and not source & (worker.BATCH | worker.ROWS)
-    }
-    return {i: [v for v in x if v in shared] for i, x in terms.items()}
+
+  def _starts(self, atom: Any) -> list[Any]:
+    terms = jaxprs.variables(self._terms(atom))
+    is_own = facts.BATCH | facts.ROWS | facts.GLOBAL | facts.LOST
+    return [v for v in terms if not self.examples.read([v])[0].bits & is_own]
+
+  def _origin(self, atom: Any) -> tuple[Any, Any]:
+    """Looks through changes of sharding, to a value and its equation."""
+    eqn = self._made_by.get(atom) if jaxprs.variables([atom]) else None
+    if eqn is not None and eqn.primitive.name in worker.MOVES:
+      return self._origin(eqn.invars[0])
+    return atom, eqn
 
   def _terms(self, atom: Any) -> list[Any]:
     """Returns the values whose sum this one is."""
@@ -182,13 +219,20 @@ class Traces:
     )
     return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
 
-  def _source(self, i: int, x: Any) -> int:
+  def _fact(self, i: int, x: Any) -> facts.Fact:
+    """Returns the fact of an argument."""
     if self.is_batch[i]:
-      return worker.BATCH
+      axis = facts.EXAMPLES | facts.AXIS if self.workers.count > 1 else 0
+      return facts.Fact(facts.BATCH | facts.UNEQUAL | axis)
     if self.is_row[i]:
-      return 0 if rows.is_counter(x) else worker.ROWS
-    is_weight = x.ndim and jnp.issubdtype(x.dtype, jnp.inexact)
-    return worker.WEIGHTS if is_weight else 0
+      return facts.Fact(0 if rows.is_counter(x) else facts.ROWS | facts.UNEQUAL)
+    if not jnp.issubdtype(x.dtype, jnp.inexact):
+      return facts.Fact()
+    if i in self.trained:
+      return facts.Fact(
+        facts.PARAMS | (facts.UNEQUAL if self.own_models else 0)
+      )
+    return facts.Fact(facts.OTHER if x.ndim else 0)
 
   def _own_results(self) -> list[int]:
     jaxpr = self.part.closed.jaxpr
@@ -198,34 +242,28 @@ class Traces:
       for v in jax.tree.leaves(operands_of(eqn).params)
     }
     own = []
-    for i, source in enumerate(worker.sources(jaxpr, self.sources)):
-      differs = source & (worker.BATCH | worker.ROWS)
-      if differs or self.is_row_result[i]:
+    for i, fact in enumerate(self.results):
+      x = jaxpr.outvars[i].aval
+      differs = fact.bits & (facts.BATCH | facts.ROWS)
+      # Such as the norm of the updates, which the program's parameters take only now and then
+      is_current = (
+        self.own_models
+        and fact.bits & facts.UPDATES
+        and x.shape == () not in shapes
+        and jnp.issubdtype(x.dtype, jnp.floating)
+      )
+      if differs or is_current or self.is_row_result[i]:
         own.append(i)
-      shape = jaxpr.outvars[i].aval.shape
-      is_reduced = shape == self.whole.closed.out_avals[i].shape
+      is_reduced = x.shape == self.whole.closed.out_avals[i].shape
       # Batch statistics have the shapes of biases.
-      rank = 1 if source & worker.UPDATES else 2
-      is_model = shape in shapes and len(shape) >= rank
+      rank = 1 if fact.bits & facts.UPDATES else 2
+      is_model = x.shape in shapes and x.ndim >= rank
       if differs and is_reduced and is_model and not self.is_row_result[i]:
         raise ValueError(
           f'wrap_step: the result {self.whole.results.names[i]!r} has the shape of a parameter and '
           f'differs between workers, so every step would all-reduce it: {_PUT_INSIDE}'
         )
     return own
-
-  def _warn_of_summed_loss(self) -> None:
-    """A mean divides by a count from the batch, or by a constant that follows its size."""
-    jaxpr = self.part.closed.jaxpr
-    eqns = _for_gradients(jaxpr)
-    if self.workers.count == 1 or worker.has_count(jaxpr, eqns, self.sources):
-      return
-    if _constants(eqns) == _constants(_for_gradients(self.whole.closed.jaxpr)):
-      warnings.warn(
-        'wrap_step: the loss seems to be a sum over the batch, so the mean over workers is '
-        f'{self.workers.count} times smaller than your gradient: divide by the size of the batch',
-        stacklevel=2,
-      )
 
   def _position(self, atom: Any) -> int:
     atom, _ = self._origin(atom)
@@ -235,20 +273,6 @@ class Traces:
         'they are among the arguments of the step: cast a copy for the loss instead'
       )
     return self._positions[atom]
-
-
-def _for_gradients(jaxpr: Any) -> list[Any]:
-  grads = [operands_of(eqn).grads for eqn in markers(jaxpr)]
-  return jaxprs.needed_for(jax.tree.leaves(grads), jaxpr.eqns)
-
-
-def _constants(eqns: Sequence[Any]) -> set[str]:
-  """Returns the scalars that are written into equations, also into those inside them."""
-  inside = [
-    y for x in eqns for p in jaxprs.inner(x) for y in jaxprs.equations(p.jaxpr)
-  ]
-  atoms = [v for eqn in (*eqns, *inside) for v in eqn.invars]
-  return {str(v.val) for v in atoms if isinstance(v, core.Literal)}
 
 
 def markers(jaxpr: Any) -> list[Any]:

@@ -1,77 +1,45 @@
 """Runs the traced step of a global program as the step of one worker.
 
-The equations are those of the user's step on one worker's examples, with four changes:
-
-* A sharding loses the workers' axis, and an Explicit one becomes a constraint.
-* A random draw folds the worker's index into its key. Keys themselves stay shared.
-* A division by a scalar of the batch alone, such as its number of real tokens, divides
-  by the mean over workers. So the mean of their losses is that of the global batch.
-* The marker of a wrapped optimizer runs its method.
+The equations are those of the user's step on one worker's examples. A sharding loses the
+workers' axis, and an Explicit one becomes a constraint. The marker of a wrapped optimizer
+runs its method. All other changes are the rules that `examples` has found.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend import source_info_util
+from jax.experimental import scheduling_groups, xla_metadata
+from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
-from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import optimizer
+from jax_dsgd.runtime._global_jit import draws, examples, facts, optimizer
+from jax_dsgd.runtime._global_jit.examples import Examples
+from jax_dsgd.runtime._global_jit.rules import Rule
 
-# The sources of a value, as bits: what it is computed from.
-BATCH = 1
-WEIGHTS = 2  # any other array of floats
-ROWS = 4  # a worker's state, apart from its counters
-UPDATES = 8
-
-_DRAWS = ('random_bits', 'random_gamma')
-_MOVES = ('sharding_constraint', 'reshard')
+MOVES = ('sharding_constraint', 'reshard')
 
 
-def sources(jaxpr: Any, inputs: Sequence[int]) -> list[int]:
-  """Returns the sources of a program's results, from those of its inputs."""
-  known = dict(zip(jaxpr.invars, inputs, strict=True))
-  for eqn in jaxpr.eqns:
-    results = _sources_of(eqn, _read(known, eqn.invars))
-    known.update(zip(eqn.outvars, results, strict=True))
-  return _read(known, jaxpr.outvars)
+class Value(NamedTuple):
+  """A value of one worker, and its global value if it has one; see `facts`."""
 
+  own: Any
+  second: Any = None
 
-def has_count(jaxpr: Any, eqns: Sequence[Any], inputs: Sequence[int]) -> bool:
-  """Whether some of a program's equations divide by a scalar of the batch alone."""
-  known = dict(zip(jaxpr.invars, inputs, strict=True))
-  for eqn in eqns:
-    operands = _read(known, eqn.invars)
-    if _divides_by_count(eqn, operands) or any(
-      has_count(x.jaxpr, x.jaxpr.eqns, _inner_sources(eqn, x.jaxpr, operands))
-      for x in jaxprs.inner(eqn)
-    ):
-      return True
-    known.update(zip(eqn.outvars, _sources_of(eqn, operands), strict=True))
-  return False
-
-
-def origin(jaxpr: Any) -> Callable[[Any], tuple[Any, Any]]:
-  """Returns a function that looks through changes of sharding, to a value and its equation."""
-  made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
-
-  def find(atom):
-    eqn = made_by.get(atom) if jaxprs.variables([atom]) else None
-    if eqn is not None and eqn.primitive.name in _MOVES:
-      return find(eqn.invars[0])
-    return atom, eqn
-
-  return find
+  @property
+  def whole(self) -> Any:
+    """The global value, or else the worker's own."""
+    return self.own if self.second is None else self.second
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,37 +56,79 @@ class Interpreter:
   index: jax.Array
   update: Callable[[Any, Sequence[Any]], Sequence[Any]]
 
-  def run(self, closed: Any, inputs: Sequence[int], *args: Any) -> list[Any]:
-    """Evaluates a program whose arguments have the sources `inputs`."""
+  def run(self, closed: Any, found: Examples, *args: Value) -> dict[Any, Value]:
+    """Evaluates a program, and returns the values of its variables."""
     jaxpr = closed.jaxpr
-    values = jaxprs.bound(closed, args)
-    known = dict(zip(jaxpr.invars, inputs, strict=True))
+    values = dict(zip(jaxpr.constvars, map(Value, closed.consts), strict=True))
+    inputs = _fitted(args, found.read(jaxpr.invars))
+    values.update(zip(jaxpr.invars, inputs, strict=True))
     for eqn in jaxpr.eqns:
-      operands = _read(known, eqn.invars)
-      with _at_source_of(eqn):
-        results = self._apply(eqn, operands, jaxprs.read(values, eqn.invars))
+      operands = read(values, eqn.invars, found.twins.get(eqn, eqn).invars)
+      with _in_context_of(eqn):
+        results = self._equation(eqn, found, operands)
       values.update(zip(eqn.outvars, results, strict=True))
-      known.update(zip(eqn.outvars, _sources_of(eqn, operands), strict=True))
-    return jaxprs.read(values, jaxpr.outvars)
+    return values
 
-  def _apply(self, eqn: Any, inputs: list[int], args: list[Any]) -> Any:
-    name = eqn.primitive.name
+  def _equation(
+    self, eqn: Any, found: Examples, args: list[Value]
+  ) -> list[Value]:
+    rule, known = found.rules[eqn], found.read(eqn.outvars)
+    starts = {i: args[j] for i, j in rule.starts.items()}
+    for j in rule.starts.values():
+      args[j] = Value(args[j].own)
+    for j, degree in rule.shares.items():
+      whole = args[j].whole
+      own = whole / self.workers.count**degree if degree else whole
+      args[j] = Value(own, whole)
+
+    if eqn.primitive.name in examples.ENTERED:
+      results = self._call(eqn, found, args)
+    else:
+      own = self._apply(eqn, rule, [x.own for x in args])
+      second = [None] * len(own)
+      is_new = any(x.second is not None for x in args)
+      if is_new and any(x.has_global for x in known):
+        second = self._apply(eqn, rule, [x.whole for x in args])
+      results = list(map(Value, own, second))
+
+    for i, reduction in rule.reductions.items():
+      if known[i].has_global:
+        total = self._total(results[i], starts.get(i), reduction, known[i])
+        results[i] = Value(results[i].own, total)
+    return _fitted(results, known)
+
+  def _total(
+    self, part: Value, start: Value | None, reduction: str, fact: facts.Fact
+  ) -> Any:
+    """Reduces over the workers. The start of a running total counts once."""
+    x = jnp.asarray(part.whole if start is None else part.whole - start.own)
+    if fact.bits & (facts.BATCH | facts.ROWS | facts.PARAMS):
+      is_narrow = x.dtype.itemsize < 4
+      wide = np.float32 if jnp.issubdtype(x.dtype, jnp.floating) else np.int32
+      reduce = getattr(jax.lax, f'p{reduction}')
+      total = reduce(x.astype(wide) if is_narrow else x, self.workers.axis_name)
+    else:
+      total = self.workers.count * x if reduction == 'sum' else x
+    total = total.astype(x.dtype)
+    return total if start is None else start.whole + total
+
+  def _apply(self, eqn: Any, rule: Rule, args: list[Any]) -> Any:
+    name, count = eqn.primitive.name, self.workers.count
     if eqn.primitive is optimizer.marker:
       return self.update(eqn, args)
-    if name in (*jaxprs.CALLS, *jaxprs.CONTROL_FLOW):
-      return self._call(eqn, inputs, args)
-    if name == 'shard_map' and self.workers.mesh is not None:
-      return self._shard_map(eqn, args)
-    if name in _DRAWS:
-      args = _modules.fold_in(args, self.index)
-    if _divides_by_count(eqn, inputs):
-      args[1] = collectives.mean(args[1], self.workers.axis_name)
+    if name == 'shard_map' and rule.programs:
+      return self._shard_map(eqn, rule, args)
 
     params = {
       key: _without_shardings(value) for key, value in eqn.params.items()
     }
-    results = args
-    if name not in _MOVES:
+    if name in MOVES:
+      results = args
+    elif rule.draw is not None and draws.can_cut(eqn, rule.draw, count):
+      results = draws.cut(eqn, args, rule.draw, self.index, count)
+    else:
+      if rule.draw is not None:
+        args = _modules.fold_in(args, self.index)
       results = eqn.primitive.bind(
         *args, **eqn.primitive.get_bind_params(params)
       )
@@ -129,97 +139,115 @@ class Interpreter:
         results = [jax.lax.with_sharding_constraint(x, spec) for x in results]
     return results
 
-  def _call(self, eqn: Any, inputs: list[int], args: list[Any]) -> Any:
+  def _call(self, eqn: Any, found: Examples, args: list[Any]) -> Any:
     """Evaluates a call, a branch or a loop."""
+    name = eqn.primitive.name
     prevents_cse = np.any(eqn.params.get('prevent_cse'))
     if prevents_cse and eqn.params.get('differentiated'):
       # Else XLA would keep the activations that this call computes again.
-      args = jax.lax.optimization_barrier(args)
+      own = jax.lax.optimization_barrier([x.own for x in args])
+      args = [x._replace(own=y) for x, y in zip(args, own, strict=True)]
 
-    def convert(closed):
-      return functools.partial(
-        self.run, closed, _inner_sources(eqn, closed.jaxpr, inputs)
-      )
+    def run(closed, *args):
+      jaxpr, inner = closed.jaxpr, found.rules[eqn].programs[closed.jaxpr]
+      values = self.run(closed, inner, *args)
+      results = read(values, jaxpr.outvars, inner.whole.outvars)
+      if name == 'while' and jaxpr is jaxprs.while_programs(eqn)[0].jaxpr:
+        return [results[0].own]
+      return _fitted(results, known)
 
-    return jaxprs.traced_again(eqn, convert)(*args)
+    # The results must be alike in all branches and iterations.
+    known = found.rules[eqn].results
+    if name == 'scan':
+      constants, carry, xs = jaxprs.scan_operands(eqn, args)
+      args = constants + _fitted(carry, known) + xs
+    if name == 'while':
+      of_test, of_body, carry = jaxprs.while_operands(eqn, args)
+      args = of_test + of_body + _fitted(carry, known)
+    if name == 'cond':
+      args[0] = args[0].own
+    if name == 'xla_metadata_call':
+      metadata = dict(eqn.params.get('xla_metadata', eqn.params))
+      metadata.pop('jaxpr', None)
+      call = functools.partial(run, eqn.params['jaxpr'])
+      return scheduling_groups.xla_metadata_call(call, **metadata)(*args)
+    return jaxprs.traced_again(eqn, lambda x: functools.partial(run, x))(*args)
 
-  def _shard_map(self, eqn: Any, args: list[Any]) -> Any:
+  def _shard_map(self, eqn: Any, rule: Rule, args: list[Any]) -> Any:
     """Evaluates a `shard_map` of the user's, over the axes inside a worker."""
     in_specs, out_specs = eqn.params['in_specs'], eqn.params['out_specs']
-    for spec in (*in_specs, *out_specs):
-      if spec != _shards.without_axes(spec, self.workers.axes):
-        raise ValueError(
-          f"wrap_step: a shard_map in the step must not name the workers' axis, got {spec}: "
-          'remove it from the specs, since the step sees the examples of one worker'
-        )
+    axes = eqn.params['newly_manual_axes']
     (closed,) = jaxprs.inner(eqn)
-    inputs = _inner_sources(eqn, closed.jaxpr, [])
 
     def body(*args):
-      return tuple(self.run(closed, inputs, *args))
+      values = self.run(closed, rule.programs[closed.jaxpr], *map(Value, args))
+      outputs = closed.jaxpr.outvars
+      return tuple(x.own for x in read(values, outputs, outputs))
 
-    axes = set(eqn.params['newly_manual_axes']) - set(self.workers.axes)
+    mesh = {'mesh': eqn.params['mesh']}
+    if self.workers.mesh is not None:
+      for spec in (*in_specs, *out_specs):
+        if spec != _shards.without_axes(spec, self.workers.axes):
+          raise ValueError(
+            f"wrap_step: a shard_map in the step must not name the workers' axis, got {spec}: "
+            'remove it from the specs, since the step sees the examples of one worker'
+          )
+      mesh, axes = {}, set(axes) - set(self.workers.axes)
     if not axes:
       return body(*args)
     return jax.shard_map(
       body,
       in_specs=in_specs,
       out_specs=out_specs,
-      axis_names=axes,
+      axis_names=set(axes),
       check_vma=False,
+      **mesh,
     )(*args)
 
 
-def _at_source_of(eqn: Any) -> Any:
-  """Keeps an equation's source line for `audit` and profiles. A method has its own lines."""
+def read(
+  values: dict[Any, Value], atoms: Sequence[Any], twins: Sequence[Any]
+) -> list[Value]:
+  """Returns the values of variables and literals. That of a literal's twin is its global one."""
+
+  def value(atom, twin):
+    if isinstance(atom, core.Var):
+      return values[atom]
+    is_scalar = isinstance(twin, core.Literal) and not np.ndim(twin.val)
+    is_other = is_scalar and np.any(
+      np.asarray(twin.val) != np.asarray(atom.val)
+    )
+    return Value(atom.val, twin.val if is_other else None)
+
+  return list(map(value, atoms, twins))
+
+
+def _fitted(
+  values: Sequence[Value], known: Sequence[facts.Fact]
+) -> list[Value]:
+  """Returns values that have a global one just where their facts say so."""
+  return [
+    Value(x.own, x.whole if fact.has_global else None)
+    for x, fact in zip(values, known, strict=False)
+  ]
+
+
+@contextlib.contextmanager
+def _in_context_of(eqn: Any) -> Iterator[None]:
+  """Keeps an equation's metadata for XLA, and its source line. A method has its own lines."""
   place = eqn.source_info
   is_call = eqn.primitive is optimizer.marker or any(jaxprs.inner(eqn))
-  return source_info_util.user_context(
-    None if is_call else place.traceback,
-    name_stack=source_info_util.current_name_stack() + place.name_stack,
-  )
-
-
-def _divides_by_count(eqn: Any, inputs: Sequence[int]) -> bool:
-  if eqn.primitive.name != 'div' or inputs[1] != BATCH:
-    return False
-  divisor = eqn.invars[1].aval
-  return not divisor.ndim and jnp.issubdtype(divisor.dtype, jnp.floating)
+  with (
+    source_info_util.user_context(
+      None if is_call else place.traceback,
+      name_stack=source_info_util.current_name_stack() + place.name_stack,
+    ),
+    xla_metadata.set_xla_metadata(**eqn.ctx.xla_metadata or {}),
+  ):
+    yield
 
 
 def _without_shardings(value: Any) -> Any:
   if type(value) is tuple:
     return tuple(map(_without_shardings, value))
   return None if isinstance(value, NamedSharding) else value
-
-
-def _read(known: dict[Any, int], atoms: Sequence[Any]) -> list[int]:
-  return [known.get(v, 0) if jaxprs.variables([v]) else 0 for v in atoms]
-
-
-def _sources_of(eqn: Any, inputs: list[int]) -> list[int]:
-  """Returns the sources of an equation's results."""
-  if eqn.primitive is optimizer.marker:
-    operands = eqn.params['structure'].unflatten(inputs)
-    updates = [UPDATES | WEIGHTS] * len(jax.tree.leaves(operands.grads))
-    return updates + jax.tree.leaves(operands.state)
-  if eqn.primitive.name in (*jaxprs.CALLS, 'scan'):
-    jaxpr = next(jaxprs.inner(eqn)).jaxpr
-    return sources(jaxpr, _inner_sources(eqn, jaxpr, inputs))
-  return [functools.reduce(int.__or__, inputs, 0)] * len(eqn.outvars)
-
-
-def _inner_sources(eqn: Any, jaxpr: Any, inputs: list[int]) -> list[int]:
-  """Returns the sources of the inputs of a program inside an equation."""
-  if eqn.primitive.name in jaxprs.CALLS:
-    return inputs
-  if eqn.primitive.name != 'scan':
-    # Workers may take different branches, so no divisor is averaged in them.
-    return [WEIGHTS] * len(jaxpr.invars)
-  constants, carry, xs = jaxprs.scan_operands(eqn, inputs)
-  while True:
-    results = sources(jaxpr, constants + carry + xs)
-    grown = [x | y for x, y in zip(carry, results, strict=False)]
-    if grown == carry:
-      return constants + carry + xs
-    carry = grown

@@ -1,0 +1,82 @@
+"""What an operation does along the axis of examples, from its shapes in both traces."""
+
+from __future__ import annotations
+
+import collections
+import math
+from fractions import Fraction
+from typing import Any
+
+from jax_dsgd._internal import jaxprs
+
+IRREGULAR = -1
+CUTS = ('slice', 'split', 'dynamic_slice', 'unstack')
+
+_ALONG = ('cum', 'sort', 'rev', 'top_k')  # the beginnings of names
+
+
+def axis_of(atom: Any, twin: Any, count: int) -> int | None:
+  """Returns the axis that is `count` times as long in the twin; None if the shapes are equal.
+
+  Any other difference is `IRREGULAR`.
+  """
+  own, whole = (getattr(x.aval, 'shape', ()) for x in (atom, twin))
+  if len(own) != len(whole):  # An axis of length 1 was left out.
+    ratio = twin.aval.size / max(atom.aval.size, 1)
+    return {1: None, count: 0}.get(ratio, IRREGULAR)
+  axes = [i for i, n in enumerate(own) if n != whole[i]]
+  if len(axes) == 1 and whole[axes[0]] == count * own[axes[0]]:
+    return axes[0]
+  return IRREGULAR if axes else None
+
+
+def mixes(eqn: Any, axis: int) -> bool:
+  """Whether an operation sorts, reverses or accumulates along an axis of its operand."""
+  if not eqn.primitive.name.startswith(_ALONG):
+    return False
+  along = map(eqn.params.get, ('axis', 'dimension'))
+  return axis in (*along, *eqn.params.get('dimensions', ()))
+
+
+def indexed(eqn: Any) -> tuple[int, ...]:
+  """Returns the axes of a gather's or a scatter's operand that its indices address."""
+  numbers = eqn.params.get('dimension_numbers')
+  gathered = getattr(numbers, 'start_index_map', ())
+  return getattr(numbers, 'scatter_dims_to_operand_dims', gathered)
+
+
+def blocks(eqn: Any, old: tuple[int, ...], new: tuple[int, ...]) -> Fraction:
+  """Returns the factor of `Fact.blocks`, from two shapes that end with the axis of examples."""
+  name = eqn.primitive.name
+  if name == 'reshape':
+    return Fraction(math.prod(old[:-1]), math.prod(new[:-1]))
+  strides = eqn.params.get('strides') or (1,) * len(old)
+  if name in (*CUTS, 'concatenate', 'pad') and strides[len(old) - 1] == 1:
+    return Fraction(new[-1], old[-1])
+  return Fraction(1)
+
+
+def kinds_of_carry(eqn: Any) -> list[str]:
+  """Returns for each carry of a `scan` whether it is a 'sum', a 'constant' or 'other'."""
+  body = next(jaxprs.inner(eqn)).jaxpr
+  atoms = [*body.outvars, *(v for x in body.eqns for v in x.invars)]
+  uses = collections.Counter(map(id, atoms))
+  made_by = {id(v): x for x in body.eqns for v in x.outvars}
+
+  def kind(old, new):
+    if new is old:
+      return 'constant'
+    name = made_by[id(new)].primitive.name if id(new) in made_by else ''
+    if name in ('convert_element_type', 'reshard', 'sharding_constraint'):
+      (term,) = made_by[id(new)].invars
+      found = kind(old, term)
+      return 'other' if found == 'sum' and uses[id(term)] > 1 else found
+    terms = made_by[id(new)].invars if name in ('add', 'add_any') else ()
+    found = {kind(old, x) for x in terms if uses[id(x)] == 1}
+    return 'sum' if found - {'other'} and uses[id(old)] == 1 else 'other'
+
+  carry = jaxprs.scan_operands(eqn, body.invars)[1]
+  return [
+    'other' if (x := kind(old, new)) == 'sum' and uses[id(new)] > 1 else x
+    for old, new in zip(carry, body.outvars, strict=False)
+  ]

@@ -1,0 +1,374 @@
+"""Follows the axis of examples through a step, and finds what its workers must do together."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import jax.ref
+import numpy as np
+from jax.extend import core
+
+from jax_dsgd._internal import dataflow, jaxprs
+from jax_dsgd.runtime._global_jit import axes, facts, optimizer, twins
+from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
+from jax_dsgd.runtime._global_jit.rules import Context, Rule
+
+ENTERED = (*jaxprs.CALLS, *jaxprs.CONTROL_FLOW, 'xla_metadata_call')
+LARGEST_SUM = 1 << 14  # entries that a smaller result may all-reduce
+
+_DRAWS = ('random_bits', 'random_gamma')
+_REDUCTIONS = {
+  **dict.fromkeys(('reduce_sum', 'scatter-add', *jaxprs.PRODUCTS), 'sum'),
+  **dict.fromkeys(('reduce_max', 'reduce_or'), 'max'),
+  **dict.fromkeys(('reduce_min', 'reduce_and'), 'min'),
+}
+_OWN = facts.BATCH | facts.ROWS
+
+
+class Examples(dataflow.Analysis[Fact]):
+  """The facts of a program on one worker's examples, from a comparison with its twin.
+
+  Attributes:
+    twins: by equation, that on the global batch.
+    rules: by equation.
+    gradients: the facts of the gradients, by the marker that takes them.
+    whole: the program on the global batch.
+  """
+
+  def __init__(self, part: Any, whole: Any, context: Context):
+    super().__init__()
+    self.twins = twins.pair(part.jaxpr.eqns, whole.jaxpr.eqns)
+    self.rules: dict[Any, Rule] = {}
+    self.gradients: dict[Any, list[Fact]] = {}
+    self.whole = whole.jaxpr
+    self._context = context
+    others = dict(zip(whole.jaxpr.constvars, whole.consts, strict=True))
+    self._constants = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
+    self._constants |= others
+
+    # JAX leaves out a cut that takes all of a worker's examples.
+    paired = {*self.twins, *self.twins.values()}
+    for eqn in (*part.jaxpr.eqns, *whole.jaxpr.eqns):
+      if eqn not in paired and eqn.primitive.name in (
+        *axes.CUTS,
+        'rev',
+        'sort',
+      ):
+        context.found.add(self._cause(Reason.SIZE, eqn))
+
+  def constant(self, atom: Any) -> Fact:
+    """Returns the fact of a constant that is equal in both traces."""
+    return self._compared(None, Fact(), atom, atom)
+
+  def join(self, facts_: Sequence[Fact]) -> Fact:
+    """See `facts.join`."""
+    return facts.join(facts_)
+
+  def run(self, jaxpr: Any, inputs: Sequence[Fact]) -> list[Fact]:
+    """Returns the facts of the results, also of those that are constants."""
+    results = super().run(jaxpr, inputs)
+    atoms = zip(results, jaxpr.outvars, self.whole.outvars, strict=True)
+    return [self._compared(None, *x) for x in atoms]
+
+  def inside(self, eqn: Any, jaxpr: Any, operands: list[Fact]) -> list[Fact]:
+    """Analyzes an inner program on its own, since several calls may share it."""
+    rule, outer, name = self.rules[eqn], self._context, eqn.primitive.name
+    if jaxpr not in rule.programs:
+      both = zip(
+        *map(jaxprs.inner, (eqn, self.twins.get(eqn, eqn))), strict=True
+      )
+      part, whole = next(x for x in both if x[0].jaxpr is jaxpr)
+      context = dataclasses.replace(
+        outer,
+        line=facts.line_of(eqn) or outer.line,
+        is_backward=self._is_backward(eqn),
+        is_in_loop=outer.is_in_loop or name == 'scan',
+        is_alone=outer.is_alone or rule.is_alone,
+        unknown=outer.unknown if name in (*ENTERED, 'shard_map') else name,
+      )
+      rule.programs[jaxpr] = Examples(part, whole, context)
+    if rule.is_alone:
+      operands = [x.local() for x in operands]
+    return rule.programs[jaxpr].run(jaxpr, operands)
+
+  def choice(self, eqn: Any, condition: Fact, cases: Sequence[Fact]) -> Fact:
+    """Notes whether workers may choose differently."""
+    if condition.bits & (_OWN | facts.UNEQUAL | facts.GLOBAL | facts.LOST):
+      self.rules[eqn].is_alone = True
+    fact = facts.join([*cases, condition._replace(degrees=frozenset())])
+    return fact.local() if self.rules[eqn].is_alone else fact
+
+  def equation(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of an equation's results, and notes its rule."""
+    name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
+    if eqn in self.twins:
+      atoms = zip(operands, eqn.invars, twin.invars, strict=True)
+      operands = [self._compared(eqn, *x) for x in atoms]
+
+    # Whether the programs of a branch or a loop may communicate shows only afterward.
+    is_alone = name not in ENTERED and jaxprs.is_call(eqn)
+    while True:
+      rule = self.rules[eqn] = Rule(is_alone=is_alone)
+      shares = [self._share(eqn, i, operands) for i in range(len(operands))]
+      if name == 'scan' and twin.params['length'] != eqn.params['length']:
+        results = self._loop_over_examples(eqn, shares)
+      else:
+        results = super().equation(eqn, shares)
+        rule.results = tuple(results)
+      if rule.is_alone == is_alone:
+        break
+      is_alone = True
+
+    for i, v in enumerate(eqn.outvars):
+      if name == 'scan' and self._axis(v, twin.outvars[i]) is not None:
+        results[i] = results[i].changed(facts.EXAMPLES | facts.AXIS)
+      is_total = _size(v) == 1 and results[i].bits & facts.SUM
+      if is_total and not self._context.is_in_loop:
+        results[i] = results[i]._replace(blocks=Fraction(1))
+    return results
+
+  def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of an operation's results, from the axes that it keeps."""
+    if eqn.primitive is optimizer.marker:
+      return self._of_update(eqn, operands)
+    name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
+    if name in ('device_put', 'optimization_barrier'):
+      return operands
+    before = list(map(self._axis, eqn.invars, twin.invars))
+    after = list(map(self._axis, eqn.outvars, twin.outvars))
+    operands = self._with_own_positions(eqn, operands, before, after)
+    fact, reason = facts.of_operation(eqn, operands, self._is_backward(eqn))
+    if self.rules[eqn].draw is not None:
+      fact = fact.changed(facts.BATCH | facts.UNEQUAL | facts.DRAWN)
+    inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+    if any(x.primitive.name.endswith('random_bits') for x in inner):
+      fact = fact.wrong(self._cause(Reason.OPAQUE, eqn))
+    if any(isinstance(v.aval, jax.ref.AbstractRef) for v in eqn.outvars):
+      fact = Fact(facts.BATCH | facts.UNEQUAL).wrong(
+        self._cause(Reason.OPAQUE, eqn)
+      )
+
+    is_opaque = bool(eqn.effects) or (
+      name != 'scatter-add' and any(jaxprs.inner(eqn))
+    )
+    results = []
+    for i, axis in enumerate(after):
+      result = fact
+      if axis is not None:
+        result = self._with_axis(eqn, fact, before, i, axis)
+      elif any(x is not None for x in before):
+        result = self._reduced(eqn, fact, operands, i)
+      if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
+        result, reason = result.changed(drop=facts.SUM), Reason.STATISTIC
+      if reason != Reason.NONE and not result.cause:
+        result = result._replace(cause=self._cause(reason, eqn))
+      is_costly = axis is not None and name in jaxprs.PRODUCTS
+      results.append(self._kept(eqn, result, is_costly or is_opaque))
+    return results
+
+  def _compared(self, eqn: Any, fact: Fact, atom: Any, twin: Any) -> Fact:
+    """Completes the fact of an operand by what its twin shows."""
+    axis = self._axis(atom, twin)
+    own, whole = (
+      x.val if isinstance(x, core.Literal) else self._constants.get(x)
+      for x in (atom, twin)
+    )
+    if own is not None and whole is not None:
+      fact, reason = facts.of_constant(own, whole, self._context.count)
+      if reason != Reason.NONE:
+        fact = fact._replace(cause=self._cause(reason, eqn))
+      is_scalar = isinstance(twin, core.Literal) and not np.ndim(whole)
+      if self._context.is_alone or not is_scalar:
+        fact = fact.local()
+    if axis is not None:
+      return fact.changed(facts.EXAMPLES | facts.AXIS)
+    if fact.bits & facts.AXIS and eqn is not None and self._is_backward(eqn):
+      return fact.summed().local()  # JAX left out a sum over one example.
+    return fact
+
+  def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
+    """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
+    fact, v, rule = operands[i], eqn.invars[i], self.rules[eqn]
+    varies = facts.PARAMS | facts.UNEQUAL | facts.EXAMPLES
+    is_sum, name = fact.bits & facts.SUM, eqn.primitive.name
+    if not fact.has_global or fact.bits & varies or not (is_sum or fact.cause):
+      return fact
+    degree = max(fact.degrees, key=abs, default=0)
+    if not jnp.issubdtype(v.aval.dtype, jnp.floating) and (
+      degree or not is_sum
+    ):
+      return fact
+    # A plain sum stays the worker's own, since it may be a gradient that is written by hand.
+    after = set(map(self._axis, eqn.outvars, self.twins.get(eqn, eqn).outvars))
+    meets_examples = facts.join(operands).bits & facts.EXAMPLES or after - {
+      None
+    }
+    is_needed = name not in ENTERED and (fact.cause or meets_examples)
+    is_scalar = _size(v) == 1 and (is_needed or rule.is_alone)
+    if not is_scalar and (name, i) != ('div', 1):
+      return fact
+    rule.shares[i] = degree
+    if fact.blocks.denominator > 1:
+      fact = fact.wrong(self._cause(Reason.REGROUPED, eqn))
+    return fact.changed(drop=facts.SUM)._replace(
+      degrees=frozenset({degree}), cause=fact.error
+    )
+
+  def _with_own_positions(
+    self, eqn: Any, operands: list[Fact], before: list[Any], after: list[Any]
+  ) -> list[Fact]:
+    """Accepts positions that count one worker's examples in keys, and as indices of those."""
+    name, rule = eqn.primitive.name, self.rules[eqn]
+    indexed = axes.indexed(self.twins.get(eqn, eqn))
+    i = 1 if indexed else 0
+    is_position = operands and operands[i].cause.reason == Reason.POSITION
+    if name in _DRAWS and is_position:
+      rule.draw = axes.IRREGULAR
+    elif name in (*_DRAWS, 'random_split') and before[0] is None:
+      rule.draw = after[-1]
+    if rule.draw is not None and self._context.unknown:
+      raise ValueError(
+        f'wrap_step: the step draws random numbers inside {self._context.unknown}, where they '
+        f'cannot differ between workers: draw them outside, at {self._context.line}'
+      )
+    is_along = bool(indexed) and before[0] in indexed
+    operands = list(operands)
+    if is_position and (is_along or name in _DRAWS):
+      operands[i] = Fact(operands[i].bits & ~(facts.GLOBAL | facts.LOST))
+    elif is_along:
+      operands[i] = self._coupled(eqn, operands[i])
+    return operands
+
+  def _with_axis(
+    self, eqn: Any, fact: Fact, before: list[Any], i: int, axis: int
+  ) -> Fact:
+    """Returns the fact of a result that has an axis of examples."""
+    name, shape = eqn.primitive.name, eqn.outvars[i].aval.shape
+    fact = fact.changed(facts.EXAMPLES | facts.AXIS)
+    if axis == axes.IRREGULAR:
+      ratio = _size(self.twins[eqn].outvars[i]) / max(math.prod(shape), 1)
+      is_square = ratio == self._context.count**2
+      return self._coupled(
+        eqn, fact, Reason.COUPLED if is_square else Reason.SIZE
+      )
+    sources = [
+      x for x in zip(eqn.invars, before, strict=True) if x[1] is not None
+    ]
+    if not sources:
+      is_even = name == 'broadcast_in_dim' or self.rules[eqn].draw is not None
+      if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
+        return fact
+      return fact.wrong(self._cause(Reason.POSITION, eqn))
+
+    operand, at = sources[0]
+    old, new = operand.aval.shape[: at + 1], shape[: axis + 1]
+    if at == axes.IRREGULAR or 0 in (*old, *new):
+      return fact
+    if axes.mixes(eqn, at):
+      return self._coupled(eqn, fact)
+    if name == 'reshape' or not self._is_backward(eqn):
+      fact = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
+    is_cut = name in axes.CUTS and old != new and not self._is_backward(eqn)
+    if is_cut and fact.blocks.denominator > 1:
+      fact = self._coupled(eqn, fact)
+      if (
+        fact.bits & facts.PARAMS
+      ):  # The gradient of a linear loss would not show it.
+        self._context.found.add(fact.error)
+    return fact
+
+  def _reduced(
+    self, eqn: Any, fact: Fact, operands: list[Fact], i: int
+  ) -> Fact:
+    """Returns the fact of a result that has lost the axis of examples."""
+    name = eqn.primitive.name
+    is_sum = self._is_backward(eqn) and name not in (*axes.CUTS, 'gather')
+    reduction = _REDUCTIONS.get(name, 'sum' if is_sum else None)
+    if reduction is None:
+      reason = Reason.SIZE if name in axes.CUTS else Reason.COUPLED
+      return self._coupled(eqn, fact.summed(), reason).local()
+    if name == 'scatter-add':
+      increment = fact._replace(degrees=operands[2].degrees)
+      return self._total(eqn, i, increment, (0, operands[0]))
+    if reduction == 'sum':
+      return self._total(eqn, i, fact)
+    total = self._total(eqn, i, fact, reduction=reduction)
+    cause = fact.cause or self._cause(Reason.STATISTIC, eqn)
+    return total._replace(degrees=fact.degrees, cause=cause)
+
+  def _total(
+    self,
+    eqn: Any,
+    i: int,
+    fact: Fact,
+    start: tuple[int, Fact] | None = None,
+    reduction: str = 'sum',
+  ) -> Fact:
+    """Returns the fact of a reduction over the examples, and gives it a global value."""
+    rule = self.rules[eqn]
+    large = facts.LARGE if _size(eqn.outvars[i]) > LARGEST_SUM else 0
+    total = fact.summed().changed(facts.GLOBAL | large, facts.UNEQUAL)
+    if start is not None:
+      total, rule.starts[i] = facts.join([total, start[1]]), start[0]
+    rule.reductions[i] = reduction
+    return self._kept(eqn, total)
+
+  def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""
+    constants, start, xs = jaxprs.scan_operands(eqn, operands)
+    kinds = axes.kinds_of_carry(eqn)
+    position = self._cause(Reason.POSITION, eqn)
+    carry = [
+      {'sum': facts.ZERO, 'constant': x, 'other': x.wrong(position)}[kind]
+      for kind, x in zip(kinds, start, strict=True)
+    ]
+    xs = [x.changed(facts.EXAMPLES, facts.AXIS) for x in xs]
+    results = super().equation(eqn, constants + carry + xs)
+    self.rules[eqn].results = tuple(results)
+    for i, x in enumerate(start):
+      if kinds[i] == 'sum':
+        results[i] = self._total(eqn, i, results[i], (len(constants) + i, x))
+    return results
+
+  def _of_update(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of the updates and the new state, and keeps those of the gradients."""
+    grads, state, *_ = eqn.params['structure'].unflatten(range(len(operands)))
+    unequal = facts.UNEQUAL if self._context.has_own_models else 0
+    update = Fact(facts.UPDATES | facts.PARAMS | unequal)
+    self.gradients[eqn] = [operands[i] for i in jax.tree.leaves(grads)]
+    rows = [Fact(operands[i].bits) for i in jax.tree.leaves(state)]
+    return [update] * len(self.gradients[eqn]) + rows
+
+  def _kept(self, eqn: Any, fact: Fact, is_costly: bool = False) -> Fact:
+    """Drops the global value of a gradient, and any that cannot be had cheaply."""
+    is_gradient = fact.bits & facts.PARAMS and self._is_backward(eqn)
+    is_dropped = is_gradient or is_costly or self._context.is_alone
+    return fact.local() if is_dropped or not fact.has_global else fact
+
+  def _coupled(
+    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
+  ) -> Fact:
+    """Returns a fact with a cause. The first of its kind names the line."""
+    if fact.error.reason <= Reason.SIZE:
+      return fact
+    return fact.wrong(self._cause(reason, eqn))
+
+  def _cause(self, reason: Reason, eqn: Any) -> Cause:
+    return Cause(reason, (eqn and facts.line_of(eqn)) or self._context.line)
+
+  def _axis(self, atom: Any, twin: Any) -> int | None:
+    return axes.axis_of(atom, twin, self._context.count)
+
+  def _is_backward(self, eqn: Any) -> bool:
+    scopes = str(eqn.source_info.name_stack)
+    return self._context.is_backward or 'transpose(' in scopes
+
+
+def _size(atom: Any) -> int:
+  return getattr(atom.aval, 'size', 0)

@@ -1,0 +1,215 @@
+"""How a value in one worker's step relates to the same value in the unwrapped step.
+
+A value is shared, belongs to examples, or is a sum over them. Unless it has a `cause`,
+the unwrapped value is W^degree times the workers' values, joined or averaged. A sum thus
+has degree 1, and a mean degree 0.
+
+A small sum or maximum also has a *global value*, which is reduced over the workers.
+What follows from it is computed a second time, with the constants of the global batch.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import math
+import operator
+import sys
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import numpy as np
+
+# What a value depends on
+BATCH = 1 << 0  # examples, or random numbers for them
+ROWS = 1 << 1  # a worker's state, apart from its counters
+PARAMS = 1 << 2
+UPDATES = 1 << 3
+OTHER = 1 << 4  # another array of floats among the arguments
+DRAWN = 1 << 5  # random numbers for examples
+LARGE = 1 << 6  # a sum that is too large to be reduced for a metric
+UNEQUAL = 1 << 7  # what differs between workers, even in the global value
+# What it is
+EXAMPLES = 1 << 8
+AXIS = 1 << 9  # It has an axis of examples, unlike a value in a loop over them.
+SUM = 1 << 10
+GLOBAL = 1 << 11
+LOST = 1 << 12  # It needs a global value and has none, like a gradient.
+
+_LINEAR = {
+  *'add add_any sub neg broadcast_in_dim concatenate convert_element_type'.split(),
+  *'copy cumsum device_put expand_dims name pad psum psum_invariant pvary real'.split(),
+  *'reduce_precision reduce_sum reshape reshard rev sharding_constraint slice'.split(),
+  *'split squeeze stack stop_gradient tile transpose unstack'.split(),
+}
+# The operands in which these are linear. The others are indices or conditions.
+_INDEXED = {
+  'dynamic_slice': slice(1),
+  'dynamic_update_slice': slice(2),
+  'gather': slice(1),
+  'scatter': slice(0, 3, 2),
+  'scatter-add': slice(0, 3, 2),
+  'select_n': slice(1, None),
+}
+_PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
+_HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
+_COMPARISONS = {'eq', 'ge', 'gt', 'is_finite', 'le', 'lt', 'ne'}
+_LIBRARIES = ('jax', 'jax_dsgd', 'optax', 'flax', 'equinox', 'contextlib')
+
+
+class Reason(enum.IntEnum):
+  """Why workers do not compute what the unwrapped step does. The first is the most certain."""
+
+  COUPLED = enum.auto()
+  SIZE = enum.auto()
+  OPAQUE = enum.auto()
+  STATISTIC = enum.auto()
+  REGROUPED = enum.auto()
+  POSITION = enum.auto()
+  SUMMED = enum.auto()
+  NONE = enum.auto()
+
+
+class Cause(NamedTuple):
+  """A reason and its source line."""
+
+  reason: Reason = Reason.NONE
+  line: str = ''
+
+  def __bool__(self) -> bool:
+    return self.reason != Reason.NONE
+
+
+class Fact(NamedTuple):
+  """What is known of a value.
+
+  Attributes:
+    bits: what it depends on, and what it is.
+    degrees: those of its terms. Zeros have none.
+    blocks: how often its axis of examples passes through all workers, as twice after a
+      concatenation. It is a fraction if the axis holds only a part of the batch.
+    cause: why it is not a worker's share of the unwrapped value.
+    error: why its global value is not the unwrapped one; without one, the same as `cause`.
+  """
+
+  bits: int = 0
+  degrees: frozenset[int] = frozenset({0})
+  blocks: Fraction = Fraction(1)
+  cause: Cause = Cause()
+  error: Cause = Cause()
+
+  @property
+  def has_global(self) -> bool:
+    """Whether it has a global value."""
+    return self.bits & (GLOBAL | LOST) == GLOBAL
+
+  def changed(self, add: int = 0, drop: int = 0) -> Fact:
+    """Returns it with other bits."""
+    return self._replace(bits=self.bits & ~drop | add)
+
+  def wrong(self, cause: Cause) -> Fact:
+    """Returns it with a cause that also holds for the global value."""
+    return self._replace(
+      cause=min(self.cause, cause), error=min(self.error, cause)
+    )
+
+  def local(self) -> Fact:
+    """Returns it without a global value."""
+    is_lost = self.bits & SUM or self.degrees - {0}
+    fact = self.changed(LOST if is_lost else 0, GLOBAL | LOST)
+    return fact._replace(error=self.cause)
+
+  def summed(self) -> Fact:
+    """Returns the fact of its sum over the examples."""
+    degrees = frozenset(x + 1 for x in self.degrees)
+    return self.changed(SUM, EXAMPLES | AXIS)._replace(degrees=degrees)
+
+
+ZERO = Fact(degrees=frozenset())
+
+
+def join(facts: Sequence[Fact]) -> Fact:
+  """Returns the fact of a sum of values, or of any of them."""
+  bits, degrees, blocks, causes, errors = zip(*facts or [Fact()], strict=True)
+  return Fact(
+    bits=functools.reduce(operator.or_, bits),
+    degrees=frozenset().union(*degrees),
+    blocks=next((x for x in blocks if x != 1), blocks[0]),
+    cause=min(causes),
+    error=min(errors),
+  )
+
+
+def of_operation(
+  eqn: Any, operands: Sequence[Fact], is_backward: bool
+) -> tuple[Fact, Reason]:
+  """Returns the fact of a result, apart from its axes, and why a worker's may be wrong."""
+  name = eqn.primitive.name
+  fact, reason = join(operands), Reason.NONE
+  degrees = fact.degrees
+  sums = [x.bits & SUM for x in operands]
+  is_linear = name in _LINEAR or name in _INDEXED
+  if name in _PRODUCTS:
+    sign = -1 if name == 'div' else 1
+    first, second = (x.degrees for x in operands)
+    degrees = {x + sign * y for x in first for y in second or {0}}
+    is_linear = not (sums[1] if name == 'div' else all(sums))
+  elif name == 'integer_pow':
+    degrees = {eqn.params['y'] * x for x in degrees}
+    is_linear = eqn.params['y'] == 1
+  elif name in _INDEXED:
+    degrees = join(operands[_INDEXED[name]]).degrees
+  elif not is_linear and name not in _HOMOGENEOUS:
+    scaled = degrees - {0}
+    is_alike = name in _COMPARISONS and len(degrees) == 1
+    # A backward pass is linear in its cotangents, whatever its operations are.
+    if scaled and not is_backward and not is_alike:
+      reason = Reason.SIZE
+    degrees = scaled if scaled and is_backward else {0}
+  if any(sums) and (not is_linear or _rounds(eqn)) and not is_backward:
+    reason = Reason.STATISTIC
+  bounded = frozenset(max(min(x, 4), -4) for x in degrees)  # So that loops end
+  return fact._replace(degrees=bounded), reason
+
+
+def _rounds(eqn: Any) -> bool:
+  """Whether a division or a conversion rounds its result to an integer."""
+  if eqn.primitive.name not in ('div', 'convert_element_type'):
+    return False
+  old, new = (np.dtype(x[0].aval.dtype).kind for x in (eqn.invars, eqn.outvars))
+  is_cast = eqn.primitive.name != 'div' and old in 'iu' and new in 'iu'
+  return new in 'biu' and not is_cast
+
+
+def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
+  """Returns the fact of a constant from its values in both traces, and what is wrong with it."""
+  known = (np.ndarray, np.generic, int, float)
+  if not (isinstance(own, known) and isinstance(whole, known)):
+    is_equal = np.shape(own) == np.shape(whole)
+    return Fact(), Reason.NONE if is_equal else Reason.POSITION
+  own, whole = np.asarray(own), np.asarray(whole)
+  if own.dtype.names or own.dtype.kind in 'cO':
+    return Fact(), Reason.NONE
+  if own is whole or own.tobytes() == whole.tobytes():
+    return Fact() if own.any() else ZERO, Reason.NONE
+  if not own.size or any((x != x.flat[0]).any() for x in (own, whole)):
+    return Fact(), Reason.POSITION
+  x, y = float(own.flat[0]), float(whole.flat[0])
+  if x == y:
+    return Fact() if x else ZERO, Reason.NONE
+  degree = math.log(y / x, count) if 0 < x * y < math.inf else 1
+  fact = Fact(GLOBAL, frozenset({round(degree)}))
+  is_power = math.isclose(y, x * count ** round(degree), rel_tol=0.01)
+  return fact, Reason.NONE if is_power else Reason.SIZE
+
+
+def line_of(eqn: Any) -> str:
+  """Returns the user's line that runs an equation; '' if it is outside of its program."""
+  modules = [sys.modules[x] for x in _LIBRARIES if x in sys.modules]
+  skipped = tuple(str(x.__file__).removesuffix('__init__.py') for x in modules)
+  traceback = eqn.source_info.traceback
+  for frame in traceback.frames if traceback else ():
+    if not frame.file_name.startswith(skipped):
+      return f'{frame.file_name}:{frame.line_num}'
+  return ''

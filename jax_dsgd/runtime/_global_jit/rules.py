@@ -1,0 +1,58 @@
+"""What the analysis of a step knows of each program, and tells the interpreter of each equation."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+from jax_dsgd.runtime._global_jit.facts import Cause, Fact
+
+
+@dataclasses.dataclass(frozen=True)
+class Context:
+  """What holds for a whole program of the step.
+
+  Attributes:
+    count: the number of workers.
+    has_own_models: whether their models differ.
+    found: collects the causes that hold for the step, wherever their values go.
+    line: the user's line that calls the program.
+    is_backward: whether it belongs to a backward pass.
+    is_in_loop: whether it belongs to the body of a `scan`.
+    is_alone: whether workers cannot communicate in it, as in a branch that only some take.
+    unknown: the name of a call around it that the interpreter cannot enter.
+  """
+
+  count: int
+  has_own_models: bool
+  found: set[Cause]
+  line: str = ''
+  is_backward: bool = False
+  is_in_loop: bool = False
+  is_alone: bool = False
+  unknown: str = ''
+
+
+@dataclasses.dataclass
+class Rule:
+  """How the workers change an equation.
+
+  Attributes:
+    shares: the operands whose global value they use, divided by W to these powers.
+    reductions: how they make the global values of these results.
+    starts: for such a result that is a running total, the operand at which it starts.
+    draw: the axis along which they cut the global draw; `axes.IRREGULAR` if they fold
+      their indices into the key.
+    is_alone: see `Context`.
+    programs: the `Examples` of each program inside.
+    results: the facts of their results, before any reduction.
+  """
+
+  shares: dict[int, int] = dataclasses.field(default_factory=dict)
+  reductions: dict[int, str] = dataclasses.field(default_factory=dict)
+  starts: dict[int, int] = dataclasses.field(default_factory=dict)
+  draw: int | None = None
+  is_alone: bool = False
+  programs: dict[Any, Any] = dataclasses.field(default_factory=dict)
+  results: Sequence[Fact] = ()

@@ -1,0 +1,52 @@
+"""Pairs the equations of a step on one worker's examples with those on the global batch."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+from jax.extend import source_info_util
+
+
+def pair(part: Sequence[Any], whole: Sequence[Any]) -> dict[Any, Any]:
+  """Returns the twin in `whole` of each equation in `part` that has one.
+
+  The programs are equal up to their sizes, unless JAX has left out operations that do
+  nothing, such as a sum over one example.
+  """
+  if list(map(_kind, part)) == list(map(_kind, whole)):
+    return dict(zip(part, whole, strict=True))
+  twins = {}
+  for key in (_ranks, _place, _kind):
+    taken = set(twins.values())
+    others = _groups([x for x in whole if x not in taken], key)
+    for name, group in _groups(
+      [x for x in part if x not in twins], key
+    ).items():
+      if len(group) == len(others[name]):
+        twins.update(zip(group, others[name], strict=True))
+  return twins
+
+
+def _kind(eqn: Any) -> Hashable:
+  name = eqn.primitive.name, eqn.params.get('name')
+  return name, len(eqn.invars), len(eqn.outvars), eqn.source_info.name_stack
+
+
+def _place(eqn: Any) -> Hashable:
+  return _kind(eqn), source_info_util.summarize(eqn.source_info)
+
+
+def _ranks(eqn: Any) -> Hashable:
+  atoms = (*eqn.invars, *eqn.outvars)
+  return _place(eqn), *(getattr(x.aval, 'ndim', 0) for x in atoms)
+
+
+def _groups(
+  eqns: Sequence[Any], key: Callable[[Any], Hashable]
+) -> dict[Hashable, list[Any]]:
+  groups = collections.defaultdict(list)
+  for eqn in eqns:
+    groups[key(eqn)].append(eqn)
+  return groups

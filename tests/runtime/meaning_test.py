@@ -1,0 +1,578 @@
+"""A wrapped step computes what the unwrapped one does, or a warning and `verify` name the cause."""
+
+import contextlib
+import functools
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax.experimental import scheduling_groups, xla_metadata
+from jax.experimental.custom_partitioning import custom_partitioning
+
+import jax_dsgd as dsgd
+from jax_dsgd import transforms
+from tests.runtime.wrapped_step_test import AXIS, EMULATED, W, on_mesh
+
+slow = pytest.mark.slow
+SGD = optax.sgd(1.0)
+_RNG = np.random.default_rng(0)
+PARAMS = {
+  'kernel': np.float32(_RNG.normal(size=(6, 7)) / 3),
+  'bias': np.float32(_RNG.normal(size=7)),
+}
+EXTRA = {
+  'key': np.asarray(jax.random.PRNGKey(3)),
+  'total': np.array(1000, 'f'),
+  'weights': np.linspace(0.5, 2, 7, dtype='f'),
+}
+UPGRADES = ('jax_remat3', 'jax_custom_vjp3', 'jax_custom_jvp3', 'jax_scan3')
+
+
+def batch_of(size):
+  """Its lengths and scales differ by worker, and the last worker has only padding."""
+  rng = np.random.default_rng(size)
+  lengths = rng.integers(1, 6, size) * (np.arange(size) < size - size // W)
+  scales = np.linspace(0.5, 2, size)[:, None, None]
+  return {
+    'x': np.float32(rng.normal(size=(size, 5, 6)) * scales),
+    'labels': rng.integers(0, 7, (size, 5), np.int32),
+    'mask': np.float32(np.arange(5) < lengths[:, None]),
+  }
+
+
+def logits_of(params, x):
+  return x @ params['kernel'] + params['bias'][None, None]
+
+
+def losses_of(params, batch):
+  logits = logits_of(params, batch['x'])
+  return optax.softmax_cross_entropy_with_integer_labels(
+    logits, batch['labels']
+  )
+
+
+def step_of(tx, loss):
+  def step(params, state, batch, extra):
+    grads, aux = jax.grad(loss, has_aux=True)(params, batch, extra)
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state, aux
+
+  return step
+
+
+def program(loss, size=16, workers=EMULATED, **options):
+  """Returns a wrapped step that is exactly dense, and its arguments."""
+  tx = workers.wrap_optimizer(optax.chain(transforms.mean_over(AXIS), SGD))
+  step = jax.jit(workers.wrap_step(step_of(tx, loss), **options))
+  return step, (PARAMS, tx.init(PARAMS), batch_of(size), EXTRA)
+
+
+def assert_unchanged(loss, size=16, workers=EMULATED, **options):
+  """The referee is the program without this library. A warning is an error."""
+  step, args = program(loss, size, workers, **options)
+  actual = step(*args)[::2]
+  expected = jax.jit(step_of(SGD, loss))(PARAMS, SGD.init(PARAMS), *args[2:])[
+    ::2
+  ]
+  jax.tree.map(
+    lambda x, y: np.testing.assert_allclose(x, y, 2e-5, 2e-5, strict=True),
+    *jax.device_get((actual, expected)),
+  )
+
+
+def dropout(x, key):
+  return x * jax.random.bernoulli(key, 0.8, x.shape)
+
+
+def time_major(x, key):
+  return dropout(x.swapaxes(0, 1), key).swapaxes(0, 1)
+
+
+def own_keys(x, key):
+  return jax.vmap(dropout)(x, jax.random.split(key, len(x)))
+
+
+def layers(x, key):
+  keys = jax.random.split(key, 2)
+  return jax.lax.scan(lambda x, key: (dropout(jnp.sin(x), key), None), x, keys)[
+    0
+  ]
+
+
+def picked(params, batch):
+  log_p = jax.nn.log_softmax(logits_of(params, batch['x'])).reshape(-1, 7)
+  labels = batch['labels']
+  return -log_p[jnp.arange(labels.size), labels.ravel()].reshape(labels.shape)
+
+
+def two_views(params, batch):
+  both = jax.tree.map(lambda x: jnp.concatenate([x, x[:, ::-1]]), batch)
+  first, second = jnp.split(losses_of(params, both), 2)
+  return first * jnp.tanh(second)
+
+
+def mapped(params, batch):
+  def one(example):
+    losses = losses_of(params, jax.tree.map(lambda x: x[None], example))[0]
+    return losses / jnp.maximum(example['mask'].sum(), 1)
+
+  return jax.lax.map(one, batch)
+
+
+def in_chunks(losses, mask, _):
+  def add(carry, chunk):
+    return (
+      carry[0] + (chunk[0] * chunk[1]).sum(),
+      carry[1] + chunk[1].sum(),
+    ), None
+
+  total, count = jax.lax.scan(add, (0.0, 0.0), (losses.T, mask.T))[0]
+  return total / count
+
+
+def by_example(losses, mask, _):
+  total = jax.lax.scan(
+    lambda total, x: (total + x.sum(), None), 0.0, losses * mask
+  )[0]
+  return total / mask.sum()
+
+
+def guarded(losses, mask, _):
+  count = (mask > 0).sum()
+  return jnp.where(count > 0, (losses * mask).sum() / jnp.maximum(count, 1), 0)
+
+
+def in_branch(function):
+  def call(params, batch, extra):
+    branches = (
+      function,
+      lambda *args: optax.tree.zeros_like(jax.eval_shape(function, *args)),
+    )
+    return jax.lax.cond(extra['total'] > 0, *branches, params, batch, extra)
+
+  return call
+
+
+INPUTS = {
+  'plain': lambda x, key: x,
+  'dropout': dropout,
+  'time_major': time_major,
+  'own_keys': own_keys,
+  'layers': layers,
+  'features': lambda x, key: jnp.sin(
+    x @ jax.random.normal(jax.random.key(7), (6, 6))
+  ),
+  'rescaled': lambda x, key: x / jnp.abs(x).max() * jnp.abs(x).max(),
+  'standardized': lambda x, key: (x - x.mean()) / x.std(),
+}
+LOSSES = {
+  'plain': losses_of,
+  'picked': picked,
+  'two_views': two_views,
+  'mapped': mapped,
+}
+MEANS = {
+  'mean': lambda x, mask, w: x.mean(),
+  'size': lambda x, mask, w: (x / len(x)).sum(),
+  'where': lambda x, mask, w: x.mean(where=mask > 0),
+  'keepdims': lambda x, mask, w: (x * mask / mask.sum(keepdims=True)).sum(),
+  'weights': lambda x, mask, w: (x * mask * w).sum() / (mask * w).sum(),
+  'reciprocal': lambda x, mask, w: (
+    jnp.vdot(x, mask) * (1 / (1e-9 + mask.sum()))
+  ),
+  'by_position': lambda x, mask, w: (
+    (x * mask).sum(0) / (mask.sum(0) + 1)
+  ).mean(),
+  'guarded': guarded,
+  'in_chunks': in_chunks,
+  'by_example': by_example,
+}
+CALLS = {
+  'plain': lambda f: f,
+  'jit': jax.jit,
+  'checkpoint': jax.checkpoint,
+  'cond': in_branch,
+  'group': scheduling_groups.scheduling_group('a'),
+}
+METRICS = {
+  'perplexity': lambda loss, x, batch, total: jnp.exp(loss),
+  'count': lambda loss, x, batch, total: (
+    batch['mask'].sum(),
+    (x > 2).sum(),
+    len(x),
+  ),
+  'extremes': lambda loss, x, batch, total: (x.max(), x.min(0), (x > 4).any()),
+  'spread': lambda loss, x, batch, total: x.std(ddof=1),
+  'total': lambda loss, x, batch, total: jnp.where(
+    loss < 99, total + x.sum(), total
+  ),
+  'histogram': lambda loss, x, batch, total: (
+    jnp.full(7, total).at[batch['labels']].add(x)
+  ),
+  'each': lambda loss, x, batch, total: (
+    x,
+    x.T.ravel(),
+    batch['x'],
+    x / batch['mask'].sum(),
+  ),
+}
+PARTS = (INPUTS, LOSSES, MEANS, CALLS, METRICS)
+
+
+def composed(inputs, losses, mean, call, metric):
+  def loss(params, batch, extra):
+    batch = batch | {'x': INPUTS[inputs](batch['x'], extra['key'])}
+    each = LOSSES[losses](params, batch)
+    value = MEANS[mean](each, batch['mask'], extra['weights'][batch['labels']])
+    value += 0.01 * jnp.sum(params['kernel'] ** 2)
+    return value, (value, METRICS[metric](value, each, batch, extra['total']))
+
+  return CALLS[call](loss)
+
+
+def compositions(count, seed=0):
+  """Each run of ten has every part. A third of the cases has one example per worker."""
+  rng = np.random.default_rng(seed)
+  columns = [
+    np.concatenate(
+      [np.resize(rng.permutation([*x]), 10) for _ in range(count // 10)]
+    )
+    for x in PARTS
+  ]
+  return [
+    (*map(str, x), W * (1 + i % 3))
+    for i, x in enumerate(zip(*columns, strict=True))
+  ]
+
+
+def name_of(case):
+  return '-'.join(map(str, case))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('case', compositions(30), ids=name_of)
+def test_a_composed_loss_keeps_its_gradient_and_its_metrics(case):
+  *parts, size = case
+  assert_unchanged(
+    composed(*parts), size, on_mesh() if size > 2 * W else EMULATED
+  )
+
+
+@slow
+@pytest.mark.parametrize('case', compositions(10, seed=1)[::2], ids=name_of)
+def test_it_does_so_with_the_upgrade_flags_of_jax(case):
+  inputs, losses, mean, _, metric, size = case
+  with contextlib.ExitStack() as stack:
+    for name in set(UPGRADES) & set(jax.config.values):
+      stack.callback(jax.config.update, name, jax.config.values[name])
+      jax.config.update(name, True)
+    assert_unchanged(composed(inputs, losses, mean, 'checkpoint', metric), size)
+    assert_unchanged(
+      composed('dropout', 'plain', mean, 'checkpoint', 'each'), size
+    )
+
+
+def scores(params, batch):
+  return logits_of(params, batch['x'])[:, 0]
+
+
+def contrastive(params, batch, _):
+  similarities = scores(params, batch) @ batch['x'][:, 1, :1].repeat(7, 1).T
+  return -jnp.diagonal(jax.nn.log_softmax(similarities)).mean(), ()
+
+
+def paired_halves(params, batch, _):
+  chosen, rejected = jnp.split(scores(params, batch).sum(1), 2)
+  return -jax.nn.log_sigmoid(chosen - rejected).mean(), ()
+
+
+def size_from_config(params, batch, _):
+  losses = losses_of(params, batch)
+  return jnp.concatenate([3 * losses[:4], losses[4:]]).mean(), ()
+
+
+def mixup(params, batch, extra):
+  others = jax.random.permutation(extra['key'], batch['x'])
+  return losses_of(params, batch | {'x': batch['x'] + others}).mean(), ()
+
+
+def batch_norm(params, batch, _):
+  return jnp.mean(jax.nn.standardize(scores(params, batch), 0) ** 3), ()
+
+
+def root_mean_square(params, batch, _):
+  return jnp.sqrt(jnp.mean(scores(params, batch) ** 4)), ()
+
+
+def sum_beside_mean(params, batch, _):
+  return losses_of(params, batch).sum() + scores(params, batch).mean(), ()
+
+
+def padding_by_position(params, batch, _):
+  losses = losses_of(params, batch)
+  return jnp.mean(losses * (jnp.arange(len(losses)) < 9)[:, None]), ()
+
+
+def regrouped(params, batch, _):
+  def part(batch):
+    return losses_of(params, batch).mean(where=batch['mask'] > 0)
+
+  parts = jax.tree.map(lambda x: x.reshape(2, -1, *x.shape[1:]), batch)
+  return jax.lax.map(part, parts).mean(), ()
+
+
+def count_in_own_branch(params, batch, _):
+  def masked(losses, mask):
+    return (losses * mask).sum() / (1 + mask.sum())
+
+  operands = losses_of(params, batch), batch['mask']
+  return jax.lax.cond(
+    operands[0].max() < 99, masked, lambda *_: 0.0, *operands
+  ), ()
+
+
+def queue(params, batch, _):
+  entries = jnp.zeros((64, 7)).at[: len(batch['x'])].set(scores(params, batch))
+  return losses_of(params, batch).mean(), entries
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('loss', 'cause'),
+  [
+    (
+      contrastive,
+      'gradient: the code at .*meaning_test.py:.* couples examples',
+    ),
+    (
+      paired_halves,
+      'gradient: the code at .*meaning_test.py:.* couples examples',
+    ),
+    (mixup, 'gradient: the code at .*meaning_test.py:.* couples examples'),
+    (size_from_config, 'gradient: a size .*meaning_test.py:.* does not follow'),
+    (batch_norm, 'gradient: a statistic at .*meaning_test.py'),
+    (root_mean_square, 'gradient: a statistic at .*meaning_test.py'),
+    (count_in_own_branch, 'gradient: a statistic'),
+    (sum_beside_mean, 'gradient: the loss seems to be a sum .* 4 times'),
+    (padding_by_position, 'gradient: .* the positions of examples'),
+    (regrouped, 'gradient: .* micro-batches'),
+    (queue, "result '2': the code at .* couples examples"),
+  ],
+)
+def test_a_changed_meaning_warns_once_and_verify_finds_it(loss, cause):
+  step, args = program(loss, metrics='mean')
+  with pytest.warns(UserWarning, match=cause) as caught:
+    step.trace(*args)
+  assert len(caught) == 1
+  (largest, *_) = dsgd.verify(step, *args).differences
+  assert largest.error > 0.01
+  assert largest.cause in str(caught[0].message)
+
+
+@slow
+@pytest.mark.parametrize(
+  'loss', [contrastive, size_from_config, sum_beside_mean, batch_norm]
+)
+def test_it_also_warns_with_one_example_per_worker(loss):
+  step, args = program(loss, 2 * W if loss is size_from_config else W)
+  with pytest.warns(UserWarning, match='wrap_step changes the gradient'):
+    step.trace(*args)
+
+
+@slow
+def test_verify_finds_nothing_in_a_right_program_and_donates_nothing(capsys):
+  workers = on_mesh(model=2)
+  tx = workers.wrap_optimizer(dsgd.local_steps(optax.adam(0.1), axis_name=AXIS))
+  loss = composed('dropout', 'plain', 'where', 'plain', 'total')
+  step = jax.jit(workers.wrap_step(step_of(tx, loss)), donate_argnums=(0, 1))
+  params = jax.device_put(PARAMS, workers.replicated)
+  params, state, _ = step(params, tx.init(params), batch_of(16), EXTRA)
+  before = jax.device_get((params, state.offsets))
+  report = dsgd.verify(step, params, state, batch_of(16), extra=EXTRA)
+  assert (report.compared, report.differences) == (6, ())
+  assert capsys.readouterr().out.startswith('None of 6')
+  jax.tree.map(np.testing.assert_array_equal, before, (params, state.offsets))
+  with pytest.raises(ValueError, match='from Workers.wrap_step'):
+    dsgd.verify(jax.jit(loss), params)
+
+
+@slow
+def test_verify_finds_what_vanishes_at_initialization_and_what_no_shape_shows():
+  def loss(params, batch, _):
+    return jnp.mean(
+      scores(params, batch) ** (4 if len(batch['x']) > 8 else 2)
+    ), ()
+
+  step, (params, *args) = program(loss)
+  report = dsgd.verify(
+    functools.partial(step, optax.tree.zeros_like(params)), *args
+  )
+  assert [x.error for x in report.differences] == [0, 0]
+  assert min(x.moved_error for x in report.differences) > 0.3
+
+
+@slow
+def test_the_norm_of_the_gradient_is_not_reduced_and_warns_until_it_is_named():
+  tx = EMULATED.wrap_optimizer(optax.chain(transforms.mean_over(AXIS), SGD))
+
+  def step(params, state, batch, total):
+    grads = jax.grad(lambda x: losses_of(x, batch).mean())(params)
+    norm = optax.tree.norm(grads)
+    return tx.update(grads, state, params), {
+      'norm': norm,
+      'total': total + norm,
+    }
+
+  args = PARAMS, tx.init(PARAMS), batch_of(16), 100.0
+  with pytest.warns(
+    UserWarning, match="'1/norm' and the result '1/total': a statistic"
+  ):
+    _, guessed = jax.jit(EMULATED.wrap_step(step))(*args)
+  _, named = jax.jit(
+    EMULATED.wrap_step(step, metrics={'total': 'sum', '*': 'mean'})
+  )(*args)
+  parts = EMULATED.split(args[2])
+  grads = jax.vmap(jax.grad(lambda *x: losses_of(*x).mean()), (None, 0))(
+    PARAMS, parts
+  )
+  norms = jax.vmap(optax.tree.norm)(grads)
+  assert guessed['norm'] == named['norm'] == pytest.approx(float(norms.mean()))
+  assert named['total'] == pytest.approx(100 + norms.sum())
+
+
+@slow
+@pytest.mark.parametrize('kind', ['rbg', 'carried', 'folded'])
+def test_draws_that_cannot_be_cut_still_differ_by_example(kind):
+  def loss(params, batch, extra):
+    key, size = extra['key'], len(batch['x'])
+    if kind == 'rbg':
+      noise = jax.random.normal(jax.random.key(0, impl='rbg'), (size,))
+    elif kind == 'folded':
+      noise = jax.vmap(lambda i: jax.random.normal(jax.random.fold_in(key, i)))(
+        jnp.arange(size)
+      )
+    else:
+      noise = jax.lax.scan(
+        lambda key, _: (jax.random.split(key)[0], jax.random.normal(key)),
+        key,
+        batch['x'],
+      )[1]
+    return (losses_of(params, batch) * noise[:, None]).mean(), noise
+
+  step, args = program(loss, workers=on_mesh())
+  assert len(set(step(*args)[2].tolist())) == 16
+  assert 'random numbers' in dsgd.verify(step, *args).differences[0].cause
+
+
+@slow
+def test_a_draw_in_an_unknown_call_is_refused():
+  def loss(params, batch, extra):
+    noisy = custom_partitioning(dropout)
+    noisy.def_partition(None, sharding_rule='a b c, d -> a b c')
+    x = noisy(batch['x'], extra['key'])
+    return losses_of(params, batch | {'x': x}).mean(), ()
+
+  step, args = program(loss)
+  with pytest.raises(
+    ValueError, match='random numbers inside custom_partitioning'
+  ):
+    step.trace(*args)
+
+
+@slow
+def test_metadata_for_xla_stays():
+  def loss(params, batch, _):
+    with xla_metadata.set_xla_metadata(own_name='kept'):
+      return losses_of(params, batch).mean(), ()
+
+  step, args = program(
+    scheduling_groups.scheduling_group('first')(loss), workers=on_mesh()
+  )
+  text = step.lower(*args).as_text()
+  assert 'own_name = "kept"' in text
+  assert 'scheduling_group = "first"' in text
+
+
+@slow
+@pytest.mark.parametrize(
+  ('method', 'inside'),
+  [(dsgd.gossip, 1), (dsgd.local_steps, 2), (dsgd.error_feedback, 1)],
+)
+def test_the_mean_model_is_current_and_an_ema_of_stale_parameters_warns(
+  method, inside
+):
+  workers = on_mesh(model=inside)
+  inner = method(optax.sgd(0.01), axis_name=AXIS)
+  tx = workers.wrap_optimizer(inner)
+
+  def step(x, ema, state, batch, tx=tx):
+    grad = jax.grad(lambda x: -(batch @ x).mean())(x)
+    updates, state = tx.update(grad, state, x)
+    x += updates
+    return x, 0.9 * ema + 0.1 * x, state, optax.tree.norm(updates)
+
+  x, batch = (
+    jnp.zeros((8, 2)),
+    np.arange(1.0, 5, dtype='f')[:, None].repeat(8, 1),
+  )
+  args, models = (x, x, tx.init(x)), EMULATED.replicate(x)
+  rows = models, models, EMULATED.init(inner, models)
+  wrapped = jax.jit(workers.wrap_step(step))
+  reference = jax.jit(EMULATED.spmd(functools.partial(step, tx=inner)))
+  with warnings.catch_warnings(record=True, action='always') as caught:
+    for _ in range(7):
+      *args, norm = jax.block_until_ready(wrapped(*args, batch))
+      *rows, norms = reference(*rows, EMULATED.split(batch))
+  told = any(
+    "'1' will follow stale parameters" in str(x.message) for x in caught
+  )
+  assert told == (method is not dsgd.error_feedback)
+  np.testing.assert_allclose(norm, norms.mean(), rtol=1e-3)
+  np.testing.assert_allclose(
+    tx.mean_model(args[0], args[2]), rows[0].mean(0), rtol=1e-3
+  )
+
+
+@slow
+def test_what_passes_through_a_ref_warns():
+  def loss(params, batch, _):
+    count = jax.new_ref(jnp.zeros(()))
+    count[...] += batch['mask'].sum()
+    return (losses_of(params, batch) * batch['mask']).sum() / count[...], ()
+
+  step, args = program(loss)
+  with pytest.warns(UserWarning, match='gradient: .* cannot be followed'):
+    step.trace(*args)
+
+
+@slow
+def test_emulated_workers_draw_their_own_numbers_inside_a_shard_map():
+  mesh = dsgd.runtime.make_mesh(model=1)
+
+  def loss(params, batch, extra):
+    noisy = jax.shard_map(
+      dropout, mesh=mesh, in_specs=jax.P(), out_specs=jax.P()
+    )
+    return losses_of(
+      params, batch | {'x': noisy(batch['x'], extra['key'])}
+    ).mean(), ()
+
+  assert_unchanged(loss)
+
+
+@slow
+def test_a_gradient_that_is_written_by_hand_stays_that_of_its_worker():
+  tx = EMULATED.wrap_optimizer(
+    dsgd.algorithms.local_sgd(1.0, 9, axis_name=AXIS)
+  )
+
+  @jax.jit
+  @EMULATED.wrap_step
+  def step(x, state, batch):
+    return tx.update(x - batch.mean(), state, x)[1]
+
+  state = step(jnp.zeros(()), tx.init(jnp.zeros(())), jnp.arange(8.0))
+  assert state.offsets.tolist() == [0.5, 2.5, 4.5, 6.5]
