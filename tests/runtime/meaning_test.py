@@ -248,12 +248,18 @@ def compositions(count, seed=0):
   ]
 
 
+# With one example per worker, this branch has fewer residuals than on the global batch.
+OTHER_RESIDUALS = ('time_major', 'plain', 'reciprocal', 'cond', 'extremes', W)
+
+
 def name_of(case):
   return '-'.join(map(str, case))
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('case', compositions(30), ids=name_of)
+@pytest.mark.parametrize(
+  'case', [*compositions(30), OTHER_RESIDUALS], ids=name_of
+)
 def test_a_composed_loss_keeps_its_gradient_and_its_metrics(case):
   *parts, size = case
   assert_unchanged(

@@ -53,8 +53,6 @@ def text_of(cause: Cause, count: int) -> str:
 
 def of_gradient(traces: Traces, fact: Fact) -> Cause:
   """Returns why the mean of the workers' gradients of a leaf is not the unwrapped gradient."""
-  if fact.bits & facts.AXIS:  # JAX left out a sum over one example.
-    fact = fact.summed()
   cause = min([fact.cause, *traces.found])
   if cause or fact.degrees <= {0}:
     return cause

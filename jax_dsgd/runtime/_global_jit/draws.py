@@ -39,7 +39,11 @@ def cut(
     position += stride * jax.lax.broadcasted_iota(np.uint32, shape, i)
 
   words = jnp.unstack(jax.random.key_data(key), axis=-1)
-  words = [jax.lax.broadcast_in_dim(x, shape, range(key.ndim)) for x in words]
+  if key.ndim:
+    words = [
+      jnp.expand_dims(x, tuple(range(key.ndim, len(shape)))) for x in words
+    ]
+  # Under `vmap`, both words of the counter must have the axis of workers.
   high, low = random.threefry2x32_p.bind(*words, 0 * position, position)
   if eqn.primitive.name == 'random_split':
     data = jnp.stack([high, low], -1)

@@ -38,7 +38,7 @@ class Examples(dataflow.Analysis[Fact]):
     twins: by equation, that on the global batch.
     rules: by equation.
     gradients: the facts of the gradients, by the marker that takes them.
-    whole: the program on the global batch.
+    outputs: the results of the program, with the literals of the global batch.
   """
 
   def __init__(self, part: Any, whole: Any, context: Context):
@@ -46,7 +46,7 @@ class Examples(dataflow.Analysis[Fact]):
     self.twins = twins.pair(part.jaxpr.eqns, whole.jaxpr.eqns)
     self.rules: dict[Any, Rule] = {}
     self.gradients: dict[Any, list[Fact]] = {}
-    self.whole = whole.jaxpr
+    self.outputs = twins.atoms(part.jaxpr.outvars, whole.jaxpr.outvars)
     self._context = context
     others = dict(zip(whole.jaxpr.constvars, whole.consts, strict=True))
     self._constants = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
@@ -54,13 +54,18 @@ class Examples(dataflow.Analysis[Fact]):
 
     # JAX leaves out a cut that takes all of a worker's examples.
     paired = {*self.twins, *self.twins.values()}
+    needs_twin = (*axes.CUTS, *_DRAWS, *jaxprs.CONTROL_FLOW, 'rev', 'sort')
     for eqn in (*part.jaxpr.eqns, *whole.jaxpr.eqns):
-      if eqn not in paired and eqn.primitive.name in (
-        *axes.CUTS,
-        'rev',
-        'sort',
+      if eqn not in paired and (
+        eqn.primitive.name in needs_twin or jaxprs.is_call(eqn)
       ):
         context.found.add(self._cause(Reason.SIZE, eqn))
+
+  def operands(self, eqn: Any) -> Sequence[Any]:
+    """Returns the twins of an equation's operands, as far as they are known."""
+    twin = self.twins.get(eqn, eqn)
+    is_call = eqn.primitive.name in ENTERED or jaxprs.is_call(eqn)
+    return twins.atoms(eqn.invars, twin.invars) if is_call else twin.invars
 
   def constant(self, atom: Any) -> Fact:
     """Returns the fact of a constant that is equal in both traces."""
@@ -73,7 +78,7 @@ class Examples(dataflow.Analysis[Fact]):
   def run(self, jaxpr: Any, inputs: Sequence[Fact]) -> list[Fact]:
     """Returns the facts of the results, also of those that are constants."""
     results = super().run(jaxpr, inputs)
-    atoms = zip(results, jaxpr.outvars, self.whole.outvars, strict=True)
+    atoms = zip(results, jaxpr.outvars, self.outputs, strict=True)
     return [self._compared(None, *x) for x in atoms]
 
   def inside(self, eqn: Any, jaxpr: Any, operands: list[Fact]) -> list[Fact]:
@@ -108,7 +113,7 @@ class Examples(dataflow.Analysis[Fact]):
     """Returns the facts of an equation's results, and notes its rule."""
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
     if eqn in self.twins:
-      atoms = zip(operands, eqn.invars, twin.invars, strict=True)
+      atoms = zip(operands, eqn.invars, self.operands(eqn), strict=True)
       operands = [self._compared(eqn, *x) for x in atoms]
 
     # Whether the programs of a branch or a loop may communicate shows only afterward.
@@ -126,8 +131,6 @@ class Examples(dataflow.Analysis[Fact]):
       is_alone = True
 
     for i, v in enumerate(eqn.outvars):
-      if name == 'scan' and self._axis(v, twin.outvars[i]) is not None:
-        results[i] = results[i].changed(facts.EXAMPLES | facts.AXIS)
       is_total = _size(v) == 1 and results[i].bits & facts.SUM
       if is_total and not self._context.is_in_loop:
         results[i] = results[i]._replace(blocks=Fraction(1))
@@ -188,7 +191,7 @@ class Examples(dataflow.Analysis[Fact]):
         fact = fact.local()
     if axis is not None:
       return fact.changed(facts.EXAMPLES | facts.AXIS)
-    if fact.bits & facts.AXIS and eqn is not None and self._is_backward(eqn):
+    if fact.bits & facts.AXIS and twin is not atom:
       return fact.summed().local()  # JAX left out a sum over one example.
     return fact
 
@@ -205,7 +208,8 @@ class Examples(dataflow.Analysis[Fact]):
     ):
       return fact
     # A plain sum stays the worker's own, since it may be a gradient that is written by hand.
-    after = set(map(self._axis, eqn.outvars, self.twins.get(eqn, eqn).outvars))
+    twin = eqn if any(jaxprs.inner(eqn)) else self.twins.get(eqn, eqn)
+    after = set(map(self._axis, eqn.outvars, twin.outvars))
     meets_examples = facts.join(operands).bits & facts.EXAMPLES or after - {
       None
     }
@@ -250,6 +254,9 @@ class Examples(dataflow.Analysis[Fact]):
   ) -> Fact:
     """Returns the fact of a result that has an axis of examples."""
     name, shape = eqn.primitive.name, eqn.outvars[i].aval.shape
+    is_filled = name.startswith(('broadcast_in_dim', 'empty'))
+    if is_filled and not fact.bits and all(_size(x) == 1 for x in eqn.invars):
+      return fact  # It may stand in for another branch's residual, and have the wrong twin.
     fact = fact.changed(facts.EXAMPLES | facts.AXIS)
     if axis == axes.IRREGULAR:
       ratio = _size(self.twins[eqn].outvars[i]) / max(math.prod(shape), 1)
@@ -331,6 +338,9 @@ class Examples(dataflow.Analysis[Fact]):
     xs = [x.changed(facts.EXAMPLES, facts.AXIS) for x in xs]
     results = super().equation(eqn, constants + carry + xs)
     self.rules[eqn].results = tuple(results)
+    results[len(start) :] = [
+      x.changed(facts.EXAMPLES | facts.AXIS) for x in results[len(start) :]
+    ]
     for i, x in enumerate(start):
       if kinds[i] == 'sum':
         results[i] = self._total(eqn, i, results[i], (len(constants) + i, x))

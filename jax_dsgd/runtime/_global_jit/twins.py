@@ -8,6 +8,8 @@ from typing import Any
 
 from jax.extend import source_info_util
 
+from jax_dsgd._internal import jaxprs
+
 
 def pair(part: Sequence[Any], whole: Sequence[Any]) -> dict[Any, Any]:
   """Returns the twin in `whole` of each equation in `part` that has one.
@@ -29,9 +31,26 @@ def pair(part: Sequence[Any], whole: Sequence[Any]) -> dict[Any, Any]:
   return twins
 
 
+def atoms(own: Sequence[Any], others: Sequence[Any]) -> Sequence[Any]:
+  """Returns a call's operands or results, with the twins of their literals."""
+
+  def types(atoms):
+    return [
+      (bool(jaxprs.variables([x])), getattr(x.aval, 'ndim', 0)) for x in atoms
+    ]
+
+  if types(own) != types(others):
+    return own
+  pairs = zip(own, others, strict=True)
+  return [x if jaxprs.variables([x, y]) else y for x, y in pairs]
+
+
 def _kind(eqn: Any) -> Hashable:
+  # Programs may pass other residuals between their forward and backward passes.
+  is_call = eqn.primitive.name in jaxprs.CONTROL_FLOW or jaxprs.is_call(eqn)
+  arity = is_call or (len(eqn.invars), len(eqn.outvars))
   name = eqn.primitive.name, eqn.params.get('name')
-  return name, len(eqn.invars), len(eqn.outvars), eqn.source_info.name_stack
+  return name, arity, eqn.source_info.name_stack
 
 
 def _place(eqn: Any) -> Hashable:

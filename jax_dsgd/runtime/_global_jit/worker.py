@@ -63,7 +63,7 @@ class Interpreter:
     inputs = _fitted(args, found.read(jaxpr.invars))
     values.update(zip(jaxpr.invars, inputs, strict=True))
     for eqn in jaxpr.eqns:
-      operands = read(values, eqn.invars, found.twins.get(eqn, eqn).invars)
+      operands = read(values, eqn.invars, found.operands(eqn))
       with _in_context_of(eqn):
         results = self._equation(eqn, found, operands)
       values.update(zip(eqn.outvars, results, strict=True))
@@ -151,7 +151,7 @@ class Interpreter:
     def run(closed, *args):
       jaxpr, inner = closed.jaxpr, found.rules[eqn].programs[closed.jaxpr]
       values = self.run(closed, inner, *args)
-      results = read(values, jaxpr.outvars, inner.whole.outvars)
+      results = read(values, jaxpr.outvars, inner.outputs)
       if name == 'while' and jaxpr is jaxprs.while_programs(eqn)[0].jaxpr:
         return [results[0].own]
       return _fitted(results, known)
