@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +31,10 @@ from jax_dsgd import (
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 AXIS = 'workers'
-SECONDS = 240  # It takes 30 beside another job. This only ends a hang.
+SECONDS = 150  # It takes 30 beside another job. This only ends a hang.
+# With JAX 0.12.1, XLA has hung in the first steps over Gloo on some machines. The cause is not
+# known, so a run that hangs is repeated. An error or a wrong number is not.
+ATTEMPTS = 3 if jax.__version_info__ >= (0, 12) else 1
 
 
 def methods():
@@ -53,9 +57,10 @@ def train(workers, tx, steps=3):
   state = jax.jit(workers.spmd(tx.init))(params)
   step = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
   for _ in range(steps):
-    params, state = step(params, state, workers.place(targets()))
-    jax.block_until_ready(state)
-  return params, state
+    # Two devices have two threads, so no other program may be in flight.
+    args = jax.block_until_ready((params, state, workers.place(targets())))
+    params, state = step(*args)
+  return jax.block_until_ready((params, state))
 
 
 def train_on_global_batches(workers, steps=3):
@@ -113,6 +118,7 @@ def main(directory, process, port):
   workers = runtime.on_mesh(runtime.make_mesh(workers=4), AXIS)
   results = {}
   for name, tx in methods().items():
+    print(f'training {name}', flush=True)
     params, state = train(workers, tx)
     results |= {f'{name}/{row}': x for row, x in own_rows(params).items()}
   results['global'] = np.asarray(train_on_global_batches(workers))
@@ -198,7 +204,9 @@ def run_processes(directory):
       process.wait(max(end - time.monotonic(), 0)) for process in processes
     ]
   except subprocess.TimeoutExpired:
-    pytest.fail(f'the processes did not end within {SECONDS} s\n{texts()}')
+    raise TimeoutError(
+      f'the processes did not end within {SECONDS} s\n{texts()}'
+    ) from None
   finally:
     for process in processes:
       process.kill()
@@ -209,8 +217,16 @@ def run_processes(directory):
 @pytest.fixture(scope='module')
 def results(tmp_path_factory):
   """Rows by name and worker, of both processes."""
-  directory = tmp_path_factory.mktemp('multihost')
-  run_processes(directory)
+  for attempt in range(1, ATTEMPTS + 1):
+    directory = tmp_path_factory.mktemp('multihost')
+    try:
+      run_processes(directory)
+      break
+    except TimeoutError as error:
+      if attempt == ATTEMPTS:
+        raise
+      with warnings.catch_warnings(action='always'):  # It shows in the summary.
+        warnings.warn(f'repeated, since {error}', stacklevel=1)
   files = [np.load(directory / f'process{i}.npz') for i in range(2)]
   assert [
     sorted(name for name in file if name.startswith('dsgd/')) for file in files
