@@ -582,3 +582,21 @@ def test_a_gradient_that_is_written_by_hand_stays_that_of_its_worker():
 
   state = step(jnp.zeros(()), tx.init(jnp.zeros(())), jnp.arange(8.0))
   assert state.offsets.tolist() == [0.5, 2.5, 4.5, 6.5]
+
+
+@slow
+def test_verify_takes_explicit_shardings_that_leave_out_the_workers():
+  mesh = jax.make_mesh((W, 2), (AXIS, 'fsdp'))
+
+  def loss(params, batch, _):
+    scores = jax.sharding.reshard(
+      batch['x'][:, 0] @ params['kernel'], jax.P('fsdp')
+    )
+    return jnp.mean(scores**2 * batch['mask'][:, :1]), ()
+
+  with jax.set_mesh(mesh):
+    step, (params, state, batch, extra) = program(
+      loss, workers=dsgd.runtime.on_mesh(mesh, AXIS)
+    )
+    batch = jax.device_put(batch, jax.P((AXIS, 'fsdp')))
+    assert not dsgd.verify(step, params, state, batch, extra).differences

@@ -62,12 +62,13 @@ def plan(
       f"{whole.shape}, and {own.shape} on one worker's examples"
     )
   if axis is not None:
-    blocks = fact.blocks * math.prod(own.shape[:axis])
+    before = max(math.prod(own.shape[:axis]), 1)
+    blocks = fact.blocks * before
     cause = fact.error
     if not fact.has_global and fact.degrees - {0}:
       cause = cause or Cause(Reason.SIZE)
     if blocks.denominator > 1 or own.size % blocks:
-      cause, blocks = Cause(Reason.REGROUPED), math.prod(own.shape[:axis])
+      cause, blocks = Cause(Reason.REGROUPED), before
     return Plan('join', True, cause, blocks=int(blocks))
 
   declared = _declared(name, patterns)

@@ -79,7 +79,8 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   workers have the program's parameters. Some differences vanish at initialization, so it
   compares again after it has moved the parameters at random by a tenth of their size.
 
-  It compiles both steps and runs them twice. Nothing is donated or changed.
+  It compiles both steps and runs them twice, so the unwrapped one must fit in memory; a
+  smaller batch will do. Nothing is donated or changed.
 
   >>> import jax_dsgd as dsgd
   >>> workers = dsgd.runtime.emulate(2)
@@ -221,7 +222,13 @@ def _unwrapped(
   first = rows.on_auto_axes(
     workers, lambda x: rows.to_view(workers, x[0]), PartitionSpec()
   )
-  args = [first(x) if traces.is_row[i] else x for i, x in enumerate(arrays)]
+  args = list(arrays)
+  for i, v in enumerate(closed.jaxpr.invars):
+    if traces.is_row[i]:
+      args[i] = first(args[i])
+    elif jax.typeof(args[i]).sharding.spec != v.aval.sharding.spec:
+      # The step's Explicit shardings do not name the workers' axis.
+      args[i] = jax.sharding.reshard(args[i], v.aval.sharding.spec)
   values, gradients = jaxprs.bound(closed, args), []
   for eqn in closed.jaxpr.eqns:
     args = jaxprs.read(values, eqn.invars)
