@@ -600,3 +600,16 @@ def test_verify_takes_explicit_shardings_that_leave_out_the_workers():
     )
     batch = jax.device_put(batch, jax.P((AXIS, 'fsdp')))
     assert not dsgd.verify(step, params, state, batch, extra).differences
+
+
+@slow
+def test_a_summed_loss_also_warns_beside_batch_normalization():
+  def loss(params, batch, _):
+    return jnp.sum(jax.nn.standardize(scores(params, batch), 0) ** 3), ()
+
+  step, args = program(loss)
+  with warnings.catch_warnings(record=True, action='always') as caught:
+    step.trace(*args)
+  statistic, summed = (str(x.message) for x in caught)
+  assert 'a statistic' in statistic
+  assert 'a sum over the batch' in summed

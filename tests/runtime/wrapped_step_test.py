@@ -428,6 +428,11 @@ def test_the_variables_of_an_nnx_optimizer_carry_the_sharding_of_their_rows(
   )
   params = nnx.state(model, nnx.Param)
   assert_close(optimizer.tx.mean_model(params, optimizer.opt_state), params)
+  abstract = nnx.eval_shape(
+    lambda: nnx.Optimizer(nnx.Linear(8, 8, rngs=nnx.Rngs(0)), tx, wrt=nnx.Param)
+  )
+  shardings = nnx.get_named_sharding(nnx.state(abstract), workers.mesh)
+  assert set(jax.tree.leaves(shardings['opt_state'])) == expected
   # Other callers store arrays, as they did.
   assert isinstance(tx.init(nnx.state(model)).steps, jax.Array)
 

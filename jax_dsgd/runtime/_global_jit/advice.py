@@ -67,6 +67,13 @@ def warn(traces: Traces) -> None:
     for leaves in traces.examples.gradients.values()
     for fact in leaves
   ]
+  # A user who accepts batch normalization must still learn of a summed loss.
+  found += [
+    ('the gradient', Cause(Reason.SUMMED))
+    for leaves in traces.examples.gradients.values()
+    for fact in leaves
+    if 1 in fact.degrees and fact.cause.reason == Reason.STATISTIC
+  ]
   for i, plan in traces.plans.items():
     if not (plan.is_declared and plan.cause.reason == Reason.STATISTIC):
       found.append(
@@ -91,7 +98,7 @@ def warn(traces: Traces) -> None:
 
 
 def _stale_copies(traces: Traces) -> list[str]:
-  """Returns the results that mix the new parameters into another array, as an EMA does."""
+  """Returns the results that mix the parameters into another array, as an EMA does."""
   shapes = collections.Counter(
     v.aval.shape
     for eqn in traces.own_models
@@ -104,7 +111,7 @@ def _stale_copies(traces: Traces) -> list[str]:
   updated = [
     i
     for i, fact in enumerate(traces.results)
-    if fact.bits & facts.UPDATES and i not in traces.own_results
+    if fact.bits & facts.PARAMS and i not in traces.own_results
   ]
   counts = collections.Counter(outputs[i].aval.shape for i in updated)
   return [

@@ -202,7 +202,7 @@ class Examples(dataflow.Analysis[Fact]):
     is_sum, name = fact.bits & facts.SUM, eqn.primitive.name
     if not fact.has_global or fact.bits & varies or not (is_sum or fact.cause):
       return fact
-    degree = max(fact.degrees, key=abs, default=0)
+    degree = fact.degree
     if not jnp.issubdtype(v.aval.dtype, jnp.floating) and (
       degree or not is_sum
     ):

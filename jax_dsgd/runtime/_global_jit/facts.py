@@ -100,6 +100,11 @@ class Fact(NamedTuple):
   error: Cause = Cause()
 
   @property
+  def degree(self) -> int:
+    """That of its leading term, as of a count beside an epsilon."""
+    return max(self.degrees, key=abs, default=0)
+
+  @property
   def has_global(self) -> bool:
     """Whether it has a global value."""
     return self.bits & (GLOBAL | LOST) == GLOBAL
@@ -151,12 +156,13 @@ def of_operation(
   sums = [x.bits & SUM for x in operands]
   is_linear = name in _LINEAR or name in _INDEXED
   if name in _PRODUCTS:
-    sign = -1 if name == 'div' else 1
     first, second = (x.degrees for x in operands)
-    degrees = {x + sign * y for x in first for y in second or {0}}
+    if name == 'div':
+      second = {-operands[1].degree}
+    degrees = {x + y for x in first for y in second or {0}}
     is_linear = not (sums[1] if name == 'div' else all(sums))
   elif name == 'integer_pow':
-    degrees = {eqn.params['y'] * x for x in degrees}
+    degrees = {eqn.params['y'] * fact.degree}
     is_linear = eqn.params['y'] == 1
   elif name in _INDEXED:
     degrees = join(operands[_INDEXED[name]]).degrees

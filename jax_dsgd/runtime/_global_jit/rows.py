@@ -96,10 +96,8 @@ def annotated(workers: WorkerAxis, state: WorkerState) -> WorkerState:
   That class boxes them anyway, and keeps our annotations. For any other caller, boxes would
   change the tree that it stores.
   """
-  is_optimizer, frame = (
-    _modules.is_a('flax.nnx', 'Optimizer'),
-    inspect.currentframe(),
-  )
+  is_optimizer = _modules.is_a('flax.nnx', 'Optimizer')
+  frame = inspect.currentframe()
   while frame := frame and frame.f_back:
     if frame.f_code.co_name == '__init__' and is_optimizer(
       frame.f_locals.get('self')

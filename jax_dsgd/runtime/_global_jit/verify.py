@@ -20,9 +20,7 @@ from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
 
-_MOVE = (
-  0.1  # relative to the root mean square of a parameter, or to 1 if that is 0
-)
+_MOVE = 0.1  # of a parameter's root mean square, or of 1 if that is 0
 _SHOWN = 5  # differences of one cause
 _DRAWS = (
   'perhaps random numbers, which equal those of the unwrapped step only for keys of the default '
