@@ -189,14 +189,14 @@ class _OwnValues(dataflow.Analysis[bool]):
   def choice(self, eqn: Any, condition: bool, cases: Sequence[bool]) -> bool:
     axis_name = self._axis_name
     if condition and any(
-      communicates(x, axis_name) for x in _inner_jaxprs(eqn)
+      communicates(x.jaxpr, axis_name) for x in jaxprs.inner(eqn)
     ):
       raise ValueError(
         f'a {eqn.primitive.name} on values of one worker must not communicate over axis '
         f'{axis_name!r}, since others may not take part: use transforms.skip_nonfinite instead of '
         'optax.apply_if_finite, or reduce the condition over the workers'
       )
-    return condition or any(cases)
+    return super().choice(eqn, condition, cases)
 
 
 def communicates(jaxpr: Any, axis_name: str) -> bool:
@@ -206,10 +206,7 @@ def communicates(jaxpr: Any, axis_name: str) -> bool:
 
 def equations(jaxpr: Any) -> Iterator[Any]:
   """Yields the equations of a program, with those inside its calls, branches and loops."""
-  for eqn in jaxpr.eqns:
-    yield eqn
-    for inner in _inner_jaxprs(eqn):
-      yield from equations(inner)
+  return jaxprs.equations(jaxpr)
 
 
 def is_collective(eqn: Any, axis_name: str) -> bool:
@@ -223,7 +220,3 @@ def names_axis(eqn: Any, axis_name: str) -> bool:
   return axis_name == axes or (
     isinstance(axes, (tuple, list)) and axis_name in axes
   )
-
-
-def _inner_jaxprs(eqn: Any) -> Iterator[Any]:
-  return (closed.jaxpr for closed in jaxprs.inner(eqn))

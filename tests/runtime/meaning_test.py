@@ -613,3 +613,13 @@ def test_a_summed_loss_also_warns_beside_batch_normalization():
   statistic, summed = (str(x.message) for x in caught)
   assert 'a statistic' in statistic
   assert 'a sum over the batch' in summed
+
+
+@slow
+def test_a_scatter_may_add_to_a_count():
+  def loss(params, batch, _):
+    losses, mask = losses_of(params, batch), batch['mask']
+    total = mask.sum()[None].at[0 * batch['labels']].add(losses)
+    return losses.mean(), jnp.log(total)
+
+  assert_unchanged(loss)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import itertools
 import warnings
 from collections.abc import Sequence
 
@@ -62,18 +63,12 @@ def of_gradient(traces: Traces, fact: Fact) -> Cause:
 def warn(traces: Traces) -> None:
   """Warns once of each reason, with the results that it changes."""
   names, causes = collections.defaultdict(dict), {}
-  found = [
-    ('the gradient', of_gradient(traces, fact))
-    for leaves in traces.examples.gradients.values()
-    for fact in leaves
-  ]
-  # A user who accepts batch normalization must still learn of a summed loss.
-  found += [
-    ('the gradient', Cause(Reason.SUMMED))
-    for leaves in traces.examples.gradients.values()
-    for fact in leaves
-    if 1 in fact.degrees and fact.cause.reason == Reason.STATISTIC
-  ]
+  found = []
+  for fact in itertools.chain(*traces.examples.gradients.values()):
+    found.append(('the gradient', of_gradient(traces, fact)))
+    # A user who accepts batch normalization must still learn of a summed loss.
+    if 1 in fact.degrees and fact.cause.reason == Reason.STATISTIC:
+      found.append(('the gradient', Cause(Reason.SUMMED)))
   for i, plan in traces.plans.items():
     if not (plan.is_declared and plan.cause.reason == Reason.STATISTIC):
       found.append(

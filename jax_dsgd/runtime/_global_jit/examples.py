@@ -210,9 +210,8 @@ class Examples(dataflow.Analysis[Fact]):
     # A plain sum stays the worker's own, since it may be a gradient that is written by hand.
     twin = eqn if any(jaxprs.inner(eqn)) else self.twins.get(eqn, eqn)
     after = set(map(self._axis, eqn.outvars, twin.outvars))
-    meets_examples = facts.join(operands).bits & facts.EXAMPLES or after - {
-      None
-    }
+    has_examples = facts.join(operands).bits & facts.EXAMPLES
+    meets_examples = has_examples or after - {None}
     is_needed = name not in ENTERED and (fact.cause or meets_examples)
     is_scalar = _size(v) == 1 and (is_needed or rule.is_alone)
     if not is_scalar and (name, i) != ('div', 1):
@@ -284,9 +283,8 @@ class Examples(dataflow.Analysis[Fact]):
     is_cut = name in axes.CUTS and old != new and not self._is_backward(eqn)
     if is_cut and fact.blocks.denominator > 1:
       fact = self._coupled(eqn, fact)
-      if (
-        fact.bits & facts.PARAMS
-      ):  # The gradient of a linear loss would not show it.
+      # The gradient of a linear loss would not show it.
+      if fact.bits & facts.PARAMS:
         self._context.found.add(fact.error)
     return fact
 

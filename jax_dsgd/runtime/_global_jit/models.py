@@ -108,9 +108,8 @@ def _own_parts(
     def check(x):
       tx = optax.GradientTransformation(method.init, update)
       parts = collectives.own_parts(tx, x, workers.axis_name)
-      program = (
-        jax.jit(update).trace(x, tx.init(x), x).jaxpr.jaxpr
-      )  # It is cached.
+      # This finds the trace of `own_parts` in the cache of `jit`.
+      program = jax.jit(update).trace(x, tx.init(x), x).jaxpr.jaxpr
       scopes = (
         str(x.source_info.name_stack) for x in jaxprs.equations(program)
       )

@@ -47,8 +47,8 @@ class Traces:
     found: the causes that hold for the whole step.
     own_results: the positions of the results that differ between workers.
     plans: for each of these that is no row, how to combine it.
-    starts: for each of those, its terms in `part` that come from other arguments than the
-      batch, as the start of a running total does.
+    starts: for each sum among those, its terms in `part` that come from other arguments than
+      the batch, as the start of a running total does.
     own_models: for each marker in `part` whose workers have their own models, the
       positions of its parameters and of its state.
   """
@@ -104,7 +104,8 @@ class Traces:
         self.plans[i] = results.plan(
           name, self.results[i], atoms, patterns, workers.count
         )
-        self.starts[i] = self._starts(atoms[0])
+        is_sum = self.plans[i].how == 'sum'
+        self.starts[i] = self._starts(atoms[0]) if is_sum else []
 
   def _trained(self) -> set[int]:
     jaxpr = self.part.closed.jaxpr
@@ -249,7 +250,8 @@ class Traces:
       is_current = (
         self.own_models
         and fact.bits & facts.UPDATES
-        and x.shape == () not in shapes
+        and x.shape == ()
+        and () not in shapes
         and jnp.issubdtype(x.dtype, jnp.floating)
       )
       if differs or is_current or self.is_row_result[i]:

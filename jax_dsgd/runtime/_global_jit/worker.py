@@ -73,13 +73,15 @@ class Interpreter:
     self, eqn: Any, found: Examples, args: list[Value]
   ) -> list[Value]:
     rule, known = found.rules[eqn], found.read(eqn.outvars)
-    starts = {i: args[j] for i, j in rule.starts.items()}
-    for j in rule.starts.values():
-      args[j] = Value(args[j].own)
     for j, degree in rule.shares.items():
       whole = args[j].whole
       own = whole / self.workers.count**degree if degree else whole
       args[j] = Value(own, whole)
+
+    # The global start of a running total is added after the reduction.
+    starts = {i: args[j] for i, j in rule.starts.items()}
+    for j in rule.starts.values():
+      args[j] = Value(args[j].own)
 
     if eqn.primitive.name in examples.ENTERED:
       results = self._call(eqn, found, args)
