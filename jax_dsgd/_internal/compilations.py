@@ -52,6 +52,17 @@ def turn_off() -> None:
   compilation_cache.reset_cache()
 
 
+def turn_off_among_cpus() -> None:
+  """Turns the cache off if several processes compute on CPUs, with JAX 0.11 or newer.
+
+  There each process has its own keys, so only process 0 ever loads a program. With JAX 0.12.1,
+  the collectives of a loaded program and of a compiled one then wait for each other forever.
+  """
+  is_new = jax.__version_info__ >= (0, 11)
+  if is_new and jax.process_count() > 1 and jax.default_backend() == 'cpu':
+    turn_off()
+
+
 def turn_off_unless_shared() -> None:
   """Turns the cache off if some processes cannot read it. All must call this.
 
@@ -60,6 +71,7 @@ def turn_off_unless_shared() -> None:
   """
   if jax.process_count() == 1:
     return
+  turn_off_among_cpus()
   folder = (
     _CONFIG.jax_enable_compilation_cache and _CONFIG.jax_compilation_cache_dir
   )

@@ -11,7 +11,7 @@ import jax
 import optax
 from jax.experimental import multihost_utils
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, compilations
 from jax_dsgd.processes import _cluster, _lifelines, _roll_call
 
 
@@ -95,6 +95,7 @@ def start(
     shutdown_timeout_seconds=shutdown,
   )
   if not rejoins:
+    compilations.turn_off_among_cpus()
     # Connects all devices now: on CPU, processes that reach their first
     # collective more than 30 seconds apart would wait forever.
     multihost_utils.sync_global_devices('jax_dsgd: start')

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import time
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -32,9 +31,6 @@ from jax_dsgd import (
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 AXIS = 'workers'
 SECONDS = 150  # It takes 30 beside another job. This only ends a hang.
-# With JAX 0.12.1, XLA has hung in the first steps over Gloo on some machines. The cause is not
-# known, so a run that hangs is repeated. An error or a wrong number is not.
-ATTEMPTS = 3 if jax.__version_info__ >= (0, 12) else 1
 
 
 def methods():
@@ -57,9 +53,7 @@ def train(workers, tx, steps=3):
   state = jax.jit(workers.spmd(tx.init))(params)
   step = jax.jit(workers.spmd(step), donate_argnums=(0, 1))
   for _ in range(steps):
-    # Two devices have two threads, so no other program may be in flight.
-    args = jax.block_until_ready((params, state, workers.place(targets())))
-    params, state = step(*args)
+    params, state = step(params, state, workers.place(targets()))
   return jax.block_until_ready((params, state))
 
 
@@ -111,9 +105,7 @@ def own_rows(x):
 def main(directory, process, port):
   """What each of the two processes does."""
   faulthandler.dump_traceback_later(SECONDS - 30)
-  jax.distributed.initialize(
-    f'localhost:{port}', num_processes=2, process_id=int(process)
-  )
+  processes.start(f'localhost:{port}', 2, int(process))
   assert (jax.device_count(), jax.local_device_count()) == (4, 2)
   workers = runtime.on_mesh(runtime.make_mesh(workers=4), AXIS)
   results = {}
@@ -184,6 +176,7 @@ def run_processes(directory):
     'JAX_PLATFORMS': 'cpu',
     'JAX_NUM_CPU_DEVICES': '2',
     'JAX_CPU_COLLECTIVES_IMPLEMENTATION': 'gloo',
+    'JAX_COMPILATION_CACHE_DIR': str(directory / 'compiled'),
   }
   processes, logs = [], [directory / f'process{i}.log' for i in range(2)]
   for i, log in enumerate(logs):
@@ -204,9 +197,7 @@ def run_processes(directory):
       process.wait(max(end - time.monotonic(), 0)) for process in processes
     ]
   except subprocess.TimeoutExpired:
-    raise TimeoutError(
-      f'the processes did not end within {SECONDS} s\n{texts()}'
-    ) from None
+    pytest.fail(f'the processes did not end within {SECONDS} s\n{texts()}')
   finally:
     for process in processes:
       process.kill()
@@ -215,18 +206,16 @@ def run_processes(directory):
 
 
 @pytest.fixture(scope='module')
-def results(tmp_path_factory):
+def directory(tmp_path_factory):
+  """What the two processes have written."""
+  directory = tmp_path_factory.mktemp('multihost')
+  run_processes(directory)
+  return directory
+
+
+@pytest.fixture(scope='module')
+def results(directory):
   """Rows by name and worker, of both processes."""
-  for attempt in range(1, ATTEMPTS + 1):
-    directory = tmp_path_factory.mktemp('multihost')
-    try:
-      run_processes(directory)
-      break
-    except TimeoutError as error:
-      if attempt == ATTEMPTS:
-        raise
-      with warnings.catch_warnings(action='always'):  # It shows in the summary.
-        warnings.warn(f'repeated, since {error}', stacklevel=1)
   files = [np.load(directory / f'process{i}.npz') for i in range(2)]
   assert [
     sorted(name for name in file if name.startswith('dsgd/')) for file in files
@@ -247,6 +236,12 @@ def test_two_processes_train_as_emulated_workers(results, name):
   rows = np.stack([results[f'{name}/{row}'] for row in range(4)])
   assert np.abs(rows).max() > 0.01
   np.testing.assert_allclose(rows, params, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.skipif(jax.__version_info__ < (0, 11), reason='keeps its cache')
+def test_processes_on_cpus_cache_no_program(directory):
+  """With JAX 0.12.1, a second run would hang, since only process 0 would load it."""
+  assert not list(directory.glob('compiled/*'))
 
 
 def test_two_processes_train_one_model_on_global_batches(results):
