@@ -18,7 +18,7 @@ ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces.
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
   tests/project/one_jit_programs_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py \
-  tests/runtime/meaning_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
+  tests/runtime/meaning_test.py tests/runtime/kernels_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \
   tests/laws/optimizers_test.py tests/transforms/guesses_test.py::test_audit_neither_finds_nor_counts_a_frozen_base \
   tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py \

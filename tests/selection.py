@@ -56,6 +56,7 @@ CI = (
   'jax_dsgd/runtime/',
   'tests/runtime/wrapped_step_test.py',
   'tests/runtime/meaning_test.py',
+  'tests/runtime/kernels_test.py',
   'tests/runtime/audit_test.py',
   'tests/project/one_jit_programs_test.py',
   'tests/gpu/wrapped_step_test.py',
@@ -79,6 +80,8 @@ CI = (
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu',
 )
 NEWEST = (
+  'tests/runtime/kernels_test.py',
+  'tests/gpu/wrapped_step_test.py::test_cudnn_attends_to_each_example_once',
   'tests/runtime/meaning_test.py::test_it_does_so_with_the_upgrade_flags_of_jax',
   'tests/runtime/meaning_test.py::test_metadata_for_xla_stays',
   'jax_dsgd/transforms/_base/probes.py',

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-from jax_dsgd import runtime
-from jax_dsgd.trainer.aot import pods
+from jax_dsgd import runtime, transforms
+from jax_dsgd.trainer.aot import gpus, pods
 from tests.laws.methods_test import METHODS
 from tests.runtime.wrapped_step_test import step_of
 
@@ -38,3 +38,40 @@ def test_hosts_send_what_the_ledger_counts(name):
   assert audit.between == pytest.approx(audit.ledger, rel=0.05)
   assert sum(audit.between) and audit.inside.step
   assert audit.dense == 2 * 4 * 512**2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('is_mapped', [False, True])
+@pytest.mark.parametrize('shards', [1, 4])
+def test_cudnn_attends_to_each_example_once(shards, is_mapped):
+  devices = pods.devices('h100:4', 2)
+  mesh = runtime.make_mesh(workers=8 // shards, fsdp=shards, devices=devices)
+  workers = runtime.on_mesh(mesh, 'workers')
+  by_example = jax.P(('workers', 'fsdp'))
+
+  def attend(x):
+    return jax.nn.dot_product_attention(
+      x, x, x, is_causal=True, implementation='cudnn'
+    )
+
+  if is_mapped:
+    specs = {'in_specs': by_example, 'out_specs': by_example}
+    attend = jax.shard_map(attend, mesh=mesh, **specs, check_vma=False)
+
+  def loss(kernel, batch):
+    x = (batch @ kernel).astype(jnp.bfloat16).reshape(-1, 128, 2, 64)
+    return attend(x).astype(jnp.float32).mean()
+
+  tx = workers.wrap_optimizer(
+    optax.chain(transforms.mean_over('workers'), optax.sgd(0.1))
+  )
+  kernel = jax.ShapeDtypeStruct((128, 128), jnp.float32)
+  batch = jax.ShapeDtypeStruct(
+    (24, 128, 128), jnp.float32, sharding=jax.NamedSharding(mesh, by_example)
+  )
+  with gpus.with_cudnn(gpus.GPUS['h100']):
+    step = jax.jit(workers.wrap_step(step_of(tx, loss)))
+    lowered = step.lower(kernel, jax.eval_shape(tx.init, kernel), batch)
+  calls = [x for x in lowered.compile().as_text().splitlines() if 'fmha' in x]
+  calls = [x for x in calls if 'custom-call(' in x]
+  assert len(calls) == 2 and all('bf16[3,' in x for x in calls)

@@ -498,7 +498,9 @@ def is_gradient_finite(params, batch):
 def maps_over_workers(tx):
   mesh = runtime.make_mesh(workers=W)
   by_worker = {'in_specs': jax.P(AXIS), 'out_specs': jax.P(AXIS)}
-  mixed = jax.shard_map(jnp.sin, mesh=mesh, **by_worker)
+  mixed = jax.shard_map(
+    lambda x: x - jax.lax.pmean(x, AXIS), mesh=mesh, **by_worker
+  )
   return step_of(tx, lambda p, x: mean_error(p, mixed(x)))
 
 
@@ -516,7 +518,7 @@ def maps_over_workers(tx):
     (casts_first, {}, 'cast a copy'),
     (lambda tx: step_of(tx, lambda p, x: mean_error(p, x.reshape(16, 8))), {}, 'take sizes from'),
     (lambda tx: step_of(tx, more=lambda p, x: x @ x.T), {}, 'at most one axis of examples'),
-    (maps_over_workers, {}, 'remove it from the specs'),
+    (maps_over_workers, {}, "must not use the workers' axis"),
   ],
 )  # fmt: skip
 def test_what_cannot_work_names_the_fix_in_one_line(

@@ -19,7 +19,12 @@ from jax_dsgd.runtime._global_jit import axes, facts, optimizer, twins
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
 from jax_dsgd.runtime._global_jit.rules import Context, Rule
 
-ENTERED = (*jaxprs.CALLS, *jaxprs.CONTROL_FLOW, 'xla_metadata_call')
+ENTERED = (
+  *jaxprs.CALLS,
+  *jaxprs.CONTROL_FLOW,
+  'custom_partitioning',
+  'xla_metadata_call',
+)
 LARGEST_SUM = 1 << 14  # entries that a smaller result may all-reduce
 
 _DRAWS = ('random_bits', 'random_gamma')
@@ -43,7 +48,7 @@ class Examples(dataflow.Analysis[Fact]):
 
   def __init__(self, part: Any, whole: Any, context: Context):
     super().__init__()
-    self.twins = twins.pair(part.jaxpr.eqns, whole.jaxpr.eqns)
+    self.twins = twins.pair(part.jaxpr.eqns, whole.jaxpr.eqns, context.count)
     self.rules: dict[Any, Rule] = {}
     self.gradients: dict[Any, list[Fact]] = {}
     self.outputs = twins.atoms(part.jaxpr.outvars, whole.jaxpr.outvars)

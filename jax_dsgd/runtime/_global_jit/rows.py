@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime import _modules
+from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 
 
@@ -170,5 +170,8 @@ def on_auto_axes(
   mesh = workers.mesh or jax.sharding.get_abstract_mesh()
   if not mesh.explicit_axes:
     return function
-  shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)
+  shardings = jax.tree.map(
+    lambda x: NamedSharding(mesh, _shards.without_axes(x, mesh.auto_axes)),
+    specs,
+  )
   return jax.sharding.auto_axes(function, out_sharding=shardings)

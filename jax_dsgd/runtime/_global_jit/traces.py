@@ -16,6 +16,7 @@ from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
   examples,
   facts,
+  kernels,
   optimizer,
   results,
   rows,
@@ -74,8 +75,9 @@ class Traces:
         f'wrap_step: the batch {batch} must have arrays, got none'
       )
     self.is_row = list(call.arguments.is_row)
-    self.whole = self._trace_whole()
-    self.part = self._trace_part()
+    with kernels.without_axes(() if workers.mesh is None else workers.axes):
+      self.whole = self._trace_whole()
+      self.part = self._trace_part()
     self.is_row_result = self.whole.results.is_row
 
     jaxpr = self.part.closed.jaxpr

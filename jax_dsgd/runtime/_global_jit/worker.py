@@ -23,7 +23,13 @@ from jax.sharding import NamedSharding
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import draws, examples, facts, optimizer
+from jax_dsgd.runtime._global_jit import (
+  draws,
+  examples,
+  facts,
+  kernels,
+  optimizer,
+)
 from jax_dsgd.runtime._global_jit.examples import Examples
 from jax_dsgd.runtime._global_jit.rules import Rule
 
@@ -124,22 +130,35 @@ class Interpreter:
     params = {
       key: _without_shardings(value) for key, value in eqn.params.items()
     }
+    bind = functools.partial(
+      eqn.primitive.bind, **eqn.primitive.get_bind_params(params)
+    )
     if name in MOVES:
       results = args
+    elif name in kernels.CUDNN:
+      results = kernels.on_each_device(
+        bind, args, [v.aval for v in eqn.outvars]
+      )
     elif rule.draw is not None and draws.can_cut(eqn, rule.draw, count):
       results = draws.cut(eqn, args, rule.draw, self.index, count)
     else:
       if rule.draw is not None:
         args = _modules.fold_in(args, self.index)
-      results = eqn.primitive.bind(
-        *args, **eqn.primitive.get_bind_params(params)
-      )
-      results = results if eqn.primitive.multiple_results else [results]
+      results = bind(*args) if eqn.primitive.multiple_results else [bind(*args)]
     for sharding in eqn.params.values():
       if isinstance(sharding, NamedSharding) and self.workers.mesh is not None:
-        spec = _shards.without_axes(sharding.spec, self.workers.axes)
-        results = [jax.lax.with_sharding_constraint(x, spec) for x in results]
+        results = [self._constrained(x, sharding, name) for x in results]
     return results
+
+  def _constrained(self, x: Any, sharding: NamedSharding, name: str) -> Any:
+    """Keeps what a sharding asks for. Only a constraint says anything about Auto axes."""
+    spec = _shards.without_axes(sharding.spec, self.workers.axes)
+    if name != 'sharding_constraint' and sharding.mesh.auto_axes:
+      if not any(spec):
+        return x
+      free = jax.P.UNCONSTRAINED
+      spec = jax.P(*(y or free for y in spec), *[free] * (x.ndim - len(spec)))
+    return jax.lax.with_sharding_constraint(x, spec)
 
   def _call(self, eqn: Any, found: Examples, args: list[Any]) -> Any:
     """Evaluates a call, a branch or a loop."""
@@ -168,6 +187,8 @@ class Interpreter:
       args = of_test + of_body + _fitted(carry, known)
     if name == 'cond':
       args[0] = args[0].own
+    if name == 'custom_partitioning':  # As JAX does under manual axes
+      return run(eqn.params['call'], *args)
     if name == 'xla_metadata_call':
       metadata = dict(eqn.params.get('xla_metadata', eqn.params))
       metadata.pop('jaxpr', None)
@@ -176,7 +197,7 @@ class Interpreter:
     return jaxprs.traced_again(eqn, lambda x: functools.partial(run, x))(*args)
 
   def _shard_map(self, eqn: Any, rule: Rule, args: list[Any]) -> Any:
-    """Evaluates a `shard_map` of the user's, over the axes inside a worker."""
+    """Evaluates a `shard_map` of the user's, over the axes inside a worker; see `kernels`."""
     in_specs, out_specs = eqn.params['in_specs'], eqn.params['out_specs']
     axes = eqn.params['newly_manual_axes']
     (closed,) = jaxprs.inner(eqn)
@@ -188,12 +209,7 @@ class Interpreter:
 
     mesh = {'mesh': eqn.params['mesh']}
     if self.workers.mesh is not None:
-      for spec in (*in_specs, *out_specs):
-        if spec != _shards.without_axes(spec, self.workers.axes):
-          raise ValueError(
-            f"wrap_step: a shard_map in the step must not name the workers' axis, got {spec}: "
-            'remove it from the specs, since the step sees the examples of one worker'
-          )
+      kernels.refuse_use(closed.jaxpr, self.workers.axes)
       mesh, axes = {}, set(axes) - set(self.workers.axes)
     if not axes:
       return body(*args)
@@ -202,7 +218,7 @@ class Interpreter:
       in_specs=in_specs,
       out_specs=out_specs,
       axis_names=set(axes),
-      check_vma=False,
+      check_vma=eqn.params['check_vma'],
       **mesh,
     )(*args)
 
@@ -219,9 +235,17 @@ def read(
     is_other = is_scalar and np.any(
       np.asarray(twin.val) != np.asarray(atom.val)
     )
-    return Value(atom.val, twin.val if is_other else None)
+    return Value(_literal(atom), _literal(twin) if is_other else None)
 
   return list(map(value, atoms, twins))
+
+
+def _literal(atom: Any) -> Any:
+  """Returns a literal's value. In a `shard_map`, its type has the mesh of the trace."""
+  sharding = getattr(atom.aval, 'sharding', None)
+  if sharding is not None and sharding.mesh.manual_axes:
+    return np.array(atom.val, atom.aval.dtype)
+  return atom.val
 
 
 def _fitted(
