@@ -258,7 +258,7 @@ class Collective(NamedTuple):
 
 _KINDS = (
   'all-reduce|all-gather|collective-permute|all-to-all|reduce-scatter|'
-  'collective-broadcast|send'
+  'collective-broadcast|ragged-all-to-all|send'
 )
 # What a TPU sends to other slices, through its host
 _BETWEEN_SLICES = re.compile(r'_xla_megascale_transfer_type="(\w+)"')
@@ -278,7 +278,8 @@ def collectives(hlo_text: str) -> list[Collective]:
 
   An instruction in a loop body is listed once, however often the loop runs.
   Both branches of a conditional are listed. TPU repeats an overlapped collective
-  in the fusions that continue and end it; only its start is listed.
+  in the fusions that continue and end it; only its start is listed. A ragged
+  all-to-all counts with its whole buffer.
 
   Args:
     hlo_text: `jax.jit(f).lower(...).compile().as_text()`.
@@ -298,10 +299,10 @@ def collectives(hlo_text: str) -> list[Collective]:
       name, _, kind, arguments = instruction.groups()
       transfer = _BETWEEN_SLICES.search(line)
       if kind == 'send':
-        if transfer is None:
+        if transfer is None and 'source_target_pairs=' not in line:
           continue
-        kind = transfer[1].lower().replace('_', '-')
-        arguments = arguments.partition(',')[0]  # The other one is a token.
+        kind = transfer[1] if transfer else 'collective-permute'
+        kind = kind.lower().replace('_', '-')
       # Newer versions of XLA print operands by name only, older ones print
       # their shapes.
       names = re.findall(r'%?([\w.\-]+)', arguments)
@@ -310,6 +311,8 @@ def collectives(hlo_text: str) -> list[Collective]:
         f'{dtype}[{dims}]'
         for dtype, dims in _SHAPE.findall(by_name or arguments)
       )
+      if instruction[3] in ('send', 'ragged-all-to-all'):
+        operands = operands[:1]  # The others are a token, or offsets.
       nbytes = sum(_shape_bytes(operand) for operand in operands)
       found.append(
         Collective(

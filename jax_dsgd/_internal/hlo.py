@@ -13,13 +13,15 @@ _INSTRUCTION = re.compile(
 )
 _NAME = re.compile(r'%?([\w.\-]+)')
 _CALLED = re.compile(r'(?:body|calls|to_apply|\w+_computation)=%?([\w.\-]+)')
-_BRANCHES = re.compile(r'branch_computations=\{(.*?)\}')
+_BRANCHES = re.compile(r'(?:branch|called)_computations=\{(.*?)\}')
 _CONDITION = re.compile(r'condition=%?([\w.\-]+)')
 KNOWN_TRIPS = re.compile(r'"known_trip_count":\{"n":"(\d+)"')
 _TRIPS = re.compile(r' = [su](?:32|64)\[\]\S* constant\((\d+)\)')
 
 # The three notations of groups: a list, a transposed range, and axes of a mesh
-_LISTED = re.compile(r'(?:replica_groups|source_target_pairs)=\{([{}\d,]*)\}')
+_LISTED = re.compile(
+  r'(?:replica_groups|source_target_pairs)="?\{((?:\{[\d,]*\},?)*)\}'
+)
 _RANGE = r'\[([\d,]+)\](?:T\(([\d,]+)\))?'
 _IOTA = re.compile(rf'replica_groups=\[([\d,]+)\]<={_RANGE}')
 _ON_MESH = re.compile(

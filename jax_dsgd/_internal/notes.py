@@ -19,6 +19,7 @@ LEDGER = 'dsgd_ledger'  # link bytes that a meter counts
 MODELED = 'dsgd_modeled'  # a count that depends on values
 DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
+PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
 OWN_MODELS = 'dsgd_own_models'
 
 

@@ -10,8 +10,9 @@ import pytest
 from flax.training.dynamic_scale import DynamicScale
 
 import jax_dsgd as dsgd
-from jax_dsgd import ledger, planning, runtime, transforms
+from jax_dsgd import ledger, planning, runtime, trainer, transforms
 from jax_dsgd._internal import hlo
+from jax_dsgd.runtime._audit import traffic
 from tests.laws.methods_test import METHODS, NON_IID
 
 W = 4
@@ -86,6 +87,10 @@ def test_the_program_sends_what_a_run_counts(name):
     assert total == pytest.approx(ledger.bytes_on_link(state)[0], abs=8)
   assert (audit.between.step == 0) == (in_rounds or name == 'delay')
   assert (audit.dense, audit.findings, audit.inside) == (DENSE, (), (0, 0))
+  assert bool(audit.remarks) == (name == 'changing_graph')
+  if name != 'diloco':  # Its period is not noted.
+    sent = ledger.bytes_on_link(state)[0] / 8
+    assert audit.saving == pytest.approx(DENSE / sent, rel=0.01)
 
 
 @slow
@@ -155,6 +160,39 @@ def test_a_scan_counts_with_its_length():
   step = jax.pmap(lambda x: jax.lax.scan(mean, x, length=5)[0], AXIS)
   audit = dsgd.audit(step, np.ones((W, 100), np.float32))
   assert (audit.between, audit.ledger) == ((5 * 600, 0), None)
+  assert audit.collectives == audit.chain == (5, 0)
+
+
+@slow
+def test_only_collectives_that_wait_for_each_other_form_a_chain():
+  def step(x):
+    left, right = (
+      jax.lax.ppermute(x, AXIS, [(i, (i + k) % W) for i in range(W)])
+      for k in (1, -1)
+    )
+    return jax.lax.pmean(left * right, AXIS)
+
+  audit = dsgd.audit(jax.pmap(step, AXIS), np.ones((W, 100), np.float32))
+  assert (audit.collectives, audit.chain) == ((3, 0), (2, 0))
+
+
+@slow
+def test_with_one_device_it_explains_itself(monkeypatch, capsys):
+  monkeypatch.setattr(jax, 'device_count', lambda: 1)
+  audit = dsgd.audit(jax.jit(jnp.sum), np.ones(2))
+  assert (audit.workers, audit.between) == (1, (0, 0))
+  assert 'JAX_NUM_CPU_DEVICES=8' in capsys.readouterr().out
+
+
+@slow
+def test_a_failed_audit_does_not_end_a_run(monkeypatch, tmp_path):
+  monkeypatch.setattr(jax.stages.Compiled, 'as_text', lambda self: None)
+  fields = {'runtime': 'mesh', 'workers': 2, 'steps': 1}
+  with pytest.warns(UserWarning, match='not audited.*does not show'):
+    metrics = trainer.run(
+      trainer.load_config('digits:allreduce', fields), tmp_path
+    )
+  assert np.isfinite(metrics['test_loss'])
 
 
 @slow
@@ -186,3 +224,64 @@ def test_bad_input_gets_one_line():
 def test_every_notation_of_groups_is_read(text, expected):
   line = f'all-reduce(%x), replica_groups={text}, to_apply=%add'
   assert hlo.groups(hlo.Instruction('', '', '', (), line), 4) == expected
+
+
+F32 = 'f32[1000,1000]{1,0:T(8,128)}'  # 4 MB
+RING = 'source_target_pairs={{0,1},{1,2},{2,3},{3,0}}'
+ALL_REDUCE = f'{F32} all-reduce(%x), replica_groups={{{{0,1,2,3}}}}'
+
+
+def program(*bodies):
+  """The text of computations %c0, %c1, ..., each with one instruction. The last is the entry."""
+  texts = [
+    f'%c{i} (x: f32[1000,1000]) -> f32[1000,1000] {{\n  %x = {F32} parameter(0)\n'
+    f'  %t = token[] after-all()\n  %y{i} = {body}\n}}\n'
+    for i, body in enumerate(bodies)
+  ]
+  return '\n'.join([*texts[:-1], f'ENTRY {texts[-1]}'])
+
+
+def send(attributes):
+  return f'({F32}, u32[], token[]) send(%x, %t), channel_id=1, {attributes}'
+
+
+def between_slices(kind):
+  attribute = f'frontend_attributes={{_xla_megascale_transfer_type="{kind}"}}'
+  return send(f'is_host_transfer=true, {attribute}')
+
+
+@pytest.mark.parametrize(
+  ('bodies', 'workers', 'chips', 'megabytes'),
+  [
+    ([between_slices('ALL_REDUCE')], 2, 256, 1024),
+    ([between_slices('ALL_REDUCE')], 4, 16, 96),
+    ([between_slices('ALL_GATHER')], 4, 16, 192),
+    ([ALL_REDUCE, f'{F32} custom-call(%x), called_computations={{%c0}}'], 4, 1, 6),
+    ([f'{F32} ragged-all-to-all(%x, %x), replica_groups={{{{0,1,2,3}}}}'], 4, 1, 3),
+    ([send(f'frontend_attributes={{_xla_send_recv_{RING}}}')], 4, 1, 4),
+    ([send('is_host_transfer=true')], 4, 1, 0),
+  ],
+)  # fmt: skip
+def test_the_forms_of_tpus_and_gpus_are_counted(
+  bodies, workers, chips, megabytes
+):
+  sent = traffic.read(program(*bodies), np.repeat(np.arange(workers), chips))
+  assert sum(x.between for x in sent.transfers) == megabytes * 10**6
+  assert not sum(x.inside for x in sent.transfers) and not sent.remarks
+
+
+@pytest.mark.parametrize(
+  'bodies',
+  [
+    [f'{F32} collective-unheard-of(%x)'],
+    [f'{F32} all-reduce(%x), replica_groups=unheard-of'],
+    [send('')],
+    [f'{F32} custom-call(%x), custom_call_target="nvshmem_put"'],
+    [f'{F32} custom-call(%x), backend_config={{"has_communication":true}}'],
+    [ALL_REDUCE, f'{F32} copy(%x)', f'{F32} while(%x), condition=%c0, body=%c1'],
+  ],
+)  # fmt: skip
+def test_what_is_not_counted_is_named(bodies):
+  sent = traffic.read(program(*bodies), np.arange(4))
+  (remark,) = sent.remarks
+  assert remark.startswith('Not counted') and '%y0' in remark

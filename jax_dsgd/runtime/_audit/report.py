@@ -8,16 +8,20 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import NamedSharding
+from jax.sharding import Mesh, NamedSharding
 
-from jax_dsgd import collectives
 from jax_dsgd._internal import costs, hlo, notes
+from jax_dsgd.collectives import Axes, axis_names
 from jax_dsgd.runtime._audit import traffic
 from jax_dsgd.runtime._audit.traffic import Transfer
 
 _TOLERANCE = 1.2
 _METRICS = 256  # bytes, for the means of a few scalars
 _SHOWN = 5  # collectives
+_ALONE = (
+  'The step has one worker, which sends nothing. To see what several would send, run the program '
+  'with JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=8.'
+)
 
 
 class LinkBytes(NamedTuple):
@@ -42,6 +46,12 @@ class Audit:
     findings: for each excess of `between` over 1.2 times `ledger`, a line with its likely cause.
     leaves: for each of the five methods in the step, its number of leaves, and how many are
       frozen, normalized, decayed and Muon's; see `transforms.describe_optimizer`.
+    saving: `dense` over the bytes between workers in an average step. A round counts as one
+      step, unless it is one of `local_steps` or a refresh. None if either is unknown or 0.
+    collectives: their number between workers, in every step and in addition in a round.
+    chain: the most of these that wait for each other, likewise. Each costs at least one latency.
+    remarks: a line for each instruction that may communicate and is not counted, and for each
+      choice between branches that both communicate.
   """
 
   workers: int
@@ -52,14 +62,23 @@ class Audit:
   transfers: tuple[Transfer, ...] = dataclasses.field(repr=False)
   findings: tuple[str, ...]
   leaves: tuple[dict[str, int], ...] = dataclasses.field(default=(), hash=False)
+  saving: float | None = None
+  collectives: tuple[int, int] = (0, 0)
+  chain: tuple[int, int] = (0, 0)
+  remarks: tuple[str, ...] = ()
 
   @classmethod
-  def of(cls, lowered: Any, axis_name: collectives.Axes | None = None) -> Audit:
+  def of(cls, lowered: Any, axis_name: Axes | None = None) -> Audit:
     """Compiles a `jax.stages.Lowered`, and audits it without printing."""
     compiled = lowered.compile()
-    worker_of = _worker_of_device(compiled, axis_name)
+    worker_of, slice_of = _places_of_devices(compiled, axis_name)
     workers = len(set(worker_of))
-    transfers = traffic.transfers(compiled.as_text(), worker_of)
+    if (text := compiled.as_text()) is None:
+      raise ValueError(
+        'audit: this runtime does not show its compiled programs'
+      )
+    sent = traffic.read(text, worker_of, slice_of)
+    transfers = sent.transfers
 
     # The notes are sums over all devices.
     text = lowered.as_text('hlo', debug_info=True)
@@ -79,9 +98,16 @@ class Audit:
       transfers=tuple(transfers),
       findings=_findings(transfers, ledger, len(worker_of) // workers),
       leaves=tuple(notes.read_counts(notes.LEAVES, text)),
+      saving=dense / sent.per_step if dense and sent.per_step else None,
+      collectives=sent.collectives,
+      chain=sent.chain,
+      remarks=tuple(sent.remarks),
     )
 
   def __str__(self) -> str:
+    if self.workers == 1 and not any(self.inside):
+      return _ALONE
+
     def row(name, nbytes):
       return f'{name:<28}' + ''.join(f'{x:>15,}' for x in nbytes)
 
@@ -95,6 +121,11 @@ class Audit:
       lines.append(row('a dense all-reduce', [self.dense]))
     if any(self.inside):
       lines.append(row('inside a worker', self.inside))
+    if any(self.collectives):
+      lines.append(row('Collectives between workers', self.collectives))
+      lines.append(row('their longest chain', self.chain))
+    if self.saving is not None:
+      lines.append(f'Saving over the dense all-reduce: {self.saving:.1f} times')
     for counts in self.leaves:
       (_, total), *kinds = counts.items()
       found = ', '.join(f'{count} {kind}' for kind, count in kinds)
@@ -104,14 +135,14 @@ class Audit:
     for x in largest:
       when = 'step' if x.every_step else 'round'
       lines.append(f'{x.between:>15,} per {when:<6}{x}')
-    return '\n'.join([*lines, *self.findings])
+    return '\n'.join([*lines, *self.remarks, *self.findings])
 
 
 def audit(
   step: Any,
   /,
   *args: Any,
-  axis_name: collectives.Axes | None = None,
+  axis_name: Axes | None = None,
   **kwargs: Any,
 ) -> Audit:
   """Prints what a compiled step sends between workers, beside the ledger and dense.
@@ -133,7 +164,8 @@ def audit(
     The figures of the report.
 
   Raises:
-    ValueError: a step that is not jitted, or that does not run on a mesh with that axis.
+    ValueError: a step that is not jitted, or that does not run on a mesh with that axis
+      although there are several devices.
 
   >>> def step(x):
   ...   return jax.lax.pmean(x, 'workers')
@@ -152,16 +184,18 @@ def audit(
   return result
 
 
-def _worker_of_device(
-  compiled: Any, axis_name: collectives.Axes | None
-) -> np.ndarray:
-  """Returns the worker of each device, in the order in which the program numbers them."""
+def _places_of_devices(
+  compiled: Any, axis_name: Axes | None
+) -> tuple[np.ndarray, np.ndarray | None]:
+  """Returns the worker of each device in the program's order, and its TPU slice if they differ."""
   shardings = (compiled.input_shardings, compiled.output_shardings)
   meshes = [
     x.mesh
     for x in jax.tree.leaves(shardings)
     if isinstance(x, NamedSharding) and x.mesh.size > 1
   ]
+  if not meshes and jax.device_count() == 1:
+    return np.zeros(1, int), None
   if not meshes:
     raise ValueError(
       'audit: the step must run on a mesh of several devices, got none; emulated workers '
@@ -170,11 +204,14 @@ def _worker_of_device(
   for mesh in meshes:
     names = tuple(name for name, size in mesh.shape.items() if size > 1)
     if axis_name is not None:
-      names = collectives.axis_names(axis_name)
+      names = axis_names(axis_name)
     if set(names) <= set(mesh.axis_names) and (axis_name or len(names) == 1):
       places = np.indices(mesh.axis_sizes).reshape(len(mesh.axis_names), -1)
       along = [places[mesh.axis_names.index(name)] for name in names]
-      return np.unique(along, axis=1, return_inverse=True)[1].ravel()
+      workers = np.unique(along, axis=1, return_inverse=True)[1].ravel()
+      devices = mesh.devices.flat if isinstance(mesh, Mesh) else ()
+      slices = [getattr(x, 'slice_index', 0) for x in devices]
+      return workers, np.array(slices) if len(set(slices)) > 1 else None
   raise ValueError(
     f"audit: axis_name must name the workers' axis among {meshes[0].axis_names}, got "
     f'{axis_name!r}'

@@ -40,13 +40,13 @@ def without_axes(axes: Collection[str]) -> Iterator[None]:
 
 
 def refuse_use(body: Any, axes: Collection[str]) -> None:
-  """Refuses the body of a `shard_map` that communicates along the workers, or asks for its index."""
+  """Refuses the body of a `shard_map` that uses these axes, as in a collective."""
   for eqn in jaxprs.equations(body):
     names = jax.tree.leaves([eqn.params.get(x) for x in ('axis_name', 'axes')])
     if used := [x for x in axes if x in names]:
       raise ValueError(
-        f"wrap_step: the body of a shard_map must not use the workers' axis {used[0]!r}, though its "
-        'specs may: reduce over the examples outside of it, and pass it a key for each example'
+        f"wrap_step: the body of a shard_map must not use the workers' axis {used[0]!r}, though "
+        'its specs may: reduce over the examples outside of it, and pass it a key for each example'
       )
 
 
@@ -73,8 +73,8 @@ def on_each_device(
       parts *= mesh.shape[name]
   if parts < (devices := math.prod(map(mesh.shape.get, mesh.auto_axes))):
     warnings.warn(
-      f"wrap_step: a worker's {devices} devices cannot share its {examples} examples evenly, so they "
-      "repeat cuDNN's attention: call that inside a shard_map that also splits the heads",
+      f"wrap_step: a worker's {devices} devices cannot share its {examples} examples evenly, so "
+      "they repeat cuDNN's attention: call that inside a shard_map that also splits the heads",
       stacklevel=2,
     )
 

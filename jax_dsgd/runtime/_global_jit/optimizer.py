@@ -23,7 +23,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, ledger
-from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal import costs, leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -253,7 +253,8 @@ class Optimizer:
       nbytes = ledger.payload_bytes(offsets)
       on_link = costs.link_bytes('all-reduce', nbytes, self.workers.count)
       counted = ledger.add(meter, nbytes, on_link=on_link)
-      return collectives.mean(offsets, axis_name), counted
+      with notes.counts(notes.PERIOD, {'steps': self.refresh}):
+        return collectives.mean(offsets, axis_name), counted
 
     mean, bytes_sent = jax.lax.cond(
       collectives.uniform(is_due, axis_name),

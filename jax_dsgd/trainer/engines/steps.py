@@ -149,7 +149,7 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
   """Warns if compiled steps send far more between workers than the ledger counts."""
   try:
     audit = runtime.Audit.of(lowered, workers.axis_name)
-  except NotImplementedError as error:
+  except Exception as error:  # XLA's text is no stable format.
     warnings.warn(f'the compiled step was not audited: {error}', stacklevel=2)
     return
   if audit.ledger is None:

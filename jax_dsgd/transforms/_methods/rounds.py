@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.active import skip_empty
@@ -90,7 +90,8 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
       moved = leaves.merge(
         guesses.trained(moved, found), optax.tree.zeros_like(moved)
       )
-      return method.send(moved, found, state, anchor, sizes, extra)
+      with notes.counts(notes.PERIOD, {'steps': method.period}):
+        return method.send(moved, found, state, anchor, sizes, extra)
 
     rounds = _rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
