@@ -15,7 +15,7 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
   `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
-  groups of leaves apart; `bucket_of` selects one group.
+  groups of leaves apart; `bucket_of` selects one group; `in_one_buffer` joins them.
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
 * Separate programs: `cut_at_collectives` binds the axis for them;
@@ -56,7 +56,7 @@ from jax_dsgd.collectives._branches import (
   require_equal_updates,
   require_uniform_branches,
 )
-from jax_dsgd.collectives._buckets import bucket_of, in_buckets
+from jax_dsgd.collectives._buckets import bucket_of, in_buckets, in_one_buffer
 from jax_dsgd.collectives._cut import cut_at_collectives
 from jax_dsgd.collectives._mixing import mix, mix_by_matrix, require_size
 from jax_dsgd.collectives._ports import OtherProcessError, Port
@@ -89,6 +89,7 @@ __all__ = (
   'equations',
   'gather',
   'in_buckets',
+  'in_one_buffer',
   'inner_axes',
   'is_collective',
   'is_emulated',

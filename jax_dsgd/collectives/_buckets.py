@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,6 +18,8 @@ from jax_dsgd.collectives._axes import cut_axis
 _MOST_BUCKETS = 8
 _LEAST_BYTES = 1 << 18
 _APART_BYTES = 1 << 22
+
+_one_buffer = jax.make_user_context(False)
 
 
 def bucket_of(tree: PyTree, bucket: Sequence[int]) -> PyTree:
@@ -61,14 +65,8 @@ def during_backward_pass(
 ) -> PyTree:
   """Sends a tree; between GPUs in buckets, the last leaves first, as their gradients come."""
   arrays = jax.tree.leaves(tree)
-  is_sent_by_gpus = (
-    devices.platform() == 'gpu'
-    and jax.sharding.get_abstract_mesh().manual_axes
-    and cut_axis.value is None  # Sites may have other devices than each other.
-  )
-  if not is_sent_by_gpus or not all(
-    x.size and jnp.issubdtype(x.dtype, jnp.number) for x in arrays
-  ):
+  is_plain = all(x.size and jnp.issubdtype(x.dtype, jnp.number) for x in arrays)
+  if not _is_sent_by_gpus() or is_one_buffer() or not is_plain:
     return send(tree)
 
   buckets = _last_first(tree)
@@ -76,6 +74,24 @@ def during_backward_pass(
     return send(tree)
   results = in_buckets(send, arrays, buckets, _APART_BYTES)
   return jax.tree.unflatten(jax.tree.structure(tree), results)
+
+
+def in_one_buffer(is_on: bool = True) -> contextlib.AbstractContextManager[Any]:
+  """Lets GPUs send a tree as one message, where buckets could not overlap the backward pass."""
+  return _one_buffer(is_on)
+
+
+def is_one_buffer() -> bool:
+  """Whether GPUs send inside `in_one_buffer`."""
+  return _one_buffer.value and _is_sent_by_gpus()
+
+
+def _is_sent_by_gpus() -> bool:
+  return (
+    devices.platform() == 'gpu'
+    and bool(jax.sharding.get_abstract_mesh().manual_axes)
+    and cut_axis.value is None  # Sites may have other devices than each other.
+  )
 
 
 def _last_first(tree: PyTree) -> list[list[int]]:

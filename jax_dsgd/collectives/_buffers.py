@@ -34,6 +34,12 @@ def through_buffers(
   gets one flat buffer for all but the largest leaves.
   See `through_flat_buffers` for the arguments.
   """
+  if _buckets.is_one_buffer():
+    # The barriers keep the offsets out of the kernels, so that equal leaves share these.
+    barrier = jax.lax.optimization_barrier
+    return barrier(
+      through_flat_buffers(collective, barrier(tree), row_axes=row_axes)
+    )
   return _buckets.during_backward_pass(
     lambda part: _in_stacks(collective, part, row_axes), tree
   )
@@ -108,7 +114,7 @@ def through_flat_buffers(
   """
   arrays, treedef = jax.tree.flatten(tree)
   words = [(word_of or _words.word_of)(x.dtype) for x in arrays]
-  if word_of is None and uses_gloo():
+  if word_of is None and (uses_gloo() or _buckets.is_one_buffer()):
     words = _words.with_shared_word(words, arrays)
   results: list[jax.Array | None] = [None] * len(arrays)
   for word in dict.fromkeys(words):

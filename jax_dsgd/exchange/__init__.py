@@ -7,7 +7,7 @@ A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
 `two_phase_mean_channel`, `two_phase_residual_channel` and
 `two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
-`mixing_channel` (the neighbors of a topology). `chunk_mean_channel` and
+`mixing_channel` and `neighbor_channel` (the neighbors of a topology). `chunk_mean_channel` and
 `all_chunks_channel` are the two ways of a mean, for what happens between them.
 `from_each_device` lets the devices of a worker each send their shard.
 `count_messages`, `count_all_reduce` and `count_held` count the bytes of transforms
@@ -38,6 +38,7 @@ from jax_dsgd.exchange._exchange import (
   select_sent,
   update,
 )
+from jax_dsgd.exchange._neighbors import neighbor_channel
 from jax_dsgd.exchange._per_shard import from_each_device
 from jax_dsgd.exchange._pooling import pool_small_leaves
 from jax_dsgd.exchange._two_phase import (
@@ -65,6 +66,7 @@ __all__ = (
   'init',
   'mean_channel',
   'mixing_channel',
+  'neighbor_channel',
   'own_chunks',
   'pool_small_leaves',
   'select_sent',

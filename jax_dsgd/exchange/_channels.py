@@ -284,7 +284,7 @@ def mixing_channel(
       mixed = following
 
     # Bytes for every time and worker.
-    _warn_of_many_neighbors(tree, payloads, first_messages)
+    warn_of_many_neighbors(tree, payloads, first_messages)
     nbytes = ledger.payload_bytes(payloads) * first_messages.astype(np.int64)
     nbytes += ledger.payload_bytes(mixed) * later_messages
     return Delivery(
@@ -328,7 +328,7 @@ def warn_of_costly_gather(
   )
 
 
-def _warn_of_many_neighbors(
+def warn_of_many_neighbors(
   tree: PyTree, payloads: PyTree, messages: np.ndarray
 ) -> None:
   """Warns if compressed gossip, with messages [period, workers], saves no bytes."""

@@ -65,6 +65,8 @@ class Optimizer:
   )
   # By the types of the parameters
   _kinds: dict[Any, models.Kind] = dataclasses.field(default_factory=dict)
+  # By their types and specs. Each traces the method to choose how it runs on shards.
+  _sharded: dict[Any, Transform] = dataclasses.field(default_factory=dict)
 
   def init(self, params: PyTree) -> PyTree:
     """Returns the rows of all workers."""
@@ -200,12 +202,11 @@ class Optimizer:
     return state._replace(method=self._sharded_method(params).init(params))
 
   def _kind(self, params: PyTree) -> models.Kind:
-    arrays, structure = jax.tree.flatten(params)
-    key = structure, *map(leaves.shape_of, arrays)
+    key = _types(params)
     if key not in self._kinds:
       workers = rows.with_auto_axes(self.workers)
       self._kinds[key] = models.kind_of(
-        workers, self.method, structure.unflatten(key[1:])
+        workers, self.method, jax.tree.map(leaves.shape_of, params)
       )
     return self._kinds[key]
 
@@ -300,7 +301,12 @@ class Optimizer:
       return self.method
     mesh, axis_name = self.workers.mesh, self.workers.axis_name
     specs = self._specs_of(params)
-    return _per_shard.per_shard(self.method, specs, mesh, axis_name, None)
+    key = _types(params), *jax.tree.leaves(specs)
+    if key not in self._sharded:
+      self._sharded[key] = _per_shard.per_shard(
+        self.method, specs, mesh, axis_name, None
+      )
+    return self._sharded[key]
 
   def _on_shards(
     self, function: Callable[..., Any], state: Any, *trees: PyTree
@@ -349,6 +355,11 @@ class WrappedOptimizer(optax.GradientTransformationExtraArgs):
 
 def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:
   return tuple(jnp.shape(x) for x in jax.tree.leaves(params))
+
+
+def _types(params: PyTree) -> tuple[Any, ...]:
+  arrays, structure = jax.tree.flatten(params)
+  return structure, *map(leaves.shape_of, arrays)
 
 
 def _rounded(tree: PyTree, like: PyTree) -> PyTree:

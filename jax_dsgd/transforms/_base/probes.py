@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import facts, splitting
 from jax_dsgd.transforms._base.facts import Fact
@@ -132,6 +132,19 @@ class Traced:
     self.guesses = jax.tree.map_with_path(
       lambda path, _, fact: _guess(fact, path in muon), floats, found
     )
+
+  def joins_leaves(self) -> bool:
+    """Whether the last leaf's update needs the first one's gradient, as after a global clipping."""
+    jaxpr = self._closed.jaxpr
+    trained = [
+      i for i, x in enumerate(jax.tree.leaves(self.guesses)) if not x.is_frozen
+    ]
+    updates, _ = self._structure.unflatten(jaxpr.outvars)
+    updates = jax.tree.leaves(leaves.pruned(updates, self.guesses))
+    if not trained:
+      return False
+    last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
+    return jaxprs.used_inputs(last)[trained[0]]
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""

@@ -106,7 +106,8 @@ def _advance(
   """Moves the anchor by stages 3 to 5."""
   anchor, stored = carry
   agreement, exchange = method.unpack(stored)
-  steps, agreement = method.with_gain(step.steps, found, agreement)
+  steps, signs = method.with_gain(step.steps, found, agreement)
+  agreement = method.compared(agreement, signs, None)
   decay, rest, exchange = method.shared_decay(
     step.decay, found, exchange, params
   )
@@ -125,7 +126,7 @@ def _advance(
     gradient = jax.tree.map(_faded, sizes.gradient, step.steps, changes)
     sizes = sizes._replace(gradient=gradient)
 
-  steps, exchange = method.send(steps, found, exchange, params, sizes, extra)
+  steps, exchange, _ = method.send(steps, found, exchange, params, sizes, extra)
   anchor = optax.tree.add(with_decay(anchor, decay), steps)
   return anchor, method.pack(agreement, exchange)
 

@@ -30,7 +30,7 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
     traced = method.trace(grads, inner, params, extra)
     guesses = traced.guesses
     step = if_active(traced.step(), inner, guesses, extra, method.axis_name)
-    steps, agreement = method.with_gain(step.steps, guesses, agreement)
+    steps, signs = method.with_gain(step.steps, guesses, agreement)
 
     # Under gossip each worker has its own model, so it may keep its own decay.
     decay = step.decay
@@ -39,11 +39,15 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
         decay, guesses, exchange, params
       )
       steps = with_decay(steps, rest)
+    elif signs:
+      extra = extra | {'header': signs.payload}
 
     # Exchange the steps, and add the decay.
-    steps, exchange = method.send(
-      steps, guesses, exchange, params, sizes, extra
+    can_overlap = not traced.joins_leaves()
+    steps, exchange, header = method.send(
+      steps, guesses, exchange, params, sizes, extra, can_overlap=can_overlap
     )
+    agreement = method.compared(agreement, signs, header)
     updates = leaves.merge(with_decay(steps, decay), step.updates)
     return updates, (step.state, method.pack(agreement, exchange))
 

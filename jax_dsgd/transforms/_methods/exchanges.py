@@ -25,7 +25,6 @@ from jax_dsgd import (
   topologies,
 )
 from jax_dsgd._internal import checks, costs, leaves
-from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
 from jax_dsgd.transforms._mean.compressed import mean_through, with_memory
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
@@ -34,7 +33,7 @@ Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
 # A graph, or a function from the number of workers to one
 Graph = topologies.Topology | Callable[[int], topologies.Topology]
 
-_SIGNS = compressors.scaled_sign()
+SIGNS = compressors.scaled_sign()
 
 
 class OwnedState(NamedTuple):
@@ -54,7 +53,7 @@ def mean_of_signs(
 ) -> Transform:
   """Averages in two phases, by default of one bit per entry, with error feedback."""
   memory = memories.residual(release=recipe.release)
-  compressor = _checked(name, compressor) or _whole_signs(recipe.sign_scale)
+  compressor = checked(name, compressor) or _whole_signs(recipe.sign_scale)
   return mean(_two_phases(compressor, axis_name).send, memory, axis_name)
 
 
@@ -70,10 +69,10 @@ def mean_of_largest(
   """
   few_bits = _few_bits(recipe.sparse_bits)
   sparse = compressors.then(compressors.block_top_k(fraction), few_bits)
-  compressor = _checked('compression', compressor)
+  compressor = checked('compression', compressor)
 
   def policy(name, like):
-    return sparse if like.size >= recipe.sparse_from else _SIGNS
+    return sparse if like.size >= recipe.sparse_from else SIGNS
 
   gathered = exchange.mean_channel(compressor or policy, axis_name=axis_name)
 
@@ -112,63 +111,17 @@ def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
   return topologies.from_matrix(matrix, name='expander')
 
 
-def mix_with_neighbors(
-  axis_name: str,
-  recipe: Recipe,
-  compressor: compressors.Compressor | None,
-  topology: Graph | None,
-) -> Transform:
-  """Runs CHOCO gossip, on a graph of as many workers as the axis has."""
-  compressor = _checked('gossip', compressor) or _SIGNS
-  if topology is None:
-    topology = functools.partial(topology_of, recipe=recipe)
-  elif not callable(topology):
-    _undirected(topology)
-
-  def graph():
-    workers = collectives.worker_count(axis_name)
-    chosen = _undirected(topology(workers)) if callable(topology) else topology
-    if chosen.size != workers:
-      raise ValueError(
-        f'gossip: topology must have {workers} workers, got {chosen.size}'
-      )
-    return chosen
-
-  def send(tree, state, key, time):
-    channel = exchange.mixing_channel(
-      graph(), compressor, axis_name=axis_name, relative=True
-    )
-    return channel.send(tree, state, key, time)
-
-  mix = mix_through(
-    _channel(send, axis_name),
-    memories.reference(),
-    axis_name=axis_name,
-    seed=None,
-    name='gossip',
-  )
-
-  # Workers start from equal parameters, so these need not be sent.
-  def update(updates, state, params=None, **extra):
-    reference = leaves.select(
-      state.count == 0,
-      leaves.at_least_float32(leaves.communicated(params)),
-      state.memory.reference,
-    )
-    state = state._replace(memory=state.memory._replace(reference=reference))
-    return mix.update(updates, state, params, **extra)
-
-  def repair(state, axis_name):
-    return _restart_differences(state, graph(), axis_name)
-
-  return _owned(Transform(mix.init, update), repair, axis_name)
-
-
 def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
   """Returns the exchange that averages with a function and a memory."""
-  channel = _channel(send, axis_name)
+  channel = on_each_device(send, axis_name)
   tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
-  return _owned(tx, _restart_residual, axis_name)
+
+  def update(updates, state, params, **extra):
+    return tx.update(
+      updates, _restart_residual(state, axis_name), params, **extra
+    )
+
+  return owned(tx.init, update, axis_name)
 
 
 @functools.cache  # Leaves share the traces of one compressor.
@@ -188,7 +141,7 @@ def _two_phases(
   return exchange.pool_small_leaves(channel, axis_name=axis_name)
 
 
-def _checked(name: str, compressor: Any) -> compressors.Compressor | None:
+def checked(name: str, compressor: Any) -> compressors.Compressor | None:
   """Refuses a user's compressor whose error would grow in a memory."""
   if compressor is None:
     return None
@@ -220,40 +173,27 @@ def _density(compressor: compressors.Compressor) -> float:
     return float(density(x))
 
 
-def _undirected(topology: Any) -> topologies.Topology:
-  """Refuses a graph on which CHOCO diverges where the references lag, or loses the mean."""
-  require_row_stochastic('gossip', topology)
-  if topology.period > 1 or not topology.symmetric:
-    raise ValueError(
-      'gossip: topology must be undirected and must not change over time, as a ring or a '
-      f'torus, got {topology.name!r}; algorithms has methods for other graphs'
-    )
-  return topology
-
-
-def _channel(send: Send, axis_name: str) -> exchange.Channel:
+def on_each_device(send: Send, axis_name: str) -> exchange.Channel:
   """Returns a channel without state, in which each device of a worker sends its own shard."""
   channel = exchange.Channel(lambda like: (), send)
   return exchange.from_each_device(channel, axis_name=axis_name)
 
 
-def _owned(
-  tx: Transform,
-  repair: Callable[[OwnedState, str], exchange.ExchangeState],
+def owned(
+  init_exchange: Callable[[Any], exchange.ExchangeState],
+  update_exchange: Callable[..., tuple[Any, exchange.ExchangeState]],
   axis_name: str,
 ) -> Transform:
-  """Records in a state which worker holds it, and repairs a copy on another worker."""
+  """Records in a state which worker holds it, so that `update_exchange` can repair a copy."""
 
   def init(params):
     nobody = collectives.vary_like_any(jnp.zeros((), jnp.int32), params)
-    return OwnedState(row_owner=nobody, exchange=tx.init(params))
+    return OwnedState(row_owner=nobody, exchange=init_exchange(params))
 
   def update(updates, state, params=None, **extra):
     if collectives.worker_count(axis_name) == 1:
       return updates, state
-    updates, repaired = tx.update(
-      updates, repair(state, axis_name), params, **extra
-    )
+    updates, repaired = update_exchange(updates, state, params, **extra)
     owner = collectives.worker_index(axis_name) + 1
     owner = collectives.vary_like(owner, state.row_owner)
     return updates, OwnedState(row_owner=owner, exchange=repaired)
@@ -271,26 +211,3 @@ def _restart_residual(
     lambda x: jnp.where(is_copy, 0, x), state.exchange.memory
   )
   return state.exchange._replace(memory=memory)
-
-
-def _restart_differences(
-  state: OwnedState, topology: topologies.Topology, axis_name: str
-) -> exchange.ExchangeState:
-  """Sets the differences to the neighbors' references to zero, where these are copies.
-
-  The worker whose row was copied must restart too, and only its neighbors can tell it.
-  """
-  (round_,) = topology.rounds
-  worker = collectives.worker_index(axis_name)
-  is_copy = False
-  for destinations in round_.destinations:
-    other = collectives.permute(state.row_owner, destinations, axis_name)
-    is_neighbor = jnp.asarray(destinations)[worker] != worker
-    is_copy |= is_neighbor & (other > 0) & (other == state.row_owner)
-  nbytes = 4 * len(round_.destinations)
-  memory = state.exchange.memory
-  received = jax.tree.map(lambda x: jnp.where(is_copy, 0, x), memory.received)
-  return state.exchange._replace(
-    memory=memory._replace(received=received),
-    bytes_sent=ledger.add(state.exchange.bytes_sent, nbytes),
-  )

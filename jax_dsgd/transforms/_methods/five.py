@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import jax
 import numpy as np
 import optax
 
 from jax_dsgd import compressors
 from jax_dsgd._internal import checks
-from jax_dsgd.transforms._methods import exchanges, recipe, rounds, vote
+from jax_dsgd.transforms._methods import (
+  exchanges,
+  neighbors,
+  recipe,
+  rounds,
+  vote,
+)
 from jax_dsgd.transforms._methods.delay import one_step_late
 from jax_dsgd.transforms._methods.every_step import in_every_step
 from jax_dsgd.transforms._methods.guesses import Gain
@@ -22,6 +29,7 @@ def compression(
   non_iid: bool = False,
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
+  state_dtype: jax.typing.DTypeLike | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
@@ -43,6 +51,7 @@ def compression(
     gain: see `error_feedback`.
     compressor: your own, for all leaves and any number of workers. With `non_iid`, also set
       `fraction` to the share of the entries that it sends.
+    state_dtype: see `error_feedback`.
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
@@ -78,6 +87,7 @@ def compression(
       constants,
       non_iid,
       dual_gain,
+      state_dtype=state_dtype,
     )
   )
 
@@ -90,6 +100,7 @@ def error_feedback(
   delay: int = 0,
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
+  state_dtype: jax.typing.DTypeLike | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
@@ -119,6 +130,7 @@ def error_feedback(
       the parameters' tree with these, or a function from the parameters to one.
     compressor: your own quantizer, in place of the signs. It gets flat chunks. A sparsifier
       belongs in `compression`.
+    state_dtype: 'bfloat16' stores e in half the memory. It is still computed in float32.
 
   Returns:
     A transform that leaves all workers with the same model. Its link bytes are about a 31st of
@@ -153,6 +165,7 @@ def error_feedback(
     constants,
     non_iid,
     constants.dual_gain,
+    state_dtype=state_dtype,
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -263,7 +276,7 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   constants = recipe.current.get()
-  mix = exchanges.mix_with_neighbors(axis_name, constants, compressor, topology)
+  mix = neighbors.mix_with_neighbors(axis_name, constants, compressor, topology)
   return in_every_step(
     Method(
       'gossip',
@@ -287,6 +300,7 @@ def local_steps(
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
   outer: rounds.Outer = 'auto',
+  state_dtype: jax.typing.DTypeLike | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
@@ -316,6 +330,8 @@ def local_steps(
     outer: 'auto' takes the settings of Muon if the optimizer has a `MuonState`; 'muon' and
       'other' choose the row yourself. Or an optimizer that is applied to p, such as DiLoCo's
       `optax.sgd(0.7, momentum=0.9, nesterov=True)`; then a = g = 1.
+    state_dtype: 'bfloat16' stores the residual and m in half the memory. The anchor x stays in
+      float32, and your own `outer` keeps its dtypes.
 
   Returns:
     A transform that needs `params`. The workers' models are equal at the end of a round. Sends
@@ -356,5 +372,6 @@ def local_steps(
     non_iid,
     dual_gain,
     period,
+    state_dtype,
   )
   return rounds.in_rounds(method, outer)

@@ -91,7 +91,7 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
         guesses.trained(moved, found), optax.tree.zeros_like(moved)
       )
       with notes.counts(notes.PERIOD, {'steps': method.period}):
-        return method.send(moved, found, state, anchor, sizes, extra)
+        return method.send(moved, found, state, anchor, sizes, extra)[:2]
 
     rounds = _rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
@@ -107,8 +107,11 @@ def _settings(
   """Returns the settings for an optimizer and a period; see `Recipe` for their reasons."""
   if not isinstance(outer, str):
     return Settings(outer)
+  sgd = functools.partial(
+    optax.sgd, nesterov=True, accumulator_dtype=method.state_dtype
+  )
   if workers == 1:
-    return Settings(optax.sgd(1.0, momentum=0.0, nesterov=True))
+    return Settings(sgd(1.0, 0.0))
   recipe = method.recipe
   period = float(
     np.clip(method.period, recipe.short_period, recipe.long_period)
@@ -121,7 +124,7 @@ def _settings(
   outer_gain = rate / (1 - momentum)
   gain = min(workers**recipe.gain_exponent, outer_gain)
   return Settings(
-    outer=optax.sgd(rate, momentum=momentum, nesterov=True),
+    outer=sgd(rate, momentum),
     outer_gain=outer_gain,
     gain=shortness**recipe.damping_exponent * gain,
   )

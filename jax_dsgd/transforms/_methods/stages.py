@@ -46,6 +46,7 @@ class Method:
     non_iid: whether there is a dual variable.
     dual_gain: its step size.
     period: the steps per exchange.
+    state_dtype: the user's.
   """
 
   name: str
@@ -57,6 +58,7 @@ class Method:
   non_iid: bool = False
   dual_gain: float = 0.0
   period: int = 1
+  state_dtype: Any = None
 
   def __post_init__(self):
     checks.transform(f'{self.name}: optimizer', self.optimizer)
@@ -64,6 +66,9 @@ class Method:
       f'{self.name}: non_iid', self.non_iid, bool, 'True or False'
     )
     guesses.check_gain(self.name, self.gain)
+    if self.state_dtype is not None:
+      name = getattr(self.state_dtype, '__name__', str(self.state_dtype))
+      checks.choice(f'{self.name}: state_dtype', name, ('float32', 'bfloat16'))
 
   @property
   def is_vote(self) -> bool:
@@ -73,6 +78,7 @@ class Method:
   def init_exchange(self, params: PyTree) -> Nested:
     """Returns the state of stage 4."""
     state = drift.init(params, self.exchange.init(params), self.recipe)
+    state = _with_residual_in(self.state_dtype, state)
     return bias.init(params, state) if self.non_iid else state
 
   def correct(
@@ -113,14 +119,19 @@ class Method:
 
   def with_gain(
     self, steps: PyTree, found: PyTree, state: Any
-  ) -> tuple[PyTree, Any]:
-    """Stage 3: lengthens the steps that averaging will shorten."""
-    gain = None
-    if not self.is_vote:
-      gain, state = step_size.measured_gain(
-        steps, found, state, self.axis_name, self.recipe
-      )
-    return step_size.with_gain(steps, found, gain), state
+  ) -> tuple[PyTree, step_size.Signs | None]:
+    """Stage 3: lengthens the steps that averaging will shorten, and samples their signs."""
+    if self.is_vote:
+      return step_size.with_gain(steps, found, None), None
+    gain = step_size.measured_gain(state, self.axis_name, self.recipe)
+    signs = step_size.sampled_signs(steps, found, self.axis_name, self.recipe)
+    return step_size.with_gain(steps, found, gain), signs
+
+  def compared(self, state: Any, signs: Any, received: PyTree) -> Any:
+    """Returns the next state of stage 3."""
+    return step_size.compared(
+      state, signs, received, self.axis_name, self.recipe
+    )
 
   def send(
     self,
@@ -130,22 +141,33 @@ class Method:
     params: PyTree,
     sizes: Any,
     extra: dict[str, Any],
-  ) -> tuple[PyTree, Nested]:
-    """Stage 4: exchanges the steps, and records how the result differs from them."""
+    *,
+    can_overlap: bool = False,
+  ) -> tuple[PyTree, Nested, PyTree]:
+    """Stage 4: exchanges the steps, and records how the result differs from them.
+
+    Unless it can overlap the backward pass, each phase is one message. The last result is the
+    header that gossip has received, or None.
+    """
     own = guesses.trained(steps, found)
     if not jax.tree.leaves(own):
-      return steps, state
+      return steps, state, None
+    if self.state_dtype:
+      state = _with_residual_in(jnp.float32, state)
     old = owned(state)
     memory = old.exchange.memory
     if memory:
       memory = memory._make(leaves.pruned(x, own) for x in memory)
-    result, new = self.exchange.update(
-      own,
-      old._replace(exchange=old.exchange._replace(memory=memory)),
-      None if params is None else leaves.pruned(params, own),
-      guesses=guesses.trained(found, found),
-      **extra,
-    )
+    with collectives.in_one_buffer(not can_overlap):
+      result, new = self.exchange.update(
+        own,
+        old._replace(exchange=old.exchange._replace(memory=memory)),
+        None if params is None else leaves.pruned(params, own),
+        guesses=guesses.trained(found, found),
+        **extra,
+      )
+    header = new.exchange.channel or None
+    new = new._replace(exchange=new.exchange._replace(channel=()))
     new = leaves.merge(new, old)
 
     with notes.counts(notes.LEAVES, guesses.counts(found)):
@@ -164,7 +186,8 @@ class Method:
       )._replace(exchange=measured)
     else:
       state = measured
-    return leaves.merge(result, steps), with_owned(state, new)
+    state = _with_residual_in(self.state_dtype, with_owned(state, new))
+    return leaves.merge(result, steps), state, header
 
   def shared_decay(
     self, decay: PyTree, found: PyTree, state: Nested, params: PyTree
@@ -238,6 +261,14 @@ def map_residual(
   return with_owned(
     state, old._replace(exchange=old.exchange._replace(memory=memory))
   )
+
+
+def _with_residual_in(dtype: Any, state: Nested) -> Nested:
+  """Casts the residual, unless the dtype is None."""
+  if dtype is None:
+    return state
+  residual = owned(state).exchange.memory.residual
+  return map_residual(lambda _, e: e.astype(dtype), residual, state)
 
 
 def _drift(state: Nested) -> drift.DriftState:

@@ -45,13 +45,9 @@ def with_gain(steps: PyTree, guesses: PyTree, gain: Any) -> PyTree:
 
 
 def measured_gain(
-  steps: PyTree,
-  guesses: PyTree,
-  state: AgreementState,
-  axis_name: str,
-  recipe: Recipe,
-) -> tuple[jax.Array | None, AgreementState]:
-  """Returns the factor by which averaging will shorten normalized steps; None without any.
+  state: AgreementState, axis_name: str, recipe: Recipe
+) -> jax.Array | None:
+  """Returns the factor by which averaging will shorten normalized steps; None for one worker.
 
       g = min(4, s^(-1/3)),   s = r + (1 - r) / W,   r = cos(pi q)
 
@@ -61,32 +57,60 @@ def measured_gain(
   entries. It is used from the next step on, so that the exchange does not wait for it.
   """
   workers = collectives.worker_count(axis_name)
+  if workers == 1:
+    return None
+  correlation = jnp.maximum(jnp.cos(jnp.pi * state.disagreement), 0)
+  gain = (correlation + (1 - correlation) / workers) ** -recipe.gain_exponent
+  return jnp.minimum(gain, recipe.largest_gain)
+
+
+class Signs(NamedTuple):
+  """A sample of a worker's normalized steps."""
+
+  own: jax.Array  # -1, 0 or 1
+  payload: PyTree
+
+
+def sampled_signs(
+  steps: PyTree, guesses: PyTree, axis_name: str, recipe: Recipe
+) -> Signs | None:
+  """Returns what a worker compares with a neighbor; None if there is nothing to compare."""
   normalized = jax.tree.map(
     lambda u, guess: u if guess.is_normalized else None, steps, guesses
   )
-  if workers == 1 or not jax.tree.leaves(normalized):
-    return None, state
-
-  # Compare signs where both workers move.
-  signs = _signs(recipe.samples)  # for -1, 0 and 1
+  if collectives.worker_count(axis_name) == 1 or not jax.tree.leaves(
+    normalized
+  ):
+    return None
   own = jnp.sign(sample(normalized, recipe))
-  key = jax.random.key(0)
-  payload = signs.encode(key, own)
-  neighbors = np.roll(np.arange(workers), 1)
-  received = collectives.permute(payload, neighbors, axis_name)
-  products = own * signs.decode(received, leaves.shape_of(own), key)
-  compared = jnp.sum(products != 0)
-  change = jnp.sum(products < 0) / jnp.maximum(compared, 1) - state.disagreement
-  change = jnp.where(compared > 0, (1 - recipe.disagreement_decay) * change, 0)
-  message = ('collective-permute', ledger.payload_bytes(payload), workers)
-  new_state = AgreementState(
+  return Signs(own, _signs(recipe.samples).encode(jax.random.key(0), own))
+
+
+def compared(
+  state: AgreementState,
+  signs: Signs | None,
+  received: PyTree,
+  axis_name: str,
+  recipe: Recipe,
+) -> AgreementState:
+  """Compares signs where both workers move. It sends them itself, unless they were `received`."""
+  if signs is None:
+    return state
+  workers = collectives.worker_count(axis_name)
+  if received is None:
+    neighbors = np.roll(np.arange(workers), 1)
+    received = collectives.permute(signs.payload, neighbors, axis_name)
+  like = leaves.shape_of(signs.own)
+  other = _signs(recipe.samples).decode(received, like, jax.random.key(0))
+  products = signs.own * other
+  count = jnp.sum(products != 0)
+  change = jnp.sum(products < 0) / jnp.maximum(count, 1) - state.disagreement
+  change = jnp.where(count > 0, (1 - recipe.disagreement_decay) * change, 0)
+  message = ('collective-permute', ledger.payload_bytes(signs.payload), workers)
+  return AgreementState(
     disagreement=state.disagreement + change.astype(jnp.float32),
     bytes_sent=exchange.count_messages(state.bytes_sent, [message]),
   )
-
-  correlation = jnp.maximum(jnp.cos(jnp.pi * state.disagreement), 0)
-  gain = (correlation + (1 - correlation) / workers) ** -recipe.gain_exponent
-  return jnp.minimum(gain, recipe.largest_gain), new_state
 
 
 def sample(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:

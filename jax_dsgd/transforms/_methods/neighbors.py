@@ -1,0 +1,140 @@
+"""The exchange of `gossip`: CHOCO, with one message to each neighbor."""
+
+from __future__ import annotations
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import (
+  collectives,
+  compressors,
+  exchange,
+  ledger,
+  memories,
+  topologies,
+)
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
+from jax_dsgd.transforms._methods import exchanges
+from jax_dsgd.transforms._methods.recipe import Recipe
+
+
+def mix_with_neighbors(
+  axis_name: str,
+  recipe: Recipe,
+  compressor: compressors.Compressor | None,
+  topology: exchanges.Graph | None,
+) -> optax.GradientTransformationExtraArgs:
+  """Runs CHOCO gossip, on a graph of as many workers as the axis has.
+
+  The keyword `header` of its `update` travels to one neighbor. The header that arrives takes the
+  place of the channel's state, unless no permutation of the graph moves all workers.
+  """
+  compressor = exchanges.checked('gossip', compressor) or exchanges.SIGNS
+  if topology is None:
+    topology = functools.partial(exchanges.topology_of, recipe=recipe)
+  elif not callable(topology):
+    _undirected(topology)
+
+  def graph():
+    workers = collectives.worker_count(axis_name)
+    chosen = _undirected(topology(workers)) if callable(topology) else topology
+    if chosen.size != workers:
+      raise ValueError(
+        f'gossip: topology must have {workers} workers, got {chosen.size}'
+      )
+    return chosen
+
+  def send(*args):
+    channel = exchange.neighbor_channel(
+      graph(), compressor, axis_name=axis_name
+    )
+    return channel.send(*args)
+
+  def mix(memory):
+    channel = exchanges.on_each_device(send, axis_name)
+    return mix_through(
+      channel, memory, axis_name=axis_name, seed=None, name='gossip'
+    )
+
+  def update(updates, owned, params, header=None, **extra):
+    # Workers start from equal parameters, so these need not be sent.
+    state = owned.exchange
+    reference = leaves.select(
+      state.count == 0,
+      leaves.at_least_float32(leaves.communicated(params)),
+      state.memory.reference,
+    )
+    state = state._replace(memory=state.memory._replace(reference=reference))
+
+    (round_,) = graph().rounds
+    memory = _with_headers(
+      round_.destinations, owned.row_owner, header, axis_name
+    )
+    updates, state = mix(memory).update(updates, state, params, **extra)
+    memory, arrived = state.memory
+    meter = ledger.add(state.bytes_sent, 4 * len(round_.destinations))
+    return updates, state._replace(
+      memory=memory, channel=arrived, bytes_sent=meter
+    )
+
+  return exchanges.owned(mix(memories.reference()).init, update, axis_name)
+
+
+def _with_headers(
+  destinations: np.ndarray, owner: jax.Array, header: PyTree, axis_name: str
+) -> memories.Memory:
+  """Returns CHOCO's memory for one step. Its messages also carry the row's owner, and a header.
+
+  If a neighbor's row has the same owner, one is a copy of the other. Both then restart their
+  differences to the neighbors' references, since these no longer sum to zero.
+  """
+  choco = memories.reference()
+  workers = np.arange(destinations.shape[1])
+  moves = destinations != workers
+  # On a ring, the header goes to the previous worker, as in the other methods.
+  distances = np.abs(destinations - np.roll(workers, 1)).sum(1)
+  carrier = min(
+    np.flatnonzero(moves.all(1)), key=distances.__getitem__, default=None
+  )
+
+  def prepare(state, x):
+    message, state = choco.prepare(state, x)
+    headers = [
+      (owner, header if i == carrier else None) for i in range(len(moves))
+    ]
+    return (headers, message), state
+
+  def record(state, sent, reduced, lost):
+    arrived, mixed = reduced
+    is_copy = False
+    for (other, _), is_neighbor in zip(arrived, moves, strict=True):
+      is_neighbor = collectives.worker_entry(is_neighbor, axis_name)
+      is_copy |= (is_neighbor != 0) & (other > 0) & (other == owner)
+    restarted = jax.tree.map(lambda x: jnp.where(is_copy, 0, x), state.received)
+    own, received, state = choco.record(
+      state._replace(received=restarted), sent[1], mixed, lost[1]
+    )
+    return (
+      own,
+      received,
+      (state, None if carrier is None else arrived[carrier][1]),
+    )
+
+  return choco._replace(prepare=prepare, record=record)
+
+
+def _undirected(topology: topologies.Topology) -> topologies.Topology:
+  """Refuses a graph on which CHOCO diverges where the references lag, or loses the mean."""
+  require_row_stochastic('gossip', topology)
+  if topology.period > 1 or not topology.symmetric:
+    raise ValueError(
+      'gossip: topology must be undirected and must not change over time, as a ring or a '
+      f'torus, got {topology.name!r}; algorithms has methods for other graphs'
+    )
+  return topology
