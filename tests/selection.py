@@ -60,6 +60,7 @@ CI = (
   'tests/runtime/audit_test.py',
   'tests/project/one_jit_programs_test.py',
   'tests/gpu/wrapped_step_test.py',
+  'tests/gpu/real_sizes_test.py::test_a_wrapped_llama',
   # The front pages
   *(f'{_PAGE}[{name}.md]' for name in FRONT_PAGES),
   'tests/project/readme_test.py',

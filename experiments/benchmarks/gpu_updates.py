@@ -34,10 +34,10 @@ from jax_dsgd import (
 )
 from jax_dsgd.trainer.aot import launches, pods, schedule
 from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.config import base
 
 WORKERS = 8
 _ADAMW = optax.adamw(1e-3)
-_SIGNS = compressors.scaled_sign()
 _MEAN = transforms.mean_over(AXIS)
 _SHARED = 'plain 8bit 4bit sign block_top_k 8bit_server sign_server demo'
 
@@ -52,6 +52,20 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
     transforms.low_rank_mean(4, axis_name=AXIS, memory=memories.residual()),
     _ADAMW,
   ),
+  **{
+    name: functools.partial(getattr(jax_dsgd, name), _ADAMW, axis_name=AXIS)
+    for name in base.METHODS
+  },
+  'error_feedback_clipped': lambda: jax_dsgd.error_feedback(
+    optax.chain(optax.clip_by_global_norm(1.0), _ADAMW), axis_name=AXIS
+  ),
+  'muon': lambda: optax.chain(_MEAN, _muon()),
+  'muon_bfloat16': lambda: optax.chain(
+    _MEAN, _muon(newton_schulz_dtype='bfloat16')
+  ),
+}
+# The catalog's recipes, which only `--methods` shows
+RECIPES: dict[str, Callable[[], optax.GradientTransformation]] = {
   'sparse_updates': lambda: algorithms.sparse_updates(
     _ADAMW, 0.01, axis_name=AXIS
   ),
@@ -61,22 +75,18 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
   'majority_vote': lambda: algorithms.majority_vote(
     _ADAMW, 1e-3, axis_name=AXIS
   ),
-  'gossip': lambda: algorithms.gossip(
-    _ADAMW, topologies.ring(WORKERS), _SIGNS, axis_name=AXIS, consensus_rate=0.8
-  ),
-  'muon': lambda: optax.chain(_MEAN, _muon()),
-  'muon_bfloat16': lambda: optax.chain(
-    _MEAN, _muon(newton_schulz_dtype='bfloat16')
+  'ring_gossip': lambda: algorithms.gossip(
+    _ADAMW,
+    topologies.ring(WORKERS),
+    compressors.scaled_sign(),
+    axis_name=AXIS,
+    consensus_rate=0.8,
   ),
 }
+_SHOWN = list(METHODS)
+METHODS |= RECIPES
 # The methods whose compilation is timed, and the leaves
-_TIMED = {
-  **{x: METHODS[x] for x in ('compressed_updates', 'sparse_updates')},
-  **{
-    x: functools.partial(getattr(jax_dsgd, x), _ADAMW, axis_name=AXIS)
-    for x in ('error_feedback', 'compression')
-  },
-}
+_TIMED = {x: METHODS[x] for x in ('error_feedback', 'compression')}
 _MANY: Shapes = [(768, 3072)] * 30
 
 
@@ -230,10 +240,10 @@ def main(argv: Sequence[str]) -> None:
   if unknown := set(flags.FLAGS.methods) - set(METHODS):
     raise SystemExit(f'--methods must be among {list(METHODS)}, got {unknown}')
   table(flags.FLAGS.methods).show()
-  if flags.FLAGS.methods == list(METHODS):
+  if flags.FLAGS.methods == _SHOWN:
     compilation_table().show()
 
 
 if __name__ == '__main__':
-  flags.DEFINE_list('methods', list(METHODS), 'Which methods to compile.')
+  flags.DEFINE_list('methods', _SHOWN, 'Which methods to compile.')
   command.run_plain(reporting.recordable(main))

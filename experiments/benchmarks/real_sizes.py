@@ -1,4 +1,4 @@
-"""The trainer's step with the five methods, for Llamas of 8B and 70B on H100s.
+"""A user's step under `wrap_step` with the five methods, for Llamas of 8B and 70B on H100s.
 
   python -m experiments.benchmarks.real_sizes --workdir=runs/real_sizes
 
@@ -11,49 +11,44 @@ from __future__ import annotations
 import json
 import pathlib
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import jax
+import optax
 from absl import app, flags
 
-from experiments.benchmarks import reporting
+import jax_dsgd
+from experiments.benchmarks import llama, reporting
 from experiments.records import Column
-from jax_dsgd import runtime, trainer
+from jax_dsgd import runtime, transforms
 from jax_dsgd.trainer.aot import gpus, memory, pods, work
-from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
-from jax_dsgd.trainer.engines import spmd
 
 WORKERS = 4
-DENSE = 'data_parallel'
-OPTIMIZERS = {'AdamW': 'adamw', 'Muon': 'muon_adamw'}
+DENSE = 'dense'  # the same step without the library
+OPTIMIZERS = {'AdamW': optax.adamw, 'Muon': transforms.muon_adamw}
 _HOST = 8  # GPUs
 
 
 class Size(NamedTuple):
-  """The options of a Llama, the GPUs of one worker, and the tokens of each GPU."""
+  """A Llama, the GPUs of one worker, and the tokens of each GPU."""
 
-  model: Mapping[str, Any]
+  model: llama.Llama
   shards: int = _HOST
   tokens: int = 4096
 
 
-_LLAMA_3 = {'kv_heads': 8, 'vocabulary': 128_256, 'tied': False}
-_8B = _LLAMA_3 | {'width': 4096, 'depth': 32, 'heads': 32, 'mlp_width': 14_336}
-_70B = _LLAMA_3 | {'width': 8192, 'depth': 80, 'heads': 64, 'mlp_width': 28_672}
+_8B = llama.Llama(width=4096, depth=32, mlp_width=14_336)
 SIZES = {
   '8B': Size(_8B),
-  '8B, LoRA': Size(_8B | {'lora_rank': 16}),
-  '70B': Size(_70B, shards=64),
+  '8B, LoRA': Size(_8B._replace(rank=16)),
+  '70B': Size(llama.Llama(width=8192, depth=80, mlp_width=28_672), shards=64),
 }
 # The size, the optimizer and the method of each row
 CASES = [
-  *(
-    (size, optimizer, method)
-    for size in ('8B', '8B, LoRA')
-    for optimizer in OPTIMIZERS
-    for method in (DENSE, *base.METHODS)
-  ),
+  *(('8B', x, method) for x in OPTIMIZERS for method in (DENSE, *base.METHODS)),
+  *(('8B, LoRA', 'AdamW', x) for x in (DENSE, 'error_feedback')),
   *(('70B', 'AdamW', x) for x in (DENSE, 'error_feedback', 'compression')),
 ]
 
@@ -71,33 +66,75 @@ class Cost(NamedTuple):
 
 def cost(size: Size, optimizer: str, method: str) -> Cost:
   """Compiles the step of a method with its defaults."""
-  devices = WORKERS * size.shards
-  fields = {'dataset.sequence_length': size.tokens}
-  config = trainer.load_config('pretrain:data_parallel', fields)
-  config.update(runtime='mesh', workers=WORKERS, shards=size.shards)
-  config.batch_size = devices
-  config.no_decay = None
-  config.model = {'name': 'llama', 'dtype': 'bfloat16', 'remat': True} | dict(
-    size.model
-  )
-  inner = {'name': OPTIMIZERS[optimizer], 'learning_rate': 1e-3}
-  argument = 'optimizer' if method in base.METHODS else 'inner'
-  config.algorithm = {'name': method, argument: inner}
+  chips = pods.devices(f'h100:{_HOST}', -(-WORKERS * size.shards // _HOST))
+  mesh = runtime.make_mesh(devices=chips, workers=WORKERS, fsdp=size.shards)
+  with (
+    gpus.with_cudnn(gpus.GPUS['h100']),
+    jax.sharding.use_abstract_mesh(mesh.abstract_mesh),
+  ):
+    traced = _trace(size, OPTIMIZERS[optimizer](1e-3), method, mesh)
+    return cost_of(traced, size.shards)
 
-  chips = pods.devices(f'h100:{_HOST}', -(-devices // _HOST))
-  experiment = build.experiment(config, devices=chips)
-  with gpus.with_cudnn(gpus.GPUS['h100']):
-    traced = spmd.trace(experiment)
-    lowered = traced.lower()
-    sizes = memory.of(lowered.compile())
-  audit = runtime.Audit.of(lowered, experiment.workers.axis_name)
+
+def cost_of(traced: jax.stages.Traced, shards: int) -> Cost:
+  """Compiles a step for workers of so many GPUs."""
+  lowered = traced.lower()
+  sizes = memory.of(lowered.compile())
+  audit = runtime.Audit.of(lowered, 'workers')
   return Cost(
     held=sizes.held,
     temporary=sizes.temporary,
-    between=sum(audit.between) / size.shards,
-    ledger=sum(audit.ledger or ()) / size.shards,
-    inside=sum(audit.inside) / size.shards,
-    flops=work.flops(traced.jaxpr.jaxpr, platform='cuda') / devices,
+    between=sum(audit.between) / shards,
+    ledger=sum(audit.ledger or ()) / shards,
+    inside=sum(audit.inside) / shards,
+    flops=work.flops(traced.jaxpr.jaxpr, platform='cuda') / (WORKERS * shards),
+  )
+
+
+def _trace(
+  size: Size,
+  tx: optax.GradientTransformation,
+  method: str,
+  mesh: jax.sharding.Mesh,
+) -> jax.stages.Traced:
+  """Traces the step of the README, whose shardings are pinned."""
+
+  def step(params, state, batch, frozen):
+    grads = jax.grad(llama.loss)(params, frozen, batch)
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+  def sharded(tree):
+    return jax.tree.map_with_path(
+      lambda path, x: jax.NamedSharding(
+        mesh, llama.spec(path, x) if x.ndim else jax.P()
+      ),
+      tree,
+    )
+
+  params, frozen = llama.shapes(size.model)
+  if method == DENSE:
+    state = jax.eval_shape(tx.init, params)
+    pinned = sharded((params, state))
+  else:
+    workers = runtime.on_mesh(mesh, 'workers')
+    tx = getattr(jax_dsgd, method)(tx, axis_name='workers')
+    tx = workers.wrap_optimizer(tx, specs=sharded(params))
+    step = workers.wrap_step(step)
+    state = jax.eval_shape(tx.init, params)
+    pinned = workers.shard_rows((sharded(params), None), (params, state))
+
+  by_example = jax.NamedSharding(mesh, jax.P(mesh.axis_names))
+  return jax.jit(
+    step,
+    in_shardings=(*pinned, by_example, sharded(frozen)),
+    out_shardings=pinned,
+    donate_argnums=(0, 1),
+  ).trace(
+    params,
+    state,
+    jax.ShapeDtypeStruct((mesh.size, size.tokens + 1), 'int32'),
+    frozen,
   )
 
 
@@ -106,9 +143,8 @@ def table(costs: Mapping[tuple[str, str, str], Cost]) -> reporting.Table:
   rows = []
   for (size, optimizer, method), x in costs.items():
     dense = costs[size, optimizer, DENSE]
-    name = 'dense' if method == DENSE else method
     row = {
-      'Model, optimizer and method': f'{size}: {optimizer}, {name}',
+      'Model, optimizer and method': f'{size}: {optimizer}, {method}',
       Column('Memory', 'GB', '.1f'): (x.held + x.temporary) / 1e9,
       reporting.Detail('Held', 'GB', '.1f'): x.held / 1e9,
       Column('Between workers', 'MB', '.4g'): x.between / 1e6,

@@ -6,7 +6,7 @@ import jax
 import optax
 import pytest
 
-from experiments.benchmarks import gpu_updates, real_sizes
+from experiments.benchmarks import gpu_updates, llama, real_sizes
 from experiments.benchmarks.update_cases import AXIS
 from jax_dsgd import algorithms, runtime, trainer, transforms
 from jax_dsgd.exchange import _stacks
@@ -15,13 +15,45 @@ from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.engines import spmd
 
 pytestmark = pytest.mark.slow
+DENSE = 'data_parallel'
 LLAMA = {'width': 512, 'depth': 8, 'heads': 4, 'mlp_width': 2048}
-SMALL = real_sizes.Size(LLAMA, tokens=64)
+SHARDS = 8
+SMALL = real_sizes.Size(
+  llama.Llama(512, 8, 2048, kv_width=256, vocabulary=1024), tokens=64
+)
 
 
 @functools.cache
-def cost(optimizer, method):
-  return real_sizes.cost(SMALL, optimizer, method)
+def cost(optimizer, method, **options):
+  """Of the trainer's step."""
+  config = trainer.load_config(
+    'pretrain:data_parallel', {'dataset.sequence_length': 64}
+  )
+  config.update(runtime='mesh', workers=real_sizes.WORKERS, shards=SHARDS)
+  config.batch_size = real_sizes.WORKERS * SHARDS
+  config.no_decay = None
+  config.model = (
+    {'name': 'llama', 'dtype': 'bfloat16', 'remat': True} | LLAMA | options
+  )
+  inner = {'name': optimizer, 'learning_rate': 1e-3}
+  config.algorithm = {
+    'name': method,
+    'inner' if method == DENSE else 'optimizer': inner,
+  }
+  chips = pods.devices(f'h100:{SHARDS}', real_sizes.WORKERS)
+  with gpus.with_cudnn(gpus.GPUS['h100']):
+    return real_sizes.cost_of(
+      spmd.trace(build.experiment(config, devices=chips)), SHARDS
+    )
+
+
+def test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_does():
+  own, dense = (
+    real_sizes.cost(SMALL, 'AdamW', x) for x in ('error_feedback', 'dense')
+  )
+  assert dense.between > 15 * own.between
+  assert own.inside < 1.05 * dense.inside
+  assert own.flops < 1.05 * dense.flops
 
 
 @pytest.mark.sampled
@@ -36,7 +68,7 @@ def cost(optimizer, method):
   ],
 )
 def test_a_method_on_shards_saves_its_bytes(method, saving):
-  own, dense = cost('AdamW', method), cost('AdamW', real_sizes.DENSE)
+  own, dense = cost('adamw', method), cost('adamw', DENSE)
   assert dense.between > saving * own.between
   assert own.between == pytest.approx(own.ledger, rel=0.02)
   assert own.inside < 1.05 * dense.inside
@@ -44,17 +76,16 @@ def test_a_method_on_shards_saves_its_bytes(method, saving):
 
 
 def test_muon_sends_its_shard_twice_inside_a_worker():
-  muon, adamw = (cost(x, real_sizes.DENSE) for x in ('Muon', 'AdamW'))
+  muon, adamw = (cost(x, DENSE) for x in ('muon_adamw', 'adamw'))
   shard = adamw.held / 3  # beside two moments
   assert muon.inside - adamw.inside < 2 * shard
   assert muon.between == adamw.between
 
 
 def test_lora_holds_two_bytes_per_frozen_weight():
-  size = SMALL._replace(model=LLAMA | {'lora_rank': 1})
-  held = real_sizes.cost(size, 'AdamW', real_sizes.DENSE).held
+  held = cost('adamw', DENSE, lora_rank=1).held
   weights = 8 * (4 * 512**2 + 3 * 512 * 2048)
-  assert held * size.shards == pytest.approx(2 * weights, rel=0.05)
+  assert held * SHARDS == pytest.approx(2 * weights, rel=0.05)
 
 
 def test_a_step_of_gpt2_moves_less_than_45_gigabytes():
@@ -101,7 +132,9 @@ def test_top_k_compiles_on_shards(method, shape):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
+@pytest.mark.parametrize(
+  'method', ['sign_server', 'sparse_updates', 'ring_gossip']
+)
 def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
   def kernels():
     tx = gpu_updates.METHODS[method]()

@@ -6,16 +6,17 @@ import jax
 import optax
 import pytest
 
+import jax_dsgd
 from experiments.benchmarks import gpu_updates
 from experiments.benchmarks.update_cases import AXIS
-from jax_dsgd import algorithms
+from jax_dsgd import algorithms, runtime
 from jax_dsgd.trainer.aot import launches
 
 pytestmark = [
   pytest.mark.slow,
   pytest.mark.filterwarnings('ignore:gathering'),
 ]
-RECIPES = ('sparse_updates', 'compressed_updates', 'majority_vote', 'gossip')
+RECIPES = tuple(gpu_updates.RECIPES)
 
 
 def given(params, gradients):
@@ -55,7 +56,9 @@ def test_messages_start_during_the_backward_pass(method):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('method', ['block_top_k', 'gossip'])
+@pytest.mark.parametrize(
+  'method', ['block_top_k', 'ring_gossip', 'gossip', 'error_feedback']
+)
 def test_a_message_that_xla_schedules_late_needs_few_gradients(method):
   assert gpu_updates.overlap(method).possible >= 0.5
 
@@ -105,3 +108,23 @@ def test_launches_count_the_iterations_of_a_loop():
   found = launches.read(program.as_text())
   (product,) = (x for x in found if x.kind == 'product')
   assert (product.runs, product.nbytes) == (7, 3 * 4 * 512**2)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'count', 'chain'),
+  [
+    ('error_feedback', 3, 2),
+    ('sign_momentum', 2, 2),
+    ('gossip', 2, 1),
+    ('compression', 2, 2),
+    ('local_steps', 2, 2),
+  ],
+)
+def test_after_clipping_each_phase_is_one_message(name, count, chain):
+  clipped = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.1))
+  tx = getattr(jax_dsgd, name)(clipped, axis_name='workers')
+  shapes = [(2048, 2048), (1024, 4096), (64,)]
+  audit = runtime.Audit.of(gpu_updates.lowered(tx, shapes, given), 'workers')
+  assert sum(audit.collectives) == count and sum(audit.chain) <= chain
+  assert audit.between == pytest.approx(audit.ledger, rel=0.01)

@@ -153,7 +153,8 @@ class Interpreter:
   def _constrained(self, x: Any, sharding: NamedSharding, name: str) -> Any:
     """Keeps what a sharding asks for. Only a constraint says anything about Auto axes."""
     spec = _shards.without_axes(sharding.spec, self.workers.axes)
-    if name != 'sharding_constraint' and sharding.mesh.auto_axes:
+    is_explicit = sharding.mesh.explicit_axes and not sharding.mesh.auto_axes
+    if name != 'sharding_constraint' and not is_explicit:
       if not any(spec):
         return x
       free = jax.P.UNCONSTRAINED
