@@ -66,8 +66,8 @@ def shapes(model: Llama) -> tuple[PyTree, PyTree]:
 
 def spec(path: Any, x: Any) -> jax.P:
   """Shards a matrix along its rows over the axis 'fsdp', and an adapter along its long axis."""
-  name = path[-1].key
-  if name == 'scale':
+  name = getattr(path[-1], 'key', None)
+  if x.ndim < 2 or name in (None, 'scale'):
     return jax.P()
   return jax.P(*[None] * (x.ndim - 2 + (name == 'b')), 'fsdp')
 

@@ -54,11 +54,12 @@ CASES = [
 
 
 class Cost(NamedTuple):
-  """What one GPU needs for a step that exchanges, in bytes and FLOP."""
+  """What one GPU needs for a step, in bytes and FLOP. `between` includes a whole round."""
 
   held: int
   temporary: int
   between: float
+  average: float  # between workers, per step
   ledger: float
   inside: float
   flops: float
@@ -81,10 +82,15 @@ def cost_of(traced: jax.stages.Traced, shards: int) -> Cost:
   lowered = traced.lower()
   sizes = memory.of(lowered.compile())
   audit = runtime.Audit.of(lowered, 'workers')
+  between = sum(audit.between)
+  average = (
+    audit.dense / audit.saving if audit.dense and audit.saving else between
+  )
   return Cost(
     held=sizes.held,
     temporary=sizes.temporary,
-    between=sum(audit.between) / shards,
+    between=between / shards,
+    average=average / shards,
     ledger=sum(audit.ledger or ()) / shards,
     inside=sum(audit.inside) / shards,
     flops=work.flops(traced.jaxpr.jaxpr, platform='cuda') / (WORKERS * shards),
@@ -106,9 +112,7 @@ def _trace(
 
   def sharded(tree):
     return jax.tree.map_with_path(
-      lambda path, x: jax.NamedSharding(
-        mesh, llama.spec(path, x) if x.ndim else jax.P()
-      ),
+      lambda path, x: jax.NamedSharding(mesh, llama.spec(path, x)),
       tree,
     )
 
@@ -147,9 +151,10 @@ def table(costs: Mapping[tuple[str, str, str], Cost]) -> reporting.Table:
       'Model, optimizer and method': f'{size}: {optimizer}, {method}',
       Column('Memory', 'GB', '.1f'): (x.held + x.temporary) / 1e9,
       reporting.Detail('Held', 'GB', '.1f'): x.held / 1e9,
-      Column('Between workers', 'MB', '.4g'): x.between / 1e6,
+      Column('Between workers', 'MB', '.4g'): x.average / 1e6,
+      reporting.Detail('With a round', 'MB', '.4g'): x.between / 1e6,
       reporting.Detail('Ledger', 'MB', '.4g'): x.ledger / 1e6,
-      Column('Times fewer than dense', '', '.1f'): dense.between / x.between,
+      Column('Times fewer than dense', '', '.1f'): dense.average / x.average,
       Column('Inside a worker', 'GB', '.1f'): x.inside / 1e9,
       Column('Matrix products', 'TFLOP', '.0f'): x.flops / 1e12,
     }
@@ -159,7 +164,7 @@ def table(costs: Mapping[tuple[str, str, str], Cost]) -> reporting.Table:
     'real_sizes --workdir=runs/real_sizes',
     rows,
     'compiled',
-    note='Per H100, in a step that exchanges.',
+    note='Per H100 and step.',
   )
 
 

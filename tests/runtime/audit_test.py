@@ -165,9 +165,12 @@ def test_a_scan_counts_with_its_length():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  ('name', 'count'), [('gossip', 2), ('sign_momentum', 2), ('error_feedback', 3)]
+  ('name', 'count'),
+  [('gossip', 2), ('sign_momentum', 2), ('error_feedback', 3)],
 )
-def test_bookkeeping_shares_the_messages_between_hosts(name, count, monkeypatch):
+def test_bookkeeping_shares_the_messages_between_hosts(
+  name, count, monkeypatch
+):
   monkeypatch.setattr('jax_dsgd.collectives._buffers.uses_gloo', lambda: True)
   audit = dsgd.audit(*pmapped(METHODS[name](optax.adamw(0.1))))
   assert audit.collectives == (count, 0)

@@ -41,7 +41,7 @@ def compression(
 
   Every worker receives all payloads, so link bytes grow with W - 1. Once that would cost
   more than an all-reduce of all entries in 4 bits (from about 50 workers on, by default),
-  it sends those instead, which is 7.7 times less than dense for any number of workers.
+  it sends those instead, which is 7.7 times less than dense with long enough chunks.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -134,8 +134,9 @@ def error_feedback(
 
   Returns:
     A transform that leaves all workers with the same model. Its link bytes are about a 31st of
-    those of a float32 all-reduce, for any number of workers. State: that of `optimizer`, and
-    e in float32.
+    those of a float32 all-reduce, if the model has at least 1,000 parameters per worker. Each
+    chunk has a scale of 4 bytes, so with 100 per worker the saving is 23, and with 10 it is 6.6.
+    State: that of `optimizer`, and e in float32.
 
   Warns:
     UserWarning: the optimizer sets the parameters itself, as a schedule-free one does; it
@@ -198,8 +199,8 @@ def sign_momentum(
 
   Returns:
     A transform that leaves all workers with the same model. Votes take one bit per entry and
-    the result two, so its link bytes are about a 20th of those of a float32 all-reduce, for any
-    number of workers. State: that of `optimizer`.
+    the result two, so its link bytes are about a 20th of those of a float32 all-reduce, with at
+    least 1,000 parameters per worker. State: that of `optimizer`.
 
   Warns:
     UserWarning: as `error_feedback`; an optimizer without momentum; weight decay that cannot be
@@ -260,7 +261,8 @@ def gossip(
     A transform that needs `params`. The workers must start from the same model. Their models
     then differ: evaluate the mean. Sends one bit per entry to each neighbor, which is 21 to 32
     times fewer link bytes than a float32 all-reduce on a ring, and about 15 times fewer beyond.
-    State: that of `optimizer`, and two float32 copies of the model.
+    State: that of `optimizer`, and two float32 copies of the model. In bfloat16 their rounding
+    errors would add up, so there is no `state_dtype`.
 
   >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))

@@ -11,7 +11,7 @@ import optax
 from jax import flatten_util
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import costs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, RESULT, abstention
@@ -20,6 +20,9 @@ from jax_dsgd.transforms._methods.guesses import rates_of
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 _EXACT = compressors.identity()
+# With either, 4 bytes per chunk are little.
+_FEW_WORKERS = 32
+_LONG_CHUNK = 4096
 
 
 def sized_vote(
@@ -144,8 +147,18 @@ def _even_ballot(
   )
 
   def send(votes, state, key, time):
-    tree = {'sizes': sizes, 'votes': votes}
+    # Padding `sizes` to a chunk per worker would cost a small model too much.
+    entries = sum(x.size for x in jax.tree.leaves(votes))
+    is_apart = workers > max(_FEW_WORKERS, entries / _LONG_CHUNK)
+    tree = {'sizes': None if is_apart else sizes, 'votes': votes}
     sent = ballot.send(tree, ballot.init(tree), key, time)
+    if is_apart:
+      on_link = costs.link_bytes('all-reduce', sizes.nbytes, workers)
+      sent = sent._replace(
+        received=sent.received | {'sizes': collectives.mean(sizes, axis_name)},
+        nbytes=sent.nbytes + sizes.nbytes,
+        on_link=(sent.on_link or 0) + on_link,
+      )
     return sent._replace(
       own=votes,
       received=sent.received['votes'],

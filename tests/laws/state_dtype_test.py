@@ -1,0 +1,75 @@
+"""The memory that the five methods add, in float32 and in bfloat16."""
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+
+from jax_dsgd import runtime, transforms
+from tests.laws.methods_test import METHODS, PARAMS, noisy, trained
+
+ADAMW = optax.adamw(0.01)
+NARROW = {'state_dtype': 'bfloat16'}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'options', 'own', 'wrapped'),
+  [
+    ('error_feedback', {}, 1, 1),
+    ('error_feedback', NARROW, 0.5, 0.5),
+    ('error_feedback', {'delay': 1}, 2, 3),
+    ('sign_momentum', {}, 0, 0),
+    ('gossip', {}, 2, 3),
+    ('compression', {}, 1, 1),
+    ('compression', {'state_dtype': jnp.bfloat16}, 0.5, 0.5),
+    ('local_steps', {}, 3, 4),
+    ('local_steps', NARROW, 2, 3),
+    ('local_steps', {'outer': 'muon'}, 5, 6),
+  ],
+)
+def test_a_method_keeps_the_copies_that_the_manual_lists(
+  name, options, own, wrapped
+):
+  params = {'kernel': jax.ShapeDtypeStruct((1024, 1024), 'float32')}
+
+  def copies(tx, workers):
+    state = jax.tree.leaves(jax.eval_shape(tx.init, params))
+    return sum(x.size * x.dtype.itemsize for x in state) / workers / 2**22 - 2
+
+  tx = METHODS[name](ADAMW, **options)
+  assert copies(tx, 1) == pytest.approx(own, abs=0.01)
+  assert copies(runtime.emulate(4).wrap_optimizer(tx), 4) == pytest.approx(
+    wrapped, abs=0.01
+  )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('name', 'optimizer', 'options'),
+  [
+    ('compression', ADAMW, {}),
+    ('error_feedback', ADAMW, {'delay': 1, 'non_iid': True}),
+    ('local_steps', transforms.muon_adamw(0.05), {'non_iid': True}),
+  ],
+  ids=['compression', 'error_feedback', 'local_steps'],
+)
+def test_states_in_bfloat16_train_as_well(name, optimizer, options):
+  def error(**dtype):
+    tx = METHODS[name](optimizer, **options, **dtype)
+    params, _ = trained(tx, noisy, PARAMS, 4, 400)
+    assert params['kernel'].dtype == jnp.float32
+    return float(jnp.mean((params['kernel'] - 1) ** 2))
+
+  wide, narrow = error(), error(**NARROW)
+  assert (
+    narrow != wide and narrow == pytest.approx(wide, rel=0.05) and wide < 0.5
+  )
+
+
+@pytest.mark.parametrize('dtype', ['float16', 'int8', True])
+def test_a_dtype_that_would_lose_the_residual_is_refused(dtype):
+  with pytest.raises(
+    ValueError, match=r'error_feedback: state_dtype must be .*bfloat16'
+  ):
+    METHODS['error_feedback'](ADAMW, state_dtype=dtype)
