@@ -175,7 +175,10 @@ def overlap(method: str, *, layers: int = 8, width: int = 4096) -> Overlap:
     if x.kind == 'product' and 'transpose(jvp' in x.instruction.line
   ]
   whole = schedule.read(text)
-  needed = {found[first].instruction.name}
+  # A message in a loop waits for all that the loop takes.
+  outside = {x.name for x in whole.computations[whole.entry]}
+  starts = [x.instruction.name for x in found[: first + 1]]
+  needed = {[x for x in starts if x in outside][-1]}
   for x in reversed(whole.computations[whole.entry]):
     if x.name in needed:
       needed.update(x.operands)

@@ -17,6 +17,7 @@ _ARRAY = re.compile(r'\b([a-z]+)(\d*)\w*\[([\d,]*)\](\{[^}]*\})?')
 _FUSED = re.compile(r'calls=%?([\w.\-]+)')
 _SLICES = ('slice', 'dynamic-slice')
 _SECTOR = 32  # bytes that a GPU's memory moves for a single entry
+_SAMPLE = 1 << 13  # bytes, as of the entries on which a method measures its gain
 # These only name memory, or count where they start.
 _FREE = (
   *('parameter', 'constant', 'bitcast', 'tuple', 'get-tuple-element'),
@@ -89,6 +90,12 @@ def fusion_bytes(
   sizes = {x.name: hbm_bytes(x.result) for x in body}
   picks = (*_SLICES, 'gather') if on_gpu else _SLICES
   in_place = ('dynamic-update-slice', *['scatter'] * on_gpu)
+
+  # A sample computes only the entries that it gathers, however large their operands are.
+  gathered = [sizes[x.name] for x in body if x.kind == 'gather']
+  is_sample = gathered and max(sum(gathered), hbm_bytes(result)) <= _SAMPLE
+  if on_gpu and is_sample:
+    return hbm_bytes(result) + _SECTOR * sum(gathered) // 4
 
   def read(name: str, whole: int) -> int:
     nbytes = 0
