@@ -142,6 +142,41 @@ def test_a_function_with_its_own_partitioning_keeps_the_gradient():
   assert_same_step(mesh, lambda x, kernel: sine(x) @ kernel, batch)
 
 
+@pytest.mark.slow
+def test_a_result_per_device_warns():
+  mesh = runtime.make_mesh(workers=2, fsdp=2)
+  means = jax.shard_map(
+    lambda x: x.mean(keepdims=True),
+    mesh=mesh,
+    in_specs=P(BOTH),
+    out_specs=P(BOTH),
+  )
+  (step, init), _ = both_steps(mesh, lambda p, x: means(x @ p['kernel']).sum())
+  with pytest.warns(UserWarning, match='one result per device'):
+    step.trace(PARAMS, jax.eval_shape(init, PARAMS), BATCH)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('check_vma', [False, True])
+def test_all_examples_draw_their_own_numbers_inside_a_shard_map(check_vma):
+  mesh = runtime.make_mesh(workers=2, fsdp=2)
+
+  def draw(x):
+    key = jax.random.fold_in(jax.random.key(0), jax.lax.axis_index('fsdp'))
+    return x + jax.random.uniform(key, x.shape)
+
+  noisy = jax.shard_map(
+    draw, mesh=mesh, in_specs=P(BOTH), out_specs=P(BOTH), check_vma=check_vma
+  )
+  workers = runtime.on_mesh(mesh, AXIS)
+  tx = workers.wrap_optimizer(transforms.mean_over(AXIS))
+  step = step_of(
+    tx, lambda p, x: (x @ p['kernel']).mean(), lambda p, x: noisy(0 * x)
+  )
+  *_, drawn = jax.jit(workers.wrap_step(step))(PARAMS, tx.init(PARAMS), BATCH)
+  assert len(np.unique(drawn)) == BATCH.size
+
+
 def splash_on(mesh, interpret):
   mask = splash.MultiHeadMask([splash.CausalMask((128, 128))])
   attend = splash.make_splash_mha_single_device(

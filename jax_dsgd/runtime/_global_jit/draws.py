@@ -38,14 +38,22 @@ def cut(
     stride = np.uint32(math.prod(whole[i + 1 :]))
     position += stride * jax.lax.broadcasted_iota(np.uint32, shape, i)
 
-  words = jnp.unstack(jax.random.key_data(key), axis=-1)
+  position = _varying(position, result)
+  words = jnp.unstack(_varying(jax.random.key_data(key), result), axis=-1)
   if key.ndim:
     words = [
       jnp.expand_dims(x, tuple(range(key.ndim, len(shape)))) for x in words
     ]
   # Under `vmap`, both words of the counter must have the axis of workers.
   high, low = random.threefry2x32_p.bind(*words, 0 * position, position)
+  high, low = (_varying(x, result) for x in (high, low))
   if eqn.primitive.name == 'random_split':
     data = jnp.stack([high, low], -1)
     return [jax.random.wrap_key_data(data, impl='threefry2x32')]
   return [(high ^ low).astype(result.dtype)]
+
+
+def _varying(x: jax.Array, like: Any) -> jax.Array:
+  """Lets a value vary over the axes of a type, as inside a `shard_map` with `check_vma`."""
+  missing = like.mat.varying - jax.typeof(x).mat.varying
+  return jax.lax.pcast(x, tuple(missing), to='varying') if missing else x

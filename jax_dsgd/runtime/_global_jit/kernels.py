@@ -27,27 +27,39 @@ CUDNN = (
   'dot_product_attention_bwd_wrapper',
 )
 
-_dropped = jax.make_user_context(frozenset())  # It is part of the key of `jit`.
+# Both are part of the key of `jit`.
+_dropped = jax.make_user_context(frozenset())
+_parts = jax.make_user_context(1)
 
 
 @contextlib.contextmanager
-def without_axes(axes: Collection[str]) -> Iterator[None]:
-  """Traces each `shard_map` as if an outer `vmap` had taken some axes of the mesh."""
+def without_axes(axes: Collection[str], parts: int) -> Iterator[None]:
+  """Traces each `shard_map` as if an outer `vmap` had taken some axes of the mesh.
+
+  Args:
+    axes: the workers' axes.
+    parts: how many workers' examples the trace has.
+  """
   _wrap_shard_map()
   taken = importlib.import_module('jax._src.core').add_spmd_axis_names
-  with _dropped(frozenset(axes)), taken(tuple(axes) or None):
+  with _dropped(frozenset(axes)), _parts(parts), taken(tuple(axes) or None):
     yield
 
 
-def refuse_use(body: Any, axes: Collection[str]) -> None:
-  """Refuses the body of a `shard_map` that uses these axes, as in a collective."""
-  for eqn in jaxprs.equations(body):
-    names = jax.tree.leaves([eqn.params.get(x) for x in ('axis_name', 'axes')])
-    if used := [x for x in axes if x in names]:
-      raise ValueError(
-        f"wrap_step: the body of a shard_map must not use the workers' axis {used[0]!r}, though "
-        'its specs may: reduce over the examples outside of it, and pass it a key for each example'
-      )
+def refuse_use(eqn: Any, axes: Collection[str]) -> None:
+  """Refuses a `shard_map` that still uses these axes, as in a collective."""
+  (body,) = jaxprs.inner(eqn)
+  names = [
+    tuple(x) for x in (*eqn.params['in_specs'], *eqn.params['out_specs'])
+  ]
+  for x in jaxprs.equations(body.jaxpr):
+    names += [x.params.get('axis_name'), x.params.get('axes')]
+  if used := [x for x in axes if x in jax.tree.leaves(names)]:
+    raise ValueError(
+      f"wrap_step: the body of a shard_map, or a vmap around it, must not use the workers' axis "
+      f'{used[0]!r}, though its specs may: reduce over the examples outside of it, and pass it a '
+      'key for each example'
+    )
 
 
 def on_each_device(
@@ -71,7 +83,7 @@ def on_each_device(
     if examples % (parts * mesh.shape[name]) == 0:
       axes.append(name)
       parts *= mesh.shape[name]
-  if parts < (devices := math.prod(map(mesh.shape.get, mesh.auto_axes))):
+  if parts < (devices := math.prod(mesh.shape[x] for x in mesh.auto_axes)):
     warnings.warn(
       f"wrap_step: a worker's {devices} devices cannot share its {examples} examples evenly, so "
       "they repeat cuDNN's attention: call that inside a shard_map that also splits the heads",
@@ -121,6 +133,8 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
   def body(*args):
     nonlocal out_specs
     results, out_specs = function(*args).unpack_aux()
+    for x, spec in zip(results, out_specs, strict=True):
+      _warn_if_per_device(x, spec)
     return results.with_aux(tuple(map(_inside, out_specs)))
 
   params['subfuns'] = (body,)
@@ -133,6 +147,17 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
     x if spec == _inside(spec) else jax.sharding.reshard(x, spec)
     for x, spec in zip(results, out_specs, strict=True)
   )
+
+
+def _warn_if_per_device(result: Any, spec: PartitionSpec) -> None:
+  """Warns of a result that the workers' axis would stack, and whose length ignores the examples."""
+  for length, names in zip(result.shape, spec, strict=False):
+    if _dropped.value & set(jax.tree.leaves(names)) and length % _parts.value:
+      warnings.warn(
+        'wrap_step: a shard_map returns one result per device, but the step sees only those of '
+        'one worker: return one per example, or measure the difference with dsgd.verify',
+        stacklevel=2,
+      )
 
 
 def _inside(spec: Any) -> Any:

@@ -75,8 +75,10 @@ class Traces:
         f'wrap_step: the batch {batch} must have arrays, got none'
       )
     self.is_row = list(call.arguments.is_row)
-    with kernels.without_axes(() if workers.mesh is None else workers.axes):
+    axes = () if workers.mesh is None else workers.axes
+    with kernels.without_axes(axes, workers.count):
       self.whole = self._trace_whole()
+    with kernels.without_axes(axes, 1):
       self.part = self._trace_part()
     self.is_row_result = self.whole.results.is_row
 

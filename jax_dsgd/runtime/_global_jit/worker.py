@@ -203,25 +203,28 @@ class Interpreter:
     axes = eqn.params['newly_manual_axes']
     (closed,) = jaxprs.inner(eqn)
 
-    def body(*args):
-      values = self.run(closed, rule.programs[closed.jaxpr], *map(Value, args))
+    def body(index, *args):
+      inside = dataclasses.replace(self, index=index)
+      values = inside.run(
+        closed, rule.programs[closed.jaxpr], *map(Value, args)
+      )
       outputs = closed.jaxpr.outvars
       return tuple(x.own for x in read(values, outputs, outputs))
 
     mesh = {'mesh': eqn.params['mesh']}
     if self.workers.mesh is not None:
-      kernels.refuse_use(closed.jaxpr, self.workers.axes)
+      kernels.refuse_use(eqn, self.workers.axes)
       mesh, axes = {}, set(axes) - set(self.workers.axes)
     if not axes:
-      return body(*args)
+      return body(self.index, *args)
     return jax.shard_map(
       body,
-      in_specs=in_specs,
+      in_specs=(jax.P(), *in_specs),
       out_specs=out_specs,
       axis_names=set(axes),
       check_vma=eqn.params['check_vma'],
       **mesh,
-    )(*args)
+    )(self.index, *args)
 
 
 def read(

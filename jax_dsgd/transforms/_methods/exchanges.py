@@ -180,7 +180,7 @@ def on_each_device(send: Send, axis_name: str) -> exchange.Channel:
 
 
 def owned(
-  init_exchange: Callable[[Any], exchange.ExchangeState],
+  init_exchange: optax.TransformInitFn,
   update_exchange: Callable[..., tuple[Any, exchange.ExchangeState]],
   axis_name: str,
 ) -> Transform:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -56,7 +57,7 @@ def mix_with_neighbors(
     )
     return channel.send(*args)
 
-  def mix(memory):
+  def mix(memory: memories.Memory) -> Any:
     channel = exchanges.on_each_device(send, axis_name)
     return mix_through(
       channel, memory, axis_name=axis_name, seed=None, name='gossip'

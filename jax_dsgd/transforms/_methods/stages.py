@@ -152,12 +152,13 @@ class Method:
     own = guesses.trained(steps, found)
     if not jax.tree.leaves(own):
       return steps, state, None
-    if self.state_dtype:
+    if self.state_dtype is not None:
       state = _with_residual_in(jnp.float32, state)
     old = owned(state)
     memory = old.exchange.memory
     if memory:
       memory = memory._make(leaves.pruned(x, own) for x in memory)
+    new: Any
     with collectives.in_one_buffer(not can_overlap):
       result, new = self.exchange.update(
         own,
