@@ -181,7 +181,7 @@ def on_each_device(send: Send, axis_name: str) -> exchange.Channel:
 
 def owned(
   init_exchange: optax.TransformInitFn,
-  update_exchange: Callable[..., tuple[Any, exchange.ExchangeState]],
+  update_exchange: Callable[..., tuple[Any, Any]],
   axis_name: str,
 ) -> Transform:
   """Records in a state which worker holds it, so that `update_exchange` can repair a copy."""
