@@ -61,7 +61,7 @@ CI = (
   'tests/runtime/audit_test.py',
   'tests/project/one_jit_programs_test.py',
   'tests/gpu/wrapped_step_test.py',
-  'tests/gpu/real_sizes_test.py::test_a_wrapped_llama',
+  'tests/gpu/real_sizes_test.py::test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_does',
   # The front pages
   *(f'{_PAGE}[{name}.md]' for name in FRONT_PAGES),
   'tests/project/readme_test.py',

@@ -11,6 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import random
 
+from jax_dsgd import collectives
+
 
 def can_cut(eqn: Any, axis: int, count: int) -> bool:
   """Whether each entry of a draw follows from the key and its own position alone."""
@@ -55,5 +57,5 @@ def cut(
 
 def _varying(x: jax.Array, like: Any) -> jax.Array:
   """Lets a value vary over the axes of a type, as inside a `shard_map` with `check_vma`."""
-  missing = like.mat.varying - jax.typeof(x).mat.varying
-  return jax.lax.pcast(x, tuple(missing), to='varying') if missing else x
+  axes = tuple(like.mat.varying)
+  return collectives.vary(x, axes) if axes else x

@@ -93,12 +93,6 @@ def fusion_bytes(
   picks = (*_SLICES, 'gather') if on_gpu else _SLICES
   in_place = ('dynamic-update-slice', *['scatter'] * on_gpu)
 
-  # A sample computes only the entries that it gathers, however large their operands are.
-  gathered = [sizes[x.name] for x in body if x.kind == 'gather']
-  is_sample = gathered and max(sum(gathered), hbm_bytes(result)) <= _SAMPLE
-  if on_gpu and is_sample:
-    return hbm_bytes(result) + _SECTOR * sum(gathered) // 4
-
   def read(name: str, whole: int) -> int:
     nbytes = 0
     for user in (x for x in body if name in x.operands):
@@ -122,6 +116,11 @@ def fusion_bytes(
   for index, operand in enumerate(operands):
     (name,) = (x.name for x in body if f' parameter({index})' in x.line)
     nbytes += read(name, hbm_bytes(operand))
+
+  # A sample computes only the entries that it gathers, however large their operands are.
+  gathered = sum(sizes[x.name] for x in body if x.kind == 'gather')
+  if on_gpu and gathered and max(gathered, hbm_bytes(result)) <= _SAMPLE:
+    return min(nbytes, hbm_bytes(result) + _SECTOR * gathered // 4)
   return nbytes
 
 
