@@ -14,6 +14,7 @@ from jax.experimental.custom_partitioning import custom_partitioning
 
 import jax_dsgd as dsgd
 from jax_dsgd import transforms
+from jax_dsgd.runtime._global_jit import examples
 from tests.runtime.wrapped_step_test import AXIS, EMULATED, W, on_mesh
 
 slow = pytest.mark.slow
@@ -474,7 +475,10 @@ def test_draws_that_cannot_be_cut_still_differ_by_example(kind):
 
 
 @slow
-def test_a_draw_in_an_unknown_call_is_refused():
+def test_a_draw_in_an_unknown_call_is_refused(monkeypatch):
+  known = tuple(x for x in examples.ENTERED if x != 'custom_partitioning')
+  monkeypatch.setattr(examples, 'ENTERED', known)
+
   def loss(params, batch, extra):
     noisy = custom_partitioning(dropout)
     noisy.def_partition(None, sharding_rule='a b c, d -> a b c')
