@@ -2,6 +2,7 @@
 
   python -m experiments.benchmarks.gpu_updates
   python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
+  python -m experiments.benchmarks.gpu_updates --five
 
 No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. docs/performance.md
 explains the columns. It takes about ten minutes.
@@ -38,6 +39,7 @@ from jax_dsgd.trainer.config import base
 
 WORKERS = 8
 _ADAMW = optax.adamw(1e-3)
+_SIGNS = compressors.scaled_sign()
 _MEAN = transforms.mean_over(AXIS)
 _SHARED = 'plain 8bit 4bit sign block_top_k 8bit_server sign_server demo'
 
@@ -52,20 +54,6 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
     transforms.low_rank_mean(4, axis_name=AXIS, memory=memories.residual()),
     _ADAMW,
   ),
-  **{
-    name: functools.partial(getattr(jax_dsgd, name), _ADAMW, axis_name=AXIS)
-    for name in base.METHODS
-  },
-  'error_feedback_clipped': lambda: jax_dsgd.error_feedback(
-    optax.chain(optax.clip_by_global_norm(1.0), _ADAMW), axis_name=AXIS
-  ),
-  'muon': lambda: optax.chain(_MEAN, _muon()),
-  'muon_bfloat16': lambda: optax.chain(
-    _MEAN, _muon(newton_schulz_dtype='bfloat16')
-  ),
-}
-# The catalog's recipes, which only `--methods` shows
-RECIPES: dict[str, Callable[[], optax.GradientTransformation]] = {
   'sparse_updates': lambda: algorithms.sparse_updates(
     _ADAMW, 0.01, axis_name=AXIS
   ),
@@ -75,18 +63,26 @@ RECIPES: dict[str, Callable[[], optax.GradientTransformation]] = {
   'majority_vote': lambda: algorithms.majority_vote(
     _ADAMW, 1e-3, axis_name=AXIS
   ),
-  'ring_gossip': lambda: algorithms.gossip(
-    _ADAMW,
-    topologies.ring(WORKERS),
-    compressors.scaled_sign(),
-    axis_name=AXIS,
-    consensus_rate=0.8,
+  'gossip': lambda: algorithms.gossip(
+    _ADAMW, topologies.ring(WORKERS), _SIGNS, axis_name=AXIS, consensus_rate=0.8
+  ),
+  'muon': lambda: optax.chain(_MEAN, _muon()),
+  'muon_bfloat16': lambda: optax.chain(
+    _MEAN, _muon(newton_schulz_dtype='bfloat16')
   ),
 }
-_SHOWN = list(METHODS)
-METHODS |= RECIPES
+_CLIPPED = optax.chain(optax.clip_by_global_norm(1.0), _ADAMW)
+FIVE: dict[str, Callable[[], optax.GradientTransformation]] = {
+  **{
+    f'dsgd.{x}': functools.partial(getattr(jax_dsgd, x), _ADAMW, axis_name=AXIS)
+    for x in base.METHODS
+  },
+  'dsgd.error_feedback, clipped': lambda: jax_dsgd.error_feedback(
+    _CLIPPED, axis_name=AXIS
+  ),
+}
 # The methods whose compilation is timed, and the leaves
-_TIMED = {x: METHODS[x] for x in ('error_feedback', 'compression')}
+_TIMED = {x: FIVE[f'dsgd.{x}'] for x in ('error_feedback', 'compression')}
 _MANY: Shapes = [(768, 3072)] * 30
 
 
@@ -138,7 +134,9 @@ def lowered(
 @functools.cache
 def update(method: str, tree: str, gpu: str = 'h100') -> list[launches.Launch]:
   """Returns the launches of an update with given gradients."""
-  program = compiled(METHODS[method](), TREES[tree], lambda _, x: x, gpu)
+  program = compiled(
+    (METHODS | FIVE)[method](), TREES[tree], lambda _, x: x, gpu
+  )
   return launches.read(program.as_text() or '')
 
 
@@ -165,7 +163,7 @@ def overlap(method: str, *, layers: int = 8, width: int = 4096) -> Overlap:
     return x.sum()
 
   shapes = [(width, width)] * layers
-  program = compiled(METHODS[method](), shapes, jax.grad(loss))
+  program = compiled((METHODS | FIVE)[method](), shapes, jax.grad(loss))
   text = program.as_text() or ''
   found = launches.read(text)
   first = [x.kind for x in found].index('message')
@@ -188,7 +186,9 @@ def overlap(method: str, *, layers: int = 8, width: int = 4096) -> Overlap:
   )
 
 
-def table(methods: Sequence[str]) -> reporting.Table:
+def table(
+  methods: Sequence[str], name: str = 'gpu_updates', words: str = 'gpu_updates'
+) -> reporting.Table:
   """Returns one row per method."""
   rows = []
   for method in methods:
@@ -209,7 +209,7 @@ def table(methods: Sequence[str]) -> reporting.Table:
     }
     print(*row.values(), flush=True)
     rows.append(row)
-  return reporting.Table('gpu_updates', 'gpu_updates', rows, 'compiled')
+  return reporting.Table(name, words, rows, 'compiled')
 
 
 def compilation_table(turns: int = 3) -> reporting.Table:
@@ -242,11 +242,15 @@ def main(argv: Sequence[str]) -> None:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   if unknown := set(flags.FLAGS.methods) - set(METHODS):
     raise SystemExit(f'--methods must be among {list(METHODS)}, got {unknown}')
+  if flags.FLAGS.five:
+    table(list(FIVE), 'gpu_methods', 'gpu_updates --five').show()
+    return
   table(flags.FLAGS.methods).show()
-  if flags.FLAGS.methods == _SHOWN:
+  if flags.FLAGS.methods == list(METHODS):
     compilation_table().show()
 
 
 if __name__ == '__main__':
-  flags.DEFINE_list('methods', _SHOWN, 'Which methods to compile.')
-  command.run_plain(reporting.recordable(main))
+  flags.DEFINE_list('methods', list(METHODS), 'Which methods to compile.')
+  flags.DEFINE_bool('five', False, 'Compile the five methods instead.')
+  command.run_plain(reporting.recordable(main, free=['five']))

@@ -132,9 +132,7 @@ def test_top_k_compiles_on_shards(method, shape):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-  'method', ['sign_server', 'sparse_updates', 'ring_gossip']
-)
+@pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
 def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
   def kernels():
     tx = gpu_updates.METHODS[method]()

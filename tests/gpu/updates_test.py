@@ -16,7 +16,7 @@ pytestmark = [
   pytest.mark.slow,
   pytest.mark.filterwarnings('ignore:gathering'),
 ]
-RECIPES = tuple(gpu_updates.RECIPES)
+RECIPES = ('sparse_updates', 'compressed_updates', 'majority_vote', 'gossip')
 
 
 def given(params, gradients):
@@ -57,7 +57,7 @@ def test_messages_start_during_the_backward_pass(method):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'method', ['block_top_k', 'ring_gossip', 'gossip', 'error_feedback']
+  'method', ['block_top_k', 'gossip', 'dsgd.gossip', 'dsgd.error_feedback']
 )
 def test_a_message_that_xla_schedules_late_needs_few_gradients(method):
   assert gpu_updates.overlap(method).possible >= 0.5

@@ -64,7 +64,7 @@ PROMISES = {
   'sparse_updates': (37, 3, True),
   'compressed_updates': (7.9, 4, True),
   'majority_vote': (7.9, 4, True),
-  'ring_gossip': (27, 8, False),
+  'gossip': (27, 8, False),
   'muon': (1, 3, False),
   'diloco': (1, 3, False),
   'muloco': (1, 3, False),
@@ -83,11 +83,7 @@ MAY_SCATTER = ('top_k', 'top_k_server', 'block_top_k_server')
 SHAPES = (2048, 2048), (2048, 2048), (2048,)
 METHODS = {
   **update_cases.METHODS,
-  **{
-    name: make
-    for name, make in gpu_updates.METHODS.items()
-    if not name.startswith(tuple(methods_test.METHODS))
-  },
+  **gpu_updates.METHODS,
   **{
     f'five_{name}': functools.partial(method, optax.adamw(0.1))
     for name, method in methods_test.METHODS.items()
