@@ -100,7 +100,8 @@ def own_parts(
   Called inside `shard_map`, with shapes alone.
   """
   state = tx.init(params)
-  program = jax.jit(tx.update).trace(params, state, params).jaxpr.jaxpr
+  # Unlike `jit(...).trace`, this does not count tracers in a closure as inputs.
+  program = jax.make_jaxpr(tx.update)(params, state, params).jaxpr
   is_sent = list(map(leaves.is_communicated, jax.tree.leaves(params)))
   count = len(is_sent)
 
@@ -144,15 +145,14 @@ def own_results(
     shared: what does not.
     axis_name: the workers' axis, or several.
   """
-  traced = jax.jit(function).trace(own, shared)
+  closed, shapes = jax.make_jaxpr(function, return_shape=True)(own, shared)
   is_own = [True] * len(jax.tree.leaves(own))
   is_own += [False] * len(jax.tree.leaves(shared))
   by_axis = [
-    _OwnValues(name).run(traced.jaxpr.jaxpr, is_own)
-    for name in axis_names(axis_name)
+    _OwnValues(name).run(closed.jaxpr, is_own) for name in axis_names(axis_name)
   ]
   results = [any(along) for along in zip(*by_axis, strict=True)]
-  return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
+  return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
 class _OwnValues(dataflow.Analysis[bool]):

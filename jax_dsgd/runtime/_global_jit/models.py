@@ -108,8 +108,8 @@ def _own_parts(
     def check(x):
       tx = optax.GradientTransformation(method.init, update)
       parts = collectives.own_parts(tx, x, workers.axis_name)
-      # This finds the trace of `own_parts` in the cache of `jit`.
-      program = jax.jit(update).trace(x, tx.init(x), x).jaxpr.jaxpr
+      # This finds the trace of `own_parts` in JAX's cache.
+      program = jax.make_jaxpr(update)(x, tx.init(x), x).jaxpr
       scopes = (
         str(x.source_info.name_stack) for x in jaxprs.equations(program)
       )
