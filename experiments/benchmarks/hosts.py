@@ -91,6 +91,7 @@ class Hosts:
     self.names = [f'{name}-{i}' for i in range(count)]
     self.addresses = [f'10.77.0.{i + 1}' for i in range(count)]
     self.switch = f'{name}-switch'
+    self.has_latency = False
     self._processes: list[subprocess.Popen[str]] = []
 
   def set_rate(self, mbit: float) -> None:
@@ -105,7 +106,8 @@ class Hosts:
         )
 
   def add_latency(self, milliseconds: float) -> None:
-    """Delays every round trip between two hosts by so long."""
+    """Delays every round trip between two hosts by so long, from now on."""
+    self.has_latency = True
     taps = [f'tap{i}' for i in range(len(self.names))]
     for i, tap in enumerate(taps):
       # Each port gets a bridge of its own, and the relay joins these.

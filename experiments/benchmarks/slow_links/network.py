@@ -168,6 +168,8 @@ def measure(
     python = flags.FLAGS.torch if library == TORCH else sys.executable
     groups[library] = Group(network, library, python)
   network.set_rate(run['rate'])
+  if run.get('latency') and not network.has_latency:
+    network.add_latency(run['latency'])
   arguments = {'method': run['method']}
   if 'turn' in run:
     arguments |= {'calls': CALLS[run['rate']], 'target': None}

@@ -12,12 +12,13 @@ import json
 import sys
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 import optax
 from jax.experimental import multihost_utils
+from jax.sharding import NamedSharding, PartitionSpec
 
 from experiments.benchmarks import hosts
 from experiments.benchmarks.slow_links import tasks
@@ -40,54 +41,111 @@ def build_run(
 
 # The methods that have run in this process: a first run compiles.
 _WARM: set[tuple[str, str]] = set()
+_KEY = 0  # of dropout, which the models do not have
+
+
+class Program(NamedTuple):
+  """The functions of a method, which are compiled once for all seeds and speeds.
+
+  Attributes:
+    init: `(key) -> state`, the parameters and the optimizer's state.
+    advance: `(state, batches, learning_rate) -> state` takes PERIOD steps on this host's
+      batches [steps, examples], and donates the state.
+    model: `(state) -> params`, the model to evaluate, on this host.
+  """
+
+  init: Callable
+  advance: Callable
+  model: Callable
 
 
 @functools.cache
-def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
-  """Returns the functions of a method, which are compiled once for all seeds and speeds.
-
-  Returns:
-    `init(key) -> rows`, the parameters and states of all workers;
-    `advance(rows, batches, learning_rate=None) -> rows` after PERIOD steps, which
-    donates the rows; and `test_loss(params)` of one model.
-  """
+def with_rows(task: str, method: str) -> Program:
+  """Returns the step of one worker, under `shard_map`, with the optimizer of the task."""
   experiment = build_run(task, method, seed=0)
-  workers = experiment.workers
-  problem = experiment.task
-  key = jax.random.key(0)  # of dropout, which the models do not have
+  workers, problem, tx = experiment.workers, experiment.task, experiment.tx
 
   @jax.jit
   def init(key):
     params = workers.replicate(problem.init(key))
-    return params, workers.init(experiment.tx, params)
+    return params, workers.init(tx, params)
+
+  def step(rows, batch):
+    params, state = rows
+    gradients, grad_fn = transforms.gradients_of(
+      lambda x: problem.gradient(x, batch, {}, jax.random.key(_KEY)), params
+    )
+    updates, state = tx.update(gradients, state, params, grad_fn=grad_fn)
+    return (optax.apply_updates(params, updates), state), None
+
+  steps = jax.jit(
+    workers.spmd(lambda *x: jax.lax.scan(step, *x)[0]), donate_argnums=0
+  )
+
+  def advance(rows, batches, _):
+    return steps(rows, workers.place_local(tuple(x[None] for x in batches)))
+
+  def model(rows):
+    return jax.tree.map(lambda x: x.addressable_data(0)[0], rows[0])
+
+  return Program(init, advance, model)
+
+
+@functools.cache
+def wrapped(task: str, method: str) -> Program:
+  """Returns a step of one global `jit` with Muon, wrapped as in the README."""
+  experiment = build_run(task, 'all-reduce', seed=0)
+  workers, problem = experiment.workers, experiment.task
 
   def tx_at(learning_rate):
-    if learning_rate is None:
-      return experiment.tx
-    return tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
+    return workers.wrap_optimizer(
+      tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
+    )
 
-  @functools.partial(jax.jit, donate_argnums=0)
-  def advance(rows, batches, learning_rate=None):
-    def step(rows, batch):
-      params, state = rows
-      gradients, grad_fn = transforms.gradients_of(
-        lambda x: problem.gradient(x, batch, {}, key), params
-      )
-      updates, state = tx_at(learning_rate).update(
-        gradients, state, params, grad_fn=grad_fn
-      )
-      return (optax.apply_updates(params, updates), state), None
-
-    return workers.spmd(lambda *x: jax.lax.scan(step, *x)[0])(rows, batches)
+  tx = tx_at(1.0)  # for what does not depend on the learning rate
 
   @jax.jit
-  def test_loss(params):
-    data = problem.data
-    mask = np.ones(len(data.test_inputs), np.float32)
-    batch = (data.test_inputs, data.test_targets, mask)
-    return problem.measures(problem.evaluate(params, batch, {}))['test_loss']
+  def init(key):
+    params = problem.init(key)
+    return params, tx.init(params)
 
-  return init, advance, test_loss
+  @functools.partial(jax.jit, donate_argnums=0)
+  def steps(state, batches, learning_rate):
+    tx = tx_at(learning_rate)
+    jax.eval_shape(tx.init, state[0])
+
+    @workers.wrap_step(batch='batch')
+    def step(params, opt_state, batch):
+      grads = problem.gradient(params, batch, {}, jax.random.key(_KEY))
+      updates, opt_state = tx.update(grads, opt_state, params)
+      return optax.apply_updates(params, updates), opt_state
+
+    return jax.lax.scan(
+      lambda x, batch: (step(*x, batch), None), state, batches
+    )[0]
+
+  def advance(state, batches, learning_rate):
+    sharding = NamedSharding(
+      workers.mesh, PartitionSpec(None, workers.axis_name)
+    )
+    place = functools.partial(jax.make_array_from_process_local_data, sharding)
+    return steps(state, jax.tree.map(place, batches), learning_rate)
+
+  def model(state):
+    return jax.tree.map(lambda x: x.addressable_data(0), tx.mean_model(*state))
+
+  return Program(init, advance, model)
+
+
+@functools.cache
+def _test_loss(task: str) -> Callable:
+  problem = build_run(task, 'all-reduce', seed=0).task
+  data = problem.data
+  mask = np.ones(len(data.test_inputs), np.float32)
+  batch = (data.test_inputs, data.test_targets, mask)
+  return jax.jit(
+    lambda x: problem.measures(problem.evaluate(x, batch, {}))['test_loss']
+  )
 
 
 def run(
@@ -102,48 +160,54 @@ def run(
 
   Args:
     task: a name of `tasks.TASKS`.
-    method: one of `tasks.METHODS` or `RECIPES`.
+    method: one of `tasks.METHODS`, or with a learning rate a name for `tasks.recipe`.
     seed: the seed of the run.
     calls: the largest number of calls.
-    target: the run ends when the model of process 0 has this test loss; None to
-      train without evaluation.
+    target: the run ends when the model has this test loss; None to train without
+      evaluation.
     learning_rate: that of a recipe.
 
   Returns:
     For each call its seconds, the bytes on the link of process 0, and the test
-    loss after it; and `counted`, the bytes that the library expects there.
+    loss after it; and `counted`, the bytes that the library expects there. The first run
+    of a method also has `compilation`: how much longer its start took, in seconds.
   """
-  init, advance, test_loss = compiled(task, method)
-  experiment = build_run(task, method, seed, steps=PERIOD * calls)
+  program = (with_rows if learning_rate is None else wrapped)(task, method)
+  experiment = build_run(task, 'all-reduce', seed, steps=PERIOD * calls)
   data = experiment.task.data
 
-  def batches(call):
-    own = experiment.workers.local
-    indices = experiment.feed.indices(PERIOD * call, PERIOD)[:, own]
-    indices = np.swapaxes(indices, 0, 1)  # [own workers, steps, examples]
-    batch = (data.inputs[indices], data.targets[indices])
-    return experiment.workers.place_local(batch)
+  def advance(state, call):
+    indices = experiment.feed.indices(PERIOD * call, PERIOD)
+    indices = indices[:, jax.process_index()]
+    batches = (data.inputs[indices], data.targets[indices])
+    return jax.block_until_ready(program.advance(state, batches, learning_rate))
 
   key = jax.random.key(seed)
+  cold = None
   if (task, method) not in _WARM:
     _WARM.add((task, method))
-    jax.block_until_ready(advance(init(key), batches(0), learning_rate))
-  rows = jax.block_until_ready(init(key))
+    start = time.perf_counter()
+    advance(program.init(key), 0)
+    cold = time.perf_counter() - start
+  state = jax.block_until_ready(program.init(key))
   result: dict[str, Any] = {'seconds': [], 'bytes': [], 'losses': []}
   for call in range(calls):
     multihost_utils.sync_global_devices('call')
     sent = hosts.bytes_on_link()
     start = time.perf_counter()
-    rows = jax.block_until_ready(advance(rows, batches(call), learning_rate))
+    state = advance(state, call)
     result['seconds'].append(time.perf_counter() - start)
     result['bytes'].append(hosts.bytes_on_link() - sent)
     if target is not None:
-      own_params = jax.tree.map(lambda x: x.addressable_data(0)[0], rows[0])
-      loss = multihost_utils.broadcast_one_to_all(test_loss(own_params))
+      model = program.model(state)
+      loss = np.float32(0) if jax.process_index() else _test_loss(task)(model)
+      loss = multihost_utils.broadcast_one_to_all(loss)
       result['losses'].append(float(loss))
       if loss <= target:
         break
-  result['counted'] = int(np.max(ledger.bytes_on_link(rows[1])))
+  if cold:
+    result['compilation'] = cold - result['seconds'][0]
+  result['counted'] = int(np.max(ledger.bytes_on_link(state[1])))
   return result
 
 

@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import torch
@@ -32,6 +31,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn import functional
 
 from experiments.benchmarks import hosts
+from experiments.benchmarks.slow_links import muon_torch
 
 PERIOD = 8
 # The methods that have run in this process: a first run takes longer.
@@ -90,46 +90,12 @@ class Model(nn.Module):
     return dense(norm(x, 'norm'), 'head')
 
 
-class Muon:
-  """`torch.optim.Muon` for the blocks' matrices, and AdamW for the rest, as `muon_adamw`."""
-
-  def __init__(self, model: nn.Module, learning_rate: float):
-    hidden, others = [], []
-    for name, x in model.named_parameters():
-      (hidden if 'block' in name and x.ndim == 2 else others).append(x)
-    muon = torch.optim.Muon(
-      hidden,
-      learning_rate,
-      weight_decay=0,
-      momentum=0.9,
-      adjust_lr_fn='match_rms_adamw',
-    )
-    self.optimizers = (muon, _adamw(others, learning_rate))
-
-  def zero_grad(self) -> None:
-    """Clears the gradients."""
-    for optimizer in self.optimizers:
-      optimizer.zero_grad()
-
-  def step(self) -> None:
-    """Steps in float32, as the library does: a CPU may take 20 times longer in bfloat16."""
-    with mock.patch.object(torch.Tensor, 'bfloat16', torch.Tensor.clone):
-      for optimizer in self.optimizers:
-        optimizer.step()
-
-
-def _adamw(params: Any, learning_rate: float) -> torch.optim.Optimizer:
-  return torch.optim.AdamW(
-    params, learning_rate, betas=(0.9, 0.99), weight_decay=0, fused=True
-  )
-
-
 def _optimizer(model: Model, name: str, learning_rate: float | None) -> Any:
   """Returns 'Muon' or 'AdamW', or without a learning rate the optimizer of the task."""
   if learning_rate is not None and name == 'Muon':
-    return Muon(model, learning_rate)
+    return muon_torch.Muon(model, learning_rate)
   if learning_rate is not None:
-    return _adamw(model.parameters(), learning_rate)
+    return muon_torch.adamw(model.parameters(), learning_rate)
   if 'positions' in model.names:
     return torch.optim.Adam(model.parameters(), lr=2e-3)
   return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
@@ -151,12 +117,13 @@ def distribute(
       None, matrix_approximation_rank=4, start_powerSGD_iter=2
     )
     net.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
-  elif method == 'local steps':
+  elif method.startswith('local steps'):
+    period = int(method.partition(' of ')[2] or PERIOD)
     state = post_localSGD_hook.PostLocalSGDState(
       None, None, start_localSGD_iter=0, post_local_gradient_allreduce=False
     )
     net.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
-    averager = averagers.PeriodicModelAverager(PERIOD, warmup_steps=PERIOD - 1)
+    averager = averagers.PeriodicModelAverager(period, warmup_steps=period - 1)
     optimizer = PostLocalSGDOptimizer(optimizer, averager)
   return net, optimizer
 
@@ -173,7 +140,8 @@ def run(
   Args:
     file: an archive with the parameters, the batches of all hosts and the test
       set, see `network.save_task`.
-    method: a name of `tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, '.
+    method: a name of `tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, ';
+      'local steps of 32' has another period.
     calls: the largest number of calls.
     target: the run ends at this test loss; None to train without evaluation.
     learning_rate: that of an optimizer in the method's name.
@@ -224,8 +192,10 @@ def run(
     result['seconds'].append(time.perf_counter() - begin)
     result['bytes'].append(hosts.bytes_on_link() - sent)
     if target is not None:
-      with torch.no_grad():
-        test_loss = loss(model, *tensors('test_'))
+      test_loss = torch.zeros(())
+      if dist.get_rank() == 0:
+        with torch.no_grad():
+          test_loss = loss(model, *tensors('test_'))
       dist.broadcast(test_loss, 0)
       result['losses'].append(float(test_loss))
       if result['losses'][-1] <= target:

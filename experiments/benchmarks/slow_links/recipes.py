@@ -4,7 +4,8 @@
 
 The model, the hosts and the timing are those of the task `text` in `network`. Here
 every method has its own tuned learning rate, and PyTorch runs with AdamW and with
-Muon. This needs Linux, root and iproute2, and the same command resumes.
+Muon. Our methods run under `wrap_step`, and one link has a latency.
+This needs Linux, root and iproute2, and the same command resumes.
 """
 
 from __future__ import annotations
@@ -32,13 +33,27 @@ TUNING_SEED = 100
 # The learning rates at which tuning starts
 METHODS = {
   TORCH: {
-    'AdamW, all-reduce': 0.004,
+    'AdamW, all-reduce': 0.002,
     'Muon, all-reduce': 0.008,
-    'AdamW, PowerSGD': 0.004,
+    'AdamW, PowerSGD': 0.001,
     'Muon, PowerSGD': 0.004,
+    'Muon, float16': 0.008,
+    'Muon, local steps': 0.016,
+    'Muon, local steps of 32': 0.016,
   },
-  LIBRARY: tasks.RECIPES,
+  LIBRARY: {
+    tasks.DENSE: 0.008,
+    'Muon, compression': 0.016,
+    'Muon, error_feedback': 0.008,
+    'Muon, sign_momentum': 0.008,
+    'Muon, gossip': 0.016,
+    'Muon, local_steps': 0.016,
+  },
 }
+# Mbit/s, and milliseconds per round trip. A latency cannot be removed, so it comes last.
+LINKS = ((1000, 0), (100, 0), (10, 0), (100, 50))
+# The calls of these methods differ in length, so their turns are whole runs.
+_UNEVEN = ('Muon, gossip', 'Muon, local steps of 32')
 
 
 def calls_to_target(run: Run) -> float:
@@ -80,8 +95,34 @@ def missing_runs(
         if not network.trained(rows, **case, seed=seed):
           yield to_target | best | {'seed': seed, 'calls': network.MOST_CALLS}
       cases.append(case | best | {'seed': 0, 'target': None})
-  for run in network.missing_turns(rows, cases, network.CALLS):
-    yield run | {'calls': network.CALLS[run['rate']]}
+  for rate, latency in LINKS:
+    on_link = [case | {'latency': latency} for case in cases]
+    for run in network.missing_turns(rows, on_link, [rate]):
+      calls = _calls(rows, run['library'], run['method'])
+      if run['method'] in _UNEVEN and np.isfinite(calls).all():
+        yield run | {'calls': int(max(calls))}
+      else:
+        yield run | {'calls': network.CALLS[rate]}
+
+
+def _runs(rows: Sequence[Run], library: str, method: str) -> list[Run]:
+  """Returns each seed's run to the target."""
+  case = {'library': library, 'method': method}
+  return [network.trained(rows, **case, seed=seed)[0] for seed in SEEDS]
+
+
+def _calls(rows: Sequence[Run], library: str, method: str) -> np.ndarray:
+  return np.ceil(list(map(calls_to_target, _runs(rows, library, method))))
+
+
+def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
+  """Returns each seed's seconds to the target, from the turns on one link."""
+  if not turns or not np.isfinite(calls).all():
+    return None
+  if turns[0]['method'] not in _UNEVEN:
+    return network.seconds_of(calls, turns).tolist()
+  elapsed = np.cumsum(np.median([x['seconds'] for x in turns], axis=0))
+  return elapsed[calls.astype(int) - 1].tolist()
 
 
 def table(rows: Sequence[Run]) -> reporting.Table:
@@ -93,25 +134,25 @@ def table(rows: Sequence[Run]) -> reporting.Table:
       mine = network.select(rows, library=library, method=method)
       if not (turns := network.timed(mine)):
         continue
-      runs = [network.trained(mine, seed=seed)[0] for seed in SEEDS]
-      calls = np.ceil([calls_to_target(run) for run in runs])
-      is_reached = np.isfinite(calls).all()
+      calls = _calls(rows, library, method)
+      sent = [x for run in _runs(rows, library, method) for x in run['bytes']]
+      compiled = [x['compilation'] for x in mine if 'compilation' in x]
       line = {
         'Method': f'DDP {method}' if library == TORCH else method,
-        Column('Learning rate'): turns[0]['learning_rate'],
-        Column('Link bytes per step', 'MB', '.3f'): np.mean(
-          network.steady(turns, 'bytes')
-        )
+        reporting.Detail('Learning rate'): turns[0]['learning_rate'],
+        Column('Link bytes per step', 'MB', '.3f'): np.mean(sent)
         / period
         / 1e6,
         Column('Steps', '', '.0f'): (period * calls).tolist()
-        if is_reached
+        if np.isfinite(calls).all()
         else None,
+        Column('Compilation', 's', '.0f'): compiled[0] if compiled else None,
       }
-      for rate in sorted(network.CALLS):
-        seconds = network.seconds_of(calls, network.select(turns, rate=rate))
-        line[Column(f'Time at {rate:,} Mbit/s', 's', '.3g')] = (
-          seconds.tolist() if is_reached else None
+      for rate, latency in sorted(LINKS, key=lambda x: x[::-1]):
+        name = f'Time at {rate:,} Mbit/s'
+        name += f' and {latency} ms' if latency else ''
+        line[Column(name, 's', '.3g')] = _seconds(
+          calls, network.select(turns, rate=rate, latency=latency)
         )
       lines.append(line)
   return reporting.Table(

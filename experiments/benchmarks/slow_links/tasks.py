@@ -99,14 +99,18 @@ GOSSIP = 'gossip signs'
 METHODS = (*MEANS, *LOCAL, GOSSIP)
 # The methods of `recipes`, and the learning rate at which tuning starts
 RECIPES = {f'Muon, {name}': 0.008 for name in base.METHODS}
+DENSE = 'Muon, all-reduce'
 
 
 def recipe(
   method: str, learning_rate: float, *, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-  """Returns one of `RECIPES`, with its defaults. The learning rate may be traced."""
+  """Returns `DENSE` or one of `RECIPES`, with its defaults. The learning rate may be traced."""
+  muon = transforms.muon_adamw(learning_rate)
+  if method == DENSE:
+    return optax.chain(_dense(axis_name), muon)
   make = getattr(jax_dsgd, method.removeprefix('Muon, '))
-  return make(transforms.muon_adamw(learning_rate), axis_name=axis_name)
+  return make(muon, axis_name=axis_name)
 
 
 def algorithm(
