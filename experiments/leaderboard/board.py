@@ -140,11 +140,12 @@ class Board:
   def seconds(self, name: str, progress: Progress, network: str) -> np.ndarray:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
     links = networks.NETWORKS[network]
+    entry = self.entries[name]
+    if not entry.collectives:
+      entry = entry._replace(collectives=progress.runs[0].get('collectives'))
     return np.array(
       [
-        networks.seconds(
-          self.entries[name], self.task, links, run['link_bytes'], seed
-        )
+        networks.seconds(entry, self.task, links, run['link_bytes'], seed)
         for seed, run in zip(self.seeds, progress.runs, strict=True)
       ]
     )

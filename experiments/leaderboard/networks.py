@@ -28,7 +28,7 @@ REPLAYED = (
   'regional'  # orders the pushes on which a parameter server is trained
 )
 STEP = clusters.log_normal(0.004, 0.1)  # a worker's time for one step
-_ON_A_RING = {'all-to-all': 'reduce-scatter', 'send': 'collective-permute'}
+_DIRECT = ('all-to-all', 'send')  # The other collectives go around a ring.
 
 
 def seconds(
@@ -44,7 +44,8 @@ def seconds(
   durations = _step_seconds(task.workers, task.steps, seed)
   compute = durations.reshape(task.workers, exchanges, -1).sum(2).max(0)
 
-  latency = sum(_latency(x, task.workers, network) for x in entry.collectives)
+  collectives = entry.collectives or ('all-reduce',)
+  latency = sum(_latency(x, task.workers, network) for x in collectives)
   transfer = latency + link_bytes / exchanges / network.bandwidth
   exposed = max(transfer - entry.overlap * STEP.mean, 0)
   return np.cumsum((compute + exposed).reshape(task.evaluations, -1).sum(1))
@@ -85,6 +86,6 @@ def _step_seconds(workers: int, steps: int, seed: int) -> np.ndarray:
 
 
 def _latency(kind: str, workers: int, network: Network) -> float:
-  """Returns the seconds of a collective without bytes, on a ring."""
-  kind = _ON_A_RING.get(kind, kind)
+  """Returns the seconds of a collective without bytes, with the hops that Gloo takes."""
+  kind = 'collective-permute' if kind in _DIRECT else kind
   return planning.ring_seconds(kind, 0, workers, **network._asdict())

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 import optax
 
-from experiments.leaderboard import networks
+from experiments.leaderboard import messages, networks
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
 from jax_dsgd import ledger, servers, simulation, transforms
@@ -32,11 +32,13 @@ class Run(NamedTuple):
       after a divergence.
     link_bytes: what the busiest worker's link carried, in one direction.
     cpu_seconds: with compilation.
+    collectives: those of one exchange, in the traced update.
   """
 
   losses: list[float]
   link_bytes: int
   cpu_seconds: float
+  collectives: Sequence[str] = ()
 
 
 class Trainer:
@@ -89,6 +91,7 @@ class Trainer:
     method = entry.method(self.task, **values)
     params = self.initial_params(seed)
     stream = self._experiment(seed).stream
+    collectives = []
     if isinstance(method, servers.ParameterServer):
       losses, link_bytes = self._replay(method, params, stream, seed)
     else:
@@ -98,9 +101,13 @@ class Trainer:
         self._step(entry.method, **others), learning_rate
       )
       losses, link_bytes = self._train(method, step, params, stream)
+      collectives = messages.of_update(
+        method, params, self.task.axis_name, self.task.workers
+      )
     losses = [x if math.isfinite(x) else math.inf for x in losses]
     losses += [math.inf] * (self.task.evaluations - len(losses))
-    return Run(losses, link_bytes, round(time.process_time() - start, 1))
+    seconds = round(time.process_time() - start, 1)
+    return Run(losses, link_bytes, seconds, collectives)
 
   def _experiment(self, seed: int) -> build.Experiment:
     task = self.task

@@ -17,6 +17,7 @@ from experiments.leaderboard import (
   boards,
   entry,
   figure,
+  messages,
   networks,
   protocol,
   ranking,
@@ -129,6 +130,32 @@ def test_the_clock_agrees_with_the_cost_model():
   assert total('streaming_diloco', fast, 72) == total(
     'streaming_diloco', idle, 72
   )
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'round_trips'),
+  [
+    ('adamw', 6),
+    ('adamw_error_feedback', 5),
+    ('adamw_sign_momentum', 4),
+    ('adamw_gossip', 2),
+  ],
+)
+def test_the_clock_takes_the_round_trips_that_gloo_takes_on_four_hosts(
+  name, round_trips
+):
+  four = TINY._replace(workers=4)
+  tx = ENTRIES[name].method(four, 0.01)
+  params = [jnp.ones((64, 128)), jnp.ones((128, 64))]
+  traced = ENTRIES[name]._replace(
+    collectives=messages.of_update(tx, params, four.axis_name, 4)
+  )
+  idle, far = (
+    networks.seconds(traced, four, networks.Network(x, math.inf), 0, 0)[-1]
+    for x in (0.0, 1.0)
+  )
+  assert far - idle == pytest.approx(four.steps * round_trips)
 
 
 def test_there_are_entries_of_all_families():
