@@ -115,7 +115,7 @@ def test_launches_count_the_iterations_of_a_loop():
   ('name', 'count', 'chain'),
   [
     ('error_feedback', 3, 2),
-    ('sign_momentum', 3, 2),
+    ('sign_momentum', 2, 2),
     ('gossip', 2, 1),
     ('compression', 2, 2),
     ('local_steps', 2, 2),

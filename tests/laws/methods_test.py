@@ -518,3 +518,31 @@ def test_optax_finds_the_copies_of_the_parameters(name):
   tx = METHODS[name](optax.adam(0.1))
   state = optax.tree.map_params(tx, lambda x: None, tx.init(PARAMS))
   assert not {x.shape for x in jax.tree.leaves(state)} & {(64, 64), (7,)}
+
+
+@pytest.mark.slow
+def test_gossip_works_on_a_graph_whose_permutations_leave_workers_out():
+  def error(topology):
+    tx = METHODS['gossip'](DECAYING, topology=topology)
+    return error_of(trained(tx, noisy, PARAMS, 4, 1000))
+
+  assert error(dsgd.topologies.star(4)) < 2 * error(None) < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('count', [3, 4])
+def test_sign_momentum_is_the_same_with_sizes_in_the_votes_or_apart(
+  count, monkeypatch
+):
+  def run():
+    tx = METHODS['sign_momentum'](optax.sgd(0.1, momentum=0.9))
+    params, state = trained(
+      tx, noisy, {'kernel': jnp.zeros((256, 128))}, count, 3
+    )
+    return params['kernel'], ledger.bytes_on_link(state).max()
+
+  params, sent = run()
+  monkeypatch.setattr('jax_dsgd.transforms._methods.vote._BLOCK', 1 << 30)
+  expected, apart = run()
+  np.testing.assert_allclose(params, expected, rtol=1e-5)
+  assert sent == pytest.approx(apart, rel=0.01)

@@ -166,7 +166,7 @@ def test_a_scan_counts_with_its_length():
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'count'),
-  [('gossip', 2), ('sign_momentum', 3), ('error_feedback', 3)],
+  [('gossip', 2), ('sign_momentum', 2), ('error_feedback', 3)],
 )
 def test_bookkeeping_shares_the_messages_between_hosts(
   name, count, monkeypatch

@@ -17,9 +17,7 @@ _ARRAY = re.compile(r'\b([a-z]+)(\d*)\w*\[([\d,]*)\](\{[^}]*\})?')
 _FUSED = re.compile(r'calls=%?([\w.\-]+)')
 _SLICES = ('slice', 'dynamic-slice')
 _SECTOR = 32  # bytes that a GPU's memory moves for a single entry
-_SAMPLE = (
-  1 << 13
-)  # bytes, as of the entries on which a method measures its gain
+_SAMPLE = 1 << 13  # bytes, as of the sample from which the gain is measured
 # These only name memory, or count where they start.
 _FREE = (
   *('parameter', 'constant', 'bitcast', 'tuple', 'get-tuple-element'),

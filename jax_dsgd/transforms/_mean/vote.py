@@ -49,7 +49,7 @@ def vote_majority(
   if server is not None:
     refuse_reference('vote_majority: server', server)
     server = memories.none()
-  channel = ballot_channel(axis_name, server)
+  channel = _ballot_channel(axis_name, server)
 
   def send(tree, state, key, time):
     zero = _NEARLY_ZERO * abstention(time, collectives.worker_index(axis_name))
@@ -82,14 +82,14 @@ def abstention(time: jax.Array, worker: jax.Array | int) -> jax.Array:
   return jnp.where((coin + worker + time) % 2, -1.0, 1.0)
 
 
-def ballot_channel(
+def _ballot_channel(
   axis_name: str, server: memories.Memory | None
 ) -> exchange.Channel:
   """Returns a channel without state that delivers a multiple of the majority's sign."""
-  channel = exchange.mean_channel(_BALLOT, axis_name=axis_name)
+  channel = exchange.mean_channel(BALLOT, axis_name=axis_name)
   if server is not None:
     channel = exchange.two_phase_mean_channel(
-      _BALLOT,
+      BALLOT,
       axis_name=axis_name,
       server=server,
       server_compressor=_RESULT,
@@ -108,7 +108,7 @@ def _takes_part(x: jax.Array) -> jax.Array:
   return compressors.unit_magnitude(excess)
 
 
-_BALLOT = compressors.scaled_sign(magnitude=_takes_part)
+BALLOT = compressors.scaled_sign(magnitude=_takes_part)
 _THREE_LEVELS = compressors.scaled_blocks(2)
 _RESULT = _THREE_LEVELS._replace(
   encode=lambda key, x: _THREE_LEVELS.encode(key, jnp.sign(x)),

@@ -10,14 +10,18 @@ import numpy as np
 import optax
 from jax import flatten_util
 
-from jax_dsgd import collectives, exchange, memories
+from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.probes import Guess
-from jax_dsgd.transforms._mean.vote import abstention, ballot_channel
+from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges
 from jax_dsgd.transforms._methods.guesses import rates_of
 from jax_dsgd.transforms._methods.recipe import Recipe
+
+_EXACT = compressors.identity()
+_BLOCK = 256
+_THREE_LEVELS = compressors.scaled_blocks(2, block=_BLOCK)
 
 
 def sized_vote(
@@ -56,7 +60,7 @@ def _send(
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
   axes = structure.flatten_up_to(layers)
 
-  # One all-reduce gives all sizes.
+  # The mean of this vector gives all sizes. It travels with the votes.
   own_squares = [
     jnp.mean(x**2, y, keepdims=True) for x, y in zip(steps, axes, strict=True)
   ]
@@ -67,9 +71,6 @@ def _send(
   }
   norms = {i: jnp.sum(x**2) for i, x in sketches.items()}
   own, unravel = flatten_util.ravel_pytree((own_squares, sketches, norms))
-  squares, sketches, norms = unravel(collectives.mean(own, axis_name))
-  for i, norm in norms.items():
-    squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
 
   # A worker abstains on tiny steps, such as what a momentum leaves of an old gradient.
   blank = abstention(time, collectives.worker_index(axis_name))
@@ -77,7 +78,10 @@ def _send(
     jnp.where(x**2 > recipe.abstain_below**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
   ]
-  sent = _even_ballot(time, axis_name).send(votes, state, key, time)
+  sent = _even_ballot(own, time, axis_name).send(votes, state, key, time)
+  squares, sketches, norms = unravel(sent.state)
+  for i, norm in norms.items():
+    squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
 
   def sized(result, square, axes):
     signs = jnp.sign(result)
@@ -86,14 +90,12 @@ def _send(
       square / jnp.maximum(share, share.size / signs.size)
     )
 
-  workers = collectives.worker_count(axis_name)
   return exchange.Delivery(
     own=tree,
     received=structure.unflatten(map(sized, sent.received, squares, axes)),
     state=state,
-    nbytes=sent.nbytes + own.nbytes,
-    on_link=(sent.on_link or 0)
-    + costs.link_bytes('all-reduce', own.nbytes, workers),
+    nbytes=sent.nbytes,
+    on_link=sent.on_link,
   )
 
 
@@ -114,18 +116,68 @@ def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
   return jnp.where(is_negative, -columns, columns).sum(1)
 
 
-def _even_ballot(time: jax.Array, axis_name: str) -> exchange.Channel:
-  """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains."""
+def _even_ballot(
+  sizes: jax.Array, time: jax.Array, axis_name: str
+) -> exchange.Channel:
+  """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains.
+
+  Its messages also average `sizes`, whose mean takes the place of the channel's state.
+  """
   workers = collectives.worker_count(axis_name)
 
   def add_partner(state, means):
     partner = abstention(time, workers)
-    return jax.tree.map(
-      lambda x: jnp.round(workers * x) + partner, means
-    ), state
+    votes = jax.tree.map(
+      lambda x: jnp.round(workers * x) + partner, means['votes']
+    )
+    return means | {'votes': votes}, state
+
+  def unless_sizes(compressor):
+    return lambda name, like: _EXACT if name == 'sizes' else compressor
 
   server = memories.none()
   if workers % 2:
     server = server._replace(prepare=add_partner)
-  ballot = ballot_channel(axis_name, server)
-  return exchange.pool_small_leaves(ballot, axis_name=axis_name)
+  ballot = exchange.two_phase_mean_channel(
+    unless_sizes(BALLOT),
+    axis_name=axis_name,
+    server=server,
+    server_compressor=unless_sizes(_result()),
+  )
+
+  def send(votes, state, key, time):
+    # `sizes` is padded to a chunk per worker. That may cost what the result saves in scales.
+    entries = sum(x.size for x in jax.tree.leaves(votes))
+    is_apart = entries < _BLOCK * (workers**2 + sizes.size)
+    tree = {'sizes': None if is_apart else sizes, 'votes': votes}
+    sent = ballot.send(tree, ballot.init(tree), key, time)
+    if is_apart:
+      on_link = costs.link_bytes('all-reduce', sizes.nbytes, workers)
+      sent = sent._replace(
+        received=sent.received | {'sizes': collectives.mean(sizes, axis_name)},
+        nbytes=sent.nbytes + sizes.nbytes,
+        on_link=(sent.on_link or 0) + on_link,
+      )
+    return sent._replace(
+      own=votes,
+      received=sent.received['votes'],
+      state=sent.received['sizes'],
+      lost=None,
+    )
+
+  channel = exchange.Channel(lambda like: (), send)
+  return exchange.pool_small_leaves(channel, axis_name=axis_name)
+
+
+def _result() -> compressors.Compressor:
+  """Returns the code of -1, 0 and 1 in two bits. It needs no scales, and `sizes` has any NaN."""
+
+  def encode(key, x):
+    return _THREE_LEVELS.encode(key, jnp.sign(x))['levels']
+
+  def decode(levels, like, key):
+    scales = jax.eval_shape(_THREE_LEVELS.encode, key, like)['scales']
+    payload = {'levels': levels, 'scales': jnp.ones_like(scales)}
+    return _THREE_LEVELS.decode(payload, like, key)
+
+  return compressors.Compressor('three levels', encode, decode)
