@@ -2,11 +2,14 @@
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import runtime, transforms
+from jax_dsgd import checkpoint, runtime, transforms
+from tests.laws import sites_test
 from tests.laws.methods_test import METHODS, PARAMS, noisy, trained
+from tests.runtime import wrapped_step_test as steps
 
 ADAMW = optax.adamw(0.01)
 NARROW = {'state_dtype': 'bfloat16'}
@@ -73,3 +76,36 @@ def test_a_dtype_that_would_lose_the_residual_is_refused(dtype):
     ValueError, match=r'error_feedback: state_dtype must be .*bfloat16'
   ):
     METHODS['error_feedback'](ADAMW, state_dtype=dtype)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_states_in_bfloat16_are_sharded_and_resume_exactly(name, tmp_path):
+  period = {'period': 2} if name == 'local_steps' else {}
+  method = METHODS[name](ADAMW, **period, **NARROW)
+  step, *state = steps.wrapped(steps.on_mesh(fsdp=2), method)
+
+  def run(state):
+    for _ in range(3):
+      state = jax.block_until_ready(step(*state, steps.BATCH))[:2]
+    return state
+
+  state = run(state)
+  assert any(
+    x.dtype == jnp.bfloat16 and x.any() for x in jax.tree.leaves(state)
+  )
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    checkpoints.save(3, state)
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    restored = checkpoints.restore(state)
+  jax.tree.map(np.testing.assert_array_equal, run(restored), run(state))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_states_in_bfloat16_give_the_emulated_numbers_across_sites(name):
+  job = sites_test.job_of(METHODS[name](ADAMW, **NARROW))
+  expected, _ = sites_test.emulated(job)
+  params = sites_test.rows_across_sites(job)['params']
+  assert np.linalg.norm(expected - job.params[None]) > 1e-3
+  assert np.linalg.norm(params - expected) <= 1e-3 * np.linalg.norm(expected)

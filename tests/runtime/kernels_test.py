@@ -12,6 +12,7 @@ from jax.experimental.pallas.ops.tpu import splash_attention as splash
 
 from jax_dsgd import runtime, transforms
 from jax_dsgd.runtime._global_jit import kernels
+from tests.laws.methods_test import METHODS
 from tests.runtime.wrapped_step_test import AXIS, SGD, assert_close, step_of
 
 P = jax.P
@@ -100,6 +101,34 @@ def test_a_shard_map_keeps_the_gradient(body, specs, options, around):
     body, mesh=mesh, in_specs=specs, out_specs=specs[0], **options
   )
   assert_same_step(mesh, AROUND[around](layer))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['gossip', 'local_steps'])
+def test_a_shard_map_sees_the_model_of_its_own_worker(name):
+  mesh = runtime.make_mesh(workers=2, fsdp=2)
+  workers = runtime.on_mesh(mesh, AXIS)
+  tx = workers.wrap_optimizer(METHODS[name](SGD))
+
+  def run(layer):
+    def loss(params, batch):
+      return jnp.sin(layer(batch, params['kernel'])).mean()
+
+    step = jax.jit(workers.wrap_step(step_of(tx, loss)))
+    params, state = PARAMS, tx.init(PARAMS)
+    for _ in range(3):
+      params, state, _ = jax.block_until_ready(step(params, state, BATCH))
+    assert np.ptp(state.offsets['kernel'], axis=0).max() > 1e-3
+    return params, state.offsets
+
+  layer = jax.shard_map(
+    attention,
+    mesh=mesh,
+    in_specs=(P(BOTH), P()),
+    out_specs=P(BOTH),
+    check_vma=False,
+  )
+  assert_close(run(layer), run(attention))
 
 
 @pytest.mark.slow

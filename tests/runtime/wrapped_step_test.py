@@ -599,3 +599,15 @@ def test_a_state_has_the_fields_that_it_had_in_0_4_0(
   assert jax.tree.structure(
     step.eval_shape(params, state, BATCH)[1]
   ) == jax.tree.structure(state)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', METHODS)
+def test_the_optimizer_may_close_over_a_traced_learning_rate(name):
+  def run(rate):
+    method = METHODS[name](optax.sgd(rate, momentum=0.9))
+    step, params, state = wrapped(method=method)
+    return step(params, state, BATCH)[:2]
+
+  traced, constant = jax.jit(run)(0.1), run(0.1)
+  assert_close(*((x[0], x[1].offsets) for x in (traced, constant)))

@@ -119,7 +119,7 @@ def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
   """Returns each seed's seconds to the target, from the turns on one link."""
   if not turns or not np.isfinite(calls).all():
     return None
-  if turns[0]['method'] not in _UNEVEN:
+  if len(turns[0]['seconds']) < max(calls):
     return network.seconds_of(calls, turns).tolist()
   elapsed = np.cumsum(np.median([x['seconds'] for x in turns], axis=0))
   return elapsed[calls.astype(int) - 1].tolist()

@@ -40,6 +40,17 @@ def test_both_libraries_are_tuned_and_timed_at_their_best_rate():
     assert record.cell(name, 'Link bytes per step') == 1
 
 
+def test_gossip_is_timed_with_its_refreshes_and_latency_has_its_own_column():
+  rows = complete([])
+  for turn in network.timed(rows, method='Muon, gossip', latency=50):
+    turn['seconds'] = [5, 3, 1, 3] + [1] * (turn['calls'] - 4)
+  record = recipes.table(rows).record()
+  far = record.cell('Muon, gossip', 'Time at 100 Mbit/s and 50 ms')
+  assert far == [18, 19, 20]
+  near = record.cell('Muon, gossip', 'Time at 100 Mbit/s')
+  assert near == pytest.approx([1, 1.1, 1.2])
+
+
 def test_it_resumes_anywhere():
   rows = complete([])
   for count in range(0, len(rows), 7):
