@@ -79,8 +79,8 @@ APPLICATION = {
     'assembly', 'engines', 'training', 'exporting', 'sweeps', 'selfcheck', 'cli', '__main__',
   ],
   'experiments': [
-    'compat', 'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'figures', 'niid',
-    'meta', 'benchmarks', 'papers',
+    'compat', 'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'workloads', 'figures',
+    'niid', 'meta', 'benchmarks', 'papers',
   ],
 }  # fmt: skip
 # What the top `__init__` does not show: the private package, and the parts that

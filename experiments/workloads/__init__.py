@@ -1,0 +1,1 @@
+"""What the five methods cost in steps, with their defaults, on twelve small workloads."""

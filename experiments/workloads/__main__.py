@@ -1,0 +1,43 @@
+"""Runs the five methods on the workloads that have no result yet, and writes the tables.
+
+The same command resumes. Several processes share the workloads between them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+
+from experiments import records, tables
+from experiments.leaderboard import protocol
+from experiments.workloads import board, suite
+from jax_dsgd._internal import checks
+
+_LOCKS = records.ROOT / 'runs' / board.NAME
+_PAGE = records.ROOT / 'docs' / 'workloads.md'
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+  """Runs the command."""
+  parser = argparse.ArgumentParser(
+    prog='python -m experiments.workloads', description=__doc__
+  )
+  parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
+  parser.add_argument('workloads', nargs='*', help='by default all')
+  args = parser.parse_args(argv)
+  try:
+    for name in args.workloads:
+      checks.choice('a workload', name, list(suite.ALL))
+    board.run(args.workloads or list(suite.ALL), args.mnist, _LOCKS)
+  except (ValueError, FileNotFoundError) as error:
+    sys.exit(f'workloads: {error}')
+  except KeyboardInterrupt:
+    sys.exit('workloads: interrupted; the same command resumes')
+  with protocol.writing(_LOCKS):
+    tables.main([str(_PAGE)])
+  print(tables.markdown(records.read(board.NAME)))
+
+
+if __name__ == '__main__':
+  main()

@@ -1,0 +1,136 @@
+"""The stored runs and their tables. Dense runs, which no recipe changes, have their own file."""
+
+from __future__ import annotations
+
+import functools
+import pathlib
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+import jax_dsgd as dsgd
+from experiments import records
+from experiments.leaderboard import protocol
+from experiments.records import Column
+from experiments.workloads import costs, suite, training
+from jax_dsgd.trainer.config.base import METHODS
+
+NAME = 'workloads'
+DENSE = f'{NAME}-dense'
+COMMAND = 'python -m experiments.workloads MNIST'
+# Each method, and its number of workers
+ENTRIES = {name: (getattr(dsgd, name), 8) for name in METHODS}
+ENTRIES['error_feedback, 32 workers'] = (dsgd.error_feedback, 32)
+_WITH_32_WORKERS = ('short', 'lstm', 'regression', 'transformer')
+
+
+def run(
+  names: Sequence[str],
+  mnist: str,
+  locks: pathlib.Path,
+  folder: pathlib.Path = records.FOLDER,
+) -> None:
+  """Does the missing runs of these workloads, but not of one that another process has."""
+  for name in protocol.claimed(names, locks, NAME):
+    workload = suite.ALL[name]
+    task = functools.cache(functools.partial(workload.task, mnist))
+    if name not in _stored(DENSE, folder):
+      train = training.trainer(workload, task(), training.dense)
+      reference = costs.reference(workload, train)
+      with protocol.writing(locks):
+        _save_dense(
+          _stored(DENSE, folder) | {name: reference._asdict()}, folder
+        )
+
+    reference = references(folder)[name]
+    for entry, (method, workers) in ENTRIES.items():
+      key = f'{entry}; {name}'
+      is_wanted = workers == 8 or name in _WITH_32_WORKERS
+      if key in _stored(NAME, folder) or not is_wanted:
+        continue
+      train = training.trainer(workload, task(), method, workers)
+      runs = [
+        train(reference.learning_rate, workload.steps, x) for x in costs.SEEDS
+      ]
+      row = {'losses': [x.loss for x in runs], 'link_bytes': runs[0].link_bytes}
+      print(f'{key}: {reference.cost(row["losses"]):.2f}', flush=True)
+      with protocol.writing(locks):
+        _save(_stored(NAME, folder) | {key: row}, folder)
+
+
+def references(
+  folder: pathlib.Path = records.FOLDER,
+) -> dict[str, costs.Reference]:
+  """Returns the dense runs that are stored, in the order of the suite."""
+  stored = _stored(DENSE, folder)
+  return {x: costs.Reference(**stored[x]) for x in suite.ALL if x in stored}
+
+
+def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
+  if name not in records.names(folder):
+    return {}
+  return dict(records.read(name, folder).data)
+
+
+def _save_dense(data: dict[str, Any], folder: pathlib.Path) -> None:
+  rows = []
+  for name, workload in suite.ALL.items():
+    if name in data:
+      reference = costs.Reference(**data[name])
+      half, whole = (reference.losses[costs.LENGTHS.index(x)] for x in (0.5, 1))
+      size = workload.steps, workload.batch_size, reference.learning_rate
+      rows.append([name, workload.about, *size, whole, half])
+  columns = [
+    *map(
+      Column,
+      ('Workload', 'Model and optimizer', 'Steps', 'Batch', 'Learning rate'),
+    ),
+    Column('Test loss', '', '.3g'),
+    Column('In half the steps', '', '.3g'),
+  ]
+  _write(DENSE, folder, 'Dense training.', columns, rows, data)
+
+
+def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
+  dense = references(folder)
+
+  def cost(entry, name):
+    run = data.get(f'{entry}; {name}')
+    return run and dense[name].cost([float(x) for x in run['losses']])
+
+  def summary(title, names, statistic):
+    found = ([x for y in names if (x := cost(entry, y))] for entry in ENTRIES)
+    return [title, *(statistic(x) if x else None for x in found)]
+
+  rows = []
+  for kind, names in (('tuning', suite.TUNING), ('test', suite.TEST)):
+    rows += [[x, *(cost(entry, x) for entry in ENTRIES)] for x in names]
+    rows.append(summary(f'**median, {kind} set**', names, np.median))
+    rows.append(summary(f'**worst, {kind} set**', names, max))
+  columns = [Column('Workload'), *(Column(x, '', '.2f') for x in ENTRIES)]
+  note = (
+    f'The cost in steps. {1 / min(costs.LENGTHS):g} stands for that or more.'
+  )
+  _write(NAME, folder, note, columns, rows, data)
+
+
+def _write(
+  name: str,
+  folder: pathlib.Path,
+  note: str,
+  columns: Sequence[Column],
+  rows: Sequence[Sequence[Any]],
+  data: dict[str, Any],
+) -> None:
+  records.write(
+    name,
+    folder=folder,
+    command=COMMAND,
+    kind='measured',
+    seeds=costs.SEEDS,
+    note=note,
+    columns=columns,
+    rows=rows,
+    data=dict(sorted(data.items())),
+  )

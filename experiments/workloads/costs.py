@@ -1,0 +1,76 @@
+"""The cost of a method: its steps, over those in which tuned dense training reaches its loss."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from experiments.leaderboard import tuning
+from experiments.workloads.suite import Workload
+from experiments.workloads.training import Result
+
+SEEDS = (1, 2, 3)
+TUNING_SEEDS = (0, 100)  # The second confirms the best learning rate.
+LENGTHS = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)  # of dense runs, over a method's
+_OWN = LENGTHS.index(1)
+
+
+class Reference(NamedTuple):
+  """Dense training of a workload.
+
+  Attributes:
+    learning_rates: the tuned one of each length.
+    losses: the final ones, [lengths, seeds].
+    link_bytes: of a run as long as a method's.
+  """
+
+  learning_rates: Sequence[float]
+  losses: Sequence[Sequence[float]]
+  link_bytes: int
+
+  @property
+  def learning_rate(self) -> float:
+    """The one that the methods take."""
+    return self.learning_rates[_OWN]
+
+  @property
+  def least_progress(self) -> float:
+    """The least fall of the loss per doubling around a method's length, in standard errors."""
+    losses = np.log(self.losses)[_OWN - 2 :]
+    errors = losses.std(1, ddof=1) / math.sqrt(losses.shape[1])
+    return float(
+      np.min(-np.diff(losses.mean(1)) / np.hypot(errors[1:], errors[:-1]))
+    )
+
+  def cost(self, losses: Sequence[float]) -> float:
+    """Returns the cost of a method's losses, interpolated in logarithms, from 0.5 to 16.
+
+    >>> dense = Reference([], [[1 / x] for x in LENGTHS], 0)
+    >>> [round(dense.cost([x]), 2) for x in (1.0, 1.5, math.inf)]
+    [1.0, 1.5, 16.0]
+    """
+    curve = np.minimum.accumulate(np.log(self.losses).mean(1))
+    loss = np.log(losses).mean()
+    return float(np.exp(-np.interp(-loss, -curve, np.log(LENGTHS))))
+
+
+def reference(
+  workload: Workload, run: Callable[[float, int, int], Result]
+) -> Reference:
+  """Tunes dense training at each length, with the whole schedule in that length."""
+  values = {'learning_rate': workload.start}
+  rates, results = [], []
+  for length in LENGTHS:
+    steps = round(length * workload.steps)
+    trials = []
+    while trial := tuning.next_values(values, trials, len(TUNING_SEEDS)):
+      seed = TUNING_SEEDS[len(tuning.losses_of(trial, trials))]
+      trials.append((trial, run(trial['learning_rate'], steps, seed).loss))
+    values = tuning.best(trials)
+    rates.append(values['learning_rate'])
+    results.append([run(rates[-1], steps, seed) for seed in SEEDS])
+  losses = [[x.loss for x in runs] for runs in results]
+  return Reference(rates, losses, results[_OWN][0].link_bytes)

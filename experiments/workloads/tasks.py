@@ -1,0 +1,148 @@
+"""Models with their data and loss. MNIST is read from a folder; the rest is shipped or drawn."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from experiments.workloads import models
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.trainer import models as shipped
+from jax_dsgd.trainer.data import datasets
+
+Examples = tuple[np.ndarray, np.ndarray]  # inputs and targets
+_TEST_SIZE = 8192
+_cross_entropy = optax.softmax_cross_entropy_with_integer_labels
+
+
+class Task(NamedTuple):
+  """What a workload trains.
+
+  Attributes:
+    init: key -> params.
+    loss: `(params, inputs, targets) ->` the mean loss.
+    train: the examples from which batches are drawn with replacement.
+    test: those of the reported loss.
+  """
+
+  init: Callable[[jax.Array], PyTree]
+  loss: Callable[..., jax.Array]
+  train: Examples
+  test: Examples
+
+
+def _task(
+  model: nn.Module, loss: Callable[..., Any], train: Examples, test: Examples
+) -> Task:
+  return Task(
+    init=lambda key: model.init(key, train[0][:2]),
+    loss=lambda params, x, y: loss(model.apply(params, x), y).mean(),
+    train=train,
+    test=test,
+  )
+
+
+def _held_out(inputs: np.ndarray, targets: np.ndarray) -> list[Examples]:
+  parts = slice(-_TEST_SIZE), slice(-_TEST_SIZE, None)
+  return [(inputs[x], targets[x]) for x in parts]
+
+
+@functools.cache
+def _images(folder: str) -> list[Examples]:
+  """Returns MNIST at 12 x 12 pixels, standardized."""
+  data = datasets.mnist(directory=folder)
+  train, test = (
+    x[:, 2:26, 2:26].reshape(-1, 12, 2, 12, 2, 1).mean((2, 4))
+    for x in (data.inputs, data.test_inputs)
+  )
+  mean, deviation = train.mean(), train.std()
+  return [
+    ((train - mean) / deviation, data.targets),
+    ((test - mean) / deviation, data.test_targets),
+  ]
+
+
+def _text(data: datasets.Dataset) -> list[Examples]:
+  count = _TEST_SIZE * 4 // data.test_targets[0].size
+  chosen = np.linspace(0, len(data.test_inputs) - 1, count).astype(int)
+  test = data.test_inputs[chosen], data.test_targets[chosen]
+  return [(data.inputs, data.targets), test]
+
+
+def classifier(model: nn.Module, mnist: str) -> Task:
+  """Classifies digits."""
+  return _task(model, _cross_entropy, *_images(mnist))
+
+
+def autoencoder(mnist: str) -> Task:
+  """Reconstructs digits from 16 numbers."""
+  pairs = [(x, x.reshape(len(x), -1)) for x, _ in _images(mnist)]
+  return _task(
+    models.Mlp([64, 16, 64, 144], nn.silu), optax.squared_error, *pairs
+  )
+
+
+def lstm(_: str) -> Task:
+  """Predicts characters of Shakespeare."""
+  data = datasets.shakespeare(sequence_length=8)
+  return _task(models.Lstm(data.outputs), _cross_entropy, *_text(data))
+
+
+def ngram(_: str) -> Task:
+  """Predicts a character of Shakespeare from the six before it."""
+  data = datasets.shakespeare(sequence_length=6, next_only=True, roles=100)
+  return _task(models.Ngram(data.outputs), _cross_entropy, *_text(data))
+
+
+def transformer(_: str) -> Task:
+  """Predicts characters of Shakespeare."""
+  data = datasets.shakespeare(sequence_length=16)
+  model = shipped.transformer(data, width=32, heads=1)
+
+  def loss(params, x, y):
+    return _cross_entropy(model.apply(params, x), y).mean()
+
+  return Task(model.init, loss, *_text(data))
+
+
+def recommender(_: str) -> Task:
+  """Predicts clicks of rank 4. Users and items have Zipf's frequencies."""
+  rng, rows = np.random.default_rng(0), 2048
+  weights = 1 / np.arange(10, rows + 10)
+  pairs = rng.choice(rows, (500_000, 2), p=weights / weights.sum())
+  user, item = (rng.normal(size=(rows, 4))[ids] for ids in pairs.T)
+  logits = user[:, 0] + item[:, 0] + np.sum(user[:, 1:] * item[:, 1:], -1)
+  clicks = (logits > rng.logistic(size=len(pairs))).astype(np.float32)
+  return _task(
+    models.Recommender(rows),
+    optax.sigmoid_binary_cross_entropy,
+    *_held_out(pairs.astype(np.int32), clicks),
+  )
+
+
+def smooth_function(_: str) -> Task:
+  """Fits a function of two variables, without noise."""
+  x = np.random.default_rng(0).uniform(-2, 2, (100_000, 2)).astype(np.float32)
+  y = (
+    np.sin(1.5 * x[:, :1]) * np.cos(2 * x[:, 1:]) + x.prod(1, keepdims=True) / 4
+  )
+  model = models.Mlp([64, 64, 1], jnp.tanh)
+  return _task(model, optax.squared_error, *_held_out(x, y))
+
+
+def least_squares(_: str) -> Task:
+  """Fits a linear map with little noise. The inputs' spectrum is a power law."""
+  rng = np.random.default_rng(0)
+  rotation, _ = np.linalg.qr(rng.normal(size=(256, 256)))
+  x = rng.normal(size=(50_000, 256)) / np.arange(1, 257) @ rotation
+  y = x @ rng.normal(size=(256, 16))
+  y[:-_TEST_SIZE] += 0.05 * rng.normal(size=y[:-_TEST_SIZE].shape)
+  examples = _held_out(x.astype(np.float32), y.astype(np.float32))
+  return _task(models.Mlp([16]), optax.squared_error, *examples)

@@ -1,0 +1,80 @@
+"""Trains a workload with one method, on emulated workers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import numpy as np
+import optax
+
+import jax_dsgd as dsgd
+from experiments.workloads.suite import Workload
+from experiments.workloads.tasks import Task
+
+# `(optimizer, *, axis_name) -> transform`
+Method = Callable[..., optax.GradientTransformation]
+_AXIS = 'workers'
+
+
+class Result(NamedTuple):
+  """The test loss of the workers' mean model, and the most bytes on a worker's link."""
+
+  loss: float
+  link_bytes: int
+
+
+def dense(
+  optimizer: optax.GradientTransformation, *, axis_name: str
+) -> optax.GradientTransformation:
+  """Averages the gradients in float32, before the optimizer."""
+  return optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
+
+
+def trainer(
+  workload: Workload, task: Task, method: Method, workers: int = 8
+) -> Callable[[float, int, int], Result]:
+  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program.
+
+  The seed draws the model and the global batches. A run that diverges has an infinite loss.
+  """
+  emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
+  examples = jax.device_put((task.train, task.test))
+
+  @jax.jit
+  def program(learning_rate, steps, seed, train, test):
+    def schedule(step):
+      return learning_rate * workload.shape((step + 0.5) / steps)
+
+    optimizer = workload.optimizer(schedule)
+    if method is dsgd.sign_momentum and not workload.has_momentum:
+      optimizer = optax.chain(optimizer, optax.ema(0.9))
+    tx = method(optimizer, axis_name=_AXIS)
+    model_key, batch_key = jax.random.split(jax.random.key(seed))
+
+    @emulated.spmd
+    def update(params, state, batch):
+      grads = jax.grad(task.loss)(params, *batch)
+      updates, state = tx.update(grads, state, params)
+      return optax.apply_updates(params, updates), state
+
+    def step(i, rows):
+      key = jax.random.fold_in(batch_key, i)
+      chosen = jax.random.randint(key, [workload.batch_size], 0, len(train[0]))
+      return update(*rows, emulated.split([x[chosen] for x in train]))
+
+    params = emulated.replicate(task.init(model_key))
+    rows = params, emulated.init(tx, params)
+    params, state = jax.lax.fori_loop(0, steps, step, rows)
+    return task.loss(dsgd.runtime.average(params), *test), state
+
+  def run(learning_rate, steps, seed):
+    loss, state = program(float(learning_rate), steps, seed, *examples)
+    return Result(
+      loss=float(loss) if math.isfinite(loss) else math.inf,
+      link_bytes=int(np.max(dsgd.ledger.bytes_on_link(state))),
+    )
+
+  return run

@@ -1,0 +1,68 @@
+"""The suite of workloads: its measure, its stored dense runs, and its command."""
+
+import math
+
+import numpy as np
+import pytest
+
+from experiments import records
+from experiments.workloads import board, costs, suite, training
+
+WORKLOAD = suite.TUNING['regression']
+
+
+def scripted(factor):
+  """The loss is factor / steps at the best learning rate, which is larger in shorter runs."""
+
+  def run(learning_rate, steps, seed):
+    best = WORKLOAD.start * (4 if steps < WORKLOAD.steps else 1)
+    miss = 1 + abs(math.log2(learning_rate / best))
+    return training.Result(factor * miss * (1 + seed / 1000) / steps, 100)
+
+  return run
+
+
+def test_dense_is_tuned_at_each_length_and_the_methods_are_not(
+  tmp_path, monkeypatch
+):
+  calls = []
+
+  def trainer(workload, task, method, workers=8):
+    calls.append(method)
+    return scripted(1 if method is training.dense else workers / 4)
+
+  monkeypatch.setattr(training, 'trainer', trainer)
+  for _ in range(2):  # The second finds all runs.
+    board.run(['regression'], '', tmp_path, tmp_path)
+  assert len(calls) == 1 + len(board.ENTRIES)
+  table = records.read(board.NAME, tmp_path)
+  assert table.cell('regression', 'gossip') == pytest.approx(2, rel=1e-3)
+  worst = table.cell('**worst, tuning set**', 'error_feedback, 32 workers')
+  assert worst == pytest.approx(8, rel=1e-3)
+  assert table.cell('**worst, test set**', 'gossip') is None
+
+
+def test_a_seed_that_diverges_gives_the_highest_cost():
+  reference = costs.reference(WORKLOAD, scripted(1))
+  assert reference.cost([1e-9, 1e-9, math.inf]) == pytest.approx(16)
+
+
+def test_no_dense_curve_is_flat_and_a_third_is_held_out():
+  references = board.references()
+  assert list(references) == list(suite.ALL)
+  assert 3 * len(suite.TEST) == len(suite.ALL)
+  assert {k for k, x in references.items() if x.least_progress < 2} == set()
+
+
+@pytest.mark.slow
+def test_dense_training_does_not_depend_on_the_workers_and_is_what_is_stored():
+  workload, stored = (
+    suite.ALL['least_squares'],
+    board.references()['least_squares'],
+  )
+  task = workload.task('')
+  steps = round(costs.LENGTHS[0] * workload.steps)
+  for workers in (1, 8):
+    run = training.trainer(workload, task, training.dense, workers)
+    losses = [run(stored.learning_rates[0], steps, x).loss for x in costs.SEEDS]
+    np.testing.assert_allclose(losses, stored.losses[0], rtol=1e-3)
