@@ -52,8 +52,8 @@ METHODS = {
 }
 # Mbit/s, and milliseconds per round trip. A latency cannot be removed, so it comes last.
 LINKS = ((1000, 0), (100, 0), (10, 0), (100, 50))
-# The calls of these methods differ in length, so their turns are whole runs.
-_UNEVEN = ('Muon, gossip', 'Muon, local steps of 32')
+# The calls of these methods differ in length. A turn is a round of so many, or a whole run.
+_UNEVEN = {'Muon, local steps of 32': 4, 'Muon, gossip': None}
 
 
 def calls_to_target(run: Run) -> float:
@@ -98,11 +98,9 @@ def missing_runs(
   for rate, latency in LINKS:
     on_link = [case | {'latency': latency} for case in cases]
     for run in network.missing_turns(rows, on_link, [rate]):
-      calls = _calls(rows, run['library'], run['method'])
-      if run['method'] in _UNEVEN and np.isfinite(calls).all():
-        yield run | {'calls': int(max(calls))}
-      else:
-        yield run | {'calls': network.CALLS[rate]}
+      calls = _UNEVEN.get(run['method'], network.CALLS[rate])
+      whole = _calls(rows, run['library'], run['method']).max()
+      yield run | {'calls': calls or int(min(whole, network.MOST_CALLS))}
 
 
 def _runs(rows: Sequence[Run], library: str, method: str) -> list[Run]:
@@ -116,12 +114,16 @@ def _calls(rows: Sequence[Run], library: str, method: str) -> np.ndarray:
 
 
 def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
-  """Returns each seed's seconds to the target, from the turns on one link."""
+  """Returns each seed's seconds to the target, from the fastest turn on one link.
+
+  Other users of a machine can only slow a turn down.
+  """
   if not turns or not np.isfinite(calls).all():
     return None
-  if len(turns[0]['seconds']) < max(calls):
-    return network.seconds_of(calls, turns).tolist()
-  elapsed = np.cumsum(np.median([x['seconds'] for x in turns], axis=0))
+  fastest = min(turns, key=lambda x: sum(x['seconds']))
+  if fastest['method'] not in _UNEVEN:
+    return network.seconds_of(calls, [fastest]).tolist()
+  elapsed = np.cumsum(np.resize(fastest['seconds'], int(max(calls))))
   return elapsed[calls.astype(int) - 1].tolist()
 
 
