@@ -95,18 +95,26 @@ def with_rows(task: str, method: str) -> Program:
 def wrapped(task: str, method: str) -> Program:
   """Returns a step of one global `jit` with Muon, wrapped as in the README."""
   experiment = build_run(task, 'all-reduce', seed=0)
-  workers, problem = experiment.workers, experiment.task
+  workers, model = experiment.workers, experiment.task.model
+  assert model is not None
 
   def tx_at(learning_rate):
     return workers.wrap_optimizer(
       tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
     )
 
+  # A plain mean, as in PyTorch. The task's loss would all-reduce its count of real targets.
+  def loss(params, inputs, targets):
+    logits = model.apply(params, inputs)
+    return optax.softmax_cross_entropy_with_integer_labels(
+      logits, targets
+    ).mean()
+
   tx = tx_at(1.0)  # for what does not depend on the learning rate
 
   @jax.jit
   def init(key):
-    params = problem.init(key)
+    params = experiment.task.init(key)
     return params, tx.init(params)
 
   @functools.partial(jax.jit, donate_argnums=0)
@@ -116,7 +124,7 @@ def wrapped(task: str, method: str) -> Program:
 
     @workers.wrap_step(batch='batch')
     def step(params, opt_state, batch):
-      grads = problem.gradient(params, batch, {}, jax.random.key(_KEY))
+      grads = jax.grad(loss)(params, *batch)
       updates, opt_state = tx.update(grads, opt_state, params)
       return optax.apply_updates(params, updates), opt_state
 
@@ -131,10 +139,10 @@ def wrapped(task: str, method: str) -> Program:
     place = functools.partial(jax.make_array_from_process_local_data, sharding)
     return steps(state, jax.tree.map(place, batches), learning_rate)
 
-  def model(state):
+  def mean_model(state):
     return jax.tree.map(lambda x: x.addressable_data(0), tx.mean_model(*state))
 
-  return Program(init, advance, model)
+  return Program(init, advance, mean_model)
 
 
 @functools.cache
