@@ -125,15 +125,25 @@ def test_the_advice_is_that_of_the_boards():
 
 
 def test_the_speedups_over_ddp_are_those_of_the_result():
-  slow, fast = 'Time at 10 Mbit/s', 'Time at 1,000 Mbit/s'
-  dense, low_rank = (
-    ratios('network_recipes', slow, f'DDP Muon, {x}', ['Muon, local_steps'])[0]
-    for x in ('all-reduce', 'PowerSGD')
-  )
-  assert f'{dense:.2g} times sooner, and {low_rank:.2g} times sooner' in TEXT
   names = [row[0] for row in records.read('network_recipes').rows]
-  tie = max(ratios('network_recipes', fast, 'DDP Muon, all-reduce', names))
-  assert tie < 1.1
+
+  def speedup(link, ddp='DDP', ours='Muon'):
+    theirs, own = (
+      min(
+        mean('network_recipes', x, f'Time at {link}')
+        for x in names
+        if x.startswith(side)
+      )
+      for side in (ddp, ours)
+    )
+    return theirs / own
+
+  dense, best = (
+    speedup('10 Mbit/s', x, 'Muon, local_steps')
+    for x in ('DDP Muon, all-reduce', 'DDP')
+  )
+  assert f'{dense:.2g} times sooner, and {best:.2g} times sooner' in TEXT
+  assert max(map(speedup, ('1,000 Mbit/s', '100 Mbit/s and 50 ms'))) < 1.1
 
 
 def test_the_savings_at_other_sizes_are_those_of_the_results():
