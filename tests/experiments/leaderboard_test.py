@@ -17,7 +17,6 @@ from experiments.leaderboard import (
   boards,
   entry,
   figure,
-  messages,
   networks,
   protocol,
   ranking,
@@ -26,6 +25,7 @@ from experiments.leaderboard import (
   training,
   tuning,
 )
+from experiments.leaderboard.messages import of_update
 from jax_dsgd import ledger, planning, runtime, servers, transforms
 from jax_dsgd.trainer.config import base
 
@@ -149,7 +149,7 @@ def test_the_clock_takes_the_round_trips_that_gloo_takes_on_four_hosts(
   tx = ENTRIES[name].method(four, 0.01)
   params = [jnp.ones((64, 128)), jnp.ones((128, 64))]
   traced = ENTRIES[name]._replace(
-    collectives=messages.of_update(tx, params, four.axis_name, 4)
+    collectives=of_update(tx, params, four.axis_name, 4)
   )
   idle, far = (
     networks.seconds(traced, four, networks.Network(x, math.inf), 0, 0)[-1]
