@@ -65,7 +65,7 @@ def _after(first: Any, optimizer: Optimizer) -> Optimizer:
 
 
 def _sgd_beside_adam(rate: optax.Schedule) -> optax.GradientTransformation:
-  parts = {
+  parts: dict[Any, optax.GradientTransformation] = {
     'kernel': _sgd(rate),
     'bias': optax.adam(lambda step: 0.02 * jnp.asarray(rate(step))),
   }

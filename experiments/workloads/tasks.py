@@ -140,7 +140,7 @@ def smooth_function(_: str) -> Task:
 def least_squares(_: str) -> Task:
   """Fits a linear map with little noise. The inputs' spectrum is a power law."""
   rng = np.random.default_rng(0)
-  rotation, _ = np.linalg.qr(rng.normal(size=(256, 256)))
+  rotation = np.linalg.qr(rng.normal(size=(256, 256))).Q
   x = rng.normal(size=(50_000, 256)) / np.arange(1, 257) @ rotation
   y = x @ rng.normal(size=(256, 16))
   y[:-_TEST_SIZE] += 0.05 * rng.normal(size=y[:-_TEST_SIZE].shape)

@@ -96,7 +96,8 @@ def wrapped(task: str, method: str) -> Program:
   """Returns a step of one global `jit` with Muon, wrapped as in the README."""
   experiment = build_run(task, 'all-reduce', seed=0)
   workers, model = experiment.workers, experiment.task.model
-  assert model is not None
+  mesh = workers.mesh
+  assert model is not None and mesh is not None
 
   def tx_at(learning_rate):
     return workers.wrap_optimizer(
@@ -133,9 +134,7 @@ def wrapped(task: str, method: str) -> Program:
     )[0]
 
   def advance(state, batches, learning_rate):
-    sharding = NamedSharding(
-      workers.mesh, PartitionSpec(None, workers.axis_name)
-    )
+    sharding = NamedSharding(mesh, PartitionSpec(None, workers.axis_name))
     place = functools.partial(jax.make_array_from_process_local_data, sharding)
     return steps(state, jax.tree.map(place, batches), learning_rate)
 
