@@ -19,7 +19,7 @@ import torchft
 from torch.nn import functional
 from torchft import coordination, local_sgd
 
-from experiments.benchmarks.slow_links import muon_torch, network_torch
+from experiments.benchmarks.slow_links import network_torch
 
 _LIGHTHOUSE_PORT = 29510
 
@@ -60,14 +60,14 @@ def main(
     hostname=addresses[host],
     init_sync=False,
   )
-  inner = muon_torch.Muon(model, 0.001)
+  inner = network_torch.Muon(model, 0.001)
   outer = torch.optim.SGD(model.parameters(), 0.9, momentum=0.8, nesterov=True)
   length, _ = model.get('positions').shape
   # Its hooks go on the optimizer that steps last.
   with local_sgd.DiLoCo(
     manager,
     [model],
-    inner.adamw,
+    inner.optimizers[-1],
     outer,
     period,
     pin_memory=False,

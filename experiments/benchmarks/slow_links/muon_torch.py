@@ -40,7 +40,7 @@ class Muon:
     self._momenta = {
       shape: torch.zeros(len(x), *shape) for shape, x in self._batches.items()
     }
-    self.adamw = adamw(others, learning_rate)
+    self.optimizers = (adamw(others, learning_rate),)
     self.param_groups = [{'params': list(model.parameters())}]
 
   def zero_grad(self, set_to_none: bool = True) -> None:
@@ -49,7 +49,7 @@ class Muon:
 
   @torch.no_grad()
   def step(self) -> None:
-    """Updates the parameters. `adamw` steps last, so that its hooks see all of them."""
+    """Updates the parameters. AdamW steps last, so that its hooks see all of them."""
     for shape, params in self._batches.items():
       grads = torch.stack([_wide(x.grad) for x in params])
       momentum = self._momenta[shape].lerp_(grads, 1 - _MOMENTUM)
@@ -57,7 +57,7 @@ class Muon:
       size = 0.2 * math.sqrt(max(shape)) * self._learning_rate
       for x, step in zip(params, steps, strict=True):
         _wide(x).sub_(step, alpha=size)
-    self.adamw.step()
+    self.optimizers[-1].step()
 
 
 def _wide(x: torch.Tensor) -> torch.Tensor:

@@ -41,7 +41,6 @@ def build_run(
 
 # The methods that have run in this process: a first run compiles.
 _WARM: set[tuple[str, str]] = set()
-_KEY = 0  # of dropout, which the models do not have
 
 
 class Program(NamedTuple):
@@ -60,27 +59,51 @@ class Program(NamedTuple):
 
 
 @functools.cache
-def with_rows(task: str, method: str) -> Program:
-  """Returns the step of one worker, under `shard_map`, with the optimizer of the task."""
+def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
+  """Returns the functions of a method, which are compiled once for all seeds and speeds.
+
+  Returns:
+    `init(key) -> rows`, the parameters and states of all workers;
+    `advance(rows, batches, learning_rate=None) -> rows` after PERIOD steps, which
+    donates the rows; and `test_loss(params)` of one model.
+  """
   experiment = build_run(task, method, seed=0)
-  workers, problem, tx = experiment.workers, experiment.task, experiment.tx
+  workers = experiment.workers
+  problem = experiment.task
+  key = jax.random.key(0)  # of dropout, which the models do not have
 
   @jax.jit
   def init(key):
     params = workers.replicate(problem.init(key))
-    return params, workers.init(tx, params)
+    return params, workers.init(experiment.tx, params)
 
-  def step(rows, batch):
-    params, state = rows
-    gradients, grad_fn = transforms.gradients_of(
-      lambda x: problem.gradient(x, batch, {}, jax.random.key(_KEY)), params
-    )
-    updates, state = tx.update(gradients, state, params, grad_fn=grad_fn)
-    return (optax.apply_updates(params, updates), state), None
+  def tx_at(learning_rate):
+    if learning_rate is None:
+      return experiment.tx
+    return tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
 
-  steps = jax.jit(
-    workers.spmd(lambda *x: jax.lax.scan(step, *x)[0]), donate_argnums=0
-  )
+  @functools.partial(jax.jit, donate_argnums=0)
+  def advance(rows, batches, learning_rate=None):
+    def step(rows, batch):
+      params, state = rows
+      gradients, grad_fn = transforms.gradients_of(
+        lambda x: problem.gradient(x, batch, {}, key), params
+      )
+      updates, state = tx_at(learning_rate).update(
+        gradients, state, params, grad_fn=grad_fn
+      )
+      return (optax.apply_updates(params, updates), state), None
+
+    return workers.spmd(lambda *x: jax.lax.scan(step, *x)[0])(rows, batches)
+
+  return init, advance, _test_loss(task)
+
+
+@functools.cache
+def with_rows(task: str, method: str) -> Program:
+  """Returns the step of one worker, under `shard_map`, with the optimizer of the task."""
+  init, steps, _ = compiled(task, method)
+  workers = build_run(task, method, seed=0).workers
 
   def advance(rows, batches, _):
     return steps(rows, workers.place_local(tuple(x[None] for x in batches)))

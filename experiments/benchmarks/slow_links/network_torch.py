@@ -31,7 +31,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn import functional
 
 from experiments.benchmarks import hosts
-from experiments.benchmarks.slow_links import muon_torch
+from experiments.benchmarks.slow_links.muon_torch import Muon, adamw
 
 PERIOD = 8
 # The methods that have run in this process: a first run takes longer.
@@ -93,9 +93,9 @@ class Model(nn.Module):
 def _optimizer(model: Model, name: str, learning_rate: float | None) -> Any:
   """Returns 'Muon' or 'AdamW', or without a learning rate the optimizer of the task."""
   if learning_rate is not None and name == 'Muon':
-    return muon_torch.Muon(model, learning_rate)
+    return Muon(model, learning_rate)
   if learning_rate is not None:
-    return muon_torch.adamw(model.parameters(), learning_rate)
+    return adamw(model.parameters(), learning_rate)
   if 'positions' in model.names:
     return torch.optim.Adam(model.parameters(), lr=2e-3)
   return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
