@@ -141,8 +141,8 @@ class Board:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
     links = networks.NETWORKS[network]
     entry = self.entries[name]
-    if not entry.collectives:
-      entry = entry._replace(collectives=progress.runs[0].get('collectives'))
+    if traced := progress.runs[0].get('collectives'):
+      entry = entry._replace(collectives=tuple(traced))
     return np.array(
       [
         networks.seconds(entry, self.task, links, run['link_bytes'], seed)

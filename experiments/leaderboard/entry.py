@@ -33,8 +33,8 @@ class Entry(NamedTuple):
     method: `(task, **hyperparameters) -> transform or parameter server`.
     family: one of `FAMILIES`.
     start: the hyperparameters at which tuning starts, all positive.
-    collectives: those of one exchange, which decide its latency; by default those of
-      the traced update.
+    collectives: those of one exchange, for stored runs that lack those of the traced
+      update.
     exchanges: per round; None for one in every step.
     overlap: the local steps that run while an exchange is in flight.
     tuned: whether hyperparameters are searched; otherwise they stay at `start`, but an
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
   method: Callable[..., Any]
   family: str
   start: Mapping[str, float]
-  collectives: tuple[str, ...] = ()
+  collectives: tuple[str, ...] = ('all-reduce',)
   exchanges: float | None = None
   overlap: int = 0
   tuned: bool = True

@@ -44,8 +44,7 @@ def seconds(
   durations = _step_seconds(task.workers, task.steps, seed)
   compute = durations.reshape(task.workers, exchanges, -1).sum(2).max(0)
 
-  collectives = entry.collectives or ('all-reduce',)
-  latency = sum(_latency(x, task.workers, network) for x in collectives)
+  latency = sum(_latency(x, task.workers, network) for x in entry.collectives)
   transfer = latency + link_bytes / exchanges / network.bandwidth
   exposed = max(transfer - entry.overlap * STEP.mean, 0)
   return np.cumsum((compute + exposed).reshape(task.evaluations, -1).sum(1))

@@ -10,6 +10,7 @@ from experiments.leaderboard.task import Task
 FAMILY = 'local steps'
 START = {'learning_rate': 0.016}
 TUNED = False
+COLLECTIVES = ('all-to-all', 'all-gather')
 EXCHANGES = 3
 
 

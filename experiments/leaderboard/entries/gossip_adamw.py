@@ -9,6 +9,7 @@ from jax_dsgd import algorithms, compressors, topologies
 
 FAMILY = 'gossip'
 START = {'learning_rate': 0.016}
+COLLECTIVES = ('send',)
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

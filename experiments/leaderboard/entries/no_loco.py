@@ -9,6 +9,7 @@ from jax_dsgd import algorithms, topologies
 
 FAMILY = 'gossip'
 START = {'learning_rate': 0.008, 'outer_rate': 0.7}
+COLLECTIVES = ('send',)
 EXCHANGES = 1
 
 

@@ -9,6 +9,7 @@ from jax_dsgd import algorithms, memories
 
 FAMILY = 'error feedback'
 START = {'learning_rate': 0.032}
+COLLECTIVES = ('all-to-all', 'all-gather')
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

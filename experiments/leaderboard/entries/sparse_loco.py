@@ -9,6 +9,7 @@ from jax_dsgd import algorithms
 
 FAMILY = 'local steps'
 START = {'learning_rate': 0.008, 'outer_rate': 1.0}
+COLLECTIVES = ('all-gather',)
 EXCHANGES = 1
 
 

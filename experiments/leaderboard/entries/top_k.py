@@ -9,6 +9,7 @@ from jax_dsgd import compressors, memories, transforms
 
 FAMILY = 'compression'
 START = {'learning_rate': 0.004}
+COLLECTIVES = ('all-gather',)
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:
