@@ -12,10 +12,8 @@ from jax_dsgd.trainer.config.base import METHODS
 # that import them.
 _RECIPES = ('top_k', 'signs', 'vote', 'gossip')
 RETIRED = (
-  'demo',
   'local_adamw',
   'muloco',
-  'muloco_signs',
   'no_loco',
   'signum',
   'sparse_loco',
