@@ -136,7 +136,8 @@ class Method:
     gain = np.minimum(4, (r + (1 - r) / self.workers) ** (-1 / 3))
     signs = self.sign(self.flat(u)[:, self.sample])
     opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
-    self.disagreement = 0.98 * self.disagreement + 0.02 * opposite
+    weight = max(0.02, 1 / self.optimizer.t)
+    self.disagreement = (1 - weight) * self.disagreement + weight * opposite
     return each(lambda u: (gain * u.T).T, u)
 
   def sign(self, x, size=None):
@@ -156,8 +157,8 @@ class Method:
 
 class ErrorFeedback(Method):
   def exchange(self, u):
-    """p = u + 0.3 e;   c = (pi / 2) mean|p| sign(p);   e <- e + u - c"""
-    p = each(lambda u, e: u + 0.3 * e, u, self.e)
+    """p = u + e / 2;   c = s(p) sign(p);   e <- e + u - c"""
+    p = each(lambda u, e: u + e / 2, u, self.e)
 
     # Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`.
     W = self.workers
@@ -172,7 +173,8 @@ class ErrorFeedback(Method):
     )  # [sender, owner, entries]
 
     def signs(x):
-      return np.pi / 2 * np.abs(x).mean(-1, keepdims=True) * self.sign(x)
+      mean, square = (y.mean(-1, keepdims=True) for y in (np.abs(x), x**2))
+      return np.minimum(square / mean, 2 * mean) * self.sign(x)
 
     # An owner averages its own part uncompressed, and keeps the error of the way back.
     owned = np.arange(W), np.arange(W)
@@ -189,8 +191,12 @@ class ErrorFeedback(Method):
 class Compression(Method):
   dual_gain = 0.003
 
+  def exchanged(self, u, grads):
+    self.e = each(lambda e: 0.99**3 * e if e[0].size >= 4096 else e, self.e)
+    return super().exchanged(u, grads)
+
   def exchange(self, u):
-    """c = top_k(u + e);   e <- u + e - c"""
+    """p = u + k e;   c = top_k(p);   e <- p - c"""
     p = each(np.add, u, self.e)
     c = each(
       lambda p: self.top_k(p) if p[0].size >= 4096 else self.scaled_sign(p), p
@@ -219,7 +225,8 @@ class SignMomentum(Method):
 
     def result(u):
       own_rms = np.sqrt(leaf_mean(u**2))
-      has_opinion = self.sign(np.abs(u) - 0.1 * own_rms, rms(u)) > 0
+      share = 0.1 + 0.9 * ((np.arange(W) + time) % W + 0.5) / W
+      has_opinion = self.sign(np.abs(u) - (share * own_rms.T).T, rms(u)) > 0
       votes = np.where(has_opinion.T, np.sign(u).T, coins[:W]).T
       v = np.sign(
         votes.sum(0) + coins[W:].sum()
@@ -254,24 +261,30 @@ class Gossip(Method):
 
 
 class LocalSteps(ErrorFeedback):
-  # By whether it is Muon, and by period: r, b, and the factor of g, to more digits
+  # By whether it is Muon, and by period: a, r, and the factor of g, to more digits
   TABLE = {
-    (True, 8): (1, 1 - 1 / 1.85, 1),
-    (True, 36): (0.7402143, 0.5998841, 0.6368485),
-    (False, 8): (0.4, 0.75, 1),
-    (False, 36): (0.4, 0.75, 0.6368485),
+    (True, 2): (1.85, 1.85 ** (2 / 3), 1),
+    (True, 8): (1.85, 1, 1),
+    (True, 36): (1.85, 0.7402143, 0.6368485),
+    (False, 2): (1.6, 1.6 ** (2 / 3) * 0.4 ** (1 / 3), 1),
+    (False, 8): (1.6, 0.4, 1),
+    (False, 36): (1.6, 0.4, 0.6368485),
   }
 
   def __init__(self, x, is_muon, non_iid=False, period=8):
     super().__init__(x, is_muon, non_iid)
     self.period = period
-    self.dual_gain = {8: 0.12, 36: 0.05}[period]
+    self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
 
   def step(self, grads):
     is_muon = self.optimizer.is_muon
-    r, b, factor = self.TABLE[is_muon, self.period]
-    a = r / (1 - b)
+    a, r, factor = self.TABLE[is_muon, self.period]
+    if not is_muon:
+      rounds = self.optimizer.t // self.period
+      a = 1 + (a - 1) * min(max(rounds / 64, rounds * self.period / 512), 1)
+      r = min(r, a)
+    b = 1 - r / a
     gain = factor * min(self.workers ** (1 / 3), a)
 
     # y <- y + (g u + d) / a

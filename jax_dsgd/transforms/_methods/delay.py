@@ -61,7 +61,7 @@ def one_step_late(
     _, exchange = method.unpack(state.exchange)
 
     # Programs load their weights after `init`.
-    is_first = stages.owned(exchange).exchange.count == 0
+    is_first = stages.count(exchange) == 0
     start = collectives.assume_equal(leaves.at_least_float32(floats))
     anchor = leaves.select(is_first, start, state.anchor)
 
@@ -107,7 +107,7 @@ def _advance(
   anchor, stored = carry
   agreement, exchange = method.unpack(stored)
   steps, signs = method.with_gain(step.steps, found, agreement)
-  agreement = method.compared(agreement, signs, None)
+  agreement = method.compared(agreement, signs, None, stages.count(exchange))
   decay, rest, exchange = method.shared_decay(
     step.decay, found, exchange, params
   )

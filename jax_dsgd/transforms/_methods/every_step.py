@@ -8,7 +8,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.probes import with_decay
 from jax_dsgd.transforms._gradients.decay import if_active
-from jax_dsgd.transforms._methods import step_size
+from jax_dsgd.transforms._methods import stages, step_size
 from jax_dsgd.transforms._methods.stages import Method
 
 
@@ -43,11 +43,11 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
       extra = extra | {'header': signs.payload}
 
     # Exchange the steps, and add the decay.
-    can_overlap = not traced.joins_leaves()
+    can_overlap, count = not traced.joins_leaves(), stages.count(exchange)
     steps, exchange, header = method.send(
       steps, guesses, exchange, params, sizes, extra, can_overlap=can_overlap
     )
-    agreement = method.compared(agreement, signs, header)
+    agreement = method.compared(agreement, signs, header, count)
     updates = leaves.merge(with_decay(steps, decay), step.updates)
     return updates, (step.state, method.pack(agreement, exchange))
 

@@ -125,10 +125,15 @@ def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
 
 
 @functools.cache  # Leaves share the traces of one compressor.
-def _whole_signs(scale: float) -> compressors.Compressor:
-  return compressors.scaled_sign(
-    magnitude=lambda x: scale * compressors.mean_magnitude(x)
-  )
+def _whole_signs(largest_scale: float) -> compressors.Compressor:
+  """Returns signs of flat vectors whose projection on the vector is the vector itself."""
+
+  def magnitude(x):
+    mean = compressors.mean_magnitude(x)
+    whole = jnp.mean(x**2) / jnp.where(mean > 0, mean, 1)
+    return jnp.minimum(whole, largest_scale * mean)
+
+  return compressors.scaled_sign(magnitude=magnitude)
 
 
 _few_bits = functools.cache(compressors.scaled_blocks)

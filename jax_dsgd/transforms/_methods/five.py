@@ -33,11 +33,12 @@ def compression(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
-      c_w = top_k(g u_w + e_w);   e_w <- g u_w + e_w - c_w;   x <- x + mean_w c_w + d
+      p_w = g u_w + k e_w;   c_w = top_k(p_w);   e_w <- p_w - c_w;   x <- x + mean_w c_w + d
 
   Here u_w is the step of worker w's optimizer, d its weight decay, and g the gain that
   `error_feedback` describes. The entries are sent in 4 bits each, and leaves of fewer
-  than 4,096 entries as signs. Use it with few workers, where it sends least.
+  than 4,096 entries as signs. Normalized steps would wind up the residual of the larger leaves,
+  so there k = (1 - fraction)^3; elsewhere k = 1. Use it with few workers, where it sends least.
 
   Every worker receives all payloads, so link bytes grow with W - 1. Once that would cost
   more than an all-reduce of all entries in 4 bits (from about 50 workers on, by default),
@@ -49,8 +50,8 @@ def compression(
     fraction: the share of the entries that is sent.
     non_iid: whether the workers' data differ; see `error_feedback`.
     gain: see `error_feedback`.
-    compressor: your own, for all leaves and any number of workers. With `non_iid`, also set
-      `fraction` to the share of the entries that it sends.
+    compressor: your own, for all leaves and any number of workers; then k = 1. With `non_iid`,
+      also set `fraction` to the share of the entries that it sends.
     state_dtype: see `error_feedback`.
 
   Returns:
@@ -88,6 +89,7 @@ def compression(
       non_iid,
       dual_gain,
       state_dtype=state_dtype,
+      sparse_decay=1.0 if compressor else (1 - fraction) ** constants.fading,
     )
   )
 
@@ -104,8 +106,8 @@ def error_feedback(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
-      p_w = g u_w + 0.3 e_w;   c_w = (pi / 2) mean|p_w| sign(p_w);   e_w <- e_w + g u_w - c_w
-      x <- x + mean_w c_w + d
+      p_w = g u_w + e_w / 2;   c_w = s(p_w) sign(p_w);   e_w <- e_w + g u_w - c_w
+      x <- x + mean_w c_w + d;   s(p) = min(mean(p^2) / mean|p|, 2 mean|p|)
 
   Here u_w is the step of worker w's optimizer, and d its weight decay. Each worker averages
   one chunk, and sends it to all in the same way. Start with this method.
@@ -185,9 +187,11 @@ def sign_momentum(
   Here u_w is the step of worker w's optimizer, and d its weight decay. The root mean squares
   are those of a leaf, over all workers, or of a layer if the layers of a leaf have their own
   learning rates. Where the optimizer does not normalize, as in SGD, rms(u) is that of the mean
-  step. A worker abstains where its step is below a tenth of its own root mean square. Use it
-  where memory is short, since it keeps no residual. On non-IID data the majority overrules a
-  minority, which no dual variable corrects: use `error_feedback` there.
+  step. In step t, worker w abstains where its step is below 0.1 + 0.9 (k + 0.5) / W times its
+  own root mean square, with k = (w + t) mod W. So a longer step gets more votes.
+
+  Use it where memory is short, since it keeps no residual. On non-IID data the majority overrules
+  a minority, which no dual variable corrects: use `error_feedback` there.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -306,19 +310,23 @@ def local_steps(
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
-      every step       y_w <- y_w + (g u_w + d_w) / a,   a = r / (1 - b)
-      end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
+      every step       y_w <- y_w + (g u_w + d_w) / a
+      end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m),   b = 1 - r / a
 
   Here u_w is the step of worker w's optimizer, and d_w its weight decay. C sends the signs of
   `error_feedback`. In Muon's matrices its residual decays by 0.7 per round. Every round starts
   from x. The gain g is W^(1/3), at most a, and 1 for SGD. The rest follows from the period:
 
-      optimizer   period       r      b      factor of g
-      Muon        up to 8      1      0.46   1
-                  36 or more   0.74   0.6    0.64
-      others      up to 8      0.4    0.75   1
-                  36 or more   0.4    0.75   0.64
+      optimizer   period       a      r      factor of g
+      Muon        1            1.85   1.85   1
+                  8            1.85   1      1
+                  36 or more   1.85   0.74   0.64
+      others      1            1.6    1.6    1
+                  8            1.6    0.4    1
+                  36 or more   1.6    0.4    0.64
 
+  Between these periods, r and the factor are powers of the period. Except with Muon, a rises
+  linearly from 1 during 64 rounds or 512 steps, whichever ends first, and r is at most a.
   Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient and after your
   clipping. Use this method on the slowest networks, and preferably around Muon.
 

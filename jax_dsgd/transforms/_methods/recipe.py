@@ -1,11 +1,10 @@
-"""The constants of the five methods. Most were chosen on the leaderboard's GPT."""
+"""The constants of the five methods. They were chosen on the leaderboard and the workloads."""
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
 import dataclasses
-import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -32,15 +31,18 @@ class Recipe:
   # In steps. A momentum forgets its noise within a window.
   drift_window: int = 96
 
-  # Signs. With this multiple of the mean magnitude they pass a Gaussian vector whole.
-  sign_scale: float = math.pi / 2
+  # Signs. Up to this multiple of the mean magnitude, their error is shorter than the vector.
+  sign_scale: float = 2.0
   # Such signs delay nothing, so the residual holds only noise. A release of 1 diverges.
-  release: float = 0.3
+  release: float = 0.5
 
   # Top-k. Smaller leaves are biases and scales, of which 1 % would be one entry.
   sparse_from: int = leaves.SPARSE_FROM
   # The positions take 10 bits, so fewer bits per value would save little.
   sparse_bits: int = 4
+  # While an entry waits, a normalized step keeps pushing it. Its residual fades this many
+  # times faster than it is sent.
+  fading: float = 3.0
 
   # The vote. Below this share of a leaf's step, a momentum only echoes an old gradient.
   abstain_below: float = 0.1
@@ -59,7 +61,8 @@ class Recipe:
   # By period. In long rounds it gathers more noise than it removes bias.
   round_dual_gains: tuple[tuple[int, float], ...] = ((8, 0.12), (36, 0.05))
 
-  # Local steps. The settings are measured at these periods, and constant beyond them.
+  # Local steps. The settings are measured at these periods, and constant beyond the
+  # long one. Below the short one, the outer momentum vanishes.
   short_period: int = 8
   long_period: int = 36
   # Workers drift further apart in a longer round, so its steps are shorter.
@@ -67,6 +70,8 @@ class Recipe:
   # With Muon's outer settings, AdamW overshoots in the first rounds and does not recover.
   outer_learning_rate: float = 0.4
   outer_momentum: float = 0.75
+  # In short rounds. At first the workers' steps agree, and a gain would overshoot.
+  outer_warmup: int = 64
   # What Muon's outer optimizer multiplies by over time, near W^(1/3) for eight workers
   muon_outer_gain: float = 1.85
   # In a longer round, more of Muon's outer step comes from momentum.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
+import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jax_dsgd import collectives
@@ -30,8 +31,8 @@ class Settings(NamedTuple):
   """The outer optimizer, and the length of local steps."""
 
   outer: optax.GradientTransformation
-  outer_gain: float = 1.0  # a, by which it multiplies over time
-  gain: float = 1.0  # g, of normalized steps
+  outer_gain: Any = 1.0  # a, by which it multiplies over time
+  gain: Any = 1.0  # g, of normalized steps
 
 
 class SlowMomentumState(NamedTuple):
@@ -62,24 +63,25 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
         SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats)),
         inner,
       )
-    settings = _settings(method, outer, is_muon, workers=1)
+    settings = functools.partial(_settings, method, outer, is_muon, 1)
     return _rounds(method, settings, (None, inner), method.send).init(params)
 
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
     workers = collectives.worker_count(method.axis_name)
-    settings = _settings(method, outer, is_muon, workers)
+    settings = functools.partial(_settings, method, outer, is_muon, workers)
     if 'cut' not in extra:  # Then a server holds the anchor.
       state = _with_changes(state, params, method.recipe)
 
     # Correct the gradient, run the optimizer, and apply the gain and the decay.
     grads, sizes = method.correct(updates, state.outer[1], params, extra)
     found, step, inner = _step(method, grads, state.inner, params, extra)
-    steps = step_size.with_gain(step.steps, found, settings.gain)
+    _, outer_gain, gain = settings(state.round)
+    steps = step_size.with_gain(step.steps, found, gain)
     steps = probes.with_decay(steps, step.decay)
-    shorter = optax.tree.scale(
-      1 / settings.outer_gain, guesses.trained(steps, found)
+    shorter = jax.tree.map(
+      lambda u: (u / outer_gain).astype(u.dtype), guesses.trained(steps, found)
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
@@ -102,9 +104,9 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
 
 
 def _settings(
-  method: stages.Method, outer: Outer, is_muon: bool, workers: int
+  method: stages.Method, outer: Outer, is_muon: bool, workers: int, done: Any
 ) -> Settings:
-  """Returns the settings for an optimizer and a period; see `Recipe` for their reasons."""
+  """Returns the settings after `done` rounds; see `Recipe` for their reasons."""
   if not isinstance(outer, str):
     return Settings(outer)
   sgd = functools.partial(
@@ -113,18 +115,23 @@ def _settings(
   if workers == 1:
     return Settings(sgd(1.0, 0.0))
   recipe = method.recipe
-  period = float(
-    np.clip(method.period, recipe.short_period, recipe.long_period)
-  )
-  shortness = recipe.short_period / period
-  rate, momentum = recipe.outer_learning_rate, recipe.outer_momentum
+  short = min(method.period, recipe.short_period)
+  shortness = short / min(method.period, recipe.long_period)
+  rate = recipe.outer_learning_rate
+  outer_gain = rate / (1 - recipe.outer_momentum)
   if is_muon:
     rate = shortness**recipe.muon_rate_exponent
-    momentum = 1 - rate / recipe.muon_outer_gain
-  outer_gain = rate / (1 - momentum)
-  gain = min(workers**recipe.gain_exponent, outer_gain)
+    outer_gain = recipe.muon_outer_gain
+  rate = outer_gain * (rate / outer_gain) ** math.log(
+    short, recipe.short_period
+  )
+  if not is_muon:
+    warmup = recipe.outer_warmup * short / method.period
+    outer_gain = 1 + (outer_gain - 1) * jnp.minimum(done / warmup, 1)
+    rate = jnp.minimum(rate, outer_gain)
+  gain = jnp.minimum(workers**recipe.gain_exponent, outer_gain)
   return Settings(
-    outer=sgd(rate, momentum),
+    outer=sgd(rate, 1 - rate / outer_gain),
     outer_gain=outer_gain,
     gain=shortness**recipe.damping_exponent * gain,
   )
@@ -132,7 +139,7 @@ def _settings(
 
 def _rounds(
   method: stages.Method,
-  settings: Settings,
+  settings: Callable[[Any], Settings],
   result: tuple[PyTree, Any],
   send: Any,
 ) -> Transform:
@@ -140,8 +147,17 @@ def _rounds(
   local = Transform(lambda params: result[1], lambda *args, **extra: result)
   negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
   exchange = Transform(method.init_exchange, send)
-  outer = optax.chain(negate, exchange, negate, settings.outer)
-  outer = skip_empty(outer, axis_name=method.axis_name)
+
+  def after(done):
+    return optax.chain(negate, exchange, negate, settings(done).outer)
+
+  # A server runs this part alone, so it counts the rounds in its own state.
+  def update(updates, state, params=None, **extra):
+    return after(stages.count(state[1])).update(updates, state, params, **extra)
+
+  outer = skip_empty(
+    Transform(after(0).init, update), axis_name=method.axis_name
+  )
   return local_steps(local, outer, method.period)
 
 

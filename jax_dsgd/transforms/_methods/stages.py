@@ -47,6 +47,7 @@ class Method:
     dual_gain: its step size.
     period: the steps per exchange.
     state_dtype: the user's.
+    sparse_decay: per step, of the residual of large leaves with normalized steps.
   """
 
   name: str
@@ -59,6 +60,7 @@ class Method:
   dual_gain: float = 0.0
   period: int = 1
   state_dtype: Any = None
+  sparse_decay: float = 1.0
 
   def __post_init__(self):
     checks.transform(f'{self.name}: optimizer', self.optimizer)
@@ -127,10 +129,12 @@ class Method:
     signs = step_size.sampled_signs(steps, found, self.axis_name, self.recipe)
     return step_size.with_gain(steps, found, gain), signs
 
-  def compared(self, state: Any, signs: Any, received: PyTree) -> Any:
+  def compared(
+    self, state: Any, signs: Any, received: PyTree, step: jax.Array
+  ) -> Any:
     """Returns the next state of stage 3."""
     return step_size.compared(
-      state, signs, received, self.axis_name, self.recipe
+      state, signs, received, step, self.axis_name, self.recipe
     )
 
   def send(
@@ -154,6 +158,8 @@ class Method:
       return steps, state, None
     if self.state_dtype is not None:
       state = _with_residual_in(jnp.float32, state)
+    if self.sparse_decay < 1:
+      state = map_residual(self._faded, found, state)
     old = owned(state)
     memory = old.exchange.memory
     if memory:
@@ -189,6 +195,10 @@ class Method:
       state = measured
     state = _with_residual_in(self.state_dtype, with_owned(state, new))
     return leaves.merge(result, steps), state, header
+
+  def _faded(self, guess: probes.Guess, residual: jax.Array) -> jax.Array:
+    fades = guess.is_normalized and residual.size >= self.recipe.sparse_from
+    return self.sparse_decay * residual if fades else residual
 
   def shared_decay(
     self, decay: PyTree, found: PyTree, state: Nested, params: PyTree
@@ -238,6 +248,11 @@ class Method:
 def owned(state: Nested) -> OwnedState:
   """Returns the state of the exchange itself."""
   return _drift(state).exchange
+
+
+def count(state: Nested) -> jax.Array:
+  """Returns the number of exchanges so far."""
+  return owned(state).exchange.count
 
 
 def with_owned(state: Nested, new: OwnedState) -> Nested:

@@ -90,10 +90,14 @@ def compared(
   state: AgreementState,
   signs: Signs | None,
   received: PyTree,
+  step: jax.Array,
   axis_name: str,
   recipe: Recipe,
 ) -> AgreementState:
-  """Compares signs where both workers move. It sends them itself, unless they were `received`."""
+  """Compares signs where both workers move. It sends them itself, unless they were `received`.
+
+  The moving average starts as a plain mean, so `step`, from 0, corrects its bias.
+  """
   if signs is None:
     return state
   workers = collectives.worker_count(axis_name)
@@ -105,7 +109,8 @@ def compared(
   products = signs.own * other
   count = jnp.sum(products != 0)
   change = jnp.sum(products < 0) / jnp.maximum(count, 1) - state.disagreement
-  change = jnp.where(count > 0, (1 - recipe.disagreement_decay) * change, 0)
+  weight = jnp.maximum(1 - recipe.disagreement_decay, 1 / (step + 1.0))
+  change = jnp.where(count > 0, weight * change, 0)
   message = ('collective-permute', ledger.payload_bytes(signs.payload), workers)
   return AgreementState(
     disagreement=state.disagreement + change.astype(jnp.float32),

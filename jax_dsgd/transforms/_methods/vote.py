@@ -72,10 +72,14 @@ def _send(
   norms = {i: jnp.sum(x**2) for i, x in sketches.items()}
   own, unravel = flatten_util.ravel_pytree((own_squares, sketches, norms))
 
-  # A worker abstains on tiny steps, such as what a momentum leaves of an old gradient.
-  blank = abstention(time, collectives.worker_index(axis_name))
+  # The workers take turns at thresholds of abstention, so a longer step gets more votes.
+  worker = collectives.worker_index(axis_name)
+  workers = collectives.worker_count(axis_name)
+  turn = ((worker + time) % workers + 0.5) / workers
+  threshold = recipe.abstain_below + (1 - recipe.abstain_below) * turn
+  blank = abstention(time, worker)
   votes = [
-    jnp.where(x**2 > recipe.abstain_below**2 * square, jnp.sign(x), blank)
+    jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
   ]
   sent = _even_ballot(own, time, axis_name).send(votes, state, key, time)
