@@ -192,7 +192,8 @@ class Compression(Method):
   dual_gain = 0.003
 
   def exchanged(self, u, grads):
-    self.e = each(lambda e: 0.99**3 * e if e[0].size >= 4096 else e, self.e)
+    if not self.optimizer.is_muon:
+      self.e = self.e | {'kernel': 0.99**3 * self.e['kernel']}
     return super().exchanged(u, grads)
 
   def exchange(self, u):

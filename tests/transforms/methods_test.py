@@ -27,6 +27,7 @@ VARIANTS = {
   'local_steps': ('local_steps', {}, 8),
   'local_steps+non_iid': ('local_steps', {'non_iid': True}, 4),
   'local_steps+period': ('local_steps', {'period': 36}, 4),
+  'local_steps+short': ('local_steps', {'period': 2}, 4),
 }
 
 

@@ -14,6 +14,7 @@ from jax_dsgd.transforms._methods import (
   recipe,
   rounds,
   vote,
+  windup,
 )
 from jax_dsgd.transforms._methods.delay import one_step_late
 from jax_dsgd.transforms._methods.every_step import in_every_step
@@ -38,7 +39,8 @@ def compression(
   Here u_w is the step of worker w's optimizer, d its weight decay, and g the gain that
   `error_feedback` describes. The entries are sent in 4 bits each, and leaves of fewer
   than 4,096 entries as signs. Normalized steps would wind up the residual of the larger leaves,
-  so there k = (1 - fraction)^3; elsewhere k = 1. Use it with few workers, where it sends least.
+  so there k = (1 - fraction)^3, except with Muon; elsewhere k = 1. Use it with two to four
+  workers, where it sends least.
 
   Every worker receives all payloads, so link bytes grow with W - 1. Once that would cost
   more than an all-reduce of all entries in 4 bits (from about 50 workers on, by default),
@@ -89,7 +91,7 @@ def compression(
       non_iid,
       dual_gain,
       state_dtype=state_dtype,
-      sparse_decay=1.0 if compressor else (1 - fraction) ** constants.fading,
+      forget=None if compressor else windup.fading(fraction, constants),
     )
   )
 
@@ -115,7 +117,8 @@ def error_feedback(
   Adam and Muon normalize each worker's noisy gradient, so the mean of their steps is shorter
   than the dense step. The gain g makes up for that. It is 1 if the workers' steps agree, and
   W^(1/3), at most 4, if they are independent. For SGD it is 1. Frozen leaves are not sent.
-  `transforms.describe_optimizer` lists how each leaf is taken.
+  `transforms.describe_optimizer` lists how each leaf is taken. Where steps are not normalized,
+  an entry of e_w is first set to 0 if e_w u_w < -50 mean(u_w^2), since it has overshot.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -169,6 +172,7 @@ def error_feedback(
     non_iid,
     constants.dual_gain,
     state_dtype=state_dtype,
+    forget=windup.until_reversal(constants),
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -310,8 +314,8 @@ def local_steps(
 ) -> optax.GradientTransformationExtraArgs:
   """Trains each worker alone, and averages the pseudo-gradients once per round in one bit.
 
-      every step       y_w <- y_w + (g u_w + d_w) / a
-      end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m),   b = 1 - r / a
+      every step       y_w <- y_w + (g u_w + d_w) / a,   a = r / (1 - b)
+      end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
 
   Here u_w is the step of worker w's optimizer, and d_w its weight decay. C sends the signs of
   `error_feedback`. In Muon's matrices its residual decays by 0.7 per round. Every round starts
@@ -383,5 +387,6 @@ def local_steps(
     dual_gain,
     period,
     state_dtype,
+    windup.until_reversal(constants),
   )
   return rounds.in_rounds(method, outer)

@@ -35,6 +35,8 @@ class Recipe:
   sign_scale: float = 2.0
   # Such signs delay nothing, so the residual holds only noise. A release of 1 diverges.
   release: float = 0.5
+  # In mean squared steps. A lower limit also drops noise, which biases SGD on non-IID data.
+  reversal: float = 50.0
 
   # Top-k. Smaller leaves are biases and scales, of which 1 % would be one entry.
   sparse_from: int = leaves.SPARSE_FROM

@@ -24,7 +24,7 @@ from jax_dsgd._internal import checks, leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import drift, guesses, step_size
+from jax_dsgd.transforms._methods import drift, guesses, step_size, windup
 from jax_dsgd.transforms._methods.exchanges import OwnedState
 from jax_dsgd.transforms._methods.recipe import Recipe
 
@@ -47,7 +47,7 @@ class Method:
     dual_gain: its step size.
     period: the steps per exchange.
     state_dtype: the user's.
-    sparse_decay: per step, of the residual of large leaves with normalized steps.
+    forget: is applied to the residual before each exchange.
   """
 
   name: str
@@ -60,7 +60,7 @@ class Method:
   dual_gain: float = 0.0
   period: int = 1
   state_dtype: Any = None
-  sparse_decay: float = 1.0
+  forget: windup.Rule | None = None
 
   def __post_init__(self):
     checks.transform(f'{self.name}: optimizer', self.optimizer)
@@ -158,8 +158,9 @@ class Method:
       return steps, state, None
     if self.state_dtype is not None:
       state = _with_residual_in(jnp.float32, state)
-    if self.sparse_decay < 1:
-      state = map_residual(self._faded, found, state)
+    if self.forget:
+      floats = leaves.pruned(steps, found)
+      state = map_residual(self.forget, found, state, floats)
     old = owned(state)
     memory = old.exchange.memory
     if memory:
@@ -195,10 +196,6 @@ class Method:
       state = measured
     state = _with_residual_in(self.state_dtype, with_owned(state, new))
     return leaves.merge(result, steps), state, header
-
-  def _faded(self, guess: probes.Guess, residual: jax.Array) -> jax.Array:
-    fades = guess.is_normalized and residual.size >= self.recipe.sparse_from
-    return self.sparse_decay * residual if fades else residual
 
   def shared_decay(
     self, decay: PyTree, found: PyTree, state: Nested, params: PyTree
@@ -264,15 +261,15 @@ def with_owned(state: Nested, new: OwnedState) -> Nested:
 
 
 def map_residual(
-  function: Callable[..., Any], tree: PyTree, state: Nested
+  function: Callable[..., Any], tree: PyTree, state: Nested, *more: PyTree
 ) -> Nested:
-  """Replaces each leaf e of the residual, if there is one, by `function(leaf of tree, e)`."""
+  """Replaces each leaf e of the residual, if there is one, by `function(leaves of trees, e)`."""
   old = owned(state)
   memory = old.exchange.memory
   if not memory:
     return state
   memory = memory._replace(
-    residual=jax.tree.map(function, tree, memory.residual)
+    residual=jax.tree.map(function, tree, *more, memory.residual)
   )
   return with_owned(
     state, old._replace(exchange=old.exchange._replace(memory=memory))

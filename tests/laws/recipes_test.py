@@ -1,0 +1,87 @@
+"""What the recipes of the five methods guard against, each on a small problem."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from tests.laws.methods_test import METHODS, dense, noisy, trained
+from tests.laws.optimizers_test import exact
+
+pytestmark = pytest.mark.slow
+TARGET = np.random.default_rng(0).normal(size=(64, 64)).astype(np.float32)
+START = jnp.zeros_like(TARGET)
+
+
+def noise(params, worker, step):
+  return noisy(jnp.ones_like(params), worker, step)
+
+
+def towards_target(params, worker, step):
+  return params - TARGET + 0.1 * noise(params, worker, step)
+
+
+def distance(params):
+  return float(np.sqrt(np.mean((np.asarray(params) - TARGET) ** 2)))
+
+
+def test_a_model_does_not_drift_away_at_a_learning_rate_of_zero():
+  sgd = optax.sgd(lambda step: jnp.where(step < 200, 0.05, 0.0))
+  tx = METHODS['error_feedback'](sgd)
+  stopped, later = (
+    distance(trained(tx, towards_target, START, 8, x)[0]) for x in (200, 600)
+  )
+  assert later < 1.1 * stopped < 0.03
+
+
+def test_signs_do_not_lengthen_a_step_on_which_all_workers_agree():
+  tx = METHODS['error_feedback'](optax.adam(0.1))
+  params, _ = trained(tx, lambda x, *_: x - 1 - TARGET**2, START, 8, 1)
+  np.testing.assert_allclose(params, 0.1, rtol=1e-4)
+
+
+def test_the_gain_is_measured_after_a_few_steps():
+  tx = METHODS['error_feedback'](optax.adam(0.1))
+  _, state = trained(tx, noise, START, 8, 5)
+  found = optax.tree.get(state, 'disagreement')
+  np.testing.assert_allclose(found, 0.5, atol=0.1)
+
+
+def test_rounds_of_one_step_are_dense_sgd():
+  sgd = optax.sgd(0.05, momentum=0.9)
+  found, expected = (
+    trained(x, towards_target, START, 8, 100)[0]
+    for x in (exact('local_steps', sgd, period=1), dense(sgd))
+  )
+  np.testing.assert_allclose(found, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+  ('name', 'options'), [('error_feedback', {}), ('local_steps', {'period': 2})]
+)
+def test_signs_converge_around_a_momentum_that_oscillates(name, options):
+  curvature = np.arange(1, 65, dtype=np.float32)[None] ** -0.5
+
+  def gradient(params, worker, step):
+    return curvature * towards_target(params, worker, step)
+
+  sgd = optax.sgd(0.1, momentum=0.9)
+  found, expected = (
+    distance(trained(x, gradient, START, 8, 400)[0])
+    for x in (METHODS[name](sgd, **options), dense(sgd))
+  )
+  assert found < 2 * expected
+
+
+@pytest.mark.parametrize(
+  ('gain', 'kept'), [(1.0, 1.0), ('normalized', 0.99**3)]
+)
+def test_the_residual_of_top_k_fades_only_under_normalized_steps(gain, kept):
+  sgd = optax.sgd(lambda step: jnp.where(step == 0, 1.0, 0.0))
+  tx = METHODS['compression'](sgd, gain=gain)
+  _, state = trained(tx, lambda x, *_: x - TARGET, START, 2, 2)
+  waiting = np.abs(TARGET) < 1
+  residual = optax.tree.get(state, 'residual')[0]
+  np.testing.assert_allclose(
+    residual[waiting], kept * TARGET[waiting], rtol=1e-5
+  )
