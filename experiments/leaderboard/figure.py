@@ -38,6 +38,14 @@ _HEADLINE = {
   'muon_local_steps': 'local steps',
   'muon_local_steps_36': 'local steps, period 36',
 }
+# The panel of bytes labels the best entries of ours beside their published rivals.
+_RIVALS = ('dion', 'demo', 'muloco_signs', 'sparse_loco_muon')
+_OURS = (
+  'muon',
+  'muon_error_feedback',
+  'muon_local_steps',
+  'muon_local_steps_36',
+)
 # By entry: x [points], and the test losses [seeds, points]
 Curves = Mapping[str, tuple[np.ndarray, np.ndarray]]
 
@@ -54,11 +62,11 @@ def draw(board: board_lib.Board) -> Figure:
   canvas = Figure(figsize=(11, 8), layout='constrained', dpi=100)
   by_bytes, *by_time = panels = canvas.subplots(2, 2, sharey=True).ravel()
 
-  best = {name: name for name in list(finished)[:_BEST]}
-  _draw_curves(by_bytes, board, _against_bytes(finished), best)
+  best = [x for x in finished if x in _OURS + _RIVALS] or list(finished)[:_BEST]
+  _draw_curves(by_bytes, board, _against_bytes(finished), {x: x for x in best})
   _set_bytes(by_bytes)
   by_bytes.set_title('any network')
-  by_bytes.legend(title='lowest final loss', **_LEGEND)
+  by_bytes.legend(title='by final loss', **_LEGEND)
 
   for axes, (network, link) in zip(
     by_time, networks.NETWORKS.items(), strict=True
@@ -102,6 +110,11 @@ def headline(board: board_lib.Board) -> Figure:
   return canvas
 
 
+def color_of(family: str) -> str:
+  """Returns the color of one of `entry.FAMILIES`."""
+  return _COLORS[family]
+
+
 def _against_bytes(finished: Mapping[str, board_lib.Progress]) -> Curves:
   curves = {}
   for name, progress in finished.items():
@@ -130,8 +143,8 @@ def _draw_curves(
   colors = []
   for name, label in labels.items():
     x, losses = curves[name]
-    color = _COLORS[board.entries[name].family]
-    dashes = ('-', '--', ':')[colors.count(color) % 3]
+    color = color_of(board.entries[name].family)
+    dashes = ('-', '--', ':', '-.')[colors.count(color) % 4]
     colors.append(color)
     axes.plot(x, losses.mean(0), color=color, ls=dashes, label=label)
     final = losses[:, -1]

@@ -1,4 +1,4 @@
-"""Runs the five methods on the workloads that have no result yet, and writes the tables.
+"""Runs the five methods on the workloads that have no result yet, and writes tables and figure.
 
 The same command resumes. Several processes share the workloads between them.
 """
@@ -11,11 +11,12 @@ from collections.abc import Sequence
 
 from experiments import records, tables
 from experiments.leaderboard import protocol
-from experiments.workloads import board, suite
+from experiments.workloads import board, figure, suite
 from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / board.NAME
 _PAGE = records.ROOT / 'docs' / 'workloads.md'
+_FIGURE = records.ROOT / 'docs' / '_static' / 'workloads.png'
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -36,6 +37,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     sys.exit('workloads: interrupted; the same command resumes')
   with protocol.writing(_LOCKS):
     tables.main([str(_PAGE)])
+    figure.draw().savefig(_FIGURE)
   print(tables.markdown(records.read(board.NAME)))
 
 

@@ -21,6 +21,10 @@ DENSE = f'{NAME}-dense'
 COMMAND = 'python -m experiments.workloads MNIST'
 # Each method, and its number of workers
 ENTRIES = {name: (getattr(dsgd, name), 8) for name in METHODS}
+ENTRIES['local_steps, period 2'] = (
+  functools.partial(dsgd.local_steps, period=2),
+  8,
+)
 ENTRIES['error_feedback, 32 workers'] = (dsgd.error_feedback, 32)
 _WITH_32_WORKERS = ('short', 'lstm', 'regression', 'transformer')
 
@@ -67,6 +71,27 @@ def references(
   return {x: costs.Reference(**stored[x]) for x in suite.ALL if x in stored}
 
 
+def points(
+  folder: pathlib.Path = records.FOLDER,
+) -> dict[str, dict[str, tuple[float, float]]]:
+  """Returns each stored run's saving of bytes and its cost, by entry and workload."""
+  return _points(_stored(NAME, folder), folder)
+
+
+def _points(
+  data: dict[str, Any], folder: pathlib.Path
+) -> dict[str, dict[str, tuple[float, float]]]:
+  result = {entry: {} for entry in ENTRIES}
+  for name, dense in references(folder).items():
+    for entry, (_, workers) in ENTRIES.items():
+      if run := data.get(f'{entry}; {name}'):
+        # An all-reduce puts 2 (W - 1) / W times the model on a link. Dense ran with eight.
+        dense_bytes = dense.link_bytes * (1 - 1 / workers) / (1 - 1 / 8)
+        cost = dense.cost([float(x) for x in run['losses']])
+        result[entry][name] = dense_bytes / run['link_bytes'], cost
+  return result
+
+
 def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
   if name not in records.names(folder):
     return {}
@@ -93,21 +118,24 @@ def _save_dense(data: dict[str, Any], folder: pathlib.Path) -> None:
 
 
 def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
-  dense = references(folder)
+  found = _points(data, folder)
 
-  def cost(entry, name):
-    run = data.get(f'{entry}; {name}')
-    return run and dense[name].cost([float(x) for x in run['losses']])
-
-  def summary(title, names, statistic):
-    found = ([x for y in names if (x := cost(entry, y))] for entry in ENTRIES)
-    return [title, *(statistic(x) if x else None for x in found)]
+  def row(title, names, statistic, part=1):
+    values = ([x[y][part] for y in names if y in x] for x in found.values())
+    return [title, *(statistic(x) if x else None for x in values)]
 
   rows = []
   for kind, names in (('tuning', suite.TUNING), ('test', suite.TEST)):
-    rows += [[x, *(cost(entry, x) for entry in ENTRIES)] for x in names]
-    rows.append(summary(f'**median, {kind} set**', names, np.median))
-    rows.append(summary(f'**worst, {kind} set**', names, max))
+    rows += [row(x, [x], max) for x in names]
+    rows.append(row(f'**median, {kind} set**', names, np.median))
+    rows.append(row(f'**worst, {kind} set**', names, max))
+  rows.append(row('**median**', suite.ALL, np.median))
+  rows.append(row('**worst**', suite.ALL, max))
+  rows.append(
+    row(
+      'times fewer bytes, median', suite.ALL, lambda x: f'{np.median(x):.0f}', 0
+    )
+  )
   columns = [Column('Workload'), *(Column(x, '', '.2f') for x in ENTRIES)]
   note = (
     f'The cost in steps. {1 / min(costs.LENGTHS):g} stands for that or more.'

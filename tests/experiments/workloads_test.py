@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from experiments import records
-from experiments.workloads import board, costs, suite, training
+from experiments.workloads import board, costs, figure, suite, training
 
 WORKLOAD = suite.TUNING['regression']
 
@@ -40,6 +40,10 @@ def test_dense_is_tuned_at_each_length_and_the_methods_are_not(
   worst = table.cell('**worst, tuning set**', 'error_feedback, 32 workers')
   assert worst == pytest.approx(8, rel=1e-3)
   assert table.cell('**worst, test set**', 'gossip') is None
+  saving, _ = board.points(tmp_path)['error_feedback, 32 workers']['regression']
+  assert saving == pytest.approx((31 / 32) / (7 / 8))
+  labels = [x.get_text() for x in figure.draw(tmp_path).legends[0].texts]
+  assert 'gossip: 2.00 at 1×' in labels
 
 
 def test_a_seed_that_diverges_gives_the_highest_cost():
