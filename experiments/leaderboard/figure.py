@@ -21,6 +21,7 @@ _COLORS: dict[str, str] = dict(
     strict=True,
   )
 )
+_DASHES = ('-', '--', ':', '-.', (0, (8, 2)))  # within a family
 _BEST = 5  # entries that a panel labels
 _LEGEND: dict[str, Any] = {
   'loc': 'upper right',
@@ -144,7 +145,7 @@ def _draw_curves(
   for name, label in labels.items():
     x, losses = curves[name]
     color = color_of(board.entries[name].family)
-    dashes = ('-', '--', ':', '-.')[colors.count(color) % 4]
+    dashes = _DASHES[colors.count(color) % len(_DASHES)]
     colors.append(color)
     axes.plot(x, losses.mean(0), color=color, ls=dashes, label=label)
     final = losses[:, -1]

@@ -253,7 +253,8 @@ def gossip(
   Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
   `error_feedback` describes, and W the mixing matrix. Up to eight workers that is a ring. Beyond,
   each has four neighbors in an expander graph, so a step reaches all workers in a logarithmic
-  number of hops. Use it where latency dominates, since no worker waits for an all-reduce.
+  number of hops. No worker waits for an all-reduce, but where latency dominates,
+  `local_steps` waits less.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
