@@ -124,6 +124,18 @@ def test_the_advice_is_that_of_the_boards():
   assert [row[-1] for row in rows] == [advised(*row[:-1]) for row in rows]
 
 
+def test_the_costs_in_the_advice_are_those_of_the_workloads():
+  text = (ROOT / 'docs' / 'choose.md').read_text()
+  table = records.read('workloads')
+  for entry in [*base.METHODS, 'local_steps, period 2']:
+    median, worst, fewer = (
+      table.cell(x, entry)
+      for x in ('**median**', '**worst**', 'times fewer bytes, median')
+    )
+    worst = f'{worst:.2f}' if worst < 15.9 else 'diverges'
+    assert f'| `{entry}` | {median:.2f} | {worst} | {fewer} |' in text
+
+
 def test_the_speedups_over_ddp_are_those_of_the_result():
   names = [row[0] for row in records.read('network_recipes').rows]
 
