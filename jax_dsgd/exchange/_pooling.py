@@ -27,7 +27,7 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
 
   A mostly unused table has all its magnitude in a few chunks. Their signs would overshoot the
   other leaves in them, whose residuals would then grow without bound. So a leaf whose chunks
-  have a mean magnitude s > 2 gets the magnitude s - 1, in place of 1.
+  have a mean magnitude s > 1.25 gets the magnitude 2 s - 1.5, in place of 1.
 
   Inside a worker, only leaves that are sharded along the same axes share a vector. Otherwise the
   copies of a replicated leaf would get the scales of different shards, and drift apart.
@@ -84,7 +84,7 @@ def _scales(parts: list[jax.Array], workers: int) -> jax.Array:
   scales = jnp.stack([jnp.abs(x).mean() for x in parts])
   sizes = np.array([x.size for x in parts])
   around = _chunk_magnitudes(_joined(parts, scales), sizes, workers)
-  return scales / jnp.maximum(around - 1, 1)
+  return scales / jnp.maximum(2 * around - 1.5, 1)
 
 
 def _joined(parts: list[jax.Array], scales: jax.Array) -> jax.Array:

@@ -136,7 +136,9 @@ class Method:
     gain = np.minimum(4, (r + (1 - r) / self.workers) ** (-1 / 3))
     signs = self.sign(self.flat(u)[:, self.sample])
     opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
-    weight = max(0.02, 1 / self.optimizer.t)
+    weight = (
+      0.02 if isinstance(self, Gossip) else max(0.02, 1 / self.optimizer.t)
+    )
     self.disagreement = (1 - weight) * self.disagreement + weight * opposite
     return each(lambda u: (gain * u.T).T, u)
 
@@ -166,7 +168,7 @@ class ErrorFeedback(Method):
     relative = np.abs(self.flat(p) / self.flat(own)).reshape(W, W, -1)
     around = relative.mean(-1, keepdims=True) + 0 * relative
     around = each(leaf_mean, self.unflat(around.reshape(W, -1)))
-    own = each(lambda x, s: x / np.maximum(s - 1, 1), own, around)
+    own = each(lambda x, s: x / np.maximum(2 * s - 1.5, 1), own, around)
     units = self.flat(each(lambda x: np.full_like(x, x.mean()), own))
     chunks = (self.flat(p) / units).reshape(
       W, W, -1

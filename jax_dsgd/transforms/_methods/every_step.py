@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import optax
 
 from jax_dsgd._internal import leaves
@@ -47,6 +49,8 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
     steps, exchange, header = method.send(
       steps, guesses, exchange, params, sizes, extra, can_overlap=can_overlap
     )
+    if method.name == 'gossip':  # An early gain does not lower its loss.
+      count = math.inf
     agreement = method.compared(agreement, signs, header, count)
     updates = leaves.merge(with_decay(steps, decay), step.updates)
     return updates, (step.state, method.pack(agreement, exchange))

@@ -130,7 +130,7 @@ class Method:
     return step_size.with_gain(steps, found, gain), signs
 
   def compared(
-    self, state: Any, signs: Any, received: PyTree, step: jax.Array
+    self, state: Any, signs: Any, received: PyTree, step: Any
   ) -> Any:
     """Returns the next state of stage 3."""
     return step_size.compared(
