@@ -26,6 +26,7 @@ ENTRIES['local_steps, period 2'] = (
   8,
 )
 ENTRIES['error_feedback, 32 workers'] = (dsgd.error_feedback, 32)
+_all_reduce = functools.partial(dsgd.planning.link_bytes, 'all-reduce')
 _WITH_32_WORKERS = ('short', 'lstm', 'regression', 'transformer')
 
 
@@ -85,8 +86,7 @@ def _points(
   for name, dense in references(folder).items():
     for entry, (_, workers) in ENTRIES.items():
       if run := data.get(f'{entry}; {name}'):
-        # An all-reduce puts 2 (W - 1) / W times the model on a link. Dense ran with eight.
-        dense_bytes = dense.link_bytes * (1 - 1 / workers) / (1 - 1 / 8)
+        dense_bytes = _all_reduce(dense.link_bytes, workers) / _all_reduce(1, 8)
         cost = dense.cost([float(x) for x in run['losses']])
         result[entry][name] = dense_bytes / run['link_bytes'], cost
   return result

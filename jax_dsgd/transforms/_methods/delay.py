@@ -107,7 +107,7 @@ def _advance(
   anchor, stored = carry
   agreement, exchange = method.unpack(stored)
   steps, signs = method.with_gain(step.steps, found, agreement)
-  agreement = method.compared(agreement, signs, None, stages.count(exchange))
+  agreement = method.compared(agreement, signs, None, exchange)
   decay, rest, exchange = method.shared_decay(
     step.decay, found, exchange, params
   )

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
-
 import optax
 
 from jax_dsgd._internal import leaves
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.probes import with_decay
 from jax_dsgd.transforms._gradients.decay import if_active
-from jax_dsgd.transforms._methods import stages, step_size
+from jax_dsgd.transforms._methods import step_size
 from jax_dsgd.transforms._methods.stages import Method
 
 
@@ -45,14 +43,12 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
       extra = extra | {'header': signs.payload}
 
     # Exchange the steps, and add the decay.
-    can_overlap, count = not traced.joins_leaves(), stages.count(exchange)
-    steps, exchange, header = method.send(
+    can_overlap = not traced.joins_leaves()
+    steps, sent, header = method.send(
       steps, guesses, exchange, params, sizes, extra, can_overlap=can_overlap
     )
-    if method.name == 'gossip':  # An early gain does not lower its loss.
-      count = math.inf
-    agreement = method.compared(agreement, signs, header, count)
+    agreement = method.compared(agreement, signs, header, exchange)
     updates = leaves.merge(with_decay(steps, decay), step.updates)
-    return updates, (step.state, method.pack(agreement, exchange))
+    return updates, (step.state, method.pack(agreement, sent))
 
   return optax.GradientTransformationExtraArgs(init, update)

@@ -33,7 +33,7 @@ class Recipe:
 
   # Signs. Up to this multiple of the mean magnitude, their error is shorter than the vector.
   sign_scale: float = 2.0
-  # Such signs delay nothing, so the residual holds only noise. A release of 1 diverges.
+  # With 0.3, a model drifts on at a learning rate of 0. A release of 1 diverges.
   release: float = 0.5
   # In mean squared steps. A lower limit also drops noise, which biases SGD on non-IID data.
   reversal: float = 50.0
@@ -86,7 +86,7 @@ class Recipe:
 
   # The program's own changes. With `delay`, no exchange moves an entry so many steps.
   change_in_steps: float = 6.0
-  # Whole signs overshoot where all workers agree, so the anchor follows in parts.
+  # Signs can overshoot in single entries, so the anchor follows in parts.
   change_release: float = 0.25
   # Without a step to compare with: no rounding changes a weight by this share.
   change_in_weights: float = 0.01

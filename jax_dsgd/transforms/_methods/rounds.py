@@ -114,6 +114,8 @@ def _settings(
   )
   if workers == 1:
     return Settings(sgd(1.0, 0.0))
+
+  # The settings from the short period on
   recipe = method.recipe
   short = min(method.period, recipe.short_period)
   shortness = short / min(method.period, recipe.long_period)
@@ -122,6 +124,8 @@ def _settings(
   if is_muon:
     rate = shortness**recipe.muon_rate_exponent
     outer_gain = recipe.muon_outer_gain
+
+  # Toward a period of 1 the rate approaches the outer gain, which leaves no momentum.
   rate = outer_gain * (rate / outer_gain) ** math.log(
     short, recipe.short_period
   )

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -130,9 +131,11 @@ class Method:
     return step_size.with_gain(steps, found, gain), signs
 
   def compared(
-    self, state: Any, signs: Any, received: PyTree, step: Any
+    self, state: Any, signs: Any, received: PyTree, before: Nested
   ) -> Any:
-    """Returns the next state of stage 3."""
+    """Returns the next state of stage 3, given that of stage 4 before this step."""
+    # Gossip's average keeps its bias toward 0, since an early gain does not lower its loss.
+    step = math.inf if self.name == 'gossip' else count(before)
     return step_size.compared(
       state, signs, received, step, self.axis_name, self.recipe
     )

@@ -90,7 +90,7 @@ def compared(
   state: AgreementState,
   signs: Signs | None,
   received: PyTree,
-  step: jax.Array,
+  step: jax.Array | float,
   axis_name: str,
   recipe: Recipe,
 ) -> AgreementState:
