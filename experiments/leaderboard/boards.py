@@ -12,7 +12,6 @@ from jax_dsgd.trainer.config.base import METHODS
 # that import them.
 _RECIPES = ('top_k', 'signs', 'vote', 'gossip')
 RETIRED = (
-  'demo',
   'local_adamw',
   'muloco',
   'no_loco',

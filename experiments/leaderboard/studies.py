@@ -61,7 +61,7 @@ def _around(optimizers: Sequence[str], methods: Sequence[str]) -> list[str]:
 
 
 _WIKITEXT = 'WikiText-2, 2 workers'
-_SMALL = task.SCRATCH._replace(rounds=24, evaluations=1)
+_SMALL = task.SCRATCH._replace(evaluations=1)
 _LARGE = _SMALL._replace(
   model={'name': 'gpt2', 'width': 128, 'depth': 6, 'heads': 4}
 )
@@ -74,9 +74,7 @@ STUDIES = {
       'WikiText-2, 8 workers': Setting(task.WIKITEXT, _WIKITEXT, True),
     },
     columns=('plays, 2 workers', _WIKITEXT, 'WikiText-2, 8 workers'),
-    entries=_around(
-      variants.OPTIMIZERS, [x for x in METHODS if x != 'local_steps']
-    ),
+    entries=_around(variants.OPTIMIZERS, METHODS),
     files="WikiText-2's files",
   ),
   'labels': Study(
