@@ -98,7 +98,8 @@ class Trainer:
       others = dict(values)
       learning_rate = others.pop('learning_rate')
       step = functools.partial(
-        self._step(entry.method, **others), learning_rate
+        self._step(entry.method, entry.family == 'dense', **others),
+        learning_rate,
       )
       losses, link_bytes = self._train(method, step, params, stream)
       collectives = messages.of_update(
@@ -139,7 +140,7 @@ class Trainer:
     return sums['loss'].sum() / sums['count'].sum()
 
   def _compile(
-    self, method: Callable[..., Any], **values: float
+    self, method: Callable[..., Any], is_dense: bool, **values: float
   ) -> Callable[..., Any]:
     """Returns the step of a transform, one program for all learning rates and seeds."""
 
@@ -155,7 +156,12 @@ class Trainer:
         )
         return optax.apply_updates(params, updates), state
 
-      return self._workers.spmd(on_worker)(params, state, batch)
+      if not is_dense:
+        return self._workers.spmd(on_worker)(params, state, batch)
+      # The workers' rows are equal, so the optimizer runs once.
+      row = jax.tree.map(lambda x: x[0], (params, state))
+      axis = self.task.axis_name
+      return jax.vmap(on_worker, (None, None, 0), axis_name=axis)(*row, batch)
 
     return jax.jit(step, donate_argnums=(1, 2))
 
