@@ -54,6 +54,11 @@ def is_communicated(leaf: Any) -> bool:
   )
 
 
+def is_bulk(leaf: Any) -> bool:
+  """Whether a leaf has floats, and is no scalar. Only such leaves are donated across sites."""
+  return is_communicated(leaf) and bool(leaf.shape)
+
+
 def is_array(leaf: Any) -> bool:
   """Whether a leaf is an array or describes one, unlike an activation function."""
   return hasattr(leaf, 'dtype') and hasattr(leaf, 'size')

@@ -8,7 +8,8 @@ each other share a message. Loops and branches that communicate run in Python.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+import weakref
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
@@ -17,17 +18,23 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _axes, _branches, _slices, _swaps
+from jax_dsgd.collectives import _axes, _branches, _donation, _slices, _swaps
 
 # `(port, inputs) -> outputs`. It may empty the list, to free each input after its last use.
-Stage = Callable[[Any, list[Any]], Sequence[Any]]
+# One that donates inputs also gets a function that returns the ids of the arrays in other use.
+Stage = Callable[..., Sequence[Any]]
 
 
 def cut_at_collectives(
-  function: Callable[..., PyTree], *like: PyTree, axis_name: str, count: int
+  function: Callable[..., PyTree],
+  *like: PyTree,
+  axis_name: str,
+  count: int,
+  donate_argnums: Collection[int] = (),
+  lend_argnums: Collection[int] = (),
 ) -> Callable[..., PyTree]:
   """Traces a function of one worker, for workers that are separate programs.
 
@@ -41,11 +48,13 @@ def cut_at_collectives(
     *like: its arguments, or their shapes.
     axis_name: the workers' axis.
     count: the number of workers.
+    donate_argnums: the arguments whose arrays of floats a call may overwrite.
+    lend_argnums: those that it may overwrite only if it communicates, and only after it
+      has called `Port.before_exchange`.
 
   Returns:
-    `(port, *arguments) -> results`. It donates nothing. Its keyword `release` is a function that
-    it calls once it holds the leaves: drop your references there, and each is freed after its
-    last use.
+    `(port, *arguments) -> results`. Its keyword `release` is a function that it calls once it
+    holds the leaves: drop your references there, and each is freed after its last use.
 
   Raises:
     ValueError: communication that one worker's values decide about, or that is
@@ -67,12 +76,22 @@ def cut_at_collectives(
     )
   used = [True] * len(closed.out_avals)
   jaxpr, _ = partial_eval.dce_jaxpr(closed.jaxpr, used, instantiate=True)
-  program = _program(core.ClosedJaxpr(jaxpr, closed.consts), axis_name, count)
+  variables = jax.tree.structure(like).unflatten(jaxpr.invars[1:])
+  free, lent = (
+    jax.tree.leaves([variables[i] for i in argnums])
+    for argnums in (donate_argnums, lend_argnums)
+  )
+  always_sends = any(_branches.is_collective(x, axis_name) for x in jaxpr.eqns)
+  owned = (free + lent, ()) if always_sends else (free, lent)
+  closed = core.ClosedJaxpr(jaxpr, closed.consts)
+  program = _program(closed, axis_name, count, *owned)
   structure = jax.tree.structure(shapes)
 
   def run(port, *args, release=lambda: None):
     inputs = [np.int32(port.rank), *jax.tree.leaves(args)]
     release()
+    if always_sends:
+      port.before_exchange()
     results = program(port, inputs)
     return structure.unflatten(
       jnp.asarray(x) if isinstance(v, core.Literal) else x
@@ -100,6 +119,10 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
       run = jaxprs.traced_again(
         eqn, lambda x: functools.partial(_with_rank, x, axis, rank)
       )
+    elif (
+      eqn.params.get('name') == 'assume_equal'
+    ):  # Its copies are only a mark.
+      run = functools.partial(_rank_or_operands, rank)
     elif _branches.names_axis(eqn, axis) and not _branches.is_collective(
       eqn, axis
     ):
@@ -117,10 +140,16 @@ def _rank_or_operands(rank: Any, *operands: Any) -> Sequence[Any]:
   return operands or [rank]
 
 
-def _program(closed: Any, axis: str, count: int) -> Stage:
-  """Returns a function that runs a program in stages: compute, send, compute."""
+def _program(
+  closed: Any,
+  axis: str,
+  count: int,
+  free: Collection[Any] = (),
+  lent: Collection[Any] = (),
+) -> Stage:
+  """Returns a function that runs a program in stages. See `Ownership` for the last arguments."""
   jaxpr = closed.jaxpr
-  stages = []
+  plan = []
   needed = set(jaxprs.variables(jaxpr.outvars))
   for eqns, kind in reversed(_in_stages(jaxpr, axis)):
     inputs = [v for eqn in eqns for v in eqn.invars]
@@ -129,27 +158,74 @@ def _program(closed: Any, axis: str, count: int) -> Stage:
       made = set(outputs)
       inputs = [v for v in jaxprs.variables(inputs) if v not in made]
       outputs = [v for v in outputs if v in needed]
-      stage = _compiled(jaxprs.as_function(jaxpr, inputs, outputs, eqns))
+    last_uses = set(jaxprs.variables(inputs)) - needed
+    needed |= last_uses
+    plan.insert(0, (eqns, kind, inputs, outputs, last_uses))
+
+  stages = []
+  owner = _donation.Ownership(free, lent)
+  borrowed = {*jaxpr.constvars, *jaxpr.invars} - {*free, *lent}
+  for eqns, kind, inputs, outputs, last_uses in plan:
+    if kind == 'compute':
+      donated = owner.of_piece(inputs, outputs, last_uses)
+      function = jaxprs.as_function(jaxpr, inputs, outputs, eqns)
+      stage = _compiled(function, donated)
     elif kind == 'send':
       stage = _messages(eqns, axis, count)
     else:
-      stage = _IN_PYTHON[eqns[0].primitive.name](eqns[0], axis, count)
-    last_uses = set(jaxprs.variables(inputs)) - needed
-    needed |= last_uses
-    stages.insert(0, (stage, inputs, outputs, last_uses))
+      stage = _in_python(
+        eqns[0], axis, count, owner.of_nested(eqns[0], last_uses)
+      )
+    stages.append((stage, inputs, outputs, last_uses))
+  return functools.partial(_run, closed, stages, needed, borrowed)
 
-  def run(port, args):
-    values = jaxprs.bound(closed, args)
-    args.clear()
-    values = {v: x for v, x in values.items() if v in needed}
-    for stage, inputs, outputs, last_uses in stages:
-      operands = jaxprs.read(values, inputs)
-      for v in last_uses:
-        del values[v]
-      values.update(zip(outputs, stage(port, operands), strict=True))
-    return jaxprs.read(values, jaxpr.outvars)
 
-  return run
+def _run(
+  closed: Any,
+  stages: Sequence[Any],
+  needed: Collection[Any],
+  borrowed: Collection[Any],
+  port: Any,
+  args: list[Any],
+) -> list[Any]:
+  values = jaxprs.bound(closed, args)
+  args.clear()
+  others = weakref.WeakValueDictionary(
+    {
+      id(values[v]): values[v]
+      for v in borrowed
+      if isinstance(values[v], jax.Array)
+    }
+  )
+  values = {v: x for v, x in values.items() if v in needed}
+  reading = []  # a result of each exchange in flight, with the ids of its operands
+
+  def is_in_flight(result):
+    return not all(map(leaves.is_array, port.arrived(result, wait=False)))
+
+  def held():
+    reading[:] = [x for x in reading if is_in_flight(x[0])]
+    alive = port.arrived([*values.values()], wait=False)
+    return {*others, *map(id, alive)}.union(*(ids for _, ids in reading))
+
+  for stage, inputs, outputs, last_uses in stages:
+    operands = jaxprs.read(values, inputs)
+    ids = [*map(id, operands)]
+    for v in last_uses:
+      del values[v]
+    before = port.newest
+    values.update(zip(outputs, stage(port, operands, held), strict=True))
+    if port.newest is not before:
+      reading.append((jaxprs.read(values, outputs[:1]), ids))
+  return jaxprs.read(values, closed.jaxpr.outvars)
+
+
+def _in_python(
+  eqn: Any, axis: str, count: int, donated: Sequence[int]
+) -> Stage:
+  if eqn.primitive.name == 'while':
+    return _while(eqn, axis, count, donated if _communicates(eqn, axis) else ())
+  return {'cond': _cond, 'scan': _scan}[eqn.primitive.name](eqn, axis, count)
 
 
 def _in_stages(jaxpr: Any, axis: str) -> list[tuple[list[Any], str]]:
@@ -187,12 +263,22 @@ def _is_run_if(eqn: Any) -> bool:
   return is_loop and not jaxprs.while_programs(eqn)[0].jaxpr.eqns
 
 
-def _compiled(function: Function) -> Stage:
-  @jax.jit
+def _compiled(function: Function, donated: Sequence[int] = ()) -> Stage:
+  @functools.partial(jax.jit, donate_argnums=donated)
   def piece(*args):
     return function(*args)
 
-  return lambda port, args: port.compute(piece, *args)
+  def stage(port, args, held=set):
+    if donated:
+      args = _unshared(port, port.arrived(args), donated, held())
+    return port.compute(piece, *args)
+
+  return stage
+
+
+def _unshared(port: Any, *args: Any) -> list[Any]:
+  """Runs `_donation.unshared` on the worker's devices. It waits for no result in flight."""
+  return port.compute(lambda: _donation.unshared(*args))
 
 
 def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
@@ -206,7 +292,7 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
 
   by_slices = functools.cache(lambda mesh: _slices.swapper(eqns, count, mesh))
 
-  def stage(port, operands):
+  def stage(port, operands, _):
     def send(*operands):
       if port.is_multi_process:
         return by_slices(port.mesh)(port, *operands)
@@ -221,40 +307,51 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
   return stage
 
 
-def _while(eqn: Any, axis: str, count: int) -> Stage:
-  test, body = (_program(x, axis, count) for x in jaxprs.while_programs(eqn))
+def _while(eqn: Any, axis: str, count: int, donated: Sequence[int]) -> Stage:
+  programs = jaxprs.while_programs(eqn)
+  first = eqn.params['cond_nconsts']
+  donated = [i - first for i in donated]  # among the inputs of the body
+  free = [programs[1].jaxpr.invars[i] for i in donated]
+  test = _program(programs[0], axis, count)
+  body = _program(programs[1], axis, count, free)
   communicates = _communicates(eqn, axis)
+  bulk = [i for i, v in enumerate(eqn.outvars) if leaves.is_bulk(v.aval)]
 
-  def stage(port, args):
+  def stage(port, args, held):
     of_test, of_body, carry = jaxprs.while_operands(eqn, args)
     args.clear()
 
     def goes_on():
       return bool(port.arrived(test(port, [*of_test, *carry])[0]))
 
-    def iterate():
+    def iterate(others):
       while True:
-        inputs = (
-          port.arrived([*of_body, *carry])
-          if communicates
-          else [*of_body, *carry]
-        )
+        inputs = [*of_body, *carry]
         carry.clear()
-        carry.extend(body(port, inputs))
+        if communicates:
+          inputs = _unshared(port, port.arrived(inputs), donated, others)
+        # Later stages may overwrite the results, so none may be an input that it has kept.
+        kept = [x for i, x in enumerate(inputs) if i not in donated]
+        carry.extend(_unshared(port, body(port, inputs), bulk, map(id, kept)))
         if not goes_on():
           return carry
 
     if not goes_on():
       return carry
-    outputs = len(carry)
-    return port.exchange(iterate, (), outputs) if communicates else iterate()
+    if not communicates:
+      return iterate(())
+    return port.exchange(functools.partial(iterate, held()), (), len(carry))
 
   return stage
 
 
 def _cond(eqn: Any, axis: str, count: int) -> Stage:
   branches = [_program(x, axis, count) for x in jaxprs.inner(eqn)]
-  return lambda port, args: branches[int(port.arrived(args.pop(0)))](port, args)
+
+  def stage(port, args, _):
+    return branches[int(port.arrived(args.pop(0)))](port, args)
+
+  return stage
 
 
 def _scan(eqn: Any, axis: str, count: int) -> Stage:
@@ -263,7 +360,7 @@ def _scan(eqn: Any, axis: str, count: int) -> Stage:
   rows_at = _compiled(lambda i, *xs: [x[i] for x in xs])
   stack = _compiled(lambda *ys: [jnp.stack(y) for y in zip(*ys, strict=True)])
 
-  def stage(port, args):
+  def stage(port, args, _):
     constants, carry, xs = jaxprs.scan_operands(eqn, args)
     ys = {}
     for i in steps:
@@ -272,6 +369,3 @@ def _scan(eqn: Any, axis: str, count: int) -> Stage:
     return [*carry, *stack(port, [ys[i] for i in sorted(ys)])]
 
   return stage
-
-
-_IN_PYTHON = {'while': _while, 'cond': _cond, 'scan': _scan}

@@ -46,6 +46,7 @@ class Port:
     mesh: the worker's own devices; None for the default device.
     newest: the exchange that began last; None before the first.
     blocked: the seconds for which the computation has waited for exchanges.
+    before_exchange: is called before each exchange, and before a cut overwrites what it was lent.
   """
 
   def __init__(
@@ -56,6 +57,7 @@ class Port:
     self.mesh = mesh
     self.newest: futures.Future[Any] | None = None
     self.blocked = 0.0
+    self.before_exchange: Callable[[], object] = str
     self._thread = futures.ThreadPoolExecutor(1)
     self._local = threading.local()
     self._waited: weakref.WeakSet[futures.Future[Any]] = weakref.WeakSet()
@@ -94,9 +96,10 @@ class Port:
     def value(x):
       if not isinstance(x, _InFlight):
         return x
-      if not (wait or x.exchange.done() and not x.exchange.exception()):
-        return x
-      return self.wait(x.exchange)[x.index]
+      if wait:
+        return self.wait(x.exchange)[x.index]
+      has_ended = x.exchange.done() and not x.exchange.exception()
+      return x.exchange.result()[x.index] if has_ended else x
 
     return jax.tree.map(value, tree)
 
@@ -128,6 +131,7 @@ class Port:
         before.result()
       return run(*self.arrived(args))
 
+    self.before_exchange()
     self.newest = self._thread.submit(in_order, self.newest)
     if self.is_multi_process:
       with contextlib.suppress(Exception):  # Its results raise it.

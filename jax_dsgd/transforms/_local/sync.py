@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -177,7 +177,7 @@ class Synchronization:
     fragment: Fragment,
     due: Due,
     state: SharedState,
-    y: PyTree,
+    y: Callable[[], PyTree],
     params: PyTree,
     extra: dict[str, Any],
   ) -> SharedState:
@@ -189,7 +189,7 @@ class Synchronization:
       target, outer_state = carry
       anchor = fragment.take(state.anchor if is_late else target)
       v, outer_state = self._outer_update(
-        fragment.take(y), fragment.select(params), anchor, outer_state, extra
+        fragment.take(y()), fragment.select(params), anchor, outer_state, extra
       )
       return fragment.put(
         v if is_late else _add(anchor, v), target
@@ -201,11 +201,15 @@ class Synchronization:
       return state._replace(pending=leaves.merge(new, old), outer=outer)
     return state._replace(anchor=leaves.merge(new, old), outer=outer)
 
-  def _position(self, params: PyTree, updates: PyTree) -> PyTree:
-    """Returns y, from which the pseudo-gradient is computed."""
+  def _position(self, params: PyTree, updates: PyTree) -> Callable[[], PyTree]:
+    """Returns a function that gives y, from which the pseudo-gradient is computed."""
+    if collectives.cut_axis.value is not None and not self.before_step:
+      # Across sites, the sum would take the memory of a model in every step.
+      return functools.partial(_add, params, updates)
     # The loops of `run_if` read this sum and not the parameters, whose buffers
     # may be donated.
-    return params if self.before_step else _add(params, updates)
+    y = params if self.before_step else _add(params, updates)
+    return lambda: y
 
   def _outer_update(
     self,
