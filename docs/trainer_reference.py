@@ -16,7 +16,7 @@ from typing import Any
 from absl import flags
 
 from jax_dsgd.trainer.assembly import names
-from jax_dsgd.trainer.cli import launch, main, node
+from jax_dsgd.trainer.cli import driver, launch, main, node
 from jax_dsgd.trainer.config import schema
 
 PAGE = pathlib.Path(__file__).with_name('trainer.md')
@@ -58,8 +58,9 @@ One of five engines runs a config. The first row that applies decides, and the r
 | otherwise | `sites` |
 
 A field that is set for an engine outside its column
-raises. Only `address`, `resources`, `timeout`, `restarts`, `min_sites`, `hosts`, `whole_state` and
-`peak_flops`, which change no result there, log a warning instead.
+raises. Only `address`, `resources`, `timeout`, `restarts`, `min_sites`, `hosts`, `whole_state`,
+`checkpoint_seconds`, `takeover`, `balance` and `peak_flops`, which change no result there, log a
+warning instead.
 """
 
 
@@ -82,7 +83,7 @@ def _flag_table(rows: Iterable[tuple[str, Any, str | None]]) -> Iterator[str]:
 
 
 def _own_flags(module: Any) -> list[tuple[str, Any, str | None]]:
-  if module in (launch, node):
+  if module in (driver, launch, node):
     return [(name, *flag) for name, flag in module.FLAGS.items()]
   defined = flags.FLAGS.get_flags_for_module(module)
   return [(x.name, x.default, x.help) for x in defined]

@@ -61,6 +61,7 @@ COMMANDS = {
   ),
   'launch': Command('Start a command on several processes of this machine.'),
   'node': Command('Keep the Ray node of this machine alive, for sites.'),
+  'driver': Command('Keep the driver of a run across sites alive.'),
   'serve': Command('Train on Ray, or replay the trace of such a run.', _RUN),
 }
 _HELP = {'-h', '--help', '-help', '--helpshort'}
@@ -111,7 +112,7 @@ def _execute(name: str) -> None:
   module = importlib.import_module(f'{__package__}.{name}')
   if name == 'launch':
     module.main(subcommands=COMMANDS)
-  elif name == 'node':
+  elif name in ('node', 'driver'):
     module.main()
   elif _HELP.intersection(sys.argv[1:]):
     print(_help(module, COMMANDS[name]))

@@ -6,65 +6,34 @@ until it is stopped. It takes the flags of `ray start`:
   jax-dsgd node --head --node-ip-address=10.0.0.1
   jax-dsgd node --address=10.0.0.1:6379 --node-ip-address=10.0.0.2
 
-Its nodes have no dashboard, report no usage, and ask no cloud where they run.
+Its nodes have neither a dashboard nor Ray Client, report no usage, and ask no cloud where they run.
 """
 
 from __future__ import annotations
 
-import argparse
-import getpass
 import importlib
+import importlib.metadata
 import importlib.util
 import os
-import shlex
-import signal
-import subprocess
+import pathlib
+import re
 import sys
-import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from unittest import mock
 
 from jax_dsgd import actors
+from jax_dsgd.trainer.cli import services
 
 # The default and the help of each flag
-FLAGS = {
-  'service': (
-    False,
-    'Print a systemd unit that runs this command at each boot, and exit.',
-  )
-}
+FLAGS = services.FLAGS
 
-_PAUSE = 5.0  # seconds between two nodes
 _WRONG_FLAG = 2  # the exit status of `ray start`
-_SERVICE = """\
-[Unit]
-Description=Ray node for jax-dsgd
-Wants=network-online.target
-After=network-online.target
-
-[Service]
-User={user}
-{environment}ExecStart={command}
-Restart=on-failure
-RestartPreventExitStatus={wrong_flag}
-LimitNOFILE=65536
-
-[Install]
-WantedBy=multi-user.target"""
+_TOKENS_SINCE = (2, 52)  # the version of Ray
 
 
 def service(words: Sequence[str]) -> str:
   """Returns a systemd unit that runs this command with some flags of `ray start`."""
-  command = [sys.executable, '-m', 'jax_dsgd.trainer', 'node', *words]
-  # The token itself stays in its file, since everybody can read a unit.
-  names = ('RAY_AUTH_MODE', 'RAY_AUTH_TOKEN_PATH')
-  settings = [f'{x}={os.environ[x]}' for x in names if x in os.environ]
-  return _SERVICE.format(
-    user=getpass.getuser(),
-    environment=''.join(f'Environment={_quoted([x])}\n' for x in settings),
-    command=_quoted(command).replace('$', '$$'),
-    wrong_flag=_WRONG_FLAG,
-  )
+  return services.unit('Ray node for jax-dsgd', ['node', *words], _WRONG_FLAG)
 
 
 def supervise(words: Sequence[str]) -> int:
@@ -72,50 +41,49 @@ def supervise(words: Sequence[str]) -> int:
   if '--head' in words:
     words = [*words, '--include-dashboard=false', '--disable-usage-stats']
   command = [sys.executable, '-u', '-m', __name__, 'start', '--block', *words]
-  environment = os.environ | {'RAY_USAGE_STATS_ENABLED': '0'}
-  stops = threading.Event()
-  for number in (signal.SIGINT, signal.SIGTERM):
-    signal.signal(number, lambda *_: stops.set())
-  while not stops.is_set():
-    with subprocess.Popen(command, env=environment) as node:
-      while node.poll() is None and not stops.wait(0.5):
-        pass
-      node.terminate()
-    if node.returncode == _WRONG_FLAG:
-      return _WRONG_FLAG
-    if not stops.is_set():
-      print(
-        f'the Ray node has ended, and starts again in {_PAUSE:g} s', flush=True
-      )
-      stops.wait(_PAUSE)
-  return 0
+  variables = {'RAY_USAGE_STATS_ENABLED': '0'}
+  return services.supervise('the Ray node', command, [_WRONG_FLAG], variables)
 
 
 def main() -> None:
   """Parses the command line, and supervises the node or prints its service."""
-  parser = argparse.ArgumentParser(
-    prog='jax-dsgd node',
-    description=__doc__,
-    formatter_class=argparse.RawDescriptionHelpFormatter,
-    allow_abbrev=False,
-  )
-  parser.add_argument(
-    '--service', action='store_true', help=FLAGS['service'][1]
-  )
-  arguments, words = parser.parse_known_args()
+  is_service, words = services.parse('node', __doc__)
   if not {'--head', '--address'} & {x.partition('=')[0] for x in words}:
     sys.exit('error: node needs --head, or the --address=HOST:PORT of the head')
-  if arguments.service:
+  has_ray = importlib.util.find_spec('ray') is not None
+  for text in _risks(words) if has_ray else ():
+    print(f'warning: {text}', file=sys.stderr, flush=True)
+  if is_service:
     print(service(words))
-  elif importlib.util.find_spec('ray') is None:
+  elif not has_ray:
     sys.exit("error: ray is not installed: pip install 'jax-dsgd[async]'")
   else:
     sys.exit(supervise(words))
 
 
-def _quoted(words: Sequence[str]) -> str:
-  """Returns words as systemd reads them: as a shell does, but with specifiers and escapes."""
-  return shlex.join(words).replace('\\', '\\\\').replace('%', '%%')
+def _risks(words: Sequence[str]) -> Iterator[str]:
+  """Yields the ways in which strangers could run code on this node."""
+  version = importlib.metadata.version('ray')
+  has_token = os.environ.get('RAY_AUTH_MODE', '').lower() == 'token'
+  # Without this variable, Ray takes the machine's address in place of loopback.
+  is_open = os.environ.get(
+    'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER'
+  ) != '0' or re.search(
+    r'--node-ip-address[= ](?!127\.|localhost|::1\b)', ' '.join(words)
+  )
+  anyone = 'anyone who reaches its ports can run code on every site'
+  if tuple(map(int, version.split('.')[:2])) < _TOKENS_SINCE:
+    if is_open or has_token:
+      yield f"Ray {version} has no tokens, so {anyone}: pip install 'ray>=2.52'"
+  elif is_open and not has_token:
+    yield (
+      f'this node listens beyond loopback, and without a token {anyone}: run '
+      '`ray get-auth-token --generate`, and set RAY_AUTH_MODE=token'
+    )
+  path = os.environ.get('RAY_AUTH_TOKEN_PATH') or '~/.ray/auth_token'
+  file = pathlib.Path(path).expanduser()
+  if file.is_file() and file.stat().st_mode & 0o044:
+    yield f'other users of this machine can read the token: chmod 600 {file}'
 
 
 def _run_ray() -> None:
@@ -133,6 +101,8 @@ def _run_ray() -> None:
   with (
     actors.without_cloud_detection(),
     mock.patch.object(node, 'dead_processes', ending),
+    # Ray Client runs the code of whoever connects, and no flag turns it off.
+    mock.patch.object(node, 'start_ray_client_server'),
   ):
     importlib.import_module('ray.scripts.scripts').main()
 

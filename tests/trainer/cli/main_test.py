@@ -31,7 +31,7 @@ def test_help_and_version(console):
 
 
 @pytest.mark.parametrize(
-  'name', sorted(main.COMMANDS.keys() - {'launch', 'node'})
+  'name', sorted(main.COMMANDS.keys() - {'launch', 'node', 'driver'})
 )
 def test_the_help_of_a_command_has_an_example(console, name):
   assert f'jax-dsgd {name}' in console(name, '--help')
@@ -42,6 +42,7 @@ def test_the_help_of_a_command_has_an_example(console, name):
   [
     (['trian'], "did you mean 'train'"),
     (['node', '--port=1'], 'needs --head'),
+    (['driver', '--config=methods'], 'needs the --config and --workdir'),
     (['launch'], 'needs a command'),
     (['launch', '--processes=0', 'train'], 'at least 1'),
   ],
