@@ -216,6 +216,18 @@ def has_anchor(node: Any) -> bool:
   return 'anchor' in getattr(type(node), 'linear', ())
 
 
+def models(row: PyTree) -> PyTree:
+  """Returns the parameters and the anchors of a row, or of any tree like it."""
+  nodes = jax.tree.leaves(row['state'], has_anchor)
+  anchors = [x.anchor for x in nodes if has_anchor(x)]
+  return {'params': row['params'], 'anchors': anchors}
+
+
+def is_of_five_methods(state: PyTree) -> bool:
+  """Whether a state is that of one of the five methods, or contains one."""
+  return bool(leaves.fields(state, 'window_step'))
+
+
 def model_references(row: PyTree) -> dict[str, str]:
   """Returns, by name, the leaf of `row['params']` that each leaf of an `of_model` field follows."""
 

@@ -83,16 +83,13 @@ def members_by_step(run):
   return [np.flatnonzero(x).tolist() for x in run.trace.active.repeat(steps, 0)]
 
 
-def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(
-  caplog, monkeypatch
-):
+def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(caplog):
   reads = []
 
   def counted(shard, step, examples):
     reads.append((shard, step))
     return read(shard, step, examples)
 
-  monkeypatch.setattr(OfJob, 'takes_over', False)
   job = job_of(muloco(), read=counted)
   with sites_of(job, [(1, 6, 9)]) as sites:
     sites.start()
@@ -134,7 +131,7 @@ def test_the_update_is_compiled_once_per_number_of_members(caplog):
   assert 0 < changing == 2 * alone
   assert run.restarts == 3 and members_by_step(run)[-1] == [0, 1]
   assert (run.params['a'] + run.params['b']).mean() == pytest.approx(
-    1.0, abs=0.06
+    0.5, abs=0.02
   )
 
 
@@ -261,12 +258,10 @@ def test_a_run_resumes_exactly_and_with_another_number_of_sites(
 ):
   job = job_of(muloco())
   records = actors.Records(tmp_path, log_every=2)
-  train(job, 6, records=records, whole_state=True)
+  train(job, 6, records=records)
   with caplog.at_level(logging.INFO):
     resumed = train(job, 8, records=records)
-  chex.assert_trees_all_equal(
-    resumed.params, train(job, 8, whole_state=True).params
-  )
+  chex.assert_trees_all_equal(resumed.params, train(job, 8).params)
   assert [x['step'] for x in resumed.metrics] == [8]
   # Of the three sites' anchors and outer momenta, it gets one each.
   (downloaded,) = re.findall(r'downloaded (\S+) MB', caplog.text)

@@ -69,6 +69,10 @@ def train(
   records = records or Records()
   program = choice.program_of(jobs.built(job))
   built = program.job
+  if built.balance is not None:
+    raise ValueError(
+      f'Job: balance must be None under a policy, got {built.balance}: use train_across_sites'
+    )
   if cluster is not None:
     clusters.require_cluster('train', cluster)
     if cluster.size != built.workers:

@@ -44,6 +44,10 @@ class Job:
       those that the worker missed.
     control: `round -> Control` with the `weight` and `steps` of all workers, if
       each plays a newly sampled client in every round.
+    takeover: across sites, whether a site may `read` the shards of absent and slower sites. With
+      None that is on for the five methods and off for others, and a resumed run keeps its rule.
+    balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
+      those of all sites by measured speed, and the `step` of `read` counts micro-batches.
   """
 
   method: (
@@ -64,11 +68,20 @@ class Job:
   value_and_grad: Callable[..., tuple[jax.Array, PyTree]] | None = None
   by_round: bool = False
   control: Callable[[int], transforms.Control] | None = None
+  takeover: bool | None = None
+  balance: int | None = None
 
   def __post_init__(self):
     checks.integer('Job: workers', self.workers)
     checks.integer('Job: batch_size', self.batch_size)
     checks.integer('Job: seed', self.seed, at_least=0)
+    if self.takeover is not None:
+      checks.instance('Job: takeover', self.takeover, bool, 'True or False')
+    if self.balance is not None:
+      if self.batch_size % checks.integer('Job: balance', self.balance):
+        raise ValueError(
+          f'Job: balance must divide batch_size={self.batch_size}, got {self.balance}'
+        )
     if not isinstance(self.method, servers.ParameterServer):
       method_of(self, self.workers)
     if (self.loss is None) == (self.value_and_grad is None):

@@ -13,6 +13,8 @@ from jax_dsgd._internal.leaves import PyTree
 
 Trace = simulation.EventTrace | simulation.RoundTrace
 
+CHECKPOINT_SECONDS = 900.0
+
 
 def _nothing(*args: Any) -> None:
   """The default of a hook."""
@@ -33,6 +35,8 @@ class Records:
     on_log: called with the metrics of each log step.
     on_save: called before each checkpoint.
     should_stop: asked after each step; if true, the run saves and returns.
+    checkpoint_seconds: across sites, a checkpoint also begins this long after the last one has
+      ended; None for never.
   """
 
   workdir: str | os.PathLike[str] | None = None
@@ -43,10 +47,13 @@ class Records:
   on_log: Callable[[dict[str, float]], object] = _nothing
   on_save: Callable[[], object] = _nothing
   should_stop: Callable[[], object] = _nothing
+  checkpoint_seconds: float | None = CHECKPOINT_SECONDS
 
   def __post_init__(self):
     checks.integer('Records: log_every', self.log_every)
     checks.integer('Records: checkpoint_every', self.checkpoint_every)
+    if (seconds := self.checkpoint_seconds) is not None:
+      checks.number('Records: checkpoint_seconds', seconds, above=0)
     if self.eval_every is not None:
       checks.integer('Records: eval_every', self.eval_every)
 

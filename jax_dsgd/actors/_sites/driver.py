@@ -32,7 +32,7 @@ Invariants:
 5. Evaluations, downloads and checkpoints see only committed steps. Losses and metrics
    do not wait for a commit; a repeated step replaces its losses.
 6. A change of members enters the history once all members have completed it. These
-   changes, and the calls of a catch-up, are all that `replay` needs to repeat the run.
+   changes, the calls of a catch-up and the `shares` are all that `replay` needs.
 7. A site that holds the state is dropped only for its own fault, never for a slow
    transfer. The last one is not dropped for an error: the run is saved, and ends.
 """
@@ -43,7 +43,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Self
+from typing import Any, Self
 
 import jax
 import numpy as np
@@ -51,11 +51,19 @@ import numpy as np
 from jax_dsgd import checkpoint, clusters, simulation
 from jax_dsgd._internal import checks, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._shared import connection, speeds
-from jax_dsgd.actors._sites import admission, roster, rows, site, storage
+from jax_dsgd.actors._shared import connection, records, speeds
+from jax_dsgd.actors._sites import (
+  admission,
+  replicas,
+  roster,
+  rows,
+  rules,
+  site,
+  storage,
+)
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.group import Group
-from jax_dsgd.actors._sites.history import Change, History
+from jax_dsgd.actors._sites.history import Change
 from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
 from jax_dsgd.actors._sites.saver import Request, Saver
@@ -115,11 +123,12 @@ class Sites:
     self._frozen = frozen
     self._group: Group = None  # type: ignore  # until it is entered
     self._whole_state: bool | None = None
+    self._witness = replicas.Witness(learner)
     self._target = 0  # the steps that the caller has asked for
 
   def __enter__(self) -> Self:
     self._roster = self._open_roster()
-    self._group = Group(self._roster, self.losses)
+    self._group = Group(self._roster, self.learner, self.losses)
     self._group.before_failure = self._save_before_the_end
     self._saver = Saver(self._group, self.learner)
     self._joins = Joins(self._group, meanwhile=self._saver.poll)
@@ -166,6 +175,7 @@ class Sites:
     *,
     whole_state: bool | None = None,
     on_save: Callable[[], object] = str,
+    checkpoint_seconds: float | None = records.CHECKPOINT_SECONDS,
   ) -> int:
     """Begins at the newest checkpoint, or without one at step 0; returns that step.
 
@@ -173,8 +183,12 @@ class Sites:
       checkpoints: where the run is saved, also when it must wait for sites, and when all fail.
       whole_state: see `train_across_sites`.
       on_save: is called before each checkpoint.
+      checkpoint_seconds: see `Records`.
     """
     self._saver.checkpoints = checkpoints
+    self._saver.seconds = (
+      checkpoint_seconds if checkpoints is not None else None
+    )
     self._saver.on_save = on_save
     self._whole_state = bool(self._lost_part) or whole_state
     self._ensure_quorum()
@@ -193,18 +207,26 @@ class Sites:
       group.run_segment(stop, drain=settle or self._saver.is_due)
 
   def metrics(self) -> dict[str, float]:
-    """Returns the mean of the members' `Learner.metrics`, and the traffic of each site."""
-    measured = _combined(self._call_members('metrics', settle=False))
+    """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""
+    measured = _combined(
+      [*self._call_members('metrics', settle=False).values()]
+    )
     measured['members'] = len(self.members)
     measured['training_seconds'] = self._group.now()
-    return measured | dict(sorted(self._group.history.totals.items()))
+    return measured | self._group.history.metrics()
 
   def evaluate(self) -> dict[str, float]:
-    """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`."""
-    measured = _combined(self._call_members('evaluate', settle=True))
+    """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`.
+
+    It adds `replica_distance`, and warns if models that should be equal differ.
+    """
+    results = self._call_members('evaluate', settle=True)
     group = self._group
     _LOG.info('step %d: %s', group.step, group.history.text(group.members))
-    return measured
+    samples = {index: x for index, (_, x) in results.items()}
+    distance = self._witness.compare(samples, group.step)
+    measured = _combined([x for x, _ in results.values()])
+    return measured | {'replica_distance': distance}
 
   def checkpoint(self, *, wait: bool = False) -> None:
     """Saves the current step. Without `wait`, it travels while the sites train on.
@@ -219,10 +241,11 @@ class Sites:
     if not self._saver.is_saved():
       self._download(self._saver.request, saves=True)
 
-  def finish(self) -> PyTree:
+  def finish(self, *, will_resume: bool = False) -> PyTree:
     """Saves the last step, and returns rows whose mean is the mean of the members' models.
 
     With the whole state these are `rows`. Otherwise they are one row without 'state'.
+    Unless the run `will_resume`, the sites remove their copies of its checkpoints.
     """
     saver = self._saver
 
@@ -230,7 +253,7 @@ class Sites:
       needed = saver.request(mean=True)
       return needed._replace(site=None) if saver.is_saved() else needed
 
-    state = self._download(request, saves=True)
+    state = self._download(request, saves=True, is_last=not will_resume)
     return state.rows or jax.tree.map_with_path(
       lambda path, like: rows.from_words(
         state.named[leaves.path_text(path)][None], like
@@ -268,11 +291,15 @@ class Sites:
     step, history = storage.history_of(checkpoints)
     group = self._group
     group.history.whole_state = history.origin is None
+    group.history.balance = rules.balance(history, self.learner)
     for change in [*history.changes, Change(step, (), None)]:
       if max(change.members, default=0) >= self.learner.workers:
         raise ValueError(f'the run had more than {self.learner.workers} sites')
       while group.committed < change.step:
-        group.run_segment(change.step, drain=True)
+        begun = sum(x.step <= group.step for x in history.shares)
+        stop = min([change.step, *(x.step for x in history.shares[begun:])])
+        recorded = history.shares[begun - 1] if begun else None
+        group.run_segment(stop, drain=True, recorded=recorded)
       self._target = change.step
       if change.members:
         self._repeat(change._replace(members=tuple(change.members)))
@@ -387,7 +414,7 @@ class Sites:
     group, checkpoints = self._group, self._saver.checkpoints
     self._joins.cancel()
     self._saver.cancel()
-    step, state, history = 0, self._initial, History()
+    step, state, history = 0, self._initial, rules.of_new_run(self.learner)
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:
@@ -398,21 +425,27 @@ class Sites:
         f'{self._lost_part} was lost' if self._lost_part else 'all were lost',
       )
       history.totals = group.history.totals
-    if self._whole_state is not None:
-      history.whole_state = self._whole_state
+    rules.choose(history, self.learner, self._whole_state, step)
     group.history = history
     origin = history.origin and history.origin._replace(repeats={})
-    if self._start_from(Change(step, members, None, 'quorum', origin), state):
+    change = Change(step, members, None, 'quorum', origin, history.takes_over)
+    if self._start_from(change, state):
       _LOG.info('step %d: the members are the sites %s', step, list(members))
 
   def _start_from(self, change: Change, state: storage.State) -> bool:
     """Sends a state to sites, and forms their quorum; returns whether it holds."""
     self._group.members = ()
     sinks = {index: self._roster.shelves(index) for index in change.members}
-    results = storage.upload(state, sinks, self._shards, site.STATE).result()
+    run = self._group.history.name if self._roster.is_remote else ''
+    results = storage.upload(
+      state, sinks, self._shards, site.STATE, run
+    ).result()
     failed = {k: x for k, x in results.items() if isinstance(x, Exception)}
     for index, error in failed.items():
       self._roster.restart(index, f'did not receive the state, since {error}')
+    if change.step and not failed:
+      text = 'step %d: the driver has uploaded %.3g MB of state'
+      _LOG.info(text, change.step, sum(results.values()) / 1e6)
     return not failed and self._group.form(change)
 
   def _reconfigure(self, healed: Mapping[int, int]) -> None:
@@ -422,7 +455,10 @@ class Sites:
     members = tuple(sorted({*survivors, *healed}))
     if not survivors or self._obstacle(members):
       return
-    change = Change(group.committed, members, survivors, 'quorum')
+    takes_over = group.history.takes_over
+    change = Change(
+      group.committed, members, survivors, 'quorum', None, takes_over
+    )
     if group.form(change, has_caught_up=self._joins.has_caught_up):
       joins = ''.join(
         f'; site {x} has joined, with {nbytes / 1e6:.3g} MB from site {survivors[0]}'
@@ -432,12 +468,12 @@ class Sites:
       _LOG.warning(text, group.step, list(members), joins)
 
   def _download(
-    self, request: Callable[[], Request], *, saves: bool
+    self, request: Callable[[], Request], *, saves: bool, is_last: bool = False
   ) -> storage.State:
     """Downloads at the target step, again after each abort."""
     while True:
       self.advance(self._target, settle=True)
-      state = self._saver.download(request(), saves=saves)
+      state = self._saver.download(request(), saves=saves, is_last=is_last)
       if state is not None and (saves or self._group.has_quorum):
         return state
 
@@ -455,15 +491,13 @@ class Sites:
     step = saver.checkpoints.latest_step()
     return f'; step {step} is saved' if step else ''
 
-  def _call_members(
-    self, name: str, *, settle: bool
-  ) -> list[Mapping[str, float]]:
+  def _call_members(self, name: str, *, settle: bool) -> dict[int, Any]:
     """Calls all members at the target step, until a call ends without an abort."""
     while True:
       self.advance(self._target, settle=settle)
       results = self._group.call_members(name)
       if self._group.has_quorum:
-        return [results[index] for index in self.members]
+        return {index: results[index] for index in self.members}
 
 
 def _combined(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:

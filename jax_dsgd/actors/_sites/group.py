@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NoReturn
 
-from jax_dsgd.actors._sites import site, stepper, transfers
+from jax_dsgd.actors._sites import shares, site, stepper, transfers
 from jax_dsgd.actors._sites.history import Change, History
-from jax_dsgd.actors._sites.learner import Members
+from jax_dsgd.actors._sites.learner import Learner, Members
 from jax_dsgd.actors._sites.links import Quorum
 from jax_dsgd.actors._sites.roster import Roster
 
@@ -38,7 +38,9 @@ class Group:
     before_failure: saves the run at that error, and returns a text about it.
   """
 
-  def __init__(self, roster: Roster, losses: dict[int, dict[int, float]]):
+  def __init__(
+    self, roster: Roster, learner: Learner, losses: dict[int, dict[int, float]]
+  ):
     self.roster = roster
     self.history = History()
     self.members: Members = ()
@@ -50,6 +52,8 @@ class Group:
     self.losses = losses
     self.failure = ''
     self.before_failure: Callable[[], str] = str
+    self._learner = learner
+    self._dealer = shares.Dealer(learner.workers, learner.balance or 1)
     self._quorum_id = 0
     self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss
@@ -113,7 +117,10 @@ class Group:
     self.has_quorum = True
     peers = {index: self.roster.address(index) for index in members}
     is_old = change.event == 'format 4'
-    quorum = Quorum(self._quorum_id, change.step, peers, is_old)
+    takes_over = change.takes_over
+    if takes_over is None:
+      takes_over = not is_old and self._learner.takes_over is not False
+    quorum = Quorum(self._quorum_id, change.step, peers, is_old, takes_over)
     if survivors is None:
       answers = self.call_members('start', quorum)
     else:
@@ -159,11 +166,22 @@ class Group:
       self.call_members('ping')
       meanwhile()
 
-  def run_segment(self, stop: int, *, drain: bool) -> None:
+  def run_segment(
+    self, stop: int, *, drain: bool, recorded: shares.Shares | None = None
+  ) -> None:
     """Lets the members train up to their next exchange, and commits what has finished."""
     start = self.now()
+    history = self.history
+    last = history.shares[-1] if history.shares else None
+    dealt = recorded or last
+    if history.balance and not recorded and stop > self.step:
+      is_pooled = history.takes_over and self.keeps_batch
+      dealt = self._dealer.deal(last, self.step, self.members, is_pooled)
+    if dealt and dealt is not last:
+      history.drop_shares(dealt.step)
+      history.shares.append(dealt)
     reports: Mapping[int, site.Report] = self.call_members(
-      'advance', stop, self.committed, drain
+      'advance', stop, self.committed, drain, dealt
     )
     if not reports:  # All members were lost.
       return
@@ -186,6 +204,8 @@ class Group:
         losses[step][index] = loss
       self.history.add(f'site{index}_bytes', report.sent)
       self.history.add('bytes_received', report.received / len(reports))
+      if report.losses:
+        self._dealer.measure(index, *self.roster.times(index, report))
       for note in report.notes:
         _LOG.warning('site %d %s', index, note)
         self.keeps_batch = False

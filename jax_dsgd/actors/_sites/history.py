@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import json
+import secrets
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Self
 
@@ -12,6 +14,7 @@ import numpy as np
 
 from jax_dsgd import simulation
 from jax_dsgd.actors._sites.learner import Members
+from jax_dsgd.actors._sites.shares import Shares
 
 _QUORUMS = ('quorum', 'format 4')
 
@@ -40,6 +43,7 @@ class Change(NamedTuple):
       from a checkpoint.
     event: 'quorum', 'format 4' for a quorum of that format, or the name of the call.
     origin: that of the checkpoint from which the quorum began.
+    takes_over: that of the history at the time; None in a run of 0.3.0 or 0.4.0.
   """
 
   step: int
@@ -47,6 +51,7 @@ class Change(NamedTuple):
   survivors: Members | None
   event: str = 'format 4'
   origin: Origin | None = None
+  takes_over: bool | None = None
 
 
 @dataclasses.dataclass
@@ -59,6 +64,10 @@ class History:
     totals: the metrics that add up, such as 'site0_bytes'.
     whole_state: whether the run saves the whole state.
     origin: where the one row of its checkpoint is from; None for all members' rows.
+    takes_over: whether its sites compute each other's batches.
+    balance: the micro-batches in a site's batch, if the driver divides them.
+    shares: how it has done that, in order.
+    name: tells the run from others on the sites' disks.
   """
 
   changes: list[Change] = dataclasses.field(default_factory=list)
@@ -66,10 +75,14 @@ class History:
   totals: dict[str, float] = dataclasses.field(default_factory=dict)
   whole_state: bool = False
   origin: Origin | None = None
+  takes_over: bool = False
+  balance: int | None = None
+  shares: list[Shares] = dataclasses.field(default_factory=list)
+  name: str = dataclasses.field(default_factory=lambda: secrets.token_hex(8))
 
   @classmethod
   def decoded(cls, array: np.ndarray) -> Self:
-    """Undoes `encoded`. Format 4 has neither events nor batches, and the whole state."""
+    """Undoes `encoded`. Runs of 0.3.0 have the whole state, and those of 0.4.0 take over."""
     stored = json.loads(np.asarray(array).tobytes())
     changes = [Change(*x) for x in stored['changes']]
     origin = stored.get('origin')
@@ -79,6 +92,10 @@ class History:
       stored['totals'],
       stored.get('whole_state', True),
       origin and Origin(*origin),
+      stored.get('takes_over', 'whole_state' in stored),
+      stored.get('balance'),
+      [Shares(*x) for x in stored.get('shares', ())],
+      stored.get('name', secrets.token_hex(8)),
     )
 
   def encoded(self) -> np.ndarray:
@@ -108,31 +125,48 @@ class History:
     self.totals[name] = self.totals.get(name, 0.0) + amount
 
   def add_change(self, change: Change) -> None:
-    """Records a change, and drops the segments that were rolled back."""
+    """Records a change, and drops the segments and shares that were rolled back."""
     while self.segments and self.segments[-1][0] > change.step:
       self.segments.pop()
     self.changes.append(change)
+    self.drop_shares(change.step)
+
+  def drop_shares(self, step: int) -> None:
+    """Drops the shares that begin at a step or later."""
+    while self.shares and self.shares[-1].step >= step:
+      self.shares.pop()
 
   def add_segment(
     self,
     step: int,
     start: float,
     end: float,
-    work: Mapping[int, tuple[float, int]],
+    work: Mapping[int, tuple[float, float]],
   ) -> None:
     """Records a segment, with each member's seconds of computation and batches."""
-    for site, (computed, _) in work.items():
+    for site, (computed, batches) in work.items():
+      self.add(f'site{site}_batches', batches)
       self.add(f'site{site}_waiting_seconds', max(end - start - computed, 0))
     # A segment that only drained an exchange, or was aborted, may add no step.
     if step > (self.segments[-1][0] if self.segments else 0):
       by_site = [[site, round(x, 5), n] for site, (x, n) in work.items()]
       self.segments.append([step, round(start, 5), round(end, 5), by_site])
 
+  def metrics(self) -> dict[str, float]:
+    """Returns the totals, with each site's share of the batches in place of their number."""
+    totals = dict(sorted(self.totals.items()))
+    batches = {k: totals.pop(k) for k in [*totals] if k.endswith('_batches')}
+    return totals | {
+      name.replace('batches', 'share'): x / (sum(batches.values()) or 1)
+      for name, x in batches.items()
+    }
+
   def text(self, members: Members) -> str:
-    """Returns the bytes and the waiting time of some sites."""
+    """Returns the share, the bytes and the waiting time of some sites."""
+    total = collections.defaultdict(float, self.metrics())
     return '; '.join(
-      f'site {x} has sent {self.totals.get(f"site{x}_bytes", 0) / 1e6:.3g} MB and waited '
-      f'{self.totals.get(f"site{x}_waiting_seconds", 0):.3g} s'
+      f'site {x} has sent {total[f"site{x}_bytes"] / 1e6:.3g} MB and waited '
+      f'{total[f"site{x}_waiting_seconds"]:.3g} s, with {total[f"site{x}_share"]:.0%} of the work'
       for x in members
     )
 
@@ -142,12 +176,13 @@ class History:
     steps = np.diff(steps, prepend=0).astype(int)
     computed = np.full((len(steps), workers), np.nan)
     examples = np.zeros(computed.shape, int)
+    fewest = 1 / (self.balance or 1)
     for i, (*_, by_site) in enumerate(self.segments):
       for site, seconds, *batches in by_site:
         if site < workers:  # The run may have resumed with fewer.
           computed[i, site] = seconds
           per_step = batches[0] / steps[i] if batches else 1
-          examples[i, site] = round(batch_size * max(per_step, 1))
+          examples[i, site] = round(batch_size * max(per_step, fewest))
     active = np.isfinite(computed)
     started = np.where(active, start[:, None], np.nan)
     return simulation.RoundTrace(

@@ -35,8 +35,9 @@ class Learner(abc.ABC):
     shapes: those of 'params' and 'batch_stats'.
     gradient_point: `(params, state) -> params` that `gradient` gets, as
       `transforms.step_ahead` has it; None for the site's own.
-    takes_over: whether the members compute the batches of absent sites, in turn. `read`
+    takes_over: whether a site computes the batches of others, as `Job.takeover` says. `read`
       then gets these sites, and all sites as `members`.
+    balance: as `Job.balance`. `read` then returns micro-batches, and its `step` counts them.
   """
 
   workers: int
@@ -44,7 +45,8 @@ class Learner(abc.ABC):
   axis_name: str
   shapes: Row
   gradient_point: Callable[[PyTree, PyTree], PyTree] | None = None
-  takes_over = False
+  takes_over: bool | None = False
+  balance: int | None = None
 
   @abc.abstractmethod
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
@@ -93,8 +95,6 @@ class Learner(abc.ABC):
 class OfJob(Learner):
   """The learner of a job. If that has only shapes, the driver sends the parameters."""
 
-  takes_over = True
-
   def __init__(self, source: jobs.Source):
     self._job = job = jobs.built(source)
     is_server = isinstance(job.method, servers.ParameterServer)
@@ -105,6 +105,8 @@ class OfJob(Learner):
     self.workers = job.workers
     self.batch_size = job.batch_size
     self.axis_name = job.axis_name
+    self.takes_over = job.takeover
+    self.balance = job.balance
     shapes = jax.eval_shape(lambda x: x, job.params)
     self.shapes = {'params': shapes, 'batch_stats': {}}
     self._method = functools.cache(
@@ -130,9 +132,9 @@ class OfJob(Learner):
     return {'params': params, 'batch_stats': {}}, None
 
   def read(self, site: int, step: int, members: Members) -> Data:
-    batch = jobs.read(self._job, site, step, self.batch_size)
-    numbers = {'worker': site, 'shard': site, 'count': step}
-    numbers['examples'] = self.batch_size
+    size = self.batch_size // (self.balance or 1)
+    batch = jobs.read(self._job, site, step, size)
+    numbers = {'worker': site, 'shard': site, 'count': step, 'examples': size}
     return batch, servers.Work(**jax.tree.map(np.int32, numbers))
 
   def gradient(

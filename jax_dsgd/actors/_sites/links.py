@@ -26,14 +26,16 @@ class Quorum(NamedTuple):
     id: grows with every change of members.
     step: the first step.
     peers: by site, the address of each of its processes.
-    is_format_4: whether it replays a quorum of release 0.3.0. There, no batch was taken over,
-      all references restarted at zero, and a joiner's new moments kept their count.
+    is_format_4: whether it replays a quorum of release 0.3.0. There, all references restarted
+      at zero, and a joiner's new moments kept their count.
+    takes_over: whether the members compute the batches of absent sites, if the method lets them.
   """
 
   id: int
   step: int
   peers: Mapping[int, list[Deliver]]
   is_format_4: bool = False
+  takes_over: bool = False
 
 
 class Links:

@@ -62,10 +62,32 @@ class Placement:
     counts = collections.Counter(taken).items()
     return frozenset(x for x, n in counts if n >= self._limit + over)
 
-  def options(
-    self, site: int, excluded: Collection[str]
-  ) -> tuple[list[dict[str, Any]], Any]:
-    """Returns the options of each actor of a site, and their placement group, if any."""
+  def reserve(self, site: int, excluded: Collection[str]) -> Any:
+    """Returns a placement group for a site; None for one process that may run anywhere.
+
+    A group holds machines without a process, and gets all of them at once or none.
+    """
+    if self._hosts == 1 and not self._is_limited:
+      return None
+    resources = self.resources[site]
+    strategy = 'STRICT_SPREAD' if self._limit == 1 else 'PACK'
+    layout: dict[str, Any] = {'strategy': strategy}
+    if 'TPU' in resources and self._hosts > 1:
+      layout = {'topology_strategy': {_NODE: strategy, _SLICE: 'STRICT_PACK'}}
+    if excluded:
+      selector = {_NODE: f'!in({",".join(sorted(excluded))})'}
+      layout['bundle_label_selector'] = [selector] * self._hosts
+    bundle = dict(resources) or _TOKEN
+    return self._ray.util.placement_group([bundle] * self._hosts, **layout)
+
+  def nodes(self, group: Any) -> list[str]:
+    """Returns the node of each process of a group; none until it is placed."""
+    table = self._ray.util.placement_group_table(group)
+    is_placed = table.get('state') == 'CREATED'
+    return [*table['bundles_to_node_id'].values()] if is_placed else []
+
+  def options(self, site: int, group: Any) -> list[dict[str, Any]]:
+    """Returns the options of each actor of a site."""
     resources = self.resources[site]
     options = connection.actor_options(resources)
     # Only results that the driver needs come from a site: small ones may go inline.
@@ -73,29 +95,17 @@ class Placement:
     del variables['RAY_max_direct_call_object_size']
     if variables.get('JAX_PLATFORMS') == 'cpu':
       variables['GLIBC_TUNABLES'] = os.environ.get('GLIBC_TUNABLES', _MALLOC)
-    selector = {_NODE: f'!in({",".join(sorted(excluded))})'} if excluded else {}
-    if self._hosts == 1:
-      return [
-        options | ({'label_selector': selector} if selector else {})
-      ], None
-
-    # All processes get their machines at once, or none does.
-    strategy = 'STRICT_SPREAD' if self._limit == 1 else 'PACK'
-    layout: dict[str, Any] = {'strategy': strategy}
-    if 'TPU' in resources:
-      layout = {'topology_strategy': {_NODE: strategy, _SLICE: 'STRICT_PACK'}}
-    if selector:
-      layout['bundle_label_selector'] = [selector] * self._hosts
-    util = self._ray.util
-    bundle = dict(resources) or _TOKEN
-    group = util.placement_group([bundle] * self._hosts, **layout)
+    if group is None:
+      return [options]
     if not resources:
       options |= _TOKEN
-    in_group = util.scheduling_strategies.PlacementGroupSchedulingStrategy
+    in_group = (
+      self._ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy
+    )
     return [
       options | {'scheduling_strategy': in_group(group, i)}
       for i in range(self._hosts)
-    ], group
+    ]
 
   def _needed(self) -> float:
     """Returns the fewest processes per machine with which all sites fit the cluster now."""

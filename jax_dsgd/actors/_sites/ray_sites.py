@@ -17,15 +17,17 @@ from typing import Any
 import jax
 
 from jax_dsgd.actors._shared import connection
-from jax_dsgd.actors._sites import host, roster, stepper, transfers
+from jax_dsgd.actors._sites import roster, stepper, transfers
 from jax_dsgd.actors._sites.learner import Learner
 from jax_dsgd.actors._sites.links import Deliver
 from jax_dsgd.actors._sites.placement import Placement
 from jax_dsgd.actors._sites.remote import DiedError, Remote
 from jax_dsgd.actors._sites.site import Failure, Identity, Report
+from jax_dsgd.actors._sites.starts import Starter
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 _HEARTBEAT = 0.5  # seconds
+_LONGEST_DELAY = 300  # seconds before a site is requested again
 
 
 class RayLauncher(connection.Connection):
@@ -45,7 +47,7 @@ class RayLauncher(connection.Connection):
     if hosts == 1:
       devices = list(map(connection.devices, shards, resources))
     is_limited = self._address != 'local' and self._wanted is None
-    return Actors(
+    actors = Actors(
       self._ray,
       source,
       devices,
@@ -54,6 +56,8 @@ class RayLauncher(connection.Connection):
       restarts=self._most_restarts,
       processes=self.processes,
     )
+    actors.is_remote = self._address != 'local'
+    return actors
 
 
 class Actors(roster.Roster):
@@ -75,14 +79,16 @@ class Actors(roster.Roster):
   ):
     super().__init__(restarts)
     self._ray = ray
-    self._source = source
-    self._devices = devices  # of each process, by site
+    self._starter = Starter(ray, source, devices, placement)
+    self._workers = len(devices)
     self._placement = placement
     self._timeout = timeout
     self._processes = processes
     self._waiting: connection.Waiting | None = None
     self._actors: dict[int, Remote] = {}
     self._due: dict[int, float] = {}  # when each lost site is requested again
+    self._successor: tuple[int, Remote] | None = None  # of a site that moves
+    self._next_move = 0.0
     for index in range(len(devices)):
       self._start(index)
 
@@ -91,7 +97,10 @@ class Actors(roster.Roster):
       self._start(index)
     for index, actor in list(self._actors.items()):
       if actor.loaded is None:
-        self._check_loading(index, actor)
+        if reason := self._starter.poll(index, actor, self._taken()):
+          self.restart(index, reason)
+        elif actor.pids:
+          self._processes[index] = actor.pids[0]
     loaded = {index: actor.loaded for index, actor in self._actors.items()}
     return {index: x for index, x in loaded.items() if x is not None}
 
@@ -149,28 +158,37 @@ class Actors(roster.Roster):
     return [actor.endpoint(x, self._timeout) for x in actor.handles]
 
   def move_one(self) -> int | None:
-    crowded = self._placement.full(self._taken(), over=1)
-    for index, actor in sorted(self._actors.items(), reverse=True):
-      if not crowded.isdisjoint(actor.nodes):
-        _LOG.warning('site %d moves to a machine that is idle', index)
-        self.dismiss(index)
-        self._start(index)
-        return index
-    return None
+    if self._successor is None:
+      crowded = self._placement.full(self._taken(), over=1)
+      sites = [k for k, x in self._actors.items() if crowded & {*x.nodes}]
+      if sites and time.monotonic() > self._next_move:
+        successor = self._starter.request(max(sites), self._taken())
+        self._successor = max(sites), successor
+      return None
+    # The site trains on until its successor has loaded the job.
+    index, successor = self._successor
+    reason = self._starter.poll(index, successor, self._taken())
+    if reason or isinstance(successor.loaded, Exception):
+      _LOG.warning('site %d cannot move: %s', index, reason or successor.loaded)
+      self._next_move = time.monotonic() + _LONGEST_DELAY
+      self._cancel_move()
+    if self._successor is None or successor.loaded is None:
+      return None
+    _LOG.warning('site %d moves to a machine that is idle', index)
+    self._successor = None
+    self.dismiss(index)
+    self._actors[index], self._processes[index] = successor, successor.pids[0]
+    return index
 
   def dismiss(self, site: int) -> None:
+    self._cancel_move()  # A lost site needs the idle machine more.
     self._processes.pop(site, None)
-    actor = self._actors.pop(site)
-    actor.is_dismissed = True
-    for handle in actor.handles:
-      self._ray.kill(handle)
-    if actor.group is not None:
-      self._ray.util.remove_placement_group(actor.group)
+    self._actors.pop(site).end()
 
   def wait(self, reason: str) -> None:
     coming = {k: x for k, x in self._actors.items() if x.loaded is None}
     # A site without an actor was dismissed, or has no restart left.
-    if not (coming or self._due) and len(self._actors) < len(self._devices):
+    if not (coming or self._due) and len(self._actors) < self._workers:
       raise connection.LostError(f'no further site will come, but {reason}')
     self._waiting = self._waiting or connection.Waiting(self._ray)
     unplaced = [index for index, x in coming.items() if not x.nodes]
@@ -185,7 +203,7 @@ class Actors(roster.Roster):
 
   def _request(self, site: int) -> None:
     # The delay doubles with each loss in a row, so the restarts outlast a fault of minutes.
-    delay = min(2 ** (self.losses[site] - 1) - 1, 300)
+    delay = min(2 ** (self.losses[site] - 1) - 1, _LONGEST_DELAY)
     self._due[site] = time.monotonic() + delay
     if not delay:
       self._start(site)
@@ -195,71 +213,12 @@ class Actors(roster.Roster):
 
   def _start(self, index: int) -> None:
     self._due.pop(index, None)
-    excluded = self._placement.full(self._taken())
-    by_process, group = self._placement.options(index, excluded)
-    handles = []
-    for options in by_process:
-      remote = self._ray.remote(
-        concurrency_groups=host.CONCURRENCY_GROUPS,
-        # A heartbeat must not wait behind the download of an earlier call.
-        allow_out_of_order_execution=True,
-        **options,
-      )
-      handles.append(remote(host.Host).remote(index))
-    where = [
-      x.where.options(concurrency_group='aside').remote() for x in handles
-    ]
-    job = self._source, connection.jax_options(), self._devices[index]
-    loading = [
-      x.load.remote(*job, (i, len(handles)), where[0])
-      for i, x in enumerate(handles)
-    ]
-    self._actors[index] = Remote(
-      self._ray, handles, group, excluded, where, loading
-    )
+    self._actors[index] = self._starter.request(index, self._taken())
 
-  def _check_loading(self, index: int, actor: Remote) -> None:
-    """Polls a site that is starting, and sets `loaded` once it is ready or has failed."""
-    try:
-      if not actor.nodes and not self._place(index, actor):
-        return
-      # One process may fail while the others wait for it.
-      done, _ = self._ray.wait(
-        actor.loading, num_returns=len(actor.loading), timeout=0
-      )
-      if len(results := actor.get(done)) == len(actor.loading):
-        numbers = [number for number, _ in results]
-        by_number = dict(zip(numbers, actor.handles, strict=True))
-        actor.handles = [by_number[x] for x in sorted(numbers)]
-        actor.loaded = results[0][1]
-      elif time.monotonic() > actor.heard + connection.PREPARATION:
-        self.restart(index, 'did not load the job')
-    except DiedError:
-      self.restart(index, 'died')
-    except Exception as error:  # Whatever the user's code has raised there
-      text = ' '.join(str(error).split())
-      actor.loaded = ValueError(f'on site {index}: {text or repr(error)}')
-      actor.loaded.__cause__ = error
-
-  def _place(self, index: int, actor: Remote) -> bool:
-    """Returns whether a site has its machines now. Waiting for them has no timeout."""
-    full = self._placement.full(self._taken())
-    places = actor.get(actor.where) if actor.is_ready(actor.where) else []
-    if (
-      actor.excluded - full
-      and not places
-      or any(x.node in full for x in places)
-    ):
-      # A machine has become free, or another site was there first.
-      self.dismiss(index)
-      self._start(index)
-      return False
-    for place in places:
-      _LOG.info('site %d is process %d on %s', index, place.pid, place.machine)
-      self._processes.setdefault(index, place.pid)
-      actor.heard = time.monotonic()
-    actor.nodes = [x.node for x in places]
-    return bool(places)
+  def _cancel_move(self) -> None:
+    if self._successor is not None:
+      self._successor[1].end()
+    self._successor = None
 
   def _hung(
     self,

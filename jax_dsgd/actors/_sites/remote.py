@@ -24,12 +24,14 @@ class Remote:
   """One site. Lists have one item per process, and times are those of `time.monotonic`."""
 
   ray: Any
-  handles: list[Any]
-  group: Any  # Its placement group; None for one process
-  excluded: frozenset[str]  # the nodes that were full when it was requested
-  where: list[Any]  # The references to its first answers
-  loading: list[Any]
+  handles: list[Any] = dataclasses.field(default_factory=list)
+  group: Any = None  # Its placement group, if it needs one
+  # The nodes that were full when it was requested
+  excluded: frozenset[str] = frozenset()
+  where: Sequence[Any] = ()  # The references to its first answers
+  loading: Sequence[Any] = ()
   nodes: Sequence[str] = ()  # once it is placed
+  pids: Sequence[int] = ()  # once it runs
   loaded: Identity | Exception | None = None
   heartbeat: list[Any] | None = None  # The references to a status in flight
   status: host.Status = host.Status(0, False, frozenset())
@@ -37,11 +39,19 @@ class Remote:
   progressed: float = math.inf  # when it last showed progress
   is_dismissed: bool = False
 
-  def is_ready(self, refs: list[Any]) -> bool:
+  def end(self) -> None:
+    """Kills its actors, and frees its machines."""
+    self.is_dismissed = True
+    for handle in self.handles:
+      self.ray.kill(handle)
+    if self.group is not None:
+      self.ray.util.remove_placement_group(self.group)
+
+  def is_ready(self, refs: Sequence[Any]) -> bool:
     """Whether all of these answers have come."""
     return not self.ray.wait(refs, num_returns=len(refs), timeout=0)[1]
 
-  def get(self, refs: list[Any]) -> list[Any]:
+  def get(self, refs: Sequence[Any]) -> list[Any]:
     """Returns answers, or raises `DiedError` or what the site has raised."""
     errors = self.ray.exceptions
     try:
@@ -83,8 +93,9 @@ class Remote:
       return None if self.is_dismissed else method.remote(name, *args)
 
     def call(name, *args):
-      # Hashing a large state shows no progress.
-      margin = connection.PREPARATION if name == 'manifest' else _PIECE_MARGIN
+      # Hashing or storing a large state shows no progress.
+      is_piece = name in ('read', 'write')
+      margin = _PIECE_MARGIN if is_piece else connection.PREPARATION
       end = time.monotonic() + timeout + margin
       refs = [submit(name, *args)]
       while not self.is_dismissed and time.monotonic() < end:

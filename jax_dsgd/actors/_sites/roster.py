@@ -15,7 +15,7 @@ import jax
 from jax_dsgd.actors._sites import transfers
 from jax_dsgd.actors._sites.learner import Learner
 from jax_dsgd.actors._sites.links import Deliver
-from jax_dsgd.actors._sites.site import Failure, Identity, Site
+from jax_dsgd.actors._sites.site import Failure, Identity, Report, Site
 
 Source = Callable[[], Learner]
 
@@ -31,10 +31,12 @@ class Roster(abc.ABC):
     grace: the seconds that a run waits for more sites than it needs to start.
     patience: the seconds for which the members wait for a joiner's download, before they
       train on without it. With None, they wait for every transfer.
+    is_remote: whether the sites are so far from the driver that they keep checkpoints too.
   """
 
   grace = 0.0
   patience: float | None = None
+  is_remote = False
 
   def __init__(self, restarts: int):
     self.restarted = 0
@@ -53,8 +55,14 @@ class Roster(abc.ABC):
       self._request(site)
 
   def move_one(self) -> int | None:
-    """Restarts a site that shares its machine while another is idle; returns that site."""
+    """Replaces a site that shares its machine while another is idle; returns that site."""
     return None
+
+  def times(self, site: int, report: Report) -> tuple[float, float]:
+    """Returns a site's seconds per gradient, and those of the rest of a step."""
+    seconds = report.seconds - report.gradient_seconds
+    per_gradient = report.gradient_seconds / report.gradients
+    return per_gradient, seconds / len(report.losses)
 
   @abc.abstractmethod
   def ready(self) -> Mapping[int, Identity | Exception]:
@@ -173,6 +181,9 @@ class Threads(Roster):
       _abort(sites, quorum_id)
       raise
     return results
+
+  def times(self, site: int, report: Report) -> tuple[float, float]:
+    return 1.0, 0.0  # Their time is the number of steps.
 
   def address(self, site: int) -> list[Deliver]:
     return [self._sites[site][0].inbox.deliver]

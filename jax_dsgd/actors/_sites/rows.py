@@ -6,7 +6,7 @@ or all of a leaf that is not sharded. A random key is its words there.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -18,9 +18,14 @@ from jax_dsgd import runtime, transforms
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites.learner import Row
-from jax_dsgd.actors._sites.shelf import Arrays
 
 AXIS = 'model'  # of the devices inside a site
+
+
+class _Part(jax.ShapeDtypeStruct):
+  """Stands for a leaf of several processes, whose part is on the host."""
+
+  part: np.ndarray
 
 
 def by_name(tree: PyTree) -> dict[str, Any]:
@@ -48,13 +53,41 @@ def placed(tree: PyTree, mesh: Mesh | None) -> PyTree:
   """Puts arrays where a site holds them. Results in flight stay as they are."""
 
   def place(x):
+    if isinstance(x, _Part):
+      return with_part(x, x.part, mesh)
     if not leaves.is_array(x):
       return x
     sharding = sharding_of(x, mesh)
     is_there = isinstance(x, jax.Array) and sharding in (None, x.sharding)
     return x if is_there else jax.device_put(x, sharding)
 
-  return jax.tree.map(place, tree)
+  return _map_once(place, tree)
+
+
+def off_device(tree: PyTree) -> PyTree:
+  """Copies the leaves that a step may overwrite to the host. `placed` brings them back."""
+
+  def move(x):
+    if not (isinstance(x, jax.Array) and leaves.is_bulk(x)):
+      return x
+    part = _own_part(x)
+    # On CPUs, it is a view of the device's memory.
+    part = part.copy() if next(iter(x.devices())).platform == 'cpu' else part
+    if x.is_fully_addressable:
+      return part
+    stand_in = _Part(x.shape, x.dtype)
+    stand_in.part = part
+    return stand_in
+
+  start_copies(tree)
+  return _map_once(move, tree)
+
+
+def start_copies(tree: PyTree) -> None:
+  """Lets accelerators begin the copies of `off_device`, beside their computation."""
+  for x in filter(leaves.is_bulk, jax.tree.leaves(tree)):
+    if isinstance(x, jax.Array) and next(iter(x.devices())).platform != 'cpu':
+      x.copy_to_host_async()
 
 
 def constrained(tree: PyTree, mesh: Mesh | None) -> PyTree:
@@ -80,9 +113,7 @@ def spread(batch: PyTree, mesh: Mesh | None) -> PyTree:
 def on_host(tree: PyTree) -> dict[str, np.ndarray]:
   """Returns this process's parts of the leaves, by name. A repeated leaf stays one object."""
   named = by_name(tree)
-  parts = {id(x): x for x in named.values()}
-  parts = {key: _own_part(x) for key, x in parts.items()}
-  return {name: parts[id(x)] for name, x in named.items()}
+  return dict(zip(named, _map_once(_own_part, [*named.values()]), strict=True))
 
 
 def parts(x: np.ndarray, devices: int, hosts: int) -> list[np.ndarray]:
@@ -99,27 +130,22 @@ def whole(parts: Sequence[np.ndarray], like: Any) -> np.ndarray:
   return parts[0]
 
 
-def filled(tree: PyTree, named: Arrays, mesh: Mesh | None = None) -> PyTree:
-  """Returns a tree with those of the parts that fit in place of its own leaves."""
-
-  def fill(path, x):
-    part = named.get(leaves.path_text(path))
-    like = words_like(x)
-    sharding = sharding_of(like, mesh)
-    if part is None or part.shape != _part_shape(like.shape, sharding):
-      return x
-    part = part.astype(like.dtype, copy=False)
-    if sharding is None:
-      array = jax.device_put(part)
-    else:
-      array = jax.make_array_from_process_local_data(sharding, part, like.shape)
-    return from_words(array, x)
-
-  return jax.tree.map_with_path(fill, tree)
+def with_part(x: Any, part: np.ndarray | None, mesh: Mesh | None) -> Any:
+  """Returns a leaf on the devices with the values of a part, or `x` if that does not fit."""
+  like = words_like(x)
+  sharding = sharding_of(like, mesh)
+  if part is None or part.shape != _part_shape(like.shape, sharding):
+    return x
+  part = part.astype(like.dtype, copy=False)
+  if sharding is None:
+    array = jax.device_put(part)
+  else:
+    array = jax.make_array_from_process_local_data(sharding, part, like.shape)
+  return from_words(array, x)
 
 
 def replaced(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
-  """Like `filled`, for whole leaves that are on the devices already."""
+  """Returns a tree with those of some whole leaves that fit in place of its own."""
 
   def replace(path, x):
     new = named.get(leaves.path_text(path), x)
@@ -202,6 +228,13 @@ def _is_rounding(x: jax.Array, y: jax.Array) -> jax.Array:
   """Whether two leaves differ by less than the rounding of their largest entry."""
   largest = jnp.abs(y).max(initial=0)
   return jnp.abs(x - y).max(initial=0) <= 2 * jnp.finfo(x.dtype).eps * largest
+
+
+def _map_once(function: Callable[[Any], Any], tree: PyTree) -> PyTree:
+  """Maps over the leaves of a tree. A repeated leaf stays one object."""
+  distinct = {id(x): x for x in jax.tree.leaves(tree)}
+  results = {key: function(x) for key, x in distinct.items()}
+  return jax.tree.map(lambda x: results[id(x)], tree)
 
 
 def _spec(x: Any, mesh: Any) -> PartitionSpec:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
+import time
 from collections.abc import Callable
+from concurrent import futures
 from typing import NamedTuple
 
 from jax_dsgd import checkpoint
@@ -45,13 +48,17 @@ class Saver:
   Attributes:
     checkpoints: where it saves; None for nowhere.
     on_save: is called before each checkpoint.
-    is_due: whether the last checkpoint has failed, and should be tried again.
+    is_due: whether the last checkpoint has failed, or is `seconds` old.
+    seconds: see `Records.checkpoint_seconds`.
   """
 
   def __init__(self, group: Group, learner: learner_lib.Learner):
     self.checkpoints: checkpoint.Checkpoints | None = None
     self.on_save: Callable[[], object] = str
     self.is_due = False
+    self.seconds: float | None = None
+    self._ended = time.monotonic()  # the last checkpoint
+    self._storing: transfers.Transfer | None = None
     self._group = group
     self._learner = learner
     self._running: _Running | None = None
@@ -83,6 +90,7 @@ class Saver:
   def begin(self) -> None:
     """Starts a checkpoint of the last commit, unless one is running."""
     self.is_due = False
+    self._ended = time.monotonic()
     if self._running is not None:
       _LOG.info(
         'step %d is not saved, since step %d is still on its way',
@@ -90,7 +98,7 @@ class Saver:
         self._running.step,
       )
     elif not self.is_saved():
-      self._running = self._start(self.request())
+      self._running = self._start(self.request(), stores=True)
       self.is_due = self._running is None
       self.poll(None if self._group.roster.patience is None else 0)
 
@@ -102,6 +110,9 @@ class Saver:
       self.is_due = state is None and self._failures < _ATTEMPTS
       if state is not None:
         self._save(running, state)
+    is_old = self.seconds and time.monotonic() > self._ended + self.seconds
+    if is_old and not self._running and self._group.starts_round:
+      self.is_due = not self.is_saved()
 
   def flush(self) -> None:
     """Waits for the running checkpoint if it is of the last commit; else cancels it."""
@@ -119,8 +130,12 @@ class Saver:
       self._running.transfer.cancel()
     self._running = None
 
-  def download(self, request: Request, *, saves: bool) -> storage.State | None:
+  def download(
+    self, request: Request, *, saves: bool, is_last: bool = False
+  ) -> storage.State | None:
     """Waits for a download of the last commit; None if it must be tried again.
+
+    After the last one of a run, the sites remove their copies.
 
     Raises:
       connection.LostError: it keeps failing, although the members answer.
@@ -130,7 +145,8 @@ class Saver:
     members = group.members
     if saves:
       self.flush()
-    if (running := self._start(request)) is None:
+    stores = saves and not (is_last or self.is_saved())
+    if (running := self._start(request, stores=stores)) is None:
       return None
     group.watch(running.transfer)
     if (state := self._result(running)) is None:
@@ -141,12 +157,52 @@ class Saver:
         )
     elif saves and not self.is_saved():
       self._save(running, state)
+    if self._storing is not None:
+      group.watch(self._storing)
+    if is_last and state is not None and group.roster.is_remote:
+      self._forget()
     return state
 
-  def _start(self, request: Request) -> _Running | None:
+  def _store(self, request: Request) -> bool:
+    """Lets all members write what a resume would send them; returns False if one was lost."""
+    group = self._group
+    if (
+      not group.roster.is_remote or self._storing and not self._storing.wait(0)
+    ):
+      return True
+    offered = group.offer(group.members, 'whole' if request.whole else 'shared')
+    if offered is None:
+      return False
+    assert self.checkpoints is not None
+    steps = group.committed, self.checkpoints.latest_step() or 0
+    place = group.history.name, *steps
+
+    def store(index, offer):
+      with contextlib.suppress(transfers.TransferError):  # The site is lost.
+        if reason := offer.endpoint.call('store', offer.label, *place):
+          _LOG.warning('site %d keeps no copy of the state: %s', index, reason)
+
+    offers = [(k, x) for k, by_process in offered.items() for x in by_process]
+
+    def work(_):
+      with futures.ThreadPoolExecutor(len(offers)) as threads:
+        list(threads.map(store, *zip(*offers, strict=True)))
+
+    self._storing = transfers.Transfer(work, [x for _, x in offers])
+    return True
+
+  def _forget(self) -> None:
+    for index in self._group.members:
+      for endpoint in self._group.roster.shelves(index):
+        with contextlib.suppress(transfers.TransferError):
+          endpoint.call('forget', self._group.history.name)
+
+  def _start(self, request: Request, *, stores: bool) -> _Running | None:
     """Lets the sites offer their leaves, and starts the thread; None if one was lost."""
     group = self._group
     members = group.members
+    if stores and not self._store(request):
+      return None
     wanted: dict[site.Kind, Members] = (
       {'whole': members} if request.whole else {}
     )
@@ -205,3 +261,4 @@ class Saver:
     self.on_save()
     storage.save(self.checkpoints, running.step, state, running.history)
     self._saved = running.step
+    self._ended = time.monotonic()

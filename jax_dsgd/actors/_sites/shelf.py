@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jax_dsgd.actors._sites import disk
+
 Arrays = Mapping[str, np.ndarray]  # leaves by the text of their paths
 Span = tuple[bytes, int, int]  # the digest of a leaf, and a range of its bytes
 
@@ -35,13 +37,15 @@ Manifest = Mapping[str, Entry]
 class Shelf:
   """Holds sets of leaves by label, for a sender or a receiver. Any thread may use it.
 
-  A sender calls `put`, `manifest` and `read`. A receiver calls `expect`, `write` and `get`.
+  A sender calls `put`, `manifest` and `read`. A receiver calls `expect`, `write`, `check`
+  and `get`.
   """
 
   def __init__(self):
     self._unhashed: dict[Hashable, Arrays] = {}
     self._manifests: dict[Hashable, Manifest] = {}
     self._bytes: dict[Hashable, dict[bytes, np.ndarray]] = {}
+    self._unchecked: dict[Hashable, set[bytes]] = {}
     self._hashing = threading.Lock()
 
   def put(self, label: Hashable, arrays: Arrays) -> None:
@@ -67,7 +71,7 @@ class Shelf:
     return np.concatenate([contents[x][start:stop] for x, start, stop in spans])
 
   def expect(
-    self, label: Hashable, manifest: Manifest, adds: bool = False
+    self, label: Hashable, manifest: Manifest, adds: bool = False, run: str = ''
   ) -> dict[bytes, int]:
     """Makes room for leaves, and returns the size of each that must be sent, by digest.
 
@@ -75,6 +79,7 @@ class Shelf:
       label: names the set.
       manifest: that of the sender.
       adds: whether the leaves that have arrived under this label stay, and are not sent again.
+      run: the name under which this machine may have some of them on its disk.
     """
     if not adds:
       self.drop(label)
@@ -83,6 +88,11 @@ class Shelf:
       x.digest: x.nbytes for x in manifest.values() if x.digest not in contents
     }
     contents |= {digest: _aligned(size) for digest, size in missing.items()}
+    for x in set(manifest.values()) if run else ():
+      flat = contents[x.digest]
+      if disk.read_into(run, x.digest, flat) and _digest(x, flat) == x.digest:
+        del missing[x.digest]
+    self._unchecked[label] = set(missing)
     self._manifests[label] = manifest
     return missing
 
@@ -95,8 +105,18 @@ class Shelf:
       contents[digest][start:stop] = piece[: stop - start]
       piece = piece[stop - start :]
 
+  def check(self, label: Hashable) -> bool:
+    """Returns whether all leaves have arrived with their digests."""
+    unchecked, contents = self._unchecked[label], self._bytes[label]
+    for x in set(self._manifests[label].values()):
+      if x.digest in unchecked and _digest(x, contents[x.digest]) == x.digest:
+        unchecked.remove(x.digest)
+    return not unchecked
+
   def get(self, label: Hashable) -> Arrays:
     """Returns the leaves of the last `expect`, if any. Equal leaves are one object."""
+    if self._unchecked.get(label):
+      raise ValueError('the state has not arrived whole')
     manifest = self._manifests.get(label, {})
     arrays = {
       x.digest: self._bytes[label][x.digest].view(x.dtype).reshape(x.shape)
@@ -104,13 +124,27 @@ class Shelf:
     }
     return {name: arrays[x.digest] for name, x in manifest.items()}
 
+  def store(self, label: Hashable, run: str, step: int, kept: int) -> str:
+    """Writes leaves that were put to the disk, see `disk.write`; returns why it could not."""
+    self.manifest(label)
+    try:
+      disk.write(run, step, self._bytes[label], kept)
+    except OSError as error:
+      return str(error)
+    return ''
+
+  def forget(self, run: str) -> None:
+    """Removes what `store` has written."""
+    disk.remove(run)
+
   def drop(self, label: Hashable) -> None:
     """Frees a set, if it exists."""
-    for by_label in (self._unhashed, self._manifests, self._bytes):
+    sets = self._unhashed, self._manifests, self._bytes, self._unchecked
+    for by_label in sets:
       by_label.pop(label, None)
 
 
-def _digest(x: np.ndarray, flat: np.ndarray) -> bytes:
+def _digest(x: np.ndarray | Entry, flat: np.ndarray) -> bytes:
   hashed = hashlib.sha1(f'{x.dtype}{x.shape}'.encode(), usedforsecurity=False)
   hashed.update(flat.data)
   return hashed.digest()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.metadata
 import time
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from concurrent import futures
 from typing import Any, Literal, NamedTuple
 
@@ -15,9 +16,18 @@ import numpy as np
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._sites import catch_up, inbox, links, rows, shelf, stepper
+from jax_dsgd.actors._sites import (
+  catch_up,
+  inbox,
+  links,
+  replicas,
+  rows,
+  shelf,
+  stepper,
+)
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 from jax_dsgd.actors._sites.links import Quorum
+from jax_dsgd.actors._sites.shares import Shares
 
 Identity = Mapping[str, str | float]  # what must be equal on all sites
 # What a site offers: its row, its shared state, or its parameters and batch statistics
@@ -39,7 +49,9 @@ class Report(NamedTuple):
     seconds: the duration of the segment, without the time in which the site waited for others.
     sent: the bytes of its payloads.
     received: the bytes of the payloads that it received.
-    batches: its own, and those that it has taken over.
+    batches: its own and those that it has taken over, where a micro-batch is a fraction.
+    gradients: the number of its gradients.
+    gradient_seconds: the part of `seconds` that they took.
     nonfinite: how many of its last gradients in a row were not finite.
     notes: its warnings.
   """
@@ -51,7 +63,9 @@ class Report(NamedTuple):
   seconds: float
   sent: int
   received: int
-  batches: int
+  batches: float
+  gradients: int
+  gradient_seconds: float
   nonfinite: int
   notes: Sequence[str]
 
@@ -99,11 +113,11 @@ class Site:
     self._step = 0
     self._stepper: Any = None
     self._port = collectives.Port(0, lambda *_: {})
-    # By step that communicates, until its commit: the row before it
+    # By step that communicates, until its commit: the row before it, on the host
     self._uncommitted: dict[int, Row] = {}
     # By step, until they are tested: its last exchange, and the leaves that were in flight
     self._untested: dict[int, tuple[futures.Future[Any], Row]] = {}
-    self._base: shelf.Arrays = {}  # See `catch_up`
+    self._base: dict[str, np.ndarray] = {}  # See `catch_up`
 
   @property
   def progress(self) -> int:
@@ -168,7 +182,8 @@ class Site:
       if quorum.step:
         # A checkpoint without references has one model, which all members start from.
         references = membership.model_references(self._row).items()
-        self._fill({k: named[x] for k, x in references if k not in named})
+        missing = {k: named[x] for k, x in references if k not in named}
+        self._fill(lambda name, _: missing.get(name))
     return keeps_batch
 
   def reconfigure(
@@ -187,8 +202,7 @@ class Site:
       if is_survivor:
         # It keeps its row, except for the leaves that depend on the members.
         restarted = membership.restarted(self._row, joins=False)
-        kept = rows.by_name(self._row).items()
-        self._rebuild({}, {k: x for k, x in kept if k not in restarted})
+        self._rebuild({}, rows.by_name(self._row).keys() - restarted)
       else:
         named, difference = self._received(STATE), self._received(DIFFERENCE)
         assert named, 'a joiner must have received the state'
@@ -201,7 +215,9 @@ class Site:
         self._renew_references()
     return keeps_batch
 
-  def advance(self, stop: int, committed: int, drain: bool) -> Report:
+  def advance(
+    self, stop: int, committed: int, drain: bool, shares: Shares | None = None
+  ) -> Report:
     """Runs one segment: up to `stop`, the end of a round, or a step that communicates.
 
     Without an abort, all members end at the same step. An abort ends the segment early,
@@ -211,9 +227,10 @@ class Site:
       stop: the step at which the segment ends at the latest.
       committed: the steps that are committed, whose old rows can be freed.
       drain: whether to wait for the exchange in flight at `stop`.
+      shares: the micro-batches of each site, if the driver divides them.
     """
     start = time.perf_counter()
-    batches = self._stepper.batches
+    batches, self._stepper.seconds = self._stepper.batches, 0.0
     port = self._port
     port.blocked = 0.0
     self._uncommitted = {
@@ -223,7 +240,7 @@ class Site:
     starts_round = False
     with contextlib.suppress(*_ABORTS):
       while self._step < stop:
-        loss = self._take_step()
+        loss = self._take_step(shares)
         losses[self._step - 1] = loss
         # Report after an exchange, for its commit, and after a round, for joiners.
         has_sent = self._step - 1 in self._uncommitted
@@ -244,6 +261,7 @@ class Site:
     sent, received, waited = traffic - self._reported
     self._reported = traffic
     notes, self._stepper.notes = self._stepper.notes, []
+    gradients = self._stepper.batches - batches
     return Report(
       step=self._step,
       committable=self._committable()[0],
@@ -252,7 +270,9 @@ class Site:
       seconds=float(time.perf_counter() - start - min(port.blocked, waited)),
       sent=int(sent),
       received=int(received),
-      batches=self._stepper.batches - batches,
+      batches=gradients / (self._learner.balance or 1),
+      gradients=gradients,
+      gradient_seconds=self._stepper.seconds,
       nonfinite=self._stepper.nonfinite,
       notes=notes,
     )
@@ -261,10 +281,11 @@ class Site:
     """Returns the metrics of the newest row that has no result in flight."""
     return self._port.compute(self._learner.metrics, self._committable()[1])
 
-  def evaluate(self) -> Mapping[str, float]:
-    """Returns the metrics of this site's model."""
-    evaluate = self._learner.evaluate
-    return self._port.compute(evaluate, self._stepper.frozen, self._row)
+  def evaluate(self) -> tuple[Mapping[str, float], shelf.Arrays]:
+    """Returns the metrics of this site's model, and a sample of its entries."""
+    compute, row = self._port.compute, self._row
+    sampled = rows.on_host(compute(replicas.sample, row, self._mesh))
+    return compute(self._learner.evaluate, self._stepper.frozen, row), sampled
 
   def offer(self, step: int, label: Hashable, kind: Kind) -> None:
     """Puts leaves of the last commit on the shelf, from where they travel while it trains."""
@@ -281,28 +302,43 @@ class Site:
   def catch_up(self, step: int, label: Hashable | None = None) -> None:
     """Moves to the state that a joiner can reach from the base. The donor offers the way."""
     self._roll_back(step)
-    base, self._base = self._base, {}
-    now = rows.on_host(self._port.compute(self._shared, self._row))
-    sent = catch_up.difference(
-      base, now, membership.moments(self._row), membership.linear(self._row)
-    )
+    shared = dict(self._port.compute(self._shared, self._row))
+    moments = membership.moments(self._row)
+    linear = membership.linear(self._row)
+    sent = {}
+
+    def caught_up(name, own):
+      if name not in self._base:
+        return None
+      base, leaf = {name: self._base.pop(name)}, {name: shared.pop(name)}
+      now = {} if name in moments else rows.on_host(leaf)
+      difference = catch_up.difference(base, now, moments, linear)
+      sent.update(difference if label is not None else {})
+      new = catch_up.applied(base, difference)[name]
+      if name.split('/')[0] != 'params' or own is leaf[name]:
+        return new
+      # The parameters keep their distance to the anchor.
+      own = rows.on_host({name: own})[name]
+      return new if np.array_equal(own, now[name]) else new + (own - now[name])
+
+    self._fill(caught_up)
     if label is not None:
       self.shelf.put(label, sent)
-    new = dict(catch_up.applied(base, sent))
-    for name, own in rows.on_host({'params': self._row['params']}).items():
-      if not np.array_equal(
-        own, now[name]
-      ):  # They keep their distance to the anchor.
-        new[name] = new[name] + (own - now[name])
-    self._fill(new)
 
-  def _take_step(self) -> float:
+  def _take_step(self, shares: Shares | None) -> float:
     """Takes one step, and returns its loss. Its exchanges may still be in flight."""
-    port, row, step = self._port, self._row, self._step
+    port, step = self._port, self._step
     if self._mesh is not None:
-      self._row = row = port.compute(lambda: rows.placed(row, self._mesh))
+      self._row = port.compute(lambda: rows.placed(self._row, self._mesh))
+    if not rows.rounds_of(self._row['state']):
+      rows.start_copies(self._row)
     before = port.newest
-    new_row, loss = self._stepper.step(port, row, step)
+    port.before_exchange = self._move_row_to_host
+    try:
+      new_row, loss = self._stepper.step(port, dict(self._row), step, shares)
+    finally:
+      port.before_exchange = str
+    row = self._row
 
     # Test what has arrived. The other leaves are tested before the step is committed.
     exchange = port.newest
@@ -317,6 +353,16 @@ class Site:
     self._step += 1
     return loss
 
+  def _move_row_to_host(self) -> None:
+    """Keeps the row for a rollback, so that this step may overwrite it on the devices."""
+    port = self._port
+    port.before_exchange = str
+    # The last exchange may still read the row, and its results are not tested yet.
+    for exchange, _ in self._untested.values():
+      port.wait(exchange)
+    self._test_arrived()
+    self._row = port.compute(rows.off_device, self._row)
+
   def _test_arrived(self) -> None:
     """Tests the results of the exchanges that it has waited for, so that they can be committed.
 
@@ -329,6 +375,8 @@ class Site:
       late = self._port.arrived(late)
       self._stepper.require_finite(self._uncommitted[step], late, step)
       del self._untested[step]
+      if exchange is self._port.newest:
+        self._port.newest = None  # It holds its results on the devices.
 
   def _rounds_begun(self) -> list[bool]:
     """Returns whether each `local_steps` is inside a round, without duplicates."""
@@ -345,9 +393,9 @@ class Site:
 
   def _roll_back(self, step: int) -> None:
     """Returns to the last commit. Without an old row, this site is at that step already."""
-    row = self._uncommitted.get(step, self._row)
-    self._row = self._port.compute(rows.placed, row, self._mesh)
+    self._row = self._uncommitted.get(step, self._row)
     self._uncommitted, self._untested = {}, {}
+    self._row = self._port.compute(rows.placed, self._row, self._mesh)
     self._step = step
 
   def _enter(self, quorum: Quorum) -> bool:
@@ -369,7 +417,7 @@ class Site:
     rank = members.index(self._index)
     self._port = collectives.Port(rank, self._links.swap, self._mesh)
     self._init = self._stepper.cut(members).init
-    return self._stepper.enter(members, takes_over=not quorum.is_format_4)
+    return self._stepper.enter(members, takes_over=quorum.takes_over)
 
   def _shared(self, row: Row) -> Mapping[str, Any]:
     """Returns the shared state, in which the anchor stands for the parameters if it can."""
@@ -380,24 +428,41 @@ class Site:
     self.shelf.drop(label)
     return named
 
-  def _fill(self, named: shelf.Arrays) -> None:
-    self._row = self._port.compute(rows.filled, self._row, named, self._mesh)
+  def _fill(self, part_of: Callable[[str, Any], np.ndarray | None]) -> None:
+    """Replaces one leaf after the other by `part_of(name, leaf)`, if that is a part that fits."""
+    names = [*rows.by_name(self._row)]
+    arrays, structure = jax.tree.flatten(self._row)
+    self._row = {}
+    try:
+      for i, name in enumerate(names):
+        part = part_of(name, arrays[i])
+        if part is not None:
+          fill = functools.partial(rows.with_part, arrays[i], part, self._mesh)
+          arrays[i] = self._port.compute(fill)
+    finally:
+      self._row = structure.unflatten(arrays)
 
-  def _rebuild(
-    self, named: shelf.Arrays, kept: Mapping[str, jax.Array] | None = None
-  ) -> None:
+  def _rebuild(self, named: shelf.Arrays, kept: Collection[str] = ()) -> None:
     """Initializes the state for the current quorum, except for received and kept leaves."""
     port = self._port
+    self._row = rows.off_device(
+      self._row
+    )  # The devices hold one row at a time.
+    old = {k: x for k, x in rows.by_name(self._row).items() if k in kept}
+    self._fill(lambda k, _: None if k.startswith('state') else named.get(k))
     model = {name: self._row[name] for name in self._learner.shapes}
-    model = port.compute(rows.filled, model, named, self._mesh)
+    model = port.compute(rows.placed, model, self._mesh)
     row = model | {'state': port.arrived(self._init(port, model['params']))}
-    row = rows.replaced(row, kept or {})
-    self._row = port.compute(rows.placed, row, self._mesh)
-    self._fill({k: x for k, x in named.items() if k.startswith('state')})
+    # This also copies leaves that belong to someone else, such as a constant of the method.
+    self._row = rows.off_device(rows.replaced(row, old))
+    del model, row
+    self._fill(lambda k, _: named.get(k) if k.startswith('state') else None)
+    self._row = port.compute(rows.placed, self._row, self._mesh)
 
   def _renew_references(self) -> None:
     """Restarts the references of gossip at a model that all members put together."""
     if references := membership.model_references(self._row):
       params = rows.on_host({'params': self._row['params']})
       own = {name: params[x] for name, x in references.items()}
-      self._fill(self._port.together(lambda: self._links.common(own)))
+      common = self._port.together(lambda: self._links.common(own))
+      self._fill(lambda name, _: common.get(name))

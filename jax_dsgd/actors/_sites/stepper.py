@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows
 from jax_dsgd.actors._sites.learner import Data, Learner, Members, Row
+from jax_dsgd.actors._sites.shares import Shares
 
 # Fields of the states of `skip_nonfinite`, `optax.apply_if_finite` and `optax.zero_nans`
 _GUARDS = ('skipped', 'notfinite_count', 'found_nan')
@@ -36,7 +38,8 @@ class Stepper:
   Attributes:
     mesh: the site's devices; None for one.
     frozen: the frozen leaves.
-    batches: the number of batches so far.
+    batches: the number of batches or micro-batches so far.
+    seconds: the time for reading them and for their gradients.
     nonfinite: how many gradients in a row were not finite, and were left to the method.
     is_guarded: whether the method is known to handle values that are not finite.
     notes: warnings for the driver, which removes them.
@@ -53,6 +56,7 @@ class Stepper:
     self.mesh = mesh = rows.mesh_of(devices)
     self.frozen: PyTree = None
     self.batches = 0
+    self.seconds = 0.0
     self.nonfinite = 0
     self.is_guarded = False
     self.notes: list[str] = []
@@ -86,7 +90,12 @@ class Stepper:
     self._data = self._read(self._index, 0, self._everyone)
     gradient, _ = self._gradient_at(row, self._data)
     self._like = jax.eval_shape(lambda x: x, gradient)
-    self.cut(self._everyone)
+    cut = self.cut(self._everyone)
+    if self._learner.balance and cut.reads_batch():
+      raise ValueError(
+        'balance must be None with a method that takes gradients of its own, or sparse ones, '
+        f'since these would see one micro-batch; got {self._learner.balance}'
+      )
     state = learner_lib.row_shapes(self._learner, self._everyone)['state']
     self._skips = any(leaves.fields(state, x) for x in _GUARDS)
     self.is_guarded = self._skips
@@ -96,48 +105,53 @@ class Stepper:
     self._members = members
     absent = tuple(x for x in self._everyone if x not in members)
     # A second gradient inside the method would see only the site's own batch.
-    takes_over = takes_over and bool(absent) and self._learner.takes_over
+    takes_over = takes_over and bool(absent)
     is_possible = takes_over and not self.cut(members).reads_batch()
     self._absent = absent if is_possible else ()
     return is_possible or not absent
 
   def step(
-    self, port: collectives.Port, row: Row, step: int
+    self, port: collectives.Port, row: Row, step: int, shares: Shares | None
   ) -> tuple[Row, float]:
     """Returns the next row, whose exchanges may still be in flight, and the loss.
+
+    It empties the dict `row`. After `port.before_exchange` it may overwrite its arrays.
 
     Raises:
       FloatingPointError: a gradient or a loss that is not finite.
     """
-    readers = self._everyone if self._absent else self._members
-    data = self._read(self._index, step, readers)
     model = {name: row[name] for name in self._learner.shapes}
     if self._point:
       model['params'] = port.compute(self._point, row['params'], row['state'])
-    gradient, is_finite = self._gradient_at(model, data, port)
-    gradient = list(
-      gradient
-    )  # The update empties it, to free the gradient early.
-    if self._absent:
-      gradient[0] = self._with_absent(gradient[0], port.arrived(model), step)
+    model = port.arrived(model)
+    start = time.perf_counter()
+    data, gradient, is_finite, weight = self._gradient_of(model, step, shares)
+    self.seconds += time.perf_counter() - start
     del model
-    arguments = self.frozen, row, data, gradient
     update = self.cut(self._members).update
+
+    def release():  # So the update frees each leaf after its last use.
+      row.clear()
+      gradient.clear()
 
     # Nothing has been sent yet, so a bad gradient harms no other site.
     self.nonfinite = 0 if is_finite else self.nonfinite + 1
     if not (is_finite or self.is_guarded):
-      self.is_guarded = self._stays_finite(port, update, arguments)
+      port.before_exchange()
+      kept = rows.off_device(port.arrived((row, gradient)))
+      release()
+      self.is_guarded = self._stays_finite(port, update, data, kept)
       if not self.is_guarded:
         raise FloatingPointError(
           f'the gradient is not finite at step {step + 1}'
         )
+      row, gradient = port.compute(rows.placed, kept, self.mesh)
 
-    row, loss = update(port, *arguments, release=gradient.clear)
+    new, loss = update(port, self.frozen, row, data, gradient, release=release)
     loss = float(port.arrived(loss))
     if not (np.isfinite(loss) or self._skips):
       raise FloatingPointError(f'the loss is not finite at step {step + 1}')
-    return row, loss
+    return new, weight * loss
 
   def require_finite(self, old: Row, new: Row, step: int) -> None:
     """Raises `FloatingPointError` if a step has made an entry of the row infinite or NaN.
@@ -159,7 +173,8 @@ class Stepper:
       return
     before = rows.by_name(tested(self._port.arrived(old)))
     for name, x in rows.by_name(after).items():
-      if self._port.compute(_is_spoiled, before[name], x):
+      old_leaf = self._port.compute(rows.placed, before[name], self.mesh)
+      if self._port.compute(_is_spoiled, old_leaf, x):
         raise FloatingPointError(f'the update is not finite at step {step + 1}')
 
   def cut(self, members: Members) -> _Cut:
@@ -197,7 +212,7 @@ class Stepper:
       init=cut(
         lambda x: rows.constrained(tx.init(x), self.mesh), row['params']
       ),
-      update=cut(update, *like),
+      update=cut(update, *like, lend_argnums=[1], donate_argnums=[3]),
       reads_batch=functools.cache(lambda: self._port.compute(reads_batch)),
     )
 
@@ -207,45 +222,70 @@ class Stepper:
     )
     return rows.spread(batch, self.mesh), others
 
-  def _gradient_at(
-    self, model: Row, data: Data, port: collectives.Port | None = None
-  ) -> tuple[Any, bool]:
-    port = port or self._port
-    gradient, is_finite = port.compute(self._gradient, self.frozen, model, data)
+  def _gradient_at(self, model: Row, data: Data) -> tuple[Any, bool]:
+    compute = self._port.compute
+    gradient, is_finite = compute(self._gradient, self.frozen, model, data)
     self.batches += 1
     return gradient, bool(is_finite)
 
-  def _with_absent(self, gradients: PyTree, model: Row, step: int) -> PyTree:
-    """Adds the gradients of the absent sites' batches that are this site's turn.
+  def _batches(
+    self, step: int, shares: Shares | None
+  ) -> tuple[list[tuple[int, int]], float]:
+    """Returns what this site reads, its own first, and the factor of the gradients' sum.
 
-    The sum is scaled so that the members' mean is the mean over all batches. If this site
-    cannot use another's data, it stops trying until the members change.
+    With that factor, the members' mean is the mean over all examples. An optimizer that
+    normalizes its step ignores it, so its steps and votes weigh equally.
     """
     members = self._members
-    count = 1
-    for turn, site in enumerate(self._absent, step * len(self._absent)):
-      if members[turn % len(members)] != self._index:
-        continue
+    if shares:
+      own = shares.of(self._index, step, self._learner.balance or 1)
+      return own, len(members) / sum(shares.counts)
+    turns = enumerate(self._absent, step * len(self._absent))
+    others = [x for i, x in turns if members[i % len(members)] == self._index]
+    factor = len(members) / (len(members) + len(self._absent))
+    return [(x, step) for x in (self._index, *others)], factor
+
+  def _gradient_of(
+    self, model: Row, step: int, shares: Shares | None
+  ) -> tuple[Data, list[Any], bool, float]:
+    """Returns the first batch, the gradient, whether it is finite, and the weight of the loss.
+
+    If this site cannot use another's data, it stops trying until the members change.
+    """
+    compute = self._port.compute
+    (first, *others), factor = self._batches(step, shares)
+    readers = self._everyone if self._absent or shares else self._members
+    data = self._read(*first, readers)
+    total, is_finite = self._gradient_at(model, data)
+    total, count = list(total), 1
+    # Micro-batches also have their mean loss and batch statistics.
+    summed = slice(None if shares else 1)
+    for site, index in others:
       try:
-        data = self._read(site, step, self._everyone)
-        (other, _), is_finite = self._gradient_at(model, data)
-        if not is_finite:
+        more, is_good = self._gradient_at(
+          model, self._read(site, index, readers)
+        )
+        if not is_good and site != self._index:
           raise FloatingPointError('the gradient is not finite')
-      except jax.errors.JaxRuntimeError:
-        raise
       except Exception as error:  # Whatever the user's reader has raised
+        if site == self._index or isinstance(error, jax.errors.JaxRuntimeError):
+          raise
         self.notes.append(
           f'cannot take over the data of site {site} at step {step + 1}: {described(error)}'
         )
-        self._absent = ()
-        return self._port.compute(_scaled, gradients, 1 / count)
-      gradients = self._port.compute(_added, gradients, other)
-      count += 1
-    share = len(members) / len(self._everyone)
-    return self._port.compute(_scaled, gradients, share)
+        self._absent, factor = (), 1 / count
+        break
+      total[summed] = compute(_added, total[summed], list(more)[summed])
+      is_finite, count = is_finite and is_good, count + 1
+      del more
+    if factor != 1:
+      total[0] = compute(_scaled, total[0], factor)
+    if shares:
+      total[1] = compute(_scaled, total[1], 1 / count)
+    return data, total, is_finite, factor * count if shares else 1.0
 
   def _stays_finite(
-    self, port: collectives.Port, update: Any, arguments: Sequence[Any]
+    self, port: collectives.Port, update: Any, data: Data, kept: Any
   ) -> bool:
     """Rehearses an update without messages, as if all peers sent what this site sends."""
 
@@ -254,7 +294,8 @@ class Stepper:
       return dict.fromkeys(senders, own)
 
     rehearsal = collectives.Port(port.rank, echo, self.mesh)
-    row, _ = update(rehearsal, *port.arrived(arguments))
+    row, gradient = port.compute(rows.placed, kept, self.mesh)
+    row, _ = update(rehearsal, self.frozen, row, data, gradient)
     state = _without_scalars(rehearsal.arrived(row['state']))
     return bool(rehearsal.compute(_is_finite, (row['params'], state)))
 
@@ -283,14 +324,14 @@ def _without_scalars(state: PyTree) -> PyTree:
   return jax.tree.map(lambda x: x if x.ndim else None, state)
 
 
-@jax.jit
+@functools.partial(jax.jit, donate_argnums=0)
 def _added(total: PyTree, gradients: PyTree) -> PyTree:
   return jax.tree.map(
     lambda x, y: x + y if leaves.is_communicated(x) else x, total, gradients
   )
 
 
-@jax.jit
+@functools.partial(jax.jit, donate_argnums=0)
 def _scaled(gradients: PyTree, factor: float) -> PyTree:
   return jax.tree.map(
     lambda x: x * factor if leaves.is_communicated(x) else x, gradients

@@ -161,6 +161,7 @@ def upload(
   sinks: Mapping[int, Sequence[transfers.Endpoint]],
   shards: Sequence[int],
   label: str,
+  run: str,
 ) -> transfers.Transfer:
   """Starts sending each process its parts. Rows are resized, see `checkpoint.resize_workers`."""
   by_site = dict.fromkeys(sinks, state.named)
@@ -184,7 +185,7 @@ def upload(
     endpoint = transfers.local(source)
     offered[id(named)] = [transfers.Offer(endpoint, x) for x in labels]
   offers = {site: offered[id(named)] for site, named in by_site.items()}
-  return transfers.send(offers, sinks, label)
+  return transfers.send(offers, sinks, label, run)
 
 
 def _wide(x: np.ndarray) -> Any:

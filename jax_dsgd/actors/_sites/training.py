@@ -39,7 +39,9 @@ def train_across_sites(
   connected, the result is that of `runtime.emulate`.
 
   * If a site dies, hangs, raises or has a gradient that is not finite, the others abort
-    the exchange in flight, and repeat it without that site. They take over its shard.
+    the exchange in flight, and repeat it without that site. With `Job.takeover`, they also
+    compute its batches.
+  * With `Job.balance`, faster sites compute more of each global batch.
   * A new or restarted site downloads the state of a peer while the others train, and joins
     between two rounds. Its residuals and the moments of its local steps start anew.
   * At each change, references, trackers and the residuals of `server=` restart on all.
@@ -59,8 +61,8 @@ def train_across_sites(
     shards: the devices over which a site shards its model, or one number per site.
     hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
     whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
-      for bit. Otherwise they hold what a joiner copies, from one site. With None, a new run
-      saves only that, and a resumed one continues as before.
+      for bit. Otherwise they hold what a joiner copies, from one site. With None, that is so
+      for the five methods alone, and a resumed run continues as before.
 
   Returns:
     The mean of the members' models, the trace and the metrics.
@@ -77,9 +79,9 @@ def train_across_sites(
   ...   method=algorithms.ef_sign_sgd(0.05, axis_name='workers'), params=jnp.zeros(()),
   ...   loss=lambda x, batch, key: jnp.mean((x - batch) ** 2),
   ...   read=lambda shard, step, examples: np.full(examples, shard), workers=3, batch_size=1)
-  >>> pool = actors.Emulated([(2, 10, 99)])  # The others take over the last site's shard.
+  >>> pool = actors.Emulated([(2, 10, 99)])  # The last site is lost at step 10.
   >>> print(train_across_sites(job, steps=60, pool=pool).params.round(2))
-  1.0
+  0.5
   """
   steps = checks.integer('steps', steps)
   records = records or Records()
@@ -104,7 +106,10 @@ def train_across_sites(
       folder = paths.absolute(records.workdir) / 'checkpoints'
       checkpoints = stack.enter_context(checkpoint.Checkpoints(folder))
     start = sites.start(
-      checkpoints, whole_state=whole_state, on_save=records.on_save
+      checkpoints,
+      whole_state=whole_state,
+      on_save=records.on_save,
+      checkpoint_seconds=records.checkpoint_seconds,
     )
     if start > steps:
       raise ValueError(
@@ -147,4 +152,5 @@ def _run(
       break
     if intervals.is_due(step, 'checkpoint_every', config):
       sites.checkpoint()
-  return metrics, sites.finish()
+  is_early = bool(metrics) and metrics[-1]['step'] < steps
+  return metrics, sites.finish(will_resume=is_early)

@@ -92,34 +92,43 @@ class Transfer:
     label: Hashable,
     *,
     is_here: bool = False,
+    run: str = '',
   ) -> int:
     """Copies leaves to a shelf, and returns the bytes sent.
 
-    A shelf that `is_here`, on the driver, keeps the earlier leaves of the label.
+    A shelf that `is_here`, on the driver, keeps the earlier leaves of the label. With the name
+    of a `run`, it first looks on its disk.
     """
     source = offer.endpoint
     read = source.call if is_here else source.submit
     manifest = source.call('manifest', offer.label)
-    missing = sink.call('expect', label, manifest, is_here)
+    self._require_wanted()
+    missing = sink.call('expect', label, manifest, is_here, run)
     left = collections.deque((k, 0, n) for k, n in missing.items() if n)
     total = sum(missing.values())
     most = np.clip(total // _FEWEST_PIECES, 8 * _FIRST_PIECE, _LARGEST_PIECE)
     size = _FIRST_PIECE
     while left:
-      if self._is_canceled.is_set():
-        raise TransferError('it was canceled')
+      self._require_wanted()
       start = time.monotonic()
       spans = _next_piece(left, size)
       sink.call('write', label, spans, read('read', offer.label, spans))
       growth = _PIECE_SECONDS / max(time.monotonic() - start, 0.25)
       size = int(np.clip(size * growth, _SMALLEST_PIECE, most))
+    if not sink.call('check', label):
+      raise TransferError('a leaf has arrived with another digest')
     return total
+
+  def _require_wanted(self) -> None:
+    if self._is_canceled.is_set():
+      raise TransferError('it was canceled')
 
 
 def send(
   offers: Mapping[int, Sequence[Offer]],
   sinks: Mapping[int, Sequence[Endpoint]],
   label: str,
+  run: str = '',
 ) -> Transfer:
   """Starts copying to some sites. Both mappings have one item per process of each site.
 
@@ -130,7 +139,7 @@ def send(
     with futures.ThreadPoolExecutor(sum(map(len, sinks.values()))) as threads:
       copies = {
         site: [
-          threads.submit(transfer.copy, offer, sink, label)
+          threads.submit(transfer.copy, offer, sink, label, run=run)
           for offer, sink in zip(offers[site], sinks[site], strict=True)
         ]
         for site in sinks

@@ -22,6 +22,9 @@ _HARMLESS = (
   'min_sites',
   'hosts',
   'whole_state',
+  'checkpoint_seconds',
+  'takeover',
+  'balance',
   'peak_flops',
 )
 # Release 0.2.0 ignored these too, on one engine each.

@@ -49,7 +49,27 @@ FIELDS = {
     kinds.BOOL,
     None,
     'Across sites: whether checkpoints hold the state of every site, for a bit-exact resume. '
-    'By default a new run saves what a joiner copies, and a resumed one continues as before.',
+    'By default the five methods save only what a joiner copies, and a resumed run continues as '
+    'before.',
     may_change=True,
+  ),
+  'checkpoint_seconds': Field(
+    kinds.POSITIVE,
+    900.0,
+    'Across sites: a checkpoint also begins this long after the last one has ended.',
+    may_change=True,
+  ),
+  'takeover': Field(
+    kinds.BOOL,
+    None,
+    'Across sites: whether sites compute the batches of absent and slower ones. By default that '
+    'is on for the five methods alone, and a resumed run continues as before.',
+    may_change=True,
+  ),
+  'balance': Field(
+    kinds.COUNT,
+    None,
+    "Across sites: the micro-batches in a site's part of `batch_size`. The driver then divides "
+    'those of all sites by measured speed.',
   ),
 }

@@ -13,6 +13,7 @@ import optax
 from jax_dsgd import actors, runtime
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, names
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds
 from jax_dsgd.trainer.engines import spmd, steps
 from jax_dsgd.trainer.tasks import evaluation, iterates
@@ -45,7 +46,19 @@ class Learner(actors.Learner):
     )
     # Where sites have weights of their own, another's batch would get the wrong one.
     has_control = experiment.feed.control(0, 1) is not None
-    self.takes_over = not (self._is_weighted or has_control)
+    has_weights = self._is_weighted or has_control
+    self.takes_over = False if has_weights else config['takeover']
+    self.balance = config['balance']
+    if self.balance and has_weights:
+      raise errors.ConfigError(
+        f'config.balance must be None if workers have weights of their own, got {self.balance}'
+      )
+    if self.batch_size % (self.balance or 1):
+      raise errors.ConfigError(
+        f"config.balance must divide a site's {self.batch_size} examples, got {self.balance}"
+      )
+    # The micro-batches of a step follow each other.
+    self._fed = functools.lru_cache(self.workers)(self._micro_batches)
 
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
     key = members if self._is_weighted else len(members)
@@ -68,12 +81,11 @@ class Learner(actors.Learner):
     experiment = self._experiment
     # With masked targets, a site counts by its share of the members' real ones.
     sites = members if experiment.task.masked else (site,)
-    fed = self._stream.read(step, 1, np.array(sites))
-    rank = sites.index(site)
-    weights = ()
-    if experiment.task.masked:
-      weights = (np.asarray(_loss_weights(fed))[rank, 0],)
-    batch, examples, control = jax.tree.map(lambda x: x[rank, 0], fed)
+    whole_step, part = divmod(step, self.balance or 1)
+    row = sites.index(site) * (self.balance or 1) + part
+    (batch, examples, control), weights = jax.tree.map(
+      lambda x: x[row, 0], self._fed(whole_step, sites)
+    )
     (words,) = steps.key_data(experiment, step, 1)
     return batch, (examples, control, words, np.int32(site), weights)
 
@@ -108,6 +120,16 @@ class Learner(actors.Learner):
 
   def fingerprints(self) -> Mapping[str, str]:
     return {'fingerprint of the data': self._experiment.task.fingerprint()}
+
+  def _micro_batches(self, step: int, sites: Members) -> tuple[Any, Any]:
+    """Returns the data of a step and the weights of their losses, with a row per micro-batch."""
+    fed = self._stream.read(step, 1, np.array(sites))
+    if self.balance:
+      shape = len(sites) * self.balance, 1, -1
+      batch = jax.tree.map(lambda x: x.reshape(*shape, *x.shape[3:]), fed.batch)
+      fed = fed._replace(batch=batch)
+    is_masked = self._experiment.task.masked
+    return fed, (np.asarray(_loss_weights(fed)),) if is_masked else ()
 
   def _inputs(self, row: Row, data: Any) -> tuple[tuple[Any, ...], Any]:
     """Returns the arguments of the task's gradient after the parameters, and `control`."""

@@ -69,7 +69,10 @@ class Engine(loop.Engine):
     ):  # The model to export is in each site's own state.
       whole_state = True
     self._sites.start(
-      checkpoints, whole_state=whole_state, on_save=writer.flush
+      checkpoints,
+      whole_state=whole_state,
+      on_save=writer.flush,
+      checkpoint_seconds=experiment.config['checkpoint_seconds'],
     )
 
   def advance(self, fed: Any, count: int) -> None:

@@ -149,11 +149,12 @@ def figure(run: report.Run, trace: traces.Trace) -> Figure:
 
 
 def _describe_site(run: report.Run, site: int) -> str:
-  sent, waited = (
+  sent, waited, share = (
     np.nan_to_num(run.last(f'site{site}_{x}')).item()
-    for x in ('bytes', 'waiting_seconds')
+    for x in ('bytes', 'waiting_seconds', 'share')
   )
-  return f'site {site}: sent {metrics.quantity(sent)}B\nwaited {waited:.3g} s'
+  text = f'site {site}: sent {metrics.quantity(sent)}B\nwaited {waited:.3g} s'
+  return f'{text}\n{share:.0%} of the work' if share else text
 
 
 def save_figure(workdir: str) -> None:

@@ -52,6 +52,9 @@ HARMLESS = {
   'min_sites': 1,
   'hosts': 2,
   'whole_state': True,
+  'checkpoint_seconds': 1.0,
+  'takeover': True,
+  'balance': 2,
   'peak_flops': 1e9,
 }
 

@@ -247,3 +247,27 @@ print(jax.config.jax_platforms, xla_bridge.backends_are_initialized())
     [sys.executable, '-c', code], env=environment, text=True
   )
   assert output.splitlines() == ['cpu 1', 'cuda False']
+
+
+@pytest.mark.slow
+def test_micro_batches_of_masked_targets_give_the_same_model(
+  tmp_path, monkeypatch
+):
+  monkeypatch.setattr(
+    actors._sites.roster.Threads,
+    'times',
+    lambda _, site, __: (1.0 + 3 * site, 0.0),
+  )
+  sgd = {'name': 'allreduce_sgd', 'learning_rate': 0.1}
+  fields = {'algorithm': sgd, 'takeover': True, 'runtime': 'ray'}
+  assert learner.of_config(
+    tiny.config(**fields).to_dict()
+  )._experiment.task.masked
+  for balance in (None, 2):
+    trainer.run(tiny.config(balance=balance, **fields), tmp_path / str(balance))
+  plain, balanced = (metrics.read(str(tmp_path / x))[-1] for x in ('None', '2'))
+  assert balanced['site0_share'] > plain['site0_share']
+  for name in ('loss', 'test_loss'):
+    assert balanced[name] == pytest.approx(plain[name], rel=1e-5)
+  with pytest.raises(errors.ConfigError, match='config.balance must divide'):
+    trainer.run(tiny.config(balance=7, **fields), tmp_path / 'odd')

@@ -1,0 +1,160 @@
+"""Sites of unequal speed divide the global batch. Their times are made up here."""
+
+import collections
+import dataclasses
+import itertools
+import logging
+
+import chex
+import jax
+import numpy as np
+import optax
+import pytest
+
+from jax_dsgd import actors, algorithms, checkpoint
+from jax_dsgd.actors._sites import roster, shares
+from tests.actors.sites_state_test import METHODS
+from tests.actors.sites_test import AXIS, SHAPE, job_of, sites_of, train
+
+SGD = algorithms.allreduce_sgd(0.1, **AXIS)
+DATA = np.random.default_rng(0).normal(size=(3, 600, *SHAPE)).astype('f4')
+
+
+def read(shard, step, examples):
+  return DATA[shard, step * examples : (step + 1) * examples] + shard
+
+
+def loss(params, batch, key):
+  return (((params['a'] + params['b'])[None] - batch) ** 2).mean(0).sum() / 4
+
+
+def balanced(method=SGD, **fields):
+  return job_of(
+    method,
+    **{'read': read, 'loss': loss, 'batch_size': 6, 'balance': 6} | fields,
+  )
+
+
+@pytest.fixture
+def unequal(monkeypatch):
+  """The speeds are 4, 4 and 1, and from step 8 on 1, 4 and 1."""
+
+  def times(self, site, report):
+    return (1.0 if site == 2 or site == 0 and report.step > 8 else 0.25), 0.0
+
+  monkeypatch.setattr(roster.Threads, 'times', times)
+
+
+def test_the_global_batch_does_not_depend_on_the_shares(unequal, caplog):
+  job = balanced(takeover=True)
+  with jax.log_compiles(), caplog.at_level(logging.INFO):
+    run = train(job, 16, records=actors.Records(log_every=16))
+  assert caplog.text.count('Compiling jit(gradient)') == 1
+  assert run.trace.examples[[0, 6, 15]].tolist() == [
+    [6, 6, 6],
+    [8, 8, 2],
+    [3, 12, 3],
+  ]
+  (line,) = run.metrics
+  assert line['site1_share'] == pytest.approx(
+    run.trace.examples[:, 1].mean() / 18
+  )
+  plain = dataclasses.replace(job, balance=None)
+  expected = train(plain, 16, records=actors.Records(log_every=16))
+  assert line['loss'] == pytest.approx(expected.metrics[0]['loss'], rel=1e-5)
+  with_outage = train(job, 16, [(1, 3, 6)])
+  for x in (run, with_outage):
+    chex.assert_trees_all_close(x.params, expected.params, atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', METHODS)
+def test_a_run_replays_with_its_shares(name, unequal, tmp_path, monkeypatch):
+  job = balanced(METHODS[name]())
+  records = actors.Records(tmp_path)
+  train(job, 12, [(1, 5, 7)], records=records)
+  run = train(job, 20, records=records)
+  assert len({tuple(x) for x in run.trace.examples}) > 3
+  monkeypatch.setattr(roster.Threads, 'times', lambda *_: (1.0, 0.0))
+  with (
+    sites_of(job) as sites,
+    checkpoint.Checkpoints(tmp_path / 'checkpoints') as saved,
+  ):
+    sites.replay(saved)
+    params = sites.finish()['params']
+    stored = {x: saved.readers()[f'params/{x}']() for x in params}
+  chex.assert_trees_all_equal(params, stored)
+
+
+@pytest.mark.parametrize('takeover', [False, True])
+def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
+  takeover, unequal, tmp_path, monkeypatch, caplog
+):
+  reads = collections.defaultdict(list)
+
+  def own_only(stepper, site, index, members):
+    if site != stepper._index:
+      assert takeover
+      raise FileNotFoundError(site)
+    reads[site].append(index)
+    return original(stepper, site, index, members)
+
+  stepper = actors._sites.stepper.Stepper
+  original = stepper._read
+  monkeypatch.setattr(stepper, '_read', own_only)
+  job, records = balanced(takeover=takeover), actors.Records(tmp_path)
+  train(job, 6, records=records)
+  run = train(job, 16, records=records)
+  assert ('cannot take over' in caplog.text) == takeover
+  assert run.trace.examples[-1].tolist() == [3, 12, 3]
+  for site, indices in reads.items():
+    indices = [x for x in indices if x]  # Loading reads the first.
+    assert indices == sorted({*indices})
+    assert len(indices) + 1 == run.trace.examples[:, site].sum()
+    assert takeover or indices[-1] == len(indices)
+
+
+@pytest.mark.parametrize('seed', range(20))
+def test_the_shares_are_the_fastest_and_cover_each_micro_batch_once(seed):
+  rng = np.random.default_rng(seed)
+  members = tuple(sorted(rng.choice(4, rng.integers(1, 5), replace=False)))
+  times = rng.uniform(0.1, 1, (4, 2))
+  dealer = shares.Dealer(4, 3)
+  for site in members * 2:
+    dealer.measure(site, *times[site])
+  dealt = dealer.deal(None, 0, members, True)
+  found = [x for site in members for x in dealt.of(site, 2, 3)]
+  assert sorted(found) == list(itertools.product(range(4), (6, 7, 8)))
+
+  def seconds(counts):
+    return max(
+      n * times[x, 0] + times[x, 1]
+      for x, n in zip(members, counts, strict=True)
+    )
+
+  options = itertools.product(range(1, 13), repeat=len(members))
+  best = min(seconds(x) for x in options if sum(x) == 12)
+  assert seconds([dealt.counts[x] for x in members]) == pytest.approx(best)
+  dealer.measure(members[0], 100.0, 100.0)  # One slow segment
+  assert dealer.deal(dealt, 1, members, True) is dealt
+
+
+def test_what_cannot_be_balanced_gets_one_line(tmp_path):
+  with pytest.raises(
+    ValueError, match='balance must divide batch_size=6, got 4'
+  ):
+    balanced(balance=4)
+  with pytest.raises(ValueError, match='must be None under a policy'):
+    actors.train(balanced(), steps=1, pool=actors.Emulated())
+
+  def twice(updates, state, params, *, grad_fn, **extra):
+    return grad_fn(optax.tree.scale(2, params)), state
+
+  own = optax.GradientTransformationExtraArgs(lambda _: (), twice)
+  with pytest.raises(ValueError, match='takes gradients of its own'):
+    train(balanced(optax.chain(own, SGD)), 1)
+  records = actors.Records(tmp_path)
+  train(balanced(), 1, records=records)
+  with pytest.raises(ValueError, match='balance must be 6, as in the stored'):
+    train(balanced(balance=3), 2, records=records)
