@@ -2,7 +2,7 @@
 
   python -m experiments.benchmarks.sites --workdir=runs/sites --torch=python3
 
-Each site is a Ray node in a network namespace, and the driver is `jax-dsgd train`.
+Each site is a Ray node in a network namespace, and the driver is `jax-dsgd driver`.
 This needs Linux, root and iproute2. The same command skips the parts that are done.
 """
 
@@ -56,6 +56,7 @@ LATENCY = 100  # milliseconds per round trip, in the run with faults
 FAULTS = sites_faults.FAULTS
 _COMMAND = 'sites --workdir=runs/sites --torch=PYTHON'
 _WARM_ROUNDS = 3
+_SLOWEST = 0.12  # seconds of sleep per example, in the run with faults
 
 
 class _Bench:
@@ -73,10 +74,11 @@ class _Bench:
     name: str,
     fields: Mapping[str, Any],
     host: int = 0,
+    program: str = 'train',
     **environment: str,
   ) -> Command:
     """Starts or resumes the run in a folder."""
-    words = [sys.executable, '-m', 'jax_dsgd.trainer', 'train']
+    words = [sys.executable, '-m', 'jax_dsgd.trainer', program]
     words += [f'--workdir={self.folder / name}']
     words += loading.as_flags(*CONFIG, FIELDS | dict(fields))
     environment |= {
@@ -90,7 +92,7 @@ class _Bench:
     """Starts a driver on the first host."""
     fields |= {'runtime': 'ray', 'steps': rounds * PERIOD}
     fields['address'] = self.cluster.address
-    return self.train(name, fields, 0, **self.cluster.token)
+    return self.train(name, fields, 0, 'driver', **self.cluster.token)
 
 
 def _timed(commands: Sequence[Command]) -> dict[str, float]:
@@ -157,12 +159,16 @@ def _with_faults(bench: _Bench) -> dict[str, float]:
   dataset = {
     'name': f'{sites_faults.__name__}:text',
     'folder': str(bench.folder),
+    'seconds': _SLOWEST,
   }
   start = functools.partial(
     bench.on_sites,
     'faults',
     flags.FLAGS.rounds,
     min_sites=2,
+    balance=BATCH,
+    takeover=True,
+    whole_state=False,
     checkpoint_every=10 * PERIOD,
     dataset=FIELDS['dataset'] | dataset,
   )
@@ -172,6 +178,7 @@ def _with_faults(bench: _Bench) -> dict[str, float]:
   return faults.result | {
     'test_loss': lines[-1]['test_loss'],
     'spread': lines[-1]['test_loss_worst'] - lines[-1]['test_loss'],
+    'share': lines[-1]['site2_share'],
     'members': float(np.mean([x['members'] for x in lines])),
   }
 
@@ -226,6 +233,15 @@ def tables(
       'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
       "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
     }
+    if 'resumes' in faults:  # An earlier workdir has none.
+      models = (
+        faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
+      )
+      values |= {
+        "The slow site's share of the work": f'{faults["share"]:.0%}',
+        'Resumes, without a human': f'{faults["resumes"]:.0f}',
+        "A resume's upload to all sites, in models": f'{models:.2f}',
+      }
     rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
     rounds = calm['steps'] // PERIOD
     note = f'{rounds} rounds, with {LATENCY} ms per round trip.'

@@ -105,6 +105,7 @@ class Cluster:
     ]
     environment = self.token | {
       'RAY_worker_niceness': '0',
+      'XDG_CACHE_HOME': f'{self._sessions}/disk{host}',
     }
     log = self._folder / f'node{host}.log'
     return Command(self.hosts, host, words, log, environment)

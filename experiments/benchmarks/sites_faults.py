@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import json
@@ -13,8 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
+from experiments.benchmarks import sites_speeds
 from experiments.benchmarks.sites_cluster import Cluster, Command
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora, windows
@@ -28,8 +28,17 @@ FAULTS = (
 _SECONDS_WITHOUT_LINK = {'cut link': 7, 'outage': 180}
 
 
-def text(*, sequence_length: int, folder: str) -> datasets.Dataset:
-  """Shakespeare, which goes bad in the process whose id names a file in the folder."""
+def text(
+  *, sequence_length: int, folder: str, seconds: float = 0
+) -> datasets.Dataset:
+  """Shakespeare, which goes bad in the process whose id names a file in the folder.
+
+  With `seconds`, the sites have unequal speeds, and the slowest sleeps that long per batch.
+  """
+  if seconds:
+    sites_speeds.slow_down(
+      lambda site, _: seconds / sites_speeds.SPEEDS[0][site]
+    )
   corpus: Any = corpora.text(sequence_length=sequence_length)
 
   def read(rows):
@@ -48,7 +57,8 @@ class Faults:
   """Injects a fault whenever each machine's site has done two rounds, and reads the log.
 
   Attributes:
-    result: the numbers of `faults`, `lost_steps`, `catch_ups` and the largest `download`.
+    result: the numbers of `faults`, `lost_steps`, `catch_ups` and `resumes`, the largest
+      `download`, and the `upload` of all resumes.
   """
 
   def __init__(
@@ -56,7 +66,8 @@ class Faults:
   ):
     """Takes the cluster, the folder of `text`, and a function that starts the driver."""
     self.result = dict.fromkeys(
-      ('faults', 'lost_steps', 'catch_ups', 'download'), 0.0
+      ('faults', 'lost_steps', 'catch_ups', 'download', 'resumes', 'upload'),
+      0.0,
     )
     self._cluster = cluster
     self._folder = folder
@@ -94,6 +105,11 @@ class Faults:
       self.result['lost_steps'] += max(self._step - int(found[1]), 0)
     for size in re.findall(r'joined, with (\S+) MB', text):
       self.result['download'] = max(self.result['download'], 1e6 * float(size))
+    for size in re.findall(r'uploaded (\S+) MB', text):
+      self.result['resumes'] += 1
+      self.result['upload'] += 1e6 * float(size)
+    if 'the driver has ended' in text:
+      self._step = 0  # It may lose the rounds after its last checkpoint.
     self.result['catch_ups'] += 'while the members train on' in text
     if found := re.search(r'step (\d+)/', text):
       self._step = int(found[1])
@@ -127,18 +143,13 @@ class Faults:
         seconds, hosts.set_link, [victim], {'is_up': True}
       ).start()
     elif fault in ('driver', 'head'):
-      self._driver.process.kill()
-      self._driver.process.wait()
-      if fault == 'head':
-        hosts.kill(0)
-        self._cluster.start_and_wait([0])
-      # It may lose the rounds after its last checkpoint.
-      self._step = int(np.max([0, *self._saved_steps()]))
-      self._driver = self._start_driver()
+      # The commands `driver` and `node` must bring them back.
+      word = 'jax_dsgd.trainer\0train' if fault == 'driver' else 'gcs_server\0'
+      for pid in hosts.processes(0):
+        with contextlib.suppress(OSError):
+          if word in pathlib.Path(f'/proc/{pid}/cmdline').read_text():
+            os.kill(pid, signal.SIGKILL)
+      self._members = 0
     else:
       hosts.kill(victim)
       self._cluster.start(victim)
-
-  def _saved_steps(self) -> list[int]:
-    folders = self._folder.glob('faults/checkpoints/*')
-    return [int(x.name) for x in folders if x.name.isdigit()]
