@@ -248,7 +248,7 @@ def test_a_site_that_cannot_load_once_is_tried_again(monkeypatch, caplog):
 
 @pytest.mark.parametrize('absent', [[4], [0, 3], [1, 2, 3, 4]])
 def test_survivors_keep_the_global_batch(absent):
-  job = job_of(SGD, 5)
+  job = job_of(SGD, 5, takeover=True)
   run = train(job, 12, [(x, 3, 9) for x in absent])
   assert len(members_by_step(run)[6]) == 5 - len(absent)
   assert run.trace.examples[6].sum() == 5 * job.batch_size
@@ -260,7 +260,9 @@ def test_sites_with_data_of_their_own_go_on_without_the_absent_ones(caplog):
   private = spoiled(
     FileNotFoundError, lambda shard, step: shard == 2 and step > 2
   )
-  with sites_of(job_of(SGD, read=private), [(2, 2, 999)]) as sites:
+  with sites_of(
+    job_of(SGD, read=private, takeover=True), [(2, 2, 999)]
+  ) as sites:
     sites.start()
     sites.advance(100)
     params = sites.finish()['params']
@@ -274,7 +276,8 @@ def test_a_method_with_gradients_of_its_own_takes_nothing_over():
     return optax.tree.add(updates, grad_fn(optax.tree.scale(2, params))), state
 
   own = optax.GradientTransformationExtraArgs(lambda _: (), twice)
-  with sites_of(job_of(optax.chain(own, SGD)), [(2, 1, 99)]) as sites:
+  job = job_of(optax.chain(own, SGD), takeover=True)
+  with sites_of(job, [(2, 1, 99)]) as sites:
     sites.start()
     sites.advance(3)
     assert sites.batches == 2

@@ -122,7 +122,7 @@ def test_a_checkpoint_moves_three_models_at_most_and_training_resumes(
   job = distinct_job(name, workers)
   records = actors.Records(tmp_path, log_every=2, checkpoint_every=6)
   with caplog.at_level(logging.INFO):
-    first = train(job, 16, records=records)
+    first = train(job, 16, records=records, whole_state=False)
   inside_a_round, between_rounds, last = downloads(caplog)
   assert max(inside_a_round, between_rounds) <= 3.1 * MODEL
   # The last one has the mean, for which it needs each model that differs.
@@ -152,7 +152,7 @@ def test_sites_train_during_a_checkpoint_and_none_is_dropped_for_it(
 ):
   job = distinct_job('muloco')
   with sites_of(job) as sites, checkpoint.Checkpoints(tmp_path) as saved:
-    sites.start(saved)
+    sites.start(saved, whole_state=False)
     sites.advance(4)
     expected = sites.rows()['state'].anchor['a'][:1]
     gate = Gate(sites, monkeypatch)
