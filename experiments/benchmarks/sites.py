@@ -56,7 +56,9 @@ LATENCY = 100  # milliseconds per round trip, in the run with faults
 FAULTS = sites_faults.FAULTS
 _COMMAND = 'sites --workdir=runs/sites --torch=PYTHON'
 _WARM_ROUNDS = 3
-_SLOWEST = 0.12  # seconds of sleep per example, in the run with faults
+# In the run with faults, sleep decides the speeds, so the model must cost little.
+_SLOWEST = 0.2  # seconds per example
+_SMALL = {'model': FIELDS['model'] | {'width': 64}}
 
 
 class _Bench:
@@ -150,7 +152,7 @@ def _config(**fields: Any) -> Any:
 
 
 def _undisturbed(bench: _Bench) -> dict[str, float]:
-  config = _config(steps=flags.FLAGS.rounds * PERIOD)
+  config = _config(steps=flags.FLAGS.rounds * PERIOD, **_SMALL)
   return trainer.run(config, bench.folder / 'undisturbed')
 
 
@@ -171,6 +173,7 @@ def _with_faults(bench: _Bench) -> dict[str, float]:
     whole_state=False,
     checkpoint_every=10 * PERIOD,
     dataset=FIELDS['dataset'] | dataset,
+    **_SMALL,
   )
   faults = sites_faults.Faults(bench.cluster, bench.folder, start)
   faults.run()
