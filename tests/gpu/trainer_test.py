@@ -12,6 +12,7 @@ from absl import flags
 from absl.testing import flagsaver
 
 from experiments.benchmarks import gpu_programs
+from experiments.leaderboard import at_scale
 from jax_dsgd import ledger, runtime, trainer
 from jax_dsgd.trainer.aot import gpus, launches, pods
 from jax_dsgd.trainer.assembly import build
@@ -150,3 +151,10 @@ def test_the_programs_of_a_run_are_recorded_and_compiled():
 
   ((nbytes,),) = gpu_programs.of_run(run, ['t4']).values()
   assert nbytes >= 2 * 4 * 64**2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('variant', at_scale.VARIANTS)
+def test_the_study_at_124_million_parameters_fits_eight_gpus(variant, run_aot):
+  text = run_aot('a100:8', f'{at_scale.__file__}:{variant}')
+  assert 'It fits: ' in text
