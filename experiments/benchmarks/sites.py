@@ -223,38 +223,41 @@ def tables(
     note = f'Per round of {PERIOD} steps and host, at 100 Mbit/s.'
     yield reporting.Table('sites_rounds', _COMMAND, rows, seeds=[0], note=note)
   if done.keys() >= {'faults', 'undisturbed'}:
-    faults, calm = done['faults'], done['undisturbed']
-    values = {
-      'Faults': f'{faults["faults"]:.0f}',
-      'Members, on average': f'{faults["members"]:.2f}',
-      "Finished rounds lost, besides those since a killed driver's checkpoint": (
-        f'{faults["lost_steps"] / PERIOD:g}'
-      ),
-      'Test loss': f'{faults["test_loss"]:.3f}',
-      'Test loss without faults': f'{calm["test_loss"]:.3f}',
-      "The worst site's test loss above the mean": f'{faults["spread"]:.6f}',
-      'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
-      "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
+    yield _of_faults(done['faults'], done['undisturbed'])
+
+
+def _of_faults(
+  faults: Mapping[str, float], calm: Mapping[str, float]
+) -> reporting.Table:
+  values = {
+    'Faults': f'{faults["faults"]:.0f}',
+    'Members, on average': f'{faults["members"]:.2f}',
+    "Finished rounds lost, besides those since a killed driver's checkpoint": (
+      f'{faults["lost_steps"] / PERIOD:g}'
+    ),
+    'Test loss': f'{faults["test_loss"]:.3f}',
+    'Test loss without faults': f'{calm["test_loss"]:.3f}',
+    "The worst site's test loss above the mean": f'{faults["spread"]:.6f}',
+    'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
+    "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
+  }
+  if 'resumes' in faults:  # An earlier workdir has none.
+    models = faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
+    values |= {
+      "The slow site's share of the work": f'{faults["share"]:.0%}',
+      'Resumes, without a human': f'{faults["resumes"]:.0f}',
+      "A resume's upload to all sites, in models": f'{models:.2f}',
     }
-    if 'resumes' in faults:  # An earlier workdir has none.
-      models = (
-        faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
-      )
-      values |= {
-        "The slow site's share of the work": f'{faults["share"]:.0%}',
-        'Resumes, without a human': f'{faults["resumes"]:.0f}',
-        "A resume's upload to all sites, in models": f'{models:.2f}',
-      }
-    rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
-    rounds = calm['steps'] // PERIOD
-    note = f'{rounds} rounds, with {LATENCY} ms per round trip.'
-    yield reporting.Table(
-      'sites_faults',
-      f'{_COMMAND} --rounds={rounds}',
-      rows,
-      seeds=[0],
-      note=note,
-    )
+  rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
+  rounds = calm['steps'] // PERIOD
+  note = f'{rounds} rounds, with {LATENCY} ms per round trip.'
+  return reporting.Table(
+    'sites_faults',
+    f'{_COMMAND} --rounds={rounds}',
+    rows,
+    seeds=[0],
+    note=note,
+  )
 
 
 def main(argv: Sequence[str]) -> None:

@@ -15,7 +15,6 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
-from unittest import mock
 
 import numpy as np
 from absl import app, flags, logging
@@ -23,7 +22,6 @@ from absl import app, flags, logging
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import actors
-from jax_dsgd.actors._sites import roster, stepper
 from jax_dsgd.trainer import start_up
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base, loading
@@ -37,14 +35,15 @@ _WARM, _TIMED = 16, 64  # steps
 
 
 def slow_down(seconds: Callable[[int, int], float]) -> None:
-  """Lets a site in this process sleep `seconds(site, index)` before it reads a batch."""
-  read = stepper.Stepper._read
+  """Lets the site in this process sleep `seconds(site, index)` before it reads a batch."""
+  read, first = learner.Learner.read, {}
 
-  def slowly(self, site, index, members):
-    time.sleep(seconds(self._index, index))
-    return read(self, site, index, members)
+  def slowly(self, site, step, members):
+    # A site reads its own data first.
+    time.sleep(seconds(first.setdefault('site', site), step))
+    return read(self, site, step, members)
 
-  stepper.Stepper._read = slowly
+  learner.Learner.read = slowly
 
 
 def throughput(method: str, pool: actors.Ray) -> float:
@@ -66,14 +65,14 @@ def final_loss(method: str, **fields: Any) -> float:
   settings = _settings(method, **fields)
   steps = settings['steps']
 
-  def times(_, site, report):
-    return 1 / SPEEDS[report.step > steps // 2][site], 0.0
+  class Unequal(actors.Emulated):
+    def sites(self, *args: Any, **options: Any) -> Any:
+      roster: Any = super().sites(*args, **options)
+      roster.times = lambda site, x: (1 / SPEEDS[x.step > steps // 2][site], 0)
+      return roster
 
   source = functools.partial(learner.of_config, settings)
-  with (
-    mock.patch.object(roster.Threads, 'times', times),
-    actors.Sites(source, actors.Emulated()) as sites,
-  ):
+  with actors.Sites(source, Unequal()) as sites:
     sites.start()
     sites.advance(steps)
     return sites.evaluate()['test_loss']

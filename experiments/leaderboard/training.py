@@ -159,9 +159,11 @@ class Trainer:
       if not is_dense:
         return self._workers.spmd(on_worker)(params, state, batch)
       # The workers' rows are equal, so the optimizer runs once.
-      row = jax.tree.map(lambda x: x[0], (params, state))
+      params, state = jax.tree.map(lambda x: x[0], (params, state))
       axis = self.task.axis_name
-      return jax.vmap(on_worker, (None, None, 0), axis_name=axis)(*row, batch)
+      return jax.vmap(on_worker, (None, None, 0), axis_name=axis)(
+        params, state, batch
+      )
 
     return jax.jit(step, donate_argnums=(1, 2))
 

@@ -8,9 +8,9 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from experiments.benchmarks import sites_memory
 from jax_dsgd import collectives, runtime, transforms
 from jax_dsgd.transforms._base.updates import run_if
+from tests.actors import sites_memory
 from tests.actors.sites_test import AXIS, SHAPE, job_of, loss, read, train
 
 

@@ -17,11 +17,15 @@ all machines.
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
 
+from jax_dsgd._internal import membership
+from jax_dsgd.actors._sites import rows
+from jax_dsgd.actors._sites.learner import Row
 from jax_dsgd.actors._sites.shelf import Arrays
 
 _ROUNDED_FROM = 1024  # entries of a leaf
@@ -59,6 +63,36 @@ def applied(base: Arrays, sent: Arrays) -> Arrays:
     name: x if x.dtype == base[name].dtype else decode((id(base[name]), id(x)))
     for name, x in sent.items()
   }
+
+
+def leaf_by_leaf(
+  row: Row,
+  base: dict[str, np.ndarray],
+  shared: dict[str, Any],
+  sent: dict[str, np.ndarray] | None,
+) -> Callable[[str, Any], np.ndarray | None]:
+  """Returns a function from the name and the value of a member's leaf to its new part.
+
+  It removes that leaf from the base and from the shared state, and adds its difference to `sent`.
+  """
+  moments, linear = membership.moments(row), membership.linear(row)
+
+  def caught_up(name, own):
+    if name not in base:
+      return None
+    old, leaf = {name: base.pop(name)}, {name: shared.pop(name)}
+    now = {} if name in moments else rows.on_host(leaf)
+    change = difference(old, now, moments, linear)
+    if sent is not None:
+      sent.update(change)
+    new = applied(old, change)[name]
+    if name.split('/')[0] != 'params' or own is leaf[name]:
+      return new
+    # The parameters keep their distance to the anchor.
+    own = rows.on_host({name: own})[name]
+    return new if np.array_equal(own, now[name]) else new + (own - now[name])
+
+  return caught_up
 
 
 def _is_large_float(x: np.ndarray) -> bool:

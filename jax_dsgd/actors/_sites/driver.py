@@ -45,11 +45,8 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Self
 
-import jax
-import numpy as np
-
 from jax_dsgd import checkpoint, clusters, simulation
-from jax_dsgd._internal import checks, leaves, membership
+from jax_dsgd._internal import checks, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._shared import connection, records, speeds
 from jax_dsgd.actors._sites import (
@@ -129,8 +126,8 @@ class Sites:
   def __enter__(self) -> Self:
     self._roster = self._open_roster()
     self._group = Group(self._roster, self.learner, self.losses)
-    self._group.before_failure = self._save_before_the_end
-    self._saver = Saver(self._group, self.learner)
+    self._saver = Saver(self._group, self.learner, bool(self._lost_part))
+    self._group.before_failure = self._saver.save_before_the_end
     self._joins = Joins(self._group, meanwhile=self._saver.poll)
     self._admission = admission.Admission(
       self._roster, self.learner, self._frozen
@@ -208,7 +205,7 @@ class Sites:
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""
-    measured = _combined(
+    measured = learner_lib.combined(
       [*self._call_members('metrics', settle=False).values()]
     )
     measured['members'] = len(self.members)
@@ -225,7 +222,7 @@ class Sites:
     _LOG.info('step %d: %s', group.step, group.history.text(group.members))
     samples = {index: x for index, (_, x) in results.items()}
     distance = self._witness.compare(samples, group.step)
-    measured = _combined([x for x, _ in results.values()])
+    measured = learner_lib.combined([x for x, _ in results.values()])
     return measured | {'replica_distance': distance}
 
   def checkpoint(self, *, wait: bool = False) -> None:
@@ -254,12 +251,7 @@ class Sites:
       return needed._replace(site=None) if saver.is_saved() else needed
 
     state = self._download(request, saves=True, is_last=not will_resume)
-    return state.rows or jax.tree.map_with_path(
-      lambda path, like: rows.from_words(
-        state.named[leaves.path_text(path)][None], like
-      ),
-      self.learner.shapes,
-    )
+    return state.rows or storage.one_row(state.named, self.learner.shapes)
 
   def rows(self) -> PyTree:
     """Downloads the members' rows, [members, ...]. Equal leaves are sent once."""
@@ -295,11 +287,7 @@ class Sites:
     for change in [*history.changes, Change(step, (), None)]:
       if max(change.members, default=0) >= self.learner.workers:
         raise ValueError(f'the run had more than {self.learner.workers} sites')
-      while group.committed < change.step:
-        begun = sum(x.step <= group.step for x in history.shares)
-        stop = min([change.step, *(x.step for x in history.shares[begun:])])
-        recorded = history.shares[begun - 1] if begun else None
-        group.run_segment(stop, drain=True, recorded=recorded)
+      group.repeat_steps(change.step, history.shares)
       self._target = change.step
       if change.members:
         self._repeat(change._replace(members=tuple(change.members)))
@@ -406,7 +394,7 @@ class Sites:
     try:
       self._roster.wait(reason)
     except (connection.LostError, ValueError):
-      self._save_before_the_end()
+      self._saver.save_before_the_end()
       raise
 
   def _restore(self, members: Members) -> None:
@@ -477,20 +465,6 @@ class Sites:
       if state is not None and (saves or self._group.has_quorum):
         return state
 
-  def _save_before_the_end(self) -> str:
-    """Saves the survivors' last commit, if it can; returns a text about the newest checkpoint."""
-    group, saver = self._group, self._saver
-    if saver.checkpoints is None:
-      return ''
-    # The error that ends the run matters more than one of this attempt.
-    with contextlib.suppress(Exception):
-      saver.flush()
-      is_whole = not self._lost_part or group.members == group.history.members
-      while group.members and is_whole and not saver.is_saved():
-        saver.download(saver.request(), saves=True)
-    step = saver.checkpoints.latest_step()
-    return f'; step {step} is saved' if step else ''
-
   def _call_members(self, name: str, *, settle: bool) -> dict[int, Any]:
     """Calls all members at the target step, until a call ends without an abort."""
     while True:
@@ -498,13 +472,3 @@ class Sites:
       results = self._group.call_members(name)
       if self._group.has_quorum:
         return {index: results[index] for index in self.members}
-
-
-def _combined(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:
-  combined = {}
-  for name in by_site[0]:
-    combine = np.mean
-    if name.endswith('_worst'):
-      combine = np.min if name.startswith('accuracy') else np.max
-    combined[name] = float(combine([x.get(name, 0.0) for x in by_site]))
-  return combined

@@ -6,7 +6,7 @@ import collections
 import itertools
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NoReturn
 
 from jax_dsgd.actors._sites import shares, site, stepper, transfers
@@ -195,6 +195,15 @@ class Group:
       self.starts_round = all(x.starts_round for x in reports.values())
     self._record(reports, start)
     self._judge(reports)
+
+  def repeat_steps(self, stop: int, recorded: Sequence[shares.Shares]) -> None:
+    """Trains and commits up to a step, with the shares of an earlier run."""
+    while self.committed < stop:
+      begun = sum(x.step <= self.step for x in recorded)
+      end = min([stop, *(x.step for x in recorded[begun:])])
+      self.run_segment(
+        end, drain=True, recorded=recorded[begun - 1] if begun else None
+      )
 
   def _record(self, reports: Mapping[int, site.Report], start: float) -> None:
     """Records losses, traffic and times."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -173,3 +173,14 @@ def row_shapes(learner: Learner, members: Members) -> Row:
     learner.method(members).init, axis_env=axes, return_shape=True
   )
   return learner.shapes | {'state': trace(learner.shapes['params'])[1]}
+
+
+def combined(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:
+  """Returns the mean of the sites' metrics, and the worst of each `*_worst`."""
+  line = {}
+  for name in by_site[0]:
+    combine = np.mean
+    if name.endswith('_worst'):
+      combine = np.min if name.startswith('accuracy') else np.max
+    line[name] = float(combine([x.get(name, 0.0) for x in by_site]))
+  return line

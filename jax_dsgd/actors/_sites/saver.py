@@ -52,7 +52,11 @@ class Saver:
     seconds: see `Records.checkpoint_seconds`.
   """
 
-  def __init__(self, group: Group, learner: learner_lib.Learner):
+  def __init__(
+    self, group: Group, learner: learner_lib.Learner, needs_all: bool
+  ):
+    """With `needs_all`, a part of the state is lost with any member."""
+    self._needs_all = needs_all
     self.checkpoints: checkpoint.Checkpoints | None = None
     self.on_save: Callable[[], object] = str
     self.is_due = False
@@ -162,6 +166,20 @@ class Saver:
     if is_last and state is not None and group.roster.is_remote:
       self._forget()
     return state
+
+  def save_before_the_end(self) -> str:
+    """Saves the survivors' last commit, if it can; returns a text about the newest checkpoint."""
+    group = self._group
+    if self.checkpoints is None:
+      return ''
+    # The error that ends the run matters more than one of this attempt.
+    with contextlib.suppress(Exception):
+      self.flush()
+      is_whole = not self._needs_all or group.members == group.history.members
+      while group.members and is_whole and not self.is_saved():
+        self.download(self.request(), saves=True)
+    step = self.checkpoints.latest_step()
+    return f'; step {step} is saved' if step else ''
 
   def _store(self, request: Request) -> bool:
     """Lets all members write what a resume would send them; returns False if one was lost."""

@@ -303,26 +303,9 @@ class Site:
     """Moves to the state that a joiner can reach from the base. The donor offers the way."""
     self._roll_back(step)
     shared = dict(self._port.compute(self._shared, self._row))
-    moments = membership.moments(self._row)
-    linear = membership.linear(self._row)
-    sent = {}
-
-    def caught_up(name, own):
-      if name not in self._base:
-        return None
-      base, leaf = {name: self._base.pop(name)}, {name: shared.pop(name)}
-      now = {} if name in moments else rows.on_host(leaf)
-      difference = catch_up.difference(base, now, moments, linear)
-      sent.update(difference if label is not None else {})
-      new = catch_up.applied(base, difference)[name]
-      if name.split('/')[0] != 'params' or own is leaf[name]:
-        return new
-      # The parameters keep their distance to the anchor.
-      own = rows.on_host({name: own})[name]
-      return new if np.array_equal(own, now[name]) else new + (own - now[name])
-
-    self._fill(caught_up)
-    if label is not None:
+    sent = None if label is None else {}
+    self._fill(catch_up.leaf_by_leaf(self._row, self._base, shared, sent))
+    if sent is not None:
       self.shelf.put(label, sent)
 
   def _take_step(self, shares: Shares | None) -> float:

@@ -94,6 +94,16 @@ class Download:
     }
 
 
+def one_row(named: Arrays, shapes: PyTree) -> PyTree:
+  """Returns a tree of some leaves, each with a leading axis of one worker."""
+  return jax.tree.map_with_path(
+    lambda path, like: rows_lib.from_words(
+      named[leaves.path_text(path)][None], like
+    ),
+    shapes,
+  )
+
+
 def is_finite(state: State) -> bool:
   """Whether the parameters are finite."""
   named = state.named or rows_lib.by_name(state.rows)

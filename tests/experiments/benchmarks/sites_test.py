@@ -4,7 +4,13 @@ import os
 
 import pytest
 
-from experiments.benchmarks import churn, sites, sites_faults, transfers
+from experiments.benchmarks import (
+  churn,
+  sites,
+  sites_faults,
+  sites_speeds,
+  transfers,
+)
 
 
 def test_the_tables_have_the_stored_layout(recorded):
@@ -65,3 +71,10 @@ def test_churn_pairs_its_runs():
   (row,) = churn.table([0], ['smoke'], steps=20).rows
   _, calm, churned, resumed = row.values()
   assert max(map(abs, churned + resumed)) < 0.1 * calm[0] and churned != [0]
+
+
+@pytest.mark.slow
+def test_unequal_sites_are_paired_with_equal_ones():
+  (row,) = sites_speeds.loss_table([0], ['smoke'], steps=8).rows
+  _, equal, cost = row.values()
+  assert 0 < abs(cost[0]) < 0.1 * equal[0]

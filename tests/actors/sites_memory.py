@@ -1,10 +1,11 @@
 """How many models a site holds on its device and on its host, and what that costs in time.
 
-  python -m experiments.benchmarks.sites_memory
+  python -m tests.actors.sites_memory [--record]
 
 One site runs in this process, and its peer echoes its messages. The device's peak is taken at
 each compiled piece: the arrays that are alive, and the outputs and temporaries that the compiler
-plans. Activations are not counted. The host's peak is that of NumPy's arrays.
+plans. Activations are not counted. The host's peak is that of NumPy's arrays. This looks
+inside a site, which the benchmarks in `experiments` do not.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import optax
 from absl import app
 
 import jax_dsgd as dsgd
+from experiments import records
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import actors, collectives, transforms
@@ -192,7 +194,11 @@ def main(argv: Sequence[str]) -> None:
   """Prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  table().show()
+  found = table()
+  print(found.text())
+  if reporting.is_recording():
+    words = 'python -m tests.actors.sites_memory --record'
+    records.write(found.name, **found.fields() | {'command': words})
 
 
 if __name__ == '__main__':
