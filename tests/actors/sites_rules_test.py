@@ -157,3 +157,12 @@ def test_an_evaluation_warns_if_equal_models_differ(name, caplog):
     site._fill(lambda _, x: np.asarray(x) * 1.001 if x.ndim == 2 else None)
     sites.evaluate()
   assert ('most of all on site 1' in caplog.text) == (name != 'gossip')
+
+
+def test_a_method_that_needs_extra_arguments_is_evaluated_too():
+  def again(updates, state, params, **extra):
+    return extra['grad_fn'](optax.tree.scale(2, params)), state
+
+  own = optax.GradientTransformationExtraArgs(lambda _: (), again)
+  (line,) = train(job_of(optax.chain(own, SGD)), 2).metrics
+  assert line['replica_distance'] == 0

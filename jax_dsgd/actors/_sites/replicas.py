@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import math
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -72,12 +73,10 @@ def _equal_leaves(learner: Learner, members: Members) -> list[str]:
 
   axes = [(learner.axis_name, len(members))]
   try:
-    with collectives.cut_axis(learner.axis_name):
+    with collectives.cut_axis(learner.axis_name), warnings.catch_warnings():
+      warnings.simplefilter('ignore')  # The sites have traced the real step.
       jax.make_jaxpr(trace, axis_env=axes)(learner.shapes['params'])
-  except (
-    TypeError,
-    ValueError,
-  ):  # It needs extra arguments, such as `grad_fn`.
+  except Exception:  # It needs extra arguments, such as `grad_fn`.
     return []
   return [name for name, is_own in found.items() if not is_own]
 
