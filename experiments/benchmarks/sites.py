@@ -241,18 +241,20 @@ def _of_faults(
     'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
     "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
   }
-  if 'resumes' in faults:  # An earlier workdir has none.
+  name = 'sites_faults'
+  if 'resumes' in faults:  # A workdir of 0.4.0 has a run on equal sites.
+    name = 'sites_faults_unequal'
     models = faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
     values |= {
       "The slow site's share of the work": f'{faults["share"]:.0%}',
       'Resumes, without a human': f'{faults["resumes"]:.0f}',
       "A resume's upload to all sites, in models": f'{models:.2f}',
     }
-  rows = [{'Measure': name, 'Value': x} for name, x in values.items()]
+  rows = [{'Measure': k, 'Value': x} for k, x in values.items()]
   rounds = calm['steps'] // PERIOD
   note = f'{rounds} rounds, with {LATENCY} ms per round trip.'
   return reporting.Table(
-    'sites_faults',
+    name,
     f'{_COMMAND} --rounds={rounds}',
     rows,
     seeds=[0],
