@@ -3,6 +3,8 @@
 arXiv 2111.00705 claims fewer bits than AMSGrad, at the same order of steps. Its code,
 github.com/jinghuichen/CD-Adam (055733a), differs from `algorithms.cd_adam` in two
 details: it corrects the bias of the moments, and has one scale for the whole model.
+Our last method has both, but `optax.amsgrad` takes the maximum of the second moment
+after the correction, and their code before it.
 The regression has 20 workers with full batches of a9a, and the nonconvex penalty
 0.1 sum x^2 / (1 + x^2).
 """
@@ -54,7 +56,7 @@ METHODS: dict[str, Callable[[Any], Any]] = {
   'AMSGrad': functools.partial(_cd_adam, compressor=compressors.identity()),
   'error feedback': functools.partial(_signs_both_ways, memories.residual()),
   'CD-Adam': _cd_adam,
-  "CD-Adam as in the authors' code": lambda x: optax.flatten(
+  'CD-Adam with bias correction': lambda x: optax.flatten(
     _signs_both_ways(memories.reference(), x)
   ),
 }

@@ -3,6 +3,7 @@
 import collections
 import functools
 import importlib.util
+import json
 import pathlib
 import re
 
@@ -49,6 +50,21 @@ def test_what_to_call_exists_and_cites_the_paper(entry):
   assert quoted(calls)
   for name in quoted(calls):
     assert f'arXiv {arxiv}' in ' '.join(resolve(name).__doc__.split())
+
+
+def test_the_table_of_authors_code_is_that_of_the_stored_results():
+  sources = json.loads((ROOT / 'tests/algorithms/authors.json').read_text())
+  rows = re.findall(
+    r'^\| (.+) \| \[(\S+)@(\w{7})\]\(https://github.com/\2/tree/\3\) \| (.+) \| (\S+) \|$',
+    PAGE,
+    re.M,
+  )
+  assert [(*row[:-1], float(row[-1])) for row in rows] == [
+    (x['system'], x['repository'], x['commit'][:7], x['ran'], x['difference'])
+    for x in sources
+  ]
+  published = {x['system'] for x in sources} & {x[0] for x in ENTRIES}
+  assert f'For {len(published)} of them' in PAGE
 
 
 def test_the_baselines_exist():
