@@ -256,23 +256,38 @@ def _map_objects(
   def of_sequence(value, place):
     if isinstance(value, tuple | list):
       return tuple(of_sequence(x, f'{place}[{i}]') for i, x in enumerate(value))
+    if kind == 'optimizer' and _names_optimizer(value):
+      return visit('inner', value, field=place)
     return (
       visit(kind, value, field=place) if isinstance(value, Mapping) else value
     )
 
+  is_method = function in METHODS.values()
+  is_own_method = kind in ('algorithm', 'inner') and (
+    function not in candidates(kind).values()
+  )
   mapped = dict(given)
   for key, value in given.items():
     if key == _variadic(function):
       mapped[key] = of_sequence(value, f'{field}.{key}')
-    elif key == 'optimizer' and function in METHODS.values():
+    elif key == 'optimizer' and (
+      # A user's method may read other values of this argument itself.
+      is_method or (is_own_method and _names_optimizer(value))
+    ):
       mapped[key] = visit('inner', value, field=f'{field}.{key}')
     elif (
-      isinstance(value, str) and key == 'outer' and function in METHODS.values()
+      isinstance(value, str) and key == 'outer' and (is_method or is_own_method)
     ):
       continue  # such as 'muon'
     elif _is_object(key, value):
       mapped[key] = visit(_KINDS.get(key, key), value, field=f'{field}.{key}')
   return mapped
+
+
+def _names_optimizer(value: Any) -> bool:
+  """Tells whether a value is a nested dict with the name of a known optimizer."""
+  name = value.get('name') if isinstance(value, Mapping) else None
+  return isinstance(name, str) and name in candidates('inner')
 
 
 def _public_names(module: ModuleType) -> Sequence[str]:
