@@ -112,43 +112,63 @@ def from_matrix(
 ) -> Topology:
   """Returns the topology of any row- or column-stochastic matrix that mixes.
 
+  A stack of matrices gives a time-varying topology, whose step t uses
+  `matrix[t % rounds]`. Single rounds need not mix, but their cycle must.
+
   Each worker sends one message for each nonzero entry in its column, except the
   diagonal. The number of permutations is the largest number of such entries in
   a row or column.
 
   Args:
-    matrix: [n, n]; `matrix[i, j]` is the weight of j's value at worker i.
-      Entries and sums may be wrong by 1e-6, and entries below 1e-9 count as 0.
-      The rows, the columns or both of the result sum to 1 up to rounding, as in
-      the matrix.
+    matrix: [n, n] or [rounds, n, n]; `matrix[..., i, j]` is the weight of j's
+      value at worker i. Entries and sums may be wrong by 1e-6, and entries below
+      1e-9 count as 0. The rows, the columns or both of the result sum to 1 up to
+      rounding, as in the matrix.
     name: shown in errors and reports.
 
   Raises:
-    ValueError: the matrix is not square, an entry is negative, neither all rows
-      nor all columns sum to 1, or the powers of the matrix never mix.
+    ValueError: a matrix is not square, an entry is negative, neither all rows
+      nor all columns of all rounds sum to 1, or the repeated rounds never mix.
 
   >>> from_matrix([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]]).rounds[0].destinations.tolist()
   [[2, 0, 1]]
+  >>> left = [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]
+  >>> right = [[1, 0, 0], [0, 0.5, 0.5], [0, 0.5, 0.5]]
+  >>> from_matrix([left, right])
+  Topology('from_matrix', size=3, period=2)
 
   Reference: Koenig, "Graphok es matrixok", 1931, for the number of
     permutations.
   """
   weights = np.asarray(matrix, np.float64)
   if (
-    weights.ndim != 2
-    or weights.shape[0] != weights.shape[1]
+    weights.ndim not in (2, 3)
+    or weights.shape[-2] != weights.shape[-1]
     or not weights.size
   ):
     raise ValueError(
-      f'{name}: the matrix must be square, got shape {weights.shape}'
+      f'{name}: the matrix, or each one of a stack, must be square, got shape {weights.shape}'
     )
-  checks.entries(f'{name}: entry', weights, ~(weights >= -1e-6), 'be >= 0')
+  if weights.ndim == 2:
+    matrices = [_stochastic(name, weights)]
+  else:
+    matrices = [
+      _stochastic(f'{name}: round {t}', W) for t, W in enumerate(weights)
+    ]
+  topology = Topology(name, tuple(map(_round_of_matrix, matrices)))
+  topology.require_mixing()
+  return topology
+
+
+def _stochastic(where: str, weights: np.ndarray) -> np.ndarray:
+  """Checks a mixing matrix, and returns it without rounding errors."""
+  checks.entries(f'{where}: entry', weights, ~(weights >= -1e-6), 'be >= 0')
   row_sums = weights.sum(axis=1)
   wrong_rows = ~(np.abs(row_sums - 1) <= 1e-6)
   wrong_columns = ~(np.abs(weights.sum(axis=0) - 1) <= 1e-6)
   if wrong_rows.any() and wrong_columns.any():
     checks.entries(
-      f'{name}: row', row_sums, wrong_rows, 'sum to 1, or else every column'
+      f'{where}: row', row_sums, wrong_rows, 'sum to 1, or else every column'
     )
 
   # Remove rounding errors, so that mixing preserves values or their sum.
@@ -159,10 +179,7 @@ def from_matrix(
     weights /= weights.sum(axis=0)
   else:
     weights = _make_doubly_stochastic(weights)
-
-  topology = Topology(name, (_round_of_matrix(weights),))
-  topology.require_mixing()
-  return topology
+  return weights
 
 
 def _check_edge(name: str, n: int, edge: Sequence[int]) -> list[int]:
