@@ -16,8 +16,8 @@ from matplotlib.figure import Figure
 from jax_dsgd import plots
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import figures, metrics
+from jax_dsgd.trainer.results.runs import RATE_LABEL, Run, load
 from jax_dsgd.trainer.results.runs import SEED_FOLDER as SEED_FOLDER
-from jax_dsgd.trainer.results.runs import Run, load
 
 MEGABYTES = {'bytes_on_link': 'MB on a link', 'bytes_sent': 'MB of payload'}
 _MEASURES = {'accuracy': 'test accuracy', 'test_loss': 'test loss'}
@@ -177,7 +177,12 @@ def add_legend(
   canvas.legend(handles, labels, loc='outside right center', frameon=False)
 
 
-def table(workdirs: Sequence[str], target: float | None = None) -> str:
+def table(
+  workdirs: Sequence[str],
+  target: float | None = None,
+  *,
+  names_baseline: bool = False,
+) -> str:
   """Returns a table with one row per setting: its last measures, and the bytes on a worker's link.
 
   With several seeds it shows the mean ± the standard deviation: rows whose
@@ -189,6 +194,8 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
     workdirs: runs that have the same measure. `fewer` compares their bytes to
       those of the first.
     target: adds when each run first reached it.
+    names_baseline: whether that column has the title `fewer than NAME`, as in
+      the commands.
   """
   runs = _load_comparable(workdirs)
   measure = runs[0].measure
@@ -197,6 +204,8 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
   others = [name for name in lines[-1] if re.fullmatch(pattern, name)]
   counter = bytes_of(runs)
   first_bytes = runs[0].last(counter).mean()
+  baseline = runs[0].name.partition(f', {RATE_LABEL}')[0]
+  fewer = f'fewer than {baseline}' if names_baseline else 'fewer'
 
   rows = []
   for run in runs:
@@ -210,7 +219,7 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
       if schema.is_on_ray(run.config)
       else spread(measure, run.last(f'{measure}_worst')),
       MEGABYTES[counter]: f'{nbytes / 1e6:.3f}{run.modeled}',
-      'fewer': f'{first_bytes / nbytes:.1f} x' if nbytes else '-',
+      fewer: _ratio(first_bytes, nbytes),
       'steps': f'{run.last("step")[0]:.0f}',
       'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
       'compile s': f'{compilation.max():.1f}',
@@ -229,6 +238,14 @@ def table(workdirs: Sequence[str], target: float | None = None) -> str:
         row['sim. s'] = '-' if seconds is None else spread('', seconds)
     rows.append(row)
   return align(rows)
+
+
+def _ratio(baseline_bytes: float, nbytes: float) -> str:
+  """Formats how many times fewer bytes a run sent; below 1, with two significant digits."""
+  if not (baseline_bytes > 0 and nbytes > 0):
+    return '-'
+  ratio = baseline_bytes / nbytes
+  return f'{ratio:.1f} x' if ratio >= 0.95 else f'{ratio:.2g} x'
 
 
 def spread(measure: str, values: np.ndarray) -> str:

@@ -15,6 +15,8 @@ from jax_dsgd.trainer.results import metrics
 
 # A sweep puts each seed of a setting into a folder of this name and the seed.
 SEED_FOLDER = 'seed='
+# A tuned setting has one folder per learning rate, which follows this in its name.
+RATE_LABEL = 'lr='
 
 
 class Run(NamedTuple):

@@ -194,3 +194,18 @@ def test_runs_of_different_kinds_are_not_compared(workdirs):
     file.write(json.dumps(line))
   with pytest.raises(errors.ConfigError, match='cannot be compared'):
     report.table(workdirs)
+
+
+def test_table_can_name_its_baseline(workdirs):
+  head = report.table(workdirs[::-1], names_baseline=True).splitlines()[0]
+  assert '  fewer than sparse, split.name=iid  ' in head
+
+
+@pytest.mark.parametrize(('nbytes', 'cell'), [(2e6, '0.033 x'), (0, '-')])
+def test_a_baseline_with_few_bytes_gives_no_ratio_of_zero(
+  workdirs, nbytes, cell
+):
+  last = report.load(workdirs)[0].seeds[0][-1] | {'bytes_on_link': nbytes}
+  with open(f'{workdirs[0]}/metrics.jsonl', 'w') as file:
+    file.write(json.dumps(last))
+  assert f'  {cell}  ' in report.table(workdirs).splitlines()[-1]
