@@ -15,11 +15,12 @@ from typing import Any
 import numpy as np
 
 from experiments import records
-from experiments.leaderboard import networks, ranking, tuning
+from experiments.leaderboard import networks, ranking
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
 from experiments.records import Column
 from jax_dsgd._internal import paths
+from jax_dsgd.trainer.results import tuning
 
 NAME = 'leaderboard'
 COMMAND = 'python -m experiments.leaderboard'

@@ -11,10 +11,11 @@ import filelock
 
 from experiments import records
 from experiments.leaderboard import board as board_lib
-from experiments.leaderboard import training, tuning
+from experiments.leaderboard import training
 from experiments.leaderboard.board import TUNING_SEED, TUNING_SEEDS, Board
 from experiments.leaderboard.entry import Entry
 from experiments.records import Column
+from jax_dsgd.trainer.results import tuning
 
 PRETRAINED = f'{board_lib.NAME}-pretrained'
 _FINE_TUNING_RATE = (

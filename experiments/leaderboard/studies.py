@@ -15,11 +15,11 @@ from experiments.leaderboard import (
   protocol,
   task,
   training,
-  tuning,
   variants,
 )
 from experiments.records import Column
 from jax_dsgd.trainer.config.base import METHODS
+from jax_dsgd.trainer.results import tuning
 
 
 class Setting(NamedTuple):

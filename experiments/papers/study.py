@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from experiments.benchmarks import reporting
-from experiments.leaderboard import tuning
+from jax_dsgd.trainer.results import tuning
 
 TUNING_SEED = 100  # No table reports it.
 TUNED = reporting.Detail('Tuned')

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from experiments.leaderboard import tuning
 from experiments.workloads.suite import Workload
 from experiments.workloads.training import Result
+from jax_dsgd.trainer.results import tuning
 
 SEEDS = (1, 2, 3)
 TUNING_SEEDS = (0, 100)  # The second confirms the best learning rate.

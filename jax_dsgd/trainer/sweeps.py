@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import shlex
 import zlib
@@ -21,13 +23,19 @@ from jax_dsgd.trainer.results import (
   progress,
   report,
   timeline,
+  tuning,
   workdirs,
 )
+from jax_dsgd.trainer.results.runs import RATE_LABEL
 
 # Longer names of folders are cut; file systems take up to 255 bytes.
 _LONGEST_NAME = 80
 _TABLE = 'table.txt'
 _FIGURE = 'compare.png'
+# The config of a trial that diverged, so that the search does not repeat it
+_DIVERGED = 'diverged.json'
+# The arguments of optax's schedules of which the largest is the peak
+_LEVELS = ('peak_value', 'init_value', 'value', 'end_value')
 # Where the command keeps JAX's compilation cache
 COMPILED = start_up.COMPILED
 
@@ -150,13 +158,7 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
     errors.ConfigError: a wrong value in any setting, or a foreign file with a name
       that the sweep needs; then nothing is run. Or no run reached its last step.
   """
-  earlier = _earlier_outputs(runs, workdir)
-  folders = [f'{x}/' for x in (COMPILED, *(run.name for run in runs))]
-  ownership.require_free(workdir, [_TABLE, _FIGURE, *folders], own=earlier)
-  missing = _missing(_as_stored(runs, workdir), workdir)
-  with errors.config_errors(f'--workdir={workdir}'):
-    paths.make_folder(workdir)
-    ownership.begin(workdir, own=earlier)
+  missing = _begin(runs, workdir)
   diverged = set()
   with progress.sweep(len(runs), done=len(runs) - len(missing)) as shown:
     for setting in missing:
@@ -168,24 +170,160 @@ def run(runs: Sequence[Setting], workdir: str) -> None:
         diverged.add(setting.name)
       else:
         shown.end(report.sentence(summary))
-  finished = [x.folder(workdir) for x in runs if x.name not in diverged]
+  finished = [x for x in runs if x.name not in diverged]
   if not finished:
     raise errors.ConfigError(
       f'none of the {len(runs)} runs reached its last step'
     )
+  _compare(finished, workdir)
 
+
+def tune(runs: Sequence[Setting], workdir: str) -> list[Setting]:
+  """Searches each setting's learning rate, then writes `table.txt` and `compare.png`.
+
+  The search is `tuning.next_values`, on the final test loss of the first seed. The
+  other seeds run at the best value. If any seed diverges, the value counts as
+  infinitely bad. Each trial is a workdir, so the same call again runs nothing.
+
+  Args:
+    runs: what `settings` returns.
+    workdir: the folder of the sweep.
+
+  Returns:
+    The runs at their best learning rates, setting by setting.
+
+  Raises:
+    errors.ConfigError: as in `run`, a setting without a learning rate, or a search
+      that has not ended after `tuning.BUDGET` trials.
+  """
+  by_setting: dict[str, list[Setting]] = {}
+  for run in runs:
+    by_setting.setdefault(os.path.dirname(run.name), []).append(run)
+  _begin([_trial(run, _learning_rate(run)) for run in runs], workdir)
+  best = []
+  with progress.sweep(len(by_setting), done=0) as shown:
+    for name, seeds in by_setting.items():
+      values = _search(seeds, workdir, shown)
+      best += [_trial(run, values) for run in seeds]
+      ((field, rate),) = values.items()
+      shown.begin(name)
+      shown.end(f'the best config.{field} is {rate:g}')
+  _compare(best, workdir)
+  return best
+
+
+def _learning_rate(run: Setting) -> tuning.Values:
+  """Returns the outermost learning rate, or the peak of its schedule, by its dotted field."""
+  field = 'algorithm'
+  spec = run.config.to_dict()[field]
+  while isinstance(spec, Mapping) and spec.get('learning_rate') is None:
+    key = 'optimizer' if 'optimizer' in spec else 'inner'
+    field = f'{field}.{key}'
+    spec = spec.get(key)
+  field = f'{field}.learning_rate'
+  rate = spec['learning_rate'] if isinstance(spec, Mapping) else None
+  if isinstance(rate, Mapping):
+    levels = {key: rate.get(key) or 0 for key in _LEVELS}
+    peak = max(levels, key=levels.__getitem__)
+    field = f'{field}.{peak}'
+    rate = levels[peak]
+  if not isinstance(rate, int | float) or not rate > 0:
+    raise errors.ConfigError(
+      f'cannot tune {os.path.dirname(run.name)}: config.algorithm, its optimizer or its inner '
+      'must have a learning_rate > 0, or a schedule with a peak_value or init_value > 0'
+    )
+  return {field: rate}
+
+
+def _trial(run: Setting, values: tuning.Values) -> Setting:
+  """Returns the run with another learning rate, in a folder of its own."""
+  (rate,) = values.values()
+  setting, seed = os.path.split(run.name)
+  name = os.path.join(f'{setting},{RATE_LABEL}{rate:g}', seed)
+  config = run.config.copy_and_resolve_references()
+  loading.override(config, values)
+  overrides = {**run.overrides, **values}
+  return run._replace(name=name, config=config, overrides=overrides)
+
+
+def _search(
+  seeds: Sequence[Setting], workdir: str, shown: progress.Sweep
+) -> tuning.Values:
+  """Returns the best learning rate of a setting, at which all its seeds have finished."""
+  first, *others = seeds
+  trials: list[tuning.Trial] = []
+  while True:
+    with errors.config_errors(f'cannot tune {os.path.dirname(first.name)}'):
+      values = tuning.next_values(_learning_rate(first), trials)
+    if values:
+      loss = _final_loss(_trial(first, values), workdir, shown)
+      trials.append((values, loss))
+      continue
+    # The first seed has chosen. If another one diverges there, the search goes on.
+    values = tuning.best(trials)
+    losses = (_final_loss(_trial(x, values), workdir, shown) for x in others)
+    if math.inf not in losses:
+      return values
+    trials.append((values, math.inf))
+
+
+def _final_loss(trial: Setting, workdir: str, shown: progress.Sweep) -> float:
+  """Runs a trial unless it has ended, and returns its test loss; inf if it diverged."""
+  folder = trial.folder(workdir)
+  config = pins.as_stored(trial.config, folder).to_dict()
+  summary = pins.finished(workdirs.Workdir(folder, config))
+  if summary is None:
+    shown.begin(trial.name)
+    marker = paths.of(folder) / _DIVERGED
+    if marker.exists() and marker.read_text() == json.dumps(config):
+      shown.show('diverged earlier')
+      return math.inf
+    try:
+      summary = training.run(trial.config, folder)
+    except FloatingPointError:
+      shown.show('diverged')
+      ownership.write_text(folder, _DIVERGED, json.dumps(config))
+      return math.inf
+    shown.show(f'test loss {_test_loss(summary):.4g}')
+  return _test_loss(summary)
+
+
+def _test_loss(summary: Mapping[str, Any]) -> float:
+  """Returns the final test loss of a run; inf if it is not finite."""
+  loss = summary['test_loss']
+  return loss if loss is not None and math.isfinite(loss) else math.inf
+
+
+def _begin(runs: Sequence[Setting], workdir: str) -> list[Setting]:
+  """Checks all runs, then makes the folder of the sweep. Returns the unfinished runs."""
+  earlier = _earlier_outputs(runs, workdir)
+  folders = [f'{x}/' for x in (COMPILED, *(run.name for run in runs))]
+  ownership.require_free(workdir, [_TABLE, _FIGURE, *folders], own=earlier)
+  missing = _missing(_as_stored(runs, workdir), workdir)
+  with errors.config_errors(f'--workdir={workdir}'):
+    paths.make_folder(workdir)
+    ownership.begin(workdir, own=earlier)
+  return missing
+
+
+def _compare(runs: Sequence[Setting], workdir: str) -> None:
+  """Writes and shows the table and the figure of finished runs."""
   if jax.process_index() != 0:
     return
+  finished = [run.folder(workdir) for run in runs]
 
   # Runs on a cluster, simulated or real, are compared by time.
   first = runs[0].config
-  module = timeline if first.cluster or first.runtime == 'ray' else report
-  table = module.table(finished)
+  is_timed = first.cluster or first.runtime == 'ray'
+  if is_timed:
+    table = timeline.table(finished)
+  else:
+    table = report.table(finished, names_baseline=True)
   ownership.write_text(workdir, _TABLE, table + '\n')
   print(f'\n{table}\n')
   figure = os.path.join(workdir, _FIGURE)
   ownership.claim(workdir, _FIGURE)
-  module.compare(finished, figure)
+  (timeline if is_timed else report).compare(finished, figure)
   print(figure)
 
 

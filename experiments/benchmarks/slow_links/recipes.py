@@ -21,9 +21,9 @@ from absl import app, flags
 from experiments.benchmarks import reporting
 from experiments.benchmarks.slow_links import network, tasks
 from experiments.benchmarks.slow_links.network import FASTEST, LIBRARY, TORCH
-from experiments.leaderboard import tuning
 from experiments.records import Column
 from jax_dsgd.trainer.cli import command
+from jax_dsgd.trainer.results import tuning
 
 Run = dict[str, Any]
 

@@ -6,6 +6,15 @@ It makes one folder per setting (`00_variant=allreduce`, ...) with one folder pe
 seed (`seed=0`, ...), a table of means and standard deviations, and a figure.
 The same command again does the runs that are missing, also with more seeds.
 `--dry_run` and `--index` are for job arrays.
+
+`--tune` searches each setting's learning rate for the lowest final test loss of
+the first seed. It starts at the config's `learning_rate` under `algorithm`, or
+else under its `optimizer` or `inner`; of a schedule it varies only the peak. It
+halves and doubles the best value until both neighbors are worse, in at most 20
+trials. The other seeds then run at the best value. A value at which any seed
+diverges counts as infinitely bad. Each trial is a workdir, such as
+`00_variant=allreduce,lr=0.05/seed=0`, and the table and the figure show each
+setting at its best value. In Python, call `jax_dsgd.trainer.sweeps.tune`.
 """
 
 from __future__ import annotations
@@ -28,6 +37,11 @@ flags.DEFINE_integer(
 flags.DEFINE_integer(
   'index', None, 'Do only this run, counted from 0.', lower_bound=0
 )
+flags.DEFINE_bool(
+  'tune',
+  False,
+  "Search each setting's learning rate for the lowest final test loss of the first seed.",
+)
 
 
 def main(choice: command.Choice) -> None:
@@ -36,6 +50,11 @@ def main(choice: command.Choice) -> None:
   workdir = flags.FLAGS.workdir
   runs = sweeps.settings(path, overrides, variant, seeds=flags.FLAGS.seeds)
   index = flags.FLAGS.index
+  if flags.FLAGS.tune and (flags.FLAGS.dry_run or index is not None):
+    raise errors.ConfigError(
+      '--tune cannot be combined with --dry_run or --index, since each trial depends on '
+      'the results of those before it'
+    )
   if index is not None and index >= len(runs):
     raise errors.ConfigError(
       f'--index must be from 0 to {len(runs) - 1} for {path}, got {index}'
@@ -55,7 +74,10 @@ def main(choice: command.Choice) -> None:
     command.log_from(logging.WARNING)
     # The programs are the same for all seeds of a setting.
     start_up.cache_compilations(os.path.join(workdir, sweeps.COMPILED))
-    sweeps.run(chosen, workdir)
+    if flags.FLAGS.tune:
+      sweeps.tune(chosen, workdir)
+    else:
+      sweeps.run(chosen, workdir)
   else:
     command.log_from(logging.INFO)
     summary = training.run(

@@ -82,10 +82,14 @@ class Sweep:
     return self._bar is not None
 
   def end(self, outcome: str, *, failed: bool = False) -> None:
-    """Counts the current run. Beside a bar, only a failure gets a line."""
+    """Counts the current run, and shows its outcome."""
     self._done += 1
     if self._bar is not None:
       self._bar.n = self._done
+    self.show(outcome, failed=failed)
+
+  def show(self, outcome: str, *, failed: bool = False) -> None:
+    """Prints the outcome of the current run. Beside a bar, only a failure gets a line."""
     if jax.process_index() == 0 and (failed or self._bar is None):
       print(f'{self._label}: {outcome}', flush=True)
 

@@ -1,0 +1,165 @@
+"""`jax-dsgd sweep --tune`. In the fast tests, a formula replaces the training."""
+
+import math
+import os
+import subprocess
+import sys
+
+import pytest
+
+from experiments.leaderboard import tuning as earlier_path
+from jax_dsgd.trainer import sweeps, training
+from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.results import tuning
+from tests.trainer.sweeps_test import CONFIG
+
+SGD = {'name': 'sgd', 'learning_rate': 0.1}
+WARMUP = {
+  'name': 'warmup_cosine_decay_schedule',
+  'init_value': 0.0,
+  'peak_value': 0.1,
+  'warmup_steps': 1,
+}
+COSINE = {'name': 'cosine_decay_schedule', 'init_value': 0.1}
+
+
+@pytest.fixture
+def path(tmp_path):
+  file = tmp_path / 'tiny.py'
+  file.write_text(CONFIG + "def sweep(add):\n  add(variant='dense')\n")
+  return str(file)
+
+
+@pytest.fixture
+def tune(path, tmp_path, monkeypatch):
+  """Returns a function that tunes `loss_fn(rate, seed)`, and lists the trials in `tried`."""
+
+  def search(loss_fn, tried, algorithm=None, seeds=1):
+    def train(config, folder):
+      rate = float(os.path.dirname(folder).rpartition('lr=')[2])
+      tried.append((rate, config.seed))
+      os.makedirs(folder, exist_ok=True)
+      return {'test_loss': loss_fn(rate, config.seed)}
+
+    monkeypatch.setattr(training, 'run', train)
+    monkeypatch.setattr(sweeps, '_missing', lambda *_: [])
+    monkeypatch.setattr(sweeps, '_compare', lambda *_: None)
+    common = {'algorithm': algorithm} if algorithm else {}
+    runs = sweeps.settings(path, common, seeds=seeds)
+    return sweeps.tune(runs, str(tmp_path / 'runs'))
+
+  return search
+
+
+def best_at_04(rate, seed):
+  return abs(math.log(rate / 0.4))
+
+
+@pytest.mark.parametrize(
+  ('algorithm', 'field'),
+  [
+    (SGD | {'name': 'allreduce_sgd'}, 'learning_rate'),
+    ({'name': 'data_parallel', 'inner': SGD}, 'inner.learning_rate'),
+    (
+      {'name': 'gossip', 'optimizer': SGD | {'learning_rate': WARMUP}},
+      'optimizer.learning_rate.peak_value',
+    ),
+    (
+      {'name': 'majority_vote', 'learning_rate': COSINE, 'inner': SGD},
+      'learning_rate.init_value',
+    ),
+  ],
+)
+def test_the_first_seed_searches_and_the_others_follow(tune, algorithm, field):
+  tried = []
+  best = tune(best_at_04, tried, algorithm, seeds=2)
+  assert tried == [(0.1, 0), (0.05, 0), (0.2, 0), (0.4, 0), (0.8, 0), (0.4, 1)]
+  assert [run.name for run in best] == [
+    f'00_variant=dense,lr=0.4/seed={seed}' for seed in (0, 1)
+  ]
+  assert [run.config.algorithm[field] for run in best] == [0.4, 0.4]
+  assert f'--config.algorithm.{field}=0.4 ' in best[0].command('tiny.py', 'd')
+
+
+@pytest.mark.parametrize('unlucky_seed', [0, 1])
+def test_a_diverged_trial_loses_and_is_not_repeated(tune, unlucky_seed):
+  def loss_fn(rate, seed):
+    if rate > 0.3 and seed == unlucky_seed:
+      raise FloatingPointError
+    return best_at_04(rate, seed)
+
+  tried = []
+  for _ in range(2):
+    best = tune(loss_fn, tried, seeds=2)
+    assert [run.config.algorithm.learning_rate for run in best] == [0.2, 0.2]
+  assert tried.count((0.4, unlucky_seed)) == 1
+
+
+def test_a_test_loss_that_is_not_finite_loses(tune):
+  (best,) = tune(lambda rate, _: math.nan if rate > 0.06 else -rate, [])
+  assert best.config.algorithm.learning_rate == 0.05
+
+
+def test_a_search_ends_at_its_budget(tune):
+  tried = []
+  with pytest.raises(
+    errors.ConfigError, match='^cannot tune 00_variant=dense: the best of 20 '
+  ):
+    tune(lambda rate, _: rate, tried)
+  assert len(tried) == tuning.BUDGET
+
+
+@pytest.mark.parametrize(
+  'inner',
+  [
+    {'name': 'chain', 'args': [SGD]},
+    SGD | {'learning_rate': 0.0},
+    SGD | {'learning_rate': {'name': 'sgdr_schedule', 'cosine_kwargs': []}},
+  ],
+)
+def test_a_setting_needs_a_learning_rate(tune, inner, tmp_path):
+  with pytest.raises(
+    errors.ConfigError, match='^cannot tune 00_variant=dense: .* learning_rate'
+  ):
+    tune(best_at_04, [], {'name': 'data_parallel', 'inner': inner})
+  assert not (tmp_path / 'runs').exists()
+
+
+def test_the_leaderboards_path_has_the_same_search():
+  assert earlier_path.next_values is tuning.next_values
+
+
+def command(path, workdir, *flags):
+  words = [sys.executable, '-m', 'jax_dsgd.trainer', 'sweep', '--tune', *flags]
+  words += [f'--config={path}', f'--workdir={workdir}']
+  return subprocess.run(words, capture_output=True, text=True, timeout=300)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('flag', ['--dry_run', '--index=0'])
+def test_job_arrays_are_refused(path, tmp_path, flag):
+  done = command(path, tmp_path / 'runs', flag)
+  assert done.returncode
+  assert '--tune cannot be combined with --dry_run or --index' in done.stderr
+  assert not (tmp_path / 'runs').exists()
+
+
+@pytest.mark.slow
+def test_the_table_has_the_best_trial_and_nothing_runs_again(
+  path, tmp_path, monkeypatch
+):
+  workdir = tmp_path / 'runs'
+  done = command(path, workdir, '--seeds=2')
+  assert done.returncode == 0, done.stderr
+  table = (workdir / 'table.txt').read_text()
+
+  monkeypatch.setattr(training, 'run', None)
+  best, _ = sweeps.tune(sweeps.settings(path, seeds=2), str(workdir))
+  assert (workdir / 'table.txt').read_text() == table
+  trials = sweeps.report.load([str(x) for x in workdir.glob('00_*')])
+  lowest = min(trials, key=lambda run: run.last('test_loss')[0])
+  assert len(trials) >= 3
+  assert lowest.name == f'dense, lr={best.config.algorithm.learning_rate:g}'
+  head, _, row = table.splitlines()
+  assert '  fewer than dense  ' in head
+  assert row.startswith(f'{lowest.name} ') and row.endswith(' 2')
