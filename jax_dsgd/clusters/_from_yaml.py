@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,24 @@ _CLUSTER_KEYS = (
 _WORKERS_KEYS = ('count', 'law', 'memory', 'group')
 _LINK_KEYS = ('latency', 'bandwidth')
 _AVAILABILITY_KEYS = ('up', 'down', 'group_up', 'group_down')
+_DECIMAL = {'': 1, 'k': 1e3, 'K': 1e3, 'M': 1e6, 'G': 1e9, 'T': 1e12}
+_PREFIXES = _DECIMAL | {'Ki': 2**10, 'Mi': 2**20, 'Gi': 2**30, 'Ti': 2**40}
+_RATES = {'B/s': 1, 'Bps': 1, 'bit/s': 1 / 8, 'b/s': 1 / 8, 'bps': 1 / 8}
+# By field: the factor of each unit, and examples for an error
+_UNITS = {
+  'latency': (
+    {'ns': 1e-9, 'us': 1e-6, 'µs': 1e-6, 'μs': 1e-6, 'ms': 1e-3, 's': 1},
+    'us, ms or s',
+  ),
+  'memory': ({f'{x}B': n for x, n in _PREFIXES.items()}, 'MB, GB or GiB'),
+  'bandwidth': (
+    {x + y: n * m for x, n in _PREFIXES.items() for y, m in _RATES.items()},
+    'MB/s, GB/s or Gbit/s',
+  ),
+}
+_WITH_UNIT = re.compile(
+  r'([-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?)\s*([^\W\d_]\D*)'
+)
 
 
 def from_yaml(path: str | os.PathLike[str]) -> Cluster:
@@ -42,6 +61,7 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
   `links` and `server` have a `latency` in seconds and a `bandwidth` in bytes
   per second, as numbers or as arrays of the shapes in `Cluster`. `availability`
   has the fields of `Availability`. Unknown and repeated keys are errors.
+  Latency, bandwidth and memory may have units: `5ms`, `10 Gbit/s`, `80 GiB`.
 
       name: lab
       workers:
@@ -102,7 +122,8 @@ def _read_cluster(
       raise ValueError(
         f'{where}: group must be a name of at most 100 characters, got {group!r}'
       )
-    nbytes = checks.array(f'{where}: memory', kind.get('memory', 16e9), (1,))
+    nbytes = _without_units(where, 'memory', kind.get('memory', 16e9))
+    nbytes = checks.array(f'{where}: memory', nbytes, (1,))
     laws += [_read_law(f'{where}: law', kind.get('law'))] * count
     memory += [nbytes.item()] * count
     groups += [group] * count
@@ -118,9 +139,26 @@ def _read_cluster(
       'availability', fields.get('availability'), groups
     ),
     failures_per_hour=fields.get('failures_per_hour'),
-    **links,
-    **{f'server_{key}': value for key, value in server.items()},
+    **{k: _without_units('links', k, x) for k, x in links.items()},
+    **{
+      f'server_{k}': _without_units('server', k, x) for k, x in server.items()
+    },
   )
+
+
+def _without_units(where: str, key: str, value: Any) -> Any:
+  """Converts the texts with a unit in a field to seconds, bytes, or bytes per second."""
+  if isinstance(value, list):
+    return [_without_units(where, key, x) for x in value]
+  match = isinstance(value, str) and _WITH_UNIT.fullmatch(value.strip())
+  if not match:
+    return value
+  factors, examples = _UNITS[key]
+  if match[2] not in factors:
+    raise ValueError(
+      f'{where}: {key} must have no unit, or one such as {examples}, got {value!r}'
+    )
+  return float(match[1]) * factors[match[2]]
 
 
 def _check_mapping(

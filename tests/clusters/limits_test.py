@@ -87,3 +87,25 @@ def test_broadcast_links_are_a_copy():
   cluster = dataclasses.replace(clusters.uniform(2), latency=latency)
   latency[:] = 0
   assert cluster.latency.tolist() == [[1, 1], [2, 2]]
+
+
+def test_latency_bandwidth_and_memory_may_have_units(tmp_path):
+  cluster = read(
+    tmp_path,
+    FILE.replace('6', '2, memory: 80 GiB')
+    + 'links: {latency: 5ms, bandwidth: 10 Gbit/s}\n'
+    + 'server: {latency: [1.5e2 µs, 2], bandwidth: [8Mbps, 8MB/s]}',
+  )
+  assert cluster.memory.tolist() == [80 * 2**30] * 2
+  assert (cluster.latency[0, 1], cluster.bandwidth[0, 1]) == (0.005, 1.25e9)
+  assert cluster.server_latency == pytest.approx([150e-6, 2])
+  assert cluster.server_bandwidth.tolist() == [1e6, 8e6]
+
+
+@pytest.mark.parametrize(
+  'key, value',
+  [('latency', '5 GB'), ('bandwidth', '10G'), ('bandwidth', '1 gb/s')],
+)
+def test_a_wrong_or_ambiguous_unit_is_refused(tmp_path, key, value):
+  with pytest.raises(ValueError, match=f"links: {key} .* unit.* got '{value}'"):
+    read(tmp_path, FILE + f'links: {{{key}: {value}}}')
