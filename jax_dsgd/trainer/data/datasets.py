@@ -7,6 +7,7 @@ that they read, so every process of a run builds the same arrays.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import gzip
 import math
@@ -213,8 +214,8 @@ def shakespeare(
 def fashion_mnist(*, directory: str = '') -> Dataset:
   """Returns Fashion-MNIST: 60,000 + 10,000 gray images of 10 classes, scaled to [-1, 1].
 
-  The four gzipped IDX files are read from the first of these folders that has
-  all of them: `directory`, `$JAX_DSGD_DATA/fashion-mnist`,
+  The four IDX files, gzipped or not, are read from the first of these folders
+  that has all of them: `directory`, `$JAX_DSGD_DATA/fashion-mnist`,
   `/usr/share/datasets/fashion-mnist`, `~/.keras/datasets/fashion-mnist`.
 
   Args:
@@ -229,8 +230,7 @@ def fashion_mnist(*, directory: str = '') -> Dataset:
 
   Reference: Xiao, Rasul and Vollgraf, "Fashion-MNIST", arXiv:1708.07747.
   """
-  folder = _fashion_folder(directory)
-  return _idx_images('fashion_mnist', [folder / x for x in _IDX_NAMES])
+  return _idx_images('fashion_mnist', _fashion_files(directory))
 
 
 def mnist(*, directory: str = '') -> Dataset:
@@ -343,8 +343,8 @@ def _overlapping_windows(tokens: np.ndarray, length: int) -> np.ndarray:
   return np.stack([windows[:-1], windows[1:]])
 
 
-def _fashion_folder(directory: str) -> pathlib.Path:
-  """Returns the first folder that has all files of Fashion-MNIST."""
+def _fashion_files(directory: str) -> list[pathlib.Path]:
+  """Returns the files of Fashion-MNIST in the first folder that has all."""
   root = os.environ.get('JAX_DSGD_DATA', '')
   keras = os.path.expanduser(_FASHION_KERAS)
   candidates = (
@@ -355,8 +355,8 @@ def _fashion_folder(directory: str) -> pathlib.Path:
   )
   folders = [paths.of(folder) for folder in candidates if folder]
   for folder in folders:
-    if all((folder / name).exists() for name in _IDX_NAMES):
-      return folder
+    with contextlib.suppress(FileNotFoundError):
+      return [idx.find(folder, name) for name in _IDX_NAMES]
   raise FileNotFoundError(
     f'Fashion-MNIST is in none of {", ".join(map(str, folders))}: install the Debian package '
     'dataset-fashion-mnist (apt-get install dataset-fashion-mnist) or set JAX_DSGD_DATA to a '

@@ -18,7 +18,8 @@ def find(folder: pathlib.Path, name: str) -> pathlib.Path:
   """
   unpacked = name.removesuffix('.gz')
   # The archives hold their files as `t10k-images.idx3-ubyte`.
-  for spelling in (name, unpacked, unpacked.replace('-idx', '.idx')):
+  dotted = unpacked.replace('-idx', '.idx')
+  for spelling in (name, unpacked, dotted, f'{dotted}.gz'):
     file = folder / spelling
     if file.exists() and not file.is_dir():
       return file
@@ -26,7 +27,7 @@ def find(folder: pathlib.Path, name: str) -> pathlib.Path:
 
 
 def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
-  """Reads an IDX file of uint8, which is gzipped if its name ends in `.gz`.
+  """Reads an IDX file of uint8, gzipped or not, whatever its name says.
 
   The format is: the bytes 0, 0, 8 (for uint8) and ndim, big-endian uint32
   sizes, then the data.
@@ -41,7 +42,11 @@ def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
   """
   raw = path.read_bytes()
   try:
-    raw = gzip.decompress(raw) if path.suffix == '.gz' else raw
+    # A web server may have compressed the gzip file again.
+    for _ in range(2):
+      raw = gzip.decompress(raw) if raw.startswith(b'\x1f\x8b') else raw
+    if path.suffix == '.gz' and any(raw[:2]):
+      raise gzip.BadGzipFile(f'its content begins with {raw[:16]!r}')
   except (EOFError, gzip.BadGzipFile, zlib.error) as error:
     raise ValueError(
       f'{path}: truncated or damaged gzip file ({error})'

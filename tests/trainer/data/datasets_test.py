@@ -264,6 +264,24 @@ def test_mnist_reads_packed_and_unpacked_files(nowhere, monkeypatch, dot):
   np.testing.assert_array_equal(data.inputs, expected.inputs)
 
 
+@pytest.mark.parametrize('load', [datasets.mnist, datasets.fashion_mnist])
+@pytest.mark.parametrize('suffix, layers', [('.gz', 0), ('', 1), ('.gz', 2)])
+def test_the_content_of_idx_shows_its_compression(
+  nowhere, load, suffix, layers
+):
+  _write_fashion(nowhere)
+  expected = load(directory=str(nowhere))
+  for file in list(nowhere.iterdir()):
+    content = gzip.decompress(file.read_bytes())
+    for _ in range(layers):
+      content = gzip.compress(content)
+    file.unlink()
+    file.with_suffix(suffix).write_bytes(content)
+  data = load(directory=str(nowhere))
+  assert data.targets.tolist() == [7, 9]
+  np.testing.assert_array_equal(data.inputs, expected.inputs)
+
+
 def test_mnist_is_never_fashion_mnist(nowhere):
   system = nowhere / 'system'
   _write_fashion(system)
