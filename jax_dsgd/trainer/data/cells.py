@@ -1,4 +1,4 @@
-"""Parses the cells of a CSV file into columns of numbers or text."""
+"""Parses the cells of a CSV or Parquet file into columns of numbers or text."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import delimited
 
@@ -63,6 +64,37 @@ class Column(NamedTuple):
       )
 
 
+def parquet_layout(content: bytes) -> delimited.Layout:
+  """Reads a Parquet file. Columns that are not all numbers become text, as in CSV."""
+  extras.require_module('pandas', 'experiments')
+  extras.require_module('pyarrow', 'lm')
+  from pyarrow import parquet
+
+  try:
+    file = parquet.ParquetFile(
+      io.BytesIO(content), page_checksum_verification=True
+    )
+    rows = file.metadata.num_rows
+    checks.fits_in_memory('the table', 16 * rows * file.metadata.num_columns)
+    frame = file.read().to_pandas(integer_object_nulls=True)
+  except (OSError, KeyError, TypeError, NotImplementedError) as error:
+    raise ValueError(f'damaged Parquet ({checks.brief(str(error))})') from None
+  if not 1 < len(frame) == rows:  # pyarrow skips pages of unknown types.
+    raise ValueError(
+      f'a table must have several rows, read {len(frame)} of {rows}'
+    )
+  frame = frame.reset_index(
+    drop=not any(frame.index.names), allow_duplicates=True
+  )
+  for i, (_, series) in enumerate(frame.items()):
+    if series.dtype.kind not in 'iuf' or series.hasnans:
+      frame.isetitem(
+        i, series.astype(object).where(series.notna(), '').map(str)
+      )
+  names = [str(name) for name in frame.columns]
+  return delimited.Layout(frame, '', names, list(range(1, rows + 1)), [])
+
+
 def columns_of(layout: delimited.Layout, *, as_text: set[int]) -> list[Column]:
   """Parses the cells. A column stays text unless all of it is plain numbers."""
   extras.require_module('pandas', 'experiments')
@@ -71,17 +103,19 @@ def columns_of(layout: delimited.Layout, *, as_text: set[int]) -> list[Column]:
   # The same bits as `float`, which is the default from pandas 3.1 on.
   is_old = pd.__version__.startswith(('2.', '3.0.'))
   exact: dict[str, Any] = {'float_precision': 'round_trip'} if is_old else {}
-  frame = pd.read_csv(
-    io.BytesIO(layout.body),
-    sep=layout.delimiter,
-    header=None,
-    # A dict of dtypes, even an empty one, costs several times as much per column.
-    converters=dict.fromkeys(as_text, str),
-    skipinitialspace=True,
-    na_filter=False,
-    low_memory=False,  # one type per column
-    **exact,
-  )
+  frame = layout.body
+  if isinstance(frame, bytes):
+    frame = pd.read_csv(
+      io.BytesIO(frame),
+      sep=layout.delimiter,
+      header=None,
+      # A dict of dtypes, even an empty one, costs several times as much per column.
+      converters=dict.fromkeys(as_text, str),
+      skipinitialspace=True,
+      na_filter=False,
+      low_memory=False,  # one type per column
+      **exact,
+    )
   lines = np.array(layout.lines)
   columns = []
   for i, (_, series) in enumerate(frame.items()):

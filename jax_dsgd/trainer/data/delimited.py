@@ -24,7 +24,7 @@ MISSING = frozenset(
 class Layout(NamedTuple):
   """A file without its title, header and empty rows."""
 
-  body: bytes  # UTF-8; every row has one cell per name
+  body: Any  # UTF-8 with one cell per name in every row, or a data frame
   delimiter: str
   names: list[str]  # '' where the file has none
   lines: list[int]  # where each row begins in the file, from 1
@@ -53,6 +53,10 @@ def layout(
   delimiter = delimiter or max(_DELIMITERS, key=lambda x: _agreement(lines, x))
   if delimiter == ' ':
     lines = _stripped(lines)
+  is_unquoted, doubts = stray_quotes(lines, delimiter, skipinitialspace=True)
+  notes += doubts
+  if is_unquoted:
+    lines = [_quoted(line, delimiter) for line in lines]
   rows = _rows(lines, delimiter)
   sample = list(itertools.islice(rows, _SAMPLE_ROWS))
   width = _usual_width(sample)
@@ -86,6 +90,55 @@ def layout(
         f'got {len(row.cells)}: correct it, or set delimiter or skip_lines'
       )
   return Layout(body.getvalue(), delimiter, names, numbers, notes)
+
+
+def stray_quotes(
+  lines: list[str], delimiter: str, **dialect: Any
+) -> tuple[bool, list[str]]:
+  """Tells whether a table has no quoting, and notes the first quote that may be text.
+
+  Such a quote joins or breaks lines that each have the usual number of columns.
+  """
+  if not any('"' in line for line in lines):
+    return False, []
+  counts = collections.Counter(x.count(delimiter) for x in lines if x.strip())
+  in_header = next(filter(None, counts), 1)
+  usual = max(in_header, max(counts, key=counts.__getitem__))
+  is_unquoted = delimiter in '\t|'
+  least = 2 if is_unquoted else 3  # Two lines of prose may agree in commas.
+  reader = csv.reader(lines, delimiter=delimiter, **dialect)
+  first = 0
+  while (start := reader.line_num) < len(lines):
+    try:
+      next(reader)
+      is_broken = False
+    except csv.Error:
+      is_broken = True
+    if is_broken or reader.line_num > start + 1:
+      span = [x for x in lines[start : reader.line_num] if x.strip()]
+      are_rows = all(x.count(delimiter) == usual for x in span)
+      if are_rows and (is_broken or len(span) >= least):
+        first = first or start + 1
+      is_code = all(x[0].isspace() for x in span[1:]) and not is_broken
+      is_unquoted &= are_rows and not is_code
+
+  # Only a writer that quotes protects a delimiter, doubles a quote, or quotes all cells.
+  quoted = (x for x in lines if '"' in x)
+  signs = (
+    x.count(delimiter) != usual or re.search('""|"[\t|]"', x) for x in quoted
+  )
+  if first and is_unquoted and not any(signs):
+    return True, [
+      f'quotes are read as text, since one in line {first} would join or break rows'
+    ]
+  doubt = f'a quote in line {first} joins lines that look like rows: check it'
+  return False, [doubt] if first else []
+
+
+def _quoted(line: str, delimiter: str) -> str:
+  """Returns a line without quoting as one with it."""
+  cells = line.rstrip('\n').replace('"', '""').split(delimiter)
+  return delimiter.join(f'"{x}"' if '"' in x else x for x in cells) + '\n'
 
 
 def _regular_lines(lines: list[str], delimiter: str, width: int) -> list[str]:

@@ -20,6 +20,7 @@ from jax_dsgd.trainer.data import compression, datasets, svmlight, tables
 
 __all__ = ('arrays', 'libsvm')
 
+_TABLES = ('.csv', '.tsv', '.txt', '.data', '.dat', '.parquet', '.pq')
 # The names of arrays in a file, and those that Keras gives them.
 _KERAS = {
   'inputs': 'x_train',
@@ -44,8 +45,8 @@ def arrays(
   An `.npz` file has the arrays `inputs` and `targets`, or `x_train` and
   `y_train` as those of Keras. It may have `test_inputs` and `test_targets`
   (`x_test`, `y_test`), and `clients`; see `from_arrays`. A table (`.csv`,
-  `.tsv`, `.txt`) has one example per line, and may be compressed.
-  Columns of text are one-hot encoded.
+  `.tsv`, `.txt`, `.data`, `.parquet`) has one example per row, and may be
+  compressed. Columns of text are one-hot encoded.
 
   Args:
     path: the file, local or `gs://...`.
@@ -107,6 +108,8 @@ def arrays(
     test_fraction=test_fraction,
     seed=seed,
   )
+  if has_test:
+    notes += _unseen_classes(dataset, found['targets'], found['test_targets'])
   print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
   return own_arrays.standardized(dataset) if standardize else dataset
 
@@ -153,17 +156,18 @@ def libsvm(
     test_fraction=test_fraction,
     seed=seed,
   )
-  print_once(f'{path}: {_describe(dataset)}')
+  notes = _unseen_classes(dataset, *labels) if test_path else []
+  print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
   return dataset
 
 
 def _existing(path: str) -> pathlib.Path:
   """Returns the path of a file of a known kind."""
   name = paths.of(path).name.lower()
-  is_table = compression.plain_name(name).endswith(('.csv', '.tsv', '.txt'))
+  is_table = compression.plain_name(name).endswith(_TABLES)
   if not (is_table or name.endswith('.npz')):
     raise ValueError(
-      f'arrays: path must end in .npz, .csv, .tsv or .txt, got {path!r}'
+      f'arrays: path must end in .npz, {", ".join(_TABLES)}, got {path!r}'
     )
   return _file('arrays', path)
 
@@ -190,6 +194,18 @@ def _describe(dataset: datasets.Dataset) -> str:
     if own_arrays.is_whole(dataset.targets):
       kind += ' on whole numbers (regression=False makes them classes)'
   return f'{sizes}, {shape} feature{"" if shape == "1" else "s"}, {kind}'
+
+
+def _unseen_classes(
+  dataset: datasets.Dataset, *labels: np.ndarray
+) -> list[str]:
+  """Notes the classes that the test labels have and the training labels lack."""
+  if dataset.outputs == 1 or dataset.targets.ndim == 2:
+    return []
+  train, test = (x.argmax(1) if x.size > len(x) else x for x in labels)
+  unseen = np.setdiff1d(test, train).tolist()
+  note = f'classes that occur only in the test set: {checks.brief(unseen)}'
+  return [note] if unseen else []
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Turns the columns of a CSV file into features and targets."""
+"""Turns the columns of a CSV or Parquet file into features and targets."""
 
 from __future__ import annotations
 
@@ -58,9 +58,7 @@ def read(
   >>> read(b'a;b;y\n1,5;u;0\n2;v;1', Options(), target='y', regression=None)[0].tolist()
   [[1.5, 1.0, 0.0], [2.0, 0.0, 1.0]]
   """
-  layout = delimited.layout(
-    content, options.delimiter, options.header, options.skip_lines
-  )
+  layout = _layout(content, options)
   categorical = set(_find('categorical', options.categorical, layout.names))
   columns = cells.columns_of(layout, as_text=categorical)
   features, label, skipped = _select(columns, layout.names, target, options)
@@ -73,6 +71,8 @@ def read(
   numeric = [i for i in (*features, label) if i not in categorical]
   decimal = options.decimal or cells.decimal_mark([columns[i] for i in numeric])
   if decimal == ',':
+    if not layout.delimiter:
+      raise ValueError('Parquet must not have decimal commas: store numbers')
     notes.append('decimal commas')
     floats = {i for i in numeric if columns[i].values.dtype.kind == 'f'}
     if floats:
@@ -111,6 +111,16 @@ def read(
   if is_guess and targets.dtype.kind != 'f':
     _require_classes(columns[label], len(np.unique(targets)))
   return _matrix([columns[i] for i in features], complete), targets, notes
+
+
+def _layout(content: bytes, options: Options) -> delimited.Layout:
+  """Finds the table in a file, whose first bytes show its format."""
+  of_text = (options.delimiter, options.header, options.skip_lines)
+  if not content.startswith(b'PAR1\x15'):
+    return delimited.layout(content, *of_text)
+  if of_text != (None, None, 0):
+    raise ValueError('Parquet takes no delimiter, header or skip_lines')
+  return cells.parquet_layout(content)
 
 
 def _find(option: str, wanted: Any, names: list[str]) -> list[int]:

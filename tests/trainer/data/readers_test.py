@@ -1,10 +1,12 @@
 """Tables are read as users save them."""
 
 import csv
+import io
 import re
 import zipfile
 
 import numpy as np
+import pandas
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -267,3 +269,66 @@ def test_only_targets_may_be_masked(tmp_path, change, message):
   np.savez(path, **tokens | change)
   with pytest.raises(ValueError, match=message):
     readers.arrays(path)
+
+
+FRAME = pandas.read_csv(io.StringIO(TABLE))
+
+
+@pytest.mark.parametrize(
+  'name, content',
+  [
+    ('iris.data', (BODY + '\n').encode()),
+    ('adult.data', BODY.replace(',', ', ').encode()),
+    ('x.parquet', FRAME.to_parquet()),
+    ('shuffled.parquet', FRAME.iloc[[3, 0, 1, 4, 2]].to_parquet()),
+    ('index.parquet', FRAME.set_index('a').to_parquet()),
+    ('types.parquet', FRAME.astype({'a': 'f4', 'b': 'Int8', 'y': 'category'}).to_parquet()),
+  ],
+  ids=lambda x: x if isinstance(x, str) else '',
+)  # fmt: skip
+def test_tables_of_uci_and_parquet(tmp_path, name, content):
+  (tmp_path / name).write_bytes(content)
+  data = readers.arrays(str(tmp_path / name), standardize=False)
+  assert (examples(data), data.outputs) == (ROWS, 2)
+
+
+def test_nulls_of_parquet_are_missing_and_leave_classes_classes(read):
+  labels = pandas.array([0, 1, None, 1, 0], 'Int64')
+  content = FRAME.assign(a=[1.5, 2.25, 3.5, 4.75, None], y=labels).to_parquet()
+  with pytest.raises(ValueError, match="line 5, column 'a'.* missing value"):
+    read(content)
+  data = read(content, missing='drop')
+  assert (examples(data), data.outputs) == ([*ROWS[:2], ROWS[3]], 2)
+
+
+@pytest.mark.parametrize(
+  'content, options, message',
+  [
+    (FRAME.to_parquet()[:-9], {}, 'x.csv: Parquet magic bytes not found'),
+    (FRAME[:1].to_parquet(), {}, 'several rows'),
+    (FRAME.to_parquet(), {'skip_lines': 1}, 'Parquet takes no'),
+    (FRAME.assign(b='1,5').to_parquet(), {}, 'must not have decimal commas'),
+  ],
+  ids=['truncated', 'short', 'option', 'commas'],
+)
+def test_a_wrong_parquet_file_is_refused(read, content, options, message):
+  with pytest.raises(ValueError, match=message):
+    read(content, **options)
+
+
+@pytest.mark.parametrize(
+  'y, test_y, unseen',
+  [
+    (Y, Y + 1, '[2]'),
+    (np.array([*'aabba']), np.array([*'abccd']), "['c', 'd']"),
+    (np.eye(3)[Y], np.eye(3)[Y + 1], '[2]'),
+    (Y, Y * 0, ''),
+    (Y + 0.5, Y + 1.5, ''),
+  ],
+)
+def test_a_class_that_only_the_test_set_has_is_named(
+  read, capsys, y, test_y, unseen
+):
+  read({'x_train': X, 'y_train': y, 'x_test': X, 'y_test': test_y})
+  printed = capsys.readouterr().err.strip()
+  assert printed.partition('only in the test set: ')[2] == unseen

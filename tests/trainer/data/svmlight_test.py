@@ -69,3 +69,8 @@ def test_labels_are_values_if_asked_or_not_whole(tmp_path):
 def test_a_bad_file_gets_one_line(tmp_path, content, message):
   with pytest.raises(ValueError, match=message):
     read(tmp_path, content)
+
+
+def test_a_class_that_only_the_test_file_has_is_named(tmp_path, capsys):
+  read(tmp_path, b'-1 1:1\n+1 1:2\n', test=b'0 1:1\n1 1:2\n')
+  assert capsys.readouterr().err.endswith('only in the test set: [0]\n')

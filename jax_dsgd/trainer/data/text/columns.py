@@ -65,6 +65,11 @@ def choose(record: Record, column: Column, where: str) -> Choice:
   if found:
     return (filled or found)[0]
   with_chats = [name for name, x in record.items() if messages.is_chat(x)]
+  with_chats = with_chats or [  # Each message may be JSON text.
+    name
+    for name, x in record.items()
+    if isinstance(x, list) and x and messages.is_chat(f'[{x[0]}]')
+  ]
   if len(with_chats) > 1:
     raise ValueError(
       f'{where} has chats in the columns {checks.brief(with_chats)}: set `column`'

@@ -46,6 +46,7 @@ class Corpus(datasets.Dataset):
     is_corrected: whether those releases made other tokens of the same files.
     is_new: whether release 0.3.0 may have done so; None if it, or an earlier one, has
       saved the corpus.
+    is_revised: the same for release 0.4.0.
   """
 
   tokenizer: tokenization.Tokenizer | None = None
@@ -55,6 +56,15 @@ class Corpus(datasets.Dataset):
   document_mask: bool = False
   is_corrected: bool = False
   is_new: bool | None = False
+  is_revised: bool | None = False
+
+  def corrects(self, before: Corpus) -> bool:
+    """Whether the release that saved `before` made wrong tokens of such files."""
+    return bool(
+      (before.ends is None and self.is_corrected)
+      or (before.is_new is None and self.is_new)
+      or (before.is_revised is None and self.is_revised)
+    )
 
   def feed(
     self,
@@ -121,6 +131,7 @@ class Corpus(datasets.Dataset):
       'sources': self.client_names,
       'ends': self.ends,
       'is_new': self.is_new,
+      'is_revised': self.is_revised,
       'tokenizer': tokenizer
       and {'definition': tokenizer.definition, 'settings': tokenizer.settings},
     }
@@ -224,6 +235,7 @@ def text(
     document_mask=document_mask,
     is_corrected=any(x.notes.is_corrected for x in firsts),
     is_new=any(x.reading.is_new for x in firsts),
+    is_revised=any(x.reading.is_revised for x in firsts),
   )
 
 
@@ -246,6 +258,7 @@ def described(folder: paths.PathLike) -> Corpus | None:
       fingerprint=description['fingerprint'],
       ends=None if ends is None else tuple(ends),
       is_new=description.get('is_new'),
+      is_revised=description.get('is_revised'),
     )
   except (ValueError, KeyError, TypeError, RecursionError) as error:
     raise ValueError(f'{file} is damaged ({error})') from None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import csv
 import fnmatch
+import functools
 import os
 import pathlib
 import re
@@ -40,6 +42,7 @@ _READERS = {
   'json': records.of_json,
   'parquet': records.of_parquet,
   'table': records.of_table,
+  'unquoted': functools.partial(records.of_table, quoting=csv.QUOTE_NONE),
 }
 _IN_FOLDERS = re.compile(
   r'\.((txt|md|rst|jsonl|ndjson)(\.gz)?|json\.gz|parquet)$', re.IGNORECASE
@@ -48,7 +51,7 @@ _IN_FOLDERS = re.compile(
 _IN_OTHER_FOLDERS = re.compile(
   r'(?!(dataset_(info|infos|dict)|state)\.json$).*\.(txt|md|rst|jsonl|ndjson|json|csv|tsv|parquet)'
 )
-_VERSION = 2  # of `inspect`
+_VERSION = 3  # of `inspect`
 
 
 class Document(NamedTuple):
@@ -115,11 +118,14 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
   if named == 'table' and not (header or column):
     return 'text', f'{plain}, with its header: for records, set `column`'
   titles = head.split('\n')[: header.lines - 1] if header else []
-  if named == 'table' and any(re.match(r'(?!sep=)\W*\w', x) for x in titles):
-    return (
-      named,
-      f'{file}: line {len(titles) + 1} is the header, and those above it are skipped',
-    )
+  if named == 'table' and header:
+    is_unquoted, notes = _stray_quotes(file, header)
+    if any(re.match(r'(?!sep=)\W*\w', x) for x in titles):
+      notes.append(
+        f'line {header.lines} is the header, and those above it are skipped'
+      )
+    remark = f'{file}: {"; ".join(notes)}' if notes else None
+    return 'unquoted' if is_unquoted else named, remark
   if named == 'text' and (is_json or has_columns):
     content, suffix = ('JSON', 'jsonl') if is_json else ('a table', 'csv')
     return (
@@ -127,6 +133,18 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
       f'{plain}, but looks like {content}: for records, name it .{suffix}',
     )
   return named, None
+
+
+def _stray_quotes(file: pathlib.Path, header: records.Header) -> Any:
+  """Returns `records.stray_quotes`, which reads a whole table, once per content."""
+
+  def scan():
+    with _errors_of(file), file.open('rb') as stream:
+      return records.stray_quotes(stream, header)
+
+  return cache.remembered(
+    ['quotes', _VERSION, cache.digest(file), header], scan
+  )
 
 
 def find(path: paths.PathLike) -> tuple[list[pathlib.Path], list[str]]:

@@ -29,6 +29,7 @@ from jax_dsgd.trainer.data.text import (
 Files = Sequence[pathlib.Path]
 _BATCH = 2**20  # Characters that are encoded in parallel
 _VERSION = 3  # Raise it when the same files get other tokens.
+_CHAT_VERSION = 1  # Raise this one if only chats do.
 _CHATS = 256  # that are rendered at a time
 _SHOWN = 64  # tokens of a first text
 _TAIL = 256  # Characters in which a text's own end token is sought
@@ -91,6 +92,7 @@ def encode(
     encoder.counts['is_corrected'] = 'table' in dict(content[1])
     # Release 0.3.0 could take a row for the header.
     encoder.counts['is_new'] = any(map(_is_table, files))
+    encoder.counts['is_revised'] = 'unquoted' in dict(content[1])
     try:
       with contextlib.closing(
         _read(files, column, content, 'Encoding')
@@ -102,6 +104,8 @@ def encode(
     return write(stream, in_words=False)
 
   versions = [_VERSION, importlib.metadata.version('tokenizers')]
+  if has_prompts:  # Large corpora of text keep their entries.
+    versions.append(_CHAT_VERSION)
   settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
   file, summary = cache.entry([content, versions, settings], write)
   counts = summary.pop('counts')
@@ -206,6 +210,7 @@ class _Encoder:
     for (chat, _), encoded in zip(found, encoder.encode(found), strict=True):
       self.ends |= encoded.ends
       self.lost.update(encoded.lost)
+      counts['is_revised'] |= chat.has_alias
       counts['unended'] += None in encoded.ends
       counts['missing'] += any('is_missing' in x for x in chat.messages)
       counts['other_roles'] += any(

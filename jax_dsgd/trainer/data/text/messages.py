@@ -21,10 +21,8 @@ from jax_dsgd._internal import checks
 Message = dict[str, Any]
 
 ROLES = ('system', 'developer', 'user', 'assistant', 'tool')
-_SHAREGPT_ROLES = {
-  'human': 'user',
-  'gpt': 'assistant',
-  'model': 'assistant',
+_ALIASES = {'human': 'user', 'gpt': 'assistant', 'model': 'assistant'}
+_SHAREGPT_ROLES = _ALIASES | {
   'function_call': 'assistant',
   'observation': 'tool',
 }
@@ -44,12 +42,14 @@ class Chat(NamedTuple):
 
   Attributes:
     is_plain: whether the record had only lists of messages with text, in normal form.
+    has_alias: whether it had a role that release 0.4.0 did not translate.
   """
 
   messages: list[Message]
   first_target: int = 0
   tools: Any = None
   is_plain: bool = True
+  has_alias: bool = False
 
 
 def is_empty(value: Any) -> bool:
@@ -98,13 +98,26 @@ def of_columns(values: Sequence[Any], tools: Any, system: Any = None) -> Chat:
     if found[:1] != [first]:
       before, is_plain = [first, *before], False
   tools = None if is_empty(tools) else [*map(_tool, _list_of(tools))] or None
-  return Chat(before + completion, len(before), tools, is_plain and not tools)
+  has_alias = any(map(_has_alias, itertools.chain(*written)))
+  is_plain &= not tools
+  return Chat(before + completion, len(before), tools, is_plain, has_alias)
+
+
+def _bare(role: Any) -> str:
+  return unicodedata.normalize('NFKC', str(role)).lower().strip(' .:')
+
+
+def _has_alias(message: Message) -> bool:
+  role = message.get('role') or message['from']
+  is_sharegpt = not message.get('role') and role in _ALIASES
+  return _bare(role) in _ALIASES and not is_sharegpt
 
 
 def _turns(value: Any, role: str | None) -> list[Any]:
   if role and isinstance(value, str) and not looks_like_chat(value):
     return [{'role': role, 'content': value}]
-  return _list_of(value)
+  # Parquet may hold each message as JSON text.
+  return [_parsed(x) if isinstance(x, str) else x for x in _list_of(value)]
 
 
 def _parsed(text: str) -> Any:
@@ -169,8 +182,8 @@ def _message(value: Any) -> Message:
   role = message.get('role')
   if not isinstance(role, str):
     raise _malformed(value)
-  bare = unicodedata.normalize('NFKC', role).lower().strip(' .:')
-  message['role'] = bare if bare in ROLES else role
+  bare = _bare(role)
+  message['role'] = bare if bare in ROLES else _ALIASES.get(bare, role)
 
   thoughts = [message.pop(x) for x in _REASONING if x in message][:1]
   message['content'] = _content(content, message['role'], thoughts, value)

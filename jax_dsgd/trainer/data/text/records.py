@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import itertools
 import json
@@ -20,7 +21,10 @@ Records = Iterator[tuple[dict[str, Any], str]]  # Each with its place
 CHATS, TOOLS = columns_lib.CHATS, columns_lib.TOOLS
 _TITLE_LINES = 10  # The most lines above a header
 _DELIMITERS = ',;\t|'
-_COPIES = 6  # of a table or a JSON document in memory
+_COPIES = 6  # of a table or a JSON value in memory
+_BLOCK = 2**18  # Characters of a JSON array that are read at a time
+_SPACE = re.compile(r'[ \t\n]*')
+_ONE_VALUE = 'the file must be one JSON array, or one object per line'
 
 
 class Header(NamedTuple):
@@ -99,7 +103,14 @@ def _is_row(cells: Sequence[str], above: Sequence[str]) -> bool:
   return False
 
 
-def of_table(stream: IO[bytes], column: Column) -> Records:
+def stray_quotes(stream: IO[bytes], found: Header) -> tuple[bool, list[str]]:
+  """Applies `delimited.stray_quotes` to a file with this header."""
+  lines, _ = delimited.decode(compression.whole(stream, 'the table', _COPIES))
+  lines[: found.lines - 1] = ['\n'] * (found.lines - 1)
+  return delimited.stray_quotes(lines, strict=True, **found.dialect)
+
+
+def of_table(stream: IO[bytes], column: Column, **quoting: Any) -> Records:
   """Yields the rows of a CSV file."""
   content = compression.whole(stream, 'the table', _COPIES)
   lines, notes = delimited.decode(content)
@@ -115,7 +126,7 @@ def of_table(stream: IO[bytes], column: Column) -> Records:
     for name in columns(names, column, 'the header'):
       if names.count(name) > 1:
         raise ValueError(f'several columns are named {name!r}')
-  reader = csv.reader(lines[start:], strict=True, **dialect)
+  reader = csv.reader(lines[start:], strict=True, **dialect, **quoting)
   where = f'line {start + 1}'
   try:
     for cells in reader:
@@ -145,11 +156,18 @@ def of_json(stream: IO[bytes], column: Column) -> Records:
 
 def _values(stream: IO[bytes]) -> Iterator[tuple[Any, str]]:
   head = contents.head(stream).lstrip()
-  if head.startswith('[') or re.match(r'\{\s*\n', head):
+  if head.startswith('['):
+    items = _items(stream)
+    first = list(itertools.islice(items, 1))
+    if messages.is_chat(first):
+      first = [[*first, *items]]
+    for i, item in enumerate(itertools.chain(first, items), 1):
+      yield item, f'record {i}'
+    return
+  if re.match(r'\{\s*\n', head):
     compression.require_fit(stream, 'the JSON document', _COPIES)
-    rule = 'the file must be one JSON array, or one object per line'
     with contents.decoded(stream) as text:
-      yield from _of_document(_parsed(text.read(), 1, rule), 'record 1')
+      yield from _of_document(_parsed(text.read(), 1, _ONE_VALUE), 'record 1')
     return
   with contents.decoded(stream) as text:
     values = (
@@ -160,6 +178,35 @@ def _values(stream: IO[bytes]) -> Iterator[tuple[Any, str]]:
     first = list(itertools.islice(values, 2))
     yield from _of_document(*first[0]) if len(first) == 1 else first
     yield from values
+
+
+def _items(stream: IO[bytes]) -> Iterator[Any]:
+  """Yields the items of a JSON array, of which it holds one block at a time."""
+  decode = json.JSONDecoder().raw_decode
+  rest, line, column = '', 1, 0  # What is not yet parsed, and where it begins
+
+  def after_spaces(position):
+    return _SPACE.match(rest, position).end()  # pyright: ignore[reportOptionalMemberAccess]
+
+  with contents.decoded(stream) as text:
+    while block := text.read(max(_BLOCK, len(rest))):
+      rest += block
+      what = f'the long or damaged record in line {line}'
+      checks.fits_in_memory(what, _COPIES * len(rest))
+      contents.require_text(rest, line)
+      # An item is complete if a comma follows, which then stands for the `[`.
+      start = after_spaces(0)
+      with contextlib.suppress(ValueError, RecursionError):
+        while True:
+          item, end = decode(rest, after_spaces(start + 1))
+          if not rest.startswith(',', end := after_spaces(end)):
+            break
+          start = end
+          yield item
+      done, rest = rest[:start], re.sub('^,', '[', rest[start:])
+      line += done.count('\n')
+      column = len(done.rpartition('\n')[2]) + column * ('\n' not in done)
+  yield from _parsed(rest, line, _ONE_VALUE, (line - 1, column))
 
 
 def _of_document(value: Any, where: str) -> Iterator[tuple[Any, str]]:
@@ -227,15 +274,17 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
     )
 
 
-def _parsed(text: str, line: int, rule: str) -> Any:
-  """Returns the JSON value of a text that begins at this line."""
+def _parsed(
+  text: str, line: int, rule: str, offset: tuple[int, int] = (0, 0)
+) -> Any:
+  """Returns the JSON value of a text at this line. Errors add lines and columns of `offset`."""
   contents.require_text(text, line)
   try:
     return json.loads(text.rstrip())
   except json.JSONDecodeError as error:
-    place = f'line {error.lineno}, ' * (error.lineno > 1)
-    raise ValueError(
-      f'{rule}: {error.msg}: {place}column {error.colno}'
-    ) from None
+    line = error.lineno + offset[0]
+    column = error.colno + offset[1] * (error.lineno == 1)
+    place = f'line {line}, ' * (line > 1)
+    raise ValueError(f'{rule}: {error.msg}: {place}column {column}') from None
   except RecursionError:
     raise ValueError(f'{rule}: nested too deeply') from None

@@ -78,7 +78,7 @@ def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
   kinds, found = zip(
     *(documents.inspect(x, column) for x in files), strict=True
   )
-  if column and not {'json', 'parquet', 'table'} & set(kinds):
+  if column and not {'json', 'parquet', 'table', 'unquoted'} & set(kinds):
     raise ValueError(
       f'column needs .jsonl, .csv or .parquet files, got {files[0]}'
     )

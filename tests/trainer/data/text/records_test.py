@@ -1,0 +1,199 @@
+"""Stray quotes lose no rows, chats are read as tools save them, and JSON arrays are streamed."""
+
+import csv
+import json
+import pathlib
+import tracemalloc
+
+import pandas
+import pyarrow
+import pytest
+from pyarrow import parquet
+
+from jax_dsgd.trainer.data import readers
+from jax_dsgd.trainer.data.text import corpora, documents, encoding, records
+from tests.trainer.data.text import samples
+from tests.trainer.data.text.samples import write
+
+MESSAGES = samples.chat('a', 'B')['messages']
+STRAYS = [('a', 'b'), ('c', '"'), ('d', 'e'), ('f', '18"'), ('g', 'h')]
+
+
+def read(name, content=None):
+  if content is not None:
+    write(name, content)
+  return documents.read([pathlib.Path(name)], '')
+
+
+def pairs(name, content=None):
+  return [(x.prompt, ''.join(x.blocks)) for x in read(name, content)]
+
+
+def unquoted(rows, delimiter='\t'):
+  rows = [('prompt', 'completion'), *rows]
+  return ''.join(delimiter.join(row) + '\n' for row in rows)
+
+
+def remark(name):
+  return documents.inspect(pathlib.Path(name), '')[1]
+
+
+@pytest.mark.parametrize('delimiter', '\t|')
+@pytest.mark.parametrize(
+  'rows',
+  [
+    STRAYS,
+    [('a', 'b'), ('"c', 'd'), ('e', 'f"')],
+    [('a', 'b'), ('c', '"d'), ('e', 'f')],
+    [('a', '"b"'), ('"Hi," she said.', 'c')],
+  ],
+)
+def test_a_table_without_quoting_keeps_its_rows_and_quotes(rows, delimiter):
+  assert pairs('a.tsv', unquoted(rows, delimiter)) == rows
+  assert 'a.tsv: quotes are read as text, since one in line 3' in remark(
+    'a.tsv'
+  )
+
+
+@pytest.mark.parametrize(
+  'rows, quoting, has_doubt',
+  [
+    ([('a', 'b\nc'), ('d\te', '"f"')], csv.QUOTE_MINIMAL, False),
+    ([('a', 'def f():\n\treturn 1')], csv.QUOTE_MINIMAL, True),
+    ([('a', 'b\nc\td'), ('e', 'f\ng')], csv.QUOTE_MINIMAL, True),
+    ([('a', 'b\nc\td'), ('e', '18"')], csv.QUOTE_MINIMAL, True),
+    ([('a', 'b\nc\td')], csv.QUOTE_ALL, True),
+  ],
+)
+def test_a_table_with_quoting_keeps_its_cells(rows, quoting, has_doubt):
+  frame = pandas.DataFrame(rows, columns=['prompt', 'completion'])
+  text = frame.to_csv(sep='\t', index=False, quoting=quoting)
+  assert pairs('a.tsv', text) == rows
+  assert ('line 2 joins lines' in str(remark('a.tsv'))) == has_doubt
+
+
+def test_lines_with_fewer_cells_than_the_header_are_no_rows():
+  content = 'prompt\tcompletion\tid\n' + 'a\t"b\nc"\t1\n' * 3
+  assert pairs('a.tsv', content) == [('a', 'b\nc')] * 3
+  assert remark('a.tsv') is None
+
+
+def test_rows_that_a_quote_joins_between_commas_get_a_remark():
+  assert len(pairs('a.csv', unquoted(STRAYS, ','))) == 3
+  assert 'a quote in line 3 joins lines that look like rows' in remark('a.csv')
+
+
+def test_a_table_of_features_keeps_the_rows_between_stray_quotes(capsys):
+  marks = ['x', '"', 'x', '18"'] * 2
+  rows = ''.join(f'{i}\t{x}\t{i % 2}\n' for i, x in enumerate(marks))
+  data = readers.arrays(write('a.tsv', 'a\tb\ty\n' + rows), standardize=False)
+  found = sorted([*data.inputs.tolist(), *data.test_inputs.tolist()])
+  assert found == [
+    [i, x == '"', x == '18"', x == 'x'] for i, x in enumerate(marks)
+  ]
+  assert 'quotes are read as text' in capsys.readouterr().err
+
+
+def chat_of(*roles, key='role', content='content'):
+  turns = zip(roles, 'aB', strict=True)
+  return {'messages': [{key: role, content: text} for role, text in turns]}
+
+
+@pytest.mark.parametrize(
+  'record, has_alias',
+  [
+    (chat_of('human', 'gpt'), True),
+    (chat_of('Human', 'assistant'), True),
+    (chat_of('user', 'model'), True),
+    (chat_of('Human', 'GPT', key='from', content='value'), True),
+    (chat_of('human', 'gpt', key='from', content='value'), False),
+  ],
+)
+def test_other_names_of_the_user_and_the_assistant(record, has_alias):
+  (document,) = read('a.jsonl', json.dumps(record))
+  assert document.prompt.messages == MESSAGES
+  assert document.prompt.has_alias == has_alias
+
+
+@pytest.mark.parametrize('column', ['messages', 'dialog'])
+@pytest.mark.parametrize('kind', ['string', 'json_'])
+def test_each_message_may_be_json_text(column, kind):
+  if not hasattr(pyarrow, kind):
+    pytest.skip('pyarrow has had a JSON type since version 19')
+  texts = pyarrow.array(map(json.dumps, MESSAGES), getattr(pyarrow, kind)())
+  chats = pyarrow.ListArray.from_arrays([0, 2], texts)
+  parquet.write_table(pyarrow.table({column: chats}), 'a.parquet')
+  assert [x.prompt.messages for x in read('a.parquet')] == [MESSAGES]
+
+
+@pytest.mark.parametrize(
+  'name, content, is_corrected',
+  [
+    ('a.tsv', unquoted(STRAYS), True),
+    ('a.tsv', unquoted(STRAYS[:1]), False),
+    ('a.jsonl', json.dumps(chat_of('human', 'assistant')), True),
+    ('a.jsonl', json.dumps(chat_of('User', 'assistant')), False),
+  ],
+  ids=['strays', 'table', 'alias', 'chat'],
+)
+def test_a_corpus_knows_whether_it_corrects_one_of_0_4_0(
+  name, content, is_corrected
+):
+  corpus = corpora.text(
+    path=write(name, content),
+    test_path=write('b.txt', 'abc'),
+    tokenizer=samples.chat_tokenizer('tokenizer'),
+  )
+  corpus.save('run')
+  assert not corpus.corrects(corpora.described('run'))
+  description = json.loads(pathlib.Path('run/corpus.json').read_text())
+  del description['is_revised']
+  write('run/corpus.json', json.dumps(description))
+  assert corpus.corrects(corpora.described('run')) == is_corrected
+
+
+def test_a_correction_of_chats_leaves_texts_in_the_cache(monkeypatch):
+  options = {'path': write('a.txt', 'abc'), 'test_path': write('b.txt', 'd')}
+  chat = {'path': write('a.jsonl', json.dumps({'messages': MESSAGES}))}
+  options['tokenizer'] = samples.chat_tokenizer('tokenizer')
+  corpora.text(**options)
+  corpora.text(**options | chat)
+  monkeypatch.setattr(encoding, '_CHAT_VERSION', 0)
+  monkeypatch.delattr(encoding, '_encoded')
+  corpora.text(**options)
+  with pytest.raises(NameError, match='_encoded'):
+    corpora.text(**options | chat)
+
+
+TEXTS = ['a, "b"]', '{\\', '🙂\n' * 9, '[,']
+
+
+@pytest.mark.parametrize('indent', [None, 1])
+@pytest.mark.parametrize('block', [1, 7, 40, 1000])
+def test_an_array_has_the_records_and_errors_of_the_json_module(
+  block, indent, monkeypatch
+):
+  monkeypatch.setattr(records, '_BLOCK', block)
+  found = [{'text': x, 'id': 12.5} for x in TEXTS]
+  text = '\n ' + json.dumps(found, indent=indent, ensure_ascii=False)
+  assert pairs('a.json', text) == [(None, x) for x in TEXTS]
+  cuts = [text[:i] for i in range(text.index('12.5'), len(text), 9)]
+  for damaged in (*cuts, text + text, text.replace('},', '}', 1)):
+    with pytest.raises(json.JSONDecodeError) as expected:
+      json.loads(damaged.rstrip())
+    place = f'line {expected.value.lineno}, column {expected.value.colno}$'
+    with pytest.raises(ValueError, match=place):
+      pairs('a.json', damaged)
+
+
+def test_an_array_takes_less_memory_than_its_file(monkeypatch):
+  monkeypatch.setattr(records, '_BLOCK', 2**12)
+  text = json.dumps([{'text': '🙂' + 'a' * 2000}] * 1000, ensure_ascii=False)
+  write('a.json', text)
+  tracemalloc.start()
+  try:
+    count = sum(1 for _ in read('a.json'))
+    _, peak = tracemalloc.get_traced_memory()
+  finally:
+    tracemalloc.stop()
+  assert count == 1000 and peak < len(text)
