@@ -144,8 +144,7 @@ class Workdir:
     before = corpus(self.path)
     if not before or before.fingerprint == data.fingerprint:
       return
-    is_corrected = before.ends is None and data.is_corrected
-    if not (is_corrected or before.is_new is None and data.is_new):
+    if not data.corrects(before):
       raise errors.ConfigError(
         f'config.dataset must have the text and the tokenizer that {self.path} was trained '
         f'on; for new data, take another --workdir with --config.initial_weights={self.path}'
