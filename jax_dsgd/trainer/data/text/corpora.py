@@ -235,7 +235,7 @@ def text(
     document_mask=document_mask,
     is_corrected=any(x.notes.is_corrected for x in firsts),
     is_new=any(x.reading.is_new for x in firsts),
-    is_revised=any(x.reading.is_revised for x in firsts),
+    is_revised=any(x.is_revised for x in firsts),
   )
 
 

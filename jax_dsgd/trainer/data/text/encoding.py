@@ -109,6 +109,7 @@ def encode(
   settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
   file, summary = cache.entry([content, versions, settings], write)
   counts = summary.pop('counts')
+  summary['is_revised'] = bool(counts.pop('is_revised', False))
   reading = packing.Reading(
     **{x: counts.pop(x) for x in packing.Reading._fields if x in counts},
     lost=tuple(summary.pop('lost').items()),
@@ -127,7 +128,7 @@ class _Encoder:
   window: int
   document_mask: bool
   in_words: bool
-  # The fields of `packing.Notes` and `packing.Reading`
+  # The fields of `packing.Notes` and `packing.Reading`, and `is_revised`
   counts: Any = dataclasses.field(default_factory=collections.Counter)
   ends: set[int | None] = dataclasses.field(default_factory=set)
   lost: Any = dataclasses.field(default_factory=collections.Counter)

@@ -47,7 +47,6 @@ class Reading(NamedTuple):
     lost: how many chats the template has left something out of, by its kind.
     columns: a remark on the columns that were taken.
     first: the beginning of the first record, with its targets marked.
-    is_revised: whether release 0.4.0 made other tokens of these files.
   """
 
   is_new: int = 0
@@ -55,7 +54,6 @@ class Reading(NamedTuple):
   lost: tuple[tuple[str, int], ...] = ()
   columns: str = ''
   first: str = ''
-  is_revised: int = 0
 
 
 def needed(ids: Sequence[int]) -> int:
