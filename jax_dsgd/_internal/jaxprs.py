@@ -57,6 +57,11 @@ def equations(jaxpr: Any) -> Iterator[Any]:
       yield from equations(closed.jaxpr)
 
 
+def axis_names(jaxpr: Any) -> list[str]:
+  """Returns the named axes that a program uses."""
+  return [x.name for x in jaxpr.effects if hasattr(x, 'name')]
+
+
 def flops(eqn: Any) -> int:
   """Returns the floating point operations of an equation, without the programs inside it.
 

@@ -10,10 +10,16 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import shards
+from jax_dsgd._internal import custom_rules, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.collectives import _buckets, _words
-from jax_dsgd.collectives._axes import uses_gloo
+from jax_dsgd.collectives._axes import (
+  Axes,
+  axis_names,
+  cut_axis,
+  uses_gloo,
+  worker_count,
+)
 
 _LARGE_BYTES = 1 << 15  # Smaller leaves share a flat buffer.
 # From here on, the copy out of a gathered stack costs more than another message.
@@ -25,6 +31,7 @@ _ALONE_BYTES_OVER_GLOO = 1 << 22  # Each message costs its latency.
 def through_buffers(
   collective: Callable[[jax.Array], jax.Array],
   tree: PyTree,
+  axis_name: Axes,
   *,
   row_axes: int = 0,
 ) -> PyTree:
@@ -32,17 +39,24 @@ def through_buffers(
 
   Flattening changes the layout on TPU, which takes longer than compression. Gloo
   gets one flat buffer for all but the largest leaves.
-  See `through_flat_buffers` for the arguments.
+  See `through_flat_buffers` for the arguments. Derivatives move leaf by leaf, as floats.
   """
-  if _buckets.is_one_buffer():
-    # The barriers keep the offsets out of the kernels, so that equal leaves share these.
-    barrier = jax.lax.optimization_barrier
-    return barrier(
-      through_flat_buffers(collective, barrier(tree), row_axes=row_axes)
+
+  def move(tree):
+    if _buckets.is_one_buffer():
+      # The barriers keep the offsets out of the kernels, so that equal leaves share these.
+      barrier = jax.lax.optimization_barrier
+      return barrier(
+        through_flat_buffers(collective, barrier(tree), row_axes=row_axes)
+      )
+    return _buckets.during_backward_pass(
+      lambda part: _in_stacks(collective, part, row_axes), tree
     )
-  return _buckets.during_backward_pass(
-    lambda part: _in_stacks(collective, part, row_axes), tree
-  )
+
+  if cut_axis.value is not None:
+    return move(tree)
+  axes = [(name, worker_count(name)) for name in axis_names(axis_name)]
+  return custom_rules.as_linear_map(move, collective, tree, axes)
 
 
 def _in_stacks(

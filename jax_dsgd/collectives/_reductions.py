@@ -267,9 +267,9 @@ def gather(tree: PyTree, axis_name: Axes) -> PyTree:
     return rows.reshape(workers, *buffer.shape)
 
   if is_emulated(axis_name) and len(axis_names(axis_name)) > 1:
-    return through_buffers(gather_buffer, tree)
+    return through_buffers(gather_buffer, tree, axis_name)
   return through_buffers(
-    lambda buffer: jax.lax.all_gather(buffer, axis_name), tree
+    lambda buffer: jax.lax.all_gather(buffer, axis_name), tree, axis_name
   )
 
 
@@ -288,7 +288,7 @@ def all_to_all(tree: PyTree, axis_name: Axes) -> PyTree:
       rows, axis_name, split_axis=0, concat_axis=0, tiled=True
     )
 
-  return through_buffers(exchange_rows, tree, row_axes=1)
+  return through_buffers(exchange_rows, tree, axis_name, row_axes=1)
 
 
 def permute(
@@ -312,7 +312,7 @@ def permute(
     return jax.lax.ppermute(buffer, axis_name, pairs)
 
   if not is_emulated(axis_name):
-    return through_buffers(move, tree)
+    return through_buffers(move, tree, axis_name)
   if len(axis_names(axis_name)) > 1:  # which `vmap` cannot permute
     source = jnp.argsort(jnp.array(targets))[worker_index(axis_name)]
     return jax.tree.map(lambda rows: rows[source], gather(tree, axis_name))
@@ -338,7 +338,7 @@ def shift(tree: PyTree, offset: int, axis_name: str) -> PyTree:
     )
   pairs = [(i, i + offset) for i in range(workers) if 0 <= i + offset < workers]
   return through_buffers(
-    lambda buffer: jax.lax.ppermute(buffer, axis_name, pairs), tree
+    lambda buffer: jax.lax.ppermute(buffer, axis_name, pairs), tree, axis_name
   )
 
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, cast
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import devices, leaves, shards
+from jax_dsgd._internal import custom_rules, devices, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.compressors import _one_pass, _tiles
 from jax_dsgd.compressors._compressor import Compressor, Like, Payload, Scatter
@@ -52,6 +52,8 @@ class LeafCoder(NamedTuple):
   @_once_per_shape
   def encode(self, x: jax.Array) -> Payload:
     """Returns the payload of the leaf."""
+    if not self.compressor.summable:  # A payload that can be summed is linear.
+      x = custom_rules.to_be_packed(x, self.compressor.name)
     return self.compressor.encode(self.key, self._to_matrix(x))
 
   def encoder_with_error(

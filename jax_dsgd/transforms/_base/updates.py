@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -69,7 +69,11 @@ def run_if(
     running, carry = loop_state
     return running & False, collectives.vary_like(step(carry), carry)
 
-  _, carry = jax.lax.while_loop(
-    lambda loop_state: loop_state[0], iterate, (condition, carry)
+  def loop(condition, carry):
+    return jax.lax.while_loop(lambda x: x[0], iterate, (condition, carry))[1]
+
+  if collectives.cut_axis.value is not None:  # The cut looks for the bare loop.
+    return loop(condition, carry)
+  return custom_rules.as_branch(
+    loop, condition, carry, axis_size=collectives.worker_count
   )
-  return carry

@@ -274,7 +274,10 @@ def _calmed(
   """Lowers a worker's mean squares of gradients where e is far longer than its steps."""
   is_long = (lags > (4 + _LONG_LAG / gain) ** 2 * steps) & (old_scales > 0)
   slow = (_SLOW_GROWTH * old_scales / gain * jnp.sqrt(steps)) ** 2
-  fade = jnp.where(lags > 0, (4 + _LONGEST_LAG / gain) ** 2 * steps / lags, 1)
+  divisor = jnp.where(lags > 0, lags, 1)  # A 0 would make the derivative NaN.
+  fade = jnp.where(
+    lags > 0, (4 + _LONGEST_LAG / gain) ** 2 * steps / divisor, 1
+  )
   faded = gradients * jnp.minimum(fade, 1) ** 2
   return jnp.where(is_long, jnp.minimum(faded, slow), faded)
 

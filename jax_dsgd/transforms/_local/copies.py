@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.active import only_when_active
@@ -203,7 +203,9 @@ def _average_in_place(
 
     if not size or not count:
       return x
-    iterations = count if is_due is True else count * _any_in_batch(is_due)
+    iterations = count
+    if is_due is not True:
+      iterations = count * custom_rules.any_in_batch(is_due)
     return jax.lax.fori_loop(0, iterations, average_chunk, x)
 
   # A power of two keeps the chunks aligned with the tiles of a TPU.
@@ -225,18 +227,3 @@ def _average_in_place(
   if not special or not count:
     return in_chunks(x)
   return jax.lax.platform_dependent(x, default=in_chunks, **special)
-
-
-@jax.custom_batching.custom_vmap
-def _any_in_batch(flag: jax.Array) -> jax.Array:
-  """Returns a flag; under `vmap`, whether it is true anywhere in the batch.
-
-  A loop on a batched condition would copy its whole carry. Unlike
-  `collectives.uniform`, this also covers axes whose names are not known here.
-  """
-  return flag
-
-
-@_any_in_batch.def_vmap
-def _any_in_batch_rule(axis_size, in_batched, flags):
-  return _any_in_batch(jnp.any(flags)), False

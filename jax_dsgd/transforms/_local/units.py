@@ -64,7 +64,7 @@ def in_local_units(
     step = state.step + steps
     rate: Any = learning_rate
     if callable(learning_rate):
-      rate = _mean_rate(learning_rate, state.step, step)
+      rate = _mean_rate(learning_rate, state.step, steps)
 
     # If the rate is 0, no step moved.
     divisor = jnp.where(rate == 0, 1, rate)
@@ -77,12 +77,12 @@ def in_local_units(
 
 
 def _mean_rate(
-  schedule: optax.Schedule, start: jax.Array, stop: jax.Array
+  schedule: optax.Schedule, start: jax.Array, steps: jax.Array | int
 ) -> jax.Array:
-  """Returns the mean learning rate of the local steps from start to stop."""
+  """Returns the mean learning rate of so many local steps from the start on."""
 
   def add(step, total):
-    return total + jnp.asarray(schedule(step), total.dtype)
+    return total + jnp.asarray(schedule(start + step), total.dtype)
 
   no_rate = collectives.vary_like_any(jnp.zeros(()), start)
-  return jax.lax.fori_loop(start, stop, add, no_rate) / (stop - start)
+  return jax.lax.fori_loop(0, steps, add, no_rate) / steps

@@ -11,7 +11,7 @@ import optax
 from jax import flatten_util
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal import costs, custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
@@ -58,6 +58,7 @@ def _send(
   time: jax.Array,
 ) -> exchange.Delivery:
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
+  steps = custom_rules.to_be_packed(steps, 'the vote')
   axes = structure.flatten_up_to(layers)
 
   # The mean of this vector gives all sizes. It travels with the votes.
