@@ -25,8 +25,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -103,8 +102,8 @@ def is_modeled(state: PyTree) -> bool:
 
   A compiled program has fixed shapes, so it sends more than is counted for
   `control.mask`, `mix_groups` and late gradients, and once a worker has withheld
-  a compressed message because it was lazy or inactive. What `average_state`
-  sends in `local_steps` is not counted either, and also makes this true. It
+  a compressed message because it was lazy or inactive. An `on_sync` of
+  `local_steps` that communicates without a counter also makes this true. It
   ignores uncounted scalars, and skipped steps, which change no state.
 
   Args:
@@ -121,7 +120,7 @@ def is_modeled(state: PyTree) -> bool:
   return any(
     (_rows_of_this_process(leaf)[..., 2] >= _MODELED).any()
     for path, leaf in jax.tree.leaves_with_path(state)
-    if _is_meter(path, leaf)
+    if leaves.is_meter(path, leaf)
   )
 
 
@@ -135,7 +134,7 @@ def mark_modeled(state: PyTree, where: jax.Array | bool = True) -> PyTree:
   flag = jnp.where(where, np.array([0, 0, _MODELED, 0], np.uint32), 0)
   return jax.tree.map_with_path(
     lambda path, x: (
-      x | jnp.broadcast_to(flag, x.shape) if _is_meter(path, x) else x
+      x | jnp.broadcast_to(flag, x.shape) if leaves.is_meter(path, x) else x
     ),
     state,
   )
@@ -145,7 +144,7 @@ def _read(state: PyTree, start: int) -> np.ndarray | int:
   """Returns the sum of the counters that begin at this word of each meter."""
   counts = []
   for path, leaf in jax.tree_util.tree_leaves_with_path(state):
-    if _is_meter(path, leaf):
+    if leaves.is_meter(path, leaf):
       meter = _rows_of_this_process(leaf).astype(np.int64)
       high = meter[..., start] % _MODELED
       counts.append(high * _WORD + meter[..., start + 1])
@@ -168,15 +167,6 @@ def _rows_of_this_process(x: jax.Array) -> np.ndarray:
     for shard in x.addressable_shards
   }
   return np.concatenate([rows[start] for start in sorted(rows)])
-
-
-def _is_meter(path: Sequence[Any], leaf: Any) -> bool:
-  """Whether a leaf is a byte counter, also in a box of Flax NNX, and no parameter of its name."""
-  names = [getattr(key, 'name', getattr(key, 'key', None)) for key in path]
-  if names and names[-1] == 'value':
-    names.pop()
-  is_named = names[-1:] == ['bytes_sent']
-  return is_named and not leaves.is_communicated(leaf)
 
 
 def payload_bytes(payload: PyTree) -> int:

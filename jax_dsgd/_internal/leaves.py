@@ -163,6 +163,15 @@ def nodes(tree: PyTree, kind: type) -> list[Any]:
   return [x for x in found if isinstance(x, kind)]
 
 
+def is_meter(path: Sequence[Any], leaf: Any) -> bool:
+  """Whether a leaf is a byte counter, also in a box of Flax NNX, and no parameter of its name."""
+  names = [getattr(key, 'name', getattr(key, 'key', None)) for key in path]
+  if names and names[-1] == 'value':
+    names.pop()
+  is_named = names[-1:] == ['bytes_sent']
+  return is_named and not is_communicated(leaf)
+
+
 def fields(tree: PyTree, name: str) -> list[Any]:
   """Returns a field of the outermost states that have it, and no parameter of that name.
 

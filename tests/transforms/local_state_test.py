@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import runtime, topologies, transforms
+from jax_dsgd import ledger, runtime, topologies, transforms
 
 # a dependency of the experiments, not of the library
 nnx = pytest.importorskip('flax.nnx')
@@ -183,3 +183,34 @@ def test_local_steps_call_on_sync_at_the_end_of_a_round():
   assert distance(averaged[3]) < 1e-9 < distance(kept[3])
   fresh = moments(transforms.reset_state(adam))
   assert not fresh[1].any() and fresh[2].any() and not fresh[3].any()
+
+
+def test_each_field_is_averaged_with_its_own_period_and_counted():
+  """DES-LOC: the parameters in every round, and the moments in every third and sixth."""
+  average = transforms.average_state(AXIS, periods={'mu': 3, 'nu': 6})
+  outer = optax.chain(transforms.mean_over(AXIS), optax.sgd(1.0))
+  tx = transforms.local_steps(optax.adam(0.1), outer, 2, on_sync=average)
+  x = jnp.zeros((2, 10))
+  state = TWO.init(tx, x)
+  update = TWO.spmd(tx.update)
+  are_equal = {'mu': [], 'nu': []}
+  for step in range(1, 25):
+    _, state = update(x + jnp.array([[1.0], [2.0]]), state, x)
+    for name, steps in are_equal.items():
+      steps += [step] * int(not np.ptp(getattr(state.inner[0], name)))
+  assert are_equal == {'mu': [6, 12, 18, 24], 'nu': [12, 24]}
+  assert ledger.bytes_sent(state).tolist() == [40 * (12 + 4 + 2)] * 2
+  assert not ledger.is_modeled(state)
+
+
+def test_periods_need_their_fields_and_the_rounds():
+  outer = transforms.mean_over(AXIS)
+  average = transforms.average_state(AXIS, periods={'momentum': 2})
+  tx = transforms.local_steps(optax.adam(0.1), outer, 2, on_sync=average)
+  x = jnp.zeros((2, 10))
+  with pytest.raises(ValueError, match="must name fields .* got 'momentum'"):
+    TWO.spmd(tx.update)(x, TWO.init(tx, x), x)
+  with pytest.raises(ValueError, match='must itself be the on_sync'):
+    average(x, x)
+  with pytest.raises(ValueError, match="the period of 'mu' must be"):
+    transforms.average_state(AXIS, periods={'mu': 0})

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, ledger
+from jax_dsgd import collectives
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.formats import deprecation
 from jax_dsgd._internal.fragments import Stacked
@@ -20,8 +20,8 @@ from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.schedule import Period, Phases, Schedule
-from jax_dsgd.transforms._base.updates import apply_updates, run_if
-from jax_dsgd.transforms._local.state import OnSync, StateAverage
+from jax_dsgd.transforms._base.updates import apply_updates
+from jax_dsgd.transforms._local.state import OnSync, after_round
 from jax_dsgd.transforms._local.sync import SharedState, Synchronization
 
 
@@ -122,11 +122,10 @@ def local_steps(
   Returns:
     A transform that needs `params`. It sends what outer sends, at
     synchronizations; in all other steps the compiled program runs no collective
-    and nothing of outer. It cannot be differentiated in reverse mode. State: a
-    copy of the parameters, a second one with a delay, and the states of inner
-    and outer. These copies and outer's state are float32 also for 16-bit
-    parameters, whose pseudo-gradients have 16 bits. `Workers.init` can offload
-    them to host memory.
+    and nothing of outer. State: a copy of the parameters, a second one with a
+    delay, and the states of inner and outer. These copies and outer's state are
+    float32 also for 16-bit parameters, whose pseudo-gradients have 16 bits.
+    `Workers.init` can offload them to host memory.
 
   Raises:
     ValueError: an argument outside the ranges above; a delay or phases together
@@ -205,14 +204,16 @@ def local_steps(
 
     # End of the round.
     round_ends = schedule.round_ends(step, state.round)
-    sync_state = on_sync
-    if sync_state is not None:
-      new_params = apply_updates(params, updates)
-      inner_state = run_if(
-        round_ends, lambda state: sync_state(state, new_params), inner_state
+    if on_sync is not None:
+      inner_state, outer_state = after_round(
+        on_sync,
+        inner_state,
+        shared.outer,
+        apply_updates(params, updates),
+        round_ends=round_ends,
+        round_=state.round,
       )
-    if isinstance(on_sync, StateAverage):
-      shared = ledger.mark_modeled(shared, round_ends)
+      shared = shared._replace(outer=outer_state)
     updates = schedule.nan_if_misaligned(
       updates, round_step, state.step, state.round
     )
