@@ -22,7 +22,8 @@ have these attributes:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -141,6 +142,46 @@ def restart_coupled(where: str, rows: PyTree) -> PyTree:
     return node._replace(**fields)
 
   return jax.tree_util.tree_map_with_path(restart, rows, is_leaf=is_coupled)
+
+
+def undeclared(
+  tree: PyTree, model: PyTree = None, is_users: bool = False
+) -> list[bool]:
+  """Returns for each leaf whether it is a float in a user's state that declares nothing.
+
+  Args:
+    tree: a state, with anything around it.
+    model: the parameters, whose class is not that of a state.
+    is_users: whether the leaves outside of all states count.
+  """
+
+  def is_state(node):
+    return hasattr(node, '_fields') and type(node) is not type(model)
+
+  found = []
+  for node in jax.tree.leaves(tree, is_state):
+    if not is_state(node):
+      found.append(is_users and leaves.is_communicated(node))
+      continue
+    kind = type(node)
+    is_ours = kind.__module__.startswith(('jax_dsgd.', 'optax.'))
+    declares = any(hasattr(kind, x) for x in ('coupled', 'private'))
+    is_known = is_ours or declares or _has_moments(node)
+    found += undeclared(tuple(node), model, not is_known)
+  return found
+
+
+def warn_of_undeclared(tree: PyTree, is_doubtful: Sequence[bool]) -> None:
+  """Warns of the first of some `undeclared` leaves, which differ between the members."""
+  named = jax.tree.leaves_with_path(tree)
+  for path, _ in list(itertools.compress(named, is_doubtful))[:1]:
+    warnings.warn(
+      f'the members have changed, and the state {leaves.leaf_name(path)!r} differs between them. '
+      'If it satisfies an equation over all workers, as a control variate does, the run may now '
+      'converge to a wrong point: name such fields in the attribute `coupled` of its NamedTuple, '
+      'or set `coupled = ()`',
+      stacklevel=3,
+    )
 
 
 def refuse_partitions(where: str, rows: PyTree) -> None:

@@ -222,7 +222,16 @@ def _share(
 
   shardings = jax.tree.map(lambda x: x.sharding, rows)
   renew = jax.jit(renew, out_shardings=shardings)
-  return renew(structure.unflatten(arrays)), number
+  rows = renew(structure.unflatten(arrays))
+  users = zip(membership.undeclared(rows), jax.tree.leaves(rows), strict=True)
+  doubts = [is_users and bool(_differs(x)) for is_users, x in users]
+  membership.warn_of_undeclared(rows, doubts)
+  return rows, number
+
+
+@jax.jit
+def _differs(rows: jax.Array) -> jax.Array:
+  return (rows.max(0) > rows.min(0)).any()
 
 
 def _progress(workers: runtime.Workers, saved: _Saved | None) -> np.ndarray:

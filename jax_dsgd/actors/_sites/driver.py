@@ -454,6 +454,7 @@ class Sites:
       )
       text = 'step %d: the members are the sites %s%s'
       _LOG.warning(text, group.step, list(members), joins)
+      self._witness.note_change()
 
   def _download(
     self, request: Callable[[], Request], *, saves: bool, is_last: bool = False

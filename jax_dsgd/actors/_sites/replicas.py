@@ -1,4 +1,4 @@
-"""Compares the members' models on a sample of entries, to notice a faulty device."""
+"""Notices what differs between the members: models on a faulty device, or an undeclared state."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import numpy as np
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership
+from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 
@@ -25,10 +26,25 @@ _ROUNDING = 1e-6
 
 
 class Witness:
-  """Compares the samples of each evaluation."""
+  """Compares the samples of each evaluation, and watches changes of members."""
 
   def __init__(self, learner: Learner):
-    self._equal = functools.cache(functools.partial(_equal_leaves, learner))
+    self._learner = learner
+    self._own = functools.cache(functools.partial(_own_leaves, learner))
+    self._has_changed = False
+
+  def note_change(self) -> None:
+    """Warns at the first change of members if a user's state may lack `coupled`."""
+    if self._has_changed:
+      return
+    self._has_changed = True
+    everyone = tuple(range(self._learner.workers))
+    row = learner_lib.row_shapes(self._learner, everyone)
+    doubts = membership.undeclared(row['state'], row['params'], is_users=True)
+    if any(doubts) and (own := self._own(everyone)):
+      differ = jax.tree.leaves(own['state'])
+      doubts = [x and y for x, y in zip(doubts, differ, strict=True)]
+    membership.warn_of_undeclared({'state': row['state']}, doubts)
 
   def compare(
     self, samples: Mapping[int, Mapping[str, np.ndarray]], step: int
@@ -41,7 +57,9 @@ class Witness:
     first, *others = samples.values()
     if not (first and others):
       return 0.0
-    equal = [x for x in self._equal(tuple(samples)) if x in first]
+    own = self._own(tuple(samples))
+    differs = rows.by_name(membership.models(own)) if own else {}
+    equal = [x for x in first if not differs.get(x, True)]
     stacked = np.array(
       [[x[k] for k in equal or first] for x in samples.values()], float
     ).reshape(len(samples), -1)
@@ -60,16 +78,15 @@ class Witness:
     return distance
 
 
-def _equal_leaves(learner: Learner, members: Members) -> list[str]:
-  """Returns the parameters and anchors that the method keeps equal on all members, by name."""
+def _own_leaves(learner: Learner, members: Members) -> Row:
+  """Returns which leaves of a row may differ between the members; empty if that is unknown."""
   found = {}
 
   def trace(params):
     own = collectives.own_parts(
       learner.method(members), params, learner.axis_name
     )
-    row = {'params': own.updates, 'state': own.state}
-    found.update(rows.by_name(membership.models(row)))
+    found.update(params=own.updates, state=own.state)
 
   axes = [(learner.axis_name, len(members))]
   try:
@@ -77,8 +94,8 @@ def _equal_leaves(learner: Learner, members: Members) -> list[str]:
       warnings.simplefilter('ignore')  # The sites have traced the real step.
       jax.make_jaxpr(trace, axis_env=axes)(learner.shapes['params'])
   except Exception:  # It needs extra arguments, such as `grad_fn`.
-    return []
-  return [name for name, is_own in found.items() if not is_own]
+    return {}
+  return found
 
 
 @functools.partial(jax.jit, static_argnums=1)
