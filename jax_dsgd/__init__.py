@@ -6,6 +6,7 @@ around your optimizer. `algorithms` has the published methods, and `transforms` 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows
 what a step really sends, and `verify` whether a wrapped step has kept its meaning.
+`testing.check` tests a method of your own.
 """
 
 from jax_dsgd import (
@@ -25,6 +26,7 @@ from jax_dsgd import (
   runtime,
   servers,
   simulation,
+  testing,
   topologies,
   transforms,
 )
@@ -61,6 +63,7 @@ __all__ = (
   'servers',
   'sign_momentum',
   'simulation',
+  'testing',
   'topologies',
   'transforms',
   'verify',

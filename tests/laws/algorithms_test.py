@@ -25,7 +25,9 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
+from jax_dsgd.testing import _methods, _problem
 
+optimum = _problem.optimum
 W = 8
 D = 12
 WORKERS = runtime.emulate(W)
@@ -36,47 +38,18 @@ EXAMPLES = np.arange(1.0, W + 1)
 TOP_QUARTER = compressors.top_k(0.25)
 
 
+def quadratics(spread=3.0):
+  return _problem.Quadratics(W, np.zeros(D, np.float32), spread)
+
+
 def problem(spread):
-  """f_w(x) = (x - c_w)^T A_w (x - c_w) / 2: A [W, D, D] with eigenvalues in [0.5, 4], c [W, D]."""
-  rng = np.random.default_rng(0)
-  factors = rng.normal(size=(W, D, D)) / D**0.5
-  A = factors @ factors.transpose(0, 2, 1) + 0.5 * np.eye(D)
-  return A, 1 + spread * rng.normal(size=(W, D))
-
-
-def optimum(A, c, weights=None):
-  """The minimum of the mean loss, weighted by the clients' examples where these are given."""
-  A = (
-    A
-    if weights is None
-    else A * (np.asarray(weights) / np.mean(weights))[:, None, None]
-  )
-  return np.linalg.solve(A.sum(0), np.einsum('wij,wj->i', A, c))
+  """A [W, D, D] and c [W, D]."""
+  return quadratics(spread).terms
 
 
 def trajectory(tx, steps, spread=3.0):
   """The models from 0 after each step, float64 [steps, W, D], and the last state."""
-  A, c = (x.astype(np.float32) for x in problem(spread))
-  tx = optax.with_extra_args_support(tx)
-
-  def step(x, state, A, c):
-    gradients, grad_fn = transforms.gradients_of(lambda x: A @ (x - c), x)
-    updates, state = tx.update(gradients, state, x, grad_fn=grad_fn)
-    return x + updates, state
-
-  # The scan is outside: JAX traces one that is mapped several times.
-  def step_of_all(carry, _):
-    carry = WORKERS.spmd(step)(*carry, A, c)
-    return carry, carry[0]
-
-  @jax.jit
-  def run():
-    x = jnp.zeros((W, D))
-    start = x, WORKERS.spmd(tx.init)(x)
-    (_, state), history = jax.lax.scan(step_of_all, start, length=steps)
-    return history, state
-
-  history, state = run()
+  history, _, state = quadratics(spread).trajectory(tx, steps)
   return np.asarray(history, np.float64), state
 
 
@@ -477,17 +450,35 @@ def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
     if row.constant
     else optax.linear_schedule(row.rate, 0.0, row.steps)
   )
-  history, state = trajectory(
-    row.make(rate, axis_name=AXIS), row.steps, row.spread
+  tx = row.make(rate, axis_name=AXIS)
+  subject = _methods.Subject(
+    lambda _: tx, optax.sgd(rate), quadratics(row.spread), row.steps, row.error
   )
-  weights = getattr(row.make, 'keywords', {}).get('examples')
-  best = optimum(*problem(row.spread), weights)
-  assert np.linalg.norm(
-    history[-1].mean(0) - best
-  ) <= row.error * np.linalg.norm(best)
+  _methods.optimum(subject, getattr(row.make, 'keywords', {}).get('examples'))
+  history, _, state = subject.emulated
   assert np.ptp(history[-1], axis=0).max() <= row.apart
   nbytes = np.broadcast_to(ledger.bytes_sent(state), (W,)).tolist()
   assert nbytes == [row.steps * row.nbytes] * W
+
+
+# Their ledger has the bytes of separate programs, see `ledger.is_modeled`.
+MODELED = ('adds', 'prague_sgd', 'sasg', 'squarm_sgd', 'lazy_dual_ascent')
+
+
+@pytest.mark.slow
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ROWS)
+def test_a_method_obeys_the_laws_of_runtimes(name):
+  row = ROWS[name]
+
+  def make(workers):
+    return row.make(min(row.rate, 0.05), axis_name=AXIS, **row.in_short)
+
+  subject = _methods.Subject(make, optax.identity(), quadratics(), 50)
+  for law in ('state', 'mesh', 'resume'):
+    _methods.LAWS[law](subject)
+  if name not in MODELED:
+    _methods.counted_bytes(subject)
 
 
 @pytest.mark.sampled

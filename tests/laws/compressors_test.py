@@ -11,19 +11,15 @@ import pytest
 
 from jax_dsgd import compressors, ledger
 from jax_dsgd.compressors import _bits, _selection
+from jax_dsgd.testing import _parts
+from jax_dsgd.testing._parts import SHAPES, through, vectors
 
-SHAPES = [(), (1,), (7,), (13,), (3, 5, 7), (1025,), (2, 32, 3)]
 KEYS = 2000
 # Its value is in the units of x by design
 ABSOLUTE = 'threshold(value=0.5, capacity=0.5)'
 NARROW_RANGE = ("cast('float8_e4m3fn')", "cast('float8_e5m2')")  # they say so
 # One of -1, 0 and 1 by design, whatever the scale
 VOTE = 'scaled_sign(magnitude=unit_magnitude)'
-
-
-def through(compressor, key, x):
-  like = jax.ShapeDtypeStruct(x.shape, x.dtype)
-  return compressor.decode(compressor.encode(key, x), like, key)
 
 
 @functools.cache
@@ -48,42 +44,18 @@ def leaves(seed=0):
   return [rng.normal(size=shape).astype(np.float32) for shape in SHAPES]
 
 
-def vectors():
-  """A random, a spiky and a flat one, [3, 40]."""
-  rng = np.random.default_rng(1)
-  spiky = 1e-3 * rng.normal(size=40)
-  spiky[11] = -5.0
-  return np.stack([rng.normal(size=40), spiky, np.full(40, 0.7)]).astype(
-    np.float32
-  )
-
-
 def test_every_compressor_has_an_example(require_examples, compressor_examples):
   require_examples(compressors, compressors.Compressor, compressor_examples)
 
 
 @pytest.mark.sampled
 def test_round_trip_on_awkward_leaves(compressor):
-  inputs = [*leaves(), leaves()[3].astype(jnp.bfloat16)]
-  # a block of zeros in a leaf that is not zero
-  inputs[4].reshape(-1)[16:32] = 0
-  rows = [np.stack([x, np.zeros_like(x)]) for x in inputs]
-
-  def round_trip(xs):
-    return [through(compressor, jax.random.key(0), x) for x in xs]
-
-  for x, (y, zeros) in zip(
-    inputs, jax.device_get(jax.jit(jax.vmap(round_trip))(rows)), strict=True
-  ):
-    assert y.shape == x.shape
-    assert y.dtype in (jnp.float32, x.dtype)
-    assert np.isfinite(np.asarray(y, np.float32)).all()
-    assert not np.asarray(zeros, np.float32).any(), (
-      f'zeros of shape {x.shape} came back as {zeros}'
-    )
-    # One bit has no zero
-    if x.shape == SHAPES[4] and 'sign' not in compressor.name:
-      assert not np.asarray(y).reshape(-1)[16:32].any()
+  _parts.round_trip(compressor)
+  if 'sign' not in compressor.name:  # One bit has no zero.
+    x = leaves()[4]
+    x.reshape(-1)[16:32] = 0
+    y = jax.jit(lambda x: through(compressor, jax.random.key(0), x))(x)
+    assert not np.asarray(y).reshape(-1)[16:32].any()
 
 
 @pytest.mark.sampled
@@ -129,30 +101,10 @@ def test_identity_sends_a_leaf_in_its_own_dtype():
   assert ledger.payload_bytes(payload) == 26
 
 
-def errors_over_keys(compressor):
-  """C(x) - x for 2000 keys and three vectors, float64 [KEYS, 3, 40]."""
-  keys = jnp.repeat(jax.random.split(jax.random.key(3), KEYS), 3)
-  rows = np.tile(vectors(), (KEYS, 1))
-  return (of_rows(compressor, rows, keys).astype(np.float64) - rows).reshape(
-    KEYS, 3, 40
-  )
-
-
 def test_declared_bias_and_error_are_met(compressor):
-  x, errors = vectors().astype(np.float64), errors_over_keys(compressor)
-  energy = (x**2).sum(-1)
-  squares = (errors**2).sum(-1) / energy  # [KEYS, 3]
-  mean_square, doubt = squares.mean(0), 4 * squares.std(0) / KEYS**0.5 + 1e-5
-  bias = np.sqrt((errors.mean(0) ** 2).sum(-1) / energy)
-  noise = np.sqrt((errors.var(0) / KEYS).sum(-1) / energy)
-  if compressor.omega is not None:
-    assert (mean_square <= compressor.omega(40) + doubt).all()
-    assert (bias <= 4 * noise + 1e-6).all()
-  elif compressor.delta is not None:
-    assert (bias > 4 * noise + 1e-6).any(), 'it is unbiased and could say so'
-  if compressor.delta is not None:
-    assert 0 < compressor.delta(40) <= 1
-    assert (mean_square <= 1 - compressor.delta(40) + doubt).all()
+  found = _parts.constants(compressor)
+  if compressor.omega is None and compressor.delta is not None:
+    assert found.startswith('biased'), 'it is unbiased and could say so'
 
 
 def test_scale_equivariance(compressor):
@@ -190,36 +142,7 @@ def test_jit_is_eager_and_vmap_is_a_loop(compressor):
 
 @pytest.mark.sampled
 def test_sums_of_payloads(compressor):
-  """The sum of decoded payloads: by `decode_sum` and, for summable ones, from their sum."""
-  rng = np.random.default_rng(7)
-  x = rng.normal(size=(5, 29)).astype(np.float32)
-  x[:, 4] *= 50  # several workers send the same place
-  like = jax.ShapeDtypeStruct((29,), jnp.float32)
-  shared = jax.random.key(2)
-  keys = (
-    jnp.stack([shared] * 5)
-    if compressor.shared_key
-    else jax.random.split(shared, 5)
-  )
-
-  def sums(x, keys):
-    payloads = jax.vmap(compressor.encode)(keys, x)
-    parts = [jax.tree.map(lambda p, i=i: p[i], payloads) for i in range(5)]
-    decoded = sum(compressor.decode(p, like, shared) for p in parts)
-    total = compressors.LeafCoder(compressor, like, shared).decode_sum(payloads)
-    added = (
-      jax.tree.map(lambda p: p.sum(0), payloads)
-      if compressor.summable
-      else None
-    )
-    of_the_sum = (
-      decoded if added is None else compressor.decode(added, like, shared)
-    )
-    return decoded, total, of_the_sum
-
-  decoded, total, of_the_sum = jax.jit(sums)(x, keys)
-  np.testing.assert_allclose(total, decoded, rtol=1e-5, atol=1e-4)
-  np.testing.assert_allclose(of_the_sum, decoded, rtol=1e-5, atol=1e-5)
+  _parts.sums(compressor)
 
 
 @pytest.mark.sampled
@@ -273,23 +196,11 @@ def test_matrices_send_at_most_two_percent_more_than_vectors(compressor, shape):
 
 @pytest.mark.sampled
 def test_keys_are_not_sent(compressor):
-  """No key is in a payload; who does not declare a shared key decodes without one."""
-  x = jnp.asarray(leaves()[3])
-  like = jax.ShapeDtypeStruct(x.shape, x.dtype)
-  payload = jax.jit(compressor.encode)(jax.random.key(0), x)
-  for leaf in jax.tree.leaves(payload):
-    assert jnp.issubdtype(leaf.dtype, jnp.number)
-  decode = jax.jit(lambda p, k: compressor.decode(p, like, k))
-  right = decode(payload, jax.random.key(0))
-  if compressor.shared_key:
-    others = [
-      np.asarray(decode(payload, jax.random.key(k))) for k in range(1, 9)
-    ]
-    assert any((other != right).any() for other in others)
-  else:
-    np.testing.assert_array_equal(
-      jax.jit(lambda p: compressor.decode(p, like, None))(payload), right
-    )
+  assert ('shared key' in _parts.keys(compressor)) == compressor.shared_key
+  if not compressor.shared_key:
+    x = jnp.asarray(leaves()[3])
+    payload = jax.eval_shape(compressor.encode, jax.random.key(0), x)
+    jax.eval_shape(lambda p: compressor.decode(p, x, None), payload)
 
 
 def test_nan_is_visible_after_decode(compressor):

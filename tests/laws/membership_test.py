@@ -7,6 +7,7 @@ rule of sites is applied to emulated rows.
 import contextlib
 import functools
 from functools import partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,7 @@ import pytest
 from jax_dsgd import (
   algorithms,
   checkpoint,
+  collectives,
   compressors,
   memories,
   parallel,
@@ -29,6 +31,7 @@ from jax_dsgd._internal import membership
 from jax_dsgd._internal.compat import adapters
 from jax_dsgd.actors._sites import rows as site_rows
 from jax_dsgd.processes import _elastic
+from jax_dsgd.testing._problem import Quadratics
 from tests.laws import algorithms_test as methods
 from tests.laws.algorithms_test import AXIS, ROWS, D, W, optimum, problem
 
@@ -77,14 +80,11 @@ def method_of(name, members):
 
 def program_of(name, members):
   """The first rows, and `(rows, steps) -> rows`, on emulated workers, which are faster."""
-  tx = optax.with_extra_args_support(method_of(name, members))
+  tx = method_of(name, members)
   workers = runtime.emulate(len(members))
   A, c = (np.float32(x[list(members)]) for x in problem(ROWS[name].spread))
 
-  def step(x, state, A, c):
-    gradients, grad_fn = transforms.gradients_of(lambda x: A @ (x - c), x)
-    updates, state = tx.update(gradients, state, x, grad_fn=grad_fn)
-    return x + updates, state
+  step = methods.quadratics().step(tx)
 
   @jax.jit
   def advance(rows, steps):
@@ -307,3 +307,38 @@ def test_a_share_in_a_state_of_dicts_is_not_kept_silently(name):
   rows = jax.eval_shape(methods.WORKERS.spmd(tx.init), jnp.zeros((W, D)))
   with pytest.raises(ValueError, match='not converted to dicts$'):
     membership.restart_coupled('here', serialization.to_state_dict(rows))
+
+
+class Undeclared(NamedTuple):
+  correction: jax.Array
+
+
+class Declared(Undeclared):
+  coupled = ()
+
+
+CHANGED = "the members have changed, and the state '.*correction' differs"
+
+
+@pytest.mark.parametrize('case', ['warns', 'declared', 'equal'])
+@pytest.mark.parametrize('runtime_', ['sites', 'mesh'])
+def test_a_users_state_that_may_be_coupled_gets_a_warning(
+  runtime_, case, elastic
+):
+  kind = Declared if case == 'declared' else Undeclared
+
+  def update(gradients, state, params):
+    mean = collectives.mean(gradients, AXIS)
+    return -0.1 * mean, kind(mean if case == 'equal' else gradients - mean)
+
+  def build(workers):
+    values = jnp.arange(workers.count) * float(case != 'equal')
+    return workers.place(kind(values)), lambda number, rows: (rows, None)
+
+  tx = optax.GradientTransformation(lambda x: kind(0 * x), update)
+  warns = pytest.warns(UserWarning, match=CHANGED)
+  with warns if case == 'warns' else contextlib.nullcontext():
+    if runtime_ == 'mesh':
+      elastic(build, (0, 1, 2), (0, 1))
+    else:
+      Quadratics(3, np.zeros(2, np.float32)).across_sites(tx, 4, [(2, 2, 9)])

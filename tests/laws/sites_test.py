@@ -2,15 +2,15 @@
 
 import functools
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import actors, ledger, transforms
+from jax_dsgd import actors, ledger
 from jax_dsgd.actors._sites.learner import OfJob
-from tests.laws.algorithms_test import AXIS, ROWS, WORKERS, D, W, problem
+from jax_dsgd.testing._problem import Quadratics
+from tests.laws.algorithms_test import AXIS, ROWS, D, W, problem
 from tests.laws.methods_test import METHODS, NON_IID
 
 A, C = (x.astype(np.float32) for x in problem(3.0))
@@ -34,21 +34,8 @@ def job_of(method):
 
 
 def emulated(job):
-  tx = optax.with_extra_args_support(job.method)
-
-  @WORKERS.spmd
-  def step(x, state, shards):
-    gradients, grad_fn = transforms.gradients_of(
-      lambda x: jax.grad(loss)(x, shards), x
-    )
-    updates, state = tx.update(gradients, state, x, grad_fn=grad_fn)
-    return x + updates, state
-
-  x = WORKERS.replicate(job.params)
-  state = WORKERS.init(tx, x)
-  for _ in range(STEPS):
-    x, state = step(x, state, np.arange(W)[:, None])
-  return x, state
+  history, _, state = Quadratics(W, job.params).trajectory(job.method, STEPS)
+  return history[-1], state
 
 
 def rows_across_sites(job):

@@ -42,6 +42,7 @@ LAYERS = {
   'paths': 0,
   'formats': 0,
   'leaves': 0,
+  'custom_rules': 1,
   'float32': 1,
   'sharing': 1,
   'compilations': 2,
@@ -71,6 +72,7 @@ LAYERS = {
   'plots': 9,
   'actors': 10,
   'compat': 11,
+  'testing': 11,
 }
 # The trainer is above the library, and experiments/ above the trainer.
 APPLICATION = {
@@ -214,6 +216,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
   own = unit(file)
   allowed = {'jax', 'jax_dsgd', 'numpy', 'optax'}
   extra = {
+    'testing': {'jaxlib'},
     'topologies': {'scipy'},
     'planning': {'scipy'},
     'formats': {'scipy'},

@@ -1,0 +1,189 @@
+"""`check`: builds the method that it is given, and runs the laws."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Collection
+from typing import Any
+
+import numpy as np
+import optax
+
+from jax_dsgd import algorithms, compressors, memories, topologies, transforms
+from jax_dsgd._internal import checks
+from jax_dsgd.testing import _methods, _parts
+from jax_dsgd.testing._problem import AXIS, Quadratics
+
+_WORKERS = 4
+_START = {
+  'kernel': np.linspace(-1, 1, 128, dtype=np.float32).reshape(8, 16),
+  'bias': np.zeros(16, np.float32),
+}
+Laws = dict[str, Callable[[], str]]
+
+
+def check(
+  method: Any,
+  *,
+  skip: str | Collection[str] = (),
+  optimizer: optax.GradientTransformation | None = None,
+  steps: int = 600,
+) -> dict[str, str]:
+  """Tests a method, a compressor or a topology, and prints one line per law.
+
+  Four workers train on heterogeneous quadratics. That takes less than a minute, on one device too.
+
+      state         a step keeps the tree, the shapes and the dtypes of the state
+      one_worker    with one worker, the method equals its optimizer
+      mesh, sites   these runtimes give the numbers of emulated workers
+      bytes         the ledger equals what the compiled program sends, within 1 %
+      resume        a run resumes from a checkpoint bit for bit
+      derivatives   those through training equal finite differences, unless `jax.grad` warns
+      optimum       the mean model ends within 5 % of the optimum
+      members       it ends as close after a site has left and returned
+
+  A compressor has the laws `round_trip`, `constants`, `sums` and `keys`, and a topology has
+  `mixing`. Both then train in the simplest method that takes them, which must obey `mesh`,
+  `sites`, `bytes` and `optimum`.
+
+  Args:
+    method: a function `(optimizer, *, axis_name)` or `(learning_rate, *, axis_name)` that returns
+      a transform. If it has a parameter `workers`, that gets their number, as a topology needs it.
+      Or a transform over the axis 'workers', a `Compressor`, or a `Topology`.
+    skip: the laws that the method does not claim.
+    optimizer: the one that the method gets, or equals with one worker. By default it is SGD with
+      a learning rate that falls from 0.05 to 0, which a `learning_rate` gets as a schedule. Around
+      an optimizer, `state`, `one_worker`, `bytes` and `resume` then use AdamW, which has a state.
+    steps: those in which the method must reach the optimum.
+
+  Returns:
+    By law, what was measured.
+
+  Raises:
+    AssertionError: with each law that is broken, and what to change.
+    ValueError: a method of another form, or an unknown law in `skip`.
+
+  >>> def averaged(optimizer, *, axis_name):
+  ...   return optax.chain(transforms.mean_over(axis_name), optimizer)
+  >>> _ = check(averaged, skip='members')  # doctest: +ELLIPSIS
+  passed   state        7 leaves keep their shapes and dtypes
+  passed   one_worker   equals the optimizer within ...
+  passed   bytes        864.0 link bytes per step, as in the ledger
+  ...
+  skipped  members
+  """
+  steps = checks.integer('check: steps', steps, at_least=20)
+  laws = _laws(method, optimizer, steps)
+  skip = [skip] if isinstance(skip, str) else list(skip)
+  for name in skip:
+    checks.choice('check: skip', name, list(laws))
+
+  passed, failures, cause = {}, [], None
+  log = logging.getLogger('jax_dsgd.actors')
+  was_disabled, log.disabled = log.disabled, True  # The outage is intended.
+  try:
+    for name, law in laws.items():
+      if name in skip:
+        print(f'skipped  {name}')
+        continue
+      try:
+        passed[name] = law()
+        print(f'passed   {name:<13}{passed[name]}')
+      except Exception as error:  # The user's code may raise anything.
+        text = str(error).strip().partition('\n')[0]
+        if type(error) is not AssertionError:
+          text, cause = f'raises {type(error).__name__}: {text}', cause or error
+        print(f'FAILED   {name:<13}{text}')
+        failures.append(f'{name}: {text}')
+        if name in ('state', 'round_trip'):  # No other law can run.
+          break
+  finally:
+    log.disabled = was_disabled
+  if failures:
+    advice = 'Pass the laws that your method does not claim as `skip`.'
+    raise AssertionError('\n'.join([*failures, advice])) from cause
+  return passed
+
+
+def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
+  """Returns the laws of a method or of a part, by name."""
+  rate = optax.linear_schedule(0.05, 0.0, steps)
+  count, own = _WORKERS, {}
+  if isinstance(method, compressors.Compressor):
+    own = _parts.OF_COMPRESSORS
+  elif isinstance(method, topologies.Topology):
+    count, own = method.size, _parts.OF_TOPOLOGIES
+  problem = Quadratics(count, _START)
+  build = _simplest_method(method) if own else method
+
+  def subject(default):
+    inner = optimizer or default
+    make = functools.partial(_build, build, inner, rate)
+    return _methods.Subject(make, inner, problem, steps)
+
+  sgd = adamw = subject(optax.sgd(rate))
+  if not (own or optimizer) and _first_parameter(method) == 'optimizer':
+    adamw = subject(optax.adamw(0.05, weight_decay=0.1))
+  laws = {name: functools.partial(law, method) for name, law in own.items()}
+  for name, law in _methods.LAWS.items():
+    if not own or name in ('mesh', 'sites', 'bytes', 'optimum'):
+      is_of_state = name in ('state', 'one_worker', 'bytes', 'resume')
+      laws[name] = functools.partial(law, adamw if is_of_state else sgd)
+  if isinstance(method, topologies.Topology):
+    laws['bytes'] = functools.partial(_bytes_of_gossip, method, sgd)
+  return laws
+
+
+def _bytes_of_gossip(
+  topology: topologies.Topology, subject: _methods.Subject
+) -> str:
+  _parts.require_useful_messages(topology)
+  return _methods.counted_bytes(subject)
+
+
+def _first_parameter(method: Any) -> str:
+  """Returns 'optimizer' or 'learning_rate' for a function, and '' for a transform."""
+  if isinstance(method, optax.GradientTransformation):
+    return ''
+  names = list(inspect.signature(method).parameters) if callable(method) else []
+  if 'axis_name' not in names[1:]:
+    raise ValueError(
+      'check: method must be a function (optimizer, *, axis_name) or (learning_rate, *, '
+      f'axis_name), a transform, a compressor or a topology, got {method!r}'
+    )
+  is_rate = names[0] == 'lr' or names[0].endswith(('rate', 'step_size'))
+  return 'learning_rate' if is_rate else 'optimizer'
+
+
+def _build(
+  method: Any, optimizer: Any, rate: optax.Schedule, workers: int
+) -> optax.GradientTransformation:
+  """Returns the transform of a number of workers."""
+  if not (first := _first_parameter(method)):
+    return method
+  keywords: dict[str, Any] = {'axis_name': AXIS}
+  if 'workers' in inspect.signature(method).parameters:
+    keywords['workers'] = workers
+  return method(optimizer if first == 'optimizer' else rate, **keywords)
+
+
+def _simplest_method(part: Any) -> Callable[..., optax.GradientTransformation]:
+  """Returns gossip over a topology, or a compressed mean with the memory that fits."""
+  if isinstance(part, topologies.Topology):
+    is_mean = part.doubly_stochastic
+    gossip = algorithms.dsgd if is_mean else algorithms.stochastic_gradient_push
+    return functools.partial(gossip, topology=part)
+
+  def compressed(optimizer, *, axis_name):
+    is_unbiased = part.delta is None and part.omega is not None
+    memory = memories.residual()
+    if is_unbiased:
+      memory = memories.reference(step=1 / (1 + part.omega(128)))
+    mean = transforms.compressed_mean(part, axis_name=axis_name, memory=memory)
+    if is_unbiased:
+      return optax.chain(mean, optimizer)
+    return optax.chain(optimizer, mean)
+
+  return compressed

@@ -1,0 +1,223 @@
+"""`testing.check` passes right methods, and names the fault of wrong ones."""
+
+import functools
+import itertools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from jax_dsgd import (
+  collectives,
+  compressors,
+  ledger,
+  planning,
+  testing,
+  topologies,
+  transforms,
+)
+from jax_dsgd.testing import _methods, _parts
+
+_BUILDS = itertools.count()
+
+
+class State(NamedTuple):
+  correction: Any
+  count: jax.Array
+  bytes_sent: jax.Array
+
+
+class CoupledState(State):
+  coupled = ('correction',)
+
+
+def prox_skip(optimizer, *, axis_name, fault=''):
+  """Averages in every second step, with a control variate. Each fault is one wrong line."""
+  kind = State if fault == 'uncoupled' else CoupledState
+  build = next(_BUILDS)
+
+  def init(params):
+    count = jnp.zeros((), jnp.int32)
+    own = kind(optax.tree.zeros_like(params), count, ledger.new_meter())
+    return collectives.vary_like_any(own, params), optimizer.init(params)
+
+  def average(y, meter):
+    workers = collectives.worker_count(axis_name)
+    nbytes = ledger.payload_bytes(y)
+    if fault == 'bits':
+      words = jax.tree.map(lambda x: x.view(jnp.uint32), y)
+      rows = collectives.gather(words, axis_name)
+      return jax.tree.map(lambda x: x.view(jnp.float32).mean(0), rows), meter
+    if fault == 'widened':
+      narrow = optax.tree.cast(y, jnp.bfloat16)
+      rows = jax.lax.all_gather(narrow, axis_name)
+      mean = jax.tree.map(lambda x: x.astype(jnp.float32).mean(0), rows)
+      return mean, ledger.add(meter, nbytes // 2)
+    on_link = planning.link_bytes('all-reduce', nbytes, workers)
+    meter = ledger.add(
+      meter, nbytes, on_link=None if fault == 'link' else on_link
+    )
+    if fault == 'runtime' and not collectives.is_emulated(axis_name):
+      y = optax.tree.scale(0.99, y)
+    if fault == 'weights':
+      weight = 1 + collectives.worker_index(axis_name)
+      return collectives.mean(y, axis_name, weight), meter
+    return collectives.mean(y, axis_name), meter
+
+  def update(gradients, states, params, **extra):
+    state, inner = states
+    corrected = optax.tree.sub(gradients, state.correction)
+    steps, inner = optimizer.update(corrected, inner, params)
+    y = optax.tree.add_scale(params, 2 if fault == 'factor' else 1, steps)
+    phase = build % 2 if fault == 'python' else 1
+    is_due = collectives.uniform(state.count % 2 == phase, axis_name)
+    mean, meter = jax.lax.cond(
+      is_due, average, lambda *x: x, y, state.bytes_sent
+    )
+    moved = optax.tree.sub(mean, y)
+    correction = optax.tree.add_scale(state.correction, 5, moved)
+    count = state.count + (1.0 if fault == 'dtype' else 1)
+    return optax.tree.sub(mean, params), (kind(correction, count, meter), inner)
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def local_adam(optimizer, *, axis_name, periods=None, is_wrapped=False):
+  outer = optax.chain(transforms.mean_over(axis_name), optax.sgd(1.0))
+  average = transforms.average_state(axis_name, periods=periods)
+  on_sync = (lambda *x: average(*x)) if is_wrapped else average
+  return transforms.local_steps(optimizer, outer, 2, on_sync=on_sync)
+
+
+def only(law, method, laws=_methods.LAWS):
+  return testing.check(method, skip=set(laws) - {law})
+
+
+@pytest.mark.slow
+def test_a_right_method_passes_every_law(capsys):
+  assert list(testing.check(prox_skip)) == list(_methods.LAWS)
+  assert capsys.readouterr().out.count('passed') == len(_methods.LAWS)
+
+
+FAULTS = {
+  'dtype': ('state', r'state/0/count is int32\[\] after init, and float32'),
+  'factor': ('one_worker', 'check the signs and the factors'),
+  'runtime': ('mesh', 'away from that of emulated workers'),
+  'link': ('bytes', 'pass on_link='),
+  'widened': ('bytes', 'XLA may widen them'),
+  'python': ('resume', 'not in Python'),
+  'bits': ('derivatives', 'bitcasts'),
+  'weights': ('optimum', 'away from the optimum'),
+  'uncoupled': ('members', 'attribute `coupled`'),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('fault', FAULTS)
+def test_a_planted_fault_breaks_its_law(fault):
+  law, remedy = FAULTS[fault]
+  with pytest.raises(AssertionError, match=f'^{law}: .*{remedy}'):
+    only(law, functools.partial(prox_skip, fault=fault))
+
+
+@pytest.mark.slow
+def test_averaged_moments_must_be_counted():
+  des_loc = functools.partial(local_adam, periods={'mu': 3, 'nu': 6})
+  # 144 floats in every second step, and half as many again; 1.5 times that on a link
+  assert only('bytes', des_loc)['bytes'].startswith('648.0 link bytes')
+  assert only('bytes', local_adam)['bytes'].startswith('1,296.0 link bytes')
+  with pytest.warns(UserWarning, match='on_sync communicates'):
+    with pytest.raises(AssertionError, match='sends 41,472 .* counts 13,824'):
+      only('bytes', functools.partial(local_adam, is_wrapped=True))
+
+
+@pytest.mark.slow
+def test_a_function_of_the_workers_gets_their_number():
+  def tracking(learning_rate, *, axis_name, workers):
+    ring = topologies.ring(workers)
+    return dsgd.algorithms.gradient_tracking(
+      learning_rate, ring, axis_name=axis_name
+    )
+
+  assert 'after an absence' in only('members', tracking)['members']
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'name',
+  ['compression', 'error_feedback', 'sign_momentum', 'gossip', 'local_steps'],
+  ids='the_{}'.format,
+)
+def test_the_five_methods_pass(name):
+  # A vote finds the median of the workers' optima.
+  skip = ('optimum', 'members') if name == 'sign_momentum' else ()
+  assert len(testing.check(getattr(dsgd, name), skip=skip)) >= 7
+
+
+top_k = compressors.top_k(0.25)
+WRONG_PARTS = {
+  'constants': top_k._replace(delta=lambda n: 0.9),
+  'sums': top_k._replace(summable=True),
+  'keys': compressors.random_k(0.25)._replace(shared_key=False),
+  'round_trip': compressors.Compressor(
+    'normalized', lambda key, x: x / jnp.abs(x).max(), lambda x, like, key: x
+  ),
+  'mixing': topologies.from_matrix([[0.9, 0.1], [0.5, 0.5]]),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('law', WRONG_PARTS)
+def test_a_wrong_part_breaks_its_law(law):
+  own = _parts.OF_TOPOLOGIES if law == 'mixing' else _parts.OF_COMPRESSORS
+  with pytest.raises(AssertionError, match=f'^{law}: (?!raises)'):
+    only(law, WRONG_PARTS[law], [*own, 'mesh', 'sites', 'bytes', 'optimum'])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'part',
+  [
+    top_k,
+    compressors.qsgd(3),
+    topologies.one_peer_exponential(6),
+    topologies.star(5),
+    topologies.ring(10),  # More workers than devices
+  ],
+  ids=repr,
+)
+def test_a_right_part_passes(part):
+  assert 'optimum' in testing.check(part)
+
+
+@pytest.mark.slow
+def test_push_sum_converges_and_has_messages_that_are_not_counted(capsys):
+  directed = topologies.from_arrows(3, [(0, 1), (1, 2), (2, 0), (0, 2)])
+  with pytest.raises(AssertionError, match='^bytes: 1 of 5 messages .*\nPass'):
+    testing.check(directed)
+  assert 'passed   optimum' in capsys.readouterr().out
+
+
+def test_an_error_of_the_method_keeps_its_traceback():
+  def broken(optimizer, *, axis_name):
+    return optax.stateless(lambda *_: np.ones(2)[3])
+
+  with pytest.raises(AssertionError, match='^state: raises IndexError') as info:
+    testing.check(broken)
+  assert isinstance(info.value.__cause__, IndexError)
+
+
+@pytest.mark.parametrize(
+  ('arguments', 'message'),
+  [
+    ({'method': optax.sgd}, r'method must be a function \(optimizer'),
+    ({'method': prox_skip, 'skip': 'optimun'}, "skip must be .*'optimun'"),
+  ],
+)
+def test_bad_arguments_raise(arguments, message):
+  with pytest.raises(ValueError, match=f'^check: {message}'):
+    testing.check(**arguments)
