@@ -90,6 +90,7 @@ class Method:
     self.x, self.anchor = x, x
     self.workers = len(x['bias'])
     self.non_iid, self.delay = non_iid, delay
+    self.release = 0.5
     self.zeros = each(np.zeros_like, x)
     self.optimizer = Optimizer(is_muon, self.zeros)
     self.e, self.dual = self.zeros, self.zeros
@@ -160,7 +161,7 @@ class Method:
 class ErrorFeedback(Method):
   def exchange(self, u):
     """p = u + e / 2;   c = s(p) sign(p);   e <- e + u - c"""
-    p = each(lambda u, e: u + e / 2, u, self.e)
+    p = each(lambda u, e: u + self.release * e, u, self.e)
 
     # Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`.
     W = self.workers
@@ -277,6 +278,7 @@ class LocalSteps(ErrorFeedback):
   def __init__(self, x, is_muon, non_iid=False, period=8):
     super().__init__(x, is_muon, non_iid)
     self.period = period
+    self.release = 0.3 if non_iid else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
 

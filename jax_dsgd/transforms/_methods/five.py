@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import jax
 import numpy as np
 import optax
@@ -339,7 +341,8 @@ def local_steps(
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     period: the steps per round.
-    non_iid: whether the workers' data differ; see `error_feedback`.
+    non_iid: whether the workers' data differ; see `error_feedback`. An exchange then adds 0.3 of
+      the residual instead of half.
     gain: see `error_feedback`.
     compressor: see `error_feedback`.
     outer: 'auto' takes the settings of Muon if the optimizer has a `MuonState`; 'muon' and
@@ -372,6 +375,9 @@ def local_steps(
   else:
     checks.transform('local_steps: outer', outer)
   name, constants = 'local_steps', recipe.current.get()
+  if non_iid is True:
+    release = constants.release_with_dual
+    constants = dataclasses.replace(constants, release=release)
   mean = exchanges.mean_of_signs(name, axis_name, constants, compressor)
   dual_gains = {1: constants.dual_gain, **dict(constants.round_dual_gains)}
   dual_gain = float(

@@ -62,6 +62,8 @@ class Recipe:
   dual_gain_per_fraction: float = 0.3
   # By period. In long rounds it gathers more noise than it removes bias.
   round_dual_gains: tuple[tuple[int, float], ...] = ((8, 0.12), (36, 0.05))
+  # In rounds. With the usual release, the dual variable raises the loss of long ones.
+  release_with_dual: float = 0.3
 
   # Local steps. The settings are measured at these periods, and constant beyond the
   # long one. Below the short one, the outer momentum vanishes.
