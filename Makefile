@@ -22,7 +22,7 @@ NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runt
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \
   tests/laws/optimizers_test.py tests/transforms/guesses_test.py::test_audit_neither_finds_nor_counts_a_frozen_base \
   tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py \
-  tests/laws/sites_test.py tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
+  tests/laws/derivatives_test.py tests/laws/sites_test.py tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.

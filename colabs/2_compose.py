@@ -15,6 +15,7 @@
 # To train a model, one call such as `dsgd.error_feedback(optimizer, axis_name=...)`
 # is enough, as notebook 1 shows. This notebook is for designing methods: it builds
 # simple ones from parts, compares how much they send, and runs them on eight devices.
+# Then it takes a new method from its recurrence to a comparison with the five calls.
 
 # %%
 import jax
@@ -22,12 +23,17 @@ import jax
 # A CPU can pretend to be eight devices. This must come first.
 jax.config.update('jax_num_cpu_devices', 8)
 
+import functools
+from typing import NamedTuple
+
 import jax.numpy as jnp
 import matplotlib.pyplot as plt
 import numpy as np
 import optax
 
 import jax_dsgd as dsgd
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd.trainer.results import tuning
 
 # %% [markdown]
 # ## The problem
@@ -291,3 +297,119 @@ models, states = train_all(start, *data)
 final = jax.vmap(mean_loss)(models[:, :, -1].mean(1), data) - best
 print('loss above the best:', dsgd.plots.plus_minus(final))
 print('link bytes per step:', dsgd.ledger.bytes_on_link(states)[0, 0, 0])
+
+# %% [markdown]
+# ## Your own method
+#
+# Local steps stopped at a distance from the best loss, because each worker drifts
+# toward its own optimum. As in ProxSkip, a control variate $h$ can cancel that drift.
+# Every step adds it to the optimizer's update $u$, and every $p$-th step averages:
+#
+# $$y = x + u + h, \qquad x' = \operatorname{mean}(y), \qquad h' = h + (x' - y) / p$$
+#
+# The field `bytes_sent` is the ledger's counter. `coupled` says that the corrections
+# sum to 0 over the workers, so they must restart when a worker leaves or joins.
+
+
+# %%
+class State(NamedTuple):
+  count: jax.Array
+  correction: optax.Updates
+  bytes_sent: jax.Array
+
+  coupled = ('correction',)
+
+
+def corrected_rounds(optimizer, *, axis_name, period=4):
+  def init(params):
+    zeros = optax.tree.zeros_like(params)
+    state = State(jnp.zeros((), jnp.int32), zeros, ledger.new_meter())
+    return collectives.vary_like_any(state, params)
+
+  def average(y, meter):
+    meter = exchange.count_all_reduce(meter, y, axis_name)
+    return collectives.mean(y, axis_name), meter
+
+  def update(updates, state, params, **extra):
+    y = optax.tree.add(params, updates, state.correction)
+    count = state.count + 1
+    is_due = collectives.uniform(count % period == 0, axis_name)
+    x, meter = jax.lax.cond(is_due, average, lambda *x: x, y, state.bytes_sent)
+    h = optax.tree.add_scale(state.correction, 1 / period, optax.tree.sub(x, y))
+    return optax.tree.sub(x, params), State(count, h, meter)
+
+  rounds = optax.GradientTransformationExtraArgs(init, update)
+  return optax.chain(optimizer, rounds)
+
+
+# %% [markdown]
+# One call tests it on every runtime. Delete the line with `coupled`, or the one that
+# counts the bytes, to see a law fail.
+
+# %%
+results = dsgd.testing.check(corrected_rounds)
+
+# %% [markdown]
+# ## Tune it, and compare it
+#
+# Each method wraps SGD with momentum, whose learning rate falls to 0. Because the
+# workers' data differ, the library's methods get `non_iid=True` where they have it.
+#
+# All get the same search, which `jax-dsgd sweep --tune` also uses: it halves and
+# doubles the learning rate until both neighbors are worse. It sees only the first seed.
+
+# %%
+rivals = {
+  'corrected rounds': corrected_rounds,
+  'compression': functools.partial(dsgd.compression, non_iid=True),
+  'error_feedback': functools.partial(dsgd.error_feedback, non_iid=True),
+  'sign_momentum': dsgd.sign_momentum,
+  'gossip': functools.partial(dsgd.gossip, non_iid=True),
+  'local_steps': functools.partial(dsgd.local_steps, non_iid=True),
+}
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def run(method, learning_rate, data):
+  """Returns the loss of the mean model after each step, and the states."""
+  schedule = optax.linear_schedule(1.0, 0.0, 200)
+  optimizer = optax.sgd(lambda step: learning_rate * schedule(step), 0.9)
+  tx = method(optimizer, axis_name='workers')
+  models, states = train(emulated, tx)(start, *data)
+  return jax.vmap(mean_loss, in_axes=(0, None))(models.mean(0), data), states
+
+
+seeds = list(zip(*data, strict=True))
+curves = {}
+for name, method in rivals.items():
+  trials = []
+  while values := tuning.next_values({'learning_rate': 4.0}, trials):
+    final = run(method, values['learning_rate'], seeds[0])[0][-1]
+    trials.append((values, float(np.nan_to_num(final, nan=np.inf))))
+  learning_rate = tuning.best(trials)['learning_rate']
+  runs = [run(method, learning_rate, seed) for seed in seeds]
+  excess = np.stack([losses for losses, _ in runs]) - best[:, None]
+  curves[name] = ledger.bytes_on_link(runs[0][1])[0], excess
+  print(
+    f'{name:17} learning rate {learning_rate:<4g} loss above the best',
+    dsgd.plots.plus_minus(excess[:, -1]),
+  )
+
+# %%
+figure, axes = plt.subplots(figsize=(7.5, 4.5), layout='constrained')
+dsgd.plots.curves(
+  axes, curves, along='bytes', measure='loss above the best', floor=1e-5
+)
+axes.set_xlabel('bytes on a link, per worker')
+plt.show()
+
+# %% [markdown]
+# The lines are means of five seeds. The control variate works: the new method reaches
+# the best loss, which plain local steps did not. But its messages are uncompressed, so
+# `gossip`, `error_feedback` and `compression` get there with fewer bytes. The next idea
+# would be to compress its average.
+#
+# Two methods stop early. `local_steps` sends only 25 messages of signs in this run, and
+# the vote of `sign_momentum` overrules the workers whose data differ most.
+#
+# The page "Write your own method" runs the same comparison on a transformer, from a config.

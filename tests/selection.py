@@ -73,6 +73,10 @@ CI = (
   # One law for each member of the catalog
   'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
   'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',
+  # `testing.check`, and derivatives
+  'tests/testing_test.py::test_a_planted_fault_breaks_its_law',
+  'tests/laws/derivatives_test.py::test_a_collective_moves_tangents_as_it_moves_values',
+  'tests/laws/derivatives_test.py::test_a_learning_rate_can_be_learned_through_rounds',
   # System tests
   'tests/system/ray_test.py::test_systems_run_on_loopback_and_leave_no_process',
   'tests/system/trainer_test.py::test_two_processes_equal_one_also_after_a_signal',
@@ -83,6 +87,7 @@ CI = (
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu',
 )
 NEWEST = (
+  'tests/laws/derivatives_test.py::test_a_learning_rate_can_be_learned_through_rounds',
   'tests/runtime/kernels_test.py',
   'tests/gpu/wrapped_step_test.py::test_cudnn_attends_to_each_example_once',
   'tests/runtime/meaning_test.py::test_it_does_so_with_the_upgrade_flags_of_jax',

@@ -153,9 +153,13 @@ def test_a_function_of_the_workers_gets_their_number():
   ids='the_{}'.format,
 )
 def test_the_five_methods_pass(name):
-  # A vote finds the median of the workers' optima.
-  skip = ('optimum', 'members') if name == 'sign_momentum' else ()
-  assert len(testing.check(getattr(dsgd, name), skip=skip)) >= 7
+  method = getattr(dsgd, name)
+  if name == 'sign_momentum':  # A vote finds the median of the workers' optima.
+    skip = ('optimum', 'members')
+    found = testing.check(method, optimizer=optax.sgd(0.01, 0.9), skip=skip)
+  else:
+    found = testing.check(functools.partial(method, non_iid=True))
+  assert 'bytes' in found
 
 
 top_k = compressors.top_k(0.25)

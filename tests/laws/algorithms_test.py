@@ -467,7 +467,12 @@ MODELED = ('adds', 'prague_sgd', 'sasg', 'squarm_sgd', 'lazy_dual_ascent')
 
 @pytest.mark.slow
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', ROWS)
+@pytest.mark.pairs
+@pytest.mark.parametrize(
+  'name',
+  # JAX cannot sum over the `vmap` of `on_one_chip` inside a mesh.
+  [name for name in ROWS if name not in ('lsgd', 'hierarchical_dsgd')],
+)
 def test_a_method_obeys_the_laws_of_runtimes(name):
   row = ROWS[name]
 

@@ -162,3 +162,24 @@ def test_two_hosts_fine_tune_a_text_resume_and_export(tmp_path):
   assert {'config.json', 'model.safetensors', 'tokenizer.json'} <= set(
     os.listdir('my_model')
   )
+
+
+def test_the_page_on_own_methods_leads_to_a_figure(tmp_path):
+  """On one device, with one of the five methods, and with few steps of a small model."""
+  page = (build.ROOT / 'docs' / 'extend.md').read_text()
+  method, check, config, *parts = re.findall(r'```python\n(.*?)```', page, re.S)
+  (tmp_path / 'my_method.py').write_text(method)
+  printed = output(
+    start('python', '-c', '\n'.join(['from my_method import *', check, *parts]))
+  )
+  assert printed.count('passed') == 9 + 8 + 5 and 'Warning' not in printed
+
+  shorter = config.replace("'dense', 'mine', *base.METHODS", "'mine', 'gossip'")
+  (tmp_path / 'compare.py').write_text(shorter)
+  (command,) = re.findall(r'^jax-dsgd .*', page, re.M)
+  process = start(
+    *command.split(), '--config.steps=40', '--config.model.width=16'
+  )
+  table = process.communicate(timeout=900)[0]
+  assert re.search(r'^mine, lr=.*\n^gossip, lr=', table, re.M), table
+  assert (tmp_path / 'runs' / 'compare' / 'compare.png').exists()
