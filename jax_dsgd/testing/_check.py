@@ -176,14 +176,13 @@ def _simplest_method(part: Any) -> Callable[..., optax.GradientTransformation]:
     gossip = algorithms.dsgd if is_mean else algorithms.stochastic_gradient_push
     return functools.partial(gossip, topology=part)
 
+  mean = functools.partial(transforms.compressed_mean, part)
+
   def compressed(optimizer, *, axis_name):
-    is_unbiased = part.delta is None and part.omega is not None
-    memory = memories.residual()
-    if is_unbiased:
+    if part.delta is None and part.omega is not None:  # It is unbiased.
       memory = memories.reference(step=1 / (1 + part.omega(128)))
-    mean = transforms.compressed_mean(part, axis_name=axis_name, memory=memory)
-    if is_unbiased:
-      return optax.chain(mean, optimizer)
-    return optax.chain(optimizer, mean)
+      return optax.chain(mean(axis_name=axis_name, memory=memory), optimizer)
+    memory = memories.residual()
+    return optax.chain(optimizer, mean(axis_name=axis_name, memory=memory))
 
   return compressed
