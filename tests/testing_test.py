@@ -162,6 +162,29 @@ def test_the_five_methods_pass(name):
   assert 'bytes' in found
 
 
+@pytest.mark.slow
+def test_a_learning_rate_may_be_a_number_of_any_optimizer():
+  def plain(learning_rate, *, axis_name):
+    return optax.chain(
+      transforms.mean_over(axis_name),
+      optax.scale_by_adam(),
+      optax.scale(-learning_rate),
+    )
+
+  others = set(_methods.LAWS) - {'one_worker'}
+  assert testing.check(plain, skip=others, optimizer=optax.adam)
+  with pytest.raises(AssertionError, match='pass the `optimizer`'):
+    testing.check(plain, skip=others)
+
+
+@pytest.mark.slow
+def test_a_transform_for_four_workers_waits_for_the_absent_one():
+  tx = dsgd.algorithms.gradient_tracking(
+    0.02, topologies.ring(4), axis_name='workers'
+  )
+  assert set(testing.check(tx)) == set(_methods.LAWS) - {'one_worker'}
+
+
 top_k = compressors.top_k(0.25)
 WRONG_PARTS = {
   'constants': top_k._replace(delta=lambda n: 0.9),

@@ -156,7 +156,8 @@ def undeclared(
   """
 
   def is_state(node):
-    return hasattr(node, '_fields') and type(node) is not type(model)
+    is_named = isinstance(node, tuple) and hasattr(node, '_fields')
+    return is_named and type(node) is not type(model)
 
   found = []
   for node in jax.tree.leaves(tree, is_state):
@@ -167,7 +168,8 @@ def undeclared(
     is_ours = kind.__module__.startswith(('jax_dsgd.', 'optax.'))
     declares = any(hasattr(kind, x) for x in ('coupled', 'private'))
     is_known = is_ours or declares or _has_moments(node)
-    found += undeclared(tuple(node), model, not is_known)
+    fields = jax.tree.leaves(node, lambda x, node=node: x is not node)
+    found += undeclared(fields, model, not is_known)
   return found
 
 

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Any
 
+import jax
 import numpy as np
 import optax
 
@@ -17,6 +18,7 @@ from jax_dsgd.testing import _methods, _parts
 from jax_dsgd.testing._problem import AXIS, Quadratics
 
 _WORKERS = 4
+_RATE = 0.05
 _START = {
   'kernel': np.linspace(-1, 1, 128, dtype=np.float32).reshape(8, 16),
   'bias': np.zeros(16, np.float32),
@@ -28,7 +30,7 @@ def check(
   method: Any,
   *,
   skip: str | Collection[str] = (),
-  optimizer: optax.GradientTransformation | None = None,
+  optimizer: Any = None,
   steps: int = 600,
 ) -> dict[str, str]:
   """Tests a method, a compressor or a topology, and prints one line per law.
@@ -53,9 +55,10 @@ def check(
       a transform. If it has a parameter `workers`, that gets their number, as a topology needs it.
       Or a transform over the axis 'workers', a `Compressor`, or a `Topology`.
     skip: the laws that the method does not claim.
-    optimizer: the one that the method gets, or equals with one worker. By default it is SGD with
-      a learning rate that falls from 0.05 to 0, which a `learning_rate` gets as a schedule. Around
-      an optimizer, `state`, `one_worker`, `bytes` and `resume` then use AdamW, which has a state.
+    optimizer: the one that the method gets, or equals with one worker; or a function of the
+      learning rate, such as `optax.adam`. By default it is SGD, and the learning rate falls from
+      0.05 to 0, unless the method takes no schedule. Around an optimizer, `state`, `one_worker`,
+      `bytes` and `resume` then use AdamW. A transform meets `one_worker` only with this argument.
     steps: those in which the method must reach the optimum.
 
   Returns:
@@ -79,6 +82,9 @@ def check(
   skip = [skip] if isinstance(skip, str) else list(skip)
   for name in skip:
     checks.choice('check: skip', name, list(laws))
+
+  if isinstance(method, optax.GradientTransformation) and optimizer is None:
+    skip.append('one_worker')
 
   passed, failures, cause = {}, [], None
   log = logging.getLogger('jax_dsgd.actors')
@@ -109,7 +115,6 @@ def check(
 
 def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
   """Returns the laws of a method or of a part, by name."""
-  rate = optax.linear_schedule(0.05, 0.0, steps)
   count, own = _WORKERS, {}
   if isinstance(method, compressors.Compressor):
     own = _parts.OF_COMPRESSORS
@@ -117,6 +122,9 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
     count, own = method.size, _parts.OF_TOPOLOGIES
   problem = Quadratics(count, _START)
   build = _simplest_method(method) if own else method
+
+  rate = _learning_rate(build, problem, steps)
+  optimizer = optimizer(rate) if callable(optimizer) else optimizer
 
   def subject(default):
     inner = optimizer or default
@@ -134,6 +142,20 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
   if isinstance(method, topologies.Topology):
     laws['bytes'] = functools.partial(_bytes_of_gossip, method, sgd)
   return laws
+
+
+def _learning_rate(
+  method: Any, problem: Quadratics, steps: int
+) -> optax.ScalarOrSchedule:
+  """Returns a schedule that falls to 0, or a constant if the method cannot take one."""
+  schedule = optax.linear_schedule(_RATE, 0.0, steps)
+  if _first_parameter(method) == 'learning_rate':
+    try:
+      tx = _build(method, None, schedule, problem.count)
+      jax.eval_shape(lambda: problem.trajectory(tx, 1))
+    except Exception:  # The laws report an error that a constant has too.
+      return _RATE
+  return schedule
 
 
 def _bytes_of_gossip(
@@ -158,7 +180,7 @@ def _first_parameter(method: Any) -> str:
 
 
 def _build(
-  method: Any, optimizer: Any, rate: optax.Schedule, workers: int
+  method: Any, optimizer: Any, rate: optax.ScalarOrSchedule, workers: int
 ) -> optax.GradientTransformation:
   """Returns the transform of a number of workers."""
   if not (first := _first_parameter(method)):

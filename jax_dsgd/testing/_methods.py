@@ -21,7 +21,7 @@ from jax_dsgd.testing import _traffic
 from jax_dsgd.testing._problem import Quadratics, flat, on_mesh
 
 _ROUNDING = 1e-4  # of a run, relative to the distance that it has covered
-_SCALARS = 16  # bytes of weights and flags per step, which need not be counted
+_SCALARS = 16  # bytes of weights and flags per round, which need not be counted
 _SHORTEST = 12  # steps of a comparison
 _ROUNDS = 8  # in which bytes are measured
 
@@ -112,7 +112,8 @@ def one_worker(subject: Subject) -> str:
   require(
     distance <= _ROUNDING,
     f'one worker ends {distance:.2g} away from the optimizer alone; check the signs and the '
-    'factors of the update, and do not compress where collectives.worker_count is 1',
+    'factors of the update, do not compress where collectives.worker_count is 1, or pass the '
+    '`optimizer` that it equals',
   )
   return f'equals the optimizer within {distance:.0e}'
 

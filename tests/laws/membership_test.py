@@ -33,6 +33,7 @@ from jax_dsgd.actors._sites import rows as site_rows
 from jax_dsgd.processes import _elastic
 from jax_dsgd.testing._problem import Quadratics
 from tests.laws import algorithms_test as methods
+from tests.laws import sites_test
 from tests.laws.algorithms_test import AXIS, ROWS, D, W, optimum, problem
 
 ALL = tuple(range(W))
@@ -342,3 +343,12 @@ def test_a_users_state_that_may_be_coupled_gets_a_warning(
       elastic(build, (0, 1, 2), (0, 1))
     else:
       Quadratics(3, np.zeros(2, np.float32)).across_sites(tx, 4, [(2, 2, 9)])
+
+
+def test_no_state_of_the_library_counts_as_undeclared():
+  x = jnp.zeros((W, D))
+  for name in [*ROWS, *(f'five_{name}' for name in sites_test.FIVE)]:
+    state = jax.eval_shape(
+      methods.WORKERS.spmd(sites_test.example(name).init), x
+    )
+    assert not any(membership.undeclared(state, x, is_users=True)), name

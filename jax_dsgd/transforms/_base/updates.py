@@ -75,5 +75,5 @@ def run_if(
   if collectives.cut_axis.value is not None:  # The cut looks for the bare loop.
     return loop(condition, carry)
   return custom_rules.as_branch(
-    loop, condition, carry, axis_size=collectives.worker_count
+    loop, condition, carry, axis_size=lambda x: collectives.worker_count([x])
   )
