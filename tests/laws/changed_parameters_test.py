@@ -95,7 +95,9 @@ def test_the_loop_at_the_start_of_a_round_reduces_nothing():
   tx = variant('local_steps', optax.adam(1e-3))
   trace = jax.make_jaxpr(tx.update, axis_env=[(AXIS, 4)])
   jaxpr = trace(RANDOM, tx.init(RANDOM), RANDOM).jaxpr
-  first = next(x for x in jaxpr.eqns if x.primitive.name == 'while')
+  first = next(
+    x for x in jaxprs.equations(jaxpr) if x.primitive.name == 'while'
+  )
   body = jaxprs.while_programs(first)[1].jaxpr
   names = {x.primitive.name for x in jaxprs.equations(body)}
   assert 'select_n' in names
