@@ -419,8 +419,7 @@ class Sites:
     change = Change(step, members, None, 'quorum', origin, history.takes_over)
     if self._start_from(change, state):
       _LOG.info('step %d: the members are the sites %s', step, list(members))
-      if step and len(members) < self.learner.workers:
-        self._witness.note_change()
+      self._witness.note_start(step, members)
 
   def _start_from(self, change: Change, state: storage.State) -> bool:
     """Sends a state to sites, and forms their quorum; returns whether it holds."""

@@ -33,6 +33,11 @@ class Witness:
     self._own = functools.cache(functools.partial(_own_leaves, learner))
     self._has_changed = False
 
+  def note_start(self, step: int, members: Members) -> None:
+    """Takes a resume without some of the sites for a change of members."""
+    if step and len(members) < self._learner.workers:
+      self.note_change()
+
   def note_change(self) -> None:
     """Warns at the first change of members if a user's state may lack `coupled`."""
     if self._has_changed:
