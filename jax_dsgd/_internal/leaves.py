@@ -172,6 +172,12 @@ def is_meter(path: Sequence[Any], leaf: Any) -> bool:
   return is_named and not is_communicated(leaf)
 
 
+def meters(tree: PyTree) -> list[Any]:
+  """Returns the byte counters of a state."""
+  named = jax.tree.leaves_with_path(tree)
+  return [x for path, x in named if is_meter(path, x)]
+
+
 def fields(tree: PyTree, name: str) -> list[Any]:
   """Returns a field of the outermost states that have it, and no parameter of that name.
 

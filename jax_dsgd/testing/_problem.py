@@ -88,7 +88,7 @@ class Quadratics:
     # The scan is outside: JAX traces one that is mapped several times.
     def step_of_all(rows, _):
       rows = step(*rows, *self.data)
-      return rows, (rows[0], _counters(rows[1]))
+      return rows, (rows[0], leaves.meters(rows[1]))
 
     @jax.jit
     def run():
@@ -145,8 +145,3 @@ def on_mesh(count: int) -> runtime.Workers:
     devices = xla_client.make_cpu_client(num_devices=count).devices()
   mesh = jax.sharding.Mesh(np.array(devices[:count]), (AXIS,))
   return runtime.on_mesh(mesh, AXIS)
-
-
-def _counters(state: PyTree) -> list[jax.Array]:
-  named = jax.tree.leaves_with_path(state)
-  return [x for path, x in named if leaves.is_meter(path, x)]

@@ -136,7 +136,9 @@ def after_round(
     periods = on_sync.period_of_leaves(inner)
     # The counter passes through all averages, which fixes the order of their collectives.
     outer_leaves, structure = jax.tree.flatten(outer)
-    meters = [x for x in _meters(outer) if x.ndim == 1] + [ledger.new_meter()]
+    meters = [x for x in leaves.meters(outer) if x.ndim == 1] + [
+      ledger.new_meter()
+    ]
     meter = collectives.vary_like_any(meters[0], params)
     for period in sorted(set(jax.tree.leaves(periods))):
       due = jax.tree.map(
@@ -153,7 +155,7 @@ def after_round(
     counted = (meter if x is meters[0] else x for x in outer_leaves)
     return inner, structure.unflatten(counted)
 
-  if not _meters(inner) and _communicates(on_sync, inner, params):
+  if not leaves.meters(inner) and _communicates(on_sync, inner, params):
     warnings.warn(
       'local_steps: on_sync communicates, but no counter has its bytes, so the ledger is too low; '
       'pass average_state(axis_name, periods=...) itself, or count in a field bytes_sent of the '
@@ -170,16 +172,7 @@ def _counted_mean(axis_name: str, carry: tuple[PyTree, jax.Array]) -> Any:
   return collectives.mean(tree, axis_name), meter
 
 
-def _meters(state: Any) -> list[jax.Array]:
-  """Returns the byte counters of a state."""
-  named = jax.tree.leaves_with_path(state)
-  return [x for path, x in named if leaves.is_meter(path, x)]
-
-
 def _communicates(function: Callable[..., Any], *args: Any) -> bool:
   jaxpr = jax.make_jaxpr(function)(*args).jaxpr
-  return any(
-    collectives.is_collective(eqn, name)
-    for name in jaxprs.axis_names(jaxpr)
-    for eqn in jaxprs.equations(jaxpr)
-  )
+  axes = jaxprs.axis_names(jaxpr)
+  return any(collectives.communicates(jaxpr, name) for name in axes)
