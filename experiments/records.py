@@ -30,6 +30,8 @@ from typing import Any, NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 FOLDER = ROOT / 'experiments' / 'results'
+# No page shows the results in this subfolder, but released commands read them.
+SUPERSEDED = 'superseded'
 # What the figures of a table can be, and the words of its caption.
 KINDS = {
   'measured': 'measured',
@@ -126,15 +128,17 @@ def write(name: str, *, folder: pathlib.Path = FOLDER, **fields: Any) -> Record:
 
 def read(name: str, folder: pathlib.Path = FOLDER) -> Record:
   """Reads a result file, and raises `ValueError` if it is missing or malformed."""
+  files = [x / f'{name}.json' for x in (folder, folder / SUPERSEDED)]
+  file = next(filter(pathlib.Path.exists, files), files[0])
   try:
-    fields = json.loads((folder / f'{name}.json').read_text(encoding='utf-8'))
+    fields = json.loads(file.read_text(encoding='utf-8'))
   except (OSError, ValueError) as error:
     raise ValueError(f'result {name}: {error}') from None
   return _parse(name, fields)
 
 
 def names(folder: pathlib.Path = FOLDER) -> list[str]:
-  """Returns the names of all results."""
+  """Returns the names of all results that are not superseded."""
   return sorted(file.stem for file in folder.glob('*.json'))
 
 

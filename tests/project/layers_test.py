@@ -82,7 +82,7 @@ APPLICATION = {
   ],
   'experiments': [
     'compat', 'records', 'tables', 'summaries', 'rerun', 'leaderboard', 'workloads', 'figures',
-    'niid', 'meta', 'benchmarks', 'papers',
+    'niid', 'meta', 'benchmarks', 'papers', 'recheck',
   ],
 }  # fmt: skip
 # What the top `__init__` does not show: the private package, and the parts that
