@@ -14,6 +14,10 @@ from jax.extend import core
 from jax_dsgd._internal import jaxprs
 from jax_dsgd._internal.leaves import PyTree
 
+# Whether a loop of at most one iteration is traced as a `cond`. JAX removes the
+# unused results of a `cond`, but not those of a loop.
+prefers_branches = jax.make_user_context(False)
+
 
 def as_linear_map(
   function: Callable[[PyTree], PyTree],
@@ -58,7 +62,8 @@ def as_branch(
       values.update(zip(eqn.outvars, results, strict=True))
     return [jnp.asarray(x) for x in jaxprs.read(values, jaxpr.outvars)]
 
-  call = jax.custom_jvp(functools.partial(run, jaxprs.evaluate))
+  evaluate = _loop_as_branch if prefers_branches.value else jaxprs.evaluate
+  call = jax.custom_jvp(functools.partial(run, evaluate))
   rule = functools.partial(jax.jvp, functools.partial(run, _loop_as_branch))
   names = jaxprs.axis_names(jaxpr)
   call.defjvp(_with_axes(rule, [(x, axis_size(x)) for x in names]))

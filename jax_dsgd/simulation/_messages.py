@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import ledger, runtime, transforms
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -88,9 +88,9 @@ def message_bytes(
     return _counters(integers)
 
   index = jnp.arange(workers.count, dtype=jnp.int32)
-  counters = runtime.emulate(workers.count, axis_name=workers.axis_name).spmd(
-    run_worker
-  )(index)
+  emulated = runtime.emulate(workers.count, axis_name=workers.axis_name)
+  with custom_rules.prefers_branches(True):
+    counters = emulated.spmd(run_worker)(index)
   check_rounds(
     'message_bytes', counters, rounds=rounds, local_steps=local_steps
   )

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 
+import jax_dsgd as dsgd
 from jax_dsgd import (
   algorithms,
   clusters,
@@ -201,3 +202,14 @@ def test_large_models_are_counted_without_their_entries():
   workers = runtime.emulate(8)
   nbytes = sim.message_bytes(tx, shapes, workers, local_steps=100)
   assert nbytes == 4 * 10**9 + 4  # and a weight
+
+
+@pytest.mark.parametrize('name', ['error_feedback', 'gossip', 'local_steps'])
+def test_the_signs_of_a_large_model_are_counted_without_its_entries(name):
+  tx = getattr(dsgd, name)(optax.sgd(0.1), axis_name='workers')
+  shapes = jax.ShapeDtypeStruct((10**6, 1000), jnp.float32)
+  steps = 8 if name == 'local_steps' else 1
+  nbytes = sim.message_bytes(
+    tx, shapes, runtime.emulate(8), local_steps=steps, on_link=True
+  )
+  assert nbytes == pytest.approx(2 * 10**9 / 8, rel=0.13)
