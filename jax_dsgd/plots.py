@@ -40,12 +40,18 @@ if TYPE_CHECKING:
 # contains one of these parts has that color; the longest part decides.
 _COLORS = {
   '#000000': ('allreduce', 'dense', 'synchronous', 'everystep', 'bsp'),
-  '#0072B2': ('top', 'scaffold', 'psp'),
+  '#0072B2': ('compression', 'top', 'scaffold', 'psp'),
   '#D55E00': ('sign', 'asp'),
   '#009E73': ('tracking', 'local', 'fedavg'),
-  '#CC79A7': ('diloco', 'powersgd', 'lowrank'),
+  '#CC79A7': ('diloco', 'powersgd', 'lowrank', 'asynchronous'),
   '#56B4E9': ('gossip', 'dsgd'),
-  '#E69F00': ('choco', 'slowmo', 'quasiglobal', 'partialallreduce'),
+  '#E69F00': (
+    'errorfeedback',
+    'choco',
+    'slowmo',
+    'quasiglobal',
+    'partialallreduce',
+  ),
   '#7F7F7F': (),
 }
 _KNOWN = {part: i for i, parts in enumerate(_COLORS.values()) for part in parts}

@@ -7,6 +7,7 @@ from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
 from jax_dsgd import clusters, planning, plots, topologies
+from jax_dsgd.trainer.config import base
 
 
 @pytest.mark.slow
@@ -179,3 +180,12 @@ def test_pipelines_end_when_the_plan_says():
     'backward',
     'average of the layers',
   ]
+
+
+def test_each_of_the_five_methods_has_one_color_of_its_own():
+  names = ['dense', *base.METHODS]
+  colors = [x['color'] for x in plots.styles(names).values()]
+  assert len(set(colors)) == 6
+  for name, color in zip(names, colors, strict=True):
+    for label in (name.replace('_', ' '), f'muon_{name}', f'{name}(Muon)'):
+      assert plots.styles([label])[label]['color'] == color

@@ -11,16 +11,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from experiments.leaderboard import board as board_lib
-from experiments.leaderboard import entry, networks
+from experiments.leaderboard import networks
+from jax_dsgd import plots
 
-# Okabe and Ito's colors, one per family
-_COLORS: dict[str, str] = dict(
-  zip(
-    entry.FAMILIES,
-    '#000000 #0072B2 #56B4E9 #D55E00 #009E73 #E69F00 #CC79A7'.split(),
-    strict=True,
-  )
-)
 _DASHES = ('-', '--', ':', '-.', (0, (8, 2)))  # within a family
 _BEST = 5  # entries that a panel labels
 _LEGEND: dict[str, Any] = {
@@ -32,12 +25,12 @@ _LEGEND: dict[str, Any] = {
 _HEADLINE = {
   'muon': 'dense Muon',
   'adamw': 'dense AdamW',
-  'muon_error_feedback': 'error feedback',
-  'muon_sign_momentum': 'sign momentum',
-  'muon_gossip': 'gossip',
-  'muon_compression': 'compression',
-  'muon_local_steps': 'local steps',
-  'muon_local_steps_36': 'local steps, period 36',
+  'muon_error_feedback': 'error_feedback(Muon)',
+  'muon_sign_momentum': 'sign_momentum(Muon)',
+  'muon_gossip': 'gossip(Muon)',
+  'muon_compression': 'compression(Muon)',
+  'muon_local_steps': 'local_steps(Muon)',
+  'muon_local_steps_36': 'local_steps(Muon, period=36)',
 }
 # The panel of bytes labels the best entries of ours beside their published rivals.
 _RIVALS = ('dion', 'demo', 'muloco_signs', 'sparse_loco_muon')
@@ -99,7 +92,7 @@ def headline(board: board_lib.Board) -> Figure:
   labels = {}
   for name, (nbytes, losses) in curves.items():
     fewer = dense_bytes / nbytes[-1]
-    saving = f', {fewer:.0f}× fewer bytes' if fewer > 1 else ''
+    saving = f', {fewer:,.0f}× fewer bytes' if fewer > 1 else ''
     labels[name] = f'{_HEADLINE[name]}: {losses[:, -1].mean():.2f}{saving}'
   canvas = Figure(figsize=(10, 4), layout='constrained', dpi=110)
   axes = canvas.subplots()
@@ -113,7 +106,7 @@ def headline(board: board_lib.Board) -> Figure:
 
 def color_of(family: str) -> str:
   """Returns the color of one of `entry.FAMILIES`."""
-  return _COLORS[family]
+  return plots.styles([family])[family]['color']
 
 
 def _against_bytes(finished: Mapping[str, board_lib.Progress]) -> Curves:
