@@ -171,3 +171,13 @@ def test_the_savings_at_other_sizes_are_those_of_the_results():
     f'falls to {sparse:.0f} times, and that of `gossip` to {gossip:.0f}.'
     in TEXT
   )
+
+
+@pytest.mark.parametrize('name', base.METHODS)
+def test_the_first_table_is_that_of_the_workloads(name):
+  rows = '**median**', '**median, test set**', '**worst**'
+  table = records.read('workloads')
+  costs = [table.cell(x, name) for x in rows]
+  cells = [table.cell('times fewer bytes, median', name)]
+  cells += [f'{x:.2f}' if x < 15.9 else 'diverges' for x in costs]
+  assert f'| `dsgd.{name}` | {" | ".join(cells)} |' in README
