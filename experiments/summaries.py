@@ -265,7 +265,7 @@ def fields(summary: Summary, runs: Sequence[Run]) -> dict[str, Any]:
   if tuple(summary.along[:1]) == (SECONDS,):
     # The last events of the runs are not at exactly the same time.
     end = 1.001 * min(run.last(SECONDS).min() for run in runs)
-    runs = [_until(run, end) for run in runs]
+    runs = [until(run, end) for run in runs]
   rows = [
     [run.name, *(_cell(x, run, runs[0]) for x in summary.measures)]
     for run in runs
@@ -284,7 +284,7 @@ def _evaluations(lines: Sequence[Mapping[str, Any]]) -> list[Any]:
   return [line for line in lines if line.get('test_loss') is not None]
 
 
-def _until(run: Run, end: float) -> Run:
+def until(run: Run, end: float) -> Run:
   """Returns a run with only its evaluations up to a simulated second."""
   seeds = {
     seed: [line for line in _evaluations(lines) if line[SECONDS] <= end]

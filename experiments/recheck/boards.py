@@ -1,1 +1,133 @@
-"""Cells."""
+"""The cells of the leaderboards, the workloads and the learned optimizers."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any
+
+import jax_dsgd as dsgd
+from experiments import records
+from experiments.recheck import cells
+from experiments.recheck.cells import cell
+from experiments.records import Record
+
+_WIKITEXT = 'wikitext2_valid.txt.gz', 'wikitext2_test.txt.gz'
+
+
+def _first_seed(which: str, name: str, stored: Record, folder: Path) -> float:
+  """Returns the final loss of an entry with its tuned values."""
+  from experiments.leaderboard import boards, training
+
+  results = getattr(boards, which)()
+  values = results.values(name, results.read()[name])
+  for text in filter(None, results.task.sources or ()):
+    cells.require(Path(text).exists(), text)
+  trainer = training.Trainer(results.task)
+  return trainer.run(results.entries[name], values, results.seeds[0]).losses[-1]
+
+
+for _name, _board, _entry in (
+  ('leaderboard', 'scratch', 'adamw_local_steps'),
+  ('leaderboard-non-iid', 'non_iid', 'muon_error_feedback_non_iid'),
+):
+  cell(_name, _entry, 'test loss')(
+    functools.partial(_first_seed, _board, _entry)
+  )
+
+
+@cell('leaderboard-seconds', 'muon_local_steps', 'internet')
+def _seconds(stored: Record, folder: Path) -> float:
+  """Simulates the stored run of the main board again."""
+  from experiments.leaderboard import board, boards
+
+  results, name = boards.scratch(), 'muon_local_steps'
+  done = results.finished()
+  seconds = results.seconds(name, done[name], 'internet')
+  target = board.target_losses(done)[-1]
+  return board.seconds_to(target, seconds[0], done[name].losses[0])
+
+
+@cell('leaderboard-pretrained', 'adamw_local_steps', 'test loss', within=0.01)
+def _pretrained(stored: Record, folder: Path) -> float:
+  from experiments.leaderboard import board, boards, training
+  from jax_dsgd.trainer.results import tuning
+
+  results, name = boards.pretrained(), 'adamw_local_steps'
+  entry = results.entries[name]
+  values = {**entry.start, **tuning.best(stored.data[name]['trials'])}
+  trainer = training.Trainer(results.task)
+  return trainer.run(entry, values, board.TUNING_SEED).losses[-1]
+
+
+def _gap(
+  study: str, entry: str, setting: str, stored: Record, folder: Path
+) -> float:
+  """Runs one setting of a study's entry again, and returns its gap to the stored dense runs."""
+  from experiments.leaderboard import studies
+
+  files = {'labels': ['mnist'], 'transfer': _WIKITEXT}.get(study, [])
+  paths = [str(cells.data(x)) for x in files]
+  kept = {
+    key: run
+    for key, run in stored.data.items()
+    if not key.startswith(f'{entry}; {setting}; ')
+  }
+  name = studies.result_name(study)
+  records.write(name, folder=folder, **vars(stored) | {'data': kept})
+  studies.run(study, paths, folder, only=[entry], folder=folder)
+  return float(records.read(name, folder).cell(entry, setting))
+
+
+for _study, _entry, _setting, _noise in (
+  ('labels', 'muon_error_feedback_non_iid', 'sorted by label', 0.5),
+  ('size', 'muon_error_feedback', '0.12 M parameters', 0.01),
+  ('transfer', 'muon_error_feedback', 'WikiText-2, 2 workers', 0.01),
+  ('workers', 'muon_error_feedback', '32 workers', 0.01),
+):
+  cell(f'leaderboard-{_study}', _entry, _setting, within=_noise)(
+    functools.partial(_gap, _study, _entry, _setting)
+  )
+
+
+def _short_workload(method: Any) -> tuple[float, list[float]]:
+  """Returns a method's cost and test losses on the shortest workload."""
+  from experiments.workloads import board, costs, suite, training
+
+  workload, dense = suite.ALL['short'], board.references()['short']
+  task = workload.task(str(cells.data('mnist')))
+  train = training.trainer(workload, task, method or training.dense)
+  runs = [train(dense.learning_rate, workload.steps, x) for x in costs.SEEDS]
+  losses = [run.loss for run in runs]
+  return dense.cost(losses), losses
+
+
+@cell('workloads', 'short', 'local_steps', within=0.1)
+def _cost(stored: Record, folder: Path) -> float:
+  cost, _ = _short_workload(dsgd.local_steps)
+  return cost
+
+
+@cell('workloads-dense', 'short', 'Test loss')
+def _dense_loss(stored: Record, folder: Path) -> float:
+  _, losses = _short_workload(None)
+  return losses[0]
+
+
+def _learned(metric: str, stored: Record, folder: Path) -> float:
+  """Trains the digits with the shipped LOpt-A, which needs no tuning."""
+  from experiments.meta import compare
+  from jax_dsgd.trainer.config import loading
+
+  config = loading.load(str(records.ROOT / 'configs' / 'lopt_a.py'))
+  settings = config.get_config('results').to_dict()
+  settings['tasks'] = {'digits': settings['tasks']['digits']}
+  settings['methods'] = {'lopt_a': settings['methods']['lopt_a']}
+  result = compare.compare(settings, str(folder))['digits']['lopt_a']
+  return result[metric][0]
+
+
+for _metric in ('mean', 'test'):
+  cell(f'learned_{_metric}', 'lopt_a', 'digits')(
+    functools.partial(_learned, _metric)
+  )
