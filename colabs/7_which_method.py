@@ -42,6 +42,9 @@ skew = 0.5  # 0: all workers have the same data, 1: very different data
 # %% [markdown]
 # ## The methods
 #
+# We compare the five methods with a dense all-reduce, and with two algorithms of
+# the catalog. Sign momentum votes on the signs of a momentum, so we add one.
+#
 # The second entry is a *policy*: who waits for whom. *Partial all-reduce*
 # averages three workers as soon as they are ready. With all other methods
 # everybody waits for everybody.
@@ -50,11 +53,17 @@ skew = 0.5  # 0: all workers have the same data, 1: very different data
 rate = 0.1
 period = 8
 sgd = optax.sgd(rate)
+smoothed = optax.chain(sgd, optax.ema(0.9))
 together = simulation.static_groups([[0] * num_workers])
 methods = {
   'all-reduce': (algorithms.allreduce_sgd(rate, axis_name='workers'), together),
-  'error feedback': (dsgd.error_feedback(sgd, axis_name='workers'), together),
   'compression': (dsgd.compression(sgd, axis_name='workers'), together),
+  'error feedback': (dsgd.error_feedback(sgd, axis_name='workers'), together),
+  'sign momentum': (
+    dsgd.sign_momentum(smoothed, axis_name='workers'),
+    together,
+  ),
+  'gossip': (dsgd.gossip(sgd, axis_name='workers'), together),
   'local steps': (
     dsgd.local_steps(sgd, period=period, axis_name='workers'),
     together.with_steps(period),
@@ -78,6 +87,7 @@ steps = dict.fromkeys(methods, 1) | {
 #
 # The simulator times each round as an all-reduce. So we convert the link bytes of
 # each method into the size of an all-reduce that would put as much on a link.
+# This overstates the latency of gossip, whose messages take only one hop.
 
 # %%
 workers = dsgd.runtime.emulate(num_workers)
@@ -96,7 +106,7 @@ for name, (tx, _) in methods.items():
 #
 # We measure this on a small problem with your skew. Worker i has a quadratic loss
 # with its own minimum and its own curvature, and noisy gradients. Training ends
-# when 98 % of the loss is gone.
+# when 95 % of the loss is gone.
 #
 # There are five such problems, one per seed. They are five leaves of the
 # parameters, so all are trained at once.
@@ -144,22 +154,23 @@ def simulate(policy, rounds, gigabits=gigabits, message_bytes=0.0):
 last_rounds = {}
 start = (jnp.zeros(dimension),) * 5
 for name, (tx, policy) in methods.items():
-  trace = simulate(policy, rounds=400 // steps[name])
+  trace = simulate(policy, rounds=240 // steps[name])
   _, _, losses = simulation.replay_rounds(
     trace, tx, gradient, start, workers, record=loss_above_best
   )
   # [rounds, seeds]
-  done = np.asarray(losses.mean(0) < 0.02 * loss_above_best(start))
+  done = np.asarray(losses.mean(0) < 0.05 * loss_above_best(start))
   if done.any(0).all():
     last_rounds[name] = done.argmax(0)
   else:
-    print(f'{name} does not reach the target in 400 steps')
+    print(f'{name} does not reach the target in 240 steps')
 
 # %% [markdown]
 # ## How long does it take?
 #
-# We simulate these rounds on networks of many speeds. A dashed line lies on top of
-# another one. The error bars at the right reach from the lowest to the highest of five seeds.
+# We simulate these rounds on networks of many speeds. Each line is the mean of five
+# seeds, and the dotted vertical line marks your network. On the left, the bytes
+# decide; on the right, the number of steps and the wait for slow machines.
 
 # %%
 speeds = np.geomspace(0.1, 1000, 17)  # gigabits per second
