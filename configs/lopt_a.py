@@ -1,12 +1,12 @@
 """For `experiments.meta.train` in a checkout: a network learns the outer step of local SGD.
 
 Claim: meta-trained on the authors' small task, Fashion-MNIST at 8 x 8, LOpt-A and
-LAgg-A reach the loss of tuned SlowMo in just over half the rounds. The gain
+LAgg-A have a lower training and test loss than tuned SlowMo. The gain
 transfers to a wider model, but not to digits. The `_v2` weights, from three
 small tasks, match SlowMo on one of them and lose on the other two. LAgg-A puts
 four times as many bytes on each link as the other methods.
 
-Results: docs/benchmarks_learned.md, from experiments/results/learned_*.json.
+Results: docs/learned.md, from experiments/results/learned_*.json.
 
 Time: two CPU minutes for the default variant, and 30 for all shipped weights.
 Ten CPU minutes for the results.
@@ -179,7 +179,7 @@ def _comparison() -> ml_collections.ConfigDict:
 
 
 def _results() -> ml_collections.ConfigDict:
-  """The tables of docs/benchmarks_learned.md: all shipped weights, and Fashion-MNIST too."""
+  """The tables of docs/learned.md: all shipped weights, and Fashion-MNIST too."""
   settings = _comparison().to_dict()
   baselines = ('local SGD', 'SlowMo', 'FedAdam', 'DiLoCo')
   methods = {name: settings['methods'][name] for name in baselines}

@@ -73,5 +73,6 @@ def setup(app):
   app.connect('autodoc-skip-member', docstrings.skip_field)
   app.connect('doctree-read', docstrings.link_names)
   app.connect('html-page-context', moved.add_script)
+  app.connect('html-collect-pages', moved.removed_pages)
   app.connect('env-check-consistency', moved.check)
   app.connect('missing-reference', docstrings.find_name)

@@ -1,9 +1,10 @@
-"""Forwards the address of a section that has moved to another page or title."""
+"""Forwards the addresses of sections that have moved, and of pages that are gone."""
 
 from __future__ import annotations
 
 import json
 import pathlib
+from collections.abc import Iterator
 from typing import Any
 
 from docutils import nodes
@@ -30,6 +31,19 @@ def add_script(app: Sphinx, page: str, *_: Any) -> None:
   }
   if targets:
     app.add_js_file(None, body=_SCRIPT % json.dumps(targets))
+
+
+def removed_pages(app: Sphinx) -> Iterator[tuple[str, dict[str, Any], str]]:
+  """Yields a page for each that is gone. Without an anchor, it leads where its first row does."""
+  first_rows = {row[0]: row for row in reversed(_rows())}
+  for page, (*_, new_page, anchor) in first_rows.items():
+    if page not in app.env.found_docs:
+      target = f'{new_page}.html#{anchor}'
+      body = (
+        f'<p>This page has <a href="{target}">moved</a>.</p><script>'
+        f'if (!location.hash) location.replace("{target}");</script>'
+      )
+      yield page, {'title': 'Moved', 'body': body}, 'page.html'
 
 
 def check(app: Sphinx, env: Any) -> None:
