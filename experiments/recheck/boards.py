@@ -12,7 +12,7 @@ from experiments.recheck import cells
 from experiments.recheck.cells import cell
 from experiments.records import Record
 
-_WIKITEXT = 'wikitext2_valid.txt.gz', 'wikitext2_test.txt.gz'
+_WIKITEXT = 'wikitext2_test.txt.gz', 'wikitext2_valid.txt.gz'
 
 
 def _first_seed(which: str, name: str, stored: Record, folder: Path) -> float:
