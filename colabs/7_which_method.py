@@ -169,8 +169,9 @@ for name, (tx, policy) in methods.items():
 # ## How long does it take?
 #
 # We simulate these rounds on networks of many speeds. Each line is the mean of five
-# seeds, and the dotted vertical line marks your network. On the left, the bytes
-# decide; on the right, the number of steps and the wait for slow machines.
+# seeds, and is dashed if it would hide another. The dotted vertical line marks your
+# network. On slow links the bytes decide. On fast links, the number of steps and
+# the wait for slow machines do.
 
 # %%
 speeds = np.geomspace(0.1, 1000, 17)  # gigabits per second
