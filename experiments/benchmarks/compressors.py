@@ -166,14 +166,14 @@ def print_table(entries: int, rounds: int) -> None:
       {
         'compressor': compressor.name,
         Column('times fewer bytes', '', '.1f'): 4 * entries / row.payload_bytes,
-        Column('encode', 'ms', '.1f', 1e3): row.encode,
-        Column('decode', 'ms', '.1f', 1e3): row.decode,
-        Column('apply', 'ms', '.1f', 1e3): row.apply,
+        reporting.Detail('encode', 'ms', '.1f', 1e3): row.encode,
+        reporting.Detail('decode', 'ms', '.1f', 1e3): row.decode,
+        reporting.Detail('apply', 'ms', '.1f', 1e3): row.apply,
         reporting.Detail('speed', 'GB/s', '.2f', 1e-9): 4
         * entries
         / (row.encode + row.decode),
         Column('speed over a copy', '', '.3f'): of_copy,
-        Column('goal'): goal,
+        reporting.Detail('goal'): goal,
         Column('relative error', '', '.2g'): row.error,
       }
     )

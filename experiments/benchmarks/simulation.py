@@ -24,6 +24,7 @@ from jax_dsgd import clusters, servers, simulation
 
 _GOAL = 10.0  # seconds per million simulated events
 _RATE = 5000.0  # replayed events per second
+_OF_GOAL = reporting.Detail('of the goal', '%', '.0f', 100)
 _POLICIES = (
   simulation.asp(),
   simulation.psp(4),
@@ -57,7 +58,7 @@ def print_simulations(workers: int, events: int) -> None:
         Column('CPU time', 's', '.1f'): seconds,
         Column('events per second', '', ',.0f'): events / seconds,
         Column('simulated time', 's', ',.1f'): trace.seconds[-1],
-        Column('of the goal', '%', '.0f', 100): seconds / events * 1e6 / _GOAL,
+        _OF_GOAL: seconds / events * 1e6 / _GOAL,
       }
     )
   note = f'{events:,} events of {workers:,} workers.'
@@ -97,7 +98,7 @@ def print_replays(workers: int, events: int) -> None:
         Column('compilation', 's', '.1f'): compile_seconds,
         Column('replay', 's', '.1f'): seconds,
         Column('events per second', '', ',.0f'): events / seconds,
-        Column('of the goal', '%', '.0f', 100): events / seconds / _RATE,
+        _OF_GOAL: events / seconds / _RATE,
       }
     )
   entries = sum(p.size for p in params)

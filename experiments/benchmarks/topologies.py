@@ -25,6 +25,7 @@ from experiments.records import Column
 from jax_dsgd import topologies
 
 SIZES = (4, 16, 64, 256, 1024)
+_DETAILS = (4, 64)  # sizes that the manual leaves out
 _ROUNDS = 24  # rounds of the random schedules
 
 
@@ -178,7 +179,8 @@ def _summary(rows: Sequence[Row]) -> reporting.Table:
   lines: dict[str, dict] = {}
   for row in rows:
     line = lines.setdefault(row.family, {'topology': row.family})
-    column = Column(f'{row.workers} workers', '', ',.1f')
+    kind = reporting.Detail if row.workers in _DETAILS else Column
+    column = kind(f'{row.workers} workers', '', ',.1f')
     line[column] = row.rounds * row.step_bytes / model_bytes
   note = 'Models that the busiest worker sends until any disagreement has shrunk by a factor of e.'
   return reporting.Table(

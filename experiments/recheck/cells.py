@@ -15,7 +15,7 @@ from experiments import records, tables
 # before the column's scale, and for the first seed if the cell has several.
 Measure = Callable[[records.Record, pathlib.Path], Any]
 
-_MODULES = ('benchmarks', 'boards', 'configs', 'papers', 'sites')
+_MODULES = ('benchmarks', 'boards', 'compiled', 'configs', 'papers', 'sites')
 _CELLS: dict[str, Cell] = {}
 
 
