@@ -191,6 +191,9 @@ def train(
 def result(runs: dict[int, dict[str, Any]]) -> dict[str, Any]:
   """Returns the fields of the result file, from the runs by seed."""
   curves = [run['accuracy'] for run in runs.values()]
+  best = [x.max() for x in curves]
+  last = [x[-1] for x in curves]
+  first = [x[0] for x in curves]
   seeds = ','.join(map(str, runs))
   return {
     'command': f'python -m experiments.niid.bench --workdir=runs/niid_bench --seeds={seeds}',
@@ -201,10 +204,11 @@ def result(runs: dict[int, dict[str, Any]]) -> dict[str, Any]:
       records.Column('run'),
       records.Column('best round', '%', '.2f'),
       records.Column('last round', '%', '.2f'),
+      records.Column('first round', '%', '.2f'),
     ],
     'rows': [
-      ['published by Flower', _PUBLISHED, None],
-      ['fed_avg', [x.max() for x in curves], [x[-1] for x in curves]],
+      ['published by Flower', _PUBLISHED, None, None],
+      ['fed_avg', best, last, first],
     ],
     'curves': {
       f'seed {seed}': {

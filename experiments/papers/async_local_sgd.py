@@ -75,13 +75,13 @@ def _inner(steps: int) -> optax.GradientTransformation:
 
 
 @study.kept
-def run(name: str, seed: int) -> study.Metrics:
-  """Returns the seconds and the losses at the published steps."""
+def run(name: str, seed: int, points: int = 2) -> study.Metrics:
+  """Returns the seconds and the losses at the first `points` published steps."""
   buffer, outer, grace, steps = RUNS[name]
   task = _task(seed)
   laws = tuple(map(clusters.constant, SECONDS_PER_STEP))
   policy = simulation.dynamic_local_updates(PERIOD, least=PERIOD, grace=grace)
-  pushes = np.array(list(PUBLISHED[name])) // PERIOD
+  pushes = np.array(list(PUBLISHED[name])[:points]) // PERIOD
   simulate = functools.partial(
     simulation.simulate_events, clusters.Cluster('toy', laws), policy, seed=seed
   )

@@ -114,9 +114,11 @@ def _trainer(name: str) -> Callable[..., jax.Array]:
 
 
 @study.kept
-def run(name: str, seed: int, learning_rate: float) -> study.Metrics:
+def run(
+  name: str, seed: int, learning_rate: float, repeats: int = REPEATS
+) -> study.Metrics:
   """Returns the accuracies [exits, repeats], and the mean error."""
-  keys = jax.random.split(jax.random.key(seed), REPEATS)
+  keys = jax.random.split(jax.random.key(seed), REPEATS)[:repeats]
   accuracy = _trainer(name)(keys, learning_rate)
   return {'error': 100 - accuracy.mean(), 'accuracy': accuracy.T}
 
