@@ -30,6 +30,16 @@ OUTAGES = [(i % 4, 0.03 + 0.115 * i, 0.11 + 0.115 * i) for i in range(8)]
 RESUMES = (0.3, 0.6)
 
 
+def learner_and_steps(
+  method: str, **fields: Any
+) -> tuple[learner.Learner, int]:
+  """Returns the first two arguments of `final_loss` for a variant of the config."""
+  config = loading.read(loading.load('methods'), method)
+  loading.override(config, {'runtime': 'ray', **fields})
+  settings: Any = config.to_dict()
+  return learner.of_config(settings), settings['steps']
+
+
 def final_loss(
   of_config: learner.Learner,
   steps: int,
@@ -66,10 +76,7 @@ def table(
   for method in methods:
     losses = []
     for seed in seeds:
-      config = loading.read(loading.load('methods'), method)
-      loading.override(config, {'runtime': 'ray', 'seed': seed, **fields})
-      settings: Any = config.to_dict()
-      run = learner.of_config(settings), settings['steps']
+      run = learner_and_steps(method, seed=seed, **fields)
       churned, mean = final_loss(*run, outages=OUTAGES)
       members.append(mean)
       resumed, _ = final_loss(*run, resumes=RESUMES)

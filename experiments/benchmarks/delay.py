@@ -152,17 +152,29 @@ def time_table() -> reporting.Table:
   )
 
 
+def timed_loss(method: str, delay: int) -> float:
+  """Returns a test loss of `time_table` from emulated sites, since links do not change it."""
+  settings = _config(method, delay, TIMED).to_dict()
+  source = functools.partial(learner.of_config, settings)
+  with actors.Sites(source, actors.Emulated()) as sites:
+    sites.start()
+    for stop in range(BLOCK, TIMED['steps'] + 1, BLOCK):
+      sites.advance(stop, settle=True)
+    return sites.evaluate()['test_loss']
+
+
+def final_loss(method: str, delay: int, seed: int) -> float:
+  """Returns the test loss of the config `methods` on eight emulated workers."""
+  config = _config(method, delay, EMULATED | {'seed': seed})
+  with tempfile.TemporaryDirectory() as workdir:
+    return trainer.run(config, workdir)['test_loss']
+
+
 def loss_table() -> reporting.Table:
-  """Trains the config `methods` on eight emulated workers."""
-
-  def test_loss(method, delay, seed):
-    config = _config(method, delay, EMULATED | {'seed': seed})
-    with tempfile.TemporaryDirectory() as workdir:
-      return trainer.run(config, workdir)['test_loss']
-
+  """Trains both methods with and without delay."""
   rows = []
   for method in SLOW:
-    plain, late = ([test_loss(method, d, x) for x in SEEDS] for d in (0, 1))
+    plain, late = ([final_loss(method, d, x) for x in SEEDS] for d in (0, 1))
     rows.append(
       {
         'Method': f'`{method}`',

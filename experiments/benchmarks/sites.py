@@ -8,7 +8,6 @@ This needs Linux, root and iproute2. The same command skips the parts that are d
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import pathlib
@@ -151,9 +150,13 @@ def _config(**fields: Any) -> Any:
   return config
 
 
+def without_faults(rounds: int, workdir: pathlib.Path) -> dict[str, float]:
+  """Trains the baseline of the run with faults on emulated workers; returns its metrics."""
+  return trainer.run(_config(steps=rounds * PERIOD, **_SMALL), workdir)
+
+
 def _undisturbed(bench: _Bench) -> dict[str, float]:
-  config = _config(steps=flags.FLAGS.rounds * PERIOD, **_SMALL)
-  return trainer.run(config, bench.folder / 'undisturbed')
+  return without_faults(flags.FLAGS.rounds, bench.folder / 'undisturbed')
 
 
 def _with_faults(bench: _Bench) -> dict[str, float]:
@@ -195,6 +198,17 @@ PARTS: dict[str, Callable[[_Bench], Mapping[str, float]]] = {
 }
 
 
+def run_part(name: str, folder: pathlib.Path) -> Mapping[str, float]:
+  """Measures one of `PARTS` on new hosts."""
+  shutil.rmtree(folder / name, ignore_errors=True)
+  with (
+    tempfile.TemporaryDirectory() as sessions,
+    hosts_lib.connected(SITES) as hosts,
+  ):
+    hosts.set_rate(100)
+    return PARTS[name](_Bench(hosts, folder, sessions))
+
+
 def tables(
   done: Mapping[str, Mapping[str, float]],
 ) -> Iterator[reporting.Table]:
@@ -232,13 +246,13 @@ def _of_faults(
   values = {
     'Faults': f'{faults["faults"]:.0f}',
     'Members, on average': f'{faults["members"]:.2f}',
-    "Finished rounds lost, besides those since a killed driver's checkpoint": (
+    'Committed rounds lost, except by a killed driver': (
       f'{faults["lost_steps"] / PERIOD:g}'
     ),
     'Test loss': f'{faults["test_loss"]:.3f}',
     'Test loss without faults': f'{calm["test_loss"]:.3f}',
     "The worst site's test loss above the mean": f'{faults["spread"]:.6f}',
-    'Downloads during which the members trained on': f'{faults["catch_ups"]:.0f}',
+    'Downloads that overlapped with training': f'{faults["catch_ups"]:.0f}',
     "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
   }
   name = 'sites_faults'
@@ -247,7 +261,7 @@ def _of_faults(
     models = faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
     values |= {
       "The slow site's share of the work": f'{faults["share"]:.0%}',
-      'Resumes, without a human': f'{faults["resumes"]:.0f}',
+      'Automatic resumes': f'{faults["resumes"]:.0f}',
       "A resume's upload to all sites, in models": f'{models:.2f}',
     }
   rows = [{'Measure': k, 'Value': x} for k, x in values.items()]
@@ -275,15 +289,10 @@ def main(argv: Sequence[str]) -> None:
   for name in flags.FLAGS.parts:
     if name in done or name == 'torchft' and not flags.FLAGS.torch:
       continue
-    shutil.rmtree(folder / name, ignore_errors=True)
-    with contextlib.ExitStack() as stack:
-      sessions = stack.enter_context(tempfile.TemporaryDirectory())
-      try:
-        hosts = stack.enter_context(hosts_lib.connected(SITES))
-      except hosts_lib.NotPermittedError as error:
-        sys.exit(f'error: {error}')
-      hosts.set_rate(100)
-      done[name] = PARTS[name](_Bench(hosts, folder, sessions))
+    try:
+      done[name] = run_part(name, folder)
+    except hosts_lib.NotPermittedError as error:
+      sys.exit(f'error: {error}')
     file.write_text(json.dumps(done, indent=2))
   for table in tables(done):
     table.show()

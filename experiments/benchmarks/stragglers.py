@@ -48,12 +48,17 @@ from jax_dsgd.trainer.tasks import traces
 _PARTS = ('throughput', 'target', 'driver', 'subnets', 'kills')
 
 _AXIS: Any = {'axis_name': 'workers'}
+SECONDS = 0.25  # the default of --seconds
 _BATCH = 32
 _TARGET = 0.3  # test loss
 _SEEDS = (0, 1, 2)
 _LEARNING_RATES = (0.35, 0.5, 0.7, 1.0, 1.4)
 # Of the thresholds 1, 2 and 4, this one has the highest simulated throughput.
 _PRAGUE = simulation.group_generator(3, threshold=1)
+_RIVALS = {
+  'synchronous': (algorithms.allreduce_sgd, simulation.bulk()),
+  'Prague': (algorithms.prague_sgd, _PRAGUE),
+}
 Rows = Iterator[reporting.Row]
 
 
@@ -205,8 +210,12 @@ def throughput(pool: actors.Ray) -> Rows:
     }
 
 
-def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
-  """Returns when the test loss first is at the target; inf after 80 slow steps."""
+def seconds_to_target(
+  name: str, learning_rate: float, seed: int, pool: Any
+) -> float:
+  """Returns when a system's test loss first is at the target; inf after 80 slow steps."""
+  make, policy = _RIVALS[name]
+  job = _job(make(learning_rate, **_AXIS), seed=seed)
   times = []
 
   def on_log(line):
@@ -228,16 +237,10 @@ def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
 def target(pool: actors.Ray) -> Rows:
   """Seconds to the target loss on 3 seeds, with learning rates tuned on 2 others."""
   means = []
-  for name, make, policy in (
-    ('synchronous', algorithms.allreduce_sgd, simulation.bulk()),
-    ('Prague', algorithms.prague_sgd, _PRAGUE),
-  ):
+  for name in _RIVALS:
 
-    def seconds(learning_rate, seeds, pool, make=make, policy=policy):
-      method = make(learning_rate, **_AXIS)
-      return [
-        _seconds_to_target(_job(method, seed=s), policy, pool) for s in seeds
-      ]
+    def seconds(learning_rate, seeds, pool, name=name):
+      return [seconds_to_target(name, learning_rate, s, pool) for s in seeds]
 
     best = min(
       _LEARNING_RATES, key=lambda x: sum(seconds(x, (3, 4), actors.Emulated()))
@@ -369,7 +372,7 @@ def main(_: Any) -> None:
 
 if __name__ == '__main__':
   flags.DEFINE_multi_enum('part', _PARTS, _PARTS, 'What to measure.')
-  flags.DEFINE_float('seconds', 0.25, 'The mean time of a fast step.')
+  flags.DEFINE_float('seconds', SECONDS, 'The mean time of a fast step.')
   flags.DEFINE_string(
     'figure', None, 'A PNG of predicted against measured time.'
   )

@@ -3,9 +3,10 @@
   python -m experiments.benchmarks.transfers
 
 Each site and the driver has a network namespace, with a link of 100 Mbit/s. The method is
-DiLoCo in 4 bits around Lion, whose state is 5.5 models on two sites. The last site is
-killed after a checkpoint. This needs Linux, root and iproute2. The namespaces cannot reach
-the Hub, so distilgpt2 must be in its cache, as after a run of the config `finetune`.
+DiLoCo in 4 bits around Lion, whose state on two sites is 5.5 times the size of the
+parameters. The last site is killed after a checkpoint. This needs Linux, root and iproute2.
+The namespaces cannot reach the Hub, so distilgpt2 must be in its cache, as after a run of
+the config `finetune`.
 """
 
 from __future__ import annotations
@@ -150,7 +151,9 @@ def _measure(
 ) -> dict[str, float]:
   """Returns the bytes and seconds of a checkpoint and of a join, and the peaks."""
   saves = []
-  sites.start(saved, on_save=lambda: saves.append(_received()))
+  sites.start(
+    saved, whole_state=False, on_save=lambda: saves.append(_received())
+  )
   run = _Run(sites)
   result = {'round': float(np.median(run.some(_TIMED_ROUNDS)))}
 
@@ -193,7 +196,7 @@ def drive(model: str, workers: int, address: str) -> dict[str, float]:
       actors.Sites(_source('none', workers), pool) as sites,
       checkpoint.Checkpoints(f'{folder}/idle') as saved,
     ):
-      sites.start(saved)
+      sites.start(saved, whole_state=False)
       sites.advance(PERIOD)
       sites.checkpoint(wait=True)
       idle = max(map(_memory, pool.processes.values()))
@@ -206,7 +209,7 @@ def drive(model: str, workers: int, address: str) -> dict[str, float]:
   return result | {'site': result['site'] - idle, 'model': size}
 
 
-def _on_hosts(case: str) -> dict[str, float]:
+def on_hosts(case: str) -> dict[str, float]:
   """Starts a cluster, and runs `drive` on its head."""
   count = int(case.split(':')[1]) + 1
   with (
@@ -237,7 +240,7 @@ def tables(
   """Yields the measured table, and its largest ratios applied to larger models."""
 
   def in_models(title):
-    return Column(title, 'models', '.2f')
+    return Column(title, '×', '.2f')
 
   def in_rounds(title):
     return Column(title, 'rounds', '.2f')
@@ -248,16 +251,20 @@ def tables(
       Column('Sites', '', '.0f'): int(case.split(':')[1]),
       Column('Round', 's', '.1f'): x['round'],
       in_models('Checkpoint'): x['checkpoint'] / x['model'],
-      in_rounds('Its pause'): x['checkpoint_pause'] / x['round'],
+      in_rounds('Pause for a checkpoint'): x['checkpoint_pause'] / x['round'],
       in_models('Joiner'): x['join'] / x['model'],
-      in_rounds("The members' pause"): x['join_pause'] / x['round'],
-      in_rounds('Their next round'): x['first_round'] / x['round'],
+      in_rounds('Pause for a joiner'): x['join_pause'] / x['round'],
+      in_rounds('Next round'): x['first_round'] / x['round'],
       in_models("Driver's peak"): x['driver'] / x['model'],
-      in_models("Site's peak"): x['site'] / x['model'],
+      # The result `sites_memory` tells device and host apart.
+      reporting.Detail("Site's peak", '×', '.2f'): x['site'] / x['model'],
     }
     for case, x in done.items()
   ]
-  note = f'Rounds of {PERIOD} steps, at {MBIT} Mbit/s.'
+  note = (
+    f'Rounds of {PERIOD} steps, at {MBIT} Mbit/s; '
+    '× is a multiple of the size of the parameters.'
+  )
   yield reporting.Table(
     'sites_transfers', 'transfers', rows, seeds=[0], note=note
   )
@@ -303,7 +310,7 @@ def main(argv: Sequence[str]) -> None:
     print('RESULT', json.dumps(drive(model, int(workers), flags.FLAGS.address)))
     return
   try:
-    done = {case: _on_hosts(case) for case in flags.FLAGS.cases}
+    done = {case: on_hosts(case) for case in flags.FLAGS.cases}
   except hosts_lib.NotPermittedError as error:
     sys.exit(f'error: {error}')
   for table in tables(done):
