@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 FOLDER = ROOT / 'experiments' / 'results'
-# No page shows the results in this subfolder, but released commands read them.
+# No page shows the results in this subfolder, but released commands read and write them.
 SUPERSEDED = 'superseded'
 # What the figures of a table can be, and the words of its caption.
 KINDS = {
@@ -122,19 +122,22 @@ def write(name: str, *, folder: pathlib.Path = FOLDER, **fields: Any) -> Record:
   folder.mkdir(parents=True, exist_ok=True)
   partial = folder / f'.{name}.{os.getpid()}'
   partial.write_text(_text(record), encoding='utf-8')
-  partial.replace(folder / f'{name}.json')
+  partial.replace(_file(name, folder))
   return record
 
 
 def read(name: str, folder: pathlib.Path = FOLDER) -> Record:
   """Reads a result file, and raises `ValueError` if it is missing or malformed."""
-  files = [x / f'{name}.json' for x in (folder, folder / SUPERSEDED)]
-  file = next(filter(pathlib.Path.exists, files), files[0])
   try:
-    fields = json.loads(file.read_text(encoding='utf-8'))
+    fields = json.loads(_file(name, folder).read_text(encoding='utf-8'))
   except (OSError, ValueError) as error:
     raise ValueError(f'result {name}: {error}') from None
   return _parse(name, fields)
+
+
+def _file(name: str, folder: pathlib.Path) -> pathlib.Path:
+  superseded = folder / SUPERSEDED / f'{name}.json'
+  return superseded if superseded.exists() else folder / f'{name}.json'
 
 
 def names(folder: pathlib.Path = FOLDER) -> list[str]:

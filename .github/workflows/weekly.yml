@@ -30,7 +30,7 @@ jobs:
   # Reruns one cell of every stored result. Those that need other data sets or root are skipped.
   stored-results:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -72,3 +72,11 @@ def test_the_summary_lists_results_that_do_not_hold(
 def test_an_unknown_result_is_one_line():
   with pytest.raises(SystemExit, match=r"^recheck: .*'digitz'.*$"):
     command.main(['digitz'])
+
+
+def test_a_superseded_result_is_read_and_rewritten_where_it_lies(tmp_path):
+  fields = vars(records.read('network_digits'))
+  records.write('old', folder=tmp_path / records.SUPERSEDED, **fields)
+  records.write('old', folder=tmp_path, **fields | {'note': 'new'})
+  assert records.read('old', tmp_path).note == 'new'
+  assert not records.names(tmp_path)
