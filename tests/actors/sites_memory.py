@@ -184,8 +184,9 @@ def table() -> reporting.Table:
         }
       )
   note = (
-    "Memory is in models, where the device's temporaries are the compiler's estimate. Time is "
-    'relative to a site that keeps its old row on the device.'
+    'Memory is a multiple of the size of the parameters, and includes the '
+    "compiler's estimate of temporaries. Time is relative to a site that keeps "
+    'its rollback copy on the device.'
   )
   return reporting.Table('sites_memory', 'sites_memory', lines, note=note)
 
