@@ -272,9 +272,8 @@ def tables(
   *_, real = done.values()
   ratio = {name: x / real['model'] for name, x in real.items()}
   minutes = 8 / (MBIT * 1e6) / 60  # per byte
-  catch_up = (
-    ratio['join'] - 2
-  )  # Its download is the anchor and the outer momentum.
+  # A joiner's download is the anchor and the outer momentum.
+  catch_up = ratio['join'] - 2
   rows = [
     {
       'Parameters': f'{billions}B',
