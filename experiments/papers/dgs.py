@@ -78,9 +78,7 @@ def _evaluate(params: Any) -> study.Metrics:
   return tasks.mnist(128).test_metrics(params)
 
 
-def race(
-  address: str, learning_rates: dict[str, float], pushes: int = MOST_PUSHES
-) -> study.Metrics:
+def race(address: str, learning_rates: dict[str, float]) -> study.Metrics:
   """Returns for each method the time, the pushes and the bytes to the target."""
   results = {}
   with actors.Ray(address, resources={'site1': 1 / WORKERS}) as pool:
@@ -107,18 +105,16 @@ def race(
         ),
       )
       actors.train(
-        job, steps=pushes, pool=pool, cluster=_CLUSTER, records=records
+        job, steps=MOST_PUSHES, pool=pool, cluster=_CLUSTER, records=records
       )
       results[name] = lines
   return results
 
 
 @study.kept
-def timed(
-  learning_rates: dict[str, float], pushes: int = MOST_PUSHES
-) -> study.Metrics:
+def timed(learning_rates: dict[str, float]) -> study.Metrics:
   """Returns the result of `race`."""
-  return on_hosts.as_ray_driver(race, MBIT, learning_rates, pushes)
+  return on_hosts.as_ray_driver(race, MBIT, learning_rates)
 
 
 def table() -> study.Table:

@@ -234,10 +234,9 @@ def _start_up(stored: Record, folder: Path) -> float:
 
 @cell('checkpoints', 1000, 'Ratio to Orbax', factor=_TIMING)
 def _checkpoints(stored: Record, folder: Path) -> float:
-  """Saves a tenth of the state. Only a copy would block longer for a larger one."""
   from experiments.benchmarks import checkpoints
 
-  return _main(checkpoints, megabytes=100, saves=15).rows[0][2]
+  return _main(checkpoints, megabytes=1000, saves=9).rows[0][2]
 
 
 @cell('corpus', (100, 'cold'), 'Peak private memory', factor=1.1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import glob
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ def _first_seed(which: str, name: str, stored: Record, folder: Path) -> float:
   results = getattr(boards, which)()
   values = results.values(name, results.read()[name])
   for text in filter(None, results.task.sources or ()):
-    cells.require(Path(text).exists(), text)
+    cells.require(glob.glob(text), text)
   trainer = training.Trainer(results.task)
   return trainer.run(results.entries[name], values, results.seeds[0]).losses[-1]
 

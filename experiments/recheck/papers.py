@@ -128,7 +128,7 @@ def _dap_sgd(stored: Record, folder: Path) -> float:
 def _dgs(stored: Record, folder: Path) -> float:
   dgs = _experiment('dgs')
   dgs.tasks.mnist(128)  # Raises here, not on a host, if the data is missing.
-  lines = dgs.timed({'DGS': _tuned(stored, 'DGS')['learning_rate']}, 200)['DGS']
+  lines = dgs.timed({'DGS': _tuned(stored, 'DGS')['learning_rate']})['DGS']
   first, last = lines[0], lines[-1]
   return (last['link'] - first['link']) / (last['step'] - first['step'])
 
