@@ -3,7 +3,6 @@
   python -m experiments.benchmarks.gpu_updates
   python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
   python -m experiments.benchmarks.gpu_updates --five
-  python -m experiments.benchmarks.gpu_updates --compilation
 
 No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. docs/performance.md
 explains the columns. It takes about ten minutes.
@@ -234,7 +233,7 @@ def compilation_table(turns: int = 3) -> reporting.Table:
     }
     for name in _TIMED
   ]
-  return reporting.Table('gpu_compilation', 'gpu_updates --compilation', rows)
+  return reporting.Table('gpu_compilation', 'gpu_updates', rows)
 
 
 def main(argv: Sequence[str]) -> None:
@@ -246,9 +245,6 @@ def main(argv: Sequence[str]) -> None:
   if flags.FLAGS.five:
     table(list(FIVE), 'gpu_methods', 'gpu_updates --five').show()
     return
-  if flags.FLAGS.compilation:
-    compilation_table().show()
-    return
   table(flags.FLAGS.methods).show()
   if flags.FLAGS.methods == list(METHODS):
     compilation_table().show()
@@ -257,5 +253,4 @@ def main(argv: Sequence[str]) -> None:
 if __name__ == '__main__':
   flags.DEFINE_list('methods', list(METHODS), 'Which methods to compile.')
   flags.DEFINE_bool('five', False, 'Compile the five methods instead.')
-  flags.DEFINE_bool('compilation', False, 'Only time the compilation.')
-  command.run_plain(reporting.recordable(main, free=['five', 'compilation']))
+  command.run_plain(reporting.recordable(main, free=['five']))
