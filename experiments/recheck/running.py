@@ -36,7 +36,8 @@ def recheck(
 ) -> str:
   """Measures a result's cell in a new process, and returns 'STATUS: REASON'."""
   origin = records.origin()
-  outcome = workdir.resolve() / origin['commit'] / f'{name}.txt'
+  code = origin['commit'] + '-modified' * origin['modified']
+  outcome = workdir.resolve() / code / f'{name}.txt'
   outcome.parent.mkdir(parents=True, exist_ok=True)
   is_done = outcome.exists() and outcome.read_text().startswith('holds')
   if origin['modified'] or not is_done:
