@@ -6,7 +6,7 @@ import importlib
 import os
 import pathlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from experiments import records, tables
@@ -43,8 +43,7 @@ class Cell(NamedTuple):
 
   def read(self, record: records.Record) -> tuple[Any, records.Column]:
     """Returns the stored cell and its column."""
-    key = list(self.row) if isinstance(self.row, tuple) else [self.row]
-    (row,) = (x for x in record.rows if list(x[: len(key)]) == key)
+    row = record.rows[row_index(record.rows, self.row)]
     index = [x.title for x in record.columns].index(self.column)
     return row[index], record.columns[index]
 
@@ -72,6 +71,23 @@ class Cell(NamedTuple):
     slack = max(2 * std, self.within, rounding)
     low, high = min(ends) / self.factor, max(ends) * self.factor
     return low - slack <= new <= high + slack, line
+
+
+def row_index(rows: Sequence[Sequence[Any]], row: Any) -> int:
+  """Returns the position of the one row that `row` names, as in `Cell`."""
+  key = list(row) if isinstance(row, tuple) else [row]
+  (index,) = (i for i, x in enumerate(rows) if list(x[: len(key)]) == key)
+  return index
+
+
+def by_title(row: Mapping[Any, Any], title: str) -> Any:
+  """Returns a cell of a `reporting.Row` by the title of its column.
+
+  >>> by_title({'run': 'a', records.Column('loss'): 2.5}, 'loss')
+  2.5
+  """
+  cells = {x if isinstance(x, str) else x.title: y for x, y in row.items()}
+  return cells[title]
 
 
 def _last_digit(text: str, column: records.Column) -> float:

@@ -34,11 +34,6 @@ def _tpus(topology: str, slices: int) -> list[Any]:
   return pods.devices(topology, slices)
 
 
-def _by_title(row: Any, title: str) -> Any:
-  """Returns a cell of a benchmark's row."""
-  return {column.title: x for column, x in row.items()}[title]
-
-
 def _over_plain(measure: str, method: str) -> float:
   """Returns a measure of the benchmark `updates` on the tree `large`."""
   from experiments.benchmarks import updates
@@ -123,7 +118,7 @@ def _offload(stored: Record, folder: Path) -> float:
   from experiments.benchmarks import offload
 
   row = offload.measure('diloco', True, _tpus('v5e:2x2', 1))
-  return _by_title(row, 'Held between steps')
+  return cells.by_title(row, 'Held between steps')
 
 
 @cell('pretraining', 'gpt2_124m', 'Temporary in training')
@@ -133,7 +128,7 @@ def _pretraining(stored: Record, folder: Path) -> float:
 
   chips = _tpus('v5e:4x4', 4)
   row = pretraining.measure(trainer.load_config('pretrain:gpt2_124m'), chips)
-  return _by_title(row, 'Temporary in training')
+  return cells.by_title(row, 'Temporary in training')
 
 
 @cell('billion-pod', 'pod', 'sent to other slices per round')
@@ -143,16 +138,16 @@ def _billion_pod(stored: Record, folder: Path) -> float:
 
   chips = _tpus('v5e:4x4', 4)
   row = pretraining.measure_round(trainer.load_config('billion:pod'), chips)
-  return _by_title(row, 'sent to other slices per round')
+  return cells.by_title(row, 'sent to other slices per round')
 
 
 @cell('shardings_time', 'biased_mlp', 'Time over FSDP')
 def _shardings_time(stored: Record, folder: Path) -> float:
   times, _ = _shardings('biased_mlp')
-  return _by_title(times, 'Time over FSDP')
+  return cells.by_title(times, 'Time over FSDP')
 
 
 @cell('shardings_memory', 'biased_mlp', 'Predicted over compiled')
 def _shardings_memory(stored: Record, folder: Path) -> float:
   _, memory = _shardings('biased_mlp')
-  return _by_title(memory, 'Predicted over compiled')
+  return cells.by_title(memory, 'Predicted over compiled')

@@ -5,13 +5,18 @@ from __future__ import annotations
 import functools
 import importlib
 import os
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from experiments.recheck.cells import UnavailableError, cell, require
+from experiments.recheck.cells import (
+  UnavailableError,
+  by_title,
+  cell,
+  require,
+  row_index,
+)
 from experiments.records import Record
 
 _TORUS = "`reduce-scatter(1), all-reduce(0), all-gather(1)`: the torus and the planner's choice"
@@ -21,15 +26,9 @@ def _experiment(name: str) -> Any:
   return importlib.import_module(f'experiments.papers.{name}')
 
 
-def _index(rows: Sequence[Sequence[Any]], row: Any) -> int:
-  """Returns the position of a row, given as in `Cell`."""
-  key = list(row) if isinstance(row, tuple) else [row]
-  return [x[: len(key)] for x in rows].index(key)
-
-
 def _tuned(stored: Record, row: Any, detail: str = 'Tuned') -> dict[str, float]:
   """Returns the hyperparameters of a row, which `study.text` has written."""
-  text = stored.data[detail][_index(stored.rows, row)]
+  text = stored.data[detail][row_index(stored.rows, row)]
   pairs = (x.split('=') for x in text.split(', '))
   return {name: float(value) for name, value in pairs}
 
@@ -55,8 +54,8 @@ def _from_table(name: str, row: Any, column: str, factor: float = 1) -> None:
   @cell(f'paper_{name}', row, column, factor=factor)
   def measure(stored: Record, folder: Path) -> float:
     rows = _experiment(name).table().rows
-    new = rows[_index([list(x.values()) for x in rows], row)]
-    return next(y for x, y in new.items() if x[0] == column)
+    new = rows[row_index([list(x.values()) for x in rows], row)]
+    return by_title(new, column)
 
 
 _from_run('adds', 'learned subnets', 'Test loss', 'test_loss')

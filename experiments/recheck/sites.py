@@ -7,12 +7,12 @@ import contextlib
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from experiments import records
-from experiments.recheck.cells import cell
+from experiments.recheck.cells import by_title, cell
 from experiments.records import Record
 
 
@@ -122,7 +122,7 @@ def _speeds_loss(stored: Record, folder: Path) -> float:
 
   _cache_compilations(folder)
   (row,) = sites_speeds.loss_table(stored.seeds[:1], ['compression']).rows
-  return _entry(row, 'Cost of unequal shares')[0]
+  return by_title(row, 'Cost of unequal shares')[0]
 
 
 @cell('sites_memory', ('`compression`', 'AdamW'), 'Peak on the device')
@@ -151,18 +151,11 @@ def _stragglers() -> Iterator[tuple[Any, Any]]:
     yield stragglers, pool
 
 
-def _entry(row: Mapping[Any, Any], title: str) -> Any:
-  """Returns the entry of a benchmark's row by the title of its column."""
-  return {x if isinstance(x, str) else x.title: y for x, y in row.items()}[
-    title
-  ]
-
-
 # Ray's overhead per task depends on the machine.
 @cell('ray_throughput', 'synchronous', 'Error', within=0.1)
 def _throughput(stored: Record, folder: Path) -> float:
   with _stragglers() as (stragglers, pool):
-    return _entry(next(stragglers.throughput(pool)), 'Error')
+    return by_title(next(stragglers.throughput(pool)), 'Error')
 
 
 # The stored speedups of single seeds range from 3.0 to 4.2.
@@ -181,17 +174,17 @@ def _target(stored: Record, folder: Path) -> float:
 @cell('ray_driver', 'Prague', 'Model of 4.9 MB', factor=1.5)
 def _driver(stored: Record, folder: Path) -> float:
   with _stragglers() as (stragglers, pool):
-    return _entry(next(stragglers.driver(pool)), 'Model of 4.9 MB')
+    return by_title(next(stragglers.driver(pool)), 'Model of 4.9 MB')
 
 
 @cell('ray_kills', 'Prague', 'Exact replay')
 def _kills(stored: Record, folder: Path) -> str:
   with _stragglers() as (stragglers, pool):
-    return _entry(next(stragglers.kills(pool)), 'Exact replay')
+    return by_title(next(stragglers.kills(pool)), 'Exact replay')
 
 
 @cell('ray_subnets', 0.25, "Bytes sent over the ledger's")
 def _subnets(stored: Record, folder: Path) -> float:
   with _stragglers() as (stragglers, pool):
     row = next(stragglers.subnets(pool))
-  return _entry(row, "Bytes sent over the ledger's")
+  return by_title(row, "Bytes sent over the ledger's")
