@@ -22,6 +22,8 @@ CHATS, TOOLS = columns_lib.CHATS, columns_lib.TOOLS
 _TITLE_LINES = 10  # The most lines above a header
 _DELIMITERS = ',;\t|'
 _COPIES = 6  # of a table or a JSON value in memory
+# The bytes of the Python objects for which a character of JSON stands
+_OVERHEAD = {'{': 100, '[': 80, ',': 45, ':': 50}
 _BLOCK = 2**18  # Characters of a JSON array that are read at a time
 _SPACE = re.compile(r'[ \t\n]*')
 _ONE_VALUE = 'the file must be one JSON array, or one object per line'
@@ -279,6 +281,9 @@ def _parsed(
 ) -> Any:
   """Returns the JSON value of a text at this line. Errors add lines and columns of `offset`."""
   contents.require_text(text, line)
+  if len(text) > _BLOCK:
+    overhead = sum(n * text.count(x) for x, n in _OVERHEAD.items())
+    checks.fits_in_memory('the JSON document', 2 * len(text) + overhead)
   try:
     return json.loads(text.rstrip())
   except json.JSONDecodeError as error:

@@ -197,3 +197,26 @@ def test_an_array_takes_less_memory_than_its_file(monkeypatch):
   finally:
     tracemalloc.stop()
   assert count == 1000 and peak < len(text)
+
+
+def test_an_object_of_short_chats_is_refused_before_it_fills_the_memory(
+  monkeypatch,
+):
+  chat = [{'role': x, 'content': 'Hi'} for x in ('user', 'assistant')]
+  text = json.dumps({'data': [{'messages': chat}] * 5000})
+  write('a.json', text)
+  tracemalloc.start()
+  try:
+    assert sum(1 for _ in read('a.json')) == 5000
+    _, peak = tracemalloc.get_traced_memory()
+  finally:
+    tracemalloc.stop()
+
+  def count_with(memory):
+    pages = {'SC_PHYS_PAGES': int(memory), 'SC_PAGE_SIZE': 1}
+    monkeypatch.setattr('os.sysconf', pages.get)
+    return sum(1 for _ in read('a.json'))
+
+  assert count_with(1.1 * peak) == 5000
+  with pytest.raises(ValueError, match='the JSON document must fit in'):
+    count_with(0.75 * peak)
