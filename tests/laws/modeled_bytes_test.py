@@ -28,6 +28,12 @@ EXAMPLES = {
   'average_state': parts.local_steps(
     MOMENTUM, 1, on_sync=transforms.average_state(AXIS)
   ),
+  'average_state_without_an_outer_counter': transforms.local_steps(
+    optax.chain(transforms.mean_over(AXIS), MOMENTUM),
+    optax.sgd(1.0),
+    1,
+    on_sync=transforms.average_state(AXIS),
+  ),
   'sample_subnets': parts.sample_subnets(LOCAL, 0.25),
   'compressed_mean': parts.compressed_mean(SIGNS, memories.residual()),
   'lazy_mean': parts.lazy_mean(SIGNS, 1.0),

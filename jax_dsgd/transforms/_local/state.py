@@ -78,8 +78,9 @@ def average_state(
 
   Returns:
     `(state, params) -> state`. Sends each float leaf once per period. As the `on_sync` of
-    `local_steps`, it adds these bytes to the counter of the outer transform. For batch
-    statistics: `average_state('workers')(batch_stats, None)`, which counts nothing.
+    `local_steps`, it adds these bytes to the counter of the outer transform, or else of the
+    inner one. For batch statistics: `average_state('workers')(batch_stats, None)`, which counts
+    nothing.
 
   >>> average = jax.vmap(average_state('workers'), in_axes=(0, None), axis_name='workers')
   >>> average({'moment': jnp.array([1.0, 3.0]), 'count': jnp.array([5, 6])}, None)
@@ -135,11 +136,9 @@ def after_round(
   if isinstance(on_sync, StateAverage):
     periods = on_sync.period_of_leaves(inner)
     # The counter passes through all averages, which fixes the order of their collectives.
-    outer_leaves, structure = jax.tree.flatten(outer)
-    meters = [x for x in leaves.meters(outer) if x.ndim == 1] + [
-      ledger.new_meter()
-    ]
-    meter = collectives.vary_like_any(meters[0], params)
+    meters = (x for x in leaves.meters((outer, inner)) if x.ndim == 1)
+    first = next(meters, ledger.new_meter())
+    meter = collectives.vary_like_any(first, params)
     for period in sorted(set(jax.tree.leaves(periods))):
       due = jax.tree.map(
         lambda n, x, period=period: x if n == period else None,
@@ -152,8 +151,7 @@ def after_round(
       average = functools.partial(_counted_mean, on_sync.axis_name)
       due, meter = run_if(is_due, average, (due, meter))
       inner = leaves.merge(due, inner)
-    counted = (meter if x is meters[0] else x for x in outer_leaves)
-    return inner, structure.unflatten(counted)
+    return jax.tree.map(lambda x: meter if x is first else x, (inner, outer))
 
   if not leaves.meters(inner) and _communicates(on_sync, inner, params):
     warnings.warn(
