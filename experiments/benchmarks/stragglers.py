@@ -216,6 +216,10 @@ def seconds_to_target(
   """Returns when a system's test loss first is at the target; inf after 80 slow steps."""
   make, policy = _RIVALS[name]
   job = _job(make(learning_rate, **_AXIS), seed=seed)
+  return _seconds_to_target(job, policy, pool)
+
+
+def _seconds_to_target(job: Any, policy: simulation.Policy, pool: Any) -> float:
   times = []
 
   def on_log(line):
