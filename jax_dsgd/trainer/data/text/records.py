@@ -283,7 +283,10 @@ def _parsed(
   contents.require_text(text, line)
   if len(text) > _BLOCK:
     overhead = sum(n * text.count(x) for x, n in _OVERHEAD.items())
-    checks.fits_in_memory('the JSON document', 2 * len(text) + overhead)
+    try:
+      checks.fits_in_memory('the JSON document', 2 * len(text) + overhead)
+    except ValueError as error:  # The estimate may be too high.
+      readers.print_once(f'{error}, by an estimate: save it as JSON Lines')
   try:
     return json.loads(text.rstrip())
   except json.JSONDecodeError as error:

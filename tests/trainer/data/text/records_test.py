@@ -199,7 +199,7 @@ def test_an_array_takes_less_memory_than_its_file(monkeypatch):
   assert count == 1000 and peak < len(text)
 
 
-def test_an_object_of_short_chats_is_refused_before_it_fills_the_memory(
+def test_an_object_of_short_chats_gets_a_remark_before_it_fills_the_memory(
   monkeypatch,
 ):
   chat = [{'role': x, 'content': 'Hi'} for x in ('user', 'assistant')]
@@ -212,11 +212,13 @@ def test_an_object_of_short_chats_is_refused_before_it_fills_the_memory(
   finally:
     tracemalloc.stop()
 
-  def count_with(memory):
+  def remarks_with(memory):
+    remarks = []
+    monkeypatch.setattr(records.readers, 'print_once', remarks.append)
     pages = {'SC_PHYS_PAGES': int(memory), 'SC_PAGE_SIZE': 1}
     monkeypatch.setattr('os.sysconf', pages.get)
-    return sum(1 for _ in read('a.json'))
+    assert sum(1 for _ in read('a.json')) == 5000
+    return remarks
 
-  assert count_with(1.1 * peak) == 5000
-  with pytest.raises(ValueError, match='the JSON document must fit in'):
-    count_with(0.75 * peak)
+  assert not remarks_with(1.1 * peak)
+  assert 'save it as JSON Lines' in remarks_with(0.75 * peak)[0]
