@@ -35,11 +35,12 @@ _AVAILABILITY_KEYS = ('up', 'down', 'group_up', 'group_down')
 _DECIMAL = {'': 1, 'k': 1e3, 'K': 1e3, 'M': 1e6, 'G': 1e9, 'T': 1e12}
 _PREFIXES = _DECIMAL | {'Ki': 2**10, 'Mi': 2**20, 'Gi': 2**30, 'Ti': 2**40}
 _RATES = {'B/s': 1, 'Bps': 1, 'bit/s': 1 / 8, 'b/s': 1 / 8, 'bps': 1 / 8}
-_SECONDS = {'ns': 1e-9, 'us': 1e-6, 'µs': 1e-6, 'μs': 1e-6, 'ms': 1e-3, 's': 1}
-_TIMES = 'latency seconds overhead least extra delay fast slow period'.split()
 # By field: the factor of each unit, and examples for an error
 _UNITS = {
-  **dict.fromkeys(_TIMES, (_SECONDS | {'min': 60, 'h': 3600}, 'us, ms or s')),
+  'latency': (
+    {'ns': 1e-9, 'us': 1e-6, 'µs': 1e-6, 'μs': 1e-6, 'ms': 1e-3, 's': 1},
+    'us, ms or s',
+  ),
   'memory': ({f'{x}B': n for x, n in _PREFIXES.items()}, 'MB, GB or GiB'),
   'bandwidth': (
     {x + y: n * m for x, n in _PREFIXES.items() for y, m in _RATES.items()},
@@ -60,7 +61,7 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
   `links` and `server` have a `latency` in seconds and a `bandwidth` in bytes
   per second, as numbers or as arrays of the shapes in `Cluster`. `availability`
   has the fields of `Availability`. Unknown and repeated keys are errors.
-  Times, bandwidth and memory may have units: `5ms`, `10 Gbit/s`, `80 GiB`.
+  Latency, bandwidth and memory may have units: `5ms`, `10 Gbit/s`, `80 GiB`.
 
       name: lab
       workers:
@@ -150,7 +151,7 @@ def _without_units(where: str, key: str, value: Any) -> Any:
   if isinstance(value, list):
     return [_without_units(where, key, x) for x in value]
   match = isinstance(value, str) and _WITH_UNIT.fullmatch(value.strip())
-  if not match or key not in _UNITS:
+  if not match:
     return value
   factors, examples = _UNITS[key]
   if match[2] not in factors:
@@ -188,7 +189,6 @@ def _read_law(where: str, value: Any) -> _laws.Law:
       raise ValueError(
         f'{where}: {name} must have {key}, got only {sorted(arguments)}'
       )
-  arguments = {k: _without_units(where, k, x) for k, x in arguments.items()}
   try:
     return _LAWS[name](**arguments)
   except ValueError as error:

@@ -109,23 +109,3 @@ def test_latency_bandwidth_and_memory_may_have_units(tmp_path):
 def test_a_wrong_or_ambiguous_unit_is_refused(tmp_path, key, value):
   with pytest.raises(ValueError, match=f"links: {key} .* unit.* got '{value}'"):
     read(tmp_path, FILE + f'links: {{{key}: {value}}}')
-
-
-@pytest.mark.parametrize(
-  'law',
-  [
-    'constant: {seconds: @, overhead: @}',
-    'shifted_exponential: {least: @, extra: @, delay: @}',
-    'log_normal: {seconds: @, sigma: 1}',
-    'markov_slowdown: {seconds: @, factor: 2, fast: @, slow: @}',
-    'periodic: {seconds: @, factor: 2, period: MINUTE, slow: @}',
-    'recorded: {seconds: [@, MINUTE]}',
-  ],
-)
-def test_the_times_of_a_law_may_have_units(tmp_path, law):
-  def mean(time, minute):
-    text = law.replace('@', time).replace('MINUTE', minute)
-    file = FILE.replace('constant: {seconds: 1.0}', text)
-    return read(tmp_path, file).laws[0].mean
-
-  assert mean('50ms', '1 min') == pytest.approx(mean('0.05', '60'))
