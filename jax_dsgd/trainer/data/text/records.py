@@ -7,7 +7,8 @@ import csv
 import itertools
 import json
 import re
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks
@@ -214,24 +215,30 @@ def _items(stream: IO[bytes]) -> Iterator[Any]:
 def _of_document(value: Any, where: str) -> Iterator[tuple[Any, str]]:
   """Yields the records of a file's only value, in any of the layouts of pandas."""
   records = _laid_out(value) if isinstance(value, dict) and value else value
-  if not isinstance(records, list) or messages.is_chat(records):
+  if not isinstance(records, list | Iterator):
     yield value, where
-  else:
-    yield from ((x, f'record {i}') for i, x in enumerate(records, 1))
+    return
+  rest = iter(records)
+  first = list(itertools.islice(rest, 1))
+  if messages.is_chat(first):
+    yield value, where
+    return
+  for i, record in enumerate(itertools.chain(first, rest), 1):
+    yield record, f'record {i}'
 
 
-def _laid_out(table: dict[str, Any]) -> list[Any] | None:
+def _laid_out(table: dict[str, Any]) -> Iterable[Any] | None:
   """Returns the records in an object; None if it is one itself."""
   values = list(table.values())
   if any(isinstance(table.get(x), str) for x in columns_lib.KNOWN):
     return None
   if all(isinstance(table.get(x), list) for x in ('columns', 'data')):
-    return [dict(zip(table['columns'], x, strict=True)) for x in table['data']]
+    return (dict(zip(table['columns'], x, strict=True)) for x in table['data'])
   if all(isinstance(x, dict) for x in values):
     if all(map(str.isdecimal, table)):  # By row
       return values
     if all(x.keys() == values[0].keys() for x in values):  # By column
-      return [{name: x[i] for name, x in table.items()} for i in values[0]]
+      return ({name: x[i] for name, x in table.items()} for i in values[0])
   # In a column of chats, each item is a list of messages itself.
   chats = [table[x] for x in CHATS if isinstance(table.get(x), list)]
   is_one_chat = any(x and not isinstance(x[0], list) for x in chats)
@@ -246,7 +253,7 @@ def _laid_out(table: dict[str, Any]) -> list[Any] | None:
   if nested:
     return table[nested[0]]
   if len(lists) == len(table) and len(set(map(len, values))) == 1:
-    return [dict(zip(table, x, strict=True)) for x in zip(*values, strict=True)]
+    return (dict(zip(table, x, strict=True)) for x in zip(*values, strict=True))
   return None
 
 
@@ -283,10 +290,16 @@ def _parsed(
   contents.require_text(text, line)
   if len(text) > _BLOCK:
     overhead = sum(n * text.count(x) for x, n in _OVERHEAD.items())
+    # The text, its parsed strings and any stripped copy take 1 to 4 bytes per character each.
+    strings = (2 + text[-1].isspace()) * sys.getsizeof(text)
     try:
-      checks.fits_in_memory('the JSON document', 2 * len(text) + overhead)
+      checks.fits_in_memory(
+        f'the JSON value in line {line}', strings + overhead
+      )
     except ValueError as error:  # The estimate may be too high.
-      readers.print_once(f'{error}, by an estimate: save it as JSON Lines')
+      readers.print_once(
+        f'{error}, by an estimate: save JSON Lines with one record per line'
+      )
   try:
     return json.loads(text.rstrip())
   except json.JSONDecodeError as error:

@@ -199,15 +199,34 @@ def test_an_array_takes_less_memory_than_its_file(monkeypatch):
   assert count == 1000 and peak < len(text)
 
 
-def test_an_object_of_short_chats_gets_a_remark_before_it_fills_the_memory(
-  monkeypatch,
+def laid_out(layout, text, count):
+  """Returns equal records as one JSON object."""
+  if layout == 'chats':
+    chat = [{'role': x, 'content': text} for x in ('user', 'assistant')]
+    value = {'data': [{'messages': chat}] * count}
+  else:
+    table = pandas.DataFrame([{'prompt': text, 'completion': text}] * count)
+    value = table.to_dict(layout)
+  return json.dumps(value, ensure_ascii=False)
+
+
+@pytest.mark.parametrize(
+  ('layout', 'text', 'count', 'end'),
+  [
+    ('list', 'Hi', 20_000, ''),  # Fewer would not outweigh the read buffers.
+    *((x, 'Hi', 5000, '') for x in ('chats', 'dict', 'split', 'index')),
+    pytest.param('list', 'a' * 300 + '🙂', 2000, '', id='wide characters'),
+    pytest.param('list', 'a' * 300, 2000, '\n', id='a final newline'),
+  ],
+)
+def test_an_object_gets_a_remark_before_it_fills_the_memory(
+  layout, text, count, end, monkeypatch
 ):
-  chat = [{'role': x, 'content': 'Hi'} for x in ('user', 'assistant')]
-  text = json.dumps({'data': [{'messages': chat}] * 5000})
-  write('a.json', text)
+  monkeypatch.setattr(records, '_BLOCK', 2**12)
+  write('a.json', laid_out(layout, text, count) + end)
   tracemalloc.start()
   try:
-    assert sum(1 for _ in read('a.json')) == 5000
+    assert sum(1 for _ in read('a.json')) == count
     _, peak = tracemalloc.get_traced_memory()
   finally:
     tracemalloc.stop()
@@ -217,8 +236,8 @@ def test_an_object_of_short_chats_gets_a_remark_before_it_fills_the_memory(
     monkeypatch.setattr(records.readers, 'print_once', remarks.append)
     pages = {'SC_PHYS_PAGES': int(memory), 'SC_PAGE_SIZE': 1}
     monkeypatch.setattr('os.sysconf', pages.get)
-    assert sum(1 for _ in read('a.json')) == 5000
+    assert sum(1 for _ in read('a.json')) == count
     return remarks
 
   assert not remarks_with(1.1 * peak)
-  assert 'save it as JSON Lines' in remarks_with(0.75 * peak)[0]
+  assert 'one record per line' in remarks_with(0.75 * peak)[0]
