@@ -214,3 +214,17 @@ def test_periods_need_their_fields_and_the_rounds():
     average(x, x)
   with pytest.raises(ValueError, match="the period of 'mu' must be"):
     transforms.average_state(AXIS, periods={'mu': 0})
+
+
+def test_an_average_warns_if_no_transform_has_a_counter():
+  own_mean = optax.stateless(lambda x, _: -jax.lax.pmean(x, AXIS))
+  average = transforms.average_state(AXIS)
+  x = jnp.zeros((2, 10))
+
+  def trace(inner):
+    tx = transforms.local_steps(inner, own_mean, 2, on_sync=average)
+    jax.eval_shape(TWO.spmd(tx.update), x, TWO.init(tx, x), x)
+
+  trace(optax.sgd(0.1))  # It has no state to send.
+  with pytest.warns(UserWarning, match='the ledger omits'):
+    trace(optax.adam(0.1))

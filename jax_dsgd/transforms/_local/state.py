@@ -136,8 +136,14 @@ def after_round(
   if isinstance(on_sync, StateAverage):
     periods = on_sync.period_of_leaves(inner)
     # The counter passes through all averages, which fixes the order of their collectives.
-    meters = (x for x in leaves.meters((outer, inner)) if x.ndim == 1)
-    first = next(meters, ledger.new_meter())
+    meters = [x for x in leaves.meters((outer, inner)) if x.ndim == 1]
+    if not meters and jax.tree.leaves(periods):
+      warnings.warn(
+        'local_steps: the ledger omits the bytes of average_state, since neither inner nor outer '
+        'has a counter; average with transforms.mean_over in outer, or read the bytes from audit',
+        stacklevel=3,
+      )
+    first = meters[0] if meters else ledger.new_meter()
     meter = collectives.vary_like_any(first, params)
     for period in sorted(set(jax.tree.leaves(periods))):
       due = jax.tree.map(
