@@ -25,7 +25,7 @@ from experiments.leaderboard import (
 from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / 'leaderboard'
-_PAGE = records.ROOT / 'docs' / 'leaderboard.md'
+_PAGES = sorted(map(str, records.ROOT.glob('docs/leaderboard*.md')))
 _FIGURE = records.ROOT / 'docs' / '_static' / 'leaderboard.png'
 
 
@@ -71,7 +71,7 @@ def _run(args: argparse.Namespace) -> None:
     checks.choice('--study', name, list(studies.STUDIES))
     studies.run(name, files, _LOCKS, only=args.entries)
     with protocol.writing(_LOCKS):
-      tables.main([str(_PAGE)])
+      tables.main(_PAGES)
     print(tables.markdown(records.read(studies.result_name(name))))
     return
   make = boards.non_iid if args.non_iid else boards.scratch
@@ -89,7 +89,7 @@ def _run(args: argparse.Namespace) -> None:
   with protocol.writing(_LOCKS):
     if not args.pretrained:
       results.save({})
-    tables.main([str(_PAGE)])
+    tables.main(_PAGES)
     if results.name == board.NAME:
       figure.draw(results).savefig(_FIGURE)
   print(tables.markdown(records.read(results.name)))

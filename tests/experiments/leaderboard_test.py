@@ -11,7 +11,8 @@ import numpy as np
 import optax
 import pytest
 
-from experiments import records
+from experiments import records, tables
+from experiments.leaderboard import __main__ as command
 from experiments.leaderboard import (
   board,
   boards,
@@ -462,3 +463,14 @@ def test_the_page_describes_the_networks():
     assert re.search(
       rf'\| {name} .* {1e3 * link.latency:g} ms \| {ratio:g} \|', page
     )
+
+
+def test_the_command_rewrites_every_page_with_a_board(tmp_path, monkeypatch):
+  rewritten = []
+  monkeypatch.setattr(command, '_LOCKS', tmp_path)
+  monkeypatch.setattr(studies, 'run', lambda *args, **kwargs: None)
+  monkeypatch.setattr(tables, 'main', rewritten.extend)
+  command.main(['--study', 'labels', 'mnist'])
+  marker = f'<!-- results: {board.NAME}'
+  shown = {str(x) for x in tables.pages() if marker in x.read_text()}
+  assert set(rewritten) == shown
