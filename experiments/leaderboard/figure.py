@@ -60,7 +60,7 @@ def draw(board: board_lib.Board) -> Figure:
   _draw_curves(by_bytes, board, _against_bytes(finished), {x: x for x in best})
   _set_bytes(by_bytes)
   by_bytes.set_title('any network')
-  by_bytes.legend(title='by final loss', **_LEGEND)
+  by_bytes.legend(title='by final loss', ncols=2, fontsize='small', **_LEGEND)
 
   for axes, (network, link) in zip(
     by_time, networks.NETWORKS.items(), strict=True
