@@ -69,6 +69,6 @@ __all__ = (
   'verify',
 )
 
-__version__ = '0.5.0'
+__version__ = '0.6.0'
 
 _old_names.install()

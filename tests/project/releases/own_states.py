@@ -19,7 +19,15 @@ OPTIMIZERS = {
   'adamw': optax.adamw(optax.linear_schedule(0.03, 0.01, 30)),
   'muon': optax.contrib.muon(0.05, weight_decay=0.01),
 }
-OPTIONS = {'non_iid': True, 'delay': 1}
+HEAVY_BALL = optax.sgd(0.03, momentum=0.9)
+OPTIONS = {
+  'non_iid': True,
+  'delay': 1,
+  'state_dtype': 'bfloat16',
+  'compressor': dsgd.compressors.scaled_blocks(2),
+  'topology': dsgd.topologies.complete,
+  'outer': optax.sgd(0.7, momentum=0.9, nesterov=True),
+}
 VARIANTS = (
   'compression',
   'compression+non_iid',
@@ -40,6 +48,32 @@ CASES = [
   *map('-'.join, itertools.product(VARIANTS, OPTIMIZERS, ('vmap', 'wrapped'))),
   *(f'{x}-adamw-fsdp' for x in VARIANTS if '+' not in x),
 ]
+# With the arguments that e5a10ce7 added
+LATER_VARIANTS = (
+  'compression+state_dtype',
+  'compression+compressor',
+  'error_feedback+state_dtype',
+  'error_feedback+compressor',
+  'error_feedback+delay+state_dtype',
+  'gossip+compressor',
+  'gossip+topology',
+  'local_steps+state_dtype',
+  'local_steps+compressor',
+  'local_steps+outer',
+)
+LATER_CASES = [
+  *(
+    f'{x}-{form}'
+    for x in LATER_VARIANTS
+    for form in ('adamw-wrapped', 'muon-vmap')
+  ),
+  'error_feedback+state_dtype-adamw-fsdp',
+  'gossip+topology-adamw-fsdp',
+  'local_steps+outer-adamw-fsdp',
+  # Heavy-ball momentum, whose steps are not normalized
+  *(f'{x}-sgd-wrapped' for x in VARIANTS if '+' not in x),
+]
+OF_RELEASE = {'0b032b8': CASES, 'e5a10ce7': CASES + LATER_CASES}
 BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
 
 
@@ -63,7 +97,7 @@ class Program:
     variant, optimizer, self.form = case.split('-')
     name, *options = variant.split('+')
     self.tx = getattr(dsgd, name)(
-      OPTIMIZERS[optimizer],
+      (OPTIMIZERS | {'sgd': HEAVY_BALL})[optimizer],
       axis_name='workers',
       **{x: OPTIONS[x] for x in options},
     )

@@ -12,7 +12,7 @@ from flax import serialization
 
 from tests.project.releases import own_states
 
-FILES = sorted(pathlib.Path(__file__).parent.glob('*/own_states.tar.xz'))
+FOLDER = pathlib.Path(__file__).parent
 # Each variant once, and each method with both optimizers and in both programs
 RESUMED = [
   'compression-muon-wrapped',
@@ -27,19 +27,27 @@ RESUMED = [
   'gossip+non_iid-muon-vmap',
   'local_steps-muon-vmap',
   'local_steps+non_iid-adamw-wrapped',
+  # From e5a10ce7 on
+  *(f'{x}-adamw-wrapped' for x in own_states.LATER_VARIANTS),
+  *(x for x in own_states.LATER_CASES if '-sgd-' in x),
 ]
+STORED = [(x, y) for x, cases in own_states.OF_RELEASE.items() for y in cases]
 
 
-@pytest.fixture(scope='module', params=FILES, ids=lambda file: file.parent.name)
+def in_each_release(cases):
+  return pytest.mark.parametrize(('stored', 'case'), cases, indirect=['stored'])
+
+
+@pytest.fixture(scope='module')
 def stored(request, tmp_path_factory):
   folder = tmp_path_factory.mktemp('own_states')
-  with tarfile.open(request.param) as archive:
+  with tarfile.open(FOLDER / request.param / 'own_states.tar.xz') as archive:
     archive.extractall(folder, filter='data')
   return folder
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('case', own_states.CASES)
+@in_each_release(STORED)
 def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
   like = jax.eval_shape(own_states.Program(case).init)
   data = (stored / case / 'flax.msgpack').read_bytes()
@@ -56,7 +64,7 @@ def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('case', RESUMED)
+@in_each_release([x for x in STORED if x[1] in RESUMED])
 def test_a_state_resumes_as_well_as_it_did(stored, case):
   """The five methods promise a loss, not iterates."""
   program = own_states.Program(case)

@@ -28,7 +28,7 @@ if __name__ == '__main__':
   record.use_this_checkout()
   output = pathlib.Path(sys.argv[1])
   with tempfile.TemporaryDirectory() as folder:
-    for case in own_states.CASES:
+    for case in own_states.OF_RELEASE[output.name]:
       write(case, pathlib.Path(folder, case))
     with tarfile.open(output / 'own_states.tar.xz', 'w:xz') as archive:
       archive.add(folder, '.', filter=record.without_owner)

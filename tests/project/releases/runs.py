@@ -126,7 +126,22 @@ METHODS = {
     _FAMILIES | {'runtime': 'ray', 'algorithm.period': 3},
   ),
 }
-RUNS |= METHODS
+# The same with arguments and fields that e5a10ce7 added
+OPTIONS = {
+  'narrow_state': (
+    'methods:error_feedback',
+    _FAMILIES | {'algorithm.state_dtype': 'bfloat16'},
+  ),
+  'own_outer': (
+    'methods:local_steps',
+    _FAMILIES
+    | {
+      'algorithm.period': 3,
+      'algorithm.outer': {'name': 'sgd', 'learning_rate': 0.7, 'momentum': 0.9},
+    },
+  ),
+}
+RUNS |= METHODS | OPTIONS
 # The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
 OF_RELEASE = {
   '0bd8b73': (
@@ -140,6 +155,11 @@ OF_RELEASE = {
   '0b032b8': [
     *'table replay text pipelines lora_on_ray asynchronous'.split(),
     *METHODS,
+  ],
+  'e5a10ce7': [
+    *'table replay text pipelines lora_on_ray asynchronous'.split(),
+    *METHODS,
+    *OPTIONS,
   ],
 }
 
