@@ -13,8 +13,8 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
   workers differ; `own_results` finds what differs, except after `assume_equal`,
   and `communicates` a collective among the `equations` of a program.
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
-  `mean_of_holders`, `mean_of_payloads`, `all_agree`, `uniform`, `gather`,
-  `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
+  `mean_of_holders`, `mean_of_payloads`, `all_reduce`, `all_agree`, `uniform`,
+  `gather`, `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
   groups of leaves apart; `bucket_of` selects one group; `in_one_buffer` joins them.
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
@@ -63,6 +63,7 @@ from jax_dsgd.collectives._ports import OtherProcessError, Port
 from jax_dsgd.collectives._programs import program_messages, sum_by_program
 from jax_dsgd.collectives._reductions import (
   all_agree,
+  all_reduce,
   all_to_all,
   gather,
   mean,
@@ -80,6 +81,7 @@ __all__ = (
   'OtherProcessError',
   'Port',
   'all_agree',
+  'all_reduce',
   'all_to_all',
   'axis_names',
   'bucket_of',

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import shards
+from jax_dsgd._internal import checks, shards
 from jax_dsgd._internal.formats import deprecation
 from jax_dsgd._internal.leaves import (
   PyTree,
@@ -247,6 +247,18 @@ def mean_of_payloads(payloads: PyTree, axis_name: Axes) -> PyTree:
     return mean(buffer, axis_name)
 
   return during_backward_pass(functools.partial(by_dtype, average), payloads)
+
+
+def all_reduce(x: jax.Array, reduction: str, axis_name: Axes) -> jax.Array:
+  """Returns the 'sum', 'max' or 'min' of one array over workers, of any dtype.
+
+  Booleans and numbers of fewer than 4 bytes are sent and reduced in 4 bytes.
+  """
+  reductions = {'sum': jax.lax.psum, 'max': jax.lax.pmax, 'min': jax.lax.pmin}
+  checks.choice('all_reduce: reduction', reduction, tuple(reductions))
+  wide = jnp.float32 if jnp.issubdtype(x.dtype, jnp.floating) else jnp.int32
+  sent = x.astype(wide) if x.dtype.itemsize < 4 else x
+  return reductions[reduction](sent, axis_name).astype(x.dtype)
 
 
 def all_agree(flag: jax.Array, axis_name: Axes) -> jax.Array:

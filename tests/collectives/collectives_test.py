@@ -427,6 +427,18 @@ def test_all_agree(run, flags):
   assert agreed.tolist() == [flags == (1, 1, 1)] * 3
 
 
+@pytest.mark.parametrize('run', [by_vmap, by_shard_map])
+@pytest.mark.parametrize(
+  ('reduction', 'dtype'),
+  [('sum', 'float32'), ('sum', 'int8'), ('max', 'bool'), ('min', 'bfloat16')],
+)
+def test_all_reduce_keeps_the_dtype(run, reduction, dtype):
+  rows = jnp.array([[0, 3], [0, 0], [0, 2]], dtype)
+  found = run(lambda x: collectives.all_reduce(x, reduction, 'w'), 3)(rows)
+  expected = getattr(rows, reduction)(0).astype(dtype)
+  np.testing.assert_array_equal(found, jnp.stack([expected] * 3), strict=True)
+
+
 UNBOUND = {
   'worker_count': lambda x: collectives.worker_count('w'),
   'worker_index': lambda x: collectives.worker_index('w'),

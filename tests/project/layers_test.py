@@ -40,6 +40,7 @@ LAYERS = {
   'needs': 0,
   'notes': 0,
   'paths': 0,
+  'upgrades': 0,
   'formats': 0,
   'leaves': 0,
   'custom_rules': 1,
@@ -253,6 +254,10 @@ def test_only_collectives_names_a_collective(file):
       # reached by any path.
       assert owner.split('.')[-1] != 'lax', (
         f'{file}:{node.lineno}: {ast.unparse(node)}'
+      )
+    if isinstance(node, ast.Call) and ast.unparse(node.func) == 'getattr':
+      assert not ast.unparse(node.args[0]).endswith('lax'), (
+        f'{file}:{node.lineno}: say jax.lax.name, so that a collective is seen'
       )
   for name in imports(file):
     assert not f'{name}.'.startswith('jax.lax.'), (
