@@ -16,7 +16,7 @@ from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
   examples,
   facts,
-  kernels,
+  hooks,
   optimizer,
   results,
   rows,
@@ -75,11 +75,7 @@ class Traces:
         f'wrap_step: the batch {batch} must have arrays, got none'
       )
     self.is_row = list(call.arguments.is_row)
-    axes = () if workers.mesh is None else workers.axes
-    with kernels.without_axes(axes, workers.count):
-      self.whole = self._trace_whole()
-    with kernels.without_axes(axes, 1):
-      self.part = self._trace_part()
+    self.whole, self.part = self._trace_both()
     self.is_row_result = self.whole.results.is_row
 
     jaxpr = self.part.closed.jaxpr
@@ -142,6 +138,28 @@ class Traces:
       return [atom]
     return [x for operand in eqn.invars for x in self._terms(operand)]
 
+  def _trace_both(self) -> tuple[Traced, Traced]:
+    """Traces the step on both batches. Only one with a `shard_map` uses `hooks`."""
+    workers, failure = self.workers, None
+    try:
+      whole = self._trace_whole()
+    except Exception as error:
+      if workers.mesh is None:
+        raise
+      failure = (
+        error  # A `shard_map` may be valid only without the workers' axis.
+      )
+    else:
+      if workers.mesh is None or not hooks.are_needed(whole.closed):
+        return whole, self._trace_part(whole)
+    try:
+      with hooks.without_axes(workers.axes, workers.count):
+        whole = self._trace_whole()
+    except hooks.MissingHookError as error:
+      raise failure or error from None
+    with hooks.without_axes(workers.axes, 1):
+      return whole, self._trace_part(whole)
+
   def _trace_whole(self) -> Traced:
     while True:
       try:
@@ -165,7 +183,7 @@ class Traces:
       )
     return traced
 
-  def _trace_part(self) -> Traced:
+  def _trace_part(self, whole: Traced) -> Traced:
     try:
       traced = self._trace(self.workers.count)
     except Exception as error:
@@ -174,7 +192,7 @@ class Traces:
         "take sizes from the batch's shape, and remove the workers' axis from Explicit "
         f'shardings. It raised: {str(error).splitlines()[0]}'
       ) from error
-    if traced.results.names != self.whole.results.names:
+    if traced.results.names != whole.results.names:
       raise ValueError(
         'wrap_step: the number of results must not depend on the size of the batch'
       )

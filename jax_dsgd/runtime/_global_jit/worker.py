@@ -20,6 +20,7 @@ from jax.experimental import scheduling_groups, xla_metadata
 from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
+from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -27,6 +28,7 @@ from jax_dsgd.runtime._global_jit import (
   draws,
   examples,
   facts,
+  hooks,
   kernels,
   optimizer,
 )
@@ -111,10 +113,7 @@ class Interpreter:
     """Reduces over the workers. The start of a running total counts once."""
     x = jnp.asarray(part.whole if start is None else part.whole - start.own)
     if fact.bits & (facts.BATCH | facts.ROWS | facts.PARAMS):
-      is_narrow = x.dtype.itemsize < 4
-      wide = np.float32 if jnp.issubdtype(x.dtype, jnp.floating) else np.int32
-      reduce = getattr(jax.lax, f'p{reduction}')
-      total = reduce(x.astype(wide) if is_narrow else x, self.workers.axis_name)
+      total = collectives.all_reduce(x, reduction, self.workers.axis_name)
     else:
       total = self.workers.count * x if reduction == 'sum' else x
     total = total.astype(x.dtype)
@@ -198,9 +197,11 @@ class Interpreter:
     return jaxprs.traced_again(eqn, lambda x: functools.partial(run, x))(*args)
 
   def _shard_map(self, eqn: Any, rule: Rule, args: list[Any]) -> Any:
-    """Evaluates a `shard_map` of the user's, over the axes inside a worker; see `kernels`."""
-    in_specs, out_specs = eqn.params['in_specs'], eqn.params['out_specs']
-    axes = eqn.params['newly_manual_axes']
+    """Evaluates a `shard_map` of the user's, over the axes inside a worker; see `hooks`."""
+    names = 'mesh', 'newly_manual_axes', 'in_specs', 'out_specs', 'check_vma'
+    own_mesh, axes, in_specs, out_specs, check_vma = hooks.parameters(
+      eqn.params, *names
+    )
     (closed,) = jaxprs.inner(eqn)
 
     def body(index, *args):
@@ -211,7 +212,7 @@ class Interpreter:
       outputs = closed.jaxpr.outvars
       return tuple(x.own for x in read(values, outputs, outputs))
 
-    mesh = {'mesh': eqn.params['mesh']}
+    mesh = {'mesh': own_mesh}
     if self.workers.mesh is not None:
       kernels.refuse_use(eqn, self.workers.axes)
       mesh, axes = {}, set(axes) - set(self.workers.axes)
@@ -222,7 +223,7 @@ class Interpreter:
       in_specs=(jax.P(), *in_specs),
       out_specs=out_specs,
       axis_names=set(axes),
-      check_vma=eqn.params['check_vma'],
+      check_vma=check_vma,
       **mesh,
     )(self.index, *args)
 
