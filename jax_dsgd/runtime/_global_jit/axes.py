@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import math
+from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -13,6 +14,12 @@ IRREGULAR = -1
 CUTS = ('slice', 'split', 'dynamic_slice', 'unstack')
 
 _ALONG = ('cum', 'sort', 'rev', 'top_k')  # the beginnings of names
+_PICKS = (*CUTS, 'gather', 'argmax', 'argmin')
+_REDUCTIONS = {
+  **dict.fromkeys(('reduce_sum', 'scatter-add', *jaxprs.PRODUCTS), 'sum'),
+  **dict.fromkeys(('reduce_max', 'reduce_or'), 'max'),
+  **dict.fromkeys(('reduce_min', 'reduce_and'), 'min'),
+}
 
 
 def axis_of(atom: Any, twin: Any, count: int) -> int | None:
@@ -30,12 +37,37 @@ def axis_of(atom: Any, twin: Any, count: int) -> int | None:
   return IRREGULAR if axes else None
 
 
-def mixes(eqn: Any, axis: int) -> bool:
-  """Whether an operation sorts, reverses or accumulates along an axis of its operand."""
+def mixes(eqn: Any, before: Sequence[int | None]) -> bool:
+  """Whether an operation sorts, reverses or accumulates along these axes of its operands."""
   if not eqn.primitive.name.startswith(_ALONG):
     return False
   along = map(eqn.params.get, ('axis', 'dimension'))
-  return axis in (*along, *eqn.params.get('dimensions', ()))
+  along = {*along, *eqn.params.get('dimensions', ())} - {None}
+  return not along.isdisjoint(before)
+
+
+def reduction_of(eqn: Any, is_backward: bool) -> str | None:
+  """Returns how an operation reduces an axis that its result lacks; None if it picks from it."""
+  name = eqn.primitive.name
+  is_sum = is_backward and name not in _PICKS
+  return _REDUCTIONS.get(name, 'sum' if is_sum else None)
+
+
+def is_relative_slice(eqn: Any, twin: Any) -> bool:
+  """Whether a slice has an inner bound that follows the size of the batch, as in `x[:-1]`."""
+
+  def inner_bounds(eqn):
+    ends = zip(
+      eqn.params['limit_indices'], eqn.invars[0].aval.shape, strict=True
+    )
+    return eqn.params['start_indices'], [x for x, size in ends if x < size]
+
+  if eqn.primitive.name != 'slice':
+    return False
+  (start, ends), (other_start, other_ends) = map(inner_bounds, (eqn, twin))
+  return start != other_start or (
+    len(ends) == len(other_ends) and ends != other_ends
+  )
 
 
 def indexed(eqn: Any) -> tuple[int, ...]:

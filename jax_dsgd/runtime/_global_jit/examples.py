@@ -9,13 +9,19 @@ from fractions import Fraction
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import jax.ref
 import numpy as np
 from jax.extend import core
 
 from jax_dsgd._internal import dataflow, jaxprs
-from jax_dsgd.runtime._global_jit import axes, facts, optimizer, twins
+from jax_dsgd.runtime._global_jit import (
+  axes,
+  facts,
+  optimizer,
+  ranks,
+  shares,
+  twins,
+)
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
 from jax_dsgd.runtime._global_jit.rules import Context, Rule
 
@@ -28,11 +34,6 @@ ENTERED = (
 LARGEST_SUM = 1 << 14  # entries that a smaller result may all-reduce
 
 _DRAWS = ('random_bits', 'random_gamma')
-_REDUCTIONS = {
-  **dict.fromkeys(('reduce_sum', 'scatter-add', *jaxprs.PRODUCTS), 'sum'),
-  **dict.fromkeys(('reduce_max', 'reduce_or'), 'max'),
-  **dict.fromkeys(('reduce_min', 'reduce_and'), 'min'),
-}
 _OWN = facts.BATCH | facts.ROWS
 
 
@@ -53,6 +54,7 @@ class Examples(dataflow.Analysis[Fact]):
     self.gradients: dict[Any, list[Fact]] = {}
     self.outputs = twins.atoms(part.jaxpr.outvars, whole.jaxpr.outvars)
     self._context = context
+    self._is_backward = context.runs_backward
     others = dict(zip(whole.jaxpr.constvars, whole.consts, strict=True))
     self._constants = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
     self._constants |= others
@@ -97,6 +99,7 @@ class Examples(dataflow.Analysis[Fact]):
       context = dataclasses.replace(
         outer,
         line=facts.line_of(eqn) or outer.line,
+        place=outer.place + facts.place_of(eqn),
         is_backward=self._is_backward(eqn),
         is_in_loop=outer.is_in_loop or name == 'scan',
         is_alone=outer.is_alone or rule.is_alone,
@@ -120,16 +123,18 @@ class Examples(dataflow.Analysis[Fact]):
     if eqn in self.twins:
       atoms = zip(operands, eqn.invars, self.operands(eqn), strict=True)
       operands = [self._compared(eqn, *x) for x in atoms]
+    if name not in ENTERED and not jaxprs.is_call(eqn):
+      operands = ranks.with_own_sizes(eqn, operands, self._context)
 
     # Whether the programs of a branch or a loop may communicate shows only afterward.
     is_alone = name not in ENTERED and jaxprs.is_call(eqn)
     while True:
       rule = self.rules[eqn] = Rule(is_alone=is_alone)
-      shares = [self._share(eqn, i, operands) for i in range(len(operands))]
+      shared = [self._share(eqn, i, operands) for i in range(len(operands))]
       if name == 'scan' and twin.params['length'] != eqn.params['length']:
-        results = self._loop_over_examples(eqn, shares)
+        results = self._loop_over_examples(eqn, shared)
       else:
-        results = super().equation(eqn, shares)
+        results = super().equation(eqn, shared)
         rule.results = tuple(results)
       if rule.is_alone == is_alone:
         break
@@ -172,6 +177,7 @@ class Examples(dataflow.Analysis[Fact]):
         result = self._with_axis(eqn, fact, before, i, axis)
       elif any(x is not None for x in before):
         result = self._reduced(eqn, fact, operands, i)
+      result = ranks.of_result(eqn, i, result, operands, before)
       if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
         result, reason = result.changed(drop=facts.SUM), Reason.STATISTIC
       if reason != Reason.NONE and not result.cause:
@@ -202,26 +208,18 @@ class Examples(dataflow.Analysis[Fact]):
 
   def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
     """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
-    fact, v, rule = operands[i], eqn.invars[i], self.rules[eqn]
-    varies = facts.PARAMS | facts.UNEQUAL | facts.EXAMPLES
-    is_sum, name = fact.bits & facts.SUM, eqn.primitive.name
-    if not fact.has_global or fact.bits & varies or not (is_sum or fact.cause):
+    fact, rule = operands[i], self.rules[eqn]
+    if not shares.is_possible(eqn, i, fact):
       return fact
-    degree = fact.degree
-    if not jnp.issubdtype(v.aval.dtype, jnp.floating) and (
-      degree or not is_sum
-    ):
-      return fact
-    # A plain sum stays the worker's own, since it may be a gradient that is written by hand.
     twin = eqn if any(jaxprs.inner(eqn)) else self.twins.get(eqn, eqn)
-    after = set(map(self._axis, eqn.outvars, twin.outvars))
-    has_examples = facts.join(operands).bits & facts.EXAMPLES
-    meets_examples = has_examples or after - {None}
-    is_needed = name not in ENTERED and (fact.cause or meets_examples)
-    is_scalar = _size(v) == 1 and (is_needed or rule.is_alone)
-    if not is_scalar and (name, i) != ('div', 1):
+    gets_axis = set(map(self._axis, eqn.outvars, twin.outvars)) - {None}
+    is_needed = eqn.primitive.name not in ENTERED and (
+      gets_axis or shares.is_due(eqn, i, operands, self._is_backward(eqn))
+    )
+    is_scalar = _size(eqn.invars[i]) == 1 and (is_needed or rule.is_alone)
+    if not is_scalar and not shares.is_divisor(eqn, i):
       return fact
-    rule.shares[i] = degree
+    degree = rule.shares[i] = fact.degree
     if fact.blocks.denominator > 1:
       fact = fact.wrong(self._cause(Reason.REGROUPED, eqn))
     return fact.changed(drop=facts.SUM)._replace(
@@ -246,11 +244,14 @@ class Examples(dataflow.Analysis[Fact]):
         f'cannot differ between workers: draw them outside, at {self._context.line}'
       )
     is_along = bool(indexed) and before[0] in indexed
+    # An index that wraps around, as in `(i + 1) % n`, is that of another example.
+    is_own = is_along and not operands[i].bits & facts.ROUNDED
     operands = list(operands)
-    if is_position and (is_along or name in _DRAWS):
-      operands[i] = Fact(operands[i].bits & ~(facts.GLOBAL | facts.LOST))
-    elif is_along:
-      operands[i] = self._coupled(eqn, operands[i])
+    if is_position and (is_own or name in _DRAWS):
+      dropped = facts.GLOBAL | facts.LOST | facts.RANK
+      operands[i] = Fact(operands[i].bits & ~dropped)
+    elif is_along and operands[i].error.reason != Reason.COUPLED:
+      operands[i] = operands[i].wrong(self._cause(Reason.COUPLED, eqn))
     return operands
 
   def _with_axis(
@@ -262,6 +263,8 @@ class Examples(dataflow.Analysis[Fact]):
     if is_filled and not fact.bits and all(_size(x) == 1 for x in eqn.invars):
       return fact  # It may stand in for another branch's residual, and have the wrong twin.
     fact = fact.changed(facts.EXAMPLES | facts.AXIS)
+    if axes.mixes(eqn, before):
+      return self._coupled(eqn, fact)
     if axis == axes.IRREGULAR:
       ratio = _size(self.twins[eqn].outvars[i]) / max(math.prod(shape), 1)
       is_square = ratio == self._context.count**2
@@ -275,17 +278,16 @@ class Examples(dataflow.Analysis[Fact]):
       is_even = name == 'broadcast_in_dim' or self.rules[eqn].draw is not None
       if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
         return fact
-      return fact.wrong(self._cause(Reason.POSITION, eqn))
+      return fact.changed(facts.RANK).wrong(self._cause(Reason.POSITION, eqn))
 
     operand, at = sources[0]
     old, new = operand.aval.shape[: at + 1], shape[: axis + 1]
     if at == axes.IRREGULAR or 0 in (*old, *new):
       return fact
-    if axes.mixes(eqn, at):
-      return self._coupled(eqn, fact)
-    if name == 'reshape' or not self._is_backward(eqn):
+    is_forward = not self._is_backward(eqn)
+    if name == 'reshape' or is_forward:
       fact = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
-    is_cut = name in axes.CUTS and old != new and not self._is_backward(eqn)
+    is_cut = name in axes.CUTS and old != new and is_forward
     if is_cut and fact.blocks.denominator > 1:
       fact = self._coupled(eqn, fact)
       # The gradient of a linear loss would not show it.
@@ -298,8 +300,7 @@ class Examples(dataflow.Analysis[Fact]):
   ) -> Fact:
     """Returns the fact of a result that has lost the axis of examples."""
     name = eqn.primitive.name
-    is_sum = self._is_backward(eqn) and name not in (*axes.CUTS, 'gather')
-    reduction = _REDUCTIONS.get(name, 'sum' if is_sum else None)
+    reduction = axes.reduction_of(eqn, self._is_backward(eqn))
     if reduction is None:
       reason = Reason.SIZE if name in axes.CUTS else Reason.COUPLED
       return self._coupled(eqn, fact.summed(), reason).local()
@@ -370,6 +371,8 @@ class Examples(dataflow.Analysis[Fact]):
     """Returns a fact with a cause. The first of its kind names the line."""
     if fact.error.reason <= Reason.SIZE:
       return fact
+    if axes.is_relative_slice(eqn, self.twins.get(eqn, eqn)):
+      reason = Reason.COUPLED
     return fact.wrong(self._cause(reason, eqn))
 
   def _cause(self, reason: Reason, eqn: Any) -> Cause:
@@ -377,10 +380,6 @@ class Examples(dataflow.Analysis[Fact]):
 
   def _axis(self, atom: Any, twin: Any) -> int | None:
     return axes.axis_of(atom, twin, self._context.count)
-
-  def _is_backward(self, eqn: Any) -> bool:
-    scopes = str(eqn.source_info.name_stack)
-    return self._context.is_backward or 'transpose(' in scopes
 
 
 def _size(atom: Any) -> int:

@@ -36,6 +36,10 @@ AXIS = 1 << 9  # It has an axis of examples, unlike a value in a loop over them.
 SUM = 1 << 10
 GLOBAL = 1 << 11
 LOST = 1 << 12  # It needs a global value and has none, like a gradient.
+RANK = 1 << 13  # It grows with a position among the examples; see `ranks`.
+ROUNDED = 1 << 14  # It follows from a size or a count, but not in proportion.
+
+PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
 
 _LINEAR = {
   *'add add_any sub neg broadcast_in_dim concatenate convert_element_type'.split(),
@@ -52,8 +56,8 @@ _INDEXED = {
   'scatter-add': slice(0, 3, 2),
   'select_n': slice(1, None),
 }
-_PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
 _HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
+_ROUNDINGS = {'ceil', 'floor', 'round'}
 _COMPARISONS = {'eq', 'ge', 'gt', 'is_finite', 'le', 'lt', 'ne'}
 _LIBRARIES = ('jax', 'jax_dsgd', 'optax', 'flax', 'equinox', 'contextlib')
 
@@ -128,7 +132,9 @@ class Fact(NamedTuple):
   def summed(self) -> Fact:
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
-    return self.changed(SUM, EXAMPLES | AXIS)._replace(degrees=degrees)
+    return self.changed(SUM, EXAMPLES | AXIS | ROUNDED)._replace(
+      degrees=degrees
+    )
 
 
 ZERO = Fact(degrees=frozenset())
@@ -155,7 +161,7 @@ def of_operation(
   degrees = fact.degrees
   sums = [x.bits & SUM for x in operands]
   is_linear = name in _LINEAR or name in _INDEXED
-  if name in _PRODUCTS:
+  if name in PRODUCTS:
     first, second = (x.degrees for x in operands)
     if name == 'div':
       second = {-operands[1].degree}
@@ -165,14 +171,18 @@ def of_operation(
     degrees = {eqn.params['y'] * fact.degree}
     is_linear = eqn.params['y'] == 1
   elif name in _INDEXED:
-    degrees = join(operands[_INDEXED[name]]).degrees
+    values = join(operands[_INDEXED[name]])
+    fact = fact.changed(values.bits, RANK | ROUNDED)
+    degrees = values.degrees
   elif not is_linear and name not in _HOMOGENEOUS:
     scaled = degrees - {0}
     is_alike = name in _COMPARISONS and len(degrees) == 1
     # A backward pass is linear in its cotangents, whatever its operations are.
     if scaled and not is_backward and not is_alike:
-      reason = Reason.SIZE
-    degrees = scaled if scaled and is_backward else {0}
+      fact, reason = fact.changed(ROUNDED), Reason.SIZE
+    if name not in _ROUNDINGS:
+      fact = fact.changed(drop=RANK)
+    degrees = scaled if scaled and (is_backward or name in _ROUNDINGS) else {0}
   if any(sums) and (not is_linear or _rounds(eqn)) and not is_backward:
     reason = Reason.STATISTIC
   bounded = frozenset(max(min(x, 4), -4) for x in degrees)  # So that loops end
@@ -212,10 +222,20 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
 
 def line_of(eqn: Any) -> str:
   """Returns the user's line that runs an equation; '' if it is outside of its program."""
-  modules = [sys.modules[x] for x in _LIBRARIES if x in sys.modules]
-  skipped = tuple(str(x.__file__).removesuffix('__init__.py') for x in modules)
-  traceback = eqn.source_info.traceback
+  traceback, skipped = eqn.source_info.traceback, _library_folders()
   for frame in traceback.frames if traceback else ():
     if not frame.file_name.startswith(skipped):
       return f'{frame.file_name}:{frame.line_num}'
   return ''
+
+
+def place_of(eqn: Any) -> tuple[Any, ...]:
+  """Returns the user's calls that lead to an equation. Its derivative has the same."""
+  traceback, skipped = eqn.source_info.traceback, _library_folders()
+  frames = zip(*traceback.raw_frames(), strict=True) if traceback else ()
+  return tuple(x for x in frames if not x[0].co_filename.startswith(skipped))
+
+
+def _library_folders() -> tuple[str, ...]:
+  modules = [sys.modules[x] for x in _LIBRARIES if x in sys.modules]
+  return tuple(str(x.__file__).removesuffix('__init__.py') for x in modules)

@@ -18,6 +18,8 @@ class Context:
     has_own_models: whether their models differ.
     found: collects the causes that hold for the step, wherever their values go.
     line: the user's line that calls the program.
+    place: all of the user's calls around it; see `facts.place_of`.
+    own_sizes: collects the places at which coupled code meets a size; see `ranks`.
     is_backward: whether it belongs to a backward pass.
     is_in_loop: whether it belongs to the body of a `scan`.
     is_alone: whether workers cannot communicate in it, as in a branch that only some take.
@@ -28,10 +30,16 @@ class Context:
   has_own_models: bool
   found: set[Cause]
   line: str = ''
+  place: tuple[Any, ...] = ()
+  own_sizes: set[tuple[Any, ...]] = dataclasses.field(default_factory=set)
   is_backward: bool = False
   is_in_loop: bool = False
   is_alone: bool = False
   unknown: str = ''
+
+  def runs_backward(self, eqn: Any) -> bool:
+    """Whether an equation of the program belongs to a backward pass."""
+    return self.is_backward or 'transpose(' in str(eqn.source_info.name_stack)
 
 
 @dataclasses.dataclass
