@@ -53,20 +53,22 @@ def as_branch(
   JAX cannot differentiate a `while_loop` in reverse mode.
   """
   closed, shapes = jax.make_jaxpr(loop, return_shape=True)(*args)
-  jaxpr = closed.jaxpr
+  # The rule outlives this trace, so it must not hold the program, whose constants are tracers.
+  names = [*closed.jaxpr.constvars, *closed.jaxpr.invars]
+  eqns, outputs = closed.jaxpr.eqns, closed.jaxpr.outvars
 
   def run(evaluate, constants, inputs):
-    values = jaxprs.bound(core.ClosedJaxpr(jaxpr, constants), inputs)
-    for eqn in jaxpr.eqns:
+    values = dict(zip(names, [*constants, *inputs], strict=True))
+    for eqn in eqns:
       results = evaluate(eqn, jaxprs.read(values, eqn.invars))
       values.update(zip(eqn.outvars, results, strict=True))
-    return [jnp.asarray(x) for x in jaxprs.read(values, jaxpr.outvars)]
+    return [jnp.asarray(x) for x in jaxprs.read(values, outputs)]
 
   evaluate = _loop_as_branch if prefers_branches.value else jaxprs.evaluate
   call = jax.custom_jvp(functools.partial(run, evaluate))
   rule = functools.partial(jax.jvp, functools.partial(run, _loop_as_branch))
-  names = jaxprs.axis_names(jaxpr)
-  call.defjvp(_with_axes(rule, [(x, axis_size(x)) for x in names]))
+  axes = [(x, axis_size(x)) for x in jaxprs.axis_names(closed.jaxpr)]
+  call.defjvp(_with_axes(rule, axes))
   results = call(closed.consts, jax.tree.leaves(args))
   return jax.tree.structure(shapes).unflatten(results)
 

@@ -29,6 +29,8 @@ PRODUCTS = ('dot_general', 'conv_general_dilated')
 def inner(eqn: Any) -> Iterator[Any]:
   """Yields the programs inside an equation, closed over their constants."""
   for value in eqn.params.values():
+    # Under `jax_custom_jvp3` and its like, an object holds the traced function.
+    value = getattr(getattr(value, 'traced', None), 'jaxpr', value)
     for x in value if isinstance(value, (tuple, list)) else (value,):
       if isinstance(x, core.ClosedJaxpr):
         yield x
@@ -41,6 +43,12 @@ def is_call(eqn: Any) -> bool:
   arities = [(len(x.jaxpr.invars), len(x.jaxpr.outvars)) for x in inner(eqn)]
   is_other = eqn.primitive.name.startswith((*CONTROL_FLOW, 'reduce'))
   return arities == [(len(eqn.invars), len(eqn.outvars))] and not is_other
+
+
+def can_inline(eqn: Any) -> bool:
+  """Whether an equation is one of `CALLS`, or takes its place under an upgrade flag."""
+  is_traced = any(hasattr(x, 'traced') for x in eqn.params.values())
+  return eqn.primitive.name in CALLS or (is_traced and is_call(eqn))
 
 
 def called(eqn: Any) -> tuple[Any, list[Any]]:
@@ -191,7 +199,7 @@ def traced_again(eqn: Any, convert: Callable[[Any], Function]) -> Function:
     )
     return [*carry, *ys]
 
-  if name in CALLS:
+  if can_inline(eqn):
     return programs[0]
   return {'cond': cond, 'while': loop, 'scan': scan}[name]
 

@@ -112,7 +112,8 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
       for inner in jaxprs.inner(eqn)
       for x in _branches.equations(inner.jaxpr)
     ):
-      if eqn.primitive.name not in (*jaxprs.CALLS, *jaxprs.CONTROL_FLOW):
+      is_control_flow = eqn.primitive.name in jaxprs.CONTROL_FLOW
+      if not is_control_flow and not jaxprs.can_inline(eqn):
         raise ValueError(
           f'the method cannot be cut: it uses the axis {axis!r} inside a {eqn.primitive.name}'
         )

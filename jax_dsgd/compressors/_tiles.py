@@ -196,10 +196,11 @@ def _reduce_in_kernel(
   """Reduces in a kernel for TPU, which knows no sums of unsigned integers."""
   if join is jnp.maximum:
     return jnp.max(x, axes)
+  # Under `jax_enable_x64`, a sum of integers would have 64 bits.
   if x.dtype != jnp.uint32:
-    return jnp.sum(x, axes)
-  signed = jax.lax.bitcast_convert_type(x, jnp.int32)
-  return jax.lax.bitcast_convert_type(jnp.sum(signed, axes), jnp.uint32)
+    return jnp.sum(x, axes, x.dtype)
+  signed = jnp.sum(jax.lax.bitcast_convert_type(x, jnp.int32), axes, jnp.int32)
+  return jax.lax.bitcast_convert_type(signed, jnp.uint32)
 
 
 def _halve(x: jax.Array, join: Join, axes: tuple[int, ...]) -> jax.Array:

@@ -81,14 +81,14 @@ def warn(traces: Traces) -> None:
     warnings.warn(
       f'wrap_step changes {_listed(list(names[reason]))}: {text_of(cause, traces.workers.count)}. '
       'dsgd.verify measures the difference',
-      stacklevel=3,
+      stacklevel=4,
     )
   if stale := _stale_copies(traces):
     warnings.warn(
       f'wrap_step: {_listed(stale)} will follow stale parameters, which change only with a round '
       "or a refresh: update an EMA or a target network from the optimizer's mean_model, or "
       'accept the lag',
-      stacklevel=3,
+      stacklevel=4,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import inspect
 import sys
@@ -54,6 +55,12 @@ class Call:
     plain = _replace_objects(named, _Placeholder)
     self.arrays, self.arguments = _flatten((plain, state), named)
 
+  def with_arrays(self, arrays: Sequence[Any]) -> Call:
+    """Returns the same call with other arrays, such as the tracers of a `jit`."""
+    call = copy.copy(self)
+    call.arrays = list(arrays)
+    return call
+
   def trace(self, types: Sequence[Any]) -> Traced:
     """Traces the step on arrays of these types.
 
@@ -65,27 +72,26 @@ class Call:
 
     def run(*arrays):
       nonlocal results
+      token = optimizer.new_states.set([])
       try:
         outputs, results = self._run(arrays)
       except optimizer.HasRowsError as error:
         ids = set(map(id, jax.tree.leaves(error.args)))
         found = [i for i, x in enumerate(arrays) if id(x) in ids]
         raise optimizer.HasRowsError(found) from None
+      finally:
+        optimizer.new_states.reset(token)
       return outputs
 
-    token = optimizer.new_states.set([])
-    try:
-      closed = jax.make_jaxpr(run)(*types)
-      if closed.jaxpr.is_high:  # Such as `jax.checkpoint` with `jax_remat3`
-        closed = _lowered(closed)
-    finally:
-      optimizer.new_states.reset(token)
+    closed = jax.make_jaxpr(run)(*types)
+    if closed.jaxpr.is_high:  # Such as `jax.checkpoint` with `jax_remat3`
+      closed = _lowered(closed)
     assert results is not None
     return Traced(closed, results)
 
-  def finish(self, traced: Traced, outputs: Sequence[Any]) -> Any:
+  def finish(self, results: Arrays, outputs: Sequence[Any]) -> Any:
     """Updates the caller's objects, and returns what the step returns."""
-    returned, state = traced.results.rebuild(outputs)
+    returned, state = results.rebuild(outputs)
     if self._objects:
       sys.modules['flax.nnx'].update(self._objects, state)
     return returned
@@ -174,9 +180,13 @@ def _flatten(pair: PyTree, typed: PyTree) -> tuple[list[Any], Arrays]:
     if isinstance(x, (jax.Array, np.ndarray))
   }
 
+  # `rebuild` outlives the trace, so it must hold no tracer.
+  static = {i: x for i, (_, x) in enumerate(flat) if i not in found}
+  positions = list(found)
+
   def rebuild(arrays):
-    new = dict(zip(found, arrays, strict=True))
-    return structure.unflatten(new.get(i, x) for i, (_, x) in enumerate(flat))
+    merged = static | dict(zip(positions, arrays, strict=True))
+    return structure.unflatten(merged[i] for i in sorted(merged))
 
   return [x for _, x in found.values()], Arrays(
     names=[leaves.leaf_name(path[1:]) for path, _ in found.values()],

@@ -68,6 +68,7 @@ class Optimizer:
   # By their types and specs. Each traces the method to choose how it runs on shards.
   _sharded: dict[Any, Transform] = dataclasses.field(default_factory=dict)
 
+  @jax.disable_jit(False)  # The analysis of the method needs its calls.
   def init(self, params: PyTree) -> PyTree:
     """Returns the rows of all workers."""
     boxed = _modules.parameters(params)

@@ -57,15 +57,26 @@ def wrap_step(
 
   @functools.wraps(step)
   def wrapped(*args, **kwargs):
-    call = Call(step, *args, **kwargs)
-    traces = traces_of(call)
-    advice.warn(traces)
-    arrays = _with_checked_shardings(traces, call.arrays)
-    outputs, shared = on_workers(
-      traces, arrays, optimizer.Optimizer.update_worker
-    )
-    outputs |= other_results(traces, arrays, shared)
-    return call.finish(traces.whole, [outputs[i] for i in sorted(outputs)])
+    call, described = Call(step, *args, **kwargs), None
+
+    def run(arrays):
+      nonlocal described
+      traces = traces_of(call.with_arrays(arrays))
+      described = traces.whole.results
+      advice.warn(traces)
+      arrays = _with_checked_shardings(traces, arrays)
+      outputs, shared = on_workers(
+        traces, arrays, optimizer.Optimizer.update_worker
+      )
+      outputs |= other_results(traces, arrays, shared)
+      return [outputs[i] for i in sorted(outputs)]
+
+    # `jax_disable_jit` has turned off the user's `jit`, but a step is rewritten from its trace.
+    compiled = jax.jit(run) if jax.config.values['jax_disable_jit'] else run
+    with jax.disable_jit(False):
+      outputs = compiled(call.arrays)
+    assert described is not None
+    return call.finish(described, outputs)
 
   wrapped.__dict__[TRACES] = step, traces_of
   return wrapped

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 import math
@@ -118,12 +117,11 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   call = Call(unwrapped, *args, **kwargs)
   labels, tolerance = [], 0.0
 
+  @jax.disable_jit(False)
   @jax.jit
   def compare(arrays, move):
     nonlocal labels, tolerance
-    traced = copy.copy(call)
-    traced.arrays = arrays
-    traces = traces_of(traced)
+    traces = traces_of(call.with_arrays(arrays))
     labels, errors = _compare(traces, _moved(traces, arrays, move))
     tolerance = _tolerance(traces)
     return errors

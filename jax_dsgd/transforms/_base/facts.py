@@ -105,7 +105,7 @@ class Facts(dataflow.Analysis[Fact]):
     """Returns facts whose penalty stays apart only through calls and branches."""
     name = eqn.primitive.name
     results = super().equation(eqn, operands)
-    is_other_call = name not in jaxprs.CALLS and jaxprs.is_call(eqn)
+    is_other_call = jaxprs.is_call(eqn) and not jaxprs.can_inline(eqn)
     if is_other_call or name in ('scan', 'while'):
       return list(map(coupled, results))
     return results

@@ -88,7 +88,7 @@ class Run:
       x.terms & facts.STEP == facts.MOMENTUM for x in operands
     )
     name = eqn.primitive.name
-    if name in jaxprs.CALLS and (any(has_penalty) or may_correct):
+    if jaxprs.can_inline(eqn) and (any(has_penalty) or may_correct):
       closed = next(jaxprs.inner(eqn))
       return self.program(closed, operands, args, parts, memory)
     if name == 'cond' and (any(has_penalty) or may_correct):

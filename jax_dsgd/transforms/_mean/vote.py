@@ -77,8 +77,11 @@ def abstention(time: jax.Array, worker: jax.Array | int) -> jax.Array:
   and between steps 2 t and 2 t + 1. Otherwise they are random, so that no set of
   workers always outvotes a single one.
   """
-  key = jax.random.fold_in(jax.random.key(0), time // 2)
-  coin = jax.random.bernoulli(jax.random.fold_in(key, worker // 2))
+  # Two sites must draw the same coin, whatever their settings of JAX are.
+  key = jax.random.fold_in(jax.random.key(0, impl='threefry2x32'), time // 2)
+  key = jax.random.fold_in(key, worker // 2)
+  with jax.threefry_partitionable(True):
+    coin = jax.random.bernoulli(key, jnp.float32(0.5))
   return jnp.where((coin + worker + time) % 2, -1.0, 1.0)
 
 

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange
-from jax_dsgd._internal import checks, leaves, notes, shards
+from jax_dsgd._internal import checks, leaves, notes, shards, upgrades
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._gradients import bias
@@ -104,6 +104,7 @@ class Method:
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
   ) -> probes.Traced:
     """Stage 2: traces the optimizer, whose `step` then runs it."""
+    upgrades.require_right_scan(self.name)
     traced = probes.Traced(self.optimizer, grads, state, params, extra)
     like = grads if params is None else params
     traced.guesses = guesses.overruled(
