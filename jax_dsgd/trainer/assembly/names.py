@@ -154,7 +154,8 @@ def construct(
 
   if _is_own(spec['name']):
     # Errors keep their traceback, which shows the place in the user's file.
-    built = function(*positional, **arguments)
+    call = functools.partial(function, *positional, **arguments)
+    built = _call_own(call, given.get('optimizer'), spec['name'], field)
     _require_type(kind, built, spec['name'], field)
   else:
     with errors.config_errors(field):
@@ -355,6 +356,27 @@ def _is_object(key: str, value: Any) -> bool:
   if _KINDS.get(key, key) in _NAMESPACES:
     return isinstance(value, Mapping | str)
   return isinstance(value, Mapping) and _is_own(value.get('name'))
+
+
+def _call_own(call: Function, optimizer: Any, name: str, field: str) -> Any:
+  """Calls a user's function. Up to 0.4.0, it got the dict `optimizer` of its config."""
+  try:
+    return call()
+  except (TypeError, AttributeError) as error:
+    if not (_names_optimizer(optimizer) and _accepts(call, optimizer)):
+      raise
+    raise errors.ConfigError(
+      f'{field}.optimizer: since 0.5.0, {name} gets the optax optimizer instead of its dict, but '
+      f'it reads a dict ({error}): use the argument as the optimizer, and your run resumes'
+    ) from error
+
+
+def _accepts(call: Function, optimizer: Mapping[str, Any]) -> bool:
+  try:
+    call(optimizer=dict(optimizer))
+  except Exception:
+    return False
+  return True
 
 
 def _require_type(kind: str, built: Any, name: str, field: str) -> None:
