@@ -15,7 +15,8 @@ Ray with `--config.runtime=ray`. Each variant is a method:
 
 Command:
 `jax-dsgd serve --config=asynchronous:dgs --workdir=runs/dgs`,
-then the same with `--replay`. It needs `pip install '.[async]'`.
+then the same with `--replay`. It needs `pip install '.[experiments,async]'`;
+on an accelerator, add `cuda` or `tpu`.
 """
 
 from __future__ import annotations

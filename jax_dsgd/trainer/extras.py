@@ -32,6 +32,12 @@ _PACKAGES = {
 }
 # The first JAX on which no Flax can be imported, as in setup.cfg
 _JAX_TOO_NEW = '0.12.2'
+# By the plugin of an accelerator, the extra of JAX that keeps the two versions together
+_PLUGINS = {
+  'jax_cuda12_plugin': 'cuda12',
+  'jax_cuda13_plugin': 'cuda13',
+  'libtpu': 'tpu',
+}
 
 
 class MissingExtraError(ModuleNotFoundError):
@@ -48,7 +54,8 @@ def require_module(module: str, extra: str) -> None:
   """Raises `MissingExtraError` unless one module of an extra is installed."""
   if importlib.util.find_spec(module) is None:
     raise MissingExtraError(
-      f"{module} is not installed: pip install 'jax-dsgd[{extra}]'", name=module
+      f"{module} is not installed: pip install 'jax-dsgd[{extra}]'{_plugins()}",
+      name=module,
     )
 
 
@@ -88,7 +95,7 @@ def _advice(package: str, error: Exception) -> str:
   install = f'--upgrade {package}'
   # Otherwise JAX stays, since it must match the plugin of an accelerator.
   if package == 'flax' and _numbers(jax) >= _numbers(_JAX_TOO_NEW):
-    install += f" 'jax<{_JAX_TOO_NEW}'"
+    install += f" 'jax<{_JAX_TOO_NEW}'{_plugins()}"
   else:
     install += f' jax=={jax}'
   cause = ' '.join(f'{type(error).__name__}: {error}'.split())
@@ -96,6 +103,12 @@ def _advice(package: str, error: Exception) -> str:
     f'{package} {_version(package)} cannot be imported beside jax {jax}: '
     f'pip install {install}  # {cause[:160]}'
   )
+
+
+def _plugins() -> str:
+  """Returns the further arguments of pip, without which it may downgrade JAX below a plugin."""
+  installed = filter(importlib.util.find_spec, _PLUGINS)
+  return ''.join(f" 'jax[{_PLUGINS[x]}]'" for x in installed)
 
 
 def _version(package: str) -> str:

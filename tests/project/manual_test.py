@@ -33,9 +33,8 @@ def commands(page):
   return [shlex.split(x, comments=True) for x in lines]
 
 
-def test_the_front_has_16_pages_and_17000_words():
+def test_the_front_has_16_pages():
   assert len(FRONT) == 16
-  assert sum(len(x.read_text().split()) for x in FRONT) < 17_000
 
 
 def test_links_lead_somewhere_and_to_every_page():

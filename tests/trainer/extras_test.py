@@ -91,3 +91,25 @@ def test_an_old_version_is_refused(installed):
   extras.require_version('new', '1.0')
   with pytest.raises(ImportError, match="pip install 'old>=1.0'$"):
     extras.require_version('old', '1.0')
+
+
+def test_the_advice_keeps_an_installed_plugin_at_the_version_of_jax(installed):
+  installed('libtpu')
+  installed('flax', flax='0.12.7', jax='0.12.2')
+  with pytest.raises(ImportError, match=r"'jax-dsgd\[lm\]' 'jax\[tpu\]'$"):
+    extras.require_module('absent', 'lm')
+  with pytest.raises(ImportError, match=r"'jax<0.12.2' 'jax\[tpu\]'"):
+    with extras.naming_broken_packages():
+      importlib.import_module('flax')
+
+
+def test_every_line_that_installs_the_bound_on_jax_names_the_plugins():
+  files = [
+    ROOT / 'README.md',
+    *ROOT.glob('docs/*.md'),
+    *ROOT.glob('configs/*.py'),
+  ]
+  command = r"pip install '\.\[(?:experiments|lm|colab|async)\b.*\n.*"
+  found = [x for file in files for x in re.findall(command, file.read_text())]
+  assert len(found) > 5
+  assert [x for x in found if not re.search('cuda|tpu', x)] == []
