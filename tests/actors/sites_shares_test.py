@@ -4,6 +4,7 @@ import collections
 import dataclasses
 import itertools
 import logging
+import types
 
 import chex
 import jax
@@ -138,6 +139,18 @@ def test_the_shares_are_the_fastest_and_cover_each_micro_batch_once(seed):
   assert seconds([dealt.counts[x] for x in members]) == pytest.approx(best)
   dealer.measure(members[0], 100.0, 100.0)  # One slow segment
   assert dealer.deal(dealt, 1, members, True) is dealt
+
+
+def test_balance_gives_the_shares_from_the_seconds_that_sites_report():
+  dealer = shares.Dealer(workers=2, per_site=6)
+  for site, seconds in enumerate((3.0, 9.0)):
+    report = types.SimpleNamespace(
+      seconds=seconds + 1, gradient_seconds=seconds, gradients=12, losses=[0, 0]
+    )
+    times = roster.Roster.times(None, site, report)
+    assert times == (seconds / 12, 0.5)
+    dealer.measure(site, *times)
+  assert dealer.deal(None, 0, (0, 1), False).counts == [9, 3]
 
 
 def test_what_cannot_be_balanced_gets_one_line(tmp_path):

@@ -627,3 +627,15 @@ def test_a_scatter_may_add_to_a_count():
     return losses.mean(), jnp.log(total)
 
   assert_unchanged(loss)
+
+
+@pytest.mark.filterwarnings('ignore:wrap_step changes the gradient')
+def test_verify_reports_a_gradient_that_only_the_workers_make_nan():
+  def loss(params, batch, _):
+    # The examples of the last worker have no spread, where the root has no derivative.
+    return jnp.std(losses_of(params, batch) * batch['mask']), ()
+
+  step, args = program(loss)
+  differences = dsgd.verify(step, *args).differences
+  assert "the gradient of 'kernel'" in [x.name for x in differences]
+  assert all(np.isnan(x.error) for x in differences)

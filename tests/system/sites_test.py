@@ -1,5 +1,6 @@
 """Real sites on Ray are killed, hang and come late. `tests/actors/sites_test.py` has the rules."""
 
+import dataclasses
 import functools
 import io
 import logging
@@ -105,6 +106,31 @@ def test_killed_and_hung_sites_are_named_and_join_again(tmp_path):
     'the members are the sites [0]',
     'the members are the sites [0',
   ]
+
+
+def one_slow_site():
+  from jax_dsgd import algorithms
+
+  first = {}
+
+  def read(shard, step, examples):
+    # A site reads its own shard first, and later also that of the other.
+    time.sleep(0.3 * first.setdefault(os.getpid(), shard))
+    return np.zeros((examples, 64), np.float32)
+
+  method = algorithms.local_sgd(0.1, 2, axis_name='workers')
+  job = dataclasses.replace(
+    job_of(method, 2, read=read), batch_size=4, balance=4
+  )
+  with actors.Ray() as pool:
+    run = actors.train_across_sites(job, steps=12, pool=pool)
+  print('examples', run.trace.examples.tolist())
+  fast, slow = run.trace.examples[-1]
+  assert fast > slow
+
+
+def test_balance_gives_a_slowed_site_the_smaller_share(tmp_path):
+  assert 'examples' in run_alone(tmp_path, one_slow_site)
 
 
 def of_two_processes():
