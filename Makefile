@@ -11,18 +11,23 @@ BIN := .venv/bin
 JOBS := 2
 PYTEST := -m pytest -n $(JOBS) --max-worker-restart=0 --dist=loadfile --doctest-modules --durations=30 \
   $(if $(SHARD),--shard=$(SHARD))
-# The slow cases that `test-slow` and `test-gpu` run, and the cases that `core-newest` runs
-SLOW_CASES := slow
+# The cases that `test-slow` and `test-gpu` run, and those that `core-newest` runs
+SLOW_CASES := not quick
 NEWEST_CASES := not slow or newest
 ALL := tests jax_dsgd experiments configs
-# What depends on JAX's own interfaces.
-NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/runtime/global_batch_test.py \
-  tests/project/one_jit_programs_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py \
-  tests/runtime/meaning_test.py tests/runtime/kernels_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
+# What depends on JAX's own interfaces. The core runs on the JAX that the library alone gets, apart from
+# the cases with the marker `flax`. Those and the other files run on the newest JAX that Flax allows.
+WITH_FLAX := tests/runtime/global_batch_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py
+CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/coupled_test.py tests/runtime/kernels_test.py \
+  tests/runtime/hooks_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \
   tests/laws/optimizers_test.py tests/transforms/guesses_test.py::test_audit_neither_finds_nor_counts_a_frozen_base \
-  tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py \
-  tests/laws/derivatives_test.py tests/laws/sites_test.py tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
+  tests/laws/derivatives_test.py tests/laws/sites_test.py tests/laws/settings_test.py tests/project/pages_test.py \
+  tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
+NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/project/one_jit_programs_test.py \
+  tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py
+# Python compiles the few modules that are imported, which halves the time of the installs.
+PIP := -m pip install -qq --disable-pip-version-check --no-compile
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
@@ -37,20 +42,20 @@ install: .venv/installed
 .venv/installed: setup.cfg $(PINS)
 	@echo "install: $(PYTHON) makes .venv, pinned by $(PINS)"
 	@$(PYTHON) -m venv --clear .venv
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check -c $(PINS) -e '.[lm,wandb,test,lint,async,colab]'
+	@$(BIN)/python $(PIP) -c $(PINS) -e '.[lm,wandb,test,lint,async,colab]'
 	@echo '$(CURDIR)' > "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/experiments.pth"
 	@touch $@
 
-environments: .venv/docs .venv-cuda/installed $(if $(PYTHON313),.venv313/cuda/installed)
+environments: .venv/docs .venv-cuda/installed $(if $(PYTHON313),.venv313/cuda/installed .venv313/newest/installed)
 
 train: install
 	$(BIN)/jax-dsgd sweep --config=methods --workdir=runs/methods
 
 test: install
-	$(BIN)/python $(PYTEST) $(ALL) -m 'not slow'
+	$(BIN)/python $(PYTEST) $(ALL) -m quick
 
 # What `.ci/run` adds to `make test`
-test-ci: SLOW_CASES := slow and ci
+test-ci: SLOW_CASES := ci and not quick
 test-ci: test-gpu test-ci-cpu
 
 test-slow: test-gpu test-slow-cpu
@@ -75,7 +80,7 @@ durations: install
 define install_cuda
 	@echo "test-gpu: pip makes $(@D) from constraints/cuda.txt"
 	@rm -rf $(@D)
-	@$(1) -m pip install -qq --disable-pip-version-check --no-deps --target $(@D) \
+	@$(1) $(PIP) --no-deps --target $(@D) \
 	  $$($(1) -c 'import jax; print(*(f"jax-cuda12-{x}=={jax.__version__}" for x in ("plugin", "pjrt")))') \
 	  -r constraints/cuda.txt
 	@touch $@
@@ -87,12 +92,19 @@ endef
 .venv313/cuda/installed: constraints/cuda.txt .venv313/installed
 	$(call install_cuda,.venv313/bin/python)
 
+# On PYTHONPATH, it takes the place of the JAX of .venv313.
+.venv313/newest/installed: constraints/newest.txt .venv313/installed
+	@echo "core-newest: pip makes $(@D) from constraints/newest.txt"
+	@rm -rf $(@D)
+	@.venv313/bin/python $(PIP) --no-deps --target $(@D) -r constraints/newest.txt
+	@touch $@
+
 # transformers and peft check our exports. They need another version of tokenizers than the pins.
 .venv-torch/installed: constraints/torch.txt constraints/templates.txt
 	@echo "test-slow: $(PYTHON) makes .venv-torch from constraints/torch.txt"
 	@$(PYTHON) -m venv --clear .venv-torch
-	@.venv-torch/bin/python -m pip install -qq --disable-pip-version-check -r constraints/torch.txt
-	@.venv-torch/bin/python -m pip install -qq --disable-pip-version-check --no-deps -r constraints/templates.txt
+	@.venv-torch/bin/python $(PIP) -r constraints/torch.txt
+	@.venv-torch/bin/python $(PIP) --no-deps -r constraints/templates.txt
 	@touch $@
 
 docs: .venv/docs
@@ -101,7 +113,7 @@ docs: .venv/docs
 	@echo "docs: open docs/_build/html/index.html"
 
 .venv/docs: .venv/installed
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check -c $(PINS) -e '.[docs]'
+	@$(BIN)/python $(PIP) -c $(PINS) -e '.[docs]'
 	@touch $@
 
 lint: install
@@ -115,12 +127,14 @@ format: install
 types: install
 	$(BIN)/pyright
 
-# The notebooks, the core of the library and the trainer's steps, on the newest JAX that setup.cfg allows
+# The notebooks, the core of the library and the trainer's steps, on the newest JAX that each allows
 ifeq ($(PYTHON313),)
 core-newest notebooks:
 	@echo "$@: skipped, no working python3.13 here"
 else
-core-newest: .venv313/cuda/installed
+core-newest: .venv313/cuda/installed .venv313/newest/installed
+	PYTHONPATH=$(CURDIR)/.venv313/newest .venv313/bin/python $(PYTEST) $(CORE) -m '($(NEWEST_CASES)) and not flax'
+	.venv313/bin/python $(PYTEST) $(WITH_FLAX) -m '($(NEWEST_CASES)) and flax'
 	.venv313/bin/python $(PYTEST) $(NEWEST) -m '$(NEWEST_CASES)'
 	PYTHONPATH=$(CURDIR)/.venv313/cuda .venv313/bin/python $(PYTEST) -n0 tests/gpu -m newest
 
@@ -136,7 +150,7 @@ endif
 	@$(PYTHON313) -m venv --clear .venv313
 	@mkdir .venv313/source
 	@cp -R jax_dsgd configs setup.cfg pyproject.toml README.md LICENSE .venv313/source
-	@.venv313/bin/python -m pip install -qq --disable-pip-version-check -c constraints/py313.txt './.venv313/source[lm,test,colab]'
+	@.venv313/bin/python $(PIP) -c constraints/py313.txt './.venv313/source[lm,test,colab]'
 	@rm -rf .venv313/source
 	@.venv313/bin/python -m pip uninstall -qq -y jax-dsgd
 	@touch $@

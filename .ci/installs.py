@@ -69,6 +69,8 @@ def install(folder: pathlib.Path, *, lowest: bool) -> pathlib.Path:
     subprocess.run(install, cwd=source, check=True)
     subprocess.run([*pip, 'freeze'], check=True)
     run_readme(commands, folder)
+    if package == '.':
+      require_pinned_jax(commands, 'newest.txt')
   return commands
 
 
@@ -80,13 +82,13 @@ def run_readme(commands: pathlib.Path, folder: pathlib.Path) -> None:
   subprocess.run([*pytest, test, '-k', 'README'], cwd=folder, check=True)
 
 
-def require_pinned_jax(commands: pathlib.Path) -> None:
-  """Raises unless CI pins the JAX that pip has chosen."""
+def require_pinned_jax(commands: pathlib.Path, file: str) -> None:
+  """Raises unless CI pins the JAX that pip has chosen, from Python 3.12 on in this file."""
   program = 'import jax; print(jax.__version__)'
   output = subprocess.check_output(
     [commands / 'python', '-c', program], text=True
   )
-  file = 'py311.txt' if sys.version_info < (3, 12) else 'py313.txt'
+  file = 'py311.txt' if sys.version_info < (3, 12) else file
   pin = f'jax=={output.strip()}'
   if pin not in (ROOT / 'constraints' / file).read_text().split():
     raise SystemExit(f'constraints/{file} must have {pin}, which pip installs')
@@ -128,7 +130,7 @@ def main() -> None:
       train(commands, folder / 'empty')
     else:
       train(commands, folder / 'empty', MAKE_TRAIN)
-      require_pinned_jax(commands)
+      require_pinned_jax(commands, 'py313.txt')
   print(f'the {flags.versions} versions train, resume and export')
 
 

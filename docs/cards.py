@@ -23,7 +23,7 @@ from jax_dsgd import algorithms, compressors, plots, simulation, topologies
 from jax_dsgd.trainer import sweeps
 from tests import conftest  # noqa: F401, the devices and the cache of the tests
 from tests.laws import algorithms_test as laws
-from tests.laws import runtimes_test
+from tests.laws import outcomes, runtimes_test
 
 ROOT = pathlib.Path(__file__).parent.parent
 # What is sent and kept is measured on a layer of this size.
@@ -64,7 +64,11 @@ class Card(NamedTuple):
   arguments: dict[str, Any]
 
 
-@functools.cache
+def stored(name: str) -> Card:
+  """Returns the card of an earlier build of the same sources, or else measures it."""
+  return outcomes.load_or_run(f'card_{name}', lambda: measure(name))
+
+
 def measure(name: str) -> Card:
   """Runs an example of an algorithm for twelve steps."""
   make = laws.ROWS[name].make
@@ -143,8 +147,9 @@ def figure(name: str) -> str:
   rate = row.rate
   if not row.constant:
     rate = optax.linear_schedule(row.rate, 0.0, row.steps)
-  models, _ = laws.trajectory(
-    row.make(rate, axis_name=laws.AXIS), row.steps, row.spread
+  tx = row.make(rate, axis_name=laws.AXIS)
+  models = outcomes.load_or_run(
+    f'trajectory_{name}', lambda: laws.trajectory(tx, row.steps, row.spread)[0]
   )
   weights = getattr(row.make, 'keywords', {}).get('examples')
   best = laws.optimum(*laws.problem(row.spread), weights)
@@ -179,7 +184,7 @@ def card(name: str) -> Iterator[str]:
   yield from (f'      :alt: convergence of {name}', '')
 
   # What it sends and keeps, with the arguments of the example.
-  measured = measure(name)
+  measured = stored(name)
   arguments = measured.arguments.items()
   example = ', '.join(f'``{key}={value}``' for key, value in arguments)
   sends = f'{measured.sent:.3g} B per parameter and step on a link, with {laws.W} workers'
@@ -211,7 +216,7 @@ def table(names: list[str]) -> Iterator[str]:
   )
   yield from ('   * - Algorithm', '     -', '     - On a link', '     - Keeps')
   for name in names:
-    measured = measure(name)
+    measured = stored(name)
     yield f'   * - :py:obj:`~algorithms.{name}`'
     yield f'     - {docstrings.prose(measured.summary)}'
     yield f'     - {measured.sent:.2g}'

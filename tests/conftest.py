@@ -41,14 +41,14 @@ jax.config.update('jax_traceback_in_locations_limit', 0)
 # under it.
 jax.config.update('jax_numpy_rank_promotion', 'raise')
 
-# Most steps compile in 0.2 s to 0.5 s and load in 0.1 s. The key covers the
+# Even the smallest program loads sooner than it compiles. The key covers the
 # processor's features. Processes that a test starts inherit the cache.
 _CACHE = pathlib.Path(
   os.environ.get('XDG_CACHE_HOME') or '~/.cache'
 ).expanduser()
 for _name, _value in {
   'jax_compilation_cache_dir': str(_CACHE / 'jax_dsgd' / 'xla'),
-  'jax_persistent_cache_min_compile_time_secs': 0.1,
+  'jax_persistent_cache_min_compile_time_secs': 0,
   'jax_persistent_cache_min_entry_size_bytes': -1,
 }.items():
   jax.config.update(_name, _value)

@@ -32,7 +32,7 @@ def _stored_seconds() -> dict[tuple[str, str], float]:
 
 
 def _tier(item: pytest.Item) -> str:
-  return 'slow' if item.get_closest_marker('slow') else 'quick'
+  return 'quick' if item.get_closest_marker('quick') else 'slow'
 
 
 class Table:

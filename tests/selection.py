@@ -2,10 +2,13 @@
 
 | Tier | `-m` | Cases |
 |---|---|---|
-| `make test` | `not slow` | unmarked tests; the `REPRESENTATIVES` of `sampled` ones |
-| `.ci/run` adds | `slow and ci` | those of the five methods, and `CI` |
-| on the newest JAX | `not slow or newest` | some files of the first tier, and `NEWEST` |
+| `make test` | `quick` | those of `QUICK` that are not `slow` |
+| `.ci/run` adds | `ci and not quick` | all others that are not `slow`; the five methods; `CI` |
+| on the newest JAX | `not slow or newest` | some files, with the slow cases of `NEWEST` |
 | `make test-all` | | all |
+
+Of a `sampled` test, all cases but that of a representative are `slow`. Where `SETTLED` applies,
+`.ci/run` has only the cases of `CI`, and the first of each file that is not `slow`.
 """
 
 from __future__ import annotations
@@ -40,7 +43,53 @@ FRONT_PAGES = [
 ]
 _PAGE = 'tests/project/pages_test.py::test_the_blocks_of_a_page_run_in_order'
 
+_RELEASES = 'tests/project/releases'
+_WORKDIRS = f'{_RELEASES}/workdirs_test.py::test_'
+_STORED = f'{_RELEASES}/stored_test.py::test_'
+
 # The beginnings of node ids
+QUICK = (
+  # The five methods
+  'jax_dsgd/transforms/_methods/',
+  'tests/transforms/methods_test.py',
+  'tests/laws/methods_test.py',
+  # The wrappers
+  'tests/runtime/wrapped_step_test.py',
+  'tests/runtime/meaning_test.py',
+  'tests/runtime/coupled_test.py',
+  'tests/runtime/kernels_test.py',
+  'tests/runtime/hooks_test.py',
+  'tests/runtime/audit_test.py',
+  # The README's programs and figures, and the layers
+  f'{_PAGE}[README.md]',
+  'tests/project/readme_test.py',
+  'tests/project/layers_test.py',
+  # The trainer
+  'tests/trainer/training_test.py::test_an_interrupted_run_continues_to_the_same_bits',
+  # One representative of each other family
+  'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
+  'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',
+  'tests/laws/compressors_test.py::test_round_trip_on_awkward_leaves',
+  'tests/laws/memories_test.py::test_the_table',
+  'tests/topologies/rates_test.py',
+  'tests/collectives/collectives_test.py',
+  'tests/actors/sites_shares_test.py::test_the_global_batch_does_not_depend_on_the_shares',
+  'tests/learned/theta_test.py',
+  'tests/parallel/embedding_groups_test.py::test_averaged_weights_are_averaged_gradients_with_sgd',
+  'tests/planning/algorithms_test.py::test_golden_table_of_the_survey',
+  'tests/servers/server_test.py::test_dense_answers_are_the_server',
+  'tests/simulation/replay_test.py::test_a_replay_is_the_run_event_by_event',
+)
+SETTLED = (
+  *(
+    f'{root}/{package}/'
+    for root in ('tests', 'jax_dsgd')
+    for package in ('learned', 'parallel', 'planning', 'servers', 'simulation')
+  ),
+  f'{_RELEASES}/',
+  # Each of over 100 settings traces all five methods.
+  'tests/laws/settings_test.py',
+)
 CI = (
   # The five methods. `_FIVE` finds their cases in other files.
   'jax_dsgd/transforms/_methods/',
@@ -58,7 +107,9 @@ CI = (
   'jax_dsgd/runtime/',
   'tests/runtime/wrapped_step_test.py',
   'tests/runtime/meaning_test.py',
+  'tests/runtime/coupled_test.py',
   'tests/runtime/kernels_test.py',
+  'tests/runtime/hooks_test.py',
   'tests/runtime/audit_test.py',
   'tests/project/one_jit_programs_test.py',
   'tests/gpu/wrapped_step_test.py',
@@ -68,8 +119,19 @@ CI = (
   'tests/project/readme_test.py',
   'tests/project/manual_test.py',
   'tests/project/loss_scaling_test.py',
-  # The releases
-  'tests/project/releases/',
+  # All recorded interfaces, and the trees of the states that users store
+  f'{_RELEASES}/interface_test.py',
+  f'{_RELEASES}/old_calls_test.py',
+  f'{_RELEASES}/own_states_test.py::test_the_tree_of_a_state_is_that_of_the_release[e5a10ce7',
+  f'{_RELEASES}/own_states_test.py::test_a_state_resumes_as_well_as_it_did[e5a10ce7',
+  # One workdir and one state of each stored format
+  f'{_STORED}a_workdir_is_found_finished_and_resumes[60c01fe-digits:choco]',
+  f'{_STORED}a_workdir_is_found_finished_and_resumes[838597a-digits:topk]',
+  f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[0bd8b73-digits]',
+  f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[e5a10ce7-table]',
+  f'{_STORED}a_checkpoint_resumes[choco_sgd]',
+  f'{_STORED}traces_open',
+  f'{_STORED}learned_weights_open',
   # One law for each member of the catalog
   'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
   'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',
@@ -81,12 +143,17 @@ CI = (
   'tests/system/ray_test.py::test_systems_run_on_loopback_and_leave_no_process',
   'tests/system/trainer_test.py::test_two_processes_equal_one_also_after_a_signal',
   'tests/system/sites_test.py::test_a_killed_driver_resumes_with_fewer_sites',
+  'tests/system/sites_test.py::test_balance_gives_a_slowed_site_the_smaller_share',
   'tests/system/wheel_test.py::test_a_shipped_config_trains_on_the_text_and_resumes',
   'tests/system/accelerators_test.py',
   'tests/system/tpu_programs_test.py',
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu',
 )
 NEWEST = (
+  'tests/laws/settings_test.py::test_the_settings_that_once_did_change_nothing_together',
+  'tests/laws/settings_test.py::test_upgrade_flags_that_are_set_before_the_import_change_nothing',
+  'tests/laws/settings_test.py::test_a_setting_changes_no_state_and_no_step[jax_scan3-True]',
+  'tests/runtime/hooks_test.py',
   'tests/laws/derivatives_test.py::test_a_learning_rate_can_be_learned_through_rounds',
   'tests/runtime/kernels_test.py',
   'tests/gpu/wrapped_step_test.py::test_cudnn_attends_to_each_example_once',
@@ -157,13 +224,28 @@ def _mark(items: list[pytest.Item]) -> None:
         item.add_marker('slow')
     elif item.get_closest_marker('sampled'):
       sampled[item.function].append(item)
-    if item.nodeid.startswith(CI) or _FIVE.search(item.name):
-      item.add_marker('ci')
     if item.nodeid.startswith(NEWEST):
       item.add_marker('newest')
   for cases in sampled.values():
     for item in set(cases) - {_representative(cases)}:
       item.add_marker('slow')
+
+
+def _mark_tiers(items: list[pytest.Item]) -> None:
+  tested = set()  # files
+  for item in items:
+    is_slow = item.get_closest_marker('slow')
+    if item.nodeid.startswith(SETTLED):
+      is_in_ci = not is_slow and item.path not in tested
+    else:
+      is_in_ci = not is_slow or _FIVE.search(item.name)
+    if not is_slow:
+      tested.add(item.path)
+    is_quick = not is_slow and item.nodeid.startswith(QUICK)
+    if is_quick:
+      item.add_marker('quick')
+    if is_quick or is_in_ci or item.nodeid.startswith(CI):
+      item.add_marker('ci')
 
 
 def _shard(text: str) -> tuple[int, int]:
@@ -182,11 +264,21 @@ def pytest_addoption(parser):
   )
 
 
+def pytest_ignore_collect(collection_path, config):
+  """`make test` imports only its own files."""
+  if config.option.markexpr != 'quick' or collection_path.is_dir():
+    return None
+  path = collection_path.relative_to(ROOT).as_posix()
+  is_listed = path.startswith(tuple(x.partition('::')[0] for x in QUICK))
+  return None if is_listed else True
+
+
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects
 def pytest_collection_modifyitems(config, items):
   dropped = _beyond_pairs(items, config.getoption('member'))
   items[:] = [x for x in items if x not in dropped]
   _mark(items)
+  _mark_tiers(items)
   if shard := config.getoption('shard'):
     index, count = shard
 

@@ -26,6 +26,7 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd.testing import _methods, _problem
+from tests.laws import outcomes
 
 optimum = _problem.optimum
 W = 8
@@ -456,6 +457,7 @@ def test_solves_quadratics_ends_in_consensus_and_counts_bytes(name):
   )
   _methods.optimum(subject, getattr(row.make, 'keywords', {}).get('examples'))
   history, _, state = subject.emulated
+  outcomes.store(f'trajectory_{name}', np.asarray(history, np.float64))
   assert np.ptp(history[-1], axis=0).max() <= row.apart
   nbytes = np.broadcast_to(ledger.bytes_sent(state), (W,)).tolist()
   assert nbytes == [row.steps * row.nbytes] * W

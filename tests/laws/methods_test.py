@@ -7,8 +7,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import serialization
-from flax.training import train_state
 
 import jax_dsgd as dsgd
 from jax_dsgd import collectives, ledger, planning, runtime, transforms
@@ -307,7 +305,10 @@ def error_of(rows):
 
 @pytest.mark.sampled
 @every_method
+@pytest.mark.flax
 def test_a_resume_through_flax_serialization_is_exact(name):
+  from flax import serialization
+
   start, middle, end, train = run_of(name)
   assert error_of(end) < 0.05
   restored = serialization.from_bytes(start, serialization.to_bytes(middle))
@@ -368,7 +369,10 @@ def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
 @pytest.mark.slow
 @every_method
 @pytest.mark.sampled
+@pytest.mark.flax
 def test_a_train_state_on_a_mesh_gives_the_emulated_numbers(name):
+  from flax.training import train_state
+
   """Its step passes nothing but gradients."""
   state = train_state.TrainState.create(
     apply_fn=None, params=PARAMS, tx=METHODS[name](DECAYING)

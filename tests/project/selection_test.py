@@ -42,6 +42,7 @@ def test_quick(): ...
 @pytest.mark.slow
 def test_slow(): ...
 """,
+  'tests/planning/plans_test.py': 'def test_first(): ...\ndef test_second(): ...',
 }
 
 
@@ -73,18 +74,19 @@ def run(root, *args):
   return re.findall(r'^PASSED \S+::test_(\S+)', output, re.MULTILINE)
 
 
-def test_the_first_tier_has_the_representatives(project):
-  assert set(run(project, '-m', 'not slow')) == {
-    'quick',
-    'five[error_feedback]',
-    'law[choco_sgd]',
-    'audit[a]',
-  }
+def test_the_first_tier_has_the_representatives_of_its_list(project):
+  assert run(project, '-m', 'quick') == ['audit[a]']
 
 
 @pytest.mark.slow
-def test_the_second_tier_has_the_five_methods_and_its_list(project):
-  assert set(run(project, '-m', 'slow and ci')) == {
+def test_the_second_tier_has_representatives_the_five_methods_and_its_list(
+  project,
+):
+  assert set(run(project, '-m', 'ci and not quick')) == {
+    'quick',
+    'first',
+    'five[error_feedback]',
+    'law[choco_sgd]',
     'five[sign_momentum]',
     'law[gossip]',
     'audit[b]',
@@ -93,8 +95,8 @@ def test_the_second_tier_has_the_five_methods_and_its_list(project):
 
 @pytest.mark.slow
 def test_the_shards_hold_every_case_once(project):
-  shards = [run(project, f'--shard={i}/4') for i in range(1, 5)]
-  assert [] in shards  # Three files leave one empty, which is no failure.
+  shards = [run(project, f'--shard={i}/5') for i in range(1, 6)]
+  assert [] in shards  # Four files leave one empty, which is no failure.
   assert sorted(sum(shards, [])) == sorted(run(project))
 
 
@@ -120,7 +122,13 @@ def test_xdist_starts_the_stored_long_file_first(project):
 
 def test_the_lists_name_tests_that_exist():
   assert len(selection.FRONT_PAGES) >= 16
-  for entry in (*selection.FIRST, *selection.CI, *selection.NEWEST):
+  for entry in (
+    *selection.FIRST,
+    *selection.QUICK,
+    *selection.SETTLED,
+    *selection.CI,
+    *selection.NEWEST,
+  ):
     path, _, test = entry.partition('[')[0].partition('::')
     assert (ROOT / path).exists(), entry
     assert not test or f'def {test}(' in (ROOT / path).read_text(), entry

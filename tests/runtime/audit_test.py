@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax.training.dynamic_scale import DynamicScale
 
 import jax_dsgd as dsgd
 from jax_dsgd import ledger, planning, runtime, trainer, transforms
@@ -110,7 +109,10 @@ def test_it_finds_a_forgotten_pmean_with_its_line(name, capsys):
 
 
 @slow
+@pytest.mark.flax
 def test_it_finds_the_pmean_of_dynamic_scale():
+  from flax.training.dynamic_scale import DynamicScale
+
   def gradient(params, batch):
     return DynamicScale().value_and_grad(loss, axis_name=AXIS)(params, batch)[3]
 

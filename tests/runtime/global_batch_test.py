@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import linen, nnx
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import jax_dsgd as dsgd
@@ -286,7 +285,10 @@ def test_reduce_warns_if_its_rows_are_pinned_as_replicated(side):
 
 
 @pytest.mark.slow
+@pytest.mark.flax
 def test_reduce_puts_the_workers_axis_into_the_annotations_of_linen():
+  from flax import linen
+
   tx = sharded_workers().reduce(SIGNS_OF_ADAM)
   params = {'kernel': linen.Partitioned(jnp.ones((33, 8)), (None, 'model'))}
   state = tx.init(params)
@@ -300,7 +302,10 @@ def test_reduce_puts_the_workers_axis_into_the_annotations_of_linen():
 
 
 @pytest.mark.slow
+@pytest.mark.flax
 def test_reduce_puts_the_workers_axis_into_the_annotations_of_nnx():
+  from flax import nnx
+
   workers = sharded_workers()
   with jax.set_mesh(workers.mesh):
     annotation = {'out_sharding': (None, 'model')}

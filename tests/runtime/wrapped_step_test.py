@@ -5,7 +5,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 
 import jax_dsgd as dsgd
 from jax_dsgd import ledger, runtime, transforms
@@ -322,7 +321,10 @@ def test_remat_still_recomputes():
 
 
 @slow
+@pytest.mark.flax
 def test_nnx_after_split_with_batch_statistics_and_a_learning_rate_in_the_state():
+  from flax import nnx
+
   method = optax.inject_hyperparams(
     lambda rate: dsgd.local_steps(optax.sgd(rate), axis_name=AXIS, period=2)
   )(0.1)
@@ -409,9 +411,12 @@ def test_pinned_rows_warn_until_shard_rows_corrects_them():
 
 @slow
 @pytest.mark.parametrize('inside', [1, 2])
+@pytest.mark.flax
 def test_the_variables_of_an_nnx_optimizer_carry_the_sharding_of_their_rows(
   inside,
 ):
+  from flax import nnx
+
   workers = on_mesh(model=inside)
   tx = workers.wrap_optimizer(MEAN)
   model = nnx.Linear(8, 8, rngs=nnx.Rngs(0))
