@@ -106,6 +106,16 @@ def write_library_files(folder):
   dsgd.learned.save_theta(folder, dsgd.learned.initial_theta(jax.random.key(0)))
 
 
+def waiting_for_checkpoints():
+  """Across sites, a short run would end before its first checkpoint has arrived."""
+  from jax_dsgd import actors
+
+  save = actors.Sites.checkpoint
+  return mock.patch.object(
+    actors.Sites, 'checkpoint', lambda self, **_: save(self, wait=True)
+  )
+
+
 def write_workdirs(release):
   import runs
 
@@ -155,7 +165,8 @@ def main(output):
     host = mock.patch('tensorboardX.event_file_writer.socket')
     with contextlib.chdir(folder), host as socket:
       socket.gethostname.return_value = 'host'
-      write_workdirs(output.name)
+      with waiting_for_checkpoints():
+        write_workdirs(output.name)
     shrink_pictures(pathlib.Path(folder))
     write_library_files(pathlib.Path(folder))
     with tarfile.open(output / 'stored.tar.xz', 'w:xz') as archive:
