@@ -639,3 +639,13 @@ def test_verify_reports_a_gradient_that_only_the_workers_make_nan():
   differences = dsgd.verify(step, *args).differences
   assert "the gradient of 'kernel'" in [x.name for x in differences]
   assert all(np.isnan(x.error) for x in differences)
+
+
+@slow
+def test_an_index_may_follow_from_a_norm_of_the_global_batch():
+  def loss(params, batch, _):
+    x = batch['x'] / jnp.linalg.norm(batch['x'].ravel())
+    labels = (40 * x).astype(int).sum(-1) % 7
+    return picked(params, batch | {'labels': labels}).mean(), ()
+
+  assert_unchanged(loss)

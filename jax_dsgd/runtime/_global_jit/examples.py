@@ -222,7 +222,7 @@ class Examples(dataflow.Analysis[Fact]):
     degree = rule.shares[i] = fact.degree
     if fact.blocks.denominator > 1:
       fact = fact.wrong(self._cause(Reason.REGROUPED, eqn))
-    return fact.changed(drop=facts.SUM)._replace(
+    return fact.changed(drop=facts.SUM | facts.ROUNDED)._replace(
       degrees=frozenset({degree}), cause=fact.error
     )
 

@@ -132,9 +132,8 @@ class Fact(NamedTuple):
   def summed(self) -> Fact:
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
-    return self.changed(SUM, EXAMPLES | AXIS | ROUNDED)._replace(
-      degrees=degrees
-    )
+    fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED)
+    return fact._replace(degrees=degrees)
 
 
 ZERO = Fact(degrees=frozenset())

@@ -146,9 +146,8 @@ class Traces:
     except Exception as error:
       if workers.mesh is None:
         raise
-      failure = (
-        error  # A `shard_map` may be valid only without the workers' axis.
-      )
+      # A `shard_map` may be valid only without the workers' axis.
+      failure = error
     else:
       if workers.mesh is None or not hooks.are_needed(whole.closed):
         return whole, self._trace_part(whole)
