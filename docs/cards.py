@@ -10,7 +10,7 @@ import functools
 import io
 import pathlib
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import docstrings
 import jax
@@ -61,7 +61,7 @@ class Card(NamedTuple):
   summary: str
   sent: float
   kept: float
-  arguments: dict[str, Any]
+  arguments: dict[str, str]
 
 
 def stored(name: str) -> Card:
@@ -115,9 +115,9 @@ def measure(name: str) -> Card:
     kept=kept / laws.W / parameters,
     arguments=inner
     | {
-      key: getattr(value, 'name', value)
+      key: str(getattr(value, 'name', value))
       for key, value in arguments.items()
-      if isinstance(value, shown)
+      if isinstance(value, shown) and not hasattr(value, 'update')
     },
   )
 
