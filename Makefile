@@ -26,7 +26,7 @@ CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/coupled_test.py
   tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/project/one_jit_programs_test.py \
   tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py
-# Python compiles the few modules that are imported, which halves the time of the installs.
+# Python compiles the few modules that are imported, which shortens the installs.
 PIP := -m pip install -qq --disable-pip-version-check --no-compile
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -34,7 +34,7 @@ unexport PYTHONDONTWRITEBYTECODE
 test test-ci test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
 .PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-all durations \
-  docs lint format types core-newest notebooks installs wheel clean
+  docs lint format types core-newest newest-alone newest-with-flax notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.rerun` run in every folder.
 install: .venv/installed
@@ -132,8 +132,12 @@ ifeq ($(PYTHON313),)
 core-newest notebooks:
 	@echo "$@: skipped, no working python3.13 here"
 else
-core-newest: .venv313/cuda/installed .venv313/newest/installed
+core-newest: newest-alone newest-with-flax
+
+newest-alone: .venv313/newest/installed
 	PYTHONPATH=$(CURDIR)/.venv313/newest .venv313/bin/python $(PYTEST) $(CORE) -m '($(NEWEST_CASES)) and not flax'
+
+newest-with-flax: .venv313/cuda/installed
 	.venv313/bin/python $(PYTEST) $(WITH_FLAX) -m '($(NEWEST_CASES)) and flax'
 	.venv313/bin/python $(PYTEST) $(NEWEST) -m '$(NEWEST_CASES)'
 	PYTHONPATH=$(CURDIR)/.venv313/cuda .venv313/bin/python $(PYTEST) -n0 tests/gpu -m newest

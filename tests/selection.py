@@ -86,9 +86,19 @@ SETTLED = (
     for root in ('tests', 'jax_dsgd')
     for package in ('learned', 'parallel', 'planning', 'servers', 'simulation')
   ),
+  'tests/algorithms/',  # The laws have a case for each.
+  'tests/codes_test.py',
   f'{_RELEASES}/',
   # Each of over 100 settings traces all five methods.
   'tests/laws/settings_test.py',
+)
+# These use the five methods, for which `error_feedback` stands in `.ci/run`.
+USERS = (
+  'tests/actors/',
+  'tests/trainer/',
+  'tests/gpu/real_sizes_test.py',
+  'tests/gpu/trainer_test.py',
+  'tests/gpu/updates_test.py',
 )
 CI = (
   # The five methods. `_FIVE` finds their cases in other files.
@@ -102,7 +112,6 @@ CI = (
   'tests/laws/state_dtype_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',
-  'tests/trainer/methods_test.py',
   # `wrap_step` and `audit`
   'jax_dsgd/runtime/',
   'tests/runtime/wrapped_step_test.py',
@@ -135,6 +144,16 @@ CI = (
   # One law for each member of the catalog
   'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
   'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',
+  # The modules of settled packages that the first case of a file does not reach
+  'tests/planning/algorithms_test.py::test_the_grid_with_the_fewest_steps_is_planned',
+  'tests/planning/algorithms_test.py::test_a_model_is_split_over_as_few_devices_as_its_memory_allows',
+  'tests/planning/pipelines_test.py::test_recovery_loads_the_fewest_bytes',
+  'tests/planning/schedules_test.py::test_a_tree_takes_as_long_as_its_simulation',
+  'tests/planning/shardings_test.py::test_training_with_a_plan_equals_training_on_one_device',
+  'tests/planning/shardings_test.py::test_on_accelerators_the_compiler_decides_whether_a_plan_fits',
+  'tests/planning/tiers_test.py::test_tiers_follow_a_machine_that_becomes_slow',
+  'tests/simulation/arrivals_test.py::test_a_quorum_takes_the_steps_that_are_done_and_leaves_out_who_is_late',
+  'tests/parallel/pipeline_test.py::test_alternating_passes_give_the_same_gradients',
   # `testing.check`, and derivatives
   'tests/testing_test.py::test_a_planted_fault_breaks_its_law',
   'tests/laws/derivatives_test.py::test_a_collective_moves_tangents_as_it_moves_values',
@@ -145,9 +164,7 @@ CI = (
   'tests/system/sites_test.py::test_a_killed_driver_resumes_with_fewer_sites',
   'tests/system/sites_test.py::test_balance_gives_a_slowed_site_the_smaller_share',
   'tests/system/wheel_test.py::test_a_shipped_config_trains_on_the_text_and_resumes',
-  'tests/system/accelerators_test.py',
   'tests/system/tpu_programs_test.py',
-  'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu',
 )
 NEWEST = (
   'tests/laws/settings_test.py::test_the_settings_that_once_did_change_nothing_together',
@@ -237,6 +254,8 @@ def _mark_tiers(items: list[pytest.Item]) -> None:
     is_slow = item.get_closest_marker('slow')
     if item.nodeid.startswith(SETTLED):
       is_in_ci = not is_slow and item.path not in tested
+    elif item.nodeid.startswith(USERS):
+      is_in_ci = not is_slow or REPRESENTATIVES[0] in _words(item)
     else:
       is_in_ci = not is_slow or _FIVE.search(item.name)
     if not is_slow:

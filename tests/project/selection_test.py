@@ -126,6 +126,7 @@ def test_the_lists_name_tests_that_exist():
     *selection.FIRST,
     *selection.QUICK,
     *selection.SETTLED,
+    *selection.USERS,
     *selection.CI,
     *selection.NEWEST,
   ):
