@@ -138,7 +138,7 @@ newest-alone: .venv313/newest/installed
 	PYTHONPATH=$(CURDIR)/.venv313/newest .venv313/bin/python $(PYTEST) $(CORE) -m '($(NEWEST_CASES)) and not flax'
 
 newest-with-flax: .venv313/cuda/installed
-	.venv313/bin/python $(PYTEST) $(WITH_FLAX) -m '($(NEWEST_CASES)) and flax'
+	.venv313/bin/python $(PYTEST) $(WITH_FLAX) -m flax
 	.venv313/bin/python $(PYTEST) $(NEWEST) -m '$(NEWEST_CASES)'
 	PYTHONPATH=$(CURDIR)/.venv313/cuda .venv313/bin/python $(PYTEST) -n0 tests/gpu -m newest
 
