@@ -56,16 +56,66 @@ class Mixer(nn.Module):
     return nn.Dense(10)(nn.RMSNorm()(x.mean(1)))
 
 
+class ResidualMlp(nn.Module):
+  """Three residual blocks, each of which starts with a layer norm."""
+
+  @nn.compact
+  def __call__(self, x: jax.Array) -> jax.Array:
+    """Returns the logits of images."""
+    x = Mlp([48])(x)
+    for _ in range(3):
+      x += Mlp([96, 48], nn.gelu)(nn.LayerNorm()(x))
+    return nn.Dense(10)(nn.LayerNorm()(x))
+
+
+class VisionTransformer(nn.Module):
+  """One block of attention, on nine patches."""
+
+  @nn.compact
+  def __call__(self, x: jax.Array) -> jax.Array:
+    """Returns the logits of images of 12 x 12 pixels."""
+    x = nn.Dense(32)(patches(x, 4).reshape(len(x), 9, -1))
+    x += self.param('positions', nn.initializers.normal(0.02), (9, 32))
+    x += nn.MultiHeadAttention(2, use_bias=False)(nn.LayerNorm()(x))
+    x += nn.Dense(32)(nn.gelu(nn.Dense(128)(nn.LayerNorm()(x))))
+    return nn.Dense(10)(nn.LayerNorm()(x.mean(1)))
+
+
+class ResNet(nn.Module):
+  """A ResNet-10 of 308,000 parameters, with the statistics of the batch at hand."""
+
+  @nn.compact
+  def __call__(self, x: jax.Array) -> jax.Array:
+    """Returns the logits of images."""
+
+    # A product with the windows, since emulated workers would make a slow grouped convolution.
+    def convolve(x, channels, size, stride):
+      length, half = x.shape[1], size // 2
+      x = jnp.pad(x, [(0, 0), (half, half), (half, half), (0, 0)])
+      shifts = [slice(i, i + length, stride) for i in range(size)]
+      x = jnp.concatenate([x[:, i, j] for i in shifts for j in shifts], -1)
+      he = nn.initializers.he_normal()
+      x = nn.Dense(channels, use_bias=False, kernel_init=he)(x)
+      return nn.InstanceNorm()(x[None])[0]
+
+    x = nn.relu(convolve(x, 16, 3, 2))
+    for channels, stride in ((16, 1), (32, 2), (64, 2), (128, 2)):
+      y = convolve(nn.relu(convolve(x, channels, 3, stride)), channels, 3, 1)
+      x = nn.relu(y + (convolve(x, channels, 1, stride) if stride > 1 else x))
+    return nn.Dense(10)(x.mean((1, 2)))
+
+
 class Lstm(nn.Module):
   """A language model with one recurrent layer."""
 
   symbols: int
+  cell: Callable[[int], nn.RNNCellBase] = nn.OptimizedLSTMCell
 
   @nn.compact
   def __call__(self, tokens: jax.Array) -> jax.Array:
     """Returns the logits of each next token."""
     x = nn.Embed(self.symbols, 64)(tokens)
-    return nn.Dense(self.symbols)(nn.RNN(nn.OptimizedLSTMCell(32))(x))
+    return nn.Dense(self.symbols)(nn.RNN(self.cell(32))(x))
 
 
 class Ngram(nn.Module):

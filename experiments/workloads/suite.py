@@ -142,8 +142,6 @@ TUNING = {
     steps=384,
     batch_size=32,
   ),
-}
-TEST = {
   'autoencoder': Workload(
     'autoencoder on MNIST; RMSProp with momentum',
     tasks.autoencoder,
@@ -175,6 +173,56 @@ TEST = {
     start=0.016,
     steps=256,
     batch_size=256,
+    shape=trapezoid,
+  ),
+  'large_batch': Workload(
+    'MLP with tanh and a squared error on MNIST; SGD with momentum',
+    tasks.squared_classifier,
+    _sgd,
+    start=0.1,
+    steps=256,
+    batch_size=512,
+  ),
+  'sparse': Workload(
+    'logistic regression on drawn one-hot features; SGD with momentum',
+    tasks.sparse_features,
+    _sgd,
+    start=0.4,
+    steps=1024,
+  ),
+}
+TEST = {
+  'attention': Workload(
+    'vision transformer on MNIST; LAMB',
+    functools.partial(tasks.classifier, models.VisionTransformer()),
+    optax.lamb,
+    start=0.032,
+    steps=384,
+    batch_size=64,
+  ),
+  'denoiser': Workload(
+    'MLP that removes noise from MNIST; AdaBelief',
+    tasks.denoiser,
+    optax.adabelief,
+    start=0.004,
+    steps=512,
+    batch_size=64,
+    shape=trapezoid,
+  ),
+  'gru': Workload(
+    'GRU on Shakespeare; SGD with momentum and clipping',
+    tasks.gru,
+    _after(_clip, _sgd),
+    start=0.8,
+    steps=512,
+    batch_size=32,
+  ),
+  'residual': Workload(
+    'residual MLP with layer norm on MNIST; SGD with Nesterov momentum',
+    functools.partial(tasks.classifier, models.ResidualMlp()),
+    functools.partial(_sgd, nesterov=True),
+    start=0.1,
+    steps=384,
     shape=trapezoid,
   ),
 }

@@ -30,12 +30,14 @@ class Task(NamedTuple):
     loss: `(params, inputs, targets) ->` the mean loss.
     train: the examples from which batches are drawn with replacement.
     test: those of the reported loss.
+    accuracy: like `loss`, if one is reported.
   """
 
   init: Callable[[jax.Array], PyTree]
   loss: Callable[..., jax.Array]
   train: Examples
   test: Examples
+  accuracy: Callable[..., jax.Array] | None = None
 
 
 def _task(
@@ -81,6 +83,36 @@ def classifier(model: nn.Module, mnist: str) -> Task:
   return _task(model, _cross_entropy, *_images(mnist))
 
 
+def squared_classifier(mnist: str) -> Task:
+  """Regresses one-hot labels. With a large batch, SGD trains it at the edge of stability."""
+
+  def loss(outputs, y):
+    return optax.l2_loss(outputs, jax.nn.one_hot(y, 10)).sum(-1)
+
+  return _task(models.Mlp([32, 10], jnp.tanh), loss, *_images(mnist))
+
+
+def full_images(mnist: str) -> Task:
+  """Classifies digits of 28 x 28 pixels with a ResNet."""
+  data, model = datasets.mnist(directory=mnist), models.ResNet()
+  examples = (data.inputs, data.targets), (data.test_inputs, data.test_targets)
+  return _task(model, _cross_entropy, *examples)._replace(
+    accuracy=lambda params, x, y: jnp.mean(
+      model.apply(params, x).argmax(-1) == y
+    )
+  )
+
+
+def denoiser(mnist: str) -> Task:
+  """Restores digits to which Gaussian noise was added."""
+  rng = np.random.default_rng(0)
+  pairs = [
+    (x + rng.standard_normal(x.shape, np.float32), x.reshape(len(x), -1))
+    for x, _ in _images(mnist)
+  ]
+  return _task(models.Mlp([96, 144], nn.gelu), optax.squared_error, *pairs)
+
+
 def autoencoder(mnist: str) -> Task:
   """Reconstructs digits from 16 numbers."""
   pairs = [(x, x.reshape(len(x), -1)) for x, _ in _images(mnist)]
@@ -93,6 +125,13 @@ def lstm(_: str) -> Task:
   """Predicts characters of Shakespeare."""
   data = datasets.shakespeare(sequence_length=8)
   return _task(models.Lstm(data.outputs), _cross_entropy, *_text(data))
+
+
+def gru(_: str) -> Task:
+  """Predicts characters of Shakespeare."""
+  data = datasets.shakespeare(sequence_length=8)
+  model = models.Lstm(data.outputs, nn.GRUCell)
+  return _task(model, _cross_entropy, *_text(data))
 
 
 def ngram(_: str) -> Task:
@@ -125,6 +164,29 @@ def recommender(_: str) -> Task:
     optax.sigmoid_binary_cross_entropy,
     *_held_out(pairs.astype(np.int32), clicks),
   )
+
+
+def sparse_features(_: str) -> Task:
+  """Predicts a label from 16 fields of 32 categories each, which have Zipf's frequencies.
+
+  The loss is the cross-entropy above that of the model which drew the labels.
+  """
+  rng, fields, values = np.random.default_rng(0), 16, 32
+  shares = 1 / np.arange(1, values + 1) ** 1.5
+  ids = rng.choice(values, (200_000, fields), p=shares / shares.sum())
+  ids = (ids + values * np.arange(fields)).astype(np.int32)
+  logits = rng.normal(0, 0.5, fields * values)[ids].sum(1)
+  labels = logits > rng.logistic(size=len(ids))
+  chances = 1 / (1 + np.exp(-logits))
+  labels = np.append(labels[:-_TEST_SIZE], chances[-_TEST_SIZE:])
+
+  def loss(weights, ids, y):
+    entropy = jax.scipy.special.entr(y) + jax.scipy.special.entr(1 - y)
+    logits = weights[ids].sum(1)
+    return jnp.mean(optax.sigmoid_binary_cross_entropy(logits, y) - entropy)
+
+  examples = _held_out(ids, labels.astype(np.float32))
+  return Task(lambda key: jnp.zeros(fields * values), loss, *examples)
 
 
 def smooth_function(_: str) -> Task:

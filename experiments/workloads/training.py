@@ -20,10 +20,11 @@ _AXIS = 'workers'
 
 
 class Result(NamedTuple):
-  """The test loss of the workers' mean model, and the most bytes on a worker's link."""
+  """The test metrics of the workers' mean model, and the most bytes on a worker's link."""
 
   loss: float
   link_bytes: int
+  accuracy: float | None = None
 
 
 def dense(
@@ -68,13 +69,18 @@ def trainer(
     params = emulated.replicate(task.init(model_key))
     rows = params, emulated.init(tx, params)
     params, state = jax.lax.fori_loop(0, steps, step, rows)
-    return task.loss(dsgd.runtime.average(params), *test), state
+    params = dsgd.runtime.average(params)
+    accuracy = task.accuracy and task.accuracy(params, *test)
+    return task.loss(params, *test), accuracy, state
 
   def run(learning_rate, steps, seed):
-    loss, state = program(float(learning_rate), steps, seed, *examples)
+    loss, accuracy, state = program(
+      float(learning_rate), steps, seed, *examples
+    )
     return Result(
       loss=float(loss) if math.isfinite(loss) else math.inf,
       link_bytes=int(np.max(dsgd.ledger.bytes_on_link(state))),
+      accuracy=None if accuracy is None else float(accuracy),
     )
 
   return run

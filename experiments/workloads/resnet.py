@@ -1,0 +1,100 @@
+"""Trains a ResNet on MNIST for one epoch, with the settings of He et al. and no tuning.
+
+The same command resumes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import pathlib
+import sys
+from collections.abc import Sequence
+
+import optax
+
+import jax_dsgd as dsgd
+from experiments import records, tables
+from experiments.records import Column
+from experiments.workloads import suite, tasks, training
+from jax_dsgd.trainer.config.base import METHODS
+
+NAME = 'workloads-resnet'
+SEED = 1
+WORKLOAD = suite.Workload(
+  'ResNet-10 on MNIST; SGD with momentum and an L2 penalty',
+  tasks.full_images,
+  lambda rate: optax.chain(
+    optax.add_decayed_weights(1e-4), optax.sgd(rate, momentum=0.9)
+  ),
+  start=0.1,
+  steps=469,
+  shape=suite.two_drops,
+)
+
+
+def power_sgd(
+  optimizer: optax.GradientTransformation, *, axis_name: str
+) -> optax.GradientTransformation:
+  """Averages gradients of rank 2, which is the choice of PowerSGD's paper for ResNets."""
+  mean = dsgd.transforms.low_rank_mean(2, axis_name=axis_name)
+  return optax.chain(mean, optimizer)
+
+
+ENTRIES = {
+  'dense': training.dense,
+  **{name: getattr(dsgd, name) for name in METHODS},
+  'PowerSGD, rank 2': power_sgd,
+}
+
+
+def run(
+  names: Sequence[str], mnist: str, folder: pathlib.Path = records.FOLDER
+) -> None:
+  """Does the missing runs of these entries, after that of dense training."""
+  is_stored = NAME in records.names(folder)
+  data = dict(records.read(NAME, folder).data) if is_stored else {}
+  for name in ('dense', *names):
+    if name in data:
+      continue
+    train = training.trainer(WORKLOAD, WORKLOAD.task(mnist), ENTRIES[name])
+    data[name] = train(WORKLOAD.start, WORKLOAD.steps, SEED)
+    runs = {x: training.Result(*data[x]) for x in ENTRIES if x in data}
+    dense_bytes = runs['dense'].link_bytes
+    records.write(
+      NAME,
+      folder=folder,
+      command='python -m experiments.workloads.resnet MNIST',
+      kind='measured',
+      seeds=[SEED],
+      columns=[
+        Column('Method'),
+        Column('Test loss', '', '.3f'),
+        Column('Test accuracy', '%', '.1f', 100),
+        Column('Times fewer bytes', '', '.0f'),
+      ],
+      rows=[
+        [entry, x.loss, x.accuracy, dense_bytes / x.link_bytes]
+        for entry, x in runs.items()
+      ],
+      data=data,
+    )
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+  """Runs the command."""
+  parser = argparse.ArgumentParser(
+    prog='python -m experiments.workloads.resnet', description=__doc__
+  )
+  parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
+  try:
+    run(list(ENTRIES), parser.parse_args(argv).mnist)
+  except (ValueError, FileNotFoundError) as error:
+    sys.exit(f'resnet: {error}')
+  except KeyboardInterrupt:
+    sys.exit('resnet: interrupted; the same command resumes')
+  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  print(tables.markdown(records.read(NAME)))
+
+
+if __name__ == '__main__':
+  main()
