@@ -36,7 +36,9 @@ def power_sgd(
   optimizer: optax.GradientTransformation, *, axis_name: str
 ) -> optax.GradientTransformation:
   """Averages gradients of rank 2, which is the choice of PowerSGD's paper for ResNets."""
-  mean = dsgd.transforms.low_rank_mean(2, axis_name=axis_name)
+  mean = dsgd.transforms.low_rank_mean(
+    2, axis_name=axis_name, memory=dsgd.memories.residual()
+  )
   return optax.chain(mean, optimizer)
 
 

@@ -9,6 +9,7 @@ A channel is compression followed by a linear reduction over workers:
 `two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
 `mixing_channel` and `neighbor_channel` (the neighbors of a topology). `chunk_mean_channel` and
 `all_chunks_channel` are the two ways of a mean, for what happens between them.
+`by_label` sorts the leaves of a message, and pools them.
 `from_each_device` lets the devices of a worker each send their shard.
 `count_messages`, `count_all_reduce` and `count_held` count the bytes of transforms
 that need no channel. `warn_above_dense` and `warn_of_costly_gather` compare with an
@@ -40,7 +41,12 @@ from jax_dsgd.exchange._exchange import (
 )
 from jax_dsgd.exchange._neighbors import neighbor_channel
 from jax_dsgd.exchange._per_shard import from_each_device
-from jax_dsgd.exchange._pooling import pool_small_leaves
+from jax_dsgd.exchange._pooling import (
+  Pools,
+  by_label,
+  deal_short_pools,
+  pool_small_leaves,
+)
 from jax_dsgd.exchange._two_phase import (
   all_chunks_channel,
   chunk_mean_channel,
@@ -54,13 +60,16 @@ __all__ = (
   'Channel',
   'Delivery',
   'ExchangeState',
+  'Pools',
   'Traffic',
   'Trigger',
   'all_chunks_channel',
+  'by_label',
   'chunk_mean_channel',
   'count_all_reduce',
   'count_held',
   'count_messages',
+  'deal_short_pools',
   'from_each_device',
   'has_compressor',
   'init',

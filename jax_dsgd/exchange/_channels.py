@@ -37,6 +37,14 @@ class Delivery(NamedTuple):
   on_link: float | np.ndarray | None = None
   lost: PyTree = None
 
+  def map(self, function: Callable[[PyTree], PyTree]) -> Delivery:
+    """Applies a function to each of the three trees."""
+    return self._replace(
+      own=function(self.own),
+      received=function(self.received),
+      lost=None if self.lost is None else function(self.lost),
+    )
+
 
 class Channel(NamedTuple):
   """How a tree is sent, and what arrives: compression C and a linear reduction R over workers.

@@ -111,7 +111,9 @@ def update(
   send = channel.send
   if memory.kind == 'residual' and channel.send_with_error is not None:
     send = channel.send_with_error
-  key = jax.random.key(0) if state.key is None else state.key
+  key = state.key
+  if key is None:
+    key = jax.random.key(0, impl='threefry2x32')
   key = jax.random.fold_in(key, state.count)
   delivery = send(message, state.channel, key, state.count)
   lost = delivery.lost

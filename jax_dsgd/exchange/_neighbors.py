@@ -19,7 +19,7 @@ from jax_dsgd.exchange._stacks import stack_equal
 
 def neighbor_channel(
   topology: topologies.Topology,
-  compressor: compressors.Compressor,
+  compressor: compressors.CompressorOrPolicy,
   *,
   axis_name: str,
 ) -> Channel:

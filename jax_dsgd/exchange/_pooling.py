@@ -1,8 +1,10 @@
-"""Sends small leaves as one, where a chunk per leaf and worker would cost too much."""
+"""Sends several leaves as one vector, where each on its own would cost too much."""
 
 from __future__ import annotations
 
 import collections
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,20 +12,123 @@ import numpy as np
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import Channel
 
 # A chunk's scale and padding take about 40 bits. With one bit per entry, they are 4 %
 # of a chunk of this many entries.
 _SHORT_CHUNK = 1024
+# A pool is a copy, and waits for its last gradient. So it holds at most this many entries.
+_POOL = 1 << 22
 
 
-def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
+class Pools(NamedTuple):
+  """The leaves of a tree, sorted by their labels.
+
+  Attributes:
+    message: by label, a list of vectors if it is pooled. Otherwise the tree, with None in place
+      of the leaves of other labels.
+    restore: from a tree like the message to one like the original.
+    sizes: by the name of a vector in the message, those of its leaves.
+  """
+
+  message: dict[str, PyTree]
+  restore: Callable[[PyTree], PyTree]
+  sizes: dict[str, tuple[int, ...]]
+
+
+def by_label(
+  tree: PyTree, labels: Sequence[str], is_pooled: Callable[[str], bool]
+) -> Pools:
+  """Sorts the leaves of a tree by their labels, and joins those of some labels.
+
+  A pool has successive leaves of one dtype that are sharded along the same axes. A large leaf
+  stays alone.
+
+  >>> tree = [jnp.ones(1), jnp.zeros((1, 2)), jnp.ones(3)]
+  >>> pools = by_label(tree, ['a', 'a', 'b'], lambda label: label == 'a')
+  >>> jax.tree.map(jnp.shape, pools.message), pools.sizes
+  ({'a': [(3,)], 'b': [None, None, (3,)]}, {'a/0': (1, 2)})
+  """
+  arrays, structure = jax.tree.flatten(tree)
+  axes = shards.axes_of_leaves(tree)
+  groups: dict[str, list[list[int]]] = {x: [] for x in labels}
+  last = {}
+  for i, (label, x) in enumerate(zip(labels, arrays, strict=True)):
+    is_alone = not is_pooled(label) or x.size >= _POOL // 4
+    kind = i if is_alone else (label, x.dtype, axes[i])
+    group, size = last.get(kind, (None, 0))
+    if group is None or size + x.size > _POOL:
+      group, size = [], 0
+      groups[label].append(group)
+    group.append(i)
+    last[kind] = group, size + x.size
+
+  def part(label):
+    if is_pooled(label):
+      pools = ([arrays[i] for i in group] for group in groups[label])
+      return [jnp.concatenate([x.ravel() for x in pool]) for pool in pools]
+    pairs = zip(labels, arrays, strict=True)
+    return structure.unflatten([x if y == label else None for y, x in pairs])
+
+  def restore(message):
+    result = {}
+    for label, members in groups.items():
+      parts = jax.tree.leaves(message[label])
+      for group, x in zip(members, parts, strict=True):
+        ends = np.cumsum([arrays[i].size for i in group])[:-1]
+        pieces = jnp.split(x, ends) if len(group) > 1 else [x]
+        result.update(zip(group, pieces, strict=True))
+    pieces = (result[i].reshape(x.shape) for i, x in enumerate(arrays))
+    return structure.unflatten(pieces)
+
+  sizes = {
+    f'{label}/{k}': tuple(arrays[i].size for i in group)
+    for label in filter(is_pooled, groups)
+    for k, group in enumerate(groups[label])
+  }
+  return Pools({label: part(label) for label in groups}, restore, sizes)
+
+
+def deal_short_pools(
+  channel: Channel, label: str, *, axis_name: str
+) -> Channel:
+  """Wraps a two-phase channel, so that every chunk of a short pool gets entries of each leaf.
+
+  Otherwise a small, sharp leaf would fill a chunk, and keep all of its own quantization noise.
+  """
+
+  def send(message, state, key, time):
+    workers = collectives.worker_count(axis_name)
+    hands = workers | 1  # Odd, so that a chunk is no column of a matrix.
+
+    def dealt(message, shape):
+      def deal(x):
+        if x.size > 4 * _SHORT_CHUNK * workers or x.size < hands:
+          return x
+        first, rest = jnp.split(x, [x.size - x.size % hands])
+        return jnp.concatenate([first.reshape(shape).T.ravel(), rest])
+
+      return message | {label: list(map(deal, message[label]))}
+
+    if label not in message:
+      return channel.send(message, state, key, time)
+    sent = channel.send(dealt(message, (-1, hands)), state, key, time)
+    return sent.map(lambda message: dealt(message, (hands, -1)))
+
+  return Channel(channel.init, send)
+
+
+def pool_small_leaves(
+  channel: Channel, label: str, *, axis_name: str
+) -> Channel:
   """Wraps a two-phase channel without state, so that its bytes do not grow with the workers.
 
-  If chunks are short on average, the leaves with short chunks are concatenated. Each
-  is first divided by its mean magnitude over all workers, which takes an all-reduce
-  of 4 bytes per leaf. So leaves keep their own scale, and a leaf of zeros stays zero.
+  It takes a message of `by_label`, and changes the leaves of one label. If their chunks are short
+  on average, those with short chunks are concatenated. Each is first divided by its mean magnitude
+  over all workers, which takes an all-reduce of 4 bytes per leaf. So leaves keep their own scale,
+  and a leaf of zeros stays zero.
 
   A mostly unused table has all its magnitude in a few chunks. Their signs would overshoot the
   other leaves in them, whose residuals would then grow without bound. So a leaf whose chunks
@@ -33,7 +138,8 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
   copies of a replicated leaf would get the scales of different shards, and drift apart.
   """
 
-  def send(tree, state, key, time):
+  def send(message, state, key, time):
+    tree = message.get(label)
     workers = collectives.worker_count(axis_name)
     arrays, structure = jax.tree.flatten(leaves.at_least_float32(tree))
     sizes = np.array([x.size for x in arrays])
@@ -43,7 +149,7 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
       by_axes[axes[i]].append(i)
     groups = [x for x in by_axes.values() if len(x) > 1]
     if not groups or sizes.mean() >= _SHORT_CHUNK * workers / 2:
-      return channel.send(tree, state, key, time)
+      return channel.send(message, state, key, time)
 
     # One vector for each group of small leaves, each about as large as its chunks.
     parts = [[arrays[i].ravel() for i in group] for group in groups]
@@ -54,23 +160,20 @@ def pool_small_leaves(channel: Channel, *, axis_name: str) -> Channel:
     scales = jnp.split(scales, np.cumsum(list(map(len, groups)))[:-1])
     small = {i for group in groups for i in group}
     large = [None if i in small else x for i, x in enumerate(arrays)]
-    sent = channel.send((large, *map(_joined, parts, scales)), state, key, time)
+    message = message | {label: (large, *map(_joined, parts, scales))}
+    sent = channel.send(message, state, key, time)
 
-    def unpool(pooled):
-      if pooled is None:
-        return None
+    def unpool(message):
+      pooled = message[label]
       result = list(pooled[0])
       for group, pool, scale in zip(groups, pooled[1:], scales, strict=True):
         pieces = jnp.split(pool, np.cumsum(sizes[group])[:-1])
         for k, i in enumerate(group):
           piece = (scale[k] * pieces[k]).reshape(arrays[i].shape)
           result[i] = piece.astype(arrays[i].dtype)
-      return structure.unflatten(result)
+      return message | {label: structure.unflatten(result)}
 
-    return sent._replace(
-      own=unpool(sent.own),
-      received=unpool(sent.received),
-      lost=unpool(sent.lost),
+    return sent.map(unpool)._replace(
       nbytes=sent.nbytes + own_scales.nbytes,
       on_link=(sent.on_link or 0)
       + costs.link_bytes('all-reduce', own_scales.nbytes, workers),

@@ -90,7 +90,7 @@ def two_phase_mean_channel(
 
 
 def two_phase_residual_channel(
-  compressor: compressors.Compressor, *, axis_name: str
+  compressor: compressors.CompressorOrPolicy, *, axis_name: str
 ) -> Channel:
   """R = the mean in two phases, whose errors all go into the workers' residuals.
 

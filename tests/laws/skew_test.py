@@ -10,7 +10,7 @@ import pytest
 
 from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal import leaves, membership
-from jax_dsgd.transforms._methods import exchanges
+from jax_dsgd.transforms._methods import exchanges, largest
 from tests.laws.methods_test import (
   METHODS,
   NON_IID,
@@ -72,7 +72,7 @@ def test_the_client_drift_tells_skew_from_noise(name):
 @pytest.mark.slow
 def test_the_dual_variables_settle_although_top_k_delays_them():
   """It sends an entry once in 100 steps. An oscillation leaves an error of 0.03."""
-  mean = exchanges.mean_of_largest(0.01, 'workers')
+  mean = largest.mean_of_largest(0.01, 'workers')
   tx = transforms.correct_bias(
     lambda x: optax.chain(optax.adam(0.02), x), mean, axis_name='workers'
   )

@@ -28,6 +28,8 @@ class Guess:
     is_frozen: whether no gradient reaches its updates.
     is_normalized: whether the length of its step does not follow that of the gradient, as
       in Adam; None if unknown.
+    is_linear: whether it is not known to be normalized. Unlike `is_normalized`, a constant
+      gain does not change this.
     decay: how the parameters enter the update. 'none'; 'decoupled': as an added term that is
       equal on all workers; 'own': as one with a factor that may differ; 'coupled': through a
       momentum or a normalization; 'sets': the optimizer computes new parameters itself.
@@ -43,6 +45,7 @@ class Guess:
 
   is_frozen: bool
   is_normalized: bool | None
+  is_linear: bool
   decay: str
   is_plain: bool
   is_adaptive: bool
@@ -52,6 +55,11 @@ class Guess:
   is_matrix: bool
   rates: tuple[int, ...]
   gain: Any = None
+
+  @property
+  def is_linear_momentum(self) -> bool:
+    """Whether it is like SGD with momentum, whose oscillations grow if steps arrive late."""
+    return self.is_linear and self.has_momentum
 
 
 class Step(NamedTuple):
@@ -246,6 +254,7 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
   return Guess(
     is_frozen=is_frozen,
     is_normalized=None if fact.sources & facts.OPAQUE else is_normalized,
+    is_linear=not is_normalized or bool(fact.sources & facts.OPAQUE),
     decay=decay,
     is_plain=not fact.decay & facts.UNEVEN,
     is_adaptive=bool(fact.decay & facts.ADAPTIVE),

@@ -7,8 +7,7 @@ may run outside of the workers' axis. A single worker exchanges nothing.
 from __future__ import annotations
 
 import functools
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -20,12 +19,14 @@ from jax_dsgd import (
   collectives,
   compressors,
   exchange,
-  ledger,
   memories,
   topologies,
 )
-from jax_dsgd._internal import checks, costs, leaves
-from jax_dsgd.transforms._mean.compressed import mean_through, with_memory
+from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd.transforms._mean.compressed import mean_through
+from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
 Transform = optax.GradientTransformationExtraArgs
@@ -33,7 +34,8 @@ Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
 # A graph, or a function from the number of workers to one
 Graph = topologies.Topology | Callable[[int], topologies.Topology]
 
-SIGNS = compressors.scaled_sign()
+# The labels of leaves that are sent as they are, and of those that are pooled and rotated
+PLAIN, ROTATED = 'plain', 'rotated'
 
 
 class OwnedState(NamedTuple):
@@ -45,6 +47,17 @@ class OwnedState(NamedTuple):
   coupled = ('row_owner',)  # See `membership`
 
 
+class Route(NamedTuple):
+  """How a leaf is sent."""
+
+  label: str  # the key of its compressor
+  lead: float = 0.0  # the steps by which it is sent ahead
+
+
+# From the leaves and their guesses to how the message travels, and each leaf's route
+Plan = Callable[[list[jax.Array], list[Guess | None]], tuple[Any, list[Route]]]
+
+
 def mean_of_signs(
   name: str,
   axis_name: str,
@@ -52,48 +65,20 @@ def mean_of_signs(
   compressor: compressors.Compressor | None,
 ) -> Transform:
   """Averages in two phases, by default of one bit per entry, with error feedback."""
-  memory = memories.residual(release=recipe.release)
-  compressor = checked(name, compressor) or _whole_signs(recipe.sign_scale)
-  return mean(_two_phases(compressor, axis_name).send, memory, axis_name)
+  compressor = own_compressors.checked(name, compressor)
+  by_label = {
+    PLAIN: compressor or _whole_signs(recipe.sign_scale),
+    ROTATED: signs.block_signs(whole=True),
+  }
 
+  def plan(steps, guesses):
+    if compressor is not None and name == 'error_feedback':
+      own_compressors.warn_of_lag(name, compressor, guesses)
+    is_rotated = [compressor is None and x and x.is_linear for x in guesses]
+    routes = [Route(ROTATED if x else PLAIN) for x in is_rotated]
+    return two_phases(by_label, axis_name), routes
 
-def mean_of_largest(
-  fraction: float,
-  axis_name: str,
-  recipe: Recipe = DEFAULT,
-  compressor: compressors.Compressor | None = None,
-) -> Transform:
-  """Averages the largest entries with error feedback, or all in 4 bits if that sends less.
-
-  A user's compressor sends all leaves, for any number of workers.
-  """
-  few_bits = _few_bits(recipe.sparse_bits)
-  sparse = compressors.then(compressors.block_top_k(fraction), few_bits)
-  compressor = checked('compression', compressor)
-
-  def policy(name, like):
-    return sparse if like.size >= recipe.sparse_from else SIGNS
-
-  gathered = exchange.mean_channel(compressor or policy, axis_name=axis_name)
-
-  def send(tree, state, key, time):
-    workers = collectives.worker_count(axis_name)
-
-    def link_bytes(kind, compressor):
-      def encode(tree):
-        return compressors.for_tree(compressor, tree, key).encode(tree)
-
-      nbytes = ledger.payload_bytes(jax.eval_shape(encode, tree))
-      return costs.link_bytes(kind, nbytes, workers)
-
-    # Two phases put as much on a link as an all-reduce.
-    if compressor is None and (
-      link_bytes('all-gather', policy) > link_bytes('all-reduce', few_bits)
-    ):
-      return _two_phases(few_bits, axis_name).send(tree, state, key, time)
-    return (gathered.send_with_error or gathered.send)(tree, state, key, time)
-
-  return mean(send, memories.residual(), axis_name)
+  return mean(plan, recipe.release, axis_name)
 
 
 @functools.cache
@@ -111,17 +96,83 @@ def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
   return topologies.from_matrix(matrix, name='expander')
 
 
-def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
-  """Returns the exchange that averages with a function and a memory."""
-  channel = on_each_device(send, axis_name)
-  tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
+def mean(plan: Plan, release: float, axis_name: str) -> Transform:
+  """Returns the exchange that averages with a residual, as a plan says for its `guesses`."""
+  residual = memories.residual(release=release)
 
-  def update(updates, state, params, **extra):
-    return tx.update(
-      updates, _restart_residual(state, axis_name), params, **extra
-    )
+  def through(send, routes):
+    labels = [x.label for x in routes]
+    send = functools.partial(_send_by_label, send, labels, axis_name)
+    channel = on_each_device(send, axis_name)
+    memory = _with_leads(residual, [x.lead for x in routes])
+    return mean_through(channel, memory, axis_name=axis_name, seed=None)
 
-  return owned(tx.init, update, axis_name)
+  def update(updates, state, params, guesses=None, **extra):
+    floats = jax.tree.leaves(leaves.communicated(updates, params))
+    found = jax.tree.leaves(guesses) or [None] * len(floats)
+    state = _restart_residual(state, axis_name)
+    return through(*plan(floats, found)).update(updates, state, params, **extra)
+
+  return owned(through(None, []).init, update, axis_name)
+
+
+def _send_by_label(
+  send: Send, labels: Sequence[str], axis_name: str, tree: PyTree, *args: Any
+) -> exchange.Delivery:
+  """Sends a tree sorted by its labels. A pooled leaf that is zero on all workers stays zero."""
+  pools = sorted_by_label(tree, labels)
+  sent = send(pools.message, *args).map(pools.restore)
+  arrays, structure = jax.tree.flatten(tree)
+  pooled = [i for i, x in enumerate(labels) if x.startswith(ROTATED)]
+  if len(pooled) < 2:
+    return sent
+  own = jnp.stack([jnp.any(arrays[i] != 0) for i in pooled]).astype(np.float32)
+  shares = collectives.vary(collectives.mean(own, axis_name), axis_name)
+
+  def without_noise(tree):
+    parts = jax.tree.leaves(tree)
+    for k, i in enumerate(pooled):
+      parts[i] = jnp.where(shares[k] > 0, parts[i], 0)
+    return structure.unflatten(parts)
+
+  workers = collectives.worker_count(axis_name)
+  on_link = costs.link_bytes('all-reduce', own.nbytes, workers)
+  return sent.map(without_noise)._replace(
+    nbytes=sent.nbytes + own.nbytes, on_link=(sent.on_link or 0) + on_link
+  )
+
+
+def _with_leads(
+  memory: memories.Memory, leads: Sequence[float]
+) -> memories.Memory:
+  """Returns the residual that sends p = e + (1 + L) u, and keeps e + u - C(p)."""
+  if not any(leads):
+    return memory
+
+  def prepare(state, steps):
+    steps = leaves.at_least_float32(steps)
+    by_leaf = jax.tree.structure(steps).unflatten(leads)
+    ahead = jax.tree.map(jnp.multiply, by_leaf, steps)
+    message, _ = memory.prepare(state, optax.tree.add(steps, ahead))
+    return message, state._replace(residual=ahead)
+
+  def record(state, sent, reduced, lost):
+    residual = optax.tree.sub(lost, state.residual)
+    return sent, reduced, state._replace(residual=residual)
+
+  return memory._replace(prepare=prepare, record=record)
+
+
+def sorted_by_label(tree: PyTree, labels: Sequence[str]) -> exchange.Pools:
+  """Sorts a message by its labels, and pools the leaves that are rotated."""
+  return exchange.by_label(tree, labels, lambda x: x.startswith(ROTATED))
+
+
+def policy(
+  by_label: Mapping[str, compressors.Compressor],
+) -> compressors.CompressorOrPolicy:
+  """Returns the policy for a message that is sorted by its labels."""
+  return lambda name, like: by_label[name.partition('/')[0]]
 
 
 @functools.cache  # Leaves share the traces of one compressor.
@@ -136,46 +187,15 @@ def _whole_signs(largest_scale: float) -> compressors.Compressor:
   return compressors.scaled_sign(magnitude=magnitude)
 
 
-_few_bits = functools.cache(compressors.scaled_blocks)
-
-
-def _two_phases(
-  compressor: compressors.Compressor, axis_name: str
-) -> exchange.Channel:
-  channel = exchange.two_phase_residual_channel(compressor, axis_name=axis_name)
-  return exchange.pool_small_leaves(channel, axis_name=axis_name)
-
-
-def checked(name: str, compressor: Any) -> compressors.Compressor | None:
-  """Refuses a user's compressor whose error would grow in a memory."""
-  if compressor is None:
-    return None
-  example = 'a compressor, such as compressors.scaled_blocks(2)'
-  checks.instance(
-    f'{name}: compressor', compressor, compressors.Compressor, example
+def two_phases(
+  by_label: Mapping[str, compressors.Compressor], axis_name: str
+) -> Send:
+  """Averages a message that is sorted by its labels, compressed both ways."""
+  channel = exchange.two_phase_residual_channel(
+    policy(by_label), axis_name=axis_name
   )
-  with_memory(name, compressor, memories.residual())
-  if name != 'compression' and _density(compressor) < 0.5:
-    warnings.warn(
-      f'{name}: {compressor!r} leaves out most entries, but this method is made for a quantizer '
-      'and may diverge; pass it to compression, or for gossip to transforms.mix_compressed',
-      stacklevel=4,
-    )
-  return compressor
-
-
-def _density(compressor: compressors.Compressor) -> float:
-  """Returns the share of a vector's entries that a compressor sends, if all are equally large."""
-  x = np.random.default_rng(0).choice([-1, 1], 4096).astype(np.float32)
-
-  @jax.jit
-  def density(x):
-    key = jax.random.key(0)
-    payload = compressor.encode(key, x)
-    return jnp.mean(compressor.decode(payload, leaves.shape_of(x), key) != 0)
-
-  with jax.ensure_compile_time_eval():
-    return float(density(x))
+  channel = exchange.deal_short_pools(channel, ROTATED, axis_name=axis_name)
+  return exchange.pool_small_leaves(channel, PLAIN, axis_name=axis_name).send
 
 
 def on_each_device(send: Send, axis_name: str) -> exchange.Channel:

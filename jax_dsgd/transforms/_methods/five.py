@@ -12,6 +12,7 @@ from jax_dsgd import compressors
 from jax_dsgd._internal import checks
 from jax_dsgd.transforms._methods import (
   exchanges,
+  largest,
   neighbors,
   recipe,
   rounds,
@@ -36,31 +37,42 @@ def compression(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
-      p_w = g u_w + k e_w;   c_w = top_k(p_w);   e_w <- p_w - c_w;   x <- x + mean_w c_w + d
+      p_w = (1 + L) g u_w + k e_w;   c_w = C(p_w);   e_w <- k e_w + g u_w - c_w
+      x <- x + mean_w c_w + d
 
   Here u_w is the step of worker w's optimizer, d its weight decay, and g the gain that
-  `error_feedback` describes. The entries are sent in 4 bits each, and leaves of fewer
-  than 4,096 entries as signs. Normalized steps would wind up the residual of the larger leaves,
-  so there k = (1 - fraction)^3, except with Muon; elsewhere k = 1. Use it with two to four
-  workers, where it sends least.
+  `error_feedback` describes. By default, C sends the sign and the place of the largest of every 32
+  entries, and their mean magnitude per block of up to 4,096. Smaller leaves are sent as signs.
+  Normalized steps would wind up the residual of the larger leaves, so there
+  k = (1 - fraction)^3, except with Muon; elsewhere k = 1.
+
+  Entries wait in the residual, so a step with momentum is sent ahead by the lead L. In large,
+  normalized leaves L = (1 - fraction) / sqrt(fraction). The leaves of SGD with momentum are joined
+  and rotated as in `error_feedback`, and L is the mean wait of their entries: 4.8 steps by default,
+  or 0.57 if all are small. Elsewhere L = 0.
 
   Every worker receives all payloads, so link bytes grow with W - 1. Once that would cost
   more than an all-reduce of all entries in 4 bits (from about 50 workers on, by default),
-  it sends those instead, which is 7.7 times less than dense with long enough chunks.
+  it sends those instead, without a lead. That is 7.7 times less than dense with long enough chunks.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
-    fraction: the share of the entries that is sent.
+    fraction: sets the bytes, which are at most those of this share of the entries in 20 bits each.
+      From about 0.05 on, the signs of all entries fit into them.
     non_iid: whether the workers' data differ; see `error_feedback`.
     gain: see `error_feedback`.
-    compressor: your own, for all leaves and any number of workers; then k = 1. With `non_iid`,
-      also set `fraction` to the share of the entries that it sends.
+    compressor: your own, for all leaves and any number of workers; then k = 1. If it sends a
+      share f of a leaf, SGD with momentum has L = (1 - f) / (2 sqrt(f)). With `non_iid`, also set
+      `fraction` to that share.
     state_dtype: see `error_feedback`.
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
     and e in float32.
+
+  Warns:
+    UserWarning: as `error_feedback`; a fraction below 0.005 around SGD with momentum.
 
   >>> tx = compression(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -78,7 +90,7 @@ def compression(
     'compression: fraction', fraction, above=0, at_most=1, static=True
   )
   constants = recipe.current.get()
-  mean = exchanges.mean_of_largest(fraction, axis_name, constants, compressor)
+  mean = largest.mean_of_largest(fraction, axis_name, constants, compressor)
   dual_gain = min(
     constants.dual_gain, constants.dual_gain_per_fraction * fraction
   )
@@ -119,8 +131,11 @@ def error_feedback(
   Adam and Muon normalize each worker's noisy gradient, so the mean of their steps is shorter
   than the dense step. The gain g makes up for that. It is 1 if the workers' steps agree, and
   W^(1/3), at most 4, if they are independent. For SGD it is 1. Frozen leaves are not sent.
-  `transforms.describe_optimizer` lists how each leaf is taken. Where steps are not normalized,
-  an entry of e_w is first set to 0 if e_w u_w < -50 mean(u_w^2), since it has overshot.
+  `transforms.describe_optimizer` lists how each leaf is taken.
+
+  Signs pass on a large entry late, which SGD's momentum would amplify. So the leaves whose steps
+  are not normalized are joined, and each block of up to 4,096 entries is sent in a new random
+  basis R: c = R^T s(R p) sign(R p), without the limit on s. A leaf of zeros stays zero.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -136,7 +151,8 @@ def error_feedback(
       measures it regardless, and a number is a constant g. To choose by leaf, pass a prefix of
       the parameters' tree with these, or a function from the parameters to one.
     compressor: your own quantizer, in place of the signs. It gets flat chunks. A sparsifier
-      belongs in `compression`.
+      belongs in `compression`. Nothing is then rotated. Where steps are not normalized, an entry
+      of e_w is instead set to 0 if e_w u_w < -50 mean(u_w^2), since it has overshot.
     state_dtype: 'bfloat16' stores e in half the memory. It is still computed in float32.
 
   Returns:
@@ -147,7 +163,8 @@ def error_feedback(
 
   Warns:
     UserWarning: the optimizer sets the parameters itself, as a schedule-free one does; it
-      normalizes or adapts its weight decay; or the length of its step is not understood.
+      normalizes or adapts its weight decay; the length of its step is not understood; or it is
+      SGD with momentum, and `compressor` passes on large entries late.
 
   >>> tx = error_feedback(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -174,7 +191,7 @@ def error_feedback(
     non_iid,
     constants.dual_gain,
     state_dtype=state_dtype,
-    forget=windup.until_reversal(constants),
+    forget=windup.until_reversal(constants) if compressor else None,
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -249,8 +266,8 @@ def gossip(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each worker's model with those of a few neighbors, in one bit per entry.
 
-      y_i = x_i + g u_i;   h_i <- h_i + mean|y_i - h_i| sign(y_i - h_i)
-      x_i <- y_i + sum_j W[i, j] (h_j - h_i) + d_i
+      y_i = x_i + g u_i;   q_i = R (y_i - h_i);   h_i <- h_i + R^T mean|q_i| sign(q_i)
+      x_i <- y_i + 3/4 sum_j W[i, j] (h_j - h_i) + d_i
 
   Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
   `error_feedback` describes, and W the mixing matrix. Up to eight workers that is a ring. Beyond,
@@ -258,13 +275,16 @@ def gossip(
   number of hops. No worker waits for an all-reduce, but where latency dominates,
   `local_steps` waits less.
 
+  R is the random basis of `error_feedback`, here for all leaves. The factor 3/4 leaves a ring no
+  negative eigenvalue, which a momentum would amplify.
+
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     non_iid: whether the workers' data differ; see `error_feedback`. Its small all-reduce is
       needed only in the next step.
     gain: see `error_feedback`.
-    compressor: your own quantizer, in place of the signs.
+    compressor: your own quantizer, in place of the signs and of R.
     topology: your own undirected graph, or a function from the number of workers to one, such
       as `topologies.complete`.
 
@@ -321,8 +341,9 @@ def local_steps(
       end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
 
   Here u_w is the step of worker w's optimizer, and d_w its weight decay. C sends the signs of
-  `error_feedback`. In Muon's matrices its residual decays by 0.7 per round. Every round starts
-  from x. The gain g is W^(1/3), at most a, and 1 for SGD. The rest follows from the period:
+  `error_feedback`. Its residual decays by 0.7 per round in Muon's matrices, and in a normalized
+  leaf that has not moved. Every round starts from x. The gain g is W^(1/3), at most a, and 1 for
+  SGD. The rest follows from the period:
 
       optimizer   period       a      r      factor of g
       Muon        1            1.85   1.85   1
@@ -334,6 +355,8 @@ def local_steps(
 
   Between these periods, r and the factor are powers of the period. Except with Muon, a rises
   linearly from 1 during 64 rounds or 512 steps, whichever ends first, and r is at most a.
+  SGD with momentum keeps b, but has its own a' in place of a, and p is multiplied by a' / a: it
+  is 1 up to a period of 2, 1.3 at 3, and 1.6 from 4 on, with no warmup.
   Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient and after your
   clipping. Use this method on the slowest networks, and preferably around Muon.
 
@@ -394,6 +417,6 @@ def local_steps(
     dual_gain,
     period,
     state_dtype,
-    windup.until_reversal(constants),
+    windup.until_reversal(constants) if compressor else None,
   )
   return rounds.in_rounds(method, outer)

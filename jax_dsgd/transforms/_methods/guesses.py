@@ -118,7 +118,7 @@ def overruled(name: str, guesses: PyTree, gain: Gain, like: PyTree) -> PyTree:
     if not isinstance(choice, str):
       return dataclasses.replace(guess, is_normalized=False, gain=choice)
     if choice == 'normalized' and not guess.is_frozen:
-      return dataclasses.replace(guess, is_normalized=True)
+      return dataclasses.replace(guess, is_normalized=True, is_linear=False)
     return guess
 
   def overrule_all(choice, subtree):

@@ -21,7 +21,7 @@ from jax_dsgd import (
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
-from jax_dsgd.transforms._methods import exchanges
+from jax_dsgd.transforms._methods import exchanges, own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -36,7 +36,7 @@ def mix_with_neighbors(
   The keyword `header` of its `update` travels to one neighbor. The header that arrives takes the
   place of the channel's state, unless no permutation of the graph moves all workers.
   """
-  compressor = exchanges.checked('gossip', compressor) or exchanges.SIGNS
+  compressor = own_compressors.checked('gossip', compressor)
   if topology is None:
     topology = functools.partial(exchanges.topology_of, recipe=recipe)
   elif not callable(topology):
@@ -51,19 +51,32 @@ def mix_with_neighbors(
       )
     return chosen
 
-  def send(*args):
-    channel = exchange.neighbor_channel(
-      graph(), compressor, axis_name=axis_name
+  def send(labels, pair, *args):
+    through = functools.partial(
+      exchange.neighbor_channel, graph(), axis_name=axis_name
     )
-    return channel.send(*args)
+    if compressor is not None:
+      return through(compressor).send(pair, *args)
+    headers, tree = pair
+    pools = exchanges.sorted_by_label(tree, labels)
+    channel = through(lambda name, like: signs.of_pool(pools.sizes[name]))
+    sent = channel.send((headers, pools.message), *args)
+    return sent.map(lambda pair: (pair[0], pools.restore(pair[1])))
 
-  def mix(memory: memories.Memory) -> Any:
-    channel = exchanges.on_each_device(send, axis_name)
+  def mix(memory: memories.Memory, guesses: PyTree = None) -> Any:
+    # Normalized steps and others differ in size, so they share no block.
+    found = jax.tree.leaves(guesses)
+    labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in found]
     return mix_through(
-      channel, memory, axis_name=axis_name, seed=None, name='gossip'
+      exchanges.on_each_device(functools.partial(send, labels), axis_name),
+      memory,
+      axis_name=axis_name,
+      consensus_rate=recipe.consensus_rate,
+      seed=None,
+      name='gossip',
     )
 
-  def update(updates, owned, params, header=None, **extra):
+  def update(updates, owned, params, guesses, header=None, **extra):
     # Workers start from equal parameters, so these need not be sent.
     state = owned.exchange
     reference = leaves.select(
@@ -77,7 +90,9 @@ def mix_with_neighbors(
     memory = _with_headers(
       round_.destinations, owned.row_owner, header, axis_name
     )
-    updates, state = mix(memory).update(updates, state, params, **extra)
+    updates, state = mix(memory, guesses).update(
+      updates, state, params, **extra
+    )
     memory, arrived = state.memory
     meter = ledger.add(state.bytes_sent, 4 * len(round_.destinations))
     return updates, state._replace(

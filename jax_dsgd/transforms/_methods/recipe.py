@@ -35,16 +35,19 @@ class Recipe:
   sign_scale: float = 2.0
   # With 0.3, a model drifts on at a learning rate of 0. A release of 1 diverges.
   release: float = 0.5
-  # In mean squared steps. A lower limit also drops noise, which biases SGD on non-IID data.
+  # With a user's compressor, in mean squared steps. A lower limit also drops noise, which biases
+  # SGD on non-IID data.
   reversal: float = 50.0
 
   # Top-k. Smaller leaves are biases and scales, of which 1 % would be one entry.
   sparse_from: int = leaves.SPARSE_FROM
-  # The positions take 10 bits, so fewer bits per value would save little.
+  # Those of a value in the top-k whose bytes `fraction` stands for, and of the dense fallback
   sparse_bits: int = 4
   # While an entry waits, a normalized step keeps pushing it. Its residual fades this many
   # times faster than it is sent.
   fading: float = 3.0
+  # Below it, the stability margin of heavy-ball momentum is less than 0.4.
+  least_stable_fraction: float = 0.005
 
   # The vote. Below this share of a leaf's step, a momentum only echoes an old gradient.
   abstain_below: float = 0.1
@@ -55,6 +58,8 @@ class Recipe:
   largest_ring: int = 8
   # Beyond it, an expander of this degree needs at most 9.
   expander_degree: int = 4
+  # The weights are (I + 3 W) / 4. A ring has the eigenvalue -1/3, which a momentum amplifies.
+  consensus_rate: float = 0.75
 
   # `non_iid`. The dual variable must be slower than a momentum.
   dual_gain: float = 0.015
@@ -76,6 +81,9 @@ class Recipe:
   outer_momentum: float = 0.75
   # In short rounds. At first the workers' steps agree, and a gain would overshoot.
   outer_warmup: int = 64
+  # By period, for SGD with momentum. Shorter local steps keep each worker stable in a long round,
+  # but in a short one the rest of a step arrives late, which makes the momentum oscillate.
+  linear_outer_gains: tuple[tuple[int, float], ...] = ((2, 1.0), (4, 1.6))
   # What Muon's outer optimizer multiplies by over time, near W^(1/3) for eight workers
   muon_outer_gain: float = 1.85
   # In a longer round, more of Muon's outer step comes from momentum.
@@ -84,6 +92,7 @@ class Recipe:
   slow_decay: float = 0.97
   usual_decay: float = 0.9
   # Per round. The steps of Muon's matrices are dense, so their residual holds only noise.
+  # It also brings a leaf to rest whose learning rate is 0.
   residual_decay: float = 0.7
 
   # The program's own changes. With `delay`, no exchange moves an entry so many steps.

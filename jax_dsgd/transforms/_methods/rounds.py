@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, notes
+from jax_dsgd._internal import leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.active import skip_empty
@@ -80,20 +81,30 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
     _, outer_gain, gain = settings(state.round)
     steps = step_size.with_gain(step.steps, found, gain)
     steps = probes.with_decay(steps, step.decay)
+    divisors = _divisors(method, outer, found, outer_gain)
     shorter = jax.tree.map(
-      lambda u: (u / outer_gain).astype(u.dtype), guesses.trained(steps, found)
+      lambda u, a: (u / a).astype(u.dtype),
+      guesses.trained(steps, found),
+      divisors,
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
     # Exchange at the end of a round. Frozen leaves take no part.
     def send(moved, state, anchor, **extra):
-      if is_muon:
-        state = _with_fading_residual(state, found, method.recipe)
+      state = _with_fading_residual(state, found, moved, is_muon, method.recipe)
       moved = leaves.merge(
         guesses.trained(moved, found), optax.tree.zeros_like(moved)
       )
+      # The outer optimizer multiplies all leaves by the same a.
+      common = settings(stages.count(state)).outer_gain
       with notes.counts(notes.PERIOD, {'steps': method.period}):
-        return method.send(moved, found, state, anchor, sizes, extra)[:2]
+        mean, state, _ = method.send(moved, found, state, anchor, sizes, extra)
+      rescaled = jax.tree.map(
+        lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
+        guesses.trained(mean, found),
+        _divisors(method, outer, found, common),
+      )
+      return leaves.merge(rescaled, mean), state
 
     rounds = _rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
@@ -138,6 +149,20 @@ def _settings(
     outer=sgd(rate, 1 - rate / outer_gain),
     outer_gain=outer_gain,
     gain=shortness**recipe.damping_exponent * gain,
+  )
+
+
+def _divisors(
+  method: stages.Method, outer: Outer, found: PyTree, outer_gain: Any
+) -> PyTree:
+  """Returns the a of each leaf that is not frozen. SGD with momentum has its own."""
+  own = outer_gain
+  if isinstance(outer, str) and collectives.worker_count(method.axis_name) > 1:
+    periods, gains = zip(*method.recipe.linear_outer_gains, strict=True)
+    own = float(np.interp(method.period, periods, gains))
+  return jax.tree.map(
+    lambda guess: own if guess.is_linear_momentum else outer_gain,
+    guesses.trained(found, found),
   )
 
 
@@ -220,20 +245,29 @@ def _slower(
 
 
 def _with_fading_residual(
-  state: stages.Nested, found: PyTree, recipe: Recipe
+  state: stages.Nested,
+  found: PyTree,
+  moved: PyTree,
+  is_muon: bool,
+  recipe: Recipe,
 ) -> stages.Nested:
-  """Lets the residual of Muon's matrices decay.
+  """Lets the residual decay in Muon's matrices, and in leaves that have rested for a round.
 
-  In other leaves, such as embeddings, it also holds the steps of rare entries, and what must
-  be taken back from unused ones.
+  Otherwise it also holds the steps of rare entries, and what must be taken back from unused ones.
+  At a learning rate of 0, plain signs would pass those on for hundreds of rounds.
   """
   has_state = any(x.is_muon for x in jax.tree.leaves(found))
 
-  def fade(guess, residual):
-    is_muon = guess.is_muon if has_state else guess.is_matrix
-    return recipe.residual_decay * residual if is_muon else residual
+  @shards.part_of_exchange
+  def fade(guess, step, residual):
+    if is_muon and (guess.is_muon if has_state else guess.is_matrix):
+      return recipe.residual_decay * residual
+    if guess.is_linear:
+      return residual
+    faded = recipe.residual_decay * residual
+    return jnp.where(jnp.any(step != 0), residual, faded)
 
-  return stages.map_residual(fade, found, state)
+  return stages.map_residual(fade, found, state, leaves.pruned(moved, found))
 
 
 def _with_changes(

@@ -32,7 +32,7 @@ def fading(fraction: float, recipe: Recipe) -> Rule:
 
 
 def until_reversal(recipe: Recipe) -> Rule:
-  """Returns the rule of signs. Nothing bounds SGD's steps, so its overshoots would grow."""
+  """Returns the rule of a user's quantizer, which is not rotated. SGD's overshoots would grow."""
 
   @shards.part_of_exchange
   def rule(guess, step, residual):

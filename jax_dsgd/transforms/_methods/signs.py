@@ -1,0 +1,207 @@
+"""Signs with one scale per block, in a basis that can be drawn anew for every message.
+
+Plain signs pass on a large entry over many steps. That lag takes the damping out of a momentum,
+so the entry grows and lags more. In a random basis no entry is large, as in DRIVE (Vargaftik et
+al., arXiv 2105.08339).
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import compressors
+
+BLOCK = 4096  # The most entries that share a scale and a rotation
+_SCALE_BITS = 16
+# A key picks windows of these. A hash would be computed again for every block.
+_FLIPS = np.random.RandomState(0).choice(np.float32([-1, 1]), 2 * BLOCK)
+_BITS = compressors.scaled_sign()  # It packs them as each platform needs.
+
+
+@functools.cache  # Leaves share the traces of one compressor.
+def block_signs(
+  group: int = 1, *, rotate: bool = True, whole: bool = False
+) -> compressors.Compressor:
+  """Returns the compressor that sends the sign and the place of the largest entry of each group.
+
+      q = R x;   C(x) = s R^T sign(largest(q));   s = mean|largest(q)|
+
+  Args:
+    group: the number of entries of which one is sent.
+    rotate: whether R is drawn from the key. Otherwise it is the identity.
+    whole: whether s = |q|^2 / sum|largest(q)|, so that C(x) projects on x as x itself.
+  """
+  bits = _bits_of(group)
+
+  def layout(size):
+    blocks, length, radix = _blocks(size)
+    return blocks, length, -(-length // group), radix**3 if rotate else 1
+
+  def encode(key, x):
+    blocks, length, groups, growth = layout(x.size)
+    q = _padded(x.reshape(1, -1).astype(jnp.float32), blocks * length)
+    q = q.reshape(blocks, length)
+    q = _turn(q, key) if rotate else q
+
+    # The code takes the lowest bits of the magnitude, so one maximum finds both.
+    rows = _padded(q, group * groups).reshape(blocks, group, groups)
+    places = np.arange(group, dtype=np.int32)[None, :, None]
+    words = jnp.abs(rows).view(jnp.int32) & -(2**bits)
+    best = (words | 2 * places | (rows >= 0).astype(jnp.int32)).max(1)
+    total = (best & -(2**bits)).view(jnp.float32).sum(1)
+    scale = total / groups
+    if whole:
+      scale = (q**2).sum(1) / jnp.where(total > 0, total, 1)
+    scale = (scale / growth).astype(jnp.bfloat16)
+    return {
+      'codes': _pack(best.ravel(), bits),
+      'scales': jax.lax.bitcast_convert_type(scale, jnp.uint8),
+    }
+
+  def placed(payload, size):
+    blocks, length, groups, _ = layout(size)
+    codes = _unpack(payload['codes'], bits, blocks * groups)
+    codes = codes.reshape(blocks, 1, groups)
+    places = np.arange(group, dtype=np.int32)[None, :, None]
+    signs = jnp.where(codes >> 1 == places, 2 * (codes & 1) - 1, 0)
+    scale = jax.lax.bitcast_convert_type(payload['scales'], jnp.bfloat16)
+    signs = signs.reshape(blocks, -1)[:, :length]
+    return signs.astype(jnp.float32), scale.astype(jnp.float32)[:, None]
+
+  def restored(q, key):
+    return _turn(q, key, back=True) if rotate else q
+
+  def decode(payload, like, key):
+    # The scale comes last. The sums are then integers, and equal on all hardware.
+    signs, scale = placed(payload, like.size)
+    x = scale * restored(signs, key)
+    return x.ravel()[: like.size].reshape(like.shape)
+
+  def decode_sum(payloads, like, key):
+    signs, scales = jax.vmap(lambda x: placed(x, like.size))(payloads)
+    x = restored((scales * signs).sum(0), key)
+    return x.ravel()[: like.size].reshape(like.shape)
+
+  name = f'block_signs({group}, {rotate=}, {whole=})'
+  return compressors.Compressor(
+    name, encode, decode, decode_sum, shared_key=True, by_feature=True
+  )
+
+
+@functools.cache
+def of_pool(sizes: tuple[int, ...]) -> compressors.Compressor:
+  """Returns rotated signs for joined leaves of these sizes, of which one of zeros stays zero."""
+  inner, ends = block_signs(), np.cumsum(sizes)[:-1]
+  if len(sizes) == 1:
+    return inner
+
+  def encode(key, x):
+    moves = jnp.stack([jnp.any(part != 0) for part in jnp.split(x, ends)])
+    return inner.encode(key, x) | {'moves': _pack(moves.astype(jnp.int32), 1)}
+
+  def decode(payload, like, key):
+    moves = _unpack(payload['moves'], 1, len(sizes)) > 0
+    masks = [jnp.full(size, moves[i]) for i, size in enumerate(sizes)]
+    return jnp.where(
+      jnp.concatenate(masks), inner.decode(payload, like, key), 0
+    )
+
+  return inner._replace(encode=encode, decode=decode, decode_sum=None)
+
+
+def group_for(bits_per_entry: float) -> int:
+  """Returns the smallest group whose blocks need at most so many bits per entry.
+
+  >>> group_for(0.195), group_for(1.5)
+  (32, 1)
+  """
+  return next(
+    group
+    for group in range(1, BLOCK + 1)
+    if -(-BLOCK // group) * _bits_of(group) + _SCALE_BITS
+    <= BLOCK * bits_per_entry
+  )
+
+
+@functools.cache
+def lag(group: int) -> float:
+  """Returns the steps that a normal entry waits in a residual: 1 / d - 1, if a share d is sent.
+
+  >>> round(lag(1), 2), round(lag(32), 1)
+  (0.57, 4.8)
+  """
+  sizes = np.arange(0.005, 8, 0.01)
+  largest = 0.01 * sum(1 - math.erf(x / 2**0.5) ** group for x in sizes)
+  return group / largest**2 - 1
+
+
+def _bits_of(group: int) -> int:
+  return (2 * group - 1).bit_length()
+
+
+def _blocks(size: int) -> tuple[int, int, int]:
+  """Returns the number of blocks, their padded length, and the size of their Hadamard matrix."""
+  blocks = -(-size // BLOCK)
+  length = -(-size // blocks)
+  radix = next(x for x in (8, 16, 32, 64) if x * x >= length)
+  return blocks, length + -length % radix, radix
+
+
+def _padded(rows: jax.Array, length: int) -> jax.Array:
+  return jnp.pad(rows, ((0, 0), (0, length - rows.shape[1])))
+
+
+def _turn(x: jax.Array, key: jax.Array, back: bool = False) -> jax.Array:
+  """Multiplies each row by a random rotation, or its inverse, and by radix^1.5.
+
+  Three times it flips signs at random and mixes adjacent entries, with a transposition in between.
+  With only two products, the larger of two spikes would decide all signs.
+  """
+  blocks, length = x.shape
+  radix = _blocks(length)[2]
+  hadamard = functools.reduce(
+    np.kron, [np.float32([[1, 1], [1, -1]])] * (radix.bit_length() - 1)
+  )
+
+  def mixed(x):
+    return jnp.matmul(x, hadamard, precision='highest')
+
+  wide, tall = (blocks, radix, length // radix), (blocks, -1, radix)
+  word = jax.random.key_data(key)[0]
+  first, second, third = (
+    jax.lax.dynamic_slice_in_dim(_FLIPS, start, length).reshape(1, -1, radix)
+    for start in (word >> np.uint32([0, 10, 20])) % np.uint32(BLOCK)
+  )
+  x = x.reshape(tall)
+  if back:
+    for flips in third, second:
+      x = flips * mixed(x).reshape(wide).mT
+    x = first * mixed(x)
+  else:
+    x = mixed(first * x)
+    for flips in second, third:
+      x = mixed((flips * x).mT.reshape(tall))
+  return x.reshape(blocks, length)
+
+
+def _pack(words: jax.Array, bits: int) -> jax.Array:
+  """Packs the lowest bits of integers: first all their lowest ones, and so on."""
+  planes = words[None] >> _positions(bits) & 1
+  return _BITS.encode(jax.random.key(0), planes.ravel() - 1)['bits']
+
+
+def _unpack(packed: jax.Array, bits: int, count: int) -> jax.Array:
+  like = jax.ShapeDtypeStruct((bits * count,), jnp.float32)
+  payload = {'bits': packed, 'magnitude': np.float32(1)}
+  is_set = _BITS.decode(payload, like, jax.random.key(0)) > 0
+  planes = is_set.reshape(bits, count).astype(jnp.int32)
+  return (planes << _positions(bits)).sum(0, dtype=jnp.int32)
+
+
+def _positions(bits: int) -> np.ndarray:
+  return np.arange(bits, dtype=np.int32)[:, None]
