@@ -121,14 +121,14 @@ def deal_short_pools(
 
 
 def pool_small_leaves(
-  channel: Channel, label: str, *, axis_name: str
+  channel: Channel, label: str | None = None, *, axis_name: str
 ) -> Channel:
   """Wraps a two-phase channel without state, so that its bytes do not grow with the workers.
 
-  It takes a message of `by_label`, and changes the leaves of one label. If their chunks are short
-  on average, those with short chunks are concatenated. Each is first divided by its mean magnitude
-  over all workers, which takes an all-reduce of 4 bytes per leaf. So leaves keep their own scale,
-  and a leaf of zeros stays zero.
+  If chunks are short on average, the leaves with short chunks are concatenated. Each
+  is first divided by its mean magnitude over all workers, which takes an all-reduce
+  of 4 bytes per leaf. So leaves keep their own scale, and a leaf of zeros stays zero.
+  With a label, it changes only that part of a message of `by_label`.
 
   A mostly unused table has all its magnitude in a few chunks. Their signs would overshoot the
   other leaves in them, whose residuals would then grow without bound. So a leaf whose chunks
@@ -138,8 +138,14 @@ def pool_small_leaves(
   copies of a replicated leaf would get the scales of different shards, and drift apart.
   """
 
+  def part_of(message):
+    return message if label is None else message.get(label)
+
+  def with_part(message, part):
+    return part if label is None else message | {label: part}
+
   def send(message, state, key, time):
-    tree = message.get(label)
+    tree = part_of(message)
     workers = collectives.worker_count(axis_name)
     arrays, structure = jax.tree.flatten(leaves.at_least_float32(tree))
     sizes = np.array([x.size for x in arrays])
@@ -160,18 +166,18 @@ def pool_small_leaves(
     scales = jnp.split(scales, np.cumsum(list(map(len, groups)))[:-1])
     small = {i for group in groups for i in group}
     large = [None if i in small else x for i, x in enumerate(arrays)]
-    message = message | {label: (large, *map(_joined, parts, scales))}
+    message = with_part(message, (large, *map(_joined, parts, scales)))
     sent = channel.send(message, state, key, time)
 
     def unpool(message):
-      pooled = message[label]
+      pooled = part_of(message)
       result = list(pooled[0])
       for group, pool, scale in zip(groups, pooled[1:], scales, strict=True):
         pieces = jnp.split(pool, np.cumsum(sizes[group])[:-1])
         for k, i in enumerate(group):
           piece = (scale[k] * pieces[k]).reshape(arrays[i].shape)
           result[i] = piece.astype(arrays[i].dtype)
-      return message | {label: structure.unflatten(result)}
+      return with_part(message, structure.unflatten(result))
 
     return sent.map(unpool)._replace(
       nbytes=sent.nbytes + own_scales.nbytes,

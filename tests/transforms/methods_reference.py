@@ -1,16 +1,17 @@
 """The five methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
-Only two random choices come from the library: the entries on which the gain compares
-signs, and the coin of a worker that abstains.
+Only three random choices come from the library: the entries on which the gain compares
+signs, the coin of a worker that abstains, and the rotation.
 """
 
 import functools
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd.transforms._mean import vote
-from jax_dsgd.transforms._methods import step_size
+from jax_dsgd.transforms._methods import signs, step_size
 
 RATE, DECAY, B2 = 0.02, 0.3, 0.95
 EPS = 1.0  # Adam's. With a tiny one, all entries of a first step would tie in top-k.
@@ -45,11 +46,24 @@ def _sample(sizes):
   return np.array(jax.jit(step_size.sample)(numbers), int)
 
 
-class Optimizer:
-  """AdamW; or optax's Muon, which gives vectors Nesterov's Adam without decay."""
+@functools.partial(jax.jit, static_argnums=0)
+def _hadamard_sums(length, *counts):
+  key = functools.reduce(jax.random.fold_in, counts, jax.random.key(0))
+  return signs._turn(jnp.eye(length), key)
 
-  def __init__(self, is_muon, zeros):
-    self.is_muon, self.t = is_muon, 0
+
+@functools.cache
+def rotation(length, *counts):
+  """The transpose of R, for the key into which the exchange has folded these counts."""
+  sums = np.float64(_hadamard_sums(length, *counts))
+  return sums / np.linalg.norm(sums[0])
+
+
+class Optimizer:
+  """AdamW, SGD with momentum, or optax's Muon, which gives vectors Nesterov's Adam without decay."""
+
+  def __init__(self, name, zeros):
+    self.is_muon, self.is_sgd, self.t = name == 'muon', name == 'sgd', 0
     self.m, self.v = dict(zeros), dict(zeros)
 
   def steps(self, grads):
@@ -64,6 +78,9 @@ class Optimizer:
     )
 
   def _direction(self, k, g):
+    if self.is_sgd:
+      self.m[k] = 0.9 * self.m[k] + g
+      return self.m[k]
     is_matrix = self.is_muon and g.ndim == 3
     b, t = 0.95 if is_matrix else 0.9, self.t
     self.m[k] = b * self.m[k] + (1 - b) * g
@@ -86,13 +103,14 @@ class Method:
 
   dual_gain = 0.015
 
-  def __init__(self, x, is_muon, non_iid=False, delay=0):
+  def __init__(self, x, optimizer, non_iid=False, delay=0):
     self.x, self.anchor = x, x
     self.workers = len(x['bias'])
     self.non_iid, self.delay = non_iid, delay
     self.release = 0.5
     self.zeros = each(np.zeros_like, x)
-    self.optimizer = Optimizer(is_muon, self.zeros)
+    self.optimizer = Optimizer(optimizer, self.zeros)
+    self.exchanges = 0
     self.e, self.dual = self.zeros, self.zeros
     self.scales = dict.fromkeys(x, 0.0)
     self.disagreement = 0.0
@@ -121,6 +139,7 @@ class Method:
   def exchanged(self, u, grads):
     """v = exchange(u);   h <- h + gain s (u - (e' - e) - v)"""
     e, v = self.e, self.exchange(u)
+    self.exchanges += 1
     if self.non_iid:
       self.scales = each(
         lambda g, u: self.dual_gain * rms(g) / rms(u), grads, u
@@ -133,6 +152,8 @@ class Method:
 
   def with_gain(self, u):
     """min(4, s^(-1/3)) u,   s = r + (1 - r) / W,   r = cos(pi q)"""
+    if self.optimizer.is_sgd:
+      return u
     r = np.maximum(np.cos(np.pi * self.disagreement), 0)
     gain = np.minimum(4, (r + (1 - r) / self.workers) ** (-1 / 3))
     signs = self.sign(self.flat(u)[:, self.sample])
@@ -150,6 +171,24 @@ class Method:
   def scaled_sign(self, x):
     return leaf_mean(np.abs(x)) * self.sign(x)
 
+  def rounded(self, scale):
+    """To the 8 bits of bfloat16."""
+    unit = 2 ** (np.floor(np.log2(scale)) - 7)
+    self.sign(scale / unit % 1 - 0.5, 8)
+    return unit * np.round(scale / unit)
+
+  def rotated_signs(self, x, *counts, whole=False):
+    """R^T s sign(R x), for rows that are one block."""
+    length = x.shape[-1]
+    matrix = rotation(length, self.exchanges, 0, *counts)
+    q = x @ matrix
+    scale = np.abs(q).mean(-1, keepdims=True)
+    if whole:
+      scale = (q**2).mean(-1, keepdims=True) / scale
+    # What is sent is the factor of the Hadamard sums.
+    norm = (8 if length <= 64 else 16) ** 1.5
+    return norm * self.rounded(scale / norm) * self.sign(q) @ matrix.T
+
   def flat(self, tree):
     return np.hstack([tree[k].reshape(self.workers, -1) for k in sorted(tree)])
 
@@ -163,59 +202,84 @@ class ErrorFeedback(Method):
     """p = u + e / 2;   c = s(p) sign(p);   e <- e + u - c"""
     p = each(lambda u, e: u + self.release * e, u, self.e)
 
-    # Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`.
+    W = self.workers
+    if self.optimizer.is_sgd:
+      # The entries are dealt out, see `deal_short_pools`.
+      order, hands = np.arange(self.flat(p).shape[1]), W | 1
+      dealt = len(order) - len(order) % hands
+      order[:dealt] = order[:dealt].reshape(-1, hands).T.ravel()
+      c, v = self.two_phases(self.flat(p)[:, order], self.rotated_chunks)
+      c, v = (x[:, np.argsort(order)] for x in (c, v))
+    else:
+      units = self.units(p)
+      c, v = self.two_phases(self.flat(p) / units, self.plain_chunks)
+      c, v = units * c, units * v
+    self.e = each(lambda e, u, c: e + u - c, self.e, u, self.unflat(c))
+    return self.unflat(v)
+
+  def units(self, p):
+    """Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`."""
     W = self.workers
     own = each(lambda p: leaf_mean(np.abs(p)) + 0 * p, p)
     relative = np.abs(self.flat(p) / self.flat(own)).reshape(W, W, -1)
     around = relative.mean(-1, keepdims=True) + 0 * relative
     around = each(leaf_mean, self.unflat(around.reshape(W, -1)))
     own = each(lambda x, s: x / np.maximum(2 * s - 1.5, 1), own, around)
-    units = self.flat(each(lambda x: np.full_like(x, x.mean()), own))
-    chunks = (self.flat(p) / units).reshape(
-      W, W, -1
-    )  # [sender, owner, entries]
+    return self.flat(each(lambda x: np.full_like(x, x.mean()), own))
 
-    def signs(x):
-      mean, square = (y.mean(-1, keepdims=True) for y in (np.abs(x), x**2))
-      return np.minimum(square / mean, 2 * mean) * self.sign(x)
+  def plain_chunks(self, x, *_):
+    mean, square = (y.mean(-1, keepdims=True) for y in (np.abs(x), x**2))
+    return np.minimum(square / mean, 2 * mean) * self.sign(x)
 
-    # An owner averages its own part uncompressed, and keeps the error of the way back.
+  def rotated_chunks(self, x, *phase):
+    chunks = [
+      self.rotated_signs(x[..., j, :], *phase, j, whole=True)
+      for j in range(self.workers)
+    ]
+    return np.stack(chunks, -2)
+
+  def two_phases(self, p, compress):
+    """An owner averages its own part uncompressed, and keeps the error of the way back."""
+    W = self.workers
+    chunks = p.reshape(W, W, -1)  # [sender, owner, entries]
     owned = np.arange(W), np.arange(W)
-    c = signs(chunks)
+    c = compress(chunks)
     c[owned] = chunks[owned]
     mean = c.mean(0)
-    v = signs(mean)
+    v = compress(mean, W)
     c[owned] -= W * (mean - v)
-    c = self.unflat(units * c.reshape(W, -1))
-    self.e = each(lambda e, u, c: e + u - c, self.e, u, c)
-    return self.unflat(units * v.reshape(1, -1))
+    return c.reshape(W, -1), np.broadcast_to(v.reshape(1, -1), p.shape)
 
 
 class Compression(Method):
   dual_gain = 0.003
 
   def exchanged(self, u, grads):
-    if not self.optimizer.is_muon:
+    if not (self.optimizer.is_muon or self.optimizer.is_sgd):
       self.e = self.e | {'kernel': 0.99**3 * self.e['kernel']}
     return super().exchanged(u, grads)
 
   def exchange(self, u):
-    """p = u + k e;   c = top_k(p);   e <- p - c"""
-    p = each(np.add, u, self.e)
-    c = each(
-      lambda p: self.top_k(p) if p[0].size >= 4096 else self.scaled_sign(p), p
-    )
-    self.e = each(np.subtract, p, c)
+    """p = (1 + L) u + k e;   c = C(p);   e <- k e + u - c"""
+    if self.optimizer.is_sgd:  # Its leaves are small here.
+      p = each(lambda u, e: np.pi / 2 * u + e, u, self.e)
+      c = self.unflat(self.rotated_signs(self.flat(p)))
+    else:
+      c = {
+        'bias': self.scaled_sign(u['bias'] + self.e['bias']),
+        'kernel': self.largest((1 + 9.9) * u['kernel'] + self.e['kernel']),
+      }
+    self.e = each(lambda e, u, c: e + u - c, self.e, u, c)
     return each(lambda c: np.broadcast_to(c.mean(0), c.shape), c)
 
-  def top_k(self, p):
-    """The largest 10 of each 1,024 entries, in 7 levels on each side of zero."""
-    blocks = p.reshape(self.workers, -1, 1024)
-    threshold = np.sort(np.abs(blocks))[..., -11:-9].mean(-1, keepdims=True)
-    is_sent = self.sign(np.abs(blocks) - threshold, rms(p)) > 0
-    level = np.abs(blocks).max((1, 2), keepdims=True) / 7
-    self.sign((blocks / level)[is_sent] % 1 - 0.5, 7)
-    return (is_sent * level * np.round(blocks / level)).reshape(p.shape)
+  def largest(self, p):
+    """The sign of the largest of every 32 entries, at the mean magnitude of those."""
+    groups = p.reshape(self.workers, 32, -1)
+    second, first = np.split(np.sort(np.abs(groups), 1)[:, -2:], 2, 1)
+    self.sign(first - second, rms(p))
+    scale = self.rounded(leaf_mean(first))
+    c = scale * np.sign(groups) * (np.abs(groups) == first)
+    return c.reshape(p.shape)
 
 
 class SignMomentum(Method):
@@ -250,15 +314,13 @@ class Gossip(Method):
     return each(np.subtract, self.x, self.h or self.x)
 
   def exchange(self, u):
-    """y = x + u;   h <- h + mean|y - h| sign(y - h);   u + sum_j W[i, j] (h_j - h_i)"""
-    self.h = each(
-      lambda x, u, h: h + self.scaled_sign(x + u - h),
-      self.x,
-      u,
-      self.h or self.x,
-    )
+    """y = x + u;   h <- h + C(y - h);   u + 3/4 sum_j W[i, j] (h_j - h_i)"""
+    h = self.h or self.x
+    difference = each(lambda x, u, h: x + u - h, self.x, u, h)
+    c = self.unflat(self.rotated_signs(self.flat(difference)))
+    self.h = each(np.add, h, c)
     return each(
-      lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / 3,
+      lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / 4,
       u,
       self.h,
     )
@@ -275,8 +337,8 @@ class LocalSteps(ErrorFeedback):
     (False, 36): (1.6, 0.4, 0.6368485),
   }
 
-  def __init__(self, x, is_muon, non_iid=False, period=8):
-    super().__init__(x, is_muon, non_iid)
+  def __init__(self, x, optimizer, non_iid=False, period=8):
+    super().__init__(x, optimizer, non_iid)
     self.period = period
     self.release = 0.3 if non_iid else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
@@ -291,12 +353,15 @@ class LocalSteps(ErrorFeedback):
       r = min(r, a)
     b = 1 - r / a
     gain = factor * min(self.workers ** (1 / 3), a)
+    own_a = a
+    if self.optimizer.is_sgd:
+      gain, own_a = 1, 1 if self.period == 2 else 1.6
 
     # y <- y + (g u + d) / a
     grads = self.corrected(grads, self.zeros)
     u = self.optimizer.steps(self.slower(grads) if is_muon else grads)
     d = self.optimizer.decay(self.x)
-    self.x = each(lambda y, u, d: y + (gain * u + d) / a, self.x, u, d)
+    self.x = each(lambda y, u, d: y + (gain * u + d) / own_a, self.x, u, d)
     if self.optimizer.t % self.period:
       return
 
@@ -304,7 +369,7 @@ class LocalSteps(ErrorFeedback):
     if is_muon:
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
-    p = each(np.negative, self.exchanged(moved, grads))
+    p = each(lambda v: -own_a / a * v, self.exchanged(moved, grads))
     self.m = each(lambda m, p: b * m + p, self.m, p)
     self.anchor = each(
       lambda x, p, m: x - r * (p + b * m), self.anchor, p, self.m

@@ -12,6 +12,11 @@ from tests.transforms.methods_reference import B2, DECAY, EPS, RATE, each
 OPTIMIZERS = {
   'adamw': optax.adamw(RATE, b2=B2, eps=EPS, weight_decay=DECAY),
   'muon': optax.contrib.muon(RATE, adam_b2=B2, eps=EPS, weight_decay=DECAY),
+  'sgd': optax.chain(
+    optax.trace(0.9),
+    optax.add_decayed_weights(DECAY),
+    optax.scale_by_learning_rate(RATE),
+  ),
 }
 # The method, its options, and the number of workers
 VARIANTS = {
@@ -31,11 +36,11 @@ VARIANTS = {
 }
 
 
-def problem(name, workers, steps, seed):
+def problem(is_large, workers, steps, seed):
   """The first models, and the minimum of each step's batch, which differs by worker."""
   rng = np.random.default_rng(seed)
   shapes = {'bias': (32,), 'kernel': (8, 12)}
-  if name == 'compression':
+  if is_large:
     shapes['kernel'] = (16, 256)
 
   def normal(*leading):
@@ -51,10 +56,11 @@ def problem(name, workers, steps, seed):
 def expected_run(name, optimizer, options, workers):
   """A problem on which no rounding error changes a sign, and its models after each step."""
   steps = 3 * options.get('period', 8) if name == 'local_steps' else 12
+  is_large = name == 'compression' and optimizer != 'sgd'
   for seed in range(300):
-    start, minima = problem(name, workers, steps, seed)
+    start, minima = problem(is_large, workers, steps, seed)
     method = reference.METHODS[name](
-      each(np.float64, start), optimizer == 'muon', **options
+      each(np.float64, start), optimizer, **options
     )
     models = []
     for t in range(steps):
@@ -66,8 +72,16 @@ def expected_run(name, optimizer, options, workers):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('optimizer', OPTIMIZERS)
-@pytest.mark.parametrize('variant', VARIANTS)
+@pytest.mark.parametrize(
+  ('variant', 'optimizer'),
+  [
+    (variant, optimizer)
+    for variant in VARIANTS
+    for optimizer in OPTIMIZERS
+    # The length of SGD's vote is an estimate from random sums.
+    if optimizer != 'sgd' or not variant.startswith('sign_momentum')
+  ],
+)
 def test_a_method_follows_its_recurrence(variant, optimizer):
   name, options, workers = VARIANTS[variant]
   start, minima, expected = expected_run(name, optimizer, options, workers)

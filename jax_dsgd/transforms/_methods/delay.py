@@ -138,13 +138,12 @@ def _change(
   """Returns x - a where neither the last exchange nor rounding explains it, less one step.
 
   That step brings a worker back that was merely left far away, as by a falling learning rate.
+  At a rate of 0, a share of the largest weight stands for it.
   """
   largest = jnp.abs(step).max().astype(anchor.dtype)
-  explained = jnp.where(
-    largest > 0,
-    recipe.change_in_steps * largest,
-    recipe.change_in_weights * jnp.abs(anchor).max(),
-  )
+  at_rest = recipe.change_in_weights * jnp.abs(anchor).max()
+  largest = jnp.where(largest > 0, largest, at_rest / recipe.change_in_steps)
+  explained = recipe.change_in_steps * largest
   gap = x - anchor
   is_changed = jnp.abs(gap) > explained + jnp.finfo(x.dtype).eps * jnp.abs(
     anchor

@@ -78,7 +78,7 @@ def mean_of_signs(
     routes = [Route(ROTATED if x else PLAIN) for x in is_rotated]
     return two_phases(by_label, axis_name), routes
 
-  return mean(plan, recipe.release, axis_name)
+  return planned_mean(plan, recipe.release, axis_name)
 
 
 @functools.cache
@@ -96,24 +96,37 @@ def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
   return topologies.from_matrix(matrix, name='expander')
 
 
-def mean(plan: Plan, release: float, axis_name: str) -> Transform:
+def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
+  """Returns the exchange that averages with a function and a memory."""
+  channel = on_each_device(send, axis_name)
+  tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
+
+  def update(updates, state, params, **extra):
+    return tx.update(
+      updates, _restart_residual(state, axis_name), params, **extra
+    )
+
+  return owned(tx.init, update, axis_name)
+
+
+def planned_mean(plan: Plan, release: float, axis_name: str) -> Transform:
   """Returns the exchange that averages with a residual, as a plan says for its `guesses`."""
   residual = memories.residual(release=release)
 
   def through(send, routes):
     labels = [x.label for x in routes]
     send = functools.partial(_send_by_label, send, labels, axis_name)
-    channel = on_each_device(send, axis_name)
     memory = _with_leads(residual, [x.lead for x in routes])
-    return mean_through(channel, memory, axis_name=axis_name, seed=None)
+    return mean(send, memory, axis_name)
 
-  def update(updates, state, params, guesses=None, **extra):
+  def update(updates, state, params=None, guesses=None, **extra):
+    if collectives.worker_count(axis_name) == 1:
+      return updates, state
     floats = jax.tree.leaves(leaves.communicated(updates, params))
     found = jax.tree.leaves(guesses) or [None] * len(floats)
-    state = _restart_residual(state, axis_name)
     return through(*plan(floats, found)).update(updates, state, params, **extra)
 
-  return owned(through(None, []).init, update, axis_name)
+  return Transform(through(None, []).init, update)
 
 
 def _send_by_label(

@@ -72,7 +72,7 @@ def compression(
     and e in float32.
 
   Warns:
-    UserWarning: as `error_feedback`; a fraction below 0.005 around SGD with momentum.
+    UserWarning: as `error_feedback`; a fraction below 0.008 around SGD with momentum.
 
   >>> tx = compression(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -164,7 +164,7 @@ def error_feedback(
   Warns:
     UserWarning: the optimizer sets the parameters itself, as a schedule-free one does; it
       normalizes or adapts its weight decay; the length of its step is not understood; or it is
-      SGD with momentum, and `compressor` passes on large entries late.
+      SGD with momentum, and `compressor` passes on entries late.
 
   >>> tx = error_feedback(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))

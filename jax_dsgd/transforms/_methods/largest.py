@@ -64,7 +64,7 @@ def mean_of_largest(
     routes = _routes(steps, guesses, fraction, group, recipe)
     return gathered.send_with_error, routes
 
-  return exchanges.mean(plan, 1.0, axis_name)
+  return exchanges.planned_mean(plan, 1.0, axis_name)
 
 
 def _routes(
@@ -86,8 +86,7 @@ def _routes(
     if fraction < recipe.least_stable_fraction:
       warnings.warn(
         f'compression: with fraction={fraction:g}, SGD with momentum may diverge at 0.4 of dense '
-        f"training's largest learning rate; pass at least {recipe.least_stable_fraction:g}, or "
-        'use local_steps',
+        "training's largest learning rate; use the default fraction, or local_steps",
         stacklevel=3,
       )
 

@@ -38,14 +38,14 @@ def checked(name: str, compressor: Any) -> compressors.Compressor | None:
 def warn_of_lag(
   name: str, compressor: compressors.Compressor, guesses: Sequence[Guess | None]
 ) -> None:
-  """Warns if large entries of SGD with momentum would arrive late, as plain signs do."""
+  """Warns if entries of SGD with momentum would arrive late, as with plain signs or top 1 %."""
   if not any(x and x.is_linear_momentum for x in guesses):
     return
-  spike = _SIZE**0.5
-  is_quantizer = density(compressor, _SIZE) >= 0.5
-  if is_quantizer and _decoded(compressor, _SIZE, spike)[0] < spike / 2:
+  share, spike = density(compressor, _SIZE), _SIZE**0.5
+  is_sign = share >= 0.5 and _decoded(compressor, _SIZE, spike)[0] < spike / 2
+  if is_sign or (name == 'compression' and 0 < share <= 0.02):
     warnings.warn(
-      f'{name}: {compressor!r} passes on large entries late, so SGD with momentum may diverge at '
+      f'{name}: {compressor!r} passes on entries late, so SGD with momentum may diverge at '
       "a tenth of dense training's largest learning rate; use the default compressor, or "
       'compressors.scaled_blocks(4)',
       stacklevel=3,

@@ -47,7 +47,7 @@ class Recipe:
   # times faster than it is sent.
   fading: float = 3.0
   # Below it, the stability margin of heavy-ball momentum is less than 0.4.
-  least_stable_fraction: float = 0.005
+  least_stable_fraction: float = 0.008
 
   # The vote. Below this share of a leaf's step, a momentum only echoes an old gradient.
   abstain_below: float = 0.1

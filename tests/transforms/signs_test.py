@@ -1,0 +1,58 @@
+"""Signs in blocks: what they send, and that no entry lags in a random basis."""
+
+import jax
+import numpy as np
+import pytest
+
+from jax_dsgd import ledger
+from jax_dsgd.transforms._methods import signs
+
+KEYS = jax.random.split(jax.random.key(0), 256)
+
+
+def round_trips(compressor, x):
+  like = jax.ShapeDtypeStruct(x.shape, x.dtype)
+
+  def round_trip(key):
+    return compressor.decode(compressor.encode(key, x), like, key)
+
+  return np.asarray(jax.jit(jax.vmap(round_trip))(KEYS))
+
+
+@pytest.mark.parametrize(('size', 'group'), [(114, 1), (4112, 1), (4112, 32)])
+def test_the_smaller_of_two_spikes_does_not_lag(size, group):
+  x = np.zeros(size, np.float32)
+  x[[0, 70]] = 1, 0.5
+  mean = round_trips(signs.block_signs(group), x).mean(0)
+  found = (1 + signs.lag(group)) * mean[[0, 70]]
+  np.testing.assert_allclose(found, [1, 0.5], rtol=0.08)
+
+
+def test_a_message_decodes_alike_in_any_order_of_its_sums():
+  x = np.random.default_rng(0).normal(size=4000).astype(np.float32)
+  compressor = signs.block_signs()
+  scale = np.asarray(compressor.encode(KEYS[0], x)['scales']).view('bfloat16')
+  sums = round_trips(compressor, x)[0].astype(float) / float(scale[0, 0])
+  np.testing.assert_array_equal(sums, np.round(sums))
+
+
+@pytest.mark.parametrize('group', [1, 5, 32])
+def test_a_sum_of_messages_is_that_of_their_decodings(group):
+  rows = np.random.default_rng(0).normal(size=(3, 5000)).astype(np.float32)
+  compressor, key = signs.block_signs(group), KEYS[0]
+  like = jax.ShapeDtypeStruct((5000,), np.float32)
+
+  @jax.jit
+  def both(rows):
+    payloads = jax.vmap(lambda x: compressor.encode(key, x))(rows)
+    each = jax.vmap(lambda x: compressor.decode(x, like, key))(payloads)
+    return compressor.decode_sum(payloads, like, key), each.sum(0)
+
+  np.testing.assert_allclose(*both(rows), atol=1e-5)
+
+
+def test_padding_and_scales_add_at_most_four_percent_to_plain_signs():
+  for size in 1, 9, 65, 257, 1025, 4097, 8193, 100_000:
+    like = jax.ShapeDtypeStruct((size,), np.float32)
+    payload = jax.eval_shape(signs.block_signs().encode, KEYS[0], like)
+    assert ledger.payload_bytes(payload) <= 1.04 * (-(-size // 8) + 4)
