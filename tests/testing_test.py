@@ -23,6 +23,7 @@ from jax_dsgd import (
 from jax_dsgd.testing import _methods, _parts
 
 _BUILDS = itertools.count()
+LAWS = [*_methods.LAWS, 'rest', 'margin']
 
 
 class State(NamedTuple):
@@ -81,6 +82,8 @@ def prox_skip(optimizer, *, axis_name, fault=''):
     moved = optax.tree.sub(mean, y)
     correction = optax.tree.add_scale(state.correction, 5, moved)
     count = state.count + (1.0 if fault == 'dtype' else 1)
+    if fault == 'restless':
+      mean = jax.tree.map(lambda x: x + 1e-4, mean)
     return optax.tree.sub(mean, params), (kind(correction, count, meter), inner)
 
   return optax.GradientTransformationExtraArgs(init, update)
@@ -93,14 +96,14 @@ def local_adam(optimizer, *, axis_name, periods=None, is_wrapped=False):
   return transforms.local_steps(optimizer, outer, 2, on_sync=on_sync)
 
 
-def only(law, method, laws=_methods.LAWS):
+def only(law, method, laws=LAWS):
   return testing.check(method, skip=set(laws) - {law})
 
 
 @pytest.mark.slow
 def test_a_right_method_passes_every_law(capsys):
-  assert list(testing.check(prox_skip)) == list(_methods.LAWS)
-  assert capsys.readouterr().out.count('passed') == len(_methods.LAWS)
+  assert list(testing.check(prox_skip)) == LAWS
+  assert capsys.readouterr().out.count('passed') == len(LAWS)
 
 
 FAULTS = {
@@ -113,6 +116,7 @@ FAULTS = {
   'bits': ('derivatives', 'bitcasts'),
   'weights': ('optimum', 'away from the optimum'),
   'uncoupled': ('members', 'attribute `coupled`'),
+  'restless': ('rest', 'still move by'),
 }
 
 
@@ -171,7 +175,7 @@ def test_a_learning_rate_may_be_a_number_of_any_optimizer():
       optax.scale(-learning_rate),
     )
 
-  others = set(_methods.LAWS) - {'one_worker'}
+  others = set(LAWS) - {'one_worker'}
   assert testing.check(plain, skip=others, optimizer=optax.adam)
   with pytest.raises(AssertionError, match='pass the `optimizer`'):
     testing.check(plain, skip=others)

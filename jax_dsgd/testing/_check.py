@@ -14,7 +14,7 @@ import optax
 
 from jax_dsgd import algorithms, compressors, memories, topologies, transforms
 from jax_dsgd._internal import checks
-from jax_dsgd.testing import _methods, _parts
+from jax_dsgd.testing import _methods, _parts, _stability
 from jax_dsgd.testing._problem import AXIS, Quadratics
 
 _WORKERS = 4
@@ -23,7 +23,7 @@ _START = {
   'kernel': np.linspace(-1, 1, 128, dtype=np.float32).reshape(8, 16),
   'bias': np.zeros(16, np.float32),
 }
-Laws = dict[str, Callable[[], str]]
+Laws = dict[str, Callable[[], str] | None]  # None cannot be run.
 
 
 def check(
@@ -35,7 +35,7 @@ def check(
 ) -> dict[str, str]:
   """Tests a method, a compressor or a topology, and prints one line per law.
 
-  Four workers train on heterogeneous quadratics. That takes less than a minute, on one device too.
+  Four workers train on heterogeneous quadratics. That takes about a minute, on one device too.
 
       state         a step keeps the tree, the shapes and the dtypes of the state
       one_worker    with one worker, the method equals its optimizer
@@ -45,6 +45,11 @@ def check(
       derivatives   those through training equal finite differences, unless `jax.grad` warns
       optimum       the mean model ends within 5 % of the optimum
       members       it ends as close after a site has left and returned
+      rest          at a learning rate of 0, nothing grows and the model comes to rest
+      margin        only reports the largest stable learning rate, see `margins`
+
+  The last two train on least squares. They are skipped if the learning rate cannot be varied, as
+  in a transform, or with an `optimizer` that is no function of it.
 
   A compressor has the laws `round_trip`, `constants`, `sums` and `keys`, and a topology has
   `mixing`. Both then train in the simplest method that takes them, which must obey `mesh`,
@@ -76,6 +81,8 @@ def check(
   passed   bytes        864.0 link bytes per step, as in the ledger
   ...
   skipped  members
+  passed   rest         moves by 0e+00 at a learning rate of 0
+  passed   margin       stable up to 1.00 (no momentum), 1.00 (heavy ball), 1.00 (Nesterov) of ...
   """
   steps = checks.integer('check: steps', steps, at_least=20)
   laws = _laws(method, optimizer, steps)
@@ -91,7 +98,7 @@ def check(
   was_disabled, log.disabled = log.disabled, True  # The outage is intended.
   try:
     for name, law in laws.items():
-      if name in skip:
+      if name in skip or law is None:
         print(f'skipped  {name}')
         continue
       try:
@@ -124,6 +131,7 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
   build = _simplest_method(method) if own else method
 
   rate = _learning_rate(build, problem, steps)
+  stability = {} if own else _stability_laws(method, optimizer, rate)
   optimizer = optimizer(rate) if callable(optimizer) else optimizer
 
   def subject(default):
@@ -134,14 +142,30 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
   sgd = adamw = subject(optax.sgd(rate))
   if not (own or optimizer) and _first_parameter(method) == 'optimizer':
     adamw = subject(optax.adamw(0.05, weight_decay=0.1))
-  laws = {name: functools.partial(law, method) for name, law in own.items()}
+  laws: Laws = {x: functools.partial(law, method) for x, law in own.items()}
   for name, law in _methods.LAWS.items():
     if not own or name in ('mesh', 'sites', 'bytes', 'optimum'):
       is_of_state = name in ('state', 'one_worker', 'bytes', 'resume')
       laws[name] = functools.partial(law, adamw if is_of_state else sgd)
   if isinstance(method, topologies.Topology):
     laws['bytes'] = functools.partial(_bytes_of_gossip, method, sgd)
-  return laws
+  return laws | stability
+
+
+def _stability_laws(method: Any, optimizer: Any, rate: Any) -> Laws:
+  """Returns the laws that choose the learning rate themselves."""
+  first = _first_parameter(method)
+  is_fixed = optimizer is not None and not callable(optimizer)
+  if is_fixed or not first or not callable(rate):
+    return {'rest': None, 'margin': None}
+  optimizers = _stability.OPTIMIZERS
+  if optimizer is not None:
+    optimizers = {'your optimizer': optimizer}
+  elif first == 'learning_rate':
+    optimizers = {'no momentum': optax.sgd}
+  make = functools.partial(_build, method, workers=_WORKERS)
+  laws = _stability.Laws(make, optimizers, _WORKERS)
+  return {'rest': laws.rest, 'margin': laws.margin}
 
 
 def _learning_rate(
