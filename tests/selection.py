@@ -109,6 +109,7 @@ CI = (
   'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',
   'tests/laws/recipes_test.py',
+  'tests/laws/stability_test.py',
   'tests/laws/state_dtype_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',

@@ -115,6 +115,21 @@ def _dense_loss(stored: Record, folder: Path) -> float:
   return losses[0]
 
 
+@cell('workloads-margins', 'local_steps', 'heavy ball', within=0.1)
+def _margin(stored: Record, folder: Path) -> float:
+  from experiments.workloads import margins
+
+  return margins.of_entry('local_steps')['heavy ball']
+
+
+@cell('workloads-resnet', 'local_steps', 'Test accuracy', within=0.005)
+def _resnet(stored: Record, folder: Path) -> float:
+  from experiments.workloads import resnet
+
+  resnet.run(['local_steps'], str(cells.data('mnist')), folder)
+  return records.read(resnet.NAME, folder).cell('local_steps', 'Test accuracy')
+
+
 def _learned(metric: str, stored: Record, folder: Path) -> float:
   """Trains the digits with the shipped LOpt-A, which needs no tuning."""
   from experiments.meta import compare

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from experiments import records
-from experiments.workloads import board, costs, figure, suite, training
+from experiments.workloads import board, costs, figure, resnet, suite, training
 
 WORKLOAD = suite.TUNING['regression']
 
@@ -51,11 +51,36 @@ def test_a_seed_that_diverges_gives_the_highest_cost():
   assert reference.cost([1e-9, 1e-9, math.inf]) == pytest.approx(16)
 
 
-def test_no_dense_curve_is_flat_and_a_third_is_held_out():
+def test_no_dense_curve_is_flat_and_four_are_held_out():
   references = board.references()
   assert list(references) == list(suite.ALL)
-  assert 3 * len(suite.TEST) == len(suite.ALL)
+  assert len(suite.ALL) - len(suite.TUNING) == len(suite.TEST) == 4
   assert {k for k, x in references.items() if x.least_progress < 2} == set()
+
+
+def test_nothing_diverges_on_any_workload():
+  for entry in set(board.ENTRIES) - {'error_feedback, 32 workers'}:
+    points = board.points()[entry]
+    assert list(points) == list(suite.ALL)
+    assert max(cost for _, cost in points.values()) < 2.5
+
+
+def test_the_resnet_resumes_and_compares_bytes_with_dense(
+  tmp_path, monkeypatch
+):
+  calls = []
+
+  def trainer(workload, task, method):
+    calls.append(method)
+    nbytes = 100 if method is training.dense else 4
+    return lambda *_: training.Result(0.1, nbytes, 0.9)
+
+  monkeypatch.setattr(training, 'trainer', trainer)
+  monkeypatch.setattr(resnet, 'WORKLOAD', resnet.WORKLOAD._replace(task=str))
+  for _ in range(2):
+    resnet.run(['gossip'], '', tmp_path)
+  assert len(calls) == 2
+  assert records.read(resnet.NAME, tmp_path).rows[1] == ['gossip', 0.1, 0.9, 25]
 
 
 @pytest.mark.slow

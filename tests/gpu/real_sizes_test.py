@@ -72,7 +72,10 @@ def test_a_method_on_shards_saves_its_bytes(method, saving):
   assert dense.between > saving * own.between
   assert own.between == pytest.approx(own.ledger, rel=0.02)
   assert own.inside < 1.05 * dense.inside
-  assert own.flops < 1.05 * dense.flops
+  # Gossip rotates its message and three decodings, each by three products of size 64.
+  entries = dense.held / 12  # of a shard, beside two moments
+  rotations = 4 * 3 * 2 * 64 * entries if method == 'gossip' else 0
+  assert own.flops < 1.05 * dense.flops + rotations
 
 
 def test_muon_sends_its_shard_twice_inside_a_worker():

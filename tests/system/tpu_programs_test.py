@@ -38,7 +38,7 @@ WORKERS = runtime.Workers(
 # by its bits per entry; at most how many collectives carry them; whether it has kernels.
 PROMISES = {
   'five_error_feedback': (31, 8, False),
-  'five_compression': (37, 5, True),
+  'five_compression': (37, 5, False),
   'five_sign_momentum': (20, 7, False),
   'five_gossip': (27, 12, False),
   'five_local_steps': (31, 6, False),  # in the step that ends a round

@@ -49,7 +49,7 @@ def _sample(sizes):
 @functools.partial(jax.jit, static_argnums=0)
 def _hadamard_sums(length, *counts):
   key = functools.reduce(jax.random.fold_in, counts, jax.random.key(0))
-  return signs._turn(jnp.eye(length), key)
+  return signs._turn(jnp.eye(length), key, 'highest')
 
 
 @functools.cache

@@ -1,6 +1,7 @@
 """Signs in blocks: what they send, and that no entry lags in a random basis."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -28,12 +29,17 @@ def test_the_smaller_of_two_spikes_does_not_lag(size, group):
   np.testing.assert_allclose(found, [1, 0.5], rtol=0.08)
 
 
-def test_a_message_decodes_alike_in_any_order_of_its_sums():
-  x = np.random.default_rng(0).normal(size=4000).astype(np.float32)
-  compressor = signs.block_signs()
-  scale = np.asarray(compressor.encode(KEYS[0], x)['scales']).view('bfloat16')
-  sums = round_trips(compressor, x)[0].astype(float) / float(scale[0, 0])
-  np.testing.assert_array_equal(sums, np.round(sums))
+def test_a_message_decodes_alike_with_products_in_bfloat16(monkeypatch):
+  x = np.random.default_rng(0).normal(size=8000).astype(np.float32)
+  compressor, matmul = signs.block_signs(), jnp.matmul
+  expected = round_trips(compressor, x)
+
+  def like_a_tpu(x, y, precision):
+    rounded = x if precision else jax.lax.reduce_precision(x, 8, 7)
+    return matmul(rounded, y)
+
+  monkeypatch.setattr(jnp, 'matmul', like_a_tpu)
+  np.testing.assert_array_equal(round_trips(compressor, x), expected)
 
 
 @pytest.mark.parametrize('group', [1, 5, 32])

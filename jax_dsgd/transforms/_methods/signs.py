@@ -46,7 +46,7 @@ def block_signs(
     blocks, length, groups, growth = layout(x.size)
     q = _padded(x.reshape(1, -1).astype(jnp.float32), blocks * length)
     q = q.reshape(blocks, length)
-    q = _turn(q, key) if rotate else q
+    q = _turn(q, key, 'highest') if rotate else q
 
     # The code takes the lowest bits of the magnitude, so one maximum finds both.
     rows = _padded(q, group * groups).reshape(blocks, group, groups)
@@ -73,18 +73,18 @@ def block_signs(
     signs = signs.reshape(blocks, -1)[:, :length]
     return signs.astype(jnp.float32), scale.astype(jnp.float32)[:, None]
 
-  def restored(q, key):
-    return _turn(q, key, back=True) if rotate else q
+  def restored(q, key, precision):
+    return _turn(q, key, precision, back=True) if rotate else q
 
   def decode(payload, like, key):
-    # The scale comes last. The sums are then integers, and equal on all hardware.
+    # The scale comes last. The sums are then small integers, which even bfloat16 holds exactly.
     signs, scale = placed(payload, like.size)
-    x = scale * restored(signs, key)
+    x = scale * restored(signs, key, None)
     return x.ravel()[: like.size].reshape(like.shape)
 
   def decode_sum(payloads, like, key):
     signs, scales = jax.vmap(lambda x: placed(x, like.size))(payloads)
-    x = restored((scales * signs).sum(0), key)
+    x = restored((scales * signs).sum(0), key, 'highest')
     return x.ravel()[: like.size].reshape(like.shape)
 
   name = f'block_signs({group}, {rotate=}, {whole=})'
@@ -156,7 +156,9 @@ def _padded(rows: jax.Array, length: int) -> jax.Array:
   return jnp.pad(rows, ((0, 0), (0, length - rows.shape[1])))
 
 
-def _turn(x: jax.Array, key: jax.Array, back: bool = False) -> jax.Array:
+def _turn(
+  x: jax.Array, key: jax.Array, precision: str | None, back: bool = False
+) -> jax.Array:
   """Multiplies each row by a random rotation, or its inverse, and by radix^1.5.
 
   Three times it flips signs at random and mixes adjacent entries, with a transposition in between.
@@ -169,7 +171,7 @@ def _turn(x: jax.Array, key: jax.Array, back: bool = False) -> jax.Array:
   )
 
   def mixed(x):
-    return jnp.matmul(x, hadamard, precision='highest')
+    return jnp.matmul(x, hadamard, precision=precision)
 
   wide, tall = (blocks, radix, length // radix), (blocks, -1, radix)
   word = jax.random.key_data(key)[0]
