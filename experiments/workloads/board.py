@@ -26,8 +26,9 @@ ENTRIES['local_steps, period 2'] = (
   8,
 )
 ENTRIES['error_feedback, 32 workers'] = (dsgd.error_feedback, 32)
+ENTRIES['compression, 2 workers'] = (dsgd.compression, 2)
 _all_reduce = functools.partial(dsgd.planning.link_bytes, 'all-reduce')
-_WITH_32_WORKERS = ('short', 'lstm', 'regression', 'transformer')
+_WITH_OTHER_WORKERS = ('short', 'lstm', 'regression', 'transformer')
 
 
 def run(
@@ -51,7 +52,7 @@ def run(
     reference = references(folder)[name]
     for entry, (method, workers) in ENTRIES.items():
       key = f'{entry}; {name}'
-      is_wanted = workers == 8 or name in _WITH_32_WORKERS
+      is_wanted = workers == 8 or name in _WITH_OTHER_WORKERS
       if key in _stored(NAME, folder) or not is_wanted:
         continue
       train = training.trainer(workload, task(), method, workers)
@@ -138,7 +139,8 @@ def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
   )
   columns = [Column('Workload'), *(Column(x, '', '.2f') for x in ENTRIES)]
   note = (
-    f'The cost in steps. {1 / min(costs.LENGTHS):g} stands for that or more.'
+    f'The cost in steps. {1 / max(costs.LENGTHS):g} stands for that or less, and '
+    f'{1 / min(costs.LENGTHS):g} for that or more.'
   )
   _write(NAME, folder, note, columns, rows, data)
 

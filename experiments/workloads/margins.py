@@ -18,7 +18,7 @@ def of_entry(entry: str) -> dict[str, float]:
 
 def main() -> None:
   """Runs the command."""
-  found = {entry: of_entry(entry) for entry in board.ENTRIES}
+  found = {x: of_entry(x) for x in board.ENTRIES}
   optimizers = next(iter(found.values()))
   records.write(
     NAME,
