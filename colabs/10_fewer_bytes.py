@@ -139,7 +139,7 @@ def step(tx, params, opt_state, batch):
 # Each device runs Muon on its own gradient, with the learning rate of the dense run,
 # and then exchanges a compressed update.
 #
-# * **Compression** sends the largest 1 % of the entries.
+# * **Compression** sends the sign of the largest of every 32 entries.
 # * **Error feedback** sends signs and a scale, and adds what they lose to later updates.
 # * **Sign momentum** steps in the direction of the majority's signs.
 # * **Gossip** keeps a model per device, and sends signs to two neighbors on a ring.
@@ -173,7 +173,7 @@ plt.show()
 
 # %% [markdown]
 # All runs take the same steps, so a line that is further to the left sends less.
-# This is one seed of a short run, which is hardest for compression and local steps.
+# This is one seed of a short run, which is hardest for local steps.
 # The leaderboard of the manual has longer runs, with five seeds.
 #
 # ## Check the saving

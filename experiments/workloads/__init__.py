@@ -1,1 +1,1 @@
-"""What the five methods cost in steps, with their defaults, on twelve small workloads."""
+"""What the five methods cost in steps, with their defaults, on eighteen small workloads."""

@@ -59,7 +59,7 @@ def test_no_dense_curve_is_flat_and_four_are_held_out():
 
 
 def test_nothing_diverges_on_any_workload():
-  for entry in set(board.ENTRIES) - {'error_feedback, 32 workers'}:
+  for entry in (k for k, (_, workers) in board.ENTRIES.items() if workers == 8):
     points = board.points()[entry]
     assert list(points) == list(suite.ALL)
     assert max(cost for _, cost in points.values()) < 2.5
