@@ -63,8 +63,10 @@ def test_a_method_is_stable_and_comes_to_rest(
   assert least_squares.motion_at_rest(rate / 10, wait=240) < 1e-3
 
 
-@pytest.mark.parametrize('name', METHODS)
-def test_adam_comes_to_rest_although_rare_entries_lag(name):
+@pytest.mark.parametrize(
+  ('name', 'options'), [*((x, {}) for x in METHODS), ('gossip', NON_IID)]
+)
+def test_adam_comes_to_rest_although_rare_entries_lag(name, options):
   rng = np.random.default_rng(0)
   is_used = rng.random((50, 8, 4096)) < np.exp(-4 * rng.random(4096))
   gradients = np.float32(is_used * rng.normal(0.5, 1, is_used.shape))
@@ -72,7 +74,7 @@ def test_adam_comes_to_rest_although_rare_entries_lag(name):
   def gradient(params, worker, step):
     return jnp.asarray(gradients)[step % 50, worker]
 
-  tx = METHODS[name](optax.adam(lambda step: 0.01 * (step < 200)))
+  tx = METHODS[name](optax.adam(lambda step: 0.01 * (step < 200)), **options)
   rows = runtime.emulate(8).replicate(
     (jnp.zeros(4096), tx.init(jnp.zeros(4096)))
   )

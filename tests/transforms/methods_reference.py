@@ -319,8 +319,9 @@ class Gossip(Method):
     difference = each(lambda x, u, h: x + u - h, self.x, u, h)
     c = self.unflat(self.rotated_signs(self.flat(difference)))
     self.h = each(np.add, h, c)
+    parts = 3 if self.non_iid and not self.optimizer.is_sgd else 4
     return each(
-      lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / 4,
+      lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / parts,
       u,
       self.h,
     )

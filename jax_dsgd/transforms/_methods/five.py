@@ -276,7 +276,8 @@ def gossip(
   `local_steps` waits less.
 
   R is the random basis of `error_feedback`, here for all leaves. The factor 3/4 leaves a ring no
-  negative eigenvalue, which a momentum would amplify.
+  negative eigenvalue, which a momentum would amplify. With `non_iid`, it is 1 if all steps are
+  normalized.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -309,7 +310,9 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   constants = recipe.current.get()
-  mix = neighbors.mix_with_neighbors(axis_name, constants, compressor, topology)
+  mix = neighbors.mix_with_neighbors(
+    axis_name, constants, compressor, topology, non_iid
+  )
   return in_every_step(
     Method(
       'gossip',

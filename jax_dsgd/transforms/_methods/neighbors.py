@@ -30,6 +30,7 @@ def mix_with_neighbors(
   recipe: Recipe,
   compressor: compressors.Compressor | None,
   topology: exchanges.Graph | None,
+  non_iid: bool,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs CHOCO gossip, on a graph of as many workers as the axis has.
 
@@ -67,11 +68,13 @@ def mix_with_neighbors(
     # Normalized steps and others differ in size, so they share no block.
     found = jax.tree.leaves(guesses)
     labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in found]
+    # Non-IID data needs fast mixing, which normalized steps can bear.
+    is_lazy = not non_iid or any(x.is_linear for x in found)
     return mix_through(
       exchanges.on_each_device(functools.partial(send, labels), axis_name),
       memory,
       axis_name=axis_name,
-      consensus_rate=recipe.consensus_rate,
+      consensus_rate=recipe.consensus_rate if is_lazy else 1.0,
       seed=None,
       name='gossip',
     )
