@@ -158,7 +158,7 @@ def _stability_laws(method: Any, optimizer: Any, rate: Any) -> Laws:
   is_fixed = optimizer is not None and not callable(optimizer)
   if is_fixed or not first or not callable(rate):
     return {'rest': None, 'margin': None}
-  optimizers = _stability.OPTIMIZERS
+  optimizers: dict[str, Any] = _stability.OPTIMIZERS
   if optimizer is not None:
     optimizers = {'your optimizer': optimizer}
   elif first == 'learning_rate':

@@ -88,7 +88,7 @@ class LeastSquares:
     """Whether the workers' loss falls to a quarter at a constant learning rate."""
 
     def loss(params):
-      kernel, bias = (np.float64(params[x]) for x in ('kernel', 'bias'))
+      kernel, bias = (np.asarray(params[x], float) for x in ('kernel', 'bias'))
       return np.mean((kernel.swapaxes(-1, -2) * _SCALES) ** 2) + np.mean(
         bias**2 / _FEATURES
       )

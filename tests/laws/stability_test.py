@@ -1,5 +1,7 @@
 """Wherever dense training converges, the five methods converge; and at a rate of 0 they rest."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -7,7 +9,7 @@ import optax
 import pytest
 
 from jax_dsgd import compressors, runtime
-from jax_dsgd.testing import _stability
+from jax_dsgd.testing import _problem, _stability
 from tests.laws.methods_test import AXIS, METHODS, noisy, trained, trainer
 
 pytestmark = pytest.mark.slow
@@ -116,3 +118,26 @@ def test_a_leaf_without_a_gradient_gets_no_noise_from_its_pool(name):
   params, _ = trained(METHODS[name](HEAVY_BALL(0.01)), gradient, start, 4, 64)
   np.testing.assert_array_equal(params['fixed'][0], start['fixed'])
   assert params['trained'].mean() > 0.5
+
+
+ROTATING = {x: METHODS[x] for x in METHODS if x != 'sign_momentum'}
+ROTATING['compression+compressor'] = functools.partial(
+  METHODS['compression'], compressor=compressors.top_k(0.25)
+)
+
+
+@pytest.mark.parametrize('name', ROTATING)
+def test_awkward_leaves_of_sgd_take_the_same_steps_on_a_mesh(name):
+  start = {
+    'scalar': jnp.zeros(()),
+    'empty': jnp.zeros((0, 3)),
+    'kernel': jnp.zeros((3, 7)),
+  }
+  tx = ROTATING[name](HEAVY_BALL(0.02))
+  mesh = _problem.on_mesh(3)
+  found, expected = (
+    trainer(tx, noisy, x)(x.replicate((start, tx.init(start))), 0, 16)[0]
+    for x in (mesh, runtime.emulate(3))
+  )
+  assert found['kernel'].mean() > 0.3
+  np.testing.assert_allclose(found['kernel'], expected['kernel'], atol=1e-4)

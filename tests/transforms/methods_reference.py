@@ -60,7 +60,7 @@ def rotation(length, *counts):
 
 
 class Optimizer:
-  """AdamW, SGD with momentum, or optax's Muon, which gives vectors Nesterov's Adam without decay."""
+  """AdamW, heavy ball, or optax's Muon, which gives vectors Nesterov's Adam without decay."""
 
   def __init__(self, name, zeros):
     self.is_muon, self.is_sgd, self.t = name == 'muon', name == 'sgd', 0

@@ -71,5 +71,5 @@ def _decoded(
     payload = compressor.encode(key, x)
     return compressor.decode(payload, leaves.shape_of(x), key)
 
-  with jax.core.eval_context():
+  with jax.ensure_compile_time_eval():
     return np.asarray(round_trip(x))

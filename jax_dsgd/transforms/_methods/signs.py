@@ -19,7 +19,7 @@ from jax_dsgd import compressors
 BLOCK = 4096  # The most entries that share a scale and a rotation
 _SCALE_BITS = 16
 # A key picks windows of these. A hash would be computed again for every block.
-_FLIPS = np.random.RandomState(0).choice(np.float32([-1, 1]), 2 * BLOCK)
+_FLIPS = np.random.RandomState(0).choice(np.array([-1, 1], 'f4'), 2 * BLOCK)
 _BITS = compressors.scaled_sign()  # It packs them as each platform needs.
 
 
@@ -167,7 +167,7 @@ def _turn(
   blocks, length = x.shape
   radix = _blocks(length)[2]
   hadamard = functools.reduce(
-    np.kron, [np.float32([[1, 1], [1, -1]])] * (radix.bit_length() - 1)
+    np.kron, [np.array([[1, 1], [1, -1]], 'f4')] * (radix.bit_length() - 1)
   )
 
   def mixed(x):
@@ -177,7 +177,7 @@ def _turn(
   word = jax.random.key_data(key)[0]
   first, second, third = (
     jax.lax.dynamic_slice_in_dim(_FLIPS, start, length).reshape(1, -1, radix)
-    for start in (word >> np.uint32([0, 10, 20])) % np.uint32(BLOCK)
+    for start in (word >> np.array([0, 10, 20], 'u4')) % np.uint32(BLOCK)
   )
   x = x.reshape(tall)
   if back:
