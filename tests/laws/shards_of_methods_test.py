@@ -55,9 +55,13 @@ def test_a_method_sends_and_computes_what_per_shard_does(name):
   (params, state), audit = train(tx, workers, fsdp(workers))
   asked = workers.per_shard(tx, fsdp(workers), whole_leaves=True)
   (expected, _), _ = train(asked, workers, fsdp(workers))
-  for leaf in SHAPES:
-    # A sign near 0 may differ. In gossip's random basis, that changes its whole block.
-    share = 0.5 if name.startswith('gossip') else 0.01
+  # A sign near 0 may differ. In gossip's random basis, that changes the noise of a whole block,
+  # which may hold all of a small leaf.
+  shares = dict.fromkeys(SHAPES, 0.01)
+  if name.startswith('gossip'):
+    shares = {'kernel': 0.5}
+    np.testing.assert_allclose(params['bias'], expected['bias'], atol=0.25)
+  for leaf, share in shares.items():
     assert np.mean(abs(params[leaf] - expected[leaf]) > 1e-4) < share
   assert not audit.findings
   assert audit.dense > 19 * sum(audit.between)

@@ -58,7 +58,7 @@ def compression(
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
-    fraction: sets the bytes, which are at most those of this share of the entries in 20 bits each.
+    fraction: sets the bytes, which are about those of this share of the entries in 20 bits each.
       From about 0.05 on, the signs of all entries fit into them.
     non_iid: whether the workers' data differ; see `error_feedback`.
     gain: see `error_feedback`.
@@ -276,8 +276,8 @@ def gossip(
   `local_steps` waits less.
 
   R is the random basis of `error_feedback`, here for all leaves. The factor 3/4 leaves a ring no
-  negative eigenvalue, which a momentum would amplify. With `non_iid`, it is 1 if all steps are
-  normalized.
+  negative eigenvalue, which a momentum would amplify. It is 1 if W has none, as on the complete
+  graph, and with `non_iid` if all steps are normalized.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.

@@ -64,17 +64,22 @@ def mix_with_neighbors(
     sent = channel.send((headers, pools.message), *args)
     return sent.map(lambda pair: (pair[0], pools.restore(pair[1])))
 
+  def consensus_rate(found):
+    # Non-IID data needs fast mixing, which normalized steps can bear.
+    if not found or (non_iid and not any(x.is_linear for x in found)):
+      return 1.0
+    overshoots = np.linalg.eigvalsh(graph().matrix())[0] < -1e-6
+    return recipe.consensus_rate if overshoots else 1.0
+
   def mix(memory: memories.Memory, guesses: PyTree = None) -> Any:
     # Normalized steps and others differ in size, so they share no block.
     found = jax.tree.leaves(guesses)
     labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in found]
-    # Non-IID data needs fast mixing, which normalized steps can bear.
-    is_lazy = not non_iid or any(x.is_linear for x in found)
     return mix_through(
       exchanges.on_each_device(functools.partial(send, labels), axis_name),
       memory,
       axis_name=axis_name,
-      consensus_rate=recipe.consensus_rate if is_lazy else 1.0,
+      consensus_rate=consensus_rate(found),
       seed=None,
       name='gossip',
     )
