@@ -187,7 +187,8 @@ class Method:
       scale = (q**2).mean(-1, keepdims=True) / scale
     # What is sent is the factor of the Hadamard sums.
     norm = (8 if length <= 64 else 16) ** 1.5
-    return norm * self.rounded(scale / norm) * self.sign(q) @ matrix.T
+    signs = self.sign(q + 1e-3 * np.abs(q).mean(-1, keepdims=True))
+    return norm * self.rounded(scale / norm) * signs @ matrix.T
 
   def flat(self, tree):
     return np.hstack([tree[k].reshape(self.workers, -1) for k in sorted(tree)])

@@ -18,6 +18,9 @@ from jax_dsgd import compressors
 
 BLOCK = 4096  # The most entries that share a scale and a rotation
 _SCALE_BITS = 16
+# Equal magnitudes, as in Adam's first step, often sum to 0. Down to this share of the mean
+# magnitude a sum counts as positive, so that no runtime's rounding decides its sign.
+_TIE = 1e-3
 # A key picks windows of these. A hash would be computed again for every block.
 _FLIPS = np.random.RandomState(0).choice(np.array([-1, 1], 'f4'), 2 * BLOCK)
 _BITS = compressors.scaled_sign()  # It packs them as each platform needs.
@@ -52,7 +55,8 @@ def block_signs(
     rows = _padded(q, group * groups).reshape(blocks, group, groups)
     places = np.arange(group, dtype=np.int32)[None, :, None]
     words = jnp.abs(rows).view(jnp.int32) & -(2**bits)
-    best = (words | 2 * places | (rows >= 0).astype(jnp.int32)).max(1)
+    is_positive = rows >= -_TIE * jnp.abs(rows).mean((1, 2), keepdims=True)
+    best = (words | 2 * places | is_positive.astype(jnp.int32)).max(1)
     total = (best & -(2**bits)).view(jnp.float32).sum(1)
     scale = total / groups
     if whole:
