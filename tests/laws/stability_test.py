@@ -62,7 +62,9 @@ def test_a_method_is_stable_and_comes_to_rest(
   assert least_squares.is_stable(rate)
   if workers == 8 and not options:  # A lower rate can be worse.
     assert least_squares.is_stable(rate / 3)
-  assert least_squares.motion_at_rest(rate / 10, wait=240) < 1e-3
+  # Without a momentum `compression` rotates nothing, so large entries take longer to arrive.
+  wait = 800 if (name, optimizer) == ('compression', 'no momentum') else 240
+  assert least_squares.motion_at_rest(rate / 10, wait) < 1e-3
 
 
 @pytest.mark.parametrize(
