@@ -96,11 +96,11 @@ def full_images(mnist: str) -> Task:
   """Classifies digits of 28 x 28 pixels with a ResNet."""
   data, model = datasets.mnist(directory=mnist), models.ResNet()
   examples = (data.inputs, data.targets), (data.test_inputs, data.test_targets)
-  return _task(model, _cross_entropy, *examples)._replace(
-    accuracy=lambda params, x, y: jnp.mean(
-      model.apply(params, x).argmax(-1) == y
-    )
-  )
+
+  def accuracy(params, x, y):
+    return jnp.mean(jnp.asarray(model.apply(params, x)).argmax(-1) == y)
+
+  return _task(model, _cross_entropy, *examples)._replace(accuracy=accuracy)
 
 
 def denoiser(mnist: str) -> Task:
@@ -148,7 +148,8 @@ def transformer(_: str) -> Task:
   def loss(params, x, y):
     return _cross_entropy(model.apply(params, x), y).mean()
 
-  return Task(model.init, loss, *_text(data))
+  train, test = _text(data)
+  return Task(model.init, loss, train, test)
 
 
 def recommender(_: str) -> Task:
@@ -185,8 +186,8 @@ def sparse_features(_: str) -> Task:
     logits = weights[ids].sum(1)
     return jnp.mean(optax.sigmoid_binary_cross_entropy(logits, y) - entropy)
 
-  examples = _held_out(ids, labels.astype(np.float32))
-  return Task(lambda key: jnp.zeros(fields * values), loss, *examples)
+  train, test = _held_out(ids, labels.astype(np.float32))
+  return Task(lambda key: jnp.zeros(fields * values), loss, train, test)
 
 
 def smooth_function(_: str) -> Task:
