@@ -21,10 +21,17 @@ DENSE = f'{NAME}-dense'
 COMMAND = 'python -m experiments.workloads MNIST'
 # Each method, and its number of workers
 ENTRIES = {name: (getattr(dsgd, name), 8) for name in METHODS}
-ENTRIES['local_steps, period 2'] = (
-  functools.partial(dsgd.local_steps, period=2),
-  8,
-)
+_VARIANTS = {
+  **{f'local_steps, period {x}': {'period': x} for x in (2, 4, 16, 32)},
+  'error_feedback, four bits': {
+    'compressor': dsgd.compressors.scaled_blocks(4)
+  },
+  'error_feedback, delay 1': {'delay': 1},
+}
+ENTRIES |= {
+  name: (functools.partial(ENTRIES[name.partition(',')[0]][0], **options), 8)
+  for name, options in _VARIANTS.items()
+}
 ENTRIES['error_feedback, 32 workers'] = (dsgd.error_feedback, 32)
 ENTRIES['compression, 2 workers'] = (dsgd.compression, 2)
 _all_reduce = functools.partial(dsgd.planning.link_bytes, 'all-reduce')
