@@ -48,19 +48,19 @@ def run(
   for name in protocol.claimed(names, locks, NAME):
     workload = suite.ALL[name]
     task = functools.cache(functools.partial(workload.task, mnist))
-    if name not in _stored(DENSE, folder):
+    if name not in stored(DENSE, folder):
       train = training.trainer(workload, task(), training.dense)
       reference = costs.reference(workload, train)
       with protocol.writing(locks):
         _save_dense(
-          _stored(DENSE, folder) | {name: reference._asdict()}, folder
+          stored(DENSE, folder) | {name: reference._asdict()}, folder
         )
 
     reference = references(folder)[name]
     for entry, (method, workers) in ENTRIES.items():
       key = f'{entry}; {name}'
       is_wanted = workers == 8 or name in _WITH_OTHER_WORKERS
-      if key in _stored(NAME, folder) or not is_wanted:
+      if key in stored(NAME, folder) or not is_wanted:
         continue
       train = training.trainer(workload, task(), method, workers)
       runs = [
@@ -69,22 +69,22 @@ def run(
       row = {'losses': [x.loss for x in runs], 'link_bytes': runs[0].link_bytes}
       print(f'{key}: {reference.cost(row["losses"]):.2f}', flush=True)
       with protocol.writing(locks):
-        _save(_stored(NAME, folder) | {key: row}, folder)
+        _save(stored(NAME, folder) | {key: row}, folder)
 
 
 def references(
   folder: pathlib.Path = records.FOLDER,
 ) -> dict[str, costs.Reference]:
   """Returns the dense runs that are stored, in the order of the suite."""
-  stored = _stored(DENSE, folder)
-  return {x: costs.Reference(**stored[x]) for x in suite.ALL if x in stored}
+  data = stored(DENSE, folder)
+  return {x: costs.Reference(**data[x]) for x in suite.ALL if x in data}
 
 
 def points(
   folder: pathlib.Path = records.FOLDER,
 ) -> dict[str, dict[str, tuple[float, float]]]:
   """Returns each stored run's saving of bytes and its cost, by entry and workload."""
-  return _points(_stored(NAME, folder), folder)
+  return _points(stored(NAME, folder), folder)
 
 
 def _points(
@@ -100,7 +100,8 @@ def _points(
   return result
 
 
-def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
+def stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
+  """Returns the runs of a result, which may not exist yet."""
   if name not in records.names(folder):
     return {}
   return dict(records.read(name, folder).data)

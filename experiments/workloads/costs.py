@@ -52,25 +52,39 @@ class Reference(NamedTuple):
     >>> [round(dense.cost([x]), 2) for x in (1.0, 1.5, math.inf)]
     [1.0, 1.5, 16.0]
     """
-    curve = np.minimum.accumulate(np.log(self.losses).mean(1))
-    loss = np.log(losses).mean()
-    return float(np.exp(-np.interp(-loss, -curve, np.log(LENGTHS))))
+    return 1 / dense_length(losses, LENGTHS, self.losses)
+
+
+def dense_length(
+  losses: Sequence[float],
+  lengths: Sequence[float],
+  dense: Sequence[Sequence[float]],
+) -> float:
+  """Returns the length at which the dense losses [lengths, seeds] equal a method's."""
+  curve = np.minimum.accumulate(np.log(dense).mean(1))
+  loss = np.log(losses).mean()
+  return float(np.exp(np.interp(-loss, -curve, np.log(lengths))))
+
+
+def tuned(
+  run: Callable[[float, int, int], Result], start: float, steps: int
+) -> float:
+  """Returns the best learning rate for a run of so many steps."""
+  values, trials = {'learning_rate': start}, []
+  while trial := tuning.next_values(values, trials, len(TUNING_SEEDS)):
+    seed = TUNING_SEEDS[len(tuning.losses_of(trial, trials))]
+    trials.append((trial, run(trial['learning_rate'], steps, seed).loss))
+  return tuning.best(trials)['learning_rate']
 
 
 def reference(
   workload: Workload, run: Callable[[float, int, int], Result]
 ) -> Reference:
   """Tunes dense training at each length, with the whole schedule in that length."""
-  values = {'learning_rate': workload.start}
   rates, results = [], []
   for length in LENGTHS:
     steps = round(length * workload.steps)
-    trials = []
-    while trial := tuning.next_values(values, trials, len(TUNING_SEEDS)):
-      seed = TUNING_SEEDS[len(tuning.losses_of(trial, trials))]
-      trials.append((trial, run(trial['learning_rate'], steps, seed).loss))
-    values = tuning.best(trials)
-    rates.append(values['learning_rate'])
+    rates.append(tuned(run, rates[-1] if rates else workload.start, steps))
     results.append([run(rates[-1], steps, seed) for seed in SEEDS])
   losses = [[x.loss for x in runs] for runs in results]
   return Reference(rates, losses, results[_OWN][0].link_bytes)

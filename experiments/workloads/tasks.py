@@ -140,10 +140,10 @@ def ngram(_: str) -> Task:
   return _task(models.Ngram(data.outputs), _cross_entropy, *_text(data))
 
 
-def transformer(_: str) -> Task:
+def transformer(_: str, width: int = 32) -> Task:
   """Predicts characters of Shakespeare."""
   data = datasets.shakespeare(sequence_length=16)
-  model = shipped.transformer(data, width=32, heads=1)
+  model = shipped.transformer(data, width=width, heads=width // 32)
 
   def loss(params, x, y):
     return _cross_entropy(model.apply(params, x), y).mean()

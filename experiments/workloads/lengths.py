@@ -1,0 +1,102 @@
+"""Measures how the cost of local steps changes with the length of a run.
+
+The suite's transformer trains at two widths and three lengths. The same command resumes, and two
+processes share the widths.
+"""
+
+from __future__ import annotations
+
+import functools
+import pathlib
+from typing import Any
+
+import jax
+import optax
+
+import jax_dsgd as dsgd
+from experiments import records, tables
+from experiments.leaderboard import protocol
+from experiments.records import Column
+from experiments.workloads import board, costs, suite, tasks, training
+
+NAME = f'{board.NAME}-lengths'
+WORKLOAD = suite.ALL['transformer']
+PERIODS = {64: (8, 32), 32: (2, 8, 32, 64)}  # by width
+STEPS = (96, 384, 1536)
+DENSE_STEPS = tuple(6 * 2**i for i in range(9))
+SEEDS = (1, 2)
+
+
+def dense_runs(width: int) -> dict[str, Any]:
+  """Tunes dense training at each length. One worker computes the same as eight."""
+  task = tasks.transformer('', width)
+  train = training.trainer(WORKLOAD, task, training.dense, workers=1)
+  rate, rates, losses = WORKLOAD.start, [], []
+  for steps in DENSE_STEPS:
+    rate = costs.tuned(train, rate, steps)
+    rates.append(rate)
+    losses.append([train(rate, steps, seed).loss for seed in SEEDS])
+  size = optax.tree.size(jax.eval_shape(task.init, jax.random.key(0)))
+  return {'parameters': size, 'learning_rates': rates, 'losses': losses}
+
+
+def local_runs(
+  width: int, period: int, dense: dict[str, Any], lengths: tuple[int, ...]
+) -> list[list[float]]:
+  """Returns the losses [lengths, seeds], at the dense learning rate of each length."""
+  method = functools.partial(dsgd.local_steps, period=period)
+  train = training.trainer(WORKLOAD, tasks.transformer('', width), method)
+  rates = dict(zip(DENSE_STEPS, dense['learning_rates'], strict=True))
+  return [[train(rates[x], x, seed).loss for seed in SEEDS] for x in lengths]
+
+
+def costs_of(data: dict[str, Any]) -> dict[tuple[int, int], list[float]]:
+  """Returns the cost at each length, by the number of parameters and the period."""
+  found = {}
+  for width, periods in sorted(PERIODS.items()):
+    for period in periods:
+      if runs := data.get(f'{width}; {period}'):
+        dense = data[f'{width}; dense']
+        found[dense['parameters'], period] = [
+          steps / costs.dense_length(losses, DENSE_STEPS, dense['losses'])
+          for steps, losses in zip(STEPS, runs, strict=True)
+        ]
+  return found
+
+
+def run(locks: pathlib.Path, folder: pathlib.Path = records.FOLDER) -> None:
+  """Does the missing runs, but not of a width that another process has."""
+  for name in protocol.claimed(list(map(str, PERIODS)), locks, NAME):
+    width, data = int(name), board.stored(NAME, folder)
+    dense = data.get(f'{width}; dense') or dense_runs(width)
+    for period in PERIODS[width]:
+      if f'{width}; {period}' not in data:
+        losses = local_runs(width, period, dense, STEPS)
+        new = {f'{width}; dense': dense, f'{width}; {period}': losses}
+        with protocol.writing(locks):
+          _save(board.stored(NAME, folder) | new, folder)
+
+
+def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
+  records.write(
+    NAME,
+    folder=folder,
+    command='python -m experiments.workloads.lengths',
+    kind='measured',
+    seeds=SEEDS,
+    note='The cost in steps of `local_steps` around Muon.',
+    columns=[
+      Column('Model and period'),
+      *(Column(f'{x:,} steps', '', '.2f') for x in STEPS),
+    ],
+    rows=[
+      [f'{size:,} parameters, period {period}', *by_length]
+      for (size, period), by_length in costs_of(data).items()
+    ],
+    data=dict(sorted(data.items())),
+  )
+
+
+if __name__ == '__main__':
+  run(records.ROOT / 'runs' / NAME)
+  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
