@@ -169,7 +169,11 @@ class _OwnValues(dataflow.Analysis[bool]):
     return any(facts)
 
   def equation(self, eqn: Any, operands: list[bool]) -> list[bool]:
-    if eqn.params.get('name') == 'assume_equal':
+    name = eqn.params.get('name')
+    is_gathered = name == 'gather_in_one_hop' and any(
+      communicates(x.jaxpr, self._axis_name) for x in jaxprs.inner(eqn)
+    )
+    if is_gathered or name == 'assume_equal':
       return [False] * len(eqn.outvars)
     if not eqn.outvars and eqn.primitive.name == 'cond':
       self.choice(eqn, operands[0], ())

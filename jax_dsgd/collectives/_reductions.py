@@ -23,6 +23,7 @@ from jax_dsgd._internal.leaves import (
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
+  inner_axes,
   is_emulated,
   uses_gloo,
   vary,
@@ -268,7 +269,11 @@ def all_agree(flag: jax.Array, axis_name: Axes) -> jax.Array:
 
 
 def gather(tree: PyTree, axis_name: Axes) -> PyTree:
-  """Returns every worker's tree, each leaf [workers, ...]. One all-gather per buffer."""
+  """Returns every worker's tree, each leaf [workers, ...]. One all-gather per buffer.
+
+  Gloo's all-gather is a ring of W - 1 hops. There, an all-to-all sends the same bytes in one hop,
+  unless the buffer is so large that its W copies would cost more than the hops.
+  """
   workers = worker_count(axis_name)
 
   def gather_buffer(buffer):
@@ -280,9 +285,21 @@ def gather(tree: PyTree, axis_name: Axes) -> PyTree:
 
   if is_emulated(axis_name) and len(axis_names(axis_name)) > 1:
     return through_buffers(gather_buffer, tree, axis_name)
-  return through_buffers(
-    lambda buffer: jax.lax.all_gather(buffer, axis_name), tree, axis_name
-  )
+  has_hops = uses_gloo() and workers > 2 and not is_emulated(axis_name)
+
+  def move(buffer):
+    if has_hops and not (inner_axes() or is_alone_over_gloo(buffer)):
+      return gather_in_one_hop(buffer, axis_names(axis_name))
+    return jax.lax.all_gather(buffer, axis_name)
+
+  return through_buffers(move, tree, axis_name)
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def gather_in_one_hop(buffer: jax.Array, axis_name: Axes) -> jax.Array:
+  """Gathers by an all-to-all. `own_parts` knows from this call's name that all get the same."""
+  copies = jnp.broadcast_to(buffer, (worker_count(axis_name), *buffer.shape))
+  return jax.lax.all_to_all(copies, axis_name, 0, 0, tiled=True)
 
 
 def all_to_all(tree: PyTree, axis_name: Axes) -> PyTree:

@@ -505,9 +505,40 @@ def test_gloo_gets_one_buffer_and_the_numbers_stay(monkeypatch):
   assert count(messages) == [0, 3, 3, 3]
   monkeypatch.setattr(collectives._reductions, 'uses_gloo', lambda: True)
   monkeypatch.setattr(collectives._buffers, 'uses_gloo', lambda: True)
-  assert count(messages) == [0, 1, 1, 1]
-  assert count(sums) == [1, 1, 1, 0]
+  assert count(messages) == [0, 0, 1, 2]
+  assert count(sums) == [1, 0, 1, 1]
   result = by_shard_map(messages, 4)(rows), by_shard_map(sums, 4)(rows)
   jax.tree.map(np.testing.assert_array_equal, result, expected)
   for name, x in rows.items():
     assert result[0][2][name].dtype == x.dtype
+
+
+@pytest.mark.parametrize('axes', ['w', 'nodes', ('nodes', 'w')])
+def test_a_gather_in_one_hop_is_an_all_gather_along_its_own_axes(
+  monkeypatch, axes
+):
+  mesh = jax.sharding.Mesh(np.reshape(jax.devices(), (2, 4)), ('nodes', 'w'))
+  rows = jax.P(mesh.axis_names)
+
+  def results():
+    def of_worker(x):
+      def gather(x, _=None):
+        return collectives.gather(x, axes)
+
+      own = [collectives.own_results(gather, x, (), y) for y in mesh.axis_names]
+      return gather(x), jnp.array(own)
+
+    run = jax.shard_map(of_worker, mesh=mesh, in_specs=rows, out_specs=rows)
+    x = jnp.arange(24.0)
+    gradient = jax.jit(jax.grad(lambda x: (run(x)[0] ** 2).sum()))(x)
+    return (
+      'all_to_all' in str(jax.make_jaxpr(run)(x)),
+      jax.jit(run)(x),
+      gradient,
+    )
+
+  was_direct, *expected = results()
+  monkeypatch.setattr(collectives._reductions, 'uses_gloo', lambda: True)
+  is_direct, *found = results()
+  assert (was_direct, is_direct) == (False, axes != 'nodes')
+  jax.tree.map(np.testing.assert_array_equal, found, expected)
