@@ -1,6 +1,7 @@
 """Error feedback and the vote with one step of delay."""
 
 import functools
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -119,3 +120,28 @@ def test_wrong_uses_get_one_line(name):
 def test_a_program_with_one_copy_of_the_parameters_is_refused(name):
   with pytest.raises(ValueError, match='equal updates'):
     runtime.emulate(4).reduce(delayed(name)).init(START)
+
+
+@pytest.mark.parametrize(
+  ('on_mesh', 'count', 'expected'), [(True, 4, 1), (True, 1, 0), (False, 4, 0)]
+)
+def test_only_several_workers_on_a_mesh_get_a_warning_and_only_one(
+  on_mesh, count, expected
+):
+  workers = runtime.emulate(count, axis_name=AXIS)
+  if on_mesh:
+    mesh = runtime.make_mesh(devices=jax.devices()[:count], **{AXIS: count})
+    workers = runtime.on_mesh(mesh, AXIS)
+  tx = workers.wrap_optimizer(delayed('error_feedback'))
+
+  @workers.wrap_step
+  def step(x, state, batch):
+    return tx.update(jax.grad(lambda x: (batch @ x).mean())(x), state, x)
+
+  with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter('always')
+    state = jax.eval_shape(tx.init, START)
+    jax.eval_shape(step, START, state, jnp.ones((8, 128)))
+  assert ['overlaps nothing' in str(x.message) for x in caught] == [
+    True
+  ] * expected

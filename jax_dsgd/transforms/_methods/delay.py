@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from typing import Any, NamedTuple
 
 import jax
@@ -44,6 +45,14 @@ def one_step_late(
   by loading or clamping. The anchor then follows, without a residual in those entries.
   """
 
+  @functools.cache
+  def warn_once():
+    warnings.warn(
+      f'{method.name}: on a mesh, delay=1 overlaps nothing, but still costs steps and a copy of '
+      'the model; use delay=0, unless you train across sites',
+      stacklevel=3,
+    )
+
   def init(params):
     floats = leaves.at_least_float32(leaves.communicated(params))
     return DelayState(
@@ -57,6 +66,8 @@ def one_step_late(
 
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
+    if _is_on_mesh(method.axis_name):
+      warn_once()
     floats = leaves.communicated(params)
     _, exchange = method.unpack(state.exchange)
 
@@ -155,6 +166,15 @@ def _faded(square: jax.Array, step: jax.Array, change: jax.Array) -> jax.Array:
   """Multiplies by the step's share of the squared message."""
   own, other = leaves.squared_norm(step), leaves.squared_norm(change)
   return square * jnp.where(other > 0, own / (own + other), 1)
+
+
+def _is_on_mesh(axis_name: str) -> bool:
+  """Whether several workers share a mesh. Emulated ones are analyzed on a mesh without devices."""
+  return (
+    collectives.worker_count(axis_name) > 1
+    and not collectives.is_emulated(axis_name)
+    and jax.sharding.get_abstract_mesh().abstract_device is not None
+  )
 
 
 def _require_all_workers(params: PyTree, extra: dict[str, Any]) -> None:

@@ -126,7 +126,7 @@ def error_feedback(
       x <- x + mean_w c_w + d;   s(p) = min(mean(p^2) / mean|p|, 2 mean|p|)
 
   Here u_w is the step of worker w's optimizer, and d its weight decay. Each worker averages
-  one chunk, and sends it to all in the same way. Start with this method.
+  one chunk, and sends it to all in the same way.
 
   Adam and Muon normalize each worker's noisy gradient, so the mean of their steps is shorter
   than the dense step. The gain g makes up for that. It is 1 if the workers' steps agree, and
@@ -145,6 +145,7 @@ def error_feedback(
       all-reduce of two numbers per leaf. The state's `client_drift` tells whether you need it.
     delay: the steps until the result of an exchange is applied, 0 or 1. With 1, each worker
       uses its own step meanwhile, so across sites the exchange overlaps the next gradient.
+      On a mesh it overlaps nothing, and warns.
       The models then differ by one step: evaluate their mean. It needs `params`, and one more
       float32 copy of the model.
     gain: 'auto' measures g for the leaves whose step is found to be normalized, 'normalized'
