@@ -22,6 +22,9 @@ LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
 OWN_MODELS = 'dsgd_own_models'
 
+# True in a trace that never runs, and only shows which values differ between workers
+is_outline = jax.make_user_context(False)
+
 
 def keep_own_models() -> None:
   """Notes that `wrap_optimizer` stores a model per worker for this method, even equal ones.

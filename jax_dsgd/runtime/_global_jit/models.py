@@ -38,10 +38,11 @@ def kind_of(
   method: optax.GradientTransformationExtraArgs,
   params: PyTree,
 ) -> Kind:
-  """Traces a method to find its `Kind`."""
+  """Traces a method to find its `Kind`. The five methods leave out their exchanges."""
   if workers.count == 1:
     return Kind()
-  parts, is_kept = _own_parts(workers, method, params)
+  with notes.is_outline(True):
+    parts, is_kept = _own_parts(workers, method, params)
   floats = leaves.communicated(params)
   own = jax.tree.map(lambda x: x or None, leaves.pruned(parts.updates, floats))
   own_paths = [path for path, _ in jax.tree.leaves_with_path(own)]

@@ -125,7 +125,7 @@ class Method:
     self, steps: PyTree, found: PyTree, state: Any
   ) -> tuple[PyTree, step_size.Signs | None]:
     """Stage 3: lengthens the steps that averaging will shorten, and samples their signs."""
-    if self.is_vote:
+    if self.is_vote or notes.is_outline.value:
       return step_size.with_gain(steps, found, None), None
     gain = step_size.measured_gain(state, self.axis_name, self.recipe)
     signs = step_size.sampled_signs(steps, found, self.axis_name, self.recipe)
@@ -160,6 +160,8 @@ class Method:
     own = guesses.trained(steps, found)
     if not jax.tree.leaves(own):
       return steps, state, None
+    if notes.is_outline.value:
+      return leaves.merge(self._outline(own), steps), state, None
     if self.state_dtype is not None:
       state = _with_residual_in(jnp.float32, state)
     if self.forget:
@@ -200,6 +202,11 @@ class Method:
       state = measured
     state = _with_residual_in(self.state_dtype, with_owned(state, new))
     return leaves.merge(result, steps), state, header
+
+  def _outline(self, steps: PyTree) -> PyTree:
+    """Stands for the exchange, which is slow to trace. Only gossip's results differ by worker."""
+    total = collectives.sum(steps, self.axis_name)
+    return steps if self.name == 'gossip' else total
 
   def shared_decay(
     self, decay: PyTree, found: PyTree, state: Nested, params: PyTree

@@ -121,10 +121,9 @@ def compared(
 def sample(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
   """Returns about `recipe.samples` entries of a tree, the same ones on all workers."""
   arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
-  if not sum(x.size for x in arrays):
+  counts = sample_counts(arrays, recipe)
+  if not sum(counts):
     return jnp.zeros(0, jnp.float32)
-  weights = _weights([x.shape for x in arrays], recipe)
-  counts = np.ceil(weights * min(recipe.samples / weights.sum(), 1)).astype(int)
   rng = np.random.default_rng(0)
   parts = []
   for x, count in zip(arrays, counts, strict=True):
@@ -137,6 +136,13 @@ def sample(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
     part = x.at[np.unravel_index(entries, x.shape)].get(out_sharding=whole)
     parts.append(part.astype(jnp.float32))
   return jnp.concatenate(parts)
+
+
+def sample_counts(tree: PyTree, recipe: Recipe) -> list[int]:
+  """Returns how many entries of each leaf `sample` takes."""
+  weights = _weights([jnp.shape(x) for x in jax.tree.leaves(tree)], recipe)
+  share = recipe.samples / max(weights.sum(), recipe.samples)
+  return np.ceil(weights * share).astype(int).tolist()
 
 
 def _weights(shapes: Sequence[tuple[int, ...]], recipe: Recipe) -> np.ndarray:
