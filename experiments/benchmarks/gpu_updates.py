@@ -22,7 +22,7 @@ import optax
 from absl import app, flags
 
 import jax_dsgd
-from experiments.benchmarks import reporting, update_cases
+from experiments.benchmarks import llama, reporting, update_cases
 from experiments.benchmarks.update_cases import AXIS, TREES, Shapes
 from experiments.records import Column
 from jax_dsgd import (
@@ -33,7 +33,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.trainer.aot import launches, pods, schedule
+from jax_dsgd.trainer.aot import gpus, launches, pods, schedule
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
 
@@ -81,9 +81,11 @@ FIVE: dict[str, Callable[[], optax.GradientTransformation]] = {
     _CLIPPED, axis_name=AXIS
   ),
 }
-# The methods whose compilation is timed, and the leaves
-_TIMED = {x: FIVE[f'dsgd.{x}'] for x in ('error_feedback', 'compression')}
-_MANY: Shapes = [(768, 3072)] * 30
+# The methods whose compilation is timed, and the model, which has 147 leaves
+_TIMED = ('error_feedback',)
+_LLAMA = llama.Llama(
+  1024, depth=16, mlp_width=3072, kv_width=512, vocabulary=512
+)
 
 
 def compiled(
@@ -212,28 +214,60 @@ def table(
   return reporting.Table(name, words, rows, 'compiled')
 
 
-def compilation_table(turns: int = 3) -> reporting.Table:
-  """Returns the CPU time of compilation over plain's, with that of the assembler."""
+def _llama_step(method: str | None, depth: int) -> jax.stages.Lowered:
+  """Lowers the README's step for a Llama without a scan, with clipping and AdamW."""
+  devices = pods.devices('h100:1', WORKERS)
+  mesh = runtime.make_mesh(devices=devices, workers=WORKERS)
+  params, _ = llama.shapes(_LLAMA._replace(depth=depth))
+  layer = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), params['layers'])
+  params['layers'] = [layer] * depth
+  tx = _CLIPPED
 
-  def seconds(make):
+  def step(params, state, batch):
+    grads = jax.grad(llama.loss)(params, None, batch)
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+  whole, rows = (jax.NamedSharding(mesh, x) for x in (jax.P(), jax.P(AXIS)))
+  pinned = whole, rows if method else whole
+  if method:
+    workers = runtime.on_mesh(mesh, AXIS)
+    tx = workers.wrap_optimizer(getattr(jax_dsgd, method)(tx, axis_name=AXIS))
+    step = workers.wrap_step(step)
+  program = jax.jit(
+    step,
+    in_shardings=(*pinned, rows),
+    out_shardings=pinned,
+    donate_argnums=(0, 1),
+  )
+  batch = jax.ShapeDtypeStruct((2 * WORKERS, 1025), 'int32')
+  with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+    return program.trace(params, jax.eval_shape(tx.init, params), batch).lower()
+
+
+def compilation_table(turns: int = 3) -> reporting.Table:
+  """Returns the CPU time to a whole model's first step over plain's, with that of the assembler."""
+
+  def seconds(method, depth=_LLAMA.depth):
     jax.clear_caches()
-    program = lowered(make(), _MANY, lambda _, x: x)
     start = sum(os.times()[:4])
-    program.compile()
+    with gpus.with_cudnn(gpus.GPUS['h100']):
+      _llama_step(method, depth).compile()
     return sum(os.times()[:4]) - start
 
-  methods = {'plain': METHODS['plain'], **_TIMED}
-  times = [{k: seconds(x) for k, x in methods.items()} for _ in range(turns)]
+  seconds(None, depth=1)  # The compiler starts.
+  times = [{x: seconds(x) for x in (None, *_TIMED)} for _ in range(turns)]
   rows = [
     {
       'Method': name,
-      Column('Compilation, 30 matrices', '× plain', '.1f'): statistics.median(
-        x[name] / x['plain'] for x in times
+      Column('Tracing and compilation', '× plain', '.1f'): statistics.median(
+        x[name] / x[None] for x in times
       ),
+      Column('CPU time', 's', '.0f'): statistics.median(x[name] for x in times),
     }
     for name in _TIMED
   ]
-  return reporting.Table('gpu_compilation', 'gpu_updates', rows)
+  return reporting.Table('gpu_compilation', 'gpu_updates --compilation', rows)
 
 
 def main(argv: Sequence[str]) -> None:
@@ -245,12 +279,14 @@ def main(argv: Sequence[str]) -> None:
   if flags.FLAGS.five:
     table(list(FIVE), 'gpu_methods', 'gpu_updates --five').show()
     return
-  table(flags.FLAGS.methods).show()
+  if not flags.FLAGS.compilation:
+    table(flags.FLAGS.methods).show()
   if flags.FLAGS.methods == list(METHODS):
-    compilation_table().show()
+    compilation_table(turns=1).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_list('methods', list(METHODS), 'Which methods to compile.')
   flags.DEFINE_bool('five', False, 'Compile the five methods instead.')
-  command.run_plain(reporting.recordable(main, free=['five']))
+  flags.DEFINE_bool('compilation', False, 'Only time the compilation.')
+  command.run_plain(reporting.recordable(main, free=['five', 'compilation']))

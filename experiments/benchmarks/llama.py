@@ -78,7 +78,12 @@ def loss(params: PyTree, frozen: PyTree, tokens: jax.Array) -> jax.Array:
   x = _by_example(
     weights['embed']['embedding'].astype(jnp.bfloat16)[tokens[:, :-1]]
   )
-  x, _ = jax.lax.scan(jax.checkpoint(_block), x, (weights['layers'], adapters))
+  layers = weights['layers']
+  if isinstance(layers, list):  # Each layer has leaves of its own.
+    for layer in layers:
+      x, _ = _block(x, (layer, {}))
+  else:
+    x, _ = jax.lax.scan(jax.checkpoint(_block), x, (layers, adapters))
   logits = _product(_norm(x, weights['norm']), weights['lm_head']['kernel'])
   return optax.softmax_cross_entropy_with_integer_labels(
     logits.astype(jnp.float32), tokens[:, 1:]

@@ -89,13 +89,13 @@ def _gpu_methods(stored: Record, folder: Path) -> float:
 
 
 @cell(
-  'gpu_compilation', 'error_feedback', 'Compilation, 30 matrices', factor=1.5
+  'gpu_compilation', 'error_feedback', 'Tracing and compilation', factor=1.5
 )
 def _gpu_compilation(stored: Record, folder: Path) -> float:
   from experiments.benchmarks import gpu_updates
 
   table = _with_cuda(gpu_updates.compilation_table, 1).record()
-  return table.cell('error_feedback', 'Compilation, 30 matrices')
+  return table.cell('error_feedback', 'Tracing and compilation')
 
 
 @cell('real_sizes', '8B: AdamW, sign_momentum', 'Between workers')
