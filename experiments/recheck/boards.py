@@ -115,6 +115,17 @@ def _dense_loss(stored: Record, folder: Path) -> float:
   return losses[0]
 
 
+@cell(
+  'workloads-lengths', '30,304 parameters, period 8', '96 steps', within=0.1
+)
+def _cost_by_length(stored: Record, folder: Path) -> float:
+  from experiments.workloads import costs, lengths
+
+  dense = stored.data['32; dense']
+  (losses,) = lengths.local_runs(32, 8, dense, (96,))
+  return 96 / costs.dense_length(losses, lengths.DENSE_STEPS, dense['losses'])
+
+
 @cell('workloads-margins', 'local_steps', 'heavy ball', within=0.1)
 def _margin(stored: Record, folder: Path) -> float:
   from experiments.workloads import margins

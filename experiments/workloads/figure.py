@@ -14,11 +14,11 @@ from experiments.workloads import board, suite
 
 
 def draw(folder: pathlib.Path = records.FOLDER) -> Figure:
-  """Returns a point per run with eight workers, and each method's median."""
+  """Returns a point per run with eight workers and no delay, and each method's median."""
   canvas = Figure(figsize=(10, 4.4), layout='constrained', dpi=110)
   axes = canvas.subplots()
   for entry, points in board.points(folder).items():
-    if board.ENTRIES[entry][1] != 8 or not points:
+    if board.ENTRIES[entry][1] != 8 or 'delay' in entry or not points:
       continue
     color = color_of(entry.partition(',')[0].replace('_', ' '))
     for name, point in points.items():

@@ -15,7 +15,7 @@ import optax
 import jax_dsgd as dsgd
 from experiments import records, tables
 from experiments.records import Column
-from experiments.workloads import suite, tasks, training
+from experiments.workloads import board, suite, tasks, training
 from jax_dsgd.trainer.config.base import METHODS
 
 NAME = 'workloads-resnet'
@@ -53,8 +53,7 @@ def run(
   names: Sequence[str], mnist: str, folder: pathlib.Path = records.FOLDER
 ) -> None:
   """Does the missing runs of these entries, after that of dense training."""
-  is_stored = NAME in records.names(folder)
-  data = dict(records.read(NAME, folder).data) if is_stored else {}
+  data = board.stored(NAME, folder)
   for name in ('dense', *names):
     if name in data:
       continue
