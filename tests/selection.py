@@ -113,6 +113,7 @@ CI = (
   'tests/laws/state_dtype_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',
+  'tests/planning/method_test.py',
   # `wrap_step` and `audit`
   'jax_dsgd/runtime/',
   'tests/runtime/wrapped_step_test.py',

@@ -52,9 +52,7 @@ def run(
       train = training.trainer(workload, task(), training.dense)
       reference = costs.reference(workload, train)
       with protocol.writing(locks):
-        _save_dense(
-          stored(DENSE, folder) | {name: reference._asdict()}, folder
-        )
+        _save_dense(stored(DENSE, folder) | {name: reference._asdict()}, folder)
 
     reference = references(folder)[name]
     for entry, (method, workers) in ENTRIES.items():

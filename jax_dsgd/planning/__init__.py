@@ -17,6 +17,8 @@ the network.
   that differ `ring_seconds`, `link_bytes`.
 * Machines: `Hierarchy`, from a cluster by `hierarchy_of` or measured by
   `calibrate`; `measure_program`, `devices_in_order`.
+* Methods: `plan_method` ranks dense training and the five methods by their time
+  to the dense loss on a network.
 * Clients of uneven speed: `plan_tiers` splits a model between each of them and a
   server.
 * Graphs: `plan_topology` for gossip, `plan_tree` for gradient codes.
@@ -40,6 +42,11 @@ from jax_dsgd._internal.costs import (
   enumerate_programs,
   link_bytes,
   ring_seconds,
+)
+from jax_dsgd.planning._methods.plan import (
+  MethodPlan,
+  PlannedMethod,
+  plan_method,
 )
 from jax_dsgd.planning._model.algorithms import (
   AlgorithmPlan,
@@ -116,12 +123,14 @@ __all__ = (
   'Machine',
   'MeshPlan',
   'Message',
+  'MethodPlan',
   'Pass',
   'PhasesPlan',
   'Pipeline',
   'PipelinePlan',
   'Placement',
   'PlannedCollective',
+  'PlannedMethod',
   'Program',
   'ProgramPlan',
   'RecoveryPlan',
@@ -154,6 +163,7 @@ __all__ = (
   'pipeline_passes',
   'plan_algorithm',
   'plan_mesh',
+  'plan_method',
   'plan_phases',
   'plan_pipelines',
   'plan_program',

@@ -185,6 +185,9 @@ def test_a_file_imports_lower_layers_or_its_own_folder(file):
       assert other == own or below, (
         f'{file}: {own} imports {name} of a layer that is not lower'
       )
+      # Only the top `__init__` exports the five methods, which `plan_method` builds.
+      if own == 'planning' and parts[1:3] == ['transforms', '_methods']:
+        continue
       # What is private to another folder is taken from its __init__.
       assert other == own or not any(
         part.startswith('_') for part in parts[1:]

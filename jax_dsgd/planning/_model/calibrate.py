@@ -24,6 +24,7 @@ from jax_dsgd.planning._model.hierarchy import Hierarchy
 _CPU_WIDTH = 256
 _WIDTH = 4096
 _SIZES = (1 << 10, 1 << 16, 1 << 20, 1 << 22)  # bytes that are summed
+_LONG = 0.05  # seconds of one all-reduce
 _REPEATS = 5  # measurements of each; the median counts
 _IN_A_ROW = 10  # operations in one measurement, to hide the start of a program
 
@@ -42,7 +43,7 @@ class Machine(NamedTuple):
 
 
 def calibrate(sizes: Sequence[int] | None = None) -> Machine:
-  """Measures the devices of this program, in a few seconds.
+  """Measures the devices of this program, in a few seconds, or minutes if the latency is high.
 
   The links of a level are those with which the fastest algorithm of
   `Hierarchy.seconds` would take what an all-reduce took, so they include all
@@ -129,17 +130,20 @@ def _measure_links(mesh: Mesh, level: int, size: int) -> tuple[float, float]:
   def average(x):
     return collectives.mean(x, mesh.axis_names[level])
 
-  seconds = np.array(
-    [_seconds(average, mesh, (nbytes // 4,)) for nbytes in _SIZES]
-  )
+  times = []
+  for nbytes in _SIZES:
+    times.append(_seconds(average, mesh, (nbytes // 4,)))
+    # On a slow link the bandwidth already shows, and larger sizes would take minutes.
+    if times[-1] > max(_LONG, 5 * times[0]):
+      break
+  seconds, count = np.array(times), len(times)
+
   # seconds = steps * latency + sent / bandwidth, with equal relative errors
-  steps = np.full(len(_SIZES), 2.0 * (size - 1).bit_length())
-  sent = 2 * (size - 1) / size * np.array(_SIZES)
+  steps = np.full(count, 2.0 * (size - 1).bit_length())
+  sent = 2 * (size - 1) / size * np.array(_SIZES[:count])
   scale = sent.max()
   terms = np.stack([steps, sent / scale], axis=1) / seconds[:, None]
-  (latency, seconds_per_scale), _ = scipy.optimize.nnls(
-    terms, np.ones(len(_SIZES))
-  )
+  (latency, seconds_per_scale), _ = scipy.optimize.nnls(terms, np.ones(count))
   return latency, scale / max(seconds_per_scale, 1e-12)
 
 

@@ -98,23 +98,32 @@ class Choice(NamedTuple):
 
 
 def run(
-  main: Callable[[Choice], None],
+  main: Callable[[Any], None],
   *,
   needs_workdir: bool = True,
   connects: bool = True,
+  needs_config: bool = True,
 ) -> None:
   """Runs a command that needs `--config` and usually `--workdir`, and exits.
 
-  Without `connects` it runs alone, also on one host of a pod.
+  Without `connects` it runs alone, also on one host of a pod. `main` gets a
+  `Choice`, or None if the config is not needed and not given.
   """
   jax.config.config_with_absl()
   # List them in --help, which shows only the flags of the main module.
   for flag in flags.FLAGS.get_flags_for_module(__name__):
     flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
-  flags.mark_flags_as_required(['config', 'workdir'][: 1 + needs_workdir])
+  flags.mark_flags_as_required(
+    ['config'] * needs_config + ['workdir'] * needs_workdir
+  )
   words, overrides = in_one_line(take_overrides)(sys.argv)
 
   def call_main(_):
+    if flags.FLAGS.config is None:
+      if overrides:
+        raise errors.ConfigError(f'--config.{min(overrides)} needs --config')
+      main(None)
+      return
     path, variant = loading.split(flags.FLAGS.config)
     choice = Choice(path=path, variant=variant, overrides=overrides)
     with errors.config_errors('--workdir'):
@@ -124,7 +133,7 @@ def run(
       if not getattr(flags.FLAGS, 'replay', False):
         jax.config.update('jax_platforms', 'cpu')
     elif connects:
-      _start_processes(choice)
+      start_processes(choice)
     main(choice)
 
   app.run(
@@ -144,13 +153,15 @@ def train_words() -> list[str]:
   return ['jax-dsgd', 'train']
 
 
-def _start_processes(choice: Choice) -> None:
+def start_processes(choice: Choice | None) -> None:
   """Connects the processes of this command, which must run the same config and code.
 
   Raises:
     errors.ConfigError: they do not, or some are missing.
   """
-  settings = jax.tree_util.tree_leaves_with_path(choice.config().to_dict())
+  settings = jax.tree_util.tree_leaves_with_path(
+    choice and choice.config().to_dict()
+  )
   fields = {
     f'config.{jax.tree_util.keystr(path, simple=True, separator=".")}': repr(x)
     for path, x in settings

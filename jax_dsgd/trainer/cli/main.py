@@ -50,6 +50,10 @@ COMMANDS = {
   'clients': Command(
     'Show the labels and the accuracy of each client of a run.'
   ),
+  'choose': Command(
+    'Predict which method trains fastest on your network.',
+    ('config', 'coordinator', 'processes', 'process'),
+  ),
   'plan': Command(
     'Plan which machines of a cluster train a config.', ('config',)
   ),

@@ -71,7 +71,7 @@ def test_flags_set_the_timeouts_and_the_status_after_sigterm():
     flagsaver.flagsaver(**values),
     mock.patch('jax_dsgd.processes.start') as start,
   ):
-    command._start_processes(command.Choice('digits', None, {}))
+    command.start_processes(command.Choice('digits', None, {}))
     with pytest.raises(SystemExit, match='^143$'):
       command.in_one_line(mock.Mock(side_effect=errors.StoppedError))()
   names = ('seconds', 'heartbeat_timeout', 'shutdown_timeout')

@@ -1,0 +1,1 @@
+"""Chooses among dense training and the five methods."""

@@ -1,0 +1,135 @@
+"""The calls among which `plan_method` chooses, and what each one sends and stores."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+import optax
+
+from jax_dsgd import compressors, transforms
+from jax_dsgd._internal import costs
+from jax_dsgd.transforms._methods import five
+from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
+
+# Bits per entry, with the scales
+_FOUR_BITS = 4.125
+_VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
+_LARGEST_BITS = 6 / 32 + 32 / 4096
+_REFRESH = 100  # the default of `wrap_optimizer`
+# From this size on, `collectives.gather` goes around a ring.
+_RING_BYTES = 1 << 22
+# Float32 copies of the model under `wrap_optimizer`. Local steps keep two fewer without Muon.
+_COPIES = {
+  'dense': 0,
+  'sign_momentum': 0,
+  'error_feedback': 1,
+  'compression': 1,
+  'gossip': 3,
+  'local_steps': 6,
+}
+
+
+class Traffic(NamedTuple):
+  """The bytes on a worker's link, and the round trips for which it waits over Gloo."""
+
+  nbytes: float
+  round_trips: float
+
+
+class Candidate(NamedTuple):
+  """Dense training in bfloat16, or one of the five methods with its arguments."""
+
+  method: str
+  period: int = 1
+  four_bits: bool = False
+  non_iid: bool = False
+
+  def build(
+    self, optimizer: optax.GradientTransformation, *, axis_name: str
+  ) -> optax.GradientTransformationExtraArgs:
+    """Returns the transform around an optimizer."""
+    if self.method == 'dense':
+      mean = transforms.mean_over(axis_name, dtype='bfloat16')
+      return optax.chain(mean, optimizer)
+    options: dict[str, Any] = {'non_iid': True} if self.non_iid else {}
+    if self.four_bits:
+      options['compressor'] = compressors.scaled_blocks(4)
+    if self.period > 1:
+      options['period'] = self.period
+    return getattr(five, self.method)(optimizer, axis_name=axis_name, **options)
+
+  @property
+  def copies(self) -> int:
+    """The most float32 copies of the model that it adds to the optimizer's state."""
+    return _COPIES[self.method] + self.non_iid
+
+  def traffic(self, sizes: np.ndarray, workers: int, steps: int) -> Traffic:
+    """Returns the mean over the steps of a run, for leaves of these sizes."""
+    if workers == 1:
+      return Traffic(0.0, 0.0)
+    messages = self._messages(sizes, workers, steps)
+    if self.non_iid:
+      messages.append(_all_reduce(8 * len(sizes), workers))
+    return Traffic(*(np.sum(messages, 0) / self.period).tolist())
+
+  def _messages(
+    self, sizes: np.ndarray, workers: int, steps: int
+  ) -> list[Traffic]:
+    """Returns those of one exchange."""
+    one_bit = sizes.sum() / 8
+    sample = Traffic(RECIPE.samples / 4, 1)  # for the gain
+    four_bits = [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
+    if self.method == 'dense':
+      chunk = 16 * one_bit / workers
+      scatter = Traffic((workers - 1) * chunk, workers - 1)
+      return [scatter, _gather(chunk, workers)]
+    if self.four_bits:
+      return four_bits
+    if self.method == 'compression':
+      bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)
+      sparse = [_gather(bits @ sizes / 8, workers), sample]
+      return min(sparse, four_bits, key=lambda x: sum(y.nbytes for y in x))
+    if self.method == 'gossip':
+      is_ring = workers <= RECIPE.largest_ring
+      degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
+      refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
+      dense = np.array(_all_reduce(32 * one_bit, workers))
+      return [Traffic(one_bit, 1)] * degree + [
+        Traffic(*dense * refreshes / steps)
+      ]
+    if self.method == 'sign_momentum':
+      return _two_phases(_VOTE_BITS * one_bit, workers)
+    signs = _two_phases(one_bit, workers)
+    return signs if self.method == 'local_steps' else [*signs, sample]
+
+
+def _all_reduce(nbytes: float, workers: int) -> Traffic:
+  on_link = costs.link_bytes('all-reduce', nbytes, workers)
+  return Traffic(on_link, 2 * (workers - 1))
+
+
+def _gather(nbytes: float, workers: int) -> Traffic:
+  on_link = costs.link_bytes('all-gather', nbytes, workers)
+  return Traffic(on_link, 1 if nbytes < _RING_BYTES else workers - 1)
+
+
+def _two_phases(nbytes: float, workers: int) -> list[Traffic]:
+  scatter = Traffic(costs.link_bytes('all-to-all', nbytes, workers), 1)
+  return [scatter, _gather(nbytes / workers, workers)]
+
+
+# By their names in the table of costs. Of equally fast ones, the earlier wins.
+ALL = {
+  'dense, bfloat16': Candidate('dense'),
+  'error_feedback, four bits': Candidate('error_feedback', four_bits=True),
+  **{
+    x: Candidate(x)
+    for x in ('error_feedback', 'compression', 'sign_momentum', 'gossip')
+  },
+  **{
+    'local_steps' + f', period {x}' * (x != 8): Candidate('local_steps', x)
+    for x in (2, 4, 8, 16, 32, 64)
+  },
+}

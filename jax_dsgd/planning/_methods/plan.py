@@ -1,0 +1,217 @@
+"""Ranks dense training and the five methods by their predicted time to the dense loss."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import numbers
+import textwrap
+
+import jax
+import numpy as np
+import optax
+
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.planning._methods import candidates
+from jax_dsgd.planning._methods.steps import cost_of, measured
+
+# The share of a step's computation that a dense all-reduce may overlap
+_BACKWARD = 2 / 3
+_ONLY_IID = ('sign_momentum', 'compression')
+_UNITS = {'days': 86_400, 'hours': 3600, 'minutes': 60}
+
+
+@dataclasses.dataclass(frozen=True)
+class PlannedMethod:
+  """The prediction for one candidate of `plan_method`.
+
+  Attributes:
+    name: such as 'local_steps, period 4'.
+    seconds: until it reaches the dense loss, without compilation.
+    low: the same at the 10th percentile of the measured costs; for dense training, if its
+      all-reduce overlaps the whole backward pass.
+    high: the same at the 90th percentile.
+    steps: how many it needs. Stretch your learning rate schedule to this length.
+    link_bytes: per worker and step.
+    round_trips: per step.
+    memory: the most bytes per worker that it adds to the optimizer's state.
+  """
+
+  name: str
+  seconds: float
+  low: float
+  high: float
+  steps: int
+  link_bytes: float
+  round_trips: float
+  memory: float
+  _candidate: candidates.Candidate = dataclasses.field(repr=False)
+
+  def build(
+    self, optimizer: optax.GradientTransformation, *, axis_name: str
+  ) -> optax.GradientTransformationExtraArgs:
+    """Returns this method around your optimizer."""
+    checks.transform('plan_method: optimizer', optimizer)
+    return self._candidate.build(optimizer, axis_name=axis_name)
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class MethodPlan:
+  """The result of `plan_method`. It prints as a table.
+
+  Attributes:
+    methods: the candidates that fit, the fastest first.
+    limit: the seconds of dense training without any communication.
+    note: on what the predictions rest.
+  """
+
+  methods: tuple[PlannedMethod, ...]
+  limit: float
+  note: str
+
+  @property
+  def best(self) -> PlannedMethod:
+    """The fastest candidate."""
+    return self.methods[0]
+
+  @property
+  def seconds(self) -> float:
+    """Its predicted time to the dense loss."""
+    return self.best.seconds
+
+  def build(
+    self, optimizer: optax.GradientTransformation, *, axis_name: str
+  ) -> optax.GradientTransformationExtraArgs:
+    """Returns the fastest candidate around your optimizer."""
+    return self.best.build(optimizer, axis_name=axis_name)
+
+  def __repr__(self) -> str:
+    fitting = (x for x in _UNITS.items() if self.seconds >= 2 * x[1])
+    unit, scale = next(fitting, ('seconds', 1))
+    line = '{:26}{:>9}{:>18}{:>11}{:>12}'.format
+    lines = [line('Predicted time', unit, 'range', 'steps', 'memory (GB)')]
+    for x in self.methods:
+      time, low, high = (_digits(y / scale) for y in (x.seconds, x.low, x.high))
+      rest = f'{low} to {high}', f'{x.steps:,}', _digits(x.memory / 1e9)
+      lines.append(line(x.name, time, *rest))
+    limit = _digits(self.limit / scale)
+    lines.append(line('without communication', limit, '', '', '').rstrip())
+    return '\n'.join([*lines, '', textwrap.fill(self.note, 76)])
+
+
+def plan_method(
+  params: PyTree | float,
+  workers: int,
+  *,
+  step_seconds: float,
+  steps: int,
+  bandwidth: float,
+  round_trip: float = 0.0,
+  memory: float | None = None,
+  non_iid: bool = False,
+) -> MethodPlan:
+  """Predicts which method reaches the loss of dense training soonest on a network.
+
+      time = cost * steps * (step_seconds + link bytes / bandwidth + round trips * round_trip)
+
+  The candidates are dense training in bfloat16, `error_feedback` in four bits, the five methods,
+  and `local_steps` with periods from 2 to 64. Their costs in steps were measured on small models.
+  The round trips are those of Gloo, and the arithmetic of compression is left out. Nothing is
+  traced or compiled.
+
+  Args:
+    params: the trained parameters, their shapes, or their number. Leave out frozen ones.
+    workers: how many exchange updates over the link. Each may have several devices.
+    step_seconds: how long a worker computes one step, without communication between workers.
+    steps: the length of the dense run.
+    bandwidth: the bytes per second of one worker's link; 10 Gbit/s are 1.25e9.
+    round_trip: the seconds of a round trip between two workers, as `ping` reports it.
+    memory: the bytes per worker that a method may add to the optimizer's state; None for no limit.
+    non_iid: whether the workers' data differ. The methods then get this argument.
+      `sign_momentum` and `compression` are left out, since they end far above dense there.
+
+  Returns:
+    The ranked candidates. Its `build` returns the first around your optimizer.
+
+  >>> run = {'step_seconds': 0.6, 'steps': 20_000}
+  >>> plan_method(1e9, 4, **run, bandwidth=4e11).best.name
+  'dense, bfloat16'
+  >>> plan = plan_method(1e9, 8, **run, bandwidth=1.25e8)
+  >>> plan.best.name
+  'local_steps...'
+  >>> tx = plan.build(optax.adamw(1e-3), axis_name='workers')
+  """
+  sizes = _sizes(params)
+  workers = checks.integer('plan_method: workers', workers)
+  steps = checks.integer('plan_method: steps', steps)
+  checks.number('plan_method: step_seconds', step_seconds, above=0)
+  checks.number('plan_method: bandwidth', bandwidth, above=0)
+  checks.number('plan_method: round_trip', round_trip, at_least=0)
+  checks.instance('plan_method: non_iid', non_iid, bool, 'True or False')
+  if memory is not None:
+    checks.number('plan_method: memory', memory, at_least=0)
+
+  def predict(name, candidate):
+    is_dense = candidate.method == 'dense'
+    candidate = candidate._replace(non_iid=non_iid and not is_dense)
+    cost = cost_of(name, candidate, sizes.sum(), workers, steps)
+    rounds = math.ceil(cost.typical * steps / candidate.period)
+    own_steps = rounds * candidate.period
+    nbytes, round_trips = candidate.traffic(sizes, workers, own_steps)
+    waits = nbytes / bandwidth + round_trips * round_trip
+    hidden = min(waits, _BACKWARD * step_seconds) if is_dense else 0
+    return PlannedMethod(
+      name=name,
+      seconds=own_steps * (step_seconds + waits),
+      low=cost.low * steps * (step_seconds + waits - hidden),
+      high=max(cost.high * steps, own_steps) * (step_seconds + waits),
+      steps=own_steps,
+      link_bytes=nbytes,
+      round_trips=round_trips,
+      memory=4 * float(sizes.sum()) * candidate.copies,
+      _candidate=candidate,
+    )
+
+  methods = [
+    predict(name, x)
+    for name, x in candidates.ALL.items()
+    if x.period <= steps and not (non_iid and name in _ONLY_IID)
+  ]
+  fitting = [x for x in methods if memory is None or x.memory <= memory]
+  return MethodPlan(
+    methods=tuple(sorted(fitting, key=lambda x: x.seconds)),
+    limit=steps * step_seconds,
+    note=_note(non_iid),
+  )
+
+
+def _sizes(params: PyTree | float) -> np.ndarray:
+  """Returns the number of entries in each communicated leaf."""
+  if isinstance(params, numbers.Real):
+    return np.array([checks.number('plan_method: params', params, at_least=1)])
+  floats = leaves.communicated(params)
+  if not (sizes := [x.size for x in jax.tree.leaves(floats)]):
+    raise ValueError(
+      'plan_method: params must be a number, or a tree with arrays of floats, got '
+      f'{checks.brief(params)}'
+    )
+  return np.array(sizes, float)
+
+
+def _note(non_iid: bool) -> str:
+  table = measured()
+  note = (
+    f'The costs in steps were measured on models of at most {table["parameters"]:,} parameters, '
+    f'in runs of at most {table["steps"]:,} steps, mostly with 8 workers, and on IID data.'
+  )
+  if non_iid:
+    note += (
+      ' Non-IID data may cost more than the range, so the methods other than error_feedback are '
+      'ranked by its upper end.'
+    )
+  return note
+
+
+def _digits(x: float) -> str:
+  return f'{x:,.0f}' if x >= 100 else f'{x:.3g}'
