@@ -36,6 +36,15 @@ def _recipes(stored: Record, folder: Path) -> float:
   return tasks.PERIOD * len(done['losses'])
 
 
+@cell('network_choice', '1.2 M, 30 Mbit/s', 'Choice over fastest', factor=1.3)
+def _choice(stored: Record, folder: Path) -> float:
+  from experiments.benchmarks.slow_links import choice, network
+
+  rows = network.complete(folder, choice.missing_runs)
+  row = choice.of_larger_model(choice.LINKS[0], rows)
+  return by_title(row, 'Choice over fastest')
+
+
 @cell('predictions', (100, 1000), 'Measured / predicted')
 def _predictions(stored: Record, folder: Path) -> float:
   from experiments.benchmarks import predictions

@@ -16,6 +16,7 @@ take turns, because the speed of a machine drifts.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -97,6 +98,7 @@ class Group:
     raise RuntimeError(f'the processes of {self._library} ended in {run}')
 
 
+@functools.cache
 def save_task(folder: pathlib.Path, task: str, seed: int) -> str:
   """Writes the parameters, batches and data of a run for PyTorch; returns the file."""
   file = folder / f'{task}-{seed}.npz'
@@ -146,9 +148,10 @@ def missing_turns(
   rows: Sequence[dict[str, Any]],
   cases: Sequence[dict[str, Any]],
   rates: Iterable[int],
+  turns: int = TURNS,
 ) -> Iterator[dict[str, Any]]:
   """Yields the next case to time, with its `rate` and `turn`."""
-  for rate, turn, case in itertools.product(rates, range(TURNS), cases):
+  for rate, turn, case in itertools.product(rates, range(turns), cases):
     earlier = timed(rows, **case, rate=rate)
     is_slow = any(sum(x['seconds']) > _LINK_BOUND for x in earlier)
     if len(earlier) <= turn and not is_slow:
@@ -172,7 +175,7 @@ def measure(
     network.add_latency(run['latency'])
   arguments = {'method': run['method']}
   if 'turn' in run:
-    arguments |= {'calls': CALLS[run['rate']], 'target': None}
+    arguments |= {'calls': CALLS.get(run['rate']), 'target': None}
   else:
     target = tasks.TASKS[run['task']].target
     arguments |= {'calls': MOST_CALLS, 'target': target}

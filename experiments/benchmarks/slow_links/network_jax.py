@@ -28,6 +28,7 @@ from jax_dsgd.trainer.assembly import build
 PERIOD = tasks.PERIOD
 
 
+@functools.cache
 def build_run(
   task: str, method: str, seed: int, steps: int = PERIOD
 ) -> build.Experiment:
@@ -118,21 +119,14 @@ def with_rows(task: str, method: str) -> Program:
 def wrapped(task: str, method: str) -> Program:
   """Returns a step of one global `jit` with Muon, wrapped as in the README."""
   experiment = build_run(task, 'all-reduce', seed=0)
-  workers, model = experiment.workers, experiment.task.model
+  workers = experiment.workers
   mesh = workers.mesh
-  assert model is not None and mesh is not None
+  assert mesh is not None
 
   def tx_at(learning_rate):
     return workers.wrap_optimizer(
       tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
     )
-
-  # A plain mean, as in PyTorch. The task's loss would all-reduce its count of real targets.
-  def loss(params, inputs, targets):
-    logits = model.apply(params, inputs)
-    return optax.softmax_cross_entropy_with_integer_labels(
-      logits, targets
-    ).mean()
 
   tx = tx_at(1.0)  # for what does not depend on the learning rate
 
@@ -145,16 +139,7 @@ def wrapped(task: str, method: str) -> Program:
   def steps(state, batches, learning_rate):
     tx = tx_at(learning_rate)
     jax.eval_shape(tx.init, state[0])
-
-    @workers.wrap_step(batch='batch')
-    def step(params, opt_state, batch):
-      grads = jax.grad(loss)(params, *batch)
-      updates, opt_state = tx.update(grads, opt_state, params)
-      return optax.apply_updates(params, updates), opt_state
-
-    return jax.lax.scan(
-      lambda x, batch: (step(*x, batch), None), state, batches
-    )[0]
+    return _scan(workers.wrap_step(_step(experiment, tx)), state, batches)
 
   def advance(state, batches, learning_rate):
     sharding = NamedSharding(mesh, PartitionSpec(None, workers.axis_name))
@@ -165,6 +150,49 @@ def wrapped(task: str, method: str) -> Program:
     return jax.tree.map(lambda x: x.addressable_data(0), tx.mean_model(*state))
 
   return Program(init, advance, mean_model)
+
+
+@functools.cache
+def alone(task: str) -> Program:
+  """Returns the step of `wrapped` with plain Muon, on this host's batch and device."""
+  experiment = build_run(task, 'all-reduce', seed=0)
+
+  @jax.jit
+  def init(key):
+    params = experiment.task.init(key)
+    return params, transforms.muon_adamw(1.0).init(params)
+
+  @functools.partial(jax.jit, donate_argnums=0)
+  def advance(state, batches, learning_rate):
+    tx = transforms.muon_adamw(learning_rate)
+    return _scan(_step(experiment, tx), state, batches)
+
+  return Program(init, advance, lambda state: state[0])
+
+
+def _step(
+  experiment: build.Experiment, tx: optax.GradientTransformation
+) -> Callable:
+  model = experiment.task.model
+  assert model is not None
+
+  # A plain mean, as in PyTorch. The task's loss would all-reduce its count of real targets.
+  def loss(params, inputs, targets):
+    logits = model.apply(params, inputs)
+    return optax.softmax_cross_entropy_with_integer_labels(
+      logits, targets
+    ).mean()
+
+  def step(params, opt_state, batch):
+    grads = jax.grad(loss)(params, *batch)
+    updates, opt_state = tx.update(grads, opt_state, params)
+    return optax.apply_updates(params, updates), opt_state
+
+  return step
+
+
+def _scan(step: Callable, state: Any, batches: Any) -> Any:
+  return jax.lax.scan(lambda x, y: (step(*x, y), None), state, batches)[0]
 
 
 @functools.cache
@@ -190,7 +218,8 @@ def run(
 
   Args:
     task: a name of `tasks.TASKS`.
-    method: one of `tasks.METHODS`, or with a learning rate a name for `tasks.recipe`.
+    method: one of `tasks.METHODS`, or with a learning rate `tasks.LIMIT` or a name for
+      `tasks.recipe`.
     seed: the seed of the run.
     calls: the largest number of calls.
     target: the run ends when the model has this test loss; None to train without
@@ -202,7 +231,10 @@ def run(
     loss after it; and `counted`, the bytes that the library expects there. The first run
     of a method also has `compilation`: how much longer its start took, in seconds.
   """
-  program = (with_rows if learning_rate is None else wrapped)(task, method)
+  if method == tasks.LIMIT:
+    program = alone(task)
+  else:
+    program = (with_rows if learning_rate is None else wrapped)(task, method)
   experiment = build_run(task, 'all-reduce', seed, steps=PERIOD * calls)
   data = experiment.task.data
 
@@ -237,7 +269,8 @@ def run(
         break
   if cold:
     result['compilation'] = cold - result['seconds'][0]
-  result['counted'] = int(np.max(ledger.bytes_on_link(state[1])))
+  if method != tasks.LIMIT:
+    result['counted'] = int(np.max(ledger.bytes_on_link(state[1])))
   return result
 
 

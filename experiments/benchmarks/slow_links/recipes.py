@@ -6,18 +6,23 @@ The model, the hosts and the timing are those of the task `text` in `network`. H
 every method has its own tuned learning rate, and PyTorch runs with AdamW and with
 Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
+
+`--reuse` halves the time. It takes DDP's steps and all learning rates that the stored result has.
+Our rows still train, and all rows are timed.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import pathlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 from absl import app, flags
 
+from experiments import records
 from experiments.benchmarks import reporting
 from experiments.benchmarks.slow_links import network, tasks
 from experiments.benchmarks.slow_links.network import FASTEST, LIBRARY, TORCH
@@ -27,9 +32,11 @@ from jax_dsgd.trainer.results import tuning
 
 Run = dict[str, Any]
 
+NAME = 'network_recipes'
 TARGET = tasks.TASKS['text'].target
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
+TURNS = 3
 # The learning rates at which tuning starts
 METHODS = {
   TORCH: {
@@ -43,10 +50,13 @@ METHODS = {
   },
   LIBRARY: {
     tasks.DENSE: 0.008,
+    'Muon, dense, bfloat16': 0.004,
     'Muon, compression': 0.016,
     'Muon, error_feedback': 0.008,
     'Muon, sign_momentum': 0.008,
     'Muon, gossip': 0.016,
+    'Muon, local_steps, period 2': 0.016,
+    'Muon, local_steps, period 4': 0.016,
     'Muon, local_steps': 0.016,
   },
 }
@@ -75,42 +85,76 @@ def _trials(rows: Sequence[Run], **case: str) -> list[tuning.Trial]:
   return trials
 
 
+def _title(library: str, method: str) -> str:
+  return f'DDP {method}' if library == TORCH else method
+
+
+def _missing_trainings(
+  rows: Sequence[Run], case: Run, stored: records.Record | None
+) -> Generator[Run, None, float]:
+  """Yields a method's next run to the target, and returns its tuned learning rate."""
+  library, method = case['library'], case['method']
+  to_target = case | {'rate': FASTEST, 'target': TARGET}
+  titles = [x[0] for x in stored.rows] if stored else []
+  if stored and _title(library, method) in titles:
+    best = stored.data['Learning rate'][titles.index(_title(library, method))]
+    if library == TORCH:
+      return best
+  else:
+    start = {'learning_rate': METHODS[library][method]}
+    while values := tuning.next_values(start, trials := _trials(rows, **case)):
+      # A run ends once another learning rate has beaten it.
+      calls = math.ceil(min([network.MOST_CALLS, *(x for _, x in trials)]))
+      yield to_target | {**values, 'seed': TUNING_SEED, 'calls': calls}
+    best = tuning.best(trials)['learning_rate']
+  to_target |= {'learning_rate': best, 'calls': network.MOST_CALLS}
+  for seed in SEEDS:
+    if not network.trained(rows, **case, seed=seed):
+      yield to_target | {'seed': seed}
+  return best
+
+
 def missing_runs(
-  rows: Sequence[Run], libraries: Sequence[str]
+  rows: Sequence[Run],
+  libraries: Sequence[str],
+  stored: records.Record | None = None,
 ) -> Iterator[Run]:
   """Yields the next run, given the rows so far, to which the caller appends."""
   cases = []
   for library in libraries:
-    for method, start in METHODS[library].items():
+    for method in METHODS[library]:
       case = {'task': 'text', 'library': library, 'method': method}
-      to_target = case | {'rate': FASTEST, 'target': TARGET}
-      while values := tuning.next_values(
-        {'learning_rate': start}, trials := _trials(rows, **case)
-      ):
-        # A run ends once another learning rate has beaten it.
-        calls = math.ceil(min([network.MOST_CALLS, *(x for _, x in trials)]))
-        yield to_target | {**values, 'seed': TUNING_SEED, 'calls': calls}
-      best = dict(tuning.best(trials))
-      for seed in SEEDS:
-        if not network.trained(rows, **case, seed=seed):
-          yield to_target | best | {'seed': seed, 'calls': network.MOST_CALLS}
-      cases.append(case | best | {'seed': 0, 'target': None})
+      best = yield from _missing_trainings(rows, case, stored)
+      cases.append(case | {'learning_rate': best, 'seed': 0, 'target': None})
+      if (library, method) == (LIBRARY, tasks.DENSE):
+        cases.append(cases[-1] | {'method': tasks.LIMIT})
   for rate, latency in LINKS:
     on_link = [case | {'latency': latency} for case in cases]
-    for run in network.missing_turns(rows, on_link, [rate]):
+    for run in network.missing_turns(rows, on_link, [rate], TURNS):
       calls = _UNEVEN.get(run['method'], network.CALLS[rate])
-      whole = _calls(rows, run['library'], run['method']).max()
-      yield run | {'calls': calls or int(min(whole, network.MOST_CALLS))}
+      whole, _ = _progress(rows, run['library'], run['method'], stored)
+      yield run | {'calls': calls or int(min(whole.max(), network.MOST_CALLS))}
 
 
-def _runs(rows: Sequence[Run], library: str, method: str) -> list[Run]:
-  """Returns each seed's run to the target."""
-  case = {'library': library, 'method': method}
-  return [network.trained(rows, **case, seed=seed)[0] for seed in SEEDS]
+def _progress(
+  rows: Sequence[Run], library: str, method: str, stored: records.Record | None
+) -> tuple[np.ndarray, float]:
+  """Returns each seed's calls to the target, and the MB per step on a link."""
+  if method == tasks.LIMIT:
+    return _progress(rows, library, tasks.DENSE, stored)[0], 0.0
+  trained = network.trained(rows, library=library, method=method)
+  runs = [x for x in trained if x['seed'] in SEEDS]
+  if stored and len(runs) < len(SEEDS):
+    cell = functools.partial(stored.cell, _title(library, method))
+    return np.divide(cell('Steps'), tasks.PERIOD), cell('Link bytes per step')
+  sent = np.mean([x for run in runs for x in run['bytes']])
+  calls = np.ceil(list(map(calls_to_target, runs)))
+  return calls, float(sent) / tasks.PERIOD / 1e6
 
 
-def _calls(rows: Sequence[Run], library: str, method: str) -> np.ndarray:
-  return np.ceil(list(map(calls_to_target, _runs(rows, library, method))))
+def link_name(rate: float, latency: float) -> str:
+  """Returns the name of a link in the tables."""
+  return f'{rate:,} Mbit/s' + (f' and {latency} ms' if latency else '')
 
 
 def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
@@ -127,39 +171,35 @@ def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
   return elapsed[calls.astype(int) - 1].tolist()
 
 
-def table(rows: Sequence[Run]) -> reporting.Table:
+def table(
+  rows: Sequence[Run], stored: records.Record | None = None
+) -> reporting.Table:
   """Returns one row per method, with each seed's steps and seconds to the target."""
-  period = tasks.PERIOD
+  names = [(library, x) for library in METHODS for x in METHODS[library]]
   lines = []
-  for library, methods in METHODS.items():
-    for method in methods:
-      mine = network.select(rows, library=library, method=method)
-      if not (turns := network.timed(mine)):
-        continue
-      calls = _calls(rows, library, method)
-      sent = [x for run in _runs(rows, library, method) for x in run['bytes']]
-      compiled = [x['compilation'] for x in mine if 'compilation' in x]
-      line = {
-        'Method': f'DDP {method}' if library == TORCH else method,
-        reporting.Detail('Learning rate'): turns[0]['learning_rate'],
-        Column('Link bytes per step', 'MB', '.3f'): np.mean(sent)
-        / period
-        / 1e6,
-        Column('Steps', '', '.0f'): (period * calls).tolist()
-        if np.isfinite(calls).all()
-        else None,
-        Column('Compilation', 's', '.0f'): compiled[0] if compiled else None,
-      }
-      for rate, latency in sorted(LINKS, key=lambda x: x[::-1]):
-        name = f'Time at {rate:,} Mbit/s'
-        name += f' and {latency} ms' if latency else ''
-        line[Column(name, 's', '.3g')] = _seconds(
-          calls, network.select(turns, rate=rate, latency=latency)
-        )
-      lines.append(line)
+  for library, method in [*names, (LIBRARY, tasks.LIMIT)]:
+    mine = network.select(rows, library=library, method=method)
+    if not (turns := network.timed(mine)):
+      continue
+    calls, sent = _progress(rows, library, method, stored)
+    steps = (tasks.PERIOD * calls).tolist()
+    compiled = [x['compilation'] for x in mine if 'compilation' in x]
+    line = {
+      'Method': _title(library, method),
+      reporting.Detail('Learning rate'): turns[0]['learning_rate'],
+      Column('Link bytes per step', 'MB', '.3f'): sent,
+      Column('Steps', '', '.0f'): steps if np.isfinite(steps).all() else None,
+      Column('Compilation', 's', '.0f'): compiled[0] if compiled else None,
+    }
+    for rate, latency in sorted(LINKS, key=lambda x: x[::-1]):
+      column = Column(f'Time at {link_name(rate, latency)}', 's', '.3g')
+      on_link = network.select(turns, rate=rate, latency=latency)
+      line[column] = _seconds(calls, on_link)
+    lines.append(line)
+  reuse = ' --reuse' if stored else ''
   return reporting.Table(
-    'network_recipes',
-    'slow_links.recipes --workdir=runs/recipes --torch=PYTHON',
+    NAME,
+    f'slow_links.recipes --workdir=runs/recipes --torch=PYTHON{reuse}',
     lines,
     seeds=SEEDS,
     note=f'Text, all methods tuned: time to a test loss of {TARGET:g}.',
@@ -173,10 +213,13 @@ def main(argv: Sequence[str]) -> None:
   reporting.require(flags.FLAGS.torch, '--torch')
   libraries = [TORCH, LIBRARY] if flags.FLAGS.torch else [LIBRARY]
   folder = pathlib.Path(flags.FLAGS.workdir)
-  table(network.complete(folder, lambda x: missing_runs(x, libraries))).show()
+  stored = records.read(NAME) if flags.FLAGS.reuse else None
+  rows = network.complete(folder, lambda x: missing_runs(x, libraries, stored))
+  table(rows, stored).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch.')
+  flags.DEFINE_bool('reuse', False, "Keep the stored tuning, and DDP's steps.")
   flags.mark_flag_as_required('workdir')
-  command.run_plain(reporting.recordable(main, free=['torch']))
+  command.run_plain(reporting.recordable(main, free=['torch', 'reuse']))

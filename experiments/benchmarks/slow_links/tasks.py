@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import ml_collections
 import optax
 
-import jax_dsgd
 from jax_dsgd import compressors, memories, topologies, transforms
+from jax_dsgd.planning._methods import candidates
 from jax_dsgd.trainer.config import base
 
 # Steps per round of the methods with local steps, and per compiled call
@@ -57,6 +57,17 @@ TASKS = {
     target=2.3,
   ),
 }
+# The leaderboard's larger model and its batch. Only its steps are timed.
+LARGER = 'gpt2'
+_ALL = TASKS | {
+  LARGER: TASKS['text']._replace(
+    fields={
+      'dataset': {'name': 'text', 'sequence_length': 64},
+      'model': {'name': 'gpt2', 'width': 128, 'depth': 6, 'heads': 4},
+    },
+    batch_size=4,
+  )
+}
 
 
 def _dense(axis_name: str) -> optax.GradientTransformation:
@@ -100,17 +111,19 @@ METHODS = (*MEANS, *LOCAL, GOSSIP)
 # The methods of `recipes`, and the learning rate at which tuning starts
 RECIPES = {f'Muon, {name}': 0.008 for name in base.METHODS}
 DENSE = 'Muon, all-reduce'
+# Each host trains alone. With the steps of `DENSE`, its time bounds what any method can gain.
+LIMIT = 'Dense without communication'
 
 
 def recipe(
   method: str, learning_rate: float, *, axis_name: str
 ) -> optax.GradientTransformationExtraArgs:
-  """Returns `DENSE` or one of `RECIPES`, with its defaults. The learning rate may be traced."""
+  """Returns `DENSE`, or a candidate of the planner around Muon. The learning rate may be traced."""
   muon = transforms.muon_adamw(learning_rate)
   if method == DENSE:
     return optax.chain(_dense(axis_name), muon)
-  make = getattr(jax_dsgd, method.removeprefix('Muon, '))
-  return make(muon, axis_name=axis_name)
+  candidate = candidates.ALL[method.removeprefix('Muon, ')]
+  return candidate.build(muon, axis_name=axis_name)
 
 
 def algorithm(
@@ -119,7 +132,7 @@ def algorithm(
   """Returns a method with the optimizer of a task, for n workers."""
   if method in RECIPES:
     return recipe(method, RECIPES[method], axis_name=axis_name)
-  optimizer = TASKS[task].optimizer()
+  optimizer = _ALL[task].optimizer()
   if method in MEANS:
     return optax.chain(MEANS[method](axis_name), optimizer)
   if method in LOCAL:
@@ -143,10 +156,10 @@ def config(
     workers=workers,
     seed=seed,
     steps=steps,
-    batch_size=TASKS[task].batch_size * workers,
+    batch_size=_ALL[task].batch_size * workers,
     log_every=PERIOD,
   )
-  for field, value in TASKS[task].fields.items():
+  for field, value in _ALL[task].fields.items():
     result[field] = value
   result.algorithm = {
     'name': f'{__name__}:{algorithm.__name__}',

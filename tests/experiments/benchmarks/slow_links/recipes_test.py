@@ -14,9 +14,9 @@ LIBRARIES = list(recipes.METHODS)
 BEST = 0.016
 
 
-def complete(rows):
+def complete(rows, stored=None):
   """The loss meets the target after 10 calls at the best rate, and 30 more per factor of 2."""
-  for run in recipes.missing_runs(rows, LIBRARIES):
+  for run in recipes.missing_runs(rows, LIBRARIES, stored):
     losses = []
     if run['target']:
       needed = 9.5 + 30 * abs(math.log2(run['learning_rate'] / BEST))
@@ -92,3 +92,21 @@ def test_a_recipe_takes_a_traced_rate_and_sends_a_twentieth(method):
 
   sent = ledger.bytes_on_link(one_round(0.01, workers.init(tx(0.01), params)))
   assert 0 < sent.max() < tasks.PERIOD * 1.5 * 4 * 64 * 64 / 20
+
+
+def test_the_limit_has_the_dense_steps_and_its_own_clock():
+  rows = complete([])
+  assert not network.trained(rows, method=tasks.LIMIT)
+  for turn in network.timed(rows, method=tasks.LIMIT):
+    turn['seconds'] = [0.5, 0.5]
+  record = recipes.table(rows).record()
+  assert record.cell(tasks.LIMIT, 'Time at 10 Mbit/s') == [5, 5.5, 6]
+
+
+def test_reuse_gives_the_same_table_without_tuning_or_training_ddp():
+  stored = recipes.table(complete([])).record()
+  rows = complete([], stored)
+  assert recipes.table(rows, stored).record().rows == stored.rows
+  assert {(x['library'], x['seed']) for x in network.trained(rows)} == {
+    (network.LIBRARY, seed) for seed in recipes.SEEDS
+  }
