@@ -68,7 +68,7 @@ def missing_runs(rows: Sequence[Run]) -> Iterator[Run]:
   methods = [tasks.LIMIT, *(f'Muon, {x}' for x in METHODS)]
   for rate, latency in LINKS:
     cases = [case | {'method': x, 'latency': latency} for x in methods]
-    yield from network.missing_turns(rows, cases, [rate], recipes.TURNS)
+    yield from network.missing_turns(rows, cases, [rate], turns=3)
 
 
 def of_race(link: Link) -> reporting.Row:

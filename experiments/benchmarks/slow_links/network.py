@@ -52,8 +52,8 @@ CALLS = {1000: 3, 100: 2, 10: 2}
 FASTEST = max(CALLS)
 MOST_CALLS = 60  # of a run to the target
 TURNS = 4
-# The link decides the time of a turn this long, in seconds. It is not repeated.
-_LINK_BOUND = 10
+# The link decides the time of a call this long, in seconds. Its turn is not repeated.
+_LINK_BOUND = 5
 SHOWN = figures.SHOWN
 
 
@@ -153,7 +153,7 @@ def missing_turns(
   """Yields the next case to time, with its `rate` and `turn`."""
   for rate, turn, case in itertools.product(rates, range(turns), cases):
     earlier = timed(rows, **case, rate=rate)
-    is_slow = any(sum(x['seconds']) > _LINK_BOUND for x in earlier)
+    is_slow = any(min(x['seconds']) > _LINK_BOUND for x in earlier)
     if len(earlier) <= turn and not is_slow:
       yield case | {'rate': rate, 'turn': turn}
 

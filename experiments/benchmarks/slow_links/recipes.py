@@ -7,12 +7,13 @@ every method has its own tuned learning rate, and PyTorch runs with AdamW and wi
 Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
 
-`--reuse` halves the time. It takes DDP's steps and all learning rates that the stored result has.
-Our rows still train, and all rows are timed.
+`--reuse=DDP,gossip` saves time. It keeps all stored learning rates, and the stored steps of
+the rows whose names contain one of these words. All rows are timed anew.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import math
 import pathlib
@@ -33,11 +34,12 @@ from jax_dsgd.trainer.results import tuning
 Run = dict[str, Any]
 
 NAME = 'network_recipes'
+_COMMAND = 'slow_links.recipes --workdir=runs/recipes --torch=PYTHON'
 TARGET = tasks.TASKS['text'].target
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
-TURNS = 3
-# The learning rates at which tuning starts
+TURNS = 2
+# The learning rates at which tuning starts; None for the tuned one of our dense row
 METHODS = {
   TORCH: {
     'AdamW, all-reduce': 0.002,
@@ -50,13 +52,13 @@ METHODS = {
   },
   LIBRARY: {
     tasks.DENSE: 0.008,
-    'Muon, dense, bfloat16': 0.004,
+    'Muon, dense, bfloat16': None,
     'Muon, compression': 0.016,
     'Muon, error_feedback': 0.008,
     'Muon, sign_momentum': 0.008,
     'Muon, gossip': 0.016,
-    'Muon, local_steps, period 2': 0.016,
-    'Muon, local_steps, period 4': 0.016,
+    'Muon, local_steps, period 2': None,
+    'Muon, local_steps, period 4': None,
     'Muon, local_steps': 0.016,
   },
 }
@@ -89,8 +91,20 @@ def _title(library: str, method: str) -> str:
   return f'DDP {method}' if library == TORCH else method
 
 
+def reused(stored: records.Record, words: Sequence[str]) -> records.Record:
+  """Returns a stored result with only the cells that `--reuse` keeps, and that command."""
+  rows = [
+    row
+    if any(x in row[0] for x in words)
+    else [row[0]] + [None] * (len(row) - 1)
+    for row in stored.rows
+  ]
+  command = f'{_COMMAND} --reuse={",".join(words)}'
+  return dataclasses.replace(stored, rows=rows, command=command)
+
+
 def _missing_trainings(
-  rows: Sequence[Run], case: Run, stored: records.Record | None
+  rows: Sequence[Run], case: Run, stored: records.Record | None, dense: float
 ) -> Generator[Run, None, float]:
   """Yields a method's next run to the target, and returns its tuned learning rate."""
   library, method = case['library'], case['method']
@@ -98,10 +112,12 @@ def _missing_trainings(
   titles = [x[0] for x in stored.rows] if stored else []
   if stored and _title(library, method) in titles:
     best = stored.data['Learning rate'][titles.index(_title(library, method))]
-    if library == TORCH:
+    if stored.cell(_title(library, method), 'Steps'):
       return best
+  elif (first := METHODS[library][method]) is None:
+    best = dense
   else:
-    start = {'learning_rate': METHODS[library][method]}
+    start = {'learning_rate': first}
     while values := tuning.next_values(start, trials := _trials(rows, **case)):
       # A run ends once another learning rate has beaten it.
       calls = math.ceil(min([network.MOST_CALLS, *(x for _, x in trials)]))
@@ -120,13 +136,14 @@ def missing_runs(
   stored: records.Record | None = None,
 ) -> Iterator[Run]:
   """Yields the next run, given the rows so far, to which the caller appends."""
-  cases = []
+  cases, dense = [], math.nan
   for library in libraries:
     for method in METHODS[library]:
       case = {'task': 'text', 'library': library, 'method': method}
-      best = yield from _missing_trainings(rows, case, stored)
+      best = yield from _missing_trainings(rows, case, stored, dense)
       cases.append(case | {'learning_rate': best, 'seed': 0, 'target': None})
       if (library, method) == (LIBRARY, tasks.DENSE):
+        dense = best
         cases.append(cases[-1] | {'method': tasks.LIMIT})
   for rate, latency in LINKS:
     on_link = [case | {'latency': latency} for case in cases]
@@ -196,13 +213,12 @@ def table(
       on_link = network.select(turns, rate=rate, latency=latency)
       line[column] = _seconds(calls, on_link)
     lines.append(line)
-  reuse = ' --reuse' if stored else ''
   return reporting.Table(
     NAME,
-    f'slow_links.recipes --workdir=runs/recipes --torch=PYTHON{reuse}',
+    stored.command if stored else _COMMAND,
     lines,
     seeds=SEEDS,
-    note=f'Text, all methods tuned: time to a test loss of {TARGET:g}.',
+    note=f'Text: time to a test loss of {TARGET:g}.',
   )
 
 
@@ -213,13 +229,14 @@ def main(argv: Sequence[str]) -> None:
   reporting.require(flags.FLAGS.torch, '--torch')
   libraries = [TORCH, LIBRARY] if flags.FLAGS.torch else [LIBRARY]
   folder = pathlib.Path(flags.FLAGS.workdir)
-  stored = records.read(NAME) if flags.FLAGS.reuse else None
+  words = flags.FLAGS.reuse
+  stored = reused(records.read(NAME), words) if words else None
   rows = network.complete(folder, lambda x: missing_runs(x, libraries, stored))
   table(rows, stored).show()
 
 
 if __name__ == '__main__':
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch.')
-  flags.DEFINE_bool('reuse', False, "Keep the stored tuning, and DDP's steps.")
+  flags.DEFINE_list('reuse', [], 'The rows that keep their stored steps.')
   flags.mark_flag_as_required('workdir')
   command.run_plain(reporting.recordable(main, free=['torch', 'reuse']))

@@ -104,9 +104,10 @@ def test_the_limit_has_the_dense_steps_and_its_own_clock():
 
 
 def test_reuse_gives_the_same_table_without_tuning_or_training_ddp():
-  stored = recipes.table(complete([])).record()
+  whole = recipes.table(complete([])).record()
+  stored = recipes.reused(whole, ['DDP'])
   rows = complete([], stored)
-  assert recipes.table(rows, stored).record().rows == stored.rows
+  assert recipes.table(rows, stored).record().rows == whole.rows
   assert {(x['library'], x['seed']) for x in network.trained(rows)} == {
     (network.LIBRARY, seed) for seed in recipes.SEEDS
   }
