@@ -360,7 +360,7 @@ def local_steps(
   Between these periods, r and the factor are powers of the period. Except with Muon, a rises
   linearly from 1 during 64 rounds or 512 steps, whichever ends first, and r is at most a.
   SGD with momentum keeps b, but has its own a' in place of a, and p is multiplied by a' / a: it
-  is 1 up to a period of 2, 1.3 at 3, and 1.6 from 4 on, with no warmup.
+  is 1 up to a period of 2, and rises linearly to 1.6 at a period of 8, with no warmup.
   Muon also gets a slower momentum, with decay 0.97, beside the fresh gradient and after your
   clipping. Use this method on the slowest networks, and preferably around Muon.
 

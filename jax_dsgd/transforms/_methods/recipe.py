@@ -83,7 +83,7 @@ class Recipe:
   outer_warmup: int = 64
   # By period, for SGD with momentum. Shorter local steps keep each worker stable in a long round,
   # but in a short one the rest of a step arrives late, which makes the momentum oscillate.
-  linear_outer_gains: tuple[tuple[int, float], ...] = ((2, 1.0), (4, 1.6))
+  linear_outer_gains: tuple[tuple[int, float], ...] = ((2, 1.0), (8, 1.6))
   # What Muon's outer optimizer multiplies by over time, near W^(1/3) for eight workers
   muon_outer_gain: float = 1.85
   # In a longer round, more of Muon's outer step comes from momentum.
