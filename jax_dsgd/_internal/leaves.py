@@ -25,6 +25,9 @@ PyTree = Any
 
 # Smaller leaves are biases and scales, of which 1 % would be one entry.
 SPARSE_FROM = 4096
+# Smaller payloads are gathered in one hop over Gloo. Simultaneous senders congest a slow link: at
+# 10 Mbit/s, 16 kB take 1.1 times as long as around a ring, and 60 kB take 1.4 times.
+ONE_HOP_BYTES = 48_000
 
 
 def leaf_name(path: Sequence[Any]) -> str:

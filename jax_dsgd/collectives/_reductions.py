@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from jax_dsgd._internal import checks, shards
 from jax_dsgd._internal.formats import deprecation
 from jax_dsgd._internal.leaves import (
+  ONE_HOP_BYTES,
   PyTree,
   communicated,
   from_rows,
@@ -271,8 +272,8 @@ def all_agree(flag: jax.Array, axis_name: Axes) -> jax.Array:
 def gather(tree: PyTree, axis_name: Axes) -> PyTree:
   """Returns every worker's tree, each leaf [workers, ...]. One all-gather per buffer.
 
-  Gloo's all-gather is a ring of W - 1 hops. There, an all-to-all sends the same bytes in one hop,
-  unless the buffer is so large that its W copies would cost more than the hops.
+  Gloo's all-gather is a ring of W - 1 hops. There, an all-to-all sends a small buffer in one hop,
+  with the same bytes.
   """
   workers = worker_count(axis_name)
 
@@ -288,7 +289,7 @@ def gather(tree: PyTree, axis_name: Axes) -> PyTree:
   has_hops = uses_gloo() and workers > 2 and not is_emulated(axis_name)
 
   def move(buffer):
-    if has_hops and not (inner_axes() or is_alone_over_gloo(buffer)):
+    if has_hops and buffer.nbytes < ONE_HOP_BYTES and not inner_axes():
       return gather_in_one_hop(buffer, axis_names(axis_name))
     return jax.lax.all_gather(buffer, axis_name)
 

@@ -513,6 +513,12 @@ def test_gloo_gets_one_buffer_and_the_numbers_stay(monkeypatch):
     assert result[0][2][name].dtype == x.dtype
 
 
+def test_a_large_gather_stays_a_ring_over_gloo(monkeypatch):
+  monkeypatch.setattr(collectives._reductions, 'uses_gloo', lambda: True)
+  gather = by_shard_map(lambda x: collectives.gather(x, 'w'), 4)
+  assert 'all_to_all' not in str(jax.make_jaxpr(gather)(jnp.ones((4, 15_000))))
+
+
 @pytest.mark.parametrize('axes', ['w', 'nodes', ('nodes', 'w')])
 def test_a_gather_in_one_hop_is_an_all_gather_along_its_own_axes(
   monkeypatch, axes

@@ -76,7 +76,7 @@ def test_the_memory_is_that_of_the_states_around_muon(non_iid):
 
 def test_a_time_is_computation_bytes_and_round_trips():
   dense = by_name(1e6, bandwidth=1e7, round_trip=0.05)[DENSE]
-  assert dense.seconds == pytest.approx(20_000 * (0.6 + 0.3 + 4 * 0.05))
+  assert dense.seconds == pytest.approx(20_000 * (0.6 + 0.3 + 6 * 0.05))
   assert dense.low == pytest.approx(dense.seconds - 20_000 * 0.4)
 
 

@@ -120,9 +120,6 @@ def _row(
     'Fastest row': fastest,
     Column('Choice over fastest', '', '.2f'): own and own / times[fastest],
     'Measured over predicted, all rows': reporting.span(ratios),
-    reporting.Detail('Predicted and measured', 's'): '; '.join(
-      f'{x.name}: {x.seconds:.1f}, {times[x.name]:.1f}' for x in timed
-    ),
   }
 
 

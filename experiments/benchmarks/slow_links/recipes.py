@@ -3,7 +3,7 @@
   python -m experiments.benchmarks.slow_links.recipes --workdir=runs/recipes --torch=python3
 
 The model, the hosts and the timing are those of the task `text` in `network`. Here
-every method has its own tuned learning rate, and PyTorch runs with AdamW and with
+each of the five has its own tuned learning rate, and PyTorch runs with AdamW and with
 Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
 

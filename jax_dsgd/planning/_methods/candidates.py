@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import compressors, transforms
-from jax_dsgd._internal import costs
+from jax_dsgd._internal import costs, leaves
 from jax_dsgd.transforms._methods import five
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
@@ -18,8 +18,6 @@ _FOUR_BITS = 4.125
 _VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
 _LARGEST_BITS = 6 / 32 + 32 / 4096
 _REFRESH = 100  # the default of `wrap_optimizer`
-# From this size on, `collectives.gather` goes around a ring.
-_RING_BYTES = 1 << 22
 # Float32 copies of the model under `wrap_optimizer`. Local steps keep two fewer without Muon.
 _COPIES = {
   'dense': 0,
@@ -112,7 +110,7 @@ def _all_reduce(nbytes: float, workers: int) -> Traffic:
 
 def _gather(nbytes: float, workers: int) -> Traffic:
   on_link = costs.link_bytes('all-gather', nbytes, workers)
-  return Traffic(on_link, 1 if nbytes < _RING_BYTES else workers - 1)
+  return Traffic(on_link, 1 if nbytes < leaves.ONE_HOP_BYTES else workers - 1)
 
 
 def _two_phases(nbytes: float, workers: int) -> list[Traffic]:

@@ -203,7 +203,8 @@ def _note(non_iid: bool) -> str:
   table = measured()
   note = (
     f'The costs in steps were measured on models of at most {table["parameters"]:,} parameters, '
-    f'in runs of at most {table["steps"]:,} steps, mostly with 8 workers, and on IID data.'
+    f'in runs of at most {table["steps"]:,} steps with a decaying learning rate, mostly with '
+    '8 workers, and on IID data.'
   )
   if non_iid:
     note += (
