@@ -8,6 +8,8 @@ from experiments.records import Column
 from experiments.workloads import board
 
 NAME = f'{board.NAME}-margins'
+_OTHERS = ('period 4', 'period 16', 'period 32', 'four bits', 'delay 1')
+_SHOWN = [x for x in board.ENTRIES if not x.endswith(_OTHERS)]
 
 
 def of_entry(entry: str) -> dict[str, float]:
@@ -18,7 +20,7 @@ def of_entry(entry: str) -> dict[str, float]:
 
 def main() -> None:
   """Runs the command."""
-  found = {x: of_entry(x) for x in board.ENTRIES}
+  found = {x: of_entry(x) for x in _SHOWN}
   optimizers = next(iter(found.values()))
   records.write(
     NAME,

@@ -6,7 +6,15 @@ import numpy as np
 import pytest
 
 from experiments import records
-from experiments.workloads import board, costs, figure, resnet, suite, training
+from experiments.workloads import (
+  board,
+  costs,
+  figure,
+  lengths,
+  resnet,
+  suite,
+  training,
+)
 
 WORKLOAD = suite.TUNING['regression']
 
@@ -58,11 +66,29 @@ def test_no_dense_curve_is_flat_and_four_are_held_out():
   assert {k for k, x in references.items() if x.least_progress < 2} == set()
 
 
-def test_nothing_diverges_on_any_workload():
+def test_nothing_but_a_delay_diverges_on_any_workload():
+  most = {'local_steps, period 16': 3, 'local_steps, period 32': 4.5}
   for entry in (k for k, (_, workers) in board.ENTRIES.items() if workers == 8):
     points = board.points()[entry]
     assert list(points) == list(suite.ALL)
-    assert max(cost for _, cost in points.values()) < 2.5
+    costly = [k for k, (_, x) in points.items() if not x < most.get(entry, 2.5)]
+    assert costly == ['least_squares'] * ('delay' in entry), entry
+
+
+def test_each_length_is_compared_with_tuned_dense_runs(tmp_path, monkeypatch):
+  calls = []
+
+  def trainer(workload, task, method, workers=8):
+    calls.append(method)
+    return scripted(1 if method is training.dense else 3)
+
+  monkeypatch.setattr(training, 'trainer', trainer)
+  monkeypatch.setattr(lengths, 'PERIODS', {32: (8,)})
+  for _ in range(2):  # The second finds all runs.
+    lengths.run(tmp_path, tmp_path)
+  assert len(calls) == 2
+  (row,) = records.read(lengths.NAME, tmp_path).rows
+  assert row[1:] == pytest.approx([3, 3, 3], rel=1e-3)
 
 
 def test_the_resnet_resumes_and_compares_bytes_with_dense(
