@@ -1,6 +1,7 @@
 """The headlines of README follow from the results."""
 
 import functools
+import itertools
 import pathlib
 import re
 
@@ -136,6 +137,27 @@ def test_the_costs_in_the_advice_are_those_of_the_workloads():
     assert f'| `{entry}` | {median:.2f} | {worst} | {fewer} |' in text
 
 
+def predicted_rows():
+  for (billions, seconds), gbit in itertools.product(
+    [(1.1, 0.6), (8, 16)], [400, 100, 10, 1]
+  ):
+    run = {'step_seconds': seconds, 'steps': 20_000, 'round_trip': 1e-4}
+    plan = planning.plan_method(
+      1e9 * billions, 4, **run, bandwidth=1.25e8 * gbit
+    )
+    times = {x.name: f'{x.seconds / plan.limit:.2f}' for x in plan.methods}
+    yield (
+      f'| {billions}B | {seconds} | {gbit} | {times["dense, bfloat16"]} | '
+      f'{times["error_feedback"]} | {plan.best.name} | {times[plan.best.name]} |'
+    )
+
+
+def test_the_predicted_times_are_those_of_the_planner():
+  assert (
+    '\n'.join(predicted_rows()) in (ROOT / 'docs' / 'choose.md').read_text()
+  )
+
+
 def test_the_speedups_over_ddp_are_those_of_the_result():
   names = [row[0] for row in records.read('network_recipes').rows]
 
@@ -155,7 +177,8 @@ def test_the_speedups_over_ddp_are_those_of_the_result():
     for x in ('DDP Muon, all-reduce', 'DDP')
   )
   assert f'{dense:.2g} times sooner, and {best:.2g} times sooner' in TEXT
-  assert max(map(speedup, ('1,000 Mbit/s', '100 Mbit/s and 50 ms'))) < 1.1
+  assert speedup('1,000 Mbit/s') < 1
+  assert f'steps do, by {speedup("100 Mbit/s and 50 ms"):.1f} times' in TEXT
 
 
 def test_the_savings_at_other_sizes_are_those_of_the_results():
