@@ -10,7 +10,6 @@ import numpy as np
 
 from experiments import records
 from experiments.workloads import board, lengths, suite
-from jax_dsgd.planning._methods import candidates
 
 FILE = records.ROOT / 'jax_dsgd' / 'planning' / '_methods' / 'costs.json'
 
@@ -25,8 +24,8 @@ def table() -> dict[str, Any]:
   by_length = lengths.costs_of(board.stored(lengths.NAME, records.FOLDER))
   ranges = {
     name: _range(list(logs[name].values()))
-    for name in candidates.ALL
-    if name in logs
+    for name, (_, workers) in board.ENTRIES.items()
+    if workers == 8 and 'delay' not in name
   }
 
   # The suite's runs are too short for period 64. The longest run relates it to period 32.

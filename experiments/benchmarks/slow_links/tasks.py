@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 import ml_collections
 import optax
 
-from jax_dsgd import compressors, memories, topologies, transforms
-from jax_dsgd.planning._methods import candidates
+from jax_dsgd import compressors, memories, planning, topologies, transforms
 from jax_dsgd.trainer.config import base
 
 # Steps per round of the methods with local steps, and per compiled call
@@ -122,7 +121,9 @@ def recipe(
   muon = transforms.muon_adamw(learning_rate)
   if method == DENSE:
     return optax.chain(_dense(axis_name), muon)
-  candidate = candidates.ALL[method.removeprefix('Muon, ')]
+  # Any plan for a long enough run has all candidates.
+  plan = planning.plan_method(1, 1, step_seconds=1, steps=1000, bandwidth=1)
+  candidate = {x.name: x for x in plan.methods}[method.removeprefix('Muon, ')]
   return candidate.build(muon, axis_name=axis_name)
 
 
