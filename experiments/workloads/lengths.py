@@ -11,7 +11,6 @@ import pathlib
 from typing import Any
 
 import jax
-import optax
 
 import jax_dsgd as dsgd
 from experiments import records, tables
@@ -36,7 +35,8 @@ def dense_runs(width: int) -> dict[str, Any]:
     rate = costs.tuned(train, rate, steps)
     rates.append(rate)
     losses.append([train(rate, steps, seed).loss for seed in SEEDS])
-  size = optax.tree.size(jax.eval_shape(task.init, jax.random.key(0)))
+  shapes = jax.eval_shape(task.init, jax.random.key(0))
+  size = sum(x.size for x in jax.tree.leaves(shapes))
   return {'parameters': size, 'learning_rates': rates, 'losses': losses}
 
 

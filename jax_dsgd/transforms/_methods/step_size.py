@@ -140,7 +140,7 @@ def sample(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
 
 def sample_counts(tree: PyTree, recipe: Recipe) -> list[int]:
   """Returns how many entries of each leaf `sample` takes."""
-  weights = _weights([jnp.shape(x) for x in jax.tree.leaves(tree)], recipe)
+  weights = _weights([x.shape for x in jax.tree.leaves(tree)], recipe)
   share = recipe.samples / max(weights.sum(), recipe.samples)
   return np.ceil(weights * share).astype(int).tolist()
 
