@@ -523,7 +523,9 @@ def test_a_large_gather_stays_a_ring_over_gloo(monkeypatch):
 def test_a_gather_in_one_hop_is_an_all_gather_along_its_own_axes(
   monkeypatch, axes
 ):
-  mesh = jax.sharding.Mesh(np.reshape(jax.devices(), (2, 4)), ('nodes', 'w'))
+  mesh = jax.make_mesh(
+    (2, 4), ('nodes', 'w'), (jax.sharding.AxisType.Auto,) * 2
+  )
   rows = jax.P(mesh.axis_names)
 
   def results():

@@ -87,7 +87,7 @@ class Candidate(NamedTuple):
       return four_bits
     if self.method == 'compression':
       bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)
-      sparse = [_gather(bits @ sizes / 8, workers), sample]
+      sparse = [_gather(float(bits @ sizes) / 8, workers), sample]
       return min(sparse, four_bits, key=lambda x: sum(y.nbytes for y in x))
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
