@@ -20,7 +20,9 @@ MODELED = 'dsgd_modeled'  # a count that depends on values
 DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
+RESULT = 'dsgd_result'  # the bytes of a result that `wrap_step` reduces
 OWN_MODELS = 'dsgd_own_models'
+FINAL = 'dsgd_final_updates'
 
 # True in a trace that never runs, and only shows which values differ between workers
 is_outline = jax.make_user_context(False)
@@ -33,6 +35,16 @@ def keep_own_models() -> None:
   """
   with jax.named_scope(OWN_MODELS):
     jax.lax.iota('int32', 1)
+
+
+def final(updates: PyTree) -> PyTree:
+  """Notes in an outline that updates lead to a model, so that no factor may follow them."""
+  if not is_outline.value:
+    return updates
+  with jax.named_scope(FINAL):
+    return jax.tree.map(
+      lambda x: x.copy() if isinstance(x, jax.Array) else x, updates
+    )
 
 
 def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:

@@ -128,6 +128,18 @@ def _with_penalty(penalty):
   )
 
 
+def as_difference(tx, project=lambda x: x):
+  return optax.chain(
+    tx, optax.stateless_with_tree_map(lambda u, x: project(x + u) - x)
+  )
+
+
+def _after_adam(function):
+  return optax.chain(
+    optax.scale_by_adam(), optax.stateless_with_tree_map(function)
+  )
+
+
 CHAINS = {
   'sgd_momentum': SGD,
   # Its momentum multiplies the decay by ten.
@@ -169,4 +181,12 @@ CHAINS = {
   'tanh': optax.chain(
     optax.stateless_with_tree_map(lambda u, _: jnp.tanh(u)), SGD
   ),
+  'difference': as_difference(ADAMW),
+  'shrunk_first': _after_adam(
+    lambda u, x: (1 - RATE * DECAY) * x - RATE * u - x
+  ),
+  'decayed_first': _after_adam(
+    lambda u, x: x - x * DECAY * RATE - RATE * u - x
+  ),
+  'toward_a_corner': _after_adam(lambda u, x: RATE * DECAY * (-u / DECAY - x)),
 }

@@ -21,7 +21,8 @@ from tests.laws.methods_test import (
   trace_step,
   trained,
 )
-from tests.laws.optimizers_test import VARIANTS, exact, variant
+from tests.laws.optimizers import as_difference
+from tests.laws.optimizers_test import OPTIMIZERS, VARIANTS, exact, variant
 
 ADAM = optax.adam(0.01)
 SGD = optax.sgd(0.001, momentum=0.9)
@@ -181,7 +182,66 @@ def test_a_plateau_schedule_sees_the_global_loss_under_one_jit(name):
 MATRIX = {'kernel': jnp.zeros((8, 8))}
 
 
+def newton_schulz(x):
+  x /= jnp.linalg.norm(x) + 1e-7
+  return 1.5 * x - 0.5 * x @ x.T @ x
+
+
+def polar_factor(x):
+  left, _, right = jnp.linalg.svd(x, full_matrices=False)
+  return left @ right
+
+
+def after_momentum(function):
+  return optax.chain(
+    optax.trace(0.9),
+    optax.stateless_with_tree_map(function),
+    optax.scale(-0.01),
+  )
+
+
+def words_of(optimizer):
+  return (
+    transforms.describe_optimizer(optimizer, MATRIX['kernel'])
+    .splitlines()[1]
+    .split(maxsplit=3)
+  )
+
+
+@pytest.mark.parametrize('orthogonalize', [newton_schulz, polar_factor])
+def test_any_muon_is_listed_and_local_steps_asks_for_its_settings(
+  orthogonalize,
+):
+  muon = after_momentum(lambda u, _: orthogonalize(u))
+  assert words_of(muon) == ['normalized', 'yes', 'yes', 'none']
+  with pytest.warns(UserWarning, match="outer='muon'"):
+    trace_step(METHODS['local_steps'](muon), MATRIX, 2)
+  trace_step(METHODS['local_steps'](muon, outer='other'), MATRIX, 2)
+
+
+def test_a_fitted_preconditioner_is_neither_linear_nor_muon():
+  def update(grads, factor, params):
+    gram = (factor @ grads) @ (factor @ grads).T
+    factor -= 0.1 * (gram - jnp.eye(8)) @ factor / jnp.linalg.norm(gram)
+    return -0.01 * factor.T @ factor @ grads, factor
+
+  whitening = optax.GradientTransformation(lambda _: jnp.eye(8), update)
+  assert words_of(whitening)[::2] == ['unknown', 'no']
+  grafted = optax.chain(whitening, optax.contrib.normalize())
+  assert words_of(grafted)[::2] == ['normalized', 'no']
+
+
+@pytest.mark.parametrize('name', ['adam', 'adamw', 'sgd_l2'])
+def test_new_minus_old_parameters_are_a_step_unless_they_are_projected(name):
+  tx = OPTIMIZERS[name]
+  assert words_of(as_difference(tx)) == words_of(tx)
+  for kind in ('l2_ball', 'l2_sphere', 'non_negative', 'simplex'):
+    project = getattr(optax.projections, f'projection_{kind}')
+    assert words_of(as_difference(tx, project))[3] == 'sets the parameters'
+
+
 @pytest.mark.slow
+@pytest.mark.filterwarnings('ignore:local_steps. the optimizer orthogonalizes')
 def test_local_steps_takes_ones_own_muon_for_muon_if_told():
   muon = optax.contrib.muon(0.01)
 

@@ -22,17 +22,24 @@ OWN = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
+_LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
 GRADIENT = 16
 MOMENTUM = 32  # earlier gradients
 MATRIX = 64  # a product of the step with itself, as in Muon
 COUPLED = 128  # a penalty that has entered a momentum or a nonlinear function
-SETS = 256  # the step has met the parameters themselves, as in a projection
+SETS = 256  # new parameters that are no sum of a step and a decay, as after a projection
 WEIGHTS = 512  # the parameters, without a factor
 SCALED = 1024  # the parameters times a scalar
 UNEVEN = 2048  # a penalty that is not just such a multiple
 ADAPTIVE = 4096  # a penalty whose factor follows the size of the gradients
+BOUNDED = 1 << 13  # a penalty that was clipped together with its step
+MET = 1 << 14  # The step has met the parameters themselves.
+MODEL = (
+  1 << 15
+)  # It still holds them, since nothing has scaled or canceled them.
+STORED = 1 << 16  # a `MATRIX` from earlier steps, such as a preconditioner
 STEP = GRADIENT | MOMENTUM
 _OF_PENALTY = WEIGHTS | SCALED | UNEVEN
 
@@ -68,7 +75,8 @@ class Fact(NamedTuple):
     sources: what it depends on.
     degree: d, if c times the gradients give c^d times the value; None without gradients.
     terms: what it holds.
-    decay: the sources of the penalty that was added to it, `UNEVEN` and `ADAPTIVE`; 0 if none.
+    decay: the sources of the penalty that was added to it; 0 if none. Also `UNEVEN`, `ADAPTIVE`,
+      `BOUNDED`, and `SCALED` if it is more than the parameters themselves.
     leaves: as bits, the leaves whose gradient it holds.
     rates: the shape of the constant factors of its step, such as a rate per layer.
   """
@@ -118,6 +126,11 @@ class Facts(dataflow.Analysis[Fact]):
     if name in _DECOMPOSITIONS:
       fact = coupled(_join(operands))
       unit = fact._replace(degree=fact.degree and 0, terms=0)
+      if name == 'svd' and count == 3 and not fact.terms & MATRIX:
+        return [
+          fact,
+          *(unit._replace(sources=unit.sources | x) for x in (_LEFT, _RIGHT)),
+        ]
       return [
         fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
       ]
@@ -127,7 +140,7 @@ class Facts(dataflow.Analysis[Fact]):
 def coupled(fact: Fact) -> Fact:
   """Returns a fact whose penalty can no longer be told from its step."""
   terms = fact.terms & ~_OF_PENALTY | (COUPLED if fact.decay else 0)
-  return fact._replace(terms=terms, decay=0)
+  return fact._replace(terms=terms | (SETS if terms & MET else 0), decay=0)
 
 
 def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
@@ -162,8 +175,9 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
   fact = fact._replace(degree=degree)
 
   if name in _LINEAR or (name == 'integer_pow' and eqn.params['y'] == 1):
-    if name in ('max', 'min') and fact.decay:
-      fact = fact._replace(decay=fact.decay | OWN)
+    if name in ('max', 'min', 'clamp') and fact.decay:
+      own = 0 if name == 'clamp' else OWN
+      fact = fact._replace(decay=fact.decay | own | BOUNDED)
     keeps_shape = eqn.outvars[0].aval.shape == eqn.invars[0].aval.shape
     return fact if keeps_shape or name in _SUMS else fact._replace(rates=())
   if _is_magnitude(eqn):
@@ -173,17 +187,31 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
   fact = coupled(fact)
   if name == 'dot_general' and all(x.terms & STEP for x in operands):
     fact = fact._replace(terms=fact.terms | MATRIX)
+  sides = {x.sources & (_LEFT | _RIGHT) for x in operands if not x.terms}
+  if name == 'dot_general' and sides == {_LEFT, _RIGHT} and degree == 0:
+    fact = fact._replace(
+      terms=MATRIX | (MOMENTUM if fact.sources & STATE else GRADIENT)
+    )
   return fact
 
 
 def _with_penalty(step: Fact, penalty: Fact) -> Fact:
-  sets = SETS if penalty.terms & WEIGHTS else 0
-  uneven = 0 if penalty.terms == SCALED else UNEVEN
+  """Returns the fact of their sum. New minus old parameters are a step with a decay."""
+  terms = (step.terms or GRADIENT) & ~MODEL
+  if penalty.terms & WEIGHTS:
+    terms |= MET if step.decay else MET | MODEL
+    terms |= SETS if step.decay & (UNEVEN | ADAPTIVE | BOUNDED) else 0
+  kind = 0 if penalty.terms == WEIGHTS else SCALED
+  kind |= 0 if _is_multiple(penalty.terms) else UNEVEN
   return step._replace(
     sources=step.sources | penalty.sources,
-    terms=(step.terms or GRADIENT) | sets,
-    decay=step.decay | penalty.sources | uneven | _adaptive(penalty),
+    terms=terms,
+    decay=step.decay | penalty.sources | kind | _adaptive(penalty),
   )
+
+
+def _is_multiple(terms: int) -> bool:
+  return terms in (WEIGHTS, SCALED, WEIGHTS | SCALED)
 
 
 def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
@@ -200,6 +228,9 @@ def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
   result = x._replace(value=None, sources=fact.sources, degree=fact.degree)
   if not x.terms & STEP:
     return result._replace(terms=x.terms and x.terms & UNEVEN | SCALED | uneven)
+  if x.terms & (MODEL | COUPLED) == MODEL:  # As in rate * (corner - parameters)
+    x = x._replace(decay=x.decay | SCALED)
+    result = result._replace(terms=x.terms & ~MODEL)
   is_rate = factor.degree is None and np.prod(shape) > 1
   return result._replace(
     decay=x.decay and x.decay | factor.sources | uneven | _adaptive(factor),
@@ -218,7 +249,9 @@ def _choice(condition: Fact, cases: Sequence[Fact]) -> Fact:
     return fact
   if condition.degree is not None:  # The case below a threshold keeps most.
     degrees = [x.degree or 0 for x in cases if x.value != 0]
-    fact = fact._replace(degree=max(degrees))
+    fact = fact._replace(
+      degree=max(degrees), decay=fact.decay and fact.decay | BOUNDED
+    )
     if not all(x.decay & ADAPTIVE for x in cases if x.decay):
       fact = fact._replace(decay=fact.decay & ~ADAPTIVE)
   return fact._replace(
@@ -237,7 +270,7 @@ def _join(facts: Sequence[Fact]) -> Fact:
   all_terms = _union(terms)
   if all_terms & STEP:
     all_terms = all_terms & ~_OF_PENALTY | (SETS if all_terms & WEIGHTS else 0)
-  elif len(set(terms)) > 1:
+  elif len(set(terms)) > 1 and not all(map(_is_multiple, terms)):
     all_terms |= UNEVEN
   degree = min((x for x in degrees if x is not None), default=None)
   return Fact(

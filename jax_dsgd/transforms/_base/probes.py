@@ -18,6 +18,7 @@ from jax_dsgd.transforms._base.facts import Fact
 # Fields of optax's states. All start at zero, and the first two are no momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
+_WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -39,6 +40,8 @@ class Guess:
     has_momentum: whether earlier gradients are terms of its step.
     is_muon: whether a `MuonState` holds its momentum.
     is_matrix: whether its step is multiplied by itself as a matrix, as in any Muon.
+    is_any_muon: whether that makes it a normalized step, without a stored preconditioner.
+    is_difference: whether the parameters themselves are a term, as in new minus old ones.
     rates: the shape of its learning rate, such as (12, 1, 1) for one per layer.
     gain: the constant gain that the user has chosen; None otherwise.
   """
@@ -53,6 +56,8 @@ class Guess:
   has_momentum: bool
   is_muon: bool
   is_matrix: bool
+  is_any_muon: bool
+  is_difference: bool
   rates: tuple[int, ...]
   gain: Any = None
 
@@ -137,9 +142,10 @@ class Traced:
       for node in leaves.nodes(state, optax.contrib.MuonState)
       for path, _ in jax.tree.leaves_with_path(node.mu)
     }
-    self.guesses = jax.tree.map_with_path(
+    guesses = jax.tree.map_with_path(
       lambda path, _, fact: _guess(fact, path in muon), floats, found
     )
+    self.guesses = _with_second_model(guesses, optimizer, params)
 
   def joins_leaves(self) -> bool:
     """Whether the last leaf's update needs the first one's gradient, as after a global clipping."""
@@ -156,7 +162,11 @@ class Traced:
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
-    if not any(x.decay == 'own' for x in jax.tree.leaves(self.guesses)):
+    guesses = jax.tree.leaves(self.guesses)
+    # The answer decides the tree of a stored state, and for a difference it must stay False.
+    if any(x.is_difference for x in guesses) or all(
+      x.decay != 'own' for x in guesses
+    ):
       return False
     inputs = [
       Fact(sources=facts.STATE)
@@ -196,13 +206,20 @@ class Traced:
         return None
       return update if guess.is_frozen else penalty
 
-    def step_of(update, decay, guess):
+    weights = dict(jax.tree.leaves_with_path(self._params))
+
+    def step_of(path, update, decay, guess):
       if guess.is_frozen:
         return jnp.zeros_like(update)
-      return update if decay is None else _without(update, decay)
+      if decay is None:
+        return update
+      # New parameters are rounded to half of their last place.
+      return _without(
+        update, decay, weights[path] / 4 if guess.is_difference else decay
+      )
 
     decay = jax.tree.map(decay_of, floats, penalties, self.guesses)
-    steps = jax.tree.map(step_of, floats, decay, self.guesses)
+    steps = jax.tree.map_with_path(step_of, floats, decay, self.guesses)
     return Step(updates, steps, decay, state, memory)
 
   def _facts_of_inputs(
@@ -215,10 +232,9 @@ class Traced:
   ) -> list[Fact]:
     """Returns the facts of the arguments after any number of steps."""
     gradient = Fact(sources=facts.OWN, degree=1, terms=facts.GRADIENT)
-    weights = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
     count = len(jax.tree.leaves(grads))
     fixed = [gradient._replace(leaves=1 << i) for i in range(count)]
-    fixed += [weights] * len(jax.tree.leaves(params))
+    fixed += [_WEIGHTS] * len(jax.tree.leaves(params))
     fixed += [Fact(sources=facts.OWN)] * len(jax.tree.leaves(extra))
     fields = _optax_fields(state)
     if len(fields) != len(jax.tree.leaves(new_state)):
@@ -241,20 +257,47 @@ def with_decay(steps: PyTree, decay: PyTree) -> PyTree:
   return jax.tree.map(lambda u, d: u if d is None else u + d, steps, decay)
 
 
+def _with_second_model(
+  guesses: PyTree, optimizer: optax.GradientTransformation, params: PyTree
+) -> PyTree:
+  """Takes a difference to set the parameters if `init` copies them, as for master weights."""
+  if not any(x.is_difference for x in jax.tree.leaves(guesses)):
+    return guesses
+  init = jax.make_jaxpr(
+    lambda x: _numbers(optimizer.init(leaves.merge(x, params)))
+  )
+  jaxpr = init(leaves.communicated(params)).jaxpr
+  state = facts.Facts().run(jaxpr, [_WEIGHTS] * len(jaxpr.invars))
+  if not any(x.terms & (facts.WEIGHTS | facts.SCALED) for x in state):
+    return guesses
+  return jax.tree.map(
+    lambda x: dataclasses.replace(x, decay='sets') if x.is_difference else x,
+    guesses,
+  )
+
+
 def _guess(fact: Fact, is_muon: bool) -> Guess:
   is_frozen = not fact.sources & facts.OWN
   decay = 'own' if fact.decay & facts.OWN else 'decoupled'
   if is_frozen:
     decay = 'none' if fact.value == 0 else 'decoupled'
-  elif fact.terms & (facts.SETS | facts.COUPLED):
-    decay = 'sets' if fact.terms & facts.SETS else 'coupled'
-  elif not fact.decay:
+  elif fact.terms & (facts.SETS | facts.MODEL):
+    decay = 'sets'
+  elif fact.terms & facts.COUPLED:
+    decay = 'coupled'
+  elif not fact.decay & facts.SCALED:
     decay = 'none'
   is_normalized = fact.degree is not None and fact.degree < 0.5
+  # A preconditioner that is fitted over time may normalize a step that looks linear, as in Kron.
+  if fact.sources & facts.OPAQUE or (
+    fact.terms & facts.STORED and not is_normalized
+  ):
+    is_normalized = None
+  is_orthogonal = fact.terms & (facts.MATRIX | facts.STORED) == facts.MATRIX
   return Guess(
     is_frozen=is_frozen,
-    is_normalized=None if fact.sources & facts.OPAQUE else is_normalized,
-    is_linear=not is_normalized or bool(fact.sources & facts.OPAQUE),
+    is_normalized=is_normalized,
+    is_linear=not is_normalized,
     decay=decay,
     is_plain=not fact.decay & facts.UNEVEN,
     is_adaptive=bool(fact.decay & facts.ADAPTIVE),
@@ -264,6 +307,8 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     has_momentum=bool(fact.terms & facts.MOMENTUM),
     is_muon=is_muon,
     is_matrix=bool(fact.terms & facts.MATRIX),
+    is_any_muon=is_muon or bool(is_orthogonal and is_normalized),
+    is_difference=bool(fact.terms & facts.MET),
     rates=fact.rates,
   )
 
@@ -273,6 +318,8 @@ def _stored(fact: Fact, field: str) -> Fact:
   if fact.value == 0:
     return fact
   fact = facts.coupled(fact)._replace(sources=fact.sources | facts.STATE)
+  if fact.terms & facts.MATRIX:
+    fact = fact._replace(terms=fact.terms | facts.STORED)
   if fact.terms & facts.GRADIENT and field not in _ACCUMULATORS:
     terms = fact.terms & ~facts.GRADIENT | facts.MOMENTUM
     return fact._replace(terms=terms, leaves=0)
@@ -314,8 +361,8 @@ def _numbers(state: Any) -> Any:
   )
 
 
-def _without(update: jax.Array, decay: jax.Array) -> jax.Array:
-  """Returns the difference, and exactly 0 where it is only a rounding error."""
+def _without(update: jax.Array, decay: jax.Array, size: jax.Array) -> jax.Array:
+  """Returns the difference, and exactly 0 where it is only a rounding error of `size`."""
   step = update - decay
-  rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(decay)
+  rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(size)
   return jnp.where(jnp.abs(step) <= rounding, 0, step)

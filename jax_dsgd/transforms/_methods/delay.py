@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.arguments import require_params
@@ -99,7 +99,7 @@ def one_step_late(
     start = optax.tree.add(with_decay(anchor, step.decay), changes)
     delta = optax.tree.add(optax.tree.sub(start, floats), step.steps)
     new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
-    return as_updates(delta, step.updates, params), new_state
+    return as_updates(notes.final(delta), step.updates, params), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 

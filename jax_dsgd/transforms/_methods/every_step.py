@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import optax
 
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, notes
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.probes import with_decay
 from jax_dsgd.transforms._gradients.decay import if_active
@@ -49,6 +49,8 @@ def in_every_step(method: Method) -> optax.GradientTransformationExtraArgs:
     )
     agreement = method.compared(agreement, signs, header, exchange)
     updates = leaves.merge(with_decay(steps, decay), step.updates)
+    if method.name == 'gossip':
+      updates = notes.final(updates)
     return updates, (step.state, method.pack(agreement, sent))
 
   return optax.GradientTransformationExtraArgs(init, update)

@@ -39,8 +39,8 @@ def describe_optimizer(
   """Lists what the five methods take an optimizer to do with each leaf.
 
   A frozen leaf is not sent. A normalized step gets the gain, which `gain=` overrules.
-  Decoupled decay is applied after the exchange. If any leaf counts as Muon, `local_steps`
-  takes Muon's outer settings, which `outer=` overrules. The optimizer is traced, and not run.
+  Decoupled decay is applied after the exchange. `local_steps` takes Muon's outer settings for
+  optax's Muon, and asks for `outer='muon'` around any other. The optimizer is traced, and not run.
 
   Args:
     optimizer: what you would pass to a method.
@@ -72,7 +72,9 @@ def describe_optimizer(
     )
     for path, x in jax.tree.leaves_with_path(traced.guesses):
       step = 'frozen' if x.is_frozen else _STEPS[x.is_normalized]
-      flags = ('yes' if flag else 'no' for flag in (x.has_momentum, x.is_muon))
+      flags = (
+        'yes' if flag else 'no' for flag in (x.has_momentum, x.is_any_muon)
+      )
       rows.append((leaves.leaf_name(path), step, *flags, _DECAYS[x.decay]))
 
   jax.eval_shape(trace, leaves.arrays(params))
@@ -88,7 +90,7 @@ def counts(guesses: PyTree) -> dict[str, int]:
     'frozen': sum(x.is_frozen for x in found),
     'normalized': sum(bool(x.is_normalized) for x in found),
     'decayed': sum(x.decay not in ('none', 'sets') for x in found),
-    'Muon': sum(x.is_muon for x in found),
+    'Muon': sum(x.is_any_muon for x in found),
   }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -78,6 +79,8 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
     # Correct the gradient, run the optimizer, and apply the gain and the decay.
     grads, sizes = method.correct(updates, state.outer[1], params, extra)
     found, step, inner = _step(method, grads, state.inner, params, extra)
+    if outer == 'auto' and not is_muon and workers > 1:
+      _warn_of_muon(found)
     _, outer_gain, gain = settings(state.round)
     steps = step_size.with_gain(step.steps, found, gain)
     steps = probes.with_decay(steps, step.decay)
@@ -109,9 +112,19 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
     rounds = _rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
     frozen = jax.tree.map(lambda x, u: u if x.is_frozen else None, found, steps)
-    return leaves.merge(frozen, updates), state
+    return leaves.merge(frozen, notes.final(updates)), state
 
   return Transform(init, update)
+
+
+def _warn_of_muon(found: PyTree) -> None:
+  """Muon's settings need a larger state, so 'auto' cannot choose them for a stored run."""
+  if any(x.is_any_muon for x in jax.tree.leaves(found)):
+    warnings.warn(
+      "local_steps: the optimizer orthogonalizes its steps as Muon does, but gets AdamW's outer "
+      "settings; pass outer='muon' in a new run, or outer='other' to keep these and their state",
+      stacklevel=3,
+    )
 
 
 def _settings(
