@@ -17,7 +17,7 @@ NEWEST_CASES := not slow or newest
 ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces. The core runs on the JAX that the library alone gets, apart from
 # the cases with the marker `flax`. Those and the other files run on the newest JAX that Flax allows.
-WITH_FLAX := tests/runtime/global_batch_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py
+WITH_FLAX := tests/runtime/global_batch_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py tests/runtime/after_update_test.py
 CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/coupled_test.py tests/runtime/kernels_test.py \
   tests/runtime/hooks_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate jax_dsgd/transforms/_base/probes.py \

@@ -54,6 +54,7 @@ QUICK = (
   'tests/transforms/methods_test.py',
   'tests/laws/methods_test.py',
   # The wrappers
+  'tests/runtime/after_update_test.py',
   'tests/runtime/wrapped_step_test.py',
   'tests/runtime/meaning_test.py',
   'tests/runtime/coupled_test.py',
@@ -116,6 +117,7 @@ CI = (
   'tests/planning/method_test.py',
   # `wrap_step` and `audit`
   'jax_dsgd/runtime/',
+  'tests/runtime/after_update_test.py',
   'tests/runtime/wrapped_step_test.py',
   'tests/runtime/meaning_test.py',
   'tests/runtime/coupled_test.py',

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -295,8 +296,9 @@ class Workers(WorkerAxis):
 
     Args:
       method: such as `dsgd.error_feedback(optimizer, axis_name=...)`. It sees
-        parameters without Flax's boxes, and gets no `grad_fn`. An extra argument
-        `value` is averaged over the workers.
+        parameters without Flax's boxes, and gets no `grad_fn`. Extra arguments that are
+        scalars, such as `value` or `loss`, are those of the global batch, or else averaged
+        over the workers.
       specs: if a worker has several devices, the PartitionSpec or sharding of each
         parameter, or a prefix of that tree. The method runs on each shard, as with
         `per_shard`. None takes them from Explicit types and from Flax's annotations
@@ -307,18 +309,21 @@ class Workers(WorkerAxis):
         steps. The ledger counts them, and they do not change the workers' models.
 
     Returns:
-      A transform whose state is a `WorkerState`. Its `update` needs `params`, and
-      its `mean_model` returns the current mean of the workers' models.
+      A transform whose state is a `WorkerState`. Its `mean_model` returns the current
+      mean of the workers' models.
 
     Raises:
-      ValueError: in `init`, for a method that does not communicate.
+      ValueError: in `init`, for a method that does not communicate, or for a chain that
+        reverses the updates of gossip or local steps.
     """
     method = checks.transform('wrap_optimizer: method', method)
+    caller = traceback.extract_stack(limit=2)[0]
     wrapped = optimizer.Optimizer(
       self,
       optax.with_extra_args_support(method),
       specs,
       checks.integer('wrap_optimizer: refresh', refresh),
+      f'{caller.filename}:{caller.lineno}',
     )
     return optimizer.WrappedOptimizer(wrapped.init, wrapped.update)
 

@@ -282,6 +282,83 @@ def test_it_does_so_with_the_upgrade_flags_of_jax(case):
     )
 
 
+def as_array(x):
+  return x.sum() / jnp.prod(jnp.asarray(x.shape)).astype(float)
+
+
+def attacked(direction):
+  def loss(params, batch):
+    slope = jax.grad(lambda x: losses_of(params, batch | {'x': x}).mean())(
+      batch['x']
+    )
+    x = jax.lax.stop_gradient(batch['x'] + 0.1 * direction(slope))
+    return losses_of(params, batch | {'x': x}).mean()
+
+  return loss
+
+
+def with_clipped_cotangents(bound):
+  identity = jax.custom_vjp(lambda x: x)
+  identity.defvjp(
+    lambda x: (x, None), lambda _, g: (jnp.clip(g, -bound, bound),)
+  )
+  return lambda params, batch: identity(losses_of(params, batch)).mean()
+
+
+def of_losses(function):
+  return lambda params, batch: function(losses_of(params, batch))
+
+
+HARMLESS = {
+  'shape': of_losses(as_array),
+  'shape_in_calls': of_losses(jax.checkpoint(jax.jit(as_array))),
+  'shape_in_loop': of_losses(lambda x: jax.lax.map(as_array, x.T).mean()),
+  'shape_entries': of_losses(
+    lambda x: x.sum() / jnp.array(x.shape)[0] / jnp.array(x.shape)[1:].prod()
+  ),
+  'named_axis': of_losses(
+    jax.vmap(
+      lambda x: jax.lax.pmean(x.sum(), 'i'), axis_name='i', out_axes=None
+    )
+  ),
+  'squared_norm': of_losses(lambda x: jnp.linalg.norm(x) ** 2 / len(x)),
+  'squared_root': of_losses(lambda x: jnp.square(0.5 * jnp.sqrt(x.mean()))),
+  'signs': attacked(jnp.sign),
+  'unit_vectors': attacked(
+    lambda g: g / (jnp.linalg.norm(g, axis=-1, keepdims=True) + 1e-12)
+  ),
+  'float8_range': with_clipped_cotangents(57344.0),
+}
+# Each looks like one of those.
+HARMFUL = {
+  'a sum over the batch': of_losses(lambda x: jnp.linalg.norm(x) ** 2),
+  'a statistic': of_losses(
+    lambda x: jnp.linalg.norm(x) * jnp.linalg.norm(x**3) / len(x)
+  ),
+  'a size': attacked(lambda g: 300 * g),
+  'clips cotangents': with_clipped_cotangents(0.02),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', HARMLESS)
+def test_a_harmless_loss_does_not_warn(name):
+  assert_unchanged(
+    lambda params, batch, _: (HARMLESS[name](params, batch),) * 2
+  )
+
+
+@slow
+@pytest.mark.parametrize('cause', HARMFUL)
+def test_its_harmful_likeness_does(cause):
+  step, args = program(
+    lambda params, batch, _: (HARMFUL[cause](params, batch), ())
+  )
+  with pytest.warns(UserWarning, match=cause):
+    step.trace(*args)
+  assert cause in dsgd.verify(step, *args).differences[0].cause
+
+
 def scores(params, batch):
   return logits_of(params, batch['x'])[:, 0]
 

@@ -482,11 +482,15 @@ def test_the_copies_of_a_leaf_stay_equal_inside_a_worker(name):
 def skips_alone(tx):
   def step(params, state, batch):
     new_params, state, _ = step_of(tx)(params, state, batch)
-    return optax.tree.where(
-      jnp.isfinite(batch).all(), new_params, params
-    ), state
+    return optax.tree.where(batch.T @ batch > 0, new_params, params), state
 
   return step
+
+
+def flattens(tx):
+  return lambda params, state, batch: jax.tree.leaves(
+    step_of(tx)(params, state, batch)
+  )
 
 
 def casts_first(tx):
@@ -496,8 +500,8 @@ def casts_first(tx):
   return step
 
 
-def is_gradient_finite(params, batch):
-  return jnp.isfinite(jax.grad(mean_error)(params, batch)['kernel']).all()
+def is_gradient_small(params, batch):
+  return (jax.grad(mean_error)(params, batch)['kernel'] < 1).all()
 
 
 def maps_over_workers(tx):
@@ -513,13 +517,14 @@ def maps_over_workers(tx):
 @pytest.mark.parametrize(
   ('make_step', 'options', 'message'),
   [
-    (lambda tx: step_of(tx, more=is_gradient_finite), {}, "result '2' differs.*metrics="),
+    (lambda tx: step_of(tx, more=is_gradient_small), {}, "result '2' differs.*metrics="),
     (step_of, {'metrics': 'median'}, 'metrics must be'),
     (step_of, {'batch': 'tokens'}, "with examples, must be .*'batch'"),
     (step_of, {'batch_axis': 2}, "axis 2 of 'batch' must have examples"),
     (lambda tx: jax.jit(step_of(tx)), {}, 'outside of any jit'),
     (lambda tx: lambda params, state, batch: params, {}, 'must call the update'),
-    (skips_alone, {'metrics': 'mean'}, 'shape of a parameter.*skip_nonfinite'),
+    (skips_alone, {'metrics': 'mean'}, "one worker's examples change the parameters"),
+    (flattens, {}, 'in the tree that update'),
     (casts_first, {}, 'cast a copy'),
     (lambda tx: step_of(tx, lambda p, x: mean_error(p, x.reshape(16, 8))), {}, 'take sizes from'),
     (lambda tx: step_of(tx, more=lambda p, x: x @ x.T), {}, 'at most one axis of examples'),

@@ -89,6 +89,8 @@ class Audit:
       ledger = _sum((nbytes / workers, when) for nbytes, when in counts)
     size = sum(nbytes for nbytes, _ in traffic.noted(program, notes.DENSE))
     dense = costs.link_bytes('all-reduce', size / workers, workers)
+    results = sum(x['bytes'] for x in notes.read_counts(notes.RESULT, text))
+    results = round(costs.link_bytes('all-reduce', results, workers))
     return cls(
       workers=workers,
       between=_sum((x.between, x.every_step) for x in transfers),
@@ -96,7 +98,7 @@ class Audit:
       dense=round(dense) or None,
       inside=_sum((x.inside, x.every_step) for x in transfers),
       transfers=tuple(transfers),
-      findings=_findings(transfers, ledger, len(worker_of) // workers),
+      findings=_findings(transfers, ledger, len(worker_of) // workers, results),
       leaves=tuple(notes.read_counts(notes.LEAVES, text)),
       saving=dense / sent.per_step if dense and sent.per_step else None,
       collectives=sent.collectives,
@@ -226,7 +228,10 @@ def _sum(parts: Iterable[tuple[float, bool]]) -> LinkBytes:
 
 
 def _findings(
-  transfers: list[Transfer], ledger: LinkBytes | None, devices: int
+  transfers: list[Transfer],
+  ledger: LinkBytes | None,
+  devices: int,
+  results: int,
 ) -> tuple[str, ...]:
   """Names the cause where a step, or a round, sends more than the ledger counts."""
   if ledger is None:
@@ -239,9 +244,14 @@ def _findings(
     if when == 'round':  # A method may count outside of the branch that sends.
       counted += max(ledger.step - every_step, 0)
     if sent > _TOLERANCE * counted + _METRICS:
+      cause = _cause(part, sent - counted, devices)
+      if when == 'step' and 2 * results > sent - counted:
+        cause = (
+          f'about {results:,} average the results of the wrapped step, such as a returned '
+          'gradient; drop those that you do not need inside the jit'
+        )
       findings.append(
-        f'Each {when} sends {sent:,} bytes where the ledger counts {counted:,}: '
-        f'{_cause(part, sent - counted, devices)}.'
+        f'Each {when} sends {sent:,} bytes where the ledger counts {counted:,}: {cause}.'
       )
   return tuple(findings)
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import collections
 import itertools
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import jax
 
-from jax_dsgd.runtime._global_jit import facts
+from jax_dsgd.runtime._global_jit import factors, facts, results
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
-from jax_dsgd.runtime._global_jit.traces import Traces, operands_of
+from jax_dsgd.runtime._global_jit.guards import Decision
+from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
 
 _TEXTS = {
   Reason.COUPLED: (
@@ -30,6 +32,10 @@ _TEXTS = {
   Reason.STATISTIC: (
     "a statistic{at} is that of one worker's examples, as in batch normalization, or in "
     'the norm or clipping of a gradient: accept that, and name such a result in metrics='
+  ),
+  Reason.CLIPPED: (
+    "the backward pass{at} clips cotangents, which are {count} times larger on a worker's part of "
+    "the batch: divide the bound by the size of the batch, taken from the batch's shape"
   ),
   Reason.REGROUPED: (
     'each worker cuts its own examples into micro-batches{at}, which are not those of the global '
@@ -61,7 +67,13 @@ def of_gradient(traces: Traces, fact: Fact) -> Cause:
 
 
 def warn(traces: Traces) -> None:
-  """Warns once of each reason, with the results that it changes."""
+  """Warns once of each reason, with the results that it changes. Refuses reversed updates."""
+  for eqn, *_, term in sorted(misapplied(traces), key=lambda x: x[-1].factor)[
+    :1
+  ]:
+    if _cannot_train(eqn, term.factor):
+      raise ValueError(f'wrap_step: {factors.text_of(term)}')
+    warnings.warn(f'wrap_step: {factors.text_of(term)}', stacklevel=4)
   names, causes = collections.defaultdict(dict), {}
   found = []
   for fact in itertools.chain(*traces.examples.gradients.values()):
@@ -74,6 +86,9 @@ def warn(traces: Traces) -> None:
       found.append(
         (f'the result {traces.whole.results.names[i]!r}', plan.cause)
       )
+  for x in traces.examples.guards.decisions.values():
+    if not results.declared_for(x.argument, traces.patterns):
+      found.append((name_of(x), x.fact.error))
   for name, cause in found:
     if cause and traces.workers.count > 1:
       names[cause.reason][name] = causes.setdefault(cause.reason, cause)
@@ -92,14 +107,78 @@ def warn(traces: Traces) -> None:
     )
 
 
+def name_of(decision: Decision) -> str:
+  """Returns the name of a scalar that steers an update."""
+  if decision.argument:
+    return f'the argument {decision.argument!r} of update'
+  return f'the condition or factor at {decision.line}'
+
+
+def misapplied(
+  traces: Traces,
+) -> Iterator[tuple[Any, int, int | None, factors.Term]]:
+  """Yields each update that the parameters take otherwise than the optimizer's state does.
+
+  It is given by its marker, its leaf, the result that holds it, and its term there.
+  """
+  jaxpr = traces.part.closed.jaxpr
+  inputs = [
+    factors.WEIGHTS if i in traces.trained else factors.Term()
+    for i in range(len(jaxpr.invars))
+  ]
+  is_guarded = any(
+    not x.argument for x in traces.examples.guards.decisions.values()
+  )
+  for eqn in markers(jaxpr) if is_guarded else traces.own_models:
+    types, own = jax.tree.leaves_with_path(_types(eqn)), {}
+    if (
+      eqn in traces.own_models
+      and (kind := eqn.params['optimizer'].kind(_types(eqn))).period != 1
+    ):
+      own = dict(jax.tree.leaves_with_path(kind.own))
+    terms = factors.Terms(eqn, len(types)).run(jaxpr, inputs)
+    keeps_state = eqn.outvars[len(types)] in jaxpr.outvars
+    # The new parameters are the result that takes an update most plainly.
+    ranked = sorted(
+      (not x.is_model, x.is_changed, x.guard is not None, i)
+      for i, x in enumerate(terms)
+      if x.leaves
+    )
+    for leaf, (path, x) in enumerate(types if ranked else ()):
+      holders = (i for *_, i in ranked if terms[i].leaves >> leaf & 1)
+      i = next(
+        (i for i in holders if jaxpr.outvars[i].aval.size >= x.size), None
+      )
+      term = factors.Term() if i is None else terms[i]
+      if path in own and (i is None or term.is_changed):
+        yield eqn, leaf, i, term
+      elif keeps_state and term.guard is not None:
+        yield eqn, leaf, None, term._replace(factor=1)
+
+
+def _cannot_train(marker: Any, factor: float) -> bool:
+  """Whether the workers go far uphill before the parameters, which go downhill, reach them.
+
+  Short rounds and `delay=1` still train, and so do longer rounds with a factor near -1.
+  """
+  if factor >= 0:
+    return False
+  wrapped = marker.params['optimizer']
+  if (kind := wrapped.kind(_types(marker))).follows_anchor:
+    return kind.period >= 4 and factor > -0.2
+  return wrapped.refresh >= 4
+
+
+def _types(marker: Any) -> Any:
+  return jax.tree.map(lambda v: v.aval, operands_of(marker).like)
+
+
 def _stale_copies(traces: Traces) -> list[str]:
   """Returns the results that mix the parameters into another array, as an EMA does."""
   shapes = collections.Counter(
     v.aval.shape
     for eqn in traces.own_models
-    if eqn.params['optimizer'].is_stale(
-      jax.tree.map(lambda v: v.aval, operands_of(eqn).params)
-    )
+    if eqn.params['optimizer'].is_stale(_types(eqn))
     for v in jax.tree.leaves(operands_of(eqn).params)
   )
   outputs = traces.part.closed.jaxpr.outvars

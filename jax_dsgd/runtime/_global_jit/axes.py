@@ -16,9 +16,11 @@ CUTS = ('slice', 'split', 'dynamic_slice', 'unstack')
 _ALONG = ('cum', 'sort', 'rev', 'top_k')  # the beginnings of names
 _PICKS = (*CUTS, 'gather', 'argmax', 'argmin')
 _REDUCTIONS = {
-  **dict.fromkeys(('reduce_sum', 'scatter-add', *jaxprs.PRODUCTS), 'sum'),
-  **dict.fromkeys(('reduce_max', 'reduce_or'), 'max'),
-  **dict.fromkeys(('reduce_min', 'reduce_and'), 'min'),
+  **dict.fromkeys(
+    ('reduce_sum', 'psum', 'scatter-add', *jaxprs.PRODUCTS), 'sum'
+  ),
+  **dict.fromkeys(('reduce_max', 'reduce_or', 'pmax'), 'max'),
+  **dict.fromkeys(('reduce_min', 'reduce_and', 'pmin'), 'min'),
 }
 
 

@@ -10,8 +10,6 @@ from typing import Any
 
 import jax
 import jax.ref
-import numpy as np
-from jax.extend import core
 
 from jax_dsgd._internal import dataflow, jaxprs
 from jax_dsgd.runtime._global_jit import (
@@ -19,10 +17,13 @@ from jax_dsgd.runtime._global_jit import (
   facts,
   optimizer,
   ranks,
+  roots,
   shares,
   twins,
 )
-from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
+from jax_dsgd.runtime._global_jit.constants import Constants
+from jax_dsgd.runtime._global_jit.facts import Fact, Reason
+from jax_dsgd.runtime._global_jit.guards import Guards
 from jax_dsgd.runtime._global_jit.rules import Context, Rule
 
 ENTERED = (
@@ -44,6 +45,8 @@ class Examples(dataflow.Analysis[Fact]):
     twins: by equation, that on the global batch.
     rules: by equation.
     gradients: the facts of the gradients, by the marker that takes them.
+    guards: the scalars on which the workers agree.
+    constants: those of both programs.
     outputs: the results of the program, with the literals of the global batch.
   """
 
@@ -53,11 +56,10 @@ class Examples(dataflow.Analysis[Fact]):
     self.rules: dict[Any, Rule] = {}
     self.gradients: dict[Any, list[Fact]] = {}
     self.outputs = twins.atoms(part.jaxpr.outvars, whole.jaxpr.outvars)
+    self.guards = Guards(part.jaxpr, context)
+    self.constants = Constants(part, whole, context)
     self._context = context
-    self._is_backward = context.runs_backward
-    others = dict(zip(whole.jaxpr.constvars, whole.consts, strict=True))
-    self._constants = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
-    self._constants |= others
+    self._is_backward, self._cause = context.runs_backward, context.cause
 
     # JAX leaves out a cut that takes all of a worker's examples.
     paired = {*self.twins, *self.twins.values()}
@@ -76,7 +78,7 @@ class Examples(dataflow.Analysis[Fact]):
 
   def constant(self, atom: Any) -> Fact:
     """Returns the fact of a constant that is equal in both traces."""
-    return self._compared(None, Fact(), atom, atom)
+    return self.constants.compared(None, Fact(), atom, atom)
 
   def join(self, facts_: Sequence[Fact]) -> Fact:
     """See `facts.join`."""
@@ -86,7 +88,7 @@ class Examples(dataflow.Analysis[Fact]):
     """Returns the facts of the results, also of those that are constants."""
     results = super().run(jaxpr, inputs)
     atoms = zip(results, jaxpr.outvars, self.outputs, strict=True)
-    return [self._compared(None, *x) for x in atoms]
+    return [self.constants.compared(None, *x) for x in atoms]
 
   def inside(self, eqn: Any, jaxpr: Any, operands: list[Fact]) -> list[Fact]:
     """Analyzes an inner program on its own, since several calls may share it."""
@@ -105,7 +107,8 @@ class Examples(dataflow.Analysis[Fact]):
         is_alone=outer.is_alone or rule.is_alone,
         unknown=outer.unknown if name in (*ENTERED, 'shard_map') else name,
       )
-      rule.programs[jaxpr] = Examples(part, whole, context)
+      inner = rule.programs[jaxpr] = Examples(part, whole, context)
+      inner.constants.shapes |= self.constants.passed_on(eqn, jaxpr)
     if rule.is_alone:
       operands = [x.local() for x in operands]
     return rule.programs[jaxpr].run(jaxpr, operands)
@@ -122,14 +125,19 @@ class Examples(dataflow.Analysis[Fact]):
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
     if eqn in self.twins:
       atoms = zip(operands, eqn.invars, self.operands(eqn), strict=True)
-      operands = [self._compared(eqn, *x) for x in atoms]
+      operands = [self.constants.compared(eqn, *x) for x in atoms]
+    if size := self.constants.folded(eqn, twin):
+      fact, self.rules[eqn] = size
+      return [fact]
+    decided = self.guards.decide(eqn, self.twins.get(eqn), operands)
+    operands = [Fact() if i in decided else x for i, x in enumerate(operands)]
     if name not in ENTERED and not jaxprs.is_call(eqn):
       operands = ranks.with_own_sizes(eqn, operands, self._context)
 
     # Whether the programs of a branch or a loop may communicate shows only afterward.
     is_alone = name not in ENTERED and jaxprs.is_call(eqn)
     while True:
-      rule = self.rules[eqn] = Rule(is_alone=is_alone)
+      rule = self.rules[eqn] = Rule(shares=dict(decided), is_alone=is_alone)
       shared = [self._share(eqn, i, operands) for i in range(len(operands))]
       if name == 'scan' and twin.params['length'] != eqn.params['length']:
         results = self._loop_over_examples(eqn, shared)
@@ -144,7 +152,7 @@ class Examples(dataflow.Analysis[Fact]):
       is_total = _size(v) == 1 and results[i].bits & facts.SUM
       if is_total and not self._context.is_in_loop:
         results[i] = results[i]._replace(blocks=Fraction(1))
-    return results
+    return self.guards.agree(eqn, results, rule)
 
   def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of an operation's results, from the axes that it keeps."""
@@ -182,29 +190,10 @@ class Examples(dataflow.Analysis[Fact]):
         result, reason = result.changed(drop=facts.SUM), Reason.STATISTIC
       if reason != Reason.NONE and not result.cause:
         result = result._replace(cause=self._cause(reason, eqn))
+      result = roots.of_result(eqn, operands, result, (self, eqn))
       is_costly = axis is not None and name in jaxprs.PRODUCTS
       results.append(self._kept(eqn, result, is_costly or is_opaque))
     return results
-
-  def _compared(self, eqn: Any, fact: Fact, atom: Any, twin: Any) -> Fact:
-    """Completes the fact of an operand by what its twin shows."""
-    axis = self._axis(atom, twin)
-    own, whole = (
-      x.val if isinstance(x, core.Literal) else self._constants.get(x)
-      for x in (atom, twin)
-    )
-    if own is not None and whole is not None:
-      fact, reason = facts.of_constant(own, whole, self._context.count)
-      if reason != Reason.NONE:
-        fact = fact._replace(cause=self._cause(reason, eqn))
-      is_scalar = isinstance(twin, core.Literal) and not np.ndim(whole)
-      if self._context.is_alone or not is_scalar:
-        fact = fact.local()
-    if axis is not None:
-      return fact.changed(facts.EXAMPLES | facts.AXIS)
-    if fact.bits & facts.AXIS and twin is not atom:
-      return fact.summed().local()  # JAX left out a sum over one example.
-    return fact
 
   def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
     """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
@@ -356,7 +345,9 @@ class Examples(dataflow.Analysis[Fact]):
     unequal = facts.UNEQUAL if self._context.has_own_models else 0
     update = Fact(facts.UPDATES | facts.PARAMS | unequal)
     self.gradients[eqn] = [operands[i] for i in jax.tree.leaves(grads)]
-    rows = [Fact(operands[i].bits) for i in jax.tree.leaves(state)]
+    rows = [
+      Fact(operands[i].bits | facts.NEW_STATE) for i in jax.tree.leaves(state)
+    ]
     return [update] * len(self.gradients[eqn]) + rows
 
   def _kept(self, eqn: Any, fact: Fact, is_costly: bool = False) -> Fact:
@@ -374,9 +365,6 @@ class Examples(dataflow.Analysis[Fact]):
     if axes.is_relative_slice(eqn, self.twins.get(eqn, eqn)):
       reason = Reason.COUPLED
     return fact.wrong(self._cause(reason, eqn))
-
-  def _cause(self, reason: Reason, eqn: Any) -> Cause:
-    return Cause(reason, (eqn and facts.line_of(eqn)) or self._context.line)
 
   def _axis(self, atom: Any, twin: Any) -> int | None:
     return axes.axis_of(atom, twin, self._context.count)

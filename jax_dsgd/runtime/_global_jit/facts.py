@@ -38,17 +38,21 @@ GLOBAL = 1 << 11
 LOST = 1 << 12  # It needs a global value and has none, like a gradient.
 RANK = 1 << 13  # It grows with a position among the examples; see `ranks`.
 ROUNDED = 1 << 14  # It follows from a size or a count, but not in proportion.
+AVERAGED = (
+  1 << 15
+)  # Its global value follows from a mean of the workers'; see `guards`.
+NEW_STATE = 1 << 16  # It follows from the state that `update` returns.
 
 PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
 
-_LINEAR = {
+LINEAR = {
   *'add add_any sub neg broadcast_in_dim concatenate convert_element_type'.split(),
   *'copy cumsum device_put expand_dims name pad psum psum_invariant pvary real'.split(),
   *'reduce_precision reduce_sum reshape reshard rev sharding_constraint slice'.split(),
   *'split squeeze stack stop_gradient tile transpose unstack'.split(),
 }
 # The operands in which these are linear. The others are indices or conditions.
-_INDEXED = {
+INDEXED = {
   'dynamic_slice': slice(1),
   'dynamic_update_slice': slice(2),
   'gather': slice(1),
@@ -69,6 +73,7 @@ class Reason(enum.IntEnum):
   SIZE = enum.auto()
   OPAQUE = enum.auto()
   STATISTIC = enum.auto()
+  CLIPPED = enum.auto()
   REGROUPED = enum.auto()
   POSITION = enum.auto()
   SUMMED = enum.auto()
@@ -95,6 +100,7 @@ class Fact(NamedTuple):
       concatenation. It is a fraction if the axis holds only a part of the batch.
     cause: why it is not a worker's share of the unwrapped value.
     error: why its global value is not the unwrapped one; without one, the same as `cause`.
+    root: a `roots.Root`, if it is one.
   """
 
   bits: int = 0
@@ -102,6 +108,7 @@ class Fact(NamedTuple):
   blocks: Fraction = Fraction(1)
   cause: Cause = Cause()
   error: Cause = Cause()
+  root: Any = None
 
   @property
   def degree(self) -> int:
@@ -141,7 +148,9 @@ ZERO = Fact(degrees=frozenset())
 
 def join(facts: Sequence[Fact]) -> Fact:
   """Returns the fact of a sum of values, or of any of them."""
-  bits, degrees, blocks, causes, errors = zip(*facts or [Fact()], strict=True)
+  bits, degrees, blocks, causes, errors, _ = zip(
+    *facts or [Fact()], strict=True
+  )
   return Fact(
     bits=functools.reduce(operator.or_, bits),
     degrees=frozenset().union(*degrees),
@@ -159,23 +168,26 @@ def of_operation(
   fact, reason = join(operands), Reason.NONE
   degrees = fact.degrees
   sums = [x.bits & SUM for x in operands]
-  is_linear = name in _LINEAR or name in _INDEXED
+  is_linear = name in LINEAR or name in INDEXED
   if name in PRODUCTS:
     first, second = (x.degrees for x in operands)
     if name == 'div':
       second = {-operands[1].degree}
     degrees = {x + y for x in first for y in second or {0}}
     is_linear = not (sums[1] if name == 'div' else all(sums))
-  elif name == 'integer_pow':
-    degrees = {eqn.params['y'] * fact.degree}
-    is_linear = eqn.params['y'] == 1
-  elif name in _INDEXED:
-    values = join(operands[_INDEXED[name]])
+  elif (power := _power(eqn, fact)) is not None:
+    degrees, is_linear = {int(power * fact.degree)}, power == 1
+  elif name in _HOMOGENEOUS:
+    is_cotangent = is_backward and fact.bits & EXAMPLES and fact.degree < 0
+    if is_cotangent and any(x.degrees == {0} for x in operands):
+      degrees, reason = {fact.degree}, Reason.CLIPPED
+  elif name in INDEXED:
+    values = join(operands[INDEXED[name]])
     fact = fact.changed(values.bits, RANK | ROUNDED)
     degrees = values.degrees
-  elif not is_linear and name not in _HOMOGENEOUS:
+  elif not is_linear:
     scaled = degrees - {0}
-    is_alike = name in _COMPARISONS and len(degrees) == 1
+    is_alike = name in (*_COMPARISONS, 'sign') and len(degrees) == 1
     # A backward pass is linear in its cotangents, whatever its operations are.
     if scaled and not is_backward and not is_alike:
       fact, reason = fact.changed(ROUNDED), Reason.SIZE
@@ -186,6 +198,15 @@ def of_operation(
     reason = Reason.STATISTIC
   bounded = frozenset(max(min(x, 4), -4) for x in degrees)  # So that loops end
   return fact._replace(degrees=bounded), reason
+
+
+def _power(eqn: Any, fact: Fact) -> float | None:
+  """Returns the exponent of a power. That of a root counts for examples, as in their norms."""
+  if eqn.primitive.name == 'integer_pow':
+    return eqn.params['y']
+  power = {'square': 2, 'sqrt': 0.5, 'rsqrt': -0.5}.get(eqn.primitive.name)
+  is_whole = power and not power * fact.degree % 1
+  return power if is_whole and fact.bits & EXAMPLES else None
 
 
 def _rounds(eqn: Any) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import traceback
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -14,6 +17,7 @@ from jax_dsgd._internal import checks, jaxprs, leaves, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch
 from jax_dsgd.runtime._axis import WorkerAxis
+from jax_dsgd.runtime._global_jit import factors
 from jax_dsgd.runtime._global_jit.rows import WorkerState
 
 
@@ -25,24 +29,32 @@ class Kind(NamedTuple):
     follows_anchor: whether the method keeps a shared copy of all those leaves.
     has_offsets: whether `WorkerState.offsets` exists.
     has_meter: whether `WorkerState.bytes_sent` does.
+    period: that of `dsgd.local_steps`; 0 for other methods.
   """
 
   own: PyTree = None
   follows_anchor: bool = False
   has_offsets: bool = False
   has_meter: bool = False
+  period: int = 0
 
 
 def kind_of(
   workers: WorkerAxis,
   method: optax.GradientTransformationExtraArgs,
   params: PyTree,
+  line: str = '',
 ) -> Kind:
   """Traces a method to find its `Kind`. The five methods leave out their exchanges."""
   if workers.count == 1:
     return Kind()
   with notes.is_outline(True):
-    parts, is_kept = _own_parts(workers, method, params)
+    parts, program = _own_parts(workers, method, params)
+  scopes = ' '.join(
+    str(x.source_info.name_stack) for x in jaxprs.equations(program)
+  )
+  is_kept = notes.OWN_MODELS in scopes
+  periods = [x['steps'] for x in notes.read_counts(notes.PERIOD, scopes)]
   floats = leaves.communicated(params)
   own = jax.tree.map(lambda x: x or None, leaves.pruned(parts.updates, floats))
   own_paths = [path for path, _ in jax.tree.leaves_with_path(own)]
@@ -51,6 +63,8 @@ def kind_of(
       f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
       'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing'
     )
+  if own_paths:
+    factors.check_chain(program, len(jax.tree.leaves(params)), line)
   is_own_anchor = _by_path(parts.state)
   follows_anchor = all(is_own_anchor.get(x) is False for x in own_paths)
 
@@ -61,7 +75,13 @@ def kind_of(
     jax.tree.structure(floats)
   ]
   is_anchored = is_whole and follows_anchor and not is_kept
-  return Kind(own, follows_anchor, has_offsets, has_offsets and not is_anchored)
+  return Kind(
+    own,
+    follows_anchor,
+    has_offsets,
+    has_offsets and not is_anchored,
+    max(periods, default=0),
+  )
 
 
 def anchor_of(state: Any, like: PyTree) -> PyTree:
@@ -97,10 +117,7 @@ def _own_parts(
   method: optax.GradientTransformationExtraArgs,
   params: PyTree,
 ) -> Any:
-  """Traces a method without extra arguments, or else with optax's `value`.
-
-  Returns what differs between workers, and whether it calls `notes.keep_own_models`.
-  """
+  """Returns what differs between the workers of a method, and its traced `update`."""
 
   def trace(**extra):
     def update(updates, state, params=None):
@@ -110,11 +127,7 @@ def _own_parts(
       tx = optax.GradientTransformation(method.init, update)
       parts = collectives.own_parts(tx, x, workers.axis_name)
       # This finds the trace of `own_parts` in JAX's cache.
-      program = jax.make_jaxpr(update)(x, tx.init(x), x).jaxpr
-      scopes = (
-        str(x.source_info.name_stack) for x in jaxprs.equations(program)
-      )
-      return parts, any(notes.OWN_MODELS in x for x in scopes)
+      return parts, jax.make_jaxpr(update)(x, tx.init(x), x).jaxpr
 
     return _global_batch.trace_worker(
       workers,
@@ -124,16 +137,51 @@ def _own_parts(
     )
 
   try:
-    try:
-      return trace()
-    except (TypeError, ValueError) as error:
-      if 'value' not in str(error):
-        raise
-      return trace(value=np.float32(1))
+    return _with_required_scalars(trace)
   except (checks.NoGradFnError, checks.NoControlError) as error:
     raise ValueError(
       'wrap_optimizer: the method must not need grad_fn or control: run it with Workers.spmd'
     ) from error
+
+
+def _with_required_scalars(trace: Callable[..., Any]) -> Any:
+  """Calls a function with the keyword arguments that its errors ask for, such as `loss`."""
+  names, dtype, failure = set(), np.float32, None
+  while True:
+    try:
+      return trace(**dict.fromkeys(names, dtype(1)))
+    except (
+      AssertionError,
+      IndexError,
+      KeyError,
+      TypeError,
+      ValueError,
+    ) as error:
+      text = str(error)
+      if isinstance(error, KeyError) or 'required keyword' in text:
+        asked = set(re.findall(r"'(\w+)'", text))
+      else:
+        asked = _without_value(error) & set(re.findall(r'\w+', text.lower()))
+        asked = asked or set(re.findall('value|loss', text.lower()))
+      if isinstance(error, (checks.NoGradFnError, checks.NoControlError)):
+        raise
+      # An error that a wrong guess has caused must not hide the method's own.
+      if failure is None or (
+        dtype is np.float32 and 'unexpected keyword' not in text
+      ):
+        failure = error
+      if asked - names:
+        names |= asked
+      elif names and dtype is np.float32:
+        dtype = np.int32  # For a flag or an index
+      else:
+        raise failure from None
+
+
+def _without_value(error: Exception) -> set[str]:
+  """Returns the variables that were None where an error was raised."""
+  frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+  return {name for name, x in [*frames][-1].f_locals.items() if x is None}
 
 
 def _by_path(state: Any) -> dict[Any, Any]:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.extend import core
 from jax.sharding import PartitionSpec
@@ -50,6 +51,11 @@ class Operands(NamedTuple):
   params: PyTree
   extra: dict[str, Any]
 
+  @property
+  def like(self) -> PyTree:
+    """The parameters, or the gradients if the step passes none."""
+    return self.grads if self.params is None else self.params
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Optimizer:
@@ -59,6 +65,7 @@ class Optimizer:
   method: Transform
   specs: PyTree
   refresh: int
+  line: str  # the user's, which calls `wrap_optimizer`
   # By the shapes of the parameters, the spec of each inside a worker, as `init` chose it
   _layouts: dict[Any, list[PartitionSpec]] = dataclasses.field(
     default_factory=dict
@@ -83,7 +90,7 @@ class Optimizer:
     workers = rows.with_auto_axes(self.workers)
 
     def init(params):
-      init_worker = functools.partial(self._init_worker, self._kind(params))
+      init_worker = functools.partial(self._init_worker, self.kind(params))
       state = workers.run(init_worker, (), (params,), check_vma=False)
       if workers.mesh is None:
         return state
@@ -102,29 +109,53 @@ class Optimizer:
       raise ValueError(
         'wrap_optimizer: update must be called in a step that Workers.wrap_step has wrapped'
       )
-    if params is None:
-      raise ValueError('wrap_optimizer: update needs params, got None')
     if jnp.ndim(_modules.unbox(state.steps)):
       raise HasRowsError(state)
     extra = {name: x for name, x in extra.items() if not callable(x)}
-    operands = Operands(updates, state, _modules.parameters(params), extra)
-    operands = _modules.unbox(operands)
+    given = _modules.unbox(Operands(updates, state, params, extra))
+    operands = self._completed(given)
     if operands.state.offsets is not None:
-      self._kind(operands.params)  # It cannot be traced inside a worker.
+      self.kind(operands.params)  # It cannot be traced inside a worker.
     arrays, structure = jax.tree.flatten(operands)
     results = marker.bind(*arrays, optimizer=self, structure=structure)
+    found, new = jax.tree.structure(operands[:2]).unflatten(results)
+    results = jax.tree.leaves((leaves.pruned(found, given.grads), new))
     updates, state = jax.tree.structure((updates, state)).unflatten(results)
     returned.append(state)
     return updates, state
 
-  def own_model(self, params: PyTree, state: WorkerState) -> PyTree:
-    """Returns the model of one worker, from its row."""
+  def _completed(self, operands: Operands) -> Operands:
+    """Gives the gradients and the parameters the leaves that `init` has seen."""
+    grads, state, params, _ = operands
+    trees = (structure.unflatten(types) for structure, *types in self._kinds)
+    given = _named_shapes(grads)
+    fitting = [x for x in trees if given <= _named_shapes(x)]
+    tree = min(fitting, key=lambda x: len(jax.tree.leaves(x)), default=grads)
+    if state.offsets is not None:
+      if params is None:
+        raise ValueError(
+          'wrap_optimizer: this method needs params: call update(grads, state, params)'
+        )
+      if missing := _named_shapes(leaves.communicated(tree)) - given:
+        raise ValueError(
+          f'wrap_optimizer: with a model per worker, the leaf {min(missing)[0]!r} must have a '
+          'gradient, got None: leave it out of the parameters that init gets'
+        )
+    if _named_shapes(tree) != given:
+      zeros = optax.tree.zeros_like(tree)
+      grads = leaves.merge(grads, zeros)
+      params = None if params is None else leaves.merge(params, zeros)
+    params = None if params is None else leaves.pruned(params, grads)
+    return operands._replace(grads=grads, params=params)
 
-    def add(params, state):
-      model = optax.apply_updates(leaves.communicated(params), state.offsets)
-      return leaves.merge(model, params), state
+  def own_model(self, params: PyTree, offsets: PyTree) -> PyTree:
+    """Returns the model of one worker, from its offsets."""
 
-    return self._on_shards(add, state, params)[0]
+    def add(params, offsets):
+      model = optax.apply_updates(leaves.communicated(params), offsets)
+      return leaves.merge(model, params), offsets
+
+    return self._on_shards(add, offsets, params)[0]
 
   def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
     """See `WrappedOptimizer.mean_model`."""
@@ -149,7 +180,7 @@ class Optimizer:
 
     def of_worker(state, params):
       offsets = collectives.mean(state.offsets, workers.axis_name)
-      return self.own_model(params, state._replace(offsets=offsets))
+      return self.own_model(params, offsets)
 
     def mean(params, state):
       models = workers.run(of_worker, (state,), (params,), check_vma=False)
@@ -160,25 +191,27 @@ class Optimizer:
 
   def is_stale(self, params: PyTree) -> bool:
     """Whether the program's parameters may lag behind the workers' models."""
-    return self._kind(params).follows_anchor or self.refresh > 1
+    return self.kind(params).follows_anchor or self.refresh > 1
 
   def update_worker(
     self, operands: Operands, shared: PyTree
   ) -> tuple[PyTree, PyTree, WorkerState]:
     """Returns the updates of one worker's model and of the parameters `shared`, and its row."""
     grads, state, model, extra = operands
-    kind = None if state.offsets is None else self._kind(model)
+    kind = None if state.offsets is None else self.kind(model)
     if kind and kind.follows_anchor:
       _, state = self._on_shards(models.with_changes, state, shared)
-    if 'value' in extra:  # The program means the loss of the global batch.
+    if np.ndim(
+      extra.get('value', 0)
+    ):  # Scalars are already global; see `guards`.
       value = collectives.mean(
         jnp.asarray(extra['value']), self.workers.axis_name
       )
       extra = extra | {'value': value}
-    method = self._sharded_method(model)
+    method = self._sharded_method(operands.like)
     updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
-    like = jax.tree.map(type_of_update, grads, model)
+    like = jax.tree.map(type_of_update, grads, operands.like)
     of_shared = updates
     if kind:
       model = optax.apply_updates(model, updates)
@@ -202,12 +235,13 @@ class Optimizer:
     _, state = self._on_shards(init, None, params)
     return state._replace(method=self._sharded_method(params).init(params))
 
-  def _kind(self, params: PyTree) -> models.Kind:
+  def kind(self, params: PyTree) -> models.Kind:
+    """Returns how the workers' models relate to parameters like these."""
     key = _types(params)
     if key not in self._kinds:
       workers = rows.with_auto_axes(self.workers)
       self._kinds[key] = models.kind_of(
-        workers, self.method, jax.tree.map(leaves.shape_of, params)
+        workers, self.method, jax.tree.map(leaves.shape_of, params), self.line
       )
     return self._kinds[key]
 
@@ -358,6 +392,11 @@ def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:
   return tuple(jnp.shape(x) for x in jax.tree.leaves(params))
 
 
+def _named_shapes(tree: PyTree) -> set[tuple[str, tuple[int, ...]]]:
+  named = jax.tree.leaves_with_path(tree)
+  return {(leaves.path_text(path), np.shape(x)) for path, x in named}
+
+
 def _types(params: PyTree) -> tuple[Any, ...]:
   arrays, structure = jax.tree.flatten(params)
   return structure, *map(leaves.shape_of, arrays)
@@ -391,7 +430,7 @@ def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:
       dtype=type_of_update(grad, param).dtype, weak_type=False
     )
 
-  updates = jax.tree.map(update, operands.grads, operands.params)
+  updates = jax.tree.map(update, operands.grads, operands.like)
   return jax.tree.leaves((updates, operands.state))
 
 

@@ -71,7 +71,9 @@ def plan(
       cause, blocks = Cause(Reason.REGROUPED), before
     return Plan('join', True, cause, blocks=int(blocks))
 
-  declared = _declared(name, patterns)
+  declared = declared_for(name, patterns)
+  if declared == 'sum' and fact.bits & facts.AVERAGED:
+    fact = fact.local()
   is_float = jnp.issubdtype(own.dtype, jnp.inexact)
   is_cheap = not fact.bits & facts.LARGE or own.size > examples.LARGEST_SUM
   is_equal = count == 1 or not fact.bits & facts.UNEQUAL
@@ -116,7 +118,7 @@ def combine(
   return jnp.where(is_first, rows, rows - start).sum(0).astype(rows.dtype)
 
 
-def _declared(name: str, patterns: Mapping[str, str]) -> str | None:
+def declared_for(name: str, patterns: Mapping[str, str]) -> str | None:
   """Returns the reduction of the first pattern that fits a result's name, or its end."""
   for pattern, reduction in patterns.items():
     if any(fnmatch.fnmatchcase(name, x + pattern) for x in ('', '*/')):

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from jax_dsgd.runtime._global_jit.facts import Cause, Fact
+from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason, line_of
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,6 +37,10 @@ class Context:
   is_alone: bool = False
   unknown: str = ''
 
+  def cause(self, reason: Reason, eqn: Any) -> Cause:
+    """Returns a reason with the line of an equation, or else with that of the program."""
+    return Cause(reason, (eqn and line_of(eqn)) or self.line)
+
   def runs_backward(self, eqn: Any) -> bool:
     """Whether an equation of the program belongs to a backward pass."""
     return self.is_backward or 'transpose(' in str(eqn.source_info.name_stack)
@@ -49,7 +53,9 @@ class Rule:
   Attributes:
     shares: the operands whose global value they use, divided by W to these powers.
     reductions: how they make the global values of these results.
-    starts: for such a result that is a running total, the operand at which it starts.
+    agreed: how they make those of scalars that `guards` has found, from their own values.
+    size: the global value of a result that `constants` has computed.
+    starts: for a reduced result that is a running total, the operand at which it starts.
     draw: the axis along which they cut the global draw; `axes.IRREGULAR` if they fold
       their indices into the key.
     is_alone: see `Context`.
@@ -59,6 +65,8 @@ class Rule:
 
   shares: dict[int, int] = dataclasses.field(default_factory=dict)
   reductions: dict[int, str] = dataclasses.field(default_factory=dict)
+  agreed: dict[int, str] = dataclasses.field(default_factory=dict)
+  size: Any = None
   starts: dict[int, int] = dataclasses.field(default_factory=dict)
   draw: int | None = None
   is_alone: bool = False

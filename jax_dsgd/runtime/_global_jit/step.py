@@ -19,7 +19,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, jaxprs
+from jax_dsgd._internal import checks, jaxprs, notes
 from jax_dsgd.runtime import _global_batch, _pins
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
@@ -110,7 +110,7 @@ def _spec(atom: Any) -> PartitionSpec:
 def _with_checked_shardings(traces: Traces, arrays: list[Any]) -> list[Any]:
   whole = traces.whole.closed.jaxpr
   params = [
-    jax.tree.map(lambda v: v.aval, operands_of(eqn).params)
+    jax.tree.map(lambda v: v.aval, operands_of(eqn).like)
     for eqn in markers(whole)
   ]
   state = {i: x for i, x in enumerate(arrays) if traces.is_row[i]}
@@ -126,7 +126,7 @@ def _with_checked_shardings(traces: Traces, arrays: list[Any]) -> list[Any]:
 def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
   """Returns the variables that are equal on all workers, and that only they know.
 
-  These are the counters of the state, and the updates.
+  These are the updates, the counters of the state, and the decisions.
   """
   state = [v for v, x in zip(jaxpr.invars, traces.is_row, strict=True) if x]
   updates = []
@@ -134,7 +134,12 @@ def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
     count = len(jax.tree.leaves(operands_of(eqn).grads))
     updates += eqn.outvars[:count]
     state += eqn.outvars[count:]
-  return updates + [v for v in state if rows.is_counter(v.aval)]
+  is_part = jaxpr is traces.part.closed.jaxpr
+  decided = [
+    v if is_part else x.twin
+    for v, x in traces.examples.guards.decisions.items()
+  ]
+  return updates + [v for v in state if rows.is_counter(v.aval)] + decided
 
 
 def _on_auto_axes(
@@ -168,7 +173,13 @@ def _on_auto_axes(
     elif traces.plans[i].how == 'first':
       outputs[i] = _global_batch.first(workers, x)
     else:
-      outputs[i] = results.combine(x, traces.plans[i], shape, starts[i])
+      nbytes = (
+        0
+        if traces.plans[i].how == 'join'
+        else x.size // len(x) * x.dtype.itemsize
+      )
+      with notes.counts(notes.RESULT, {'index': i, 'bytes': nbytes}):
+        outputs[i] = results.combine(x, traces.plans[i], shape, starts[i])
   return outputs, _global_batch.first(workers, equal)
 
 
@@ -215,7 +226,8 @@ def _one_worker(
       outputs[i] = jnp.asarray(found[i].whole if is_global else found[i].own)
   starts = jax.tree.map(lambda v: jnp.asarray(values[v].own), traces.starts)
   equal = [
-    shared_updates.get(v, values[v].own) for v in _shared_values(traces, jaxpr)
+    shared_updates.get(v, values[v].whole)
+    for v in _shared_values(traces, jaxpr)
   ]
   return outputs, starts, equal
 
@@ -225,9 +237,9 @@ def _arguments(
 ) -> list[Any]:
   """Returns what one worker's step sees: its own model in place of the parameters."""
   arrays = shared | own
-  for eqn, (params, state) in traces.own_models.items():
+  for eqn, (params, offsets) in traces.own_models.items():
     model = eqn.params['optimizer'].own_model(
-      *jax.tree.map(arrays.get, (params, state))
+      *jax.tree.map(arrays.get, (params, offsets))
     )
     arrays |= zip(jax.tree.leaves(params), jax.tree.leaves(model), strict=True)
   return [
@@ -251,15 +263,19 @@ def other_results(
     i: v for i, v in enumerate(jaxpr.outvars) if i not in traces.own_results
   }
 
-  others = [x for x in jaxpr.eqns if x.primitive is not optimizer.marker]
-  eqns = jaxprs.needed_for(list(wanted.values()), others)
-  needed = jaxprs.variables(
-    [*wanted.values(), *(v for x in eqns for v in x.invars)]
-  )
-
-  # A call may take a row or the batch for the sake of another of its results.
-  computed = {v for eqn in eqns for v in eqn.outvars}
-  inputs = [v for v in needed if v not in computed]
-  args = [values[v] if v in values else jnp.zeros_like(v.aval) for v in inputs]
-  run = jaxprs.as_function(jaxpr, inputs, list(wanted.values()), eqns)
-  return dict(zip(wanted, map(jnp.asarray, run(*args)), strict=True))
+  others = [
+    x
+    for x in jaxpr.eqns
+    if x.primitive is not optimizer.marker
+    and not all(v in values for v in x.outvars)
+  ]
+  for eqn in jaxprs.needed_for(list(wanted.values()), others):
+    # A call may take a row or the batch for the sake of another of its results.
+    for v in jaxprs.variables(eqn.invars):
+      if v not in values:
+        values[v] = jnp.zeros_like(v.aval)
+    found = jaxprs.evaluate(eqn, jaxprs.read(values, eqn.invars))
+    for v, x in zip(eqn.outvars, found, strict=True):
+      values.setdefault(v, x)
+  found = jaxprs.read(values, list(wanted.values()))
+  return dict(zip(wanted, map(jnp.asarray, found), strict=True))

@@ -25,11 +25,6 @@ from jax_dsgd.runtime._global_jit import (
 )
 from jax_dsgd.runtime._global_jit.call import Call, Traced
 
-_PUT_INSIDE = (
-  'to accumulate over calls or to skip steps, pass the method to wrap_optimizer inside '
-  'transforms.accumulate or transforms.skip_nonfinite'
-)
-
 
 class Traces:
   """A step, traced on the global batch and on one worker's examples.
@@ -51,7 +46,8 @@ class Traces:
     starts: for each sum among those, its terms in `part` that come from other arguments than
       the batch, as the start of a running total does.
     own_models: for each marker in `part` whose workers have their own models, the
-      positions of its parameters and of its state.
+      positions of its parameters and of its offsets.
+    patterns: the user's `metrics`.
   """
 
   def __init__(
@@ -68,6 +64,7 @@ class Traces:
       )
     self.workers = workers
     self.batch_axis = batch_axis
+    self.patterns = patterns
     self._call = call
     self.is_batch = [x.split('/')[0] in batch for x in call.arguments.names]
     if not any(self.is_batch):
@@ -82,7 +79,9 @@ class Traces:
     self._made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
     self._positions = {v: i for i, v in enumerate(jaxpr.invars)}
     self.own_models = {
-      eqn: jax.tree.map(self._position, (operands.params, operands.state))
+      eqn: jax.tree.map(
+        self._position, (operands.params, operands.state.offsets)
+      )
       for eqn in markers(jaxpr)
       if (operands := operands_of(eqn)).state.offsets is not None
     }
@@ -110,6 +109,9 @@ class Traces:
   def _trained(self) -> set[int]:
     jaxpr = self.part.closed.jaxpr
     params = jax.tree.leaves([operands_of(x).params for x in markers(jaxpr)])
+    for eqn in markers(jaxpr):
+      if operands_of(eqn).params is None:
+        params += _added_to(eqn, jaxpr)
     others = [x for x in jaxpr.eqns if x.primitive is not optimizer.marker]
     used = [v for x in jaxprs.needed_for(params, others) for v in x.invars]
     found = map(self._positions.get, jaxprs.variables(params + used))
@@ -172,13 +174,19 @@ class Traces:
           ) from None
         self.is_row = [x or i in found for i, x in enumerate(self.is_row)]
     jaxpr = traced.closed.jaxpr
-    everywhere = [
-      x for x in jaxprs.equations(jaxpr) if x.primitive is optimizer.marker
-    ]
-    if not everywhere or len(everywhere) > len(markers(jaxpr)):
+    for eqn in jaxpr.eqns:
+      inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+      if any(x.primitive is optimizer.marker for x in inner):
+        remedy = 'wrap the innermost step, without a jit of its own'
+        if eqn.primitive.name == 'cond':
+          remedy = 'always call it and roll back afterward, or use transforms.accumulate'
+        raise ValueError(
+          'wrap_step: the step must call update outside of any jit, scan or cond, got it in the '
+          f'{eqn.primitive.name} at {facts.line_of(eqn)}: {remedy}'
+        )
+    if not markers(jaxpr):
       raise ValueError(
-        'wrap_step: the step must call the update of wrap_optimizer itself, outside of any jit, '
-        f'scan or cond: wrap the innermost step, and {_PUT_INSIDE}'
+        'wrap_step: the step must call the update of wrap_optimizer, got no such call'
       )
     return traced
 
@@ -261,7 +269,7 @@ class Traces:
     shapes = {
       v.aval.shape
       for eqn in markers(jaxpr)
-      for v in jax.tree.leaves(operands_of(eqn).params)
+      for v in jax.tree.leaves(operands_of(eqn).like)
     }
     own = []
     for i, fact in enumerate(self.results):
@@ -278,15 +286,54 @@ class Traces:
       if differs or is_current or self.is_row_result[i]:
         own.append(i)
       is_reduced = x.shape == self.whole.closed.out_avals[i].shape
-      # Batch statistics have the shapes of biases.
-      rank = 1 if fact.bits & facts.UPDATES else 2
-      is_model = x.shape in shapes and x.ndim >= rank
-      if differs and is_reduced and is_model and not self.is_row_result[i]:
+      is_model = x.shape in shapes and x.ndim and not self.is_row_result[i]
+      is_sent = differs and is_reduced and self.workers.count > 1
+      if is_sent and is_model and (remedy := self._remedy(i)):
         raise ValueError(
           f'wrap_step: the result {self.whole.results.names[i]!r} has the shape of a parameter and '
-          f'differs between workers, so every step would all-reduce it: {_PUT_INSIDE}'
+          f'differs between workers, so every step would all-reduce it: {remedy}'
         )
     return own
+
+  def _remedy(self, i: int) -> str | None:
+    """Returns why a result with a parameter's shape is state; None for a gradient or a metric."""
+    jaxpr, bits = self.part.closed.jaxpr, self.results[i].bits
+    result = self._origin(jaxpr.outvars[i])[0]
+    if any(
+      result in jax.tree.leaves(operands_of(x).grads) for x in markers(jaxpr)
+    ):
+      return None
+    # The values that it holds entry by entry
+    held, is_updated = {result}, False
+    for eqn in reversed(jaxpr.eqns):
+      if not held.isdisjoint(eqn.outvars):
+        alike = [
+          v
+          for v in jaxprs.variables(eqn.invars)
+          if v.aval.shape == result.aval.shape
+        ]
+        has_examples = any(
+          x.bits & facts.EXAMPLES for x in self.examples.read(eqn.invars)
+        )
+        if eqn.primitive is optimizer.marker:
+          is_updated = True
+        elif bits & facts.UPDATES or not has_examples:
+          held.update(alike)
+    arguments = {self._positions[v] for v in held if v in self._positions}
+    if result.aval.ndim > 1 and bits & facts.ROWS and not bits & facts.BATCH:
+      return 'return the optimizer state in the tree that update gives it'
+    is_own_model = (
+      self.own_models and result.aval.ndim > 1 and not bits & facts.LOST
+    )
+    if (is_updated or is_own_model) and arguments & self.trained:
+      return (
+        "one worker's examples change the parameters or skip their update: move that code into the "
+        'optimizer inside the method, or roll back parameters and state outside of any inner jit'
+      )
+    # Batch statistics have the shapes of biases.
+    if result.aval.ndim > 1 and bits & facts.LOST and arguments - self.trained:
+      return 'to accumulate gradients over calls, wrap transforms.accumulate(method, k)'
+    return None
 
   def _position(self, atom: Any) -> int:
     atom, _ = self._origin(atom)
@@ -296,6 +343,19 @@ class Traces:
         'they are among the arguments of the step: cast a copy for the loss instead'
       )
     return self._positions[atom]
+
+
+def _added_to(marker: Any, jaxpr: Any) -> list[Any]:
+  """Returns the parameters of an update that gets none: the values to which the step adds it."""
+  count = len(jax.tree.leaves(operands_of(marker).grads))
+  updated, found = set(marker.outvars[:count]), []
+  for eqn in jaxpr.eqns:
+    operands = set(jaxprs.variables(eqn.invars))
+    if operands & updated and eqn.primitive.name in ('add', 'sub'):
+      found += operands - updated
+    elif operands & updated:
+      updated.update(v for v in eqn.outvars if v.aval.shape)
+  return found or jaxpr.invars
 
 
 def markers(jaxpr: Any) -> list[Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -13,19 +14,29 @@ import optax
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs, leaves
-from jax_dsgd.runtime._global_jit import advice, facts, optimizer, rows
+from jax_dsgd._internal import dataflow, jaxprs, leaves
+from jax_dsgd.runtime._global_jit import advice, factors, facts, optimizer, rows
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
 
 _MOVE = 0.1  # of a parameter's root mean square, or of 1 if that is 0
+_UPDATE = 0.01  # the largest entry of the update that both sides apply
 _SHOWN = 5  # differences of one cause
+_TIGHTEST = math.sqrt(jnp.finfo(jnp.float32).eps)
 _DRAWS = (
   'perhaps random numbers, which equal those of the unwrapped step only for keys of the default '
   'kind, drawn in the order of the batch: compare without dropout'
 )
 _UNKNOWN = 'none is known; perhaps rounding, or Python code that reads the size of the batch'
+_OVERFLOW = (
+  "only one side is finite; in float16, a worker's larger cotangents overflow at a lower loss "
+  'scale, and all workers then skip the step'
+)
+_OPTIMIZER = "the optimizer, where any clipping before the exchange sees one worker's gradient"
+_RETURNED = (
+  'what the caller does with the returned updates, which it must add unchanged'
+)
 
 
 class Difference(NamedTuple):
@@ -43,19 +54,29 @@ class Verification:
 
   Attributes:
     compared: the number of gradients and results.
-    tolerance: the largest relative error that counts as rounding.
-    differences: those that differ by more, from the largest on.
+    tolerance: the largest relative error of a gradient that counts as rounding. Each value has
+      its own, from the narrowest float in which it is computed.
+    differences: those that differ by more than theirs, from the largest on.
+    largest: the one with the largest error, even if that counts as rounding.
+    widest: the largest tolerance of any.
+    omitted: what was not compared.
   """
 
   compared: int
   tolerance: float
   differences: tuple[Difference, ...]
+  largest: Difference | None = None
+  widest: float = 0.0
+  omitted: tuple[str, ...] = ()
 
   def __str__(self) -> str:
     count = len(self.differences)
+    limit = f'{self.tolerance:.1g}'
+    if self.widest > _TIGHTEST:
+      limit = f'{_TIGHTEST:.1g} in float32, or {self.widest:.1g} in the narrowest float'
     lines = [
       f'{count or "None"} of {self.compared} gradients and results differ from the unwrapped '
-      f'step by more than {self.tolerance:.1g}.'
+      f'step by more than {limit}.'
     ]
     for cause in dict.fromkeys(x.cause for x in self.differences):
       group = [x for x in self.differences if x.cause == cause]
@@ -65,15 +86,23 @@ class Verification:
       ]
       lines += [f'  and {len(group) - _SHOWN} more'] * (len(group) > _SHOWN)
       lines.append(f'  Likely cause: {cause}.')
-    return '\n'.join(lines)
+    if x := self.largest:
+      lines.append(f'The largest error is {_worst(x):.2g}, in {x.name}.')
+    return '\n'.join([*lines, *(f'Not compared: {x}.' for x in self.omitted)])
+
+
+class _Label(NamedTuple):
+  name: str
+  cause: str
+  tolerance: float
 
 
 def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   """Prints where a wrapped step does not compute what the unwrapped one does.
 
   It compares the mean of the workers' gradients with the gradient of the global batch, and
-  likewise every other result. The method is left out: both sides apply no update, and all
-  workers have the program's parameters. Some differences vanish at initialization, so it
+  likewise every other result. The method is left out: both sides apply the same small update,
+  and all workers have the program's parameters. Some differences vanish at initialization, so it
   compares again after it has moved the parameters at random by a tenth of their size.
 
   It compiles both steps and runs them twice, so the unwrapped one must fit in memory; a
@@ -88,6 +117,8 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   ...   return x + updates, state
   >>> report = verify(step, jnp.ones(()), tx.init(jnp.ones(())), jnp.arange(4.0))
   None of 2 gradients and results differ from the unwrapped step by more than 0.0003.
+  The largest error is 0, in the gradient.
+  Not compared: the optimizer, where any clipping before the exchange sees one worker's gradient.
 
   Args:
     step: a function from `Workers.wrap_step`, with or without its `jit`.
@@ -115,27 +146,72 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
       )
   unwrapped, traces_of = getattr(step, step_lib.TRACES)
   call = Call(unwrapped, *args, **kwargs)
-  labels, tolerance = [], 0.0
+  labels, omitted = [], ()
 
   @jax.disable_jit(False)
   @jax.jit
   def compare(arrays, move):
-    nonlocal labels, tolerance
+    nonlocal labels, omitted
     traces = traces_of(call.with_arrays(arrays))
+    omitted = _omitted(traces)
     labels, errors = _compare(traces, _moved(traces, arrays, move))
-    tolerance = _tolerance(traces)
     return errors
 
   here, moved = (jax.device_get(compare(call.arrays, x)) for x in (0.0, _MOVE))
-  differences = [
-    Difference(name, float(x), float(y), cause)
-    for (name, cause), x, y in zip(labels, here, moved, strict=True)
-    if not (x <= tolerance and y <= tolerance)
+  found = [
+    Difference(label.name, float(x), float(y), label.cause)
+    for label, x, y in zip(labels, here, moved, strict=True)
   ]
-  differences.sort(key=lambda x: -max(x.error, x.moved_error))
-  result = Verification(len(labels), tolerance, tuple(differences))
+  if any(_worst(x) == math.inf for x in found):
+    found = [
+      x._replace(cause=_OVERFLOW) if x.cause in (_DRAWS, _UNKNOWN) else x
+      for x in found
+    ]
+  pairs = zip(found, labels, strict=True)
+  differences = [x for x, label in pairs if _worst(x) > label.tolerance]
+  result = Verification(
+    compared=len(labels),
+    tolerance=max(
+      x.tolerance for x in labels if x.name.startswith('the gradient')
+    ),
+    differences=tuple(sorted(differences, key=_worst, reverse=True)),
+    largest=max(found, key=_worst),
+    widest=max(x.tolerance for x in labels),
+    omitted=omitted,
+  )
   print(result)
   return result
+
+
+def _worst(x: Difference) -> float:
+  return (
+    math.inf
+    if math.isnan(x.error + x.moved_error)
+    else max(x.error, x.moved_error)
+  )
+
+
+def _omitted(traces: Traces) -> tuple[str, ...]:
+  """Returns what `verify` cannot compare. A callback with results is compared through them."""
+  lines = (
+    facts.line_of(x) or facts.line_of(eqn)
+    for eqn in traces.part.closed.jaxpr.eqns
+    for x in (
+      eqn,
+      *(y for z in jaxprs.inner(eqn) for y in jaxprs.equations(z.jaxpr)),
+    )
+    if x.primitive.name in ('debug_callback', 'debug_print', 'io_callback')
+  )
+  results = traces.part.closed.jaxpr.outvars
+  is_returned = any(x.outvars[0] in results for x in traces.own_models)
+  return (
+    _OPTIMIZER,
+    *[_RETURNED] * is_returned,
+    *(
+      f"the callback at {x}, which runs once per worker, with that worker's values"
+      for x in dict.fromkeys(lines)
+    ),
+  )
 
 
 def _moved(traces: Traces, arrays: list[Any], move: Any) -> list[Any]:
@@ -150,26 +226,55 @@ def _moved(traces: Traces, arrays: list[Any], move: Any) -> list[Any]:
   return moved
 
 
-def _compare(traces: Traces, arrays: list[Any]) -> tuple[list[Any], list[Any]]:
-  """Returns the name and the likely cause of each gradient and result, and its error."""
-  count = traces.workers.count
+def _labels(traces: Traces) -> list[_Label]:
+  """Returns the labels of the gradients, of the results that are no rows, and of the decisions."""
+  jaxpr, rounding = traces.part.closed.jaxpr, _Rounding()
+  rounding.run(jaxpr, [0.0] * len(jaxpr.invars))
 
-  def label(name, fact, cause):
+  def label(name, atom, fact, cause):
+    (eps,) = rounding.read([atom])
+    if cause:  # Rounding is then the less likely explanation.
+      return _Label(
+        name, advice.text_of(cause, traces.workers.count), max(eps, _TIGHTEST)
+      )
     unknown = _DRAWS if fact.bits & facts.DRAWN else _UNKNOWN
-    return name, advice.text_of(cause, count) if cause else unknown
+    return _Label(name, unknown, max(math.sqrt(eps), _TIGHTEST))
 
   labels = []
-  for eqn in markers(traces.part.closed.jaxpr):
+  for eqn in markers(jaxpr):
     paths = jax.tree.leaves_with_path(operands_of(eqn).grads)
-    for (path, _), fact in zip(
+    for (path, v), fact in zip(
       paths, traces.examples.gradients[eqn], strict=True
     ):
-      name = (
-        f'the gradient of {leaves.leaf_name(path)!r}'
-        if path
-        else 'the gradient'
+      labels.append(
+        label(
+          _name('gradient', path), v, fact, advice.of_gradient(traces, fact)
+        )
       )
-      labels.append(label(name, fact, advice.of_gradient(traces, fact)))
+  for i, name in enumerate(traces.whole.results.names):
+    if not traces.is_row_result[i]:
+      cause = traces.plans[i].cause if i in traces.plans else None
+      labels.append(
+        label(
+          f'the result {name!r}', jaxpr.outvars[i], traces.results[i], cause
+        )
+      )
+  decisions = traces.examples.guards.decisions.items()
+  return labels + [
+    label(advice.name_of(x), v, x.fact, x.fact.error) for v, x in decisions
+  ]
+
+
+def _name(kind: str, path: Any) -> str:
+  return f'the {kind} of {leaves.leaf_name(path)!r}' if path else f'the {kind}'
+
+
+def _compare(
+  traces: Traces, arrays: list[Any]
+) -> tuple[list[_Label], list[Any]]:
+  """Returns the label of each value that is compared, and its error."""
+  labels, own_models = _labels(traces), traces.own_models
+  misapplied = [x for x in advice.misapplied(traces) if x[-1].factor != 1]
 
   # All workers get the program's parameters, and the state of the first.
   traces.own_models = {}
@@ -182,17 +287,30 @@ def _compare(traces: Traces, arrays: list[Any]) -> tuple[list[Any], list[Any]]:
     like_first(x) if traces.is_row[i] else x for i, x in enumerate(arrays)
   ]
   outputs, shared = step_lib.on_workers(traces, arrays, _mean_gradient)
-  gradients, counters = shared[: len(labels)], shared[len(labels) :]
-  zeros = optax.tree.zeros_like(gradients)
-  outputs |= step_lib.other_results(traces, arrays, zeros + counters)
-  dense_gradients, dense = _unwrapped(traces, arrays)
+  dense_gradients, values = _unwrapped(traces, arrays)
+  gradients, scalars = (
+    shared[: len(dense_gradients)],
+    shared[len(dense_gradients) :],
+  )
+  outputs |= step_lib.other_results(
+    traces, arrays, [*map(_update, gradients), *scalars]
+  )
+  dense = jaxprs.read(values, traces.whole.closed.jaxpr.outvars)
+  pairs = [
+    (outputs[i], x) for i, x in enumerate(dense) if not traces.is_row_result[i]
+  ]
+  decided = [values[x.twin] for x in traces.examples.guards.decisions.values()]
+  pairs += zip(scalars[len(scalars) - len(decided) :], decided, strict=True)
 
-  compared = [i for i, is_row in enumerate(traces.is_row_result) if not is_row]
-  for i in compared:
-    cause = traces.plans[i].cause if i in traces.plans else None
-    name = f'the result {traces.whole.results.names[i]!r}'
-    labels.append(label(name, traces.results[i], cause))
-  pairs = [(outputs[i], dense[i]) for i in compared]
+  # A worker's own model moves by the update, whatever the step makes of that.
+  for eqn, leaf, i, term in misapplied:
+    path, position = jax.tree.leaves_with_path(own_models[eqn][0])[leaf]
+    old = arrays[position]
+    new = old if i is None or dense[i].shape != old.shape else dense[i]
+    pairs.append((_update(old), new - old))
+    labels.append(
+      _Label(_name("workers' update", path), factors.text_of(term), _TIGHTEST)
+    )
   errors = rows.on_auto_axes(traces.workers, _errors, PartitionSpec())
   return labels, errors(
     list(zip(gradients, dense_gradients, strict=True)), pairs
@@ -202,18 +320,18 @@ def _compare(traces: Traces, arrays: list[Any]) -> tuple[list[Any], list[Any]]:
 def _mean_gradient(
   wrapped: optimizer.Optimizer, operands: optimizer.Operands, _: Any
 ) -> tuple[Any, Any, Any]:
-  """Takes the place of a method: it applies no update, and shares the mean gradient."""
-  like = jax.tree.map(optimizer.type_of_update, operands.grads, operands.params)
+  """Takes the place of a method: it applies `_update`, and shares the mean gradient."""
+  like = jax.tree.map(optimizer.type_of_update, operands.grads, operands.like)
   grads = jax.tree.map(_as_floats, operands.grads)
   mean = collectives.mean(grads, wrapped.workers.axis_name)
   mean = jax.tree.map(lambda x, y: x.astype(y.dtype), mean, like)
-  return optax.tree.zeros_like(mean), mean, operands.state
+  return jax.tree.map(_update, mean), mean, operands.state
 
 
 def _unwrapped(
   traces: Traces, arrays: list[Any]
-) -> tuple[list[Any], list[Any]]:
-  """Returns the gradients and the results of the step on the global batch, without updates."""
+) -> tuple[list[Any], dict[Any, Any]]:
+  """Returns the gradients and all values of the step on the global batch, with `_update`."""
   workers, closed = traces.workers, traces.whole.closed
   first = rows.on_auto_axes(
     workers, lambda x: rows.to_view(workers, x[0]), PartitionSpec()
@@ -233,15 +351,11 @@ def _unwrapped(
         jax.tree.leaves, eqn.params['structure'].unflatten(args)
       )
       gradients += grads
-      results = [
-        jnp.zeros_like(v.aval) for v in eqn.outvars[: len(grads)]
-      ] + state
+      results = [_update(v.aval) for v in eqn.outvars[: len(grads)]] + state
     else:
       results = jaxprs.evaluate(eqn, args)
     values.update(zip(eqn.outvars, results, strict=True))
-  return list(map(_as_floats, gradients)), jaxprs.read(
-    values, closed.jaxpr.outvars
-  )
+  return list(map(_as_floats, gradients)), values
 
 
 def _errors(gradients: list[Any], results: list[Any]) -> list[jax.Array]:
@@ -268,9 +382,38 @@ def _as_floats(x: Any) -> jax.Array:
   return jnp.asarray(x, complex if jnp.iscomplexobj(x) else jnp.float32)
 
 
-def _tolerance(traces: Traces) -> float:
-  """Returns half of the digits of the step's narrowest float."""
-  eqns = jaxprs.equations(traces.whole.closed.jaxpr)
-  dtypes = {getattr(v.aval, 'dtype', bool) for x in eqns for v in x.outvars}
-  floats = [x for x in dtypes if jnp.issubdtype(x, jnp.floating)]
-  return math.sqrt(max(float(jnp.finfo(x).eps) for x in (jnp.float32, *floats)))
+def _update(like: Any) -> jax.Array:
+  """Returns an update that is the same on both sides, whatever their gradients are."""
+  zeros = jnp.zeros_like(like)
+  if not jnp.issubdtype(like.dtype, jnp.inexact):
+    return zeros
+  # Random numbers for every leaf would be slow to compile.
+  wave = jnp.cos(jnp.arange(like.size, dtype=jnp.float32)).reshape(like.shape)
+  return zeros + (_UPDATE * wave).astype(like.dtype)
+
+
+class _Rounding(dataflow.Analysis[float]):
+  """Finds the epsilon of the narrowest float in which each value is computed."""
+
+  def constant(self, atom: Any) -> float:
+    return 0.0
+
+  def join(self, facts_: Sequence[float]) -> float:
+    return max(facts_, default=0.0)
+
+  def primitive(self, eqn: Any, operands: list[float]) -> list[float]:
+    eps = self.join(operands)
+    # An argument that is only cast or reshaped is the same on both sides.
+    is_same = not eps and eqn.primitive.name in (
+      'convert_element_type',
+      'reshape',
+    )
+    if is_same or eqn.primitive is optimizer.marker:
+      return [0.0] * len(eqn.outvars)
+    dtypes = (getattr(v.aval, 'dtype', bool) for v in eqn.outvars)
+    return [
+      max(eps, float(jnp.finfo(x).eps))
+      if jnp.issubdtype(x, jnp.floating)
+      else eps
+      for x in dtypes
+    ]

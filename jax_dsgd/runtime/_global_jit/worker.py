@@ -95,17 +95,30 @@ class Interpreter:
       results = self._call(eqn, found, args)
     else:
       own = self._apply(eqn, rule, [x.own for x in args])
-      second = [None] * len(own)
+      second = [rule.size] * len(own)
       is_new = any(x.second is not None for x in args)
       if is_new and any(x.has_global for x in known):
         second = self._apply(eqn, rule, [x.whole for x in args])
       results = list(map(Value, own, second))
 
     for i, reduction in rule.reductions.items():
-      if known[i].has_global:
+      if known[i].has_global and i not in rule.agreed:
         total = self._total(results[i], starts.get(i), reduction, known[i])
         results[i] = Value(results[i].own, total)
+    for i, reduction in rule.agreed.items():
+      results[i] = Value(
+        results[i].own, self._agreed(results[i].own, reduction)
+      )
     return _fitted(results, known)
+
+  def _agreed(self, x: Any, reduction: str) -> jax.Array:
+    """Reduces a scalar over the workers. The largest integer stands for their mean."""
+    x, axis_name = jnp.asarray(x), self.workers.axis_name
+    if reduction == 'mean' and jnp.issubdtype(x.dtype, jnp.inexact):
+      return collectives.mean(x, axis_name)
+    return collectives.all_reduce(
+      x, reduction.replace('mean', 'max'), axis_name
+    )
 
   def _total(
     self, part: Value, start: Value | None, reduction: str, fact: facts.Fact
