@@ -41,9 +41,9 @@ communicates and is chosen by the values of one worker, as in
 """
 
 from jax_dsgd.runtime._audit.report import Audit, audit
-from jax_dsgd.runtime._global_jit.optimizer import WrappedOptimizer
 from jax_dsgd.runtime._global_jit.rows import WorkerState
 from jax_dsgd.runtime._global_jit.verify import Verification, verify
+from jax_dsgd.runtime._global_jit.wrapped import WrappedOptimizer
 from jax_dsgd.runtime._gradients import value_and_grad
 from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
 from jax_dsgd.runtime._round import one_round

@@ -29,6 +29,7 @@ from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import optimizer
 from jax_dsgd.runtime._global_jit import rows as rows_lib
 from jax_dsgd.runtime._global_jit import step as step_lib
+from jax_dsgd.runtime._global_jit.wrapped import WrappedOptimizer
 
 
 @dataclasses.dataclass(frozen=True)
@@ -286,7 +287,8 @@ class Workers(WorkerAxis):
     *,
     specs: PyTree = None,
     refresh: int = 100,
-  ) -> optimizer.WrappedOptimizer:
+    flat: bool = False,
+  ) -> WrappedOptimizer:
     """Returns a method as the optimizer of a step that `wrap_step` wraps.
 
     The program keeps its one copy of the parameters. Under local steps and gossip,
@@ -307,6 +309,8 @@ class Workers(WorkerAxis):
       refresh: under gossip, the steps between the dense all-reduces that set the
         parameters to the mean. The first period also has one after 1, 2, 4, ...
         steps. The ledger counts them, and they do not change the workers' models.
+      flat: whether the state is a list of plain arrays, for a framework that would shard
+        it by the parameters' axis names. The result's `unflatten` gives the `WorkerState`.
 
     Returns:
       A transform whose state is a `WorkerState`. Its `mean_model` returns the current
@@ -324,8 +328,9 @@ class Workers(WorkerAxis):
       specs,
       checks.integer('wrap_optimizer: refresh', refresh),
       f'{caller.filename}:{caller.lineno}',
+      flat,
     )
-    return optimizer.WrappedOptimizer(wrapped.init, wrapped.update)
+    return WrappedOptimizer(wrapped.init, wrapped.update)
 
   def wrap_step(
     self,
@@ -389,7 +394,8 @@ class Workers(WorkerAxis):
 
     Args:
       shardings: shardings or PartitionSpecs of your training state.
-      state: that state or its shapes, if `shardings` is only a prefix of it.
+      state: that state or its shapes, if `shardings` is only a prefix of it, or if it
+        holds the list of `flat=True`.
 
     Returns:
       The same tree, in which every `WorkerState` is sharded by worker.

@@ -487,10 +487,12 @@ def skips_alone(tx):
   return step
 
 
-def flattens(tx):
-  return lambda params, state, batch: jax.tree.leaves(
-    step_of(tx)(params, state, batch)
-  )
+def logs_offsets(tx):
+  def step(params, state, batch):
+    params, state, _ = step_of(tx)(params, state, batch)
+    return params, jax.tree.leaves(state), state.offsets
+
+  return step
 
 
 def casts_first(tx):
@@ -524,7 +526,7 @@ def maps_over_workers(tx):
     (lambda tx: jax.jit(step_of(tx)), {}, 'outside of any jit'),
     (lambda tx: lambda params, state, batch: params, {}, 'must call the update'),
     (skips_alone, {'metrics': 'mean'}, "one worker's examples change the parameters"),
-    (flattens, {}, 'in the tree that update'),
+    (logs_offsets, {}, "'2/kernel' .* outside of the step"),
     (casts_first, {}, 'cast a copy'),
     (lambda tx: step_of(tx, lambda p, x: mean_error(p, x.reshape(16, 8))), {}, 'take sizes from'),
     (lambda tx: step_of(tx, more=lambda p, x: x @ x.T), {}, 'at most one axis of examples'),

@@ -66,6 +66,9 @@ class Optimizer:
   specs: PyTree
   refresh: int
   line: str  # the user's, which calls `wrap_optimizer`
+  flat: bool = False
+  # The tree of each state that `init` has returned, by the names of its leaves
+  _trees: dict[Any, Any] = dataclasses.field(default_factory=dict)
   # By the shapes of the parameters, the spec of each inside a worker, as `init` chose it
   _layouts: dict[Any, list[PartitionSpec]] = dataclasses.field(
     default_factory=dict
@@ -98,7 +101,18 @@ class Optimizer:
 
     spec = rows.spec_of(self.workers)
     state = jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
+    named, tree = jax.tree.flatten_with_path(state)
+    self._trees[tuple(leaves.path_text(path) for path, _ in named)] = tree
+    state = jax.tree.leaves(state) if self.flat else state
     return rows.annotated(self.workers, state)
+
+  def unflatten(self, state: PyTree) -> WorkerState:
+    """See `WrappedOptimizer.unflatten`."""
+    if not rows.is_state(state):
+      state = rows.unflatten(self._trees.values(), state)
+    if new_states.get() is not None and jnp.ndim(_modules.unbox(state.steps)):
+      raise HasRowsError(state)
+    return state
 
   def update(
     self, updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any
@@ -109,10 +123,9 @@ class Optimizer:
       raise ValueError(
         'wrap_optimizer: update must be called in a step that Workers.wrap_step has wrapped'
       )
-    if jnp.ndim(_modules.unbox(state.steps)):
-      raise HasRowsError(state)
+    typed = self.unflatten(state)
     extra = {name: x for name, x in extra.items() if not callable(x)}
-    given = _modules.unbox(Operands(updates, state, params, extra))
+    given = _modules.unbox(Operands(updates, typed, params, extra))
     operands = self._completed(given)
     if operands.state.offsets is not None:
       self.kind(operands.params)  # It cannot be traced inside a worker.
@@ -160,6 +173,7 @@ class Optimizer:
   def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
     """See `WrappedOptimizer.mean_model`."""
     states = leaves.nodes(_modules.unbox(state), WorkerState)
+    states = [self.unflatten(state)] if self.flat and not states else states
     if len(states) != 1:
       raise ValueError(
         f'mean_model: state must hold one state of wrap_optimizer, got {len(states)}'
@@ -359,33 +373,6 @@ class Optimizer:
     layout = shards.Layout(inner, tuple(self.workers.axes), {})
     in_specs = ((specs,) * len(trees), by_device)
     return layout.map(on_device, in_specs, (specs, by_device))(trees, state)
-
-
-class WrappedOptimizer(optax.GradientTransformationExtraArgs):
-  """The transform that `Workers.wrap_optimizer` returns."""
-
-  @property
-  def workers(self) -> Any:
-    """Its `Workers`, as in `tx.workers.wrap_step(step)`."""
-    return self._optimizer.workers
-
-  @property
-  def _optimizer(self) -> Optimizer:
-    bound: Any = self.init
-    return bound.__self__
-
-  def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
-    """Returns the current mean of the workers' models, to evaluate or export it.
-
-    Under gossip and local steps, the program's parameters are those of the last refresh or
-    round. This call takes one dense all-reduce, which the ledger does not count, and does
-    not change the training. Call it outside of the wrapped step.
-
-    Args:
-      params: the program's parameters.
-      state: the state of this optimizer.
-    """
-    return self._optimizer.mean_model(params, state)
 
 
 def _shapes(params: PyTree) -> tuple[tuple[int, ...], ...]:

@@ -7,7 +7,7 @@ import functools
 import inspect
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -53,6 +53,23 @@ def is_state(node: Any) -> bool:
   return isinstance(node, WorkerState)
 
 
+def unflatten(trees: Iterable[Any], state: PyTree) -> WorkerState:
+  """Puts the arrays of a flat state into the one tree that has as many leaves."""
+  if not isinstance(state, Sequence):  # A dict would sort its leaves.
+    raise ValueError(
+      f'wrap_optimizer: state must be a WorkerState or a list of arrays, got {type(state).__name__}'
+    )
+  arrays = jax.tree.leaves(state)
+  fitting = [x for x in trees if x.num_leaves == len(arrays)]
+  if len(fitting) != 1:
+    raise ValueError(
+      f'wrap_optimizer: a flat state of {len(arrays)} arrays must fit one result of init, got '
+      f'{len(fitting)}: pass only the state, call init also when you resume, and wrap one '
+      'optimizer per model'
+    )
+  return fitting[0].unflatten(arrays)
+
+
 def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
   """Returns the sharding of every leaf of a `WorkerState`."""
   if workers.mesh is None or not workers.inner_axes:
@@ -73,10 +90,15 @@ def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
     shardings = jax.tree.broadcast(
       shardings, state, is_leaf=lambda x: x is None
     )
-  if not any(map(_has_rows, jax.tree.leaves(shardings, _has_rows))):
+
+  def has_rows(node):
+    return _has_rows(node) or _is_flat_state(workers, node)
+
+  state = shardings if state is None else state
+  if not any(map(has_rows, jax.tree.leaves(state, has_rows))):
     raise ValueError(
       'shard_rows: shardings must have a leaf for each array of the state of wrap_optimizer; '
-      'for a prefix, such as one sharding for all, also pass the state or its shapes'
+      'for a flat state or a prefix, such as one sharding, also pass the state or its shapes'
     )
   rows = sharding_of(workers)
 
@@ -85,12 +107,27 @@ def shard_rows(workers: WorkerAxis, shardings: PyTree, state: PyTree) -> PyTree:
       return pinned
     return rows.spec if isinstance(pinned, PartitionSpec) else rows
 
-  return leaves.map_nodes(
-    lambda node: jax.tree.map(correct, node), shardings, _has_rows
-  )
+  def correct_node(node, pinned):
+    return jax.tree.map(correct, pinned) if has_rows(node) else pinned
+
+  return jax.tree.map(correct_node, state, shardings, is_leaf=has_rows)
 
 
-def annotated(workers: WorkerAxis, state: WorkerState) -> WorkerState:
+def _leading_shape(workers: WorkerAxis) -> tuple[int, ...]:
+  devices = math.prod(workers.inner_axes.values())
+  return (workers.count, devices) if workers.inner_axes else (workers.count,)
+
+
+def _is_flat_state(workers: WorkerAxis, node: Any) -> bool:
+  """Whether a node is a list of rows that begins with `WorkerState.steps`."""
+  if not isinstance(node, list) or len(node) < 2:
+    return False
+  first = _leading_shape(workers)
+  are_rows = all(getattr(x, 'shape', ())[: len(first)] == first for x in node)
+  return are_rows and (node[0].shape, node[0].dtype) == (first, jnp.int32)
+
+
+def annotated(workers: WorkerAxis, state: PyTree) -> PyTree:
   """Boxes the arrays of a new state with their sharding, if `nnx.Optimizer` asks for it.
 
   That class boxes them anyway, and keeps our annotations. For any other caller, boxes would
@@ -135,8 +172,7 @@ def to_view(workers: WorkerAxis, row: jax.Array) -> jax.Array:
 
 def type_of_view(workers: WorkerAxis, name: str, rows: Any) -> Any:
   """Returns the type of `to_view` of one of the rows."""
-  leading = (workers.count, math.prod(workers.inner_axes.values()))
-  leading = leading[: 1 + bool(workers.inner_axes)]
+  leading = _leading_shape(workers)
   if rows.shape[: len(leading)] != leading:
     raise ValueError(
       f'wrap_step: the shape of {name!r} must begin with {leading}, as from init on these '

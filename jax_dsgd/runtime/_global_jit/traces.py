@@ -14,6 +14,7 @@ from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime import _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
+  containers,
   examples,
   facts,
   hooks,
@@ -72,8 +73,9 @@ class Traces:
         f'wrap_step: the batch {batch} must have arrays, got none'
       )
     self.is_row = list(call.arguments.is_row)
+    self._untyped: list[list[int]] = []
     self.whole, self.part = self._trace_both()
-    self.is_row_result = self.whole.results.is_row
+    self.is_row_result = containers.find_rows(self.whole, self._untyped)
 
     jaxpr = self.part.closed.jaxpr
     self._made_by = {v: eqn for eqn in jaxpr.eqns for v in eqn.outvars}
@@ -172,6 +174,7 @@ class Traces:
           raise ValueError(
             'wrap_step: the state that update gets must be an argument of the step'
           ) from None
+        self._untyped.append(found)
         self.is_row = [x or i in found for i, x in enumerate(self.is_row)]
     jaxpr = traced.closed.jaxpr
     for eqn in jaxpr.eqns:
@@ -321,7 +324,7 @@ class Traces:
           held.update(alike)
     arguments = {self._positions[v] for v in held if v in self._positions}
     if result.aval.ndim > 1 and bits & facts.ROWS and not bits & facts.BATCH:
-      return 'return the optimizer state in the tree that update gives it'
+      return 'return the whole optimizer state, and read its arrays outside of the step'
     is_own_model = (
       self.own_models and result.aval.ndim > 1 and not bits & facts.LOST
     )
