@@ -1,6 +1,7 @@
 """The plugins that choose and time tests, and the names that doctests use without imports."""
 
 import importlib.util
+import os
 
 import jax
 import jax.numpy as jnp
@@ -8,6 +9,7 @@ import optax
 import pytest
 
 pytest_plugins = ['tests.selection', 'tests.durations']
+os.environ['KERAS_BACKEND'] = 'jax'
 
 # PyTorch is optional: only benchmarks compare with it.
 collect_ignore_glob = ['tests/trainer/data/text/referee.py']

@@ -82,6 +82,7 @@ def convert(script: pathlib.Path, url: str) -> nbformat.NotebookNode:
   source = '\n'.join(cell.source for cell in notebook.cells)
   extra = '[lm]' if 'from jax_dsgd import trainer' in source else ''
   uses_flax = bool(extra) or 'from flax' in source
+  extra = '[keras]' if 'import keras' in source else extra
   install = nbformat.v4.new_code_cell(
     first_cell(url, uses_flax=uses_flax, extra=extra)
   )

@@ -61,6 +61,7 @@ LAYERS = {
   'runtime': 4,
   'checkpoint': 4,
   'processes': 5,
+  'keras': 5,
   'memories': 4,
   'exchange': 5,
   'transforms': 6,
@@ -228,6 +229,7 @@ def test_a_file_imports_only_the_packages_of_its_layer(file):
     'actors': {'scipy', 'yaml'},
     'paths': {'etils', 'fsspec'},
     'checkpoint': {'etils', 'orbax'},
+    'keras': {'keras'},
     'plots': {'matplotlib'},
     'lines': {'matplotlib'},
   }

@@ -1,0 +1,316 @@
+"""`keras.distribute`, with plain `fit` as the referee."""
+
+import os
+import pathlib
+import socket
+import subprocess
+import sys
+
+import jax
+import keras
+import numpy as np
+import optax
+import pytest
+from keras import layers, optimizers
+
+import jax_dsgd as dsgd
+
+slow = pytest.mark.slow
+FIVE = (
+  'compression',
+  'error_feedback',
+  'sign_momentum',
+  'gossip',
+  'local_steps',
+)
+EMULATED = dsgd.runtime.emulate(4)
+_RNG = np.random.default_rng(0)
+X = np.float32(_RNG.normal(size=(96, 12)))
+Y = np.int32((X @ _RNG.normal(size=(12, 3))).argmax(1))
+WEIGHTS = np.float32(_RNG.uniform(0, 2, 96))
+
+
+@pytest.fixture(autouse=True)
+def _broadcasting():
+  with jax.numpy_rank_promotion('allow'):
+    yield
+
+
+@pytest.fixture
+def parallel():
+  with keras.distribution.DataParallel(
+    devices=keras.distribution.list_devices()[:4]
+  ).scope():
+    yield
+
+
+def dense(optimizer, axis_name):
+  return optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
+
+
+def compiled(optimizer=None, hidden=lambda: layers.Dropout(0.2), **options):
+  keras.utils.set_random_seed(0)
+  model = keras.Sequential(
+    [
+      keras.Input((12,)),
+      layers.Dense(32, 'tanh'),
+      hidden(),
+      layers.Dense(3, 'softmax'),
+    ]
+  )
+  optimizer = optimizer or optimizers.AdamW(0.01, weight_decay=0.1)
+  model.compile(
+    optimizer,
+    'sparse_categorical_crossentropy',
+    metrics=['accuracy'],
+    **options,
+  )
+  return model
+
+
+def fit(model, size=96, **options):
+  options = {'batch_size': 16, 'shuffle': False, 'verbose': 0} | options
+  return model.fit(
+    X[:size], Y[:size], sample_weight=WEIGHTS[:size], **options
+  ).history
+
+
+def assert_close(actual, expected, atol=1e-5):
+  jax.tree.map(
+    lambda x, y: np.testing.assert_allclose(x, y, 0, atol), actual, expected
+  )
+
+
+CASES = {
+  'dropout': lambda: compiled(steps_per_execution=4),
+  'schedule': lambda: compiled(
+    optimizers.SGD(
+      optimizers.schedules.CosineDecay(0.1, 12), momentum=0.9, clipnorm=0.5
+    ),
+    lambda: layers.Dense(8, trainable=False),
+  ),
+  'constraint': lambda: compiled(
+    optimizers.Adagrad(0.1),
+    lambda: layers.Dense(
+      8, kernel_constraint='non_neg', activity_regularizer='l2'
+    ),
+  ),
+  'mixed_bfloat16': lambda: compiled(
+    optimizers.SGD(0.1), lambda: layers.Dense(8, dtype='mixed_bfloat16')
+  ),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('case', CASES)
+def test_a_dense_mean_gives_the_weights_and_the_logs_of_plain_fit(case):
+  plain, model = CASES[case](), CASES[case]()
+  dsgd.keras.distribute(model, dense, EMULATED)
+  # The last batch has 7 examples.
+  found = [(fit(x, 87, epochs=2), x.get_weights()) for x in (model, plain)]
+  assert_close(*found, 2e-3 if case == 'mixed_bfloat16' else 1e-5)
+
+
+@slow
+def test_callbacks_set_the_rate_and_a_dense_run_continues_and_returns(
+  parallel, tmp_path
+):
+  def run(model, switch):
+    fit(earlier := compiled())
+    earlier.save_weights(tmp_path / 'dense.weights.h5')
+    switch(model)
+    model.load_weights(tmp_path / 'dense.weights.h5')
+    plateau = keras.callbacks.ReduceLROnPlateau(
+      factor=0.5, patience=0, min_delta=9
+    )
+    logs = fit(model, 88, epochs=3, validation_data=(X, Y), callbacks=[plateau])
+    model.save(tmp_path / 'model.keras')
+    loaded = keras.saving.load_model(tmp_path / 'model.keras')
+    return logs, [
+      v.numpy() for v in (*loaded.weights, *loaded.optimizer.variables)
+    ]
+
+  found = run(compiled(), lambda x: dsgd.keras.distribute(x, dense))
+  assert found[0]['learning_rate'][-1] < 0.01
+  assert_close(found, run(compiled(), lambda x: x.optimizer.build(x.weights)))
+
+
+@slow
+@pytest.mark.parametrize('name', FIVE)
+def test_a_method_trains_and_resumes_exactly(name, parallel, tmp_path):
+  model, resumed = compiled(), compiled()
+  for x in (model, resumed):
+    dsgd.keras.distribute(x, getattr(dsgd, name))
+  first = fit(model)['loss'][0]
+  model.save_weights(path := tmp_path / 'a.weights.h5')
+  resumed.load_weights(path)
+  # Looking at the model after each step changes nothing.
+  looks = keras.callbacks.LambdaCallback(
+    on_train_batch_end=lambda batch, logs: looks.model.get_weights()
+  )
+  logs = fit(model, epochs=6, callbacks=[looks])
+  assert fit(resumed, epochs=6) == logs
+  assert_close(resumed.get_weights(), model.get_weights(), 0)
+  assert logs['loss'][-1] < 0.7 * first
+
+
+@slow
+@pytest.mark.parametrize('name', ['gossip', 'local_steps'])
+def test_the_model_is_the_current_mean_and_takes_restored_weights(
+  name, tmp_path
+):
+  model, method = (
+    compiled(optimizers.SGD(0.1), layers.Identity),
+    getattr(dsgd, name),
+  )
+  exact = {'compressor': dsgd.compressors.identity()}
+  tx = method(optax.sgd(0.1), axis_name='workers', **exact)
+
+  @jax.jit
+  @EMULATED.spmd
+  def step(params, state, batch):
+    def loss(params):
+      x, y, weights = batch
+      return (
+        weights
+        * keras.losses.sparse_categorical_crossentropy(
+          y, model.stateless_call(params, [], x)[0]
+        )
+      ).mean()
+
+    updates, state = tx.update(jax.grad(loss)(params), state, params)
+    return optax.apply_updates(params, updates), state
+
+  params = EMULATED.replicate(model.get_weights())
+  state = EMULATED.init(tx, params)
+  for i in np.arange(96).reshape(6, 16):
+    params, state = step(
+      params, state, EMULATED.split((X[i], Y[i], WEIGHTS[i]))
+    )
+  mean = dsgd.runtime.average(params)
+
+  # No later epoch counts as better than the first, which ends between two rounds or refreshes.
+  dsgd.keras.distribute(model, method, EMULATED, **exact)
+  stop = keras.callbacks.EarlyStopping(
+    min_delta=9, patience=2, restore_best_weights=True
+  )
+  logs = fit(model, epochs=9, validation_data=(X, Y), callbacks=[stop])
+  assert_close(model.get_weights(), mean)
+  assert_close(model.evaluate(X, Y, verbose=0)[0], logs['val_loss'][0])
+  model.save_weights(path := tmp_path / 'a.weights.h5')
+  model.optimizer.learning_rate = 0.0
+  fit(model, 23)
+  assert_close(model.get_weights(), mean)
+
+  dsgd.keras.distribute(model, method, dsgd.runtime.emulate(2))
+  with pytest.warns(UserWarning, match='number of workers'):
+    model.load_weights(path)
+  assert fit(model)['loss'][0] < logs['loss'][0]
+
+
+@slow
+def test_audit_verify_and_a_second_compile(parallel):
+  model = compiled()
+  model.layers[0].trainable = False
+  model.compile('adam', model.loss)
+  run = dsgd.keras.distribute(model, dsgd.error_feedback)
+  assert not run.verify(X, Y).differences
+  model.layers[0].trainable = True
+  model.compile('adamw', model.loss)
+  report = run.audit(X, Y)
+  assert report.leaves[0]['decayed'] == 4 and not report.findings
+  fit(model)
+  assert dsgd.ledger.bytes_on_link(run.state)[0] == pytest.approx(
+    6 * report.ledger.step, rel=0.02
+  )
+
+
+@slow
+def test_batch_normalization_gets_its_warning():
+  model = compiled(hidden=layers.BatchNormalization)
+  dsgd.keras.distribute(model, dense, EMULATED)
+  with pytest.warns(UserWarning, match='batch normalization') as caught:
+    fit(model)
+  assert len(caught) == 1
+
+
+def test_what_cannot_work_gets_one_line_and_loses_no_weights(monkeypatch):
+  def refused(
+    message, model, method=dsgd.local_steps, workers=EMULATED, **options
+  ):
+    with pytest.raises(ValueError, match=message):
+      dsgd.keras.distribute(model, method, workers, **options)
+
+  model = compiled()
+  refused('compile first', keras.Sequential())
+  refused('jit_compile', compiled(run_eagerly=True))
+  refused('use_ema', compiled(optimizers.Adam(use_ema=True)))
+  refused(
+    'accumulate', compiled(optimizers.Adam(gradient_accumulation_steps=2))
+  )
+  refused(
+    'loss scale', compiled(optimizers.LossScaleOptimizer(optimizers.Adam()))
+  )
+  refused('DataParallel', model, workers=None)
+  refused('without a call', model, optax.sgd(0.1))
+  refused('period must be', model, period=0)
+
+  before = model.get_weights()
+  dsgd.keras.distribute(model, dense, EMULATED)
+  with pytest.raises(ValueError, match='multiple of 4 workers, got 10'):
+    fit(model, batch_size=10)
+  assert_close(model.get_weights(), before, 0)
+  monkeypatch.setattr(keras.backend, 'backend', lambda: 'torch')
+  refused('KERAS_BACKEND=jax', model)
+
+
+def train_with_a_resume(folder):
+  """Each process feeds its part of every batch."""
+  with keras.distribution.DataParallel(
+    devices=keras.distribution.list_devices()[:4], auto_shard_dataset=False
+  ).scope():
+    own = np.arange(96).reshape(6, jax.process_count(), -1)[
+      :, jax.process_index()
+    ]
+    model = compiled()
+    dsgd.keras.distribute(model, dsgd.local_steps)
+    path = f'{folder}/{jax.process_index()}.weights.h5'
+    for _ in range(2):
+      model.fit(
+        ((X[i], Y[i]) for i in own), steps_per_epoch=6, shuffle=False, verbose=0
+      )
+      model.save_weights(path)
+      model.load_weights(path)
+    return model.get_weights()[0]
+
+
+PROCESS = """
+import sys, numpy, jax_dsgd
+assert 'keras' not in sys.modules
+_, address, index, folder = sys.argv
+jax_dsgd.processes.start(address, 2, int(index))
+from tests import keras_test
+numpy.save(f'{folder}/{index}', keras_test.train_with_a_resume(folder))
+"""
+
+
+@slow
+def test_two_processes_equal_one(tmp_path):
+  with socket.create_server(('127.0.0.1', 0)) as free:
+    address = f'localhost:{free.getsockname()[1]}'
+  options = {
+    'env': os.environ | {'JAX_NUM_CPU_DEVICES': '2'},
+    'cwd': pathlib.Path(__file__).parents[1],
+  }
+  both = [
+    subprocess.Popen(
+      [sys.executable, '-c', PROCESS, address, i, tmp_path], **options
+    )
+    for i in '01'
+  ]
+  try:
+    assert [x.wait(300) for x in both] == [0, 0]
+  finally:
+    for x in both:
+      x.kill()
+  assert_close(np.load(tmp_path / '1.npy'), train_with_a_resume(tmp_path))
