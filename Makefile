@@ -100,6 +100,7 @@ endef
 	@touch $@
 
 # transformers and peft check our exports. They need another version of tokenizers than the pins.
+# torchax runs there too, with the library from this folder.
 .venv-torch/installed: constraints/torch.txt constraints/templates.txt
 	@echo "test-slow: $(PYTHON) makes .venv-torch from constraints/torch.txt"
 	@$(PYTHON) -m venv --clear .venv-torch

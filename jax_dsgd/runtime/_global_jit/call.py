@@ -48,6 +48,11 @@ class Call:
     self._step = step
     self._bound = inspect.signature(step).bind(*args, **kwargs)
     named = dict(self._bound.arguments)
+    # Under torchax's `jax_jit`, all arrays are inside tensors.
+    is_tensor = _modules.is_a('torchax.tensor', 'Tensor')
+    has_tensors = any(map(is_tensor, jax.tree.leaves(named)))
+    self._is_torch = has_tensors and not leaves.nodes(named, jax.Array)
+    named = self._to_jax(named)
     self._objects = _objects(named)
     self._graph, state = None, {}
     if self._objects:
@@ -94,7 +99,13 @@ class Call:
     returned, state = results.rebuild(outputs)
     if self._objects:
       sys.modules['flax.nnx'].update(self._objects, state)
-    return returned
+    return self._from_jax(returned)
+
+  def _to_jax(self, tree: PyTree) -> PyTree:
+    return _torchax().jax_view(tree) if self._is_torch else tree
+
+  def _from_jax(self, tree: PyTree) -> PyTree:
+    return _torchax().torch_view(tree) if self._is_torch else tree
 
   def _run(self, arrays: Sequence[Any]) -> tuple[list[Any], Arrays]:
     plain, state = self.arguments.rebuild(arrays)
@@ -103,10 +114,14 @@ class Call:
     named = leaves.map_nodes(
       lambda x: objects[x.name], plain, lambda x: isinstance(x, _Placeholder)
     )
-    bound = inspect.BoundArguments(self._bound.signature, named)
-    returned = self._step(*bound.args, **bound.kwargs)
+    bound = inspect.BoundArguments(self._bound.signature, self._from_jax(named))
+    returned = self._to_jax(self._step(*bound.args, **bound.kwargs))
     state = nnx.state(objects) if objects else {}
     return _flatten((returned, state), (objects, optimizer.new_states.get()))
+
+
+def _torchax() -> Any:
+  return sys.modules['torchax.interop']
 
 
 def _lowered(closed: Any) -> Any:
