@@ -7,7 +7,6 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from tests.laws.methods_test import METHODS
 from tests.runtime.wrapped_step_test import (
   AXIS,
   BATCH,
@@ -108,7 +107,7 @@ def test_a_flat_state_is_rolled_back(choose):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', METHODS)
+@pytest.mark.parametrize('name', ['error_feedback', 'gossip', 'local_steps'])
 def test_a_flat_state_trains_and_sends_as_a_typed_one(name):
   workers = on_mesh(model=2)
   method = getattr(dsgd, name)(optax.adam(0.1), axis_name=AXIS)

@@ -18,8 +18,8 @@ from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
 _TEXTS = {
   Reason.COUPLED: (
     'the code{at} couples examples, as a contrastive loss or a shuffle does, but each worker sees '
-    'only its own 1/{count} of the batch: keep what belongs together in one example, or accept the '
-    'smaller batch'
+    'only its own 1/{count} of the batch: keep what belongs together in one example, as '
+    'docs/frameworks.md shows for packed graphs, or accept the smaller batch'
   ),
   Reason.SIZE: (
     'a size or a factor{at} does not follow the batch, of which each worker sees 1/{count}: '

@@ -30,7 +30,12 @@ from jax_dsgd.runtime._global_jit import (
   worker,
 )
 from jax_dsgd.runtime._global_jit.call import Call
-from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
+from jax_dsgd.runtime._global_jit.traces import (
+  SEE_PAGE,
+  Traces,
+  markers,
+  operands_of,
+)
 
 # The attribute of a wrapped step that holds the step, and a function from a `Call` to `Traces`
 TRACES = '_dsgd_traces'
@@ -48,7 +53,10 @@ def wrap_step(
   for name in batch:
     parameters = tuple(inspect.signature(step).parameters)
     where = "wrap_step: batch, which names the step's parameters with examples,"
-    checks.choice(where, name, parameters)
+    try:
+      checks.choice(where, name, parameters)
+    except ValueError as error:
+      raise ValueError(f'{error}; {SEE_PAGE}') from None
   batch_axis = checks.integer('wrap_step: batch_axis', batch_axis, at_least=0)
   patterns = results.patterns_of(metrics)
 

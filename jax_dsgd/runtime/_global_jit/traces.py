@@ -26,6 +26,8 @@ from jax_dsgd.runtime._global_jit import (
 )
 from jax_dsgd.runtime._global_jit.call import Call, Traced
 
+SEE_PAGE = 'for a step that draws its examples, or for packed graphs, see docs/frameworks.md'
+
 
 class Traces:
   """A step, traced on the global batch and on one worker's examples.
@@ -70,7 +72,7 @@ class Traces:
     self.is_batch = [x.split('/')[0] in batch for x in call.arguments.names]
     if not any(self.is_batch):
       raise ValueError(
-        f'wrap_step: the batch {batch} must have arrays, got none'
+        f'wrap_step: the batch {batch} must have arrays, got none; {SEE_PAGE}'
       )
     self.is_row = list(call.arguments.is_row)
     self._untyped: list[list[int]] = []
@@ -200,7 +202,7 @@ class Traces:
       raise ValueError(
         f"wrap_step: the step must also run on one worker's 1/{self.workers.count} of the batch: "
         "take sizes from the batch's shape, and remove the workers' axis from Explicit "
-        f'shardings. It raised: {str(error).splitlines()[0]}'
+        f'shardings; {SEE_PAGE}. It raised: {str(error).splitlines()[0]}'
       ) from error
     if traced.results.names != whole.results.names:
       raise ValueError(
@@ -244,7 +246,8 @@ class Traces:
     if x.ndim <= axis or x.shape[axis] % count:
       raise ValueError(
         f'wrap_step: axis {axis} of {name!r} must have examples for each of {count} workers, got '
-        f'the shape {x.shape}: set batch_axis, or pass what has no examples as another argument'
+        f'the shape {x.shape}: set batch_axis, or pass what has no examples as another argument; '
+        f'{SEE_PAGE}'
       )
     shape = (*x.shape[:axis], x.shape[axis] // parts, *x.shape[axis + 1 :])
     sharding = x.sharding.update(

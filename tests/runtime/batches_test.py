@@ -1,0 +1,53 @@
+"""A step without an axis of examples is sent to the page that shows how to rewrite it."""
+
+import jax
+import numpy as np
+import pytest
+
+from jax_dsgd import runtime
+from tests.runtime.wrapped_step_test import (
+  BATCH,
+  MEAN,
+  PARAMS,
+  mean_error,
+  step_of,
+)
+
+PAGE = r'docs/frameworks\.md'
+
+
+def trace(loss, examples, **options):
+  workers = runtime.emulate(2)
+  tx = workers.wrap_optimizer(MEAN)
+  step = workers.wrap_step(step_of(tx, loss), **options)
+  jax.eval_shape(step, PARAMS, jax.eval_shape(tx.init, PARAMS), examples)
+
+
+@pytest.mark.parametrize(
+  ('make_key', 'batch'),
+  [
+    (jax.random.key, 'noise'),
+    (jax.random.key, ()),
+    (jax.random.key, 'batch'),
+    (jax.random.PRNGKey, 'batch'),  # Its two words look like two examples.
+  ],
+)
+def test_a_step_that_draws_its_examples(make_key, batch):
+  def loss(params, key):
+    return mean_error(params, jax.random.normal(key, BATCH.shape))
+
+  with pytest.raises(ValueError, match=f'draws its examples.*{PAGE}'):
+    trace(loss, make_key(0), batch=batch)
+
+
+def test_packed_graphs():
+  def loss(params, graphs):
+    nodes, senders, receivers = graphs
+    received = jax.ops.segment_sum(nodes[senders], receivers, len(nodes))
+    return mean_error(params, received)
+
+  edges = np.random.default_rng(0).integers(15, size=(2, 20))
+  with pytest.warns(UserWarning, match=f'{PAGE} shows for packed graphs'):
+    trace(loss, (BATCH, *edges))
+  with pytest.raises(ValueError, match=f'packed graphs, see {PAGE}'):
+    trace(loss, (BATCH[:15], *edges))
