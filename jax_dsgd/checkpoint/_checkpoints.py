@@ -15,10 +15,17 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from jax_dsgd._internal import paths
+from jax_dsgd._internal import leaves, paths
 from jax_dsgd._internal.formats import stored, stored_states
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.checkpoint import _event_loops, _files, _migrate, _named, _resize
+from jax_dsgd.checkpoint import (
+  _event_loops,
+  _files,
+  _migrate,
+  _named,
+  _resize,
+  _wrapped,
+)
 
 # Seconds for checksums after an exception, such as that of a preempted run
 _GRACE = 2
@@ -183,7 +190,7 @@ class Checkpoints:
         and empty arrays are used as they are.
       step: which checkpoint; None for the newest.
       resize: whether the checkpoint may have rows of another number of workers.
-        They are resized, see `resize_workers`.
+        They are resized, see `resize_workers`. Leaves without rows stay as they are.
       widen: whether 16-bit floats may be restored as float32.
 
     Raises:
@@ -193,27 +200,20 @@ class Checkpoints:
     """
     step, marked = self._readable(step)
     saved = self._saved_leaves(step)
-    rows = _named.row_count(saved.values())
-    resized = resize and rows != _named.row_count(
-      _named.descriptions(like).values()
-    )
-    target = _resize.with_rows(like, rows) if resized else like
+    like = _named.with_numbers(like, saved)
+    rows, count = _resize.changed_rows(like, saved) if resize else (set(), 0)
+    target = _resize.with_rows(like, rows, count) if rows else like
     expected = _named.descriptions(target)
     found = _named.widened(saved, expected) if widen else saved
     version = marked.get('format')
     if found != expected and _migrate.applies(saved, expected, version):
       arrays = self._migrate(step, saved, target)
     else:
-      # Compare the leaves first, so that errors name them.
-      self._require_same_leaves(step, found, expected)
-      shapes = jax.tree.map(
-        self._ocp.utils.to_shape_dtype_struct, _named.by_name(target)
-      )
-      arrays = self._read(step, shapes)
+      arrays = self._read_into(step, found, target, rows, like)
     if not marked:
       arrays = _migrate.upgrade_counters(arrays, target)
     state = _named.into(target, arrays)
-    return _resize.resize_like(state, like) if resized else state
+    return _resize.resize_like(state, like, rows) if rows else state
 
   def readers(
     self, step: int | None = None
@@ -279,6 +279,55 @@ class Checkpoints:
       state=self._ocp.args.StandardRestore(targets)
     )
     return self._manager.restore(step, args=items)['state']
+
+  def _read_into(
+    self,
+    step: int,
+    saved: dict[str, str],
+    target: PyTree,
+    rows: set[str],
+    like: PyTree,
+  ) -> dict[str, Any]:
+    """Returns the leaves of `target` by name. Its `rows` will be resized to those of `like`."""
+    targets = _named.by_name(target)
+    expected = _named.descriptions(target)
+    # Under `wrap_optimizer`, a single worker has no offsets.
+    both = jax.tree.leaves([_named.only(x, rows) for x in (target, like)])
+    optional = {}
+    if any(x.shape[0] == 1 for x in both):
+      optional = _wrapped.of_own_models(like, saved.keys() ^ expected.keys())
+    # Compare the leaves first, so that errors name them.
+    ignored = dict.fromkeys(optional, '')
+    self._require_same_leaves(step, saved | ignored, expected | ignored)
+
+    # Orbax would tie a leaf without a place to one device, or to the earlier mesh.
+    places = {name: _named.placement(x) for name, x in targets.items()}
+    has_mesh = any(x and x.num_devices > 1 for x in places.values())
+    kinds = (jax.Array, jax.ShapeDtypeStruct) if rows else jax.Array
+    free = {
+      x for x in targets if not places[x] and isinstance(targets[x], kinds)
+    }
+    on_host = optional.keys() | (free if rows or has_mesh else set())
+    describe = self._ocp.utils.to_shape_dtype_struct
+    shapes = {
+      name: _named.on_host(x) if name in on_host else describe(targets[name])
+      for name, x in saved.items()
+    }
+    arrays = self._read(step, shapes)
+    for name in on_host & targets.keys():
+      x = leaves.shape_of(targets[name])
+      value = arrays[name] if name in saved else np.zeros(x.shape, x.dtype)
+      arrays[name] = _named.placed(value, x)
+
+    offsets = {
+      param: arrays[name]
+      for name, param in optional.items()
+      if name in saved and param is not None
+    }
+    if offsets:
+      others = {name: arrays[name] for name in targets.keys() - rows}
+      arrays |= _wrapped.mean_model(others, offsets)
+    return arrays
 
   def _migrate(
     self, step: int, saved: dict[str, str], like: PyTree

@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import pathlib
 import re
-from collections.abc import Iterable
+from collections.abc import Container
 from typing import Any
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 
@@ -56,12 +57,44 @@ def read_leaf(folder: pathlib.Path, name: str) -> np.ndarray:
   return handler.restore(paths.for_orbax(folder), args=only)[name]
 
 
-def row_count(descriptions: Iterable[str]) -> int:
-  """Returns the leading size that all leaves have; 0 if they differ."""
-  counts = {
-    text.partition('[')[2].rstrip(']').split(',')[0] for text in descriptions
+def shape_in(description: str) -> list[int]:
+  """Returns the shape of a described leaf."""
+  return json.loads(description[description.index('[') :])
+
+
+def only(tree: PyTree, names: Container[str]) -> PyTree:
+  """Returns the tree with None for all other leaves."""
+  return jax.tree.map_with_path(
+    lambda path, x: x if leaves.path_text(path) in names else None, tree
+  )
+
+
+def replaced(tree: PyTree, new: dict[str, Any]) -> PyTree:
+  """Returns the tree with other leaves under some names."""
+  return jax.tree.map_with_path(
+    lambda path, x: new.get(leaves.path_text(path), x), tree
+  )
+
+
+def placement(x: Any) -> jax.sharding.Sharding | None:
+  """Returns the sharding of a leaf; None if JAX may still move it to any mesh."""
+  if isinstance(x, jax.core.Tracer) or not getattr(x, 'committed', True):
+    return None
+  return getattr(x, 'sharding', None)
+
+
+def with_numbers(like: PyTree, saved: dict[str, str]) -> PyTree:
+  """Gives Python's numbers, such as a new `TrainState.step`, the dtype that a `jit` gave them."""
+  named = jax.tree.leaves_with_path(like)
+  arrays = {
+    leaves.path_text(path): np.zeros((), jnp.result_type(type(x)))
+    for path, x in named
+    if type(x) in (int, float)
   }
-  return int(counts.pop() or 0) if len(counts) == 1 else 0
+  fitting = descriptions(arrays).items() & saved.items()
+  return replaced(
+    like, {name: jnp.asarray(arrays[name]) for name, _ in fitting}
+  )
 
 
 def into(like: PyTree, restored: dict[str, Any]) -> PyTree:
@@ -77,8 +110,8 @@ def into(like: PyTree, restored: dict[str, Any]) -> PyTree:
 
 def on_host(description: str) -> np.ndarray:
   """Returns an empty array that a described leaf is restored to; for keys, to their words."""
-  dtype, _, sizes = description.partition('[')
-  shape = json.loads(f'[{sizes}')
+  dtype = description.partition('[')[0]
+  shape = shape_in(description)
   if dtype.startswith('key<'):
     return np.empty([*shape, 2 if dtype == 'key<fry>' else 4], np.uint32)
   return np.empty(shape, jnp.dtype(dtype))

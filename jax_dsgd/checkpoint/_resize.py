@@ -11,6 +11,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd._internal import checks, leaves, membership, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.checkpoint import _named, _wrapped
 
 
 def resize_workers(rows: PyTree, count: int) -> PyTree:
@@ -34,6 +35,8 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
     rows: a tree whose leaves have a leading axis of W rows.
       Resize the parameters and the state of their optimizer together, and pass
       all W rows: references and trackers hold a share of every worker.
+      If the tree holds a state of `Workers.wrap_optimizer`, only that has rows,
+      and all else is returned as it is.
     count: the new number of rows.
 
   Raises:
@@ -46,13 +49,26 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
   [2.0, 2.0, 2.0]
   """
   count = checks.integer('resize_workers: count', count)
+  if wrapped := _wrapped.names(rows):
+    if count > 1:
+      _wrapped.require_offsets(rows)
+    return _merged(_resized(_named.only(rows, wrapped), count), rows)
+  return _resized(rows, count)
+
+
+def _merged(part: PyTree, tree: PyTree) -> PyTree:
+  named = jax.tree.leaves_with_path(part)
+  return _named.replaced(tree, {leaves.path_text(p): x for p, x in named})
+
+
+def _resized(rows: PyTree, count: int) -> PyTree:
   _require_rows(rows)
   if all(leaf.shape[0] == count for leaf in jax.tree.leaves(rows)):
     return rows
 
   membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
-  rows = jax.tree.map(_on_auto_axes, rows)
+  rows = _wrapped.without_owners(jax.tree.map(_on_auto_axes, rows))
   is_old = np.ones(jax.tree.leaves(rows)[0].shape[0], bool)
   return membership.new_rows(rows, is_old, count)
 
@@ -92,11 +108,29 @@ def _require_one_chunk_per_worker(rows: PyTree) -> None:
       )
 
 
-def with_rows(rows: PyTree, count: int) -> PyTree:
-  """Returns the shapes of a state with another number of rows.
+def changed_rows(like: PyTree, saved: dict[str, str]) -> tuple[set[str], int]:
+  """Returns the leaves that were saved with another number of rows, and that number."""
+  named = jax.tree.leaves_with_path(like)
+  new = {leaves.path_text(path): np.shape(x) for path, x in named}
+  old = {name: _named.shape_in(x) for name, x in saved.items()}
+  counts = {x: (old[x][0], new[x][0]) for x in new if new[x] and old.get(x)}
+  names = _wrapped.names(like)
+  if not names and all(old.values()) and len(set(counts.values())) == 1:
+    names = set(new)
+  # Elsewhere, as behind `Workers.reduce`, rows have changed as the byte counters have.
+  meters = [leaves.path_text(p) for p, x in named if leaves.is_meter(p, x)]
+  changes = [counts[x] for x in sorted(names) or meters if x in counts]
+  if not changes or changes[0][0] == changes[0][1]:
+    return set(), 0
+  return names or {x for x in counts if counts[x] == changes[0]}, changes[0][0]
+
+
+def with_rows(like: PyTree, names: set[str], count: int) -> PyTree:
+  """Returns a tree in which some leaves are shapes with another number of rows.
 
   The devices of the workers cannot hold one row each, so they share another axis.
   """
+  rows = _named.only(like, names)
   membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
 
@@ -113,21 +147,29 @@ def with_rows(rows: PyTree, count: int) -> PyTree:
     return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding)
 
   arrays, structure = jax.tree.flatten(rows)
-  return structure.unflatten(map(shape_of, arrays, leaves.cuts_of(rows)))
+  shapes = structure.unflatten(map(shape_of, arrays, leaves.cuts_of(rows)))
+  return _merged(shapes, like)
 
 
-def resize_like(rows: PyTree, like: PyTree) -> PyTree:
+def resize_like(tree: PyTree, like: PyTree, names: set[str]) -> PyTree:
   """Resizes rows to the number of workers of `like`, and distributes them in the same way."""
+  rows = _named.only(tree, names)
+  like = _named.only(like, names)
   count = jax.tree.leaves(like)[0].shape[0]
   # In one program, no device holds more than its part of the old and of the new rows.
   resize = jax.jit(
-    lambda rows: resize_workers(rows, count),
+    lambda rows: _resized(rows, count),
     out_shardings=jax.tree.map(_on_device, like),
   )
-  placed = resize(jax.tree.map(_on_auto_axes, rows))
+  with jax.set_mesh(None):  # The program's may have Explicit axes.
+    placed = resize(jax.tree.map(_on_auto_axes, rows))
   # An offloaded leaf needs `device_put`, or its type does not record its memory.
-  return jax.tree.map(lambda x, y: jax.device_put(x, y.sharding), placed, like)
+  placed = jax.tree.map(
+    lambda x, y: jax.device_put(x, _named.placement(y)), placed, like
+  )
+  return _merged(placed, tree)
 
 
 def _on_device(x: jax.Array) -> jax.sharding.Sharding | None:
-  return x.sharding and x.sharding.with_memory_kind('device')
+  sharding = _named.placement(x)
+  return sharding and sharding.with_memory_kind('device')
