@@ -39,6 +39,7 @@ class BiasState(NamedTuple):
   exchange: Any
 
   coupled = ('dual', 'scales', 'row_owner')  # See `membership`
+  optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
 class Sizes(NamedTuple):

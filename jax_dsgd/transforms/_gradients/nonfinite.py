@@ -21,6 +21,8 @@ class SkipState(NamedTuple):
   consecutive: jax.Array  # steps skipped since the last good one, int32
   inner: Any  # the state of the wrapped transform
 
+  optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
+
 
 def skip_nonfinite(
   inner: optax.GradientTransformation, *, axis_name: str

@@ -49,6 +49,7 @@ class LocalStepsState(NamedTuple):
 
   private = ('inner',)  # See `membership`
   linear = ('anchor', 'pending')
+  optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
 
 
 @deprecation.takes_old_calls

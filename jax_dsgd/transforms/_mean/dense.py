@@ -31,6 +31,8 @@ class MeanState(NamedTuple):
   count: jax.Array  # means so far, int32
   bytes_sent: jax.Array  # see `ledger.bytes_sent`
 
+  optimizer_fields = ()  # See `checkpoint.from_dense`
+
 
 def mean_over(
   axis_name: collectives.Axes,

@@ -30,6 +30,7 @@ class DelayState(NamedTuple):
   exchange: Any
 
   linear = ('anchor',)  # See `membership`
+  optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
 
 
 def one_step_late(

@@ -25,6 +25,7 @@ class DriftState(NamedTuple):
   exchange: Any
 
   private = ('offsets',)  # See `membership`
+  optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
 def init(params: PyTree, exchange_state: Any, recipe: Recipe) -> DriftState:

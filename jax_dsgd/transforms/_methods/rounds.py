@@ -43,6 +43,8 @@ class SlowMomentumState(NamedTuple):
   slow: PyTree
   usual: PyTree
 
+  optimizer_fields = ()  # See `checkpoint.from_dense`
+
 
 def in_rounds(method: stages.Method, outer: Outer) -> Transform:
   """Runs the `stages` with an exchange per round.

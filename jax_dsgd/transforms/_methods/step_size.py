@@ -25,6 +25,8 @@ class AgreementState(NamedTuple):
   disagreement: jax.Array
   bytes_sent: jax.Array  # see `ledger.bytes_sent`
 
+  optimizer_fields = ()  # See `checkpoint.from_dense`
+
 
 def init(params: PyTree) -> AgreementState:
   """Returns the state of workers that agree."""
