@@ -32,6 +32,7 @@ from jax_dsgd.trainer.engines import (
   replay,
   sites,
   spmd,
+  switching,
 )
 from jax_dsgd.trainer.results import (
   trackers,
@@ -144,6 +145,7 @@ def _build_and_run(
     # A new workdir is made once the run can begin.
     is_new = folder.stored_config() is None
     if is_new:
+      switching.source(experiment)
       _require_weights(experiment)
       stack.enter_context(engine.connected())
     stack.enter_context(folder.locked())
@@ -197,13 +199,19 @@ def _run(
       engine = _resumed(engine, workdir)
     else:
       _require_weights(experiment)
+    source = None if start else switching.source(experiment)
     lifecycle.prepare(experiment, workdir, start, engine.frozen)
+    if source:
+      _warn_of_new_split(experiment, source.config)
+      start = source.step
     if not is_connected:
       stack.enter_context(engine.connected())
     title = lifecycle.title(experiment)
     with workdir.start(
       start, title=title, tracker=tracker, trace=experiment.trace
     ) as writer:
+      if source:  # From here on, the run resumes as any other.
+        checkpoints.save(start, switching.rows(experiment, source))
       with _watching(patience) as watch:
         loop.train(engine, checkpoints=checkpoints, writer=writer, watch=watch)
       checkpoints.latest_step()  # Waits for the commit.
@@ -255,7 +263,15 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
     task = task._replace(weights=lambda: frozen)
     engine = type(engine)(experiment._replace(task=task))
   engine.resume_from(earlier)
+  _warn_of_new_split(experiment, earlier)
+  return engine
 
+
+def _warn_of_new_split(
+  experiment: build.Experiment, earlier: dict[str, Any]
+) -> None:
+  settings = experiment.config
+  task = experiment.task
   is_global = settings['feed']['name'] == 'global_order' or (
     build.is_streamed(settings, task) and settings['split']['name'] == 'iid'
   )
@@ -265,4 +281,3 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
       'the feed global_order does not',
       settings['workers'],
     )
-  return engine

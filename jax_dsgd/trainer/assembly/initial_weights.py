@@ -67,6 +67,7 @@ def read(
   spec: Mapping[str, Any],
   model: models.Model,
   dataset: datasets.Dataset,
+  field: str = 'initial_weights',
 ) -> models.Weights:
   """Returns stored weights that have the model's leaves; only adapters may be missing."""
   shapes = initial.by_name(jax.eval_shape(model.init, jax.random.key(0)))
@@ -77,7 +78,7 @@ def read(
   )
   stats = jax.eval_shape(model.init_stats or dict)
   shapes |= initial.by_name({'batch_stats': stats})
-  with errors.config_errors('config.initial_weights'):
+  with errors.config_errors(f'config.{field}'):
     found = weights.read(path)
     for name in sorted((shapes.keys() ^ found.keys()) - adapters):
       raise ValueError(

@@ -42,6 +42,8 @@ class ClipState(NamedTuple):
 
   gradient_norm: jax.Array
 
+  optimizer_fields = ()  # See `checkpoint.from_dense`
+
 
 def clip(max_norm: float | None) -> optax.GradientTransformation:
   """Clips by the global norm, and keeps it for the metrics; None only measures it."""

@@ -113,11 +113,12 @@ def _tokenizer(settings: Settings) -> str:
 
 def _inherited(settings: Settings) -> inputs.Record:
   """Returns what travels with the initial weights."""
-  path = settings.get('initial_weights')
+  field = schema.weights_field(settings)
+  path = settings.get(field)
   if not path:
     return {}
   model = settings['model']
-  with errors.config_errors('config.initial_weights'):
+  with errors.config_errors(f'config.{field}'):
     record: inputs.Record = {'model': initial_weights.inherited(path, model)}
     data = settings['dataset']
     if data['name'] == 'text' and not data.get('tokenizer'):

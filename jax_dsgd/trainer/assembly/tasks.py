@@ -58,9 +58,10 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
     built = initial.freeze(
       whole, kinds.patterns(settings['frozen']), trainable=model.trainable
     )
-  if path := settings['initial_weights']:
+  field = schema.weights_field(settings)
+  if path := settings[field]:
     read = functools.partial(
-      initial_weights.read, path, settings['model'], model, dataset
+      initial_weights.read, path, settings['model'], model, dataset, field
     )
     built = built._replace(weights=functools.cache(read))
   return built._replace(accumulation=settings['accumulation'])

@@ -61,6 +61,12 @@ _OPTIONAL = {
     None,
     "A workdir whose averaged model the run starts from, or safetensors with the leaves' names.",
   ),
+  'start_from': Field(
+    kinds.TEXT,
+    None,
+    "A workdir whose run this one continues under another method, with its model, its optimizer's "
+    'state, its step and its position in the data.',
+  ),
   'new_schedule': Field(
     kinds.BOOL,
     False,
@@ -216,7 +222,7 @@ FIELDS = {
 
 # The fields that not every engine follows
 _ONLY_ON = {
-  ('spmd',): 'sharding per_shard offload',
+  ('spmd',): 'sharding per_shard offload start_from',
   ('spmd', 'sites'): 'shards whole_rounds skip_nonfinite evaluation',
   ('pipelined',): 'pipelines',
   ('ray', 'sites'): 'address resources timeout restarts',
@@ -274,6 +280,11 @@ def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
 def is_on_ray(settings: Mapping[str, Any]) -> bool:
   """Returns whether a config runs on Ray."""
   return table_of(settings) is RAY_FIELDS or settings.get('runtime') == 'ray'
+
+
+def weights_field(settings: Mapping[str, Any]) -> str:
+  """Returns the field that says where a config's first weights come from."""
+  return 'start_from' if settings.get('start_from') else 'initial_weights'
 
 
 def defaults(table: Mapping[str, Field]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jax_dsgd._internal import checks, paths
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.results import metrics
 
 FILE = 'jax_dsgd_inputs.json'
@@ -48,6 +48,6 @@ def adapts_source(workdir: str) -> bool:
   """Whether a run has trained nothing but adapters on the weights of its source."""
   settings = settings_of(workdir)
   model = settings.get('model', {})
-  is_loaded = settings.get('initial_weights') is not None
+  is_loaded = settings.get(schema.weights_field(settings)) is not None
   has_source = read(workdir).get('adapts_source', not is_loaded)
   return bool(model.get('source') and model.get('lora_rank') and has_source)

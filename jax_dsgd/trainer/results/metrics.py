@@ -192,6 +192,8 @@ def _require_same(
       remedy = f'{remedy}, or train further with --config.new_schedule'
     elif 'learning_rate' in field.split('.'):
       remedy += f' with --config.initial_weights={workdir}'
+    elif field.startswith('algorithm.') and new.get('runtime') != 'ray':
+      remedy += f', which --config.start_from={workdir} starts at its step'
     if field != 'steps' and (before, after) == steps:
       # The user changed the steps, and a schedule follows them.
       reason = f', since config.{field} follows it'

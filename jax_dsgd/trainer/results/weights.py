@@ -70,7 +70,7 @@ def of_run(workdir: str, step: int | None = None) -> Readers:
       _below(saved, 'params'), _below(saved, 'state')
     )
     rows |= {x: saved[x] for x in saved if x.startswith(STATS)}
-    trained = {x: functools.partial(_average, read) for x, read in rows.items()}
+    trained = {x: functools.partial(average, read) for x, read in rows.items()}
   if not trained and step in (None, config['steps']):
     trained = stored(workdir, REPLAYED)
   if not trained:
@@ -158,7 +158,8 @@ def _widened(read: Callable[[], np.ndarray]) -> np.ndarray:
   return x.astype(np.float32) if x.dtype == jnp.bfloat16 else x
 
 
-def _average(read: Callable[[], np.ndarray]) -> np.ndarray:
+def average(read: Callable[[], np.ndarray]) -> np.ndarray:
+  """Reads a leaf, and returns the mean of its rows; of integers, the first row."""
   rows = read()
   if not jnp.issubdtype(rows.dtype, jnp.floating):
     return np.asarray(rows[0])
