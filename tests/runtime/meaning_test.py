@@ -321,6 +321,9 @@ HARMLESS = {
       lambda x: jax.lax.pmean(x.sum(), 'i'), axis_name='i', out_axes=None
     )
   ),
+  'tiled': of_losses(
+    lambda x: (x * jnp.tile(jnp.arange(5.0), (len(x), 1))).mean()
+  ),
   'squared_norm': of_losses(lambda x: jnp.linalg.norm(x) ** 2 / len(x)),
   'squared_root': of_losses(lambda x: jnp.square(0.5 * jnp.sqrt(x.mean()))),
   'signs': attacked(jnp.sign),

@@ -265,6 +265,7 @@ class Examples(dataflow.Analysis[Fact]):
     ]
     if not sources:
       is_even = name == 'broadcast_in_dim' or self.rules[eqn].draw is not None
+      is_even |= name == 'tile' and eqn.invars[0].aval.shape[axis] == 1
       if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
         return fact
       return fact.changed(facts.RANK).wrong(self._cause(Reason.POSITION, eqn))
