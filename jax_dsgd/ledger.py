@@ -119,8 +119,7 @@ def is_modeled(state: PyTree) -> bool:
   """
   return any(
     (_rows_of_this_process(leaf)[..., 2] >= _MODELED).any()
-    for path, leaf in jax.tree.leaves_with_path(state)
-    if leaves.is_meter(path, leaf)
+    for leaf in _meters(state)
   )
 
 
@@ -140,14 +139,23 @@ def mark_modeled(state: PyTree, where: jax.Array | bool = True) -> PyTree:
   )
 
 
+def _meters(state: PyTree) -> list[jax.Array]:
+  if any(
+    map(leaves.is_flat_state, jax.tree.leaves(state, leaves.is_flat_state))
+  ):
+    raise ValueError(
+      'ledger: a flat state does not name its counters: pass tx.unflatten(state)'
+    )
+  return leaves.meters(state)
+
+
 def _read(state: PyTree, start: int) -> np.ndarray | int:
   """Returns the sum of the counters that begin at this word of each meter."""
   counts = []
-  for path, leaf in jax.tree_util.tree_leaves_with_path(state):
-    if leaves.is_meter(path, leaf):
-      meter = _rows_of_this_process(leaf).astype(np.int64)
-      high = meter[..., start] % _MODELED
-      counts.append(high * _WORD + meter[..., start + 1])
+  for leaf in _meters(state):
+    meter = _rows_of_this_process(leaf).astype(np.int64)
+    high = meter[..., start] % _MODELED
+    counts.append(high * _WORD + meter[..., start + 1])
 
   # A transform may have several rows of states itself, such as one per block of
   # data: sum over all axes but those that all counters have.

@@ -181,6 +181,19 @@ def meters(tree: PyTree) -> list[Any]:
   return [x for path, x in named if is_meter(path, x)]
 
 
+def is_flat_state(node: Any) -> bool:
+  """Whether a node lists the leaves of a `WorkerState`: its steps first, and a byte counter."""
+  if not (isinstance(node, list) and node and all(map(is_array, node))):
+    return False
+  rows = node[0].shape
+  return (
+    bool(rows)
+    and node[0].dtype == np.int32
+    and all(x.shape[: len(rows)] == rows for x in node)
+    and any(x.shape == (*rows, 4) and x.dtype == np.uint32 for x in node)
+  )
+
+
 def fields(tree: PyTree, name: str) -> list[Any]:
   """Returns a field of the outermost states that have it, and no parameter of that name.
 

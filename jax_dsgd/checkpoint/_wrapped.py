@@ -21,24 +21,11 @@ def is_state(node: Any) -> bool:
   return {'steps', 'method'} <= set(keys) <= _FIELDS
 
 
-def _is_flat_state(node: Any) -> bool:
-  """Whether a node lists the leaves of one: its steps first, and somewhere a byte counter."""
-  if not (isinstance(node, list) and node and all(map(leaves.is_array, node))):
-    return False
-  rows = node[0].shape
-  return (
-    bool(rows)
-    and node[0].dtype == np.int32
-    and all(x.shape[: len(rows)] == rows for x in node)
-    and any(x.shape == (*rows, 4) and x.dtype == np.uint32 for x in node)
-  )
-
-
 def names(tree: PyTree) -> set[str]:
   """Returns the names of the leaves in all wrapped states."""
 
   def is_wrapped(node):
-    return is_state(node) or _is_flat_state(node)
+    return is_state(node) or leaves.is_flat_state(node)
 
   return {
     leaves.path_text(path + inner)
@@ -52,7 +39,7 @@ def without_owners(rows: PyTree) -> PyTree:
   """Clears `row_owner` also in boxes and lists, or workers would drop their new residuals."""
 
   def clear(path, node):
-    if not _is_flat_state(node):
+    if not leaves.is_flat_state(node):
       is_owner = leaves.leaf_name(path).endswith('/row_owner')
       return 0 * node if is_owner else node
     # Without names, an owner shows by its values 1, ..., W.
@@ -65,7 +52,7 @@ def without_owners(rows: PyTree) -> PyTree:
       for x in node
     ]
 
-  return jax.tree.map_with_path(clear, rows, is_leaf=_is_flat_state)
+  return jax.tree.map_with_path(clear, rows, is_leaf=leaves.is_flat_state)
 
 
 def require_offsets(tree: PyTree) -> None:

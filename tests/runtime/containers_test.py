@@ -123,6 +123,9 @@ def test_a_flat_state_trains_and_sends_as_a_typed_one(name):
     assert isinstance(args[1], list) == flat
     assert not (flat and dsgd.verify(step, *args, BATCH).differences)
     report = dsgd.audit(step, *args, BATCH, axis_name=AXIS)
+    if flat:
+      with pytest.raises(ValueError, match='tx.unflatten'):
+        dsgd.ledger.bytes_sent(args)
     state = tx.unflatten(args[1])
     sent = report.between, report.ledger, dsgd.ledger.bytes_sent(state)
     return tx.mean_model(*args), state, sent
