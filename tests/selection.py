@@ -127,6 +127,8 @@ CI = (
   'tests/project/one_jit_programs_test.py',
   'tests/gpu/wrapped_step_test.py',
   'tests/gpu/real_sizes_test.py::test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_does',
+  'tests/keras_test.py',
+  f'{_PAGE}[frameworks.md]',
   # The front pages
   *(f'{_PAGE}[{name}.md]' for name in FRONT_PAGES),
   'tests/project/readme_test.py',
