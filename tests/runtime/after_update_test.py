@@ -483,6 +483,25 @@ def test_update_needs_no_params_unless_the_method_does(inside):
 
 
 @slow
+@pytest.mark.parametrize(
+  'apply', [jax.jit(add), lambda params, updates: updates]
+)
+def test_without_params_a_sum_of_updates_is_not_taken_for_the_parameters(apply):
+  """Else a divisor that depends on the parameters would be shared, and no warning would come."""
+  tx = EMULATED.wrap_optimizer(MEAN)
+
+  def step(params, state, batch, total):
+    grads = jax.grad(lambda x: 1 / plain_loss(x, batch, None)[0])(params)
+    updates, state = tx.update(grads, state)
+    return apply(params, updates), state, add(total, updates)
+
+  with pytest.warns(UserWarning, match='gradient: a statistic'):
+    jax.eval_shape(
+      EMULATED.wrap_step(step), PARAMS, tx.init(PARAMS), GOOD, PARAMS
+    )
+
+
+@slow
 @pytest.mark.parametrize('dtype', ['int32', 'float32'])
 @pytest.mark.parametrize('in_init', [False, True])
 def test_a_leaf_without_a_gradient_gets_no_update(dtype, in_init):

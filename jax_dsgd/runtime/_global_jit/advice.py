@@ -68,9 +68,8 @@ def of_gradient(traces: Traces, fact: Fact) -> Cause:
 
 def warn(traces: Traces) -> None:
   """Warns once of each reason, with the results that it changes. Refuses reversed updates."""
-  for eqn, *_, term in sorted(misapplied(traces), key=lambda x: x[-1].factor)[
-    :1
-  ]:
+  if changed := list(misapplied(traces)):
+    eqn, *_, term = min(changed, key=lambda x: x[-1].factor)
     if _cannot_train(eqn, term.factor):
       raise ValueError(f'wrap_step: {factors.text_of(term)}')
     warnings.warn(f'wrap_step: {factors.text_of(term)}', stacklevel=4)
@@ -131,11 +130,12 @@ def misapplied(
   )
   for eqn in markers(jaxpr) if is_guarded else traces.own_models:
     types, own = jax.tree.leaves_with_path(_types(eqn)), {}
-    if (
-      eqn in traces.own_models
-      and (kind := eqn.params['optimizer'].kind(_types(eqn))).period != 1
-    ):
-      own = dict(jax.tree.leaves_with_path(kind.own))
+    if eqn in traces.own_models:
+      kind = eqn.params['optimizer'].kind(_types(eqn))
+      # Rounds of one step always start from the program's parameters.
+      own = (
+        {} if kind.period == 1 else dict(jax.tree.leaves_with_path(kind.own))
+      )
     terms = factors.Terms(eqn, len(types)).run(jaxpr, inputs)
     keeps_state = eqn.outvars[len(types)] in jaxpr.outvars
     # The new parameters are the result that takes an update most plainly.

@@ -150,21 +150,15 @@ def _with_required_scalars(trace: Callable[..., Any]) -> Any:
   while True:
     try:
       return trace(**dict.fromkeys(names, dtype(1)))
-    except (
-      AssertionError,
-      IndexError,
-      KeyError,
-      TypeError,
-      ValueError,
-    ) as error:
+    except (checks.NoGradFnError, checks.NoControlError):
+      raise
+    except (AssertionError, LookupError, TypeError, ValueError) as error:
       text = str(error)
       if isinstance(error, KeyError) or 'required keyword' in text:
         asked = set(re.findall(r"'(\w+)'", text))
       else:
         asked = _without_value(error) & set(re.findall(r'\w+', text.lower()))
         asked = asked or set(re.findall('value|loss', text.lower()))
-      if isinstance(error, (checks.NoGradFnError, checks.NoControlError)):
-        raise
       # An error that a wrong guess has caused must not hide the method's own.
       if failure is None or (
         dtype is np.float32 and 'unexpected keyword' not in text

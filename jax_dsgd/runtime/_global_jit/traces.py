@@ -360,8 +360,11 @@ def _added_to(marker: Any, jaxpr: Any) -> list[Any]:
     if operands & updated and eqn.primitive.name in ('add', 'sub'):
       found += operands - updated
     elif operands & updated:
+      found += operands - updated if any(jaxprs.inner(eqn)) else ()
       updated.update(v for v in eqn.outvars if v.aval.shape)
-  return found or jaxpr.invars
+  # If the caller may add it, any argument may be a parameter.
+  is_returned = updated.intersection(jaxprs.variables(jaxpr.outvars))
+  return jaxpr.invars if is_returned or not found else found
 
 
 def markers(jaxpr: Any) -> list[Any]:
