@@ -11,8 +11,8 @@ from flax import nnx, serialization
 import jax_dsgd as dsgd
 from jax_dsgd._internal import leaves
 from jax_dsgd.checkpoint import Checkpoints, resize_workers
-from tests.checkpoint import programs
-from tests.checkpoint.programs import assert_close, mean_model, method
+from tests.laws import programs
+from tests.laws.programs import assert_close, mean_model, method
 
 STEPS = 11  # inside the second round, and between two refreshes of gossip
 

@@ -36,6 +36,7 @@ OTHER = {
   'shards': 2,
   'per_shard': True,
   'offload': True,
+  'start_from': 'another_workdir',
   'whole_rounds': True,
   'skip_nonfinite': True,
   'evaluation': {'name': 'trained_model_by_block', 'blocks': 2},

@@ -11,8 +11,8 @@ from flax import nnx
 
 import jax_dsgd as dsgd
 from jax_dsgd.checkpoint import from_dense, to_dense
-from tests.checkpoint import programs
-from tests.checkpoint.programs import ADAM, assert_close, method
+from tests.laws import programs
+from tests.laws.programs import ADAM, assert_close, method
 
 MUON = optax.contrib.muon(0.02)
 SGD = optax.sgd(0.01, 0.9)
