@@ -30,6 +30,7 @@ _HARMLESS = (
 # Release 0.2.0 ignored these too, on one engine each.
 _IGNORED = {'pipelined': ('local_steps',), 'replay': ('evaluation',)}
 _REASONS = {
+  'spmd': "a config.runtime other than 'ray'",
   'pipelined': 'pipelines',
   'ray': "config.runtime='ray' under a policy",
   'sites': "config.runtime='ray'",

@@ -59,6 +59,13 @@ FIELDS = {
     'Across sites: a checkpoint also begins this long after the last one has ended.',
     may_change=True,
   ),
+  'site_data': Field(
+    kinds.PATTERNS._replace(text='paths'),
+    None,
+    'Across sites: the path that each site reads in place of `dataset.path`. `dataset` is then '
+    'a shared sample, which fixes the classes, columns, scales and vocabulary.',
+    may_change=True,
+  ),
   'takeover': Field(
     kinds.BOOL,
     None,

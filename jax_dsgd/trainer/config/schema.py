@@ -226,7 +226,9 @@ _ONLY_ON = {
   ('spmd', 'sites'): 'shards whole_rounds skip_nonfinite evaluation',
   ('pipelined',): 'pipelines',
   ('ray', 'sites'): 'address resources timeout restarts',
-  ('sites',): 'min_sites hosts whole_state checkpoint_seconds takeover balance',
+  ('sites',): (
+    'min_sites hosts whole_state checkpoint_seconds site_data takeover balance'
+  ),
   ('spmd', 'replay', 'ray'): 'cluster policy',
   ('spmd', 'replay', 'ray', 'sites'): 'local_steps',
   ('spmd', 'pipelined', 'replay'): 'profile peak_flops',

@@ -81,6 +81,7 @@ def from_arrays(
   # What the targets are: tokens, classes, or values.
   kind: Any = np.float32
   outputs = 1
+  classes = ()
   if y.ndim == 2:
     kind = np.int32
     outputs = 1 + int(max(tokens.max() for tokens in (x, y, test_x, test_y)))
@@ -100,6 +101,7 @@ def from_arrays(
     outputs=outputs,
     clients=client.astype(np.int32),
     client_names=tuple(map(str, names)),
+    classes=tuple(map(str, classes)),
   )
 
 
@@ -117,8 +119,16 @@ def standardized(dataset: datasets.Dataset) -> datasets.Dataset:
   mean = dataset.inputs.mean(0, dtype=np.float64)
   deviation = dataset.inputs.std(0, dtype=np.float64)
   scale = np.where(deviation > 1e-6 * np.abs(mean), deviation, np.inf)
+  return scaled(dataset, mean, scale)
+
+
+def scaled(
+  dataset: datasets.Dataset, mean: np.ndarray, scale: np.ndarray
+) -> datasets.Dataset:
+  """Subtracts a mean from the features, and divides them by a scale."""
   return dataclasses.replace(
     dataset,
+    scaling=(mean, scale),
     inputs=((dataset.inputs - mean) / scale).astype(np.float32),
     test_inputs=((dataset.test_inputs - mean) / scale).astype(np.float32),
   )

@@ -57,6 +57,9 @@ class Dataset:
     client_names: the name of each client.
     floor: the least possible mean training loss if it is known, else 0. Reports
       show loss - floor.
+    classes: the name of each class, if they were numbered.
+    columns: `(name,)` or `(name, category)` of each feature and then of the target, if known.
+    scaling: the mean and the scale with which the features were standardized, if they were.
   """
 
   name: str
@@ -68,6 +71,10 @@ class Dataset:
   clients: np.ndarray
   client_names: tuple[str, ...]
   floor: float = 0.0
+  _: dataclasses.KW_ONLY
+  classes: tuple[str, ...] = ()
+  columns: tuple[tuple[str | int, ...], ...] = ()
+  scaling: tuple[np.ndarray, np.ndarray] | None = None
 
 
 def digits(*, test_fraction: float = 0.2, seed: int = 0) -> Dataset:

@@ -80,7 +80,7 @@ def arrays(
   try:
     with file.open('rb') as stream:
       if file.suffix.lower() != '.npz':
-        inputs, targets, notes = tables.read(
+        inputs, targets, notes, names = tables.read_named(
           compression.whole(stream, 'the table', 6),
           tables.Options(**options),
           target=target,
@@ -91,6 +91,7 @@ def arrays(
         raise ValueError(f'only tables take {", ".join(options)}')
       else:
         found, notes = _read_npz(stream)
+        names = {}
   except ValueError as error:
     raise ValueError(f'arrays: {path}: {error}') from None
 
@@ -108,6 +109,7 @@ def arrays(
     test_fraction=test_fraction,
     seed=seed,
   )
+  dataset = dataclasses.replace(dataset, **names)
   if has_test:
     notes += _unseen_classes(dataset, found['targets'], found['test_targets'])
   print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
@@ -158,7 +160,10 @@ def libsvm(
   )
   notes = _unseen_classes(dataset, *labels) if test_path else []
   print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
-  return dataset
+  end = 1 + max(max(x.indices) for x in files)
+  indices = range(end - inputs[0].shape[1], end)
+  columns = (*(('index', i) for i in indices), ('label',))
+  return dataclasses.replace(dataset, columns=columns)
 
 
 def _existing(path: str) -> pathlib.Path:

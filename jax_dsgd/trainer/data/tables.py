@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -58,6 +58,13 @@ def read(
   >>> read(b'a;b;y\n1,5;u;0\n2;v;1', Options(), target='y', regression=None)[0].tolist()
   [[1.5, 1.0, 0.0], [2.0, 0.0, 1.0]]
   """
+  return read_named(content, options, target, regression)[:3]
+
+
+def read_named(
+  content: bytes, options: Options, target: str | int, regression: bool | None
+) -> tuple[np.ndarray, np.ndarray, list[str], dict[str, Any]]:
+  """Like `read`, and adds the `columns` and `classes` of a `Dataset`."""
   layout = _layout(content, options)
   categorical = set(_find('categorical', options.categorical, layout.names))
   columns = cells.columns_of(layout, as_text=categorical)
@@ -98,19 +105,26 @@ def read(
       f'dropped {np.sum(~complete):,} of {complete.size:,} rows with missing values'
     )
 
-  encoded = [columns[i].key for i in features if columns[i].is_text]
-  if encoded:
+  if encoded := [columns[i].key for i in features if columns[i].is_text]:
     notes.append(f'one-hot {checks.brief(encoded)}')
   notes += _spelling_notes([columns[i] for i in (label, *features)])
   targets = columns[label].values[columns[label].codes][complete]
+  used = [columns[i] for i in features]
+  names = {'columns': (*_feature_names(used), (columns[label].key,))}
   if targets.dtype == object:
     notes[0] += f' with {checks.brief(sorted(set(targets)))}'
     # Sorting integers is faster, and keeps the order of the texts.
     targets = np.asarray(columns[label].codes)[complete]
+    names['classes'] = tuple(columns[label].values[np.unique(targets)])
   is_guess = regression is None and label not in categorical
   if is_guess and targets.dtype.kind != 'f':
     _require_classes(columns[label], len(np.unique(targets)))
-  return _matrix([columns[i] for i in features], complete), targets, notes
+  return _matrix(used, complete), targets, notes, names
+
+
+def _feature_names(columns: list[cells.Column]) -> Iterator[tuple[Any, ...]]:
+  for x in columns:
+    yield from [(x.key, text) for text in x.values] if x.is_text else [(x.key,)]
 
 
 def _layout(content: bytes, options: Options) -> delimited.Layout:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,7 +13,7 @@ import optax
 
 from jax_dsgd import actors, runtime
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, names
+from jax_dsgd.trainer.assembly import build, names, site_data
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds
 from jax_dsgd.trainer.engines import spmd, steps
@@ -21,6 +22,8 @@ from jax_dsgd.trainer.tasks import evaluation, iterates
 Members = tuple[int, ...]
 Row = dict[str, PyTree]
 
+_OF_SITE = 'fingerprint of config.site_data'
+
 
 def of_config(settings: Mapping[str, Any]) -> Learner:
   """Builds the learner on a site, which reads its own copy of the data."""
@@ -28,7 +31,11 @@ def of_config(settings: Mapping[str, Any]) -> Learner:
 
 
 class Learner(actors.Learner):
-  """The task and the algorithm of an experiment. A site has the data and keys of its worker."""
+  """The task and the algorithm of an experiment. A site has the data and keys of its worker.
+
+  Attributes:
+    admitted: on the driver, the fingerprint of each site's own data, by name.
+  """
 
   def __init__(self, experiment: build.Experiment):
     self._experiment = experiment
@@ -39,7 +46,9 @@ class Learner(actors.Learner):
     stats = jax.eval_shape(experiment.task.init_stats)
     self.shapes = {'params': experiment.shapes, 'batch_stats': stats}
     self.gradient_point = experiment.gradient_point
-    self._stream = experiment.stream
+    self.admitted: dict[str, str] = {}
+    self._site: int | None = None  # if this is a site with its own data
+    self._local = experiment  # with the data that it reads
     self._methods: dict[Any, Any] = {}
     self._is_weighted = 'examples' in names.unset_arguments(
       'algorithm', config['algorithm'], field='config.algorithm'
@@ -57,8 +66,34 @@ class Learner(actors.Learner):
       raise errors.ConfigError(
         f"config.balance must divide a site's {self.batch_size} examples, got {self.balance}"
       )
+    if config['site_data'] is not None:
+      site_data.check(config, has_weights)
+      self.takes_over = False
     # The micro-batches of a step follow each other.
     self._fed = functools.lru_cache(self.workers)(self._micro_batches)
+
+  def on_site(self, site: int) -> Learner:
+    if self._experiment.config['site_data'] is None:
+      return self
+    own = copy.copy(self)  # Emulated sites share their methods.
+    own._site = site
+    try:
+      own._local = site_data.experiment(self._experiment, site)
+    except (errors.ConfigError, ValueError) as error:
+      raise ValueError(f'config.site_data[{site}]: {error}') from error
+    own._fed = functools.lru_cache(1)(own._micro_batches)
+    return own
+
+  def admit(self, identity: Mapping[str, Any]) -> None:
+    for name in (x for x in identity if x.startswith(_OF_SITE)):
+      others = [x for k, x in self.admitted.items() if k != name]
+      found = identity[name]
+      if found in others or self.admitted.setdefault(name, found) != found:
+        rule = 'differ between sites' if found in others else 'not change'
+        raise ValueError(
+          f'the {name} must {rule}: check the files, and that config.resources pins each site '
+          'to its machine'
+        )
 
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
     key = members if self._is_weighted else len(members)
@@ -80,7 +115,8 @@ class Learner(actors.Learner):
   def read(self, site: int, step: int, members: Members) -> tuple[Any, Any]:
     experiment = self._experiment
     # With masked targets, a site counts by its share of the members' real ones.
-    sites = members if experiment.task.masked else (site,)
+    sees_all = experiment.task.masked and self._site is None
+    sites = members if sees_all else (site,)
     whole_step, part = divmod(step, self.balance or 1)
     row = sites.index(site) * (self.balance or 1) + part
     (batch, examples, control), weights = jax.tree.map(
@@ -119,11 +155,15 @@ class Learner(actors.Learner):
     return spmd.state_metrics(row)
 
   def fingerprints(self) -> Mapping[str, str]:
-    return {'fingerprint of the data': self._experiment.task.fingerprint()}
+    found = {'fingerprint of the data': self._experiment.task.fingerprint()}
+    if self._site is not None:
+      found[f'{_OF_SITE}[{self._site}]'] = self._local.task.fingerprint()
+    return found
 
   def _micro_batches(self, step: int, sites: Members) -> tuple[Any, Any]:
     """Returns the data of a step and the weights of their losses, with a row per micro-batch."""
-    fed = self._stream.read(step, 1, np.array(sites))
+    parts = sites if self._site is None else [0]
+    fed = self._local.stream.read(step, 1, np.array(parts))
     if self.balance:
       shape = len(sites) * self.balance, 1, -1
       batch = jax.tree.map(lambda x: x.reshape(*shape, *x.shape[3:]), fed.batch)
@@ -142,7 +182,7 @@ class Learner(actors.Learner):
 
   @functools.cached_property
   def _measure(self) -> Callable[..., dict[str, float]]:
-    experiment = self._experiment
+    experiment = self._local
     measure = evaluation.measure_function(
       experiment.evaluation,
       workers=runtime.emulate(1),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
@@ -13,10 +13,11 @@ import numpy as np
 from jax_dsgd import actors, checkpoint, runtime
 from jax_dsgd._internal import intervals, needs
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import learner, loop, on_ray, pacing, spmd
-from jax_dsgd.trainer.results import metrics, workdirs
+from jax_dsgd.trainer.results import inputs, metrics, workdirs
 from jax_dsgd.trainer.tasks import iterates, sampling
 
 _LOWER = (
@@ -38,6 +39,11 @@ class Engine(loop.Engine):
 
   def frozen(self) -> PyTree:
     return self._frozen()
+
+  def resume_from(self, earlier: Mapping[str, Any]) -> None:
+    before = earlier.get('site_data')
+    if bool(before) != bool(self.experiment.config['site_data']):
+      raise errors.ConfigError(f'config.site_data must be {before} to resume')
 
   @contextlib.contextmanager
   def connected(self) -> Iterator[None]:
@@ -68,10 +74,22 @@ class Engine(loop.Engine):
       state
     ):  # The model to export is in each site's own state.
       whole_state = True
+    own: Any = self._sites.learner
+    record = inputs.read(writer.workdir)
+    own.admit(record.get('sites', {}))
+
+    def on_save():
+      writer.flush()
+      if own.admitted:
+        ownership.claim(writer.workdir, inputs.FILE)
+        metrics.save(
+          writer.workdir, inputs.FILE, record | {'sites': own.admitted}
+        )
+
     self._sites.start(
       checkpoints,
       whole_state=whole_state,
-      on_save=writer.flush,
+      on_save=on_save,
       checkpoint_seconds=experiment.config['checkpoint_seconds'],
     )
 

@@ -170,8 +170,8 @@ class Task(NamedTuple):
       result['accuracy'] = sums['correct'] / sums['count']
       if self.data.outputs == 2:
         labels = self.data.test_targets[self.data.test_targets >= 0]
-        frequency = np.bincount(labels) / labels.size
-        entropy = -np.sum(frequency * np.log(frequency))
+        frequency = np.unique(labels, return_counts=True)[1] / labels.size
+        entropy = -np.sum(frequency * np.log(frequency)) or np.nan  # one class
         result['normalized_entropy'] = sums['loss'] / sums['count'] / entropy
     if MAX_LOGIT in sums:
       result[MAX_LOGIT] = sums[MAX_LOGIT]
