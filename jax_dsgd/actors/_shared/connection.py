@@ -132,8 +132,10 @@ def connect(ray: Any, address: str) -> None:
         stack.enter_context(_on_loopback())
         # Without CPUs, Ray starts no idle processes. Our actors request none.
         options |= {'include_dashboard': False, 'num_cpus': 0}
-      elif address != 'auto':
-        _require_listener(address)
+      else:
+        if address != 'auto':
+          _require_listener(address)
+        stack.enter_context(_routed_to(address))
       ray.init(address, **options)
     except (OSError, ValueError, ray.exceptions.RayError) as error:
       ray.shutdown()
@@ -299,13 +301,37 @@ def actor_options(resources: Mapping[str, float]) -> dict[str, Any]:
   }
 
 
-def without_cloud_detection() -> contextlib.AbstractContextManager[None]:
+@contextlib.contextmanager
+def without_cloud_detection(address: str = '') -> Iterator[None]:
   """Keeps a node that starts in this block from asking where it runs.
 
   Even without dashboard and usage statistics, Ray's API server asks the metadata
-  servers of three clouds. No option turns that off.
+  servers of three clouds. Ray also looks up the route to a public DNS server to find
+  its own address, even if it was given one. No option turns these off.
+
+  Args:
+    address: `HOST:PORT` of this node or its head, whose route Ray looks up instead.
   """
-  return _patched('ray._private.node.Node.start_api_server', mock.DEFAULT)
+  with (
+    _patched('ray._private.node.Node.start_api_server', mock.DEFAULT),
+    _routed_to(address),
+    # Ray is imported by now, so only its children see this. They are told their address.
+    _environment(RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER='0'),
+  ):
+    yield
+
+
+def _routed_to(address: str) -> contextlib.AbstractContextManager[Any]:
+  services = importlib.import_module('ray._private.services')
+  name = 'node_ip_address_from_perspective'
+  lookup = getattr(services, name, None)
+  if address == 'auto':
+    address = services.canonicalize_bootstrap_address(address)
+  # To Ray, loopback stands for the address that it looks up.
+  host = urllib.parse.urlsplit(f'//{address}').hostname
+  if not lookup or host in (None, 'localhost', '127.0.0.1', '::1'):
+    return contextlib.nullcontext()
+  return mock.patch.object(services, name, lambda *_: lookup(address))
 
 
 @contextlib.contextmanager
@@ -324,19 +350,21 @@ def _patched(name: str, value: Any) -> Iterator[None]:
 @contextlib.contextmanager
 def _on_loopback() -> Iterator[None]:
   """Keeps the traffic of a cluster that starts in this block on this machine."""
-  variables = {
-    'RAY_USAGE_STATS_ENABLED': '0',
-    'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER': '0',  # Binds loopback, also on Linux
-    'RAY_worker_niceness': '0',  # Otherwise any other process starves the actors.
-  }
+  with (
+    without_cloud_detection(),
+    _patched('ray._private.ray_constants.ENABLE_RAY_CLUSTER', False),
+    # With Ray's niceness, any other process starves the actors.
+    _environment(RAY_USAGE_STATS_ENABLED='0', RAY_worker_niceness='0'),
+  ):
+    yield
+
+
+@contextlib.contextmanager
+def _environment(**variables: str) -> Iterator[None]:
   before = {name: os.environ.get(name) for name in variables}
   os.environ.update(variables)
   try:
-    with (
-      without_cloud_detection(),
-      _patched('ray._private.ray_constants.ENABLE_RAY_CLUSTER', False),
-    ):
-      yield
+    yield
   finally:
     for name, value in before.items():
       del os.environ[name]

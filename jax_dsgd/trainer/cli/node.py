@@ -98,8 +98,12 @@ def _run_ray() -> None:
       sys.exit(1)
     return dead
 
+  flags = dict(re.findall(r'--(\S*address)[= ](\S+)', ' '.join(sys.argv)))
+  address = flags.get('address', '')
+  if own := flags.get('node-ip-address'):
+    address = f'[{own}]:6379' if ':' in own else f'{own}:6379'
   with (
-    actors.without_cloud_detection(),
+    actors.without_cloud_detection(address),
     mock.patch.object(node, 'dead_processes', ending),
     # Ray Client runs the code of whoever connects, and no flag turns it off.
     mock.patch.object(node, 'start_ray_client_server'),
