@@ -16,12 +16,15 @@ from collections.abc import Collection, Mapping
 import numpy as np
 
 _ABANDONED = 14 * 24 * 3600  # seconds after which the copy of another run goes
+_SETTING = 'JAX_DSGD_SITE_COPIES'  # a folder in place of the cache, or 'off'
 
 
 def write(
   run: str, step: int, contents: Mapping[bytes, np.ndarray], kept: int
 ) -> None:
   """Writes the leaves of a step, and first removes all other steps but one."""
+  if os.environ.get(_SETTING) == 'off':
+    return
   root = _root()
   root.mkdir(0o700, parents=True, exist_ok=True)
   remove(run, but=(step, kept))
@@ -58,4 +61,6 @@ def remove(run: str, but: Collection[int] = ()) -> None:
 
 def _root() -> pathlib.Path:
   home = os.environ.get('XDG_CACHE_HOME') or '~/.cache'
+  if os.environ.get(_SETTING, '') not in ('', 'off'):
+    home = os.environ[_SETTING]
   return pathlib.Path(home, 'jax_dsgd', 'sites').expanduser()

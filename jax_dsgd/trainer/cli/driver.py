@@ -9,7 +9,6 @@ the flags of that command:
 
 from __future__ import annotations
 
-import os
 import sys
 
 from jax_dsgd.trainer.cli import services, status
@@ -27,12 +26,8 @@ def main() -> None:
       'error: driver needs the --config and --workdir of `jax-dsgd train`'
     )
   if is_service:
-    settings = (
-      f'WorkingDirectory={os.getcwd().replace("%", "%%")}',
-      # Only the driver gets a SIGTERM, and it has time for its checkpoint.
-      'KillMode=mixed',
-      'TimeoutStopSec=infinity',
-    )
+    # Only the driver gets a SIGTERM, and it has time for its checkpoint.
+    settings = ('KillMode=mixed', 'TimeoutStopSec=infinity')
     words = ['driver', *words]
     print(
       services.unit('Driver of jax-dsgd', words, status.PERMANENT, *settings)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 import getpass
 import os
+import re
 import shlex
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 FLAGS = {
   'service': (
@@ -20,14 +21,16 @@ FLAGS = {
 }
 
 _PAUSE = 5.0  # seconds between two starts
-# The token itself stays in its file, since everybody can read a unit.
-_VARIABLES = (
-  'RAY_AUTH_MODE',
-  'RAY_AUTH_TOKEN_PATH',
-  'RAY_USE_TLS',
-  'RAY_TLS_SERVER_CERT',
-  'RAY_TLS_SERVER_KEY',
-  'RAY_TLS_CA_CERT',
+_VARIABLES = re.compile(
+  r'(RAY|JAX|XLA|HF|CUDA|NCCL|TPU|LIBTPU)_\w+|XDG_CACHE_HOME|TMPDIR|PYTHONPATH|LD_LIBRARY_PATH'
+)
+_PATHS = re.compile(
+  r'.*(HOME|DIR|PATH|_CACHE|DSGD_DATA|SITE_COPIES|CERT|SERVER_KEY)'
+)
+_SWITCHES = ('0', '1', 'false', 'true', 'off')
+# Everybody can read a unit. This matches `NAME=value`, also a URL with a password.
+_SECRETS = re.compile(
+  r'(TOKEN|PASSWORD|SECRET|HEADERS|(?<!SERVER)_KEY)=|://[^/]*@'
 )
 _UNIT = """\
 [Unit]
@@ -37,6 +40,7 @@ After=network-online.target{after}
 
 [Service]
 User={user}
+WorkingDirectory={folder}
 {lines}ExecStart={command}
 Restart=on-failure
 RestartPreventExitStatus={final}
@@ -66,13 +70,13 @@ def unit(
 ) -> str:
   """Returns a unit that runs `jax-dsgd` with some words, until it ends well or with `final`."""
   command = [sys.executable, '-m', 'jax_dsgd.trainer', *words]
-  variables = [f'{x}={os.environ[x]}' for x in _VARIABLES if x in os.environ]
-  lines = [*(f'Environment={_quoted([x])}' for x in variables), *settings]
+  lines = [*(f'Environment={_quoted([x])}' for x in _variables()), *settings]
   return _UNIT.format(
     description=description,
     # systemd stops the node last, so a driver can still save.
     after=' jax-dsgd-node.service' * (words[0] != 'node'),
     user=getpass.getuser(),
+    folder=os.getcwd().replace('%', '%%'),
     lines=''.join(f'{x}\n' for x in lines),
     command=_quoted(command).replace('$', '$$'),
     final=final,
@@ -102,6 +106,22 @@ def supervise(
   return 0
 
 
+def _variables() -> Iterator[str]:
+  """Yields the `NAME=value` that a service keeps, with absolute paths."""
+  for name in sorted(filter(_VARIABLES.fullmatch, os.environ)):
+    value = os.environ[name]
+    is_local = value and '://' not in value and value.lower() not in _SWITCHES
+    if _PATHS.fullmatch(name) and is_local:
+      parts = value.split(os.pathsep) if name.endswith('PATH') else [value]
+      parts = [os.path.abspath(os.path.expanduser(x)) for x in parts]
+      value = os.pathsep.join(parts)
+    if _SECRETS.search(f'{name}={value}'):
+      print(f'warning: the unit omits the secret {name}', file=sys.stderr)
+    else:
+      yield f'{name}={value}'
+
+
 def _quoted(words: Sequence[str]) -> str:
   """Returns words as systemd reads them: as a shell does, but with specifiers and escapes."""
-  return shlex.join(words).replace('\\', '\\\\').replace('%', '%%')
+  escapes = str.maketrans({'\\': r'\\', '%': '%%', '\n': r'\n'})
+  return shlex.join(words).translate(escapes)

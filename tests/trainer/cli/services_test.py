@@ -1,14 +1,16 @@
 """The commands `node` and `driver`: their units, their warnings and their restarts."""
 
 import importlib.metadata
+import os
 import signal
 import sys
 
 import pytest
 
+from jax_dsgd.actors._shared import connection
 from jax_dsgd.trainer.cli import driver, node, services, status
 
-pytest.importorskip('ray')
+ray = pytest.importorskip('ray')
 RUN = ['--config=methods', '--workdir=runs/sites']
 
 
@@ -47,6 +49,82 @@ def test_the_drivers_service_resolves_the_same_paths(
   text = unit(driver, *RUN).out
   assert f'WorkingDirectory={tmp_path}\n' in text
   assert f'driver {" ".join(RUN)}\n' in text and 'ExitStatus=78\n' in text
+
+
+@pytest.mark.parametrize(
+  ('module', 'words'), [(node, ['--head']), (driver, RUN)]
+)
+def test_a_service_keeps_settings_with_absolute_paths(
+  unit, module, words, tmp_path, monkeypatch
+):
+  monkeypatch.chdir(tmp_path)
+  same = {
+    'CUDA_VISIBLE_DEVICES': '0,1',
+    'JAX_DSGD_CACHE': 'gs://bucket/cache',
+    'JAX_DSGD_SITE_COPIES': 'off',
+    'JAX_ENABLE_COMPILATION_CACHE': 'False',
+  }
+  paths = {'XDG_CACHE_HOME': 'a', 'HF_HOME': '~/a', 'JAX_DSGD_DATA': './a'}
+  text = unit(module, *words, **same, **paths, PYTHONPATH='/b:a').out
+  expected = same | dict.fromkeys(paths, tmp_path / 'a')
+  expected['PYTHONPATH'] = f'/b:{tmp_path}/a'
+  for name, value in expected.items():
+    assert f'Environment={name}={value}\n' in text
+  assert f'WorkingDirectory={tmp_path}\n' in text
+
+
+def test_a_service_names_the_secrets_that_it_omits(unit):
+  secrets = dict.fromkeys(['HF_TOKEN', 'RAY_AUTH_TOKEN'], 'hidden')
+  secrets['HF_ENDPOINT'] = 'https://me:hidden@localhost'
+  out, err = unit(driver, *RUN, **secrets)
+  assert 'hidden' not in out + err
+  assert all(name in err for name in secrets)
+
+
+@pytest.fixture
+def lookups(monkeypatch):
+  """Replaces Ray's lookup of a route, so that no socket opens. None is the DNS server."""
+  asked = []
+  name = 'ray._private.services.node_ip_address_from_perspective'
+  monkeypatch.setattr(name, asked.append)
+  monkeypatch.setattr('ray._private.ray_constants.ENABLE_RAY_CLUSTER', True)
+  monkeypatch.setattr('ray._private.worker._global_node', None)
+  monkeypatch.delenv(*LOOPBACK, raising=False)
+  return asked
+
+
+@pytest.mark.parametrize(
+  ('words', 'expected'),
+  [
+    ('--head --node-ip-address=10.0.0.1', '10.0.0.1:6379'),
+    ('--address=10.0.0.1:1 --node-ip-address fd00::2', '[fd00::2]:6379'),
+    ('--address head:1', 'head:1'),
+    ('--address=localhost:1', None),
+    ('--head', None),
+  ],
+)
+def test_a_node_asks_for_no_public_route_if_it_has_an_address(
+  lookups, monkeypatch, words, expected
+):
+  def start():
+    ray.util.get_node_ip_address()
+    assert LOOPBACK.items() <= os.environ.items()  # for its children
+
+  monkeypatch.setattr('ray.scripts.scripts.main', start)
+  monkeypatch.setattr(sys, 'argv', ['ray', 'start', *words.split()])
+  node._run_ray()
+  assert lookups == [expected] and not LOOPBACK.keys() & os.environ.keys()
+
+
+@pytest.mark.parametrize('address', ['10.0.0.1:1', 'auto'])
+def test_a_driver_asks_for_the_route_to_its_head(lookups, monkeypatch, address):
+  monkeypatch.setenv('RAY_ADDRESS', '10.0.0.1:1')
+  monkeypatch.setattr(connection, '_require_listener', str)
+  monkeypatch.setattr(
+    ray, 'init', lambda *_, **__: ray.util.get_node_ip_address()
+  )
+  connection.connect(ray, address)
+  assert lookups == ['10.0.0.1:1']
 
 
 LOOPBACK = {'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER': '0'}
