@@ -4,10 +4,13 @@
 
 Each site is a Ray node in a network namespace, and the driver is `jax-dsgd driver`.
 This needs Linux, root and iproute2. The same command skips the parts that are done.
+With `--nat`, only the faults run, and two sites are behind NAT; see `sites_nat`.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
 import json
 import pathlib
@@ -22,7 +25,12 @@ import numpy as np
 from absl import app, flags, logging
 
 from experiments.benchmarks import hosts as hosts_lib
-from experiments.benchmarks import reporting, sites_cluster, sites_faults
+from experiments.benchmarks import (
+  reporting,
+  sites_cluster,
+  sites_faults,
+  sites_nat,
+)
 from experiments.benchmarks.sites_cluster import Command
 from experiments.records import Column
 from jax_dsgd import trainer
@@ -159,8 +167,7 @@ def _undisturbed(bench: _Bench) -> dict[str, float]:
   return without_faults(flags.FLAGS.rounds, bench.folder / 'undisturbed')
 
 
-def _with_faults(bench: _Bench) -> dict[str, float]:
-  bench.hosts.add_latency(LATENCY)
+def _with_faults(bench: _Bench, name: str = 'faults') -> dict[str, float]:
   dataset = {
     'name': f'{sites_faults.__name__}:text',
     'folder': str(bench.folder),
@@ -168,7 +175,7 @@ def _with_faults(bench: _Bench) -> dict[str, float]:
   }
   start = functools.partial(
     bench.on_sites,
-    'faults',
+    name,
     flags.FLAGS.rounds,
     min_sites=2,
     balance=BATCH,
@@ -178,9 +185,10 @@ def _with_faults(bench: _Bench) -> dict[str, float]:
     dataset=FIELDS['dataset'] | dataset,
     **_SMALL,
   )
-  faults = sites_faults.Faults(bench.cluster, bench.folder, start)
+  planned = sites_faults.BEHIND_NAT if name == 'nat' else FAULTS
+  faults = sites_faults.Faults(bench.cluster, bench.folder, start, planned)
   faults.run()
-  lines = metrics.read(str(bench.folder / 'faults'))
+  lines = metrics.read(str(bench.folder / name))
   return faults.result | {
     'test_loss': lines[-1]['test_loss'],
     'spread': lines[-1]['test_loss_worst'] - lines[-1]['test_loss'],
@@ -194,6 +202,7 @@ PARTS: dict[str, Callable[[_Bench], Mapping[str, float]]] = {
   'mesh': _time_mesh,
   'torchft': _time_torchft,
   'faults': _with_faults,
+  'nat': functools.partial(_with_faults, name='nat'),
   'undisturbed': _undisturbed,
 }
 
@@ -204,8 +213,13 @@ def run_part(name: str, folder: pathlib.Path) -> Mapping[str, float]:
   with (
     tempfile.TemporaryDirectory() as sessions,
     hosts_lib.connected(SITES) as hosts,
+    contextlib.ExitStack() as stack,
   ):
     hosts.set_rate(100)
+    if name in ('faults', 'nat'):
+      hosts.add_latency(LATENCY)
+    if name == 'nat':
+      hosts = stack.enter_context(sites_nat.connected(hosts, sessions))
     return PARTS[name](_Bench(hosts, folder, sessions))
 
 
@@ -238,6 +252,10 @@ def tables(
     yield reporting.Table('sites_rounds', _COMMAND, rows, seeds=[0], note=note)
   if done.keys() >= {'faults', 'undisturbed'}:
     yield _of_faults(done['faults'], done['undisturbed'])
+  if done.keys() >= {'nat', 'undisturbed'}:
+    table = _of_faults(done['nat'], done['undisturbed'])
+    words = table.command.replace(_COMMAND, 'sites --workdir=runs/nat --nat')
+    yield dataclasses.replace(table, name='sites_faults_nat', command=words)
 
 
 def _of_faults(
@@ -280,13 +298,13 @@ def main(argv: Sequence[str]) -> None:
   """Runs the parts that the workdir does not have yet, and prints the tables."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  reporting.require(flags.FLAGS.torch, '--torch')
+  reporting.require(flags.FLAGS.torch or flags.FLAGS.nat, '--torch')
   command.log_from(logging.WARNING)
   folder = pathlib.Path(flags.FLAGS.workdir).absolute()
   folder.mkdir(parents=True, exist_ok=True)
   file = folder / 'parts.json'
   done = json.loads(file.read_text()) if file.exists() else {}
-  for name in flags.FLAGS.parts:
+  for name in ('nat', 'undisturbed') if flags.FLAGS.nat else flags.FLAGS.parts:
     if name in done or name == 'torchft' and not flags.FLAGS.torch:
       continue
     try:
@@ -300,7 +318,9 @@ def main(argv: Sequence[str]) -> None:
 
 if __name__ == '__main__':
   flags.DEFINE_string('torch', None, 'A Python that has PyTorch and torchft.')
-  flags.DEFINE_multi_enum('parts', [*PARTS], [*PARTS], 'What to run.')
+  _USUAL = [x for x in PARTS if x != 'nat']
+  flags.DEFINE_multi_enum('parts', _USUAL, _USUAL, 'What to run.')
+  flags.DEFINE_bool('nat', False, 'Run only the faults, behind NAT.')
   flags.DEFINE_integer('rounds', 400, 'The rounds of the run with faults.')
   flags.mark_flag_as_required('workdir')
-  command.run_plain(reporting.recordable(main, free=['torch', 'rounds']))
+  command.run_plain(reporting.recordable(main, free=['torch', 'rounds', 'nat']))

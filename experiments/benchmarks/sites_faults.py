@@ -11,10 +11,10 @@ import pathlib
 import re
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from experiments.benchmarks import sites_speeds
+from experiments.benchmarks import sites_nat, sites_speeds
 from experiments.benchmarks.sites_cluster import Cluster, Command
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora, windows
@@ -25,6 +25,7 @@ FAULTS = (
   *('reader', 'cut link', 'preemption', 'driver', 'hang', 'kill', 'cut link'),
   *('head', 'kill', 'driver', 'preemption', 'cut link', 'kill'),
 )
+BEHIND_NAT = (*FAULTS[:2], 'new address', *FAULTS[2:])
 _SECONDS_WITHOUT_LINK = {'cut link': 7, 'outage': 180}
 
 
@@ -62,7 +63,11 @@ class Faults:
   """
 
   def __init__(
-    self, cluster: Cluster, folder: pathlib.Path, start: Callable[[], Command]
+    self,
+    cluster: Cluster,
+    folder: pathlib.Path,
+    start: Callable[[], Command],
+    faults: Sequence[str] = FAULTS,
   ):
     """Takes the cluster, the folder of `text`, and a function that starts the driver."""
     self.result = dict.fromkeys(
@@ -72,7 +77,7 @@ class Faults:
     self._cluster = cluster
     self._folder = folder
     self._start_driver = start
-    self._left = list(FAULTS)
+    self._left = list(faults)
     self._victims = itertools.cycle((1, 2))
     self._processes: dict[int, int] = {}
     self._step = self._whole_rounds = self._members = 0
@@ -130,13 +135,17 @@ class Faults:
     )
     self.result['faults'] += 1
     self._whole_rounds = 0
-    self._is_pending = fault != 'cut link'  # It is shorter than the timeout.
+    # These two pass before the timeout.
+    self._is_pending = fault not in ('cut link', 'new address')
     print(f'step {self._step}: {fault}', flush=True)
     if fault in ('kill', 'hang'):
       how = signal.SIGKILL if fault == 'kill' else signal.SIGSTOP
       os.kill(self._placed()[victim], how)
     elif fault in ('NaN', 'reader'):
       (self._folder / str(self._placed()[victim])).write_text(fault)
+    elif fault == 'new address':
+      assert isinstance(hosts, sites_nat.BehindNat)
+      hosts.change_address(victim)
     elif seconds := _SECONDS_WITHOUT_LINK.get(fault):
       hosts.set_link(victim, is_up=False)
       threading.Timer(
