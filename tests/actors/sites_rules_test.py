@@ -1,4 +1,4 @@
-"""Which defaults a run has, when it saves, what a resume uploads, and who compares the replicas."""
+"""Which defaults a run has, when it saves, and what a resume uploads."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, checkpoint
 from jax_dsgd.actors._sites import disk, history, roster, shelf, transfers
-from tests.actors.sites_state_test import METHODS, MODEL, distinct_job
+from tests.actors.sites_state_test import MODEL, distinct_job
 from tests.actors.sites_test import AXIS, job_of, muloco, sites_of, train
 
 SGD = algorithms.allreduce_sgd(0.1, **AXIS)
@@ -141,22 +141,6 @@ def test_a_receiver_checks_digests():
   read = source.read
   source.read = lambda *args: read(*args) ^ 1
   assert 'another digest' in str(send())
-
-
-@pytest.mark.slow
-@pytest.mark.sampled
-@pytest.mark.parametrize('name', METHODS)
-def test_an_evaluation_warns_if_equal_models_differ(name, caplog):
-  with sites_of(distinct_job(name)) as sites:
-    sites.start()
-    sites.advance(10)  # inside a round
-    distance = sites.evaluate()['replica_distance']
-    assert (distance > 1e-6) == (name == 'gossip') and not caplog.text
-    site = sites._roster._sites[1][0]
-    site._row = site._port.arrived(site._row)
-    site._fill(lambda _, x: np.asarray(x) * 1.001 if x.ndim == 2 else None)
-    sites.evaluate()
-  assert ('most of all on site 1' in caplog.text) == (name != 'gossip')
 
 
 def test_a_method_that_needs_extra_arguments_is_evaluated_too():

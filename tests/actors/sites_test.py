@@ -175,7 +175,16 @@ def test_a_site_that_dies_between_two_messages_leaves_a_run_that_replays(
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'name', ['start', 'obstacle', 'reconfigure', 'metrics', 'evaluate', 'offer']
+  'name',
+  [
+    'start',
+    'obstacle',
+    'reconfigure',
+    'metrics',
+    'evaluate',
+    'offer',
+    'summarize',
+  ],
 )
 @pytest.mark.parametrize('victim', [0, 2])
 def test_a_site_may_be_lost_in_any_call(name, victim, monkeypatch, tmp_path):

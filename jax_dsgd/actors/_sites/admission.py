@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._sites import site
+from jax_dsgd.actors._sites import site, summaries
 from jax_dsgd.actors._sites.learner import Learner, Members
 from jax_dsgd.actors._sites.roster import Roster
 
@@ -63,7 +63,8 @@ class Admission:
   def __init__(self, roster: Roster, learner: Learner, frozen: PyTree):
     self._roster = roster
     self._workers = learner.workers
-    known = site.identity(learner, frozen)
+    self._admit = learner.admit
+    known = summaries.identity(learner, frozen)
     self._expected = {name: (x, 'the driver') for name, x in known.items()}
     self._has_started = False
 
@@ -111,4 +112,8 @@ class Admission:
         return ValueError(
           f'the {name} on site {index} must be {expected}, as on {owner}, got {x}'
         )
+    try:
+      self._admit(loaded)
+    except ValueError as error:
+      return error
     return None

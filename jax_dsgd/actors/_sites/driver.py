@@ -35,6 +35,7 @@ Invariants:
    changes, the calls of a catch-up and the `shares` are all that `replay` needs.
 7. A site that holds the state is dropped only for its own fault, never for a slow
    transfer. The last one is not dropped for an error: the run is saved, and ends.
+8. The members' models are compared before one is evaluated, saved or sent to a joiner.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Self
+from typing import Self
 
 from jax_dsgd import checkpoint, clusters, simulation
 from jax_dsgd._internal import checks, membership
@@ -120,13 +121,15 @@ class Sites:
     self._frozen = frozen
     self._group: Group = None  # type: ignore  # until it is entered
     self._whole_state: bool | None = None
-    self._witness = replicas.Witness(learner)
     self._target = 0  # the steps that the caller has asked for
 
   def __enter__(self) -> Self:
     self._roster = self._open_roster()
     self._group = Group(self._roster, self.learner, self.losses)
-    self._saver = Saver(self._group, self.learner, bool(self._lost_part))
+    self._witness = witness = replicas.Witness(self._group, self.learner)
+    self._saver = Saver(
+      self._group, self.learner, witness, bool(self._lost_part)
+    )
     self._group.before_failure = self._saver.save_before_the_end
     self._joins = Joins(self._group, meanwhile=self._saver.poll)
     self._admission = admission.Admission(
@@ -183,9 +186,7 @@ class Sites:
       checkpoint_seconds: see `Records`.
     """
     self._saver.checkpoints = checkpoints
-    self._saver.seconds = (
-      checkpoint_seconds if checkpoints is not None else None
-    )
+    self._saver.seconds = None if checkpoints is None else checkpoint_seconds
     self._saver.on_save = on_save
     self._whole_state = bool(self._lost_part) or whole_state
     self._ensure_quorum()
@@ -205,9 +206,7 @@ class Sites:
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""
-    measured = learner_lib.combined(
-      [*self._call_members('metrics', settle=False).values()]
-    )
+    measured = self._mean_of('metrics', settle=False)
     measured['members'] = len(self.members)
     measured['training_seconds'] = self._group.now()
     return measured | self._group.history.metrics()
@@ -215,14 +214,13 @@ class Sites:
   def evaluate(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`.
 
-    It adds `replica_distance`, and warns if models that should be equal differ.
+    It adds `replica_distance`, and first restarts a site whose model the majority contradicts.
     """
-    results = self._call_members('evaluate', settle=True)
+    self.advance(self._target, settle=True)
+    distance = self._witness.compare()
+    measured = self._mean_of('evaluate', settle=True)
     group = self._group
     _LOG.info('step %d: %s', group.step, group.history.text(group.members))
-    samples = {index: x for index, (_, x) in results.items()}
-    distance = self._witness.compare(samples, group.step)
-    measured = learner_lib.combined([x for x, _ in results.values()])
     return measured | {'replica_distance': distance}
 
   def checkpoint(self, *, wait: bool = False) -> None:
@@ -346,7 +344,8 @@ class Sites:
       self._wait(reason)
     elif has_state:
       # The survivors need the new sites, so these heal even inside a round.
-      self._reconfigure(self._joins.heal(ready))
+      if self._witness.keeps_all():
+        self._reconfigure(self._joins.heal(ready))
     else:
       # The run begins, or the survivors lack some of the state.
       self._restore(ready)
@@ -373,7 +372,7 @@ class Sites:
       # Joiners must heal from committed state: finish the exchange in flight.
       group.run_segment(group.step, drain=True)
       return False
-    if healed := joins.heal(ready):
+    if self._witness.keeps_all() and (healed := joins.heal(ready)):
       self._reconfigure(healed)
     group.starts_round = False  # Train a round before the next attempt.
     return False
@@ -467,10 +466,10 @@ class Sites:
       if state is not None and (saves or self._group.has_quorum):
         return state
 
-  def _call_members(self, name: str, *, settle: bool) -> dict[int, Any]:
-    """Calls all members at the target step, until a call ends without an abort."""
+  def _mean_of(self, name: str, *, settle: bool) -> dict[str, float]:
+    """Combines the members' metrics at the target step, again after each abort."""
     while True:
       self.advance(self._target, settle=settle)
       results = self._group.call_members(name)
       if self._group.has_quorum:
-        return {index: results[index] for index in self.members}
+        return learner_lib.combined([results[x] for x in self.members])

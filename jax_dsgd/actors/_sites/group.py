@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NoReturn
 
-from jax_dsgd.actors._sites import shares, site, stepper, transfers
+from jax_dsgd.actors._sites import outliers, shares, site, stepper, transfers
 from jax_dsgd.actors._sites.history import Change, History
 from jax_dsgd.actors._sites.learner import Learner, Members
 from jax_dsgd.actors._sites.links import Quorum
@@ -57,6 +57,7 @@ class Group:
     self._quorum_id = 0
     self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss
+    self._outliers = outliers.Outliers()
     self._obstacles: dict[Members, str] = {}
     self._origin = time.monotonic()
 
@@ -92,6 +93,7 @@ class Group:
   def lose(self, sites: Collection[int]) -> None:
     """Aborts the quorum without these sites, if there are any."""
     for index in sites:
+      self._outliers.forget(index)
       self._lost_at[index] = max(self.step, self._lost_at.get(index, 0))
     if sites:
       self.members = tuple(x for x in self.members if x not in sites)
@@ -195,10 +197,14 @@ class Group:
       self.starts_round = all(x.starts_round for x in reports.values())
     self._record(reports, start)
     self._judge(reports)
+    if self.has_quorum and all(x.losses for x in reports.values()):
+      self._outliers.warn_of_gradients(reports)
+      self._drop_runaway(reports)
 
   def repeat_steps(self, stop: int, recorded: Sequence[shares.Shares]) -> None:
     """Trains and commits up to a step, with the shares of an earlier run."""
     while self.committed < stop:
+      self._outliers = outliers.Outliers()  # Only the history drops sites.
       begun = sum(x.step <= self.step for x in recorded)
       end = min([stop, *(x.step for x in recorded[begun:])])
       self.run_segment(
@@ -233,6 +239,14 @@ class Group:
         self.lose([index])
       elif is_further and report.starts_round and not report.nonfinite:
         self.roster.losses[index] = 0
+
+  def _drop_runaway(self, reports: Mapping[int, site.Report]) -> None:
+    """Restarts a site whose pseudo-gradient would spoil all models, before its commit."""
+    if (index := self._outliers.runaway(reports)) is not None:
+      self.committed = min(self.committed, self.step - self.starts_round)
+      reason = 'has suddenly moved much further from the anchor than all others'
+      self.roster.restart(index, reason)
+      self.lose([index])
 
   def _fail(
     self, failed: Mapping[int, site.Failure], *, can_save: bool

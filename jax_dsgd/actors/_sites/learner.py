@@ -91,6 +91,13 @@ class Learner(abc.ABC):
     """Returns what must be equal on all sites, besides versions and weights, by name."""
     return {}
 
+  def on_site(self, site: int) -> Learner:
+    """Returns the learner that a site uses, which may hold data that only it has."""
+    return self
+
+  def admit(self, identity: Mapping[str, Any]) -> None:  # noqa: B027
+    """Takes a site's `fingerprints` on the driver; a `ValueError` keeps that site out."""
+
 
 class OfJob(Learner):
   """The learner of a job. If that has only shapes, the driver sends the parameters."""

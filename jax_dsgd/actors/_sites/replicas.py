@@ -6,35 +6,46 @@ import functools
 import logging
 import math
 import warnings
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, membership
+from jax_dsgd._internal import membership
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites import rows
+from jax_dsgd.actors._sites import rows, summaries
+from jax_dsgd.actors._sites.group import Group
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 
 _LOG = logging.getLogger('jax_dsgd.actors')
-_PER_LEAF = 32  # entries
-# Per step and relative to the weights. Rounding errors add up like a random walk.
-_ROUNDING = 1e-6
+# The bounds of a leaf's tolerance. Some devices multiply float32 matrices in bfloat16.
+_TOLERANCE = 0.02, 0.25
+_LEAST_SCALE = 1e-3
 
 
 class Witness:
-  """Compares the samples of each evaluation, and watches changes of members."""
+  """Compares the members' models, and watches changes of members.
 
-  def __init__(self, learner: Learner):
+  Attributes:
+    disputed: the step of the last comparison, if no model had a majority; else None.
+  """
+
+  def __init__(self, group: Group, learner: Learner):
+    self.disputed: int | None = None
+    self._group = group
     self._learner = learner
     self._own = functools.cache(functools.partial(_own_leaves, learner))
+    self._equal = functools.cache(self._equal_leaves)
+    self._scales: dict[str, np.ndarray] = {}
+    self._voters: tuple[Members, int] | None = None
     self._has_changed = False
 
   def note_start(self, step: int, members: Members) -> None:
-    """Takes a resume without some of the sites for a change of members."""
+    """Ends a dispute, and takes a resume without some sites for a change of members."""
+    self.disputed = None
+    self._scales = {}
     if step and len(members) < self._learner.workers:
       self.note_change()
 
@@ -51,36 +62,81 @@ class Witness:
       doubts = [x and y for x, y in zip(doubts, differ, strict=True)]
     membership.warn_of_undeclared({'state': row['state']}, doubts)
 
-  def compare(
-    self, samples: Mapping[int, Mapping[str, np.ndarray]], step: int
-  ) -> float:
-    """Returns the largest distance of a site to the median, relative to the median's norm.
+  def keeps_all(self) -> bool:
+    """Compares models before one is copied; returns whether all members are left."""
+    members = self._group.members
+    if self._equal(self._group.history.members) or self.disputed:
+      self.compare()
+    return self._group.members == members
 
-    It is taken over the leaves that the method keeps equal, and warns if it is more than
-    rounding. If there are none, as in gossip, it is taken over all.
+  def compare(self) -> float:
+    """Restarts the members whose model of the last commit the majority contradicts.
+
+    Returns:
+      The largest relative distance of a site to the median, over the leaves that the method
+      keeps equal. If there are none, as in gossip, it is over all, and has no consequence.
     """
-    first, *others = samples.values()
-    if not (first and others):
+    group = self._group
+    step = group.committed
+    equal = self._equal(group.history.members)
+    by_site = group.call_members('summarize', step)
+    members = group.members
+    if not (members and (names := equal or by_site[members[0]])):
       return 0.0
-    own = self._own(tuple(samples))
-    differs = rows.by_name(membership.models(own)) if own else {}
-    equal = [x for x in first if not differs.get(x, True)]
-    stacked = np.array(
-      [[x[k] for k in equal or first] for x in samples.values()], float
-    ).reshape(len(samples), -1)
-    median = np.median(stacked, 0)
-    distances = np.linalg.norm(stacked - median, axis=1)
-    distance = float(distances.max() / (np.linalg.norm(median) or 1))
-    precisions = (float(jnp.finfo(first[x].dtype).eps) for x in equal)
-    if equal and distance > max(_ROUNDING * math.sqrt(step + 1), *precisions):
+    stacked = np.array([[by_site[x][k] for k in names] for x in members], float)
+    # Rounding errors add up like a random walk.
+    rounding = np.array([*equal.values()]) * math.sqrt(step + 1)
+
+    # A joiner is only a copy and a survivor may be the faulty one, so neither ends a dispute.
+    voters = members, len(group.history.changes)
+    has_majority = not self.disputed or voters == self._voters
+    if has_majority and equal:
+      self._voters = voters
+      has_majority = self._vote(stacked, [*equal], rounding.clip(*_TOLERANCE))
+    self.disputed = None if has_majority else step
+    if not has_majority:
       _LOG.warning(
-        'step %d: the models should be equal, but differ by %.1e of their norm, most of all on '
-        'site %d; a device may be faulty, or compute in another precision',
+        'step %d: the models of the sites have diverged without a majority, so no checkpoint is '
+        'saved; check the devices, and resume from the last checkpoint',
         step,
-        distance,
-        [*samples][distances.argmax()],
       )
-    return distance
+    return summaries.distance(stacked)
+
+  def _vote(
+    self, stacked: np.ndarray, names: Sequence[str], tolerance: np.ndarray
+  ) -> bool:
+    """Restarts the members outside the majority; returns whether there is one."""
+    group = self._group
+    # A leaf that has shrunk keeps the rounding errors of its larger values.
+    medians = np.quantile(stacked, 0.5, axis=0, method='lower')
+    for name, x in zip(names, medians, strict=True):
+      self._scales[name] = np.maximum(x, self._scales.get(name, _LEAST_SCALE))
+    scale = np.array([self._scales[x] for x in names])
+    # [sites, leaves], against the site with which the most others agree
+    differs = min(
+      (summaries.differences(stacked, x, scale) > tolerance for x in stacked),
+      key=lambda x: x.any(1).sum(),
+    )
+    if 2 * differs.any(1).sum() >= len(stacked):
+      return False
+    for index, by_leaf in zip(group.members, differs, strict=True):
+      if by_leaf.any():
+        where = f'in {names[by_leaf.argmax()]} at step {group.committed}'
+        group.roster.restart(index, f'differs from the majority {where}')
+        group.lose([index])
+    return True
+
+  def _equal_leaves(self, members: Members) -> dict[str, float]:
+    """Returns the leaves that the method keeps equal, each with its precision."""
+    if not (own := self._own(members)):
+      return {}
+    differs = rows.by_name(membership.models(own))
+    row = learner_lib.row_shapes(self._learner, members)
+    return {
+      name: float(jnp.finfo(x.dtype).eps)
+      for name, x in summaries.models(row).items()
+      if not differs[name]
+    }
 
 
 def _own_leaves(learner: Learner, members: Members) -> Row:
@@ -101,20 +157,3 @@ def _own_leaves(learner: Learner, members: Members) -> Row:
   except Exception:  # It needs extra arguments, such as `grad_fn`.
     return {}
   return found
-
-
-@functools.partial(jax.jit, static_argnums=1)
-def sample(row: Row, mesh: Any) -> dict[str, jax.Array]:
-  """Returns the same few entries of the parameters and anchors on every site, by name."""
-  rng = np.random.default_rng(0)
-  parts = {}
-  for name, x in rows.by_name(membership.models(row)).items():
-    if leaves.is_communicated(x):
-      x = jnp.atleast_1d(x)
-      entries = rng.integers(x.size, size=_PER_LEAF)
-      parts[name] = jnp.real(x[np.unravel_index(entries, x.shape)])
-  if mesh is None:
-    return parts
-  return jax.lax.with_sharding_constraint(
-    parts, jax.NamedSharding(mesh, jax.P())
-  )

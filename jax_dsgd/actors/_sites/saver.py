@@ -13,7 +13,7 @@ from typing import NamedTuple
 from jax_dsgd import checkpoint
 from jax_dsgd.actors._shared import connection
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites import site, storage, transfers
+from jax_dsgd.actors._sites import replicas, site, storage, transfers
 from jax_dsgd.actors._sites.group import Group
 from jax_dsgd.actors._sites.history import History, Origin
 from jax_dsgd.actors._sites.learner import Members
@@ -53,7 +53,11 @@ class Saver:
   """
 
   def __init__(
-    self, group: Group, learner: learner_lib.Learner, needs_all: bool
+    self,
+    group: Group,
+    learner: learner_lib.Learner,
+    witness: replicas.Witness,
+    needs_all: bool,
   ):
     """With `needs_all`, a part of the state is lost with any member."""
     self._needs_all = needs_all
@@ -65,6 +69,7 @@ class Saver:
     self._storing: transfers.Transfer | None = None
     self._group = group
     self._learner = learner
+    self._witness = witness
     self._running: _Running | None = None
     self._saved = 0  # the newest step that it has saved
     self._failures = 0
@@ -75,7 +80,9 @@ class Saver:
     return self._running is not None
 
   def is_saved(self) -> bool:
-    """Whether the last commit needs no checkpoint."""
+    """Whether the last commit needs no checkpoint, or must not get one."""
+    if self._witness.disputed == self._group.committed:
+      return True
     if self.checkpoints is None or self._group.committed <= self._saved:
       return True
     return not self._saved and self._group.committed <= (
@@ -101,6 +108,8 @@ class Saver:
         self._group.committed,
         self._running.step,
       )
+    elif not (self.is_saved() or self._witness.keeps_all()):
+      self.is_due = True
     elif not self.is_saved():
       self._running = self._start(self.request(), stores=True)
       self.is_due = self._running is None
@@ -149,6 +158,9 @@ class Saver:
     members = group.members
     if saves:
       self.flush()
+      if not self._witness.keeps_all():
+        return None
+      is_last = is_last and not self._witness.disputed
     stores = saves and not (is_last or self.is_saved())
     if (running := self._start(request, stores=stores)) is None:
       return None
@@ -175,8 +187,8 @@ class Saver:
     # The error that ends the run matters more than one of this attempt.
     with contextlib.suppress(Exception):
       self.flush()
-      is_whole = not self._needs_all or group.members == group.history.members
-      while group.members and is_whole and not self.is_saved():
+      needed = len(group.history.members) if self._needs_all else 1
+      while len(group.members) >= needed and not self.is_saved():
         self.download(self.request(), saves=True)
     step = self.checkpoints.latest_step()
     return f'; step {step} is saved' if step else ''

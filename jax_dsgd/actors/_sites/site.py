@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import importlib.metadata
 import time
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from concurrent import futures
@@ -15,15 +14,14 @@ import numpy as np
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership
-from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import (
   catch_up,
   inbox,
   links,
-  replicas,
   rows,
   shelf,
   stepper,
+  summaries,
 )
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 from jax_dsgd.actors._sites.links import Quorum
@@ -52,6 +50,8 @@ class Report(NamedTuple):
     batches: its own and those that it has taken over, where a micro-batch is a fraction.
     gradients: the number of its gradients.
     gradient_seconds: the part of `seconds` that they took.
+    gradient_norm: their mean magnitude.
+    drift: see `summaries.drift`; from before the exchange, if the round has ended.
     nonfinite: how many of its last gradients in a row were not finite.
     notes: its warnings.
   """
@@ -66,6 +66,8 @@ class Report(NamedTuple):
   batches: float
   gradients: int
   gradient_seconds: float
+  gradient_norm: float
+  drift: Sequence[float]
   nonfinite: int
   notes: Sequence[str]
 
@@ -75,23 +77,6 @@ class Failure(NamedTuple):
 
   error: Exception
   committable: int
-
-
-def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
-  """Returns the versions, shapes and fingerprints by which a site is admitted."""
-  versions = {}
-  for name in ('jax-dsgd', 'jax', 'optax'):
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-      versions[f'version of {name}'] = importlib.metadata.version(name)
-  shapes = {
-    f'shape of {name}': f'{x.dtype}{list(x.shape)}'
-    for name, x in rows.by_name(learner.shapes).items()
-  }
-  shapes['number of leaves'] = str(len(shapes))
-  known: dict[str, Any] = versions | dict(learner.fingerprints()) | shapes
-  if frozen is not None:
-    known['norm of the frozen weights'] = float(rows.magnitude(frozen))
-  return known
 
 
 class Site:
@@ -111,6 +96,7 @@ class Site:
     self._index = index
     self._process = process
     self._step = 0
+    self._drift: Sequence[float] = 0.0, 0.0
     self._stepper: Any = None
     self._port = collectives.Port(0, lambda *_: {})
     # By step that communicates, until its commit: the row before it, on the host
@@ -135,13 +121,13 @@ class Site:
     self, learner: Learner, devices: Sequence[Any], programs: dict[Any, Any]
   ) -> Identity:
     """Makes the model, and compiles its gradient. Sites may share the dict `programs`."""
-    self._learner = learner
+    self._learner = learner = learner.on_site(self._index)
     self._stepper = stepper.Stepper(self._index, learner, devices, programs)
     self._mesh = self._stepper.mesh
     self._port = port = collectives.Port(0, lambda *_: {}, self._mesh)
     self._row = self._stepper.initial()
     self._stepper.prepare(self._row)
-    known = port.compute(identity, learner, self._stepper.frozen)
+    known = port.compute(summaries.identity, learner, self._stepper.frozen)
     norm = float(port.compute(rows.magnitude, self._row))
     return known | {'norm of the initial weights': norm}
 
@@ -230,7 +216,8 @@ class Site:
       shares: the micro-batches of each site, if the driver divides them.
     """
     start = time.perf_counter()
-    batches, self._stepper.seconds = self._stepper.batches, 0.0
+    batches = self._stepper.batches
+    self._stepper.seconds = self._stepper.norms = 0.0
     port = self._port
     port.blocked = 0.0
     self._uncommitted = {
@@ -254,6 +241,8 @@ class Site:
       for exchange, _ in untested[: len(untested) - in_flight]:
         port.wait(exchange)
       starts_round = not any(self._rounds_begun())
+      if not starts_round:
+        self._drift = summaries.drift(port, self._row)
     self._test_arrived()
 
     # The thread of exchanges may still be adding to these.
@@ -273,6 +262,8 @@ class Site:
       batches=gradients / (self._learner.balance or 1),
       gradients=gradients,
       gradient_seconds=self._stepper.seconds,
+      gradient_norm=self._stepper.norms / max(gradients, 1),
+      drift=self._drift,
       nonfinite=self._stepper.nonfinite,
       notes=notes,
     )
@@ -281,11 +272,15 @@ class Site:
     """Returns the metrics of the newest row that has no result in flight."""
     return self._port.compute(self._learner.metrics, self._committable()[1])
 
-  def evaluate(self) -> tuple[Mapping[str, float], shelf.Arrays]:
-    """Returns the metrics of this site's model, and a sample of its entries."""
-    compute, row = self._port.compute, self._row
-    sampled = rows.on_host(compute(replicas.sample, row, self._mesh))
-    return compute(self._learner.evaluate, self._stepper.frozen, row), sampled
+  def evaluate(self) -> Mapping[str, float]:
+    """Returns the metrics of this site's model."""
+    frozen = self._stepper.frozen
+    return self._port.compute(self._learner.evaluate, frozen, self._row)
+
+  def summarize(self, step: int) -> shelf.Arrays:
+    """Returns the summaries of its model at the last commit."""
+    self._roll_back(step)
+    return self._port.compute(summaries.of_row, self._row, self._mesh)
 
   def offer(self, step: int, label: Hashable, kind: Kind) -> None:
     """Puts leaves of the last commit on the shelf, from where they travel while it trains."""
@@ -344,6 +339,7 @@ class Site:
     for exchange, _ in self._untested.values():
       port.wait(exchange)
     self._test_arrived()
+    self._drift = summaries.drift(port, self._row)
     self._row = port.compute(rows.off_device, self._row)
 
   def _test_arrived(self) -> None:
@@ -364,9 +360,8 @@ class Site:
   def _rounds_begun(self) -> list[bool]:
     """Returns whether each `local_steps` is inside a round, without duplicates."""
     nodes = rows.rounds_of(self._row['state'])
-    return sorted(
-      {bool(np.asarray(self._port.arrived(x.step)).any()) for x in nodes}
-    )
+    steps = [np.asarray(self._port.arrived(x.step)) for x in nodes]
+    return sorted({bool(x.any()) for x in steps})
 
   def _committable(self) -> tuple[int, Row]:
     """Returns the step and the row before the oldest exchange that is not tested."""
@@ -428,9 +423,8 @@ class Site:
   def _rebuild(self, named: shelf.Arrays, kept: Collection[str] = ()) -> None:
     """Initializes the state for the current quorum, except for received and kept leaves."""
     port = self._port
-    self._row = rows.off_device(
-      self._row
-    )  # The devices hold one row at a time.
+    # The devices hold one row at a time.
+    self._row = rows.off_device(self._row)
     old = {k: x for k, x in rows.by_name(self._row).items() if k in kept}
     self._fill(lambda k, _: None if k.startswith('state') else named.get(k))
     model = {name: self._row[name] for name in self._learner.shapes}

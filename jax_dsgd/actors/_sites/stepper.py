@@ -40,6 +40,7 @@ class Stepper:
     frozen: the frozen leaves.
     batches: the number of batches or micro-batches so far.
     seconds: the time for reading them and for their gradients.
+    norms: the sum of these gradients' magnitudes.
     nonfinite: how many gradients in a row were not finite, and were left to the method.
     is_guarded: whether the method is known to handle values that are not finite.
     notes: warnings for the driver, which removes them.
@@ -56,7 +57,7 @@ class Stepper:
     self.mesh = mesh = rows.mesh_of(devices)
     self.frozen: PyTree = None
     self.batches = 0
-    self.seconds = 0.0
+    self.seconds = self.norms = 0.0
     self.nonfinite = 0
     self.is_guarded = False
     self.notes: list[str] = []
@@ -69,7 +70,8 @@ class Stepper:
 
     def gradient(frozen, row, data):
       gradients, others = learner.gradient(frozen, row, data)
-      return (rows.constrained(gradients, mesh), others), _is_finite(gradients)
+      norm = rows.magnitude(gradients)
+      return (rows.constrained(gradients, mesh), others), norm
 
     self._gradient = programs.setdefault(mesh, jax.jit(gradient))
     self._point = learner.gradient_point and jax.jit(learner.gradient_point)
@@ -224,9 +226,10 @@ class Stepper:
 
   def _gradient_at(self, model: Row, data: Data) -> tuple[Any, bool]:
     compute = self._port.compute
-    gradient, is_finite = compute(self._gradient, self.frozen, model, data)
+    gradient, norm = compute(self._gradient, self.frozen, model, data)
     self.batches += 1
-    return gradient, bool(is_finite)
+    self.norms += float(norm)
+    return gradient, bool(np.isfinite(norm))
 
   def _batches(
     self, step: int, shares: Shares | None
