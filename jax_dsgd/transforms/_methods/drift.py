@@ -57,7 +57,9 @@ def measure(
   own = step_size.sample(steps, recipe)[: current.size]
   shared = step_size.sample(result, recipe)[: current.size]
   size = jnp.sqrt(jnp.mean(own**2))
-  offset = (own - shared) / jnp.where(size > 0, size * window, jnp.inf)
+  # As a learning rate falls to 0, what the exchange still owes dwarfs the step.
+  scale = jnp.maximum(size, jnp.sqrt(jnp.mean(shared**2)) / 2)
+  offset = (own - shared) / jnp.where(size > 0, scale * window, jnp.inf)
   current += jnp.pad(offset, (0, current.size - own.size))
 
   ends = state.window_step + 1 == window
