@@ -180,8 +180,8 @@ def algorithm_pages() -> Iterator[tuple[str, str]]:
 
 def module_pages() -> Iterator[tuple[str, str]]:
   """Yields a page for each other module, and the page that lists them."""
-  methods = list(config_names.METHODS)
-  summaries = {'methods': 'The five methods at the top of the package.'}
+  methods = [*config_names.METHODS, 'diagnostics']
+  summaries = {'methods': 'The five methods, and their `diagnostics`.'}
   members = (describe(jax_dsgd, name) for name in methods)
   yield 'reference/methods.rst', '\n'.join([heading('Five methods'), *members])
   for name in sorted(

@@ -6,7 +6,7 @@ around your optimizer. `algorithms` has the published methods, and `transforms` 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows
 what a step really sends, and `verify` whether a wrapped step has kept its meaning.
-`testing.check` tests a method of your own.
+`diagnostics` tells how a run is going, and `testing.check` tests a method of your own.
 """
 
 from jax_dsgd import (
@@ -32,6 +32,7 @@ from jax_dsgd import (
   transforms,
 )
 from jax_dsgd._internal.compat import library as _old_names
+from jax_dsgd._internal.diagnostics import diagnostics
 from jax_dsgd.runtime import audit, verify
 from jax_dsgd.transforms._methods.five import (
   compression,
@@ -50,6 +51,7 @@ __all__ = (
   'codes',
   'compression',
   'compressors',
+  'diagnostics',
   'error_feedback',
   'gossip',
   'keras',

@@ -70,9 +70,10 @@ def compiled(optimizer=None, hidden=lambda: layers.Dropout(0.2), **options):
 
 def fit(model, size=96, **options):
   options = {'batch_size': 16, 'shuffle': False, 'verbose': 0} | options
-  return model.fit(
+  history = model.fit(
     X[:size], Y[:size], sample_weight=WEIGHTS[:size], **options
   ).history
+  return {name: x for name, x in history.items() if 'dsgd/' not in name}
 
 
 def assert_close(actual, expected, atol=1e-5):
@@ -223,6 +224,22 @@ def test_audit_verify_and_a_second_compile(parallel):
   assert dsgd.ledger.bytes_on_link(run.state)[0] == pytest.approx(
     6 * report.ledger.step, rel=0.02
   )
+
+
+@slow
+def test_fit_logs_the_diagnostics_and_warns_of_sorted_batches():
+  model, order = compiled(optimizers.Adam(0.001)), np.argsort(Y)
+  distributed = dsgd.keras.distribute(model, dsgd.error_feedback, EMULATED)
+  x, y = np.tile(X[order], (100, 1)), np.tile(Y[order], 100)
+  with pytest.warns(UserWarning, match='non_iid=True') as caught:
+    history = model.fit(
+      x, y, 96, 3, shuffle=False, validation_data=(X, Y)
+    ).history
+  assert len(caught) == 1
+  with pytest.warns(UserWarning, match='non_iid=True'):
+    expected = dsgd.diagnostics(distributed.state)
+  assert {k[5:]: v[-1] for k, v in history.items() if 'dsgd' in k} == expected
+  assert len(model.evaluate(X, Y)) == 2
 
 
 @slow

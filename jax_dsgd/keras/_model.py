@@ -14,7 +14,7 @@ import optax
 from jax.experimental import multihost_utils
 
 from jax_dsgd import runtime
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, diagnostics
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.keras._step import Step
 
@@ -34,7 +34,8 @@ def distribute(
   """Makes `model.fit` train with a method around the model's own optimizer.
 
   Whenever you or a callback look at the model, it holds the mean of the workers' models. Its
-  files also hold the method's state, and plain Keras still loads them.
+  files also hold the method's state, and plain Keras still loads them. The logs of each epoch
+  include the method's `diagnostics`.
 
   Args:
     model: a compiled Keras model, on the JAX backend. It is changed in place.
@@ -99,6 +100,9 @@ class Distributed:
     )
     # While it holds the mean of different models: the step's parameters, and that mean
     self._hidden: Any = None
+    self._monitor = diagnostics.Monitor()
+    self._logs: Any = None  # of the last step
+    model._get_metrics_result_or_logs = self._logs_of_epoch
     if hasattr(model, 'dsgd'):  # An earlier method hands over its moments.
       model.dsgd.load_own_variables({})
     saver.save_own_variables, saver.load_own_variables = self._save, self._load
@@ -161,13 +165,21 @@ class Distributed:
     if self._hidden:
       params = _moved(*self._hidden, params)
     logs, (state, self.state) = steps(((params, *others), self.state), batches)
-    self._is_training, self._hidden = True, None
+    self._is_training, self._hidden, self._logs = True, None, logs
     self._model._jax_state = dict(zip(_PARTS, state, strict=True))
     if (
       jax.default_backend() == 'cpu'
     ):  # XLA may abort with many steps in flight.
       jax.block_until_ready(self.state)
     return logs, state
+
+  def _logs_of_epoch(self, logs: Any) -> Any:
+    """Adds the diagnostics in `fit`. `evaluate` also calls this, with logs of its own."""
+    result = type(self._model)._get_metrics_result_or_logs(self._model, logs)
+    if logs is not self._logs:
+      return result
+    line = self._monitor(self.state)
+    return {**result, **{f'dsgd/{name}': x for name, x in line.items()}}
 
   def _sync(self) -> None:
     """Fills the model's variables after steps, with the mean of the workers' models."""

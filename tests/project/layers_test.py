@@ -61,11 +61,13 @@ LAYERS = {
   'runtime': 4,
   'checkpoint': 4,
   'processes': 5,
-  'keras': 5,
   'memories': 4,
   'exchange': 5,
   'transforms': 6,
   'planning': 7,
+  'readings': 7,
+  'diagnostics': 8,
+  'keras': 9,
   'servers': 8,
   'learned': 8,
   'parallel': 8,
@@ -189,6 +191,8 @@ def test_a_file_imports_lower_layers_or_its_own_folder(file):
       # Only the top `__init__` exports the five methods, which `plan_method` builds.
       if own == 'planning' and parts[1:3] == ['transforms', '_methods']:
         continue
+      if own == 'readings' and other == 'transforms':  # It knows their states.
+        continue
       # What is private to another folder is taken from its __init__.
       assert other == own or not any(
         part.startswith('_') for part in parts[1:]
@@ -307,6 +311,7 @@ def test_an_init_holds_a_docstring_and_explicit_reexports(file):
       assert node.module in (
         package,
         'jax_dsgd.runtime',
+        'jax_dsgd._internal.diagnostics',
         'jax_dsgd.transforms._methods.five',
       )
     elif (package, node.module) != (

@@ -142,7 +142,7 @@ def error_feedback(
     axis_name: the name of the workers' axis.
     non_iid: whether the workers' data differ. Their normalized steps are then biased, which
       `transforms.correct_bias` removes. It costs one more float32 copy of the model, and an
-      all-reduce of two numbers per leaf. The state's `client_drift` tells whether you need it.
+      all-reduce of two numbers per leaf. `diagnostics` tells whether you need it.
     delay: the steps until the result of an exchange is applied, 0 or 1. With 1, each worker
       uses its own step meanwhile, so across sites the exchange overlaps the next gradient.
       On a mesh it overlaps nothing, and warns.

@@ -59,11 +59,16 @@ def measured_gain(
   entries. It is used from the next step on, so that the exchange does not wait for it.
   """
   workers = collectives.worker_count(axis_name)
-  if workers == 1:
-    return None
-  correlation = jnp.maximum(jnp.cos(jnp.pi * state.disagreement), 0)
+  return None if workers == 1 else gain_of(state.disagreement, workers, recipe)
+
+
+def gain_of(
+  disagreement: Any, workers: int, recipe: Recipe, xp: Any = jnp
+) -> Any:
+  """Returns the g of `measured_gain` for its q, with JAX or NumPy."""
+  correlation = xp.maximum(xp.cos(xp.pi * disagreement), 0)
   gain = (correlation + (1 - correlation) / workers) ** -recipe.gain_exponent
-  return jnp.minimum(gain, recipe.largest_gain)
+  return xp.minimum(gain, recipe.largest_gain)
 
 
 class Signs(NamedTuple):

@@ -1,0 +1,201 @@
+"""Turns the state of a method into metrics and warnings."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterable
+from typing import Any
+
+import jax
+import jax.core
+import numpy as np
+
+from jax_dsgd import ledger
+from jax_dsgd._internal import leaves, readings
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.readings import Readings
+
+# The thresholds were chosen on the workloads. On IID data, a momentum of 0.99 alone gives a drift
+# of up to 0.33.
+_SKEWED = 0.37
+# One worker is odd if it has this drift, and twice any other's squared distance from the median.
+_ODD = 0.5
+# In the root mean square of the weights
+_APART = 0.3
+# Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
+# must hold in so many, or in all that were seen.
+_REPEATS = 3
+# A dual variable needs so many windows to grow.
+_PATIENCE = 6
+
+# By the shapes of a state
+_monitors: dict[Any, Monitor] = {}
+
+
+def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
+  """Returns a method's metrics for your logger, and warns if they show a problem.
+
+  Call it between steps, outside of `jit`, and on every process. It reads the state once where it
+  is, and gathers only samples. The page "Worse than dense" explains the numbers.
+
+  Args:
+    opt_state: the state of all workers, from `wrap_optimizer`, `pmap` or `shard_map`. It may be
+      inside a `TrainState` or an `nnx.Optimizer`.
+    params: without the wrappers, the workers' parameters, for `model_distance`.
+
+  Returns:
+    `bytes_sent` and `bytes_on_link`, per device. The five methods add `client_drift`,
+    `client_drift_max` and `client_drift_worker`, and those of `model_distance`, `residual` and
+    `gain` that their state shows.
+
+  Raises:
+    ValueError: a state without a method, a flat or untyped one, or a call inside `jit`.
+
+  Warns:
+    UserWarning: once per run for each cause. The workers' data differ; one worker differs from
+      all others; the state is not finite; or the workers' models keep moving apart.
+
+  >>> import jax_dsgd as dsgd
+  >>> tx = dsgd.sign_momentum(optax.adam(0.1), axis_name='workers')
+  >>> x = jnp.array([1.0, 3.0])
+  >>> diagnostics(jax.vmap(tx.init)(x), x)['model_distance']
+  1.0
+  """
+  arrays = jax.tree.leaves(opt_state)
+  if any(isinstance(x, jax.core.Tracer) for x in arrays):
+    raise ValueError(
+      'diagnostics: it must be called outside of jit, between steps'
+    )
+  if not leaves.fields(opt_state, 'bytes_sent'):
+    raise ValueError(
+      "diagnostics: opt_state must hold a method's state with its types, as from init, got "
+      f'a {type(opt_state).__name__} without one; for a flat state, pass tx.unflatten(state)'
+    )
+  monitor = _monitors.setdefault(tuple(map(np.shape, arrays)), Monitor())
+  return monitor(opt_state, params)
+
+
+class Monitor:
+  """Does the work of `diagnostics`, and remembers which causes it has named in this run."""
+
+  CAUSES = ('skew', 'odd', 'apart', 'not_finite')
+
+  def __init__(self, silent: Iterable[str] = ()):
+    self._silent = frozenset(silent)
+    self._last = 0, b''
+    self._named: set[str] = set()
+    self._findings: dict[float, Any] = {}  # by each window's mean drift
+    # The largest so far, by log2 of the exchanges
+    self._distances: dict[int, float] = {}
+
+  @np.errstate(all='ignore')
+  def __call__(
+    self, state: PyTree, params: PyTree = None, has_rows: bool = True
+  ) -> dict[str, float]:
+    """Returns the metrics of a state, and warns. That of a site has no rows of workers."""
+    line: dict[str, Any] = {
+      'bytes_sent': np.mean(ledger.bytes_sent(state)),
+      'bytes_on_link': np.mean(ledger.bytes_on_link(state)),
+    }
+    if found := readings.read(state, params, has_rows):
+      self.observe(found)
+      line |= {'client_drift': found.drift.mean(), 'residual': found.residual}
+      if len(found.drift) > 1:
+        line |= {
+          'client_drift_max': found.drift.max(),
+          'client_drift_worker': found.drift.argmax(),
+          'model_distance': None
+          if found.models is None
+          else _spread(found.models) ** 0.5,
+          'gain': found.gain,
+        }
+    return {name: float(x) for name, x in line.items() if x is not None}
+
+  def observe(self, found: Readings) -> None:
+    """Warns of what the readings show."""
+    now = found.exchanges, found.drift.tobytes()
+    if now[0] <= self._last[0] and now != self._last:  # Another run has begun.
+      self._named, self._findings, self._distances = set(), {}, {}
+    self._last = now
+    if found.not_finite:
+      self._warn(
+        'not_finite',
+        f'the state is not finite, as in {found.not_finite!r}; resume from an earlier checkpoint, '
+        'with skip_nonfinite if bad batches are rare, or else with more bits or a lower learning '
+        'rate',
+      )
+    else:
+      self._observe_distance(found)
+      self._observe_drift(found)
+
+  def _observe_drift(self, found: Readings) -> None:
+    # Under SGD one long step drags all others along, so the largest drift need not be its own.
+    offsets, drift = found.offsets, found.drift.mean()
+    far = np.square(offsets - np.median(offsets, 0)).sum(1)
+    worker = far.argmax()
+    is_alone = len(far) > 2 and far[worker] > 2 * np.sort(far)[-2]
+    if found.non_iid or not (is_alone and found.drift[worker] > _ODD):
+      # An offset that all workers share comes from the compression, and not from their data.
+      own = min(drift - np.mean(offsets.mean(0) ** 2), _spread(offsets))
+      self.observe_skew(drift, own, found.non_iid, found.is_vote)
+    elif self._persists(drift, f'worker {worker}', False):
+      self._warn(
+        'odd',
+        f'the steps of worker {worker} persistently differ from those of all others (its '
+        f'client_drift is {found.drift[worker]:.2f}); check its data and its device, and if its '
+        f'data are meant to differ, {_correction(found.is_vote)}',
+      )
+
+  def observe_skew(
+    self, drift: float, own: float, non_iid: bool, is_vote: bool
+  ) -> None:
+    """Warns if the workers' `own` part of the mean drift stays high."""
+    if self._persists(drift, bool(own > _SKEWED), non_iid):
+      remedy = 'lower the learning rate' if non_iid else _correction(is_vote)
+      self._warn(
+        'skew',
+        f"client_drift is {drift:.2f}: the workers' steps persistently differ, as they do on "
+        f'non-IID data; shuffle the data across workers, or {remedy}',
+      )
+
+  def _persists(self, drift: float, finding: str | bool, non_iid: bool) -> bool:
+    """Records what a window shows, and returns whether the last ones show it too."""
+    if drift:
+      self._findings[drift] = finding
+    last = [*self._findings.values()][-(_PATIENCE if non_iid else _REPEATS) :]
+    is_early = non_iid and len(last) < _PATIENCE
+    return bool(finding) and set(last) == {finding} and not is_early
+
+  def _observe_distance(self, found: Readings) -> None:
+    if found.models is None or found.weights is None or not found.weights.any():
+      return
+    distance = np.sqrt(_spread(found.models) / np.mean(found.weights**2))
+    age = found.exchanges.bit_length()
+    self._distances[age] = max(distance, self._distances.get(age, 0))
+    earlier = max(
+      (x for i, x in self._distances.items() if i < age - 1), default=0
+    )
+    if earlier and found.drift.any() and distance > max(_APART, 1.25 * earlier):
+      self._warn(
+        'apart',
+        f"the workers' models keep moving apart, from {earlier:.0%} to {distance:.0%} of the "
+        "weights; add the method's updates unchanged, and use a better connected topology or a "
+        'shorter period',
+      )
+
+  def _warn(self, cause: str, text: str) -> None:
+    if cause not in self._named | self._silent:
+      self._named.add(cause)
+      warnings.warn(f'diagnostics: {text}', stacklevel=2)
+
+
+def _spread(rows: np.ndarray) -> float:
+  return float(rows.var(0).mean())
+
+
+def _correction(is_vote: bool) -> str:
+  return (
+    'use error_feedback with non_iid=True'
+    if is_vote
+    else "set the method's non_iid=True"
+  )
