@@ -128,11 +128,13 @@ CI = (
   'tests/gpu/wrapped_step_test.py',
   'tests/gpu/real_sizes_test.py::test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_does',
   'tests/keras_test.py',
+  'tests/diagnostics_test.py',
   f'{_PAGE}[frameworks.md]',
   # The front pages
   *(f'{_PAGE}[{name}.md]' for name in FRONT_PAGES),
   'tests/project/readme_test.py',
   'tests/project/manual_test.py',
+  'tests/project/worse_than_dense_test.py',
   'tests/project/loss_scaling_test.py',
   # All recorded interfaces, and the trees of the states that users store
   f'{_RELEASES}/interface_test.py',

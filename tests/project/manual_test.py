@@ -33,8 +33,8 @@ def commands(page):
   return [shlex.split(x, comments=True) for x in lines]
 
 
-def test_the_front_has_16_pages():
-  assert len(FRONT) == 16
+def test_the_front_has_17_pages():
+  assert len(FRONT) == 17
 
 
 def test_links_lead_somewhere_and_to_every_page():
