@@ -25,7 +25,11 @@ FAULTS = (
   *('reader', 'cut link', 'preemption', 'driver', 'hang', 'kill', 'cut link'),
   *('head', 'kill', 'driver', 'preemption', 'cut link', 'kill'),
 )
-BEHIND_NAT = (*FAULTS[:2], 'new address', *FAULTS[2:])
+# Each kind once, and first those that the network affects
+BEHIND_NAT = (
+  *('late site', 'new address', 'head', 'cut link', 'outage', 'preemption'),
+  *('driver', 'NaN', 'kill', 'reader', 'hang'),
+)
 _SECONDS_WITHOUT_LINK = {'cut link': 7, 'outage': 180}
 
 
