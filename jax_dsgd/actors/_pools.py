@@ -27,7 +27,7 @@ class Emulated(EmulatedPool):
   """Runs all workers in this process, without Ray, to debug a job or a policy.
 
   A task takes the simulated time that the cluster gives it, or one second per
-  nominal batch. Unlike in `simulation`, the policy learns of an arrival only when
+  nominal batch at a speed of 1. Unlike in `simulation`, the policy learns of an arrival only when
   it happens. Sites are threads, and their time is the number of steps.
   """
 
@@ -39,4 +39,5 @@ class Emulated(EmulatedPool):
     hosts: int = 1,
   ) -> roster.Roster:
     """Starts sites that share the driver's learner and devices, whatever `hosts` is."""
-    return roster.Threads(learner, shards, self._outages)
+    speeds = self._speeds_of(learner.workers)
+    return roster.Threads(learner, shards, self._outages, speeds)

@@ -56,6 +56,7 @@ def test_the_global_batch_does_not_depend_on_the_shares(unequal, caplog):
     [8, 8, 2],
     [3, 12, 3],
   ]
+  assert 'site_weights' not in caplog.text
   (line,) = run.metrics
   assert line['site1_share'] == pytest.approx(
     run.trace.examples[:, 1].mean() / 18
@@ -108,6 +109,7 @@ def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
   train(job, 6, records=records)
   run = train(job, 16, records=records)
   assert ('cannot take over' in caplog.text) == takeover
+  assert caplog.text.count('set site_weights=[1, 1, 1]') == 2  # once per driver
   assert run.trace.examples[-1].tolist() == [3, 12, 3]
   for site, indices in reads.items():
     indices = [x for x in indices if x]  # Loading reads the first.
@@ -116,12 +118,60 @@ def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
     assert takeover or indices[-1] == len(indices)
 
 
+@pytest.mark.parametrize(
+  ('balance', 'takeover', 'weights', 'absent', 'expected'),
+  [
+    (3, False, None, [], [4, 4, 1]),
+    (3, False, [1, 1, 1], [], [1, 1, 1]),
+    (3, False, [1, 2, 5], [1], [1, 0, 5]),
+    (3, True, [1, 2, 5], [], [1, 2, 5]),
+    (None, True, [1, 2, 5], [1], [1, 2, 5]),
+  ],
+)
+def test_the_weight_of_each_sites_data(
+  balance, takeover, weights, absent, expected, caplog
+):
+  job = balanced(  # Each step ends at the weighted mean of the unit vectors.
+    algorithms.allreduce_sgd(1.0, **AXIS),
+    params=np.zeros(3, 'f4'),
+    loss=lambda x, batch, key: ((x - batch.mean(0)) ** 2).sum() / 2,
+    read=lambda site, step, examples: np.eye(3, dtype='f4')[[site] * examples],
+    balance=balance,
+    takeover=takeover,
+    site_weights=weights,
+  )
+  pool = actors.Emulated([(x, 1, 99) for x in absent], speeds=[4, 4, 1])
+  run = actors.train_across_sites(job, steps=3, pool=pool)
+  np.testing.assert_allclose(run.params * sum(expected), expected, atol=1e-5)
+  assert caplog.text.count('by speed, now 4:4:1') == (weights is None)
+
+
+def test_shares_follow_after_one_round_and_survive_a_resume(unequal, tmp_path):
+  job = balanced(algorithms.local_sgd(0.1, 4, **AXIS))
+  whole = train(job, 16, records=actors.Records(log_every=4))
+  assert whole.trace.examples[:, 0].tolist() == [6, 8, 8, 3]
+  for steps in (12, 16):
+    resumed = train(job, steps, records=actors.Records(tmp_path, log_every=4))
+  chex.assert_trees_all_equal(resumed.params, whole.params)
+
+
+def test_a_checkpoint_without_times_keeps_its_shares():
+  last = shares.Shares(0, [5, 1], [0, 0], True)
+  assert shares.Dealer(2, 3, {}).deal(last, 8, (0, 1), True) is last
+
+
+def test_speeds_also_set_the_clock_of_a_policy():
+  pool = actors.Emulated(speeds=[1, 1, 0.25])
+  run = actors.train(balanced(balance=None), steps=2, pool=pool)
+  assert run.trace.seconds.tolist() == [4, 8]
+
+
 @pytest.mark.parametrize('seed', range(20))
 def test_the_shares_are_the_fastest_and_cover_each_micro_batch_once(seed):
   rng = np.random.default_rng(seed)
   members = tuple(sorted(rng.choice(4, rng.integers(1, 5), replace=False)))
   times = rng.uniform(0.1, 1, (4, 2))
-  dealer = shares.Dealer(4, 3)
+  dealer = shares.Dealer(4, 3, {})
   for site in members * 2:
     dealer.measure(site, *times[site])
   dealt = dealer.deal(None, 0, members, True)
@@ -142,7 +192,7 @@ def test_the_shares_are_the_fastest_and_cover_each_micro_batch_once(seed):
 
 
 def test_balance_gives_the_shares_from_the_seconds_that_sites_report():
-  dealer = shares.Dealer(workers=2, per_site=6)
+  dealer = shares.Dealer(workers=2, per_site=6, times={})
   for site, seconds in enumerate((3.0, 9.0)):
     report = types.SimpleNamespace(
       seconds=seconds + 1, gradient_seconds=seconds, gradients=12, losses=[0, 0]
@@ -158,6 +208,12 @@ def test_what_cannot_be_balanced_gets_one_line(tmp_path):
     ValueError, match='balance must divide batch_size=6, got 4'
   ):
     balanced(balance=4)
+  with pytest.raises(ValueError, match=r'site_weights\[1\] must'):
+    balanced(site_weights=[1, 0, 1])
+  with pytest.raises(ValueError, match='Emulated: speeds must'):
+    actors.train_across_sites(
+      balanced(), steps=1, pool=actors.Emulated(speeds=[1, 2])
+    )
   with pytest.raises(ValueError, match='must be None under a policy'):
     actors.train(balanced(), steps=1, pool=actors.Emulated())
 

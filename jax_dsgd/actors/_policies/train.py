@@ -69,10 +69,11 @@ def train(
   records = records or Records()
   program = choice.program_of(jobs.built(job))
   built = program.job
-  if built.balance is not None:
-    raise ValueError(
-      f'Job: balance must be None under a policy, got {built.balance}: use train_across_sites'
-    )
+  for name in ('balance', 'site_weights'):
+    if (value := getattr(built, name)) is not None:
+      raise ValueError(
+        f'Job: {name} must be None under a policy, got {value}: use train_across_sites'
+      )
   if cluster is not None:
     clusters.require_cluster('train', cluster)
     if cluster.size != built.workers:

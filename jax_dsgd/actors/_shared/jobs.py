@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -48,6 +48,9 @@ class Job:
       None that is on for the five methods and off for others, and a resumed run keeps its rule.
     balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
       those of all sites by measured speed, and the `step` of `read` counts micro-batches.
+    site_weights: across sites, the relative weight of each site's data in the gradient. With None
+      they are equal, except that `balance` without `takeover` weights them by speed. A site's own
+      Adam or Muon normalizes its weight away, unless the method has `non_iid=True`.
   """
 
   method: (
@@ -70,6 +73,7 @@ class Job:
   control: Callable[[int], transforms.Control] | None = None
   takeover: bool | None = None
   balance: int | None = None
+  site_weights: Sequence[float] | None = None
 
   def __post_init__(self):
     checks.integer('Job: workers', self.workers)
@@ -82,6 +86,8 @@ class Job:
         raise ValueError(
           f'Job: balance must divide batch_size={self.batch_size}, got {self.balance}'
         )
+    if self.site_weights is not None:
+      checks.array('Job: site_weights', self.site_weights, (self.workers,))
     if not isinstance(self.method, servers.ParameterServer):
       method_of(self, self.workers)
     if (self.loss is None) == (self.value_and_grad is None):

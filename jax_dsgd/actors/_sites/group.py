@@ -53,13 +53,18 @@ class Group:
     self.failure = ''
     self.before_failure: Callable[[], str] = str
     self._learner = learner
-    self._dealer = shares.Dealer(learner.workers, learner.balance or 1)
+    self._warns_of_weights = learner.site_weights is None
     self._quorum_id = 0
     self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss
     self._outliers = outliers.Outliers()
     self._obstacles: dict[Members, str] = {}
     self._origin = time.monotonic()
+
+  @property
+  def _dealer(self) -> shares.Dealer:
+    per_site = self._learner.balance or 1
+    return shares.Dealer(self._learner.workers, per_site, self.history.times)
 
   def set_clock(self) -> None:
     """Lets `now` continue from the end of the history."""
@@ -179,6 +184,15 @@ class Group:
     if history.balance and not recorded and stop > self.step:
       is_pooled = history.takes_over and self.keeps_batch
       dealt = self._dealer.deal(last, self.step, self.members, is_pooled)
+      is_unequal = max(dealt.counts) > history.balance
+      if self._warns_of_weights and is_unequal and not is_pooled:
+        self._warns_of_weights = False
+        _LOG.warning(
+          'each site reads only its own data, so balance weights their gradients by speed, now '
+          '%s; if their data differ, set site_weights=%s to keep the weights equal',
+          ':'.join(map(str, dealt.counts)),
+          [1] * len(dealt.counts),
+        )
     if dealt and dealt is not last:
       history.drop_shares(dealt.step)
       history.shares.append(dealt)
@@ -219,8 +233,9 @@ class Group:
         losses[step][index] = loss
       self.history.add(f'site{index}_bytes', report.sent)
       self.history.add('bytes_received', report.received / len(reports))
-      if report.losses:
-        self._dealer.measure(index, *self.roster.times(index, report))
+      if report.losses and self.history.balance:
+        times = self.roster.times(index, report)
+        self._dealer.measure(index, *times, len(report.losses))
       for note in report.notes:
         _LOG.warning('site %d %s', index, note)
         self.keeps_batch = False

@@ -14,7 +14,7 @@ import numpy as np
 
 from jax_dsgd import simulation
 from jax_dsgd.actors._sites.learner import Members
-from jax_dsgd.actors._sites.shares import Shares
+from jax_dsgd.actors._sites.shares import Shares, Times
 
 _QUORUMS = ('quorum', 'format 4')
 
@@ -68,6 +68,7 @@ class History:
     balance: the micro-batches in a site's batch, if the driver divides them.
     shares: how it has done that, in order.
     name: tells the run from others on the sites' disks.
+    times: the last timings of the sites, from which the next shares follow.
   """
 
   changes: list[Change] = dataclasses.field(default_factory=list)
@@ -79,6 +80,7 @@ class History:
   balance: int | None = None
   shares: list[Shares] = dataclasses.field(default_factory=list)
   name: str = dataclasses.field(default_factory=lambda: secrets.token_hex(8))
+  times: Times = dataclasses.field(default_factory=dict)
 
   @classmethod
   def decoded(cls, array: np.ndarray) -> Self:
@@ -96,6 +98,7 @@ class History:
       stored.get('balance'),
       [Shares(*x) for x in stored.get('shares', ())],
       stored.get('name', secrets.token_hex(8)),
+      {int(site): x for site, x in stored.get('times', {}).items()},
     )
 
   def encoded(self) -> np.ndarray:

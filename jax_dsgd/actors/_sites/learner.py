@@ -38,6 +38,7 @@ class Learner(abc.ABC):
     takes_over: whether a site computes the batches of others, as `Job.takeover` says. `read`
       then gets these sites, and all sites as `members`.
     balance: as `Job.balance`. `read` then returns micro-batches, and its `step` counts them.
+    site_weights: as `Job.site_weights`.
   """
 
   workers: int
@@ -47,6 +48,7 @@ class Learner(abc.ABC):
   gradient_point: Callable[[PyTree, PyTree], PyTree] | None = None
   takes_over: bool | None = False
   balance: int | None = None
+  site_weights: Sequence[float] | None = None
 
   @abc.abstractmethod
   def method(self, members: Members) -> optax.GradientTransformationExtraArgs:
@@ -114,6 +116,7 @@ class OfJob(Learner):
     self.axis_name = job.axis_name
     self.takes_over = job.takeover
     self.balance = job.balance
+    self.site_weights = job.site_weights
     shapes = jax.eval_shape(lambda x: x, job.params)
     self.shapes = {'params': shapes, 'batch_stats': {}}
     self._method = functools.cache(

@@ -125,10 +125,12 @@ class Threads(Roster):
     learner: Learner,
     shards: Sequence[int],
     outages: Sequence[tuple[int, float, float]],
+    speeds: Sequence[float],
   ):
     super().__init__(restarts=10)
     self._learner = learner
     self._shards = shards
+    self._speeds = speeds
     self._programs: dict[Any, Any] = {}
     self._threads = futures.ThreadPoolExecutor(learner.workers)
     self._sites: dict[int, tuple[Site, Identity | Exception]] = {}
@@ -183,7 +185,7 @@ class Threads(Roster):
     return results
 
   def times(self, site: int, report: Report) -> tuple[float, float]:
-    return 1.0, 0.0  # Their time is the number of steps.
+    return 1 / self._speeds[site], 0.0
 
   def address(self, site: int) -> list[Deliver]:
     return [self._sites[site][0].inbox.deliver]

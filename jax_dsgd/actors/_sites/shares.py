@@ -8,14 +8,15 @@ goes through its own at its own pace.
 
 from __future__ import annotations
 
-import collections
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from jax_dsgd.actors._sites.learner import Members
 
-_WINDOW = 3  # segments. One slow segment changes no share.
+Times = dict[int, list[tuple[float, float]]]  # by site; see `Dealer.measure`
+
+_WINDOW = 3  # segments. One slow step changes no share.
 _WORTHWHILE = 1.03  # the speedup for which the shares change
 
 
@@ -62,16 +63,19 @@ class Shares(NamedTuple):
 class Dealer:
   """Measures the sites, and chooses the shares with which a step ends soonest."""
 
-  def __init__(self, workers: int, per_site: int):
+  def __init__(self, workers: int, per_site: int, times: Times):
     self._workers = workers
     self._per_site = per_site
-    self._times = collections.defaultdict(
-      lambda: collections.deque(maxlen=_WINDOW)
-    )
+    self._times = times
 
-  def measure(self, site: int, micro_batch: float, rest: float) -> None:
-    """Takes a site's seconds per micro-batch, and those of the rest of a step."""
-    self._times[site].append((micro_batch, rest))
+  def measure(
+    self, site: int, micro_batch: float, rest: float, steps: int = 1
+  ) -> None:
+    """Adds to `times` a site's seconds per micro-batch, and those of the rest of a step."""
+    earlier = self._times.get(site, [])
+    # The mean over a round is no outlier, so it decides the median. The first one has compiled.
+    votes = 2 if earlier and steps >= _WINDOW else 1
+    self._times[site] = (earlier + [(micro_batch, rest)] * votes)[-_WINDOW:]
 
   def deal(
     self, last: Shares | None, step: int, members: Members, is_pooled: bool
@@ -95,7 +99,8 @@ class Dealer:
       )
     fits = [*map(bool, last.counts)] == [*map(bool, counts)]
     if fits and last.is_pooled == is_pooled:
-      if longest(last.counts) <= _WORTHWHILE * longest(counts):
+      is_good = longest(last.counts) <= _WORTHWHILE * longest(counts)
+      if is_good or not self._times:  # Older checkpoints have no times.
         return last
     # The run may have resumed with another number of sites.
     firsts = last.firsts_at(step, self._per_site)[: len(counts)]

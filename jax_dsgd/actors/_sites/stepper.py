@@ -93,11 +93,13 @@ class Stepper:
     gradient, _ = self._gradient_at(row, self._data)
     self._like = jax.eval_shape(lambda x: x, gradient)
     cut = self.cut(self._everyone)
-    if self._learner.balance and cut.reads_batch():
-      raise ValueError(
-        'balance must be None with a method that takes gradients of its own, or sparse ones, '
-        f'since these would see one micro-batch; got {self._learner.balance}'
-      )
+    for name in ('balance', 'site_weights'):
+      value = getattr(self._learner, name)
+      if value is not None and cut.reads_batch():
+        raise ValueError(
+          f'{name} must be None with a method that takes gradients of its own, or sparse ones, '
+          f'since it would not apply to these; got {value}'
+        )
     state = learner_lib.row_shapes(self._learner, self._everyone)['state']
     self._skips = any(leaves.fields(state, x) for x in _GUARDS)
     self.is_guarded = self._skips
@@ -242,11 +244,21 @@ class Stepper:
     members = self._members
     if shares:
       own = shares.of(self._index, step, self._learner.balance or 1)
+      if not (shares.is_pooled or self._learner.site_weights is None):
+        return own, 1 / len(own)
       return own, len(members) / sum(shares.counts)
     turns = enumerate(self._absent, step * len(self._absent))
     others = [x for i, x in turns if members[i % len(members)] == self._index]
     factor = len(members) / (len(members) + len(self._absent))
     return [(x, step) for x in (self._index, *others)], factor
+
+  def _weights(self, shares: Shares | None) -> list[float]:
+    """Returns the weight of each site's data, with a mean of 1 over those in this step."""
+    given = self._learner.site_weights
+    weights = np.full(len(self._everyone), 1 if given is None else given)
+    reads_all = shares.is_pooled if shares else self._absent
+    present = self._everyone if reads_all else self._members
+    return (weights / weights[list(present)].mean()).tolist()
 
   def _gradient_of(
     self, model: Row, step: int, shares: Shares | None
@@ -257,6 +269,8 @@ class Stepper:
     """
     compute = self._port.compute
     (first, *others), factor = self._batches(step, shares)
+    weights = self._weights(shares)
+    own = weights[self._index]
     readers = self._everyone if self._absent or shares else self._members
     data = self._read(*first, readers)
     total, is_finite = self._gradient_at(model, data)
@@ -278,14 +292,16 @@ class Stepper:
         )
         self._absent, factor = (), 1 / count
         break
-      total[summed] = compute(_added, total[summed], list(more)[summed])
-      is_finite, count = is_finite and is_good, count + 1
+      weight = weights[site] / own
+      total[summed] = compute(_added, total[summed], list(more)[summed], weight)
+      is_finite, count = is_finite and is_good, count + weight
       del more
+    factor *= own
     if factor != 1:
       total[0] = compute(_scaled, total[0], factor)
     if shares:
       total[1] = compute(_scaled, total[1], 1 / count)
-    return data, total, is_finite, factor * count if shares else 1.0
+    return data, total, is_finite, factor * count if shares else own
 
   def _stays_finite(
     self, port: collectives.Port, update: Any, data: Data, kept: Any
@@ -328,9 +344,9 @@ def _without_scalars(state: PyTree) -> PyTree:
 
 
 @functools.partial(jax.jit, donate_argnums=0)
-def _added(total: PyTree, gradients: PyTree) -> PyTree:
+def _added(total: PyTree, more: PyTree, weight: float) -> PyTree:
   return jax.tree.map(
-    lambda x, y: x + y if leaves.is_communicated(x) else x, total, gradients
+    lambda x, y: x + weight * y if leaves.is_communicated(x) else x, total, more
   )
 
 

@@ -41,6 +41,8 @@ def train_across_sites(
   * If a site dies, hangs, raises or has a gradient that is not finite, the others abort
     the exchange in flight, and repeat it without that site. With `Job.takeover`, they also
     compute its batches.
+  * A site whose model the majority contradicts is restarted. If the models differ without a
+    majority, the run warns and saves no checkpoint.
   * With `Job.balance`, faster sites compute more of each global batch.
   * A new or restarted site downloads the state of a peer while the others train, and joins
     between two rounds. Its residuals and the moments of its local steps start anew.

@@ -79,4 +79,12 @@ FIELDS = {
     "Across sites: the micro-batches in a site's part of `batch_size`. The driver then divides "
     'those of all sites by measured speed.',
   ),
+  'site_weights': Field(
+    kinds.POSITIVE._replace(per_worker=True),
+    None,
+    "Across sites: the relative weight of each site's data in the gradient. Without it, `balance` "
+    'weights sites that read only their own data by speed. With Adam or Muon, it needs '
+    '`non_iid=True`.',
+    may_change=True,
+  ),
 }

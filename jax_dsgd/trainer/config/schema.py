@@ -227,7 +227,7 @@ _ONLY_ON = {
   ('pipelined',): 'pipelines',
   ('ray', 'sites'): 'address resources timeout restarts',
   ('sites',): (
-    'min_sites hosts whole_state checkpoint_seconds site_data takeover balance'
+    'min_sites hosts whole_state checkpoint_seconds site_data takeover balance site_weights'
   ),
   ('spmd', 'replay', 'ray'): 'cluster policy',
   ('spmd', 'replay', 'ray', 'sites'): 'local_steps',
@@ -312,9 +312,11 @@ def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:
       if name not in settings:
         raise ValueError(f'config must have the field {name!r}')
       value = settings[name]
+      if value is None and field.default is None:
+        continue
       if field.type.per_worker:
         kinds.check_each(
           f'config.{name}', value, field.type, settings['workers']
         )
-      elif value is not None or field.default is not None:
+      else:
         field.type.check(f'config.{name}', value)

@@ -58,10 +58,12 @@ class Learner(actors.Learner):
     has_weights = self._is_weighted or has_control
     self.takes_over = False if has_weights else config['takeover']
     self.balance = config['balance']
-    if self.balance and has_weights:
-      raise errors.ConfigError(
-        f'config.balance must be None if workers have weights of their own, got {self.balance}'
-      )
+    self.site_weights = config['site_weights']
+    for name in ('balance', 'site_weights'):
+      if config[name] is not None and has_weights:
+        raise errors.ConfigError(
+          f'config.{name} must be None if workers have weights of their own, got {config[name]}'
+        )
     if self.batch_size % (self.balance or 1):
       raise errors.ConfigError(
         f"config.balance must divide a site's {self.batch_size} examples, got {self.balance}"
@@ -115,7 +117,8 @@ class Learner(actors.Learner):
   def read(self, site: int, step: int, members: Members) -> tuple[Any, Any]:
     experiment = self._experiment
     # With masked targets, a site counts by its share of the members' real ones.
-    sees_all = experiment.task.masked and self._site is None
+    is_fixed = self._site is not None or self.site_weights is not None
+    sees_all = experiment.task.masked and not is_fixed
     sites = members if sees_all else (site,)
     whole_step, part = divmod(step, self.balance or 1)
     row = sites.index(site) * (self.balance or 1) + part

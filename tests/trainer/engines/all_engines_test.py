@@ -44,6 +44,7 @@ OTHER = {
   'policy': {'name': 'bulk'},
   'local_steps': 2,
   'profile': (1, 2),
+  'site_weights': (1, 2),
   'site_data': ('first.txt', 'second.txt'),
 }
 HARMLESS = {

@@ -12,7 +12,7 @@ import optax
 import pytest
 
 from jax_dsgd import actors, trainer, transforms
-from jax_dsgd.actors._sites import inbox
+from jax_dsgd.actors._sites import inbox, site
 from jax_dsgd.trainer import training
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.engines import learner, on_ray
@@ -47,8 +47,8 @@ def config(name, fields):
   return built
 
 
-def with_outages(monkeypatch, outages):
-  pool = contextlib.nullcontext(actors.Emulated(outages))
+def with_outages(monkeypatch, outages, **options):
+  pool = contextlib.nullcontext(actors.Emulated(outages, **options))
   monkeypatch.setattr(actors, 'Ray', lambda *args, **options: pool)
 
 
@@ -253,11 +253,7 @@ print(jax.config.jax_platforms, xla_bridge.backends_are_initialized())
 def test_micro_batches_of_masked_targets_give_the_same_model(
   tmp_path, monkeypatch
 ):
-  monkeypatch.setattr(
-    actors._sites.roster.Threads,
-    'times',
-    lambda _, site, __: (1.0 + 3 * site, 0.0),
-  )
+  with_outages(monkeypatch, (), speeds=(4, 1, 1, 1))
   sgd = {'name': 'allreduce_sgd', 'learning_rate': 0.1}
   fields = {'algorithm': sgd, 'takeover': True, 'runtime': 'ray'}
   assert learner.of_config(
@@ -271,3 +267,34 @@ def test_micro_batches_of_masked_targets_give_the_same_model(
     assert balanced[name] == pytest.approx(plain[name], rel=1e-5)
   with pytest.raises(errors.ConfigError, match='config.balance must divide'):
     trainer.run(tiny.config(balance=7, **fields), tmp_path / 'odd')
+
+
+@pytest.mark.slow
+def test_site_weights_reach_the_sites(tmp_path):
+  def first_loss(weights):
+    fields = SMALL | {'steps': 1, 'site_weights': weights}
+    return trainer.run(config('digits:topk', fields), tmp_path / str(weights))[
+      'loss'
+    ]
+
+  first, second, equal = map(first_loss, [(3, 1), (1, 3), None])
+  assert first != pytest.approx(second)
+  assert (first + second) / 2 == pytest.approx(equal)
+  with pytest.raises(errors.ConfigError, match='one number per worker'):
+    first_loss((1, 1, 1))
+
+
+@pytest.mark.slow
+def test_a_run_whose_sites_disagree_is_not_finished(tmp_path, monkeypatch):
+  summarize = site.Site.summarize
+
+  def faulty(self, step):
+    factor = 2 if self._index and step > 2 else 1
+    return optax.tree.scale(factor, summarize(self, step))
+
+  settings = config('digits:topk', SMALL | {'checkpoint_every': 2})
+  with monkeypatch.context() as patch:
+    patch.setattr(site.Site, 'summarize', faulty)
+    with pytest.raises(errors.ConfigError, match='resumes from step 2'):
+      trainer.run(settings, tmp_path)
+  assert trainer.run(settings, tmp_path)['replica_distance'] == 0

@@ -9,6 +9,7 @@ from typing import Any
 
 import jax
 
+from jax_dsgd._internal import checks
 from jax_dsgd.actors._policies.pools import host
 from jax_dsgd.actors._policies.pools.pool import (
   SERVER,
@@ -32,9 +33,20 @@ class _Running:
 class EmulatedPool(Pool):
   """Runs the tasks of all workers in this process."""
 
-  def __init__(self, outages: Sequence[tuple[int, float, float]] = ()):
-    """Takes, for each outage, a worker and the times at which it is lost and rejoins."""
+  def __init__(
+    self,
+    outages: Sequence[tuple[int, float, float]] = (),
+    *,
+    speeds: float | Sequence[float] = 1.0,
+  ):
+    """Starts nothing.
+
+    Args:
+      outages: for each, a worker and the times at which it is lost and rejoins.
+      speeds: the relative speed of each worker. Sites report it to `Job.balance`, and never sleep.
+    """
     self._outages = outages
+    self._speeds = speeds
     self._program: Any = None
     self._time = 0.0
     self._running: dict[int, _Running] = {}
@@ -104,10 +116,14 @@ class EmulatedPool(Pool):
       if lost >= seconds
     )
 
+  def _speeds_of(self, workers: int) -> list[float]:
+    return checks.array('Emulated: speeds', self._speeds, (workers,)).tolist()
+
   def _begin(self, order: Order, seconds: float) -> _Running:
     task = order.task
     batches = task.steps * task.examples / self._program.job.batch_size
-    return _Running(order, self._time, seconds or batches, task.steps)
+    speed = self._speeds_of(self._program.job.workers)[task.worker]
+    return _Running(order, self._time, seconds or batches / speed, task.steps)
 
   def _finish(self, running: _Running) -> Result:
     order = running.order
