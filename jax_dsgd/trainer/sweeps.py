@@ -18,6 +18,7 @@ from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import ownership, start_up, training
 from jax_dsgd.trainer.assembly import fields, pins
 from jax_dsgd.trainer.config import errors, loading
+from jax_dsgd.trainer.engines.trials import varying
 from jax_dsgd.trainer.results import (
   metrics,
   progress,
@@ -203,11 +204,12 @@ def tune(runs: Sequence[Setting], workdir: str) -> list[Setting]:
   best = []
   with progress.sweep(len(by_setting), done=0) as shown:
     for name, seeds in by_setting.items():
-      values = _search(seeds, workdir, shown)
+      (field,) = _learning_rate(seeds[0])
+      with varying(field):
+        values = _search(seeds, workdir, shown)
       best += [_trial(run, values) for run in seeds]
-      ((field, rate),) = values.items()
       shown.begin(name)
-      shown.end(f'the best config.{field} is {rate:g}')
+      shown.end(f'the best config.{field} is {values[field]:g}')
   _compare(best, workdir)
   return best
 

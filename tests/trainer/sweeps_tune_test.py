@@ -5,9 +5,11 @@ import os
 import subprocess
 import sys
 
+import jax
 import pytest
 
 from experiments.leaderboard import tuning as earlier_path
+from jax_dsgd import algorithms
 from jax_dsgd.trainer import sweeps, training
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.results import tuning
@@ -127,6 +129,54 @@ def test_a_setting_needs_a_learning_rate(tune, inner, tmp_path):
 
 def test_the_leaderboards_path_has_the_same_search():
   assert earlier_path.next_values is tuning.next_values
+
+
+def with_a_float(learning_rate, *, axis_name):
+  return algorithms.allreduce_sgd(float(learning_rate), axis_name=axis_name)
+
+
+ADAMW = {'name': 'adamw', 'learning_rate': WARMUP | {'end_value': 0.01}}
+SEARCHES = {  # The fields, and the compilations of two trials
+  'schedule': ({'algorithm': {'name': 'data_parallel', 'inner': ADAMW}}, 1),
+  'constant': ({}, 1),
+  'shards': (
+    {
+      'algorithm': {'name': 'gossip', 'optimizer': ADAMW},
+      'runtime': 'mesh',
+      'shards': 2,
+    },
+    1,
+  ),
+  'float': ({'algorithm': SGD | {'name': f'{__name__}:with_a_float'}}, 2),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('case', SEARCHES)
+def test_trials_share_a_compilation_and_equal_single_runs(
+  case, path, tmp_path, monkeypatch, caplog
+):
+  def two_trials(start, trials):
+    scaled = {name: x / 3 ** len(trials) for name, x in start.items()}
+    return scaled if len(trials) < 2 else None
+
+  monkeypatch.setattr(tuning, 'next_values', two_trials)
+  monkeypatch.setattr(tuning, 'best', lambda trials: trials[-1][0])
+  monkeypatch.setattr(sweeps, '_compare', lambda *_: None)
+  fields, compilations = SEARCHES[case]
+  workdir = str(tmp_path / 'runs')
+  with jax.log_compiles():
+    (last,) = sweeps.tune(sweeps.settings(path, fields | {'steps': 4}), workdir)
+  assert caplog.text.count('XLA compilation of jit(chunk)') == compilations
+
+  tuned = training.run(last.config, last.folder(workdir))
+  single = training.run(last.config, tmp_path / 'single')
+  assert tuned['test_loss'] == pytest.approx(single['test_loss'], rel=1e-6)
+  if case == 'constant':  # A single run resumes the trial's checkpoint.
+    last.config.steps = 6
+    resumed = training.run(last.config, last.folder(workdir))
+    single = training.run(last.config, tmp_path / 'single')
+    assert resumed['test_loss'] == single['test_loss'] != tuned['test_loss']
 
 
 def command(path, workdir, *flags):

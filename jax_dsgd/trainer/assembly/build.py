@@ -50,6 +50,7 @@ class Experiment(NamedTuple):
       cluster.
     examples: how many each worker has; None if the feed samples clients, or streams.
     gradient_point: see `methods.Method`.
+    build_method: `config -> methods.Method`, for another algorithm in the same run.
   """
 
   config: dict[str, Any]
@@ -63,6 +64,7 @@ class Experiment(NamedTuple):
   trace: traces.Trace | None = None
   examples: Sequence[int] | None = None
   gradient_point: methods.Point | None = None
+  build_method: Any = None
 
   @property
   def engine(self) -> str:
@@ -259,8 +261,9 @@ def without_cluster(
     server=method.server,
     examples=context['examples'],
     gradient_point=method.gradient_point,
+    build_method=lambda x: _algorithm(x, context, workers, task, clips),
   )
-  return built, context
+  return built, dict(context)
 
 
 def algorithm_of(

@@ -57,7 +57,7 @@ def warn(
   for field, rate in _rates(following_steps(settings)) if counts.size else ():
     # A schedule of the user's may need arguments of the run, and JSON changes integer keys.
     with contextlib.suppress(errors.ConfigError, TypeError):
-      values = _values(rate, counts)
+      values = values_at(rate, counts)
       zeros = np.argmax(values[::-1] != 0) if values.any() else len(values)
       # In float32, a long cosine decay reaches 0 slightly early.
       if zeros == len(values) or zeros > 1 + len(values) // 100:
@@ -69,7 +69,7 @@ def warn(
           steps,
         )
       if before.get(field, rate) != rate:
-        old = _values(before[field], counts[:1])[0]
+        old = values_at(before[field], counts[:1])[0]
         if old != values[0]:
           logging.warning(
             '%s changes from %.3g to %.3g at step %d',
@@ -92,7 +92,8 @@ def _rates(algorithm: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
       yield f'{field}.learning_rate', spec['learning_rate']
 
 
-def _values(rate: Any, counts: np.ndarray) -> np.ndarray:
+def values_at(rate: Any, counts: np.ndarray) -> np.ndarray:
+  """Returns a config's learning rate, a number or a schedule, at these steps."""
   if not isinstance(rate, Mapping):
     return np.full(counts.shape, rate)
   schedule = names.construct('learning_rate', rate, field='', context={})

@@ -15,6 +15,9 @@ trials. The other seeds then run at the best value. A value at which any seed
 diverges counts as infinitely bad. Each trial is a workdir, such as
 `00_variant=allreduce,lr=0.05/seed=0`, and the table and the figure show each
 setting at its best value. In Python, call `jax_dsgd.trainer.sweeps.tune`.
+
+The trials of a setting share one compiled step, except with pipelines, parameter
+servers or Ray. XLA may round that step differently from that of a single run.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.data.text import corpora
-from jax_dsgd.trainer.engines import loop, pacing, steps
+from jax_dsgd.trainer.engines import loop, pacing, steps, trials
 from jax_dsgd.trainer.results import metrics
 from jax_dsgd.trainer.tasks import (
   evaluation,
@@ -70,7 +70,6 @@ def program(
   span = capacity or experiment.config['log_every']
   workers = experiment.workers
   task = experiment.task
-  chunk = steps.chunk_function(experiment)
   measure = evaluation.measure_function(
     experiment.evaluation,
     workers=workers,
@@ -83,9 +82,8 @@ def program(
   # written.
   with errors.config_errors('config (--verbosity=1 shows the place)'):
     shapes = _row_shapes(experiment)
-    chunk.eval_shape(
-      shapes, *_batch_shapes(experiment, span), 1, experiment.frozen_shapes
-    )
+    args = *_batch_shapes(experiment, span), 1, experiment.frozen_shapes
+    chunk, rate = trials.chunk_and_rate(experiment, shapes, *args)
     models = workers.spmd(experiment.evaluation.models)
     jax.eval_shape(models, shapes['params'], shapes['state'])
 
@@ -115,9 +113,9 @@ def program(
       is_audited = True
       # The call below reuses this compilation.
       steps.warn_of_excess(
-        chunk.lower(rows, *batches, count, frozen()), workers
+        chunk.lower(rows, *batches, count, frozen(), *rate), workers
       )
-    rows, losses = chunk(rows, *batches, count, frozen())
+    rows, losses = chunk(rows, *batches, count, frozen(), *rate)
     return rows, np.asarray(losses)[:count]
 
   return Program(
