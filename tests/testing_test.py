@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import re
 from typing import Any, NamedTuple
 
 import jax
@@ -23,7 +24,8 @@ from jax_dsgd import (
 from jax_dsgd.testing import _methods, _parts
 
 _BUILDS = itertools.count()
-LAWS = [*_methods.LAWS, 'rest', 'margin']
+GENERAL = ['equal_data', 'influence', 'aliasing', 'extra_args']
+LAWS = [*_methods.LAWS, *GENERAL, 'rest', 'margin']
 
 
 class State(NamedTuple):
@@ -72,7 +74,7 @@ def prox_skip(optimizer, *, axis_name, fault=''):
   def update(gradients, states, params, **extra):
     state, inner = states
     corrected = optax.tree.sub(gradients, state.correction)
-    steps, inner = optimizer.update(corrected, inner, params)
+    steps, inner = optimizer.update(corrected, inner, params, **extra)
     y = optax.tree.add_scale(params, 2 if fault == 'factor' else 1, steps)
     phase = build % 2 if fault == 'python' else 1
     is_due = collectives.uniform(state.count % 2 == phase, axis_name)
@@ -80,7 +82,8 @@ def prox_skip(optimizer, *, axis_name, fault=''):
       is_due, average, lambda *x: x, y, state.bytes_sent
     )
     moved = optax.tree.sub(mean, y)
-    correction = optax.tree.add_scale(state.correction, 5, moved)
+    gain = -5 if fault == 'sign' else 5
+    correction = optax.tree.add_scale(state.correction, gain, moved)
     count = state.count + (1.0 if fault == 'dtype' else 1)
     if fault == 'restless':
       mean = jax.tree.map(lambda x: x + 1e-4, mean)
@@ -108,13 +111,12 @@ def test_a_right_method_passes_every_law(capsys):
 
 FAULTS = {
   'dtype': ('state', r'state/0/count is int32\[\] after init, and float32'),
-  'factor': ('one_worker', 'check the signs and the factors'),
   'runtime': ('mesh', 'away from that of emulated workers'),
   'link': ('bytes', 'pass on_link='),
   'widened': ('bytes', 'XLA may widen them'),
   'python': ('resume', 'not in Python'),
   'bits': ('derivatives', 'bitcasts'),
-  'weights': ('optimum', 'away from the optimum'),
+  'sign': ('optimum', 'check the signs'),
   'uncoupled': ('members', 'attribute `coupled`'),
   'restless': ('rest', 'still move by'),
 }
@@ -126,6 +128,15 @@ def test_a_planted_fault_breaks_its_law(fault):
   law, remedy = FAULTS[fault]
   with pytest.raises(AssertionError, match=f'^{law}: .*{remedy}'):
     only(law, functools.partial(prox_skip, fault=fault))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('law', 'fault'), [('optimum', 'weights'), ('one_worker', 'factor')]
+)
+def test_a_missing_property_is_noted_with_its_number(law, fault, capsys):
+  assert not only(law, functools.partial(prox_skip, fault=fault))
+  assert re.search(rf'noted +{law} .*ends 0\.\d+ away', capsys.readouterr().out)
 
 
 @pytest.mark.slow
@@ -163,7 +174,8 @@ def test_the_five_methods_pass(name):
     found = testing.check(method, optimizer=optax.sgd(0.01, 0.9), skip=skip)
   else:
     found = testing.check(functools.partial(method, non_iid=True))
-  assert 'bytes' in found
+    assert 'optimum' in found
+  assert {'one_worker', 'bytes', 'influence', 'extra_args'} <= set(found)
 
 
 @pytest.mark.slow
@@ -177,8 +189,7 @@ def test_a_learning_rate_may_be_a_number_of_any_optimizer():
 
   others = set(LAWS) - {'one_worker'}
   assert testing.check(plain, skip=others, optimizer=optax.adam)
-  with pytest.raises(AssertionError, match='pass the `optimizer`'):
-    testing.check(plain, skip=others)
+  assert not testing.check(plain, skip=others)
 
 
 @pytest.mark.slow
@@ -186,7 +197,12 @@ def test_a_transform_for_four_workers_waits_for_the_absent_one():
   tx = dsgd.algorithms.gradient_tracking(
     0.02, topologies.ring(4), axis_name='workers'
   )
-  assert set(testing.check(tx)) == set(_methods.LAWS) - {'one_worker'}
+  assert set(testing.check(tx)) == set(LAWS) - {
+    'one_worker',
+    'extra_args',
+    'rest',
+    'margin',
+  }
 
 
 top_k = compressors.top_k(0.25)
@@ -197,6 +213,7 @@ WRONG_PARTS = {
   'round_trip': compressors.Compressor(
     'normalized', lambda key, x: x / jnp.abs(x).max(), lambda x, like, key: x
   ),
+  'optimum': top_k._replace(decode=lambda x, like, key: jnp.zeros(like.shape)),
   'mixing': topologies.from_matrix([[0.9, 0.1], [0.5, 0.5]]),
 }
 

@@ -14,7 +14,7 @@ import optax
 
 from jax_dsgd import algorithms, compressors, memories, topologies, transforms
 from jax_dsgd._internal import checks
-from jax_dsgd.testing import _methods, _parts, _stability
+from jax_dsgd.testing import _general, _methods, _parts, _stability
 from jax_dsgd.testing._problem import AXIS, Quadratics
 
 _WORKERS = 4
@@ -38,18 +38,25 @@ def check(
   Four workers train on heterogeneous quadratics. That takes about a minute, on one device too.
 
       state         a step keeps the tree, the shapes and the dtypes of the state
-      one_worker    with one worker, the method equals its optimizer
+      one_worker    (a property) with one worker, the method equals its optimizer
       mesh, sites   these runtimes give the numbers of emulated workers
       bytes         the ledger equals what the compiled program sends, within 1 %
       resume        a run resumes from a checkpoint bit for bit
       derivatives   those through training equal finite differences, unless `jax.grad` warns
-      optimum       the mean model ends within 5 % of the optimum
+      optimum       (a property) the mean model ends within 5 % of the optimum
       members       it ends as close after a site has left and returned
+      equal_data    with equal data, every worker ends within 5 % of the optimum
+      influence     one worker's data moves every other worker
+      aliasing      no leaf of the initial state is a parameter itself
+      extra_args    the optimizer receives the extra arguments of `update`
       rest          at a learning rate of 0, nothing grows and the model comes to rest
       margin        only reports the largest stable learning rate, see `margins`
 
   The last two train on least squares. They are skipped if the learning rate cannot be varied, as
   in a transform, or with an `optimizer` that is no function of it.
+
+  Many correct methods lack the two properties, so a miss is only `noted`, unless the run diverges.
+  So is a result that proves no fault, such as slow progress on equal data if `optimum` is skipped.
 
   A compressor has the laws `round_trip`, `constants`, `sums` and `keys`, and a topology has
   `mixing`. Both then train in the simplest method that takes them, which must obey `mesh`,
@@ -67,7 +74,7 @@ def check(
     steps: those in which the method must reach the optimum.
 
   Returns:
-    By law, what was measured.
+    By law, what was measured, if it passed. To require a property, assert that it is a key.
 
   Raises:
     AssertionError: with each law that is broken, and what to change.
@@ -81,12 +88,13 @@ def check(
   passed   bytes        864.0 link bytes per step, as in the ledger
   ...
   skipped  members
+  ...
   passed   rest         moves by 0e+00 at a learning rate of 0
   passed   margin       stable up to 1.00 (no momentum), 1.00 (heavy ball), 1.00 (Nesterov) of ...
   """
   steps = checks.integer('check: steps', steps, at_least=20)
-  laws = _laws(method, optimizer, steps)
   skip = [skip] if isinstance(skip, str) else list(skip)
+  laws = _laws(method, optimizer, steps, 'optimum' not in skip)
   for name in skip:
     checks.choice('check: skip', name, list(laws))
 
@@ -104,6 +112,8 @@ def check(
       try:
         passed[name] = law()
         print(f'passed   {name:<13}{passed[name]}')
+      except _methods.PropertyError as note:
+        print(f'noted    {name:<13}{note}')
       except Exception as error:  # The user's code may raise anything.
         text = str(error).strip().partition('\n')[0]
         if type(error) is not AssertionError:
@@ -115,12 +125,12 @@ def check(
   finally:
     log.disabled = was_disabled
   if failures:
-    advice = 'Pass the laws that your method does not claim as `skip`.'
+    advice = 'Pass a law as `skip` only if your method breaks it by design.'
     raise AssertionError('\n'.join([*failures, advice])) from cause
   return passed
 
 
-def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
+def _laws(method: Any, optimizer: Any, steps: int, must_arrive: bool) -> Laws:
   """Returns the laws of a method or of a part, by name."""
   count, own = _WORKERS, {}
   if isinstance(method, compressors.Compressor):
@@ -140,7 +150,8 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
     return _methods.Subject(make, inner, problem, steps)
 
   sgd = adamw = subject(optax.sgd(rate))
-  if not (own or optimizer) and _first_parameter(method) == 'optimizer':
+  takes_optimizer = not own and _first_parameter(method) == 'optimizer'
+  if takes_optimizer and not optimizer:
     adamw = subject(optax.adamw(0.05, weight_decay=0.1))
   laws: Laws = {x: functools.partial(law, method) for x, law in own.items()}
   for name, law in _methods.LAWS.items():
@@ -149,6 +160,19 @@ def _laws(method: Any, optimizer: Any, steps: int) -> Laws:
       laws[name] = functools.partial(law, adamw if is_of_state else sgd)
   if isinstance(method, topologies.Topology):
     laws['bytes'] = functools.partial(_bytes_of_gossip, method, sgd)
+  if own:
+    laws['optimum'] = functools.partial(
+      _methods.optimum, sgd, limit=sgd.tolerance
+    )
+  else:
+    around = functools.partial(_build, method, rate=rate, workers=count)
+    extra_args = functools.partial(_general.extra_args, adamw, around)
+    laws |= {
+      'equal_data': functools.partial(_general.equal_data, sgd, must_arrive),
+      'influence': functools.partial(_general.influence, sgd),
+      'aliasing': functools.partial(_general.aliasing, adamw),
+      'extra_args': extra_args if takes_optimizer else None,
+    }
   return laws | stability
 
 

@@ -32,6 +32,16 @@ def require(condition: Any, failure: str) -> None:
     raise AssertionError(failure)
 
 
+class PropertyError(AssertionError):
+  """A method lacks a property, as many correct methods do. `check` only notes it."""
+
+
+def expect(condition: Any, note: str) -> None:
+  """Raises `PropertyError` unless the condition holds."""
+  if not condition:
+    raise PropertyError(note)
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class Subject:
   """A method, and the problem on which it is checked.
@@ -56,9 +66,18 @@ class Subject:
     return self.make(self.problem.count)
 
   @functools.cached_property
+  def train(self) -> Callable[..., Any]:
+    """The `Quadratics.trainer`, which several laws share."""
+    return self.problem.trainer(self.tx, self.steps)
+
+  @functools.cached_property
   def emulated(self) -> tuple[PyTree, Any, PyTree]:
     """The `Quadratics.trajectory` with which other runs are compared."""
-    return self.problem.trajectory(self.tx, self.steps)
+    return self.train(*self.problem.data)
+
+  def error(self, weights: Any = None) -> float:
+    """Returns the `Quadratics.error` of the last mean model."""
+    return self.problem.error(_mean(self.params_after(self.steps)), weights)
 
   def params_after(self, steps: int) -> PyTree:
     """Returns the rows of parameters of the emulated run."""
@@ -109,11 +128,10 @@ def one_worker(subject: Subject) -> str:
     for tx in (subject.make(1), subject.optimizer)
   )
   distance = subject.distance(found, expected)
-  require(
+  expect(
     distance <= _ROUNDING,
-    f'one worker ends {distance:.2g} away from the optimizer alone; check the signs and the '
-    'factors of the update, do not compress where collectives.worker_count is 1, or pass the '
-    '`optimizer` that it equals',
+    f'ends {distance:.2g} away from the `optimizer` alone, as is usual with compression, an outer '
+    'optimizer or another momentum',
   )
   return f'equals the optimizer within {distance:.0e}'
 
@@ -186,14 +204,18 @@ def resume(subject: Subject) -> str:
   return f'resumes exactly after step {steps}'
 
 
-def optimum(subject: Subject, weights: Any = None) -> str:
-  """The mean model reaches the optimum of heterogeneous quadratics."""
-  params = _mean(subject.params_after(subject.steps))
-  error = subject.problem.error(params, weights)
+def optimum(subject: Subject, weights: Any = None, limit: float = 10) -> str:
+  """The mean model reaches the optimum of heterogeneous quadratics. It fails beyond `limit`."""
+  error = subject.error(weights)
+  found = f'the mean model ends {error:.2g} away from the optimum after {subject.steps} steps'
   require(
+    error <= limit,
+    f'{found}; check the signs of the update, or give a biased exchange a memory, a slow method '
+    'more `steps` and an unstable one a lower learning rate',
+  )
+  expect(
     error <= subject.tolerance,
-    f'the mean model ends {error:.2g} away from the optimum after {subject.steps} steps; a biased '
-    'exchange needs a memory or a correction, and a slow method more steps',
+    f'{found}, as is usual on heterogeneous data with rare or biased exchanges',
   )
   return f'ends {error:.0e} away'
 
@@ -208,7 +230,7 @@ def members(subject: Subject) -> str:
     warnings.filterwarnings('ignore', 'the members have changed')
     run = problem.across_sites(subject.make, steps, [outage])
   error = problem.error(run.params)
-  undisturbed = problem.error(_mean(subject.params_after(steps)))
+  undisturbed = subject.error()
   require(
     error <= max(2 * undisturbed, subject.tolerance / 5),
     f'after a site has left and returned, the run ends {error:.2g} away from the optimum instead '

@@ -82,21 +82,24 @@ class Quadratics:
 
   def trajectory(self, tx: Any, steps: int) -> tuple[PyTree, PyTree, Any]:
     """Trains emulated workers. Returns each step's parameters and counters, and the last state."""
+    return self.trainer(tx, steps)(*self.data)
+
+  def trainer(self, tx: Any, steps: int) -> Callable[..., Any]:
+    """Returns `trajectory` as a compiled function of A and c."""
     workers = runtime.emulate(self.count)
     step = workers.spmd(self.step(tx))
 
-    # The scan is outside: JAX traces one that is mapped several times.
-    def step_of_all(rows, _):
-      rows = step(*rows, *self.data)
-      return rows, (rows[0], leaves.meters(rows[1]))
+    def train(A, c):
+      # The scan is outside: JAX traces one that is mapped several times.
+      def step_of_all(rows, _):
+        rows = step(*rows, A, c)
+        return rows, (rows[0], leaves.meters(rows[1]))
 
-    @jax.jit
-    def run():
       start = self.first_rows(tx, workers)
-      return jax.lax.scan(step_of_all, start, length=steps)
+      (_, state), history = jax.lax.scan(step_of_all, start, length=steps)
+      return *history, state
 
-    (_, state), (params, counters) = run()
-    return params, counters, state
+    return jax.jit(train)
 
   def across_sites(
     self,

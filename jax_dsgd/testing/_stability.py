@@ -189,11 +189,13 @@ class Laws:
   def rest(self) -> str:
     """At a learning rate of 0, nothing grows and the model comes to rest."""
     with _without_warnings():
-      motions = [x.motion_at_rest(0.01) for x in self._problems.values()]
-    motion = np.max(motions)
+      problems = self._problems.values()
+      motion = np.max([x.motion_at_rest(0.01) for x in problems])
+      if motion > 0.01:  # An outer momentum decays only once per round.
+        motion = np.max([x.motion_at_rest(0.01, 8000) for x in problems])
     require(
       motion <= 0.01,
-      f'after 800 steps at a learning rate of 0, the workers still move by {motion:.2g} of the '
+      f'after 8,000 steps at a learning rate of 0, the workers still move by {motion:.2g} of the '
       'distance of their training; let the errors of a compressor contract, or mix more slowly',
     )
     return f'moves by {motion:.0e} at a learning rate of 0'
