@@ -52,8 +52,8 @@ def check(
       rest          at a learning rate of 0, nothing grows and the model comes to rest
       margin        only reports the largest stable learning rate, see `margins`
 
-  The last two train on least squares. They are skipped if the learning rate cannot be varied, as
-  in a transform, or with an `optimizer` that is no function of it.
+  The last two train on least squares. They are skipped after a failure, and if the learning rate
+  cannot be varied, as in a transform, or with an `optimizer` that is no function of it.
 
   Many correct methods lack the two properties, so a miss is only `noted`, unless the run diverges.
   So is a result that proves no fault, such as slow progress on equal data if `optimum` is skipped.
@@ -106,7 +106,11 @@ def check(
   was_disabled, log.disabled = log.disabled, True  # The outage is intended.
   try:
     for name, law in laws.items():
-      if name in skip or law is None:
+      is_moot = failures and name in (
+        'rest',
+        'margin',
+      )  # They take the longest.
+      if name in skip or law is None or is_moot:
         print(f'skipped  {name}')
         continue
       try:

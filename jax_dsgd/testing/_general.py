@@ -57,8 +57,8 @@ def influence(subject: Subject) -> str:
       'connected, or the update ignores what it receives',
     )
     # A sparse method reaches ever more entries, and a personalized one whole leaves.
-    reached = moved.any(1).all(1)
-    early = moved[:, : subject.steps // 2].any(1).all(1)
+    reached = np.all(moved.any(1), 1)
+    early = np.all(moved[:, : subject.steps // 2].any(1), 1)
     ends = np.cumsum([x.size for x in jax.tree.leaves(subject.problem.start)])
     by_leaf = np.split(reached.any(0), ends[:-1])
     require(
@@ -136,4 +136,4 @@ def _moved(subject: Subject, source: int) -> np.ndarray:
   # An outlier on each side moves even a median.
   shift = 30 * np.eye(len(c), dtype=c.dtype)[:, [source]]
   runs = [_models(subject, A, x) for x in (c - shift, c, c + shift)]
-  return ~np.isclose(runs, runs[1], rtol=0, atol=1e-4).all(0)
+  return ~np.isclose(runs, runs[1], rtol=0, atol=1e-4).min(0)
