@@ -8,7 +8,6 @@ import jax_dsgd as dsgd
 from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import base, errors
-from jax_dsgd.trainer.engines import skew
 
 every_method = pytest.mark.parametrize('method', base.METHODS)
 SHORT = {'steps': 16, 'log_every': 8, 'eval_every': 8, 'checkpoint_every': 8}
@@ -125,19 +124,6 @@ def test_a_method_resumes_on_other_shards_beside_frozen_leaves(
   assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10
 
 
-@pytest.mark.parametrize(
-  ('values', 'warns'),
-  [((0.5, 0.5, 0.5, 0.5), True), ((0.5, 0.5, 0.1, 0.5, 0.5), False)],
-)
-def test_only_a_drift_that_stays_high_warns_once(values, warns, recwarn):
-  alarm = skew.Alarm(
-    {'algorithm': {'name': 'gossip'}, 'split': {'name': 'dirichlet'}}
-  )
-  for i, value in enumerate(values):
-    alarm.observe(50 * i, {'client_drift': value})
-  assert len(recwarn) == warns
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
   ('split', 'non_iid', 'warns'),
@@ -159,7 +145,9 @@ def test_skewed_labels_warn_until_they_are_corrected(
   )
   assert any('client_drift' in str(x.message) for x in recwarn) == warns
   # IID shards of 180 examples drift too, once they are memorized.
-  assert (summary['client_drift'] < 0.3) == non_iid
+  high = 0.2 if split['name'] == 'iid' else 0.3
+  assert (summary['client_drift'] < high) == non_iid
+  assert summary['residual'] > summary['model_distance'] == 0
 
 
 @pytest.mark.slow

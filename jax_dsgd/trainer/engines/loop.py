@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from jax_dsgd import checkpoint, processes
-from jax_dsgd._internal import intervals
+from jax_dsgd._internal import diagnostics, intervals
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.engines import pacing, skew, throughput
+from jax_dsgd.trainer.engines import pacing, throughput
 from jax_dsgd.trainer.results import metrics, progress
 
 Feed = Callable[[int, int], Any]  # (step, count) -> what `Engine.advance` takes
@@ -23,6 +23,7 @@ class Engine(abc.ABC):
 
   Attributes:
     experiment: the objects of the run.
+    monitor: gives the metrics and the warnings of `diagnostics`.
     capacity: the most steps of one `advance`.
     is_timed: whether it measures a trace of its workers.
   """
@@ -32,6 +33,12 @@ class Engine(abc.ABC):
 
   def __init__(self, experiment: build.Experiment):
     self.experiment = experiment
+    config = experiment.config
+    # IID shards drift only once they are memorized, which a dual variable would not improve.
+    is_iid = (config.get('split') or {}).get(
+      'name'
+    ) == 'iid' and not config.get('site_data')
+    self.monitor = diagnostics.Monitor(['skew', 'odd'] if is_iid else [])
 
   @property
   def devices(self) -> int:
@@ -116,7 +123,6 @@ def train(
   pace = pacing.Pace(engine.experiment, engine.capacity)
   meter = throughput.Meter(engine.experiment, engine.devices)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
-  alarm = skew.Alarm(config)
   with engine.feeding(start) as feed, contextlib.closing(profiler):
     for step, due in intervals.spans(config, start):
       # Train up to the next log step, or until a signal.
@@ -137,7 +143,6 @@ def train(
         stops = watch.should_stop() and end < config['steps']
 
       line = engine.measure(step, end)
-      alarm.observe(end, line)
       if intervals.is_due(end, 'eval_every', config):
         line |= engine.evaluate()
       writer.write(end, line | meter.metrics() | (first if step == 0 else {}))

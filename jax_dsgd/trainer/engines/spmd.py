@@ -15,7 +15,7 @@ from jax_dsgd import (
   ledger,
   processes,
 )
-from jax_dsgd._internal import intervals, leaves
+from jax_dsgd._internal import diagnostics, intervals, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
@@ -257,7 +257,7 @@ class Engine(loop.Engine):
 
   def measure(self, start: int, end: int) -> dict[str, float]:
     losses, self._losses = np.concatenate(self._losses), []
-    return _metrics(self.experiment, self.rows, losses, start)
+    return _metrics(self, losses, start)
 
   def evaluate(self) -> dict[str, float]:
     return self._program.evaluate(self.rows)
@@ -294,14 +294,13 @@ def train(
 spans = intervals.spans
 
 
-def _metrics(
-  experiment: build.Experiment, rows: PyTree, losses: np.ndarray, step: int
-) -> dict[str, float]:
+def _metrics(engine: Engine, losses: np.ndarray, step: int) -> dict[str, float]:
   """Returns the metrics of the steps after `step` that had these losses."""
+  experiment = engine.experiment
   config = experiment.config
   end = step + len(losses)
-  line = state_metrics(rows)
-  line['loss'] = mean_loss(losses, step, experiment)
+  loss = mean_loss(losses, step, experiment)
+  line = state_metrics(engine.rows, engine.monitor) | {'loss': loss}
   if experiment.trace is not None:
     line |= traces.measures_at(
       experiment.trace, end, local_steps=config['local_steps']
@@ -309,13 +308,15 @@ def _metrics(
   return line
 
 
-def state_metrics(rows: PyTree) -> dict[str, float]:
-  """Returns the metrics that the row of one worker, or the rows of all, hold."""
+def state_metrics(
+  rows: PyTree, monitor: diagnostics.Monitor | None = None
+) -> dict[str, float]:
+  """Returns the metrics of one worker's row or of all rows. A monitor also compares the rows."""
   # A pipelined model counts its bytes in its batch statistics.
-  line = {
-    'bytes_sent': float(np.mean(ledger.bytes_sent(rows))),
-    'bytes_on_link': float(np.mean(ledger.bytes_on_link(rows))),
-  }
+  if monitor:
+    line = monitor(rows, rows['params'])
+  else:
+    line = diagnostics.Monitor(diagnostics.Monitor.CAUSES)(rows, has_rows=False)
   if ledger.is_modeled(rows):
     line['bytes_modeled'] = 1
   state = rows['state']
@@ -324,8 +325,6 @@ def state_metrics(rows: PyTree) -> dict[str, float]:
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
   for node in leaves.nodes(state, optimizers.ClipState):
     line['gradient_norm'] = float(node.gradient_norm.mean())
-  for drift in leaves.fields(state, 'client_drift'):
-    line['client_drift'] = float(drift.mean())
   return line
 
 
