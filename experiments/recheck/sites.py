@@ -81,6 +81,13 @@ def _faults(stored: Record, folder: Path) -> float:
   return sites.without_faults(600, folder)['test_loss']
 
 
+@cell('sites_faults_nat', 'Test loss without faults', 'Value', within=0.01)
+def _faults_behind_nat(stored: Record, folder: Path) -> float:
+  from experiments.benchmarks import sites
+
+  return sites.without_faults(220, folder)['test_loss']
+
+
 @cell('sites_churn', '`local_steps`', 'Cost of eight outages')
 def _churn(stored: Record, folder: Path) -> float:
   from experiments.benchmarks import churn
