@@ -155,6 +155,17 @@ def test_shares_follow_after_one_round_and_survive_a_resume(unequal, tmp_path):
   chex.assert_trees_all_equal(resumed.params, whole.params)
 
 
+def test_the_loss_stays_a_mean_when_a_heavy_site_is_lost():
+  job = balanced(
+    loss=lambda x, *_: x['a'].sum() * 0 + 3,
+    site_weights=[1, 8, 1],
+    balance=None,
+    takeover=True,
+  )
+  (line,) = train(job, 4, [(1, 2, 99)]).metrics
+  assert line['loss'] == pytest.approx(3)
+
+
 def test_a_checkpoint_without_times_keeps_its_shares():
   last = shares.Shares(0, [5, 1], [0, 0], True)
   assert shares.Dealer(2, 3, {}).deal(last, 8, (0, 1), True) is last

@@ -230,7 +230,11 @@ class Group:
     losses = collections.defaultdict(dict)
     for index, report in reports.items():
       for step, loss in report.losses.items():
-        losses[step][index] = loss
+        # A site that was lost has reported nothing.
+        weights = [x.weight for x in reports.values() if step in x.losses]
+        losses[step][index] = loss * (
+          report.weight * len(weights) / sum(weights)
+        )
       self.history.add(f'site{index}_bytes', report.sent)
       self.history.add('bytes_received', report.received / len(reports))
       if report.losses and self.history.balance:

@@ -44,6 +44,7 @@ class Report(NamedTuple):
     committable: the steps whose exchanges it has waited for, and whose results are finite.
     starts_round: whether it is between two rounds of local steps, or has none.
     losses: by step.
+    weight: that of these losses among the members'.
     seconds: the duration of the segment, without the time in which the site waited for others.
     sent: the bytes of its payloads.
     received: the bytes of the payloads that it received.
@@ -60,6 +61,7 @@ class Report(NamedTuple):
   committable: int
   starts_round: bool
   losses: dict[int, float]
+  weight: float
   seconds: float
   sent: int
   received: int
@@ -256,6 +258,7 @@ class Site:
       committable=self._committable()[0],
       starts_round=starts_round,
       losses=losses,
+      weight=self._stepper.weight,
       seconds=float(time.perf_counter() - start - min(port.blocked, waited)),
       sent=int(sent),
       received=int(received),

@@ -41,6 +41,7 @@ class Stepper:
     batches: the number of batches or micro-batches so far.
     seconds: the time for reading them and for their gradients.
     norms: the sum of these gradients' magnitudes.
+    weight: that of its last loss among the members'.
     nonfinite: how many gradients in a row were not finite, and were left to the method.
     is_guarded: whether the method is known to handle values that are not finite.
     notes: warnings for the driver, which removes them.
@@ -58,6 +59,7 @@ class Stepper:
     self.frozen: PyTree = None
     self.batches = 0
     self.seconds = self.norms = 0.0
+    self.weight = 1.0
     self.nonfinite = 0
     self.is_guarded = False
     self.notes: list[str] = []
@@ -129,7 +131,7 @@ class Stepper:
       model['params'] = port.compute(self._point, row['params'], row['state'])
     model = port.arrived(model)
     start = time.perf_counter()
-    data, gradient, is_finite, weight = self._gradient_of(model, step, shares)
+    data, gradient, is_finite = self._gradient_of(model, step, shares)
     self.seconds += time.perf_counter() - start
     del model
     update = self.cut(self._members).update
@@ -155,7 +157,7 @@ class Stepper:
     loss = float(port.arrived(loss))
     if not (np.isfinite(loss) or self._skips):
       raise FloatingPointError(f'the loss is not finite at step {step + 1}')
-    return new, weight * loss
+    return new, loss
 
   def require_finite(self, old: Row, new: Row, step: int) -> None:
     """Raises `FloatingPointError` if a step has made an entry of the row infinite or NaN.
@@ -262,8 +264,8 @@ class Stepper:
 
   def _gradient_of(
     self, model: Row, step: int, shares: Shares | None
-  ) -> tuple[Data, list[Any], bool, float]:
-    """Returns the first batch, the gradient, whether it is finite, and the weight of the loss.
+  ) -> tuple[Data, list[Any], bool]:
+    """Returns the first batch, the gradient, and whether it is finite.
 
     If this site cannot use another's data, it stops trying until the members change.
     """
@@ -301,7 +303,8 @@ class Stepper:
       total[0] = compute(_scaled, total[0], factor)
     if shares:
       total[1] = compute(_scaled, total[1], 1 / count)
-    return data, total, is_finite, factor * count if shares else own
+    self.weight = factor * count if shares else own
+    return data, total, is_finite
 
   def _stays_finite(
     self, port: collectives.Port, update: Any, data: Data, kept: Any
