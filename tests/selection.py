@@ -166,6 +166,7 @@ CI = (
   'tests/testing_test.py::test_a_planted_fault_breaks_its_law',
   'tests/laws/derivatives_test.py::test_a_collective_moves_tangents_as_it_moves_values',
   'tests/laws/derivatives_test.py::test_a_learning_rate_can_be_learned_through_rounds',
+  'tests/trainer/engines/site_data_test.py',
   # System tests
   'tests/system/ray_test.py::test_systems_run_on_loopback_and_leave_no_process',
   'tests/system/trainer_test.py::test_two_processes_equal_one_also_after_a_signal',
