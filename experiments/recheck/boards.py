@@ -133,6 +133,15 @@ def _margin(stored: Record, folder: Path) -> float:
   return margins.of_entry('local_steps')['heavy ball']
 
 
+@cell('workloads-alarms', 'IID, defaults', 'Data differ')
+def _false_alarms(stored: Record, folder: Path) -> float:
+  """Repeats the runs that come closest to a false alarm."""
+  from experiments.workloads import alarms, suite
+
+  task = suite.ALL['lion'].task(str(cells.data('mnist')))
+  return sum(map(bool, alarms.of_entry('lion', task, 'local_steps')['IID']))
+
+
 @cell('workloads-resnet', 'local_steps', 'Test accuracy', within=0.005)
 def _resnet(stored: Record, folder: Path) -> float:
   from experiments.workloads import resnet

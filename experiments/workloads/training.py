@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -35,17 +35,22 @@ def dense(
 
 
 def trainer(
-  workload: Workload, task: Task, method: Method, workers: int = 8
-) -> Callable[[float, int, int], Result]:
-  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program.
+  workload: Workload,
+  task: Task,
+  method: Method,
+  workers: int = 8,
+  around: Callable[..., Any] = lambda update, i, batch: update(batch),
+) -> Callable[..., Result]:
+  """Returns `run(learning_rate, steps, seed, *args)`. All runs share one compiled program.
 
   The seed draws the model and the global batches. A run that diverges has an infinite loss.
+  `around(update, i, batch, *args)` takes step i, and may change its batch or look at its result.
   """
   emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
   examples = jax.device_put((task.train, task.test))
 
   @jax.jit
-  def program(learning_rate, steps, seed, train, test):
+  def program(learning_rate, steps, seed, train, test, *args):
     def schedule(step):
       return learning_rate * workload.shape((step + 0.5) / steps)
 
@@ -64,7 +69,8 @@ def trainer(
     def step(i, rows):
       key = jax.random.fold_in(batch_key, i)
       chosen = jax.random.randint(key, [workload.batch_size], 0, len(train[0]))
-      return update(*rows, emulated.split([x[chosen] for x in train]))
+      batch = [x[chosen] for x in train]
+      return around(lambda x: update(*rows, emulated.split(x)), i, batch, *args)
 
     params = emulated.replicate(task.init(model_key))
     rows = params, emulated.init(tx, params)
@@ -73,9 +79,9 @@ def trainer(
     accuracy = task.accuracy and task.accuracy(params, *test)
     return task.loss(params, *test), accuracy, state
 
-  def run(learning_rate, steps, seed):
+  def run(learning_rate, steps, seed, *args):
     loss, accuracy, state = program(
-      float(learning_rate), steps, seed, *examples
+      float(learning_rate), steps, seed, *examples, *args
     )
     return Result(
       loss=float(loss) if math.isfinite(loss) else math.inf,
