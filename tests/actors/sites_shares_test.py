@@ -12,6 +12,7 @@ import numpy as np
 import optax
 import pytest
 
+import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, checkpoint
 from jax_dsgd.actors._sites import roster, shares
 from tests.actors.sites_state_test import METHODS
@@ -144,6 +145,22 @@ def test_the_weight_of_each_sites_data(
   run = actors.train_across_sites(job, steps=3, pool=pool)
   np.testing.assert_allclose(run.params * sum(expected), expected, atol=1e-5)
   assert caplog.text.count('by speed, now 4:4:1') == (weights is None)
+
+
+@pytest.mark.parametrize(
+  ('method', 'optimizer', 'non_iid', 'warns'),
+  [
+    (dsgd.local_steps, optax.adam, False, True),
+    (dsgd.error_feedback, optax.adam, True, False),
+    (dsgd.error_feedback, optax.sgd, False, False),
+  ],
+)
+def test_weights_that_the_optimizer_cancels_warn(
+  method, optimizer, non_iid, warns, caplog
+):
+  tx = method(optimizer(0.1), non_iid=non_iid, **AXIS)
+  train(balanced(tx, site_weights=[1, 1, 2]), 1)
+  assert caplog.text.count('cancels site_weights') == warns
 
 
 def test_shares_follow_after_one_round_and_survive_a_resume(unequal, tmp_path):

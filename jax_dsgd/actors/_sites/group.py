@@ -11,7 +11,11 @@ from typing import Any, NoReturn
 
 from jax_dsgd.actors._sites import outliers, shares, site, stepper, transfers
 from jax_dsgd.actors._sites.history import Change, History
-from jax_dsgd.actors._sites.learner import Learner, Members
+from jax_dsgd.actors._sites.learner import (
+  Learner,
+  Members,
+  warn_of_lost_weights,
+)
 from jax_dsgd.actors._sites.links import Quorum
 from jax_dsgd.actors._sites.roster import Roster
 
@@ -54,6 +58,7 @@ class Group:
     self.before_failure: Callable[[], str] = str
     self._learner = learner
     self._warns_of_weights = learner.site_weights is None
+    warn_of_lost_weights(learner)
     self._quorum_id = 0
     self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss

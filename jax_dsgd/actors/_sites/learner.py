@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import functools
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -12,7 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import ledger, servers, transforms
+from jax_dsgd import collectives, ledger, servers, transforms
+from jax_dsgd._internal import jaxprs, leaves, membership, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._shared import jobs
 
@@ -183,6 +185,34 @@ def row_shapes(learner: Learner, members: Members) -> Row:
     learner.method(members).init, axis_env=axes, return_shape=True
   )
   return learner.shapes | {'state': trace(learner.shapes['params'])[1]}
+
+
+def warn_of_lost_weights(learner: Learner) -> None:
+  """Warns if the optimizer inside one of the five methods cancels unequal `site_weights`."""
+  if learner.site_weights is None or not np.ptp(learner.site_weights):
+    return
+  everyone = tuple(range(learner.workers))
+  params, state = (
+    learner.shapes['params'],
+    row_shapes(learner, everyone)['state'],
+  )
+  if not membership.is_of_five_methods(state) or leaves.fields(state, 'dual'):
+    return
+  axes = [(learner.axis_name, learner.workers)]
+  trace = jax.make_jaxpr(learner.method(everyone).update, axis_env=axes)
+  try:
+    with collectives.cut_axis(learner.axis_name):
+      program = trace(params, state, params).jaxpr
+  except (TypeError, ValueError):  # It needs extra arguments.
+    return
+  scopes = ' '.join(
+    {str(x.source_info.name_stack) for x in jaxprs.equations(program)}
+  )
+  if any(x['normalized'] for x in notes.read_counts(notes.LEAVES, scopes)):
+    logging.getLogger('jax_dsgd.actors').warning(
+      "each site's optimizer normalizes its steps, which cancels site_weights; use a method with "
+      'non_iid=True'
+    )
 
 
 def combined(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:
