@@ -16,7 +16,8 @@ AXIS = 'workers'
 METHODS = {
   name: functools.partial(getattr(dsgd, name), axis_name=AXIS)
   for name in dsgd.__all__
-  if callable(getattr(dsgd, name)) and name not in ('audit', 'verify')
+  if callable(getattr(dsgd, name))
+  and name not in ('audit', 'diagnostics', 'verify')
 }
 SHARED_MODEL = ['compression', 'error_feedback', 'sign_momentum']
 every_method = pytest.mark.parametrize('name', METHODS)

@@ -22,7 +22,8 @@ from tests.laws.sites_test import loss
 FIVE = [
   f'jax_dsgd.{name}'
   for name in jax_dsgd.__all__
-  if callable(getattr(jax_dsgd, name)) and name not in ('audit', 'verify')
+  if callable(getattr(jax_dsgd, name))
+  and name not in ('audit', 'diagnostics', 'verify')
 ]
 AROUND_ADAMW = FIVE + [
   name

@@ -29,7 +29,8 @@ def test_the_variants_are_the_functions_at_the_top():
   functions = [
     x
     for x in dsgd.__all__
-    if callable(getattr(dsgd, x)) and x not in ('audit', 'verify')
+    if callable(getattr(dsgd, x))
+    and x not in ('audit', 'diagnostics', 'verify')
   ]
   assert sorted(base.METHODS) == functions
 
