@@ -20,8 +20,8 @@ from jax_dsgd._internal.readings import Readings
 _SKEWED = 0.37
 # One worker is odd if it has this drift, and twice any other's squared distance from the median.
 _ODD = 0.5
-# In the root mean square of the weights
-_APART = 0.3
+# In the root mean square of the mean model. Healthy rounds of 32 steps reach 0.4.
+_APART = 0.5
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3
@@ -169,7 +169,9 @@ class Monitor:
   def _observe_distance(self, found: Readings) -> None:
     if found.models is None or found.weights is None or not found.weights.any():
       return
-    distance = np.sqrt(_spread(found.models) / np.mean(found.weights**2))
+    distance = np.sqrt(
+      _spread(found.models) / np.mean(found.weights.mean(0) ** 2)
+    )
     age = found.exchanges.bit_length()
     self._distances[age] = max(distance, self._distances.get(age, 0))
     earlier = max(
