@@ -28,7 +28,9 @@ class MicroBatches(NamedTuple):
   def get(self, number: jax.Array) -> tuple[PyTree, Visit]:
     """Returns a micro-batch and its visit; some other one if it does not exist."""
     place = jnp.clip(number, 0, self.count - 1)
-    batch, ids = jax.tree.map(lambda x: x[place], (self.batch, self.ids))
+    batch, ids = jax.tree.map(
+      lambda x: jnp.asarray(x)[place], (self.batch, self.ids)
+    )
     return batch, Visit(ids, number == place)
 
   def key_of(self, number: jax.Array) -> jax.Array | None:

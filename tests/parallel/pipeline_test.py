@@ -100,6 +100,21 @@ def test_loss_and_gradients_are_those_of_one_device():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+  'schedule', [parallel.gpipe, parallel.one_forward_one_backward]
+)
+def test_a_step_may_close_over_a_numpy_batch(schedule):
+  stages = runtime.emulate(2, axis_name=AXIS)
+  run = schedule(model, [2, 1], boundary=plain, micro_batches=4, axis_name=AXIS)
+  result = stages.spmd(lambda params, state: run(params, state, BATCH))(
+    stages.place(parallel.split_stages(PARAMS, [2, 1])),
+    stages.replicate(plain.init(0, jax.ShapeDtypeStruct((WIDTH,), 'float32'))),
+  )
+  losses = jax.tree.leaves(result)[0][-1]
+  np.testing.assert_allclose(losses.mean(), whole_loss(PARAMS, BATCH), 1e-6)
+
+
+@pytest.mark.slow
 def test_alternating_passes_give_the_same_gradients():
   """1F1B, with as many micro-batches in flight as there are in all."""
   stages = runtime.emulate(3, axis_name=AXIS)
