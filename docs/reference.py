@@ -308,11 +308,11 @@ def family_pages(module: ModuleType) -> Iterator[tuple[str, str]]:
     pages.append(f'{short}_{family.lower().replace(" ", "_")}')
     members = (describe(module, name) for name in names)
     yield f'reference/{pages[-1]}.rst', '\n'.join([heading(family), *members])
-    text += [heading(family, '-'), '.. list-table::', '   :widths: 30 70', '']
-    for name in names:
-      summary = docstrings.prose(summary_of(getattr(module, name).__doc__))
-      text += [f'   * - :py:obj:`~{short}.{name}`', f'     - {summary}']
-    text.append('')
+    summaries = {
+      f':py:obj:`~{short}.{name}`': summary_of(getattr(module, name).__doc__)
+      for name in names
+    }
+    text += [heading(family, '-'), table(summaries)]
   yield f'reference/{short}.rst', '\n'.join([*text, contents(pages)])
 
 
