@@ -18,6 +18,7 @@ from jax_dsgd._internal import paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import initial_weights, tasks
 from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import inputs, weights, workdirs
 from jax_dsgd.trainer.tasks import initial
@@ -126,8 +127,8 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
     arrays = initial.by_name(params) | initial.by_name(stats)
     contiguous = {name: np.asarray(x, order='C') for name, x in arrays.items()}
     definition = initial_weights.definition(settings['model'], model)
-    if settings['dataset']['name'] == 'arrays':
-      definition['table_version'] = settings['dataset']['version']
+    if key := versions.key_of(settings['dataset']):
+      definition['table_version'] = settings['dataset'][key]
     metadata = {'definition': json.dumps(definition)}
     safetensors.save_file(contiguous, folder / weights.FILE, metadata)
   else:

@@ -42,6 +42,7 @@ from jax_dsgd.trainer.data import (
   readers,
   splits,
   synthetic,
+  versions,
 )
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import trackers
@@ -155,7 +156,8 @@ def construct(
   if _is_own(spec['name']):
     # Errors keep their traceback, which shows the place in the user's file.
     call = functools.partial(function, *positional, **arguments)
-    built = _call_own(call, given.get('optimizer'), spec['name'], field)
+    with versions.reading(spec.get(versions.KEY)):
+      built = _call_own(call, given.get('optimizer'), spec['name'], field)
     _require_type(kind, built, spec['name'], field)
   else:
     with errors.config_errors(field):
@@ -306,7 +308,11 @@ def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
   function = _find(kind, name, f'{field}.name')
   if kind == 'algorithm' and 'optimizer' in spec:
     function = METHODS.get(name, function)
-  given = {key: value for key, value in spec.items() if key != 'name'}
+  given = {
+    key: value
+    for key, value in spec.items()
+    if key not in ('name', versions.KEY)
+  }
   parameters = inspect.signature(function).parameters.values()
   if any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters):
     return function, given

@@ -19,7 +19,7 @@ from jax_dsgd._internal.formats import configs
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import initial_weights, names, tasks
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.data import hub, readers, tables
+from jax_dsgd.trainer.data import hub, readers, versions
 from jax_dsgd.trainer.data.text import cache, tokenization
 from jax_dsgd.trainer.models.language import config_json, untrained
 from jax_dsgd.trainer.results import (
@@ -82,10 +82,9 @@ def pinned(settings: Settings, folder: workdirs.Workdir) -> dict[str, Any]:
   settings = cluster_files.located(settings, folder.path)
   if not folder.has_checkpoint():
     folder.inputs = _resolved(settings, _inherited(settings))
-    if settings['dataset']['name'] == 'arrays':
-      folder.inputs['dataset'] = {
-        'version': _table_version(settings, folder.path)
-      }
+    if key := versions.key_of(settings['dataset']):
+      version = _table_version(settings, folder.path)
+      folder.inputs['dataset'] = {key: settings['dataset'].get(key, version)}
     return inputs.applied(settings, folder.inputs)
   if record := inputs.read(folder.path):
     _require_same_files(settings, record, folder.path)
@@ -103,19 +102,21 @@ def pinned(settings: Settings, folder: workdirs.Workdir) -> dict[str, Any]:
 def _table_version(settings: Settings, workdir: str) -> int:
   """Returns the version of the table reader whose features fit a new run's model."""
   # DLRM takes its columns by position, and categories as integers.
-  default = 1 if settings['model']['name'] == 'dlrm' else tables.VERSION
-  if path := settings.get(schema.weights_field(settings)):
+  model = settings['model']['name']
+  default = 1 if model == 'dlrm' else versions.LATEST
+  path = settings.get(schema.weights_field(settings))
+  if path and model not in initial_weights.DECODERS:
     if file := weights.file_of(path):
       default = weights.definition_in(file).get('table_version', 1)
     elif data := inputs.settings_of(path).get('dataset'):
-      default = data['version'] if data['name'] == 'arrays' else default
+      default = data.get(versions.key_of(data), default)
   # A sweep averages the seeds of a setting, so they need the same features.
   own = paths.of(workdir)
   if own.name.startswith('seed='):
     for seed in sorted(own.parent.glob('seed=*')):
       data = inputs.settings_of(os.fspath(seed)).get('dataset', {})
-      default = min(default, data.get('version', default))
-  return settings['dataset'].get('version', default)
+      default = min(default, data.get(versions.key_of(data), default))
+  return default
 
 
 def _source(settings: Settings) -> str:

@@ -13,10 +13,9 @@ from typing import Any
 import numpy as np
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import cells, delimited
+from jax_dsgd.trainer.data import cells, delimited, versions
 
 MAX_CATEGORIES = 1000
-VERSION = 2  # Raise it when the same table gets other features.
 # Spaces, invisible characters, HTML tags and terminal colors
 _DECORATION = re.compile(
   r'[\s\xad\u200b-\u200f\ufeff]|</?[a-z]+>|\x1b\[[\d;]*m'
@@ -41,13 +40,13 @@ class Options:
   delimiter: str | None = None
   decimal: str | None = None
   skip_lines: int = 0
-  version: int = VERSION
+  version: int = dataclasses.field(default_factory=versions.current)
 
   def __post_init__(self):
     checks.choice('missing', self.missing, ('raise', 'drop'))
     checks.choice('decimal', self.decimal, ('.', ',', None))
     checks.choice('delimiter', self.delimiter, (*',;\t|: ', None))
-    checks.choice('version', self.version, (1, VERSION))
+    checks.choice('version', self.version, (1, versions.LATEST))
     checks.integer('skip_lines', self.skip_lines, at_least=0)
     if self.header is not None:
       checks.instance('header', self.header, bool, 'True, False or None')

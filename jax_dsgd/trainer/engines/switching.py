@@ -17,6 +17,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.results import metrics, weights, workdirs
 from jax_dsgd.trainer.tasks import initial
@@ -121,7 +122,7 @@ def _require_same_position(
   earlier = metrics.read_config(path) or {}
   for settings in (config, earlier):
     # The encoding comes with the weights, and the corpus is compared itself.
-    for name in ('tokenizer', 'revision', 'version'):
+    for name in ('tokenizer', 'revision', 'version', versions.KEY):
       settings['dataset'].pop(name, None)
     for name in ('per_shard', 'pipelines'):
       if settings.get(name):

@@ -13,6 +13,7 @@ from typing import Any
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.results import metrics
 
 FILE = 'jax_dsgd_inputs.json'
@@ -36,9 +37,9 @@ def applied(settings: Mapping[str, Any], record: Record) -> dict[str, Any]:
     # The keys of a config must have no dots, and those of a config.json may.
     if 'stored' in record[field]:
       result[field]['stored'] = json.dumps(record[field]['stored'])
-  if result.get('dataset', {}).get('name') == 'arrays':
+  if key := versions.key_of(result.get('dataset', {})):
     # Releases up to 0.5.0 recorded no version of the table reader.
-    result['dataset'] = {'version': 1, **result['dataset']}
+    result['dataset'] = {key: 1, **result['dataset']}
   return result
 
 

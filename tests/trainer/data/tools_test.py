@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from jax_dsgd import trainer
 from jax_dsgd.trainer.config import base, loading
-from jax_dsgd.trainer.data import alignment, readers
+from jax_dsgd.trainer.data import alignment, readers, versions
 from jax_dsgd.trainer.results import inputs
 from tests.trainer.data.readers_test import examples
 
@@ -222,35 +222,48 @@ def test_row_names_of_r_without_quotes():
   assert examples(read(write(text, 'a.tsv'))) == ROWS
 
 
-def train(workdir, path, steps, **fields):
+def train(workdir, path, steps, name='arrays', **fields):
   """Trains a linear model, and returns its number of features."""
   config = base.get_base()
   fields |= {'workers': 2, 'batch_size': 4, 'steps': steps}
   fields |= {'model': {'name': 'linear'}}
-  fields |= {'dataset': {'name': 'arrays', 'path': path}}
+  fields |= {'dataset': {'name': name, 'path': path}}
   loading.override(config, fields)
   trainer.run(config, workdir)
   return len(trainer.load_params(workdir)['layer_0']['kernel'])
 
 
-def test_a_workdir_without_a_version_keeps_its_features(monkeypatch):
+def own_table(path):
+  return readers.arrays(path)
+
+
+@pytest.mark.parametrize('name', ['arrays', f'{__name__}:own_table'])
+def test_a_workdir_without_a_version_keeps_its_features(monkeypatch, name):
   path = write(FRAME.reset_index())
   with monkeypatch.context() as patch:
-    patch.setattr(readers.tables, 'VERSION', 1)
-    train('old', path, 1)
+    patch.setattr(versions, 'LATEST', 1)
+    train('old', path, 1, name)
   record = {'files': inputs.read('old')['files']}
   write(json.dumps(record), f'old/{inputs.FILE}')
-  assert train('old', path, 2) == 3
-  assert train('next', path, 3, start_from='old') == 3
+  assert train('old', path, 2, name) == 3
+  assert train('next', path, 3, name, start_from='old') == 3
   trainer.export('next', 'exported')
-  assert train('last', path, 1, initial_weights='exported') == 3
+  assert train('last', path, 1, name, initial_weights='exported') == 3
+
+
+@pytest.mark.slow
+def test_a_new_run_of_an_own_function_drops_the_index_also_when_it_resumes():
+  path, name = write(FRAME.reset_index()), f'{__name__}:own_table'
+  assert [train('new', path, steps, name) for steps in (1, 2)] == [2, 2]
+  trainer.export('new', 'exported')
+  assert train('next', path, 1, name, initial_weights='exported') == 2
 
 
 @pytest.mark.slow
 def test_a_further_seed_gets_the_features_of_the_first(monkeypatch):
   path = write(FRAME.reset_index())
   with monkeypatch.context() as patch:
-    patch.setattr(readers.tables, 'VERSION', 1)
+    patch.setattr(versions, 'LATEST', 1)
     train('old/seed=0', path, 1)
   assert train('old/seed=1', path, 1) == 3
   assert train('new/seed=1', path, 1) == 2

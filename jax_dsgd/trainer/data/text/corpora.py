@@ -13,7 +13,7 @@ import numpy as np
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.data import datasets, delimited, feeds, readers
+from jax_dsgd.trainer.data import datasets, delimited, feeds, readers, versions
 from jax_dsgd.trainer.data.text import (
   cache,
   documents,
@@ -156,7 +156,7 @@ def text(
   vocabulary: int = 0,
   document_mask: bool = False,
   revision: str = '',
-  version: int = 2,
+  version: int | None = None,
 ) -> datasets.Dataset:
   """Reads text, records, chats or token files as a `Corpus`, and prints its size.
 
@@ -196,7 +196,7 @@ def text(
     )
   entries, test_entries, skipped = sources.find(path, test_path)
   files = [file for entry in entries + test_entries for file in entry.files]
-  with documents.reading(version):
+  with versions.reading(version):
     remarks = sources.inspect(files, column) + sources.other_splits(entries)
   is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
   if not test_entries and not is_fraction:
@@ -209,7 +209,7 @@ def text(
       texts, loaded, column, length, document_mask=document_mask
     )
 
-  with documents.reading(version):
+  with versions.reading(version):
     loaded, outputs = _tokenizer(
       tokenizer, revision, vocabulary, files, shards, column
     )

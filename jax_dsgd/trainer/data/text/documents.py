@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import csv
 import fnmatch
 import functools
@@ -15,7 +14,7 @@ from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import ownership
-from jax_dsgd.trainer.data import compression
+from jax_dsgd.trainer.data import compression, versions
 from jax_dsgd.trainer.data.text import (
   cache,
   columns,
@@ -53,7 +52,6 @@ _IN_OTHER_FOLDERS = re.compile(
   r'(?!(dataset_(info|infos|dict)|state)\.json$).*\.(txt|md|rst|jsonl|ndjson|json|csv|tsv|parquet)'
 )
 _VERSION = 4  # of `inspect`
-_READER = contextvars.ContextVar('reader', default=2)
 
 
 class Document(NamedTuple):
@@ -137,26 +135,15 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
   return named, None
 
 
-@contextlib.contextmanager
-def reading(version: int) -> Iterator[None]:
-  """Reads the quotes of tables as this version of the table reader does."""
-  checks.choice('version', version, (1, 2))
-  token = _READER.set(version)
-  try:
-    yield
-  finally:
-    _READER.reset(token)
-
-
 def _stray_quotes(file: pathlib.Path, header: records.Header) -> Any:
   """Returns `records.stray_quotes`, which reads a whole table, once per content."""
 
   def scan():
     with _errors_of(file), file.open('rb') as stream:
-      return records.stray_quotes(stream, header, _READER.get())
+      return records.stray_quotes(stream, header, versions.current())
 
   return cache.remembered(
-    ['quotes', _VERSION, _READER.get(), cache.digest(file), header], scan
+    ['quotes', _VERSION, versions.current(), cache.digest(file), header], scan
   )
 
 
