@@ -126,9 +126,10 @@ def _token(token: str, before: str, after: str) -> str:
     return _SYMBOLS[token]
   if re.fullmatch(r'[A-Za-z]\d', token):
     return f'{token[0]}_{token[1]}'
+  text = token.strip('`').replace('_', r'\_')
   if token[0] == '`':
-    return f'\\texttt{{{token[1:-1]}}}'
+    return f'\\texttt{{{text}}}'
   is_article = token == 'a' and re.match(r' [a-z]{4,}(?![\w(])', after)
   if is_article or token == "'s" or (token[0].isalpha() and len(token) > 1):
-    return f'\\text{{{token}}}'
+    return f'\\text{{{text}}}'
   return token

@@ -97,6 +97,7 @@ def test_typesetting_keeps_every_symbol_and_bracket_of_every_recurrence():
     assert latex.count('{') == latex.count('}'), block
     assert latex.count('(') == latex.count(')') or '[0, 1)' in block, block
     assert latex.count('lvert') == latex.count('rvert'), block
+    assert not re.search(r'\\text(tt)?\{[^}]*(?<!\\)_', latex), block
 
 
 def test_a_table_with_a_formula_in_it_keeps_its_columns():
