@@ -1,8 +1,8 @@
 """Four workers train a small transformer with Muon: dense, and with each of the five methods.
 
-Claim: with their defaults and the learning rate of dense training, error feedback, sign
-momentum and gossip end close to a dense all-reduce, with 20 to 30 times fewer link bytes.
-Compression and local steps send less, and end higher in a run this short.
+Claim: with their defaults and the learning rate of dense training, compression, error feedback,
+sign momentum and gossip end close to a dense all-reduce, with 20 to 35 times fewer link bytes.
+Local steps send far less, but end at a higher loss in a run this short.
 
 Results: experiments/results/methods.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun methods`
