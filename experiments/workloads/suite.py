@@ -110,7 +110,7 @@ TUNING = {
     steps=384,
   ),
   'recommender': Workload(
-    'two embedding tables on drawn clicks; Adagrad',
+    'two embedding tables on synthetic clicks; Adagrad',
     tasks.recommender,
     functools.partial(optax.adagrad, initial_accumulator_value=0.0, eps=1e-10),
     start=0.4,
@@ -151,7 +151,7 @@ TUNING = {
     batch_size=64,
   ),
   'least_squares': Workload(
-    'linear model on drawn data; SGD with Nesterov momentum',
+    'linear model on synthetic data; SGD with Nesterov momentum',
     tasks.least_squares,
     functools.partial(_sgd, nesterov=True),
     start=4.0,
@@ -184,7 +184,7 @@ TUNING = {
     batch_size=512,
   ),
   'sparse': Workload(
-    'logistic regression on drawn one-hot features; SGD with momentum',
+    'logistic regression on synthetic one-hot features; SGD with momentum',
     tasks.sparse_features,
     _sgd,
     start=0.4,

@@ -319,8 +319,8 @@ class Workers(WorkerAxis):
       mean of the workers' models.
 
     Raises:
-      ValueError: in `init`, for a method that does not communicate, or for a chain that
-        reverses the updates of gossip or local steps.
+      ValueError: when the state is initialized, for a method that does not communicate, or for
+        a chain that reverses the updates of gossip or local steps.
     """
     method = checks.transform('wrap_optimizer: method', method)
     caller = traceback.extract_stack(limit=2)[0]

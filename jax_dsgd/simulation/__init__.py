@@ -1,4 +1,4 @@
-"""Simulation of uneven machines: how long a distributed run takes, and who waits for whom.
+"""Simulation of heterogeneous machines: how long a run takes, and who waits for whom.
 
 A cluster (`clusters`) and a policy give a trace: the schedule of the run, in
 simulated seconds. A replay of the trace computes the numbers of the run, such
