@@ -89,6 +89,8 @@ class Workdir:
       replayed: whether it simulates a parameter server.
     """
     names = [*self._from_the_start(), _FIGURE]
+    if self.inputs:
+      names.append(inputs.FILE)
     if isinstance(task.data, corpora.Corpus):
       names.append(weights.DESCRIPTION)
     if task.init_frozen and not self.config.get('pipelines'):
