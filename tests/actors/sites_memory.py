@@ -137,7 +137,10 @@ def _train(one: site.Site, step: int, stop: int) -> None:
 
 
 def _live_bytes() -> int:
-  arrays = (x for x in jax.live_arrays() if x.nbytes > 999)
+  # The site has one device. Sharded arrays are left over from other tests.
+  arrays = (
+    x for x in jax.live_arrays() if x.nbytes > 999 and len(x.devices()) == 1
+  )
   return sum({x.unsafe_buffer_pointer(): x.nbytes for x in arrays}.values())
 
 
