@@ -172,7 +172,7 @@ def test_the_page_on_own_methods_leads_to_a_figure(tmp_path):
   printed = output(
     start('python', '-c', '\n'.join(['from my_method import *', check, *parts]))
   )
-  assert printed.count('passed') == 9 + 8 + 5 and 'Warning' not in printed
+  assert printed.count('passed') == 15 + 8 + 5 and 'Warning' not in printed
 
   shorter = config.replace("'dense', 'mine', *base.METHODS", "'mine', 'gossip'")
   (tmp_path / 'compare.py').write_text(shorter)
