@@ -31,7 +31,7 @@ import jax_dsgd as dsgd
 # %%
 images, labels = load_digits(return_X_y=True)
 x, test_x, y, test_y = train_test_split(
-  np.float32(images) / 16, labels, train_size=1408, random_state=0
+  np.float32(images) / 16, np.int32(labels), train_size=1408, random_state=0
 )
 epochs, batch_size = 40, 128
 steps = epochs * len(x) // batch_size
