@@ -44,6 +44,7 @@ VARIANTS = (
 )
 # By name, the mesh under `wrap_optimizer`. The program 'vmap' has none.
 MESHES = {'wrapped': {'workers': 4}, 'fsdp': {'workers': 4, 'fsdp': 2}}
+MESHES['flat'] = MESHES['wrapped']
 CASES = [
   *map('-'.join, itertools.product(VARIANTS, OPTIMIZERS, ('vmap', 'wrapped'))),
   *(f'{x}-adamw-fsdp' for x in VARIANTS if '+' not in x),
@@ -73,7 +74,16 @@ LATER_CASES = [
   # Heavy-ball momentum, whose steps are not normalized
   *(f'{x}-sgd-wrapped' for x in VARIANTS if '+' not in x),
 ]
-OF_RELEASE = {'0b032b8': CASES, 'e5a10ce7': CASES + LATER_CASES}
+# With `flat=True`, which 4ff12a25 added, the order of the leaves is stored too.
+FLAT_CASES = [
+  *(f'{x}-adamw-flat' for x in VARIANTS),
+  'local_steps-muon-flat',
+]
+OF_RELEASE = {
+  '0b032b8': CASES,
+  'e5a10ce7': CASES + LATER_CASES,
+  '4ff12a25': CASES + LATER_CASES + FLAT_CASES,
+}
 BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
 
 
@@ -104,7 +114,8 @@ class Program:
     if self.form != 'vmap':
       mesh = dsgd.runtime.make_mesh(**MESHES[self.form])
       self.workers = dsgd.runtime.on_mesh(mesh, 'workers')
-      self.tx = self.workers.wrap_optimizer(self.tx)
+      flat = {'flat': True} if self.form == 'flat' else {}
+      self.tx = self.workers.wrap_optimizer(self.tx, **flat)
 
   def init(self):
     params = initial_params()

@@ -30,6 +30,8 @@ RESUMED = [
   # From e5a10ce7 on
   *(f'{x}-adamw-wrapped' for x in own_states.LATER_VARIANTS),
   *(x for x in own_states.LATER_CASES if '-sgd-' in x),
+  # From 4ff12a25 on
+  *own_states.FLAT_CASES,
 ]
 STORED = [(x, y) for x, cases in own_states.OF_RELEASE.items() for y in cases]
 
@@ -74,3 +76,16 @@ def test_a_state_resumes_as_well_as_it_did(stored, case):
   assert program.loss(saved) == pytest.approx(before, rel=1e-5)
   after = program.loss(program.trainer()(saved, own_states.MORE))
   assert before - after > (before - released) / 2 > 0
+
+
+@pytest.mark.sampled
+@in_each_release([x for x in STORED if x[1] in own_states.FLAT_CASES])
+def test_the_leaves_of_a_flat_state_keep_their_order(stored, case):
+  """Many leaves have one shape, so the same run with named leaves is the referee."""
+
+  def read(case):
+    like = jax.eval_shape(own_states.Program(case).init)
+    data = (stored / case / 'flax.msgpack').read_bytes()
+    return jax.tree.leaves(serialization.from_bytes(like, data))
+
+  chex.assert_trees_all_equal(read(case), read(case.replace('flat', 'wrapped')))

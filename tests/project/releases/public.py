@@ -17,6 +17,11 @@ _PACKAGES = (f'{_TRAINER}.data.', f'{_TRAINER}.models.')
 _MODULES = ('config.base', 'results.trackers')
 # These pages also name what is deprecated or internal.
 _NO_GUIDES = ('architecture.md', 'upgrading.md')
+# These would run when they are asked for their flags.
+_WITHOUT_FLAGS = {
+  'experiments.leaderboard.dion_ablation',
+  *(f'experiments.workloads.{x}' for x in ('lengths', 'margins', 'summary')),
+}
 _PATH = re.compile(r'\b(?:jax_dsgd|experiments)(?:[.:]\w+)+')
 
 
@@ -94,7 +99,7 @@ def commands():
   scripts = [
     module
     for module, source in interface.modules('.')
-    if "== '__main__'" in source and module in named
+    if "== '__main__'" in source and module in named - _WITHOUT_FLAGS
   ]
   packages = pathlib.Path().glob('experiments/*/__main__.py')
   scripts += sorted(named & {'.'.join(x.parent.parts) for x in packages})

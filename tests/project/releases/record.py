@@ -5,7 +5,7 @@ the folder to write to:
 
   PYTHONPATH=$PWD python PATH/TO/record.py PATH/TO/releases/COMMIT
 
-Then run `record_own_states.py` in the same way.
+Then run `record_own_states.py` and `record_keras_files.py` in the same way.
 """
 
 import contextlib
@@ -154,6 +154,16 @@ def use_this_checkout():
   if pathlib.Path(jax_dsgd.__file__).parents[1] != pathlib.Path.cwd():
     sys.exit(f'jax_dsgd must be of this checkout, got {jax_dsgd.__file__}')
   jax.config.update('jax_num_cpu_devices', 8)
+
+
+def write_cases(name, of_release, write):
+  """Writes an archive with one folder per case, into the folder that the command names."""
+  output = pathlib.Path(sys.argv[1])
+  with tempfile.TemporaryDirectory() as folder:
+    for case in of_release[output.name]:
+      write(case, pathlib.Path(folder, case))
+    with tarfile.open(output / name, 'w:xz') as archive:
+      archive.add(folder, '.', filter=without_owner)
 
 
 def main(output):

@@ -1,10 +1,6 @@
 """Records `own_states.tar.xz`, in a checkout of 0b032b8 or later; see `record.py`."""
 
 import json
-import pathlib
-import sys
-import tarfile
-import tempfile
 
 import orbax.checkpoint as ocp
 import own_states
@@ -26,9 +22,4 @@ def write(case, folder):
 
 if __name__ == '__main__':
   record.use_this_checkout()
-  output = pathlib.Path(sys.argv[1])
-  with tempfile.TemporaryDirectory() as folder:
-    for case in own_states.OF_RELEASE[output.name]:
-      write(case, pathlib.Path(folder, case))
-    with tarfile.open(output / 'own_states.tar.xz', 'w:xz') as archive:
-      archive.add(folder, '.', filter=record.without_owner)
+  record.write_cases('own_states.tar.xz', own_states.OF_RELEASE, write)

@@ -162,6 +162,7 @@ OF_RELEASE = {
     *OPTIONS,
   ],
 }
+OF_RELEASE['4ff12a25'] = OF_RELEASE['e5a10ce7']
 
 
 def config(name):

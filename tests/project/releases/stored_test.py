@@ -37,7 +37,7 @@ def outcomes_of(release):
 
 
 EARLY = ('60c01fe', '838597a')  # Before the trainer was in the package
-LATER = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7')
+LATER = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7', '4ff12a25')
 OUTCOMES = {x: outcomes_of(x) for x in (*EARLY, *LATER)}
 every_release = pytest.mark.parametrize('release', OUTCOMES)
 early_releases = pytest.mark.parametrize('release', EARLY)

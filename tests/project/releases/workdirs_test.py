@@ -23,6 +23,7 @@ RUNS = [(x, name) for x, names in runs.OF_RELEASE.items() for name in names]
 # their shared state, and restart their moments.
 INEXACT = [('0b032b8', x) for x in (*runs.METHODS, 'lora_on_ray')]
 INEXACT += [('e5a10ce7', x) for x in (*runs.METHODS, *runs.OPTIONS)]
+INEXACT += [('4ff12a25', x) for x in (*runs.METHODS, *runs.OPTIONS)]
 # This replay of 0bd8b73 has no checkpoints, and evaluated at each log step.
 OLD_REPLAY = 'stragglers'
 every_release = pytest.mark.parametrize('release', runs.OF_RELEASE)

@@ -1,0 +1,66 @@
+"""A user's Keras program, whose files hold the state of a method as numbered leaves.
+
+`keras_files.tar.xz` is of this program, so its numbers must not change.
+"""
+
+import contextlib
+
+import jax
+import keras
+import numpy as np
+
+import jax_dsgd as dsgd
+
+SAVED = 11  # The step of the files, in the middle of a round
+MORE = 13
+FILES = ('model.weights.h5', 'model.keras')
+OPTIMIZERS = {
+  'adamw': lambda: keras.optimizers.AdamW(0.02),
+  'sgd': lambda: keras.optimizers.SGD(0.03, momentum=0.9),
+}
+CASES = (
+  'compression-adamw',
+  'error_feedback-adamw',
+  'error_feedback-sgd',
+  'sign_momentum-adamw',
+  'gossip-adamw',
+  'local_steps-adamw',
+)
+OF_RELEASE = {'4ff12a25': CASES}
+X = np.sin(np.arange(32 * 8) ** 2).astype(np.float32).reshape(32, 8)
+Y = 2 * X[:, :4]
+
+
+@contextlib.contextmanager
+def distributed(case):
+  """Yields a new model on four workers, and what `distribute` has returned."""
+  method, optimizer = case.split('-')
+  devices = keras.distribution.list_devices()[:4]
+  parallel = keras.distribution.DataParallel(devices=devices)
+  with parallel.scope(), jax.numpy_rank_promotion('allow'):
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential(
+      [
+        keras.Input((8,)),
+        keras.layers.Dense(16, 'tanh'),
+        keras.layers.Dropout(0.1),
+        keras.layers.Dense(4),
+      ]
+    )
+    model.compile(OPTIMIZERS[optimizer](), 'mse')
+    yield model, dsgd.keras.distribute(model, getattr(dsgd, method))
+
+
+def train(model, steps):
+  """Returns the loss after so many more steps."""
+  model.fit(X, Y, epochs=steps, shuffle=False, verbose=0)
+  return loss(model)
+
+
+def loss(model):
+  return model.evaluate(X, Y, verbose=0)
+
+
+def named_leaves(state):
+  pairs = jax.tree.leaves_with_path(state)
+  return {jax.tree_util.keystr(path): np.asarray(x) for path, x in pairs}
