@@ -79,6 +79,12 @@ class Layout:
     """Returns the spec of every leaf."""
     return jax.tree.map_with_path(self.spec, tree)
 
+  def of_message(self, tree: PyTree) -> Layout:
+    """Returns the layout that knows each leaf of a message by its own path."""
+    pairs = jax.tree.leaves_with_path(tree)
+    params = {path: (x.shape, self.spec(path, x)) for path, x in pairs}
+    return dataclasses.replace(self, params=params)
+
   def shard(self, path: Path, x: Any) -> jax.ShapeDtypeStruct:
     """Returns the shape of one device's part of a leaf."""
     sizes = jax.sharding.get_abstract_mesh().shape
@@ -162,10 +168,26 @@ def on_device(path: Path, x: Any) -> Any:
 
 
 def axes_of_leaves(tree: PyTree) -> list[frozenset[str]]:
-  """Returns the axes along which each shard differs. Along the others, devices hold copies."""
+  """Returns the axes along which each shard differs. Along the others, devices hold copies.
+
+  Raises:
+    ValueError: if leaves are sharded in several ways, and a path is not one of theirs.
+  """
   cuts = dict(_cuts.value)
-  paths = (path for path, _ in jax.tree.leaves_with_path(tree))
-  return [next(by_ending(path, cuts), frozenset()) for path in paths]
+  kinds = set(cuts.values()) or {frozenset()}
+  if len(kinds) == 1:
+    return [*kinds] * len(jax.tree.leaves(tree))
+
+  def axes_of(path):
+    axes = next(by_ending(path, cuts), None)
+    if axes is None:
+      raise ValueError(
+        f'the sharding of leaf {jax.tree_util.keystr(path)!r} is unknown: on shards, updates '
+        'must keep the tree of the parameters'
+      )
+    return axes
+
+  return [axes_of(path) for path, _ in jax.tree.leaves_with_path(tree)]
 
 
 def add_axis(tree: PyTree) -> PyTree:

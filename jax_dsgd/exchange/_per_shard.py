@@ -119,7 +119,7 @@ def _sharded(channel: Channel, layout: shards.Layout) -> Channel:
 
       specs = layout.specs(tree)
       whole = PartitionSpec()
-      results = layout.map(
+      results = layout.of_message(tree).map(
         send_shard,
         (specs, layout.rows, whole, whole),
         (specs, specs, specs, layout.rows, whole),

@@ -79,11 +79,12 @@ def _send(
   turn = ((worker + time) % workers + 0.5) / workers
   threshold = recipe.abstain_below + (1 - recipe.abstain_below) * turn
   blank = abstention(time, worker)
-  votes = [
+  votes = structure.unflatten(
     jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
-  ]
+  )
   sent = _even_ballot(own, time, axis_name).send(votes, state, key, time)
+  results = jax.tree.leaves(sent.received)
   squares, sketches, norms = unravel(sent.state)
   for i, norm in norms.items():
     squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
@@ -97,7 +98,7 @@ def _send(
 
   return exchange.Delivery(
     own=tree,
-    received=structure.unflatten(map(sized, sent.received, squares, axes)),
+    received=structure.unflatten(map(sized, results, squares, axes)),
     state=state,
     nbytes=sent.nbytes,
     on_link=sent.on_link,
