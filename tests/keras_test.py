@@ -14,6 +14,7 @@ import pytest
 from keras import layers, optimizers
 
 import jax_dsgd as dsgd
+from jax_dsgd._internal import leaves
 
 slow = pytest.mark.slow
 FIVE = (
@@ -153,6 +154,19 @@ def test_a_method_trains_and_resumes_exactly(name, parallel, tmp_path):
   assert fit(resumed, epochs=6) == logs
   assert_close(resumed.get_weights(), model.get_weights(), 0)
   assert logs['loss'][-1] < 0.7 * first
+
+
+def test_a_saved_optimizer_has_the_mean_of_unequal_moments(tmp_path):
+  def mean_of_steps(optimizer, axis_name):
+    return optax.chain(optimizer, dsgd.transforms.mean_over(axis_name))
+
+  model = compiled(optimizers.SGD(0.1, momentum=0.9), layers.Identity)
+  run = dsgd.keras.distribute(model, mean_of_steps, EMULATED)
+  fit(model, 32)
+  model.save_weights(tmp_path / 'a.weights.h5')
+  (rows,) = leaves.fields(run.state, 'variables')
+  assert np.ptp(rows[-1], axis=0).max() > 1e-3
+  assert_close(model.optimizer.variables[-1].numpy(), rows[-1].mean(0))
 
 
 @slow

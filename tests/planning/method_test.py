@@ -142,3 +142,8 @@ def test_a_model_counts_by_its_floats():
 def test_a_wrong_argument_is_named(name, value):
   with pytest.raises(ValueError, match=f'^plan_method: {name} must .*$'):
     plan(**{name: value})
+
+
+def test_32_workers_need_more_steps_than_8():
+  few, many = (by_name(workers=n)['error_feedback'].steps for n in (8, 32))
+  assert many > 1.1 * few

@@ -546,3 +546,12 @@ def test_verify_sees_past_the_update_and_says_what_it_left_out(capsys):
   assert largest.startswith('The largest error is 0.')
   assert 'clipping' in optimizer
   assert 'after_update_test.py' in callback and 'once per worker' in callback
+
+
+def test_a_count_of_faults_that_is_compared_with_zero_skips_on_all_workers():
+  def after(s):
+    count = sum((~jnp.isfinite(x)).sum() for x in jax.tree.leaves(s.grads))
+    return optax.tree.where(count == 0, s.new, s.old)
+
+  step, (*args, _, _) = program(LOCAL, after)
+  assert_close(step(*args, BAD, EXTRA), tuple(args))
