@@ -70,13 +70,20 @@ FAULTS = {
   'no_copy': 'aliasing: state/start/bias, .*jnp.copy',
   'drops': r'extra_args: .*\*\*extra',
 }
+WARNED = ('no_copy', 'drops')
 
 
 @pytest.mark.parametrize('fault', FAULTS)
 def test_a_fault_breaks_one_law_which_names_its_cause(fault):
   laws = [*GENERAL, 'optimum'] if fault == 'shrinks' else GENERAL
   with pytest.raises(AssertionError, match=f'^{FAULTS[fault]}.*\nPass'):
-    check(fault, laws)
+    check(fault, laws, strict=fault in WARNED)
+
+
+@pytest.mark.parametrize('fault', WARNED)
+def test_a_fault_that_most_programs_bear_only_warns(fault):
+  with pytest.warns(UserWarning, match=FAULTS[fault]):
+    assert len(check(fault, ['aliasing', 'extra_args'])) == 1
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ class CoupledState(State):
   coupled = ('correction',)
 
 
-def prox_skip(optimizer, *, axis_name, fault=''):
+def prox_skip(optimizer, *, axis_name, fault='', forwards=False):
   """Averages in every second step, with a control variate. Each fault is one wrong line."""
   kind = State if fault == 'uncoupled' else CoupledState
   build = next(_BUILDS)
@@ -74,6 +74,7 @@ def prox_skip(optimizer, *, axis_name, fault=''):
   def update(gradients, states, params, **extra):
     state, inner = states
     corrected = optax.tree.sub(gradients, state.correction)
+    extra = extra if forwards else {}
     steps, inner = optimizer.update(corrected, inner, params, **extra)
     y = optax.tree.add_scale(params, 2 if fault == 'factor' else 1, steps)
     phase = build % 2 if fault == 'python' else 1
@@ -99,23 +100,45 @@ def local_adam(optimizer, *, axis_name, periods=None, is_wrapped=False):
   return transforms.local_steps(optimizer, outer, 2, on_sync=on_sync)
 
 
-def only(law, method, laws=LAWS):
-  return testing.check(method, skip=set(laws) - {law})
+def only(law, method, laws=LAWS, **options):
+  return testing.check(method, skip=set(laws) - {law}, **options)
 
 
 @pytest.mark.slow
 def test_a_right_method_passes_every_law(capsys):
-  assert list(testing.check(prox_skip)) == LAWS
-  assert capsys.readouterr().out.count('passed') == len(LAWS)
+  with pytest.warns(UserWarning, match='check: extra_args: '):
+    found = testing.check(prox_skip)
+  assert list(found) == [x for x in LAWS if x != 'extra_args']
+  assert capsys.readouterr().out.count('passed') == len(found)
+  forwarding = functools.partial(prox_skip, forwards=True)
+  assert only('extra_args', forwarding, strict=True)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('law', ['rest', 'margin'])
+def test_a_method_may_read_its_schedule_when_it_is_built(law):
+  def method(learning_rate, *, axis_name):
+    first = float(learning_rate(0))
+    return optax.chain(
+      transforms.mean_over(axis_name),
+      optax.sgd(first),
+      optax.scale_by_schedule(lambda step: learning_rate(step) / first),
+    )
+
+  assert re.search(
+    r'by 0e\+00|up to 1\.00', only(law, method, strict=True)[law]
+  )
 
 
 FAULTS = {
   'dtype': ('state', r'state/0/count is int32\[\] after init, and float32'),
+  'factor': ('one_worker', 'check the signs and the factors'),
   'runtime': ('mesh', 'away from that of emulated workers'),
   'link': ('bytes', 'pass on_link='),
   'widened': ('bytes', 'XLA may widen them'),
   'python': ('resume', 'not in Python'),
   'bits': ('derivatives', 'bitcasts'),
+  'weights': ('optimum', 'away from the optimum'),
   'sign': ('optimum', 'check the signs'),
   'uncoupled': ('members', 'attribute `coupled`'),
   'restless': ('rest', 'still move by'),
@@ -127,7 +150,8 @@ FAULTS = {
 def test_a_planted_fault_breaks_its_law(fault):
   law, remedy = FAULTS[fault]
   with pytest.raises(AssertionError, match=f'^{law}: .*{remedy}'):
-    only(law, functools.partial(prox_skip, fault=fault))
+    strict = fault in ('factor', 'weights')
+    only(law, functools.partial(prox_skip, fault=fault), strict=strict)
 
 
 @pytest.mark.sampled
@@ -190,6 +214,8 @@ def test_a_learning_rate_may_be_a_number_of_any_optimizer():
   others = set(LAWS) - {'one_worker'}
   assert testing.check(plain, skip=others, optimizer=optax.adam)
   assert not testing.check(plain, skip=others)
+  with pytest.raises(AssertionError, match='pass the `optimizer`'):
+    testing.check(plain, skip=others, strict=True)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -32,6 +33,7 @@ def check(
   skip: str | Collection[str] = (),
   optimizer: Any = None,
   steps: int = 600,
+  strict: bool = False,
 ) -> dict[str, str]:
   """Tests a method, a compressor or a topology, and prints one line per law.
 
@@ -58,7 +60,8 @@ def check(
 
   Many correct methods lack the properties `one_worker` and `optimum`. A missing property is
   therefore reported as `noted`, and fails only if the run diverges. An inconclusive result is also
-  `noted`, such as slow progress on equal data when `optimum` is skipped.
+  `noted`, such as slow progress on equal data when `optimum` is skipped. A method that breaks
+  `aliasing` or `extra_args` still trains correctly in most programs, so these laws only warn.
 
   A compressor has the laws `round_trip`, `constants`, `sums` and `keys`, and a topology has
   `mixing`. Both then train in the simplest method that takes them, which must obey `mesh`,
@@ -75,10 +78,11 @@ def check(
       an optimizer, `state`, `one_worker`, `bytes` and `resume` use AdamW by default. If `method`
       is a transform, `one_worker` is tested only when you pass this argument.
     steps: the number of steps within which the method must reach the optimum.
+    strict: whether notes and warnings are failures too. Set it in your tests, and `skip` what
+      your method does not claim.
 
   Returns:
-    A dict from each law that passed to what was measured. To require a property, assert that its
-    name is in the dict.
+    A dict from each law that passed to what was measured.
 
   Raises:
     AssertionError: with each law that is broken, and what to change.
@@ -120,12 +124,17 @@ def check(
       try:
         passed[name] = law()
         print(f'passed   {name:<13}{passed[name]}')
-      except _methods.PropertyError as note:
-        print(f'noted    {name:<13}{note}')
       except Exception as error:  # The user's code may raise anything.
+        if isinstance(error, _methods.PropertyError) and not strict:
+          print(f'noted    {name:<13}{error}')
+          continue
         text = str(error).strip().partition('\n')[0]
-        if type(error) is not AssertionError:
+        if type(error) not in (AssertionError, _methods.PropertyError):
           text, cause = f'raises {type(error).__name__}: {text}', cause or error
+        if name in ('aliasing', 'extra_args') and not strict:
+          print(f'warned   {name:<13}{text}')
+          warnings.warn(f'check: {name}: {text}', stacklevel=2)
+          continue
         print(f'FAILED   {name:<13}{text}')
         failures.append(f'{name}: {text}')
         if name in ('state', 'round_trip'):  # No other law can run.

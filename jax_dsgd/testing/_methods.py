@@ -33,7 +33,7 @@ def require(condition: Any, failure: str) -> None:
 
 
 class PropertyError(AssertionError):
-  """A method lacks a property, as many correct methods do. `check` only notes it."""
+  """A method lacks a property, as many correct methods do. Only `strict` requires it."""
 
 
 def expect(condition: Any, note: str) -> None:
@@ -130,8 +130,9 @@ def one_worker(subject: Subject) -> str:
   distance = subject.distance(found, expected)
   expect(
     distance <= _ROUNDING,
-    f'ends {distance:.2g} away from the `optimizer` alone, as is usual with compression, an outer '
-    'optimizer or another momentum',
+    f'ends {distance:.2g} away from the `optimizer` alone; if they should be equal, '
+    'check the signs and the factors of the update, do not compress where '
+    'collectives.worker_count is 1, or pass the `optimizer` that it equals',
   )
   return f'equals the optimizer within {distance:.0e}'
 
@@ -215,7 +216,8 @@ def optimum(subject: Subject, weights: Any = None, limit: float = 10) -> str:
   )
   expect(
     error <= subject.tolerance,
-    f'{found}, as is usual on heterogeneous data with rare or biased exchanges',
+    f'{found}; if it should get there, check the weights of the mean, or give a biased exchange '
+    'a memory or a correction, and a slow method more `steps`',
   )
   return f'ends {error:.0e} away'
 

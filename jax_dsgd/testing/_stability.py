@@ -50,13 +50,16 @@ class LeastSquares:
     shape = workers.count, STEPS, _BATCH, _FEATURES
     inputs = _SCALES * rng.standard_normal(shape, np.float32)
 
-    def train(inputs, rate, stop, marks):
-      """Returns the workers' parameters after each number of steps in `marks`."""
-
+    def build(rate, stop):
       def schedule(step):
         return jnp.where(step < stop, rate, 0)
 
-      tx = optax.with_extra_args_support(make(optimizer(schedule), schedule))
+      with jax.ensure_compile_time_eval():
+        return make(optimizer(schedule), schedule)
+
+    def train(inputs, rate, stop, marks):
+      """Returns the workers' parameters after each number of steps in `marks`."""
+      tx = optax.with_extra_args_support(build(rate, stop))
 
       @workers.spmd
       def update(params, state, x):
@@ -81,7 +84,8 @@ class LeastSquares:
 
     # Thousands of steps repay the optimization, also where a test has turned it off.
     options = {'xla_backend_optimization_level': 2}
-    program = jax.jit(train, compiler_options=options)
+    static = () if _takes_tracers(build) else (1, 2)
+    program = jax.jit(train, static_argnums=static, compiler_options=options)
     self._train = functools.partial(program, workers.place(inputs))
 
   def is_stable(self, rate: float) -> bool:
@@ -121,6 +125,16 @@ class LeastSquares:
     with np.errstate(all='ignore'):
       covered = np.linalg.norm(stopped - start) or 1
       return float(np.linalg.norm(last - late) / covered)
+
+
+def _takes_tracers(build: Callable[[Any, Any], Any]) -> bool:
+  """Whether all learning rates can share a program: a method may read its schedule when built."""
+  try:
+    with _without_warnings():
+      jax.eval_shape(lambda *args: build(*args) and None, 0.01, STEPS)
+  except Exception:  # The laws report an error that a constant has too.
+    return False
+  return True
 
 
 def margins(
