@@ -24,6 +24,7 @@ from jax_dsgd.trainer.assembly import (
   tasks,
 )
 from jax_dsgd.trainer.config import engine_choice, errors, schema
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.engines import (
   lifecycle,
   loop,
@@ -76,7 +77,7 @@ def run(
     errors.StoppedError: the run was told to end, and has saved its step.
   """
   config = pins.as_stored(config, workdir)
-  with contextlib.ExitStack() as stack:
+  with versions.advising(), contextlib.ExitStack() as stack:
     if schema.is_on_ray(config.to_dict()):
       stack.enter_context(on_ray.driver_on_cpu())
       if cache:

@@ -155,8 +155,11 @@ def construct(
 
   if _is_own(spec['name']):
     # Errors keep their traceback, which shows the place in the user's file.
-    call = functools.partial(function, *positional, **arguments)
     with versions.reading(spec.get(versions.KEY)):
+      with versions.importing_anew(spec['name'].partition(':')[0]):
+        call = functools.partial(
+          _import(spec['name']), *positional, **arguments
+        )
       built = _call_own(call, given.get('optimizer'), spec['name'], field)
     _require_type(kind, built, spec['name'], field)
   else:

@@ -18,7 +18,13 @@ import numpy as np
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data import arrays as own_arrays
-from jax_dsgd.trainer.data import compression, datasets, svmlight, tables
+from jax_dsgd.trainer.data import (
+  compression,
+  datasets,
+  svmlight,
+  tables,
+  versions,
+)
 
 __all__ = ('arrays', 'libsvm')
 
@@ -91,6 +97,8 @@ def arrays(
         _table(path), tables.Options(**options), target, regression
       )
       found = {'inputs': inputs, 'targets': targets}
+      if versions.ADVICE in notes:
+        versions.note_changed_table(path)
     elif others := [x for x in options if x != 'version']:
       raise ValueError(f'only tables take {", ".join(others)}')
     else:

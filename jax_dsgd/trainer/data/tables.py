@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import re
@@ -74,6 +75,29 @@ def read_named(
   layout = _layout(content, options, target)
   categorical = set(_find('categorical', options.categorical, layout.names))
   columns = cells.columns_of(layout, as_text=categorical)
+  # Release 0.5.0 read no folders.
+  may_differ = isinstance(content, bytes) and _meets_later_rule(
+    columns, layout, target, options
+  )
+  table = _parsed(columns, layout, categorical, options, target, regression)
+  if may_differ:
+    first = dataclasses.replace(options, version=1)
+    with contextlib.suppress(ValueError):
+      old = read_named(content, first, target, regression)
+      if not all(map(np.array_equal, old[:2], table[:2])):
+        table[2].append(versions.ADVICE)
+  return table
+
+
+def _parsed(
+  columns: list[cells.Column],
+  layout: delimited.Layout,
+  categorical: set[int],
+  options: Options,
+  target: str | int,
+  regression: bool | None,
+) -> tuple[np.ndarray, np.ndarray, list[str], dict[str, Any]]:
+  """Returns the result of `read_named` for the columns of a file, which it overwrites."""
   features, label, skipped = _select(columns, layout, target, options)
   notes = [f'target column {columns[label].key!r}', *layout.notes, *skipped]
 
@@ -127,6 +151,36 @@ def read_named(
   is_guess = regression is None and label not in categorical
   used = [columns[i] for i in (label, *features)]
   return _encoded(used, complete, notes, is_guess)
+
+
+def _meets_later_rule(
+  columns: list[cells.Column],
+  layout: delimited.Layout,
+  target: str | int,
+  options: Options,
+) -> bool:
+  """Tells whether version 1 may give other features, without the time to read them."""
+  if options.version == 1:
+    return False
+  first = dataclasses.replace(options, version=1)
+  try:
+    old, new = (_select(columns, layout, target, x) for x in (first, options))
+  except ValueError:
+    return False
+
+  def has_other_code(i):
+    x = columns[i]
+    if x.values.ndim == 2:  # Vectors that repeat were categories.
+      return not _are_rare(len(np.unique(x.values[:, :1])), len(x.lines))
+    is_category = layout.names[i] in layout.categories
+    return is_category and not cells.parse(x, '.')[2].any()
+
+  return (
+    old[:2] != new[:2]
+    or any(map(has_other_code, new[0]))
+    or layout.delimiter == ' '
+    or any(delimited.SPEECH in x for x in layout.notes)
+  )
 
 
 def _encoded(

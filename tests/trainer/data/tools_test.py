@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import sys
 
 import numpy as np
 import pandas
@@ -28,6 +29,7 @@ VECTORS = list(FRAME[['a', 'k']].to_numpy())
 def folder(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   readers.print_once.cache_clear()
+  monkeypatch.setattr(versions, '_changed_tables', [])
 
 
 def arrow(frame, **metadata):
@@ -277,3 +279,55 @@ def test_a_run_on_a_folder_resumes_until_the_parts_change():
   write(FRAME.reset_index(), 'out/1.parquet')
   with pytest.raises(trainer.ConfigError, match='must have the content'):
     train('run', 'out', 3)
+
+
+TABLES = INDEXES | {
+  'plain': FRAME,
+  'categories of integers': FRAME.astype({'k': 'category'}),
+  'categories of digits': FRAME.astype({'k': str}).astype({'k': 'category'}),
+  'categories of words': FRAME.assign(k=pandas.Categorical([*'uvw'] * 8)),
+  'vectors': FRAME.assign(k=VECTORS),
+  'repeated vectors': FRAME.assign(k=VECTORS[:2] * 12),
+}
+
+
+@pytest.mark.parametrize('file', ['t.parquet', 't.csv'])
+@pytest.mark.parametrize('name', TABLES)
+def test_it_is_said_once_exactly_if_version_1_differs(name, file, capsys):
+  path = write(TABLES[name], file)
+  new, _ = (examples(read(path)) for _ in range(2))
+  try:
+    differs = examples(read(path, version=1)) != new
+  except ValueError:
+    differs = False
+  assert capsys.readouterr().err.count('version=1') == differs
+
+
+@pytest.fixture
+def on_import(monkeypatch, tmp_path):
+  """Trains as 0.5.0 did on a table that a module's own import reads."""
+  path = write(FRAME.astype({'k': 'category'}))
+  source = 'from jax_dsgd.trainer.data import readers\n'
+  write(f'{source}DATA = readers.arrays({path!r})', 'its/table.py')
+  write(
+    'from its import table\ndef get(path): return table.DATA', 'its_data.py'
+  )
+  monkeypatch.syspath_prepend(tmp_path)
+  monkeypatch.setattr(versions, '_importers', {})
+  with monkeypatch.context() as patch, versions.reading(1):
+    patch.setattr(versions, 'LATEST', 1)
+    assert train('old', path, 1, 'its_data:get') == 2
+  del sys.modules['its'], sys.modules['its.table'], sys.modules['its_data']
+  yield lambda workdir: train(workdir, path, 2, 'its_data:get')
+  del sys.modules['its'], sys.modules['its.table'], sys.modules['its_data']
+
+
+def test_a_table_that_is_read_on_import_has_the_features_of_each_run(on_import):
+  assert [on_import(x) for x in ('old', 'new')] == [2, 4]
+
+
+def test_the_error_about_shapes_names_the_version(on_import):
+  # It is read before, so the trainer cannot tell which module uses it.
+  __import__('its.table')
+  with pytest.raises(Exception, match='kernel.* t.parquet: .* pass version=1'):
+    on_import('old')
