@@ -197,6 +197,11 @@ def test_with_one_device_it_explains_itself(monkeypatch, capsys):
   audit = dsgd.audit(jax.jit(jnp.sum), np.ones(2))
   assert (audit.workers, audit.between) == (1, (0, 0))
   assert 'JAX_NUM_CPU_DEVICES=8' in capsys.readouterr().out
+  step = runtime.emulate(W, axis_name=AXIS).spmd(
+    lambda x: jax.lax.psum(x, AXIS)
+  )
+  text = str(dsgd.audit(jax.jit(step), np.ones(W)))
+  assert 'workers are emulated' in text and 'has one worker' not in text
 
 
 @slow

@@ -19,8 +19,9 @@ _TOLERANCE = 1.2
 _METRICS = 256  # bytes, for the means of a few scalars
 _SHOWN = 5  # collectives
 _ALONE = (
-  'The step has one worker, which sends nothing. To see what several would send, run the program '
-  'with JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=8.'
+  'The step sends nothing between devices: its workers are emulated, or there is only one. '
+  'To see what several would send, put them on a mesh, and run the program with JAX_PLATFORMS=cpu '
+  'JAX_NUM_CPU_DEVICES=8. ledger.bytes_on_link(state) counts the bytes of emulated workers.'
 )
 
 
