@@ -16,7 +16,7 @@ from jax_dsgd import (
   clusters,
   codes,
   compressors,
-  keras,
+  keras,  # noqa: F401  `import *` must not replace the user's `keras`.
   learned,
   ledger,
   memories,
@@ -54,7 +54,6 @@ __all__ = (
   'diagnostics',
   'error_feedback',
   'gossip',
-  'keras',
   'learned',
   'ledger',
   'local_steps',
@@ -73,6 +72,6 @@ __all__ = (
   'verify',
 )
 
-__version__ = '0.6.0'
+__version__ = '0.7.0'
 
 _old_names.install()

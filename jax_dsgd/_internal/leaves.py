@@ -220,7 +220,7 @@ def map_nodes(
 def with_auto_axes(mesh: Mesh) -> Mesh:
   """Returns a mesh along whose axes XLA divides the work, also if they were Explicit."""
   axis_types = (AxisType.Auto,) * len(mesh.axis_names)
-  return Mesh(mesh.devices, mesh.axis_names, axis_types=axis_types)
+  return mesh.update(axis_types=axis_types)
 
 
 def first_row(x: jax.Array) -> jax.Array:

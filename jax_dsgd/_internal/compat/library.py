@@ -1,9 +1,10 @@
-"""The library's names and arguments of release 60c01fe. `import jax_dsgd` installs them."""
+"""The library's names and arguments of earlier releases. `import jax_dsgd` installs them."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -162,9 +163,21 @@ _CALLS = {
 
 
 @functools.cache
+class _Exports(tuple[str, ...]):
+  """An `__all__` with which `import *` also binds `keras`, as in 0.6.0, if that name is free."""
+
+  def __getitem__(self, index: Any) -> Any:
+    # `import *` counts up until an IndexError.
+    if index == len(self) and 'keras' not in sys._getframe(1).f_locals:
+      return 'keras'
+    return super().__getitem__(index)
+
+
 def install() -> None:
   """Attaches the tables to the library, once."""
   aliases.install('jax_dsgd')
+  top = vars(sys.modules['jax_dsgd'])
+  top['__all__'] = _Exports(top['__all__'])
   for path, renamed in _ARGUMENTS.items():
     deprecation.rename_arguments(*_split(path), renamed)
   for path, (old, new) in _FIELDS.items():

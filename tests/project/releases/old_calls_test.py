@@ -236,3 +236,11 @@ def test_an_internal_module_is_still_an_attribute(monkeypatch):
   monkeypatch.delitem(vars(jax_dsgd), 'leaves', raising=False)
   assert jax_dsgd.leaves.__name__ == 'jax_dsgd._internal.leaves'
   assert not hasattr(jax_dsgd, 'absent')
+
+
+@pytest.mark.parametrize('names', [{'keras': 'as in 0.5.0'}, {}])
+def test_a_star_import_binds_keras_only_if_that_name_is_free(names):
+  found = dict(names)
+  exec('from jax_dsgd import *', found)
+  assert found['keras'] == names.get('keras', dsgd.keras)
+  assert found['gossip'] is dsgd.gossip
