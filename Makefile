@@ -31,9 +31,9 @@ PIP := -m pip install -qq --disable-pip-version-check --no-compile
 # Tests start many processes, each of which would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
-test test-ci test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
+test test-ci test-methods test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
-.PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-all durations \
+.PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-methods test-all durations \
   docs lint format types core-newest newest-alone newest-with-flax notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.rerun` run in every folder.
@@ -59,6 +59,10 @@ test-ci: SLOW_CASES := ci and not quick
 test-ci: test-gpu test-ci-cpu
 
 test-slow: test-gpu test-slow-cpu
+
+# All cases of the five methods, for a change of a recipe
+test-methods: SLOW_CASES := methods
+test-methods: test-gpu test-ci-cpu
 
 # The notebooks run on Python 3.13, as in Colab, if there is one: see core-newest.
 test-slow-cpu: .venv-torch/installed

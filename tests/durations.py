@@ -97,7 +97,7 @@ def pytest_collection_modifyitems(config, items):
 
 
 def main(log: str) -> None:
-  """Stores the seconds of the long files in a log. Files that it lacks keep theirs."""
+  """Replaces the stored seconds by those of the long files in a log."""
   measured = {}
   text = pathlib.Path(log).read_text(errors='replace')
   for *columns, path in _ROW.findall(text):
@@ -107,7 +107,7 @@ def main(log: str) -> None:
   if not measured:
     raise SystemExit(f'{log} has no table of seconds per file')
 
-  seconds = collections.Counter(_stored_seconds() | measured)
+  seconds = collections.Counter(measured)
   rows = [
     f'{value:.0f} {tier} {path}\n'
     for (path, tier), value in seconds.most_common()

@@ -3,17 +3,21 @@
 | Tier | `-m` | Cases |
 |---|---|---|
 | `make test` | `quick` | those of `QUICK` that are not `slow` |
-| `.ci/run` adds | `ci and not quick` | all others that are not `slow`; the five methods; `CI` |
+| `.ci/run` adds | `ci and not quick` | others that are not `slow`; `CI`; some of `FRONT_DOOR` |
 | on the newest JAX | `not slow or newest` | some files, with the slow cases of `NEWEST` |
+| `make test-methods` | `methods` | those of `METHODS`, and all that name one of the five methods |
 | `make test-all` | | all |
 
 Of a `sampled` test, all cases but that of a representative are `slow`. Where `SETTLED` applies,
 `.ci/run` has only the cases of `CI`, and the first of each file that is not `slow`.
+Of the front door's slow cases, it has one per test function, and the functions take turns at the
+five methods. Those of `EACH_METHOD` keep one per method.
 """
 
 from __future__ import annotations
 
 import collections
+import hashlib
 import pathlib
 import re
 import zlib
@@ -92,29 +96,33 @@ SETTLED = (
   f'{_RELEASES}/',
   # Each of over 100 settings traces all five methods.
   'tests/laws/settings_test.py',
-)
-# These use the five methods, for which `error_feedback` stands in `.ci/run`.
-USERS = (
-  'tests/actors/',
-  'tests/trainer/',
+  # Large models on GPUs
   'tests/gpu/real_sizes_test.py',
   'tests/gpu/trainer_test.py',
-  'tests/gpu/updates_test.py',
 )
-CI = (
-  # The five methods. `_FIVE` finds their cases in other files.
+# These use the five methods, for which `error_feedback` stands in `.ci/run`.
+USERS = ('tests/actors/', 'tests/trainer/', 'tests/gpu/updates_test.py')
+# The five methods. `_FIVE` finds their cases in other files.
+METHODS = (
   'jax_dsgd/transforms/_methods/',
   'tests/transforms/methods_test.py',
   'tests/laws/methods_test.py',
   'tests/transforms/guesses_test.py',
   'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',
+  'tests/laws/optimizers_test.py',
   'tests/laws/recipes_test.py',
   'tests/laws/stability_test.py',
   'tests/laws/state_dtype_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',
   'tests/planning/method_test.py',
+  'tests/diagnostics_test.py',
+  f'{_RELEASES}/own_states_test.py',
+  f'{_RELEASES}/keras_files_test.py',
+)
+FRONT_DOOR = (
+  *METHODS,
   # `wrap_step` and `audit`
   'jax_dsgd/runtime/',
   'tests/runtime/after_update_test.py',
@@ -125,27 +133,33 @@ CI = (
   'tests/runtime/hooks_test.py',
   'tests/runtime/audit_test.py',
   'tests/project/one_jit_programs_test.py',
+  'tests/project/loss_scaling_test.py',
   'tests/gpu/wrapped_step_test.py',
-  'tests/gpu/real_sizes_test.py::test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_does',
   'tests/keras_test.py',
-  'tests/diagnostics_test.py',
-  f'{_PAGE}[frameworks.md]',
+)
+EACH_METHOD = (
+  'tests/laws/stability_test.py::test_a_method_is_stable_and_comes_to_rest',
+  'tests/laws/optimizers_test.py::test_a_method_follows_the_dense_optimizer_or_warns',
+  'tests/laws/shards_of_methods_test.py::test_a_method_sends_and_computes_what_per_shard_does',
+  f'{_RELEASES}/own_states_test.py',
+)
+CI = (
+  # The NumPy references
+  'tests/transforms/methods_test.py',
   # The front pages
+  f'{_PAGE}[frameworks.md]',
   *(f'{_PAGE}[{name}.md]' for name in FRONT_PAGES),
   'tests/project/readme_test.py',
   'tests/project/manual_test.py',
   'tests/project/worse_than_dense_test.py',
-  'tests/project/loss_scaling_test.py',
-  # All recorded interfaces, and the trees of the states that users store
+  # All recorded interfaces
   f'{_RELEASES}/interface_test.py',
   f'{_RELEASES}/old_calls_test.py',
-  f'{_RELEASES}/own_states_test.py::test_the_tree_of_a_state_is_that_of_the_release[e5a10ce7',
-  f'{_RELEASES}/own_states_test.py::test_a_state_resumes_as_well_as_it_did[e5a10ce7',
   # One workdir and one state of each stored format
   f'{_STORED}a_workdir_is_found_finished_and_resumes[60c01fe-digits:choco]',
   f'{_STORED}a_workdir_is_found_finished_and_resumes[838597a-digits:topk]',
   f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[0bd8b73-digits]',
-  f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[e5a10ce7-table]',
+  f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[4ff12a25-table]',
   f'{_STORED}a_checkpoint_resumes[choco_sgd]',
   f'{_STORED}traces_open',
   f'{_STORED}learned_weights_open',
@@ -167,11 +181,9 @@ CI = (
   'tests/laws/derivatives_test.py::test_a_collective_moves_tangents_as_it_moves_values',
   'tests/laws/derivatives_test.py::test_a_learning_rate_can_be_learned_through_rounds',
   'tests/trainer/engines/site_data_test.py',
-  # System tests
+  # System tests, of which one starts Ray
   'tests/system/ray_test.py::test_systems_run_on_loopback_and_leave_no_process',
   'tests/system/trainer_test.py::test_two_processes_equal_one_also_after_a_signal',
-  'tests/system/sites_test.py::test_a_killed_driver_resumes_with_fewer_sites',
-  'tests/system/sites_test.py::test_balance_gives_a_slowed_site_the_smaller_share',
   'tests/system/wheel_test.py::test_a_shipped_config_trains_on_the_text_and_resumes',
   'tests/system/tpu_programs_test.py',
 )
@@ -191,10 +203,9 @@ NEWEST = (
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu[h100]',
   'tests/trainer/models/language/attention_test.py::test_splash_gives_each_worker_its_own_gradient[mesh]',
 )
+_NAMES = 'compression error_feedback sign_momentum gossip local_steps'.split()
 # The catalog has a `gossip` and a `local_steps` too, which then also run.
-_FIVE = re.compile(
-  r'\[(.*-)?(five_|jax_dsgd\.|(compression|error_feedback|sign_momentum|gossip|local_steps)\b)'
-)
+_FIVE = re.compile(rf'\[(.*-)?(five_|jax_dsgd\.|({"|".join(_NAMES)})\b)')
 _ONE_IN = 4  # of the members of a family, in a law with `pairs`
 
 
@@ -257,23 +268,53 @@ def _mark(items: list[pytest.Item]) -> None:
       item.add_marker('slow')
 
 
+def _in_turns(functions: dict[str, list[pytest.Item]]) -> set[pytest.Item]:
+  """Returns one case of each function, or one per method. Its name decides which."""
+  chosen = set()
+  for name, cases in functions.items():
+    turn = zlib.crc32(name.encode())
+    groups = [
+      [x for x in cases if method in x.name.partition('[')[2]]
+      for method in _NAMES
+    ]
+    groups = [x for x in groups if x] or [cases]
+    if not name.startswith(EACH_METHOD):
+      groups = [groups[turn % len(groups)]]
+    chosen |= {
+      min(group, key=lambda x: hashlib.sha256(x.nodeid.encode()).digest())
+      for group in groups
+    }
+  return chosen
+
+
 def _mark_tiers(items: list[pytest.Item]) -> None:
   tested = set()  # files
+  front_door = collections.defaultdict(list)  # the slow cases, by function
   for item in items:
     is_slow = item.get_closest_marker('slow')
-    if item.nodeid.startswith(SETTLED):
-      is_in_ci = not is_slow and item.path not in tested
+    is_in_ci, names_method = not is_slow, _FIVE.search(item.name)
+    if item.nodeid.startswith(FRONT_DOOR):
+      takes_turns = True
+    elif item.nodeid.startswith(SETTLED):
+      is_in_ci, takes_turns = not is_slow and item.path not in tested, False
     elif item.nodeid.startswith(USERS):
-      is_in_ci = not is_slow or REPRESENTATIVES[0] in _words(item)
+      takes_turns = REPRESENTATIVES[0] in _words(item)
     else:
-      is_in_ci = not is_slow or _FIVE.search(item.name)
+      takes_turns = names_method
     if not is_slow:
       tested.add(item.path)
+    elif takes_turns:
+      front_door[item.nodeid.partition('[')[0]].append(item)
     is_quick = not is_slow and item.nodeid.startswith(QUICK)
     if is_quick:
       item.add_marker('quick')
     if is_quick or is_in_ci or item.nodeid.startswith(CI):
       item.add_marker('ci')
+    is_named = names_method or any(x in item.name for x in _NAMES)
+    if is_named or item.nodeid.startswith(METHODS):
+      item.add_marker('methods')
+  for item in _in_turns(front_door):
+    item.add_marker('ci')
 
 
 def _shard(text: str) -> tuple[int, int]:

@@ -124,14 +124,11 @@ def warned(function, *args):
   return result, kinds
 
 
-def one_in_five(rows):
-  """Returns each row with each method. `.ci/run` takes one method per row."""
+def with_each_method(rows):
   return [
-    pytest.param(
-      row, name, id=f'{row}.{name}', marks=[pytest.mark.ci] * (i % 5 == j)
-    )
-    for i, row in enumerate(rows)
-    for j, name in enumerate(METHODS)
+    pytest.param(row, name, id=f'{row}.{name}')
+    for row in rows
+    for name in METHODS
   ]
 
 
@@ -146,7 +143,7 @@ def dense_trainer(optimizer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(('optimizer', 'name'), one_in_five(OPTIMIZERS))
+@pytest.mark.parametrize(('optimizer', 'name'), with_each_method(OPTIMIZERS))
 def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
   tx = exact(name, scheduled(OPTIMIZERS[optimizer]))
   train = trainer(tx, needs_value=optimizer != 'sam')
@@ -181,7 +178,7 @@ def bare(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(('wrapper', 'name'), one_in_five(INERT))
+@pytest.mark.parametrize(('wrapper', 'name'), with_each_method(INERT))
 def test_a_wrapper_that_does_nothing_changes_nothing(wrapper, name):
   """Without compression, since one rounding error may flip a sign."""
   tx = exact(name, scheduled(INERT[wrapper](ADAMW)))
@@ -191,7 +188,6 @@ def test_a_wrapper_that_does_nothing_changes_nothing(wrapper, name):
 
 
 @pytest.mark.sampled
-@pytest.mark.ci
 @pytest.mark.parametrize('wrapper', INERT)
 def test_a_wrapper_that_does_nothing_changes_no_guess(wrapper):
   def listing(tx):
@@ -223,7 +219,6 @@ def variant(name, optimizer):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.parametrize(
   'outer', [lambda tx: tx, INERT['apply_if_finite']], ids=['bare', 'guarded']
 )
@@ -277,7 +272,6 @@ def test_the_manual_lists_the_optimizers_that_warn():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.newest
 def test_the_guesses_are_those_of_the_papers():
   linear = {

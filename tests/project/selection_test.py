@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from jax_dsgd import algorithms
+from jax_dsgd.trainer.config import base
 from tests import durations, selection
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -94,6 +95,26 @@ def test_the_second_tier_has_representatives_the_five_methods_and_its_list(
 
 
 @pytest.mark.slow
+def test_slow_cases_take_turns_at_the_methods_and_one_target_has_all(project):
+  stable = 'a_method_is_stable_and_comes_to_rest'
+  functions = [stable, *map(str, range(20))]
+  head = f"""import pytest
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.METHODS}),
+  pytest.mark.parametrize('x', 'ab')]
+"""
+  file = 'tests/laws/stability_test.py'
+  write(
+    project,
+    {file: head + ''.join(f'def test_{x}(name, x): ...\n' for x in functions)},
+  )
+  cases = [re.split(r'\W', x)[:3] for x in run(project, file, '-m', 'ci')]
+  assert [x[0] for x in cases] == [stable] * 4 + functions
+  for some in (cases[:5], cases[5:]):
+    assert set(base.METHODS) <= set(sum(some, []))
+  assert len(run(project, file, '-m', 'methods')) == 10 * len(functions)
+
+
+@pytest.mark.slow
 def test_the_shards_hold_every_case_once(project):
   shards = [run(project, f'--shard={i}/5') for i in range(1, 6)]
   assert [] in shards  # Four files leave one empty, which is no failure.
@@ -127,6 +148,8 @@ def test_the_lists_name_tests_that_exist():
     *selection.QUICK,
     *selection.SETTLED,
     *selection.USERS,
+    *selection.FRONT_DOOR,
+    *selection.EACH_METHOD,
     *selection.CI,
     *selection.NEWEST,
   ):
@@ -168,7 +191,7 @@ def test_the_printed_table_gives_the_stored_order(tmp_path, monkeypatch):
   assert lines[1].split() == ['4.0', 's', '30.0', 's', '2', 'b.py']
   assert lines[-1].split() == ['20.0', 's', '32.0', 's', '4', 'total']
 
-  # A long file that a run has omitted keeps its place.
+  # No row of an earlier run remains.
   write(
     tmp_path,
     {'log': '\n'.join(lines), 'a.py': '', 'b.py': '', 'c.py': ''},
@@ -178,6 +201,6 @@ def test_the_printed_table_gives_the_stored_order(tmp_path, monkeypatch):
   monkeypatch.setattr(durations, 'ROOT', tmp_path)
   monkeypatch.setattr(durations, 'STORED', stored)
   durations.main(tmp_path / 'log')
-  assert stored.read_text() == '30 slow b.py\n20 slow a.py\n16 quick a.py\n'
+  assert stored.read_text() == '30 slow b.py\n16 quick a.py\n'
   with pytest.raises(SystemExit, match='no table'):
     durations.main(tmp_path / 'a.py')
