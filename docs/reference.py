@@ -22,7 +22,7 @@ import runtimes
 import trainer_reference
 
 import jax_dsgd
-from experiments import figures, records, tables
+from experiments import figures, tables
 from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import names as config_names
 
@@ -190,7 +190,7 @@ def experiment_pages() -> Iterator[tuple[str, str]]:
     name = config.stem
     text = ast.get_docstring(ast.parse(config.read_text())) or ''
     titles[name] = summary_of(text)
-    results = [tables.markdown(records.read(x)) for x in tables.of_config(name)]
+    results = [tables.of_result(x) for x in tables.of_config(name)]
     if figure := figures.of_config(name):
       yield f'experiments/{name}.svg', svg(figure)
       results.append(f'![The results of {name}]({name}.svg)')
@@ -240,7 +240,7 @@ def module_pages() -> Iterator[tuple[str, str]]:
   yield 'reference/methods.rst', '\n'.join(front_page())
   modules = [x for x in jax_dsgd.__all__ if inspect.ismodule(member_of(x))]
   summaries = {}
-  for name in sorted({*modules, *PARTS} - {'algorithms'}):
+  for name in sorted({*modules, 'keras', *PARTS} - {'algorithms'}):
     module = importlib.import_module(f'jax_dsgd.{name}')
     summaries[name] = summary_of(module.__doc__)
     text = [heading(name), f'.. automodule:: {module.__name__}', '']

@@ -69,6 +69,8 @@ class Record:
     curves: for figures, by label: lists of equal length by name, as in
       `{'topk': {'step': [...], 'loss': [...]}}`.
     data: whatever else the experiment keeps.
+    programs: a stamp for each run of one of the five methods: the 'hash' of its
+      program, and its 'cpu_seconds'; see `experiments.programs`.
   """
 
   command: str
@@ -85,6 +87,7 @@ class Record:
     default_factory=dict
   )
   data: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+  programs: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
   @property
   def origin(self) -> dict[str, Any]:
@@ -261,7 +264,7 @@ def _text(record: Record) -> str:
     text = dump(value)
     if key == 'rows':
       text = '[\n' + ',\n'.join(f'  {dump(row)}' for row in value) + '\n]'
-    elif key in ('curves', 'data') and value:
+    elif key in ('curves', 'data', 'programs') and value:
       lines = (f'  {dump(label)}: {dump(x)}' for label, x in value.items())
       text = '{\n' + ',\n'.join(lines) + '\n}'
     entries.append(f'"{key}": {text}')

@@ -15,11 +15,14 @@ import json
 import pathlib
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from experiments import records, summaries, tables
+from experiments import programs, records, summaries, tables
+from jax_dsgd import trainer
 from jax_dsgd.trainer import sweeps
+from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.results import metrics, runs
 
 
@@ -47,7 +50,7 @@ def measure(
   if len(missing()) < len(folders) and not stamp.exists():
     raise ValueError(f'{workdir} has runs of an unknown commit; delete it')
   if missing():
-    _stamp(stamp, resumed=len(missing()) < len(folders))
+    _stamp(stamp, name, resumed=len(missing()) < len(folders))
     command = [sys.executable, '-m', 'jax_dsgd.trainer', 'sweep']
     command += [*summary.flags, f'--config={config}']
     command += [f'--workdir={workdir}', f'--seeds={seeds}']
@@ -61,13 +64,23 @@ def measure(
   }
 
 
-def _stamp(file: pathlib.Path, *, resumed: bool) -> None:
+def program(method: str, fields: Mapping[str, Any] | None = None) -> str:
+  """Returns the hash of a variant of the config `methods`."""
+  built = build.experiment(
+    trainer.load_config(f'methods:{method}', fields or {})
+  )
+  return programs.of_steps(built.tx, built.workers.count, built.shapes)
+
+
+def _stamp(file: pathlib.Path, name: str, *, resumed: bool) -> None:
   """Stores the origin of a sweep. One that resumes at another commit counts as modified."""
   origin = records.origin()
   if resumed:
     first = json.loads(file.read_text())
     changed = origin['modified'] or origin['commit'] != first['commit']
     origin = {**first, 'modified': first['modified'] or changed}
+  elif name == 'methods':
+    origin['programs'] = {x: {'hash': program(x)} for x in base.METHODS}
   file.parent.mkdir(parents=True, exist_ok=True)
   file.write_text(json.dumps(origin))
 
@@ -142,8 +155,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         failed = failed or bool(lines)
         print(*(f'{name}: {x}' for x in lines or ['confirmed']), sep='\n')
       else:
-        record = records.write(name, **measure(name, flags.workdir))
-        print(tables.markdown(record))
+        records.write(name, **measure(name, flags.workdir))
+        print(tables.of_result(name))
     except ValueError as error:
       sys.exit(str(error))
   sys.exit(int(failed))

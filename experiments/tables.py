@@ -1,7 +1,8 @@
 """Writes the tables of experiments/results into the READMEs and docs/*.md.
 
 `python -m experiments.tables [PAGE ...]` rewrites what stands between the lines
-`<!-- results: NAME -->` and `<!-- end -->`, by default in all pages.
+`<!-- results: NAME -->` and `<!-- end -->`, by default in all pages. It marks the
+cells whose runs have not measured today's program.
 """
 
 from __future__ import annotations
@@ -10,11 +11,13 @@ import argparse
 import pathlib
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
-from experiments import records
+from experiments import programs, records
 
+MARK = '†'
+LEGEND = f"{MARK} Stale: not confirmed with today's code."
 _START = re.compile(r'^<!-- results: (\S+) -->$', re.M)
 _BLOCK = re.compile(
   r'^<!-- results: (\S+) -->\n(?:(?!<!-- results:).*\n)*?<!-- end -->$', re.M
@@ -96,7 +99,29 @@ def caption(record: records.Record) -> str:
   return f'{record.note} {"; ".join(parts)}.'.strip()
 
 
-def markdown(record: records.Record) -> str:
+def stale_cells(
+  name: str, folder: pathlib.Path = records.FOLDER
+) -> set[tuple[int, int]]:
+  """Returns the row and the column of each figure that rests on a stale run."""
+  record = records.read(name, folder)
+  return {
+    (i, j)
+    for run in programs.stale_runs(name, folder).values()
+    for i in run.rows
+    for j, column in enumerate(record.columns)
+    if j and (run.columns is None or column.title in run.columns)
+    if re.match(r'[-+]?(\d|inf|nan)', cell_text(record.rows[i][j], column))
+  }
+
+
+def of_result(name: str, folder: pathlib.Path = records.FOLDER) -> str:
+  """Returns a stored table as the pages show it."""
+  return markdown(records.read(name, folder), stale_cells(name, folder))
+
+
+def markdown(
+  record: records.Record, stale: Collection[tuple[int, int]] = ()
+) -> str:
   """Returns a table and its caption. Columns with numbers are aligned right."""
   heads = [
     f'{x.title} ({x.unit})' if x.unit else x.title for x in record.columns
@@ -105,9 +130,12 @@ def markdown(record: records.Record) -> str:
     '---' if all(isinstance(x, str | None) for x in cells) else '--:'
     for cells in zip(*record.rows, strict=True)
   ]
-  rows = [map(cell_text, row, record.columns) for row in record.rows]
+  rows = [list(map(cell_text, row, record.columns)) for row in record.rows]
+  for i, j in stale:
+    rows[i][j] += MARK
+  legend = f' {LEGEND}' if stale else ''
   lines = [f'| {" | ".join(cells)} |' for cells in [heads, rules, *rows]]
-  return '\n'.join([*lines, '', f'<sub>{caption(record)}</sub>'])
+  return '\n'.join([*lines, '', f'<sub>{caption(record)}{legend}</sub>'])
 
 
 def refreshed(text: str, folder: pathlib.Path = records.FOLDER) -> str:
@@ -118,7 +146,7 @@ def refreshed(text: str, folder: pathlib.Path = records.FOLDER) -> str:
   """
 
   def block(match: re.Match[str]) -> str:
-    table = markdown(records.read(match[1], folder))
+    table = of_result(match[1], folder)
     return f'<!-- results: {match[1]} -->\n\n{table}\n\n<!-- end -->'
 
   if len(_BLOCK.findall(text)) != len(shown(text)):
@@ -139,6 +167,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     if new != old:
       page.write_text(new, encoding='utf-8')
       print(f'rewrote {page}')
+  programs.save_known()
 
 
 if __name__ == '__main__':

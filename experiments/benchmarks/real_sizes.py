@@ -18,6 +18,7 @@ import optax
 from absl import app, flags
 
 import jax_dsgd
+from experiments import programs
 from experiments.benchmarks import llama, reporting
 from experiments.records import Column
 from jax_dsgd import runtime, transforms
@@ -75,6 +76,16 @@ def cost(size: Size, optimizer: str, method: str) -> Cost:
   ):
     traced = _trace(size, OPTIMIZERS[optimizer](1e-3), method, mesh)
     return cost_of(traced, size.shards)
+
+
+def program(size: str, optimizer: str, method: str) -> str:
+  """Returns the hash of a case; '' for a dense one."""
+  if method == DENSE:
+    return ''
+  tx = getattr(jax_dsgd, method)(
+    OPTIMIZERS[optimizer](1e-3), axis_name='workers'
+  )
+  return programs.of_wrapped_step(tx, WORKERS, SIZES[size].shards, 'cuda')
 
 
 def cost_of(traced: jax.stages.Traced, shards: int) -> Cost:
@@ -169,7 +180,7 @@ def table(costs: Mapping[tuple[str, str, str], Cost]) -> reporting.Table:
 
 
 def main(argv: Sequence[str]) -> None:
-  """Compiles what the workdir does not have yet, and prints the table."""
+  """Compiles what the workdir does not have of today's programs, and prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   folder = pathlib.Path(flags.FLAGS.workdir)
@@ -177,7 +188,8 @@ def main(argv: Sequence[str]) -> None:
   costs = {}
   for case in CASES:
     size, optimizer, method = case
-    file = folder / f'{" ".join(case)}.json'
+    name = ' '.join([*case, program(*case)]).strip()
+    file = folder / f'{name}.json'
     if not file.exists():
       file.write_text(json.dumps(cost(SIZES[size], optimizer, method)))
       print(*case, flush=True)

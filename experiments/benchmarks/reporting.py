@@ -14,7 +14,7 @@ from typing import Any
 
 from absl import flags
 
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.records import Column
 from jax_dsgd.trainer.results import report
 
@@ -87,11 +87,13 @@ class Table:
     """Returns the record without writing it."""
     return records.Record(**self.fields(), **records.origin())
 
-  def show(self) -> None:
-    """Prints the table, and with `--record` writes its file."""
+  def show(self, **changes: Any) -> None:
+    """Prints the table, and with `--record` writes its file, with these other fields."""
     print(f'{self.text()}\n', flush=True)
     if is_recording():
-      records.write(self.name, folder=records.FOLDER, **self.fields())
+      stamps = programs.stamps_of_today(self.name, self.record())
+      fields = self.fields() | {'programs': stamps} | changes
+      records.write(self.name, folder=records.FOLDER, **fields)
 
 
 def span(values: Iterable[float], spec: str = '.2f') -> str:

@@ -1,4 +1,4 @@
-"""Tunes and runs the entries that have no result yet, and writes tables and figure.
+"""Tunes and runs the entries without a current result, and writes tables and figure.
 
   python -m experiments.leaderboard [ENTRY ...] [--non-iid | --pretrained] [--check]
   python -m experiments.leaderboard [ENTRY ...] --study NAME [FILE ...]
@@ -72,7 +72,7 @@ def _run(args: argparse.Namespace) -> None:
     studies.run(name, files, _LOCKS, only=args.entries)
     with protocol.writing(_LOCKS):
       tables.main(_PAGES)
-    print(tables.markdown(records.read(studies.result_name(name))))
+    print(tables.of_result(studies.result_name(name)))
     return
   make = boards.non_iid if args.non_iid else boards.scratch
   results = (boards.pretrained if args.pretrained else make)(args.entries)
@@ -92,7 +92,7 @@ def _run(args: argparse.Namespace) -> None:
     tables.main(_PAGES)
     if results.name == board.NAME:
       figure.draw(results).savefig(_FIGURE)
-  print(tables.markdown(records.read(results.name)))
+  print(tables.of_result(results.name))
 
 
 if __name__ == '__main__':

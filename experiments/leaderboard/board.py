@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from experiments import records
+from experiments import programs, records
 from experiments.leaderboard import networks, ranking
 from experiments.leaderboard.entry import Entry
 from experiments.leaderboard.task import Task
@@ -98,7 +98,9 @@ class Board:
     done = [x for x in self.read().items() if x[1].is_done]
     return dict(sorted(done, key=lambda x: x[1].losses[:, -1].mean()))
 
-  def save(self, changed: Mapping[str, Progress]) -> None:
+  def save(
+    self, changed: Mapping[str, Progress], stamps: programs.Stamps | None = None
+  ) -> None:
     """Stores the progress of some entries beside the rest, and rewrites the tables."""
     data = self._stored()
     if not data and self._data().keys() - {'_task'}:
@@ -120,6 +122,7 @@ class Board:
       self.name,
       kind='measured',
       data={'_task': self.task._asdict(), **data},
+      programs=programs.stamps(self.name, self.folder) | (stamps or {}),
       **self._losses({**self.read(), **changed}),
       **fields,
     )

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import filelock
 
-from experiments import records
+from experiments import programs, records
 from experiments.leaderboard import board as board_lib
-from experiments.leaderboard import training
+from experiments.leaderboard import training, variants
 from experiments.leaderboard.board import TUNING_SEED, TUNING_SEEDS, Board
 from experiments.leaderboard.entry import Entry
 from experiments.records import Column
@@ -28,11 +29,12 @@ Trainer = Callable[[], training.Trainer]  # Builds it only if a run is missing.
 def run(
   board: Board, names: Sequence[str], trainer: Trainer, locks: pathlib.Path
 ) -> None:
-  """Does the missing runs of these entries, but not of one that another process has."""
+  """Does the missing and stale runs of these entries, unless another process has one."""
   for name in claimed(names, locks, board.name):
-    for progress in _advance(board, name, trainer):
+    today = variants.program(board.entries[name], board.task)
+    for progress in _advance(board, name, today, trainer):
       with writing(locks):
-        board.save({name: progress})
+        board.save({name: progress}, {name: {'hash': today}} if today else {})
 
 
 def claimed(
@@ -56,11 +58,13 @@ def writing(locks: pathlib.Path) -> contextlib.AbstractContextManager[object]:
 
 
 def _advance(
-  board: Board, name: str, trainer: Trainer
+  board: Board, name: str, program: str, trainer: Trainer
 ) -> Iterator[board_lib.Progress]:
   """Yields an entry's progress after each missing run."""
   entry = board.entries[name]
   progress = board.read()[name]
+  if not programs.is_done(board.name, board.folder, name, program):
+    progress = board_lib.Progress(entry.fingerprint, seeds=progress.seeds)
   commit = records.origin()['commit']
   while not progress.is_done:
     trial = (
@@ -136,7 +140,9 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
   for name in dict.fromkeys([baseline.name, *board.entries]):
     entry = board.entries[name]
     key = [entry.fingerprint, task]
-    if done.get(name, {}).get('key') != key:
+    today, start = variants.program(entry, board.task), time.process_time()
+    is_current = programs.is_done(PRETRAINED, board.folder, name, today)
+    if not is_current or done[name]['key'] != key:
       done[name] = {'key': key, 'trials': []}
     trials = done[name]['trials']
     trials[:] = [(x, float(loss)) for x, loss in trials]
@@ -148,7 +154,8 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
       result = _reported(trainer(), board, name, all_values, TUNING_SEED)
       trials.append((values, result.losses[-1]))
       done[name]['link_bytes'] = result.link_bytes
-      _save_fine_tuning(board, before, done)
+      stamps = programs.stamped(PRETRAINED, board.folder, name, today, start)
+      _save_fine_tuning(board, before, done, stamps)
 
 
 def _next_trial(
@@ -161,7 +168,7 @@ def _next_trial(
 
 
 def _save_fine_tuning(
-  board: Board, before: float, done: dict[str, Any]
+  board: Board, before: float, done: dict[str, Any], stamps: programs.Stamps
 ) -> None:
   """Writes all trials, and a row for each entry whose tuning is finished."""
   task = done[board_lib.BASELINE]['key'][1]
@@ -197,4 +204,5 @@ def _save_fine_tuning(
     ],
     rows=rows,
     data=done,
+    programs=stamps,
   )

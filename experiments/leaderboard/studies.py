@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from experiments import records
+from experiments import programs, records
 from experiments.leaderboard import (
   board,
   protocol,
@@ -129,7 +130,7 @@ def run(
   only: Sequence[str] = (),
   folder: pathlib.Path = records.FOLDER,
 ) -> None:
-  """Does a study's missing runs, but not those of an entry that another process has."""
+  """Does a study's missing and stale runs, but not of an entry that another process has."""
   study = STUDIES[name]
   if bool(files) != bool(study.files):
     raise ValueError(f'--study {name} takes {study.files or "no files"}')
@@ -141,12 +142,14 @@ def run(
   def loss(entry, setting, values, seed):
     """Returns the stored loss of a run, after training it if necessary."""
     key = f'{entry}; {setting}; {values["learning_rate"]:g}; {seed}'
-    if key not in _stored(name, folder):
+    today, start = program(name, entry, setting), time.process_time()
+    if not programs.is_done(result_name(name), folder, key, today):
       result = trainer(setting).run(entries[entry], values, seed)
       print(f'{key}: {result.losses[-1]:.4f}', flush=True)
       row = [entry, setting, seed, result.losses[-1], result.link_bytes]
       with protocol.writing(locks):
-        _save(name, folder, {**_stored(name, folder), key: row})
+        stamps = programs.stamped(result_name(name), folder, key, today, start)
+        _save(name, folder, {**_stored(name, folder), key: row}, stamps)
     return float(_stored(name, folder)[key][3])
 
   def dense_values(entry, setting):
@@ -163,6 +166,15 @@ def run(
       values = dense_values(entry, study.settings[setting].tuned_in)
       for seed in study.seeds:
         loss(entry, setting, values, seed)
+
+
+def program(name: str, entry: str, setting: str) -> str:
+  """Returns the hash of an entry in a study's setting."""
+  if not variants.is_of_method(entry):
+    return ''
+  return variants.program(
+    variants.load_all()[entry], STUDIES[name].settings[setting].task
+  )
 
 
 def result_name(name: str) -> str:
@@ -189,7 +201,9 @@ def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
   return dict(records.read(result_name(name), folder).data)
 
 
-def _save(name: str, folder: pathlib.Path, runs: dict[str, Any]) -> None:
+def _save(
+  name: str, folder: pathlib.Path, runs: dict[str, Any], stamps: programs.Stamps
+) -> None:
   """Writes all runs, and a table of the dense results and each method's gap to them."""
   study = STUDIES[name]
   results = {tuple(x[:3]): (float(x[3]), x[4]) for x in runs.values()}
@@ -231,4 +245,5 @@ def _save(name: str, folder: pathlib.Path, runs: dict[str, Any]) -> None:
       for x in study.entries
     ],
     data=runs,
+    programs=stamps,
   )

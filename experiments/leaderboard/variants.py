@@ -8,6 +8,7 @@ from typing import Any
 import optax
 
 import jax_dsgd as dsgd
+from experiments import programs
 from experiments.leaderboard import entry
 from experiments.leaderboard.task import SCRATCH, Task
 from jax_dsgd import compressors
@@ -56,6 +57,22 @@ def load_all() -> dict[str, entry.Entry]:
   add('muon_gossip_uncompressed', 'muon_gossip', _gossip)
   add('muon_local_steps_uncompressed', 'muon_local_steps', _local_steps)
   return entries
+
+
+def is_of_method(name: str) -> bool:
+  """Whether an entry is one of the five methods, as `muon_gossip` is and `gossip_muon` is not."""
+  optimizer, _, rest = name.partition('_')
+  is_method = rest == 'uncompressed' or programs.names_method(rest)
+  return optimizer in OPTIMIZERS and is_method
+
+
+def program(of: entry.Entry, task: Task) -> str:
+  """Returns the hash of an entry on a task; '' unless it is one of the five methods."""
+  if not is_of_method(of.name):
+    return ''
+  return programs.of_steps(
+    of.method(task, **of.start), task.workers, programs.LARGE
+  )
 
 
 # The names of these functions are in the fingerprints of stored results.

@@ -84,7 +84,14 @@ def _gap(
     if not key.startswith(f'{entry}; {setting}; ')
   }
   name = studies.result_name(study)
-  records.write(name, folder=folder, **vars(stored) | {'data': kept})
+  # The entry's other settings are not rerun, even if they are stale.
+  stamps = {
+    key: {'hash': studies.program(study, *run[:2])}
+    for key, run in kept.items()
+    if run[0] == entry
+  }
+  fields = vars(stored) | {'data': kept, 'programs': stamps}
+  records.write(name, folder=folder, **fields)
   studies.run(study, paths, folder, only=[entry], folder=folder)
   return float(records.read(name, folder).cell(entry, setting))
 

@@ -1,4 +1,4 @@
-"""Runs the five methods on the workloads that have no result yet, and writes tables and figure.
+"""Runs the five methods on the workloads without a current result, and writes tables and figure.
 
 The same command resumes. Several processes share the workloads between them.
 """
@@ -38,7 +38,7 @@ def main(argv: Sequence[str] | None = None) -> None:
   with protocol.writing(_LOCKS):
     tables.main([str(_PAGE)])
     figure.draw().savefig(_FIGURE)
-  print(tables.markdown(records.read(board.NAME)))
+  print(tables.of_result(board.NAME))
 
 
 if __name__ == '__main__':

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import collections
 import functools
+import time
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -14,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, tasks, training
 
@@ -110,14 +111,19 @@ def of_entry(name: str, task: tasks.Task, entry: str) -> dict[str, list[str]]:
   return {data: [of_run(data, x) for x in some] for data, some in seeds.items()}
 
 
-def save(found: dict[str, dict[str, list[str]]]) -> None:
+def row_title(key: str, data: str) -> str:
+  """Returns the row that counts a run."""
+  return f'{data}, {"other settings" if "," in key else "defaults"}'
+
+
+def save(
+  found: dict[str, dict[str, list[str]]], stamps: programs.Stamps | None = None
+) -> None:
   """Stores the verdicts, by entry and workload, with their table."""
   groups = collections.defaultdict(list)
   for key, by_data in found.items():
     for data, verdicts in by_data.items():
-      groups[f'{data}, {"other settings" if "," in key else "defaults"}'] += (
-        verdicts
-      )
+      groups[row_title(key, data)] += verdicts
   records.write(
     NAME,
     command='python -m experiments.workloads.alarms MNIST',
@@ -137,22 +143,23 @@ def save(found: dict[str, dict[str, list[str]]]) -> None:
       for name, runs in sorted(groups.items())
     ],
     data=dict(sorted(found.items())),
+    programs=stamps or {},
   )
 
 
 def main() -> None:
-  """Does the missing runs."""
+  """Does the missing and stale runs."""
   parser = argparse.ArgumentParser(description=__doc__)
   parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
   mnist = parser.parse_args().mnist
   task = functools.cache(lambda name: suite.ALL[name].task(mnist))
   found = board.stored(NAME, records.FOLDER)
-  for key in sorted(
-    board.stored(board.NAME, records.FOLDER).keys() - found.keys()
-  ):
+  for key in board.stored(board.NAME, records.FOLDER):
     entry, name = key.split('; ')
-    found[key] = of_entry(name, task(name), entry)
-    save(found)
+    today, start = board.program(entry, name), time.process_time()
+    if not programs.is_done(NAME, records.FOLDER, key, today):
+      found[key] = of_entry(name, task(name), entry)
+      save(found, programs.stamped(NAME, records.FOLDER, key, today, start))
   tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import time
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 import jax_dsgd as dsgd
-from experiments import records
+from experiments import programs, records
 from experiments.leaderboard import protocol
 from experiments.records import Column
 from experiments.workloads import costs, suite, training
@@ -44,7 +45,7 @@ def run(
   locks: pathlib.Path,
   folder: pathlib.Path = records.FOLDER,
 ) -> None:
-  """Does the missing runs of these workloads, but not of one that another process has."""
+  """Does the missing and stale runs of these workloads, unless another process has one."""
   for name in protocol.claimed(names, locks, NAME):
     workload = suite.ALL[name]
     task = functools.cache(functools.partial(workload.task, mnist))
@@ -57,8 +58,10 @@ def run(
     reference = references(folder)[name]
     for entry, (method, workers) in ENTRIES.items():
       key = f'{entry}; {name}'
-      is_wanted = workers == 8 or name in _WITH_OTHER_WORKERS
-      if key in stored(NAME, folder) or not is_wanted:
+      if workers != 8 and name not in _WITH_OTHER_WORKERS:
+        continue
+      today, start = program(entry, name), time.process_time()
+      if programs.is_done(NAME, folder, key, today):
         continue
       train = training.trainer(workload, task(), method, workers)
       runs = [
@@ -67,7 +70,13 @@ def run(
       row = {'losses': [x.loss for x in runs], 'link_bytes': runs[0].link_bytes}
       print(f'{key}: {reference.cost(row["losses"]):.2f}', flush=True)
       with protocol.writing(locks):
-        _save(stored(NAME, folder) | {key: row}, folder)
+        stamps = programs.stamped(NAME, folder, key, today, start)
+        _save(stored(NAME, folder) | {key: row}, stamps, folder)
+
+
+def program(entry: str, name: str) -> str:
+  """Returns the hash of an entry on a workload."""
+  return training.program(suite.ALL[name], *ENTRIES[entry])
 
 
 def references(
@@ -124,7 +133,9 @@ def _save_dense(data: dict[str, Any], folder: pathlib.Path) -> None:
   _write(DENSE, folder, 'Dense training.', columns, rows, data)
 
 
-def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
+def _save(
+  data: dict[str, Any], stamps: programs.Stamps, folder: pathlib.Path
+) -> None:
   found = _points(data, folder)
 
   def row(title, names, statistic, part=1):
@@ -148,7 +159,7 @@ def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
     f'The cost in steps. {1 / max(costs.LENGTHS):g} stands for that or less, and '
     f'{1 / min(costs.LENGTHS):g} for that or more.'
   )
-  _write(NAME, folder, note, columns, rows, data)
+  _write(NAME, folder, note, columns, rows, data, programs=stamps)
 
 
 def _write(
@@ -158,6 +169,7 @@ def _write(
   columns: Sequence[Column],
   rows: Sequence[Sequence[Any]],
   data: dict[str, Any],
+  **fields: Any,
 ) -> None:
   records.write(
     name,
@@ -169,4 +181,5 @@ def _write(
     columns=columns,
     rows=rows,
     data=dict(sorted(data.items())),
+    **fields,
   )

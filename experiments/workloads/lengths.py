@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import time
 from typing import Any
 
 import jax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.leaderboard import protocol
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, tasks, training
@@ -50,6 +51,18 @@ def local_runs(
   return [[train(rates[x], x, seed).loss for seed in SEEDS] for x in lengths]
 
 
+def program(period: int) -> str:
+  """Returns the hash of a period's runs."""
+  return training.program(
+    WORKLOAD, functools.partial(dsgd.local_steps, period=period)
+  )
+
+
+def row_title(size: int, period: int) -> str:
+  """Returns the first cell of a row."""
+  return f'{size:,} parameters, period {period}'
+
+
 def costs_of(data: dict[str, Any]) -> dict[tuple[int, int], list[float]]:
   """Returns the cost at each length, by the number of parameters and the period."""
   found = {}
@@ -65,19 +78,24 @@ def costs_of(data: dict[str, Any]) -> dict[tuple[int, int], list[float]]:
 
 
 def run(locks: pathlib.Path, folder: pathlib.Path = records.FOLDER) -> None:
-  """Does the missing runs, but not of a width that another process has."""
+  """Does the missing and stale runs, but not of a width that another process has."""
   for name in protocol.claimed(list(map(str, PERIODS)), locks, NAME):
     width, data = int(name), board.stored(NAME, folder)
     dense = data.get(f'{width}; dense') or dense_runs(width)
     for period in PERIODS[width]:
-      if f'{width}; {period}' not in data:
+      key = f'{width}; {period}'
+      today, start = program(period), time.process_time()
+      if not programs.is_done(NAME, folder, key, today):
         losses = local_runs(width, period, dense, STEPS)
-        new = {f'{width}; dense': dense, f'{width}; {period}': losses}
+        new = {f'{width}; dense': dense, key: losses}
         with protocol.writing(locks):
-          _save(board.stored(NAME, folder) | new, folder)
+          stamps = programs.stamped(NAME, folder, key, today, start)
+          _save(board.stored(NAME, folder) | new, stamps, folder)
 
 
-def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
+def _save(
+  data: dict[str, Any], stamps: programs.Stamps, folder: pathlib.Path
+) -> None:
   records.write(
     NAME,
     folder=folder,
@@ -90,10 +108,11 @@ def _save(data: dict[str, Any], folder: pathlib.Path) -> None:
       *(Column(f'{x:,} steps', '', '.2f') for x in STEPS),
     ],
     rows=[
-      [f'{size:,} parameters, period {period}', *by_length]
+      [row_title(size, period), *by_length]
       for (size, period), by_length in costs_of(data).items()
     ],
     data=dict(sorted(data.items())),
+    programs=stamps,
   )
 
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
+import optax
+
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.records import Column
 from experiments.workloads import board
 
@@ -18,18 +22,34 @@ def of_entry(entry: str) -> dict[str, float]:
   return dsgd.testing.margins(method, workers=workers)
 
 
-def main() -> None:
-  """Runs the command."""
-  found = {x: of_entry(x) for x in _SHOWN}
-  optimizers = next(iter(found.values()))
-  records.write(
-    NAME,
-    command='python -m experiments.workloads.margins',
-    kind='measured',
-    note='The largest stable learning rate, over that of dense training.',
-    columns=[Column('Method'), *(Column(x, '', '.2f') for x in optimizers)],
-    rows=[[entry, *x.values()] for entry, x in found.items()],
+def program(entry: str) -> str:
+  """Returns the hashes of an entry around SGD without and with momentum."""
+  method, workers = board.ENTRIES[entry]
+  optimizers = optax.sgd(0.1), optax.sgd(0.1, 0.9), optax.sgd(0.1, 0.9, True)
+  return ' '.join(
+    programs.of_steps(method(x, axis_name=programs.AXIS), workers)
+    for x in optimizers
   )
+
+
+def main() -> None:
+  """Measures the missing and stale rows."""
+  found = board.stored(NAME, records.FOLDER)
+  for entry in _SHOWN:
+    today, start = program(entry), time.process_time()
+    if programs.is_done(NAME, records.FOLDER, entry, today):
+      continue
+    found[entry] = of_entry(entry)
+    records.write(
+      NAME,
+      command='python -m experiments.workloads.margins',
+      kind='measured',
+      note='The largest stable learning rate, over that of dense training.',
+      columns=[Column('Method'), *(Column(x, '', '.2f') for x in found[entry])],
+      rows=[[x, *found[x].values()] for x in _SHOWN if x in found],
+      data=found,
+      programs=programs.stamped(NAME, records.FOLDER, entry, today, start),
+    )
   tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
 
 

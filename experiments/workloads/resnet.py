@@ -8,12 +8,13 @@ from __future__ import annotations
 import argparse
 import pathlib
 import sys
+import time
 from collections.abc import Sequence
 
 import optax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.records import Column
 from experiments.workloads import board, suite, tasks, training
 from jax_dsgd.trainer.config.base import METHODS
@@ -49,13 +50,19 @@ ENTRIES = {
 }
 
 
+def program(name: str) -> str:
+  """Returns the hash of an entry; '' unless it is one of the five methods."""
+  return training.program(WORKLOAD, ENTRIES[name]) if name in METHODS else ''
+
+
 def run(
   names: Sequence[str], mnist: str, folder: pathlib.Path = records.FOLDER
 ) -> None:
-  """Does the missing runs of these entries, after that of dense training."""
+  """Does the missing and stale runs of these entries, after that of dense training."""
   data = board.stored(NAME, folder)
   for name in ('dense', *names):
-    if name in data:
+    today, start = program(name), time.process_time()
+    if programs.is_done(NAME, folder, name, today):
       continue
     train = training.trainer(WORKLOAD, WORKLOAD.task(mnist), ENTRIES[name])
     data[name] = train(WORKLOAD.start, WORKLOAD.steps, SEED)
@@ -78,6 +85,7 @@ def run(
         for entry, x in runs.items()
       ],
       data=data,
+      programs=programs.stamped(NAME, folder, name, today, start),
     )
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import optax
 
 import jax_dsgd as dsgd
+from experiments import programs
 from experiments.workloads.suite import Workload
 from experiments.workloads.tasks import Task
 
@@ -34,6 +35,24 @@ def dense(
   return optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
 
 
+def _transform(
+  workload: Workload, method: Method, learning_rate: Any, steps: Any
+) -> optax.GradientTransformation:
+  def schedule(step):
+    return learning_rate * workload.shape((step + 0.5) / steps)
+
+  optimizer = workload.optimizer(schedule)
+  if method is dsgd.sign_momentum and not workload.has_momentum:
+    optimizer = optax.chain(optimizer, optax.ema(0.9))
+  return method(optimizer, axis_name=_AXIS)
+
+
+def program(workload: Workload, method: Method, workers: int = 8) -> str:
+  """Returns the hash of a method around a workload's optimizer and schedule."""
+  tx = _transform(workload, method, workload.start, workload.steps)
+  return programs.of_steps(tx, workers)
+
+
 def trainer(
   workload: Workload,
   task: Task,
@@ -50,14 +69,8 @@ def trainer(
   examples = jax.device_put((task.train, task.test))
 
   @jax.jit
-  def program(learning_rate, steps, seed, train, test, *args):
-    def schedule(step):
-      return learning_rate * workload.shape((step + 0.5) / steps)
-
-    optimizer = workload.optimizer(schedule)
-    if method is dsgd.sign_momentum and not workload.has_momentum:
-      optimizer = optax.chain(optimizer, optax.ema(0.9))
-    tx = method(optimizer, axis_name=_AXIS)
+  def compiled(learning_rate, steps, seed, train, test, *args):
+    tx = _transform(workload, method, learning_rate, steps)
     model_key, batch_key = jax.random.split(jax.random.key(seed))
 
     @emulated.spmd
@@ -80,7 +93,7 @@ def trainer(
     return task.loss(params, *test), accuracy, state
 
   def run(learning_rate, steps, seed, *args):
-    loss, accuracy, state = program(
+    loss, accuracy, state = compiled(
       float(learning_rate), steps, seed, *examples, *args
     )
     return Result(

@@ -24,7 +24,6 @@ import optax
 from absl import app
 
 import jax_dsgd as dsgd
-from experiments import records
 from experiments.benchmarks import reporting
 from experiments.records import Column
 from jax_dsgd import actors, collectives, transforms
@@ -198,11 +197,7 @@ def main(argv: Sequence[str]) -> None:
   """Prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  found = table()
-  print(found.text())
-  if reporting.is_recording():
-    words = 'python -m tests.actors.sites_memory --record'
-    records.write(found.name, **found.fields() | {'command': words})
+  table().show(command='python -m tests.actors.sites_memory --record')
 
 
 if __name__ == '__main__':

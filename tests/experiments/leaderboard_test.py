@@ -46,6 +46,7 @@ FAMILY = 'dense'
 START = {'learning_rate': 1.0}
 def method(task, learning_rate): return %r
 """
+pytestmark = pytest.mark.usefixtures('hashes')
 
 
 def tune(loss, **start):
@@ -371,7 +372,7 @@ def test_fine_tuning_resumes_and_compares_gains_with_the_baseline(tmp_path):
 
 
 def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
-  tmp_path, monkeypatch
+  tmp_path, monkeypatch, hashes
 ):
   calls = []
 
@@ -394,6 +395,30 @@ def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
     assert cells == (
       [2] * 3 + [None] * 2 if is_dense else ['+0.250'] * 3 + [32, 16]
     )
+
+  # Only the last setting has eight workers. The savings are its own.
+  hashes[8], calls[:] = 'b', []
+  marked = tables.stale_cells('leaderboard-transfer', tmp_path)
+  assert marked == {(i, j) for i in range(12) if i % 6 for j in (3, 4, 5)}
+  studies.run('transfer', ['wikitext.txt'], tmp_path, folder=tmp_path)
+  assert len(calls) == 10
+  assert not tables.stale_cells('leaderboard-transfer', tmp_path)
+
+
+def test_the_boards_rerun_a_method_whose_program_has_changed(tmp_path, hashes):
+  results = board_of(tmp_path, adamw=3, adamw_gossip=2, gossip_adamw=2)
+
+  def ran():
+    fine_tuner = Scripted(optimum=1e-4)
+    protocol.fine_tune(results, fine_tuner)
+    return [
+      {x for x, _ in calls} for calls in (complete(results), fine_tuner.calls)
+    ]
+
+  assert ran() == [set(results.entries)] * 2
+  hashes[TINY.workers] = 'b'
+  assert ran() == [{'adamw_gossip'}] * 2
+  assert ran() == [set()] * 2
 
 
 def test_a_second_board_has_its_own_file_and_seeds(tmp_path):

@@ -1,10 +1,16 @@
 """Result files, and the tables that pages show of them."""
 
+import jax
 import numpy as np
 import pytest
 
 from experiments import records, tables
 
+PINS = records.ROOT / 'constraints' / 'py311.txt'
+on_pinned_jax = pytest.mark.skipif(
+  f'jax=={jax.__version__}' not in PINS.read_text().split(),
+  reason='The stored hashes are those of another JAX.',
+)
 FIELDS = {
   'command': 'make it',
   'kind': 'measured+simulated',
@@ -65,6 +71,7 @@ def test_a_block_needs_its_end_and_its_file(tmp_path):
     tables.refreshed(PAGE, tmp_path)
 
 
+@on_pinned_jax
 @pytest.mark.parametrize('page', tables.pages(), ids=lambda page: page.name)
 def test_no_table_is_stale(page):
   text = page.read_text(encoding='utf-8')

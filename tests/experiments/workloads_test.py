@@ -17,6 +17,7 @@ from experiments.workloads import (
 )
 
 WORKLOAD = suite.TUNING['regression']
+pytestmark = pytest.mark.usefixtures('hashes')
 
 
 def scripted(factor):

@@ -30,6 +30,7 @@ import numpy as np
 from absl import app, flags
 from matplotlib.figure import Figure
 
+from experiments import programs
 from experiments.benchmarks import figures, hosts, reporting
 from experiments.benchmarks.slow_links import tasks
 from experiments.records import Column
@@ -189,20 +190,30 @@ def measure(
   return run | groups[library].run(**arguments)
 
 
+def program(method: str) -> str:
+  """Returns the hash of a row of `recipes`; '' unless it is one of the five methods."""
+  if not (method.startswith('Muon, ') and programs.names_method(method)):
+    return ''
+  tx = tasks.recipe(method, 0.008, axis_name=programs.AXIS)
+  return programs.of_wrapped_step(tx, HOSTS)
+
+
 def complete(
   folder: pathlib.Path,
   missing: Callable[[Sequence[dict[str, Any]]], Iterator[dict[str, Any]]],
 ) -> list[dict[str, Any]]:
-  """Measures the runs that `missing(rows)` yields, and returns all rows of a workdir."""
+  """Measures the runs that `missing(rows)` yields, and returns a workdir's current rows."""
   folder.mkdir(parents=True, exist_ok=True)
   lines = folder / 'runs.jsonl'
-  rows = read(lines)
+  today = functools.cache(program)
+  rows = [x for x in read(lines) if x.get('program', '') == today(x['method'])]
   if any(missing(rows)):
     try:
       with hosts.connected(HOSTS) as network:
         groups: dict[str, Group] = {}
         for run in missing(rows):
           row = measure(network, groups, folder, run)
+          row['program'] = today(row['method'])
           rows.append(row)
           with lines.open('a', encoding='utf-8') as file:
             file.write(json.dumps(row) + '\n')

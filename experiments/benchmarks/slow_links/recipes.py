@@ -8,7 +8,8 @@ Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
 
 `--reuse=DDP,gossip` saves time. It keeps all stored learning rates, and the stored steps of
-the rows whose names contain one of these words. All rows are timed anew.
+the rows whose names contain one of these words. All rows are timed anew, but a stale row stays
+stale, since its learning rate was tuned for another program.
 """
 
 from __future__ import annotations
@@ -232,7 +233,7 @@ def main(argv: Sequence[str]) -> None:
   words = flags.FLAGS.reuse
   stored = reused(records.read(NAME), words) if words else None
   rows = network.complete(folder, lambda x: missing_runs(x, libraries, stored))
-  table(rows, stored).show()
+  table(rows, stored).show(**{'programs': stored.programs} if stored else {})
 
 
 if __name__ == '__main__':

@@ -1,0 +1,1 @@
+"""Finds the stored runs whose program has changed since."""

@@ -1,0 +1,255 @@
+"""The runs of the five methods behind each table, with their programs and cells."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax_dsgd as dsgd
+from experiments import programs, rerun
+from experiments.benchmarks import (
+  delay,
+  gpu_updates,
+  muon,
+  real_sizes,
+  sites_speeds,
+)
+from experiments.benchmarks.slow_links import choice, network, recipes
+from experiments.leaderboard import boards, studies, training, variants
+from experiments.leaderboard.board import SAVINGS
+from experiments.programs import AXIS, Run
+from experiments.recheck import cells
+from experiments.records import Record
+from experiments.workloads import (
+  alarms,
+  board,
+  costs,
+  lengths,
+  margins,
+  resnet,
+  suite,
+)
+from experiments.workloads import training as workloads
+from jax_dsgd.transforms._methods import recipe
+
+Runs = Iterator[tuple[str, Run]]
+
+# The CPU minutes of a result's runs together, roughly, for runs that have stored no time
+_MINUTES = {
+  'workloads': 120,
+  'workloads-alarms': 70,
+  'workloads-lengths': 25,
+  'leaderboard-labels': 15,
+  'leaderboard-pretrained': 90,
+  'leaderboard-size': 120,
+  'leaderboard-transfer': 45,
+  'leaderboard-workers': 30,
+  'network_recipes': 120,
+  'real_sizes': 15,
+}
+
+
+def of_result(name: str, record: Record) -> dict[str, Run]:
+  """Returns the runs behind a table, by the keys of their stamps."""
+  found = dict(TABLES[name](record)) if name in TABLES else {}
+  if name not in _MINUTES:
+    return found
+  return {
+    key: run._replace(cpu_seconds=60 * _MINUTES[name] / len(found))
+    for key, run in found.items()
+  }
+
+
+@functools.cache
+def _hash(_: recipe.Recipe, program: Callable[..., str], *args: Any) -> str:
+  return program(*args)
+
+
+def _once(program: Callable[..., str], *args: Any) -> Callable[[], str]:
+  """Returns a `Run.program`. Tables that share a program lower it once."""
+  return lambda: _hash(recipe.current.get(), program, *args)
+
+
+def _rows(record: Record, is_chosen: Callable[[str], Any]) -> list[int]:
+  return [i for i, row in enumerate(record.rows) if is_chosen(row[0])]
+
+
+def _by_row(
+  program: Callable[..., str], labels: int = 1
+) -> Callable[[Record], Runs]:
+  """For a table with one run per row, whose first cells are the arguments of `program`."""
+
+  def runs(record):
+    for i, row in enumerate(record.rows):
+      args = [str(x).strip('`') for x in row[:labels]]
+      if programs.names_method(args[0]):
+        yield '; '.join(args), Run(_once(program, *args), [i])
+
+  return runs
+
+
+# The workloads
+
+
+def _workloads(record: Record) -> Runs:
+  for key, stored in record.data.items():
+    entry, name = key.split('; ')
+    other = 'tuning set' if name in suite.TEST else 'test set'
+    rows = _rows(record, name.__eq__) + [
+      i
+      for i, (title, *_) in enumerate(record.rows)
+      if title not in suite.ALL and other not in title
+    ]
+    repeat = functools.partial(_repeat_workload, entry, name, stored)
+    yield (
+      key,
+      Run(_once(board.program, entry, name), rows, [entry], repeat=repeat),
+    )
+
+
+def _repeat_workload(entry: str, name: str, stored: dict[str, Any]) -> bool:
+  workload = suite.ALL[name]
+  task = workload.task(str(cells.data('mnist')))
+  train = workloads.trainer(workload, task, *board.ENTRIES[entry])
+  rate = board.references()[name].learning_rate
+  run = train(rate, workload.steps, costs.SEEDS[0])
+  has_bytes = run.link_bytes == stored['link_bytes']
+  return has_bytes and programs.is_reproduced(stored['losses'], run.loss)
+
+
+def _alarms(record: Record) -> Runs:
+  for key, by_data in record.data.items():
+    titles = {alarms.row_title(key, x) for x in by_data}
+    rows = _rows(record, titles.__contains__)
+    yield key, Run(_once(board.program, *key.split('; ')), rows)
+
+
+def _lengths(record: Record) -> Runs:
+  for key in record.data:
+    width, period = key.split('; ')
+    if period != 'dense':
+      size = record.data[f'{width}; dense']['parameters']
+      rows = _rows(record, lengths.row_title(size, int(period)).__eq__)
+      yield key, Run(_once(lengths.program, int(period)), rows)
+
+
+# The leaderboards
+
+
+def _leaderboard(make: Callable[..., Any], result: str, record: Record) -> Runs:
+  for i, (name, *_) in enumerate(record.rows):
+    if not variants.is_of_method(name):
+      continue
+    run = Run(_once(_of_entry, make, name), [i], result=result)
+    if seeds := record.data.get(name, {}).get('runs'):
+      run = run._replace(
+        cpu_seconds=sum(x['cpu_seconds'] for x in seeds),
+        repeat=functools.partial(_repeat_entry, make, name),
+      )
+    yield name, run
+
+
+def _of_entry(make: Callable[..., Any], name: str) -> str:
+  results = make([name])
+  return variants.program(results.entries[name], results.task)
+
+
+def _repeat_entry(make: Callable[..., Any], name: str) -> bool:
+  results = make([name])
+  stored = results.read()[name]
+  if not stored.is_done:
+    return False
+  run = training.Trainer(results.task).run(
+    results.entries[name], results.values(name, stored), results.seeds[0]
+  )
+  has_bytes = run.link_bytes == stored.runs[0]['link_bytes']
+  return has_bytes and programs.is_reproduced(
+    stored.losses[:, -1], run.losses[-1]
+  )
+
+
+def _study(name: str, record: Record) -> Runs:
+  last = studies.STUDIES[name].columns[-1]
+  for key, (entry, setting, *_) in record.data.items():
+    if variants.is_of_method(entry):
+      columns = [setting, *(x.title for x in SAVINGS if setting == last)]
+      program = _once(studies.program, name, entry, setting)
+      yield key, Run(program, _rows(record, entry.__eq__), columns)
+
+
+# The benchmarks
+
+
+def _across_sites(workers: int, *delays: int) -> Callable[..., str]:
+  """Returns the hash of a variant of the config `methods`, and of its delayed forms."""
+  fields = [{}, *({'algorithm.delay': x} for x in delays)]
+  return lambda method, *_: ' '.join(
+    rerun.program(method, {'workers': workers, 'batch_size': workers} | x)
+    for x in fields
+  )
+
+
+def _of_site_memory(method: str, optimizer: str) -> str:
+  inner = real_sizes.OPTIMIZERS[optimizer](1e-3)
+  tx = getattr(dsgd, method)(inner, axis_name=AXIS)
+  return programs.of_steps(tx, 2, programs.LARGE, whole_state=True)
+
+
+def _of_muon_step(method: str) -> str:
+  tx = getattr(dsgd, method)(dsgd.transforms.muon_adamw(1e-3), axis_name=AXIS)
+  return programs.of_steps(tx, muon.WORKERS, programs.LARGE, whole_state=True)
+
+
+def _on_gpus(row: str) -> str:
+  tx = gpu_updates.FIVE[row]()
+  return programs.of_wrapped_step(tx, gpu_updates.WORKERS, platform='cuda')
+
+
+def _of_real_size(row: str) -> str:
+  size, rest = row.split(': ')
+  return real_sizes.program(size, *rest.split(', '))
+
+
+def _choice(record: Record) -> Runs:
+  """The first rows are computed from the stored race, and the others have their own runs."""
+  race = range(len(recipes.LINKS))
+  own = range(len(race), len(record.rows))
+  for row in filter(programs.names_method, recipes.METHODS[network.LIBRARY]):
+    yield row, Run(_once(network.program, row), race, result=recipes.NAME)
+  for method in choice.METHODS:
+    yield method, Run(_once(network.program, f'Muon, {method}'), own)
+
+
+TABLES: dict[str, Callable[[Record], Runs]] = {
+  board.NAME: _workloads,
+  alarms.NAME: _alarms,
+  lengths.NAME: _lengths,
+  margins.NAME: _by_row(margins.program),
+  resnet.NAME: _by_row(resnet.program),
+  'leaderboard': functools.partial(_leaderboard, boards.scratch, ''),
+  'leaderboard-seconds': functools.partial(
+    _leaderboard, boards.scratch, 'leaderboard'
+  ),
+  'leaderboard-non-iid': functools.partial(_leaderboard, boards.non_iid, ''),
+  'leaderboard-pretrained': functools.partial(
+    _leaderboard, boards.pretrained, ''
+  ),
+  **{
+    studies.result_name(x): functools.partial(_study, x)
+    for x in studies.STUDIES
+  },
+  'methods': _by_row(rerun.program),
+  'sites_churn': _by_row(rerun.program),
+  'sites_delay': _by_row(_across_sites(delay.SITES, 1), labels=2),
+  'sites_delay_loss': _by_row(_across_sites(delay.EMULATED['workers'], 1)),
+  'sites_speeds': _by_row(_across_sites(len(sites_speeds.SPEEDS[0]))),
+  'sites_speeds_loss': _by_row(_across_sites(len(sites_speeds.SPEEDS[0]))),
+  'sites_memory': _by_row(_of_site_memory, labels=2),
+  'muon_step': _by_row(_of_muon_step),
+  'gpu_methods': _by_row(_on_gpus),
+  'gpu_compilation': _by_row(lambda x: _on_gpus(f'dsgd.{x}, clipped')),
+  'real_sizes': _by_row(_of_real_size),
+  recipes.NAME: _by_row(network.program),
+  'network_choice': _choice,
+}
