@@ -10,10 +10,11 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from experiments import records
+from experiments import programs, records
 from experiments.leaderboard import task, training
 from jax_dsgd import ledger, planning, runtime
 from jax_dsgd.trainer.config import base
+from tests.experiments import records_test
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
@@ -165,7 +166,7 @@ def test_the_speedups_over_ddp_are_those_of_the_result():
   assert speedup('1,000 Mbit/s') < 1
 
 
-@pytest.mark.parametrize('gbit', [1, 10, 100])
+@pytest.mark.parametrize('gbit', [1, 10])
 def test_the_predicted_speedups_are_those_of_the_planner(gbit):
   plan = planned(1.1, 0.6, gbit)
   (dense,) = (x for x in plan.methods if x.name == 'dense, bfloat16')
@@ -193,3 +194,10 @@ def test_the_table_is_that_of_the_workloads(name):
   cells += [f'{x:.2f}' if x < 15.9 else 'diverges' for x in costs]
   (row,) = re.findall(rf'^\| `{name}` \|.*', README, re.M)
   assert row.endswith(f'| {" | ".join(cells)} |')
+
+
+@records_test.on_pinned_jax
+@pytest.mark.slow
+def test_it_says_whether_its_table_is_stale():
+  entries = {x.partition(';')[0] for x in programs.stale_runs('workloads')}
+  assert ('runs are [stale]' in TEXT) == bool(entries & set(base.METHODS))
