@@ -107,11 +107,13 @@ for _study, _entry, _setting, _noise in (
   )
 
 
-def _short_workload(method: Any) -> tuple[float, list[float]]:
+def _short_workload(method: Any, result: str) -> tuple[float, list[float]]:
   """Returns a method's cost and test losses on the shortest workload."""
-  from experiments.workloads import board, costs, suite, training
+  from experiments.workloads import board, costs, training
 
-  workload, dense = suite.ALL['short'], board.references()['short']
+  track = board.TRACKS[result]
+  workload = track.workloads['short']
+  dense = board.references(track=track)['short']
   task = workload.task(str(cells.data('mnist')))
   train = training.trainer(workload, task, method or training.dense)
   runs = [train(dense.learning_rate, workload.steps, x) for x in costs.SEEDS]
@@ -119,16 +121,23 @@ def _short_workload(method: Any) -> tuple[float, list[float]]:
   return dense.cost(losses), losses
 
 
-@cell('workloads', 'short', 'local_steps', within=0.1)
-def _cost(stored: Record, folder: Path) -> float:
-  cost, _ = _short_workload(dsgd.local_steps)
+def _cost(result: str, stored: Record, folder: Path) -> float:
+  cost, _ = _short_workload(dsgd.local_steps, result)
   return cost
 
 
-@cell('workloads-dense', 'short', 'Test loss')
-def _dense_loss(stored: Record, folder: Path) -> float:
-  _, losses = _short_workload(None)
+def _dense_loss(result: str, stored: Record, folder: Path) -> float:
+  _, losses = _short_workload(None, result)
   return losses[0]
+
+
+for _name in ('workloads', 'workloads-as-given'):
+  cell(_name, 'short', 'local_steps', within=0.1)(
+    functools.partial(_cost, _name)
+  )
+  cell(f'{_name}-dense', 'short', 'Test loss')(
+    functools.partial(_dense_loss, _name)
+  )
 
 
 @cell(

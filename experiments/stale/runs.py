@@ -28,7 +28,6 @@ from experiments.workloads import (
   lengths,
   margins,
   resnet,
-  suite,
 )
 from experiments.workloads import training as workloads
 from jax_dsgd.transforms._methods import recipe
@@ -92,27 +91,34 @@ def _by_row(
 # The workloads
 
 
-def _workloads(record: Record) -> Runs:
+def _workloads(track: board.Track, record: Record) -> Runs:
   for key, stored in record.data.items():
     entry, name = key.split('; ')
-    other = 'tuning set' if name in suite.TEST else 'test set'
+    other = 'tuning set' if name in track.test else 'test set'
     rows = _rows(record, name.__eq__) + [
       i
       for i, (title, *_) in enumerate(record.rows)
-      if title not in suite.ALL and other not in title
+      if title not in track.workloads and other not in title
     ]
-    repeat = functools.partial(_repeat_workload, entry, name, stored)
+    repeat = functools.partial(_repeat_workload, track, entry, name, stored)
     yield (
       key,
-      Run(_once(board.program, entry, name), rows, [entry], repeat=repeat),
+      Run(
+        _once(board.program, entry, name, track.name),
+        rows,
+        [entry],
+        repeat=repeat,
+      ),
     )
 
 
-def _repeat_workload(entry: str, name: str, stored: dict[str, Any]) -> bool:
-  workload = suite.ALL[name]
+def _repeat_workload(
+  track: board.Track, entry: str, name: str, stored: dict[str, Any]
+) -> bool:
+  workload = track.workloads[name]
   task = workload.task(str(cells.data('mnist')))
-  train = workloads.trainer(workload, task, *board.ENTRIES[entry])
-  rate = board.references()[name].learning_rate
+  train = workloads.trainer(workload, task, *track.entries(name)[entry])
+  rate = board.references(track=track)[name].learning_rate
   run = train(rate, workload.steps, costs.SEEDS[0])
   has_bytes = run.link_bytes == stored['link_bytes']
   return has_bytes and programs.is_reproduced(stored['losses'], run.loss)
@@ -122,7 +128,7 @@ def _alarms(record: Record) -> Runs:
   for key, by_data in record.data.items():
     titles = {alarms.row_title(key, x) for x in by_data}
     rows = _rows(record, titles.__contains__)
-    yield key, Run(_once(board.program, *key.split('; ')), rows)
+    yield key, Run(_once(board.program, *key.split('; '), board.NAME), rows)
 
 
 def _lengths(record: Record) -> Runs:
@@ -222,7 +228,7 @@ def _choice(record: Record) -> Runs:
 
 
 TABLES: dict[str, Callable[[Record], Runs]] = {
-  board.NAME: _workloads,
+  **{k: functools.partial(_workloads, x) for k, x in board.TRACKS.items()},
   alarms.NAME: _alarms,
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from experiments import records, tables
 from experiments.leaderboard import protocol
-from experiments.workloads import board, figure, suite
+from experiments.workloads import board, figure
 from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / board.NAME
@@ -26,11 +26,21 @@ def main(argv: Sequence[str] | None = None) -> None:
   )
   parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
   parser.add_argument('workloads', nargs='*', help='by default all')
+  parser.add_argument(
+    '--as-given', action='store_true', help='the track without tuning'
+  )
+  parser.add_argument(
+    '--only', nargs='+', metavar='ENTRY', help='columns; by default all'
+  )
   args = parser.parse_args(argv)
+  track = board.AS_GIVEN if args.as_given else board.TUNED
+  names = args.workloads or list(track.workloads)
   try:
-    for name in args.workloads:
-      checks.choice('a workload', name, list(suite.ALL))
-    board.run(args.workloads or list(suite.ALL), args.mnist, _LOCKS)
+    for name in names:
+      checks.choice('a workload', name, list(track.workloads))
+    for entry in args.only or ():
+      checks.choice('--only', entry, track.columns)
+    board.run(names, args.mnist, _LOCKS, track=track, only=args.only)
   except (ValueError, FileNotFoundError) as error:
     sys.exit(f'workloads: {error}')
   except KeyboardInterrupt:
@@ -38,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> None:
   with protocol.writing(_LOCKS):
     tables.main([str(_PAGE)])
     figure.draw().savefig(_FIGURE)
-  print(tables.of_result(board.NAME))
+  print(tables.of_result(track.name))
 
 
 if __name__ == '__main__':

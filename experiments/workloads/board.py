@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import pathlib
 import time
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,7 +14,7 @@ import jax_dsgd as dsgd
 from experiments import programs, records
 from experiments.leaderboard import protocol
 from experiments.records import Column
-from experiments.workloads import costs, suite, training
+from experiments.workloads import as_given, costs, suite, training
 from jax_dsgd.trainer.config.base import METHODS
 
 NAME = 'workloads'
@@ -39,29 +39,82 @@ _all_reduce = functools.partial(dsgd.planning.link_bytes, 'all-reduce')
 _WITH_OTHER_WORKERS = ('short', 'lstm', 'regression', 'transformer')
 
 
+class Track(NamedTuple):
+  """Workloads, and how dense training runs on them.
+
+  Attributes:
+    name: that of the methods' result.
+    tuning: the workloads on which defaults may be chosen.
+    test: the others.
+    is_tuned: whether the dense learning rate is searched, or given.
+  """
+
+  name: str
+  tuning: dict[str, suite.Workload]
+  test: dict[str, suite.Workload]
+  is_tuned: bool
+
+  @property
+  def workloads(self) -> dict[str, suite.Workload]:
+    """Both sets."""
+    return self.tuning | self.test
+
+  @property
+  def dense(self) -> str:
+    """The name of the dense runs' result."""
+    return f'{self.name}-dense'
+
+  @property
+  def columns(self) -> list[str]:
+    """The names of its entries."""
+    return list(ENTRIES if self.is_tuned else METHODS)
+
+  def entries(self, name: str) -> dict[str, tuple[training.Method, int]]:
+    """Returns those that run on a workload, with their numbers of workers."""
+    if not self.is_tuned:
+      return {x: (ENTRIES[x][0], self.workloads[name].workers) for x in METHODS}
+    return {
+      entry: (method, workers)
+      for entry, (method, workers) in ENTRIES.items()
+      if workers == 8 or name in _WITH_OTHER_WORKERS
+    }
+
+
+TUNED = Track(NAME, suite.TUNING, suite.TEST, is_tuned=True)
+AS_GIVEN = Track(
+  f'{NAME}-as-given', as_given.TUNING, as_given.TEST, is_tuned=False
+)
+TRACKS = {x.name: x for x in (TUNED, AS_GIVEN)}
+
+
 def run(
   names: Sequence[str],
   mnist: str,
   locks: pathlib.Path,
   folder: pathlib.Path = records.FOLDER,
+  *,
+  track: Track = TUNED,
+  only: Collection[str] | None = None,
 ) -> None:
   """Does the missing and stale runs of these workloads, unless another process has one."""
-  for name in protocol.claimed(names, locks, NAME):
-    workload = suite.ALL[name]
+  for name in protocol.claimed(names, locks, track.name):
+    workload = track.workloads[name]
     task = functools.cache(functools.partial(workload.task, mnist))
-    if name not in stored(DENSE, folder):
-      train = training.trainer(workload, task(), training.dense)
-      reference = costs.reference(workload, train)
+    if name not in stored(track.dense, folder):
+      train = training.trainer(
+        workload, task(), training.dense, workload.workers
+      )
+      new = {name: costs.reference(workload, train, track.is_tuned)._asdict()}
       with protocol.writing(locks):
-        _save_dense(stored(DENSE, folder) | {name: reference._asdict()}, folder)
+        _save_dense(track, stored(track.dense, folder) | new, folder)
 
-    reference = references(folder)[name]
-    for entry, (method, workers) in ENTRIES.items():
-      key = f'{entry}; {name}'
-      if workers != 8 and name not in _WITH_OTHER_WORKERS:
+    reference = references(folder, track)[name]
+    for entry, (method, workers) in track.entries(name).items():
+      if only is not None and entry not in only:
         continue
-      today, start = program(entry, name), time.process_time()
-      if programs.is_done(NAME, folder, key, today):
+      key = f'{entry}; {name}'
+      today, start = program(entry, name, track.name), time.process_time()
+      if programs.is_done(track.name, folder, key, today):
         continue
       train = training.trainer(workload, task(), method, workers)
       runs = [
@@ -70,40 +123,44 @@ def run(
       row = {'losses': [x.loss for x in runs], 'link_bytes': runs[0].link_bytes}
       print(f'{key}: {reference.cost(row["losses"]):.2f}', flush=True)
       with protocol.writing(locks):
-        stamps = programs.stamped(NAME, folder, key, today, start)
-        _save(stored(NAME, folder) | {key: row}, stamps, folder)
+        stamps = programs.stamped(track.name, folder, key, today, start)
+        _save(track, stored(track.name, folder) | {key: row}, stamps, folder)
 
 
-def program(entry: str, name: str) -> str:
+def program(entry: str, name: str, result: str = NAME) -> str:
   """Returns the hash of an entry on a workload."""
-  return training.program(suite.ALL[name], *ENTRIES[entry])
+  track = TRACKS[result]
+  return training.program(track.workloads[name], *track.entries(name)[entry])
 
 
 def references(
-  folder: pathlib.Path = records.FOLDER,
+  folder: pathlib.Path = records.FOLDER, track: Track = TUNED
 ) -> dict[str, costs.Reference]:
-  """Returns the dense runs that are stored, in the order of the suite."""
-  data = stored(DENSE, folder)
-  return {x: costs.Reference(**data[x]) for x in suite.ALL if x in data}
+  """Returns the dense runs that are stored, in the order of the track."""
+  data = stored(track.dense, folder)
+  return {x: costs.Reference(**data[x]) for x in track.workloads if x in data}
 
 
 def points(
-  folder: pathlib.Path = records.FOLDER,
+  folder: pathlib.Path = records.FOLDER, track: Track = TUNED
 ) -> dict[str, dict[str, tuple[float, float]]]:
   """Returns each stored run's saving of bytes and its cost, by entry and workload."""
-  return _points(stored(NAME, folder), folder)
+  return _points(track, stored(track.name, folder), folder)
 
 
 def _points(
-  data: dict[str, Any], folder: pathlib.Path
+  track: Track, data: dict[str, Any], folder: pathlib.Path
 ) -> dict[str, dict[str, tuple[float, float]]]:
-  result = {entry: {} for entry in ENTRIES}
-  for name, dense in references(folder).items():
-    for entry, (_, workers) in ENTRIES.items():
+  result = {entry: {} for entry in track.columns}
+  for name, dense in references(folder, track).items():
+    payload = dense.link_bytes / _all_reduce(1, track.workloads[name].workers)
+    for entry, (_, workers) in track.entries(name).items():
       if run := data.get(f'{entry}; {name}'):
-        dense_bytes = _all_reduce(dense.link_bytes, workers) / _all_reduce(1, 8)
         cost = dense.cost([float(x) for x in run['losses']])
-        result[entry][name] = dense_bytes / run['link_bytes'], cost
+        result[entry][name] = (
+          _all_reduce(payload, workers) / run['link_bytes'],
+          cost,
+        )
   return result
 
 
@@ -114,9 +171,11 @@ def stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
   return dict(records.read(name, folder).data)
 
 
-def _save_dense(data: dict[str, Any], folder: pathlib.Path) -> None:
+def _save_dense(
+  track: Track, data: dict[str, Any], folder: pathlib.Path
+) -> None:
   rows = []
-  for name, workload in suite.ALL.items():
+  for name, workload in track.workloads.items():
     if name in data:
       reference = costs.Reference(**data[name])
       half, whole = (reference.losses[costs.LENGTHS.index(x)] for x in (0.5, 1))
@@ -130,39 +189,46 @@ def _save_dense(data: dict[str, Any], folder: pathlib.Path) -> None:
     Column('Test loss', '', '.3g'),
     Column('In half the steps', '', '.3g'),
   ]
-  _write(DENSE, folder, 'Dense training.', columns, rows, data)
+  _write(track, track.dense, folder, 'Dense training.', columns, rows, data)
 
 
 def _save(
-  data: dict[str, Any], stamps: programs.Stamps, folder: pathlib.Path
+  track: Track,
+  data: dict[str, Any],
+  stamps: programs.Stamps,
+  folder: pathlib.Path,
 ) -> None:
-  found = _points(data, folder)
+  found = _points(track, data, folder)
 
   def row(title, names, statistic, part=1):
     values = ([x[y][part] for y in names if y in x] for x in found.values())
     return [title, *(statistic(x) if x else None for x in values)]
 
   rows = []
-  for kind, names in (('tuning', suite.TUNING), ('test', suite.TEST)):
+  for kind, names in (('tuning', track.tuning), ('test', track.test)):
     rows += [row(x, [x], max) for x in names]
     rows.append(row(f'**median, {kind} set**', names, np.median))
     rows.append(row(f'**worst, {kind} set**', names, max))
-  rows.append(row('**median**', suite.ALL, np.median))
-  rows.append(row('**worst**', suite.ALL, max))
+  rows.append(row('**median**', track.workloads, np.median))
+  rows.append(row('**worst**', track.workloads, max))
   rows.append(
     row(
-      'times fewer bytes, median', suite.ALL, lambda x: f'{np.median(x):.0f}', 0
+      'times fewer bytes, median',
+      track.workloads,
+      lambda x: f'{np.median(x):.0f}',
+      0,
     )
   )
-  columns = [Column('Workload'), *(Column(x, '', '.2f') for x in ENTRIES)]
+  columns = [Column('Workload'), *(Column(x, '', '.2f') for x in found)]
   note = (
     f'The cost in steps. {1 / max(costs.LENGTHS):g} stands for that or less, and '
     f'{1 / min(costs.LENGTHS):g} for that or more.'
   )
-  _write(NAME, folder, note, columns, rows, data, programs=stamps)
+  _write(track, track.name, folder, note, columns, rows, data, programs=stamps)
 
 
 def _write(
+  track: Track,
   name: str,
   folder: pathlib.Path,
   note: str,
@@ -174,7 +240,7 @@ def _write(
   records.write(
     name,
     folder=folder,
-    command=COMMAND,
+    command=COMMAND if track.is_tuned else f'{COMMAND} --as-given',
     kind='measured',
     seeds=costs.SEEDS,
     note=note,

@@ -1,4 +1,4 @@
-"""The cost of a method: its steps, over those in which tuned dense training reaches its loss."""
+"""The cost of a method: its steps, over those in which dense training reaches its loss."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Reference(NamedTuple):
   """Dense training of a workload.
 
   Attributes:
-    learning_rates: the tuned one of each length.
+    learning_rates: that of each length.
     losses: the final ones, [lengths, seeds].
     link_bytes: of a run as long as a method's.
   """
@@ -78,13 +78,16 @@ def tuned(
 
 
 def reference(
-  workload: Workload, run: Callable[[float, int, int], Result]
+  workload: Workload,
+  run: Callable[[float, int, int], Result],
+  tune: bool = True,
 ) -> Reference:
-  """Tunes dense training at each length, with the whole schedule in that length."""
+  """Runs dense training at each length, with the whole schedule in that length."""
   rates, results = [], []
   for length in LENGTHS:
     steps = round(length * workload.steps)
-    rates.append(tuned(run, rates[-1] if rates else workload.start, steps))
+    rate = rates[-1] if rates else workload.start
+    rates.append(tuned(run, rate, steps) if tune else rate)
     results.append([run(rates[-1], steps, seed) for seed in SEEDS])
   losses = [[x.loss for x in runs] for runs in results]
   return Reference(rates, losses, results[_OWN][0].link_bytes)

@@ -122,12 +122,13 @@ class Ngram(nn.Module):
   """A language model that is an MLP on the embeddings of a window."""
 
   symbols: int
+  width: int = 128
 
   @nn.compact
   def __call__(self, tokens: jax.Array) -> jax.Array:
     """Returns the logits of the token after the window."""
     x = nn.Embed(self.symbols, 12)(tokens)
-    return Mlp([128, self.symbols], nn.tanh)(x)
+    return Mlp([self.width, self.symbols], nn.tanh)(x)
 
 
 class Recommender(nn.Module):
@@ -144,3 +145,46 @@ class Recommender(nn.Module):
     )
     deep = Mlp([16, 1])(jnp.concatenate([user, item], -1))
     return deep[:, 0] + jnp.sum(user * item, -1)
+
+
+class PlainCnn(nn.Module):
+  """Two convolutions whose stride is their size, and two dense layers."""
+
+  @nn.compact
+  def __call__(self, x: jax.Array) -> jax.Array:
+    """Returns the logits of images of 12 x 12 pixels."""
+    for channels in (16, 32):
+      x = nn.relu(nn.Dense(channels)(patches(x, 2)))
+    return Mlp([64, 10])(x)
+
+
+class Experts(nn.Module):
+  """A language model that routes each window to one of ten MLPs, as a Switch layer does."""
+
+  symbols: int
+
+  @nn.compact
+  def __call__(self, tokens: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Returns the logits of the token after the window, and the load-balancing loss."""
+    x = Mlp([32])(nn.Embed(self.symbols, 12)(tokens))
+    chances = nn.softmax(nn.Dense(10)(x))
+    chosen = nn.one_hot(chances.argmax(-1), 10)
+    lecun = nn.initializers.lecun_normal(batch_axis=0)
+    up, down = (self.param(x, lecun, (10, 32, 32)) for x in ('up', 'down'))
+    hidden = nn.relu(jnp.einsum('bi,eih->beh', x, up))
+    x += jnp.einsum('be,beh,eho->bo', chosen * chances, hidden, down)
+    imbalance = 10 * chosen.mean(0) @ chances.mean(0)
+    return nn.Dense(self.symbols)(nn.LayerNorm()(x)), imbalance
+
+
+class Variational(nn.Module):
+  """A variational autoencoder with 20 latent variables."""
+
+  @nn.compact
+  def __call__(self, inputs: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Returns logits and the KL divergence, from 144 pixels and 20 normal numbers."""
+    pixels, noise = jnp.split(inputs, [144], -1)
+    mean, log_variance = jnp.split(Mlp([64, 40])(pixels), 2, -1)
+    variance = jnp.exp(log_variance)
+    divergence = (mean**2 + variance - log_variance - 1).sum(-1) / 2
+    return Mlp([64, 144])(mean + jnp.sqrt(variance) * noise), divergence

@@ -43,11 +43,12 @@ class Workload(NamedTuple):
     about: the model, the data and the optimizer.
     task: from MNIST's folder to the task.
     optimizer: from the learning rate's schedule to the optimizer.
-    start: the peak learning rate at which tuning starts.
+    start: the peak learning rate at which tuning starts, or which is given.
     steps: of a method's run.
     batch_size: over all workers.
     shape: from the share of the run that is done to a factor of the learning rate.
     has_momentum: if not, the vote gets the one that its warning asks for.
+    workers: their number, unless an entry has its own.
   """
 
   about: str
@@ -58,6 +59,7 @@ class Workload(NamedTuple):
   batch_size: int = 128
   shape: Callable[[jax.Array], jax.Array] = cosine
   has_momentum: bool = True
+  workers: int = 8
 
 
 def _after(first: Any, optimizer: Optimizer) -> Optimizer:

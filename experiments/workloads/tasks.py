@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import collections
 import functools
+import gzip
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,6 +19,7 @@ from experiments.workloads import models
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import models as shipped
 from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data.text import documents
 
 Examples = tuple[np.ndarray, np.ndarray]  # inputs and targets
 _TEST_SIZE = 8192
@@ -152,9 +156,9 @@ def transformer(_: str, width: int = 32) -> Task:
   return Task(model.init, loss, train, test)
 
 
-def recommender(_: str) -> Task:
+def recommender(_: str, rows: int = 2048) -> Task:
   """Predicts clicks of rank 4. Users and items have Zipf's frequencies."""
-  rng, rows = np.random.default_rng(0), 2048
+  rng = np.random.default_rng(0)
   weights = 1 / np.arange(10, rows + 10)
   pairs = rng.choice(rows, (500_000, 2), p=weights / weights.sum())
   user, item = (rng.normal(size=(rows, 4))[ids] for ids in pairs.T)
@@ -209,3 +213,72 @@ def least_squares(_: str) -> Task:
   y[:-_TEST_SIZE] += 0.05 * rng.normal(size=y[:-_TEST_SIZE].shape)
   examples = _held_out(x.astype(np.float32), y.astype(np.float32))
   return _task(models.Mlp([16]), optax.squared_error, *examples)
+
+
+def words(_: str, count: int = 4096) -> Task:
+  """Predicts a word of Shakespeare from the two before it. Rarer words share the last id."""
+  text = gzip.decompress(documents.SHAKESPEARE.read_bytes()).decode()
+  tokens = re.findall(r"[a-z']+|[.,;:!?]", text.lower())
+  frequent = collections.Counter(tokens).most_common(count - 1)
+  ranks = {word: i for i, (word, _) in enumerate(frequent)}
+  ids = np.array([ranks.get(x, count - 1) for x in tokens], np.int32)
+  windows = np.lib.stride_tricks.sliding_window_view(ids, 3)
+  windows = np.random.default_rng(0).permutation(windows)
+  examples = _held_out(windows[:, :2], windows[:, 2])
+  return _task(models.Ngram(count, width=12), _cross_entropy, *examples)
+
+
+def shifted_digits(mnist: str) -> Task:
+  """Adapts a trained MLP to digits that are shifted by a pixel in both directions."""
+  task, adam = classifier(models.Mlp((64, 64, 10)), mnist), optax.adam(0.003)
+
+  def step(carry, batch):
+    params, state = carry
+    updates, state = adam.update(jax.grad(task.loss)(params, *batch), state)
+    return (optax.apply_updates(params, updates), state), None
+
+  start = task.init(jax.random.key(0))
+  epoch = [x.reshape(-1, 50, *x.shape[1:]) for x in task.train]
+  (pretrained, _), _ = jax.lax.scan(step, (start, adam.init(start)), epoch)
+  train, test = ((np.roll(x, 1, (1, 2)), y) for x, y in _images(mnist))
+  return Task(lambda key: pretrained, task.loss, train, test)
+
+
+def experts(_: str) -> Task:
+  """Predicts a character of Shakespeare from the six before it, with a balanced load."""
+  data = datasets.shakespeare(sequence_length=6, next_only=True, roles=100)
+
+  def loss(outputs, y):
+    logits, imbalance = outputs
+    return _cross_entropy(logits, y) + 0.01 * imbalance
+
+  return _task(models.Experts(data.outputs), loss, *_text(data))
+
+
+def next_character(_: str) -> Task:
+  """Predicts a character of Shakespeare from the six before it, with an LSTM."""
+  data = datasets.shakespeare(sequence_length=6, next_only=True, roles=100)
+
+  def loss(logits, y):
+    return _cross_entropy(logits[:, -1], y)
+
+  return _task(models.Lstm(data.outputs), loss, *_text(data))
+
+
+def variational(mnist: str) -> Task:
+  """Minimizes the negative evidence lower bound of digits. Each has its own fixed noise."""
+  rng = np.random.default_rng(0)
+
+  def examples(images):
+    pixels = (images.reshape(-1, 144) - images.min()) / np.ptp(images)
+    noise = rng.standard_normal((len(images), 20), np.float32)
+    return np.hstack([pixels, noise]), pixels
+
+  def loss(outputs, pixels):
+    logits, divergence = outputs
+    return (
+      optax.sigmoid_binary_cross_entropy(logits, pixels).sum(-1) + divergence
+    )
+
+  pairs = [examples(x) for x, _ in _images(mnist)]
+  return _task(models.Variational(), loss, *pairs)
