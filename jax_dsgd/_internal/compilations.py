@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -50,6 +51,22 @@ def turn_off() -> None:
   """Makes this process compile every program."""
   jax.config.update('jax_enable_compilation_cache', False)
   compilation_cache.reset_cache()
+
+
+@contextlib.contextmanager
+def not_stored() -> Iterator[None]:
+  """Keeps the programs that compile in this block out of the cache.
+
+  On CPUs, a loaded program may start independent collectives in another order on each device,
+  and then hang. With JAX 0.10.2, that of `restore(resize=True)` did so in about one call of 200.
+  """
+  name = 'jax_persistent_cache_min_compile_time_secs'
+  before = getattr(_CONFIG, name)
+  jax.config.update(name, float('inf'))
+  try:
+    yield
+  finally:
+    jax.config.update(name, before)
 
 
 def turn_off_among_cpus() -> None:

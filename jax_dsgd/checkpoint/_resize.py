@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd._internal import checks, leaves, membership, shards
+from jax_dsgd._internal import checks, compilations, leaves, membership, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.checkpoint import _named, _wrapped
 
@@ -156,12 +156,14 @@ def resize_like(tree: PyTree, like: PyTree, names: set[str]) -> PyTree:
   rows = _named.only(tree, names)
   like = _named.only(like, names)
   count = jax.tree.leaves(like)[0].shape[0]
+
+  def resized_rows(rows):
+    return _resized(rows, count)
+
   # In one program, no device holds more than its part of the old and of the new rows.
-  resize = jax.jit(
-    lambda rows: _resized(rows, count),
-    out_shardings=jax.tree.map(_on_device, like),
-  )
-  with jax.set_mesh(None):  # The program's may have Explicit axes.
+  resize = jax.jit(resized_rows, out_shardings=jax.tree.map(_on_device, like))
+  # The program's mesh may have Explicit axes.
+  with jax.set_mesh(None), compilations.not_stored():
     placed = resize(jax.tree.map(_on_auto_axes, rows))
   # An offloaded leaf needs `device_put`, or its type does not record its memory.
   placed = jax.tree.map(

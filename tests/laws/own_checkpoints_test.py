@@ -73,6 +73,18 @@ def test_parameters_and_state_resume_together(name, count, tmp_path):
   assert_close(serialization.from_state_dict(like, as_dicts), state, 1e-6)
 
 
+def test_the_program_that_resizes_is_never_loaded_from_the_cache(
+  tmp_path, caplog
+):
+  """Loaded, its collectives now and then deadlock on CPUs."""
+  old, like = trained('local_steps', 4), new('local_steps', 2)
+  with jax.log_compiles():
+    for _ in range(2):
+      resumed(tmp_path, old, like)
+  lines = [x for x in caplog.messages if 'resized_rows' in x]
+  assert lines and not any('cache hit' in x for x in lines)
+
+
 def test_training_continues_inside_a_round(tmp_path):
   old = trained('local_steps', 4)
   assert_continues(resumed(tmp_path, old, new('local_steps', 2)), old)
