@@ -33,9 +33,10 @@ AXIS = 'workers'
 _CACHE = 'programs.cache'
 _floats = functools.partial(jax.ShapeDtypeStruct, dtype='float32')
 # These stand for a run's model, whose data may not be at hand. They have leaves that are pooled
-# and that are not, for Muon and for AdamW.
+# and that are not, narrow and square, for Muon and for AdamW.
 SMALL = {
   'block_0': {'kernel': _floats((64, 128)), 'bias': _floats((128,))},
+  'block_1': {'kernel': _floats((16, 16))},
   'head': {'kernel': _floats((128, 10))},
 }
 LARGE = SMALL | {'embedding': {'kernel': _floats((16384, 64))}}

@@ -97,7 +97,7 @@ def test_each_cause_is_named_once_per_run_and_iid_data_never(name):
       float(np.mean(residual**2)) ** 0.5, 1e-4
     )
   if name not in ('local_steps', 'sign_momentum'):
-    assert 1.2 < line['gain'] <= W ** (1 / 3) + 1e-6
+    assert W ** (1 / 3) < line['gain'] <= W ** (1 / 2) + 1e-6
 
   for _ in range(2):
     (text,), _, _ = watch(SKEWED)

@@ -114,6 +114,7 @@ METHODS = (
   'tests/laws/recipes_test.py',
   'tests/laws/stability_test.py',
   'tests/laws/state_dtype_test.py',
+  'tests/laws/step_length_test.py',
   'tests/laws/skew_test.py',
   'tests/laws/shards_of_methods_test.py',
   'tests/planning/method_test.py',

@@ -269,7 +269,7 @@ def test_the_vote_warns_of_decay_that_it_cannot_separate(optimizer, recwarn):
 @pytest.mark.parametrize('name', ['compression', 'error_feedback', 'gossip'])
 @pytest.mark.parametrize(
   ('optimizer', 'noise', 'gain'),
-  [('sgd', 10, 1), ('adam', 0, 1), ('adam', 40, 2)],
+  [('sgd', 10, 1), ('adam', 0, 1), ('adam', 40, 2.83)],
 )
 @pytest.mark.sampled
 def test_only_normalized_steps_that_disagree_get_a_gain(

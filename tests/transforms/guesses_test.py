@@ -51,8 +51,8 @@ def test_sgd_beside_adam_gets_no_gain_unless_the_user_says_so(name):
     return [found[k] / plain[k] for k in 'ab']
 
   plain = moved(exact(name, by_leaf(a=SGD, b=ADAM), gain=1))
-  # It is near 1.9 from the start, or in rounds rises from 1 to 1.6 in 512 steps.
-  gain = {'error_feedback': 1.85, 'local_steps': 1.34}[name]
+  # It is a little below sqrt(8) from the start, or in rounds rises from 1 to 1.6 in 512 steps.
+  gain = {'error_feedback': 2.6, 'local_steps': 1.34}[name]
   assert ratios() == pytest.approx([1, gain], rel=0.06)
   assert ratios(gain={'a': 'normalized', 'b': 3.0}) == pytest.approx(
     [gain, 3], rel=0.06

@@ -1,6 +1,6 @@
 """The five methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
-Only three random choices come from the library: the entries on which the gain compares
+Only three random choices come from the library: the sums on which the gain compares
 signs, the coin of a worker that abstains, and the rotation.
 """
 
@@ -40,10 +40,11 @@ def orthogonalized(x):
 
 
 @functools.cache
-def _sample(sizes):
-  """The positions of the gain's entries, in the concatenated leaves."""
-  numbers = np.split(np.arange(sum(sizes), dtype='f4'), np.cumsum(sizes)[:-1])
-  return np.array(jax.jit(step_size.sample)(numbers), int)
+def _sums(shapes):
+  """The matrix from the concatenated leaves to the gain's random sums."""
+  zeros = [np.zeros(x, 'f4') for x in shapes]
+  parts = jax.jit(jax.jacrev(step_size.random_sums))(zeros)
+  return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
 
 
 @functools.partial(jax.jit, static_argnums=0)
@@ -66,10 +67,10 @@ class Optimizer:
     self.is_muon, self.is_sgd, self.t = name == 'muon', name == 'sgd', 0
     self.m, self.v = dict(zeros), dict(zeros)
 
-  def steps(self, grads):
-    """Returns u."""
+  def steps(self, grads, gain=1.0):
+    """Returns u. Adam's gradient is divided by the gain, and once also its momentum."""
     self.t += 1
-    return {k: -RATE * self._direction(k, g) for k, g in grads.items()}
+    return {k: -RATE * self._direction(k, g, gain) for k, g in grads.items()}
 
   def decay(self, x):
     """Returns d."""
@@ -77,12 +78,15 @@ class Optimizer:
       lambda x: -RATE * DECAY * x * (x.ndim == 3 or not self.is_muon), x
     )
 
-  def _direction(self, k, g):
+  def _direction(self, k, g, gain):
     if self.is_sgd:
       self.m[k] = 0.9 * self.m[k] + g
       return self.m[k]
     is_matrix = self.is_muon and g.ndim == 3
     b, t = 0.95 if is_matrix else 0.9, self.t
+    if not is_matrix:
+      g = (g.T / gain).T
+      self.m[k] = (self.m[k].T / (gain if t == 2 else 1)).T
     self.m[k] = b * self.m[k] + (1 - b) * g
     self.v[k] = B2 * self.v[k] + (1 - B2) * g**2
     m = self.m[k] / (1 - b**t)
@@ -116,14 +120,12 @@ class Method:
     self.disagreement = 0.0
     self.margin = np.inf
 
-    self.sample = _sample(tuple(x[k][0].size for k in sorted(x)))
-
   def step(self, grads):
     grads = self.corrected(grads, self.held_back())
-    u = self.optimizer.steps(grads)
+    u = self.optimizer.steps(grads, self.gain(self.disagreement))
     start = self.anchor if self.delay else self.x
     start = each(np.add, start, self.optimizer.decay(start))
-    v = self.exchanged(self.with_gain(u), grads)
+    v = self.exchanged(self.with_gain(u, grads), grads)
     self.anchor = each(np.add, start, v)
     self.x = each(np.add, start, u) if self.delay else self.anchor
 
@@ -150,19 +152,26 @@ class Method:
       )
     return v
 
-  def with_gain(self, u):
-    """min(4, s^(-1/3)) u,   s = r + (1 - r) / W,   r = cos(pi q)"""
+  def gain(self, q):
+    """min(8, (r + (1 - r) / W)^(-1/2)),   r = cos(pi q)"""
+    r = np.maximum(np.cos(np.pi * q), 0)
+    return np.minimum(8, (r + (1 - r) / self.workers) ** -0.5)
+
+  def with_gain(self, u, grads):
+    """g u, and g^(2/3) u for Muon's matrices. No gradient is 0 here."""
     if self.optimizer.is_sgd:
       return u
-    r = np.maximum(np.cos(np.pi * self.disagreement), 0)
-    gain = np.minimum(4, (r + (1 - r) / self.workers) ** (-1 / 3))
-    signs = self.sign(self.flat(u)[:, self.sample])
+    warmup = min(self.exchanges / 32, 1) if isinstance(self, Gossip) else 1
+    gain = self.gain(warmup * self.disagreement)
+    of_adam = {'bias': grads['bias']} if self.optimizer.is_muon else grads
+    shapes = tuple(of_adam[k].shape[1:] for k in sorted(of_adam))
+    signs = self.sign(self.flat(of_adam) @ _sums(shapes))
     opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
-    weight = (
-      0.02 if isinstance(self, Gossip) else max(0.02, 1 / self.optimizer.t)
-    )
+    weight = max(0.02, 1 / self.optimizer.t)
     self.disagreement = (1 - weight) * self.disagreement + weight * opposite
-    return each(lambda u: (gain * u.T).T, u)
+    return {
+      k: (gain ** (1 if k in of_adam else 2 / 3) * x.T).T for k, x in u.items()
+    }
 
   def sign(self, x, size=None):
     self.margin = min(self.margin, np.abs(x).min() / (size or rms(x)))
@@ -230,7 +239,7 @@ class ErrorFeedback(Method):
 
   def plain_chunks(self, x, *_):
     mean, square = (y.mean(-1, keepdims=True) for y in (np.abs(x), x**2))
-    return np.minimum(square / mean, 2 * mean) * self.sign(x)
+    return np.minimum(square / mean, mean + 3 * square**0.5) * self.sign(x)
 
   def rotated_chunks(self, x, *phase):
     chunks = [
@@ -284,7 +293,7 @@ class Compression(Method):
 
 
 class SignMomentum(Method):
-  def with_gain(self, u):
+  def with_gain(self, u, grads):
     return u
 
   def exchange(self, u):

@@ -15,6 +15,7 @@ from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
 # Bits per entry, with the scales
 _FOUR_BITS = 4.125
+_SIGN_BITS = 1 + 16 / RECIPE.sign_block
 _VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
 _LARGEST_BITS = 6 / 32 + 32 / 4096
 _REFRESH = 100  # the default of `wrap_optimizer`
@@ -99,7 +100,7 @@ class Candidate(NamedTuple):
       ]
     if self.method == 'sign_momentum':
       return _two_phases(_VOTE_BITS * one_bit, workers)
-    signs = _two_phases(one_bit, workers)
+    signs = _two_phases(_SIGN_BITS * one_bit, workers)
     return signs if self.method == 'local_steps' else [*signs, sample]
 
 

@@ -81,13 +81,14 @@ def one_step_late(
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
     grads, sizes = method.correct(updates, exchange, params, extra)
     traced = method.trace(grads, state.inner, shared, extra)
-    found, step = traced.guesses, traced.step()
+    found, step = traced.guesses, method.step(traced, grads, state.exchange)
     anchor = leaves.merge(guesses.trained(anchor, found), start)
     changes = jax.tree.map(
       functools.partial(_change, method.recipe), floats, anchor, step.steps
     )
+    gained = method.with_gain(step.steps, grads, found, state.exchange, extra)
     advance = functools.partial(
-      _advance, method, step, found, changes, shared, sizes, extra
+      _advance, method, (step, *gained), found, changes, shared, sizes, extra
     )
 
     # A site runs a loop in the background, with all its messages and counters. The
@@ -107,7 +108,7 @@ def one_step_late(
 
 def _advance(
   method: stages.Method,
-  step: probes.Step,
+  own: tuple[probes.Step, PyTree, step_size.Signs | None],
   found: PyTree,
   changes: PyTree,
   params: PyTree,
@@ -115,10 +116,10 @@ def _advance(
   extra: dict[str, Any],
   carry: tuple[PyTree, Any],
 ) -> tuple[PyTree, Any]:
-  """Moves the anchor by stages 3 to 5."""
+  """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
   anchor, stored = carry
   agreement, exchange = method.unpack(stored)
-  steps, signs = method.with_gain(step.steps, found, agreement)
+  step, steps, signs = own
   agreement = method.compared(agreement, signs, None, exchange)
   decay, rest, exchange = method.shared_decay(
     step.decay, found, exchange, params

@@ -55,6 +55,8 @@ def measure(
   window = math.ceil(recipe.drift_window / period)
   current, last = state.offsets
   own = step_size.sample(steps, recipe)[: current.size]
+  # Otherwise XLA computes this sample last, from a copy of the old parameters.
+  own = jax.lax.optimization_barrier(own)
   shared = step_size.sample(result, recipe)[: current.size]
   size = jnp.sqrt(jnp.mean(own**2))
   # As a learning rate falls to 0, what the exchange still owes dwarfs the step.

@@ -67,7 +67,8 @@ def mean_of_signs(
   """Averages in two phases, by default of one bit per entry, with error feedback."""
   compressor = own_compressors.checked(name, compressor)
   by_label = {
-    PLAIN: compressor or _whole_signs(recipe.sign_scale),
+    PLAIN: compressor
+    or signs.plain_signs(recipe.sign_scale, recipe.sign_block),
     ROTATED: signs.block_signs(whole=True),
   }
 
@@ -186,18 +187,6 @@ def policy(
 ) -> compressors.CompressorOrPolicy:
   """Returns the policy for a message that is sorted by its labels."""
   return lambda name, like: by_label[name.partition('/')[0]]
-
-
-@functools.cache  # Leaves share the traces of one compressor.
-def _whole_signs(largest_scale: float) -> compressors.Compressor:
-  """Returns signs of flat vectors whose projection on the vector is the vector itself."""
-
-  def magnitude(x):
-    mean = compressors.mean_magnitude(x)
-    whole = jnp.mean(x**2) / jnp.where(mean > 0, mean, 1)
-    return jnp.minimum(whole, largest_scale * mean)
-
-  return compressors.scaled_sign(magnitude=magnitude)
 
 
 def two_phases(

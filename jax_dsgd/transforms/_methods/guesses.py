@@ -18,6 +18,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import probes
 from jax_dsgd.transforms._base.probes import Guess
 from jax_dsgd.transforms._gradients.decay import INSEPARABLE
+from jax_dsgd.transforms._methods import recipe, step_size
 
 # 'auto', 'normalized' or a number; a prefix of the parameters' tree with these; or a
 # function from the parameters to such a tree
@@ -34,7 +35,11 @@ _DECAYS = {
 
 
 def describe_optimizer(
-  optimizer: optax.GradientTransformation, params: PyTree, **extra: Any
+  optimizer: optax.GradientTransformation,
+  params: PyTree,
+  *,
+  workers: int | None = None,
+  **extra: Any,
 ) -> str:
   """Lists what the five methods take an optimizer to do with each leaf.
 
@@ -45,6 +50,8 @@ def describe_optimizer(
   Args:
     optimizer: what you would pass to a method.
     params: the parameters, or their shapes.
+    workers: their number. With it, a last column gives the range of each leaf's gain under
+      `error_feedback`, `compression` and `gossip`.
     extra: further arguments that its `update` needs, such as `value=0.0`.
 
   Returns:
@@ -60,6 +67,8 @@ def describe_optimizer(
   """
   checks.transform('describe_optimizer: optimizer', optimizer)
   rows: list[tuple[str, ...]] = [('leaf', 'step', 'momentum', 'Muon', 'decay')]
+  if workers is not None:
+    checks.integer('describe_optimizer: workers', workers)
 
   def trace(arrays):
     model = leaves.merge(arrays, params)
@@ -76,10 +85,30 @@ def describe_optimizer(
         'yes' if flag else 'no' for flag in (x.has_momentum, x.is_any_muon)
       )
       rows.append((leaves.leaf_name(path), step, *flags, _DECAYS[x.decay]))
+    if workers is not None:
+      for i, text in enumerate(['gain', *_gains(traced.guesses, workers)]):
+        rows[i] += (text,)
 
   jax.eval_shape(trace, leaves.arrays(params))
   widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
   return '\n'.join('  '.join(map(str.ljust, x, widths)).rstrip() for x in rows)
+
+
+def _gains(guesses: PyTree, workers: int) -> Iterator[str]:
+  """Describes the gain of each leaf."""
+  found, constants = jax.tree.leaves(guesses), recipe.current.get()
+  largest = step_size.gain_of(0.5, workers, constants, np)
+  source = (
+    'gradients' if any(map(step_size.has_second_moment, found)) else 'steps'
+  )
+  for guess, power in zip(
+    found, step_size.powers(found, constants), strict=True
+  ):
+    yield (
+      f'1 to {largest**power:.3g}, from the {source}'
+      if guess.is_normalized
+      else '1'
+    )
 
 
 def counts(guesses: PyTree) -> dict[str, int]:

@@ -6,7 +6,6 @@ import functools
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax import flatten_util
 
@@ -15,7 +14,7 @@ from jax_dsgd._internal import costs, custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
-from jax_dsgd.transforms._methods import exchanges
+from jax_dsgd.transforms._methods import exchanges, step_size
 from jax_dsgd.transforms._methods.guesses import rates_of
 from jax_dsgd.transforms._methods.recipe import Recipe
 
@@ -114,11 +113,10 @@ def _axes_of_layer(guess: Guess, step: jax.Array) -> tuple[int, ...]:
 def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
   """Returns sums of the entries with pseudo-random signs, whose squares estimate |x|^2."""
   columns = leaves.to_rows(x, size)
-  # A multiplicative hash of the position, since a generator would cost more than the vote.
-  bits = jnp.arange(columns.size, dtype=jnp.uint32) + time.astype(jnp.uint32)
-  bits *= np.uint32(0x9E3779B1)
-  bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
-  is_negative = (bits >> 31).reshape(columns.shape) > 0
+  positions = jnp.arange(columns.size, dtype=jnp.uint32) + time.astype(
+    jnp.uint32
+  )
+  is_negative = step_size.is_flipped(positions).reshape(columns.shape)
   return jnp.where(is_negative, -columns, columns).sum(1)
 
 

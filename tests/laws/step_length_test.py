@@ -1,0 +1,148 @@
+"""At a small learning rate, a method moves each leaf as far as dense training does."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from tests.laws.methods_test import AXIS, METHODS, trained
+
+STEPS, RATE, BATCH = 400, 1e-3, 32
+OPTIMIZERS = {
+  'adamw': optax.adamw(RATE),
+  'rmsprop': optax.rmsprop(RATE),
+  'adagrad': optax.adagrad(RATE),  # Its first value outweighs these gradients.
+  'adafactor': optax.adafactor(RATE, min_dim_size_to_factor=16),
+  'lion': optax.lion(RATE),
+  'sgd': optax.sgd(RATE, momentum=0.9),
+}
+_RNG = np.random.default_rng(0)
+SHAPES = {'bias': (64,), 'kernel': (16, 32), 'table': (64, 8)}
+SLOPES = {k: _RNG.standard_normal(x, 'f4') for k, x in SHAPES.items()}
+START = {k: np.ones(x, 'f4') for k, x in SHAPES.items()}
+
+
+@functools.cache
+def examples(padding=0.0, signal=0.08):
+  """The gradient of each example, [batch, steps, ...]. One looks up four rows of the table."""
+  rng = np.random.default_rng(1)
+  found = {
+    k: signal * x + rng.standard_normal((BATCH, STEPS, *x.shape), 'f4')
+    for k, x in SLOPES.items()
+  }
+  is_used = rng.random((BATCH, STEPS, 64, 1)) < 4 / 64
+  found['table'] = is_used * (found['table'] + SLOPES['table'] / 4)
+  found['table'][:, :, 0] += padding
+  return {k: 0.01 * x for k, x in found.items()}
+
+
+def run(tx, workers, gradients, state=None):
+  """Returns how far the mean model has moved, and the workers' states."""
+
+  def step(carry, grads):
+    updates, state = tx.update(grads, carry[1], carry[0])
+    return (optax.apply_updates(carry[0], updates), state), None
+
+  def train(grads):
+    start = jax.tree.map(jnp.asarray, START)
+    return jax.lax.scan(step, (start, state or tx.init(start)), grads)[0]
+
+  batches = {
+    k: x.reshape(workers, -1, *x.shape[1:]).mean(1)
+    for k, x in gradients.items()
+  }
+  options = {'xla_backend_optimization_level': 2}
+  params, rows = jax.jit(
+    jax.vmap(train, axis_name=AXIS), compiler_options=options
+  )(batches)
+  return {k: np.mean(np.asarray(x) - 1, 0) for k, x in params.items()}, rows
+
+
+def shares(moved, dense):
+  return {
+    k: float(np.vdot(moved[k], x) / np.vdot(x, x)) for k, x in dense.items()
+  }
+
+
+def assert_as_far(moved, dense):
+  found = shares(moved, dense)
+  assert all(0.75 < x < 1.3 for x in found.values()), found
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('workers', [8, 2, 32])
+@pytest.mark.parametrize('optimizer', OPTIMIZERS)
+@pytest.mark.parametrize('name', ['error_feedback', 'compression', 'gossip'])
+def test_each_leaf_moves_as_far_as_in_dense_training(name, optimizer, workers):
+  moved, _ = run(METHODS[name](OPTIMIZERS[optimizer]), workers, examples())
+  dense, _ = run(OPTIMIZERS[optimizer], 1, examples())
+  if (optimizer, workers) == ('rmsprop', 32):
+    # A limit that the manual names: a worker meets a row less than once in this moment's 10 steps.
+    assert 0.55 < shares(moved, {'table': dense.pop('table')})['table'] < 0.75
+  assert_as_far(moved, dense)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('optimizer', ['adamw', 'rmsprop', 'adagrad'])
+@pytest.mark.parametrize('delay', [0, 1])
+def test_rare_rows_get_their_own_gain_where_workers_agree_on_the_rest(
+  optimizer, delay
+):
+  optimizer, gradients = OPTIMIZERS[optimizer], examples(padding=10, signal=1)
+  moved, _ = run(
+    METHODS['error_feedback'](optimizer, delay=delay), 8, gradients
+  )
+  dense, _ = run(optimizer, 1, gradients)
+  # Without a momentum, the row of the padding takes that gain too, as the manual says.
+  if optimizer is not OPTIMIZERS['adamw']:
+    dense['table'][0] = 0
+  assert_as_far(moved, dense)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('optimizer', ['adamw', 'adagrad'])
+def test_steps_keep_their_length_from_dense_training_and_back(optimizer):
+  optimizer = OPTIMIZERS[optimizer]
+  tx = METHODS['error_feedback'](optimizer)
+  later = {k: x[:, :48] for k, x in examples().items()}
+  state = jax.tree.map(lambda x: x[0], run(optimizer, 1, examples())[1])
+  dense, _ = run(optimizer, 1, later, state)
+  inherited = dsgd.checkpoint.from_dense(tx, START, state)
+  assert_as_far(run(tx, 32, later, inherited)[0], dense)
+
+  _, rows = run(tx, 32, examples())
+  _, back = dsgd.checkpoint.to_dense(tx, START, rows, like=state)
+  assert_as_far(run(optimizer, 1, later, back)[0], dense)
+
+
+def test_the_gain_that_is_shown_is_the_one_in_use():
+  adam, noise = optax.adam(RATE), examples(signal=0)
+  moved, rows = run(METHODS['error_feedback'](adam), 8, noise)
+  plain, _ = run(optax.chain(adam, dsgd.transforms.mean_over(AXIS)), 8, noise)
+  in_use = shares(moved, plain)['kernel']
+  assert dsgd.diagnostics(rows)['gain'] == pytest.approx(in_use, rel=0.15)
+
+  muon = optax.contrib.muon(RATE)
+  lines = dsgd.transforms.describe_optimizer(
+    muon, START, workers=8
+  ).splitlines()
+  assert lines[1].endswith('1 to 2.83, from the gradients')
+  assert lines[2].endswith('1 to 2, from the gradients')
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_two_rows_of_a_large_table_do_not_wait_in_the_residual(name):
+  def gradient(table, worker, step):
+    return jnp.zeros_like(table).at[-2:].set(-1.0)
+
+  tx = METHODS[name](optax.adam(RATE))
+  small, large = (
+    trained(tx, gradient, jnp.zeros((rows, 4)), 4, 160)[0][0, -2:].mean()
+    for rows in (2, 8192)
+  )
+  assert 0.6 < large / small < 1.3
