@@ -146,3 +146,22 @@ def test_two_rows_of_a_large_table_do_not_wait_in_the_residual(name):
     for rows in (2, 8192)
   )
   assert 0.6 < large / small < 1.3
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('axes', ['node', ('node', AXIS)], ids=['node', 'all'])
+@pytest.mark.parametrize('optimizer', ['adamw', 'rmsprop'])
+def test_a_gradient_may_vary_along_fewer_axes_than_the_gain(optimizer, axes):
+  mesh = dsgd.runtime.make_mesh(workers=2, node=2)
+  workers = dsgd.runtime.on_mesh(mesh, (AXIS, 'node'))
+  tx = METHODS['error_feedback'](OPTIMIZERS[optimizer])
+
+  @workers.spmd
+  def update(params, state):
+    grads = params | {'bias': jax.lax.pmean(params['bias'], axes)}
+    return tx.update(grads, state, params)[0]
+
+  params = workers.replicate(START)
+  assert (
+    np.asarray(update(params, workers.init(tx, params))['bias']) < 0
+  ).all()
