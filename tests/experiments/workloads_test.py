@@ -130,3 +130,45 @@ def test_dense_training_does_not_depend_on_the_workers_and_is_what_is_stored():
     run = training.trainer(workload, task, training.dense, workers)
     losses = [run(stored.learning_rates[0], steps, x).loss for x in costs.SEEDS]
     np.testing.assert_allclose(losses, stored.losses[0], rtol=1e-3)
+
+
+def test_as_given_nothing_is_tuned_and_a_workload_has_its_own_workers(
+  tmp_path, monkeypatch
+):
+  calls = set()
+
+  def trainer(workload, task, method, workers):
+    def run(rate, steps, seed):
+      calls.add((rate, workers))
+      is_dense = method is training.dense
+      return training.Result(
+        (1 if is_dense else 2) / steps, 100 if is_dense else 4
+      )
+
+    return run
+
+  workload = board.AS_GIVEN.workloads['many_workers']._replace(task=str)
+  monkeypatch.setitem(board.AS_GIVEN.tuning, 'many_workers', workload)
+  monkeypatch.setattr(training, 'trainer', trainer)
+  board.run(
+    ['many_workers'],
+    '',
+    tmp_path,
+    tmp_path,
+    track=board.AS_GIVEN,
+    only=['gossip'],
+  )
+  assert calls == {(0.001, 32)}
+  points = board.points(tmp_path, board.AS_GIVEN)
+  assert points.pop('gossip') == {
+    'many_workers': pytest.approx((25, 2), rel=1e-3)
+  }
+  assert not any(points.values())
+
+
+def test_the_costs_as_given_are_those_of_the_readme():
+  table = records.read(board.AS_GIVEN.name)
+  for name in ('error_feedback', 'compression', 'gossip'):
+    assert table.cell('**worst**', name) < 1.3
+  for name in ('sign_momentum', 'local_steps'):
+    assert table.cell('**median**', name) == pytest.approx(1.6, abs=0.15)
