@@ -18,7 +18,6 @@ from experiments.workloads import as_given, costs, suite, training
 from jax_dsgd.trainer.config.base import METHODS
 
 NAME = 'workloads'
-DENSE = f'{NAME}-dense'
 COMMAND = 'python -m experiments.workloads MNIST'
 # Each method, and its number of workers
 ENTRIES = {name: (getattr(dsgd, name), 8) for name in METHODS}

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import leaves, moments, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.checkpoint import _named, _wrapped
 
@@ -30,7 +30,8 @@ def from_dense(
   """Returns the state with which a method continues a dense run.
 
   Every worker gets the moments and counts of the dense optimizer, so its schedule continues.
-  What the method adds, such as residuals and rounds, starts as after `init`.
+  What the method adds, such as residuals and rounds, starts as after `init`. In their first step,
+  `sign_momentum` and `local_steps` multiply Adam's second moment by the number of workers.
 
   Args:
     tx: a method around the optimizer of the dense run, or its `Workers.wrap_optimizer`.
@@ -73,6 +74,8 @@ def to_dense(
   """Returns the parameters and the optimizer's state with which a dense run continues.
 
   Both are means over the workers, also inside a round. Residuals and outer momentum are dropped.
+  Once `sign_momentum` or `local_steps` has exchanged, Adam's second moment is also divided by the
+  factor by which a worker's squared momentum exceeds that of their mean.
 
   Args:
     tx: the method, or its `Workers.wrap_optimizer`.
@@ -86,11 +89,19 @@ def to_dense(
   """
   state = _typed(tx, state)
   rows = _Rows(tx, params, state)
+  momenta = dict(moments.of_workers(state))
+  by_name = {
+    leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(state)
+  }
+  owners = jax.tree.leaves(leaves.fields(state, 'row_owner'))
   filled = {}
   for dense, own in _pairs('to_dense', like, state):
     x = dense.value
     _require_fit('to_dense', own, rows.shape(own, x), own.value, x)
     mean = _filled(rows.mean(own, x), jnp.shape(x), jnp.result_type(x))
+    name = momenta.get(leaves.path_text(own.path))
+    if name in by_name and mean.size and (own.is_wrapped or rows.leading):
+      mean = _dense_sized(mean, by_name[name], owners[0])
     filled[leaves.path_text(dense.path)] = jax.device_put(
       mean, _named.placement(x)
     )
@@ -253,6 +264,13 @@ def _mean(rows: jax.Array) -> jax.Array:
   if not leaves.is_communicated(rows):
     return first
   return jnp.where((rows == first[None]).all(0), first, rows.mean(0))
+
+
+@jax.jit
+def _dense_sized(
+  nu: jax.Array, momenta: jax.Array, owners: jax.Array
+) -> jax.Array:
+  return jnp.where(owners.any(), moments.dense_sized(nu, momenta), nu)
 
 
 def _has_rows(tx: Any, params: PyTree, state: PyTree, count: int) -> bool:

@@ -58,7 +58,8 @@ def suite_run(tmp_path, monkeypatch):
   entries = {x: board.ENTRIES[x] for x in ('error_feedback', 'local_steps')}
   monkeypatch.setattr(board, 'ENTRIES', entries)
   monkeypatch.setattr(runs.cells, 'data', str)
-  records.write(board.DENSE, folder=tmp_path, **vars(records.read(board.DENSE)))
+  dense = board.TUNED.dense
+  records.write(dense, folder=tmp_path, **vars(records.read(dense)))
 
   def run(loss=1.0):
     calls = []

@@ -165,3 +165,33 @@ def test_a_gradient_may_vary_along_fewer_axes_than_the_gain(optimizer, axes):
   assert (
     np.asarray(update(params, workers.init(tx, params))['bias']) < 0
   ).all()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('workers', [8, 3, 32])
+@pytest.mark.parametrize('delay', [0, 1])
+def test_the_vote_moves_about_as_far_as_dense_adam(workers, delay):
+  adam = OPTIMIZERS['adamw']
+  tx = METHODS['sign_momentum'](adam, delay=delay)
+  found = shares(run(tx, workers, examples())[0], run(adam, 1, examples())[0])
+  # Signs of the dense length project on the dense step with a factor of at most 0.8.
+  assert all(0.6 < x < 1.1 for x in found.values()), found
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('optimizer', ['adamw', 'adamax'])
+@pytest.mark.parametrize('name', ['sign_momentum', 'local_steps'])
+def test_a_workers_second_moment_is_converted_both_ways(name, optimizer):
+  optimizer, noise = getattr(optax, optimizer)(RATE), examples(signal=0)
+  tx = METHODS[name](optimizer)
+  dense = jax.tree.map(lambda x: x[0], run(optimizer, 1, noise)[1])
+  _, rows = run(tx, 32, noise)
+
+  def size(state):
+    return float(optax.tree.get(state, 'nu')['kernel'].mean())
+
+  inherited = dsgd.checkpoint.from_dense(tx, START, dense)
+  _, later = run(tx, 32, {k: x[:, :9] for k, x in noise.items()}, inherited)
+  assert size(later) == pytest.approx(size(rows), rel=0.1)
+  _, back = dsgd.checkpoint.to_dense(tx, START, rows, like=dense)
+  assert size(back) == pytest.approx(size(dense), rel=0.2)

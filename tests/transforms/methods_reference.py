@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd.transforms._mean import vote
-from jax_dsgd.transforms._methods import signs, step_size
+from jax_dsgd.transforms._methods import recipe, signs, step_size
 
 RATE, DECAY, B2 = 0.02, 0.3, 0.95
 EPS = 1.0  # Adam's. With a tiny one, all entries of a first step would tie in top-k.
@@ -40,10 +40,13 @@ def orthogonalized(x):
 
 
 @functools.cache
-def _sums(shapes):
+def _sums(shapes, samples=512):
   """The matrix from the concatenated leaves to the gain's random sums."""
   zeros = [np.zeros(x, 'f4') for x in shapes]
-  parts = jax.jit(jax.jacrev(step_size.random_sums))(zeros)
+  constants = recipe.Recipe(samples=samples)
+  parts = jax.jit(jax.jacrev(lambda x: step_size.random_sums(x, constants)))(
+    zeros
+  )
   return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
 
 
@@ -294,7 +297,20 @@ class Compression(Method):
 
 class SignMomentum(Method):
   def with_gain(self, u, grads):
-    return u
+    """g u for Adam, where g is the gain of the gradients over that of the steps."""
+    if self.optimizer.is_sgd:
+      return u
+    W, names = self.workers, ['bias'] if self.optimizer.is_muon else sorted(u)
+    count = 256 + -256 % (8 * W)
+    sums = _sums(tuple(u[k].shape[1:] for k in names), count)
+    sums = sums[:, np.arange(count) * sums.shape[1] // count]
+
+    def gain(tree):
+      means = self.sign(self.flat({k: tree[k] for k in names}) @ sums).mean(0)
+      levels = np.round([240 * rms(x) for x in means.reshape(W, -1)])
+      return self.gain((1 - rms(levels / 240) ** 2) * W / (2 * W - 2))
+
+    return u | {k: max(gain(grads) / gain(u), 1) * u[k] for k in names}
 
   def exchange(self, u):
     """v = sign(sum_w sign(u_w));   v rms(u) / rms(v)"""

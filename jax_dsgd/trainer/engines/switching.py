@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checkpoint, runtime
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, moments
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors, schema
@@ -78,11 +78,14 @@ def source(experiment: build.Experiment) -> Source | None:
 
 def rows(experiment: build.Experiment, source: Source) -> PyTree:
   """Returns rows in which all workers have the source's mean model and optimizer."""
+  momenta = dict(moments.of_workers({'state': source.state}))
 
   def read(path, like):
     if not like.size:
       return jnp.zeros_like(like)
-    x = weights.average(source.readers[leaves.path_text(path)])
+    x = weights.average(source.readers[name := leaves.path_text(path)])
+    if name in momenta:
+      x = moments.dense_sized(x, source.readers[momenta[name]]())
     is_key = jnp.issubdtype(like.dtype, jax.dtypes.prng_key)
     return jax.random.wrap_key_data(jnp.asarray(x)) if is_key else x
 

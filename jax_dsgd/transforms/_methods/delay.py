@@ -139,6 +139,7 @@ def _advance(
     gradient = jax.tree.map(_faded, sizes.gradient, step.steps, changes)
     sizes = sizes._replace(gradient=gradient)
 
+  extra = method.with_header(extra, signs)
   steps, exchange, _ = method.send(steps, found, exchange, params, sizes, extra)
   anchor = optax.tree.add(with_decay(anchor, decay), steps)
   return anchor, method.pack(agreement, exchange)

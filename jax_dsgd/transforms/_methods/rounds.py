@@ -80,7 +80,7 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
 
     # Correct the gradient, run the optimizer, and apply the gain and the decay.
     grads, sizes = method.correct(updates, state.outer[1], params, extra)
-    found, step, inner = _step(method, grads, state.inner, params, extra)
+    found, step, inner = _step(method, grads, state, params, extra)
     if outer == 'auto' and not is_muon and workers > 1:
       _warn_of_muon(found)
     _, outer_gain, gain = settings(state.round)
@@ -208,11 +208,14 @@ def _rounds(
 def _step(
   method: stages.Method,
   grads: PyTree,
-  stored: Any,
+  state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
 ) -> tuple[PyTree, probes.Step, Any]:
   """Runs the optimizer, with Muon's slow momentum. Returns the guesses, the step and its state."""
+  stored = state.inner
+  # Under a server, a worker does not count the rounds.
+  is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
   has_averages = isinstance(stored[0], SlowMomentumState)
   averages, (inner, empty) = stored if has_averages else (None, stored)
   extra = {
@@ -222,11 +225,13 @@ def _step(
   }
   if averages is None or collectives.worker_count(method.axis_name) == 1:
     traced = method.trace(grads, inner, params, extra)
+    method.leave_dense(traced, is_first)
     step = traced.step()
   else:
     floats = leaves.communicated(grads, params)
     grads = leaves.merge(collectives.vary_like(floats, averages.slow), grads)
     traced = method.trace(grads, inner, params, extra)
+    method.leave_dense(traced, is_first)
     by_leaf = jax.tree.map(SlowMomentumState, averages.slow, averages.usual)
     step = traced.step(functools.partial(_slower, method.recipe), by_leaf)
     averages = SlowMomentumState(

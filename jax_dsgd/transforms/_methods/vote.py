@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import flatten_util
 
@@ -19,6 +22,7 @@ from jax_dsgd.transforms._methods.guesses import rates_of
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 _EXACT = compressors.identity()
+_SIGNS = compressors.scaled_sign()
 _BLOCK = 256
 _THREE_LEVELS = compressors.scaled_blocks(2, block=_BLOCK)
 
@@ -30,32 +34,72 @@ def sized_vote(
 
   Layers with their own learning rate have their own size. Steps that are not normalized get
   the size of their mean over the workers, which is the dense step. Its `update` needs the
-  keyword `guesses`.
+  keyword `guesses`, and takes the payload of a `poll` as `header`.
   """
 
-  def mean(guesses, steps):
+  def mean(guesses, steps, header=None):
     layers = jax.tree.map(_axes_of_layer, guesses, steps)
-    send = functools.partial(_send, guesses, layers, axis_name, recipe)
+    send = functools.partial(_send, guesses, layers, header, axis_name, recipe)
     return exchanges.mean(send, memories.none(), axis_name)
 
-  def update(updates, state, params=None, **extra):
-    return mean(extra.pop('guesses'), updates).update(
+  def update(updates, state, params=None, header=None, **extra):
+    return mean(extra.pop('guesses'), updates, header).update(
       updates, state, params, **extra
     )
 
   return optax.GradientTransformationExtraArgs(mean(None, None).init, update)
 
 
+def _takes_gain(guess: Guess) -> bool:
+  return step_size.has_second_moment(guess) and guess.has_momentum
+
+
+def poll(
+  trees: tuple[PyTree, PyTree],
+  guesses: PyTree,
+  is_active: Any,
+  axis_name: str,
+  recipe: Recipe,
+) -> step_size.Signs | None:
+  """Returns the signs of random sums of the gradients and of the steps, in whole bytes per worker.
+
+  The first tell how much longer the dense step is than the mean of the workers' steps, and the
+  second how much longer a worker's own step is. Their ratio is the gain, which needs no state.
+  """
+  chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, guesses)
+  if not jax.tree.leaves(chosen):
+    return None
+  count = recipe.samples // 2
+  count += -count % (8 * collectives.worker_count(axis_name))
+  recipe = dataclasses.replace(recipe, samples=count)
+
+  def signs_of(tree):
+    sums = step_size.random_sums(leaves.pruned(tree, chosen), recipe)
+    sums = sums[np.arange(count) * sums.size // count]
+    return jnp.where((sums < 0) & is_active, np.float32(-1), 1)
+
+  signs = list(map(signs_of, trees))
+  return step_size.Signs(signs[0], signs)
+
+
+def _gain(results: list[jax.Array], workers: int, recipe: Recipe) -> jax.Array:
+  """Returns it from the poll's mean signs, whose square counts the pairs of workers that agree."""
+  squares = jnp.stack([jnp.mean(x**2) for x in results])
+  disagreement = (1 - squares) * workers / (2 * (workers - 1))
+  of_gradients, of_steps = step_size.gain_of(disagreement, workers, recipe)
+  return jnp.maximum(of_gradients / of_steps, 1)
+
+
 def _send(
   guesses: PyTree,
   layers: PyTree,
+  header: PyTree,
   axis_name: str,
   recipe: Recipe,
   tree: PyTree,
-  state: tuple[()],
-  key: jax.Array,
-  time: jax.Array,
+  *args: Any,
 ) -> exchange.Delivery:
+  state, _, time = args
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
   steps = custom_rules.to_be_packed(steps, 'the vote')
   axes = structure.flatten_up_to(layers)
@@ -82,9 +126,13 @@ def _send(
     jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
   )
-  sent = _even_ballot(own, time, axis_name).send(votes, state, key, time)
+  sent = _even_ballot(own, header, time, axis_name).send(votes, *args)
   results = jax.tree.leaves(sent.received)
-  squares, sketches, norms = unravel(sent.state)
+  squares, sketches, norms = unravel(sent.state['sizes'])
+  if header:
+    gain = _gain(sent.state['poll'], workers, recipe)
+    pairs = zip(squares, jax.tree.leaves(guesses), strict=True)
+    squares = [gain**2 * x if _takes_gain(y) else x for x, y in pairs]
   for i, norm in norms.items():
     squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
 
@@ -121,11 +169,11 @@ def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
 
 
 def _even_ballot(
-  sizes: jax.Array, time: jax.Array, axis_name: str
+  sizes: jax.Array, header: PyTree, time: jax.Array, axis_name: str
 ) -> exchange.Channel:
   """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains.
 
-  Its messages also average `sizes`, whose mean takes the place of the channel's state.
+  Its messages also average `sizes` and the poll, which take the place of the channel's state.
   """
   workers = collectives.worker_count(axis_name)
 
@@ -136,24 +184,27 @@ def _even_ballot(
     )
     return means | {'votes': votes}, state
 
-  def unless_sizes(compressor):
-    return lambda name, like: _EXACT if name == 'sizes' else compressor
-
   server = memories.none()
   if workers % 2:
     server = server._replace(prepare=add_partner)
   ballot = exchange.two_phase_mean_channel(
-    unless_sizes(BALLOT),
+    exchanges.policy({'sizes': _EXACT, 'poll': _bare_signs(), 'votes': BALLOT}),
     axis_name=axis_name,
     server=server,
-    server_compressor=unless_sizes(_result()),
+    server_compressor=exchanges.policy(
+      {'sizes': _EXACT, 'poll': _root_mean_square(), 'votes': _result()}
+    ),
   )
 
   def send(votes, state, key, time):
     # `sizes` is padded to a chunk per worker. That may cost what the result saves in scales.
     entries = sum(x.size for x in jax.tree.leaves(votes))
     is_apart = entries < _BLOCK * (workers**2 + sizes.size)
-    tree = {'sizes': None if is_apart else sizes, 'votes': votes}
+    tree = {
+      'sizes': None if is_apart else sizes,
+      'poll': header,
+      'votes': votes,
+    }
     sent = ballot.send(tree, ballot.init(tree), key, time)
     if is_apart:
       on_link = costs.link_bytes('all-reduce', sizes.nbytes, workers)
@@ -165,7 +216,7 @@ def _even_ballot(
     return sent._replace(
       own=votes,
       received=sent.received['votes'],
-      state=sent.received['sizes'],
+      state=sent.received,
       lost=None,
     )
 
@@ -185,3 +236,27 @@ def _result() -> compressors.Compressor:
     return _THREE_LEVELS.decode(payload, like, key)
 
   return compressors.Compressor('three levels', encode, decode)
+
+
+def _bare_signs() -> compressors.Compressor:
+  """Returns the code of -1 and 1."""
+
+  def decode(bits, like, key):
+    return _SIGNS.decode({'bits': bits, 'magnitude': np.float32(1)}, like, key)
+
+  return compressors.Compressor(
+    'bare signs', lambda key, x: _SIGNS.encode(key, x)['bits'], decode
+  )
+
+
+def _root_mean_square() -> compressors.Compressor:
+  """Returns the code that keeps only that of numbers up to 1, in one byte."""
+
+  # With 240 levels, no common fraction lies halfway between two.
+  def encode(key, x):
+    return jnp.round(240 * jnp.sqrt(jnp.mean(x**2))).astype(jnp.uint8)
+
+  def decode(level, like, key):
+    return jnp.full(like.shape, level.astype(jnp.float32) / 240)
+
+  return compressors.Compressor('root mean square', encode, decode)
