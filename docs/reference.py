@@ -53,12 +53,13 @@ Each notebook runs in Colab or Jupyter in a few minutes at most, without an acce
 """
 # The sections of the first page, with their members as a user names them
 FRONT_DOOR = {
-  'Five methods': (
+  'Methods': (
     'error_feedback',
     'compression',
     'sign_momentum',
     'gossip',
     'local_steps',
+    'quantized_all_reduce',
   ),
   'Adding a method to a program': (
     'runtime.on_mesh',

@@ -26,7 +26,7 @@ from experiments import records
 from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.config.base import METHODS
+from jax_dsgd.trainer.config.base import CALLS
 from jax_dsgd.transforms._methods import recipe
 
 AXIS = 'workers'
@@ -153,8 +153,8 @@ def _of_function(
 
 
 def names_method(label: str) -> bool:
-  """Whether a label contains the name of one of the five methods."""
-  return any(x in label for x in METHODS)
+  """Whether a label contains the name of one of the front door's calls."""
+  return any(x in label for x in CALLS)
 
 
 def stamps(name: str, folder: pathlib.Path = records.FOLDER) -> Stamps:

@@ -1,7 +1,8 @@
 """Communication-efficient, decentralized and asynchronous SGD.
 
 Start with `compression`, `error_feedback`, `sign_momentum`, `gossip` or `local_steps`
-around your optimizer. `algorithms` has the published methods, and `transforms` their parts.
+around your optimizer, or with `quantized_all_reduce`, which stays nearest to dense training.
+`algorithms` has the published methods, and `transforms` their parts.
 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows
@@ -41,6 +42,7 @@ from jax_dsgd.transforms._methods.five import (
   local_steps,
   sign_momentum,
 )
+from jax_dsgd.transforms._methods.quantized import quantized_all_reduce
 
 __all__ = (
   'actors',
@@ -62,6 +64,7 @@ __all__ = (
   'planning',
   'plots',
   'processes',
+  'quantized_all_reduce',
   'runtime',
   'servers',
   'sign_momentum',

@@ -275,3 +275,12 @@ def test_other_transforms_give_their_bytes_and_bad_input_one_line():
   ]:
     with pytest.raises(ValueError, match=text):
       call()
+
+
+def test_a_mean_of_gradients_needs_no_warning_of_skewed_data():
+  watch = watcher(method('quantized_all_reduce'))
+  said, lines, _ = watch(SKEWED)
+  assert not said and lines[-1]['client_drift'] > 0.5
+  assert lines[-1]['residual'] > 0 == lines[-1]['model_distance']
+  (text,), _, _ = watch(np.where(ODD > 20, np.nan, 0), 12)
+  assert 'not finite' in text

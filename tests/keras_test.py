@@ -138,7 +138,7 @@ def test_callbacks_set_the_rate_and_a_dense_run_continues_and_returns(
 
 
 @slow
-@pytest.mark.parametrize('name', FIVE)
+@pytest.mark.parametrize('name', [*FIVE, 'quantized_all_reduce'])
 def test_a_method_trains_and_resumes_exactly(name, parallel, tmp_path):
   model, resumed = compiled(), compiled()
   for x in (model, resumed):

@@ -182,10 +182,10 @@ def test_pipelines_end_when_the_plan_says():
   ]
 
 
-def test_each_of_the_five_methods_has_one_color_of_its_own():
-  names = ['dense', *base.METHODS]
+def test_each_call_has_one_color_of_its_own():
+  names = ['dense', *base.CALLS]
   colors = [x['color'] for x in plots.styles(names).values()]
-  assert len(set(colors)) == 6
+  assert len(set(colors)) == 7
   for name, color in zip(names, colors, strict=True):
     for label in (name.replace('_', ' '), f'muon_{name}', f'{name}(Muon)'):
       assert plots.styles([label])[label]['color'] == color

@@ -25,6 +25,7 @@ import zlib
 import pytest
 
 from jax_dsgd import algorithms, transforms
+from jax_dsgd.trainer.config import base
 
 ROOT = pathlib.Path(__file__).parents[1]
 # One member of each family, as it is named in the ids of cases
@@ -108,6 +109,8 @@ METHODS = (
   'tests/transforms/methods_test.py',
   'tests/laws/methods_test.py',
   'tests/transforms/guesses_test.py',
+  'tests/transforms/quantized_test.py',
+  'tests/runtime/clipping_test.py',
   'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',
   'tests/laws/optimizers_test.py',
@@ -198,13 +201,13 @@ NEWEST = (
   'tests/gpu/wrapped_step_test.py::test_cudnn_attends_to_each_example_once',
   'tests/runtime/meaning_test.py::test_it_does_so_with_the_upgrade_flags_of_jax',
   'tests/runtime/meaning_test.py::test_metadata_for_xla_stays',
-  'jax_dsgd/transforms/_base/probes.py',
+  'jax_dsgd/_internal/optimizers/probes.py',
   'tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate',
   'tests/system/accelerators_test.py',
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu[h100]',
   'tests/trainer/models/language/attention_test.py::test_splash_gives_each_worker_its_own_gradient[mesh]',
 )
-_NAMES = 'compression error_feedback sign_momentum gossip local_steps'.split()
+_NAMES = base.CALLS
 # The catalog has a `gossip` and a `local_steps` too, which then also run.
 _FIVE = re.compile(rf'\[(.*-)?(five_|jax_dsgd\.|({"|".join(_NAMES)})\b)')
 _ONE_IN = 4  # of the members of a family, in a law with `pairs`

@@ -188,7 +188,14 @@ def test_a_function_of_the_workers_gets_their_number():
 @pytest.mark.slow
 @pytest.mark.parametrize(
   'name',
-  ['compression', 'error_feedback', 'sign_momentum', 'gossip', 'local_steps'],
+  [
+    'compression',
+    'error_feedback',
+    'sign_momentum',
+    'gossip',
+    'local_steps',
+    'quantized_all_reduce',
+  ],
   ids='the_{}'.format,
 )
 def test_the_five_methods_pass(name):

@@ -158,6 +158,14 @@ def _margin(stored: Record, folder: Path) -> float:
   return margins.of_entry('local_steps')['heavy ball']
 
 
+@cell('workloads-calibration', 'error_feedback', 'Rare class, 8')
+def _rare_class(stored: Record, folder: Path) -> float:
+  from experiments.workloads import calibration
+
+  shares = calibration.of_cell('error_feedback', 'Rare class, 8')
+  return sum(shares) / len(shares)
+
+
 @cell('workloads-alarms', 'IID, defaults', 'Data differ')
 def _false_alarms(stored: Record, folder: Path) -> float:
   """Repeats the runs that come closest to a false alarm."""

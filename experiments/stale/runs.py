@@ -24,6 +24,7 @@ from experiments.records import Record
 from experiments.workloads import (
   alarms,
   board,
+  calibration,
   costs,
   lengths,
   margins,
@@ -232,6 +233,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   alarms.NAME: _alarms,
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),
+  calibration.NAME: _by_row(calibration.program),
   resnet.NAME: _by_row(resnet.program),
   'leaderboard': functools.partial(_leaderboard, boards.scratch, ''),
   'leaderboard-seconds': functools.partial(

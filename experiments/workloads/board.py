@@ -15,12 +15,12 @@ from experiments import programs, records
 from experiments.leaderboard import protocol
 from experiments.records import Column
 from experiments.workloads import as_given, costs, suite, training
-from jax_dsgd.trainer.config.base import METHODS
+from jax_dsgd.trainer.config.base import CALLS
 
 NAME = 'workloads'
 COMMAND = 'python -m experiments.workloads MNIST'
 # Each method, and its number of workers
-ENTRIES = {name: (getattr(dsgd, name), 8) for name in METHODS}
+ENTRIES = {name: (getattr(dsgd, name), 8) for name in CALLS}
 _VARIANTS = {
   **{f'local_steps, period {x}': {'period': x} for x in (2, 4, 16, 32)},
   'error_feedback, four bits': {
@@ -66,12 +66,12 @@ class Track(NamedTuple):
   @property
   def columns(self) -> list[str]:
     """The names of its entries."""
-    return list(ENTRIES if self.is_tuned else METHODS)
+    return list(ENTRIES if self.is_tuned else CALLS)
 
   def entries(self, name: str) -> dict[str, tuple[training.Method, int]]:
     """Returns those that run on a workload, with their numbers of workers."""
     if not self.is_tuned:
-      return {x: (ENTRIES[x][0], self.workloads[name].workers) for x in METHODS}
+      return {x: (ENTRIES[x][0], self.workloads[name].workers) for x in CALLS}
     return {
       entry: (method, workers)
       for entry, (method, workers) in ENTRIES.items()

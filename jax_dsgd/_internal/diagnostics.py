@@ -45,9 +45,9 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
       if you do not use `wrap_optimizer`.
 
   Returns:
-    A dict with `'bytes_sent'` and `'bytes_on_link'`, per device. The five methods add
-    `'client_drift'`, `'client_drift_max'` and `'client_drift_worker'`. Depending on the method, it
-    also has `'model_distance'`, `'residual'` and `'gain'`.
+    A dict with `'bytes_sent'` and `'bytes_on_link'`, per device. The five methods and
+    `quantized_all_reduce` add `'client_drift'`, `'client_drift_max'` and `'client_drift_worker'`.
+    Depending on the method, it also has `'model_distance'`, `'residual'` and `'gain'`.
 
   Raises:
     ValueError: if it is called inside `jit`, or finds no method's state. Pass a flat state
@@ -126,7 +126,9 @@ class Monitor:
         'with skip_nonfinite if bad batches are rare, or else with more bits or a lower learning '
         'rate',
       )
-    else:
+    elif (
+      found.sends_steps
+    ):  # A mean of gradients is right on any split of the data.
       self._observe_distance(found)
       self._observe_drift(found)
 

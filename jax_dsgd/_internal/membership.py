@@ -267,7 +267,7 @@ def models(row: PyTree) -> PyTree:
 
 
 def is_of_five_methods(state: PyTree) -> bool:
-  """Whether a state is that of one of the five methods, or contains one."""
+  """Whether a state contains that of one of the five methods, or of `quantized_all_reduce`."""
   return bool(leaves.fields(state, 'window_step'))
 
 

@@ -32,6 +32,7 @@ class Readings(NamedTuple):
   not_finite: str | None = None  # the name of the first such leaf
   non_iid: bool = False
   is_vote: bool = False
+  sends_steps: bool = True
 
 
 def read(
@@ -84,6 +85,7 @@ def read(
     not_finite=leaves.leaf_name(checked[bad[0]][0]) if bad.size else None,
     non_iid=bool(leaves.nodes(state, bias.BiasState)),
     is_vote=not exchanges[0].memory,
+    sends_steps=len(leaves.fields(state, 'all_reduce')) < len(methods),
   )
 
 

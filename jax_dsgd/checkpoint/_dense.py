@@ -15,8 +15,9 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, moments, shards
+from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import moments
 from jax_dsgd.checkpoint import _named, _wrapped
 
 

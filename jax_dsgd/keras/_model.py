@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jax.experimental import multihost_utils
 
-from jax_dsgd import runtime
+from jax_dsgd import runtime, transforms
 from jax_dsgd._internal import checks, diagnostics
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.keras._step import Step
@@ -29,6 +29,8 @@ def distribute(
   model: Any,
   method: Callable[..., optax.GradientTransformation],
   workers: runtime.Workers | None = None,
+  *,
+  clip_mean_norm: float | None = None,
   **options: Any,
 ) -> Distributed:
   """Makes `model.fit` train with a method around the model's own optimizer.
@@ -42,6 +44,8 @@ def distribute(
     method: one of the five methods, such as `dsgd.error_feedback`, or any other function from an
       optimizer and `axis_name` to a transform.
     workers: by default, the devices of the current `keras.distribution.DataParallel`.
+    clip_mean_norm: the threshold of `transforms.clip_by_mean_norm`. Pass it in place of the
+      optimizer's `global_clipnorm`, which the five methods apply to one worker's gradient.
     options: further arguments of the method, such as `period=4`.
 
   Returns:
@@ -72,10 +76,17 @@ def distribute(
       'keras.distribution.DataParallel before you build the model, or pass dsgd.runtime.emulate(8)'
     )
   _check(model)
-  method = functools.partial(method, **options)
-  method(optax.identity(), axis_name=workers.axis_name)  # Checks the options.
+
+  def build(optimizer, *, axis_name):
+    tx = method(optimizer, axis_name=axis_name, **options)
+    if clip_mean_norm is None:
+      return tx
+    clip = transforms.clip_by_mean_norm(clip_mean_norm, axis_name=axis_name)
+    return optax.chain(clip, tx)
+
+  build(optax.identity(), axis_name=workers.axis_name)  # Checks the options.
   # Keras saves and loads each optimizer among a model's attributes, in the order of their names.
-  return Distributed(model, method, workers, keras.optimizers.Optimizer(0.0))
+  return Distributed(model, build, workers, keras.optimizers.Optimizer(0.0))
 
 
 class Distributed:

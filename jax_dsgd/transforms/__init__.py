@@ -25,7 +25,7 @@ and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
   `average_copies` needs no second copy of the parameters.
 * Gradients and steps: `correct_drift`, `pull_to_start` and
   `recursive_gradients`, each with its `renew_...` rule for `local_steps`;
-  `correct_bias` for normalized steps on non-IID data;
+  `correct_bias` for normalized steps on non-IID data; `clip_by_mean_norm`;
   `proximal`, `reduce_variance`, `orthogonalize`, `sign_momentum`,
   `skip_nonfinite`, `stages`, `scale_by_rowwise_adagrad` for embedding tables
   and their `SparseRows`, and `accumulate` for larger batches. `gradients_of`
@@ -68,6 +68,7 @@ from jax_dsgd.transforms._gossip.wait_avoiding import mix_without_waiting
 from jax_dsgd.transforms._gradients.accumulate import accumulate
 from jax_dsgd.transforms._gradients.bias import correct_bias
 from jax_dsgd.transforms._gradients.decay import decay_after
+from jax_dsgd.transforms._gradients.mean_norm import clip_by_mean_norm
 from jax_dsgd.transforms._gradients.momentum import (
   momentum_from_learning_rate,
   sign_momentum,
@@ -177,6 +178,7 @@ __all__ = (
   'centered_clipping',
   'chebyshev',
   'choose_chain_by_block',
+  'clip_by_mean_norm',
   'clip_sharded',
   'coded_sum',
   'compensate_delay',

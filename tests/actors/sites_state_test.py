@@ -42,6 +42,7 @@ METHODS = {
   'sign_momentum': lambda: dsgd.sign_momentum(ADAM, **AXIS),
   'gossip': lambda: dsgd.gossip(ADAM, **AXIS),
   'local_steps': lambda: dsgd.local_steps(ADAM, period=4, **AXIS),
+  'quantized_all_reduce': lambda: dsgd.quantized_all_reduce(ADAM, **AXIS),
 }
 
 

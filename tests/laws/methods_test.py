@@ -1,4 +1,4 @@
-"""Laws of the five methods at the top of the package, with their defaults."""
+"""Laws of the six calls at the top of the package, with their defaults."""
 
 import functools
 
@@ -19,12 +19,17 @@ METHODS = {
   if callable(getattr(dsgd, name))
   and name not in ('audit', 'diagnostics', 'verify')
 }
-SHARED_MODEL = ['compression', 'error_feedback', 'sign_momentum']
+SHARED_MODEL = [
+  'compression',
+  'error_feedback',
+  'sign_momentum',
+  'quantized_all_reduce',
+]
 every_method = pytest.mark.parametrize('name', METHODS)
 NON_IID = {
   name: functools.partial(method, non_iid=True)
   for name, method in METHODS.items()
-  if name != 'sign_momentum'
+  if name not in ('sign_momentum', 'quantized_all_reduce')
 }
 
 
@@ -82,8 +87,8 @@ def dense(optimizer):
 PARAMS = {'kernel': jnp.zeros((64, 64)), 'bias': jnp.zeros(7)}
 
 
-def test_there_are_five():
-  assert len(METHODS) == 5
+def test_there_are_six():
+  assert len(METHODS) == 6
 
 
 @every_method
@@ -202,7 +207,7 @@ def test_signum_moves_an_entry_that_one_worker_trains():
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  ('name', 'count'), list(zip(METHODS, (4, 8, 4, 4, 32), strict=True))
+  ('name', 'count'), list(zip(METHODS, (4, 8, 4, 4, 8, 32), strict=True))
 )
 def test_a_small_leaf_converges_beside_a_mostly_unused_table(name, count):
   """Both travel in one vector, where the table's few rows dominate the scale of a chunk."""
@@ -432,6 +437,7 @@ SMALL_MODEL = [
     ('error_feedback', 26),
     ('sign_momentum', 18),
     ('gossip', 13),
+    ('quantized_all_reduce', 7),
     ('local_steps', 26),  # in the step that ends a round
   ],
 )

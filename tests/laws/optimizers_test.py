@@ -54,6 +54,8 @@ WITHOUT_MOMENTUM = {
 
 
 def expected_warnings(optimizer, name):
+  if name == 'quantized_all_reduce':
+    return set()
   is_vote = name == 'sign_momentum'
   holds = {
     'sets': optimizer in SETS,
@@ -72,7 +74,9 @@ def scheduled(optimizer):
 
 
 def exact(name, optimizer, **options):
-  if name != 'sign_momentum':
+  if name == 'quantized_all_reduce':
+    options['bits'] = 32
+  elif name != 'sign_momentum':
     options['compressor'] = compressors.identity()
   return METHODS[name](optimizer, **options)
 

@@ -92,7 +92,7 @@ def test_training_continues_inside_a_round(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  'name', programs.METHODS, ids=range(5)
+  'name', programs.METHODS, ids=range(6)
 )  # Too slow for CI
 def test_training_continues_on_two_one_and_eight_workers(name, tmp_path):
   old = trained(name, 4)

@@ -11,7 +11,7 @@ from flax.training.train_state import TrainState
 import jax_dsgd as dsgd
 from jax_dsgd.trainer.config import base
 
-METHODS = base.METHODS
+METHODS = base.CALLS
 ADAM = optax.adam(optax.linear_schedule(0.05, 0.01, 20))
 BATCH = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
 

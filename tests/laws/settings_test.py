@@ -32,6 +32,7 @@ METHODS = {
   'compression': dsgd.compression,
   'error_feedback': dsgd.error_feedback,
   'sign_momentum': dsgd.sign_momentum,
+  'quantized_all_reduce': dsgd.quantized_all_reduce,
   'gossip': dsgd.gossip,
   'local_steps': functools.partial(dsgd.local_steps, period=1),
 }

@@ -10,6 +10,7 @@ import pytest
 
 from jax_dsgd import compressors, runtime
 from jax_dsgd.testing import _problem, _stability
+from tests.laws import methods_test
 from tests.laws.methods_test import AXIS, METHODS, noisy, trained, trainer
 
 pytestmark = pytest.mark.slow
@@ -26,7 +27,7 @@ CASES = [
     if (name, optimizer) != ('sign_momentum', 'no momentum')  # It warns.
   ),
   *((name, {}, x, 'heavy ball') for name in METHODS for x in (32, 'pairs')),
-  *((x, NON_IID, 8, 'heavy ball') for x in METHODS if x != 'sign_momentum'),
+  *((x, NON_IID, 8, 'heavy ball') for x in methods_test.NON_IID),
   ('error_feedback', {'delay': 1}, 8, 'heavy ball'),
   ('error_feedback', {'delay': 1}, 8, 'Nesterov'),
   ('sign_momentum', {'delay': 1}, 8, 'heavy ball'),

@@ -168,14 +168,23 @@ def test_a_gradient_may_vary_along_fewer_axes_than_the_gain(optimizer, axes):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('workers', [8, 3, 32])
-@pytest.mark.parametrize('delay', [0, 1])
-def test_the_vote_moves_about_as_far_as_dense_adam(workers, delay):
+@pytest.mark.parametrize(('workers', 'delay'), [(8, 0), (32, 0), (8, 1)])
+def test_the_gain_brings_the_vote_nearer_to_dense_adam(workers, delay):
   adam = OPTIMIZERS['adamw']
-  tx = METHODS['sign_momentum'](adam, delay=delay)
-  found = shares(run(tx, workers, examples())[0], run(adam, 1, examples())[0])
-  # Signs of the dense length project on the dense step with a factor of at most 0.8.
-  assert all(0.6 < x < 1.1 for x in found.values()), found
+  dense, _ = run(adam, 1, examples())
+  found, without = (
+    shares(
+      run(
+        METHODS['sign_momentum'](adam, delay=delay, gain=x), workers, examples()
+      )[0],
+      dense,
+    )
+    for x in ('auto', 1)
+  )
+  assert all(1.3 * without[k] < x < 1.1 for k, x in found.items()), (
+    found,
+    without,
+  )
 
 
 @pytest.mark.sampled

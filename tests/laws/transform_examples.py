@@ -170,6 +170,10 @@ TRANSFORMS = {
     moves_params=True,
     for_integers=sharded(identity, top_k),
   ),
+  'clip_by_mean_norm': Row(
+    [lambda n: transforms.clip_by_mean_norm(1.0, axis_name=AXIS)],
+    optax.clip_by_global_norm(1.0),
+  ),
   'clip_sharded': Row(
     [lambda n: transforms.clip_sharded(1.0, axis_name=AXIS)],
     optax.clip_by_global_norm(1.0),

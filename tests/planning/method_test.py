@@ -39,6 +39,7 @@ def test_the_table_of_costs_is_that_of_the_stored_results():
     ('compression', 4, False),
     ('compression', 64, False),
     ('sign_momentum', 4, False),
+    ('quantized_all_reduce', 4, True),
     ('gossip', 2, False),
     ('gossip', 12, False),
     ('local_steps, period 4', 4, False),
@@ -113,7 +114,10 @@ def test_local_steps_cost_less_in_a_long_run_and_more_with_a_long_period():
 def test_memory_and_non_iid_data_rule_methods_out():
   assert set(by_name(memory=3.9e9)) == {DENSE, 'sign_momentum'}
   assert 'error_feedback' in by_name(memory=4e9)
-  assert set(by_name(memory=4e9, non_iid=True)) == {DENSE}
+  assert set(by_name(memory=4e9, non_iid=True)) == {
+    DENSE,
+    'quantized_all_reduce',
+  }
   skewed = by_name(non_iid=True)
   assert set(by_name()) - set(skewed) == {'sign_momentum', 'compression'}
   assert skewed['local_steps'].seconds == skewed['local_steps'].high

@@ -18,7 +18,7 @@ W, SIZE = 4, 8192
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', [*base.METHODS, 'diloco'])
+@pytest.mark.parametrize('name', [*base.CALLS, 'diloco'])
 def test_all_devices_skip_the_step_in_which_one_overflows(name):
   if name == 'diloco':
     tx = dsgd.algorithms.diloco(optax.adamw(0.1), period=8, axis_name='batch')

@@ -99,7 +99,7 @@ def test_slow_cases_take_turns_at_the_methods_and_one_target_has_all(project):
   stable = 'a_method_is_stable_and_comes_to_rest'
   functions = [stable, *map(str, range(20))]
   head = f"""import pytest
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.METHODS}),
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.CALLS}),
   pytest.mark.parametrize('x', 'ab')]
 """
   file = 'tests/laws/stability_test.py'
@@ -110,7 +110,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.METHODS}),
   cases = [re.split(r'\W', x)[:3] for x in run(project, file, '-m', 'ci')]
   assert [x[0] for x in cases] == [stable] * 4 + functions
   for some in (cases[:5], cases[5:]):
-    assert set(base.METHODS) <= set(sum(some, []))
+    assert set(base.CALLS) <= set(sum(some, []))
   assert len(run(project, file, '-m', 'methods')) == 10 * len(functions)
 
 

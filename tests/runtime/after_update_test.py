@@ -123,7 +123,7 @@ def compositions():
   """Each method meets two losses. Only those with one model may also change their updates."""
   rng = np.random.default_rng(0)
   for i, (*loss, _) in enumerate(meaning.compositions(10, seed=2)):
-    name = [*METHODS][i % 5]
+    name = [*METHODS][i % len(METHODS)]
     forms = APPLIED if name in ('gossip', 'local_steps') else REVERSED | CHANGED
     case = (
       name,

@@ -9,7 +9,7 @@ from jax_dsgd import trainer
 from jax_dsgd.trainer.assembly import build, names
 from jax_dsgd.trainer.config import base, errors
 
-every_method = pytest.mark.parametrize('method', base.METHODS)
+every_method = pytest.mark.parametrize('method', base.CALLS)
 SHORT = {'steps': 16, 'log_every': 8, 'eval_every': 8, 'checkpoint_every': 8}
 SMALL = {
   **SHORT,
@@ -32,7 +32,7 @@ def test_the_variants_are_the_functions_at_the_top():
     if callable(getattr(dsgd, x))
     and x not in ('audit', 'diagnostics', 'verify')
   ]
-  assert sorted(base.METHODS) == functions
+  assert sorted(base.CALLS) == functions
 
 
 @pytest.mark.parametrize(

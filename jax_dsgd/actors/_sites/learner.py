@@ -208,7 +208,7 @@ def warn_of_lost_weights(learner: Learner) -> None:
   scopes = ' '.join(
     {str(x.source_info.name_stack) for x in jaxprs.equations(program)}
   )
-  if any(x['normalized'] for x in notes.read_counts(notes.LEAVES, scopes)):
+  if any(x.get('normalized') for x in notes.read_counts(notes.LEAVES, scopes)):
     logging.getLogger('jax_dsgd.actors').warning(
       "each site's optimizer normalizes its steps, which cancels site_weights; use a method with "
       'non_iid=True'

@@ -10,7 +10,7 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
-from jax_dsgd.transforms._methods import five
+from jax_dsgd.transforms._methods import five, quantized
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
 # Bits per entry, with the scales
@@ -25,6 +25,7 @@ _COPIES = {
   'sign_momentum': 0,
   'error_feedback': 1,
   'compression': 1,
+  'quantized_all_reduce': 1,
   'gossip': 3,
   'local_steps': 6,
 }
@@ -38,7 +39,7 @@ class Traffic(NamedTuple):
 
 
 class Candidate(NamedTuple):
-  """Dense training in bfloat16, or one of the five methods with its arguments."""
+  """Dense training in bfloat16, or a call of the front door with its arguments."""
 
   method: str
   period: int = 1
@@ -52,12 +53,19 @@ class Candidate(NamedTuple):
     if self.method == 'dense':
       mean = transforms.mean_over(axis_name, dtype='bfloat16')
       return optax.chain(mean, optimizer)
+    if self.method == 'quantized_all_reduce':
+      return quantized.quantized_all_reduce(optimizer, axis_name=axis_name)
     options: dict[str, Any] = {'non_iid': True} if self.non_iid else {}
     if self.four_bits:
       options['compressor'] = compressors.scaled_blocks(4)
     if self.period > 1:
       options['period'] = self.period
     return getattr(five, self.method)(optimizer, axis_name=axis_name, **options)
+
+  @property
+  def sends_steps(self) -> bool:
+    """Whether each worker runs its own optimizer, so that their number and their data matter."""
+    return self.method not in ('dense', 'quantized_all_reduce')
 
   @property
   def copies(self) -> int:
@@ -84,6 +92,8 @@ class Candidate(NamedTuple):
       chunk = 16 * one_bit / workers
       scatter = Traffic((workers - 1) * chunk, workers - 1)
       return [scatter, _gather(chunk, workers)]
+    if self.method == 'quantized_all_reduce':
+      return _two_phases(_FOUR_BITS * one_bit, workers)
     if self.four_bits:
       return four_bits
     if self.method == 'compression':
@@ -122,6 +132,7 @@ def _two_phases(nbytes: float, workers: int) -> list[Traffic]:
 # By their names in the table of costs. Of equally fast ones, the earlier wins.
 ALL = {
   'dense, bfloat16': Candidate('dense'),
+  'quantized_all_reduce': Candidate('quantized_all_reduce'),
   'error_feedback, four bits': Candidate('error_feedback', four_bits=True),
   **{
     x: Candidate(x)

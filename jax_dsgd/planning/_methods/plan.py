@@ -115,11 +115,11 @@ def plan_method(
 
       time = cost * steps * (step_seconds + link bytes / bandwidth + round trips * round_trip)
 
-  The candidates are dense training in bfloat16, `error_feedback` in four bits, the five methods,
-  and `local_steps` with periods from 2 to 64. A candidate's cost is the number of steps that it
-  needs, relative to dense training, and was measured on small models. The prediction assumes as
-  many round trips as Gloo's collectives take, and ignores the time spent on compression. Nothing is
-  traced or compiled.
+  The candidates are dense training in bfloat16, `quantized_all_reduce` and `error_feedback` in four
+  bits, the five methods, and `local_steps` with periods from 2 to 64. A candidate's cost is the
+  number of steps that it needs, relative to dense training, and was measured on small models. The
+  prediction assumes as many round trips as Gloo's collectives take, and ignores the time spent on
+  compression. Nothing is traced or compiled.
 
   Args:
     params: the trained parameters, their shapes, or their number. Leave out frozen ones.
@@ -129,7 +129,7 @@ def plan_method(
     bandwidth: the bytes per second of one worker's link; 10 Gbit/s are 1.25e9.
     round_trip: the seconds of a round trip between two workers, as `ping` reports it.
     memory: the bytes per worker that a method may add to the optimizer's state; None for no limit.
-    non_iid: whether the workers' data differ. The methods then get this argument.
+    non_iid: whether the workers' data differ. The five methods then get this argument.
       `sign_momentum` and `compression` are left out, since their loss on such data is far
       higher than that of dense training.
 
@@ -156,7 +156,7 @@ def plan_method(
 
   def predict(name, candidate):
     is_dense = candidate.method == 'dense'
-    candidate = candidate._replace(non_iid=non_iid and not is_dense)
+    candidate = candidate._replace(non_iid=non_iid and candidate.sends_steps)
     cost = cost_of(name, candidate, sizes.sum(), workers, steps)
     rounds = math.ceil(cost.typical * steps / candidate.period)
     own_steps = rounds * candidate.period
@@ -210,7 +210,7 @@ def _note(non_iid: bool) -> str:
   )
   if non_iid:
     note += (
-      ' Non-IID data may cost more than the range, so the methods other than error_feedback are '
+      ' Non-IID data may cost more than the range, so gossip and local_steps are '
       'ranked by its upper end.'
     )
   return note

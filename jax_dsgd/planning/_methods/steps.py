@@ -35,6 +35,8 @@ def cost_of(
     return Cost(1.0, 1.0, 1.0)
   table = measured()
   low, typical, high = table['costs'][name]
+  if not candidate.sends_steps:
+    return Cost(low, typical, high)
   if candidate.method == 'local_steps':
     # The exponent depends on the method's own length, which is a fixed point.
     exponent = 1.0

@@ -91,11 +91,15 @@ def wrap_step(
 
 
 def on_workers(
-  traces: Traces, arrays: list[Any], update: Callable[..., Any]
+  traces: Traces,
+  arrays: list[Any],
+  update: Callable[..., Any],
+  extras: Sequence[Callable[[], Any]] = (),
 ) -> tuple[dict[int, Any], list[Any]]:
   """Returns the results that differ between workers by position, and the shared values.
 
-  `update` is like `Optimizer.update_worker`. The shared values begin with its updates.
+  `update` is like `Optimizer.update_worker`. The shared values begin with its updates, and end
+  with the results of `extras`, which each worker calls after its step.
   """
   row_spec = rows.spec_of(traces.workers)
   whole = traces.whole.closed.jaxpr
@@ -104,9 +108,10 @@ def on_workers(
       i: row_spec if traces.is_row_result[i] else _spec(whole.outvars[i])
       for i in traces.own_results
     },
-    [_spec(v) for v in _shared_values(traces, whole)],
+    [_spec(v) for v in _shared_values(traces, whole)]
+    + [PartitionSpec()] * len(extras),
   )
-  run = functools.partial(_on_auto_axes, traces, update)
+  run = functools.partial(_on_auto_axes, traces, update, extras)
   run = rows.on_auto_axes(traces.workers, run, specs)
   return run(arrays, traces.part.closed.consts)
 
@@ -153,6 +158,7 @@ def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
 def _on_auto_axes(
   traces: Traces,
   update: Callable[..., Any],
+  extras: Sequence[Callable[[], Any]],
   arrays: list[Any],
   constants: list[Any],
 ) -> tuple[dict[int, Any], list[Any]]:
@@ -166,7 +172,7 @@ def _on_auto_axes(
     else:
       (own if traces.is_row[i] else shared)[i] = x
   outputs, starts, equal = workers.run(
-    functools.partial(_one_worker, traces, workers, update),
+    functools.partial(_one_worker, traces, workers, update, extras),
     (own,),
     (shared, constants),
     check_vma=False,
@@ -195,6 +201,7 @@ def _one_worker(
   traces: Traces,
   workers: WorkerAxis,
   update_worker: Callable[..., Any],
+  extras: Sequence[Callable[[], Any]],
   own: dict[int, Any],
   shared: dict[int, Any],
   constants: list[Any],
@@ -237,7 +244,7 @@ def _one_worker(
     shared_updates.get(v, values[v].whole)
     for v in _shared_values(traces, jaxpr)
   ]
-  return outputs, starts, equal
+  return outputs, starts, equal + [f() for f in extras]
 
 
 def _arguments(

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec
 from jax_dsgd import collectives
 from jax_dsgd._internal import dataflow, jaxprs, leaves
 from jax_dsgd.runtime._global_jit import advice, factors, facts, optimizer, rows
+from jax_dsgd.runtime._global_jit import clipping as clipping_lib
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
@@ -60,6 +61,8 @@ class Verification:
     largest: the one with the largest error, even if that counts as rounding.
     widest: the largest tolerance of any.
     omitted: what was not compared.
+    clipping: the share of their length that the `workers`' gradients keep under the optimizer's
+      clipping, and that the `dense` one keeps; None if none is found to be clipped.
   """
 
   compared: int
@@ -68,6 +71,7 @@ class Verification:
   largest: Difference | None = None
   widest: float = 0.0
   omitted: tuple[str, ...] = ()
+  clipping: clipping_lib.Clipping | None = None
 
   def __str__(self) -> str:
     count = len(self.differences)
@@ -88,6 +92,8 @@ class Verification:
       lines.append(f'  Likely cause: {cause}.')
     if x := self.largest:
       lines.append(f'The largest error is {_worst(x):.2g}, in {x.name}.')
+    if self.clipping:
+      lines.append(f'After clipping, {self.clipping}.')
     return '\n'.join([*lines, *(f'Not compared: {x}.' for x in self.omitted)])
 
 
@@ -105,6 +111,9 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   update instead, and all workers use the same parameters. Some differences vanish at
   initialization, so the comparison is repeated with the parameters randomly perturbed by a tenth of
   their size.
+
+  Under the five methods and `quantized_all_reduce`, it also reports how much the optimizer's
+  clipping shortens the workers' gradients and the dense one, on this batch and in this state.
 
   It compiles both steps and runs them twice, so the unwrapped one must fit in memory; a
   smaller batch will do. Nothing is donated or changed.
@@ -131,6 +140,9 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
 
   Raises:
     ValueError: a step that is not wrapped.
+
+  Warns:
+    UserWarning: if clipping shortens the workers' gradients much more than the dense one.
   """
   while isinstance(step, functools.partial) or not hasattr(
     step, step_lib.TRACES
@@ -155,10 +167,12 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
     nonlocal labels, omitted
     traces = traces_of(call.with_arrays(arrays))
     omitted = _omitted(traces)
-    labels, errors = _compare(traces, _moved(traces, arrays, move))
-    return errors
+    labels, *found = _compare(traces, _moved(traces, arrays, move))
+    return found
 
-  here, moved = (jax.device_get(compare(call.arrays, x)) for x in (0.0, _MOVE))
+  (here, shares), (moved, _) = (
+    jax.device_get(compare(call.arrays, x)) for x in (0.0, _MOVE)
+  )
   found = [
     Difference(label.name, float(x), float(y), label.cause)
     for label, x, y in zip(labels, here, moved, strict=True)
@@ -179,6 +193,7 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
     largest=max(found, key=_worst),
     widest=max(x.tolerance for x in labels),
     omitted=omitted,
+    clipping=clipping_lib.reported(shares),
   )
   print(result)
   return result
@@ -272,8 +287,8 @@ def _name(kind: str, path: Any) -> str:
 
 def _compare(
   traces: Traces, arrays: list[Any]
-) -> tuple[list[_Label], list[Any]]:
-  """Returns the label of each value that is compared, and its error."""
+) -> tuple[list[_Label], list[Any], jax.Array]:
+  """Returns the label of each value that is compared, its error, and each update's clipping."""
   labels, own_models = _labels(traces), traces.own_models
   misapplied = [x for x in advice.misapplied(traces) if x[-1].factor != 1]
 
@@ -287,7 +302,11 @@ def _compare(
   arrays = [
     like_first(x) if traces.is_row[i] else x for i, x in enumerate(arrays)
   ]
-  outputs, shared = step_lib.on_workers(traces, arrays, _mean_gradient)
+  found = []
+  update = functools.partial(_mean_gradient, found)
+  outputs, (*shared, shares) = step_lib.on_workers(
+    traces, arrays, update, [lambda: jnp.stack(found)]
+  )
   dense_gradients, values = _unwrapped(traces, arrays)
   gradients, scalars = (
     shared[: len(dense_gradients)],
@@ -313,19 +332,25 @@ def _compare(
       _Label(_name("workers' update", path), factors.text_of(term), _TIGHTEST)
     )
   errors = rows.on_auto_axes(traces.workers, _errors, PartitionSpec())
-  return labels, errors(
-    list(zip(gradients, dense_gradients, strict=True)), pairs
+  return (
+    labels,
+    errors(list(zip(gradients, dense_gradients, strict=True)), pairs),
+    shares,
   )
 
 
 def _mean_gradient(
-  wrapped: optimizer.Optimizer, operands: optimizer.Operands, _: Any
+  shares: list[jax.Array],
+  wrapped: optimizer.Optimizer,
+  operands: optimizer.Operands,
+  _: Any,
 ) -> tuple[Any, Any, Any]:
   """Takes the place of a method: it applies `_update`, and shares the mean gradient."""
   like = jax.tree.map(optimizer.type_of_update, operands.grads, operands.like)
   grads = jax.tree.map(_as_floats, operands.grads)
   mean = collectives.mean(grads, wrapped.workers.axis_name)
   mean = jax.tree.map(lambda x, y: x.astype(y.dtype), mean, like)
+  shares.append(clipping_lib.shares(wrapped, operands, mean))
   return jax.tree.map(_update, mean), mean, operands.state
 
 

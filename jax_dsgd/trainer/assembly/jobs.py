@@ -129,7 +129,7 @@ def _value_and_grad(built: build.Experiment, task: Task) -> Callable[..., Any]:
   """Returns a worker's gradient, with the keys and the clipping of the other engines."""
   settings = built.config
   seed = settings['seed']
-  clips_mean = settings['algorithm']['name'] == 'data_parallel'
+  clips_mean = settings['algorithm']['name'] in optimizers.CLIP_MEAN
   clip = optimizers.clip(None if clips_mean else settings['clip_norm'])
 
   def key_of(work: servers.Work) -> jax.Array:

@@ -17,6 +17,7 @@ from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks.task import Task
 
 Point = Callable[[PyTree, PyTree], PyTree]
+_EVERY_STEP = ('error_feedback', 'compression', 'sign_momentum', 'gossip')
 
 
 class Method(NamedTuple):
@@ -44,27 +45,34 @@ def of(
   clips: bool,
 ) -> Method:
   """Builds `config.algorithm`. Without `clips`, the caller clips each worker's gradient."""
-  is_data_parallel = settings['algorithm']['name'] == 'data_parallel'
-  has_norm = bool(settings['clip_norm']) or isinstance(
-    task.data, corpora.Corpus
-  )
+  spec = dict(settings['algorithm'])
+  is_data_parallel = spec['name'] == 'data_parallel'
+  clip = _clip(settings, task, workers.axis_name)
+  context = {**context, **tasks.decay_mask(settings, task)}
+  if clip and spec['name'] == 'quantized_all_reduce' and 'optimizer' in spec:
+    inner = names.construct(
+      'inner',
+      spec.pop('optimizer'),
+      field='config.algorithm.optimizer',
+      context=context,
+    )
+    context['optimizer'], clip = optax.chain(clip, inner), None
 
   def wrap(tx):
     if settings['per_shard']:
       tx = _per_shard(tx, workers, task, specs)
-    if not has_norm:
+    if not clip:
       return tx
     # Outside of `per_shard`, so that methods such as DeMo still run on shards.
-    clip = optimizers.clip(settings['clip_norm'])
     if is_data_parallel:
       return optax.chain(tx, clip)
     return transforms.transform_gradients(clip, tx)
 
   tx = names.construct(
     'algorithm',
-    settings['algorithm'],
+    spec,
     field='config.algorithm',
-    context={**context, **tasks.decay_mask(settings, task), 'wrap_mean': wrap},
+    context=context | {'wrap_mean': wrap},
   )
   server = None
   if isinstance(tx, servers.ParameterServer):
@@ -78,6 +86,24 @@ def of(
   if settings['skip_nonfinite']:
     tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
   return Method(optax.with_extra_args_support(tx), server, point)
+
+
+def _clip(
+  settings: Mapping[str, Any], task: Task, axis_name: str
+) -> optax.GradientTransformation | None:
+  """Returns what clips the gradient or measures its norm, if anything does."""
+  if limit := settings.get('clip_mean_norm'):
+    spec = settings['algorithm']
+    if spec['name'] not in _EVERY_STEP or 'optimizer' not in spec:
+      raise errors.ConfigError(
+        f'config.clip_mean_norm needs one of {", ".join(_EVERY_STEP)} around an optimizer, got '
+        f'{spec["name"]}; set config.clip_norm instead'
+      )
+    clip = transforms.clip_by_mean_norm(limit, axis_name=axis_name)
+    return optax.chain(optimizers.clip(None), clip)
+  if settings['clip_norm'] or isinstance(task.data, corpora.Corpus):
+    return optimizers.clip(settings['clip_norm'])
+  return None
 
 
 def _per_shard(

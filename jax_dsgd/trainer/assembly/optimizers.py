@@ -13,6 +13,8 @@ from jax_dsgd import transforms
 from jax_dsgd._internal import leaves
 
 __all__ = ('data_parallel',)
+# These algorithms clip the mean gradient.
+CLIP_MEAN = ('data_parallel', 'quantized_all_reduce')
 
 Wrap = Callable[[optax.GradientTransformation], optax.GradientTransformation]
 

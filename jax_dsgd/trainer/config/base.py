@@ -14,7 +14,7 @@ import ml_collections
 from jax_dsgd._internal import checks
 from jax_dsgd.trainer.config import errors, schema
 
-# The functions at the top of the package, and the variants that run them
+# The five methods, which exchange the optimizer's steps
 METHODS = (
   'compression',
   'error_feedback',
@@ -22,6 +22,8 @@ METHODS = (
   'gossip',
   'local_steps',
 )
+# The calls at the top of the package, and the variants that run them
+CALLS = (*METHODS, 'quantized_all_reduce')
 # The data and the model of small runs on text, for the tests
 SMALL_TEXT = {
   'dataset': {'name': 'shakespeare', 'sequence_length': 16, 'roles': 8},
@@ -101,14 +103,14 @@ def decaying(config: ml_collections.ConfigDict, rate: float) -> dict[str, Any]:
 
 
 def methods(optimizer: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-  """Returns a variant for each of the five methods around an optimizer.
+  """Returns a variant for each of the `CALLS` around an optimizer.
 
   >>> methods({'name': 'adamw', 'learning_rate': 0.1})['gossip']
   {'algorithm': {'name': 'gossip', 'optimizer': {'name': 'adamw', 'learning_rate': 0.1}}}
   """
   return {
     name: {'algorithm': {'name': name, 'optimizer': dict(optimizer)}}
-    for name in METHODS
+    for name in CALLS
   }
 
 

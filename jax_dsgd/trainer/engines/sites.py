@@ -106,9 +106,10 @@ class Engine(loop.Engine):
     config = self.experiment.config
     drift, method = line.get('client_drift', 0.0), config['algorithm']
     is_vote = method['name'] == 'sign_momentum'
-    self.monitor.observe_skew(
-      drift, drift, method.get('non_iid', False), is_vote
-    )
+    if method['name'] != 'quantized_all_reduce':
+      self.monitor.observe_skew(
+        drift, drift, method.get('non_iid', False), is_vote
+      )
     by_step = [self._sites.losses.pop(step) for step in range(start, end)]
     # A site that is no member stands in with the mean of the others.
     means = [np.mean([*x.values()], dtype=np.float64) for x in by_step]

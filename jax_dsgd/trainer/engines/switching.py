@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import checkpoint, runtime
-from jax_dsgd._internal import leaves, moments
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import moments
 from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import versions

@@ -13,7 +13,8 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import probes, sparse
+from jax_dsgd._internal.optimizers import probes
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import control_field
 
 INSEPARABLE = (

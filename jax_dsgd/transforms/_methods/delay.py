@@ -13,10 +13,10 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import probes
+from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers.probes import with_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._base.probes import with_decay
 from jax_dsgd.transforms._base.updates import as_updates, run_if
 from jax_dsgd.transforms._methods import guesses, stages, step_size
 from jax_dsgd.transforms._methods.recipe import Recipe

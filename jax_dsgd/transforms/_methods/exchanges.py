@@ -24,7 +24,7 @@ from jax_dsgd import (
 )
 from jax_dsgd._internal import costs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.compressed import mean_through
 from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe

@@ -15,8 +15,8 @@ import optax
 
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import probes
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._gradients.decay import INSEPARABLE
 from jax_dsgd.transforms._methods import recipe, step_size
 

@@ -11,7 +11,7 @@ import numpy as np
 from jax_dsgd import collectives, compressors, exchange, ledger
 from jax_dsgd._internal import costs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._methods import exchanges, own_compressors, signs
 from jax_dsgd.transforms._methods.exchanges import PLAIN, ROTATED, Route
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe

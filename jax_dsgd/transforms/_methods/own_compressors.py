@@ -11,7 +11,7 @@ import numpy as np
 
 from jax_dsgd import compressors, memories
 from jax_dsgd._internal import checks, leaves
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.compressed import with_memory
 
 _SIZE = 4096

@@ -16,7 +16,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, notes, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import probes
+from jax_dsgd._internal.optimizers import probes
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import run_if

@@ -15,7 +15,7 @@ from jax import flatten_util
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges, step_size
 from jax_dsgd.transforms._methods.guesses import rates_of

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd._internal import shards
-from jax_dsgd.transforms._base.probes import Guess
+from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 # From a leaf's guess, its step and its residual to what is left of the residual

@@ -34,7 +34,7 @@ def dense(tmp_path_factory):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', base.METHODS)
+@pytest.mark.parametrize('name', base.CALLS)
 def test_on_one_worker_two_switches_change_nothing(name, dense, tmp_path):
   first, second, third = (str(tmp_path / x) for x in 'abc')
   shutil.copytree(dense, first)

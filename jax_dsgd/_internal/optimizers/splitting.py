@@ -16,8 +16,8 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd._internal import jaxprs
-from jax_dsgd.transforms._base import facts
-from jax_dsgd.transforms._base.facts import Fact
+from jax_dsgd._internal.optimizers import facts
+from jax_dsgd._internal.optimizers.facts import Fact
 
 # From a leaf's gradient and memory to new ones
 Correct = Callable[[jax.Array, Any], tuple[jax.Array, Any]]

@@ -9,15 +9,18 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.extend import core
+from jax.interpreters import partial_eval
 
-from jax_dsgd._internal import jaxprs, leaves, moments
+from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base import facts, splitting
-from jax_dsgd.transforms._base.facts import Fact
+from jax_dsgd._internal.optimizers import facts, moments, splitting
+from jax_dsgd._internal.optimizers.facts import Fact
 
 # Fields of optax's states. All start at zero, and the first two are no momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
+_TINY = 1e-6  # A factor of the gradients at which nothing clips them
 _WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
 
@@ -165,6 +168,59 @@ class Traced:
       return False
     last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
     return jaxprs.used_inputs(last)[trained[0]]
+
+  def read_by_trained(self) -> PyTree:
+    """Returns for each gradient whether a trained leaf's update depends on it, now or later."""
+    jaxpr = self._closed.jaxpr
+    updates, state = self._structure.unflatten(jaxpr.outvars)
+    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.guesses)
+    updates = jax.tree.leaves(leaves.pruned(updates, trained))
+    state = jax.tree.leaves(state)
+    needed = [] if self._new_state else state
+    while True:
+      used = jaxprs.used_inputs(jaxprs.with_results(jaxpr, updates + needed))
+      carried = list(itertools.compress(state[::-1], used[::-1]))
+      if len(carried) <= len(needed):
+        return self._arguments.unflatten(used)[0]
+      needed = carried
+
+  def lengths(self) -> jax.Array:
+    """Returns how far the gradient moves the optimizer, with its clipping and without; else zeros.
+
+    That shows in its momenta, or else in its second moments, or else in linear updates.
+    """
+    jaxpr = self._closed.jaxpr
+    updates, state = self._structure.unflatten(jaxpr.outvars)
+    stored = list(zip(jax.tree.leaves(state), self._new_state, strict=False))
+    linear = jax.tree.map(
+      lambda x: x if x.is_normalized is False else None, self.guesses
+    )
+    momenta = [v for v, x in stored if x.degree == 1 and x.terms & facts.STEP]
+    squares = [v for v, x in stored if x.degree == 2 and v.aval.size > 1]
+    results = (
+      momenta or squares or jax.tree.leaves(leaves.pruned(updates, linear))
+    )
+    part, _ = partial_eval.dce_jaxpr(
+      jaxprs.with_results(jaxpr, results), [True] * len(results), True
+    )
+    names = {x.primitive.name for x in jaxprs.equations(part)}
+    if not results or names & {
+      'custom_vjp_call',
+      'pure_callback',
+      'io_callback',
+    }:
+      return jnp.zeros(2, jnp.float32)
+    run = core.jaxpr_as_fun(core.ClosedJaxpr(part, self._closed.consts))
+    count = self._gradients.num_leaves
+
+    def at(scale):
+      grads = [(scale * x).astype(x.dtype) for x in self._args[:count]]
+      return leaves.at_least_float32(run(*grads, *self._args[count:]))
+
+    degree = 2 if results is squares else 1
+    start, slope = jax.jvp(at, (_TINY,), (_TINY ** (1 - degree) / degree,))
+    both = optax.tree.sub(at(1.0), start), slope
+    return jnp.stack(list(map(leaves.squared_norm, both))) ** (0.5 / degree)
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -26,8 +26,10 @@ def of_adam(state: PyTree) -> list[tuple[Any, Any]]:
 
 def of_workers(state: PyTree) -> Iterator[tuple[str, str]]:
   """Yields the names of each second moment that is larger than the dense one, and its momentum."""
-  is_method = leaves.fields(state, 'window_step')
-  if not is_method or leaves.fields(state, 'disagreement'):
+  has_other = any(
+    leaves.fields(state, x) for x in ('disagreement', 'all_reduce')
+  )
+  if has_other or not membership.is_of_five_methods(state):
     return
   for path, node in of_adam(state):
     for inner, _ in jax.tree.leaves_with_path(node.nu):

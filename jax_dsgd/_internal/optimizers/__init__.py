@@ -1,0 +1,1 @@
+"""Finds out from its trace what an optimizer does."""

@@ -1,0 +1,100 @@
+"""Clips all workers by the norm of their mean gradient, without sending that gradient."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd.transforms._base.control import contribution_weight
+from jax_dsgd.transforms._methods.step_size import is_flipped
+
+_SUMS = 64
+
+
+class MeanNormState(NamedTuple):
+  """The state of `clip_by_mean_norm`."""
+
+  draws: jax.Array  # of the random signs, so far
+  bytes_sent: jax.Array
+
+  optimizer_fields = ()  # See `checkpoint.from_dense`
+
+
+def clip_by_mean_norm(
+  max_norm: float, *, axis_name: str
+) -> optax.GradientTransformationExtraArgs:
+  """Scales every worker's gradient by the factor with which dense training clips their mean.
+
+      n^2 = |mean_w s_w|^2 mean_w |g_w|^2 / mean_w |s_w|^2;   g_w <- g_w min(1, max_norm / n)
+
+  Here s_w holds 64 sums of the gradient g_w, with new random signs in every step. The estimate n is
+  exact if all gradients are equal, and otherwise has an error of about 10 %. Chain it before a
+  method that exchanges in every step, and take `optax.clip_by_global_norm` out of the optimizer.
+  That would clip a rare example much more, since it weighs more in one worker's small batch.
+
+  Args:
+    max_norm: the threshold of dense training.
+    axis_name: the name of the workers' axis.
+
+  Returns:
+    A transform. Sends 264 bytes per step in one all-reduce, for which the method must wait.
+    State: counters.
+
+  >>> tx = clip_by_mean_norm(1.0, axis_name='workers')
+  >>> gradients = jnp.array([8.0, 0.0, 0.0, 0.0])
+  >>> state = jax.vmap(tx.init)(gradients)
+  >>> jax.vmap(tx.update, axis_name='workers')(gradients, state)[0].tolist()
+  [4.0, 0.0, 0.0, 0.0]
+  """
+  max_norm = checks.number('clip_by_mean_norm: max_norm', max_norm, above=0)
+
+  def init(params):
+    state = MeanNormState(jnp.zeros((), jnp.int32), ledger.new_meter())
+    return collectives.vary_like_any(state, params)
+
+  def update(updates, state, params=None, **extra):
+    grads = leaves.communicated(updates, params)
+    collectives.require_varying(grads, axis_name, params)
+    sums = jnp.zeros(_SUMS, jnp.float32)
+    start = state.draws.astype(jnp.uint32) * np.uint32(0x85EBCA6B)
+    offset = 0
+    for x in jax.tree.leaves(leaves.at_least_float32(grads)):
+      sums += jnp.roll(_sums(x, start + np.uint32(offset)), offset % _SUMS)
+      offset = (offset + x.size) % 2**32
+    squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
+    own = jnp.concatenate([squares, sums])
+    weight = contribution_weight(extra)
+    mean = collectives.mean(own, axis_name, weight)
+
+    has_sums = mean[1] > 0
+    share = jnp.sum(mean[2:] ** 2) / jnp.where(has_sums, mean[1], 1)
+    square = mean[0] * jnp.where(has_sums, share, 1)
+    factor = max_norm * jax.lax.rsqrt(jnp.maximum(square, max_norm**2))
+    clipped = jax.tree.map(lambda x: (factor * x).astype(x.dtype), grads)
+    sent = own, None if weight is None else jnp.float32(weight)
+    meter = exchange.count_all_reduce(state.bytes_sent, sent, axis_name)
+    return leaves.merge(clipped, updates), MeanNormState(state.draws + 1, meter)
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _sums(x: jax.Array, start: jax.Array) -> jax.Array:
+  """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
+  sharding = jax.typeof(x).sharding
+  if any(sharding.spec):
+    whole = sharding.update(spec=jax.P())
+    return jax.sharding.auto_axes(_sums, out_sharding=whole)(x, start)
+  for axis in range(x.ndim):
+    stride = np.uint32(math.prod(x.shape[axis + 1 :]) % 2**32)
+    start += stride * jax.lax.broadcasted_iota(jnp.uint32, x.shape, axis)
+  x = jnp.where(is_flipped(start), -x, x)
+  if x.ndim and x.shape[-1] >= _SUMS:
+    x = x.sum(range(x.ndim - 1))
+  return jnp.pad(x.ravel(), (0, -x.size % _SUMS)).reshape(-1, _SUMS).sum(0)

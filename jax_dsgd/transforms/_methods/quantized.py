@@ -1,0 +1,157 @@
+"""The call that averages gradients before the optimizer, as dense training does."""
+
+from __future__ import annotations
+
+import dataclasses
+import warnings
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jax_dsgd import collectives, compressors, exchange, memories
+from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import probes
+from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._methods import exchanges, recipe, stages
+
+_NAME = 'quantized_all_reduce'
+
+
+class QuantizedState(NamedTuple):
+  """The state of `quantized_all_reduce`."""
+
+  inner: Any  # equal on all workers
+  all_reduce: stages.Nested
+
+  optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
+
+
+def quantized_all_reduce(
+  optimizer: optax.GradientTransformation, *, axis_name: str, bits: int = 4
+) -> optax.GradientTransformationExtraArgs:
+  """Averages the workers' gradients in a few bits per entry, and then runs the optimizer.
+
+      p_w = g_w + e_w;   c_w = Q(p_w);   e_w <- p_w - c_w;   x <- x + optimizer(mean_w c_w)
+
+  Here g_w is the gradient of worker w, and e_w its residual. Q rounds each block of 256 entries to
+  levels of its largest magnitude. Each worker averages one chunk of the entries, quantizes the
+  result in the same way, and sends it to all others. That error also goes into its residual.
+
+  The optimizer sees the mean gradient, so its clipping and its moments are those of dense training.
+  Take this call for imbalanced or non-IID data, few examples per worker, or an unusual optimizer.
+  It needs no gain and no `non_iid`, but saves fewer bytes than `error_feedback`.
+
+  Frozen leaves are not sent. A gradient that is not finite reaches the optimizer of every worker,
+  where a guard can skip it, and does not stay in the residual. The extra argument `value` is
+  averaged. Any other that the optimizer reads must be equal on all workers.
+
+  Args:
+    optimizer: your optimizer, with all settings of dense training.
+    axis_name: the name of the workers' axis.
+    bits: 4; 8, which Muon needs; 16, for bfloat16; or 32, for the dense all-reduce itself.
+
+  Returns:
+    A transform that leaves all workers with the same model. With four bits, it sends about 7.7
+    times fewer link bytes than a float32 all-reduce. State: that of `optimizer`, and e in float32,
+    unless `bits` is 32.
+
+  Warns:
+    UserWarning: if a frozen leaf must be sent, since other updates depend on its gradient.
+
+  >>> tx = quantized_all_reduce(optax.adam(optax.linear_schedule(0.1, 0, 400)), axis_name='workers')
+  >>> x = jnp.zeros(3)
+  >>> state = jax.vmap(tx.init)(x)
+  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
+  >>> for _ in range(400):  # the workers' minima are at 0, 1 and 8
+  ...   updates, state = update(x - jnp.array([0.0, 1.0, 8.0]), state, x)
+  ...   x = x + updates
+  >>> print(x.round(1))
+  [3. 3. 3.]
+
+  Reference: Tang et al., "DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-Pass
+    Error-Compensated Compression", arXiv 1905.05957.
+  """
+  checks.choice(f'{_NAME}: bits', bits, (4, 8, 16, 32))
+  method = stages.Method(
+    _NAME,
+    optimizer,
+    _mean(bits, axis_name),
+    axis_name,
+    1,
+    recipe.current.get(),
+    sends_gradients=True,
+  )
+  inner = optax.with_extra_args_support(optimizer)
+
+  def init(params):
+    return QuantizedState(inner.init(params), method.init_exchange(params))
+
+  def update(updates, state, params=None, **extra):
+    stored = state.all_reduce
+    if collectives.worker_count(axis_name) > 1:
+      updates, stored = _averaged(method, updates, state, params, extra)
+      if leaves.is_array(value := extra.get('value')):
+        value = collectives.vary(jnp.asarray(value), axis_name)
+        active = control_field(extra, 'active')
+        extra['value'] = collectives.mean(value, axis_name, active)
+        stored = stages.with_all_reduce(stored, value, axis_name)
+    updates, new = inner.update(updates, state.inner, params, **extra)
+    return updates, QuantizedState(new, stored)
+
+  return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _mean(bits: int, axis_name: str) -> exchanges.Transform:
+  if bits == 32:
+    exact = exchange.mean_channel(compressors.identity(), axis_name=axis_name)
+    return exchanges.mean(exact.send, memories.none(), axis_name)
+  code = compressors.cast() if bits == 16 else compressors.scaled_blocks(bits)
+  send = exchanges.two_phases({exchanges.PLAIN: code}, axis_name)
+  route = exchanges.Route(exchanges.PLAIN)
+  return exchanges.planned_mean(
+    lambda grads, _: (send, [route] * len(grads)), 1.0, axis_name
+  )
+
+
+def _averaged(
+  method: stages.Method,
+  grads: PyTree,
+  state: QuantizedState,
+  params: PyTree,
+  extra: dict[str, Any],
+) -> tuple[PyTree, stages.Nested]:
+  """Returns the mean gradient, with zeros where no update depends on it."""
+  traced = probes.Traced(method.optimizer, grads, state.inner, params, extra)
+  read = traced.read_by_trained()
+  for (path, guess), is_read in zip(
+    jax.tree.leaves_with_path(traced.guesses),
+    jax.tree.leaves(read),
+    strict=True,
+  ):
+    if guess.is_frozen and is_read:
+      warnings.warn(
+        f'{_NAME}: the leaf {leaves.leaf_name(path)!r} is frozen, but it is sent, since other '
+        'updates depend on its gradient; move any clipping or guard into the part that trains',
+        stacklevel=3,
+      )
+      break
+  found = jax.tree.map(
+    lambda x, y: dataclasses.replace(x, is_frozen=x.is_frozen and not y),
+    traced.guesses,
+    read,
+  )
+  own = jax.tree.map(
+    lambda guess, x: jnp.zeros_like(x) if guess.is_frozen else x,
+    found,
+    leaves.pruned(grads, found),
+  )
+  mean, stored, _ = method.send(
+    own, found, state.all_reduce, params, None, extra, can_overlap=True
+  )
+  stored = leaves.map_nodes(
+    lambda x: jnp.where(jnp.isfinite(x), x, 0), stored, leaves.is_communicated
+  )
+  return leaves.merge(mean, grads), stored
