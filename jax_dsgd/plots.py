@@ -43,7 +43,13 @@ _COLORS = {
   '#0072B2': ('compression', 'top', 'scaffold', 'psp'),
   '#D55E00': ('sign', 'asp'),
   '#009E73': ('tracking', 'local', 'fedavg'),
-  '#CC79A7': ('diloco', 'powersgd', 'lowrank', 'asynchronous', 'quantizedallreduce'),
+  '#CC79A7': (
+    'diloco',
+    'powersgd',
+    'lowrank',
+    'asynchronous',
+    'quantizedallreduce',
+  ),
   '#56B4E9': ('gossip', 'dsgd'),
   '#E69F00': (
     'errorfeedback',

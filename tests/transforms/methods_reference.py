@@ -305,12 +305,14 @@ class SignMomentum(Method):
     sums = _sums(tuple(u[k].shape[1:] for k in names), count)
     sums = sums[:, np.arange(count) * sums.shape[1] // count]
 
-    def gain(tree):
+    def disagreement(tree):
       means = self.sign(self.flat({k: tree[k] for k in names}) @ sums).mean(0)
       levels = np.round([240 * rms(x) for x in means.reshape(W, -1)])
-      return self.gain((1 - rms(levels / 240) ** 2) * W / (2 * W - 2))
+      return (1 - rms(levels / 240) ** 2) * W / (2 * W - 2)
 
-    return u | {k: max(gain(grads) / gain(u), 1) * u[k] for k in names}
+    q = disagreement(u)
+    gain = self.gain(min(disagreement(grads), 8 * q)) / self.gain(q)
+    return u | {k: max(gain, 1) * u[k] for k in names}
 
   def exchange(self, u):
     """v = sign(sum_w sign(u_w));   v rms(u) / rms(v)"""

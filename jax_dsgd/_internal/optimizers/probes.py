@@ -197,9 +197,14 @@ class Traced:
     )
     momenta = [v for v, x in stored if x.degree == 1 and x.terms & facts.STEP]
     squares = [v for v, x in stored if x.degree == 2 and v.aval.size > 1]
-    results = (
-      momenta or squares or jax.tree.leaves(leaves.pruned(updates, linear))
+    found = self._lengths(momenta, 1) if momenta else self._lengths(squares, 2)
+    of_updates = self._lengths(
+      jax.tree.leaves(leaves.pruned(updates, linear)), 1
     )
+    return jnp.where(found[1] > 0, found, of_updates)
+
+  def _lengths(self, results: list[Any], degree: int) -> jax.Array:
+    jaxpr = self._closed.jaxpr
     part, _ = partial_eval.dce_jaxpr(
       jaxprs.with_results(jaxpr, results), [True] * len(results), True
     )
@@ -217,7 +222,6 @@ class Traced:
       grads = [(scale * x).astype(x.dtype) for x in self._args[:count]]
       return leaves.at_least_float32(run(*grads, *self._args[count:]))
 
-    degree = 2 if results is squares else 1
     start, slope = jax.jvp(at, (_TINY,), (_TINY ** (1 - degree) / degree,))
     both = optax.tree.sub(at(1.0), start), slope
     return jnp.stack(list(map(leaves.squared_norm, both))) ** (0.5 / degree)

@@ -73,12 +73,16 @@ def poll(
   count += -count % (8 * collectives.worker_count(axis_name))
   recipe = dataclasses.replace(recipe, samples=count)
 
-  def signs_of(tree):
+  def sums_of(tree):
     sums = step_size.random_sums(leaves.pruned(tree, chosen), recipe)
-    sums = sums[np.arange(count) * sums.size // count]
-    return jnp.where((sums < 0) & is_active, np.float32(-1), 1)
+    return sums[np.arange(count) * sums.size // count]
 
-  signs = list(map(signs_of, trees))
+  # Workers meet a rare row independently, so one that has only its momentum tosses a coin.
+  grads, steps = map(sums_of, trees)
+  start = count * collectives.worker_index(axis_name)
+  coins = step_size.is_flipped((start + np.arange(count)).astype(jnp.uint32))
+  negative = jnp.where((grads == 0) & (steps != 0), coins, grads < 0), steps < 0
+  signs = [jnp.where(x & is_active, np.float32(-1), 1) for x in negative]
   return step_size.Signs(signs[0], signs)
 
 
@@ -86,6 +90,10 @@ def _gain(results: list[jax.Array], workers: int, recipe: Recipe) -> jax.Array:
   """Returns it from the poll's mean signs, whose square counts the pairs of workers that agree."""
   squares = jnp.stack([jnp.mean(x**2) for x in results])
   disagreement = (1 - squares) * workers / (2 * (workers - 1))
+  # On equal batches, only the coins disagree.
+  disagreement = jnp.minimum(
+    disagreement, recipe.rare_disagreement * disagreement[1]
+  )
   of_gradients, of_steps = step_size.gain_of(disagreement, workers, recipe)
   return jnp.maximum(of_gradients / of_steps, 1)
 
