@@ -345,3 +345,26 @@ def test_two_processes_equal_one(tmp_path):
     for x in both:
       x.kill()
   assert_close(np.load(tmp_path / '1.npy'), train_with_a_resume(tmp_path))
+
+
+@slow
+def test_verify_warns_of_clipping_and_both_remedies_follow_plain_fit():
+  def model_with(**clip):
+    return compiled(optimizers.SGD(0.1, momentum=0.9, **clip), layers.Identity)
+
+  plain, own, quantized = (model_with(global_clipnorm=0.1) for _ in range(3))
+  workers = dsgd.runtime.emulate(16)
+  with pytest.warns(UserWarning, match='clip_mean_norm'):
+    dsgd.keras.distribute(own, dsgd.error_feedback, workers).verify(
+      X[:16], Y[:16]
+    )
+  dsgd.keras.distribute(quantized, dsgd.quantized_all_reduce, workers, bits=8)
+  dsgd.keras.distribute(
+    mean := model_with(), dsgd.error_feedback, workers, clip_mean_norm=0.1
+  )
+  expected, *found, slower = (
+    fit(x, epochs=4)['loss'][-1] for x in (plain, quantized, mean, own)
+  )
+  assert (
+    found == pytest.approx([expected] * 2, rel=0.07) and slower > 1.2 * expected
+  )

@@ -39,6 +39,7 @@ _KINDS = {
   'healthy worker': 'all others',
   'not finite': 'not finite',
   'moving apart': 'moving apart',
+  'rare examples': 'second moments',
 }
 
 

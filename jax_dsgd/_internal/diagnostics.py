@@ -22,11 +22,15 @@ _SKEWED = 0.37
 _ODD = 0.5
 # In the root mean square of the mean model. Healthy rounds of 32 steps reach 0.4.
 _APART = 0.5
+# The standard deviation of the workers' second moments, over their mean. Healthy runs reach 0.31,
+# and a class that is underpredicted by half gives 0.5. It counts only below a drift of IID data.
+_RARE, _IID = 0.4, 0.25
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3
 # A dual variable needs so many windows to grow.
 _PATIENCE = 6
+_DELAY = "; delay=1 halves SGD's largest stable learning rate"
 
 # By the shapes of a state
 _monitors: dict[Any, Monitor] = {}
@@ -54,8 +58,9 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
       through `tx.unflatten` first.
 
   Warns:
-    UserWarning: if the workers' data differ, one worker differs from all others, the state is not
-      finite, or the workers' models keep moving apart. Each warning appears once per run.
+    UserWarning: if the workers' data differ, one worker differs from all others, rare examples
+      dominate their second moments, the state is not finite, or their models keep moving apart.
+      Each warning appears once per run.
 
   >>> import jax_dsgd as dsgd
   >>> tx = dsgd.sign_momentum(optax.adam(0.1), axis_name='workers')
@@ -80,7 +85,7 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
 class Monitor:
   """Does the work of `diagnostics`, and remembers which causes it has named in this run."""
 
-  CAUSES = ('skew', 'odd', 'apart', 'not_finite')
+  CAUSES = ('skew', 'odd', 'apart', 'not_finite', 'rare')
 
   def __init__(self, silent: Iterable[str] = ()):
     self._silent = frozenset(silent)
@@ -89,6 +94,9 @@ class Monitor:
     self._findings: dict[float, Any] = {}  # by each window's mean drift
     # The largest so far, by log2 of the exchanges
     self._distances: dict[int, float] = {}
+    self._variations: dict[
+      float, float
+    ] = {}  # of the second moments, by window
 
   @np.errstate(all='ignore')
   def __call__(
@@ -118,19 +126,38 @@ class Monitor:
     now = found.exchanges, found.drift.tobytes()
     if now[0] <= self._last[0] and now != self._last:  # Another run has begun.
       self._named, self._findings, self._distances = set(), {}, {}
+      self._variations = {}
     self._last = now
     if found.not_finite:
       self._warn(
         'not_finite',
         f'the state is not finite, as in {found.not_finite!r}; resume from an earlier checkpoint, '
         'with skip_nonfinite if bad batches are rare, or else with more bits or a lower learning '
-        'rate',
+        'rate' + _DELAY * found.is_delayed,
       )
     elif (
       found.sends_steps
     ):  # A mean of gradients is right on any split of the data.
       self._observe_distance(found)
       self._observe_drift(found)
+      self._observe_moments(found)
+
+  def _observe_moments(self, found: Readings) -> None:
+    moments, drift = found.second_moments, found.drift.mean()
+    is_iid = drift and found.drift.max() < _IID and not found.non_iid
+    # Fewer workers differ too much by chance.
+    if moments is None or len(moments) < 4 or not (is_iid and moments.any()):
+      return
+    spread = np.nanmedian(moments.std(0, ddof=1) / moments.mean(0))
+    self._variations[drift] = spread
+    if min([*self._variations.values()][-_REPEATS:]) > _RARE:
+      self._warn(
+        'rare',
+        f"the workers' second moments differ by {spread:.0%}, as they do if rare examples dominate "
+        'them, which the model then underpredicts; use quantized_all_reduce'
+        + f', or replace b2 by b2 ** (1 / {len(moments)})'
+        * (not found.is_vote),
+      )
 
   def _observe_drift(self, found: Readings) -> None:
     # Under SGD one long step drags all others along, so the largest drift need not be its own.
@@ -186,7 +213,7 @@ class Monitor:
         'apart',
         f"the workers' models keep moving apart, from {earlier:.0%} to {distance:.0%} of the "
         "weights; add the method's updates unchanged, and use a better connected topology or a "
-        'shorter period',
+        'shorter period' + _DELAY * found.is_delayed,
       )
 
   def _warn(self, cause: str, text: str) -> None:

@@ -14,7 +14,7 @@ from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import drift, recipe, step_size
+from jax_dsgd.transforms._methods import delay, drift, recipe, step_size
 
 
 class Readings(NamedTuple):
@@ -33,6 +33,10 @@ class Readings(NamedTuple):
   non_iid: bool = False
   is_vote: bool = False
   sends_steps: bool = True
+  second_moments: np.ndarray | None = (
+    None  # [workers, leaves], each leaf's mean
+  )
+  is_delayed: bool = False
 
 
 def read(
@@ -58,12 +62,20 @@ def read(
   if params is not None and not wrapped:
     models = weights = _rows_of_params(params, rows[:1])
     axes = min(axes, 1)
+  of_nu = set(map(id, jax.tree.leaves(leaves.fields(state, 'nu'))))
+  moments = [x for _, x in checked if id(x) in of_nu]
   found = _reduced(
-    len(rows), axes, [x for _, x in checked], residuals, models, weights
+    len(rows),
+    axes,
+    [x for _, x in checked],
+    residuals,
+    moments,
+    models,
+    weights,
   )
 
   host = functools.partial(_on_host, has_rows and bool(rows))
-  is_finite, squares, models, weights = map(host, found)
+  is_finite, squares, moments, models, weights = map(host, found)
   drifts = host([x.client_drift for x in methods]).mean(1)
   workers = len(drifts)
   windows = [
@@ -86,6 +98,8 @@ def read(
     non_iid=bool(leaves.nodes(state, bias.BiasState)),
     is_vote=not exchanges[0].memory,
     sends_steps=len(leaves.fields(state, 'all_reduce')) < len(methods),
+    second_moments=moments,
+    is_delayed=bool(leaves.nodes(state, delay.DelayState)),
   )
 
 
@@ -115,6 +129,7 @@ def _reduced(
   model_axes: int,
   checked: PyTree,
   residuals: PyTree,
+  moments: PyTree,
   *sampled: PyTree,
 ) -> list[Any]:
   """Reduces each row where it is, so that nothing crosses between workers."""
@@ -130,9 +145,13 @@ def _reduced(
   def mean_square(arrays):
     return leaves.squared_norm(arrays) / float(sum(x.size for x in arrays))
 
+  def means(arrays):
+    return jnp.stack([x.mean(dtype=jnp.float32) for x in arrays])
+
   return [
     by_row(are_finite, checked, axes),
     by_row(mean_square, residuals, axes),
+    by_row(means, moments, axes),
     *(by_row(step_size.sample, x, model_axes) for x in sampled),
   ]
 

@@ -5,6 +5,7 @@
 
 import difflib
 import functools
+import itertools
 import pathlib
 import tempfile
 from typing import Any, NamedTuple
@@ -56,7 +57,7 @@ every_program = pytest.mark.parametrize('name', EDITS)
 def each_method_in_one_program(shift):
   methods = [*METHODS][shift:] + [*METHODS][:shift]
   return pytest.mark.parametrize(
-    ('name', 'method'), list(zip(EDITS, methods, strict=True))
+    ('name', 'method'), list(zip(itertools.cycle(EDITS), methods))
   )
 
 

@@ -14,7 +14,7 @@ from jax_dsgd._internal import diagnostics
 
 pytestmark = pytest.mark.slow
 PAGE = pathlib.Path(__file__).parents[2] / 'docs' / 'worse_than_dense.md'
-VERIFY, DESCRIBE, DIAGNOSE, BITS, EXACT, PERIOD, RATE = re.findall(
+VERIFY, SWAP, DIAGNOSE, DESCRIBE, CLIP, PERIOD, RATE = re.findall(
   r'^```py\n(.*?)^```', PAGE.read_text(), re.M | re.S
 )
 WORKERS = dsgd.runtime.emulate(8)
@@ -52,6 +52,7 @@ class Program:
     """Pastes a line before the run. Returns its test loss over that of dense training."""
     names = {
       'dsgd': dsgd,
+      'method': method,
       'options': options,
       'learning_rate': self.learning_rate,
     }
@@ -66,7 +67,7 @@ class Program:
 
     if method:
       tx = WORKERS.wrap_optimizer(
-        method(optimizer, axis_name='workers', **options)
+        names['method'](optimizer, axis_name='workers', **names['options'])
       )
       step = WORKERS.wrap_step(step)
     step, params, state = jax.jit(step), self.params, tx.init(self.params)
@@ -77,7 +78,7 @@ class Program:
     return float(self.loss(params, TEST_SET)) / self.dense
 
   def look(self):
-    """Takes the first three steps. A warning fails the test."""
+    """Takes the steps that need no new run. A warning fails the test."""
     diagnostics._monitors.clear()
     exec(VERIFY + DESCRIBE + DIAGNOSE, self.names)
     assert not self.names['report'].differences
@@ -92,21 +93,76 @@ def test_sorted_batches_are_found_by_the_diagnostics():
   with pytest.warns(UserWarning, match='non_iid=True'):
     program.look()
   assert program.train(dsgd.error_feedback, non_iid=True) < 2.6
+  assert program.train(dsgd.error_feedback, SWAP) < 1.05
 
 
-def test_momentum_near_its_limit_needs_four_bits_and_not_a_lower_rate():
+def test_momentum_near_its_limit_needs_more_bits_and_not_a_lower_rate():
   program = Program(
     least_squares, 0 * TEACHER, lambda x: optax.sgd(x, 0.9), 2.2
   )
   assert program.train(dsgd.error_feedback) > 100
   program.look()
-  assert program.train(dsgd.error_feedback, BITS) < 1.5
+  assert program.train(dsgd.error_feedback, SWAP) < 1.5
   assert program.train(dsgd.error_feedback, RATE) > 1.8
 
 
-def test_long_rounds_need_a_shorter_period_and_not_more_bits():
+def test_long_rounds_need_a_shorter_period():
   program = Program(classification, MLP, adamw, 0.01)
   assert program.train(dsgd.local_steps, period=64) > 2
   program.look()
-  assert program.train(dsgd.local_steps, EXACT, period=64) > 2
+  assert program.train(dsgd.local_steps, SWAP, period=64) < 1.05
   assert program.train(dsgd.local_steps, PERIOD, period=64) < 1.6
+
+
+def clipped(make):
+  return lambda x: optax.chain(optax.clip_by_global_norm(1.0), make(x))
+
+
+def mean_clipped(optimizer, axis_name):
+  names = {'dsgd': dsgd, 'optax': optax, 'optimizer': optimizer}
+  exec(CLIP, names)
+  return names['tx']
+
+
+def test_clipped_sgd_is_found_by_verify_and_has_two_remedies():
+  def sgd(learning_rate):
+    return optax.sgd(learning_rate, 0.9)
+
+  program = Program(classification, MLP, clipped(sgd), 0.01, BATCHES[:, :32])
+  assert program.train(dsgd.error_feedback) > 1.3
+  with pytest.warns(UserWarning, match='clip_by_mean_norm'):
+    program.look()
+  assert program.train(dsgd.error_feedback, SWAP) < 1.05
+  program.make = sgd
+  assert program.train(mean_clipped) < 1.05
+  program.look()
+
+
+def test_a_rare_class_is_found_by_the_diagnostics_and_has_two_remedies():
+  def logits(params, x):
+    return x[:, :4] @ params[:4] + params[4]
+
+  def loss(params, x):
+    is_rare = (
+      x[:, 0] / 3 + x[:, 5] > 2.7
+    )  # 0.5 %, mostly by a feature that the model lacks
+    return optax.sigmoid_binary_cross_entropy(logits(params, x), is_rare).mean()
+
+  def adam(learning_rate, b2=0.95):
+    return optax.adam(optax.linear_schedule(learning_rate, 0, 1024), b2=b2)
+
+  def predicted(*args):
+    program.train(*args)
+    return jax.nn.sigmoid(logits(program.names['params'], TEST_SET)).mean()
+
+  program = Program(
+    loss, np.zeros(5, 'f4'), clipped(adam), 0.05, BATCHES.reshape(-1, 64, 32)
+  )
+  dense = predicted(None)
+  assert predicted(dsgd.error_feedback) < 0.7 * dense
+  with pytest.warns(UserWarning, match=r'b2 \*\* \(1 / 8\)'):
+    program.look()
+  assert 0.95 < predicted(dsgd.error_feedback, SWAP) / dense < 1.05
+  program.make = lambda x: adam(x, 0.95 ** (1 / 8))
+  assert 0.85 < predicted(mean_clipped) / dense < 1.15
+  program.look()

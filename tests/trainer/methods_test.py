@@ -122,7 +122,31 @@ def test_a_method_resumes_on_other_shards_beside_frozen_leaves(
   config.update(steps=16, shards=4, new_schedule=True)
   summary = trainer.run(config, tmp_path)
   assert summary['test_loss'] < 4
-  assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / 10
+  fewer = 4 if method == 'quantized_all_reduce' else 10
+  assert summary['bytes_sent'] < 16 * 4 * summary['entries'] / fewer
+
+
+@pytest.mark.slow
+def test_a_config_can_clip_the_mean_gradient_under_a_call(tmp_path):
+  sgd = {'name': 'sgd', 'learning_rate': 1.0}
+
+  def loss(folder, algorithm, **fields):
+    config = config_of('dense', workers=8, clip_norm=0.1, **fields)
+    config.algorithm = algorithm
+    return trainer.run(config, tmp_path / folder)['test_loss']
+
+  dense = loss('a', {'name': 'data_parallel', 'inner': sgd})
+  exact = {'name': 'quantized_all_reduce', 'optimizer': sgd, 'bits': 32}
+  assert loss('b', exact) == pytest.approx(dense, abs=1e-4)
+  steps = {
+    'name': 'error_feedback',
+    'optimizer': sgd,
+    'compressor': {'name': 'identity'},
+  }
+  assert loss('c', steps, clip_mean_norm=0.1) == pytest.approx(dense, abs=0.03)
+  assert loss('d', steps) > dense + 0.1
+  with pytest.raises(errors.ConfigError, match='set config.clip_norm'):
+    loss('e', exact, clip_mean_norm=0.1)
 
 
 @pytest.mark.slow
