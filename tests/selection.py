@@ -113,6 +113,7 @@ METHODS = (
   'tests/runtime/clipping_test.py',
   'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',
+  'tests/laws/leaves_test.py',
   'tests/laws/optimizers_test.py',
   'tests/laws/recipes_test.py',
   'tests/laws/stability_test.py',

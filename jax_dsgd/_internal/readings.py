@@ -49,11 +49,16 @@ def read(
   exchanges = [x.exchange.exchange for x in methods]
   rows = jax.tree.leaves(methods[0].client_drift)[0].shape
 
-  # A scalar may be infinite by design, as the best loss of a plateau schedule is.
+  # A scalar may be infinite by design, as the best loss of a plateau schedule is. So may the
+  # anchor of a frozen leaf, and that of another is never the only one.
+  anchors = set(map(id, jax.tree.leaves(leaves.fields(state, 'anchor'))))
   checked = [
     (path, x)
     for path, x in jax.tree.leaves_with_path(state)
-    if _is_on_device(x) and x.ndim > len(rows) and x.shape[: len(rows)] == rows
+    if _is_on_device(x)
+    and x.ndim > len(rows)
+    and x.shape[: len(rows)] == rows
+    and id(x) not in anchors
   ]
   references = _arrays(leaves.fields(exchanges, 'reference'))
   residuals = _arrays(leaves.fields(exchanges, 'residual'))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -39,12 +39,15 @@ class Pools(NamedTuple):
 
 
 def by_label(
-  tree: PyTree, labels: Sequence[str], is_pooled: Callable[[str], bool]
+  tree: PyTree,
+  labels: Sequence[str],
+  is_pooled: Callable[[str], bool],
+  kinds: Sequence[Hashable] = (),
 ) -> Pools:
   """Sorts the leaves of a tree by their labels, and joins those of some labels.
 
-  A pool has successive leaves of one dtype that are sharded along the same axes. A large leaf
-  stays alone.
+  A pool has successive leaves of one dtype that are sharded along the same axes, and that have
+  equal entries in `kinds`. A large leaf stays alone.
 
   >>> tree = [jnp.ones(1), jnp.zeros((1, 2)), jnp.ones(3)]
   >>> pools = by_label(tree, ['a', 'a', 'b'], lambda label: label == 'a')
@@ -57,7 +60,7 @@ def by_label(
   last = {}
   for i, (label, x) in enumerate(zip(labels, arrays, strict=True)):
     is_alone = not is_pooled(label) or x.size >= _POOL // 4
-    kind = i if is_alone else (label, x.dtype, axes[i])
+    kind = i if is_alone else (label, x.dtype, axes[i], *kinds[i : i + 1])
     group, size = last.get(kind, (None, 0))
     if group is None or size + x.size > _POOL:
       group, size = [], 0

@@ -433,7 +433,7 @@ SMALL_MODEL = [
 @pytest.mark.parametrize(
   ('name', 'fewer'),
   [
-    ('compression', 7),
+    ('compression', 26),
     ('error_feedback', 26),
     ('sign_momentum', 18),
     ('gossip', 13),

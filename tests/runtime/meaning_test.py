@@ -325,6 +325,7 @@ HARMLESS = {
     lambda x: (x * jnp.tile(jnp.arange(5.0), (len(x), 1))).mean()
   ),
   'squared_norm': of_losses(lambda x: jnp.linalg.norm(x) ** 2 / len(x)),
+  'float_exponent': of_losses(lambda x: jnp.linalg.norm(x) ** 2.0 / len(x)),
   'squared_root': of_losses(lambda x: jnp.square(0.5 * jnp.sqrt(x.mean()))),
   'signs': attacked(jnp.sign),
   'unit_vectors': attacked(
@@ -360,6 +361,29 @@ def test_its_harmful_likeness_does(cause):
   with pytest.warns(UserWarning, match=cause):
     step.trace(*args)
   assert cause in dsgd.verify(step, *args).differences[0].cause
+
+
+@pytest.mark.parametrize('exponent', [2, 2.0])
+def test_a_squared_norm_has_its_gradient_where_a_worker_has_only_padding(
+  exponent,
+):
+  workers = dsgd.runtime.emulate(2)
+  tx = workers.wrap_optimizer(
+    dsgd.algorithms.allreduce_sgd(1.0, axis_name='workers')
+  )
+
+  @jax.jit
+  @workers.wrap_step
+  def step(x, state, batch):
+    grads = jax.grad(
+      lambda x: jnp.linalg.norm(x * batch) ** exponent / len(batch)
+    )(x)
+    return tx.update(grads, state, x)
+
+  x = jnp.ones(())
+  assert float(
+    step(x, tx.init(x), jnp.array([3.0, 4, 0, 0]))[0]
+  ) == pytest.approx(-12.5)
 
 
 def scores(params, batch):

@@ -53,7 +53,7 @@ def _sums(shapes, samples=512):
 @functools.partial(jax.jit, static_argnums=0)
 def _hadamard_sums(length, *counts):
   key = functools.reduce(jax.random.fold_in, counts, jax.random.key(0))
-  return signs._turn(jnp.eye(length), key, 'highest')
+  return signs._turn(jnp.eye(length), key)
 
 
 @functools.cache
@@ -342,12 +342,15 @@ class Gossip(Method):
     return each(np.subtract, self.x, self.h or self.x)
 
   def exchange(self, u):
-    """y = x + u;   h <- h + C(y - h);   u + 3/4 sum_j W[i, j] (h_j - h_i)"""
+    """y = x + u;   h <- h + C(y - h);   u + c sum_j W[i, j] (h_j - h_i)"""
     h = self.h or self.x
     difference = each(lambda x, u, h: x + u - h, self.x, u, h)
-    c = self.unflat(self.rotated_signs(self.flat(difference)))
+    if self.optimizer.is_sgd:
+      c = self.unflat(self.rotated_signs(self.flat(difference)))
+    else:
+      c = each(self.scaled_sign, difference)
     self.h = each(np.add, h, c)
-    parts = 3 if self.non_iid and not self.optimizer.is_sgd else 4
+    parts = 4 if self.optimizer.is_sgd else 3
     return each(
       lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / parts,
       u,
@@ -369,7 +372,7 @@ class LocalSteps(ErrorFeedback):
   def __init__(self, x, optimizer, non_iid=False, period=8):
     super().__init__(x, optimizer, non_iid)
     self.period = period
-    self.release = 0.3 if non_iid else 0.5
+    self.release = 0.3 if non_iid or optimizer == 'muon' else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
 

@@ -81,6 +81,7 @@ class Fact(NamedTuple):
       `BOUNDED`, and `SCALED` if it is more than the parameters themselves.
     leaves: as bits, the leaves whose gradient it holds.
     rates: the shape of the constant factors of its step, such as a rate per layer.
+    factors: the numbers and variables from which it is computed; of a step, its scalar factors.
   """
 
   value: float | None = None
@@ -90,6 +91,7 @@ class Fact(NamedTuple):
   decay: int = 0
   leaves: int = 0
   rates: tuple[int, ...] = ()
+  factors: frozenset[Any] = frozenset()
 
 
 class Facts(dataflow.Analysis[Fact]):
@@ -99,7 +101,9 @@ class Facts(dataflow.Analysis[Fact]):
     """Returns a fact that has the value of a real scalar."""
     is_scalar = isinstance(atom, core.Literal) and np.ndim(atom.val) == 0
     is_real = is_scalar and np.isrealobj(atom.val)
-    return Fact(value=float(atom.val) if is_real else None)
+    value = float(atom.val) if is_real else None
+    name = repr(value) if is_real else id(atom)
+    return Fact(value=value, factors=frozenset({name} - {'0.0'}))
 
   def join(self, facts: Sequence[Fact]) -> Fact:
     """Returns the fact of their sum."""
@@ -136,7 +140,8 @@ class Facts(dataflow.Analysis[Fact]):
       return [
         fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
       ]
-    return [_of_primitive(eqn, operands)] * count
+    fact = _of_primitive(eqn, operands)
+    return [fact._replace(factors=_factors(eqn, operands, fact))] * count
 
 
 def coupled(fact: Fact) -> Fact:
@@ -195,6 +200,20 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
       terms=MATRIX | (MOMENTUM if fact.sources & STATE else GRADIENT)
     )
   return fact
+
+
+def _factors(eqn: Any, operands: list[Fact], result: Fact) -> frozenset[Any]:
+  """Returns what tells learning rates apart. Clipping, masks and weight decay do not count."""
+  if result.terms & STEP:
+    is_product = eqn.primitive.name in ('mul', 'div')
+    operands = [
+      x
+      for x, v in zip(operands, eqn.invars, strict=True)
+      if x.terms & STEP or (is_product and v.aval.size == 1 and not x.terms)
+    ]
+  elif result.degree is not None or result.value == 0:
+    return frozenset()
+  return frozenset().union(*(x.factors for x in operands))
 
 
 def _with_penalty(step: Fact, penalty: Fact) -> Fact:
@@ -271,7 +290,7 @@ def _join(facts: Sequence[Fact]) -> Fact:
   """Returns the fact of a sum. For small gradients, the lowest degree dominates."""
   if len(facts) == 1:
     return facts[0]
-  values, sources, degrees, terms, decays, leaves, rates = zip(
+  values, sources, degrees, terms, decays, leaves, rates, factors = zip(
     *facts, strict=True
   )
   all_terms = _union(terms)
@@ -288,6 +307,7 @@ def _join(facts: Sequence[Fact]) -> Fact:
     decay=_union(decays),
     leaves=_union(leaves),
     rates=_broadcast(rates),
+    factors=frozenset().union(*factors),
   )
 
 

@@ -46,6 +46,7 @@ class Guess:
     is_any_muon: whether that makes it a normalized step, without a stored preconditioner.
     is_difference: whether the parameters themselves are a term, as in new minus old ones.
     rates: the shape of its learning rate, such as (12, 1, 1) for one per layer.
+    factors: what its learning rate and its momentum are computed from.
     is_divided: whether it is divided by a second moment of each step's gradient, as in Adam.
     gain: the constant gain that the user has chosen; None otherwise.
   """
@@ -63,6 +64,7 @@ class Guess:
   is_any_muon: bool
   is_difference: bool
   rates: tuple[int, ...]
+  factors: frozenset[Any]
   is_divided: bool
   gain: Any = None
 
@@ -347,10 +349,15 @@ class Traced:
       results = facts.Facts().run(self._closed.jaxpr, fixed + carry)
       return list(map(_stored, results[len(results) - len(carry) :], fields))
 
-    start = [
-      Fact(value=0.0) if x in _MOMENTS else Fact(sources=facts.STATE)
-      for x in fields
-    ]
+    def first(i, x):
+      # A stored scalar may be a learning rate, but all counters are alike.
+      is_rate = not jnp.ndim(x) and jnp.issubdtype(
+        jnp.result_type(x), jnp.floating
+      )
+      stored = Fact(sources=facts.STATE, factors=frozenset([i] * is_rate))
+      return Fact(value=0.0) if fields[i] in _MOMENTS else stored
+
+    start = list(itertools.starmap(first, enumerate(jax.tree.leaves(state))))
     return fixed + facts.Facts().fixed_point(step, start)
 
 
@@ -413,6 +420,7 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     is_any_muon=is_muon or bool(is_orthogonal and is_normalized),
     is_difference=bool(fact.terms & facts.MET),
     rates=fact.rates,
+    factors=fact.factors,
     is_divided=division == facts.DIVIDED,
   )
 

@@ -10,7 +10,7 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
-from jax_dsgd.transforms._methods import five, quantized
+from jax_dsgd.transforms._methods import five, largest, quantized
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
 # Bits per entry, with the scales
@@ -87,7 +87,6 @@ class Candidate(NamedTuple):
     """Returns those of one exchange."""
     one_bit = sizes.sum() / 8
     sample = Traffic(RECIPE.samples / 4, 1)  # for the gain
-    four_bits = [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
     if self.method == 'dense':
       chunk = 16 * one_bit / workers
       scatter = Traffic((workers - 1) * chunk, workers - 1)
@@ -95,17 +94,18 @@ class Candidate(NamedTuple):
     if self.method == 'quantized_all_reduce':
       return _two_phases(_FOUR_BITS * one_bit, workers)
     if self.four_bits:
-      return four_bits
-    if self.method == 'compression':
+      return [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
+    if self.method == 'compression' and not largest.has_too_many_workers(
+      sizes.tolist(), workers, 0.01, RECIPE
+    ):
       bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)
-      sparse = [_gather(float(bits @ sizes) / 8, workers), sample]
-      return min(sparse, four_bits, key=lambda x: sum(y.nbytes for y in x))
+      return [_gather(float(bits @ sizes) / 8, workers), sample]
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
       refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
       dense = np.array(_all_reduce(32 * one_bit, workers))
-      return [Traffic(one_bit, 1)] * degree + [
+      return [Traffic(_SIGN_BITS * one_bit, 1)] * degree + [
         Traffic(*dense * refreshes / steps)
       ]
     if self.method == 'sign_momentum':

@@ -271,13 +271,13 @@ class Optimizer:
     floats = leaves.communicated(shared)
     start = leaves.at_least_float32(floats)
     model = _rounded(leaves.communicated(model), floats)
-    updates = optax.tree.sub(model, start)
+    updates = _distance(model, start)
 
     # A leaf that is equal on all workers, such as a frozen one, is its own mean.
     own = leaves.pruned(updates, kind.own)
     if kind.follows_anchor:
       anchor = models.anchor_of(state.method, own)
-      own = optax.tree.sub(anchor, leaves.pruned(start, own))
+      own = _distance(anchor, leaves.pruned(start, own))
     elif jax.tree.leaves(own):
       own, state = self._mean_if_due(own, state)
     updates = leaves.merge(own, updates)
@@ -285,7 +285,7 @@ class Optimizer:
     # The offsets take up what the program will lose by rounding.
     updates = _rounded(updates, leaves.communicated(like, shared))
     moved = _rounded(optax.tree.add(start, updates), floats)
-    state = state._replace(offsets=optax.tree.sub(model, moved))
+    state = state._replace(offsets=_distance(model, moved))
     return leaves.merge(updates, optax.tree.zeros_like(shared)), state
 
   def _mean_if_due(
@@ -387,6 +387,13 @@ def _named_shapes(tree: PyTree) -> set[tuple[str, tuple[int, ...]]]:
 def _types(params: PyTree) -> tuple[Any, ...]:
   arrays, structure = jax.tree.flatten(params)
   return structure, *map(leaves.shape_of, arrays)
+
+
+def _distance(tree: PyTree, start: PyTree) -> PyTree:
+  """Subtracts, with zeros where the start is not finite, as in a frozen mask of -inf."""
+  return jax.tree.map(
+    lambda x, y: jnp.where(jnp.isfinite(y), x - y, 0), tree, start
+  )
 
 
 def _rounded(tree: PyTree, like: PyTree) -> PyTree:

@@ -70,6 +70,17 @@ def unflatten(trees: Iterable[Any], state: PyTree) -> WorkerState:
   return fitting[0].unflatten(arrays)
 
 
+def spread(arrays: list[Any], tree: PyTree) -> list[Any]:
+  """Among a tree's arrays, gives rows to the scalars that `optax.tree.set` has put into a state."""
+  found = {
+    id(x): jnp.full_like(jax.tree.leaves(state.steps)[0], x, jnp.result_type(x))
+    for state in leaves.nodes(tree, WorkerState)
+    for x in jax.tree.leaves(state.method)
+    if leaves.is_array(x) and not x.ndim
+  }
+  return [found.get(id(x), x) for x in arrays]
+
+
 def sharding_of(workers: WorkerAxis) -> NamedSharding | None:
   """Returns the sharding of every leaf of a `WorkerState`."""
   if workers.mesh is None or not workers.inner_axes:

@@ -59,6 +59,7 @@ class Rule:
     draw: the axis along which they cut the global draw; `axes.IRREGULAR` if they fold
       their indices into the key.
     is_alone: see `Context`.
+    cancels: whether it is a root that its derivative divides by, and multiplies by again.
     programs: the `Examples` of each program inside.
     results: the facts of their results, before any reduction.
   """
@@ -70,5 +71,6 @@ class Rule:
   starts: dict[int, int] = dataclasses.field(default_factory=dict)
   draw: int | None = None
   is_alone: bool = False
+  cancels: bool = False
   programs: dict[Any, Any] = dataclasses.field(default_factory=dict)
   results: Sequence[Fact] = ()

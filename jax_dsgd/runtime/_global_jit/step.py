@@ -82,7 +82,7 @@ def wrap_step(
     # `jax_disable_jit` has turned off the user's `jit`, but a step is rewritten from its trace.
     compiled = jax.jit(run) if jax.config.values['jax_disable_jit'] else run
     with jax.disable_jit(False):
-      outputs = compiled(call.arrays)
+      outputs = compiled(rows.spread(call.arrays, (args, kwargs)))
     assert described is not None
     return call.finish(described, outputs)
 

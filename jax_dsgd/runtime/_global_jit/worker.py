@@ -157,6 +157,11 @@ class Interpreter:
       if rule.draw is not None:
         args = _modules.fold_in(args, self.index)
       results = bind(*args) if eqn.primitive.multiple_results else [bind(*args)]
+    if rule.cancels:  # On a worker with only padding, it would give 0 / 0.
+      results = [
+        jnp.maximum(x, jnp.finfo(x.dtype).tiny ** 0.5).astype(x.dtype)
+        for x in results
+      ]
     for sharding in eqn.params.values():
       if isinstance(sharding, NamedSharding) and self.workers.mesh is not None:
         results = [self._constrained(x, sharding, name) for x in results]

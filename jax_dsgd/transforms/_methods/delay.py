@@ -72,8 +72,10 @@ def one_step_late(
     floats = leaves.communicated(params)
     _, exchange = method.unpack(state.exchange)
 
-    # Programs load their weights after `init`.
-    is_first = stages.count(exchange) == 0
+    # Programs load their weights after `init`. `optax.tree.set` may restart the count later.
+    is_first = (stages.count(exchange) == 0) & (
+      stages.owned(exchange).row_owner == 0
+    )
     start = collectives.assume_equal(leaves.at_least_float32(floats))
     anchor = leaves.select(is_first, start, state.anchor)
 
@@ -100,6 +102,9 @@ def one_step_late(
     # Nothing below may read the loop's results, or the step would wait for them.
     start = optax.tree.add(with_decay(anchor, step.decay), changes)
     delta = optax.tree.add(optax.tree.sub(start, floats), step.steps)
+    delta = leaves.merge(
+      guesses.trained(delta, found), with_decay(step.steps, step.decay)
+    )
     new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
     return as_updates(notes.final(delta), step.updates, params), new_state
 

@@ -114,9 +114,9 @@ def planned_mean(plan: Plan, release: float, axis_name: str) -> Transform:
   """Returns the exchange that averages with a residual, as a plan says for its `guesses`."""
   residual = memories.residual(release=release)
 
-  def through(send, routes):
+  def through(send, routes, found):
     labels = [x.label for x in routes]
-    send = functools.partial(_send_by_label, send, labels, axis_name)
+    send = functools.partial(_send_by_label, send, labels, found, axis_name)
     memory = _with_leads(residual, [x.lead for x in routes])
     return mean(send, memory, axis_name)
 
@@ -125,16 +125,23 @@ def planned_mean(plan: Plan, release: float, axis_name: str) -> Transform:
       return updates, state
     floats = jax.tree.leaves(leaves.communicated(updates, params))
     found = jax.tree.leaves(guesses) or [None] * len(floats)
-    return through(*plan(floats, found)).update(updates, state, params, **extra)
+    return through(*plan(floats, found), found).update(
+      updates, state, params, **extra
+    )
 
-  return Transform(through(None, []).init, update)
+  return Transform(through(None, [], []).init, update)
 
 
 def _send_by_label(
-  send: Send, labels: Sequence[str], axis_name: str, tree: PyTree, *args: Any
+  send: Send,
+  labels: Sequence[str],
+  guesses: Sequence[Guess | None],
+  axis_name: str,
+  tree: PyTree,
+  *args: Any,
 ) -> exchange.Delivery:
   """Sends a tree sorted by its labels. A pooled leaf that is zero on all workers stays zero."""
-  pools = sorted_by_label(tree, labels)
+  pools = sorted_by_label(tree, labels, guesses)
   sent = send(pools.message, *args).map(pools.restore)
   arrays, structure = jax.tree.flatten(tree)
   pooled = [i for i, x in enumerate(labels) if x.startswith(ROTATED)]
@@ -177,9 +184,15 @@ def _with_leads(
   return memory._replace(prepare=prepare, record=record)
 
 
-def sorted_by_label(tree: PyTree, labels: Sequence[str]) -> exchange.Pools:
-  """Sorts a message by its labels, and pools the leaves that are rotated."""
-  return exchange.by_label(tree, labels, lambda x: x.startswith(ROTATED))
+def sorted_by_label(
+  tree: PyTree, labels: Sequence[str], guesses: Sequence[Guess | None]
+) -> exchange.Pools:
+  """Sorts a message by its labels, and pools the rotated leaves that share a learning rate.
+
+  A pool spreads its quantization noise evenly, which would drown a leaf with a far lower rate.
+  """
+  rates = [x and x.factors for x in guesses]
+  return exchange.by_label(tree, labels, lambda x: x.startswith(ROTATED), rates)
 
 
 def policy(

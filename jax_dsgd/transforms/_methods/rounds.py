@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import math
 import warnings
@@ -46,14 +47,17 @@ class SlowMomentumState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
-def in_rounds(method: stages.Method, outer: Outer) -> Transform:
-  """Runs the `stages` with an exchange per round.
+def in_rounds(
+  method: stages.Method, outer: Outer, of_muon: Transform
+) -> Transform:
+  """Runs the `stages` with an exchange per round, which is `of_muon` for that optimizer.
 
       every step       y <- y + (g u + d) / a
       end of a round   x <- x + outer(-exchange(y - x))
 
   So the weight decay d ends up as in dense training, and no local step is longer than u.
   """
+  senders = method, dataclasses.replace(method, exchange=of_muon)
 
   def init(params):
     inner = method.optimizer.init(params)
@@ -77,6 +81,8 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
     settings = functools.partial(_settings, method, outer, is_muon, workers)
     if 'cut' not in extra:  # Then a server holds the anchor.
       state = _with_changes(state, params, method.recipe)
+      # Not by the exchange's count, which `optax.tree.set` changes with the optimizer's count.
+      settings = functools.partial(settings, known=state.round)
 
     # Correct the gradient, run the optimizer, and apply the gain and the decay.
     grads, sizes = method.correct(updates, state.outer[1], params, extra)
@@ -103,7 +109,9 @@ def in_rounds(method: stages.Method, outer: Outer) -> Transform:
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(stages.count(state)).outer_gain
       with notes.counts(notes.PERIOD, {'steps': method.period}):
-        mean, state, _ = method.send(moved, found, state, anchor, sizes, extra)
+        mean, state, _ = senders[is_muon].send(
+          moved, found, state, anchor, sizes, extra
+        )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
         guesses.trained(mean, found),
@@ -130,9 +138,15 @@ def _warn_of_muon(found: PyTree) -> None:
 
 
 def _settings(
-  method: stages.Method, outer: Outer, is_muon: bool, workers: int, done: Any
+  method: stages.Method,
+  outer: Outer,
+  is_muon: bool,
+  workers: int,
+  done: Any,
+  known: Any = None,
 ) -> Settings:
-  """Returns the settings after `done` rounds; see `Recipe` for their reasons."""
+  """Returns the settings after `known` rounds, or else `done`; see `Recipe` for their reasons."""
+  done = done if known is None else known
   if not isinstance(outer, str):
     return Settings(outer)
   sgd = functools.partial(
