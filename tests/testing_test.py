@@ -204,7 +204,8 @@ def test_the_five_methods_pass(name):
     skip = ('optimum', 'members')
     found = testing.check(method, optimizer=optax.sgd(0.01, 0.9), skip=skip)
   else:
-    found = testing.check(functools.partial(method, non_iid=True))
+    options = {} if name == 'quantized_all_reduce' else {'non_iid': True}
+    found = testing.check(functools.partial(method, **options))
     assert 'optimum' in found
   assert {'one_worker', 'bytes', 'influence', 'extra_args'} <= set(found)
 

@@ -124,11 +124,15 @@ def deal_short_pools(
 
 
 def pool_small_leaves(
-  channel: Channel, label: str | None = None, *, axis_name: str
+  channel: Channel,
+  label: str | None = None,
+  *,
+  axis_name: str,
+  short: int = _SHORT_CHUNK,
 ) -> Channel:
   """Wraps a two-phase channel without state, so that its bytes do not grow with the workers.
 
-  If chunks are short on average, the leaves with short chunks are concatenated. Each
+  If chunks are short on average, leaves with chunks below `short` entries are concatenated. Each
   is first divided by its mean magnitude over all workers, which takes an all-reduce
   of 4 bytes per leaf. So leaves keep their own scale, and a leaf of zeros stays zero.
   With a label, it changes only that part of a message of `by_label`.
@@ -154,10 +158,10 @@ def pool_small_leaves(
     sizes = np.array([x.size for x in arrays])
     axes = shards.axes_of_leaves(tree)
     by_axes = collections.defaultdict(list)
-    for i in np.flatnonzero(sizes < _SHORT_CHUNK * workers).tolist():
+    for i in np.flatnonzero(sizes < short * workers).tolist():
       by_axes[axes[i]].append(i)
     groups = [x for x in by_axes.values() if len(x) > 1]
-    if not groups or sizes.mean() >= _SHORT_CHUNK * workers / 2:
+    if not groups or sizes.mean() >= short * workers / 2:
       return channel.send(message, state, key, time)
 
     # One vector for each group of small leaves, each about as large as its chunks.

@@ -139,8 +139,8 @@ def with_each_method(rows):
 @functools.cache
 def dense_trainer(optimizer):
   def update(updates, state, params, *, value):
-    value = jax.lax.pmean(value, AXIS)
-    return tx.update(updates, state, params, value=value)
+    extra = {} if optimizer == 'sam' else {'value': jax.lax.pmean(value, AXIS)}
+    return tx.update(updates, state, params, **extra)
 
   tx = dense(scheduled(OPTIMIZERS[optimizer]))
   return trainer(optax.GradientTransformationExtraArgs(tx.init, update))

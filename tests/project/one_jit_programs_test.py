@@ -152,7 +152,8 @@ def test_a_sharded_program_sends_what_the_ledger_counts_and_resumes(
   sent, counted = (
     x.step + x.round / period for x in (audit.between, audit.ledger)
   )
-  assert counted <= sent < 1.2 * counted < audit.dense / 8
+  fewer = 6 if method == 'quantized_all_reduce' else 8
+  assert counted <= sent < 1.2 * counted < audit.dense / fewer
   assert not audit.findings
 
   resumed = run(name, METHODS[method], stops=(RESUMES_AT, STEPS), **options)

@@ -92,7 +92,7 @@ class Candidate(NamedTuple):
       scatter = Traffic((workers - 1) * chunk, workers - 1)
       return [scatter, _gather(chunk, workers)]
     if self.method == 'quantized_all_reduce':
-      return _two_phases(_FOUR_BITS * one_bit, workers)
+      return _two_phases((4 + 16 / RECIPE.quantized_block) * one_bit, workers)
     if self.four_bits:
       return [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
     if self.method == 'compression' and not largest.has_too_many_workers(

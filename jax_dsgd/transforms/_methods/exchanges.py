@@ -203,14 +203,16 @@ def policy(
 
 
 def two_phases(
-  by_label: Mapping[str, compressors.Compressor], axis_name: str
+  by_label: Mapping[str, compressors.Compressor], axis_name: str, **pooling: int
 ) -> Send:
   """Averages a message that is sorted by its labels, compressed both ways."""
   channel = exchange.two_phase_residual_channel(
     policy(by_label), axis_name=axis_name
   )
   channel = exchange.deal_short_pools(channel, ROTATED, axis_name=axis_name)
-  return exchange.pool_small_leaves(channel, PLAIN, axis_name=axis_name).send
+  return exchange.pool_small_leaves(
+    channel, PLAIN, axis_name=axis_name, **pooling
+  ).send
 
 
 def on_each_device(send: Send, axis_name: str) -> exchange.Channel:

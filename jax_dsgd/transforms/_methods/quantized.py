@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import warnings
 from typing import Any, NamedTuple
 
@@ -36,7 +37,7 @@ def quantized_all_reduce(
 
       p_w = g_w + e_w;   c_w = Q(p_w);   e_w <- p_w - c_w;   x <- x + optimizer(mean_w c_w)
 
-  Here g_w is the gradient of worker w, and e_w its residual. Q rounds each block of 256 entries to
+  Here g_w is the gradient of worker w, and e_w its residual. Q rounds each block of 80 entries to
   levels of its largest magnitude. Each worker averages one chunk of the entries, quantizes the
   result in the same way, and sends it to all others. That error also goes into its residual.
 
@@ -54,7 +55,7 @@ def quantized_all_reduce(
     bits: 4; 8, which Muon needs; 16, for bfloat16; or 32, for the dense all-reduce itself.
 
   Returns:
-    A transform that leaves all workers with the same model. With four bits, it sends about 7.7
+    A transform that leaves all workers with the same model. With four bits, it sends about 7.6
     times fewer link bytes than a float32 all-reduce. State: that of `optimizer`, and e in float32,
     unless `bits` is 32.
 
@@ -108,12 +109,36 @@ def _mean(bits: int, axis_name: str) -> exchanges.Transform:
   if bits == 32:
     exact = exchange.mean_channel(compressors.identity(), axis_name=axis_name)
     return exchanges.mean(exact.send, memories.none(), axis_name)
-  code = compressors.cast() if bits == 16 else compressors.scaled_blocks(bits)
-  send = exchanges.two_phases({exchanges.PLAIN: code}, axis_name)
+  constants = recipe.current.get()
+  code = (
+    compressors.cast()
+    if bits == 16
+    else _levels(bits, constants.quantized_block)
+  )
+  send = exchanges.two_phases(
+    {exchanges.PLAIN: code}, axis_name, short=constants.quantized_chunk
+  )
   route = exchanges.Route(exchanges.PLAIN)
   return exchanges.planned_mean(
     lambda grads, _: (send, [route] * len(grads)), 1.0, axis_name
   )
+
+
+@functools.cache
+def _levels(bits: int, block: int) -> compressors.Compressor:
+  """Returns `scaled_blocks` with its scales in bfloat16."""
+  inner, half = compressors.scaled_blocks(bits, block=block), compressors.cast()
+
+  def encode(key, x):
+    payload = inner.encode(key, x)
+    return payload | {'scales': half.encode(key, payload['scales'])}
+
+  def decode(payload, like, key):
+    scales = jax.eval_shape(inner.encode, key, like)['scales']
+    scales = half.decode(payload['scales'], scales, key)
+    return inner.decode(payload | {'scales': scales}, like, key)
+
+  return compressors.Compressor(f'levels({bits}, {block})', encode, decode)
 
 
 def _averaged(
