@@ -128,3 +128,26 @@ def test_after_clipping_each_phase_is_one_message(name, count, chain):
   audit = runtime.Audit.of(gpu_updates.lowered(tx, shapes, given), 'workers')
   assert sum(audit.collectives) == count and sum(audit.chain) <= chain
   assert audit.between == pytest.approx(audit.ledger, rel=0.01)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'optimizer', 'most'),
+  [
+    (name, optimizer, most)
+    for name, bounds in {
+      'error_feedback': (66, 170),
+      'compression': (75, 170),
+      'sign_momentum': (55, 55),
+      'gossip': (170, 170),
+      'local_steps': (130, 210),  # in the step that ends a round
+      'quantized_all_reduce': (70, 70),
+    }.items()
+    for optimizer, most in zip(('adamw', 'sgd'), bounds, strict=True)
+  ],
+)
+def test_a_call_moves_few_bytes_per_parameter(name, optimizer, most):
+  inner = optax.adamw(1e-3) if optimizer == 'adamw' else optax.sgd(0.1, 0.9)
+  tx = getattr(jax_dsgd, name)(inner, axis_name=AXIS)
+  program = gpu_updates.compiled(tx, [(2048, 2048)] * 2, given)
+  assert 28 < launches.traffic(launches.read(program.as_text())) / 2**23 < most

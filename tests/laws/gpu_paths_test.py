@@ -10,6 +10,7 @@ from jax_dsgd._internal import devices
 from jax_dsgd.collectives import _buckets
 from jax_dsgd.compressors import _tree
 from jax_dsgd.trainer.models.language import head
+from jax_dsgd.transforms._methods import signs
 from tests.laws import sites_test
 from tests.laws.algorithms_test import AXIS, ROWS
 from tests.laws.methods_test import METHODS
@@ -148,3 +149,19 @@ def test_a_sharded_output_layer_has_the_same_gradient(
     return workers.spmd(gradient)(*arguments)
 
   assert_close(for_gpus(gradients), gradients(), atol=1e-5)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('group', 'size'), [(1, 4096), (32, 4096), (1, 200), (1, 5000)]
+)
+def test_rotated_signs_decode_to_the_same_bits(group, size, for_gpus):
+  coder, key = signs.block_signs(group), jax.random.key(1)
+  noise = np.random.default_rng(0).standard_normal((4, size), 'f4')
+  sparse = noise * (np.arange(size) < np.array([[1], [2], [256], [size]]))
+  payloads = jax.jit(jax.vmap(lambda x: coder.encode(key, x)))(sparse)
+
+  def decoded():
+    return jax.jit(jax.vmap(lambda x: coder.decode(x, noise[0], key)))(payloads)
+
+  np.testing.assert_array_equal(for_gpus(decoded), decoded())

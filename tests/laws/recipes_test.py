@@ -5,7 +5,9 @@ import numpy as np
 import optax
 import pytest
 
-from tests.laws.methods_test import METHODS, dense, noisy, trained
+from jax_dsgd import runtime
+from jax_dsgd.transforms._methods import recipe
+from tests.laws.methods_test import METHODS, dense, noisy, trained, trainer
 from tests.laws.optimizers_test import exact
 
 pytestmark = pytest.mark.slow
@@ -85,3 +87,25 @@ def test_the_residual_of_top_k_fades_only_under_normalized_steps(gain, kept):
   np.testing.assert_allclose(
     residual[waiting], kept * TARGET[waiting], rtol=1e-5
   )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'optimizer', [optax.adam(0.01), optax.sgd(0.003, 0.9)], ids=['adam', 'sgd']
+)
+def test_many_workers_resume_from_the_residuals_of_the_largest_entries(
+  optimizer,
+):
+  """Up to 0.6.0, `compression` gathered those for up to 50 workers."""
+  workers = runtime.emulate(16)
+  with recipe.varied(always_gathered=50):
+    old = METHODS['compression'](optimizer)
+  new = METHODS['compression'](optimizer)
+  before, after = (trainer(x, noisy, workers) for x in (old, new))
+  start = workers.replicate((x := jnp.zeros(4096), old.init(x)))
+  for step in 30, 400:
+    rows = before(start, 0, step)
+    errors = [
+      jnp.mean((after(rows, step, step + n)[0] - 1) ** 2) for n in range(16)
+    ]
+    assert max(errors) < 1.3 * errors[0], np.array(errors)

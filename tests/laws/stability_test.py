@@ -143,3 +143,13 @@ def test_awkward_leaves_of_sgd_take_the_same_steps_on_a_mesh(name):
   )
   assert found['kernel'].mean() > 0.3
   np.testing.assert_allclose(found['kernel'], expected['kernel'], atol=1e-4)
+
+
+@pytest.mark.parametrize('count', [8, 32])
+def test_gossip_comes_to_rest_where_few_entries_of_a_block_move(count):
+  def gradient(params, worker, step):
+    return noisy(params, worker, step) * (np.arange(1024) % 10 == 0)
+
+  tx = METHODS['gossip'](optax.adam(lambda step: 0.01 * (step < 200)))
+  params, _ = trained(tx, gradient, jnp.zeros(1024), count, 500)
+  assert np.ptp(params, axis=0).max() < 1e-4 * params.max()

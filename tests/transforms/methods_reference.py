@@ -345,10 +345,7 @@ class Gossip(Method):
     """y = x + u;   h <- h + C(y - h);   u + c sum_j W[i, j] (h_j - h_i)"""
     h = self.h or self.x
     difference = each(lambda x, u, h: x + u - h, self.x, u, h)
-    if self.optimizer.is_sgd:
-      c = self.unflat(self.rotated_signs(self.flat(difference)))
-    else:
-      c = each(self.scaled_sign, difference)
+    c = self.unflat(self.rotated_signs(self.flat(difference)))
     self.h = each(np.add, h, c)
     parts = 4 if self.optimizer.is_sgd else 3
     return each(

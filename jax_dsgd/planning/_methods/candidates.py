@@ -105,7 +105,7 @@ class Candidate(NamedTuple):
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
       refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
       dense = np.array(_all_reduce(32 * one_bit, workers))
-      return [Traffic(_SIGN_BITS * one_bit, 1)] * degree + [
+      return [Traffic(one_bit, 1)] * degree + [
         Traffic(*dense * refreshes / steps)
       ]
     if self.method == 'sign_momentum':

@@ -271,7 +271,7 @@ class Optimizer:
     floats = leaves.communicated(shared)
     start = leaves.at_least_float32(floats)
     model = _rounded(leaves.communicated(model), floats)
-    updates = _distance(model, start)
+    updates = offsets = _distance(model, start)
 
     # A leaf that is equal on all workers, such as a frozen one, is its own mean.
     own = leaves.pruned(updates, kind.own)
@@ -285,7 +285,9 @@ class Optimizer:
     # The offsets take up what the program will lose by rounding.
     updates = _rounded(updates, leaves.communicated(like, shared))
     moved = _rounded(optax.tree.add(start, updates), floats)
-    state = state._replace(offsets=_distance(model, moved))
+    state = state._replace(
+      offsets=optax.tree.sub(offsets, _distance(moved, start))
+    )
     return leaves.merge(updates, optax.tree.zeros_like(shared)), state
 
   def _mean_if_due(
