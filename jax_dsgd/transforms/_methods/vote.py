@@ -39,8 +39,8 @@ def sized_vote(
 
   def mean(guesses, steps, header=None):
     layers = jax.tree.map(_axes_of_layer, guesses, steps)
-    send = functools.partial(_send, guesses, layers, header, axis_name, recipe)
-    return exchanges.mean(send, memories.none(), axis_name)
+    send = functools.partial(_send, guesses, layers, axis_name, recipe)
+    return exchanges.mean(send, _with_header(header), axis_name)
 
   def update(updates, state, params=None, header=None, **extra):
     return mean(extra.pop('guesses'), updates, header).update(
@@ -48,6 +48,20 @@ def sized_vote(
     )
 
   return optax.GradientTransformationExtraArgs(mean(None, None).init, update)
+
+
+def _with_header(header: PyTree) -> memories.Memory:
+  """Returns the memory that only pairs a message with a header, which each shard then gets."""
+  plain = memories.none()
+
+  def prepare(state, x):
+    message, state = plain.prepare(state, x)
+    return (header, message), state
+
+  def record(state, *pairs):
+    return plain.record(state, *(x for _, x in pairs))
+
+  return plain._replace(prepare=prepare, record=record)
 
 
 def _takes_gain(guess: Guess) -> bool:
@@ -101,16 +115,18 @@ def _gain(results: list[jax.Array], workers: int, recipe: Recipe) -> jax.Array:
 def _send(
   guesses: PyTree,
   layers: PyTree,
-  header: PyTree,
   axis_name: str,
   recipe: Recipe,
-  tree: PyTree,
-  *args: Any,
+  pair: tuple[PyTree, PyTree],
+  state: tuple[()],
+  key: jax.Array,
+  time: jax.Array,
 ) -> exchange.Delivery:
-  state, _, time = args
+  # The leaves keep their paths in the pair, by which their shardings are found.
+  header, tree = pair[0], (None, pair[1])
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
   steps = custom_rules.to_be_packed(steps, 'the vote')
-  axes = structure.flatten_up_to(layers)
+  axes = structure.flatten_up_to((None, layers))
 
   # The mean of this vector gives all sizes. It travels with the votes.
   own_squares = [
@@ -134,7 +150,9 @@ def _send(
     jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
   )
-  sent = _even_ballot(own, header, time, axis_name).send(votes, *args)
+  sent = _even_ballot(own, header, time, axis_name).send(
+    votes, state, key, time
+  )
   results = jax.tree.leaves(sent.received)
   squares, sketches, norms = unravel(sent.state['sizes'])
   if header:
@@ -144,20 +162,19 @@ def _send(
   for i, norm in norms.items():
     squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
 
-  def sized(result, square, axes):
-    signs = jnp.sign(result)
-    share = jnp.mean(signs**2, axes, keepdims=True)
-    return signs * jnp.sqrt(
-      square / jnp.maximum(share, share.size / signs.size)
-    )
-
-  return exchange.Delivery(
-    own=tree,
-    received=structure.unflatten(map(sized, results, squares, axes)),
-    state=state,
-    nbytes=sent.nbytes,
-    on_link=sent.on_link,
+  _, result = structure.unflatten(map(_sized, results, squares, axes))
+  return sent._replace(
+    own=pair, received=(header, result), state=state, lost=None
   )
+
+
+def _sized(
+  result: jax.Array, square: jax.Array, axes: tuple[int, ...]
+) -> jax.Array:
+  """Returns the signs of a result, with this mean square along the axes."""
+  signs = jnp.sign(result)
+  share = jnp.mean(signs**2, axes, keepdims=True)
+  return signs * jnp.sqrt(square / jnp.maximum(share, share.size / signs.size))
 
 
 def _axes_of_layer(guess: Guess, step: jax.Array) -> tuple[int, ...]:
