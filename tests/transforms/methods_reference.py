@@ -189,10 +189,11 @@ class Method:
     self.sign(scale / unit % 1 - 0.5, 8)
     return unit * np.round(scale / unit)
 
-  def rotated_signs(self, x, *counts, whole=False):
+  def rotated_signs(self, x, *counts, whole=False, pool=0):
     """R^T s sign(R x), for rows that are one block."""
-    length = x.shape[-1]
-    matrix = rotation(length, self.exchanges, 0, *counts)
+    size = x.shape[-1]
+    length = size + -size % (8 if size <= 64 else 16)
+    matrix = rotation(length, self.exchanges, pool, *counts)[:size]
     q = x @ matrix
     scale = np.abs(q).mean(-1, keepdims=True)
     if whole:
@@ -345,9 +346,14 @@ class Gossip(Method):
     """y = x + u;   h <- h + C(y - h);   u + c sum_j W[i, j] (h_j - h_i)"""
     h = self.h or self.x
     difference = each(lambda x, u, h: x + u - h, self.x, u, h)
-    c = self.unflat(self.rotated_signs(self.flat(difference)))
+    # Muon's matrices and Adam's vectors have different factors, so they share no pool.
+    ends = [u['bias'].shape[1]] * self.optimizer.is_muon
+    pools = enumerate(np.split(self.flat(difference), ends, axis=1))
+    c = self.unflat(
+      np.hstack([self.rotated_signs(x, pool=i) for i, x in pools])
+    )
     self.h = each(np.add, h, c)
-    parts = 4 if self.optimizer.is_sgd else 3
+    parts = 3 if self.non_iid and not self.optimizer.is_sgd else 4
     return each(
       lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / parts,
       u,

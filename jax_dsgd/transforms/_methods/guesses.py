@@ -189,7 +189,7 @@ def _doubts(guess: Guess, step: jax.Array, is_vote: bool) -> Iterator[str]:
     yield (
       'update sets the parameters to a point of its own, which an exchange of steps does not '
       'keep; put a projection after the method, and schedule_free around it. Otherwise average '
-      'the gradients before the optimizer, as transforms.compressed_mean can'
+      'the gradients before the optimizer, as quantized_all_reduce does'
     )
     return
   if guess.is_normalized is None:
