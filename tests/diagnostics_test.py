@@ -284,3 +284,15 @@ def test_a_mean_of_gradients_needs_no_warning_of_skewed_data():
   assert lines[-1]['residual'] > 0 == lines[-1]['model_distance']
   (text,), _, _ = watch(np.where(ODD > 20, np.nan, 0), 12)
   assert 'not finite' in text
+
+
+@slow
+def test_a_delayed_run_that_diverges_is_told_of_its_lower_limit():
+  for delay, count in enumerate([0, 1]):  # Dense SGD is stable up to 2.
+    exact = dsgd.compressors.identity()
+    said, _, _ = watcher(
+      method('error_feedback', optax.sgd(1.8), delay=delay, compressor=exact)
+    )(IID)
+    assert (
+      sum('not finite' in x and 'delay=1 halves' in x for x in said) == count
+    )

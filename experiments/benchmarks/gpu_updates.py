@@ -75,8 +75,11 @@ _CLIPPED = optax.chain(optax.clip_by_global_norm(1.0), _ADAMW)
 FIVE: dict[str, Callable[[], optax.GradientTransformation]] = {
   **{
     f'dsgd.{x}': functools.partial(getattr(jax_dsgd, x), _ADAMW, axis_name=AXIS)
-    for x in base.METHODS
+    for x in base.CALLS
   },
+  'dsgd.error_feedback, SGD': lambda: jax_dsgd.error_feedback(
+    optax.sgd(0.1, 0.9), axis_name=AXIS
+  ),
   'dsgd.error_feedback, clipped': lambda: jax_dsgd.error_feedback(
     _CLIPPED, axis_name=AXIS
   ),

@@ -23,7 +23,7 @@ _MENDED = 'error_feedback, with both remedies'
 
 
 def _task(
-  draw: Callable[..., np.ndarray],
+  draw: Callable[..., jax.typing.ArrayLike],
   loss: Callable[..., jax.Array],
   share: Callable[..., jax.Array],
   outputs: int = 1,
@@ -31,7 +31,7 @@ def _task(
   """Returns an MLP whose `accuracy` is its mean prediction over the true mean."""
   rng = np.random.default_rng(0)
   inputs = rng.standard_normal((_EXAMPLES, 64), 'f4')
-  targets = draw(rng, inputs @ rng.normal(size=64) / 8)
+  targets = np.asarray(draw(rng, inputs @ rng.normal(size=64) / 8))
   model = nn.Sequential(
     [nn.Dense(16), nn.relu, nn.Dense(outputs), jax.numpy.squeeze]
   )

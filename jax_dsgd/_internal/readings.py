@@ -49,17 +49,7 @@ def read(
   exchanges = [x.exchange.exchange for x in methods]
   rows = jax.tree.leaves(methods[0].client_drift)[0].shape
 
-  # A scalar may be infinite by design, as the best loss of a plateau schedule is. So may the
-  # anchor of a frozen leaf, and that of another is never the only one.
-  anchors = set(map(id, jax.tree.leaves(leaves.fields(state, 'anchor'))))
-  checked = [
-    (path, x)
-    for path, x in jax.tree.leaves_with_path(state)
-    if _is_on_device(x)
-    and x.ndim > len(rows)
-    and x.shape[: len(rows)] == rows
-    and id(x) not in anchors
-  ]
+  checked = _finite_by_design(state, rows)
   references = _arrays(leaves.fields(exchanges, 'reference'))
   residuals = _arrays(leaves.fields(exchanges, 'residual'))
   weights = references or _arrays(leaves.fields(state, 'anchor'))
@@ -106,6 +96,21 @@ def read(
     second_moments=moments,
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),
   )
+
+
+def _finite_by_design(state: PyTree, rows: tuple[int, ...]) -> list[Any]:
+  """Returns the leaves that must be finite, after their paths."""
+  # A scalar may be infinite by design, as the best loss of a plateau schedule is. So may the
+  # anchor of a frozen leaf, and that of another is never the only one.
+  anchors = set(map(id, jax.tree.leaves(leaves.fields(state, 'anchor'))))
+  return [
+    (path, x)
+    for path, x in jax.tree.leaves_with_path(state)
+    if _is_on_device(x)
+    and x.ndim > len(rows)
+    and x.shape[: len(rows)] == rows
+    and id(x) not in anchors
+  ]
 
 
 def _is_on_device(x: Any) -> bool:

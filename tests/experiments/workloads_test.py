@@ -168,7 +168,12 @@ def test_as_given_nothing_is_tuned_and_a_workload_has_its_own_workers(
 
 def test_the_costs_as_given_are_those_of_the_readme():
   table = records.read(board.AS_GIVEN.name)
-  for name in ('error_feedback', 'compression', 'gossip'):
+  for name in (
+    'error_feedback',
+    'compression',
+    'gossip',
+    'quantized_all_reduce',
+  ):
     assert table.cell('**worst**', name) < 1.3
-  for name in ('sign_momentum', 'local_steps'):
-    assert table.cell('**median**', name) == pytest.approx(1.6, abs=0.15)
+  assert table.cell('**worst**', 'sign_momentum') < 1.7
+  assert table.cell('**median**', 'local_steps') == pytest.approx(1.6, abs=0.15)

@@ -113,7 +113,7 @@ def test_the_advice_is_that_of_the_boards():
 def test_the_costs_in_the_advice_are_those_of_the_workloads():
   text = (ROOT / 'docs' / 'choose.md').read_text()
   table = records.read('workloads')
-  for entry in [*base.METHODS, 'local_steps, period 2']:
+  for entry in [*base.CALLS, 'local_steps, period 2']:
     median, worst, fewer = (
       table.cell(x, entry)
       for x in ('**median**', '**worst**', 'times fewer bytes, median')
@@ -179,17 +179,20 @@ def test_the_predicted_speedups_are_those_of_the_planner(gbit):
 
 
 def test_the_savings_of_32_workers_are_those_of_the_result():
-  sparse, gossip = (
-    mean('leaderboard-workers', f'muon_{x}', 'times fewer than float32')
-    for x in ('compression', 'gossip')
-  )
-  assert (
-    f'falls to {sparse:.0f} times, and that of `gossip` to {gossip:.0f}.'
-    in TEXT
-  )
+  fewer = mean('leaderboard-workers', 'muon_gossip', 'times fewer than float32')
+  assert f'`gossip` falls to {fewer:.0f} times.' in TEXT
 
 
-@pytest.mark.parametrize('name', base.METHODS)
+def test_the_calibration_is_that_of_the_result():
+  own, dense, quantized = (
+    f'{mean("workloads-calibration", x, "Rare class, 8"):.2f}'
+    for x in ('error_feedback', 'dense', 'quantized_all_reduce')
+  )
+  assert f'[{own} of its rate]' in TEXT
+  assert dense == quantized and f'`quantized_all_reduce` at {dense}.' in TEXT
+
+
+@pytest.mark.parametrize('name', base.CALLS)
 def test_the_table_is_that_of_the_workloads(name):
   rows = '**median, test set**', '**worst**'
   table = records.read('workloads')
@@ -204,4 +207,4 @@ def test_the_table_is_that_of_the_workloads(name):
 @pytest.mark.slow
 def test_it_says_whether_its_table_is_stale():
   entries = {x.partition(';')[0] for x in programs.stale_runs('workloads')}
-  assert ('runs are [stale]' in TEXT) == bool(entries & set(base.METHODS))
+  assert ('runs are [stale]' in TEXT) == bool(entries & set(base.CALLS))

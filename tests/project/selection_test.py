@@ -109,7 +109,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.CALLS}),
   )
   cases = [re.split(r'\W', x)[:3] for x in run(project, file, '-m', 'ci')]
   assert [x[0] for x in cases] == [stable] * 4 + functions
-  for some in (cases[:5], cases[5:]):
+  for some in (cases[:6], cases[6:]):
     assert set(base.CALLS) <= set(sum(some, []))
   assert len(run(project, file, '-m', 'methods')) == 10 * len(functions)
 

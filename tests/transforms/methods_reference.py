@@ -353,7 +353,11 @@ class Gossip(Method):
       np.hstack([self.rotated_signs(x, pool=i) for i, x in pools])
     )
     self.h = each(np.add, h, c)
-    parts = 3 if self.non_iid and not self.optimizer.is_sgd else 4
+    parts = (
+      3
+      if (self.non_iid or self.optimizer.is_muon) and not self.optimizer.is_sgd
+      else 4
+    )
     return each(
       lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / parts,
       u,

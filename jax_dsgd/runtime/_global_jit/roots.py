@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 from jax.extend import core
 
 from jax_dsgd.runtime._global_jit import facts
@@ -65,7 +66,7 @@ def of_result(
 
 def _number(atom: Any, equations: Iterable[Any]) -> float:
   """Returns a literal exponent, or the difference that its derivative has; else NaN."""
-  if isinstance(atom, core.Literal) and not atom.aval.shape:
+  if isinstance(atom, core.Literal) and not np.ndim(atom.val):
     return float(atom.val)
   for eqn in equations:
     if eqn.primitive.name == 'sub' and eqn.outvars[0] is atom:

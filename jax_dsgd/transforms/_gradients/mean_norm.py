@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -90,7 +90,8 @@ def _sums(x: jax.Array, start: jax.Array) -> jax.Array:
   sharding = jax.typeof(x).sharding
   if any(sharding.spec):
     whole = sharding.update(spec=jax.P())
-    return jax.sharding.auto_axes(_sums, out_sharding=whole)(x, start)
+    on_auto_axes: Any = jax.sharding.auto_axes(_sums, out_sharding=whole)
+    return on_auto_axes(x, start)
   for axis in range(x.ndim):
     stride = np.uint32(math.prod(x.shape[axis + 1 :]) % 2**32)
     start += stride * jax.lax.broadcasted_iota(jnp.uint32, x.shape, axis)
