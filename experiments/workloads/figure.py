@@ -20,7 +20,9 @@ def draw(folder: pathlib.Path = records.FOLDER) -> Figure:
   canvas = Figure(figsize=(8.5, 4), layout='constrained', dpi=130)
   axes = canvas.subplots()
   for entry, points in board.points(folder).items():
-    if board.ENTRIES[entry][1] == 8 and 'delay' not in entry and points:
+    # Error feedback in four bits would hide `quantized_all_reduce`.
+    is_shown = not entry.endswith(('delay 1', 'four bits'))
+    if board.ENTRIES[entry][1] == 8 and is_shown and points:
       _draw_entry(axes, entry, points)
   axes.plot([], 'D', color='gray', mec='black', label='median of all workloads')
   axes.plot([], 'o', color='gray', ms=4, label='an unseen workload')

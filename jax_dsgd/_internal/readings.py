@@ -48,7 +48,6 @@ def read(
     return None
   exchanges = [x.exchange.exchange for x in methods]
   rows = jax.tree.leaves(methods[0].client_drift)[0].shape
-
   checked = _finite_by_design(state, rows)
   references = _arrays(leaves.fields(exchanges, 'reference'))
   residuals = _arrays(leaves.fields(exchanges, 'residual'))
@@ -59,15 +58,8 @@ def read(
     axes = min(axes, 1)
   of_nu = set(map(id, jax.tree.leaves(leaves.fields(state, 'nu'))))
   moments = [x for _, x in checked if id(x) in of_nu]
-  found = _reduced(
-    len(rows),
-    axes,
-    [x for _, x in checked],
-    residuals,
-    moments,
-    models,
-    weights,
-  )
+  arrays = [x for _, x in checked], residuals, moments, models, weights
+  found = _reduced(len(rows), axes, *arrays)
 
   host = functools.partial(_on_host, has_rows and bool(rows))
   is_finite, squares, moments, models, weights = map(host, found)

@@ -108,10 +108,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize('name', {base.CALLS}),
     {file: head + ''.join(f'def test_{x}(name, x): ...\n' for x in functions)},
   )
   cases = [re.split(r'\W', x)[:3] for x in run(project, file, '-m', 'ci')]
-  assert [x[0] for x in cases] == [stable] * 4 + functions
+  assert [x[0] for x in cases] == [stable] * 5 + functions
   for some in (cases[:6], cases[6:]):
     assert set(base.CALLS) <= set(sum(some, []))
-  assert len(run(project, file, '-m', 'methods')) == 10 * len(functions)
+  assert len(run(project, file, '-m', 'methods')) == 12 * len(functions)
 
 
 @pytest.mark.slow
