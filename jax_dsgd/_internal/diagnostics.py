@@ -94,9 +94,8 @@ class Monitor:
     self._findings: dict[float, Any] = {}  # by each window's mean drift
     # The largest so far, by log2 of the exchanges
     self._distances: dict[int, float] = {}
-    self._variations: dict[
-      float, float
-    ] = {}  # of the second moments, by window
+    # Of the second moments, by window
+    self._variations: dict[float, float] = {}
 
   @np.errstate(all='ignore')
   def __call__(
@@ -135,9 +134,8 @@ class Monitor:
         'with skip_nonfinite if bad batches are rare, or else with more bits or a lower learning '
         'rate' + _DELAY * found.is_delayed,
       )
-    elif (
-      found.sends_steps
-    ):  # A mean of gradients is right on any split of the data.
+    # A mean of gradients is right on any split of the data.
+    elif found.sends_steps:
       self._observe_distance(found)
       self._observe_drift(found)
       self._observe_moments(found)
@@ -154,7 +152,7 @@ class Monitor:
       self._warn(
         'rare',
         f"the workers' second moments differ by {spread:.0%}, as they do if rare examples dominate "
-        'them, which the model then underpredicts; use quantized_all_reduce'
+        'them, which the model may then underpredict; use quantized_all_reduce'
         + f', or replace b2 by b2 ** (1 / {len(moments)})'
         * (not found.is_vote),
       )

@@ -33,9 +33,7 @@ class Readings(NamedTuple):
   non_iid: bool = False
   is_vote: bool = False
   sends_steps: bool = True
-  second_moments: np.ndarray | None = (
-    None  # [workers, leaves], each leaf's mean
-  )
+  second_moments: np.ndarray | None = None  # [workers, leaves], their means
   is_delayed: bool = False
 
 

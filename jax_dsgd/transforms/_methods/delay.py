@@ -73,9 +73,8 @@ def one_step_late(
     _, exchange = method.unpack(state.exchange)
 
     # Programs load their weights after `init`. `optax.tree.set` may restart the count later.
-    is_first = (stages.count(exchange) == 0) & (
-      stages.owned(exchange).row_owner == 0
-    )
+    is_new = collectives.assume_equal(stages.owned(exchange).row_owner == 0)
+    is_first = (stages.count(exchange) == 0) & is_new
     start = collectives.assume_equal(leaves.at_least_float32(floats))
     anchor = leaves.select(is_first, start, state.anchor)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from typing import Any
 
 import jax
@@ -53,6 +54,9 @@ def sized_vote(
 def _with_header(header: PyTree) -> memories.Memory:
   """Returns the memory that only pairs a message with a header, which each shard then gets."""
   plain = memories.none()
+  if header and (axes := collectives.inner_axes()):
+    # `from_each_device` cuts every leaf, but all devices need the same gain.
+    header = [jnp.tile(x, math.prod(axes.values())) for x in header]
 
   def prepare(state, x):
     message, state = plain.prepare(state, x)
@@ -66,6 +70,11 @@ def _with_header(header: PyTree) -> memories.Memory:
 
 def _takes_gain(guess: Guess) -> bool:
   return step_size.has_second_moment(guess) and guess.has_momentum
+
+
+def _poll_size(axis_name: str, recipe: Recipe) -> int:
+  count = recipe.samples // 2
+  return count + -count % (8 * collectives.worker_count(axis_name))
 
 
 def poll(
@@ -83,8 +92,7 @@ def poll(
   chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, guesses)
   if not jax.tree.leaves(chosen):
     return None
-  count = recipe.samples // 2
-  count += -count % (8 * collectives.worker_count(axis_name))
+  count = _poll_size(axis_name, recipe)
   recipe = dataclasses.replace(recipe, samples=count)
 
   def sums_of(tree):
@@ -123,7 +131,8 @@ def _send(
   time: jax.Array,
 ) -> exchange.Delivery:
   # The leaves keep their paths in the pair, by which their shardings are found.
-  header, tree = pair[0], (None, pair[1])
+  tree = None, pair[1]
+  header = jax.tree.map(lambda x: x[: _poll_size(axis_name, recipe)], pair[0])
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
   steps = custom_rules.to_be_packed(steps, 'the vote')
   axes = structure.flatten_up_to((None, layers))
@@ -164,7 +173,7 @@ def _send(
 
   _, result = structure.unflatten(map(_sized, results, squares, axes))
   return sent._replace(
-    own=pair, received=(header, result), state=state, lost=None
+    own=pair, received=(pair[0], result), state=state, lost=None
   )
 
 
