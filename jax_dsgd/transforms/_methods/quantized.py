@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, leaves, upgrades
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import probes
 from jax_dsgd.transforms._base.control import control_field
@@ -91,6 +91,7 @@ def quantized_all_reduce(
     return QuantizedState(inner.init(params), method.init_exchange(params))
 
   def update(updates, state, params=None, **extra):
+    upgrades.require_right_scan(_NAME)
     stored = state.all_reduce
     if collectives.worker_count(axis_name) > 1:
       updates, stored = _averaged(method, updates, state, params, extra)
