@@ -368,3 +368,9 @@ def test_verify_warns_of_clipping_and_both_remedies_follow_plain_fit():
   assert (
     found == pytest.approx([expected] * 2, rel=0.07) and slower > 1.2 * expected
   )
+
+
+def test_the_options_may_repeat_the_axis_name():
+  model, plain = compiled(), compiled()
+  dsgd.keras.distribute(model, dense, EMULATED, axis_name='workers')
+  assert_close(fit(model, 16), fit(plain, 16))

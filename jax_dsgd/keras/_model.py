@@ -78,7 +78,7 @@ def distribute(
   _check(model)
 
   def build(optimizer, *, axis_name):
-    tx = method(optimizer, axis_name=axis_name, **options)
+    tx = method(optimizer, **options | {'axis_name': axis_name})
     if clip_mean_norm is None:
       return tx
     clip = transforms.clip_by_mean_norm(clip_mean_norm, axis_name=axis_name)
