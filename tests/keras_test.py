@@ -275,9 +275,9 @@ def test_what_cannot_work_gets_one_line_and_loses_no_weights(monkeypatch):
   model = compiled()
   refused('compile first', keras.Sequential())
   refused('jit_compile', compiled(run_eagerly=True))
-  refused('use_ema', compiled(optimizers.Adam(use_ema=True)))
   refused(
-    'accumulate', compiled(optimizers.Adam(gradient_accumulation_steps=2))
+    'use_ema',
+    compiled(optimizers.Adam(use_ema=True, ema_overwrite_frequency=2)),
   )
   refused(
     'loss scale', compiled(optimizers.LossScaleOptimizer(optimizers.Adam()))

@@ -141,6 +141,8 @@ FRONT_DOOR = (
   'tests/project/loss_scaling_test.py',
   'tests/gpu/wrapped_step_test.py',
   'tests/keras_test.py',
+  'tests/keras_state_test.py',
+  'tests/keras_programs_test.py',
 )
 EACH_METHOD = (
   'tests/laws/stability_test.py::test_a_method_is_stable_and_comes_to_rest',

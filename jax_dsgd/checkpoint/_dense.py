@@ -17,7 +17,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import moments
+from jax_dsgd._internal.optimizers import moments, of_keras
 from jax_dsgd.checkpoint import _named, _wrapped
 
 
@@ -144,8 +144,12 @@ def _optimizer_leaves(node: _Leaf) -> Iterator[_Leaf]:
 
 def _pairs(where: str, *states: PyTree) -> Iterator[tuple[_Leaf, _Leaf]]:
   """Yields each leaf of a dense state with its counterpart in a method's state."""
-  found = (_optimizer_leaves(_Leaf('', (), x, False)) for x in states)
-  for pair in itertools.zip_longest(*found):
+  roots = [_Leaf('', (), x, False) for x in states]
+  # A Keras optimizer is one node, which can be found in any transform.
+  for path, x in jax.tree.leaves_with_path(states[1], of_keras.is_state):
+    if of_keras.is_state(x):
+      roots[1] = _Leaf('', path, x, True)
+  for pair in itertools.zip_longest(*map(_optimizer_leaves, roots)):
     dense, own = (repr(x.name) if x else 'no further leaf' for x in pair)
     if dense != own:
       raise ValueError(

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import math
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.experimental import multihost_utils
 
 from jax_dsgd import runtime, transforms
-from jax_dsgd._internal import checks, diagnostics
+from jax_dsgd._internal import checks, diagnostics, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import of_keras
+from jax_dsgd.keras import _messages
+from jax_dsgd.keras._state import State
 from jax_dsgd.keras._step import Step
 
 # The parts of the state that Keras passes from step to step
@@ -35,9 +38,9 @@ def distribute(
 ) -> Distributed:
   """Makes `model.fit` train with a method around the model's own optimizer.
 
-  Whenever you or a callback look at the model, it holds the mean of the workers' models. A saved
-  model also holds the method's state, and plain Keras can still load it. The logs of each epoch
-  include the method's `diagnostics`.
+  The variables of the model and its optimizer show the means over the workers, and what you assign
+  to them holds for all workers. A saved model also holds the method's state, and plain Keras can
+  still load it. The logs of each epoch include the method's `diagnostics`.
 
   Args:
     model: a compiled Keras model, on the JAX backend. It is changed in place.
@@ -75,26 +78,22 @@ def distribute(
       'keras.distribute: there must be workers of one device each: set '
       'keras.distribution.DataParallel before you build the model, or pass dsgd.runtime.emulate(8)'
     )
-  _check(model)
+  _messages.check(model, workers.count)
 
   def build(optimizer, *, axis_name):
     tx = method(optimizer, **options | {'axis_name': axis_name})
     if clip_mean_norm is None:
       return tx
-    clip = transforms.clip_by_mean_norm(clip_mean_norm, axis_name=axis_name)
+    limit = model.optimizer.scale_loss(clip_mean_norm)
+    clip = transforms.clip_by_mean_norm(limit, axis_name=axis_name)
     return optax.chain(clip, tx)
 
   build(optax.identity(), axis_name=workers.axis_name)  # Checks the options.
-  # Keras saves and loads each optimizer among a model's attributes, in the order of their names.
   return Distributed(model, build, workers, keras.optimizers.Optimizer(0.0))
 
 
 class Distributed:
-  """A method in a Keras model; see `distribute`.
-
-  Attributes:
-    state: that of `Workers.wrap_optimizer`, as for `ledger.bytes_sent`; None before the first step.
-  """
+  """A method in a Keras model; see `distribute`."""
 
   def __init__(
     self,
@@ -103,105 +102,186 @@ class Distributed:
     workers: runtime.Workers,
     saver: Any,
   ):
-    self.state: Any = None
     self._model, self._method, self._workers = model, method, workers
-    self._step: Any = None
-    self._is_training = (
-      False  # whether Keras holds the step's parameters, and not the mean
-    )
-    # While it holds the mean of different models: the step's parameters, and that mean
-    self._hidden: Any = None
+    self._state: Any = None
     self._monitor = diagnostics.Monitor()
     self._logs: Any = None  # of the last step
+    self._loading: Any = None
+    self._in_keras = functools.partial(_messages.translating, model, set())
+    # How many more steps may pass before the workers can divide a batch, and the size of the last
+    self._patience, self._size = 0.0, 0
+    # A step count at which the method is meant to start anew
+    has_trained = model.train_function or hasattr(model, 'history')
+    self._start = int(model.optimizer._iterations) if has_trained else 0
+
+    # Keras saves and loads each optimizer among a model's attributes, in the order of their names.
+    last = type(saver)(0.0)
+    saver.save_own_variables, saver.load_own_variables = self._save, self._read
+    last.save_own_variables, last.load_own_variables = id, self._load
+    model.dsgd, model._zz_dsgd, model.train_function = saver, last, None
+    model.fit = functools.wraps(model.fit)(functools.partial(self._fit))
+    model.make_train_function = self._make_train_function
+    model.state_sync = model.jax_state_sync = self._sync
+    model._get_jax_state = self._get_jax_state
     model._get_metrics_result_or_logs = self._logs_of_epoch
-    if hasattr(model, 'dsgd'):  # An earlier method hands over its moments.
-      model.dsgd.load_own_variables({})
-    saver.save_own_variables, saver.load_own_variables = self._save, self._load
-    model.dsgd, model.train_function = saver, None
-    model.make_train_function, model.state_sync = (
-      self._make_train_function,
-      self._sync,
-    )
+
+  @property
+  def state(self) -> Any:
+    """That of `Workers.wrap_optimizer`, as for `ledger.bytes_sent`; None before the first step."""
+    return self._state and self._state.converted(self._state.rows)
+
+  @state.setter
+  def state(self, rows: PyTree) -> None:
+    self._prepare()
+    self._state.replace(rows, self._state.shown)
 
   def audit(self, *data: PyTree) -> runtime.Audit:
     """Runs `dsgd.audit` on one batch of inputs, targets and perhaps sample weights."""
     args = self._arguments(data)
-    return runtime.audit(
-      jax.jit(self._step, out_shardings=self._shardings()), *args
-    )
+    return runtime.audit(self._compiled(), *args)
 
   def verify(self, *data: PyTree) -> runtime.Verification:
     """Runs `dsgd.verify` on one batch of inputs, targets and perhaps sample weights."""
     args = self._arguments(data)
-    return runtime.verify(self._step.wrapped, *args)
+    with self._in_keras(), contextlib.redirect_stdout(None):
+      report = runtime.verify(self._state.step.wrapped(), *args)
+    print(_messages.translated(str(report), self._model))
+    return report
 
   def _arguments(self, data: PyTree) -> tuple[PyTree, PyTree]:
     self._model._symbolic_build(data_batch=data)
     self._prepare()
-    state = self._model._get_jax_state(**dict.fromkeys(_PARTS, True))
-    rows = self.state or self._step.from_dense(state[0], state[2])
-    return (state, rows), self._workers.place_local(
-      data
-    ) if self._workers.mesh else data
+    weights, *others = self._get_jax_state(**dict.fromkeys(_PARTS, True))
+    with self._in_keras():
+      params, rows = self._state.merged(weights)
+    data = self._workers.place_local(data) if self._workers.mesh else data
+    return ((params, *others), rows), data
+
+  def _is_current(self) -> bool:
+    """Whether the method wraps the model's optimizer, which `compile` may have replaced."""
+    if self._state is None or self._model.optimizer is None:
+      return False
+    old, new = self._state.step.inner, self._model.optimizer
+    return [*map(id, old.variables)] == [*map(id, new.variables)]
 
   def _prepare(self) -> None:
-    """Builds the step, and again if `compile` has given the model another optimizer."""
     model = self._model
     self._sync()
-    if self._step is None or self._step.optimizer is not model.optimizer:
-      _check(model)
-      if not model.optimizer.built:
-        model.optimizer.build(model.trainable_variables)
-      self._step = Step(model, self._method, self._workers)
-      self.state = self._hidden = model.train_function = None
+    if self._is_current():
+      return
+    step = Step(model, self._method, self._workers)
+    _messages.check(model, self._workers.count)
+    self._state, model.train_function = State(step), None
+    _, *parts = of_keras.parts(model.optimizer)
+    if any(x.gradient_accumulation_steps for x in parts):
+      self._warn(
+        'with gradient_accumulation_steps inside a MultiOptimizer, the method also runs in each '
+        'micro-step: pass a method that ends in dsgd.transforms.accumulate instead'
+      )
 
-  def _shardings(self) -> PyTree:
-    if self._workers.mesh is None:
-      return None
-    return None, (self._workers.replicated, self._workers.sharding)
+  def _fit(self, x: Any = None, *args: Any, **kwargs: Any) -> Any:
+    # Unlike arrays, a shuffled dataset may start with short batches.
+    if not all(hasattr(y, 'shape') for y in jax.tree.leaves(x)):
+      self._patience = max(self._patience, 8)
+    return type(self._model).fit(self._model, x, *args, **kwargs)
+
+  def _require_patience(self) -> None:
+    if self._patience <= 0:
+      self._model.train_function, self._patience = None, 0
+      raise ValueError(
+        f'keras.distribute: batch_size must be a multiple of {self._workers.count} workers, got '
+        f'{self._size}'
+      )
+
+  def _compiled(self, **options: Any) -> Any:
+    """Returns a new `jit`. Keras makes none for a model with a layer such as `RandomZoom`."""
+
+    def step(both, data):
+      self._size = len(jax.tree.leaves(data)[0])
+      with self._in_keras():
+        if self._size % self._workers.count == 0:
+          self._patience = math.inf
+          return self._state.step.wrapped()(both, data)
+        self._require_patience()
+        return self._state.step.on_short_batch(both, data)
+
+    return jax.jit(step, out_shardings=(None, self._state.shardings), **options)
 
   def _make_train_function(self, force: bool = False) -> None:
     self._prepare()
-    if force or self._model.train_function is None:
-      steps = self._model._make_function(self._step.__call__, self._shardings())
-      self._model.train_function = functools.partial(self._train, steps)
+    model, options = self._model, {}
+    if hasattr(type(model), 'state_sync'):  # From 3.16 on
+      options = {'out_shardings': (None, self._state.shardings)}
+    if force or model.train_function is None:
+      steps = model._make_function(self._compiled(donate_argnums=0), **options)
+      model.train_function = functools.partial(self._train, steps)
+
+  def _get_jax_state(
+    self, optimizer_variables: bool = False, **parts: bool
+  ) -> Any:
+    """Leaves out the moments, since reading them takes an all-reduce."""
+    state = type(self._model)._get_jax_state(self._model, **parts)
+    if not optimizer_variables:
+      return state
+    values = [v._value for v in self._model.optimizer.variables]
+    return *state[:2], self._state.step.shared(values), *state[2:]
 
   def _train(
     self, steps: Callable[..., Any], state: PyTree, batches: Iterator[Any]
   ) -> tuple[PyTree, PyTree]:
     # Keras has emptied its variables. After an error or an interrupt, it fills them from here.
     self._model._jax_state = dict(zip(_PARTS, state, strict=True))
-    params, *others = state
-    self.state = self.state or self._step.from_dense(params, state[2])
-    if self._hidden:
-      params = _moved(*self._hidden, params)
-    logs, (state, self.state) = steps(((params, *others), self.state), batches)
-    self._is_training, self._hidden, self._logs = True, None, logs
+    (params, *others), rows = state, self._state.rows
+    if rows is None or self._state.shown:
+      with self._in_keras():
+        params, rows = self._state.merged(params)
+      self._warn_of_resume(rows)
+    self._logs, (state, rows) = steps(((params, *others), rows), batches)
+    self._state.take(rows)
     self._model._jax_state = dict(zip(_PARTS, state, strict=True))
-    if (
-      jax.default_backend() == 'cpu'
-    ):  # XLA may abort with many steps in flight.
-      jax.block_until_ready(self.state)
-    return logs, state
+    # XLA may abort with many steps in flight.
+    if jax.default_backend() == 'cpu':
+      jax.block_until_ready(rows)
+    self._patience, self._start = self._patience - 1, 0
+    self._require_patience()
+    return self._logs, state
+
+  def _warn_of_resume(self, rows: PyTree) -> None:
+    own = leaves.map_nodes(lambda _: None, rows, of_keras.is_state)
+    own = own.method.inner if self._state.step.inner.sums else own
+    has_state = jax.tree.leaves(leaves.communicated(own))
+    is_meant = self._state.counts()[0] in (0, self._start)
+    if has_state and not is_meant and self._state.starts_anew():
+      self._warn(
+        "the optimizer was loaded or set without the method's state, such as residuals and each "
+        "worker's moments, so the method starts anew. To resume a method exactly, call "
+        'load_weights on a .keras or .weights.h5 file after distribute'
+      )
+
+  def _warn(self, text: str) -> None:
+    with self._in_keras():
+      warnings.warn(f'keras.distribute: {text}', stacklevel=2)
 
   def _logs_of_epoch(self, logs: Any) -> Any:
     """Adds the diagnostics in `fit`. `evaluate` also calls this, with logs of its own."""
     result = type(self._model)._get_metrics_result_or_logs(self._model, logs)
     if logs is not self._logs:
       return result
-    line = self._monitor(self.state)
+    with self._in_keras():
+      line = self._monitor(self._state.rows)
     return {**result, **{f'dsgd/{name}': x for name, x in line.items()}}
 
   def _sync(self) -> None:
-    """Fills the model's variables after steps, with the mean of the workers' models."""
-    type(self._model).state_sync(self._model)
-    if self._is_training and self.state.offsets is not None:
-      variables = self._model.trainable_variables
-      params = [v.value for v in variables]
-      self._hidden = params, self._step.mean_model(params, self.state)
-      for variable, x in zip(variables, self._hidden[1], strict=True):
-        variable.assign(jnp.copy(x))  # `evaluate` donates it.
-    self._is_training = False
+    """Fills the model's variables after steps."""
+    model, kind = self._model, type(self._model)
+    held = getattr(model, '_jax_state', None) or {}
+    if values := held.pop('optimizer_variables', None):
+      for v, x in zip(model.optimizer.variables, values, strict=True):
+        if x is not None:
+          v.assign(x)
+    (getattr(kind, 'state_sync', None) or kind.jax_state_sync)(model)
+    if self._state and self._state.rows and not self._state.shown:
+      self._state.show()
 
   def _seeds(self) -> list[Any]:
     """Returns the variables that Keras does not save, such as the seeds of dropout."""
@@ -211,79 +291,26 @@ class Distributed:
     ]
 
   def _save(self, store: Any) -> None:
-    if self.state is None or self._step.optimizer is not self._model.optimizer:
-      return
-    self._step.to_dense(self.state)
-    stored = self.state, self._hidden, [v.value for v in self._seeds()]
-    for i, x in enumerate(jax.tree.leaves(stored)):
-      is_local = x.is_fully_addressable
-      store[str(i)] = np.asarray(
-        x if is_local else multihost_utils.process_allgather(x, tiled=True)
-      )
+    if self._is_current() and self._state.rows:
+      self._state.save(store, self._seeds())
 
-  def _load(self, store: Any) -> None:
-    """Restores the method's state. Without one, the next step starts from the Keras optimizer's."""
+  def _read(self, store: Any) -> None:
     if self._model.built:
       self._prepare()
-    if self.state is not None:
-      self._step.to_dense(self.state)
-    self.state = self._hidden = None
-    if not (
-      arrays := [np.asarray(store[str(i)]) for i in range(len(store.keys()))]
-    ):
+    arrays = [np.asarray(store[str(i)]) for i in range(len(store.keys()))]
+    self._loading = arrays, self._model.optimizer._iterations.value
+
+  def _load(self, _: Any) -> None:
+    """Restores what `_read` has found, unless Keras has skipped the optimizer."""
+    count = self._model.optimizer._iterations.value
+    (arrays, before), self._loading = self._loading or ([], count), None
+    if count is before:
       return
-    params = [v.value for v in self._model.trainable_variables]
-    rows = self._step.tx.init(params)
-    hidden = None if rows.offsets is None else (params, params)
-    like, structure = jax.tree.flatten(
-      (rows, hidden, [v.value for v in self._seeds()])
-    )
-    if [(x.shape, x.dtype) for x in like] != [
-      (x.shape, x.dtype) for x in arrays
-    ]:
-      warnings.warn(
-        'keras.distribute: the file has the state of another method, optimizer or number of '
-        'workers, so the method starts anew from the mean model',
-        stacklevel=2,
+    self._start = int(count)
+    with self._in_keras():
+      fits = not arrays or self._state.load(arrays, self._seeds())
+    if not fits:
+      self._warn(
+        'the file has the state of another method, optimizer or number of workers, so the '
+        'method starts anew from the mean model'
       )
-      return
-    self.state, self._hidden, seeds = structure.unflatten(
-      map(_placed_like, arrays, like)
-    )
-    for variable, x in zip(self._seeds(), seeds, strict=True):
-      variable.assign(x)
-
-
-def _placed_like(x: np.ndarray, like: jax.Array) -> jax.Array:
-  if not like.committed:
-    return jnp.array(x)
-  return jax.make_array_from_callback(x.shape, like.sharding, x.__getitem__)
-
-
-@jax.jit
-def _moved(params: PyTree, mean: PyTree, weights: PyTree) -> PyTree:
-  """Moves the step's parameters by what the user has done to the mean, as with `set_weights`."""
-  return optax.tree.add(params, optax.tree.sub(weights, mean))
-
-
-def _check(model: Any) -> None:
-  if (optimizer := getattr(model, 'optimizer', None)) is None:
-    raise ValueError(
-      'keras.distribute: the model must have an optimizer: call model.compile first'
-    )
-  obstacles = {
-    'Keras must be 3.16 or later': not hasattr(type(model), 'state_sync'),
-    'the step must be compiled: pass jit_compile=True to compile': not model.jit_compile,
-    "each worker would adapt a loss scale alone: use 'mixed_bfloat16', or auto_scale_loss=False "
-    'with a fixed loss_scale_factor': hasattr(optimizer, 'inner_optimizer'),
-    "use_ema would average one worker's steps: keep an EMA in a callback": optimizer.use_ema,
-    'gradient_accumulation_steps would communicate in every step: pass a method that ends in '
-    'dsgd.transforms.accumulate': optimizer.gradient_accumulation_steps,
-    'float8 layers pass their scales as gradients, which a method would compress: use '
-    "'mixed_bfloat16'": any(
-      v.overwrite_with_gradient for v in model.trainable_variables
-    ),
-  }
-  for text, is_present in obstacles.items():
-    if is_present:
-      raise ValueError(f'keras.distribute: {text}')

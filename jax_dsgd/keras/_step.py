@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import runtime
+from jax_dsgd import runtime, transforms
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import of_keras
+from jax_dsgd.keras import _messages
 
 
 class KerasState(NamedTuple):
-  """The values of a Keras optimizer's variables, inside the state of a method."""
+  """The values of a Keras optimizer's variables, as users and files get them."""
 
   variables: list[Any]
 
@@ -23,32 +24,33 @@ class KerasState(NamedTuple):
 class Step:
   """Maps Keras's state, the method's rows and a batch to the logs and the next two states.
 
-  Keras's state is its trainable, other, optimizer and metric variables. Of the optimizer's, only
-  the learning rate and the step count are used and current; the rows hold the moments.
+  Keras's state is its trainable, other, optimizer and metric variables. Of the optimizer's it has
+  only the learning rates and the step counts, and None for those that the rows hold.
   """
 
   def __init__(
     self, model: Any, method: Callable[..., Any], workers: runtime.Workers
   ):
-    self.optimizer, self._model = model.optimizer, model
-    self._trained = list(model.trainable_variables)
-    inner = optax.GradientTransformation(self._init, self._update)
-    self.tx = workers.wrap_optimizer(method(inner, axis_name=workers.axis_name))
-    self.wrapped = workers.wrap_step(self._on_part, batch='data')
-    self._has_full_batch = False
+    self._model = model
+    self.inner = of_keras.Optimizer(model.optimizer, model.trainable_variables)
+    tx = method(self.inner.tx, axis_name=workers.axis_name)
+    if (steps := self.inner.micro_steps) > 1:
+      tx = transforms.accumulate(tx, steps)
+    self.tx = workers.wrap_optimizer(tx, refresh=100 * steps)
+    # A `MultiOptimizer` does not run a part that has no weights.
+    parts = [x for x in of_keras.parts(model.optimizer) if x.built]
+    self.counts = {id(x._iterations): x._iterations for x in parts}
+    self.rates = {id(x._learning_rate) for x in parts}
 
-  def __call__(self, both: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
-    workers, size = self.tx.workers, len(jax.tree.leaves(data)[0])
-    if size % workers.count == 0:
-      self._has_full_batch = True
-      return self.wrapped(both, data)
-    if not self._has_full_batch:
-      raise ValueError(
-        f'keras.distribute: batch_size must be a multiple of {workers.count} workers, got {size}'
-      )
+  def wrapped(self) -> Callable[..., Any]:
+    """Returns the step for a batch that the workers can divide."""
+    return self.tx.workers.wrap_step(
+      lambda both, batch: self._run(self._apply, *both, batch)
+    )
 
-    # A last batch that cannot be divided gives every worker its gradient at the mean model.
-    (params, *others), rows = both
+  def on_short_batch(self, both: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
+    """Gives every worker the gradient of the whole batch at the mean model."""
+    workers, ((params, *others), rows) = self.tx.workers, both
 
     @workers.wrap_step
     def apply(params, rows, grads, variables, batch):
@@ -64,97 +66,56 @@ class Step:
 
   def mean_model(self, params: PyTree, rows: PyTree) -> list[Any]:
     """Returns the mean of the workers' models, within the constraints of its layers."""
+    if rows.offsets is None:
+      return params
     return self._constrained(self.tx.mean_model(params, rows))
 
-  def from_dense(self, params: PyTree, variables: list[Any]) -> PyTree:
-    """Returns new rows, in which every worker continues the Keras optimizer."""
-
-    def fill(rows, variables):
-      return _replaced(rows, dict(enumerate(variables)))
-
-    sharding = self.tx.workers.mesh and self.tx.workers.sharding
-    return jax.jit(fill, out_shardings=sharding)(
-      self.tx.init(params), variables
-    )
-
-  def to_dense(self, rows: PyTree) -> None:
-    """Gives the Keras optimizer the mean of the workers' moments."""
-    (state,) = leaves.nodes(rows, KerasState)
-    for variable, x in zip(
-      self.optimizer.variables, state.variables, strict=True
-    ):
-      if variable.name not in ('iteration', 'learning_rate'):
-        variable.assign(jax.block_until_ready(x.mean(0)))
-
-  def _on_part(self, both: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:
-    state, rows = both
-    return self._run(self._apply, state, rows, data)
+  def shared(self, values: list[Any]) -> list[Any]:
+    """Keeps the learning rates and the step counts among the optimizer's variables."""
+    pairs = zip(map(id, self.inner.variables), values, strict=True)
+    return [
+      x if i in self.rates or i in self.counts else None for i, x in pairs
+    ]
 
   def _run(
     self, apply: Callable[..., Any], state: PyTree, rows: PyTree, data: PyTree
   ) -> tuple[PyTree, PyTree]:
     """Calls the model's `train_step`, with a function like `_apply` in its optimizer's place."""
+    inner, before = self.inner, rows
 
     def stateless_apply(optimizer_variables, grads, trainable_variables):
       nonlocal rows
-      params, rows = apply(
-        trainable_variables, rows, grads, optimizer_variables
-      )
-      pairs = zip(self.optimizer.variables, optimizer_variables, strict=True)
-      return params, [x + 1 if v.name == 'iteration' else x for v, x in pairs]
+      if len(grads) != len(inner.weights):
+        raise ValueError(_messages.ONE_OPTIMIZER)
+      shared = self.shared(optimizer_variables)
+      params, rows = apply(trainable_variables, rows, grads, shared)
+      pairs = zip(inner.variables, optimizer_variables, strict=True)
+      return params, [x + 1 if id(v) in self.counts else x for v, x in pairs]
 
-    self.optimizer.stateless_apply = stateless_apply
+    inner.keras.stateless_apply = stateless_apply
     try:
+      state = *state[:2], inner.filled(state[2]), state[3]
       logs, state = self._model.train_step(state, data)
     finally:
-      del self.optimizer.stateless_apply
-    return logs, (state, rows)
+      del inner.keras.stateless_apply
+    if rows is before:
+      raise ValueError(_messages.ONE_OPTIMIZER)
+    return logs, ((*state[:2], self.shared(state[2]), state[3]), rows)
 
   def _apply(
     self, params: PyTree, rows: PyTree, grads: PyTree, variables: list[Any]
   ) -> tuple[PyTree, PyTree]:
-    # A callback may have set the learning rate.
-    named = enumerate(self.optimizer.variables)
-    rows = _replaced(
-      rows, {i: variables[i] for i, v in named if v.name == 'learning_rate'}
-    )
+    def with_rates(state):  # A callback may have set them.
+      own = self.inner.listed(state)
+      for i, v in enumerate(self.inner.variables):
+        if id(v) in self.rates:
+          own[i] = jnp.broadcast_to(variables[i], own[i].shape)
+      return self.inner.grouped(own)
+
+    rows = leaves.map_nodes(with_rates, rows, of_keras.is_state)
     updates, rows = self.tx.update(grads, rows, params)
     return self._constrained(optax.apply_updates(params, updates)), rows
 
   def _constrained(self, params: PyTree) -> list[Any]:
-    pairs = zip(self._trained, params, strict=True)
+    pairs = zip(self.inner.weights, params, strict=True)
     return [v.constraint(x) if v.constraint else x for v, x in pairs]
-
-  def _init(self, params: PyTree) -> KerasState:
-    del params
-    return KerasState(
-      [jnp.zeros(v.shape, v.dtype) for v in self.optimizer.variables]
-    )
-
-  def _update(
-    self, updates: PyTree, state: Any, params: PyTree = None
-  ) -> tuple[PyTree, KerasState]:
-    """Runs the Keras optimizer without the constraints, which must follow the exchange."""
-    constraints = [v.constraint for v in self._trained]
-    try:
-      for v in self._trained:
-        v.constraint = None
-      new, variables = type(self.optimizer).stateless_apply(
-        self.optimizer, state.variables, updates, params
-      )
-    finally:
-      for v, constraint in zip(self._trained, constraints, strict=True):
-        v.constraint = constraint
-    return optax.tree.sub(new, params), KerasState(variables)
-
-
-def _replaced(rows: PyTree, values: dict[int, Any]) -> PyTree:
-  """Sets some of the Keras optimizer's variables, by position, for all workers in the rows."""
-
-  def replace(state):
-    named = enumerate(state.variables)
-    return KerasState(
-      [jnp.broadcast_to(values.get(i, x), x.shape) for i, x in named]
-    )
-
-  return leaves.map_nodes(replace, rows, lambda x: isinstance(x, KerasState))

@@ -120,7 +120,7 @@ def warned(function, *args):
   """Returns a call's result, and the kinds of its warnings."""
   with warnings.catch_warnings(record=True, action='always') as seen:
     result = function(*args)
-  lines = [str(x.message) for x in seen]
+  lines = [str(x.message) for x in seen if 'MultiSteps' not in str(x.message)]
   kinds = {k for k, words in WARNINGS.items() for x in lines if words in x}
   assert all('\n' not in x and '; ' in x for x in lines) and bool(
     kinds

@@ -2,6 +2,7 @@
 
 import dataclasses
 import pathlib
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -351,3 +352,24 @@ def test_the_methods_read_every_constant():
     for x in dataclasses.fields(recipe.Recipe)
     if f'.{x.name}' not in source
   ]
+
+
+@pytest.mark.parametrize('name', ['error_feedback', 'quantized_all_reduce'])
+def test_multi_steps_inside_a_method_warns_and_the_advice_sends_less(name):
+  workers, x = dsgd.runtime.emulate(2), jnp.ones((2, 8))
+
+  def method(optimizer):
+    return getattr(dsgd, name)(optimizer, axis_name='workers')
+
+  def sent(tx):
+    state, update = workers.init(tx, x), workers.spmd(tx.update)
+    for _ in range(3):
+      _, state = update(x, state, x)
+    return dsgd.ledger.bytes_sent(state)[0]
+
+  adam = optax.adam(0.1)
+  with pytest.warns(UserWarning, match='accumulate'):
+    inside = sent(method(optax.MultiSteps(adam, 3)))
+  with warnings.catch_warnings(action='error'):
+    assert inside == 3 * sent(dsgd.transforms.accumulate(method(adam), 3))
+    assert inside == sent(method(optax.MultiSteps(adam, 1)))

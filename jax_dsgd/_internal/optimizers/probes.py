@@ -171,6 +171,15 @@ class Traced:
     last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
     return jaxprs.used_inputs(last)[trained[0]]
 
+  def has_micro_steps(self) -> bool:
+    """Whether it has an `optax.MultiSteps`, other than one that counts modulo 1."""
+    state = self._arguments.unflatten(self._args)[-1]
+    return bool(leaves.nodes(state, optax.MultiStepsState)) and any(
+      x.params.get('name') == 'remainder'
+      and getattr(x.invars[1], 'val', 0) != 1
+      for x in jaxprs.equations(self._closed.jaxpr)
+    )
+
   def read_by_trained(self) -> PyTree:
     """Returns for each gradient whether a trained leaf's update depends on it, now or later."""
     jaxpr = self._closed.jaxpr

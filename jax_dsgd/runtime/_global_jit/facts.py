@@ -14,6 +14,7 @@ import enum
 import functools
 import math
 import operator
+import re
 import sys
 from collections.abc import Sequence
 from fractions import Fraction
@@ -241,10 +242,13 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
 
 
 def line_of(eqn: Any) -> str:
-  """Returns the user's line that runs an equation; '' if it is outside of its program."""
+  """Returns the user's line or Keras's layer that runs an equation; '' if it shows neither."""
   traceback, skipped = eqn.source_info.traceback, _library_folders()
   for frame in traceback.frames if traceback else ():
-    if not frame.file_name.startswith(skipped):
+    if '/keras/src/' in frame.file_name:
+      if layer := re.sub(r'\w+\(|\)', '', str(eqn.source_info.name_stack)):
+        return f'the layer {layer.strip("/")!r}'
+    elif not frame.file_name.startswith(skipped):
       return f'{frame.file_name}:{frame.line_num}'
   return ''
 

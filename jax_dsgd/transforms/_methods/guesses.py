@@ -15,7 +15,7 @@ import optax
 
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import of_keras, probes
 from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._gradients.decay import INSEPARABLE
 from jax_dsgd.transforms._methods import recipe, step_size
@@ -48,8 +48,8 @@ def describe_optimizer(
   optax's Muon, and asks for `outer='muon'` around any other. The optimizer is traced, and not run.
 
   Args:
-    optimizer: what you would pass to a method.
-    params: the parameters, or their shapes.
+    optimizer: what you would pass to a method, or a Keras optimizer.
+    params: the parameters or their shapes; for Keras, `model.trainable_variables`.
     workers: their number. With it, a last column gives the range of each leaf's gain under
       `error_feedback`, `compression` and `gossip`.
     extra: further arguments that its `update` needs, such as `value=0.0`.
@@ -65,6 +65,11 @@ def describe_optimizer(
   bias  linear      no        no    none
   head  normalized  yes       no    decoupled
   """
+  names = {}
+  if hasattr(optimizer, 'stateless_apply'):
+    optimizer = of_keras.Optimizer(optimizer, params).tx
+    names = {str(i): v.path for i, v in enumerate(params)}
+    params = [v.value for v in params]
   checks.transform('describe_optimizer: optimizer', optimizer)
   rows: list[tuple[str, ...]] = [('leaf', 'step', 'momentum', 'Muon', 'decay')]
   if workers is not None:
@@ -84,7 +89,8 @@ def describe_optimizer(
       flags = (
         'yes' if flag else 'no' for flag in (x.has_momentum, x.is_any_muon)
       )
-      rows.append((leaves.leaf_name(path), step, *flags, _DECAYS[x.decay]))
+      name = leaves.leaf_name(path)
+      rows.append((names.get(name, name), step, *flags, _DECAYS[x.decay]))
     if workers is not None:
       for i, text in enumerate(['gain', *_gains(traced.guesses, workers)]):
         rows[i] += (text,)
@@ -167,6 +173,16 @@ def rates_of(guess: Guess, shape: tuple[int, ...]) -> tuple[int, ...]:
   """Returns the shape of a leaf's learning rate; () if its sizes would outweigh the votes."""
   is_small = math.prod(guess.rates) <= max(math.prod(shape) // 32, 64)
   return guess.rates if is_small and len(guess.rates) == len(shape) else ()
+
+
+def warn_of_micro_steps(name: str, traced: probes.Traced) -> None:
+  """Warns of an optimizer that accumulates gradients."""
+  if traced.has_micro_steps():
+    warnings.warn(
+      f'{name}: it takes each of the k micro-steps of optax.MultiSteps for a step; '
+      'transforms.accumulate(method, k) in place of MultiSteps sends k times less',
+      stacklevel=3,
+    )
 
 
 def warn_of_doubts(

@@ -16,7 +16,7 @@ from jax_dsgd._internal import checks, leaves, upgrades
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import probes
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._methods import exchanges, recipe, stages
+from jax_dsgd.transforms._methods import exchanges, guesses, recipe, stages
 
 _NAME = 'quantized_all_reduce'
 
@@ -151,6 +151,7 @@ def _averaged(
 ) -> tuple[PyTree, stages.Nested]:
   """Returns the mean gradient, with zeros where no update depends on it."""
   traced = probes.Traced(method.optimizer, grads, state.inner, params, extra)
+  guesses.warn_of_micro_steps(_NAME, traced)
   read = traced.read_by_trained()
   for (path, guess), is_read in zip(
     jax.tree.leaves_with_path(traced.guesses),

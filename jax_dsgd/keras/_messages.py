@@ -1,0 +1,93 @@
+"""Says in the terms of Keras what cannot work, and what the library warns of."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+from jax_dsgd._internal.optimizers import of_keras
+
+ONE_OPTIMIZER = (
+  'keras.distribute: train_step must pass all gradients to self.optimizer.stateless_apply, which '
+  'is the only optimizer that a method wraps: join several in keras.optimizers.MultiOptimizer'
+)
+_WORDS = {
+  r'^wrap_(step|optimizer)': 'keras.distribute',
+  r'dsgd\.verify': 'The verify method of its result',
+  r'and name such a result in metrics=': 'or use LayerNormalization or GroupNormalization',
+  r'give them an axis .* batch_axis=1': 'use gradient_accumulation_steps instead',
+  r", and remove the workers' axis from Explicit shardings": '',
+  r"from the optimizer's mean_model": 'in a callback',
+  r'put a projection after .* Otherwise': 'with a schedule-free optimizer or Ftrl,',
+  r'optax\.ema\(0\.9\) before its weight decay': 'momentum=0.9',
+  r'and chain a decay after the optimizer': 'or use quantized_all_reduce',
+  r'\bb2\b': 'beta_2',
+}
+
+
+def translated(text: str, model: Any) -> str:
+  """Replaces advice for optax, and the positions of variables in the step's trees."""
+  parts = model.trainable_variables, model.non_trainable_variables
+  parts += model.optimizer.variables, model.metrics_variables
+
+  def path(found):
+    return repr(parts[int(found[1] or 0)][int(found[2])].path)
+
+  for old, new in _WORDS.items():
+    text = re.sub(old, new, text)
+  return re.sub(r"'(?:1/0/(\d)/)?(\d+)'", path, text).replace("'0/", "'")
+
+
+@contextlib.contextmanager
+def translating(model: Any, said: set[str]) -> Iterator[None]:
+  """Translates the library's errors, and gives each warning that has not been `said`."""
+  try:
+    with warnings.catch_warnings(record=True) as caught:
+      warnings.simplefilter('always', UserWarning)
+      yield
+  except ValueError as error:
+    if str(error).startswith('wrap_'):
+      error.args = (translated(str(error), model),)
+    raise
+  for x in caught:
+    text = str(x.message)
+    if re.match(r'wrap_step|\w+: in leaf|diagnostics', text):
+      text = translated(text, model)
+    if text not in said:
+      said.add(text)
+      warnings.warn_explicit(text, x.category, x.filename, x.lineno)
+
+
+def check(model: Any, workers: int) -> None:
+  """Raises for a setting that cannot work with a method."""
+  if (optimizer := getattr(model, 'optimizer', None)) is None:
+    raise ValueError(
+      'keras.distribute: the model must have an optimizer: call model.compile first, with one'
+    )
+  stateful = [
+    x.name for x in model._flatten_layers() if getattr(x, 'stateful', False)
+  ]
+  obstacles = {
+    'Keras must be 3.13 or later': not hasattr(
+      model, '_get_state_sharding_spec'
+    ),
+    'the step is compiled, whatever jit_compile is: pass run_eagerly=False': model.run_eagerly,
+    "each worker would adapt a loss scale alone: use 'mixed_bfloat16', or auto_scale_loss=False "
+    'with a fixed loss_scale_factor': hasattr(optimizer, 'inner_optimizer'),
+    'use_ema works only without ema_overwrite_frequency and gradient_accumulation_steps': any(
+      x.use_ema and (x.ema_overwrite_frequency or x.gradient_accumulation_steps)
+      for x in of_keras.parts(optimizer)
+    ),
+    f'the state of {", ".join(stateful)} has a row for each example of the batch, which workers '
+    'cannot divide: pass stateful=False': stateful and workers > 1,
+    'float8 layers pass their scales as gradients, which a method would compress: use '
+    "'mixed_bfloat16'": any(
+      v.overwrite_with_gradient for v in model.trainable_variables
+    ),
+  }
+  for text, is_present in obstacles.items():
+    if is_present:
+      raise ValueError(f'keras.distribute: {text}')
