@@ -63,9 +63,11 @@ import sys
 from importlib.metadata import version
 
 if 'google.colab' in sys.modules and not importlib.util.find_spec('jax_dsgd'):
-  # Keep the installed JAX, which matches the TPU or GPU plugin.
+  print('pip may report that datasets needs an older fsspec than Orbax does.')
+  print('This notebook does not use datasets, so you can go on.')
+  # Keep the JAX that matches the TPU or GPU plugin, and Colab's own requests.
   with open('keep_jax.txt', 'w') as constraints:
-    for name in ('jax', 'jaxlib'):
+    for name in ('jax', 'jaxlib', 'requests'):
       print(f'{{name}}=={{version(name)}}', file=constraints)
 {textwrap.indent(install, '  ')}"""
 

@@ -7,6 +7,7 @@ import jax
 import jaxlib
 import nbformat
 import pytest
+import requests
 from IPython.core.inputtransformer2 import TransformerManager
 
 from colabs import build
@@ -99,7 +100,9 @@ def test_the_first_cell_keeps_the_installed_jax(url, monkeypatch, tmp_path):
     exec(cell, {'get_ipython': lambda: shell})
   _, constraints = shell.run_line_magic.call_args.args[1].split(' -c ')
   pins = (tmp_path / constraints).read_text().split()
-  assert pins == [f'{x.__name__}=={x.__version__}' for x in (jax, jaxlib)]
+  assert pins == [
+    f'{x.__name__}=={x.__version__}' for x in (jax, jaxlib, requests)
+  ]
 
 
 def test_a_published_address_stands_in_badges_and_first_cells():
