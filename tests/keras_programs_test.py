@@ -1,6 +1,10 @@
 """Common Keras programs run, and the advice of each message can be followed."""
 
+import os
+import pathlib
 import re
+import subprocess
+import sys
 import warnings
 
 import jax
@@ -11,6 +15,7 @@ from keras import layers, optimizers
 import jax_dsgd as dsgd
 from tests.keras_test import EMULATED, X, Y, assert_close, compiled, dense, fit
 
+ROOT = pathlib.Path(__file__).parents[1]
 slow = pytest.mark.slow
 needs_multi = pytest.mark.skipif(
   not hasattr(optimizers, 'MultiOptimizer'), reason='needs a newer Keras'
@@ -234,3 +239,34 @@ def test_describe_optimizer_names_the_variables():
   )
   row = [model.weights[0].path, 'normalized', 'yes', 'no', 'decoupled']
   assert table.splitlines()[1].split() == row
+
+
+def run_with(pins, folder, *arguments):
+  """Runs Python with the packages of a file in `constraints` before the installed ones."""
+  pip = '-m pip install -qq --no-deps --no-compile --disable-pip-version-check'
+  install = *pip.split(), '-r', f'constraints/{pins}.txt', '-t', folder
+  env = os.environ | {'PYTHONPATH': str(folder)}
+  for x in (install, arguments):
+    subprocess.run([sys.executable, *x], check=True, cwd=ROOT, env=env)
+
+
+@slow
+def test_the_oldest_keras_trains_and_resumes(tmp_path):
+  pin = (ROOT / 'constraints' / 'keras-oldest.txt').read_text().split()[-1]
+  assert pin.replace('==', '>=') in (ROOT / 'setup.cfg').read_text().split()
+  cases = 'dropout or (resumes_exactly and local_steps)'
+  test = '-m', 'pytest', 'tests/keras_test.py', '-m', '', '-k', cases
+  run_with('keras-oldest', tmp_path, *test, '-Wignore::DeprecationWarning')
+
+
+@slow
+def test_the_guides_lora_on_kerashub_follows_plain_fit(tmp_path):
+  page = (ROOT / 'docs' / 'frameworks.md').read_text()
+  code = re.search(r'### KerasHub.*?```py\n(.*?)```', page, re.S)[1]
+  code = f'keras.utils.set_random_seed(0)\n{code}'
+  code += "falls.append(history['loss'][0] - history['loss'][-1])\n"
+  program = (
+    'import keras\nfalls = []\n' + code + re.sub(r'dsgd\.keras.*', '', code)
+  )
+  program += 'assert 0.8 * falls[1] < falls[0] < 1.2 * falls[1], falls'
+  run_with('keras-hub', tmp_path, '-Werror:keras.distribute', '-c', program)
