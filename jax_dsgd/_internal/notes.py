@@ -56,6 +56,26 @@ def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:
   return jax.named_scope(f'{kind}_{math.ceil(nbytes) * devices}')
 
 
+def over(axis_name: Any, inner: str | None = None) -> Any:
+  """Returns a decorator that notes the axes of the counts inside; `inner` is a level of its own."""
+  names = axis_name if isinstance(axis_name, tuple | list) else [axis_name]
+  words = (str(x).encode().hex() for x in (inner or '', *names))
+  scope = f'dsgd_over_{"_".join(words)}'
+
+  @contextlib.contextmanager
+  def noting():  # Threads may not share one `named_scope`.
+    with jax.named_scope(scope):
+      yield
+
+  return noting()
+
+
+def read_over(text: str) -> list[list[str]]:
+  """Returns for each `over` in a text its inner axis or '', and then the others."""
+  found = re.findall(r'\bdsgd_over_(\w+)', text)
+  return [[bytes.fromhex(x).decode() for x in y.split('_')] for y in found]
+
+
 def dense(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
   """Notes the size of a tree that is exchanged."""
   shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
@@ -69,7 +89,7 @@ def read(kind: str, line: str) -> int | None:
 
 
 def counts(
-  kind: str, by_name: dict[str, int]
+  kind: str, by_name: dict[str, Any]
 ) -> contextlib.AbstractContextManager[Any]:
   """Notes some numbers, each with a name of letters."""
   return jax.named_scope(kind + ''.join(f'_{k}{n}' for k, n in by_name.items()))

@@ -12,7 +12,8 @@ import optax
 from jax.extend import core
 from jax.interpreters import partial_eval
 
-from jax_dsgd._internal import jaxprs, leaves
+from jax_dsgd import collectives
+from jax_dsgd._internal import jaxprs, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import facts, moments, splitting
 from jax_dsgd._internal.optimizers.facts import Fact
@@ -170,6 +171,12 @@ class Traced:
       return False
     last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
     return jaxprs.used_inputs(last)[trained[0]]
+
+  def is_method_over(self, axis_name: str) -> bool:
+    """Whether it is itself a call of the front door over this axis."""
+    state = self._arguments.unflatten(self._args)[-1]
+    is_method = membership.is_of_five_methods(state)
+    return is_method and collectives.communicates(self._closed.jaxpr, axis_name)
 
   def has_micro_steps(self) -> bool:
     """Whether it has an `optax.MultiSteps`, other than one that counts modulo 1."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -53,6 +55,7 @@ class Audit:
     chain: the most of these that wait for each other, likewise. Each costs at least one latency.
     remarks: a line for each instruction that may communicate and is not counted, and for each
       choice between branches that both communicate.
+    by_axis: if transforms exchange over several mesh axes, the audit of each.
   """
 
   workers: int
@@ -67,13 +70,36 @@ class Audit:
   collectives: tuple[int, int] = (0, 0)
   chain: tuple[int, int] = (0, 0)
   remarks: tuple[str, ...] = ()
+  by_axis: dict[str, Audit] = dataclasses.field(
+    default_factory=dict, hash=False, repr=False
+  )
 
   @classmethod
   def of(cls, lowered: Any, axis_name: Axes | None = None) -> Audit:
     """Compiles a `jax.stages.Lowered`, and audits it without printing."""
     compiled = lowered.compile()
+    source = lowered.as_text('hlo', debug_info=True)
+    audit_of = functools.partial(cls._of, compiled, source)
+    used = {name for names in notes.read_over(source) for name in names}
+    sizes = {k: n for x in _meshes(compiled) for k, n in x.shape.items()}
+    levels = {k: n for k, n in sizes.items() if k in used and n > 1}
+    if len(levels) < 2:
+      return audit_of(axis_name, levels)
+    by_axis = {name: audit_of(name, levels) for name in levels}
+    result = audit_of(axis_name or tuple(levels), levels)
+    return dataclasses.replace(result, by_axis=by_axis)
+
+  @classmethod
+  def _of(
+    cls,
+    compiled: Any,
+    source: str,
+    axis_name: Axes | None,
+    levels: dict[str, int],
+  ) -> Audit:
     worker_of, slice_of = _places_of_devices(compiled, axis_name)
     workers = len(set(worker_of))
+    shares = functools.partial(_shares, axis_name, levels, workers)
     if (text := compiled.as_text()) is None:
       raise ValueError(
         'audit: this runtime does not show its compiled programs'
@@ -82,14 +108,14 @@ class Audit:
     transfers = sent.transfers
 
     # The notes are sums over all devices.
-    text = lowered.as_text('hlo', debug_info=True)
-    program = hlo.read(text)
+    program = hlo.read(text := source)
     counts = traffic.noted(program, notes.LEDGER)
     ledger = None
     if counts and not traffic.noted(program, notes.MODELED):
-      ledger = _sum((nbytes / workers, when) for nbytes, when in counts)
-    size = sum(nbytes for nbytes, _ in traffic.noted(program, notes.DENSE))
-    dense = costs.link_bytes('all-reduce', size / workers, workers)
+      ledger = _sum((n * shares(x)[0], when) for n, when, x in counts)
+    dense = sum(
+      n * shares(x)[1] for n, _, x in traffic.noted(program, notes.DENSE)
+    )
     results = sum(x['bytes'] for x in notes.read_counts(notes.RESULT, text))
     results = round(costs.link_bytes('all-reduce', results, workers))
     return cls(
@@ -129,6 +155,9 @@ class Audit:
       lines.append(row('their longest chain', self.chain))
     if self.saving is not None:
       lines.append(f'Saving over the dense all-reduce: {self.saving:.1f} times')
+    for name, level in self.by_axis.items():
+      saving = f', a saving of {level.saving:.1f}' if level.saving else ''
+      lines.append(row(f'over {name!r}', level.between) + saving)
     for counts in self.leaves:
       (_, total), *kinds = counts.items()
       found = ', '.join(f'{count} {kind}' for kind, count in kinds)
@@ -162,7 +191,8 @@ def audit(
   Args:
     step: a function from `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
     args: its arguments, or their shapes with shardings.
-    axis_name: the mesh axis of the workers, or several; None if there is only one.
+    axis_name: the mesh axis of the workers, or several; None if there is only one, or for all
+      over which the transforms exchange.
     kwargs: its keyword arguments.
 
   Returns:
@@ -189,16 +219,36 @@ def audit(
   return result
 
 
-def _places_of_devices(
-  compiled: Any, axis_name: Axes | None
-) -> tuple[np.ndarray, np.ndarray | None]:
-  """Returns the worker of each device in the program's order, and its TPU slice if they differ."""
+def _shares(
+  axis_name: Axes | None, levels: dict[str, int], workers: int, line: str
+) -> tuple[float, float]:
+  """Returns what a worker's link carries of a noted byte of the ledger, and of a dense tree."""
+  ring = functools.partial(costs.link_bytes, 'all-reduce', 1)
+  if not (levels and (found := notes.read_over(line))):
+    return 1 / workers, ring(workers) / workers
+  names, audited = found[-1], axis_names(axis_name or tuple(levels))
+  members = math.prod(levels.get(x, 1) for x in names)
+  crossing = math.prod(levels.get(x, 1) for x in names if x in audited)
+  # The members of a group that are in one worker send their sum once.
+  copies = 1 if names[0] in audited else members // crossing
+  dense = ring(crossing) / copies / workers
+  return dense and dense / ring(members), dense
+
+
+def _meshes(compiled: Any) -> list[Any]:
   shardings = (compiled.input_shardings, compiled.output_shardings)
-  meshes = [
+  return [
     x.mesh
     for x in jax.tree.leaves(shardings)
     if isinstance(x, NamedSharding) and x.mesh.size > 1
   ]
+
+
+def _places_of_devices(
+  compiled: Any, axis_name: Axes | None
+) -> tuple[np.ndarray, np.ndarray | None]:
+  """Returns the worker of each device in the program's order, and its TPU slice if they differ."""
+  meshes = _meshes(compiled)
   if not meshes and jax.device_count() == 1:
     return np.zeros(1, int), None
   if not meshes:

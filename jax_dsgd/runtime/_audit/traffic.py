@@ -148,14 +148,14 @@ def read(
   )
 
 
-def noted(program: Program, kind: str) -> list[tuple[int, bool]]:
-  """Returns the bytes of a lowered program's notes, and whether each is in every step."""
+def noted(program: Program, kind: str) -> list[tuple[int, bool, str]]:
+  """Returns each note of a lowered program: its bytes, whether it is in every step, its line."""
 
   def weight(instruction):
     return notes.read(kind, instruction.line)
 
   return [
-    (count * (weight(instruction) or 0), every_step)
+    (count * (weight(instruction) or 0), every_step, instruction.line)
     for instruction, count, every_step in _runs(program, weight)[0]
   ]
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -13,12 +14,17 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, jaxprs, leaves, notes
+from jax_dsgd._internal import checks, dataflow, jaxprs, leaves, notes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import factors
 from jax_dsgd.runtime._global_jit.rows import WorkerState
+
+_MEAN_FIRST = (
+  'in a group of parameters and in the outer step of a round, chain transforms.mean_over before '
+  'a plain optimizer'
+)
 
 
 class Kind(NamedTuple):
@@ -29,7 +35,7 @@ class Kind(NamedTuple):
     follows_anchor: whether the method keeps a shared copy of all those leaves.
     has_offsets: whether `WorkerState.offsets` exists.
     has_meter: whether `WorkerState.bytes_sent` does.
-    period: that of `dsgd.local_steps`; 0 for other methods.
+    period: that of `dsgd.local_steps`, or of rounds around a call; 0 for other methods.
   """
 
   own: PyTree = None
@@ -61,9 +67,11 @@ def kind_of(
   if own_paths and not parts.communicates:
     raise ValueError(
       f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
-      'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing'
+      'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing; '
+      + _MEAN_FIRST
     )
   if own_paths:
+    _warn_of_unsent(workers, program, params, set(own_paths))
     factors.check_chain(program, len(jax.tree.leaves(params)), line)
   is_own_anchor = _by_path(parts.state)
   follows_anchor = all(is_own_anchor.get(x) is False for x in own_paths)
@@ -82,6 +90,53 @@ def kind_of(
     has_offsets and not is_anchored,
     max(periods, default=0),
   )
+
+
+class _Received(dataflow.Analysis[bool]):
+  """Whether an array depends on other workers by more than scalars, such as a norm."""
+
+  def __init__(self, axis_name: str):
+    super().__init__()
+    self._axis_name = axis_name
+
+  def constant(self, atom: Any) -> bool:
+    return False
+
+  def join(self, facts: Sequence[bool]) -> bool:
+    return any(facts)
+
+  def primitive(self, eqn: Any, operands: list[bool]) -> list[bool]:
+    inside = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+    sends = (
+      collectives.is_collective(x, self._axis_name) for x in (eqn, *inside)
+    )
+    is_received = any(operands) or any(sends)
+    return [
+      is_received and bool(getattr(v.aval, 'shape', ())) for v in eqn.outvars
+    ]
+
+  def updates(self, program: Any, count: int) -> list[bool]:
+    """Returns that of each update, after any number of steps."""
+    zeros, start = [False] * count, [False] * len(program.outvars)
+    return self.fixed_point(
+      lambda x: self.run(program, zeros + x[count:] + zeros), start
+    )[:count]
+
+
+def _warn_of_unsent(
+  workers: WorkerAxis, program: Any, params: PyTree, own: set[Any]
+) -> None:
+  named = jax.tree.leaves_with_path(params)
+  for axis in (name for name, size in workers.axes.items() if size > 1):
+    found = zip(
+      named, _Received(axis).updates(program, len(named)), strict=True
+    )
+    if alone := [p for (p, x), y in found if p in own and x.size > 1 and not y]:
+      warnings.warn(
+        f'the leaf {leaves.leaf_name(alone[0])!r} is never exchanged over {axis!r}, so each worker '
+        f'trains it alone; {_MEAN_FIRST}',
+        stacklevel=2,
+      )
 
 
 def anchor_of(state: Any, like: PyTree) -> PyTree:

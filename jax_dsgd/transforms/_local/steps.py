@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, membership, notes
 from jax_dsgd._internal.formats import deprecation
 from jax_dsgd._internal.fragments import Stacked
 from jax_dsgd._internal.leaves import PyTree
@@ -193,15 +193,20 @@ def local_steps(
     # A shifted call comes to its earlier steps after a round has ended.
     is_after_round = round_step and round_step.step < round_step.first
     round_ = 1 if is_after_round else state.round
-    updates, shared = synchronization.update(
-      updates,
-      shared,
-      params,
-      step=step,
-      round_=round_,
-      counter=state.round,
-      extra=extra,
+    # Rounds around a call of the front door tell `audit` and the wrappers what its own do.
+    has_call = isinstance(period, int) and membership.is_of_five_methods(
+      state.outer
     )
+    with notes.counts(notes.PERIOD, {'steps': period} if has_call else {}):
+      updates, shared = synchronization.update(
+        updates,
+        shared,
+        params,
+        step=step,
+        round_=round_,
+        counter=state.round,
+        extra=extra,
+      )
 
     # End of the round.
     round_ends = schedule.round_ends(step, state.round)
@@ -224,7 +229,7 @@ def local_steps(
       **shared._asdict(),
       inner=inner_state,
     )
-    return updates, new_state
+    return notes.final(updates) if has_call else updates, new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 

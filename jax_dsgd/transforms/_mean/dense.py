@@ -121,6 +121,7 @@ def mean_over(
     )
     return collectives.vary_like_any(state, params)
 
+  @notes.over(axis_name, inner_axis_name)
   def update(updates, state, params=None, **extra):
     sent = leaves.communicated(updates, params)
     sparse.require_dense('mean_over', sent)

@@ -65,6 +65,7 @@ def one_step_late(
       ),
     )
 
+  @notes.over(method.axis_name)
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
     if _is_on_mesh(method.axis_name):

@@ -175,14 +175,23 @@ def rates_of(guess: Guess, shape: tuple[int, ...]) -> tuple[int, ...]:
   return guess.rates if is_small and len(guess.rates) == len(shape) else ()
 
 
-def warn_of_micro_steps(name: str, traced: probes.Traced) -> None:
-  """Warns of an optimizer that accumulates gradients."""
+def warn_of_bytes(name: str, traced: probes.Traced, axis_name: str) -> bool:
+  """Warns of an optimizer that causes needless exchanges. Returns whether it is itself a method."""
+  if traced.is_method_over(axis_name):
+    warnings.warn(
+      f'{name}: its optimizer is itself a method over {axis_name!r}, so both exchange, and their '
+      'bytes add up; use one, or run a method once per round with transforms.local_steps('
+      'optimizer, method(optax.sgd(...), ...), period), as docs/compose.md shows',
+      stacklevel=3,
+    )
+    return True
   if traced.has_micro_steps():
     warnings.warn(
       f'{name}: it takes each of the k micro-steps of optax.MultiSteps for a step; '
       'transforms.accumulate(method, k) in place of MultiSteps sends k times less',
       stacklevel=3,
     )
+  return False
 
 
 def warn_of_doubts(

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import checks, leaves, upgrades
+from jax_dsgd._internal import checks, leaves, notes, upgrades
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import probes
 from jax_dsgd.transforms._base.control import control_field
@@ -90,6 +90,7 @@ def quantized_all_reduce(
   def init(params):
     return QuantizedState(inner.init(params), method.init_exchange(params))
 
+  @notes.over(axis_name)
   def update(updates, state, params=None, **extra):
     upgrades.require_right_scan(_NAME)
     stored = state.all_reduce
@@ -151,7 +152,7 @@ def _averaged(
 ) -> tuple[PyTree, stages.Nested]:
   """Returns the mean gradient, with zeros where no update depends on it."""
   traced = probes.Traced(method.optimizer, grads, state.inner, params, extra)
-  guesses.warn_of_micro_steps(_NAME, traced)
+  guesses.warn_of_bytes(_NAME, traced, method.axis_name)
   read = traced.read_by_trained()
   for (path, guess), is_read in zip(
     jax.tree.leaves_with_path(traced.guesses),

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, notes, shards
+from jax_dsgd._internal import leaves, membership, notes, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import probes
 from jax_dsgd.transforms._base.active import skip_empty
@@ -74,6 +74,7 @@ def in_rounds(
     settings = functools.partial(_settings, method, outer, is_muon, 1)
     return _rounds(method, settings, (None, inner), method.send).init(params)
 
+  @notes.over(method.axis_name)
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
@@ -89,6 +90,10 @@ def in_rounds(
     found, step, inner = _step(method, grads, state, params, extra)
     if outer == 'auto' and not is_muon and workers > 1:
       _warn_of_muon(found)
+    if workers > 1 and not isinstance(outer, str):
+      _warn_of_outer(
+        method, outer, state.outer[-1], leaves.communicated(params)
+      )
     _, outer_gain, gain = settings(state.round)
     steps = step_size.with_gain(step.steps, found, gain)
     steps = probes.with_decay(steps, step.decay)
@@ -108,10 +113,9 @@ def in_rounds(
       )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(stages.count(state)).outer_gain
-      with notes.counts(notes.PERIOD, {'steps': method.period}):
-        mean, state, _ = senders[is_muon].send(
-          moved, found, state, anchor, sizes, extra
-        )
+      mean, state, _ = senders[is_muon].send(
+        moved, found, state, anchor, sizes, extra
+      )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
         guesses.trained(mean, found),
@@ -122,9 +126,17 @@ def in_rounds(
     rounds = _rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
     frozen = jax.tree.map(lambda x, u: u if x.is_frozen else None, found, steps)
-    return leaves.merge(frozen, notes.final(updates)), state
+    return leaves.merge(frozen, updates), state
 
   return Transform(init, update)
+
+
+def _warn_of_outer(
+  method: stages.Method, outer: Any, state: Any, x: PyTree
+) -> None:
+  if membership.is_of_five_methods(state):
+    traced = probes.Traced(outer, x, state, x, {})
+    guesses.warn_of_bytes('local_steps: outer', traced, method.axis_name)
 
 
 def _warn_of_muon(found: PyTree) -> None:
@@ -216,7 +228,7 @@ def _rounds(
   outer = skip_empty(
     Transform(after(0).init, update), axis_name=method.axis_name
   )
-  return local_steps(local, outer, method.period)
+  return local_steps(local, outer, int(method.period))
 
 
 def _step(
