@@ -13,7 +13,8 @@ without tuning, and needs no download. The variants `error_feedback`, `sign_mome
 and `gossip` are recipes of the catalog, which need `per_shard` with `shards`. `muon` is
 the dense baseline of both. These nine are not in the sweep.
 
-The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. They
+The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
+as in `llama_1b_error_feedback`, they run any of the six calls in place of streaming DiLoCo. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
 `--config.dataset.path`. They have been compiled but not trained, so their
 hyperparameters are not tuned:
@@ -148,7 +149,12 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
     },
     'algorithm': _streaming(_adamw(config, 4e-4), 100),
   }
-  return {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
+  sizes = {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
+  return sizes | {
+    f'{size}_{name}': fields | call
+    for size, fields in sizes.items()
+    for name, call in base.methods(fields['algorithm']['inner']).items()
+  }
 
 
 def _schedule(

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import ml_collections
+from absl import logging
 
 from jax_dsgd._internal import paths
 from jax_dsgd._internal.formats import configs
@@ -21,6 +22,7 @@ from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.engines.trials import varying
 from jax_dsgd.trainer.results import (
   metrics,
+  papers,
   progress,
   report,
   timeline,
@@ -316,17 +318,27 @@ def _compare(runs: Sequence[Setting], workdir: str) -> None:
 
   # Runs on a cluster, simulated or real, are compared by time.
   first = runs[0].config
-  is_timed = first.cluster or first.runtime == 'ray'
-  if is_timed:
-    table = timeline.table(finished)
-  else:
-    table = report.table(finished, names_baseline=True)
+  kind = timeline if first.cluster or first.runtime == 'ray' else report
+  table = report.align(rows := kind.rows_of(finished))
   ownership.write_text(workdir, _TABLE, table + '\n')
   print(f'\n{table}\n')
   figure = os.path.join(workdir, _FIGURE)
   ownership.claim(workdir, _FIGURE)
-  (timeline if is_timed else report).compare(finished, figure)
+  kind.compare(finished, figure)
   print(figure)
+
+  # Releases did not write these, so a user may have files of these names.
+  texts = {'table.csv': papers.as_csv, 'table.tex': papers.as_latex}
+  for name in (*texts, 'compare.pdf'):
+    try:
+      ownership.claim(workdir, name)
+    except errors.ConfigError:
+      logging.warning('%s is yours, so the sweep does not replace it', name)
+      continue
+    if name in texts:
+      ownership.write_text(workdir, name, texts[name](rows))
+    else:
+      kind.compare(finished, os.path.join(workdir, name))
 
 
 def _earlier_outputs(runs: Sequence[Setting], workdir: str) -> list[str]:

@@ -97,14 +97,16 @@ def require_descent(
       continue
     if spec.get('learning_rate') is None or spec['name'].startswith('scale_'):
       field = f'config.algorithm.{key}'
-      if _ascends(names.construct('inner', spec, field=field, context=context)):
+      kind = 'outer' if key == 'outer' else 'inner'
+      tx = names.construct(kind, spec, field=field, context=context)
+      if _ascends(tx, context['axis_name']):
         raise errors.ConfigError(
           f'{field}: {spec["name"]} follows the gradient upwards: give it a learning_rate, or '
           'chain it with scale_by_learning_rate'
         )
 
 
-def _ascends(tx: optax.GradientTransformation) -> bool:
+def _ascends(tx: optax.GradientTransformation, axis_name: str) -> bool:
   """Whether a few steps on a linear function go up."""
 
   def change(gradient: jax.Array) -> jax.Array:
@@ -118,7 +120,8 @@ def _ascends(tx: optax.GradientTransformation) -> bool:
 
   # Masks may need the model's own leaves.
   with contextlib.suppress(KeyError, TypeError, ValueError):
-    return bool(jax.jit(change)(jnp.array([[9.0, -3.0], [-5.0, 7.0]])) > 0)
+    of_one = jax.jit(jax.vmap(change, axis_name=axis_name))
+    return bool(of_one(jnp.array([[[9.0, -3.0], [-5.0, 7.0]]]))[0] > 0)
   return False
 
 

@@ -27,8 +27,12 @@ _HARMLESS = (
   'balance',
   'peak_flops',
 )
-# Release 0.2.0 ignored these too, on one engine each.
-_IGNORED = {'pipelined': ('local_steps',), 'replay': ('evaluation',)}
+# Releases ignored these too, on some engines.
+_IGNORED = {
+  'pipelined': ('local_steps',),
+  'replay': ('evaluation',),
+  'sites': ('local_steps',),
+}
 _REASONS = {
   'spmd': "a config.runtime other than 'ray'",
   'pipelined': 'pipelines',
@@ -122,6 +126,26 @@ def warn_of_unused(settings: Mapping[str, Any], engine: str) -> None:
   for name in _unsupported(engine):
     if settings[name] != schema.FIELDS[name].default:
       logging.warning('config.%s has no effect on the engine %s', name, engine)
+
+
+def warn_of_unmet(
+  settings: Mapping[str, Any], engine: str, **has: bool
+) -> None:
+  """Logs the fields that are set without what they act on. `has` tells that by field."""
+  has['local_steps'] = engine != 'spmd' or bool(settings['cluster'])
+  for name, (idle, need) in {
+    'local_steps': (
+      (1,),
+      'config.cluster; for rounds, use the algorithm local_steps',
+    ),
+    'sample_tokens': (
+      (0, schema.FIELDS['sample_tokens'].default),
+      'the data set text',
+    ),
+    'clients': ((settings['workers'],), 'a feed that samples clients'),
+  }.items():
+    if not has[name] and settings[name] not in idle:
+      logging.warning('config.%s has no effect without %s', name, need)
 
 
 def warn_of_bfloat16(settings: Mapping[str, Any], mesh: Any = None) -> None:

@@ -14,7 +14,6 @@ from jax_dsgd import actors, clusters, codes, servers, simulation
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
-from jax_dsgd.trainer.models import losses
 from jax_dsgd.trainer.tasks import evaluation
 from jax_dsgd.trainer.tasks.task import Task
 
@@ -121,7 +120,9 @@ def _tiers(built: build.Experiment) -> actors.Tiers | None:
     raise errors.ConfigError(
       'config.model has tiers, which on Ray allow no clip_norm, accumulation or frozen leaves'
     )
-  loss = functools.partial(losses.mean, smoothing=settings['label_smoothing'])
+  loss = functools.partial(
+    task.objective.mean, smoothing=settings['label_smoothing']
+  )
   return actors.Tiers(layers=model.layers, heads=model.heads, loss=loss)
 
 

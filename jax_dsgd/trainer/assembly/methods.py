@@ -72,7 +72,8 @@ def of(
     'algorithm',
     spec,
     field='config.algorithm',
-    context=context | {'wrap_mean': wrap},
+    context=context
+    | {'wrap_mean': None if spec['name'] == 'partition' else wrap},
   )
   server = None
   if isinstance(tx, servers.ParameterServer):

@@ -81,7 +81,12 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
     optax: _ANY_TRANSFORM,
     muon: _ANY_TRANSFORM,
   },
-  'outer': {optax.contrib: _ANY_TRANSFORM, optax: _ANY_TRANSFORM},
+  'outer': {
+    transforms: _ANY_TRANSFORM,
+    jax_dsgd: _TRANSFORM,
+    optax.contrib: _ANY_TRANSFORM,
+    optax: _ANY_TRANSFORM,
+  },
   'mean': {transforms: _TRANSFORM},
   'prox': {transforms: transforms.Prox},
   'cluster': {clusters: clusters.Cluster},
@@ -276,6 +281,8 @@ def _map_objects(
   for key, value in given.items():
     if key == _variadic(function):
       mapped[key] = of_sequence(value, f'{field}.{key}')
+    elif function is optimizers.partition and key != 'leaves':
+      mapped[key] = visit(kind, value, field=f'{field}.{key}')
     elif key == 'optimizer' and (
       # A user's method may read other values of this argument itself.
       is_method or (is_own_method and _names_optimizer(value))
@@ -311,6 +318,8 @@ def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
   function = _find(kind, name, f'{field}.name')
   if kind == 'algorithm' and 'optimizer' in spec:
     function = METHODS.get(name, function)
+  elif name == 'local_steps' and 'inner' in spec:
+    function = transforms.local_steps
   given = {
     key: value
     for key, value in spec.items()
@@ -328,15 +337,20 @@ def _read(kind: str, spec: Any, field: str) -> tuple[Function, dict[str, Any]]:
   return function, given
 
 
+def own_function(name: str, field: str) -> Function:
+  """Imports a function of the user's, or raises `errors.ConfigError`."""
+  try:
+    return _import(name)
+  except (ImportError, AttributeError, ValueError) as error:
+    raise errors.ConfigError(
+      f"{field} must be 'package.module:function', got {name!r}: {error}"
+    ) from error
+
+
 def _find(kind: str, name: Any, field: str) -> Function:
   """Returns the function of a name: of a namespace, or the user's own."""
   if _is_own(name):
-    try:
-      return _import(name)
-    except (ImportError, AttributeError, ValueError) as error:
-      raise errors.ConfigError(
-        f"{field} must be 'package.module:function', got {name!r}: {error}"
-      ) from error
+    return own_function(name, field)
   functions = candidates(kind)
   with errors.config_errors():
     checks.choice(field, name, sorted(functions))
@@ -399,6 +413,8 @@ def _require_type(kind: str, built: Any, name: str, field: str) -> None:
     raise errors.ConfigError(
       f'{field}: {name} must return a {types[0].__name__}, '
       f'got {type(built).__name__}'
+      + '; trainer.data.arrays.from_arrays makes one'
+      * (kind == 'dataset')
     )
 
 

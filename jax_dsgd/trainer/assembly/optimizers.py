@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -11,8 +11,10 @@ import optax
 
 from jax_dsgd import transforms
 from jax_dsgd._internal import leaves
+from jax_dsgd.trainer.config import errors, kinds
+from jax_dsgd.trainer.tasks import initial
 
-__all__ = ('data_parallel',)
+__all__ = ('data_parallel', 'partition')
 # These algorithms clip the mean gradient.
 CLIP_MEAN = ('data_parallel', 'quantized_all_reduce')
 
@@ -37,6 +39,29 @@ def data_parallel(
   mean = mean or transforms.mean_over(axis_name)
   tx = optax.chain(wrap_mean(mean) if wrap_mean else mean, inner)
   return transforms.skip_empty(tx, axis_name=axis_name)
+
+
+def partition(
+  leaves: str | Sequence[str],
+  method: optax.GradientTransformation,
+  others: optax.GradientTransformation,
+) -> optax.GradientTransformationExtraArgs:
+  """Trains some leaves with one algorithm, and the others with another.
+
+  Args:
+    leaves: patterns of their names, such as `('*bias', '*scale')`.
+    method: their algorithm, such as `data_parallel`.
+    others: that of all other leaves, which may be a further `partition`.
+  """
+
+  def labels(params):
+    names = initial.by_name(params)
+    with errors.config_errors('config.algorithm: leaves'):
+      chosen = initial.matching(names, kinds.patterns(leaves))
+    groups = ('method' if x in chosen else 'others' for x in names)
+    return jax.tree.structure(params).unflatten(groups)
+
+  return optax.partition({'method': method, 'others': others}, labels)
 
 
 class ClipState(NamedTuple):

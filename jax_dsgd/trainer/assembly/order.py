@@ -1,4 +1,4 @@
-"""Warns of a config that puts error feedback before an adaptive optimizer."""
+"""Warns of a config whose transforms are in the wrong order, or lack an exchange."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jax_dsgd import compressors
+from jax_dsgd import compressors, runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.tasks.task import Task
@@ -48,6 +48,24 @@ def warn_of_late_optimizer(
       'also set non_iid=True there: without it, this order is the better one',
       stacklevel=2,
     )
+
+
+def warn_of_unsent(
+  algorithm: Mapping[str, Any], tx: Any, workers: int, task: Task
+) -> None:
+  """Gives the warnings of `wrap_optimizer` for rounds whose outer step the config composes."""
+  specs = (x for _, x in names.objects(algorithm, ''))
+  if any(x['name'].endswith('local_steps') and 'inner' in x for x in specs):
+    init = runtime.emulate(workers).wrap_optimizer(tx).init
+    try:
+      jax.eval_shape(init, jax.eval_shape(task.init, jax.random.key(0)))
+    except ValueError as error:  # Its other limits do not hold for the trainer.
+      if 'sends nothing' in str(error):
+        warnings.warn(
+          'config.algorithm sends nothing, so each worker trains alone; its outer must average, as '
+          "{'name': 'chain', 'args': [{'name': 'mean_over'}, OPTIMIZER]} does",
+          stacklevel=2,
+        )
 
 
 def _loss(compressor: compressors.CompressorOrPolicy, task: Task) -> float:

@@ -192,6 +192,10 @@ def _decoder(experiment: build.Experiment) -> staged_lib.StagedDecoder | None:
   spec = experiment.config['model']
   if spec['name'] not in CUT_MODELS or task.model is None:
     return None
+  if any(task.objective):
+    raise errors.ConfigError(
+      f'config.loss and config.metrics must be None with pipelines of {spec["name"]}'
+    )
   options = names.arguments('model', spec, field='config.model')
   if spec['name'] in staged_lib.FAMILIES:
     return models.staged_decoder(task.data, family=spec['name'], **options)

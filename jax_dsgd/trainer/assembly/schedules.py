@@ -80,6 +80,13 @@ def warn(
           )
 
 
+def rate_field(settings: Mapping[str, Any]) -> str:
+  """Returns the field of the config's learning rate, for a message."""
+  specs = names.objects(settings['algorithm'], 'config.algorithm')
+  fields = (f'{x}.learning_rate' for x, y in specs if 'learning_rate' in y)
+  return next(fields, 'the learning rate')
+
+
 def _rates(algorithm: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
   """Yields the learning rates by their fields. Outer optimizers and servers have other clocks."""
   if algorithm['name'] in names.candidates('server'):

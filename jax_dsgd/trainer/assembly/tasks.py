@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Mapping
 from typing import Any
 
 import jax
+import numpy as np
+import optax
 from absl import logging
 
 from jax_dsgd.trainer import models
@@ -14,7 +17,7 @@ from jax_dsgd.trainer.assembly import initial_weights, names
 from jax_dsgd.trainer.config import errors, kinds, schema
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import tokenization
-from jax_dsgd.trainer.tasks import initial
+from jax_dsgd.trainer.tasks import initial, objectives
 from jax_dsgd.trainer.tasks.task import Task, supervised_task
 
 
@@ -53,7 +56,11 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
       dataset,
       label_smoothing=settings.get('label_smoothing', 0.0),
       log_attention_logit=settings['log_attention_logit'],
+      objective=_objective(settings, dataset),
     )
+  is_own = ':' in settings['model']['name'] + settings['dataset']['name']
+  if is_own and not whole.objective.loss:
+    _require_outputs(model, dataset)
   with errors.config_errors('config.frozen'):
     built = initial.freeze(
       whole, kinds.patterns(settings['frozen']), trainable=model.trainable
@@ -65,6 +72,49 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
     )
     built = built._replace(weights=functools.cache(read))
   return built._replace(accumulation=settings['accumulation'])
+
+
+def _objective(
+  settings: Mapping[str, Any], dataset: datasets.Dataset
+) -> objectives.Objective:
+  loss, metrics = (
+    settings[x] and names.own_function(settings[x], f'config.{x}')
+    for x in ('loss', 'metrics')
+  )
+  if (
+    not loss
+    and dataset.classes
+    and dataset.targets.ndim == 2
+    and dataset.targets.dtype.kind == 'f'
+  ):
+    loss = optax.losses.sigmoid_binary_cross_entropy
+  if loss and (smoothing := settings.get('label_smoothing')):
+    raise errors.ConfigError(
+      f'config.label_smoothing must be 0 with config.loss or several labels, got {smoothing}'
+    )
+  return objectives.Objective(loss or None, metrics or None)
+
+
+def _require_outputs(model: models.Model, data: datasets.Dataset) -> None:
+  """Refuses a label beyond the model's outputs, whose cross entropy would be NaN."""
+  if not isinstance(data.targets, np.ndarray) or data.targets.dtype.kind == 'f':
+    return
+
+  def outputs(key, inputs):
+    statistics = [model.init_stats()] if model.init_stats else []
+    return model.apply(model.init(key), inputs, *statistics)
+
+  shape = ()
+  with contextlib.suppress(
+    Exception
+  ):  # It may need its mesh, or a whole batch.
+    shape = jax.eval_shape(outputs, jax.random.key(0), data.inputs[:1]).shape
+  label = max(x.max(initial=0) for x in (data.targets, data.test_targets))
+  if len(shape) > data.targets.ndim and label >= shape[-1]:
+    raise errors.ConfigError(
+      f'config.model must have {label + 1} outputs for the label {label} of config.dataset, got '
+      f'{shape[-1]}'
+    )
 
 
 def _warn_of_other_tokens(

@@ -14,6 +14,17 @@ Field = kinds.Field
 
 # A config that is not made from the base may leave these out.
 _OPTIONAL = {
+  'loss': Field(
+    kinds.TEXT,
+    None,
+    "Your own `'module:function'`, from outputs and targets to the loss of each example or target.",
+  ),
+  'metrics': Field(
+    kinds.TEXT,
+    None,
+    'Like `loss`, but it returns a dict. The mean of each entry is logged as `test_NAME`.',
+    may_change=True,
+  ),
   'clip_norm': Field(
     kinds.POSITIVE,
     None,
@@ -229,14 +240,16 @@ FIELDS = {
 # The fields that not every engine follows
 _ONLY_ON = {
   ('spmd',): 'sharding per_shard offload start_from',
-  ('spmd', 'sites'): 'shards whole_rounds skip_nonfinite evaluation',
+  (
+    'spmd',
+    'sites',
+  ): 'shards whole_rounds skip_nonfinite evaluation clip_mean_norm',
   ('pipelined',): 'pipelines',
   ('ray', 'sites'): 'address resources timeout restarts',
   ('sites',): (
     'min_sites hosts whole_state checkpoint_seconds site_data takeover balance site_weights'
   ),
-  ('spmd', 'replay', 'ray'): 'cluster policy',
-  ('spmd', 'replay', 'ray', 'sites'): 'local_steps',
+  ('spmd', 'replay', 'ray'): 'cluster policy local_steps',
   ('spmd', 'pipelined', 'replay'): 'profile peak_flops',
 }
 FIELDS |= {

@@ -6,6 +6,7 @@ A config names such a function as `'my_package.data:wine'`.
 from __future__ import annotations
 
 import dataclasses
+import warnings
 from typing import Any
 
 import numpy as np
@@ -34,7 +35,8 @@ def from_arrays(
     targets: [N], floats for regression, or classes: integers or strings, which
       are numbered in sorted order. Or [N, T], the next token at each position,
       or -100 to mask it. A column [N, 1] and one-hot classes [N, K] count as
-      [N].
+      [N]. Other targets [N, K] are several labels if they are 0 or 1, and else vectors. Beside
+      inputs that are whole numbers, labels must be booleans, and whole vectors need `regression`.
     test: inputs and targets for testing; None to hold out random examples.
     clients: [N], whose example each one is, for the split `by_client`; None if
       there are no clients.
@@ -52,7 +54,7 @@ def from_arrays(
   ([0, 1, 0], [1], 2)
   """
   x = np.asarray(inputs)
-  y = _targets(name, x, np.asarray(targets))
+  y = _targets(name, x, np.asarray(targets), regression)
   owners = np.zeros(len(x), int) if clients is None else np.asarray(clients)
   if not len(x) == len(y) == len(owners):
     raise ValueError(
@@ -70,7 +72,7 @@ def from_arrays(
     owners = owners[~held_out]
   else:
     test_x = np.asarray(test[0])
-    test_y = _targets(f'{name}: test', test_x, np.asarray(test[1]))
+    test_y = _targets(f'{name}: test', test_x, np.asarray(test[1]), regression)
     alike = x.shape[1:] == test_x.shape[1:] and y.ndim == test_y.ndim
     if not alike or len(test_x) != len(test_y):
       raise ValueError(
@@ -82,15 +84,22 @@ def from_arrays(
   kind: Any = np.float32
   outputs = 1
   classes = ()
-  if y.ndim == 2:
+  is_vector = y.ndim == 2 and not _are_tokens(x, y, regression)
+  if is_vector:
+    outputs = y.shape[1]
+    classes = (
+      range(outputs) if not regression and np.isin(y, (0, 1)).all() else ()
+    )
+  elif y.ndim == 2:
     kind = np.int32
     outputs = 1 + int(max(tokens.max() for tokens in (x, y, test_x, test_y)))
   elif not regression and not np.issubdtype(y.dtype, np.floating):
     classes = np.unique(np.concatenate([y, test_y]))
     outputs = len(classes)
+    _warn_of_values(name, classes, len(y))
     y = np.searchsorted(classes, y).astype(np.int32)
     test_y = np.searchsorted(classes, test_y).astype(np.int32)
-  target_kind = np.int32 if outputs > 1 else np.float32
+  target_kind = np.int32 if outputs > 1 and not is_vector else np.float32
   names, client = np.unique(owners, return_inverse=True)
   return datasets.Dataset(
     name=name,
@@ -142,27 +151,43 @@ def is_whole(array: np.ndarray) -> bool:
   return array.dtype.kind in 'biu'
 
 
-def _targets(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:
-  """Returns the targets as [N], unless they are tokens."""
+def _warn_of_values(name: str, classes: np.ndarray, examples: int) -> None:
+  is_many = len(classes) > max(20, min(100, examples // 2))
+  if (
+    is_many
+    and classes.dtype.kind in 'iu'
+    and np.ptp(classes) > 1.1 * len(classes)
+  ):
+    warnings.warn(
+      f'{name}: the whole numbers from {classes[0]:,} to {classes[-1]:,} are taken for '
+      f'{len(classes):,} classes; if they are values such as prices, set regression=True',
+      stacklevel=3,
+    )
+
+
+def _are_tokens(x: np.ndarray, y: np.ndarray, regression: bool) -> bool:
+  is_other = regression or (y.dtype == bool and x.shape != y.shape)
+  return not is_other and is_whole(y) and is_whole(x)
+
+
+def _targets(
+  name: str, x: np.ndarray, y: np.ndarray, regression: bool
+) -> np.ndarray:
+  """Returns a column and one-hot classes as [N], and checks tokens."""
   if not x.ndim or not y.ndim or not x.size:
     raise ValueError(
       f'{name}: inputs and targets must hold examples, got shapes {x.shape} and {y.shape}'
     )
   if y.ndim != 2:
     return y
-  may_be_tokens = is_whole(y) and is_whole(x)
+  may_be_tokens = _are_tokens(x, y, regression)
   if may_be_tokens and x.shape == y.shape:
     return _tokens(name, x, y)
   if y.shape[1] == 1:
     return y[:, 0]
   if np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
     return y.argmax(1)
-  if not may_be_tokens:
-    raise ValueError(
-      f'{name}: targets must be one per example, one-hot, or integer tokens like the '
-      f'inputs, got {y.dtype} {y.shape} for inputs {x.dtype} {x.shape}'
-    )
-  return _tokens(name, x, y)
+  return _tokens(name, x, y) if may_be_tokens else y
 
 
 def _tokens(name: str, x: np.ndarray, y: np.ndarray) -> np.ndarray:

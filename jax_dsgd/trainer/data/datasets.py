@@ -48,7 +48,8 @@ class Dataset:
   Attributes:
     name: the name of the constructor.
     inputs: float32 features [N, ...], or int32 tokens [N, T].
-    targets: int32 classes [N] or [N, T], or float32 values [N] for regression.
+    targets: int32 classes [N] or [N, T], or float32 values [N] or [N, K]. With `classes`, the
+      latter are several labels.
     test_inputs: like `inputs`.
     test_targets: like `targets`.
     outputs: the number of classes, or of symbols; 1 for regression.

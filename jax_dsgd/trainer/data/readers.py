@@ -10,6 +10,7 @@ import os
 import pathlib
 import re
 import sys
+import warnings
 import zipfile
 import zlib
 from typing import IO, Any
@@ -33,6 +34,7 @@ _TABLES += ('.train', '.test', '.tra', '.tes', '.trn', '.tst')  # UCI's splits
 # Delta Lake, Hudi and Iceberg keep the parts of earlier versions.
 _LOG = re.compile(r'_delta_log/|\.hoodie/|metadata/.*\.metadata\.json')
 _HIDDEN = re.compile(r'(^|/)(\.|_[^=/]*(/|$))')
+_PARTITION = re.compile(r'(?<![^/])(?!split=)[^/=]+=[^/]*/')
 _SPLIT = re.compile(r'(?<![a-z])(train|test|val|valid|validation|dev)(?![a-z])')
 # The names of arrays in a file, and those that Keras gives them.
 _KERAS = {
@@ -112,16 +114,19 @@ def arrays(
   if regression is False and all(own_arrays.is_whole(found[x]) for x in labels):
     found |= {x: found[x].astype(np.int64) for x in labels}
   has_test = 'test_inputs' in found and 'test_targets' in found
-  dataset = own_arrays.from_arrays(
-    found['inputs'],
-    found['targets'],
-    test=(found['test_inputs'], found['test_targets']) if has_test else None,
-    clients=found.get('clients'),
-    name=file.name,
-    regression=bool(regression),
-    test_fraction=test_fraction,
-    seed=seed,
-  )
+  with warnings.catch_warnings():
+    if regression is False:
+      warnings.filterwarnings('ignore', '.*set regression=True')
+    dataset = own_arrays.from_arrays(
+      found['inputs'],
+      found['targets'],
+      test=(found['test_inputs'], found['test_targets']) if has_test else None,
+      clients=found.get('clients'),
+      name=file.name,
+      regression=bool(regression),
+      test_fraction=test_fraction,
+      seed=seed,
+    )
   dataset = dataclasses.replace(dataset, **names)
   if has_test:
     notes += _unseen_classes(dataset, found['targets'], found['test_targets'])
@@ -187,7 +192,10 @@ def parquet_parts(path: pathlib.Path) -> dict[str, pathlib.Path]:
     raise ValueError('a versioned table may hold deleted rows: export it first')
   names = [x for x in names if re.search(r'(?i)\.(parquet|parq|pq)$', x)]
   names = [x for x in fnmatch.filter(names, pattern) if not _HIDDEN.search(x)]
-  if folder == path and len({tuple(_SPLIT.findall(x)) for x in names}) > 1:
+  # A partition such as env=dev is a column, unless another of its values is 'train'.
+  has_train = any('train' in _SPLIT.findall(x) for x in names)
+  plain = (x if has_train else _PARTITION.sub('', x) for x in names)
+  if folder == path and len({tuple(_SPLIT.findall(x)) for x in plain}) > 1:
     raise ValueError(f"select one split of the folder, as in '{path}/*train*'")
   names.sort(key=lambda x: re.sub(r'\d+', lambda n: n[0].zfill(20), x))
   return {x: folder / x for x in names}
@@ -221,6 +229,9 @@ def _describe(dataset: datasets.Dataset) -> str:
   """Returns the numbers of examples and features, and the kind of target."""
   sizes = f'{len(dataset.inputs):,} training and {len(dataset.test_inputs):,} test examples'
   shape = ' x '.join(map(str, dataset.inputs.shape[1:])) or '1'
+  if dataset.targets.ndim == 2 and dataset.targets.dtype.kind == 'f':
+    kind = 'labels' if dataset.classes else 'values'
+    return f'{sizes}, {shape} features, {dataset.outputs} {kind} each'
   if dataset.targets.ndim == 2:
     return f'{sizes}, {shape} tokens each, a vocabulary of {dataset.outputs:,}'
   kind = f'{dataset.outputs:,} classes'

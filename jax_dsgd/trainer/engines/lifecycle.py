@@ -12,6 +12,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, fields, pins, ray_config, schedules
 from jax_dsgd.trainer.config import engine_choice
 from jax_dsgd.trainer.results import report, workdirs
+from jax_dsgd.trainer.tasks import sampling
 
 
 def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
@@ -51,6 +52,12 @@ def prepare(
     workdir.require_same_text(experiment.task.data)
   else:
     workdir.store_inputs(experiment.task, frozen())
+  fields.warn_of_unmet(
+    experiment.config,
+    experiment.engine,
+    sample_tokens=sampling.can_sample(experiment.task),
+    clients=not build.is_streamed(experiment.config, experiment.task),
+  )
   schedules.warn(experiment.config, start, workdir.stored_config())
 
 

@@ -15,7 +15,7 @@ import optax
 from jax_dsgd import checkpoint, parallel, planning
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, pipelines
+from jax_dsgd.trainer.assembly import build, pipelines, schedules
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import loop, spmd, steps
 from jax_dsgd.trainer.results import metrics
@@ -94,7 +94,7 @@ class Engine(loop.Engine):
     if not np.isfinite(measured['loss']):
       raise FloatingPointError(
         f'the loss is {measured["loss"]} at step {self._state.step}: lower '
-        'config.algorithm.learning_rate'
+        + schedules.rate_field(self.experiment.config)
       )
     self._history.append(measured)
 

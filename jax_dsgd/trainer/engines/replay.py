@@ -13,7 +13,7 @@ import numpy as np
 
 from jax_dsgd import checkpoint, processes, servers, simulation
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, optimizers
+from jax_dsgd.trainer.assembly import build, optimizers, schedules
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds, streams
 from jax_dsgd.trainer.engines import loop
@@ -95,7 +95,7 @@ class Engine(loop.Engine):
     if not np.isfinite(loss):
       raise FloatingPointError(
         f'the loss is {loss} at push {end}, after {trace.seconds[last]:.4g} simulated '
-        'seconds: lower config.algorithm.learning_rate'
+        f'seconds: lower {schedules.rate_field(self.experiment.config)}'
       )
     push_bytes, answer_bytes = self._bytes
     sent = push_bytes * end / trace.workers

@@ -14,16 +14,13 @@ from jax_dsgd import actors, checkpoint, runtime
 from jax_dsgd._internal import intervals, needs
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import ownership
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import learner, loop, on_ray, pacing, spmd
 from jax_dsgd.trainer.results import inputs, metrics, workdirs
 from jax_dsgd.trainer.tasks import iterates, sampling
 
-_LOWER = (
-  'lower config.algorithm.learning_rate, or set config.skip_nonfinite if such '
-  'batches are rare'
-)
+_LOWER = '{}; lower {}, or set config.skip_nonfinite if such batches are rare'
 
 
 class Engine(loop.Engine):
@@ -56,7 +53,8 @@ class Engine(loop.Engine):
           if not (failure := self._sites.failure):
             raise
           if isinstance(error, FloatingPointError):
-            raise FloatingPointError(f'{failure}; {_LOWER}') from error
+            field = schedules.rate_field(self.experiment.config)
+            raise FloatingPointError(_LOWER.format(failure, field)) from error
           raise errors.ConfigError(failure) from error
 
   def begin(

@@ -17,7 +17,7 @@ from jax_dsgd import (
 )
 from jax_dsgd._internal import diagnostics, intervals, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, optimizers
+from jax_dsgd.trainer.assembly import build, optimizers, schedules
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
 from jax_dsgd.trainer.data.text import corpora
@@ -358,7 +358,7 @@ def mean_loss(
     worker = int(np.argmin(np.isfinite(losses[first])))
     raise FloatingPointError(
       f'the loss of worker {worker} is {losses[first, worker]} at step {start + first + 1}: lower '
-      'config.algorithm.learning_rate, or set config.skip_nonfinite if such batches are rare'
+      f'{schedules.rate_field(config)}, or set config.skip_nonfinite if such batches are rare'
     )
   # A step without a target has the loss 0 on all workers.
   has_targets = finite & (losses != 0).any(axis=1)

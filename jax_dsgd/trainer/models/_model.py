@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import math
 import pathlib
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from flax import nnx
+from flax import linen, nnx
 
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.leaves import PyTree
@@ -92,20 +94,39 @@ class Model(NamedTuple):
   narrow: tuple[str, ...] = ()
 
 
+class _Bridged(nnx.Module):
+  """A Linen module that follows NNX's `train` and `eval`."""
+
+  def __init__(self, module: linen.Module, inputs: Any, rngs: nnx.Rngs):
+    self.deterministic = False
+    self.flags = tuple(inspect.signature(module).parameters)
+    self.linen = nnx.bridge.ToNNX(module, rngs=rngs)
+    nnx.bridge.lazy_init(self, jnp.asarray(inputs))
+
+  def __call__(self, inputs: Any) -> Any:
+    trains = not self.deterministic
+    modes = dict.fromkeys(('train', 'training', 'is_training'), trains)
+    modes['deterministic'] = self.deterministic
+    given: Any = {name: x for name, x in modes.items() if name in self.flags}
+    return self.linen(inputs, mutable=['batch_stats'], **given)
+
+
 def from_module(
-  build: Callable[[nnx.Rngs], nnx.Module], *, outputs: int
+  build: Callable[..., Any], *, outputs: int, inputs: Array | None = None
 ) -> Model:
-  """Returns the `Model` of a Flax NNX module, also with batch normalization and dropout.
+  """Returns the `Model` of a Flax module, also with batch normalization and dropout.
 
   In training, layers are in the mode of `module.train()`, with a new key for
   each step and worker; in evaluation in that of `module.eval()`.
 
   Args:
-    build: makes the module. Its sub-modules must be attributes, not lists: a
+    build: a Linen module, whose argument `train`, `training` or `deterministic` gets the mode; or
+      a function from `nnx.Rngs` to an NNX module. Its sub-modules must be attributes, since a
       list puts integers into the paths of the parameters, and checkpoints need
       strings.
     outputs: the size of the last axis that the module returns. If it is 1, the
       axis is removed.
+    inputs: for Linen, a batch such as `dataset.inputs[:1]`.
 
   Returns:
     The model. Its functions work under `jit`, `grad`, `vmap` and `eval_shape`.
@@ -116,11 +137,21 @@ def from_module(
   >>> jax.tree.map(jax.numpy.shape, params), model.apply(params, jax.numpy.ones((5, 3))).shape
   ({'bias': (2,), 'kernel': (3, 2)}, (5, 2))
   """
+  if isinstance(build, linen.Module):
+    if inputs is None:
+      raise ValueError(
+        'from_module: a Linen module needs inputs, such as dataset.inputs[:1]'
+      )
+    build = functools.partial(_Bridged, build, inputs)
+
+  def checked():
+    if isinstance(module := build(nnx.Rngs(0)), linen.Module):
+      raise ValueError('from_module: pass a Linen module itself, with inputs')
+    return module
+
   # All that is neither a parameter nor a key counts as batch statistics.
   kinds = (nnx.Param, nnx.RngState, ...)
-  graphdef, _, rng_state, stats = nnx.split(
-    nnx.eval_shape(lambda: build(nnx.Rngs(0))), *kinds
-  )
+  graphdef, _, rng_state, stats = nnx.split(nnx.eval_shape(checked), *kinds)
 
   def init(key: jax.Array) -> PyTree:
     _, params, _, _ = nnx.split(build(nnx.Rngs(key)), *kinds)

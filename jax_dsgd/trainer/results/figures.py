@@ -6,8 +6,10 @@ import os
 from typing import Any
 
 import jax
+import matplotlib
 from absl import logging
 from matplotlib.figure import Figure
+from matplotlib.text import Text
 from PIL import ExifTags, Image
 
 from jax_dsgd._internal import paths
@@ -29,7 +31,9 @@ def save(figure: Figure, path: paths.PathLike) -> None:
     text.set_parse_math(False)
   path = _with_suffix(path)
   kind = path.rpartition('.')[2].lower()
-  with paths.replacing(path) as file:
+  # Publishers refuse the default Type 3 fonts.
+  fonts = matplotlib.rc_context({'pdf.fonttype': 42, 'ps.fonttype': 42})
+  with fonts, paths.replacing(path) as file:
     figure.savefig(file, format=kind, **_marking(kind))
     if _is_foreign(path):
       logging.warning(
@@ -38,6 +42,27 @@ def save(figure: Figure, path: paths.PathLike) -> None:
         _MARK,
         paths.keep_copy(path),
       )
+
+
+def for_paper(figure: Figure, path: paths.PathLike) -> Figure:
+  """For a PDF, stacks a row of panels and their legend in a column of 3.25 inches."""
+  if not str(path).lower().endswith('.pdf'):
+    return figure
+  first, count = figure.axes[0], len(figure.axes)
+  grid = figure.add_gridspec(count, 1)
+  for i, axes in enumerate(figure.axes):
+    axes.set(subplotspec=grid[i], ylabel=first.get_ylabel())
+    axes.tick_params(which='both', labelleft=True, labelsize=7)
+  labels = [x.get_text() for x in figure.legends.pop().get_texts()]
+  handles, _ = first.get_legend_handles_labels()
+  figure.legend(
+    handles, labels, loc='outside lower left', frameon=False, fontsize=7
+  )
+  figure.texts[0].set_text(figure.get_suptitle().replace('; ', '\n'))
+  figure.set_size_inches(3.25, 0.4 + 1.7 * count + 0.15 * len(labels))
+  for text in figure.findobj(Text):
+    text.set_fontsize(7)
+  return figure
 
 
 def _is_foreign(path: str) -> bool:

@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 
 from jax_dsgd import plots
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import figures, metrics
+from jax_dsgd.trainer.results import figures, metrics, papers
 from jax_dsgd.trainer.results.runs import RATE_LABEL, Run, load
 from jax_dsgd.trainer.results.runs import SEED_FOLDER as SEED_FOLDER
 
@@ -160,7 +160,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   workers = sorted({describe_workers(run.config) for run in runs})
   title = f'{", ".join(datasets)}: {" or ".join(workers)}'
   add_legend(canvas, averaged, runs, title=title)
-  figures.save(canvas, output)
+  figures.save(figures.for_paper(canvas, output), output)
 
 
 def add_legend(
@@ -197,6 +197,15 @@ def table(
     names_baseline: whether that column has the title `fewer than NAME`, as in
       the commands.
   """
+  return align(rows_of(workdirs, target, names_baseline))
+
+
+def rows_of(
+  workdirs: Sequence[str],
+  target: float | None = None,
+  names_baseline: bool = True,
+) -> papers.Rows:
+  """Returns the cells of `table`."""
   runs = _load_comparable(workdirs)
   measure = runs[0].measure
   lines = next(iter(runs[0].seeds.values()))
@@ -218,7 +227,7 @@ def table(
       'worst local': '-'
       if schema.is_on_ray(run.config)
       else spread(measure, run.last(f'{measure}_worst')),
-      MEGABYTES[counter]: f'{nbytes / 1e6:.3f}{run.modeled}',
+      MEGABYTES[counter]: megabytes(run.last(counter), run.modeled),
       fewer: _ratio(first_bytes, nbytes),
       'steps': f'{run.last("step")[0]:.0f}',
       'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
@@ -232,12 +241,30 @@ def table(
       steps = run.reached('step', target)
       sent = run.reached(counter, target)
       row[f'steps to {target:g}'] = '-' if steps is None else spread('', steps)
-      row['MB'] = '-' if sent is None else f'{sent.mean() / 1e6:.3f}'
+      row['MB'] = '-' if sent is None else megabytes(sent)
       if 'simulated_seconds' in lines[-1]:
         seconds = run.reached('simulated_seconds', target)
         row['sim. s'] = '-' if seconds is None else spread('', seconds)
-    rows.append(row)
-  return align(rows)
+    rows.append(row | {x: spread(x, run.last(x)) for x in own_metrics(runs)})
+  return rows
+
+
+def own_metrics(runs: Sequence[Run]) -> list[str]:
+  """Returns the names of those of `config.metrics`."""
+  names = {x for run in runs for lines in run.seeds.values() for x in lines[-1]}
+  return sorted(
+    x
+    for x in names
+    if re.fullmatch(r'test_(?!loss(_part\d+)?$).*(?<!_worst)', x)
+  )
+
+
+def megabytes(nbytes: np.ndarray, note: str = '') -> str:
+  """Formats the mean of several seeds, with at least three digits."""
+  mean = nbytes.mean() / 1e6
+  return papers.cell(
+    f'{mean:{".3g" if 0 < mean < 0.1 else ".3f"}}{note}', nbytes / 1e6
+  )
 
 
 def _ratio(baseline_bytes: float, nbytes: float) -> str:
@@ -257,8 +284,8 @@ def spread(measure: str, values: np.ndarray) -> str:
   if not np.isfinite(values).all():
     return 'not finite'
   if measure.startswith('accuracy'):
-    return f'{plots.plus_minus(100 * values)} %'
-  return plots.plus_minus(values)
+    return papers.cell(f'{plots.plus_minus(100 * values)} %', values)
+  return papers.cell(plots.plus_minus(values), values)
 
 
 def align(rows: Sequence[Mapping[str, str]]) -> str:

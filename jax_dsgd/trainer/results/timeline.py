@@ -196,7 +196,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   config = runs[0].config
   title = f'{config["dataset"]["name"]}: {config["workers"]} workers, {label}'
   report.add_legend(canvas, by_seconds, runs, title=title)
-  figures.save(canvas, output)
+  figures.save(figures.for_paper(canvas, output), output)
 
 
 def table(workdirs: Sequence[str]) -> str:
@@ -211,7 +211,13 @@ def table(workdirs: Sequence[str]) -> str:
   Args:
     workdirs: runs on one problem and on a cluster.
   """
+  return report.align(rows_of(workdirs))
+
+
+def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
+  """Returns the cells of `table`."""
   runs = _load_timed(workdirs)
+  own = report.own_metrics(runs)
   clock, _ = _clock(runs[0])
   # Runs are compared within the time that all of them have.
   end = _common_end(runs)
@@ -235,6 +241,7 @@ def table(workdirs: Sequence[str]) -> str:
         'step',
         'useful_time',
         clock,
+        *own,
       )
     }
     rows.append(
@@ -244,7 +251,7 @@ def table(workdirs: Sequence[str]) -> str:
         'accuracy': report.spread('accuracy', last['accuracy'])
         if run.measure == 'accuracy'
         else '-',
-        report.MEGABYTES[counter]: f'{last[counter].mean() / 1e6:.3f}',
+        report.MEGABYTES[counter]: report.megabytes(last[counter]),
         'steps': f'{last["step"].mean():.0f}',
         'sim. s' if clock == _SECONDS else 's': f'{last[clock].mean():.1f}',
         'useful': f'{100 * last["useful_time"].mean():.0f} %'
@@ -252,9 +259,10 @@ def table(workdirs: Sequence[str]) -> str:
         else '-',
         f'to {runs[0].name}': _time_to(targets, seeds, clock),
         'seeds': str(len(seeds)),
+        **{x: report.spread(x, last[x]) for x in own},
       }
     )
-  return report.align(rows)
+  return rows
 
 
 def _time_to(

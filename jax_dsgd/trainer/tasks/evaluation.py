@@ -158,7 +158,10 @@ def measure_function(
     for name, value in whole.items():
       worst = np.min if name == 'accuracy' else np.max
       result[name] = float(value)
-      result[f'{name}_worst'] = float(worst(by_worker[name]))
+      if (
+        name not in averaged or name == MAX_LOGIT
+      ):  # A user's metric has no known worst.
+        result[f'{name}_worst'] = float(worst(by_worker[name]))
       if len(evaluation.parts) > 1:
         result |= {
           f'{name}_part{k}': float(x) for k, x in enumerate(by_part[name])

@@ -23,6 +23,7 @@ from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.models import losses
+from jax_dsgd.trainer.tasks import objectives
 
 Batch = tuple[Any, ...]
 # The one result of `Task.evaluate` that is a maximum, and not a sum
@@ -58,6 +59,7 @@ class Task(NamedTuple):
     accumulation: the number of micro-batches of a gradient.
     masked: whether the data may have masked targets.
     plan: the shardings that `loss` follows; None for FSDP.
+    objective: the user's loss and metrics.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -72,6 +74,7 @@ class Task(NamedTuple):
   accumulation: int = 1
   masked: bool = False
   plan: planning.ShardingPlan | None = None
+  objective: objectives.Objective = objectives.Objective()
 
   def with_frozen(self, frozen: PyTree) -> Task:
     """Returns the task whose functions take only the trained leaves."""
@@ -159,10 +162,14 @@ class Task(NamedTuple):
       `normalized_entropy`: the loss divided by that of a constant prediction.
       For sequences of tokens, `perplexity`. `MAX_LOGIT` if the sums have it.
     """
-    result = {'test_loss': sums['loss'] / sums['count'] - self.data.floor}
+    floor = 0.0 if self.objective.loss else self.data.floor
+    result = {'test_loss': sums['loss'] / sums['count'] - floor}
+    own = (name for name in sums if name.startswith(objectives.PREFIX))
+    result |= {name: sums[name] / sums['count'] for name in own}
     # The accuracy of a text would be how often the likeliest symbol was right:
     # the loss says more.
     is_class = np.issubdtype(self.data.targets.dtype, np.integer)
+    is_class = is_class and not self.objective.loss
     if is_class and self.data.targets.ndim == 2:
       with np.errstate(over='ignore'):
         result['perplexity'] = np.float64(np.e) ** result['test_loss']
@@ -202,6 +209,7 @@ def supervised_task(
   *,
   label_smoothing: float = 0.0,
   log_attention_logit: bool = False,
+  objective: objectives.Objective = objectives.Objective(),  # noqa: B008
 ) -> Task:
   """Returns the task of fitting a model to a data set.
 
@@ -212,6 +220,7 @@ def supervised_task(
       all classes.
     log_attention_logit: whether `evaluate` also returns `MAX_LOGIT`, if the model
       has attention. It takes a second forward pass.
+    objective: the user's loss and metrics.
 
   >>> task = supervised_task(models.linear(datasets.digits()), datasets.digits())
   >>> params = task.init(jax.random.key(0))
@@ -243,7 +252,7 @@ def supervised_task(
   def loss(params, batch, batch_stats, key, tier=None):
     inputs, *targets_and_mask = batch
     params = for_model(params)
-    if model.token_losses is not None:
+    if model.token_losses is not None and not objective.loss:
       targets = jnp.maximum(batch[1], 0)
       each = model.token_losses(
         params, inputs, targets, smoothing=label_smoothing, key=key
@@ -251,7 +260,9 @@ def supervised_task(
       return losses.masked_mean(each, *targets_and_mask), batch_stats
 
     def mean(outputs):
-      return losses.mean(outputs, *targets_and_mask, smoothing=label_smoothing)
+      return objective.mean(
+        outputs, *targets_and_mask, smoothing=label_smoothing
+      )
 
     if tier is not None and model.split is not None:
       # The server's part, or the whole model; and the client's part.
@@ -275,12 +286,14 @@ def supervised_task(
 
   def loss_sums(params, batch, batch_stats):
     inputs, targets, mask = batch
-    if model.token_losses is not None:
+    if model.token_losses is not None and not any(objective):
       each = model.token_losses(params, inputs, jnp.maximum(targets, 0))
       weights = losses.target_weights(targets, mask)
       return {'loss': jnp.sum(each * weights), 'count': jnp.sum(weights)}
     statistics = (batch_stats,) if model.init_stats else ()
-    return losses.sums(model.apply(params, inputs, *statistics), targets, mask)
+    return objective.sums(
+      model.apply(params, inputs, *statistics), targets, mask
+    )
 
   return Task(
     init=init,
@@ -292,6 +305,7 @@ def supervised_task(
     model=model,
     weights=dict if model.weights is None else lambda: model.weights or {},
     masked=_has_masked_targets(dataset),
+    objective=objective,
   )
 
 
