@@ -166,6 +166,7 @@ def _send(
   squares, sketches, norms = unravel(sent.state['sizes'])
   if header:
     gain = _gain(sent.state['poll'], workers, recipe)
+    gain = 1 + (gain - 1) * jnp.minimum(time / recipe.vote_warmup, 1)
     pairs = zip(squares, jax.tree.leaves(guesses), strict=True)
     squares = [gain**2 * x if _takes_gain(y) else x for x, y in pairs]
   for i, norm in norms.items():
