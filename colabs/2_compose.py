@@ -413,3 +413,63 @@ plt.show()
 # the vote of `sign_momentum` overrules the workers whose data differ most.
 #
 # The page "Write your own method" runs the same comparison on a transformer, from a config.
+
+# %% [markdown]
+# ## Compose the calls
+#
+# Do not put one call around another, since both would exchange. These four recipes
+# combine them: gossip or the vote as the outer step of a round, a dense mean inside a
+# node, and a method per group of parameters. Here the model gets a bias, which the last
+# recipe keeps dense, and the workers' data are shuffled together.
+
+# %%
+adam = optax.adam(optax.linear_schedule(0.3, 0.0, 200))
+axis = {'axis_name': 'workers'}
+rounds = functools.partial(dsgd.transforms.local_steps, adam, period=8)
+dense = optax.chain(dsgd.transforms.mean_over('workers'), adam)
+feedback = dsgd.error_feedback(adam, **axis)
+recipes = {
+  'dense': dense,
+  'gossip once per round': rounds(dsgd.gossip(optax.sgd(1.0), **axis)),
+  'the vote once per round': rounds(
+    dsgd.sign_momentum(optax.sgd(0.7, 0.5), **axis)
+  ),
+  'two levels': optax.chain(dsgd.transforms.mean_over('chips'), feedback),
+  'a method per group': optax.partition(
+    {'signs': feedback, 'dense': dense}, ('signs', 'dense')
+  ),
+}
+x, y = (a[0].reshape(512, *a.shape[3:]) for a in data)
+batches = rng.integers(512, size=(num_workers, 200, 16))
+
+
+def batch_loss(params, x, y):
+  margins = y * (x @ params[0] + params[1])
+  return jnp.logaddexp(0.0, -margins).mean() + 1e-3 * jnp.sum(params[0] ** 2)
+
+
+def train_worker(tx, x, y):
+  def step(carry, batch):
+    params, state = carry
+    grads = jax.grad(batch_loss)(params, *batch)
+    updates, state = tx.update(grads, state, params)
+    return (optax.apply_updates(params, updates), state), None
+
+  params = jnp.zeros(dimension), jnp.zeros(())
+  return jax.lax.scan(step, (params, tx.init(params)), (x, y))[0]
+
+
+for name, tx in recipes.items():
+  chips = 2 if name == 'two levels' else 1
+  workers = dsgd.runtime.emulate({'workers': 8 // chips, 'chips': chips})
+  params, state = workers.spmd(functools.partial(train_worker, tx))(
+    x[batches], y[batches]
+  )
+  final = batch_loss(dsgd.runtime.average(params), x, y)
+  sent = ledger.bytes_on_link(state[1] if chips > 1 else state)[0] / 200
+  print(f'{name:24} loss {final:.4f}, {sent:5.0f} link bytes per step')
+
+# %% [markdown]
+# With two levels, only the bytes between nodes are counted. In a model this small, headers
+# are most of a message. The page "Compose methods" gives the cost and the saving of each
+# recipe on three workloads.

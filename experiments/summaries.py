@@ -160,6 +160,9 @@ SUMMARIES = {
     ],
     curve='accuracy',
   ),
+  'compose': Summary(
+    'After 320 steps, on 359 test images.', [_LOSS, _ACCURACY, *_SENT], seeds=3
+  ),
   'digits': Summary(
     'After 1,000 steps. Each seed has its own split and 359 test images.',
     [_ACCURACY, _WORST, *_SENT],

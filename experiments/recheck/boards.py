@@ -166,6 +166,13 @@ def _rare_class(stored: Record, folder: Path) -> float:
   return sum(shares) / len(shares)
 
 
+@cell('workloads-compositions', 'gossip once per round', 'lstm: cost')
+def _gossip_in_rounds(stored: Record, folder: Path) -> float:
+  from experiments.workloads import compositions
+
+  return compositions.of_cell('gossip once per round', 'lstm', '')[0]
+
+
 @cell('workloads-alarms', 'IID, defaults', 'Data differ')
 def _false_alarms(stored: Record, folder: Path) -> float:
   """Repeats the runs that come closest to a false alarm."""

@@ -21,6 +21,7 @@ _CELLS = {
   'async_local_sgd': ('delayed_dylu_grace', _LOSS),
   'billion': ('compressed', _LOSS),
   'block_cyclic': ('mc_psgd', _ACCURACY),
+  'compose': ('by_group', _LOSS),
   'digits': ('ef_sign', _ACCURACY),
   'dlrm': ('four_groups', 'normalized entropy'),
   'dtfl': ('dtfl', _ACCURACY),

@@ -25,6 +25,7 @@ from experiments.workloads import (
   alarms,
   board,
   calibration,
+  compositions,
   costs,
   lengths,
   margins,
@@ -234,6 +235,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),
   calibration.NAME: _by_row(calibration.program),
+  compositions.NAME: _by_row(compositions.program),
   resnet.NAME: _by_row(resnet.program),
   'leaderboard': functools.partial(_leaderboard, boards.scratch, ''),
   'leaderboard-seconds': functools.partial(

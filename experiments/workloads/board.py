@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import pathlib
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -124,6 +124,28 @@ def run(
       with protocol.writing(locks):
         stamps = programs.stamped(track.name, folder, key, today, start)
         _save(track, stored(track.name, folder) | {key: row}, stamps, folder)
+
+
+def run_rows(
+  name: str,
+  hashes: dict[str, str],
+  measure: Callable[[str], Any],
+  **fields: Any,
+) -> None:
+  """Measures the missing and stale rows of a small study, given the program of each."""
+  found = stored(name, records.FOLDER)
+  for entry, today in hashes.items():
+    if not programs.is_done(name, records.FOLDER, entry, today):
+      start = time.process_time()
+      found[entry] = measure(entry)
+      records.write(
+        name,
+        kind='measured',
+        rows=[[x, *found[x]] for x in hashes if x in found],
+        data=found,
+        programs=programs.stamped(name, records.FOLDER, entry, today, start),
+        **fields,
+      )
 
 
 def program(entry: str, name: str, result: str = NAME) -> str:

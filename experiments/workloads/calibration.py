@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import time
 from collections.abc import Callable
 
 import flax.linen as nn
@@ -12,7 +11,7 @@ import numpy as np
 import optax
 
 import jax_dsgd as dsgd
-from experiments import programs, records, tables
+from experiments import records, tables
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, tasks, training
 
@@ -131,23 +130,15 @@ def program(entry: str) -> str:
 
 def main() -> None:
   """Measures the missing and stale rows."""
-  found = board.stored(NAME, records.FOLDER)
-  for entry in ENTRIES:
-    today, start = program(entry), time.process_time()
-    if programs.is_done(NAME, records.FOLDER, entry, today):
-      continue
-    found[entry] = [of_cell(entry, x) for x in COLUMNS]
-    records.write(
-      NAME,
-      command='python -m experiments.workloads.calibration',
-      kind='measured',
-      seeds=costs.SEEDS,
-      note='The mean prediction over the true mean, by task and examples per worker.',
-      columns=[Column('Method'), *(Column(x, '', '.2f') for x in COLUMNS)],
-      rows=[[x, *found[x]] for x in ENTRIES if x in found],
-      data=found,
-      programs=programs.stamped(NAME, records.FOLDER, entry, today, start),
-    )
+  board.run_rows(
+    NAME,
+    {x: program(x) for x in ENTRIES},
+    lambda entry: [of_cell(entry, x) for x in COLUMNS],
+    command='python -m experiments.workloads.calibration',
+    seeds=costs.SEEDS,
+    note='The mean prediction over the true mean, by task and examples per worker.',
+    columns=[Column('Method'), *(Column(x, '', '.2f') for x in COLUMNS)],
+  )
   tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
 
 

@@ -49,6 +49,7 @@ def test_all_are_found():
       'async_local_sgd',
       'billion',
       'block_cyclic',
+      'compose',
       'digits',
       'dlrm',
       'dtfl',

@@ -204,3 +204,20 @@ def test_a_workers_second_moment_is_converted_both_ways(name, optimizer):
   assert size(later) == pytest.approx(size(rows), rel=0.1)
   _, back = dsgd.checkpoint.to_dense(tx, START, rows, like=dense)
   assert size(back) == pytest.approx(size(dense), rel=0.2)
+
+
+@pytest.mark.slow
+def test_gossip_takes_the_root_of_its_gain_where_steps_are_long():
+  optimizer = optax.adamw(0.3, weight_decay=1.0)
+  tx = METHODS['gossip'](optimizer)
+  full, root, found = (
+    float(
+      optax.tree.norm(jax.tree.map(lambda x: x + 1, run(x, 8, examples())[0]))
+    )
+    for x in (
+      METHODS['gossip'](optimizer, gain=8**0.5),
+      METHODS['gossip'](optimizer, gain=8**0.25),
+      tx,
+    )
+  )
+  assert found == pytest.approx(root, rel=0.1) and found < 0.7 * full

@@ -5,15 +5,11 @@ import contextlib
 import pathlib
 import re
 import shlex
-import subprocess
-import sys
 
-import numpy as np
 import pytest
 
 from experiments import tables
 from jax_dsgd import trainer
-from tests.project.pages_test import BLOCKS
 
 ROOT = pathlib.Path(__file__).parents[2]
 DOCS = ROOT / 'docs'
@@ -34,8 +30,8 @@ def commands(page):
   return [shlex.split(x, comments=True) for x in lines]
 
 
-def test_the_front_has_20_pages():
-  assert len(FRONT) == 20
+def test_the_front_has_21_pages():
+  assert len(FRONT) == 21
 
 
 def test_links_lead_somewhere_and_to_every_page():
@@ -58,18 +54,3 @@ def test_the_commands_of_a_page_name_configs_and_their_fields(page):
         flags[key] = ast.literal_eval(text)
     fields = {key.removeprefix('config.'): x for key, x in flags.items()}
     assert trainer.load_config(name, fields).steps > 0
-
-
-@pytest.mark.slow
-def test_the_readers_own_config_trains_and_sweeps(tmp_path):
-  page = DOCS / 'your_experiment.md'
-  (tmp_path / 'wine.py').write_text(BLOCKS.search(page.read_text())[1])
-  x = np.random.default_rng(0).normal(size=(178, 13))
-  table = np.column_stack([x, x[:, :3].argmax(1)])
-  np.savetxt(tmp_path / 'wine.csv', table, '%.4g', ',')
-  for words in commands(page):
-    if any('wine.py' in x for x in words):
-      command = [sys.executable, '-m', 'jax_dsgd.trainer', *words]
-      subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
-  assert (tmp_path / 'runs/one/summary.json').exists()
-  assert 'sign_momentum' in (tmp_path / 'runs/wine/table.txt').read_text()

@@ -103,6 +103,8 @@ def test_momentum_near_its_limit_needs_more_bits_and_not_a_lower_rate():
   assert program.train(dsgd.error_feedback) > 100
   program.look()
   assert program.train(dsgd.error_feedback, SWAP) < 1.5
+  bits = dsgd.compressors.scaled_blocks(4)
+  assert program.train(dsgd.error_feedback, compressor=bits) < 1.5
   assert program.train(dsgd.error_feedback, RATE) > 1.8
 
 
@@ -111,6 +113,8 @@ def test_long_rounds_need_a_shorter_period():
   assert program.train(dsgd.local_steps, period=64) > 2
   program.look()
   assert program.train(dsgd.local_steps, SWAP, period=64) < 1.05
+  exact = dsgd.compressors.identity()
+  assert program.train(dsgd.local_steps, compressor=exact, period=64) > 2
   assert program.train(dsgd.local_steps, PERIOD, period=64) < 1.6
 
 

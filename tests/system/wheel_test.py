@@ -12,6 +12,7 @@ import venv
 import zipfile
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from colabs import build
@@ -183,3 +184,22 @@ def test_the_page_on_own_methods_leads_to_a_figure(tmp_path):
   table = process.communicate(timeout=900)[0]
   assert re.search(r'^mine, lr=.*\n^gossip, lr=', table, re.M), table
   assert (tmp_path / 'runs' / 'compare' / 'compare.png').exists()
+
+
+def test_the_page_on_configs_leads_from_an_own_problem_to_a_table(tmp_path):
+  page = (build.ROOT / 'docs' / 'your_experiment.md').read_text()
+  problem, config, *_ = re.findall(r'```python\n(.*?)```', page, re.S)
+  (tmp_path / 'problem.py').write_text(problem)
+  (tmp_path / 'mine.py').write_text(config)
+  for command in re.findall(r'^jax-dsgd .*mine.py.*', page, re.M):
+    assert 'Warning' not in output(start(*command.split()))
+  assert (tmp_path / 'runs/one/summary.json').exists()
+  table = pd.read_csv('runs/mine/table.csv', index_col='run')
+  dense, gossip = table.loc['dense'], table.loc['gossip']
+  assert (
+    0 < dense['test loss std'] < dense['test loss'] < gossip['test loss'] < 0.05
+  )
+  assert gossip['MB on a link'] < dense['MB on a link'] / 100
+  assert 0 < gossip['test_error'] < 0.25
+  pdf = (tmp_path / 'runs/mine/compare.pdf').read_bytes()
+  assert b'MediaBox [ 0 0 234 ' in pdf and b'/Type3' not in pdf

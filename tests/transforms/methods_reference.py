@@ -172,8 +172,15 @@ class Method:
     opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
     weight = max(0.02, 1 / self.optimizer.t)
     self.disagreement = (1 - weight) * self.disagreement + weight * opposite
+    full = gain
+    if isinstance(self, Gossip):
+      step, size = (
+        abs(self.flat({k: x[k] for k in of_adam})).mean(1) for x in (u, self.x)
+      )
+      full = np.clip(0.01 * np.maximum(size, 0.1) / step, gain**0.5, gain)
     return {
-      k: (gain ** (1 if k in of_adam else 2 / 3) * x.T).T for k, x in u.items()
+      k: ((full if k in of_adam else gain ** (2 / 3)) * x.T).T
+      for k, x in u.items()
     }
 
   def sign(self, x, size=None):
@@ -313,7 +320,8 @@ class SignMomentum(Method):
 
     q = disagreement(u)
     gain = self.gain(min(disagreement(grads), 8 * q)) / self.gain(q)
-    return u | {k: max(gain, 1) * u[k] for k in names}
+    gain = 1 + max(gain - 1, 0) * min(self.exchanges / 64, 1)
+    return u | {k: gain * u[k] for k in names}
 
   def exchange(self, u):
     """v = sign(sum_w sign(u_w));   v rms(u) / rms(v)"""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Mapping
 from typing import Any
@@ -59,8 +58,8 @@ def task(settings: Mapping[str, Any], *, clients: int) -> Task:
       objective=_objective(settings, dataset),
     )
   is_own = ':' in settings['model']['name'] + settings['dataset']['name']
-  if is_own and not whole.objective.loss:
-    _require_outputs(model, dataset)
+  if is_own or any(whole.objective):
+    _check_outputs(model, dataset, whole.objective)
   with errors.config_errors('config.frozen'):
     built = initial.freeze(
       whole, kinds.patterns(settings['frozen']), trainable=model.trainable
@@ -95,25 +94,33 @@ def _objective(
   return objectives.Objective(loss or None, metrics or None)
 
 
-def _require_outputs(model: models.Model, data: datasets.Dataset) -> None:
-  """Refuses a label beyond the model's outputs, whose cross entropy would be NaN."""
-  if not isinstance(data.targets, np.ndarray) or data.targets.dtype.kind == 'f':
-    return
+def _check_outputs(
+  model: models.Model, data: datasets.Dataset, objective: objectives.Objective
+) -> None:
+  """Tries the user's functions, and refuses a label whose cross entropy would be NaN."""
 
-  def outputs(key, inputs):
+  def apply(key, inputs):
     statistics = [model.init_stats()] if model.init_stats else []
     return model.apply(model.init(key), inputs, *statistics)
 
-  shape = ()
-  with contextlib.suppress(
-    Exception
-  ):  # It may need its mesh, or a whole batch.
-    shape = jax.eval_shape(outputs, jax.random.key(0), data.inputs[:1]).shape
+  try:
+    outputs = jax.eval_shape(apply, jax.random.key(0), data.inputs[:2])
+  except Exception:  # It may need its mesh, or a whole batch.
+    return
+  targets = data.targets[:2]
+  if any(objective):
+    jax.eval_shape(objective.sums, outputs, targets, np.ones(len(targets)))
+  if objective.loss or not isinstance(data.targets, np.ndarray):
+    return
   label = max(x.max(initial=0) for x in (data.targets, data.test_targets))
-  if len(shape) > data.targets.ndim and label >= shape[-1]:
+  if (
+    targets.dtype.kind != 'f'
+    and outputs.ndim > targets.ndim
+    and label >= outputs.shape[-1]
+  ):
     raise errors.ConfigError(
       f'config.model must have {label + 1} outputs for the label {label} of config.dataset, got '
-      f'{shape[-1]}'
+      f'{outputs.shape[-1]}'
     )
 
 

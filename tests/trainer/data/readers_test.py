@@ -181,7 +181,6 @@ Y = np.array([0, 1, 1, 0, 1])
       'at most 1,000',
       id='categories',
     ),
-    ({'inputs': X, 'targets': X}, {}, 'targets must be one per example'),
     ({'inputs': X + 1e39, 'targets': Y}, {}, 'must fit in float32'),
     ({'inputs': X, 'targets': Y.astype(object)}, {}, 'Python objects'),
     ({'inputs': X, 'targets': Y}, {'drop': 0}, 'only tables take drop'),

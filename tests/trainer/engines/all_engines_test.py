@@ -35,6 +35,7 @@ OTHER = {
   'sharding': {'name': 'planned'},
   'shards': 2,
   'per_shard': True,
+  'clip_mean_norm': 1.0,
   'offload': True,
   'start_from': 'another_workdir',
   'whole_rounds': True,
@@ -152,7 +153,11 @@ def unsupported(fields):
   ]
 
 
-IGNORED = [('pipelined', 'local_steps'), ('replay', 'evaluation')]
+IGNORED = [
+  ('pipelined', 'local_steps'),
+  ('replay', 'evaluation'),
+  ('sites', 'local_steps'),
+]
 
 
 @pytest.mark.parametrize(
@@ -181,3 +186,72 @@ def test_a_server_does_not_resume_with_other_workers(tmp_path):
   trainer.run(config_of('replay', **small, steps=2), tmp_path)
   with pytest.raises(errors.ConfigError, match='config.workers must be 2 to'):
     trainer.run(config_of('replay', **small, workers=4), tmp_path)
+
+
+def own_loss(outputs, targets):
+  return (outputs**2).mean(-1)
+
+
+def own_metrics(outputs, targets):
+  return {'hits': outputs.argmax(-1) == targets}
+
+
+# A value that must change the metrics of a run
+CHANGES = {
+  'local_steps': 2,
+  'seed': 1,
+  'batch_size': 8,
+  'clients': 3,
+  'split': {'name': 'iid', 'seed': 5},
+  'feed': {'name': 'global_order'},
+  'loss': f'{__name__}:own_loss',
+  'metrics': f'{__name__}:own_metrics',
+  'label_smoothing': 0.5,
+  'clip_norm': 1e-3,
+  'no_decay': 'kernel',
+  'frozen': 'kernel',
+  'eval_batches': 5,
+  # These lack what they act on.
+  'clip_mean_norm': 1e-3,
+  'sample_tokens': 5,
+  'log_attention_logit': True,
+  'per_shard': True,
+  'offload': True,
+  'whole_rounds': True,
+  'sharding': {'name': 'planned'},
+  'accumulation': 3,
+  'initial_weights': 'missing',
+}
+
+
+def test_each_field_is_tried():
+  # `test_every_generic_field` sets these, and a resume reads the last.
+  others = 'workers runtime steps log_every eval_every checkpoint_every dataset model algorithm'
+  others += ' tracker pipelines new_schedule'
+  assert {*others.split(), *CHANGES, *OTHER, *HARMLESS} == set(schema.FIELDS)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('engine', ENGINES)
+def test_a_field_has_an_effect_or_says_that_it_has_none(
+  engine, tmp_path, caplog, monkeypatch
+):
+  monkeypatch.setattr('matplotlib.figure.Figure.savefig', lambda *_, **__: None)
+
+  def result(folder, **change):
+    small = {'dataset': {'name': 'tests.trainer.tiny:data'}, 'steps': 4}
+    small |= {'frozen': None, 'sample_tokens': 0, 'eval_batches': None}
+    try:
+      summary = trainer.run(
+        config_of(engine, **small | change), tmp_path / folder
+      )
+    except errors.ConfigError as error:
+      assert change, error
+      return None
+    return {k: x for k, x in summary.items() if k.startswith('test_')}
+
+  plain = result('plain')
+  found = {name: result(name, **{name: x}) for name, x in CHANGES.items()}
+  same = [name for name, x in found.items() if x == plain]
+  assert not [x for x in same if f'config.{x} has no effect' not in caplog.text]
+  assert found['loss'] and 'test_hits' in found['metrics']
