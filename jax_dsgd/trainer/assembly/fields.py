@@ -29,7 +29,7 @@ _HARMLESS = (
 )
 # Releases ignored these too, on some engines.
 _IGNORED = {
-  'pipelined': ('local_steps',),
+  'pipelined': ('local_steps', 'accumulation'),
   'replay': ('evaluation',),
   'sites': ('local_steps',),
 }

@@ -245,6 +245,7 @@ _ONLY_ON = {
     'sites',
   ): 'shards whole_rounds skip_nonfinite evaluation clip_mean_norm',
   ('pipelined',): 'pipelines',
+  ('spmd', 'replay', 'ray', 'sites'): 'accumulation',
   ('ray', 'sites'): 'address resources timeout restarts',
   ('sites',): (
     'min_sites hosts whole_state checkpoint_seconds site_data takeover balance site_weights'

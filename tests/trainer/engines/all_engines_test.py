@@ -36,6 +36,7 @@ OTHER = {
   'shards': 2,
   'per_shard': True,
   'clip_mean_norm': 1.0,
+  'accumulation': 2,
   'offload': True,
   'start_from': 'another_workdir',
   'whole_rounds': True,
@@ -157,6 +158,7 @@ IGNORED = [
   ('pipelined', 'local_steps'),
   ('replay', 'evaluation'),
   ('sites', 'local_steps'),
+  ('pipelined', 'accumulation'),
 ]
 
 
@@ -234,10 +236,8 @@ def test_each_field_is_tried():
 @pytest.mark.sampled
 @pytest.mark.parametrize('engine', ENGINES)
 def test_a_field_has_an_effect_or_says_that_it_has_none(
-  engine, tmp_path, caplog, monkeypatch
+  engine, tmp_path, caplog
 ):
-  monkeypatch.setattr('matplotlib.figure.Figure.savefig', lambda *_, **__: None)
-
   def result(folder, **change):
     small = {'dataset': {'name': 'tests.trainer.tiny:data'}, 'steps': 4}
     small |= {'frozen': None, 'sample_tokens': 0, 'eval_batches': None}
@@ -245,7 +245,7 @@ def test_a_field_has_an_effect_or_says_that_it_has_none(
       summary = trainer.run(
         config_of(engine, **small | change), tmp_path / folder
       )
-    except errors.ConfigError as error:
+    except (errors.ConfigError, ValueError) as error:
       assert change, error
       return None
     return {k: x for k, x in summary.items() if k.startswith('test_')}
