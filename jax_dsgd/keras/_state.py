@@ -139,8 +139,17 @@ class State:
 
   def _read(self, variable: Any, *_: Any, **__: Any) -> jax.Array:
     with jax.ensure_compile_time_eval():  # The reader may be under `jit`.
-      self._means = self._means or self._average(self.rows)
+      self._means = self._means or self._average(self._gathered())
       return jnp.copy(self._means[id(variable)])
+
+  def _gathered(self) -> PyTree:
+    """Gloo mixes up the independent collectives of `to_dense`, so it gets one leaf at a time."""
+    if jax.default_backend() != 'cpu' or jax.process_count() == 1:
+      return self.rows
+    whole = self.step.tx.workers.replicated
+    return jax.tree.map(
+      lambda x: jax.device_put(x, whole).block_until_ready(), self.rows
+    )
 
   def _from_dense(self, params: PyTree, dense: Any, sums: list[Any]) -> PyTree:
     count, step = divmod(dense.count, self._inner.micro_steps)

@@ -143,6 +143,10 @@ class Traced:
     self._gradients = jax.tree.structure(inputs[0])
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
     found = facts.Facts().run(self._closed.jaxpr, self._inputs)
+    if (
+      leaves.nodes(state, optax.MultiStepsState) and not self.has_micro_steps()
+    ):
+      found = [x._replace(terms=x.terms & ~facts.ACCUMULATED) for x in found]
 
     floats = leaves.communicated(shapes[0], params)
     new_state = found[len(jax.tree.leaves(shapes[0])) :]

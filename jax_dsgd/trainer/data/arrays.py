@@ -65,11 +65,8 @@ def from_arrays(
   # The test set: the user's, or random examples.
   if test is None:
     held_out = _held_out(name, len(x), test_fraction, seed)
-    test_x = x[held_out]
-    test_y = y[held_out]
-    x = x[~held_out]
-    y = y[~held_out]
-    owners = owners[~held_out]
+    test_x, test_y = (z[held_out] for z in (x, y))
+    x, y, owners = (z[~held_out] for z in (x, y, owners))
   else:
     test_x = np.asarray(test[0])
     test_y = _targets(f'{name}: test', test_x, np.asarray(test[1]), regression)
@@ -87,9 +84,7 @@ def from_arrays(
   is_vector = y.ndim == 2 and not _are_tokens(x, y, regression)
   if is_vector:
     outputs = y.shape[1]
-    classes = (
-      range(outputs) if not regression and np.isin(y, (0, 1)).all() else ()
-    )
+    classes = () if regression or (y != (y == 1)).any() else range(outputs)
   elif y.ndim == 2:
     kind = np.int32
     outputs = 1 + int(max(tokens.max() for tokens in (x, y, test_x, test_y)))

@@ -193,11 +193,7 @@ def local_steps(
     # A shifted call comes to its earlier steps after a round has ended.
     is_after_round = round_step and round_step.step < round_step.first
     round_ = 1 if is_after_round else state.round
-    # Rounds around a call of the front door tell `audit` and the wrappers what its own do.
-    has_call = isinstance(period, int) and membership.is_of_five_methods(
-      state.outer
-    )
-    with notes.counts(notes.PERIOD, {'steps': period} if has_call else {}):
+    with notes.counts(notes.PERIOD, noted := _noted(period, state)):
       updates, shared = synchronization.update(
         updates,
         shared,
@@ -229,7 +225,7 @@ def local_steps(
       **shared._asdict(),
       inner=inner_state,
     )
-    return notes.final(updates) if has_call else updates, new_state
+    return notes.final(updates) if noted else updates, new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 
@@ -253,6 +249,12 @@ def local_step(
   return sparse.step_if(
     state.step < steps, new_updates, inner_state, state.inner
   )
+
+
+def _noted(period: Period, state: LocalStepsState) -> dict[str, int]:
+  """Rounds around a call of the front door tell their period to `audit` and the wrappers."""
+  has_call = membership.is_of_five_methods(state.outer)
+  return {'steps': period} if has_call and isinstance(period, int) else {}
 
 
 def _checked_pull(pull: float, delay: int, period: Period) -> float:
