@@ -283,7 +283,7 @@ def test_only_normalized_steps_that_disagree_get_a_gain(
   def gradient(params, worker, step):
     return noise * noisy(jnp.ones_like(params), worker, step) - 1
 
-  optimizer = getattr(optax, optimizer)(0.01)
+  optimizer = getattr(optax, optimizer)(0.001)
   plain = optax.chain(optimizer, transforms.mean_over(AXIS))
   moved, expected = (
     trained(tx, gradient, jnp.zeros(512), 8, 1000)[0].mean()
