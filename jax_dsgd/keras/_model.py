@@ -169,7 +169,8 @@ class Distributed:
     self._sync()
     if self._is_current():
       return
-    step = Step(model, self._method, self._workers)
+    # A `MultiOptimizer` may find its parts only when the step builds it.
+    step: Any = model.optimizer and Step(model, self._method, self._workers)
     _messages.check(model, self._workers.count)
     self._state, model.train_function = State(step), None
     _, *parts = of_keras.parts(model.optimizer)
@@ -181,7 +182,8 @@ class Distributed:
 
   def _fit(self, x: Any = None, *args: Any, **kwargs: Any) -> Any:
     # Unlike arrays, a shuffled dataset may start with short batches.
-    if not all(hasattr(y, 'shape') for y in jax.tree.leaves(x)):
+    parts = jax.tree.leaves(x, lambda y: not isinstance(y, list | tuple | dict))
+    if not all(hasattr(y, 'shape') for y in parts):
       self._patience = max(self._patience, 8)
     return type(self._model).fit(self._model, x, *args, **kwargs)
 

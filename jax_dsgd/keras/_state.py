@@ -139,17 +139,10 @@ class State:
 
   def _read(self, variable: Any, *_: Any, **__: Any) -> jax.Array:
     with jax.ensure_compile_time_eval():  # The reader may be under `jit`.
-      self._means = self._means or self._average(self._gathered())
+      if not self._means:
+        ids = map(id, self._moments)
+        self._means = dict(zip(ids, self._average(self.rows), strict=True))
       return jnp.copy(self._means[id(variable)])
-
-  def _gathered(self) -> PyTree:
-    """Gloo mixes up the independent collectives of `to_dense`, so it gets one leaf at a time."""
-    if jax.default_backend() != 'cpu' or jax.process_count() == 1:
-      return self.rows
-    whole = self.step.tx.workers.replicated
-    return jax.tree.map(
-      lambda x: jax.device_put(x, whole).block_until_ready(), self.rows
-    )
 
   def _from_dense(self, params: PyTree, dense: Any, sums: list[Any]) -> PyTree:
     count, step = divmod(dense.count, self._inner.micro_steps)
@@ -162,7 +155,8 @@ class State:
     method = zero._replace(step=zero.step + step, total=total)
     return rows._replace(method=method)
 
-  def _to_dense(self, rows: PyTree) -> dict[int, Any]:
+  def _to_dense(self, rows: PyTree) -> list[Any]:
+    """Returns the moments as a list, since the order of ids would differ between processes."""
     inner, rows = self._inner, rows._replace(offsets=None)
     like = inner.grouped(inner.filled([None] * len(inner.variables)))
     _, dense = checkpoint.to_dense(self.step.tx, None, rows, like=like)
@@ -172,7 +166,7 @@ class State:
     for i, v in enumerate(inner.sums):
       mean = rows.method.total[i].mean(0) / inner.keras.scale_loss(1)
       means[id(v)] = mean.astype(v.dtype)
-    return means
+    return [means[id(v)] for v in self._moments]
 
   def _with_weights(
     self, params: PyTree, mean: PyTree, weights: PyTree, rows: PyTree
