@@ -17,7 +17,7 @@ from jax_dsgd import ledger, runtime, trainer
 from jax_dsgd.trainer.aot import gpus, launches, pods
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import aot, command
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.models.language import attention
 
@@ -74,6 +74,17 @@ def test_pretrain_compiles_with_each_family(variant, gpu, run_aot):
   text = run_aot(f'{gpu}:4', f'pretrain:{variant}', runtime='mesh')
   sent = {'streaming': 'all-', 'gossip': 'collective-permute'}
   assert re.search(f'between GPUs +{sent.get(variant, "all-gather")}', text)
+
+
+@pytest.mark.parametrize(
+  'variant',
+  [
+    'llama_1b_error_feedback',
+    *(f'gpt2_124m_{x}' for x in base.CALLS if x != 'error_feedback'),
+  ],
+)
+def test_a_variant_for_pods_fits_and_sends_what_it_counts(variant, run_aot):
+  assert 'It fits: ' in run_aot('h100:64', f'pretrain:{variant}')
 
 
 def test_aot_warns_of_shards_that_repeat_a_payload(run_aot):
