@@ -31,7 +31,7 @@ def vote_in_rounds(optimizer: Any, *, axis_name: str) -> Any:
 
 def by_group(optimizer: Any, *, axis_name: str) -> Any:
   """Keeps the vectors dense."""
-  groups = {
+  groups: Any = {
     False: training.dense(optimizer, axis_name=axis_name),
     True: dsgd.error_feedback(optimizer, axis_name=axis_name),
   }

@@ -45,7 +45,7 @@ class Step:
   def wrapped(self) -> Callable[..., Any]:
     """Returns the step for a batch that the workers can divide."""
     return self.tx.workers.wrap_step(
-      lambda both, batch: self._run(self._apply, *both, batch)
+      lambda both, batch: self._run(self._apply, both[0], both[1], batch)
     )
 
   def on_short_batch(self, both: PyTree, data: PyTree) -> tuple[PyTree, PyTree]:

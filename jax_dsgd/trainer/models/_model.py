@@ -105,7 +105,7 @@ class _Bridged(nnx.Module):
 
   def __call__(self, inputs: Any) -> Any:
     trains = not self.deterministic
-    modes = dict.fromkeys(('train', 'training', 'is_training'), trains)
+    modes: Any = dict.fromkeys(('train', 'training', 'is_training'), trains)
     modes['deterministic'] = self.deterministic
     given: Any = {name: x for name, x in modes.items() if name in self.flags}
     return self.linen(inputs, mutable=['batch_stats'], **given)
