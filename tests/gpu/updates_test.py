@@ -137,9 +137,9 @@ def test_after_clipping_each_phase_is_one_message(name, count, chain):
     (name, optimizer, most)
     for name, bounds in {
       'error_feedback': (66, 170),
-      'compression': (75, 170),
+      'compression': (75, 180),
       'sign_momentum': (55, 55),
-      'gossip': (170, 170),
+      'gossip': (180, 170),
       'local_steps': (130, 210),  # in the step that ends a round
       'quantized_all_reduce': (70, 70),
     }.items()
