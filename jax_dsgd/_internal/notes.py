@@ -6,6 +6,7 @@ A note is the name scope of one addition. It changes nothing that is computed.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import re
 from typing import Any
@@ -62,12 +63,16 @@ def over(axis_name: Any, inner: str | None = None) -> Any:
   words = (str(x).encode().hex() for x in (inner or '', *names))
   scope = f'dsgd_over_{"_".join(words)}'
 
-  @contextlib.contextmanager
-  def noting():  # Threads may not share one `named_scope`.
-    with jax.named_scope(scope):
-      yield
+  # Ray must pickle the result, so it holds no context manager.
+  def decorate(function):
+    @functools.wraps(function)
+    def noted(*args, **kwargs):
+      with jax.named_scope(scope):
+        return function(*args, **kwargs)
 
-  return noting()
+    return noted
+
+  return decorate
 
 
 def read_over(text: str) -> list[list[str]]:
