@@ -64,10 +64,12 @@ def measure(
   }
 
 
-def program(method: str, fields: Mapping[str, Any] | None = None) -> str:
-  """Returns the hash of a variant of the config `methods`."""
+def program(
+  method: str, fields: Mapping[str, Any] | None = None, config: str = 'methods'
+) -> str:
+  """Returns the hash of a variant of a config."""
   built = build.experiment(
-    trainer.load_config(f'methods:{method}', fields or {})
+    trainer.load_config(f'{config}:{method}', fields or {})
   )
   return programs.of_steps(built.tx, built.workers.count, built.shapes)
 
@@ -81,6 +83,9 @@ def _stamp(file: pathlib.Path, name: str, *, resumed: bool) -> None:
     origin = {**first, 'modified': first['modified'] or changed}
   elif name == 'methods':
     origin['programs'] = {x: {'hash': program(x)} for x in base.METHODS}
+  elif name == 'compose':
+    row = 'gossip_in_rounds'  # Only its label names a call.
+    origin['programs'] = {row: {'hash': program(row, config=name)}}
   file.parent.mkdir(parents=True, exist_ok=True)
   file.write_text(json.dumps(origin))
 

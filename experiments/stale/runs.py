@@ -250,6 +250,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
     for x in studies.STUDIES
   },
   'methods': _by_row(rerun.program),
+  'compose': _by_row(functools.partial(rerun.program, config='compose')),
   'sites_churn': _by_row(rerun.program),
   'sites_delay': _by_row(_across_sites(delay.SITES, 1), labels=2),
   'sites_delay_loss': _by_row(_across_sites(delay.EMULATED['workers'], 1)),

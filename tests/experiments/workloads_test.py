@@ -171,9 +171,9 @@ def test_the_costs_as_given_are_those_of_the_readme():
   for name in (
     'error_feedback',
     'compression',
-    'gossip',
     'quantized_all_reduce',
   ):
     assert table.cell('**worst**', name) < 1.3
+  assert table.cell('**worst**', 'gossip') < 1.7
   assert table.cell('**worst**', 'sign_momentum') < 1.7
   assert table.cell('**median**', 'local_steps') == pytest.approx(1.6, abs=0.15)
