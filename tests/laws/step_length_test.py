@@ -104,6 +104,16 @@ def test_rare_rows_get_their_own_gain_where_workers_agree_on_the_rest(
 
 
 @pytest.mark.sampled
+@pytest.mark.parametrize('name', ['error_feedback', 'gossip'])
+def test_many_workers_tell_inactive_units_from_rare_rows(name):
+  adam, gradients = OPTIMIZERS['adamw'], examples(signal=2)
+  is_active = np.random.default_rng(2).random((BATCH, STEPS, 1, 32)) < 0.8
+  gradients = gradients | {'kernel': is_active * gradients['kernel']}
+  moved, _ = run(METHODS[name](adam), 32, gradients)
+  assert_as_far(moved, run(adam, 1, gradients)[0])
+
+
+@pytest.mark.sampled
 @pytest.mark.parametrize('optimizer', ['adamw', 'adagrad'])
 def test_steps_keep_their_length_from_dense_training_and_back(optimizer):
   optimizer = OPTIMIZERS[optimizer]
