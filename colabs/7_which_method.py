@@ -45,8 +45,8 @@ plan_for = functools.partial(
 # %% [markdown]
 # ## The answer
 #
-# The first row is the choice. Among methods within 3 % of the fastest, the planner
-# prefers the one that is nearest to dense training.
+# The fastest method comes first. Among those within 3 % of it, the planner
+# chooses the one that is nearest to dense training.
 
 # %%
 plan = plan_for(bandwidth=gigabits * 1e9 / 8)

@@ -170,4 +170,7 @@ def test_a_near_tie_goes_to_dense_training():
     assert (each.best.name == DENSE) == (
       times[DENSE] <= 1.03 * min(times.values())
     )
-  assert any(x.seconds > x.methods[1].seconds for x in plans)
+    assert list(times.values()) == sorted(times.values())
+    is_named = f'The choice is {each.best.name},' in str(each)
+    assert is_named == (each.best != each.methods[0])
+  assert any(x.seconds > x.methods[0].seconds for x in plans)

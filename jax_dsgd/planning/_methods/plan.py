@@ -61,7 +61,7 @@ class MethodPlan:
   """The result of `plan_method`. It prints as a table.
 
   Attributes:
-    methods: the candidates that fit: the best, and then the others from the fastest on.
+    methods: the candidates that fit, fastest first.
     limit: the seconds of dense training without any communication.
     note: on what the predictions rest.
   """
@@ -73,7 +73,9 @@ class MethodPlan:
   @property
   def best(self) -> PlannedMethod:
     """Of the candidates within 3 % of the fastest, the one nearest to dense training."""
-    return self.methods[0]
+    longest = _TIE * self.methods[0].seconds
+    tied = {x.name: x for x in self.methods if x.seconds <= longest}
+    return next((tied[x] for x in candidates.ALL if x in tied), self.methods[0])
 
   @property
   def seconds(self) -> float:
@@ -97,6 +99,11 @@ class MethodPlan:
       lines.append(line(x.name, time, *rest))
     limit = _digits(self.limit / scale)
     lines.append(line('without communication', limit, '', '', '').rstrip())
+    if self.best is not self.methods[0]:
+      lines += [
+        '',
+        f'The choice is {self.best.name}, which is within 3 % of the fastest.',
+      ]
     return '\n'.join([*lines, '', textwrap.fill(self.note, 76)])
 
 
@@ -114,8 +121,10 @@ def plan_method(
 ) -> MethodPlan:
   """Predicts which method reaches the loss of dense training soonest on a network.
 
-      time = cost * steps * (step_seconds + link bytes / bandwidth + round trips * round_trip)
+      wait = link bytes / bandwidth + round trips * round_trip
+      time = cost * steps * (step_seconds + wait)
 
+  Dense training waits up to `overlap * step_seconds` less.
   The candidates are dense training in bfloat16, `quantized_all_reduce` and `error_feedback` in four
   bits, the five methods, and `local_steps` with periods from 2 to 64. A candidate's cost is the
   number of steps that it needs, relative to dense training, and was measured on small models. The
@@ -185,16 +194,10 @@ def plan_method(
   ]
   fitting = [x for x in methods if memory is None or x.memory <= memory]
   return MethodPlan(
-    methods=_ranked(fitting),
+    methods=tuple(sorted(fitting, key=lambda x: x.seconds)),
     limit=steps * step_seconds,
     note=_note(non_iid),
   )
-
-
-def _ranked(methods: list[PlannedMethod]) -> tuple[PlannedMethod, ...]:
-  fastest = min(x.seconds for x in methods)
-  best = next(x for x in methods if x.seconds <= _TIE * fastest)
-  return tuple(sorted(methods, key=lambda x: (x is not best, x.seconds)))
 
 
 def _sizes(params: PyTree | float) -> np.ndarray:
