@@ -52,7 +52,7 @@ def on_fashion(
 class Rounds:
   """Local SGD with a learned outer step or SlowMo's, whose momentum is 1 - `damping`.
 
-  The workers take turns and share one outer step, which a CPU computes several times faster.
+  The workers take turns and share one outer step.
   """
 
   def __init__(self, task: tasks.Task, batch_size: int):

@@ -51,7 +51,10 @@ def draw() -> Figure:
       (found.as_given, i - 0.17, color),
       (found.tuned, i + 0.17, 'white'),
     ):
-      # A run that diverges is text in its table.
+      if board.DIVERGES in costs:
+        right.text(
+          board.DIVERGED_COST, y, board.DIVERGES, ha='right', va='bottom'
+        )
       costs = [board.DIVERGED_COST if x == board.DIVERGES else x for x in costs]
       right.plot(costs, [y, y], '|-', color=color)
       right.plot(costs[0], y, 'o', color=color, markerfacecolor=face)

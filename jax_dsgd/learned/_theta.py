@@ -33,9 +33,8 @@ class Scales:
 
   step: float = 1e-3  # lambda_1
   size: float = 1e-3  # lambda_2
-  fan_in: float = (
-    math.inf
-  )  # Ours: a wider leaf takes sqrt(this / its own) of its step.
+  # Ours: a wider leaf takes sqrt(this / its own) of its step.
+  fan_in: float = math.inf
 
   def __post_init__(self) -> None:
     for name in ('step', 'size'):

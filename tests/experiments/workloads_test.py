@@ -72,6 +72,14 @@ def test_the_figure_shows_the_headlines():
     assert found.as_given in lines and found.tuned in lines
 
 
+@pytest.mark.parametrize('worst', [4.0, board.DIVERGES])
+def test_the_figure_labels_a_run_that_diverged(worst, monkeypatch):
+  found = figure.Headline(9, [1.0, 2.0], [1.0, worst])
+  monkeypatch.setattr(figure, 'headlines', lambda: {'gossip': found})
+  labels = [x.get_text() for x in figure.draw().axes[1].texts]
+  assert labels == [board.DIVERGES] * (worst == board.DIVERGES)
+
+
 def test_a_seed_that_diverges_gives_the_highest_cost():
   reference = costs.reference(WORKLOAD, scripted(1))
   assert reference.cost([1e-9, 1e-9, math.inf]) == pytest.approx(16)
