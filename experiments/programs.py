@@ -159,7 +159,7 @@ def names_method(label: str) -> bool:
 
 def stamps(name: str, folder: pathlib.Path = records.FOLDER) -> Stamps:
   """Returns the stamps of a result, which may not exist yet."""
-  if name not in records.names(folder):
+  if not records.exists(name, folder):
     return {}
   return dict(records.read(name, folder).programs)
 
@@ -174,7 +174,7 @@ def stamped(
 
 def is_done(name: str, folder: pathlib.Path, key: str, program: str) -> bool:
   """Whether a result's `data` has a run of this program, which is '' without a method."""
-  if name not in records.names(folder):
+  if not records.exists(name, folder):
     return False
   record = records.read(name, folder)
   stored = record.programs.get(key, {}).get('hash', '')

@@ -143,6 +143,11 @@ def _file(name: str, folder: pathlib.Path) -> pathlib.Path:
   return superseded if superseded.exists() else folder / f'{name}.json'
 
 
+def exists(name: str, folder: pathlib.Path = FOLDER) -> bool:
+  """Whether a result is stored, even if it is superseded."""
+  return _file(name, folder).exists()
+
+
 def names(folder: pathlib.Path = FOLDER) -> list[str]:
   """Returns the names of all results that are not superseded."""
   return sorted(file.stem for file in folder.glob('*.json'))

@@ -155,7 +155,7 @@ class Board:
     )
 
   def _data(self) -> dict[str, Any]:
-    if self.name not in records.names(self.folder):
+    if not records.exists(self.name, self.folder):
       return {}
     return dict(records.read(self.name, self.folder).data)
 

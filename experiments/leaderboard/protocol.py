@@ -132,7 +132,7 @@ def fine_tune(board: Board, trainer: Trainer) -> None:
   """Tunes the learning rate of every entry on a pretrained model, with one seed."""
   task = trainer().task._asdict()
   done = {}
-  if PRETRAINED in records.names(board.folder):
+  if records.exists(PRETRAINED, board.folder):
     done = dict(records.read(PRETRAINED, board.folder).data)
   before = float(trainer().test_loss(trainer().initial_params(TUNING_SEED)))
   baseline = board.entries[board_lib.BASELINE]

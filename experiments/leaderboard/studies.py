@@ -196,7 +196,7 @@ def _trainer(setting: Setting, files: Sequence[str]) -> training.Trainer:
 
 
 def _stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
-  if result_name(name) not in records.names(folder):
+  if not records.exists(result_name(name), folder):
     return {}
   return dict(records.read(result_name(name), folder).data)
 

@@ -15,8 +15,6 @@ from experiments.recheck import cells
 from experiments.recheck.cells import cell
 from experiments.records import Record
 
-_WIKITEXT = 'wikitext2_test.txt.gz', 'wikitext2_valid.txt.gz'
-
 
 def _first_seed(which: str, name: str, stored: Record, folder: Path) -> float:
   """Returns the final loss of an entry with its tuned values."""
@@ -78,8 +76,7 @@ def _gap(
   """Runs one setting of a study's entry again, and returns its gap to the stored dense runs."""
   from experiments.leaderboard import studies
 
-  files = {'labels': ['mnist'], 'transfer': _WIKITEXT}.get(study, [])
-  paths = [str(cells.data(x)) for x in files]
+  paths = [str(cells.data('mnist'))] if study == 'labels' else []
   kept = {
     key: run
     for key, run in stored.data.items()
@@ -100,8 +97,6 @@ def _gap(
 
 for _study, _entry, _setting, _noise in (
   ('labels', 'muon_error_feedback_non_iid', 'sorted by label', 0.5),
-  ('size', 'muon_error_feedback', '0.12 M parameters', 0.01),
-  ('transfer', 'muon_error_feedback', 'WikiText-2, 2 workers', 0.01),
   ('workers', 'muon_error_feedback', '32 workers', 0.01),
 ):
   cell(f'leaderboard-{_study}', _entry, _setting, within=_noise)(

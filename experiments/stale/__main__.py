@@ -59,7 +59,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     description=__doc__,
     formatter_class=argparse.RawDescriptionHelpFormatter,
   )
-  parser.add_argument('results', nargs='*', help='by default all')
+  parser.add_argument(
+    'results', nargs='*', help='by default all that the manual shows'
+  )
   parser.add_argument('--runs', action='store_true', help='name each stale run')
   parser.add_argument('--renew', action='store_true')
   parser.add_argument(
@@ -69,7 +71,7 @@ def main(argv: Sequence[str] | None = None) -> None:
   flags = parser.parse_args(argv)
   if flags.data:
     os.environ['JAX_DSGD_DATA'] = flags.data
-  names = flags.results or sorted(runs.TABLES)
+  names = flags.results or [x for x in records.names() if x in runs.TABLES]
   try:
     for name in names:
       checks.choice('a result', name, sorted(runs.TABLES))

@@ -191,7 +191,7 @@ def _points(
 
 def stored(name: str, folder: pathlib.Path) -> dict[str, Any]:
   """Returns the runs of a result, which may not exist yet."""
-  if name not in records.names(folder):
+  if not records.exists(name, folder):
     return {}
   return dict(records.read(name, folder).data)
 

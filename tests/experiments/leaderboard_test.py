@@ -398,6 +398,10 @@ def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
 
   # Only the last setting has eight workers. The savings are its own.
   hashes[8], calls[:] = 'b', []
+  # A study that has left the manual still resumes.
+  (tmp_path / records.SUPERSEDED).mkdir()
+  file = tmp_path / 'leaderboard-transfer.json'
+  file.rename(tmp_path / records.SUPERSEDED / file.name)
   marked = tables.stale_cells('leaderboard-transfer', tmp_path)
   assert marked == {(i, j) for i in range(12) if i % 6 for j in (3, 4, 5)}
   studies.run('transfer', ['wikitext.txt'], tmp_path, folder=tmp_path)
