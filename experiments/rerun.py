@@ -84,8 +84,8 @@ def _stamp(file: pathlib.Path, name: str, *, resumed: bool) -> None:
   elif name == 'methods':
     origin['programs'] = {x: {'hash': program(x)} for x in base.METHODS}
   elif name == 'compose':
-    row = 'gossip_in_rounds'  # Only its label names a call.
-    origin['programs'] = {row: {'hash': program(row, config=name)}}
+    rows = programs.runs(name, records.read(name))
+    origin['programs'] = {x: {'hash': y.program()} for x, y in rows.items()}
   file.parent.mkdir(parents=True, exist_ok=True)
   file.write_text(json.dumps(origin))
 

@@ -80,14 +80,16 @@ def _rows(record: Record, is_chosen: Callable[[str], Any]) -> list[int]:
 
 
 def _by_row(
-  program: Callable[..., str], labels: int = 1
+  program: Callable[..., str],
+  labels: int = 1,
+  is_run: Callable[[str], bool] = programs.names_method,
 ) -> Callable[[Record], Runs]:
   """For a table with one run per row, whose first cells are the arguments of `program`."""
 
   def runs(record):
     for i, row in enumerate(record.rows):
       args = [str(x).strip('`') for x in row[:labels]]
-      if programs.names_method(args[0]):
+      if is_run(args[0]):
         yield '; '.join(args), Run(_once(program, *args), [i])
 
   return runs
@@ -238,7 +240,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),
   calibration.NAME: _by_row(calibration.program),
-  compositions.NAME: _by_row(compositions.program),
+  compositions.NAME: _by_row(compositions.program, is_run=bool),
   savings.NAME: _by_row(savings.program),
   scaling.NAME: _by_row(scaling.program),
   switching.NAME: _by_row(switching.program),
@@ -256,7 +258,10 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
     for x in studies.STUDIES
   },
   'methods': _by_row(rerun.program),
-  'compose': _by_row(functools.partial(rerun.program, config='compose')),
+  'compose': _by_row(
+    functools.partial(rerun.program, config='compose'),
+    is_run=lambda x: x != 'dense',
+  ),
   'sites_churn': _by_row(rerun.program),
   'sites_delay': _by_row(_across_sites(delay.SITES, 1), labels=2),
   'sites_delay_loss': _by_row(_across_sites(delay.EMULATED['workers'], 1)),

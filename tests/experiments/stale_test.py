@@ -36,6 +36,14 @@ def test_the_program_of_a_stored_run_is_lowered(name):
   assert re.fullmatch('[0-9a-f ]{12,}', run.program())
 
 
+@pytest.mark.parametrize('name', ['compose', 'workloads-compositions'])
+def test_a_composition_is_a_run_even_if_its_name_has_no_call(name):
+  record = records.read(name)
+  assert set(programs.runs(name, record)) == {x for x, *_ in record.rows} - {
+    'dense'
+  }
+
+
 def test_a_hash_follows_the_steps_and_not_names_or_metrics():
   def hashed(name='scale', factor=2.0, metric=1.0, **options):
     def scale(x):
