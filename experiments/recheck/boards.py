@@ -49,18 +49,6 @@ def _seconds(stored: Record, folder: Path) -> float:
   return board.seconds_to(target, seconds[0], done[name].losses[0])
 
 
-@cell('leaderboard-pretrained', 'adamw_local_steps', 'test loss', within=0.01)
-def _pretrained(stored: Record, folder: Path) -> float:
-  from experiments.leaderboard import board, boards, training
-  from jax_dsgd.trainer.results import tuning
-
-  results, name = boards.pretrained(), 'adamw_local_steps'
-  entry = results.entries[name]
-  values = {**entry.start, **tuning.best(stored.data[name]['trials'])}
-  trainer = training.Trainer(results.task)
-  return trainer.run(entry, values, board.TUNING_SEED).losses[-1]
-
-
 @cell(
   'leaderboard-dion', 'Dion, full rank, decay 0.95', 'test loss', within=0.015
 )
@@ -199,6 +187,21 @@ def _false_alarms(stored: Record, folder: Path) -> float:
 
   task = suite.ALL['lion'].task(str(cells.data('mnist')))
   return sum(map(bool, alarms.of_entry('lion', task, 'local_steps')['IID']))
+
+
+def _published(recipe: str, text: str, stored: Record, folder: Path) -> float:
+  from experiments.workloads import published
+
+  return published.loss(recipe, 'error_feedback', cells.data(text).parent)
+
+
+for _name, _text in (
+  ('nanogpt', 'tinyshakespeare.txt'),
+  ('distilgpt2', 'wikitext2_test.txt.gz'),
+):
+  cell(f'workloads-{_name}', 'error_feedback', 'Validation loss', within=0.015)(
+    functools.partial(_published, _name, _text)
+  )
 
 
 @cell('workloads-resnet', 'local_steps', 'Test accuracy', within=0.005)

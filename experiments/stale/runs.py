@@ -29,6 +29,7 @@ from experiments.workloads import (
   costs,
   lengths,
   margins,
+  published,
   resnet,
   savings,
   scaling,
@@ -245,6 +246,10 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   scaling.NAME: _by_row(scaling.program),
   switching.NAME: _by_row(switching.program),
   resnet.NAME: _by_row(resnet.program),
+  **{
+    f'workloads-{x}': _by_row(functools.partial(published.program, x))
+    for x in published.RECIPES
+  },
   'leaderboard': functools.partial(_leaderboard, boards.scratch, ''),
   'leaderboard-seconds': functools.partial(
     _leaderboard, boards.scratch, 'leaderboard'

@@ -85,7 +85,6 @@ def test_the_headlines_of_the_leaderboards_hold():
 BOARDS = {
   'loss-and-link-bytes': ('leaderboard', 'test loss'),
   'non-iid-text': ('leaderboard-non-iid', 'test loss'),
-  'a-pretrained-model': ('leaderboard-pretrained', 'test loss'),
   '32-workers': ('leaderboard-workers', '32 workers'),
 }
 ADVICE = re.compile(r'md#([\w-]+)\) \| `(\w+)\((\w+)(.*)\)` \|(.*)\|')
