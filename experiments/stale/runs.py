@@ -50,7 +50,6 @@ _MINUTES = {
   'leaderboard-size': 120,
   'leaderboard-transfer': 45,
   'leaderboard-workers': 30,
-  'network_recipes': 120,
   'real_sizes': 15,
 }
 

@@ -1,15 +1,15 @@
-"""The five methods with Muon on four hosts with slow links, beside a tuned DDP.
+"""The front door's calls with Muon on four hosts with slow links, beside a tuned DDP.
 
   python -m experiments.benchmarks.slow_links.recipes --workdir=runs/recipes --torch=python3
 
 The model, the hosts and the timing are those of the task `text` in `network`. Here
-each of the five has its own tuned learning rate, and PyTorch runs with AdamW and with
+each row has its own tuned learning rate, and PyTorch runs with AdamW and with
 Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
 
-`--reuse=DDP,gossip` saves time. It keeps all stored learning rates, and the stored steps of
-the rows whose names contain one of these words. All rows are timed anew, but a stale row stays
-stale, since its learning rate was tuned for another program.
+`--reuse=DDP,gossip` saves time. It keeps the stored learning rates, and the stored steps of
+the rows whose names contain one of these words. All rows are timed anew. A stale row is also
+tuned and trained anew, since its learning rate was tuned for another program.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ import dataclasses
 import functools
 import math
 import pathlib
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 from absl import app, flags
 
-from experiments import records
+from experiments import programs, records
 from experiments.benchmarks import reporting
 from experiments.benchmarks.slow_links import network, tasks
 from experiments.benchmarks.slow_links.network import FASTEST, LIBRARY, TORCH
@@ -40,7 +40,7 @@ TARGET = tasks.TASKS['text'].target
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
 TURNS = 2
-# The learning rates at which tuning starts; None for the tuned one of our dense row
+# The learning rates at which tuning starts
 METHODS = {
   TORCH: {
     'AdamW, all-reduce': 0.002,
@@ -53,13 +53,14 @@ METHODS = {
   },
   LIBRARY: {
     tasks.DENSE: 0.008,
-    'Muon, dense, bfloat16': None,
-    'Muon, compression': 0.016,
+    'Muon, dense, bfloat16': 0.016,
+    'Muon, quantized_all_reduce': 0.016,
+    'Muon, compression': 0.008,
     'Muon, error_feedback': 0.008,
     'Muon, sign_momentum': 0.008,
     'Muon, gossip': 0.016,
-    'Muon, local_steps, period 2': None,
-    'Muon, local_steps, period 4': None,
+    'Muon, local_steps, period 2': 0.016,
+    'Muon, local_steps, period 4': 0.016,
     'Muon, local_steps': 0.016,
   },
 }
@@ -92,20 +93,26 @@ def _title(library: str, method: str) -> str:
   return f'DDP {method}' if library == TORCH else method
 
 
-def reused(stored: records.Record, words: Sequence[str]) -> records.Record:
+def reused(
+  stored: records.Record, words: Sequence[str], stale: Collection[str] = ()
+) -> records.Record:
   """Returns a stored result with only the cells that `--reuse` keeps, and that command."""
-  rows = [
-    row
-    if any(x in row[0] for x in words)
-    else [row[0]] + [None] * (len(row) - 1)
-    for row in stored.rows
-  ]
-  command = f'{_COMMAND} --reuse={",".join(words)}'
-  return dataclasses.replace(stored, rows=rows, command=command)
+  rows, rates = [], []
+  for row, rate in zip(stored.rows, stored.data['Learning rate'], strict=True):
+    if row[0] not in stale:
+      has_steps = any(x in row[0] for x in words)
+      rows.append(row if has_steps else [row[0]] + [None] * (len(row) - 1))
+      rates.append(rate)
+  return dataclasses.replace(
+    stored,
+    rows=rows,
+    data={'Learning rate': rates},
+    command=f'{_COMMAND} --reuse={",".join(words)}',
+  )
 
 
 def _missing_trainings(
-  rows: Sequence[Run], case: Run, stored: records.Record | None, dense: float
+  rows: Sequence[Run], case: Run, stored: records.Record | None
 ) -> Generator[Run, None, float]:
   """Yields a method's next run to the target, and returns its tuned learning rate."""
   library, method = case['library'], case['method']
@@ -115,10 +122,8 @@ def _missing_trainings(
     best = stored.data['Learning rate'][titles.index(_title(library, method))]
     if stored.cell(_title(library, method), 'Steps'):
       return best
-  elif (first := METHODS[library][method]) is None:
-    best = dense
   else:
-    start = {'learning_rate': first}
+    start = {'learning_rate': METHODS[library][method]}
     while values := tuning.next_values(start, trials := _trials(rows, **case)):
       # A run ends once another learning rate has beaten it.
       calls = math.ceil(min([network.MOST_CALLS, *(x for _, x in trials)]))
@@ -137,14 +142,13 @@ def missing_runs(
   stored: records.Record | None = None,
 ) -> Iterator[Run]:
   """Yields the next run, given the rows so far, to which the caller appends."""
-  cases, dense = [], math.nan
+  cases = []
   for library in libraries:
     for method in METHODS[library]:
       case = {'task': 'text', 'library': library, 'method': method}
-      best = yield from _missing_trainings(rows, case, stored, dense)
+      best = yield from _missing_trainings(rows, case, stored)
       cases.append(case | {'learning_rate': best, 'seed': 0, 'target': None})
       if (library, method) == (LIBRARY, tasks.DENSE):
-        dense = best
         cases.append(cases[-1] | {'method': tasks.LIMIT})
   for rate, latency in LINKS:
     on_link = [case | {'latency': latency} for case in cases]
@@ -230,10 +234,11 @@ def main(argv: Sequence[str]) -> None:
   reporting.require(flags.FLAGS.torch, '--torch')
   libraries = [TORCH, LIBRARY] if flags.FLAGS.torch else [LIBRARY]
   folder = pathlib.Path(flags.FLAGS.workdir)
-  words = flags.FLAGS.reuse
-  stored = reused(records.read(NAME), words) if words else None
+  stored = None
+  if words := flags.FLAGS.reuse:
+    stored = reused(records.read(NAME), words, programs.stale_runs(NAME))
   rows = network.complete(folder, lambda x: missing_runs(x, libraries, stored))
-  table(rows, stored).show(**{'programs': stored.programs} if stored else {})
+  table(rows, stored).show()
 
 
 if __name__ == '__main__':

@@ -111,3 +111,19 @@ def test_reuse_gives_the_same_table_without_tuning_or_training_ddp():
   assert {(x['library'], x['seed']) for x in network.trained(rows)} == {
     (network.LIBRARY, seed) for seed in recipes.SEEDS
   }
+
+
+def tuned(rows):
+  return {x['method'] for x in network.select(rows, seed=recipes.TUNING_SEED)}
+
+
+def test_every_row_is_tuned():
+  assert tuned(complete([])) == set().union(*recipes.METHODS.values())
+
+
+def test_reuse_tunes_and_trains_a_stale_row_anew():
+  whole, stale = recipes.table(complete([])).record(), 'Muon, compression'
+  whole.data['Learning rate'][[x[0] for x in whole.rows].index(stale)] = 1.0
+  rows = complete([], recipes.reused(whole, ['DDP', 'Muon'], [stale]))
+  assert tuned(rows) == {x['method'] for x in network.trained(rows)} == {stale}
+  assert {x['learning_rate'] for x in network.timed(rows)} == {BEST}
