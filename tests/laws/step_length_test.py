@@ -217,17 +217,16 @@ def test_a_workers_second_moment_is_converted_both_ways(name, optimizer):
 
 
 @pytest.mark.slow
-def test_gossip_takes_the_root_of_its_gain_where_steps_are_long():
+@pytest.mark.parametrize(
+  ('name', 'options'), [('gossip', {}), ('error_feedback', {'delay': 1})]
+)
+def test_long_steps_of_differing_models_get_the_root_of_the_gain(name, options):
   optimizer = optax.adamw(0.3, weight_decay=1.0)
-  tx = METHODS['gossip'](optimizer)
+  method = functools.partial(METHODS[name], optimizer, **options)
   full, root, found = (
     float(
       optax.tree.norm(jax.tree.map(lambda x: x + 1, run(x, 8, examples())[0]))
     )
-    for x in (
-      METHODS['gossip'](optimizer, gain=8**0.5),
-      METHODS['gossip'](optimizer, gain=8**0.25),
-      tx,
-    )
+    for x in (method(gain=8**0.5), method(gain=8**0.25), method())
   )
   assert found == pytest.approx(root, rel=0.1) and found < 0.7 * full

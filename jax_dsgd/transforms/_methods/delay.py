@@ -88,7 +88,9 @@ def one_step_late(
     changes = jax.tree.map(
       functools.partial(_change, method.recipe), floats, anchor, step.steps
     )
-    gained = method.with_gain(step.steps, grads, found, state.exchange, extra)
+    gained = method.with_gain(
+      step.steps, grads, found, state.exchange, extra, shared, is_delayed=True
+    )
     advance = functools.partial(
       _advance, method, (step, *gained), found, changes, shared, sizes, extra
     )
