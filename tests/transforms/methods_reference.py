@@ -173,8 +173,9 @@ class Method:
     weight = max(0.02, 1 / self.optimizer.t)
     self.disagreement = (1 - weight) * self.disagreement + weight * opposite
     gains = {k: gain if k in of_adam else gain ** (2 / 3) for k in u}
-    if isinstance(self, Gossip):
-      size = abs(self.flat({k: self.x[k] for k in of_adam})).mean(1)
+    if isinstance(self, Gossip) or self.delay:
+      weights = self.anchor if self.delay else self.x
+      size = abs(self.flat({k: weights[k] for k in of_adam})).mean(1)
       for k in of_adam:
         limit = 0.01 * np.maximum(size, 0.1) / abs(self.flat({k: u[k]})).mean(1)
         gains[k] = np.clip(limit, gain**0.5, gain)
