@@ -33,7 +33,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # glibc keeps freed memory, which saves about a tenth of the tests' time in page faults.
 test test-ci test-methods test-slow test-gpu core-newest: export GLIBC_TUNABLES ?= glibc.malloc.trim_threshold=1073741824:glibc.malloc.mmap_threshold=33554432:glibc.malloc.hugetlb=1
 
-.PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-methods test-all durations \
+.PHONY: install environments train test test-ci test-ci-cpu test-slow test-slow-cpu test-gpu test-methods test-all stale durations \
   docs lint format types core-newest newest-alone newest-with-flax notebooks installs wheel clean
 
 # The .pth file lets `python -m experiments.rerun` run in every folder.
@@ -74,7 +74,11 @@ test-gpu: .venv-cuda/installed
 	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) tests/gpu -m '$(SLOW_CASES)'
 
 test-all:
-	$(MAKE) --keep-going test test-slow core-newest NEWEST_CASES='$(NEWEST_CASES) or notebook'
+	$(MAKE) --keep-going stale test test-slow core-newest NEWEST_CASES='$(NEWEST_CASES) or notebook'
+
+# Fails if a cell of the manual is stale.
+stale: install
+	$(BIN)/python -m experiments.stale
 
 # Stores which files are long, from the output of a run: make durations LOG=ci.log
 durations: install
