@@ -154,7 +154,8 @@ def test_the_speedups_over_ddp_are_those_of_the_result():
   assert (
     f"{dense:.2g} times sooner than PyTorch's DDP, and {best:.2g} times" in TEXT
   )
-  assert speedup('1,000 Mbit/s') < 1
+  calls = tuple(f'Muon, {x}' for x in base.CALLS)
+  assert speedup('1,000 Mbit/s', ours=calls) < 1
 
 
 @pytest.mark.parametrize('gbit', [1, 10])
