@@ -9,7 +9,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import actors, runtime, transforms
+from jax_dsgd import actors, compressors, runtime, transforms
 from tests.laws.methods_test import (
   AXIS,
   METHODS,
@@ -52,6 +52,24 @@ def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
   params, _ = trained(delayed(name, sgd), gradient, START, 4, 10)
   own = np.stack([-0.1 * gradient(START, worker, 9) for worker in range(4)])
   np.testing.assert_allclose(params, before + own, atol=1e-5)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('gain', ['auto', 2.0])
+def test_the_mean_model_does_not_lag_behind_the_undelayed_one(gain):
+  def gradient(params, worker, step):
+    return noisy(jnp.zeros_like(params), worker, step)
+
+  method = functools.partial(
+    METHODS['error_feedback'],
+    optax.adam(1e-4),
+    compressor=compressors.identity(),
+    gain=gain,
+  )
+  expected, params = (
+    trained(method(delay=x), gradient, START, 4, 10)[0].mean(0) for x in (0, 1)
+  )
+  np.testing.assert_allclose(params, expected, atol=1e-6)
 
 
 @pytest.mark.slow

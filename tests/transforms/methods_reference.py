@@ -128,9 +128,11 @@ class Method:
     u = self.optimizer.steps(grads, self.gain(self.disagreement))
     start = self.anchor if self.delay else self.x
     start = each(np.add, start, self.optimizer.decay(start))
-    v = self.exchanged(self.with_gain(u, grads), grads)
-    self.anchor = each(np.add, start, v)
-    self.x = each(np.add, start, u) if self.delay else self.anchor
+    gained = self.with_gain(u, grads)
+    self.anchor = each(np.add, start, self.exchanged(gained, grads))
+    # The vote's gain arrives with its result.
+    own = u if isinstance(self, SignMomentum) else gained
+    self.x = each(np.add, start, own) if self.delay else self.anchor
 
   def held_back(self):
     return self.e

@@ -38,10 +38,12 @@ def one_step_late(
 ) -> optax.GradientTransformationExtraArgs:
   """Runs the five `stages`, but each worker uses its own step until the exchanged one arrives.
 
-      x_w <- a + d + u_w + c_w;   a <- a + d + exchange(g u_w + c_w / 4)
+      x_w <- a + d + g u_w + c_w;   a <- a + d + exchange(g u_w + c_w / 4)
 
   Here u_w is the optimizer's step for the gradient at x_w, and d its weight decay at the
-  anchor a. Every step starts from the anchor, so the models differ by about one step. The term
+  anchor a. A worker's own step has the gain g too, or the mean model would lag behind the anchor.
+  Only the vote's measured gain is missing there, since it arrives with the result.
+  Every step starts from the anchor, so the models differ by about one step. The term
   c_w is 0, unless the program itself has moved x_w further from a than a step could, as
   by loading or clamping. The anchor then follows, without a residual in those entries.
   """
@@ -85,14 +87,15 @@ def one_step_late(
     traced = method.trace(grads, state.inner, shared, extra)
     found, step = traced.guesses, method.step(traced, grads, state.exchange)
     anchor = leaves.merge(guesses.trained(anchor, found), start)
+    steps, signs = method.with_gain(
+      step.steps, grads, found, state.exchange, extra, shared, is_delayed=True
+    )
+    step = step._replace(steps=steps)
     changes = jax.tree.map(
       functools.partial(_change, method.recipe), floats, anchor, step.steps
     )
-    gained = method.with_gain(
-      step.steps, grads, found, state.exchange, extra, shared, is_delayed=True
-    )
     advance = functools.partial(
-      _advance, method, (step, *gained), found, changes, shared, sizes, extra
+      _advance, method, (step, signs), found, changes, shared, sizes, extra
     )
 
     # A site runs a loop in the background, with all its messages and counters. The
@@ -115,7 +118,7 @@ def one_step_late(
 
 def _advance(
   method: stages.Method,
-  own: tuple[probes.Step, PyTree, step_size.Signs | None],
+  own: tuple[probes.Step, step_size.Signs | None],
   found: PyTree,
   changes: PyTree,
   params: PyTree,
@@ -126,7 +129,7 @@ def _advance(
   """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
   anchor, stored = carry
   agreement, exchange = method.unpack(stored)
-  step, steps, signs = own
+  step, signs = own
   agreement = method.compared(agreement, signs, None, exchange)
   decay, rest, exchange = method.shared_decay(
     step.decay, found, exchange, params
@@ -136,7 +139,7 @@ def _advance(
   def with_change(u, c):
     return (u + method.recipe.change_release * c).astype(u.dtype)
 
-  steps = jax.tree.map(with_change, with_decay(steps, rest), changes)
+  steps = jax.tree.map(with_change, with_decay(step.steps, rest), changes)
   exchange = stages.map_residual(
     lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
   )
