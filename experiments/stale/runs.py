@@ -42,14 +42,10 @@ Runs = Iterator[tuple[str, Run]]
 
 # The CPU minutes of a result's runs together, roughly, for runs that have stored no time
 _MINUTES = {
-  'workloads': 120,
   'workloads-alarms': 70,
-  'workloads-lengths': 25,
-  'leaderboard-labels': 15,
   'leaderboard-pretrained': 90,
   'leaderboard-size': 120,
   'leaderboard-transfer': 45,
-  'leaderboard-workers': 30,
   'real_sizes': 15,
 }
 
