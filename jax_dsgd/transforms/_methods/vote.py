@@ -19,7 +19,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges, step_size
-from jax_dsgd.transforms._methods.guesses import rates_of
+from jax_dsgd.transforms._methods.guesses import rates_of, trained
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 _EXACT = compressors.identity()
@@ -90,7 +90,7 @@ def poll(
   second how much longer a worker's own step is. Their ratio is the gain, which needs no state.
   """
   chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, guesses)
-  is_tiny = optax.tree.size(trees[1]) < recipe.poll_from
+  is_tiny = optax.tree.size(trained(trees[1], guesses)) < recipe.poll_from
   if is_tiny or not jax.tree.leaves(chosen):
     return None
   count = _poll_size(axis_name, recipe)
