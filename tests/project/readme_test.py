@@ -158,6 +158,19 @@ def test_the_speedups_over_ddp_are_those_of_the_result():
   assert speedup('1,000 Mbit/s', ours=calls) < 1
 
 
+def test_the_error_of_the_planner_is_that_of_the_race():
+  rows = records.read('network_choice').rows
+  worst = max(float(x[-1].split()[-1]) for x in rows if '0.42 M' in x[0])
+  assert f'up to {worst:.2g} times as long as predicted' in TEXT
+
+
+@pytest.mark.parametrize('published', ['nanogpt', 'distilgpt2'])
+@pytest.mark.parametrize('name', ['quantized_all_reduce', 'error_feedback'])
+def test_the_gap_on_published_recipes_is_that_of_the_results(published, name):
+  (bound,) = re.findall(r'ends within ([\d.]+) nats of dense training', TEXT)
+  assert abs(mean(f'workloads-{published}', name, 'Above dense')) < float(bound)
+
+
 @pytest.mark.parametrize('gbit', [1, 10])
 def test_the_predicted_speedups_are_those_of_the_planner(gbit):
   plan = planned(1.1, 0.6, gbit)
