@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
+import subprocess
+import sys
 from typing import Any
 
 import jax
@@ -13,6 +15,7 @@ import optax
 import pytest
 
 from jax_dsgd import algorithms, transforms
+from jax_dsgd.trainer.config import base
 from tests.laws.algorithms_test import (
   AXIS,
   RING,
@@ -270,3 +273,15 @@ def test_injection_of_what_shapes_the_program_is_refused_in_one_line(name):
     jax.eval_shape(WORKERS.spmd(tx.init), jnp.zeros((W, 12)))
   except ValueError as error:
     assert 'name it in static_args of optax.inject_hyperparams' in str(error)
+
+
+def test_building_a_call_does_not_start_a_backend():
+  """Programs build their optimizer on import, before `jax.distributed.initialize`."""
+  code = f"""
+import jax, optax, jax_dsgd
+for name in {base.CALLS}:
+  getattr(jax_dsgd, name)(optax.adamw(0.1), axis_name='workers')
+jax.config.update('jax_num_cpu_devices', 3)
+assert jax.device_count('cpu') == 3
+"""
+  subprocess.run([sys.executable, '-c', code], check=True)

@@ -28,18 +28,19 @@ def mean_of_largest(
 ) -> exchanges.Transform:
   """Averages the largest entries with error feedback. A user's compressor sends all leaves."""
   compressor = own_compressors.checked('compression', compressor)
-  group = _group(fraction, recipe.sparse_bits)
-  by_label = {
-    PLAIN: compressor or _SIGNS,
-    ROTATED: signs.block_signs(),
-    _LARGEST: signs.block_signs(group, rotate=False),
-    _ROTATED_LARGEST: signs.block_signs(group),
-  }
-  gathered = exchange.mean_channel(
-    exchanges.policy(by_label), axis_name=axis_name
-  )
 
   def plan(steps, guesses):
+    # `_group` starts JAX's backend, which must wait for `jax.distributed.initialize`.
+    group = _group(fraction, recipe.sparse_bits)
+    by_label = {
+      PLAIN: compressor or _SIGNS,
+      ROTATED: signs.block_signs(),
+      _LARGEST: signs.block_signs(group, rotate=False),
+      _ROTATED_LARGEST: signs.block_signs(group),
+    }
+    gathered = exchange.mean_channel(
+      exchanges.policy(by_label), axis_name=axis_name
+    )
     if compressor is not None:
       return gathered.send_with_error, _own_routes(steps, guesses, compressor)
 
