@@ -3,7 +3,7 @@
   python -m experiments.benchmarks.real_sizes --workdir=runs/real_sizes
 
 No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md, which explains the columns.
-It takes about 15 minutes, and the same command resumes.
+It takes up to an hour, and the same command resumes.
 """
 
 from __future__ import annotations

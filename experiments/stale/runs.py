@@ -42,11 +42,9 @@ Runs = Iterator[tuple[str, Run]]
 
 # The CPU minutes of a result's runs together, roughly, for runs that have stored no time
 _MINUTES = {
-  'workloads-alarms': 70,
   'leaderboard-pretrained': 90,
   'leaderboard-size': 120,
   'leaderboard-transfer': 45,
-  'real_sizes': 15,
 }
 
 
