@@ -30,6 +30,11 @@ def delayed(name, optimizer=ADAMW, **options):
   return METHODS[name](optimizer, delay=1, **options)
 
 
+def fixed(params, worker, step):
+  """Gradients that do not depend on the model, so a delay changes no exchange."""
+  return noisy(jnp.zeros_like(params), worker, step)
+
+
 @both
 @pytest.mark.sampled
 def test_one_worker_is_plain_optax(name):
@@ -42,24 +47,16 @@ def test_one_worker_is_plain_optax(name):
 @pytest.mark.sampled
 @pytest.mark.filterwarnings('ignore:.*step has no momentum')
 def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
-  """These gradients do not depend on the model, so the exchanges are the same."""
-
-  def gradient(params, worker, step):
-    return noisy(jnp.zeros_like(params), worker, step)
-
   sgd = optax.sgd(0.1)
-  before, _ = trained(METHODS[name](sgd), gradient, START, 4, 9)
-  params, _ = trained(delayed(name, sgd), gradient, START, 4, 10)
-  own = np.stack([-0.1 * gradient(START, worker, 9) for worker in range(4)])
+  before, _ = trained(METHODS[name](sgd), fixed, START, 4, 9)
+  params, _ = trained(delayed(name, sgd), fixed, START, 4, 10)
+  own = np.stack([-0.1 * fixed(START, worker, 9) for worker in range(4)])
   np.testing.assert_allclose(params, before + own, atol=1e-5)
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('gain', ['auto', 2.0])
 def test_the_mean_model_does_not_lag_behind_the_undelayed_one(gain):
-  def gradient(params, worker, step):
-    return noisy(jnp.zeros_like(params), worker, step)
-
   method = functools.partial(
     METHODS['error_feedback'],
     optax.adam(1e-4),
@@ -67,7 +64,7 @@ def test_the_mean_model_does_not_lag_behind_the_undelayed_one(gain):
     gain=gain,
   )
   expected, params = (
-    trained(method(delay=x), gradient, START, 4, 10)[0].mean(0) for x in (0, 1)
+    trained(method(delay=x), fixed, START, 4, 10)[0].mean(0) for x in (0, 1)
   )
   np.testing.assert_allclose(params, expected, atol=1e-6)
 

@@ -109,6 +109,7 @@ class Method:
   """
 
   dual_gain = 0.015
+  gain_arrives_with_result = False
 
   def __init__(self, x, optimizer, non_iid=False, delay=0):
     self.x, self.anchor = x, x
@@ -130,8 +131,7 @@ class Method:
     start = each(np.add, start, self.optimizer.decay(start))
     gained = self.with_gain(u, grads)
     self.anchor = each(np.add, start, self.exchanged(gained, grads))
-    # The vote's gain arrives with its result.
-    own = u if isinstance(self, SignMomentum) else gained
+    own = u if self.gain_arrives_with_result else gained
     self.x = each(np.add, start, own) if self.delay else self.anchor
 
   def held_back(self):
@@ -304,6 +304,8 @@ class Compression(Method):
 
 
 class SignMomentum(Method):
+  gain_arrives_with_result = True
+
   def with_gain(self, u, grads):
     """g u for Adam, where g is the gain of the gradients over that of the steps."""
     if self.optimizer.is_sgd:
