@@ -15,7 +15,6 @@ from experiments.leaderboard import task, training
 from experiments.workloads import board, figure, savings
 from jax_dsgd import ledger, planning, runtime
 from jax_dsgd.trainer.config import base
-from jax_dsgd.transforms._methods import recipe
 from tests.experiments import records_test
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -48,10 +47,7 @@ def leaderboard_model():
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', base.METHODS)
 def test_the_compiled_step_of_a_method_saves_what_the_leaderboard_says(name):
-  # A run without a hash is of 0.6.0 or earlier, which sent one scale per chunk of signs.
-  has_hash = f'adamw_{name}' in programs.stamps('leaderboard')
-  with recipe.varied(**{} if has_hash else {'sign_block': 2**30}):
-    tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers')
+  tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers')
   count = task.SCRATCH.workers
   workers = runtime.on_mesh(runtime.make_mesh(workers=count), 'workers')
   params = jax.eval_shape(workers.replicate, leaderboard_model())
