@@ -132,6 +132,8 @@ class Method:
     gained = self.with_gain(u, grads)
     self.anchor = each(np.add, start, self.exchanged(gained, grads))
     own = u if self.gain_arrives_with_result else gained
+    if self.optimizer.is_muon:
+      own = each(lambda u, own: u if u.ndim == 3 else own, u, own)
     self.x = each(np.add, start, own) if self.delay else self.anchor
 
   def held_back(self):

@@ -42,7 +42,8 @@ def one_step_late(
 
   Here u_w is the optimizer's step for the gradient at x_w, and d its weight decay at the
   anchor a. A worker's own step has the gain g too, or the mean model would lag behind the anchor.
-  Only the vote's measured gain is missing there, since it arrives with the result.
+  The vote's measured gain is missing there, since it arrives with the result. So is the gain
+  of Muon's matrices, with which a run at a tuned learning rate ends at a higher loss.
   Every step starts from the anchor, so the models differ by about one step. The term
   c_w is 0, unless the program itself has moved x_w further from a than a step could, as
   by loading or clamping. The anchor then follows, without a residual in those entries.
@@ -90,6 +91,7 @@ def one_step_late(
     steps, signs = method.with_gain(
       step.steps, grads, found, state.exchange, extra, shared, is_delayed=True
     )
+    own_steps = jax.tree.map(_own_step, step.steps, steps, found)
     step = step._replace(steps=steps)
     changes = jax.tree.map(
       functools.partial(_change, method.recipe), floats, anchor, step.steps
@@ -106,7 +108,7 @@ def one_step_late(
 
     # Nothing below may read the loop's results, or the step would wait for them.
     start = optax.tree.add(with_decay(anchor, step.decay), changes)
-    delta = optax.tree.add(optax.tree.sub(start, floats), step.steps)
+    delta = optax.tree.add(optax.tree.sub(start, floats), own_steps)
     delta = leaves.merge(
       guesses.trained(delta, found), with_decay(step.steps, step.decay)
     )
@@ -114,6 +116,13 @@ def one_step_late(
     return as_updates(notes.final(delta), step.updates, params), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _own_step(
+  plain: jax.Array, gained: jax.Array, guess: probes.Guess
+) -> jax.Array:
+  """Returns the step that a worker takes until the exchanged one arrives."""
+  return plain if guess.is_any_muon else gained
 
 
 def _advance(
