@@ -40,7 +40,7 @@ SEEDS = (0, 1, 2)
 TIMED = {
   'workers': SITES,
   'runtime': 'ray',
-  'steps': BLOCK * (1 + 2 * BLOCKS),
+  'steps': BLOCK * (1 + 3 * BLOCKS),
   'batch_size': SITES * 24,
   'eval_batches': 4,
   'dataset': {'name': 'text', 'sequence_length': 64},
@@ -101,8 +101,9 @@ def _time(
   hosts.set_rate(FAST)
   _ask(driver, method=method, address=cluster.address)
 
-  # The first block compiles.
-  rates = [FAST, *BLOCKS * (SLOW[method], FAST)]
+  # The link on which overlap gains most depends on the CPU, so there are two slow ones.
+  links = SLOW[method], 2 * SLOW[method], FAST
+  rates = [FAST, *BLOCKS * links]  # The first block compiles.
   seconds = np.zeros((len(rates), 2))  # [blocks, delays]
   for i, rate in enumerate(rates):
     hosts.set_rate(rate)
@@ -112,8 +113,8 @@ def _time(
   losses = [_ask(driver, call='test_loss', delay=x)['value'] for x in (0, 1)]
   driver.communicate()
   return [
-    time_row(method, rates[first], seconds[first::2], losses)
-    for first in (1, 2)
+    time_row(method, rate, seconds[first :: len(links)], losses)
+    for first, rate in enumerate(links, 1)
   ]
 
 
