@@ -22,9 +22,12 @@ _SKEWED = 0.37
 _ODD = 0.5
 # In the root mean square of the mean model. Healthy rounds of 32 steps reach 0.4.
 _APART = 0.5
-# The standard deviation of the workers' second moments, over their mean. Healthy runs reach 0.31,
-# and a class that is underpredicted by half gives 0.5. It counts only below a drift of IID data.
+# The standard deviation of the workers' second moments, over their mean. A class that is
+# underpredicted by half gives 0.5. It counts only below a drift of IID data.
 _RARE, _IID = 0.4, 0.25
+# Rare examples reach other workers in each window, which changes those ratios by about 0.7. Large
+# first gradients leave as wide a spread in a healthy run, but it changes by about 0.01.
+_CHANGING = 0.1
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3
@@ -94,8 +97,8 @@ class Monitor:
     self._findings: dict[float, Any] = {}  # by each window's mean drift
     # The largest so far, by log2 of the exchanges
     self._distances: dict[int, float] = {}
-    # Of the second moments, by window
-    self._variations: dict[float, float] = {}
+    # The second moments over their mean, [workers, leaves], by window
+    self._moments: dict[float, np.ndarray] = {}
 
   @np.errstate(all='ignore')
   def __call__(
@@ -125,7 +128,7 @@ class Monitor:
     now = found.exchanges, found.drift.tobytes()
     if now[0] <= self._last[0] and now != self._last:  # Another run has begun.
       self._named, self._findings, self._distances = set(), {}, {}
-      self._variations = {}
+      self._moments = {}
     self._last = now
     if found.not_finite:
       self._warn(
@@ -146,9 +149,12 @@ class Monitor:
     # Fewer workers differ too much by chance.
     if moments is None or len(moments) < 4 or not (is_iid and moments.any()):
       return
-    spread = np.nanmedian(moments.std(0, ddof=1) / moments.mean(0))
-    self._variations[drift] = spread
-    if min([*self._variations.values()][-_REPEATS:]) > _RARE:
+    self._moments[drift] = moments / moments.mean(0)
+    self._moments = dict([*self._moments.items()][-_REPEATS:])
+    last = [*self._moments.values()]
+    is_changing = _median_std(last[-1] - last[0]) > _CHANGING
+    if is_changing and min(map(_median_std, last)) > _RARE:
+      spread = _median_std(last[-1])
       self._warn(
         'rare',
         f"the workers' second moments differ by {spread:.0%}, as they do if rare examples dominate "
@@ -222,6 +228,10 @@ class Monitor:
 
 def _spread(rows: np.ndarray) -> float:
   return float(rows.var(0).mean())
+
+
+def _median_std(rows: np.ndarray) -> float:
+  return float(np.nanmedian(rows.std(0, ddof=1)))
 
 
 def _correction(is_vote: bool) -> str:

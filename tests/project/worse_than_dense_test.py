@@ -71,15 +71,20 @@ class Program:
       )
       step = WORKERS.wrap_step(step)
     step, params, state = jax.jit(step), self.params, tx.init(self.params)
-    for batch in self.batches:
+    self.logged = []
+    for i, batch in enumerate(self.batches, 1):
       params, state = step(params, state, batch)
+      if i % 100 == 0:
+        self.logged.append(state)
     self.names = names | {'step': step, 'params': params, 'opt_state': state}
     self.names |= {'batch': batch, 'optimizer': optimizer}
     return float(self.loss(params, TEST_SET)) / self.dense
 
-  def look(self):
+  def look(self, earlier_states=()):
     """Takes the steps that need no new run. A warning fails the test."""
     diagnostics._monitors.clear()
+    for state in earlier_states:
+      dsgd.diagnostics(state)
     exec(VERIFY + DESCRIBE + DIAGNOSE, self.names)
     assert not self.names['report'].differences
 
@@ -165,8 +170,20 @@ def test_a_rare_class_is_found_by_the_diagnostics_and_has_two_remedies():
   dense = predicted(None)
   assert predicted(dsgd.error_feedback) < 0.7 * dense
   with pytest.warns(UserWarning, match=r'b2 \*\* \(1 / 8\)'):
-    program.look()
+    program.look(program.logged)
   assert 0.95 < predicted(dsgd.error_feedback, SWAP) / dense < 1.05
   program.make = lambda x: adam(x, 0.95 ** (1 / 8))
   assert 0.85 < predicted(mean_clipped) / dense < 1.15
-  program.look()
+  program.look(program.logged)
+
+
+def test_large_first_gradients_are_not_taken_for_rare_examples():
+  def loss(params, x):
+    return jnp.mean((x[:, :2] @ params - x[:, 0] - x[:, 5] / 30) ** 2)
+
+  batches = BATCHES.reshape(-1, 8, 32)[:STEPS]
+  program = Program(loss, np.zeros(2, 'f4'), adamw, 0.1, batches)
+  assert program.train(dsgd.error_feedback) < 1.05
+  moments = optax.tree.get(program.names['opt_state'], 'nu').mean(-1)
+  assert moments.std() > 0.4 * moments.mean()
+  program.look(program.logged)
