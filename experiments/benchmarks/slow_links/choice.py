@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import pathlib
+import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -30,12 +31,14 @@ from jax_dsgd.trainer.cli import command
 Link = tuple[int, int]  # Mbit/s, and milliseconds per round trip
 
 LINKS = ((30, 0), (5, 150))
+_LONG_ROUNDS = 'local_steps, period 16'  # A round takes two calls.
 METHODS = (
   'error_feedback',
   'compression',
   'local_steps, period 2',
   'local_steps, period 4',
   'local_steps',
+  _LONG_ROUNDS,
 )
 
 
@@ -64,10 +67,18 @@ def plan(
 def missing_runs(rows: Sequence[Run]) -> Iterator[Run]:
   """Yields the next turn of the larger model."""
   case = {'task': tasks.LARGER, 'library': network.LIBRARY}
-  case |= {'seed': 0, 'calls': 1, 'learning_rate': 0.008}
+  case |= {'seed': 0, 'learning_rate': 0.008}
   methods = [tasks.LIMIT, *(f'Muon, {x}' for x in METHODS)]
   for rate, latency in LINKS:
-    cases = [case | {'method': x, 'latency': latency} for x in methods]
+    cases = [
+      case
+      | {
+        'method': x,
+        'latency': latency,
+        'calls': 2 if _LONG_ROUNDS in x else 1,
+      }
+      for x in methods
+    ]
     yield from network.missing_turns(rows, cases, [rate], turns=3)
 
 
@@ -90,7 +101,7 @@ def of_larger_model(link: Link, rows: Sequence[Run]) -> reporting.Row:
 
   def step_seconds(method):
     turns = network.timed(rows, method=method, rate=link[0], latency=link[1])
-    return min(x['seconds'][0] for x in turns) / tasks.PERIOD
+    return min(statistics.fmean(x['seconds']) for x in turns) / tasks.PERIOD
 
   planned = plan(tasks.LARGER, link, step_seconds(tasks.LIMIT), SCRATCH.steps)
   times = {
