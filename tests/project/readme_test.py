@@ -74,6 +74,7 @@ def test_the_headlines_of_the_leaderboards_hold():
   assert {x for x, gap in zip(names, above, strict=True) if gap < 0.03} == {
     'muon',
     'muon_error_feedback_non_iid',
+    'muon_compression_non_iid',
     'muon_gossip_non_iid',
   }
 
