@@ -31,7 +31,7 @@ from jax_dsgd.trainer.cli import command
 Link = tuple[int, int]  # Mbit/s, and milliseconds per round trip
 
 LINKS = ((30, 0), (5, 150))
-_LONG_ROUNDS = 'local_steps, period 16'  # A round takes two calls.
+_LONG_ROUNDS = 'local_steps, period 16'
 METHODS = (
   'error_feedback',
   'compression',
@@ -69,14 +69,10 @@ def missing_runs(rows: Sequence[Run]) -> Iterator[Run]:
   case = {'task': tasks.LARGER, 'library': network.LIBRARY}
   case |= {'seed': 0, 'learning_rate': 0.008}
   methods = [tasks.LIMIT, *(f'Muon, {x}' for x in METHODS)]
+  calls = {f'Muon, {_LONG_ROUNDS}': 2}  # A turn must hold a whole round.
   for rate, latency in LINKS:
     cases = [
-      case
-      | {
-        'method': x,
-        'latency': latency,
-        'calls': 2 if _LONG_ROUNDS in x else 1,
-      }
+      case | {'method': x, 'latency': latency, 'calls': calls.get(x, 1)}
       for x in methods
     ]
     yield from network.missing_turns(rows, cases, [rate], turns=3)
