@@ -296,3 +296,23 @@ def test_a_delayed_run_that_diverges_is_told_of_its_lower_limit():
     assert (
       sum('not finite' in x and 'delay=1 halves' in x for x in said) == count
     )
+
+
+def test_a_monitor_follows_a_model_whose_leaves_change():
+  """Keras keeps its monitor when a user unfreezes layers and compiles again."""
+  monitor = diagnostics.Monitor()
+
+  def observe(window, leaves):
+    moments = np.ones((W, leaves))
+    moments[window] = 4
+    drift, offsets = np.full(W, window / 100), np.zeros((W, 8))
+    monitor.observe(
+      readings.Readings(
+        100 * window, drift, offsets, None, None, second_moments=moments
+      )
+    )
+
+  observe(1, leaves=2)
+  observe(2, leaves=3)
+  with pytest.warns(UserWarning, match='second moments'):
+    observe(3, leaves=3)

@@ -151,7 +151,7 @@ class Monitor:
       return
     self._moments[drift] = moments / moments.mean(0)
     self._moments = dict([*self._moments.items()][-_REPEATS:])
-    last = [*self._moments.values()]
+    last = [x for x in self._moments.values() if x.shape == moments.shape]
     is_changing = _median_std(last[-1] - last[0]) > _CHANGING
     if is_changing and min(map(_median_std, last)) > _RARE:
       spread = _median_std(last[-1])
