@@ -153,6 +153,7 @@ def test_the_settings_that_once_did_change_nothing_together():
   assert_no_change(
     {
       'jax_check_tracer_leaks': True,
+      'jax_debug_key_reuse': True,
       'jax_default_prng_impl': 'rbg',
       'jax_disable_jit': True,
       'jax_enable_x64': True,
