@@ -48,6 +48,8 @@ COMMANDS = {
   ),
   'sweep': sweep,
 }
+# A sweep of 0.6.0 ran beside a user's files of these names, so it skips them with a warning.
+OPTIONAL = {'table.csv', 'table.tex', 'compare.pdf'}
 
 
 def contents(folder):
@@ -88,7 +90,7 @@ def workdir(trained, tmp_path):
 @pytest.mark.usefixtures('emulated_ray')
 @pytest.mark.parametrize('command', COMMANDS)
 def test_a_foreign_file_under_any_name_of_a_command_is_unchanged(
-  command, tmp_path
+  command, tmp_path, caplog
 ):
   # The names are those that the command writes, so a new output is covered too.
   COMMANDS[command](tmp_path / 'empty')
@@ -99,7 +101,7 @@ def test_a_foreign_file_under_any_name_of_a_command_is_unchanged(
   harmless = {x for x in names if x.endswith('lock') or 'tfevents' in x}
   assert len(names - harmless) >= 9
 
-  for i, name in enumerate(sorted(names - harmless)):
+  for i, name in enumerate(sorted(names - harmless - OPTIONAL)):
     before = plant(tmp_path / str(i), [name])
     clash = re.escape(f'{i}/{name.removesuffix("/mine")}')
     with pytest.raises(trainer.ConfigError, match=f'^[^\n]*{clash} [^\n]*$'):
@@ -111,9 +113,10 @@ def test_a_foreign_file_under_any_name_of_a_command_is_unchanged(
   others |= {'checkpoints/best_100/mine', 'corpus/a.txt', 'frozen/README'}
   others |= {'sample.txt', 'table.txt', 'model/100/mine', 'journal.npz'} - names
   others = {x for x in others if not x.endswith('/mine.new')}
-  before = plant(tmp_path / 'full', others | harmless)
+  before = plant(tmp_path / 'full', others | harmless | OPTIONAL)
   COMMANDS[command](tmp_path / 'full')
   assert contents(tmp_path / 'full').items() > before.items()
+  assert set(re.findall(r'(\S+) is yours', caplog.text)) == names & OPTIONAL
 
 
 def save_checkpoints(folder):
