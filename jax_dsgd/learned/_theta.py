@@ -130,7 +130,9 @@ def save_theta(folder: str, theta: PyTree) -> None:
     for path, x in jax.tree_util.tree_leaves_with_path(theta)
   }
   if 'scales' in theta:
-    arrays['scales'] = np.array(dataclasses.astuple(theta['scales']))
+    scales = np.array(dataclasses.astuple(theta['scales']))
+    # Without a limit on the fan-in, the file has only the paper's two scales.
+    arrays['scales'] = scales[:2] if scales[2] == math.inf else scales
   with paths.replacing(os.path.join(folder, 'theta.npz')) as file:
     np.savez(file, **arrays)
 
