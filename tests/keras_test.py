@@ -255,6 +255,11 @@ def test_fit_logs_the_diagnostics_and_warns_of_sorted_batches():
   assert {k[5:]: v[-1] for k, v in history.items() if 'dsgd' in k} == expected
   assert len(model.evaluate(X, Y)) == 2
 
+  # A new optimizer starts a new run, even if one epoch is longer than the whole earlier run.
+  model.compile(optimizers.Adam(0.001), model.loss)
+  with pytest.warns(UserWarning, match='non_iid=True'):
+    model.fit(np.tile(x, (4, 1)), np.tile(y, 4), 96, shuffle=False, verbose=0)
+
 
 @slow
 def test_batch_normalization_gets_its_warning():

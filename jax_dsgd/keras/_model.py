@@ -173,6 +173,7 @@ class Distributed:
     step: Any = model.optimizer and Step(model, self._method, self._workers)
     _messages.check(model, self._workers.count)
     self._state, model.train_function = State(step), None
+    self._monitor = diagnostics.Monitor()
     _, *parts = of_keras.parts(model.optimizer)
     if any(x.gradient_accumulation_steps for x in parts):
       self._warn(
