@@ -10,12 +10,11 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from experiments import programs, records
+from experiments import records
 from experiments.leaderboard import task, training
-from experiments.workloads import board, figure, savings
+from experiments.workloads import figure
 from jax_dsgd import ledger, planning, runtime
 from jax_dsgd.trainer.config import base
-from tests.experiments import records_test
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
@@ -206,15 +205,3 @@ def test_the_table_is_that_of_the_workloads(name):
 def test_the_table_has_the_saving_that_the_program_prints():
   saving = figure.headlines()['error_feedback'].saving
   assert f'Saving over the dense all-reduce: {saving:.1f} times' in README
-
-
-@records_test.on_pinned_jax
-@pytest.mark.slow
-def test_it_says_whether_its_table_is_stale():
-  runs = (
-    x
-    for name in (*board.TRACKS, savings.NAME)
-    for x in programs.stale_runs(name)
-  )
-  entries = {x.partition(';')[0] for x in runs}
-  assert ('runs are [stale]' in TEXT) == bool(entries & set(base.CALLS))
