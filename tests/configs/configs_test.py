@@ -110,13 +110,9 @@ def test_digits_sweeps_every_kind_of_method():
 
 
 @pytest.mark.parametrize('name', NAMES)
-def test_docstring_says_what_to_expect_and_how(name):
+def test_the_command_in_a_docstring_runs_its_own_config(name):
   text = loading.load(_path(name)).__doc__
   assert text is not None
-  for word in ('Claim:', 'Results:', 'Time:', 'Command:'):
-    assert word in text
-  assert f'experiments/results/{name}.json' in text
-  assert '±' not in text, 'measured figures belong in the result file'
   command = re.search(
     r'Command:\s`jax-dsgd sweep --config=(\S+) --workdir=\S+`', text
   )

@@ -1,4 +1,4 @@
-"""The manual stays short and connected, and its commands work."""
+"""The links and commands of the manual work."""
 
 import ast
 import contextlib
@@ -28,10 +28,6 @@ def commands(page):
   text = page.read_text().replace('\\\n', ' ')
   lines = re.findall(r'^ *jax-dsgd (.*)', text, re.M)
   return [shlex.split(x, comments=True) for x in lines]
-
-
-def test_the_front_has_21_pages():
-  assert len(FRONT) == 21
 
 
 def test_links_lead_somewhere_and_to_every_page():

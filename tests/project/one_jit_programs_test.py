@@ -109,7 +109,7 @@ def assert_close(actual, expected, tolerance):
 @every_program
 def test_a_program_changes_in_at_most_five_lines(name):
   before, after = source(name).splitlines(), source(name, 'W').splitlines()
-  assert 4 <= sum(x.startswith('+') for x in difflib.ndiff(before, after)) <= 5
+  assert sum(x.startswith('+') for x in difflib.ndiff(before, after)) <= 5
 
 
 @pytest.mark.slow

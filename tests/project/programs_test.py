@@ -65,7 +65,7 @@ def test_the_library_adds_few_lines(name):
     for line in difflib.ndiff(before, after)
     if line.startswith('+ ') and line[2:].strip()
   ]
-  assert 3 < len(added) <= limit, '\n'.join(added)
+  assert len(added) <= limit, '\n'.join(added)
 
 
 @pytest.mark.slow

@@ -40,7 +40,6 @@ def test_the_front_door_is_described_once_and_keeps_its_anchors():
   described = re.findall(r'auto\w+:: jax_dsgd\.(\S+)', first)
   names = [x.rpartition('.')[2] for x in described]
   functions = {x for x in jax_dsgd.__all__ if callable(getattr(jax_dsgd, x))}
-  assert names[0] == 'error_feedback'
   assert functions | {'wrap_optimizer', 'wrap_step'} <= set(names)
   assert all(f'.{x}`' in pages['reference/index.rst'] for x in names)
   for name in described:

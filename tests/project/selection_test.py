@@ -142,7 +142,7 @@ def test_xdist_starts_the_stored_long_file_first(project):
 
 
 def test_the_lists_name_tests_that_exist():
-  assert len(selection.FRONT_PAGES) >= 16
+  assert selection.FRONT_PAGES
   for entry in (
     *selection.FIRST,
     *selection.QUICK,

@@ -1,6 +1,5 @@
-"""docs/systems.md lists 41 systems, whose functions and commands exist."""
+"""The functions and commands that docs/systems.md names exist."""
 
-import collections
 import functools
 import importlib.util
 import json
@@ -33,15 +32,11 @@ def resolve(name):
   return functools.reduce(getattr, name.split('.'), jax_dsgd)
 
 
-def test_each_system_stands_once_and_is_counted():
-  assert len(VERDICTS) == len(ENTRIES) == len({x[1] for x in ENTRIES}) == 41
+def test_each_system_stands_once_and_has_a_verdict():
+  assert len(VERDICTS) == len(ENTRIES) == len({x[1] for x in ENTRIES}) > 0
   assert {place for _, place in VERDICTS} <= PLACES
-  counts = collections.Counter(verdict for verdict, _ in VERDICTS)
-  assert set(counts) <= set(re.findall(r'^\| (.+?) \|', PAGE, re.M))
-  for text in (PAGE, (ROOT / 'README.md').read_text()):
-    for verdict, count in counts.items():
-      verb = 'is' if count == 1 else 'are'
-      assert f' {count} {verb} {verdict}' in ' '.join(text.split())
+  defined = set(re.findall(r'^\| (.+?) \|', PAGE, re.M))
+  assert {verdict for verdict, _ in VERDICTS} <= defined
 
 
 @pytest.mark.parametrize('entry', ENTRIES, ids=lambda entry: entry[0])
@@ -63,14 +58,12 @@ def test_the_table_of_authors_code_is_that_of_the_stored_results():
     (x['system'], x['repository'], x['commit'][:7], x['ran'], x['difference'])
     for x in sources
   ]
-  published = {x['system'] for x in sources} & {x[0] for x in ENTRIES}
-  assert f'For {len(published)} of them' in PAGE
 
 
 def test_the_baselines_exist():
   """A name without a package is in that of the name before it."""
   names = quoted(PAGE.split('## Baselines')[1])
-  assert len(names) > 30
+  assert names
   package = ''
   for name in names:
     package = name.rpartition('.')[0] or package

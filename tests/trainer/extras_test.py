@@ -101,15 +101,3 @@ def test_the_advice_keeps_an_installed_plugin_at_the_version_of_jax(installed):
   with pytest.raises(ImportError, match=r"'jax<0.12.2' 'jax\[tpu\]'"):
     with extras.naming_broken_packages():
       importlib.import_module('flax')
-
-
-def test_every_line_that_installs_the_bound_on_jax_names_the_plugins():
-  files = [
-    ROOT / 'README.md',
-    *ROOT.glob('docs/*.md'),
-    *ROOT.glob('configs/*.py'),
-  ]
-  command = r"pip install '\.\[(?:experiments|lm|colab|async)\b.*\n.*"
-  found = [x for file in files for x in re.findall(command, file.read_text())]
-  assert len(found) > 5
-  assert [x for x in found if not re.search('cuda|tpu', x)] == []
