@@ -1,4 +1,4 @@
-"""The five methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
+"""The six methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
 Only three random choices come from the library: the sums on which the gain compares
 signs, the coin of a worker that abstains, and the rotation.
@@ -434,7 +434,46 @@ class LocalSteps(ErrorFeedback):
     return each(lambda g, x, y: g + x - y, grads, self.slow, self.usual)
 
 
+class QuantizedAllReduce(ErrorFeedback):
+  def __init__(self, x, optimizer, bits=4):
+    super().__init__(x, optimizer)
+    self.levels = 2 ** (bits - 1) - 1
+
+  def step(self, grads):
+    """p = g + e;   c = Q(p);   e <- p - c;   x <- x + optimizer(mean_w c)"""
+    p = each(np.add, grads, self.e)
+    c, mean = self.all_reduce(p)
+    self.e = each(np.subtract, p, c)
+    u, d = self.optimizer.steps(mean), self.optimizer.decay(self.x)
+    self.x = each(lambda x, u, d: x + u + d, self.x, u, d)
+
+  def all_reduce(self, p):
+    """Returns what each worker has sent, and the mean. Only small leaves share blocks."""
+    if self.flat(p).shape[1] < len(p) * 64 * self.workers:
+      units = self.units(p)
+      results = self.two_phases(self.flat(p) / units, self.quantized)
+      return [self.unflat(units * x) for x in results]
+    c, mean = {}, {}
+    for k, x in p.items():
+      rows = x.reshape(self.workers, -1)
+      padded = np.pad(rows, [(0, 0), (0, -rows.shape[1] % self.workers)])
+      results = self.two_phases(padded, self.quantized)
+      c[k], mean[k] = (y[:, : rows.shape[1]].reshape(x.shape) for y in results)
+    return c, mean
+
+  def quantized(self, chunks, *_):
+    """Q(b) = M round(s b / M) / s, for each block b of 80 entries, whose largest magnitude is M."""
+    blocks = []
+    for b in np.split(chunks, range(80, chunks.shape[-1], 80), axis=-1):
+      largest = np.abs(b).max(-1, keepdims=True)
+      levels = self.levels * b / largest
+      self.sign(levels % 1 - 0.5, self.levels / 16)
+      blocks.append(np.round(levels) * self.rounded(largest) / self.levels)
+    return np.concatenate(blocks, -1)
+
+
 METHODS = {
+  'quantized_all_reduce': QuantizedAllReduce,
   'error_feedback': ErrorFeedback,
   'compression': Compression,
   'sign_momentum': SignMomentum,

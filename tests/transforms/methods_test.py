@@ -1,4 +1,4 @@
-"""The five methods follow the recurrences of their docstrings, step by step."""
+"""The six methods follow the recurrences of their docstrings, step by step."""
 
 import jax
 import numpy as np
@@ -7,6 +7,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd.transforms._methods import recipe
+from tests.laws.methods_test import METHODS
 from tests.transforms import methods_reference as reference
 from tests.transforms.methods_reference import B2, DECAY, EPS, RATE, each
 
@@ -21,6 +22,9 @@ OPTIMIZERS = {
 }
 # The method, its options, and the number of workers
 VARIANTS = {
+  'quantized_all_reduce': ('quantized_all_reduce', {}, 3),
+  'quantized_all_reduce+8_bits': ('quantized_all_reduce', {'bits': 8}, 3),
+  'quantized_all_reduce+pooled': ('quantized_all_reduce', {}, 8),
   'error_feedback': ('error_feedback', {}, 4),
   'error_feedback+non_iid': ('error_feedback', {'non_iid': True}, 4),
   'error_feedback+delay': ('error_feedback', {'delay': 1}, 4),
@@ -37,12 +41,10 @@ VARIANTS = {
 }
 
 
-def problem(is_large, workers, steps, seed):
+def problem(kernel, workers, steps, seed):
   """The first models, and the minimum of each step's batch, which differs by worker."""
   rng = np.random.default_rng(seed)
-  shapes = {'bias': (32,), 'kernel': (8, 12)}
-  if is_large:
-    shapes['kernel'] = (16, 256)
+  shapes = {'bias': (32,), 'kernel': kernel}
 
   def normal(*leading):
     return each(lambda x: rng.normal(size=(*leading, *x)).astype('f4'), shapes)
@@ -57,9 +59,14 @@ def problem(is_large, workers, steps, seed):
 def expected_run(name, optimizer, options, workers):
   """A problem on which no rounding error changes a sign, and its models after each step."""
   steps = 3 * options.get('period', 8) if name == 'local_steps' else 12
-  is_large = name == 'compression' and optimizer != 'sgd'
+  kernel = (8, 12)
+  if name == 'compression' and optimizer != 'sgd':
+    kernel = (16, 256)
+  if name == 'quantized_all_reduce':
+    # Each of three chunks has two blocks and a half, and the last one has padding.
+    kernel, steps = (17, 35) if workers == 3 else kernel, 5
   for seed in range(300):
-    start, minima = problem(is_large, workers, steps, seed)
+    start, minima = problem(kernel, workers, steps, seed)
     method = reference.METHODS[name](
       each(np.float64, start), optimizer, **options
     )
@@ -84,6 +91,19 @@ def expected_run(name, optimizer, options, workers):
   ],
 )
 def test_a_method_follows_its_recurrence(variant, optimizer):
+  check_recurrence(variant, optimizer)
+
+
+@pytest.mark.parametrize('name', ['quantized_all_reduce', 'local_steps'])
+def test_the_other_recommended_methods_do_so_in_the_quick_tier(name):
+  check_recurrence(name, 'adamw')
+
+
+def test_every_method_has_a_reference():
+  assert set(METHODS) == set(reference.METHODS) <= set(VARIANTS)
+
+
+def check_recurrence(variant, optimizer):
   name, options, workers = VARIANTS[variant]
   start, minima, expected = expected_run(name, optimizer, options, workers)
   with recipe.varied(poll_from=0):
