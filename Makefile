@@ -74,11 +74,12 @@ test-gpu: .venv-cuda/installed
 	PYTHONPATH=$(CURDIR)/.venv-cuda $(BIN)/python $(PYTEST) tests/gpu -m '$(SLOW_CASES)'
 
 test-all:
-	$(MAKE) --keep-going stale test test-slow core-newest NEWEST_CASES='$(NEWEST_CASES) or notebook'
+	$(MAKE) --keep-going test test-slow core-newest NEWEST_CASES='$(NEWEST_CASES) or notebook'
 
-# Fails if a cell of the manual is stale.
+# Before a release: fails if a run that the manual's advice rests on is stale, or if a stored cost exceeds its limit.
 stale: install
-	$(BIN)/python -m experiments.stale
+	$(BIN)/python -m experiments.stale --required
+	$(BIN)/python -m pytest tests/experiments/release_test.py
 
 # Stores which files are long, from the output of a run: make durations LOG=ci.log
 durations: install

@@ -1,21 +1,21 @@
 """Hashes of lowered steps, by which a stored run knows the program that it measured.
 
-Names, comments and moved code leave a hash as it is. Another constant or operation changes it,
-and so may a new JAX. `experiments.stale` says which runs stand behind which cells.
+Names, comments and moved code leave a hash as it is. Another constant or operation changes it.
+Two versions of JAX lower the same step differently, so their hashes are never compared.
+`experiments.stale` lists the runs of each table.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
-import json
 import os
 import pathlib
 import pkgutil
 import re
 import time
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -27,10 +27,8 @@ from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.config.base import CALLS
-from jax_dsgd.transforms._methods import recipe
 
 AXIS = 'workers'
-_CACHE = 'programs.cache'
 _floats = functools.partial(jax.ShapeDtypeStruct, dtype='float32')
 # These stand for a run's model, whose data may not be at hand. They have leaves that are pooled
 # and that are not, narrow and square, for Muon and for AdamW.
@@ -49,16 +47,12 @@ class Run(NamedTuple):
 
   Attributes:
     program: returns the hash of today's code.
-    rows: the positions of the rows that depend on it.
-    columns: the titles of its cells in these rows; None for all that are not labels.
     cpu_seconds: how long it takes, if its stamp does not say.
     repeat: reruns the first of several seeds, and tells whether that `is_reproduced`.
     result: the one that stores it, if that is another.
   """
 
   program: Callable[[], str]
-  rows: Collection[int]
-  columns: Collection[str] | None = None
   cpu_seconds: float | None = None
   repeat: Callable[[], bool] | None = None
   result: str = ''
@@ -158,10 +152,20 @@ def names_method(label: str) -> bool:
 
 
 def stamps(name: str, folder: pathlib.Path = records.FOLDER) -> Stamps:
-  """Returns the stamps of a result, which may not exist yet."""
+  """Returns the stamps of a result, which may not exist yet.
+
+  Each gets its own 'jax' and 'release', which it keeps if a later run rewrites the file.
+  """
   if not records.exists(name, folder):
     return {}
-  return dict(records.read(name, folder).programs)
+  record = records.read(name, folder)
+  of_file = {'jax': record.hardware.get('jax'), 'release': record.release}
+  return {key: of_file | stamp for key, stamp in record.programs.items()}
+
+
+def _is_of_other_jax(stamp: Mapping[str, Any]) -> bool:
+  """Whether a stamp has a hash that cannot be compared with today's."""
+  return bool(stamp.get('hash')) and stamp['jax'] != jax.__version__
 
 
 def stamped(
@@ -173,12 +177,23 @@ def stamped(
 
 
 def is_done(name: str, folder: pathlib.Path, key: str, program: str) -> bool:
-  """Whether a result's `data` has a run of this program, which is '' without a method."""
-  if not records.exists(name, folder):
+  """Whether a result's `data` has a run of this program, which is '' without a method.
+
+  A run that another JAX has hashed counts as done, with a warning.
+  """
+  if not (
+    records.exists(name, folder) and key in records.read(name, folder).data
+  ):
     return False
-  record = records.read(name, folder)
-  stored = record.programs.get(key, {}).get('hash', '')
-  return key in record.data and stored == program
+  stamp = stamps(name, folder).get(key, {})
+  if _is_of_other_jax(stamp):
+    warnings.warn(
+      f'{name}: runs that JAX {stamp["jax"]} has hashed are kept, even if their '
+      'program has changed; see `python -m experiments.stale --help`',
+      stacklevel=2,
+    )
+    return True
+  return stamp.get('hash', '') == program
 
 
 def is_reproduced(losses: Collection[Any], first: float) -> bool:
@@ -211,47 +226,34 @@ def stamps_of_today(name: str, record: records.Record) -> Stamps:
   }
 
 
+def _with_stamps(
+  name: str, folder: pathlib.Path, rows: Collection[str]
+) -> Iterator[tuple[str, Run, Mapping[str, Any]]]:
+  """Yields the key, the run and the stamp of each run in `rows`, by default in all."""
+  stored = functools.cache(lambda result: stamps(result or name, folder))
+  for key, run in runs(name, records.read(name, folder)).items():
+    if not rows or key.partition(';')[0] in rows:
+      yield key, run, stored(run.result).get(key, {})
+
+
 def stale_runs(
-  name: str, folder: pathlib.Path = records.FOLDER
+  name: str, folder: pathlib.Path = records.FOLDER, rows: Collection[str] = ()
 ) -> dict[str, Run]:
-  """Returns the runs behind a table that have not measured today's program."""
-  stored = functools.cache(lambda x: stamps(x or name, folder))
-  known = _known(folder, recipe.current.get())
-
-  def is_current(key, run):
-    if key not in stored(run.result):
-      return False
-    if (label := f'{name}: {key}') not in known:
-      known[label] = run.program()
-    return stored(run.result)[key]['hash'] == known[label]
-
-  found = runs(name, records.read(name, folder))
-  return {key: x for key, x in found.items() if not is_current(key, x)}
+  """Returns the runs that have no hash, or one of this JAX that is not today's."""
+  return {
+    key: run
+    for key, run, stamp in _with_stamps(name, folder, rows)
+    if not _is_of_other_jax(stamp)
+    if not stamp or stamp['hash'] != run.program()
+  }
 
 
-def _source() -> str:
-  """Hashes all that a program can depend on."""
-  digest = hashlib.sha256(f'{jax.__version__} {optax.__version__}'.encode())
-  for package in ('configs', 'experiments', 'jax_dsgd'):
-    for file in sorted((records.ROOT / package).rglob('*.py')):
-      digest.update(file.read_bytes())
-  return digest.hexdigest()[:12]
-
-
-# On import, since the files may be edited while this process runs
-_SOURCE = _source()
-
-
-@functools.cache
-def _known(folder: pathlib.Path, constants: recipe.Recipe) -> dict[str, str]:
-  """Returns the hashes of today's programs that need no lowering, to which callers add."""
-  file = folder / _CACHE
-  cache = json.loads(file.read_text()) if file.exists() else {}
-  return cache.get(_SOURCE, {}) if constants == recipe.DEFAULT else {}
-
-
-def save_known(folder: pathlib.Path = records.FOLDER) -> None:
-  """Caches today's hashes until any source file changes. Lowering all takes minutes."""
-  if known := _known(folder, recipe.DEFAULT):
-    text = json.dumps({_SOURCE: known}, indent=0, sort_keys=True)
-    (folder / _CACHE).write_text(text + '\n')
+def unchecked_runs(
+  name: str, folder: pathlib.Path = records.FOLDER, rows: Collection[str] = ()
+) -> dict[str, Run]:
+  """Returns the runs that another JAX has hashed. They may or may not be stale."""
+  return {
+    key: run
+    for key, run, stamp in _with_stamps(name, folder, rows)
+    if _is_of_other_jax(stamp)
+  }

@@ -28,6 +28,8 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import jax_dsgd
+
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 FOLDER = ROOT / 'experiments' / 'results'
 # No page shows the results in this subfolder, but released commands read and write them.
@@ -58,6 +60,7 @@ class Record:
   Attributes:
     command: what reruns the experiment.
     kind: a key of `KINDS`, or several joined by '+', as in 'measured+simulated'.
+    release: the version of the library that ran, which names the next release.
     seeds: those of the runs; empty if nothing is random.
     commit: the commit that ran.
     modified: whether the source differed from that commit.
@@ -70,11 +73,13 @@ class Record:
       `{'topk': {'step': [...], 'loss': [...]}}`.
     data: whatever else the experiment keeps.
     programs: a stamp for each run of one of the five methods: the 'hash' of its
-      program, and its 'cpu_seconds'; see `experiments.programs`.
+      program, its 'cpu_seconds', and its 'jax' and 'release', which default to
+      those of the record; see `experiments.programs`.
   """
 
   command: str
   kind: str
+  release: str = ''
   seeds: Sequence[int] = ()
   commit: str
   modified: bool = False
@@ -92,7 +97,8 @@ class Record:
   @property
   def origin(self) -> dict[str, Any]:
     """The fields that `origin` returned when the table was measured."""
-    return {x: getattr(self, x) for x in ('commit', 'modified', 'hardware')}
+    fields = 'release', 'commit', 'modified', 'hardware'
+    return {x: getattr(self, x) for x in fields}
 
   def cell(self, row: str, column: str) -> Any:
     """Returns a cell by the first cell of its row and the title of its column."""
@@ -107,9 +113,9 @@ def write(name: str, *, folder: pathlib.Path = FOLDER, **fields: Any) -> Record:
     name: of the file, without '.json'. The page of the config CONFIG shows the
       results CONFIG and CONFIG-ANYTHING.
     folder: where to write.
-    **fields: those of `Record`; NumPy and JAX values are accepted. `commit`,
-      `modified` and `hardware` default to the present ones. With `copied=True`,
-      `commit` and `hardware` are required.
+    **fields: those of `Record`; NumPy and JAX values are accepted. `release`,
+      `commit`, `modified` and `hardware` default to the present ones. With
+      `copied=True`, `commit` and `hardware` are required.
 
   Returns:
     The record as `read` returns it.
@@ -164,10 +170,11 @@ def mean_and_std(cell: Any) -> tuple[float, float]:
 
 
 def origin() -> dict[str, Any]:
-  """Returns the present `commit`, `modified` and `hardware`."""
+  """Returns the present `release`, `commit`, `modified` and `hardware`."""
   source = ['jax_dsgd', 'configs', 'experiments']
   outputs = [':!experiments/results', ':!experiments/figures']
   return {
+    'release': jax_dsgd.__version__,
     'commit': _git('rev-parse', '--short=7', 'HEAD') or 'unknown',
     'modified': bool(_git('status', '--porcelain', '--', *source, *outputs)),
     'hardware': _hardware(),

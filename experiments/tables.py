@@ -1,8 +1,7 @@
 """Writes the tables of experiments/results into the READMEs and docs/*.md.
 
 `python -m experiments.tables [PAGE ...]` rewrites what stands between the lines
-`<!-- results: NAME -->` and `<!-- end -->`, by default in all pages. It marks the
-cells whose runs have not measured today's program.
+`<!-- results: NAME -->` and `<!-- end -->`, by default in all pages.
 """
 
 from __future__ import annotations
@@ -11,13 +10,11 @@ import argparse
 import pathlib
 import re
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from experiments import programs, records
+from experiments import records
 
-MARK = '†'
-LEGEND = f"{MARK} Stale: not confirmed with today's code."
 _START = re.compile(r'^<!-- results: (\S+) -->$', re.M)
 _BLOCK = re.compile(
   r'^<!-- results: (\S+) -->\n(?:(?!<!-- results:).*\n)*?<!-- end -->$', re.M
@@ -74,7 +71,7 @@ def _number(value: float, spec: str) -> str:
 
 
 def caption(record: records.Record) -> str:
-  """Returns one line: the kind of the figures, seeds, hardware, commit and command."""
+  """Returns one line: the kind of the figures, seeds, hardware, release, commit and command."""
   kind = ' and '.join(records.KINDS[x] for x in record.kind.split('+'))
   parts = [kind[0].upper() + kind[1:]]
   if len(record.seeds) == 1:
@@ -92,6 +89,11 @@ def caption(record: records.Record) -> str:
     machine.append(f'JAX {version}')
   parts.append(', '.join(machine))
 
+  # A board reruns only its stale runs, so the others may be of earlier releases.
+  of_runs = (x.get('release') for x in record.programs.values())
+  if releases := sorted(filter(None, {record.release, *of_runs})):
+    parts.append('release ' + ' and '.join(releases))
+
   commit = f'commit {record.commit}' + ' with local changes' * record.modified
   if record.copied:
     commit = f'copied from the text of {commit}, not rerun'
@@ -99,31 +101,12 @@ def caption(record: records.Record) -> str:
   return f'{record.note} {"; ".join(parts)}.'.strip()
 
 
-def stale_cells(
-  name: str, folder: pathlib.Path = records.FOLDER
-) -> set[tuple[int, int]]:
-  """Returns the row and the column of each figure that rests on a stale run."""
-  record = records.read(name, folder)
-  return {
-    (i, j)
-    for run in programs.stale_runs(name, folder).values()
-    for i in run.rows
-    for j, column in enumerate(record.columns)
-    if j and (run.columns is None or column.title in run.columns)
-    if re.match(
-      r'[-+]?(\d|inf|nan|diverges)', cell_text(record.rows[i][j], column)
-    )
-  }
-
-
 def of_result(name: str, folder: pathlib.Path = records.FOLDER) -> str:
   """Returns a stored table as the pages show it."""
-  return markdown(records.read(name, folder), stale_cells(name, folder))
+  return markdown(records.read(name, folder))
 
 
-def markdown(
-  record: records.Record, stale: Collection[tuple[int, int]] = ()
-) -> str:
+def markdown(record: records.Record) -> str:
   """Returns a table and its caption. Columns with numbers are aligned right."""
   heads = [
     f'{x.title} ({x.unit})' if x.unit else x.title for x in record.columns
@@ -133,11 +116,8 @@ def markdown(
     for cells in zip(*record.rows, strict=True)
   ]
   rows = [list(map(cell_text, row, record.columns)) for row in record.rows]
-  for i, j in stale:
-    rows[i][j] += MARK
-  legend = f' {LEGEND}' if stale else ''
   lines = [f'| {" | ".join(cells)} |' for cells in [heads, rules, *rows]]
-  return '\n'.join([*lines, '', f'<sub>{caption(record)}{legend}</sub>'])
+  return '\n'.join([*lines, '', f'<sub>{caption(record)}</sub>'])
 
 
 def refreshed(text: str, folder: pathlib.Path = records.FOLDER) -> str:
@@ -157,7 +137,7 @@ def refreshed(text: str, folder: pathlib.Path = records.FOLDER) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-  """Rewrites the pages whose tables are stale."""
+  """Rewrites the pages whose tables differ from their files."""
   parser = argparse.ArgumentParser(description=__doc__)
   parser.add_argument('pages', nargs='*', type=pathlib.Path)
   for page in parser.parse_args(argv).pages or pages():
@@ -169,7 +149,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     if new != old:
       page.write_text(new, encoding='utf-8')
       print(f'rewrote {page}')
-  programs.save_known()
 
 
 if __name__ == '__main__':

@@ -27,7 +27,8 @@ jobs:
           cache-dependency-path: constraints/*.txt
       - run: make test-all SHARD=${{ matrix.shard }}/6
 
-  # Reruns one cell of every stored result. Those that need other data sets or root are skipped.
+  # Tells whether a table has moved since the release in its caption, by one cell of each.
+  # Those that need other data sets or root are skipped.
   stored-results:
     runs-on: ubuntu-latest
     timeout-minutes: 300

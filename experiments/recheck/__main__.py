@@ -17,8 +17,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from experiments import records
-from experiments.recheck import running
+from experiments.recheck import cells, running
 from jax_dsgd._internal import checks
 
 
@@ -35,14 +34,15 @@ def main(argv: Sequence[str] | None = None) -> None:
   flags = parser.parse_args(argv)
   if flags.data:
     os.environ['JAX_DSGD_DATA'] = os.path.abspath(flags.data)
+  names = list(cells.load_all())
   try:
     for name in flags.results:
-      checks.choice('a result', name, records.names())
+      checks.choice('a result', name, names)
   except ValueError as error:
     sys.exit(f'recheck: {error}')
 
   by_status = collections.defaultdict(list)
-  for name in flags.results or records.names():
+  for name in flags.results or names:
     start = time.monotonic()
     outcome = running.recheck(name, flags.workdir)
     print(f'{name} {outcome} ({time.monotonic() - start:.0f} s)', flush=True)

@@ -73,7 +73,7 @@ def _gap(
   name = studies.result_name(study)
   # The entry's other settings are not rerun, even if they are stale.
   stamps = {
-    key: {'hash': studies.program(study, *run[:2])}
+    key: {'hash': studies.program(study, *run[:2]), 'jax': jax.__version__}
     for key, run in kept.items()
     if run[0] == entry
   }

@@ -1,4 +1,4 @@
-"""The runs of the five methods behind each table, with their programs and cells."""
+"""The runs of the five methods behind each table, and those that a release requires."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from experiments.benchmarks import (
 )
 from experiments.benchmarks.slow_links import choice, network, recipes
 from experiments.leaderboard import boards, studies, training, variants
-from experiments.leaderboard.board import SAVINGS
 from experiments.programs import AXIS, Run
 from experiments.recheck import cells
 from experiments.records import Record
@@ -69,10 +68,6 @@ def _once(program: Callable[..., str], *args: Any) -> Callable[[], str]:
   return lambda: _hash(recipe.current.get(), program, *args)
 
 
-def _rows(record: Record, is_chosen: Callable[[str], Any]) -> list[int]:
-  return [i for i, row in enumerate(record.rows) if is_chosen(row[0])]
-
-
 def _by_row(
   program: Callable[..., str],
   labels: int = 1,
@@ -81,10 +76,10 @@ def _by_row(
   """For a table with one run per row, whose first cells are the arguments of `program`."""
 
   def runs(record):
-    for i, row in enumerate(record.rows):
+    for row in record.rows:
       args = [str(x).strip('`') for x in row[:labels]]
       if is_run(args[0]):
-        yield '; '.join(args), Run(_once(program, *args), [i])
+        yield '; '.join(args), Run(_once(program, *args))
 
   return runs
 
@@ -95,22 +90,9 @@ def _by_row(
 def _workloads(track: board.Track, record: Record) -> Runs:
   for key, stored in record.data.items():
     entry, name = key.split('; ')
-    other = 'tuning set' if name in track.test else 'test set'
-    rows = _rows(record, name.__eq__) + [
-      i
-      for i, (title, *_) in enumerate(record.rows)
-      if title not in track.workloads and other not in title
-    ]
+    program = _once(board.program, entry, name, track.name)
     repeat = functools.partial(_repeat_workload, track, entry, name, stored)
-    yield (
-      key,
-      Run(
-        _once(board.program, entry, name, track.name),
-        rows,
-        [entry],
-        repeat=repeat,
-      ),
-    )
+    yield key, Run(program, repeat=repeat)
 
 
 def _repeat_workload(
@@ -126,29 +108,25 @@ def _repeat_workload(
 
 
 def _alarms(record: Record) -> Runs:
-  for key, by_data in record.data.items():
-    titles = {alarms.row_title(key, x) for x in by_data}
-    rows = _rows(record, titles.__contains__)
-    yield key, Run(_once(board.program, *key.split('; '), board.NAME), rows)
+  for key in record.data:
+    yield key, Run(_once(board.program, *key.split('; '), board.NAME))
 
 
 def _lengths(record: Record) -> Runs:
   for key in record.data:
-    width, period = key.split('; ')
+    _, period = key.split('; ')
     if period != 'dense':
-      size = record.data[f'{width}; dense']['parameters']
-      rows = _rows(record, lengths.row_title(size, int(period)).__eq__)
-      yield key, Run(_once(lengths.program, int(period)), rows)
+      yield key, Run(_once(lengths.program, int(period)))
 
 
 # The leaderboards
 
 
 def _leaderboard(make: Callable[..., Any], result: str, record: Record) -> Runs:
-  for i, (name, *_) in enumerate(record.rows):
+  for name, *_ in record.rows:
     if not variants.is_of_method(name):
       continue
-    run = Run(_once(_of_entry, make, name), [i], result=result)
+    run = Run(_once(_of_entry, make, name), result=result)
     if seeds := record.data.get(name, {}).get('runs'):
       run = run._replace(
         cpu_seconds=sum(x['cpu_seconds'] for x in seeds),
@@ -177,12 +155,9 @@ def _repeat_entry(make: Callable[..., Any], name: str) -> bool:
 
 
 def _study(name: str, record: Record) -> Runs:
-  last = studies.STUDIES[name].columns[-1]
   for key, (entry, setting, *_) in record.data.items():
     if variants.is_of_method(entry):
-      columns = [setting, *(x.title for x in SAVINGS if setting == last)]
-      program = _once(studies.program, name, entry, setting)
-      yield key, Run(program, _rows(record, entry.__eq__), columns)
+      yield key, Run(_once(studies.program, name, entry, setting))
 
 
 # The benchmarks
@@ -220,12 +195,10 @@ def _of_real_size(row: str) -> str:
 
 def _choice(record: Record) -> Runs:
   """The first rows are computed from the stored race, and the others have their own runs."""
-  race = range(len(recipes.LINKS))
-  own = range(len(race), len(record.rows))
   for row in filter(programs.names_method, recipes.METHODS[network.LIBRARY]):
-    yield row, Run(_once(network.program, row), race, result=recipes.NAME)
+    yield row, Run(_once(network.program, row), result=recipes.NAME)
   for method in choice.METHODS:
-    yield method, Run(_once(network.program, f'Muon, {method}'), own)
+    yield method, Run(_once(network.program, f'Muon, {method}'))
 
 
 TABLES: dict[str, Callable[[Record], Runs]] = {
@@ -272,4 +245,22 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   'real_sizes': _by_row(_of_real_size),
   recipes.NAME: _by_row(network.program),
   'network_choice': _choice,
+}
+
+# A release requires today's hashes for the tables on which the manual's advice rests,
+REQUIRED_TABLES = (
+  *board.TRACKS,
+  savings.NAME,
+  scaling.NAME,
+  lengths.NAME,
+  calibration.NAME,
+  margins.NAME,
+  'gpu_methods',
+)
+# and for the rows of other tables whose figures the README quotes.
+REQUIRED_ROWS = {
+  'workloads-nanogpt': ('quantized_all_reduce', 'error_feedback'),
+  'workloads-distilgpt2': ('quantized_all_reduce', 'error_feedback'),
+  'leaderboard-workers': ('muon_gossip', 'muon_local_steps'),
+  recipes.NAME: ('Muon, local_steps, period 4',),
 }

@@ -13,9 +13,5 @@ def hashes(monkeypatch):
   monkeypatch.setattr(
     programs, 'of_steps', lambda tx, n, *_: by_workers.get(n, 'a')
   )
-  for module, name in (
-    (runs, '_hash'),
-    (programs, '_known'),
-  ):  # without their caches
-    monkeypatch.setattr(module, name, getattr(module, name).__wrapped__)
+  monkeypatch.setattr(runs, '_hash', runs._hash.__wrapped__)  # No cache
   return by_workers

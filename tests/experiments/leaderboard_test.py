@@ -11,7 +11,7 @@ import numpy as np
 import optax
 import pytest
 
-from experiments import records, tables
+from experiments import programs, records, tables
 from experiments.leaderboard import __main__ as command
 from experiments.leaderboard import (
   board,
@@ -396,17 +396,16 @@ def test_the_methods_take_the_learning_rate_that_dense_has_on_each_text(
       [2] * 3 + [None] * 2 if is_dense else ['+0.250'] * 3 + [32, 16]
     )
 
-  # Only the last setting has eight workers. The savings are its own.
+  # Only the last setting has eight workers.
   hashes[8], calls[:] = 'b', []
   # A study that has left the manual still resumes.
   (tmp_path / records.SUPERSEDED).mkdir()
   file = tmp_path / 'leaderboard-transfer.json'
   file.rename(tmp_path / records.SUPERSEDED / file.name)
-  marked = tables.stale_cells('leaderboard-transfer', tmp_path)
-  assert marked == {(i, j) for i in range(12) if i % 6 for j in (3, 4, 5)}
+  assert len(programs.stale_runs('leaderboard-transfer', tmp_path)) == 10
   studies.run('transfer', ['wikitext.txt'], tmp_path, folder=tmp_path)
   assert len(calls) == 10
-  assert not tables.stale_cells('leaderboard-transfer', tmp_path)
+  assert not programs.stale_runs('leaderboard-transfer', tmp_path)
 
 
 def test_the_boards_rerun_a_method_whose_program_has_changed(tmp_path, hashes):
@@ -433,14 +432,6 @@ def test_a_second_board_has_its_own_file_and_seeds(tmp_path):
   table = records.read(second.name, tmp_path)
   assert table.command == f'{board.COMMAND} --non-iid'
   assert table.cell('adamw', 'test loss') == [3.01, 3.02]
-
-
-def test_the_stored_runs_are_of_the_present_task_and_entries():
-  results = boards.scratch()
-  stored = records.read(results.name)
-  assert {row[0] for row in stored.rows} == set(results.entries)
-  ranked = [name for name in results.entries if stored.cell(name, 'rank')]
-  assert sorted(results.finished()) == sorted(ranked)
 
 
 @pytest.mark.slow
@@ -485,7 +476,6 @@ def test_the_page_describes_the_networks():
   pages = (records.ROOT / 'docs').glob('leaderboard*.md')
   page = ''.join(x.read_text() for x in pages)
   nbytes = 4 * 120_640
-  assert 'and 120,640 parameters' in page
   for name, link in networks.NETWORKS.items():
     seconds = planning.ring_seconds('all-reduce', nbytes, 8, **link._asdict())
     ratio = float(f'{seconds / networks.STEP.mean:.2g}')

@@ -1,15 +1,16 @@
-"""Every stored result has a cell that is measured anew, and a cell that moved is listed."""
+"""Stored results have a cell that is measured anew, and a cell that moved is listed."""
 
 import pytest
 
 from experiments import records
 from experiments.recheck import __main__ as command
 from experiments.recheck import cells, running
+from experiments.stale import runs
 
 
-def test_every_result_has_a_cell_with_a_value():
+def test_a_result_has_a_cell_unless_a_release_requires_its_hashes():
   found = cells.load_all()
-  assert list(found) == records.names()
+  assert {*found, *runs.REQUIRED_TABLES} == set(records.names())
   for name, cell in found.items():
     assert cell.read(records.read(name))[0] is not None, name
 

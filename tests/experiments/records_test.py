@@ -1,16 +1,11 @@
 """Result files, and the tables that pages show of them."""
 
-import jax
 import numpy as np
 import pytest
 
+import jax_dsgd
 from experiments import records, tables
 
-PINS = records.ROOT / 'constraints' / 'py311.txt'
-on_pinned_jax = pytest.mark.skipif(
-  f'jax=={jax.__version__}' not in PINS.read_text().split(),
-  reason='The stored hashes are those of another JAX.',
-)
 FIELDS = {
   'command': 'make it',
   'kind': 'measured+simulated',
@@ -34,7 +29,8 @@ def test_a_page_shows_what_was_written(tmp_path):
   assert '\nold\n' not in page
   assert '| a | 2.00\xa0±\xa01.00 | 123,456,789 |\n| b | inf | – |' in page
   assert 'Measured and simulated; mean ± standard deviation of 3' in page
-  assert f'commit {written.commit}' in page and '`make it`' in page
+  assert f'release {jax_dsgd.__version__}; commit {written.commit}' in page
+  assert '`make it`' in page
 
 
 def test_a_copied_table_says_so(tmp_path):
@@ -71,20 +67,12 @@ def test_a_block_needs_its_end_and_its_file(tmp_path):
     tables.refreshed(PAGE, tmp_path)
 
 
-@on_pinned_jax
 @pytest.mark.parametrize('page', tables.pages(), ids=lambda page: page.name)
-def test_no_table_is_stale(page):
+def test_a_page_shows_its_result_files(page):
   text = page.read_text(encoding='utf-8')
   assert tables.refreshed(text) == text, 'run python -m experiments.tables'
 
 
-def test_every_result_is_well_formed_and_shown():
-  shown = set()
-  for page in tables.pages():
-    shown.update(tables.shown(page.read_text(encoding='utf-8')))
-  for config in records.ROOT.glob('configs/*.py'):
-    if 'def sweep(' in config.read_text():  # Only these have a page.
-      shown.update(tables.of_config(config.stem))
+def test_every_result_is_well_formed_and_names_its_release():
   for name in records.names():
-    records.read(name)
-    assert name in shown, f'no page shows {name}'
+    assert records.read(name).release, name

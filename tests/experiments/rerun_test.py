@@ -72,11 +72,15 @@ def test_the_overview_shows_the_stored_curves():
   )
 
 
-def test_a_figure_names_the_diverged_run_that_it_leaves_out():
-  figure = figures.of_config('async_local_sgd')
+def test_a_figure_names_the_diverged_run_that_it_leaves_out(monkeypatch):
+  record = records.read('digits')
+  name, curve = next(iter(record.curves.items()))
+  curve['test_loss'][-1] = np.multiply(3, curve['test_loss'][0]).tolist()
+  monkeypatch.setattr(records, 'read', lambda *_: record)
+  figure = figures.of_config('digits')
   drawn = {line.get_label() for line in figure.axes[0].lines}
-  assert set(records.read('async_local_sgd').curves) - drawn == {'naive_grace'}
-  assert figure.get_suptitle().endswith('diverged and not drawn: naive_grace')
+  assert set(record.curves) - drawn == {name}
+  assert figure.get_suptitle().endswith(f'diverged and not drawn: {name}')
 
 
 def test_runs_of_an_unknown_commit_are_not_reused(tmp_path):

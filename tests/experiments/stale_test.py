@@ -1,6 +1,7 @@
-"""Stored runs know their programs, and the tables mark those that have changed."""
+"""Stored runs know their programs, and `experiments.stale` lists those that have changed."""
 
 import re
+import sys
 
 import jax
 import optax
@@ -14,19 +15,10 @@ from experiments.stale import runs
 from experiments.workloads import board, suite, training
 from jax_dsgd.transforms._methods import recipe
 
-# These name algorithms of the catalog, whose recurrences never change.
-CATALOG = {'families', 'local_updates', 'paper_wagma'}
 WORKLOADS = ['regression', 'sparse']  # with Adam, and with SGD
-
-
-def test_every_result_that_names_a_method_knows_its_runs():
-  for name in set(records.names()) - CATALOG:
-    record = records.read(name)
-    if programs.names_method(str([record.rows, record.columns])):
-      assert name in runs.TABLES
-  for name in runs.TABLES:
-    found = programs.runs(name, records.read(name))
-    assert any(x.rows for x in found.values()), name
+# A change of a constant, and the one run that it reaches
+OF_LOCAL_STEPS = {'linear_outer_gains': ((2, 1.0), (8, 1.5))}
+CHANGED = 'local_steps; sparse'
 
 
 @pytest.mark.sampled
@@ -84,25 +76,48 @@ def suite_run(tmp_path, monkeypatch):
   return run
 
 
-def test_a_changed_constant_marks_and_reruns_exactly_its_cells(
-  suite_run, tmp_path
+def test_a_changed_constant_lists_and_reruns_exactly_its_runs(
+  suite_run, tmp_path, monkeypatch
 ):
-  page = f'<!-- results: {board.NAME} -->\n<!-- end -->'
-  assert tables.MARK not in tables.refreshed(page, tmp_path)
-  record = records.read(board.NAME, tmp_path)
-  with recipe.varied(linear_outer_gains=((2, 1.0), (8, 1.5))):
-    marked = tables.stale_cells(board.NAME, tmp_path)
-    assert {record.columns[j].title for _, j in marked} == {'local_steps'}
-    assert {record.rows[i][0].strip('*') for i, _ in marked} == {
-      'sparse',
-      *(x + y for x in ('median', 'worst') for y in ('', ', tuning set')),
-      'times fewer bytes, median',
-    }
-    assert (
-      tables.refreshed(page, tmp_path).count(tables.MARK) == len(marked) + 1
-    )
+  assert not programs.stale_runs(board.NAME, tmp_path)
+  first = dsgd.__version__
+  monkeypatch.setattr(dsgd, '__version__', '9.0.0')
+  with recipe.varied(**OF_LOCAL_STEPS):
+    assert list(programs.stale_runs(board.NAME, tmp_path)) == [CHANGED]
+    assert not programs.stale_runs(board.NAME, tmp_path, ['error_feedback'])
     assert suite_run() == [(suite.ALL['sparse'], dsgd.local_steps)]
-    assert not tables.stale_cells(board.NAME, tmp_path)
+    assert not programs.stale_runs(board.NAME, tmp_path)
+  assert f'release {first} and 9.0.0;' in tables.of_result(board.NAME, tmp_path)
+
+
+def test_a_new_jax_makes_runs_unchecked_and_none_stale(
+  hashes, suite_run, tmp_path, monkeypatch
+):
+  monkeypatch.setattr(jax, '__version__', 'new')
+  hashes[8] = 'lowered differently'
+  assert not programs.stale_runs(board.NAME, tmp_path)
+  assert len(programs.unchecked_runs(board.NAME, tmp_path)) == 4
+  with pytest.warns(UserWarning, match='even if their program has changed'):
+    assert not suite_run(loss=2.0)
+  # A run that is not reproduced is no longer in doubt.
+  command.renew(board.NAME, CHANGED, tmp_path)
+  assert list(programs.stale_runs(board.NAME, tmp_path)) == [CHANGED]
+
+
+@pytest.mark.slow
+def test_hashes_are_carried_to_a_new_jax_and_stale_runs_stay_stale(
+  suite_run, tmp_path, monkeypatch
+):
+  with recipe.varied(**OF_LOCAL_STEPS):
+    suite_run()
+  # Only this process has the new JAX.
+  monkeypatch.setattr(jax, '__version__', 'new')
+  monkeypatch.setattr(programs, 'of_steps', lambda *_: 'lowered differently')
+  monkeypatch.setattr(runs, '_hash', runs._hash.__wrapped__)
+  command.carry(board.NAME, sys.executable, tmp_path)
+  assert not programs.unchecked_runs(board.NAME, tmp_path)
+  assert list(programs.stale_runs(board.NAME, tmp_path)) == [CHANGED]
+  assert suite_run() == [(suite.ALL['sparse'], dsgd.local_steps)]
 
 
 @pytest.mark.parametrize(('loss', 'remaining'), [(1.001, 2), (1.02, 4)])
@@ -118,32 +133,42 @@ def test_a_run_without_a_hash_is_stale_until_it_is_reproduced(
   assert vars(records.read(board.NAME, tmp_path)) | {'programs': {}} == stored
 
 
-def test_cached_hashes_hold_only_for_their_source(tmp_path, monkeypatch):
-  def read():
-    return programs._known.__wrapped__(tmp_path, recipe.DEFAULT)
-
-  programs._known(tmp_path, recipe.DEFAULT)['run'] = 'a'
-  programs.save_known(tmp_path)
-  assert read() == {'run': 'a'}
-  monkeypatch.setattr(programs, '_SOURCE', 'edited')
-  assert not read()
-
-
 def test_a_benchmark_stamps_the_rows_that_it_records(tmp_path, monkeypatch):
   monkeypatch.setattr(reporting, 'is_recording', lambda: True)
   monkeypatch.setattr(records, 'FOLDER', tmp_path)
   rows = [{'Method': x, 'Time': 1.0} for x in ('dense', 'sign_momentum')]
   reporting.Table('muon_step', 'muon', rows).show()
-  assert not tables.stale_cells('muon_step', tmp_path)
+  assert not programs.stale_runs('muon_step', tmp_path)
   with recipe.varied(abstain_below=0.2):
-    assert tables.stale_cells('muon_step', tmp_path) == {(1, 1)}
+    assert list(programs.stale_runs('muon_step', tmp_path)) == ['sign_momentum']
 
 
 def test_the_command_lists_stale_runs_with_their_minutes(monkeypatch, capsys):
-  run = programs.Run(str, [0], cpu_seconds=120)
-  monkeypatch.setattr(programs, 'stale_runs', lambda _: {'a': run, 'b': run})
+  run = programs.Run(str, cpu_seconds=120)
+  monkeypatch.setattr(
+    programs, 'stale_runs', lambda *_, **__: {'a': run, 'b': run}
+  )
   with pytest.raises(SystemExit, match='1'):
     command.main(['methods'])
   assert re.search('methods +2 of 5 +4 +python', capsys.readouterr().out)
   with pytest.raises(SystemExit, match='stale: a result must be'):
     command.main(['method'])
+
+
+def test_a_release_requires_only_its_tables_and_rows(monkeypatch, capsys):
+  monkeypatch.setattr(programs, '_is_of_other_jax', lambda _: False)
+  monkeypatch.setattr(runs, '_hash', lambda *_: 'changed')
+  monkeypatch.setattr(runs, 'REQUIRED_TABLES', ['workloads-savings'])
+  monkeypatch.setattr(runs, 'REQUIRED_ROWS', {'methods': ['gossip']})
+  with pytest.raises(SystemExit, match='1'):
+    command.main(['--required'])
+  _, *lines, _ = capsys.readouterr().out.splitlines()
+  listed = [line.split()[0] for line in lines]
+  assert listed == ['workloads-savings', 'methods', 'gossip']
+
+
+def test_hashes_of_another_jax_do_not_pass(monkeypatch, capsys):
+  monkeypatch.setattr(jax, '__version__', 'new')
+  with pytest.raises(SystemExit, match='1'):
+    command.main(['--required'])
+  assert re.search('stale results: 0.*\nunchecked', capsys.readouterr().out)

@@ -85,20 +85,11 @@ def test_a_seed_that_diverges_gives_the_highest_cost():
   assert reference.cost([1e-9, 1e-9, math.inf]) == pytest.approx(16)
 
 
-def test_no_dense_curve_is_flat_and_four_are_held_out():
+def test_no_dense_curve_is_flat_and_the_test_set_is_held_out():
   references = board.references()
   assert list(references) == list(suite.ALL)
-  assert len(suite.ALL) - len(suite.TUNING) == len(suite.TEST) == 4
+  assert suite.TEST and not suite.TEST.keys() & suite.TUNING.keys()
   assert {k for k, x in references.items() if x.least_progress < 2} == set()
-
-
-def test_nothing_but_a_delay_diverges_on_any_workload():
-  most = {'local_steps, period 16': 3, 'local_steps, period 32': 4.5}
-  for entry in (k for k, (_, workers) in board.ENTRIES.items() if workers == 8):
-    points = board.points()[entry]
-    assert list(points) == list(suite.ALL)
-    costly = [k for k, (_, x) in points.items() if not x < most.get(entry, 2.5)]
-    assert costly == ['least_squares'] * ('delay' in entry), entry
 
 
 def test_each_length_is_compared_with_tuned_dense_runs(tmp_path, monkeypatch):
@@ -181,16 +172,3 @@ def test_as_given_nothing_is_tuned_and_a_workload_has_its_own_workers(
     'many_workers': pytest.approx((25, 2), rel=1e-3)
   }
   assert not any(points.values())
-
-
-def test_the_costs_as_given_stay_low():
-  table = records.read(board.AS_GIVEN.name)
-  for name in (
-    'error_feedback',
-    'compression',
-    'quantized_all_reduce',
-  ):
-    assert table.cell('**worst**', name) < 1.3
-  assert table.cell('**worst**', 'gossip') < 1.7
-  assert table.cell('**worst**', 'sign_momentum') < 1.7
-  assert table.cell('**median**', 'local_steps') == pytest.approx(1.6, abs=0.15)

@@ -236,7 +236,8 @@ def main(argv: Sequence[str]) -> None:
   folder = pathlib.Path(flags.FLAGS.workdir)
   stored = None
   if words := flags.FLAGS.reuse:
-    stored = reused(records.read(NAME), words, programs.stale_runs(NAME))
+    stale = programs.stale_runs(NAME) | programs.unchecked_runs(NAME)
+    stored = reused(records.read(NAME), words, stale)
   rows = network.complete(folder, lambda x: missing_runs(x, libraries, stored))
   table(rows, stored).show()
 

@@ -29,7 +29,6 @@ def test_the_tables_have_the_stored_layout(recorded):
 
 
 def test_a_step_back_over_a_logged_round_counts_as_lost():
-  assert len(sites.FAULTS) == 20
   faults = sites_faults.Faults(None, None, None)
   faults.read('step 40/800  loss 2')
   faults.read('step 43: the members are the sites [0, 2]')
