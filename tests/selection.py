@@ -5,13 +5,17 @@
 | `make test` | `quick` | those of `QUICK` that are not `slow` |
 | `.ci/run` adds | `ci and not quick` | others that are not `slow`; `CI`; some of `FRONT_DOOR` |
 | on the newest JAX | `not slow or newest` | some files, with the slow cases of `NEWEST` |
-| `make test-methods` | `methods` | those of `METHODS`, and all that name one of the five methods |
+| `make test-methods` | `methods` | those of `METHODS`, and all that name a method |
 | `make test-all` | | all |
 
-Of a `sampled` test, all cases but that of a representative are `slow`. Where `SETTLED` applies,
-`.ci/run` has only the cases of `CI`, and the first of each file that is not `slow`.
-Of the front door's slow cases, it has one per test function, and the functions take turns at the
-five methods. Those of `EACH_METHOD` keep one per method.
+Every commit runs the same cases, and `pytest PATH` includes the slow ones. On two cores, the budget
+is 5 minutes for `make test`, and 35 for `.ci/run`, which takes 50 on a Xeon at 2 GHz. To stay
+within it, jit whole computations, use `jax.eval_shape` where shapes suffice, and use these markers:
+
+* `slow` is for a long test, even if it is a law.
+* `sampled` is for a parametrized test that takes seconds. All of its cases but one become `slow`.
+* `pairs` is for a law on all algorithms or transforms. In every tier, it keeps the methods, the
+  representatives, every fourth of a family's other members, and the one that `--member` names.
 """
 
 from __future__ import annotations
@@ -28,9 +32,10 @@ from jax_dsgd import algorithms, transforms
 from jax_dsgd.trainer.config import base
 
 ROOT = pathlib.Path(__file__).parents[1]
-# One member of each family, as it is named in the ids of cases
+# One member of each family, as it is named in the ids of cases. A `sampled` test keeps the case
+# of a representative, or else its first. Doctests of all other names are `slow`.
 REPRESENTATIVES = (
-  'error_feedback',  # the five methods
+  'error_feedback',  # methods
   'README',  # pages
   'choco_sgd',  # algorithms
   'compressed_mean',  # transforms
@@ -52,9 +57,11 @@ _RELEASES = 'tests/project/releases'
 _WORKDIRS = f'{_RELEASES}/workdirs_test.py::test_'
 _STORED = f'{_RELEASES}/stored_test.py::test_'
 
-# The beginnings of node ids
+# The lists below hold the beginnings of node ids.
+
+# `make test` runs the cases of this list that are not `slow`.
 QUICK = (
-  # The five methods
+  # The methods
   'jax_dsgd/transforms/_methods/',
   'tests/transforms/methods_test.py',
   'tests/laws/methods_test.py',
@@ -66,7 +73,7 @@ QUICK = (
   'tests/runtime/kernels_test.py',
   'tests/runtime/hooks_test.py',
   'tests/runtime/audit_test.py',
-  # The README's programs and figures, and the layers
+  # The README's programs and table, and the layers
   f'{_PAGE}[README.md]',
   'tests/project/readme_test.py',
   'tests/project/layers_test.py',
@@ -86,6 +93,8 @@ QUICK = (
   'tests/servers/server_test.py::test_dense_answers_are_the_server',
   'tests/simulation/replay_test.py::test_a_replay_is_the_run_event_by_event',
 )
+# Of these, `.ci/run` has only the first case of each file that is not `slow`, and those of `CI`.
+# If you change such a package, run its test files yourself.
 SETTLED = (
   *(
     f'{root}/{package}/'
@@ -95,15 +104,15 @@ SETTLED = (
   'tests/algorithms/',  # The laws have a case for each.
   'tests/codes_test.py',
   f'{_RELEASES}/',
-  # Each of over 100 settings traces all five methods.
+  # This takes half an hour. Run all of it before you pin a new JAX.
   'tests/laws/settings_test.py',
   # Large models on GPUs
   'tests/gpu/real_sizes_test.py',
   'tests/gpu/trainer_test.py',
 )
-# These use the five methods, for which `error_feedback` stands in `.ci/run`.
+# These use the methods. Among their slow cases in `.ci/run`, `error_feedback` stands for all.
 USERS = ('tests/actors/', 'tests/trainer/', 'tests/gpu/updates_test.py')
-# The five methods. `_FIVE` finds their cases in other files.
+# `make test-methods` runs these, and the cases in other files that name a method.
 METHODS = (
   'jax_dsgd/transforms/_methods/',
   'tests/transforms/methods_test.py',
@@ -126,6 +135,8 @@ METHODS = (
   f'{_RELEASES}/own_states_test.py',
   f'{_RELEASES}/keras_files_test.py',
 )
+# `.ci/run` has one slow case of each test function here, and the functions take turns at the
+# methods. The same holds for the slow cases that name a method in a file that no list has.
 FRONT_DOOR = (
   *METHODS,
   # `wrap_step` and `audit`
@@ -144,12 +155,14 @@ FRONT_DOOR = (
   'tests/keras_state_test.py',
   'tests/keras_programs_test.py',
 )
+# Instead of taking turns, these keep one slow case per method.
 EACH_METHOD = (
   'tests/laws/stability_test.py::test_a_method_is_stable_and_comes_to_rest',
   'tests/laws/optimizers_test.py::test_a_method_follows_the_dense_optimizer_or_warns',
   'tests/laws/shards_of_methods_test.py::test_a_method_sends_and_computes_what_per_shard_does',
   f'{_RELEASES}/own_states_test.py',
 )
+# `.ci/run` has all of these cases, even if they are `slow` or `SETTLED`.
 CI = (
   # The NumPy references
   'tests/transforms/methods_test.py',
@@ -195,6 +208,7 @@ CI = (
   'tests/system/wheel_test.py::test_the_page_on_configs_leads_from_an_own_problem_to_a_table',
   'tests/system/tpu_programs_test.py',
 )
+# `make core-newest` runs these even if they are `slow`. The Makefile must name their files too.
 NEWEST = (
   'tests/laws/settings_test.py::test_the_settings_that_once_did_change_nothing_together',
   'tests/laws/settings_test.py::test_upgrade_flags_that_are_set_before_the_import_change_nothing',
