@@ -75,6 +75,6 @@ __all__ = (
   'verify',
 )
 
-__version__ = '0.7.0'
+__version__ = '0.8.0'
 
 _old_names.install()

@@ -182,7 +182,17 @@ CI = (
   f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[4ff12a25-table]',
   f'{_STORED}a_checkpoint_resumes[choco_sgd]',
   f'{_STORED}traces_open',
-  f'{_STORED}learned_weights_open',
+  f'{_STORED}learned_weights_',
+  f'{_STORED}files_record_their_version',
+  # Users' own states of the recommended method, with 4 and 8 bits
+  *(
+    f'{_RELEASES}/own_states_test.py::test_{test}[4be988b2-quantized_all_reduce{case}]'
+    for test in (
+      'the_tree_of_a_state_is_that_of_the_release',
+      'a_state_resumes_as_well_as_it_did',
+    )
+    for case in ('-adamw-wrapped', '+8_bits-muon-vmap')
+  ),
   # One law for each member of the catalog
   'tests/laws/algorithms_test.py::test_solves_quadratics_ends_in_consensus_and_counts_bytes',
   'tests/laws/transforms_test.py::test_one_worker_is_plain_optax',

@@ -145,7 +145,7 @@ class Checkpoints:
     with self._disk_errors(step):
       # Without `force`, Orbax may decide to skip a step.
       self._manager.save(
-        step, args=items, force=True, custom_metadata={'format': stored.FORMAT}
+        step, args=items, force=True, custom_metadata=stored.stamp()
       )
     self._saving = step
     if self._is_primary:

@@ -6,12 +6,18 @@ marked. Format 3 is that of 0bd8b73. Migrations happen in memory while a file is
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 FORMAT = 4
+
+
+def stamp() -> dict[str, int | str]:
+  """Returns what a workdir or checkpoint records of its writer. Readers test only the format."""
+  return {'format': FORMAT, 'version': sys.modules['jax_dsgd'].__version__}
 
 
 def require_known(where: object, version: int) -> None:

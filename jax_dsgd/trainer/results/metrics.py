@@ -85,8 +85,8 @@ def locked(workdir: str) -> Iterator[None]:
 
 
 def save_config(workdir: str, config: Mapping[str, Any]) -> None:
-  """Writes the config of a run, and the format of its workdir."""
-  save(workdir, FORMAT, {'format': stored.FORMAT})
+  """Writes the config of a run, the format of its workdir, and the library's version."""
+  save(workdir, FORMAT, stored.stamp())
   save(workdir, CONFIG, config)
 
 

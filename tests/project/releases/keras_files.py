@@ -17,7 +17,11 @@ FILES = ('model.weights.h5', 'model.keras')
 OPTIMIZERS = {
   'adamw': lambda: keras.optimizers.AdamW(0.02),
   'sgd': lambda: keras.optimizers.SGD(0.03, momentum=0.9),
+  'accumulation': lambda: keras.optimizers.AdamW(
+    0.02, gradient_accumulation_steps=2
+  ),
 }
+OPTIONS = {'clip_mean_norm': 1.0}
 CASES = (
   'compression-adamw',
   'error_feedback-adamw',
@@ -26,7 +30,13 @@ CASES = (
   'gossip-adamw',
   'local_steps-adamw',
 )
-OF_RELEASE = {'4ff12a25': CASES}
+# The call, the argument and the setting of Keras that 4be988b2 added
+LATER_CASES = (
+  'quantized_all_reduce-adamw',
+  'error_feedback+clip_mean_norm-adamw',
+  'error_feedback-accumulation',
+)
+OF_RELEASE = {'4ff12a25': CASES, '4be988b2': LATER_CASES}
 X = np.sin(np.arange(32 * 8) ** 2).astype(np.float32).reshape(32, 8)
 Y = 2 * X[:, :4]
 
@@ -34,7 +44,9 @@ Y = 2 * X[:, :4]
 @contextlib.contextmanager
 def distributed(case):
   """Yields a new model on four workers, and what `distribute` has returned."""
-  method, optimizer = case.split('-')
+  variant, optimizer = case.split('-')
+  method, *names = variant.split('+')
+  options = {x: OPTIONS[x] for x in names}
   devices = keras.distribution.list_devices()[:4]
   parallel = keras.distribution.DataParallel(devices=devices)
   with parallel.scope(), jax.numpy_rank_promotion('allow'):
@@ -48,7 +60,7 @@ def distributed(case):
       ]
     )
     model.compile(OPTIMIZERS[optimizer](), 'mse')
-    yield model, dsgd.keras.distribute(model, getattr(dsgd, method))
+    yield model, dsgd.keras.distribute(model, getattr(dsgd, method), **options)
 
 
 def train(model, steps):

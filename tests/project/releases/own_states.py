@@ -1,4 +1,4 @@
-"""A user's program that stores the state of one of the five methods with its own code.
+"""A user's program that stores the state of a method with its own code.
 
 No migration reaches such files, so the trees of these states must never change.
 `own_states.tar.xz` is of this program, so its numbers must not change either.
@@ -28,6 +28,7 @@ OPTIONS = {
   'topology': dsgd.topologies.complete,
   'outer': optax.sgd(0.7, momentum=0.9, nesterov=True),
 }
+BITS = {f'{x}_bits': {'bits': x} for x in (8, 16, 32)}
 VARIANTS = (
   'compression',
   'compression+non_iid',
@@ -79,10 +80,22 @@ FLAT_CASES = [
   *(f'{x}-adamw-flat' for x in VARIANTS),
   'local_steps-muon-flat',
 ]
+# The call and the compositions that 4be988b2 added
+QUANTIZED_CASES = [
+  *(f'quantized_all_reduce-adamw-{x}' for x in ('vmap', *MESHES)),
+  'quantized_all_reduce+8_bits-muon-vmap',
+  *(f'quantized_all_reduce+{x}-adamw-wrapped' for x in BITS),
+]
+COMPOSED_CASES = [
+  f'{x}-adamw-{form}'
+  for x in ('gossip_in_rounds', 'vote_in_rounds', 'by_group', 'mean_norm')
+  for form in ('vmap', 'wrapped')
+]
 OF_RELEASE = {
   '0b032b8': CASES,
   'e5a10ce7': CASES + LATER_CASES,
   '4ff12a25': CASES + LATER_CASES + FLAT_CASES,
+  '4be988b2': QUANTIZED_CASES + COMPOSED_CASES,
 }
 BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
 
@@ -100,16 +113,52 @@ def loss(params, batch):
   return jnp.mean((outputs - 2 * batch[:, :4]) ** 2)
 
 
+def gossip_in_rounds(optimizer, axis_name):
+  gossip = dsgd.gossip(optax.sgd(1.0), axis_name=axis_name)
+  return dsgd.transforms.local_steps(optimizer, gossip, period=8)
+
+
+def vote_in_rounds(optimizer, axis_name):
+  vote = dsgd.sign_momentum(optax.sgd(0.7, momentum=0.5), axis_name=axis_name)
+  return dsgd.transforms.local_steps(optimizer, vote, period=8)
+
+
+def by_group(optimizer, axis_name):
+  def labels(params):
+    return jax.tree.map(lambda x: 'signs' if x.ndim > 1 else 'dense', params)
+
+  signs = dsgd.error_feedback(optimizer, axis_name=axis_name)
+  dense = optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
+  return optax.partition({'signs': signs, 'dense': dense}, labels)
+
+
+def mean_norm(optimizer, axis_name):
+  return optax.chain(
+    dsgd.transforms.clip_by_mean_norm(1.0, axis_name=axis_name),
+    dsgd.error_feedback(optimizer, axis_name=axis_name),
+  )
+
+
+# The state of two levels is that of `mean_over` and a method, as in `by_group`.
+COMPOSITIONS = {
+  x.__name__: x for x in (gossip_in_rounds, vote_in_rounds, by_group, mean_norm)
+}
+
+
 class Program:
   """Trains one case. What it stores is the pair of parameters and optimizer state."""
 
   def __init__(self, case):
     variant, optimizer, self.form = case.split('-')
     name, *options = variant.split('+')
-    self.tx = getattr(dsgd, name)(
+    arguments = {}
+    for x in options:
+      arguments |= BITS.get(x) or {x: OPTIONS[x]}
+    method = COMPOSITIONS.get(name) or getattr(dsgd, name)
+    self.tx = method(
       (OPTIMIZERS | {'sgd': HEAVY_BALL})[optimizer],
       axis_name='workers',
-      **{x: OPTIONS[x] for x in options},
+      **arguments,
     )
     if self.form != 'vmap':
       mesh = dsgd.runtime.make_mesh(**MESHES[self.form])

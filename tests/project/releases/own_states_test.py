@@ -32,6 +32,9 @@ RESUMED = [
   *(x for x in own_states.LATER_CASES if '-sgd-' in x),
   # From 4ff12a25 on
   *own_states.FLAT_CASES,
+  # From 4be988b2 on
+  *own_states.QUANTIZED_CASES,
+  *own_states.COMPOSED_CASES,
 ]
 STORED = [(x, y) for x, cases in own_states.OF_RELEASE.items() for y in cases]
 
@@ -68,7 +71,7 @@ def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
 @pytest.mark.sampled
 @in_each_release([x for x in STORED if x[1] in RESUMED])
 def test_a_state_resumes_as_well_as_it_did(stored, case):
-  """The five methods promise a loss, not iterates."""
+  """The methods promise a loss, not iterates."""
   program = own_states.Program(case)
   data = (stored / case / 'flax.msgpack').read_bytes()
   saved = serialization.from_bytes(jax.eval_shape(program.init), data)
@@ -79,7 +82,7 @@ def test_a_state_resumes_as_well_as_it_did(stored, case):
 
 
 @pytest.mark.sampled
-@in_each_release([x for x in STORED if x[1] in own_states.FLAT_CASES])
+@in_each_release([x for x in STORED if x[1].endswith('-flat')])
 def test_the_leaves_of_a_flat_state_keep_their_order(stored, case):
   """Many leaves have one shape, so the same run with named leaves is the referee."""
 

@@ -1,11 +1,12 @@
 """Records a release: its interface, and files that it has written.
 
-List its runs in `runs.OF_RELEASE`. Then run this in a checkout of the release, with
-the folder to write to:
+List only what is new in it: in `OF_RELEASE` of `runs`, `own_states` and `keras_files`, and
+in `NEW_FILES` below. Then run this in a checkout of the release, with the folder to write to:
 
   PYTHONPATH=$PWD python PATH/TO/record.py PATH/TO/releases/COMMIT
 
-Then run `record_own_states.py` and `record_keras_files.py` in the same way.
+Then run `record_own_states.py` and `record_keras_files.py` in the same way, if the release
+has cases for them.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from unittest import mock
 import interface
 import numpy as np
 import public
+import runs
 
 
 def configs():
@@ -106,6 +108,17 @@ def write_library_files(folder):
   dsgd.learned.save_theta(folder, dsgd.learned.initial_theta(jax.random.key(0)))
 
 
+def write_wide_theta(folder):
+  """Weights with a limit on the fan-in have a third scale."""
+  from jax_dsgd import learned
+
+  learned.save_theta(folder, learned.trained_theta('lopt_a_wide'))
+
+
+# The library's files of a release that is not in `runs.COMPLETE`
+NEW_FILES = {'4be988b2': write_wide_theta}
+
+
 def waiting_for_checkpoints():
   """Across sites, a short run would end before its first checkpoint has arrived."""
   from jax_dsgd import actors
@@ -117,16 +130,15 @@ def waiting_for_checkpoints():
 
 
 def write_workdirs(release):
-  import runs
-
   from jax_dsgd import trainer
   from jax_dsgd.trainer import sweeps
 
   runs.write_inputs()
-  for name in runs.OF_RELEASE[release]:
+  for name in runs.OF_RELEASE.get(release, ()):
     trainer.run(runs.config(name), f'workdirs/{name}')
     trainer.export(f'workdirs/{name}', f'exports/{name}')
-  sweeps.run(runs.sweep(), 'sweep')
+  if release in runs.COMPLETE:
+    sweeps.run(runs.sweep(), 'sweep')
 
 
 def without_owner(member):
@@ -178,7 +190,10 @@ def main(output):
       with waiting_for_checkpoints():
         write_workdirs(output.name)
     shrink_pictures(pathlib.Path(folder))
-    write_library_files(pathlib.Path(folder))
+    if output.name in runs.COMPLETE:
+      write_library_files(pathlib.Path(folder))
+    elif output.name in NEW_FILES:
+      NEW_FILES[output.name](pathlib.Path(folder))
     with tarfile.open(output / 'stored.tar.xz', 'w:xz') as archive:
       archive.add(folder, '.', filter=without_owner)
 

@@ -141,7 +141,20 @@ OPTIONS = {
     },
   ),
 }
-RUNS |= METHODS | OPTIONS
+# The call, the field and the compositions that 4be988b2 added
+_COMPOSED = _SHORT | _SMALL | {'workers': 4}
+_ROUNDS = _COMPOSED | {'algorithm.period': 3}
+ADDITIONS = {
+  'quantized': (
+    'methods:quantized_all_reduce',
+    _FAMILIES | {'algorithm.bits': 8},
+  ),
+  'mean_norm': ('compose:two_levels', _COMPOSED | {'clip_mean_norm': 0.5}),
+  'gossip_in_rounds': ('compose:gossip_in_rounds', _ROUNDS),
+  'vote_in_rounds': ('compose:vote_in_rounds', _ROUNDS),
+  'by_group': ('compose:by_group', _COMPOSED),
+}
+RUNS |= METHODS | OPTIONS | ADDITIONS
 # The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
 OF_RELEASE = {
   '0bd8b73': (
@@ -163,6 +176,9 @@ OF_RELEASE = {
   ],
 }
 OF_RELEASE['4ff12a25'] = OF_RELEASE['e5a10ce7']
+OF_RELEASE['4be988b2'] = list(ADDITIONS)
+# These also stored a sweep, traces and every algorithm. Later ones store only what is new.
+COMPLETE = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7', '4ff12a25')
 
 
 def config(name):

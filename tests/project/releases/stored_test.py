@@ -22,7 +22,7 @@ from jax_dsgd import trainer
 from jax_dsgd._internal.formats import stored_states
 from jax_dsgd.trainer import sweeps
 from jax_dsgd.trainer.engines import on_ray
-from tests.project.releases import program
+from tests.project.releases import program, runs
 
 
 def archive_of(release):
@@ -37,7 +37,7 @@ def outcomes_of(release):
 
 
 EARLY = ('60c01fe', '838597a')  # Before the trainer was in the package
-LATER = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7', '4ff12a25')
+LATER = runs.COMPLETE
 OUTCOMES = {x: outcomes_of(x) for x in (*EARLY, *LATER)}
 every_release = pytest.mark.parametrize('release', OUTCOMES)
 early_releases = pytest.mark.parametrize('release', EARLY)
@@ -160,6 +160,27 @@ def test_the_files_of_a_later_release_are_refused(tmp_path, monkeypatch):
     restore(tmp_path, '', state)
 
 
+def test_files_record_their_version_and_open_in_another(tmp_path, monkeypatch):
+  def versions():
+    workdir = json.loads((tmp_path / metrics.FORMAT).read_text())
+    files = sorted(tmp_path.glob('checkpoints/*/_CHECKPOINT_METADATA'))
+    steps = [json.loads(x.read_text())['custom_metadata'] for x in files]
+    assert all(x['format'] == 4 for x in (workdir, *steps))
+    return [x['version'] for x in (workdir, *steps)]
+
+  config = runs.config('digits')
+  with monkeypatch.context() as patch:
+    patch.setattr('jax_dsgd.__version__', '99.0.0')
+    trainer.run(config, tmp_path)
+  assert versions() == ['99.0.0'] * 3
+
+  # As if the run had been killed before its last checkpoint
+  (tmp_path / 'summary.json').unlink()
+  shutil.rmtree(tmp_path / 'checkpoints' / '8')
+  trainer.run(config, tmp_path)
+  assert versions() == [dsgd.__version__, '99.0.0', dsgd.__version__]
+
+
 @every_release
 def test_traces_open(stored, release):
   for name, expected in program.traces().items():
@@ -176,6 +197,14 @@ def test_learned_weights_open(stored, release):
     dsgd.learned.trained_theta(str(stored / release)),
     dsgd.learned.initial_theta(jax.random.key(0)),
   )
+
+
+def test_learned_weights_keep_their_limit_on_the_fan_in(tmp_path):
+  with archive_of('4be988b2') as archive:
+    archive.extract('./theta.npz', tmp_path, filter='data')
+  theta = dsgd.learned.trained_theta(str(tmp_path))
+  assert theta['scales'].fan_in == 16
+  chex.assert_trees_all_equal(theta, dsgd.learned.trained_theta('lopt_a_wide'))
 
 
 def config_of(choice):

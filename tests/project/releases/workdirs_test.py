@@ -24,9 +24,10 @@ RUNS = [(x, name) for x, names in runs.OF_RELEASE.items() for name in names]
 INEXACT = [('0b032b8', x) for x in (*runs.METHODS, 'lora_on_ray')]
 INEXACT += [('e5a10ce7', x) for x in (*runs.METHODS, *runs.OPTIONS)]
 INEXACT += [('4ff12a25', x) for x in (*runs.METHODS, *runs.OPTIONS)]
+INEXACT += [('4be988b2', x) for x in runs.ADDITIONS]
 # This replay of 0bd8b73 has no checkpoints, and evaluated at each log step.
 OLD_REPLAY = 'stragglers'
-every_release = pytest.mark.parametrize('release', runs.OF_RELEASE)
+complete_releases = pytest.mark.parametrize('release', runs.COMPLETE)
 
 
 @pytest.fixture(scope='module')
@@ -155,7 +156,7 @@ def test_a_run_resumes_as_well_as_it_did(name, tmp_path):
 
 
 @pytest.mark.slow
-@every_release
+@complete_releases
 def test_a_parameter_server_on_ray_resumes_its_trace(tmp_path):
   workdir = interrupted(RACES, tmp_path)
   before = simulation.EventTrace.load(workdir / 'trace.npz')
@@ -169,7 +170,7 @@ def test_a_parameter_server_on_ray_resumes_its_trace(tmp_path):
   chex.assert_trees_all_close(trainer.load_params(workdir), replayed, atol=1e-5)
 
 
-@every_release
+@complete_releases
 def test_a_sweep_finds_its_runs_finished(tmp_path):
   folder = shutil.copytree('sweep', tmp_path / 'sweep')
   settings = runs.sweep()
