@@ -194,6 +194,19 @@ def is_flat_state(node: Any) -> bool:
   )
 
 
+def has_our_field(node: Any, name: str) -> bool:
+  """Whether a state has a field, and its class is ours or optax's. A user's may mean anything."""
+  modules = (x.__module__ for x in type(node).__mro__)
+  is_ours = any(x.startswith(('jax_dsgd.', 'optax.')) for x in modules)
+  return is_ours and name in getattr(node, '_fields', ())
+
+
+def our_fields(tree: PyTree, name: str) -> list[Any]:
+  """Returns a field of the outermost states for which `has_our_field` holds."""
+  states = jax.tree.leaves(tree, lambda x: has_our_field(x, name))
+  return [getattr(x, name) for x in states if has_our_field(x, name)]
+
+
 def fields(tree: PyTree, name: str) -> list[Any]:
   """Returns a field of the outermost states that have it, and no parameter of that name.
 

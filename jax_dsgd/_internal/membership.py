@@ -256,7 +256,8 @@ def linear(row: PyTree) -> set[str]:
 
 def has_anchor(node: Any) -> bool:
   """Whether a state holds the shared model. A user's own `anchor` may be anything else."""
-  return 'anchor' in getattr(type(node), 'linear', ())
+  linear = getattr(type(node), 'linear', None)
+  return isinstance(linear, tuple) and 'anchor' in linear
 
 
 def models(row: PyTree) -> PyTree:
@@ -268,7 +269,7 @@ def models(row: PyTree) -> PyTree:
 
 def is_of_five_methods(state: PyTree) -> bool:
   """Whether a state contains that of one of the five methods, or of `quantized_all_reduce`."""
-  return bool(leaves.fields(state, 'window_step'))
+  return bool(leaves.our_fields(state, 'window_step'))
 
 
 def model_references(row: PyTree) -> dict[str, str]:

@@ -49,7 +49,7 @@ def read(
   checked = _finite_by_design(state, rows)
   references = _arrays(leaves.fields(exchanges, 'reference'))
   residuals = _arrays(leaves.fields(exchanges, 'residual'))
-  weights = references or _arrays(leaves.fields(state, 'anchor'))
+  weights = references or _arrays(leaves.our_fields(state, 'anchor'))
   models, axes = _arrays([x.offsets for x in wrapped]) or references, len(rows)
   if params is not None and not wrapped:
     models = weights = _rows_of_params(params, rows[:1])
@@ -67,7 +67,7 @@ def read(
     host(x).reshape(workers, -1, *x.shape[-2:])[:, :, 1].reshape(workers, -1)
     for x in jax.tree.leaves([x.offsets for x in methods])
   ]
-  gain = host(leaves.fields(state, 'disagreement'))
+  gain = host(leaves.our_fields(state, 'disagreement'))
   if gain is not None:
     gain = float(step_size.gain_of(gain, workers, recipe.DEFAULT, np).mean())
   bad = np.flatnonzero(~is_finite.reshape(-1, len(checked)).all(0))
@@ -82,7 +82,7 @@ def read(
     not_finite=leaves.leaf_name(checked[bad[0]][0]) if bad.size else None,
     non_iid=bool(leaves.nodes(state, bias.BiasState)),
     is_vote=not exchanges[0].memory,
-    sends_steps=len(leaves.fields(state, 'all_reduce')) < len(methods),
+    sends_steps=len(leaves.our_fields(state, 'all_reduce')) < len(methods),
     second_moments=moments,
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),
   )
@@ -92,7 +92,7 @@ def _finite_by_design(state: PyTree, rows: tuple[int, ...]) -> list[Any]:
   """Returns the leaves that must be finite, after their paths."""
   # A scalar may be infinite by design, as the best loss of a plateau schedule is. So may the
   # anchor of a frozen leaf, and that of another is never the only one.
-  anchors = set(map(id, jax.tree.leaves(leaves.fields(state, 'anchor'))))
+  anchors = set(map(id, jax.tree.leaves(leaves.our_fields(state, 'anchor'))))
   return [
     (path, x)
     for path, x in jax.tree.leaves_with_path(state)

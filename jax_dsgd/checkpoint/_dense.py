@@ -94,7 +94,7 @@ def to_dense(
   by_name = {
     leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(state)
   }
-  owners = jax.tree.leaves(leaves.fields(state, 'row_owner'))
+  owners = jax.tree.leaves(leaves.our_fields(state, 'row_owner'))
   filled = {}
   for dense, own in _pairs('to_dense', like, state):
     x = dense.value

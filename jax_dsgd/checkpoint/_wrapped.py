@@ -61,7 +61,8 @@ def require_offsets(tree: PyTree) -> None:
     named = jax.tree.leaves_with_path(node)
     paths = [leaves.path_text(path).split('/') for path, _ in named]
     keys = {key for path in paths for key in path}
-    has_models = 'window_step' in keys and keys & {'anchor', 'reference'}
+    is_method = {'client_drift', 'window_step'} <= keys  # A dict has no class.
+    has_models = is_method and keys & {'anchor', 'reference'}
     is_alone = np.shape(named[0][1])[:1] == (1,)
     if is_alone and has_models and all(x[0] != 'offsets' for x in paths):
       raise ValueError(

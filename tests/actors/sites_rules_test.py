@@ -3,6 +3,7 @@
 import json
 import logging
 import re
+from typing import Any, NamedTuple
 
 import chex
 import numpy as np
@@ -22,11 +23,24 @@ def error_feedback():
   return dsgd.error_feedback(optax.adam(0.1), **AXIS)
 
 
+class WindowState(NamedTuple):
+  window_step: Any
+
+
+def with_own_window():
+  """A user's state with a field that the state of the five methods has too."""
+  window = optax.GradientTransformation(
+    lambda _: WindowState(np.int32(0)), lambda x, state, _: (x, state)
+  )
+  return optax.chain(window, SGD)
+
+
 @pytest.mark.parametrize(
   ('method', 'takeover', 'expected'),
   [
     (lambda: SGD, None, (False, True)),
     (lambda: SGD, True, (True, True)),
+    (with_own_window, None, (False, True)),
     (error_feedback, None, (True, False)),
     (error_feedback, False, (False, False)),
   ],

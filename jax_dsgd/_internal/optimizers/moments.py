@@ -27,7 +27,7 @@ def of_adam(state: PyTree) -> list[tuple[Any, Any]]:
 def of_workers(state: PyTree) -> Iterator[tuple[str, str]]:
   """Yields the names of each second moment that is larger than the dense one, and its momentum."""
   has_other = any(
-    leaves.fields(state, x) for x in ('disagreement', 'all_reduce')
+    leaves.our_fields(state, x) for x in ('disagreement', 'all_reduce')
   )
   if has_other or not membership.is_of_five_methods(state):
     return

@@ -196,7 +196,8 @@ def warn_of_lost_weights(learner: Learner) -> None:
     learner.shapes['params'],
     row_shapes(learner, everyone)['state'],
   )
-  if not membership.is_of_five_methods(state) or leaves.fields(state, 'dual'):
+  corrects_bias = leaves.our_fields(state, 'dual')
+  if corrects_bias or not membership.is_of_five_methods(state):
     return
   axes = [(learner.axis_name, learner.workers)]
   trace = jax.make_jaxpr(learner.method(everyone).update, axis_env=axes)

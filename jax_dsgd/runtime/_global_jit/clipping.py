@@ -40,7 +40,7 @@ def shares(
   state = state.method
   if not membership.is_of_five_methods(state):
     return jnp.full(2, jnp.nan, jnp.float32)
-  disagreements = leaves.fields(state, 'disagreement')
+  disagreements = leaves.our_fields(state, 'disagreement')
   if wrapped.workers.inner_axes:  # The stored state has a row per shard.
     state = wrapped.method.init(operands.like)
 
@@ -49,7 +49,7 @@ def shares(
     given = leaves.map_nodes(
       lambda x: x._replace(disagreement=next(values)),
       state,
-      lambda x: 'disagreement' in getattr(x, '_fields', ()),
+      lambda x: leaves.has_our_field(x, 'disagreement'),
     )
     with notes.is_outline(True), warnings.catch_warnings(action='ignore'):
       traced = probes.Traced(wrapped.method, grads, given, params, extra)

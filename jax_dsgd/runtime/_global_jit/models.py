@@ -83,6 +83,12 @@ def kind_of(
     jax.tree.structure(floats)
   ]
   is_anchored = is_whole and follows_anchor and not is_kept
+  if anchors and not leaves.our_fields(parts.state, 'anchor'):
+    # A user's anchor is the model only if the exchange moves it, unlike that of L2-SP.
+    like = jax.tree.structure((parts.updates, parts.state))
+    found = [_Received(x).results(program, params) for x in workers.axes]
+    moved = leaves.fields(list(map(like.unflatten, found)), 'anchor')
+    follows_anchor &= any(jax.tree.leaves(moved))
   return Kind(
     own,
     follows_anchor,
@@ -115,12 +121,13 @@ class _Received(dataflow.Analysis[bool]):
       is_received and bool(getattr(v.aval, 'shape', ())) for v in eqn.outvars
     ]
 
-  def updates(self, program: Any, count: int) -> list[bool]:
-    """Returns that of each update, after any number of steps."""
+  def results(self, program: Any, params: PyTree) -> list[bool]:
+    """Returns that of each update and then of the state, after any number of steps."""
+    count = len(jax.tree.leaves(params))
     zeros, start = [False] * count, [False] * len(program.outvars)
     return self.fixed_point(
       lambda x: self.run(program, zeros + x[count:] + zeros), start
-    )[:count]
+    )
 
 
 def _warn_of_unsent(
@@ -128,9 +135,7 @@ def _warn_of_unsent(
 ) -> None:
   named = jax.tree.leaves_with_path(params)
   for axis in (name for name, size in workers.axes.items() if size > 1):
-    found = zip(
-      named, _Received(axis).updates(program, len(named)), strict=True
-    )
+    found = zip(named, _Received(axis).results(program, params), strict=False)
     if alone := [p for (p, x), y in found if p in own and x.size > 1 and not y]:
       warnings.warn(
         f'the leaf {leaves.leaf_name(alone[0])!r} is never exchanged over {axis!r}, so each worker '

@@ -296,15 +296,16 @@ class Optimizer:
     """Returns the mean offset after 1, 2, 4, ... steps and then in each period, else zeros."""
     axis_name = self.workers.axis_name
     steps = state.steps
-    meter = state.bytes_sent
-    assert meter is not None
+    meter = state.bytes_sent  # It may be None; see `models.kind_of`.
     is_early = (steps < self.refresh) & (steps & (steps - 1) == 0)
     is_due = is_early | (steps % self.refresh == 0)
 
     def average():
       nbytes = ledger.payload_bytes(offsets)
       on_link = costs.link_bytes('all-reduce', nbytes, self.workers.count)
-      counted = ledger.add(meter, nbytes, on_link=on_link)
+      counted = meter
+      if meter is not None:
+        counted = ledger.add(meter, nbytes, on_link=on_link)
       with notes.counts(notes.PERIOD, {'steps': self.refresh}):
         return collectives.mean(offsets, axis_name), counted
 
