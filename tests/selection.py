@@ -182,8 +182,9 @@ CI = (
   f'{_WORKDIRS}a_run_resumes_to_the_same_numbers[4ff12a25-table]',
   f'{_STORED}a_checkpoint_resumes[choco_sgd]',
   f'{_STORED}traces_open',
-  f'{_STORED}learned_weights_',
-  f'{_STORED}files_record_their_version',
+  f'{_STORED}learned_weights_open',
+  f'{_STORED}learned_weights_keep_their_limit_on_the_fan_in',
+  f'{_STORED}files_record_their_version_and_open_in_another',
   # Users' own states of the recommended method, with 4 and 8 bits
   *(
     f'{_RELEASES}/own_states_test.py::test_{test}[4be988b2-quantized_all_reduce{case}]'
