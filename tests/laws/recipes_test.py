@@ -109,3 +109,26 @@ def test_many_workers_resume_from_the_residuals_of_the_largest_entries(
       jnp.mean((after(rows, step, step + n)[0] - 1) ** 2) for n in range(16)
     ]
     assert max(errors) < 1.3 * errors[0], np.array(errors)
+
+
+def test_the_residual_of_local_steps_fades_in_a_leaf_that_rests():
+  adam, workers = optax.adam(lambda step: 0.1 * (step > 9)), runtime.emulate(4)
+  tx = exact('local_steps', adam, period=2)
+  state = optax.tree.set(tx.init(START), residual=jnp.asarray(TARGET))
+  _, state = trainer(tx, noise, workers)(
+    workers.replicate((START, state)), 0, 2
+  )
+  # The exchange releases half of the faded residual.
+  found = optax.tree.get(state, 'residual')[0]
+  np.testing.assert_allclose(found, 0.7 * 0.5 * TARGET, rtol=1e-5)
+
+
+def test_a_leaf_that_only_decays_does_so_in_every_local_step():
+  decay = optax.chain(optax.set_to_zero(), optax.add_decayed_weights(-0.1))
+  optimizer = optax.partition(
+    {'a': optax.adam(0.1), 'b': decay}, {'a': 'a', 'b': 'b'}
+  )
+  tx = METHODS['local_steps'](optimizer, period=2)
+  start = {'a': jnp.ones(4), 'b': jnp.ones(4)}
+  params, _ = trained(tx, lambda x, *_: x, start, 2, 6)
+  np.testing.assert_allclose(params['b'], 0.9**6, rtol=1e-5)

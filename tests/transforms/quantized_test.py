@@ -102,6 +102,18 @@ def test_the_optimizer_gets_the_mean_loss():
   assert updates.tolist() == [-2, -2]
 
 
+def test_the_mean_loss_leaves_out_inactive_workers_and_its_bytes_count():
+  tx, x = quantized(optax.polyak_sgd(9.0), bits=32), jnp.ones(3)
+  update = jax.jit(jax.vmap(tx.update, axis_name=AXIS))
+  control = dsgd.transforms.Control(active=jnp.array([True, True, False]))
+  value = jnp.array([1.0, 3.0, 8.0])
+  updates, state = update(
+    x, jax.vmap(tx.init)(x), x, value=value, control=control
+  )
+  assert updates.tolist() == [-2, -2, -2]
+  assert dsgd.ledger.bytes_sent(state)[0] == 4 + 4  # the gradient and the loss
+
+
 def test_wrong_uses_are_named():
   with pytest.raises(ValueError, match='bits must be'):
     quantized(ADAM, bits=2)

@@ -62,3 +62,15 @@ def test_padding_and_scales_add_at_most_four_percent_to_plain_signs():
     like = jax.ShapeDtypeStruct((size,), np.float32)
     payload = jax.eval_shape(signs.block_signs().encode, KEYS[0], like)
     assert ledger.payload_bytes(payload) <= 1.04 * (-(-size // 8) + 4)
+
+
+def test_each_block_of_plain_signs_has_its_own_limited_scale():
+  """s = min(mean(p^2) / mean|p|, mean|p| + 3 rms(p)), where the spike meets the limit."""
+  blocks = np.random.default_rng(0).normal(size=(3, 512)) * [[1], [100], [0.01]]
+  blocks[2, 7] = 50
+  mean, square = np.abs(blocks).mean(1), np.square(blocks).mean(1)
+  scales = np.minimum(square / mean, mean + 3 * np.sqrt(square))
+  assert scales[2] < square[2] / mean[2] / 2
+  found = round_trips(signs.plain_signs(4.0, 512), np.float32(blocks.ravel()))
+  expected = scales[:, None] * np.sign(blocks)
+  np.testing.assert_allclose(found[0], expected.ravel(), rtol=2**-8)
