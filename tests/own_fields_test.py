@@ -58,7 +58,7 @@ def test_a_field_linear_declares_nothing():
   assert not membership.has_anchor(keeping('linear').init(PARAMS))
 
 
-def test_a_field_skipped_is_no_guard_across_sites():
+def test_a_users_guard_with_a_field_skipped_works_across_sites():
   def run(method):
     job = job_of(
       method,
@@ -68,9 +68,9 @@ def test_a_field_skipped_is_no_guard_across_sites():
     train(job, 4)
 
   sgd = dsgd.algorithms.allreduce_sgd(0.1, **AXIS)
-  run(dsgd.transforms.skip_nonfinite(sgd, **AXIS))
+  run(optax.chain(keeping('skipped', lambda _: np.int32(0)), sgd))
   with pytest.raises(FloatingPointError, match='the loss is not finite'):
-    run(optax.chain(keeping('skipped', lambda _: np.int32(0)), sgd))
+    run(optax.chain(keeping('other', lambda _: np.int32(0)), sgd))
 
 
 @pytest.mark.parametrize('is_of_catalog', [False, True])

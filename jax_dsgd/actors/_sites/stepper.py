@@ -103,7 +103,8 @@ class Stepper:
           f'since it would not apply to these; got {value}'
         )
     state = learner_lib.row_shapes(self._learner, self._everyone)['state']
-    self._skips = any(leaves.our_fields(state, x) for x in _GUARDS)
+    # A user's own guard may have one of these fields too.
+    self._skips = any(leaves.fields(state, x) for x in _GUARDS)
     self.is_guarded = self._skips
 
   def enter(self, members: Members, *, takes_over: bool) -> bool:

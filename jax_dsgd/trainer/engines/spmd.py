@@ -320,7 +320,7 @@ def state_metrics(
   if ledger.is_modeled(rows):
     line['bytes_modeled'] = 1
   state = rows['state']
-  for skipped in leaves.our_fields(state, 'skipped'):
+  for skipped in leaves.fields(state, 'skipped'):
     # Equal on all workers: one on this process knows it.
     line['skipped'] = int(np.max(skipped.addressable_data(0)))
   for node in leaves.nodes(state, optimizers.ClipState):
