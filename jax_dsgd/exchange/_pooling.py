@@ -196,7 +196,8 @@ def pool_small_leaves(
 
 
 def _scales(parts: list[jax.Array], workers: int) -> jax.Array:
-  """Returns this worker's scale of each leaf of a pool."""
+  """Returns this worker's scale of each leaf of a pool, from its finite entries."""
+  parts = [jnp.where(jnp.isfinite(x), x, 0) for x in parts]
   scales = jnp.stack([jnp.abs(x).mean() for x in parts])
   sizes = np.array([x.size for x in parts])
   around = _chunk_magnitudes(_joined(parts, scales), sizes, workers)
