@@ -22,6 +22,9 @@ OWN = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
+LIMITED = (
+  1 << 19
+)  # a test or a bound of the gradient's size, as in a guard or a clipping
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
@@ -64,6 +67,7 @@ _NORMS = {'abs', 'argmax', 'reduce_max', 'reduce_min', 'reduce_sum'}
 _POWERS = {'square': 2, 'sqrt': 0.5, 'rsqrt': -0.5, 'cbrt': 1 / 3}
 _THRESHOLDS = {'lt', 'le', 'gt', 'ge'}
 _GUARDS = {'eq', 'ne', 'is_finite'}
+_LIMITS = {*_THRESHOLDS, 'clamp', 'is_finite', 'max', 'min'}
 _PRODUCTS = {'mul', 'dot_general'}
 # The position of the result that has a degree; the others are orthonormal.
 _DECOMPOSITIONS = {'svd': 0, 'eigh': 1, 'qr': 1}
@@ -174,6 +178,10 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
     return _choice(condition, cases)
 
   fact = _join(operands or [Fact()])._replace(value=None)
+  # A comparison with 0 tests only the sign.
+  is_size = fact.degree is not None and all(x.value != 0 for x in operands)
+  if name in _LIMITS and is_size:
+    fact = fact._replace(sources=fact.sources | LIMITED)
   degree = _degree(eqn, operands)
   if degree == 'unknown':
     fact, degree = fact._replace(sources=fact.sources | OPAQUE), 0

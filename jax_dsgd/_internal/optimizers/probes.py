@@ -15,7 +15,7 @@ from jax.interpreters import partial_eval
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import facts, moments, splitting
+from jax_dsgd._internal.optimizers import divisors, facts, moments, splitting
 from jax_dsgd._internal.optimizers.facts import Fact
 
 # Fields of optax's states. All start at zero, and the first two are no momentum.
@@ -49,6 +49,7 @@ class Guess:
     rates: the shape of its learning rate, such as (12, 1, 1) for one per layer.
     factors: what its learning rate and its momentum are computed from.
     is_divided: whether it is divided by a second moment of each step's gradient, as in Adam.
+    is_limited: whether a guard or a clipping may reject a gradient for its size.
     gain: the constant gain that the user has chosen; None otherwise.
   """
 
@@ -67,6 +68,7 @@ class Guess:
   rates: tuple[int, ...]
   factors: frozenset[Any]
   is_divided: bool
+  is_limited: bool
   gain: Any = None
 
   @property
@@ -179,8 +181,11 @@ class Traced:
   def is_method_over(self, axis_name: str) -> bool:
     """Whether it is itself a call of the front door over this axis."""
     state = self._arguments.unflatten(self._args)[-1]
-    is_method = membership.is_of_five_methods(state)
-    return is_method and collectives.communicates(self._closed.jaxpr, axis_name)
+    return membership.is_of_five_methods(state) and self.communicates(axis_name)
+
+  def communicates(self, axis_name: str) -> bool:
+    """Whether it, or a function that it calls, has a collective over this axis."""
+    return collectives.communicates(self._closed.jaxpr, axis_name)
 
   def has_micro_steps(self) -> bool:
     """Whether it has an `optax.MultiSteps`, other than one that counts modulo 1."""
@@ -205,6 +210,12 @@ class Traced:
       if len(carried) <= len(needed):
         return self._arguments.unflatten(used)[0]
       needed = carried
+
+  def entry_divisors(self) -> PyTree:
+    """Returns what each entry of the steps will be divided by; None for a leaf without that."""
+    found = divisors.of_results(self._closed, self._inputs, self._args)
+    updates = leaves.pruned(self._structure.unflatten(found)[0], self.guesses)
+    return jax.tree.map(lambda divisor: divisor(), updates)
 
   def lengths(self) -> jax.Array:
     """Returns how far the gradient moves the optimizer, with its clipping and without; else zeros.
@@ -442,6 +453,7 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     rates=fact.rates,
     factors=fact.factors,
     is_divided=division == facts.DIVIDED,
+    is_limited=bool(fact.sources & facts.LIMITED),
   )
 
 

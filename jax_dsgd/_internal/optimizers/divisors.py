@@ -1,0 +1,133 @@
+"""Finds what an optimizer divides each entry of its step by, such as Adam's sqrt(nu) + eps.
+
+A divisor is a factor of the step that is computed from a stored second moment. It is evaluated as
+if this step's gradient were zero, so it is known before the exchange, and equal on all workers.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.interpreters import ad
+
+from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal.optimizers import facts
+
+Lazy = Callable[[], jax.Array]  # Only what a divisor needs is evaluated.
+_LAYOUTS = ('reshape', 'slice', 'split', 'squeeze', 'transpose', 'unstack')
+
+
+class _Value(NamedTuple):
+  """A variable of the optimizer's program."""
+
+  # Its value without gradients, momenta and parameters; None if that is zero
+  at_rest: Lazy | None
+  has_moment: bool = False  # whether a stored second moment enters `at_rest`
+  divisor: Lazy | None = None  # what it has been divided by, if it is a step
+
+
+def of_results(
+  closed: Any, inputs: Sequence[facts.Fact], args: Sequence[Any]
+) -> list[Lazy | None]:
+  """Returns the divisor of each result of a program, or None, given the facts of its arguments."""
+  values = [
+    _Value(functools.partial(jnp.asarray, x), has_moment=bool(fact.degree))
+    for x, fact in zip(args, inputs, strict=True)
+  ]
+  return [x.divisor for x in _run(closed, inputs, values)]
+
+
+def _run(
+  closed: Any, inputs: Sequence[facts.Fact], operands: Sequence[_Value]
+) -> list[_Value]:
+  """Returns the results of a program. It enters calls and branches, but no loops."""
+  jaxpr, known = closed.jaxpr, facts.Facts()
+  known.run(jaxpr, inputs)
+  constants = jaxprs.bound(closed, operands)
+  values = {v: constants.pop(v) for v in jaxpr.invars}
+
+  def read(atom):
+    (fact,) = known.read([atom])
+    if jaxprs.variables([atom]) and atom in values:
+      value = values[atom]
+    else:
+      value = _Value(lambda: jaxprs.read(constants, [atom])[0])
+    is_step = fact.terms & facts.STEP and (fact.degree or 0) <= 1
+    if is_step or fact.terms & facts.WEIGHTS or fact.value == 0:
+      return _Value(None, divisor=value.divisor)
+    return value
+
+  for eqn in jaxpr.eqns:
+    operands = list(map(read, eqn.invars))
+    results = _lazy_results(eqn, [x.at_rest for x in operands])
+    has_moment = any(results) and any(x.has_moment for x in operands)
+    divisors = _divisors(eqn, known.read(eqn.invars), operands)
+    for v, result, divisor in zip(eqn.outvars, results, divisors, strict=True):
+      values[v] = _Value(result, has_moment, divisor)
+  return list(map(read, jaxpr.outvars))
+
+
+def _divisors(
+  eqn: Any, inputs: list[facts.Fact], operands: list[_Value]
+) -> list[Lazy | None]:
+  """Returns the divisor of each result of an equation."""
+  name, shape = eqn.primitive.name, eqn.outvars and eqn.outvars[0].aval.shape
+  none: list[Lazy | None] = [None] * len(eqn.outvars)
+  if not any(x.has_moment or x.divisor for x in operands):
+    return none
+  if name == 'cond' or jaxprs.can_inline(eqn):
+    first = int(name == 'cond')
+    branches = (
+      _run(x, inputs[first:], operands[first:]) for x in jaxprs.inner(eqn)
+    )
+    return [_first_divisor(x) for x in zip(*branches, strict=True)]
+  if name in _LAYOUTS and operands[0].divisor:
+    return _lazy_results(eqn, [operands[0].divisor])
+  if name == 'optimization_barrier':
+    return [x.divisor for x in operands]
+  if name == 'dot_general' or len(none) != 1:
+    return none
+
+  for i in {'mul': (0, 1), 'div': (0,)}.get(name, ()):
+    step, factor = operands[i], operands[1 - i]
+    is_step = (
+      inputs[i].terms & facts.STEP and not inputs[i].terms & facts.MATRIX
+    )
+    is_factor = factor.has_moment and eqn.invars[1 - i].aval.size > 1
+    if is_step and is_factor and not step.has_moment:
+      return [functools.partial(_divided, step, factor, name == 'mul', shape)]
+  pairs = zip(operands, eqn.invars, strict=True)
+  return [_first_divisor([x for x, v in pairs if v.aval.shape == shape])]
+
+
+def _divided(
+  step: _Value, factor: _Value, is_inverse: bool, shape: Any
+) -> jax.Array:
+  """Returns the divisor of a step after one more factor."""
+  x = jnp.broadcast_to(factor.at_rest().astype(jnp.float32), shape)
+  if is_inverse:  # Adagrad's factor is 0 where its second moment is.
+    x = jnp.where(x == 0, 0, 1 / x)
+  return x * step.divisor() if step.divisor else x
+
+
+def _first_divisor(values: Sequence[_Value]) -> Lazy | None:
+  return next((x.divisor for x in values if x.divisor), None)
+
+
+def _lazy_results(eqn: Any, operands: list[Lazy | None]) -> list[Lazy | None]:
+  """Returns the results of an equation. None stands for zero, as does a division by it."""
+  is_product = eqn.primitive.name in ('mul', 'div', 'dot_general')
+  if not all(operands) and (is_product or not any(operands)):
+    return [None] * len(eqn.outvars)
+
+  @functools.cache
+  def results():
+    pairs = zip(operands, eqn.invars, strict=True)
+    args = [x() if x else ad.zeros_like_aval(v.aval) for x, v in pairs]
+    return jaxprs.evaluate(eqn, args)
+
+  return [lambda i=i: results()[i] for i in range(len(eqn.outvars))]
