@@ -119,6 +119,7 @@ METHODS = (
   'tests/laws/methods_test.py',
   'tests/transforms/guesses_test.py',
   'tests/transforms/quantized_test.py',
+  'tests/laws/quantized_test.py',
   'tests/runtime/clipping_test.py',
   'tests/laws/changed_parameters_test.py',
   'tests/laws/delay_test.py',

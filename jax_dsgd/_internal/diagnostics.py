@@ -62,8 +62,8 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
 
   Warns:
     UserWarning: if the workers' data differ, one worker differs from all others, rare examples
-      dominate their second moments, the state is not finite, or their models keep moving apart.
-      Each warning appears once per run.
+      dominate their second moments, the state is not finite, or their models keep moving apart;
+      under `quantized_all_reduce`, if they differ at all. Each warning appears once per run.
 
   >>> import jax_dsgd as dsgd
   >>> tx = dsgd.sign_momentum(optax.adam(0.1), axis_name='workers')
@@ -142,6 +142,13 @@ class Monitor:
       self._observe_distance(found)
       self._observe_drift(found)
       self._observe_moments(found)
+    elif found.is_one_exchange and found.models is not None:
+      if np.ptp(found.models, axis=0).max() > 0:
+        self._warn(
+          'apart',
+          "the workers' models differ, which quantized_all_reduce never repairs; start them "
+          'equal, and give the optimizer the same extra arguments on all workers',
+        )
 
   def _observe_moments(self, found: Readings) -> None:
     moments, drift = found.second_moments, found.drift.mean()

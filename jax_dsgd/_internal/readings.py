@@ -35,6 +35,9 @@ class Readings(NamedTuple):
   sends_steps: bool = True
   second_moments: np.ndarray | None = None  # [workers, leaves], their means
   is_delayed: bool = False
+  is_one_exchange: bool = (
+    False  # whether nothing else communicates, such as outer rounds
+  )
 
 
 def read(
@@ -85,6 +88,7 @@ def read(
     sends_steps=len(leaves.our_fields(state, 'all_reduce')) < len(methods),
     second_moments=moments,
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),
+    is_one_exchange=len(leaves.meters(state)) == len(rows) == 1,
   )
 
 

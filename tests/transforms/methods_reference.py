@@ -440,12 +440,23 @@ class QuantizedAllReduce(ErrorFeedback):
     self.levels = 2 ** (bits - 1) - 1
 
   def step(self, grads):
-    """p = g + e;   c = Q(p);   e <- p - c;   x <- x + optimizer(mean_w c)"""
-    p = each(np.add, grads, self.e)
-    c, mean = self.all_reduce(p)
+    """p = g + e;   c = u Q(p / u);   e <- p - c;   x <- x + optimizer(mean_w c)"""
+    sizes, units = ({k: self.unit(k)[i] for k in grads} for i in (0, 1))
+    p = each(lambda g, e, s, u: g + s / u * e, grads, self.e, sizes, units)
+    results = self.all_reduce(each(np.divide, p, units))
+    c, mean = (each(np.multiply, x, units) for x in results)
     self.e = each(np.subtract, p, c)
     u, d = self.optimizer.steps(mean), self.optimizer.decay(self.x)
     self.x = each(lambda x, u, d: x + u + d, self.x, u, d)
+
+  def unit(self, k):
+    """Returns s and u, from Adam's next divisor if the gradient were 0; see `quantized._units`."""
+    adam, t = self.optimizer, self.optimizer.t
+    if adam.is_sgd or (adam.is_muon and k == 'kernel'):
+      return 1, 1
+    divisor = np.sqrt(B2 * adam.v[k] / (1 - B2 ** (t + 1))) + EPS
+    size = divisor / divisor.max() + 1e-5
+    return size, size + 0.25**t
 
   def all_reduce(self, p):
     """Returns what each worker has sent, and the mean. Only small leaves share blocks."""

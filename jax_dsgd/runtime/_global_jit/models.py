@@ -214,6 +214,12 @@ def _with_required_scalars(trace: Callable[..., Any]) -> Any:
       raise
     except (AssertionError, LookupError, TypeError, ValueError) as error:
       text = str(error)
+      if names and 'callable' in text:
+        raise ValueError(
+          'wrap_optimizer: the optimizer must not call a function of the loss, got one that needs '
+          f'{", ".join(sorted(names))}; pass opaque_mode=False to sam, or use quantized_all_reduce '
+          'in your own pmap or shard_map'
+        ) from error
       if isinstance(error, KeyError) or 'required keyword' in text:
         asked = set(re.findall(r"'(\w+)'", text))
       else:

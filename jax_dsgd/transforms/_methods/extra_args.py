@@ -1,0 +1,67 @@
+"""Gives the optimizer of `quantized_all_reduce` the loss of all workers, also as a function."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.optimizers import probes
+from jax_dsgd.transforms._base.control import control_field
+
+
+def averaged(
+  extra: dict[str, Any], traced: probes.Traced, axis_name: str
+) -> dict[str, Any]:
+  """Averages `value`, and unless the optimizer communicates itself, all functions and `grad`."""
+  active = control_field(extra, 'active')
+
+  def mean(tree, weight=None):
+    return collectives.mean(
+      collectives.vary(tree, axis_name), axis_name, weight
+    )
+
+  # Through this identity, the derivatives of a function are averaged too.
+  shared = jax.custom_jvp(lambda params: params)
+  shared.defjvp(lambda x, dx: (*x, collectives.vary(mean(*dx), axis_name)))
+
+  def with_mean(name, function):
+    @functools.wraps(function)
+    def call(params, *args, **kwargs):
+      warnings.warn(
+        f'quantized_all_reduce: the optimizer calls {name}, whose results are averaged without '
+        'compression, outside of the ledger; sam keeps the saving with opaque_mode=False',
+        stacklevel=2,
+      )
+      result = function(shared(params), *args, **kwargs)
+      return collectives.vary(mean(result, active), axis_name)
+
+    return call
+
+  means = {k: with_mean(k, x) for k, x in extra.items() if callable(x)}
+  if means and traced.communicates(axis_name):
+    means = {}
+  if means and 'grad' in extra:
+    means['grad'] = mean(extra['grad'], active)
+  if leaves.is_array(extra.get('value')):
+    means['value'] = mean(jax.numpy.asarray(extra['value']), active)
+  return extra | means
+
+
+@contextlib.contextmanager
+def explaining_line_search(extra: dict[str, Any]) -> Iterator[None]:
+  """Names the remedy if the loop of a line search fails on values that vary by worker."""
+  try:
+    yield
+  except TypeError as error:
+    if 'value_fn' not in extra or 'manual ax' not in str(error):
+      raise
+    raise ValueError(
+      'quantized_all_reduce: a line search must run in pmap, or in a shard_map with check_vma=False'
+    ) from error
