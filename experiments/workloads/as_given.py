@@ -59,6 +59,16 @@ TUNING = {
   'many_workers': suite.TUNING['short']._replace(
     about='MLP on MNIST, 32 workers; AdamW', start=0.001, workers=32
   ),
+  # The optimizer and batch size of the network in TensorFlow's tutorial "Basic regression"
+  'ill_conditioned': Workload(
+    'linear model on features of unequal sizes; Adam, constant rate',
+    tasks.unscaled_features,
+    functools.partial(optax.adam, eps=1e-7),
+    start=0.001,
+    steps=2048,
+    batch_size=32,
+    shape=_constant,
+  ),
 }
 TEST = {
   # Keras's "Text classification with Switch Transformer", whose batch size is 50

@@ -215,6 +215,15 @@ def least_squares(_: str) -> Task:
   return _task(models.Mlp([16]), optax.squared_error, *examples)
 
 
+def unscaled_features(_: str) -> Task:
+  """Fits a linear model to 256 features whose sizes differ a hundredfold, in random order."""
+  rng = np.random.default_rng(0)
+  sizes = rng.permutation(np.geomspace(1, 0.01, 256))
+  x = (rng.normal(size=(50_000, 256)) * sizes).astype(np.float32)
+  y = x @ rng.normal(0, 0.25, (256, 1)).astype(np.float32)
+  return _task(models.Mlp([1]), optax.squared_error, *_held_out(x, y))
+
+
 def words(_: str, count: int = 4096) -> Task:
   """Predicts a word of Shakespeare from the two before it. Rarer words share the last id."""
   text = gzip.decompress(documents.SHAKESPEARE.read_bytes()).decode()
