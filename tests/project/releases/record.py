@@ -82,7 +82,17 @@ def write_interface(file):
     **configs(),
   }
   rows = ([kind, *item] for kind, x in sections.items() for item in x.items())
-  file.write_text(''.join(json.dumps(row) + '\n' for row in rows))
+  # A name or config that another release has recorded alike is tested there. The first release
+  # does not count, since its tests have exceptions.
+  known = {
+    line
+    for other in file.parents[1].glob('*/interface.jsonl')
+    if other.parent.name not in ('60c01fe', file.parent.name)
+    for line in other.read_text().splitlines()
+    if line.startswith(('["names"', '["configs"'))
+  }
+  lines = (json.dumps(row) for row in rows)
+  file.write_text(''.join(f'{x}\n' for x in lines if x not in known))
 
 
 def write_library_files(folder):
