@@ -168,3 +168,17 @@ def test_a_site_with_garbage_gradients_is_named_once(caplog):
   job = job_of(method, loss=None, value_and_grad=value_and_grad)
   train(job, 45, records=actors.Records(log_every=45))
   assert re.findall(r'site (\d) keeps computing', caplog.text) == ['1']
+
+
+@pytest.mark.slow
+def test_quantized_sites_keep_equal_bits_on_shards_and_after_a_join():
+  """Each site decodes the mean in the units of its own second moment."""
+  job = dataclasses.replace(distinct_job('quantized_all_reduce'), read=read)
+  with sites_of(job, [(1, 5, 9)], shards=[2, 2, 2]) as sites:
+    sites.start()
+    sites.advance(16, settle=True)
+    assert sites.members == (0, 1, 2)
+    found = sites.rows()
+  for x in jax.tree.leaves((found['params'], found['state'].inner)):
+    np.testing.assert_array_equal(x[1:], x[:-1])
+  assert found['state'].inner[0].nu['a'].all()
