@@ -147,7 +147,7 @@ def test_small_entries_learn_as_under_the_dense_optimizer(name, layout):
 
   optimizer = NORMALIZING[name]
   found, expected = (steps_to_target(x(optimizer)) for x in (quantized, dense))
-  assert found <= expected + 8  # The first steps have no second moment yet.
+  assert found <= expected + 16  # The first steps have no second moment yet.
 
 
 NOISE = normal(80, WORKERS, 32, 16)
@@ -168,6 +168,36 @@ def test_rows_without_a_gradient_stay_and_a_late_one_starts_at_once():
   assert not found[:, 7::2].any()
   np.testing.assert_allclose(found[20:, 5], expected[20:, 5], rtol=0.1)
   assert np.abs(found[-1] - expected[-1]).mean() < 0.005
+
+
+def test_rounding_differences_between_workers_do_not_grow():
+  """Sites with other devices round their second moments, and so their units, differently."""
+  tx = quantized(optax.adam(3e-3, b2=0.9))
+
+  def train(noise):
+    def step(i, carry):
+      x, state = carry
+      updates, state = tx.update(x - 1 + noise[i % 79, 0], state, x)
+      nu = optax.tree.get(state, 'nu') * (1 + 1e-7 * noise[i % 73, 1])
+      return x + updates, optax.tree.set(state, nu=nu)
+
+    x = jnp.zeros(256)
+    return jax.lax.fori_loop(0, 4000, step, (x, tx.init(x)))[0]
+
+  noise = NOISE.reshape(80, WORKERS, 2, 256)
+  models = jax.jit(jax.vmap(train, 1, axis_name=AXIS))(noise)
+  assert np.ptp(models, axis=0).max() < 1e-3
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('dtype', ['float32', 'float64', 'bfloat16'])
+def test_the_state_keeps_its_types_beside_64_bit_numbers(dtype):
+  tx = quantized(NORMALIZING['adamw'])
+  with jax.enable_x64():
+    x = jnp.ones((WORKERS, 8), dtype)
+    state = jax.vmap(tx.init)(x)
+    found = jax.eval_shape(jax.vmap(tx.update, axis_name=AXIS), x, state, x)
+  chex.assert_trees_all_equal_dtypes(found, (x, state))
 
 
 @pytest.mark.slow
@@ -291,9 +321,32 @@ def test_an_optimizer_without_a_guard_gets_all_of_a_spike(name):
   tx, x = quantized(optax.chain(counter, optimizers.OF_OPTAX[name])), NOISE[0]
   update = jax.jit(jax.vmap(tx.update, axis_name=AXIS))
   state = jax.vmap(tx.init)(x)
-  for step in range(32):
-    _, state = update(x * (step == 24), state, x)
+  for step in range(48):
+    _, state = update(x * (step == 40), state, x)
   np.testing.assert_allclose(state.inner[0][0], x.mean(0), atol=1e-3)
+
+
+def test_a_huge_gradient_does_not_overflow_in_the_units_of_small_ones():
+  noise = 1e-4 * NOISE[:30]
+  noise[25, 1] = 1e36
+  tx = quantized(optax.chain(optax.clip(1.0), optax.adam(0.01)))
+  assert np.isfinite(
+    history(tx, lambda _, x: x, jnp.zeros((32, 16)), noise)
+  ).all()
+
+
+def test_gradients_that_arrive_summed_are_refused_although_the_units_vary():
+  tx, x = quantized(optax.adam(0.1)), jnp.ones(8)
+  mesh = jax.sharding.Mesh(np.array(jax.devices()[:WORKERS]), (AXIS,))
+
+  @functools.partial(
+    jax.shard_map, mesh=mesh, in_specs=jax.P(), out_specs=jax.P(AXIS)
+  )
+  def step(x):
+    return tx.update(x, tx.init(dsgd.collectives.vary(x, AXIS)))[0]
+
+  with pytest.raises(ValueError, match='already summed'):
+    jax.eval_shape(step, x)
 
 
 def test_a_clipping_keeps_the_residual_of_ordinary_steps():

@@ -450,13 +450,13 @@ class QuantizedAllReduce(ErrorFeedback):
     self.x = each(lambda x, u, d: x + u + d, self.x, u, d)
 
   def unit(self, k):
-    """Returns s and u, from Adam's next divisor if the gradient were 0; see `quantized._units`."""
+    """Returns k u and u, from Adam's next divisor if the gradient were 0."""
     adam, t = self.optimizer, self.optimizer.t
     if adam.is_sgd or (adam.is_muon and k == 'kernel'):
       return 1, 1
     divisor = np.sqrt(B2 * adam.v[k] / (1 - B2 ** (t + 1))) + EPS
-    size = divisor / divisor.max() + 1e-5
-    return size, size + 0.25**t
+    size = divisor + 1e-4 * divisor.max()
+    return size, size + 0.5**t * divisor.max()
 
   def all_reduce(self, p):
     """Returns what each worker has sent, and the mean. Only small leaves share blocks."""
