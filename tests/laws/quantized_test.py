@@ -454,6 +454,25 @@ def test_nothing_warns_of_a_function_that_is_unused_or_already_averaged():
     assert found.any() and not np.ptp(found, axis=0).any()
 
 
+def test_functions_that_are_not_the_loss_stay_as_they_are():
+  class Rule:
+    rate = 0.1
+
+    def __call__(self): ...
+
+  def update(updates, state, params, *, rule, rate_fn, mask_fn, note):
+    assert note() == 'text'
+    step = rule.rate * rate_fn(3) * mask_fn(params) * updates
+    return -step, state
+
+  def extra(*_):
+    functions = {'rate_fn': lambda i: 1 / i, 'mask_fn': lambda x: x < 9}
+    return functions | {'rule': Rule(), 'note': lambda: 'text'}
+
+  tx = optax.GradientTransformationExtraArgs(optax.identity().init, update)
+  assert trained_with(quantized(tx), extra, 'vmap').any()
+
+
 @pytest.mark.parametrize('name', CALLING)
 def test_under_one_jit_such_an_optimizer_gets_the_form_that_works(name):
   optimizer, extra = CALLING[name]

@@ -108,6 +108,7 @@ def _divided(
   step: _Value, factor: _Value, is_inverse: bool, shape: Any
 ) -> jax.Array:
   """Returns the divisor of a step after one more factor."""
+  assert factor.at_rest is not None
   x = jnp.broadcast_to(factor.at_rest().astype(jnp.float32), shape)
   if is_inverse:  # Adagrad's factor is 0 where its second moment is.
     x = jnp.where(x == 0, 0, 1 / x)

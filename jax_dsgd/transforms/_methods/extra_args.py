@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import warnings
 from collections.abc import Iterator
 from typing import Any
@@ -33,18 +34,33 @@ def averaged(
 
   def with_mean(name, function):
     @functools.wraps(function)
-    def call(params, *args, **kwargs):
+    def call(*args, **kwargs):
+      params = leaves.communicated(args[:1])
+      if not jax.tree.leaves(params):  # It is no function of the parameters.
+        return function(*args, **kwargs)
+      first = leaves.merge(shared(params), args[:1])
+      result = function(*first, *args[1:], **kwargs)
+      if not jax.tree.leaves(floats := leaves.communicated(result)):
+        return result
       warnings.warn(
         f'quantized_all_reduce: the optimizer calls {name}, whose results are averaged without '
         'compression, outside of the ledger; sam keeps the saving with opaque_mode=False',
         stacklevel=2,
       )
-      result = function(shared(params), *args, **kwargs)
-      return collectives.vary(mean(result, active), axis_name)
+      return leaves.merge(
+        collectives.vary(mean(floats, active), axis_name), result
+      )
 
     return call
 
-  means = {k: with_mean(k, x) for k, x in extra.items() if callable(x)}
+  # A callable object, such as a model, may have other uses.
+  means = {
+    name: with_mean(name, x)
+    for name, x in extra.items()
+    if inspect.isroutine(x)
+    or isinstance(x, functools.partial)
+    or (callable(x) and name.endswith('_fn'))
+  }
   if means and traced.communicates(axis_name):
     means = {}
   if means and 'grad' in extra:
