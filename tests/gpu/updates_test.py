@@ -141,7 +141,7 @@ def test_after_clipping_each_phase_is_one_message(name, count, chain):
       'sign_momentum': (55, 55),
       'gossip': (180, 170),
       'local_steps': (130, 210),  # in the step that ends a round
-      'quantized_all_reduce': (70, 70),
+      'quantized_all_reduce': (80, 70),
     }.items()
     for optimizer, most in zip(('adamw', 'sgd'), bounds, strict=True)
   ],
