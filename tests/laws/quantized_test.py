@@ -380,9 +380,20 @@ def with_value_fn(f, params):
   return {'value': f(params), 'grad': jax.grad(f)(params), 'value_fn': f}
 
 
+def with_curvature(updates, state, params, *, obj_fn):
+  grads, product = jax.jvp(jax.grad(obj_fn), (params,), (updates,))
+  return -0.1 * (grads + 0.1 * product), state
+
+
 BACKTRACKING = optax.scale_by_backtracking_linesearch(8)
 CALLING = {
   'sam': (sam(), with_grad_fn),
+  'derivatives': (
+    optax.GradientTransformationExtraArgs(
+      optax.identity().init, with_curvature
+    ),
+    lambda f, _: {'obj_fn': f},
+  ),
   'lbfgs': (optax.lbfgs(), with_value_fn),
   'backtracking': (optax.chain(optax.sgd(2.0), BACKTRACKING), with_value_fn),
   'sophia': (

@@ -129,7 +129,8 @@ def plan_method(
   bits, the five methods, and `local_steps` with periods from 2 to 64. A candidate's cost is the
   number of steps that it needs, relative to dense training, and was measured on small models. The
   prediction assumes as many round trips as Gloo's collectives take, and ignores the time spent on
-  compression. Nothing is traced or compiled.
+  compression. Nothing is traced or compiled. Around Muon, `quantized_all_reduce` needs up to a
+  quarter more steps than predicted, since its cost there was measured with eight bits.
 
   Args:
     params: the trained parameters, their shapes, or their number. Leave out frozen ones.
