@@ -2,7 +2,7 @@
 
 Claim: with their defaults and the learning rate of dense training, compression, error feedback,
 sign momentum and gossip end close to a dense all-reduce, with 20 to 35 times fewer link bytes.
-`quantized_all_reduce` keeps its four bits, which need about a fifth more steps around Muon.
+`quantized_all_reduce` keeps its four bits, which need up to a fifth more steps around Muon.
 Local steps send far less, but end at a higher loss in a run this short.
 
 Results: experiments/results/methods.json in the repository, shown on this

@@ -12,7 +12,7 @@ without tuning, and needs no download. The variants `error_feedback`, `sign_mome
 `compression` and `local_steps` run these methods around Muon. `top_k`, `signs`, `vote`
 and `gossip` are recipes of the catalog, which need `per_shard` with `shards`. `muon` is
 the dense baseline of both. These nine are not in the sweep. The variant `quantized_all_reduce`
-keeps its four bits, which need about a fifth more steps around Muon than eight.
+keeps its four bits, which need up to a fifth more steps around Muon than eight.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
 as in `llama_1b_error_feedback`, they run any of the six calls in place of streaming DiLoCo. They

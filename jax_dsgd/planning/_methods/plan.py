@@ -130,7 +130,7 @@ def plan_method(
   number of steps that it needs, relative to dense training, and was measured on small models. The
   prediction assumes as many round trips as Gloo's collectives take, and ignores the time spent on
   compression. Nothing is traced or compiled. Around Muon, `quantized_all_reduce` needs up to a
-  quarter more steps than predicted, since its cost there was measured with eight bits.
+  fifth more steps than predicted, since its cost there was measured with eight bits.
 
   Args:
     params: the trained parameters, their shapes, or their number. Leave out frozen ones.
