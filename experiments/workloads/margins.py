@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import time
 
 import optax
@@ -54,4 +55,5 @@ def main() -> None:
 
 
 if __name__ == '__main__':
+  argparse.ArgumentParser(description=__doc__).parse_known_args()
   main()

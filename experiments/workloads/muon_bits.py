@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import functools
 
 import jax_dsgd as dsgd
@@ -58,4 +59,5 @@ def main() -> None:
 
 
 if __name__ == '__main__':
+  argparse.ArgumentParser(description=__doc__).parse_known_args()
   main()

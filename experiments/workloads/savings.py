@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import argparse
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -65,4 +67,5 @@ def main() -> None:
 
 
 if __name__ == '__main__':
+  argparse.ArgumentParser(description=__doc__).parse_known_args()
   main()

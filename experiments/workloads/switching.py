@@ -5,6 +5,7 @@ The same command resumes.
 
 from __future__ import annotations
 
+import argparse
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -112,4 +113,5 @@ def main() -> None:
 
 
 if __name__ == '__main__':
+  argparse.ArgumentParser(description=__doc__).parse_known_args()
   main()

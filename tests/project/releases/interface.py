@@ -114,6 +114,7 @@ def _flags_of(command):
     raise _ParsedError({flag.name: _flag_default(flag.default) for flag in own})
 
   def stop_argparse(parser, *args):
+    assert not (args and args[0]), f'{command} has run before parsing its flags'
     own = [x for x in parser._actions if x.option_strings and x.dest != 'help']
     raise _ParsedError({x.dest: _flag_default(x.default) for x in own})
 
