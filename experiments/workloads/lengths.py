@@ -6,6 +6,7 @@ processes share the widths.
 
 from __future__ import annotations
 
+import argparse
 import functools
 import pathlib
 import time
@@ -117,5 +118,6 @@ def _save(
 
 
 if __name__ == '__main__':
+  argparse.ArgumentParser(description=__doc__).parse_known_args()
   run(records.ROOT / 'runs' / NAME)
   tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
