@@ -23,9 +23,8 @@ ENTRIES = {
 def of_entry(entry: str) -> list[float]:
   """Returns the cost on the untuned and on the tuned track, and the saving of bytes."""
   row, saving = [], 0.0
-  workload = board.TUNED.workloads[
-    _WORKLOAD
-  ]  # The tracks differ only in its learning rate.
+  # The two tracks differ only in this workload's learning rate.
+  workload = board.TUNED.workloads[_WORKLOAD]
   train = training.trainer(workload, workload.task(''), ENTRIES[entry])
   for track in board.AS_GIVEN, board.TUNED:
     dense = board.references(track=track)[_WORKLOAD]

@@ -35,9 +35,8 @@ class Readings(NamedTuple):
   sends_steps: bool = True
   second_moments: np.ndarray | None = None  # [workers, leaves], their means
   is_delayed: bool = False
-  is_one_exchange: bool = (
-    False  # whether nothing else communicates, such as outer rounds
-  )
+  # Whether the method is the only transform that communicates, without rounds around it
+  is_one_exchange: bool = False
 
 
 def read(

@@ -22,9 +22,7 @@ OWN = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
-LIMITED = (
-  1 << 19
-)  # a test or a bound of the gradient's size, as in a guard or a clipping
+LIMITED = 1 << 19  # a test or a bound of the gradient's size, as in a clipping
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
