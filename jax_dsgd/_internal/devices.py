@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.experimental import xla_metadata
 
 # The others are asked. AOT compilation knows only a GPU's name.
 _BEFORE_AMPERE = ('Tesla T4',)
@@ -52,6 +55,25 @@ def after(earlier: Any, tree: Any) -> Any:
   # No number meets this condition, nor NaN, which XLA does not know.
   never = jnp.stack([(x > 0) & (x < 0) for x in corners]).any()
   return jax.tree.map(lambda x: jnp.where(never, 0, x), tree)
+
+
+def unfused(
+  function: Callable[..., Any], static_argnums: int | tuple[int, ...] = ()
+) -> Callable[..., Any]:
+  """Jits a function, which XLA does not fuse with the code that reads its results.
+
+  Equal leaves then share its kernels, and each result is computed once. XLA for CPUs removes
+  barriers before it fuses, so there the function is a call that is not inlined.
+  """
+  jitted = jax.jit(function, static_argnums=static_argnums)
+
+  @functools.wraps(function)
+  def call(*args):
+    if platform() == 'cpu':
+      return xla_metadata.set_xla_metadata(jitted(*args), inlineable='false')
+    return jax.lax.optimization_barrier(jitted(*args))
+
+  return call
 
 
 def _of_mesh(mesh: Any) -> Any:
