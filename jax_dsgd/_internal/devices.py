@@ -1,9 +1,10 @@
-"""The device that a program is traced for, and the order of its operations."""
+"""The device that a program is traced for, and the order and fusion of its operations."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -58,12 +59,16 @@ def after(earlier: Any, tree: Any) -> Any:
 
 
 def unfused(
-  function: Callable[..., Any], static_argnums: int | tuple[int, ...] = ()
+  function: Callable[..., Any],
+  static_argnums: int | tuple[int, ...] = (),
+  *,
+  cpu_only: bool = False,
 ) -> Callable[..., Any]:
   """Jits a function, which XLA does not fuse with the code that reads its results.
 
   Equal leaves then share its kernels, and each result is computed once. XLA for CPUs removes
-  barriers before it fuses, so there the function is a call that is not inlined.
+  barriers before it fuses, so there the function is a call that is not inlined. With `cpu_only`,
+  other platforms may fuse it.
   """
   jitted = jax.jit(function, static_argnums=static_argnums)
 
@@ -71,9 +76,40 @@ def unfused(
   def call(*args):
     if platform() == 'cpu':
       return xla_metadata.set_xla_metadata(jitted(*args), inlineable='false')
-    return jax.lax.optimization_barrier(jitted(*args))
+    return (
+      jitted(*args) if cpu_only else jax.lax.optimization_barrier(jitted(*args))
+    )
 
   return call
+
+
+def starts_of(lengths: Sequence[int]) -> Sequence[jax.Array | int]:
+  """Returns the offsets of successive parts, as operands, so that equal parts share kernels."""
+  starts = tuple(itertools.accumulate(lengths[:-1], initial=0))
+  return _constants(starts) if starts[1:] else starts
+
+
+def split(
+  x: jax.Array, lengths: Sequence[int], axis: int = 0
+) -> list[jax.Array]:
+  """Splits an array, so that parts of equal length share the kernels that read them."""
+  if not lengths[1:] or platform() == 'tpu':
+    return list(jax.lax.split(x, lengths, axis))
+  x = _stored(x)  # Otherwise XLA compiles what computes x again for each part.
+  return [
+    jax.lax.dynamic_slice_in_dim(
+      x, start, length, axis, allow_negative_indices=False
+    )
+    for start, length in zip(starts_of(lengths), lengths, strict=True)
+  ]
+
+
+_stored = unfused(lambda x: x)
+
+
+@functools.partial(unfused, static_argnums=0)
+def _constants(values: tuple[int, ...]) -> list[jax.Array]:
+  return list(map(jnp.int32, values))
 
 
 def _of_mesh(mesh: Any) -> Any:

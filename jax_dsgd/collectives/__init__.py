@@ -15,7 +15,8 @@ gives the same numbers under `jax.vmap(axis_name=...)`, `jax.shard_map` and
 * Reductions: `sum`, `sum_in_layers`, `sum_by_program`, `mean`,
   `mean_of_holders`, `mean_of_payloads`, `all_reduce`, `all_agree`, `uniform`,
   `gather`, `all_to_all`, `permute`, `shift`. `in_buckets` keeps the reductions of several
-  groups of leaves apart; `bucket_of` selects one group; `in_one_buffer` joins them.
+  groups of leaves apart; `bucket_of` selects one group; `in_one_buffer` joins them,
+  and `can_overlap` tells whether they are kept apart.
 * Mixing: `mix` averages with the neighbors of a topology, `mix_by_matrix` with
   any matrix.
 * Separate programs: `cut_at_collectives` binds the axis for them;
@@ -56,7 +57,12 @@ from jax_dsgd.collectives._branches import (
   require_equal_updates,
   require_uniform_branches,
 )
-from jax_dsgd.collectives._buckets import bucket_of, in_buckets, in_one_buffer
+from jax_dsgd.collectives._buckets import (
+  bucket_of,
+  can_overlap,
+  in_buckets,
+  in_one_buffer,
+)
 from jax_dsgd.collectives._cut import cut_at_collectives
 from jax_dsgd.collectives._mixing import mix, mix_by_matrix, require_size
 from jax_dsgd.collectives._ports import OtherProcessError, Port
@@ -85,6 +91,7 @@ __all__ = (
   'all_to_all',
   'axis_names',
   'bucket_of',
+  'can_overlap',
   'communicates',
   'cut_at_collectives',
   'cut_axis',

@@ -66,7 +66,7 @@ def during_backward_pass(
   """Sends a tree; between GPUs in buckets, the last leaves first, as their gradients come."""
   arrays = jax.tree.leaves(tree)
   is_plain = all(x.size and jnp.issubdtype(x.dtype, jnp.number) for x in arrays)
-  if not _is_sent_by_gpus() or is_one_buffer() or not is_plain:
+  if not (can_overlap() and is_plain):
     return send(tree)
 
   buckets = _last_first(tree)
@@ -84,6 +84,11 @@ def in_one_buffer(is_on: bool = True) -> contextlib.AbstractContextManager[Any]:
 def is_one_buffer() -> bool:
   """Whether GPUs send inside `in_one_buffer`."""
   return _one_buffer.value and _is_sent_by_gpus()
+
+
+def can_overlap() -> bool:
+  """Whether GPUs send outside of `in_one_buffer`, and so during the backward pass."""
+  return not _one_buffer.value and _is_sent_by_gpus()
 
 
 def _is_sent_by_gpus() -> bool:

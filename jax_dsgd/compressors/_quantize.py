@@ -117,11 +117,7 @@ def ternary() -> Compressor:
 
 
 def scaled_blocks(
-  bits: int = 8,
-  *,
-  block: int = 256,
-  stochastic: bool = False,
-  isolate_nan: bool = False,
+  bits: int = 8, *, block: int = 256, stochastic: bool = False
 ) -> Compressor:
   """Rounds each entry to a level of its block's largest magnitude.
 
@@ -136,8 +132,6 @@ def scaled_blocks(
       rows of one column, or of a few if the leaf has less rows than `block`.
     stochastic: whether to round up or down at random, without bias, instead of
       to the nearest level.
-    isolate_nan: whether an entry that is not finite arrives as NaN alone, by a
-      spare code. Otherwise its whole block does.
 
   Returns:
     A compressor, contractive with delta = 1 / (1 + q^2), or if stochastic
@@ -166,12 +160,9 @@ def scaled_blocks(
     return math.sqrt(min(n, block) - 1) / (2 * levels)
 
   return _round_blocks(
-    f'scaled_blocks(bits={bits}, block={block}{", stochastic=True" if stochastic else ""}'
-    + ', isolate_nan=True' * isolate_nan
-    + ')',
+    f'scaled_blocks(bits={bits}, block={block}{", stochastic=True" if stochastic else ""})',
     levels,
     block,
-    isolate_nan=isolate_nan,
     scales=largest_magnitude,
     rounding=at_random if stochastic else to_nearest,
     omega=(lambda n: min(q(n) ** 2, q(n))) if stochastic else None,
@@ -273,7 +264,6 @@ def _round_blocks(
   rounding: Callable[[jax.Array, _one_pass.Draw], jax.Array],
   omega: Callable[[int], float] | None = None,
   delta: Callable[[int], float] | None = None,
-  isolate_nan: bool = False,
 ) -> Compressor:
   """Returns a compressor that rounds entries to multiples of their block's scale / levels.
 
@@ -287,29 +277,13 @@ def _round_blocks(
       them, to integer levels.
     omega: see `Compressor`.
     delta: see `Compressor`.
-    isolate_nan: see `scaled_blocks`. The spare code is the level above the highest.
   """
   bits = next(b for b in (2, 4, 8) if 2 * levels + 1 <= 2**b)
-
-  def if_finite(x, result, otherwise):
-    return (
-      jnp.where(jnp.abs(x) < jnp.inf, result, otherwise)
-      if isolate_nan
-      else result
-    )
-
-  def scales_of(x, reduce):
-    return scales(if_finite(x, x, 0), reduce)
-
-  def level_of(words):
-    level = (words.astype(jnp.int32) - levels).astype(jnp.float32)
-    return jnp.where(level > levels, jnp.nan, level) if isolate_nan else level
 
   def round_to_levels(x, scale, draw):
     level = rounding(levels * (x / jnp.where(scale > 0, scale, 1)), draw)
     # Clip, because the rounded quotient may exceed 1.
-    level = if_finite(x, jnp.clip(level, -levels, levels), levels + 1)
-    return (level + levels).astype(jnp.int32)
+    return (jnp.clip(level, -levels, levels) + levels).astype(jnp.int32)
 
   def reduce_flat(*arrays, join):
     return [reduce_blocks(x, block, join) for x in arrays]
@@ -320,7 +294,7 @@ def _round_blocks(
       return _one_pass.encode(coder, key, x)
 
     flat = x.reshape(-1).astype(jnp.float32)
-    scale = scales_of(flat, reduce_flat)
+    scale = scales(flat, reduce_flat)
     rows = in_blocks(flat, block)
     draw = functools.partial(random_words, key, rows.shape)
     level = round_to_levels(rows, scale[:, None], draw)
@@ -347,7 +321,7 @@ def _round_blocks(
     )
 
   def encode_tiles(blocks, tiles, draw):
-    scale = scales_of(tiles, functools.partial(_tiles.reduce, blocks=blocks))
+    scale = scales(tiles, functools.partial(_tiles.reduce, blocks=blocks))
     return {**encode_levels(blocks, tiles, draw, scale), 'scales': scale}
 
   def encode_levels(blocks, tiles, draw, scale):
@@ -358,7 +332,7 @@ def _round_blocks(
   # The scale of a leaf is that of the scales of its parts.
   def scale_of_slab(tiles):
     columns = _tiles.Blocks(tiles.shape[0], 1)
-    return scales_of(tiles, functools.partial(_tiles.reduce, blocks=columns))
+    return scales(tiles, functools.partial(_tiles.reduce, blocks=columns))
 
   def reduce_whole(*arrays, join):
     reducer = jnp.max if join is jnp.maximum else jnp.sum
@@ -373,15 +347,16 @@ def _round_blocks(
     if coder is not None:
       return _tiles.unsplit(coder.decode(payload), like.shape)
 
-    level = level_of(unpack(payload['levels'], bits, like.size))
+    words = unpack(payload['levels'], bits, like.size)
+    level = (words.astype(jnp.int32) - levels).astype(jnp.float32)
     scale = payload['scales'] / levels
     decoded = in_blocks(level, block) * scale[:, None]
     return decoded.reshape(-1)[: like.size].reshape(like.shape)
 
   def decode_tiles(blocks, payload):
-    level = level_of(_tiles.unpack(payload['levels'], bits))
+    level = _tiles.unpack(payload['levels'], bits).astype(jnp.int32) - levels
     scale = _tiles.expand(payload['scales'], blocks, level.shape[0])
-    return level * (scale / levels)
+    return level.astype(jnp.float32) * (scale / levels)
 
   def encode_with_error(shape):
     coder = tile_coder(shape)

@@ -5,8 +5,8 @@ channel, and records what was lost. The table in `memories` shows what results.
 
 A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
-`two_phase_mean_channel`, `two_phase_residual_channel` and
-`two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
+`two_phase_mean_channel`, `two_phase_residual_channel`, `two_phase_blocks_channel` (with a
+`BlockCode`) and `two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
 `mixing_channel` and `neighbor_channel` (the neighbors of a topology). `chunk_mean_channel` and
 `all_chunks_channel` are the two ways of a mean, for what happens between them.
 `by_label` sorts the leaves of a message, and pools them.
@@ -16,6 +16,7 @@ that need no channel. `warn_above_dense` and `warn_of_costly_gather` compare wit
 all-reduce.
 """
 
+from jax_dsgd.exchange._blocks import BlockCode, two_phase_blocks_channel
 from jax_dsgd.exchange._channels import (
   Channel,
   Delivery,
@@ -57,6 +58,7 @@ from jax_dsgd.exchange._two_phase import (
 )
 
 __all__ = (
+  'BlockCode',
   'Channel',
   'Delivery',
   'ExchangeState',
@@ -80,6 +82,7 @@ __all__ = (
   'pool_small_leaves',
   'select_sent',
   'senders_mean_channel',
+  'two_phase_blocks_channel',
   'two_phase_mean_channel',
   'two_phase_residual_channel',
   'two_phase_senders_channel',

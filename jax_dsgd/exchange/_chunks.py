@@ -279,6 +279,15 @@ def _is_long(x: Any) -> bool:
   return x.size >= _LONG and x.size == x.shape[-1]
 
 
+def in_lanes(vectors: list[jax.Array]) -> jax.Array:
+  """Concatenates vectors. A long result is padded to whole rows of 128 entries."""
+  size = sum(x.size for x in vectors)
+  if size < _LONG:
+    return jnp.concatenate(vectors)
+  padding = jnp.zeros(-size % _LANES, vectors[0].dtype)
+  return jnp.concatenate([*vectors, padding]).reshape(-1, _LANES)
+
+
 def _to_lanes(x: jax.Array) -> jax.Array:
   if not _is_long(x):
     return x

@@ -1,7 +1,7 @@
 """The six methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
-Only three random choices come from the library: the sums on which the gain compares
-signs, the coin of a worker that abstains, and the rotation.
+Only four choices come from the library: the sums on which the gain compares signs, the coin of a
+worker that abstains, the rotation, and the lengths and the order of blocks.
 """
 
 import functools
@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jax_dsgd.exchange import _block_layout
 from jax_dsgd.transforms._mean import vote
 from jax_dsgd.transforms._methods import recipe, signs, step_size
 
@@ -232,27 +233,45 @@ class ErrorFeedback(Method):
       dealt = len(order) - len(order) % hands
       order[:dealt] = order[:dealt].reshape(-1, hands).T.ravel()
       c, v = self.two_phases(self.flat(p)[:, order], self.rotated_chunks)
-      c, v = (x[:, np.argsort(order)] for x in (c, v))
+      c, v = (self.unflat(x[:, np.argsort(order)]) for x in (c, v))
     else:
-      units = self.units(p)
-      c, v = self.two_phases(self.flat(p) / units, self.plain_chunks)
-      c, v = units * c, units * v
-    self.e = each(lambda e, u, c: e + u - c, self.e, u, self.unflat(c))
-    return self.unflat(v)
+      c, v = self.in_blocks(p, self.signs_of_block, block=512, bits=1)
+    self.e = each(lambda e, u, c: e + u - c, self.e, u, c)
+    return v
 
-  def units(self, p):
-    """Small leaves travel as one vector, each in its own unit: see `pool_small_leaves`."""
-    W = self.workers
-    own = each(lambda p: leaf_mean(np.abs(p)) + 0 * p, p)
-    relative = np.abs(self.flat(p) / self.flat(own)).reshape(W, W, -1)
-    around = relative.mean(-1, keepdims=True) + 0 * relative
-    around = each(leaf_mean, self.unflat(around.reshape(W, -1)))
-    own = each(lambda x, s: x / np.maximum(2 * s - 1.5, 1), own, around)
-    return self.flat(each(lambda x: np.full_like(x, x.mean()), own))
+  def in_blocks(self, p, quantize, block, bits):
+    """Returns what each worker has sent, and the mean. Every leaf starts a new block."""
+    W, names = self.workers, sorted(p)
+    sizes = tuple(p[k][0].size for k in names)
+    c, mean = {}, {}
+    for bucket in _block_layout.buckets_of(sizes, W, block, bits):
 
-  def plain_chunks(self, x, *_):
-    mean, square = (y.mean(-1, keepdims=True) for y in (np.abs(x), x**2))
-    return np.minimum(square / mean, mean + 3 * square**0.5) * self.sign(x)
+      def compress(chunks, *_, length=bucket.block):
+        blocks = chunks.reshape(-1, length).copy()
+        for b in blocks:
+          if (count := np.isfinite(b).sum()) > 0:
+            b[:count] = quantize(b[:count])
+        return blocks.reshape(chunks.shape)
+
+      # NaN marks the padding.
+      padded = np.full((W, sum(bucket.lengths)), np.nan)
+      starts = np.cumsum([0, *bucket.lengths])
+      places = {
+        names[i]: slice(start, start + sizes[i])
+        for i, start in zip(bucket.leaves, starts, strict=False)
+      }
+      for k, place in places.items():
+        padded[:, place] = p[k].reshape(W, -1)
+      results = self.two_phases(padded, compress)
+      for k, place in places.items():
+        c[k], mean[k] = (x[:, place].reshape(p[k].shape) for x in results)
+    return c, mean
+
+  def signs_of_block(self, b):
+    mean, square = np.abs(b).mean(), np.mean(b**2)
+    return self.rounded(min(square / mean, mean + 3 * square**0.5)) * self.sign(
+      b
+    )
 
   def rotated_chunks(self, x, *phase):
     chunks = [
@@ -437,13 +456,15 @@ class LocalSteps(ErrorFeedback):
 class QuantizedAllReduce(ErrorFeedback):
   def __init__(self, x, optimizer, bits=4):
     super().__init__(x, optimizer)
-    self.levels = 2 ** (bits - 1) - 1
+    self.bits, self.levels = bits, 2 ** (bits - 1) - 1
 
   def step(self, grads):
     """p = g + e;   c = u Q(p / u);   e <- p - c;   x <- x + optimizer(mean_w c)"""
     sizes, units = ({k: self.unit(k)[i] for k in grads} for i in (0, 1))
     p = each(lambda g, e, s, u: g + s / u * e, grads, self.e, sizes, units)
-    results = self.all_reduce(each(np.divide, p, units))
+    results = self.in_blocks(
+      each(np.divide, p, units), self.quantized, 64, self.bits
+    )
     c, mean = (each(np.multiply, x, units) for x in results)
     self.e = each(np.subtract, p, c)
     u, d = self.optimizer.steps(mean), self.optimizer.decay(self.x)
@@ -458,29 +479,16 @@ class QuantizedAllReduce(ErrorFeedback):
     size = divisor + 1e-4 * divisor.max()
     return size, size + 0.5**t * divisor.max()
 
-  def all_reduce(self, p):
-    """Returns what each worker has sent, and the mean. Only small leaves share blocks."""
-    if self.flat(p).shape[1] < len(p) * 64 * self.workers:
-      units = self.units(p)
-      results = self.two_phases(self.flat(p) / units, self.quantized)
-      return [self.unflat(units * x) for x in results]
-    c, mean = {}, {}
-    for k, x in p.items():
-      rows = x.reshape(self.workers, -1)
-      padded = np.pad(rows, [(0, 0), (0, -rows.shape[1] % self.workers)])
-      results = self.two_phases(padded, self.quantized)
-      c[k], mean[k] = (y[:, : rows.shape[1]].reshape(x.shape) for y in results)
-    return c, mean
-
-  def quantized(self, chunks, *_):
-    """Q(b) = M round(s b / M) / s, for each block b of 80 entries, whose largest magnitude is M."""
-    blocks = []
-    for b in np.split(chunks, range(80, chunks.shape[-1], 80), axis=-1):
-      largest = np.abs(b).max(-1, keepdims=True)
-      levels = self.levels * b / largest
-      self.sign(levels % 1 - 0.5, self.levels / 16)
-      blocks.append(np.round(levels) * self.rounded(largest) / self.levels)
-    return np.concatenate(blocks, -1)
+  def quantized(self, b):
+    """Q(b) = M round(s b / M) / s, where M is the block's largest magnitude."""
+    largest = self.rounded(np.abs(b).max())
+    levels = self.levels * b / largest
+    self.sign(levels % 1 - 0.5, self.levels / 16)
+    return (
+      np.clip(np.round(levels), -self.levels, self.levels)
+      * largest
+      / self.levels
+    )
 
 
 METHODS = {

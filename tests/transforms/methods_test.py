@@ -24,7 +24,7 @@ OPTIMIZERS = {
 VARIANTS = {
   'quantized_all_reduce': ('quantized_all_reduce', {}, 3),
   'quantized_all_reduce+8_bits': ('quantized_all_reduce', {'bits': 8}, 3),
-  'quantized_all_reduce+pooled': ('quantized_all_reduce', {}, 8),
+  'quantized_all_reduce+8_workers': ('quantized_all_reduce', {}, 8),
   'error_feedback': ('error_feedback', {}, 4),
   'error_feedback+non_iid': ('error_feedback', {'non_iid': True}, 4),
   'error_feedback+delay': ('error_feedback', {'delay': 1}, 4),
@@ -63,7 +63,7 @@ def expected_run(name, optimizer, options, workers):
   if name == 'compression' and optimizer != 'sgd':
     kernel = (16, 256)
   if name == 'quantized_all_reduce':
-    # Each of three chunks has two blocks and a half, and the last one has padding.
+    # Each of three owners has several blocks, and the last one has padding.
     kernel, steps = (17, 35) if workers == 3 else kernel, 5
   for seed in range(300):
     start, minima = problem(kernel, workers, steps, seed)

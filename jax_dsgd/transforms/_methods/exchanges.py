@@ -22,11 +22,11 @@ from jax_dsgd import (
   memories,
   topologies,
 )
-from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.compressed import mean_through
-from jax_dsgd.transforms._methods import own_compressors, signs
+from jax_dsgd.transforms._methods import codes, own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
 Transform = optax.GradientTransformationExtraArgs
@@ -66,18 +66,15 @@ def mean_of_signs(
 ) -> Transform:
   """Averages in two phases, by default of one bit per entry, with error feedback."""
   compressor = own_compressors.checked(name, compressor)
-  by_label = {
-    PLAIN: compressor
-    or signs.plain_signs(recipe.sign_scale, recipe.sign_block),
-    ROTATED: signs.block_signs(whole=True),
-  }
+  plain = codes.signs(recipe.sign_scale, recipe.sign_block)
+  send = two_phases(compressor or plain, axis_name)
 
   def plan(steps, guesses):
     if compressor is not None and name == 'error_feedback':
       own_compressors.warn_of_lag(name, compressor, guesses)
     is_rotated = [compressor is None and x and x.is_linear for x in guesses]
     routes = [Route(ROTATED if x else PLAIN) for x in is_rotated]
-    return two_phases(by_label, axis_name), routes
+    return send, routes
 
   return planned_mean(plan, recipe.release, axis_name)
 
@@ -149,11 +146,12 @@ def _send_by_label(
     return sent
   own = jnp.stack([jnp.any(arrays[i] != 0) for i in pooled]).astype(np.float32)
   shares = collectives.vary(collectives.mean(own, axis_name), axis_name)
+  shares = devices.split(shares, [1] * len(pooled))
 
   def without_noise(tree):
     parts = jax.tree.leaves(tree)
     for k, i in enumerate(pooled):
-      parts[i] = jnp.where(shares[k] > 0, parts[i], 0)
+      parts[i] = jnp.where(shares[k][0] > 0, parts[i], 0)
     return structure.unflatten(parts)
 
   workers = collectives.worker_count(axis_name)
@@ -203,16 +201,38 @@ def policy(
 
 
 def two_phases(
-  by_label: Mapping[str, compressors.Compressor], axis_name: str, **pooling: int
+  plain: exchange.BlockCode | compressors.Compressor, axis_name: str
 ) -> Send:
-  """Averages a message that is sorted by its labels, compressed both ways."""
-  channel = exchange.two_phase_residual_channel(
-    policy(by_label), axis_name=axis_name
-  )
-  channel = exchange.deal_short_pools(channel, ROTATED, axis_name=axis_name)
-  return exchange.pool_small_leaves(
-    channel, PLAIN, axis_name=axis_name, **pooling
-  ).send
+  """Averages a message that is sorted by its labels, compressed both ways.
+
+  Plain leaves travel in blocks. The rotation and a user's compressor take whole chunks.
+  """
+  axis = {'axis_name': axis_name}
+  rotated = signs.block_signs(whole=True)
+  rotated = exchange.two_phase_residual_channel(rotated, **axis)
+  channels = {ROTATED: exchange.deal_short_pools(rotated, ROTATED, **axis)}
+  if isinstance(plain, exchange.BlockCode):
+    channels[PLAIN] = exchange.two_phase_blocks_channel(plain, **axis)
+  else:
+    own = exchange.two_phase_residual_channel(plain, **axis)
+    channels[PLAIN] = exchange.pool_small_leaves(
+      own, PLAIN, axis_name=axis_name
+    )
+
+  def joined(first, second):
+    return first._replace(
+      own=first.own | second.own,
+      received=first.received | second.received,
+      lost=first.lost | second.lost,
+      nbytes=first.nbytes + second.nbytes,
+      on_link=first.on_link + second.on_link,
+    )
+
+  def send(message, *args):
+    sent = (channels[x].send({x: y}, *args) for x, y in message.items())
+    return functools.reduce(joined, sent)
+
+  return send
 
 
 def on_each_device(send: Send, axis_name: str) -> exchange.Channel:

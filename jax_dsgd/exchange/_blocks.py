@@ -1,0 +1,246 @@
+"""The mean in two phases over blocks of entries.
+
+Only payloads and short leaves are joined, and an owner averages the blocks of all leaves at once.
+Each stage takes its offsets as operands, so that equal leaves share its kernels.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import custom_rules, devices, leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.exchange import _block_layout, _chunks
+from jax_dsgd.exchange._block_layout import Bucket
+from jax_dsgd.exchange._channels import Channel, Delivery
+
+Array = jax.Array
+Payload = tuple[Array, ...]
+_stage = functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
+_slice = functools.partial(
+  jax.lax.dynamic_slice_in_dim, allow_negative_indices=False
+)
+
+
+class BlockCode(NamedTuple):
+  """A quantizer of blocks. With fewer than 16 bits, each block has a scale of two bytes.
+
+  Attributes:
+    bits: the bits per entry.
+    block: the usual number of entries per block.
+    encode: from blocks [..., entries], and the number of entries before the padding in each, to
+      a tuple of arrays [..., words].
+    decode: from those arrays to the blocks, as [..., planes, entries / planes].
+  """
+
+  bits: int
+  block: int
+  encode: Callable[[Array, Array], Payload]
+  decode: Callable[..., Array]
+
+
+def two_phase_blocks_channel(code: BlockCode, *, axis_name: str) -> Channel:
+  """R = the mean of `two_phase_residual_channel`, with owners of blocks in place of chunks.
+
+  Every leaf starts a new block. Short leaves may get shorter blocks, so that little is padded.
+  """
+
+  def send(tree, state, key, time):
+    workers = collectives.worker_count(axis_name)
+    arrays, structure = jax.tree.flatten(tree)
+    if code.bits < 16:
+      arrays = custom_rules.to_be_packed(arrays, f'{code.bits}-bit blocks')
+    sizes = tuple(x.size for x in arrays)
+    buckets = _block_layout.buckets_of(sizes, workers, code.block, code.bits)
+
+    means, lost, nbytes, arrived = list(arrays), list(arrays), 0, None
+    for group in _block_layout.messages_of(buckets, workers):
+      results, arrived = _two_phases(code, group, arrays, arrived, axis_name)
+      nbytes += arrived.nbytes // workers
+      for bucket, (mean, error) in zip(group, results, strict=True):
+        _put_leaves(bucket, mean, means)
+        _put_leaves(bucket, error, lost)
+    return Delivery(
+      own=structure.unflatten(map(jnp.subtract, arrays, lost)),
+      received=structure.unflatten(means),
+      state=state,
+      nbytes=(workers + 1) * nbytes if workers > 1 else 0,
+      on_link=2 * (workers - 1) * nbytes,
+      lost=structure.unflatten(lost),
+    )
+
+  return Channel(lambda like: (), send)
+
+
+def _two_phases(
+  code: BlockCode,
+  buckets: list[Bucket],
+  arrays: list[Array],
+  earlier: Array | None,
+  axis_name: str,
+) -> tuple[list[tuple[Array, Array]], Array]:
+  """Exchanges buckets in one message per phase, after an earlier message has arrived.
+
+  Returns the mean and this worker's error in each bucket, and the message of the second phase.
+  """
+  workers = collectives.worker_count(axis_name)
+  worker = collectives.worker_index(axis_name)
+  rows = [_rows(x, workers, arrays) for x in buckets]
+  by_length = itertools.groupby(range(len(rows)), lambda i: buckets[i].block)
+  groups = [list(members) for _, members in by_length]
+
+  # The first phase: every worker sends each owner the payloads of its blocks.
+  sent, owned = [], []
+  for group in groups:
+    parts = [_encode_all(code, buckets[i], rows[i], worker) for i in group]
+    payload, own = jax.tree.map(lambda *x: jnp.concatenate(x, 1), *parts)
+    sent.append(jax.lax.optimization_barrier(payload))
+    owned.append(own)
+  shapes = tuple(jax.tree.map(leaves.shape_of, sent))
+  message = devices.after(earlier, jax.vmap(_to_message)(sent))
+  received = _from_messages(shapes, collectives.all_to_all(message, axis_name))
+
+  # The second phase: every owner averages its blocks, and sends them to all workers.
+  answers, errors = [], []
+  for group, payload, own in zip(groups, received, owned, strict=True):
+    counts = jnp.hstack([_counts(buckets[i], workers) for i in group])
+    counts = _slice(counts, worker, 1, 0)
+    mean = _average(code, payload, own, counts, worker)
+    answer = _encode(code, mean.reshape(own.shape), counts)
+    answers.append(jax.lax.optimization_barrier(answer))
+    errors.append(_error(code, mean, answers[-1]))
+  message = collectives.gather(_to_message(answers), axis_name)
+  received = collectives.vary(_from_messages(shapes, message), axis_name)
+
+  results = []
+  for group, payload, answer, error in zip(
+    groups, sent, received, errors, strict=True
+  ):
+    starts = devices.starts_of([rows[i].shape[1] for i in group])
+    for i, start in zip(group, starts, strict=True):
+      mean = _decode(code, rows[i].shape[1], answer, start)
+      results.append(
+        (mean, _lost(code, rows[i], (error, *payload), start, worker))
+      )
+  return results, message
+
+
+@_stage
+def _encode(code: BlockCode, rows: Array, counts: Array) -> Payload:
+  return code.encode(rows, counts)
+
+
+@functools.partial(_stage, static_argnums=(0, 1))
+def _encode_all(
+  code: BlockCode, bucket: Bucket, rows: Array, worker: Array
+) -> tuple[Payload, Array]:
+  """Returns the payload of a bucket, and this worker's own blocks uncompressed."""
+  payload = code.encode(rows, _counts(bucket, len(rows)))
+  return payload, _slice(rows, worker, 1, 0)
+
+
+@_stage
+def _average(
+  code: BlockCode, payloads: Payload, own: Array, counts: Array, worker: Array
+) -> Array:
+  """Averages an owner's uncompressed blocks with the payloads of the others. Padding stays 0."""
+  workers = len(payloads[0])
+
+  def decode(i):
+    return code.decode(*(_slice(x, i, 1, 0) for x in payloads))
+
+  def add(i, total):
+    return total + jnp.where(i == worker, 0, decode(i))
+
+  total = own.reshape(jax.eval_shape(decode, 0).shape)
+  total = jax.lax.fori_loop(0, workers, add, total, unroll=min(workers, 8))
+  places = np.arange(own.shape[2]).reshape(1, 1, *total.shape[2:])
+  return jnp.where(places < counts[..., None, None], total / workers, 0)
+
+
+@_stage
+def _error(code: BlockCode, mean: Array, answer: Payload) -> Array:
+  return mean - code.decode(*answer)
+
+
+@functools.partial(_stage, static_argnums=(0, 1))
+def _decode(
+  code: BlockCode, count: int, joined: Payload, start: Array
+) -> Array:
+  return code.decode(*(_slice(x, start, count, 1) for x in joined))
+
+
+@_stage
+def _lost(
+  code: BlockCode, rows: Array, joined: Payload, start: Array, worker: Array
+) -> Array:
+  """Returns what a bucket's payload loses, and in the own blocks W times the answer's error."""
+  workers, count, _ = rows.shape
+  error, *payload = (_slice(x, start, count, 1) for x in joined)
+  decoded = code.decode(*payload)
+  lost = rows.reshape(decoded.shape) - decoded
+  is_own = (jnp.arange(workers) == worker)[:, None, None, None]
+  return jnp.where(is_own, workers * error, lost)
+
+
+def _rows(bucket: Bucket, workers: int, arrays: list[Array]) -> Array:
+  """Returns the leaves of a bucket as blocks [owners, rows, entries]."""
+  members = [arrays[i].astype(jnp.float32) for i in bucket.leaves]
+  is_whole = bucket.lengths == bucket.sizes[:1]
+  joined = members[0] if is_whole else _joined(bucket, members)
+  return joined.reshape(workers, -1, bucket.block)
+
+
+@functools.partial(devices.unfused, static_argnums=0)
+def _joined(bucket: Bucket, members: list[Array]) -> Array:
+  padded = (
+    jnp.concatenate([x.ravel(), jnp.zeros(n - x.size, x.dtype)])
+    for x, n in zip(members, bucket.lengths, strict=True)
+  )
+  return jnp.concatenate([x.reshape(bucket.parts, -1) for x in padded], 1)
+
+
+def _put_leaves(bucket: Bucket, rows: Array, arrays: list[Array]) -> None:
+  """Replaces the bucket's leaves in a list by those that these blocks hold."""
+  rows = rows.reshape(bucket.parts, -1)
+  parts = devices.split(rows, [x // bucket.parts for x in bucket.lengths], 1)
+  for i, x in zip(bucket.leaves, parts, strict=True):
+    x = x.ravel()[: arrays[i].size].reshape(arrays[i].shape)
+    arrays[i] = x.astype(jnp.promote_types(arrays[i].dtype, x.dtype))
+
+
+@functools.partial(jax.jit, static_argnums=(0, 1))
+def _counts(bucket: Bucket, workers: int) -> Array:
+  """Returns the number of entries before the padding in each block, [owners, rows]."""
+  block, counts = bucket.block, []
+  # Only short leaves take NumPy, since the counts of large ones would be a long constant.
+  xp = np if bucket.parts == 1 < len(bucket.sizes) else jnp
+  for size, length in zip(bucket.sizes, bucket.lengths, strict=True):
+    place = xp.sign(size // block - xp.arange(length // block, dtype='int32'))
+    counts.append((place * block + size % block).reshape(bucket.parts, -1))
+  return xp.hstack(counts).clip(0, block).reshape(workers, -1)
+
+
+def _to_message(payloads: list[Payload]) -> Array:
+  """Concatenates payloads as words of the first one's dtype."""
+  arrays = jax.tree.leaves(payloads)
+  return _chunks.in_lanes([x.ravel().view(arrays[0].dtype) for x in arrays])
+
+
+@_stage
+def _from_messages(shapes: PyTree, messages: Array) -> PyTree:
+  """Cuts one message per worker into payloads of these shapes, [workers, rows, words]."""
+  likes, structure = jax.tree.flatten(shapes)
+  workers = len(messages)
+  ends = np.cumsum([x.size * x.dtype.itemsize // workers for x in likes])
+  parts = jnp.split(messages.reshape(workers, -1), ends // messages.itemsize, 1)
+  pairs = zip(parts[:-1], likes, strict=True)
+  return structure.unflatten(x.view(y.dtype).reshape(y.shape) for x, y in pairs)

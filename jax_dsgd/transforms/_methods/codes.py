@@ -1,0 +1,101 @@
+"""The quantizers of blocks: signs, levels and bfloat16.
+
+The entries that share a byte lie far apart in their block, so that loops over bytes vectorize.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import jax
+import jax.numpy as jnp
+
+from jax_dsgd import exchange
+from jax_dsgd._internal import devices
+
+
+@functools.cache
+def signs(largest_scale: float, block: int) -> exchange.BlockCode:
+  """Returns the code that sends each entry's sign, and a scale s per block.
+
+      s = min(mean(x^2) / mean|x|, mean|x| + (largest_scale - 1) rms(x))
+
+  Below that limit, a block's signs project on it as the block itself does.
+  """
+
+  def encode(rows, counts):
+    counts = jnp.maximum(counts, 1)[..., None]
+    mean = jnp.abs(rows).sum(-1, keepdims=True) / counts
+    square = (rows**2).sum(-1, keepdims=True) / counts
+    limit = mean + (largest_scale - 1) * jnp.sqrt(square)
+    scales = jnp.minimum(square / jnp.where(mean > 0, mean, 1), limit)
+    return _pack(rows >= 0, 1), _narrow(scales)
+
+  def decode(words, scales):
+    scales = _widen(scales)[..., None]
+    return jnp.where(_unpack(words, 1) > 0, scales, -scales)
+
+  return exchange.BlockCode(1, block, encode, decode)
+
+
+@functools.cache
+def levels(bits: int, block: int) -> exchange.BlockCode:
+  """Returns the code that rounds to levels of a block's largest magnitude M, or to bfloat16.
+
+      Q(x) = M round(s x / M) / s,   s = 2^(bits - 1) - 1
+
+  An entry that is not finite takes the spare level s + 1, and arrives as NaN.
+  """
+  if bits == 16:
+    return exchange.BlockCode(
+      bits,
+      block,
+      encode=lambda rows, _: (rows.astype(jnp.bfloat16),),
+      decode=lambda words: words.astype(jnp.float32)[..., None, :],
+    )
+  top = 2 ** (bits - 1) - 1
+
+  def encode(rows, _):
+    is_finite = jnp.abs(rows) < jnp.inf
+    scales = _narrow(_largest(jnp.where(is_finite, jnp.abs(rows), 0)))
+    level = jnp.round(top * (rows / jnp.where(scales > 0, _widen(scales), 1)))
+    level = jnp.where(is_finite, jnp.clip(level, -top, top), top + 1)
+    return _pack(level + top, bits), scales
+
+  def decode(words, scales):
+    level = (_unpack(words, bits) - top).astype(jnp.float32)
+    step = _widen(scales)[..., None] / top
+    return jnp.where(level > top, jnp.nan, level * step)
+
+  return exchange.BlockCode(bits, block, encode, decode)
+
+
+def _largest(sizes: jax.Array) -> jax.Array:
+  """Returns each block's maximum. A CPU compares strips of integers in the same pass as `abs`."""
+  length = sizes.shape[-1]
+  count = length // 8 if devices.platform() == 'cpu' and not length % 8 else 1
+  strips = jnp.split(sizes.view(jnp.int32), count, -1)
+  largest = functools.reduce(jnp.maximum, strips).max(-1, keepdims=True)
+  return largest.view(jnp.float32)
+
+
+def _narrow(x: jax.Array) -> jax.Array:
+  """Returns the bits of x in bfloat16. Unlike a float, no compiler widens these."""
+  return x.astype(jnp.bfloat16).view(jnp.uint16)
+
+
+def _widen(x: jax.Array) -> jax.Array:
+  return (x.astype(jnp.uint32) << 16).view(jnp.float32)
+
+
+def _pack(codes: jax.Array, bits: int) -> jax.Array:
+  planes = jnp.split(codes.astype(jnp.int32), 8 // bits, -1)
+  shifted = (x << bits * i for i, x in enumerate(planes))
+  return functools.reduce(jnp.bitwise_or, shifted).astype(jnp.uint8)
+
+
+def _unpack(words: jax.Array, bits: int) -> jax.Array:
+  """Returns the codes of blocks as [..., planes, words]."""
+  shape = (*words.shape[:-1], 8 // bits, 1)
+  shifts = bits * jax.lax.broadcasted_iota(jnp.int32, shape, words.ndim - 1)
+  return words.astype(jnp.int32)[..., None, :] >> shifts & 2**bits - 1
