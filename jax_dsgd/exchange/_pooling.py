@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal import costs, devices, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import Channel
@@ -80,8 +80,8 @@ def by_label(
     for label, members in groups.items():
       parts = jax.tree.leaves(message[label])
       for group, x in zip(members, parts, strict=True):
-        ends = np.cumsum([arrays[i].size for i in group])[:-1]
-        pieces = jnp.split(x, ends) if len(group) > 1 else [x]
+        lengths = [arrays[i].size for i in group]
+        pieces = devices.split(x, lengths) if len(group) > 1 else [x]
         result.update(zip(group, pieces, strict=True))
     pieces = (result[i].reshape(x.shape) for i, x in enumerate(arrays))
     return structure.unflatten(pieces)
@@ -196,8 +196,7 @@ def pool_small_leaves(
 
 
 def _scales(parts: list[jax.Array], workers: int) -> jax.Array:
-  """Returns this worker's scale of each leaf of a pool, from its finite entries."""
-  parts = [jnp.where(jnp.isfinite(x), x, 0) for x in parts]
+  """Returns this worker's scale of each leaf of a pool."""
   scales = jnp.stack([jnp.abs(x).mean() for x in parts])
   sizes = np.array([x.size for x in parts])
   around = _chunk_magnitudes(_joined(parts, scales), sizes, workers)

@@ -36,7 +36,11 @@ class _Structure(NamedTuple):
   def unflatten(self, stacks: Sequence[jax.Array]) -> PyTree:
     arrays = {}
     for group, x in zip(self.groups, stacks, strict=True):
-      parts = jnp.unstack(x) if len(group) > 1 else [x]
+      parts = [x]
+      if len(group) > 1 and devices.platform() == 'cpu':
+        parts = [row[0] for row in devices.split(x, [1] * len(x))]
+      elif len(group) > 1:
+        parts = jnp.unstack(x)
       arrays.update(zip(group, parts, strict=True))
     return self.treedef.unflatten([arrays[i] for i in range(len(arrays))])
 

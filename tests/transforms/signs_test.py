@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from jax_dsgd import ledger
-from jax_dsgd.transforms._methods import signs
+from jax_dsgd._internal import devices
+from jax_dsgd.transforms._methods import codes, signs
 
 KEYS = jax.random.split(jax.random.key(0), 256)
 
@@ -32,6 +33,7 @@ def test_the_smaller_of_two_spikes_does_not_lag(size, group):
 def test_a_message_decodes_alike_with_products_in_bfloat16(monkeypatch):
   x = np.random.default_rng(0).normal(size=8000).astype(np.float32)
   compressor, matmul = signs.block_signs(), jnp.matmul
+  monkeypatch.setattr(devices, 'platform', lambda: 'tpu')
   expected = round_trips(compressor, x)
 
   def like_a_tpu(x, y, precision):
@@ -42,9 +44,41 @@ def test_a_message_decodes_alike_with_products_in_bfloat16(monkeypatch):
   np.testing.assert_array_equal(round_trips(compressor, x), expected)
 
 
-@pytest.mark.parametrize('group', [1, 5, 32])
-def test_a_sum_of_messages_is_that_of_their_decodings(group):
-  rows = np.random.default_rng(0).normal(size=(3, 5000)).astype(np.float32)
+@pytest.mark.parametrize('back', [False, True])
+@pytest.mark.parametrize('shape', [(2, 1088), (3, 3584), (2, 4096)])
+def test_the_sums_of_a_cpu_equal_the_products(monkeypatch, shape, back):
+  """Sums of these integers are exact in any order."""
+  x = np.float32(np.random.default_rng(0).integers(-9, 10, (2, *shape)))
+
+  def turned():
+    turn = jax.jit(jax.vmap(lambda x, key: signs._turn(x, key, back)))
+    return turn(x, KEYS[:2]), 'dot_general' in turn.lower(x, KEYS[:2]).as_text()
+
+  monkeypatch.setattr(devices, 'platform', lambda: 'cpu')
+  by_sums, has_products = turned()
+  assert not has_products
+  monkeypatch.setattr(devices, 'platform', lambda: 'tpu')
+  by_products, has_products = turned()
+  assert has_products
+  np.testing.assert_array_equal(by_sums, by_products)
+
+
+def test_a_cpu_does_not_compile_the_offsets_of_a_pool_into_kernels():
+  def doubled(x):
+    return [2 * part for part in devices.split(x, [50, 30, 50])]
+
+  x = np.arange(130, dtype=np.float32)
+  program = jax.jit(doubled).lower(x).compile()
+  np.testing.assert_array_equal(np.concatenate(program(x)), 2 * x)
+  if devices.platform() == 'cpu':
+    assert ' slice(' not in program.as_text()
+
+
+@pytest.mark.parametrize(
+  ('group', 'workers'), [(1, 3), (5, 3), (32, 3), (5, 17)]
+)
+def test_a_sum_of_messages_is_that_of_their_decodings(group, workers):
+  rows = np.float32(np.random.default_rng(0).normal(size=(workers, 5000)))
   compressor, key = signs.block_signs(group), KEYS[0]
   like = jax.ShapeDtypeStruct((5000,), np.float32)
 
@@ -71,6 +105,7 @@ def test_each_block_of_plain_signs_has_its_own_limited_scale():
   mean, square = np.abs(blocks).mean(1), np.square(blocks).mean(1)
   scales = np.minimum(square / mean, mean + 3 * np.sqrt(square))
   assert scales[2] < square[2] / mean[2] / 2
-  found = round_trips(signs.plain_signs(4.0, 512), np.float32(blocks.ravel()))
+  code = codes.signs(4.0, 512)
+  found = code.decode(*code.encode(np.float32(blocks), np.full(3, 512)))
   expected = scales[:, None] * np.sign(blocks)
-  np.testing.assert_allclose(found[0], expected.ravel(), rtol=2**-8)
+  np.testing.assert_allclose(found.ravel(), expected.ravel(), rtol=2**-8)
