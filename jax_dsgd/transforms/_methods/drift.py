@@ -31,7 +31,7 @@ class DriftState(NamedTuple):
 def init(params: PyTree, exchange_state: Any, recipe: Recipe) -> DriftState:
   """Returns the first state. Its sample is as long as if no leaf were frozen."""
   floats = leaves.communicated(params)
-  count = sum(step_size.sample_counts(floats, recipe))
+  count = step_size.stored_length(floats, recipe)
   state = DriftState(
     client_drift=jnp.zeros((), jnp.float32),
     window_step=jnp.zeros((), jnp.int32),
