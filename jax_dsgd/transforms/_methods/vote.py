@@ -11,10 +11,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import flatten_util
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import costs, custom_rules, leaves
+from jax_dsgd._internal import costs, custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.probes import Guess
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
@@ -148,7 +147,8 @@ def _send(
     if not guess.is_normalized and guess.gain is None
   }
   norms = {i: jnp.sum(x**2) for i, x in sketches.items()}
-  own, unravel = flatten_util.ravel_pytree((own_squares, sketches, norms))
+  parts, layout = jax.tree.flatten((own_squares, sketches, norms))
+  own = jnp.concatenate([x.ravel() for x in parts])
 
   # The workers take turns at thresholds of abstention, so a longer step gets more votes.
   worker = collectives.worker_index(axis_name)
@@ -164,7 +164,10 @@ def _send(
     votes, state, key, time
   )
   results = jax.tree.leaves(sent.received)
-  squares, sketches, norms = unravel(sent.state['sizes'])
+  means = devices.split(sent.state['sizes'], [x.size for x in parts])
+  squares, sketches, norms = layout.unflatten(
+    map(jnp.reshape, means, map(jnp.shape, parts))
+  )
   if header:
     gain = _gain(sent.state['poll'], workers, recipe)
     gain = 1 + (gain - 1) * jnp.minimum(time / recipe.vote_warmup, 1)
@@ -236,10 +239,13 @@ def _even_ballot(
     # `sizes` is padded to a chunk per worker. That may cost what the result saves in scales.
     entries = sum(x.size for x in jax.tree.leaves(votes))
     is_apart = entries < _BLOCK * (workers**2 + sizes.size)
+    pools = exchange.by_label(
+      votes, ['votes'] * len(jax.tree.leaves(votes)), bool
+    )
     tree = {
       'sizes': None if is_apart else sizes,
       'poll': header,
-      'votes': votes,
+      'votes': pools.message['votes'],
     }
     sent = ballot.send(tree, ballot.init(tree), key, time)
     if is_apart:
@@ -251,13 +257,12 @@ def _even_ballot(
       )
     return sent._replace(
       own=votes,
-      received=sent.received['votes'],
+      received=pools.restore(sent.received),
       state=sent.received,
       lost=None,
     )
 
-  channel = exchange.Channel(lambda like: (), send)
-  return exchange.pool_small_leaves(channel, axis_name=axis_name)
+  return exchange.Channel(lambda like: (), send)
 
 
 def _result() -> compressors.Compressor:
