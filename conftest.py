@@ -15,6 +15,7 @@ os.environ['KERAS_BACKEND'] = 'jax'
 collect_ignore_glob = ['tests/trainer/data/text/referee.py']
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
   collect_ignore_glob += ['experiments/benchmarks/slow_links/*_torch.py']
+  collect_ignore_glob += ['experiments/benchmarks/cpu_updates_torch.py']
 if not importlib.util.find_spec('peft'):
   collect_ignore_glob += ['experiments/benchmarks/chat_torch.py']
 if not importlib.util.find_spec('torchft'):

@@ -157,6 +157,15 @@ def _learned_step(stored: Record, folder: Path) -> float:
   return step / product * stored.rows[0][3]
 
 
+@cell('cpu_updates', 'error_feedback', 'First step', factor=1.3)
+def _cpu_updates(stored: Record, folder: Path) -> float:
+  from experiments.benchmarks import cpu_updates
+
+  _use_devices(cpu_updates.WORKERS)
+  names, shapes = ['error_feedback'], cpu_updates.gpt()
+  return cpu_updates.table(names, shapes, compilations=1).record().rows[1][2]
+
+
 @cell('updates_times', 'sign', 'Tracing time', factor=_TIMING)
 def _updates_times(stored: Record, folder: Path) -> float:
   from experiments.benchmarks import updates

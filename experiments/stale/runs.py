@@ -9,6 +9,7 @@ from typing import Any
 import jax_dsgd as dsgd
 from experiments import programs, rerun
 from experiments.benchmarks import (
+  cpu_updates,
   delay,
   gpu_updates,
   muon,
@@ -184,6 +185,12 @@ def _of_muon_step(method: str) -> str:
   return programs.of_steps(tx, muon.WORKERS, programs.LARGE, whole_state=True)
 
 
+def _on_cpus(method: str) -> str:
+  return programs.of_wrapped_step(
+    cpu_updates.method(method), cpu_updates.WORKERS
+  )
+
+
 def _on_gpus(row: str) -> str:
   tx = gpu_updates.FIVE[row]()
   return programs.of_wrapped_step(tx, gpu_updates.WORKERS, platform='cuda')
@@ -242,6 +249,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   'sites_speeds_loss': _by_row(_across_sites(len(sites_speeds.SPEEDS[0]))),
   'sites_memory': _by_row(_of_site_memory, labels=2),
   'muon_step': _by_row(_of_muon_step),
+  'cpu_updates': _by_row(_on_cpus),
   'gpu_methods': _by_row(_on_gpus),
   'gpu_compilation': _by_row(lambda x: _on_gpus(f'dsgd.{x}, clipped')),
   'real_sizes': _by_row(_of_real_size),

@@ -20,6 +20,9 @@ _MOST_PADDING = 1 / 256  # The share of such a leaf that may be added to it
 _LEAST_SAVING = 0.007
 _LARGEST_JOIN = 1 << 24  # In entries, since joined leaves are a copy
 _GPU_BUCKETS = 8  # GPUs cut a large model into about so many buckets.
+_LEAST_MESSAGE = (
+  1 << 23
+)  # In entries. Each message costs its latency, and kernels of its own.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,7 +90,7 @@ def messages_of(buckets: list[Bucket], workers: int) -> list[list[Bucket]]:
   share = sum(sum(x.lengths) for x in buckets) / _GPU_BUCKETS
   if devices.platform() == 'gpu':
     buckets = _merged(buckets, workers, min(share, 4 * _LARGEST_JOIN))
-  least = max(share, _LARGEST_JOIN) if collectives.can_overlap() else np.inf
+  least = max(share, _LEAST_MESSAGE) if collectives.can_overlap() else np.inf
   messages: list[list[Bucket]] = []
   for x in reversed(buckets):
     if not messages or sum(sum(y.lengths) for y in messages[-1]) >= least:
