@@ -169,6 +169,7 @@ def test_a_sample_takes_eight_leaves_and_keeps_its_stored_length():
   counts = np.array(step_size.sample_counts(tree, recipe.DEFAULT))
   assert np.count_nonzero(counts) == 8 and counts.sum() == 512
   assert len({x.shape for x, n in zip(tree, counts, strict=True) if n}) >= 4
+  assert step_size.sample([np.ones(4)] * 100).size == 400
   tx = dsgd.error_feedback(optax.adam(0.1), axis_name=AXIS)
   offsets = optax.tree.get(jax.eval_shape(tx.init, tree), 'offsets')
   assert offsets.shape == (2, 554)  # as in 0.7.0
