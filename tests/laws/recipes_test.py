@@ -39,7 +39,8 @@ def test_a_model_does_not_drift_away_at_a_learning_rate_of_zero():
 def test_signs_do_not_lengthen_a_step_on_which_all_workers_agree():
   tx = METHODS['error_feedback'](optax.adam(0.1))
   params, _ = trained(tx, lambda x, *_: x - 1 - TARGET**2, START, 8, 1)
-  np.testing.assert_allclose(params, 0.1, rtol=1e-4)
+  # The scale travels as bfloat16.
+  np.testing.assert_allclose(params, 0.1, rtol=2**-8)
 
 
 def test_the_gain_is_measured_after_a_few_steps():
