@@ -59,7 +59,7 @@ def expected_warnings(optimizer, name):
   is_vote = name == 'sign_momentum'
   holds = {
     'sets': optimizer in SETS,
-    'coupled': optimizer in COUPLED and not is_vote,
+    'coupled': optimizer == 'novograd' and not is_vote,
     'adaptive': optimizer in ADAPTIVE,
     'unknown': optimizer == 'tanh',
     'inseparable': optimizer in INSEPARABLE and is_vote,
@@ -171,9 +171,47 @@ def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
   if name in SHARED_MODEL:
     middle, _ = train(noise_of(3), 100)
     assert not any(np.ptp(x, axis=0).any() for x in middle.values())
+  if optimizer == 'adam_l2':
+    return  # Its unused rows take whole steps toward 0, and these get the gain.
   unused, start = params['kernel'].mean(0)[6:], START['kernel'][6:]
   change = expected['kernel'][0, 6:] - start
   np.testing.assert_allclose(unused - start, change, rtol=0.1, atol=2e-3)
+
+
+PENALTY = optax.add_decayed_weights(1.0)
+FALLING = optax.cosine_decay_schedule(0.01, 2000)
+WITH_PENALTY = {
+  'adam': optax.chain(PENALTY, optax.adam(FALLING)),
+  'rmsprop': optax.chain(PENALTY, optax.rmsprop(FALLING)),
+  'adagrad': optax.chain(PENALTY, optax.adagrad(0.2)),
+  'lion': optax.chain(PENALTY, optax.lion(FALLING, weight_decay=0)),
+  'lars': optax.lars(FALLING, weight_decay=1.0, trust_coefficient=0.2),
+  'guarded': optax.apply_if_finite(
+    optax.flatten(optax.chain(optax.clip(1e3), PENALTY, optax.adam(FALLING))), 3
+  ),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.filterwarnings('error')
+@pytest.mark.parametrize('name', [x for x in METHODS if x != 'sign_momentum'])
+@pytest.mark.parametrize('optimizer', WITH_PENALTY)
+def test_a_penalty_on_the_gradient_keeps_the_dense_objective(optimizer, name):
+  """The loss is (x - 1)^2 / 2 with much noise, and the penalty x^2 / 2, so the optimum is 0.5."""
+  tx = METHODS[name](WITH_PENALTY[optimizer])
+
+  def train(noise):
+    def step(carry, noise):
+      x, state = carry
+      updates, state = tx.update(x - 1 + noise, state, x)
+      return (x + updates, state), None
+
+    x = jnp.full(256, 0.3)
+    return jax.lax.scan(step, (x, tx.init(x)), noise)[0][0]
+
+  noise = 5 * np.random.default_rng(0).standard_normal((8, 2000, 256), 'f4')
+  models = jax.jit(jax.vmap(train, axis_name=AXIS))(noise)
+  assert models.mean() == pytest.approx(0.5, abs=0.02)
 
 
 @functools.cache

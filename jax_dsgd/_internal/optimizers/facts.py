@@ -43,6 +43,7 @@ MODEL = (
 STORED = 1 << 16  # a `MATRIX` from earlier steps, such as a preconditioner
 DIVIDED = 1 << 17  # by a second moment of the gradients, as in Adam
 ACCUMULATED = 1 << 18  # the gradients of several micro-batches
+LATE = 1 << 22  # a penalty that was added after the step had been normalized
 STEP = GRADIENT | MOMENTUM
 _OF_PENALTY = WEIGHTS | SCALED | UNEVEN
 
@@ -224,7 +225,7 @@ def _factors(eqn: Any, operands: list[Fact], result: Fact) -> frozenset[Any]:
 
 def _with_penalty(step: Fact, penalty: Fact) -> Fact:
   """Returns the fact of their sum. New minus old parameters are a step with a decay."""
-  terms = (step.terms or GRADIENT) & ~MODEL
+  terms = (step.terms or GRADIENT) & ~MODEL | (0 if step.degree == 1 else LATE)
   if penalty.terms & WEIGHTS:
     terms |= MET if step.decay else MET | MODEL
     terms |= SETS if step.decay & (UNEVEN | ADAPTIVE | BOUNDED) else 0

@@ -39,6 +39,7 @@ class Guess:
       equal on all workers; 'own': as one with a factor that may differ; 'coupled': through a
       momentum or a normalization; 'sets': the optimizer computes new parameters itself.
     is_plain: whether that term is the parameters times a scalar.
+    is_late: whether a penalty is added after the normalization, and not only to the gradient.
     is_adaptive: whether its factor follows the size of the gradients, as in LAMB.
     is_scheduled: whether it depends on the state, such as a step count.
     has_momentum: whether earlier gradients are terms of its step.
@@ -58,6 +59,7 @@ class Guess:
   is_linear: bool
   decay: str
   is_plain: bool
+  is_late: bool
   is_adaptive: bool
   is_scheduled: bool
   has_momentum: bool
@@ -124,6 +126,9 @@ class Traced:
     )
 
     self._static: Any = None
+    self._units: dict[
+      int, jax.Array
+    ] = {}  # by leaf, of penalties; see `divide`
 
     def update(*args):
       *positional, named, own_state = map(
@@ -280,9 +285,16 @@ class Traced:
     return all(_guess(x, False).decay in ('none', 'decoupled') for x in found)
 
   def divide(self, units: PyTree, with_momenta: jax.Array) -> None:
-    """Divides each gradient by a scalar or None, and on a condition the momenta that it enters."""
+    """Divides each gradient by a scalar or None, and on a condition the momenta that it enters.
+
+    A penalty that the optimizer adds to a gradient is divided too, so the objective stays the same.
+    """
     by_leaf = dict(enumerate(self._gradients.flatten_up_to(units)))
     divisors = {i: x for i, x in by_leaf.items() if x is not None}
+    guesses = self._gradients.flatten_up_to(self.guesses)
+    self._units = {
+      i: x for i, x in divisors.items() if guesses[i].decay == 'coupled'
+    }
     # The state comes last among the arguments.
     for i, fact in enumerate(self._new_state, -len(self._new_state)):
       unit = by_leaf.get(fact.leaves.bit_length() - 1)
@@ -324,7 +336,7 @@ class Traced:
       correct: changes a gradient where it enters a momentum, after any clipping or guard.
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
-    run = splitting.Run(correct)
+    run = splitting.Run(correct, self._units)
     no_penalties = [None] * len(self._args)
     by_leaf = correct and self._gradients.flatten_up_to(memory)
     results, penalties, by_leaf = run.program(
@@ -433,6 +445,10 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     fact.terms & facts.STORED and not is_normalized
   ):
     is_normalized = None
+  is_late = bool(fact.terms & facts.LATE)
+  # A penalty that is normalized together with the gradient belongs to the objective.
+  if is_normalized and decay in ('own', 'decoupled') and not is_late:
+    decay = 'coupled'
   is_orthogonal = fact.terms & (facts.MATRIX | facts.STORED) == facts.MATRIX
   division = fact.terms & (facts.DIVIDED | facts.MATRIX | facts.ACCUMULATED)
   return Guess(
@@ -441,6 +457,7 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     is_linear=not is_normalized,
     decay=decay,
     is_plain=not fact.decay & facts.UNEVEN,
+    is_late=is_late,
     is_adaptive=bool(fact.decay & facts.ADAPTIVE),
     is_scheduled=bool(
       (fact.sources if is_frozen else fact.decay) & facts.STATE

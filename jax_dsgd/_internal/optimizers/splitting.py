@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -35,9 +35,15 @@ _LINEAR_STEPS = (
 
 @dataclasses.dataclass(frozen=True)
 class Run:
-  """Evaluates programs. `correct` changes each gradient where it enters a momentum."""
+  """Evaluates programs.
+
+  Attributes:
+    correct: changes each gradient where it enters a momentum.
+    units: by the index of a leaf, the divisor of a penalty that is added to its gradient.
+  """
 
   correct: Correct | None
+  units: Mapping[int, jax.Array]
 
   def program(
     self,
@@ -87,11 +93,13 @@ class Run:
     may_correct = self.correct and any(
       x.terms & facts.STEP == facts.MOMENTUM for x in operands
     )
+    may_divide = self.units and any(x.sources & facts.PARAMS for x in operands)
+    is_entered = any(has_penalty) or may_correct or may_divide
     name = eqn.primitive.name
-    if jaxprs.can_inline(eqn) and (any(has_penalty) or may_correct):
+    if jaxprs.can_inline(eqn) and is_entered:
       closed = next(jaxprs.inner(eqn))
       return self.program(closed, operands, args, parts, memory)
-    if name == 'cond' and (any(has_penalty) or may_correct):
+    if name == 'cond' and is_entered:
       branches = [
         functools.partial(self._branch, closed, operands[1:], has_penalty)
         for closed in jaxprs.inner(eqn)
@@ -101,6 +109,10 @@ class Run:
       return jaxprs.evaluate(eqn, args), [None] * len(has_penalty), memory
 
     if (i := facts.penalty_in(eqn, operands)) is not None:
+      step = operands[1 - i]
+      unit = self.units.get(step.leaves.bit_length() - 1)
+      if unit is not None and step.degree == 1:
+        args[i] = (args[i] / unit).astype(jnp.result_type(args[i]))
       parts[i] = args[i]
     moving = {i: x for i, x in enumerate(parts) if x is not None}
 

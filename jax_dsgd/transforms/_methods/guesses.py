@@ -228,10 +228,10 @@ def _doubts(guess: Guess, step: jax.Array, is_vote: bool) -> Iterator[str]:
       "the dense rate on one worker's batch; set it to 0, and chain a decay after the optimizer"
     )
   if not is_vote:
-    if guess.decay == 'coupled' and guess.is_normalized:
+    if guess.decay == 'coupled' and guess.is_normalized and guess.is_late:
       yield (
-        'penalty on the parameters enters its momentum or its normalization, so the gain makes '
-        'it stronger than in dense training; use decoupled decay, as adamw does, or pass gain=1'
+        'penalty on the parameters stays in its normalized step, so the gain makes it stronger '
+        'than in dense training; use decoupled decay, as adamw does, or pass gain=1'
       )
     return
   is_uneven = guess.decay == 'own' and not (guess.is_plain or guess.is_adaptive)
