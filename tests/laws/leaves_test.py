@@ -195,5 +195,29 @@ def test_unused_entries_in_bfloat16_stay_where_they_are(name, how):
   start = (0.02 * NOISE[0, 0]).astype(jnp.bfloat16)
   model = Program(name, how, optax.sgd(0.003, 0.9), loss).trained(start, 2048)
   moved = np.std(np.float32(model - start)[1::2]) / 0.02
-  # Gossip has no residual that could see the rounding; the manual gives its drift.
-  assert moved < {'gossip': 0.06, 'local_steps': 0.03}.get(name, 0.02)
+  # Rounding makes some of the noise of signs permanent; the manual gives this drift.
+  assert moved < {'gossip': 0.06, 'local_steps': 0.03}.get(name, 0.08)
+  assert moved == 0 or name not in ('quantized_all_reduce', 'sign_momentum')
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['error_feedback', 'compression'])
+def test_unused_entries_of_master_weights_stay_where_they_are(name):
+  """The method sees only bfloat16, and must not assume how the program rounds."""
+  tx = METHODS[name](optax.adam(1e-3, mu_dtype='float32'))
+  start, is_used = 0.02 * NOISE[0, 0], np.arange(256) % 2 == 0
+
+  def train(noise):
+    def step(carry, noise):
+      master, state = carry
+      weights = master.astype(jnp.bfloat16)
+      grads = (is_used * (weights + 0.03 * noise)).astype(jnp.bfloat16)
+      updates, state = tx.update(grads, state, weights)
+      return (master + updates, state), None
+
+    state = tx.init(start.astype(jnp.bfloat16))
+    return jax.lax.scan(step, (start, state), noise)[0][0]
+
+  models = jax.jit(jax.vmap(train, 1, axis_name=WORKERS.axis_name))(NOISE)
+  moved = np.std((models[0] - start)[~is_used]) / 0.02
+  assert moved < 0.025
