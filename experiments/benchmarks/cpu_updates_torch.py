@@ -6,6 +6,8 @@ It prints the CPU seconds of a step of all workers as JSON. The workers run in t
 with fused AdamW. No message is sent: a worker decodes its own payloads in place of the others'.
 """
 
+# pyright: reportMissingImports=false
+
 import ctypes
 import json
 import statistics
@@ -13,6 +15,7 @@ import sys
 import time
 
 import torch
+from torch import Tensor
 
 
 class Levels:
@@ -20,14 +23,14 @@ class Levels:
 
   block = 64
 
-  def encode(self, rows):
+  def encode(self, rows: Tensor) -> tuple[Tensor, Tensor]:
     """Returns the bytes and the scales of blocks."""
     scales = rows.abs().amax(1, keepdim=True).bfloat16()
     levels = rows * (7 / scales.float().clamp_min(1e-30))
     low, high = levels.round_().clamp_(-7, 7).add_(7).byte().chunk(2, 1)
     return low | high << 4, scales
 
-  def decode(self, words, scales):
+  def decode(self, words: Tensor, scales: Tensor) -> Tensor:
     """Returns the blocks."""
     levels = torch.cat([words & 15, words >> 4], 1).float()
     return levels.sub_(7).mul_(scales.float() / 7)
@@ -39,7 +42,7 @@ class Signs:
   block = 512
   shifts = torch.arange(8, dtype=torch.uint8).view(8, 1)
 
-  def encode(self, rows):
+  def encode(self, rows: Tensor) -> tuple[Tensor, Tensor]:
     """Returns the bytes and the scales of blocks."""
     mean = torch.linalg.vector_norm(rows, 1, 1, keepdim=True) / self.block
     rms = torch.linalg.vector_norm(rows, 2, 1, keepdim=True) / self.block**0.5
@@ -47,13 +50,15 @@ class Signs:
     bits = (rows >= 0).view(torch.uint8).view(len(rows), 8, -1)
     return (bits << self.shifts).sum(1, dtype=torch.uint8), scales.bfloat16()
 
-  def decode(self, words, scales):
+  def decode(self, words: Tensor, scales: Tensor) -> Tensor:
     """Returns the blocks."""
     bits = (words[:, None] >> self.shifts & 1).flatten(1).float()
     return bits.sub_(0.5).mul_(2 * scales.float())
 
 
-def exchanged(code, gradient, residual, workers):
+def exchanged(
+  code: Levels | Signs, gradient: Tensor, residual: Tensor, workers: int
+) -> Tensor:
   """Runs both phases as the first owner, updates the residual, and returns the mean."""
   rows = residual.add_(gradient).view(-1, code.block)
   payload = code.encode(rows)
@@ -67,7 +72,7 @@ def exchanged(code, gradient, residual, workers):
 
 
 @torch.no_grad()
-def seconds_per_step(code, size, workers):
+def seconds_per_step(code: Levels | Signs, size: int, workers: int) -> float:
   """Returns the median over steps."""
   size += -size % (workers * Signs.block)
   models = [torch.ones(size) for _ in range(workers)]

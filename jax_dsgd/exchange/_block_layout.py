@@ -68,7 +68,7 @@ def buckets_of(
   rest = {i: x for i, x in enumerate(sizes) if x and not is_alone(x)}
 
   # The other leaves take blocks of whole bytes, at most a quarter longer than the usual one.
-  candidates = np.arange(0, 1.25 * block + 1, max(8 // bits, 1), int)[1:]
+  candidates = np.arange(0, 5 * block // 4 + 1, max(8 // bits, 1))[1:]
   price = _LEAST_SAVING * sum(sizes) * bits / 8 / workers
   prices = np.where((candidates == block) & bool(alone), 0, price)
   blocks = _best_blocks([*rest.values()], candidates, prices, workers, bits)

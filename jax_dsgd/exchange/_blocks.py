@@ -226,7 +226,7 @@ def _counts(bucket: Bucket, workers: int) -> Array:
   for size, length in zip(bucket.sizes, bucket.lengths, strict=True):
     place = xp.sign(size // block - xp.arange(length // block, dtype='int32'))
     counts.append((place * block + size % block).reshape(bucket.parts, -1))
-  return xp.hstack(counts).clip(0, block).reshape(workers, -1)
+  return jnp.asarray(xp.hstack(counts).clip(0, block)).reshape(workers, -1)
 
 
 def _to_message(payloads: list[Payload]) -> Array:
