@@ -95,7 +95,7 @@ def split(
   """Splits an array, so that parts of equal length share the kernels that read them."""
   if not lengths[1:] or platform() == 'tpu':
     return list(jax.lax.split(x, lengths, axis))
-  x = _stored(x)  # Otherwise XLA compiles what computes x again for each part.
+  x = stored(x)  # Otherwise XLA compiles what computes x again for each part.
   return [
     jax.lax.dynamic_slice_in_dim(
       x, start, length, axis, allow_negative_indices=False
@@ -104,7 +104,10 @@ def split(
   ]
 
 
-_stored = unfused(lambda x: x)
+@unfused
+def stored(x: jax.Array) -> jax.Array:
+  """Returns x, which XLA computes once and writes to memory."""
+  return x
 
 
 @functools.partial(unfused, static_argnums=0)

@@ -30,11 +30,11 @@ class Ownership:
   def of_piece(
     self, inputs: Sequence[Any], outputs: Sequence[Any], last: Collection[Any]
   ) -> list[int]:
-    """Returns the positions of the inputs whose memory an output can take."""
-    wanted = collections.Counter((v.aval.shape, v.aval.dtype) for v in outputs)
+    """Returns the positions of the inputs whose memory an output of equal size can take."""
+    wanted = collections.Counter((v.aval.size, v.aval.dtype) for v in outputs)
     donated = []
     for i in _positions(inputs, self.free.intersection(last)):
-      kind = inputs[i].aval.shape, inputs[i].aval.dtype
+      kind = inputs[i].aval.size, inputs[i].aval.dtype
       wanted[kind] -= 1
       donated += [i] * (wanted[kind] >= 0)
     self.free.update(outputs)

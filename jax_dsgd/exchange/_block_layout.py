@@ -88,7 +88,8 @@ def messages_of(buckets: list[Bucket], workers: int) -> list[list[Bucket]]:
   GPUs compile a few large buckets fastest, and send the last leaves during the backward pass.
   """
   share = sum(sum(x.lengths) for x in buckets) / _GPU_BUCKETS
-  if devices.platform() == 'gpu':
+  # Sites may have other devices than each other, and must agree on their messages.
+  if devices.platform() == 'gpu' and collectives.cut_axis.value is None:
     buckets = _merged(buckets, workers, min(share, 4 * _LARGEST_JOIN))
   least = max(share, _LEAST_MESSAGE) if collectives.can_overlap() else np.inf
   messages: list[list[Bucket]] = []

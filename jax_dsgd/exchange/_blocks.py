@@ -93,44 +93,52 @@ def _two_phases(
   """
   workers = collectives.worker_count(axis_name)
   worker = collectives.worker_index(axis_name)
-  rows = [_rows(x, workers, arrays) for x in buckets]
-  by_length = itertools.groupby(range(len(rows)), lambda i: buckets[i].block)
+  indices = range(len(buckets))
+  by_length = itertools.groupby(indices, lambda i: buckets[i].block)
   groups = [list(members) for _, members in by_length]
+  if collectives.cut_axis.value is not None:
+    # One of two sites owns half of the model, whose joined blocks would take much memory.
+    groups = [[i] for i in indices]
 
-  # The first phase: every worker sends each owner the payloads of its blocks.
-  sent, owned = [], []
-  for group in groups:
-    parts = [_encode_all(code, buckets[i], rows[i], worker) for i in group]
-    payload, own = jax.tree.map(lambda *x: jnp.concatenate(x, 1), *parts)
+  # The first phase: every worker sends each owner the payloads of its blocks. In both phases, a
+  # group waits for the one before it, so that they share their temporary arrays.
+  sent, lost, places = [], [], []
+  for k, group in enumerate(groups):
+    rows = [_rows(buckets[i], workers, arrays) for i in group]
+    rows = devices.after(lost[-1:], rows)
+    pairs = zip(group, rows, strict=True)
+    parts = [_encode_bucket(code, buckets[i], x) for i, x in pairs]
+    payload = jax.tree.map(lambda *x: jnp.concatenate(x, 1), *parts)
     sent.append(jax.lax.optimization_barrier(payload))
-    owned.append(own)
+    starts = devices.starts_of([x.shape[1] for x in rows])
+    for x, start in zip(rows, starts, strict=True):
+      lost.append(_error(code, x, sent[k], start))
+      places.append((k, start, x.shape[1]))
   shapes = tuple(jax.tree.map(leaves.shape_of, sent))
   message = devices.after(earlier, jax.vmap(_to_message)(sent))
   received = _from_messages(shapes, collectives.all_to_all(message, axis_name))
 
-  # The second phase: every owner averages its blocks, and sends them to all workers.
+  # Every owner averages its blocks, and keeps W times the error of its answer in their place.
   answers, errors = [], []
-  for group, payload, own in zip(groups, received, owned, strict=True):
+  for group, payloads in zip(groups, received, strict=True):
     counts = jnp.hstack([_counts(buckets[i], workers) for i in group])
     counts = _slice(counts, worker, 1, 0)
-    mean = _average(code, payload, own, counts, worker)
-    answer = _encode(code, mean.reshape(own.shape), counts)
-    answers.append(jax.lax.optimization_barrier(answer))
-    errors.append(_error(code, mean, answers[-1]))
+    own = jnp.hstack([_slice(lost[i], worker, 1, 0) for i in group])
+    mean = _average(code, payloads, devices.after(errors[-1:], own), counts)
+    mean = mean.reshape(*counts.shape, -1)
+    answers.append(jax.lax.optimization_barrier(_encode(code, mean, counts)))
+    errors.append(_error(code, mean, answers[-1], 0))
+  for i, (k, start, count) in enumerate(places):
+    own = workers * _slice(errors[k], start, count, 1)
+    lost[i] = jax.lax.dynamic_update_slice_in_dim(
+      lost[i], own, worker, 0, allow_negative_indices=False
+    )
+
+  # The second phase: every owner sends its answer to all workers.
   message = collectives.gather(_to_message(answers), axis_name)
   received = collectives.vary(_from_messages(shapes, message), axis_name)
-
-  results = []
-  for group, payload, answer, error in zip(
-    groups, sent, received, errors, strict=True
-  ):
-    starts = devices.starts_of([rows[i].shape[1] for i in group])
-    for i, start in zip(group, starts, strict=True):
-      mean = _decode(code, rows[i].shape[1], answer, start)
-      results.append(
-        (mean, _lost(code, rows[i], (error, *payload), start, worker))
-      )
-  return results, message
+  means = [_decode(code, n, received[k], start) for k, start, n in places]
+  return list(zip(means, lost, strict=True)), message
 
 
 @_stage
@@ -139,36 +147,32 @@ def _encode(code: BlockCode, rows: Array, counts: Array) -> Payload:
 
 
 @functools.partial(_stage, static_argnums=(0, 1))
-def _encode_all(
-  code: BlockCode, bucket: Bucket, rows: Array, worker: Array
-) -> tuple[Payload, Array]:
-  """Returns the payload of a bucket, and this worker's own blocks uncompressed."""
-  payload = code.encode(rows, _counts(bucket, len(rows)))
-  return payload, _slice(rows, worker, 1, 0)
+def _encode_bucket(code: BlockCode, bucket: Bucket, rows: Array) -> Payload:
+  return code.encode(rows, _counts(bucket, len(rows)))
 
 
 @_stage
 def _average(
-  code: BlockCode, payloads: Payload, own: Array, counts: Array, worker: Array
+  code: BlockCode, payloads: Payload, error: Array, counts: Array
 ) -> Array:
-  """Averages an owner's uncompressed blocks with the payloads of the others. Padding stays 0."""
+  """Averages the payloads of an owner's blocks, with its own error added. Padding stays 0."""
   workers = len(payloads[0])
 
-  def decode(i):
-    return code.decode(*(_slice(x, i, 1, 0) for x in payloads))
-
   def add(i, total):
-    return total + jnp.where(i == worker, 0, decode(i))
+    return total + code.decode(*(_slice(x, i, 1, 0) for x in payloads))
 
-  total = own.reshape(jax.eval_shape(decode, 0).shape)
-  total = jax.lax.fori_loop(0, workers, add, total, unroll=min(workers, 8))
-  places = np.arange(own.shape[2]).reshape(1, 1, *total.shape[2:])
+  total = jax.lax.fori_loop(0, workers, add, error, unroll=min(workers, 8))
+  places = np.arange(total[0, 0].size).reshape(1, 1, *total.shape[2:])
   return jnp.where(places < counts[..., None, None], total / workers, 0)
 
 
 @_stage
-def _error(code: BlockCode, mean: Array, answer: Payload) -> Array:
-  return mean - code.decode(*answer)
+def _error(
+  code: BlockCode, rows: Array, joined: Payload, start: Array
+) -> Array:
+  """Returns what blocks lose, whose payload begins at this row of the joined one."""
+  decoded = code.decode(*(_slice(x, start, rows.shape[1], 1) for x in joined))
+  return rows.reshape(decoded.shape) - decoded
 
 
 @functools.partial(_stage, static_argnums=(0, 1))
@@ -176,19 +180,6 @@ def _decode(
   code: BlockCode, count: int, joined: Payload, start: Array
 ) -> Array:
   return code.decode(*(_slice(x, start, count, 1) for x in joined))
-
-
-@_stage
-def _lost(
-  code: BlockCode, rows: Array, joined: Payload, start: Array, worker: Array
-) -> Array:
-  """Returns what a bucket's payload loses, and in the own blocks W times the answer's error."""
-  workers, count, _ = rows.shape
-  error, *payload = (_slice(x, start, count, 1) for x in joined)
-  decoded = code.decode(*payload)
-  lost = rows.reshape(decoded.shape) - decoded
-  is_own = (jnp.arange(workers) == worker)[:, None, None, None]
-  return jnp.where(is_own, workers * error, lost)
 
 
 def _rows(bucket: Bucket, workers: int, arrays: list[Array]) -> Array:

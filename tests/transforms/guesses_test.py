@@ -334,13 +334,16 @@ def test_a_sparsifier_warns_where_it_may_diverge():
 
 @pytest.mark.slow
 def test_an_experiment_varies_a_constant():
+  """With a limit of 1, the scale of signs is the mean magnitude, which is 1 / 4 here."""
+
+  def first_step(tx):
+    gradient = -np.float32(np.arange(256) % 4 == 0)
+    return trained(tx, lambda *_: gradient, PAIR['a'], 4, 1)[0][0, 0]
+
   with recipe.varied(sign_scale=1.0):
-    varied = METHODS['error_feedback'](ADAM)
-  plain = METHODS['error_feedback'](ADAM, compressor=compressors.scaled_sign())
-  params, expected = (
-    trained(x, noisy, PAIR['a'], 4, 5)[0] for x in (varied, plain)
-  )
-  np.testing.assert_allclose(params, expected, atol=1e-6)
+    varied = METHODS['error_feedback'](optax.adam(1.0))
+  usual = METHODS['error_feedback'](optax.adam(1.0))
+  assert first_step(varied) < 0.3 < 0.8 < first_step(usual)
   assert recipe.current.get() == recipe.DEFAULT
 
 
