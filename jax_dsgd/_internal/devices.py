@@ -74,11 +74,10 @@ def unfused(
 
   @functools.wraps(function)
   def call(*args):
+    results = jitted(*args)
     if platform() == 'cpu':
-      return xla_metadata.set_xla_metadata(jitted(*args), inlineable='false')
-    return (
-      jitted(*args) if cpu_only else jax.lax.optimization_barrier(jitted(*args))
-    )
+      return xla_metadata.set_xla_metadata(results, inlineable='false')
+    return results if cpu_only else jax.lax.optimization_barrier(results)
 
   return call
 

@@ -126,9 +126,8 @@ class Traced:
     )
 
     self._static: Any = None
-    self._units: dict[
-      int, jax.Array
-    ] = {}  # by leaf, of penalties; see `divide`
+    # The divisor of each leaf's penalty, which `divide` sets
+    self._units: dict[int, jax.Array] = {}
 
     def update(*args):
       *positional, named, own_state = map(

@@ -239,9 +239,9 @@ def _even_ballot(
     # `sizes` is padded to a chunk per worker. That may cost what the result saves in scales.
     entries = sum(x.size for x in jax.tree.leaves(votes))
     is_apart = entries < _BLOCK * (workers**2 + sizes.size)
-    pools = exchange.by_label(
-      votes, ['votes'] * len(jax.tree.leaves(votes)), bool
-    )
+    # Votes need no scales, so small leaves share their chunks.
+    labels = ['votes'] * len(jax.tree.leaves(votes))
+    pools = exchange.by_label(votes, labels, is_pooled=lambda _: True)
     tree = {
       'sizes': None if is_apart else sizes,
       'poll': header,
