@@ -33,7 +33,8 @@ def test_converted_moments_are_nearer_to_those_of_a_new_run(name, form):
 
   new = program.trainer()(program.init(), own_states.SAVED)['opt_state']
   sizes = [
-    optax.tree.sum(optax.tree.get(x, 'nu')) for x in (stored, converted, new)
+    float(optax.tree.sum(optax.tree.get(x, 'nu')))
+    for x in (stored, converted, new)
   ]
   assert abs(sizes[1] - sizes[2]) < abs(sizes[0] - sizes[2])
   # The workers of gossip still agreed in most signs, so its stored gain is too small.
