@@ -44,8 +44,8 @@ SETS = {
   *'cocob madgrad mechanic nonnegative sam'.split(),
   *(x for x in OPTIMIZERS if x.startswith('schedule_free')),
 }
-COUPLED = {'adam_l2', 'lars', 'novograd'}
-ADAPTIVE = set('adadelta dadapt_adamw dog dowg lamb prodigy'.split())
+COUPLED = {'adadelta', 'adam_l2', 'lars', 'novograd'}
+ADAPTIVE = set('dadapt_adamw dog dowg lamb prodigy'.split())
 INSEPARABLE = {*COUPLED, *'guarded_l1 lbfgs_fixed_rate sgd_l2'.split()}
 WITHOUT_MOMENTUM = {
   *'acprop adadelta adafactor adagrad fromage noisy_sgd polyak_sgd'.split(),
@@ -171,8 +171,8 @@ def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
   if name in SHARED_MODEL:
     middle, _ = train(noise_of(3), 100)
     assert not any(np.ptp(x, axis=0).any() for x in middle.values())
-  if optimizer == 'adam_l2':
-    return  # Its unused rows take whole steps toward 0, and these get the gain.
+  if optimizer in ('adadelta', 'adam_l2'):
+    return  # Their unused rows take whole steps toward 0, and these get the gain.
   unused, start = params['kernel'].mean(0)[6:], START['kernel'][6:]
   change = expected['kernel'][0, 6:] - start
   np.testing.assert_allclose(unused - start, change, rtol=0.1, atol=2e-3)
@@ -186,6 +186,7 @@ WITH_PENALTY = {
   'adagrad': optax.chain(PENALTY, optax.adagrad(0.2)),
   'lion': optax.chain(PENALTY, optax.lion(FALLING, weight_decay=0)),
   'lars': optax.lars(FALLING, weight_decay=1.0, trust_coefficient=0.2),
+  'adadelta': optax.adadelta(2.0, weight_decay=1.0),
   'guarded': optax.apply_if_finite(
     optax.flatten(optax.chain(optax.clip(1e3), PENALTY, optax.adam(FALLING))), 3
   ),

@@ -444,12 +444,12 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     fact.terms & facts.STORED and not is_normalized
   ):
     is_normalized = None
-  is_late = bool(fact.terms & facts.LATE)
-  # A penalty that is normalized together with the gradient belongs to the objective.
-  if is_normalized and decay in ('own', 'decoupled') and not is_late:
-    decay = 'coupled'
   is_orthogonal = fact.terms & (facts.MATRIX | facts.STORED) == facts.MATRIX
   division = fact.terms & (facts.DIVIDED | facts.MATRIX | facts.ACCUMULATED)
+  is_late = bool(fact.terms & facts.LATE)
+  # A penalty that enters a second moment together with the gradient belongs to the objective.
+  if division == facts.DIVIDED and decay == 'own' and not is_late:
+    decay = 'coupled'
   return Guess(
     is_frozen=is_frozen,
     is_normalized=is_normalized,
