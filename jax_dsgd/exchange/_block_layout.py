@@ -20,9 +20,8 @@ _MOST_PADDING = 1 / 256  # The share of such a leaf that may be added to it
 _LEAST_SAVING = 0.007
 _LARGEST_JOIN = 1 << 24  # In entries, since joined leaves are a copy
 _GPU_BUCKETS = 8  # GPUs cut a large model into about so many buckets.
-_LEAST_MESSAGE = (
-  1 << 23
-)  # In entries. Each message costs its latency, and kernels of its own.
+# The least entries of a message on GPUs, since each costs its latency and kernels of its own
+_LEAST_MESSAGE = 1 << 23
 
 
 @dataclasses.dataclass(frozen=True)

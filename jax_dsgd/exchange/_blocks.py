@@ -61,7 +61,11 @@ def two_phase_blocks_channel(code: BlockCode, *, axis_name: str) -> Channel:
     sizes = tuple(x.size for x in arrays)
     buckets = _block_layout.buckets_of(sizes, workers, code.block, code.bits)
 
-    means, lost, nbytes, arrived = list(arrays), list(arrays), 0, None
+    # Empty leaves are in no bucket, and stay as they are.
+    means = list(arrays)
+    lost = list(arrays)
+    nbytes = 0
+    arrived = None
     for group in _block_layout.messages_of(buckets, workers):
       results, arrived = _two_phases(code, group, arrays, arrived, axis_name)
       nbytes += arrived.nbytes // workers
