@@ -69,6 +69,27 @@ TUNING = {
     batch_size=32,
     shape=_constant,
   ),
+  'tied': Workload(
+    'MLP with a tied table on 1,536 words of Shakespeare; clipping and AdamW, constant rate',
+    tasks.tied_words,
+    lambda rate: optax.chain(
+      optax.clip_by_global_norm(1.0),
+      optax.adamw(rate, b2=0.98, weight_decay=0.01),
+    ),
+    start=0.003,
+    steps=768,
+    batch_size=64,
+    shape=_constant,
+  ),
+  'rare_classes': Workload(
+    'MLP on 2,048 synthetic classes, four examples per worker; Adam, constant rate',
+    tasks.rare_classes,
+    optax.adam,
+    start=0.003,
+    steps=768,
+    batch_size=32,
+    shape=_constant,
+  ),
 }
 TEST = {
   # Keras's "Text classification with Switch Transformer", whose batch size is 50

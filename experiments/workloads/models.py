@@ -131,6 +131,19 @@ class Ngram(nn.Module):
     return Mlp([self.width, self.symbols], nn.tanh)(x)
 
 
+class TiedNgram(nn.Module):
+  """An `Ngram` whose embedding table also makes the logits."""
+
+  symbols: int
+
+  @nn.compact
+  def __call__(self, tokens: jax.Array) -> jax.Array:
+    """Returns the logits of the token after the window."""
+    small = nn.initializers.normal(0.1)
+    table = nn.Embed(self.symbols, 8, embedding_init=small)
+    return table.attend(Mlp([32, 8])(table(tokens)))
+
+
 class Recommender(nn.Module):
   """A factorization and an MLP on two embedding tables."""
 

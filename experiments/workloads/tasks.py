@@ -224,17 +224,38 @@ def unscaled_features(_: str) -> Task:
   return _task(models.Mlp([1]), optax.squared_error, *_held_out(x, y))
 
 
-def words(_: str, count: int = 4096) -> Task:
-  """Predicts a word of Shakespeare from the two before it. Rarer words share the last id."""
+def _word_windows(count: int, length: int) -> list[Examples]:
+  """Returns words of Shakespeare with those before them. Rarer words share the last id."""
   text = gzip.decompress(documents.SHAKESPEARE.read_bytes()).decode()
   tokens = re.findall(r"[a-z']+|[.,;:!?]", text.lower())
   frequent = collections.Counter(tokens).most_common(count - 1)
   ranks = {word: i for i, (word, _) in enumerate(frequent)}
   ids = np.array([ranks.get(x, count - 1) for x in tokens], np.int32)
-  windows = np.lib.stride_tricks.sliding_window_view(ids, 3)
+  windows = np.lib.stride_tricks.sliding_window_view(ids, length + 1)
   windows = np.random.default_rng(0).permutation(windows)
-  examples = _held_out(windows[:, :2], windows[:, 2])
-  return _task(models.Ngram(count, width=12), _cross_entropy, *examples)
+  return _held_out(windows[:, :-1], windows[:, -1])
+
+
+def words(_: str, count: int = 4096) -> Task:
+  """Predicts a word of Shakespeare from the two before it."""
+  model = models.Ngram(count, width=12)
+  return _task(model, _cross_entropy, *_word_windows(count, 2))
+
+
+def tied_words(_: str, count: int = 1536) -> Task:
+  """Predicts a word of Shakespeare from the three before it, with a tied table."""
+  model = models.TiedNgram(count)
+  return _task(model, _cross_entropy, *_word_windows(count, 3))
+
+
+def rare_classes(_: str, count: int = 2048) -> Task:
+  """Classifies noisy copies of random prototypes. All classes are equally rare."""
+  rng = np.random.default_rng(0)
+  labels = rng.integers(count, size=200_000).astype(np.int32)
+  prototypes = rng.standard_normal((count, 16), np.float32)
+  noise = rng.standard_normal((len(labels), 16), np.float32)
+  examples = _held_out(prototypes[labels] + noise / 2, labels)
+  return _task(models.Mlp([16, count], nn.gelu), _cross_entropy, *examples)
 
 
 def shifted_digits(mnist: str) -> Task:

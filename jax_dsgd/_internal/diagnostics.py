@@ -28,6 +28,9 @@ _RARE, _IID = 0.4, 0.25
 # Rare examples reach other workers in each window, which changes those ratios by about 0.7. Large
 # first gradients leave as wide a spread in a healthy run, but it changes by about 0.01.
 _CHANGING = 0.1
+# The cosine of two workers' second moments, if each has met the classes that fill them about once.
+# It is 0.2 to 0.45 on thousands of rare classes, and at least 0.75 on words and tables.
+_UNRELATED = 0.5
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3
@@ -156,6 +159,16 @@ class Monitor:
     # Fewer workers differ too much by chance.
     if moments is None or len(moments) < 4 or not (is_iid and moments.any()):
       return
+    if (sums := found.moment_sums) is not None:
+      units = sums / np.linalg.norm(sums, axis=-1, keepdims=True)
+      cosines = np.sum(units * np.roll(units, 1, 0), -1)
+      if (np.median(cosines, 0) < _UNRELATED).any():
+        self._warn(
+          'rare',
+          "the workers' second moments are large in different entries, as they are if each worker "
+          'has met few of many rare classes, which can triple the steps; use quantized_all_reduce, '
+          f'or {_correction(found.is_vote)}',
+        )
     self._moments[drift] = moments / moments.mean(0)
     self._moments = dict([*self._moments.items()][-_REPEATS:])
     last = [x for x in self._moments.values() if x.shape == moments.shape]

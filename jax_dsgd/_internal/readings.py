@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +16,8 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._gradients import bias
 from jax_dsgd.transforms._methods import delay, drift, recipe, step_size
+
+_SUMS = recipe.Recipe(samples=64)
 
 
 class Readings(NamedTuple):
@@ -34,6 +37,8 @@ class Readings(NamedTuple):
   is_vote: bool = False
   sends_steps: bool = True
   second_moments: np.ndarray | None = None  # [workers, leaves], their means
+  # [workers, leaves, sums], random sums of the largest ones; 0 for a sparse one
+  moment_sums: np.ndarray | None = None
   is_delayed: bool = False
   # Whether the method is the only transform that communicates, without rounds around it
   is_one_exchange: bool = False
@@ -62,7 +67,7 @@ def read(
   found = _reduced(len(rows), axes, *arrays)
 
   host = functools.partial(_on_host, has_rows and bool(rows))
-  is_finite, squares, moments, models, weights = map(host, found)
+  is_finite, squares, moments, sums, models, weights = map(host, found)
   drifts = host([x.client_drift for x in methods]).mean(1)
   workers = len(drifts)
   windows = [
@@ -86,6 +91,9 @@ def read(
     is_vote=not exchanges[0].memory,
     sends_steps=len(leaves.our_fields(state, 'all_reduce')) < len(methods),
     second_moments=moments,
+    moment_sums=None
+    if sums is None
+    else sums.reshape(workers, -1, _SUMS.samples),
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),
     is_one_exchange=len(leaves.meters(state)) == len(rows) == 1,
   )
@@ -151,10 +159,19 @@ def _reduced(
   def means(arrays):
     return jnp.stack([x.mean(dtype=jnp.float32) for x in arrays])
 
+  def sums(arrays):
+    is_dense = [jnp.mean(x == 0) < 0.25 for x in arrays]
+    found = [step_size.random_sums(x, _SUMS) for x in arrays]
+    return jnp.stack(found) * jnp.stack(is_dense)[:, None]
+
+  large = [
+    x for x in moments if math.prod(x.shape[axes:]) >= leaves.SPARSE_FROM
+  ]
   return [
     by_row(are_finite, checked, axes),
     by_row(mean_square, residuals, axes),
     by_row(means, moments, axes),
+    by_row(sums, sorted(large, key=jnp.size)[-3:], axes),
     *(by_row(step_size.sample, x, model_axes) for x in sampled),
   ]
 

@@ -76,7 +76,9 @@ def assert_as_far(moved, dense):
 @pytest.mark.sampled
 @pytest.mark.parametrize('workers', [8, 2, 32])
 @pytest.mark.parametrize('optimizer', OPTIMIZERS)
-@pytest.mark.parametrize('name', ['error_feedback', 'compression', 'gossip'])
+@pytest.mark.parametrize(
+  'name', ['error_feedback', 'compression', 'gossip', 'local_steps']
+)
 def test_each_leaf_moves_as_far_as_in_dense_training(name, optimizer, workers):
   moved, _ = run(METHODS[name](OPTIMIZERS[optimizer]), workers, examples())
   dense, _ = run(OPTIMIZERS[optimizer], 1, examples())

@@ -4,6 +4,7 @@ Only four choices come from the library: the sums on which the gain compares sig
 worker that abstains, the rotation, and the lengths and the order of blocks.
 """
 
+import copy
 import functools
 
 import jax
@@ -439,12 +440,39 @@ class LocalSteps(ErrorFeedback):
     if is_muon:
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
+    if not (is_muon or self.optimizer.is_sgd):
+      moved = self.with_measured_gain(moved, grads, gain, a)
     p = each(lambda v: -own_a / a * v, self.exchanged(moved, grads))
     self.m = each(lambda m, p: b * m + p, self.m, p)
     self.anchor = each(
       lambda x, p, m: x - r * (p + b * m), self.anchor, p, self.m
     )
     self.x = self.anchor
+
+  def with_measured_gain(self, moved, grads, g, a):
+    """sum_t (G u_t + d_t) / a, with the sizes of a step in the middle of the round."""
+    W, size = self.workers, self.flat(moved).shape[1]
+    count = 4 * max(size // (48 * W) // 4, 2)
+    sums = _sums(tuple(grads[k].shape[1:] for k in sorted(grads)), count)
+    sums = sums[:, np.arange(count) * sums.shape[1] // count]
+    means = self.sign(self.flat(grads) @ sums).mean(0)
+    full = self.gain(np.mean(1 - means**2) * W / (2 * W - 2))
+
+    middle = copy.deepcopy(self.optimizer)
+    middle.t -= (self.period + 1) // 2
+    divisors = each(
+      lambda v: np.sqrt(B2 * v / (1 - B2 ** (middle.t + 1))) + EPS, middle.v
+    )
+    u, d = middle.steps(grads), middle.decay(self.anchor)
+    longest = 0.01 * max(abs(self.flat(self.anchor)).mean(), 0.1)
+
+    def rescale(x, u, d, divisor):
+      G = np.maximum(np.minimum(longest / leaf_mean(abs(u)), full), g)
+      fixed = (EPS / divisor) ** 2
+      G = np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
+      return x + (G / g - 1) * (x - self.period * d / a)
+
+    return each(rescale, moved, u, d, divisors)
 
   def slower(self, grads):
     """g + m_0.97 - m_0.9"""

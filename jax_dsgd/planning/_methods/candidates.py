@@ -10,7 +10,7 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
-from jax_dsgd.transforms._methods import five, largest, quantized
+from jax_dsgd.transforms._methods import five, largest, quantized, round_gain
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
 # Bits per entry, with the scales
@@ -111,7 +111,11 @@ class Candidate(NamedTuple):
     if self.method == 'sign_momentum':
       return _two_phases(_VOTE_BITS * one_bit, workers)
     signs = _two_phases(_SIGN_BITS * one_bit, workers)
-    return signs if self.method == 'local_steps' else [*signs, sample]
+    if self.method == 'local_steps':
+      sample = _gather(
+        round_gain.sign_bytes(int(sizes.sum()), workers, RECIPE), workers
+      )
+    return [*signs, sample]
 
 
 def _all_reduce(nbytes: float, workers: int) -> Traffic:

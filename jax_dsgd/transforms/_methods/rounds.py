@@ -23,7 +23,7 @@ from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
-from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods import guesses, round_gain, stages, step_size
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 Transform = optax.GradientTransformationExtraArgs
@@ -55,7 +55,8 @@ def in_rounds(
       every step       y <- y + (g u + d) / a
       end of a round   x <- x + outer(-exchange(y - x))
 
-  So the weight decay d ends up as in dense training, and no local step is longer than u.
+  So the weight decay d ends up as in dense training, and no local step is longer than u. Before
+  the exchange, `round_gain` rescales y - x by a measured gain.
   """
   senders = method, dataclasses.replace(method, exchange=of_muon)
 
@@ -105,12 +106,25 @@ def in_rounds(
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
+    # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
+    keeps_gain = 'cut' in extra or is_muon or not isinstance(outer, str)
+
     # Exchange at the end of a round. Frozen leaves take no part.
     def send(moved, state, anchor, **extra):
       state = _with_fading_residual(state, found, moved, is_muon, method.recipe)
       moved = leaves.merge(
         guesses.trained(moved, found), optax.tree.zeros_like(moved)
       )
+      if workers > 1 and not keeps_gain:
+        moved, state = round_gain.with_measured_gain(
+          method,
+          moved,
+          state,
+          leaves.merge(anchor, params),
+          (grads, step.state),
+          (gain, outer_gain),
+          extra,
+        )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(stages.count(state)).outer_gain
       mean, state, _ = senders[is_muon].send(

@@ -99,7 +99,7 @@ def poll(
     sums = step_size.random_sums(leaves.pruned(tree, chosen), recipe)
     return sums[np.arange(count) * sums.size // count]
 
-  # Workers meet a rare row independently, so one that has only its momentum tosses a coin.
+  # Workers meet a rarely used leaf independently, so one that has only its momentum tosses a coin.
   grads, steps = map(sums_of, trees)
   start = count * collectives.worker_index(axis_name)
   coins = step_size.is_flipped((start + np.arange(count)).astype(jnp.uint32))

@@ -1,0 +1,118 @@
+"""Measures the gain of local steps at the end of a round, which needs no state."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods.recipe import Recipe
+
+
+def with_measured_gain(
+  method: stages.Method,
+  moved: PyTree,
+  state: stages.Nested,
+  anchor: PyTree,
+  last_step: tuple[PyTree, Any],
+  factors: tuple[Any, Any],
+  extra: dict[str, Any],
+) -> tuple[PyTree, stages.Nested]:
+  """Rescales a worker's move in a round, as if its steps had had the gain G of `gossip`.
+
+      D = sum_t (g u_t + d_t) / a   becomes   sum_t (G u_t + d_t) / a
+
+  Each worker chooses G per entry before it encodes D. The signs that measure G therefore cannot
+  travel with the exchange, and take one more round trip.
+
+  Args:
+    method: the method.
+    moved: D.
+    state: the state of the exchange, whose ledger counts the signs.
+    anchor: the parameters at the start of the round.
+    last_step: the round's last gradients, and the optimizer's state after them.
+    factors: g and a.
+    extra: the keywords of `update`.
+  """
+  axis_name, recipe = method.axis_name, method.recipe
+  workers = collectives.worker_count(axis_name)
+  grads, inner = last_step
+  used, outer_gain = factors
+  steps, active = (control_field(extra, x) for x in ('steps', 'active'))
+  steps = method.period if steps is None else jnp.minimum(steps, method.period)
+  is_active = (steps > 0) & jnp.asarray(active is None or active, bool)
+
+  # The step in the middle of the round stands for all, so a schedule is followed.
+  def rewind(x):
+    is_count = leaves.is_array(x) and x.shape == () and x.dtype == jnp.int32
+    return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
+
+  traced = method.trace(grads, jax.tree.map(rewind, inner), anchor, extra)
+  found, step = traced.guesses, traced.step()
+
+  size = optax.tree.size(guesses.trained(moved, found))
+  count = 4 * sign_bytes(size, workers, recipe)
+  few = dataclasses.replace(recipe, samples=count)
+  signs = step_size.sampled_signs(grads, step.steps, found, is_active, few)
+  if not (signs and signs.own.size) or traced.communicates(axis_name):
+    return moved, state
+  own = signs.own[np.arange(count) * signs.own.size // count]
+  payload = jnp.packbits(jnp.stack([own > 0, own < 0]))
+
+  gains = step_size.measured(
+    _disagreement(payload, axis_name), axis_name, recipe
+  )
+  gains = step_size.by_leaf(gains, grads, found, workers, recipe)
+  gains = step_size.limited(gains, step.steps, anchor, found, recipe, used)
+  start = method.trace(grads, method.optimizer.init(anchor), anchor, extra)
+
+  def rescale(guess, power, x, gain, decay, divisor, first_divisor):
+    if not (guess.is_normalized and power == 1):
+      return x
+    gain = jnp.maximum(gain, used)
+    if divisor is not None and first_divisor is not None:
+      # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
+      fixed = jnp.nan_to_num(first_divisor / divisor, posinf=0) ** 2
+      fixed = jax.lax.stop_gradient(jnp.where(fixed <= 1, fixed, 0))
+      gain = jnp.minimum(gain, (fixed + (1 - fixed) / gain**2) ** -0.5)
+    own_steps = x if decay is None else x - steps / outer_gain * decay
+    return (x + (gain / used - 1) * own_steps).astype(x.dtype)
+
+  powers = step_size.powers(found, recipe)
+  trees = (
+    powers,
+    moved,
+    gains,
+    step.decay,
+    traced.entry_divisors(),
+    start.entry_divisors(),
+  )
+  rescaled = jax.tree.map(
+    rescale, found, *(leaves.pruned(x, found) for x in trees)
+  )
+  state = stages.with_message(state, 'all-gather', payload, axis_name)
+  return leaves.merge(rescaled, moved), state
+
+
+def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:
+  """Returns the bytes of a worker's signs, for a model with so many trained parameters."""
+  count = min(size // (recipe.entries_per_sign * workers), recipe.samples)
+  return max(count // 4, 2)
+
+
+def _disagreement(payload: jax.Array, axis_name: str) -> jax.Array:
+  """Returns the share of opposite signs over all pairs of workers. Zeros do not count."""
+  bits = jnp.unpackbits(collectives.gather(payload, axis_name), axis=1)
+  positive, negative = bits.sum(0, jnp.float32).reshape(2, -1)
+  signs = positive + negative
+  pairs = jnp.sum(signs * (signs - 1)) / 2
+  return jnp.sum(positive * negative) / jnp.maximum(pairs, 1)
