@@ -298,6 +298,30 @@ def test_a_delayed_run_that_diverges_is_told_of_its_lower_limit():
     )
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize('kind', ['rare classes', 'words', 'embeddings'])
+def test_many_rare_classes_are_named(kind):
+  """A step meets four of 4,096 rows. Only a softmax also pushes all others a little."""
+  shares = np.ones(4096) if kind != 'words' else 1 / np.arange(1, 4097)
+  rng = np.random.default_rng(0)
+  rows = rng.choice(4096, (200, W, 4), p=shares / shares.sum())
+  tx = method('error_feedback', optax.adam(1e-4))
+
+  def step(state, rows):
+    grads = jnp.full((4096, 2), 1e-3 * (kind != 'embeddings')).at[rows].add(-1)
+    return tx.update(grads, state)[1], None
+
+  def train(rows):
+    return jax.lax.scan(step, tx.init(jnp.zeros((4096, 2))), rows)[0]
+
+  state = jax.jit(jax.vmap(train, 1, axis_name='workers'))(rows)
+  with warnings.catch_warnings(record=True) as caught:
+    warnings.simplefilter('always')
+    drift = dsgd.diagnostics(state)['client_drift']
+  assert drift and len(caught) == (kind == 'rare classes')
+  assert all('many rare classes' in str(x.message) for x in caught)
+
+
 def test_a_monitor_follows_a_model_whose_leaves_change():
   """Keras keeps its monitor when a user unfreezes layers and compiles again."""
   monitor = diagnostics.Monitor()

@@ -126,13 +126,16 @@ for _name in ('workloads', 'workloads-as-given'):
 
 
 @cell(
-  'workloads-lengths', '30,304 parameters, period 8', '96 steps', within=0.1
+  'workloads-lengths',
+  'Muon, 30,304 parameters, period 8',
+  '96 steps',
+  within=0.1,
 )
 def _cost_by_length(stored: Record, folder: Path) -> float:
   from experiments.workloads import costs, lengths
 
-  dense = stored.data['32; dense']
-  (losses,) = lengths.local_runs(32, 8, dense, (96,))
+  dense = stored.data['Muon 32; dense']
+  (losses,) = lengths.local_runs('Muon', 32, 8, dense, (96,))
   return 96 / costs.dense_length(losses, lengths.DENSE_STEPS, dense['losses'])
 
 

@@ -116,9 +116,9 @@ def _alarms(record: Record) -> Runs:
 
 def _lengths(record: Record) -> Runs:
   for key in record.data:
-    _, period = key.split('; ')
+    optimizer, _, period = key.split()
     if period != 'dense':
-      yield key, Run(_once(lengths.program, int(period)))
+      yield key, Run(_once(lengths.program, optimizer, int(period)))
 
 
 # The leaderboards

@@ -16,7 +16,7 @@ FILE = records.ROOT / 'jax_dsgd' / 'planning' / '_methods' / 'costs.json'
 
 def table() -> dict[str, Any]:
   """Returns the costs, and how they change with the length of a run and with the workers."""
-  by_length = lengths.costs_of(board.stored(lengths.NAME, records.FOLDER))
+  by_length = _logs_by_length()
   tuned, as_given = _logs(board.TUNED), _logs(board.AS_GIVEN)
   ranges = {}
   for name, (_, workers) in board.ENTRIES.items():
@@ -33,7 +33,7 @@ def table() -> dict[str, Any]:
 
   # The suite's runs are too short for period 64. The longest run relates it to period 32.
   smallest, largest = min(by_length)[0], max(by_length)[0]
-  at_32, at_64 = (np.log(by_length[smallest, x][-1]) for x in (32, 64))
+  at_32, at_64 = (by_length[smallest, x][-1] for x in (32, 64))
   ranges['local_steps, period 64'] = (
     ranges['local_steps, period 32'] * at_64 / at_32
   )
@@ -41,9 +41,8 @@ def table() -> dict[str, Any]:
   # The logarithm of the cost at each length, over that at the suite's mean length
   steps = [x.steps for x in suite.ALL.values()]
   exponents = collections.defaultdict(dict)
-  for (size, period), costs in by_length.items():
-    curve = np.log(costs)
-    curve /= np.interp(np.log(steps).mean(), np.log(lengths.STEPS), curve)
+  for (size, period), logs in by_length.items():
+    curve = logs / np.interp(np.log(steps).mean(), np.log(lengths.STEPS), logs)
     points = zip(map(str, lengths.STEPS), curve.round(3).tolist(), strict=True)
     exponents[str(size)][str(period)] = dict(points)
 
@@ -60,6 +59,15 @@ def table() -> dict[str, Any]:
     'exponent by size, period, steps': exponents,
     'cost by workers': by_workers,
   }
+
+
+def _logs_by_length() -> dict[tuple[int, int], np.ndarray]:
+  """Returns the logarithms of the costs, by size and period, as the mean over the optimizers."""
+  found = collections.defaultdict(list)
+  data = board.stored(lengths.NAME, records.FOLDER)
+  for (_, *key), costs in lengths.costs_of(data).items():
+    found[tuple(key)].append(np.log(costs))
+  return {key: np.mean(logs, 0) for key, logs in found.items()}
 
 
 def _logs(track: board.Track) -> dict[str, list[float]]:

@@ -103,9 +103,11 @@ def test_each_length_is_compared_with_tuned_dense_runs(tmp_path, monkeypatch):
   monkeypatch.setattr(lengths, 'PERIODS', {32: (8,)})
   for _ in range(2):  # The second finds all runs.
     lengths.run(tmp_path, tmp_path)
-  assert len(calls) == 2
-  (row,) = records.read(lengths.NAME, tmp_path).rows
-  assert row[1:] == pytest.approx([3, 3, 3], rel=1e-3)
+  assert len(calls) == 4
+  rows = records.read(lengths.NAME, tmp_path).rows
+  assert [x[0].split(',')[0] for x in rows] == ['Muon', 'AdamW']
+  for row in rows:
+    assert row[1:] == pytest.approx([3, 3, 3], rel=1e-3)
 
 
 def test_the_resnet_resumes_and_compares_bytes_with_dense(

@@ -106,6 +106,29 @@ def test_rare_rows_get_their_own_gain_where_workers_agree_on_the_rest(
 
 
 @pytest.mark.sampled
+@pytest.mark.parametrize('shape', [(1536, 8), (64, 512), (12288,)], ids=str)
+@pytest.mark.parametrize(
+  'name', ['error_feedback', 'compression', 'gossip', 'local_steps']
+)
+def test_a_few_large_entries_among_small_ones_decide_the_gain(name, shape):
+  """As in a tied table, workers agree on small pushes, and each has its own few large ones."""
+
+  def gradient(x, worker, step):
+    key = jax.random.fold_in(jax.random.key(worker), step)
+    rows = jax.random.randint(key, [max(len(x) // 200, 1)], 0, len(x))
+    return jnp.full_like(x, 1e-3).at[rows].add(-1.0) * directions
+
+  directions = np.random.default_rng(0).choice(np.float32([-1, 1]), shape)
+  method = functools.partial(METHODS[name], optax.adam(RATE / 10))
+  found, full = (
+    trained(tx, gradient, jnp.zeros(shape), 8, STEPS)[0].std()
+    for tx in (method(), method(gain=8**0.5))
+  )
+  print(found / full)
+  assert 0.75 < found / full < 1.3
+
+
+@pytest.mark.sampled
 @pytest.mark.parametrize('name', ['error_feedback', 'gossip'])
 def test_many_workers_tell_inactive_units_from_rare_rows(name):
   adam, gradients = OPTIMIZERS['adamw'], examples(signal=2)

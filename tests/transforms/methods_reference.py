@@ -197,7 +197,7 @@ class Method:
   def rounded(self, scale):
     """To the 8 bits of bfloat16."""
     unit = 2 ** (np.floor(np.log2(scale)) - 7)
-    self.sign(scale / unit % 1 - 0.5, 8)
+    self.sign(scale / unit % 1 - 0.5, 16)
     return unit * np.round(scale / unit)
 
   def rotated_signs(self, x, *counts, whole=False, pool=0):

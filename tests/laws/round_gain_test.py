@@ -1,0 +1,115 @@
+"""The gain that `local_steps` measures lengthens the steps of a round, and nothing else."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import jax_dsgd as dsgd
+from jax_dsgd import actors, ledger, runtime, simulation, transforms
+from tests.laws.methods_test import AXIS, METHODS, link_bytes, noisy, trained
+
+local_steps = METHODS['local_steps']
+EXACT = dsgd.compressors.identity()
+RATE, SIZE = 1e-3, 4096
+
+
+def noise(x, worker, step):
+  return noisy(jnp.ones_like(x), worker, step)
+
+
+def slope(x, worker, step):
+  return noise(x, worker, step) - 0.05
+
+
+def under(control, tx):
+  """Gives each worker the `control` of its index."""
+
+  def update(updates, state, params):
+    own = control(jax.lax.axis_index(AXIS))
+    return tx.update(updates, state, params, control=own)
+
+  return optax.GradientTransformation(tx.init, update)
+
+
+def cyclic(step):
+  """It falls to nearly 0 at the end of each round of 16 steps."""
+  return RATE * (16 - step % 16) / 8
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'optimizer',
+  [
+    optax.adamw(cyclic, weight_decay=0.5),
+    optax.inject_hyperparams(optax.adamw)(cyclic, weight_decay=0.5),
+    optax.apply_if_finite(optax.adamw(cyclic, weight_decay=0.5), 1),
+    optax.lion(cyclic, weight_decay=0.5),
+  ],
+  ids=['adamw', 'injected', 'guarded', 'lion'],
+)
+def test_the_weight_decay_is_that_of_dense_training(optimizer):
+  start = jnp.full(SIZE, 10.0)
+  found, dense = (
+    10 - trained(tx, noise, start, count, 640)[0].mean()
+    for tx, count in [(local_steps(optimizer, period=16), 8), (optimizer, 1)]
+  )
+  assert dense > 2.5 and 0.9 < found / dense < 1.15
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('fault', ['inactive', 'no steps'])
+def test_absent_workers_do_not_enter_the_measurement(fault):
+  """The three workers that remain agree, so their steps need no gain."""
+
+  def gradient(x, worker, step):
+    return slope(x, jnp.where(worker < 3, 0, worker), step)
+
+  def control(worker):
+    if fault == 'inactive':
+      return transforms.Control(active=worker < 3)
+    return transforms.Control(steps=jnp.where(worker < 3, 8, 0))
+
+  found, expected = (
+    trained(under(control, tx), gradient, jnp.zeros(SIZE), 8, 8)[0][0]
+    for tx in (
+      local_steps(optax.adam(RATE), compressor=EXACT, gain=x)
+      for x in ('auto', 1)
+    )
+  )
+  np.testing.assert_allclose(found, expected, atol=1e-3 * RATE)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('size', 'count'), [(14_000, 8), (14_000, 32), (10**6, 8)]
+)
+def test_the_ledger_counts_the_signs_and_they_add_little(size, count):
+  x = jnp.zeros(size)
+  tx, constant = (
+    local_steps(optax.adam(RATE), period=1, gain=g) for g in ('auto', 1)
+  )
+  compiled = link_bytes(tx, x, count)
+  assert 1 < compiled / link_bytes(constant, x, count) < 1.03
+  workers = runtime.emulate(count)
+  rows = workers.replicate(x)
+  _, state = jax.jit(workers.spmd(tx.update))(
+    rows, workers.init(tx, rows), rows
+  )
+  assert ledger.bytes_on_link(state)[0] == compiled
+
+
+def test_a_server_still_names_its_limit():
+  job = actors.Job(
+    method=local_steps(optax.adamw(RATE)),
+    params=np.zeros(64, 'f4'),
+    loss=lambda x, batch, *_: jnp.mean((x - batch) ** 2),
+    read=lambda shard, step, count: np.ones((count, 64), 'f4'),
+    workers=2,
+    batch_size=2,
+  )
+  with pytest.raises(
+    ValueError, match='remove the policy, to run across sites'
+  ):
+    actors.train(job, simulation.bulk(), steps=8, pool=actors.Emulated(()))
