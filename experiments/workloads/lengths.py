@@ -1,7 +1,7 @@
 """Measures how the cost of local steps changes with the length of a run.
 
-The suite's transformer trains with two optimizers, at two widths and three lengths. The same command
-resumes, and several processes share the models.
+The suite's transformer trains with two optimizers, at two widths and three lengths. The same
+command resumes, and several processes share the models.
 """
 
 from __future__ import annotations

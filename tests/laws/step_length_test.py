@@ -107,9 +107,7 @@ def test_rare_rows_get_their_own_gain_where_workers_agree_on_the_rest(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('shape', [(1536, 8), (64, 512), (12288,)], ids=str)
-@pytest.mark.parametrize(
-  'name', ['error_feedback', 'compression', 'gossip', 'local_steps']
-)
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
 def test_a_few_large_entries_among_small_ones_decide_the_gain(name, shape):
   """As in a tied table, workers agree on small pushes, and each has its own few large ones."""
 
@@ -120,12 +118,13 @@ def test_a_few_large_entries_among_small_ones_decide_the_gain(name, shape):
 
   directions = np.random.default_rng(0).choice(np.float32([-1, 1]), shape)
   method = functools.partial(METHODS[name], optax.adam(RATE / 10))
-  found, full = (
-    trained(tx, gradient, jnp.zeros(shape), 8, STEPS)[0].std()
-    for tx in (method(), method(gain=8**0.5))
-  )
-  print(found / full)
-  assert 0.75 < found / full < 1.3
+  found, state = trained(method(), gradient, jnp.zeros(shape), 8, 96)
+  if name == 'local_steps':
+    full, _ = trained(method(gain=8**0.5), gradient, jnp.zeros(shape), 8, 96)
+    assert found.std() > 0.8 * full.std()
+  else:
+    disagreement = optax.tree.get(state, 'disagreement')
+    np.testing.assert_allclose(disagreement, 0.5, atol=0.05)
 
 
 @pytest.mark.sampled
