@@ -1,6 +1,6 @@
 """Notes byte counts in a program's metadata, so that `audit` reads them without a run.
 
-A note is the name scope of one addition. It changes nothing that is computed.
+A note is the name scope of one addition or all-reduce. It changes nothing that is computed.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
 RESULT = 'dsgd_result'  # the bytes of a result that `wrap_step` reduces
+STATISTIC = 'dsgd_statistic'  # the bytes of a sum over the workers in a loss
 OWN_MODELS = 'dsgd_own_models'
 FINAL = 'dsgd_final_updates'
 
@@ -89,7 +90,8 @@ def dense(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
 
 def read(kind: str, line: str) -> int | None:
   """Returns the bytes that an HLO instruction notes; None without such a note."""
-  found = re.search(rf' add\(.*op_name="[^"]*\b{kind}_(\d+)', line)
+  operation = 'all-reduce' if kind == STATISTIC else 'add'
+  found = re.search(rf' {operation}\(.*op_name="[^"]*\b{kind}_(\d+)', line)
   return int(found[1]) if found else None
 
 

@@ -54,7 +54,7 @@ class Audit:
     collectives: their number between workers, in every step and in addition in a round.
     chain: the most of these that wait for each other, likewise. Each costs at least one latency.
     remarks: a line for each instruction that may communicate and is not counted, and for each
-      choice between branches that both communicate.
+      choice between branches that both communicate; and one for synchronized statistics.
     by_axis: if transforms exchange over several mesh axes, the audit of each.
   """
 
@@ -118,6 +118,16 @@ class Audit:
     )
     results = sum(x['bytes'] for x in notes.read_counts(notes.RESULT, text))
     results = round(costs.link_bytes('all-reduce', results, workers))
+    statistics = _sum(
+      (n * costs.link_bytes('all-reduce', 1, workers) / workers, when)
+      for n, when, _ in traffic.noted(program, notes.STATISTIC)
+    )
+    remarks = sent.remarks + [
+      f'In each {when}, a device sends up to {nbytes:,} bytes to synchronize statistics inside '
+      'the loss, as in batch normalization. The ledger does not count them.'
+      for when, nbytes in statistics._asdict().items()
+      if nbytes
+    ]
     return cls(
       workers=workers,
       between=_sum((x.between, x.every_step) for x in transfers),
@@ -125,12 +135,14 @@ class Audit:
       dense=round(dense) or None,
       inside=_sum((x.inside, x.every_step) for x in transfers),
       transfers=tuple(transfers),
-      findings=_findings(transfers, ledger, len(worker_of) // workers, results),
+      findings=_findings(
+        transfers, ledger, len(worker_of) // workers, results, statistics
+      ),
       leaves=tuple(notes.read_counts(notes.LEAVES, text)),
       saving=dense / sent.per_step if dense and sent.per_step else None,
       collectives=sent.collectives,
       chain=sent.chain,
-      remarks=tuple(sent.remarks),
+      remarks=tuple(remarks),
     )
 
   def __str__(self) -> str:
@@ -285,6 +297,7 @@ def _findings(
   ledger: LinkBytes | None,
   devices: int,
   results: int,
+  statistics: LinkBytes,
 ) -> tuple[str, ...]:
   """Names the cause where a step, or a round, sends more than the ledger counts."""
   if ledger is None:
@@ -296,9 +309,10 @@ def _findings(
     sent = sum(x.between for x in part)
     if when == 'round':  # A method may count outside of the branch that sends.
       counted += max(ledger.step - every_step, 0)
-    if sent > _TOLERANCE * counted + _METRICS:
-      cause = _cause(part, sent - counted, devices)
-      if when == 'step' and 2 * results > sent - counted:
+    excess = sent - counted - devices * getattr(statistics, when)
+    if counted + excess > _TOLERANCE * counted + _METRICS:
+      cause = _cause(part, excess, devices)
+      if when == 'step' and 2 * results > excess:
         cause = (
           f'about {results:,} average the results of the wrapped step, such as a returned '
           'gradient; drop those that you do not need inside the jit'

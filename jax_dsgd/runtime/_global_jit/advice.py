@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 
+from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import factors, facts, results
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
 from jax_dsgd.runtime._global_jit.guards import Decision
@@ -30,8 +31,10 @@ _TEXTS = {
     'example, and what passes through a ref is taken for a mean'
   ),
   Reason.STATISTIC: (
-    "a statistic{at} is that of one worker's examples, as in batch normalization, or in "
-    'the norm or clipping of a gradient: accept that, and name such a result in metrics='
+    "a statistic{at} is that of one worker's examples: if it is batch normalization, synchronize "
+    "it with {axis!r} in the layer's axis_name, for two to four more round trips per layer and "
+    'step; if it is the norm or clipping of a gradient, accept that, and name such a result in '
+    'metrics='
   ),
   Reason.CLIPPED: (
     "the backward pass{at} clips cotangents, which are {count} times larger on a worker's part of "
@@ -52,10 +55,12 @@ _TEXTS = {
 }
 
 
-def text_of(cause: Cause, count: int) -> str:
+def text_of(cause: Cause, workers: WorkerAxis) -> str:
   """Returns a cause, and what the user can do."""
   at = f' at {cause.line}' if cause.line else ''
-  return _TEXTS[cause.reason].format(at=at, count=count)
+  return _TEXTS[cause.reason].format(
+    at=at, count=workers.count, axis=workers.axis_name
+  )
 
 
 def of_gradient(traces: Traces, fact: Fact) -> Cause:
@@ -93,7 +98,7 @@ def warn(traces: Traces) -> None:
       names[cause.reason][name] = causes.setdefault(cause.reason, cause)
   for reason, cause in causes.items():
     warnings.warn(
-      f'wrap_step changes {_listed(list(names[reason]))}: {text_of(cause, traces.workers.count)}. '
+      f'wrap_step changes {_listed(list(names[reason]))}: {text_of(cause, traces.workers)}. '
       'dsgd.verify measures the difference',
       stacklevel=4,
     )

@@ -6,7 +6,7 @@ import copy
 import dataclasses
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -66,8 +66,8 @@ class Call:
     call.arrays = list(arrays)
     return call
 
-  def trace(self, types: Sequence[Any]) -> Traced:
-    """Traces the step on arrays of these types.
+  def trace(self, types: Sequence[Any], axes: Mapping[str, int]) -> Traced:
+    """Traces the step on arrays of these types, with named axes of these sizes.
 
     Raises:
       optimizer.HasRowsError: with the indices of rows whose type the arguments do not
@@ -88,9 +88,9 @@ class Call:
         optimizer.new_states.reset(token)
       return outputs
 
-    closed = jax.make_jaxpr(run)(*types)
+    closed = jax.make_jaxpr(run, axis_env=[*axes.items()])(*types)
     if closed.jaxpr.is_high:  # Such as `jax.checkpoint` with `jax_remat3`
-      closed = _lowered(closed)
+      closed = _lowered(closed, axes)
     assert results is not None
     return Traced(closed, results)
 
@@ -124,14 +124,18 @@ def _torchax() -> Any:
   return sys.modules['torchax.interop']
 
 
-def _lowered(closed: Any) -> Any:
+def _lowered(closed: Any, axes: Mapping[str, int]) -> Any:
   """Returns a program in which JAX's high-level primitives are expanded."""
-  jaxpr = closed.jaxpr
+  jaxpr = low = closed.jaxpr
 
   def run(constants, *args):
     return jax.core.eval_jaxpr(jaxpr, constants, *args)
 
-  low = jax.jit(run).trace(closed.consts, *closed.in_avals).lojax.jaxpr
+  def lower():
+    nonlocal low
+    low = jax.jit(run).trace(closed.consts, *closed.in_avals).lojax.jaxpr
+
+  jax.make_jaxpr(lower, axis_env=[*axes.items()])()
   count = len(closed.consts)
   return core.ClosedJaxpr(
     core.Jaxpr(

@@ -19,6 +19,7 @@ from jax_dsgd.runtime._global_jit import (
   ranks,
   roots,
   shares,
+  synchronized,
   twins,
 )
 from jax_dsgd.runtime._global_jit.constants import Constants
@@ -60,6 +61,11 @@ class Examples(dataflow.Analysis[Fact]):
     self.constants = Constants(part, whole, context)
     self._context = context
     self._is_backward, self._cause = context.runs_backward, context.cause
+    self._broadcasts = {
+      x.outvars[0]: x.invars[0]
+      for x in part.jaxpr.eqns
+      if x.primitive.name == 'broadcast_in_dim'
+    }
 
     # JAX leaves out a cut that takes all of a worker's examples.
     paired = {*self.twins, *self.twins.values()}
@@ -103,6 +109,7 @@ class Examples(dataflow.Analysis[Fact]):
         line=facts.line_of(eqn) or outer.line,
         place=outer.place + facts.place_of(eqn),
         is_backward=self._is_backward(eqn),
+        is_in_loss=outer.runs_in_loss(eqn),
         is_in_loop=outer.is_in_loop or name == 'scan',
         is_alone=outer.is_alone or rule.is_alone,
         unknown=outer.unknown if name in (*ENTERED, 'shard_map') else name,
@@ -163,6 +170,8 @@ class Examples(dataflow.Analysis[Fact]):
       return operands
     before = list(map(self._axis, eqn.invars, twin.invars))
     after = list(map(self._axis, eqn.outvars, twin.outvars))
+    if synchronized.is_sum(eqn, self._context):
+      return [self._over_workers(eqn, operands[0], before[0], after[0])]
     operands = self._with_own_positions(eqn, operands, before, after)
     fact, reason = facts.of_operation(eqn, operands, self._is_backward(eqn))
     if self.rules[eqn].draw is not None:
@@ -319,6 +328,23 @@ class Examples(dataflow.Analysis[Fact]):
       total, rule.starts[i] = facts.join([total, start[1]]), start[0]
     rule.reductions[i] = reduction
     return self._kept(eqn, total)
+
+  def _over_workers(
+    self, eqn: Any, fact: Fact, before: int | None, after: int | None
+  ) -> Fact:
+    """Returns the fact of a `psum` over the workers, from its axis of examples on both sides."""
+    rule = self.rules[eqn]
+    rule.is_in_loss = self._context.runs_in_loss(eqn)
+    if after is None:
+      total = fact if before is None else fact.summed()
+      return self._kept(eqn, synchronized.of_sum(total, rule))
+    # If a `psum` also covers a `vmap`, its transpose repeats the cotangent for each example first.
+    (source,) = self.read([self._broadcasts.get(eqn.invars[0], eqn.invars[0])])
+    if source.bits & facts.AXIS or not self._is_backward(eqn):
+      return self._coupled(eqn, fact).local()
+    rule.repeats = after
+    total = synchronized.of_sum(source, rule).local()
+    return total.changed(facts.EXAMPLES | facts.AXIS)
 
   def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""

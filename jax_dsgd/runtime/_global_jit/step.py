@@ -27,6 +27,7 @@ from jax_dsgd.runtime._global_jit import (
   optimizer,
   results,
   rows,
+  synchronized,
   worker,
 )
 from jax_dsgd.runtime._global_jit.call import Call
@@ -289,7 +290,9 @@ def other_results(
     for v in jaxprs.variables(eqn.invars):
       if v not in values:
         values[v] = jnp.zeros_like(v.aval)
-    found = jaxprs.evaluate(eqn, jaxprs.read(values, eqn.invars))
+    found = synchronized.evaluate(
+      eqn, jaxprs.read(values, eqn.invars), traces.axes
+    )
     for v, x in zip(eqn.outvars, found, strict=True):
       values.setdefault(v, x)
   found = jaxprs.read(values, list(wanted.values()))

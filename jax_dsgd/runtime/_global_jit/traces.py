@@ -38,6 +38,7 @@ class Traces:
     is_batch: whether each argument has examples.
     is_row: whether each argument belongs to a `WorkerState`.
     is_row_result: the same for each result.
+    axes: the workers' axes if the step uses them, as in a `pmean`; else none.
     whole: the trace on the global batch.
     part: the trace on one worker's examples.
     trained: the positions of the parameters.
@@ -76,6 +77,7 @@ class Traces:
       )
     self.is_row = list(call.arguments.is_row)
     self._untyped: list[list[int]] = []
+    self.axes: tuple[str, ...] = ()
     self.whole, self.part = self._trace_both()
     self.is_row_result = containers.find_rows(self.whole, self._untyped)
 
@@ -92,7 +94,9 @@ class Traces:
     self.trained = self._trained()
 
     self.found: set[facts.Cause] = set()
-    context = rules.Context(workers.count, bool(self.own_models), self.found)
+    context = rules.Context(
+      workers.count, bool(self.own_models), self.found, self.axes
+    )
     self.examples = examples.Examples(
       self.part.closed, self.whole.closed, context
     )
@@ -178,6 +182,16 @@ class Traces:
           ) from None
         self._untyped.append(found)
         self.is_row = [x or i in found for i, x in enumerate(self.is_row)]
+      except NameError as error:
+        if 'unbound axis name' not in str(error):
+          raise
+        if self.axes:
+          raise ValueError(
+            f"wrap_step: an axis_name in the step must be the workers' {self.workers.axis_name!r} "
+            f'or that of a vmap, got {str(error).partition("name: ")[2].partition(". ")[0]!r}'
+          ) from error
+        # Binding the axes for every step would change code that tests whether they are bound.
+        self.axes = tuple(self.workers.axes)
     jaxpr = traced.closed.jaxpr
     for eqn in jaxpr.eqns:
       inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
@@ -216,8 +230,9 @@ class Traces:
     Explicit shardings in the step may name the workers' axis or not, and the batch's
     type must agree with them.
     """
+    sizes = {x: self.workers.axes[x] if parts > 1 else 1 for x in self.axes}
     try:
-      return self._call.trace(self._types(parts, ()))
+      return self._call.trace(self._types(parts, ()), sizes)
     except optimizer.HasRowsError:
       raise
     except Exception as error:
@@ -225,7 +240,7 @@ class Traces:
       if not mesh.explicit_axes:
         raise
       with contextlib.suppress(type(error)):
-        return self._call.trace(self._types(parts, self.workers.axes))
+        return self._call.trace(self._types(parts, self.workers.axes), sizes)
       raise
 
   def _types(self, parts: int, dropped: Collection[str]) -> list[Any]:

@@ -15,7 +15,14 @@ from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import dataflow, jaxprs, leaves
-from jax_dsgd.runtime._global_jit import advice, factors, facts, optimizer, rows
+from jax_dsgd.runtime._global_jit import (
+  advice,
+  factors,
+  facts,
+  optimizer,
+  rows,
+  synchronized,
+)
 from jax_dsgd.runtime._global_jit import clipping as clipping_lib
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
@@ -251,7 +258,7 @@ def _labels(traces: Traces) -> list[_Label]:
     (eps,) = rounding.read([atom])
     if cause:  # Rounding is then the less likely explanation.
       return _Label(
-        name, advice.text_of(cause, traces.workers.count), max(eps, _TIGHTEST)
+        name, advice.text_of(cause, traces.workers), max(eps, _TIGHTEST)
       )
     unknown = _DRAWS if fact.bits & facts.DRAWN else _UNKNOWN
     return _Label(name, unknown, max(math.sqrt(eps), _TIGHTEST))
@@ -379,7 +386,7 @@ def _unwrapped(
       gradients += grads
       results = [_update(v.aval) for v in eqn.outvars[: len(grads)]] + state
     else:
-      results = jaxprs.evaluate(eqn, args)
+      results = synchronized.evaluate(eqn, args, traces.axes)
     values.update(zip(eqn.outvars, results, strict=True))
   return list(map(_as_floats, gradients)), values
 

@@ -31,6 +31,7 @@ from jax_dsgd.runtime._global_jit import (
   hooks,
   kernels,
   optimizer,
+  synchronized,
 )
 from jax_dsgd.runtime._global_jit.examples import Examples
 from jax_dsgd.runtime._global_jit.rules import Rule
@@ -97,7 +98,10 @@ class Interpreter:
       own = self._apply(eqn, rule, [x.own for x in args])
       second = [rule.size] * len(own)
       is_new = any(x.second is not None for x in args)
-      if is_new and any(x.has_global for x in known):
+      if rule.summed is not None:
+        factor = self.workers.count**rule.summed
+        second = [(x * factor).astype(x.dtype) for x in own]
+      elif is_new and any(x.has_global for x in known):
         second = self._apply(eqn, rule, [x.whole for x in args])
       results = list(map(Value, own, second))
 
@@ -147,6 +151,8 @@ class Interpreter:
     )
     if name in MOVES:
       results = args
+    elif rule.summed is not None:
+      results = [synchronized.run_sum(bind, eqn, rule, *args)]
     elif name in kernels.CUDNN:
       results = kernels.on_each_device(
         bind, args, [v.aval for v in eqn.outvars]
