@@ -148,6 +148,7 @@ FRONT_DOOR = (
   'tests/runtime/meaning_test.py',
   'tests/runtime/coupled_test.py',
   'tests/runtime/synchronized_test.py',
+  'tests/runtime/true_warnings_test.py',
   'tests/runtime/kernels_test.py',
   'tests/runtime/hooks_test.py',
   'tests/runtime/audit_test.py',

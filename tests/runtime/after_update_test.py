@@ -286,6 +286,16 @@ def test_the_remedy_lets_a_loop_set_the_learning_rate(inside):
   )
 
 
+def test_a_field_of_the_optimizer_s_state_names_the_way_to_set_it():
+  injected = optax.inject_hyperparams(optax.adam)(1.0)
+  method = dsgd.quantized_all_reduce(injected, axis_name=AXIS)
+  state = jax.eval_shape(EMULATED.wrap_optimizer(method).init, PARAMS)
+  with pytest.raises(
+    AttributeError, match=r'optax\.tree\.set\(state, learning_rate'
+  ):
+    state.hyperparams['learning_rate'] = 0.1
+
+
 @slow
 @pytest.mark.flax
 @pytest.mark.parametrize('inside', [1, 2])

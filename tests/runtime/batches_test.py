@@ -49,5 +49,10 @@ def test_packed_graphs():
   edges = np.random.default_rng(0).integers(15, size=(2, 20))
   with pytest.warns(UserWarning, match=f'{PAGE} shows for packed graphs'):
     trace(loss, (BATCH, *edges))
-  with pytest.raises(ValueError, match=f'packed graphs, see {PAGE}'):
-    trace(loss, (BATCH[:15], *edges))
+
+
+def test_a_batch_that_the_workers_cannot_divide():
+  text = "multiple of 2, the number of workers, got 15 in axis 0 of 'batch'"
+  with pytest.raises(ValueError, match=text) as error:
+    trace(mean_error, BATCH[:15])
+  assert 'graph' not in str(error.value)

@@ -52,6 +52,7 @@ _TEXTS = {
     'the loss seems to be a sum over the batch, so the mean over workers is {count} times smaller '
     'than your gradient: divide by the size of the batch'
   ),
+  Reason.UNKNOWN: 'the analysis cannot follow the step{at}',
 }
 
 
@@ -66,9 +67,9 @@ def text_of(cause: Cause, workers: WorkerAxis) -> str:
 def of_gradient(traces: Traces, fact: Fact) -> Cause:
   """Returns why the mean of the workers' gradients of a leaf is not the unwrapped gradient."""
   cause = min([fact.cause, *traces.found])
-  if cause or fact.degrees <= {0}:
-    return cause
-  return Cause(Reason.SUMMED if 1 in fact.degrees else Reason.SIZE)
+  if not cause and fact.degrees - {0}:
+    cause = Cause(Reason.SUMMED if 1 in fact.degrees else Reason.SIZE)
+  return fact.doubted(cause)
 
 
 def warn(traces: Traces) -> None:
@@ -84,7 +85,7 @@ def warn(traces: Traces) -> None:
     found.append(('the gradient', of_gradient(traces, fact)))
     # A user who accepts batch normalization must still learn of a summed loss.
     if 1 in fact.degrees and fact.cause.reason == Reason.STATISTIC:
-      found.append(('the gradient', Cause(Reason.SUMMED)))
+      found.append(('the gradient', fact.doubted(Cause(Reason.SUMMED))))
   for i, plan in traces.plans.items():
     if not (plan.is_declared and plan.cause.reason == Reason.STATISTIC):
       found.append(
@@ -92,13 +93,14 @@ def warn(traces: Traces) -> None:
       )
   for x in traces.examples.guards.decisions.values():
     if not results.declared_for(x.argument, traces.patterns):
-      found.append((name_of(x), x.fact.error))
+      found.append((name_of(x), x.fact.doubted(x.fact.error)))
   for name, cause in found:
     if cause and traces.workers.count > 1:
       names[cause.reason][name] = causes.setdefault(cause.reason, cause)
   for reason, cause in causes.items():
+    verb = 'may change' if reason == Reason.UNKNOWN else 'changes'
     warnings.warn(
-      f'wrap_step changes {_listed(list(names[reason]))}: {text_of(cause, traces.workers)}. '
+      f'wrap_step {verb} {_listed(list(names[reason]))}: {text_of(cause, traces.workers)}. '
       'dsgd.verify measures the difference',
       stacklevel=4,
     )

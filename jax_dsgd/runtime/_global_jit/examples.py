@@ -166,14 +166,19 @@ class Examples(dataflow.Analysis[Fact]):
     if eqn.primitive is optimizer.marker:
       return self._of_update(eqn, operands)
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
-    if name in ('device_put', 'optimization_barrier'):
+    if name in facts.IDENTITIES:
       return operands
+    if name in facts.FLAGS:
+      return [operands[0].changed(drop=facts.EXAMPLES | facts.AXIS).local()]
     before = list(map(self._axis, eqn.invars, twin.invars))
     after = list(map(self._axis, eqn.outvars, twin.outvars))
     if synchronized.is_sum(eqn, self._context):
       return [self._over_workers(eqn, operands[0], before[0], after[0])]
     operands = self._with_own_positions(eqn, operands, before, after)
     fact, reason = facts.of_operation(eqn, operands, self._is_backward(eqn))
+    keeps_axis = any(x is not None for x in before) == (None not in after)
+    if not fact.cause and self._is_guess(eqn, operands, reason, keeps_axis):
+      fact = fact._replace(doubt=self._cause(Reason.UNKNOWN, eqn))
     if self.rules[eqn].draw is not None:
       fact = fact.changed(facts.BATCH | facts.UNEQUAL | facts.DRAWN)
     inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
@@ -203,6 +208,19 @@ class Examples(dataflow.Analysis[Fact]):
       is_costly = axis is not None and name in jaxprs.PRODUCTS
       results.append(self._kept(eqn, result, is_costly or is_opaque))
     return results
+
+  def _is_guess(
+    self, eqn: Any, operands: list[Fact], reason: Reason, keeps_axis: bool
+  ) -> bool:
+    """Whether the rules may find a fault in an operation that has none."""
+    # An adaptive solver bounds its step size, which follows from the cotangents.
+    if reason == Reason.CLIPPED and self._context.is_alone:
+      return True
+    # Any primitive is taken to treat each example alone, and to be linear in its cotangents.
+    is_plain = reason == Reason.NONE and all(x.degrees for x in operands)
+    return not (
+      is_plain and keeps_axis or facts.is_known(facts.primitive_of(eqn))
+    )
 
   def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
     """Lets the workers use a global divisor or scalar that does not depend on the parameters."""

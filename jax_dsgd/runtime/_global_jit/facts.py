@@ -10,6 +10,7 @@ What follows from it is computed a second time, with the constants of the global
 
 from __future__ import annotations
 
+import cmath
 import enum
 import functools
 import math
@@ -60,7 +61,18 @@ INDEXED = {
   'scatter': slice(0, 3, 2),
   'scatter-add': slice(0, 3, 2),
   'select_n': slice(1, None),
+  # Equinox's
+  'maybe_set': slice(1, 3),
+  'select_if_vmap': slice(1, None),
 }
+IDENTITIES = {
+  'device_put',
+  'optimization_barrier',
+  # Equinox's
+  *'announce_jaxpr nonbatchable nondifferentiable_backward nontraceable'.split(),
+}
+# Equinox reduces flags and counts over the examples, only to skip work or to raise an error.
+FLAGS = {'unvmap_all', 'unvmap_any', 'unvmap_max'}
 _HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
 _ROUNDINGS = {'ceil', 'floor', 'round'}
 _COMPARISONS = {'eq', 'ge', 'gt', 'is_finite', 'le', 'lt', 'ne'}
@@ -78,6 +90,7 @@ class Reason(enum.IntEnum):
   REGROUPED = enum.auto()
   POSITION = enum.auto()
   SUMMED = enum.auto()
+  UNKNOWN = enum.auto()
   NONE = enum.auto()
 
 
@@ -102,6 +115,7 @@ class Fact(NamedTuple):
     cause: why it is not a worker's share of the unwrapped value.
     error: why its global value is not the unwrapped one; without one, the same as `cause`.
     root: a `roots.Root`, if it is one.
+    doubt: the line after which all this is a guess, as at another library's primitive.
   """
 
   bits: int = 0
@@ -110,6 +124,7 @@ class Fact(NamedTuple):
   cause: Cause = Cause()
   error: Cause = Cause()
   root: Any = None
+  doubt: Cause = Cause()
 
   @property
   def degree(self) -> int:
@@ -120,6 +135,10 @@ class Fact(NamedTuple):
   def has_global(self) -> bool:
     """Whether it has a global value."""
     return self.bits & (GLOBAL | LOST) == GLOBAL
+
+  def doubted(self, cause: Cause) -> Cause:
+    """Returns what a warning may claim of a cause."""
+    return cause and (self.doubt or cause)
 
   def changed(self, add: int = 0, drop: int = 0) -> Fact:
     """Returns it with other bits."""
@@ -149,7 +168,7 @@ ZERO = Fact(degrees=frozenset())
 
 def join(facts: Sequence[Fact]) -> Fact:
   """Returns the fact of a sum of values, or of any of them."""
-  bits, degrees, blocks, causes, errors, _ = zip(
+  bits, degrees, blocks, causes, errors, _, doubts = zip(
     *facts or [Fact()], strict=True
   )
   return Fact(
@@ -158,6 +177,7 @@ def join(facts: Sequence[Fact]) -> Fact:
     blocks=next((x for x in blocks if x != 1), blocks[0]),
     cause=min(causes),
     error=min(errors),
+    doubt=min(doubts),
   )
 
 
@@ -165,7 +185,7 @@ def of_operation(
   eqn: Any, operands: Sequence[Fact], is_backward: bool
 ) -> tuple[Fact, Reason]:
   """Returns the fact of a result, apart from its axes, and why a worker's may be wrong."""
-  name = eqn.primitive.name
+  name = primitive_of(eqn).name
   fact, reason = join(operands), Reason.NONE
   degrees = fact.degrees
   sums = [x.bits & SUM for x in operands]
@@ -221,24 +241,40 @@ def _rounds(eqn: Any) -> bool:
 
 def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
   """Returns the fact of a constant from its values in both traces, and what is wrong with it."""
-  known = (np.ndarray, np.generic, int, float)
+  known = (np.ndarray, np.generic, int, float, complex)
   if not (isinstance(own, known) and isinstance(whole, known)):
     is_equal = np.shape(own) == np.shape(whole)
     return Fact(), Reason.NONE if is_equal else Reason.POSITION
   own, whole = np.asarray(own), np.asarray(whole)
-  if own.dtype.names or own.dtype.kind in 'cO':
+  if own.dtype.names or own.dtype.kind == 'O':
     return Fact(), Reason.NONE
   if own is whole or own.tobytes() == whole.tobytes():
     return Fact() if own.any() else ZERO, Reason.NONE
   if not own.size or any((x != x.flat[0]).any() for x in (own, whole)):
     return Fact(), Reason.POSITION
-  x, y = float(own.flat[0]), float(whole.flat[0])
+  x, y = complex(own.flat[0]), complex(whole.flat[0])
   if x == y:
     return Fact() if x else ZERO, Reason.NONE
-  degree = math.log(y / x, count) if 0 < x * y < math.inf else 1
+  ratio = (y / x).real if x else 0
+  degree = math.log(ratio, count) if 0 < ratio < math.inf else 1
   fact = Fact(GLOBAL, frozenset({round(degree)}))
-  is_power = math.isclose(y, x * count ** round(degree), rel_tol=0.01)
+  is_power = cmath.isclose(y, x * count ** round(degree), rel_tol=0.01)
   return fact, Reason.NONE if is_power else Reason.SIZE
+
+
+def primitive_of(eqn: Any) -> Any:
+  """Returns an equation's primitive, or the one that Equinox's `vprim` maps over an axis."""
+  return eqn.params.get('prim', eqn.primitive)
+
+
+@functools.cache
+def is_known(primitive: Any) -> bool:
+  """Whether a primitive has a rule here, or a module of JAX defines it."""
+  modules = [x for name, x in [*sys.modules.items()] if name.startswith('jax.')]
+  return primitive.name in INDEXED or any(
+    id(primitive) in map(id, getattr(x, '__dict__', {}).values())
+    for x in modules
+  )
 
 
 def line_of(eqn: Any) -> str:

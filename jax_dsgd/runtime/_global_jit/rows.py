@@ -43,7 +43,8 @@ class WorkerState(NamedTuple):
     """Also has the fields of the method's state, such as `hyperparams`."""
     if name not in getattr(self.method, '_fields', ()):
       raise AttributeError(
-        f'WorkerState has no field {name!r}; look in its field method'
+        f'WorkerState has no field {name!r}: to change a value inside it, call '
+        'optax.tree.set(state, learning_rate=...), and optax.tree.get to read one'
       )
     return getattr(self.method, name)
 

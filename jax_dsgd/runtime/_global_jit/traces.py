@@ -108,10 +108,11 @@ class Traces:
       if not self.is_row_result[i]:
         name = self.whole.results.names[i]
         atoms = jaxpr.outvars[i], self.whole.closed.jaxpr.outvars[i]
-        self.plans[i] = results.plan(
+        plan = results.plan(
           name, self.results[i], atoms, patterns, workers.count
         )
-        is_sum = self.plans[i].how == 'sum'
+        cause = self.results[i].doubted(plan.cause)
+        self.plans[i], is_sum = plan._replace(cause=cause), plan.how == 'sum'
         self.starts[i] = self._starts(atoms[0]) if is_sum else []
 
   def _trained(self) -> set[int]:
@@ -258,11 +259,17 @@ class Traces:
     self, name: str, x: Any, parts: int, dropped: Collection[str]
   ) -> jax.ShapeDtypeStruct:
     axis, count = self.batch_axis, self.workers.count
-    if x.ndim <= axis or x.shape[axis] % count:
+    if x.ndim <= axis:
       raise ValueError(
         f'wrap_step: axis {axis} of {name!r} must have examples for each of {count} workers, got '
         f'the shape {x.shape}: set batch_axis, or pass what has no examples as another argument; '
         f'{SEE_PAGE}'
+      )
+    if x.shape[axis] % count:
+      raise ValueError(
+        f'wrap_step: the batch size must be a multiple of {count}, the number of workers, got '
+        f'{x.shape[axis]} in axis {axis} of {name!r}: change it, or pad the batch and mask the '
+        'loss; if that axis has no examples, set batch_axis or pass the array as another argument'
       )
     shape = (*x.shape[:axis], x.shape[axis] // parts, *x.shape[axis + 1 :])
     sharding = x.sharding.update(

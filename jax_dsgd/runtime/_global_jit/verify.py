@@ -284,7 +284,8 @@ def _labels(traces: Traces) -> list[_Label]:
       )
   decisions = traces.examples.guards.decisions.items()
   return labels + [
-    label(advice.name_of(x), v, x.fact, x.fact.error) for v, x in decisions
+    label(advice.name_of(x), v, x.fact, x.fact.doubted(x.fact.error))
+    for v, x in decisions
   ]
 
 
