@@ -1,7 +1,9 @@
 """`keras.distribute`, with plain `fit` as the referee."""
 
+import inspect
 import os
 import pathlib
+import re
 import socket
 import subprocess
 import sys
@@ -15,6 +17,8 @@ from keras import layers, optimizers
 
 import jax_dsgd as dsgd
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.optimizers import of_keras
+from jax_dsgd.keras import _messages
 
 slow = pytest.mark.slow
 FIVE = (
@@ -268,6 +272,59 @@ def test_batch_normalization_gets_its_warning():
   with pytest.warns(UserWarning, match='batch normalization') as caught:
     fit(model)
   assert len(caught) == 1
+  assert 'cannot synchronize' in str(caught[0].message)
+  assert not re.search('axis_name|metrics=', str(caught[0].message))
+
+
+def rename(monkeypatch, kind, old):
+  """Acts as a later Keras, in which a class has another name for a method or an attribute."""
+  for base in (x for x in kind.__mro__ if x.__module__.startswith('keras.')):
+    for function in filter(inspect.isfunction, vars(base).values()):
+      code = (function := inspect.unwrap(function)).__code__
+      names = tuple('renamed' if x == old else x for x in code.co_names)
+      monkeypatch.setattr(function, '__code__', code.replace(co_names=names))
+    if old in vars(base):
+      monkeypatch.delattr(base, old)
+
+
+@pytest.mark.parametrize(
+  ('kind', 'name'),
+  [
+    (keras.Model, '_get_metrics_result_or_logs'),
+    (keras.Model, '_get_jax_state'),
+    (keras.Model, '_jax_state'),
+    (keras.Variable, '_initializer'),
+    (optimizers.Adam, '_iterations'),
+    (optimizers.Adam, '_velocities'),
+  ],
+)
+def test_a_missing_private_name_gets_one_line(monkeypatch, kind, name):
+  model = compiled(optimizers.Adam())
+  rename(monkeypatch, kind, name)
+  with pytest.raises(
+    ValueError, match=rf'must be 3.13 to 3.16, got .*\.{name}$'
+  ):
+    dsgd.keras.distribute(model, dense, EMULATED)
+
+
+def test_only_an_old_keras_or_a_name_that_is_used_is_refused(monkeypatch):
+  rename(monkeypatch, keras.Model, '_get_state_sharding_spec')
+  rename(monkeypatch, optimizers.Adamax, '_u')
+  dsgd.keras.distribute(compiled(optimizers.Adam()), dense, EMULATED)
+  monkeypatch.setattr(keras, '__version__', '3.12.1')
+  with pytest.raises(ValueError, match='must be 3.13 to 3.16, got 3.12.1$'):
+    dsgd.keras.distribute(compiled(), dense, EMULATED)
+
+
+def test_the_check_has_every_private_name_that_is_used():
+  files = [
+    *pathlib.Path(_messages.__file__).parent.glob('_[!_]*.py'),
+    pathlib.Path(of_keras.__file__),
+  ]
+  text = ''.join(x.read_text() for x in files if x.stem != '_messages')
+  used = re.findall(r"(?<!self)(?<!keras)(?<!dsgd)[.'](_[a-z]\w*)", text)
+  listed = ' '.join(_messages._PRIVATE.values()).split()
+  assert set(used) - {'_replace', '_zz_dsgd'} <= set(listed)
 
 
 def test_what_cannot_work_gets_one_line_and_loses_no_weights(monkeypatch):

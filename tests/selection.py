@@ -222,6 +222,8 @@ CI = (
   'tests/system/wheel_test.py::test_a_shipped_config_trains_on_the_text_and_resumes',
   'tests/system/wheel_test.py::test_the_page_on_configs_leads_from_an_own_problem_to_a_table',
   'tests/system/tpu_programs_test.py',
+  # The modules of JAX that may go away
+  'tests/unstable_test.py',
 )
 # `make core-newest` runs these even if they are `slow`. The Makefile must name their files too.
 NEWEST = (

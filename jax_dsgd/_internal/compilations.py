@@ -10,10 +10,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
-from jax.experimental.compilation_cache import compilation_cache
 
 from jax_dsgd._internal import paths, sharing
+from jax_dsgd._internal.unstable import compilation_cache, multihost_utils
 
 _LOG = logging.getLogger('absl')
 _CONFIG: Any = jax.config  # Type checkers do not know its attributes.
@@ -25,11 +24,12 @@ def replace_unreadable_entries() -> None:
 
   It neither writes entries atomically nor overwrites them, and no public hook sees a failed read.
   """
-  from jax._src import compilation_cache as private
-  from jax._src import distributed
+  try:
+    from jax._src import compilation_cache as private
+    from jax._src.distributed import global_state
 
-  read = getattr(private, 'get_executable_and_time', None)
-  if read is None:
+    read = private.get_executable_and_time
+  except (ImportError, AttributeError):
     return
 
   def read_or_remove(key: str, *args: Any, **kwargs: Any) -> Any:
@@ -39,7 +39,7 @@ def replace_unreadable_entries() -> None:
       _LOG.warning(
         'the compiled program %s is unreadable, and is replaced: %s', key, error
       )
-    if distributed.global_state.process_id == 0:  # Only this one writes.
+    if global_state.process_id == 0:  # Only this one writes.
       with contextlib.suppress(OSError, ValueError):
         (paths.of(_CONFIG.jax_compilation_cache_dir) / f'{key}-cache').unlink()
     return None, None

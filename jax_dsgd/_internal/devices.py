@@ -9,7 +9,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.experimental import xla_metadata
+
+from jax_dsgd._internal.unstable import xla_metadata
 
 # The others are asked. AOT compilation knows only a GPU's name.
 _BEFORE_AMPERE = ('Tesla T4',)
@@ -75,7 +76,7 @@ def unfused(
   @functools.wraps(function)
   def call(*args):
     results = jitted(*args)
-    if platform() == 'cpu':
+    if platform() == 'cpu' and xla_metadata:
       return xla_metadata.set_xla_metadata(results, inlineable='false')
     return results if cpu_only else jax.lax.optimization_barrier(results)
 

@@ -22,11 +22,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.extend import core
-from jax.interpreters import partial_eval
 
 from jax_dsgd import collectives, compressors
 from jax_dsgd._internal import dataflow, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import partial_eval
 
 Program = Any  # a jaxpr
 # Returns the equations of a program that are compared.

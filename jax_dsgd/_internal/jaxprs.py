@@ -8,7 +8,8 @@ from typing import Any
 
 import jax
 from jax.extend import core, source_info_util
-from jax.interpreters import partial_eval
+
+from jax_dsgd._internal.unstable import partial_eval
 
 Function = Callable[..., Sequence[Any]]  # from flat arguments to flat results
 

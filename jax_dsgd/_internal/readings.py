@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.transforms._gradients import bias
 from jax_dsgd.transforms._methods import delay, drift, recipe, step_size
 

@@ -8,9 +8,9 @@ import time
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import paths
+from jax_dsgd._internal.unstable import multihost_utils
 
 
 def blind_processes(directory: pathlib.Path) -> list[int]:

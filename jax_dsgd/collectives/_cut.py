@@ -16,11 +16,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
-from jax.interpreters import partial_eval
 
 from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import partial_eval
 from jax_dsgd.collectives import _axes, _branches, _donation, _slices, _swaps
 
 # `(port, inputs) -> outputs`. It may empty the list, to free each input after its last use.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import dis
+import inspect
 import re
 import warnings
 from collections.abc import Iterator
@@ -14,6 +16,17 @@ ONE_OPTIMIZER = (
   'keras.distribute: train_step must pass all gradients to self.optimizer.stateless_apply, which '
   'is the only optimizer that a method wraps: join several in keras.optimizers.MultiOptimizer'
 )
+# The first and the last version of Keras on which the tests have passed
+_VERSIONS = ((3, 13), (3, 16))
+# By class of Keras, the private names that this package and `of_keras` use
+_PRIVATE = {
+  'Model': '_flatten_layers _get_jax_state _get_metrics_result_or_logs _jax_state '
+  '_make_function _symbolic_build',
+  'Variable': '_constraint _initializer _value',
+  'BaseOptimizer': '_accumulated_gradients _iterations _learning_rate _trainable_variables',
+  **dict.fromkeys(('Adam', 'Lamb', 'Nadam'), '_momentums _velocities'),
+  'Adamax': '_m _u',
+}
 _WORDS = {
   r'^wrap_(step|optimizer)': 'keras.distribute',
   r'dsgd\.verify': 'The verify method of its result',
@@ -64,6 +77,33 @@ def translating(model: Any, said: set[str]) -> Iterator[None]:
       warnings.warn_explicit(text, x.category, x.filename, x.lineno)
 
 
+def check_keras(keras: Any, model: Any) -> None:
+  """Raises if Keras is too old, or lacks a private name that this model would need."""
+  optimizers = of_keras.parts(getattr(model, 'optimizer', None))
+  classes = keras.Model, keras.Variable, *map(type, optimizers)
+  missing = [name for x in classes for name in _missing_names(x)]
+  if (
+    missing or tuple(map(int, keras.__version__.split('.')[:2])) < _VERSIONS[0]
+  ):
+    first, last = (f'{major}.{minor}' for major, minor in _VERSIONS)
+    lacks = f', which lacks {missing[0]}' if missing else ''
+    raise ValueError(
+      f'keras.distribute: Keras must be {first} to {last}, got {keras.__version__}{lacks}'
+    )
+
+
+def _missing_names(kind: type) -> list[str]:
+  """Returns the private names of a class that it neither defines nor assigns in a method."""
+  classes = [x for x in kind.__mro__ if x.__module__.startswith('keras.')]
+  members = [
+    y for x in classes for y in vars(x).values() if inspect.isfunction(y)
+  ]
+  code = (y for x in members for y in dis.get_instructions(inspect.unwrap(x)))
+  found = {*dir(kind), *(x.argval for x in code if x.opname == 'STORE_ATTR')}
+  needed = (y for x in classes for y in _PRIVATE.get(x.__name__, '').split())
+  return [f'{kind.__name__}.{x}' for x in needed if x not in found]
+
+
 def check(model: Any, workers: int) -> None:
   """Raises for a setting that cannot work with a method."""
   if (optimizer := getattr(model, 'optimizer', None)) is None:
@@ -74,9 +114,6 @@ def check(model: Any, workers: int) -> None:
     x.name for x in model._flatten_layers() if getattr(x, 'stateful', False)
   ]
   obstacles = {
-    'Keras must be 3.13 or later': not hasattr(
-      model, '_get_state_sharding_spec'
-    ),
     'the step is compiled, whatever jit_compile is: pass run_eagerly=False': model.run_eagerly,
     "each worker would adapt a loss scale alone: use 'mixed_bfloat16', or auto_scale_loss=False "
     'with a fixed loss_scale_factor': hasattr(optimizer, 'inner_optimizer'),

@@ -78,6 +78,7 @@ def distribute(
       'keras.distribute: there must be workers of one device each: set '
       'keras.distribution.DataParallel before you build the model, or pass dsgd.runtime.emulate(8)'
     )
+  _messages.check_keras(keras, model)
   _messages.check(model, workers.count)
 
   def build(optimizer, *, axis_name):

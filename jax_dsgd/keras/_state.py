@@ -13,12 +13,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd import checkpoint
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import of_keras
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.keras._step import KerasState, Step
 
 # A change of no weight by more than this share is a decay, after which residuals still hold.

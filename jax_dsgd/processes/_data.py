@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import checks
+from jax_dsgd._internal.unstable import multihost_utils
 
 Batch = TypeVar('Batch')
 

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh
 
 from jax_dsgd import checkpoint, runtime
 from jax_dsgd._internal import checks, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.processes import _cluster
 
 _TIMES = 'jax_dsgd/elastic/times'

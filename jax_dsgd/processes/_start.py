@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 import jax
 import optax
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import checks, compilations
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.processes import _cluster, _lifelines, _roll_call
 
 

@@ -17,9 +17,9 @@ import traceback
 from typing import Any, NamedTuple
 
 import jax
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import checks
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.processes import _cluster, _lifelines
 
 _PLACES = 'jax_dsgd/watch/places'

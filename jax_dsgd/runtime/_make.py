@@ -9,11 +9,11 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.experimental import mesh_utils
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, costs, leaves
+from jax_dsgd._internal.unstable import mesh_utils
 from jax_dsgd.runtime._workers import Workers
 
 

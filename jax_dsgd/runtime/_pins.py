@@ -13,14 +13,15 @@ from typing import Any
 import jax
 import jax.core
 from jax.extend import core
-from jax.interpreters import ad, batching, mlir
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import ad, batching, mlir
 from jax_dsgd.runtime._axis import WorkerAxis
 
 Shape = tuple[int, ...]
 
+_CAN_CHECK = bool(ad and batching and mlir)
 _DIMENSIONS = re.compile(r'#sdy\.sharding<.*?, \[(\{.*\})?\]')
 
 
@@ -46,7 +47,7 @@ def checked(
   if workers.mesh is None or workers.count == 1 or not arrays:
     return rows
   largest = max(range(len(arrays)), key=lambda i: arrays[i].size)
-  if isinstance(arrays[largest], jax.core.Tracer):
+  if _CAN_CHECK and isinstance(arrays[largest], jax.core.Tracer):
     arrays[largest] = _check.bind(
       arrays[largest],
       rows=arrays[largest].shape,
@@ -111,6 +112,7 @@ def _shardings(
 _check = core.Primitive('check_shardings')
 _check.def_impl(lambda x, **_: x)
 _check.def_abstract_eval(lambda x, **_: x)
-ad.deflinear2(_check, lambda cotangent, x, **_: [cotangent])
-batching.defvectorized(_check)
-mlir.register_lowering(_check, _lower, cacheable=False)
+if _CAN_CHECK:
+  ad.deflinear2(_check, lambda cotangent, x, **_: [cotangent])
+  batching.defvectorized(_check)
+  mlir.register_lowering(_check, _lower, cacheable=False)

@@ -10,11 +10,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.interpreters import partial_eval
 
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.fragments import RoundStep, Timing
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import partial_eval
 
 Step = Callable[..., tuple[PyTree, PyTree]]
 

@@ -67,6 +67,12 @@ def _upgrade(
       if old in algorithm and new not in algorithm:
         algorithm[new] = algorithm.pop(old)
         report(f'config.algorithm.{old}', new)
+    # Up to release 0.6.0, every variant of `base.methods` took a gain.
+    if name == 'quantized_all_reduce' and 'gain' in algorithm:
+      del algorithm['gain']
+      report(
+        f'config.algorithm.gain of {name}', 'no gain, since it has no effect'
+      )
   return upgraded
 
 

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.interpreters import ad
 
 from jax_dsgd._internal import jaxprs
 from jax_dsgd._internal.optimizers import facts
+from jax_dsgd._internal.unstable import ad
 
 Lazy = Callable[[], jax.Array]  # Only what a divisor needs is evaluated.
 _LAYOUTS = ('reshape', 'slice', 'split', 'squeeze', 'transpose', 'unstack')

@@ -10,13 +10,13 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax.extend import core
-from jax.interpreters import partial_eval
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import divisors, facts, moments, splitting
 from jax_dsgd._internal.optimizers.facts import Fact
+from jax_dsgd._internal.unstable import partial_eval
 
 # Fields of optax's states. All start at zero, and the first two are no momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc')

@@ -18,11 +18,8 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
-from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal import jaxprs, unstable
 from jax_dsgd.runtime import _shards
-
-# The first and the last version of JAX on which the tests of these hooks have passed
-VERSIONS = ('0.10.2', '0.12.2')
 
 # Both are part of the key of `jit`.
 _dropped = jax.make_user_context(frozenset())
@@ -35,8 +32,7 @@ class MissingHookError(RuntimeError):
 
   def __str__(self) -> str:
     return (
-      f'wrap_step: a step with a shard_map needs JAX {VERSIONS[0]} to {VERSIONS[1]}, got '
-      f'{jax.__version__}, which lacks {self.args[0]}'
+      f'wrap_step: a step with a shard_map {unstable.lack_of(self.args[0])}'
     )
 
 

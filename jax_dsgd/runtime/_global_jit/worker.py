@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import scheduling_groups, xla_metadata
 from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal.unstable import scheduling_groups, xla_metadata
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
@@ -290,14 +290,16 @@ def _fitted(
 @contextlib.contextmanager
 def _in_context_of(eqn: Any) -> Iterator[None]:
   """Keeps an equation's metadata for XLA, and its source line. A method has its own lines."""
-  place = eqn.source_info
+  place, metadata = eqn.source_info, eqn.ctx.xla_metadata
   is_call = eqn.primitive is optimizer.marker or any(jaxprs.inner(eqn))
   with (
     source_info_util.user_context(
       None if is_call else place.traceback,
       name_stack=source_info_util.current_name_stack() + place.name_stack,
     ),
-    xla_metadata.set_xla_metadata(**eqn.ctx.xla_metadata or {}),
+    xla_metadata.set_xla_metadata(**metadata)
+    if metadata
+    else contextlib.nullcontext(),
   ):
     yield
 

@@ -19,6 +19,7 @@ import pathlib
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from typing import Any
 from unittest import mock
 
 from jax_dsgd import actors
@@ -27,8 +28,9 @@ from jax_dsgd.trainer.cli import services
 # The default and the help of each flag
 FLAGS = services.FLAGS
 
-_WRONG_FLAG = 2  # the exit status of `ray start`
-_TOKENS_SINCE = (2, 52)  # the version of Ray
+_WRONG_FLAG = 2  # the exit status of `ray start`, after which no restart helps
+# The versions of Ray that brought tokens, and that made them the default
+_TOKENS_SINCE, _DEFAULT_SINCE = (2, 52), (2, 61)
 
 
 def service(words: Sequence[str]) -> str:
@@ -64,7 +66,9 @@ def main() -> None:
 def _risks(words: Sequence[str]) -> Iterator[str]:
   """Yields the ways in which strangers could run code on this node."""
   version = importlib.metadata.version('ray')
-  has_token = os.environ.get('RAY_AUTH_MODE', '').lower() == 'token'
+  number = tuple(map(int, version.split('.')[:2]))
+  default = 'token' if number >= _DEFAULT_SINCE else ''
+  has_token = os.environ.get('RAY_AUTH_MODE', default).lower() == 'token'
   # Without this variable, Ray takes the machine's address in place of loopback.
   is_open = os.environ.get(
     'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER'
@@ -72,7 +76,7 @@ def _risks(words: Sequence[str]) -> Iterator[str]:
     r'--node-ip-address[= ](?!127\.|localhost|::1\b)', ' '.join(words)
   )
   anyone = 'anyone who reaches its ports can run code on every site'
-  if tuple(map(int, version.split('.')[:2])) < _TOKENS_SINCE:
+  if number < _TOKENS_SINCE:
     if is_open or has_token:
       yield f"Ray {version} has no tokens, so {anyone}: pip install 'ray>=2.52'"
   elif is_open and not has_token:
@@ -84,6 +88,21 @@ def _risks(words: Sequence[str]) -> Iterator[str]:
   file = pathlib.Path(path).expanduser()
   if file.is_file() and file.stat().st_mode & 0o044:
     yield f'other users of this machine can read the token: chmod 600 {file}'
+
+
+def _require_token(scripts: Any) -> None:
+  """Ends the node for good if Ray needs a token and finds none."""
+  try:
+    scripts.ensure_token_if_auth_enabled(create_token_if_missing=False)
+  except Exception as error:
+    # Other errors, as of a Ray without that function, are left to `ray start`.
+    if type(error).__name__ == 'AuthenticationError':
+      print(
+        'error: Ray needs a token, and finds none: run `ray get-auth-token --generate` on the '
+        'head, and copy its ~/.ray/auth_token to every other machine',
+        file=sys.stderr,
+      )
+      sys.exit(_WRONG_FLAG)
 
 
 def _run_ray() -> None:
@@ -108,7 +127,9 @@ def _run_ray() -> None:
     # Ray Client runs the code of whoever connects, and no flag turns it off.
     mock.patch.object(node, 'start_ray_client_server'),
   ):
-    importlib.import_module('ray.scripts.scripts').main()
+    scripts = importlib.import_module('ray.scripts.scripts')
+    _require_token(scripts)
+    scripts.main()
 
 
 if __name__ == '__main__':

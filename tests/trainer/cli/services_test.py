@@ -3,6 +3,7 @@
 import importlib.metadata
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -139,6 +140,8 @@ LOOPBACK = {'RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER': '0'}
     ('127.0.0.1', LOOPBACK, '2.60.0', ''),
     ('10.0.0.1', {'RAY_AUTH_MODE': 'token'}, '2.60.0', ''),
     ('10.0.0.1', {'RAY_AUTH_MODE': 'token'}, '2.49.1', 'has no tokens'),
+    ('10.0.0.1', {}, '2.61.0', ''),
+    ('10.0.0.1', {'RAY_AUTH_MODE': 'disabled'}, '2.61.0', 'beyond loopback'),
   ],
 )
 def test_an_open_node_warns(
@@ -157,6 +160,20 @@ def test_a_token_that_others_can_read_warns(unit, tmp_path, mode):
   file.chmod(mode)
   text = unit(node, '--head', RAY_AUTH_MODE='token').err
   assert (f'chmod 600 {file}' in text) == (mode != 0o600)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures('ray_on_loopback')
+def test_a_node_without_its_token_stops_with_the_remedy():
+  variables = {k: x for k, x in os.environ.items() if 'RAY_AUTH' not in k}
+  variables['RAY_AUTH_MODE'] = 'token'
+  words = ['node', '--head', '--node-ip-address=127.0.0.1']
+  command = [sys.executable, '-m', 'jax_dsgd.trainer', *words]
+  result = subprocess.run(
+    command, env=variables, capture_output=True, text=True, timeout=60
+  )
+  assert result.returncode == 2 and 'Traceback' not in result.stderr
+  assert 'ray get-auth-token --generate' in result.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize('last', [0, status.PERMANENT])
