@@ -350,7 +350,8 @@ class Workers(WorkerAxis):
     worker draws the random numbers for its own examples. NNX objects are updated in place.
 
     If splitting the batch changes what the step computes, as with batch normalization,
-    you get a warning, and `verify` measures the difference.
+    you get a warning, and `verify` measures the difference. The step may call `pmean` or `psum`
+    over the workers' axis, so `BatchNorm(axis_name=...)` uses the global batch.
 
     >>> import jax_dsgd as dsgd
     >>> workers = dsgd.runtime.emulate(2)
@@ -368,7 +369,8 @@ class Workers(WorkerAxis):
       step: your training step, without its `jit`. If it is omitted, the result is a
         decorator, as in `@workers.wrap_step(batch='tokens')`.
       batch: the names of the step's arguments that hold the batch.
-      batch_axis: the axis of those arrays that runs over the examples.
+      batch_axis: the axis of those arrays that runs over the examples. Its length must be a
+        multiple of the number of workers.
       metrics: how to combine results that are not built from sums, maxima or minima over
         the batch, such as the norm of a worker's gradient: 'mean', 'sum', 'max' or 'min'.
         To choose per result, pass a mapping whose keys are names or glob patterns; the

@@ -189,7 +189,12 @@ def test_the_warning_names_the_remedy_and_its_price():
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('name', 'trips', 'entries'),
-  [('linen', 2, 24), ('equinox', 4, 24), ('by_hand', 6, 37)],
+  [
+    ('linen', 2, 24),
+    ('two_passes', 4, 24),
+    ('equinox', 4, 24),
+    ('by_hand', 6, 37),
+  ],
 )
 def test_audit_counts_the_statistics_apart(name, trips, entries, monkeypatch):
   monkeypatch.setattr(runtime._audit.report, '_METRICS', 16)
