@@ -26,7 +26,7 @@ def replace_unreadable_entries() -> None:
   """
   try:
     from jax._src import compilation_cache as private
-    from jax._src.distributed import global_state
+    from jax._src import distributed
 
     read = private.get_executable_and_time
   except (ImportError, AttributeError):
@@ -39,7 +39,7 @@ def replace_unreadable_entries() -> None:
       _LOG.warning(
         'the compiled program %s is unreadable, and is replaced: %s', key, error
       )
-    if global_state.process_id == 0:  # Only this one writes.
+    if distributed.global_state.process_id == 0:  # Only this one writes.
       with contextlib.suppress(OSError, ValueError):
         (paths.of(_CONFIG.jax_compilation_cache_dir) / f'{key}-cache').unlink()
     return None, None

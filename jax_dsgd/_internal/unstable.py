@@ -1,52 +1,33 @@
-"""The experimental and internal modules of JAX. If one goes away, only its users fail."""
-
-from __future__ import annotations
+"""Imports the experimental and internal modules of JAX. If one goes away, only its users fail."""
 
 import importlib
 from typing import Any
 
 import jax
 
-# The first and the last version of JAX on which the tests have passed
-VERSIONS = ('0.10.2', '0.12.2')
+# The versions are those on which the tests have passed.
+LACKS = f'needs JAX 0.10.2 to 0.12.2, got {jax.__version__}, which lacks'
 
 
-def lack_of(name: str) -> str:
-  """Returns the end of a message about a name that this version of JAX lacks."""
-  return f'needs JAX {VERSIONS[0]} to {VERSIONS[1]}, got {jax.__version__}, which lacks {name}'
-
-
-class _Missing:
-  """Stands in for a module. It is false, and raises when it is used."""
-
-  def __init__(self, name: str):
-    self._name = name
+class _Missing(str):
+  """The name of a module that JAX lacks. In that module's place, it is false and raises on use."""
 
   def __bool__(self) -> bool:
     return False
 
   def __getattr__(self, name: str) -> Any:
-    if name.startswith('_'):
-      raise AttributeError(name)
-    raise ImportError(f'this feature of jax_dsgd {lack_of(self._name)}')
+    error = AttributeError if name.startswith('_') else ImportError
+    raise error(f'this feature of jax_dsgd {LACKS} {self}')
 
 
-def module(name: str) -> Any:
-  """Imports a module, or returns a stand-in if it is missing."""
+def __getattr__(name: str) -> Any:
+  """Returns a module of `jax.interpreters` or `jax.experimental`, or else a `_Missing`."""
+  if name.startswith('_'):
+    raise AttributeError(name)
+  is_internal = name in ('ad', 'batching', 'mlir', 'partial_eval')
+  path = f'jax.{"interpreters" if is_internal else "experimental"}.{name}'
+  path += f'.{name}' if name == 'compilation_cache' else ''
   try:
-    return importlib.import_module(name)
+    return importlib.import_module(path)
   except ImportError:
-    return _Missing(name)
-
-
-ad = module('jax.interpreters.ad')
-batching = module('jax.interpreters.batching')
-mlir = module('jax.interpreters.mlir')
-partial_eval = module('jax.interpreters.partial_eval')
-compilation_cache = module(
-  'jax.experimental.compilation_cache.compilation_cache'
-)
-mesh_utils = module('jax.experimental.mesh_utils')
-multihost_utils = module('jax.experimental.multihost_utils')
-scheduling_groups = module('jax.experimental.scheduling_groups')
-xla_metadata = module('jax.experimental.xla_metadata')
+    return _Missing(path)

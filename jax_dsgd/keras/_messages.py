@@ -16,8 +16,6 @@ ONE_OPTIMIZER = (
   'keras.distribute: train_step must pass all gradients to self.optimizer.stateless_apply, which '
   'is the only optimizer that a method wraps: join several in keras.optimizers.MultiOptimizer'
 )
-# The first and the last version of Keras on which the tests have passed
-_VERSIONS = ((3, 13), (3, 16))
 # By class of Keras, the private names that this package and `of_keras` use
 _PRIVATE = {
   'Model': '_flatten_layers _get_jax_state _get_metrics_result_or_logs _jax_state '
@@ -79,29 +77,23 @@ def translating(model: Any, said: set[str]) -> Iterator[None]:
 
 def check_keras(keras: Any, model: Any) -> None:
   """Raises if Keras is too old, or lacks a private name that this model would need."""
+  text = (
+    f'keras.distribute: Keras must be 3.13 to 3.16, got {keras.__version__}'
+  )
+  if tuple(map(int, keras.__version__.split('.')[:2])) < (3, 13):
+    raise ValueError(text)
   optimizers = of_keras.parts(getattr(model, 'optimizer', None))
-  classes = keras.Model, keras.Variable, *map(type, optimizers)
-  missing = [name for x in classes for name in _missing_names(x)]
-  if (
-    missing or tuple(map(int, keras.__version__.split('.')[:2])) < _VERSIONS[0]
-  ):
-    first, last = (f'{major}.{minor}' for major, minor in _VERSIONS)
-    lacks = f', which lacks {missing[0]}' if missing else ''
-    raise ValueError(
-      f'keras.distribute: Keras must be {first} to {last}, got {keras.__version__}{lacks}'
-    )
-
-
-def _missing_names(kind: type) -> list[str]:
-  """Returns the private names of a class that it neither defines nor assigns in a method."""
-  classes = [x for x in kind.__mro__ if x.__module__.startswith('keras.')]
-  members = [
-    y for x in classes for y in vars(x).values() if inspect.isfunction(y)
-  ]
-  code = (y for x in members for y in dis.get_instructions(inspect.unwrap(x)))
-  found = {*dir(kind), *(x.argval for x in code if x.opname == 'STORE_ATTR')}
-  needed = (y for x in classes for y in _PRIVATE.get(x.__name__, '').split())
-  return [f'{kind.__name__}.{x}' for x in needed if x not in found]
+  for kind in (keras.Model, keras.Variable, *map(type, optimizers)):
+    # An attribute may exist only once a method has assigned it.
+    found = set(dir(kind))
+    bases = [x for x in kind.__mro__ if x.__module__.startswith('keras.')]
+    members = (y for x in bases for y in vars(x).values())
+    for method in filter(inspect.isfunction, members):
+      code = dis.get_instructions(inspect.unwrap(method))
+      found.update(x.argval for x in code if x.opname == 'STORE_ATTR')
+    needed = {y for x in bases for y in _PRIVATE.get(x.__name__, '').split()}
+    if missing := needed - found:
+      raise ValueError(f'{text}, which lacks {kind.__name__}.{min(missing)}')
 
 
 def check(model: Any, workers: int) -> None:

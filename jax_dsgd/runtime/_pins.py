@@ -21,7 +21,6 @@ from jax_dsgd.runtime._axis import WorkerAxis
 
 Shape = tuple[int, ...]
 
-_CAN_CHECK = bool(ad and batching and mlir)
 _DIMENSIONS = re.compile(r'#sdy\.sharding<.*?, \[(\{.*\})?\]')
 
 
@@ -112,7 +111,7 @@ def _shardings(
 _check = core.Primitive('check_shardings')
 _check.def_impl(lambda x, **_: x)
 _check.def_abstract_eval(lambda x, **_: x)
-if _CAN_CHECK:
+if _CAN_CHECK := bool(ad and batching and mlir):
   ad.deflinear2(_check, lambda cotangent, x, **_: [cotangent])
   batching.defvectorized(_check)
   mlir.register_lowering(_check, _lower, cacheable=False)

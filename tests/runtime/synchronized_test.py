@@ -201,9 +201,7 @@ def test_audit_counts_the_statistics_apart(name, trips, entries, monkeypatch):
   step, args = program(MODELS[name], on_mesh())
   report = dsgd.audit(step, *args, BATCH)
   nbytes = round(entries * 4 * 2 * (W - 1) / W)
-  assert f'step, a device sends up to {nbytes} bytes to synchronize' in str(
-    report
-  )
+  assert f'a device sends up to {nbytes} bytes to synchronize' in str(report)
   # Only the loss and a count are sent besides.
   assert 0 < report.between.step - report.ledger.step - nbytes <= 12
   assert report.chain[0] == trips + 1

@@ -70,9 +70,7 @@ def _upgrade(
     # Up to release 0.6.0, every variant of `base.methods` took a gain.
     if name == 'quantized_all_reduce' and 'gain' in algorithm:
       del algorithm['gain']
-      report(
-        f'config.algorithm.gain of {name}', 'no gain, since it has no effect'
-      )
+      report(f'config.algorithm.gain of {name}', 'none, since it is ignored')
   return upgraded
 
 

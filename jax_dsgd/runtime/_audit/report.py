@@ -118,16 +118,15 @@ class Audit:
     )
     results = sum(x['bytes'] for x in notes.read_counts(notes.RESULT, text))
     results = round(costs.link_bytes('all-reduce', results, workers))
-    statistics = _sum(
-      (n * costs.link_bytes('all-reduce', 1, workers) / workers, when)
-      for n, when, _ in traffic.noted(program, notes.STATISTIC)
-    )
-    remarks = sent.remarks + [
-      f'In each {when}, a device sends up to {nbytes:,} bytes to synchronize statistics inside '
-      'the loss, as in batch normalization. The ledger does not count them.'
-      for when, nbytes in statistics._asdict().items()
-      if nbytes
-    ]
+    sums = traffic.noted(program, notes.STATISTIC)
+    ring = costs.link_bytes('all-reduce', 1, workers) / workers
+    synced = _sum((n * ring, when) for n, when, _ in sums)
+    if any(synced):
+      sent.remarks.append(
+        f'In a step, a device sends up to {sum(synced):,} bytes to synchronize statistics inside '
+        'the loss, as in batch normalization. The ledger does not count them.'
+      )
+    devices = len(worker_of) // workers
     return cls(
       workers=workers,
       between=_sum((x.between, x.every_step) for x in transfers),
@@ -135,14 +134,12 @@ class Audit:
       dense=round(dense) or None,
       inside=_sum((x.inside, x.every_step) for x in transfers),
       transfers=tuple(transfers),
-      findings=_findings(
-        transfers, ledger, len(worker_of) // workers, results, statistics
-      ),
+      findings=_findings(transfers, ledger, devices, results, synced),
       leaves=tuple(notes.read_counts(notes.LEAVES, text)),
       saving=dense / sent.per_step if dense and sent.per_step else None,
       collectives=sent.collectives,
       chain=sent.chain,
-      remarks=tuple(remarks),
+      remarks=tuple(sent.remarks),
     )
 
   def __str__(self) -> str:
@@ -297,7 +294,7 @@ def _findings(
   ledger: LinkBytes | None,
   devices: int,
   results: int,
-  statistics: LinkBytes,
+  synced: LinkBytes,
 ) -> tuple[str, ...]:
   """Names the cause where a step, or a round, sends more than the ledger counts."""
   if ledger is None:
@@ -309,7 +306,7 @@ def _findings(
     sent = sum(x.between for x in part)
     if when == 'round':  # A method may count outside of the branch that sends.
       counted += max(ledger.step - every_step, 0)
-    excess = sent - counted - devices * getattr(statistics, when)
+    excess = sent - counted - devices * getattr(synced, when)
     if counted + excess > _TOLERANCE * counted + _METRICS:
       cause = _cause(part, excess, devices)
       if when == 'step' and 2 * results > excess:

@@ -59,9 +59,8 @@ _TEXTS = {
 def text_of(cause: Cause, workers: WorkerAxis) -> str:
   """Returns a cause, and what the user can do."""
   at = f' at {cause.line}' if cause.line else ''
-  return _TEXTS[cause.reason].format(
-    at=at, count=workers.count, axis=workers.axis_name
-  )
+  axis = workers.axis_name
+  return _TEXTS[cause.reason].format(at=at, count=workers.count, axis=axis)
 
 
 def of_gradient(traces: Traces, fact: Fact) -> Cause:
@@ -88,9 +87,8 @@ def warn(traces: Traces) -> None:
       found.append(('the gradient', fact.doubted(Cause(Reason.SUMMED))))
   for i, plan in traces.plans.items():
     if not (plan.is_declared and plan.cause.reason == Reason.STATISTIC):
-      found.append(
-        (f'the result {traces.whole.results.names[i]!r}', plan.cause)
-      )
+      name = f'the result {traces.whole.results.names[i]!r}'
+      found.append((name, traces.results[i].doubted(plan.cause)))
   for x in traces.examples.guards.decisions.values():
     if not results.declared_for(x.argument, traces.patterns):
       found.append((name_of(x), x.fact.doubted(x.fact.error)))

@@ -19,7 +19,6 @@ from jax_dsgd.runtime._global_jit import (
   ranks,
   roots,
   shares,
-  synchronized,
   twins,
 )
 from jax_dsgd.runtime._global_jit.constants import Constants
@@ -61,11 +60,7 @@ class Examples(dataflow.Analysis[Fact]):
     self.constants = Constants(part, whole, context)
     self._context = context
     self._is_backward, self._cause = context.runs_backward, context.cause
-    self._broadcasts = {
-      x.outvars[0]: x.invars[0]
-      for x in part.jaxpr.eqns
-      if x.primitive.name == 'broadcast_in_dim'
-    }
+    self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
 
     # JAX leaves out a cut that takes all of a worker's examples.
     paired = {*self.twins, *self.twins.values()}
@@ -109,7 +104,6 @@ class Examples(dataflow.Analysis[Fact]):
         line=facts.line_of(eqn) or outer.line,
         place=outer.place + facts.place_of(eqn),
         is_backward=self._is_backward(eqn),
-        is_in_loss=outer.runs_in_loss(eqn),
         is_in_loop=outer.is_in_loop or name == 'scan',
         is_alone=outer.is_alone or rule.is_alone,
         unknown=outer.unknown if name in (*ENTERED, 'shard_map') else name,
@@ -166,18 +160,23 @@ class Examples(dataflow.Analysis[Fact]):
     if eqn.primitive is optimizer.marker:
       return self._of_update(eqn, operands)
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
-    if name in facts.IDENTITIES:
+    if name in ('device_put', 'optimization_barrier', *facts.MARKS):
       return operands
     if name in facts.FLAGS:
       return [operands[0].changed(drop=facts.EXAMPLES | facts.AXIS).local()]
     before = list(map(self._axis, eqn.invars, twin.invars))
     after = list(map(self._axis, eqn.outvars, twin.outvars))
-    if synchronized.is_sum(eqn, self._context):
+    if self._context.axes and self._sums_over_workers(eqn):
       return [self._over_workers(eqn, operands[0], before[0], after[0])]
     operands = self._with_own_positions(eqn, operands, before, after)
     fact, reason = facts.of_operation(eqn, operands, self._is_backward(eqn))
-    keeps_axis = any(x is not None for x in before) == (None not in after)
-    if not fact.cause and self._is_guess(eqn, operands, reason, keeps_axis):
+    # Any primitive is taken to treat each example alone, and to be linear in its cotangents.
+    is_plain = any(x is not None for x in before) == (None not in after)
+    is_plain &= reason == Reason.NONE and all(x.degrees for x in operands)
+    is_known = is_plain or facts.is_known(eqn.params.get('prim', eqn.primitive))
+    # What looks like clipping in a branch or a loop may be the step size control of a solver.
+    may_be_solver = reason == Reason.CLIPPED and self._context.is_alone
+    if not fact.cause and (may_be_solver or not is_known):
       fact = fact._replace(doubt=self._cause(Reason.UNKNOWN, eqn))
     if self.rules[eqn].draw is not None:
       fact = fact.changed(facts.BATCH | facts.UNEQUAL | facts.DRAWN)
@@ -208,19 +207,6 @@ class Examples(dataflow.Analysis[Fact]):
       is_costly = axis is not None and name in jaxprs.PRODUCTS
       results.append(self._kept(eqn, result, is_costly or is_opaque))
     return results
-
-  def _is_guess(
-    self, eqn: Any, operands: list[Fact], reason: Reason, keeps_axis: bool
-  ) -> bool:
-    """Whether the rules may find a fault in an operation that has none."""
-    # An adaptive solver bounds its step size, which follows from the cotangents.
-    if reason == Reason.CLIPPED and self._context.is_alone:
-      return True
-    # Any primitive is taken to treat each example alone, and to be linear in its cotangents.
-    is_plain = reason == Reason.NONE and all(x.degrees for x in operands)
-    return not (
-      is_plain and keeps_axis or facts.is_known(facts.primitive_of(eqn))
-    )
 
   def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
     """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
@@ -347,22 +333,40 @@ class Examples(dataflow.Analysis[Fact]):
     rule.reductions[i] = reduction
     return self._kept(eqn, total)
 
-  def _over_workers(
-    self, eqn: Any, fact: Fact, before: int | None, after: int | None
-  ) -> Fact:
+  def _sums_over_workers(self, eqn: Any) -> bool:
+    """Whether an equation is a `psum` over the workers. Refuses any other use of their axis."""
+    names = jax.tree.leaves([eqn.params.get(x) for x in ('axes', 'axis_name')])
+    used = [x in names for x in self._context.axes]
+    is_sum = eqn.primitive.name == 'psum' and not self._context.is_alone
+    is_sum &= all(used) and not eqn.params.get('axis_index_groups')
+    if any(used) and not is_sum:
+      raise ValueError(
+        "wrap_step: the step may use the workers' axis only in a psum or pmean over all workers, "
+        'outside of a shard_map, and of branches and loops that depend on the batch, got the '
+        f'{eqn.primitive.name} at {facts.line_of(eqn) or self._context.line}'
+      )
+    return is_sum
+
+  def _over_workers(self, eqn: Any, fact: Fact, old: Any, new: Any) -> Fact:
     """Returns the fact of a `psum` over the workers, from its axis of examples on both sides."""
-    rule = self.rules[eqn]
-    rule.is_in_loss = self._context.runs_in_loss(eqn)
-    if after is None:
-      total = fact if before is None else fact.summed()
-      return self._kept(eqn, synchronized.of_sum(total, rule))
-    # If a `psum` also covers a `vmap`, its transpose repeats the cotangent for each example first.
-    (source,) = self.read([self._broadcasts.get(eqn.invars[0], eqn.invars[0])])
-    if source.bits & facts.AXIS or not self._is_backward(eqn):
-      return self._coupled(eqn, fact).local()
-    rule.repeats = after
-    total = synchronized.of_sum(source, rule).local()
-    return total.changed(facts.EXAMPLES | facts.AXIS)
+    rule, source = self.rules[eqn], self._made_by.get(id(eqn.invars[0]), eqn)
+    if new is None and old is not None:
+      fact = fact.summed()
+    elif new is not None:
+      # If a `psum` also covers a `vmap`, its transpose first repeats the cotangent per example.
+      found = set(map(self._axis, source.invars, self.operands(source)))
+      if source.primitive.name != 'broadcast_in_dim' or found != {None}:
+        return self._coupled(eqn, fact).local()
+      (repeated,) = self.read(source.invars)
+      fact, rule.repeats = repeated.changed(facts.EXAMPLES | facts.AXIS), new
+
+    # The global batch has one worker, so the degree falls. The divisor of a `pmean` restores it.
+    degrees = frozenset(max(x - 1, -4) for x in fact.degrees)
+    fact = fact.changed(drop=facts.SUM | facts.LOST | facts.UNEQUAL)
+    fact = fact._replace(degrees=degrees, error=fact.cause)
+    rule.summed = fact.degree
+    is_lost = len(degrees) > 1 or new is not None
+    return self._kept(eqn, fact.changed(facts.GLOBAL), is_lost)
 
   def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""

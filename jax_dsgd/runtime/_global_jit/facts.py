@@ -65,13 +65,8 @@ INDEXED = {
   'maybe_set': slice(1, 3),
   'select_if_vmap': slice(1, None),
 }
-IDENTITIES = {
-  'device_put',
-  'optimization_barrier',
-  # Equinox's
-  *'announce_jaxpr nonbatchable nondifferentiable_backward nontraceable'.split(),
-}
-# Equinox reduces flags and counts over the examples, only to skip work or to raise an error.
+# Equinox marks values, and reduces flags over the examples only to skip work or raise an error.
+MARKS = {'nonbatchable', 'nondifferentiable_backward', 'nontraceable'}
 FLAGS = {'unvmap_all', 'unvmap_any', 'unvmap_max'}
 _HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
 _ROUNDINGS = {'ceil', 'floor', 'round'}
@@ -185,7 +180,8 @@ def of_operation(
   eqn: Any, operands: Sequence[Fact], is_backward: bool
 ) -> tuple[Fact, Reason]:
   """Returns the fact of a result, apart from its axes, and why a worker's may be wrong."""
-  name = primitive_of(eqn).name
+  # Equinox's `vprim` maps another primitive over an axis.
+  name = eqn.params.get('prim', eqn.primitive).name
   fact, reason = join(operands), Reason.NONE
   degrees = fact.degrees
   sums = [x.bits & SUM for x in operands]
@@ -262,19 +258,12 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
   return fact, Reason.NONE if is_power else Reason.SIZE
 
 
-def primitive_of(eqn: Any) -> Any:
-  """Returns an equation's primitive, or the one that Equinox's `vprim` maps over an axis."""
-  return eqn.params.get('prim', eqn.primitive)
-
-
 @functools.cache
 def is_known(primitive: Any) -> bool:
   """Whether a primitive has a rule here, or a module of JAX defines it."""
   modules = [x for name, x in [*sys.modules.items()] if name.startswith('jax.')]
-  return primitive.name in INDEXED or any(
-    id(primitive) in map(id, getattr(x, '__dict__', {}).values())
-    for x in modules
-  )
+  members = (y for x in modules for y in getattr(x, '__dict__', {}).values())
+  return primitive.name in INDEXED or id(primitive) in map(id, members)
 
 
 def line_of(eqn: Any) -> str:

@@ -18,7 +18,8 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec
 
-from jax_dsgd._internal import jaxprs, unstable
+from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal.unstable import LACKS
 from jax_dsgd.runtime import _shards
 
 # Both are part of the key of `jit`.
@@ -31,9 +32,7 @@ class MissingHookError(RuntimeError):
   """This version of JAX lacks a private name."""
 
   def __str__(self) -> str:
-    return (
-      f'wrap_step: a step with a shard_map {unstable.lack_of(self.args[0])}'
-    )
+    return f'wrap_step: a step with a shard_map {LACKS} {self.args[0]}'
 
 
 def are_needed(closed: Any) -> bool:

@@ -17,12 +17,11 @@ class Context:
     count: the number of workers.
     has_own_models: whether their models differ.
     found: collects the causes that hold for the step, wherever their values go.
-    axes: the workers' axes, if the step uses them; see `synchronized`.
+    axes: the workers' axes, if the step uses them.
     line: the user's line that calls the program.
     place: all of the user's calls around it; see `facts.place_of`.
     own_sizes: collects the places at which coupled code meets a size; see `ranks`.
     is_backward: whether it belongs to a backward pass.
-    is_in_loss: whether it belongs to a forward or a backward pass.
     is_in_loop: whether it belongs to the body of a `scan`.
     is_alone: whether workers cannot communicate in it, as in a branch that only some take.
     unknown: the name of a call around it that the interpreter cannot enter.
@@ -36,7 +35,6 @@ class Context:
   place: tuple[Any, ...] = ()
   own_sizes: set[tuple[Any, ...]] = dataclasses.field(default_factory=set)
   is_backward: bool = False
-  is_in_loss: bool = False
   is_in_loop: bool = False
   is_alone: bool = False
   unknown: str = ''
@@ -48,10 +46,6 @@ class Context:
   def runs_backward(self, eqn: Any) -> bool:
     """Whether an equation of the program belongs to a backward pass."""
     return self.is_backward or 'transpose(' in str(eqn.source_info.name_stack)
-
-  def runs_in_loss(self, eqn: Any) -> bool:
-    """Whether an equation of the program belongs to a function that is differentiated."""
-    return self.is_in_loss or 'jvp(' in str(eqn.source_info.name_stack)
 
 
 @dataclasses.dataclass
@@ -66,9 +60,8 @@ class Rule:
     starts: for a reduced result that is a running total, the operand at which it starts.
     draw: the axis along which they cut the global draw; `axes.IRREGULAR` if they fold
       their indices into the key.
-    summed: for the step's own sum over the workers, the degree of its result.
-    repeats: the axis along which the operand of that sum only repeats itself.
-    is_in_loss: for that sum, see `Context`.
+    summed: for the step's own `psum` over the workers, the degree of its result.
+    repeats: the axis along which the operand of that `psum` only repeats itself.
     is_alone: see `Context`.
     cancels: whether it is a root that its derivative divides by, and multiplies by again.
     programs: the `Examples` of each program inside.
@@ -83,7 +76,6 @@ class Rule:
   draw: int | None = None
   summed: int | None = None
   repeats: int | None = None
-  is_in_loss: bool = False
   is_alone: bool = False
   cancels: bool = False
   programs: dict[Any, Any] = dataclasses.field(default_factory=dict)

@@ -27,7 +27,6 @@ from jax_dsgd.runtime._global_jit import (
   optimizer,
   results,
   rows,
-  synchronized,
   worker,
 )
 from jax_dsgd.runtime._global_jit.call import Call
@@ -290,9 +289,7 @@ def other_results(
     for v in jaxprs.variables(eqn.invars):
       if v not in values:
         values[v] = jnp.zeros_like(v.aval)
-    found = synchronized.evaluate(
-      eqn, jaxprs.read(values, eqn.invars), traces.axes
-    )
+    found = traces.evaluate(eqn, jaxprs.read(values, eqn.invars))
     for v, x in zip(eqn.outvars, found, strict=True):
       values.setdefault(v, x)
   found = jaxprs.read(values, list(wanted.values()))

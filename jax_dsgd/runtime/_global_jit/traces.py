@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -108,12 +109,18 @@ class Traces:
       if not self.is_row_result[i]:
         name = self.whole.results.names[i]
         atoms = jaxpr.outvars[i], self.whole.closed.jaxpr.outvars[i]
-        plan = results.plan(
+        self.plans[i] = results.plan(
           name, self.results[i], atoms, patterns, workers.count
         )
-        cause = self.results[i].doubted(plan.cause)
-        self.plans[i], is_sum = plan._replace(cause=cause), plan.how == 'sum'
+        is_sum = self.plans[i].how == 'sum'
         self.starts[i] = self._starts(atoms[0]) if is_sum else []
+
+  def evaluate(self, eqn: Any, args: Sequence[Any]) -> list[Any]:
+    """Evaluates an equation of `whole`, in which the workers' axes have the size 1."""
+    run = functools.partial(jaxprs.evaluate, eqn, args)
+    for name in self.axes:
+      run = jax.vmap(run, (), None, axis_name=name, axis_size=1)
+    return run()
 
   def _trained(self) -> set[int]:
     jaxpr = self.part.closed.jaxpr

@@ -15,14 +15,7 @@ from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import dataflow, jaxprs, leaves
-from jax_dsgd.runtime._global_jit import (
-  advice,
-  factors,
-  facts,
-  optimizer,
-  rows,
-  synchronized,
-)
+from jax_dsgd.runtime._global_jit import advice, factors, facts, optimizer, rows
 from jax_dsgd.runtime._global_jit import clipping as clipping_lib
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
@@ -257,9 +250,8 @@ def _labels(traces: Traces) -> list[_Label]:
   def label(name, atom, fact, cause):
     (eps,) = rounding.read([atom])
     if cause:  # Rounding is then the less likely explanation.
-      return _Label(
-        name, advice.text_of(cause, traces.workers), max(eps, _TIGHTEST)
-      )
+      text = advice.text_of(fact.doubted(cause), traces.workers)
+      return _Label(name, text, max(eps, _TIGHTEST))
     unknown = _DRAWS if fact.bits & facts.DRAWN else _UNKNOWN
     return _Label(name, unknown, max(math.sqrt(eps), _TIGHTEST))
 
@@ -284,8 +276,7 @@ def _labels(traces: Traces) -> list[_Label]:
       )
   decisions = traces.examples.guards.decisions.items()
   return labels + [
-    label(advice.name_of(x), v, x.fact, x.fact.doubted(x.fact.error))
-    for v, x in decisions
+    label(advice.name_of(x), v, x.fact, x.fact.error) for v, x in decisions
   ]
 
 
@@ -387,7 +378,7 @@ def _unwrapped(
       gradients += grads
       results = [_update(v.aval) for v in eqn.outvars[: len(grads)]] + state
     else:
-      results = synchronized.evaluate(eqn, args, traces.axes)
+      results = traces.evaluate(eqn, args)
     values.update(zip(eqn.outvars, results, strict=True))
   return list(map(_as_floats, gradients)), values
 

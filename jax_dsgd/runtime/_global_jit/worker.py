@@ -20,7 +20,7 @@ from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal import jaxprs, notes
 from jax_dsgd._internal.unstable import scheduling_groups, xla_metadata
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -31,7 +31,6 @@ from jax_dsgd.runtime._global_jit import (
   hooks,
   kernels,
   optimizer,
-  synchronized,
 )
 from jax_dsgd.runtime._global_jit.examples import Examples
 from jax_dsgd.runtime._global_jit.rules import Rule
@@ -59,11 +58,13 @@ class Interpreter:
     workers: the workers.
     index: this worker's index.
     update: from a marker's equation and its operands to its results.
+    scopes: the name scopes of the calls around the program.
   """
 
   workers: WorkerAxis
   index: jax.Array
   update: Callable[[Any, Sequence[Any]], Sequence[Any]]
+  scopes: str = ''
 
   def run(self, closed: Any, found: Examples, *args: Value) -> dict[Any, Value]:
     """Evaluates a program, and returns the values of its variables."""
@@ -152,7 +153,14 @@ class Interpreter:
     if name in MOVES:
       results = args
     elif rule.summed is not None:
-      results = [synchronized.run_sum(bind, eqn, rule, *args)]
+      (x,), like = args, eqn.outvars[0].aval
+      if rule.repeats is not None:
+        x = jax.lax.slice_in_dim(x, 0, 1, axis=rule.repeats)
+      nbytes = min(x.size, like.size) * like.dtype.itemsize
+      # A sum outside of the loss may be that of the gradients, which `audit` must report.
+      is_in_loss = 'jvp(' in self.scopes + str(eqn.source_info.name_stack)
+      with notes.scope(notes.STATISTIC, nbytes * is_in_loss):
+        results = [jnp.broadcast_to(bind(x), like.shape)]
     elif name in kernels.CUDNN:
       results = kernels.on_each_device(
         bind, args, [v.aval for v in eqn.outvars]
@@ -195,7 +203,9 @@ class Interpreter:
 
     def run(closed, *args):
       jaxpr, inner = closed.jaxpr, found.rules[eqn].programs[closed.jaxpr]
-      values = self.run(closed, inner, *args)
+      scopes = self.scopes + str(eqn.source_info.name_stack)
+      inside = dataclasses.replace(self, scopes=scopes)
+      values = inside.run(closed, inner, *args)
       results = read(values, jaxpr.outvars, inner.outputs)
       if name == 'while' and jaxpr is jaxprs.while_programs(eqn)[0].jaxpr:
         return [results[0].own]
@@ -291,15 +301,14 @@ def _fitted(
 def _in_context_of(eqn: Any) -> Iterator[None]:
   """Keeps an equation's metadata for XLA, and its source line. A method has its own lines."""
   place, metadata = eqn.source_info, eqn.ctx.xla_metadata
+  with_metadata = metadata and xla_metadata.set_xla_metadata(**metadata)
   is_call = eqn.primitive is optimizer.marker or any(jaxprs.inner(eqn))
   with (
     source_info_util.user_context(
       None if is_call else place.traceback,
       name_stack=source_info_util.current_name_stack() + place.name_stack,
     ),
-    xla_metadata.set_xla_metadata(**metadata)
-    if metadata
-    else contextlib.nullcontext(),
+    with_metadata or contextlib.nullcontext(),
   ):
     yield
 

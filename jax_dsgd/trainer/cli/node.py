@@ -19,7 +19,6 @@ import pathlib
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any
 from unittest import mock
 
 from jax_dsgd import actors
@@ -31,6 +30,10 @@ FLAGS = services.FLAGS
 _WRONG_FLAG = 2  # the exit status of `ray start`, after which no restart helps
 # The versions of Ray that brought tokens, and that made them the default
 _TOKENS_SINCE, _DEFAULT_SINCE = (2, 52), (2, 61)
+_NO_TOKEN = (
+  'error: Ray needs a token, and finds none: run `ray get-auth-token --generate` on the head, and '
+  'copy its ~/.ray/auth_token to every other machine'
+)
 
 
 def service(words: Sequence[str]) -> str:
@@ -90,21 +93,6 @@ def _risks(words: Sequence[str]) -> Iterator[str]:
     yield f'other users of this machine can read the token: chmod 600 {file}'
 
 
-def _require_token(scripts: Any) -> None:
-  """Ends the node for good if Ray needs a token and finds none."""
-  try:
-    scripts.ensure_token_if_auth_enabled(create_token_if_missing=False)
-  except Exception as error:
-    # Other errors, as of a Ray without that function, are left to `ray start`.
-    if type(error).__name__ == 'AuthenticationError':
-      print(
-        'error: Ray needs a token, and finds none: run `ray get-auth-token --generate` on the '
-        'head, and copy its ~/.ray/auth_token to every other machine',
-        file=sys.stderr,
-      )
-      sys.exit(_WRONG_FLAG)
-
-
 def _run_ray() -> None:
   """Runs `ray` with the arguments of this process."""
   node = importlib.import_module('ray._private.node').Node
@@ -128,7 +116,13 @@ def _run_ray() -> None:
     mock.patch.object(node, 'start_ray_client_server'),
   ):
     scripts = importlib.import_module('ray.scripts.scripts')
-    _require_token(scripts)
+    try:
+      scripts.ensure_token_if_auth_enabled(create_token_if_missing=False)
+    except Exception as error:
+      # Other errors, as of a Ray without that function, are left to `ray start`.
+      if type(error).__name__ == 'AuthenticationError':
+        print(_NO_TOKEN, file=sys.stderr)
+        sys.exit(_WRONG_FLAG)
     scripts.main()
 
 
