@@ -25,7 +25,7 @@ CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/coupled_test.py
   tests/laws/derivatives_test.py tests/laws/sites_test.py tests/laws/settings_test.py tests/project/pages_test.py \
   tests/laws/transforms_test.py::test_a_state_made_inside_shard_map_fits_a_scan
 NEWEST := tests/project/colabs_test.py tests/project/programs_test.py tests/project/one_jit_programs_test.py \
-  tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py
+  tests/system/accelerators_test.py tests/trainer/models/language/attention_test.py tests/runtime/synchronized_test.py
 # Python compiles the few modules that are imported, which shortens the installs.
 PIP := -m pip install -qq --disable-pip-version-check --no-compile
 # Tests start many processes, each of which would compile the sources again.
