@@ -20,14 +20,19 @@ class _Missing(str):
     raise error(f'this feature of jax_dsgd {LACKS} {self}')
 
 
-def __getattr__(name: str) -> Any:
-  """Returns a module of `jax.interpreters` or `jax.experimental`, or else a `_Missing`."""
-  if name.startswith('_'):
-    raise AttributeError(name)
-  is_internal = name in ('ad', 'batching', 'mlir', 'partial_eval')
-  path = f'jax.{"interpreters" if is_internal else "experimental"}.{name}'
-  path += f'.{name}' if name == 'compilation_cache' else ''
+def _load(name: str) -> Any:
   try:
-    return importlib.import_module(path)
+    return importlib.import_module(f'jax.{name}')
   except ImportError:
-    return _Missing(path)
+    return _Missing(f'jax.{name}')
+
+
+ad = _load('interpreters.ad')
+batching = _load('interpreters.batching')
+mlir = _load('interpreters.mlir')
+partial_eval = _load('interpreters.partial_eval')
+compilation_cache = _load('experimental.compilation_cache.compilation_cache')
+mesh_utils = _load('experimental.mesh_utils')
+multihost_utils = _load('experimental.multihost_utils')
+scheduling_groups = _load('experimental.scheduling_groups')
+xla_metadata = _load('experimental.xla_metadata')
