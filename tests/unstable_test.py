@@ -12,6 +12,9 @@ import pytest
 
 # By module, the features that need it
 NEEDS = {
+  'jax.interpreters.ad': ['method'],
+  'jax.interpreters.partial_eval': ['method'],
+  'jax.experimental.multihost_utils': [],
   'jax.interpreters.batching': [],
   'jax.interpreters.mlir': [],
   'jax.experimental.compilation_cache.compilation_cache': ['no_cache'],

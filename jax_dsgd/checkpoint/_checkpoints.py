@@ -13,11 +13,11 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import leaves, paths
 from jax_dsgd._internal.formats import stored, stored_states
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.checkpoint import (
   _event_loops,
   _files,

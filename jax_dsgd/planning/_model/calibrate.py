@@ -11,12 +11,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import scipy  # Loads `scipy.optimize` on first use.
-from jax.experimental import multihost_utils
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.costs import Program, devices_in_order
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.planning._model.hierarchy import Hierarchy
 
 # The width of the matrices that are multiplied, enough to fill a core or an

@@ -7,11 +7,11 @@ from typing import Any
 
 import jax
 from jax.extend import core
-from jax.interpreters import partial_eval
 
 from jax_dsgd import ledger
 from jax_dsgd._internal import checks, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import partial_eval
 from jax_dsgd.planning._overlap.schedules import Message
 
 # Primitives whose results are ready only when they end.

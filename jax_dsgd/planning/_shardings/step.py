@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.extend import core
-from jax.interpreters import ad
 
 from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal.unstable import ad
 from jax_dsgd.planning._shardings import evaluate
 from jax_dsgd.planning._shardings import program as program_lib
 
@@ -67,7 +67,6 @@ def _transpose_mark(cotangent, x, *, mark):
 
 _mark_p = core.Primitive('mark')
 _mark_p.def_abstract_eval(lambda x, *, mark: x)
-ad.deflinear2(_mark_p, _transpose_mark)
 
 
 def trace(program: Any, parameters: int, keys: Collection[Key]) -> Step:
@@ -78,6 +77,8 @@ def trace(program: Any, parameters: int, keys: Collection[Key]) -> Step:
     parameters: how many arguments, from the first, need gradients.
     keys: where to put marks.
   """
+  # Only this function must fail if JAX lacks `ad`.
+  ad.deflinear2(_mark_p, _transpose_mark)
 
   def mark(place, number, x):
     if (place, number) not in keys:

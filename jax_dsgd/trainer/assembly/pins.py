@@ -12,10 +12,10 @@ import jax
 import ml_collections
 import numpy as np
 from absl import logging
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import paths
 from jax_dsgd._internal.formats import configs
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import initial_weights, names, tasks
 from jax_dsgd.trainer.config import errors, schema

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from jax_dsgd import ledger
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.trainer.assembly import build
 
 _MOST_BYTES = 64 << 20  # of batches, per process

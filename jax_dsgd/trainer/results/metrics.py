@@ -20,10 +20,10 @@ from typing import Any
 import jax
 import numpy as np
 from absl import logging
-from jax.experimental import multihost_utils
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.formats import configs, modules, stored
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
 
