@@ -436,3 +436,32 @@ def test_the_options_may_repeat_the_axis_name():
   model, plain = compiled(), compiled()
   dsgd.keras.distribute(model, dense, EMULATED, axis_name='workers')
   assert_close(fit(model, 16), fit(plain, 16))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['AdamW', 'Adagrad'])
+def test_local_steps_move_and_decay_as_far_as_plain_keras(name):
+  rng = np.random.default_rng(1)
+  x = np.float32(rng.normal(size=(2560, 64)))
+  y = np.float32(
+    x @ rng.normal(size=(64, 32)) / 8 + rng.normal(size=(2560, 32))
+  )
+  x[:, -8:] = 0  # These rows of the kernel only decay.
+
+  def kernel(method):
+    layer = layers.Dense(
+      32, kernel_initializer=keras.initializers.Constant(0.1)
+    )
+    model = keras.Sequential([keras.Input((64,)), layer])
+    rate = optimizers.schedules.CosineDecay(3e-4, 320)
+    model.compile(getattr(optimizers, name)(rate, weight_decay=2.0), 'mse')
+    if method:
+      dsgd.keras.distribute(model, method, dsgd.runtime.emulate(8))
+    model.fit(x, y, batch_size=8, shuffle=False, verbose=0)
+    return layer.kernel.numpy()
+
+  found, plain = kernel(dsgd.local_steps), kernel(None)
+  decayed = [0.1 - w[-8:].mean() for w in (found, plain)]
+  assert decayed[0] == pytest.approx(decayed[1], rel=0.1)
+  found, plain = (w[:-8] - w[-8:].mean() for w in (found, plain))
+  assert 0.75 < np.vdot(found, plain) / np.vdot(plain, plain) < 1.3

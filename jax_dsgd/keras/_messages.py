@@ -23,6 +23,7 @@ _PRIVATE = {
   'Variable': '_constraint _initializer _value',
   'BaseOptimizer': '_accumulated_gradients _iterations _learning_rate _trainable_variables',
   **dict.fromkeys(('Adam', 'Lamb', 'Nadam'), '_momentums _velocities'),
+  'Adagrad': '_accumulators',
   'Adamax': '_m _u',
 }
 _WORDS = {

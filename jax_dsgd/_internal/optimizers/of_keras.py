@@ -76,10 +76,14 @@ class Optimizer:
     return [jnp.zeros(v.shape, v.dtype) if x is None else x for v, x in pairs]
 
   def _init(self, params: Any) -> Variables:
-    """Shows a method which variables are a second model. The true values come from Keras."""
+    """Shows a method a second model, and Adagrad's initial value. Keras has the true values."""
     by_id = dict(zip(map(id, self.weights), params, strict=True))
-    values = [by_id.get(id(self._copies.get(id(v)))) for v in self.variables]
-    return self.grouped(self.filled(values))
+    start = {k: by_id.get(id(v)) for k, v in self._copies.items()}
+    for x in parts(self.keras):
+      value = getattr(x, 'initial_accumulator_value', 0)
+      for v in getattr(x, '_accumulators', ()):
+        start[id(v)] = jnp.full(v.shape, value, v.dtype)
+    return self.grouped(self.filled([start.get(id(v)) for v in self.variables]))
 
   def _update(self, updates: Any, state: Any, params: Any = None) -> Any:
     optimizer, steps = self.keras, self.micro_steps
