@@ -16,6 +16,12 @@ from typing import IO, Any
 
 PathLike = str | os.PathLike[str]
 _MOUNTS = pathlib.Path('/proc/self/mounts')
+# Orbax lists a folder with a glob that includes its path, so these become patterns.
+BRACKETS = re.compile(r'\[[^/]+\]')
+# The rest is what etils or TensorStore cannot take, such as bytes that are not UTF-8.
+_NOT_FOR_ORBAX = re.compile(
+  BRACKETS.pattern + r'|\*\*|\\|[\ud800-\udfff]|\.__lock/|(?<=.)gs:/'
+)
 
 
 def of(path: PathLike) -> pathlib.Path:
@@ -61,6 +67,15 @@ def for_orbax(path: PathLike) -> Any:
   if is_bucket(path):
     _bucket_client()  # Turns off the listing cache.
   return epath.Path(os.fspath(path))
+
+
+def require_storable(folder: PathLike) -> None:
+  """Raises `ValueError` if the path of a folder keeps Orbax from saving in it."""
+  if found := _NOT_FOR_ORBAX.search(f'{absolute(folder)}/'):
+    raise ValueError(
+      f'Orbax cannot save checkpoints in a path that contains {found[0]!r}, '
+      f'got {str(absolute(folder))!r}: rename that folder'
+    )
 
 
 def is_bucket(path: PathLike) -> bool:

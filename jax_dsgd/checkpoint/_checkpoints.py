@@ -66,12 +66,14 @@ class Checkpoints:
       alone: whether only this process uses it, with NumPy arrays.
 
     Raises:
-      ValueError: some processes do not see the directory of process 0, or its
-        scheme is unknown.
+      ValueError: some processes do not see the directory of process 0, its scheme
+        is unknown, or Orbax cannot save under its name, as with `run[1]`.
     """
     # Orbax is slow to import, and only runs with checkpoints need it.
     import orbax.checkpoint as ocp
 
+    if not paths.entries(paths.of(directory)):  # Else it may only be read.
+      paths.require_storable(directory)
     _event_loops.drain_on_error()
     self._ocp = ocp
     self._keep = keep
@@ -122,6 +124,7 @@ class Checkpoints:
       OSError: the disk is full. As saving is asynchronous, the next call of any
         method says so. Earlier checkpoints stay complete.
     """
+    paths.require_storable(self._directory)
     newest = self.latest_step()
     if newest is not None and step <= newest:
       raise ValueError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import shlex
 import zlib
 from collections.abc import Mapping, Sequence
@@ -136,9 +137,12 @@ def settings(
 def _folder(name: str) -> str:
   """Returns the name of a setting's folder; the end of a long one becomes a hash."""
   name = name.replace(os.sep, '-')
-  if len(name) <= _LONGEST_NAME:
-    return name
-  return f'{name[:_LONGEST_NAME]}..{zlib.crc32(name.encode()):08x}'
+  if len(name) > _LONGEST_NAME:
+    name = f'{name[:_LONGEST_NAME]}..{zlib.crc32(name.encode()):08x}'
+  # Only what Orbax cannot take is replaced, so that earlier sweeps keep their folders.
+  if paths.BRACKETS.search(name):
+    name = name.replace('[', '(').replace(']', ')')
+  return re.sub(r'\*+', '*', name).replace('\\', '-')
 
 
 def _with_seed(run: Setting, number: int) -> Setting:

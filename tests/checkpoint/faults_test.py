@@ -384,3 +384,27 @@ def test_no_process_looks_for_the_probe_before_it_exists(tmp_path, monkeypatch):
   )
   _files.require_shared(tmp_path)
   assert at_barrier == [True] and not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+  'name', ['a[8, 8]', 'a**b', 'a\\b', 'a\udcff', 'a.__lock', 'gs:'], ids=ascii
+)
+def test_a_name_that_orbax_cannot_take_is_refused_at_once(
+  tmp_path, monkeypatch, name
+):
+  with pytest.raises(ValueError, match='in a path that contains'):
+    checkpoint.Checkpoints(tmp_path / name / 'run')
+  assert not os.listdir(tmp_path)
+  # The refusal is true: without it, the checkpoint is lost.
+  monkeypatch.setattr(paths, 'require_storable', str)
+  with pytest.raises((OSError, ValueError, RuntimeError)):
+    save_steps(tmp_path / name / 'run', 1).restore(LIKE)
+
+
+def test_other_odd_names_work_and_a_moved_checkpoint_can_be_read(tmp_path):
+  folder = tmp_path / 'β [] *?%20#|{a}' / 'b[' / 'c]'
+  save_steps(folder, 1).close()
+  with checkpoint.Checkpoints(folder.rename(tmp_path / '[1]')) as checkpoints:
+    assert checkpoints.restore(LIKE)['x'].mean() == 1
+    with pytest.raises(ValueError, match=r"contains '\[1\]'"):
+      checkpoints.save(2, LIKE)

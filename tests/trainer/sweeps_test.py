@@ -240,3 +240,30 @@ def test_dry_run_prints_commands_that_do_the_same(path, tmp_path):
     ),
   ]
   assert not (tmp_path / 'runs').exists()
+
+
+def test_a_sweep_over_a_list_trains(tmp_path):
+  (tmp_path / 'lists.py').write_text(
+    CONFIG + "def sweep(add):\n  add(**{'model.hidden': [8, 8]})\n"
+  )
+  runs = sweeps.settings(str(tmp_path / 'lists.py'))
+  with pytest.raises(errors.ConfigError, match=r"^--workdir: .* '\[old\]'"):
+    sweeps.run(runs, str(tmp_path / '[old]'))
+  assert not (tmp_path / '[old]').exists()
+  sweeps.run(runs, str(tmp_path / 'out'))
+  assert (tmp_path / 'out/00_model.hidden=(8, 8)/seed=0/summary.json').exists()
+
+
+@pytest.mark.parametrize(
+  ('name', 'folder'),
+  [
+    ('a=[[1], [2]]', 'a=((1), (2))'),
+    ('a=code/**/*.py', 'a=code-*-*.py'),
+    ('a=\\d', 'a=-d'),
+    # Releases could save under these names.
+    ('a=[]', 'a=[]'),
+    (f'a=[{"1" * 80}]', f'a=[{"1" * 77}..c8cbbcbb'),
+  ],
+)
+def test_the_folder_of_a_setting_allows_checkpoints(name, folder):
+  assert sweeps._folder(name) == folder

@@ -62,10 +62,14 @@ class Workdir:
 
     Raises:
       errors.ConfigError: the folder holds another run, or a foreign file with a
-        name that every run needs.
+        name that every run needs; or its path does not allow checkpoints.
     """
     ownership.require_free(self.path, (*_FIRST, metrics.SUMMARY))
-    return metrics.finished(self.path, self.config)
+    summary = metrics.finished(self.path, self.config)
+    if summary is None:
+      with errors.config_errors('--workdir'):
+        paths.require_storable(self.path)
+    return summary
 
   def stored_config(self) -> dict[str, Any] | None:
     """Returns the config that the folder has now; None before the first `start`."""
