@@ -16,6 +16,7 @@ from typing import IO, Any
 
 PathLike = str | os.PathLike[str]
 _MOUNTS = pathlib.Path('/proc/self/mounts')
+_LFS_POINTER = b'version https://git-lfs'
 # Orbax lists a folder with a glob that includes its path, so these become patterns.
 BRACKETS = re.compile(r'\[[^/]+\]')
 # The rest is what etils or TensorStore cannot take, such as bytes that are not UTF-8.
@@ -76,6 +77,17 @@ def require_storable(folder: PathLike) -> None:
       f'Orbax cannot save checkpoints in a path that contains {found[0]!r}, '
       f'got {str(absolute(folder))!r}: rename that folder'
     )
+
+
+def with_data(file: pathlib.Path) -> pathlib.Path:
+  """Returns a file; raises `ValueError` if Git LFS has left a pointer in its place."""
+  if file.is_file():  # A pipe could be read only once.
+    with file.open('rb') as stream:
+      if stream.read(len(_LFS_POINTER)) == _LFS_POINTER:
+        raise ValueError(
+          f'{file} is a pointer of Git LFS, without the data: run `git lfs pull`'
+        )
+  return file
 
 
 def is_bucket(path: PathLike) -> bool:

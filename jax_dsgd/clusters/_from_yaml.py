@@ -85,7 +85,7 @@ def from_yaml(path: str | os.PathLike[str]) -> Cluster:
   """
   from jax_dsgd.clusters import _yaml_loader
 
-  with paths.of(path).open('rb') as file:
+  with paths.with_data(paths.of(path)).open('rb') as file:
     content = file.read(_yaml_loader.MAX_BYTES + 1)
   try:
     fields, places = _yaml_loader.load(content)

@@ -113,7 +113,7 @@ def trained_theta(name: str) -> PyTree:
   if not path.exists():
     checks.choice('trained_theta: name', name, [*names, 'the workdir of a run'])
   theta: dict[str, Any] = {}
-  with path.open('rb') as stream, np.load(stream) as file:
+  with paths.with_data(path).open('rb') as stream, np.load(stream) as file:
     for leaf_path, array in file.items():
       if leaf_path == 'scales':
         theta['scales'] = Scales(*array.tolist())

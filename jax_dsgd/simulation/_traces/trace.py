@@ -61,7 +61,7 @@ class Trace:
       ValueError: the file is not a trace, or a trace of another kind, dtype or
         number of workers, or not valid.
     """
-    source = paths.of(path)
+    source = paths.with_data(paths.of(path))
     try:
       with (
         source.open('rb') as stream,

@@ -83,7 +83,7 @@ def load(path: str) -> ModuleType:
 def _stored(path: str) -> ModuleType:
   """Returns a module whose config is the `config.json` of a workdir, of any release."""
   with errors.config_errors(path):
-    content = paths.of(path).read_bytes()
+    content = paths.with_data(paths.of(path)).read_bytes()
     settings = configs.upgrade(checks.json_object('the file', content))
   settings = schema.defaults(schema.table_of(settings)) | settings
   module = ModuleType('stored_config')

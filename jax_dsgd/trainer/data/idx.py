@@ -9,6 +9,8 @@ import zlib
 
 import numpy as np
 
+from jax_dsgd._internal import paths
+
 
 def find(folder: pathlib.Path, name: str) -> pathlib.Path:
   """Returns a published file such as `t10k-images-idx3-ubyte.gz`, also if it was unpacked.
@@ -40,7 +42,7 @@ def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
     ValueError: if the file is damaged, or holds something else; the message
       names it.
   """
-  raw = path.read_bytes()
+  raw = paths.with_data(path).read_bytes()
   try:
     # A web server may have compressed the gzip file again.
     for _ in range(2):

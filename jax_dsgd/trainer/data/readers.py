@@ -205,7 +205,7 @@ def _table(path: str) -> bytes | dict[str, pathlib.Path]:
   """Returns the content of a file, or the parts of a folder or pattern."""
   file = paths.of(path)
   if (file.is_dir() or not file.exists()) and (parts := parquet_parts(file)):
-    return parts
+    return {name: paths.with_data(x) for name, x in parts.items()}
   if not compression.plain_name(file.name).endswith(_TABLES):
     kinds = ', '.join(_TABLES)
     raise ValueError(
@@ -222,7 +222,7 @@ def _file(reader: str, path: str) -> pathlib.Path:
     raise FileNotFoundError(
       f'{reader}: path must be a file that exists, got {path!r}{folder}'
     )
-  return file
+  return paths.with_data(file)
 
 
 def _describe(dataset: datasets.Dataset) -> str:

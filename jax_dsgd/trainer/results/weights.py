@@ -107,7 +107,7 @@ def read(path: str) -> Readers:
   import safetensors
 
   try:
-    tensors = safetensors.deserialize(file.read_bytes())
+    tensors = safetensors.deserialize(paths.with_data(file).read_bytes())
   except safetensors.SafetensorError as error:
     raise ValueError(f'{file} must be a safetensors file: {error}') from error
   return {

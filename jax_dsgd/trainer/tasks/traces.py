@@ -160,7 +160,7 @@ def measures_at(
 
 def load(workdir: str) -> Trace:
   """Reads the trace of a workdir, of either kind."""
-  path = paths.of(workdir) / FILE
+  path = paths.with_data(paths.of(workdir) / FILE)
   with path.open('rb') as stream, np.load(stream) as file:
     kind = getattr(simulation, str(file['kind']))
   return kind.load(path)

@@ -24,7 +24,6 @@ _SIGNATURES = {
   rb'\x28\xb5\x2f\xfd': 'compressed with Zstandard',
   rb'\xfd7zXZ': 'compressed with xz',
   rb'BZh\d1AY': 'compressed with bzip2',
-  rb'version https://git-lfs': 'a pointer of Git LFS, without the data',
 }
 # Decoding turns invalid bytes into surrogates.
 _NOT_TEXT = re.compile('[\0\ud800-\udfff]')

@@ -94,7 +94,7 @@ def inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
 
 
 def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
-  named = kind(file)
+  named = kind(paths.with_data(file))
   with _errors_of(file), file.open('rb') as stream:
     found = contents.binary_format(stream)
     if found == contents.PARQUET and named != 'tokens':

@@ -108,6 +108,7 @@ def check_ids(
 
 
 def _read_meta(file: pathlib.Path) -> tuple[int, tuple[str, ...]]:
+  paths.with_data(file)
   try:
     with file.open('rb') as stream:
       meta = _PlainData(stream).load()

@@ -190,14 +190,16 @@ def load(source: paths.PathLike, revision: str = '') -> Tokenizer:
   try:
     config = {}
     for found in filter(None, (tokens_file, config_file)):
-      stored = json.loads(found.read_bytes())
+      stored = json.loads(paths.with_data(found).read_bytes())
       config |= {key: x for key, x in stored.items() if x is not None}
     if template_file:
-      config['chat_template'] = template_file.read_text('utf-8-sig')
+      config['chat_template'] = paths.with_data(template_file).read_text(
+        'utf-8-sig'
+      )
     settings = {
       key: _contents(config[key]) for key in _SETTINGS if key in config
     }
-    return Tokenizer(json.loads(file.read_bytes()), settings)
+    return Tokenizer(json.loads(paths.with_data(file).read_bytes()), settings)
   except ImportError:
     raise
   except Exception as error:  # tokenizers raises the base class.

@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.models.language.settings import Architecture, RopeScaling
 
@@ -86,7 +86,7 @@ class Source(NamedTuple):
 
 def load(path: pathlib.Path) -> dict[str, Any]:
   """Returns the object in a JSON file."""
-  return checks.json_object(str(path), path.read_bytes())
+  return checks.json_object(str(path), paths.with_data(path).read_bytes())
 
 
 def resolve(name: str, revision: str = '') -> Source:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from flax import traverse_util
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import hub
@@ -214,7 +214,7 @@ def _open(path: pathlib.Path) -> Any:
   import safetensors
 
   try:
-    return safetensors.safe_open(path, framework='numpy')
+    return safetensors.safe_open(paths.with_data(path), framework='numpy')
   except safetensors.SafetensorError as error:
     raise ValueError(f'{path} is damaged or incomplete: {error}') from error
 
