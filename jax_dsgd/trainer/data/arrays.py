@@ -41,7 +41,7 @@ def from_arrays(
     clients: [N], whose example each one is, for the split `by_client`; None if
       there are no clients.
     name: the name of the data set in figures and messages.
-    regression: whether integer targets are values, not classes.
+    regression: whether integer targets and one-hot rows are values, not classes.
     test_fraction: the fraction of examples that is held out, in (0, 1).
     seed: the seed of their choice.
 
@@ -180,7 +180,7 @@ def _targets(
     return _tokens(name, x, y)
   if y.shape[1] == 1:
     return y[:, 0]
-  if np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
+  if not regression and np.isin(y, (0, 1)).all() and (y.sum(1) == 1).all():
     return y.argmax(1)
   return _tokens(name, x, y) if may_be_tokens else y
 

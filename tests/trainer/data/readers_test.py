@@ -331,3 +331,15 @@ def test_a_class_that_only_the_test_set_has_is_named(
   read({'x_train': X, 'y_train': y, 'x_test': X, 'y_test': test_y})
   printed = capsys.readouterr().err.strip()
   assert printed.partition('only in the test set: ')[2] == unseen
+
+
+@pytest.mark.parametrize('dtype', [int, float, bool])
+def test_regression_keeps_one_hot_rows_as_vectors(tmp_path, dtype):
+  targets = np.eye(3, dtype=dtype)[np.arange(5) % 3]
+  file = tmp_path / 'x.npz'
+  np.savez(file, x_train=X, y_train=targets, x_test=X, y_test=targets)
+  found = readers.arrays(str(file), regression=True)
+  assert (found.outputs, found.classes) == (3, ())
+  np.testing.assert_array_equal(found.targets, targets)
+  np.testing.assert_array_equal(found.test_targets, targets)
+  assert readers.arrays(str(file)).targets.tolist() == [0, 1, 2, 0, 1]
