@@ -76,16 +76,17 @@ def read_named(
   categorical = set(_find('categorical', options.categorical, layout.names))
   columns = cells.columns_of(layout, as_text=categorical)
   # Release 0.5.0 read no folders.
-  may_differ = isinstance(content, bytes) and _meets_later_rule(
-    columns, layout, target, options
+  differs = isinstance(content, bytes) and _differs_from_version_1(
+    content, columns, layout, target, options
   )
   table = _parsed(columns, layout, categorical, options, target, regression)
-  if may_differ:
+  if differs is None:
     first = dataclasses.replace(options, version=1)
     with contextlib.suppress(ValueError):
       old = read_named(content, first, target, regression)
-      if not all(map(np.array_equal, old[:2], table[:2])):
-        table[2].append(versions.ADVICE)
+      differs = not all(map(np.array_equal, old[:2], table[:2]))
+  if differs:
+    table[2].append(versions.ADVICE)
   return table
 
 
@@ -153,13 +154,14 @@ def _parsed(
   return _encoded(used, complete, notes, is_guess)
 
 
-def _meets_later_rule(
+def _differs_from_version_1(
+  content: bytes,
   columns: list[cells.Column],
   layout: delimited.Layout,
   target: str | int,
   options: Options,
-) -> bool:
-  """Tells whether version 1 may give other features, without the time to read them."""
+) -> bool | None:
+  """Tells whether version 1 gives other features; None if only a second read can tell."""
   if options.version == 1:
     return False
   first = dataclasses.replace(options, version=1)
@@ -175,12 +177,21 @@ def _meets_later_rule(
     is_category = layout.names[i] in layout.categories
     return is_category and not cells.parse(x, '.')[2].any()
 
-  return (
-    old[:2] != new[:2]
+  # Version 1 did not take tabs for spaces, and kept an index as a feature.
+  has_tabs = layout.delimiter == ' ' and b'\t' in content
+  has_speech = any(delimited.SPEECH in x for x in layout.notes)
+  indices = [columns[i] for i in {*old[0]} ^ {*new[0]}]
+  if (
+    has_tabs
+    or has_speech
+    or old[1] != new[1]
     or any(map(has_other_code, new[0]))
-    or layout.delimiter == ' '
-    or any(delimited.SPEECH in x for x in layout.notes)
-  )
+    or any(
+      x.values.dtype.kind not in 'iu' or x.values.ndim > 1 for x in indices
+    )
+  ):
+    return None
+  return bool(indices)
 
 
 def _encoded(

@@ -3,6 +3,7 @@
 import json
 import pathlib
 import sys
+from unittest import mock
 
 import numpy as np
 import pandas
@@ -301,6 +302,20 @@ def test_it_is_said_once_exactly_if_version_1_differs(name, file, capsys):
   except ValueError:
     differs = False
   assert capsys.readouterr().err.count('version=1') == differs
+
+
+@pytest.mark.parametrize(
+  ('frame', 'delimiter', 'differs'),
+  [(FRAME, ' ', False), (FRAME.reset_index(), ',', True)],
+  ids=['spaces', 'index'],
+)
+def test_an_ordinary_table_is_parsed_once(frame, delimiter, differs, capsys):
+  frame.to_csv('t.csv', sep=delimiter, index=False)
+  with mock.patch.object(pandas, 'read_csv', wraps=pandas.read_csv) as parse:
+    new = examples(read('t.csv'))
+  assert parse.call_count == 1
+  assert ('version=1' in capsys.readouterr().err) == differs
+  assert (examples(read('t.csv', version=1)) != new) == differs
 
 
 @pytest.fixture
