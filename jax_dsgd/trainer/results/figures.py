@@ -53,8 +53,9 @@ def for_paper(figure: Figure, path: paths.PathLike) -> Figure:
   for i, axes in enumerate(figure.axes):
     axes.set(subplotspec=grid[i], ylabel=first.get_ylabel())
     axes.tick_params(which='both', labelleft=True, labelsize=7)
-  labels = [x.get_text() for x in figure.legends.pop().get_texts()]
-  handles, _ = first.get_legend_handles_labels()
+  legend = figure.legends.pop()
+  labels = [x.get_text() for x in legend.get_texts()]
+  handles: Any = legend.legend_handles
   figure.legend(
     handles, labels, loc='outside lower left', frameon=False, fontsize=7
   )

@@ -171,9 +171,13 @@ def add_legend(
   if seeds > 1:
     title += f'; mean and range of {seeds} seeds'
   canvas.suptitle(title, fontsize=13)
-  handles, labels = axes.get_legend_handles_labels()
-  modeled = {run.name for run in runs if run.modeled}
-  labels = [f'{x} (modeled bytes)' if x in modeled else x for x in labels]
+  # `get_legend_handles_labels` would leave out a name that starts with `_`.
+  lines = {line.get_label(): line for line in axes.lines}
+  runs = [run for run in runs if run.name in lines]
+  handles = [lines[run.name] for run in runs]
+  labels = [run.name + ' (modeled bytes)' * bool(run.modeled) for run in runs]
+  # Before version 3.10, `legend` drops it too, unless a zero-width space comes first.
+  labels = [re.sub('^_', '\u200b_', label) for label in labels]
   canvas.legend(handles, labels, loc='outside right center', frameon=False)
 
 
@@ -220,6 +224,7 @@ def rows_of(
   for run in runs:
     nbytes = run.last(counter).mean()
     compilation = run.last('compile_seconds')
+    seconds = (run.last('seconds') - compilation).mean()
     row = {
       'run': run.name,
       _MEASURES[measure]: spread(measure, run.last(measure)),
@@ -230,8 +235,8 @@ def rows_of(
       MEGABYTES[counter]: megabytes(run.last(counter), run.modeled),
       fewer: _ratio(first_bytes, nbytes),
       'steps': f'{run.last("step")[0]:.0f}',
-      'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
-      'compile s': f'{compilation.max():.1f}',
+      'seconds': papers.cell(f'{seconds:.1f}', seconds),
+      'compile s': papers.cell(f'{compilation.max():.1f}', compilation.max()),
       'seeds': str(len(run.seeds)),
     }
     # Columns that only some runs have.
@@ -272,7 +277,7 @@ def _ratio(baseline_bytes: float, nbytes: float) -> str:
   if not (baseline_bytes > 0 and nbytes > 0):
     return '-'
   ratio = baseline_bytes / nbytes
-  return f'{ratio:.1f} x' if ratio >= 0.95 else f'{ratio:.2g} x'
+  return papers.cell(f'{ratio:{".1f" if ratio >= 0.95 else ".2g"}} x', ratio)
 
 
 def spread(measure: str, values: np.ndarray) -> str:

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 
 from jax_dsgd import simulation
 from jax_dsgd.trainer.config import errors, schema
-from jax_dsgd.trainer.results import figures, metrics, report
+from jax_dsgd.trainer.results import figures, metrics, papers, report
 from jax_dsgd.trainer.tasks import traces
 
 _BUSY = '#56B4E9'
@@ -244,6 +244,7 @@ def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
         *own,
       )
     }
+    seconds, useful = last[clock].mean(), last['useful_time'].mean()
     rows.append(
       {
         'run': run.name,
@@ -253,8 +254,10 @@ def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
         else '-',
         report.MEGABYTES[counter]: report.megabytes(last[counter]),
         'steps': f'{last["step"].mean():.0f}',
-        'sim. s' if clock == _SECONDS else 's': f'{last[clock].mean():.1f}',
-        'useful': f'{100 * last["useful_time"].mean():.0f} %'
+        'sim. s' if clock == _SECONDS else 's': papers.cell(
+          f'{seconds:.1f}', seconds
+        ),
+        'useful': papers.cell(f'{100 * useful:.0f} %', useful)
         if clock == _SECONDS
         else '-',
         f'to {runs[0].name}': _time_to(targets, seeds, clock),

@@ -1,3 +1,4 @@
+import csv
 import json
 import shutil
 
@@ -7,7 +8,7 @@ from matplotlib import image
 from matplotlib.figure import Figure
 
 from jax_dsgd.trainer.config import base, errors
-from jax_dsgd.trainer.results import report
+from jax_dsgd.trainer.results import figures, papers, report
 
 
 @pytest.fixture
@@ -209,3 +210,34 @@ def test_a_baseline_with_few_bytes_gives_no_ratio_of_zero(
   with open(f'{workdirs[0]}/metrics.jsonl', 'w') as file:
     file.write(json.dumps(last))
   assert f'  {cell}  ' in report.table(workdirs).splitlines()[-1]
+
+
+@pytest.mark.parametrize('output', ['compare.png', 'compare.pdf'])
+def test_a_name_with_a_leading_underscore_is_in_the_legend(
+  workdirs, tmp_path, monkeypatch, output
+):
+  hidden = shutil.move(workdirs[0], tmp_path / '_first')
+  saved = []
+  monkeypatch.setattr(figures, 'save', lambda figure, _: saved.append(figure))
+  report.compare([str(hidden), workdirs[1]], output)
+  (legend,) = saved[0].legends
+  names = [x.get_text().strip('\u200b') for x in legend.get_texts()]
+  assert names == ['_first', 'sparse, split.name=iid']
+  drawn = {x.get_label(): x.get_color() for x in saved[0].axes[0].lines}
+  colors = [x.get_color() for x in legend.legend_handles]
+  assert colors == [drawn[name] for name in names]
+
+
+def test_the_csv_has_numbers_beside_the_names(workdirs):
+  rows = csv.DictReader(papers.as_csv(report.rows_of(workdirs)).splitlines())
+  _, sparse = rows
+  assert sparse.pop('run') == 'sparse, split.name=iid'
+  numbers = {title: float(x) for title, x in sparse.items() if x}
+  assert numbers['fewer than dense'] == 4 and numbers['seconds'] == 2.75
+  assert 'seconds std' not in sparse
+
+
+def test_latex_gets_only_characters_that_it_can_typeset():
+  table = papers.as_latex([{'run': 'β≤1 é 中'}])
+  other = r'\ifdefined\Umathchar{中}\else{U+4E2D}\fi{}'
+  assert rf'$\beta$$\leq$1 é {other} \\' in table
