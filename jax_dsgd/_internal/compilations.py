@@ -70,13 +70,12 @@ def not_stored() -> Iterator[None]:
 
 
 def turn_off_among_cpus() -> None:
-  """Turns the cache off if several processes compute on CPUs, with JAX 0.11 or newer.
+  """Turns the cache off if several processes compute on CPUs.
 
-  There each process has its own keys, so only process 0 ever loads a program. With JAX 0.12.1,
-  the collectives of a loaded program and of a compiled one then wait for each other forever.
+  There each process has its own keys, so only process 0 ever loads a program. It then waits in
+  a collective while the others compile. Gloo gives up after 30 s, and JAX 0.12.1 hangs.
   """
-  is_new = jax.__version_info__ >= (0, 11)
-  if is_new and jax.process_count() > 1 and jax.default_backend() == 'cpu':
+  if jax.process_count() > 1 and jax.default_backend() == 'cpu':
     turn_off()
 
 

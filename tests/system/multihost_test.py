@@ -238,9 +238,8 @@ def test_two_processes_train_as_emulated_workers(results, name):
   np.testing.assert_allclose(rows, params, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.skipif(jax.__version_info__ < (0, 11), reason='keeps its cache')
 def test_processes_on_cpus_cache_no_program(directory):
-  """With JAX 0.12.1, a second run would hang, since only process 0 would load it."""
+  """A second run could time out or hang, since only process 0 would load it."""
   assert not list(directory.glob('compiled/*'))
 
 

@@ -129,7 +129,10 @@ def test_an_entry_that_was_cut_short_is_replaced(tmp_path):
 @pytest.mark.multihost
 @pytest.mark.parametrize('folder', ['shared', 'of_host{}'])
 def test_processes_use_the_cache_only_if_they_share_it(folder, tmp_path):
-  (tmp_path / 'program.py').write_text(CACHED)
+  # As on accelerators, where all processes have the same keys
+  keep_on = 'from jax_dsgd._internal import compilations\n'
+  keep_on += 'compilations.turn_off_among_cpus = lambda: None\n'
+  (tmp_path / 'program.py').write_text(keep_on + CACHED)
   launch = ['-m', 'jax_dsgd.trainer', 'launch', tmp_path / 'program.py']
   done = python(*launch, tmp_path / folder)
   assert done.returncode == 0, done.stdout
