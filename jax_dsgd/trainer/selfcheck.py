@@ -1,4 +1,4 @@
-"""Compares each family and each kernel on the local devices with the CPU's result."""
+"""Compares each method and each kernel on the local devices with the CPU's result."""
 
 from __future__ import annotations
 
@@ -12,14 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  algorithms,
-  compressors,
-  memories,
-  runtime,
-  topologies,
-  transforms,
-)
+import jax_dsgd
+from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.models.language import attention
 
@@ -60,11 +54,10 @@ class Result(NamedTuple):
     return self.error <= TOLERANCE
 
 
-def methods(workers: int) -> dict[str, optax.GradientTransformation]:
-  """Returns the plain update, the families, and a mean with each compressor that has kernels."""
+def methods() -> dict[str, optax.GradientTransformation]:
+  """Returns the plain update, the six methods, and a mean with each compressor that has kernels."""
   axis: dict[str, Any] = {'axis_name': _AXIS}
   mean = transforms.mean_over(_AXIS)
-  signs = compressors.scaled_sign()
 
   def through(compressor):
     memory = memories.residual() if compressor.delta else memories.none()
@@ -73,16 +66,14 @@ def methods(workers: int) -> dict[str, optax.GradientTransformation]:
 
   return {
     PLAIN: optax.chain(mean, _ADAMW),
-    'compression': algorithms.sparse_updates(_ADAMW, **axis),
-    'error feedback': algorithms.compressed_updates(_ADAMW, signs, **axis),
-    'sign momentum': algorithms.majority_vote(_ADAMW, 1e-3, **axis),
-    'gossip': algorithms.gossip(
-      _ADAMW, topologies.ring(workers), signs, consensus_rate=0.8, **axis
-    ),
-    'local steps': algorithms.streaming_diloco(
-      _ADAMW, _STEPS, fragments=2, delay=0, **axis
-    ),
+    'quantized all-reduce': jax_dsgd.quantized_all_reduce(_ADAMW, **axis),
+    'compression': jax_dsgd.compression(_ADAMW, **axis),
+    'error feedback': jax_dsgd.error_feedback(_ADAMW, **axis),
+    'sign momentum': jax_dsgd.sign_momentum(_ADAMW, **axis),
+    'gossip': jax_dsgd.gossip(_ADAMW, **axis),
+    'local steps': jax_dsgd.local_steps(_ADAMW, period=_STEPS, **axis),
     'Muon': optax.chain(mean, transforms.muon_adamw(1e-2, hidden='first')),
+    'signs': through(compressors.scaled_sign()),
     '8 bits': through(compressors.scaled_blocks(8)),
     '4 bits': through(compressors.scaled_blocks(4)),
     'QSGD': through(compressors.qsgd(127)),
@@ -104,7 +95,7 @@ def workers_on(devices: Sequence[Any]) -> runtime.Workers:
 def run(workers: runtime.Workers, only: Sequence[str] = ()) -> Iterator[Result]:
   """Yields the result of each check, or of those that are named. None ends the others."""
   plain_seconds = math.nan
-  for name, tx in (methods(workers.count) | {ATTENTION: None}).items():
+  for name, tx in (methods() | {ATTENTION: None}).items():
     if only and name not in (PLAIN, *only):
       continue
     try:

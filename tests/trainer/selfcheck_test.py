@@ -5,11 +5,12 @@ import pytest
 from absl import flags
 from absl.testing import flagsaver
 
+import jax_dsgd
 from jax_dsgd import compressors
 from jax_dsgd._internal import devices
 from jax_dsgd.trainer import selfcheck
 from jax_dsgd.trainer.cli import selfcheck as cli
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.models.language import attention
 
 
@@ -24,8 +25,8 @@ def report(monkeypatch, capsys):
     with flagsaver.flagsaver(checks=list(checks)):
       status = cli.main(['selfcheck'])
     lines = capsys.readouterr().out.splitlines()
-    failed = [x[:18].strip() for x in lines if 'FAILED' in x]
-    return status, sum(x[19:21] == 'ok' for x in lines), failed
+    failed = [x[:20].strip() for x in lines if 'FAILED' in x]
+    return status, sum(x[21:23] == 'ok' for x in lines), failed
 
   return run
 
@@ -43,7 +44,14 @@ def gpu(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize('count', [1, 2])
 def test_every_check_passes(report, gpu, count):
-  assert report(count=count) == (0, len(selfcheck.methods(2)) + 1, [])
+  assert report(count=count) == (0, len(selfcheck.methods()) + 1, [])
+
+
+def test_the_six_methods_are_checked(monkeypatch):
+  for name in base.CALLS:
+    monkeypatch.setattr(jax_dsgd, name, lambda *_, name=name, **kwargs: name)
+  checked = [x for x in selfcheck.methods().values() if isinstance(x, str)]
+  assert sorted(checked) == sorted(base.CALLS)
 
 
 def test_a_wrong_attention_kernel_is_found(report, monkeypatch):

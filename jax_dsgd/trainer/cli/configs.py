@@ -3,7 +3,7 @@
 For example:
 
   jax-dsgd configs
-  jax-dsgd configs digits
+  jax-dsgd configs methods
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def main(argv: Sequence[str]) -> None:
     print(textwrap.fill(f'Variants: {", ".join(variants(module))}', 80))
     print(f'File: {module.__file__}')
   if not argv[1:]:
-    for name in loading.shipped():
+    for name in sorted(loading.shipped(), key=lambda x: x != 'methods'):
       summary = (loading.load(name).__doc__ or '').partition('\n')[0]
       print(
         textwrap.fill(f'{name:19}{summary}', 100, subsequent_indent=' ' * 19)

@@ -74,7 +74,8 @@ usage: jax-dsgd COMMAND [FLAGS]
 
 Trains with compressed, decentralized and asynchronous SGD. For example:
 
-  jax-dsgd train --config=digits:topk --workdir=runs/topk
+  jax-dsgd sweep --config=methods --workdir=runs/methods
+  jax-dsgd train --config=methods:sign_momentum --workdir=runs/sign_momentum
 
 commands:
 {commands}

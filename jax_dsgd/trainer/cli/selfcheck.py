@@ -2,7 +2,7 @@
 
   jax-dsgd selfcheck
 
-Each family of methods and each kernel runs on the local devices and on the CPU.
+Each of the six methods and each kernel runs on the local devices and on the CPU.
 The report has the relative error between both, and the time over that of the plain
 update; attention is timed against XLA's own. The exit status is 1 if a check
 fails. Paste the report into a bug report.
@@ -39,7 +39,7 @@ def main(argv: Sequence[str]) -> int:
     ) from error
   devices = jax.local_devices()
   workers = selfcheck.workers_on(devices)
-  names = [*selfcheck.methods(workers.count), selfcheck.ATTENTION]
+  names = [*selfcheck.methods(), selfcheck.ATTENTION]
   with errors.config_errors('--checks'):
     for name in flags.FLAGS.checks:
       checks.choice('a check', name, names)
@@ -56,7 +56,7 @@ def main(argv: Sequence[str]) -> int:
     print(
       'JAX found no accelerator, so this compares two programs for the CPU.'
     )
-  print(f'\n{"check":18} {"result":6} {"error":>8} {"time / plain":>13}')
+  print(f'\n{"check":20} {"result":6} {"error":>8} {"time / plain":>13}')
   failed = 0
   with warnings.catch_warnings():
     warnings.filterwarnings('ignore', 'gathering')  # Bytes do not matter here.
@@ -64,7 +64,7 @@ def main(argv: Sequence[str]) -> int:
       failed += not x.is_right
       verdict = 'ok' if x.is_right else 'FAILED'
       figures = x.problem or f'{x.error:8.1e} {x.slowdown:13.2f}'
-      print(f'{x.name:18} {verdict:6} {figures}', flush=True)
+      print(f'{x.name:20} {verdict:6} {figures}', flush=True)
   print(f'\n{failed} failed; an error may be {selfcheck.TOLERANCE} at most.')
   return int(failed > 0)
 
