@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 import functools
 import os
@@ -14,7 +15,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jax_dsgd._internal import leaves, paths
+from jax_dsgd._internal import checks, leaves, paths
 from jax_dsgd._internal.formats import stored, stored_states
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
@@ -29,6 +30,7 @@ from jax_dsgd.checkpoint import (
 
 # Seconds for checksums after an exception, such as that of a preempted run
 _GRACE = 2
+_PERMANENT = 'permanent'  # The key that marks a step of `keep_every`
 
 
 class Checkpoints:
@@ -40,7 +42,7 @@ class Checkpoints:
   `close`.
 
   You may put files of your own into the folder of a step. They are not verified,
-  and are removed with it once it is no longer among the newest `keep`.
+  and are removed with it.
 
   >>> import tempfile
   >>> state = {'x': jnp.arange(3.0), 'key': jax.random.key(7), 'none': None}
@@ -56,13 +58,18 @@ class Checkpoints:
     directory: str | os.PathLike[str],
     *,
     keep: int = 2,
+    keep_every: int | None = None,
+    minutes: float | None = None,
     alone: bool = False,
   ):
     """Opens or creates the directory.
 
     Args:
       directory: a folder that all processes see, or `gs://bucket/folder`.
-      keep: how many checkpoints stay in it.
+      keep: how many of the newest checkpoints stay in it.
+      keep_every: a checkpoint that is saved at a multiple of this step is never
+        removed, not even by a later run with other arguments.
+      minutes: the age of the newest checkpoint at which `is_due` asks for another.
       alone: whether only this process uses it, with NumPy arrays.
 
     Raises:
@@ -76,7 +83,9 @@ class Checkpoints:
       paths.require_storable(directory)
     _event_loops.drain_on_error()
     self._ocp = ocp
-    self._keep = keep
+    self._keep = keep and checks.integer('keep', keep)
+    self._keep_every = keep_every and checks.integer('keep_every', keep_every)
+    self._minutes = minutes and checks.number('minutes', minutes, above=0)
     self._saving: int | None = None  # The step that may not be committed yet
     self._sealers: dict[int, _files.Sealer] = {}
     self._conditions: dict[int, int] = {}  # Of the steps that were checked
@@ -84,7 +93,7 @@ class Checkpoints:
     self._target = directory  # The folder of the last save
     self._shared = jax.process_count() > 1 and not alone
     self._is_primary = not self._shared or jax.process_index() == 0
-    options = ocp.CheckpointManagerOptions(max_to_keep=keep)
+    self._options = options = ocp.CheckpointManagerOptions()
     # Despite its name, the callback runs just before the commit.
     options.async_options = ocp.options.AsyncOptions(
       post_finalization_callback=lambda: _files.require_manifest(self._target)
@@ -106,12 +115,9 @@ class Checkpoints:
       options.multiprocessing_options = ocp.options.MultiprocessingOptions(
         primary_host=index, active_processes={index}
       )
-    self._manager = _files.open_manager(directory, options)
-    self._folders = _files.Folders(directory)
     self._steps = _files.steps(directory)  # Found here, or saved since
-    # It would ask JAX at which step to stop, by the same counter as
-    # `processes.Watch`, which then would never be told.
-    self._manager.reached_preemption = lambda step: False
+    self._open()
+    self._folders = _files.Folders(directory)
 
   def save(self, step: int, state: PyTree) -> None:
     """Saves a tree of arrays. It may have typed keys, None, empty containers and empty arrays.
@@ -145,16 +151,54 @@ class Checkpoints:
       state=self._ocp.args.StandardSave(_named.by_name(state)),
       leaves=self._ocp.args.JsonSave(_named.descriptions(state)),
     )
+    mark = stored.stamp()
+    if self._keep_every and step % self._keep_every == 0:
+      mark = {**mark, _PERMANENT: True}
+    self._manager.failure = None
     with self._disk_errors(step):
       # Without `force`, Orbax may decide to skip a step.
-      self._manager.save(
-        step, args=items, force=True, custom_metadata=stored.stamp()
-      )
+      self._manager.save(step, args=items, force=True, custom_metadata=mark)
     self._saving = step
     if self._is_primary:
       wait = self._manager.wait_until_finished
       self._sealers[step] = _files.Sealer(wait, self._target)
       self._sealers[step].start()
+
+  def is_due(self, step: int) -> bool:
+    """Whether the newest checkpoint is `minutes` old, or there is none yet.
+
+    It is False without `minutes`, and during a save. All processes must call it.
+    """
+    return bool(self._minutes) and self._manager.should_save(step)
+
+  def has_failed(self) -> bool:
+    """Whether the last save has failed, without waiting for it. All processes must call it.
+
+    If so, it warns in place of the error, and the next `save` starts afresh. On several
+    processes, threads of the failed save delay the exit until Orbax's timeout.
+    """
+    step = self._saving
+    if step is None:
+      return False
+    error = self._manager.failure
+    has_failed = error is not None
+    if has_failed:
+      warnings.warn(f'saving step {step} has failed: {error}', stacklevel=2)
+    if self._shared:
+      gathered = multihost_utils.process_allgather(np.array(has_failed))
+      has_failed = bool(np.any(gathered))
+    if has_failed:
+      # Other processes wait at the barriers of that save, so it is abandoned for new ones.
+      self._options.multiprocessing_options = dataclasses.replace(
+        self._options.multiprocessing_options,
+        barrier_sync_key_prefix=f'after_{step}',
+      )
+      self._saving = None
+      self._sealers.pop(step, None)
+      if self._is_primary:
+        _files.remove_unfinished(self._folder(step))
+      self._open()
+    return has_failed
 
   def latest_step(self) -> int | None:
     """Returns the step of the newest complete checkpoint, or None if there is none.
@@ -212,7 +256,7 @@ class Checkpoints:
     if found != expected and _migrate.applies(saved, expected, version):
       arrays = self._migrate(step, saved, target)
     else:
-      arrays = self._read_into(step, found, target, rows, like)
+      arrays = self._read_into(step, found, target, rows, like, resize)
     if not marked:
       arrays = _migrate.upgrade_counters(arrays, target)
     state = _named.into(target, arrays)
@@ -253,6 +297,26 @@ class Checkpoints:
   def __exit__(self, *exception: object) -> None:
     self.close(timeout=_GRACE if any(exception) else None)
 
+  def _open(self) -> None:
+    """Starts Orbax's manager, with the policies that keep and save checkpoints."""
+    policies = self._ocp.checkpoint_managers
+    permanent = [x for x in self._steps if self._mark(x).get(_PERMANENT)]
+    kept = [policies.LatestN(self._keep), policies.CustomSteps(permanent)]
+    if self._keep_every:
+      kept.append(policies.EveryNSteps(self._keep_every))
+    self._options.preservation_policy = policies.AnyPreservationPolicy(kept)
+    self._options.save_decision_policy = policies.ContinuousCheckpointingPolicy(
+      minimum_interval_secs=60 * (self._minutes or 0)
+    )
+    self._manager = _files.open_manager(self._directory, self._options)
+    # It would ask JAX at which step to stop, by the same counter as
+    # `processes.Watch`, which then would never be told.
+    self._manager.reached_preemption = lambda step: False
+
+  def _mark(self, step: int) -> dict[str, Any]:
+    """Returns what `save` has noted about a step."""
+    return _files.metadata(self._folder(step)).get('custom_metadata') or {}
+
   def _readable(self, step: int | None) -> tuple[int, dict[str, Any]]:
     """Returns a step that can be restored, and the mark of its format."""
     self._wait_for_commit()
@@ -268,7 +332,7 @@ class Checkpoints:
         f'the checkpoint of step {step} in {self._directory} is damaged: restore another'
       )
 
-    marked = _files.metadata(self._folder(step)).get('custom_metadata') or {}
+    marked = self._mark(step)
     stored.require_known(self._folder(step), marked.get('format', 0))
     return step, marked
 
@@ -290,6 +354,7 @@ class Checkpoints:
     target: PyTree,
     rows: set[str],
     like: PyTree,
+    resize: bool,
   ) -> dict[str, Any]:
     """Returns the leaves of `target` by name. Its `rows` will be resized to those of `like`."""
     targets = _named.by_name(target)
@@ -311,6 +376,8 @@ class Checkpoints:
       x for x in targets if not places[x] and isinstance(targets[x], kinds)
     }
     on_host = optional.keys() | (free if rows or has_mesh else set())
+    if resize:
+      on_host |= {x for x in targets if isinstance(targets[x], np.ndarray)}
     describe = self._ocp.utils.to_shape_dtype_struct
     shapes = {
       name: _named.on_host(x) if name in on_host else describe(targets[name])
@@ -318,7 +385,8 @@ class Checkpoints:
     }
     arrays = self._read(step, shapes)
     for name in on_host & targets.keys():
-      x = leaves.shape_of(targets[name])
+      x = targets[name]
+      x = x if isinstance(x, np.ndarray) else leaves.shape_of(x)
       value = arrays[name] if name in saved else np.zeros(x.shape, x.dtype)
       arrays[name] = _named.placed(value, x)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import errno
 import hashlib
@@ -91,8 +92,23 @@ def open_manager(directory: pathlib.Path, options: Any) -> Any:
   """Returns Orbax's `CheckpointManager`, which reads the metadata of all steps."""
   import orbax.checkpoint as ocp
 
+  class Manager(ocp.CheckpointManager):
+    """Shows this process's `failure` at once, which Orbax raises only after a barrier.
+
+    If the other processes have not failed, that barrier takes ten minutes to time out.
+    """
+
+    failure: Exception | None = None
+
+    def _wait_for_checkpointers(self) -> None:
+      try:
+        super()._wait_for_checkpointers()
+      except Exception as error:
+        self.failure = error
+        raise
+
   try:
-    return ocp.CheckpointManager(paths.for_orbax(directory), options=options)
+    return Manager(paths.for_orbax(directory), options=options)
   except RecursionError:
     raise ValueError(
       f'a file {directory}/STEP/{_METADATA} is nested too deeply: move that step away'
@@ -144,6 +160,15 @@ def require_manifest(folder: pathlib.Path) -> None:
   has_parts = any(name.startswith('ocdbt.process') for name in names)
   if has_parts and 'manifest.ocdbt' not in names:
     raise OSError(errno.EIO, os.strerror(errno.EIO), str(folder))
+
+
+def remove_unfinished(folder: pathlib.Path) -> None:
+  """Frees the space that the failed save of a step has taken, if the storage allows it."""
+  with contextlib.suppress(OSError):
+    if not paths.is_object_store(folder):
+      paths.for_orbax(folder.with_suffix(_UNFINISHED)).rmtree()
+    elif condition(folder) == Condition.UNCOMMITTED:
+      paths.for_orbax(folder).rmtree()
 
 
 def move_aside(folder: pathlib.Path) -> None:

@@ -610,3 +610,20 @@ def test_a_numbered_folder_of_the_user_is_never_pruned(tmp_path):
     with pytest.warns(UserWarning, match='step 2'):
       checkpoints.save(6, jnp.ones(1))
   assert [x.read_text() for x in tmp_path.rglob('notes')] == ['mine']
+
+
+@pytest.mark.parametrize('count', [4, 8])
+def test_numpy_parameters_resume_without_the_earlier_mesh(tmp_path, count):
+  """Orbax would put them on the saved devices, which another machine may lack."""
+  params = {'kernel': np.ones((8, 3), np.float32)}
+  method = algorithms.ef_sign_sgd(0.1, axis_name='workers')
+  before, after = mesh_workers(8), mesh_workers(count)
+  placed = jax.device_put(params, before.replicated)
+  with checkpoint.Checkpoints(tmp_path) as checkpoints:
+    state = before.wrap_optimizer(method).init(placed)
+    checkpoints.save(1, (placed, state, np.array([2**40])))
+    like = params, after.wrap_optimizer(method).init(params), np.array([0])
+    restored, _, position = checkpoints.restore(like, resize=True)
+  assert position.tolist() == [2**40]
+  assert isinstance(restored['kernel'], np.ndarray)
+  np.testing.assert_array_equal(restored['kernel'], params['kernel'])
