@@ -15,7 +15,8 @@ the dense baseline of both. These nine are not in the sweep. The variant `quanti
 keeps its four bits, which need up to a fifth more steps around Muon than eight.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
-as in `llama_1b_error_feedback`, they run any of the six calls in place of streaming DiLoCo. They
+as in `llama_1b_quantized_all_reduce`, they run any of the six calls in place of streaming
+DiLoCo. `gpt2_124m_dense` and `llama_1b_dense` are the baselines. They
 download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
 `--config.dataset.path`. They have been compiled but not trained, so their
 hyperparameters are not tuned:
@@ -107,6 +108,9 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
     'log_every': 10,
     'eval_every': 1000,
     'checkpoint_every': 1000,
+    'checkpoint_minutes': 15.0,
+    'keep_checkpoints': 4,
+    'keep_every': 5000,
   }
   text = {'name': 'text', 'path': '', 'test_fraction': 0.005}
   gpt2 = {
@@ -151,11 +155,13 @@ def _full_size(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
     'algorithm': _streaming(_adamw(config, 4e-4), 100),
   }
   sizes = {'gpt2_124m': pod | gpt2, 'llama_1b': pod | llama}
-  return sizes | {
-    f'{size}_{name}': fields | call
-    for size, fields in sizes.items()
-    for name, call in base.methods(fields['algorithm']['inner']).items()
-  }
+  variants = dict(sizes)
+  for size, fields in sizes.items():
+    adamw = fields['algorithm']['inner']
+    dense = {'algorithm': {'name': 'data_parallel', 'inner': adamw}}
+    for name, call in {'dense': dense, **base.methods(adamw)}.items():
+      variants[f'{size}_{name}'] = fields | call
+  return variants
 
 
 def _schedule(

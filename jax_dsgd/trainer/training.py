@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import jax
 import ml_collections
 import optax
 from absl import logging
@@ -91,7 +92,9 @@ def dry_run(config: ml_collections.ConfigDict, workdir: str) -> str:
   folder = workdirs.Workdir(workdir, config.to_dict())
   folder.finished()  # Raises if it holds another run.
   translated = ml_collections.ConfigDict(ray_config.translated(folder.config))
-  return lifecycle.title(pinned_experiment(translated, folder))
+  experiment = pinned_experiment(translated, folder)
+  lifecycle.log_epochs(experiment)
+  return lifecycle.title(experiment)
 
 
 def show_text(config: ml_collections.ConfigDict, workdir: str) -> None:
@@ -140,6 +143,7 @@ def _build_and_run(
   fields.warn_of_bfloat16(experiment.config)
   tracker = build.construct(experiment.config, 'tracker', {})
   lifecycle.log_choice(choice)
+  lifecycle.log_epochs(experiment)
   # The workdir stores every field, also those that the config left out.
   folder.config = schema.completed(configs.upgrade(settings))
   with contextlib.ExitStack() as stack:
@@ -161,11 +165,32 @@ def pinned_experiment(
   """Builds a config with the inputs of its workdir; see `pins.pinned`."""
   settings = config.to_dict()
   fields.check(settings)
+  _require_layout(schema.completed(configs.upgrade(settings)), folder)
   pinned = pins.pinned(settings, folder)
   if pinned != settings:
     config = ml_collections.ConfigDict(pinned)
   is_pipelined = engine_choice.engine_of(settings) == 'pipelined'
   return (pipelines if is_pipelined else build).experiment(config)
+
+
+def _require_layout(settings: dict[str, Any], folder: workdirs.Workdir) -> None:
+  """Raises `errors.ConfigError` with the flags that fit a run to its processes and workers."""
+  if engine_choice.engine_of(settings) != 'spmd':
+    return
+  if settings['runtime'] == 'emulate' and jax.process_count() > 1:
+    raise errors.ConfigError(
+      f"config.runtime must be 'mesh' or 'emulate_on_mesh' on {jax.process_count()} processes, "
+      "got 'emulate', with which each would repeat the whole run: add --config.runtime=mesh"
+    )
+  batch, workers = settings['batch_size'], settings['workers']
+  if batch % workers and (settings['start_from'] or folder.has_checkpoint()):
+    # Every device gets the same number of examples in each micro-batch.
+    unit = workers * settings['shards'] * settings['accumulation']
+    nearest = max(round(batch / unit), 1) * unit
+    raise errors.ConfigError(
+      f'config.batch_size must be a multiple of the {workers} workers, got {batch}; to continue '
+      f"with the optimizer's state, add --config.batch_size={nearest} --config.new_batch"
+    )
 
 
 def _choose_engine(
@@ -197,14 +222,14 @@ def _run(
     contextlib.ExitStack() as stack,
   ):
     if start:
-      engine = _resumed(engine, workdir)
+      engine = _resumed(engine, workdir, start)
     else:
       _require_weights(experiment)
     source = None if start else switching.source(experiment)
     lifecycle.prepare(experiment, workdir, start, engine.frozen)
     if source:
-      _warn_of_new_split(experiment, source.config)
       start = source.step
+      _warn_of_new_order(experiment, source.config, start)
     if not is_connected:
       stack.enter_context(engine.connected())
     title = lifecycle.title(experiment)
@@ -242,7 +267,9 @@ def _require_weights(experiment: build.Experiment) -> None:
     experiment.task.weights()
 
 
-def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
+def _resumed(
+  engine: loop.Engine, workdir: workdirs.Workdir, step: int
+) -> loop.Engine:
   """Returns an engine with all weights from the workdir, if it can resume that run."""
   experiment = engine.experiment
   task = experiment.task
@@ -264,13 +291,14 @@ def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
     task = task._replace(weights=lambda: frozen)
     engine = type(engine)(experiment._replace(task=task))
   engine.resume_from(earlier)
-  _warn_of_new_split(experiment, earlier)
+  _warn_of_new_order(experiment, earlier, step)
   return engine
 
 
-def _warn_of_new_split(
-  experiment: build.Experiment, earlier: dict[str, Any]
+def _warn_of_new_order(
+  experiment: build.Experiment, earlier: dict[str, Any], step: int
 ) -> None:
+  """Logs what other workers or another batch size do to the data from a step on."""
   settings = experiment.config
   task = experiment.task
   is_global = settings['feed']['name'] == 'global_order' or (
@@ -281,4 +309,18 @@ def _warn_of_new_split(
       'the data is split anew for %d workers, so this epoch repeats and skips examples; '
       'the feed global_order does not',
       settings['workers'],
+    )
+  before, batch = earlier['batch_size'], settings['batch_size']
+  if settings['new_batch'] and batch != before and jax.process_index() == 0:
+    verb = 'repeats' if batch < before else 'skips'
+    moved = f'{verb} {step * abs(batch - before):,}'
+    logging.warning(
+      'config.batch_size changes from %d to %d at step %d. The position in the data is the step '
+      'times the batch size, so the run %s examples. The learning rate is not rescaled, and its '
+      'schedule still counts steps, which now have %.0f%% of the examples',
+      before,
+      batch,
+      step,
+      moved if is_global else 'repeats or skips some',
+      100 * batch / before,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -78,6 +78,22 @@ def warn(
             values[0],
             start,
           )
+
+
+def metric(settings: Mapping[str, Any]) -> Callable[[int], dict[str, float]]:
+  """Returns the metric `learning_rate` by step: the outermost one of the config, if any."""
+  _, rate = next(_rates(following_steps(settings)), ('', None))
+  if isinstance(rate, int | float):
+    return lambda step: {'learning_rate': float(rate)}
+  # With these, each worker is at a step of its own.
+  is_uneven = settings['cluster'] or settings['feed']['name'] == 'drawn_clients'
+  if rate and not is_uneven:
+    # A schedule of the user's may need arguments of the run.
+    with contextlib.suppress(errors.ConfigError, TypeError):
+      built = names.construct('learning_rate', rate, field='', context={})
+      schedule = jax.jit(built).lower(0).compile()
+      return lambda step: {'learning_rate': float(schedule(step))}
+  return lambda step: {}
 
 
 def rate_field(settings: Mapping[str, Any]) -> str:

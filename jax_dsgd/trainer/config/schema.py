@@ -90,6 +90,33 @@ _OPTIONAL = {
     'Lets a run resume with other learning rates or schedules. They continue at its step.',
     may_change=True,
   ),
+  'new_batch': Field(
+    kinds.BOOL,
+    False,
+    'Lets a run resume, or begin at `start_from`, with another `batch_size`. That moves its '
+    'position in the data.',
+    may_change=True,
+  ),
+  'keep_checkpoints': Field(
+    kinds.COUNT,
+    2,
+    'How many of the newest checkpoints are kept.',
+    may_change=True,
+  ),
+  'keep_every': Field(
+    kinds.COUNT,
+    None,
+    'Checkpoints at multiples of this step are never deleted. It should be a multiple of '
+    '`checkpoint_every`.',
+    may_change=True,
+  ),
+  'checkpoint_minutes': Field(
+    kinds.POSITIVE,
+    None,
+    'A log step also saves if the newest checkpoint is this old, or if there is none. Across '
+    'sites, it overrides `checkpoint_seconds`.',
+    may_change=True,
+  ),
   'eval_batches': Field(
     kinds.COUNT,
     None,
@@ -237,9 +264,13 @@ FIELDS = {
   **_OPTIONAL,
 }
 
+# These say only which checkpoints there are. A finished run may have had other values.
+KEEPING = ('keep_checkpoints', 'keep_every', 'checkpoint_minutes')
+# Each of these allows one change, so a workdir stores it as False.
+ONCE = ('new_schedule', 'new_batch')
 # The fields that not every engine follows
 _ONLY_ON = {
-  ('spmd',): 'sharding per_shard offload start_from',
+  ('spmd',): 'sharding per_shard offload start_from new_batch',
   (
     'spmd',
     'sites',
@@ -252,6 +283,7 @@ _ONLY_ON = {
   ),
   ('spmd', 'replay', 'ray'): 'cluster policy local_steps',
   ('spmd', 'pipelined', 'replay'): 'profile peak_flops',
+  ('spmd', 'pipelined', 'replay', 'sites'): ' '.join(KEEPING),
 }
 FIELDS |= {
   name: FIELDS[name]._replace(engines=engines)

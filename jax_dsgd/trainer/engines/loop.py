@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import os
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any
+
+import jax
+from absl import logging
+from jax.experimental import multihost_utils
 
 from jax_dsgd import checkpoint, processes
 from jax_dsgd._internal import diagnostics, intervals
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import pacing, throughput
 from jax_dsgd.trainer.results import metrics, progress
@@ -26,10 +32,13 @@ class Engine(abc.ABC):
     monitor: gives the metrics and the warnings of `diagnostics`.
     capacity: the most steps of one `advance`.
     is_timed: whether it measures a trace of its workers.
+    saves_at_once: whether `save` writes the current step. Otherwise the engine
+      itself decides when to save again.
   """
 
   capacity = 1
   is_timed = False
+  saves_at_once = True
 
   def __init__(self, experiment: build.Experiment):
     self.experiment = experiment
@@ -122,6 +131,7 @@ def train(
   first = {} if start else _before_training(engine)
   pace = pacing.Pace(engine.experiment, engine.capacity)
   meter = throughput.Meter(engine.experiment, engine.devices)
+  rate_at = schedules.metric(config)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
   with engine.feeding(start) as feed, contextlib.closing(profiler):
     for step, due in intervals.spans(config, start):
@@ -143,19 +153,41 @@ def train(
         stops = watch.should_stop() and end < config['steps']
 
       line = engine.measure(step, end)
+      line |= rate_at(end - 1 - int(line.get('skipped', 0)))
       if intervals.is_due(end, 'eval_every', config):
         line |= engine.evaluate()
       writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
 
-      if stops or intervals.is_due(end, 'checkpoint_every', config):
+      has_failed = engine.saves_at_once and checkpoints.has_failed()
+      is_due = intervals.is_due(end, 'checkpoint_every', config)
+      is_old = engine.saves_at_once and checkpoints.is_due(end)
+      if stops or has_failed or is_due or is_old:
         watch.mark(end, 'checkpoint')
         writer.flush()
         engine.save(checkpoints, end)
+      if has_failed:
+        _finish_second_save(checkpoints, end)
       if stops:
         engine.stop()
         raise errors.StoppedError(
           f'stopped at step {end}; the same command continues'
         )
+
+
+def _finish_second_save(checkpoints: checkpoint.Checkpoints, step: int) -> None:
+  """Waits for the save after a failed one, which raises if the storage has not recovered."""
+  checkpoints.latest_step()
+  outcome = f'a save has failed, and step {step} is saved in its place'
+  if jax.process_count() == 1:
+    logging.warning(outcome)
+    return
+  # Orbax's threads of the failed save wait for each other, and would block an ordinary exit.
+  checkpoints.close()
+  print(
+    f'error: {outcome}; the same command continues', file=sys.stderr, flush=True
+  )
+  multihost_utils.sync_global_devices('jax_dsgd: saved')
+  os._exit(1)
 
 
 def _before_training(engine: Engine) -> dict[str, float]:

@@ -27,6 +27,7 @@ class Engine(loop.Engine):
   """Drives `actors.Sites`."""
 
   is_timed = True
+  saves_at_once = False
 
   def __init__(self, experiment: build.Experiment):
     super().__init__(experiment)
@@ -84,11 +85,13 @@ class Engine(loop.Engine):
           writer.workdir, inputs.FILE, record | {'sites': own.admitted}
         )
 
+    minutes = experiment.config['checkpoint_minutes']
+    seconds = experiment.config['checkpoint_seconds']
     self._sites.start(
       checkpoints,
       whole_state=whole_state,
       on_save=on_save,
-      checkpoint_seconds=experiment.config['checkpoint_seconds'],
+      checkpoint_seconds=60 * minutes if minutes else seconds,
     )
 
   def advance(self, fed: Any, count: int) -> None:

@@ -132,10 +132,12 @@ def _require_same_position(
       if settings.get(name):
         raise ValueError(f'config.{name} must not be set in either run')
   for name in _SAME:
-    if config[name] != earlier[name]:
+    is_batch = name == 'batch_size'
+    if config[name] != earlier[name] and not (is_batch and config['new_batch']):
+      remedy = '--config.new_batch allows another, and ' if is_batch else ''
       raise ValueError(
         f'config.{name} must be {earlier[name]} as in {path}, got {config[name]}; '
-        'config.initial_weights takes the model alone'
+        f'{remedy}config.initial_weights takes the model alone'
       )
   if step >= config['steps']:
     raise ValueError(

@@ -33,12 +33,18 @@ SUMMARY = 'summary.json'
 FORMAT = 'format.json'
 _LOCK = 'lock'
 _SHOWN = {
+  'learning_rate': 'learning rate {:.3g}',
   'accuracy': 'accuracy {:.4f}',
   'perplexity': 'test perplexity {:.4g}',
   'gradient_norm': 'gradient norm {:.3g}',
   'max_attention_logit': 'max attention logit {:.3g}',
   'tokens_per_second': '{:,.0f} tokens/s',
   'mfu': 'MFU {:.1%}',
+}
+# A bar has room only for these.
+_ON_BAR = {
+  'learning_rate': 'lr {:.3g}',
+  'tokens_per_second': '{:,.0f} tokens/s',
 }
 # What JAX reports after it lowered a function, and after XLA compiled it
 _COMPILE_EVENTS = (
@@ -129,8 +135,6 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   ignored = dict.fromkeys(stored.ignored_fields(saved, has_checkpoints))
   old = _comparable(defaults | saved | ignored)
   new = _comparable(configs.upgrade(config) | ignored)
-  old.pop('new_schedule', None)
-  has_new_schedule = new.pop('new_schedule', False)
   if FORMAT not in paths.entries(workdir):
     old |= {name: new[name] for name in stored.table_options(old, new)}
   before, now = map(cluster_files.path_of, (saved, config))
@@ -148,10 +152,13 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   summary = _load(os.path.join(workdir, SUMMARY))
   others = sorted(x for x in old | new if x.split('.')[0] not in may_change)
   if summary and summary['steps'] == config['steps']:
-    _require_same(workdir, old, new, [*may_change, *others])
+    fixed = [x for x in may_change if x not in schema.ONCE + schema.KEEPING]
+    _require_same(workdir, old, new, [*fixed, *others])
     return stored.upgrade_metrics(summary)
-  if has_new_schedule:
+  if new.get('new_schedule'):
     others = [x for x in others if not _is_adjustable(x, old, new)]
+  if new.get('new_batch'):
+    others.remove('batch_size')
   _require_same(workdir, old, new, others)
   return None
 
@@ -163,6 +170,15 @@ def _is_adjustable(
   start, rate, _ = f'{field}.'.partition('.learning_rate.')
   constant = start + rate[:-1]
   return bool(rate) and (constant in old) == (constant in new)
+
+
+def _takes_new_batch(fields: Mapping[str, Any]) -> bool:
+  """Whether the dotted fields are those of a run on a mesh or on emulated workers."""
+  is_plain = {
+    'cluster',
+    'pipelines',
+  } <= fields.keys()  # Objects have dotted names.
+  return is_plain and fields['runtime'] != 'ray'
 
 
 def _comparable(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -190,6 +206,8 @@ def _require_same(
     steps = (old['steps'], new['steps'])
     if _is_adjustable(field, old, new):
       remedy = f'{remedy}, or train further with --config.new_schedule'
+    elif field == 'batch_size' and _takes_new_batch(new):
+      remedy += ', or train further with --config.new_batch'
     elif 'learning_rate' in field.split('.'):
       remedy += f' with --config.initial_weights={workdir}'
     elif field.startswith('algorithm.') and new.get('runtime') != 'ray':
@@ -347,22 +365,21 @@ class Writer:
     speed = (step - self._start) / max(seconds, 1e-9)
     remaining = (self._steps - step) / speed
 
-    if not shown.advance(step, values['loss']):
-      others = ''.join(
-        '  ' + form.format(values[name])
-        for name, form in _SHOWN.items()
-        if name in values
-      )
+    def formatted(forms, gap):
+      names = (name for name in forms if name in values)
+      return ''.join(gap + forms[name].format(values[name]) for name in names)
+
+    if not shown.advance(step, values['loss'], formatted(_ON_BAR, ', ')):
       logging.info(
-        'step %d/%d  loss %.4g%s  %sB on a link%s  %.3g steps/s  %.0f s left',
+        'step %d/%d  loss %.4g%s  %sB on a link%s  %.3g steps/s  %s left',
         step,
         self._steps,
         values['loss'],
-        others,
+        formatted(_SHOWN, '  '),
         quantity(values['bytes_on_link']),
         modeled(values),
         speed,
-        remaining,
+        _duration(remaining),
       )
     self._last_step = step
 
@@ -382,6 +399,18 @@ def quantity(value: float | None) -> str:
     return '? '
   power = min(int(math.log10(abs(value)) // 3), 4) if abs(value) >= 1 else 0
   return f'{value / 1000**power:.3g} {["", "k", "M", "G", "T"][power]}'
+
+
+def _duration(seconds: float) -> str:
+  """Formats a time in hours and minutes, or in seconds if it is short.
+
+  >>> _duration(199682), _duration(3599), _duration(150), _duration(42.3)
+  ('55 h 28 min', '1 h 0 min', '2 min', '42 s')
+  """
+  if seconds < 100:
+    return f'{seconds:.0f} s'
+  hours, minutes = divmod(round(seconds / 60), 60)
+  return f'{hours} h {minutes} min' if hours else f'{minutes} min'
 
 
 _UNSET = object()

@@ -21,6 +21,8 @@ with warnings.catch_warnings():
 _SWEEP_FORMAT = (
   '{percentage:3.0f}%|{bar:12}| {elapsed}<{remaining} {desc}{postfix}'
 )
+# In tqdm's own format, 80 columns would cut off the metrics.
+_RUN_FORMAT = '{bar}| {n}/{total}, {remaining} left{postfix}, {rate_fmt}'
 _sweep: contextvars.ContextVar[Sweep | None] = contextvars.ContextVar(
   'sweep', default=None
 )
@@ -136,7 +138,11 @@ class Run:
     self._bar = None
     if self._sweep is None and _has_bar():
       self._bar = tqdm.tqdm(
-        initial=start, total=steps, unit='step', leave=False
+        initial=start,
+        total=steps,
+        unit='step',
+        bar_format=_RUN_FORMAT,
+        leave=False,
       )
 
   def note(self, text: str) -> None:
@@ -144,12 +150,12 @@ class Run:
     with tqdm.tqdm.external_write_mode():
       note(text)
 
-  def advance(self, step: int, loss: float) -> bool:
-    """Moves the bar to a step; returns whether there is one."""
+  def advance(self, step: int, loss: float, others: str = '') -> bool:
+    """Moves the bar to a step, with other metrics after the loss; returns whether there is one."""
     if self._sweep is not None:
       return self._sweep.advance(step / self._steps, loss)
     if self._bar is not None:
-      self._bar.set_postfix_str(f'loss {loss:.4g}', refresh=False)
+      self._bar.set_postfix_str(f'loss {loss:.4g}{others}', refresh=False)
       self._bar.update(step - self._bar.n)
     return self._bar is not None
 

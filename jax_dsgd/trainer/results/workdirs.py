@@ -124,8 +124,13 @@ class Workdir:
   @contextlib.contextmanager
   def checkpoints(self) -> Iterator[tuple[checkpoint.Checkpoints, int]]:
     """Yields the checkpoints, and the step of the newest; 0 without any."""
-    folder = os.path.join(self.path, 'checkpoints')
-    with checkpoint.Checkpoints(folder) as checkpoints:
+    config = schema.completed(self.config)
+    with checkpoint.Checkpoints(
+      os.path.join(self.path, 'checkpoints'),
+      keep=config['keep_checkpoints'],
+      keep_every=config['keep_every'],
+      minutes=config['checkpoint_minutes'],
+    ) as checkpoints:
       with errors.config_errors():
         start = checkpoints.latest_step() or 0
       if start > self.config['steps']:
@@ -184,8 +189,7 @@ class Workdir:
       ownership.claim(self.path, inputs.FILE)
       metrics.save(self.path, inputs.FILE, self.inputs)
     self._store_cluster()
-    # It allows one change.
-    once = {'new_schedule': False} if 'new_schedule' in self.config else {}
+    once = {name: False for name in schema.ONCE if name in self.config}
     metrics.save_config(self.path, {**self.config, **once})
     if trace is not None and jax.process_index() == 0:
       ownership.claim(self.path, traces.FILE)

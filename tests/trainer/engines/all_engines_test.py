@@ -39,6 +39,7 @@ OTHER = {
   'accumulation': 2,
   'offload': True,
   'start_from': 'another_workdir',
+  'new_batch': True,
   'whole_rounds': True,
   'skip_nonfinite': True,
   'evaluation': {'name': 'trained_model_by_block', 'blocks': 2},
@@ -61,6 +62,9 @@ HARMLESS = {
   'takeover': True,
   'balance': 2,
   'peak_flops': 1e9,
+  'keep_checkpoints': 3,
+  'keep_every': 6,
+  'checkpoint_minutes': 1.0,
 }
 
 

@@ -70,3 +70,16 @@ def test_a_log_has_one_line_per_run(tmp_path, monkeypatch):
 def test_other_processes_show_nothing(kind, tmp_path, monkeypatch):
   monkeypatch.setattr(jax, 'process_index', lambda: 1)
   assert output_of_sweep(kind, tmp_path, monkeypatch) == 'of the user\n'
+
+
+def test_a_terminal_of_80_columns_shows_what_operators_watch(
+  tmp_path, monkeypatch
+):
+  monkeypatch.setattr(sys, 'stderr', stream := Terminal())
+  line = {'loss': 2.345, 'bytes_on_link': 0.0, 'learning_rate': 0.000375}
+  with metrics.Writer(str(tmp_path), start=0, steps=40000, title='') as writer:
+    writer.write(30000, line | {'tokens_per_second': 1.1e6})
+    writer._progress._bar.ncols = 80
+    writer._progress._bar.refresh()
+    shown = stream.getvalue().rpartition('\r')[2]
+  assert 'left, loss 2.345, lr 0.000375, 1,100,000 tokens/s' in shown
