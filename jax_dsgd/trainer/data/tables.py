@@ -177,21 +177,20 @@ def _differs_from_version_1(
     is_category = layout.names[i] in layout.categories
     return is_category and not cells.parse(x, '.')[2].any()
 
-  # Version 1 did not take tabs for spaces, and kept an index as a feature.
+  def is_integer(i):
+    """Whether version 1 surely made one number of a column that is now dropped or one-hot."""
+    x = columns[i].values
+    if i not in new[0]:
+      return x.ndim == 1 and x.dtype.kind in 'iu'
+    are_few = x.dtype == object and 1 < len(x) <= MAX_CATEGORIES
+    return are_few and options.categorical == () and all(map(str.isdecimal, x))
+
+  changed = {*old[0]} ^ {*new[0]} | {*filter(has_other_code, new[0])}
+  # Version 1 did not take tabs for spaces.
   has_tabs = layout.delimiter == ' ' and b'\t' in content
   has_speech = any(delimited.SPEECH in x for x in layout.notes)
-  indices = [columns[i] for i in {*old[0]} ^ {*new[0]}]
-  if (
-    has_tabs
-    or has_speech
-    or old[1] != new[1]
-    or any(map(has_other_code, new[0]))
-    or any(
-      x.values.dtype.kind not in 'iu' or x.values.ndim > 1 for x in indices
-    )
-  ):
-    return None
-  return bool(indices)
+  is_certain = old[1] == new[1] and all(map(is_integer, changed))
+  return bool(changed) if is_certain and not (has_tabs or has_speech) else None
 
 
 def _encoded(
