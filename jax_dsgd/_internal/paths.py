@@ -16,13 +16,8 @@ from typing import IO, Any
 
 PathLike = str | os.PathLike[str]
 _MOUNTS = pathlib.Path('/proc/self/mounts')
-_LFS_POINTER = b'version https://git-lfs'
-# Orbax lists a folder with a glob that includes its path, so these become patterns.
-BRACKETS = re.compile(r'\[[^/]+\]')
-# The rest is what etils or TensorStore cannot take, such as bytes that are not UTF-8.
-_NOT_FOR_ORBAX = re.compile(
-  BRACKETS.pattern + r'|\*\*|\\|[\ud800-\udfff]|\.__lock/|(?<=.)gs:/'
-)
+# Orbax's glob takes brackets for a pattern. The rest fails in etils or TensorStore.
+_NOT_FOR_ORBAX = r'\[[^/]+\]|\*\*|\\|[\ud800-\udfff]|\.__lock/|(?<=.)gs:/'
 
 
 def of(path: PathLike) -> pathlib.Path:
@@ -72,10 +67,9 @@ def for_orbax(path: PathLike) -> Any:
 
 def require_storable(folder: PathLike) -> None:
   """Raises `ValueError` if the path of a folder keeps Orbax from saving in it."""
-  if found := _NOT_FOR_ORBAX.search(f'{absolute(folder)}/'):
+  if found := re.search(_NOT_FOR_ORBAX, text := f'{absolute(folder)}/'):
     raise ValueError(
-      f'Orbax cannot save checkpoints in a path that contains {found[0]!r}, '
-      f'got {str(absolute(folder))!r}: rename that folder'
+      f'Orbax cannot save in a path that contains {found[0]!r}, got {text!r}: rename that folder'
     )
 
 
@@ -83,10 +77,8 @@ def with_data(file: pathlib.Path) -> pathlib.Path:
   """Returns a file; raises `ValueError` if Git LFS has left a pointer in its place."""
   if file.is_file():  # A pipe could be read only once.
     with file.open('rb') as stream:
-      if stream.read(len(_LFS_POINTER)) == _LFS_POINTER:
-        raise ValueError(
-          f'{file} is a pointer of Git LFS, without the data: run `git lfs pull`'
-        )
+      if stream.read(32).startswith(b'version https://git-lfs'):
+        raise ValueError(f'{file} is a pointer of Git LFS: run `git lfs pull`')
   return file
 
 

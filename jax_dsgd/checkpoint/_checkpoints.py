@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
+import copy
 import errno
 import functools
 import os
@@ -30,7 +30,6 @@ from jax_dsgd.checkpoint import (
 
 # Seconds for checksums after an exception, such as that of a preempted run
 _GRACE = 2
-_PERMANENT = 'permanent'  # The key that marks a step of `keep_every`
 
 
 class Checkpoints:
@@ -67,8 +66,7 @@ class Checkpoints:
     Args:
       directory: a folder that all processes see, or `gs://bucket/folder`.
       keep: how many of the newest checkpoints stay in it.
-      keep_every: a checkpoint that is saved at a multiple of this step is never
-        removed, not even by a later run with other arguments.
+      keep_every: checkpoints at multiples of this step stay for good, also in later runs.
       minutes: the age of the newest checkpoint at which `is_due` asks for another.
       alone: whether only this process uses it, with NumPy arrays.
 
@@ -116,7 +114,15 @@ class Checkpoints:
         primary_host=index, active_processes={index}
       )
     self._steps = _files.steps(directory)  # Found here, or saved since
-    self._open()
+    policies = ocp.checkpoint_managers
+    permanent = [x for x in self._steps if self._mark(x).get('permanent')]
+    kept = [policies.LatestN(keep), policies.CustomSteps(permanent)]
+    kept += [policies.EveryNSteps(keep_every)] if keep_every else []
+    options.preservation_policy = policies.AnyPreservationPolicy(kept)
+    options.save_decision_policy = policies.ContinuousCheckpointingPolicy(
+      minimum_interval_secs=round(60 * (self._minutes or 0))
+    )
+    self._manager = _files.open_manager(directory, options)
     self._folders = _files.Folders(directory)
 
   def save(self, step: int, state: PyTree) -> None:
@@ -153,7 +159,7 @@ class Checkpoints:
     )
     mark = stored.stamp()
     if self._keep_every and step % self._keep_every == 0:
-      mark = {**mark, _PERMANENT: True}
+      mark['permanent'] = True
     self._manager.failure = None
     with self._disk_errors(step):
       # Without `force`, Orbax may decide to skip a step.
@@ -165,40 +171,32 @@ class Checkpoints:
       self._sealers[step].start()
 
   def is_due(self, step: int) -> bool:
-    """Whether the newest checkpoint is `minutes` old, or there is none yet.
-
-    It is False without `minutes`, and during a save. All processes must call it.
-    """
+    """Whether no checkpoint is younger than `minutes`, if set. All processes must call it."""
     return bool(self._minutes) and self._manager.should_save(step)
 
   def has_failed(self) -> bool:
-    """Whether the last save has failed, without waiting for it. All processes must call it.
+    """Whether the last save has failed so far. All processes must call it.
 
     If so, it warns in place of the error, and the next `save` starts afresh. On several
     processes, threads of the failed save delay the exit until Orbax's timeout.
     """
-    step = self._saving
-    if step is None:
+    if (step := self._saving) is None:
       return False
-    error = self._manager.failure
-    has_failed = error is not None
-    if has_failed:
+    if error := self._manager.failure:
       warnings.warn(f'saving step {step} has failed: {error}', stacklevel=2)
-    if self._shared:
-      gathered = multihost_utils.process_allgather(np.array(has_failed))
-      has_failed = bool(np.any(gathered))
-    if has_failed:
-      # Other processes wait at the barriers of that save, so it is abandoned for new ones.
-      self._options.multiprocessing_options = dataclasses.replace(
-        self._options.multiprocessing_options,
-        barrier_sync_key_prefix=f'after_{step}',
-      )
-      self._saving = None
-      self._sealers.pop(step, None)
-      if self._is_primary:
-        _files.remove_unfinished(self._folder(step))
-      self._open()
-    return has_failed
+    gather = multihost_utils.process_allgather if self._shared else np.array
+    if not gather(np.array(error is not None)).any():
+      return False
+    self._saving = None
+    self._sealers.pop(step, None)
+    if self._is_primary:
+      _files.remove_unfinished(self._folder(step))
+    # Other processes may still wait at the barriers of that save, so take new ones.
+    options = copy.copy(self._options.multiprocessing_options)
+    options.barrier_sync_key_prefix = f'after_{step}'
+    self._options.multiprocessing_options = options
+    self._manager = _files.open_manager(self._directory, self._options)
+    return True
 
   def latest_step(self) -> int | None:
     """Returns the step of the newest complete checkpoint, or None if there is none.
@@ -296,22 +294,6 @@ class Checkpoints:
 
   def __exit__(self, *exception: object) -> None:
     self.close(timeout=_GRACE if any(exception) else None)
-
-  def _open(self) -> None:
-    """Starts Orbax's manager, with the policies that keep and save checkpoints."""
-    policies = self._ocp.checkpoint_managers
-    permanent = [x for x in self._steps if self._mark(x).get(_PERMANENT)]
-    kept = [policies.LatestN(self._keep), policies.CustomSteps(permanent)]
-    if self._keep_every:
-      kept.append(policies.EveryNSteps(self._keep_every))
-    self._options.preservation_policy = policies.AnyPreservationPolicy(kept)
-    self._options.save_decision_policy = policies.ContinuousCheckpointingPolicy(
-      minimum_interval_secs=60 * (self._minutes or 0)
-    )
-    self._manager = _files.open_manager(self._directory, self._options)
-    # It would ask JAX at which step to stop, by the same counter as
-    # `processes.Watch`, which then would never be told.
-    self._manager.reached_preemption = lambda step: False
 
   def _mark(self, step: int) -> dict[str, Any]:
     """Returns what `save` has noted about a step."""

@@ -93,12 +93,14 @@ def open_manager(directory: pathlib.Path, options: Any) -> Any:
   import orbax.checkpoint as ocp
 
   class Manager(ocp.CheckpointManager):
-    """Shows this process's `failure` at once, which Orbax raises only after a barrier.
-
-    If the other processes have not failed, that barrier takes ten minutes to time out.
-    """
+    """Shows this process's `failure`, which Orbax raises only once all others have ended."""
 
     failure: Exception | None = None
+
+    def reached_preemption(self, step: int) -> bool:
+      # Orbax would ask JAX at which step to stop, by the same counter as
+      # `processes.Watch`, which then would never be told.
+      return False
 
     def _wait_for_checkpointers(self) -> None:
       try:

@@ -140,7 +140,7 @@ def _folder(name: str) -> str:
   if len(name) > _LONGEST_NAME:
     name = f'{name[:_LONGEST_NAME]}..{zlib.crc32(name.encode()):08x}'
   # Only what Orbax cannot take is replaced, so that earlier sweeps keep their folders.
-  if paths.BRACKETS.search(name):
+  if re.search(r'\[.+\]', name):
     name = name.replace('[', '(').replace(']', ')')
   return re.sub(r'\*+', '*', name).replace('\\', '-')
 

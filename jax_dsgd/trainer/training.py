@@ -93,7 +93,7 @@ def dry_run(config: ml_collections.ConfigDict, workdir: str) -> str:
   folder.finished()  # Raises if it holds another run.
   translated = ml_collections.ConfigDict(ray_config.translated(folder.config))
   experiment = pinned_experiment(translated, folder)
-  lifecycle.log_epochs(experiment)
+  _log_epochs(experiment)
   return lifecycle.title(experiment)
 
 
@@ -143,7 +143,7 @@ def _build_and_run(
   fields.warn_of_bfloat16(experiment.config)
   tracker = build.construct(experiment.config, 'tracker', {})
   lifecycle.log_choice(choice)
-  lifecycle.log_epochs(experiment)
+  _log_epochs(experiment)
   # The workdir stores every field, also those that the config left out.
   folder.config = schema.completed(configs.upgrade(settings))
   with contextlib.ExitStack() as stack:
@@ -193,6 +193,21 @@ def _require_layout(settings: dict[str, Any], folder: workdirs.Workdir) -> None:
     )
 
 
+def _log_epochs(experiment: build.Experiment) -> None:
+  """Logs that a run passes over its data 100 times or more. For text, that is a warning."""
+  config = experiment.config
+  data = experiment.task.data
+  epochs = config['steps'] * config['batch_size'] / len(data.inputs)
+  # With these, a step need not take `batch_size` examples of this data set.
+  is_uneven = any(map(config.get, ('cluster', 'policy', 'site_data')))
+  if epochs >= 100 and not is_uneven and experiment.feed.control(0) is None:
+    text = f'this run passes {epochs:,.0f} times over its {len(data.inputs):,} training examples'
+    if config['dataset']['name'] == 'text':
+      logging.warning('%s; for more text, set --config.dataset.path', text)
+    else:
+      logging.info(text)
+
+
 def _choose_engine(
   config: ml_collections.ConfigDict, folder: workdirs.Workdir
 ) -> tuple[engine_choice.Choice, Callable[[], build.Experiment]]:
@@ -222,7 +237,8 @@ def _run(
     contextlib.ExitStack() as stack,
   ):
     if start:
-      engine = _resumed(engine, workdir, start)
+      engine = _resumed(engine, workdir)
+      _warn_of_new_order(experiment, workdir.stored_config(), start)
     else:
       _require_weights(experiment)
     source = None if start else switching.source(experiment)
@@ -267,9 +283,7 @@ def _require_weights(experiment: build.Experiment) -> None:
     experiment.task.weights()
 
 
-def _resumed(
-  engine: loop.Engine, workdir: workdirs.Workdir, step: int
-) -> loop.Engine:
+def _resumed(engine: loop.Engine, workdir: workdirs.Workdir) -> loop.Engine:
   """Returns an engine with all weights from the workdir, if it can resume that run."""
   experiment = engine.experiment
   task = experiment.task
@@ -291,15 +305,15 @@ def _resumed(
     task = task._replace(weights=lambda: frozen)
     engine = type(engine)(experiment._replace(task=task))
   engine.resume_from(earlier)
-  _warn_of_new_order(experiment, earlier, step)
   return engine
 
 
 def _warn_of_new_order(
-  experiment: build.Experiment, earlier: dict[str, Any], step: int
+  experiment: build.Experiment, earlier: dict[str, Any] | None, step: int
 ) -> None:
   """Logs what other workers or another batch size do to the data from a step on."""
   settings = experiment.config
+  earlier = earlier or settings
   task = experiment.task
   is_global = settings['feed']['name'] == 'global_order' or (
     build.is_streamed(settings, task) and settings['split']['name'] == 'iid'
@@ -312,15 +326,9 @@ def _warn_of_new_order(
     )
   before, batch = earlier['batch_size'], settings['batch_size']
   if settings['new_batch'] and batch != before and jax.process_index() == 0:
-    verb = 'repeats' if batch < before else 'skips'
-    moved = f'{verb} {step * abs(batch - before):,}'
+    moved = f'{"repeats" if batch < before else "skips"} {step * abs(batch - before):,}'
     logging.warning(
-      'config.batch_size changes from %d to %d at step %d. The position in the data is the step '
-      'times the batch size, so the run %s examples. The learning rate is not rescaled, and its '
-      'schedule still counts steps, which now have %.0f%% of the examples',
-      before,
-      batch,
-      step,
-      moved if is_global else 'repeats or skips some',
-      100 * batch / before,
+      f'config.batch_size changes from {before} to {batch} at step {step}, so the run '
+      f'{moved if is_global else "repeats or skips some"} examples. The learning rate is not '
+      f'rescaled, and its schedule still counts steps, which are now {batch / before:.0%} as large'
     )

@@ -41,6 +41,7 @@ def test_links_lead_somewhere_and_to_every_page():
 @pytest.mark.parametrize('page', FRONT, ids=lambda page: page.name)
 def test_the_commands_of_a_page_name_configs_and_their_fields(page):
   for words in commands(page):
+    words = [x if '=' in x else f'{x}=True' for x in words]
     flags = dict(x[2:].split('=', 1) for x in words if x.startswith('--config'))
     name = flags.pop('config', '.')
     if '.' in name:  # none, a placeholder, or the reader's own file

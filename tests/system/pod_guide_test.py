@@ -21,7 +21,6 @@ from tests.project import manual_test
 from tests.trainer import long_runs_test
 
 ROOT = pathlib.Path(__file__).parents[2]
-pytestmark = [pytest.mark.slow, pytest.mark.multihost]
 COMPILE, DRY_RUN, LAUNCH, RESUME, EXPORT = manual_test.commands(
   ROOT / 'docs' / 'cluster.md'
 )
@@ -101,6 +100,8 @@ def test_the_dry_run_has_the_full_size(jax_dsgd, tmp_path):
   assert not (tmp_path / 'run').exists()
 
 
+@pytest.mark.slow
+@pytest.mark.multihost
 def test_a_run_survives_its_storage_and_a_slice(jax_dsgd, tmp_path):
   two, three = (
     ['launch', f'--processes={x}', f'--devices={y}']
@@ -113,7 +114,7 @@ def test_a_run_survives_its_storage_and_a_slice(jax_dsgd, tmp_path):
 
   output = jax_dsgd(*three, *RESUME, *TINY)
   assert output.count('changes from 256 to 240 at step 12') == 1
-  for shown in ('3 workers on a mesh', 'learning rate', 'tokens/s', ' left'):
+  for shown in ('3 workers on a mesh', ' lr ', 'tokens/s', ' left'):
     assert shown in output
   lines = metrics.read(str(tmp_path / 'run'))
   assert [x['step'] for x in lines] == [*range(2, 21, 2)]

@@ -128,10 +128,9 @@ def test_a_run_of_a_release_is_finished_under_new_fields(tmp_path):
   assert run(tmp_path, **new) == summary
 
 
-def test_a_step_that_is_never_saved_cannot_be_kept(tmp_path, caplog):
-  run(tmp_path, steps=12, keep_every=6, keep_checkpoints=1)
-  assert 'only the multiples of 12 are sure' in caplog.text
-  assert saved(tmp_path) == [12]
+def test_a_permanent_step_is_saved_between_other_checkpoints(tmp_path):
+  run(tmp_path, keep_every=3, keep_checkpoints=1)
+  assert saved(tmp_path) == [3, 6, 8]
 
 
 def remedy(error):
@@ -209,7 +208,7 @@ def test_the_logged_learning_rate_is_that_of_the_update(tmp_path, caplog):
   moved = np.median(abs(after['bias'] - before['bias']))
   logged = metrics.read(str(tmp_path))[-1]['learning_rate']
   assert logged == pytest.approx(moved, rel=0.02)
-  assert re.search('step 3/3 .* learning rate 0.0003 ', caplog.text)
+  assert re.search('step 3/3 .* lr 0.0003 ', caplog.text)
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -148,15 +147,6 @@ def warn_of_unmet(
   }.items():
     if not has[name] and settings[name] not in idle:
       logging.warning('config.%s has no effect without %s', name, need)
-  kept, saved = settings['keep_every'], settings['checkpoint_every']
-  if kept and kept % saved and engine != 'ray':
-    logging.warning(
-      'config.keep_every=%d is not a multiple of config.checkpoint_every=%d, so only the '
-      'multiples of %d are sure to be saved and kept',
-      kept,
-      saved,
-      math.lcm(kept, saved),
-    )
 
 
 def warn_of_bfloat16(settings: Mapping[str, Any], mesh: Any = None) -> None:

@@ -39,15 +39,13 @@ def main(choice: command.Choice) -> None:
 
 def _use_virtual_devices(settings: dict[str, Any]) -> None:
   """Lets CPU devices stand in for those of a mesh, unless this process is part of one."""
-  if settings.get('runtime') != 'mesh' or jax.distributed.is_initialized():
-    return
-  fields.check(settings)
-  count = settings['workers'] * settings['shards']
-  # It is too late if the config's own code has used JAX.
-  with contextlib.suppress(RuntimeError):
-    jax.config.update('jax_num_cpu_devices', count)
-    jax.config.update('jax_platforms', 'cpu')
-    logging.info('this dry run uses %d virtual CPU devices', count)
+  if settings.get('runtime') == 'mesh' and not jax.distributed.is_initialized():
+    fields.check(settings)
+    count = settings['workers'] * settings['shards']
+    with contextlib.suppress(RuntimeError):  # The config's code has used JAX.
+      jax.config.update('jax_num_cpu_devices', count)
+      jax.config.update('jax_platforms', 'cpu')
+      logging.info('this dry run uses %d virtual CPU devices', count)
 
 
 def execute() -> None:

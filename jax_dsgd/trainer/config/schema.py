@@ -93,8 +93,7 @@ _OPTIONAL = {
   'new_batch': Field(
     kinds.BOOL,
     False,
-    'Lets a run resume, or begin at `start_from`, with another `batch_size`. That moves its '
-    'position in the data.',
+    'Lets a run resume, or begin at `start_from`, with another `batch_size`.',
     may_change=True,
   ),
   'keep_checkpoints': Field(
@@ -106,15 +105,13 @@ _OPTIONAL = {
   'keep_every': Field(
     kinds.COUNT,
     None,
-    'Checkpoints at multiples of this step are never deleted. It should be a multiple of '
-    '`checkpoint_every`.',
+    'Checkpoints at multiples of this step are never deleted. Choose a multiple of `log_every`.',
     may_change=True,
   ),
   'checkpoint_minutes': Field(
     kinds.POSITIVE,
     None,
-    'A log step also saves if the newest checkpoint is this old, or if there is none. Across '
-    'sites, it overrides `checkpoint_seconds`.',
+    'Also saves if no checkpoint is younger than this. It overrides `checkpoint_seconds`.',
     may_change=True,
   ),
   'eval_batches': Field(
@@ -266,8 +263,7 @@ FIELDS = {
 
 # These say only which checkpoints there are. A finished run may have had other values.
 KEEPING = ('keep_checkpoints', 'keep_every', 'checkpoint_minutes')
-# Each of these allows one change, so a workdir stores it as False.
-ONCE = ('new_schedule', 'new_batch')
+ONCE = ('new_schedule', 'new_batch')  # A workdir stores these as False.
 # The fields that not every engine follows
 _ONLY_ON = {
   ('spmd',): 'sharding per_shard offload start_from new_batch',

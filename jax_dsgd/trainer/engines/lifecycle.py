@@ -11,11 +11,8 @@ from absl import logging
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, fields, pins, ray_config, schedules
 from jax_dsgd.trainer.config import engine_choice
-from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import report, workdirs
 from jax_dsgd.trainer.tasks import sampling
-
-_MANY_EPOCHS = 100
 
 
 def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
@@ -31,23 +28,6 @@ def log_choice(choice: engine_choice.Choice) -> None:
   """Logs the engine of a run, and why it was chosen."""
   if jax.process_index() == 0:
     logging.info('the engine is %s, since %s', choice.engine, choice.reason)
-
-
-def log_epochs(experiment: build.Experiment) -> None:
-  """Logs that a run passes over its data very often. For text, that is a warning."""
-  config = experiment.config
-  data = experiment.task.data
-  epochs = config['steps'] * config['batch_size'] / len(data.inputs)
-  # With these, a step need not take `batch_size` examples of this data set.
-  is_uneven = any(map(config.get, ('cluster', 'policy', 'site_data')))
-  is_uneven |= experiment.feed.control(0) is not None
-  if epochs < _MANY_EPOCHS or is_uneven or jax.process_index():
-    return
-  text = f'this run passes {epochs:,.0f} times over its {len(data.inputs):,} training examples'
-  if isinstance(data, corpora.Corpus):
-    logging.warning('%s; for more text, set --config.dataset.path', text)
-  else:
-    logging.info(text)
 
 
 def require_free(

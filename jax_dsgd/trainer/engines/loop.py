@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -32,13 +31,10 @@ class Engine(abc.ABC):
     monitor: gives the metrics and the warnings of `diagnostics`.
     capacity: the most steps of one `advance`.
     is_timed: whether it measures a trace of its workers.
-    saves_at_once: whether `save` writes the current step. Otherwise the engine
-      itself decides when to save again.
   """
 
   capacity = 1
   is_timed = False
-  saves_at_once = True
 
   def __init__(self, experiment: build.Experiment):
     self.experiment = experiment
@@ -131,6 +127,7 @@ def train(
   first = {} if start else _before_training(engine)
   pace = pacing.Pace(engine.experiment, engine.capacity)
   meter = throughput.Meter(engine.experiment, engine.devices)
+  saves_here = engine.experiment.engine != 'sites'  # They have their own saver.
   rate_at = schedules.metric(config)
   profiler = throughput.Profiler(config.get('profile'), writer.workdir)
   with engine.feeding(start) as feed, contextlib.closing(profiler):
@@ -158,10 +155,11 @@ def train(
         line |= engine.evaluate()
       writer.write(end, line | meter.metrics() | (first if step == 0 else {}))
 
-      has_failed = engine.saves_at_once and checkpoints.has_failed()
-      is_due = intervals.is_due(end, 'checkpoint_every', config)
-      is_old = engine.saves_at_once and checkpoints.is_due(end)
-      if stops or has_failed or is_due or is_old:
+      has_failed = saves_here and checkpoints.has_failed()
+      periods = filter(config.get, ('checkpoint_every', 'keep_every'))
+      is_due = any(intervals.is_due(end, name, config) for name in periods)
+      is_due = is_due or saves_here and checkpoints.is_due(end)
+      if stops or has_failed or is_due:
         watch.mark(end, 'checkpoint')
         writer.flush()
         engine.save(checkpoints, end)
@@ -177,17 +175,13 @@ def train(
 def _finish_second_save(checkpoints: checkpoint.Checkpoints, step: int) -> None:
   """Waits for the save after a failed one, which raises if the storage has not recovered."""
   checkpoints.latest_step()
-  outcome = f'a save has failed, and step {step} is saved in its place'
-  if jax.process_count() == 1:
-    logging.warning(outcome)
-    return
-  # Orbax's threads of the failed save wait for each other, and would block an ordinary exit.
-  checkpoints.close()
-  print(
-    f'error: {outcome}; the same command continues', file=sys.stderr, flush=True
-  )
-  multihost_utils.sync_global_devices('jax_dsgd: saved')
-  os._exit(1)
+  logging.warning('a save has failed, and step %d is saved in its place', step)
+  if jax.process_count() > 1:
+    # Orbax's threads of the failed save wait for each other, and block an ordinary exit.
+    logging.error('all processes now exit; the same command continues')
+    checkpoints.close()
+    multihost_utils.sync_global_devices('jax_dsgd: saved')
+    os._exit(1)
 
 
 def _before_training(engine: Engine) -> dict[str, float]:

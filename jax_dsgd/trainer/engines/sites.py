@@ -27,7 +27,6 @@ class Engine(loop.Engine):
   """Drives `actors.Sites`."""
 
   is_timed = True
-  saves_at_once = False
 
   def __init__(self, experiment: build.Experiment):
     super().__init__(experiment)

@@ -33,18 +33,13 @@ SUMMARY = 'summary.json'
 FORMAT = 'format.json'
 _LOCK = 'lock'
 _SHOWN = {
-  'learning_rate': 'learning rate {:.3g}',
+  'learning_rate': 'lr {:.3g}',
+  'tokens_per_second': '{:,.0f} tokens/s',
+  'mfu': 'MFU {:.1%}',
   'accuracy': 'accuracy {:.4f}',
   'perplexity': 'test perplexity {:.4g}',
   'gradient_norm': 'gradient norm {:.3g}',
   'max_attention_logit': 'max attention logit {:.3g}',
-  'tokens_per_second': '{:,.0f} tokens/s',
-  'mfu': 'MFU {:.1%}',
-}
-# A bar has room only for these.
-_ON_BAR = {
-  'learning_rate': 'lr {:.3g}',
-  'tokens_per_second': '{:,.0f} tokens/s',
 }
 # What JAX reports after it lowered a function, and after XLA compiled it
 _COMPILE_EVENTS = (
@@ -172,15 +167,6 @@ def _is_adjustable(
   return bool(rate) and (constant in old) == (constant in new)
 
 
-def _takes_new_batch(fields: Mapping[str, Any]) -> bool:
-  """Whether the dotted fields are those of a run on a mesh or on emulated workers."""
-  is_plain = {
-    'cluster',
-    'pipelines',
-  } <= fields.keys()  # Objects have dotted names.
-  return is_plain and fields['runtime'] != 'ray'
-
-
 def _comparable(config: Mapping[str, Any]) -> dict[str, Any]:
   """Returns the dotted fields as JSON stores them, with today's paths of moved functions."""
   return {
@@ -206,7 +192,7 @@ def _require_same(
     steps = (old['steps'], new['steps'])
     if _is_adjustable(field, old, new):
       remedy = f'{remedy}, or train further with --config.new_schedule'
-    elif field == 'batch_size' and _takes_new_batch(new):
+    elif field == 'batch_size' and new.get('runtime', 'ray') != 'ray':
       remedy += ', or train further with --config.new_batch'
     elif 'learning_rate' in field.split('.'):
       remedy += f' with --config.initial_weights={workdir}'
@@ -365,17 +351,18 @@ class Writer:
     speed = (step - self._start) / max(seconds, 1e-9)
     remaining = (self._steps - step) / speed
 
-    def formatted(forms, gap):
-      names = (name for name in forms if name in values)
-      return ''.join(gap + forms[name].format(values[name]) for name in names)
-
-    if not shown.advance(step, values['loss'], formatted(_ON_BAR, ', ')):
+    others = ''.join(
+      '  ' + form.format(values[name])
+      for name, form in _SHOWN.items()
+      if name in values
+    )
+    if not shown.advance(step, values['loss'], others):
       logging.info(
         'step %d/%d  loss %.4g%s  %sB on a link%s  %.3g steps/s  %s left',
         step,
         self._steps,
         values['loss'],
-        formatted(_SHOWN, '  '),
+        others,
         quantity(values['bytes_on_link']),
         modeled(values),
         speed,
@@ -402,15 +389,9 @@ def quantity(value: float | None) -> str:
 
 
 def _duration(seconds: float) -> str:
-  """Formats a time in hours and minutes, or in seconds if it is short.
-
-  >>> _duration(199682), _duration(3599), _duration(150), _duration(42.3)
-  ('55 h 28 min', '1 h 0 min', '2 min', '42 s')
-  """
-  if seconds < 100:
-    return f'{seconds:.0f} s'
+  """Formats a time in hours and minutes, or in seconds if it is short."""
   hours, minutes = divmod(round(seconds / 60), 60)
-  return f'{hours} h {minutes} min' if hours else f'{minutes} min'
+  return f'{hours} h {minutes} min' if seconds >= 600 else f'{seconds:.0f} s'
 
 
 _UNSET = object()

@@ -20,21 +20,19 @@ _SYMBOLS = (
 )
 _LATEX |= {x[0]: f'$\\{x[1:]}$' for x in _SYMBOLS.split()}
 # What pdfLaTeX typesets without a package
-_PLAIN = re.compile(
-  '(?![«»ÐðÞþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų])[\t\n -~\xa0-žȘ-ț‐-‖‘’“”†-•…‰€™←-↓]'
-)
+_PLAIN = '(?![«»ÐðÞþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų])[\t\n -~\xa0-žȘ-ț‐-‖‘’“”†-•…‰€™←-↓]'
 
 
 class Cell(str):
-  """A rounded text that keeps the value of each seed, or one value for all."""
+  """A rounded text that keeps the value of each seed."""
 
   values: np.ndarray
 
 
-def cell(text: str, values: np.ndarray | float) -> str:
+def cell(text: str, values: np.ndarray) -> str:
   """Returns a `Cell`."""
   result = Cell(text)
-  result.values = np.asarray(values)
+  result.values = values
   return result
 
 
@@ -44,13 +42,10 @@ def as_csv(rows: Rows) -> str:
   for title in rows[0]:
     cells = [row[title] for row in rows]
     seeds = [x.values if isinstance(x, Cell) else () for x in cells]
-    if numbers := [x for x in seeds if np.size(x)]:
-      columns.append(
-        [title, *(np.mean(x) if np.size(x) else '' for x in seeds)]
-      )
-      if np.ndim(numbers[0]):
-        spreads = (np.std(x, ddof=1) if len(x) > 1 else '' for x in seeds)
-        columns.append([f'{title} std', *spreads])
+    if any(map(len, seeds)):
+      columns.append([title, *(np.mean(x) if len(x) else '' for x in seeds)])
+      spreads = (np.std(x, ddof=1) if len(x) > 1 else '' for x in seeds)
+      columns.append([f'{title} std', *spreads])
     else:  # A spreadsheet would take some names for formulas.
       texts = ("'" * (x[:1] in '=+-@') + x if x != '-' else '' for x in cells)
       columns.append([title, *texts])
@@ -71,7 +66,7 @@ def as_latex(rows: Rows) -> str:
 
 def _typeset(char: str) -> str:
   """Returns a character in LaTeX. pdfLaTeX shows the code of one that needs XeLaTeX or LuaLaTeX."""
-  if char in _LATEX or _PLAIN.match(char):
+  if char in _LATEX or re.match(_PLAIN, char):
     return _LATEX.get(char, char)
   shown = char if char.isprintable() else ' '
   return rf'\ifdefined\Umathchar{{{shown}}}\else{{U+{ord(char):04X}}}\fi{{}}'

@@ -224,7 +224,6 @@ def rows_of(
   for run in runs:
     nbytes = run.last(counter).mean()
     compilation = run.last('compile_seconds')
-    seconds = (run.last('seconds') - compilation).mean()
     row = {
       'run': run.name,
       _MEASURES[measure]: spread(measure, run.last(measure)),
@@ -235,8 +234,8 @@ def rows_of(
       MEGABYTES[counter]: megabytes(run.last(counter), run.modeled),
       fewer: _ratio(first_bytes, nbytes),
       'steps': f'{run.last("step")[0]:.0f}',
-      'seconds': papers.cell(f'{seconds:.1f}', seconds),
-      'compile s': papers.cell(f'{compilation.max():.1f}', compilation.max()),
+      'seconds': f'{(run.last("seconds") - compilation).mean():.1f}',
+      'compile s': f'{compilation.max():.1f}',
       'seeds': str(len(run.seeds)),
     }
     # Columns that only some runs have.
@@ -277,7 +276,8 @@ def _ratio(baseline_bytes: float, nbytes: float) -> str:
   if not (baseline_bytes > 0 and nbytes > 0):
     return '-'
   ratio = baseline_bytes / nbytes
-  return papers.cell(f'{ratio:{".1f" if ratio >= 0.95 else ".2g"}} x', ratio)
+  text = f'{ratio:.1f} x' if ratio >= 0.95 else f'{ratio:.2g} x'
+  return papers.cell(text, np.array([ratio]))
 
 
 def spread(measure: str, values: np.ndarray) -> str:

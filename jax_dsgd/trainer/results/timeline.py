@@ -244,7 +244,7 @@ def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
         *own,
       )
     }
-    seconds, useful = last[clock].mean(), last['useful_time'].mean()
+    useful = last['useful_time']
     rows.append(
       {
         'run': run.name,
@@ -254,10 +254,8 @@ def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
         else '-',
         report.MEGABYTES[counter]: report.megabytes(last[counter]),
         'steps': f'{last["step"].mean():.0f}',
-        'sim. s' if clock == _SECONDS else 's': papers.cell(
-          f'{seconds:.1f}', seconds
-        ),
-        'useful': papers.cell(f'{100 * useful:.0f} %', useful)
+        'sim. s' if clock == _SECONDS else 's': f'{last[clock].mean():.1f}',
+        'useful': papers.cell(f'{100 * useful.mean():.0f} %', useful)
         if clock == _SECONDS
         else '-',
         f'to {runs[0].name}': _time_to(targets, seeds, clock),

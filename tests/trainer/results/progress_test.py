@@ -82,4 +82,9 @@ def test_a_terminal_of_80_columns_shows_what_operators_watch(
     writer._progress._bar.ncols = 80
     writer._progress._bar.refresh()
     shown = stream.getvalue().rpartition('\r')[2]
-  assert 'left, loss 2.345, lr 0.000375, 1,100,000 tokens/s' in shown
+  assert 'left, loss 2.345  lr 0.000375  1,100,000 tokens/s' in shown
+
+
+def test_a_long_time_is_in_hours_and_minutes():
+  shown = [metrics._duration(x) for x in (199682, 3599, 42.3)]
+  assert shown == ['55 h 28 min', '1 h 0 min', '42 s']

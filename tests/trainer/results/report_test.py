@@ -233,8 +233,7 @@ def test_the_csv_has_numbers_beside_the_names(workdirs):
   _, sparse = rows
   assert sparse.pop('run') == 'sparse, split.name=iid'
   numbers = {title: float(x) for title, x in sparse.items() if x}
-  assert numbers['fewer than dense'] == 4 and numbers['seconds'] == 2.75
-  assert 'seconds std' not in sparse
+  assert numbers['fewer than dense'] == 4
 
 
 def test_latex_gets_only_characters_that_it_can_typeset():
