@@ -196,7 +196,7 @@ def test_the_logged_learning_rate_is_that_of_the_update(tmp_path, caplog):
   """Adam's first steps on one batch move each entry by the learning rate."""
   rate = {'name': 'linear_schedule', 'init_value': 1e-4, 'end_value': 4e-4}
   adam = {'name': 'adam', 'learning_rate': rate}
-  with caplog.at_level(logging.INFO):
+  with caplog.at_level(logging.INFO, 'absl'):
     run(
       tmp_path,
       steps=3,
@@ -220,6 +220,6 @@ def test_the_logged_learning_rate_is_that_of_the_update(tmp_path, caplog):
   ],
 )  # fmt: skip
 def test_many_epochs_are_announced(tmp_path, caplog, fields, expected):
-  with caplog.at_level(logging.INFO):
+  with caplog.at_level(logging.INFO, 'absl'):
     training.dry_run(tiny.config(**fields), str(tmp_path))
   assert [x for x in caplog.messages if 'passes' in x] == expected

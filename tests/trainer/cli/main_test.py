@@ -87,3 +87,9 @@ main.main()
     done.stderr
     == "error: flax is not installed: pip install 'jax-dsgd[experiments]'\n"
   )
+
+
+def test_the_help_and_the_list_begin_with_methods(console, capsys):
+  assert console().partition('--config=')[2].startswith('methods ')
+  configs.main([''])
+  assert capsys.readouterr().out.startswith('methods ')

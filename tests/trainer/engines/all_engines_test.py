@@ -147,6 +147,14 @@ def test_every_generic_field(engine, tmp_path, monkeypatch):
   jax.tree.map(np.testing.assert_array_equal, *models)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize('engine', schema.FIELDS['keep_every'].engines)
+def test_an_engine_keeps_the_checkpoints_that_it_is_told_to(engine, tmp_path):
+  kept = {'keep_checkpoints': 1, 'keep_every': 4, 'checkpoint_minutes': 60.0}
+  trainer.run(config_of(engine, **kept), tmp_path)
+  assert sorted(map(int, os.listdir(tmp_path / 'checkpoints'))) == [4, 8, 10]
+
+
 def unsupported(fields):
   return [
     (engine, name)
