@@ -10,11 +10,11 @@ from typing import Any
 
 import jax
 from absl import logging
-from jax.experimental import multihost_utils
 
 from jax_dsgd import checkpoint, processes
 from jax_dsgd._internal import diagnostics, intervals
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.trainer.assembly import build, schedules
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import pacing, throughput
