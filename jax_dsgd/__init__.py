@@ -35,7 +35,7 @@ from jax_dsgd import (
 from jax_dsgd._internal.compat import library as _old_names
 from jax_dsgd._internal.diagnostics import diagnostics
 from jax_dsgd.runtime import audit, verify
-from jax_dsgd.transforms._methods.five import (
+from jax_dsgd.transforms._methods.compressed_updates import (
   compression,
   error_feedback,
   gossip,

@@ -31,7 +31,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import leaves, notes, shards
+from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 
 __all__ = (
@@ -219,7 +219,7 @@ def add(
   """
   if isinstance(nbytes, jax.Array):
     amounts = jnp.stack([nbytes, nbytes if on_link is None else on_link])
-    with notes.scope(notes.MODELED, 0):
+    with tags.tag_bytes(tags.MODELED, 0):
       low = meter[1::2] + amounts
     carry = (low < amounts).astype(jnp.uint32)
     return jnp.stack([meter[::2] + carry, low], axis=1).reshape(4)
@@ -232,7 +232,7 @@ def add(
     table = np.ceil(amount).astype(np.int64)
     high = jnp.asarray((table // _WORD).astype(np.uint32))[index]
     low = jnp.asarray((table % _WORD).astype(np.uint32))[index]
-    with notes.scope(notes.LEDGER, table.max() if start else 0):
+    with tags.tag_bytes(tags.LEDGER, table.max() if start else 0):
       new_low = meter[start + 1] + low
     carry = (new_low < low).astype(jnp.uint32)
     words += [meter[start] + high + carry, new_low]

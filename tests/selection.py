@@ -236,7 +236,7 @@ NEWEST = (
   'tests/gpu/wrapped_step_test.py::test_cudnn_attends_to_each_example_once',
   'tests/runtime/meaning_test.py::test_it_does_so_with_the_upgrade_flags_of_jax',
   'tests/runtime/meaning_test.py::test_metadata_for_xla_stays',
-  'jax_dsgd/_internal/optimizers/probes.py',
+  'jax_dsgd/_internal/optimizers/introspection.py',
   'tests/laws/methods_test.py::test_the_vote_warns_of_decay_that_it_cannot_separate',
   'tests/system/accelerators_test.py',
   'tests/gpu/trainer_test.py::test_finetune_in_bfloat16_has_the_attention_of_its_gpu[h100]',

@@ -267,7 +267,7 @@ def models(row: PyTree) -> PyTree:
   return {'params': row['params'], 'anchors': anchors}
 
 
-def is_of_five_methods(state: PyTree) -> bool:
+def has_builtin_method(state: PyTree) -> bool:
   """Whether a state contains that of one of the five methods, or of `quantized_all_reduce`."""
   return bool(leaves.our_fields(state, 'window_step'))
 

@@ -15,7 +15,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import delay, drift, recipe, step_size
+from jax_dsgd.transforms._methods import delay, drift, recipe, step_gain
 
 _SUMS = recipe.Recipe(samples=64)
 
@@ -76,7 +76,9 @@ def read(
   ]
   gain = host(leaves.our_fields(state, 'disagreement'))
   if gain is not None:
-    gain = float(step_size.gain_of(gain, workers, recipe.DEFAULT, np).mean())
+    gain = float(
+      step_gain.gain_from_disagreement(gain, workers, recipe.DEFAULT, np).mean()
+    )
   bad = np.flatnonzero(~is_finite.reshape(-1, len(checked)).all(0))
   return Readings(
     exchanges=int(host([x.count for x in exchanges]).max()),
@@ -161,7 +163,7 @@ def _reduced(
 
   def sums(arrays):
     is_dense = [jnp.mean(x == 0) < 0.25 for x in arrays]
-    found = [step_size.random_sums(x, _SUMS) for x in arrays]
+    found = [step_gain.random_sums(x, _SUMS) for x in arrays]
     return jnp.stack(found) * jnp.stack(is_dense)[:, None]
 
   large = [
@@ -172,7 +174,7 @@ def _reduced(
     by_row(mean_square, residuals, axes),
     by_row(means, moments, axes),
     by_row(sums, sorted(large, key=jnp.size)[-3:], axes),
-    *(by_row(step_size.sample, x, model_axes) for x in sampled),
+    *(by_row(step_gain.sample, x, model_axes) for x in sampled),
   ]
 
 

@@ -90,7 +90,7 @@ def to_dense(
   """
   state = _typed(tx, state)
   rows = _Rows(tx, params, state)
-  momenta = dict(moments.of_workers(state))
+  momenta = dict(moments.worker_sized_moments(state))
   by_name = {
     leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(state)
   }
@@ -275,7 +275,7 @@ def _mean(rows: jax.Array) -> jax.Array:
 def _dense_sized(
   nu: jax.Array, momenta: jax.Array, owners: jax.Array
 ) -> jax.Array:
-  return jnp.where(owners.any(), moments.dense_sized(nu, momenta), nu)
+  return jnp.where(owners.any(), moments.to_dense_size(nu, momenta), nu)
 
 
 def _has_rows(tx: Any, params: PyTree, state: PyTree, count: int) -> bool:

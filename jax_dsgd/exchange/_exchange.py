@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, ledger, memories
-from jax_dsgd._internal import leaves, notes, shards
+from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange._channels import Channel
 from jax_dsgd.exchange._per_shard import on_shards
@@ -136,7 +136,7 @@ def update(
   if trigger is not None:
     withheld = ledger.mark_modeled(state).bytes_sent
     bytes_sent = jnp.where(triggered, bytes_sent, withheld)
-  with notes.dense(sent):
+  with tags.tag_dense_size(sent):
     count = state.count + 1
   new_state = ExchangeState(
     count=count,

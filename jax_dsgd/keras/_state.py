@@ -176,7 +176,7 @@ class State:
     is_small = [(abs(x - y) <= _DECAY * abs(y)).all() for x, y in pairs]
     written = [(x != y) & ~jnp.stack(is_small).all() for x, y in pairs]
     # `gossip` takes its references from the parameters only in its first step.
-    is_of_five = membership.is_of_five_methods(rows)
+    is_of_five = membership.has_builtin_method(rows)
 
     def restart(path, old, new):
       field, _, i = leaves.path_text(path[-2:]).partition('/')

@@ -144,7 +144,7 @@ from jax_dsgd.transforms._mean.robust import (
 )
 from jax_dsgd.transforms._mean.sharded import clip_sharded, sharded
 from jax_dsgd.transforms._mean.vote import vote_majority
-from jax_dsgd.transforms._methods.guesses import describe_optimizer
+from jax_dsgd.transforms._methods.optimizer_traits import describe_optimizer
 from jax_dsgd.transforms._uneven.coded import coded_sum, weighted_sum
 from jax_dsgd.transforms._uneven.groups import mix_groups
 from jax_dsgd.transforms._uneven.late import fold_late, substitute_missing

@@ -15,7 +15,7 @@ import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, compressors, topologies, transforms
 from jax_dsgd._internal import membership
 from jax_dsgd.actors._sites import links, rows, stepper
-from jax_dsgd.transforms._methods import exchanges, recipe, stages
+from jax_dsgd.transforms._methods import exchanges, pipeline, recipe
 from jax_dsgd.transforms._methods.delay import one_step_late
 from tests.actors.sites_state_test import METHODS, read_iid
 from tests.actors.sites_test import (
@@ -114,7 +114,7 @@ def delayed_method_that_spoils_step_6():
   spoiled = mean._replace(update=update)
   sgd = optax.sgd(0.1)
   return one_step_late(
-    stages.Method('', sgd, spoiled, 'workers', 1.0, recipe.DEFAULT)
+    pipeline.UpdatePipeline('', sgd, spoiled, 'workers', 1.0, recipe.DEFAULT)
   )
 
 

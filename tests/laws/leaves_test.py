@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from tests.laws.methods_test import METHODS
 
 WORKERS = dsgd.runtime.emulate(4)
@@ -127,7 +127,9 @@ def test_the_trace_tells_whether_two_leaves_share_a_learning_rate(
   optimizer, is_shared
 ):
   x = {'a': jnp.ones(3), 'b': jnp.ones((2, 2))}
-  found = probes.Traced(optimizer, x, optimizer.init(x), x, {}).guesses
+  found = introspection.TracedOptimizer(
+    optimizer, x, optimizer.init(x), x, {}
+  ).traits
   assert (found['a'].factors == found['b'].factors) == is_shared
 
 

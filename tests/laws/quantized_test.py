@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from jax_dsgd._internal.optimizers import of_keras, probes
+from jax_dsgd._internal.optimizers import introspection, of_keras
 from tests.laws import optimizers, programs
 from tests.laws.methods_test import AXIS, dense, rows_of
 
@@ -67,7 +67,9 @@ def divisors(tx, grads, **extra):
     state = tx.init(x)
     for _ in range(2):
       _, state = tx.update(grads, state, x, **extra)
-    return probes.Traced(tx, grads, state, x, extra).entry_divisors()
+    return introspection.TracedOptimizer(
+      tx, grads, state, x, extra
+    ).entry_divisors()
 
   return find(grads)
 
@@ -104,7 +106,9 @@ def test_no_divisor_is_found_through_a_chain_over_all_leaves():
   x = [jnp.ones(2)] * 300
 
   def find(x):
-    return probes.Traced(tx, x, tx.init(x), x, {}).entry_divisors()
+    return introspection.TracedOptimizer(
+      tx, x, tx.init(x), x, {}
+    ).entry_divisors()
 
   assert len(jax.tree.leaves(jax.eval_shape(find, x))) == 300
 

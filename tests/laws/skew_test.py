@@ -10,7 +10,7 @@ import pytest
 
 from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal import leaves, membership
-from jax_dsgd.transforms._methods import exchanges, largest
+from jax_dsgd.transforms._methods import exchanges, top_k
 from tests.laws.methods_test import (
   METHODS,
   NON_IID,
@@ -72,7 +72,7 @@ def test_the_client_drift_tells_skew_from_noise(name):
 @pytest.mark.slow
 def test_the_dual_variables_settle_although_top_k_delays_them():
   """It sends an entry once in 100 steps. An oscillation leaves an error of 0.03."""
-  mean = largest.mean_of_largest(0.01, 'workers')
+  mean = top_k.mean_of_largest(0.01, 'workers')
   tx = transforms.correct_bias(
     lambda x: optax.chain(optax.adam(0.02), x), mean, axis_name='workers'
   )
@@ -129,7 +129,7 @@ def test_an_inactive_worker_is_refused():
 
 @pytest.mark.parametrize('count', [*range(2, 34), 100, 127, 512])
 def test_gossip_mixes_at_every_size(count):
-  topology = exchanges.topology_of(count)
+  topology = exchanges.default_topology(count)
   matrix = topology.matrix()
   assert topology.row_stochastic
   np.testing.assert_array_equal(matrix, matrix.T)

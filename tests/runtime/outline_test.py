@@ -9,7 +9,7 @@ import optax
 import pytest
 
 from jax_dsgd import compressors, runtime
-from jax_dsgd._internal import notes
+from jax_dsgd._internal import tags
 from jax_dsgd.runtime._global_jit import models
 from tests.laws.methods_test import AXIS, METHODS
 from tests.laws.optimizers_test import OPTIMIZERS, START
@@ -41,7 +41,7 @@ def test_the_kind_is_that_of_the_whole_trace(
 ):
   method = METHODS[name](optimizer, **options)
   outlined = models.kind_of(WORKERS, method, START)
-  whole = {**vars(notes), 'is_outline': contextlib.nullcontext}
+  whole = {**vars(tags), 'is_outline': contextlib.nullcontext}
   monkeypatch.setattr(models, 'notes', types.SimpleNamespace(**whole))
   assert outlined == models.kind_of(WORKERS, method, START)
 

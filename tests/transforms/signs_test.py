@@ -26,7 +26,7 @@ def test_the_smaller_of_two_spikes_does_not_lag(size, group):
   x = np.zeros(size, np.float32)
   x[[0, 70]] = 1, 0.5
   mean = round_trips(signs.block_signs(group), x).mean(0)
-  found = (1 + signs.lag(group)) * mean[[0, 70]]
+  found = (1 + signs.mean_delay(group)) * mean[[0, 70]]
   np.testing.assert_allclose(found, [1, 0.5], rtol=0.08)
 
 
@@ -51,7 +51,7 @@ def test_the_sums_of_a_cpu_equal_the_products(monkeypatch, shape, back):
   x = np.float32(np.random.default_rng(0).integers(-9, 10, (2, *shape)))
 
   def turned():
-    turn = jax.jit(jax.vmap(lambda x, key: signs._turn(x, key, back)))
+    turn = jax.jit(jax.vmap(lambda x, key: signs._rotate(x, key, back)))
     return turn(x, KEYS[:2]), 'dot_general' in turn.lower(x, KEYS[:2]).as_text()
 
   monkeypatch.setattr(devices, 'platform', lambda: 'cpu')

@@ -30,7 +30,7 @@ class _Value(NamedTuple):
   divisor: Lazy | None = None  # what it has been divided by, if it is a step
 
 
-def of_results(
+def result_divisors(
   closed: Any, inputs: Sequence[facts.Fact], args: Sequence[Any]
 ) -> list[Lazy | None]:
   """Returns the divisor of each result of a program, or None, given the facts of its arguments."""

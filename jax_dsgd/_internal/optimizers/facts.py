@@ -18,11 +18,13 @@ from jax.extend import core
 from jax_dsgd._internal import dataflow, jaxprs
 
 # The sources of a value, as bits: what it depends on in any way.
-OWN = 1  # gradients or extra arguments, which differ between workers
+PER_WORKER = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
-LIMITED = 1 << 19  # a test or a bound of the gradient's size, as in a clipping
+SIZE_TEST = (
+  1 << 19
+)  # a test or a bound of the gradient's size, as in a clipping
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
@@ -30,20 +32,24 @@ GRADIENT = 16
 MOMENTUM = 32  # earlier gradients
 MATRIX = 64  # a product of the step with itself, as in Muon
 COUPLED = 128  # a penalty that has entered a momentum or a nonlinear function
-SETS = 256  # new parameters that are no sum of a step and a decay, as after a projection
+SETS_PARAMS = 256  # new parameters that are no sum of a step and a decay, as after a projection
 WEIGHTS = 512  # the parameters, without a factor
 SCALED = 1024  # the parameters times a scalar
 UNEVEN = 2048  # a penalty that is not just such a multiple
 ADAPTIVE = 4096  # a penalty whose factor follows the size of the gradients
 BOUNDED = 1 << 13  # a penalty that was clipped together with its step
-MET = 1 << 14  # The step has met the parameters themselves.
+DIFFERENCE = 1 << 14  # The step has met the parameters themselves.
 MODEL = (
   1 << 15
 )  # It still holds them, since nothing has scaled or canceled them.
-STORED = 1 << 16  # a `MATRIX` from earlier steps, such as a preconditioner
+STORED_MATRIX = (
+  1 << 16
+)  # a `MATRIX` from earlier steps, such as a preconditioner
 DIVIDED = 1 << 17  # by a second moment of the gradients, as in Adam
 ACCUMULATED = 1 << 18  # the gradients of several micro-batches
-LATE = 1 << 22  # a penalty that was added after the step had been normalized
+LATE_PENALTY = (
+  1 << 22
+)  # a penalty that was added after the step had been normalized
 STEP = GRADIENT | MOMENTUM
 _OF_PENALTY = WEIGHTS | SCALED | UNEVEN
 
@@ -124,7 +130,7 @@ class Facts(dataflow.Analysis[Fact]):
     results = super().equation(eqn, operands)
     is_other_call = jaxprs.is_call(eqn) and not jaxprs.can_inline(eqn)
     if is_other_call or name in ('scan', 'while'):
-      return list(map(coupled, results))
+      return list(map(with_coupled_penalty, results))
     return results
 
   def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
@@ -133,7 +139,7 @@ class Facts(dataflow.Analysis[Fact]):
     if name in ('device_put', 'optimization_barrier'):
       return operands
     if name in _DECOMPOSITIONS:
-      fact = coupled(_join(operands))
+      fact = with_coupled_penalty(_join(operands))
       unit = fact._replace(degree=fact.degree and 0, terms=0)
       if name == 'svd' and count == 3 and not fact.terms & MATRIX:
         return [
@@ -143,17 +149,19 @@ class Facts(dataflow.Analysis[Fact]):
       return [
         fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
       ]
-    fact = _of_primitive(eqn, operands)
+    fact = _primitive_fact(eqn, operands)
     return [fact._replace(factors=_factors(eqn, operands, fact))] * count
 
 
-def coupled(fact: Fact) -> Fact:
+def with_coupled_penalty(fact: Fact) -> Fact:
   """Returns a fact whose penalty can no longer be told from its step."""
   terms = fact.terms & ~_OF_PENALTY | (COUPLED if fact.decay else 0)
-  return fact._replace(terms=terms | (SETS if terms & MET else 0), decay=0)
+  return fact._replace(
+    terms=terms | (SETS_PARAMS if terms & DIFFERENCE else 0), decay=0
+  )
 
 
-def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
+def penalty_operand(eqn: Any, operands: Sequence[Fact]) -> int | None:
   """Returns which operand of a sum is a function of the parameters that joins a step."""
   if eqn.primitive.name not in _SUMS:
     return None
@@ -165,13 +173,13 @@ def penalty_in(eqn: Any, operands: Sequence[Fact]) -> int | None:
   return None
 
 
-def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
+def _primitive_fact(eqn: Any, operands: list[Fact]) -> Fact:
   name = eqn.primitive.name
   if (value := _constant(name, [x.value for x in operands])) is not None:
     return Fact(value=value)
   if name == 'select_n':
     condition, *cases = operands
-    is_guard = condition.sources & OWN and condition.degree is None
+    is_guard = condition.sources & PER_WORKER and condition.degree is None
     if eqn.invars[0].aval.size > 1 and not is_guard:
       condition = condition._replace(sources=condition.sources | UNEVEN)
     return _choice(condition, cases)
@@ -180,17 +188,17 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
   # A comparison with 0 tests only the sign.
   is_size = fact.degree is not None and all(x.value != 0 for x in operands)
   if name in _LIMITS and is_size:
-    fact = fact._replace(sources=fact.sources | LIMITED)
+    fact = fact._replace(sources=fact.sources | SIZE_TEST)
   degree = _degree(eqn, operands)
   if degree == 'unknown':
     fact, degree = fact._replace(sources=fact.sources | OPAQUE), 0
-  if (i := penalty_in(eqn, operands)) is not None:
+  if (i := penalty_operand(eqn, operands)) is not None:
     return _with_penalty(operands[1 - i], operands[i])
   fact = fact._replace(degree=degree)
 
   if name in _LINEAR or (name == 'integer_pow' and eqn.params['y'] == 1):
     if name in ('max', 'min', 'clamp') and fact.decay:
-      own = 0 if name == 'clamp' else OWN
+      own = 0 if name == 'clamp' else PER_WORKER
       fact = fact._replace(decay=fact.decay | own | BOUNDED)
     keeps_shape = eqn.outvars[0].aval.shape == eqn.invars[0].aval.shape
     return fact if keeps_shape or name in _SUMS else fact._replace(rates=())
@@ -198,7 +206,7 @@ def _of_primitive(eqn: Any, operands: list[Fact]) -> Fact:
     return Fact(sources=fact.sources, degree=degree)
   if name in ('mul', 'div'):
     return _product(eqn, operands, fact)
-  fact = coupled(fact)
+  fact = with_coupled_penalty(fact)
   if name == 'dot_general' and all(x.terms & STEP for x in operands):
     fact = fact._replace(terms=fact.terms | MATRIX)
   sides = {x.sources & (_LEFT | _RIGHT) for x in operands if not x.terms}
@@ -225,10 +233,12 @@ def _factors(eqn: Any, operands: list[Fact], result: Fact) -> frozenset[Any]:
 
 def _with_penalty(step: Fact, penalty: Fact) -> Fact:
   """Returns the fact of their sum. New minus old parameters are a step with a decay."""
-  terms = (step.terms or GRADIENT) & ~MODEL | (0 if step.degree == 1 else LATE)
+  terms = (step.terms or GRADIENT) & ~MODEL | (
+    0 if step.degree == 1 else LATE_PENALTY
+  )
   if penalty.terms & WEIGHTS:
-    terms |= MET if step.decay else MET | MODEL
-    terms |= SETS if step.decay & (UNEVEN | ADAPTIVE | BOUNDED) else 0
+    terms |= DIFFERENCE if step.decay else DIFFERENCE | MODEL
+    terms |= SETS_PARAMS if step.decay & (UNEVEN | ADAPTIVE | BOUNDED) else 0
   kind = 0 if penalty.terms == WEIGHTS else SCALED
   kind |= 0 if _is_multiple(penalty.terms) else UNEVEN
   return step._replace(
@@ -252,7 +262,7 @@ def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
   shape = eqn.invars[not is_swapped].aval.shape
   uneven = UNEVEN if np.prod(shape) > 1 or factor.terms else 0
   if eqn.primitive.name == 'mul' and factor.terms & STEP:
-    return coupled(fact)
+    return with_coupled_penalty(fact)
   result = x._replace(value=None, sources=fact.sources, degree=fact.degree)
   if not x.terms & STEP:
     return result._replace(terms=x.terms and x.terms & UNEVEN | SCALED | uneven)
@@ -302,7 +312,9 @@ def _join(facts: Sequence[Fact]) -> Fact:
   )
   all_terms = _union(terms)
   if all_terms & STEP:
-    all_terms = all_terms & ~_OF_PENALTY | (SETS if all_terms & WEIGHTS else 0)
+    all_terms = all_terms & ~_OF_PENALTY | (
+      SETS_PARAMS if all_terms & WEIGHTS else 0
+    )
   elif len(set(terms)) > 1 and not all(map(_is_multiple, terms)):
     all_terms |= UNEVEN
   degree = min((x for x in degrees if x is not None), default=None)

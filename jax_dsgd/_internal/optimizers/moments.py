@@ -15,7 +15,7 @@ from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 
 
-def of_adam(state: PyTree) -> list[tuple[Any, Any]]:
+def adam_states(state: PyTree) -> list[tuple[Any, Any]]:
   """Returns the states with Adam's fields, after their paths."""
 
   def is_adam(node):
@@ -24,14 +24,14 @@ def of_adam(state: PyTree) -> list[tuple[Any, Any]]:
   return [x for x in jax.tree.leaves_with_path(state, is_adam) if is_adam(x[1])]
 
 
-def of_workers(state: PyTree) -> Iterator[tuple[str, str]]:
+def worker_sized_moments(state: PyTree) -> Iterator[tuple[str, str]]:
   """Yields the names of each second moment that is larger than the dense one, and its momentum."""
   has_other = any(
     leaves.our_fields(state, x) for x in ('disagreement', 'all_reduce')
   )
-  if has_other or not membership.is_of_five_methods(state):
+  if has_other or not membership.has_builtin_method(state):
     return
-  for path, node in of_adam(state):
+  for path, node in adam_states(state):
     for inner, _ in jax.tree.leaves_with_path(node.nu):
       nu, mu = (
         leaves.path_text((*path, jax.tree_util.GetAttrKey(x), *inner))
@@ -40,7 +40,7 @@ def of_workers(state: PyTree) -> Iterator[tuple[str, str]]:
       yield nu, mu
 
 
-def dense_sized(nu: Any, momenta: Any) -> Any:
+def to_dense_size(nu: Any, momenta: Any) -> Any:
   """Divides a mean second moment by mean|m_w|^2 / |mean m_w|^2, of momenta with a row per worker.
 
   Momenta agree more than gradients do, so that is a lower bound. It takes NumPy's arrays too.

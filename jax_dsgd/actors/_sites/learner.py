@@ -14,7 +14,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives, ledger, servers, transforms
-from jax_dsgd._internal import jaxprs, leaves, membership, notes
+from jax_dsgd._internal import jaxprs, leaves, membership, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._shared import jobs
 
@@ -197,7 +197,7 @@ def warn_of_lost_weights(learner: Learner) -> None:
     row_shapes(learner, everyone)['state'],
   )
   corrects_bias = leaves.our_fields(state, 'dual')
-  if corrects_bias or not membership.is_of_five_methods(state):
+  if corrects_bias or not membership.has_builtin_method(state):
     return
   axes = [(learner.axis_name, learner.workers)]
   trace = jax.make_jaxpr(learner.method(everyone).update, axis_env=axes)
@@ -209,7 +209,7 @@ def warn_of_lost_weights(learner: Learner) -> None:
   scopes = ' '.join(
     {str(x.source_info.name_stack) for x in jaxprs.equations(program)}
   )
-  if any(x.get('normalized') for x in notes.read_counts(notes.LEAVES, scopes)):
+  if any(x.get('normalized') for x in tags.read_counts(tags.LEAVES, scopes)):
     logging.getLogger('jax_dsgd.actors').warning(
       "each site's optimizer normalizes its steps, which cancels site_weights; use a method with "
       'non_iid=True'

@@ -21,7 +21,7 @@ _LOG = logging.getLogger('jax_dsgd.actors')
 
 def of_new_run(learner: Learner) -> History:
   """Returns an empty history with the defaults of the method."""
-  is_five = membership.is_of_five_methods(_row(learner)['state'])
+  is_five = membership.has_builtin_method(_row(learner)['state'])
   return History(
     whole_state=not is_five, takes_over=is_five, balance=learner.balance
   )

@@ -77,7 +77,7 @@ def differences(
 def drift(port: collectives.Port, row: Row) -> Sequence[float]:
   """Returns the largest distance of a leaf to its anchor, and that norm, in the five methods."""
   anchors = membership.models(row)['anchors']
-  if len(anchors) != 1 or not membership.is_of_five_methods(row['state']):
+  if len(anchors) != 1 or not membership.has_builtin_method(row['state']):
     return 0.0, 0.0
   return port.compute(_drift, row['params'], anchors[0]).tolist()
 

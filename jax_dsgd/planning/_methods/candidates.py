@@ -10,7 +10,12 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
-from jax_dsgd.transforms._methods import five, largest, quantized, round_gain
+from jax_dsgd.transforms._methods import (
+  compressed_updates,
+  quantized,
+  round_gain,
+  top_k,
+)
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
 
 # Bits per entry, with the scales
@@ -60,7 +65,9 @@ class Candidate(NamedTuple):
       options['compressor'] = compressors.scaled_blocks(4)
     if self.period > 1:
       options['period'] = self.period
-    return getattr(five, self.method)(optimizer, axis_name=axis_name, **options)
+    return getattr(compressed_updates, self.method)(
+      optimizer, axis_name=axis_name, **options
+    )
 
   @property
   def sends_steps(self) -> bool:
@@ -95,7 +102,7 @@ class Candidate(NamedTuple):
       return _two_phases((4 + 16 / RECIPE.quantized_block) * one_bit, workers)
     if self.four_bits:
       return [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
-    if self.method == 'compression' and not largest.has_too_many_workers(
+    if self.method == 'compression' and not top_k.has_too_many_workers(
       sizes.tolist(), workers, 0.01, RECIPE
     ):
       bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)

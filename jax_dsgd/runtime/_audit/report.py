@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
-from jax_dsgd._internal import costs, hlo, notes
+from jax_dsgd._internal import costs, hlo, tags
 from jax_dsgd.collectives import Axes, axis_names
 from jax_dsgd.runtime._audit import traffic
 from jax_dsgd.runtime._audit.traffic import Transfer
@@ -80,7 +80,7 @@ class Audit:
     compiled = lowered.compile()
     source = lowered.as_text('hlo', debug_info=True)
     audit_of = functools.partial(cls._of, compiled, source)
-    used = {name for names in notes.read_over(source) for name in names}
+    used = {name for names in tags.read_axes(source) for name in names}
     sizes = {k: n for x in _meshes(compiled) for k, n in x.shape.items()}
     levels = {k: n for k, n in sizes.items() if k in used and n > 1}
     if len(levels) < 2:
@@ -109,16 +109,16 @@ class Audit:
 
     # The notes are sums over all devices.
     program = hlo.read(text := source)
-    counts = traffic.noted(program, notes.LEDGER)
+    counts = traffic.noted(program, tags.LEDGER)
     ledger = None
-    if counts and not traffic.noted(program, notes.MODELED):
+    if counts and not traffic.noted(program, tags.MODELED):
       ledger = _sum((n * shares(x)[0], when) for n, when, x in counts)
     dense = sum(
-      n * shares(x)[1] for n, _, x in traffic.noted(program, notes.DENSE)
+      n * shares(x)[1] for n, _, x in traffic.noted(program, tags.DENSE)
     )
-    results = sum(x['bytes'] for x in notes.read_counts(notes.RESULT, text))
+    results = sum(x['bytes'] for x in tags.read_counts(tags.RESULT, text))
     results = round(costs.link_bytes('all-reduce', results, workers))
-    sums = traffic.noted(program, notes.STATISTIC)
+    sums = traffic.noted(program, tags.STATISTIC)
     ring = costs.link_bytes('all-reduce', 1, workers) / workers
     synced = _sum((n * ring, when) for n, when, _ in sums)
     if any(synced):
@@ -135,7 +135,7 @@ class Audit:
       inside=_sum((x.inside, x.every_step) for x in transfers),
       transfers=tuple(transfers),
       findings=_findings(transfers, ledger, devices, results, synced),
-      leaves=tuple(notes.read_counts(notes.LEAVES, text)),
+      leaves=tuple(tags.read_counts(tags.LEAVES, text)),
       saving=dense / sent.per_step if dense and sent.per_step else None,
       collectives=sent.collectives,
       chain=sent.chain,
@@ -233,7 +233,7 @@ def _shares(
 ) -> tuple[float, float]:
   """Returns what a worker's link carries of a noted byte of the ledger, and of a dense tree."""
   ring = functools.partial(costs.link_bytes, 'all-reduce', 1)
-  if not (levels and (found := notes.read_over(line))):
+  if not (levels and (found := tags.read_axes(line))):
     return 1 / workers, ring(workers) / workers
   names, audited = found[-1], axis_names(axis_name or tuple(levels))
   members = math.prod(levels.get(x, 1) for x in names)

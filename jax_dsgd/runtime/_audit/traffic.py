@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jax_dsgd import ledger
-from jax_dsgd._internal import costs, hlo, notes
+from jax_dsgd._internal import costs, hlo, tags
 
 Program = tuple[hlo.Computations, str]  # as from `hlo.read`
 
@@ -124,7 +124,7 @@ def read(
         of_method=bool(_OURS.search(source)),
       )
     )
-    periods = notes.read_counts(notes.PERIOD, instruction.line)
+    periods = tags.read_counts(tags.PERIOD, instruction.line)
     per_step += between / (
       1 if every_step or not periods else periods[0]['steps']
     )
@@ -152,7 +152,7 @@ def noted(program: Program, kind: str) -> list[tuple[int, bool, str]]:
   """Returns each note of a lowered program: its bytes, whether it is in every step, its line."""
 
   def weight(instruction):
-    return notes.read(kind, instruction.line)
+    return tags.read_bytes(kind, instruction.line)
 
   return [
     (count * (weight(instruction) or 0), every_step, instruction.line)

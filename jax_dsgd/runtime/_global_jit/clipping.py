@@ -10,9 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, membership, notes
+from jax_dsgd._internal import leaves, membership, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.runtime._global_jit import optimizer
 
 # The workers' share over the dense one. The estimate of `clip_by_mean_norm` stays above it.
@@ -38,7 +38,7 @@ def shares(
   """Returns the fields of `Clipping`, on a worker. They are NaN where nothing shows them."""
   grads, state, params, extra = operands
   state = state.method
-  if not membership.is_of_five_methods(state):
+  if not membership.has_builtin_method(state):
     return jnp.full(2, jnp.nan, jnp.float32)
   disagreements = leaves.our_fields(state, 'disagreement')
   if wrapped.workers.inner_axes:  # The stored state has a row per shard.
@@ -51,8 +51,13 @@ def shares(
       state,
       lambda x: leaves.has_our_field(x, 'disagreement'),
     )
-    with notes.is_outline(True), warnings.catch_warnings(action='ignore'):
-      traced = probes.Traced(wrapped.method, grads, given, params, extra)
+    with (
+      tags.is_shape_only_trace(True),
+      warnings.catch_warnings(action='ignore'),
+    ):
+      traced = introspection.TracedOptimizer(
+        wrapped.method, grads, given, params, extra
+      )
     lengths = collectives.mean(traced.lengths(), wrapped.workers.axis_name)
     return lengths[0] / lengths[1]
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from jax_dsgd._internal import dataflow, notes
+from jax_dsgd._internal import dataflow, tags
 from jax_dsgd.runtime._global_jit import facts
 
 _RATE = 2**-7  # stands for any number that the trace does not show
@@ -113,7 +113,7 @@ class Terms(dataflow.Analysis[Term]):
     if eqn is self._marker:
       updates = [Term(1 << i, factor=1) for i in range(self._count)]
       return updates + [Term()] * (count - self._count)
-    if self._marker is None and notes.FINAL in str(eqn.source_info.name_stack):
+    if self._marker is None and tags.FINAL in str(eqn.source_info.name_stack):
       return [Term(1, factor=1)] * count
     operands = [
       Term(factor=1, guard='') if _is_condition(v.aval) else x

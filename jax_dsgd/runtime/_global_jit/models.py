@@ -14,7 +14,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, dataflow, jaxprs, leaves, notes
+from jax_dsgd._internal import checks, dataflow, jaxprs, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -54,13 +54,13 @@ def kind_of(
   """Traces a method to find its `Kind`. The five methods leave out their exchanges."""
   if workers.count == 1:
     return Kind()
-  with notes.is_outline(True):
+  with tags.is_shape_only_trace(True):
     parts, program = _own_parts(workers, method, params)
   scopes = ' '.join(
     str(x.source_info.name_stack) for x in jaxprs.equations(program)
   )
-  is_kept = notes.OWN_MODELS in scopes
-  periods = [x['steps'] for x in notes.read_counts(notes.PERIOD, scopes)]
+  is_kept = tags.OWN_MODELS in scopes
+  periods = [x['steps'] for x in tags.read_counts(tags.PERIOD, scopes)]
   floats = leaves.communicated(params)
   own = jax.tree.map(lambda x: x or None, leaves.pruned(parts.updates, floats))
   own_paths = [path for path, _ in jax.tree.leaves_with_path(own)]

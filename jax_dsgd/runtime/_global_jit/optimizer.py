@@ -24,7 +24,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, ledger
-from jax_dsgd._internal import costs, leaves, notes, shards
+from jax_dsgd._internal import costs, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -306,7 +306,7 @@ class Optimizer:
       counted = meter
       if meter is not None:
         counted = ledger.add(meter, nbytes, on_link=on_link)
-      with notes.counts(notes.PERIOD, {'steps': self.refresh}):
+      with tags.tag_counts(tags.PERIOD, {'steps': self.refresh}):
         return collectives.mean(offsets, axis_name), counted
 
     mean, bytes_sent = jax.lax.cond(

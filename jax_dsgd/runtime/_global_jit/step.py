@@ -19,7 +19,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, jaxprs, notes
+from jax_dsgd._internal import checks, jaxprs, tags
 from jax_dsgd.runtime import _global_batch, _pins
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
@@ -192,7 +192,7 @@ def _on_auto_axes(
         if traces.plans[i].how == 'join'
         else x.size // len(x) * x.dtype.itemsize
       )
-      with notes.counts(notes.RESULT, {'index': i, 'bytes': nbytes}):
+      with tags.tag_counts(tags.RESULT, {'index': i, 'bytes': nbytes}):
         outputs[i] = results.combine(x, traces.plans[i], shape, starts[i])
   return outputs, _global_batch.first(workers, equal)
 

@@ -20,7 +20,7 @@ from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs, notes
+from jax_dsgd._internal import jaxprs, tags
 from jax_dsgd._internal.unstable import scheduling_groups, xla_metadata
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -159,7 +159,7 @@ class Interpreter:
       nbytes = min(x.size, like.size) * like.dtype.itemsize
       # A sum outside of the loss may be that of the gradients, which `audit` must report.
       is_in_loss = 'jvp(' in self.scopes + str(eqn.source_info.name_stack)
-      with notes.scope(notes.STATISTIC, nbytes * is_in_loss):
+      with tags.tag_bytes(tags.STATISTIC, nbytes * is_in_loss):
         results = [jnp.broadcast_to(bind(x), like.shape)]
     elif name in kernels.CUDNN:
       results = kernels.on_each_device(

@@ -79,14 +79,14 @@ def source(experiment: build.Experiment) -> Source | None:
 
 def rows(experiment: build.Experiment, source: Source) -> PyTree:
   """Returns rows in which all workers have the source's mean model and optimizer."""
-  momenta = dict(moments.of_workers({'state': source.state}))
+  momenta = dict(moments.worker_sized_moments({'state': source.state}))
 
   def read(path, like):
     if not like.size:
       return jnp.zeros_like(like)
     x = weights.average(source.readers[name := leaves.path_text(path)])
     if name in momenta:
-      x = moments.dense_sized(x, source.readers[momenta[name]]())
+      x = moments.to_dense_size(x, source.readers[momenta[name]]())
     is_key = jnp.issubdtype(like.dtype, jax.dtypes.prng_key)
     return jax.random.wrap_key_data(jnp.asarray(x)) if is_key else x
 

@@ -8,7 +8,7 @@ import jax
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories, topologies
-from jax_dsgd._internal import checks, leaves, notes
+from jax_dsgd._internal import checks, leaves, tags
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import apply_in_float32, as_updates
 
@@ -174,7 +174,7 @@ def mix_through(
       state = state._replace(memory=ModelReferenceState(*state.memory))
     return state
 
-  @notes.over(axis_name)
+  @tags.tag_axes(axis_name)
   def update(updates, state, params=None, **extra):
     require_params(name, params)
     old_params = leaves.communicated(params)

@@ -13,7 +13,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import control_field
 
@@ -73,30 +73,34 @@ def decay_after(
 
   def update(updates, state, params=None, **extra):
     old_state, exchange_state = state
-    traced = probes.Traced(inner, updates, old_state, params, extra)
-    traced.guesses = jax.tree.map(_only_shared, traced.guesses)
+    traced = introspection.TracedOptimizer(
+      inner, updates, old_state, params, extra
+    )
+    traced.traits = jax.tree.map(_only_shared, traced.traits)
     if warn and any(
-      x.decay == 'coupled' for x in jax.tree.leaves(traced.guesses)
+      x.decay == 'coupled' for x in jax.tree.leaves(traced.traits)
     ):
       warnings.warn(f"the optimizer's {INSEPARABLE}", stacklevel=2)
-    step = if_active(traced.step(), old_state, traced.guesses, extra, axis_name)
+    step = if_active(traced.step(), old_state, traced.traits, extra, axis_name)
 
     steps, exchange_state = exchange.update(
       leaves.merge(step.steps, step.updates), exchange_state, params, **extra
     )
-    floats = probes.with_decay(leaves.communicated(steps, params), step.decay)
+    floats = introspection.add_decay(
+      leaves.communicated(steps, params), step.decay
+    )
     return leaves.merge(floats, steps), (step.state, exchange_state)
 
   return optax.GradientTransformationExtraArgs(init, update)
 
 
 def if_active(
-  step: probes.Step,
+  step: introspection.Step,
   old_state: Any,
   guesses: PyTree,
   extra: dict[str, Any],
   axis_name: str,
-) -> probes.Step:
+) -> introspection.Step:
   """Undoes the step of a worker that `control` says is not active, apart from its decay."""
   active = control_field(extra, 'active')
   if active is None:
@@ -114,7 +118,7 @@ def if_active(
   return step._replace(updates=updates, steps=steps, decay=decay, state=state)
 
 
-def _only_shared(guess: probes.Guess) -> probes.Guess:
+def _only_shared(guess: introspection.LeafTraits) -> introspection.LeafTraits:
   """Counts a decay as coupled if it may differ between workers."""
   is_shared = guess.decay in ('none', 'decoupled')
   return guess if is_shared else dataclasses.replace(guess, decay='coupled')

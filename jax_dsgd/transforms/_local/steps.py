@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, membership, notes
+from jax_dsgd._internal import checks, membership, tags
 from jax_dsgd._internal.formats import deprecation
 from jax_dsgd._internal.fragments import Stacked
 from jax_dsgd._internal.leaves import PyTree
@@ -193,7 +193,7 @@ def local_steps(
     # A shifted call comes to its earlier steps after a round has ended.
     is_after_round = round_step and round_step.step < round_step.first
     round_ = 1 if is_after_round else state.round
-    with notes.counts(notes.PERIOD, noted := _noted(period, state)):
+    with tags.tag_counts(tags.PERIOD, noted := _noted(period, state)):
       updates, shared = synchronization.update(
         updates,
         shared,
@@ -225,7 +225,7 @@ def local_steps(
       **shared._asdict(),
       inner=inner_state,
     )
-    return notes.final(updates) if noted else updates, new_state
+    return tags.tag_final_updates(updates) if noted else updates, new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 
@@ -253,7 +253,7 @@ def local_step(
 
 def _noted(period: Period, state: LocalStepsState) -> dict[str, int]:
   """Rounds around a call of the front door tell their period to `audit` and the wrappers."""
-  has_call = membership.is_of_five_methods(state.outer)
+  has_call = membership.has_builtin_method(state.outer)
   return {'steps': period} if has_call and isinstance(period, int) else {}
 
 

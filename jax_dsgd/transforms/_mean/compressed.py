@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import checks, leaves, notes
+from jax_dsgd._internal import checks, leaves, tags
 from jax_dsgd.transforms._base.control import control_field
 
 
@@ -245,7 +245,7 @@ def mean_through(
   def init(params):
     return exchange.init(params, memory=memory, channel=channel, seed=seed)
 
-  @notes.over(axis_name)
+  @tags.tag_axes(axis_name)
   def update(updates, state, params=None, **extra):
     collectives.require_varying(updates, axis_name, params)
     active = control_field(extra, 'active')

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import checks, costs, leaves, notes
+from jax_dsgd._internal import checks, costs, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.control import contribution_weight, control_field
@@ -121,7 +121,7 @@ def mean_over(
     )
     return collectives.vary_like_any(state, params)
 
-  @notes.over(axis_name, inner_axis_name)
+  @tags.tag_axes(axis_name, inner_axis_name)
   def update(updates, state, params=None, **extra):
     sent = leaves.communicated(updates, params)
     sparse.require_dense('mean_over', sent)
@@ -171,7 +171,7 @@ def _mask_of(tree: PyTree, mask: PyTree) -> PyTree:
 
 
 def _after(state: MeanState, sent: PyTree, bytes_sent: jax.Array) -> MeanState:
-  with notes.dense(sent):
+  with tags.tag_dense_size(sent):
     return MeanState(count=state.count + 1, bytes_sent=bytes_sent)
 
 

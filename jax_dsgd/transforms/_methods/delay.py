@@ -11,14 +11,14 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, notes, shards
+from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
-from jax_dsgd._internal.optimizers.probes import with_decay
+from jax_dsgd._internal.optimizers import introspection
+from jax_dsgd._internal.optimizers.introspection import add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import as_updates, run_if
-from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods import optimizer_traits, pipeline, step_gain
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -34,7 +34,7 @@ class DelayState(NamedTuple):
 
 
 def one_step_late(
-  method: stages.Method,
+  method: pipeline.UpdatePipeline,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs the five `stages`, but each worker uses its own step until the exchanged one arrives.
 
@@ -64,11 +64,11 @@ def one_step_late(
       anchor=jax.tree.map(jnp.copy, floats),
       inner=method.optimizer.init(params),
       exchange=method.pack(
-        step_size.init(params), method.init_exchange(params)
+        step_gain.init_agreement(params), method.init_exchange(params)
       ),
     )
 
-  @notes.over(method.axis_name)
+  @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
     if _is_on_mesh(method.axis_name):
@@ -77,8 +77,10 @@ def one_step_late(
     _, exchange = method.unpack(state.exchange)
 
     # Programs load their weights after `init`. `optax.tree.set` may restart the count later.
-    is_new = collectives.assume_equal(stages.owned(exchange).row_owner == 0)
-    is_first = (stages.count(exchange) == 0) & is_new
+    is_new = collectives.assume_equal(
+      pipeline.exchange_state(exchange).row_owner == 0
+    )
+    is_first = (pipeline.exchange_count(exchange) == 0) & is_new
     start = collectives.assume_equal(leaves.at_least_float32(floats))
     anchor = leaves.select(is_first, start, state.anchor)
 
@@ -86,18 +88,30 @@ def one_step_late(
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
     grads, sizes = method.correct(updates, exchange, params, extra)
     traced = method.trace(grads, state.inner, shared, extra)
-    found, step = traced.guesses, method.step(traced, grads, state.exchange)
-    anchor = leaves.merge(guesses.trained(anchor, found), start)
-    steps, signs = method.with_gain(
-      step.steps, grads, found, state.exchange, extra, shared, is_delayed=True
+    traits, step = traced.traits, method.step(traced, grads, state.exchange)
+    anchor = leaves.merge(
+      optimizer_traits.trained_leaves(anchor, traits), start
     )
-    own_steps = jax.tree.map(_own_step, step.steps, steps, found)
+    steps, signs = method.with_gain(
+      step.steps, grads, traits, state.exchange, extra, shared, is_delayed=True
+    )
+    own_steps = jax.tree.map(_own_step, step.steps, steps, traits)
     step = step._replace(steps=steps)
     changes = jax.tree.map(
-      functools.partial(_change, method.recipe), floats, anchor, step.steps
+      functools.partial(_external_change, method.recipe),
+      floats,
+      anchor,
+      step.steps,
     )
     advance = functools.partial(
-      _advance, method, (step, signs), found, changes, shared, sizes, extra
+      _advance_anchor,
+      method,
+      (step, signs),
+      traits,
+      changes,
+      shared,
+      sizes,
+      extra,
     )
 
     # A site runs a loop in the background, with all its messages and counters. The
@@ -107,28 +121,31 @@ def one_step_late(
     )
 
     # Nothing below may read the loop's results, or the step would wait for them.
-    start = optax.tree.add(with_decay(anchor, step.decay), changes)
+    start = optax.tree.add(add_decay(anchor, step.decay), changes)
     delta = optax.tree.add(optax.tree.sub(start, floats), own_steps)
     delta = leaves.merge(
-      guesses.trained(delta, found), with_decay(step.steps, step.decay)
+      optimizer_traits.trained_leaves(delta, traits),
+      add_decay(step.steps, step.decay),
     )
     new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
-    return as_updates(notes.final(delta), step.updates, params), new_state
+    return as_updates(
+      tags.tag_final_updates(delta), step.updates, params
+    ), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 
 
 def _own_step(
-  plain: jax.Array, gained: jax.Array, guess: probes.Guess
+  plain: jax.Array, gained: jax.Array, leaf: introspection.LeafTraits
 ) -> jax.Array:
   """Returns the step that a worker takes until the exchanged one arrives."""
-  return plain if guess.is_any_muon else gained
+  return plain if leaf.is_any_muon else gained
 
 
-def _advance(
-  method: stages.Method,
-  own: tuple[probes.Step, step_size.Signs | None],
-  found: PyTree,
+def _advance_anchor(
+  method: pipeline.UpdatePipeline,
+  own: tuple[introspection.Step, step_gain.SignSample | None],
+  traits: PyTree,
   changes: PyTree,
   params: PyTree,
   sizes: Any,
@@ -141,31 +158,35 @@ def _advance(
   step, signs = own
   agreement = method.compared(agreement, signs, None, exchange)
   decay, rest, exchange = method.shared_decay(
-    step.decay, found, exchange, params
+    step.decay, traits, exchange, params
   )
 
   # A change is sent again until the anchor has followed, so a residual would count it twice.
   def with_change(u, c):
     return (u + method.recipe.change_release * c).astype(u.dtype)
 
-  steps = jax.tree.map(with_change, with_decay(step.steps, rest), changes)
-  exchange = stages.map_residual(
+  steps = jax.tree.map(with_change, add_decay(step.steps, rest), changes)
+  exchange = pipeline.map_residual(
     lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
   )
 
   # No dual variable cancels a change, so it rests in a leaf that sends mostly those.
   if sizes is not None:
-    gradient = jax.tree.map(_faded, sizes.gradient, step.steps, changes)
+    gradient = jax.tree.map(
+      _times_step_share, sizes.gradient, step.steps, changes
+    )
     sizes = sizes._replace(gradient=gradient)
 
   extra = method.with_header(extra, signs)
-  steps, exchange, _ = method.send(steps, found, exchange, params, sizes, extra)
-  anchor = optax.tree.add(with_decay(anchor, decay), steps)
+  steps, exchange, _ = method.send(
+    steps, traits, exchange, params, sizes, extra
+  )
+  anchor = optax.tree.add(add_decay(anchor, decay), steps)
   return anchor, method.pack(agreement, exchange)
 
 
 @shards.part_of_exchange
-def _change(
+def _external_change(
   recipe: Recipe, x: jax.Array, anchor: jax.Array, step: jax.Array
 ) -> jax.Array:
   """Returns x - a where neither the last exchange nor rounding explains it, less one step.
@@ -184,7 +205,9 @@ def _change(
   return jnp.where(is_changed, gap - largest * jnp.sign(gap), 0)
 
 
-def _faded(square: jax.Array, step: jax.Array, change: jax.Array) -> jax.Array:
+def _times_step_share(
+  square: jax.Array, step: jax.Array, change: jax.Array
+) -> jax.Array:
   """Multiplies by the step's share of the squared message."""
   own, other = leaves.squared_norm(step), leaves.squared_norm(change)
   return square * jnp.where(other > 0, own / (own + other), 1)

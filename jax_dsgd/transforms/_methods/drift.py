@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._methods import step_size
+from jax_dsgd.transforms._methods import step_gain
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -28,10 +28,12 @@ class DriftState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
-def init(params: PyTree, exchange_state: Any, recipe: Recipe) -> DriftState:
+def init_drift(
+  params: PyTree, exchange_state: Any, recipe: Recipe
+) -> DriftState:
   """Returns the first state. Its sample is as long as if no leaf were frozen."""
   floats = leaves.communicated(params)
-  count = step_size.stored_length(floats, recipe)
+  count = step_gain.stored_length(floats, recipe)
   state = DriftState(
     client_drift=jnp.zeros((), jnp.float32),
     window_step=jnp.zeros((), jnp.int32),
@@ -42,7 +44,7 @@ def init(params: PyTree, exchange_state: Any, recipe: Recipe) -> DriftState:
   return state._replace(exchange=exchange_state)
 
 
-def measure(
+def measure_drift(
   state: DriftState, steps: PyTree, result: PyTree, period: int, recipe: Recipe
 ) -> DriftState:
   """Records the client drift from a worker's steps and their exchange, without communication.
@@ -54,10 +56,10 @@ def measure(
   """
   window = math.ceil(recipe.drift_window / period)
   current, last = state.offsets
-  own = step_size.sample(steps, recipe)[: current.size]
+  own = step_gain.sample(steps, recipe)[: current.size]
   # Otherwise XLA computes this sample last, from a copy of the old parameters.
   own = jax.lax.optimization_barrier(own)
-  shared = step_size.sample(result, recipe)[: current.size]
+  shared = step_gain.sample(result, recipe)[: current.size]
   size = jnp.sqrt(jnp.mean(own**2))
   # As a learning rate falls to 0, what the exchange still owes dwarfs the step.
   scale = jnp.maximum(size, jnp.sqrt(jnp.mean(shared**2)) / 2)

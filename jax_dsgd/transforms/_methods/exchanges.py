@@ -24,7 +24,7 @@ from jax_dsgd import (
 )
 from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.compressed import mean_through
 from jax_dsgd.transforms._methods import codes, own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
@@ -55,7 +55,9 @@ class Route(NamedTuple):
 
 
 # From the leaves and their guesses to how the message travels, and each leaf's route
-Plan = Callable[[list[jax.Array], list[Guess | None]], tuple[Any, list[Route]]]
+Plan = Callable[
+  [list[jax.Array], list[LeafTraits | None]], tuple[Any, list[Route]]
+]
 
 
 def mean_of_signs(
@@ -65,22 +67,24 @@ def mean_of_signs(
   compressor: compressors.Compressor | None,
 ) -> Transform:
   """Averages in two phases, by default of one bit per entry, with error feedback."""
-  compressor = own_compressors.checked(name, compressor)
+  compressor = own_compressors.checked_compressor(name, compressor)
   plain = codes.signs(recipe.sign_scale, recipe.sign_block)
-  send = two_phases(compressor or plain, axis_name)
+  send = two_phase_sender(compressor or plain, axis_name)
 
-  def plan(steps, guesses):
+  def plan(steps, traits):
     if compressor is not None and name == 'error_feedback':
-      own_compressors.warn_of_lag(name, compressor, guesses)
-    is_rotated = [compressor is None and x and x.is_linear for x in guesses]
+      own_compressors.warn_of_lag(name, compressor, traits)
+    is_rotated = [compressor is None and x and x.is_linear for x in traits]
     routes = [Route(ROTATED if x else PLAIN) for x in is_rotated]
     return send, routes
 
-  return planned_mean(plan, recipe.release, axis_name)
+  return routed_mean_exchange(plan, recipe.release, axis_name)
 
 
 @functools.cache
-def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
+def default_topology(
+  workers: int, recipe: Recipe = DEFAULT
+) -> topologies.Topology:
   """Returns an undirected graph of low degree that mixes at every size: a ring or an expander.
 
   >>> topology_of(32).matrix()[3].nonzero()[0].tolist()
@@ -94,9 +98,11 @@ def topology_of(workers: int, recipe: Recipe = DEFAULT) -> topologies.Topology:
   return topologies.from_matrix(matrix, name='expander')
 
 
-def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
+def mean_exchange(
+  send: Send, memory: memories.Memory, axis_name: str
+) -> Transform:
   """Returns the exchange that averages with a function and a memory."""
-  channel = on_each_device(send, axis_name)
+  channel = per_device_channel(send, axis_name)
   tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
 
   def update(updates, state, params, **extra):
@@ -104,25 +110,29 @@ def mean(send: Send, memory: memories.Memory, axis_name: str) -> Transform:
       updates, _restart_residual(state, axis_name), params, **extra
     )
 
-  return owned(tx.init, update, axis_name)
+  return with_row_owner(tx.init, update, axis_name)
 
 
-def planned_mean(plan: Plan, release: float, axis_name: str) -> Transform:
+def routed_mean_exchange(
+  plan: Plan, release: float, axis_name: str
+) -> Transform:
   """Returns the exchange that averages with a residual, as a plan says for its `guesses`."""
   residual = memories.residual(release=release)
 
-  def through(send, routes, found):
+  def through(send, routes, flat_traits):
     labels = [x.label for x in routes]
-    send = functools.partial(_send_by_label, send, labels, found, axis_name)
-    memory = _with_leads(residual, [x.lead for x in routes])
-    return mean(send, memory, axis_name)
+    send = functools.partial(
+      _send_by_label, send, labels, flat_traits, axis_name
+    )
+    memory = _with_extrapolation(residual, [x.lead for x in routes])
+    return mean_exchange(send, memory, axis_name)
 
-  def update(updates, state, params=None, guesses=None, **extra):
+  def update(updates, state, params=None, traits=None, **extra):
     if collectives.worker_count(axis_name) == 1:
       return updates, state
     floats = jax.tree.leaves(leaves.communicated(updates, params))
-    found = jax.tree.leaves(guesses) or [None] * len(floats)
-    return through(*plan(floats, found), found).update(
+    flat_traits = jax.tree.leaves(traits) or [None] * len(floats)
+    return through(*plan(floats, flat_traits), flat_traits).update(
       updates, state, params, **extra
     )
 
@@ -132,13 +142,13 @@ def planned_mean(plan: Plan, release: float, axis_name: str) -> Transform:
 def _send_by_label(
   send: Send,
   labels: Sequence[str],
-  guesses: Sequence[Guess | None],
+  traits: Sequence[LeafTraits | None],
   axis_name: str,
   tree: PyTree,
   *args: Any,
 ) -> exchange.Delivery:
   """Sends a tree sorted by its labels. A pooled leaf that is zero on all workers stays zero."""
-  pools = sorted_by_label(tree, labels, guesses)
+  pools = sorted_by_label(tree, labels, traits)
   sent = send(pools.message, *args).map(pools.restore)
   arrays, structure = jax.tree.flatten(tree)
   pooled = [i for i, x in enumerate(labels) if x.startswith(ROTATED)]
@@ -161,7 +171,7 @@ def _send_by_label(
   )
 
 
-def _with_leads(
+def _with_extrapolation(
   memory: memories.Memory, leads: Sequence[float]
 ) -> memories.Memory:
   """Returns the residual that sends p = e + (1 + L) u, and keeps e + u - C(p)."""
@@ -183,24 +193,24 @@ def _with_leads(
 
 
 def sorted_by_label(
-  tree: PyTree, labels: Sequence[str], guesses: Sequence[Guess | None]
+  tree: PyTree, labels: Sequence[str], traits: Sequence[LeafTraits | None]
 ) -> exchange.Pools:
   """Sorts a message by its labels, and pools the rotated leaves that share a learning rate.
 
   A pool spreads its quantization noise evenly, which would drown a leaf with a far lower rate.
   """
-  rates = [x and x.factors for x in guesses]
+  rates = [x and x.factors for x in traits]
   return exchange.by_label(tree, labels, lambda x: x.startswith(ROTATED), rates)
 
 
-def policy(
+def policy_by_label(
   by_label: Mapping[str, compressors.Compressor],
 ) -> compressors.CompressorOrPolicy:
   """Returns the policy for a message that is sorted by its labels."""
   return lambda name, like: by_label[name.partition('/')[0]]
 
 
-def two_phases(
+def two_phase_sender(
   plain: exchange.BlockCode | compressors.Compressor, axis_name: str
 ) -> Send:
   """Averages a message that is sorted by its labels, compressed both ways.
@@ -235,13 +245,13 @@ def two_phases(
   return send
 
 
-def on_each_device(send: Send, axis_name: str) -> exchange.Channel:
+def per_device_channel(send: Send, axis_name: str) -> exchange.Channel:
   """Returns a channel without state, in which each device of a worker sends its own shard."""
   channel = exchange.Channel(lambda like: (), send)
   return exchange.from_each_device(channel, axis_name=axis_name)
 
 
-def owned(
+def with_row_owner(
   init_exchange: optax.TransformInitFn,
   update_exchange: Callable[..., tuple[Any, Any]],
   axis_name: str,

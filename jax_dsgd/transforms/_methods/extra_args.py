@@ -13,12 +13,12 @@ import jax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base.control import control_field
 
 
-def averaged(
-  extra: dict[str, Any], traced: probes.Traced, axis_name: str
+def averaged_extra_args(
+  extra: dict[str, Any], traced: introspection.TracedOptimizer, axis_name: str
 ) -> dict[str, Any]:
   """Averages `value`, and unless the optimizer communicates itself, all functions and `grad`."""
   active = control_field(extra, 'active')

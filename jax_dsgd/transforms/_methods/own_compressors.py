@@ -11,13 +11,15 @@ import numpy as np
 
 from jax_dsgd import compressors, memories
 from jax_dsgd._internal import checks, leaves
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.compressed import with_memory
 
 _SIZE = 4096
 
 
-def checked(name: str, compressor: Any) -> compressors.Compressor | None:
+def checked_compressor(
+  name: str, compressor: Any
+) -> compressors.Compressor | None:
   """Refuses a compressor whose error would grow in a memory."""
   if compressor is None:
     return None
@@ -36,13 +38,17 @@ def checked(name: str, compressor: Any) -> compressors.Compressor | None:
 
 
 def warn_of_lag(
-  name: str, compressor: compressors.Compressor, guesses: Sequence[Guess | None]
+  name: str,
+  compressor: compressors.Compressor,
+  traits: Sequence[LeafTraits | None],
 ) -> None:
   """Warns if entries of SGD with momentum would arrive late, as with plain signs or top 1 %."""
-  if not any(x and x.is_linear_momentum for x in guesses):
+  if not any(x and x.is_linear_momentum for x in traits):
     return
   share, spike = density(compressor, _SIZE), _SIZE**0.5
-  is_sign = share >= 0.5 and _decoded(compressor, _SIZE, spike)[0] < spike / 2
+  is_sign = (
+    share >= 0.5 and _round_trip(compressor, _SIZE, spike)[0] < spike / 2
+  )
   if is_sign or (name == 'compression' and 0 < share <= 0.02):
     warnings.warn(
       f'{name}: {compressor!r} passes on entries late, so SGD with momentum may diverge at '
@@ -54,11 +60,11 @@ def warn_of_lag(
 
 def density(compressor: compressors.Compressor, size: int) -> float:
   """Returns the share of a vector's entries that is sent, if all are equally large."""
-  return float(np.mean(_decoded(compressor, min(size, _SIZE), 1.0) != 0))
+  return float(np.mean(_round_trip(compressor, min(size, _SIZE), 1.0) != 0))
 
 
 @leaves.cached
-def _decoded(
+def _round_trip(
   compressor: compressors.Compressor, size: int, first: float
 ) -> np.ndarray:
   """Returns C(x) for random signs x, except for the first entry."""

@@ -14,19 +14,19 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._methods import guesses, stages, step_size
+from jax_dsgd.transforms._methods import optimizer_traits, pipeline, step_gain
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
 def with_measured_gain(
-  method: stages.Method,
+  method: pipeline.UpdatePipeline,
   moved: PyTree,
-  state: stages.Nested,
+  state: pipeline.SenderState,
   anchor: PyTree,
   last_step: tuple[PyTree, Any],
   factors: tuple[Any, Any],
   extra: dict[str, Any],
-) -> tuple[PyTree, stages.Nested]:
+) -> tuple[PyTree, pipeline.SenderState]:
   """Rescales a worker's move in a round, as if its steps had had the gain G of `gossip`.
 
       D = sum_t (g u_t + d_t) / a   becomes   sum_t (G u_t + d_t) / a
@@ -57,26 +57,26 @@ def with_measured_gain(
     return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
 
   traced = method.trace(grads, jax.tree.map(rewind, inner), anchor, extra)
-  found, step = traced.guesses, traced.step()
+  traits, step = traced.traits, traced.step()
 
-  size = optax.tree.size(guesses.trained(moved, found))
+  size = optax.tree.size(optimizer_traits.trained_leaves(moved, traits))
   count = 4 * sign_bytes(size, workers, recipe)
   few = dataclasses.replace(recipe, samples=count)
-  signs = step_size.sampled_signs(grads, step.steps, found, is_active, few)
+  signs = step_gain.sample_signs(grads, step.steps, traits, is_active, few)
   if not (signs and signs.own.size) or traced.communicates(axis_name):
     return moved, state
   own = signs.own[np.arange(count) * signs.own.size // count]
   payload = jnp.packbits(jnp.stack([own > 0, own < 0]))
 
-  gains = step_size.measured(
+  gains = step_gain.estimate_gains(
     _disagreement(payload, axis_name), axis_name, recipe
   )
-  gains = step_size.by_leaf(gains, grads, found, workers, recipe)
-  gains = step_size.limited(gains, step.steps, anchor, found, recipe, used)
+  gains = step_gain.gains_by_leaf(gains, grads, traits, workers, recipe)
+  gains = step_gain.clip_gains(gains, step.steps, anchor, traits, recipe, used)
   start = method.trace(grads, method.optimizer.init(anchor), anchor, extra)
 
-  def rescale(guess, power, x, gain, decay, divisor, first_divisor):
-    if not (guess.is_normalized and power == 1):
+  def rescale(leaf, power, x, gain, decay, divisor, first_divisor):
+    if not (leaf.is_normalized and power == 1):
       return x
     gain = jnp.maximum(gain, used)
     if divisor is not None and first_divisor is not None:
@@ -87,7 +87,7 @@ def with_measured_gain(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  powers = step_size.powers(found, recipe)
+  powers = step_gain.gain_exponents(traits, recipe)
   trees = (
     powers,
     moved,
@@ -97,9 +97,9 @@ def with_measured_gain(
     start.entry_divisors(),
   )
   rescaled = jax.tree.map(
-    rescale, found, *(leaves.pruned(x, found) for x in trees)
+    rescale, traits, *(leaves.pruned(x, traits) for x in trees)
   )
-  state = stages.with_message(state, 'all-gather', payload, axis_name)
+  state = pipeline.count_message(state, 'all-gather', payload, axis_name)
   return leaves.merge(rescaled, moved), state
 
 

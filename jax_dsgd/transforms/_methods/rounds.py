@@ -15,15 +15,20 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, membership, notes, shards
+from jax_dsgd._internal import leaves, membership, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
-from jax_dsgd.transforms._methods import guesses, round_gain, stages, step_size
+from jax_dsgd.transforms._methods import (
+  optimizer_traits,
+  pipeline,
+  round_gain,
+  step_gain,
+)
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 Transform = optax.GradientTransformationExtraArgs
@@ -48,7 +53,7 @@ class SlowMomentumState(NamedTuple):
 
 
 def in_rounds(
-  method: stages.Method, outer: Outer, of_muon: Transform
+  method: pipeline.UpdatePipeline, outer: Outer, of_muon: Transform
 ) -> Transform:
   """Runs the `stages` with an exchange per round, which is `of_muon` for that optimizer.
 
@@ -73,35 +78,37 @@ def in_rounds(
         inner,
       )
     settings = functools.partial(_settings, method, outer, is_muon, 1)
-    return _rounds(method, settings, (None, inner), method.send).init(params)
+    return _catalog_rounds(method, settings, (None, inner), method.send).init(
+      params
+    )
 
-  @notes.over(method.axis_name)
+  @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
     workers = collectives.worker_count(method.axis_name)
     settings = functools.partial(_settings, method, outer, is_muon, workers)
     if 'cut' not in extra:  # Then a server holds the anchor.
-      state = _with_changes(state, params, method.recipe)
+      state = _adopt_external_changes(state, params, method.recipe)
       # Not by the exchange's count, which `optax.tree.set` changes with the optimizer's count.
       settings = functools.partial(settings, known=state.round)
 
     # Correct the gradient, run the optimizer, and apply the gain and the decay.
     grads, sizes = method.correct(updates, state.outer[1], params, extra)
-    found, step, inner = _step(method, grads, state, params, extra)
+    traits, step, inner = _run_optimizer(method, grads, state, params, extra)
     if outer == 'auto' and not is_muon and workers > 1:
-      _warn_of_muon(found)
+      _warn_of_muon(traits)
     if workers > 1 and not isinstance(outer, str):
       _warn_of_outer(
         method, outer, state.outer[-1], leaves.communicated(params)
       )
     _, outer_gain, gain = settings(state.round)
-    steps = step_size.with_gain(step.steps, found, gain)
-    steps = probes.with_decay(steps, step.decay)
-    divisors = _divisors(method, outer, found, outer_gain)
+    steps = step_gain.scale_steps(step.steps, traits, gain)
+    steps = introspection.add_decay(steps, step.decay)
+    divisors = _outer_gain_by_leaf(method, outer, traits, outer_gain)
     shorter = jax.tree.map(
       lambda u, a: (u / a).astype(u.dtype),
-      guesses.trained(steps, found),
+      optimizer_traits.trained_leaves(steps, traits),
       divisors,
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
@@ -111,9 +118,12 @@ def in_rounds(
 
     # Exchange at the end of a round. Frozen leaves take no part.
     def send(moved, state, anchor, **extra):
-      state = _with_fading_residual(state, found, moved, is_muon, method.recipe)
+      state = _with_fading_residual(
+        state, traits, moved, is_muon, method.recipe
+      )
       moved = leaves.merge(
-        guesses.trained(moved, found), optax.tree.zeros_like(moved)
+        optimizer_traits.trained_leaves(moved, traits),
+        optax.tree.zeros_like(moved),
       )
       if workers > 1 and not keeps_gain:
         moved, state = round_gain.with_measured_gain(
@@ -126,36 +136,40 @@ def in_rounds(
           extra,
         )
       # The outer optimizer multiplies all leaves by the same a.
-      common = settings(stages.count(state)).outer_gain
+      common = settings(pipeline.exchange_count(state)).outer_gain
       mean, state, _ = senders[is_muon].send(
-        moved, found, state, anchor, sizes, extra
+        moved, traits, state, anchor, sizes, extra
       )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
-        guesses.trained(mean, found),
-        _divisors(method, outer, found, common),
+        optimizer_traits.trained_leaves(mean, traits),
+        _outer_gain_by_leaf(method, outer, traits, common),
       )
       return leaves.merge(rescaled, mean), state
 
-    rounds = _rounds(method, settings, (local, inner), send)
+    rounds = _catalog_rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
-    frozen = jax.tree.map(lambda x, u: u if x.is_frozen else None, found, steps)
+    frozen = jax.tree.map(
+      lambda x, u: u if x.is_frozen else None, traits, steps
+    )
     return leaves.merge(frozen, updates), state
 
   return Transform(init, update)
 
 
 def _warn_of_outer(
-  method: stages.Method, outer: Any, state: Any, x: PyTree
+  method: pipeline.UpdatePipeline, outer: Any, state: Any, x: PyTree
 ) -> None:
-  if membership.is_of_five_methods(state):
-    traced = probes.Traced(outer, x, state, x, {})
-    guesses.warn_of_bytes('local_steps: outer', traced, method.axis_name)
+  if membership.has_builtin_method(state):
+    traced = introspection.TracedOptimizer(outer, x, state, x, {})
+    optimizer_traits.warn_of_extra_bytes(
+      'local_steps: outer', traced, method.axis_name
+    )
 
 
-def _warn_of_muon(found: PyTree) -> None:
+def _warn_of_muon(traits: PyTree) -> None:
   """Muon's settings need a larger state, so 'auto' cannot choose them for a stored run."""
-  if any(x.is_any_muon for x in jax.tree.leaves(found)):
+  if any(x.is_any_muon for x in jax.tree.leaves(traits)):
     warnings.warn(
       "local_steps: the optimizer orthogonalizes its steps as Muon does, but gets AdamW's outer "
       "settings; pass outer='muon' in a new run, or outer='other' to keep these and their state",
@@ -164,7 +178,7 @@ def _warn_of_muon(found: PyTree) -> None:
 
 
 def _settings(
-  method: stages.Method,
+  method: pipeline.UpdatePipeline,
   outer: Outer,
   is_muon: bool,
   workers: int,
@@ -207,8 +221,8 @@ def _settings(
   )
 
 
-def _divisors(
-  method: stages.Method, outer: Outer, found: PyTree, outer_gain: Any
+def _outer_gain_by_leaf(
+  method: pipeline.UpdatePipeline, outer: Outer, traits: PyTree, outer_gain: Any
 ) -> PyTree:
   """Returns the a of each leaf that is not frozen. SGD with momentum has its own."""
   own = outer_gain
@@ -216,13 +230,13 @@ def _divisors(
     periods, gains = zip(*method.recipe.linear_outer_gains, strict=True)
     own = float(np.interp(method.period, periods, gains))
   return jax.tree.map(
-    lambda guess: own if guess.is_linear_momentum else outer_gain,
-    guesses.trained(found, found),
+    lambda leaf: own if leaf.is_linear_momentum else outer_gain,
+    optimizer_traits.trained_leaves(traits, traits),
   )
 
 
-def _rounds(
-  method: stages.Method,
+def _catalog_rounds(
+  method: pipeline.UpdatePipeline,
   settings: Callable[[Any], Settings],
   result: tuple[PyTree, Any],
   send: Any,
@@ -237,7 +251,9 @@ def _rounds(
 
   # A server runs this part alone, so it counts the rounds in its own state.
   def update(updates, state, params=None, **extra):
-    return after(stages.count(state[1])).update(updates, state, params, **extra)
+    return after(pipeline.exchange_count(state[1])).update(
+      updates, state, params, **extra
+    )
 
   outer = skip_empty(
     Transform(after(0).init, update), axis_name=method.axis_name
@@ -245,13 +261,13 @@ def _rounds(
   return local_steps(local, outer, int(method.period))
 
 
-def _step(
-  method: stages.Method,
+def _run_optimizer(
+  method: pipeline.UpdatePipeline,
   grads: PyTree,
   state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
-) -> tuple[PyTree, probes.Step, Any]:
+) -> tuple[PyTree, introspection.Step, Any]:
   """Runs the optimizer, with Muon's slow momentum. Returns the guesses, the step and its state."""
   stored = state.inner
   # Under a server, a worker does not count the rounds.
@@ -273,16 +289,18 @@ def _step(
     traced = method.trace(grads, inner, params, extra)
     method.leave_dense(traced, is_first)
     by_leaf = jax.tree.map(SlowMomentumState, averages.slow, averages.usual)
-    step = traced.step(functools.partial(_slower, method.recipe), by_leaf)
+    step = traced.step(
+      functools.partial(_with_slow_momentum, method.recipe), by_leaf
+    )
     averages = SlowMomentumState(
       slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
       usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
     )
   stored = step.state, empty
-  return traced.guesses, step, (averages, stored) if has_averages else stored
+  return traced.traits, step, (averages, stored) if has_averages else stored
 
 
-def _slower(
+def _with_slow_momentum(
   recipe: Recipe, gradient: jax.Array, averages: SlowMomentumState
 ) -> tuple[jax.Array, SlowMomentumState]:
   """Replaces the momentum that a leaf's gradient enters by a slower one, as in MT-DAO.
@@ -305,32 +323,34 @@ def _slower(
 
 
 def _with_fading_residual(
-  state: stages.Nested,
-  found: PyTree,
+  state: pipeline.SenderState,
+  traits: PyTree,
   moved: PyTree,
   is_muon: bool,
   recipe: Recipe,
-) -> stages.Nested:
+) -> pipeline.SenderState:
   """Lets the residual decay in Muon's matrices, and in leaves that have rested for a round.
 
   Otherwise it also holds the steps of rare entries, and what must be taken back from unused ones.
   At a learning rate of 0, plain signs would pass those on for hundreds of rounds.
   """
-  has_state = any(x.is_muon for x in jax.tree.leaves(found))
+  has_state = any(x.is_muon for x in jax.tree.leaves(traits))
 
   @shards.part_of_exchange
-  def fade(guess, step, residual):
-    if is_muon and (guess.is_muon if has_state else guess.is_matrix):
+  def fade(leaf, step, residual):
+    if is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
       return recipe.residual_decay * residual
-    if guess.is_linear:
+    if leaf.is_linear:
       return residual
     faded = recipe.residual_decay * residual
     return jnp.where(jnp.any(step != 0), residual, faded)
 
-  return stages.map_residual(fade, found, state, leaves.pruned(moved, found))
+  return pipeline.map_residual(
+    fade, traits, state, leaves.pruned(moved, traits)
+  )
 
 
-def _with_changes(
+def _adopt_external_changes(
   state: LocalStepsState, params: PyTree, recipe: Recipe
 ) -> LocalStepsState:
   """Starts a round from the program's parameters, where it has changed them, as by loading."""

@@ -15,10 +15,13 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
-from jax_dsgd.transforms._methods import exchanges, step_size
-from jax_dsgd.transforms._methods.guesses import rates_of, trained
+from jax_dsgd.transforms._methods import exchanges, step_gain
+from jax_dsgd.transforms._methods.optimizer_traits import (
+  learning_rate_shape,
+  trained_leaves,
+)
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 _EXACT = compressors.identity()
@@ -27,7 +30,7 @@ _BLOCK = 256
 _THREE_LEVELS = compressors.scaled_blocks(2, block=_BLOCK)
 
 
-def sized_vote(
+def scaled_majority_vote(
   axis_name: str, recipe: Recipe
 ) -> optax.GradientTransformationExtraArgs:
   """Steps by the majority's sign, with the root mean square of the steps in each leaf.
@@ -37,13 +40,13 @@ def sized_vote(
   keyword `guesses`, and takes the payload of a `poll` as `header`.
   """
 
-  def mean(guesses, steps, header=None):
-    layers = jax.tree.map(_axes_of_layer, guesses, steps)
-    send = functools.partial(_send, guesses, layers, axis_name, recipe)
-    return exchanges.mean(send, _with_header(header), axis_name)
+  def mean(traits, steps, header=None):
+    layers = jax.tree.map(_axes_of_layer, traits, steps)
+    send = functools.partial(_send, traits, layers, axis_name, recipe)
+    return exchanges.mean_exchange(send, _with_header(header), axis_name)
 
   def update(updates, state, params=None, header=None, **extra):
-    return mean(extra.pop('guesses'), updates, header).update(
+    return mean(extra.pop('traits'), updates, header).update(
       updates, state, params, **extra
     )
 
@@ -67,48 +70,50 @@ def _with_header(header: PyTree) -> memories.Memory:
   return plain._replace(prepare=prepare, record=record)
 
 
-def _takes_gain(guess: Guess) -> bool:
-  return step_size.has_second_moment(guess) and guess.has_momentum
+def _takes_gain(leaf: LeafTraits) -> bool:
+  return step_gain.has_second_moment(leaf) and leaf.has_momentum
 
 
-def _poll_size(axis_name: str, recipe: Recipe) -> int:
+def _sample_size(axis_name: str, recipe: Recipe) -> int:
   count = recipe.samples // 2
   return count + -count % (8 * collectives.worker_count(axis_name))
 
 
-def poll(
+def agreement_sample(
   trees: tuple[PyTree, PyTree],
-  guesses: PyTree,
+  traits: PyTree,
   is_active: Any,
   axis_name: str,
   recipe: Recipe,
-) -> step_size.Signs | None:
+) -> step_gain.SignSample | None:
   """Returns the signs of random sums of the gradients and of the steps, in whole bytes per worker.
 
   The first tell how much longer the dense step is than the mean of the workers' steps, and the
   second how much longer a worker's own step is. Their ratio is the gain, which needs no state.
   """
-  chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, guesses)
-  is_tiny = optax.tree.size(trained(trees[1], guesses)) < recipe.poll_from
+  chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, traits)
+  is_tiny = optax.tree.size(trained_leaves(trees[1], traits)) < recipe.poll_from
   if is_tiny or not jax.tree.leaves(chosen):
     return None
-  count = _poll_size(axis_name, recipe)
+  count = _sample_size(axis_name, recipe)
   recipe = dataclasses.replace(recipe, samples=count)
 
   def sums_of(tree):
-    sums = step_size.random_sums(leaves.pruned(tree, chosen), recipe)
+    sums = step_gain.random_sums(leaves.pruned(tree, chosen), recipe)
     return sums[np.arange(count) * sums.size // count]
 
   # Workers meet a rarely used leaf independently, so one that has only its momentum tosses a coin.
   grads, steps = map(sums_of, trees)
   start = count * collectives.worker_index(axis_name)
-  coins = step_size.is_flipped((start + np.arange(count)).astype(jnp.uint32))
+  coins = step_gain.is_flipped((start + np.arange(count)).astype(jnp.uint32))
   negative = jnp.where((grads == 0) & (steps != 0), coins, grads < 0), steps < 0
   signs = [jnp.where(x & is_active, np.float32(-1), 1) for x in negative]
-  return step_size.Signs(signs[0], signs)
+  return step_gain.SignSample(signs[0], signs)
 
 
-def _gain(results: list[jax.Array], workers: int, recipe: Recipe) -> jax.Array:
+def _gain_from_sample(
+  results: list[jax.Array], workers: int, recipe: Recipe
+) -> jax.Array:
   """Returns it from the poll's mean signs, whose square counts the pairs of workers that agree."""
   squares = jnp.stack([jnp.mean(x**2) for x in results])
   disagreement = (1 - squares) * workers / (2 * (workers - 1))
@@ -116,12 +121,14 @@ def _gain(results: list[jax.Array], workers: int, recipe: Recipe) -> jax.Array:
   disagreement = jnp.minimum(
     disagreement, recipe.rare_disagreement * disagreement[1]
   )
-  of_gradients, of_steps = step_size.gain_of(disagreement, workers, recipe)
+  of_gradients, of_steps = step_gain.gain_from_disagreement(
+    disagreement, workers, recipe
+  )
   return jnp.maximum(of_gradients / of_steps, 1)
 
 
 def _send(
-  guesses: PyTree,
+  traits: PyTree,
   layers: PyTree,
   axis_name: str,
   recipe: Recipe,
@@ -132,7 +139,7 @@ def _send(
 ) -> exchange.Delivery:
   # The leaves keep their paths in the pair, by which their shardings are found.
   tree = None, pair[1]
-  header = jax.tree.map(lambda x: x[: _poll_size(axis_name, recipe)], pair[0])
+  header = jax.tree.map(lambda x: x[: _sample_size(axis_name, recipe)], pair[0])
   steps, structure = jax.tree.flatten(leaves.at_least_float32(tree))
   steps = custom_rules.to_be_packed(steps, 'the vote')
   axes = structure.flatten_up_to((None, layers))
@@ -143,8 +150,8 @@ def _send(
   ]
   sketches = {
     i: _sketch(steps[i], time, recipe.sketch_size)
-    for i, guess in enumerate(jax.tree.leaves(guesses))
-    if not guess.is_normalized and guess.gain is None
+    for i, leaf in enumerate(jax.tree.leaves(traits))
+    if not leaf.is_normalized and leaf.gain is None
   }
   norms = {i: jnp.sum(x**2) for i, x in sketches.items()}
   parts, layout = jax.tree.flatten((own_squares, sketches, norms))
@@ -160,7 +167,7 @@ def _send(
     jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
     for x, square in zip(steps, own_squares, strict=True)
   )
-  sent = _even_ballot(own, header, time, axis_name).send(
+  sent = _majority_channel(own, header, time, axis_name).send(
     votes, state, key, time
   )
   results = jax.tree.leaves(sent.received)
@@ -169,20 +176,20 @@ def _send(
     map(jnp.reshape, means, map(jnp.shape, parts))
   )
   if header:
-    gain = _gain(sent.state['poll'], workers, recipe)
+    gain = _gain_from_sample(sent.state['poll'], workers, recipe)
     gain = 1 + (gain - 1) * jnp.minimum(time / recipe.vote_warmup, 1)
-    pairs = zip(squares, jax.tree.leaves(guesses), strict=True)
+    pairs = zip(squares, jax.tree.leaves(traits), strict=True)
     squares = [gain**2 * x if _takes_gain(y) else x for x, y in pairs]
   for i, norm in norms.items():
     squares[i] *= jnp.sum(sketches[i] ** 2) / jnp.where(norm > 0, norm, 1)
 
-  _, result = structure.unflatten(map(_sized, results, squares, axes))
+  _, result = structure.unflatten(map(_scaled_signs, results, squares, axes))
   return sent._replace(
     own=pair, received=(pair[0], result), state=state, lost=None
   )
 
 
-def _sized(
+def _scaled_signs(
   result: jax.Array, square: jax.Array, axes: tuple[int, ...]
 ) -> jax.Array:
   """Returns the signs of a result, with this mean square along the axes."""
@@ -191,9 +198,9 @@ def _sized(
   return signs * jnp.sqrt(square / jnp.maximum(share, share.size / signs.size))
 
 
-def _axes_of_layer(guess: Guess, step: jax.Array) -> tuple[int, ...]:
+def _axes_of_layer(leaf: LeafTraits, step: jax.Array) -> tuple[int, ...]:
   """Returns the axes along which a leaf has one learning rate."""
-  rates = rates_of(guess, step.shape) or (1,) * step.ndim
+  rates = learning_rate_shape(leaf, step.shape) or (1,) * step.ndim
   return tuple(i for i, length in enumerate(rates) if length == 1)
 
 
@@ -203,11 +210,11 @@ def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
   positions = jnp.arange(columns.size, dtype=jnp.uint32) + time.astype(
     jnp.uint32
   )
-  is_negative = step_size.is_flipped(positions).reshape(columns.shape)
+  is_negative = step_gain.is_flipped(positions).reshape(columns.shape)
   return jnp.where(is_negative, -columns, columns).sum(1)
 
 
-def _even_ballot(
+def _majority_channel(
   sizes: jax.Array, header: PyTree, time: jax.Array, axis_name: str
 ) -> exchange.Channel:
   """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains.
@@ -227,11 +234,13 @@ def _even_ballot(
   if workers % 2:
     server = server._replace(prepare=add_partner)
   ballot = exchange.two_phase_mean_channel(
-    exchanges.policy({'sizes': _EXACT, 'poll': _bare_signs(), 'votes': BALLOT}),
+    exchanges.policy_by_label(
+      {'sizes': _EXACT, 'poll': _sign_code(), 'votes': BALLOT}
+    ),
     axis_name=axis_name,
     server=server,
-    server_compressor=exchanges.policy(
-      {'sizes': _EXACT, 'poll': _root_mean_square(), 'votes': _result()}
+    server_compressor=exchanges.policy_by_label(
+      {'sizes': _EXACT, 'poll': _rms_code(), 'votes': _ternary_code()}
     ),
   )
 
@@ -265,7 +274,7 @@ def _even_ballot(
   return exchange.Channel(lambda like: (), send)
 
 
-def _result() -> compressors.Compressor:
+def _ternary_code() -> compressors.Compressor:
   """Returns the code of -1, 0 and 1 in two bits. It needs no scales, and `sizes` has any NaN."""
 
   def encode(key, x):
@@ -279,7 +288,7 @@ def _result() -> compressors.Compressor:
   return compressors.Compressor('three levels', encode, decode)
 
 
-def _bare_signs() -> compressors.Compressor:
+def _sign_code() -> compressors.Compressor:
   """Returns the code of -1 and 1."""
 
   def decode(bits, like, key):
@@ -290,7 +299,7 @@ def _bare_signs() -> compressors.Compressor:
   )
 
 
-def _root_mean_square() -> compressors.Compressor:
+def _rms_code() -> compressors.Compressor:
   """Returns the code that keeps only that of numbers up to 1, in one byte."""
 
   # With 240 levels, no common fraction lies halfway between two.

@@ -11,7 +11,7 @@ import numpy as np
 
 from jax_dsgd import compressors, exchange, ledger
 from jax_dsgd._internal import costs
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._methods import exchanges, own_compressors, signs
 from jax_dsgd.transforms._methods.exchanges import PLAIN, ROTATED, Route
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
@@ -27,11 +27,11 @@ def mean_of_largest(
   compressor: compressors.Compressor | None = None,
 ) -> exchanges.Transform:
   """Averages the largest entries with error feedback. A user's compressor sends all leaves."""
-  compressor = own_compressors.checked('compression', compressor)
+  compressor = own_compressors.checked_compressor('compression', compressor)
 
-  def plan(steps, guesses):
+  def plan(steps, traits):
     # `_group` starts JAX's backend, which must wait for `jax.distributed.initialize`.
-    group = _group(fraction, recipe.sparse_bits)
+    group = _group_size(fraction, recipe.sparse_bits)
     by_label = {
       PLAIN: compressor or _SIGNS,
       ROTATED: signs.block_signs(),
@@ -39,20 +39,22 @@ def mean_of_largest(
       _ROTATED_LARGEST: signs.block_signs(group),
     }
     gathered = exchange.mean_channel(
-      exchanges.policy(by_label), axis_name=axis_name
+      exchanges.policy_by_label(by_label), axis_name=axis_name
     )
     if compressor is not None:
-      return gathered.send_with_error, _own_routes(steps, guesses, compressor)
+      return gathered.send_with_error, _routes_of_compressor(
+        steps, traits, compressor
+      )
 
-    routes = _routes(steps, guesses, fraction, group, recipe)
+    routes = _routes(steps, traits, fraction, group, recipe)
     return gathered.send_with_error, routes
 
-  return exchanges.planned_mean(plan, 1.0, axis_name)
+  return exchanges.routed_mean_exchange(plan, 1.0, axis_name)
 
 
 def _routes(
   steps: list[jax.Array],
-  guesses: list[Guess | None],
+  traits: list[LeafTraits | None],
   fraction: float,
   group: int,
   recipe: Recipe,
@@ -60,9 +62,9 @@ def _routes(
   """Chooses each leaf's compressor and lead. Only a momentum's step foretells the next ones."""
   # Small leaves join the large ones of their rate, over which their quantization noise spreads.
   with_large = {
-    guess.factors
-    for x, guess in zip(steps, guesses, strict=True)
-    if guess and guess.is_linear_momentum and x.size >= recipe.sparse_from
+    leaf.factors
+    for x, leaf in zip(steps, traits, strict=True)
+    if leaf and leaf.is_linear_momentum and x.size >= recipe.sparse_from
   }
   if with_large and fraction < recipe.least_stable_fraction:
     warnings.warn(
@@ -71,50 +73,52 @@ def _routes(
       stacklevel=3,
     )
 
-  def route(x, guess):
-    if guess and guess.is_linear_momentum:
-      if guess.factors in with_large:
-        return Route(_ROTATED_LARGEST, signs.lag(group))
-      return Route(ROTATED, signs.lag(1))
-    lead = _unrotated_lead(fraction) if guess and guess.has_momentum else 0.0
+  def route(x, leaf):
+    if leaf and leaf.is_linear_momentum:
+      if leaf.factors in with_large:
+        return Route(_ROTATED_LARGEST, signs.mean_delay(group))
+      return Route(ROTATED, signs.mean_delay(1))
+    lead = (
+      _unrotated_extrapolation(fraction) if leaf and leaf.has_momentum else 0.0
+    )
     return (
       Route(_LARGEST, lead) if x.size >= recipe.sparse_from else Route(PLAIN)
     )
 
-  return list(map(route, steps, guesses))
+  return list(map(route, steps, traits))
 
 
-def _own_routes(
+def _routes_of_compressor(
   steps: list[jax.Array],
-  guesses: list[Guess | None],
+  traits: list[LeafTraits | None],
   compressor: compressors.Compressor,
 ) -> list[Route]:
   """Gives SGD with momentum half the lead of what a user's compressor sends of each leaf."""
-  own_compressors.warn_of_lag('compression', compressor, guesses)
+  own_compressors.warn_of_lag('compression', compressor, traits)
 
-  def route(step, guess):
-    if not (guess and guess.is_linear_momentum and step.size):
+  def route(step, leaf):
+    if not (leaf and leaf.is_linear_momentum and step.size):
       return Route(PLAIN)
     share = own_compressors.density(compressor, step.size)
-    return Route(PLAIN, _unrotated_lead(share or 1) / 2)
+    return Route(PLAIN, _unrotated_extrapolation(share or 1) / 2)
 
-  return list(map(route, steps, guesses))
+  return list(map(route, steps, traits))
 
 
-def _unrotated_lead(share: float) -> float:
+def _unrotated_extrapolation(share: float) -> float:
   """Returns the lead if a share of the entries is sent, of which large ones wait less."""
   return (1 - share) / share**0.5
 
 
 @functools.cache
-def _group(fraction: float, bits: int) -> int:
+def _group_size(fraction: float, bits: int) -> int:
   """Returns of how many entries one is sent, for the bytes of top-k with values of so many bits."""
   top_k = compressors.then(
     compressors.block_top_k(fraction), compressors.scaled_blocks(bits)
   )
   many = jax.ShapeDtypeStruct((1 << 18,), np.float32)
   payload = jax.eval_shape(lambda x: top_k.encode(jax.random.key(0), x), many)
-  return signs.group_for(8 * ledger.payload_bytes(payload) / many.size)
+  return signs.smallest_group(8 * ledger.payload_bytes(payload) / many.size)
 
 
 def has_too_many_workers(

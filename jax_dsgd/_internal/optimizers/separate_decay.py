@@ -34,7 +34,7 @@ _LINEAR_STEPS = (
 
 
 @dataclasses.dataclass(frozen=True)
-class Run:
+class Evaluator:
   """Evaluates programs.
 
   Attributes:
@@ -108,7 +108,7 @@ class Run:
     if not any(has_penalty):
       return jaxprs.evaluate(eqn, args), [None] * len(has_penalty), memory
 
-    if (i := facts.penalty_in(eqn, operands)) is not None:
+    if (i := facts.penalty_operand(eqn, operands)) is not None:
       step = operands[1 - i]
       unit = self.units.get(step.leaves.bit_length() - 1)
       if unit is not None and step.degree == 1:

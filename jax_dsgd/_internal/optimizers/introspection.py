@@ -14,7 +14,12 @@ from jax.extend import core
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs, leaves, membership
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import divisors, facts, moments, splitting
+from jax_dsgd._internal.optimizers import (
+  divisors,
+  facts,
+  moments,
+  separate_decay,
+)
 from jax_dsgd._internal.optimizers.facts import Fact
 from jax_dsgd._internal.unstable import partial_eval
 
@@ -26,7 +31,7 @@ _WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
 
 @dataclasses.dataclass(frozen=True)
-class Guess:
+class LeafTraits:
   """What an optimizer does with one leaf.
 
   Attributes:
@@ -97,7 +102,7 @@ class Step(NamedTuple):
   memory: Any
 
 
-class Traced:
+class TracedOptimizer:
   """One call of an optimizer's `update`, which has not run yet.
 
   Attributes:
@@ -122,7 +127,7 @@ class Traced:
       leaves.communicated(grads, params),
       leaves.communicated(params),
       leaves.arrays(extra),
-      _numbers(state),
+      _numeric_leaves(state),
     )
 
     self._static: Any = None
@@ -136,7 +141,10 @@ class Traced:
       results = optax.with_extra_args_support(optimizer).update(
         positional[0], own_state, positional[1], **named
       )
-      traced = jax.tree.map(_if_traced, results[0]), _numbers(results[1])
+      traced = (
+        jax.tree.map(_array_or_none, results[0]),
+        _numeric_leaves(results[1]),
+      )
       # The other leaves, such as functions. A tracer must not outlive this trace.
       self._static = leaves.merge(jax.tree.map(lambda _: 0, traced), results)
       return traced
@@ -164,19 +172,19 @@ class Traced:
       for node in leaves.nodes(state, optax.contrib.MuonState)
       for path, _ in jax.tree.leaves_with_path(node.mu)
     }
-    guesses = jax.tree.map_with_path(
-      lambda path, _, fact: _guess(fact, path in muon), floats, found
+    traits = jax.tree.map_with_path(
+      lambda path, _, fact: _traits_from_fact(fact, path in muon), floats, found
     )
-    self.guesses = _with_second_model(guesses, optimizer, params)
+    self.traits = _with_second_model(traits, optimizer, params)
 
   def joins_leaves(self) -> bool:
     """Whether the last leaf's update needs the first one's gradient, as after a global clipping."""
     jaxpr = self._closed.jaxpr
     trained = [
-      i for i, x in enumerate(jax.tree.leaves(self.guesses)) if not x.is_frozen
+      i for i, x in enumerate(jax.tree.leaves(self.traits)) if not x.is_frozen
     ]
     updates, _ = self._structure.unflatten(jaxpr.outvars)
-    updates = jax.tree.leaves(leaves.pruned(updates, self.guesses))
+    updates = jax.tree.leaves(leaves.pruned(updates, self.traits))
     if not trained:
       return False
     last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
@@ -185,7 +193,7 @@ class Traced:
   def is_method_over(self, axis_name: str) -> bool:
     """Whether it is itself a call of the front door over this axis."""
     state = self._arguments.unflatten(self._args)[-1]
-    return membership.is_of_five_methods(state) and self.communicates(axis_name)
+    return membership.has_builtin_method(state) and self.communicates(axis_name)
 
   def communicates(self, axis_name: str) -> bool:
     """Whether it, or a function that it calls, has a collective over this axis."""
@@ -204,7 +212,7 @@ class Traced:
     """Returns for each gradient whether a trained leaf's update depends on it, now or later."""
     jaxpr = self._closed.jaxpr
     updates, state = self._structure.unflatten(jaxpr.outvars)
-    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.guesses)
+    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
     updates = jax.tree.leaves(leaves.pruned(updates, trained))
     state = jax.tree.leaves(state)
     needed = [] if self._new_state else state
@@ -217,8 +225,8 @@ class Traced:
 
   def entry_divisors(self) -> PyTree:
     """Returns what each entry of the steps will be divided by; None for a leaf without that."""
-    found = divisors.of_results(self._closed, self._inputs, self._args)
-    updates = leaves.pruned(self._structure.unflatten(found)[0], self.guesses)
+    found = divisors.result_divisors(self._closed, self._inputs, self._args)
+    updates = leaves.pruned(self._structure.unflatten(found)[0], self.traits)
     return jax.tree.map(lambda divisor: divisor(), updates)
 
   def lengths(self) -> jax.Array:
@@ -230,7 +238,7 @@ class Traced:
     updates, state = self._structure.unflatten(jaxpr.outvars)
     stored = list(zip(jax.tree.leaves(state), self._new_state, strict=False))
     linear = jax.tree.map(
-      lambda x: x if x.is_normalized is False else None, self.guesses
+      lambda x: x if x.is_normalized is False else None, self.traits
     )
     momenta = [v for v, x in stored if x.degree == 1 and x.terms & facts.STEP]
     squares = [v for v, x in stored if x.degree == 2 and v.aval.size > 1]
@@ -265,10 +273,10 @@ class Traced:
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
-    guesses = jax.tree.leaves(self.guesses)
+    traits = jax.tree.leaves(self.traits)
     # The answer decides the tree of a stored state, and for a difference it must stay False.
-    if any(x.is_difference for x in guesses) or all(
-      x.decay != 'own' for x in guesses
+    if any(x.is_difference for x in traits) or all(
+      x.decay != 'own' for x in traits
     ):
       return False
     inputs = [
@@ -281,7 +289,9 @@ class Traced:
       facts.Facts().run(self._closed.jaxpr, inputs)
     )
     found = jax.tree.leaves(updates, lambda x: isinstance(x, Fact))
-    return all(_guess(x, False).decay in ('none', 'decoupled') for x in found)
+    return all(
+      _traits_from_fact(x, False).decay in ('none', 'decoupled') for x in found
+    )
 
   def divide(self, units: PyTree, with_momenta: jax.Array) -> None:
     """Divides each gradient by a scalar or None, and on a condition the momenta that it enters.
@@ -290,9 +300,9 @@ class Traced:
     """
     by_leaf = dict(enumerate(self._gradients.flatten_up_to(units)))
     divisors = {i: x for i, x in by_leaf.items() if x is not None}
-    guesses = self._gradients.flatten_up_to(self.guesses)
+    traits = self._gradients.flatten_up_to(self.traits)
     self._units = {
-      i: x for i, x in divisors.items() if guesses[i].decay == 'coupled'
+      i: x for i, x in divisors.items() if traits[i].decay == 'coupled'
     }
     # The state comes last among the arguments.
     for i, fact in enumerate(self._new_state, -len(self._new_state)):
@@ -308,7 +318,7 @@ class Traced:
       return
     positions = self._arguments.unflatten(range(-len(self._args), 0))[-1]
     divisors = {}
-    for _, node in moments.of_adam(positions):
+    for _, node in moments.adam_states(positions):
       has_run = self._args[jax.tree.leaves(node.count)[0]] > 0
       inverse = jnp.where(has_run, 1 / factor, 1)
       by_degree: dict[Any, Any] = {1: inverse, 2: inverse**2}
@@ -327,7 +337,7 @@ class Traced:
     self._args = args
 
   def step(
-    self, correct: splitting.Correct | None = None, memory: Any = None
+    self, correct: separate_decay.Correct | None = None, memory: Any = None
   ) -> Step:
     """Runs the optimizer, and separates its weight decay.
 
@@ -335,7 +345,7 @@ class Traced:
       correct: changes a gradient where it enters a momentum, after any clipping or guard.
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
-    run = splitting.Run(correct, self._units)
+    run = separate_decay.Evaluator(correct, self._units)
     no_penalties = [None] * len(self._args)
     by_leaf = correct and self._gradients.flatten_up_to(memory)
     results, penalties, by_leaf = run.program(
@@ -347,25 +357,25 @@ class Traced:
     floats = leaves.communicated(updates, self._params)
     penalties = leaves.pruned(self._structure.unflatten(penalties)[0], floats)
 
-    def decay_of(update, penalty, guess):
-      if guess.decay not in ('decoupled', 'own'):
+    def decay_of(update, penalty, leaf):
+      if leaf.decay not in ('decoupled', 'own'):
         return None
-      return update if guess.is_frozen else penalty
+      return update if leaf.is_frozen else penalty
 
     weights = dict(jax.tree.leaves_with_path(self._params))
 
-    def step_of(path, update, decay, guess):
-      if guess.is_frozen:
+    def step_of(path, update, decay, leaf):
+      if leaf.is_frozen:
         return jnp.zeros_like(update)
       if decay is None:
         return update
       # New parameters are rounded to half of their last place.
-      return _without(
-        update, decay, weights[path] / 4 if guess.is_difference else decay
+      return _subtract_decay(
+        update, decay, weights[path] / 4 if leaf.is_difference else decay
       )
 
-    decay = jax.tree.map(decay_of, floats, penalties, self.guesses)
-    steps = jax.tree.map_with_path(step_of, floats, decay, self.guesses)
+    decay = jax.tree.map(decay_of, floats, penalties, self.traits)
+    steps = jax.tree.map_with_path(step_of, floats, decay, self.traits)
     return Step(updates, steps, decay, state, memory)
 
   def _facts_of_inputs(
@@ -377,11 +387,11 @@ class Traced:
     new_state: Any,
   ) -> list[Fact]:
     """Returns the facts of the arguments after any number of steps."""
-    gradient = Fact(sources=facts.OWN, degree=1, terms=facts.GRADIENT)
+    gradient = Fact(sources=facts.PER_WORKER, degree=1, terms=facts.GRADIENT)
     count = len(jax.tree.leaves(grads))
     fixed = [gradient._replace(leaves=1 << i) for i in range(count)]
     fixed += [_WEIGHTS] * len(jax.tree.leaves(params))
-    fixed += [Fact(sources=facts.OWN)] * len(jax.tree.leaves(extra))
+    fixed += [Fact(sources=facts.PER_WORKER)] * len(jax.tree.leaves(extra))
     fields = _optax_fields(state)
     if len(fields) != len(jax.tree.leaves(new_state)):
       # Such a state fits no loop. Its first step must stand for all.
@@ -389,7 +399,9 @@ class Traced:
 
     def step(carry):
       results = facts.Facts().run(self._closed.jaxpr, fixed + carry)
-      return list(map(_stored, results[len(results) - len(carry) :], fields))
+      return list(
+        map(_fact_in_next_step, results[len(results) - len(carry) :], fields)
+      )
 
     def first(i, x):
       # A stored scalar may be a learning rate, but all counters are alike.
@@ -403,36 +415,36 @@ class Traced:
     return fixed + facts.Facts().fixed_point(step, start)
 
 
-def with_decay(steps: PyTree, decay: PyTree) -> PyTree:
+def add_decay(steps: PyTree, decay: PyTree) -> PyTree:
   """Adds a tree that has None in place of some leaves."""
   return jax.tree.map(lambda u, d: u if d is None else u + d, steps, decay)
 
 
 def _with_second_model(
-  guesses: PyTree, optimizer: optax.GradientTransformation, params: PyTree
+  traits: PyTree, optimizer: optax.GradientTransformation, params: PyTree
 ) -> PyTree:
   """Takes a difference to set the parameters if `init` copies them, as for master weights."""
-  if not any(x.is_difference for x in jax.tree.leaves(guesses)):
-    return guesses
+  if not any(x.is_difference for x in jax.tree.leaves(traits)):
+    return traits
   init = jax.make_jaxpr(
-    lambda x: _numbers(optimizer.init(leaves.merge(x, params)))
+    lambda x: _numeric_leaves(optimizer.init(leaves.merge(x, params)))
   )
   jaxpr = init(leaves.communicated(params)).jaxpr
   state = facts.Facts().run(jaxpr, [_WEIGHTS] * len(jaxpr.invars))
   if not any(x.terms & (facts.WEIGHTS | facts.SCALED) for x in state):
-    return guesses
+    return traits
   return jax.tree.map(
     lambda x: dataclasses.replace(x, decay='sets') if x.is_difference else x,
-    guesses,
+    traits,
   )
 
 
-def _guess(fact: Fact, is_muon: bool) -> Guess:
-  is_frozen = not fact.sources & facts.OWN
-  decay = 'own' if fact.decay & facts.OWN else 'decoupled'
+def _traits_from_fact(fact: Fact, is_muon: bool) -> LeafTraits:
+  is_frozen = not fact.sources & facts.PER_WORKER
+  decay = 'own' if fact.decay & facts.PER_WORKER else 'decoupled'
   if is_frozen:
     decay = 'none' if fact.value == 0 else 'decoupled'
-  elif fact.terms & (facts.SETS | facts.MODEL):
+  elif fact.terms & (facts.SETS_PARAMS | facts.MODEL):
     decay = 'sets'
   elif fact.terms & facts.COUPLED:
     decay = 'coupled'
@@ -441,16 +453,18 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
   is_normalized = fact.degree is not None and fact.degree < 0.5
   # A preconditioner that is fitted over time may normalize a step that looks linear, as in Kron.
   if fact.sources & facts.OPAQUE or (
-    fact.terms & facts.STORED and not is_normalized
+    fact.terms & facts.STORED_MATRIX and not is_normalized
   ):
     is_normalized = None
-  is_orthogonal = fact.terms & (facts.MATRIX | facts.STORED) == facts.MATRIX
+  is_orthogonal = (
+    fact.terms & (facts.MATRIX | facts.STORED_MATRIX) == facts.MATRIX
+  )
   division = fact.terms & (facts.DIVIDED | facts.MATRIX | facts.ACCUMULATED)
-  is_late = bool(fact.terms & facts.LATE)
+  is_late = bool(fact.terms & facts.LATE_PENALTY)
   # A penalty that enters a second moment together with the gradient belongs to the objective.
   if division == facts.DIVIDED and decay == 'own' and not is_late:
     decay = 'coupled'
-  return Guess(
+  return LeafTraits(
     is_frozen=is_frozen,
     is_normalized=is_normalized,
     is_linear=not is_normalized,
@@ -465,21 +479,23 @@ def _guess(fact: Fact, is_muon: bool) -> Guess:
     is_muon=is_muon,
     is_matrix=bool(fact.terms & facts.MATRIX),
     is_any_muon=is_muon or bool(is_orthogonal and is_normalized),
-    is_difference=bool(fact.terms & facts.MET),
+    is_difference=bool(fact.terms & facts.DIFFERENCE),
     rates=fact.rates,
     factors=fact.factors,
     is_divided=division == facts.DIVIDED,
-    is_limited=bool(fact.sources & facts.LIMITED),
+    is_limited=bool(fact.sources & facts.SIZE_TEST),
   )
 
 
-def _stored(fact: Fact, field: str) -> Fact:
+def _fact_in_next_step(fact: Fact, field: str) -> Fact:
   """Returns the fact that a leaf of the new state has in the next step."""
   if fact.value == 0:
     return fact
-  fact = facts.coupled(fact)._replace(sources=fact.sources | facts.STATE)
+  fact = facts.with_coupled_penalty(fact)._replace(
+    sources=fact.sources | facts.STATE
+  )
   if fact.terms & facts.MATRIX:
-    fact = fact._replace(terms=fact.terms | facts.STORED)
+    fact = fact._replace(terms=fact.terms | facts.STORED_MATRIX)
   if field in _ACCUMULATORS:
     return fact._replace(terms=fact.terms | facts.ACCUMULATED)
   if fact.terms & facts.GRADIENT:
@@ -508,14 +524,14 @@ def _optax_fields(state: Any) -> list[str]:
   return list(itertools.chain.from_iterable(map(fields, nodes)))
 
 
-def _if_traced(update: Any) -> Any:
+def _array_or_none(update: Any) -> Any:
   """Returns an array, unless it is the empty gradient of an integer."""
   return (
     update if leaves.is_array(update) and update.dtype != jax.float0 else None
   )
 
 
-def _numbers(state: Any) -> Any:
+def _numeric_leaves(state: Any) -> Any:
   """Returns the arrays and Python's numbers of a state; None elsewhere."""
   return jax.tree.map(
     lambda x: x if leaves.is_array(x) or isinstance(x, int | float) else None,
@@ -523,7 +539,9 @@ def _numbers(state: Any) -> Any:
   )
 
 
-def _without(update: jax.Array, decay: jax.Array, size: jax.Array) -> jax.Array:
+def _subtract_decay(
+  update: jax.Array, decay: jax.Array, size: jax.Array
+) -> jax.Array:
   """Returns the difference, and exactly 0 where it is only a rounding error of `size`."""
   step = update - decay
   rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(size)

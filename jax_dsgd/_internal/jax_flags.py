@@ -8,7 +8,7 @@ import functools
 import jax
 
 
-def require_right_scan(where: str) -> None:
+def check_scan3_flag(where: str) -> None:
   """Raises `ValueError` if `jax.lax.scan` loses its carry, as in JAX 0.12 under `jax_scan3`."""
   if jax.config.values.get('jax_scan3') and not _scan_counts():
     raise ValueError(

@@ -27,10 +27,10 @@ OWN_MODELS = 'dsgd_own_models'
 FINAL = 'dsgd_final_updates'
 
 # True in a trace that never runs, and only shows which values differ between workers
-is_outline = jax.make_user_context(False)
+is_shape_only_trace = jax.make_user_context(False)
 
 
-def keep_own_models() -> None:
+def tag_own_models() -> None:
   """Notes that `wrap_optimizer` stores a model per worker for this method, even equal ones.
 
   Users have stored such states, so their trees must stay.
@@ -39,9 +39,9 @@ def keep_own_models() -> None:
     jax.lax.iota('int32', 1)
 
 
-def final(updates: PyTree) -> PyTree:
+def tag_final_updates(updates: PyTree) -> PyTree:
   """Notes in an outline that updates lead to a model, so that no factor may follow them."""
-  if not is_outline.value:
+  if not is_shape_only_trace.value:
     return updates
   with jax.named_scope(FINAL):
     return jax.tree.map(
@@ -49,7 +49,9 @@ def final(updates: PyTree) -> PyTree:
     )
 
 
-def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:
+def tag_bytes(
+  kind: str, nbytes: float
+) -> contextlib.AbstractContextManager[Any]:
   """Notes the bytes of one device, as their sum over all devices that count them."""
   mesh = jax.sharding.get_abstract_mesh()
   layout = shards.current.value
@@ -58,7 +60,7 @@ def scope(kind: str, nbytes: float) -> contextlib.AbstractContextManager[Any]:
   return jax.named_scope(f'{kind}_{math.ceil(nbytes) * devices}')
 
 
-def over(axis_name: Any, inner: str | None = None) -> Any:
+def tag_axes(axis_name: Any, inner: str | None = None) -> Any:
   """Returns a decorator that notes the axes of the counts inside; `inner` is a level of its own."""
   names = axis_name if isinstance(axis_name, tuple | list) else [axis_name]
   words = (str(x).encode().hex() for x in (inner or '', *names))
@@ -76,26 +78,26 @@ def over(axis_name: Any, inner: str | None = None) -> Any:
   return decorate
 
 
-def read_over(text: str) -> list[list[str]]:
+def read_axes(text: str) -> list[list[str]]:
   """Returns for each `over` in a text its inner axis or '', and then the others."""
   found = re.findall(r'\bdsgd_over_(\w+)', text)
   return [[bytes.fromhex(x).decode() for x in y.split('_')] for y in found]
 
 
-def dense(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
+def tag_dense_size(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
   """Notes the size of a tree that is exchanged."""
   shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
-  return scope(DENSE, 4 * sum(map(math.prod, shapes)))
+  return tag_bytes(DENSE, 4 * sum(map(math.prod, shapes)))
 
 
-def read(kind: str, line: str) -> int | None:
+def read_bytes(kind: str, line: str) -> int | None:
   """Returns the bytes that an HLO instruction notes; None without such a note."""
   operation = 'all-reduce' if kind == STATISTIC else 'add'
   found = re.search(rf' {operation}\(.*op_name="[^"]*\b{kind}_(\d+)', line)
   return int(found[1]) if found else None
 
 
-def counts(
+def tag_counts(
   kind: str, by_name: dict[str, Any]
 ) -> contextlib.AbstractContextManager[Any]:
   """Notes some numbers, each with a name of letters."""

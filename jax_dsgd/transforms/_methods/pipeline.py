@@ -20,21 +20,27 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import checks, leaves, notes, shards, upgrades
+from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import probes
+from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._gradients import bias, mean_norm
-from jax_dsgd.transforms._methods import drift, guesses, step_size, vote, windup
+from jax_dsgd.transforms._methods import (
+  drift,
+  optimizer_traits,
+  residual_decay,
+  step_gain,
+  vote,
+)
 from jax_dsgd.transforms._methods.exchanges import OwnedState
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 # The state of stage 4: [BiasState around] DriftState around OwnedState
-Nested = bias.BiasState | drift.DriftState
+SenderState = bias.BiasState | drift.DriftState
 
 
 @dataclasses.dataclass(frozen=True)
-class Method:
+class UpdatePipeline:
   """What one of the five calls has chosen.
 
   Attributes:
@@ -59,13 +65,13 @@ class Method:
   optimizer: optax.GradientTransformation
   exchange: optax.GradientTransformationExtraArgs
   axis_name: str
-  gain: guesses.Gain
+  gain: optimizer_traits.Gain
   recipe: Recipe
   non_iid: bool = False
   dual_gain: float = 0.0
   period: int = 1
   state_dtype: Any = None
-  forget: windup.Rule | None = None
+  forget: residual_decay.Rule | None = None
   mixes_models: bool = False
   in_rounds: bool = False
   is_vote: bool = False
@@ -76,15 +82,15 @@ class Method:
     checks.instance(
       f'{self.name}: non_iid', self.non_iid, bool, 'True or False'
     )
-    guesses.check_gain(self.name, self.gain)
+    optimizer_traits.check_gain(self.name, self.gain)
     if self.state_dtype is not None:
       name = getattr(self.state_dtype, '__name__', str(self.state_dtype))
       checks.choice(f'{self.name}: state_dtype', name, ('float32', 'bfloat16'))
 
-  def init_exchange(self, params: PyTree) -> Nested:
+  def init_exchange(self, params: PyTree) -> SenderState:
     """Returns the state of stage 4."""
-    state = drift.init(params, self.exchange.init(params), self.recipe)
-    state = _with_residual_in(self.state_dtype, state)
+    state = drift.init_drift(params, self.exchange.init(params), self.recipe)
+    state = _cast_residual(self.state_dtype, state)
     return bias.init(params, state) if self.non_iid else state
 
   def correct(
@@ -105,27 +111,30 @@ class Method:
 
   def trace(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
-  ) -> probes.Traced:
+  ) -> introspection.TracedOptimizer:
     """Stage 2: traces the optimizer, whose `step` then runs it."""
-    upgrades.require_right_scan(self.name)
+    jax_flags.check_scan3_flag(self.name)
     if leaves.nodes(state, mean_norm.MeanNormState):
       raise ValueError(
         f'{self.name}: clip_by_mean_norm must be chained before the method, got it in the optimizer'
       )
-    traced = probes.Traced(self.optimizer, grads, state, params, extra)
+    traced = introspection.TracedOptimizer(
+      self.optimizer, grads, state, params, extra
+    )
     like = grads if params is None else params
-    traced.guesses = guesses.overruled(
-      self.name, traced.guesses, self.gain, like
+    traced.traits = optimizer_traits.override_gain(
+      self.name, traced.traits, self.gain, like
     )
     if not (
-      self._is_alone or guesses.warn_of_bytes(self.name, traced, self.axis_name)
+      self._is_alone
+      or optimizer_traits.warn_of_extra_bytes(self.name, traced, self.axis_name)
     ):
-      floats = leaves.pruned(like, traced.guesses)
-      guesses.warn_of_doubts(
-        self.name, traced.guesses, floats, is_vote=self.is_vote
+      floats = leaves.pruned(like, traced.traits)
+      optimizer_traits.warn_if_unsupported(
+        self.name, traced.traits, floats, is_vote=self.is_vote
       )
     if self.mixes_models or (not self.in_rounds and traced.has_lagged_decay()):
-      notes.keep_own_models()
+      tags.tag_own_models()
     return traced
 
   @property
@@ -133,22 +142,26 @@ class Method:
     return collectives.worker_count(self.axis_name) == 1
 
   def step(
-    self, traced: probes.Traced, grads: PyTree, stored: Any
-  ) -> probes.Step:
+    self, traced: introspection.TracedOptimizer, grads: PyTree, stored: Any
+  ) -> introspection.Step:
     """Runs the traced optimizer, given the stored states of stages 3 and 4."""
     agreement, state = self.unpack(stored)
     if self.is_vote:
-      self.leave_dense(traced, count(state) == 0)
+      self.leave_dense(traced, exchange_count(state) == 0)
     elif not self._is_alone:
-      gains = step_size.measured(
+      gains = step_gain.estimate_gains(
         agreement.disagreement, self.axis_name, self.recipe
       )
-      units = step_size.units(gains, grads, traced.guesses, self.recipe)
+      units = step_gain.gradient_divisors(
+        gains, grads, traced.traits, self.recipe
+      )
       # The first gain must not lengthen a momentum from before, such as that of a dense run.
-      traced.divide(units, with_momenta=count(state) == 1)
+      traced.divide(units, with_momenta=exchange_count(state) == 1)
     return traced.step()
 
-  def leave_dense(self, traced: probes.Traced, is_first: Any) -> None:
+  def leave_dense(
+    self, traced: introspection.TracedOptimizer, is_first: Any
+  ) -> None:
     """In the first step, gives a dense run's second moment a worker's size; see `moments`."""
     if (workers := collectives.worker_count(self.axis_name)) > 1:
       traced.scale_second_moments(jnp.where(is_first, workers**0.5, 1))
@@ -157,80 +170,87 @@ class Method:
     self,
     steps: PyTree,
     grads: PyTree,
-    found: PyTree,
+    traits: PyTree,
     stored: Any,
     extra: dict[str, Any],
     params: PyTree,
     *,
     is_delayed: bool = False,
-  ) -> tuple[PyTree, step_size.Signs | None]:
+  ) -> tuple[PyTree, step_gain.SignSample | None]:
     """Stage 3: lengthens the steps that averaging will shorten, and samples signs to compare."""
-    if self._is_alone or notes.is_outline.value:
-      return step_size.with_gain(steps, found, None), None
+    if self._is_alone or tags.is_shape_only_trace.value:
+      return step_gain.scale_steps(steps, traits, None), None
     active = control_field(extra, 'active')
     is_active = True if active is None else jnp.asarray(active, bool)
     if self.is_vote:
-      signs = vote.poll(
-        (grads, steps), found, is_active, self.axis_name, self.recipe
+      signs = vote.agreement_sample(
+        (grads, steps), traits, is_active, self.axis_name, self.recipe
       )
-      return step_size.with_gain(steps, found, None), signs
+      return step_gain.scale_steps(steps, traits, None), signs
     agreement, state = self.unpack(stored)
     disagreement = agreement.disagreement
     if self.mixes_models:
-      disagreement *= jnp.minimum(count(state) / self.recipe.gossip_warmup, 1)
-    gains = step_size.measured(disagreement, self.axis_name, self.recipe)
+      disagreement *= jnp.minimum(
+        exchange_count(state) / self.recipe.gossip_warmup, 1
+      )
+    gains = step_gain.estimate_gains(disagreement, self.axis_name, self.recipe)
     workers = collectives.worker_count(self.axis_name)
-    gains = step_size.by_leaf(gains, grads, found, workers, self.recipe)
+    gains = step_gain.gains_by_leaf(gains, grads, traits, workers, self.recipe)
     if self.mixes_models or is_delayed:
-      gains = step_size.limited(gains, steps, params, found, self.recipe)
-    signs = step_size.sampled_signs(grads, steps, found, is_active, self.recipe)
+      gains = step_gain.clip_gains(gains, steps, params, traits, self.recipe)
+    signs = step_gain.sample_signs(grads, steps, traits, is_active, self.recipe)
     if signs and self.mixes_models:
       # Signs need no scales, which pays for those of more pools.
       signs = signs._replace(payload={'levels': signs.payload['levels']})
-    return step_size.with_gain(steps, found, gains), signs
+    return step_gain.scale_steps(steps, traits, gains), signs
 
   def with_header(
-    self, extra: dict[str, Any], signs: step_size.Signs | None
+    self, extra: dict[str, Any], signs: step_gain.SignSample | None
   ) -> dict[str, Any]:
     """Adds the signs to the keywords of an exchange whose messages carry them."""
     is_carried = self.mixes_models or self.is_vote
     return extra | {'header': signs.payload} if signs and is_carried else extra
 
   def compared(
-    self, state: Any, signs: Any, received: PyTree, before: Nested
+    self, state: Any, signs: Any, received: PyTree, before: SenderState
   ) -> Any:
     """Returns the next state of stage 3, given that of stage 4 before this step."""
-    return step_size.compared(
-      state, signs, received, count(before), self.axis_name, self.recipe
+    return step_gain.update_agreement(
+      state,
+      signs,
+      received,
+      exchange_count(before),
+      self.axis_name,
+      self.recipe,
     )
 
   def send(
     self,
     steps: PyTree,
-    found: PyTree,
-    state: Nested,
+    traits: PyTree,
+    state: SenderState,
     params: PyTree,
     sizes: Any,
     extra: dict[str, Any],
     *,
     can_overlap: bool = False,
-  ) -> tuple[PyTree, Nested, PyTree]:
+  ) -> tuple[PyTree, SenderState, PyTree]:
     """Stage 4: exchanges the steps, and records how the result differs from them.
 
     Unless it can overlap the backward pass, each phase is one message. The last result is the
     header that gossip has received, or None.
     """
-    own = guesses.trained(steps, found)
+    own = optimizer_traits.trained_leaves(steps, traits)
     if not jax.tree.leaves(own):
       return steps, state, None
-    if notes.is_outline.value:
+    if tags.is_shape_only_trace.value:
       return leaves.merge(self._outline(own), steps), state, None
     if self.state_dtype is not None:
-      state = _with_residual_in(jnp.float32, state)
+      state = _cast_residual(jnp.float32, state)
     if self.forget:
-      floats = leaves.pruned(steps, found)
-      state = map_residual(self.forget, found, state, floats)
-    old = owned(state)
+      floats = leaves.pruned(steps, traits)
+      state = map_residual(self.forget, traits, state, floats)
+    old = exchange_state(state)
     memory = old.exchange.memory
     if memory:
       memory = memory._make(leaves.pruned(x, own) for x in memory)
@@ -243,19 +263,19 @@ class Method:
         own,
         old._replace(exchange=old.exchange._replace(memory=memory)),
         None if params is None else leaves.pruned(params, own),
-        guesses=guesses.trained(found, found),
+        traits=optimizer_traits.trained_leaves(traits, traits),
         **extra,
       )
     header = new.exchange.channel or None
     new = new._replace(exchange=new.exchange._replace(channel=()))
     new = leaves.merge(new, old)
 
-    counts = guesses.counts(found)
+    counts = optimizer_traits.count_kinds(traits)
     if self.sends_gradients:
       counts = {x: counts[x] for x in ('leaves', 'frozen')}
-    with notes.counts(notes.LEAVES, counts):
-      measured = drift.measure(
-        _drift(state), own, result, self.period, self.recipe
+    with tags.tag_counts(tags.LEAVES, counts):
+      measured = drift.measure_drift(
+        _drift_state(state), own, result, self.period, self.recipe
       )
     if isinstance(state, bias.BiasState):
       state = bias.ascend(
@@ -269,7 +289,7 @@ class Method:
       )._replace(exchange=measured)
     else:
       state = measured
-    state = _with_residual_in(self.state_dtype, with_owned(state, new))
+    state = _cast_residual(self.state_dtype, replace_exchange_state(state, new))
     return leaves.merge(result, steps), state, header
 
   def _outline(self, steps: PyTree) -> PyTree:
@@ -278,107 +298,109 @@ class Method:
     return optax.tree.add_scale(steps, 0, mean) if self.mixes_models else mean
 
   def shared_decay(
-    self, decay: PyTree, found: PyTree, state: Nested, params: PyTree
-  ) -> tuple[PyTree, PyTree, Nested]:
+    self, decay: PyTree, traits: PyTree, state: SenderState, params: PyTree
+  ) -> tuple[PyTree, PyTree, SenderState]:
     """For stage 5, splits a decay into what all workers add, and a rest for the exchange.
 
     Under a guard or a plateau schedule, the rate of the decay may differ between workers. All
     then take the mean rate, which costs an all-reduce of one number per leaf.
     """
     own = jax.tree.map(
-      lambda guess, d: d if guess.decay == 'own' else None, found, decay
+      lambda leaf, d: d if leaf.decay == 'own' else None, traits, decay
     )
-    no_rest = jax.tree.map(lambda _: None, found)
+    no_rest = jax.tree.map(lambda _: None, traits)
     if (
       not jax.tree.leaves(own) or collectives.worker_count(self.axis_name) == 1
     ):
       return decay, no_rest, state
     weights = leaves.at_least_float32(leaves.pruned(params, own))
-    rates = jax.tree.map(_rate, own, weights)
+    rates = jax.tree.map(_decay_rate, own, weights)
     means = collectives.mean(rates, self.axis_name)
 
     def multiple(d, rate, x):
       return (rate * x).astype(d.dtype)
 
-    def rest(guess, d, plain):
-      return None if plain is None or guess.is_plain else d - plain
+    def rest(leaf, d, plain):
+      return None if plain is None or leaf.is_plain else d - plain
 
     plain = jax.tree.map(multiple, own, rates, weights)
     return (
       leaves.merge(jax.tree.map(multiple, own, means, weights), decay),
-      jax.tree.map(rest, found, own, plain),
-      with_message(state, 'all-reduce', rates, self.axis_name),
+      jax.tree.map(rest, traits, own, plain),
+      count_message(state, 'all-reduce', rates, self.axis_name),
     )
 
-  def pack(self, agreement: Any, state: Nested) -> Any:
+  def pack(self, agreement: Any, state: SenderState) -> Any:
     """Returns the states of stages 3 and 4 as they are stored."""
     return state if self.is_vote else (agreement, state)
 
-  def unpack(self, stored: Any) -> tuple[Any, Nested]:
+  def unpack(self, stored: Any) -> tuple[Any, SenderState]:
     """Undoes `pack`."""
     return (None, stored) if self.is_vote else stored
 
 
-def owned(state: Nested) -> OwnedState:
+def exchange_state(state: SenderState) -> OwnedState:
   """Returns the state of the exchange itself."""
-  return _drift(state).exchange
+  return _drift_state(state).exchange
 
 
-def count(state: Nested) -> jax.Array:
+def exchange_count(state: SenderState) -> jax.Array:
   """Returns the number of exchanges so far."""
-  return owned(state).exchange.count
+  return exchange_state(state).exchange.count
 
 
-def with_owned(state: Nested, new: OwnedState) -> Nested:
+def replace_exchange_state(state: SenderState, new: OwnedState) -> SenderState:
   """Replaces the state of the exchange itself."""
-  measured = _drift(state)._replace(exchange=new)
+  measured = _drift_state(state)._replace(exchange=new)
   if isinstance(state, bias.BiasState):
     return state._replace(exchange=measured)
   return measured
 
 
-def with_message(
-  state: Nested, kind: str, payload: PyTree, axis_name: str
-) -> Nested:
+def count_message(
+  state: SenderState, kind: str, payload: PyTree, axis_name: str
+) -> SenderState:
   """Counts the bytes of a further collective, such as an 'all-reduce'."""
-  inner = owned(state).exchange
+  inner = exchange_state(state).exchange
   nbytes = ledger.payload_bytes(payload)
   message = kind, nbytes, collectives.worker_count(axis_name)
   meter = exchange.count_messages(inner.bytes_sent, [message])
-  counted = owned(state)._replace(exchange=inner._replace(bytes_sent=meter))
-  return with_owned(state, counted)
+  counted = exchange_state(state)._replace(
+    exchange=inner._replace(bytes_sent=meter)
+  )
+  return replace_exchange_state(state, counted)
 
 
 def map_residual(
-  function: Callable[..., Any], tree: PyTree, state: Nested, *more: PyTree
-) -> Nested:
+  function: Callable[..., Any], tree: PyTree, state: SenderState, *more: PyTree
+) -> SenderState:
   """Replaces each leaf e of the residual, if there is one, by `function(leaves of trees, e)`."""
-  old = owned(state)
+  old = exchange_state(state)
   memory = old.exchange.memory
   if not memory:
     return state
   memory = memory._replace(
     residual=jax.tree.map(function, tree, *more, memory.residual)
   )
-  return with_owned(
+  return replace_exchange_state(
     state, old._replace(exchange=old.exchange._replace(memory=memory))
   )
 
 
-def _with_residual_in(dtype: Any, state: Nested) -> Nested:
+def _cast_residual(dtype: Any, state: SenderState) -> SenderState:
   """Casts the residual, unless the dtype is None."""
   if dtype is None:
     return state
-  residual = owned(state).exchange.memory.residual
+  residual = exchange_state(state).exchange.memory.residual
   return map_residual(lambda _, e: e.astype(dtype), residual, state)
 
 
-def _drift(state: Nested) -> drift.DriftState:
+def _drift_state(state: SenderState) -> drift.DriftState:
   return state.exchange if isinstance(state, bias.BiasState) else state
 
 
 @shards.part_of_exchange
-def _rate(decay: jax.Array, weights: jax.Array) -> jax.Array:
+def _decay_rate(decay: jax.Array, weights: jax.Array) -> jax.Array:
   """Returns the multiple of the weights that is nearest to a decay."""
   squares = jnp.sum(weights**2)
   return jnp.sum(decay * weights) / jnp.where(squares > 0, squares, 1)

@@ -14,7 +14,7 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, ledger
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
 _signs = leaves.cached(lambda count: compressors.scaled_blocks(2, block=count))
@@ -30,7 +30,7 @@ class AgreementState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
-def init(params: PyTree) -> AgreementState:
+def init_agreement(params: PyTree) -> AgreementState:
   """Returns the state of workers that agree."""
   state = AgreementState(
     disagreement=jnp.zeros((), jnp.float32), bytes_sent=ledger.new_meter()
@@ -38,18 +38,18 @@ def init(params: PyTree) -> AgreementState:
   return collectives.vary_like_any(state, params)
 
 
-def with_gain(steps: PyTree, guesses: PyTree, gain: PyTree) -> PyTree:
+def scale_steps(steps: PyTree, traits: PyTree, gain: PyTree) -> PyTree:
   """Multiplies normalized steps by `gain` or its leaves, and others by the user's constant."""
 
-  def scale(u, guess, gain=None):
-    factor = gain if guess.is_normalized else guess.gain
+  def scale(u, leaf, gain=None):
+    factor = gain if leaf.is_normalized else leaf.gain
     return u if factor is None else (factor * u).astype(u.dtype)
 
-  gains = () if gain is None else (jax.tree.broadcast(gain, guesses),)
-  return jax.tree.map(scale, steps, guesses, *gains)
+  gains = () if gain is None else (jax.tree.broadcast(gain, traits),)
+  return jax.tree.map(scale, steps, traits, *gains)
 
 
-def gain_of(
+def gain_from_disagreement(
   disagreement: Any, workers: int, recipe: Recipe, xp: Any = jnp
 ) -> Any:
   """Returns how much longer one worker's vector is than the mean of all, with JAX or NumPy.
@@ -64,22 +64,20 @@ def gain_of(
   return xp.minimum(gain, recipe.largest_gain)
 
 
-def has_second_moment(guess: Guess) -> bool:
+def has_second_moment(leaf: LeafTraits) -> bool:
   """Whether a leaf's gain is measured on gradients, and not on steps."""
-  return bool(
-    guess.is_normalized and guess.is_divided and guess.decay != 'sets'
-  )
+  return bool(leaf.is_normalized and leaf.is_divided and leaf.decay != 'sets')
 
 
-def powers(guesses: PyTree, recipe: Recipe) -> PyTree:
+def gain_exponents(traits: PyTree, recipe: Recipe) -> PyTree:
   """Returns each leaf's power of the gain: 2 / 3 for Muon, and where it is measured on others."""
-  is_mixed = any(map(has_second_moment, jax.tree.leaves(guesses)))
+  is_mixed = any(map(has_second_moment, jax.tree.leaves(traits)))
 
-  def power(guess):
-    is_full = has_second_moment(guess) or not (guess.is_matrix or is_mixed)
+  def power(leaf):
+    is_full = has_second_moment(leaf) or not (leaf.is_matrix or is_mixed)
     return 1 if is_full else 2 * recipe.gain_exponent
 
-  return jax.tree.map(power, guesses)
+  return jax.tree.map(power, traits)
 
 
 class Gains(NamedTuple):
@@ -89,16 +87,18 @@ class Gains(NamedTuple):
   rare: jax.Array
 
 
-def measured(disagreement: jax.Array, axis_name: str, recipe: Recipe) -> Gains:
+def estimate_gains(
+  disagreement: jax.Array, axis_name: str, recipe: Recipe
+) -> Gains:
   """Returns both gains."""
   workers = collectives.worker_count(axis_name)
-  usual = gain_of(disagreement, workers, recipe)
+  usual = gain_from_disagreement(disagreement, workers, recipe)
   apart = jnp.minimum(recipe.rare_disagreement * disagreement, 0.5)
-  return Gains(usual, gain_of(apart, workers, recipe))
+  return Gains(usual, gain_from_disagreement(apart, workers, recipe))
 
 
-def units(
-  gains: Gains, grads: PyTree, guesses: PyTree, recipe: Recipe
+def gradient_divisors(
+  gains: Gains, grads: PyTree, traits: PyTree, recipe: Recipe
 ) -> PyTree:
   """Returns what `Traced.divide` divides each gradient by.
 
@@ -106,27 +106,27 @@ def units(
   training. An epsilon or an initial value then weighs as there, and a run can switch between both.
   """
 
-  def unit_of(x, guess):
-    if not has_second_moment(guess):
+  def unit_of(x, leaf):
+    if not has_second_moment(leaf):
       return None
-    if guess.has_momentum or not x.size:
+    if leaf.has_momentum or not x.size:
       return gains.usual
     is_rare = jnp.mean(sample(x, recipe) == 0) > 0.5
     return jnp.where(is_rare, gains.rare, gains.usual)
 
-  return jax.tree.map(unit_of, leaves.pruned(grads, guesses), guesses)
+  return jax.tree.map(unit_of, leaves.pruned(grads, traits), traits)
 
 
-def by_leaf(
-  gains: Gains, grads: PyTree, guesses: PyTree, workers: int, recipe: Recipe
+def gains_by_leaf(
+  gains: Gains, grads: PyTree, traits: PyTree, workers: int, recipe: Recipe
 ) -> PyTree:
   """Returns the gain of each leaf or entry."""
 
-  def choose(x, guess, power, unit):
+  def choose(x, leaf, power, unit):
     if unit is None:
       return gains.usual**power
     # A larger gain in steps without a gradient would favor a penalty on the parameters.
-    if not guess.has_momentum or guess.decay == 'coupled':
+    if not leaf.has_momentum or leaf.decay == 'coupled':
       return unit
     rare = gains.rare
     if workers > recipe.rare_workers and x.size:
@@ -140,26 +140,26 @@ def by_leaf(
 
   return jax.tree.map(
     choose,
-    leaves.pruned(grads, guesses),
-    guesses,
-    powers(guesses, recipe),
-    units(gains, grads, guesses, recipe),
+    leaves.pruned(grads, traits),
+    traits,
+    gain_exponents(traits, recipe),
+    gradient_divisors(gains, grads, traits, recipe),
   )
 
 
-def limited(
+def clip_gains(
   gains: PyTree,
   steps: PyTree,
   params: PyTree,
-  guesses: PyTree,
+  traits: PyTree,
   recipe: Recipe,
   least: Any = None,
 ) -> PyTree:
   """Lowers full gains as far as `least` or their root, where steps are long beside the weights."""
   chosen = jax.tree.map(
-    lambda guess, power: True if guess.is_normalized and power == 1 else None,
-    guesses,
-    powers(guesses, recipe),
+    lambda leaf, power: True if leaf.is_normalized and power == 1 else None,
+    traits,
+    gain_exponents(traits, recipe),
   )
   if not optax.tree.size(leaves.pruned(steps, chosen)):
     return gains
@@ -182,20 +182,20 @@ def limited(
   return leaves.merge(jax.tree.map(lower, *trees), gains)
 
 
-class Signs(NamedTuple):
+class SignSample(NamedTuple):
   """What a worker compares with a neighbor."""
 
   own: jax.Array  # -1, 0 or 1
   payload: PyTree
 
 
-def sampled_signs(
-  grads: PyTree, steps: PyTree, guesses: PyTree, is_active: Any, recipe: Recipe
-) -> Signs | None:
+def sample_signs(
+  grads: PyTree, steps: PyTree, traits: PyTree, is_active: Any, recipe: Recipe
+) -> SignSample | None:
   """Returns those of the gradients that enter a second moment, or else of normalized steps."""
 
   def of_kind(tree, is_chosen):
-    chosen = jax.tree.map(lambda x: x if is_chosen(x) else None, guesses)
+    chosen = jax.tree.map(lambda x: x if is_chosen(x) else None, traits)
     return jax.tree.leaves(leaves.pruned(tree, chosen))
 
   if divided := of_kind(grads, has_second_moment):
@@ -205,12 +205,12 @@ def sampled_signs(
     own = jnp.sign(sample(normalized, recipe))
   else:
     return None
-  return Signs(own, _signs(recipe.samples).encode(jax.random.key(0), own))
+  return SignSample(own, _signs(recipe.samples).encode(jax.random.key(0), own))
 
 
-def compared(
+def update_agreement(
   state: AgreementState | None,
-  signs: Signs | None,
+  signs: SignSample | None,
   received: PyTree,
   step: jax.Array | float,
   axis_name: str,

@@ -37,22 +37,24 @@ def mix_with_neighbors(
   The keyword `header` of its `update` travels to one neighbor. The header that arrives takes the
   place of the channel's state, unless no permutation of the graph moves all workers.
   """
-  compressor = own_compressors.checked('gossip', compressor)
+  compressor = own_compressors.checked_compressor('gossip', compressor)
   if topology is None:
-    topology = functools.partial(exchanges.topology_of, recipe=recipe)
+    topology = functools.partial(exchanges.default_topology, recipe=recipe)
   elif not callable(topology):
-    _undirected(topology)
+    _require_undirected(topology)
 
   def graph():
     workers = collectives.worker_count(axis_name)
-    chosen = _undirected(topology(workers)) if callable(topology) else topology
+    chosen = (
+      _require_undirected(topology(workers)) if callable(topology) else topology
+    )
     if chosen.size != workers:
       raise ValueError(
         f'gossip: topology must have {workers} workers, got {chosen.size}'
       )
     return chosen
 
-  def send(labels, found, pair, *args):
+  def send(labels, flat_traits, pair, *args):
     through = functools.partial(
       exchange.neighbor_channel, graph(), axis_name=axis_name
     )
@@ -60,39 +62,41 @@ def mix_with_neighbors(
       return through(compressor).send(pair, *args)
     headers, tree = pair
     # The leaves keep their paths in the pair, by which their shardings are found.
-    pools = exchanges.sorted_by_label((None, tree), labels, found)
-    channel = through(lambda name, like: signs.of_pool(pools.sizes[name]))
+    pools = exchanges.sorted_by_label((None, tree), labels, flat_traits)
+    channel = through(lambda name, like: signs.pooled_signs(pools.sizes[name]))
     sent = channel.send((headers, pools.message), *args)
     return sent.map(lambda pair: (pair[0], pools.restore(pair[1])[1]))
 
-  def consensus_rate(found):
+  def consensus_rate(flat_traits):
     # Normalized steps bear the full weights, but those amplify the noise of signs.
     if compressor is None:
-      is_worth_it = non_iid or any(x.is_any_muon for x in found)
+      is_worth_it = non_iid or any(x.is_any_muon for x in flat_traits)
     else:
       is_worth_it = non_iid or compressor.name == compressors.identity().name
-    if not found or (is_worth_it and not any(x.is_linear for x in found)):
+    if not flat_traits or (
+      is_worth_it and not any(x.is_linear for x in flat_traits)
+    ):
       return 1.0
     overshoots = np.linalg.eigvalsh(graph().matrix())[0] < -1e-6
     return recipe.consensus_rate if overshoots else 1.0
 
-  def mix(memory: memories.Memory, guesses: PyTree = None) -> Any:
-    found = jax.tree.leaves(guesses)
+  def mix(memory: memories.Memory, traits: PyTree = None) -> Any:
+    flat_traits = jax.tree.leaves(traits)
     # Normalized steps and others differ in size, so they share no block. Both need the rotation:
     # where few entries of a block move, plain signs lag, and the models never come to rest.
-    labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in found]
+    labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in flat_traits]
     return mix_through(
-      exchanges.on_each_device(
-        functools.partial(send, labels, found), axis_name
+      exchanges.per_device_channel(
+        functools.partial(send, labels, flat_traits), axis_name
       ),
       memory,
       axis_name=axis_name,
-      consensus_rate=consensus_rate(found),
+      consensus_rate=consensus_rate(flat_traits),
       seed=None,
       name='gossip',
     )
 
-  def update(updates, owned, params, guesses, header=None, **extra):
+  def update(updates, owned, params, traits, header=None, **extra):
     # Workers start from equal parameters, so these need not be sent.
     state = owned.exchange
     # The count does not tell the start, since `optax.tree.set` changes it with the optimizer's.
@@ -107,9 +111,7 @@ def mix_with_neighbors(
     (round_,) = graph().rounds
     owner = owned.row_owner.astype(jnp.uint16)
     memory = _with_headers(round_.destinations, owner, header, axis_name)
-    updates, state = mix(memory, guesses).update(
-      updates, state, params, **extra
-    )
+    updates, state = mix(memory, traits).update(updates, state, params, **extra)
     memory, arrived = state.memory
     meter = ledger.add(
       state.bytes_sent, owner.nbytes * len(round_.destinations)
@@ -118,7 +120,9 @@ def mix_with_neighbors(
       memory=memory, channel=arrived, bytes_sent=meter
     )
 
-  return exchanges.owned(mix(memories.reference()).init, update, axis_name)
+  return exchanges.with_row_owner(
+    mix(memories.reference()).init, update, axis_name
+  )
 
 
 def _with_headers(
@@ -164,7 +168,7 @@ def _with_headers(
   return choco._replace(prepare=prepare, record=record)
 
 
-def _undirected(topology: topologies.Topology) -> topologies.Topology:
+def _require_undirected(topology: topologies.Topology) -> topologies.Topology:
   """Refuses a graph on which CHOCO diverges where the references lag, or loses the mean."""
   require_row_stochastic('gossip', topology)
   if topology.period > 1 or not topology.symmetric:

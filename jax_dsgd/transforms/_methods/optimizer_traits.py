@@ -15,10 +15,10 @@ import optax
 
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import of_keras, probes
-from jax_dsgd._internal.optimizers.probes import Guess
+from jax_dsgd._internal.optimizers import introspection, of_keras
+from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._gradients.decay import INSEPARABLE
-from jax_dsgd.transforms._methods import recipe, step_size
+from jax_dsgd.transforms._methods import recipe, step_gain
 
 # 'auto', 'normalized' or a number; a prefix of the parameters' tree with these; or a
 # function from the parameters to such a tree
@@ -81,10 +81,10 @@ def describe_optimizer(
     named = jax.tree.map(
       lambda x: np.float32(x) if isinstance(x, float) else x, extra
     )
-    traced = probes.Traced(
+    traced = introspection.TracedOptimizer(
       optimizer, model, optimizer.init(model), model, named
     )
-    for path, x in jax.tree.leaves_with_path(traced.guesses):
+    for path, x in jax.tree.leaves_with_path(traced.traits):
       step = 'frozen' if x.is_frozen else _STEPS[x.is_normalized]
       flags = (
         'yes' if flag else 'no' for flag in (x.has_momentum, x.is_any_muon)
@@ -92,7 +92,9 @@ def describe_optimizer(
       name = leaves.leaf_name(path)
       rows.append((names.get(name, name), step, *flags, _DECAYS[x.decay]))
     if workers is not None:
-      for i, text in enumerate(['gain', *_gains(traced.guesses, workers)]):
+      for i, text in enumerate(
+        ['gain', *_describe_gains(traced.traits, workers)]
+      ):
         rows[i] += (text,)
 
   jax.eval_shape(trace, leaves.arrays(params))
@@ -100,38 +102,40 @@ def describe_optimizer(
   return '\n'.join('  '.join(map(str.ljust, x, widths)).rstrip() for x in rows)
 
 
-def _gains(guesses: PyTree, workers: int) -> Iterator[str]:
+def _describe_gains(traits: PyTree, workers: int) -> Iterator[str]:
   """Describes the gain of each leaf."""
-  found, constants = jax.tree.leaves(guesses), recipe.current.get()
-  largest = step_size.gain_of(0.5, workers, constants, np)
+  flat_traits, constants = jax.tree.leaves(traits), recipe.current.get()
+  largest = step_gain.gain_from_disagreement(0.5, workers, constants, np)
   source = (
-    'gradients' if any(map(step_size.has_second_moment, found)) else 'steps'
+    'gradients'
+    if any(map(step_gain.has_second_moment, flat_traits))
+    else 'steps'
   )
-  for guess, power in zip(
-    found, step_size.powers(found, constants), strict=True
+  for leaf, power in zip(
+    flat_traits, step_gain.gain_exponents(flat_traits, constants), strict=True
   ):
     yield (
       f'1 to {largest**power:.3g}, from the {source}'
-      if guess.is_normalized
+      if leaf.is_normalized
       else '1'
     )
 
 
-def counts(guesses: PyTree) -> dict[str, int]:
+def count_kinds(traits: PyTree) -> dict[str, int]:
   """Returns how many leaves are of each kind, for `audit`."""
-  found = jax.tree.leaves(guesses)
+  flat_traits = jax.tree.leaves(traits)
   return {
-    'leaves': len(found),
-    'frozen': sum(x.is_frozen for x in found),
-    'normalized': sum(bool(x.is_normalized) for x in found),
-    'decayed': sum(x.decay not in ('none', 'sets') for x in found),
-    'Muon': sum(x.is_any_muon for x in found),
+    'leaves': len(flat_traits),
+    'frozen': sum(x.is_frozen for x in flat_traits),
+    'normalized': sum(bool(x.is_normalized) for x in flat_traits),
+    'decayed': sum(x.decay not in ('none', 'sets') for x in flat_traits),
+    'Muon': sum(x.is_any_muon for x in flat_traits),
   }
 
 
-def trained(tree: PyTree, guesses: PyTree) -> PyTree:
+def trained_leaves(tree: PyTree, traits: PyTree) -> PyTree:
   """Returns the communicated leaves that are not frozen; None elsewhere."""
-  moving = jax.tree.map(lambda x: None if x.is_frozen else x, guesses)
+  moving = jax.tree.map(lambda x: None if x.is_frozen else x, traits)
   return leaves.pruned(tree, moving)
 
 
@@ -145,37 +149,43 @@ def check_gain(name: str, gain: Gain) -> None:
       checks.number(where, x, above=0)
 
 
-def overruled(name: str, guesses: PyTree, gain: Gain, like: PyTree) -> PyTree:
+def override_gain(
+  name: str, traits: PyTree, gain: Gain, like: PyTree
+) -> PyTree:
   """Returns the guesses with the user's `gain`, for parameters like these."""
   if callable(gain):
     gain = gain(like)
     check_gain(name, gain)
 
-  def overrule(choice, guess):
+  def overrule(choice, leaf):
     if not isinstance(choice, str):
-      return dataclasses.replace(guess, is_normalized=False, gain=choice)
-    if choice == 'normalized' and not guess.is_frozen:
-      return dataclasses.replace(guess, is_normalized=True, is_linear=False)
-    return guess
+      return dataclasses.replace(leaf, is_normalized=False, gain=choice)
+    if choice == 'normalized' and not leaf.is_frozen:
+      return dataclasses.replace(leaf, is_normalized=True, is_linear=False)
+    return leaf
 
   def overrule_all(choice, subtree):
-    return jax.tree.map(lambda guess: overrule(choice, guess), subtree)
+    return jax.tree.map(lambda leaf: overrule(choice, leaf), subtree)
 
   try:
-    return jax.tree.map(overrule_all, gain, guesses)
+    return jax.tree.map(overrule_all, gain, traits)
   except ValueError as error:
     raise ValueError(
       f"{name}: gain must be a prefix of the parameters' tree, got {checks.brief(gain)}"
     ) from error
 
 
-def rates_of(guess: Guess, shape: tuple[int, ...]) -> tuple[int, ...]:
+def learning_rate_shape(
+  leaf: LeafTraits, shape: tuple[int, ...]
+) -> tuple[int, ...]:
   """Returns the shape of a leaf's learning rate; () if its sizes would outweigh the votes."""
-  is_small = math.prod(guess.rates) <= max(math.prod(shape) // 32, 64)
-  return guess.rates if is_small and len(guess.rates) == len(shape) else ()
+  is_small = math.prod(leaf.rates) <= max(math.prod(shape) // 32, 64)
+  return leaf.rates if is_small and len(leaf.rates) == len(shape) else ()
 
 
-def warn_of_bytes(name: str, traced: probes.Traced, axis_name: str) -> bool:
+def warn_of_extra_bytes(
+  name: str, traced: introspection.TracedOptimizer, axis_name: str
+) -> bool:
   """Warns of an optimizer that causes needless exchanges. Returns whether it is itself a method."""
   if traced.is_method_over(axis_name):
     warnings.warn(
@@ -194,55 +204,59 @@ def warn_of_bytes(name: str, traced: probes.Traced, axis_name: str) -> bool:
   return False
 
 
-def warn_of_doubts(
-  name: str, guesses: PyTree, steps: PyTree, *, is_vote: bool
+def warn_if_unsupported(
+  name: str, traits: PyTree, steps: PyTree, *, is_vote: bool
 ) -> None:
   """Warns once of each reason for which a method cannot follow the dense optimizer."""
   first_leaf = {}
-  for (path, guess), x in zip(
-    jax.tree.leaves_with_path(guesses), jax.tree.leaves(steps), strict=True
+  for (path, leaf), x in zip(
+    jax.tree.leaves_with_path(traits), jax.tree.leaves(steps), strict=True
   ):
-    for doubt in () if guess.is_frozen else _doubts(guess, x, is_vote):
+    for doubt in (
+      () if leaf.is_frozen else _unsupported_reasons(leaf, x, is_vote)
+    ):
       first_leaf.setdefault(doubt, leaves.leaf_name(path))
   for doubt, leaf in first_leaf.items():
     place = f' in leaf {leaf!r},' if leaf else ''
     warnings.warn(f"{name}:{place} the optimizer's {doubt}", stacklevel=3)
 
 
-def _doubts(guess: Guess, step: jax.Array, is_vote: bool) -> Iterator[str]:
-  if guess.decay == 'sets':
+def _unsupported_reasons(
+  leaf: LeafTraits, step: jax.Array, is_vote: bool
+) -> Iterator[str]:
+  if leaf.decay == 'sets':
     yield (
       'update sets the parameters to a point of its own, which an exchange of steps does not '
       'keep; put a projection after the method, and schedule_free around it. Otherwise average '
       'the gradients before the optimizer, as quantized_all_reduce does'
     )
     return
-  if guess.is_normalized is None:
+  if leaf.is_normalized is None:
     yield (
       'step is a function of the gradient whose length is not understood; pass '
       "gain='normalized' if it does not grow with the gradient, as in Adam, or else gain=1"
     )
-  if guess.decay == 'own' and guess.is_adaptive:
+  if leaf.decay == 'own' and leaf.is_adaptive:
     yield (
       'weight decay cannot be separated from a rate that follows the gradients, which is not '
       "the dense rate on one worker's batch; set it to 0, and chain a decay after the optimizer"
     )
   if not is_vote:
-    if guess.decay == 'coupled' and guess.is_normalized and guess.is_late:
+    if leaf.decay == 'coupled' and leaf.is_normalized and leaf.is_late:
       yield (
         'penalty on the parameters stays in its normalized step, so the gain makes it stronger '
         'than in dense training; use decoupled decay, as adamw does, or pass gain=1'
       )
     return
-  is_uneven = guess.decay == 'own' and not (guess.is_plain or guess.is_adaptive)
-  if guess.decay == 'coupled' or is_uneven:
+  is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
+  if leaf.decay == 'coupled' or is_uneven:
     yield INSEPARABLE
-  if not guess.has_momentum:
+  if not leaf.has_momentum:
     yield (
       'step has no momentum, so the vote follows the median of noisy steps and may diverge; '
       'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
     )
-  if guess.rates != rates_of(guess, jnp.shape(step)):
+  if leaf.rates != learning_rate_shape(leaf, jnp.shape(step)):
     yield (
       'step has a factor per entry, which a vote erases; chain that factor after the method'
     )

@@ -11,18 +11,18 @@ import optax
 from jax_dsgd import collectives, compressors
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._methods import (
+  choco,
   exchanges,
-  largest,
-  neighbors,
   recipe,
+  residual_decay,
   rounds,
+  top_k,
   vote,
-  windup,
 )
 from jax_dsgd.transforms._methods.delay import one_step_late
 from jax_dsgd.transforms._methods.every_step import in_every_step
-from jax_dsgd.transforms._methods.guesses import Gain
-from jax_dsgd.transforms._methods.stages import Method
+from jax_dsgd.transforms._methods.optimizer_traits import Gain
+from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 
 
 def compression(
@@ -95,11 +95,11 @@ def compression(
     'compression: fraction', fraction, above=0, at_most=1, static=True
   )
   constants = recipe.current.get()
-  mean = largest.mean_of_largest(fraction, axis_name, constants, compressor)
+  mean = top_k.mean_of_largest(fraction, axis_name, constants, compressor)
   dual_gain = min(
     constants.dual_gain, constants.dual_gain_per_fraction * fraction
   )
-  method = Method(
+  method = UpdatePipeline(
     'compression',
     optimizer,
     mean,
@@ -109,7 +109,9 @@ def compression(
     non_iid,
     dual_gain,
     state_dtype=state_dtype,
-    forget=None if compressor else windup.fading(fraction, constants),
+    forget=None
+    if compressor
+    else residual_decay.top_k_decay(fraction, constants),
   )
   signs = exchanges.mean_of_signs(method.name, axis_name, constants, None)
   for_many = dataclasses.replace(
@@ -120,7 +122,7 @@ def compression(
     sizes = [
       x.size for x in jax.tree.leaves(leaves.communicated(updates, params))
     ]
-    has_many = not compressor and largest.has_too_many_workers(
+    has_many = not compressor and top_k.has_too_many_workers(
       sizes, collectives.worker_count(axis_name), fraction, constants
     )
     tx = in_every_step(for_many if has_many else method)
@@ -208,7 +210,7 @@ def error_feedback(
   checks.integer('error_feedback: delay', delay, at_least=0, at_most=1)
   name, constants = 'error_feedback', recipe.current.get()
   mean = exchanges.mean_of_signs(name, axis_name, constants, compressor)
-  method = Method(
+  method = UpdatePipeline(
     name,
     optimizer,
     mean,
@@ -218,7 +220,7 @@ def error_feedback(
     non_iid,
     constants.dual_gain,
     state_dtype=state_dtype,
-    forget=windup.until_reversal(constants) if compressor else None,
+    forget=residual_decay.reset_on_overshoot(constants) if compressor else None,
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -283,8 +285,8 @@ def sign_momentum(
   """
   checks.integer('sign_momentum: delay', delay, at_least=0, at_most=1)
   constants = recipe.current.get()
-  majority = vote.sized_vote(axis_name, constants)
-  method = Method(
+  majority = vote.scaled_majority_vote(axis_name, constants)
+  method = UpdatePipeline(
     'sign_momentum',
     optimizer,
     majority,
@@ -355,11 +357,11 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   constants = recipe.current.get()
-  mix = neighbors.mix_with_neighbors(
+  mix = choco.mix_with_neighbors(
     axis_name, constants, compressor, topology, non_iid
   )
   return in_every_step(
-    Method(
+    UpdatePipeline(
       'gossip',
       optimizer,
       mix,
@@ -466,7 +468,7 @@ def local_steps(
   dual_gain = float(
     np.interp(period, list(dual_gains), list(dual_gains.values()))
   )
-  method = Method(
+  method = UpdatePipeline(
     name,
     optimizer,
     mean,
@@ -477,7 +479,7 @@ def local_steps(
     dual_gain,
     period,
     state_dtype,
-    windup.until_reversal(constants) if compressor else None,
+    residual_decay.reset_on_overshoot(constants) if compressor else None,
     in_rounds=True,
   )
   return rounds.in_rounds(method, outer, slow_mean)
