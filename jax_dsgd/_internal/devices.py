@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from jax_dsgd._internal.unstable import xla_metadata
 
-# The others are asked. AOT compilation knows only a GPU's name.
+# The GPUs without bfloat16 that are known by name, since AOT compilation knows nothing else
 _BEFORE_AMPERE = ('Tesla T4',)
 
 # Whether `plan_shardings` traces the program, and will choose its shardings
@@ -95,7 +95,8 @@ def split(
   """Splits an array, so that parts of equal length share the kernels that read them."""
   if not lengths[1:] or platform() == 'tpu':
     return list(jax.lax.split(x, lengths, axis))
-  x = stored(x)  # Otherwise XLA compiles what computes x again for each part.
+  # Without a barrier, XLA compiles what computes x again for each part.
+  x = stored(x)
   return [
     jax.lax.dynamic_slice_in_dim(
       x, start, length, axis, allow_negative_indices=False

@@ -268,7 +268,7 @@ def models(row: PyTree) -> PyTree:
 
 
 def has_builtin_method(state: PyTree) -> bool:
-  """Whether a state contains that of one of the five methods, or of `quantized_all_reduce`."""
+  """Whether a state contains that of one of the six methods."""
   return bool(leaves.our_fields(state, 'window_step'))
 
 

@@ -15,7 +15,13 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import delay, drift, recipe, step_gain
+from jax_dsgd.transforms._methods import (
+  delay,
+  drift,
+  recipe,
+  sampling,
+  step_gain,
+)
 
 _SUMS = recipe.Recipe(samples=64)
 
@@ -163,7 +169,7 @@ def _reduced(
 
   def sums(arrays):
     is_dense = [jnp.mean(x == 0) < 0.25 for x in arrays]
-    found = [step_gain.random_sums(x, _SUMS) for x in arrays]
+    found = [sampling.random_sums(x, _SUMS) for x in arrays]
     return jnp.stack(found) * jnp.stack(is_dense)[:, None]
 
   large = [
@@ -174,7 +180,7 @@ def _reduced(
     by_row(mean_square, residuals, axes),
     by_row(means, moments, axes),
     by_row(sums, sorted(large, key=jnp.size)[-3:], axes),
-    *(by_row(step_gain.sample, x, model_axes) for x in sampled),
+    *(by_row(sampling.sample_entries, x, model_axes) for x in sampled),
   ]
 
 

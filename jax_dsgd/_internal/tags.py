@@ -1,6 +1,6 @@
-"""Notes byte counts in a program's metadata, so that `audit` reads them without a run.
+"""Puts byte counts into a program's metadata, so that `audit` reads them without a run.
 
-A note is the name scope of one addition or all-reduce. It changes nothing that is computed.
+A tag is the name scope of one addition or all-reduce. It changes nothing that is computed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ is_shape_only_trace = jax.make_user_context(False)
 
 
 def tag_own_models() -> None:
-  """Notes that `wrap_optimizer` stores a model per worker for this method, even equal ones.
+  """Tags a method for which `wrap_optimizer` stores a model per worker, even if all are equal.
 
   Users have stored such states, so their trees must stay.
   """
@@ -40,7 +40,7 @@ def tag_own_models() -> None:
 
 
 def tag_final_updates(updates: PyTree) -> PyTree:
-  """Notes in an outline that updates lead to a model, so that no factor may follow them."""
+  """In a shape-only trace, tags updates that lead to a model, so that no factor may follow."""
   if not is_shape_only_trace.value:
     return updates
   with jax.named_scope(FINAL):
@@ -52,7 +52,7 @@ def tag_final_updates(updates: PyTree) -> PyTree:
 def tag_bytes(
   kind: str, nbytes: float
 ) -> contextlib.AbstractContextManager[Any]:
-  """Notes the bytes of one device, as their sum over all devices that count them."""
+  """Tags the bytes of one device, as their sum over all devices that count them."""
   mesh = jax.sharding.get_abstract_mesh()
   layout = shards.current.value
   axes = {*mesh.manual_axes, *(layout.axes if layout else ())}
@@ -61,7 +61,7 @@ def tag_bytes(
 
 
 def tag_axes(axis_name: Any, inner: str | None = None) -> Any:
-  """Returns a decorator that notes the axes of the counts inside; `inner` is a level of its own."""
+  """Returns a decorator that tags the axes of the counts inside; `inner` is a level of its own."""
   names = axis_name if isinstance(axis_name, tuple | list) else [axis_name]
   words = (str(x).encode().hex() for x in (inner or '', *names))
   scope = f'dsgd_over_{"_".join(words)}'
@@ -69,29 +69,29 @@ def tag_axes(axis_name: Any, inner: str | None = None) -> Any:
   # Ray must pickle the result, so it holds no context manager.
   def decorate(function):
     @functools.wraps(function)
-    def noted(*args, **kwargs):
+    def tagged(*args, **kwargs):
       with jax.named_scope(scope):
         return function(*args, **kwargs)
 
-    return noted
+    return tagged
 
   return decorate
 
 
 def read_axes(text: str) -> list[list[str]]:
-  """Returns for each `over` in a text its inner axis or '', and then the others."""
+  """Returns for each `tag_axes` in a text its inner axis or '', and then the others."""
   found = re.findall(r'\bdsgd_over_(\w+)', text)
   return [[bytes.fromhex(x).decode() for x in y.split('_')] for y in found]
 
 
 def tag_dense_size(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
-  """Notes the size of a tree that is exchanged."""
+  """Tags the size of a tree that is exchanged."""
   shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
   return tag_bytes(DENSE, 4 * sum(map(math.prod, shapes)))
 
 
 def read_bytes(kind: str, line: str) -> int | None:
-  """Returns the bytes that an HLO instruction notes; None without such a note."""
+  """Returns the bytes that an HLO instruction is tagged with; None without a tag."""
   operation = 'all-reduce' if kind == STATISTIC else 'add'
   found = re.search(rf' {operation}\(.*op_name="[^"]*\b{kind}_(\d+)', line)
   return int(found[1]) if found else None
@@ -100,13 +100,13 @@ def read_bytes(kind: str, line: str) -> int | None:
 def tag_counts(
   kind: str, by_name: dict[str, Any]
 ) -> contextlib.AbstractContextManager[Any]:
-  """Notes some numbers, each with a name of letters."""
+  """Tags operations with some numbers, each of which has a name of letters."""
   return jax.named_scope(kind + ''.join(f'_{k}{n}' for k, n in by_name.items()))
 
 
 def read_counts(kind: str, text: str) -> list[dict[str, int]]:
-  """Returns the distinct `counts` in a program."""
-  notes = dict.fromkeys(re.findall(rf'\b{kind}((?:_[A-Za-z]+\d+)+)', text))
+  """Returns the distinct `tag_counts` in a program."""
+  found = dict.fromkeys(re.findall(rf'\b{kind}((?:_[A-Za-z]+\d+)+)', text))
   return [
-    {k: int(n) for k, n in re.findall(r'([A-Za-z]+)(\d+)', x)} for x in notes
+    {k: int(n) for k, n in re.findall(r'([A-Za-z]+)(\d+)', x)} for x in found
   ]

@@ -15,10 +15,10 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import devices
 
 _LARGE = 1 << 15  # The least size of a leaf that is not joined with others
-_MOST_PADDING = 1 / 256  # The share of such a leaf that may be added to it
+_MOST_PADDING = 1 / 256  # The most padding of a large leaf, as a share of it
 # Each block length takes time to compile, so a further one must save this share of all bytes.
 _LEAST_SAVING = 0.007
-_LARGEST_JOIN = 1 << 24  # In entries, since joined leaves are a copy
+_LARGEST_JOIN = 1 << 24  # The most entries that are joined, which is a copy
 _GPU_BUCKETS = 8  # GPUs cut a large model into about so many buckets.
 # The least entries of a message on GPUs, since each costs its latency and kernels of its own
 _LEAST_MESSAGE = 1 << 23
@@ -30,10 +30,10 @@ class Bucket:
 
   Attributes:
     block: the entries per block.
-    leaves: their indices, which are not compared, so that equal leaves share their traces.
-    sizes: their numbers of entries.
-    lengths: those numbers with padding.
-    parts: each leaf is cut into so many, and the first parts of all leaves come first.
+    leaves: the leaves' indices, which are not compared, so that equal leaves share their traces.
+    sizes: the leaves' numbers of entries.
+    lengths: the leaves' numbers of entries with padding.
+    parts: the number of parts of each leaf. The first parts of all leaves come first.
   """
 
   block: int

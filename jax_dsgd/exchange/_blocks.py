@@ -48,9 +48,13 @@ class BlockCode(NamedTuple):
 
 
 def two_phase_blocks_channel(code: BlockCode, *, axis_name: str) -> Channel:
-  """R = the mean of `two_phase_residual_channel`, with owners of blocks in place of chunks.
+  """R = the mean in two phases, in which each of W workers owns a W-th of the blocks.
 
-  Every leaf starts a new block. Short leaves may get shorter blocks, so that little is padded.
+      first phase    c_w = Q(p_w) goes to the owner, who computes m = mean_w c_w
+      second phase   Q(m) goes to all workers
+
+  An owner enters its own blocks unquantized, and loses W (m - Q(m)) in their place, so the errors
+  of both phases reach the residuals. Every leaf starts a new block, so it has its own scales.
   """
 
   def send(tree, state, key, time):
@@ -106,6 +110,7 @@ def _two_phases(
 
   # The first phase: every worker sends each owner the payloads of its blocks. In both phases, a
   # group waits for the one before it, so that they share their temporary arrays.
+  # A bucket's place is its group, its first block in the group, and its number of blocks.
   sent, lost, places = [], [], []
   for k, group in enumerate(groups):
     rows = [_rows(buckets[i], workers, arrays) for i in group]
@@ -174,7 +179,7 @@ def _average(
 def _error(
   code: BlockCode, rows: Array, joined: Payload, start: Array
 ) -> Array:
-  """Returns what blocks lose, whose payload begins at this row of the joined one."""
+  """Returns the quantization error of blocks whose payload begins at row `start` of `joined`."""
   decoded = code.decode(*(_slice(x, start, rows.shape[1], 1) for x in joined))
   return rows.reshape(decoded.shape) - decoded
 

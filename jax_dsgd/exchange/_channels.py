@@ -168,7 +168,7 @@ def senders_mean_channel(
     coder = compressors.for_tree(compressor, tree, key, worker=worker)
     coder, stacks = stack_equal(coder, tree)
     lost = None
-    if devices.platform() == 'gpu':  # There `own` need not be stored.
+    if devices.platform() == 'gpu':  # On a GPU, `own` need not be stored.
       payloads, lost = coder.encode_with_error(stacks)
       own = coder.decode(payloads)
       sent = map(compressors.LeafCoder.sends_any, coder.leaves, payloads)

@@ -24,7 +24,8 @@ Like = jax.ShapeDtypeStruct
 
 _LANES = 128
 _BLOCK = 256  # Rows of a quantizer's usual block need no change of layout.
-_LONG = 1 << 14  # entries of a vector; padding to whole rows adds less than 1 %
+# The least size of a long vector, to which padding to whole rows adds less than 1 %
+_LONG = 1 << 14
 
 
 @functools.cache
@@ -75,7 +76,7 @@ def with_chunk(
 
 
 def through_lanes(x: jax.Array) -> jax.Array:
-  """Returns x. TPU reshapes a long vector from or to a matrix faster in two steps."""
+  """Returns x via rows of 128, through which a TPU reshapes a long vector faster."""
   if not _is_long(x) or x.size % _LANES:
     return x
   rows = jax.lax.platform_dependent(
@@ -97,7 +98,7 @@ class ChunkCoder:
 
   @functools.cached_property
   def one(self) -> compressors.Compressor:
-    """Of one chunk, whose index is folded into the key already."""
+    """The compressor of one chunk, whose index is folded into the key already."""
     return self._compressor(
       encode=lambda key, x: self._encode(key, through_lanes(x)),
       decode=lambda payload, like, key: through_lanes(
@@ -110,7 +111,7 @@ class ChunkCoder:
 
   @functools.cached_property
   def all(self) -> compressors.Compressor:
-    """Of the whole leaf; payloads are [workers, ...]."""
+    """The compressor of the whole leaf, whose payloads are [workers, ...]."""
 
     def with_error(shape):
       encode = self._encoder_with_error()

@@ -16,10 +16,9 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange import _chunks
 from jax_dsgd.exchange._channels import Channel
 
-# A chunk's scale and padding take about 40 bits. With one bit per entry, they are 4 %
-# of a chunk of this many entries.
+# The entries of a short chunk. Its scale and padding take 40 bits, or 4 % at one bit per entry.
 _SHORT_CHUNK = 1024
-# A pool is a copy, and waits for its last gradient. So it holds at most this many entries.
+# The most entries of a pool, since a pool is a copy, and waits for its last gradient
 _POOL = 1 << 22
 
 
@@ -104,21 +103,21 @@ def deal_short_pools(
 
   def send(message, state, key, time):
     workers = collectives.worker_count(axis_name)
-    hands = workers | 1  # Odd, so that a chunk is no column of a matrix.
+    stride = workers | 1  # An odd stride does not pick a column of a matrix.
 
-    def dealt(message, shape):
-      def deal(x):
-        if x.size > 4 * _SHORT_CHUNK * workers or x.size < hands:
+    def interleaved(message, shape):
+      def interleave(x):
+        if x.size > 4 * _SHORT_CHUNK * workers or x.size < stride:
           return x
-        first, rest = jnp.split(x, [x.size - x.size % hands])
+        first, rest = jnp.split(x, [x.size - x.size % stride])
         return jnp.concatenate([first.reshape(shape).T.ravel(), rest])
 
-      return message | {label: list(map(deal, message[label]))}
+      return message | {label: list(map(interleave, message[label]))}
 
     if label not in message:
       return channel.send(message, state, key, time)
-    sent = channel.send(dealt(message, (-1, hands)), state, key, time)
-    return sent.map(lambda message: dealt(message, (hands, -1)))
+    sent = channel.send(interleaved(message, (-1, stride)), state, key, time)
+    return sent.map(lambda message: interleaved(message, (stride, -1)))
 
   return Channel(channel.init, send)
 

@@ -21,8 +21,8 @@ from jax_dsgd._internal.leaves import PyTree
 # The indices of the leaves in each stack
 Groups = list[list[int]]
 
-_SMALL = 1 << 14  # entries of a leaf that shares a stack with all equal ones
-_LARGEST = 1 << 26  # entries of a stack, which is a copy
+_SMALL = 1 << 14  # The largest leaf that shares one stack with all equal ones
+_LARGEST = 1 << 26  # The most entries of a stack, which is a copy
 # Stacks per shape, so that the last layers are sent during the backward pass
 _PARTS = 3
 

@@ -183,7 +183,7 @@ def all_chunks_channel(
   """R = the leaves that the chunks of all workers make up: a compressed all-gather.
 
   Args:
-    compressor: of every chunk.
+    compressor: the compressor of every chunk.
     like: the leaves, or their shapes; None where a leaf is not cut into chunks.
     axis_name: the workers' axis.
 
@@ -251,7 +251,7 @@ def _send_to_owners(
   """The first phase: compresses each chunk, and sends it to its owner, which averages.
 
   Args:
-    coder: of whole leaves.
+    coder: the coder of whole leaves.
     tree: the leaves.
     chunks: the shape of their chunks.
     axis_name: the workers' axis.
@@ -298,12 +298,12 @@ def _send_to_all(
   """The second phase: every owner compresses its chunk, and sends it to all.
 
   Args:
-    coder: of whole leaves.
+    coder: the coder of whole leaves.
     chunks: this worker's chunk of every leaf.
     axis_name: the workers' axis.
   """
   workers = collectives.worker_count(axis_name)
-  # Other keys than those of the first phase.
+  # The second phase needs other keys than the first.
   folded = (
     x._replace(key=jax.random.fold_in(x.key, workers)) for x in coder.leaves
   )

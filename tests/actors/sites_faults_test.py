@@ -114,7 +114,13 @@ def delayed_method_that_spoils_step_6():
   spoiled = mean._replace(update=update)
   sgd = optax.sgd(0.1)
   return one_step_late(
-    pipeline.UpdatePipeline('', sgd, spoiled, 'workers', 1.0, recipe.DEFAULT)
+    pipeline.UpdatePipeline(
+      name='',
+      optimizer=sgd,
+      exchange=spoiled,
+      axis_name='workers',
+      gain=1.0,
+    )
   )
 
 

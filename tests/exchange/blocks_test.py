@@ -13,7 +13,7 @@ from experiments.benchmarks import cpu_updates
 from jax_dsgd import exchange, runtime
 from jax_dsgd._internal import devices
 from jax_dsgd.exchange import _block_layout
-from jax_dsgd.transforms._methods import codes, recipe, step_gain
+from jax_dsgd.transforms._methods import codes, recipe, sampling
 
 AXIS = 'workers'
 CODES = {
@@ -166,10 +166,10 @@ def test_equal_leaves_share_their_kernels(name):
 
 def test_a_sample_takes_eight_leaves_and_keeps_its_stored_length():
   tree = [np.zeros(x, 'f4') for x in cpu_updates.gpt()]
-  counts = np.array(step_gain.sample_counts(tree, recipe.DEFAULT))
+  counts = np.array(sampling.sample_counts(tree, recipe.DEFAULT))
   assert np.count_nonzero(counts) == 8 and counts.sum() == 512
   assert len({x.shape for x, n in zip(tree, counts, strict=True) if n}) >= 4
-  assert step_gain.sample([np.ones(4)] * 100).size == 400
+  assert sampling.sample_entries([np.ones(4)] * 100).size == 400
   tx = dsgd.error_feedback(optax.adam(0.1), axis_name=AXIS)
   offsets = optax.tree.get(jax.eval_shape(tx.init, tree), 'offsets')
   assert offsets.shape == (2, 554)  # as in 0.7.0

@@ -10,7 +10,7 @@ import pytest
 
 from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal import leaves, membership
-from jax_dsgd.transforms._methods import exchanges, top_k
+from jax_dsgd.transforms._methods import choco, top_k
 from tests.laws.methods_test import (
   METHODS,
   NON_IID,
@@ -129,7 +129,7 @@ def test_an_inactive_worker_is_refused():
 
 @pytest.mark.parametrize('count', [*range(2, 34), 100, 127, 512])
 def test_gossip_mixes_at_every_size(count):
-  topology = exchanges.default_topology(count)
+  topology = choco.default_topology(count)
   matrix = topology.matrix()
   assert topology.row_stochastic
   np.testing.assert_array_equal(matrix, matrix.T)

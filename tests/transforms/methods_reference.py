@@ -13,7 +13,7 @@ import numpy as np
 
 from jax_dsgd.exchange import _block_layout
 from jax_dsgd.transforms._mean import vote
-from jax_dsgd.transforms._methods import recipe, signs, step_gain
+from jax_dsgd.transforms._methods import recipe, sampling, signs
 
 RATE, DECAY, B2 = 0.02, 0.3, 0.95
 EPS = 1.0  # Adam's. With a tiny one, all entries of a first step would tie in top-k.
@@ -46,7 +46,7 @@ def _sums(shapes, samples=512):
   """The matrix from the concatenated leaves to the gain's random sums."""
   zeros = [np.zeros(x, 'f4') for x in shapes]
   constants = recipe.Recipe(samples=samples)
-  parts = jax.jit(jax.jacrev(lambda x: step_gain.random_sums(x, constants)))(
+  parts = jax.jit(jax.jacrev(lambda x: sampling.random_sums(x, constants)))(
     zeros
   )
   return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T

@@ -106,7 +106,7 @@ def test_every_method_has_a_reference():
 def check_recurrence(variant, optimizer):
   name, options, workers = VARIANTS[variant]
   start, minima, expected = expected_run(name, optimizer, options, workers)
-  with recipe.varied(poll_from=0):
+  with recipe.varied(least_vote_gain_size=0):
     tx = getattr(dsgd, name)(
       OPTIMIZERS[optimizer], axis_name='workers', **options
     )

@@ -13,6 +13,7 @@ _INTERNAL = (
   'checks compat costs devices entrywise float32 formats fragments leaves lines '
   'matrices membership paths shards'
 )
+_METHODS = 'jax_dsgd.transforms._methods'
 _LINKS = 'experiments.benchmarks.slow_links'
 # Old module -> the same module today. A package stands for the modules in it too.
 RENAMED = {
@@ -20,6 +21,8 @@ RENAMED = {
   'jax_dsgd.compat.ray_actors': 'experiments.compat.ray_actors',
   'jax_dsgd.compat.ray_program': 'experiments.compat.ray_program',
   'jax_dsgd.trainer.aot.kernels': 'experiments.benchmarks.kernels',
+  # Users' pickled states name the module of their classes.
+  f'{_METHODS}.step_size': f'{_METHODS}.step_gain',
   'experiments.benchmarks.network': f'{_LINKS}.network',
   'experiments.benchmarks.network_finetune': f'{_LINKS}.finetune',
   'experiments.benchmarks.network_finetune_jax': f'{_LINKS}.finetune_jax',

@@ -24,10 +24,10 @@ _LAYOUTS = ('reshape', 'slice', 'split', 'squeeze', 'transpose', 'unstack')
 class _Value(NamedTuple):
   """A variable of the optimizer's program."""
 
-  # Its value without gradients, momenta and parameters; None if that is zero
+  # The value if gradients, momenta and parameters were 0; None if it would be 0 too
   at_rest: Lazy | None
   has_moment: bool = False  # whether a stored second moment enters `at_rest`
-  divisor: Lazy | None = None  # what it has been divided by, if it is a step
+  divisor: Lazy | None = None  # what a step has been divided by so far
 
 
 def result_divisors(
@@ -44,7 +44,7 @@ def result_divisors(
 def _run(
   closed: Any, inputs: Sequence[facts.Fact], operands: Sequence[_Value]
 ) -> list[_Value]:
-  """Returns the results of a program. It enters calls and branches, but no loops."""
+  """Returns the results of a program, following its calls and branches, but no loops."""
   jaxpr, known = closed.jaxpr, facts.Facts()
   known.run(jaxpr, inputs)
   constants = jaxprs.bound(closed, operands)

@@ -1,4 +1,4 @@
-"""What each value in the traced step of an optimizer is made of, found without running it.
+"""An abstract interpretation of an optimizer's step, which finds what each value is made of.
 
 The length of a step follows from dimensional analysis. The gradient has degree 1, its
 square degree 2, and Adam's step degree 0. A clipping is taken to be inactive, and
@@ -22,12 +22,10 @@ PER_WORKER = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
-SIZE_TEST = (
-  1 << 19
-)  # a test or a bound of the gradient's size, as in a clipping
+SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
-# Its terms: what it holds entry by entry. Norms, comparisons and divisors have none.
+# The terms of a value, as bits: what it holds entry by entry. Norms and divisors have none.
 GRADIENT = 16
 MOMENTUM = 32  # earlier gradients
 MATRIX = 64  # a product of the step with itself, as in Muon
@@ -38,24 +36,17 @@ SCALED = 1024  # the parameters times a scalar
 UNEVEN = 2048  # a penalty that is not just such a multiple
 ADAPTIVE = 4096  # a penalty whose factor follows the size of the gradients
 BOUNDED = 1 << 13  # a penalty that was clipped together with its step
-DIFFERENCE = 1 << 14  # The step has met the parameters themselves.
-MODEL = (
-  1 << 15
-)  # It still holds them, since nothing has scaled or canceled them.
-STORED_MATRIX = (
-  1 << 16
-)  # a `MATRIX` from earlier steps, such as a preconditioner
-DIVIDED = 1 << 17  # by a second moment of the gradients, as in Adam
+DIFFERENCE = 1 << 14  # The update is new minus old parameters.
+MODEL = 1 << 15  # the parameters, which nothing has scaled or canceled yet
+STORED_MATRIX = 1 << 16  # an earlier `MATRIX`, such as a preconditioner
+DIVIDED = 1 << 17  # a step divided by a second moment, as in Adam
 ACCUMULATED = 1 << 18  # the gradients of several micro-batches
-LATE_PENALTY = (
-  1 << 22
-)  # a penalty that was added after the step had been normalized
+LATE_PENALTY = 1 << 22  # a penalty that is added after the normalization
 STEP = GRADIENT | MOMENTUM
 _OF_PENALTY = WEIGHTS | SCALED | UNEVEN
 
-_LARGEST_EPSILON = (
-  1e-4  # A larger lower bound of a norm is a clipping threshold.
-)
+# The largest epsilon. A larger lower bound of a norm is a clipping threshold.
+_LARGEST_EPSILON = 1e-4
 _SUMS = {'add', 'add_any', 'sub'}
 _MOVES = {
   *'broadcast_in_dim convert_element_type copy expand_dims pvary reshape'.split(),
@@ -83,9 +74,9 @@ class Fact(NamedTuple):
 
   Attributes:
     value: the number in all its entries, if it is a constant.
-    sources: what it depends on.
+    sources: what the value depends on, as bits.
     degree: d, if c times the gradients give c^d times the value; None without gradients.
-    terms: what it holds.
+    terms: what the value holds entry by entry, as bits.
     decay: the sources of the penalty that was added to it; 0 if none. Also `UNEVEN`, `ADAPTIVE`,
       `BOUNDED`, and `SCALED` if it is more than the parameters themselves.
     leaves: as bits, the leaves whose gradient it holds.
@@ -115,7 +106,7 @@ class Facts(dataflow.Analysis[Fact]):
     return Fact(value=value, factors=frozenset({name} - {'0.0'}))
 
   def join(self, facts: Sequence[Fact]) -> Fact:
-    """Returns the fact of their sum."""
+    """Returns the fact of a sum of values with these facts."""
     return _join(facts)
 
   def choice(self, eqn: Any, condition: Fact, cases: Sequence[Fact]) -> Fact:
@@ -125,7 +116,7 @@ class Facts(dataflow.Analysis[Fact]):
     return _choice(condition, cases)
 
   def equation(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns facts whose penalty stays apart only through calls and branches."""
+    """Returns the facts of an equation. A penalty that enters a loop becomes coupled."""
     name = eqn.primitive.name
     results = super().equation(eqn, operands)
     is_other_call = jaxprs.is_call(eqn) and not jaxprs.can_inline(eqn)
@@ -156,9 +147,8 @@ class Facts(dataflow.Analysis[Fact]):
 def with_coupled_penalty(fact: Fact) -> Fact:
   """Returns a fact whose penalty can no longer be told from its step."""
   terms = fact.terms & ~_OF_PENALTY | (COUPLED if fact.decay else 0)
-  return fact._replace(
-    terms=terms | (SETS_PARAMS if terms & DIFFERENCE else 0), decay=0
-  )
+  terms |= SETS_PARAMS if terms & DIFFERENCE else 0
+  return fact._replace(terms=terms, decay=0)
 
 
 def penalty_operand(eqn: Any, operands: Sequence[Fact]) -> int | None:
@@ -232,10 +222,9 @@ def _factors(eqn: Any, operands: list[Fact], result: Fact) -> frozenset[Any]:
 
 
 def _with_penalty(step: Fact, penalty: Fact) -> Fact:
-  """Returns the fact of their sum. New minus old parameters are a step with a decay."""
-  terms = (step.terms or GRADIENT) & ~MODEL | (
-    0 if step.degree == 1 else LATE_PENALTY
-  )
+  """Returns the fact of step + penalty. New minus old parameters are a step with a decay."""
+  terms = (step.terms or GRADIENT) & ~MODEL
+  terms |= 0 if step.degree == 1 else LATE_PENALTY
   if penalty.terms & WEIGHTS:
     terms |= DIFFERENCE if step.decay else DIFFERENCE | MODEL
     terms |= SETS_PARAMS if step.decay & (UNEVEN | ADAPTIVE | BOUNDED) else 0
@@ -312,9 +301,8 @@ def _join(facts: Sequence[Fact]) -> Fact:
   )
   all_terms = _union(terms)
   if all_terms & STEP:
-    all_terms = all_terms & ~_OF_PENALTY | (
-      SETS_PARAMS if all_terms & WEIGHTS else 0
-    )
+    all_terms |= SETS_PARAMS if all_terms & WEIGHTS else 0
+    all_terms &= ~_OF_PENALTY
   elif len(set(terms)) > 1 and not all(map(_is_multiple, terms)):
     all_terms |= UNEVEN
   degree = min((x for x in degrees if x is not None), default=None)

@@ -1,4 +1,4 @@
-"""Traces a user's optimizer once, and tells for each leaf what it does."""
+"""Traces a user's optimizer once, and finds out what it does with each leaf."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ from jax_dsgd._internal.optimizers import (
 from jax_dsgd._internal.optimizers.facts import Fact
 from jax_dsgd._internal.unstable import partial_eval
 
-# Fields of optax's states. All start at zero, and the first two are no momentum.
+# Fields of optax's states that start at zero. An accumulator does not count as a momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
-_TINY = 1e-6  # A factor of the gradients at which nothing clips them
+_TINY = 1e-6  # Gradients that are multiplied by this factor are not clipped.
+_WITHOUT_JVP = {'custom_vjp_call', 'pure_callback', 'io_callback'}
 _WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
 
@@ -35,26 +36,26 @@ class LeafTraits:
   """What an optimizer does with one leaf.
 
   Attributes:
-    is_frozen: whether no gradient reaches its updates.
-    is_normalized: whether the length of its step does not follow that of the gradient, as
-      in Adam; None if unknown.
-    is_linear: whether it is not known to be normalized. Unlike `is_normalized`, a constant
+    is_frozen: whether no gradient reaches the updates.
+    is_normalized: whether the step's length is independent of the gradient's, as in Adam; None if
+      unknown.
+    is_linear: whether the step is not known to be normalized. Unlike `is_normalized`, a constant
       gain does not change this.
     decay: how the parameters enter the update. 'none'; 'decoupled': as an added term that is
       equal on all workers; 'own': as one with a factor that may differ; 'coupled': through a
       momentum or a normalization; 'sets': the optimizer computes new parameters itself.
-    is_plain: whether that term is the parameters times a scalar.
+    is_plain: whether the decay is the parameters times a scalar.
     is_late: whether a penalty is added after the normalization, and not only to the gradient.
-    is_adaptive: whether its factor follows the size of the gradients, as in LAMB.
-    is_scheduled: whether it depends on the state, such as a step count.
-    has_momentum: whether earlier gradients are terms of its step.
-    is_muon: whether a `MuonState` holds its momentum.
-    is_matrix: whether its step is multiplied by itself as a matrix, as in any Muon.
-    is_any_muon: whether that makes it a normalized step, without a stored preconditioner.
+    is_adaptive: whether the decay's factor follows the size of the gradients, as in LAMB.
+    is_scheduled: whether the decay depends on the state, such as a step count.
+    has_momentum: whether earlier gradients are terms of the step.
+    is_muon: whether a `MuonState` holds the momentum.
+    is_matrix: whether the step is multiplied by itself as a matrix, as in any Muon.
+    is_any_muon: whether such a product normalizes the step, without a stored preconditioner.
     is_difference: whether the parameters themselves are a term, as in new minus old ones.
-    rates: the shape of its learning rate, such as (12, 1, 1) for one per layer.
-    factors: what its learning rate and its momentum are computed from.
-    is_divided: whether it is divided by a second moment of each step's gradient, as in Adam.
+    rates: the shape of the learning rate, such as (12, 1, 1) for one per layer.
+    factors: what the learning rate and the momentum are computed from.
+    is_divided: whether the step is divided by a second moment of the gradients, as in Adam.
     is_limited: whether a guard or a clipping may reject a gradient for its size.
     gain: the constant gain that the user has chosen; None otherwise.
   """
@@ -80,7 +81,7 @@ class LeafTraits:
 
   @property
   def is_linear_momentum(self) -> bool:
-    """Whether it is like SGD with momentum, whose oscillations grow if steps arrive late."""
+    """Whether the step is like that of SGD with momentum, which oscillates if it arrives late."""
     return self.is_linear and self.has_momentum
 
 
@@ -92,7 +93,7 @@ class Step(NamedTuple):
     steps: the communicated leaves.
     decay: like `steps`, with None where there is none, or where it cannot be separated.
     state: the optimizer's new state.
-    memory: see `Traced.step`.
+    memory: see `TracedOptimizer.step`.
   """
 
   updates: PyTree
@@ -106,12 +107,12 @@ class TracedOptimizer:
   """One call of an optimizer's `update`, which has not run yet.
 
   Attributes:
-    guesses: a `Guess` for each communicated leaf of the updates.
+    traits: the `LeafTraits` of each communicated leaf of the updates.
 
-  >>> def guess(tx, x=jnp.ones(2)):
-  ...   found = Traced(tx, x, tx.init(x), x, {}).guesses
-  ...   return found.is_normalized, found.decay
-  >>> guess(optax.sgd(0.1)), guess(optax.adamw(0.1)), guess(optax.lamb(0.1, weight_decay=0.1))
+  >>> def kind(tx, x=jnp.ones(2)):
+  ...   traits = TracedOptimizer(tx, x, tx.init(x), x, {}).traits
+  ...   return traits.is_normalized, traits.decay
+  >>> kind(optax.sgd(0.1)), kind(optax.adamw(0.1)), kind(optax.lamb(0.1, weight_decay=0.1))
   ((False, 'none'), (True, 'decoupled'), (True, 'own'))
   """
 
@@ -131,7 +132,7 @@ class TracedOptimizer:
     )
 
     self._static: Any = None
-    # The divisor of each leaf's penalty, which `divide` sets
+    # The divisor of each leaf's penalty, which `divide_gradients` sets
     self._units: dict[int, jax.Array] = {}
 
     def update(*args):
@@ -141,11 +142,9 @@ class TracedOptimizer:
       results = optax.with_extra_args_support(optimizer).update(
         positional[0], own_state, positional[1], **named
       )
-      traced = (
-        jax.tree.map(_array_or_none, results[0]),
-        _numeric_leaves(results[1]),
-      )
-      # The other leaves, such as functions. A tracer must not outlive this trace.
+      arrays = jax.tree.map(_array_or_none, results[0])
+      traced = arrays, _numeric_leaves(results[1])
+      # Keep the leaves that are no arrays, such as functions. No tracer may outlive this trace.
       self._static = leaves.merge(jax.tree.map(lambda _: 0, traced), results)
       return traced
 
@@ -177,7 +176,7 @@ class TracedOptimizer:
     )
     self.traits = _with_second_model(traits, optimizer, params)
 
-  def joins_leaves(self) -> bool:
+  def couples_leaves(self) -> bool:
     """Whether the last leaf's update needs the first one's gradient, as after a global clipping."""
     jaxpr = self._closed.jaxpr
     trained = [
@@ -191,16 +190,16 @@ class TracedOptimizer:
     return jaxprs.used_inputs(last)[trained[0]]
 
   def is_method_over(self, axis_name: str) -> bool:
-    """Whether it is itself a call of the front door over this axis."""
+    """Whether the optimizer is itself one of the six methods, over this axis."""
     state = self._arguments.unflatten(self._args)[-1]
     return membership.has_builtin_method(state) and self.communicates(axis_name)
 
   def communicates(self, axis_name: str) -> bool:
-    """Whether it, or a function that it calls, has a collective over this axis."""
+    """Whether the optimizer, or a function that it calls, has a collective over this axis."""
     return collectives.communicates(self._closed.jaxpr, axis_name)
 
   def has_micro_steps(self) -> bool:
-    """Whether it has an `optax.MultiSteps`, other than one that counts modulo 1."""
+    """Whether the optimizer has an `optax.MultiSteps`, other than one that counts modulo 1."""
     state = self._arguments.unflatten(self._args)[-1]
     return bool(leaves.nodes(state, optax.MultiStepsState)) and any(
       x.params.get('name') == 'remainder'
@@ -208,7 +207,7 @@ class TracedOptimizer:
       for x in jaxprs.equations(self._closed.jaxpr)
     )
 
-  def read_by_trained(self) -> PyTree:
+  def needed_gradients(self) -> PyTree:
     """Returns for each gradient whether a trained leaf's update depends on it, now or later."""
     jaxpr = self._closed.jaxpr
     updates, state = self._structure.unflatten(jaxpr.outvars)
@@ -230,9 +229,9 @@ class TracedOptimizer:
     return jax.tree.map(lambda divisor: divisor(), updates)
 
   def lengths(self) -> jax.Array:
-    """Returns how far the gradient moves the optimizer, with its clipping and without; else zeros.
+    """Returns the norm of the gradient's effect with the optimizer's clipping, and without it.
 
-    That shows in its momenta, or else in its second moments, or else in linear updates.
+    The effect shows in momenta, second moments or linear updates, in this order. Else it is 0.
     """
     jaxpr = self._closed.jaxpr
     updates, state = self._structure.unflatten(jaxpr.outvars)
@@ -254,11 +253,7 @@ class TracedOptimizer:
       jaxprs.with_results(jaxpr, results), [True] * len(results), True
     )
     names = {x.primitive.name for x in jaxprs.equations(part)}
-    if not results or names & {
-      'custom_vjp_call',
-      'pure_callback',
-      'io_callback',
-    }:
+    if not results or names & _WITHOUT_JVP:
       return jnp.zeros(2, jnp.float32)
     run = core.jaxpr_as_fun(core.ClosedJaxpr(part, self._closed.consts))
     count = self._gradients.num_leaves
@@ -274,10 +269,9 @@ class TracedOptimizer:
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
     traits = jax.tree.leaves(self.traits)
-    # The answer decides the tree of a stored state, and for a difference it must stay False.
-    if any(x.is_difference for x in traits) or all(
-      x.decay != 'own' for x in traits
-    ):
+    # The result decides the tree of a stored state, so it must stay False for `is_difference`.
+    has_own_decay = any(x.decay == 'own' for x in traits)
+    if not has_own_decay or any(x.is_difference for x in traits):
       return False
     inputs = [
       Fact(sources=facts.STATE)
@@ -289,12 +283,11 @@ class TracedOptimizer:
       facts.Facts().run(self._closed.jaxpr, inputs)
     )
     found = jax.tree.leaves(updates, lambda x: isinstance(x, Fact))
-    return all(
-      _traits_from_fact(x, False).decay in ('none', 'decoupled') for x in found
-    )
+    kinds = {_traits_from_fact(x, False).decay for x in found}
+    return kinds <= {'none', 'decoupled'}
 
-  def divide(self, units: PyTree, with_momenta: jax.Array) -> None:
-    """Divides each gradient by a scalar or None, and on a condition the momenta that it enters.
+  def divide_gradients(self, units: PyTree, with_momenta: jax.Array) -> None:
+    """Divides each gradient whose unit is not None, and its momenta too if `with_momenta` holds.
 
     A penalty that the optimizer adds to a gradient is divided too, so the objective stays the same.
     """
@@ -370,9 +363,8 @@ class TracedOptimizer:
       if decay is None:
         return update
       # New parameters are rounded to half of their last place.
-      return _subtract_decay(
-        update, decay, weights[path] / 4 if leaf.is_difference else decay
-      )
+      size = weights[path] / 4 if leaf.is_difference else decay
+      return _subtract_decay(update, decay, size)
 
     decay = jax.tree.map(decay_of, floats, penalties, self.traits)
     steps = jax.tree.map_with_path(step_of, floats, decay, self.traits)
@@ -394,20 +386,18 @@ class TracedOptimizer:
     fixed += [Fact(sources=facts.PER_WORKER)] * len(jax.tree.leaves(extra))
     fields = _optax_fields(state)
     if len(fields) != len(jax.tree.leaves(new_state)):
-      # Such a state fits no loop. Its first step must stand for all.
+      # A state that changes its tree has no fixed point, so its first step stands for all.
       return fixed + [Fact(sources=facts.STATE)] * len(fields)
 
     def step(carry):
       results = facts.Facts().run(self._closed.jaxpr, fixed + carry)
-      return list(
-        map(_fact_in_next_step, results[len(results) - len(carry) :], fields)
-      )
+      new_carry = results[len(results) - len(carry) :]
+      return list(map(_fact_in_next_step, new_carry, fields))
 
     def first(i, x):
       # A stored scalar may be a learning rate, but all counters are alike.
-      is_rate = not jnp.ndim(x) and jnp.issubdtype(
-        jnp.result_type(x), jnp.floating
-      )
+      is_float = jnp.issubdtype(jnp.result_type(x), jnp.floating)
+      is_rate = is_float and not jnp.ndim(x)
       stored = Fact(sources=facts.STATE, factors=frozenset([i] * is_rate))
       return Fact(value=0.0) if fields[i] in _MOMENTS else stored
 
@@ -416,14 +406,14 @@ class TracedOptimizer:
 
 
 def add_decay(steps: PyTree, decay: PyTree) -> PyTree:
-  """Adds a tree that has None in place of some leaves."""
+  """Adds a weight decay, which is None in the leaves without one."""
   return jax.tree.map(lambda u, d: u if d is None else u + d, steps, decay)
 
 
 def _with_second_model(
   traits: PyTree, optimizer: optax.GradientTransformation, params: PyTree
 ) -> PyTree:
-  """Takes a difference to set the parameters if `init` copies them, as for master weights."""
+  """Marks new minus old parameters as 'sets' if `init` copies them, as for master weights."""
   if not any(x.is_difference for x in jax.tree.leaves(traits)):
     return traits
   init = jax.make_jaxpr(
@@ -542,7 +532,7 @@ def _numeric_leaves(state: Any) -> Any:
 def _subtract_decay(
   update: jax.Array, decay: jax.Array, size: jax.Array
 ) -> jax.Array:
-  """Returns the difference, and exactly 0 where it is only a rounding error of `size`."""
+  """Returns update - decay, and exactly 0 where that is only a rounding error of `size`."""
   step = update - decay
   rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(size)
   return jnp.where(jnp.abs(step) <= rounding, 0, step)

@@ -1,7 +1,7 @@
 """Converts Adam's second moment between dense training and the vote or local steps.
 
-These two feed the optimizer a worker's gradient, whose square is 1 to W times that of the mean.
-The factor is unknown, so each direction takes the bound that keeps the steps from growing.
+The vote and local steps feed the optimizer a worker's gradient, whose square is 1 to W times that
+of the mean. Each direction of the conversion takes the bound that keeps the steps from growing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from jax_dsgd._internal.leaves import PyTree
 
 
 def adam_states(state: PyTree) -> list[tuple[Any, Any]]:
-  """Returns the states with Adam's fields, after their paths."""
+  """Returns (path, state) for each state that has Adam's fields."""
 
   def is_adam(node):
     return {'count', 'mu', 'nu'} <= set(getattr(node, '_fields', ()))
@@ -43,7 +43,7 @@ def worker_sized_moments(state: PyTree) -> Iterator[tuple[str, str]]:
 def to_dense_size(nu: Any, momenta: Any) -> Any:
   """Divides a mean second moment by mean|m_w|^2 / |mean m_w|^2, of momenta with a row per worker.
 
-  Momenta agree more than gradients do, so that is a lower bound. It takes NumPy's arrays too.
+  Momenta agree more than gradients do, so this ratio is a lower bound. NumPy's arrays work too.
   """
   xp = momenta.__array_namespace__()
   momenta = momenta.astype('float32')

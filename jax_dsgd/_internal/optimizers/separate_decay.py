@@ -1,8 +1,8 @@
 """Runs the traced step of an optimizer, and follows its penalties to the updates.
 
 A penalty, such as weight decay, is a function of the parameters that is added to a step.
-Its part in later values is found with all their factors held fixed, so it has the
-optimizer's own mask and schedule.
+The penalty's part in later values is found with all their factors held fixed, so it has
+the optimizer's own mask and schedule.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LINEAR_STEPS = (
 
 @dataclasses.dataclass(frozen=True)
 class Evaluator:
-  """Evaluates programs.
+  """Evaluates a jaxpr, and tracks the part of each value that a penalty contributes.
 
   Attributes:
     correct: changes each gradient where it enters a momentum.

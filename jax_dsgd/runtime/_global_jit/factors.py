@@ -59,7 +59,7 @@ WEIGHTS = Term(weights=1.0)
 
 
 class Terms(dataflow.Analysis[Term]):
-  """Follows the results of one marker, or else the updates from `notes.final`."""
+  """Follows the results of one marker, or else the updates from `tags.tag_final_updates`."""
 
   def __init__(self, marker: Any = None, count: int = 0):
     super().__init__()

@@ -97,7 +97,7 @@ def decay_after(
 def if_active(
   step: introspection.Step,
   old_state: Any,
-  guesses: PyTree,
+  traits: PyTree,
   extra: dict[str, Any],
   axis_name: str,
 ) -> introspection.Step:
@@ -109,7 +109,7 @@ def if_active(
   if jax.tree.leaves(decay):
     is_anyone = ~collectives.all_agree(~jnp.asarray(active), axis_name)
     decay = jax.tree.map(lambda d: jnp.where(is_anyone, d, 0), decay)
-    if any(x.is_scheduled for x in jax.tree.leaves(guesses)):
+    if any(x.is_scheduled for x in jax.tree.leaves(traits)):
       # All workers must apply the same decay, so their step counts stay equal.
       old_state = _with_scalars(is_anyone, step.state, old_state)
   (updates, steps), state = sparse.step_if(
@@ -118,10 +118,10 @@ def if_active(
   return step._replace(updates=updates, steps=steps, decay=decay, state=state)
 
 
-def _only_shared(guess: introspection.LeafTraits) -> introspection.LeafTraits:
+def _only_shared(leaf: introspection.LeafTraits) -> introspection.LeafTraits:
   """Counts a decay as coupled if it may differ between workers."""
-  is_shared = guess.decay in ('none', 'decoupled')
-  return guess if is_shared else dataclasses.replace(guess, decay='coupled')
+  is_shared = leaf.decay in ('none', 'decoupled')
+  return leaf if is_shared else dataclasses.replace(leaf, decay='coupled')
 
 
 def _with_scalars(condition: jax.Array, new: PyTree, old: PyTree) -> Any:

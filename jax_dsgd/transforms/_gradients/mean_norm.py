@@ -13,7 +13,7 @@ import optax
 from jax_dsgd import collectives, exchange, ledger
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._base.control import contribution_weight
-from jax_dsgd.transforms._methods.step_gain import is_flipped
+from jax_dsgd.transforms._methods.sampling import is_flipped
 
 _SUMS = 64
 

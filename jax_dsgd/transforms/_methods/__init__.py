@@ -1,1 +1,1 @@
-"""The five methods at the top of the package, and the parts that only they use."""
+"""The six methods. Read `quantized` first, and then `compressed_updates` and `pipeline`."""

@@ -1,8 +1,14 @@
-"""The exchange of `gossip`: CHOCO, with one message to each neighbor."""
+"""The exchange of `gossip`: CHOCO, with one message to each neighbor.
+
+The factor c = 3/4 removes the negative eigenvalues of a ring's mixing matrix, which amplify the
+noise of signs and the oscillations of a momentum. The gain warms up over 32 steps, and falls to as
+little as its square root where a step would exceed 1 % of the weights.
+"""
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -22,14 +28,34 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
 from jax_dsgd.transforms._methods import exchanges, own_compressors, signs
-from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
+
+# A graph, or a function from the number of workers to one
+Graph = topologies.Topology | Callable[[int], topologies.Topology]
+
+
+@functools.cache
+def default_topology(
+  workers: int, recipe: Recipe = DEFAULT
+) -> topologies.Topology:
+  """Returns an undirected graph of low degree that mixes at every size: a ring or an expander.
+
+  >>> default_topology(32).matrix()[3].nonzero()[0].tolist()
+  [3, 7, 17, 23, 29]
+  """
+  if workers <= recipe.largest_ring:
+    return topologies.ring(workers)
+  # Rebuilt from its matrix, the graph needs four permutations instead of five.
+  degree = recipe.expander_degree
+  matrix = topologies.random_regular(workers, degree, seed=0).matrix()
+  return topologies.from_matrix(matrix, name='expander')
 
 
 def mix_with_neighbors(
   axis_name: str,
   recipe: Recipe,
   compressor: compressors.Compressor | None,
-  topology: exchanges.Graph | None,
+  topology: Graph | None,
   non_iid: bool,
 ) -> optax.GradientTransformationExtraArgs:
   """Runs CHOCO gossip, on a graph of as many workers as the axis has.
@@ -39,14 +65,14 @@ def mix_with_neighbors(
   """
   compressor = own_compressors.checked_compressor('gossip', compressor)
   if topology is None:
-    topology = functools.partial(exchanges.default_topology, recipe=recipe)
+    topology = functools.partial(default_topology, recipe=recipe)
   elif not callable(topology):
-    _require_undirected(topology)
+    _checked_graph(topology)
 
   def graph():
     workers = collectives.worker_count(axis_name)
     chosen = (
-      _require_undirected(topology(workers)) if callable(topology) else topology
+      _checked_graph(topology(workers)) if callable(topology) else topology
     )
     if chosen.size != workers:
       raise ValueError(
@@ -54,7 +80,7 @@ def mix_with_neighbors(
       )
     return chosen
 
-  def send(labels, flat_traits, pair, *args):
+  def send(labels, traits, pair, *args):
     through = functools.partial(
       exchange.neighbor_channel, graph(), axis_name=axis_name
     )
@@ -62,45 +88,41 @@ def mix_with_neighbors(
       return through(compressor).send(pair, *args)
     headers, tree = pair
     # The leaves keep their paths in the pair, by which their shardings are found.
-    pools = exchanges.sorted_by_label((None, tree), labels, flat_traits)
+    pools = exchanges.sorted_by_label((None, tree), labels, traits)
     channel = through(lambda name, like: signs.pooled_signs(pools.sizes[name]))
     sent = channel.send((headers, pools.message), *args)
     return sent.map(lambda pair: (pair[0], pools.restore(pair[1])[1]))
 
-  def consensus_rate(flat_traits):
-    # Normalized steps bear the full weights, but those amplify the noise of signs.
+  def consensus_rate(traits):
+    # Normalized steps take c = 1 with `non_iid`, without compression, or with Muon's signs.
     if compressor is None:
-      is_worth_it = non_iid or any(x.is_any_muon for x in flat_traits)
+      mixes_fully = non_iid or any(x.is_any_muon for x in traits)
     else:
-      is_worth_it = non_iid or compressor.name == compressors.identity().name
-    if not flat_traits or (
-      is_worth_it and not any(x.is_linear for x in flat_traits)
-    ):
+      mixes_fully = non_iid or compressor.name == compressors.identity().name
+    if not traits or (mixes_fully and not any(x.is_linear for x in traits)):
       return 1.0
     overshoots = np.linalg.eigvalsh(graph().matrix())[0] < -1e-6
     return recipe.consensus_rate if overshoots else 1.0
 
   def mix(memory: memories.Memory, traits: PyTree = None) -> Any:
-    flat_traits = jax.tree.leaves(traits)
+    traits = jax.tree.leaves(traits)
     # Normalized steps and others differ in size, so they share no block. Both need the rotation:
     # where few entries of a block move, plain signs lag, and the models never come to rest.
-    labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in flat_traits]
+    labels = [f'{exchanges.ROTATED} {x.is_linear}' for x in traits]
     return mix_through(
       exchanges.per_device_channel(
-        functools.partial(send, labels, flat_traits), axis_name
+        functools.partial(send, labels, traits), axis_name
       ),
       memory,
       axis_name=axis_name,
-      consensus_rate=consensus_rate(flat_traits),
+      consensus_rate=consensus_rate(traits),
       seed=None,
       name='gossip',
     )
 
   def update(updates, owned, params, traits, header=None, **extra):
-    # Workers start from equal parameters, so these need not be sent.
-    state = owned.exchange
-    # The count does not tell the start, since `optax.tree.set` changes it with the optimizer's.
-    is_first = (owned.row_owner == 0) & ~state.bytes_sent.any()
+    # Workers start from equal parameters, which become the references without being sent.
+    state, is_first = owned.exchange, exchanges.is_first_exchange(owned)
     reference = jax.tree.map(
       lambda x, h: jnp.where(is_first & (h == 0), x, h),
       leaves.at_least_float32(leaves.communicated(params)),
@@ -159,17 +181,14 @@ def _with_headers(
     own, received, state = choco.record(
       state._replace(received=restarted), sent[1], mixed, lost[1]
     )
-    return (
-      own,
-      received,
-      (state, None if carrier is None else arrived[carrier][1]),
-    )
+    header = None if carrier is None else arrived[carrier][1]
+    return own, received, (state, header)
 
   return choco._replace(prepare=prepare, record=record)
 
 
-def _require_undirected(topology: topologies.Topology) -> topologies.Topology:
-  """Refuses a graph on which CHOCO diverges where the references lag, or loses the mean."""
+def _checked_graph(topology: topologies.Topology) -> topologies.Topology:
+  """Returns an undirected, constant graph. On others CHOCO diverges, or loses the mean."""
   require_row_stochastic('gossip', topology)
   if topology.period > 1 or not topology.symmetric:
     raise ValueError(

@@ -20,7 +20,7 @@ def signs(largest_scale: float, block: int) -> exchange.BlockCode:
 
       s = min(mean(x^2) / mean|x|, mean|x| + (largest_scale - 1) rms(x))
 
-  Below that limit, a block's signs project on it as the block itself does.
+  The first term makes <s sign(x), x> = |x|^2. The second limits the noise of a sparse block.
   """
 
   def encode(rows, counts):
@@ -29,10 +29,10 @@ def signs(largest_scale: float, block: int) -> exchange.BlockCode:
     square = (rows**2).sum(-1, keepdims=True) / counts
     limit = mean + (largest_scale - 1) * jnp.sqrt(square)
     scales = jnp.minimum(square / jnp.where(mean > 0, mean, 1), limit)
-    return _pack(rows >= 0, 1), _narrow(scales)
+    return _pack(rows >= 0, 1), _to_bfloat16_bits(scales)
 
   def decode(words, scales):
-    scales = _widen(scales)[..., None]
+    scales = _from_bfloat16_bits(scales)[..., None]
     return jnp.where(_unpack(words, 1) > 0, scales, -scales)
 
   return exchange.BlockCode(1, block, encode, decode)
@@ -57,20 +57,24 @@ def levels(bits: int, block: int) -> exchange.BlockCode:
 
   def encode(rows, _):
     is_finite = jnp.abs(rows) < jnp.inf
-    scales = _narrow(_largest(jnp.where(is_finite, jnp.abs(rows), 0)))
-    level = jnp.round(top * (rows / jnp.where(scales > 0, _widen(scales), 1)))
+    scales = _to_bfloat16_bits(
+      _block_maximum(jnp.where(is_finite, jnp.abs(rows), 0))
+    )
+    level = jnp.round(
+      top * (rows / jnp.where(scales > 0, _from_bfloat16_bits(scales), 1))
+    )
     level = jnp.where(is_finite, jnp.clip(level, -top, top), top + 1)
     return _pack(level + top, bits), scales
 
   def decode(words, scales):
     level = (_unpack(words, bits) - top).astype(jnp.float32)
-    step = _widen(scales)[..., None] / top
+    step = _from_bfloat16_bits(scales)[..., None] / top
     return jnp.where(level > top, jnp.nan, level * step)
 
   return exchange.BlockCode(bits, block, encode, decode)
 
 
-def _largest(sizes: jax.Array) -> jax.Array:
+def _block_maximum(sizes: jax.Array) -> jax.Array:
   """Returns each block's maximum. A CPU compares strips of integers in the same pass as `abs`."""
   length = sizes.shape[-1]
   count = length // 8 if devices.platform() == 'cpu' and not length % 8 else 1
@@ -79,12 +83,12 @@ def _largest(sizes: jax.Array) -> jax.Array:
   return largest.view(jnp.float32)
 
 
-def _narrow(x: jax.Array) -> jax.Array:
-  """Returns the bits of x in bfloat16. Unlike a float, no compiler widens these."""
+def _to_bfloat16_bits(x: jax.Array) -> jax.Array:
+  """Returns the bits of x in bfloat16. A compiler may widen a float before it is sent."""
   return x.astype(jnp.bfloat16).view(jnp.uint16)
 
 
-def _widen(x: jax.Array) -> jax.Array:
+def _from_bfloat16_bits(x: jax.Array) -> jax.Array:
   return (x.astype(jnp.uint32) << 16).view(jnp.float32)
 
 

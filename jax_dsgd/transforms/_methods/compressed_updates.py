@@ -1,4 +1,4 @@
-"""The five methods: an optimizer on each worker, and then an exchange of its steps."""
+"""The methods that compress updates: each worker runs the optimizer, and sends its step."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ import jax
 import numpy as np
 import optax
 
-from jax_dsgd import collectives, compressors
+from jax_dsgd import compressors
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._methods import (
   choco,
   exchanges,
   recipe,
-  residual_decay,
   rounds,
   top_k,
   vote,
@@ -23,6 +22,10 @@ from jax_dsgd.transforms._methods.delay import one_step_late
 from jax_dsgd.transforms._methods.every_step import in_every_step
 from jax_dsgd.transforms._methods.optimizer_traits import Gain
 from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
+from jax_dsgd.transforms._methods.residual_decay import (
+  reset_on_overshoot,
+  top_k_decay,
+)
 
 
 def compression(
@@ -37,27 +40,15 @@ def compression(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the largest entries of the workers' steps, with error feedback.
 
-      p_w = (1 + L) g u_w + k e_w;   c_w = C(p_w);   e_w <- k e_w + g u_w - c_w
-      x <- x + mean_w c_w + d
+      p_w = g u_w + e_w;   c_w = C(p_w);   e_w <- p_w - c_w;   x <- x + mean_w c_w + d
 
   Here u_w is the step of worker w's optimizer, d its weight decay, e_w its residual, and g the gain
-  that `error_feedback` describes. By default, the compressor C picks the largest of every 32
-  entries, and sends its sign and index. Each block of up to 4,096 entries also sends the mean
-  magnitude of those that were picked. A leaf with fewer than 4,096 entries sends all its signs.
+  that `error_feedback` describes. By default, C sends the sign and the index of the largest of
+  every 32 entries, and all signs of a leaf with fewer than 4,096 entries. Since entries wait until
+  they are picked, the method also extrapolates steps with momentum, and lets the residual decay.
 
-  The residual decays by the factor k in each step. With Adam-like optimizers other than Muon,
-  k = (1 - fraction)^3 in leaves of 4,096 entries or more, which keeps old steps from piling up.
-  Otherwise k = 1.
-
-  An entry waits in the residual until it is picked. If the optimizer has momentum, the method
-  makes up for this delay by sending L further steps in advance. In large leaves with normalized
-  steps, L = (1 - fraction) / sqrt(fraction). For SGD with momentum, large and small leaves are
-  concatenated and rotated as in `error_feedback`, and L is the mean delay of an entry: 4.8 steps by
-  default, or 0.57 if all leaves are small. Otherwise L = 0.
-
-  Every worker receives the payloads of all W - 1 others, so the link bytes grow with W. With more
-  than eight workers, the method becomes `error_feedback` if that sends less. By default, this
-  happens at about ten workers.
+  Take this method for a few workers, where it sends less than `error_feedback`. Every worker
+  receives the payloads of all others, so from about ten workers on, it becomes `error_feedback`.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -66,9 +57,8 @@ def compression(
       From about 0.05 on, that is enough for the signs of all entries.
     non_iid: whether the workers' data differ; see `error_feedback`.
     gain: see `error_feedback`.
-    compressor: replaces C for all leaves and any number of workers, and sets k = 1. If it sends a
-      share f of a leaf's entries, then L = (1 - f) / (2 sqrt(f)) for SGD with momentum. With
-      `non_iid`, also set `fraction` to f.
+    compressor: your own sparsifier, in place of C, for all leaves and any number of workers. With
+      `non_iid`, also set `fraction` to the share of the entries that it sends.
     state_dtype: see `error_feedback`.
 
   Returns:
@@ -96,34 +86,28 @@ def compression(
   )
   constants = recipe.current.get()
   mean = top_k.mean_of_largest(fraction, axis_name, constants, compressor)
-  dual_gain = min(
-    constants.dual_gain, constants.dual_gain_per_fraction * fraction
-  )
   method = UpdatePipeline(
-    'compression',
-    optimizer,
-    mean,
-    axis_name,
-    gain,
-    constants,
-    non_iid,
-    dual_gain,
+    name='compression',
+    optimizer=optimizer,
+    exchange=mean,
+    axis_name=axis_name,
+    gain=gain,
+    non_iid=non_iid,
+    dual_gain=min(
+      constants.dual_gain, constants.dual_gain_per_fraction * fraction
+    ),
     state_dtype=state_dtype,
-    forget=None
-    if compressor
-    else residual_decay.top_k_decay(fraction, constants),
+    decay_residual=None if compressor else top_k_decay(fraction, constants),
   )
   signs = exchanges.mean_of_signs(method.name, axis_name, constants, None)
   for_many = dataclasses.replace(
-    method, exchange=signs, dual_gain=constants.dual_gain, forget=None
+    method, exchange=signs, dual_gain=None, decay_residual=None
   )
 
   def update(updates, state, params=None, **extra):
-    sizes = [
-      x.size for x in jax.tree.leaves(leaves.communicated(updates, params))
-    ]
+    floats = jax.tree.leaves(leaves.communicated(updates, params))
     has_many = not compressor and top_k.has_too_many_workers(
-      sizes, collectives.worker_count(axis_name), fraction, constants
+      [x.size for x in floats], method.workers, fraction, constants
     )
     tx = in_every_step(for_many if has_many else method)
     return tx.update(updates, state, params, **extra)
@@ -143,26 +127,21 @@ def error_feedback(
 ) -> optax.GradientTransformationExtraArgs:
   """Averages the workers' steps in one bit per entry, with error feedback.
 
-      p_w = g u_w + e_w / 2;   c_w = s(p_w) sign(p_w);   e_w <- e_w + g u_w - c_w
-      x <- x + mean_w c_w + d;   s(p) = min(mean(p^2) / mean|p|, mean|p| + 3 rms(p))
+      p_w = g u_w + e_w / 2;   c_w = s sign(p_w);   e_w <- e_w + g u_w - c_w
+      x <- x + mean_w c_w + d
 
   Here u_w is the step of worker w's optimizer, and d its weight decay. The residual e_w holds what
-  the worker has not sent yet. To compute the mean, each of the W workers averages its share of the
-  entries, compresses the result in the same way, and sends it to all others. Each block of about
-  512 entries has its own scale s, so that the rare rows of a table do not wait. Every leaf starts
-  a new block, and short leaves may get shorter ones.
+  the worker has not sent yet, and each block of about 512 entries has its own scale s. To compute
+  the mean, each of the W workers averages its share of the blocks, compresses the result in the
+  same way, and sends it to all others. Around SGD, the signs are taken in a random basis.
 
   Adam divides by the size of a worker's noisy gradient, so the mean of the workers' steps is
-  shorter than the dense step. The gain g makes up for that. It is 1 if their gradients agree, and
-  min(W^(1/2), 8) if they are independent, as in the rare rows of a table. Such an optimizer gets
-  its gradient divided by g, so that its second moment is that of dense training. Lion and LAMB
-  compare their steps instead, Muon takes g^(2/3), and SGD has g = 1. Frozen leaves are not sent.
-  `transforms.describe_optimizer` shows which leaves count as normalized or frozen.
+  shorter than the dense step. The gain g makes up for that, so you can keep your learning rate. It
+  is 1 for SGD or if the workers' gradients agree, and min(sqrt(W), 8) if they are independent.
+  `transforms.describe_optimizer` shows which leaves get a gain, and which are frozen and not sent.
 
-  A large entry takes several steps to send as signs, and this delay would make SGD with momentum
-  oscillate. Leaves whose steps are not normalized are therefore concatenated if they share a
-  learning rate, and each block of up to 4,096 entries gets a new random rotation R in every step.
-  Then c = R^T s(R p) sign(R p), where s has no upper limit. A leaf of zeros stays zero.
+  Take this method if `quantized_all_reduce` does not save enough bytes. It is biased where a worker
+  rarely meets the examples that matter, as with thousands of rare classes.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -178,9 +157,8 @@ def error_feedback(
     gain: 'auto' measures g for the leaves whose steps are found to be normalized, 'normalized'
       measures it for all leaves, and a number sets a constant g. To choose per leaf, pass a tree
       prefix of the parameters with these values, or a function from the parameters to such a tree.
-    compressor: your own quantizer, which replaces the signs and the rotation, and receives flat
-      chunks. For a sparsifier, use `compression`. Where steps are not normalized, an entry of e_w
-      is then reset to 0 once it has overshot, which means e_w u_w < -50 mean(u_w^2).
+    compressor: your own quantizer, which replaces the signs, and receives flat chunks. For a
+      sparsifier, use `compression`.
     state_dtype: 'bfloat16' stores e in half the memory. It is still computed in float32.
 
   Returns:
@@ -209,18 +187,15 @@ def error_feedback(
   """
   checks.integer('error_feedback: delay', delay, at_least=0, at_most=1)
   name, constants = 'error_feedback', recipe.current.get()
-  mean = exchanges.mean_of_signs(name, axis_name, constants, compressor)
   method = UpdatePipeline(
-    name,
-    optimizer,
-    mean,
-    axis_name,
-    gain,
-    constants,
-    non_iid,
-    constants.dual_gain,
+    name=name,
+    optimizer=optimizer,
+    exchange=exchanges.mean_of_signs(name, axis_name, constants, compressor),
+    axis_name=axis_name,
+    gain=gain,
+    non_iid=non_iid,
     state_dtype=state_dtype,
-    forget=residual_decay.reset_on_overshoot(constants) if compressor else None,
+    decay_residual=reset_on_overshoot(constants) if compressor else None,
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -237,19 +212,10 @@ def sign_momentum(
       v = sign(sum_w sign(u_w));   x <- x + g v rms(u) / rms(v) + d
 
   Here u_w is the step of worker w's optimizer, and d its weight decay. Each root mean square (rms)
-  is taken over one leaf and all workers. If a leaf stacks layers with different learning rates, it
-  is taken per layer. For an optimizer that does not normalize, such as SGD, rms(u) is the rms of
-  the workers' mean step.
+  is taken over one leaf and all workers. Around Adam and its relatives, the gain g gives the vote
+  the length of the dense step. Workers abstain on small entries, so larger ones get more votes.
 
-  The gain g is 1, unless the optimizer divides by a second moment, as Adam does. It then warms up
-  over 64 steps, and gives the vote the length of the dense step: it is the gain of `error_feedback`
-  for the workers' gradients, divided by that for their steps, and at least 1. Both are measured
-  anew in every step.
-
-  Workers abstain on small entries, so that larger entries get more votes. In step t, the threshold
-  of worker w is 0.1 + 0.9 (k + 0.5) / W times the rms of its own step, with k = (w + t) mod W.
-
-  Use this method if memory is tight, since it keeps no residual. On non-IID data, use
+  Take this method if memory is tight, since it keeps no residual. On non-IID data, use
   `error_feedback` instead, because the majority would overrule the workers whose data differ.
   The vote also underpredicts rare events, with any setting; `quantized_all_reduce` does not.
 
@@ -284,15 +250,12 @@ def sign_momentum(
     Fault Tolerant", arXiv 1810.05291.
   """
   checks.integer('sign_momentum: delay', delay, at_least=0, at_most=1)
-  constants = recipe.current.get()
-  majority = vote.scaled_majority_vote(axis_name, constants)
   method = UpdatePipeline(
-    'sign_momentum',
-    optimizer,
-    majority,
-    axis_name,
-    gain,
-    constants,
+    name='sign_momentum',
+    optimizer=optimizer,
+    exchange=vote.scaled_majority_vote(axis_name, recipe.current.get()),
+    axis_name=axis_name,
+    gain=gain,
     is_vote=True,
   )
   return one_step_late(method) if delay else in_every_step(method)
@@ -305,25 +268,20 @@ def gossip(
   non_iid: bool = False,
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
-  topology: exchanges.Graph | None = None,
+  topology: choco.Graph | None = None,
 ) -> optax.GradientTransformationExtraArgs:
   """Averages each worker's model with those of a few neighbors, in one bit per entry.
 
-      y_i = x_i + g u_i;   q_i = R (y_i - h_i);   h_i <- h_i + R^T mean|q_i| sign(q_i)
+      y_i = x_i + g u_i;   h_i <- h_i + C(y_i - h_i)
       x_i <- y_i + c sum_j W[i, j] (h_j - h_i) + d_i
 
   Here u_i is the step of worker i's optimizer, d_i its weight decay, g the gain that
-  `error_feedback` describes, and h_i the estimate of its model that its neighbors hold. W[i, j] is
-  the mixing matrix of the graph. Up to eight workers form a ring. With more workers, each has four
-  neighbors in an expander graph, so a step reaches all of them in a logarithmic number of hops.
-  No worker waits for an all-reduce. If latency dominates, `local_steps` still waits less.
+  `error_feedback` describes, and h_i the estimate of its model that its neighbors hold. C sends
+  signs in a random basis, W is the mixing matrix of the graph, and c is 3/4 or 1. Up to eight
+  workers form a ring. With more workers, each has four neighbors in an expander graph.
 
-  R is the random rotation of `error_feedback`, which gossip applies to all leaves. The factor
-  c = 3/4 removes the negative eigenvalues of a ring's mixing matrix, which amplify the noise of the
-  signs and the oscillations of a momentum. If the matrix has none, as on the complete graph, c = 1.
-  That also holds for normalized steps with `non_iid` or without compression, and for Muon with the
-  default signs. The gain warms up over 32 steps, and falls to as little as its square root where a
-  step would exceed 1 % of the weights.
+  Take this method if only neighbors are connected, or if no worker may wait for all others. If
+  latency dominates, `local_steps` waits less.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -331,7 +289,7 @@ def gossip(
     non_iid: whether the workers' data differ; see `error_feedback`. This adds a small
       all-reduce, whose result is not needed until the next step.
     gain: see `error_feedback`.
-    compressor: your own quantizer, in place of the signs and of R.
+    compressor: your own quantizer, in place of C.
     topology: your own undirected graph, or a function from the number of workers to one, such
       as `topologies.complete`.
 
@@ -360,19 +318,16 @@ def gossip(
   mix = choco.mix_with_neighbors(
     axis_name, constants, compressor, topology, non_iid
   )
-  return in_every_step(
-    UpdatePipeline(
-      'gossip',
-      optimizer,
-      mix,
-      axis_name,
-      gain,
-      constants,
-      non_iid,
-      constants.dual_gain,
-      mixes_models=True,
-    )
+  method = UpdatePipeline(
+    name='gossip',
+    optimizer=optimizer,
+    exchange=mix,
+    axis_name=axis_name,
+    gain=gain,
+    non_iid=non_iid,
+    mixes_models=True,
   )
+  return in_every_step(method)
 
 
 def local_steps(
@@ -391,46 +346,25 @@ def local_steps(
       every step       y_w <- y_w + (g u_w + d_w) / a,   a = r / (1 - b)
       end of a round   p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
 
-  Here u_w is the step of worker w's optimizer, and d_w its weight decay. Each round starts with the
-  worker's model y_w equal to the shared model x. It ends with an outer step of Nesterov SGD, with
-  learning rate r and momentum b. Over time, the outer steps multiply the pseudo-gradient p by a,
-  so the local steps are divided by a. Use this method on the slowest networks.
+  Here u_w is the step of worker w's optimizer, d_w its weight decay, and g the gain that
+  `error_feedback` describes. Each round starts with the worker's model y_w equal to the shared
+  model x. It ends with an outer step of Nesterov SGD, whose learning rate r and momentum b follow
+  from the optimizer and the period. Over time, the outer steps multiply the pseudo-gradient p by a,
+  so the local steps are divided by a. C sends signs and keeps a residual, as in `error_feedback`.
 
-  C sends signs and keeps a residual, as in `error_feedback`. In Muon's matrices, the residual is
-  multiplied by 0.7 in every round. The same happens in a leaf with normalized steps if it has not
-  moved during the round. The gain g is 1 for SGD. For normalized steps, it is min(W^(1/3), a) times
-  a factor. This factor, a and r depend on the optimizer and the period:
-
-      optimizer   period       a      r      factor of g
-      Muon        1            1.85   1.85   1
-                  8            1.85   1      1
-                  36 or more   1.85   0.74   0.64
-      others      1            1.6    1.6    1
-                  8            1.6    0.4    1
-                  36 or more   1.6    0.4    0.64
-
-  At the end of a round, the workers measure the gain G of `gossip` on their last gradients. Each
-  then rescales its pseudo-gradient as if its steps had had that gain, if it exceeds g, and keeps
-  its weight decay. Muon's rows do without this, as do leaves that would take a power of G.
-
-  Between these periods, r and the factor follow power laws. For optimizers other than Muon, a warms
-  up linearly from 1 over 64 rounds or 512 steps, whichever ends first, and r never exceeds a.
-
-  SGD with momentum uses the same b, but divides its local steps by a' instead of a, and multiplies
-  p by a' / a. Here a' is 1 up to a period of 2, and rises linearly to 1.6 at a period of 8. It has
-  no warmup. With Muon, the method adds a slower momentum, with decay 0.97, to the current gradient.
-  It does so after any clipping in your optimizer.
+  Take this method on the slowest networks, since it sends the fewest bytes and waits only once per
+  round. At an ordinary learning rate it needs about the steps of dense training. At a tuned one,
+  it needs more, especially in a short run or with a long period.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     period: the steps per round.
-    non_iid: whether the workers' data differ; see `error_feedback`. An exchange then adds 0.3 of
-      the residual instead of half, as it always does with Muon.
+    non_iid: whether the workers' data differ; see `error_feedback`.
     gain: see `error_feedback`.
     compressor: see `error_feedback`.
-    outer: 'auto' uses the table's rows for Muon if the optimizer has a `MuonState`. Pass 'muon' or
-      'other' to choose the rows yourself. You can also pass an outer optimizer to apply to p, such
+    outer: 'auto' takes the outer settings for Muon if the optimizer has a `MuonState`. Pass 'muon'
+      or 'other' to choose them yourself. You can also pass an outer optimizer to apply to p, such
       as DiLoCo's `optax.sgd(0.7, momentum=0.9, nesterov=True)`. Then a = g = 1.
     state_dtype: 'bfloat16' stores the residual and m in half the memory. The anchor x stays in
       float32, and your own `outer` keeps its dtypes.
@@ -451,7 +385,7 @@ def local_steps(
   [1. 3.]
 
   Reference: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
-    Models", arXiv 2311.08105; the slow momentum is that of MT-DAO, arXiv 2510.05361.
+    Models", arXiv 2311.08105.
   """
   checks.integer('local_steps: period', period)
   if isinstance(outer, str):
@@ -465,21 +399,16 @@ def local_steps(
     for x in (slow if non_iid is True else constants, slow)
   )
   dual_gains = {1: constants.dual_gain, **dict(constants.round_dual_gains)}
-  dual_gain = float(
-    np.interp(period, list(dual_gains), list(dual_gains.values()))
-  )
   method = UpdatePipeline(
-    name,
-    optimizer,
-    mean,
-    axis_name,
-    gain,
-    constants,
-    non_iid,
-    dual_gain,
-    period,
-    state_dtype,
-    residual_decay.reset_on_overshoot(constants) if compressor else None,
-    in_rounds=True,
+    name=name,
+    optimizer=optimizer,
+    exchange=mean,
+    axis_name=axis_name,
+    gain=gain,
+    non_iid=non_iid,
+    dual_gain=float(np.interp(period, [*dual_gains], [*dual_gains.values()])),
+    period=period,
+    state_dtype=state_dtype,
+    decay_residual=reset_on_overshoot(constants) if compressor else None,
   )
   return rounds.in_rounds(method, outer, slow_mean)

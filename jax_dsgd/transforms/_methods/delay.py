@@ -13,13 +13,15 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import introspection
-from jax_dsgd._internal.optimizers.introspection import add_decay
+from jax_dsgd._internal.optimizers.introspection import Step, add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import as_updates, run_if
-from jax_dsgd.transforms._methods import optimizer_traits, pipeline, step_gain
+from jax_dsgd.transforms._methods import exchanges, step_gain
+from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
+from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.sender import exchange_state, map_residual
 
 
 class DelayState(NamedTuple):
@@ -34,19 +36,21 @@ class DelayState(NamedTuple):
 
 
 def one_step_late(
-  method: pipeline.UpdatePipeline,
+  method: UpdatePipeline,
 ) -> optax.GradientTransformationExtraArgs:
-  """Runs the five `stages`, but each worker uses its own step until the exchanged one arrives.
+  """Runs the stages of `pipeline`, but each worker uses its own step until the mean arrives.
 
       x_w <- a + d + g u_w + c_w;   a <- a + d + exchange(g u_w + c_w / 4)
 
-  Here u_w is the optimizer's step for the gradient at x_w, and d its weight decay at the
-  anchor a. A worker's own step has the gain g too, or the mean model would lag behind the anchor.
-  The vote's measured gain is missing there, since it arrives with the result. So is the gain
-  of Muon's matrices, with which a run at a tuned learning rate ends at a higher loss.
-  Every step starts from the anchor, so the models differ by about one step. The term
-  c_w is 0, unless the program itself has moved x_w further from a than a step could, as
-  by loading or clamping. The anchor then follows, without a residual in those entries.
+  Here u_w is the optimizer's step for the gradient at x_w, and d its weight decay at the anchor a.
+  Every step starts from the anchor, so the models differ by about one step.
+
+  A worker's own step has the gain g too, or the mean model would lag behind the anchor. There are
+  two exceptions: the vote's gain only arrives with its result, and Muon's matrices reach a lower
+  loss without a gain.
+
+  The term c_w is 0, unless the program has moved x_w further from a than a step could, as by
+  loading or clamping. The anchor then follows, without a residual in those entries.
   """
 
   @functools.cache
@@ -63,9 +67,7 @@ def one_step_late(
       # A copy, since the caller may donate both the parameters and the state.
       anchor=jax.tree.map(jnp.copy, floats),
       inner=method.optimizer.init(params),
-      exchange=method.pack(
-        step_gain.init_agreement(params), method.init_exchange(params)
-      ),
+      exchange=method.init_state(params),
     )
 
   @tags.tag_axes(method.axis_name)
@@ -74,45 +76,35 @@ def one_step_late(
     if _is_on_mesh(method.axis_name):
       warn_once()
     floats = leaves.communicated(params)
-    _, exchange = method.unpack(state.exchange)
+    _, exchange = method.unpack_state(state.exchange)
 
-    # Programs load their weights after `init`. `optax.tree.set` may restart the count later.
-    is_new = collectives.assume_equal(
-      pipeline.exchange_state(exchange).row_owner == 0
-    )
-    is_first = (pipeline.exchange_count(exchange) == 0) & is_new
+    # A program may load its weights after `init`, so the first step sets the anchor.
+    is_first = exchanges.is_first_exchange(exchange_state(exchange))
+    is_first = collectives.assume_equal(is_first)
     start = collectives.assume_equal(leaves.at_least_float32(floats))
     anchor = leaves.select(is_first, start, state.anchor)
 
     # The optimizer sees the anchor, so that its weight decay is equal on all workers.
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
-    grads, sizes = method.correct(updates, exchange, params, extra)
-    traced = method.trace(grads, state.inner, shared, extra)
-    traits, step = traced.traits, method.step(traced, grads, state.exchange)
-    anchor = leaves.merge(
-      optimizer_traits.trained_leaves(anchor, traits), start
-    )
-    steps, signs = method.with_gain(
+    grads, sizes = method.correct_gradient(updates, exchange, params, extra)
+    traced = method.trace_optimizer(grads, state.inner, shared, extra)
+    traits = traced.traits
+    step = method.run_optimizer(traced, grads, state.exchange)
+    anchor = leaves.merge(trained_leaves(anchor, traits), start)
+    steps, signs = method.apply_gain(
       step.steps, grads, traits, state.exchange, extra, shared, is_delayed=True
     )
-    own_steps = jax.tree.map(_own_step, step.steps, steps, traits)
-    step = step._replace(steps=steps)
-    changes = jax.tree.map(
-      functools.partial(_external_change, method.recipe),
-      floats,
-      anchor,
-      step.steps,
-    )
-    advance = functools.partial(
-      _advance_anchor,
-      method,
-      (step, signs),
+    own_steps = jax.tree.map(
+      lambda x, u, gained: u if x.is_any_muon else gained,
       traits,
-      changes,
-      shared,
-      sizes,
-      extra,
+      step.steps,
+      steps,
     )
+    step = step._replace(steps=steps)
+    change_of = functools.partial(_external_change, method.recipe)
+    changes = jax.tree.map(change_of, floats, anchor, steps)
+    arguments = (step, signs), traits, changes, shared, sizes, extra
+    advance = functools.partial(_advance_anchor, method, *arguments)
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
@@ -124,27 +116,18 @@ def one_step_late(
     start = optax.tree.add(add_decay(anchor, step.decay), changes)
     delta = optax.tree.add(optax.tree.sub(start, floats), own_steps)
     delta = leaves.merge(
-      optimizer_traits.trained_leaves(delta, traits),
-      add_decay(step.steps, step.decay),
+      trained_leaves(delta, traits), add_decay(step.steps, step.decay)
     )
     new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
-    return as_updates(
-      tags.tag_final_updates(delta), step.updates, params
-    ), new_state
+    delta = tags.tag_final_updates(delta)
+    return as_updates(delta, step.updates, params), new_state
 
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _own_step(
-  plain: jax.Array, gained: jax.Array, leaf: introspection.LeafTraits
-) -> jax.Array:
-  """Returns the step that a worker takes until the exchanged one arrives."""
-  return plain if leaf.is_any_muon else gained
-
-
 def _advance_anchor(
-  method: pipeline.UpdatePipeline,
-  own: tuple[introspection.Step, step_gain.SignSample | None],
+  method: UpdatePipeline,
+  own: tuple[Step, step_gain.SignSample | None],
   traits: PyTree,
   changes: PyTree,
   params: PyTree,
@@ -154,10 +137,10 @@ def _advance_anchor(
 ) -> tuple[PyTree, Any]:
   """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
   anchor, stored = carry
-  agreement, exchange = method.unpack(stored)
+  agreement, exchange = method.unpack_state(stored)
   step, signs = own
-  agreement = method.compared(agreement, signs, None, exchange)
-  decay, rest, exchange = method.shared_decay(
+  agreement = method.update_agreement(agreement, signs, None, exchange)
+  decay, rest, exchange = method.share_decay(
     step.decay, traits, exchange, params
   )
 
@@ -166,23 +149,21 @@ def _advance_anchor(
     return (u + method.recipe.change_release * c).astype(u.dtype)
 
   steps = jax.tree.map(with_change, add_decay(step.steps, rest), changes)
-  exchange = pipeline.map_residual(
+  exchange = map_residual(
     lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
   )
 
-  # No dual variable cancels a change, so it rests in a leaf that sends mostly those.
+  # A dual variable cannot cancel an external change, so it pauses in a leaf that sends one.
   if sizes is not None:
     gradient = jax.tree.map(
       _times_step_share, sizes.gradient, step.steps, changes
     )
     sizes = sizes._replace(gradient=gradient)
 
-  extra = method.with_header(extra, signs)
-  steps, exchange, _ = method.send(
-    steps, traits, exchange, params, sizes, extra
-  )
-  anchor = optax.tree.add(add_decay(anchor, decay), steps)
-  return anchor, method.pack(agreement, exchange)
+  extra = method.attach_signs(extra, signs)
+  sent = method.send_steps(steps, traits, exchange, params, sizes, extra)
+  anchor = optax.tree.add(add_decay(anchor, decay), sent.result)
+  return anchor, method.pack_state(agreement, sent.state)
 
 
 @shards.part_of_exchange
@@ -191,24 +172,22 @@ def _external_change(
 ) -> jax.Array:
   """Returns x - a where neither the last exchange nor rounding explains it, less one step.
 
-  That step brings a worker back that was merely left far away, as by a falling learning rate.
-  At a rate of 0, a share of the largest weight stands for it.
+  Subtracting a step brings back a worker that was merely left far away, as by a falling learning
+  rate. At a learning rate of 0, a share of the largest weight takes the place of the step.
   """
   largest = jnp.abs(step).max().astype(anchor.dtype)
   at_rest = recipe.change_in_weights * jnp.abs(anchor).max()
   largest = jnp.where(largest > 0, largest, at_rest / recipe.change_in_steps)
   explained = recipe.change_in_steps * largest
   gap = x - anchor
-  is_changed = jnp.abs(gap) > explained + jnp.finfo(x.dtype).eps * jnp.abs(
-    anchor
-  )
+  is_changed = abs(gap) > explained + jnp.finfo(x.dtype).eps * abs(anchor)
   return jnp.where(is_changed, gap - largest * jnp.sign(gap), 0)
 
 
 def _times_step_share(
   square: jax.Array, step: jax.Array, change: jax.Array
 ) -> jax.Array:
-  """Multiplies by the step's share of the squared message."""
+  """Returns square |step|^2 / (|step|^2 + |change|^2)."""
   own, other = leaves.squared_norm(step), leaves.squared_norm(change)
   return square * jnp.where(other > 0, own / (own + other), 1)
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._methods import step_gain
+from jax_dsgd.transforms._methods import sampling
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -31,9 +31,9 @@ class DriftState(NamedTuple):
 def init_drift(
   params: PyTree, exchange_state: Any, recipe: Recipe
 ) -> DriftState:
-  """Returns the first state. Its sample is as long as if no leaf were frozen."""
+  """Returns the initial state, whose sample is as long as if no leaf were frozen."""
   floats = leaves.communicated(params)
-  count = step_gain.stored_length(floats, recipe)
+  count = sampling.stored_length(floats, recipe)
   state = DriftState(
     client_drift=jnp.zeros((), jnp.float32),
     window_step=jnp.zeros((), jnp.int32),
@@ -56,12 +56,12 @@ def measure_drift(
   """
   window = math.ceil(recipe.drift_window / period)
   current, last = state.offsets
-  own = step_gain.sample(steps, recipe)[: current.size]
-  # Otherwise XLA computes this sample last, from a copy of the old parameters.
+  own = sampling.sample_entries(steps, recipe)[: current.size]
+  # Without a barrier, XLA computes this sample last, from a copy of the old parameters.
   own = jax.lax.optimization_barrier(own)
-  shared = step_gain.sample(result, recipe)[: current.size]
+  shared = sampling.sample_entries(result, recipe)[: current.size]
   size = jnp.sqrt(jnp.mean(own**2))
-  # As a learning rate falls to 0, what the exchange still owes dwarfs the step.
+  # As a learning rate falls to 0, the residual that is still being sent dwarfs the step.
   scale = jnp.maximum(size, jnp.sqrt(jnp.mean(shared**2)) / 2)
   offset = (own - shared) / jnp.where(size > 0, scale * window, jnp.inf)
   current += jnp.pad(offset, (0, current.size - own.size))

@@ -1,4 +1,4 @@
-"""The exchanges of the five methods.
+"""The transforms with which the methods compress and average a tree.
 
 Their states are plain arrays that do not depend on the number of workers, so `init`
 may run outside of the workers' axis. A single worker exchanges nothing.
@@ -15,24 +15,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import (
-  collectives,
-  compressors,
-  exchange,
-  memories,
-  topologies,
-)
+from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.compressed import mean_through
 from jax_dsgd.transforms._methods import codes, own_compressors, signs
-from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
+from jax_dsgd.transforms._methods.recipe import Recipe
 
 Transform = optax.GradientTransformationExtraArgs
 Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
-# A graph, or a function from the number of workers to one
-Graph = topologies.Topology | Callable[[int], topologies.Topology]
 
 # The labels of leaves that are sent as they are, and of those that are pooled and rotated
 PLAIN, ROTATED = 'plain', 'rotated'
@@ -41,7 +33,7 @@ PLAIN, ROTATED = 'plain', 'rotated'
 class OwnedState(NamedTuple):
   """The state of an exchange, and the worker that it belongs to."""
 
-  row_owner: jax.Array  # that worker's index + 1; 0 before the first step
+  row_owner: jax.Array  # the worker's index + 1; 0 before the first step
   exchange: Any  # an `exchange.ExchangeState`
 
   coupled = ('row_owner',)  # See `membership`
@@ -50,14 +42,12 @@ class OwnedState(NamedTuple):
 class Route(NamedTuple):
   """How a leaf is sent."""
 
-  label: str  # the key of its compressor
-  lead: float = 0.0  # the steps by which it is sent ahead
+  label: str  # the key of the leaf's compressor
+  extrapolation: float = 0.0  # L, the further steps that are sent in advance
 
 
-# From the leaves and their guesses to how the message travels, and each leaf's route
-Plan = Callable[
-  [list[jax.Array], list[LeafTraits | None]], tuple[Any, list[Route]]
-]
+# From the leaves and their traits to the function that sends them, and each leaf's route
+Plan = Callable[[list[jax.Array], list[Any]], tuple[Any, list[Route]]]
 
 
 def mean_of_signs(
@@ -66,10 +56,13 @@ def mean_of_signs(
   recipe: Recipe,
   compressor: compressors.Compressor | None,
 ) -> Transform:
-  """Averages in two phases, by default of one bit per entry, with error feedback."""
+  """Averages in two phases with error feedback, by default in one bit per entry.
+
+  Normalized steps take `codes.signs`. A large entry needs several steps to arrive as signs, which
+  would make SGD with momentum oscillate, so other steps take the rotated `signs.block_signs`.
+  """
   compressor = own_compressors.checked_compressor(name, compressor)
-  plain = codes.signs(recipe.sign_scale, recipe.sign_block)
-  send = two_phase_sender(compressor or plain, axis_name)
+  send = _two_phase_sender(compressor, axis_name, recipe)
 
   def plan(steps, traits):
     if compressor is not None and name == 'error_feedback':
@@ -81,34 +74,16 @@ def mean_of_signs(
   return routed_mean_exchange(plan, recipe.release, axis_name)
 
 
-@functools.cache
-def default_topology(
-  workers: int, recipe: Recipe = DEFAULT
-) -> topologies.Topology:
-  """Returns an undirected graph of low degree that mixes at every size: a ring or an expander.
-
-  >>> topology_of(32).matrix()[3].nonzero()[0].tolist()
-  [3, 7, 17, 23, 29]
-  """
-  if workers <= recipe.largest_ring:
-    return topologies.ring(workers)
-  # From the matrix it takes four permutations, and from the edges five.
-  degree = recipe.expander_degree
-  matrix = topologies.random_regular(workers, degree, seed=0).matrix()
-  return topologies.from_matrix(matrix, name='expander')
-
-
 def mean_exchange(
   send: Send, memory: memories.Memory, axis_name: str
 ) -> Transform:
-  """Returns the exchange that averages with a function and a memory."""
+  """Returns the exchange that averages with a channel's `send` and a memory."""
   channel = per_device_channel(send, axis_name)
   tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
 
   def update(updates, state, params, **extra):
-    return tx.update(
-      updates, _restart_residual(state, axis_name), params, **extra
-    )
+    repaired = _restart_residual(state, axis_name)
+    return tx.update(updates, repaired, params, **extra)
 
   return with_row_owner(tx.init, update, axis_name)
 
@@ -116,25 +91,22 @@ def mean_exchange(
 def routed_mean_exchange(
   plan: Plan, release: float, axis_name: str
 ) -> Transform:
-  """Returns the exchange that averages with a residual, as a plan says for its `guesses`."""
+  """Returns the exchange that averages with a residual, by the routes that `plan` chooses."""
   residual = memories.residual(release=release)
 
-  def through(send, routes, flat_traits):
+  def through(send, routes, traits):
     labels = [x.label for x in routes]
-    send = functools.partial(
-      _send_by_label, send, labels, flat_traits, axis_name
-    )
-    memory = _with_extrapolation(residual, [x.lead for x in routes])
+    send = functools.partial(_send_by_label, send, labels, traits, axis_name)
+    memory = _with_extrapolation(residual, [x.extrapolation for x in routes])
     return mean_exchange(send, memory, axis_name)
 
   def update(updates, state, params=None, traits=None, **extra):
     if collectives.worker_count(axis_name) == 1:
       return updates, state
     floats = jax.tree.leaves(leaves.communicated(updates, params))
-    flat_traits = jax.tree.leaves(traits) or [None] * len(floats)
-    return through(*plan(floats, flat_traits), flat_traits).update(
-      updates, state, params, **extra
-    )
+    traits = jax.tree.leaves(traits) or [None] * len(floats)
+    tx = through(*plan(floats, traits), traits)
+    return tx.update(updates, state, params, **extra)
 
   return Transform(through(None, [], []).init, update)
 
@@ -172,15 +144,15 @@ def _send_by_label(
 
 
 def _with_extrapolation(
-  memory: memories.Memory, leads: Sequence[float]
+  memory: memories.Memory, factors: Sequence[float]
 ) -> memories.Memory:
-  """Returns the residual that sends p = e + (1 + L) u, and keeps e + u - C(p)."""
-  if not any(leads):
+  """Returns the memory that sends p = e + (1 + L) u, and keeps e + u - C(p)."""
+  if not any(factors):
     return memory
 
   def prepare(state, steps):
     steps = leaves.at_least_float32(steps)
-    by_leaf = jax.tree.structure(steps).unflatten(leads)
+    by_leaf = jax.tree.structure(steps).unflatten(factors)
     ahead = jax.tree.map(jnp.multiply, by_leaf, steps)
     message, _ = memory.prepare(state, optax.tree.add(steps, ahead))
     return message, state._replace(residual=ahead)
@@ -206,25 +178,26 @@ def sorted_by_label(
 def policy_by_label(
   by_label: Mapping[str, compressors.Compressor],
 ) -> compressors.CompressorOrPolicy:
-  """Returns the policy for a message that is sorted by its labels."""
+  """Returns the policy that gives each label of a sorted message its compressor."""
   return lambda name, like: by_label[name.partition('/')[0]]
 
 
-def two_phase_sender(
-  plain: exchange.BlockCode | compressors.Compressor, axis_name: str
+def _two_phase_sender(
+  compressor: compressors.Compressor | None, axis_name: str, recipe: Recipe
 ) -> Send:
   """Averages a message that is sorted by its labels, compressed both ways.
 
-  Plain leaves travel in blocks. The rotation and a user's compressor take whole chunks.
+  Plain signs travel in blocks. The rotation and a user's compressor take whole chunks.
   """
   axis = {'axis_name': axis_name}
   rotated = signs.block_signs(whole=True)
   rotated = exchange.two_phase_residual_channel(rotated, **axis)
   channels = {ROTATED: exchange.deal_short_pools(rotated, ROTATED, **axis)}
-  if isinstance(plain, exchange.BlockCode):
-    channels[PLAIN] = exchange.two_phase_blocks_channel(plain, **axis)
+  if compressor is None:
+    code = codes.signs(recipe.sign_scale, recipe.sign_block)
+    channels[PLAIN] = exchange.two_phase_blocks_channel(code, **axis)
   else:
-    own = exchange.two_phase_residual_channel(plain, **axis)
+    own = exchange.two_phase_residual_channel(compressor, **axis)
     channels[PLAIN] = exchange.pool_small_leaves(
       own, PLAIN, axis_name=axis_name
     )
@@ -273,10 +246,15 @@ def with_row_owner(
   return Transform(init, update)
 
 
+def is_first_exchange(state: OwnedState) -> jax.Array:
+  """Whether no exchange has run. The count cannot tell, since `optax.tree.set` may change it."""
+  return (state.row_owner == 0) & ~state.exchange.bytes_sent.any()
+
+
 def _restart_residual(
   state: OwnedState, axis_name: str
 ) -> exchange.ExchangeState:
-  """Sets the residual of another worker to zero, as for a joiner."""
+  """Zeroes a residual that was copied from another worker, as for a joiner."""
   owner = state.row_owner
   is_copy = (owner > 0) & (owner != collectives.worker_index(axis_name) + 1)
   memory = jax.tree.map(

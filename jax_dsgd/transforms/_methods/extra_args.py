@@ -20,7 +20,7 @@ from jax_dsgd.transforms._base.control import control_field
 def averaged_extra_args(
   extra: dict[str, Any], traced: introspection.TracedOptimizer, axis_name: str
 ) -> dict[str, Any]:
-  """Averages `value`, and unless the optimizer communicates itself, all functions and `grad`."""
+  """Averages `value`, and also functions and `grad` unless the optimizer communicates itself."""
   active = control_field(extra, 'active')
 
   def mean(tree, weight=None):
@@ -36,7 +36,7 @@ def averaged_extra_args(
     @functools.wraps(function)
     def call(*args, **kwargs):
       params = leaves.communicated(args[:1])
-      if not jax.tree.leaves(params):  # It is no function of the parameters.
+      if not jax.tree.leaves(params):  # The first argument is no model.
         return function(*args, **kwargs)
       first = leaves.merge(shared(params), args[:1])
       result = function(*first, *args[1:], **kwargs)

@@ -1,4 +1,4 @@
-"""Shows what the five methods take an optimizer to do, and warns where they cannot be right."""
+"""Describes the traits of an optimizer, overrides its gain, and warns of unsupported ones."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def describe_optimizer(
   workers: int | None = None,
   **extra: Any,
 ) -> str:
-  """Lists what the five methods take an optimizer to do with each leaf.
+  """Lists what the methods that compress updates find an optimizer to do with each leaf.
 
   A frozen leaf is not sent. A normalized step gets the gain, which `gain=` overrules.
   Decoupled decay is applied after the exchange. `local_steps` takes Muon's outer settings for
@@ -121,18 +121,6 @@ def _describe_gains(traits: PyTree, workers: int) -> Iterator[str]:
     )
 
 
-def count_kinds(traits: PyTree) -> dict[str, int]:
-  """Returns how many leaves are of each kind, for `audit`."""
-  flat_traits = jax.tree.leaves(traits)
-  return {
-    'leaves': len(flat_traits),
-    'frozen': sum(x.is_frozen for x in flat_traits),
-    'normalized': sum(bool(x.is_normalized) for x in flat_traits),
-    'decayed': sum(x.decay not in ('none', 'sets') for x in flat_traits),
-    'Muon': sum(x.is_any_muon for x in flat_traits),
-  }
-
-
 def trained_leaves(tree: PyTree, traits: PyTree) -> PyTree:
   """Returns the communicated leaves that are not frozen; None elsewhere."""
   moving = jax.tree.map(lambda x: None if x.is_frozen else x, traits)
@@ -140,7 +128,7 @@ def trained_leaves(tree: PyTree, traits: PyTree) -> PyTree:
 
 
 def check_gain(name: str, gain: Gain) -> None:
-  """Refuses a gain that is no positive number and none of the two words."""
+  """Raises `ValueError` unless each gain is a positive number, 'auto' or 'normalized'."""
   where = f'{name}: gain'
   for x in () if callable(gain) else jax.tree.leaves(gain, lambda x: x is None):
     if isinstance(x, str):
@@ -152,23 +140,23 @@ def check_gain(name: str, gain: Gain) -> None:
 def override_gain(
   name: str, traits: PyTree, gain: Gain, like: PyTree
 ) -> PyTree:
-  """Returns the guesses with the user's `gain`, for parameters like these."""
+  """Returns the traits with the user's `gain`, which is called on `like` if it is a function."""
   if callable(gain):
     gain = gain(like)
     check_gain(name, gain)
 
-  def overrule(choice, leaf):
+  def override(choice, leaf):
     if not isinstance(choice, str):
       return dataclasses.replace(leaf, is_normalized=False, gain=choice)
     if choice == 'normalized' and not leaf.is_frozen:
       return dataclasses.replace(leaf, is_normalized=True, is_linear=False)
     return leaf
 
-  def overrule_all(choice, subtree):
-    return jax.tree.map(lambda leaf: overrule(choice, leaf), subtree)
+  def override_all(choice, subtree):
+    return jax.tree.map(lambda leaf: override(choice, leaf), subtree)
 
   try:
-    return jax.tree.map(overrule_all, gain, traits)
+    return jax.tree.map(override_all, gain, traits)
   except ValueError as error:
     raise ValueError(
       f"{name}: gain must be a prefix of the parameters' tree, got {checks.brief(gain)}"
@@ -178,15 +166,15 @@ def override_gain(
 def learning_rate_shape(
   leaf: LeafTraits, shape: tuple[int, ...]
 ) -> tuple[int, ...]:
-  """Returns the shape of a leaf's learning rate; () if its sizes would outweigh the votes."""
+  """Returns the shape of a leaf's learning rate; () if a size per rate would outweigh the votes."""
   is_small = math.prod(leaf.rates) <= max(math.prod(shape) // 32, 64)
   return leaf.rates if is_small and len(leaf.rates) == len(shape) else ()
 
 
 def warn_of_extra_bytes(
   name: str, traced: introspection.TracedOptimizer, axis_name: str
-) -> bool:
-  """Warns of an optimizer that causes needless exchanges. Returns whether it is itself a method."""
+) -> None:
+  """Warns of an optimizer that causes needless exchanges."""
   if traced.is_method_over(axis_name):
     warnings.warn(
       f'{name}: its optimizer is itself a method over {axis_name!r}, so both exchange, and their '
@@ -194,34 +182,30 @@ def warn_of_extra_bytes(
       'optimizer, method(optax.sgd(...), ...), period), as docs/compose.md shows',
       stacklevel=3,
     )
-    return True
-  if traced.has_micro_steps():
+  elif traced.has_micro_steps():
     warnings.warn(
       f'{name}: it takes each of the k micro-steps of optax.MultiSteps for a step; '
       'transforms.accumulate(method, k) in place of MultiSteps sends k times less',
       stacklevel=3,
     )
-  return False
 
 
 def warn_if_unsupported(
-  name: str, traits: PyTree, steps: PyTree, *, is_vote: bool
+  name: str, traits: PyTree, params: PyTree, is_vote: bool
 ) -> None:
   """Warns once of each reason for which a method cannot follow the dense optimizer."""
   first_leaf = {}
-  for (path, leaf), x in zip(
-    jax.tree.leaves_with_path(traits), jax.tree.leaves(steps), strict=True
-  ):
-    for doubt in (
-      () if leaf.is_frozen else _unsupported_reasons(leaf, x, is_vote)
-    ):
-      first_leaf.setdefault(doubt, leaves.leaf_name(path))
-  for doubt, leaf in first_leaf.items():
-    place = f' in leaf {leaf!r},' if leaf else ''
-    warnings.warn(f"{name}:{place} the optimizer's {doubt}", stacklevel=3)
+  arrays = jax.tree.leaves(leaves.pruned(params, traits))
+  named = jax.tree.leaves_with_path(traits)
+  for (path, leaf), x in zip(named, arrays, strict=True):
+    for reason in () if leaf.is_frozen else _limitations(leaf, x, is_vote):
+      first_leaf.setdefault(reason, leaves.leaf_name(path))
+  for reason, leaf_name in first_leaf.items():
+    place = f' in leaf {leaf_name!r},' if leaf_name else ''
+    warnings.warn(f"{name}:{place} the optimizer's {reason}", stacklevel=3)
 
 
-def _unsupported_reasons(
+def _limitations(
   leaf: LeafTraits, step: jax.Array, is_vote: bool
 ) -> Iterator[str]:
   if leaf.decay == 'sets':

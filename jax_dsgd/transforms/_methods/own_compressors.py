@@ -20,7 +20,7 @@ _SIZE = 4096
 def checked_compressor(
   name: str, compressor: Any
 ) -> compressors.Compressor | None:
-  """Refuses a compressor whose error would grow in a memory."""
+  """Returns the compressor, and raises `ValueError` if its error would grow in a residual."""
   if compressor is None:
     return None
   example = 'a compressor, such as compressors.scaled_blocks(2)'

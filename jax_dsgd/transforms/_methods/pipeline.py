@@ -1,230 +1,209 @@
-"""The stages of the five methods, in their order.
+"""The stages of the methods that compress updates, in their order.
 
     1  correct the gradient      with `non_iid`
-    2  run the optimizer         without its decay
-    3  apply the gain            see `step_size`
-    4  exchange the steps        of the leaves that are not frozen
-    5  add the decay
+    2  run the optimizer         without its weight decay
+    3  apply the gain            see `step_gain`
+    4  exchange the steps        see `sender`
+    5  add the weight decay
 
-`every_step`, `delay` and `rounds` each run them in one function.
+`every_step`, `delay` and `rounds` each run these stages in one function.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd import collectives
 from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import introspection
+from jax_dsgd._internal.optimizers.introspection import Step, TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._gradients import bias, mean_norm
 from jax_dsgd.transforms._methods import (
-  drift,
   optimizer_traits,
   residual_decay,
+  sender,
   step_gain,
   vote,
 )
-from jax_dsgd.transforms._methods.exchanges import OwnedState
-from jax_dsgd.transforms._methods.recipe import Recipe
-
-# The state of stage 4: [BiasState around] DriftState around OwnedState
-SenderState = bias.BiasState | drift.DriftState
+from jax_dsgd.transforms._methods.sender import SenderState, exchange_count
 
 
-@dataclasses.dataclass(frozen=True)
-class UpdatePipeline:
-  """What one of the five calls has chosen.
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class UpdatePipeline(sender.Sender):
+  """A sender of optimizer steps, with the stages before and after it.
 
   Attributes:
-    name: that of the call.
-    optimizer: the user's.
-    exchange: from `exchanges` or `vote`.
-    axis_name: the workers' axis.
-    gain: the user's.
-    recipe: the constants.
-    non_iid: whether there is a dual variable.
-    dual_gain: its step size.
-    period: the steps per exchange.
-    state_dtype: the user's.
-    forget: is applied to the residual before each exchange.
-    mixes_models: whether the exchange gives each worker another result, as in gossip.
-    in_rounds: whether workers take local steps between exchanges.
-    is_vote: whether the exchange chooses the length of its steps itself.
-    sends_gradients: whether stage 4 alone runs, before the optimizer.
+    name: the method's name, for errors and warnings.
+    optimizer: the user's optimizer.
+    gain: the user's argument `gain`.
+    non_iid: whether a dual variable corrects the gradient.
+    dual_gain: the step size of the dual variable; None for that of the recipe.
+    state_dtype: the dtype in which the residual is stored; None for float32.
+    decay_residual: the rule that is applied to the residual before each exchange.
+    is_vote: whether the exchange is a vote, which measures the gain itself.
   """
 
   name: str
   optimizer: optax.GradientTransformation
-  exchange: optax.GradientTransformationExtraArgs
-  axis_name: str
   gain: optimizer_traits.Gain
-  recipe: Recipe
   non_iid: bool = False
-  dual_gain: float = 0.0
-  period: int = 1
+  dual_gain: float | None = None
   state_dtype: Any = None
-  forget: residual_decay.Rule | None = None
-  mixes_models: bool = False
-  in_rounds: bool = False
+  decay_residual: residual_decay.Rule | None = None
   is_vote: bool = False
-  sends_gradients: bool = False
 
   def __post_init__(self):
-    checks.transform(f'{self.name}: optimizer', self.optimizer)
-    checks.instance(
-      f'{self.name}: non_iid', self.non_iid, bool, 'True or False'
-    )
-    optimizer_traits.check_gain(self.name, self.gain)
+    name = self.name
+    checks.transform(f'{name}: optimizer', self.optimizer)
+    checks.instance(f'{name}: non_iid', self.non_iid, bool, 'True or False')
+    optimizer_traits.check_gain(name, self.gain)
     if self.state_dtype is not None:
-      name = getattr(self.state_dtype, '__name__', str(self.state_dtype))
-      checks.choice(f'{self.name}: state_dtype', name, ('float32', 'bfloat16'))
+      dtype = getattr(self.state_dtype, '__name__', str(self.state_dtype))
+      checks.choice(f'{name}: state_dtype', dtype, ('float32', 'bfloat16'))
 
-  def init_exchange(self, params: PyTree) -> SenderState:
-    """Returns the state of stage 4."""
-    state = drift.init_drift(params, self.exchange.init(params), self.recipe)
-    state = _cast_residual(self.state_dtype, state)
+  @property
+  def workers(self) -> int:
+    """The number of workers on the bound axis."""
+    return collectives.worker_count(self.axis_name)
+
+  def init_sender(self, params: PyTree) -> SenderState:
+    """Returns the state of stages 1 and 4."""
+    state = _cast_residual(self.state_dtype, super().init_sender(params))
     return bias.init(params, state) if self.non_iid else state
 
-  def correct(
+  def init_state(self, params: PyTree) -> Any:
+    """Returns the packed states of the gain and of the sender."""
+    agreement = step_gain.init_agreement(params)
+    return self.pack_state(agreement, self.init_sender(params))
+
+  def pack_state(self, agreement: Any, state: SenderState) -> Any:
+    """Joins the states of the gain and of the sender as they are stored. A vote has no gain's."""
+    return state if self.is_vote else (agreement, state)
+
+  def unpack_state(self, packed: Any) -> tuple[Any, SenderState]:
+    """Undoes `pack_state`."""
+    return (None, packed) if self.is_vote else packed
+
+  def correct_gradient(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
   ) -> tuple[PyTree, bias.Sizes | None]:
     """Stage 1: adds the dual variable to the gradient."""
     if not self.non_iid:
       return grads, None
-    return bias.correct(
-      state,
-      grads,
-      params,
-      extra,
-      self.axis_name,
-      anticipate=not self.in_rounds,
-      is_gossip=self.mixes_models,
-    )
+    options = {'anticipate': not self.period, 'is_gossip': self.mixes_models}
+    return bias.correct(state, grads, params, extra, self.axis_name, **options)
 
-  def trace(
+  def trace_optimizer(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
-  ) -> introspection.TracedOptimizer:
-    """Stage 2: traces the optimizer, whose `step` then runs it."""
-    jax_flags.check_scan3_flag(self.name)
+  ) -> TracedOptimizer:
+    """Stage 2: traces the optimizer, and warns of what the method does not support."""
+    name = self.name
+    jax_flags.check_scan3_flag(name)
     if leaves.nodes(state, mean_norm.MeanNormState):
       raise ValueError(
-        f'{self.name}: clip_by_mean_norm must be chained before the method, got it in the optimizer'
+        f'{name}: clip_by_mean_norm must be chained before the method, got it in the optimizer'
       )
-    traced = introspection.TracedOptimizer(
-      self.optimizer, grads, state, params, extra
-    )
+    traced = TracedOptimizer(self.optimizer, grads, state, params, extra)
     like = grads if params is None else params
-    traced.traits = optimizer_traits.override_gain(
-      self.name, traced.traits, self.gain, like
+    traits = optimizer_traits.override_gain(
+      name, traced.traits, self.gain, like
     )
-    if not (
-      self._is_alone
-      or optimizer_traits.warn_of_extra_bytes(self.name, traced, self.axis_name)
-    ):
-      floats = leaves.pruned(like, traced.traits)
-      optimizer_traits.warn_if_unsupported(
-        self.name, traced.traits, floats, is_vote=self.is_vote
-      )
-    if self.mixes_models or (not self.in_rounds and traced.has_lagged_decay()):
+    traced.traits = traits
+    if self.workers > 1:
+      optimizer_traits.warn_of_extra_bytes(name, traced, self.axis_name)
+      if not traced.is_method_over(self.axis_name):
+        optimizer_traits.warn_if_unsupported(name, traits, like, self.is_vote)
+    if self.mixes_models or (not self.period and traced.has_lagged_decay()):
       tags.tag_own_models()
     return traced
 
-  @property
-  def _is_alone(self) -> bool:
-    return collectives.worker_count(self.axis_name) == 1
-
-  def step(
-    self, traced: introspection.TracedOptimizer, grads: PyTree, stored: Any
-  ) -> introspection.Step:
-    """Runs the traced optimizer, given the stored states of stages 3 and 4."""
-    agreement, state = self.unpack(stored)
+  def run_optimizer(
+    self, traced: TracedOptimizer, grads: PyTree, packed: Any
+  ) -> Step:
+    """Stage 2: runs the traced optimizer, on gradients that are divided by the gain."""
+    agreement, state = self.unpack_state(packed)
     if self.is_vote:
-      self.leave_dense(traced, exchange_count(state) == 0)
-    elif not self._is_alone:
-      gains = step_gain.estimate_gains(
-        agreement.disagreement, self.axis_name, self.recipe
-      )
-      units = step_gain.gradient_divisors(
+      self.convert_dense_moments(traced, exchange_count(state) == 0)
+    elif self.workers > 1:
+      gains = self.estimate_gains(agreement.disagreement)
+      divisors = step_gain.gradient_divisors(
         gains, grads, traced.traits, self.recipe
       )
       # The first gain must not lengthen a momentum from before, such as that of a dense run.
-      traced.divide(units, with_momenta=exchange_count(state) == 1)
+      traced.divide_gradients(divisors, with_momenta=exchange_count(state) == 1)
     return traced.step()
 
-  def leave_dense(
-    self, traced: introspection.TracedOptimizer, is_first: Any
+  def convert_dense_moments(
+    self, traced: TracedOptimizer, is_first: Any
   ) -> None:
     """In the first step, gives a dense run's second moment a worker's size; see `moments`."""
-    if (workers := collectives.worker_count(self.axis_name)) > 1:
-      traced.scale_second_moments(jnp.where(is_first, workers**0.5, 1))
+    if self.workers > 1:
+      traced.scale_second_moments(jnp.where(is_first, self.workers**0.5, 1))
 
-  def with_gain(
+  def estimate_gains(self, disagreement: jax.Array) -> step_gain.Gains:
+    """Returns the usual and the rare gain, given the workers' share of opposite signs."""
+    return step_gain.estimate_gains(disagreement, self.workers, self.recipe)
+
+  def apply_gain(
     self,
     steps: PyTree,
     grads: PyTree,
     traits: PyTree,
-    stored: Any,
+    packed: Any,
     extra: dict[str, Any],
     params: PyTree,
-    *,
     is_delayed: bool = False,
   ) -> tuple[PyTree, step_gain.SignSample | None]:
     """Stage 3: lengthens the steps that averaging will shorten, and samples signs to compare."""
-    if self._is_alone or tags.is_shape_only_trace.value:
+    if self.workers == 1 or tags.is_shape_only_trace.value:
       return step_gain.scale_steps(steps, traits, None), None
+    recipe = self.recipe
     active = control_field(extra, 'active')
     is_active = True if active is None else jnp.asarray(active, bool)
     if self.is_vote:
       signs = vote.agreement_sample(
-        (grads, steps), traits, is_active, self.axis_name, self.recipe
+        (grads, steps), traits, is_active, self.axis_name, recipe
       )
       return step_gain.scale_steps(steps, traits, None), signs
-    agreement, state = self.unpack(stored)
+
+    agreement, state = self.unpack_state(packed)
     disagreement = agreement.disagreement
     if self.mixes_models:
-      disagreement *= jnp.minimum(
-        exchange_count(state) / self.recipe.gossip_warmup, 1
-      )
-    gains = step_gain.estimate_gains(disagreement, self.axis_name, self.recipe)
-    workers = collectives.worker_count(self.axis_name)
-    gains = step_gain.gains_by_leaf(gains, grads, traits, workers, self.recipe)
+      warmup = exchange_count(state) / recipe.gossip_warmup
+      disagreement *= jnp.minimum(warmup, 1)
+    gains = self.estimate_gains(disagreement)
+    gains = step_gain.gains_by_leaf(gains, grads, traits, self.workers, recipe)
     if self.mixes_models or is_delayed:
-      gains = step_gain.clip_gains(gains, steps, params, traits, self.recipe)
-    signs = step_gain.sample_signs(grads, steps, traits, is_active, self.recipe)
+      gains = step_gain.clip_gains(gains, steps, params, traits, recipe)
+    signs = step_gain.sample_signs(grads, steps, traits, is_active, recipe)
     if signs and self.mixes_models:
-      # Signs need no scales, which pays for those of more pools.
+      # The scales of signs are all 1, so gossip's header saves their bytes.
       signs = signs._replace(payload={'levels': signs.payload['levels']})
     return step_gain.scale_steps(steps, traits, gains), signs
 
-  def with_header(
+  def attach_signs(
     self, extra: dict[str, Any], signs: step_gain.SignSample | None
   ) -> dict[str, Any]:
-    """Adds the signs to the keywords of an exchange whose messages carry them."""
+    """Adds the sampled signs to the keywords of an exchange whose messages carry them."""
     is_carried = self.mixes_models or self.is_vote
     return extra | {'header': signs.payload} if signs and is_carried else extra
 
-  def compared(
-    self, state: Any, signs: Any, received: PyTree, before: SenderState
+  def update_agreement(
+    self, agreement: Any, signs: Any, received: PyTree, before: SenderState
   ) -> Any:
-    """Returns the next state of stage 3, given that of stage 4 before this step."""
+    """Returns the next state of the gain, given that of the sender before this step."""
+    step = exchange_count(before)
     return step_gain.update_agreement(
-      state,
-      signs,
-      received,
-      exchange_count(before),
-      self.axis_name,
-      self.recipe,
+      agreement, signs, received, step, self.axis_name, self.recipe
     )
 
-  def send(
+  def send_steps(
     self,
     steps: PyTree,
     traits: PyTree,
@@ -232,90 +211,50 @@ class UpdatePipeline:
     params: PyTree,
     sizes: Any,
     extra: dict[str, Any],
-    *,
     can_overlap: bool = False,
-  ) -> tuple[PyTree, SenderState, PyTree]:
-    """Stage 4: exchanges the steps, and records how the result differs from them.
-
-    Unless it can overlap the backward pass, each phase is one message. The last result is the
-    header that gossip has received, or None.
-    """
-    own = optimizer_traits.trained_leaves(steps, traits)
-    if not jax.tree.leaves(own):
-      return steps, state, None
-    if tags.is_shape_only_trace.value:
-      return leaves.merge(self._outline(own), steps), state, None
+  ) -> sender.Sent:
+    """Stage 4: decays the residual, exchanges the steps, and updates the dual variable."""
     if self.state_dtype is not None:
       state = _cast_residual(jnp.float32, state)
-    if self.forget:
+    if self.decay_residual and not tags.is_shape_only_trace.value:
       floats = leaves.pruned(steps, traits)
-      state = map_residual(self.forget, traits, state, floats)
-    old = exchange_state(state)
-    memory = old.exchange.memory
-    if memory:
-      memory = memory._make(leaves.pruned(x, own) for x in memory)
-    if not self.in_rounds and collectives.inner_axes():
-      # On shards XLA samples the drift last, and would keep gradients and old moments for that.
-      own = jax.tree.map(jax.lax.optimization_barrier, own)
-    new: Any
-    with collectives.in_one_buffer(not can_overlap):
-      result, new = self.exchange.update(
-        own,
-        old._replace(exchange=old.exchange._replace(memory=memory)),
-        None if params is None else leaves.pruned(params, own),
-        traits=optimizer_traits.trained_leaves(traits, traits),
-        **extra,
-      )
-    header = new.exchange.channel or None
-    new = new._replace(exchange=new.exchange._replace(channel=()))
-    new = leaves.merge(new, old)
+      state = sender.map_residual(self.decay_residual, traits, state, floats)
+    sent = self.send(steps, traits, state, params, extra, can_overlap)
+    new_state = sent.state
+    if isinstance(state, bias.BiasState) and sent.own is not None:
+      result = leaves.pruned(sent.result, sent.own)
+      states = sender.exchange_state(state), sender.exchange_state(new_state)
+      rate = self.recipe.dual_gain if self.dual_gain is None else self.dual_gain
+      new_state = bias.ascend(
+        state, sent.own, result, states, sizes, rate, self.axis_name
+      )._replace(exchange=new_state.exchange)
+    return sent._replace(state=_cast_residual(self.state_dtype, new_state))
 
-    counts = optimizer_traits.count_kinds(traits)
-    if self.sends_gradients:
-      counts = {x: counts[x] for x in ('leaves', 'frozen')}
-    with tags.tag_counts(tags.LEAVES, counts):
-      measured = drift.measure_drift(
-        _drift_state(state), own, result, self.period, self.recipe
-      )
-    if isinstance(state, bias.BiasState):
-      state = bias.ascend(
-        state,
-        own,
-        result,
-        (old, new),
-        sizes,
-        self.dual_gain,
-        self.axis_name,
-      )._replace(exchange=measured)
-    else:
-      state = measured
-    state = _cast_residual(self.state_dtype, replace_exchange_state(state, new))
-    return leaves.merge(result, steps), state, header
+  def count_leaves(self, traits: PyTree) -> dict[str, int]:
+    """Returns the numbers of leaves that `audit` prints, with the kinds that the stages use."""
+    flat_traits = jax.tree.leaves(traits)
+    return super().count_leaves(traits) | {
+      'normalized': sum(bool(x.is_normalized) for x in flat_traits),
+      'decayed': sum(x.decay not in ('none', 'sets') for x in flat_traits),
+      'Muon': sum(x.is_any_muon for x in flat_traits),
+    }
 
-  def _outline(self, steps: PyTree) -> PyTree:
-    """Stands for the exchange, which is slow to trace. Only gossip's results differ by worker."""
-    mean = collectives.mean(steps, self.axis_name)
-    return optax.tree.add_scale(steps, 0, mean) if self.mixes_models else mean
-
-  def shared_decay(
+  def share_decay(
     self, decay: PyTree, traits: PyTree, state: SenderState, params: PyTree
   ) -> tuple[PyTree, PyTree, SenderState]:
-    """For stage 5, splits a decay into what all workers add, and a rest for the exchange.
+    """For stage 5, splits the weight decay into what all workers add, and a rest to exchange.
 
     Under a guard or a plateau schedule, the rate of the decay may differ between workers. All
     then take the mean rate, which costs an all-reduce of one number per leaf.
     """
     own = jax.tree.map(
-      lambda leaf, d: d if leaf.decay == 'own' else None, traits, decay
+      lambda x, d: d if x.decay == 'own' else None, traits, decay
     )
-    no_rest = jax.tree.map(lambda _: None, traits)
-    if (
-      not jax.tree.leaves(own) or collectives.worker_count(self.axis_name) == 1
-    ):
-      return decay, no_rest, state
+    if not jax.tree.leaves(own) or self.workers == 1:
+      return decay, jax.tree.map(lambda _: None, traits), state
     weights = leaves.at_least_float32(leaves.pruned(params, own))
     rates = jax.tree.map(_decay_rate, own, weights)
-    means = collectives.mean(rates, self.axis_name)
+    mean_rates = collectives.mean(rates, self.axis_name)
 
     def multiple(d, rate, x):
       return (rate * x).astype(d.dtype)
@@ -325,78 +264,18 @@ class UpdatePipeline:
 
     plain = jax.tree.map(multiple, own, rates, weights)
     return (
-      leaves.merge(jax.tree.map(multiple, own, means, weights), decay),
+      leaves.merge(jax.tree.map(multiple, own, mean_rates, weights), decay),
       jax.tree.map(rest, traits, own, plain),
-      count_message(state, 'all-reduce', rates, self.axis_name),
+      sender.count_message(state, 'all-reduce', rates, self.axis_name),
     )
-
-  def pack(self, agreement: Any, state: SenderState) -> Any:
-    """Returns the states of stages 3 and 4 as they are stored."""
-    return state if self.is_vote else (agreement, state)
-
-  def unpack(self, stored: Any) -> tuple[Any, SenderState]:
-    """Undoes `pack`."""
-    return (None, stored) if self.is_vote else stored
-
-
-def exchange_state(state: SenderState) -> OwnedState:
-  """Returns the state of the exchange itself."""
-  return _drift_state(state).exchange
-
-
-def exchange_count(state: SenderState) -> jax.Array:
-  """Returns the number of exchanges so far."""
-  return exchange_state(state).exchange.count
-
-
-def replace_exchange_state(state: SenderState, new: OwnedState) -> SenderState:
-  """Replaces the state of the exchange itself."""
-  measured = _drift_state(state)._replace(exchange=new)
-  if isinstance(state, bias.BiasState):
-    return state._replace(exchange=measured)
-  return measured
-
-
-def count_message(
-  state: SenderState, kind: str, payload: PyTree, axis_name: str
-) -> SenderState:
-  """Counts the bytes of a further collective, such as an 'all-reduce'."""
-  inner = exchange_state(state).exchange
-  nbytes = ledger.payload_bytes(payload)
-  message = kind, nbytes, collectives.worker_count(axis_name)
-  meter = exchange.count_messages(inner.bytes_sent, [message])
-  counted = exchange_state(state)._replace(
-    exchange=inner._replace(bytes_sent=meter)
-  )
-  return replace_exchange_state(state, counted)
-
-
-def map_residual(
-  function: Callable[..., Any], tree: PyTree, state: SenderState, *more: PyTree
-) -> SenderState:
-  """Replaces each leaf e of the residual, if there is one, by `function(leaves of trees, e)`."""
-  old = exchange_state(state)
-  memory = old.exchange.memory
-  if not memory:
-    return state
-  memory = memory._replace(
-    residual=jax.tree.map(function, tree, *more, memory.residual)
-  )
-  return replace_exchange_state(
-    state, old._replace(exchange=old.exchange._replace(memory=memory))
-  )
 
 
 def _cast_residual(dtype: Any, state: SenderState) -> SenderState:
   """Casts the residual, unless the dtype is None."""
   if dtype is None:
     return state
-  residual = exchange_state(state).exchange.memory.residual
-  return map_residual(lambda _, e: e.astype(dtype), residual, state)
-
-
-def _drift_state(state: SenderState) -> drift.DriftState:
-  return state.exchange if isinstance(state, bias.BiasState) else state
+  residual = sender.exchange_state(state).exchange.memory.residual
+  return sender.map_residual(lambda _, e: e.astype(dtype), residual, state)
 
 
 @shards.part_of_exchange

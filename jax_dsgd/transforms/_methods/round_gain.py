@@ -14,20 +14,23 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._methods import optimizer_traits, pipeline, step_gain
+from jax_dsgd.transforms._methods import step_gain
+from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
+from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.sender import SenderState, count_message
 
 
 def with_measured_gain(
-  method: pipeline.UpdatePipeline,
-  moved: PyTree,
-  state: pipeline.SenderState,
+  method: UpdatePipeline,
+  delta: PyTree,
+  state: SenderState,
   anchor: PyTree,
   last_step: tuple[PyTree, Any],
   factors: tuple[Any, Any],
   extra: dict[str, Any],
-) -> tuple[PyTree, pipeline.SenderState]:
-  """Rescales a worker's move in a round, as if its steps had had the gain G of `gossip`.
+) -> tuple[PyTree, SenderState]:
+  """Rescales a worker's displacement in a round, as if its steps had had the gain G of `gossip`.
 
       D = sum_t (g u_t + d_t) / a   becomes   sum_t (G u_t + d_t) / a
 
@@ -35,16 +38,15 @@ def with_measured_gain(
   travel with the exchange, and take one more round trip.
 
   Args:
-    method: the method.
-    moved: D.
+    method: the method's pipeline.
+    delta: D.
     state: the state of the exchange, whose ledger counts the signs.
     anchor: the parameters at the start of the round.
     last_step: the round's last gradients, and the optimizer's state after them.
     factors: g and a.
     extra: the keywords of `update`.
   """
-  axis_name, recipe = method.axis_name, method.recipe
-  workers = collectives.worker_count(axis_name)
+  axis_name, workers, recipe = method.axis_name, method.workers, method.recipe
   grads, inner = last_step
   used, outer_gain = factors
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
@@ -56,24 +58,28 @@ def with_measured_gain(
     is_count = leaves.is_array(x) and x.shape == () and x.dtype == jnp.int32
     return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
 
-  traced = method.trace(grads, jax.tree.map(rewind, inner), anchor, extra)
+  traced = method.trace_optimizer(
+    grads, jax.tree.map(rewind, inner), anchor, extra
+  )
   traits, step = traced.traits, traced.step()
 
-  size = optax.tree.size(optimizer_traits.trained_leaves(moved, traits))
+  # Sample the signs that the workers compare, in two bits each.
+  size = optax.tree.size(trained_leaves(delta, traits))
   count = 4 * sign_bytes(size, workers, recipe)
   few = dataclasses.replace(recipe, samples=count)
   signs = step_gain.sample_signs(grads, step.steps, traits, is_active, few)
   if not (signs and signs.own.size) or traced.communicates(axis_name):
-    return moved, state
+    return delta, state
   own = signs.own[np.arange(count) * signs.own.size // count]
   payload = jnp.packbits(jnp.stack([own > 0, own < 0]))
 
-  gains = step_gain.estimate_gains(
-    _disagreement(payload, axis_name), axis_name, recipe
-  )
+  # Choose each entry's gain G, and rescale the displacement apart from its decay.
+  gains = method.estimate_gains(_disagreement(payload, axis_name))
   gains = step_gain.gains_by_leaf(gains, grads, traits, workers, recipe)
   gains = step_gain.clip_gains(gains, step.steps, anchor, traits, recipe, used)
-  start = method.trace(grads, method.optimizer.init(anchor), anchor, extra)
+  start = method.trace_optimizer(
+    grads, method.optimizer.init(anchor), anchor, extra
+  )
 
   def rescale(leaf, power, x, gain, decay, divisor, first_divisor):
     if not (leaf.is_normalized and power == 1):
@@ -88,19 +94,12 @@ def with_measured_gain(
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
   powers = step_gain.gain_exponents(traits, recipe)
-  trees = (
-    powers,
-    moved,
-    gains,
-    step.decay,
-    traced.entry_divisors(),
-    start.entry_divisors(),
-  )
-  rescaled = jax.tree.map(
-    rescale, traits, *(leaves.pruned(x, traits) for x in trees)
-  )
-  state = pipeline.count_message(state, 'all-gather', payload, axis_name)
-  return leaves.merge(rescaled, moved), state
+  divisors = traced.entry_divisors(), start.entry_divisors()
+  trees = powers, delta, gains, step.decay, *divisors
+  trees = [leaves.pruned(x, traits) for x in trees]
+  rescaled = jax.tree.map(rescale, traits, *trees)
+  state = count_message(state, 'all-gather', payload, axis_name)
+  return leaves.merge(rescaled, delta), state
 
 
 def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:

@@ -1,4 +1,27 @@
-"""A method that exchanges once per round, and applies outer momentum to the result."""
+"""Runs a method that exchanges once per round, and applies outer momentum to the result.
+
+    every step       y <- y + (g u + d) / a,   a = r / (1 - b)
+    end of a round   p = exchange(x - y);   m <- b m + p;   x <- x - r (p + b m)
+
+Over time the outer steps multiply p by a, so the weight decay d ends up as in dense training. The
+gain g is 1 for SGD. For normalized steps it is f min(W^(1/3), a), and `round_gain` then raises it.
+
+    optimizer   period       a      r      f
+    Muon        1            1.85   1.85   1
+                8            1.85   1      1
+                36 or more   1.85   0.74   0.64
+    others      1            1.6    1.6    1
+                8            1.6    0.4    1
+                36 or more   1.6    0.4    0.64
+
+Between these periods, r and f follow power laws. For optimizers other than Muon, a warms up
+linearly from 1 over 64 rounds or 512 steps, whichever ends first, and r never exceeds a.
+
+SGD with momentum uses the same b, but divides its local steps by a' instead of a, and multiplies p
+by a' / a. Here a' is 1 up to a period of 2, and rises linearly to 1.6 at a period of 8.
+
+With Muon or `non_iid`, an exchange adds 0.3 of the residual instead of half.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +40,25 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import introspection
+from jax_dsgd._internal.optimizers.introspection import (
+  Step,
+  TracedOptimizer,
+  add_decay,
+)
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
-from jax_dsgd.transforms._methods import (
-  optimizer_traits,
-  pipeline,
-  round_gain,
-  step_gain,
-)
+from jax_dsgd.transforms._methods import optimizer_traits, round_gain, step_gain
+from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
+from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.sender import (
+  SenderState,
+  exchange_count,
+  map_residual,
+)
 
 Transform = optax.GradientTransformationExtraArgs
 Outer = str | optax.GradientTransformation
@@ -39,7 +68,7 @@ class Settings(NamedTuple):
   """The outer optimizer, and the length of local steps."""
 
   outer: optax.GradientTransformation
-  outer_gain: Any = 1.0  # a, by which it multiplies over time
+  outer_gain: Any = 1.0  # a, by which the outer steps multiply over time
   gain: Any = 1.0  # g, of normalized steps
 
 
@@ -53,99 +82,81 @@ class SlowMomentumState(NamedTuple):
 
 
 def in_rounds(
-  method: pipeline.UpdatePipeline, outer: Outer, of_muon: Transform
+  method: UpdatePipeline, outer: Outer, muon_exchange: Transform
 ) -> Transform:
-  """Runs the `stages` with an exchange per round, which is `of_muon` for that optimizer.
-
-      every step       y <- y + (g u + d) / a
-      end of a round   x <- x + outer(-exchange(y - x))
-
-  So the weight decay d ends up as in dense training, and no local step is longer than u. Before
-  the exchange, `round_gain` rescales y - x by a measured gain.
-  """
-  senders = method, dataclasses.replace(method, exchange=of_muon)
+  """Runs the stages of `pipeline` with one exchange per round. Muon takes `muon_exchange`."""
+  senders = method, dataclasses.replace(method, exchange=muon_exchange)
 
   def init(params):
     inner = method.optimizer.init(params)
-    is_muon = outer == 'muon' or (
-      outer == 'auto' and bool(leaves.nodes(inner, optax.contrib.MuonState))
-    )
+    has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
+    is_muon = outer == 'muon' or (outer == 'auto' and has_muon)
     inner = inner, optax.EmptyState()
     if is_muon:
       floats = leaves.communicated(params)
-      inner = (
-        SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats)),
-        inner,
-      )
+      averages = SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
+      inner = averages, inner
     settings = functools.partial(_settings, method, outer, is_muon, 1)
-    return _catalog_rounds(method, settings, (None, inner), method.send).init(
-      params
-    )
+    return _catalog_rounds(method, settings, (None, inner), None).init(params)
 
   @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
-    workers = collectives.worker_count(method.axis_name)
-    settings = functools.partial(_settings, method, outer, is_muon, workers)
-    if 'cut' not in extra:  # Then a server holds the anchor.
-      state = _adopt_external_changes(state, params, method.recipe)
-      # Not by the exchange's count, which `optax.tree.set` changes with the optimizer's count.
-      settings = functools.partial(settings, known=state.round)
+    workers, recipe = method.workers, method.recipe
+    has_server = 'cut' in extra
+    if not has_server:
+      state = _adopt_external_changes(state, params, recipe)
+    rounds_done = state.round
 
-    # Correct the gradient, run the optimizer, and apply the gain and the decay.
-    grads, sizes = method.correct(updates, state.outer[1], params, extra)
+    # Only a server counts rounds by the exchanges, which `optax.tree.set(count=...)` may change.
+    def settings(exchanges):
+      done = exchanges if has_server else rounds_done
+      return _settings(method, outer, is_muon, workers, done)
+
+    # Correct the gradient, and run the optimizer.
+    exchange = state.outer[1]
+    grads, sizes = method.correct_gradient(updates, exchange, params, extra)
     traits, step, inner = _run_optimizer(method, grads, state, params, extra)
-    if outer == 'auto' and not is_muon and workers > 1:
+    if workers > 1 and outer == 'auto' and not is_muon:
       _warn_of_muon(traits)
     if workers > 1 and not isinstance(outer, str):
-      _warn_of_outer(
-        method, outer, state.outer[-1], leaves.communicated(params)
-      )
-    _, outer_gain, gain = settings(state.round)
+      _warn_of_outer(method, outer, state.outer[-1], params)
+
+    # The local step is (g u + d) / a.
+    _, outer_gain, gain = settings(rounds_done)
     steps = step_gain.scale_steps(step.steps, traits, gain)
-    steps = introspection.add_decay(steps, step.decay)
-    divisors = _outer_gain_by_leaf(method, outer, traits, outer_gain)
+    steps = add_decay(steps, step.decay)
     shorter = jax.tree.map(
       lambda u, a: (u / a).astype(u.dtype),
-      optimizer_traits.trained_leaves(steps, traits),
-      divisors,
+      trained_leaves(steps, traits),
+      _outer_gain_by_leaf(method, outer, traits, outer_gain),
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
-    keeps_gain = 'cut' in extra or is_muon or not isinstance(outer, str)
+    keeps_gain = has_server or is_muon or not isinstance(outer, str)
 
-    # Exchange at the end of a round. Frozen leaves take no part.
-    def send(moved, state, anchor, **extra):
-      state = _with_fading_residual(
-        state, traits, moved, is_muon, method.recipe
-      )
-      moved = leaves.merge(
-        optimizer_traits.trained_leaves(moved, traits),
-        optax.tree.zeros_like(moved),
-      )
+    # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
+    def send(delta, state, anchor, **extra):
+      state = _decay_residual(state, traits, delta, is_muon, recipe)
+      zeros = optax.tree.zeros_like(delta)
+      delta = leaves.merge(trained_leaves(delta, traits), zeros)
       if workers > 1 and not keeps_gain:
-        moved, state = round_gain.with_measured_gain(
-          method,
-          moved,
-          state,
-          leaves.merge(anchor, params),
-          (grads, step.state),
-          (gain, outer_gain),
-          extra,
+        model, last_step = leaves.merge(anchor, params), (grads, step.state)
+        delta, state = round_gain.with_measured_gain(
+          method, delta, state, model, last_step, (gain, outer_gain), extra
         )
       # The outer optimizer multiplies all leaves by the same a.
-      common = settings(pipeline.exchange_count(state)).outer_gain
-      mean, state, _ = senders[is_muon].send(
-        moved, traits, state, anchor, sizes, extra
-      )
+      common = settings(exchange_count(state)).outer_gain
+      sender = senders[is_muon]
+      sent = sender.send_steps(delta, traits, state, anchor, sizes, extra)
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
-        optimizer_traits.trained_leaves(mean, traits),
+        trained_leaves(sent.result, traits),
         _outer_gain_by_leaf(method, outer, traits, common),
       )
-      return leaves.merge(rescaled, mean), state
+      return leaves.merge(rescaled, sent.result), sent.state
 
     rounds = _catalog_rounds(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
@@ -158,17 +169,17 @@ def in_rounds(
 
 
 def _warn_of_outer(
-  method: pipeline.UpdatePipeline, outer: Any, state: Any, x: PyTree
+  method: UpdatePipeline, outer: Any, state: Any, params: PyTree
 ) -> None:
+  """Warns if the user's outer optimizer is itself a method, which exchanges once more."""
   if membership.has_builtin_method(state):
-    traced = introspection.TracedOptimizer(outer, x, state, x, {})
-    optimizer_traits.warn_of_extra_bytes(
-      'local_steps: outer', traced, method.axis_name
-    )
+    x, name = leaves.communicated(params), 'local_steps: outer'
+    traced = TracedOptimizer(outer, x, state, x, {})
+    optimizer_traits.warn_of_extra_bytes(name, traced, method.axis_name)
 
 
 def _warn_of_muon(traits: PyTree) -> None:
-  """Muon's settings need a larger state, so 'auto' cannot choose them for a stored run."""
+  """Warns of a Muon that 'auto' leaves with AdamW's settings, since its own need a larger state."""
   if any(x.is_any_muon for x in jax.tree.leaves(traits)):
     warnings.warn(
       "local_steps: the optimizer orthogonalizes its steps as Muon does, but gets AdamW's outer "
@@ -178,15 +189,9 @@ def _warn_of_muon(traits: PyTree) -> None:
 
 
 def _settings(
-  method: pipeline.UpdatePipeline,
-  outer: Outer,
-  is_muon: bool,
-  workers: int,
-  done: Any,
-  known: Any = None,
+  method: UpdatePipeline, outer: Outer, is_muon: bool, workers: int, done: Any
 ) -> Settings:
-  """Returns the settings after `known` rounds, or else `done`; see `Recipe` for their reasons."""
-  done = done if known is None else known
+  """Returns the settings of the module's table after `done` rounds."""
   if not isinstance(outer, str):
     return Settings(outer)
   sgd = functools.partial(
@@ -195,10 +200,10 @@ def _settings(
   if workers == 1:
     return Settings(sgd(1.0, 0.0))
 
-  # The settings from the short period on
-  recipe = method.recipe
-  short = min(method.period, recipe.short_period)
-  shortness = short / min(method.period, recipe.long_period)
+  # These settings hold for a period of at least `short_period`.
+  recipe, period = method.recipe, method.period or 1
+  short = min(period, recipe.short_period)
+  shortness = short / min(period, recipe.long_period)
   rate = recipe.outer_learning_rate
   outer_gain = rate / (1 - recipe.outer_momentum)
   if is_muon:
@@ -206,11 +211,10 @@ def _settings(
     outer_gain = recipe.muon_outer_gain
 
   # Toward a period of 1 the rate approaches the outer gain, which leaves no momentum.
-  rate = outer_gain * (rate / outer_gain) ** math.log(
-    short, recipe.short_period
-  )
+  exponent = math.log(short, recipe.short_period)
+  rate = outer_gain * (rate / outer_gain) ** exponent
   if not is_muon:
-    warmup = recipe.outer_warmup * short / method.period
+    warmup = recipe.outer_warmup * short / period
     outer_gain = 1 + (outer_gain - 1) * jnp.minimum(done / warmup, 1)
     rate = jnp.minimum(rate, outer_gain)
   gain = jnp.minimum(workers**recipe.gain_exponent, outer_gain)
@@ -222,76 +226,67 @@ def _settings(
 
 
 def _outer_gain_by_leaf(
-  method: pipeline.UpdatePipeline, outer: Outer, traits: PyTree, outer_gain: Any
+  method: UpdatePipeline, outer: Outer, traits: PyTree, outer_gain: Any
 ) -> PyTree:
-  """Returns the a of each leaf that is not frozen. SGD with momentum has its own."""
+  """Returns the outer gain a of each leaf that is not frozen, or a' for SGD with momentum."""
   own = outer_gain
-  if isinstance(outer, str) and collectives.worker_count(method.axis_name) > 1:
+  if isinstance(outer, str) and method.workers > 1:
     periods, gains = zip(*method.recipe.linear_outer_gains, strict=True)
-    own = float(np.interp(method.period, periods, gains))
+    own = float(np.interp(method.period or 1, periods, gains))
   return jax.tree.map(
     lambda leaf: own if leaf.is_linear_momentum else outer_gain,
-    optimizer_traits.trained_leaves(traits, traits),
+    trained_leaves(traits, traits),
   )
 
 
 def _catalog_rounds(
-  method: pipeline.UpdatePipeline,
+  method: UpdatePipeline,
   settings: Callable[[Any], Settings],
   result: tuple[PyTree, Any],
   send: Any,
 ) -> Transform:
-  """Returns the catalog's rounds, around a local step whose result is known."""
+  """Returns `transforms.local_steps` around a local step whose result is already known."""
   local = Transform(lambda params: result[1], lambda *args, **extra: result)
   negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
-  exchange = Transform(method.init_exchange, send)
+  exchange = Transform(method.init_sender, send)
 
-  def after(done):
-    return optax.chain(negate, exchange, negate, settings(done).outer)
+  def outer_step(exchanges):
+    return optax.chain(negate, exchange, negate, settings(exchanges).outer)
 
-  # A server runs this part alone, so it counts the rounds in its own state.
   def update(updates, state, params=None, **extra):
-    return after(pipeline.exchange_count(state[1])).update(
-      updates, state, params, **extra
-    )
+    tx = outer_step(exchange_count(state[1]))
+    return tx.update(updates, state, params, **extra)
 
-  outer = skip_empty(
-    Transform(after(0).init, update), axis_name=method.axis_name
-  )
-  return local_steps(local, outer, int(method.period))
+  outer = Transform(outer_step(0).init, update)
+  outer = skip_empty(outer, axis_name=method.axis_name)
+  return local_steps(local, outer, int(method.period or 1))
 
 
 def _run_optimizer(
-  method: pipeline.UpdatePipeline,
+  method: UpdatePipeline,
   grads: PyTree,
   state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
-) -> tuple[PyTree, introspection.Step, Any]:
-  """Runs the optimizer, with Muon's slow momentum. Returns the guesses, the step and its state."""
+) -> tuple[PyTree, Step, Any]:
+  """Runs the optimizer, with Muon's slow momentum. Returns its traits, step and new state."""
   stored = state.inner
   # Under a server, a worker does not count the rounds.
   is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
   has_averages = isinstance(stored[0], SlowMomentumState)
   averages, (inner, empty) = stored if has_averages else (None, stored)
-  extra = {
-    name: x
-    for name, x in extra.items()
-    if name not in ('control', 'round_step')
-  }
-  if averages is None or collectives.worker_count(method.axis_name) == 1:
-    traced = method.trace(grads, inner, params, extra)
-    method.leave_dense(traced, is_first)
+  extra = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
+  floats = leaves.communicated(grads, params)
+  slow = averages if method.workers > 1 else None
+  if slow is not None:
+    grads = leaves.merge(collectives.vary_like(floats, slow.slow), grads)
+  traced = method.trace_optimizer(grads, inner, params, extra)
+  method.convert_dense_moments(traced, is_first)
+  if slow is None:
     step = traced.step()
   else:
-    floats = leaves.communicated(grads, params)
-    grads = leaves.merge(collectives.vary_like(floats, averages.slow), grads)
-    traced = method.trace(grads, inner, params, extra)
-    method.leave_dense(traced, is_first)
-    by_leaf = jax.tree.map(SlowMomentumState, averages.slow, averages.usual)
-    step = traced.step(
-      functools.partial(_with_slow_momentum, method.recipe), by_leaf
-    )
+    correct = functools.partial(_with_slow_momentum, method.recipe)
+    step = traced.step(correct, jax.tree.map(SlowMomentumState, *slow))
     averages = SlowMomentumState(
       slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
       usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
@@ -303,36 +298,33 @@ def _run_optimizer(
 def _with_slow_momentum(
   recipe: Recipe, gradient: jax.Array, averages: SlowMomentumState
 ) -> tuple[jax.Array, SlowMomentumState]:
-  """Replaces the momentum that a leaf's gradient enters by a slower one, as in MT-DAO.
+  """Replaces the momentum that a leaf's gradient enters by a slower one (arXiv 2510.05361).
 
       g' = g + m_0.97 - m_0.9
 
   Here m_b is the moving average of the gradient with decay b. The fresh gradient keeps the
-  slower momentum from oscillating.
+  slower momentum from oscillating. The change comes after any clipping in the optimizer.
   """
-  # A guard may also discard the optimizer's state afterward.
-  finite = jnp.where(jnp.isfinite(gradient), gradient, 0).reshape(
-    averages.slow.shape
-  )
-  slow = optax.tree.update_moment(finite, averages.slow, recipe.slow_decay, 1)
-  usual = optax.tree.update_moment(
-    finite, averages.usual, recipe.usual_decay, 1
-  )
+  # A guard that discards a non-finite step would not reset these averages.
+  g = jnp.where(jnp.isfinite(gradient), gradient, 0)
+  g = g.reshape(averages.slow.shape)
+  slow = optax.tree.update_moment(g, averages.slow, recipe.slow_decay, 1)
+  usual = optax.tree.update_moment(g, averages.usual, recipe.usual_decay, 1)
   mixed = gradient + (slow - usual).reshape(gradient.shape)
   return mixed.astype(gradient.dtype), SlowMomentumState(slow, usual)
 
 
-def _with_fading_residual(
-  state: pipeline.SenderState,
+def _decay_residual(
+  state: SenderState,
   traits: PyTree,
-  moved: PyTree,
+  delta: PyTree,
   is_muon: bool,
   recipe: Recipe,
-) -> pipeline.SenderState:
-  """Lets the residual decay in Muon's matrices, and in leaves that have rested for a round.
+) -> SenderState:
+  """Multiplies the residual by 0.7 in Muon's matrices, and in normalized leaves that stood still.
 
-  Otherwise it also holds the steps of rare entries, and what must be taken back from unused ones.
-  At a learning rate of 0, plain signs would pass those on for hundreds of rounds.
+  Other leaves keep their residual, since it holds the steps of rare entries. At a learning rate
+  of 0, however, plain signs would go on sending it for hundreds of rounds.
   """
   has_state = any(x.is_muon for x in jax.tree.leaves(traits))
 
@@ -345,9 +337,7 @@ def _with_fading_residual(
     faded = recipe.residual_decay * residual
     return jnp.where(jnp.any(step != 0), residual, faded)
 
-  return pipeline.map_residual(
-    fade, traits, state, leaves.pruned(moved, traits)
-  )
+  return map_residual(fade, traits, state, leaves.pruned(delta, traits))
 
 
 def _adopt_external_changes(
@@ -358,8 +348,8 @@ def _adopt_external_changes(
   leaves.require_same_leaves(floats, state.anchor, 'anchor')
   collectives.require_varying_like(params, state.anchor)
 
-  # Entry by entry, since a reduction over shards would be a collective that nothing orders
-  # with those of the forward pass. On CPU, that can deadlock.
+  # Each entry is tested alone. A reduction over shards would be a collective that nothing orders
+  # with those of the forward pass, which can deadlock on a CPU.
   def adopt(anchor, x):
     eps = float(jnp.finfo(x.dtype).eps)
     share = max(recipe.change_in_weights, 8 * eps)

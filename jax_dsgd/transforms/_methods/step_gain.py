@@ -1,9 +1,12 @@
-"""Gives the mean of the workers' normalized steps the length of a dense step."""
+"""The gain, which gives the mean of the workers' normalized steps the length of a dense step.
+
+Adam divides by the size of a worker's noisy gradient, which is up to sqrt(W) times that of the mean
+gradient. Workers estimate this factor by comparing signs with one neighbor, and use it from the
+next step on, so that nothing waits for the comparison.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,13 +18,16 @@ from jax_dsgd import collectives, compressors, exchange, ledger
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
-from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
+from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.sampling import random_sums, sample_entries
 
-_signs = leaves.cached(lambda count: compressors.scaled_blocks(2, block=count))
+_sign_code = leaves.cached(
+  lambda count: compressors.scaled_blocks(2, block=count)
+)
 
 
 class AgreementState(NamedTuple):
-  """What the gain is measured from."""
+  """How often the signs of neighboring workers differ, from which the gain follows."""
 
   # The moving average of the share of opposite signs: 0.5 for independent workers
   disagreement: jax.Array
@@ -56,8 +62,7 @@ def gain_from_disagreement(
 
       g = min(8, (r + (1 - r) / W)^(-1/2)),   r = cos(pi q)
 
-  Here r is the correlation of two workers' vectors, and q their share of opposite signs. It is
-  measured against one neighbor, and used from the next step on, so that nothing waits for it.
+  Here r is the correlation of two workers' vectors, and q their share of opposite signs.
   """
   correlation = xp.maximum(xp.cos(xp.pi * disagreement), 0)
   gain = (correlation + (1 - correlation) / workers) ** -0.5
@@ -70,7 +75,7 @@ def has_second_moment(leaf: LeafTraits) -> bool:
 
 
 def gain_exponents(traits: PyTree, recipe: Recipe) -> PyTree:
-  """Returns each leaf's power of the gain: 2 / 3 for Muon, and where it is measured on others."""
+  """Returns each leaf's exponent of the gain: 2 / 3 for Muon and for Lion beside Adam, else 1."""
   is_mixed = any(map(has_second_moment, jax.tree.leaves(traits)))
 
   def power(leaf):
@@ -81,17 +86,16 @@ def gain_exponents(traits: PyTree, recipe: Recipe) -> PyTree:
 
 
 class Gains(NamedTuple):
-  """The gain of most entries, and that of rare ones."""
+  """The gain of most entries, and the gain of entries that a worker rarely meets."""
 
   usual: jax.Array
   rare: jax.Array
 
 
 def estimate_gains(
-  disagreement: jax.Array, axis_name: str, recipe: Recipe
+  disagreement: jax.Array, workers: int, recipe: Recipe
 ) -> Gains:
-  """Returns both gains."""
-  workers = collectives.worker_count(axis_name)
+  """Returns the usual and the rare gain, given the workers' share of opposite signs."""
   usual = gain_from_disagreement(disagreement, workers, recipe)
   apart = jnp.minimum(recipe.rare_disagreement * disagreement, 0.5)
   return Gains(usual, gain_from_disagreement(apart, workers, recipe))
@@ -100,21 +104,21 @@ def estimate_gains(
 def gradient_divisors(
   gains: Gains, grads: PyTree, traits: PyTree, recipe: Recipe
 ) -> PyTree:
-  """Returns what `Traced.divide` divides each gradient by.
+  """Returns the gain by which each gradient is divided before it enters a second moment.
 
-  A gradient in units of the gain is as large as the mean one, so the second moment is that of dense
-  training. An epsilon or an initial value then weighs as there, and a run can switch between both.
+  The gradient is then as large as the mean gradient, so the second moment is that of dense
+  training. An epsilon or an initial value keeps its effect, and a run can switch to dense training.
   """
 
-  def unit_of(x, leaf):
+  def divisor_of(x, leaf):
     if not has_second_moment(leaf):
       return None
     if leaf.has_momentum or not x.size:
       return gains.usual
-    is_rare = jnp.mean(sample(x, recipe) == 0) > 0.5
+    is_rare = jnp.mean(sample_entries(x, recipe) == 0) > 0.5
     return jnp.where(is_rare, gains.rare, gains.usual)
 
-  return jax.tree.map(unit_of, leaves.pruned(grads, traits), traits)
+  return jax.tree.map(divisor_of, leaves.pruned(grads, traits), traits)
 
 
 def gains_by_leaf(
@@ -122,21 +126,21 @@ def gains_by_leaf(
 ) -> PyTree:
   """Returns the gain of each leaf or entry."""
 
-  def choose(x, leaf, power, unit):
-    if unit is None:
+  def choose(x, leaf, power, divisor):
+    if divisor is None:
       return gains.usual**power
     # A larger gain in steps without a gradient would favor a penalty on the parameters.
     if not leaf.has_momentum or leaf.decay == 'coupled':
-      return unit
+      return divisor
     rare = gains.rare
     if workers > recipe.rare_workers and x.size:
       # A gradient that a share p of the workers has is p^(-1/2) times as large as their mean.
-      bound = unit * jnp.mean(x != 0, dtype=jnp.float32) ** -0.5
+      bound = divisor * jnp.mean(x != 0, dtype=jnp.float32) ** -0.5
       rare = jnp.clip(
         jax.lax.stop_gradient(bound), recipe.rare_workers**0.5, rare
       )
     # With a momentum, a rare row takes most of its step while it has no gradient.
-    return jnp.where(x == 0, rare, unit)
+    return jnp.where(x == 0, rare, divisor)
 
   return jax.tree.map(
     choose,
@@ -155,7 +159,7 @@ def clip_gains(
   recipe: Recipe,
   least: Any = None,
 ) -> PyTree:
-  """Lowers full gains as far as `least` or their root, where steps are long beside the weights."""
+  """Clips gains so that steps stay short beside the weights, down to `least` or sqrt(gain)."""
   chosen = jax.tree.map(
     lambda leaf, power: True if leaf.is_normalized and power == 1 else None,
     traits,
@@ -163,7 +167,7 @@ def clip_gains(
   )
   if not optax.tree.size(leaves.pruned(steps, chosen)):
     return gains
-  weights = jnp.abs(sample(leaves.pruned(params, chosen), recipe))
+  weights = jnp.abs(sample_entries(leaves.pruned(params, chosen), recipe))
   if weights.size == recipe.samples:
     # XLA fuses means of one length. Each message would then wait for the samples of all steps.
     weights = jnp.tile(weights, 2)
@@ -171,8 +175,8 @@ def clip_gains(
   longest = recipe.longest_step * weight
 
   def lower(gain, u, index):
-    # With one sample, or equal positions, each message would wait for all gradients.
-    step = jnp.abs(sample(u, recipe, index)).mean() if u.size else 0
+    # Each leaf samples its own positions, or every message would wait for all gradients.
+    step = jnp.abs(sample_entries(u, recipe, index)).mean() if u.size else 0
     limit = jax.lax.stop_gradient(longest / (step + 1e-30))
     return jnp.clip(limit, jnp.sqrt(gain) if least is None else least, gain)
 
@@ -183,7 +187,7 @@ def clip_gains(
 
 
 class SignSample(NamedTuple):
-  """What a worker compares with a neighbor."""
+  """The signs that a worker compares with a neighbor, and their encoding."""
 
   own: jax.Array  # -1, 0 or 1
   payload: PyTree
@@ -192,7 +196,7 @@ class SignSample(NamedTuple):
 def sample_signs(
   grads: PyTree, steps: PyTree, traits: PyTree, is_active: Any, recipe: Recipe
 ) -> SignSample | None:
-  """Returns those of the gradients that enter a second moment, or else of normalized steps."""
+  """Returns signs of random sums of the gradients in a second moment, or of normalized steps."""
 
   def of_kind(tree, is_chosen):
     chosen = jax.tree.map(lambda x: x if is_chosen(x) else None, traits)
@@ -202,10 +206,12 @@ def sample_signs(
     sums = random_sums(divided, recipe)
     own = jnp.where(jnp.isfinite(sums) & is_active, jnp.sign(sums), 0)
   elif normalized := of_kind(steps, lambda x: x.is_normalized):
-    own = jnp.sign(sample(normalized, recipe))
+    own = jnp.sign(sample_entries(normalized, recipe))
   else:
     return None
-  return SignSample(own, _signs(recipe.samples).encode(jax.random.key(0), own))
+  return SignSample(
+    own, _sign_code(recipe.samples).encode(jax.random.key(0), own)
+  )
 
 
 def update_agreement(
@@ -216,9 +222,9 @@ def update_agreement(
   axis_name: str,
   recipe: Recipe,
 ) -> AgreementState | None:
-  """Compares signs where both workers move. It sends them itself, unless they were `received`.
+  """Updates the share of opposite signs, given a neighbor's signs or None to exchange them here.
 
-  The moving average starts as a plain mean, so `step`, from 0, corrects its bias.
+  Zeros do not count. The moving average starts as a plain mean, for which `step` counts from 0.
   """
   if signs is None or state is None:
     return state
@@ -229,7 +235,7 @@ def update_agreement(
   like = leaves.shape_of(signs.own)
   ones = np.ones(-(-like.size // recipe.samples), np.float32)
   received = {'scales': ones} | received
-  other = _signs(recipe.samples).decode(received, like, jax.random.key(0))
+  other = _sign_code(recipe.samples).decode(received, like, jax.random.key(0))
   products = signs.own * other
   count = jnp.sum(products != 0)
   change = jnp.sum(products < 0) / jnp.maximum(count, 1) - state.disagreement
@@ -240,115 +246,3 @@ def update_agreement(
     disagreement=state.disagreement + change.astype(jnp.float32),
     bytes_sent=exchange.count_messages(state.bytes_sent, [message]),
   )
-
-
-def sample(tree: PyTree, recipe: Recipe = DEFAULT, seed: int = 0) -> jax.Array:
-  """Returns about `recipe.samples` entries of a tree, the same ones on all workers."""
-  rng = np.random.default_rng(seed)
-  parts = []
-  for x, count in _sampled_leaves(tree, recipe):
-    entries = np.unravel_index(
-      rng.choice(x.size, count, replace=False), x.shape
-    )
-    parts.append(
-      x.at[entries].get(out_sharding=_unsharded(x)).astype(jnp.float32)
-    )
-  return jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
-
-
-def random_sums(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
-  """Returns about `recipe.samples` sums, each of all entries of one leaf, with random signs.
-
-  A sum of only some entries would mostly miss a leaf's few large ones, as in a tied table.
-  """
-  chosen = _sampled_leaves(tree, recipe)
-  parts = [_partial_sums(x, count, i) for i, (x, count) in enumerate(chosen)]
-  leaf = np.repeat(range(len(parts)), [x.size for x in parts])
-  signs = np.random.default_rng(0).choice(np.float32([-1, 1]), (leaf.size,) * 2)
-  partial = jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
-  return partial @ (signs * (leaf[:, None] == leaf))
-
-
-def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
-  """Returns `count` sums with random signs, such that each entry is in one of them."""
-  x = x.astype(jnp.float32)
-  # A wide leaf is first summed along an axis, so that its shards stay put.
-  if x.size >= count * max(x.shape):
-    axis = int(np.argmax(x.shape))
-    others = [i for i in range(x.ndim) if i != axis]
-    x = (jnp.expand_dims(_flips(x.shape[axis], index), others) * x).sum(axis)
-  if whole := _unsharded(x):
-    x = jax.sharding.reshard(x, whole)
-  flat = _flips(x.size, index) * x.ravel()
-  return jnp.pad(flat, (0, -x.size % count)).reshape(-1, count).sum(0)
-
-
-def _flips(size: int, index: int) -> jax.Array:
-  """Returns a leaf's own signs. With shared ones XLA fuses all sums, which delays the messages."""
-  positions = jnp.arange(size, dtype=jnp.uint32) + np.uint32(index)
-  return jnp.where(is_flipped(positions), np.float32(-1), 1)
-
-
-def is_flipped(positions: jax.Array) -> jax.Array:
-  """Draws signs by a multiplicative hash, since a generator would cost more than their sum."""
-  bits = positions * np.uint32(0x9E3779B1)
-  bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
-  return bits >> 31 > 0
-
-
-def _unsharded(x: jax.Array) -> Any:
-  """Explicit axes ask where a result goes. Returns None for others."""
-  sharding = jax.typeof(x).sharding
-  return sharding.update(spec=jax.P()) if any(sharding.spec) else None
-
-
-def _sampled_leaves(
-  tree: PyTree, recipe: Recipe
-) -> list[tuple[jax.Array, int]]:
-  """Returns the leaves that enter a sample, each with its number of entries there."""
-  arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
-  pairs = zip(arrays, sample_counts(arrays, recipe), strict=True)
-  return [(x, count) for x, count in pairs if count]
-
-
-def sample_counts(tree: PyTree, recipe: Recipe) -> list[int]:
-  """Returns how many entries of each leaf `sample` takes. A few leaves stand for all."""
-  shapes = [x.shape for x in jax.tree.leaves(tree)]
-  sizes = np.array([math.prod(x) for x in shapes], int)
-  few = recipe.sampled_leaves
-  weights = _weights(shapes, recipe)
-  if np.count_nonzero(weights) > few:
-    # The leaves at even quantiles of the weights are chosen, in the order of their sizes.
-    order = np.argsort(sizes, kind='stable')
-    quantiles = (np.arange(few) + 0.5) / few * weights.sum()
-    chosen = order[np.searchsorted(weights[order].cumsum(), quantiles)]
-    shares = np.bincount(chosen, minlength=len(sizes)) * weights.sum() / few
-    counts = np.minimum(_counts(shares, recipe), sizes)
-    # A sample of a few tiny leaves would be too noisy.
-    if counts.sum() >= recipe.samples / 2:
-      return counts.tolist()
-  return _counts(weights, recipe).tolist()
-
-
-def stored_length(tree: PyTree, recipe: Recipe) -> int:
-  """Returns the length of a sample in a state, which is as if all leaves were sampled."""
-  weights = _weights([x.shape for x in jax.tree.leaves(tree)], recipe)
-  return int(_counts(weights, recipe).sum())
-
-
-def _counts(weights: np.ndarray, recipe: Recipe) -> np.ndarray:
-  share = recipe.samples / max(weights.sum(), recipe.samples)
-  return np.ceil(weights * share).astype(int)
-
-
-def _weights(shapes: Sequence[tuple[int, ...]], recipe: Recipe) -> np.ndarray:
-  """Returns each leaf's share of the sample. Of equal large leaves, a few stand for all."""
-  large, few = recipe.large_leaf, recipe.equal_leaves
-  weights = np.array([min(math.prod(x), large) for x in shapes], float)
-  for shape in set(shapes):
-    equal = np.flatnonzero([x == shape for x in shapes])
-    if math.prod(shape) > large and len(equal) > few:
-      chosen = np.linspace(0, len(equal) - 1, few).astype(int)
-      weights[equal] = 0
-      weights[equal[chosen]] = large * len(equal) / few
-  return weights

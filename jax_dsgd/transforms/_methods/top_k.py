@@ -1,4 +1,17 @@
-"""The exchange of `compression`: the largest entries, sent ahead of time."""
+"""The exchange of `compression`: the largest entries of extrapolated steps.
+
+    p = (1 + L) u + k e;   c = C(p);   e <- k e + u - c
+
+C picks the largest of every 32 entries, and each block of up to 4,096 entries sends the mean
+magnitude of its picks. `residual_decay.top_k_decay` gives k, which is 1 with a user's compressor.
+
+An entry waits in the residual until it is picked. If the optimizer has momentum, L further steps
+are sent in advance to make up for that delay:
+
+    normalized steps, large leaves    L = (1 - fraction) / sqrt(fraction)
+    SGD, with all leaves rotated      L = the mean delay: 4.8 steps, or 0.57 without large leaves
+    SGD, a user's share f of entries  L = (1 - f) / (2 sqrt(f))
+"""
 
 from __future__ import annotations
 
@@ -30,7 +43,7 @@ def mean_of_largest(
   compressor = own_compressors.checked_compressor('compression', compressor)
 
   def plan(steps, traits):
-    # `_group` starts JAX's backend, which must wait for `jax.distributed.initialize`.
+    # `_group_size` starts JAX's backend, which must wait for `jax.distributed.initialize`.
     group = _group_size(fraction, recipe.sparse_bits)
     by_label = {
       PLAIN: compressor or _SIGNS,
@@ -59,7 +72,7 @@ def _routes(
   group: int,
   recipe: Recipe,
 ) -> list[Route]:
-  """Chooses each leaf's compressor and lead. Only a momentum's step foretells the next ones."""
+  """Chooses each leaf's compressor and L. Only a step with momentum predicts the next ones."""
   # Small leaves join the large ones of their rate, over which their quantization noise spreads.
   with_large = {
     leaf.factors
@@ -78,11 +91,13 @@ def _routes(
       if leaf.factors in with_large:
         return Route(_ROTATED_LARGEST, signs.mean_delay(group))
       return Route(ROTATED, signs.mean_delay(1))
-    lead = (
+    steps_ahead = (
       _unrotated_extrapolation(fraction) if leaf and leaf.has_momentum else 0.0
     )
     return (
-      Route(_LARGEST, lead) if x.size >= recipe.sparse_from else Route(PLAIN)
+      Route(_LARGEST, steps_ahead)
+      if x.size >= recipe.sparse_from
+      else Route(PLAIN)
     )
 
   return list(map(route, steps, traits))
@@ -93,7 +108,7 @@ def _routes_of_compressor(
   traits: list[LeafTraits | None],
   compressor: compressors.Compressor,
 ) -> list[Route]:
-  """Gives SGD with momentum half the lead of what a user's compressor sends of each leaf."""
+  """Chooses each leaf's L from the share of its entries that a user's compressor sends."""
   own_compressors.warn_of_lag('compression', compressor, traits)
 
   def route(step, leaf):
@@ -106,13 +121,13 @@ def _routes_of_compressor(
 
 
 def _unrotated_extrapolation(share: float) -> float:
-  """Returns the lead if a share of the entries is sent, of which large ones wait less."""
+  """Returns L if this share of the entries is sent without a rotation."""
   return (1 - share) / share**0.5
 
 
 @functools.cache
 def _group_size(fraction: float, bits: int) -> int:
-  """Returns of how many entries one is sent, for the bytes of top-k with values of so many bits."""
+  """Returns n, such that one of every n entries takes the bytes of top-k with values of `bits`."""
   top_k = compressors.then(
     compressors.block_top_k(fraction), compressors.scaled_blocks(bits)
   )

@@ -1,4 +1,9 @@
-"""The exchange of `sign_momentum`: a majority vote with the length of a dense step."""
+"""The exchange of `sign_momentum`: a majority vote with the length of a dense step.
+
+In step t, worker w abstains below 0.1 + 0.9 (k + 0.5) / W times the root mean square of its step,
+where k = (w + t) mod W. The gain is that of the workers' gradients over that of their steps, and
+at least 1. It is measured anew in every step, and warms up over 64 steps.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from jax_dsgd._internal import costs, custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
-from jax_dsgd.transforms._methods import exchanges, step_gain
+from jax_dsgd.transforms._methods import exchanges, sampling, step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import (
   learning_rate_shape,
   trained_leaves,
@@ -36,8 +41,8 @@ def scaled_majority_vote(
   """Steps by the majority's sign, with the root mean square of the steps in each leaf.
 
   Layers with their own learning rate have their own size. Steps that are not normalized get
-  the size of their mean over the workers, which is the dense step. Its `update` needs the
-  keyword `guesses`, and takes the payload of a `poll` as `header`.
+  the size of their mean over the workers, which is the dense step. The result's `update` needs
+  the keyword `traits`, and takes the payload of an `agreement_sample` as `header`.
   """
 
   def mean(traits, steps, header=None):
@@ -46,9 +51,8 @@ def scaled_majority_vote(
     return exchanges.mean_exchange(send, _with_header(header), axis_name)
 
   def update(updates, state, params=None, header=None, **extra):
-    return mean(extra.pop('traits'), updates, header).update(
-      updates, state, params, **extra
-    )
+    tx = mean(extra.pop('traits'), updates, header)
+    return tx.update(updates, state, params, **extra)
 
   return optax.GradientTransformationExtraArgs(mean(None, None).init, update)
 
@@ -88,25 +92,28 @@ def agreement_sample(
 ) -> step_gain.SignSample | None:
   """Returns the signs of random sums of the gradients and of the steps, in whole bytes per worker.
 
-  The first tell how much longer the dense step is than the mean of the workers' steps, and the
-  second how much longer a worker's own step is. Their ratio is the gain, which needs no state.
+  The gradients' signs give |dense step| / |mean step|, and the steps' signs give
+  |own step| / |mean step|. The ratio of the two is the gain, which thus needs no state.
   """
   chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, traits)
-  is_tiny = optax.tree.size(trained_leaves(trees[1], traits)) < recipe.poll_from
-  if is_tiny or not jax.tree.leaves(chosen):
+  size = optax.tree.size(trained_leaves(trees[1], traits))
+  if size < recipe.least_vote_gain_size or not jax.tree.leaves(chosen):
     return None
   count = _sample_size(axis_name, recipe)
   recipe = dataclasses.replace(recipe, samples=count)
 
   def sums_of(tree):
-    sums = step_gain.random_sums(leaves.pruned(tree, chosen), recipe)
+    sums = sampling.random_sums(leaves.pruned(tree, chosen), recipe)
     return sums[np.arange(count) * sums.size // count]
 
-  # Workers meet a rarely used leaf independently, so one that has only its momentum tosses a coin.
+  # Workers meet a rarely used leaf independently, so one without a gradient sends random signs.
   grads, steps = map(sums_of, trees)
   start = count * collectives.worker_index(axis_name)
-  coins = step_gain.is_flipped((start + np.arange(count)).astype(jnp.uint32))
-  negative = jnp.where((grads == 0) & (steps != 0), coins, grads < 0), steps < 0
+  random = sampling.is_flipped((start + np.arange(count)).astype(jnp.uint32))
+  negative = (
+    jnp.where((grads == 0) & (steps != 0), random, grads < 0),
+    steps < 0,
+  )
   signs = [jnp.where(x & is_active, np.float32(-1), 1) for x in negative]
   return step_gain.SignSample(signs[0], signs)
 
@@ -114,10 +121,10 @@ def agreement_sample(
 def _gain_from_sample(
   results: list[jax.Array], workers: int, recipe: Recipe
 ) -> jax.Array:
-  """Returns it from the poll's mean signs, whose square counts the pairs of workers that agree."""
+  """Returns the gain, given the mean signs, whose square counts the pairs of workers that agree."""
   squares = jnp.stack([jnp.mean(x**2) for x in results])
   disagreement = (1 - squares) * workers / (2 * (workers - 1))
-  # On equal batches, only the coins disagree.
+  # On equal batches, the random signs of unused leaves would be the only disagreement.
   disagreement = jnp.minimum(
     disagreement, recipe.rare_disagreement * disagreement[1]
   )
@@ -137,6 +144,7 @@ def _send(
   key: jax.Array,
   time: jax.Array,
 ) -> exchange.Delivery:
+  """Votes on the signs of a pair (header, steps), and scales the result to the steps' size."""
   # The leaves keep their paths in the pair, by which their shardings are found.
   tree = None, pair[1]
   header = jax.tree.map(lambda x: x[: _sample_size(axis_name, recipe)], pair[0])
@@ -144,7 +152,7 @@ def _send(
   steps = custom_rules.to_be_packed(steps, 'the vote')
   axes = structure.flatten_up_to((None, layers))
 
-  # The mean of this vector gives all sizes. It travels with the votes.
+  # The sizes of all leaves follow from the mean of one vector, which travels with the votes.
   own_squares = [
     jnp.mean(x**2, y, keepdims=True) for x, y in zip(steps, axes, strict=True)
   ]
@@ -162,9 +170,9 @@ def _send(
   workers = collectives.worker_count(axis_name)
   turn = ((worker + time) % workers + 0.5) / workers
   threshold = recipe.abstain_below + (1 - recipe.abstain_below) * turn
-  blank = abstention(time, worker)
+  abstained = abstention(time, worker)
   votes = structure.unflatten(
-    jnp.where(x**2 > threshold**2 * square, jnp.sign(x), blank)
+    jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
     for x, square in zip(steps, own_squares, strict=True)
   )
   sent = _majority_channel(own, header, time, axis_name).send(
@@ -176,7 +184,7 @@ def _send(
     map(jnp.reshape, means, map(jnp.shape, parts))
   )
   if header:
-    gain = _gain_from_sample(sent.state['poll'], workers, recipe)
+    gain = _gain_from_sample(sent.state['agreement'], workers, recipe)
     gain = 1 + (gain - 1) * jnp.minimum(time / recipe.vote_warmup, 1)
     pairs = zip(squares, jax.tree.leaves(traits), strict=True)
     squares = [gain**2 * x if _takes_gain(y) else x for x, y in pairs]
@@ -207,10 +215,8 @@ def _axes_of_layer(leaf: LeafTraits, step: jax.Array) -> tuple[int, ...]:
 def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
   """Returns sums of the entries with pseudo-random signs, whose squares estimate |x|^2."""
   columns = leaves.to_rows(x, size)
-  positions = jnp.arange(columns.size, dtype=jnp.uint32) + time.astype(
-    jnp.uint32
-  )
-  is_negative = step_gain.is_flipped(positions).reshape(columns.shape)
+  positions = jnp.arange(columns.size, dtype='uint32') + time.astype('uint32')
+  is_negative = sampling.is_flipped(positions).reshape(columns.shape)
   return jnp.where(is_negative, -columns, columns).sum(1)
 
 
@@ -219,11 +225,11 @@ def _majority_channel(
 ) -> exchange.Channel:
   """Returns a vote in which abstentions cancel: an odd worker gets a partner that abstains.
 
-  Its messages also average `sizes` and the poll, which take the place of the channel's state.
+  The messages also average `sizes` and `header`, which take the place of the channel's state.
   """
   workers = collectives.worker_count(axis_name)
 
-  def add_partner(state, means):
+  def break_tie(state, means):
     partner = abstention(time, workers)
     votes = jax.tree.map(
       lambda x: jnp.round(workers * x) + partner, means['votes']
@@ -232,20 +238,20 @@ def _majority_channel(
 
   server = memories.none()
   if workers % 2:
-    server = server._replace(prepare=add_partner)
-  ballot = exchange.two_phase_mean_channel(
+    server = server._replace(prepare=break_tie)
+  channel = exchange.two_phase_mean_channel(
     exchanges.policy_by_label(
-      {'sizes': _EXACT, 'poll': _sign_code(), 'votes': BALLOT}
+      {'sizes': _EXACT, 'agreement': _sign_code(), 'votes': BALLOT}
     ),
     axis_name=axis_name,
     server=server,
     server_compressor=exchanges.policy_by_label(
-      {'sizes': _EXACT, 'poll': _rms_code(), 'votes': _ternary_code()}
+      {'sizes': _EXACT, 'agreement': _rms_code(), 'votes': _ternary_code()}
     ),
   )
 
   def send(votes, state, key, time):
-    # `sizes` is padded to a chunk per worker. That may cost what the result saves in scales.
+    # In a small model, padding `sizes` to a chunk per worker costs more than an all-reduce.
     entries = sum(x.size for x in jax.tree.leaves(votes))
     is_apart = entries < _BLOCK * (workers**2 + sizes.size)
     # Votes need no scales, so small leaves share their chunks.
@@ -253,10 +259,10 @@ def _majority_channel(
     pools = exchange.by_label(votes, labels, is_pooled=lambda _: True)
     tree = {
       'sizes': None if is_apart else sizes,
-      'poll': header,
+      'agreement': header,
       'votes': pools.message['votes'],
     }
-    sent = ballot.send(tree, ballot.init(tree), key, time)
+    sent = channel.send(tree, channel.init(tree), key, time)
     if is_apart:
       on_link = costs.link_bytes('all-reduce', sizes.nbytes, workers)
       sent = sent._replace(
@@ -275,7 +281,7 @@ def _majority_channel(
 
 
 def _ternary_code() -> compressors.Compressor:
-  """Returns the code of -1, 0 and 1 in two bits. It needs no scales, and `sizes` has any NaN."""
+  """Returns the code of -1, 0 and 1 in two bits. A NaN arrives through the sizes instead."""
 
   def encode(key, x):
     return _THREE_LEVELS.encode(key, jnp.sign(x))['levels']
@@ -300,7 +306,7 @@ def _sign_code() -> compressors.Compressor:
 
 
 def _rms_code() -> compressors.Compressor:
-  """Returns the code that keeps only that of numbers up to 1, in one byte."""
+  """Returns the code that sends only the root mean square of numbers up to 1, in one byte."""
 
   # With 240 levels, no common fraction lies halfway between two.
   def encode(key, x):

@@ -244,3 +244,20 @@ def test_a_star_import_binds_keras_only_if_that_name_is_free(names):
   exec('from jax_dsgd import *', found)
   assert found['keras'] == names.get('keras', dsgd.keras)
   assert found['gossip'] is dsgd.gossip
+
+
+@pytest.mark.parametrize(
+  'path',
+  [
+    'delay.DelayState',
+    'drift.DriftState',
+    'exchanges.OwnedState',
+    'quantized.QuantizedState',
+    'rounds.SlowMomentumState',
+    'step_size.AgreementState',
+  ],
+)
+def test_a_pickled_state_finds_its_class(path):
+  module, name = path.split('.')
+  stored = f'cjax_dsgd.transforms._methods.{module}\n{name}\n.'.encode()
+  assert pickle.loads(stored).__name__ == name
