@@ -27,6 +27,10 @@ class NoControlError(ValueError):
   """A transform that follows a policy was called without its field of `control`."""
 
 
+class NoExchangeError(ValueError):
+  """A method that leaves each worker its own model never communicates."""
+
+
 class NoGradFnError(ValueError):
   """A transform that takes gradients itself was called without `grad_fn`."""
 

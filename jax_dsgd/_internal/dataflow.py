@@ -100,3 +100,19 @@ class Analysis(abc.ABC, Generic[Fact]):
       if grown == carry:
         return carry
       carry = grown
+
+
+class Dependence(Analysis[bool]):
+  """Finds which values depend on something that a subclass recognizes along a named axis."""
+
+  def __init__(self, axis_name: str):
+    super().__init__()
+    self.axis_name = axis_name
+
+  def constant(self, atom: Any) -> bool:
+    """Returns False, since a constant depends on nothing."""
+    return False
+
+  def join(self, facts: Sequence[bool]) -> bool:
+    """Whether any of the values is dependent."""
+    return any(facts)

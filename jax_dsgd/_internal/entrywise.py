@@ -26,7 +26,6 @@ from jax.extend import core
 from jax_dsgd import collectives, compressors
 from jax_dsgd._internal import dataflow, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.unstable import partial_eval
 
 Program = Any  # a jaxpr
 # Returns the equations of a program that are compared.
@@ -117,12 +116,6 @@ def zeros(like: PyTree) -> PyTree:
   return jax.tree.map(
     lambda x: jnp.zeros(x.shape, x.dtype) if leaves.is_array(x) else x, like
   )
-
-
-def without_diagnostics(program: Program) -> Program:
-  """Drops what does not affect the updates, such as a norm that is only logged."""
-  used = [True] * len(program.outvars)
-  return partial_eval.dce_jaxpr(program, used, instantiate=True)[0]
 
 
 def differences(

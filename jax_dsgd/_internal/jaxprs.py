@@ -157,6 +157,11 @@ def used_inputs(jaxpr: Any) -> list[bool]:
   return partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
 
 
+def without_dead_code(jaxpr: Any) -> Any:
+  """Returns a program with the same inputs, and only the equations that its results need."""
+  return partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars), True)[0]
+
+
 def with_results(jaxpr: Any, results: Sequence[Any]) -> Any:
   """Returns a program that has other values as its results."""
   info = jaxpr.debug_info._replace(result_paths=None)

@@ -155,23 +155,13 @@ def own_results(
   return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
-class _OwnValues(dataflow.Analysis[bool]):
+class _OwnValues(dataflow.Dependence):
   """Whether each value is one worker's own, along an axis."""
-
-  def __init__(self, axis_name: str):
-    super().__init__()
-    self._axis_name = axis_name
-
-  def constant(self, atom: Any) -> bool:
-    return False
-
-  def join(self, facts: Sequence[bool]) -> bool:
-    return any(facts)
 
   def equation(self, eqn: Any, operands: list[bool]) -> list[bool]:
     name = eqn.params.get('name')
     is_gathered = name == 'gather_in_one_hop' and any(
-      communicates(x.jaxpr, self._axis_name) for x in jaxprs.inner(eqn)
+      communicates(x.jaxpr, self.axis_name) for x in jaxprs.inner(eqn)
     )
     if is_gathered or name == 'assume_equal':
       return [False] * len(eqn.outvars)
@@ -180,18 +170,18 @@ class _OwnValues(dataflow.Analysis[bool]):
     # A value that was reduced does not vary by type. A cut has no such types.
     results = zip(eqn.outvars, super().equation(eqn, operands), strict=True)
     return [
-      is_own and self._axis_name in (cut_axis.value, *v.aval.mat.varying)
+      is_own and self.axis_name in (cut_axis.value, *v.aval.mat.varying)
       for v, is_own in results
     ]
 
   def primitive(self, eqn: Any, operands: list[bool]) -> list[bool]:
     name, is_own = eqn.primitive.name, any(operands)
-    if names_axis(eqn, self._axis_name):
+    if names_axis(eqn, self.axis_name):
       is_own = name == 'axis_index' or (is_own and name not in _SHARED)
     return [is_own] * len(eqn.outvars)
 
   def choice(self, eqn: Any, condition: bool, cases: Sequence[bool]) -> bool:
-    axis_name = self._axis_name
+    axis_name = self.axis_name
     if condition and any(
       communicates(x.jaxpr, axis_name) for x in jaxprs.inner(eqn)
     ):

@@ -20,7 +20,6 @@ from jax.extend import core
 from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.unstable import partial_eval
 from jax_dsgd.collectives import _axes, _branches, _donation, _slices, _swaps
 
 # `(port, inputs) -> outputs`. It may empty the list, to free each input after its last use.
@@ -74,8 +73,7 @@ def cut_at_collectives(
     closed = trace(functools.partial(_with_rank, closed, axis_name))(
       np.int32(0), *jax.tree.leaves(like)
     )
-  used = [True] * len(closed.out_avals)
-  jaxpr, _ = partial_eval.dce_jaxpr(closed.jaxpr, used, instantiate=True)
+  jaxpr = jaxprs.without_dead_code(closed.jaxpr)
   variables = jax.tree.structure(like).unflatten(jaxpr.invars[1:])
   free, lent = (
     jax.tree.leaves([variables[i] for i in argnums])

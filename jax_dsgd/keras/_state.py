@@ -176,14 +176,14 @@ class State:
     is_small = [(abs(x - y) <= _DECAY * abs(y)).all() for x, y in pairs]
     written = [(x != y) & ~jnp.stack(is_small).all() for x, y in pairs]
     # `gossip` takes its references from the parameters only in its first step.
-    is_of_five = membership.has_builtin_method(rows)
+    is_builtin = membership.has_builtin_method(rows)
 
     def restart(path, old, new):
       field, _, i = leaves.path_text(path[-2:]).partition('/')
       mask = written[int(i)] if i.isdigit() and int(i) < len(pairs) else None
       if of_keras.is_state(old) or field == 'total' or mask is None:
         return old
-      if field == 'reference' and is_of_five:
+      if field == 'reference' and is_builtin:
         new = weights[int(i)][None]
       is_like = old.shape[1:] == mask.shape
       return jnp.where(mask[None], new, old) if is_like else old

@@ -18,7 +18,7 @@ import optax
 from jax.sharding import Mesh, PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, entrywise, leaves, shards
+from jax_dsgd._internal import checks, entrywise, jaxprs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules
 
@@ -157,7 +157,7 @@ def _needs_leaves(programs: _Programs, layout: shards.Layout) -> bool:
     return True
   if programs.on_leaves is None or _is_for_shards(programs, layout):
     return False
-  on_shard, on_leaves = map(entrywise.without_diagnostics, programs)
+  on_shard, on_leaves = map(jaxprs.without_dead_code, programs)
   changed = entrywise.differences(on_shard, on_leaves, _BESIDE_EXCHANGE)
   if any(x.is_matrix_product for x in changed):
     return True
@@ -181,7 +181,7 @@ def _warn_of_own_code(programs: _Programs) -> None:
   """Warns of the user's code that combines entries: it may be meant for a shard."""
   if programs.on_shard is None or programs.on_leaves is None:
     return
-  on_shard, on_leaves = map(entrywise.without_diagnostics, programs)
+  on_shard, on_leaves = map(jaxprs.without_dead_code, programs)
   changed = entrywise.differences(
     on_shard, on_leaves, entrywise.outside(shards.SCOPE)
   )

@@ -11,10 +11,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, jaxprs
 from jax_dsgd._internal.fragments import RoundStep, Timing
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.unstable import partial_eval
 
 Step = Callable[..., tuple[PyTree, PyTree]]
 
@@ -136,7 +135,8 @@ def _find_timings(
   jaxpr = jax.make_jaxpr(next_counters)(carry, xs).jaxpr
 
   def inputs(with_outputs):
-    _, used = partial_eval.dce_jaxpr(jaxpr, [with_outputs] * len(jaxpr.outvars))
+    results = jaxpr.outvars if with_outputs else []
+    used = jaxprs.used_inputs(jaxprs.with_results(jaxpr, results))
     return {i for i, is_used in enumerate(used) if is_used}
 
   # They do if they depend only on themselves. Inputs of prints do not count.

@@ -21,7 +21,6 @@ from jax_dsgd._internal.optimizers import (
   separate_decay,
 )
 from jax_dsgd._internal.optimizers.facts import Fact
-from jax_dsgd._internal.unstable import partial_eval
 
 # Fields of optax's states that start at zero. An accumulator does not count as a momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc')
@@ -248,10 +247,8 @@ class TracedOptimizer:
     return jnp.where(found[1] > 0, found, of_updates)
 
   def _lengths(self, results: list[Any], degree: int) -> jax.Array:
-    jaxpr = self._closed.jaxpr
-    part, _ = partial_eval.dce_jaxpr(
-      jaxprs.with_results(jaxpr, results), [True] * len(results), True
-    )
+    part = jaxprs.with_results(self._closed.jaxpr, results)
+    part = jaxprs.without_dead_code(part)
     names = {x.primitive.name for x in jaxprs.equations(part)}
     if not results or names & _WITHOUT_JVP:
       return jnp.zeros(2, jnp.float32)

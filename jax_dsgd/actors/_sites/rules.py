@@ -21,9 +21,9 @@ _LOG = logging.getLogger('jax_dsgd.actors')
 
 def of_new_run(learner: Learner) -> History:
   """Returns an empty history with the defaults of the method."""
-  is_five = membership.has_builtin_method(_row(learner)['state'])
+  is_builtin = membership.has_builtin_method(_row(learner)['state'])
   return History(
-    whole_state=not is_five, takes_over=is_five, balance=learner.balance
+    whole_state=not is_builtin, takes_over=is_builtin, balance=learner.balance
   )
 
 

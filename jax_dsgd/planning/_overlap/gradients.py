@@ -11,7 +11,6 @@ from jax.extend import core
 from jax_dsgd import ledger
 from jax_dsgd._internal import checks, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.unstable import partial_eval
 from jax_dsgd.planning._overlap.schedules import Message
 
 # Primitives whose results are ready only when they end.
@@ -62,7 +61,7 @@ def gradient_messages(
     )
 
   jaxpr = jax.make_jaxpr(gradients)(leaves.arrays(params), others).jaxpr
-  jaxpr, _ = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+  jaxpr = jaxprs.without_dead_code(jaxpr)
   ready, total = _flops_until(jaxpr, [0.0] * len(jaxpr.invars), 0.0)
   sizes = [
     ledger.payload_bytes(jax.ShapeDtypeStruct(x.shape, dtype or x.dtype))

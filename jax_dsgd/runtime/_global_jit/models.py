@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import traceback
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -65,7 +65,7 @@ def kind_of(
   own = jax.tree.map(lambda x: x or None, leaves.pruned(parts.updates, floats))
   own_paths = [path for path, _ in jax.tree.leaves_with_path(own)]
   if own_paths and not parts.communicates:
-    raise ValueError(
+    raise checks.NoExchangeError(
       f'wrap_optimizer: the method must communicate over the axis {workers.axis_name!r}, as '
       'dsgd.error_feedback(optimizer, axis_name=...) does, got one that sends nothing; '
       + _MEAN_FIRST
@@ -98,23 +98,13 @@ def kind_of(
   )
 
 
-class _Received(dataflow.Analysis[bool]):
+class _Received(dataflow.Dependence):
   """Whether an array depends on other workers by more than scalars, such as a norm."""
-
-  def __init__(self, axis_name: str):
-    super().__init__()
-    self._axis_name = axis_name
-
-  def constant(self, atom: Any) -> bool:
-    return False
-
-  def join(self, facts: Sequence[bool]) -> bool:
-    return any(facts)
 
   def primitive(self, eqn: Any, operands: list[bool]) -> list[bool]:
     inside = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
     sends = (
-      collectives.is_collective(x, self._axis_name) for x in (eqn, *inside)
+      collectives.is_collective(x, self.axis_name) for x in (eqn, *inside)
     )
     is_received = any(operands) or any(sends)
     return [

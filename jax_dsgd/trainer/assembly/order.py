@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import compressors, runtime
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.tasks.task import Task
 
@@ -59,13 +59,14 @@ def warn_of_unsent(
     init = runtime.emulate(workers).wrap_optimizer(tx).init
     try:
       jax.eval_shape(init, jax.eval_shape(task.init, jax.random.key(0)))
-    except ValueError as error:  # Its other limits do not hold for the trainer.
-      if 'sends nothing' in str(error):
-        warnings.warn(
-          'config.algorithm sends nothing, so each worker trains alone; its outer must average, as '
-          "{'name': 'chain', 'args': [{'name': 'mean_over'}, OPTIMIZER]} does",
-          stacklevel=2,
-        )
+    except checks.NoExchangeError:
+      warnings.warn(
+        'config.algorithm sends nothing, so each worker trains alone; its outer must average, as '
+        "{'name': 'chain', 'args': [{'name': 'mean_over'}, OPTIMIZER]} does",
+        stacklevel=2,
+      )
+    except ValueError:
+      pass  # The other limits of `wrap_optimizer` do not hold for the trainer.
 
 
 def _loss(compressor: compressors.CompressorOrPolicy, task: Task) -> float:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, ledger, memories
-from jax_dsgd._internal import checks, entrywise, leaves
+from jax_dsgd._internal import checks, entrywise, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
@@ -305,7 +305,7 @@ class _EntrywiseCheck:
       program = entrywise.trace(self._inner, like, self._axis_name, extra)
       if program is None:
         return False
-      programs.append(entrywise.without_diagnostics(program))
+      programs.append(jaxprs.without_dead_code(program))
     select = entrywise.within_worker(self._axis_name)
     if entrywise.differences(programs[0], programs[1], select):
       warnings.warn(
