@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from jax_dsgd import planning, topologies
-from jax_dsgd._internal import lines
+from jax_dsgd._internal import plot_labels
 
 __all__ = (
   'curves',
@@ -158,9 +158,9 @@ def curves(
     # The floor of another panel may have fixed a shared axis below these lines.
     top, highest = axes.get_ylim()[1], axes.dataLim.y1
     axes.set_ylim(floor, 2 * highest if highest > top else top)
-  lines.dash_covering(axes, drawn)
+  plot_labels.dash_covering(axes, drawn)
   if labels:
-    lines.label(axes, drawn)
+    plot_labels.label(axes, drawn)
 
 
 def _draw_ranges(

@@ -17,7 +17,7 @@ import pytest
 from flax import nnx
 
 import jax_dsgd as dsgd
-from jax_dsgd._internal import diagnostics, readings
+from jax_dsgd._internal import diagnostics, state_metrics
 
 slow = pytest.mark.slow
 FIVE = (
@@ -204,7 +204,7 @@ def test_wrapped_shards_give_the_numbers_of_pmap_without_a_collective(
     workers = dsgd.runtime.on_mesh(
       jax.make_mesh((W, 2), ('workers', 'model')), 'workers'
     )
-  reduced, found = readings._reduced, []
+  reduced, found = state_metrics._reduced, []
 
   def spy(*args):
     found.append(
@@ -213,7 +213,7 @@ def test_wrapped_shards_give_the_numbers_of_pmap_without_a_collective(
     return reduced(*args)
 
   reference = expected(name)
-  monkeypatch.setattr(readings, '_reduced', spy)
+  monkeypatch.setattr(state_metrics, '_reduced', spy)
   with jax.set_mesh(workers.mesh):
     state = wrapped_state(name, workers)
   assert of_odd_run({'opt_state': state}) == reference
@@ -331,7 +331,7 @@ def test_a_monitor_follows_a_model_whose_leaves_change():
     moments[window] = 4
     drift, offsets = np.full(W, window / 100), np.zeros((W, 8))
     monitor.observe(
-      readings.Readings(
+      state_metrics.Readings(
         100 * window, drift, offsets, None, None, second_moments=moments
       )
     )

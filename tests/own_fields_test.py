@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import jax_dsgd as dsgd
-from jax_dsgd._internal import membership, readings
+from jax_dsgd._internal import membership, state_metrics
 from tests.actors.sites_test import job_of, train
 
 AXIS = {'axis_name': 'workers'}
@@ -48,7 +48,7 @@ def test_the_readings_of_a_method_are_the_same(field):
   def read(field):
     own = keeping(field, lambda _: jnp.full(2, jnp.nan))
     tx = optax.chain(own, dsgd.error_feedback(optax.adam(0.1), **AXIS))
-    found = readings.read(jax.vmap(tx.init)(BATCH), params=None)
+    found = state_metrics.read(jax.vmap(tx.init)(BATCH), params=None)
     return found._replace(not_finite=bool(found.not_finite))
 
   np.testing.assert_equal(read(field), read('other'))

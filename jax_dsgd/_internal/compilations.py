@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jax_dsgd._internal import paths, sharing
+from jax_dsgd._internal import paths, shared_folder
 from jax_dsgd._internal.unstable import compilation_cache, multihost_utils
 
 _LOG = logging.getLogger('absl')
@@ -95,7 +95,7 @@ def turn_off_unless_shared() -> None:
   kinds = np.asarray(multihost_utils.process_allgather(kind))
   blind = np.flatnonzero((kinds != kinds[0]).any(1)).tolist()
   if not blind and folder and not paths.is_bucket(folder):
-    blind = sharing.blind_processes(paths.of(folder))
+    blind = shared_folder.blind_processes(paths.of(folder))
   if blind:
     turn_off()
     if jax.process_index() == 0:

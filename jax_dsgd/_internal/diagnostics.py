@@ -11,9 +11,9 @@ import jax.core
 import numpy as np
 
 from jax_dsgd import ledger
-from jax_dsgd._internal import leaves, readings
+from jax_dsgd._internal import leaves, state_metrics
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.readings import Readings
+from jax_dsgd._internal.state_metrics import Readings
 
 # The thresholds were chosen on the workloads. On IID data, a momentum of 0.99 alone gives a drift
 # of up to 0.33.
@@ -112,7 +112,7 @@ class Monitor:
       'bytes_sent': np.mean(ledger.bytes_sent(state)),
       'bytes_on_link': np.mean(ledger.bytes_on_link(state)),
     }
-    if found := readings.read(state, params, has_rows):
+    if found := state_metrics.read(state, params, has_rows):
       self.observe(found)
       line |= {'client_drift': found.drift.mean(), 'residual': found.residual}
       if len(found.drift) > 1:

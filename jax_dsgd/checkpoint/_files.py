@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from jax_dsgd._internal import paths, sharing
+from jax_dsgd._internal import paths, shared_folder
 
 CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'
@@ -47,7 +47,7 @@ def fill_empty_bucket(directory: pathlib.Path) -> None:
 
 def require_shared(directory: pathlib.Path) -> None:
   """Raises if a process does not see what process 0 writes to the directory."""
-  if processes := sharing.blind_processes(directory):
+  if processes := shared_folder.blind_processes(directory):
     blind = ', '.join(map(str, processes))
     raise ValueError(
       f'Checkpoints: directory must be one that all processes share, got {directory}, which is '

@@ -64,8 +64,8 @@ from jax_dsgd.collectives._buckets import (
   in_one_buffer,
 )
 from jax_dsgd.collectives._cut import cut_at_collectives
+from jax_dsgd.collectives._endpoint import OtherProcessError, Port
 from jax_dsgd.collectives._mixing import mix, mix_by_matrix, require_size
-from jax_dsgd.collectives._ports import OtherProcessError, Port
 from jax_dsgd.collectives._programs import program_messages, sum_by_program
 from jax_dsgd.collectives._reductions import (
   all_agree,

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from jax_dsgd._internal import custom_rules, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _buckets, _words
+from jax_dsgd.collectives import _bit_packing, _buckets
 from jax_dsgd.collectives._axes import (
   Axes,
   axis_names,
@@ -80,7 +80,7 @@ def _in_stacks(
   for members in groups.values():
     stack = jnp.concatenate([arrays[i] for i in members], axis=row_axes)
     is_narrow = stack.dtype.itemsize < 4  # XLA may widen such floats.
-    word = _words.word_of(stack.dtype) if is_narrow else stack.dtype
+    word = _bit_packing.word_of(stack.dtype) if is_narrow else stack.dtype
     moved = collective(stack.view(word))
     lengths = [arrays[i].shape[row_axes] for i in members]
     axis = moved.ndim - stack.ndim + row_axes
@@ -127,14 +127,14 @@ def through_flat_buffers(
     word_of: from a leaf's dtype to the dtype it is sent in.
   """
   arrays, treedef = jax.tree.flatten(tree)
-  words = [(word_of or _words.word_of)(x.dtype) for x in arrays]
+  words = [(word_of or _bit_packing.word_of)(x.dtype) for x in arrays]
   if word_of is None and (uses_gloo() or _buckets.is_one_buffer()):
-    words = _words.with_shared_word(words, arrays)
+    words = _bit_packing.with_shared_word(words, arrays)
   results: list[jax.Array | None] = [None] * len(arrays)
   for word in dict.fromkeys(words):
     # Concatenate all leaves of this word size, and send them together.
     members = [i for i, own_word in enumerate(words) if own_word == word]
-    flat = [_words.as_words(arrays[i], word, row_axes) for i in members]
+    flat = [_bit_packing.as_words(arrays[i], word, row_axes) for i in members]
     buffer = collective(
       flat[0] if len(flat) == 1 else jnp.concatenate(flat, axis=-1)
     )

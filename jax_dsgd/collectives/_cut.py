@@ -20,7 +20,13 @@ from jax.extend import core
 from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.jaxprs import Function
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _axes, _branches, _donation, _slices, _swaps
+from jax_dsgd.collectives import (
+  _axes,
+  _branches,
+  _donation,
+  _host_collectives,
+  _slices,
+)
 
 # `(port, inputs) -> outputs`. It may empty the list, to free each input after its last use.
 # One that donates inputs also gets a function that returns the ids of the arrays in other use.
@@ -284,7 +290,7 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
   for eqn in eqns:
     name = eqn.primitive.name
     has_groups = eqn.params.get('axis_index_groups') is not None
-    if name not in _swaps.PRIMITIVES or has_groups:
+    if name not in _host_collectives.PRIMITIVES or has_groups:
       raise ValueError(
         f'the method cannot be cut: it has a {name}{" in groups" * has_groups} over {axis!r}'
       )
@@ -296,7 +302,7 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
       if port.is_multi_process:
         return by_slices(port.mesh)(port, *operands)
       arrays = list(map(np.asarray, jax.device_get(operands)))
-      results = _swaps.run(
+      results = _host_collectives.run(
         eqns, arrays, rank=port.rank, count=count, swap=port.swap
       )
       return jax.device_put(results)

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd.collectives import _swaps
+from jax_dsgd.collectives import _host_collectives
 
 _REDUCTIONS = {'psum': jnp.sum, 'pmax': jnp.max, 'pmin': jnp.min}
 # The parameters that name the axis which a collective splits, and that which it joins
@@ -55,7 +55,7 @@ def swapper(
     own = [_own_slice(x) for x in port.compute(before, *operands)]
     # All processes see an abort in the same exchange, so they agree on each commit.
     results = port.together(
-      lambda: _swaps.run(
+      lambda: _host_collectives.run(
         on_rows, own, rank=port.rank, count=count, swap=port.swap
       )
     )

@@ -12,7 +12,7 @@ import optax
 
 from jax_dsgd._internal import checks, compilations
 from jax_dsgd._internal.unstable import multihost_utils
-from jax_dsgd.processes import _cluster, _lifelines, _roll_call
+from jax_dsgd.processes import _cluster, _liveness, _rendezvous
 
 
 def start(
@@ -64,8 +64,8 @@ def start(
   cluster = _cluster.find(coordinator, count, index, seconds)
   if cluster.coordinator_address is None:
     return
-  address = _roll_call.split('coordinator', cluster.coordinator_address)
-  coordinator = _roll_call.join(address)
+  address = _rendezvous.split('coordinator', cluster.coordinator_address)
+  coordinator = _rendezvous.join(address)
   count = checks.integer('start: count', cluster.num_processes)
   index = checks.integer('start: index', cluster.process_id, at_least=0)
   if index >= count:
@@ -78,10 +78,10 @@ def start(
     _leave_behind(heartbeat)
   if count > 1:
     facts = {**_versions(), 'number of processes': str(count), **(facts or {})}
-    connections = _roll_call.call(
+    connections = _rendezvous.call(
       coordinator, count, index, facts, seconds, rejoins=rejoins, bind=bind
     )
-    _lifelines.keep(connections)
+    _liveness.keep(connections)
   jax.distributed.initialize(
     coordinator,
     count,

@@ -20,7 +20,7 @@ import jax
 
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.unstable import multihost_utils
-from jax_dsgd.processes import _cluster, _lifelines
+from jax_dsgd.processes import _cluster, _liveness
 
 _PLACES = 'jax_dsgd/watch/places'
 # What process 0 tells the others: why all must end
@@ -217,7 +217,7 @@ class Watch:
 
     inside = {i: x for i, x in self._places.items() if x.phase != _LEFT}
     failed = {i: x for i, x in inside.items() if x.failure}
-    closed = _lifelines.closed()
+    closed = _liveness.closed()
     ended = [x.since for x in failed.values()]
     ended += [x.heard for i, x in inside.items() if i in closed]
     # If all fail, they end by themselves.

@@ -12,7 +12,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, checkpoint
-from jax_dsgd.actors._sites import disk, history, roster, shelf, transfers
+from jax_dsgd.actors._sites import disk, history, roster, state_store, transfers
 from tests.actors.sites_state_test import MODEL, distinct_job
 from tests.actors.sites_test import AXIS, job_of, muloco, sites_of, train
 
@@ -141,7 +141,7 @@ def test_a_full_disk_costs_only_the_copy(
 
 
 def test_a_receiver_checks_digests():
-  source, sink = shelf.Shelf(), shelf.Shelf()
+  source, sink = state_store.StateStore(), state_store.StateStore()
 
   def send():
     source.put(0, {'x': np.arange(9.0)})

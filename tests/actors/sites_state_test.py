@@ -17,7 +17,7 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd import actors, checkpoint, transforms
 from jax_dsgd._internal import membership
-from jax_dsgd.actors._sites import catch_up, rows, shelf, transfers
+from jax_dsgd.actors._sites import catch_up, rows, state_store, transfers
 from tests.actors.sites_test import (
   AXIS,
   MODEL_MB,
@@ -74,7 +74,7 @@ class Gate:
     self.is_open = threading.Event()
     self.failures = 0
     sites._roster.patience = 0.0
-    read = shelf.Shelf.read
+    read = state_store.StateStore.read
 
     def held_back(*args):
       assert self.is_open.wait(60)
@@ -83,7 +83,7 @@ class Gate:
         raise transfers.TransferError('it is slow')
       return read(*args)
 
-    monkeypatch.setattr(shelf.Shelf, 'read', held_back)
+    monkeypatch.setattr(state_store.StateStore, 'read', held_back)
 
   def open(self, transfer):
     self.is_open.set()
@@ -96,7 +96,7 @@ def test_leaves_arrive_whole_in_pieces_that_follow_the_link(rate, monkeypatch):
   large = rng.normal(size=(3, 400_001)).astype(jnp.bfloat16)
   leaves = {'a': large, 'same': large.copy(), 'turned': large.T}
   leaves |= {'count': np.array(3), 'empty': np.zeros((0, 2))}
-  source, sink, pieces = shelf.Shelf(), shelf.Shelf(), []
+  source, sink, pieces = state_store.StateStore(), state_store.StateStore(), []
   source.put(0, leaves)
   write = sink.write
   sink.write = lambda *args: (pieces.append(args[-1].size), write(*args))

@@ -18,7 +18,7 @@ import pytest
 import tensorstore
 
 from jax_dsgd import checkpoint
-from jax_dsgd._internal import paths, sharing
+from jax_dsgd._internal import paths, shared_folder
 from jax_dsgd.checkpoint import _event_loops, _files
 from tests import object_store
 
@@ -380,7 +380,7 @@ def test_no_process_looks_for_the_probe_before_it_exists(tmp_path, monkeypatch):
     return number
 
   monkeypatch.setattr(
-    sharing.multihost_utils, 'broadcast_one_to_all', broadcast
+    shared_folder.multihost_utils, 'broadcast_one_to_all', broadcast
   )
   _files.require_shared(tmp_path)
   assert at_barrier == [True] and not os.listdir(tmp_path)

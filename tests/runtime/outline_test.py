@@ -41,8 +41,8 @@ def test_the_kind_is_that_of_the_whole_trace(
 ):
   method = METHODS[name](optimizer, **options)
   outlined = models.kind_of(WORKERS, method, START)
-  whole = {**vars(tags), 'is_outline': contextlib.nullcontext}
-  monkeypatch.setattr(models, 'notes', types.SimpleNamespace(**whole))
+  whole = {**vars(tags), 'is_shape_only_trace': contextlib.nullcontext}
+  monkeypatch.setattr(models, 'tags', types.SimpleNamespace(**whole))
   assert outlined == models.kind_of(WORKERS, method, START)
 
 

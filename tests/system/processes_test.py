@@ -16,7 +16,7 @@ from jax._src import distributed
 from jax._src.clusters import cloud_tpu_cluster
 
 from jax_dsgd import collectives, processes, runtime
-from jax_dsgd.processes import _cluster, _roll_call, _watch
+from jax_dsgd.processes import _cluster, _rendezvous, _watch
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 PROGRAM = ROOT / 'tests' / 'programs' / 'several_processes.py'
@@ -36,7 +36,7 @@ def roll_call(configs, **options):
   def call(index, config):
     facts = {'config': config}
     try:
-      connections = _roll_call.call(coordinator, 3, index, facts, 1, **options)
+      connections = _rendezvous.call(coordinator, 3, index, facts, 1, **options)
       for connection in connections.values():
         connection.close()
       errors.append('')
@@ -83,8 +83,8 @@ def test_a_program_that_has_already_started_is_recognized():
     threading.Thread(target=answer, daemon=True).start()
     coordinator = f'localhost:{server.getsockname()[1]}'
     with pytest.raises(RuntimeError, match='has already started runs there'):
-      _roll_call.call(coordinator, 2, 1, {}, 0.5)
-    _roll_call.call(coordinator, 2, 1, {}, 0.5, rejoins=True)
+      _rendezvous.call(coordinator, 2, 1, {}, 0.5)
+    _rendezvous.call(coordinator, 2, 1, {}, 0.5, rejoins=True)
 
 
 def main(port, end, index):

@@ -11,7 +11,7 @@ import pytest
 from jax.experimental import multihost_utils
 
 from jax_dsgd import processes
-from jax_dsgd.processes import _roll_call
+from jax_dsgd.processes import _rendezvous
 
 # Rank 1 of 2. The first two are from Open MPI 5.0 and MPICH.
 OPEN_MPI = (
@@ -54,7 +54,7 @@ def start(monkeypatch):
 
   initialize.__signature__ = signature
   monkeypatch.setattr(jax.distributed, 'initialize', initialize)
-  monkeypatch.setattr(_roll_call, 'call', call)
+  monkeypatch.setattr(_rendezvous, 'call', call)
   monkeypatch.setattr(multihost_utils, 'sync_global_devices', lambda name: None)
   return run
 
@@ -142,28 +142,28 @@ def connect(address):
   'host', ['127.0.0.1', pytest.param('::1', marks=needs_ipv6)]
 )
 def test_the_roll_call_ignores_strangers_and_frees_its_port(host, binds):
-  with _roll_call._bind((host, 0)) as free:
+  with _rendezvous._bind((host, 0)) as free:
     address = free.getsockname()[:2]
-  name = _roll_call.join(address)
+  name = _rendezvous.join(address)
   lines = [b'', b'{"ind', b'{}\n', b'1\n', b'\xff\n', b'GET / HTTP/1.1\r\n']
   lines.append(b'{"index": 1, "host": "a", "facts": {"b": []}}\n')
   with contextlib.ExitStack() as stack:
     pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor())
     bind = name if binds else None
-    first = pool.submit(_roll_call.call, name, 2, 0, {}, 20, bind=bind)
+    first = pool.submit(_rendezvous.call, name, 2, 0, {}, 20, bind=bind)
     connect(address).close()
     for line in lines:
       stack.enter_context(connect(address)).sendall(line)
-    other = stack.enter_context(_roll_call.call(name, 2, 1, {}, 20)[0])
+    other = stack.enter_context(_rendezvous.call(name, 2, 1, {}, 20)[0])
     own = stack.enter_context(first.result()[1])
     assert own.getpeername()[1] == other.getsockname()[1]
     # Only a socket for all interfaces sees IPv4 as ::ffff:127.0.0.1.
     assert not binds or own.getsockname()[0] == host
-    _roll_call._bind(address).close()
+    _rendezvous._bind(address).close()
 
 
 def test_a_bind_address_in_use_is_named():
   with socket.create_server(('127.0.0.1', 0)) as server:
-    bind = _roll_call.join(server.getsockname())
+    bind = _rendezvous.join(server.getsockname())
     with pytest.raises(RuntimeError, match=f'listen at {bind}: Address alre'):
-      _roll_call.call('localhost:1234', 2, 0, {}, 1, bind=bind)
+      _rendezvous.call('localhost:1234', 2, 0, {}, 1, bind=bind)

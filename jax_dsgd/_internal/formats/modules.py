@@ -10,7 +10,7 @@ from typing import Any
 from jax_dsgd._internal.formats import configs
 
 _INTERNAL = (
-  'checks compat costs devices entrywise float32 formats fragments leaves lines '
+  'checks compat costs devices entrywise float32 formats fragments leaves '
   'matrices membership paths shards'
 )
 _METHODS = 'jax_dsgd.transforms._methods'
@@ -18,6 +18,7 @@ _LINKS = 'experiments.benchmarks.slow_links'
 # Old module -> the same module today. A package stands for the modules in it too.
 RENAMED = {
   **{f'jax_dsgd.{x}': f'jax_dsgd._internal.{x}' for x in _INTERNAL.split()},
+  'jax_dsgd.lines': 'jax_dsgd._internal.plot_labels',
   'jax_dsgd.compat.ray_actors': 'experiments.compat.ray_actors',
   'jax_dsgd.compat.ray_program': 'experiments.compat.ray_program',
   'jax_dsgd.trainer.aot.kernels': 'experiments.benchmarks.kernels',

@@ -26,7 +26,7 @@ import numpy as np
 from jax_dsgd._internal import membership
 from jax_dsgd.actors._sites import rows
 from jax_dsgd.actors._sites.learner import Row
-from jax_dsgd.actors._sites.shelf import Arrays
+from jax_dsgd.actors._sites.state_store import Arrays
 
 _ROUNDED_FROM = 1024  # entries of a leaf
 _BLOCK = 128  # entries that share a scale

@@ -55,7 +55,7 @@ from jax_dsgd.actors._sites import (
   replicas,
   roster,
   rows,
-  rules,
+  run_defaults,
   site,
   storage,
 )
@@ -281,7 +281,7 @@ class Sites:
     step, history = storage.history_of(checkpoints)
     group = self._group
     group.history.whole_state = history.origin is None
-    group.history.balance = rules.balance(history, self.learner)
+    group.history.balance = run_defaults.balance(history, self.learner)
     for change in [*history.changes, Change(step, (), None)]:
       if max(change.members, default=0) >= self.learner.workers:
         raise ValueError(f'the run had more than {self.learner.workers} sites')
@@ -401,7 +401,11 @@ class Sites:
     group, checkpoints = self._group, self._saver.checkpoints
     self._joins.cancel()
     self._saver.cancel()
-    step, state, history = 0, self._initial, rules.of_new_run(self.learner)
+    step, state, history = (
+      0,
+      self._initial,
+      run_defaults.of_new_run(self.learner),
+    )
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:
@@ -412,7 +416,7 @@ class Sites:
         f'{self._lost_part} was lost' if self._lost_part else 'all were lost',
       )
       history.totals = group.history.totals
-    rules.choose(history, self.learner, self._whole_state, step)
+    run_defaults.choose(history, self.learner, self._whole_state, step)
     group.history = history
     origin = history.origin and history.origin._replace(repeats={})
     change = Change(step, members, None, 'quorum', origin, history.takes_over)

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd.actors._sites import inbox, rows
-from jax_dsgd.actors._sites.shelf import Arrays
+from jax_dsgd.actors._sites.state_store import Arrays
 
 Deliver = Callable[..., object]  # `Inbox.deliver` of a process, from anywhere
 Parcels = Mapping[int, dict[int, np.ndarray]]  # by rank, and then by collective

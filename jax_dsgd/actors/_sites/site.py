@@ -19,7 +19,7 @@ from jax_dsgd.actors._sites import (
   inbox,
   links,
   rows,
-  shelf,
+  state_store,
   stepper,
   summaries,
 )
@@ -94,7 +94,7 @@ class Site:
 
   def __init__(self, index: int, process: int = 0):
     self.inbox = inbox.Inbox()
-    self.shelf = shelf.Shelf()
+    self.shelf = state_store.StateStore()
     self._index = index
     self._process = process
     self._step = 0
@@ -280,7 +280,7 @@ class Site:
     frozen = self._stepper.frozen
     return self._port.compute(self._learner.evaluate, frozen, self._row)
 
-  def summarize(self, step: int) -> shelf.Arrays:
+  def summarize(self, step: int) -> state_store.Arrays:
     """Returns the summaries of its model at the last commit."""
     self._roll_back(step)
     return self._port.compute(summaries.of_row, self._row, self._mesh)
@@ -404,7 +404,7 @@ class Site:
     """Returns the shared state, in which the anchor stands for the parameters if it can."""
     return rows.shared(rows.at_anchor(row), corrects_bias=not self._is_format_4)
 
-  def _received(self, label: str) -> shelf.Arrays:
+  def _received(self, label: str) -> state_store.Arrays:
     named = self.shelf.get(label)
     self.shelf.drop(label)
     return named
@@ -423,7 +423,9 @@ class Site:
     finally:
       self._row = structure.unflatten(arrays)
 
-  def _rebuild(self, named: shelf.Arrays, kept: Collection[str] = ()) -> None:
+  def _rebuild(
+    self, named: state_store.Arrays, kept: Collection[str] = ()
+  ) -> None:
     """Initializes the state for the current quorum, except for received and kept leaves."""
     port = self._port
     # The devices hold one row at a time.

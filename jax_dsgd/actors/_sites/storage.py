@@ -21,9 +21,9 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows as rows_lib
-from jax_dsgd.actors._sites import shelf, transfers
+from jax_dsgd.actors._sites import state_store, transfers
 from jax_dsgd.actors._sites.history import History
-from jax_dsgd.actors._sites.shelf import Arrays
+from jax_dsgd.actors._sites.state_store import Arrays
 
 Offers = Sequence[transfers.Offer]  # of the processes of one site
 
@@ -48,7 +48,7 @@ class Download:
     self.nbytes = 0
     self._transfer = transfer
     self._like = like
-    self._shelf = shelf.Shelf()
+    self._shelf = state_store.StateStore()
 
   def named(self, offers: Offers) -> Arrays:
     """Returns the whole leaves that a site offers. Equal ones are one object."""
@@ -180,7 +180,7 @@ def upload(
     for rank, site in enumerate(sinks):
       by_site[site] = {name: x[rank, ...] for name, x in rows.items()}
 
-  source = shelf.Shelf()
+  source = state_store.StateStore()
   offered: dict[int, list[transfers.Offer]] = {}
   for site, named in by_site.items():
     if id(named) in offered:

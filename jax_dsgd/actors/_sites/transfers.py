@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jax_dsgd.actors._sites.shelf import Shelf, Span
+from jax_dsgd.actors._sites.state_store import Span, StateStore
 
 # A piece should outlast several round trips, and end well before any timeout.
 _PIECE_SECONDS = 2.0
@@ -48,7 +48,7 @@ class Offer(NamedTuple):
   label: Hashable
 
 
-def local(shelf: Shelf) -> Endpoint:
+def local(shelf: StateStore) -> Endpoint:
   """Returns the endpoint of a shelf in this process."""
 
   def call(name, *args):

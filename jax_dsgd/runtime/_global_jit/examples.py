@@ -15,11 +15,11 @@ from jax_dsgd._internal import dataflow, jaxprs
 from jax_dsgd.runtime._global_jit import (
   axes,
   facts,
+  global_divisors,
+  match_equations,
   optimizer,
   ranks,
-  roots,
-  shares,
-  twins,
+  sqrt_rules,
 )
 from jax_dsgd.runtime._global_jit.constants import Constants
 from jax_dsgd.runtime._global_jit.facts import Fact, Reason
@@ -52,10 +52,14 @@ class Examples(dataflow.Analysis[Fact]):
 
   def __init__(self, part: Any, whole: Any, context: Context):
     super().__init__()
-    self.twins = twins.pair(part.jaxpr.eqns, whole.jaxpr.eqns, context.count)
+    self.twins = match_equations.pair(
+      part.jaxpr.eqns, whole.jaxpr.eqns, context.count
+    )
     self.rules: dict[Any, Rule] = {}
     self.gradients: dict[Any, list[Fact]] = {}
-    self.outputs = twins.atoms(part.jaxpr.outvars, whole.jaxpr.outvars)
+    self.outputs = match_equations.atoms(
+      part.jaxpr.outvars, whole.jaxpr.outvars
+    )
     self.guards = Guards(part.jaxpr, context)
     self.constants = Constants(part, whole, context)
     self._context = context
@@ -75,7 +79,9 @@ class Examples(dataflow.Analysis[Fact]):
     """Returns the twins of an equation's operands, as far as they are known."""
     twin = self.twins.get(eqn, eqn)
     is_call = eqn.primitive.name in ENTERED or jaxprs.is_call(eqn)
-    return twins.atoms(eqn.invars, twin.invars) if is_call else twin.invars
+    return (
+      match_equations.atoms(eqn.invars, twin.invars) if is_call else twin.invars
+    )
 
   def constant(self, atom: Any) -> Fact:
     """Returns the fact of a constant that is equal in both traces."""
@@ -203,7 +209,7 @@ class Examples(dataflow.Analysis[Fact]):
         result, reason = result.changed(drop=facts.SUM), Reason.STATISTIC
       if reason != Reason.NONE and not result.cause:
         result = result._replace(cause=self._cause(reason, eqn))
-      result = roots.of_result(eqn, operands, result, (self, eqn))
+      result = sqrt_rules.of_result(eqn, operands, result, (self, eqn))
       is_costly = axis is not None and name in jaxprs.PRODUCTS
       results.append(self._kept(eqn, result, is_costly or is_opaque))
     return results
@@ -211,15 +217,16 @@ class Examples(dataflow.Analysis[Fact]):
   def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
     """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
     fact, rule = operands[i], self.rules[eqn]
-    if not shares.is_possible(eqn, i, fact):
+    if not global_divisors.is_possible(eqn, i, fact):
       return fact
     twin = eqn if any(jaxprs.inner(eqn)) else self.twins.get(eqn, eqn)
     gets_axis = set(map(self._axis, eqn.outvars, twin.outvars)) - {None}
     is_needed = eqn.primitive.name not in ENTERED and (
-      gets_axis or shares.is_due(eqn, i, operands, self._is_backward(eqn))
+      gets_axis
+      or global_divisors.is_due(eqn, i, operands, self._is_backward(eqn))
     )
     is_scalar = _size(eqn.invars[i]) == 1 and (is_needed or rule.is_alone)
-    if not is_scalar and not shares.is_divisor(eqn, i):
+    if not is_scalar and not global_divisors.is_divisor(eqn, i):
       return fact
     degree = rule.shares[i] = fact.degree
     if fact.blocks.denominator > 1:

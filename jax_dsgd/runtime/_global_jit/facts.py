@@ -109,7 +109,7 @@ class Fact(NamedTuple):
       concatenation. It is a fraction if the axis holds only a part of the batch.
     cause: why it is not a worker's share of the unwrapped value.
     error: why its global value is not the unwrapped one; without one, the same as `cause`.
-    root: a `roots.Root`, if it is one.
+    root: a `sqrt_rules.Root`, if it is one.
     doubt: the line after which all this is a guess, as at another library's primitive.
   """
 

@@ -25,12 +25,12 @@ from jax_dsgd._internal.unstable import scheduling_groups, xla_metadata
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
-  draws,
   examples,
   facts,
   hooks,
   kernels,
   optimizer,
+  random_rules,
 )
 from jax_dsgd.runtime._global_jit.examples import Examples
 from jax_dsgd.runtime._global_jit.rules import Rule
@@ -165,8 +165,8 @@ class Interpreter:
       results = kernels.on_each_device(
         bind, args, [v.aval for v in eqn.outvars]
       )
-    elif rule.draw is not None and draws.can_cut(eqn, rule.draw, count):
-      results = draws.cut(eqn, args, rule.draw, self.index, count)
+    elif rule.draw is not None and random_rules.can_cut(eqn, rule.draw, count):
+      results = random_rules.cut(eqn, args, rule.draw, self.index, count)
     else:
       if rule.draw is not None:
         args = _modules.fold_in(args, self.index)

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import actors, checkpoint, runtime
-from jax_dsgd._internal import intervals, needs
+from jax_dsgd._internal import intervals, policy_required
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import build, schedules
@@ -158,7 +158,7 @@ def policy_need(experiment: build.Experiment) -> str:
   Raises:
     errors.ConfigError: the shapes show a wrong config, before Ray starts.
   """
-  with needs.collecting() as reasons:
+  with policy_required.collecting() as reasons:
     spmd.program(experiment, capacity=pacing.capacity(experiment))
   return reasons[0] if reasons else ''
 

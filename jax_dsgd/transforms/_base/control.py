@@ -11,7 +11,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, needs
+from jax_dsgd._internal import checks, policy_required
 from jax_dsgd._internal.leaves import PyTree
 
 # The fields of `Control` that a policy of rounds supplies, with a value of each
@@ -65,7 +65,7 @@ def required_control_field(extra: dict[str, Any], field: str, name: str) -> Any:
   if value is not None:
     return value
   need = f'{name} needs control.{field}'
-  if field in _FROM_A_POLICY and needs.declare_policy(need):
+  if field in _FROM_A_POLICY and policy_required.declare_policy(need):
     return jnp.asarray(_FROM_A_POLICY[field])  # Only shapes are traced.
   raise checks.NoControlError(f'{need}: call update(..., control=control)')
 

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves, needs
+from jax_dsgd._internal import checks, leaves, policy_required
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import Control
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
@@ -184,7 +184,9 @@ def sample_subnets(
     grad_fn = require_grad_fn('sample_subnets', updates, params, grad_fn)
     if budgets.ndim:  # Raises unless there is one per client.
       collectives.worker_entry(budgets, axis_name)
-    needs.declare_policy('sample_subnets sends subnets only through a server')
+    policy_required.declare_policy(
+      'sample_subnets sends subnets only through a server'
+    )
     cut = extra.get('cut')
     layers = _Layers(units, params)
 

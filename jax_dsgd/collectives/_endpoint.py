@@ -14,7 +14,7 @@ import jax
 import numpy as np
 
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.collectives import _swaps
+from jax_dsgd.collectives import _host_collectives
 
 # Programs on several devices deadlock if two threads start them in other orders.
 _DEVICES = threading.RLock()
@@ -50,7 +50,10 @@ class Port:
   """
 
   def __init__(
-    self, rank: int, swap: _swaps.Swap, mesh: jax.sharding.Mesh | None = None
+    self,
+    rank: int,
+    swap: _host_collectives.Swap,
+    mesh: jax.sharding.Mesh | None = None,
   ):
     self.rank = rank
     self.swap = swap

@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 Manifest = Mapping[str, Entry]
 
 
-class Shelf:
+class StateStore:
   """Holds sets of leaves by label, for a sender or a receiver. Any thread may use it.
 
   A sender calls `put`, `manifest` and `read`. A receiver calls `expect`, `write`, `check`
