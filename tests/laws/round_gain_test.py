@@ -8,7 +8,14 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, ledger, runtime, simulation, transforms
-from tests.laws.methods_test import AXIS, METHODS, link_bytes, noisy, trained
+from tests.laws.methods_test import (
+  AXIS,
+  METHODS,
+  link_bytes,
+  noisy,
+  trained,
+  trainer,
+)
 
 local_steps = METHODS['local_steps']
 EXACT = dsgd.compressors.identity()
@@ -98,6 +105,25 @@ def test_the_ledger_counts_the_signs_and_they_add_little(size, count):
     rows, workers.init(tx, rows), rows
   )
   assert ledger.bytes_on_link(state)[0] == compiled
+
+
+@pytest.mark.slow
+def test_the_gain_of_many_workers_on_a_small_model_does_not_spike():
+  """The gradients' correlation is 0.06, so each round should move about as far as the others."""
+  direction = np.random.default_rng(1).normal(size=(24, 2048)).astype('f4')
+
+  def gradient(x, worker, step):
+    return noise(x, worker, step) + jnp.asarray(direction)[step] / 4
+
+  tx = local_steps(optax.rmsprop(1e-5), period=1, compressor=EXACT)
+  workers = runtime.emulate(128)
+  train, x = trainer(tx, gradient, workers), jnp.zeros(2048)
+  rows, models = workers.replicate((x, tx.init(x))), []
+  for step in range(24):
+    rows = train(rows, step, step + 1)
+    models.append(rows[0][0])
+  lengths = np.linalg.norm(np.diff(models, axis=0), axis=1)[10:]
+  assert lengths.max() < 1.3 * lengths.min(), lengths
 
 
 def test_a_server_still_names_its_limit():

@@ -85,6 +85,10 @@ def test_each_leaf_moves_as_far_as_in_dense_training(name, optimizer, workers):
   if (optimizer, workers) == ('rmsprop', 32):
     # A limit that the manual names: a worker meets a row less than once in this moment's 10 steps.
     assert 0.55 < shares(moved, {'table': dense.pop('table')})['table'] < 0.75
+  if (name, optimizer, workers) == ('local_steps', 'lion', 32):
+    # The manual names this limit too. A mean of many signs is 2 / pi of what the gain assumes.
+    assert all(0.64 < x < 1 for x in shares(moved, dense).values())
+    return
   assert_as_far(moved, dense)
 
 

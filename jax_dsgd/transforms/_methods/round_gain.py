@@ -50,7 +50,8 @@ def with_measured_gain(
   grads, inner = last_step
   used, outer_gain = factors
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
-  steps = method.period if steps is None else jnp.minimum(steps, method.period)
+  period = method.period or 1
+  steps = period if steps is None else jnp.minimum(steps, period)
   is_active = (steps > 0) & jnp.asarray(active is None or active, bool)
 
   # The step in the middle of the round stands for all, so a schedule is followed.
@@ -63,18 +64,20 @@ def with_measured_gain(
   )
   traits, step = traced.traits, traced.step()
 
-  # Sample the signs that the workers compare, in two bits each.
+  if traced.communicates(axis_name):
+    return delta, state
   size = optax.tree.size(trained_leaves(delta, traits))
-  count = 4 * sign_bytes(size, workers, recipe)
-  few = dataclasses.replace(recipe, samples=count)
+  count = _sign_count(size, workers, recipe)
+  few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
   signs = step_gain.sample_signs(grads, step.steps, traits, is_active, few)
-  if not (signs and signs.own.size) or traced.communicates(axis_name):
+  if not (signs and signs.own.size):
     return delta, state
   own = signs.own[np.arange(count) * signs.own.size // count]
-  payload = jnp.packbits(jnp.stack([own > 0, own < 0]))
+  in_two_phases = count > 4 * sign_bytes(size, workers, recipe)
+  disagreement, payloads = _compare_signs(own, axis_name, in_two_phases)
 
   # Choose each entry's gain G, and rescale the displacement apart from its decay.
-  gains = method.estimate_gains(_disagreement(payload, axis_name))
+  gains = method.estimate_gains(disagreement)
   gains = step_gain.gains_by_leaf(gains, grads, traits, workers, recipe)
   gains = step_gain.clip_gains(gains, step.steps, anchor, traits, recipe, used)
   start = method.trace_optimizer(
@@ -98,7 +101,8 @@ def with_measured_gain(
   trees = powers, delta, gains, step.decay, *divisors
   trees = [leaves.pruned(x, traits) for x in trees]
   rescaled = jax.tree.map(rescale, traits, *trees)
-  state = count_message(state, 'all-gather', payload, axis_name)
+  for kind, payload in payloads.items():
+    state = count_message(state, kind, payload, axis_name)
   return leaves.merge(rescaled, delta), state
 
 
@@ -108,9 +112,33 @@ def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:
   return max(count // 4, 2)
 
 
-def _disagreement(payload: jax.Array, axis_name: str) -> jax.Array:
+def _sign_count(size: int, workers: int, recipe: Recipe) -> int:
+  """Returns how many signs a worker sends. On only a few, the gain of many workers would spike."""
+  count = 4 * sign_bytes(size, workers, recipe)
+  return 4 * workers if count < min(workers, recipe.least_signs) else count
+
+
+def _compare_signs(
+  signs: jax.Array, axis_name: str, in_two_phases: bool
+) -> tuple[jax.Array, dict[str, jax.Array]]:
+  """Returns the workers' disagreement, and the payload of each collective that this takes."""
+  if not in_two_phases:
+    payload = jnp.packbits(jnp.stack([signs > 0, signs < 0]))
+    gathered = collectives.gather(payload, axis_name)
+    return _opposite_share(gathered), {'all-gather': payload}
+
+  # Each worker compares four signs of all workers, and sends its result to all in one byte.
+  signs = signs.reshape(-1, 4)
+  payload = jnp.packbits(jnp.hstack([signs > 0, signs < 0]), axis=1)
+  share = _opposite_share(collectives.all_to_all(payload, axis_name))
+  result = jnp.round(255 * share).astype(jnp.uint8)
+  mean = collectives.gather(result, axis_name).mean() / 255
+  return mean, {'all-to-all': payload, 'all-gather': result}
+
+
+def _opposite_share(payloads: jax.Array) -> jax.Array:
   """Returns the share of opposite signs over all pairs of workers. Zeros do not count."""
-  bits = jnp.unpackbits(collectives.gather(payload, axis_name), axis=1)
+  bits = jnp.unpackbits(payloads, axis=1)
   positive, negative = bits.sum(0, jnp.float32).reshape(2, -1)
   signs = positive + negative
   pairs = jnp.sum(signs * (signs - 1)) / 2

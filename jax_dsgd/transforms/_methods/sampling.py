@@ -37,7 +37,9 @@ def random_sums(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
   chosen = _sampled_leaves(tree, recipe)
   parts = [_partial_sums(x, count, i) for i, (x, count) in enumerate(chosen)]
   leaf = np.repeat(range(len(parts)), [x.size for x in parts])
-  signs = np.random.default_rng(0).choice(np.float32([-1, 1]), (leaf.size,) * 2)
+  signs = np.random.default_rng(0).choice(
+    np.array([-1, 1], 'f4'), (leaf.size,) * 2
+  )
   partial = jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
   return partial @ (signs * (leaf[:, None] == leaf))
 
