@@ -28,8 +28,7 @@ def table() -> dict[str, Any]:
       ranges[name] = _range(tuned[name])
       if call == 'local_steps':
         ranges[name] *= ranges[call][1] / np.mean(tuned[call])
-      else:
-        ranges[name] = np.maximum(ranges[name], ranges[call])
+      ranges[name] = np.maximum(ranges[name], ranges['error_feedback'])
 
   # The suite's runs are too short for period 64. The longest run relates it to period 32.
   smallest, largest = min(by_length)[0], max(by_length)[0]
