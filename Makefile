@@ -60,7 +60,7 @@ test-ci: test-gpu test-ci-cpu
 
 test-slow: test-gpu test-slow-cpu
 
-# All cases of the five methods, for a change of a recipe
+# All cases of the six methods, for a change of a recipe
 test-methods: SLOW_CASES := methods
 test-methods: test-gpu test-ci-cpu
 

@@ -9,7 +9,7 @@ experiment's page in the documentation. `python -m experiments.rerun families`
 writes the file.
 
 These recipes are chains from the catalog, each with its own learning rate. The config
-`methods` runs the five methods with their defaults.
+`methods` runs the six methods with their defaults.
 
 Tuning: with seed 0, each learning rate is better than half and than twice its value.
 

@@ -15,7 +15,7 @@ the dense baseline of both. These nine are not in the sweep. The variant `quanti
 keeps its four bits, which need up to a fifth more steps around Muon than eight.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
-as in `llama_1b_quantized_all_reduce`, they run any of the six calls in place of streaming
+as in `llama_1b_quantized_all_reduce`, they run any of the six methods in place of streaming
 DiLoCo, and the suffix `_dense` gives the baseline. docs/cluster.md shows how to launch them.
 They download a tokenizer, and train on 10 and 21 billion tokens; pass a corpus with
 `--config.dataset.path`. They have been compiled but not trained, so their

@@ -1,8 +1,9 @@
 """Communication-efficient, decentralized and asynchronous SGD.
 
-Start with `compression`, `error_feedback`, `sign_momentum`, `gossip` or `local_steps`
-around your optimizer, or with `quantized_all_reduce`, which stays nearest to dense training.
-`algorithms` has the published methods, and `transforms` their parts.
+Six methods wrap your optimizer. Start with `quantized_all_reduce`, which is the safest.
+`error_feedback` saves more bytes, and `local_steps` the most. `compression`,
+`sign_momentum` and `gossip` suit special cases.
+`algorithms` has the published algorithms, and `transforms` their parts.
 
 Apart from parameter servers (`servers`), methods are optax transforms. The same
 code runs on one chip, on a mesh and on a pod: see `runtime`. `audit` shows

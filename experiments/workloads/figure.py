@@ -21,7 +21,7 @@ class Headline(NamedTuple):
 
 
 def headlines() -> dict[str, Headline]:
-  """Returns those of all calls, from the least saving on."""
+  """Returns those of all calls, the three main methods first."""
 
   def costs(track, call):
     table = records.read(track.name)
@@ -35,12 +35,13 @@ def headlines() -> dict[str, Headline]:
     )
     for call in CALLS
   }
-  return dict(sorted(found.items(), key=lambda x: x[1].saving))
+  main = 'quantized_all_reduce', 'error_feedback', 'local_steps'
+  return {call: found[call] for call in (*main, *CALLS)}
 
 
 def draw() -> Figure:
   """Returns a row per call, with a bar for its saving and a line from each median to the worst."""
-  canvas = Figure(figsize=(8.5, 3), layout='constrained', dpi=130)
+  canvas = Figure(figsize=(8.5, 3.4), layout='constrained', dpi=130)
   left, right = canvas.subplots(1, 2, sharey=True, width_ratios=(2, 3))
   for i, (call, found) in enumerate(headlines().items()):
     color = plots.styles([call])[call]['color']
@@ -58,12 +59,14 @@ def draw() -> Figure:
       costs = [board.DIVERGED_COST if x == board.DIVERGES else x for x in costs]
       right.plot(costs, [y, y], '|-', color=color)
       right.plot(costs[0], y, 'o', color=color, markerfacecolor=face)
-  right.plot([], 'o', color='gray', label='as given')
+  right.plot([], 'o', color='gray', label='untuned')
   right.plot([], 'o', color='gray', markerfacecolor='white', label='tuned')
   right.plot([], '-', color='gray', label='up to the worst workload')
   right.axvline(1, color='gray', ls=':', label='dense training')
-  right.legend(loc='upper right', frameon=False)
-  right.set_xlabel('cost (steps relative to dense training)')
+  right.legend(
+    loc='lower center', bbox_to_anchor=(0.45, 1), ncols=2, frameon=False
+  )
+  right.set_xlabel('steps to the same loss, relative to dense training')
   left.set(xscale='log', xlim=(1, 600), xlabel='times fewer bytes than float32')
   left.xaxis.set_major_formatter('{x:g}')
   left.invert_yaxis()

@@ -55,8 +55,8 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
       if you do not use `wrap_optimizer`.
 
   Returns:
-    A dict with `'bytes_sent'` and `'bytes_on_link'`, per device. The five methods and
-    `quantized_all_reduce` add `'client_drift'`, `'client_drift_max'` and `'client_drift_worker'`.
+    A dict with `'bytes_sent'` and `'bytes_on_link'`, per device. The six methods
+    add `'client_drift'`, `'client_drift_max'` and `'client_drift_worker'`.
     Depending on the method, it also has `'model_distance'`, `'residual'` and `'gain'`.
 
   Raises:

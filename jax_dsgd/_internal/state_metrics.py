@@ -1,4 +1,4 @@
-"""Brings a few numbers per worker from the state of the five methods to the host."""
+"""Brings a few numbers per worker from the state of a method to the host."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Readings(NamedTuple):
 def read(
   state: PyTree, params: PyTree, has_rows: bool = True
 ) -> Readings | None:
-  """Returns the readings of a state, or None if it has none of the five methods."""
+  """Returns the readings of a state, or None if it has none of the six methods."""
   wrapped = leaves.nodes(state, runtime.WorkerState)
   if not (methods := leaves.nodes(state, drift.DriftState)):
     return None

@@ -1,6 +1,6 @@
 """Published methods: short functions, named as in their papers, that return chains of transforms.
 
-This is the catalog; the five methods at the top of the package need no tuning.
+This is the catalog; the six methods at the top of the package need no tuning.
 The first method of each of the next four families runs any optimizer on each
 worker, and then exchanges its update. That is the form for AdamW and Muon, which
 do not tolerate the delay of error feedback before them.

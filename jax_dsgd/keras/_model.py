@@ -44,11 +44,11 @@ def distribute(
 
   Args:
     model: a compiled Keras model, on the JAX backend. It is changed in place.
-    method: one of the five methods, such as `dsgd.error_feedback`, or any other function from an
+    method: a method such as `dsgd.quantized_all_reduce`, or any other function from an
       optimizer and `axis_name` to a transform.
     workers: by default, the devices of the current `keras.distribution.DataParallel`.
     clip_mean_norm: the threshold of `transforms.clip_by_mean_norm`. Pass it in place of the
-      optimizer's `global_clipnorm`, which the five methods apply to one worker's gradient.
+      optimizer's `global_clipnorm`, which sees one worker's gradient if updates are compressed.
     options: further arguments of the method, such as `period=4`.
 
   Returns:

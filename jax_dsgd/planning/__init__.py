@@ -17,7 +17,7 @@ the network.
   that differ `ring_seconds`, `link_bytes`.
 * Machines: `Hierarchy`, from a cluster by `hierarchy_of` or measured by
   `calibrate`; `measure_program`, `devices_in_order`.
-* Methods: `plan_method` ranks dense training and the five methods by their time
+* Methods: `plan_method` ranks dense training and the six methods by their time
   to the dense loss on a network.
 * Clients of uneven speed: `plan_tiers` splits a model between each of them and a
   server.

@@ -32,7 +32,7 @@ and run under `jax.vmap`, `jax.shard_map` and `jax.pmap` (see `runtime`).
   gives `grad_fn` to methods that take gradients themselves, and
   `transform_gradients` puts clipping or weight decay in front of these.
 * An optimizer for each worker: `muon_adamw`, whose choice of leaves
-  `describe_muon` lists. `describe_optimizer` lists what the five methods find in any.
+  `describe_muon` lists. `describe_optimizer` lists what the six methods find in any.
 * For workers that are separate programs: `Cut`.
 * Uneven rounds, directed by `Control`: `weighted_sum`, `coded_sum`,
   `mix_groups`, `fold_late`, `substitute_missing`, `only_when_active`,

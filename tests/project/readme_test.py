@@ -124,3 +124,17 @@ def cells_of(name):
 def test_the_table_is_that_of_the_workloads(name):
   (row,) = re.findall(rf'^\| `{name}` \|.*', README, re.M)
   assert row.endswith(cells_of(name))
+
+
+def speedup_rows():
+  for gbit in (1, 10, 100):
+    plan = planned(1.1, 0.6, gbit)
+    times = {x.name: x.seconds for x in plan.methods}
+    names = 'quantized_all_reduce', 'error_feedback', plan.best.name
+    factors = [times['dense, bfloat16'] / times[x] for x in names]
+    cells = [f'{x:.2g}' if x > 1.03 else 'none' for x in factors]
+    yield f'| {gbit} Gbit/s | {" | ".join(cells)} |'
+
+
+def test_the_speedups_are_those_of_the_planner():
+  assert '\n'.join(speedup_rows()) in README

@@ -188,7 +188,7 @@ def row_shapes(learner: Learner, members: Members) -> Row:
 
 
 def warn_of_lost_weights(learner: Learner) -> None:
-  """Warns if the optimizer inside one of the five methods cancels unequal `site_weights`."""
+  """Warns if the optimizer inside one of the six methods cancels unequal `site_weights`."""
   if learner.site_weights is None or not np.ptp(learner.site_weights):
     return
   everyone = tuple(range(learner.workers))

@@ -1,6 +1,6 @@
 """Which defaults a run has: those of its method, or those that it was stored with.
 
-The five methods take over data and save the shared state. All other methods keep the
+The six methods take over data and save the shared state. All other methods keep the
 behavior of release 0.3.0, whose programs expect exact resumes and no foreign reads.
 """
 

@@ -75,7 +75,7 @@ def differences(
 
 
 def drift(port: collectives.Port, row: Row) -> Sequence[float]:
-  """Returns the largest distance of a leaf to its anchor, and that norm, in the five methods."""
+  """Returns the largest distance of a leaf to its anchor, and that norm, in the six methods."""
   anchors = membership.models(row)['anchors']
   if len(anchors) != 1 or not membership.has_builtin_method(row['state']):
     return 0.0, 0.0

@@ -64,7 +64,7 @@ def train_across_sites(
     hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
     whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
       for bit. Otherwise they hold what a joiner copies, from one site. With None, that is so
-      for the five methods alone, and a resumed run continues as before.
+      for the six methods alone, and a resumed run continues as before.
 
   Returns:
     The mean of the members' models, the trace and the metrics.

@@ -1,1 +1,1 @@
-"""Chooses among dense training and the five methods."""
+"""Chooses among dense training and the six methods."""

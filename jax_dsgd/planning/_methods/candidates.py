@@ -44,7 +44,7 @@ class Traffic(NamedTuple):
 
 
 class Candidate(NamedTuple):
-  """Dense training in bfloat16, or a call of the front door with its arguments."""
+  """Dense training in bfloat16, or one of the six methods with its arguments."""
 
   method: str
   period: int = 1

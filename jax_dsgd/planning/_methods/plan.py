@@ -1,4 +1,4 @@
-"""Ranks dense training and the five methods by their predicted time to the dense loss."""
+"""Ranks dense training and the six methods by their predicted time to the dense loss."""
 
 from __future__ import annotations
 
@@ -125,8 +125,8 @@ def plan_method(
       time = cost * steps * (step_seconds + wait)
 
   Dense training waits up to `overlap * step_seconds` less.
-  The candidates are dense training in bfloat16, `quantized_all_reduce` and `error_feedback` in four
-  bits, the five methods, and `local_steps` with periods from 2 to 64. A candidate's cost is the
+  The candidates are dense training in bfloat16, the six methods, `error_feedback` in four bits, and
+  `local_steps` with periods from 2 to 64. They are ranked by speed alone. A candidate's cost is the
   number of steps that it needs, relative to dense training, and was measured on small models. The
   prediction assumes as many round trips as Gloo's collectives take, and ignores the time spent on
   compression. Nothing is traced or compiled. Around Muon, `quantized_all_reduce` needs up to a
@@ -140,7 +140,7 @@ def plan_method(
     bandwidth: the bytes per second of one worker's link; 10 Gbit/s are 1.25e9.
     round_trip: the seconds of a round trip between two workers, as `ping` reports it.
     memory: the bytes per worker that a method may add to the optimizer's state; None for no limit.
-    non_iid: whether the workers' data differ. The five methods then get this argument.
+    non_iid: whether the workers' data differ. Methods that compress updates then get it too.
       `sign_momentum` has no correction for such data, and is left out.
     overlap: the share of `step_seconds` during which a dense all-reduce can already run, by default
       the backward pass. Divide it by the number of micro-batches that you accumulate.

@@ -47,7 +47,7 @@ class Audit:
     inside: the bytes that a worker's devices send to each other.
     transfers: the collectives, from the most bytes between workers on.
     findings: for each excess of `between` over 1.2 times `ledger`, a line with its likely cause.
-    leaves: for each of the five methods in the step, its number of leaves, and how many are
+    leaves: for each of the six methods in the step, its number of leaves, and how many are
       frozen, normalized, decayed and Muon's; see `transforms.describe_optimizer`.
     saving: `dense` over the bytes between workers in an average step. A round counts as one
       step, unless it is one of `local_steps` or a refresh. None if either is unknown or 0.

@@ -51,7 +51,7 @@ def kind_of(
   params: PyTree,
   line: str = '',
 ) -> Kind:
-  """Traces a method to find its `Kind`. The five methods leave out their exchanges."""
+  """Traces a method to find its `Kind`. The six methods leave out their exchanges."""
   if workers.count == 1:
     return Kind()
   with tags.is_shape_only_trace(True):

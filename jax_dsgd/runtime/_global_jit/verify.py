@@ -112,7 +112,7 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   initialization, so the comparison is repeated with the parameters randomly perturbed by a tenth of
   their size.
 
-  Under the five methods and `quantized_all_reduce`, it also reports how much the optimizer's
+  Under the six methods, it also reports how much the optimizer's
   clipping shortens the workers' gradients and the dense one, on this batch and in this state.
 
   It compiles both steps and runs them twice, so the unwrapped one must fit in memory; a

@@ -97,7 +97,7 @@ _NAMESPACES: dict[str, dict[ModuleType, Any]] = {
   'sharding': {shardings: shardings.Planner},
   'tracker': {trackers: trackers.Tracker},
 }
-# The calls at the top of the package
+# The methods at the top of the package
 METHODS = {name: getattr(jax_dsgd, name) for name in base.CALLS}
 # Arguments whose name is not that of their kind
 _KINDS = {

@@ -75,7 +75,7 @@ usage: jax-dsgd COMMAND [FLAGS]
 Trains with compressed, decentralized and asynchronous SGD. For example:
 
   jax-dsgd sweep --config=methods --workdir=runs/methods
-  jax-dsgd train --config=methods:sign_momentum --workdir=runs/sign_momentum
+  jax-dsgd train --config=methods:local_steps --workdir=runs/local_steps
 
 commands:
 {commands}

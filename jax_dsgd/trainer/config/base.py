@@ -14,7 +14,7 @@ import ml_collections
 from jax_dsgd._internal import checks
 from jax_dsgd.trainer.config import errors, schema
 
-# The five methods, which exchange the optimizer's steps
+# The methods that compress updates
 METHODS = (
   'compression',
   'error_feedback',
@@ -22,7 +22,7 @@ METHODS = (
   'gossip',
   'local_steps',
 )
-# The calls at the top of the package, and the variants that run them
+# All six methods, and the variants that run them
 CALLS = (*METHODS, 'quantized_all_reduce')
 # The data and the model of small runs on text, for the tests
 SMALL_TEXT = {

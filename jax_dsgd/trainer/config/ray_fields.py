@@ -49,7 +49,7 @@ FIELDS = {
     kinds.BOOL,
     None,
     'Across sites: whether checkpoints hold the state of every site, for a bit-exact resume. '
-    'By default the five methods save only what a joiner copies, and a resumed run continues as '
+    'By default the six methods save only what a joiner copies, and a resumed run continues as '
     'before.',
     may_change=True,
   ),
@@ -70,7 +70,7 @@ FIELDS = {
     kinds.BOOL,
     None,
     'Across sites: whether sites compute the batches of absent and slower ones. By default that '
-    'is on for the five methods alone, and a resumed run continues as before.',
+    'is on for the six methods alone, and a resumed run continues as before.',
     may_change=True,
   ),
   'balance': Field(

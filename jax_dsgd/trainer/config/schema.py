@@ -183,7 +183,7 @@ FIELDS = {
   'per_shard': Field(
     kinds.BOOL,
     False,
-    'Each device compresses and sends its own shard of the model (`Workers.per_shard`). The five '
+    'Each device compresses and sends its own shard of the model (`Workers.per_shard`). The six '
     'methods do so without it.',
   ),
   'steps': Field(

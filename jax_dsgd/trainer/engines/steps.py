@@ -159,7 +159,7 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
     advice = ''
     if workers.inner_axes:
       advice = (
-        '; the devices of a worker each send what they all hold: use one of the five methods, '
+        '; the devices of a worker each send what they all hold: use one of the six methods, '
         'such as error_feedback, or config.per_shard without config.sharding'
       )
     warnings.warn(

@@ -252,7 +252,7 @@ def local_step(
 
 
 def _noted(period: Period, state: LocalStepsState) -> dict[str, int]:
-  """Rounds around a call of the front door tell their period to `audit` and the wrappers."""
+  """Rounds around one of the six methods tell their period to `audit` and the wrappers."""
   has_call = membership.has_builtin_method(state.outer)
   return {'steps': period} if has_call and isinstance(period, int) else {}
 
