@@ -9,7 +9,7 @@ gain g is 1 for SGD. For normalized steps it is f min(W^(1/3), a), and `round_ga
     optimizer   period       a      r      f
     Muon        1            1.85   1.85   1
                 8            1.85   1      1
-                36 or more   1.85   0.74   0.64
+                36 or more   1.85   1      0.64
     others      1            1.6    1.6    1
                 8            1.6    0.4    1
                 36 or more   1.6    0.4    0.64
@@ -207,8 +207,7 @@ def _settings(
   rate = recipe.outer_learning_rate
   outer_gain = rate / (1 - recipe.outer_momentum)
   if is_muon:
-    rate = shortness**recipe.muon_rate_exponent
-    outer_gain = recipe.muon_outer_gain
+    rate, outer_gain = 1.0, recipe.muon_outer_gain
 
   # Toward a period of 1 the rate approaches the outer gain, which leaves no momentum.
   exponent = math.log(short, recipe.short_period)
