@@ -411,7 +411,8 @@ class LocalSteps(ErrorFeedback):
   def __init__(self, x, optimizer, non_iid=False, period=8):
     super().__init__(x, optimizer, non_iid)
     self.period = period
-    self.release = 0.3 if non_iid or optimizer == 'muon' else 0.5
+    is_slow = optimizer == 'muon' or (optimizer == 'adamw' and period <= 4)
+    self.release = 0.3 if non_iid or is_slow else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
 
@@ -465,6 +466,7 @@ class LocalSteps(ErrorFeedback):
     )
     u, d = middle.steps(grads), middle.decay(self.anchor)
     longest = 0.01 * max(abs(self.flat(self.anchor)).mean(), 0.1)
+    longest *= min(8 / self.period, 1) ** 0.5
 
     def rescale(x, u, d, divisor):
       G = np.maximum(np.minimum(longest / leaf_mean(abs(u)), full), g)

@@ -79,7 +79,10 @@ def with_measured_gain(
   # Choose each entry's gain G, and rescale the displacement apart from its decay.
   gains = method.estimate_gains(disagreement)
   gains = step_gain.gains_by_leaf(gains, grads, traits, workers, recipe)
-  gains = step_gain.clip_gains(gains, step.steps, anchor, traits, recipe, used)
+  # Workers drift apart as the root of the period, so a longer round needs shorter steps.
+  longest = recipe.longest_step * min(recipe.short_period / period, 1) ** 0.5
+  limits = dataclasses.replace(recipe, longest_step=longest)
+  gains = step_gain.clip_gains(gains, step.steps, anchor, traits, limits, used)
   start = method.trace_optimizer(
     grads, method.optimizer.init(anchor), anchor, extra
   )

@@ -20,7 +20,8 @@ linearly from 1 over 64 rounds or 512 steps, whichever ends first, and r never e
 SGD with momentum uses the same b, but divides its local steps by a' instead of a, and multiplies p
 by a' / a. Here a' is 1 up to a period of 2, and rises linearly to 1.6 at a period of 8.
 
-With Muon or `non_iid`, an exchange adds 0.3 of the residual instead of half.
+An exchange adds 0.3 of the residual instead of half with Muon, with `non_iid`, and with a measured
+gain up to a period of 4.
 """
 
 from __future__ import annotations
@@ -82,10 +83,11 @@ class SlowMomentumState(NamedTuple):
 
 
 def in_rounds(
-  method: UpdatePipeline, outer: Outer, muon_exchange: Transform
+  method: UpdatePipeline, outer: Outer, slow_exchange: Transform
 ) -> Transform:
-  """Runs the stages of `pipeline` with one exchange per round. Muon takes `muon_exchange`."""
-  senders = method, dataclasses.replace(method, exchange=muon_exchange)
+  """Runs the stages of `pipeline` with one exchange per round, which may be the slow one."""
+  senders = method, dataclasses.replace(method, exchange=slow_exchange)
+  is_short = (method.period or 1) <= method.recipe.short_period / 2
 
   def init(params):
     inner = method.optimizer.init(params)
@@ -136,6 +138,7 @@ def in_rounds(
 
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
     keeps_gain = has_server or is_muon or not isinstance(outer, str)
+    keeps_gain |= not any(x.is_normalized for x in jax.tree.leaves(traits))
 
     # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
     def send(delta, state, anchor, **extra):
@@ -149,7 +152,7 @@ def in_rounds(
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
-      sender = senders[is_muon]
+      sender = senders[is_muon or (is_short and not keeps_gain)]
       sent = sender.send_steps(delta, traits, state, anchor, sizes, extra)
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
