@@ -6,7 +6,7 @@ transfers to a wider model, but not to digits. The `_v2` weights, from three
 small tasks, match SlowMo on one of them and lose on the other two. LAgg-A puts
 four times as many bytes on each link as the other methods.
 
-Results: docs/learned.md, from experiments/results/learned_*.json.
+Results: experiments/meta/README.md, from experiments/results/learned_*.json.
 
 Time: two CPU minutes for the default variant, and 30 for all shipped weights.
 Ten CPU minutes for the results.
@@ -179,7 +179,7 @@ def _comparison() -> ml_collections.ConfigDict:
 
 
 def _results() -> ml_collections.ConfigDict:
-  """The tables of docs/learned.md: all shipped weights, and Fashion-MNIST too."""
+  """The tables of experiments/meta/README.md: all shipped weights, and Fashion-MNIST too."""
   settings = _comparison().to_dict()
   baselines = ('local SGD', 'SlowMo', 'FedAdam', 'DiLoCo')
   methods = {name: settings['methods'][name] for name in baselines}

@@ -13,6 +13,7 @@ sys.path[:0] = [str(DOCS), str(DOCS.parent)]
 
 import cards  # noqa: E402
 import docstrings  # noqa: E402
+import included  # noqa: E402
 import moved  # noqa: E402
 import reference  # noqa: E402
 
@@ -21,10 +22,6 @@ import jax_dsgd  # noqa: E402
 _setup = configparser.ConfigParser()
 _setup.read(DOCS.parent / 'setup.cfg')
 _url = _setup['metadata'].get('url', '')
-_INCLUDED = {
-  'CHANGELOG.md': 'changelog.md',
-  'experiments/README.md': 'benchmarks.md',
-}
 
 project = 'jax_dsgd'
 author = _setup['metadata']['author']
@@ -67,17 +64,10 @@ html_theme_options = {
 }
 
 
-def link_included_files(app: object, page: str, source: list[str]) -> None:
-  """Points links to files outside docs/ at the pages that include them."""
-  del app, page
-  for file, including in _INCLUDED.items():
-    source[0] = source[0].replace(f'](../{file}', f']({including}')
-
-
 def setup(app):
   """Writes the generated pages, and teaches autodoc how our docstrings are written."""
   app.connect('builder-inited', reference.write)
-  app.connect('source-read', link_included_files)
+  app.connect('source-read', included.expand)
   # Before napoleon, which has priority 500.
   app.connect('autodoc-process-docstring', docstrings.convert, priority=400)
   app.connect('autodoc-process-docstring', cards.insert, priority=450)

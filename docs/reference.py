@@ -46,20 +46,20 @@ that assume IID data.
 EXPERIMENTS = """
 Each experiment is a file in ``configs/`` that compares methods on one problem.
 Its page has the claim, the results, what was tuned, and the command.
-:doc:`/results` says how to rerun them.
+:doc:`/rerun` says how to rerun them.
 """
 NOTEBOOKS = """
 Each notebook runs in Colab or Jupyter in a few minutes at most, without an accelerator.
 """
 # The sections of the first page, with their members as a user names them
-FRONT_DOOR = {
+MAIN_FUNCTIONS = {
   'Methods': (
+    'quantized_all_reduce',
     'error_feedback',
+    'local_steps',
     'compression',
     'sign_momentum',
     'gossip',
-    'local_steps',
-    'quantized_all_reduce',
   ),
   'Adding a method to a program': (
     'runtime.on_mesh',
@@ -88,8 +88,9 @@ SYSTEMS = (
   'simulation',
 )
 METHODS = """
-Most programs need only the functions on this page. Start with `dsgd.error_feedback` around your
-optimizer, as in :doc:`/add_to_your_program`. The names assume ``import jax_dsgd as dsgd``.
+Most programs need only the functions on this page. Start with `dsgd.quantized_all_reduce` around
+your optimizer, as in :doc:`/add_to_your_program`. It is the safest method. `dsgd.error_feedback`
+saves more bytes, and `dsgd.local_steps` the most. The names assume ``import jax_dsgd as dsgd``.
 
 In the formulas, x stands for the parameters and W for the number of workers. A *step* is the update
 that an optimizer returns. It is *normalized* if its length does not grow with the gradient, as in
@@ -97,7 +98,7 @@ Adam. *Dense* training all-reduces the uncompressed gradients. *Link bytes* are 
 one worker's network link.
 """
 MODULES = """
-Most programs need only the first page, :doc:`methods`. The published methods are in
+Most programs need only the page :doc:`methods`. The published methods are in
 :doc:`/algorithms/index`.
 """
 FOR_AUTHORS = """
@@ -237,7 +238,7 @@ def algorithm_pages() -> Iterator[tuple[str, str]]:
 
 
 def module_pages() -> Iterator[tuple[str, str]]:
-  """Yields the front door, a page for each other module, and the page that lists them."""
+  """Yields the main functions, a page for each other module, and the page that lists them."""
   yield 'reference/methods.rst', '\n'.join(front_page())
   modules = [x for x in jax_dsgd.__all__ if inspect.ismodule(member_of(x))]
   summaries = {}
@@ -260,12 +261,12 @@ def module_pages() -> Iterator[tuple[str, str]]:
 
 
 def module_index(summaries: Mapping[str, str]) -> Iterator[str]:
-  """Yields the lines of the index: the front door, and then both groups of modules."""
+  """Yields the lines of the index: the main functions, and then both groups of modules."""
   systems = {name: summaries[name] for name in SYSTEMS}
   parts = {name: x for name, x in summaries.items() if name not in systems}
   yield from (heading('Modules'), MODULES)
   yield heading('Main functions', '-')
-  yield from (front_table(), contents(['methods']))
+  yield front_table()
   yield heading('Parts for authors of methods', '-')
   yield from (FOR_AUTHORS, page_table(parts))
   yield heading('Systems from papers', '-')
@@ -275,7 +276,7 @@ def module_index(summaries: Mapping[str, str]) -> Iterator[str]:
 def front_page() -> Iterator[str]:
   """Yields the lines of the first page."""
   yield from (heading('Main functions'), METHODS, front_table())
-  for title, names in FRONT_DOOR.items():
+  for title, names in MAIN_FUNCTIONS.items():
     yield heading(title, '-')
     for name in names:
       kind = 'method' if '.' in member_of(name).__qualname__ else 'function'
@@ -287,7 +288,7 @@ def front_table() -> str:
   return table(
     {
       f'`dsgd.{name}`': summary_of(member_of(name).__doc__)
-      for name in itertools.chain(*FRONT_DOOR.values())
+      for name in itertools.chain(*MAIN_FUNCTIONS.values())
     }
   )
 
@@ -334,7 +335,7 @@ def describe(module: ModuleType, name: str) -> str:
   """Returns the directive that documents a member, or a link if the first page does."""
   target = f'{module.__name__}.{name}'
   front = [
-    docstrings.full_name(x) for x in itertools.chain(*FRONT_DOOR.values())
+    docstrings.full_name(x) for x in itertools.chain(*MAIN_FUNCTIONS.values())
   ]
   if target in front:
     return link_to_front(target)

@@ -109,10 +109,10 @@ def row(name: str) -> list[str]:
 
 
 def page(families: Mapping[str, Sequence[str]]) -> str:
-  """Returns the page: the five methods, and then the algorithms by family."""
+  """Returns the page: the main methods, and then the algorithms by family."""
   lines = [_INTRODUCTION, f'| Method | Family | {" | ".join(COLUMNS)} |']
   lines.append('|---|---|' + ':-:|' * len(COLUMNS))
-  for family, names in {'Main calls': runtimes_test.FIVE, **families}.items():
+  for family, names in {'Main methods': runtimes_test.FIVE, **families}.items():
     for name in names:
       link = name if name in runtimes_test.FIVE else f'~algorithms.{name}'
       lines.append(f'| `{link}` | {family} | {" | ".join(row(name))} |')

@@ -1,4 +1,4 @@
-"""Writes the tables of experiments/results into the READMEs and docs/*.md.
+"""Writes the tables of experiments/results into the Markdown pages that show them.
 
 `python -m experiments.tables [PAGE ...]` rewrites what stands between the lines
 `<!-- results: NAME -->` and `<!-- end -->`, by default in all pages.
@@ -15,6 +15,8 @@ from typing import Any
 
 from experiments import records
 
+WORKLOADS = records.ROOT / 'experiments' / 'workloads' / 'README.md'
+LEADERBOARD = records.ROOT / 'experiments' / 'leaderboard' / 'README.md'
 _START = re.compile(r'^<!-- results: (\S+) -->$', re.M)
 _BLOCK = re.compile(
   r'^<!-- results: (\S+) -->\n(?:(?!<!-- results:).*\n)*?<!-- end -->$', re.M
@@ -23,7 +25,7 @@ _BLOCK = re.compile(
 
 def pages() -> list[pathlib.Path]:
   """Returns the pages that may hold tables."""
-  patterns = 'README.md', 'experiments/README.md', 'docs/*.md'
+  patterns = 'README.md', 'experiments/**/*.md', 'docs/*.md'
   return [x for pattern in patterns for x in sorted(records.ROOT.glob(pattern))]
 
 

@@ -4,7 +4,7 @@
   python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
   python -m experiments.benchmarks.gpu_updates --five
 
-No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. docs/performance.md
+No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. experiments/benchmarks/README.md
 explains the columns. It takes about ten minutes.
 """
 

@@ -9,7 +9,7 @@ one, with donated arguments. The models are a small transformer on 16 lines of
 text, and 4 and 400 leaves whose gradient is a single pass over the parameters,
 where every additional pass shows. The two programs take turns, so that both run
 under the same conditions. The ratio is the median over the turns. Goal: at
-most 1.05. docs/performance.md has the table.
+most 1.05. experiments/benchmarks/README.md has the table.
 
 The second table shows a round of FedAvg for 250, 500 and 1,000 clients that
 `control` samples, each with a small convolutional network, emulated on one

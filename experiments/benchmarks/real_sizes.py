@@ -2,7 +2,8 @@
 
   python -m experiments.benchmarks.real_sizes --workdir=runs/real_sizes
 
-No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md, which explains the columns.
+No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. README.md in this folder
+explains the columns.
 It takes up to an hour, and the same command resumes.
 """
 

@@ -4,7 +4,7 @@
 
 Eight processes train an MLP on the digits. Their gradients are real, and each step
 is stretched to `--seconds`, on one of them to five times as long. So the cores of
-this machine do not decide the result. `docs/benchmarks_sites.md` has the tables.
+this machine do not decide the result. `experiments/benchmarks/sites.md` has the tables.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from experiments.leaderboard import (
 from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / 'leaderboard'
-_PAGES = sorted(map(str, records.ROOT.glob('docs/leaderboard*.md')))
+_PAGES = [str(tables.LEADERBOARD)]
 _FIGURE = records.ROOT / 'docs' / '_static' / 'leaderboard.png'
 
 

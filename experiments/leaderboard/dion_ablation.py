@@ -83,7 +83,7 @@ def main() -> None:
     if variant not in losses:
       losses[variant] = final_loss(variant)
       _save(losses)
-  tables.main([str(records.ROOT / 'docs' / 'leaderboard_studies.md')])
+  tables.main([str(tables.LEADERBOARD)])
   print(tables.markdown(records.read(NAME)))
 
 

@@ -2,7 +2,7 @@
 
   python -m experiments.recheck [RESULT ...] [--data=DATA]
 
-DATA is a folder with the data sets that docs/results.md lists. A result that needs
+DATA is a folder with the data sets that experiments/results/README.md lists. A result that needs
 something which this machine lacks is skipped. The status is 1 if a cell has moved
 or its run has failed. At the same commit, the same command resumes.
 """

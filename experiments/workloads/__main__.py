@@ -15,7 +15,6 @@ from experiments.workloads import board, figure
 from jax_dsgd._internal import checks
 
 _LOCKS = records.ROOT / 'runs' / board.NAME
-_PAGE = records.ROOT / 'docs' / 'workloads.md'
 _FIGURE = records.ROOT / 'docs' / '_static' / 'workloads.png'
 
 
@@ -46,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> None:
   except KeyboardInterrupt:
     sys.exit('workloads: interrupted; the same command resumes')
   with protocol.writing(_LOCKS):
-    tables.main([str(_PAGE)])
+    tables.main([str(tables.WORKLOADS)])
     figure.draw().savefig(_FIGURE)
   print(tables.of_result(track.name))
 

@@ -161,7 +161,7 @@ def main() -> None:
     if not programs.is_done(NAME, records.FOLDER, key, today):
       found[key] = of_entry(name, task(name), entry)
       save(found, programs.stamped(NAME, records.FOLDER, key, today, start))
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

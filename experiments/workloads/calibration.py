@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, tasks, training
 
@@ -140,7 +140,7 @@ def main() -> None:
     note='The mean prediction over the true mean, by task and examples per worker.',
     columns=[Column('Method'), *(Column(x, '', '.2f') for x in COLUMNS)],
   )
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

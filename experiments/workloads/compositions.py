@@ -9,7 +9,7 @@ import jax
 import optax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, training
 
@@ -83,7 +83,7 @@ def main() -> None:
     note='The cost in steps, and how many times fewer bytes a step sends than a dense all-reduce.',
     columns=[Column('Recipe'), *columns],
   )
-  tables.main([str(records.ROOT / 'docs' / 'compose.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

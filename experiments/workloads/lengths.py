@@ -140,4 +140,4 @@ def _save(
 if __name__ == '__main__':
   argparse.ArgumentParser(description=__doc__).parse_known_args()
   run(records.ROOT / 'runs' / NAME)
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])

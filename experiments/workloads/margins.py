@@ -51,7 +51,7 @@ def main() -> None:
       data=found,
       programs=programs.stamped(NAME, records.FOLDER, entry, today, start),
     )
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

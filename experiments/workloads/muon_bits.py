@@ -6,7 +6,7 @@ import argparse
 import functools
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, training
 
@@ -54,7 +54,7 @@ def main() -> None:
       Column('Times fewer bytes', '', '.1f'),
     ],
   )
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

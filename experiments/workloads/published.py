@@ -164,7 +164,7 @@ def main() -> None:
     )
   except (ValueError, OSError) as error:
     sys.exit(f'published: {error}')
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

@@ -101,7 +101,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     sys.exit(f'resnet: {error}')
   except KeyboardInterrupt:
     sys.exit('resnet: interrupted; the same command resumes')
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
   print(tables.markdown(records.read(NAME)))
 
 

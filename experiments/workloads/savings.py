@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 import jax_dsgd as dsgd
-from experiments import programs, records, tables
+from experiments import programs, tables
 from experiments.records import Column
 from experiments.workloads import board
 from jax_dsgd.trainer.config.base import CALLS
@@ -63,7 +63,7 @@ def main() -> None:
     note='Counted by `audit` in the compiled step.',
     columns=[Column('Call'), Column('Times fewer bytes', '', '.0f')],
   )
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

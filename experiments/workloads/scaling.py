@@ -11,7 +11,7 @@ import functools
 import jax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, training
 from jax_dsgd.trainer.config.base import CALLS
@@ -95,7 +95,7 @@ def main() -> None:
       Column(f'Times fewer bytes, {WORKERS[-1]}', '', '.0f'),
     ],
   )
-  tables.main([str(records.ROOT / 'docs' / 'workloads.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

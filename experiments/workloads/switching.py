@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 import jax_dsgd as dsgd
-from experiments import records, tables
+from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, training
 from jax_dsgd.trainer.config.base import CALLS
@@ -109,7 +109,7 @@ def main() -> None:
     note='The test loss above that of dense training, in nats.',
     columns=[Column('Call'), *(Column(x, '', '.3f') for x in _COLUMNS)],
   )
-  tables.main([str(records.ROOT / 'docs' / 'checkpoints.md')])
+  tables.main([str(tables.WORKLOADS)])
 
 
 if __name__ == '__main__':

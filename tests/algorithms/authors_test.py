@@ -2,7 +2,7 @@
 
 `authors.npz` holds our inputs, and what the authors' programs computed from them.
 `authors.json` says, for each system, which code ran, what was replaced, and the largest
-difference that we measured. docs/reproductions.md explains where the two sides differ,
+difference that we measured. experiments/papers/README.md explains where the two sides differ,
 and so why some settings here are not the defaults.
 
 Each case is a function that returns our version of the stored array of its name. Its

@@ -473,8 +473,7 @@ def test_one_worker_is_plain_optax_and_a_server_learns():
 
 
 def test_the_page_describes_the_networks():
-  pages = (records.ROOT / 'docs').glob('leaderboard*.md')
-  page = ''.join(x.read_text() for x in pages)
+  page = tables.LEADERBOARD.read_text()
   nbytes = 4 * 120_640
   for name, link in networks.NETWORKS.items():
     seconds = planning.ring_seconds('all-reduce', nbytes, 8, **link._asdict())

@@ -67,7 +67,9 @@ def test_a_block_needs_its_end_and_its_file(tmp_path):
     tables.refreshed(PAGE, tmp_path)
 
 
-@pytest.mark.parametrize('page', tables.pages(), ids=lambda page: page.name)
+@pytest.mark.parametrize(
+  'page', tables.pages(), ids=lambda page: str(page.relative_to(records.ROOT))
+)
 def test_a_page_shows_its_result_files(page):
   text = page.read_text(encoding='utf-8')
   assert tables.refreshed(text) == text, 'run python -m experiments.tables'

@@ -8,6 +8,7 @@ import shlex
 
 import pytest
 
+from docs import included
 from experiments import tables
 from jax_dsgd import trainer
 
@@ -31,11 +32,25 @@ def commands(page):
 
 
 def test_links_lead_somewhere_and_to_every_page():
-  pages = {*tables.pages(), ROOT / 'CHANGELOG.md'}
+  pages = {*tables.pages(), *ROOT.glob('*.md')}
   assert not {x for page in pages for x in linked(page) if not x.exists()}
   reached = {x for page in [FRONT[0], *HUBS] for x in linked(page)}
-  including = {x for x in pages if x.read_text().startswith('```{include}')}
-  assert pages - reached == {FRONT[0], *including}
+  hubs = set(HUBS)  # The sidebar leads to these.
+  assert pages - reached - hubs == {FRONT[0], *included.files().values()}
+
+
+def test_the_site_shows_every_page_outside_docs():
+  pages = {*tables.pages(), *ROOT.glob('*.md')}
+  assert {x for x in pages if x.parent != DOCS} == set(included.files())
+
+
+def test_links_of_an_included_file_lead_to_pages_of_the_site():
+  text = '[a](../README.md#plans) ![b](../../docs/_static/x.png) [c](#d) [e](https://f.g)'
+  shown = included.with_site_links(text, ROOT / 'experiments' / 'papers')
+  assert (
+    shown
+    == '[a](benchmarks.md#plans) ![b](_static/x.png) [c](#d) [e](https://f.g)'
+  )
 
 
 @pytest.mark.parametrize('page', FRONT, ids=lambda page: page.name)

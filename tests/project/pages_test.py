@@ -16,10 +16,15 @@ BLOCKS = re.compile(
 )
 PAGES = [
   page
-  for page in [ROOT / 'README.md', *sorted((ROOT / 'docs').glob('*.md'))]
+  for pattern in ('*.md', 'docs/*.md', 'experiments/**/*.md')
+  for page in sorted(ROOT.glob(pattern))
   if BLOCKS.search(page.read_text())
 ]
 LOSS = re.compile(r'(?<=loss )\d+\.\d+')
+
+
+def name_of(page):
+  return page.relative_to(ROOT).as_posix().removeprefix('docs/')
 
 
 def with_expected_losses(printed, expected):
@@ -47,7 +52,7 @@ def test_pages_with_code_are_found():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('page', PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize('page', PAGES, ids=name_of)
 def test_the_blocks_of_a_page_run_in_order(page):
   text = page.read_text()
   names = {}

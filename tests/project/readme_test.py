@@ -1,4 +1,4 @@
-"""The tables of the README and of "Choose a method" follow from the results."""
+"""The tables of the README, "Results" and "Choose a method" follow from the stored results."""
 
 import functools
 import itertools
@@ -18,6 +18,7 @@ from jax_dsgd.trainer.config import base
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
+RESULTS = (ROOT / 'docs' / 'results.md').read_text()
 
 
 def mean(result, row, column):
@@ -71,7 +72,7 @@ ADVICE = re.compile(r'md#([\w-]+)\) \| `(\w+)\((\w+)(.*)\)` \|(.*)\|')
 
 
 def advised(anchor, method, optimizer, argument):
-  """Returns the cells of a row of "Choose a method", from its board."""
+  """Returns the cells of a row of "Results", from its board."""
   result, column = BOARDS[anchor]
   suffix = {'': '', ', period=36': '_36', ', non_iid=True': '_non_iid'}
   name = f'{optimizer}_{method}{suffix[argument]}'
@@ -85,7 +86,7 @@ def advised(anchor, method, optimizer, argument):
 
 
 def test_the_advice_is_that_of_the_boards():
-  rows = ADVICE.findall((ROOT / 'docs' / 'choose.md').read_text())
+  rows = ADVICE.findall(RESULTS)
   assert {row[0] for row in rows} == set(BOARDS)
   assert [row[-1] for row in rows] == [advised(*row[:-1]) for row in rows]
 
@@ -122,8 +123,9 @@ def cells_of(name):
 
 @pytest.mark.parametrize('name', base.CALLS)
 def test_the_table_is_that_of_the_workloads(name):
-  (row,) = re.findall(rf'^\| `{name}` \|.*', README, re.M)
-  assert row.endswith(cells_of(name))
+  for page in (README, RESULTS):
+    (row,) = re.findall(rf'^\| `{name}` \|.*', page, re.M)
+    assert row.endswith(cells_of(name))
 
 
 def speedup_rows():

@@ -1,4 +1,4 @@
-"""The functions and commands that docs/systems.md names exist."""
+"""The functions and commands that experiments/papers/systems.md names exist."""
 
 import functools
 import importlib.util
@@ -13,7 +13,7 @@ from experiments import records
 from jax_dsgd.trainer.config import loading
 
 ROOT = pathlib.Path(__file__).parents[2]
-PAGE = (ROOT / 'docs' / 'systems.md').read_text()
+PAGE = (ROOT / 'experiments' / 'papers' / 'systems.md').read_text()
 ENTRIES = re.findall(
   r'^\*\*([^*]+)\*\* \(\[arXiv ([\d.]+)\]\(https://arxiv.org/abs/\2\)\)\. Verdict: .+\n\n'
   r'\* Paper: (?:.+\n)+?\* Ours: (?:.+\n)+?\* Call: (.+)\n\* Run: (.+)$',

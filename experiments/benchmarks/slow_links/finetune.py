@@ -3,7 +3,7 @@
   python -m experiments.benchmarks.slow_links.finetune --workdir=runs/lm --torch=python3
 
 `--torch` is a Python with PyTorch and transformers. Like `network`, this needs
-Linux, root and iproute2, and the same command resumes. docs/network.md describes
+Linux, root and iproute2, and the same command resumes. README.md in this folder describes
 the method.
 """
 
