@@ -28,7 +28,8 @@ _PATH = re.compile(r'\b(?:jax_dsgd|experiments)(?:[.:]\w+)+')
 def texts():
   """The text and the programs of each guide, notebook and config."""
   root = pathlib.Path()
-  for file in [root / 'README.md', *root.glob('docs/*.md')]:
+  pages = *root.glob('docs/*.md'), *root.glob('experiments/*/**/*.md')
+  for file in [root / 'README.md', *pages]:
     if file.name not in _NO_GUIDES:
       text = file.read_text()
       yield text, re.findall(r'^```python\n(.*?)^```', text, re.M | re.S)
