@@ -17,6 +17,7 @@ DOCS = ROOT / 'docs'
 HUBS = [DOCS / f'{x}.md' for x in ('references', 'topics', 'appendix')]
 SIDEBAR = re.findall(r'^(\w+)$', (DOCS / 'index.md').read_text(), re.M)
 FRONT = [ROOT / 'README.md', *(DOCS / f'{x}.md' for x in SIDEBAR[: -len(HUBS)])]
+PAGES = {*tables.pages(), *ROOT.glob('*.md'), ROOT / '.github' / 'RELEASING.md'}
 
 
 def linked(page):
@@ -32,16 +33,14 @@ def commands(page):
 
 
 def test_links_lead_somewhere_and_to_every_page():
-  pages = {*tables.pages(), *ROOT.glob('*.md')}
-  assert not {x for page in pages for x in linked(page) if not x.exists()}
+  assert not {x for page in PAGES for x in linked(page) if not x.exists()}
   reached = {x for page in [FRONT[0], *HUBS] for x in linked(page)}
   hubs = set(HUBS)  # The sidebar leads to these.
-  assert pages - reached - hubs == {FRONT[0], *included.files().values()}
+  assert PAGES - reached - hubs == {FRONT[0], *included.files().values()}
 
 
 def test_the_site_shows_every_page_outside_docs():
-  pages = {*tables.pages(), *ROOT.glob('*.md')}
-  assert {x for x in pages if x.parent != DOCS} == set(included.files())
+  assert {x for x in PAGES if x.parent != DOCS} == set(included.files())
 
 
 def test_links_of_an_included_file_lead_to_pages_of_the_site():
