@@ -35,8 +35,8 @@ def commands(page):
 def test_links_lead_somewhere_and_to_every_page():
   assert not {x for page in PAGES for x in linked(page) if not x.exists()}
   reached = {x for page in [FRONT[0], *HUBS] for x in linked(page)}
-  hubs = set(HUBS)  # The sidebar leads to these.
-  assert PAGES - reached - hubs == {FRONT[0], *included.files().values()}
+  sidebar = {*FRONT, *HUBS}
+  assert PAGES - reached - sidebar == set(included.files().values())
 
 
 def test_the_site_shows_every_page_outside_docs():
