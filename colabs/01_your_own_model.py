@@ -10,7 +10,8 @@
 # # 1. Your own model, eight workers, four lines
 #
 # This notebook trains a Flax model on eight workers. Only four lines differ from
-# the program for one device. Then it shows what compression saves.
+# the program for one device. Then it compares three methods, each of which sends
+# fewer bytes than the one before.
 
 # %%
 import jax
@@ -26,11 +27,11 @@ import jax_dsgd as dsgd
 # %% [markdown]
 # ## Your program
 #
-# A network, and its loss on a batch. Nothing here knows about workers.
+# Here are a network and its loss on a batch. Nothing in them knows about workers.
 
 # %%
 images, labels = load_digits(return_X_y=True)
-train_images, test_images, train_labels, test_labels = train_test_split(
+train_images, valid_images, train_labels, valid_labels = train_test_split(
   np.float32(images) / 16, labels, test_size=0.2, random_state=0
 )
 
@@ -56,15 +57,17 @@ graph = nnx.graphdef(Network(nnx.Rngs(0)))
 # ## Four lines for eight workers
 #
 # The step is that of plain optax. `wrap_step` runs it on each worker's eighth of the
-# batch, and `wrap_optimizer` puts a method in the optimizer's place. Here each
-# worker runs your optimizer, sends one bit per entry of its update, and adds what
-# the bits lose to its next one. That is *error feedback*.
+# batch, and `wrap_optimizer` puts a method in the optimizer's place. *Dense* training
+# averages the workers' gradients with an all-reduce in float32. `quantized_all_reduce`
+# sends them in four bits instead. It is the safest method, because your optimizer still
+# sees the mean gradient.
 
 # %%
 workers = dsgd.runtime.emulate(8)
 steps = 400
 adamw = optax.adamw(optax.cosine_decay_schedule(0.01, steps))
-tx = workers.wrap_optimizer(dsgd.error_feedback(adamw, axis_name='workers'))
+method = dsgd.quantized_all_reduce(adamw, axis_name='workers')
+tx = workers.wrap_optimizer(method)
 
 
 @jax.jit(static_argnums=0)
@@ -83,8 +86,6 @@ def train_step(tx, params, state, batch):
 #
 # `diagnostics` reads the method's state. It warns if the workers' data differ, if
 # one worker is faulty, or if their models move apart. Call it whenever you log.
-# The *gain* is the factor by which the method lengthens the workers' steps, so that
-# you can keep your learning rate.
 
 # %%
 params = nnx.state(Network(nnx.Rngs(0)), nnx.Param)
@@ -98,16 +99,15 @@ for name, value in dsgd.diagnostics(state).items():
   print(f'{name:24} {value:.3g}')
 
 # %% [markdown]
-# ## What does it save?
+# ## Tune the baseline
 #
-# We train with five seeds, and compare with a dense all-reduce and with the other
-# five calls. Each of them wraps the same optimizer.
+# For a fair comparison, we first find the best learning rate for dense training.
 # `bytes_on_link` counts what the network carries.
 
 
 # %%
 def train(tx, seed):
-  """Returns the bytes on a link, and the test loss, every ten steps."""
+  """Returns the bytes on a link, and the validation loss, every ten steps."""
   rng = np.random.default_rng(seed)
   params = nnx.state(Network(nnx.Rngs(seed)), nnx.Param)
   state = tx.init(params)
@@ -118,44 +118,68 @@ def train(tx, seed):
     params, state = train_step(tx, params, state, batch)
     if step % 10 == 0:
       on_link = dsgd.ledger.bytes_on_link(state)[0]
-      history.append((on_link, evaluate(params, (test_images, test_labels))))
+      history.append((on_link, evaluate(params, (valid_images, valid_labels))))
   return np.transpose(history)
 
 
+def adamw_with(learning_rate):
+  return optax.adamw(optax.cosine_decay_schedule(learning_rate, steps))
+
+
+def dense(optimizer, *, axis_name):
+  return optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
+
+
 evaluate = jax.jit(loss)
-all_reduce = optax.chain(dsgd.transforms.mean_over('workers'), adamw)
-methods = {
-  'all-reduce': all_reduce,
-  'quantized all-reduce': dsgd.quantized_all_reduce(adamw, axis_name='workers'),
-  'compression': dsgd.compression(adamw, axis_name='workers'),
-  'error feedback': dsgd.error_feedback(adamw, axis_name='workers'),
-  'sign momentum': dsgd.sign_momentum(adamw, axis_name='workers'),
-  'gossip': dsgd.gossip(adamw, axis_name='workers'),
-  'local steps': dsgd.local_steps(adamw, axis_name='workers'),
-}
+trials = {}
+for rate in (0.003, 0.01, 0.03, 0.1):
+  tx = workers.wrap_optimizer(dense(adamw_with(rate), axis_name='workers'))
+  trials[rate] = train(tx, seed=5)[1, -1]
+  print(f'learning rate {rate:<5} validation loss {trials[rate]:.3f}')
+adamw = adamw_with(min(trials, key=trials.get))
+
+# %% [markdown]
+# ## Three steps to fewer bytes
+#
+# To change the method, change one name. Take the next step only if the network is still
+# your bottleneck.
+#
+# 1. `quantized_all_reduce` sends each worker's gradient in four bits per entry.
+# 2. `error_feedback` runs your optimizer on each worker, and sends its update in one bit.
+# 3. `local_steps` sends the same, but only once in eight steps.
+#
+# All keep the learning rate of dense training, and train with five new seeds.
+
+# %%
+methods = (
+  dense,
+  dsgd.quantized_all_reduce,
+  dsgd.error_feedback,
+  dsgd.local_steps,
+)
 results = {}
-for name, method in methods.items():
-  tx = workers.wrap_optimizer(method)
+for method in methods:
+  tx = workers.wrap_optimizer(method(adamw, axis_name='workers'))
   runs = np.stack([train(tx, seed) for seed in range(5)])
-  results[name] = (runs[:, 0], runs[:, 1])
+  results[method.__name__] = (runs[:, 0], runs[:, 1])
 
 # %%
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
-dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
+dsgd.plots.curves(axes, results, along='bytes', measure='validation loss')
 axes.set_xlabel('bytes on a link, per worker')
 axes.set_title('The same steps, with a fraction of the link bytes')
 plt.show()
 for name, (on_link, losses) in results.items():
   final = dsgd.plots.plus_minus(losses[:, -1])
   print(
-    f'{name:20} test loss {final}, {on_link[0, -1] / 1e6:6.3f} MB on a link'
+    f'{name:20} validation loss {final}, {on_link[0, -1] / 1e6:6.3f} MB on a link'
   )
 
 # %% [markdown]
-# The lines are means of five seeds, and the bands reach from the lowest to the
-# highest. All methods do the same number of steps, so a line that is further to
-# the left sends less. With gossip, `params` is the mean of the workers' models, which
-# is refreshed by a dense all-reduce every 100 steps.
+# The lines are means of five seeds, and the error bars reach from the lowest to the
+# highest. All methods take the same number of steps, so a line that is further to
+# the left sends less. The three methods send about 8, 28 and 240 times fewer bytes than
+# dense training, and their final losses differ from its loss by no more than the seeds do.
 #
-# The next notebook builds such methods from parts. Notebook 7 helps to choose a
-# method for your network, and notebook 10 starts from a `pmap` program.
+# This task is easy. On harder ones, `error_feedback` and `local_steps` can need more steps,
+# because they compress updates instead of gradients. Notebooks 2 and 4 show how they work.

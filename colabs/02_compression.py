@@ -7,7 +7,7 @@
 # ---
 
 # %% [markdown]
-# # 3. Compression
+# # 2. Compression and error feedback
 #
 # Compression saves bytes and loses information. This notebook answers three
 # questions, each with a figure:
@@ -57,8 +57,9 @@ gradient = jax.grad(network_loss)(first_layer)
 # %% [markdown]
 # ## Two families of compressors
 #
-# * *Sparsifiers* send some of the entries.
-# * *Quantizers* send all entries with fewer bits.
+# * *Sparsifiers* send some of the entries: the largest (`top_k`), or random ones (`random_k`).
+# * *Quantizers* send all entries with fewer bits: a sign (`scaled_sign`), the nearest of a few
+#   levels (`scaled_blocks`), or a level that is rounded at random (`qsgd`).
 #
 # The error is `|C(g) - g| / |g|`, where `C(g)` is what the others receive
 # instead of `g`. An error of 1 is as bad as sending nothing.
@@ -71,7 +72,6 @@ families = {
   'scaled_sign': [compressors.scaled_sign()],
   'scaled_blocks': [compressors.scaled_blocks(bits) for bits in (8, 4, 2)],
   'qsgd': [compressors.qsgd(levels) for levels in (127, 7, 1)],
-  'cast': [compressors.cast('bfloat16'), compressors.cast('float8_e4m3fn')],
 }
 
 
@@ -107,14 +107,17 @@ plt.show()
 
 # %% [markdown]
 # `qsgd` is *unbiased*: its errors average out over workers and steps, so a single
-# one may be above 1. All others here need a memory.
+# one may be above 1. All others here are biased, so a worker must remember what they lose.
 
 # %% [markdown]
-# ## Why workers need a memory
+# ## Error feedback
 #
 # Eight workers minimize the mean of their quadratic losses. Each sends only a
 # tenth of its entries. The gradients are exact, so every remaining error comes
 # from the compression.
+#
+# The training loop is written for *one* worker. `workers.spmd` turns it into a program of
+# all workers, whose arguments and results have one row per worker.
 
 # %%
 dimension = 50
@@ -153,12 +156,18 @@ def distances(tx, steps=800):
 
 
 # %% [markdown]
-# We compare four ways to send a tenth:
+# `compressed_mean` averages compressed updates, and its *memory* decides what happens to
+# the part that is not sent. With *error feedback*, a worker keeps that part in a
+# *residual* $e$, and adds it to its next update $u$:
 #
-# * **No memory.** What is not sent is lost.
-# * **Residual** (error feedback). What is not sent now is sent later.
-# * **Residual, shared choice.** All workers send the same random entries.
-# * **Reference.** Workers send the difference to what the others already know.
+# $$c = C(u + e), \qquad e \leftarrow u + e - c$$
+#
+# We compare four ways to send a tenth, at the same constant learning rate:
+#
+# * **No memory.** Workers send an unbiased random sample that favors large entries.
+# * **Residual.** They send the largest entries, with error feedback.
+# * **Residual, shared choice.** All send the same random entries, with error feedback.
+# * **Reference.** They send the largest entries of the difference to what the others already know.
 
 
 # %%
@@ -204,34 +213,34 @@ plt.show()
 # On the right the gradients of the workers do not vanish at the best model,
 # because they disagree.
 #
-# * Without memory the lost part stays large, and training stops early.
-# * A residual is better, but it stops too: a part of every gradient is late.
-# * With a shared choice the workers compress as one, and nothing is in the way.
-# * References converge to the gradients. So the differences vanish, and their
-#   errors too.
+# * Without a memory, the noise of the sample stays large, and training stalls far from the best model.
+# * A residual comes much closer. It stalls too, because a part of every gradient arrives late.
+# * With a shared choice, the workers in effect compress their mean gradient, which does vanish.
+# * References converge to the gradients, so the differences and their errors vanish.
 
 # %% [markdown]
 # ## What is really sent?
 #
-# The library counts bytes from the shapes of the messages. The compiled program
-# lists them as well. Here we compile one step of several methods for eight
-# devices, and compare.
+# Three methods are built from these parts, and all of them keep a residual.
 #
-# The figure shows what a link carries. A ring adds up summable messages on the
-# way, but gathered signs and top-k entries go to every other worker.
-# `dsgd.error_feedback` avoids that: each worker averages one chunk of the signs.
+# * `quantized_all_reduce` quantizes the gradient to four bits, before your optimizer.
+# * `error_feedback` sends the signs of your optimizer's update.
+# * `compression` sends only the largest entries of that update, which suits two to four workers.
+#
+# A small message does not guarantee little traffic. If the signs are gathered, every worker
+# receives those of all others. `error_feedback` avoids that, since each worker averages one
+# chunk of them. To check the library's count of bytes, we compile one step for eight devices
+# (`on_mesh`), and read the sizes of its collectives.
 
 # %%
 methods = {
-  'all-reduce': transforms.mean_over('workers'),
+  'dense': transforms.mean_over('workers'),
+  'quantized_all_reduce': dsgd.quantized_all_reduce(
+    optax.sgd(0.05), axis_name='workers'
+  ),
   'gathered signs': compressed_sgd(
     compressors.scaled_sign(), memories.residual()
   ),
-  'low rank 4': transforms.low_rank_mean(
-    4, axis_name='workers', memory=memories.residual()
-  ),
-  'top 1 %': compressed_sgd(compressors.top_k(0.01), memories.residual()),
-  'random 1 %': compressed_sgd(compressors.random_k(0.01), memories.residual()),
   'error_feedback': dsgd.error_feedback(optax.sgd(0.05), axis_name='workers'),
   'compression': dsgd.compression(optax.sgd(0.05), axis_name='workers'),
 }
@@ -257,7 +266,7 @@ def bytes_of_step(tx):
 if jax.device_count() >= num_workers:
   table = {name: bytes_of_step(tx) for name, tx in methods.items()}
   for name, (counted, compiled) in table.items():
-    print(f'{name:15} {counted:8,} bytes counted, {compiled:8,} in the program')
+    print(f'{name:20} {counted:8,} bytes counted, {compiled:8,} in the program')
 
 # %%
 if jax.device_count() >= num_workers:
@@ -271,3 +280,6 @@ if jax.device_count() >= num_workers:
   axes.spines[['top', 'right']].set_visible(False)
   axes.invert_yaxis()
   plt.show()
+
+# %% [markdown]
+# The counted bytes equal the compiled ones. The next notebook sends signs without a residual.

@@ -7,13 +7,13 @@
 # ---
 
 # %% [markdown]
-# # 5. Local updates
+# # 4. Local steps
 #
-# Workers that train alone for many steps, and average only now and then, send
-# little. But if their data differ, they drift apart.
+# Workers send little if they train alone for a *round* of many steps, and only then
+# average their models. This is *local SGD*. But if their data differ, they drift apart.
 #
-# This notebook shows where local SGD ends, and which methods correct the drift.
-# Then it trains a small network with DiLoCo, and with `dsgd.local_steps`.
+# This notebook shows where local SGD ends, and how to correct the drift.
+# Then it shows what `dsgd.local_steps` saves and costs on a small network.
 
 # %%
 import jax
@@ -40,8 +40,6 @@ rng = np.random.default_rng(0)
 
 # %%
 dimension = 20
-
-
 shape = (num_seeds, num_workers, dimension)
 roots = rng.normal(size=(*shape, dimension))
 A = np.float32(roots @ roots.mT / dimension + 0.1 * np.eye(dimension))
@@ -109,7 +107,8 @@ print('predicted:              ', dsgd.plots.plus_minus(predicted))
 # %% [markdown]
 # ## Which methods correct this?
 #
-# * *SlowMo* adds momentum to the averages.
+# * *SlowMo* applies momentum to the *pseudo-gradient*, which is the mean change of the
+#   workers' models in a round.
 # * *SCAFFOLD* estimates how the gradient of each worker differs from the mean
 #   gradient. It corrects every local step by this difference, and sends twice as
 #   much.
@@ -163,85 +162,101 @@ def apply(network, x):
 teachers = random_networks(scale=2)
 students = random_networks(scale=2**0.5)
 centers = np.float32(rng.normal(size=(num_seeds, num_workers, 8)))
-noise = np.float32(rng.normal(size=(num_seeds, 500, num_workers, 8)))
+noise = np.float32(rng.normal(size=(num_seeds, 100, num_workers, 8)))
 test_inputs = (centers[:, None] + noise).reshape(num_seeds, -1, 8)
 
 # %% [markdown]
-# ## DiLoCo
+# ## What do local steps save and cost?
 #
-# All methods communicate 60 times, and see the same number of examples.
+# All methods wrap AdamW, and see the same number of examples.
 #
-# * Synchronous Adam does 60 steps on large batches.
-# * Local AdamW does 20 local steps per round, and then averages the models.
-# * DiLoCo does the same, with Nesterov momentum on the averages.
-# * `dsgd.local_steps` is like DiLoCo, but sends only one bit per entry.
+# * **Dense** training averages the gradients in each of 960 steps.
+# * **Dense with large batches** takes only 60 steps, on batches that are 16 times as large.
+# * **DiLoCo** takes 60 rounds of 16 local steps. An *outer optimizer*, SGD with Nesterov
+#   momentum, applies each pseudo-gradient.
+# * **`dsgd.local_steps`** is like DiLoCo, but sends the signs of the pseudo-gradient, with
+#   error feedback. We pass `non_iid=True`, because the workers' data differ.
 
 # %%
 rounds = 60
-period = 20
+axis = {'axis_name': 'workers'}
 
 
-def train_network(tx, steps, batch):
-  """Returns the bytes sent and the test loss after each round, [seeds, rounds]."""
-
-  def run(teacher, student, centers, test_inputs):
-    def loss(network, x):
-      return jnp.mean((apply(network, x) - apply(teacher, x)) ** 2)
-
-    def train_worker(key, center):
-      def step(carry, key):
-        network, state = carry
-        x = center + jax.random.normal(key, (batch, 8))
-        updates, state = tx.update(jax.grad(loss)(network, x), state, network)
-        return (optax.apply_updates(network, updates), state), None
-
-      def train_round(carry, key):
-        carry, _ = jax.lax.scan(step, carry, jax.random.split(key, steps))
-        return carry, carry
-
-      start = (student, tx.init(student))
-      return jax.lax.scan(train_round, start, jax.random.split(key, rounds))[1]
-
-    keys = jax.random.split(jax.random.key(0), num_workers)
-    networks, states = workers.spmd(train_worker)(keys, centers)
-    averaged = dsgd.runtime.average(networks)
-    return states, jax.vmap(loss, in_axes=(0, None))(averaged, test_inputs)
-
-  states, losses = jax.jit(jax.vmap(run))(
-    teachers, students, centers, test_inputs
+@jax.jit(static_argnums=(0, 1))
+def train_network(method, steps, learning_rate, seed):
+  """Returns the states and the test loss after each round of `steps` steps."""
+  teacher, student, worker_centers, test_x = jax.tree.map(
+    lambda x: jnp.asarray(x)[seed], (teachers, students, centers, test_inputs)
   )
-  return dsgd.ledger.bytes_on_link(states)[:, 0], losses
+  schedule = optax.linear_schedule(1.0, 0.0, rounds * steps)
+  tx = method(optax.adamw(lambda step: learning_rate * schedule(step)))
+
+  def loss(network, x):
+    return jnp.mean((apply(network, x) - apply(teacher, x)) ** 2)
+
+  def step(carry, x):
+    network, state = carry
+    updates, state = tx.update(jax.grad(loss)(network, x), state, network)
+    return (optax.apply_updates(network, updates), state), None
+
+  def train_round(carry, batches):
+    carry, _ = jax.lax.scan(step, carry, batches)
+    return carry, carry
+
+  def train_worker(center, noise):
+    batches = (center + noise).reshape(rounds, steps, -1, 8)
+    return jax.lax.scan(train_round, (student, tx.init(student)), batches)[1]
+
+  shape = (num_workers, rounds * period * 16, 8)
+  noise = jax.random.normal(jax.random.key(seed), shape)
+  networks, states = workers.spmd(train_worker)(worker_centers, noise)
+  losses = jax.vmap(loss, (0, None))(dsgd.runtime.average(networks), test_x)
+  return states, losses
 
 
-mean = dsgd.transforms.mean_over('workers')
-adam = optax.chain(mean, optax.adam(0.01))
-local_adamw = dsgd.transforms.local_steps(
-  inner=optax.adamw(0.01),
-  outer=optax.chain(mean, optax.sgd(1.0)),
-  period=period,
-)
-diloco = dsgd.algorithms.diloco(optax.adamw(0.01), period, axis_name='workers')
-one_bit = dsgd.local_steps(
-  optax.adamw(0.01), period=period, axis_name='workers'
-)
+def dense(adamw):
+  return optax.chain(dsgd.transforms.mean_over('workers'), adamw)
 
-results = {
-  'synchronous Adam': train_network(adam, steps=1, batch=16 * period),
-  'local AdamW': train_network(local_adamw, steps=period, batch=16),
-  'DiLoCo': train_network(diloco, steps=period, batch=16),
-  'local steps': train_network(one_bit, steps=period, batch=16),
+
+def diloco(adamw):
+  return dsgd.algorithms.diloco(adamw, period, **axis)
+
+
+def local_steps(adamw):
+  return dsgd.local_steps(adamw, period=period, non_iid=True, **axis)
+
+
+# %% [markdown]
+# Each method gets its best learning rate from the same range, chosen on the first seed.
+
+# %%
+methods = {  # and their steps per round
+  'dense': (dense, period),
+  'dense, large batches': (dense, 1),
+  'DiLoCo': (diloco, period),
+  'local_steps': (local_steps, period),
 }
+rates = 0.005 * 2.0 ** np.arange(7)
+results = {}
+for name, (method, steps) in methods.items():
+  trials = [train_network(method, steps, x, 0)[1][-1] for x in rates]
+  best = rates[np.nanargmin(trials)]
+  runs = [train_network(method, steps, best, x) for x in range(num_seeds)]
+  on_link = dsgd.ledger.bytes_on_link(runs[0][0])[0]
+  results[name] = (on_link, np.stack([losses for _, losses in runs]))
+  final = dsgd.plots.plus_minus(results[name][1][:, -1])
+  megabytes = on_link[-1] / 1e6
+  print(f'{name:20} learning rate {best:<5g} {megabytes:5.2f} MB, loss {final}')
 
 # %%
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
 dsgd.plots.curves(axes, results, along='bytes', measure='test loss')
-axes.set_title('The same rounds, the same examples')
+axes.set_title('The same examples, each with its best learning rate')
 axes.set_xlabel('bytes on a link, per worker')
 plt.show()
-for name, (_, losses) in results.items():
-  print(f'{name:17} test loss {dsgd.plots.plus_minus(losses[:, -1])}')
 
 # %% [markdown]
-# With the same number of rounds, all local methods end far below synchronous Adam, and
-# `local_steps` also sends far fewer bytes. Five seeds cannot rank the three local
-# methods, because their spreads overlap.
+# Dense training reaches the lowest loss, so local steps have a cost. But for the same bytes,
+# DiLoCo ends far below dense training with large batches. `local_steps` sends over 300 times
+# fewer bytes than dense training, and does at least as well as DiLoCo. Both keep their default
+# outer optimizers, and their ranges over the five seeds overlap.

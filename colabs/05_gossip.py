@@ -7,7 +7,7 @@
 # ---
 
 # %% [markdown]
-# # 4. Gossip
+# # 5. Gossip
 #
 # In gossip there is no server, and no mean over all workers. Each worker
 # averages its model with a few neighbors.
@@ -42,13 +42,10 @@ rng = np.random.default_rng(0)
 topologies = {
   'ring': dsgd.topologies.ring(num_workers),
   'torus': dsgd.topologies.torus(4, 4),
-  'star': dsgd.topologies.star(num_workers),
-  'random_regular': dsgd.topologies.random_regular(num_workers, 3, seed=0),
-  'hypercube': dsgd.topologies.hypercube(num_workers),
   'one_peer_exponential': dsgd.topologies.one_peer_exponential(num_workers),
 }
 
-figure, axes = plt.subplots(2, 3, figsize=(9, 6), layout='constrained')
+figure, axes = plt.subplots(1, 3, figsize=(9, 3.3), layout='constrained')
 for panel, topology in zip(axes.flat, topologies.values(), strict=True):
   dsgd.plots.network(panel, topology)
 plt.show()
@@ -105,8 +102,8 @@ plt.show()
 # Each topology has a *spectral gap*. After t rounds, the distance is at most
 # `(1 - gap)^t` of the first. So a large gap is good.
 #
-# It has a price: the busiest worker may have to send many messages in each
-# round.
+# In a fixed topology, a larger gap usually takes more messages per round.
+# `one_peer_exponential` avoids that price by changing its neighbors.
 
 # %%
 print(f'{"":22}{"gap":>6}{"rounds to 1e-3":>17}{"messages per round":>21}')
@@ -125,11 +122,10 @@ for name, topology in topologies.items():
 # Now we train. Each worker has its own quadratic loss, and wants another model.
 # We look for the minimum of the mean loss.
 #
-# All methods here use a ring and the same constant learning rate.
+# We ask where each method comes to rest, so all have the same constant learning rate.
+# Those that gossip use the ring.
 #
 # * *DSGD* is plain gossip: a step of SGD, then an average with the neighbors.
-# * *Quasi-global momentum* computes the momentum from how the averaged models
-#   move.
 # * *Momentum Tracking* also averages the momentum with the neighbors, in a second
 #   message.
 
@@ -138,15 +134,12 @@ dimension = 50
 rate = 0.02
 ring = topologies['ring']
 methods = {
-  'all-reduce': dsgd.algorithms.allreduce_sgd(
+  'dense': dsgd.algorithms.allreduce_sgd(
     rate, axis_name='workers', momentum=0.9
   ),
   'DSGD': dsgd.algorithms.dsgd(rate, ring, axis_name='workers'),
   'DSGD, momentum': dsgd.algorithms.dsgd(
     rate, ring, axis_name='workers', momentum=0.9
-  ),
-  'quasi-global momentum': dsgd.algorithms.qg_dsgdm(
-    rate, ring, axis_name='workers'
   ),
   'Momentum Tracking': dsgd.algorithms.momentum_tracking(
     rate, ring, axis_name='workers'
@@ -209,11 +202,10 @@ for i, axes in enumerate(panels):
 plt.show()
 
 # %% [markdown]
-# The right side tells the methods apart.
+# The average of the models is much better than the worst one, so evaluate the average.
 #
 # * With DSGD, single models stop at a distance from the best one: each worker
-#   pulls toward its own data. Momentum makes this error larger.
-# * Quasi-global momentum ends with the same error as DSGD without momentum.
+#   pulls toward its own data. Momentum lengthens the steps, and so enlarges this error.
 # * Momentum Tracking removes the error: even its worst model goes on improving.
 
 # %% [markdown]
@@ -221,15 +213,21 @@ plt.show()
 #
 # `dsgd.gossip` compresses gossip as CHOCO does. Each worker sends the signs of the
 # difference between its model and a copy that its neighbors have. The method takes any
-# optimizer, and chooses the topology itself: with 16 workers, each has four neighbors,
-# so their models stay closer than on the ring. Notebook 10 trains a language model with it.
+# optimizer. We run it on the ring, and on its default topology, in which each of 16
+# workers has four neighbors.
 
 # %%
-results['dsgd.gossip'] = train(
-  dsgd.gossip(optax.sgd(rate), axis_name='workers')
-)
-for name in ('DSGD', 'dsgd.gossip'):
+sgd = optax.sgd(rate)
+on_ring = dsgd.gossip(sgd, axis_name='workers', topology=ring)
+results['gossip, ring'] = train(on_ring)
+results['gossip, default'] = train(dsgd.gossip(sgd, axis_name='workers'))
+for name in ('DSGD', 'gossip, ring', 'gossip, default'):
   _, worst, states = results[name]
   nbytes = dsgd.ledger.bytes_on_link(states)[0, 0] / 400
   error = dsgd.plots.plus_minus(worst[:, -1])
-  print(f'{name:13} {nbytes:4.0f} link bytes per step, worst error {error}')
+  print(f'{name:15} {nbytes:4.0f} link bytes per step, worst error {error}')
+
+# %% [markdown]
+# On the same ring, signs take 18 times fewer bytes than DSGD, and the error is somewhat larger.
+# The default topology doubles those bytes, but keeps the models much closer together, so its
+# error is far below that of DSGD on the ring.

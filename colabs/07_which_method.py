@@ -14,6 +14,9 @@
 #
 # All times here are predictions. They rest on numbers of steps that were measured
 # on small models, and leave out the arithmetic of compression.
+#
+# **The planner ranks by speed alone.** Start with `quantized_all_reduce`, which is the safest
+# method, and use the predictions to see what `error_feedback` and `local_steps` would add.
 
 # %%
 import functools
@@ -87,7 +90,7 @@ for speed, each in zip(speeds, plans, strict=True):
 #
 # A method may need more steps than dense training, so stretch your schedule.
 # Notebook 1 trains with such a transform. The planner assumes equal machines;
-# notebook 6 shows what helps against stragglers.
+# notebook 13 shows what helps against stragglers.
 
 # %%
 schedule = optax.cosine_decay_schedule(3e-4, plan.best.steps)
