@@ -158,9 +158,9 @@ def distances(tx, steps=800):
 # %% [markdown]
 # `compressed_mean` averages compressed updates, and its *memory* decides what happens to
 # the part that is not sent. With *error feedback*, a worker keeps that part in a
-# *residual* $e$, and adds it to its next update $u$:
+# *residual* `e`, and adds it to its next update `u`:
 #
-# $$c = C(u + e), \qquad e \leftarrow u + e - c$$
+#     c = C(u + e);   e <- u + e - c
 #
 # We compare four ways to send a tenth, at the same constant learning rate:
 #
@@ -213,7 +213,7 @@ plt.show()
 # On the right the gradients of the workers do not vanish at the best model,
 # because they disagree.
 #
-# * Without a memory, the noise of the sample stays large, and training stalls far from the best model.
+# * Without a memory, the sample stays noisy, and training stalls far from the best model.
 # * A residual comes much closer. It stalls too, because a part of every gradient arrives late.
 # * With a shared choice, the workers in effect compress their mean gradient, which does vanish.
 # * References converge to the gradients, so the differences and their errors vanish.
@@ -221,11 +221,12 @@ plt.show()
 # %% [markdown]
 # ## What is really sent?
 #
-# Three methods are built from these parts, and all of them keep a residual.
+# Three of the library's methods combine a compressor with a residual.
 #
 # * `quantized_all_reduce` quantizes the gradient to four bits, before your optimizer.
 # * `error_feedback` sends the signs of your optimizer's update.
-# * `compression` sends only the largest entries of that update, which suits two to four workers.
+# * `compression` sends only the largest entries of that update. Its traffic grows with the
+#   number of workers, so it saves the most with two to four.
 #
 # A small message does not guarantee little traffic. If the signs are gathered, every worker
 # receives those of all others. `error_feedback` avoids that, since each worker averages one

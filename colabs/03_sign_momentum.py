@@ -30,11 +30,10 @@ axis = {'axis_name': 'workers'}
 # %% [markdown]
 # ## What the vote does
 #
-# Each worker $w$ keeps a momentum $m_w$ of its gradients $g_w$, and sends its signs.
-# Every entry of the model then takes a step of length $\eta$ in the majority's direction:
+# Each worker `w` keeps a momentum `m_w` of its gradients `g_w`, and sends its signs.
+# Every entry of the model then takes a step of length `lr` in the majority's direction:
 #
-# $$m_w \leftarrow \beta m_w + (1 - \beta) g_w, \qquad
-# x \leftarrow x - \eta \operatorname{sign} \sum_w \operatorname{sign}(m_w)$$
+#     m_w <- b m_w + (1 - b) g_w;   x <- x - lr sign(sum_w sign(m_w))
 #
 # This is *Signum* (Bernstein et al., arXiv 1810.05291). We give the same random gradients
 # to the library and to this recurrence in NumPy.
@@ -67,7 +66,7 @@ print(f'{differences} of {gradients[0].size:,} entries differ from NumPy')
 # ## How often is the majority right?
 #
 # Let the true gradient be 0.2, with Gaussian noise of standard deviation 1. Momentum
-# multiplies the noise by $\sqrt{(1 - \beta) / (1 + \beta)}$, which gives the probability
+# multiplies the noise by `sqrt((1 - b) / (1 + b))`, which gives the probability
 # that one worker's sign is wrong. The number of wrong workers is then binomial.
 
 # %%
@@ -101,8 +100,8 @@ plt.show()
 # so that you can keep your learning rate. Eight workers now train a linear classifier of
 # digits in three situations:
 #
-# * **IID data:** all workers draw from the same examples.
-# * **A Byzantine worker:** one worker's gradient is multiplied by -10.
+# * **IID data** (independent and identically distributed): all workers draw from the same examples.
+# * **A Byzantine worker:** one worker is faulty, and its gradient is multiplied by -10.
 # * **Non-IID data:** the examples are sorted by label, so each worker sees only a few digits.
 
 # %%

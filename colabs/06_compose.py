@@ -160,7 +160,11 @@ axes.legend()
 plt.show()
 
 # %% [markdown]
-# RESULT
+# `two_levels` and `per_group` match dense training within about 0.001, with over ten times
+# fewer bytes. The three recipes with rounds end higher. Among them, gossip has both the lowest
+# loss and the fewest bytes, and top-k sends the most, because every worker receives the entries
+# of all others. In a model this small, scales and other overhead take a large share of the bytes.
+# The manual's page "Compose methods" measures the four recipes on larger workloads.
 #
 # ## The same code on eight devices
 #

@@ -155,10 +155,10 @@ print('link bytes per step:', dsgd.ledger.bytes_on_link(states)[0, 0, 0])
 # ## Your own method
 #
 # Local SGD stalls at a distance from the best loss, because each worker drifts
-# toward its own optimum. As in ProxSkip, a control variate $h$ can cancel that drift.
-# Every step adds it to the optimizer's update $u$, and every $p$-th step averages:
+# toward its own optimum. As in ProxSkip, a control variate `h` can cancel that drift.
+# Every step adds it to the optimizer's update `u`, and every `p`-th step averages:
 #
-# $$y = x + u + h, \qquad x' = \operatorname{mean}(y), \qquad h' = h + (x' - y) / p$$
+#     y = x + u + h;   x <- mean(y);   h <- h + (x - y) / p
 #
 # The field `bytes_sent` is the ledger's counter. `coupled` says that the corrections
 # sum to 0 over the workers, so they must restart when a worker leaves or joins.
@@ -260,9 +260,9 @@ plt.show()
 
 # %% [markdown]
 # The lines are means of five seeds. The control variate works: the new method reaches
-# the best loss, which plain local steps did not. But its messages are uncompressed, so
-# `gossip`, `error_feedback` and `compression` get there with fewer bytes. The next idea
-# would be to compress its average.
+# the best loss, with about a quarter of the bytes of dense training. But its messages are
+# uncompressed, so `error_feedback` and `quantized_all_reduce` get there with fewer bytes
+# still. The next idea would be to compress its average.
 #
 # Two methods stop early. `local_steps` sends only 25 messages of signs in this run, and
 # the vote of `sign_momentum` overrules the workers whose data differ most.
