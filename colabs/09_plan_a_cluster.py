@@ -7,7 +7,7 @@
 # ---
 
 # %% [markdown]
-# # 8. Plan a cluster
+# # 9. Plan a cluster
 #
 # Your model does not fit into one GPU, or your links are slow. Who computes what,
 # and who sends to whom?
@@ -28,7 +28,7 @@ jax.config.update('jax_num_cpu_devices', 4)
 # %% [markdown]
 # ## The cluster
 #
-# Four machines have four GPUs each. Inside of a machine, links are 16 times
+# Four machines have four GPUs each. Inside a machine, links are 16 times
 # faster than between two machines.
 
 # %%
@@ -169,7 +169,7 @@ for panel, name, placement in (
 plt.show()
 
 # %% [markdown]
-# Each square is a GPU, and each color a copy of the model. Keep a copy inside of
+# Each square is a GPU, and each color a copy of the model. Keep a copy inside
 # one machine: its GPUs exchange results in every layer.
 #
 # `dsgd.runtime.make_placed_mesh(best.placement)` makes the mesh on your cluster.
@@ -179,7 +179,7 @@ plt.show()
 #
 # A smaller model fits into every GPU. Then all 16 average its gradients. In the
 # usual ring, all data pass all machines. A planned *program* first sums inside
-# of each machine. Then each GPU sends only a quarter to other machines.
+# each machine. Then each GPU sends only a quarter to other machines.
 
 # %%
 gradients = 4e8  # bytes: 100 million parameters

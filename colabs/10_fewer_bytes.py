@@ -7,11 +7,11 @@
 # ---
 
 # %% [markdown]
-# # 10. From your pmap loop to the five methods
+# # 10. From your pmap loop to the six methods
 #
 # This notebook starts with a usual `pmap` program, which trains a small transformer
 # with an all-reduce in every step. It deletes one line, and then trains with each of
-# the five methods. It takes a few minutes on a CPU.
+# the six methods. It takes a few minutes on a CPU.
 
 # %%
 import jax
@@ -136,34 +136,40 @@ def step(tx, params, opt_state, batch):
 # %% [markdown]
 # ## Wrap the optimizer
 #
-# Each device runs Muon on its own gradient, with the learning rate of the dense run,
-# and then exchanges a compressed update.
+# All methods keep the learning rate of the dense run. `quantized_all_reduce` is the safest,
+# since Muon still sees the mean gradient. Around Muon it needs eight bits instead of four.
 #
-# * **Compression** sends the sign of the largest of every 32 entries.
-# * **Error feedback** sends signs and a scale, and adds what they lose to later updates.
-# * **Sign momentum** steps in the direction of the majority's signs.
-# * **Gossip** keeps a model per device, and sends signs to two neighbors on a ring.
-# * **Local steps** send signs only once in eight steps.
+# The other five methods compress updates: each device runs Muon on its own gradient, and
+# then exchanges the result.
+#
+# * `error_feedback` sends signs and a scale, and adds what they lose to later updates.
+# * `local_steps` sends signs only once in eight steps.
+# * `compression` sends the sign of the largest of every 32 entries.
+# * `sign_momentum` steps in the direction of the majority's signs.
+# * `gossip` keeps a model per device, and sends signs to two neighbors on a ring.
 
 # %%
 methods = {
+  'quantized_all_reduce': dsgd.quantized_all_reduce(
+    muon, axis_name='batch', bits=8
+  ),
+  'error_feedback': dsgd.error_feedback(muon, axis_name='batch'),
+  'local_steps': dsgd.local_steps(muon, axis_name='batch'),
   'compression': dsgd.compression(muon, axis_name='batch'),
-  'error feedback': dsgd.error_feedback(muon, axis_name='batch'),
-  'sign momentum': dsgd.sign_momentum(muon, axis_name='batch'),
+  'sign_momentum': dsgd.sign_momentum(muon, axis_name='batch'),
   'gossip': dsgd.gossip(muon, axis_name='batch'),
-  'local steps': dsgd.local_steps(muon, axis_name='batch'),
 }
 
 model_bytes = dsgd.ledger.payload_bytes(init())
 dense_bytes = steps * dsgd.planning.link_bytes('all-reduce', model_bytes, count)
 shares = np.arange(1, 11) / 10
-curves = {'all-reduce': (dense_bytes * shares, dense_losses)}
+curves = {'dense': (dense_bytes * shares, dense_losses)}
 for name, tx in methods.items():
   losses, opt_state = train(step, tx)
   link_bytes = dsgd.ledger.bytes_on_link(opt_state)[0]
   curves[name] = (link_bytes * shares, losses)
   fewer = dense_bytes / link_bytes
-  print(f'{name:15} test loss {losses[-1]:.3f}, {fewer:.0f} times fewer bytes')
+  print(f'{name:20} test loss {losses[-1]:.3f}, {fewer:.0f} times fewer bytes')
 
 # %%
 figure, axes = plt.subplots(figsize=(8, 4), layout='constrained')
@@ -174,7 +180,6 @@ plt.show()
 # %% [markdown]
 # All runs take the same steps, so a line that is further to the left sends less.
 # This is one seed of a short run, which is hardest for local steps.
-# The leaderboard of the manual has longer runs, with five seeds.
 #
 # ## Check the saving
 #
@@ -182,7 +187,7 @@ plt.show()
 # step instead, so it would also find a `pmean` that you forgot to delete.
 
 # %%
-tx = methods['error feedback']
+tx = methods['error_feedback']
 params = jax.tree.map(lambda x: np.stack([x] * count), init())
 opt_state = jax.vmap(tx.init)(params)
 batch = train_set[: 8 * count].reshape(count, 8, -1)

@@ -68,7 +68,11 @@ losses = {'plain Keras': fit(compiled_model())}
 # `keras.distribution.DataParallel` as usual, and leave out the last argument.
 
 # %%
-for method in (dsgd.error_feedback, dsgd.local_steps):
+for method in (
+  dsgd.quantized_all_reduce,
+  dsgd.error_feedback,
+  dsgd.local_steps,
+):
   model = compiled_model()
   run = dsgd.keras.distribute(model, method, dsgd.runtime.emulate(8))
   losses[method.__name__] = fit(model)

@@ -7,7 +7,7 @@
 # ---
 
 # %% [markdown]
-# # 6. Uneven machines
+# # 13. Heterogeneous machines
 #
 # One of eight machines is four times slower than the others. Should the others
 # wait for it?
@@ -150,13 +150,12 @@ def gradient(params, work):
 # ## The loss over time
 #
 # A *replay* trains along a trace. Every gradient is computed at exactly the
-# parameters that its machine had at that time, even if they were old.
+# parameters that its machine had at that time, even if they were stale. Each policy
+# gets its best learning rate from the same range.
+
 
 # %%
-rate = 0.05
-
-
-def replay(trace):
+def replay(trace, rate):
   """Returns the losses after each event or round of a trace, [seeds, events]."""
   start = jnp.zeros((5, dimension))
   if isinstance(trace, simulation.EventTrace):
@@ -173,7 +172,14 @@ def replay(trace):
   return losses.mean(0).T  # the models of the machines differ
 
 
-results = {name: (x.seconds, replay(x)) for name, x in traces.items()}
+results = {}
+for name, trace in traces.items():
+  trials = {rate: replay(trace, rate) for rate in (0.1, 0.2, 0.4, 0.8, 1.6)}
+  finals = [losses[:, -1].mean() for losses in trials.values()]
+  rate = list(trials)[np.nanargmin(finals)]
+  results[name] = (trace.seconds, trials[rate])
+  final = dsgd.plots.plus_minus(trials[rate][:, -1])
+  print(f'{name:19} learning rate {rate}, loss above the best {final}')
 
 # %%
 figure, axes = plt.subplots(figsize=(7.5, 4), layout='constrained')
@@ -183,12 +189,13 @@ dsgd.plots.curves(
 plt.show()
 
 # %% [markdown]
-# Here it is best not to wait. But that is not always so.
+# PSP and ASP end lowest, so here it is best to wait little or not at all. But they need a
+# smaller learning rate than BSP, and the next two sections show why.
 
 # %% [markdown]
-# ## Old gradients
+# ## Stale gradients
 #
-# Without waiting, gradients are old when they arrive: the server has changed the
+# Without waiting, gradients are stale when they arrive: the server has changed the
 # parameters in the meantime. The *age* of a gradient counts these updates. With
 # BSP it is not 0, because the server applies the eight gradients of a round one
 # after another, and that of the slow machine last.
@@ -204,9 +211,9 @@ for name in ('BSP', 'PSP', 'ASP'):
   )
 
 # %% [markdown]
-# ## Old gradients need small steps
+# ## Stale gradients need small steps
 #
-# Old gradients do harm if the learning rate is large. To see this, take four
+# Stale gradients do harm if the learning rate is large. To see this, take four
 # equal machines that never wait. They take turns, so every gradient is three
 # updates old.
 #

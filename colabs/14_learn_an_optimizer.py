@@ -7,7 +7,7 @@
 # ---
 
 # %% [markdown]
-# # 9. Learn an optimizer
+# # 14. Learn an optimizer
 #
 # Local SGD averages the models of the workers. DiLoCo and SlowMo add momentum.
 # Could a small network find a better step by itself?
@@ -16,6 +16,8 @@
 # network is good, where it loses, and what it has learned.
 
 # %%
+import functools
+
 import jax
 import jax.numpy as jnp
 import matplotlib.pyplot as plt
@@ -151,8 +153,8 @@ theta, meta_losses = meta_train(learned.initial_theta(jax.random.key(0)))
 # ## New tasks
 #
 # Now eight new students learn, from teachers that `theta` has not seen. We compare
-# with local SGD, and with SlowMo, which adds momentum. Their rates are the best of
-# a few.
+# with local SGD, and with SlowMo, which adds momentum. Each of these two gets its best
+# learning rate over the first 50 rounds.
 #
 # They train for 400 rounds. Meta-training has seen only the first 50: the dotted
 # line.
@@ -170,14 +172,21 @@ def losses_of(tx, rounds=400):
   return jax.jit(jax.vmap(run))(tasks)
 
 
-methods = {
-  'local SGD': algorithms.local_sgd(1.0, period, axis_name='workers'),
-  'SlowMo': algorithms.slow_mo(
-    1.0, period, axis_name='workers', slow_momentum=0.5
-  ),
-  'network': learned_method(theta),
+baselines = {
+  'local SGD': algorithms.local_sgd,
+  'SlowMo': functools.partial(algorithms.slow_mo, slow_momentum=0.5),
 }
-results = {name: losses_of(tx) for name, tx in methods.items()}
+results = {}
+for name, baseline in baselines.items():
+  trials = {
+    x: losses_of(baseline(x, period, axis_name='workers'))
+    for x in (0.25, 0.5, 1.0, 2.0, 4.0)
+  }
+  scores = [jnp.log(losses[:, :50]).mean() for losses in trials.values()]
+  best = list(trials)[np.nanargmin(scores)]
+  results[name] = trials[best]
+  print(f'{name}: learning rate {best}')
+results['network'] = losses_of(learned_method(theta))
 
 # %%
 figure, (left, right) = plt.subplots(
@@ -202,8 +211,8 @@ right.set_title('New tasks: good at first, then it falls behind')
 plt.show()
 
 # %% [markdown]
-# For some 100 rounds the network is ahead of local SGD, and about as good as
-# SlowMo. But it loses in the first few rounds, and in long trainings.
+# For some 100 rounds the network has a lower loss than local SGD, and is about as good
+# as SlowMo. But it loses in the first few rounds, and in long runs.
 
 # %% [markdown]
 # ## What has it learned?
