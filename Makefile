@@ -152,7 +152,7 @@ newest-with-flax: .venv313/cuda/installed
 	.venv313/bin/python $(PYTEST) $(NEWEST) -m '$(NEWEST_CASES)'
 	PYTHONPATH=$(CURDIR)/.venv313/cuda .venv313/bin/python $(PYTEST) -n0 tests/gpu -m newest
 
-# Runs the notebooks and stores their outputs. NOTEBOOKS=3_compression makes one.
+# Runs the notebooks and stores their outputs. NOTEBOOKS=02_compression makes one.
 notebooks: .venv313/installed
 	.venv313/bin/python colabs/build.py $(NOTEBOOKS)
 endif
@@ -175,10 +175,10 @@ installs:
 	$(if $(filter newest,$(VERSIONS)),$(or $(PYTHON313),$(PYTHON)) .ci/installs.py newest)
 	$(if $(filter lowest,$(VERSIONS)),$(PYTHON) .ci/installs.py lowest)
 
-# For the first cell of a notebook in Colab.
-wheel: install
+# For the first cell of a notebook in Colab. It needs only pip, which fetches the build tools itself.
+wheel:
 	rm -rf build dist
-	@$(BIN)/python -m pip wheel -qq --disable-pip-version-check --no-deps -w dist .
+	$(PYTHON) -m pip wheel -qq --disable-pip-version-check --no-deps -w dist .
 	rm -rf build
 
 clean:
