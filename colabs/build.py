@@ -1,6 +1,6 @@
 """Makes the notebooks from the scripts beside it, and runs them as Colab does.
 
-`make notebooks` calls it; with `NOTEBOOKS=3_compression` it makes only one. The
+`make notebooks` calls it; with `NOTEBOOKS=02_compression` it makes only one. The
 library comes from a wheel, into an empty folder without this repository. A
 notebook keeps its outputs, so that it can be read without running it.
 
@@ -28,10 +28,7 @@ import nbformat
 from PIL import Image
 
 ROOT = pathlib.Path(__file__).parent.parent
-SCRIPTS = sorted(
-  (ROOT / 'colabs').glob('[0-9]*.py'),
-  key=lambda path: int(path.stem.split('_')[0]),
-)
+SCRIPTS = sorted((ROOT / 'colabs').glob('[0-9]*.py'))
 _COLAB = 'https://colab.research.google.com'
 _PALETTE = Image.Quantize.FASTOCTREE  # keeps the colors of thin lines
 
@@ -157,6 +154,9 @@ def shrink(notebook: nbformat.NotebookNode) -> None:
 
 def main(names: list[str]) -> None:
   """Makes the notebooks with these names, or all of them."""
+  known = [path.stem for path in SCRIPTS]
+  if unknown := sorted(set(names) - set(known)):
+    raise ValueError(f'the notebooks must be among {known}, got {unknown}')
   scripts = [path for path in SCRIPTS if not names or path.stem in names]
   with tempfile.TemporaryDirectory() as folder:
     folder = pathlib.Path(folder)

@@ -1,5 +1,7 @@
 """The notebooks run as in Colab: the library comes from a wheel, without this repository."""
 
+import re
+import subprocess
 import sys
 from unittest import mock
 
@@ -112,3 +114,39 @@ def test_a_published_address_stands_in_badges_and_first_cells():
   assert badge in notebook.cells[0].source
   assert f'jax-dsgd@git+{url} flax' in notebook.cells[1].source
   assert 'upload' not in notebook.cells[1].source
+
+
+def test_the_index_and_the_titles_follow_the_numbers_of_the_files():
+  index = (build.ROOT / 'colabs' / 'README.md').read_text()
+  links = re.findall(r'\]\((\w+)\.ipynb\)', index)
+  assert links == [script.stem for script in build.SCRIPTS]
+  for number, script in enumerate(build.SCRIPTS, start=1):
+    assert script.stem.startswith(f'{number:02}_')
+    assert f'\n# # {number}. ' in script.read_text()
+
+
+@pytest.mark.parametrize(
+  ('method', 'lesson'),
+  [
+    ('quantized_all_reduce', 1),
+    ('compression', 2),
+    ('sign_momentum', 3),
+    ('gossip', 5),
+  ],
+)
+def test_no_notebook_uses_a_method_before_its_lesson(method, lesson):
+  uses = [f'dsgd.{method}(' in x.read_text() for x in build.SCRIPTS]
+  assert uses.index(True) + 1 == lesson
+
+
+def test_an_unknown_notebook_raises():
+  with pytest.raises(ValueError, match=r"02_compression.*got \['3_compression"):
+    build.main(['3_compression'])
+
+
+def test_make_wheel_needs_no_development_environment():
+  command = ['make', '--dry-run', '--always-make', 'wheel']
+  commands = subprocess.check_output(command, cwd=build.ROOT, text=True)
+  assert 'pip wheel' in commands
+  assert 'pip install' not in commands
+  assert '-m venv' not in commands
