@@ -25,7 +25,7 @@ def _rows() -> list[list[str]]:
 def add_script(app: Sphinx, page: str, *_: Any) -> None:
   """Makes a page forward its old anchors; a server never sees them."""
   targets = {
-    f'#{old}': f'{new_page}.html#{new}'
+    f'#{old}': f'{app.builder.get_relative_uri(page, new_page)}#{new}'
     for old_page, old, new_page, new in _rows()
     if old_page == page
   }
@@ -38,7 +38,7 @@ def removed_pages(app: Sphinx) -> Iterator[tuple[str, dict[str, Any], str]]:
   first_rows = {row[0]: row for row in reversed(_rows())}
   for page, (*_, new_page, anchor) in first_rows.items():
     if page not in app.env.found_docs:
-      target = f'{new_page}.html#{anchor}'
+      target = f'{app.builder.get_relative_uri(page, new_page)}#{anchor}'
       body = (
         f'<p>This page has <a href="{target}">moved</a>.</p><script>'
         f'if (!location.hash) location.replace("{target}");</script>'

@@ -50,6 +50,7 @@ Its page has the claim, the results, what was tuned, and the command.
 """
 NOTEBOOKS = """
 Each notebook runs in Colab or Jupyter in a few minutes at most, without an accelerator.
+Read the first six in order, which takes about an hour. The others are further topics.
 """
 # The sections of the first page, with their members as a user names them
 MAIN_FUNCTIONS = {

@@ -1,7 +1,7 @@
 """Compiles the programs of every shipped config for three GPUs, and of every notebook for a T4.
 
   python -m experiments.benchmarks.gpu_programs --workdir=runs/gpus
-  python -m experiments.benchmarks.gpu_programs --workdir=runs/gpus --only=digits,3_compression
+  python -m experiments.benchmarks.gpu_programs --workdir=runs/gpus --only=digits,02_compression
 
 It needs JAX's CUDA plugin (see docs/gpus.md), and takes about 40 minutes. The same
 command resumes.
