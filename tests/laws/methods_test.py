@@ -352,7 +352,9 @@ def test_sites_go_on_without_a_lost_worker(name):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('name', ['compression', 'error_feedback'])
+@pytest.mark.parametrize(
+  'name', ['compression', 'error_feedback', 'quantized_all_reduce']
+)
 def test_a_copied_residual_restarts_and_a_resized_one_stays(name):
   _, middle, _, train = run_of(name)
 
