@@ -1,4 +1,4 @@
-"""A user's step under `wrap_step` with the five methods, for Llamas of 8B and 70B on H100s.
+"""A user's step under `wrap_step` with each method, for Llamas of 8B and 70B on H100s.
 
   python -m experiments.benchmarks.real_sizes --workdir=runs/real_sizes
 
@@ -49,7 +49,7 @@ SIZES = {
 }
 # The size, the optimizer and the method of each row
 CASES = [
-  *(('8B', x, method) for x in OPTIMIZERS for method in (DENSE, *base.METHODS)),
+  *(('8B', x, method) for x in OPTIMIZERS for method in (DENSE, *base.CALLS)),
   *(('8B, LoRA', 'AdamW', x) for x in (DENSE, 'error_feedback')),
   *(('70B', 'AdamW', x) for x in (DENSE, 'error_feedback', 'compression')),
 ]
