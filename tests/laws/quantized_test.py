@@ -94,7 +94,9 @@ def test_the_divisor_of_every_optimizer_is_found(name):
 )
 def test_the_divisor_of_a_keras_optimizer_is_found(name):
   keras = pytest.importorskip('keras')
-  optimizer = getattr(keras.optimizers, name)()
+  # Adagrad's initial value would be a floor of its divisor.
+  options = {'initial_accumulator_value': 0.0} if name == 'Adagrad' else {}
+  optimizer = getattr(keras.optimizers, name)(**options)
   tx = of_keras.Optimizer(optimizer, [keras.Variable(SIZES)]).tx
   (found,) = divisors(tx, [100 * SIZES])
   np.testing.assert_allclose(found / found.max(), SIZES, rtol=0.01)

@@ -4,7 +4,6 @@ Only four choices come from the library: the sums on which the gain compares sig
 worker that abstains, the rotation, and the lengths and the order of blocks.
 """
 
-import copy
 import functools
 
 import jax
@@ -432,7 +431,7 @@ class LocalSteps(ErrorFeedback):
     # y <- y + (g u + d) / a
     grads = self.corrected(grads, self.zeros)
     u = self.optimizer.steps(self.slower(grads) if is_muon else grads)
-    d = self.optimizer.decay(self.x)
+    d, weights = self.optimizer.decay(self.x), self.flat(self.x)
     self.x = each(lambda y, u, d: y + (gain * u + d) / own_a, self.x, u, d)
     if self.optimizer.t % self.period:
       return
@@ -442,7 +441,7 @@ class LocalSteps(ErrorFeedback):
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
     if not (is_muon or self.optimizer.is_sgd):
-      moved = self.with_measured_gain(moved, grads, gain, a)
+      moved = self.with_measured_gain(moved, grads, u, weights, gain, a)
     p = each(lambda v: -own_a / a * v, self.exchanged(moved, grads))
     self.m = each(lambda m, p: b * m + p, self.m, p)
     self.anchor = each(
@@ -450,8 +449,8 @@ class LocalSteps(ErrorFeedback):
     )
     self.x = self.anchor
 
-  def with_measured_gain(self, moved, grads, g, a):
-    """sum_t (G u_t + d_t) / a, with the sizes of a step in the middle of the round."""
+  def with_measured_gain(self, moved, grads, u, weights, g, a):
+    """sum_t (G u_t + d_t) / a, given the round's last gradients, step and weights."""
     W, size = self.workers, self.flat(moved).shape[1]
     count = 4 * max(size // (48 * W) // 4, 2)
     sums = _sums(tuple(grads[k].shape[1:] for k in sorted(grads)), count)
@@ -459,17 +458,17 @@ class LocalSteps(ErrorFeedback):
     means = self.sign(self.flat(grads) @ sums).mean(0)
     full = self.gain(np.mean(1 - means**2) * W / (2 * W - 2))
 
-    middle = copy.deepcopy(self.optimizer)
-    middle.t -= (self.period + 1) // 2
+    middle = self.optimizer.t - (self.period + 1) // 2
     divisors = each(
-      lambda v: np.sqrt(B2 * v / (1 - B2 ** (middle.t + 1))) + EPS, middle.v
+      lambda v: np.sqrt(B2 * v / (1 - B2 ** (middle + 1))) + EPS,
+      self.optimizer.v,
     )
-    u, d = middle.steps(grads), middle.decay(self.anchor)
-    longest = 0.01 * max(abs(self.flat(self.anchor)).mean(), 0.1)
+    d = self.optimizer.decay(self.anchor)
+    longest = 0.01 * np.maximum(abs(weights).mean(1), 0.1)
     longest *= min(8 / self.period, 1) ** 0.5
 
     def rescale(x, u, d, divisor):
-      G = np.maximum(np.minimum(longest / leaf_mean(abs(u)), full), g)
+      G = np.maximum(np.minimum((longest / leaf_mean(abs(u)).T).T, full), g)
       fixed = (EPS / divisor) ** 2
       G = np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
       return x + (G / g - 1) * (x - self.period * d / a)

@@ -1,9 +1,13 @@
-"""Measures the gain of local steps at the end of a round, which needs no state."""
+"""Measures the gain of local steps at the end of a round, which needs no state.
+
+Every step reduces its gradient to a few numbers, of which the end of a round uses the last. So no
+gradient stays in memory during the exchange.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,12 +17,60 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.introspection import Step
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._methods import step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.sampling import sample_entries
 from jax_dsgd.transforms._methods.sender import SenderState, count_message
+
+
+class StepSummary(NamedTuple):
+  """What a worker knows of one step."""
+
+  signs: jax.Array  # what it compares with the other workers
+  in_two_phases: bool  # how it compares them
+  limits: PyTree  # each leaf's largest gain, at which its step is still short
+  is_sparse: PyTree  # whether most of a leaf's gradient is 0
+  state: Any  # the optimizer's state after the step
+
+
+def summarize_step(
+  method: UpdatePipeline,
+  grads: PyTree,
+  step: Step,
+  params: PyTree,
+  traits: PyTree,
+) -> StepSummary | None:
+  """Returns the summary of a step; None if no leaf takes a gain."""
+  recipe, workers = method.recipe, method.workers
+  size = optax.tree.size(trained_leaves(step.steps, traits))
+  count = 4 * sign_bytes(size, workers, recipe)
+  # On only a few signs, the gain of many workers would spike. Two phases carry more per byte.
+  in_two_phases = count < min(workers, recipe.least_signs)
+  count = 4 * workers if in_two_phases else count
+  few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
+  signs = step_gain.sample_signs(grads, step.steps, traits, True, few)
+  if not (signs and signs.own.size):
+    return None
+  own = signs.own[np.arange(count) * signs.own.size // count]
+
+  # Workers drift apart as the root of the period, so a longer round needs shorter steps.
+  shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
+  short = dataclasses.replace(
+    recipe, longest_step=shortness * recipe.longest_step
+  )
+  limits = jax.tree.map(lambda _: recipe.largest_gain, traits)
+  limits = step_gain.clip_gains(limits, step.steps, params, traits, short, 0.0)
+
+  def is_sparse(leaf, x):
+    is_table = step_gain.has_second_moment(leaf) and x.ndim > 1 and x.size > 0
+    return is_table and jnp.mean(sample_entries(x, recipe) == 0) > 0.5
+
+  sparse = jax.tree.map(is_sparse, traits, leaves.pruned(grads, traits))
+  return StepSummary(own, in_two_phases, limits, sparse, step.state)
 
 
 def with_measured_gain(
@@ -26,71 +78,75 @@ def with_measured_gain(
   delta: PyTree,
   state: SenderState,
   anchor: PyTree,
-  last_step: tuple[PyTree, Any],
+  last: StepSummary,
   factors: tuple[Any, Any],
   extra: dict[str, Any],
 ) -> tuple[PyTree, SenderState]:
-  """Rescales a worker's displacement in a round, as if its steps had had the gain G of `gossip`.
+  """Rescales a round's displacement D, as if its steps had had the measured gain G.
 
       D = sum_t (g u_t + d_t) / a   becomes   sum_t (G u_t + d_t) / a
 
-  Each worker chooses G per entry before it encodes D. The signs that measure G therefore cannot
-  travel with the exchange, and take one more round trip.
+  Each worker limits G by its own steps before it encodes D. The signs that measure G therefore
+  cannot travel with the exchange, and take one more round trip.
 
   Args:
     method: the method's pipeline.
     delta: D.
     state: the state of the exchange, whose ledger counts the signs.
     anchor: the parameters at the start of the round.
-    last_step: the round's last gradients, and the optimizer's state after them.
+    last: the summary of the round's last step.
     factors: g and a.
     extra: the keywords of `update`.
   """
-  axis_name, workers, recipe = method.axis_name, method.workers, method.recipe
-  grads, inner = last_step
-  used, outer_gain = factors
+  axis_name, period = method.axis_name, method.period or 1
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
-  period = method.period or 1
   steps = period if steps is None else jnp.minimum(steps, period)
   is_active = (steps > 0) & jnp.asarray(active is None or active, bool)
+  signs = jnp.where(is_active, last.signs, 0)
+  disagreement, payloads = _compare_signs(signs, axis_name, last.in_two_phases)
+  gains = method.estimate_gains(disagreement)
+  for kind, payload in payloads.items():
+    state = count_message(state, kind, payload, axis_name)
 
-  # The step in the middle of the round stands for all, so a schedule is followed.
+  # In one call, which waits for the gains. A site would compute its parts early, and store them.
+  def rescaled(gains):
+    return _rescaled(
+      method, delta, anchor, last, gains, (*factors, steps), extra
+    )
+
+  return jax.jit(rescaled)(gains), state
+
+
+def _rescaled(
+  method: UpdatePipeline,
+  delta: PyTree,
+  anchor: PyTree,
+  last: StepSummary,
+  gains: step_gain.Gains,
+  factors: tuple[Any, Any, Any],
+  extra: dict[str, Any],
+) -> PyTree:
+  """Returns D with the gain G, given g, a and this worker's number of steps in the round."""
+  used, outer_gain, steps = factors
+
+  # The decay in the middle of the round stands for all its steps, so a schedule is followed.
   def rewind(x):
     is_count = leaves.is_array(x) and x.shape == () and x.dtype == jnp.int32
     return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
 
-  traced = method.trace_optimizer(
-    grads, jax.tree.map(rewind, inner), anchor, extra
+  zeros = leaves.merge(
+    optax.tree.zeros_like(leaves.communicated(anchor)), anchor
   )
-  traits, step = traced.traits, traced.step()
-
-  if traced.communicates(axis_name):
-    return delta, state
-  size = optax.tree.size(trained_leaves(delta, traits))
-  count = _sign_count(size, workers, recipe)
-  few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
-  signs = step_gain.sample_signs(grads, step.steps, traits, is_active, few)
-  if not (signs and signs.own.size):
-    return delta, state
-  own = signs.own[np.arange(count) * signs.own.size // count]
-  in_two_phases = count > 4 * sign_bytes(size, workers, recipe)
-  disagreement, payloads = _compare_signs(own, axis_name, in_two_phases)
-
-  # Choose each entry's gain G, and rescale the displacement apart from its decay.
-  gains = method.estimate_gains(disagreement)
-  gains = step_gain.gains_by_leaf(gains, grads, traits, workers, recipe)
-  # Workers drift apart as the root of the period, so a longer round needs shorter steps.
-  longest = recipe.longest_step * min(recipe.short_period / period, 1) ** 0.5
-  limits = dataclasses.replace(recipe, longest_step=longest)
-  gains = step_gain.clip_gains(gains, step.steps, anchor, traits, limits, used)
-  start = method.trace_optimizer(
-    grads, method.optimizer.init(anchor), anchor, extra
+  middle, start = (
+    method.trace_optimizer(zeros, x, anchor, extra)
+    for x in (jax.tree.map(rewind, last.state), method.optimizer.init(anchor))
   )
 
-  def rescale(leaf, power, x, gain, decay, divisor, first_divisor):
+  def rescale(leaf, power, x, limit, is_sparse, decay, divisor, first_divisor):
     if not (leaf.is_normalized and power == 1):
       return x
-    gain = jnp.maximum(gain, used)
+    gain = jnp.where(is_sparse, gains.rare, gains.usual)
+    gain = jnp.maximum(jnp.minimum(gain, limit), used)
     if divisor is not None and first_divisor is not None:
       # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
       fixed = jnp.nan_to_num(first_divisor / divisor, posinf=0) ** 2
@@ -99,26 +155,18 @@ def with_measured_gain(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  powers = step_gain.gain_exponents(traits, recipe)
-  divisors = traced.entry_divisors(), start.entry_divisors()
-  trees = powers, delta, gains, step.decay, *divisors
+  traits = middle.traits
+  powers = step_gain.gain_exponents(traits, method.recipe)
+  trees = [powers, delta, last.limits, last.is_sparse, middle.step().decay]
+  trees += [middle.entry_divisors(), start.entry_divisors()]
   trees = [leaves.pruned(x, traits) for x in trees]
-  rescaled = jax.tree.map(rescale, traits, *trees)
-  for kind, payload in payloads.items():
-    state = count_message(state, kind, payload, axis_name)
-  return leaves.merge(rescaled, delta), state
+  return leaves.merge(jax.tree.map(rescale, traits, *trees), delta)
 
 
 def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:
   """Returns the bytes of a worker's signs, for a model with so many trained parameters."""
   count = min(size // (recipe.entries_per_sign * workers), recipe.samples)
   return max(count // 4, 2)
-
-
-def _sign_count(size: int, workers: int, recipe: Recipe) -> int:
-  """Returns how many signs a worker sends. On only a few, the gain of many workers would spike."""
-  count = 4 * sign_bytes(size, workers, recipe)
-  return 4 * workers if count < min(workers, recipe.least_signs) else count
 
 
 def _compare_signs(

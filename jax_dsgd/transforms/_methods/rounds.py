@@ -119,7 +119,8 @@ def in_rounds(
     # Correct the gradient, and run the optimizer.
     exchange = state.outer[1]
     grads, sizes = method.correct_gradient(updates, exchange, params, extra)
-    traits, step, inner = _run_optimizer(method, grads, state, params, extra)
+    traced, step, inner = _run_optimizer(method, grads, state, params, extra)
+    traits = traced.traits
     if workers > 1 and outer == 'auto' and not is_muon:
       _warn_of_muon(traits)
     if workers > 1 and not isinstance(outer, str):
@@ -137,22 +138,24 @@ def in_rounds(
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
-    keeps_gain = has_server or is_muon or not isinstance(outer, str)
-    keeps_gain |= not any(x.is_normalized for x in jax.tree.leaves(traits))
+    summary = None
+    if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
+      if not traced.communicates(method.axis_name):
+        summary = round_gain.summarize_step(method, grads, step, params, traits)
 
     # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
     def send(delta, state, anchor, **extra):
       state = _decay_residual(state, traits, delta, is_muon, recipe)
       zeros = optax.tree.zeros_like(delta)
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
-      if workers > 1 and not keeps_gain:
-        model, last_step = leaves.merge(anchor, params), (grads, step.state)
+      if summary is not None:
+        model = leaves.merge(anchor, params)
         delta, state = round_gain.with_measured_gain(
-          method, delta, state, model, last_step, (gain, outer_gain), extra
+          method, delta, state, model, summary, (gain, outer_gain), extra
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
-      sender = senders[is_muon or (is_short and not keeps_gain)]
+      sender = senders[is_muon or (is_short and summary is not None)]
       sent = sender.send_steps(delta, traits, state, anchor, sizes, extra)
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
@@ -270,8 +273,8 @@ def _run_optimizer(
   state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
-) -> tuple[PyTree, Step, Any]:
-  """Runs the optimizer, with Muon's slow momentum. Returns its traits, step and new state."""
+) -> tuple[TracedOptimizer, Step, Any]:
+  """Runs the optimizer, with Muon's slow momentum. Returns its trace, step and new state."""
   stored = state.inner
   # Under a server, a worker does not count the rounds.
   is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
@@ -294,7 +297,7 @@ def _run_optimizer(
       usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
     )
   stored = step.state, empty
-  return traced.traits, step, (averages, stored) if has_averages else stored
+  return traced, step, (averages, stored) if has_averages else stored
 
 
 def _with_slow_momentum(
