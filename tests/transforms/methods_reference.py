@@ -500,7 +500,7 @@ class QuantizedAllReduce(ErrorFeedback):
     self.x = each(lambda x, u, d: x + u + d, self.x, u, d)
 
   def unit(self, k):
-    """Returns k u and u, from Adam's next divisor if the gradient were 0."""
+    """Returns leaf k's unit without and with the early floor, from Adam's next divisor."""
     adam, t = self.optimizer, self.optimizer.t
     if adam.is_sgd or (adam.is_muon and k == 'kernel'):
       return 1, 1

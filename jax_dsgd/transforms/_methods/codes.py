@@ -42,9 +42,9 @@ def signs(largest_scale: float, block: int) -> exchange.BlockCode:
 def levels(bits: int, block: int) -> exchange.BlockCode:
   """Returns the code that rounds to levels of a block's largest magnitude M, or to bfloat16.
 
-      Q(x) = M round(s x / M) / s,   s = 2^(bits - 1) - 1
+      Q(x) = M round(top x / M) / top,   top = 2^(bits - 1) - 1,   with M rounded to bfloat16
 
-  An entry that is not finite takes the spare level s + 1, and arrives as NaN.
+  An entry that is not finite takes the spare level top + 1, and arrives as NaN.
   """
   if bits == 16:
     return exchange.BlockCode(

@@ -33,7 +33,8 @@ PLAIN, ROTATED = 'plain', 'rotated'
 class OwnedState(NamedTuple):
   """The state of an exchange, and the worker that it belongs to."""
 
-  row_owner: jax.Array  # the worker's index + 1; 0 before the first step
+  # 1 + the index of the worker that wrote this state; 0 before the first step
+  row_owner: jax.Array
   exchange: Any  # an `exchange.ExchangeState`
 
   coupled = ('row_owner',)  # See `membership`

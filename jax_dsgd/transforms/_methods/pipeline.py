@@ -6,7 +6,7 @@
     4  exchange the steps        see `sender`
     5  add the weight decay
 
-`every_step`, `delay` and `rounds` each run these stages in one function.
+`every_step` and `delay` each run these stages. `rounds` has its own gain, and runs 5 before 4.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class UpdatePipeline(sender.Sender):
     return self.pack_state(agreement, self.init_sender(params))
 
   def pack_state(self, agreement: Any, state: SenderState) -> Any:
-    """Joins the states of the gain and of the sender as they are stored. A vote has no gain's."""
+    """Returns the stored pair (gain's state, sender's state). A vote stores only the latter."""
     return state if self.is_vote else (agreement, state)
 
   def unpack_state(self, packed: Any) -> tuple[Any, SenderState]:
@@ -93,7 +93,7 @@ class UpdatePipeline(sender.Sender):
   def correct_gradient(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
   ) -> tuple[PyTree, bias.Sizes | None]:
-    """Stage 1: adds the dual variable to the gradient."""
+    """Stage 1: adds the dual variable to the gradient, and returns `sizes` for `bias.ascend`."""
     if not self.non_iid:
       return grads, None
     options = {'anticipate': not self.period, 'is_gossip': self.mixes_models}
@@ -135,7 +135,7 @@ class UpdatePipeline(sender.Sender):
       divisors = step_gain.gradient_divisors(
         gains, grads, traced.traits, self.recipe
       )
-      # The first gain must not lengthen a momentum from before, such as that of a dense run.
+      # Step 2 has the first gain. The older momentum is divided too, or g would lengthen it.
       traced.divide_gradients(divisors, with_momenta=exchange_count(state) == 1)
     return traced.step()
 

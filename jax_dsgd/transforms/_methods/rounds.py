@@ -85,7 +85,7 @@ class SlowMomentumState(NamedTuple):
 def in_rounds(
   method: UpdatePipeline, outer: Outer, slow_exchange: Transform
 ) -> Transform:
-  """Runs the stages of `pipeline` with one exchange per round, which may be the slow one."""
+  """Exchanges once per round. `slow_exchange` sends a smaller share of the residual."""
   senders = method, dataclasses.replace(method, exchange=slow_exchange)
   is_short = (method.period or 1) <= method.recipe.short_period / 2
 
@@ -99,14 +99,14 @@ def in_rounds(
       averages = SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
       inner = averages, inner
     settings = functools.partial(_settings, method, outer, is_muon, 1)
-    return _catalog_rounds(method, settings, (None, inner), None).init(params)
+    return _as_local_steps(method, settings, (None, inner), None).init(params)
 
   @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
     workers, recipe = method.workers, method.recipe
-    has_server = 'cut' in extra
+    has_server = 'cut' in extra  # Only a policy's server passes this keyword.
     if not has_server:
       state = _adopt_external_changes(state, params, recipe)
     rounds_done = state.round
@@ -164,7 +164,7 @@ def in_rounds(
       )
       return leaves.merge(rescaled, sent.result), sent.state
 
-    rounds = _catalog_rounds(method, settings, (local, inner), send)
+    rounds = _as_local_steps(method, settings, (local, inner), send)
     updates, state = rounds.update(updates, state, params, **extra)
     frozen = jax.tree.map(
       lambda x, u: u if x.is_frozen else None, traits, steps
@@ -244,7 +244,7 @@ def _outer_gain_by_leaf(
   )
 
 
-def _catalog_rounds(
+def _as_local_steps(
   method: UpdatePipeline,
   settings: Callable[[Any], Settings],
   result: tuple[PyTree, Any],

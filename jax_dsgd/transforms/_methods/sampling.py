@@ -117,7 +117,7 @@ def _counts(weights: np.ndarray, recipe: Recipe) -> np.ndarray:
 
 
 def _weights(shapes: list[tuple[int, ...]], recipe: Recipe) -> np.ndarray:
-  """Returns each leaf's share of the sample. Of equal large leaves, a few stand for all."""
+  """Returns each leaf's weight, its capped size. Of equal large leaves, a few stand for all."""
   large, few = recipe.large_leaf, recipe.equal_leaves
   weights = np.array([min(math.prod(x), large) for x in shapes], float)
   for shape in set(shapes):

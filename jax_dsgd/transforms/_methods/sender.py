@@ -84,7 +84,7 @@ class Sender:
     if memory:
       memory = memory._make(leaves.pruned(x, own) for x in memory)
     if not self.period and collectives.inner_axes():
-      # On shards XLA samples the drift last, and would keep gradients and old moments for that.
+      # Without a barrier, XLA keeps sharded gradients and old moments until it samples the drift.
       own = jax.tree.map(jax.lax.optimization_barrier, own)
     new: Any
     with collectives.in_one_buffer(not can_overlap):

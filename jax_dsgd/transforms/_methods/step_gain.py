@@ -70,12 +70,12 @@ def gain_from_disagreement(
 
 
 def has_second_moment(leaf: LeafTraits) -> bool:
-  """Whether a leaf's gain is measured on gradients, and not on steps."""
+  """Whether a second moment divides the step, as in Adam. The gain then compares gradients."""
   return bool(leaf.is_normalized and leaf.is_divided and leaf.decay != 'sets')
 
 
 def gain_exponents(traits: PyTree, recipe: Recipe) -> PyTree:
-  """Returns each leaf's exponent of the gain: 2 / 3 for Muon and for Lion beside Adam, else 1."""
+  """Returns the gain's exponents: 2 / 3 for Muon, and for Lion if others use Adam; else 1."""
   is_mixed = any(map(has_second_moment, jax.tree.leaves(traits)))
 
   def power(leaf):
@@ -134,7 +134,7 @@ def gains_by_leaf(
       return divisor
     rare = gains.rare
     if workers > recipe.rare_workers and x.size:
-      # A gradient that a share p of the workers has is p^(-1/2) times as large as their mean.
+      # A share p of nonzeros stands for that of workers with a gradient, whose gain is p^(-1/2).
       bound = divisor * jnp.mean(x != 0, dtype=jnp.float32) ** -0.5
       rare = jnp.clip(
         jax.lax.stop_gradient(bound), recipe.rare_workers**0.5, rare
@@ -222,7 +222,7 @@ def update_agreement(
   axis_name: str,
   recipe: Recipe,
 ) -> AgreementState | None:
-  """Updates the share of opposite signs, given a neighbor's signs or None to exchange them here.
+  """Updates the share of opposite signs. If `received` is None, it fetches a neighbor's signs.
 
   Zeros do not count. The moving average starts as a plain mean, for which `step` counts from 0.
   """
