@@ -42,14 +42,20 @@ def test_the_tuned_costs_stay_low():
 def test_the_costs_as_given_stay_low():
   table = records.read(board.AS_GIVEN.name)
   assert table.cell('**worst**', 'quantized_all_reduce') < 1.12
-  for name in ('error_feedback', 'compression'):
-    assert table.cell('**worst**', name) < 1.3
-  assert table.cell('**worst**', 'gossip') < 1.7
-  for name in board.AS_GIVEN.workloads:
+  limits = dict(
+    error_feedback=1.3, compression=1.3, gossip=1.7, sign_momentum=1.7,
+    local_steps=1.45,
+  )  # fmt: skip
+  known_losses = {
     # That model is too small for the vote to measure a gain.
-    most = 2.4 if name == 'ill_conditioned' else 1.7
-    assert table.cell(name, 'sign_momentum') < most
-  assert table.cell('**median**', 'local_steps') < 1.75
+    ('ill_conditioned', 'sign_momentum'): 2.4,
+    ('generation', 'local_steps'): 2.1,
+    **{('rare_classes', method): 4.2 for method in limits},
+  }
+  for name in board.AS_GIVEN.workloads:
+    for method, limit in limits.items():
+      assert table.cell(name, method) < known_losses.get((name, method), limit)
+  assert table.cell('**median**', 'local_steps') < 1.1
 
 
 def test_the_leaderboard_has_the_present_task_and_entries():

@@ -150,7 +150,7 @@ def test_the_command_lists_stale_runs_with_their_minutes(monkeypatch, capsys):
   )
   with pytest.raises(SystemExit, match='1'):
     command.main(['methods'])
-  assert re.search('methods +2 of 5 +4 +python', capsys.readouterr().out)
+  assert re.search('methods +2 of 6 +4 +python', capsys.readouterr().out)
   with pytest.raises(SystemExit, match='stale: a result must be'):
     command.main(['method'])
 
