@@ -8,6 +8,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, ledger, runtime, simulation, transforms
+from jax_dsgd.transforms._methods import recipe
 from tests.laws.methods_test import (
   AXIS,
   METHODS,
@@ -63,6 +64,18 @@ def test_the_weight_decay_is_that_of_dense_training(optimizer):
     for tx, count in [(local_steps(optimizer, period=16), 8), (optimizer, 1)]
   )
   assert dense > 2.5 and 0.9 < found / dense < 1.15
+
+
+def test_long_steps_get_no_gain_although_a_round_ends_with_a_short_one():
+  optimizer = optax.adam(optax.linear_schedule(0.05, 0, 31))
+
+  def distance():
+    tx = local_steps(optimizer, period=32, compressor=EXACT)
+    return float(trained(tx, slope, jnp.zeros(SIZE), 8, 32)[0].mean())
+
+  with recipe.varied(largest_gain=1):
+    without_gain = distance()
+  assert distance() == pytest.approx(without_gain, rel=0.05)
 
 
 @pytest.mark.sampled

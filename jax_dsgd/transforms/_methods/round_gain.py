@@ -57,20 +57,27 @@ def summarize_step(
     return None
   own = signs.own[np.arange(count) * signs.own.size // count]
 
-  # Workers drift apart as the root of the period, so a longer round needs shorter steps.
-  shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
-  short = dataclasses.replace(
-    recipe, longest_step=shortness * recipe.longest_step
-  )
-  limits = jax.tree.map(lambda _: recipe.largest_gain, traits)
-  limits = step_gain.clip_gains(limits, step.steps, params, traits, short, 0.0)
-
   def is_sparse(leaf, x):
     is_table = step_gain.has_second_moment(leaf) and x.ndim > 1 and x.size > 0
     return is_table and jnp.mean(sample_entries(x, recipe) == 0) > 0.5
 
   sparse = jax.tree.map(is_sparse, traits, leaves.pruned(grads, traits))
+  limits = _largest_gains(method, step.steps, params, traits)
   return StepSummary(own, in_two_phases, limits, sparse, step.state)
+
+
+def _largest_gains(
+  method: UpdatePipeline, steps: PyTree, params: PyTree, traits: PyTree
+) -> PyTree:
+  """Returns each leaf's largest gain, at which its step is still short beside the weights."""
+  recipe = method.recipe
+  # Workers drift apart as the root of the period, so a longer round needs shorter steps.
+  shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
+  short = dataclasses.replace(
+    recipe, longest_step=shortness * recipe.longest_step
+  )
+  gains = jax.tree.map(lambda _: recipe.largest_gain, traits)
+  return step_gain.clip_gains(gains, steps, params, traits, short, 0.0)
 
 
 def with_measured_gain(
@@ -155,9 +162,13 @@ def _rescaled(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  traits = middle.traits
+  traits, step, limits = middle.traits, middle.step(), last.limits
+  if (method.period or 1) > method.recipe.short_period:
+    # A learning rate can decay to 0 within a long round, whose last step then limits nothing.
+    earlier = _largest_gains(method, step.steps, anchor, traits)
+    limits = jax.tree.map(jnp.minimum, limits, earlier)
   powers = step_gain.gain_exponents(traits, method.recipe)
-  trees = [powers, delta, last.limits, last.is_sparse, middle.step().decay]
+  trees = [powers, delta, limits, last.is_sparse, step.decay]
   trees += [middle.entry_divisors(), start.entry_divisors()]
   trees = [leaves.pruned(x, traits) for x in trees]
   return leaves.merge(jax.tree.map(rescale, traits, *trees), delta)
