@@ -7,6 +7,7 @@ import gc
 import io
 import itertools
 import json
+import logging
 import os
 import shutil
 import subprocess
@@ -390,8 +391,11 @@ def test_no_process_looks_for_the_probe_before_it_exists(tmp_path, monkeypatch):
   'name', ['a[8, 8]', 'a**b', 'a\\b', 'a\udcff', 'a.__lock', 'gs:'], ids=ascii
 )
 def test_a_name_that_orbax_cannot_take_is_refused_at_once(
-  tmp_path, monkeypatch, name
+  tmp_path, monkeypatch, request, name
 ):
+  # Orbax logs the path, and a worker of xdist crashes on a log that is not valid UTF-8.
+  logging.disable()
+  request.addfinalizer(lambda: logging.disable(logging.NOTSET))
   with pytest.raises(ValueError, match='in a path that contains'):
     checkpoint.Checkpoints(tmp_path / name / 'run')
   assert not os.listdir(tmp_path)

@@ -41,7 +41,7 @@ PROMISES = {
   'five_compression': (37, 5, False),
   'five_sign_momentum': (20, 7, False),
   'five_gossip': (27, 12, False),
-  'five_local_steps': (31, 6, False),  # in the step that ends a round
+  'five_local_steps': (30.5, 6, False),  # in the step that ends a round
   'plain': (1, 3, False),
   '8bit': (0.95, 5, True),
   '4bit': (1.9, 5, True),
