@@ -164,8 +164,10 @@ def test_a_rare_class_is_found_by_the_diagnostics_and_has_two_remedies():
     program.train(*args)
     return jax.nn.sigmoid(logits(program.names['params'], TEST_SET)).mean()
 
+  # From a bias of 0, a run with the long second moment would end before it has converged.
+  start = np.float32([0, 0, 0, 0, -4])
   program = Program(
-    loss, np.zeros(5, 'f4'), clipped(adam), 0.05, BATCHES.reshape(-1, 64, 32)
+    loss, start, clipped(adam), 0.05, BATCHES.reshape(-1, 64, 32)
   )
   dense = predicted(None)
   assert predicted(dsgd.error_feedback) < 0.7 * dense
