@@ -162,11 +162,10 @@ def _rescaled(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  traits, step, limits = middle.traits, middle.step(), last.limits
-  if (method.period or 1) > method.recipe.short_period:
-    # A learning rate can decay to 0 within a long round, whose last step then limits nothing.
-    earlier = _largest_gains(method, step.steps, anchor, traits)
-    limits = jax.tree.map(jnp.minimum, limits, earlier)
+  traits, step = middle.traits, middle.step()
+  # A learning rate can decay to 0 within a round, whose last step then limits nothing.
+  earlier = _largest_gains(method, step.steps, anchor, traits)
+  limits = jax.tree.map(jnp.minimum, last.limits, earlier)
   powers = step_gain.gain_exponents(traits, method.recipe)
   trees = [powers, delta, limits, last.is_sparse, step.decay]
   trees += [middle.entry_divisors(), start.entry_divisors()]
