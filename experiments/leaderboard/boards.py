@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from experiments.leaderboard import board, entry, protocol, task, variants
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.config.base import METHODS
+from jax_dsgd.trainer.config.base import CALLS, METHODS
 
 # These tell nothing that another entry does not. Their files stay for programs
 # that import them.
@@ -34,11 +34,11 @@ def scratch(names: Sequence[str] = ()) -> board.Board:
 
 
 def non_iid(names: Sequence[str] = ()) -> board.Board:
-  """Returns the board of the five methods with Muon, on a text per worker."""
+  """Returns the board of the six methods with Muon, on a text per worker."""
   chosen = [
     'adamw',
     'muon',
-    *(f'muon_{x}' for x in METHODS),
+    *(f'muon_{x}' for x in CALLS),
     *(f'muon_{x}_non_iid' for x in variants.CORRECTED),
     _LONG_ROUNDS,
     f'{_LONG_ROUNDS}_non_iid',
