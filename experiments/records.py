@@ -172,7 +172,7 @@ def mean_and_std(cell: Any) -> tuple[float, float]:
 def origin() -> dict[str, Any]:
   """Returns the present `release`, `commit`, `modified` and `hardware`."""
   source = ['jax_dsgd', 'configs', 'experiments']
-  outputs = [':!experiments/results', ':!experiments/figures']
+  outputs = [':!experiments/results', ':!experiments/figures', ':!*.md']
   return {
     'release': jax_dsgd.__version__,
     'commit': _git('rev-parse', '--short=7', 'HEAD') or 'unknown',
