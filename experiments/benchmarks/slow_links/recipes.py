@@ -216,7 +216,10 @@ def table(
     for rate, latency in sorted(LINKS, key=lambda x: x[::-1]):
       column = Column(f'Time at {link_name(rate, latency)}', 's', '.3g')
       on_link = network.select(turns, rate=rate, latency=latency)
-      line[column] = _seconds(calls, on_link)
+      line[column] = seconds = _seconds(calls, on_link)
+      if (rate, latency) == min(LINKS):
+        waited = seconds and [x + sum(compiled[:1]) for x in seconds]
+        line[Column(f'{column.title}, with compilation', 's', '.3g')] = waited
     lines.append(line)
   return reporting.Table(
     NAME,
