@@ -50,7 +50,7 @@ def main() -> None:
     note=f'The cost in steps on `{_WORKLOAD}`.',
     columns=[
       Column('Method'),
-      *(Column(x, '', '.2f') for x in ('As given', 'Tuned')),
+      *(Column(x, '', '.2f') for x in ('Untuned', 'Tuned')),
       Column('Times fewer bytes', '', '.1f'),
     ],
   )

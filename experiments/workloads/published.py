@@ -1,4 +1,4 @@
-"""Runs a published recipe at its authors' settings, dense and with the calls.
+"""Runs a published recipe at its authors' settings, dense and with the methods.
 
 No default may be tuned on these. The same command resumes.
 """
@@ -20,7 +20,7 @@ from jax_dsgd._internal import checks
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
 
-SEEDS = (0, 1, 2)  # of dense training. The calls take the first.
+SEEDS = (0, 1, 2)  # of dense training. The methods take the first.
 # The rows of each recipe, with their workers. One worker computes dense training soonest.
 RECIPES = {
   'nanogpt': {
@@ -155,9 +155,9 @@ def main() -> None:
       only=['dense', *(args.rows or entries)],
       command=f'python -m experiments.workloads.published {args.recipe} DATA',
       seeds=SEEDS,
-      note='In nats. The calls have only the first seed, and are compared with it.',
+      note='In nats. The methods have only the first seed, and are compared with it.',
       columns=[
-        Column('Call'),
+        Column('Method'),
         Column('Validation loss', '', '.3f'),
         Column('Above dense', '', '+.3f'),
       ],

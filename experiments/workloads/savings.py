@@ -61,7 +61,7 @@ def main() -> None:
     command='python -m experiments.workloads.savings',
     seeds=(),
     note='Counted by `audit` in the compiled step.',
-    columns=[Column('Call'), Column('Times fewer bytes', '', '.0f')],
+    columns=[Column('Method'), Column('Times fewer bytes', '', '.0f')],
   )
   tables.main([str(tables.WORKLOADS)])
 

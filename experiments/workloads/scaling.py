@@ -37,7 +37,7 @@ def _references(workers: int, mnist: str) -> list[costs.Reference]:
 
 
 def of_cells(entry: str, workers: int, mnist: str) -> list[float]:
-  """Returns the cost as given and tuned, and the saving of bytes."""
+  """Returns the untuned and the tuned cost, and the saving of bytes."""
   workload = _workload(workers)
   task = workload.task(mnist)
   train = training.trainer(workload, task, getattr(dsgd, entry), workers)
@@ -79,7 +79,7 @@ def main() -> None:
   mnist = parser.parse_args().mnist
   columns = [
     Column(f'{x}, {y}', '', '.2f')
-    for x in ('As given', 'Tuned')
+    for x in ('Untuned', 'Tuned')
     for y in WORKERS
   ]
   board.run_rows(
@@ -90,7 +90,7 @@ def main() -> None:
     seeds=costs.SEEDS,
     note='The cost in steps, by track and number of workers.',
     columns=[
-      Column('Call'),
+      Column('Method'),
       *columns,
       Column(f'Times fewer bytes, {WORKERS[-1]}', '', '.0f'),
     ],

@@ -107,7 +107,7 @@ def main() -> None:
     command='python -m experiments.workloads.switching',
     seeds=costs.SEEDS,
     note='The test loss above that of dense training, in nats.',
-    columns=[Column('Call'), *(Column(x, '', '.3f') for x in _COLUMNS)],
+    columns=[Column('Method'), *(Column(x, '', '.3f') for x in _COLUMNS)],
   )
   tables.main([str(tables.WORKLOADS)])
 
