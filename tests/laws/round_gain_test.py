@@ -66,12 +66,16 @@ def test_the_weight_decay_is_that_of_dense_training(optimizer):
   assert dense > 2.5 and 0.9 < found / dense < 1.15
 
 
-def test_long_steps_get_no_gain_although_a_round_ends_with_a_short_one():
-  optimizer = optax.adam(optax.linear_schedule(0.05, 0, 31))
+@pytest.mark.parametrize('period', [32, 8])
+@pytest.mark.parametrize('make', [optax.adam, optax.rmsprop])
+def test_long_steps_get_no_gain_although_a_round_ends_with_a_short_one(
+  make, period
+):
+  optimizer = make(optax.linear_schedule(0.05, 0, period - 1))
 
   def distance():
-    tx = local_steps(optimizer, period=32, compressor=EXACT)
-    return float(trained(tx, slope, jnp.zeros(SIZE), 8, 32)[0].mean())
+    tx = local_steps(optimizer, period=period, compressor=EXACT)
+    return float(trained(tx, slope, jnp.zeros(SIZE), 8, period)[0].mean())
 
   with recipe.varied(largest_gain=1):
     without_gain = distance()

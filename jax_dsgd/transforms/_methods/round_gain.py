@@ -162,9 +162,21 @@ def _rescaled(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  traits, step = middle.traits, middle.step()
+  def usual_step(leaf, u, x, is_sparse):
+    if leaf.has_momentum or not step_gain.has_second_moment(leaf):
+      return u
+    # Without a momentum, u is 0. D grows as the root of the number of such independent steps,
+    # or in proportion to it if they rarely meet the same entry.
+    growth = jnp.maximum(steps, 1) ** jnp.where(is_sparse, 1, 0.5)
+    return x * outer_gain / (used * growth)
+
   # A learning rate can decay to 0 within a round, whose last step then limits nothing.
-  earlier = _largest_gains(method, step.steps, anchor, traits)
+  traits, step = middle.traits, middle.step()
+  usual = (
+    leaves.pruned(x, traits) for x in (step.steps, delta, last.is_sparse)
+  )
+  usual = jax.tree.map(usual_step, traits, *usual)
+  earlier = _largest_gains(method, usual, anchor, traits)
   limits = jax.tree.map(jnp.minimum, last.limits, earlier)
   powers = step_gain.gain_exponents(traits, method.recipe)
   trees = [powers, delta, limits, last.is_sparse, step.decay]
