@@ -31,14 +31,15 @@ from jax_dsgd.trainer.cli import command
 Link = tuple[int, int]  # Mbit/s, and milliseconds per round trip
 
 LINKS = ((30, 0), (5, 150))
-_LONG_ROUNDS = 'local_steps, period 16'
+# A turn must hold a whole round, which takes so many calls.
+_LONG_ROUNDS = {f'local_steps, period {x}': x // tasks.PERIOD for x in (16, 32)}
 METHODS = (
   'error_feedback',
   'compression',
   'local_steps, period 2',
   'local_steps, period 4',
   'local_steps',
-  _LONG_ROUNDS,
+  *_LONG_ROUNDS,
 )
 
 
@@ -69,7 +70,7 @@ def missing_runs(rows: Sequence[Run]) -> Iterator[Run]:
   case = {'task': tasks.LARGER, 'library': network.LIBRARY}
   case |= {'seed': 0, 'learning_rate': 0.008}
   methods = [tasks.LIMIT, *(f'Muon, {x}' for x in METHODS)]
-  calls = {f'Muon, {_LONG_ROUNDS}': 2}  # A turn must hold a whole round.
+  calls = {f'Muon, {name}': x for name, x in _LONG_ROUNDS.items()}
   for rate, latency in LINKS:
     cases = [
       case | {'method': x, 'latency': latency, 'calls': calls.get(x, 1)}

@@ -155,7 +155,8 @@ def missing_turns(
   for rate, turn, case in itertools.product(rates, range(turns), cases):
     earlier = timed(rows, **case, rate=rate)
     is_slow = any(min(x['seconds']) > _LINK_BOUND for x in earlier)
-    if len(earlier) <= turn and not is_slow:
+    # With a latency, one lost packet can stall a call for seconds, so a slow turn may be chance.
+    if len(earlier) <= turn and (case.get('latency') or not is_slow):
       yield case | {'rate': rate, 'turn': turn}
 
 
