@@ -29,8 +29,8 @@ _SOON = _HALF + 16
 _COLUMNS = (
   f'`from_dense`, step {_SOON}',
   f'`from_dense`, step {_END}',
-  'The call throughout',
-  'The call, then `to_dense`',
+  'The method throughout',
+  'The method, then `to_dense`',
 )
 _task = functools.cache(lambda: WORKLOAD.task(''))
 
