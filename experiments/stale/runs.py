@@ -273,5 +273,5 @@ REQUIRED_ROWS = {
   'workloads-nanogpt': ('quantized_all_reduce', 'error_feedback'),
   'workloads-distilgpt2': ('quantized_all_reduce', 'error_feedback'),
   'leaderboard-workers': ('muon_gossip', 'muon_local_steps'),
-  recipes.NAME: ('Muon, local_steps, period 4',),
+  recipes.NAME: ('Muon, local_steps',),
 }
