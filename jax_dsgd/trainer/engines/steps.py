@@ -159,8 +159,8 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
     advice = ''
     if workers.inner_axes:
       advice = (
-        '; the devices of a worker each send what they all hold: use one of the six methods, '
-        'such as error_feedback, or config.per_shard without config.sharding'
+        '; the devices of a worker each send what they all hold: use one of the five methods '
+        'that compress updates, quantized_all_reduce, or config.per_shard without config.sharding'
       )
     warnings.warn(
       f'the compiled step sends {sent:,} bytes between workers, but bytes_on_link counts '
