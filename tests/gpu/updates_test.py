@@ -118,7 +118,7 @@ def test_launches_count_the_iterations_of_a_loop():
     ('sign_momentum', 2, 2),
     ('gossip', 2, 1),
     ('compression', 2, 2),
-    ('local_steps', 2, 2),
+    ('local_steps', 3, 3),  # The first gathers the signs that measure the gain.
   ],
 )
 def test_after_clipping_each_phase_is_one_message(name, count, chain):
@@ -128,6 +128,15 @@ def test_after_clipping_each_phase_is_one_message(name, count, chain):
   audit = runtime.Audit.of(gpu_updates.lowered(tx, shapes, given), 'workers')
   assert sum(audit.collectives) == count and sum(audit.chain) <= chain
   assert audit.between == pytest.approx(audit.ledger, rel=0.01)
+
+
+@pytest.mark.slow
+def test_with_a_constant_gain_a_round_is_two_messages():
+  clipped = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.1))
+  tx = jax_dsgd.local_steps(clipped, axis_name='workers', gain=1.6)
+  shapes = [(2048, 2048), (1024, 4096), (64,)]
+  audit = runtime.Audit.of(gpu_updates.lowered(tx, shapes, given), 'workers')
+  assert audit.collectives == audit.chain == (0, 2)
 
 
 @pytest.mark.sampled
