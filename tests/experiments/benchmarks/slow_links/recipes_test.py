@@ -51,6 +51,25 @@ def test_gossip_is_timed_with_its_refreshes_and_latency_has_its_own_column():
   assert near == pytest.approx([1, 1.1, 1.2])
 
 
+def test_the_slowest_link_also_has_its_time_with_compilation():
+  rows = complete([])
+  network.timed(rows, method='Muon, error_feedback')[0]['compilation'] = 20
+  record = recipes.table(rows).record()
+  column = 'Time at 10 Mbit/s, with compilation'
+  assert record.cell('Muon, error_feedback', column) == [30, 31, 32]
+  assert record.cell('DDP AdamW, PowerSGD', column) == [10, 11, 12]
+
+
+@pytest.mark.parametrize(('latency', 'turns'), [(0, []), (50, [1, 2])])
+def test_a_slow_turn_is_repeated_only_on_a_link_with_a_latency(latency, turns):
+  rows = complete([])
+  slow = network.timed(rows, method='Muon, gossip', latency=latency)[0]
+  slow |= {'seconds': [100, 100], 'turn': 0}
+  case = {'method': slow['method'], 'latency': latency}
+  missing = network.missing_turns([slow], [case], [slow['rate']], 3)
+  assert [x['turn'] for x in missing] == turns
+
+
 def test_it_resumes_anywhere():
   rows = complete([])
   for count in range(0, len(rows), 7):
