@@ -17,7 +17,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import Step
+from jax_dsgd._internal.optimizers.introspection import Step, TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._methods import step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
@@ -86,7 +86,7 @@ def with_measured_gain(
   state: SenderState,
   anchor: PyTree,
   last: StepSummary,
-  factors: tuple[Any, Any],
+  factors: tuple[Any, ...],
   extra: dict[str, Any],
 ) -> tuple[PyTree, SenderState]:
   """Rescales a round's displacement D, as if its steps had had the measured gain G.
@@ -108,6 +108,9 @@ def with_measured_gain(
   axis_name, period = method.axis_name, method.period or 1
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
   steps = period if steps is None else jnp.minimum(steps, period)
+  factors = *factors, steps
+  # Computed after the round trip, these limits would raise a site's peak memory by half a model.
+  last = _limited_by_round(method, delta, anchor, last, factors, extra)
   is_active = (steps > 0) & jnp.asarray(active is None or active, bool)
   signs = jnp.where(is_active, last.signs, 0)
   disagreement, payloads = _compare_signs(signs, axis_name, last.in_two_phases)
@@ -117,11 +120,60 @@ def with_measured_gain(
 
   # In one call, which waits for the gains. A site would compute its parts early, and store them.
   def rescaled(gains):
-    return _rescaled(
-      method, delta, anchor, last, gains, (*factors, steps), extra
-    )
+    return _rescaled(method, delta, anchor, last, gains, factors, extra)
 
   return jax.jit(rescaled)(gains), state
+
+
+def _limited_by_round(
+  method: UpdatePipeline,
+  delta: PyTree,
+  anchor: PyTree,
+  last: StepSummary,
+  factors: tuple[Any, ...],
+  extra: dict[str, Any],
+) -> StepSummary:
+  """Lowers the last step's limits to those of the round's middle step.
+
+  A learning rate can decay to 0 within a round, whose last step then limits nothing.
+  """
+  used, outer_gain, steps = factors
+
+  def usual_step(leaf, u, x, is_sparse):
+    if leaf.has_momentum or not step_gain.has_second_moment(leaf):
+      return u
+    # Without a momentum, u is 0. D grows as the root of the number of such independent steps,
+    # or in proportion to it if they rarely meet the same entry.
+    growth = jnp.maximum(steps, 1) ** jnp.where(is_sparse, 1, 0.5)
+    return x * outer_gain / (used * growth)
+
+  middle = _probe(method, _at_middle(last.state, steps), anchor, extra)
+  traits = middle.traits
+  trees = middle.step().steps, delta, last.is_sparse
+  trees = (leaves.pruned(x, traits) for x in trees)
+  usual = jax.tree.map(usual_step, traits, *trees)
+  earlier = _largest_gains(method, usual, anchor, traits)
+  return last._replace(limits=jax.tree.map(jnp.minimum, last.limits, earlier))
+
+
+def _at_middle(state: Any, steps: Any) -> Any:
+  """Returns an optimizer's state with its counts rewound by half of so many steps."""
+
+  def rewind(x):
+    is_count = leaves.is_array(x) and x.shape == () and x.dtype == jnp.int32
+    return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
+
+  return jax.tree.map(rewind, state)
+
+
+def _probe(
+  method: UpdatePipeline, state: Any, anchor: PyTree, extra: dict[str, Any]
+) -> TracedOptimizer:
+  """Traces the optimizer with a gradient of 0."""
+  zeros = optax.tree.zeros_like(leaves.communicated(anchor))
+  return method.trace_optimizer(
+    leaves.merge(zeros, anchor), state, anchor, extra
+  )
 
 
 def _rescaled(
@@ -130,23 +182,16 @@ def _rescaled(
   anchor: PyTree,
   last: StepSummary,
   gains: step_gain.Gains,
-  factors: tuple[Any, Any, Any],
+  factors: tuple[Any, ...],
   extra: dict[str, Any],
 ) -> PyTree:
   """Returns D with the gain G, given g, a and this worker's number of steps in the round."""
   used, outer_gain, steps = factors
 
   # The decay in the middle of the round stands for all its steps, so a schedule is followed.
-  def rewind(x):
-    is_count = leaves.is_array(x) and x.shape == () and x.dtype == jnp.int32
-    return jnp.maximum(x - (steps + 1) // 2, 0) if is_count else x
-
-  zeros = leaves.merge(
-    optax.tree.zeros_like(leaves.communicated(anchor)), anchor
-  )
   middle, start = (
-    method.trace_optimizer(zeros, x, anchor, extra)
-    for x in (jax.tree.map(rewind, last.state), method.optimizer.init(anchor))
+    _probe(method, x, anchor, extra)
+    for x in (_at_middle(last.state, steps), method.optimizer.init(anchor))
   )
 
   def rescale(leaf, power, x, limit, is_sparse, decay, divisor, first_divisor):
@@ -162,24 +207,9 @@ def _rescaled(
     own_steps = x if decay is None else x - steps / outer_gain * decay
     return (x + (gain / used - 1) * own_steps).astype(x.dtype)
 
-  def usual_step(leaf, u, x, is_sparse):
-    if leaf.has_momentum or not step_gain.has_second_moment(leaf):
-      return u
-    # Without a momentum, u is 0. D grows as the root of the number of such independent steps,
-    # or in proportion to it if they rarely meet the same entry.
-    growth = jnp.maximum(steps, 1) ** jnp.where(is_sparse, 1, 0.5)
-    return x * outer_gain / (used * growth)
-
-  # A learning rate can decay to 0 within a round, whose last step then limits nothing.
-  traits, step = middle.traits, middle.step()
-  usual = (
-    leaves.pruned(x, traits) for x in (step.steps, delta, last.is_sparse)
-  )
-  usual = jax.tree.map(usual_step, traits, *usual)
-  earlier = _largest_gains(method, usual, anchor, traits)
-  limits = jax.tree.map(jnp.minimum, last.limits, earlier)
+  traits = middle.traits
   powers = step_gain.gain_exponents(traits, method.recipe)
-  trees = [powers, delta, limits, last.is_sparse, step.decay]
+  trees = [powers, delta, last.limits, last.is_sparse, middle.step().decay]
   trees += [middle.entry_divisors(), start.entry_divisors()]
   trees = [leaves.pruned(x, traits) for x in trees]
   return leaves.merge(jax.tree.map(rescale, traits, *trees), delta)
