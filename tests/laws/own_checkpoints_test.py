@@ -43,8 +43,9 @@ def resumed(folder, saved, like):
 def assert_continues(state, old):
   before = mean_model(old)
   assert_close(mean_model(state), before, 1e-6)
-  state = programs.train(state, 6)
-  assert state.step == int(old.step) + 6
+  # A whole round, since the loss of local steps jumps at each outer step.
+  state = programs.train(state, 8)
+  assert state.step == int(old.step) + 8
   losses = [
     programs.loss(x, programs.BATCH) for x in (mean_model(state), before)
   ]
