@@ -24,6 +24,7 @@ _LEGEND: dict[str, Any] = {
 _HEADLINE = {
   'muon': 'dense Muon',
   'adamw': 'dense AdamW',
+  'muon_quantized_all_reduce': 'quantized_all_reduce(Muon)',
   'muon_error_feedback': 'error_feedback(Muon)',
   'muon_sign_momentum': 'sign_momentum(Muon)',
   'muon_gossip': 'gossip(Muon)',
@@ -104,7 +105,7 @@ def headline(board: board_lib.Board) -> Figure:
 
 
 def color_of(family: str) -> str:
-  """Returns the color of one of `entry.FAMILIES`."""
+  """Returns the color of a method, or of one of `entry.FAMILIES`."""
   return plots.styles([family])[family]['color']
 
 
@@ -114,6 +115,9 @@ def _style(board: board_lib.Board, name: str) -> tuple[Any, str]:
   if family != 'dense' and not variants.is_of_method(name):
     others = sorted(x for x in board.entries if not variants.is_of_method(x))
     return colormaps['tab20b'](7 * others.index(name) % 20), '-.'
+  if name.endswith('quantized_all_reduce'):
+    # Its family has the color of `error_feedback`.
+    family = 'quantized_all_reduce'
   if name.endswith(('_36', '_bfloat16')):
     return color_of(family), ':'
   return color_of(family), '-' if name.startswith('muon') else '--'
