@@ -155,7 +155,8 @@ class Watch:
     from jax._src import distributed
 
     for pulse in itertools.count():
-      ended = self._ended.wait(self._interval)
+      # The first report does not wait, since process 0 watches only those that have reported.
+      ended = self._ended.wait(self._interval if pulse else 0)
       # If process 0 has died, JAX ends this process.
       with contextlib.suppress(jax.errors.JaxRuntimeError):
         self._exchange(distributed.global_state, pulse)

@@ -198,6 +198,18 @@ def test_the_slowest_of_three_is_named_once(count, monkeypatch, capsys):
   assert capsys.readouterr().err == (warning if count == 3 else '')
 
 
+def test_a_process_reports_as_soon_as_it_is_watched(monkeypatch):
+  """Process 0 notices only the death of a process that has reported."""
+  watch = processes.Watch()
+  watch._interval = 1000
+  reported = threading.Event()
+  monkeypatch.setattr(watch, '_exchange', lambda *_: reported.set())
+  watch._thread.start()
+  assert reported.wait(20)
+  watch._ended.set()
+  watch._thread.join()
+
+
 @pytest.mark.slow
 @pytest.mark.multihost
 def test_a_process_that_hangs_is_named_by_all(tmp_path):
