@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import tempfile
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -36,7 +37,10 @@ class TensorBoard(Tracker):
     """Opens a file that hides earlier events after the step."""
     import tensorboardX
 
-    self._events = tensorboardX.SummaryWriter(workdir, purge_step=step + 1)
+    # Without a suffix, the file would replace one that was opened in the same second.
+    self._events = tensorboardX.SummaryWriter(
+      workdir, purge_step=step + 1, filename_suffix=f'.{time.time_ns()}'
+    )
 
   def log(self, step: int, metrics: Mapping[str, float]) -> None:
     """Adds one scalar per metric."""

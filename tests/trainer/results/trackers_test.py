@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from jax_dsgd import trainer
+from jax_dsgd.trainer.results import trackers
 
 # In a process of its own, since wandb starts a service and patches the streams.
 PROGRAM = """
@@ -45,3 +46,16 @@ def test_without_wandb_the_extra_is_named(tmp_path, monkeypatch):
   with pytest.raises(trainer.ConfigError, match=r'jax-dsgd\[wandb\]'):
     trainer.run(config, tmp_path / 'run')
   assert not (tmp_path / 'run').exists()
+
+
+def test_a_resume_within_a_second_keeps_the_earlier_events(
+  tmp_path, monkeypatch
+):
+  monkeypatch.setattr('time.time', lambda: 1.8e9)
+  for step in (0, 1):
+    tracker = trackers.TensorBoard()
+    tracker.start(str(tmp_path), {}, step)
+    tracker.log(step + 1, {f'loss_{step}': 1.0})
+    tracker.close()
+  first, second = sorted(tmp_path.iterdir())
+  assert b'loss_0' in first.read_bytes() and b'loss_1' in second.read_bytes()
