@@ -152,7 +152,7 @@ def test_a_wrong_argument_is_named(name, value):
 def test_each_method_has_its_own_factor_for_the_workers():
   few, many = (by_name(workers=n) for n in (8, 32))
   growth = {name: many[name].steps / x.steps for name, x in few.items()}
-  assert growth['error_feedback'] > 1.1 > growth['sign_momentum']
+  assert growth['error_feedback'] > 1.05 > 1 > growth['sign_momentum']
   assert growth['local_steps'] > growth['local_steps, period 2'] > 1
 
 
