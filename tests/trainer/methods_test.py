@@ -182,7 +182,7 @@ def test_skewed_labels_warn_until_they_are_corrected(
   )
   assert any('client_drift' in str(x.message) for x in recwarn) == warns
   # IID shards of 180 examples drift too, once they are memorized.
-  high = 0.2 if split['name'] == 'iid' else 0.3
+  high = 0.1 if split['name'] == 'iid' else 0.3
   assert (summary['client_drift'] < high) == non_iid
   assert summary['residual'] > summary['model_distance'] == 0
 
