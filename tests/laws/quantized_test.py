@@ -355,6 +355,27 @@ def test_gradients_that_arrive_summed_are_refused_although_the_units_vary():
     jax.eval_shape(step, x)
 
 
+@pytest.mark.parametrize('guard', ['clip_norm', 'clip_entries'])
+def test_a_rejected_spike_does_not_return_after_steps_without_a_gradient(guard):
+  noise = NOISE[:4].copy()
+  noise[0, 1] *= 1e6
+  noise[1:3] = 0
+  tx, start = quantized(REJECTING[guard]), jnp.zeros((32, 16))
+  found = np.diff(history(tx, lambda _, x: x, start, noise), axis=0)[-1]
+  expected = history(tx, lambda _, x: x, start, noise[3:])[0]
+  assert np.linalg.norm(found - expected) < np.linalg.norm(expected)
+
+
+def test_a_clipping_keeps_the_residual_of_a_leaf_that_often_has_no_gradient():
+  """The small entries arrive only through the residual."""
+  gradient = np.where(np.arange(512).reshape(32, 16) % 2, 1, 0.02).astype('f4')
+  has_gradient = (np.arange(200)[:, None] + np.arange(WORKERS) // 2) % 3 == 0
+  tx = quantized(optax.chain(optax.clip_by_global_norm(1e6), SGD))
+  found = history(tx, lambda _, x: x * gradient, 0 * gradient, has_gradient)
+  expected = -0.01 * has_gradient.mean(1).sum() * gradient
+  np.testing.assert_allclose(found[-1], expected, rtol=0.15)
+
+
 def test_a_clipping_keeps_the_residual_of_ordinary_steps():
   clipped = optax.chain(optax.clip_by_global_norm(1e6), SGD)
   found, expected = (

@@ -133,6 +133,12 @@ def count_message(
   return _replace(state, bytes_sent=exchange.count_messages(meter, [message]))
 
 
+def residual_of(state: SenderState) -> PyTree:
+  """Returns the residual, or None without one."""
+  memory = exchange_state(state).exchange.memory
+  return memory.residual if memory else None
+
+
 def map_residual(
   function: Callable[..., Any], tree: PyTree, state: SenderState, *more: PyTree
 ) -> SenderState:
