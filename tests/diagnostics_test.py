@@ -322,6 +322,24 @@ def test_many_rare_classes_are_named(kind):
   assert all('many rare classes' in str(x.message) for x in caught)
 
 
+@pytest.mark.parametrize('shape', [(72, 128), (128, 79)])
+def test_similar_second_moments_are_not_taken_for_rare_classes(shape):
+  """The moments are about equal in all entries, which signs that sum to 0 would cancel."""
+  tx = method('error_feedback', optax.adam(1e-4))
+
+  def step(state, key):
+    return tx.update(jax.random.normal(key, shape), state)[1], None
+
+  def train(keys):
+    return jax.lax.scan(step, tx.init(jnp.zeros(shape)), keys)[0]
+
+  keys = jax.random.split(jax.random.key(0), (W, 200))
+  state = jax.jit(jax.vmap(train, axis_name='workers'))(keys)
+  with warnings.catch_warnings():
+    warnings.simplefilter('error')
+    assert dsgd.diagnostics(state)['client_drift']
+
+
 def test_a_monitor_follows_a_model_whose_leaves_change():
   """Keras keeps its monitor when a user unfreezes layers and compiles again."""
   monitor = diagnostics.Monitor()

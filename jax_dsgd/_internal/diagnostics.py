@@ -29,8 +29,8 @@ _RARE, _IID = 0.4, 0.25
 # first gradients leave as wide a spread in a healthy run, but it changes by about 0.01.
 _CHANGING = 0.1
 # The cosine of two workers' second moments, if each has met the classes that fill them about once.
-# It is 0.2 to 0.45 on thousands of rare classes, and at least 0.75 on words and tables.
-_UNRELATED = 0.5
+# It starts near 0.2 on thousands of rare classes. In healthy runs, spikes lower it to about 0.5.
+_UNRELATED = 0.35
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3

@@ -169,7 +169,7 @@ def _reduced(
 
   def sums(arrays):
     is_dense = [jnp.mean(x == 0) < 0.25 for x in arrays]
-    found = [sampling.random_sums(x, _SUMS) for x in arrays]
+    found = [sampling.random_sums(_flipped(x), _SUMS) for x in arrays]
     return jnp.stack(found) * jnp.stack(is_dense)[:, None]
 
   large = [
@@ -182,6 +182,13 @@ def _reduced(
     by_row(sums, sorted(large, key=jnp.size)[-3:], axes),
     *(by_row(sampling.sample_entries, x, model_axes) for x in sampled),
   ]
+
+
+def _flipped(x: jax.Array) -> jax.Array:
+  """Gives each entry its own random sign. Rows share theirs in `random_sums`, so all may cancel."""
+  # The complement keeps these signs independent of those of `random_sums`.
+  positions = ~jnp.arange(x.size, dtype=jnp.uint32).reshape(x.shape)
+  return x * jnp.where(sampling.is_flipped(positions), -1, 1)
 
 
 def _on_host(has_rows: bool, tree: PyTree) -> Any:
