@@ -340,6 +340,25 @@ def test_similar_second_moments_are_not_taken_for_rare_classes(shape):
     assert dsgd.diagnostics(state)['client_drift']
 
 
+def test_a_passing_spike_is_not_taken_for_rare_classes():
+  monitor = diagnostics.Monitor()
+
+  def observe(window, sums):
+    drift, offsets = np.full(W, window / 100), np.zeros((W, 8))
+    moments = {'second_moments': np.ones((W, 1)), 'moment_sums': sums[:, None]}
+    monitor.observe(
+      state_metrics.Readings(window, drift, offsets, None, None, **moments)
+    )
+
+  similar, unrelated = np.ones((W, W)), np.eye(W)
+  with warnings.catch_warnings():
+    warnings.simplefilter('error')
+    for window, sums in enumerate([similar, unrelated, unrelated], 1):
+      observe(window, sums)
+  with pytest.warns(UserWarning, match='many rare classes'):
+    observe(4, unrelated)
+
+
 def test_a_monitor_follows_a_model_whose_leaves_change():
   """Keras keeps its monitor when a user unfreezes layers and compiles again."""
   monitor = diagnostics.Monitor()

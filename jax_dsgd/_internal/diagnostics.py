@@ -29,7 +29,7 @@ _RARE, _IID = 0.4, 0.25
 # first gradients leave as wide a spread in a healthy run, but it changes by about 0.01.
 _CHANGING = 0.1
 # The cosine of two workers' second moments, if each has met the classes that fill them about once.
-# It starts near 0.2 on thousands of rare classes. In healthy runs, spikes lower it to about 0.5.
+# It starts near 0.2 on thousands of rare classes. In healthy runs, spikes lower it only briefly.
 _UNRELATED = 0.35
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
@@ -102,6 +102,8 @@ class Monitor:
     self._distances: dict[int, float] = {}
     # The second moments over their mean, [workers, leaves], by window
     self._moments: dict[float, np.ndarray] = {}
+    # Whether the second moments are large in different entries, by window
+    self._unrelated: dict[float, bool] = {}
 
   @np.errstate(all='ignore')
   def __call__(
@@ -131,7 +133,7 @@ class Monitor:
     now = found.exchanges, found.drift.tobytes()
     if now[0] <= self._last[0] and now != self._last:  # Another run has begun.
       self._named, self._findings, self._distances = set(), {}, {}
-      self._moments = {}
+      self._moments, self._unrelated = {}, {}
     self._last = now
     if found.not_finite:
       self._warn(
@@ -162,7 +164,8 @@ class Monitor:
     if (sums := found.moment_sums) is not None:
       units = sums / np.linalg.norm(sums, axis=-1, keepdims=True)
       cosines = np.sum(units * np.roll(units, 1, 0), -1)
-      if (np.median(cosines, 0) < _UNRELATED).any():
+      self._unrelated[drift] = bool((np.median(cosines, 0) < _UNRELATED).any())
+      if all([*self._unrelated.values()][-_REPEATS:]):
         self._warn(
           'rare',
           "the workers' second moments are large in different entries, as they are if each worker "
