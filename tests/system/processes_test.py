@@ -4,6 +4,7 @@ import os
 import pathlib
 import signal
 import socket
+import socketserver
 import subprocess
 import sys
 import threading
@@ -72,19 +73,18 @@ def test_all_end_with_one_line_if_they_do_not_fit(configs, error):
 
 
 def test_a_program_that_has_already_started_is_recognized():
-  with socket.create_server(('localhost', 0)) as server:
+  def answer(connection, *_):
+    connection.sendall(b'\x00\x00\x18\x04\xff\n')  # Not JSON
 
-    def answer():
-      while True:
-        connection, _ = server.accept()
-        with connection:
-          connection.sendall(b'\x00\x00\x18\x04\xff\n')  # Not JSON
-
-    threading.Thread(target=answer, daemon=True).start()
-    coordinator = f'localhost:{server.getsockname()[1]}'
-    with pytest.raises(RuntimeError, match='has already started runs there'):
-      _rendezvous.call(coordinator, 2, 1, {}, 0.5)
-    _rendezvous.call(coordinator, 2, 1, {}, 0.5, rejoins=True)
+  with socketserver.TCPServer(('localhost', 0), answer) as server:
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    coordinator = f'localhost:{server.server_address[1]}'
+    try:
+      with pytest.raises(RuntimeError, match='has already started runs there'):
+        _rendezvous.call(coordinator, 2, 1, {}, 0.5)
+      _rendezvous.call(coordinator, 2, 1, {}, 0.5, rejoins=True)
+    finally:
+      server.shutdown()
 
 
 def main(port, end, index):
