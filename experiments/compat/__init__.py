@@ -1,1 +1,0 @@
-"""Internal: the modules that `experiments` and `configs` had in earlier releases."""

@@ -1,1 +1,0 @@
-"""Internal: keeps the library calls of earlier releases working."""
