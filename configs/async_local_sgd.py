@@ -4,19 +4,19 @@ Claim: in DiLoCo, all machines wait for the slowest one. Asynchronous local SGD
 with delayed Nesterov momentum reaches the final loss of DiLoCo sooner, with more
 link bytes. Fewer local steps for slow machines (DyLU) let all finish within one
 grace period, and reach it in a quarter to a third of the time. A Nesterov step at
-every push (`naive_grace`) diverges at the same outer learning rate of 0.7, and converges
-at a tenth of it (`naive_slow_grace`).
+every push (`naive`) diverges at the same outer learning rate of 0.7, and converges
+at a tenth of it (`naive_slow`).
 
 Results: experiments/results/async_local_sgd.json in the repository, shown on this
 experiment's page in the documentation.
 `python -m experiments.rerun async_local_sgd` writes the file.
 
 Steps take 0.58, 0.75, 1.51 and 3.33 simulated seconds. Unlike in the paper, it does
-no harm to pin the shards of the data to machines (`delayed_pinned_grace`), perhaps
+no harm to pin the shards of the data to machines (`delayed_pinned`), perhaps
 because all texts are by one author.
 
-Each asynchronous variant also exists without `_grace`. The server then answers every
-push at once, and DyLU does not help.
+All asynchronous variants have the paper's grace period. With `--config.policy.grace=0.0`,
+the server answers every push at once, and DyLU does not help.
 
 Link bytes are those of one worker. The link of a parameter server carries those
 of all four.
@@ -27,7 +27,7 @@ Time: about a quarter of a CPU hour for the sweep.
 
 Command: `jax-dsgd sweep --config=async_local_sgd --workdir=runs/async` with
 `--seeds=5`, or one run:
-`jax-dsgd train --config=async_local_sgd:delayed_grace --workdir=runs/d`.
+`jax-dsgd train --config=async_local_sgd:delayed --workdir=runs/d`.
 
 Reference: Liu et al., "Asynchronous Local-SGD Training for Language Modeling",
 arXiv 2401.09135.
@@ -79,9 +79,10 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
     'nesterov': True,
   }
   # Twenty steps per push on every machine, or fewer on slower machines.
-  policy = {'name': 'dynamic_local_updates', 'steps': 20, 'grace': 0.0}
+  policy = {'name': 'dynamic_local_updates', 'steps': 20, 'grace': 0.5}
   equal = {**policy, 'least': 20}
-  uneven = {**policy, 'least': 5}
+  # With DyLU, the grace period covers a step of the slowest machine.
+  uneven = {**policy, 'least': 3, 'grace': 3.5}
   # `steps` are what fits into 800 simulated seconds: local steps of DiLoCo,
   # pushes of the others.
   variants: dict[str, dict[str, Any]] = {
@@ -118,15 +119,14 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
       'policy': {**equal, 'pinned': True},
       'steps': 160,
     },
-    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 262},
+    'delayed_dylu': {'algorithm': delayed, 'policy': uneven, 'steps': 276},
     # On average as many steps per push as if all machines take twenty.
     'delayed_dylu_40': {
       'algorithm': delayed,
       'policy': {**uneven, 'steps': 40},
-      'steps': 146,
+      'steps': 140,
     },
   }
-  variants |= _with_grace(variants)
   # A few steps of a small run, for the tests.
   variants['smoke'] = {
     **variants['delayed_dylu'],
@@ -138,28 +138,12 @@ def get_config(variant: str = 'delayed') -> ml_collections.ConfigDict:
   return base.select(config, variants, variant)
 
 
-def _with_grace(
-  variants: dict[str, dict[str, Any]],
-) -> dict[str, dict[str, Any]]:
-  """Returns the asynchronous variants with the paper's grace period."""
-  result = {}
-  for name in ('naive', 'naive_slow', 'delayed', 'delayed_pinned'):
-    policy = {**variants[name]['policy'], 'grace': 0.5}
-    result[f'{name}_grace'] = {**variants[name], 'policy': policy}
-  # With DyLU, the grace period covers a step of the slowest machine.
-  for name, pushes in (('delayed_dylu', 276), ('delayed_dylu_40', 140)):
-    policy = {**variants[name]['policy'], 'least': 3, 'grace': 3.5}
-    changed = {'policy': policy, 'steps': pushes}
-    result[f'{name}_grace'] = variants[name] | changed
-  return result
-
-
 def sweep(add: Callable[..., None]) -> None:
   """Runs DiLoCo, then naive and delayed momentum, then fewer steps on slower machines."""
   add(variant='diloco')
-  add(variant='naive_grace')
-  add(variant='naive_slow_grace')
-  add(variant='delayed_grace')
-  add(variant='delayed_pinned_grace')
-  add(variant='delayed_dylu_grace')
-  add(variant='delayed_dylu_40_grace')
+  add(variant='naive')
+  add(variant='naive_slow')
+  add(variant='delayed')
+  add(variant='delayed_pinned')
+  add(variant='delayed_dylu')
+  add(variant='delayed_dylu_40')

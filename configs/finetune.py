@@ -1,11 +1,11 @@
 """Fine-tunes a pretrained language model on your text.
 
-Claim: an 8-bit all-reduce fine-tunes distilgpt2 as well as a plain one, with
-about a quarter of the bytes. DiLoCo and LoRA send less, and end with a higher
-loss. The variants `error_feedback`, `sign_momentum`, `compression` and `local_steps`
-run these methods around AdamW. `top_k`, `signs`, `vote` and `gossip` are recipes of
-the catalog, which need `per_shard` with `shards`. `chat` trains LoRA adapters of an
-instruct model on a file of messages. These are not in the sweep.
+Claim: an 8-bit all-reduce (`compressed`) fine-tunes distilgpt2 as well as a plain one,
+with about a quarter of the bytes. DiLoCo and LoRA send less, and end with a higher loss.
+
+Each of the six methods has a variant of its name, which runs it around AdamW. The
+default is `quantized_all_reduce`. `chat` trains LoRA adapters of an instruct model on
+a file of messages. These variants are not in the sweep.
 
 Results: experiments/results/finetune.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun finetune`
@@ -32,7 +32,9 @@ import ml_collections
 from jax_dsgd.trainer.config import base
 
 
-def get_config(variant: str = 'compressed') -> ml_collections.ConfigDict:
+def get_config(
+  variant: str = 'quantized_all_reduce',
+) -> ml_collections.ConfigDict:
   config = base.get_base()
   config.update(
     workers=2,
@@ -66,7 +68,6 @@ def get_config(variant: str = 'compressed') -> ml_collections.ConfigDict:
     'compressed': {'algorithm': compressed},
     'diloco': {'algorithm': {'name': 'diloco', 'inner': adamw, 'period': 8}},
     **base.methods(adamw),
-    **base.families(adamw, vote_rate=2e-5),
     'lora': {'algorithm': of_adapters, 'model': {**model, 'lora_rank': 8}},
     'chat': {
       'algorithm': of_adapters,

@@ -6,9 +6,9 @@ AdamW end above an all-reduce in every step, which sends 24 times more bytes. Mu
 which is DiLoCo with Muon inside, has the lowest loss, below even SGD with an
 all-reduce in every step.
 
-The outer momenta are not tuned, and those of `sign_momentum` remember more rounds than
-the run has. With a short memory, `sign_momentum_tuned` ends below the other methods
-around AdamW. It is the only fully tuned variant, so this is no fair test of it:
+`distributed_sign_momentum` ends below the other methods around AdamW. Its momenta have a
+short memory, because its default decays remember more rounds than the run has. It is the
+only variant whose outer momenta are tuned, so this is no fair test of it:
 `python -m experiments.papers sign_momentum` compares it with SlowMo, both tuned.
 
 Results: experiments/results/local_updates.json in the repository, shown on this
@@ -16,9 +16,9 @@ experiment's page in the documentation.
 `python -m experiments.rerun local_updates` writes the file.
 
 Tuning: mostly slight, and with seed 0. Two learning rates were tried for
-all-reduce, local SGD, SlowMo, DiLoCo and MuLoCo, three for sign momentum, and one
+all-reduce, local SGD, SlowMo, DiLoCo and MuLoCo, and one
 for large batches and local AdamW. MuLoCo's outer learning rate and momentum do
-not bring DiLoCo near MuLoCo. For `sign_momentum_tuned`, the learning rate, the outer
+not bring DiLoCo near MuLoCo. For `distributed_sign_momentum`, the learning rate, the outer
 step and the horizon b / (1 - b) of the decays were each halved and doubled until both
 neighbors were worse, on seed 100.
 
@@ -40,7 +40,9 @@ import ml_collections
 from jax_dsgd.trainer.config import base
 
 
-def get_config(variant: str = 'sign_momentum') -> ml_collections.ConfigDict:
+def get_config(
+  variant: str = 'distributed_sign_momentum',
+) -> ml_collections.ConfigDict:
   config = base.get_base()
   decaying = functools.partial(base.decaying, config)
   config.update(
@@ -99,13 +101,7 @@ def get_config(variant: str = 'sign_momentum') -> ml_collections.ConfigDict:
       'period': period,
       'hidden': '*block*',
     },
-    'sign_momentum': {
-      'name': 'distributed_sign_momentum',
-      'inner': adamw(0.02),
-      'learning_rate': decaying(0.02),
-      'period': period,
-    },
-    'sign_momentum_tuned': {
+    'distributed_sign_momentum': {
       'name': 'distributed_sign_momentum',
       'inner': adamw(0.005),
       'learning_rate': decaying(0.005),
@@ -146,5 +142,4 @@ def sweep(add: Callable[..., None]) -> None:
   add(variant='local_adamw')
   add(variant='diloco')
   add(variant='muloco')
-  add(variant='sign_momentum')
-  add(variant='sign_momentum_tuned')
+  add(variant='distributed_sign_momentum')

@@ -1,10 +1,9 @@
 """Four workers train a small transformer with Muon: dense, and with each of the six methods.
 
 Claim: with the learning rate of dense training, `quantized_all_reduce` matches a dense all-reduce.
-It has eight bits here, since its default of four needs up to a fifth more steps around Muon; the
-variant `quantized_all_reduce` has those four. Error feedback, compression, sign momentum and
-gossip end close to dense training, with 20 to 35 times fewer link bytes. Local steps send far
-less, but end at a higher loss in a run this short.
+It has eight bits here, since its default of four needs up to a fifth more steps around Muon.
+Error feedback, compression, sign momentum and gossip end close to dense training, with 20 to 35
+times fewer link bytes. Local steps send far less, but end at a higher loss in a run this short.
 
 Results: experiments/results/methods.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun methods`
@@ -65,8 +64,7 @@ def get_config(variant: str = 'error_feedback') -> ml_collections.ConfigDict:
     'dense': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
     **base.methods(muon),
   }
-  eight_bits = {**variants['quantized_all_reduce']['algorithm'], 'bits': 8}
-  variants['quantized_all_reduce_8_bits'] = {'algorithm': eight_bits}
+  variants['quantized_all_reduce']['algorithm']['bits'] = 8
   # A few steps of a small run, for the tests.
   variants['smoke'] = {
     **variants['error_feedback'],
@@ -80,6 +78,6 @@ def get_config(variant: str = 'error_feedback') -> ml_collections.ConfigDict:
 
 def sweep(add: Callable[..., None]) -> None:
   """Runs a dense all-reduce, the three main methods, and those for special cases."""
-  main = 'quantized_all_reduce_8_bits', 'error_feedback', 'local_steps'
+  main = 'quantized_all_reduce', 'error_feedback', 'local_steps'
   for variant in ('dense', *main, 'compression', 'sign_momentum', 'gossip'):
     add(variant=variant)

@@ -1,4 +1,4 @@
-"""Pretraining GPT-2 and Llama: FSDP inside slices, streaming DiLoCo between them.
+"""Pretraining GPT-2 and Llama: FSDP inside slices, and fewer bytes between them.
 
 Claim: streaming DiLoCo sends 24 times fewer bytes than an all-reduce in every
 step, one fragment at a time. In a run of only 20 rounds, its loss is higher.
@@ -8,11 +8,10 @@ experiment's page in the documentation. `python -m experiments.rerun pretrain`
 writes the file.
 
 The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
-without tuning, and needs no download. The variants `error_feedback`, `sign_momentum`,
-`compression` and `local_steps` run these methods around Muon. `top_k`, `signs`, `vote`
-and `gossip` are recipes of the catalog, which need `per_shard` with `shards`. `muon` is
-the dense baseline of both. These nine are not in the sweep. The variant `quantized_all_reduce`
-keeps its four bits, which need up to a fifth more steps around Muon than eight.
+without tuning, and needs no download. Each of the six methods has a variant of its name,
+which runs it around Muon, and `muon` is their dense baseline. These seven are not in the
+sweep. The default is `quantized_all_reduce`. It has eight bits here, since four need up to
+a fifth more steps around Muon.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
 as in `llama_1b_quantized_all_reduce`, they run any of the six methods in place of streaming
@@ -28,7 +27,7 @@ This takes a few CPU minutes. experiments/README.md has the figures.
 Time: a few CPU minutes for the sweep.
 
 Command: `jax-dsgd sweep --config=pretrain --workdir=runs/pretrain`, or one run:
-`jax-dsgd train --config=pretrain --workdir=runs/streaming`.
+`jax-dsgd train --config=pretrain:streaming --workdir=runs/streaming`.
 """
 
 from __future__ import annotations
@@ -41,7 +40,9 @@ import ml_collections
 from jax_dsgd.trainer.config import base
 
 
-def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
+def get_config(
+  variant: str = 'quantized_all_reduce',
+) -> ml_collections.ConfigDict:
   config = base.get_base()
   config.update(
     workers=4,
@@ -90,14 +91,14 @@ def get_config(variant: str = 'streaming') -> ml_collections.ConfigDict:
 
 
 def _with_muon(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
-  """Returns dense Muon, and the methods and the recipes around it; `gossip` is the recipe."""
+  """Returns dense Muon, and the six methods around it."""
   # After a shorter warmup, attention saturates on some seeds.
   muon = {'name': 'muon_adamw', 'learning_rate': _schedule(config, 0.03, 5)}
   variants = {
     'muon': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
     **base.methods(muon),
-    **base.families(muon, vote_rate=_schedule(config, 0.008, 5)),
   }
+  variants['quantized_all_reduce']['algorithm']['bits'] = 8
   return {name: x | {'no_decay': None} for name, x in variants.items()}
 
 

@@ -1,18 +1,17 @@
 """Published methods: short functions, named as in their papers, that return chains of transforms.
 
 This is the catalog; the six methods at the top of the package need no tuning.
-The first method of each of the next four families runs any optimizer on each
-worker, and then exchanges its update. That is the form for AdamW and Muon, which
-do not tolerate the delay of error feedback before them.
+For AdamW and Muon, use those six. They exchange the optimizer's updates, because
+these optimizers do not tolerate the delay of error feedback before them.
 
-* Compression: `sparse_updates`, `d_qsgd`, `power_sgd`; over slow links `demo`,
+* Compression: `d_qsgd`, `power_sgd`; over slow links `demo`,
   `cocktail_sgd`; with orthonormalized steps `dion`, `dion2`.
-* Error feedback: `compressed_updates`, `topk_sgd`, `ef_sign_sgd`, `d_ef_sgd`,
+* Error feedback: `topk_sgd`, `ef_sign_sgd`, `d_ef_sgd`,
   `linear_ef_sgd`, `saef_sgd`, `sasg`; with compressed differences `diana`,
   `ef21_sgd`, `ef21_momentum_sgd`.
-* Sign momentum: `majority_vote`, `signum`; with local steps
+* Sign momentum: `signum`; with local steps
   `distributed_sign_momentum`.
-* Gossip: `gossip`, `dsgd`, `d_psgd`, `hierarchical_dsgd`, `stochastic_gradient_push`,
+* Gossip: `dsgd`, `d_psgd`, `hierarchical_dsgd`, `stochastic_gradient_push`,
   `wagma_sgd`, `prague_sgd`; compressed `choco_sgd`, `deep_squeeze`,
   `squarm_sgd`.
 * Gossip on heterogeneous data: `gradient_tracking`, `momentum_tracking`,
@@ -59,14 +58,12 @@ from jax_dsgd.algorithms._compression import (
   d_qsgd,
   demo,
   power_sgd,
-  sparse_updates,
 )
 from jax_dsgd.algorithms._cyclic_data import mc_psgd, mm_psgd
 from jax_dsgd.algorithms._dense import allreduce_sgd, lsgd
 from jax_dsgd.algorithms._differences import diana, ef21_momentum_sgd, ef21_sgd
 from jax_dsgd.algorithms._embeddings import sparse_2d
 from jax_dsgd.algorithms._error_feedback import (
-  compressed_updates,
   d_ef_sgd,
   ef_sign_sgd,
   linear_ef_sgd,
@@ -87,7 +84,6 @@ from jax_dsgd.algorithms._gossip import (
   d_psgd,
   deep_squeeze,
   dsgd,
-  gossip,
   hierarchical_dsgd,
   prague_sgd,
   squarm_sgd,
@@ -120,7 +116,6 @@ from jax_dsgd.algorithms._orthonormal import dion, dion2
 from jax_dsgd.algorithms._sharded import distributed_muon
 from jax_dsgd.algorithms._sign_momentum import (
   distributed_sign_momentum,
-  majority_vote,
   signum,
 )
 from jax_dsgd.algorithms._tracking import (
@@ -139,7 +134,6 @@ __all__ = (
   'cd_adam',
   'choco_sgd',
   'cocktail_sgd',
-  'compressed_updates',
   'd_ef_sgd',
   'd_psgd',
   'd_qsgd',
@@ -164,7 +158,6 @@ __all__ = (
   'fed_opt',
   'fed_prox',
   'geo_mesh',
-  'gossip',
   'gradient_tracking',
   'hierarchical_dsgd',
   'lagg_a',
@@ -174,7 +167,6 @@ __all__ = (
   'local_sgd',
   'lopt_a',
   'lsgd',
-  'majority_vote',
   'mc_psgd',
   'mm_psgd',
   'momentum_tracking',
@@ -194,7 +186,6 @@ __all__ = (
   'slow_mo',
   'sparse_2d',
   'sparse_loco',
-  'sparse_updates',
   'squarm_sgd',
   'stochastic_gradient_push',
   'streaming_diloco',

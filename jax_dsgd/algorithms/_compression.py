@@ -2,105 +2,12 @@
 
 from __future__ import annotations
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 
 from jax_dsgd import compressors, memories, transforms
-from jax_dsgd._internal import checks, leaves, matrices
+from jax_dsgd._internal import checks, matrices
 from jax_dsgd.algorithms import _server, _tiled
-
-
-def sparse_updates(
-  inner: optax.GradientTransformation,
-  fraction: float = 0.01,
-  *,
-  axis_name: str,
-  outer_rate: float = 0.5,
-  decay: float = 0.99,
-  server: memories.Memory | None = None,
-) -> optax.GradientTransformationExtraArgs:
-  """Averages the largest entries of each worker's update, with step-ahead error feedback.
-
-      u_w = inner's step at x + e_w;   c_w = C(u_w + d e_w);   e_w <- u_w + d e_w - c_w
-      x_i <- x_i + a (mean of c_w,i over the workers that sent entry i)
-
-  C keeps the largest entries of each block, in 4 bits each. Leaves of fewer than
-  4,096 entries are sent as scaled signs, with a = 1. An entry waits about 1 /
-  fraction steps to be sent, so gradients are taken at x + e, where the worker
-  would be without that delay.
-
-  Args:
-    inner: the optimizer, such as `transforms.muon_adamw`. Every worker keeps its
-      own state.
-    fraction: the part of the entries that is sent.
-    axis_name: the name of the workers' axis.
-    outer_rate: a.
-    decay: d.
-    server: None, or `memories.residual()` for link bytes that do not grow with
-      the number of workers; see `transforms.mean_of_senders`.
-
-  Returns:
-    A transform that needs `params` and the extra argument `grad_fn` (see
-    `transforms.gradients_of`). Sends one payload and 4 bytes per step, to all other
-    workers. State: e, and the state of `inner`.
-
-  >>> tx = sparse_updates(optax.sgd(1.0), 1 / 64, axis_name='workers')
-  >>> def step(x, target):  # a worker minimizes |x - target|^2 / 2
-  ...   gradients, grad_fn = transforms.gradients_of(lambda x: x - target, x)
-  ...   return tx.update(gradients, tx.init(x), x, grad_fn=grad_fn)[0]
-  >>> targets = jnp.zeros((2, 4096)).at[0, 0].set(4.0).at[1, 1].set(6.0)
-  >>> updates = jax.jit(jax.vmap(step, axis_name='workers'))(jnp.zeros((2, 4096)), targets)
-  >>> print(updates[0].sum() > 0, updates[0, 2:].any())
-  True False
-
-  Reference: Xu, Huo, Huang, "Step-Ahead Error Feedback for Distributed Training
-    with Compressed Gradient", arXiv 2008.05823; the mean and the decay are those of
-    `sparse_loco`.
-  """
-  checks.number(
-    'sparse_updates: fraction', fraction, above=0, at_most=1, static=True
-  )
-  checks.number('sparse_updates: outer_rate', outer_rate, above=0)
-  sparse = compressors.then(
-    compressors.block_top_k(fraction), compressors.scaled_blocks(4)
-  )
-  local = transforms.only_when_active(
-    checks.transform('sparse_updates: inner', inner)
-  )
-  memory = memories.residual(decay=decay)
-
-  def for_tree(tree):
-    # By name, since the compressor may see only a shard of a leaf.
-    large = {
-      leaves.leaf_name(path)
-      for path, x in jax.tree.leaves_with_path(leaves.communicated(tree))
-      if jnp.size(x) >= leaves.SPARSE_FROM
-    }
-
-    def compressor(name, like):
-      return sparse if name in large else compressors.scaled_sign()
-
-    def scale_large(path, x):
-      is_large = leaves.leaf_name(path) in large
-      return (outer_rate * x).astype(x.dtype) if is_large else x
-
-    return optax.chain(
-      local,
-      transforms.mean_of_senders(
-        compressor, axis_name=axis_name, memory=memory, server=server
-      ),
-      optax.stateless(lambda x, _: jax.tree.map_with_path(scale_large, x)),
-    )
-
-  def update(updates, state, params=None, **extra):
-    return for_tree(updates).update(updates, state, params, **extra)
-
-  tx = optax.GradientTransformationExtraArgs(
-    lambda params: for_tree(params).init(params), update
-  )
-  return transforms.step_ahead(tx)
 
 
 def d_qsgd(

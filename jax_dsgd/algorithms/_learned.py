@@ -15,7 +15,7 @@ def lopt_a(
   period: Period = 4,
   *,
   axis_name: str,
-  theta: PyTree | str = 'lopt_a',
+  theta: PyTree | str = 'lopt_a_wide',
 ) -> optax.GradientTransformationExtraArgs:
   """Takes local steps, then a step that a trained network computes from the mean displacement.
 
@@ -28,7 +28,7 @@ def lopt_a(
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
     theta: the weights of the network, or their name, see
-      `learned.trained_theta`. We recommend 'lopt_a_wide'.
+      `learned.trained_theta`.
 
   Returns:
     A transform that needs `params`. Sends the model once per round. State: five
@@ -46,7 +46,7 @@ def lagg_a(
   period: Period = 4,
   *,
   axis_name: str,
-  theta: PyTree | str = 'lagg_a',
+  theta: PyTree | str = 'lagg_a_wide',
 ) -> optax.GradientTransformationExtraArgs:
   """Takes local steps, then a step that a trained network computes from all displacements.
 
@@ -59,7 +59,7 @@ def lagg_a(
     period: local steps per round: an int, or a schedule over rounds.
     axis_name: the name of the workers' axis.
     theta: the weights of the network, for the number of workers; those that
-      come with the library are for 8. We recommend 'lagg_a_wide'.
+      come with the library are for 8.
 
   Returns:
     A transform that needs `params`. Sends the model once per round to all other

@@ -5,75 +5,7 @@ from __future__ import annotations
 import optax
 
 from jax_dsgd import memories, transforms
-from jax_dsgd._internal import checks
 from jax_dsgd.transforms import Period
-
-
-def majority_vote(
-  inner: optax.GradientTransformation,
-  learning_rate: optax.ScalarOrSchedule,
-  *,
-  axis_name: str,
-  server: memories.Memory | None = None,
-) -> optax.GradientTransformationExtraArgs:
-  """Steps in the direction that the optimizers of most workers vote for.
-
-      u_w + d = inner's step and its weight decay;   x <- x + lr (sign(sum_w sign(u_w)) + d)
-
-  With SGD and momentum this is `signum`, and with Muon it is SignMuon. Use it for
-  one bit per entry without a residual. On skewed data the majority overrules a
-  minority with large gradients. Entries with a tie do not move.
-
-  Args:
-    inner: the optimizer, such as `transforms.muon_adamw(1.0)`. Its own learning
-      rate scales only its weight decay, so 1 gives the decay of dense training.
-      Every worker keeps its own state.
-    learning_rate: lr, the length of the step of every entry; a float or a schedule.
-    axis_name: the name of the workers' axis.
-    server: None, or `memories.residual()` for link bytes that do not grow with
-      the number of workers; see `transforms.vote_majority`.
-
-  Returns:
-    A transform. Sends 1 bit per entry and 4 bytes per leaf, once per step. State:
-    that of `inner`.
-
-  Warns:
-    UserWarning: weight decay that cannot be applied after the vote, see
-      `transforms.decay_after`.
-
-  >>> tx = majority_vote(optax.adam(1.0), optax.linear_schedule(0.1, 0.0, 200), axis_name='workers')
-  >>> x = jnp.zeros(3)
-  >>> state = jax.vmap(tx.init)(x)
-  >>> update = jax.jit(jax.vmap(tx.update, axis_name='workers'))
-  >>> for _ in range(200):  # the workers' minima are at 0, 1 and 8
-  ...   updates, state = update(x - jnp.array([0.0, 1.0, 8.0]), state, x)
-  ...   x = x + updates
-  >>> print(x.round(1))  # the median, not the mean
-  [1. 1. 1.]
-
-  Reference: Bernstein et al., "signSGD with Majority Vote is Communication
-    Efficient And Fault Tolerant", arXiv 1810.05291; SignMuon, arXiv 2605.16311.
-  """
-  vote = transforms.decay_after(
-    checks.transform('majority_vote: inner', inner),
-    transforms.vote_majority(axis_name=axis_name, server=server),
-    axis_name=axis_name,
-  )
-  tx = optax.chain(
-    vote, optax.scale_by_learning_rate(learning_rate, flip_sign=False)
-  )
-
-  # Checkpoints hold the three states side by side.
-  def flat(state):
-    return *state[0], state[1]
-
-  def update(updates, state, params=None, **extra):
-    updates, state = tx.update(updates, (state[:2], state[2]), params, **extra)
-    return updates, flat(state)
-
-  return optax.GradientTransformationExtraArgs(
-    lambda params: flat(tx.init(params)), update
-  )
 
 
 def signum(

@@ -112,35 +112,3 @@ def methods(optimizer: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     name: {'algorithm': {'name': name, 'optimizer': dict(optimizer)}}
     for name in CALLS
   }
-
-
-def families(
-  inner: Mapping[str, Any], *, vote_rate: float | Mapping[str, Any]
-) -> dict[str, dict[str, Any]]:
-  """Returns the variants `top_k`, `signs`, `vote` and `gossip` around an optimizer.
-
-  Args:
-    inner: the optimizer of each worker.
-    vote_rate: the learning rate of the vote, by which every entry moves.
-  """
-  server = {'name': 'residual'}
-  algorithms = {
-    'top_k': {'name': 'sparse_updates', 'fraction': 0.01},
-    'signs': {'name': 'compressed_updates', 'server': server},
-    'vote': {
-      'name': 'majority_vote',
-      'inner': {**inner, 'learning_rate': 1.0},
-      'learning_rate': vote_rate,
-      'server': server,
-    },
-    'gossip': {
-      'name': 'gossip',
-      'topology': {'name': 'ring'},
-      'compressor': {'name': 'scaled_sign'},
-      'consensus_rate': 0.8,
-    },
-  }
-  return {
-    name: {'algorithm': {'inner': dict(inner)} | algorithm}
-    for name, algorithm in algorithms.items()
-  }

@@ -88,7 +88,7 @@ def locked(workdir: str) -> Iterator[None]:
 def save_config(workdir: str, config: Mapping[str, Any]) -> None:
   """Writes the config of a run, the format of its workdir, and the library's version."""
   save(workdir, FORMAT, stored.stamp())
-  save(workdir, CONFIG, config)
+  save(workdir, CONFIG, configs.with_theta(config))
 
 
 def read_config(workdir: str) -> dict[str, Any] | None:
@@ -129,7 +129,7 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   has_checkpoints = bool(paths.entries(os.path.join(workdir, 'checkpoints')))
   ignored = dict.fromkeys(stored.ignored_fields(saved, has_checkpoints))
   old = _comparable(defaults | saved | ignored)
-  new = _comparable(configs.upgrade(config) | ignored)
+  new = _comparable(configs.with_theta(config) | ignored)
   if FORMAT not in paths.entries(workdir):
     old |= {name: new[name] for name in stored.table_options(old, new)}
   before, now = map(cluster_files.path_of, (saved, config))
