@@ -3,8 +3,8 @@
 Claim: no process waits for another. The recorded trace shows in real seconds
 who pushed what and when, and its replay gives the same parameters bit for bit.
 
-This config has fields of its own, such as `method` and `delays`. Others run on
-Ray with `--config.runtime=ray`. Each variant is a method:
+The workers are processes on Ray, and half of them are four times slower. Each
+variant is a method:
 
 * `async_sgd`
 * `async_local_sgd`: slower workers do fewer local steps.
@@ -29,28 +29,47 @@ from jax_dsgd.trainer.config import base
 
 
 def get_config(variant: str = 'async_local_sgd') -> ml_collections.ConfigDict:
-  config = base.get_ray_base()
+  config = base.get_base()
+  config.update(runtime='ray', workers=4, steps=400, batch_size=128)
+  config.update(log_every=100, eval_every=100)
+  config.model = {'name': 'mlp', 'hidden': (64,)}
+  config.cluster = {
+    'name': 'with_stragglers',
+    'fraction': 0.5,
+    'factor': 4.0,
+    'law': {'name': 'constant', 'seconds': 0.005},
+  }
+  config.policy = {'name': 'asp'}
+
   inner = {'name': 'sgd', 'learning_rate': 0.1}
   prox = {'name': 'soft_threshold', 'strength': 1e-4}
+  by_speed = {
+    'name': 'dynamic_local_updates',
+    'steps': 8,
+    'least': 1,
+    'pinned': True,
+  }
   variants: dict[str, dict[str, Any]] = {
-    'async_sgd': {},
+    'async_sgd': {'algorithm': {'name': 'async_sgd', 'learning_rate': 0.1}},
     'async_local_sgd': {
-      'method': {'name': 'async_local_sgd', 'inner': inner},
-      'local_steps': (8, 4, 2, 1),
+      'algorithm': {'name': 'async_local_sgd', 'inner': inner},
+      'policy': by_speed,
     },
     'decoupled_diloco': {
-      'method': {
+      'algorithm': {
         'name': 'async_decoupled_diloco',
         'inner': inner,
         'fragments': 4,
       },
       'model': {'name': 'mlp', 'hidden': (64, 64, 64)},
-      'local_steps': (8, 4, 2, 1),
+      'policy': by_speed,
     },
     'dap_sgd': {
-      'method': {'name': 'dap_sgd', 'learning_rate': 0.1, 'prox': prox}
+      'algorithm': {'name': 'dap_sgd', 'learning_rate': 0.1, 'prox': prox}
     },
-    'dgs': {'method': {'name': 'dgs', 'learning_rate': 0.1, 'fraction': 0.02}},
+    'dgs': {
+      'algorithm': {'name': 'dgs', 'learning_rate': 0.1, 'fraction': 0.02}
+    },
   }
 
   # Each method has a short variant with three workers.
@@ -58,9 +77,10 @@ def get_config(variant: str = 'async_local_sgd') -> ml_collections.ConfigDict:
     variants[f'{name}_smoke'] = {
       **fields,
       'workers': 3,
+      'batch_size': 96,
       'steps': 12,
-      'delays': (0.0, 0.02, 0.05),
-      'local_steps': (4, 2, 1) if 'local_steps' in fields else (1, 1, 1),
+      'log_every': 4,
+      'eval_every': 4,
       'checkpoint_every': 4,
     }
   variants['smoke'] = variants['dgs_smoke']

@@ -203,7 +203,8 @@ def _inferred(folder: pathlib.Path) -> Files:
   elif _last_step(folder) == config['steps']:
     names += _AT_THE_END
   # Ray and simulated parameter servers, which had no checkpoints, wrote no sample.
-  if schema.is_on_ray(config) or not _occupants(folder, 'checkpoints/STEP'):
+  is_on_ray = schema.is_on_ray(config) or 'method' in config
+  if is_on_ray or not _occupants(folder, 'checkpoints/STEP'):
     names = [x for x in names if x != 'sample.txt']
   return dict.fromkeys(
     x

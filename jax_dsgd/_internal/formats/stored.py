@@ -62,8 +62,6 @@ def table_options(
 
 def ignored_fields(saved: Mapping[str, Any], has_checkpoints: bool) -> set[str]:
   """Returns the fields that a stored run ignored, so that they may differ."""
-  if saved.get('pipelines') is not None:
-    return {'local_steps'}
   # Up to format 3, a simulated parameter server saved no checkpoints.
   if saved.get('cluster') is not None and not has_checkpoints:
     return {'eval_every', 'checkpoint_every', 'evaluation'}

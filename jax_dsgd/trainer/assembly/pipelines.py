@@ -94,6 +94,9 @@ def obstacle(experiment: build.Experiment, staged: Staged) -> str | None:
   """Returns why pipelines cannot train an experiment; None if they can."""
   alone = {'machines': [[0]], 'layers': [[staged.layers]], 'micro_batches': [1]}
   plan = plan_of(alone, layers=staged.layers, size=1)
+  # The micro-batches of a plan take the place of accumulation.
+  config = {**experiment.config, 'accumulation': 1}
+  experiment = experiment._replace(config=config)
   try:
     runner(experiment, staged, plan, {0: jax.devices()[0]})
   except errors.ConfigError as error:

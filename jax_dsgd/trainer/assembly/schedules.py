@@ -48,10 +48,7 @@ def warn(
     earlier: the config that its workdir has.
   """
   steps = settings['steps']
-  is_resumed = start and earlier and 'algorithm' in earlier
-  before = (
-    dict(_rates(following_steps(earlier))) if earlier and is_resumed else {}
-  )
+  before = dict(_rates(following_steps(earlier))) if start and earlier else {}
   stride = 1 + (steps - start) // _MOST_POINTS
   counts = np.arange(start, steps, stride)
   for field, rate in _rates(following_steps(settings)) if counts.size else ():

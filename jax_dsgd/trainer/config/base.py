@@ -43,11 +43,6 @@ def get_base() -> ml_collections.ConfigDict:
   return config
 
 
-def get_ray_base() -> ml_collections.ConfigDict:
-  """Returns a small run of a parameter server on Ray, with every field of such runs."""
-  return ml_collections.ConfigDict(schema.defaults(schema.RAY_FIELDS))
-
-
 def rounds(
   count: int, *, every: int, period: int, **fields: Any
 ) -> dict[str, Any]:

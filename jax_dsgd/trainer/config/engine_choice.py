@@ -42,7 +42,7 @@ def choose_engine(
     if has_server():
       return Choice('replay', 'the algorithm is a parameter server')
     return Choice('spmd', 'the algorithm is a transform, and not on Ray')
-  for name in ('policy', 'cluster', 'method'):
+  for name in ('policy', 'cluster'):
     if settings.get(name):
       return Choice('ray', f'config.{name} is set')
   if has_journal:

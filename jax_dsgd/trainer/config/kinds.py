@@ -103,9 +103,6 @@ FRACTION = Type(
   'float in [0, 1)', functools.partial(checks.number, at_least=0, below=1)
 )
 POSITIVE = Type('float > 0', functools.partial(checks.number, above=0))
-DELAYS = Type(
-  'float >= 0', functools.partial(checks.number, at_least=0), per_worker=True
-)
 RUNTIME = Type(
   'str',
   functools.partial(

@@ -1,4 +1,4 @@
-"""The fields of a config. Defaults, validation, resuming and the docs read these tables."""
+"""The fields of a config. Defaults, validation, resuming and the docs read this table."""
 
 from __future__ import annotations
 
@@ -240,7 +240,9 @@ FIELDS = {
   'algorithm': Field(
     kinds.OBJECT,
     {'name': 'allreduce_sgd', 'learning_rate': 0.1},
-    'A method of `algorithms`, `data_parallel`, or with a cluster one of `servers`.',
+    'One of the six methods (`quantized_all_reduce`, `error_feedback`, `local_steps`, '
+    '`compression`, `sign_momentum`, `gossip`) around an `optimizer`, `data_parallel`, one of '
+    '`algorithms`, or with a cluster or on Ray one of `servers`.',
   ),
   'evaluation': Field(
     kinds.OBJECT,
@@ -287,49 +289,10 @@ FIELDS |= {
   for name in names.split()
 }
 
-# Configs with `method` for `algorithm`, which `assembly.ray_config` translates
-RAY_FIELDS = {
-  **{
-    name: FIELDS[name]
-    for name in ('seed', 'checkpoint_every', 'dataset', 'split')
-  },
-  'workers': FIELDS['workers']._replace(default=4, may_change=False),
-  'steps': FIELDS['steps']._replace(default=400),
-  'model': FIELDS['model']._replace(default={'name': 'mlp', 'hidden': (64,)}),
-  'method': Field(
-    kinds.OBJECT,
-    {'name': 'async_sgd', 'learning_rate': 0.1},
-    'A method of `servers`.',
-  ),
-  'batch_size': Field(
-    kinds.COUNT, 32, 'Examples per local step of one worker.'
-  ),
-  'local_steps': Field(
-    kinds.COUNT._replace(per_worker=True),
-    (1, 1, 1, 1),
-    'Steps between two pushes.',
-  ),
-  'delays': Field(
-    kinds.DELAYS, (0.0, 0.005, 0.01, 0.02), 'Seconds of sleep per local step.'
-  ),
-  'patience': Field(
-    kinds.POSITIVE,
-    120.0,
-    'The timeout in seconds after which a process counts as lost.',
-  ),
-  'restarts': Field(kinds.NATURAL, 10, 'How often a worker may be restarted.'),
-}
-
-
-def table_of(settings: Mapping[str, Any]) -> dict[str, Field]:
-  """Returns the table that applies to a config."""
-  is_ray = 'method' in settings and 'algorithm' not in settings
-  return RAY_FIELDS if is_ray else FIELDS
-
 
 def is_on_ray(settings: Mapping[str, Any]) -> bool:
   """Returns whether a config runs on Ray."""
-  return table_of(settings) is RAY_FIELDS or settings.get('runtime') == 'ray'
+  return settings.get('runtime') == 'ray'
 
 
 def weights_field(settings: Mapping[str, Any]) -> str:

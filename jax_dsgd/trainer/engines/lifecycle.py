@@ -9,7 +9,7 @@ import jax
 from absl import logging
 
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, fields, pins, ray_config, schedules
+from jax_dsgd.trainer.assembly import build, fields, pins, schedules
 from jax_dsgd.trainer.config import engine_choice
 from jax_dsgd.trainer.results import report, workdirs
 from jax_dsgd.trainer.tasks import sampling
@@ -17,7 +17,7 @@ from jax_dsgd.trainer.tasks import sampling
 
 def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
   """Checks the fields of a run; returns its summary if it is finished, else None."""
-  fields.check(ray_config.translated(workdir.config))
+  fields.check(workdir.config)
   summary = pins.finished(workdir)
   if summary is not None and jax.process_index() == 0:
     print(f'finished earlier: {workdir.path}', flush=True)

@@ -15,14 +15,8 @@ import numpy as np
 from absl import logging
 from jax.extend import backend
 
-from jax_dsgd import actors, servers, simulation
-from jax_dsgd.trainer.assembly import (
-  build,
-  fields,
-  jobs,
-  pins,
-  ray_config,
-)
+from jax_dsgd import actors, simulation
+from jax_dsgd.trainer.assembly import build, fields, jobs, pins
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.engines import lifecycle
 from jax_dsgd.trainer.results import inputs, weights, workdirs
@@ -153,7 +147,7 @@ def check(config: ml_collections.ConfigDict, workdir: str) -> str:
 
 def _settings(config: Mapping[str, Any]) -> dict[str, Any]:
   """Returns the checked fields of a config, as they run on Ray."""
-  settings = schema.completed(ray_config.translated(config))
+  settings = schema.completed(config)
   fields.check(settings)
   if settings['runtime'] != 'ray':
     raise errors.ConfigError(
@@ -217,10 +211,6 @@ class _Output:
     summary['seconds'] = float(trace.seconds[-1])
     if isinstance(trace, simulation.EventTrace):
       summary['staleness'] = float(trace.staleness[trace.pushes].mean())
-      if 'method' in self._workdir.config:  # These count both directions.
-        method: Any = job.method
-        sizes = servers.message_bytes(method, job.params)
-        summary['bytes_sent'] = float(trace.link_bytes(*sizes).mean())
     experiment = self._setup.experiment
     task = experiment.task
     text = None

@@ -22,7 +22,7 @@ import numpy as np
 from absl import logging
 
 from jax_dsgd._internal import checks, paths
-from jax_dsgd._internal.formats import configs, modules, stored
+from jax_dsgd._internal.formats import configs, modules, stored, stored_fields
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.trainer.config import engine_choice, errors, schema
 from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
@@ -103,9 +103,10 @@ def read_config(workdir: str) -> dict[str, Any] | None:
     config = _load(os.path.join(workdir, CONFIG))
   if config is None:
     return None
+  config = configs.upgrade(config)
   if stored.has_optax_muon(config, version):
     config = configs.with_optax_muon(config)
-  return configs.upgrade(config)
+  return stored_fields.without_ignored(config, paths.of(workdir))
 
 
 def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -119,9 +120,8 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   saved = read_config(workdir)
   if saved is None:
     return None
-  table = schema.table_of(config)
-  if table is schema.FIELDS:
-    config = schema.completed(config)
+  table = schema.FIELDS
+  config = schema.completed(config)
   # A field that is newer than the workdir had its default there.
   defaults = {
     name: table[name].default for name in table.keys() & config.keys()
@@ -192,7 +192,7 @@ def _require_same(
     steps = (old['steps'], new['steps'])
     if _is_adjustable(field, old, new):
       remedy = f'{remedy}, or train further with --config.new_schedule'
-    elif field == 'batch_size' and new.get('runtime', 'ray') != 'ray':
+    elif field == 'batch_size' and new.get('runtime') != 'ray':
       remedy += ', or train further with --config.new_batch'
     elif 'learning_rate' in field.split('.'):
       remedy += f' with --config.initial_weights={workdir}'

@@ -127,7 +127,7 @@ def figure(run: report.Run, trace: traces.Trace) -> Figure:
   place = 'Ray'
   if not schema.is_on_ray(config):
     place = f'the simulated cluster {config["cluster"]["name"]}'
-  objects = filter(None, map(config.get, ('algorithm', 'method', 'policy')))
+  objects = filter(None, map(config.get, ('algorithm', 'policy')))
   method = ' under '.join(x['name'] for x in objects)
   canvas.suptitle(f'{method}, {config["workers"]} workers on {place}')
   columns = {

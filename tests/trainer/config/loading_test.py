@@ -109,10 +109,8 @@ def test_a_flag_that_is_too_deep_for_python_is_text(part):
   assert loading.parse_value(text) == text
 
 
-@pytest.mark.parametrize(
-  'table', [schema.FIELDS, schema.RAY_FIELDS], ids=['spmd', 'ray']
-)
-def test_the_table_decides_what_is_valid_and_what_resumes(table, tmp_path):
+def test_the_table_decides_what_is_valid_and_what_resumes(tmp_path):
+  table = schema.FIELDS
   defaults = schema.defaults(table)
   schema.check(defaults, table)
   for name, field in table.items():

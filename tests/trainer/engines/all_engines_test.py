@@ -166,17 +166,7 @@ def unsupported(fields):
   ]
 
 
-IGNORED = [
-  ('pipelined', 'local_steps'),
-  ('replay', 'evaluation'),
-  ('sites', 'local_steps'),
-  ('pipelined', 'accumulation'),
-]
-
-
-@pytest.mark.parametrize(
-  ('engine', 'name'), [x for x in unsupported(OTHER) if x not in IGNORED]
-)
+@pytest.mark.parametrize(('engine', 'name'), unsupported(OTHER))
 def test_a_field_that_an_engine_cannot_follow_raises(engine, name, tmp_path):
   config = config_of(engine, **{name: OTHER[name]})
   with pytest.raises(errors.ConfigError, match=rf'config\.{name}\b'):
@@ -184,9 +174,9 @@ def test_a_field_that_an_engine_cannot_follow_raises(engine, name, tmp_path):
   assert not (tmp_path / 'run').exists()
 
 
-@pytest.mark.parametrize(('engine', 'name'), unsupported(HARMLESS) + IGNORED)
+@pytest.mark.parametrize(('engine', 'name'), unsupported(HARMLESS))
 def test_a_field_without_effect_warns(engine, name, caplog):
-  settings = config_of(engine, **{name: (HARMLESS | OTHER)[name]}).to_dict()
+  settings = config_of(engine, **{name: HARMLESS[name]}).to_dict()
   fields.require_engine(settings, engine)
   with caplog.at_level(logging.WARNING):
     fields.warn_of_unused(settings, engine)
