@@ -4,6 +4,8 @@ The stored workdirs are of these runs, so their numbers must not change. All pat
 are relative to the folder of a release's stored files.
 """
 
+import gzip
+import json
 import pathlib
 
 from jax_dsgd import trainer
@@ -154,7 +156,59 @@ ADDITIONS = {
   'vote_in_rounds': ('compose:vote_in_rounds', _ROUNDS),
   'by_group': ('compose:by_group', _COMPOSED),
 }
-RUNS |= METHODS | OPTIONS | ADDITIONS
+# The fields that 31f84971 added
+_ADAMW = {'optimizer': {'name': 'adamw', 'learning_rate': 0.01}}
+_CLIPPED = _COMPOSED | {'clip_norm': 1.0, 'batch_size': 16}
+CHECKPOINTING = {
+  'new_batch': (
+    'digits:allreduce',
+    _CLIPPED
+    | {
+      'algorithm': {'name': 'error_feedback', 'non_iid': True, **_ADAMW},
+      'batch_size': 12,
+      'new_batch': True,
+    },
+  ),
+  'kept': (
+    'digits:allreduce',
+    _CLIPPED
+    | {
+      'algorithm': {'name': 'local_steps', 'period': 3, **_ADAMW},
+      'keep_checkpoints': 1,
+      'keep_every': MIDDLE,
+      'checkpoint_minutes': 30,
+    },
+  ),
+}
+# The overrides with which a run has trained up to its first checkpoint
+FIRST_HALF = {'new_batch': {'batch_size': 16, 'new_batch': False}}
+# Runs of 31f84971 whose defaults or readers the next release replaced
+_LEARNED = {'learning_rate': 0.1, 'period': 2}
+REPLACED = {
+  'lopt_a': (
+    'digits:allreduce',
+    _COMPOSED | {'algorithm': {'name': 'lopt_a', **_LEARNED}},
+  ),
+  'lagg_a': (
+    'digits:allreduce',
+    _SHORT
+    | _SMALL
+    | {'workers': 8, 'algorithm': {'name': 'lagg_a', **_LEARNED}},
+  ),
+  'windows_table': (
+    'digits:allreduce',
+    _COMPOSED
+    | {
+      'batch_size': 8,
+      'dataset': {'name': 'arrays', 'path': 'inputs/windows.csv.gz'},
+    },
+  ),
+  'records': (
+    'pretrain:smoke',
+    RUNS['text'][1] | {'dataset.path': 'inputs/records.json'},
+  ),
+}
+RUNS |= METHODS | OPTIONS | ADDITIONS | CHECKPOINTING | REPLACED
 # The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
 OF_RELEASE = {
   '0bd8b73': (
@@ -177,6 +231,7 @@ OF_RELEASE = {
 }
 OF_RELEASE['4ff12a25'] = OF_RELEASE['e5a10ce7']
 OF_RELEASE['4be988b2'] = list(ADDITIONS)
+OF_RELEASE['31f84971'] = ['gossip', *CHECKPOINTING, *REPLACED]
 # These also stored a sweep, traces and every algorithm. Later ones store only what is new.
 COMPLETE = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7', '4ff12a25')
 
@@ -201,3 +256,14 @@ def write_inputs():
     for i in range(200)
   )
   (folder / 'table.csv').write_text('size,color,label\n' + ''.join(rows))
+
+  # As a German Excel saves a table
+  colors = ('weiß', 'grün', 'blau')
+  rows = (
+    f'{i * 7 % 11},5;{colors[i % 3]};{"ja" if i % 5 < 2 else "nein"}\r\n'
+    for i in range(200)
+  )
+  table = ('Größe;Farbe;Klasse\r\n' + ''.join(rows)).encode('cp1252')
+  (folder / 'windows.csv.gz').write_bytes(gzip.compress(table, mtime=0))
+  records = [{'text': f'{a} × 7 = {a * 7}'} for a in range(99)]
+  (folder / 'records.json').write_text(json.dumps(records))
