@@ -43,7 +43,7 @@ Stamps = dict[str, dict[str, Any]]  # see `records.Record.programs`
 
 
 class Run(NamedTuple):
-  """A stored run of one of the five methods, with all its seeds.
+  """A stored run of one of the methods, with all its seeds.
 
   Attributes:
     program: returns the hash of today's code.
@@ -208,7 +208,7 @@ def is_reproduced(losses: Collection[Any], first: float) -> bool:
 
 
 def runs(name: str, record: records.Record) -> dict[str, Run]:
-  """Returns the runs of the five methods behind a table."""
+  """Returns the runs of the methods behind a table."""
   # That module imports the experiments, which write tables themselves.
   return pkgutil.resolve_name('experiments.stale.runs:of_result')(name, record)
 

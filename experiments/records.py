@@ -32,8 +32,6 @@ import jax_dsgd
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 FOLDER = ROOT / 'experiments' / 'results'
-# No page shows the results in this subfolder, but released commands read and write them.
-SUPERSEDED = 'superseded'
 # What the figures of a table can be, and the words of its caption.
 KINDS = {
   'measured': 'measured',
@@ -72,7 +70,7 @@ class Record:
     curves: for figures, by label: lists of equal length by name, as in
       `{'topk': {'step': [...], 'loss': [...]}}`.
     data: whatever else the experiment keeps.
-    programs: a stamp for each run of one of the five methods: the 'hash' of its
+    programs: a stamp for each run of one of the methods: the 'hash' of its
       program, its 'cpu_seconds', and its 'jax' and 'release', which default to
       those of the record; see `experiments.programs`.
   """
@@ -131,31 +129,26 @@ def write(name: str, *, folder: pathlib.Path = FOLDER, **fields: Any) -> Record:
   folder.mkdir(parents=True, exist_ok=True)
   partial = folder / f'.{name}.{os.getpid()}'
   partial.write_text(_text(record), encoding='utf-8')
-  partial.replace(_file(name, folder))
+  partial.replace(folder / f'{name}.json')
   return record
 
 
 def read(name: str, folder: pathlib.Path = FOLDER) -> Record:
   """Reads a result file, and raises `ValueError` if it is missing or malformed."""
   try:
-    fields = json.loads(_file(name, folder).read_text(encoding='utf-8'))
+    fields = json.loads((folder / f'{name}.json').read_text(encoding='utf-8'))
   except (OSError, ValueError) as error:
     raise ValueError(f'result {name}: {error}') from None
   return _parse(name, fields)
 
 
-def _file(name: str, folder: pathlib.Path) -> pathlib.Path:
-  superseded = folder / SUPERSEDED / f'{name}.json'
-  return superseded if superseded.exists() else folder / f'{name}.json'
-
-
 def exists(name: str, folder: pathlib.Path = FOLDER) -> bool:
-  """Whether a result is stored, even if it is superseded."""
-  return _file(name, folder).exists()
+  """Whether a result is stored."""
+  return (folder / f'{name}.json').exists()
 
 
 def names(folder: pathlib.Path = FOLDER) -> list[str]:
-  """Returns the names of all results that are not superseded."""
+  """Returns the names of all results."""
   return sorted(file.stem for file in folder.glob('*.json'))
 
 

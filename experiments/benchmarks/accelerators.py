@@ -3,7 +3,7 @@
   python -m experiments.benchmarks.accelerators
   python -m experiments.benchmarks.accelerators --device=h100:1
 
-No accelerator is needed. For a TPU v5e install libtpu (the extra `aot`); for an
+No accelerator is needed. For a TPU v5e install libtpu (the extra `tpu`); for an
 H100 install `jax-cuda12-plugin` and `jax-cuda12-pjrt` of jax's version with `pip
 install --no-deps`, in an environment of their own.
 
@@ -19,8 +19,6 @@ Four programs stand for what a training step does with one leaf:
 
 The last columns are the largest temporary memory of the four, as a multiple of
 the leaf, and the seconds that compiling them took.
-
-The benchmark `updates` measures whole updates; see experiments/README.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What outages and resumes cost each of the five methods across sites.
+"""What outages and resumes cost each of the methods across sites.
 
   python -m experiments.benchmarks.churn
 

@@ -197,7 +197,7 @@ def main(argv: Sequence[str]) -> None:
   if flags.FLAGS.part == 'drive':
     with contextlib.ExitStack() as stack:
       make: Any = functools.partial(_Driver, stack)
-      hosts_lib.serve(make, answers=True)
+      hosts_lib.serve(make)
     return
   try:
     (time_table if flags.FLAGS.part == 'time' else loss_table)().show()

@@ -195,10 +195,10 @@ def main(argv: Sequence[str]) -> None:
     results[name] = json.loads(file.read_text())
   if failed := [x for x in flags.FLAGS.only or names if x not in results]:
     raise SystemExit(f'these do not compile: {", ".join(failed)}')
-  table(results).show()
+  print(table(results).text())
 
 
 if __name__ == '__main__':
   flags.DEFINE_list('only', [], 'Some configs and notebooks.')
   flags.mark_flag_as_required('workdir')
-  app.run(reporting.recordable(main, free=['workdir']))
+  app.run(main)

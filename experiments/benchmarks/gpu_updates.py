@@ -1,8 +1,7 @@
 """Whole updates for eight H100s, over `pmean` and AdamW ("plain"), from AOT compilation.
 
   python -m experiments.benchmarks.gpu_updates
-  python -m experiments.benchmarks.gpu_updates --methods=8bit,sign
-  python -m experiments.benchmarks.gpu_updates --five
+  python -m experiments.benchmarks.gpu_updates --compilation
 
 No GPU is needed, only JAX's CUDA plugin: see docs/gpus.md. experiments/benchmarks/README.md
 explains the columns. It takes about ten minutes.
@@ -12,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import os
-import statistics
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -25,54 +23,15 @@ import jax_dsgd
 from experiments.benchmarks import llama, reporting, update_cases
 from experiments.benchmarks.update_cases import AXIS, TREES, Shapes
 from experiments.records import Column
-from jax_dsgd import (
-  algorithms,
-  compressors,
-  memories,
-  runtime,
-  topologies,
-  transforms,
-)
+from jax_dsgd import runtime, transforms
 from jax_dsgd.trainer.aot import gpus, launches, pods, schedule
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
 
 WORKERS = 8
 _ADAMW = optax.adamw(1e-3)
-_SIGNS = compressors.scaled_sign()
-_MEAN = transforms.mean_over(AXIS)
-_SHARED = 'plain 8bit 4bit sign block_top_k 8bit_server sign_server demo'
-
-
-def _muon(**options: Any) -> optax.GradientTransformation:
-  return transforms.muon_adamw(1e-3, hidden='*', **options)
-
-
-METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
-  **{name: update_cases.METHODS[name] for name in _SHARED.split()},
-  'power_sgd': lambda: optax.chain(
-    transforms.low_rank_mean(4, axis_name=AXIS, memory=memories.residual()),
-    _ADAMW,
-  ),
-  'sparse_updates': lambda: algorithms.sparse_updates(
-    _ADAMW, 0.01, axis_name=AXIS
-  ),
-  'compressed_updates': lambda: algorithms.compressed_updates(
-    _ADAMW, axis_name=AXIS
-  ),
-  'majority_vote': lambda: algorithms.majority_vote(
-    _ADAMW, 1e-3, axis_name=AXIS
-  ),
-  'gossip': lambda: algorithms.gossip(
-    _ADAMW, topologies.ring(WORKERS), _SIGNS, axis_name=AXIS, consensus_rate=0.8
-  ),
-  'muon': lambda: optax.chain(_MEAN, _muon()),
-  'muon_bfloat16': lambda: optax.chain(
-    _MEAN, _muon(newton_schulz_dtype='bfloat16')
-  ),
-}
 _CLIPPED = optax.chain(optax.clip_by_global_norm(1.0), _ADAMW)
-FIVE: dict[str, Callable[[], optax.GradientTransformation]] = {
+METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
   **{
     f'dsgd.{x}': functools.partial(getattr(jax_dsgd, x), _ADAMW, axis_name=AXIS)
     for x in base.CALLS
@@ -84,6 +43,7 @@ FIVE: dict[str, Callable[[], optax.GradientTransformation]] = {
     _CLIPPED, axis_name=AXIS
   ),
 }
+_ALL = METHODS | update_cases.METHODS
 # The methods whose compilation is timed, and the model, which has 147 leaves
 _TIMED = ('error_feedback',)
 _LLAMA = llama.Llama(
@@ -139,9 +99,7 @@ def lowered(
 @functools.cache
 def update(method: str, tree: str, gpu: str = 'h100') -> list[launches.Launch]:
   """Returns the launches of an update with given gradients."""
-  program = compiled(
-    (METHODS | FIVE)[method](), TREES[tree], lambda _, x: x, gpu
-  )
+  program = compiled(_ALL[method](), TREES[tree], lambda _, x: x, gpu)
   return launches.read(program.as_text() or '')
 
 
@@ -168,7 +126,7 @@ def overlap(method: str, *, layers: int = 8, width: int = 4096) -> Overlap:
     return x.sum()
 
   shapes = [(width, width)] * layers
-  program = compiled((METHODS | FIVE)[method](), shapes, jax.grad(loss))
+  program = compiled(_ALL[method](), shapes, jax.grad(loss))
   text = program.as_text() or ''
   found = launches.read(text)
   first = [x.kind for x in found].index('message')
@@ -191,12 +149,10 @@ def overlap(method: str, *, layers: int = 8, width: int = 4096) -> Overlap:
   )
 
 
-def table(
-  methods: Sequence[str], name: str = 'gpu_updates', words: str = 'gpu_updates'
-) -> reporting.Table:
+def table() -> reporting.Table:
   """Returns one row per method."""
   rows = []
-  for method in methods:
+  for method in METHODS:
     layer = update(method, 'gpt2_layer')
     shares = overlap(method)
     row = {
@@ -214,7 +170,7 @@ def table(
     }
     print(*row.values(), flush=True)
     rows.append(row)
-  return reporting.Table(name, words, rows, 'compiled')
+  return reporting.Table('gpu_methods', 'gpu_updates', rows, 'compiled')
 
 
 def _llama_step(method: str | None, depth: int) -> jax.stages.Lowered:
@@ -248,7 +204,7 @@ def _llama_step(method: str | None, depth: int) -> jax.stages.Lowered:
     return program.trace(params, jax.eval_shape(tx.init, params), batch).lower()
 
 
-def compilation_table(turns: int = 3) -> reporting.Table:
+def compilation_table() -> reporting.Table:
   """Returns the CPU time to a whole model's first step over plain's, with that of the assembler."""
 
   def seconds(method, depth=_LLAMA.depth):
@@ -259,14 +215,13 @@ def compilation_table(turns: int = 3) -> reporting.Table:
     return sum(os.times()[:4]) - start
 
   seconds(None, depth=1)  # The compiler starts.
-  times = [{x: seconds(x) for x in (None, *_TIMED)} for _ in range(turns)]
+  plain = seconds(None)
+  times = {name: seconds(name) for name in _TIMED}
   rows = [
     {
       'Method': name,
-      Column('Tracing and compilation', '× plain', '.1f'): statistics.median(
-        x[name] / x[None] for x in times
-      ),
-      Column('CPU time', 's', '.0f'): statistics.median(x[name] for x in times),
+      Column('Tracing and compilation', '× plain', '.1f'): times[name] / plain,
+      Column('CPU time', 's', '.0f'): times[name],
     }
     for name in _TIMED
   ]
@@ -274,22 +229,13 @@ def compilation_table(turns: int = 3) -> reporting.Table:
 
 
 def main(argv: Sequence[str]) -> None:
-  """Prints the table, and without `--methods` that of compilation."""
+  """Prints the table of the updates, or that of compilation."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
-  if unknown := set(flags.FLAGS.methods) - set(METHODS):
-    raise SystemExit(f'--methods must be among {list(METHODS)}, got {unknown}')
-  if flags.FLAGS.five:
-    table(list(FIVE), 'gpu_methods', 'gpu_updates --five').show()
-    return
-  if not flags.FLAGS.compilation:
-    table(flags.FLAGS.methods).show()
-  if flags.FLAGS.methods == list(METHODS):
-    compilation_table(turns=1).show()
+  table_of = compilation_table if flags.FLAGS.compilation else table
+  table_of().show()
 
 
 if __name__ == '__main__':
-  flags.DEFINE_list('methods', list(METHODS), 'Which methods to compile.')
-  flags.DEFINE_bool('five', False, 'Compile the five methods instead.')
   flags.DEFINE_bool('compilation', False, 'Only time the compilation.')
-  command.run_plain(reporting.recordable(main, free=['five', 'compilation']))
+  command.run_plain(reporting.recordable(main, free=['compilation']))

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Protocol
+from typing import Any
 
 from experiments.benchmarks import latency
 
@@ -35,29 +35,11 @@ def share_cores(host: int) -> None:
   os.sched_setaffinity(0, {cores[host % len(cores)]})
 
 
-class Trainer(Protocol):
-  """One host's part of a run, which a driver advances step by step."""
-
-  def start(self, method: str, learning_rate: float) -> None:
-    """Begins a run from the pretrained weights."""
-
-  def advance(self, first: int, steps: int) -> None:
-    """Takes a step or a round, from batch `first` on, and waits for the result."""
-
-  def test_loss(self) -> float:
-    """Returns the mean loss of all hosts' held-out tokens."""
-    ...
-
-  def barrier(self) -> None:
-    """Waits for all hosts."""
-
-
-def serve(make: Callable[..., Trainer], *, answers: bool) -> None:
+def serve(make: Callable[..., Any]) -> None:
   """Makes a trainer from the first line of the input, and times a call per later line."""
 
   def answer(**fields):
-    if answers:
-      print('RESULT', json.dumps(fields), flush=True)
+    print('RESULT', json.dumps(fields), flush=True)
 
   trainer = make(**json.loads(sys.stdin.readline()))
   answer()

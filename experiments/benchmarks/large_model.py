@@ -2,7 +2,7 @@
 
   python -m experiments.benchmarks.large_model --only=sign
 
-Needs libtpu (the extra `aot`) and no TPU. It compiles the optimizer of
+Needs libtpu (the extra `tpu`) and no TPU. It compiles the optimizer of
 `configs/billion.py:pod_compressed` for four slices of 16 chips, without the
 model. One device holds the parameters, their gradient and the state, and needs
 the temporary memory while workers are averaged.

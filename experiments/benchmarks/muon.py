@@ -2,7 +2,7 @@
 
   python -m experiments.benchmarks.muon
 
-The task is `text` of the benchmark `slow_links.network`, on four virtual devices. Both
+The task is `text` of `slow_links.tasks`, on four virtual devices. Both
 optimizers take the same steps up to rounding, and their programs take turns.
 """
 
@@ -64,9 +64,7 @@ def program(
 
 def table(repeats: int) -> reporting.Table:
   """Returns one row for a dense all-reduce, and one for the vote."""
-  config = tasks.config(
-    'text', 'all-reduce', workers=WORKERS, seed=0, steps=tasks.PERIOD
-  )
+  config = tasks.config('text', workers=WORKERS, seed=0, steps=tasks.PERIOD)
   config.runtime = 'mesh'
   experiment = build.experiment(config)
   axis = experiment.workers.axis_name

@@ -1,6 +1,6 @@
 """Memory of DiLoCo with and without offloading to the host, by AOT compilation.
 
-  python -m experiments.benchmarks.offload    # needs the extras `aot` and `lm`
+  python -m experiments.benchmarks.offload    # needs the extras `tpu` and `lm`
 
 It compiles the trainer's step for four TPU v5e chips, with one worker each.
 Nothing runs on a TPU. experiments/README.md has the table.

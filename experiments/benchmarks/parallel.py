@@ -6,7 +6,7 @@ It compiles one training step for eight devices, and counts the bytes of one of
 them, with a table of a million rows of 64 floats and 8192 ids per device.
 
 It then compares dense with sparse gradients on a table and on one ten times as
-long: by the compiler's estimates for CPU and, with the extra `aot`, for TPU, and
+long: by the compiler's estimates for CPU and, with the extra `tpu`, for TPU, and
 by the measured time of a whole step on CPU. The results are in experiments/README.md.
 """
 

@@ -1,6 +1,6 @@
 """Memory and share of the peak of the configs for pods, by AOT compilation.
 
-  python -m experiments.benchmarks.pretraining    # needs the extra `aot`
+  python -m experiments.benchmarks.pretraining    # needs the extra `tpu`
 
 It compiles the large variants of `pretrain` and `billion` for four slices of 16 TPU
 v5e chips, as `jax-dsgd aot` does. Nothing runs on a TPU. experiments/README.md

@@ -1,6 +1,6 @@
 """Predicted against compiled cost of planned shardings, beside data parallelism and FSDP.
 
-  python -m experiments.benchmarks.shardings [MODEL ...]    # needs the extra `aot`
+  python -m experiments.benchmarks.shardings [MODEL ...]    # needs the extra `tpu`
 
 It compiles a step of AdamW for eight TPU v5e chips, and prices the compiled
 program with the speeds that the planner was given. Nothing runs on a TPU.

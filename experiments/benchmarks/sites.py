@@ -261,6 +261,7 @@ def tables(
 def _of_faults(
   faults: Mapping[str, float], calm: Mapping[str, float]
 ) -> reporting.Table:
+  models = faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
   values = {
     'Faults': f'{faults["faults"]:.0f}',
     'Members, on average': f'{faults["members"]:.2f}',
@@ -272,21 +273,15 @@ def _of_faults(
     "The worst site's test loss above the mean": f'{faults["spread"]:.6f}',
     'Downloads that overlapped with training': f'{faults["catch_ups"]:.0f}',
     "A joiner's download, in models": f'{faults["download"] / 4 / calm["entries"]:.2f}',
+    "The slow site's share of the work": f'{faults["share"]:.0%}',
+    'Automatic resumes': f'{faults["resumes"]:.0f}',
+    "A resume's upload to all sites, in models": f'{models:.2f}',
   }
-  name = 'sites_faults'
-  if 'resumes' in faults:  # A workdir of 0.4.0 has a run on equal sites.
-    name = 'sites_faults_unequal'
-    models = faults['upload'] / 4 / calm['entries'] / max(faults['resumes'], 1)
-    values |= {
-      "The slow site's share of the work": f'{faults["share"]:.0%}',
-      'Automatic resumes': f'{faults["resumes"]:.0f}',
-      "A resume's upload to all sites, in models": f'{models:.2f}',
-    }
   rows = [{'Measure': k, 'Value': x} for k, x in values.items()]
   rounds = calm['steps'] // PERIOD
   note = f'{rounds} rounds, with {LATENCY} ms per round trip.'
   return reporting.Table(
-    name,
+    'sites_faults_unequal',
     f'{_COMMAND} --rounds={rounds}',
     rows,
     seeds=[0],

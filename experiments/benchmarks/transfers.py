@@ -20,7 +20,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -234,10 +234,8 @@ def on_hosts(case: str) -> dict[str, float]:
   return result | {'join': 1e6 * float(joined)}
 
 
-def tables(
-  done: Mapping[str, Mapping[str, float]],
-) -> Iterator[reporting.Table]:
-  """Yields the measured table, and its largest ratios applied to larger models."""
+def table(done: Mapping[str, Mapping[str, float]]) -> reporting.Table:
+  """Returns one row per case."""
 
   def in_models(title):
     return Column(title, '×', '.2f')
@@ -265,42 +263,13 @@ def tables(
     f'Rounds of {PERIOD} steps, at {MBIT} Mbit/s; '
     '× is a multiple of the size of the parameters.'
   )
-  yield reporting.Table(
+  return reporting.Table(
     'sites_transfers', 'transfers', rows, seeds=[0], note=note
-  )
-
-  *_, real = done.values()
-  ratio = {name: x / real['model'] for name, x in real.items()}
-  minutes = 8 / (MBIT * 1e6) / 60  # per byte
-  # A joiner's download is the anchor and the outer momentum.
-  catch_up = ratio['join'] - 2
-  rows = [
-    {
-      'Parameters': f'{billions}B',
-      Column('Checkpoint, in the background', 'min', '.0f'): (
-        ratio['checkpoint'] * size * minutes
-      ),
-      Column("Joiner's download, in the background", 'min', '.0f'): 2
-      * size
-      * minutes,
-      Column('Catch-up, while all wait', 'min', '.1f'): catch_up
-      * size
-      * minutes,
-      Column("Driver's peak", 'GB', '.0f', 1e-9): ratio['driver'] * size,
-      Column("Site's peak", 'GB', '.0f', 1e-9): ratio['site'] * size,
-    }
-    for billions, size in ((1, 4e9), (8, 32e9))
-  ]
-  note = (
-    f"Not run: distilgpt2's ratios times the size in float32, at {MBIT} Mbit/s."
-  )
-  yield reporting.Table(
-    'sites_on_paper', 'transfers', rows, kind='computed', note=note
   )
 
 
 def main(argv: Sequence[str]) -> None:
-  """Runs the cases, and prints the tables."""
+  """Runs the cases, and prints the table."""
   if len(argv) > 1:
     raise app.UsageError(f'unexpected arguments {argv[1:]}')
   command.log_from(logging.INFO)
@@ -312,8 +281,7 @@ def main(argv: Sequence[str]) -> None:
     done = {case: on_hosts(case) for case in flags.FLAGS.cases}
   except hosts_lib.NotPermittedError as error:
     sys.exit(f'error: {error}')
-  for table in tables(done):
-    table.show()
+  table(done).show()
 
 
 if __name__ == '__main__':

@@ -1,4 +1,4 @@
-"""The trees and the methods of the benchmark `updates`."""
+"""Trees, and updates from the catalog, which benchmarks and tests compile for accelerators."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import optax
 
-from jax_dsgd import algorithms, compressors, memories, transforms
+from jax_dsgd import algorithms, compressors, memories, topologies, transforms
 
 Shapes = list[tuple[int, ...]]
 AXIS = 'workers'
@@ -17,19 +17,9 @@ _GPT2_LAYER: Shapes = [
   *[(768, 2304), (768, 768), (768, 3072), (3072, 768)],
   *[(2304,), (3072,), *[(768,)] * 6],
 ]
-# Width 960, with 15 heads of queries and 5 of keys and values
-_LLAMA_LAYER: Shapes = [
-  *[(960, 960), (960, 320), (960, 2560), (960,)] * 2,
-  (2560, 960),
-]
 TREES: dict[str, Shapes] = {
   'large': [(2048, 2048)] * 2,
   'gpt2_layer': _GPT2_LAYER,
-  'llama_layer': _LLAMA_LAYER,
-  'embedding': [(50257, 768)],
-  'gpt2': [(50257, 768), (1024, 768), (768,), (768,), *_GPT2_LAYER * 12],
-  # Its layers are stacked, as for a scan.
-  'llama': [(49152, 960), (960,), *[(32, *x) for x in _LLAMA_LAYER]],
 }
 
 COMPRESSORS = {
@@ -48,6 +38,11 @@ def _compressed(name: str, **options: Any) -> optax.GradientTransformation:
     COMPRESSORS[name], axis_name=AXIS, memory=memories.residual(), **options
   )
   return optax.chain(mean, _ADAMW)
+
+
+def _muon(**options: Any) -> optax.GradientTransformation:
+  muon = transforms.muon_adamw(1e-3, hidden='*', **options)
+  return optax.chain(transforms.mean_over(AXIS), muon)
 
 
 METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
@@ -85,7 +80,27 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
   'sparse_loco_server': lambda: algorithms.sparse_loco(
     _ADAMW, axis_name=AXIS, server=memories.residual()
   ),
-  # `updates` offloads the state of this one.
-  'diloco_host': lambda: algorithms.diloco(_ADAMW, axis_name=AXIS),
+  'power_sgd': lambda: optax.chain(
+    transforms.low_rank_mean(4, axis_name=AXIS, memory=memories.residual()),
+    _ADAMW,
+  ),
+  'sparse_updates': lambda: algorithms.sparse_updates(
+    _ADAMW, 0.01, axis_name=AXIS
+  ),
+  'compressed_updates': lambda: algorithms.compressed_updates(
+    _ADAMW, axis_name=AXIS
+  ),
+  'majority_vote': lambda: algorithms.majority_vote(
+    _ADAMW, 1e-3, axis_name=AXIS
+  ),
+  'gossip': lambda: algorithms.gossip(
+    _ADAMW,
+    topologies.ring(8),
+    COMPRESSORS['sign'],
+    axis_name=AXIS,
+    consensus_rate=0.8,
+  ),
+  'muon': _muon,
+  'muon_bfloat16': lambda: _muon(newton_schulz_dtype='bfloat16'),
   'diloco': lambda: algorithms.diloco(_ADAMW, axis_name=AXIS),
 }

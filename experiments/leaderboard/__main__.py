@@ -1,6 +1,6 @@
 """Tunes and runs the entries without a current result, and writes tables and figure.
 
-  python -m experiments.leaderboard [ENTRY ...] [--non-iid | --pretrained] [--check]
+  python -m experiments.leaderboard [ENTRY ...] [--non-iid] [--check]
   python -m experiments.leaderboard [ENTRY ...] --study NAME [FILE ...]
 
 The same command resumes. Several processes share the entries between them.
@@ -42,9 +42,6 @@ def main(argv: Sequence[str] | None = None) -> None:
     '--non-iid', action='store_true', help='the task with a text per worker'
   )
   mode.add_argument(
-    '--pretrained', action='store_true', help='fine-tune distilgpt2'
-  )
-  mode.add_argument(
     '--study',
     nargs='+',
     metavar=('NAME', 'FILE'),
@@ -62,8 +59,6 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _run(args: argparse.Namespace) -> None:
-  if args.check and args.pretrained:
-    raise ValueError('--check needs several seeds, and --pretrained has one')
   if args.study:
     if args.check:
       raise ValueError('--study takes no --check')
@@ -75,20 +70,16 @@ def _run(args: argparse.Namespace) -> None:
     print(tables.of_result(studies.result_name(name)))
     return
   make = boards.non_iid if args.non_iid else boards.scratch
-  results = (boards.pretrained if args.pretrained else make)(args.entries)
+  results = make(args.entries)
   trainer = functools.cache(lambda: training.Trainer(results.task))
   if args.check:
     for name in args.entries or results.finished():
       protocol.check(results, name, trainer)
     return
 
-  if args.pretrained:
-    protocol.fine_tune(results, trainer)
-  else:
-    protocol.run(results, args.entries or [*results.entries], trainer, _LOCKS)
+  protocol.run(results, args.entries or [*results.entries], trainer, _LOCKS)
   with protocol.writing(_LOCKS):
-    if not args.pretrained:
-      results.save({})
+    results.save({})
     tables.main(_PAGES)
     if results.name == board.NAME:
       figure.draw(results).savefig(_FIGURE)

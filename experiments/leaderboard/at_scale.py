@@ -1,4 +1,4 @@
-"""A config that repeats the study `size` with GPT-2 of 124 M parameters, on eight accelerators.
+"""Compares two methods with dense Muon on a GPT-2 of 124 M parameters and eight accelerators.
 
   jax-dsgd sweep --config=experiments/leaderboard/at_scale.py --workdir=runs/at_scale
 

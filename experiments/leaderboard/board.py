@@ -145,11 +145,13 @@ class Board:
     """Returns the simulated seconds of an entry's runs, [seeds, evaluations]."""
     links = networks.NETWORKS[network]
     entry = self.entries[name]
-    if traced := progress.runs[0].get('collectives'):
-      entry = entry._replace(collectives=tuple(traced))
+    # A parameter server has none.
+    collectives = progress.runs[0].get('collectives', ())
     return np.array(
       [
-        networks.seconds(entry, self.task, links, run['link_bytes'], seed)
+        networks.seconds(
+          entry, self.task, links, run['link_bytes'], seed, collectives
+        )
         for seed, run in zip(self.seeds, progress.runs, strict=True)
       ]
     )

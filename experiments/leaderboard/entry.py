@@ -21,7 +21,6 @@ FAMILIES = (
   'gossip',
   'asynchronous',
 )
-COLLECTIVES = ('all-reduce', 'all-gather', 'all-to-all', 'send')
 
 
 class Entry(NamedTuple):
@@ -33,8 +32,6 @@ class Entry(NamedTuple):
     method: `(task, **hyperparameters) -> transform or parameter server`.
     family: one of `FAMILIES`.
     start: the hyperparameters at which tuning starts, all positive.
-    collectives: those of one exchange, for stored runs that lack those of the traced
-      update.
     exchanges: per round; None for one in every step.
     overlap: the local steps that run while an exchange is in flight.
     tuned: whether hyperparameters are searched; otherwise they stay at `start`, but an
@@ -46,7 +43,6 @@ class Entry(NamedTuple):
   method: Callable[..., Any]
   family: str
   start: Mapping[str, float]
-  collectives: tuple[str, ...] = ('all-reduce',)
   exchanges: float | None = None
   overlap: int = 0
   tuned: bool = True
@@ -77,11 +73,6 @@ def load(file: pathlib.Path) -> Entry:
   for name in ('learning_rate', *entry.start):
     value: Any = entry.start.get(name)
     checks.number(f'{file.name}: START[{name!r}]', value, above=0)
-  checks.instance(
-    f'{file.name}: COLLECTIVES', entry.collectives, tuple, 'a tuple'
-  )
-  for kind in entry.collectives:
-    checks.choice(f'{file.name}: COLLECTIVES', kind, COLLECTIVES)
   if entry.exchanges is not None:
     checks.integer(f'{file.name}: EXCHANGES', entry.exchanges)
   checks.integer(f'{file.name}: OVERLAP', entry.overlap, at_least=0)

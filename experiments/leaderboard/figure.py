@@ -85,7 +85,7 @@ def draw(board: board_lib.Board) -> Figure:
 
 
 def headline(board: board_lib.Board) -> Figure:
-  """Returns the figure of the front page: the five methods with Muon, beside dense training."""
+  """Returns the figure of the front page: the methods with Muon, beside dense training."""
   finished = board.finished()
   curves = _against_bytes({name: finished[name] for name in _HEADLINE})
   dense_bytes = curves['muon'][0][-1]

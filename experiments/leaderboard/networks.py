@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -32,9 +33,14 @@ _DIRECT = ('all-to-all', 'send')  # The other collectives go around a ring.
 
 
 def seconds(
-  entry: Entry, task: Task, network: Network, link_bytes: int, seed: int
+  entry: Entry,
+  task: Task,
+  network: Network,
+  link_bytes: int,
+  seed: int,
+  collectives: Sequence[str],
 ) -> np.ndarray:
-  """Returns the simulated seconds at each evaluation of a run."""
+  """Returns the simulated seconds at each evaluation, with these collectives per exchange."""
   if entry.family == 'asynchronous':
     trace, evaluated = pushes(task, network, link_bytes // task.rounds, seed)
     return trace.seconds[evaluated]
@@ -44,7 +50,7 @@ def seconds(
   durations = _step_seconds(task.workers, task.steps, seed)
   compute = durations.reshape(task.workers, exchanges, -1).sum(2).max(0)
 
-  latency = sum(_latency(x, task.workers, network) for x in entry.collectives)
+  latency = sum(_latency(x, task.workers, network) for x in collectives)
   transfer = latency + link_bytes / exchanges / network.bandwidth
   exposed = max(transfer - entry.overlap * STEP.mean, 0)
   return np.cumsum((compute + exposed).reshape(task.evaluations, -1).sum(1))

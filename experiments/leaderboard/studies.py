@@ -28,14 +28,12 @@ class Setting(NamedTuple):
 
   Attributes:
     task: the task.
-    tuned_in: the setting in which dense training is tuned; None for the main board.
-    reads_text: whether the text is that of the command's files.
+    tuned_in: the setting in which dense training is tuned.
     split: that of MNIST, if the task is to classify it.
   """
 
   task: task.Task
-  tuned_in: str | None
-  reads_text: bool = False
+  tuned_in: str
   split: Mapping[str, Any] | None = None
 
 
@@ -53,7 +51,7 @@ class Study(NamedTuple):
   settings: Mapping[str, Setting]
   columns: Sequence[str]
   entries: Sequence[str]
-  seeds: Sequence[int] = board.SEEDS[:1]
+  seeds: Sequence[int] = board.SEEDS[:2]
   files: str = ''
 
 
@@ -61,23 +59,8 @@ def _around(optimizers: Sequence[str], methods: Sequence[str]) -> list[str]:
   return [x for y in optimizers for x in (y, *(f'{y}_{z}' for z in methods))]
 
 
-_WIKITEXT = 'WikiText-2, 2 workers'
-_SMALL = task.SCRATCH._replace(evaluations=1)
-_LARGE = _SMALL._replace(
-  model={'name': 'gpt2', 'width': 128, 'depth': 6, 'heads': 4}
-)
 _SORTED = {'name': 'classes_per_worker', 'classes': 1}
 STUDIES = {
-  'transfer': Study(
-    settings={
-      'plays, 2 workers': Setting(task.SCRATCH._replace(workers=2), None),
-      _WIKITEXT: Setting(task.WIKITEXT._replace(workers=2), _WIKITEXT, True),
-      'WikiText-2, 8 workers': Setting(task.WIKITEXT, _WIKITEXT, True),
-    },
-    columns=('plays, 2 workers', _WIKITEXT, 'WikiText-2, 8 workers'),
-    entries=_around(variants.OPTIMIZERS, METHODS),
-    files="WikiText-2's files",
-  ),
   'labels': Study(
     settings={
       'IID': Setting(task.MNIST, 'sorted by label', split={'name': 'iid'}),
@@ -88,7 +71,6 @@ STUDIES = {
       variants.OPTIMIZERS,
       sorted([*METHODS, *(f'{x}_non_iid' for x in variants.CORRECTED)]),
     ),
-    seeds=board.SEEDS[:2],
     files="the folder of MNIST's files",
   ),
   'workers': Study(
@@ -107,17 +89,6 @@ STUDIES = {
         'local_steps',
       ],
     ),
-    seeds=board.SEEDS[:2],
-  ),
-  'size': Study(
-    settings={
-      '0.12 M parameters': Setting(_SMALL, None),
-      # One worker with the whole batch is dense training at an eighth of Muon's cost.
-      'one worker': Setting(_LARGE._replace(workers=1), 'one worker'),
-      '1.2 M parameters': Setting(_LARGE, 'one worker'),
-    },
-    columns=('0.12 M parameters', '1.2 M parameters'),
-    entries=_around(['muon'], ['error_feedback', 'local_steps']),
   ),
 }
 
@@ -154,8 +125,6 @@ def run(
 
   def dense_values(entry, setting):
     dense = _dense(entry)
-    if setting is None:  # The methods' entries have the main board's.
-      return entries[f'{dense}_error_feedback'].start
     trials = []
     while values := tuning.next_values(entries[dense].start, trials):
       trials.append((values, loss(dense, setting, values, board.TUNING_SEED)))
@@ -188,7 +157,7 @@ def _dense(entry: str) -> str:
 
 def _trainer(setting: Setting, files: Sequence[str]) -> training.Trainer:
   if setting.split is None:
-    return training.Trainer(setting.task, files if setting.reads_text else ())
+    return training.Trainer(setting.task)
   images = {'name': 'mnist', 'directory': files[0]}
   return training.Trainer(
     setting.task, images={'dataset': images, 'split': dict(setting.split)}

@@ -76,12 +76,14 @@ SCRATCH = Task(
   test_sequences=512,
   warmup=0.2,
 )
-WIKITEXT = SCRATCH._replace(
+MANY_WORKERS = SCRATCH._replace(
   model={'name': 'gpt2', 'width': 32, 'depth': 2, 'heads': 2},
+  workers=32,
+  rounds=36,
+  batch_size=32,
   sequence_length=32,
   evaluations=1,
 )
-MANY_WORKERS = WIKITEXT._replace(workers=32, batch_size=32, rounds=36)
 MNIST = Task(
   model={'name': 'mlp', 'hidden': [32, 64]},
   workers=8,
@@ -110,15 +112,4 @@ NON_IID = Task(
     '/usr/share/doc/linux-doc-6.1/html/_sources/admin-guide',
     '/usr/lib/python3.11/[a-z]*.py',
   ],
-)
-PRETRAINED = Task(
-  model={'name': 'pretrained', 'source': 'distilbert/distilgpt2'},
-  workers=2,
-  rounds=13,
-  period=8,
-  batch_size=2,
-  sequence_length=128,
-  evaluations=1,
-  test_sequences=32,
-  warmup=0.2,
 )

@@ -21,7 +21,6 @@ from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
 from jax_dsgd.trainer.data import datasets, streams
 from jax_dsgd.trainer.data.text import corpora, documents
-from jax_dsgd.trainer.tasks import initial
 
 
 class Run(NamedTuple):
@@ -44,20 +43,12 @@ class Run(NamedTuple):
 class Trainer:
   """Runs a task. Runs of one entry in a row share their compiled programs.
 
-  With `text`, all workers share these files in place of the shipped plays. With
-  `images`, the `dataset` and `split` of a config, the test loss is the error in %.
+  With `images`, the `dataset` and `split` of a config, the test loss is the error in %.
   """
 
-  def __init__(
-    self,
-    task: Task,
-    text: Sequence[str] = (),
-    *,
-    images: Mapping[str, Any] | None = None,
-  ):
+  def __init__(self, task: Task, *, images: Mapping[str, Any] | None = None):
     self.task = task
     self._images = images
-    self._text = list(text)
     self._paths = [x or str(documents.SHAKESPEARE) for x in task.sources or ()]
     built = self._experiment(seed=0)
     self._workers = built.workers
@@ -81,8 +72,6 @@ class Trainer:
 
   def initial_params(self, seed: int) -> PyTree:
     """Returns the model before training."""
-    if weights := self._model.weights():
-      return initial.arrays(self._model.init, weights, seed=seed)
     return self._init(jax.random.key(seed))
 
   def run(self, entry: Entry, values: Mapping[str, float], seed: int) -> Run:
@@ -115,8 +104,6 @@ class Trainer:
     config = base.get_base()
     config.update(seed=seed, workers=task.workers, batch_size=task.batch_size)
     dataset = {'name': 'text', 'sequence_length': task.sequence_length}
-    if self._text:
-      dataset['path'] = self._text
     if self._paths:
       dataset['path'] = self._paths
       config.split = {'name': 'by_client'}

@@ -1,4 +1,4 @@
-"""Entries that call one of the five methods with an argument, or without its compression."""
+"""Entries that call one of the methods with an argument, or without its compression."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def load_all() -> dict[str, entry.Entry]:
 
 
 def is_of_method(name: str) -> bool:
-  """Whether an entry is one of the five methods, as `muon_gossip` is and `gossip_muon` is not."""
+  """Whether an entry is one of the methods, as `muon_gossip` is and `gossip_muon` is not."""
   optimizer, _, rest = name.partition('_')
   is_method = rest == 'uncompressed' or programs.names_method(rest)
   return optimizer in OPTIMIZERS and is_method
 
 
 def program(of: entry.Entry, task: Task) -> str:
-  """Returns the hash of an entry on a task; '' unless it is one of the five methods."""
+  """Returns the hash of an entry on a task; '' unless it is one of the methods."""
   if not is_of_method(of.name):
     return ''
   return programs.of_steps(

@@ -12,7 +12,7 @@ import itertools
 import json
 import os
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -167,7 +167,6 @@ class _Task:
       'mean': [float(np.mean(x.losses)) for x in reported_runs(for_mean)],
       'final': losses[:, -_FINAL:].mean(1).tolist(),
       'test': [self.test_loss(runs[x].params, x) for x in self.seeds],
-      'curve': losses.mean(0).tolist(),
       'settings': [tuning.describe(grid, x) for x in (for_mean, for_final)],
       'tried': tuning_curve.cache_info().currsize,
       'link_bytes': float(runs[0].link_bytes),
@@ -237,61 +236,23 @@ def _summary(result: Mapping[str, Any]) -> str:
   )
 
 
-def rounds_to_reach(
-  curve: Sequence[float], baseline: Sequence[float]
-) -> int | None:
-  """Returns the first round with a loss as low as the baseline's last; None for never.
-
-  Both losses are means over the last five rounds.
-
-  >>> rounds_to_reach([9, 3, 3, 3, 3, 3, 1, 1], [9, 8, 7, 5, 4, 3, 2, 1])
-  6
-  """
-  window = np.ones(_FINAL) / _FINAL
-  target = np.convolve(baseline, window, 'valid')[-1]
-  (reached,) = np.nonzero(np.convolve(curve, window, 'valid') <= target)
-  return int(reached[0]) + _FINAL if len(reached) else None
-
-
 def write_records(
   settings: Mapping[str, Any], results: Mapping[str, Any], **fields: Any
 ) -> None:
   """Writes one result file per metric, with a row per method and a column per task."""
   results = {title: results[title] for title in settings['columns']}
   notes = {
-    'rounds': "Rounds to reach tuned SlowMo's final training loss, "
-    'on the tasks where another method does.',
-    'final': 'Final training loss.',
     'mean': 'Mean training loss over all rounds.',
     'test': 'Test loss after the last round.',
   }
-
-  def cell(task, method, metric):
-    if method not in task:
-      return None
-    if metric != 'rounds':
-      return task[method][metric]
-    reached = rounds_to_reach(task[method]['curve'], task['SlowMo']['curve'])
-    return reached or 'not reached'
-
-  def is_contested(task):
-    rivals = (x for x in settings['rows'] if x != 'SlowMo')
-    return any(isinstance(cell(task, x, 'rounds'), int) for x in rivals)
-
   tuned = {
     f'{title}, {name}': {x: result[x] for x in ('settings', 'tried')}
     for title, task in results.items()
     for name, result in task.items()
     if result['tried']
   }
+  columns = [records.Column(title, format='.3f') for title in results]
   for metric, note in notes.items():
-    style = 'g' if metric == 'rounds' else '.3f'
-    shown = {
-      title: task
-      for title, task in results.items()
-      if metric != 'rounds' or is_contested(task)
-    }
-    columns = [records.Column(title, format=style) for title in shown]
     records.write(
       f'{settings["record"]}_{metric}',
       kind='measured',
@@ -299,10 +260,10 @@ def write_records(
       note=note,
       columns=[records.Column('method'), *columns],
       rows=[
-        [method, *(cell(task, method, metric) for task in shown.values())]
+        [method, *(x.get(method, {}).get(metric) for x in results.values())]
         for method in settings['rows']
       ],
-      data=tuned if metric == 'final' else {},
+      data=tuned if metric == 'mean' else {},
       **fields,
     )
 

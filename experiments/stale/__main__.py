@@ -23,7 +23,6 @@ from collections.abc import Collection, Mapping, Sequence
 import jax
 
 from experiments import programs, records
-from experiments.recheck import cells
 from experiments.stale import runs
 from jax_dsgd._internal import checks
 
@@ -169,7 +168,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     if flags.renew:
       for name in names:
         renew(name, flags.only)
-  except (ValueError, FileNotFoundError, cells.UnavailableError) as error:
+  except (ValueError, FileNotFoundError) as error:
     sys.exit(f'stale: {error}')
   except subprocess.CalledProcessError:
     sys.exit(f'stale: {flags.carry_from} could not lower the programs')

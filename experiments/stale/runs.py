@@ -1,8 +1,9 @@
-"""The runs of the five methods behind each table, and those that a release requires."""
+"""The runs of the methods behind each table, and those that a release requires."""
 
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -19,7 +20,6 @@ from experiments.benchmarks import (
 from experiments.benchmarks.slow_links import choice, network, recipes
 from experiments.leaderboard import boards, studies, training, variants
 from experiments.programs import AXIS, Run
-from experiments.recheck import cells
 from experiments.records import Record
 from experiments.workloads import (
   alarms,
@@ -41,23 +41,10 @@ from jax_dsgd.transforms._methods import recipe
 
 Runs = Iterator[tuple[str, Run]]
 
-# The CPU minutes of a result's runs together, roughly, for runs that have stored no time
-_MINUTES = {
-  'leaderboard-pretrained': 90,
-  'leaderboard-size': 120,
-  'leaderboard-transfer': 45,
-}
-
 
 def of_result(name: str, record: Record) -> dict[str, Run]:
   """Returns the runs behind a table, by the keys of their stamps."""
-  found = dict(TABLES[name](record)) if name in TABLES else {}
-  if name not in _MINUTES:
-    return found
-  return {
-    key: run._replace(cpu_seconds=60 * _MINUTES[name] / len(found))
-    for key, run in found.items()
-  }
+  return dict(TABLES[name](record)) if name in TABLES else {}
 
 
 @functools.cache
@@ -97,11 +84,19 @@ def _workloads(track: board.Track, record: Record) -> Runs:
     yield key, Run(program, repeat=repeat)
 
 
+def _mnist_folder() -> str:
+  folder = os.environ.get('JAX_DSGD_DATA', '')
+  path = os.path.join(folder, 'mnist')
+  if not (folder and os.path.isdir(path)):
+    raise FileNotFoundError('--data must name a folder that holds mnist/')
+  return path
+
+
 def _repeat_workload(
   track: board.Track, entry: str, name: str, stored: dict[str, Any]
 ) -> bool:
   workload = track.workloads[name]
-  task = workload.task(str(cells.data('mnist')))
+  task = workload.task(_mnist_folder())
   train = workloads.trainer(workload, task, *track.entries(name)[entry])
   rate = board.references(track=track)[name].learning_rate
   run = train(rate, workload.steps, costs.SEEDS[0])
@@ -192,7 +187,7 @@ def _on_cpus(method: str) -> str:
 
 
 def _on_gpus(row: str) -> str:
-  tx = gpu_updates.FIVE[row]()
+  tx = gpu_updates.METHODS[row]()
   return programs.of_wrapped_step(tx, gpu_updates.WORKERS, platform='cuda')
 
 
@@ -230,9 +225,6 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
     _leaderboard, boards.scratch, 'leaderboard'
   ),
   'leaderboard-non-iid': functools.partial(_leaderboard, boards.non_iid, ''),
-  'leaderboard-pretrained': functools.partial(
-    _leaderboard, boards.pretrained, ''
-  ),
   **{
     studies.result_name(x): functools.partial(_study, x)
     for x in studies.STUDIES

@@ -5,7 +5,6 @@ import pytest
 from experiments import programs, records
 from experiments.benchmarks.slow_links import choice, recipes
 from experiments.leaderboard import boards
-from experiments.recheck.cells import by_title
 from experiments.stale import runs
 from experiments.workloads import board, suite
 
@@ -69,7 +68,9 @@ def test_the_leaderboard_has_the_present_task_and_entries():
 @pytest.mark.parametrize('link', recipes.LINKS, ids=str)
 def test_the_stored_predictions_are_those_of_todays_planner(link):
   stored = records.read('network_choice')
-  row = choice.of_race(link)
+  row = {
+    key if isinstance(key, str) else key.title: cell
+    for key, cell in choice.of_race(link).items()
+  }
   for title in ('Choice', 'Predicted', 'Fastest row'):
-    expected = by_title(row, title)
-    assert stored.cell(row['Parameters and link'], title) == expected
+    assert stored.cell(row['Parameters and link'], title) == row[title]

@@ -57,7 +57,7 @@ def suite_run(tmp_path, monkeypatch):
   """Returns a function that completes a small board, and returns what it has trained."""
   entries = {x: board.ENTRIES[x] for x in ('error_feedback', 'local_steps')}
   monkeypatch.setattr(board, 'ENTRIES', entries)
-  monkeypatch.setattr(runs.cells, 'data', str)
+  monkeypatch.setattr(runs, '_mnist_folder', str)
   dense = board.TUNED.dense
   records.write(dense, folder=tmp_path, **vars(records.read(dense)))
 

@@ -6,7 +6,7 @@ import jax
 import optax
 import pytest
 
-from experiments.benchmarks import gpu_updates, llama, real_sizes
+from experiments.benchmarks import gpu_updates, llama, real_sizes, update_cases
 from experiments.benchmarks.update_cases import AXIS
 from jax_dsgd import algorithms, runtime, trainer, transforms
 from jax_dsgd.exchange import _stacks
@@ -138,7 +138,7 @@ def test_top_k_compiles_on_shards(method, shape):
 @pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
 def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
   def kernels():
-    tx = gpu_updates.METHODS[method]()
+    tx = update_cases.METHODS[method]()
     program = gpu_updates.compiled(tx, [(256, 256)] * 18, lambda _, x: x)
     return launches.count(launches.read(program.as_text()), 'kernel')
 

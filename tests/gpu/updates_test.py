@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jax_dsgd
-from experiments.benchmarks import gpu_updates
+from experiments.benchmarks import gpu_updates, update_cases
 from experiments.benchmarks.update_cases import AXIS
 from jax_dsgd import algorithms, runtime
 from jax_dsgd.trainer.aot import launches
@@ -67,7 +67,7 @@ def test_a_message_that_xla_schedules_late_needs_few_gradients(method):
 @pytest.mark.parametrize('gpu', ['t4', 'a100'])
 @pytest.mark.parametrize('method', RECIPES)
 def test_a_recipe_sends_few_bytes_and_never_waits_for_the_host(method, gpu):
-  tx = gpu_updates.METHODS[method]()
+  tx = update_cases.METHODS[method]()
   program = gpu_updates.compiled(tx, [(128, 256), (256,)], given, gpu)
   found = launches.read(program.as_text())
   assert 0 < sum(x.nbytes for x in messages(found)) < 4 * 128 * 256 / 12

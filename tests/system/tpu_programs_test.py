@@ -19,7 +19,7 @@ from jax.sharding import (
   PartitionSpec,
 )
 
-from experiments.benchmarks import gpu_updates, update_cases
+from experiments.benchmarks import update_cases
 from jax_dsgd import algorithms, ledger, planning, runtime, transforms
 from jax_dsgd.trainer.models.language import attention
 from tests.laws import methods_test
@@ -83,7 +83,6 @@ MAY_SCATTER = ('top_k', 'top_k_server', 'block_top_k_server')
 SHAPES = (2048, 2048), (2048, 2048), (2048,)
 METHODS = {
   **update_cases.METHODS,
-  **gpu_updates.METHODS,
   **{
     f'five_{name}': functools.partial(method, optax.adamw(0.1))
     for name, method in methods_test.METHODS.items()

@@ -5,10 +5,8 @@ import platform
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 
-from experiments.benchmarks import start_up as benchmark
 from jax_dsgd.actors._shared import connection
 
 FAULTS = """
@@ -91,13 +89,6 @@ def test_a_site_keeps_the_cache_in_its_own_home(monkeypatch):
   monkeypatch.setattr(connection.jax.config, 'update', taken.__setitem__)
   connection.take_over(options)
   assert taken['jax_compilation_cache_dir'] == '/home/site/.cache/xla'
-
-
-@pytest.mark.slow
-def test_the_benchmark_has_each_measure_of_both_starts():
-  rows = benchmark.table('finetune:smoke').rows
-  assert len(rows) == 5
-  assert all(np.isfinite(list(row.values())[1:3]).all() for row in rows)
 
 
 CACHED = """

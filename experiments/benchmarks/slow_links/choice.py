@@ -45,9 +45,7 @@ METHODS = (
 
 @functools.cache
 def _shapes(task: str) -> Any:
-  config = tasks.config(
-    task, 'all-reduce', workers=network.HOSTS, seed=0, steps=tasks.PERIOD
-  )
+  config = tasks.config(task, workers=network.HOSTS, seed=0, steps=tasks.PERIOD)
   return build.experiment(config).shapes
 
 

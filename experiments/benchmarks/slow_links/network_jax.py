@@ -29,12 +29,10 @@ PERIOD = tasks.PERIOD
 
 
 @functools.cache
-def build_run(
-  task: str, method: str, seed: int, steps: int = PERIOD
-) -> build.Experiment:
+def build_run(task: str, seed: int, steps: int = PERIOD) -> build.Experiment:
   """Returns the objects of a run with one worker per process."""
   config = tasks.config(
-    task, method, workers=jax.process_count(), seed=seed, steps=steps
+    task, workers=jax.process_count(), seed=seed, steps=steps
   )
   config.runtime = 'mesh'
   return build.experiment(config)
@@ -60,65 +58,9 @@ class Program(NamedTuple):
 
 
 @functools.cache
-def compiled(task: str, method: str) -> tuple[Callable, Callable, Callable]:
-  """Returns the functions of a method, which are compiled once for all seeds and speeds.
-
-  Returns:
-    `init(key) -> rows`, the parameters and states of all workers;
-    `advance(rows, batches, learning_rate=None) -> rows` after PERIOD steps, which
-    donates the rows; and `test_loss(params)` of one model.
-  """
-  experiment = build_run(task, method, seed=0)
-  workers = experiment.workers
-  problem = experiment.task
-  key = jax.random.key(0)  # of dropout, which the models do not have
-
-  @jax.jit
-  def init(key):
-    params = workers.replicate(problem.init(key))
-    return params, workers.init(experiment.tx, params)
-
-  def tx_at(learning_rate):
-    if learning_rate is None:
-      return experiment.tx
-    return tasks.recipe(method, learning_rate, axis_name=workers.axis_name)
-
-  @functools.partial(jax.jit, donate_argnums=0)
-  def advance(rows, batches, learning_rate=None):
-    def step(rows, batch):
-      params, state = rows
-      gradients, grad_fn = transforms.gradients_of(
-        lambda x: problem.gradient(x, batch, {}, key), params
-      )
-      updates, state = tx_at(learning_rate).update(
-        gradients, state, params, grad_fn=grad_fn
-      )
-      return (optax.apply_updates(params, updates), state), None
-
-    return workers.spmd(lambda *x: jax.lax.scan(step, *x)[0])(rows, batches)
-
-  return init, advance, _test_loss(task)
-
-
-@functools.cache
-def with_rows(task: str, method: str) -> Program:
-  """Returns the step of one worker, under `shard_map`, with the optimizer of the task."""
-  init, steps, _ = compiled(task, method)
-  workers = build_run(task, method, seed=0).workers
-
-  def advance(rows, batches, _):
-    return steps(rows, workers.place_local(tuple(x[None] for x in batches)))
-
-  def model(rows):
-    return jax.tree.map(lambda x: x.addressable_data(0)[0], rows[0])
-
-  return Program(init, advance, model)
-
-
-@functools.cache
 def wrapped(task: str, method: str) -> Program:
   """Returns a step of one global `jit` with Muon, wrapped as in the README."""
-  experiment = build_run(task, 'all-reduce', seed=0)
+  experiment = build_run(task, seed=0)
   workers = experiment.workers
   mesh = workers.mesh
   assert mesh is not None
@@ -155,7 +97,7 @@ def wrapped(task: str, method: str) -> Program:
 @functools.cache
 def alone(task: str) -> Program:
   """Returns the step of `wrapped` with plain Muon, on this host's batch and device."""
-  experiment = build_run(task, 'all-reduce', seed=0)
+  experiment = build_run(task, seed=0)
 
   @jax.jit
   def init(key):
@@ -197,7 +139,7 @@ def _scan(step: Callable, state: Any, batches: Any) -> Any:
 
 @functools.cache
 def _test_loss(task: str) -> Callable:
-  problem = build_run(task, 'all-reduce', seed=0).task
+  problem = build_run(task, seed=0).task
   data = problem.data
   mask = np.ones(len(data.test_inputs), np.float32)
   batch = (data.test_inputs, data.test_targets, mask)
@@ -212,30 +154,26 @@ def run(
   seed: int,
   calls: int,
   target: float | None,
-  learning_rate: float | None = None,
+  learning_rate: float,
 ) -> dict[str, Any]:
   """Trains, and measures every call of PERIOD steps.
 
   Args:
     task: a name of `tasks.TASKS`.
-    method: one of `tasks.METHODS`, or with a learning rate `tasks.LIMIT` or a name for
-      `tasks.recipe`.
+    method: `tasks.LIMIT`, or a name for `tasks.recipe`.
     seed: the seed of the run.
     calls: the largest number of calls.
     target: the run ends when the model has this test loss; None to train without
       evaluation.
-    learning_rate: that of a recipe.
+    learning_rate: that of Muon.
 
   Returns:
     For each call its seconds, the bytes on the link of process 0, and the test
     loss after it; and `counted`, the bytes that the library expects there. The first run
     of a method also has `compilation`: how much longer its start took, in seconds.
   """
-  if method == tasks.LIMIT:
-    program = alone(task)
-  else:
-    program = (with_rows if learning_rate is None else wrapped)(task, method)
-  experiment = build_run(task, 'all-reduce', seed, steps=PERIOD * calls)
+  program = alone(task) if method == tasks.LIMIT else wrapped(task, method)
+  experiment = build_run(task, seed, steps=PERIOD * calls)
   data = experiment.task.data
 
   def advance(state, call):

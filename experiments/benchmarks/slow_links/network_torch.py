@@ -1,6 +1,6 @@
 """One host of the network benchmark that trains with PyTorch's DistributedDataParallel.
 
-It trains the models of `tasks` from the same parameters on the same
+It trains the task `text` of `tasks` from the same parameters on the same
 batches, with the communication hooks that come with PyTorch. It reads and
 answers lines as `network_jax` does, and needs only PyTorch.
 """
@@ -39,7 +39,7 @@ _WARM: set[str] = set()
 
 
 class Model(nn.Module):
-  """The perceptron or the transformer, from the parameters of the library's model."""
+  """The transformer, from the parameters of the library's model."""
 
   def __init__(self, weights: dict[str, np.ndarray]):
     super().__init__()
@@ -52,21 +52,8 @@ class Model(nn.Module):
     """Returns a parameter by its path."""
     return self.weights[self.names[name]]
 
-  def forward(self, x: torch.Tensor) -> torch.Tensor:
-    """Returns the logits."""
-    return self.transformer(x) if 'positions' in self.names else self.mlp(x)
-
-  def mlp(self, x: torch.Tensor) -> torch.Tensor:
-    """Dense layers with ReLU between them."""
-    x = x.flatten(1)
-    depth = len(self.names) // 2
-    for i in range(depth):
-      x = x @ self.get(f'layer_{i}/kernel') + self.get(f'layer_{i}/bias')
-      x = x if i == depth - 1 else x.relu()
-    return x
-
-  def transformer(self, tokens: torch.Tensor) -> torch.Tensor:
-    """A decoder with two blocks and four heads."""
+  def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+    """Returns the logits of a decoder with two blocks and four heads."""
 
     def norm(x, name):
       return functional.rms_norm(
@@ -90,15 +77,11 @@ class Model(nn.Module):
     return dense(norm(x, 'norm'), 'head')
 
 
-def _optimizer(model: Model, name: str, learning_rate: float | None) -> Any:
-  """Returns 'Muon' or 'AdamW', or without a learning rate the optimizer of the task."""
-  if learning_rate is not None and name == 'Muon':
+def _optimizer(model: Model, name: str, learning_rate: float) -> Any:
+  """Returns 'Muon' or 'AdamW'."""
+  if name == 'Muon':
     return Muon(model, learning_rate)
-  if learning_rate is not None:
-    return adamw(model.parameters(), learning_rate)
-  if 'positions' in model.names:
-    return torch.optim.Adam(model.parameters(), lr=2e-3)
-  return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+  return adamw(model.parameters(), learning_rate)
 
 
 def distribute(
@@ -133,18 +116,17 @@ def run(
   method: str,
   calls: int,
   target: float | None,
-  learning_rate: float | None = None,
+  learning_rate: float,
 ) -> dict[str, list[float]]:
   """Trains, and measures like `network_jax.run`.
 
   Args:
     file: an archive with the parameters, the batches of all hosts and the test
       set, see `network.save_task`.
-    method: a name of `tasks.METHODS`, which may follow 'Muon, ' or 'AdamW, ';
-      'local steps of 32' has another period.
+    method: one of PyTorch's in `recipes.METHODS`.
     calls: the largest number of calls.
     target: the run ends at this test loss; None to train without evaluation.
-    learning_rate: that of an optimizer in the method's name.
+    learning_rate: that of the optimizer in the method's name.
   """
   with np.load(file) as archive:
     arrays = dict(archive)

@@ -2,8 +2,8 @@
 
   python -m experiments.benchmarks.slow_links.recipes --workdir=runs/recipes --torch=python3
 
-The model, the hosts and the timing are those of the task `text` in `network`. Here
-each row has its own tuned learning rate, and PyTorch runs with AdamW and with
+The model is that of the task `text` in `tasks`, and `network` explains the timing.
+Each row has its own tuned learning rate, and PyTorch runs with AdamW and with
 Muon. Our methods run under `wrap_step`, and one link has a latency.
 This needs Linux, root and iproute2, and the same command resumes.
 
@@ -36,7 +36,7 @@ Run = dict[str, Any]
 
 NAME = 'network_recipes'
 _COMMAND = 'slow_links.recipes --workdir=runs/recipes --torch=PYTHON'
-TARGET = tasks.TASKS['text'].target
+TARGET = 2.3  # the test loss at which a run ends
 SEEDS = (0, 1, 2)
 TUNING_SEED = 100
 TURNS = 2
@@ -188,7 +188,7 @@ def _seconds(calls: np.ndarray, turns: Sequence[Run]) -> list[float] | None:
     return None
   fastest = min(turns, key=lambda x: sum(x['seconds']))
   if fastest['method'] not in _UNEVEN:
-    return network.seconds_of(calls, [fastest]).tolist()
+    return network.seconds_of(calls, fastest).tolist()
   elapsed = np.cumsum(np.resize(fastest['seconds'], int(max(calls))))
   return elapsed[calls.astype(int) - 1].tolist()
 

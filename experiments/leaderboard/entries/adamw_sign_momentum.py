@@ -10,7 +10,6 @@ from experiments.leaderboard.task import Task
 FAMILY = 'sign momentum'
 START = {'learning_rate': 0.016}
 TUNED = False
-COLLECTIVES = ('all-to-all', 'all-gather')
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

@@ -9,7 +9,6 @@ from jax_dsgd import algorithms
 
 FAMILY = 'compression'
 START = {'learning_rate': 0.008}
-COLLECTIVES = ('all-gather',)
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

@@ -9,7 +9,6 @@ from jax_dsgd import compressors, memories, transforms
 
 FAMILY = 'error feedback'
 START = {'learning_rate': 0.004}
-COLLECTIVES = ('all-to-all', 'all-gather')
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

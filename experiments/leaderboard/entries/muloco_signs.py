@@ -9,7 +9,6 @@ from jax_dsgd import algorithms, compressors, memories, transforms
 
 FAMILY = 'local steps'
 START = {'learning_rate': 0.016, 'outer_rate': 0.9, 'horizon': 2.0}
-COLLECTIVES = ('all-to-all', 'all-gather')
 EXCHANGES = 1
 
 

@@ -10,7 +10,6 @@ from experiments.leaderboard.task import Task
 FAMILY = 'gossip'
 START = {'learning_rate': 0.016}
 TUNED = False
-COLLECTIVES = ('send',)
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

@@ -10,7 +10,6 @@ from experiments.leaderboard.task import Task
 FAMILY = 'local steps'
 START = {'learning_rate': 0.016}
 TUNED = False
-COLLECTIVES = ('all-to-all', 'all-gather')
 EXCHANGES = 3
 
 

@@ -9,7 +9,6 @@ from jax_dsgd import memories, transforms
 
 FAMILY = 'compression'
 START = {'learning_rate': 0.008}
-COLLECTIVES = ('all-reduce', 'all-reduce')
 
 
 def method(task: Task, learning_rate: float) -> optax.GradientTransformation:

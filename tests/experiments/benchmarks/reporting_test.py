@@ -1,10 +1,8 @@
 """`--record` writes the tables of the docs, and nothing else overwrites them."""
 
 import contextlib
-import itertools
 import sys
 import types
-from unittest import mock
 
 import jax
 import numpy as np
@@ -13,21 +11,15 @@ from absl import flags
 
 from experiments import records
 from experiments.benchmarks import (
-  checkpoints,
   corpus,
   figures,
-  language,
-  local,
   offload,
-  overhead,
   parity,
-  planning,
   predictions,
   pretraining,
   quality,
   reporting,
   stragglers,
-  updates,
 )
 from jax_dsgd import actors, trainer
 
@@ -69,20 +61,10 @@ def test_other_runs_write_nothing(run, tmp_path):
   assert not list(tmp_path.iterdir())
 
 
-def test_the_network_figure_has_the_strongest_rival():
-  record = records.read('network_digits')
-  (axes,) = figures.network({'': record}).axes
-  lines = {line.get_label(): line.get_ydata() for line in axes.get_lines()}
-  at_10, _ = records.mean_and_std(
-    record.cell('DDP PowerSGD', 'Time at 10 Mbit/s')
-  )
-  assert lines['DDP PowerSGD'][0] == at_10
-
-
 @pytest.mark.slow
-def test_one_command_draws_the_figures(tmp_path):
+def test_one_command_draws_the_figure(tmp_path):
   figures.main([f'--folder={tmp_path}'])
-  assert {x.stem for x in tmp_path.iterdir()} == {'network', 'stragglers'}
+  assert {x.stem for x in tmp_path.iterdir()} == {'stragglers'}
 
 
 def test_predictions(recorded, set_flags, monkeypatch):
@@ -96,74 +78,12 @@ def test_predictions(recorded, set_flags, monkeypatch):
   assert recorded('predictions').rows[0] == [100, 100, 10, 20, '2.00']
 
 
-def test_planners(recorded, monkeypatch, clock):
-  monkeypatch.setattr(planning, 'PLANNERS', [planning.plan_mesh])
-  clock(planning, [3])
-  planning.main([''])
-  assert recorded('planners').rows == [['`plan_mesh`', 3]]
-
-
-def test_overheads(recorded, monkeypatch):
-  found = overhead.Comparison(2, 3, 1.5)
-  monkeypatch.setattr(overhead, 'measure', lambda *_: found)
-  monkeypatch.setattr(local, 'compare', lambda *_, **__: found)
-  overhead.print_table(400, 2, 1)
-  local.print_ratios({'model': None}, 3, 1)
-  assert recorded('overhead').rows == [['4', 1.5], ['400', 1.5]]
-  assert recorded('local_overhead').rows == [['model', 1.5, 1.5]]
-
-
-def test_updates(recorded):
-  def ratios(measure):
-    by_tree = {x: 1 + i for i, x in enumerate(measure.trees)}
-    return dict.fromkeys(measure.methods, by_tree)
-
-  found = {name: ratios(x) for name, x in updates.MEASURES.items()}
-  for name in updates.TABLES:
-    updates.print_table(name, found)
-    recorded(f'updates_{name}')
-  assert recorded('updates_cycles').cell('sign', 'llama') == 5
-  assert (
-    recorded('updates_times').cell(
-      'sign', 'Encoding time, matrices over vectors'
-    )
-    == '1.00 to 3.00'
-  )
-  assert (
-    recorded('updates_traced').cell('top_k', 'Program size, 64 over 8 workers')
-    is None
-  )
-
-
-def test_half_a_table_is_not_recorded(recorded, set_flags):
-  options = dict.fromkeys(['dtype', 'emulate', 'profile'])
-  set_flags(
-    updates, measures=['link'], methods=[], trees=[], workers=4, **options
-  )
-  with pytest.raises(SystemExit, match='link,equations together'):
-    updates.main([''])
-
-
 def test_quality(recorded, monkeypatch):
   trees = {'gradient': 1, 'pseudo-gradient': 2}
   monkeypatch.setattr(quality, 'samples', lambda: trees)
   monkeypatch.setattr(quality, 'squared_error', lambda x, _, tile: x + tile)
   quality.main([''])
   assert recorded('quality').rows[0][1:] == [1, 257, 2, 258]
-
-
-@pytest.mark.slow
-def test_checkpoints(recorded, set_flags, monkeypatch):
-  def blocked(save, step):
-    save(step)
-    return next(seconds)
-
-  seconds = iter([9, 9, 2, 3])  # The first saves do not count.
-  monkeypatch.setattr(checkpoints, 'blocked_seconds', blocked)
-  monkeypatch.setattr(checkpoints.logging, 'set_verbosity', lambda _: None)
-  set_flags(checkpoints, megabytes=1, saves=1)
-  checkpoints.main([''])
-  assert recorded('checkpoints').rows == [[1, 3000, 1.5]]
 
 
 @pytest.mark.slow
@@ -179,31 +99,6 @@ def test_corpus(recorded, set_flags, monkeypatch):
   set_flags(corpus, megabytes=[1], tokenizer='openai-community/gpt2')
   corpus.main([''])
   assert [x[:2] for x in recorded('corpus').rows] == [[1, 'cold'], [1, 'warm']]
-
-
-def test_language(recorded, set_flags, monkeypatch):
-  """The runs are scripted."""
-  line = {'initial_test_loss': 4.0, 'test_loss': 3.0}
-  monkeypatch.setattr(language, 'subprocess', mock.Mock())
-  monkeypatch.setattr(language, 'logging', mock.Mock())
-  monkeypatch.setattr(language.metrics, 'read', lambda _: [line])
-  monkeypatch.setattr(language.trainer, 'run', lambda *_: line)
-  monkeypatch.setattr(language.build, 'experiment', lambda _: None)
-  for loop in ('by_trainer', 'by_hand'):
-    monkeypatch.setattr(language, loop, lambda *_, **__: itertools.repeat(1.0))
-  readings = itertools.cycle([0, 6, 0, 3, 0, 2])  # around each of three loops
-  ticks = types.SimpleNamespace(process_time=readings.__next__)
-  monkeypatch.setattr(language, 'time', ticks)
-
-  set_flags(language, path='doc/process/*.rst.txt', seed=0)
-  language.main([''])
-  assert recorded('language_run').rows[0][2:] == [4, 3]
-  assert recorded('language_step').rows[2][1:] == [3, '3.00']
-  with pytest.raises(SystemExit, match='--path=tinyshakespeare.txt'):
-    language.main(['', 'nanogpt'])
-  set_flags(language, path='tinyshakespeare.txt', seed=0)
-  language.main(['', 'nanogpt'])
-  assert recorded('nanogpt').rows == [[1.88, 3]]
 
 
 @pytest.mark.slow

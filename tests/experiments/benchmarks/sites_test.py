@@ -14,16 +14,20 @@ from experiments.benchmarks import (
 
 
 def test_the_tables_have_the_stored_layout(recorded):
-  names = 'faults members lost_steps spread catch_ups test_loss'.split()
+  names = 'faults members lost_steps spread catch_ups test_loss share resumes upload'.split()
   done = {
     'sites': {'seconds': 3.0, 'bytes': 110.0, 'ledger': 100.0},
     'mesh': {'seconds': 2.0, 'bytes': 105.0},
     'faults': dict.fromkeys(names, 1.0) | {'download': 80.0},
-    'undisturbed': {'test_loss': 1.0, 'entries': 10, 'steps': 2000},
+    'undisturbed': {
+      'test_loss': 1.0,
+      'entries': 10,
+      'steps': 600 * sites.PERIOD,
+    },
   }
   for table in sites.tables(done):
     table.show()
-  rounds, faults = recorded('sites_rounds'), recorded('sites_faults')
+  rounds, faults = recorded('sites_rounds'), recorded('sites_faults_unequal')
   assert rounds.rows[0][1:] == [3.0, 1.5, 110.0, 1.1]
   assert faults.cell("A joiner's download, in models", 'Value') == '2.00'
 
@@ -45,7 +49,7 @@ def test_the_text_goes_bad_only_in_the_marked_process(tmp_path):
   assert data.inputs[:2].min() >= data.outputs
 
 
-def test_the_table_on_paper_scales_the_measured_ratios(recorded):
+def test_transfers_are_multiples_of_the_model(recorded):
   case = dict.fromkeys(
     ('round', 'checkpoint_pause', 'join_pause', 'first_round'), 1.0
   )
@@ -56,13 +60,9 @@ def test_the_table_on_paper_scales_the_measured_ratios(recorded):
     'driver': 40,
     'site': 100,
   }
-  for table in transfers.tables({'distilgpt2:2': case}):
-    table.show()
-  # A model of 4 GB takes 16 / 3 minutes at 100 Mbit/s.
-  expected = [16, 32 / 3, 4 / 3, 16e9, 40e9]
-  assert recorded('sites_on_paper').rows[0][1:] == pytest.approx(
-    expected, rel=1e-4
-  )
+  transfers.table({'distilgpt2:2': case}).show()
+  record = recorded('sites_transfers')
+  assert record.cell(record.rows[0][0], 'Joiner') == 2.25
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import pytest
 
 from experiments.benchmarks.slow_links import network, recipes, tasks
 from jax_dsgd import ledger, runtime, transforms
+from jax_dsgd.trainer.config import base
 
 LIBRARIES = list(recipes.METHODS)
 BEST = 0.016
@@ -90,7 +91,7 @@ def test_a_seed_that_diverges_leaves_no_time():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('method', tasks.RECIPES)
+@pytest.mark.parametrize('method', [f'Muon, {x}' for x in base.METHODS])
 def test_a_recipe_takes_a_traced_rate_and_sends_a_twentieth(method):
   workers = runtime.emulate(4)
   params = workers.replicate({'block_0': {'kernel': jnp.ones((64, 64))}})
