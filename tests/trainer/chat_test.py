@@ -174,11 +174,12 @@ def test_a_workdir_of_an_earlier_release_resumes_as_it_began(tmp_path, caplog):
     run,
   )
   (run / inputs.FILE).unlink()
+  samples.as_saved_by(1, run / 'corpus')
   stored, corpus = (
     read_json(run / 'config.json'),
     read_json(run / 'corpus/corpus.json'),
   )
-  del stored['model']['lora_tokens'], corpus['ends']
+  del stored['model']['lora_tokens']
   (run / 'config.json').write_text(json.dumps(stored))
   (run / 'corpus/corpus.json').write_text(
     json.dumps(corpus | {'fingerprint': 'old'})
@@ -206,10 +207,7 @@ def test_a_workdir_of_0_3_0_resumes_on_corrected_chats_and_a_newer_one_does_not(
   corrected = corpus(**chat_runs.CHATS[0], system='!')
   with pytest.raises(trainer.ConfigError, match='must have the text'):
     workdir.require_same_text(corrected)
-  file = tmp_path / 'run/corpus/corpus.json'
-  file.write_text(
-    json.dumps({k: x for k, x in read_json(file).items() if k != 'is_new'})
-  )
+  samples.as_saved_by(2, tmp_path / 'run/corpus')
   workdir.require_same_text(corrected)
   assert 'made wrong tokens' in caplog.text
   with pytest.raises(trainer.ConfigError, match='must have the text'):

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import bz2
 import contextlib
-import gzip
 import io
-import lzma
 import re
 import zipfile
-import zlib
 from typing import IO, Any
 
 from jax_dsgd._internal import checks
@@ -17,14 +13,12 @@ from jax_dsgd.trainer import extras
 
 # In a file's name, after the suffix of its content
 SUFFIX = r'\.(?:gz|gzip|bz2|xz|zst|zstd|zip)'
-# What a damaged archive raises, besides `OSError`
-ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
 
 _BLOCK = 2**24
 
 
 class _Borrowed(io.RawIOBase):
-  """Reads a stream, and leaves it open."""
+  """Reads a stream and leaves it open. A damaged archive raises `ValueError`."""
 
   def __init__(self, stream: Any):
     self._stream = stream
@@ -33,7 +27,14 @@ class _Borrowed(io.RawIOBase):
     return True
 
   def readinto(self, buffer: Any) -> int:
-    data = self._stream.read(len(buffer))
+    try:
+      data = self._stream.read(len(buffer))
+    except (ValueError, MemoryError):
+      raise
+    except Exception as error:  # Each codec has errors of its own.
+      if getattr(error, 'errno', None):  # The disk has failed.
+        raise
+      raise ValueError(f'truncated, damaged or unreadable ({error})') from None
     buffer[: len(data)] = data
     return len(data)
 
@@ -48,23 +49,16 @@ def unpacked(stream: Any) -> io.BufferedReader:
 
   It reads gzip, bzip2, xz, Zstandard, and a ZIP archive of one file.
   """
-  stream.seek(0)
-  start = stream.read(10)
-  stream.seek(0)
-  content = stream
-  if start.startswith(b'\x1f\x8b'):
-    content = gzip.GzipFile(fileobj=stream, mode='rb')
-  elif re.match(rb'BZh\d1AY', start):
-    content = bz2.BZ2File(stream)
-  elif start.startswith(b'\xfd7zXZ'):
-    content = lzma.LZMAFile(stream)
-  elif start.startswith(b'\x28\xb5\x2f\xfd'):
-    extras.require_module('pyarrow', 'lm')
-    import pyarrow
+  extras.require_module('xopen', 'experiments')
+  import xopen
 
-    content = pyarrow.CompressedInputStream(_Borrowed(stream), 'zstd')
-  elif start.startswith(b'PK\x03\x04'):
+  stream.seek(0)
+  # A stream without a name makes xopen go by the content.
+  nameless: Any = io.BufferedReader(_Borrowed(stream), 2**16)
+  if nameless.peek(4).startswith(b'PK\x03\x04'):
     content = _only_member(stream)
+  else:
+    content = xopen.xopen(nameless, 'rb', threads=0)
   return io.BufferedReader(_Borrowed(content), 2**16)
 
 
@@ -78,16 +72,9 @@ def require_fit(stream: IO[bytes], what: str, copies: int) -> None:
 
 
 def whole(stream: IO[bytes], what: str, copies: int) -> bytes:
-  """Returns the unpacked content, after `require_fit`; a damaged archive raises `ValueError`."""
-  try:
-    require_fit(stream, what, copies)
-    return unpacked(stream).read()
-  except (*ERRORS, OSError) as error:
-    if getattr(
-      error, 'errno', None
-    ):  # The disk has failed, and not the archive.
-      raise
-    raise ValueError(f'truncated or damaged archive ({error})') from None
+  """Returns the unpacked content, after `require_fit`."""
+  require_fit(stream, what, copies)
+  return unpacked(stream).read()
 
 
 def _only_member(stream: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The layout of a CSV file: its encoding, delimiter, header, and the line of each example."""
+"""Reads the rows of a CSV file, for tables and for text, and finds the layout of a table."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ _SAMPLE_ROWS = 1000
 _WORD = re.compile(r'\w')
 # Numbers that are aligned with spaces, where tabs would make them one cell
 _ALIGNED = re.compile(r'(^|\t) *[-+.\d?]+  +[-+.\d?][-+.\deE? ]*(\t|$)')
-SPEECH = ', also around whole cells'  # Release 0.5.0 took these for quoting.
 # In lower case
 MISSING = frozenset(
   ('', '?', 'na', 'n/a', '#n/a', '<na>', 'nan', 'null', r'\n')
@@ -36,7 +35,9 @@ class Layout(NamedTuple):
   index: Collection[str] = ()  # and those that it declares as the index
 
 
-class _Row(NamedTuple):
+class Row(NamedTuple):
+  """The cells of a row, the line in which it begins, and its text in the file."""
+
   line: int
   cells: list[str]
   text: str
@@ -67,13 +68,13 @@ def layout(
       lines, delimiter = spaced, ' '
   if delimiter == ' ':
     lines = _stripped(lines)
-  is_unquoted, doubts = stray_quotes(
+  quoting, doubts = stray_quotes(
     lines, delimiter, version, skipinitialspace=True
   )
   notes += doubts
-  if is_unquoted:
+  if quoting != 'quoted':
     lines = [_quoted(line, delimiter) for line in lines]
-  rows = _rows(lines, delimiter)
+  rows = rows_of(lines, delimiter)
   sample = list(itertools.islice(rows, _SAMPLE_ROWS))
   width = _usual_width(sample)
   while sample and _is_title(sample[0], width):
@@ -110,13 +111,14 @@ def layout(
 
 def stray_quotes(
   lines: list[str], delimiter: str, version: int = 2, **dialect: Any
-) -> tuple[bool, list[str]]:
-  """Tells whether a table has no quoting, and notes the first quote that may be text.
+) -> tuple[str, list[str]]:
+  """Returns the quoting of a table, and notes the first quote that may be text.
 
-  Such a quote joins or breaks lines that each have the usual number of columns.
+  Such a quote joins or breaks lines that each have the usual number of columns. The quoting
+  is 'quoted', 'unquoted', or 'speech' for an unquoted table with whole cells in quotes.
   """
   if not any('"' in line for line in lines):
-    return False, []
+    return 'quoted', []
   counts = collections.Counter(x.count(delimiter) for x in lines if x.strip())
   in_header = next(filter(None, counts), 1)
   usual = max(in_header, max(counts, key=counts.__getitem__))
@@ -150,10 +152,10 @@ def stray_quotes(
   # Quoted neighbors are speech if they need no quotes, and more rows have none.
   are_few = version > 1 and len(pairs) < sum('"' not in x for x in whole)
   if first and is_unquoted and (not pairs or are_few and {*pairs} <= {*whole}):
-    note = f'quotes are read as text{SPEECH if pairs else ""}'
-    return True, [f'{note}, since one in line {first} would join or break rows']
+    note = f'quotes are read as text, since one in line {first} would join or break rows'
+    return 'speech' if pairs else 'unquoted', [note]
   doubt = f'a quote in line {first} joins lines that look like rows: check it'
-  return False, [doubt] if first else []
+  return 'quoted', [doubt] if first else []
 
 
 def _quoted(line: str, delimiter: str) -> str:
@@ -179,6 +181,7 @@ def _regular_lines(lines: list[str], delimiter: str, width: int) -> list[str]:
 
 def decode(content: bytes) -> tuple[list[str], list[str]]:
   """Returns the lines of a file, and a note if its encoding is a guess."""
+  # Valid UTF-8 must win, which statistical detectors do not guarantee for short files.
   is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
   for encoding in ['utf-16'] if is_wide else ['utf-8-sig', 'cp1252']:
     try:
@@ -194,29 +197,31 @@ def _stripped(lines: list[str]) -> list[str]:
   return [line.strip() + '\n' for line in lines]
 
 
-def _reader(lines: list[str], delimiter: str) -> Any:
+def _reader(lines: list[str], delimiter: str, **dialect: Any) -> Any:
   """Returns a `csv.reader` of the lines and an empty one, which only an open quote joins."""
-  return csv.reader([*lines, '\n'], delimiter=delimiter, skipinitialspace=True)
+  dialect.setdefault('skipinitialspace', True)
+  return csv.reader([*lines, '\n'], delimiter=delimiter, **dialect)
 
 
-def _rows(lines: list[str], delimiter: str) -> Iterator[_Row]:
+def rows_of(lines: list[str], delimiter: str, **dialect: Any) -> Iterator[Row]:
   """Yields the rows that are not empty. A quoted cell may span lines."""
-  reader = _reader(lines, delimiter)
+  reader = _reader(lines, delimiter, **dialect)
   start = 0
   try:
     for cells in reader:
       if cells and reader.line_num > len(lines):
         raise csv.Error('the file ends')
       if any(map(str.strip, cells)):
-        yield _Row(start + 1, cells, ''.join(lines[start : reader.line_num]))
+        yield Row(start + 1, cells, ''.join(lines[start : reader.line_num]))
       start = reader.line_num
   except csv.Error as error:
     raise ValueError(
-      f'line {start + 1} has an open quote or too long a cell ({error})'
+      f'line {start + 1} has an open quote, a quote that is not doubled, '
+      f'or too long a cell ({error})'
     ) from None
 
 
-def _usual_width(rows: list[_Row]) -> int:
+def _usual_width(rows: list[Row]) -> int:
   counts = collections.Counter(len(row.cells) for row in rows)
   return max(counts, key=lambda width: (counts[width], width), default=0)
 
@@ -231,7 +236,7 @@ def _agreement(lines: list[str], delimiter: str) -> int:
     return 0
   rows = []
   try:
-    for row in _rows(
+    for row in rows_of(
       _stripped(sample) if delimiter == ' ' else sample, delimiter
     ):
       rows.append(row)
@@ -241,7 +246,7 @@ def _agreement(lines: list[str], delimiter: str) -> int:
   return sum(len(row.cells) == width > 1 for row in rows)
 
 
-def _is_title(row: _Row, width: int) -> bool:
+def _is_title(row: Row, width: int) -> bool:
   """Tells whether a row before the table is a comment, or a single cell of text."""
   first, *others = row.cells
   if first == '#' and len(others) == width:  # the header of `np.savetxt`
@@ -252,7 +257,7 @@ def _is_title(row: _Row, width: int) -> bool:
   return is_alone and (width > 2 or len(row.cells) < width or first == 'sep=')
 
 
-def _names(header: _Row, rows: list[_Row], width: int) -> list[str]:
+def _names(header: Row, rows: list[Row], width: int) -> list[str]:
   """Returns the names of the columns."""
   names = [cell.strip() for cell in header.cells]
   if len(names) == width + 1 and names[0] == '#':
@@ -274,7 +279,7 @@ def _names(header: _Row, rows: list[_Row], width: int) -> list[str]:
   return names
 
 
-def _has_header(rows: list[_Row], width: int) -> bool:
+def _has_header(rows: list[Row], width: int) -> bool:
   """Tells whether the first row holds names, by comparing each cell with those below it."""
   if len(rows[0].cells) != width:
     return any(_number(cell) is None for cell in rows[0].cells)

@@ -76,7 +76,7 @@ def arrays(
     **options: for tables. `features`, `drop` and `categorical` list columns.
       `missing='drop'` skips incomplete rows, and `skip_lines` the first lines.
       `header`, `delimiter` and `decimal` are detected unless they are set.
-      `version=1` gives the features that release 0.5.0 made of a table.
+      `version` selects the version of the reader; a workdir records its own.
 
   Raises:
     ValueError: a file that is damaged, ambiguous or too large. The message
@@ -99,8 +99,7 @@ def arrays(
         _table(path), tables.Options(**options), target, regression
       )
       found = {'inputs': inputs, 'targets': targets}
-      if versions.ADVICE in notes:
-        versions.note_changed_table(path)
+      versions.note_table()
     elif others := [x for x in options if x != 'version']:
       raise ValueError(f'only tables take {", ".join(others)}')
     else:
@@ -147,7 +146,7 @@ def libsvm(
   A line is `label index:value ...`. The features become dense, and are not scaled.
 
   Args:
-    path: the file, local or `gs://...`. It may be compressed with gzip, bzip2 or xz.
+    path: the file, local or `gs://...`. It may be compressed.
     test_path: the file of the test set; '' to hold out random examples.
     regression: whether labels are values, also if all are whole numbers.
     test_fraction: the fraction of examples that is held out without `test_path`.
@@ -157,15 +156,16 @@ def libsvm(
     ValueError: a file that is damaged or too large; the message names the line.
     FileNotFoundError: if there is no such file.
   """
-  files = []
+  matrices, labels = [], []
   for name in (path, test_path) if test_path else (path,):
-    content = _file('libsvm', name).read_bytes()
-    try:
-      files.append(svmlight.parse(content))
-    except ValueError as error:
-      raise ValueError(f'libsvm: {name}: {error}') from None
-  inputs = svmlight.dense(files)
-  labels = [x.labels for x in files]
+    with _file('libsvm', name).open('rb') as stream:
+      try:
+        matrix, values = svmlight.read(stream)
+      except ValueError as error:
+        raise ValueError(f'libsvm: {name}: {error}') from None
+    matrices.append(matrix)
+    labels.append(values)
+  inputs, indices = svmlight.dense(matrices)
   if not regression and all(map(own_arrays.is_whole, labels)):
     labels = [x.astype(np.int64) for x in labels]
   dataset = own_arrays.from_arrays(
@@ -178,8 +178,6 @@ def libsvm(
   )
   notes = _unseen_classes(dataset, *labels) if test_path else []
   print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
-  end = 1 + max(max(x.indices) for x in files)
-  indices = range(end - inputs[0].shape[1], end)
   columns = (*(('index', i) for i in indices), ('label',))
   return dataclasses.replace(dataset, columns=columns)
 

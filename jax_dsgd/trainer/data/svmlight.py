@@ -3,89 +3,59 @@
 from __future__ import annotations
 
 import io
-import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import IO, Any
 
 import numpy as np
 
 from jax_dsgd._internal import checks
+from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.data import compression, delimited
 
 
-class Examples(NamedTuple):
-  """The labels of a file, and its entries as coordinates."""
-
-  labels: np.ndarray
-  rows: list[int]
-  indices: list[int]
-  values: list[float]
-
-
-def parse(content: bytes) -> Examples:
-  """Returns the examples of a file, without comments and query ids.
+def read(stream: IO[bytes]) -> tuple[Any, np.ndarray]:
+  """Returns a sparse matrix whose columns are the indices of a file, and the labels.
 
   Raises:
     ValueError: a damaged archive, no example, or a malformed line.
-
-  >>> parse(b'+1 3:0.5 # a comment').indices
-  [3]
   """
-  labels, rows, indices, values = [], [], [], []
-  content = compression.whole(io.BytesIO(content), 'the file', 6)
-  lines, _ = delimited.decode(content)
-  for number, line in enumerate(lines, 1):
-    words = line.partition('#')[0].split()
-    if not words:
-      continue
-    try:
-      label, entries = _number(words[0]), _entries(words[1:])
-    except ValueError as error:
-      raise ValueError(
-        f'line {number} must be `label index:value ...`, {error}'
-      ) from None
-    rows += [len(labels)] * len(entries)
-    indices += entries.keys()
-    values += entries.values()
-    labels.append(label)
-  if not indices:
-    raise ValueError('the file must have lines `label index:value ...`')
-  return Examples(np.array(labels), rows, indices, values)
+  extras.require_module('sklearn', 'experiments')
+  import sklearn.datasets
 
-
-def dense(files: Sequence[Examples]) -> list[np.ndarray]:
-  """Returns the features of each file, [examples, features of all files]."""
-  first = min(1, *(min(x.indices) for x in files))
-  width = max(max(x.indices) for x in files) + 1 - first
-  count = sum(len(x.labels) for x in files)
-  checks.fits_in_memory(f'{width:,} dense features', 16 * count * width)
-  matrices = []
-  for examples in files:
-    matrix = np.zeros((len(examples.labels), width))
-    matrix[examples.rows, np.array(examples.indices) - first] = examples.values
-    matrices.append(matrix)
-  return matrices
-
-
-def _entries(words: Sequence[str]) -> dict[int, float]:
-  entries = {}
-  for word in words:
-    index, colon, value = word.partition(':')
-    if index == 'qid':
-      continue
-    if not (colon and index.isdecimal()):
-      raise ValueError(f'got {checks.brief(word)}')
-    if int(index) in entries:
-      raise ValueError(f'got the index {index} twice')
-    entries[int(index)] = _number(value)
-  return entries
-
-
-def _number(text: str) -> float:
+  lines, _ = delimited.decode(compression.whole(stream, 'the file', 6))
+  ordered = [_in_order(line) for line in lines]
+  text = io.BytesIO('\n'.join([*ordered, '']).encode())
   try:
-    value = float(text)
-  except ValueError:
-    value = math.nan
-  if not math.isfinite(value):
-    raise ValueError(f'got {checks.brief(text)} for a finite number')
-  return value
+    matrix, labels = sklearn.datasets.load_svmlight_file(text, zero_based=True)
+  except (ValueError, OverflowError) as error:
+    number = text.getvalue().count(b'\n', 0, text.tell())
+    raise ValueError(
+      f'line {number} must be `label index:value ...`, '
+      f'got {checks.brief(ordered[number - 1])} ({error!s:.100})'
+    ) from None
+  is_wrong = ~np.isfinite(labels + np.ravel(matrix.sum(1)))
+  if is_wrong.any():
+    number = np.flatnonzero([*map(bool, ordered)])[is_wrong.argmax()] + 1
+    raise ValueError(f'line {number} must have finite numbers')
+  if not matrix.nnz:
+    raise ValueError('the file must have lines `label index:value ...`')
+  return matrix, labels
+
+
+def dense(matrices: Sequence[Any]) -> tuple[list[np.ndarray], range]:
+  """Returns the features of each file, and the indices that they stand for."""
+  first = min(1, *(int(x.indices.min()) for x in matrices))
+  end = max(x.shape[1] for x in matrices)
+  count = sum(x.shape[0] for x in matrices)
+  checks.fits_in_memory(f'{end - first:,} dense features', 16 * count * end)
+  for matrix in matrices:
+    matrix.resize(matrix.shape[0], end)
+  return [x[:, first:].toarray() for x in matrices], range(first, end)
+
+
+def _in_order(line: str) -> str:
+  """Sorts the entries of a line by index, as scikit-learn requires, without query ids."""
+  words = line.partition('#')[0].split()
+  entries = [x for x in words[1:] if not x.startswith('qid:')]
+  entries.sort(key=lambda x: x.partition(':')[0].zfill(20))
+  return ' '.join(words[:1] + entries)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import dataclasses
 import functools
 import re
@@ -53,52 +52,17 @@ class Options:
       checks.instance('header', self.header, bool, 'True, False or None')
 
 
-def read(
-  content: bytes,
-  options: Options,
-  *,
-  target: str | int,
-  regression: bool | None,
-) -> tuple[np.ndarray, np.ndarray, list[str]]:
-  r"""Returns features [N, F], targets [N], and notes on how they were read.
-
-  >>> read(b'a;b;y\n1,5;u;0\n2;v;1', Options(), target='y', regression=None)[0].tolist()
-  [[1.5, 1.0, 0.0], [2.0, 0.0, 1.0]]
-  """
-  return read_named(content, options, target, regression)[:3]
-
-
 def read_named(
   content: Any, options: Options, target: str | int, regression: bool | None
 ) -> tuple[np.ndarray, np.ndarray, list[str], dict[str, Any]]:
-  """Like `read`, and adds the `columns` and `classes` of a `Dataset`."""
+  r"""Returns features [N, F], targets [N], notes, and the `columns` and `classes` of a `Dataset`.
+
+  >>> read_named(b'a;b;y\n1,5;u;0\n2;v;1', Options(), 'y', None)[0].tolist()
+  [[1.5, 1.0, 0.0], [2.0, 0.0, 1.0]]
+  """
   layout = _layout(content, options, target)
   categorical = set(_find('categorical', options.categorical, layout.names))
   columns = cells.columns_of(layout, as_text=categorical)
-  # Release 0.5.0 read no folders.
-  differs = isinstance(content, bytes) and _differs_from_version_1(
-    content, columns, layout, target, options
-  )
-  table = _parsed(columns, layout, categorical, options, target, regression)
-  if differs is None:
-    first = dataclasses.replace(options, version=1)
-    with contextlib.suppress(ValueError):
-      old = read_named(content, first, target, regression)
-      differs = not all(map(np.array_equal, old[:2], table[:2]))
-  if differs:
-    table[2].append(versions.ADVICE)
-  return table
-
-
-def _parsed(
-  columns: list[cells.Column],
-  layout: delimited.Layout,
-  categorical: set[int],
-  options: Options,
-  target: str | int,
-  regression: bool | None,
-) -> tuple[np.ndarray, np.ndarray, list[str], dict[str, Any]]:
-  """Returns the result of `read_named` for the columns of a file, which it overwrites."""
   features, label, skipped = _select(columns, layout, target, options)
   notes = [f'target column {columns[label].key!r}', *layout.notes, *skipped]
 
@@ -152,45 +116,6 @@ def _parsed(
   is_guess = regression is None and label not in categorical
   used = [columns[i] for i in (label, *features)]
   return _encoded(used, complete, notes, is_guess)
-
-
-def _differs_from_version_1(
-  content: bytes,
-  columns: list[cells.Column],
-  layout: delimited.Layout,
-  target: str | int,
-  options: Options,
-) -> bool | None:
-  """Tells whether version 1 gives other features; None if only a second read can tell."""
-  if options.version == 1:
-    return False
-  first = dataclasses.replace(options, version=1)
-  try:
-    old, new = (_select(columns, layout, target, x) for x in (first, options))
-  except ValueError:
-    return False
-
-  def has_other_code(i):
-    x = columns[i]
-    if x.values.ndim == 2:  # Vectors that repeat were categories.
-      return not _are_rare(len(np.unique(x.values[:, :1])), len(x.lines))
-    is_category = layout.names[i] in layout.categories
-    return is_category and not cells.parse(x, '.')[2].any()
-
-  def is_integer(i):
-    """Whether version 1 surely made one number of a column that is now dropped or one-hot."""
-    x = columns[i].values
-    if i not in new[0]:
-      return x.ndim == 1 and x.dtype.kind in 'iu'
-    are_few = x.dtype == object and 1 < len(x) <= MAX_CATEGORIES
-    return are_few and options.categorical == () and all(map(str.isdecimal, x))
-
-  changed = {*old[0]} ^ {*new[0]} | {*filter(has_other_code, new[0])}
-  # Version 1 did not take tabs for spaces.
-  has_tabs = layout.delimiter == ' ' and b'\t' in content
-  has_speech = any(delimited.SPEECH in x for x in layout.notes)
-  is_certain = old[1] == new[1] and all(map(is_integer, changed))
-  return bool(changed) if is_certain and not (has_tabs or has_speech) else None
 
 
 def _encoded(

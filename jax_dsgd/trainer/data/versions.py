@@ -1,10 +1,10 @@
-"""The version of the table reader, by which an earlier run keeps its features."""
+"""The versions of the readers, by which a stored run keeps its features and tokens."""
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
-import re
+import enum
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
@@ -16,11 +16,20 @@ LATEST = 2  # Raise it when the same table gets other features.
 # A user's data set function may call the reader. This key cannot be one of its arguments.
 KEY = 'reader version'
 _CURRENT = contextvars.ContextVar('version', default=LATEST)
-ADVICE = 'release 0.5.0 made other features of this table: pass version=1 to arrays for those'
-# The tables that got this advice, and the modules that have read one on import, each with the
-# modules through which it did
-_changed_tables: list[str] = []
+# The modules that have read a table on import, each with the modules through which it did
 _importers: dict[str, set[str]] = {}
+
+
+class Text(enum.IntEnum):
+  """The versions of the text reader, each named after the files whose tokens it changed."""
+
+  FIRST = 1
+  RECORDS = (
+    2  # rows of CSV, long records, and texts with their own start or end token
+  )
+  CHATS = 3  # chats in other than the normal form, titles, and empty columns
+  ALIASES = 4  # roles such as 'human', and tables without quoting
+  SPEECH = 5  # such tables with whole cells in quotation marks
 
 
 def current() -> int:
@@ -45,10 +54,9 @@ def key_of(dataset: Mapping[str, Any]) -> str:
   return 'version' if name == 'arrays' else KEY if ':' in name else ''
 
 
-def note_changed_table(path: str) -> None:
-  """Records that a table has just got other features than in version 1."""
-  _changed_tables.append(path)
-  modules = _being_imported()
+def note_table() -> None:
+  """Records the modules that are reading a table on import, for `importing_anew`."""
+  modules = _being_imported() if current() == LATEST else []
   for i, name in enumerate(modules):
     _importers.setdefault(name, set()).update(modules[: i + 1])
 
@@ -64,7 +72,7 @@ def _being_imported() -> list[str]:
 
 @contextlib.contextmanager
 def importing_anew(module: str) -> Iterator[None]:
-  """Hides a module that has read a table on import, if the current version gives other features."""
+  """Hides a module that has read a table on import, if the current version is an older one."""
   is_due = current() == 1 and module not in ('__main__', *_being_imported())
   names = _importers.get(module, set()) if is_due else set()
   # An import finds a module by its full name, or in its package.
@@ -79,16 +87,3 @@ def importing_anew(module: str) -> Iterator[None]:
   finally:
     for members, name, value in hidden:
       members[name] = value
-
-
-@contextlib.contextmanager
-def advising() -> Iterator[None]:
-  """Adds the advice to an error about the shape of a stored leaf, if a table has got it."""
-  try:
-    yield
-  except Exception as error:
-    if _changed_tables and re.search(
-      r"leaf '.*' must be .*\d.*, got .*\d", str(error)
-    ):
-      error.args = (f'{error}; {_changed_tables[-1]}: {ADVICE}',)
-    raise

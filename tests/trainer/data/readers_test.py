@@ -154,6 +154,11 @@ def test_the_option_in_the_message_resolves_an_ambiguous_table(
   assert [row[-1] for row in rows] == list(targets)
 
 
+def test_utf_8_that_is_also_valid_windows_1252_stays_utf_8(read):
+  labels = ['Tablet left-handed mode', 'שמע MPEG-4']
+  assert read(with_targets(*labels * 2)).classes == tuple(labels)
+
+
 X = np.arange(10).reshape(5, 2) / 16
 Y = np.array([0, 1, 1, 0, 1])
 

@@ -45,6 +45,11 @@ def test_a_file_of_scikit_learn_is_read(tmp_path, zero_based, save):
   assert data.test_inputs.tolist() == [np.eye(6)[int(zero_based)].tolist()]
 
 
+def test_indices_may_be_in_any_order(tmp_path):
+  data = read(tmp_path, b'1 10:1 2:2 1:3\n0\n')
+  assert data.inputs[0].tolist() == [3, 2, *[0] * 7, 1]
+
+
 def test_labels_are_values_if_asked_or_not_whole(tmp_path):
   assert read(tmp_path, b'3 1:1\n5\n').outputs == 3
   data = read(tmp_path, b'3 1:1\n5\n', regression=True)
@@ -55,15 +60,17 @@ def test_labels_are_values_if_asked_or_not_whole(tmp_path):
 @pytest.mark.parametrize(
   'content, message',
   [
-    (b'1 1:1\n1 2:0,5', "line 2 .* '0,5'"),
-    (b'1,2 1:1', "line 1 .* '1,2'"),
-    (b'1 1:nan', "'nan'"),
-    (b'1 0.5 0.7', "'0.5'"),
-    (b'1 -1:2', "'-1:2'"),
-    (b'1 2:1 2:3', 'index 2 twice'),
+    (b'1 1:1\n1 2:0,5', "line 2 .*'0,5'"),
+    (b'1,2 1:1', "line 1 .*'1,2'"),
+    (b'# a\n\n1 1:1\n1 1:nan', 'line 4 must have finite'),
+    (b'1 1:1\ninf 1:1', 'line 2 must have finite'),
+    (b'# a\n\n1 0.5 0.7\n1 1:1', "line 3 .* '1 0.5 0.7'"),
+    (b'1 -1:2', 'index -1'),
+    (b'1 2:1 2:3', 'line 1 .* unique'),
     (b'# nothing', 'must have lines'),
     (gzip.compress(b'1 1:1', mtime=0)[:-9], 'truncated'),
-    (b'1 99999999999999:1', 'memory'),
+    (b'1 99999999999999:1', 'line 1 .* too large'),
+    pytest.param(b'1 2000000000:1\n' * 999, 'memory', id='wide'),
   ],
 )
 def test_a_bad_file_gets_one_line(tmp_path, content, message):

@@ -10,7 +10,7 @@ from jax_dsgd.trainer.data import tables
 
 def read(text, **options):
   options = tables.Options(**options)
-  return tables.read(text.encode(), options, target=-1, regression=None)
+  return tables.read_named(text.encode(), options, -1, None)[:3]
 
 
 @pytest.mark.parametrize('cell', ['{}.5', '{},5', 'kind {}'])

@@ -3,7 +3,6 @@
 import json
 import pathlib
 import sys
-from unittest import mock
 
 import numpy as np
 import pandas
@@ -30,7 +29,6 @@ VECTORS = list(FRAME[['a', 'k']].to_numpy())
 def folder(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   readers.print_once.cache_clear()
-  monkeypatch.setattr(versions, '_changed_tables', [])
 
 
 def arrow(frame, **metadata):
@@ -282,42 +280,6 @@ def test_a_run_on_a_folder_resumes_until_the_parts_change():
     train('run', 'out', 3)
 
 
-TABLES = INDEXES | {
-  'plain': FRAME,
-  'categories of integers': FRAME.astype({'k': 'category'}),
-  'categories of digits': FRAME.astype({'k': str}).astype({'k': 'category'}),
-  'categories of words': FRAME.assign(k=pandas.Categorical([*'uvw'] * 8)),
-  'vectors': FRAME.assign(k=VECTORS),
-  'repeated vectors': FRAME.assign(k=VECTORS[:2] * 12),
-}
-
-
-@pytest.mark.parametrize('file', ['t.parquet', 't.csv'])
-@pytest.mark.parametrize('name', TABLES)
-def test_it_is_said_once_exactly_if_version_1_differs(name, file, capsys):
-  path = write(TABLES[name], file)
-  new, _ = (examples(read(path)) for _ in range(2))
-  try:
-    differs = examples(read(path, version=1)) != new
-  except ValueError:
-    differs = False
-  assert capsys.readouterr().err.count('version=1') == differs
-
-
-@pytest.mark.parametrize(
-  ('frame', 'delimiter', 'differs'),
-  [(FRAME, ' ', False), (FRAME.reset_index(), ',', True)],
-  ids=['spaces', 'index'],
-)
-def test_an_ordinary_table_is_parsed_once(frame, delimiter, differs, capsys):
-  frame.to_csv('t.csv', sep=delimiter, index=False)
-  with mock.patch.object(pandas, 'read_csv', wraps=pandas.read_csv) as parse:
-    new = examples(read('t.csv'))
-  assert parse.call_count == 1
-  assert ('version=1' in capsys.readouterr().err) == differs
-  assert (examples(read('t.csv', version=1)) != new) == differs
-
-
 @pytest.fixture
 def on_import(monkeypatch, tmp_path):
   """Trains as 0.5.0 did on a table that a module's own import reads."""
@@ -341,8 +303,8 @@ def test_a_table_that_is_read_on_import_has_the_features_of_each_run(on_import):
   assert [on_import(x) for x in ('old', 'new')] == [2, 4]
 
 
-def test_the_error_about_shapes_names_the_version(on_import):
+def test_a_run_does_not_resume_on_the_features_of_another_version(on_import):
   # It is read before, so the trainer cannot tell which module uses it.
   __import__('its.table')
-  with pytest.raises(Exception, match='kernel.* t.parquet: .* pass version=1'):
+  with pytest.raises(Exception, match=r'kernel.* must be .*\d.*, got'):
     on_import('old')

@@ -74,11 +74,8 @@ def digest(file: pathlib.Path) -> str:
   """Returns the SHA-256 of a file. A large one is read again only after a write."""
 
   def compute():
-    sha = hashlib.sha256()
     with file.open('rb') as stream:
-      while block := stream.read(2**20):
-        sha.update(block)
-    return sha.hexdigest()
+      return hashlib.file_digest(stream, 'sha256').hexdigest()
 
   stamp = _stamp(file)
   return remembered([str(file), stamp], compute) if stamp else compute()

@@ -13,7 +13,7 @@ import numpy as np
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.data import datasets, delimited, feeds, readers, versions
+from jax_dsgd.trainer.data import datasets, feeds, readers, versions
 from jax_dsgd.trainer.data.text import (
   cache,
   documents,
@@ -30,6 +30,7 @@ __all__ = ('Corpus', 'described', 'text')
 
 Paths = sources.Paths
 _DESCRIPTION = 'corpus.json'
+_READER = max(versions.Text)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -40,14 +41,11 @@ class Corpus(datasets.Dataset):
     tokenizer: None for token files without one.
     fingerprint: identifies the tokens and masks of all windows by content.
     bounds: the first training window of each source, and the number of windows.
-    ends: the ids that end documents or the assistant's turns; None if a release
-      up to 0.2.0 has saved the corpus.
+    ends: the ids that end documents or the assistant's turns; None if the first
+      version of the reader has saved the corpus.
     document_mask: whether `~id` stands for the first input of each document.
-    is_corrected: whether those releases made other tokens of the same files.
-    is_new: whether release 0.3.0 may have done so; None if it, or an earlier one, has
-      saved the corpus.
-    is_revised: the same for release 0.4.0.
-    has_speech: the same for release 0.5.0, which joined rows with quoted speech.
+    reader: the version of the reader that has made the corpus; see `versions.Text`.
+    oldest_reader: the first version that makes the same tokens of its files.
   """
 
   tokenizer: tokenization.Tokenizer | None = None
@@ -55,20 +53,16 @@ class Corpus(datasets.Dataset):
   bounds: tuple[int, ...] = (0,)
   ends: tuple[int, ...] | None = ()
   document_mask: bool = False
-  is_corrected: bool = False
-  is_new: bool | None = False
-  is_revised: bool | None = False
-  has_speech: bool | None = False
+  reader: int = _READER
+  oldest_reader: int = versions.Text.FIRST
 
   def corrects(self, before: Corpus) -> bool:
-    """Whether the release that saved `before` made wrong tokens of such files."""
-    ids = [x.tokenizer and x.tokenizer.vocabulary for x in (self, before)]
-    return bool(
-      (before.ends is None and self.is_corrected)
-      or (before.is_new is None and self.is_new)
-      or (before.is_revised is None and self.is_revised)
-      or (before.has_speech is None and self.has_speech and ids[0] == ids[1])
-    )
+    """Whether the reader that made `before` made wrong tokens of such files."""
+    if before.reader == versions.Text.ALIASES:
+      ids = [x.tokenizer and x.tokenizer.vocabulary for x in (self, before)]
+      if ids[0] != ids[1]:  # Such a run resumes with `version=1`.
+        return False
+    return before.reader < self.oldest_reader
 
   def feed(
     self,
@@ -134,9 +128,8 @@ class Corpus(datasets.Dataset):
       'fingerprint': self.fingerprint,
       'sources': self.client_names,
       'ends': self.ends,
-      'is_new': self.is_new,
-      'is_revised': self.is_revised,
-      'has_speech': self.has_speech,
+      'reader': self.reader,
+      'oldest_reader': self.oldest_reader,
       'tokenizer': tokenizer
       and {'definition': tokenizer.definition, 'settings': tokenizer.settings},
     }
@@ -176,7 +169,8 @@ def text(
     vocabulary: the vocabulary size; 0 for that of the tokenizer or token files.
     document_mask: whether attention stays inside each document or record.
     revision: the branch, tag or commit of a tokenizer on the Hub.
-    version: 1 reads stray quotes as release 0.5.0 did, which may join rows.
+    version: that of the CSV reader. Version 1 takes quoted speech for quoting,
+      which may join rows.
 
   Raises:
     ValueError: a file that is damaged or too short, or ids outside the vocabulary.
@@ -237,10 +231,7 @@ def text(
     fingerprint=_fingerprint(train, test, length, stride),
     ends=tuple(sorted({end for x in firsts for end in x.notes.ends})),
     document_mask=document_mask,
-    is_corrected=any(x.notes.is_corrected for x in firsts),
-    is_new=any(x.reading.is_new for x in firsts),
-    is_revised=any(x.is_revised for x in firsts),
-    has_speech=any(delimited.SPEECH in x for x in remarks),
+    oldest_reader=max(x.reading.oldest_reader for x in firsts),
   )
 
 
@@ -250,7 +241,7 @@ def described(folder: paths.PathLike) -> Corpus | None:
   if not file.exists():
     return None
   try:
-    description = json.loads(file.read_bytes())
+    description = _migrated(dict(json.loads(file.read_bytes())))
     empty = windows.Windows([], description['sequence_length'], 1)
     tokenizer = description['tokenizer']
     ends = description.get('ends')
@@ -262,12 +253,20 @@ def described(folder: paths.PathLike) -> Corpus | None:
       tokenizer=tokenizer and tokenization.Tokenizer(**tokenizer),
       fingerprint=description['fingerprint'],
       ends=None if ends is None else tuple(ends),
-      is_new=description.get('is_new'),
-      is_revised=description.get('is_revised'),
-      has_speech=description.get('has_speech'),
+      reader=int(description['reader']),
+      oldest_reader=int(description['oldest_reader']),
     )
   except (ValueError, KeyError, TypeError, RecursionError) as error:
     raise ValueError(f'{file} is damaged ({error})') from None
+
+
+def _migrated(description: dict[str, Any]) -> dict[str, Any]:
+  """Adds the versions to a description from before 0.9.0, to which each reader added a key."""
+  keys = ('ends', 'is_new', 'is_revised', 'has_speech')
+  reader = 1 + sum(description.get(x) is not None for x in keys)
+  has_speech = description.get('has_speech')
+  oldest = versions.Text.SPEECH if has_speech else versions.Text.FIRST
+  return {'reader': reader, 'oldest_reader': oldest, **description}
 
 
 def load_tokenizer(name: str, revision: str = '') -> tokenization.Tokenizer:

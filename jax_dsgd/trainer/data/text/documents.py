@@ -14,7 +14,7 @@ from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer import ownership
-from jax_dsgd.trainer.data import compression, versions
+from jax_dsgd.trainer.data import compression, delimited, versions
 from jax_dsgd.trainer.data.text import (
   cache,
   columns,
@@ -38,11 +38,13 @@ _KINDS = {
   '.parquet': 'parquet',
   '.tsv': 'table',
 }
-_READERS = {
+_UNQUOTED = functools.partial(records.of_table, quoting=csv.QUOTE_NONE)
+READERS = {
   'json': records.of_json,
   'parquet': records.of_parquet,
   'table': records.of_table,
-  'unquoted': functools.partial(records.of_table, quoting=csv.QUOTE_NONE),
+  'unquoted': _UNQUOTED,
+  'speech': _UNQUOTED,
 }
 _IN_FOLDERS = re.compile(
   r'\.((txt|md|rst|jsonl|ndjson)(\.gz)?|json\.gz|parquet)$', re.IGNORECASE
@@ -51,7 +53,7 @@ _IN_FOLDERS = re.compile(
 _IN_OTHER_FOLDERS = re.compile(
   r'(?!(dataset_(info|infos|dict)|state)\.json$).*\.(txt|md|rst|jsonl|ndjson|json|csv|tsv|parquet)'
 )
-_VERSION = 4  # of `inspect`
+_VERSION = 5  # of `inspect`
 
 
 class Document(NamedTuple):
@@ -61,14 +63,14 @@ class Document(NamedTuple):
 
   Attributes:
     remark: what a user should know about the columns of its file.
-    is_new: whether release 0.3.0 may have read it differently.
+    oldest_reader: the first version of the reader that reads it in this way.
   """
 
   blocks: Iterable[str]
   prompt: str | messages.Chat | None = None
   where: str = ''
   remark: str = ''
-  is_new: bool = False
+  oldest_reader: int = versions.Text.FIRST
 
 
 def kind(file: pathlib.Path) -> str:
@@ -86,7 +88,8 @@ def inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
     ValueError: its content cannot be what its name says.
   """
   if paths.is_bucket(file):  # An object is read once per generation.
-    key = ['inspect', _VERSION, str(file), paths.generation(file), column]
+    reader = _VERSION, versions.current()
+    key = ['inspect', reader, str(file), paths.generation(file), column]
     return tuple(cache.remembered(key, lambda: _inspect(file, column)))
   if file == SHAKESPEARE or not file.is_file():
     return kind(file), None
@@ -119,13 +122,13 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
     return 'text', f'{plain}, with its header: for records, set `column`'
   titles = head.split('\n')[: header.lines - 1] if header else []
   if named == 'table' and header:
-    is_unquoted, notes = _stray_quotes(file, header)
+    quoting, notes = _stray_quotes(file, header)
     if any(re.match(r'(?!sep=)\W*\w', x) for x in titles):
       notes.append(
         f'line {header.lines} is the header, and those above it are skipped'
       )
     remark = f'{file}: {"; ".join(notes)}' if notes else None
-    return 'unquoted' if is_unquoted else named, remark
+    return named if quoting == 'quoted' else quoting, remark
   if named == 'text' and (is_json or has_columns):
     content, suffix = ('JSON', 'jsonl') if is_json else ('a table', 'csv')
     return (
@@ -136,11 +139,15 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
 
 
 def _stray_quotes(file: pathlib.Path, header: records.Header) -> Any:
-  """Returns `records.stray_quotes`, which reads a whole table, once per content."""
+  """Returns `delimited.stray_quotes`, which reads a whole table, once per content."""
 
   def scan():
     with _errors_of(file), file.open('rb') as stream:
-      return records.stray_quotes(stream, header, versions.current())
+      lines = records.table_lines(stream)
+    lines[: header.lines - 1] = ['\n'] * (header.lines - 1)
+    return delimited.stray_quotes(
+      lines, version=versions.current(), strict=True, **header.dialect
+    )
 
   return cache.remembered(
     ['quotes', _VERSION, versions.current(), cache.digest(file), header], scan
@@ -212,7 +219,7 @@ def read(
         found = (
           _roles(stream)
           if read_as == 'roles'
-          else _documents(_READERS[read_as](stream, column), column)
+          else _documents(READERS[read_as](stream, column), column)
         )
         for document in tracked(found):
           remark = document.remark and f'{file}: {document.remark}'
@@ -277,12 +284,7 @@ def _errors_of(file: pathlib.Path) -> Iterator[None]:
     yield
   except MemoryError:
     raise ValueError(f'{file}: its records do not fit in memory') from None
-  except (
-    ValueError,
-    OSError,
-    NotImplementedError,
-    *compression.ERRORS,
-  ) as error:
+  except (ValueError, OSError, NotImplementedError) as error:
     raise ValueError(f'{file}: {" ".join(str(error).split())}') from None
 
 
@@ -319,19 +321,21 @@ def _documents(found: records.Records, column: Column) -> Iterator[Document]:
     is_list = any(isinstance(x, list) for x in values)
     if (is_text or is_list) and not choice.is_instruction:
       document = _of_chat(record, values, where)
-      is_new = document.is_new or bool(is_text and not is_named)
+      is_unusual = is_text and not is_named
     else:
       document = _of_texts(choice, values, where)
-      is_new = False
-    # Earlier releases took an empty column rather than the next one.
-    is_new |= not column and [choice] != columns.by_name(*record)[:1]
+      is_unusual = False
+    skips_column = not column and [choice] != columns.by_name(*record)[:1]
+    if is_unusual or skips_column:
+      oldest = max(document.oldest_reader, versions.Text.CHATS)
+      document = document._replace(oldest_reader=oldest)
     if is_first:
       is_chat = isinstance(document.prompt, messages.Chat)
       remark = '' if column else columns.remark(record, choice, is_chat=is_chat)
       if not is_chat and any(map(messages.looks_like_chat, map(str, values))):
         remark = f'{where} looks like messages, but is read as plain text'
       document = document._replace(remark=remark)
-    yield document._replace(is_new=is_new) if is_new else document
+    yield document
 
 
 def _of_chat(record: dict[str, Any], values: list[Any], where: str) -> Document:
@@ -340,7 +344,7 @@ def _of_chat(record: dict[str, Any], values: list[Any], where: str) -> Document:
     chat = messages.of_columns(values, *others)
   except (ValueError, RecursionError) as error:
     raise ValueError(f'{where}: {error}') from None
-  return Document((), chat, where, is_new=not chat.is_plain)
+  return Document((), chat, where, oldest_reader=chat.oldest_reader)
 
 
 def _of_texts(

@@ -15,6 +15,7 @@ from typing import IO, Any, NamedTuple
 
 import numpy as np
 
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.data.text import (
   cache,
   chats,
@@ -28,7 +29,7 @@ from jax_dsgd.trainer.data.text import (
 
 Files = Sequence[pathlib.Path]
 _BATCH = 2**20  # Characters that are encoded in parallel
-_VERSION = 3  # Raise it when the same files get other tokens.
+_VERSION = 4  # Raise it when the same files get other tokens or notes.
 _CHAT_VERSION = 1  # Raise this one if only chats do.
 _CHATS = 256  # that are rendered at a time
 _SHOWN = 64  # tokens of a first text
@@ -89,10 +90,10 @@ def encode(
 
   def write(stream, in_words=tokenizer.cuts_words):
     encoder = _Encoder(tokenizer, window, document_mask, in_words)
-    encoder.counts['is_corrected'] = 'table' in dict(content[1])
-    # Release 0.3.0 could take a row for the header.
-    encoder.counts['is_new'] = any(map(_is_table, files))
-    encoder.counts['is_revised'] = 'unquoted' in dict(content[1])
+    for file, (kind, _) in zip(files, content[1], strict=True):
+      encoder.needs(versions.Text.CHATS, documents.kind(file) == 'table')
+      encoder.needs(versions.Text.ALIASES, kind == 'unquoted')
+      encoder.needs(versions.Text.SPEECH, kind == 'speech')
     try:
       with contextlib.closing(
         _read(files, column, content, 'Encoding')
@@ -103,13 +104,12 @@ def encode(
       stream.truncate()
     return write(stream, in_words=False)
 
-  versions = [_VERSION, importlib.metadata.version('tokenizers')]
+  code = [_VERSION, importlib.metadata.version('tokenizers')]
   if has_prompts:  # Large corpora of text keep their entries.
-    versions.append(_CHAT_VERSION)
+    code.append(_CHAT_VERSION)
   settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
-  file, summary = cache.entry([content, versions, settings], write)
+  file, summary = cache.entry([content, code, settings], write)
   counts = summary.pop('counts')
-  summary['is_revised'] = bool(counts.pop('is_revised', False))
   reading = packing.Reading(
     **{x: counts.pop(x) for x in packing.Reading._fields if x in counts},
     lost=tuple(summary.pop('lost').items()),
@@ -128,10 +128,15 @@ class _Encoder:
   window: int
   document_mask: bool
   in_words: bool
-  # The fields of `packing.Notes` and `packing.Reading`, and `is_revised`
+  # The fields of `packing.Notes` and `packing.Reading`
   counts: Any = dataclasses.field(default_factory=collections.Counter)
   ends: set[int | None] = dataclasses.field(default_factory=set)
   lost: Any = dataclasses.field(default_factory=collections.Counter)
+
+  def needs(self, version: int, condition: bool = True) -> None:
+    """Notes, under a condition, that the readers before a version made other tokens."""
+    if condition and version > self.counts['oldest_reader']:
+      self.counts['oldest_reader'] = version
 
   def write(
     self, stream: IO[bytes], found: Iterable[documents.Document], dtype: str
@@ -175,7 +180,7 @@ class _Encoder:
     counts['skipped'] += not needed
     counts['cut'] += needed > self.window
     counts['longest'] = max(counts['longest'], needed)
-    counts['is_corrected'] |= not 0 < needed <= self.window
+    self.needs(versions.Text.RECORDS, not 0 < needed <= self.window)
     return (
       packing.parts(ids, self.window, self.tokenizer.prefix) if needed else ()
     )
@@ -199,7 +204,7 @@ class _Encoder:
       raise ValueError(
         f'{document.where}: all documents of a source must have a prompt or messages, or none'
       )
-    self.counts['is_new'] |= document.is_new
+    self.needs(document.oldest_reader)
     if document.remark:
       self.counts.setdefault('columns', document.remark)
     return document
@@ -211,7 +216,6 @@ class _Encoder:
     for (chat, _), encoded in zip(found, encoder.encode(found), strict=True):
       self.ends |= encoded.ends
       self.lost.update(encoded.lost)
-      counts['is_revised'] |= chat.has_alias
       counts['unended'] += None in encoded.ends
       counts['missing'] += any('is_missing' in x for x in chat.messages)
       counts['other_roles'] += any(
@@ -258,7 +262,7 @@ class _Encoder:
   def _start(self, text: str) -> list[int]:
     """Returns the start tokens, unless a text has its own."""
     start = self.tokenizer.start_for(text)
-    self.counts['is_corrected'] |= start != self.tokenizer.prefix
+    self.needs(versions.Text.RECORDS, start != self.tokenizer.prefix)
     return start
 
   def _end(self, text: str) -> list[int]:
@@ -269,12 +273,8 @@ class _Encoder:
     self.ends.add(eos)
     end = str(self.tokenizer.settings['eos_token'])
     has_end = text[-_TAIL:].rstrip().endswith(end)
-    self.counts['is_corrected'] |= has_end
+    self.needs(versions.Text.RECORDS, has_end)
     return [] if has_end else [eos]
-
-
-def _is_table(file: pathlib.Path) -> bool:
-  return documents.kind(file) == 'table'
 
 
 def _content(files: Files, column: documents.Column) -> Any:

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks
+from jax_dsgd.trainer.data import versions
 
 Message = dict[str, Any]
 
@@ -41,15 +42,13 @@ class Chat(NamedTuple):
   """The messages of a record, the first that may be a target, and the tools.
 
   Attributes:
-    is_plain: whether the record had only lists of messages with text, in normal form.
-    has_alias: whether it had a role that release 0.4.0 did not translate.
+    oldest_reader: the first version of the reader that gives the record this form.
   """
 
   messages: list[Message]
   first_target: int = 0
   tools: Any = None
-  is_plain: bool = True
-  has_alias: bool = False
+  oldest_reader: int = versions.Text.FIRST
 
 
 def is_empty(value: Any) -> bool:
@@ -98,16 +97,19 @@ def of_columns(values: Sequence[Any], tools: Any, system: Any = None) -> Chat:
     if found[:1] != [first]:
       before, is_plain = [first, *before], False
   tools = None if is_empty(tools) else [*map(_tool, _list_of(tools))] or None
-  has_alias = any(map(_has_alias, itertools.chain(*written)))
-  is_plain &= not tools
-  return Chat(before + completion, len(before), tools, is_plain, has_alias)
+  oldest = (
+    versions.Text.FIRST if is_plain and not tools else versions.Text.CHATS
+  )
+  if any(map(_is_alias, itertools.chain(*written))):
+    oldest = versions.Text.ALIASES
+  return Chat(before + completion, len(before), tools, oldest)
 
 
 def _bare(role: Any) -> str:
   return unicodedata.normalize('NFKC', str(role)).lower().strip(' .:')
 
 
-def _has_alias(message: Message) -> bool:
+def _is_alias(message: Message) -> bool:
   role = message.get('role') or message['from']
   is_sharegpt = not message.get('role') and role in _ALIASES
   return _bare(role) in _ALIASES and not is_sharegpt

@@ -25,7 +25,6 @@ class Notes(NamedTuple):
     unended: the chats with a turn that no special token ends.
     other_roles: the chats with a role that is not a usual one.
     ends: the ids that end documents, or turns of the assistant.
-    is_corrected: whether release 0.2.0 made other tokens of these files.
   """
 
   records: int = 0
@@ -35,21 +34,20 @@ class Notes(NamedTuple):
   unended: int = 0
   other_roles: int = 0
   ends: tuple[int, ...] = ()
-  is_corrected: int = 0
 
 
 class Reading(NamedTuple):
   """How the records of a source were understood.
 
   Attributes:
-    is_new: whether release 0.3.0 may have made other tokens of these files.
+    oldest_reader: the first version of the reader that gives these tokens.
     missing: the chats with a message whose content is null.
     lost: how many chats the template has left something out of, by its kind.
     columns: a remark on the columns that were taken.
     first: the beginning of the first record, with its targets marked.
   """
 
-  is_new: int = 0
+  oldest_reader: int = 1
   missing: int = 0
   lost: tuple[tuple[str, int], ...] = ()
   columns: str = ''

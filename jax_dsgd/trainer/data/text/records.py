@@ -19,7 +19,7 @@ from jax_dsgd.trainer.data.text import contents, messages
 Column = columns_lib.Column
 Records = Iterator[tuple[dict[str, Any], str]]  # Each with its place
 
-CHATS, TOOLS = columns_lib.CHATS, columns_lib.TOOLS
+CHATS = columns_lib.CHATS
 _TITLE_LINES = 10  # The most lines above a header
 _DELIMITERS = ',;\t|'
 _COPIES = 6  # of a table or a JSON value in memory
@@ -36,11 +36,6 @@ class Header(NamedTuple):
   lines: int
   names: list[str]
   dialect: dict[str, Any]
-
-
-def columns(present: list[str], column: Column, where: str) -> list[str]:
-  """Returns the columns that would be read, judged by their names alone."""
-  return list(columns_lib.choose(dict.fromkeys(present), column, where).names)
 
 
 def header(text: str, column: Column) -> Header | None:
@@ -106,23 +101,19 @@ def _is_row(cells: Sequence[str], above: Sequence[str]) -> bool:
   return False
 
 
-def stray_quotes(
-  stream: IO[bytes], found: Header, version: int = 2
-) -> tuple[bool, list[str]]:
-  """Applies `delimited.stray_quotes` to a file with this header."""
-  lines, _ = delimited.decode(compression.whole(stream, 'the table', _COPIES))
-  lines[: found.lines - 1] = ['\n'] * (found.lines - 1)
-  return delimited.stray_quotes(
-    lines, version=version, strict=True, **found.dialect
+def table_lines(stream: IO[bytes]) -> list[str]:
+  """Returns the lines of a CSV file."""
+  lines, notes = delimited.decode(
+    compression.whole(stream, 'the table', _COPIES)
   )
+  for note in notes:
+    readers.print_once(f'a table is not UTF-8, and is {note}')
+  return lines
 
 
 def of_table(stream: IO[bytes], column: Column, **quoting: Any) -> Records:
   """Yields the rows of a CSV file."""
-  content = compression.whole(stream, 'the table', _COPIES)
-  lines, notes = delimited.decode(content)
-  for note in notes:
-    readers.print_once(f'a table is not UTF-8, and is {note}')
+  lines = table_lines(stream)
   found = header(''.join(lines[: _TITLE_LINES + 1]), column)
   if found is None:
     raise ValueError(
@@ -130,23 +121,20 @@ def of_table(stream: IO[bytes], column: Column, **quoting: Any) -> Records:
     )
   start, names, dialect = found
   if column or set(names) & set(columns_lib.USUAL):
-    for name in columns(names, column, 'the header'):
+    wanted = columns_lib.choose(dict.fromkeys(names), column, 'the header')
+    for name in wanted.names:
       if names.count(name) > 1:
         raise ValueError(f'several columns are named {name!r}')
-  reader = csv.reader(lines[start:], strict=True, **dialect, **quoting)
-  where = f'line {start + 1}'
-  try:
-    for cells in reader:
-      if ''.join(cells).strip():
-        if len(cells) < len(names) or any(cells[len(names) :]):
-          raise csv.Error(f'{len(cells)} cells for {len(names)} columns')
-        yield dict(zip(names, cells, strict=False)), where
-      where = f'line {start + reader.line_num + 1}'
-  except csv.Error as error:
-    raise ValueError(
-      f'{where} must be a row of CSV, in which a cell with {dialect["delimiter"]!r} is quoted '
-      f'and its quotes are doubled ({error})'
-    ) from None
+  lines[:start] = ['\n'] * start
+  for line, cells, _ in delimited.rows_of(
+    lines, strict=True, **dialect, **quoting
+  ):
+    if len(cells) < len(names) or any(cells[len(names) :]):
+      raise ValueError(
+        f'line {line} has {len(cells)} cells for {len(names)} columns: '
+        f'quote each cell that has {dialect["delimiter"]!r}'
+      )
+    yield dict(zip(names, cells, strict=False)), f'line {line}'
 
 
 def of_json(stream: IO[bytes], column: Column) -> Records:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
-from jax_dsgd.trainer.data import delimited
 from jax_dsgd.trainer.data.text import documents, encoding, token_files, windows
 
 Paths = paths.PathLike | Sequence[paths.PathLike]
@@ -79,12 +78,11 @@ def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
   kinds, found = zip(
     *(documents.inspect(x, column) for x in files), strict=True
   )
-  if column and not {'json', 'parquet', 'table', 'unquoted'} & set(kinds):
+  if column and not documents.READERS.keys() & kinds:
     raise ValueError(
       f'column needs .jsonl, .csv or .parquet files, got {files[0]}'
     )
   remarks = [x for x in found if x]
-  remarks.sort(key=lambda x: delimited.SPEECH not in x)  # for `has_speech`
   others = f' ({len(remarks) - 1:,} more such files)' * (len(remarks) > 1)
   return [x + others for x in remarks[:1]]
 

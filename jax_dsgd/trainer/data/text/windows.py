@@ -31,7 +31,6 @@ class Shard(NamedTuple):
     digest: identifies the content of the file.
     notes: what encoding has found.
     reading: how the records were understood.
-    is_revised: whether release 0.4.0 made other tokens of its files.
   """
 
   file: pathlib.Path
@@ -41,7 +40,6 @@ class Shard(NamedTuple):
   digest: str
   notes: packing.Notes = packing.Notes()
   reading: packing.Reading = packing.Reading()
-  is_revised: bool = False
 
   @property
   def has_mask(self) -> bool:

@@ -232,5 +232,6 @@ def test_named_templates_and_the_legacy_map_of_tokens_are_saved():
   write('first/special_tokens_map.json', '{"bos_token": {"content": "<s>"}}')
   tokenization.load('first').save('second')
   tokenizer = tokenization.load('second')
-  ids, _ = chats.encode(chats.Chat(MESSAGES), tokenizer)
+  with chats.Encoder(tokenizer) as encoder:
+    ((ids, _, _),) = encoder.encode([(chats.Chat(MESSAGES), 'the chat')])
   assert marked([max(x, ~x) for x in ids], ids[1:], tokenizer) == RENDERED

@@ -86,16 +86,13 @@ def test_a_pair_of_quoted_sentences_is_no_sign_of_quoting():
   assert 'quotes are read as text' in remark('a.tsv')
 
 
-@pytest.mark.parametrize('rows', [SPEECH, STRAYS])
-def test_only_such_pairs_correct_a_corpus_of_0_5_0(rows):
-  files = [write('a.tsv', unquoted(STRAYS)), write('b.tsv', unquoted(rows))]
-  corpus = corpora.text(path=files, test_path=write('c.txt', 'abc'))
-  corpus.save('run')
+def test_separated_rows_do_not_correct_a_corpus_with_another_vocabulary():
+  path = write('a.tsv', unquoted(SPEECH))
+  options = {'test_path': write('b.txt', 'abc'), 'tokenizer': 'characters'}
+  corpora.text(path=path, version=1, **options).save('run')
+  samples.as_saved_by(4, 'run')
+  corpus = corpora.text(path=path, **options)
   assert not corpus.corrects(corpora.described('run'))
-  description = json.loads(pathlib.Path('run/corpus.json').read_text())
-  del description['has_speech']
-  write('run/corpus.json', json.dumps(description))
-  assert corpus.corrects(corpora.described('run')) == (rows is SPEECH)
 
 
 @pytest.mark.slow
@@ -147,19 +144,18 @@ def chat_of(*roles, key='role', content='content'):
 
 
 @pytest.mark.parametrize(
-  'record, has_alias',
+  'record',
   [
-    (chat_of('human', 'gpt'), True),
-    (chat_of('Human', 'assistant'), True),
-    (chat_of('user', 'model'), True),
-    (chat_of('Human', 'GPT', key='from', content='value'), True),
-    (chat_of('human', 'gpt', key='from', content='value'), False),
+    chat_of('human', 'gpt'),
+    chat_of('Human', 'assistant'),
+    chat_of('user', 'model'),
+    chat_of('Human', 'GPT', key='from', content='value'),
+    chat_of('human', 'gpt', key='from', content='value'),
   ],
 )
-def test_other_names_of_the_user_and_the_assistant(record, has_alias):
+def test_other_names_of_the_user_and_the_assistant(record):
   (document,) = read('a.jsonl', json.dumps(record))
   assert document.prompt.messages == MESSAGES
-  assert document.prompt.has_alias == has_alias
 
 
 @pytest.mark.parametrize('column', ['messages', 'dialog'])
@@ -174,18 +170,28 @@ def test_each_message_may_be_json_text(column, kind):
 
 
 @pytest.mark.parametrize(
-  'name, content, is_corrected',
+  'name, content, oldest',
   [
-    ('a.tsv', unquoted(STRAYS), True),
-    ('a.tsv', unquoted(STRAYS[:1]), False),
-    ('a.jsonl', json.dumps(chat_of('human', 'assistant')), True),
-    ('a.jsonl', json.dumps(chat_of('User', 'assistant')), False),
+    ('a.txt', 'abc', 1),
+    ('a.jsonl', chat_of('user', 'assistant'), 1),
+    ('a.txt', 'abc</s>', 2),
+    ('a.txt', '<s>abc', 2),
+    ('a.jsonl', {'prompt': 'a' * 200, 'completion': 'b'}, 2),
+    ('a.tsv', unquoted(STRAYS[:1]), 3),
+    ('a.jsonl', chat_of('User', 'assistant'), 3),
+    ('a.jsonl', chat_of('human', 'gpt', key='from', content='value'), 3),
+    ('a.jsonl', {'text': '', 'messages': MESSAGES}, 3),
+    ('a.tsv', unquoted(STRAYS), 4),
+    ('a.jsonl', chat_of('human', 'assistant'), 4),
+    ('a.jsonl', chat_of('Human', 'GPT', key='from', content='value'), 4),
+    ('a.tsv', unquoted(SPEECH), 5),
   ],
-  ids=['strays', 'table', 'alias', 'chat'],
+  ids=lambda x: x if isinstance(x, int) else '',
 )
-def test_a_corpus_knows_whether_it_corrects_one_of_0_4_0(
-  name, content, is_corrected
+def test_a_corpus_corrects_those_of_the_readers_that_made_other_tokens(
+  name, content, oldest
 ):
+  content = content if isinstance(content, str) else json.dumps(content)
   corpus = corpora.text(
     path=write(name, content),
     test_path=write('b.txt', 'abc'),
@@ -193,10 +199,12 @@ def test_a_corpus_knows_whether_it_corrects_one_of_0_4_0(
   )
   corpus.save('run')
   assert not corpus.corrects(corpora.described('run'))
-  description = json.loads(pathlib.Path('run/corpus.json').read_text())
-  del description['is_revised']
-  write('run/corpus.json', json.dumps(description))
-  assert corpus.corrects(corpora.described('run')) == is_corrected
+  for reader in range(1, 6):
+    corpus.save('run')
+    samples.as_saved_by(reader, 'run')
+    before = corpora.described('run')
+    assert corpus.corrects(before) == (reader < oldest)
+  assert (before.oldest_reader == 5) == (oldest == 5)
 
 
 def test_a_correction_of_chats_leaves_texts_in_the_cache(monkeypatch):
@@ -221,7 +229,7 @@ def test_an_array_has_the_records_and_errors_of_the_json_module(
   block, indent, monkeypatch
 ):
   monkeypatch.setattr(records, '_BLOCK', block)
-  found = [{'text': x, 'id': 12.5} for x in TEXTS]
+  found = [{'text': x, 'id': 12.5, 'score': float('nan')} for x in TEXTS]
   text = '\n ' + json.dumps(found, indent=indent, ensure_ascii=False)
   assert pairs('a.json', text) == [(None, x) for x in TEXTS]
   cuts = [text[:i] for i in range(text.index('12.5'), len(text), 9)]

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import pathlib
 
 import numpy as np
 import pyarrow
@@ -108,3 +109,15 @@ def parts(corpus):
 def tokens(corpus):
   train, test = parts(corpus)
   return train + test
+
+
+def as_saved_by(reader, folder):
+  """Rewrites a `corpus.json` with the keys that an earlier version of the reader wrote."""
+  file = pathlib.Path(folder, 'corpus.json')
+  description = json.loads(file.read_text())
+  del description['reader']
+  has_speech = description.pop('oldest_reader') == 5
+  added = {'ends': description.pop('ends'), 'is_new': False}
+  added |= {'is_revised': False, 'has_speech': has_speech}
+  description.update(list(added.items())[: reader - 1])
+  file.write_text(json.dumps(description))
