@@ -40,7 +40,7 @@ and across sites.** The table shows where they differ.
 
 Rows are for the arguments on each algorithm's card, and for AdamW wherever a method takes an
 optimizer. With a policy, `adds` also runs on [suitable models](../small_clients.md),
-`decoupled_diloco` without fragments, and `majority_vote` around plain SGD. `prague_sgd`
+`decoupled_diloco` without fragments, and `transforms.vote_majority` before plain SGD. `prague_sgd`
 gets its groups from a policy, and elsewhere from your own `control`. Parameter
 servers (`servers`) run in simulated time, and on Ray with a policy.
 """

@@ -194,7 +194,6 @@ SUMMARIES = {
     [_LOSS, _LINK, _last('useful_time', _percent('goodput'))],
     along=_TIMED,
   ),
-  'families': Summary(f'After 400 steps, {_NATS}.', [_LOSS, *_SENT], seeds=3),
   'fashion': Summary(
     'After 400 steps. Each seed has its own split.', [_ACCURACY, *_SENT]
   ),

@@ -96,8 +96,8 @@ def trained_theta(name: str) -> PyTree:
 
   Args:
     name: the workdir of a run of yours, or weights that come with the library:
-      'lopt_a', from several small tasks; 'lopt_a_wide', the recommended ones,
-      which scale its step by each leaf's fan-in; 'lopt_a_v2', with larger output scales;
+      'lopt_a_wide', the default of `algorithms.lopt_a`, which scale the step by each leaf's
+      fan-in; 'lopt_a', without that factor; 'lopt_a_v2', with larger output scales;
       'lopt_a_fashion', for an MLP on small Fashion-MNIST. The same names
       with 'lagg_a' are LAgg-A for 8 workers. Their configs and curves are in
       `trained/`.

@@ -328,8 +328,8 @@ def test_moments_whose_count_is_also_a_schedule_are_copied():
   'method',
   [
     lambda _: dsgd.gossip(optax.sgd(1e-3), **AXIS),
-    lambda count: algorithms.gossip(
-      optax.sgd(1e-3),
+    lambda count: algorithms.choco_sgd(
+      1e-3,
       topologies.ring(count),
       compressors.scaled_sign(),
       consensus_rate=0.8,

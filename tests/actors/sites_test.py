@@ -42,9 +42,7 @@ def muloco(period=4):
 def gossip(count):
   ring = topologies.ring(count)
   signs = compressors.scaled_sign()
-  return algorithms.gossip(
-    optax.sgd(0.1), ring, signs, consensus_rate=0.5, **AXIS
-  )
+  return algorithms.choco_sgd(0.1, ring, signs, consensus_rate=0.5, **AXIS)
 
 
 def streaming():

@@ -160,7 +160,7 @@ def no_loco(factor):
 
 
 def after_each_round(algorithm, factor):
-  tx = algorithm(LR * factor, PERIOD, **AXIS)
+  tx = algorithm(LR * factor, PERIOD, theta=algorithm.__name__, **AXIS)
   return shared_model(tx, unflatten(X0))[PERIOD - 1 :: PERIOD]
 
 

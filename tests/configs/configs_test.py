@@ -54,7 +54,6 @@ def test_all_are_found():
       'dlrm',
       'dtfl',
       'failures',
-      'families',
       'fashion',
       'fed_avg',
       'finetune',
@@ -98,6 +97,29 @@ def test_every_setting_of_the_sweep_builds(name, fashion):
     if config.cluster is not None:
       config.steps = 2 * config.local_steps
     assert build.experiment(config).workers.count == config.workers
+
+
+@pytest.mark.parametrize('name', loading.shipped())
+def test_a_variant_with_the_name_of_a_method_runs_that_method(name):
+  module = loading.load(name)
+  with pytest.raises(errors.VariantError) as error:
+    module.get_config('unknown')
+  for variant in error.value.variants:
+    for method in base.CALLS:
+      if variant in (method, f'gpt2_124m_{method}', f'llama_1b_{method}'):
+        algorithm = module.get_config(variant).algorithm
+        assert algorithm.name == method and 'optimizer' in algorithm
+
+
+@pytest.mark.parametrize(
+  ('name', 'bits'), [('finetune', None), ('pretrain', 8)]
+)
+def test_the_default_is_the_first_method_with_eight_bits_around_muon(
+  name, bits
+):
+  algorithm = loading.load_config(name).algorithm
+  assert algorithm.name == 'quantized_all_reduce'
+  assert algorithm.get('bits') == bits
 
 
 def test_digits_sweeps_every_kind_of_method():

@@ -64,13 +64,13 @@ def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
   ('variant', 'gpu'),
   [
     ('streaming', 'h100'),
-    ('top_k', 'a100'),
-    ('signs', 't4'),
-    ('vote', 'h100'),
+    ('compression', 'a100'),
+    ('error_feedback', 't4'),
+    ('sign_momentum', 'h100'),
     ('gossip', 't4'),
   ],
 )
-def test_pretrain_compiles_with_each_family(variant, gpu, run_aot):
+def test_pretrain_compiles_with_each_method(variant, gpu, run_aot):
   text = run_aot(f'{gpu}:4', f'pretrain:{variant}', runtime='mesh')
   sent = {'streaming': 'all-', 'gossip': 'collective-permute'}
   assert re.search(f'between GPUs +{sent.get(variant, "all-gather")}', text)
@@ -89,8 +89,9 @@ def test_a_variant_for_pods_fits_and_sends_what_it_counts(variant, run_aot):
 
 def test_aot_warns_of_shards_that_repeat_a_payload(run_aot):
   fields = {'runtime': 'mesh', 'shards': 2, 'model.width': 256}
+  fields['algorithm'] = {'name': 'ef_sign_sgd', 'learning_rate': 0.1}
   with pytest.warns(UserWarning, match='use one of the five methods'):
-    run_aot('h100:4', 'pretrain:signs', workers=2, **fields)
+    run_aot('h100:4', 'pretrain:muon', workers=2, **fields)
 
 
 def test_attention_within_documents_compiles_for_a_t4():

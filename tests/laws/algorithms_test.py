@@ -186,24 +186,6 @@ class Row(NamedTuple):
 
 # make, rate, steps, error, apart, nbytes
 ROWS = {
-  # Around any optimizer. A small leaf is sent as signs; sparse ones are in
-  # tests/algorithms/optimizer_first_test.py.
-  'compressed_updates': Row(
-    with_inner_sgd(algorithms.compressed_updates), 0.02, 3000, 0.01, 0, 2 + 4,
-  ),
-  'sparse_updates': Row(
-    partial(with_inner_sgd(algorithms.sparse_updates), fraction=0.25, decay=1.0),
-    0.02, 3000, 0.01, 0, 2 + 4 + 4,
-  ),
-  'majority_vote': Row(
-    partial(algorithms.majority_vote, optax.sgd(1.0)),
-    0.02, 1500, 0.01, 0, 2 + 4, spread=0.0,
-  ),
-  'gossip': Row(
-    partial(with_inner_sgd(algorithms.gossip), topology=RING, compressor=compressors.scaled_sign(),
-      consensus_rate=0.8),
-    0.02, 4000, 0.02, 0.05, 2 * (2 + 4),
-  ),
   # Synchronous means.
   'allreduce_sgd': Row(
     partial(algorithms.allreduce_sgd, momentum=0.5),

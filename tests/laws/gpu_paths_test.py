@@ -102,7 +102,7 @@ def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('name', ['demo', 'streaming_diloco', 'sparse_updates'])
+@pytest.mark.parametrize('name', ['demo', 'streaming_diloco', 'sparse_loco'])
 def test_sites_with_gpus_give_the_same_numbers(name, for_gpus):
   row = ROWS[name]
   job = sites_test.job_of(row.make(0.01, axis_name=AXIS, **row.in_short))

@@ -103,7 +103,7 @@ def method(name, workers, **options):
     sized['topology'] = topologies.from_matrix(
       (np.eye(workers) + sized['topology'].matrix()) / 2
     )
-  if name in ('demo', 'sparse_loco', 'sparse_updates'):
+  if name in ('demo', 'sparse_loco'):
     sized |= {'fraction': 1 / 64, 'basis': None}
   make = ROWS[name].make
   given = {

@@ -144,16 +144,18 @@ def sparse_gradient(params, worker, step):
   }
 
 
-def vote_of_catalog(server):
-  return lambda _: dsgd.algorithms.majority_vote(
-    adamw(1.0), SCHEDULE, axis_name=AXIS, server=server
+def vote_of_parts(server):
+  vote = dsgd.transforms.vote_majority(axis_name=AXIS, server=server)
+  return lambda _: optax.chain(
+    dsgd.transforms.decay_after(adamw(1.0), vote, axis_name=AXIS),
+    optax.scale_by_learning_rate(SCHEDULE, flip_sign=False),
   )
 
 
 WITH_VOTES = {
   **METHODS,
-  'majority_vote': vote_of_catalog(None),
-  'majority_vote_with_server': vote_of_catalog(dsgd.memories.none()),
+  'majority_vote': vote_of_parts(None),
+  'majority_vote_with_server': vote_of_parts(dsgd.memories.none()),
 }
 # Votes cancel in pairs of workers, so an odd number is another case.
 CASES = [(name, count) for count in (8, 5) for name in WITH_VOTES]

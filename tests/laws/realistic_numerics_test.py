@@ -164,9 +164,7 @@ def test_a_scanned_layer_with_heads_moves_as_plain_matrices_do(name):
 # Zeros
 
 # One bit has no zero, and a cosine spreads over its tile.
-NO_EXACT_ZERO = (
-  'ef_sign_sgd', 'geo_mesh', 'cd_adam', 'demo', 'compressed_updates', 'sparse_updates',
-)  # fmt: skip
+NO_EXACT_ZERO = ('ef_sign_sgd', 'geo_mesh', 'cd_adam', 'demo')
 
 
 @pytest.mark.sampled
@@ -183,7 +181,7 @@ def test_what_has_no_gradient_stays_and_the_rest_trains(name):
   if name in NO_EXACT_ZERO:
     assert unused.mean() < 2 * used.mean()
   else:
-    assert unused.max() < 1e-5 + RATE * (name in ('signum', 'majority_vote'))
+    assert unused.max() < 1e-5 + RATE * (name == 'signum')
 
   grads['layers']['mlp'][:] = 0  # frozen
   moved = shared_trainer(name)(excerpt(realistic.init()), grads)

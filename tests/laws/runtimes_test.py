@@ -43,7 +43,8 @@ def example(name):
   if name == 'prague_sgd':  # Its row sets `control` itself.
     return algorithms.prague_sgd(0.05, axis_name=AXIS)
   if name == 'majority_vote_of_sgd':
-    return ROWS['majority_vote'].make(0.05, axis_name=AXIS)
+    vote = jax_dsgd.transforms.vote_majority(axis_name=AXIS)
+    return optax.chain(vote, optax.sgd(0.05))
   if name not in AROUND_ADAMW:
     return ROWS[name].make(0.05, axis_name=AXIS)
   return around_adamw(name, **getattr(ROWS[name].make, 'keywords', {}))

@@ -38,10 +38,9 @@ def main():
   jax.set_mesh(mesh)
   graphdef, params, stats = nnx.split(Model(nnx.Rngs(0)), nnx.Param, ...)
   workers = dsgd.runtime.on_mesh(mesh, 'data')
-  signs = dsgd.algorithms.compressed_updates(
-    optax.adamw(3e-3), axis_name='data'
-  )
-  tx = workers.reduce(signs)
+  signs, memory = dsgd.compressors.scaled_sign(), dsgd.memories.residual()
+  mean = dsgd.transforms.compressed_mean(signs, axis_name='data', memory=memory)
+  tx = workers.reduce(optax.chain(optax.adamw(3e-3), mean))
   opt_state = tx.init(params)
 
   def loss_fn(params, batch, stats):

@@ -26,7 +26,7 @@ def cards(monkeypatch):
 
 
 @pytest.mark.parametrize(
-  ('name', 'copies'), [('compressed_updates', 1), ('diloco', 2)]
+  ('name', 'copies'), [('distributed_sign_momentum', 2), ('diloco', 2)]
 )
 def test_cards_count_the_moments_of_the_inner_optimizer(cards, name, copies):
   assert cards.measure(name).kept == pytest.approx(4 * (copies + 2), rel=0.01)
@@ -106,10 +106,10 @@ def test_a_table_with_a_formula_in_it_keeps_its_columns():
 
 
 def test_the_table_of_runtimes_tells_the_families_apart():
-  assert runtimes.row('majority_vote') == ['–', 'yes', 'yes', 'yes', 'no']
+  assert runtimes.row('signum') == ['–', 'yes', 'yes', 'yes', 'no']
   assert runtimes.row('diloco')[-1] == 'yes'
   assert runtimes.row('jax_dsgd.gossip') == ['–', 'no', 'yes', 'yes', 'no']
-  assert runtimes.row('sparse_updates') == [
+  assert runtimes.row('saef_sgd') == [
     '`grad_fn`',
     'no',
     'yes',

@@ -146,7 +146,7 @@ def test_it_finds_payloads_that_shards_repeat(order):
     args = params, workers.init(tx, params), workers.place(BATCH)
     return dsgd.audit(workers.spmd(step_of(tx)), *args, axis_name=AXIS)
 
-  tx = dsgd.algorithms.compressed_updates(SGD, axis_name=AXIS)
+  tx = dsgd.algorithms.ef_sign_sgd(0.1, axis_name=AXIS)
   repeated, sharded = audit(tx), audit(workers.per_shard(tx, specs))
   assert repeated.between.step == 2 * repeated.ledger.step
   assert 'per_shard' in repeated.findings[0]

@@ -4,6 +4,7 @@ The stored checkpoints are of this program, so its numbers must not change.
 """
 
 import functools
+import importlib
 import inspect
 
 import jax
@@ -103,7 +104,12 @@ FAMILIES = {
 def algorithm(name, **overrides):
   if name in CHAINS | FAMILIES:
     return (CHAINS | FAMILIES)[name]()
-  make = getattr(dsgd.algorithms, name)
+  # Release 0.9.0 took four recipes out of the catalog.
+  is_public = name in dsgd.algorithms.__all__
+  module = (
+    'jax_dsgd.algorithms' if is_public else 'jax_dsgd.algorithms._retired'
+  )
+  make = getattr(importlib.import_module(module), name)
   arguments = {
     key: ARGUMENTS[key]
     for key, parameter in inspect.signature(make).parameters.items()

@@ -7,7 +7,7 @@ import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import trainer
+from jax_dsgd import compressors, memories, trainer, transforms
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import build, names
 from tests.trainer import tiny
@@ -118,6 +118,14 @@ def test_an_optimizer_is_trained_evaluated_and_exported_or_refused(
 FREE = {'name': 'schedule_free_adamw', 'learning_rate': 0.1}
 
 
+def then_signs(inner, *, axis_name):
+  """Each worker has its own optimizer, and all share one model."""
+  mean = transforms.compressed_mean(
+    compressors.scaled_sign(), axis_name=axis_name, memory=memories.residual()
+  )
+  return optax.chain(inner, mean)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'fields',
@@ -126,7 +134,7 @@ FREE = {'name': 'schedule_free_adamw', 'learning_rate': 0.1}
       'algorithm': {'name': 'diloco', 'inner': FREE, 'period': 2},
       'frozen': 'bias',
     },
-    {'algorithm': {'name': 'compressed_updates', 'inner': FREE}},
+    {'algorithm': {'name': f'{__name__}:then_signs', 'inner': FREE}},
     {
       'algorithm.inner': FREE,
       'runtime': 'mesh',

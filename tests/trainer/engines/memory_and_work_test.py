@@ -7,11 +7,17 @@ import gc
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 from flax import traverse_util
 
-from jax_dsgd import actors, algorithms, checkpoint, trainer, transforms
+from jax_dsgd import (
+  actors,
+  algorithms,
+  checkpoint,
+  compressors,
+  trainer,
+  transforms,
+)
 from jax_dsgd.actors._sites.learner import OfJob
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import build
@@ -20,7 +26,11 @@ from jax_dsgd.trainer.tasks import initial
 from tests.trainer import tiny
 from tests.trainer.models.language import recorded
 
-TOP_K = {'name': 'sparse_updates', 'inner': tiny.ADAMW, 'fraction': 0.1}
+TOP_K = {
+  'name': 'saef_sgd',
+  'learning_rate': 0.5,
+  'compressor': {'name': 'block_top_k', 'fraction': 0.1},
+}
 WIDE = {'name': 'tests.trainer.tiny:model', 'width': 64}
 
 
@@ -62,7 +72,9 @@ def test_that_gradient_is_the_one_that_step_ahead_would_take(fields):
 @pytest.mark.parametrize('kind', ['config', 'job'])
 def test_a_site_takes_one_gradient(kind, monkeypatch):
   job = actors.Job(
-    method=algorithms.sparse_updates(optax.sgd(0.1), axis_name='workers'),
+    method=algorithms.saef_sgd(
+      0.1, compressors.top_k(0.1), axis_name='workers'
+    ),
     params=jnp.ones(4096),
     loss=lambda x, batch, key=None: x @ x,
     read=lambda shard, step, examples: np.zeros(1),

@@ -91,7 +91,12 @@ def test_masked_targets_weigh_sites_as_they_weigh_workers(tmp_path):
 def test_a_run_with_faults_resumes_with_other_sites_and_replays(
   tmp_path, monkeypatch
 ):
-  gossip = {'name': 'gossip', 'inner': tiny.ADAMW, 'topology': {'name': 'ring'}}
+  gossip = {
+    'name': 'dsgd',
+    'learning_rate': 0.1,
+    'momentum': 0.9,
+    'topology': {'name': 'ring'},
+  }
   fields = {'runtime': 'ray', 'algorithm': gossip, 'log_every': 1}
   fields |= {'batch_size': 12, 'min_sites': 2}
   with_outages(monkeypatch, [(1, 2, 4)])

@@ -225,9 +225,7 @@ def signs_after_a_forgotten_mean(learning_rate, *, axis_name):
   forgotten = optax.stateless(
     lambda x, _: optax.tree.add(x, jax.lax.pmean(x, axis_name))
   )
-  signs = algorithms.compressed_updates(
-    optax.sgd(learning_rate), axis_name=axis_name
-  )
+  signs = algorithms.ef_sign_sgd(learning_rate, axis_name=axis_name)
   return optax.chain(forgotten, signs)
 
 
