@@ -44,6 +44,5 @@ def __getattr__(name: str) -> Any:
   if name not in _LAZY:
     raise AttributeError(f'module {__name__!r} has no attribute {name!r}')
   extras.require('experiments')
-  with extras.naming_broken_packages():
-    module = importlib.import_module(f'{__name__}.{_LAZY[name]}')
+  module = importlib.import_module(f'{__name__}.{_LAZY[name]}')
   return getattr(module, name)

@@ -1,4 +1,4 @@
-"""The bounds of dependencies, and one line for packages that do not fit together."""
+"""The bounds of dependencies, and one line for an extra that is missing."""
 
 import configparser
 import importlib
@@ -9,9 +9,7 @@ import sys
 
 import pytest
 
-from jax_dsgd import trainer
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.cli import main
 from jax_dsgd.trainer.config import errors
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -36,68 +34,38 @@ def test_every_flax_comes_with_the_bound_on_jax(setup):
     x.split() for x in setup['options.extras_require'].values() if 'flax' in x
   ]
   assert with_flax
-  assert all(f'jax<{extras._JAX_TOO_NEW}' in x for x in with_flax)
+  assert all('jax<0.12.2' in x for x in with_flax)
 
 
 @pytest.fixture
-def installed(monkeypatch, tmp_path):
-  """`installed(package, **versions)` replaces a package by one that fails on import."""
+def broken(monkeypatch, tmp_path):
+  """`broken(package)` replaces a package by one that fails on import."""
 
-  def install(package, **versions):
+  def install(package):
     (tmp_path / f'{package}.py').write_text('from jax import _removed')
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, package, raising=False)
-    monkeypatch.setattr('importlib.metadata.version', versions.__getitem__)
 
   return install
 
 
-@pytest.mark.parametrize(
-  ('jax', 'advice'), [('0.12.2', "'jax<0.12.2'"), ('0.12.0.1', 'jax==0.12.0.1')]
-)
-def test_a_broken_flax_is_named_in_one_line(
-  installed, monkeypatch, jax, advice
-):
-  installed('flax', flax='0.12.7', jax=jax)
-  for module in ('cli.export', 'exporting'):
-    monkeypatch.delitem(sys.modules, f'jax_dsgd.trainer.{module}', False)
-  monkeypatch.delattr(trainer, 'exporting', raising=False)
-  line = (
-    f'flax 0.12.7 cannot be imported beside jax {jax}: '
-    f'pip install --upgrade flax {advice}  # ImportError: [^\n]*$'
-  )
-  with pytest.raises(SystemExit, match=f'^error: {line}'):
-    main.execute('export')
-  with pytest.raises(ImportError, match=f'^{line}'):
-    trainer.export  # noqa: B018
-
-
-def test_a_package_that_breaks_later_is_named_with_its_field(installed):
-  installed('grain', grain='0.2.12', jax='0.10.2')
-  with pytest.raises(errors.ConfigError, match='^data: grain 0.2.12 cannot be'):
+def test_a_missing_extra_is_one_line_with_its_field(monkeypatch):
+  monkeypatch.setitem(sys.modules, 'grain', None)
+  line = r"^data: grain is not installed: pip install 'jax-dsgd\[lm\]'[^\n]*$"
+  with pytest.raises(errors.ConfigError, match=line):
     with errors.config_errors('data'):
+      extras.require('lm')
+
+
+def test_a_broken_package_keeps_its_own_error(broken):
+  broken('grain')
+  with pytest.raises(ImportError, match="^cannot import name '_removed'"):
+    with errors.config_errors('data'):
+      extras.require('lm')
       importlib.import_module('grain')
 
 
-def test_a_bug_in_another_module_keeps_its_traceback(installed):
-  installed('my_model')
-  with pytest.raises(ImportError, match="^cannot import name '_removed'"):
-    with extras.naming_broken_packages():
-      importlib.import_module('my_model')
-
-
-def test_an_old_version_is_refused(installed):
-  installed('unused', old='0.36.2', new='1.0.0')
-  extras.require_version('new', '1.0')
-  with pytest.raises(ImportError, match="pip install 'old>=1.0'$"):
-    extras.require_version('old', '1.0')
-
-
-def test_the_advice_keeps_an_installed_plugin_at_the_version_of_jax(installed):
-  installed('libtpu')
-  installed('flax', flax='0.12.7', jax='0.12.2')
+def test_the_advice_keeps_an_installed_plugin_at_the_version_of_jax(broken):
+  broken('libtpu')
   with pytest.raises(ImportError, match=r"'jax-dsgd\[lm\]' 'jax\[tpu\]'$"):
     extras.require_module('absent', 'lm')
-  with pytest.raises(ImportError, match=r"'jax<0.12.2' 'jax\[tpu\]'"):
-    with extras.naming_broken_packages():
-      importlib.import_module('flax')

@@ -68,7 +68,7 @@ def _tpus(topology: str, slices: int) -> list[Any]:
     ALLOW_MULTIPLE_LIBTPU_LOAD='1',
   )
   with errors.config_errors(f'--topology={topology} (a TPU slice, {_OR_GPUS})'):
-    extras.require('aot')
+    extras.require('tpu')
   # One device per chip, as on a real v4.
   options = {'chip_config_name': 'megacore'} if topology[:3] == 'v4:' else {}
   described = topologies.get_topology_desc(

@@ -104,8 +104,7 @@ def execute(name: str) -> None:
   except ValueError as error:
     status.fail(error)
   try:
-    with extras.naming_broken_packages():
-      _execute(name)
+    _execute(name)
   except extras.MissingExtraError as error:
     status.fail(error)
 

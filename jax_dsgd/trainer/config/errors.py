@@ -43,8 +43,7 @@ def config_errors(field: str | None = None) -> Iterator[None]:
   jax_dsgd.trainer.config.errors.ConfigError: config.steps must be an integer >= 1, got 0
   """
   try:
-    with extras.naming_broken_packages():
-      yield
+    yield
   except (TypeError, ValueError, OSError, extras.MissingExtraError) as error:
     text = ' '.join(str(error).split())
     raise ConfigError(text if field is None else f'{field}: {text}') from error

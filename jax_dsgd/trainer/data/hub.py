@@ -80,8 +80,6 @@ def file(source: str, name: str, revision: str = '') -> pathlib.Path | None:
   if folder.is_dir():
     return folder / name if (folder / name).is_file() else None
   extras.require('lm')
-  # transformers 4 holds it at a version that lacks the errors below.
-  extras.require_version('huggingface_hub', '1.0')
   import huggingface_hub
   from huggingface_hub import constants, errors
 
