@@ -120,8 +120,8 @@ def curves(
     log: whether y has a logarithmic axis. Subtract the best possible loss
       first: then a straight line is a constant rate.
     floor: on a logarithmic axis, values that are not above it are left out.
-    labels: whether to write each name at the end of its line. If a name would
-      cover a line, a legend beside the axes has them all.
+    labels: whether to name the lines in a legend. It is beside the axes if the
+      figure has a `layout`, and otherwise inside them.
   """
   drawn = []
   seeds = []

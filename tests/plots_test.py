@@ -66,16 +66,22 @@ def test_only_a_line_that_hides_another_is_dashed():
   assert [line.is_dashed() for line in axes.lines] == [False, False, True]
 
 
-def test_a_legend_replaces_names_that_would_cover_a_line():
-  axes = draw({'short': ([1, 2], [1, 0.1]), 'long': ([1, 2, 9], [2, 0.1, 0.1])})
-  assert not axes.texts
-  assert [x.get_text() for x in axes.get_legend().texts] == ['short', 'long']
+@pytest.mark.parametrize('layout', ['constrained', None])
+def test_the_legend_shows_every_name_inside_the_figure(layout):
+  names = ['short', 'a long name with $_$ in it']
+  figure = Figure(layout=layout)
+  axes = figure.subplots()
+  plots.curves(axes, dict.fromkeys(names, ([1, 2], [1.0, 0.1])))
+  figure.draw_without_rendering()
+  legend = axes.get_legend()
+  assert [x.get_text() for x in legend.texts] == names
+  assert legend.get_window_extent().x1 <= figure.bbox.x1
+  assert legend.get_window_extent().overlaps(axes.bbox) == (layout is None)
 
 
 def test_values_below_the_floor_are_left_out():
   axes = draw({'dsgd': ([1, 2, 3], [1.0, 0.1, 0.01])}, floor=0.05)
   assert axes.lines[0].get_ydata().tolist() == [1.0, 0.1]
-  assert axes.texts[0].xy == (2, 0.1)
 
 
 def test_the_floor_of_one_panel_does_not_clip_the_next():
@@ -89,23 +95,6 @@ def test_the_floor_of_one_panel_does_not_clip_the_next():
 def test_one_worker_that_sends_nothing_has_no_line_along_bytes():
   axes = draw({'alone': ([0, 0], [1.0, 0.5])}, along='bytes')
   assert not axes.lines
-
-
-def test_names_at_the_top_stay_inside_the_axes():
-  lines = {f'method {i}': ([1, 2], [0.1, 1.0]) for i in range(6)}
-  axes = draw(lines)
-  axes.figure.draw_without_rendering()
-  tops = [text.get_window_extent().y1 for text in axes.texts]
-  assert len(tops) == 6 and max(tops) < axes.get_window_extent().y1 + 5
-
-
-def test_names_at_equal_ends_do_not_overlap():
-  names = [f'method {i}' for i in range(6)]
-  axes = draw({name: ([1, 2], [1.0, 0.1]) for name in names})
-  assert [text.get_text() for text in axes.texts] == names
-  # points from the common end
-  heights = np.sort([text.get_position()[1] for text in axes.texts])
-  assert np.diff(heights).min() > axes.texts[0].get_fontsize()
 
 
 @pytest.mark.parametrize(

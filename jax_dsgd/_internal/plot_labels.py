@@ -12,7 +12,6 @@ if TYPE_CHECKING:
   from matplotlib.axes import Axes
   from matplotlib.lines import Line2D
 
-_TEXT = 9  # the size of names, in points
 _DASHES = ((4, 3), (1, 2), (6, 2, 1, 2))
 
 
@@ -43,74 +42,12 @@ def dash_covering(axes: Axes, lines: Sequence[Line2D]) -> None:
 
 
 def label(axes: Axes, lines: Sequence[Line2D]) -> None:
-  """Writes each name beside the end of its line, or a legend if one would cover a line."""
+  """Names the lines in a legend."""
   if not lines:
     return
-  vertices = [_vertices(axes, line) for line in lines]
-  ends = np.array([x[-1] for x in vertices])  # [lines, 2]
-  widths = np.array([0.6 * _TEXT * len(str(x.get_label())) for x in lines])
-  box, points = axes.get_window_extent(), 72 / axes.figure.dpi
-  limits = points * box.y0 + _TEXT / 2, points * box.y1 - _TEXT / 2
-  heights = _spread(ends, widths, 1.3 * _TEXT, limits)
-
-  x, y = np.concatenate([_samples(x) for x in vertices]).T
-  left = ends[:, :1] + _TEXT  # [lines, 1]
-  covered = (left < x) & (x < left + widths[:, None])
-  covered &= np.abs(y - heights[:, None]) < 0.6 * _TEXT
-  if covered.any():
-    legend = axes.legend(
-      handles=lines,
-      frameon=False,
-      fontsize=_TEXT,
-      loc='center left',
-      bbox_to_anchor=(1, 0.5),
-    )
-    for text in legend.get_texts():
-      text.set_parse_math(False)
-    return
-  for line, shift in zip(lines, heights - ends[:, 1], strict=True):
-    _annotate(axes, line, shift)
-
-
-def _annotate(axes: Axes, line: Line2D, shift: float) -> None:
-  """Writes the name of a line to the right of its end, `shift` points higher."""
-  from matplotlib import patheffects
-
-  color = line.get_color()
-  leader = {'arrowstyle': '-', 'color': color, 'linewidth': 0.6, 'shrinkA': 0}
-  x, y = np.asarray(line.get_xydata())[-1]
-  axes.annotate(
-    str(line.get_label()),
-    (x, y),
-    xytext=(_TEXT, shift),
-    textcoords='offset points',
-    color=color,
-    fontsize=_TEXT,
-    va='center',
-    annotation_clip=False,
-    path_effects=[patheffects.withStroke(linewidth=2.5, foreground='white')],
-    arrowprops={**leader, 'relpos': (0, 0.5)},
-  )
-
-
-def _spread(
-  anchors: np.ndarray,
-  widths: np.ndarray,
-  distance: float,
-  limits: tuple[float, float],
-) -> np.ndarray:
-  """Returns heights [n] near those of the anchors, at which no texts overlap."""
-  heights = anchors[:, 1].copy()
-  order = np.argsort(heights, kind='stable')
-  for _ in range(200):
-    heights = np.clip(heights, *limits)
-    # Push neighbors that overlap apart, both by the same distance.
-    for i, low in enumerate(order):
-      for high in order[i + 1 :]:
-        left, right = sorted((low, high), key=lambda n: anchors[n, 0])
-        beside = anchors[left, 0] + widths[left] < anchors[right, 0]
-        missing = distance - (heights[high] - heights[low])
-        if missing > 0 and not beside:
-          heights[low] -= missing / 2
-          heights[high] += missing / 2
-  return heights
+  # Only a layout engine makes room for a legend beside the axes.
+  beside = {'loc': 'center left', 'bbox_to_anchor': (1, 0.5)}
+  place = beside if axes.figure.get_layout_engine() else {}
+  legend = axes.legend(handles=lines, frameon=False, fontsize=9, **place)
+  for text in legend.get_texts():
+    text.set_parse_math(False)  # In users' names, `$` is no mathematics.
