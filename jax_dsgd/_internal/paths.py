@@ -47,9 +47,7 @@ def of(path: PathLike) -> pathlib.Path:
   try:
     fsspec.get_filesystem_class('gcs')
   except ImportError as error:
-    raise ValueError(
-      f"{text} needs gcsfs: pip install 'jax-dsgd[gcs]'"
-    ) from error
+    raise ValueError(f'{text} needs gcsfs: pip install gcsfs') from error
   return _bucket_path_class()(text)
 
 

@@ -1,6 +1,6 @@
 """What is sent on a TPU pod, read from the HLO of programs that are compiled for it.
 
-Needs libtpu (the extra `aot`) and is skipped without it. It compiles only;
+Needs libtpu (the extra `tpu`) and is skipped without it. It compiles only;
 numbers are tested on CPU.
 """
 

@@ -5,7 +5,7 @@
 It shows what one device needs and does in a step:
 memory (also of evaluation and of a resume), work, the share of the peak by the compiler's
 estimate, messages, and how much is computed while these are on their way. It
-needs libtpu (`pip install '.[aot]'`), runs on any machine, and computes nothing.
+needs libtpu (`pip install '.[tpu]'`), runs on any machine, and computes nothing.
 
 `--topology=h100:8 --slices=4` stands for four hosts with eight GPUs each; the
 others are `a100` (40 GB) and `t4`. It needs JAX's CUDA plugin (`pip install
