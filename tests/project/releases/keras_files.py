@@ -20,8 +20,9 @@ OPTIMIZERS = {
   'accumulation': lambda: keras.optimizers.AdamW(
     0.02, gradient_accumulation_steps=2
   ),
+  'clipped': lambda: keras.optimizers.AdamW(0.02, global_clipnorm=1.0),
 }
-OPTIONS = {'clip_mean_norm': 1.0}
+OPTIONS = {'clip_mean_norm': 1.0, 'non_iid': True}
 CASES = (
   'compression-adamw',
   'error_feedback-adamw',
@@ -36,7 +37,15 @@ LATER_CASES = (
   'error_feedback+clip_mean_norm-adamw',
   'error_feedback-accumulation',
 )
-OF_RELEASE = {'4ff12a25': CASES, '4be988b2': LATER_CASES}
+# The six methods, as the recipes of 31f84971 fill their states
+SIX_CASES = (
+  *(x for x in CASES if x.endswith('-adamw')),
+  'quantized_all_reduce-adamw',
+  'error_feedback-clipped',
+  'error_feedback+non_iid-adamw',
+  'local_steps+non_iid-clipped',
+)
+OF_RELEASE = {'4ff12a25': CASES, '4be988b2': LATER_CASES, '31f84971': SIX_CASES}
 X = np.sin(np.arange(32 * 8) ** 2).astype(np.float32).reshape(32, 8)
 Y = 2 * X[:, :4]
 

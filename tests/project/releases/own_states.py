@@ -1,7 +1,7 @@
 """A user's program that stores the state of a method with its own code.
 
-No migration reaches such files, so the trees of these states must never change.
-`own_states.tar.xz` is of this program, so its numbers must not change either.
+No migration reaches such files, so a new field in a state needs a public call that adds it.
+`own_states.tar.xz` is of this program, so its numbers must not change.
 """
 
 import itertools
@@ -19,7 +19,10 @@ OPTIMIZERS = {
   'adamw': optax.adamw(optax.linear_schedule(0.03, 0.01, 30)),
   'muon': optax.contrib.muon(0.05, weight_decay=0.01),
 }
-HEAVY_BALL = optax.sgd(0.03, momentum=0.9)
+OTHER_OPTIMIZERS = {
+  'sgd': optax.sgd(0.03, momentum=0.9),
+  'clipped': optax.chain(optax.clip_by_global_norm(1.0), OPTIMIZERS['adamw']),
+}
 OPTIONS = {
   'non_iid': True,
   'delay': 1,
@@ -91,11 +94,30 @@ COMPOSED_CASES = [
   for x in ('gossip_in_rounds', 'vote_in_rounds', 'by_group', 'mean_norm')
   for form in ('vmap', 'wrapped')
 ]
+# The six methods, as the recipes of 31f84971 fill their states
+SIX_CASES = [
+  *(
+    f'{x}-{form}'
+    for x in (*VARIANTS, 'quantized_all_reduce', 'quantized_all_reduce+8_bits')
+    for form in ('adamw-wrapped', 'muon-vmap', 'clipped-wrapped')
+    if not x.startswith('gossip')
+  ),
+  # These states do not compress, so there are fewer of them.
+  'gossip-adamw-wrapped',
+  'gossip-muon-vmap',
+  'gossip+non_iid-clipped-wrapped',
+  *(
+    f'{x}-clipped-{form}'
+    for x in ('quantized_all_reduce', 'error_feedback', 'local_steps')
+    for form in ('vmap', 'fsdp', 'flat')
+  ),
+]
 OF_RELEASE = {
   '0b032b8': CASES,
   'e5a10ce7': CASES + LATER_CASES,
   '4ff12a25': CASES + LATER_CASES + FLAT_CASES,
   '4be988b2': QUANTIZED_CASES + COMPOSED_CASES,
+  '31f84971': SIX_CASES,
 }
 BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
 
@@ -156,7 +178,7 @@ class Program:
       arguments |= BITS.get(x) or {x: OPTIONS[x]}
     method = COMPOSITIONS.get(name) or getattr(dsgd, name)
     self.tx = method(
-      (OPTIMIZERS | {'sgd': HEAVY_BALL})[optimizer],
+      (OPTIMIZERS | OTHER_OPTIMIZERS)[optimizer],
       axis_name='workers',
       **arguments,
     )

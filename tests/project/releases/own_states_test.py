@@ -69,7 +69,7 @@ def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
 
 
 @pytest.mark.sampled
-@in_each_release([x for x in STORED if x[1] in RESUMED])
+@in_each_release([x for x in STORED if x[1] in RESUMED or x[0] == '31f84971'])
 def test_a_state_resumes_as_well_as_it_did(stored, case):
   """The methods promise a loss, not iterates."""
   program = own_states.Program(case)
