@@ -27,6 +27,10 @@ def name_of(page):
   return page.relative_to(ROOT).as_posix().removeprefix('docs/')
 
 
+def code_of(page):
+  return [code for code, _ in BLOCKS.findall(page.read_text())]
+
+
 def with_expected_losses(printed, expected):
   """Signs flip with a machine's rounding, so a loss may be off by 0.01, and by a tenth at most."""
   shown = iter(LOSS.findall(expected))
