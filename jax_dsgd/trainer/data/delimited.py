@@ -35,9 +35,7 @@ class Layout(NamedTuple):
   index: Collection[str] = ()  # and those that it declares as the index
 
 
-class Row(NamedTuple):
-  """The cells of a row, the line in which it begins, and its text in the file."""
-
+class _Row(NamedTuple):
   line: int
   cells: list[str]
   text: str
@@ -74,7 +72,7 @@ def layout(
   notes += doubts
   if quoting != 'quoted':
     lines = [_quoted(line, delimiter) for line in lines]
-  rows = rows_of(lines, delimiter)
+  rows = _rows(lines, delimiter)
   sample = list(itertools.islice(rows, _SAMPLE_ROWS))
   width = _usual_width(sample)
   while sample and _is_title(sample[0], width):
@@ -203,8 +201,10 @@ def _reader(lines: list[str], delimiter: str, **dialect: Any) -> Any:
   return csv.reader([*lines, '\n'], delimiter=delimiter, **dialect)
 
 
-def rows_of(lines: list[str], delimiter: str, **dialect: Any) -> Iterator[Row]:
-  """Yields the rows that are not empty. A quoted cell may span lines."""
+def read_rows(
+  lines: list[str], delimiter: str, **dialect: Any
+) -> Iterator[tuple[list[str], int, int]]:
+  """Yields the cells of each row that is not empty, and the bounds of its lines."""
   reader = _reader(lines, delimiter, **dialect)
   start = 0
   try:
@@ -212,7 +212,7 @@ def rows_of(lines: list[str], delimiter: str, **dialect: Any) -> Iterator[Row]:
       if cells and reader.line_num > len(lines):
         raise csv.Error('the file ends')
       if any(map(str.strip, cells)):
-        yield Row(start + 1, cells, ''.join(lines[start : reader.line_num]))
+        yield cells, start, reader.line_num
       start = reader.line_num
   except csv.Error as error:
     raise ValueError(
@@ -221,7 +221,12 @@ def rows_of(lines: list[str], delimiter: str, **dialect: Any) -> Iterator[Row]:
     ) from None
 
 
-def _usual_width(rows: list[Row]) -> int:
+def _rows(lines: list[str], delimiter: str) -> Iterator[_Row]:
+  for cells, start, stop in read_rows(lines, delimiter):
+    yield _Row(start + 1, cells, ''.join(lines[start:stop]))
+
+
+def _usual_width(rows: list[_Row]) -> int:
   counts = collections.Counter(len(row.cells) for row in rows)
   return max(counts, key=lambda width: (counts[width], width), default=0)
 
@@ -236,7 +241,7 @@ def _agreement(lines: list[str], delimiter: str) -> int:
     return 0
   rows = []
   try:
-    for row in rows_of(
+    for row in _rows(
       _stripped(sample) if delimiter == ' ' else sample, delimiter
     ):
       rows.append(row)
@@ -246,7 +251,7 @@ def _agreement(lines: list[str], delimiter: str) -> int:
   return sum(len(row.cells) == width > 1 for row in rows)
 
 
-def _is_title(row: Row, width: int) -> bool:
+def _is_title(row: _Row, width: int) -> bool:
   """Tells whether a row before the table is a comment, or a single cell of text."""
   first, *others = row.cells
   if first == '#' and len(others) == width:  # the header of `np.savetxt`
@@ -257,7 +262,7 @@ def _is_title(row: Row, width: int) -> bool:
   return is_alone and (width > 2 or len(row.cells) < width or first == 'sep=')
 
 
-def _names(header: Row, rows: list[Row], width: int) -> list[str]:
+def _names(header: _Row, rows: list[_Row], width: int) -> list[str]:
   """Returns the names of the columns."""
   names = [cell.strip() for cell in header.cells]
   if len(names) == width + 1 and names[0] == '#':
@@ -279,7 +284,7 @@ def _names(header: Row, rows: list[Row], width: int) -> list[str]:
   return names
 
 
-def _has_header(rows: list[Row], width: int) -> bool:
+def _has_header(rows: list[_Row], width: int) -> bool:
   """Tells whether the first row holds names, by comparing each cell with those below it."""
   if len(rows[0].cells) != width:
     return any(_number(cell) is None for cell in rows[0].cells)

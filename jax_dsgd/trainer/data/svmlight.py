@@ -26,7 +26,7 @@ def read(stream: IO[bytes]) -> tuple[Any, np.ndarray]:
   ordered = [_in_order(line) for line in lines]
   text = io.BytesIO('\n'.join([*ordered, '']).encode())
   try:
-    matrix, labels = sklearn.datasets.load_svmlight_file(text, zero_based=True)
+    matrix, labels = sklearn.datasets.load_svmlight_file(text, zero_based=True)  # pyright: ignore[reportArgumentType]
   except (ValueError, OverflowError) as error:
     number = text.getvalue().count(b'\n', 0, text.tell())
     raise ValueError(

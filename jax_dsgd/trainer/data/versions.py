@@ -24,9 +24,7 @@ class Text(enum.IntEnum):
   """The versions of the text reader, each named after the files whose tokens it changed."""
 
   FIRST = 1
-  RECORDS = (
-    2  # rows of CSV, long records, and texts with their own start or end token
-  )
+  RECORDS = 2  # rows of CSV, long records, and texts with a start or end token
   CHATS = 3  # chats in other than the normal form, titles, and empty columns
   ALIASES = 4  # roles such as 'human', and tables without quoting
   SPEECH = 5  # such tables with whole cells in quotation marks

@@ -126,15 +126,15 @@ def of_table(stream: IO[bytes], column: Column, **quoting: Any) -> Records:
       if names.count(name) > 1:
         raise ValueError(f'several columns are named {name!r}')
   lines[:start] = ['\n'] * start
-  for line, cells, _ in delimited.rows_of(
-    lines, strict=True, **dialect, **quoting
-  ):
+  rows = delimited.read_rows(lines, strict=True, **dialect, **quoting)
+  for cells, above, _ in rows:
+    where = f'line {above + 1}'
     if len(cells) < len(names) or any(cells[len(names) :]):
       raise ValueError(
-        f'line {line} has {len(cells)} cells for {len(names)} columns: '
+        f'{where} has {len(cells)} cells for {len(names)} columns: '
         f'quote each cell that has {dialect["delimiter"]!r}'
       )
-    yield dict(zip(names, cells, strict=False)), f'line {line}'
+    yield dict(zip(names, cells, strict=False)), where
 
 
 def of_json(stream: IO[bytes], column: Column) -> Records:
