@@ -89,7 +89,6 @@ def test_the_second_tier_has_representatives_the_five_methods_and_its_list(
     'five[error_feedback]',
     'law[choco_sgd]',
     'five[sign_momentum]',
-    'law[gossip]',
     'audit[b]',
   }
 
