@@ -33,7 +33,7 @@ def test_each_method_trains_and_replays(method, tmp_path, emulated_ray):
     ({'workers': 0}, '^config.workers must be'),
     (
       {'algorithm.name': 'dsg'},
-      "^config.algorithm.name must be .*got 'dsg' .*'dgs'",
+      "^config.algorithm.name must be .*'dgs'.* got 'dsg'",
     ),
     ({'algorithm.fraction': 2.0}, '^config.algorithm: .*2'),
     (

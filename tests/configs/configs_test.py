@@ -14,7 +14,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 NAMES = sorted(
   path.stem
   for path in (ROOT / 'configs').glob('*.py')
-  # The last are for `jax-dsgd serve` and experiments.meta.train
+  # The last two have their own tests: one runs on Ray, and one is for experiments.meta.train.
   if path.stem not in ('__init__', 'base', 'asynchronous', 'lopt_a')
 )
 

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import checkpoint, simulation
+from jax_dsgd import checkpoint, servers, simulation
 from jax_dsgd._internal import leaves, paths
 from jax_dsgd._internal.formats import stored
 from jax_dsgd.actors._policies import drivers
@@ -59,6 +59,10 @@ class Store(contextlib.ExitStack):
       like = jax.tree.map(jnp.asarray, flow.snapshot())
       trace = driver.trace()
       flow.restore(jax.device_get(self._checkpoints.restore(like)), trace)
+      if np.isnan(flow.nbytes).any():  # Formats 1 and 2 stored no byte counts.
+        job = flow.program.job
+        sizes = servers.message_bytes(job.method, job.params)
+        flow.nbytes[:] = trace.pushes.sum() * np.array(sizes)
       seconds = float(trace.seconds[-1])
     flow.pool.start_clock(seconds)
 

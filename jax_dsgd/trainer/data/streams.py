@@ -7,9 +7,8 @@ any state of its input, and each process reads only for its own workers.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -121,44 +120,6 @@ def prefetched(
 
   with contextlib.closing(iterator):
     yield take
-
-
-def with_replacement(
-  dataset: datasets.Dataset,
-  parts: Sequence[np.ndarray],
-  batch_size: int,
-  *,
-  seed: int,
-) -> Stream:
-  """Returns a stream in which each worker samples from its part with replacement."""
-  feed, indices_at = sampled(parts, batch_size, seed=seed)
-  return Stream(
-    read=from_feed(dataset, feed).read,
-    on_device=lambda steps: _gather(dataset, indices_at, slice(None)),
-  )
-
-
-def sampled(
-  parts: Sequence[np.ndarray], batch_size: int, *, seed: int
-) -> tuple[feeds.Feed, Callable[..., jax.Array]]:
-  """Returns the feed of that stream, and its `(step, worker) -> indices` for tracing."""
-  sizes = jnp.array([part.size for part in parts])
-  # [workers, examples]: shorter parts are padded, and padding is never drawn.
-  longest = max(part.size for part in parts)
-  padded = jnp.array([np.resize(part, longest) for part in parts])
-
-  @jax.jit
-  @functools.partial(jnp.vectorize, signature='(),()->(batch)')
-  def indices_at(step, worker):
-    key = key_at(seed, step, worker)
-    return padded[
-      worker, jax.random.randint(key, (batch_size,), 0, sizes[worker])
-    ]
-
-  def indices(step, steps=1):
-    return np.asarray(indices_at(*np.mgrid[step : step + steps, : len(parts)]))
-
-  return feeds.Feed(indices), indices_at
 
 
 def key_at(seed: int, step: jax.Array, worker: jax.Array) -> jax.Array:

@@ -65,6 +65,15 @@ def train(words):
   return training.run(config, given['workdir'])
 
 
+def test_the_command_of_pipelines_drops_accumulation(tmp_path, capsys):
+  choice = DIGITS._replace(overrides=DIGITS.overrides | {'accumulation': 2})
+  plan.run(choice, cluster(tmp_path), str(tmp_path / 'plan.png'))
+  pipelines, equal = commands(capsys.readouterr().out)
+  assert '--config.accumulation=1' in pipelines
+  assert '--config.accumulation=2' not in pipelines
+  assert '--config.accumulation=2' in equal
+
+
 def test_uneven_shares_are_faster(tmp_path, capsys):
   found = plan.run(DIGITS, cluster(tmp_path), str(tmp_path / 'plan.png'))
   assert [x.micro_batches for x in found.pipelines] == [7] * 4 + [1] * 4

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+from jax_dsgd.trainer.assembly import stored_objects
 from jax_dsgd.trainer.data import arrays, feeds, streams
 
 X = np.arange(30.0)
@@ -15,7 +16,9 @@ STREAMS = {
   'epochs': lambda: streams.from_feed(
     DATA, feeds.own_parts(PARTS, 4, workers=3)
   ),
-  'with replacement': lambda: streams.with_replacement(DATA, PARTS, 4, seed=1),
+  'with replacement': lambda: streams.from_feed(
+    DATA, stored_objects.with_replacement(PARTS, 4, seed=1)
+  ),
 }
 
 
