@@ -35,7 +35,7 @@ def learner_and_steps(
 ) -> tuple[learner.Learner, int]:
   """Returns the first two arguments of `final_loss` for a variant of the config."""
   config = loading.read(loading.load('methods'), method)
-  loading.override(config, {'runtime': 'ray', **fields})
+  loading.override(config, {'runtime': 'ray', 'takeover': True, **fields})
   settings: Any = config.to_dict()
   return learner.of_config(settings), settings['steps']
 
@@ -55,7 +55,7 @@ def final_loss(
       actors.Sites(lambda: of_config, actors.Emulated(absences)) as sites,
       checkpoint.Checkpoints(folder) as checkpoints,
     ):
-      sites.start(checkpoints)
+      sites.start(checkpoints, whole_state=False)
       sites.advance(stop)
       yield sites
 

@@ -29,7 +29,12 @@ from jax_dsgd.trainer.engines import learner
 
 BALANCE = 6
 SPEEDS = (4, 4, 1), (2, 4, 1)  # in each half
-_FIELDS = {'runtime': 'ray', 'workers': 3, 'batch_size': 3 * 2 * BALANCE}
+_FIELDS = {
+  'runtime': 'ray',
+  'workers': 3,
+  'batch_size': 3 * 2 * BALANCE,
+  'takeover': True,
+}
 _SECONDS = 0.4  # per micro-batch, at a speed of 1
 _WARM, _TIMED = 16, 64  # steps
 

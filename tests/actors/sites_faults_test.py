@@ -358,7 +358,8 @@ def test_a_change_or_a_resume_does_not_throw_gossips_models_apart(
     ),
   )
   records = actors.Records(tmp_path, log_every=1)
-  lines = train(job, 120, [(3, 100, 103)], records=records).metrics
+  outages = [(3, 100, 103)]
+  lines = train(job, 120, outages, records=records, whole_state=False).metrics
   lines += train(job, 140, records=records).metrics
   distance = np.sqrt([x['loss'] for x in lines])
   assert distance[100:].max() < 1.25 * distance[97]

@@ -3,7 +3,6 @@
 import json
 import logging
 import re
-from typing import Any, NamedTuple
 
 import chex
 import numpy as np
@@ -23,34 +22,21 @@ def error_feedback():
   return dsgd.error_feedback(optax.adam(0.1), **AXIS)
 
 
-class WindowState(NamedTuple):
-  window_step: Any
-
-
-def with_own_window():
-  """A user's state with a field that the state of the five methods has too."""
-  window = optax.GradientTransformation(
-    lambda _: WindowState(np.int32(0)), lambda x, state, _: (x, state)
-  )
-  return optax.chain(window, SGD)
-
-
 @pytest.mark.parametrize(
-  ('method', 'takeover', 'expected'),
+  ('method', 'takeover', 'whole_state', 'expected'),
   [
-    (lambda: SGD, None, (False, True)),
-    (lambda: SGD, True, (True, True)),
-    (with_own_window, None, (False, True)),
-    (error_feedback, None, (True, False)),
-    (error_feedback, False, (False, False)),
+    (lambda: SGD, None, None, (False, True)),
+    (lambda: SGD, True, None, (True, True)),
+    (error_feedback, None, None, (False, True)),
+    (error_feedback, True, False, (True, False)),
   ],
 )
-def test_only_the_five_methods_leave_the_rules_of_0_3_0(
-  method, takeover, expected, tmp_path, caplog
+def test_no_data_are_taken_over_and_no_state_is_dropped_unasked(
+  method, takeover, whole_state, expected, tmp_path, caplog
 ):
   job, records = job_of(method(), takeover=takeover), actors.Records(tmp_path)
   with caplog.at_level(logging.INFO):
-    train(job, 2, records=records)
+    train(job, 2, records=records, whole_state=whole_state)
     # The stored run keeps the user's choice.
     run = train(job_of(job.method), 6, [(2, 3, 99)], records=records)
   rules = re.findall(r'takeover=(\w+): .* whole_state=(\w+)', caplog.text)
@@ -107,7 +93,7 @@ def test_a_resume_uploads_only_what_the_sites_disks_lack(
       sites_of(job) as sites,
       checkpoint.Checkpoints(tmp_path / 'run') as saved,
     ):
-      sites.start(saved)
+      sites.start(saved, whole_state=name == 'muloco')
       sites.advance(stop)
       sites.checkpoint(wait=True)
       rows = sites.rows()['params']

@@ -15,6 +15,7 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, checkpoint
 from jax_dsgd.actors._sites import roster, shares
+from jax_dsgd.trainer.config import base
 from tests.actors.sites_state_test import METHODS
 from tests.actors.sites_test import AXIS, SHAPE, job_of, sites_of, train
 
@@ -74,9 +75,9 @@ def test_the_global_batch_does_not_depend_on_the_shares(unequal, caplog):
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', METHODS)
 def test_a_run_replays_with_its_shares(name, unequal, tmp_path, monkeypatch):
-  job = balanced(METHODS[name]())
+  job = balanced(METHODS[name](), takeover=name in base.CALLS)
   records = actors.Records(tmp_path)
-  train(job, 12, [(1, 5, 7)], records=records)
+  train(job, 12, [(1, 5, 7)], records=records, whole_state=not job.takeover)
   run = train(job, 20, records=records)
   assert len({tuple(x) for x in run.trace.examples}) > 3
   monkeypatch.setattr(roster.Threads, 'times', lambda *_: (1.0, 0.0))

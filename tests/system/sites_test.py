@@ -176,7 +176,9 @@ def of_two_processes():
     records = actors.Records(
       workdir, log_every=4, on_log=lines.append, should_stop=script().__next__
     )
-    run = train(job(method), steps=10**6, pool=pool, records=records)
+    run = train(
+      job(method), steps=10**6, pool=pool, records=records, whole_state=False
+    )
     assert run.restarts == 1, log.getvalue()
     first = train(job(method), steps=4, pool=actors.Emulated()).metrics[0]
     for name in ('loss', 'size', 'bytes_on_link'):

@@ -61,7 +61,7 @@ from jax_dsgd.actors._sites import (
 )
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.group import Group
-from jax_dsgd.actors._sites.history import Change
+from jax_dsgd.actors._sites.history import Change, History
 from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
 from jax_dsgd.actors._sites.saver import Request, Saver
@@ -401,11 +401,8 @@ class Sites:
     group, checkpoints = self._group, self._saver.checkpoints
     self._joins.cancel()
     self._saver.cancel()
-    step, state, history = (
-      0,
-      self._initial,
-      run_defaults.of_new_run(self.learner),
-    )
+    step, state = 0, self._initial
+    history = History(balance=self.learner.balance)
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:

@@ -74,7 +74,7 @@ class History:
   changes: list[Change] = dataclasses.field(default_factory=list)
   segments: list[Any] = dataclasses.field(default_factory=list)
   totals: dict[str, float] = dataclasses.field(default_factory=dict)
-  whole_state: bool = False
+  whole_state: bool = True
   origin: Origin | None = None
   takes_over: bool = False
   balance: int | None = None

@@ -1,8 +1,4 @@
-"""Which defaults a run has: those of its method, or those that it was stored with.
-
-The six methods take over data and save the shared state. All other methods keep the
-behavior of release 0.3.0, whose programs expect exact resumes and no foreign reads.
-"""
+"""The settings of a run: those that the user gives, or else those of its history."""
 
 from __future__ import annotations
 
@@ -17,14 +13,6 @@ from jax_dsgd.actors._sites.history import History
 from jax_dsgd.actors._sites.learner import Learner
 
 _LOG = logging.getLogger('jax_dsgd.actors')
-
-
-def of_new_run(learner: Learner) -> History:
-  """Returns an empty history with the defaults of the method."""
-  is_builtin = membership.has_builtin_method(_row(learner)['state'])
-  return History(
-    whole_state=not is_builtin, takes_over=is_builtin, balance=learner.balance
-  )
 
 
 def choose(
@@ -63,13 +51,9 @@ def balance(history: History, learner: Learner) -> int | None:
   return history.balance
 
 
-def _row(learner: Learner) -> learner_lib.Row:
-  return learner_lib.row_shapes(learner, tuple(range(learner.workers)))
-
-
 def _restarted(learner: Learner) -> list[str]:
   """Returns the fields of the state that a joiner starts anew, such as `residual`."""
-  row = _row(learner)
+  row = learner_lib.row_shapes(learner, tuple(range(learner.workers)))
   names = membership.restarted(row, joins=True)
   params = [
     x.removeprefix('params') for x in rows.by_name({'params': row['params']})

@@ -63,8 +63,8 @@ def train_across_sites(
     shards: the devices over which a site shards its model, or one number per site.
     hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
     whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
-      for bit. Otherwise they hold what a joiner copies, from one site. With None, that is so
-      for the six methods alone, and a resumed run continues as before.
+      for bit. Otherwise they hold what a joiner copies, from one site. None means True for a
+      new run, and the stored setting for a resumed one.
 
   Returns:
     The mean of the members' models, the trace and the metrics.

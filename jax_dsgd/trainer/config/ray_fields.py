@@ -49,8 +49,8 @@ FIELDS = {
     kinds.BOOL,
     None,
     'Across sites: whether checkpoints hold the state of every site, for a bit-exact resume. '
-    'By default the six methods save only what a joiner copies, and a resumed run continues as '
-    'before.',
+    'Otherwise they hold only what a joiner copies. `None` means `True` for a new run, and the '
+    'stored setting for a resumed one.',
     may_change=True,
   ),
   'checkpoint_seconds': Field(
@@ -69,8 +69,8 @@ FIELDS = {
   'takeover': Field(
     kinds.BOOL,
     None,
-    'Across sites: whether sites compute the batches of absent and slower ones. By default that '
-    'is on for the six methods alone, and a resumed run continues as before.',
+    'Across sites: whether sites compute the batches of absent and slower ones. `None` means '
+    '`False` for a new run, and the stored setting for a resumed one.',
     may_change=True,
   ),
   'balance': Field(
