@@ -9,10 +9,7 @@ does, and its constants, such as a fan-in, can make the results differ.
 from __future__ import annotations
 
 import collections
-import contextlib
-import functools
 import math
-import os
 import warnings
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -23,7 +20,7 @@ import numpy as np
 import optax
 from jax.extend import core
 
-from jax_dsgd import collectives, compressors
+from jax_dsgd import collectives
 from jax_dsgd._internal import dataflow, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 
@@ -47,12 +44,6 @@ _OPAQUE = (
 )
 # Primitives that only move entries
 _MOVES = ('concatenate', 'reshape', 'split')
-# The folders and files whose operations belong to the code that calls them
-_BUILDING_BLOCKS = (
-  *(x.__path__[0] + os.sep for x in (jax, optax, compressors)),
-  *(str(x.__file__) for x in (contextlib, functools, leaves)),
-)
-_LIBRARY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class Operation(NamedTuple):
@@ -62,13 +53,11 @@ class Operation(NamedTuple):
     primitive: its name.
     detail: the lengths along which it combines entries, or a constant operand.
     is_matrix_product: whether it multiplies matrices.
-    user_line: 'file:line' if the user's code runs it, else None.
   """
 
   primitive: str
   detail: Hashable
   is_matrix_product: bool
-  user_line: str | None
 
 
 def trace(
@@ -212,10 +201,7 @@ class _Sources(dataflow.Analysis[frozenset[Any]]):
 
 
 def _operations(
-  program: Program,
-  select: Selection,
-  operands: Sequence[Hashable] = (),
-  caller: str | None = None,
+  program: Program, select: Selection, operands: Sequence[Hashable] = ()
 ) -> Iterator[Operation]:
   """Yields what a program may owe to the shapes of its inputs.
 
@@ -223,7 +209,6 @@ def _operations(
     program: the program.
     select: which of its equations count.
     operands: which constants its last inputs are; None for other values.
-    caller: the user's line that runs it, if any.
   """
   known = {v: v.aval.shape for v in program.constvars}
   known.update(zip(program.invars[::-1], operands[::-1], strict=False))
@@ -250,12 +235,11 @@ def _operations(
     if not details and not inner:
       continue
 
-    line = _user_line(eqn, caller)
     is_product = name == 'dot_general' and eqn.outvars[0].aval.ndim > 1
     for detail in details:
-      yield Operation(name, detail, is_product, line)
+      yield Operation(name, detail, is_product)
     for called in inner:
-      yield from _operations(called, select, constants, line)
+      yield from _operations(called, select, constants)
 
 
 def _inner_programs(eqn: Any) -> list[Program]:
@@ -267,17 +251,6 @@ def _inner_programs(eqn: Any) -> list[Program]:
 
 def _is_in(eqn: Any, scopes: Sequence[str]) -> bool:
   return not set(scopes).isdisjoint(str(eqn.source_info.name_stack).split('/'))
-
-
-def _user_line(eqn: Any, caller: str | None) -> str | None:
-  """Returns the user's line that runs an equation; None if a transform of the library does."""
-  traceback = eqn.source_info.traceback
-  for frame in traceback.frames if traceback else ():
-    if not frame.file_name.startswith(_BUILDING_BLOCKS):
-      is_library = frame.file_name.startswith(_LIBRARY)
-      return None if is_library else f'{frame.file_name}:{frame.line_num}'
-  # The traceback ends where the equation's program begins.
-  return caller
 
 
 def _variables(operands: Sequence[Any]) -> list[Any]:

@@ -127,20 +127,18 @@ def _prefer_leaves(
     nonlocal chosen
     if chosen is not None:
       return chosen.update(updates, state, params, **extra)
-    traced = programs
-    if traced.on_shard is None:
-      traced = _trace(tx, like, layout, extra)
-
     try:
       results = on_leaves.update(updates, state, params, **extra)
     except _TRACING_ERRORS:
+      traced = programs
+      if traced.on_shard is None:
+        traced = _trace(tx, like, layout, extra)
       if _needs_leaves(traced, layout):
         raise
       results = on_shards.update(updates, state, params, **extra)
       _warn_of_shards(traced, layout)
       chosen = on_shards
     else:
-      _warn_of_own_code(traced)
       chosen = on_leaves
     return results
 
@@ -173,23 +171,6 @@ def _warn_of_shards(programs: _Programs, layout: shards.Layout) -> None:
       'per_shard: this transform cannot run on whole leaves, so its norms and scales are those '
       'of a shard; pass whole_leaves=False to accept that, or chain what needs whole leaves '
       'outside of per_shard',
-      stacklevel=2,
-    )
-
-
-def _warn_of_own_code(programs: _Programs) -> None:
-  """Warns of the user's code that combines entries: it may be meant for a shard."""
-  if programs.on_shard is None or programs.on_leaves is None:
-    return
-  on_shard, on_leaves = map(jaxprs.without_dead_code, programs)
-  changed = entrywise.differences(
-    on_shard, on_leaves, entrywise.outside(shards.SCOPE)
-  )
-  if line := next((x.user_line for x in changed if x.user_line), None):
-    warnings.warn(
-      f'per_shard: the code at {line} is not entrywise and sees whole leaves, so its scales and '
-      'k are not those of a shard; pass whole_leaves=False to run the transform on each shard, '
-      'as in version 0.1.0, or whole_leaves=True to keep whole leaves',
       stacklevel=2,
     )
 

@@ -259,15 +259,15 @@ class Workers(WorkerAxis):
 
     Everything else computes what it does on whole leaves, such as clipping,
     trust ratios and Muon. Dion, and lazy, robust and group means send whole
-    leaves. Your own code that is not entrywise sees whole leaves too, and warns.
+    leaves. Your own code that is not entrywise sees whole leaves too.
 
     Args:
       tx: a mean, or a whole algorithm.
       specs: the PartitionSpec of each parameter over the mesh's other axes, or
         a prefix of that tree.
       whole_leaves: False runs all of `tx` on each shard, as your own compression
-        needs; norms are then those of a shard. True keeps whole leaves without a
-        warning. None runs on shards, with a warning, what works leaf by leaf and
+        needs; norms are then those of a shard. True always keeps whole
+        leaves. None runs on shards, with a warning, what works leaf by leaf and
         cannot see whole leaves, such as `clip_by_block_rms` chained with `demo`.
 
     Raises:
@@ -508,8 +508,8 @@ class Workers(WorkerAxis):
     """Makes one gradient of one per worker, in a program with one copy of the parameters.
 
     Put it first in a chain: what follows sees one mean gradient. With top-k or
-    signs, put an adaptive optimizer into `tx`, as `algorithms.compressed_updates`
-    does. The state of `tx` has one row per worker; the rest of the state is as
+    signs, put an adaptive optimizer into `tx`, before the compressed mean.
+    The state of `tx` has one row per worker; the rest of the state is as
     usual. Clipping of each worker's own gradient goes into `tx`. Flax's annotations
     of the state begin with the workers' axis, and `update` warns under a `jit`
     that does not shard it by worker. Prefer `wrap_step`, which takes all methods.

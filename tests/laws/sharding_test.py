@@ -254,17 +254,6 @@ def top_1(u):
   return jnp.where(u == u.max(), u, 0)
 
 
-def library_top_1(u):
-  compressor = compressors.top_k(k=1)
-  key = jax.random.key(0)
-  return compressor.decode(compressor.encode(key, u), u, key)
-
-
-def marked_top_1(u):
-  with jax.named_scope('exchange'):
-    return top_1(u)
-
-
 NEEDS_VALUE = optax.GradientTransformationExtraArgs(
   optax.init_empty_state,
   lambda u, state, params, *, value: (optax.tree.scale(value, u), state),
@@ -273,45 +262,16 @@ VALUE = {'value': 1.0}
 BLOCK_RMS = optax.clip_by_block_rms(1.0)
 
 
-def test_own_compression_sees_whole_leaves_and_warns_unless_told():
+def test_own_compression_sees_whole_leaves_unless_told():
   def updates(**options):
     step = first_step(on_each_leaf(top_1), **options)
     return step(TWO_LEAVES)['first'][0, :, 0].tolist()
 
-  line = f'sharding_test.py:{top_1.__code__.co_firstlineno + 1} '
-  with pytest.warns(UserWarning, match=f'{line}.*whole_leaves=False'):
-    assert updates() == [0, 0, 0, 4]
+  assert updates() == [0, 0, 0, 4]
   assert updates(whole_leaves=True) == [0, 0, 0, 4]
   assert updates(whole_leaves=False) == [0, 1, 0, 4]
   with pytest.raises(ValueError, match='whole_leaves must be True, False or'):
     updates(whole_leaves='no')
-
-
-OWN_COMPRESSION = {
-  'jitted': on_each_leaf(jax.jit(top_1)),
-  'from a compressor': on_each_leaf(library_top_1),
-  'from optax': on_each_leaf(lambda u: optax.tree.norm(u) * jnp.sign(u)),
-  'marked, beside a norm': optax.chain(CLIP, on_each_leaf(marked_top_1)),
-  'with an argument': optax.chain(on_each_leaf(top_1), NEEDS_VALUE),
-  'in local steps': diloco(on_each_leaf(top_1), SGD),
-}
-
-
-@pytest.mark.parametrize('name', OWN_COMPRESSION)
-def test_own_compression_is_found(name):
-  with pytest.warns(
-    UserWarning, match='per_shard: the code at .*sharding_test'
-  ):
-    jax.eval_shape(first_step(OWN_COMPRESSION[name], VALUE), TWO_LEAVES)
-
-
-def test_own_code_that_changes_no_update_does_not_warn():
-  log_norm = optax.GradientTransformation(
-    lambda params: jnp.zeros(()),
-    lambda updates, state, params: (updates, optax.tree.norm(updates)),
-  )
-  halve = on_each_leaf(lambda u: u / 2)
-  jax.eval_shape(first_step(optax.chain(log_norm, halve, CLIP)), TWO_LEAVES)
 
 
 def in_basis():

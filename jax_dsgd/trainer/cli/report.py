@@ -30,7 +30,7 @@ def main(argv: Sequence[str]) -> None:
     raise errors.ConfigError('the command must name the workdirs to compare')
   with errors.config_errors():
     report.compare(argv[1:], flags.FLAGS.output)
-  print(report.table(argv[1:], flags.FLAGS.target, names_baseline=True))
+  print(report.table(argv[1:], flags.FLAGS.target))
 
 
 def execute() -> None:

@@ -82,10 +82,8 @@ def test_seeds_of_a_setting_are_one_run(workdirs, tmp_path):
 def test_table_has_a_row_per_run(workdirs):
   head, rule, dense, sparse = report.table(workdirs).splitlines()
   assert set(rule) == {'-'}
-  assert (
-    head.split()
-    == 'run test accuracy worst local MB on a link fewer steps seconds compile s seeds'.split()
-  )
+  titles = 'run test accuracy worst local MB on a link fewer than dense'
+  assert head.split() == f'{titles} steps seconds compile s seeds'.split()
   assert dense.split() == 'dense 80 % 25 % 240.000 1.0 x 30 2.8 1.0 1'.split()
   assert sparse.split()[-11:] == '80 % 25 % 60.000 4.0 x 30 2.8 1.0 1'.split()
   assert len({len(line) for line in (head, rule, dense, sparse)}) == 1
@@ -198,7 +196,7 @@ def test_runs_of_different_kinds_are_not_compared(workdirs):
 
 
 def test_table_can_name_its_baseline(workdirs):
-  head = report.table(workdirs[::-1], names_baseline=True).splitlines()[0]
+  head = report.table(workdirs[::-1]).splitlines()[0]
   assert '  fewer than sparse, split.name=iid  ' in head
 
 
