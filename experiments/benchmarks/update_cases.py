@@ -29,6 +29,10 @@ COMPRESSORS = {
   'block_top_k': compressors.block_top_k(0.01),
   'top_k': compressors.top_k(0.01),
 }
+SPARSE = compressors.by_leaf(
+  (4096, compressors.then(COMPRESSORS['block_top_k'], COMPRESSORS['4bit'])),
+  (0, COMPRESSORS['sign']),
+)
 _ADAMW = optax.adamw(1e-3)
 _PMEAN = optax.stateless(lambda updates, _: jax.lax.pmean(updates, AXIS))
 
@@ -38,6 +42,12 @@ def _compressed(name: str, **options: Any) -> optax.GradientTransformation:
     COMPRESSORS[name], axis_name=AXIS, memory=memories.residual(), **options
   )
   return optax.chain(mean, _ADAMW)
+
+
+def _after_adamw(
+  exchange: optax.GradientTransformation,
+) -> optax.GradientTransformation:
+  return optax.chain(_ADAMW, exchange)
 
 
 def _muon(**options: Any) -> optax.GradientTransformation:
@@ -84,21 +94,26 @@ METHODS: dict[str, Callable[[], optax.GradientTransformation]] = {
     transforms.low_rank_mean(4, axis_name=AXIS, memory=memories.residual()),
     _ADAMW,
   ),
-  'sparse_updates': lambda: algorithms.sparse_updates(
-    _ADAMW, 0.01, axis_name=AXIS
+  'mean_of_senders': lambda: _after_adamw(
+    transforms.mean_of_senders(
+      SPARSE, axis_name=AXIS, memory=memories.residual()
+    )
   ),
-  'compressed_updates': lambda: algorithms.compressed_updates(
-    _ADAMW, axis_name=AXIS
+  'signs_after_adamw': lambda: _after_adamw(
+    transforms.compressed_mean(
+      COMPRESSORS['sign'], axis_name=AXIS, memory=memories.residual()
+    )
   ),
-  'majority_vote': lambda: algorithms.majority_vote(
-    _ADAMW, 1e-3, axis_name=AXIS
+  'vote_majority': lambda: _after_adamw(
+    transforms.vote_majority(axis_name=AXIS)
   ),
-  'gossip': lambda: algorithms.gossip(
-    _ADAMW,
-    topologies.ring(8),
-    COMPRESSORS['sign'],
-    axis_name=AXIS,
-    consensus_rate=0.8,
+  'mix_compressed': lambda: _after_adamw(
+    transforms.mix_compressed(
+      topologies.ring(8),
+      COMPRESSORS['sign'],
+      axis_name=AXIS,
+      consensus_rate=0.8,
+    )
   ),
   'muon': _muon,
   'muon_bfloat16': lambda: _muon(newton_schulz_dtype='bfloat16'),

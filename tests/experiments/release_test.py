@@ -10,7 +10,7 @@ from experiments.workloads import board, suite
 
 pytestmark = pytest.mark.slow
 # These name algorithms of the catalog, whose recurrences never change.
-CATALOG = {'families', 'local_updates', 'paper_wagma'}
+CATALOG = {'local_updates', 'paper_wagma'}
 
 
 def test_every_result_that_names_a_method_knows_its_runs():

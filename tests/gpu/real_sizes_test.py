@@ -8,7 +8,7 @@ import pytest
 
 from experiments.benchmarks import gpu_updates, llama, real_sizes, update_cases
 from experiments.benchmarks.update_cases import AXIS
-from jax_dsgd import algorithms, runtime, trainer, transforms
+from jax_dsgd import algorithms, memories, runtime, trainer, transforms
 from jax_dsgd.exchange import _stacks
 from jax_dsgd.trainer.aot import gpus, launches, pods
 from jax_dsgd.trainer.assembly import build
@@ -102,15 +102,22 @@ def test_a_step_of_gpt2_moves_less_than_45_gigabytes():
   assert launches.traffic(launches.read(text)) < 45e9
 
 
+def top_k_updates(inner, *, axis_name):
+  mean = transforms.mean_of_senders(
+    update_cases.SPARSE, axis_name=axis_name, memory=memories.residual()
+  )
+  return transforms.step_ahead(optax.chain(inner, mean))
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   ('method', 'shape'),
   [
     # The partitioner aborted where it cut both axes of a few rows.
-    (algorithms.sparse_updates, (4096,)),
+    (top_k_updates, (4096,)),
     (algorithms.cocktail_sgd, (4096,)),
-    (algorithms.sparse_updates, (40, 5120, 13_824)),
-    (algorithms.sparse_updates, (41, 5000, 13_824)),
+    (top_k_updates, (40, 5120, 13_824)),
+    (top_k_updates, (41, 5000, 13_824)),
   ],
   ids=['few_blocks', 'few_chunks', 'columns_of_13b', 'flat_blocks_of_13b'],
 )
@@ -135,7 +142,9 @@ def test_top_k_compiles_on_shards(method, shape):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('method', ['sign_server', 'sparse_updates', 'gossip'])
+@pytest.mark.parametrize(
+  'method', ['sign_server', 'mean_of_senders', 'mix_compressed']
+)
 def test_stacks_of_equal_matrices_save_kernels(method, monkeypatch):
   def kernels():
     tx = update_cases.METHODS[method]()

@@ -16,7 +16,12 @@ pytestmark = [
   pytest.mark.slow,
   pytest.mark.filterwarnings('ignore:gathering'),
 ]
-RECIPES = ('sparse_updates', 'compressed_updates', 'majority_vote', 'gossip')
+RECIPES = (
+  'mean_of_senders',
+  'signs_after_adamw',
+  'vote_majority',
+  'mix_compressed',
+)
 
 
 def given(params, gradients):
@@ -57,7 +62,8 @@ def test_messages_start_during_the_backward_pass(method):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-  'method', ['block_top_k', 'gossip', 'dsgd.gossip', 'dsgd.error_feedback']
+  'method',
+  ['block_top_k', 'mix_compressed', 'dsgd.gossip', 'dsgd.error_feedback'],
 )
 def test_a_message_that_xla_schedules_late_needs_few_gradients(method):
   assert gpu_updates.overlap(method).possible >= 0.5
