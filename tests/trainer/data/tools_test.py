@@ -294,6 +294,7 @@ def on_import(monkeypatch, tmp_path):
   with monkeypatch.context() as patch, versions.reading(1):
     patch.setattr(versions, 'LATEST', 1)
     assert train('old', path, 1, 'its_data:get') == 2
+  versions._importers.clear()  # As in a new process
   del sys.modules['its'], sys.modules['its.table'], sys.modules['its_data']
   yield lambda workdir: train(workdir, path, 2, 'its_data:get')
   del sys.modules['its'], sys.modules['its.table'], sys.modules['its_data']
