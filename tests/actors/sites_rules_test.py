@@ -27,11 +27,12 @@ def error_feedback():
   [
     (lambda: SGD, None, None, (False, True)),
     (lambda: SGD, True, None, (True, True)),
-    (error_feedback, None, None, (False, True)),
+    (error_feedback, None, None, (True, True)),
+    (error_feedback, False, None, (False, True)),
     (error_feedback, True, False, (True, False)),
   ],
 )
-def test_no_data_are_taken_over_and_no_state_is_dropped_unasked(
+def test_a_run_keeps_the_defaults_of_its_method_or_the_users_choice(
   method, takeover, whole_state, expected, tmp_path, caplog
 ):
   job, records = job_of(method(), takeover=takeover), actors.Records(tmp_path)

@@ -61,7 +61,7 @@ from jax_dsgd.actors._sites import (
 )
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.group import Group
-from jax_dsgd.actors._sites.history import Change, History
+from jax_dsgd.actors._sites.history import Change
 from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
 from jax_dsgd.actors._sites.saver import Request, Saver
@@ -402,7 +402,7 @@ class Sites:
     self._joins.cancel()
     self._saver.cancel()
     step, state = 0, self._initial
-    history = History(balance=self.learner.balance)
+    history = run_defaults.of_new_run(self.learner)
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:

@@ -69,8 +69,8 @@ FIELDS = {
   'takeover': Field(
     kinds.BOOL,
     None,
-    'Across sites: whether sites compute the batches of absent and slower ones. `None` means '
-    '`False` for a new run, and the stored setting for a resumed one.',
+    'Across sites: whether sites compute the batches of absent and slower ones. By default that '
+    'is on for the six methods alone, and a resumed run keeps its setting.',
     may_change=True,
   ),
   'balance': Field(
