@@ -48,6 +48,7 @@ from jax_dsgd.exchange._pooling import (
   deal_short_pools,
   pool_small_leaves,
 )
+from jax_dsgd.exchange._riders import Rider, with_rider
 from jax_dsgd.exchange._two_phase import (
   all_chunks_channel,
   chunk_mean_channel,
@@ -63,6 +64,7 @@ __all__ = (
   'Delivery',
   'ExchangeState',
   'Pools',
+  'Rider',
   'Traffic',
   'Trigger',
   'all_chunks_channel',
@@ -89,4 +91,5 @@ __all__ = (
   'update',
   'warn_above_dense',
   'warn_of_costly_gather',
+  'with_rider',
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import types
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ import numpy as np
 from jax_dsgd import collectives
 from jax_dsgd._internal import custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.exchange import _block_layout, _chunks
+from jax_dsgd.exchange import _block_layout, _chunks, _riders
 from jax_dsgd.exchange._block_layout import Bucket
 from jax_dsgd.exchange._channels import Channel, Delivery
 
@@ -70,8 +71,13 @@ def two_phase_blocks_channel(code: BlockCode, *, axis_name: str) -> Channel:
     lost = list(arrays)
     nbytes = 0
     arrived = None
-    for group in _block_layout.messages_of(buckets, workers):
-      results, arrived = _two_phases(code, group, arrays, arrived, axis_name)
+    messages = _block_layout.messages_of(buckets, workers)
+    for group in messages:
+      # A rider needs all gradients, so it takes the last message.
+      wire = _riders if group is messages[-1] else collectives
+      results, arrived = _two_phases(
+        code, group, arrays, arrived, wire, axis_name
+      )
       nbytes += arrived.nbytes // workers
       for bucket, (mean, error) in zip(group, results, strict=True):
         _put_leaves(bucket, mean, means)
@@ -93,6 +99,7 @@ def _two_phases(
   buckets: list[Bucket],
   arrays: list[Array],
   earlier: Array | None,
+  wire: types.ModuleType,
   axis_name: str,
 ) -> tuple[list[tuple[Array, Array]], Array]:
   """Exchanges buckets in one message per phase, after an earlier message has arrived.
@@ -125,7 +132,7 @@ def _two_phases(
       places.append((k, start, x.shape[1]))
   shapes = tuple(jax.tree.map(leaves.shape_of, sent))
   message = devices.after(earlier, jax.vmap(_to_message)(sent))
-  received = _from_messages(shapes, collectives.all_to_all(message, axis_name))
+  received = _from_messages(shapes, wire.all_to_all(message, axis_name))
 
   # Every owner averages its blocks, and keeps W times the error of its answer in their place.
   answers, errors = [], []
@@ -144,7 +151,7 @@ def _two_phases(
     )
 
   # The second phase: every owner sends its answer to all workers.
-  message = collectives.gather(_to_message(answers), axis_name)
+  message = wire.gather(_to_message(answers), axis_name)
   received = collectives.vary(_from_messages(shapes, message), axis_name)
   means = [_decode(code, n, received[k], start) for k, start, n in places]
   return list(zip(means, lost, strict=True)), message

@@ -12,6 +12,7 @@ import numpy as np
 from jax_dsgd import collectives, compressors, ledger, topologies
 from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.exchange import _riders
 from jax_dsgd.exchange._counting import warn_above_dense
 from jax_dsgd.exchange._stacks import stack_equal
 
@@ -123,7 +124,7 @@ def mean_channel(
     warn_of_costly_gather(coder, to_gather, workers)
     filler = gather_filler(to_gather)
     averaged = collectives.mean_of_payloads(to_average, axis_name)
-    gathered, _ = collectives.gather((to_gather, filler), axis_name)
+    gathered, _ = _riders.gather((to_gather, filler), axis_name)
 
     received = [
       leaf.decode(mean)

@@ -9,6 +9,7 @@ import optax
 
 from jax_dsgd import collectives, compressors, ledger, topologies
 from jax_dsgd._internal import leaves
+from jax_dsgd.exchange import _riders
 from jax_dsgd.exchange._channels import (
   Channel,
   Delivery,
@@ -43,7 +44,7 @@ def neighbor_channel(
     mixed = leaves.zeros(own)
     arrived = []
     for i, destinations in enumerate(round_.destinations):
-      header, other = collectives.permute(
+      header, other = _riders.permute(
         (headers[i], payloads), destinations, axis_name
       )
       arrived.append(header)

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax_dsgd import collectives, compressors, ledger, memories
 from jax_dsgd._internal import costs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.exchange import _chunks, _stacks
+from jax_dsgd.exchange import _chunks, _riders, _stacks
 from jax_dsgd.exchange._channels import (
   Channel,
   Delivery,
@@ -261,7 +261,7 @@ def _send_to_owners(
   groups = _stacks.groups_of(coder, vectors=False)
   of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
   payloads, lost = of_leaves.encode_with_error(_stacks.stack(tree, groups))
-  received = collectives.all_to_all(payloads, axis_name)
+  received = _riders.all_to_all(payloads, axis_name)
 
   means = []
   for leaf, parts in zip(of_own.leaves, received, strict=True):
@@ -312,7 +312,7 @@ def _send_to_all(
   of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
   payloads, lost = of_own.encode_with_error(_stacks.stack(chunks, groups))
   filler = gather_filler(payloads)
-  gathered, _ = collectives.gather((payloads, filler), axis_name)
+  gathered, _ = _riders.gather((payloads, filler), axis_name)
   nbytes = ledger.payload_bytes((payloads, filler))
   return Delivery(
     own=of_own.decode(payloads),

@@ -6,6 +6,7 @@ if this step's gradient were zero, so it is known before the exchange, and equal
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -21,22 +22,44 @@ Lazy = Callable[[], jax.Array]  # Only what a divisor needs is evaluated.
 _LAYOUTS = ('reshape', 'slice', 'split', 'squeeze', 'transpose', 'unstack')
 
 
+@dataclasses.dataclass(frozen=True)
+class Divisor:
+  """What a step is divided by.
+
+  Attributes:
+    value: computes the divisor.
+    moments: the positions of its second moments among the program's arguments.
+    centers: those of the momenta whose square is subtracted from a moment.
+  """
+
+  value: Lazy
+  moments: frozenset[int]
+  centers: frozenset[int]
+
+
 class _Value(NamedTuple):
   """A variable of the optimizer's program."""
 
   # The value if gradients, momenta and parameters were 0; None if it would be 0 too
   at_rest: Lazy | None
-  has_moment: bool = False  # whether a stored second moment enters `at_rest`
-  divisor: Lazy | None = None  # what a step has been divided by so far
+  # The positions of the stored second moments that enter `at_rest`, and of their centers
+  moments: frozenset[int] = frozenset()
+  centers: frozenset[int] = frozenset()
+  momenta: frozenset[int] = frozenset()  # the stored momenta that enter the value
+  divisor: Divisor | None = None  # what a step has been divided by so far
 
 
 def result_divisors(
   closed: Any, inputs: Sequence[facts.Fact], args: Sequence[Any]
-) -> list[Lazy | None]:
+) -> list[Divisor | None]:
   """Returns the divisor of each result of a program, or None, given the facts of its arguments."""
   values = [
-    _Value(functools.partial(jnp.asarray, x), has_moment=bool(fact.degree))
-    for x, fact in zip(args, inputs, strict=True)
+    _Value(
+      at_rest=functools.partial(jnp.asarray, x),
+      moments=frozenset([i] if fact.degree else []),
+      momenta=frozenset([i] if fact.terms & facts.MOMENTUM else []),
+    )
+    for i, (x, fact) in enumerate(zip(args, inputs, strict=True))
   ]
   return [x.divisor for x in _run(closed, inputs, values)]
 
@@ -58,26 +81,34 @@ def _run(
       value = _Value(lambda: jaxprs.read(constants, [atom])[0])
     is_step = fact.terms & facts.STEP and (fact.degree or 0) <= 1
     if is_step or fact.terms & facts.WEIGHTS or fact.value == 0:
-      return _Value(None, divisor=value.divisor)
+      momenta = value.momenta if is_step else frozenset()
+      return _Value(None, momenta=momenta, divisor=value.divisor)
     return value
 
   for eqn in jaxpr.eqns:
     operands = list(map(read, eqn.invars))
     results = _lazy_results(eqn, [x.at_rest for x in operands])
-    has_moment = any(results) and any(x.has_moment for x in operands)
+    moments, centers, momenta = (
+      frozenset().union(*(getattr(x, name) for x in operands))
+      for name in ('moments', 'centers', 'momenta')
+    )
+    if eqn.primitive.name == 'sub' and operands[0].moments:
+      centers |= operands[1].momenta - operands[0].momenta
+    if not any(results):
+      moments = frozenset()
     divisors = _divisors(eqn, known.read(eqn.invars), operands)
     for v, result, divisor in zip(eqn.outvars, results, divisors, strict=True):
-      values[v] = _Value(result, has_moment, divisor)
+      values[v] = _Value(result, moments, centers, momenta, divisor)
   return list(map(read, jaxpr.outvars))
 
 
 def _divisors(
   eqn: Any, inputs: list[facts.Fact], operands: list[_Value]
-) -> list[Lazy | None]:
+) -> list[Divisor | None]:
   """Returns the divisor of each result of an equation."""
   name, shape = eqn.primitive.name, eqn.outvars and eqn.outvars[0].aval.shape
-  none: list[Lazy | None] = [None] * len(eqn.outvars)
-  if not any(x.has_moment or x.divisor for x in operands):
+  none: list[Divisor | None] = [None] * len(eqn.outvars)
+  if not any(x.moments or x.divisor for x in operands):
     return none
   if name == 'cond' or jaxprs.can_inline(eqn):
     first = int(name == 'cond')
@@ -85,8 +116,9 @@ def _divisors(
       _run(x, inputs[first:], operands[first:]) for x in jaxprs.inner(eqn)
     )
     return [_first_divisor(x) for x in zip(*branches, strict=True)]
-  if name in _LAYOUTS and operands[0].divisor:
-    return _lazy_results(eqn, [operands[0].divisor])
+  if name in _LAYOUTS and (old := operands[0].divisor):
+    values = _lazy_results(eqn, [old.value])
+    return [dataclasses.replace(old, value=x) for x in values]
   if name == 'optimization_barrier':
     return [x.divisor for x in operands]
   if name == 'dot_general' or len(none) != 1:
@@ -97,9 +129,12 @@ def _divisors(
     is_step = (
       inputs[i].terms & facts.STEP and not inputs[i].terms & facts.MATRIX
     )
-    is_factor = factor.has_moment and eqn.invars[1 - i].aval.size > 1
-    if is_step and is_factor and not step.has_moment:
-      return [functools.partial(_divided, step, factor, name == 'mul', shape)]
+    is_factor = factor.moments and eqn.invars[1 - i].aval.size > 1
+    if is_step and is_factor and not step.moments:
+      value = functools.partial(_divided, step, factor, name == 'mul', shape)
+      old = step.divisor or factor
+      moments = old.moments | factor.moments
+      return [Divisor(value, moments, old.centers | factor.centers)]
   pairs = zip(operands, eqn.invars, strict=True)
   return [_first_divisor([x for x, v in pairs if v.aval.shape == shape])]
 
@@ -112,10 +147,10 @@ def _divided(
   x = jnp.broadcast_to(factor.at_rest().astype(jnp.float32), shape)
   if is_inverse:  # Adagrad's factor is 0 where its second moment is.
     x = jnp.where(x == 0, 0, 1 / x)
-  return x * step.divisor() if step.divisor else x
+  return x * step.divisor.value() if step.divisor else x
 
 
-def _first_divisor(values: Sequence[_Value]) -> Lazy | None:
+def _first_divisor(values: Sequence[_Value]) -> Divisor | None:
   return next((x.divisor for x in values if x.divisor), None)
 
 

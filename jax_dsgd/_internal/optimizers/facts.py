@@ -23,6 +23,7 @@ PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
 SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
+HISTORY = 1 << 23  # earlier gradients, other than those of this step's micro-batches
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # The terms of a value, as bits: what it holds entry by entry. Norms and divisors have none.
@@ -161,6 +162,14 @@ def penalty_operand(eqn: Any, operands: Sequence[Fact]) -> int | None:
     if is_penalty and is_step and (x.terms or not x.degree):
       return i
   return None
+
+
+def has_threshold(eqn: Any, operands: Sequence[Fact]) -> bool:
+  """Whether an equation compares a value with a bound that is more than an epsilon."""
+  name = eqn.primitive.name
+  values = [x.value for x in operands if x.value is not None]
+  is_small = name != 'min' and any(x <= _LARGEST_EPSILON for x in values)
+  return name in (*_THRESHOLDS, 'max', 'min') and not is_small
 
 
 def _primitive_fact(eqn: Any, operands: list[Fact]) -> Fact:

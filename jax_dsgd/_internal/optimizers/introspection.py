@@ -18,6 +18,7 @@ from jax_dsgd._internal.optimizers import (
   divisors,
   facts,
   moments,
+  norms,
   separate_decay,
 )
 from jax_dsgd._internal.optimizers.facts import Fact
@@ -26,6 +27,7 @@ from jax_dsgd._internal.optimizers.facts import Fact
 _ACCUMULATORS = ('acc_grads', 'grad_acc')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
 _TINY = 1e-6  # Gradients that are multiplied by this factor are not clipped.
+_LARGE_MOMENT = 1e4  # It outweighs any epsilon, and fits in float16.
 _WITHOUT_JVP = {'custom_vjp_call', 'pure_callback', 'io_callback'}
 _WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
@@ -102,6 +104,24 @@ class Step(NamedTuple):
   memory: Any
 
 
+class SecondMoment(NamedTuple):
+  """An array of an optimizer's state by which a step is divided.
+
+  Attributes:
+    index: its place among the leaves of the state.
+    shape: its shape.
+    power: the power that makes it a square of gradients, which is 2 for Adamax.
+    unit: the factor that corrects the bias of that square, and so depends on the step count.
+    center: the place of the mean whose square is subtracted from it, if any.
+  """
+
+  index: int
+  shape: tuple[int, ...]
+  power: int
+  unit: jax.Array
+  center: int | None
+
+
 class TracedOptimizer:
   """One call of an optimizer's `update`, which has not run yet.
 
@@ -154,7 +174,13 @@ class TracedOptimizer:
     self._params = params
     self._gradients = jax.tree.structure(inputs[0])
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
-    found = facts.Facts().run(self._closed.jaxpr, self._inputs)
+    known = facts.Facts()
+    found = known.run(self._closed.jaxpr, self._inputs)
+    self._clips = bool(norms.clipping_norms(self._closed.jaxpr, known))
+    self._norm_factor = None
+    self._places = [
+      i for i, x in enumerate(jax.tree.leaves(state)) if _numeric_leaves(x) is not None
+    ]
     if (
       leaves.nodes(state, optax.MultiStepsState) and not self.has_micro_steps()
     ):
@@ -225,7 +251,54 @@ class TracedOptimizer:
     """Returns what each entry of the steps will be divided by; None for a leaf without that."""
     found = divisors.result_divisors(self._closed, self._inputs, self._args)
     updates = leaves.pruned(self._structure.unflatten(found)[0], self.traits)
-    return jax.tree.map(lambda divisor: divisor(), updates)
+    return jax.tree.map(lambda divisor: divisor.value(), updates)
+
+  def second_moments(self) -> list[SecondMoment]:
+    """Returns the stored moments by which the steps of the trained leaves are divided."""
+    first = len(self._args) - len(self._new_state)
+    powers = {
+      i: round(2 / x.degree)
+      for i, x in enumerate(self._new_state, first)
+      if x.degree in (1, 2)
+      and not x.terms & (facts.STEP | facts.MATRIX)
+      and leaves.is_communicated(self._args[i])
+    }
+    if not powers:
+      return []
+
+    # The divisor of a large constant moment shows the bias correction.
+    probe = [
+      jnp.full_like(x, _LARGE_MOMENT ** (1 / powers[i])) if i in powers else x
+      for i, x in enumerate(self._args)
+    ]
+    results = divisors.result_divisors(self._closed, self._inputs, probe)
+    updates = leaves.pruned(self._structure.unflatten(results)[0], self.traits)
+    found = {}
+    for divisor in jax.tree.leaves(updates):
+      value = divisor.value()
+      if not value.size or len(divisor.centers) > 1:
+        continue
+      unit = value[(0,) * value.ndim] ** 2 / _LARGE_MOMENT
+      unit = jax.lax.stop_gradient(jnp.where(unit > 0, unit, 1))
+      center = next((self._places[i - first] for i in divisor.centers), None)
+      for i in divisor.moments & powers.keys():
+        index = self._places[i - first]
+        shape = jnp.shape(self._args[i])
+        found[index] = SecondMoment(index, shape, powers[i], unit, center)
+    return [found[i] for i in sorted(found)]
+
+  def clips(self) -> bool:
+    """Whether the optimizer clips the gradient by a norm."""
+    return self._clips
+
+  def clip_by(self, norm: jax.Array) -> None:
+    """Lets the optimizer clip as if its gradients had this norm."""
+    grads = self._gradients.unflatten(self._args[: self._gradients.num_leaves])
+    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
+    square = leaves.squared_norm(leaves.pruned(grads, trained))
+    is_known = (square > 0) & (square < jnp.inf)
+    factor = jnp.where(is_known, norm * jax.lax.rsqrt(square), 1)
+    self._norm_factor = jax.lax.stop_gradient(factor)
 
   def lengths(self) -> jax.Array:
     """Returns the norm of the gradient's effect with the optimizer's clipping, and without it.
@@ -335,7 +408,14 @@ class TracedOptimizer:
       correct: changes a gradient where it enters a momentum, after any clipping or guard.
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
-    run = separate_decay.Evaluator(correct, self._units)
+    found = frozenset()
+    if self._norm_factor is not None:
+      known = facts.Facts()
+      known.run(self._closed.jaxpr, self._inputs)
+      found = norms.clipping_norms(self._closed.jaxpr, known)
+    run = separate_decay.Evaluator(
+      correct, self._units, found, self._norm_factor
+    )
     no_penalties = [None] * len(self._args)
     by_leaf = correct and self._gradients.flatten_up_to(memory)
     results, penalties, by_leaf = run.program(
@@ -485,6 +565,8 @@ def _fact_in_next_step(fact: Fact, field: str) -> Fact:
     fact = fact._replace(terms=fact.terms | facts.STORED_MATRIX)
   if field in _ACCUMULATORS:
     return fact._replace(terms=fact.terms | facts.ACCUMULATED)
+  if fact.degree is not None:
+    fact = fact._replace(sources=fact.sources | facts.HISTORY)
   if fact.terms & facts.GRADIENT:
     terms = fact.terms & ~facts.GRADIENT | facts.MOMENTUM
     return fact._replace(terms=terms, leaves=0)

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd._internal import jaxprs
-from jax_dsgd._internal.optimizers import facts
+from jax_dsgd._internal.optimizers import facts, norms
 from jax_dsgd._internal.optimizers.facts import Fact
 
 # From a leaf's gradient and memory to new ones
@@ -40,10 +40,14 @@ class Evaluator:
   Attributes:
     correct: changes each gradient where it enters a momentum.
     units: by the index of a leaf, the divisor of a penalty that is added to its gradient.
+    norms: the variables that hold a norm by which the gradient is clipped.
+    norm_factor: what these norms are multiplied by.
   """
 
   correct: Correct | None
   units: Mapping[int, jax.Array]
+  norms: frozenset[Any] = frozenset()
+  norm_factor: Any = 1
 
   def program(
     self,
@@ -76,6 +80,9 @@ class Evaluator:
         parts_of(eqn.invars),
         memory,
       )
+      if self.norms.intersection(eqn.outvars):
+        if norms.is_norm(eqn, *known.read(eqn.outvars)):
+          results = [(self.norm_factor * x).astype(x.dtype) for x in results]
       values.update(zip(eqn.outvars, results, strict=True))
       parts.update(zip(eqn.outvars, new_parts, strict=True))
     return jaxprs.read(values, jaxpr.outvars), parts_of(jaxpr.outvars), memory
@@ -94,7 +101,12 @@ class Evaluator:
       x.terms & facts.STEP == facts.MOMENTUM for x in operands
     )
     may_divide = self.units and any(x.sources & facts.PARAMS for x in operands)
-    is_entered = any(has_penalty) or may_correct or may_divide
+    may_clip = self.norms and any(
+      self.norms.intersection(x.outvars)
+      for closed in jaxprs.inner(eqn)
+      for x in jaxprs.equations(closed.jaxpr)
+    )
+    is_entered = any(has_penalty) or may_correct or may_divide or may_clip
     name = eqn.primitive.name
     if jaxprs.can_inline(eqn) and is_entered:
       closed = next(jaxprs.inner(eqn))

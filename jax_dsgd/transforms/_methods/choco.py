@@ -57,11 +57,11 @@ def mix_with_neighbors(
   compressor: compressors.Compressor | None,
   topology: Graph | None,
   non_iid: bool,
-) -> optax.GradientTransformationExtraArgs:
-  """Runs CHOCO gossip, on a graph of as many workers as the axis has.
+) -> tuple[optax.GradientTransformationExtraArgs, Callable[[], int]]:
+  """Returns CHOCO gossip on a graph of the axis's workers, and a function for its degree.
 
-  The keyword `header` of its `update` travels to one neighbor. The header that arrives takes the
-  place of the channel's state, unless no permutation of the graph moves all workers.
+  The keyword `header` of its `update` travels to one neighbor. The header that arrives is paired
+  with the channel's state, unless no permutation of the graph moves all workers.
   """
   compressor = own_compressors.checked_compressor('gossip', compressor)
   if topology is None:
@@ -139,12 +139,14 @@ def mix_with_neighbors(
       state.bytes_sent, owner.nbytes * len(round_.destinations)
     )
     return updates, state._replace(
-      memory=memory, channel=arrived, bytes_sent=meter
+      memory=memory, channel=(state.channel, arrived), bytes_sent=meter
     )
 
-  return exchanges.with_row_owner(
-    mix(memories.reference()).init, update, axis_name
-  )
+  def count_neighbors():
+    return len(graph().rounds[0].destinations)
+
+  init = mix(memories.reference()).init
+  return exchanges.with_row_owner(init, update, axis_name), count_neighbors
 
 
 def _with_headers(

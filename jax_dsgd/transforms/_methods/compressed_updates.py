@@ -315,7 +315,7 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   constants = recipe.current.get()
-  mix = choco.mix_with_neighbors(
+  mix, count_neighbors = choco.mix_with_neighbors(
     axis_name, constants, compressor, topology, non_iid
   )
   method = UpdatePipeline(
@@ -326,6 +326,7 @@ def gossip(
     gain=gain,
     non_iid=non_iid,
     mixes_models=True,
+    count_neighbors=count_neighbors,
   )
   return in_every_step(method)
 

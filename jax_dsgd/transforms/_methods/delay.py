@@ -17,7 +17,12 @@ from jax_dsgd._internal.optimizers.introspection import Step, add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import as_updates, run_if
-from jax_dsgd.transforms._methods import exchanges, step_gain
+from jax_dsgd.transforms._methods import (
+  exchanges,
+  shared_norm,
+  statistics,
+  step_gain,
+)
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
@@ -30,6 +35,7 @@ class DelayState(NamedTuple):
   anchor: PyTree  # the shared model, in float32; equal on all workers
   inner: Any
   exchange: Any
+  norms: Any = None  # a `NormState`
 
   linear = ('anchor',)  # See `membership`
   optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
@@ -68,6 +74,7 @@ def one_step_late(
       anchor=jax.tree.map(jnp.copy, floats),
       inner=method.optimizer.init(params),
       exchange=method.init_state(params),
+      norms=shared_norm.init_norms(params),
     )
 
   @tags.tag_axes(method.axis_name)
@@ -89,7 +96,9 @@ def one_step_late(
     grads, sizes = method.correct_gradient(updates, exchange, params, extra)
     traced = method.trace_optimizer(grads, state.inner, shared, extra)
     traits = traced.traits
-    step = method.run_optimizer(traced, grads, state.exchange)
+    method.divide_gradients(traced, grads, state.exchange)
+    sharing, _ = method.share_statistics(traced, grads, state.norms)
+    step = traced.step()
     anchor = leaves.merge(trained_leaves(anchor, traits), start)
     steps, signs = method.apply_gain(
       step.steps, grads, traits, state.exchange, extra, shared, is_delayed=True
@@ -103,14 +112,13 @@ def one_step_late(
     step = step._replace(steps=steps)
     change_of = functools.partial(_external_change, method.recipe)
     changes = jax.tree.map(change_of, floats, anchor, steps)
-    arguments = (step, signs), traits, changes, shared, sizes, extra
+    arguments = (step, signs, sharing), traits, changes, shared, sizes, extra
     advance = functools.partial(_advance_anchor, method, *arguments)
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    new_anchor, stored = run_if(
-      jnp.array(True), advance, (anchor, state.exchange)
-    )
+    carry = anchor, state.exchange, sharing.take(step.state, state.norms)
+    new_anchor, stored, averaged = run_if(jnp.array(True), advance, carry)
 
     # Nothing below may read the loop's results, or the step would wait for them.
     start = optax.tree.add(add_decay(anchor, step.decay), changes)
@@ -118,7 +126,12 @@ def one_step_late(
     delta = leaves.merge(
       trained_leaves(delta, traits), add_decay(step.steps, step.decay)
     )
-    new_state = DelayState(anchor=new_anchor, inner=step.state, exchange=stored)
+    new_state = DelayState(
+      anchor=new_anchor,
+      inner=statistics.put(averaged, step.state),
+      exchange=stored,
+      norms=averaged.norms,
+    )
     delta = tags.tag_final_updates(delta)
     return as_updates(delta, step.updates, params), new_state
 
@@ -127,18 +140,18 @@ def one_step_late(
 
 def _advance_anchor(
   method: UpdatePipeline,
-  own: tuple[Step, step_gain.SignSample | None],
+  own: tuple[Step, step_gain.SignSample | None, statistics.Sharing],
   traits: PyTree,
   changes: PyTree,
   params: PyTree,
   sizes: Any,
   extra: dict[str, Any],
-  carry: tuple[PyTree, Any],
-) -> tuple[PyTree, Any]:
+  carry: tuple[PyTree, Any, statistics.Statistics],
+) -> tuple[PyTree, Any, statistics.Statistics]:
   """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
-  anchor, stored = carry
+  anchor, stored, shared = carry
   agreement, exchange = method.unpack_state(stored)
-  step, signs = own
+  step, signs, sharing = own
   agreement = method.update_agreement(agreement, signs, None, exchange)
   decay, rest, exchange = method.share_decay(
     step.decay, traits, exchange, params
@@ -161,9 +174,11 @@ def _advance_anchor(
     sizes = sizes._replace(gradient=gradient)
 
   extra = method.attach_signs(extra, signs)
-  sent = method.send_steps(steps, traits, exchange, params, sizes, extra)
+  sent, shared = method.send_steps(
+    steps, traits, exchange, params, sizes, extra, (sharing, shared)
+  )
   anchor = optax.tree.add(add_decay(anchor, decay), sent.result)
-  return anchor, method.pack_state(agreement, sent.state)
+  return anchor, method.pack_state(agreement, sent.state), shared
 
 
 @shards.part_of_exchange

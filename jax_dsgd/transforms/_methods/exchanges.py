@@ -220,7 +220,8 @@ def _two_phase_sender(
 
 
 def per_device_channel(send: Send, axis_name: str) -> exchange.Channel:
-  """Returns a channel without state, in which each device of a worker sends its own shard."""
+  """Returns a channel in which each device of a worker sends its own shard, and a rider."""
+  send = exchange.with_rider(send, axis_name)
   channel = exchange.Channel(lambda like: (), send)
   return exchange.from_each_device(channel, axis_name=axis_name)
 

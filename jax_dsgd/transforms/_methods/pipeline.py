@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -28,6 +29,9 @@ from jax_dsgd.transforms._methods import (
   optimizer_traits,
   residual_decay,
   sender,
+  shared_moments,
+  shared_norm,
+  statistics,
   step_gain,
   vote,
 )
@@ -47,6 +51,7 @@ class UpdatePipeline(sender.Sender):
     state_dtype: the dtype in which the residual is stored; None for float32.
     decay_residual: the rule that is applied to the residual before each exchange.
     is_vote: whether the exchange is a vote, which measures the gain itself.
+    count_neighbors: returns the number of a worker's neighbors, if it does not hear from all.
   """
 
   name: str
@@ -57,6 +62,7 @@ class UpdatePipeline(sender.Sender):
   state_dtype: Any = None
   decay_residual: residual_decay.Rule | None = None
   is_vote: bool = False
+  count_neighbors: Callable[[], int] | None = None
 
   def __post_init__(self):
     name = self.name
@@ -123,10 +129,10 @@ class UpdatePipeline(sender.Sender):
       tags.tag_own_models()
     return traced
 
-  def run_optimizer(
+  def divide_gradients(
     self, traced: TracedOptimizer, grads: PyTree, packed: Any
-  ) -> Step:
-    """Stage 2: runs the traced optimizer, on gradients that are divided by the gain."""
+  ) -> None:
+    """Stage 2: divides the gradients that enter a second moment by the gain."""
     agreement, state = self.unpack_state(packed)
     if self.is_vote:
       self.convert_dense_moments(traced, exchange_count(state) == 0)
@@ -137,7 +143,41 @@ class UpdatePipeline(sender.Sender):
       )
       # Step 2 has the first gain. The older momentum is divided too, or g would lengthen it.
       traced.divide_gradients(divisors, with_momenta=exchange_count(state) == 1)
-    return traced.step()
+
+  def share_statistics(
+    self, traced: TracedOptimizer, grads: PyTree, norms: shared_norm.NormState
+  ) -> tuple[statistics.Sharing, shared_norm.NormState]:
+    """Stage 2: lets the optimizer clip by the mean's norm, and plans what the exchange shares."""
+    workers, recipe, period = self.workers, self.recipe, self.period or 1
+    grads = optimizer_traits.trained_leaves(grads, traced.traits)
+    moments, part, message = [], 0, None
+    size = optax.tree.size(grads)
+    if workers > 1 and size and not traced.communicates(self.axis_name):
+      if traced.clips():
+        message = jax.lax.stop_gradient(shared_norm.norm_message(grads, recipe))
+        # The gradient of one micro-batch does not show the norm of their mean.
+        known = norms._replace(square=0) if traced.has_micro_steps() else norms
+        norm, new = shared_norm.estimate_norm(
+          known, message[0], workers, recipe
+        )
+        norms = collectives.vary_like(new, norms)
+        traced.clip_by(norm)
+      if not tags.is_shape_only_trace.value:
+        moments = traced.second_moments()
+    if moments:
+      shapes = [x.shape for x in moments]
+      part = shared_moments.part_size(shapes, size, period, recipe)
+    senders = self.count_neighbors() + 1 if self.count_neighbors and workers > 1 else workers
+    sharing = statistics.Sharing(
+      recipe=recipe,
+      moments=moments,
+      part=part,
+      norms=message,
+      period=period,
+      workers=workers,
+      senders=min(senders, workers),
+    )
+    return sharing, norms
 
   def convert_dense_moments(
     self, traced: TracedOptimizer, is_first: Any
@@ -211,15 +251,19 @@ class UpdatePipeline(sender.Sender):
     params: PyTree,
     sizes: Any,
     extra: dict[str, Any],
+    shared: tuple[statistics.Sharing, statistics.Statistics],
     can_overlap: bool = False,
-  ) -> sender.Sent:
-    """Stage 4: decays the residual, exchanges the steps, and updates the dual variable."""
+  ) -> tuple[sender.Sent, statistics.Statistics]:
+    """Stage 4: exchanges the steps and the statistics, and updates the dual variable."""
     if self.state_dtype is not None:
       state = _cast_residual(jnp.float32, state)
     if self.decay_residual and not tags.is_shape_only_trace.value:
       floats = leaves.pruned(steps, traits)
       state = sender.map_residual(self.decay_residual, traits, state, floats)
-    sent = self.send(steps, traits, state, params, extra, can_overlap)
+    sharing, own = shared
+    active = control_field(extra, 'active')
+    rider, arrive = sharing.depart(own, exchange_count(state), active)
+    sent = self.send(steps, traits, state, params, extra, can_overlap, rider)
     new_state = sent.state
     if isinstance(state, bias.BiasState) and sent.own is not None:
       result = leaves.pruned(sent.result, sent.own)
@@ -228,7 +272,8 @@ class UpdatePipeline(sender.Sender):
       new_state = bias.ascend(
         state, sent.own, result, states, sizes, rate, self.axis_name
       )._replace(exchange=new_state.exchange)
-    return sent._replace(state=_cast_residual(self.state_dtype, new_state))
+    new_state = _cast_residual(self.state_dtype, new_state)
+    return sent._replace(state=new_state), arrive(sent.rider)
 
   def count_leaves(self, traits: PyTree) -> dict[str, int]:
     """Returns the numbers of leaves that `audit` prints, with the kinds that the stages use."""

@@ -48,17 +48,26 @@ from jax_dsgd._internal.optimizers.introspection import (
 )
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
-from jax_dsgd.transforms._methods import optimizer_traits, round_gain, step_gain
+from jax_dsgd.transforms._methods import (
+  optimizer_traits,
+  round_gain,
+  shared_norm,
+  statistics,
+  step_gain,
+)
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
 from jax_dsgd.transforms._methods.sender import (
   SenderState,
   exchange_count,
+  exchange_state,
   map_residual,
+  with_channel,
 )
 
 Transform = optax.GradientTransformationExtraArgs
@@ -93,7 +102,7 @@ def in_rounds(
     inner = method.optimizer.init(params)
     has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
     is_muon = outer == 'muon' or (outer == 'auto' and has_muon)
-    inner = inner, optax.EmptyState()
+    inner = inner, shared_norm.init_norms(params)
     if is_muon:
       floats = leaves.communicated(params)
       averages = SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
@@ -119,7 +128,9 @@ def in_rounds(
     # Correct the gradient, and run the optimizer.
     exchange = state.outer[1]
     grads, sizes = method.correct_gradient(updates, exchange, params, extra)
-    traced, step, inner = _run_optimizer(method, grads, state, params, extra)
+    traced, step, inner, sharing = _run_optimizer(
+      method, grads, state, params, extra
+    )
     traits = traced.traits
     if workers > 1 and outer == 'auto' and not is_muon:
       _warn_of_muon(traits)
@@ -145,6 +156,8 @@ def in_rounds(
 
     # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
     def send(delta, state, anchor, **extra):
+      own = exchange_state(state).exchange.channel
+      state = with_channel(state, ())
       state = _decay_residual(state, traits, delta, is_muon, recipe)
       zeros = optax.tree.zeros_like(delta)
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
@@ -156,22 +169,63 @@ def in_rounds(
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
       sender = senders[is_muon or (is_short and summary is not None)]
-      sent = sender.send_steps(delta, traits, state, anchor, sizes, extra)
+      sent, shared = sender.send_steps(
+        delta, traits, state, anchor, sizes, extra, (sharing, own)
+      )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
         trained_leaves(sent.result, traits),
         _outer_gain_by_leaf(method, outer, traits, common),
       )
-      return leaves.merge(rescaled, sent.result), sent.state
+      state = with_channel(sent.state, shared)
+      return leaves.merge(rescaled, sent.result), state
 
     rounds = _as_local_steps(method, settings, (local, inner), send)
-    updates, state = rounds.update(updates, state, params, **extra)
+    if has_server:
+      updates, state = rounds.update(updates, state, params, **extra)
+    else:
+      state = _lend_statistics(sharing, state, inner, extra)
+      updates, state = rounds.update(updates, state, params, **extra)
+      state = _return_statistics(state)
     frozen = jax.tree.map(
       lambda x, u: u if x.is_frozen else None, traits, steps
     )
     return leaves.merge(frozen, updates), state
 
   return Transform(init, update)
+
+
+def _lend_statistics(
+  sharing: statistics.Sharing,
+  state: LocalStepsState,
+  inner: Any,
+  extra: dict[str, Any],
+) -> LocalStepsState:
+  """Puts this step's statistics into the outer state, so only the end of a round changes them."""
+  own = sharing.take(*_split_inner(inner)[1])
+  if (steps := control_field(extra, 'steps')) is not None:
+    old = sharing.take(*_split_inner(state.inner)[1])
+    own = leaves.select(state.step < steps, own, old)
+  first, sender, *others = state.outer
+  own = collectives.vary_like_any(own, state.round)
+  return state._replace(outer=(first, with_channel(sender, own), *others))
+
+
+def _return_statistics(state: LocalStepsState) -> LocalStepsState:
+  """Undoes `_lend_statistics`."""
+  first, sender, *others = state.outer
+  shared = exchange_state(sender).exchange.channel
+  averages, (inner, _) = _split_inner(state.inner)
+  inner = statistics.put(shared, inner), shared.norms
+  return state._replace(
+    inner=inner if averages is None else (averages, inner),
+    outer=(first, with_channel(sender, ()), *others),
+  )
+
+
+def _split_inner(inner: Any) -> tuple[Any, Any]:
+  """Returns Muon's averages or None, and the states of the optimizer and of the norms."""
+  return inner if isinstance(inner[0], SlowMomentumState) else (None, inner)
 
 
 def _warn_of_outer(
@@ -273,13 +327,11 @@ def _run_optimizer(
   state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
-) -> tuple[TracedOptimizer, Step, Any]:
-  """Runs the optimizer, with Muon's slow momentum. Returns its trace, step and new state."""
-  stored = state.inner
+) -> tuple[TracedOptimizer, Step, Any, statistics.Sharing]:
+  """Runs the optimizer, with Muon's slow momentum. The third result is the new inner state."""
   # Under a server, a worker does not count the rounds.
   is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
-  has_averages = isinstance(stored[0], SlowMomentumState)
-  averages, (inner, empty) = stored if has_averages else (None, stored)
+  averages, (inner, norms) = _split_inner(state.inner)
   extra = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
   floats = leaves.communicated(grads, params)
   slow = averages if method.workers > 1 else None
@@ -287,6 +339,7 @@ def _run_optimizer(
     grads = leaves.merge(collectives.vary_like(floats, slow.slow), grads)
   traced = method.trace_optimizer(grads, inner, params, extra)
   method.convert_dense_moments(traced, is_first)
+  sharing, norms = method.share_statistics(traced, grads, norms)
   if slow is None:
     step = traced.step()
   else:
@@ -296,8 +349,9 @@ def _run_optimizer(
       slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
       usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
     )
-  stored = step.state, empty
-  return traced, step, (averages, stored) if has_averages else stored
+  stored = step.state, norms
+  stored = stored if averages is None else (averages, stored)
+  return traced, step, stored, sharing
 
 
 def _with_slow_momentum(

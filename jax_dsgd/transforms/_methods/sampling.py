@@ -52,9 +52,7 @@ def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
     axis = int(np.argmax(x.shape))
     others = [i for i in range(x.ndim) if i != axis]
     x = (jnp.expand_dims(_flips(x.shape[axis], index), others) * x).sum(axis)
-  if whole := _unsharded(x):
-    x = jax.sharding.reshard(x, whole)
-  flat = _flips(x.size, index) * x.ravel()
+  flat = _flips(x.size, index) * replicated(x).ravel()
   return jnp.pad(flat, (0, -x.size % count)).reshape(-1, count).sum(0)
 
 
@@ -69,6 +67,12 @@ def is_flipped(positions: jax.Array) -> jax.Array:
   bits = positions * np.uint32(0x9E3779B1)
   bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
   return bits >> 31 > 0
+
+
+def replicated(x: jax.Array) -> jax.Array:
+  """Returns x on all devices of a worker, if it is sharded along explicit axes."""
+  whole = _unsharded(x)
+  return jax.sharding.reshard(x, whole) if whole else x
 
 
 def _unsharded(x: jax.Array) -> Any:

@@ -35,6 +35,7 @@ class Sent(NamedTuple):
   header: PyTree = (
     None  # what has arrived from a neighbor beside gossip's payload
   )
+  rider: Any = ()  # the averaged `exchange.Rider`
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -67,16 +68,17 @@ class Sender:
     params: PyTree,
     extra: dict[str, Any],
     can_overlap: bool = False,
+    rider: Any = (),
   ) -> Sent:
     """Exchanges a tree. Unless that can overlap the backward pass, each phase is one message."""
     own = trained_leaves(tree, traits)
     if not jax.tree.leaves(own):
-      return Sent(tree, state)
+      return Sent(tree, state, rider=rider)
     if tags.is_shape_only_trace.value:
       # A plain mean is faster to trace than the exchange, and varies by worker in the same way.
       mean = collectives.mean(own, self.axis_name)
       mean = optax.tree.add_scale(own, 0, mean) if self.mixes_models else mean
-      return Sent(leaves.merge(mean, tree), state)
+      return Sent(leaves.merge(mean, tree), state, rider=rider)
 
     # Run the exchange, without the frozen leaves of its memory.
     old = exchange_state(state)
@@ -86,16 +88,18 @@ class Sender:
     if not self.period and collectives.inner_axes():
       # Without a barrier, XLA keeps sharded gradients and old moments until it samples the drift.
       own = jax.tree.map(jax.lax.optimization_barrier, own)
+    given = old.exchange._replace(memory=memory, channel=rider)
     new: Any
     with collectives.in_one_buffer(not can_overlap):
       result, new = self.exchange.update(
         own,
-        old._replace(exchange=old.exchange._replace(memory=memory)),
+        old._replace(exchange=given),
         None if params is None else leaves.pruned(params, own),
         traits=trained_leaves(traits, traits),
         **extra,
       )
-    header = new.exchange.channel or None
+    arrived = new.exchange.channel
+    rider, header = arrived if self.mixes_models else (arrived, None)
     new = new._replace(exchange=new.exchange._replace(channel=()))
 
     # Record how the result differs from this worker's own tree.
@@ -105,7 +109,7 @@ class Sender:
         drift_state, own, result, self.period or 1, self.recipe
       )
     state = _replace_drift_state(state, drift_state)
-    return Sent(leaves.merge(result, tree), state, own, header)
+    return Sent(leaves.merge(result, tree), state, own, header, rider)
 
   def count_leaves(self, traits: PyTree) -> dict[str, int]:
     """Returns the numbers of leaves that `audit` prints."""
@@ -147,6 +151,11 @@ def map_residual(
     return state
   residual = jax.tree.map(function, tree, *more, memory.residual)
   return _replace(state, memory=memory._replace(residual=residual))
+
+
+def with_channel(state: SenderState, carried: Any) -> SenderState:
+  """Puts arrays in place of the channel's empty state, to carry them through a transform."""
+  return _replace(state, channel=carried)
 
 
 def _replace(state: SenderState, **fields: Any) -> SenderState:

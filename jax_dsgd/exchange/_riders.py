@@ -1,0 +1,222 @@
+"""Averages a few numbers inside the messages of a channel, so that they take no round trip.
+
+    x <- x - Q(x) + mean_w Q(x_w)
+
+The numbers are not negative, and Q rounds down to one byte. Each worker keeps what it has not
+sent, so the workers' sum stays as it is, and equal numbers do not change. Channels send through
+the collectives of this module, which take a waiting rider along.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import math
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jax_dsgd import collectives
+from jax_dsgd._internal import costs, devices
+from jax_dsgd._internal.leaves import PyTree
+
+_BLOCK = 63  # The most numbers that share an exponent
+_EXPONENT_BITS = 5  # A block spans 32 octaves. The other bits are the mantissa.
+_LANES, _LONG = 128, 1 << 14  # See `gather_filler`
+
+
+class Rider(NamedTuple):
+  """The numbers that a channel averages beside its tree.
+
+  Attributes:
+    vectors: [devices, entries] each. Numbers of different sizes belong in different vectors.
+    weight: [devices, 1], which is 1 if this worker counts, and else 0; None if all count.
+  """
+
+  vectors: list[jax.Array]
+  weight: jax.Array | None
+
+
+class _Trip:
+  """A rider while its channel is traced."""
+
+  def __init__(self, rider: Rider, workers: int):
+    self.rider, self.workers = rider, workers
+    self.vectors = [x.ravel() for x in jax.tree.leaves(rider)]
+    if rider.weight is not None:
+      self.vectors = [self.vectors[-1][0] * x for x in self.vectors]
+    self.phase = 'waits'
+    self.nbytes, self.on_link = 0, 0.0
+    self.own: list[jax.Array] = []  # Q(x), in blocks
+    self.means: list[jax.Array] = []
+    self.senders = 1
+
+  def encode(self, owners: int) -> list[jax.Array]:
+    """Returns Q(x) as bytes [owners, blocks, entries + 1]."""
+    codes = [_encode(_blocks(x, owners), np.uint8) for x in self.vectors]
+    self.own = list(map(_decode, codes))
+    return codes
+
+  def send(
+    self,
+    kind: str,
+    collective: Callable[[PyTree], PyTree],
+    tree: PyTree,
+    codes: list[jax.Array],
+  ) -> tuple[PyTree, list[jax.Array]]:
+    """Moves codes in the buffer of a tree. Returns the tree that arrives, and the numbers."""
+    rows = len(codes[0])
+    joined = jnp.hstack([x.reshape(rows, -1) for x in codes])
+    joined = joined if kind == 'all-to-all' else joined[0]
+    tree, arrived, nbytes = _in_buffer_of(collective, tree, joined)
+    self.nbytes += nbytes
+    self.on_link += costs.link_bytes(kind, nbytes, self.workers)
+    ends = np.cumsum([x.size // rows for x in codes])
+    parts = jnp.split(arrived.reshape(-1, ends[-1]), ends[:-1], 1)
+    pairs = zip(parts, codes, strict=True)
+    return tree, [_decode(x.reshape(-1, *y.shape[1:])) for x, y in pairs]
+
+  def result(self) -> Rider:
+    """Returns the rider after the exchange."""
+    means = [x.ravel() for x in self.means]
+    if self.rider.weight is not None:
+      share = means[-1][0]
+      means = [x / jnp.where(share > 0, share, 1) for x in means]
+    vectors = [
+      (x + (mean - own.ravel())[: x.size]).reshape(like.shape)
+      for like, x, mean, own in zip(
+        self.rider.vectors, self.vectors, means, self.own, strict=False
+      )
+    ]
+    return self.rider._replace(vectors=vectors)
+
+
+_trip = contextvars.ContextVar[_Trip | None]('trip', default=None)
+
+
+def with_rider(send: Callable[..., Any], axis_name: str) -> Callable[..., Any]:
+  """Returns a channel's `send` whose state is a `Rider` or (), and comes back averaged."""
+
+  def send_with_rider(tree, rider, key, time):
+    if not rider:
+      return send(tree, (), key, time)
+    trip = _Trip(rider, collectives.worker_count(axis_name))
+    token = _trip.set(trip)
+    try:
+      sent = send(tree, (), key, time)
+    finally:
+      _trip.reset(token)
+    if trip.phase == 'waits':  # All leaves are empty.
+      return sent._replace(state=rider)
+    on_link = sent.nbytes if sent.on_link is None else sent.on_link
+    return sent._replace(
+      state=collectives.vary(trip.result(), axis_name),
+      nbytes=sent.nbytes + trip.nbytes,
+      on_link=on_link + trip.on_link,
+    )
+
+  return send_with_rider
+
+
+def all_to_all(tree: PyTree, axis_name: str) -> PyTree:
+  """Like that of `collectives`. A rider goes to its owners, and returns with the next gather."""
+  move = functools.partial(collectives.all_to_all, axis_name=axis_name)
+  trip = _trip.get()
+  if trip is None or trip.phase != 'waits':
+    return move(tree)
+  tree, rows = trip.send('all-to-all', move, tree, trip.encode(trip.workers))
+  trip.means = [x.mean(0, keepdims=True) for x in rows]
+  trip.phase = 'returns'
+  return tree
+
+
+def gather(tree: PyTree, axis_name: str) -> PyTree:
+  """Like that of `collectives`, with a rider that waits or returns."""
+  move = functools.partial(collectives.gather, axis_name=axis_name)
+  trip = _trip.get()
+  if trip is None or trip.phase == 'arrived':
+    return move(tree)
+  if trip.phase == 'waits':
+    tree, rows = trip.send('all-gather', move, tree, trip.encode(1))
+    trip.means = [x.mean(0) for x in rows]
+  else:
+    # Nobody keeps the rounding error of the means, so these take two bytes.
+    codes = [_encode(x, np.uint16) for x in trip.means]
+    tree, trip.means = trip.send('all-gather', move, tree, codes)
+  trip.phase = 'arrived'
+  return tree
+
+
+def permute(
+  tree: PyTree, destinations: Iterable[int], axis_name: str
+) -> PyTree:
+  """Like that of `collectives`. A rider is averaged over this worker and all its neighbors."""
+
+  def move(tree):
+    return collectives.permute(tree, destinations, axis_name)
+
+  trip = _trip.get()
+  if trip is None:
+    return move(tree)
+  tree, rows = trip.send('collective-permute', move, tree, trip.encode(1))
+  trip.senders += 1
+  pairs = zip(trip.means or trip.own, rows, strict=True)
+  trip.means = [mean + (x - mean) / trip.senders for mean, x in pairs]
+  trip.phase = 'arrived'
+  return tree
+
+
+def _in_buffer_of(
+  collective: Callable[[PyTree], PyTree], tree: PyTree, codes: jax.Array
+) -> tuple[PyTree, jax.Array, int]:
+  """Sends codes [*rows, entries] as words of a tree. Also returns their bytes with padding."""
+  *rows, count = codes.shape
+  hosts = jax.tree.leaves(tree) or [codes]
+  word = np.dtype(f'uint{8 * min(hosts, key=jnp.size).dtype.itemsize}')
+  is_long = sum(x.size for x in hosts) >= _LONG * math.prod(rows)
+  unit = max(word.itemsize * (_LANES if is_long else 1) // codes.itemsize, 1)
+  words = jnp.pad(codes, [*((0, 0) for _ in rows), (0, -count % unit)])
+  words = words.view(word)
+  if isinstance(tree, jax.Array) and tree.dtype == word:
+    # A long message keeps its shape, and would leave without the rider.
+    axis, length = len(rows), tree.shape[len(rows)]
+    words = words.reshape(*rows, -1, *tree.shape[axis + 1 :])
+    both = collective(jnp.concatenate([tree, words], axis))
+    tree, arrived = jnp.split(both, [length], axis + both.ndim - tree.ndim)
+    arrived = arrived.reshape(*both.shape[: both.ndim - words.ndim + axis], -1)
+  else:
+    # The first leaves leave last, so the rider does not delay those that overlap.
+    arrived, tree = collective((words, tree))
+  return tree, arrived.view(codes.dtype)[..., :count], words.nbytes
+
+
+def _blocks(x: jax.Array, owners: int) -> jax.Array:
+  """Returns a vector as [owners, blocks, entries], with 0 in place of what cannot be sent."""
+  chunk = -(-x.size // owners)
+  count = -(-chunk // _BLOCK)
+  length = -(-chunk // count)
+  x = jnp.where((x > 0) & (x < jnp.inf), x, 0)
+  x = jnp.pad(x, (0, owners * count * length - x.size))
+  return x.reshape(owners, count, length)
+
+
+@functools.partial(devices.unfused, static_argnums=1, cpu_only=True)
+def _encode(blocks: jax.Array, dtype: Any) -> jax.Array:
+  """Returns short floats, and after each block its largest exponent. Bytes are rounded down."""
+  dropped = 23 + _EXPONENT_BITS - 8 * np.dtype(dtype).itemsize
+  bits = blocks.view(jnp.int32) + (0 if dtype == np.uint8 else 1 << dropped - 1)
+  top = bits.max(-1, keepdims=True) >> 23
+  least = jnp.maximum(top + 1 - 2**_EXPONENT_BITS, 0) << 23
+  levels = jnp.maximum(bits - least, 0) >> dropped
+  return jnp.concatenate([levels, top], -1).astype(dtype)
+
+
+def _decode(codes: jax.Array) -> jax.Array:
+  dropped = 23 + _EXPONENT_BITS - 8 * codes.itemsize
+  levels, top = codes[..., :-1].astype('int32'), codes[..., -1:].astype('int32')
+  least = jnp.maximum(top + 1 - 2**_EXPONENT_BITS, 0) << 23
+  bits = jnp.where(levels > 0, least + (levels << dropped), 0)
+  return bits.view(jnp.float32)
