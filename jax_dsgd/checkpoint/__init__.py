@@ -8,6 +8,7 @@ dense optimizer and a method.
 
 from jax_dsgd.checkpoint._checkpoints import Checkpoints
 from jax_dsgd.checkpoint._dense import from_dense, to_dense
+from jax_dsgd.checkpoint._migrate import upgrade_state
 from jax_dsgd.checkpoint._resize import resize_workers
 
 __all__ = (
@@ -15,4 +16,5 @@ __all__ = (
   'from_dense',
   'resize_workers',
   'to_dense',
+  'upgrade_state',
 )

@@ -16,7 +16,7 @@ import jax
 import numpy as np
 
 from jax_dsgd._internal import checks, leaves, paths
-from jax_dsgd._internal.formats import stored, stored_states
+from jax_dsgd._internal.formats import stored, stored_nodes, stored_states
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.checkpoint import (
@@ -245,7 +245,9 @@ class Checkpoints:
     """
     step, marked = self._readable(step)
     saved = self._saved_leaves(step)
-    like = _named.with_numbers(like, saved)
+    like = current = _named.with_numbers(like, saved)
+    if marked.get('format', 0) < 5 and _named.by_name(like).keys() - saved:
+      like = stored_nodes.without_added(like)
     rows, count = _resize.changed_rows(like, saved) if resize else (set(), 0)
     target = _resize.with_rows(like, rows, count) if rows else like
     expected = _named.descriptions(target)
@@ -258,7 +260,8 @@ class Checkpoints:
     if not marked:
       arrays = _migrate.upgrade_counters(arrays, target)
     state = _named.into(target, arrays)
-    return _resize.resize_like(state, like, rows) if rows else state
+    state = _resize.resize_like(state, like, rows) if rows else state
+    return state if like is current else _migrate.with_added(state, current)
 
   def readers(
     self, step: int | None = None

@@ -1,14 +1,16 @@
-"""Chains the migrations of checkpoints of earlier formats."""
+"""Chains the migrations of checkpoints and states of earlier formats."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import jax
 import numpy as np
 
-from jax_dsgd._internal import matrices
+from jax_dsgd._internal import leaves, matrices
 from jax_dsgd._internal.formats import (
   stored_matrices,
+  stored_nodes,
   stored_rounds,
   stored_shards,
   stored_states,
@@ -46,3 +48,47 @@ def upgrade(
 def upgrade_counters(arrays: dict[str, Any], like: PyTree) -> dict[str, Any]:
   """Migrates the restored leaves that have changed their meaning, but not their shape."""
   return stored_rounds.upgrade(arrays, like)
+
+
+def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
+  """Returns a state that your own code has stored, in today's structure.
+
+  Fields that its release lacked start at zero. All stored arrays stay as they are, so the
+  call is harmless for a current state. `Checkpoints.restore` upgrades by itself.
+
+  Args:
+    stored: what was stored, read without a template: an unpickled tree, the dicts of
+      `flax.serialization.msgpack_restore` or Orbax, or a list of all leaves in their order.
+    like: the same tree with a new state, as from `tx.init(params)`, or its shapes.
+
+  Raises:
+    ValueError: another leaf is missing, unexpected, or of another shape.
+  """
+  old = stored_nodes.without_added(like)
+  is_old = len(_named.by_name(stored)) <= len(_named.by_name(old))
+  target = old if is_old else like
+  tree = jax.tree.structure(target)
+  if isinstance(stored, list) and len(stored) == tree.num_leaves:
+    stored = tree.unflatten(jax.tree.leaves(stored))
+  arrays = _named.by_name(stored)
+  found = {name: x.shape for name, x in arrays.items()}
+  right = {name: x.shape for name, x in _named.by_name(target).items()}
+  for name, _ in sorted(found.items() ^ right.items()):
+    raise ValueError(
+      f'upgrade_state: leaf {name!r} must be {right.get(name, "absent")}, as in like, '
+      f'got {found.get(name, "absent")}'
+    )
+  state = _named.into(target, arrays)
+  return with_added(state, like) if is_old else state
+
+
+def with_added(state: PyTree, like: PyTree) -> PyTree:
+  """Undoes `stored_nodes.without_added`, with zeros that are placed as in `like`."""
+  arrays = jax.tree.leaves(state)
+  new, tree = jax.tree.flatten(like)
+  for i in np.flatnonzero(stored_nodes.are_added(like)):
+    x = new[i]
+    is_placed = isinstance(x, np.ndarray) or _named.placement(x)
+    x = x if is_placed else leaves.shape_of(x)
+    arrays.insert(i, _named.placed(np.zeros(x.shape, x.dtype), x))
+  return tree.unflatten(arrays)

@@ -16,6 +16,7 @@ import numpy as np
 
 from jax_dsgd import checkpoint
 from jax_dsgd._internal import leaves, membership
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import of_keras
 from jax_dsgd._internal.unstable import multihost_utils
@@ -125,6 +126,9 @@ class State:
     weights = self.weights()
     new = self._stored(weights, self.step.tx.init(weights), seeds)
     like, tree = jax.tree.flatten(new)
+    if len(arrays) < len(like):  # A file does not record its format.
+      for i in np.flatnonzero(stored_nodes.are_added(new)):
+        arrays.insert(i, np.zeros(like[i].shape, like[i].dtype))
     if [*map(leaves.shape_of, like)] != [*map(leaves.shape_of, arrays)]:
       return False
     rows, shown, values = tree.unflatten(map(_placed_like, arrays, like))

@@ -15,6 +15,7 @@ from jax.sharding import AxisType, Mesh
 
 from jax_dsgd import checkpoint, runtime
 from jax_dsgd._internal import checks, leaves, membership
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.processes import _cluster
@@ -136,7 +137,8 @@ def _load(checkpoints: checkpoint.Checkpoints, rows: PyTree) -> _Saved | None:
   if number is None:
     return None
   own = [_to_host(x) for x in jax.tree.leaves(rows)]
-  row: list[np.ndarray] = checkpoints.restore(_first_row(own), number)
+  like = jax.tree.structure(rows).unflatten(_first_row(own))
+  row: list[Any] = checkpoints.restore(stored_nodes.flatten(like), number)
   shards = [
     dict.fromkeys(devices, new) for devices, new in zip(own, row, strict=True)
   ]

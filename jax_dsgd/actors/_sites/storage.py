@@ -148,10 +148,14 @@ def load(
   count = len(history.members)
   like = learner_lib.row_shapes(learner, (0,) * count)
   if origin := history.origin:
-    shared = rows_lib.shared(like).items()
-    like = {
-      k: rows_lib.words_like(x) for k, x in shared if k not in origin.repeats
-    }
+    names = rows_lib.shared(like).keys() - origin.repeats
+    # A migration needs the tree. Its leaves have the names under which they were saved.
+    like = jax.tree.map_with_path(
+      lambda path, x: (
+        rows_lib.words_like(x) if leaves.path_text(path) in names else None
+      ),
+      like,
+    )
     count = 1
   like = jax.tree.map(
     lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), like
@@ -161,7 +165,9 @@ def load(
   del rows[_HISTORY]
   if origin is None:
     return step, State(rows), history
-  named = {name: np.asarray(x)[0, ...] for name, x in rows.items()}
+  named = {
+    name: np.asarray(x)[0, ...] for name, x in rows_lib.by_name(rows).items()
+  }
   named |= {name: named[x] for name, x in origin.repeats.items()}
   return step, State(named=named), history
 

@@ -25,6 +25,7 @@ from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, ledger
 from jax_dsgd._internal import costs, leaves, shards, tags
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -103,8 +104,8 @@ class Optimizer:
     state = jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
     named, tree = jax.tree.flatten_with_path(state)
     self._trees[tuple(leaves.path_text(path) for path, _ in named)] = tree
-    state = jax.tree.leaves(state) if self.flat else state
-    return rows.annotated(self.workers, state)
+    arrays = stored_nodes.flatten(state)  # The program may flatten it itself.
+    return rows.annotated(self.workers, arrays if self.flat else state)
 
   def unflatten(self, state: PyTree) -> WorkerState:
     """See `WrappedOptimizer.unflatten`."""

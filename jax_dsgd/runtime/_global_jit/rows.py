@@ -65,8 +65,8 @@ def unflatten(trees: Iterable[Any], state: PyTree) -> WorkerState:
   if len(fitting) != 1:
     raise ValueError(
       f'wrap_optimizer: a flat state of {len(arrays)} arrays must fit one result of init, got '
-      f'{len(fitting)}: pass only the state, call init also when you resume, and wrap one '
-      'optimizer per model'
+      f'{len(fitting)}: pass only the state, call init also when you resume, wrap one '
+      'optimizer per model, and give a state of 0.8.0 or earlier to checkpoint.upgrade_state'
     )
   return fitting[0].unflatten(arrays)
 

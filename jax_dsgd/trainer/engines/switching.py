@@ -14,6 +14,7 @@ import optax
 
 from jax_dsgd import checkpoint, runtime
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import moments
 from jax_dsgd.trainer.assembly import build, schedules
@@ -62,6 +63,7 @@ def source(experiment: build.Experiment) -> Source | None:
     state = _state_shapes(
       before, build.algorithm_of(before, range(workers.count))
     )
+    state = stored_nodes.without_added(state)  # No optimizer is in them.
     for name, x in initial.by_name({'state': state}).items():
       if x.size and name not in readers:
         raise ValueError(

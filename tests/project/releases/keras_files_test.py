@@ -4,11 +4,10 @@ import json
 import pathlib
 import tarfile
 
-import chex
 import numpy as np
 import pytest
 
-from tests.project.releases import keras_files
+from tests.project.releases import keras_files, own_states_test
 
 FOLDER = pathlib.Path(__file__).parent
 STORED = [(x, y) for x, cases in keras_files.OF_RELEASE.items() for y in cases]
@@ -27,7 +26,8 @@ def test_a_keras_file_resumes_as_well_as_it_did(release, case, tmp_path):
   with keras_files.distributed(case) as (model, run):
     for name in keras_files.FILES:
       model.load_weights(folder / name)
-      chex.assert_trees_all_equal(keras_files.named_leaves(run.state), state)
+      loaded = keras_files.named_leaves(run.state)
+      own_states_test.assert_only_zeros_are_added(loaded, state)
       assert keras_files.loss(model) == pytest.approx(before, rel=1e-5)
       after = keras_files.train(model, keras_files.MORE)
       assert before - after > (before - released) / 2 > 0

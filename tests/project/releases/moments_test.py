@@ -8,6 +8,7 @@ import optax
 import pytest
 from flax import serialization
 
+from jax_dsgd import checkpoint
 from tests.project import pages_test
 from tests.project.releases import own_states, own_states_test
 
@@ -27,7 +28,8 @@ def test_converted_moments_are_nearer_to_those_of_a_new_run(name, form):
     (file,) = (x for x in archive if x.name.endswith(f'{case}/flax.msgpack'))
     data = archive.extractfile(file).read()
   like = jax.eval_shape(program.init)
-  stored = serialization.from_bytes(like, data)['opt_state']
+  stored = serialization.msgpack_restore(data)
+  stored = checkpoint.upgrade_state(stored, like=like)['opt_state']
   converted = names['with_converted_moments'](stored)
   chex.assert_trees_all_equal_shapes_and_dtypes(converted, stored)
 

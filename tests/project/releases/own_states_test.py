@@ -1,4 +1,4 @@
-"""States that users stored with Flax or Orbax open whole, without a migration."""
+"""States that users stored with Flax or Orbax open whole, through `upgrade_state`."""
 
 import json
 import pathlib
@@ -6,10 +6,13 @@ import tarfile
 
 import chex
 import jax
+import numpy as np
 import orbax.checkpoint as ocp
 import pytest
 from flax import serialization
 
+from jax_dsgd import checkpoint
+from jax_dsgd.checkpoint import _named
 from tests.project.releases import own_states
 
 FOLDER = pathlib.Path(__file__).parent
@@ -51,21 +54,35 @@ def stored(request, tmp_path_factory):
   return folder
 
 
+def read(stored, case, program=None):
+  like = jax.eval_shape((program or own_states.Program(case)).init)
+  data = (stored / case / 'flax.msgpack').read_bytes()
+  return checkpoint.upgrade_state(
+    serialization.msgpack_restore(data), like=like
+  )
+
+
+def assert_only_zeros_are_added(new, old):
+  """Compares leaves by name. The norms of format 5 are the only new ones."""
+  added = {name: new[name] for name in new.keys() - old.keys()}
+  assert all(name.endswith(('square', 'share')) for name in added)
+  assert not np.any(list(added.values()))
+  chex.assert_trees_all_equal({x: new[x] for x in old}, old, strict=True)
+
+
 @pytest.mark.sampled
 @in_each_release(STORED)
 def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
   like = jax.eval_shape(own_states.Program(case).init)
-  data = (stored / case / 'flax.msgpack').read_bytes()
-
-  # Flax would ignore further keys of a dict, and other shapes.
-  chex.assert_trees_all_equal_shapes_and_dtypes(
-    serialization.to_state_dict(like), serialization.msgpack_restore(data)
-  )
-  device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
-  like = jax.tree.map(lambda x: x.update(sharding=device), like)
+  state = read(stored, case)
+  chex.assert_trees_all_equal_shapes_and_dtypes(state, like)
   with ocp.StandardCheckpointer() as checkpointer:
-    by_orbax = checkpointer.restore(stored / case / 'orbax', like)
-  chex.assert_trees_all_equal(by_orbax, serialization.from_bytes(like, data))
+    by_orbax = checkpointer.restore(stored / case / 'orbax')
+  chex.assert_trees_all_equal(
+    checkpoint.upgrade_state(by_orbax, like=like), state
+  )
+  if not case.endswith('-flat'):
+    assert_only_zeros_are_added(_named.by_name(state), _named.by_name(by_orbax))
 
 
 @pytest.mark.sampled
@@ -73,8 +90,7 @@ def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
 def test_a_state_resumes_as_well_as_it_did(stored, case):
   """The methods promise a loss, not iterates."""
   program = own_states.Program(case)
-  data = (stored / case / 'flax.msgpack').read_bytes()
-  saved = serialization.from_bytes(jax.eval_shape(program.init), data)
+  saved = read(stored, case, program)
   before, released = json.loads((stored / case / 'losses.json').read_text())
   assert program.loss(saved) == pytest.approx(before, rel=1e-5)
   after = program.loss(program.trainer()(saved, own_states.MORE))
@@ -85,10 +101,7 @@ def test_a_state_resumes_as_well_as_it_did(stored, case):
 @in_each_release([x for x in STORED if x[1].endswith('-flat')])
 def test_the_leaves_of_a_flat_state_keep_their_order(stored, case):
   """Many leaves have one shape, so the same run with named leaves is the referee."""
-
-  def read(case):
-    like = jax.eval_shape(own_states.Program(case).init)
-    data = (stored / case / 'flax.msgpack').read_bytes()
-    return jax.tree.leaves(serialization.from_bytes(like, data))
-
-  chex.assert_trees_all_equal(read(case), read(case.replace('flat', 'wrapped')))
+  flat, named = (
+    read(stored, x) for x in (case, case.replace('flat', 'wrapped'))
+  )
+  chex.assert_trees_all_equal(jax.tree.leaves(flat), jax.tree.leaves(named))

@@ -1,0 +1,158 @@
+"""States of format 4 get the nodes of format 5, however they were stored.
+
+The old states are built by hand here. `tests/project/releases` has recorded ones.
+"""
+
+import pickle
+from unittest import mock
+
+import chex
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx, serialization
+
+import jax_dsgd as dsgd
+from jax_dsgd import checkpoint
+from jax_dsgd._internal.formats import stored_nodes
+
+# The scalar gives the optimizer leaves of the same shape as the added ones.
+PARAMS = {'kernel': jnp.ones((8, 4)), 'temperature': jnp.ones(())}
+ADAM = optax.adam(0.1)
+# A method, and how release 0.8.0 had its state
+METHODS = {
+  'error_feedback': (
+    dsgd.error_feedback(ADAM, axis_name='workers'),
+    lambda x: x[:2],
+  ),
+  'delay': (
+    dsgd.error_feedback(ADAM, axis_name='workers', delay=1),
+    lambda x: x._replace(norms=None),
+  ),
+  'local_steps': (
+    dsgd.local_steps(ADAM, axis_name='workers'),
+    lambda x: x._replace(inner=(x.inner[0], optax.EmptyState())),
+  ),
+}
+FORMS = {
+  'pickle': lambda x: pickle.loads(pickle.dumps(x)),
+  'flax': lambda x: serialization.msgpack_restore(serialization.to_bytes(x)),
+  'leaves': jax.tree.leaves,
+}
+
+
+def wrapped(name, count=4, **options):
+  workers = dsgd.runtime.on_mesh(
+    dsgd.runtime.make_mesh(workers=count), 'workers'
+  )
+  return workers.wrap_optimizer(METHODS[name][0], **options)
+
+
+def numbered(name):
+  """Returns a state with another value in each leaf, as of 0.8.0 and after the upgrade."""
+  like, tree = jax.tree.flatten(jax.eval_shape(wrapped(name).init, PARAMS))
+  state = tree.unflatten(
+    np.full(x.shape, i, x.dtype) for i, x in enumerate(like, 1)
+  )
+  old = state._replace(method=METHODS[name][1](state.method))
+  kept = set(map(id, jax.tree.leaves(old)))
+  assert len(kept) == len(like) - 2
+  return old, jax.tree.map(lambda x: x if id(x) in kept else 0 * x, state)
+
+
+def restored(folder, state, like, version=4, **options):
+  with checkpoint.Checkpoints(folder) as checkpoints:
+    with mock.patch('jax_dsgd._internal.formats.stored.FORMAT', version):
+      checkpoints.save(1, state)
+    return checkpoints.restore(like, **options)
+
+
+@pytest.mark.parametrize('form', FORMS)
+@pytest.mark.parametrize('name', METHODS)
+def test_an_old_state_is_upgraded_and_a_current_one_stays(name, form):
+  old, new = numbered(name)
+  like = jax.eval_shape(wrapped(name).init, PARAMS)
+  current = jax.tree.map(lambda x: x + 1, new)
+  for state, expected in ((old, new), (current, current)):
+    upgraded = checkpoint.upgrade_state(FORMS[form](state), like=like)
+    chex.assert_trees_all_equal(upgraded, expected, strict=True)
+
+
+def test_an_upgrade_accepts_no_other_difference():
+  old, new = numbered('error_feedback')
+  stored = FORMS['flax'](old)
+  del stored['steps']
+  with pytest.raises(
+    ValueError, match=r"'steps' must be \(4,\), .* got absent"
+  ):
+    checkpoint.upgrade_state(stored, like=new)
+  with pytest.raises(ValueError, match='upgrade_state: leaf'):
+    checkpoint.upgrade_state(jax.tree.leaves(old)[::-1], like=new)
+
+
+@pytest.mark.parametrize('name', METHODS)
+def test_an_old_state_is_told_of_the_upgrade(name):
+  old, new = numbered(name)
+  stored_nodes.require_current(new.method)
+  with pytest.raises(ValueError, match='upgrade_state'):
+    stored_nodes.require_current(old.method)
+  tx = wrapped(name)
+  jax.eval_shape(tx.init, PARAMS)
+  with pytest.raises(ValueError, match='upgrade_state'):
+    tx.unflatten(jax.tree.leaves(old))
+
+
+@pytest.mark.parametrize('count', [2, 4])
+@pytest.mark.parametrize('flat', [False, True])
+def test_a_checkpoint_migrates_onto_the_mesh(flat, count, tmp_path):
+  old, new = numbered('local_steps')
+  like = wrapped('local_steps', count, flat=flat).init(PARAMS)
+  if flat:
+    old, new = map(jax.tree.leaves, (old, new))
+  state = restored(tmp_path, (PARAMS, old), (PARAMS, like), resize=True)[1]
+  expected = checkpoint.resize_workers(new, count)
+  chex.assert_trees_all_close(*map(jax.tree.leaves, (state, expected)))
+  assert jax.tree.structure(state) == jax.tree.structure(like)
+  for x, y in zip(*map(jax.tree.leaves, (state, like)), strict=True):
+    assert x.sharding.is_equivalent_to(y.sharding, x.ndim)
+
+
+def test_a_checkpoint_may_lack_nothing_else(tmp_path):
+  old, new = numbered('error_feedback')
+  with pytest.raises(
+    ValueError, match="'method/2/share' must be .* got absent"
+  ):
+    restored(tmp_path / 'later', old, new, version=5)
+  with pytest.raises(ValueError, match="'steps' must be .* got absent"):
+    restored(tmp_path / 'less', old._replace(steps=None), new)
+
+
+@pytest.mark.parametrize(
+  'view', [lambda x: x, nnx.state], ids=['object', 'dicts']
+)
+def test_the_checkpoint_of_an_nnx_optimizer_migrates(view, tmp_path):
+  model = nnx.Linear(8, 4, rngs=nnx.Rngs(0))
+  like = view(nnx.Optimizer(model, wrapped('error_feedback'), wrt=nnx.Param))
+  old = jax.tree.map(lambda x: x + 1, nnx.state(like))
+  del old['opt_state']['method'][2]
+  state = nnx.state(restored(tmp_path, old, like))
+  norms = state['opt_state']['method'].pop(2)
+  np.testing.assert_array_equal(jax.tree.leaves(norms), np.zeros((2, 4)))
+  chex.assert_trees_all_equal(*map(jax.tree.leaves, (state, old)))
+
+
+def test_elastic_steps_resumes_a_list_of_format_4(tmp_path):
+  tx, as_of_release = METHODS['error_feedback']
+  state = jax.tree.map(np.ones_like, tx.init(PARAMS))
+  row = jax.tree.map(lambda x: x[None], as_of_release(state))
+  restored(tmp_path, jax.tree.leaves(row), jax.tree.leaves(row))
+
+  def build(workers):
+    rows = workers.init(tx, workers.replicate(PARAMS))
+    return rows, lambda _, rows: (rows, None)
+
+  steps = dsgd.processes.elastic_steps(build, 2, directory=str(tmp_path))
+  ((_, (inner, _, norms), _),) = steps
+  assert np.all(inner[0].mu['kernel'] == 1) and not np.any(norms)
