@@ -137,8 +137,9 @@ def _load(checkpoints: checkpoint.Checkpoints, rows: PyTree) -> _Saved | None:
   if number is None:
     return None
   own = [_to_host(x) for x in jax.tree.leaves(rows)]
-  like = jax.tree.structure(rows).unflatten(_first_row(own))
-  row: list[Any] = checkpoints.restore(stored_nodes.flatten(like), number)
+  tree = jax.tree.structure(rows).unflatten(_first_row(own))
+  like = stored_nodes.flatten(tree)
+  row: list[np.ndarray] = checkpoints.restore(like, number)
   shards = [
     dict.fromkeys(devices, new) for devices, new in zip(own, row, strict=True)
   ]
