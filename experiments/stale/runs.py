@@ -84,6 +84,16 @@ def _workloads(track: board.Track, record: Record) -> Runs:
     yield key, Run(program, repeat=repeat)
 
 
+def _tails(record: Record) -> Runs:
+  """The table shows runs of the untuned track."""
+  track = board.AS_GIVEN
+  names = sorted({x.title.partition(':')[0] for x in record.columns[1:]})
+  for entry in track.columns:
+    for name in names:
+      program = _once(board.program, entry, name, track.name)
+      yield f'{entry}; {name}', Run(program, result=track.name)
+
+
 def _mnist_folder() -> str:
   folder = os.environ.get('JAX_DSGD_DATA', '')
   path = os.path.join(folder, 'mnist')
@@ -206,6 +216,7 @@ def _choice(record: Record) -> Runs:
 
 TABLES: dict[str, Callable[[Record], Runs]] = {
   **{k: functools.partial(_workloads, x) for k, x in board.TRACKS.items()},
+  board.AS_GIVEN.tails: _tails,
   alarms.NAME: _alarms,
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),

@@ -1,1 +1,1 @@
-"""What the five methods cost in steps, with their defaults, on eighteen small workloads."""
+"""What the six methods cost in steps, with their defaults, on two tracks of small workloads."""

@@ -1,4 +1,4 @@
-"""Runs the five methods on the workloads without a current result, and writes tables and figure.
+"""Runs the six methods on the workloads without a current result, and writes tables and figure.
 
 The same command resumes. Several processes share the workloads between them.
 """
@@ -23,7 +23,10 @@ def main(argv: Sequence[str] | None = None) -> None:
   parser = argparse.ArgumentParser(
     prog='python -m experiments.workloads', description=__doc__
   )
-  parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
+  parser.add_argument(
+    'mnist',
+    help="the folder of MNIST's four IDX files; WikiText-2 is read from its parent",
+  )
   parser.add_argument('workloads', nargs='*', help='by default all')
   parser.add_argument(
     '--as-given', action='store_true', help='the track without tuning'

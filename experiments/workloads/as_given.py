@@ -90,6 +90,26 @@ TUNING = {
     batch_size=32,
     shape=_constant,
   ),
+  'next_item': Workload(
+    'recommender with a softmax over 2,048 synthetic items; Adam, constant rate',
+    tasks.next_item,
+    optax.adam,
+    start=0.003,
+    steps=640,
+    batch_size=512,
+    shape=_constant,
+  ),
+  'wikitext': Workload(
+    'LSTM on 4,096 words of WikiText-2; clipping and AdamW',
+    tasks.wikitext,
+    lambda rate: optax.chain(
+      optax.clip_by_global_norm(1.0),
+      optax.adamw(rate, b2=0.95, weight_decay=0.01),
+    ),
+    start=0.02,
+    steps=320,
+    batch_size=32,
+  ),
 }
 TEST = {
   # Keras's "Text classification with Switch Transformer", whose batch size is 50

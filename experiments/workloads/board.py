@@ -66,6 +66,11 @@ class Track(NamedTuple):
     return f'{self.name}-dense'
 
   @property
+  def tails(self) -> str:
+    """The name of the table of the rare outputs, which follows from the other two results."""
+    return f'{self.name}-tails'
+
+  @property
   def columns(self) -> list[str]:
     """The names of its entries."""
     return list(ENTRIES if self.is_tuned else CALLS)
@@ -108,6 +113,7 @@ def run(
       new = {name: costs.reference(workload, train, track.is_tuned)._asdict()}
       with protocol.writing(locks):
         _save_dense(track, stored(track.dense, folder) | new, folder)
+        _save_tails(track, folder)
 
     reference = references(folder, track)[name]
     for entry, (method, workers) in track.entries(name).items():
@@ -122,10 +128,13 @@ def run(
         train(reference.learning_rate, workload.steps, x) for x in costs.SEEDS
       ]
       row = {'losses': [x.loss for x in runs], 'link_bytes': runs[0].link_bytes}
+      if tail := costs.tail_of(runs):
+        row['tail'] = tail
       print(f'{key}: {reference.cost(row["losses"]):.2f}', flush=True)
       with protocol.writing(locks):
         stamps = programs.stamped(track.name, folder, key, today, start)
         _save(track, stored(track.name, folder) | {key: row}, stamps, folder)
+        _save_tails(track, folder)
 
 
 def run_rows(
@@ -250,6 +259,30 @@ def _save(
     f'"{DIVERGES}" for {DIVERGED_COST:g} or more.'
   )
   _write(track, track.name, folder, note, columns, rows, data, programs=stamps)
+
+
+def _save_tails(track: Track, folder: pathlib.Path) -> None:
+  """Writes the cost and the metrics of the rare outputs, if a workload has any."""
+  data = stored(track.name, folder)
+  found = _points(track, data, folder)
+  columns = [Column('Method')]
+  rows: dict[str, list[Any]] = {x: [x] for x in ('dense', *track.columns)}
+  for name, dense in references(folder, track).items():
+    if not dense.tail:
+      continue
+    columns += [
+      Column(f'{name}: {x}', '', '.2f') for x in ('cost', *dense.tail)
+    ]
+    rows['dense'] += [1.0, *dense.tail.values()]
+    for entry in track.columns:
+      if run := data.get(f'{entry}; {name}'):
+        _, cost = found[entry][name]
+        rows[entry] += [_worst([cost]), *(run['tail'][x] for x in dense.tail)]
+      else:
+        rows[entry] += [None] * (1 + len(dense.tail))
+  if columns[1:]:
+    note = 'The cost in steps, and the test metrics of the rare outputs.'
+    _write(track, track.tails, folder, note, columns, [*rows.values()], {})
 
 
 def _worst(found: Sequence[float]) -> float | str:

@@ -15,11 +15,11 @@ import jax_dsgd as dsgd
 from experiments import tables
 from experiments.records import Column
 from experiments.workloads import board, costs, suite, tasks, training
+from jax_dsgd.trainer.config.base import CALLS
 
 NAME = f'{board.NAME}-calibration'
 _WORKERS, _EXAMPLES, _B2 = 8, 2**17, 0.95
 _WORDS, _FREQUENT = 512, 64
-_MENDED = 'error_feedback, with both remedies'
 
 
 def _task(
@@ -76,38 +76,20 @@ TASKS = {
   ),
 }
 COLUMNS = {f'{name}, {x}': (name, x) for name in TASKS for x in (8, 64)}
-
-
-def _mean_clipped(
-  optimizer: optax.GradientTransformation, *, axis_name: str
-) -> optax.GradientTransformation:
-  clip = dsgd.transforms.clip_by_mean_norm(1.0, axis_name=axis_name)
-  return optax.chain(clip, dsgd.error_feedback(optimizer, axis_name=axis_name))
-
-
-ENTRIES = {
-  'dense': training.dense,
-  'quantized_all_reduce': dsgd.quantized_all_reduce,
-  'error_feedback': dsgd.error_feedback,
-  _MENDED: _mean_clipped,
-  'sign_momentum': dsgd.sign_momentum,
-  'local_steps': dsgd.local_steps,
-}
+ENTRIES = {'dense': training.dense} | {x: getattr(dsgd, x) for x in CALLS}
 
 
 def workload(entry: str, column: str = 'Rare class, 8') -> suite.Workload:
-  """Returns a task with the clipping and the second moment of a language model's recipe."""
+  """Returns a cell's task, with the clipping and the second moment of a language model's recipe."""
   name, examples = COLUMNS[column]
 
   def optimizer(schedule):
-    if entry == _MENDED:
-      return optax.adamw(schedule, b2=_B2 ** (1 / _WORKERS))
     return optax.chain(
       optax.clip_by_global_norm(1.0), optax.adamw(schedule, b2=_B2)
     )
 
   return suite.Workload(
-    name,
+    f'{entry}; {column}',
     lambda _: TASKS[name](),
     optimizer,
     0.01,

@@ -25,11 +25,13 @@ class Reference(NamedTuple):
     learning_rates: that of each length.
     losses: the final ones, [lengths, seeds].
     link_bytes: of a run as long as a method's.
+    tail: the metrics of the rare outputs in such runs, if the task has any.
   """
 
   learning_rates: Sequence[float]
   losses: Sequence[Sequence[float]]
   link_bytes: int
+  tail: dict[str, list[float]] | None = None
 
   @property
   def learning_rate(self) -> float:
@@ -66,6 +68,12 @@ def dense_length(
   return float(np.exp(np.interp(-loss, -curve, np.log(lengths))))
 
 
+def tail_of(runs: Sequence[Result]) -> dict[str, list[float]]:
+  """Returns each metric of the rare outputs, with one value per run."""
+  tails = [x.tail or {} for x in runs]
+  return {title: [x[title] for x in tails] for title in tails[0]}
+
+
 def tuned(
   run: Callable[[float, int, int], Result], start: float, steps: int
 ) -> float:
@@ -90,4 +98,5 @@ def reference(
     rates.append(tuned(run, rate, steps) if tune else rate)
     results.append([run(rates[-1], steps, seed) for seed in SEEDS])
   losses = [[x.loss for x in runs] for runs in results]
-  return Reference(rates, losses, results[_OWN][0].link_bytes)
+  own = results[_OWN]
+  return Reference(rates, losses, own[0].link_bytes, tail_of(own) or None)

@@ -110,12 +110,14 @@ class Lstm(nn.Module):
 
   symbols: int
   cell: Callable[[int], nn.RNNCellBase] = nn.OptimizedLSTMCell
+  embedding_width: int = 64
+  width: int = 32
 
   @nn.compact
   def __call__(self, tokens: jax.Array) -> jax.Array:
     """Returns the logits of each next token."""
-    x = nn.Embed(self.symbols, 64)(tokens)
-    return nn.Dense(self.symbols)(nn.RNN(self.cell(32))(x))
+    x = nn.Embed(self.symbols, self.embedding_width)(tokens)
+    return nn.Dense(self.symbols)(nn.RNN(self.cell(self.width))(x))
 
 
 class Ngram(nn.Module):
@@ -158,6 +160,19 @@ class Recommender(nn.Module):
     )
     deep = Mlp([16, 1])(jnp.concatenate([user, item], -1))
     return deep[:, 0] + jnp.sum(user * item, -1)
+
+
+class NextItem(nn.Module):
+  """An MLP on the mean embedding of a user's last items."""
+
+  items: int
+
+  @nn.compact
+  def __call__(self, history: jax.Array) -> jax.Array:
+    """Returns the logits of the next item."""
+    small = nn.initializers.normal(0.05)
+    x = nn.Embed(self.items, 32, embedding_init=small)(history).mean(1)
+    return Mlp([32, self.items])(x)
 
 
 class PlainCnn(nn.Module):

@@ -1,10 +1,12 @@
-"""Models with their data and loss. MNIST is read from a folder; the rest is shipped or drawn."""
+"""Models with their data and loss. MNIST and WikiText-2 are read; the rest is shipped or drawn."""
 
 from __future__ import annotations
 
 import collections
 import functools
 import gzip
+import os
+import pathlib
 import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -35,6 +37,7 @@ class Task(NamedTuple):
     train: the examples from which batches are drawn with replacement.
     test: those of the reported loss.
     accuracy: like `loss`, if one is reported.
+    tail: like `loss`, but returns metrics of the rare outputs, by their titles.
   """
 
   init: Callable[[jax.Array], PyTree]
@@ -42,6 +45,7 @@ class Task(NamedTuple):
   train: Examples
   test: Examples
   accuracy: Callable[..., jax.Array] | None = None
+  tail: Callable[..., dict[str, jax.Array]] | None = None
 
 
 def _task(
@@ -256,6 +260,76 @@ def rare_classes(_: str, count: int = 2048) -> Task:
   noise = rng.standard_normal((len(labels), 16), np.float32)
   examples = _held_out(prototypes[labels] + noise / 2, labels)
   return _task(models.Mlp([16, count], nn.gelu), _cross_entropy, *examples)
+
+
+def _with_tail(
+  model: nn.Module, train: Examples, test: Examples, *, has_recall: bool = False
+) -> Task:
+  """Returns a classifier of ids that are sorted by frequency. The last four fifths are the tail."""
+
+  def tail(params, x, y):
+    logits = jnp.asarray(model.apply(params, x))
+    is_rare = y >= logits.shape[-1] // 5
+    metrics = {'tail loss': _cross_entropy(logits, y).mean(where=is_rare)}
+    if has_recall:
+      rank = (logits > jnp.take_along_axis(logits, y[..., None], -1)).sum(-1)
+      metrics['tail recall@20'] = (rank < 20).mean(where=is_rare)
+    return metrics
+
+  return _task(model, _cross_entropy, train, test)._replace(tail=tail)
+
+
+def next_item(_: str, count: int = 2048, topics: int = 64) -> Task:
+  """Predicts a user's next item from the last six. Items have Zipf's frequencies.
+
+  Each item has a topic. Users take 80 % of their items from their own topic, and the rest from any.
+  """
+  rng = np.random.default_rng(0)
+  popularity = 1 / np.arange(3, count + 3)
+  is_in_topic = rng.integers(topics, size=count) == np.arange(topics)[:, None]
+  joint = is_in_topic * popularity / popularity.sum()  # [topics, items]
+  shares = joint.sum(1)
+  # Topic t has the interval from t to t + 1, so one search draws the items of all topics.
+  cumulative = np.cumsum(joint / shares[:, None])
+
+  def examples(users):
+    own = rng.choice(topics, (users, 1), p=shares)
+    is_own = rng.random((users, 7)) < 0.8
+    topic = np.where(is_own, own, rng.choice(topics, (users, 7), p=shares))
+    items = np.searchsorted(cumulative, topic + rng.random(topic.shape)) % count
+    items = items.astype(np.int32)
+    return items[:, :-1], items[:, -1]
+
+  test = examples(_TEST_SIZE)
+  train = examples(2**21)  # A run sees few users twice.
+  return _with_tail(models.NextItem(count), train, test, has_recall=True)
+
+
+def wikitext(mnist: str, count: int = 4096, length: int = 8) -> Task:
+  """Predicts words of WikiText-2 (Merity et al., CC BY-SA) with an LSTM.
+
+  It trains on the test split, and evaluates on a sample of the validation split. Both files are
+  beside MNIST's folder. Words outside the vocabulary become `<unk>`.
+  """
+  folder = pathlib.Path(os.path.abspath(mnist)).parent
+
+  def read(split):
+    file = folder / f'wikitext2_{split}.txt.gz'
+    return gzip.decompress(file.read_bytes()).decode().split()
+
+  train_words = read('test')
+  frequent = collections.Counter(train_words).most_common(count)
+  ranks = {word: i for i, (word, _) in enumerate(frequent)}
+
+  def windows(tokens):
+    ids = np.array([ranks.get(x, ranks['<unk>']) for x in tokens], np.int32)
+    return np.lib.stride_tricks.sliding_window_view(ids, length + 1)
+
+  train = windows(train_words)
+  test = windows(read('valid'))
+  test = test[np.linspace(0, len(test) - 1, _TEST_SIZE // length).astype(int)]
+  model = models.Lstm(count, embedding_width=12, width=12)
+  return _with_tail(model, *((x[:, :-1], x[:, 1:]) for x in (train, test)))
 
 
 def shifted_digits(mnist: str) -> Task:

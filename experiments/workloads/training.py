@@ -26,6 +26,7 @@ class Result(NamedTuple):
   loss: float
   link_bytes: int
   accuracy: float | None = None
+  tail: dict[str, float] | None = None
 
 
 def dense(
@@ -92,16 +93,18 @@ def trainer(
     params, state = jax.lax.fori_loop(0, steps, step, rows)
     params = dsgd.runtime.average(params)
     accuracy = task.accuracy and task.accuracy(params, *test)
-    return task.loss(params, *test), accuracy, state
+    tail = task.tail and task.tail(params, *test)
+    return task.loss(params, *test), accuracy, tail, state
 
   def run(learning_rate, steps, seed, *args):
-    loss, accuracy, state = compiled(
+    loss, accuracy, tail, state = compiled(
       float(learning_rate), steps, seed, *examples, *args
     )
     return Result(
       loss=float(loss) if math.isfinite(loss) else math.inf,
       link_bytes=int(np.max(dsgd.ledger.bytes_on_link(state))),
       accuracy=None if accuracy is None else float(accuracy),
+      tail=jax.tree.map(float, tail),
     )
 
   return run

@@ -1,7 +1,9 @@
 """The suite of workloads: its measure, its stored dense runs, and its command."""
 
+import gzip
 import math
 
+import jax
 import numpy as np
 import pytest
 
@@ -13,6 +15,7 @@ from experiments.workloads import (
   lengths,
   resnet,
   suite,
+  tasks,
   training,
 )
 
@@ -174,3 +177,55 @@ def test_as_given_nothing_is_tuned_and_a_workload_has_its_own_workers(
     'many_workers': pytest.approx((25, 2), rel=1e-3)
   }
   assert not any(points.values())
+
+
+def test_the_tails_are_shown_beside_the_cost(tmp_path, monkeypatch):
+  def trainer(workload, task, method, workers):
+    factor = 1 if method is training.dense else 2
+    return lambda rate, steps, seed: training.Result(
+      factor / steps, 100, tail={'tail loss': factor * steps + seed}
+    )
+
+  workload = board.AS_GIVEN.workloads['wikitext']._replace(task=str, steps=160)
+  monkeypatch.setitem(board.AS_GIVEN.tuning, 'wikitext', workload)
+  monkeypatch.setattr(training, 'trainer', trainer)
+  board.run(
+    ['wikitext'], '', tmp_path, tmp_path, track=board.AS_GIVEN, only=['gossip']
+  )
+  rows = {x: y for x, *y in records.read(board.AS_GIVEN.tails, tmp_path).rows}
+  assert rows.pop('dense') == [1, [161, 162, 163]]
+  assert rows.pop('gossip') == [pytest.approx(2), [321, 322, 323]]
+  assert list(rows.values()) == [[None, None]] * 5
+
+
+def test_the_dense_curves_of_the_workloads_with_a_tail_are_not_flat():
+  references = board.references(track=board.AS_GIVEN)
+  for name in ('next_item', 'wikitext'):
+    assert references[name].tail and references[name].least_progress > 2
+
+
+def test_the_tail_is_the_rarest_four_fifths_of_the_outputs():
+  class Identity:
+    apply = staticmethod(lambda params, x: x)
+
+  # Of 100 outputs, output i has rank i. The first target is not in the tail.
+  logits = np.tile(-np.arange(100.0), (4, 1))
+  logits[1, 20] = 0.5  # Only this rare target is among the first 20.
+  examples = logits, np.array([19, 20, 20, 99])
+  task = tasks._with_tail(Identity, examples, examples, has_recall=True)
+  losses = np.log(np.exp(logits).sum(1)) - logits[range(4), examples[1]]
+  assert jax.tree.map(float, task.tail(None, *examples)) == pytest.approx(
+    {'tail loss': losses[1:].mean(), 'tail recall@20': 1 / 3}
+  )
+
+
+def test_wikitext_is_read_beside_mnist_and_ranked_by_the_training_text(
+  tmp_path,
+):
+  texts = {'test': 'b a a a <unk> <unk>', 'valid': 'a b c'}
+  for split, text in texts.items():
+    file = tmp_path / f'wikitext2_{split}.txt.gz'
+    file.write_bytes(gzip.compress(text.encode()))
+  task = tasks.wikitext(f'{tmp_path}/mnist/', count=3, length=2)
+  assert [x[0].tolist() for x in task.train] == [[2, 0], [0, 0]]
+  assert [x[0].tolist() for x in task.test] == [[0, 2], [2, 1]]
