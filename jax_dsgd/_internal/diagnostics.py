@@ -22,15 +22,6 @@ _SKEWED = 0.37
 _ODD = 0.5
 # In the root mean square of the mean model. Healthy rounds of 32 steps reach 0.4.
 _APART = 0.5
-# The standard deviation of the workers' second moments, over their mean. A class that is
-# underpredicted by half gives 0.5. It counts only below a drift of IID data.
-_RARE, _IID = 0.4, 0.25
-# Rare examples reach other workers in each window, which changes those ratios by about 0.7. Large
-# first gradients leave as wide a spread in a healthy run, but it changes by about 0.01.
-_CHANGING = 0.1
-# The cosine of two workers' second moments, if each has met the classes that fill them about once.
-# It starts near 0.2 on thousands of rare classes. In healthy runs, spikes lower it only briefly.
-_UNRELATED = 0.35
 # Where the gradient's noise has few directions, one window can look skewed by chance. So a finding
 # must hold in so many, or in all that were seen.
 _REPEATS = 3
@@ -64,9 +55,9 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
       through `tx.unflatten` first.
 
   Warns:
-    UserWarning: if the workers' data differ, one worker differs from all others, rare examples
-      dominate their second moments, the state is not finite, or their models keep moving apart;
-      under `quantized_all_reduce`, if they differ at all. Each warning appears once per run.
+    UserWarning: if the workers' data differ, one worker differs from all others, the state is not
+      finite, or their models keep moving apart; under `quantized_all_reduce`, if they differ at
+      all. Each warning appears once per run.
 
   >>> import jax_dsgd as dsgd
   >>> tx = dsgd.sign_momentum(optax.adam(0.1), axis_name='workers')
@@ -91,7 +82,7 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
 class Monitor:
   """Does the work of `diagnostics`, and remembers which causes it has named in this run."""
 
-  CAUSES = ('skew', 'odd', 'apart', 'not_finite', 'rare')
+  CAUSES = ('skew', 'odd', 'apart', 'not_finite')
 
   def __init__(self, silent: Iterable[str] = ()):
     self._silent = frozenset(silent)
@@ -100,10 +91,6 @@ class Monitor:
     self._findings: dict[float, Any] = {}  # by each window's mean drift
     # The largest so far, by log2 of the exchanges
     self._distances: dict[int, float] = {}
-    # The second moments over their mean, [workers, leaves], by window
-    self._moments: dict[float, np.ndarray] = {}
-    # Whether the second moments are large in different entries, by window
-    self._unrelated: dict[float, bool] = {}
 
   @np.errstate(all='ignore')
   def __call__(
@@ -133,7 +120,6 @@ class Monitor:
     now = found.exchanges, found.drift.tobytes()
     if now[0] <= self._last[0] and now != self._last:  # Another run has begun.
       self._named, self._findings, self._distances = set(), {}, {}
-      self._moments, self._unrelated = {}, {}
     self._last = now
     if found.not_finite:
       self._warn(
@@ -146,7 +132,6 @@ class Monitor:
     elif found.sends_steps:
       self._observe_distance(found)
       self._observe_drift(found)
-      self._observe_moments(found)
     elif found.is_one_exchange and found.models is not None:
       if np.ptp(found.models, axis=0).max() > 0:
         self._warn(
@@ -154,37 +139,6 @@ class Monitor:
           "the workers' models differ, which quantized_all_reduce never repairs; start them "
           'equal, and give the optimizer the same extra arguments on all workers',
         )
-
-  def _observe_moments(self, found: Readings) -> None:
-    moments, drift = found.second_moments, found.drift.mean()
-    is_iid = drift and found.drift.max() < _IID and not found.non_iid
-    # Fewer workers differ too much by chance.
-    if moments is None or len(moments) < 4 or not (is_iid and moments.any()):
-      return
-    if (sums := found.moment_sums) is not None:
-      units = sums / np.linalg.norm(sums, axis=-1, keepdims=True)
-      cosines = np.sum(units * np.roll(units, 1, 0), -1)
-      self._unrelated[drift] = bool((np.median(cosines, 0) < _UNRELATED).any())
-      if all([*self._unrelated.values()][-_REPEATS:]):
-        self._warn(
-          'rare',
-          "the workers' second moments are large in different entries, as they are if each worker "
-          'has met few of many rare classes, which can triple the steps; use quantized_all_reduce, '
-          f'or {_correction(found.is_vote)}',
-        )
-    self._moments[drift] = moments / moments.mean(0)
-    self._moments = dict([*self._moments.items()][-_REPEATS:])
-    last = [x for x in self._moments.values() if x.shape == moments.shape]
-    is_changing = _median_std(last[-1] - last[0]) > _CHANGING
-    if is_changing and min(map(_median_std, last)) > _RARE:
-      spread = _median_std(last[-1])
-      self._warn(
-        'rare',
-        f"the workers' second moments differ by {spread:.0%}, as they do if rare examples dominate "
-        'them, which the model may then underpredict; use quantized_all_reduce'
-        + f', or replace b2 by b2 ** (1 / {len(moments)})'
-        * (not found.is_vote),
-      )
 
   def _observe_drift(self, found: Readings) -> None:
     # Under SGD one long step drags all others along, so the largest drift need not be its own.
@@ -251,10 +205,6 @@ class Monitor:
 
 def _spread(rows: np.ndarray) -> float:
   return float(rows.var(0).mean())
-
-
-def _median_std(rows: np.ndarray) -> float:
-  return float(np.nanmedian(rows.std(0, ddof=1)))
 
 
 def _correction(is_vote: bool) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 from typing import Any, NamedTuple
 
 import jax
@@ -23,8 +22,6 @@ from jax_dsgd.transforms._methods import (
   step_gain,
 )
 
-_SUMS = recipe.Recipe(samples=64)
-
 
 class Readings(NamedTuple):
   """What a state shows. Arrays have one row per worker, and are None if the state lacks them."""
@@ -42,9 +39,6 @@ class Readings(NamedTuple):
   non_iid: bool = False
   is_vote: bool = False
   sends_steps: bool = True
-  second_moments: np.ndarray | None = None  # [workers, leaves], their means
-  # [workers, leaves, sums], random sums of the largest ones; 0 for a sparse one
-  moment_sums: np.ndarray | None = None
   is_delayed: bool = False
   # Whether the method is the only transform that communicates, without rounds around it
   is_one_exchange: bool = False
@@ -67,13 +61,11 @@ def read(
   if params is not None and not wrapped:
     models = weights = _rows_of_params(params, rows[:1])
     axes = min(axes, 1)
-  of_nu = set(map(id, jax.tree.leaves(leaves.fields(state, 'nu'))))
-  moments = [x for _, x in checked if id(x) in of_nu]
-  arrays = [x for _, x in checked], residuals, moments, models, weights
+  arrays = [x for _, x in checked], residuals, models, weights
   found = _reduced(len(rows), axes, *arrays)
 
   host = functools.partial(_on_host, has_rows and bool(rows))
-  is_finite, squares, moments, sums, models, weights = map(host, found)
+  is_finite, squares, models, weights = map(host, found)
   drifts = host([x.client_drift for x in methods]).mean(1)
   workers = len(drifts)
   windows = [
@@ -98,10 +90,6 @@ def read(
     non_iid=bool(leaves.nodes(state, bias.BiasState)),
     is_vote=not exchanges[0].memory,
     sends_steps=len(leaves.our_fields(state, 'all_reduce')) < len(methods),
-    second_moments=moments,
-    moment_sums=None
-    if sums is None
-    else sums.reshape(workers, -1, _SUMS.samples),
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),
     is_one_exchange=len(leaves.meters(state)) == len(rows) == 1,
   )
@@ -148,7 +136,6 @@ def _reduced(
   model_axes: int,
   checked: PyTree,
   residuals: PyTree,
-  moments: PyTree,
   *sampled: PyTree,
 ) -> list[Any]:
   """Reduces each row where it is, so that nothing crosses between workers."""
@@ -164,31 +151,11 @@ def _reduced(
   def mean_square(arrays):
     return leaves.squared_norm(arrays) / float(sum(x.size for x in arrays))
 
-  def means(arrays):
-    return jnp.stack([x.mean(dtype=jnp.float32) for x in arrays])
-
-  def sums(arrays):
-    is_dense = [jnp.mean(x == 0) < 0.25 for x in arrays]
-    found = [sampling.random_sums(_flipped(x), _SUMS) for x in arrays]
-    return jnp.stack(found) * jnp.stack(is_dense)[:, None]
-
-  large = [
-    x for x in moments if math.prod(x.shape[axes:]) >= leaves.SPARSE_FROM
-  ]
   return [
     by_row(are_finite, checked, axes),
     by_row(mean_square, residuals, axes),
-    by_row(means, moments, axes),
-    by_row(sums, sorted(large, key=jnp.size)[-3:], axes),
     *(by_row(sampling.sample_entries, x, model_axes) for x in sampled),
   ]
-
-
-def _flipped(x: jax.Array) -> jax.Array:
-  """Gives each entry its own random sign. Rows share theirs in `random_sums`, so all may cancel."""
-  # The complement keeps these signs independent of those of `random_sums`.
-  positions = ~jnp.arange(x.size, dtype=jnp.uint32).reshape(x.shape)
-  return x * jnp.where(sampling.is_flipped(positions), -1, 1)
 
 
 def _on_host(has_rows: bool, tree: PyTree) -> Any:

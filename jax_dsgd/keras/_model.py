@@ -47,8 +47,8 @@ def distribute(
     method: a method such as `dsgd.quantized_all_reduce`, or any other function from an
       optimizer and `axis_name` to a transform.
     workers: by default, the devices of the current `keras.distribution.DataParallel`.
-    clip_mean_norm: the threshold of `transforms.clip_by_mean_norm`. Pass it in place of the
-      optimizer's `global_clipnorm`, which sees one worker's gradient if updates are compressed.
+    clip_mean_norm: the threshold of `transforms.clip_by_mean_norm`, for a method of your own. The
+      six methods apply the optimizer's `global_clipnorm` to the mean gradient without it.
     options: further arguments of the method, such as `period=4`.
 
   Returns:

@@ -176,11 +176,11 @@ class TracedOptimizer:
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
     known = facts.Facts()
     found = known.run(self._closed.jaxpr, self._inputs)
-    self._clips = bool(norms.clipping_norms(self._closed.jaxpr, known))
-    self._norm_factor = None
-    self._places = [
-      i for i, x in enumerate(jax.tree.leaves(state)) if _numeric_leaves(x) is not None
-    ]
+    self._norms = norms.clipping_norms(self._closed.jaxpr, known)
+    self._norm_factor = None  # `clip_by` sets it.
+    # The place of each traced leaf among all leaves of the state
+    numeric = map(_numeric_leaves, jax.tree.leaves(state))
+    self._places = [i for i, x in enumerate(numeric) if x is not None]
     if (
       leaves.nodes(state, optax.MultiStepsState) and not self.has_micro_steps()
     ):
@@ -289,7 +289,7 @@ class TracedOptimizer:
 
   def clips(self) -> bool:
     """Whether the optimizer clips the gradient by a norm."""
-    return self._clips
+    return bool(self._norms)
 
   def clip_by(self, norm: jax.Array) -> None:
     """Lets the optimizer clip as if its gradients had this norm."""
@@ -397,6 +397,10 @@ class TracedOptimizer:
     # In a `shard_map`, a divisor may vary along more axes than its gradient.
     if any(jax.typeof(args[i]) != jax.typeof(self._args[i]) for i in divisors):
       self._closed, _ = self._trace(*self._arguments.unflatten(args))
+      if self._norms:
+        known = facts.Facts()
+        known.run(self._closed.jaxpr, self._inputs)
+        self._norms = norms.clipping_norms(self._closed.jaxpr, known)
     self._args = args
 
   def step(
@@ -408,11 +412,7 @@ class TracedOptimizer:
       correct: changes a gradient where it enters a momentum, after any clipping or guard.
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
-    found = frozenset()
-    if self._norm_factor is not None:
-      known = facts.Facts()
-      known.run(self._closed.jaxpr, self._inputs)
-      found = norms.clipping_norms(self._closed.jaxpr, known)
+    found = frozenset() if self._norm_factor is None else self._norms
     run = separate_decay.Evaluator(
       correct, self._units, found, self._norm_factor
     )

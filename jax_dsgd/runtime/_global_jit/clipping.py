@@ -79,9 +79,8 @@ def reported(found: np.ndarray) -> Clipping | None:
   worst = min(active, key=lambda x: x.workers / x.dense, default=None)
   if worst and worst.workers < _LEAST_RATIO * worst.dense:
     warnings.warn(
-      f'verify: after clipping, {worst}, which can slow SGD and underweight rare examples; use '
-      'quantized_all_reduce, or replace the clipping by transforms.clip_by_mean_norm before the '
-      'method (clip_mean_norm in Keras)',
+      f'verify: after clipping, {worst}, which can slow SGD and underweight rare examples; clip '
+      'by the global norm inside the optimizer that the method wraps',
       stacklevel=3,
     )
   return worst

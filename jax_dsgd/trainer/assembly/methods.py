@@ -12,7 +12,7 @@ from jax_dsgd import runtime, servers, transforms
 from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import names, optimizers, tasks
-from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks.task import Task
 
@@ -49,14 +49,22 @@ def of(
   is_data_parallel = spec['name'] == 'data_parallel'
   clip = _clip(settings, task, workers.axis_name)
   context = {**context, **tasks.decay_mask(settings, task)}
-  if clip and spec['name'] == 'quantized_all_reduce' and 'optimizer' in spec:
+  limit = None if settings.get('clip_mean_norm') else settings['clip_norm']
+  is_quantized = spec['name'] == 'quantized_all_reduce'
+  clips_inside = is_quantized or (
+    clips and limit and spec['name'] in base.CALLS
+  )
+  if clip and clips_inside and 'optimizer' in spec:
     inner = names.construct(
       'inner',
       spec.pop('optimizer'),
       field='config.algorithm.optimizer',
       context=context,
     )
-    context['optimizer'], clip = optax.chain(clip, inner), None
+    if is_quantized:
+      context['optimizer'], clip = optax.chain(clip, inner), None
+    else:
+      context['optimizer'], clip = _clipped(inner, limit), optimizers.clip(None)
 
   def wrap(tx):
     if settings['per_shard']:
@@ -105,6 +113,18 @@ def _clip(
   if settings['clip_norm'] or isinstance(task.data, corpora.Corpus):
     return optimizers.clip(settings['clip_norm'])
   return None
+
+
+def _clipped(
+  optimizer: optax.GradientTransformation, limit: float
+) -> optax.GradientTransformation:
+  """Clips inside a method, which then takes the mean gradient's norm. The state has no new node."""
+  clip, inner = optimizers.clip(limit), optax.with_extra_args_support(optimizer)
+
+  def update(updates, state, params=None, **extra):
+    return inner.update(clip.update(updates, ())[0], state, params, **extra)
+
+  return optax.GradientTransformationExtraArgs(inner.init, update)
 
 
 def _per_shard(

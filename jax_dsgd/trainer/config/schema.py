@@ -28,14 +28,14 @@ _OPTIONAL = {
   'clip_norm': Field(
     kinds.POSITIVE,
     None,
-    'Clips gradients to this global norm: with `data_parallel` and `quantized_all_reduce` the '
-    "all-reduced gradient, otherwise each worker's own.",
+    'Clips gradients to this global norm. `data_parallel` and the six methods take the norm of '
+    "the mean gradient, and other algorithms that of each worker's own.",
   ),
   'clip_mean_norm': Field(
     kinds.POSITIVE,
     None,
-    "Clips to this estimated norm of the workers' mean gradient, in place of `clip_norm`. It is "
-    'for `error_feedback`, `compression`, `sign_momentum` and `gossip`.',
+    'Like `clip_norm`, but the estimate of the norm waits for a small all-reduce in every step. '
+    'It is for `error_feedback`, `compression`, `sign_momentum` and `gossip`.',
   ),
   'accumulation': Field(
     kinds.COUNT,

@@ -35,9 +35,9 @@ def clip_by_mean_norm(
       n^2 = |mean_w s_w|^2 mean_w |g_w|^2 / mean_w |s_w|^2;   g_w <- g_w min(1, max_norm / n)
 
   Here s_w holds 64 sums of the gradient g_w, with new random signs in every step. The estimate n is
-  exact if all gradients are equal, and otherwise has an error of about 10 %. Chain it before a
-  method that exchanges in every step, and take `optax.clip_by_global_norm` out of the optimizer.
-  That would clip a rare example much more, since it weighs more in one worker's small batch.
+  exact if all gradients are equal, and otherwise has an error of about 10 %. Chain it before an
+  algorithm of the catalog that exchanges in every step. A worker's own norm would clip a rare
+  example much more. The six methods estimate that norm themselves, for their optimizer's clipping.
 
   Args:
     max_norm: the threshold of dense training.

@@ -12,6 +12,7 @@ import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards, tags
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import Step, add_decay
 from jax_dsgd.transforms._base.arguments import require_params
@@ -35,7 +36,7 @@ class DelayState(NamedTuple):
   anchor: PyTree  # the shared model, in float32; equal on all workers
   inner: Any
   exchange: Any
-  norms: Any = None  # a `NormState`
+  norms: Any = None  # a `NormState`; None in a pickle of 0.8.0 or earlier
 
   linear = ('anchor',)  # See `membership`
   optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
@@ -80,6 +81,7 @@ def one_step_late(
   @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
+    stored_nodes.require_current(state)
     if _is_on_mesh(method.axis_name):
       warn_once()
     floats = leaves.communicated(params)
@@ -101,7 +103,7 @@ def one_step_late(
     step = traced.step()
     anchor = leaves.merge(trained_leaves(anchor, traits), start)
     steps, signs = method.apply_gain(
-      step.steps, grads, traits, state.exchange, extra, shared, is_delayed=True
+      step.steps, grads, traced, state.exchange, extra, shared, is_delayed=True
     )
     own_steps = jax.tree.map(
       lambda x, u, gained: u if x.is_any_muon else gained,
@@ -128,7 +130,7 @@ def one_step_late(
     )
     new_state = DelayState(
       anchor=new_anchor,
-      inner=statistics.put(averaged, step.state),
+      inner=averaged.put_into(step.state),
       exchange=stored,
       norms=averaged.norms,
     )

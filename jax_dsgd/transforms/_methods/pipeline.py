@@ -1,9 +1,9 @@
 """The stages of the methods that compress updates, in their order.
 
     1  correct the gradient      with `non_iid`
-    2  run the optimizer         without its weight decay
+    2  run the optimizer         without its weight decay; see `shared_norm` for its clipping
     3  apply the gain            see `step_gain`
-    4  exchange the steps        see `sender`
+    4  exchange the steps        see `sender`, and `statistics` for what rides along
     5  add the weight decay
 
 `every_step` and `delay` each run these stages. `rounds` has its own gain, and runs 5 before 4.
@@ -22,14 +22,13 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import Step, TracedOptimizer
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._gradients import bias, mean_norm
 from jax_dsgd.transforms._methods import (
   optimizer_traits,
   residual_decay,
   sender,
-  shared_moments,
   shared_norm,
   statistics,
   step_gain,
@@ -150,32 +149,35 @@ class UpdatePipeline(sender.Sender):
     """Stage 2: lets the optimizer clip by the mean's norm, and plans what the exchange shares."""
     workers, recipe, period = self.workers, self.recipe, self.period or 1
     grads = optimizer_traits.trained_leaves(grads, traced.traits)
-    moments, part, message = [], 0, None
     size = optax.tree.size(grads)
-    if workers > 1 and size and not traced.communicates(self.axis_name):
+    moments, message, senders = [], None, workers
+    if workers == 1 or not size or traced.communicates(self.axis_name):
+      pass
+    elif tags.is_shape_only_trace.value:
       if traced.clips():
-        message = jax.lax.stop_gradient(shared_norm.norm_message(grads, recipe))
-        # The gradient of one micro-batch does not show the norm of their mean.
+        mean = collectives.mean(grads, self.axis_name)
+        traced.clip_by(jnp.sqrt(leaves.squared_norm(mean)))
+    else:
+      moments = traced.second_moments()
+      if self.count_neighbors:
+        senders = min(self.count_neighbors() + 1, workers)
+      if traced.clips():
+        message = shared_norm.norm_message(grads, recipe)
+        # The norm of one micro-batch says nothing about a spike in their mean.
         known = norms._replace(square=0) if traced.has_micro_steps() else norms
         norm, new = shared_norm.estimate_norm(
           known, message[0], workers, recipe
         )
         norms = collectives.vary_like(new, norms)
         traced.clip_by(norm)
-      if not tags.is_shape_only_trace.value:
-        moments = traced.second_moments()
-    if moments:
-      shapes = [x.shape for x in moments]
-      part = shared_moments.part_size(shapes, size, period, recipe)
-    senders = self.count_neighbors() + 1 if self.count_neighbors and workers > 1 else workers
     sharing = statistics.Sharing(
       recipe=recipe,
       moments=moments,
-      part=part,
-      norms=message,
+      norm_message=message,
+      size=size,
       period=period,
       workers=workers,
-      senders=min(senders, workers),
+      senders=senders,
     )
     return sharing, norms
 
@@ -194,13 +196,14 @@ class UpdatePipeline(sender.Sender):
     self,
     steps: PyTree,
     grads: PyTree,
-    traits: PyTree,
+    traced: TracedOptimizer,
     packed: Any,
     extra: dict[str, Any],
     params: PyTree,
     is_delayed: bool = False,
   ) -> tuple[PyTree, step_gain.SignSample | None]:
     """Stage 3: lengthens the steps that averaging will shorten, and samples signs to compare."""
+    traits = traced.traits
     if self.workers == 1 or tags.is_shape_only_trace.value:
       return step_gain.scale_steps(steps, traits, None), None
     recipe = self.recipe
@@ -221,7 +224,8 @@ class UpdatePipeline(sender.Sender):
     gains = step_gain.gains_by_leaf(gains, grads, traits, self.workers, recipe)
     if self.mixes_models or is_delayed:
       gains = step_gain.clip_gains(gains, steps, params, traits, recipe)
-    signs = step_gain.sample_signs(grads, steps, traits, is_active, recipe)
+    units = step_gain.in_units(grads, traced, recipe)
+    signs = step_gain.sample_signs(units, steps, traits, is_active, recipe)
     if signs and self.mixes_models:
       # The scales of signs are all 1, so gossip's header saves their bytes.
       signs = signs._replace(payload={'levels': signs.payload['levels']})

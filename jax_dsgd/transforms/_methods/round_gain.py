@@ -33,33 +33,39 @@ class StepSummary(NamedTuple):
   signs: jax.Array  # what it compares with the other workers
   in_two_phases: bool  # how it compares them
   limits: PyTree  # each leaf's largest gain, at which its step is still short
-  is_sparse: PyTree  # whether most of a leaf's gradient is 0
+  is_sparse: (
+    PyTree  # whether most of a leaf's gradient is 0 or tiny, as for words
+  )
   state: Any  # the optimizer's state after the step
 
 
 def summarize_step(
   method: UpdatePipeline,
+  traced: TracedOptimizer,
   grads: PyTree,
   step: Step,
   params: PyTree,
-  traits: PyTree,
 ) -> StepSummary | None:
   """Returns the summary of a step; None if no leaf takes a gain."""
-  recipe, workers = method.recipe, method.workers
+  recipe, workers, traits = method.recipe, method.workers, traced.traits
   size = optax.tree.size(trained_leaves(step.steps, traits))
   count = 4 * sign_bytes(size, workers, recipe)
   # On only a few signs, the gain of many workers would spike. Two phases carry more per byte.
   in_two_phases = count < min(workers, recipe.least_signs)
   count = 4 * workers if in_two_phases else count
   few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
-  signs = step_gain.sample_signs(grads, step.steps, traits, True, few)
+  units = step_gain.in_units(grads, traced, recipe)
+  signs = step_gain.sample_signs(units, step.steps, traits, True, few)
   if not (signs and signs.own.size):
     return None
   own = signs.own[np.arange(count) * signs.own.size // count]
 
   def is_sparse(leaf, x):
-    is_table = step_gain.has_second_moment(leaf) and x.ndim > 1 and x.size > 0
-    return is_table and jnp.mean(sample_entries(x, recipe) == 0) > 0.5
+    if not (step_gain.has_second_moment(leaf) and x.size > 0):
+      return False
+    squares = sample_entries(x, recipe) ** 2
+    is_small = squares <= recipe.rare_square * squares.mean()
+    return jnp.mean(is_small) > recipe.rare_share
 
   sparse = jax.tree.map(is_sparse, traits, leaves.pruned(grads, traits))
   limits = _largest_gains(method, step.steps, params, traits)
@@ -198,6 +204,8 @@ def _rescaled(
     if not (leaf.is_normalized and power == 1):
       return x
     gain = jnp.where(is_sparse, gains.rare, gains.usual)
+    # Steps that push unseen words down are long, but equal on all workers.
+    limit = jnp.where(is_sparse & leaf.has_momentum, gain, limit)
     gain = jnp.maximum(jnp.minimum(gain, limit), used)
     if divisor is not None and first_divisor is not None:
       # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.

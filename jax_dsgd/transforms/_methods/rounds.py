@@ -40,6 +40,7 @@ import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership, shards, tags
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
   Step,
@@ -113,6 +114,7 @@ def in_rounds(
   @tags.tag_axes(method.axis_name)
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
+    stored_nodes.require_current(state)
     is_muon = isinstance(state.inner[0], SlowMomentumState)
     workers, recipe = method.workers, method.recipe
     has_server = 'cut' in extra  # Only a policy's server passes this keyword.
@@ -152,7 +154,7 @@ def in_rounds(
     summary = None
     if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
       if not traced.communicates(method.axis_name):
-        summary = round_gain.summarize_step(method, grads, step, params, traits)
+        summary = round_gain.summarize_step(method, traced, grads, step, params)
 
     # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
     def send(delta, state, anchor, **extra):
@@ -216,7 +218,7 @@ def _return_statistics(state: LocalStepsState) -> LocalStepsState:
   first, sender, *others = state.outer
   shared = exchange_state(sender).exchange.channel
   averages, (inner, _) = _split_inner(state.inner)
-  inner = statistics.put(shared, inner), shared.norms
+  inner = shared.put_into(inner), shared.norms
   return state._replace(
     inner=inner if averages is None else (averages, inner),
     outer=(first, with_channel(sender, ()), *others),

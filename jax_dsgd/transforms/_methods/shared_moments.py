@@ -9,7 +9,9 @@ exchange averages the next part of all margins, and each worker fits its own v t
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,94 +22,116 @@ from jax_dsgd._internal.optimizers.introspection import SecondMoment
 from jax_dsgd.transforms._methods import sampling
 from jax_dsgd.transforms._methods.recipe import Recipe
 
+Shape = tuple[int, ...]
+Arrays = dict[int, jax.Array]  # by their place in the optimizer's state
 
-def _axes(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+
+def part_size(
+  shapes: Sequence[Shape], size: int, period: int, recipe: Recipe
+) -> int:
+  """Returns the margins in each exchange, for moments of these shapes and so many parameters.
+
+  >>> [part_size([(100, 100)], 10_000, period, Recipe()) for period in (1, 8)]
+  [40, 100]
+  """
+  total = sum(map(_count, shapes))
+  least, most = (size / x for x in recipe.entries_per_margin)
+  part = max(
+    min(total / recipe.margin_steps, most), least, recipe.least_margins
+  )
+  part *= min(period, recipe.margin_period)
+  return math.ceil(total / math.ceil(total / part))
+
+
+def margins(
+  moments: Sequence[SecondMoment], arrays: Arrays, part: int
+) -> jax.Array:
+  """Returns all margins as [parts, part]. They are free of the bias of a worker's step count."""
+  joined = jnp.concatenate(
+    [x.unit * _margins(arrays[x.index], x.power) for x in moments]
+  )
+  joined = jnp.pad(joined, (0, -joined.size % part))
+  return jax.lax.stop_gradient(joined.reshape(-1, part))
+
+
+def fit(
+  moments: Sequence[SecondMoment],
+  arrays: Arrays,
+  own: jax.Array,
+  targets: jax.Array,
+  recipe: Recipe,
+) -> Arrays:
+  """Returns the arrays in which the moments have the margins `targets` in place of `own`."""
+  counts = [_count(x.shape) for x in moments]
+  both = jnp.stack([own.ravel(), targets.ravel()])[:, : sum(counts)]
+  arrays = dict(arrays)
+  for x, pair in zip(moments, devices.split(both, counts, 1), strict=True):
+    arrays[x.index], factor = _fitted(
+      arrays[x.index], pair / x.unit, x.power, recipe.margin_growth
+    )
+    if x.center is not None:
+      # A centered moment must stay above the square of its center.
+      center = jnp.minimum(factor, 1) * arrays[x.center]
+      arrays[x.center] = center.astype(arrays[x.center].dtype)
+  return arrays
+
+
+@functools.partial(devices.unfused, static_argnums=1)
+def _margins(v: jax.Array, power: int) -> jax.Array:
+  squares = v.astype(jnp.float32) ** power
+  means = [squares.mean(axes) for axes in _axes(v.shape)]
+  return jnp.concatenate([sampling.replicated(x).ravel() for x in means])
+
+
+@functools.partial(jax.jit, static_argnums=(2, 3))
+def _fitted(
+  v: jax.Array, pair: jax.Array, power: int, growth: float
+) -> tuple[jax.Array, jax.Array]:
+  """Returns v with the margins `pair[1]` in place of `pair[0]`, and the factor of its entries.
+
+      v <- min(target / own, growth) v + max(target - growth own, 0) profile
+
+  The second term stands for gradients that only other workers have met. This worker's own
+  entries say little about those, and may be 0, so it follows the root of the other margin.
+  """
+  shapes = _margin_shapes(v.shape)
+  parts = jnp.split(pair, [math.prod(shapes[0])], 1)
+  pairs = [x.reshape(2, *y) for x, y in zip(parts, shapes, strict=False)]
+  factors = [jnp.minimum(_ratio(target, own), growth) for own, target in pairs]
+  rests = [jnp.fmax(target - growth * own, 0) for own, target in pairs]
+  factor, rest = factors[0], rests[0]
+  if len(pairs) == 2:
+    # An entry whose row and column have the same excess is corrected only once.
+    bounds = jnp.minimum(*factors), jnp.maximum(*factors)
+    factor = jnp.clip(factors[0] * factors[1], *bounds)
+    roots = [jnp.sqrt(target) for _, target in pairs[::-1]]
+    profiles = [
+      _ratio(x, x.mean(axes, keepdims=True))
+      for x, axes in zip(roots, _axes(v.shape), strict=True)
+    ]
+    rest = jnp.maximum(*map(jnp.multiply, rests, profiles))
+  squares = factor * v.astype(jnp.float32) ** power + rest
+  return (squares if power == 1 else jnp.sqrt(squares)).astype(v.dtype), factor
+
+
+def _ratio(x: jax.Array, y: Any) -> jax.Array:
+  """Returns x / y, or 1 where y is 0 or not finite."""
+  return jnp.where((y > 0) & (y < jnp.inf), x / y, 1)
+
+
+def _axes(shape: Shape) -> list[tuple[int, ...]]:
   """Returns the axes along which each margin is a mean."""
-  long = [i for i in np.argsort(shape, kind='stable')[-2:] if shape[i] > 1]
-  return [(int(i),) for i in long] if len(long) == 2 else [()]
+  longest = np.argsort(shape, kind='stable')[-2:].tolist()
+  is_matrix = len(shape) > 1 and shape[longest[0]] > 1
+  return [(i,) for i in longest] if is_matrix else [()]
 
 
-def _margin_shapes(shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+def _margin_shapes(shape: Shape) -> list[Shape]:
   return [
     tuple(1 if i in axes else n for i, n in enumerate(shape))
     for axes in _axes(shape)
   ]
 
 
-def part_size(
-  shapes: Sequence[tuple[int, ...]], size: int, period: int, recipe: Recipe
-) -> int:
-  """Returns the margins in each exchange, for moments of these shapes and so many parameters."""
-  total = sum(int(np.prod(y)) for x in shapes for y in _margin_shapes(x))
-  spacing = recipe.entries_per_margin / min(period, recipe.margin_period) 
-  most = max(size / spacing, recipe.least_margins * min(period, recipe.margin_period))
-  return -(-total // int(np.ceil(total / most)))
-
-
-def margins(
-  moments: Sequence[SecondMoment], arrays: dict[int, jax.Array], part: int
-) -> jax.Array:
-  """Returns all margins, in units of a squared gradient, as [parts, part]."""
-  found = [x.unit * y for x in moments for y in _margins(arrays[x.index], x.power)]
-  joined = jax.lax.stop_gradient(jnp.concatenate(found))
-  return jnp.pad(joined, (0, -joined.size % part)).reshape(-1, part)
-
-
-@functools.partial(devices.unfused, static_argnums=1)
-def _margins(v: jax.Array, power: int) -> list[jax.Array]:
-  squares = v.astype(jnp.float32) ** power
-  means = [squares.mean(axes) for axes in _axes(v.shape)]
-  return [sampling.replicated(x).ravel() for x in means]
-
-
-def fit(
-  moments: Sequence[SecondMoment],
-  arrays: dict[int, jax.Array],
-  own: jax.Array,
-  targets: jax.Array,
-  recipe: Recipe,
-) -> dict[int, jax.Array]:
-  """Returns the arrays in which the moments have other margins."""
-  sizes = [
-    sum(int(np.prod(y)) for y in _margin_shapes(arrays[x.index].shape))
-    for x in moments
-  ]
-  both = jnp.stack([own.ravel(), targets.ravel()])[:, : sum(sizes)]
-  arrays = dict(arrays)
-  for moment, pair in zip(moments, devices.split(both, sizes, 1), strict=True):
-    v = arrays[moment.index]
-    arrays[moment.index], factor = _fitted(v, pair / moment.unit, moment.power, recipe.margin_growth)
-    if (i := moment.center) is not None:
-      # A centered moment must stay above the square of its center.
-      arrays[i] = (jnp.minimum(factor, 1) * arrays[i]).astype(arrays[i].dtype)
-  return arrays
-
-
-@functools.partial(jax.jit, static_argnums=2)
-def _fitted(
-  v: jax.Array, pair: jax.Array, power: int, growth: float
-) -> tuple[jax.Array, jax.Array]:
-  """Returns v with the margins `pair[1]` in place of `pair[0]`, and the factor of its entries."""
-  shapes = _margin_shapes(v.shape)
-  parts = jnp.split(pair, [int(np.prod(shapes[0]))], 1)
-  factors, fills, profiles = [], [], []
-  for shape, part in zip(shapes, parts, strict=False):
-    own, target = part.reshape(2, *shape)
-    is_known = (own > 0) & (own < jnp.inf)
-    ratio = jnp.where(is_known, target / own, 1)
-    factors.append(jnp.minimum(ratio, growth))
-    fills.append(jnp.where(target > growth * own, target - growth * own, 0))
-    profiles.append(jnp.sqrt(target))
-  factor, fill = factors[0], fills[0]
-  if len(shapes) == 2:
-    # An entry whose row and column have the same excess is corrected only once.
-    factor = jnp.clip(
-      jnp.multiply(*factors), jnp.minimum(*factors), jnp.maximum(*factors)
-    )
-    spread = []
-    for own_fill, other, axes in zip(fills, profiles[::-1], _axes(v.shape), strict=True):
-      mean = other.mean(axes, keepdims=True)
-      spread.append(own_fill * jnp.where((mean > 0) & (mean < jnp.inf), other / mean, 1))
-    fill = jnp.maximum(*spread)
-  fitted = factor * v.astype(jnp.float32) ** power + fill
-  return (fitted if power == 1 else jnp.sqrt(fitted)).astype(v.dtype), factor
+def _count(shape: Shape) -> int:
+  return sum(map(math.prod, _margin_shapes(shape)))

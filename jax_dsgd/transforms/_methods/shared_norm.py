@@ -8,6 +8,7 @@ random sums of the gradients. A worker's own norm would cut a rare example W tim
 
 from __future__ import annotations
 
+import dataclasses
 from typing import NamedTuple
 
 import jax
@@ -18,8 +19,6 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._methods import sampling
 from jax_dsgd.transforms._methods.recipe import Recipe
-
-import dataclasses
 
 
 class NormState(NamedTuple):
@@ -33,7 +32,9 @@ class NormState(NamedTuple):
 
 def init_norms(params: PyTree) -> NormState:
   """Returns the state of workers that know nothing."""
-  state = NormState(*jnp.zeros(2, jnp.float32))
+  state = NormState(
+    square=jnp.zeros((), jnp.float32), share=jnp.zeros((), jnp.float32)
+  )
   return collectives.vary_like_any(state, params)
 
 
@@ -48,11 +49,12 @@ def estimate_norm(
 
 
 def norm_message(grads: PyTree, recipe: Recipe) -> jax.Array:
-  """Returns |g_w|^2, the squared norm of the random sums, and their two signed parts."""
+  """Returns |g_w|^2, the squared norm of the random sums, and their positive and negative parts."""
   few = dataclasses.replace(recipe, samples=recipe.norm_sums)
   sums = sampling.random_sums(grads, few)
   squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
-  return jnp.hstack([squares, jnp.maximum(sums, 0), jnp.maximum(-sums, 0)])
+  parts = jnp.maximum(sums, 0), jnp.maximum(-sums, 0)
+  return jax.lax.stop_gradient(jnp.hstack([squares, *parts]))
 
 
 def update_norms(
@@ -67,6 +69,7 @@ def update_norms(
   square, of_sums = mean[:2]
   positive, negative = mean[2:].reshape(2, -1)
   share = jnp.sum((positive - negative) ** 2) / of_sums
+  # Neighbors show only the correlation of two workers, from which the share of all follows.
   correlation = (senders * share - 1) / (senders - 1)
   share = correlation + (1 - correlation) / workers
   weight = jnp.where(state.share > 0, 1 - recipe.norm_decay**steps, 1)

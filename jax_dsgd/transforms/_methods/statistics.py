@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, exchange
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.optimizers.introspection import SecondMoment
 from jax_dsgd.transforms._methods import sampling, shared_moments, shared_norm
 from jax_dsgd.transforms._methods.recipe import Recipe
@@ -19,88 +20,84 @@ from jax_dsgd.transforms._methods.recipe import Recipe
 class Statistics(NamedTuple):
   """The parts of a worker's state that an exchange changes beside its own."""
 
-  arrays: dict[int, jax.Array]  # by their index in the optimizer's state
+  moments: shared_moments.Arrays
   norms: shared_norm.NormState
+
+  def put_into(self, inner: Any) -> Any:
+    """Returns an optimizer's state with these second moments."""
+    flat, structure = jax.tree.flatten(inner)
+    return structure.unflatten(self.moments.get(*x) for x in enumerate(flat))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Sharing:
-  """How one step's statistics travel.
+  """How the statistics of one step travel.
 
   Attributes:
     recipe: the constants.
     moments: the optimizer's second moments.
-    part: the number of margins in each exchange.
-    norms: the message of `shared_norm`; None unless the optimizer clips.
+    norm_message: see `shared_norm`; None unless the optimizer clips.
+    size: the number of trained parameters.
     period: the steps per exchange.
-    workers: their number.
-    senders: the number of workers whose messages this one averages.
+    workers: the number of workers.
+    senders: the number of those whose messages this one averages, itself included.
   """
 
   recipe: Recipe
   moments: list[SecondMoment]
-  part: int
-  norms: jax.Array | None
+  norm_message: jax.Array | None
+  size: int
   period: int
   workers: int
   senders: int
 
   def take(self, inner: Any, norms: shared_norm.NormState) -> Statistics:
-    """Returns the statistics in an optimizer's state."""
+    """Returns the statistics, given the states of the optimizer and of the norms."""
     flat = jax.tree.leaves(inner)
-    indices = {i for x in self.moments for i in (x.index, x.center)}
-    return Statistics({i: flat[i] for i in indices if i is not None}, norms)
+    places = {i for x in self.moments for i in (x.index, x.center)}
+    return Statistics({i: flat[i] for i in places if i is not None}, norms)
 
   def depart(
     self, own: Statistics, count: jax.Array, is_active: Any
   ) -> tuple[Any, Callable[[Any], Statistics]]:
     """Returns the rider of an exchange, and a function from its result to the new statistics."""
-    if not own or (self.norms is None and not self.moments):
+    vectors = [] if self.norm_message is None else [self.norm_message]
+    if not (own and (vectors or self.moments)):
       return (), lambda _: own
-    vectors = [] if self.norms is None else [self.norms]
-    arrays, margins, turn = own.arrays, jnp.zeros(0), count
+    arrays, margins, turn = own.moments, jnp.zeros(0), count
     if self.moments:
-      # Without a barrier, XLA keeps the gradients to compute the moments again after the exchange.
+      # Without a barrier, XLA keeps the gradients, to compute the moments again after the exchange.
       arrays = jax.lax.optimization_barrier(arrays)
-      margins = shared_moments.margins(self.moments, arrays, self.part)
+      shapes = [x.shape for x in self.moments]
+      part = shared_moments.part_size(
+        shapes, self.size, self.period, self.recipe
+      )
+      margins = shared_moments.margins(self.moments, arrays, part)
       turn = count % len(margins)
       vectors.append(margins[turn])
 
     def arrive(rider):
       pairs = zip(rider.vectors, vectors, strict=True)
       means = [sampling.replicated(x).ravel()[: y.size] for x, y in pairs]
-      if is_active is not None:
-        means = [*map(jnp.where, [is_active] * 2, means, vectors)]
-      new = own
+      moments, norms = own
       if self.moments:
         targets = margins.at[turn].set(means[-1])
-        new = new._replace(
-          arrays=shared_moments.fit(
-            self.moments, arrays, margins, targets, self.recipe
-          )
+        moments = shared_moments.fit(
+          self.moments, arrays, margins, targets, self.recipe
         )
-      if self.norms is not None:
+      if self.norm_message is not None:
         counts = self.senders, self.workers, self.period
-        norms = shared_norm.update_norms(
-          own.norms, means[0], *counts, self.recipe
-        )
-        if is_active is not None:
-          norms = jax.tree.map(lambda x, y: jnp.where(is_active, x, y), norms, own.norms)
-        new = new._replace(norms=norms)
+        norms = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
+      new = Statistics(moments, norms)
+      new = new if is_active is None else leaves.select(is_active, new, own)
       return collectives.vary_like(new, own)
 
-    # Each device of a worker sends its own row.
-    devices = math.prod(collectives.inner_axes().values())
-    rows = [
-      jnp.pad(x, (0, -x.size % devices)).reshape(devices, -1) for x in vectors
-    ]
-    weight = None
-    if is_active is not None:
-      weight = jnp.full((devices, 1), is_active, jnp.float32)
-    return exchange.Rider(rows, weight), arrive
+    return _rider(vectors, is_active), arrive
 
 
-def put(statistics: Statistics, inner: Any) -> Any:
-  """Returns an optimizer's state with these second moments."""
-  flat, structure = jax.tree.flatten(inner)
-  return structure.unflatten(statistics.arrays.get(*x) for x in enumerate(flat))
+def _rider(vectors: list[jax.Array], is_active: Any) -> exchange.Rider:
+  """Cuts each vector into one row per device of this worker."""
+  rows = math.prod(collectives.inner_axes().values())
+  weight = None if is_active is None else jnp.full((rows, 1), is_active, 'f4')
+  padded = [jnp.pad(x, (0, -x.size % rows)) for x in vectors]
+  return exchange.Rider([x.reshape(rows, -1) for x in padded], weight)
