@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd.transforms._base.control import contribution_weight
-from jax_dsgd.transforms._methods.sampling import is_flipped
+from jax_dsgd.transforms._methods.sampling import sketch
 
 _SUMS = 64
 
@@ -62,12 +60,7 @@ def clip_by_mean_norm(
   def update(updates, state, params=None, **extra):
     grads = leaves.communicated(updates, params)
     collectives.require_varying(grads, axis_name, params)
-    sums = jnp.zeros(_SUMS, jnp.float32)
-    start = state.draws.astype(jnp.uint32) * np.uint32(0x85EBCA6B)
-    offset = 0
-    for x in jax.tree.leaves(leaves.at_least_float32(grads)):
-      sums += jnp.roll(_sums(x, start + np.uint32(offset)), offset % _SUMS)
-      offset = (offset + x.size) % 2**32
+    sums = sketch(grads, _SUMS, state.draws)
     squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
     own = jnp.concatenate([squares, sums])
     weight = contribution_weight(extra)
@@ -83,19 +76,3 @@ def clip_by_mean_norm(
     return leaves.merge(clipped, updates), MeanNormState(state.draws + 1, meter)
 
   return optax.GradientTransformationExtraArgs(init, update)
-
-
-def _sums(x: jax.Array, start: jax.Array) -> jax.Array:
-  """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
-  sharding = jax.typeof(x).sharding
-  if any(sharding.spec):
-    whole = sharding.update(spec=jax.P())
-    on_auto_axes: Any = jax.sharding.auto_axes(_sums, out_sharding=whole)
-    return on_auto_axes(x, start)
-  for axis in range(x.ndim):
-    stride = np.uint32(math.prod(x.shape[axis + 1 :]) % 2**32)
-    start += stride * jax.lax.broadcasted_iota(jnp.uint32, x.shape, axis)
-  x = jnp.where(is_flipped(start), -x, x)
-  if x.ndim and x.shape[-1] >= _SUMS:
-    x = x.sum(range(x.ndim - 1))
-  return jnp.pad(x.ravel(), (0, -x.size % _SUMS)).reshape(-1, _SUMS).sum(0)

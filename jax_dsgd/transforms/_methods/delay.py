@@ -27,7 +27,11 @@ from jax_dsgd.transforms._methods import (
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
-from jax_dsgd.transforms._methods.sender import exchange_state, map_residual
+from jax_dsgd.transforms._methods.sender import (
+  exchange_count,
+  exchange_state,
+  map_residual,
+)
 
 
 class DelayState(NamedTuple):
@@ -99,7 +103,9 @@ def one_step_late(
     traced = method.trace_optimizer(grads, state.inner, shared, extra)
     traits = traced.traits
     method.divide_gradients(traced, grads, state.exchange)
-    sharing, _ = method.share_statistics(traced, grads, state.norms)
+    sharing, _ = method.share_statistics(
+      traced, grads, state.norms, exchange_count(exchange)
+    )
     step = traced.step()
     anchor = leaves.merge(trained_leaves(anchor, traits), start)
     steps, signs = method.apply_gain(

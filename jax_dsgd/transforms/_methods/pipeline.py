@@ -144,7 +144,11 @@ class UpdatePipeline(sender.Sender):
       traced.divide_gradients(divisors, with_momenta=exchange_count(state) == 1)
 
   def share_statistics(
-    self, traced: TracedOptimizer, grads: PyTree, norms: shared_norm.NormState
+    self,
+    traced: TracedOptimizer,
+    grads: PyTree,
+    norms: shared_norm.NormState,
+    exchanges: jax.Array,
   ) -> tuple[statistics.Sharing, shared_norm.NormState]:
     """Stage 2: lets the optimizer clip by the mean's norm, and plans what the exchange shares."""
     workers, recipe, period = self.workers, self.recipe, self.period or 1
@@ -162,7 +166,7 @@ class UpdatePipeline(sender.Sender):
       if self.count_neighbors:
         senders = min(self.count_neighbors() + 1, workers)
       if traced.clips():
-        message = shared_norm.norm_message(grads, recipe)
+        message = shared_norm.norm_message(grads, exchanges, recipe)
         # The norm of one micro-batch says nothing about a spike in their mean.
         known = norms._replace(square=0) if traced.has_micro_steps() else norms
         norm, new = shared_norm.estimate_norm(

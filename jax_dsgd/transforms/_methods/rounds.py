@@ -341,7 +341,7 @@ def _run_optimizer(
     grads = leaves.merge(collectives.vary_like(floats, slow.slow), grads)
   traced = method.trace_optimizer(grads, inner, params, extra)
   method.convert_dense_moments(traced, is_first)
-  sharing, norms = method.share_statistics(traced, grads, norms)
+  sharing, norms = method.share_statistics(traced, grads, norms, state.round)
   if slow is None:
     step = traced.step()
   else:

@@ -8,7 +8,6 @@ random sums of the gradients. A worker's own norm would cut a rare example W tim
 
 from __future__ import annotations
 
-import dataclasses
 from typing import NamedTuple
 
 import jax
@@ -48,10 +47,9 @@ def estimate_norm(
   return jnp.sqrt(share * mixed), _with_square(state, mixed, recipe)
 
 
-def norm_message(grads: PyTree, recipe: Recipe) -> jax.Array:
+def norm_message(grads: PyTree, draw: jax.Array, recipe: Recipe) -> jax.Array:
   """Returns |g_w|^2, the squared norm of the random sums, and their positive and negative parts."""
-  few = dataclasses.replace(recipe, samples=recipe.norm_sums)
-  sums = sampling.random_sums(grads, few)
+  sums = sampling.sketch(grads, recipe.norm_sums, draw)
   squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
   parts = jnp.maximum(sums, 0), jnp.maximum(-sums, 0)
   return jax.lax.stop_gradient(jnp.hstack([squares, *parts]))
