@@ -1,7 +1,7 @@
 """The six methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
-Only four choices come from the library: the sums on which the gain compares signs, the coin of a
-worker that abstains, the rotation, and the lengths and the order of blocks.
+Only four choices come from the library: the random sums of the gain and of the shared norm, the
+coin of a worker that abstains, the rotation, and the lengths and the order of blocks.
 """
 
 import functools
@@ -16,6 +16,7 @@ from jax_dsgd.transforms._methods import recipe, sampling, signs
 
 RATE, DECAY, B2 = 0.02, 0.3, 0.95
 EPS = 1.0  # Adam's. With a tiny one, all entries of a first step would tie in top-k.
+MAX_NORM = 8.0  # The optimizers with '+clip' clip to it. The first mean gradient is longer.
 
 
 def each(function, *trees):
@@ -40,6 +41,39 @@ def orthogonalized(x):
   return x * np.sqrt(x.shape[2] / x.shape[1])
 
 
+def margins(v):
+  """Each worker's vector, or the column means and then the row means of its wide matrix."""
+  return v if v.ndim == 2 else np.hstack([v.mean(1), v.mean(2)])
+
+
+def fitted(v, target):
+  """min(target / own, 2) v + max(target - 2 own, 0) profile, where own = margins(v)"""
+  own = margins(v)
+  factor, rest = np.minimum(target / own, 2), np.maximum(target - 2 * own, 0)
+  if v.ndim == 2:
+    return factor * v + rest
+
+  def columns(x):
+    return x[:, None, : v.shape[2]]
+
+  def rows(x):
+    return x[:, v.shape[2] :, None]
+
+  def profile(x):
+    return np.sqrt(x) / leaf_mean(np.sqrt(x))
+
+  # An entry's factor is the product of its column's and its row's, but lies between the two.
+  a, b = np.broadcast_arrays(columns(factor), rows(factor))
+  return np.median([a, b, a * b], 0) * v + np.maximum(
+    columns(rest) * profile(rows(target)), rows(rest) * profile(columns(target))
+  )
+
+
+def last_place(x, bits):
+  """The spacing of floats with so many bits of mantissa, around x."""
+  return 2.0 ** (np.frexp(x)[1] - 1 - bits)
+
+
 @functools.cache
 def _sums(shapes, samples=512):
   """The matrix from the concatenated leaves to the gain's random sums."""
@@ -48,6 +82,19 @@ def _sums(shapes, samples=512):
   parts = jax.jit(jax.jacrev(lambda x: sampling.random_sums(x, constants)))(
     zeros
   )
+  return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _sketch_of_entries(shapes, draw):
+  zeros = [jnp.zeros(x) for x in shapes]
+  return jax.jacrev(sampling.sketch)(zeros, 16, draw)
+
+
+@functools.cache
+def _sketch(shapes, draw):
+  """The matrix from the concatenated leaves to the 16 sums of the shared norm."""
+  parts = _sketch_of_entries(shapes, draw)
   return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
 
 
@@ -68,8 +115,22 @@ class Optimizer:
   """AdamW, heavy ball, or optax's Muon, which gives vectors Nesterov's Adam without decay."""
 
   def __init__(self, name, zeros):
+    name, _, self.clips = name.partition('+')
     self.is_muon, self.is_sgd, self.t = name == 'muon', name == 'sgd', 0
     self.m, self.v = dict(zeros), dict(zeros)
+    # The leaves that a second moment divides
+    self.of_adam = {'adamw': sorted(zeros), 'muon': ['bias'], 'sgd': []}[name]
+
+  def divisor(self, v, t):
+    """Adam's divisor in step t, if that step's gradient were 0."""
+    return np.sqrt(B2 * v / (1 - B2**t)) + EPS
+
+  def in_units(self, grads):
+    """Adam's gradients over their divisors in the next step, at most 100."""
+    return {
+      k: np.clip(grads[k] / self.divisor(self.v[k], self.t + 1), -100, 100)
+      for k in self.of_adam
+    }
 
   def steps(self, grads, gain=1.0):
     """Returns u. Adam's gradient is divided by the gain, and once also its momentum."""
@@ -111,6 +172,8 @@ class Method:
 
   dual_gain = 0.015
   gain_arrives_with_result = False
+  period = 1
+  in_two_phases = True
 
   def __init__(self, x, optimizer, non_iid=False, delay=0):
     self.x, self.anchor = x, x
@@ -123,14 +186,16 @@ class Method:
     self.e, self.dual = self.zeros, self.zeros
     self.scales = dict.fromkeys(x, 0.0)
     self.disagreement = 0.0
+    self.S, self.k = None, None  # See `shared_norm`
     self.margin = np.inf
 
   def step(self, grads):
     grads = self.corrected(grads, self.held_back())
-    u = self.optimizer.steps(grads, self.gain(self.disagreement))
+    units = self.optimizer.in_units(grads)
+    u = self.optimizer.steps(self.clipped(grads), self.gain(self.disagreement))
     start = self.anchor if self.delay else self.x
     start = each(np.add, start, self.optimizer.decay(start))
-    gained = self.with_gain(u, grads)
+    gained = self.with_gain(u, grads, units)
     self.anchor = each(np.add, start, self.exchanged(gained, grads))
     own = u if self.gain_arrives_with_result else gained
     if self.optimizer.is_muon:
@@ -146,9 +211,78 @@ class Method:
       lambda g, h, s, e: g + h + s * e, grads, self.dual, self.scales, e
     )
 
+  def clipped(self, grads):
+    """g min(1, MAX_NORM / N);   N^2 = k ((1 - 1 / W) S + |g|^2 / W)"""
+    if not self.optimizer.clips:
+      return grads
+    W, square = self.workers, (self.flat(grads) ** 2).sum(1)
+    mixed = square if self.S is None else (1 - 1 / W) * self.S + square / W
+    k = 1 if self.k is None else np.clip(self.k, 1 / W, 1)
+    if self.period > 1:
+      self.store_square(mixed)
+    factor = np.minimum(1, MAX_NORM / np.sqrt(k * mixed))
+    return each(lambda g: (factor * g.T).T, grads)
+
+  def store_square(self, S):
+    self.S = S if self.S is None else np.minimum(S, 16 * self.S)
+
+  def share_norms(self, grads):
+    """S = mean_w |g_w|^2;   k follows |mean_w A g_w|^2 / mean_w |A g_w|^2, for new sums A"""
+    g, n = self.flat(grads), len(self.heard(np.arange(self.workers)))
+    shapes = tuple(grads[k].shape[1:] for k in sorted(grads))
+    sums = g @ _sketch(shapes, self.exchanges)
+    self.store_square(self.averaged((g**2).sum(1)))
+    positive, negative = (self.averaged(x.clip(0)) for x in (sums, -sums))
+    k = ((positive - negative) ** 2).sum(1) / self.averaged((sums**2).sum(1))
+    # The mean of n vectors with the correlation r has k = r + (1 - r) / n.
+    r = (k - 1 / n) / (1 - 1 / n)
+    k = r + (1 - r) / self.workers
+    decay = 0.9**self.period
+    k = k if self.k is None else decay * self.k + (1 - decay) * k
+    self.k = np.maximum(k, 1e-6)
+
+  def share_moments(self):
+    """Averages the next part of the margins of Adam's v, and fits v to the result."""
+    adam = self.optimizer
+    own = [margins(adam.v[k]) for k in adam.of_adam]
+    targets = np.hstack(own)
+
+    # These models are so small that a part has at most 40 margins per step, for up to 4 steps.
+    total = targets.shape[1]
+    parts = -(-total // (40 * min(self.period, 4)))
+    turn = np.arange(total) // -(-total // parts) == self.exchanges % parts
+
+    # The bias correction is read off the divisor of a large moment.
+    unit = adam.divisor(1e4, adam.t) ** 2 / 1e4
+    targets[:, turn] = self.averaged(unit * targets[:, turn]) / unit
+    targets = np.split(targets, [own[0].shape[1]], axis=1)
+    for k, target in zip(adam.of_adam, targets, strict=False):
+      adam.v[k] = fitted(adam.v[k], target)
+
+  def averaged(self, x):
+    """x - Q(x) + mean_w Q(x_w), where Q rounds down to 3 bits of mantissa"""
+    unit = last_place(x, 3)
+    levels = x / unit
+    self.sign((levels - np.round(levels))[x > 0], 4)
+    sent = unit * np.floor(levels)
+    mean = self.heard(sent).mean(0)
+    if self.in_two_phases:
+      # The mean returns with 11 bits. Its terms are exact, so this is no close decision.
+      unit = last_place(mean, 11)
+      mean = unit * np.floor(mean / unit + 0.5)
+    return x - sent + mean
+
+  def heard(self, x):
+    """The messages that a worker averages, along the first axis."""
+    return x
+
   def exchanged(self, u, grads):
     """v = exchange(u);   h <- h + gain s (u - (e' - e) - v)"""
     e, v = self.e, self.exchange(u)
+    if self.optimizer.of_adam:
+      self.share_moments()
+    if self.optimizer.clips:
+      self.share_norms(grads)
     self.exchanges += 1
     if self.non_iid:
       self.scales = each(
@@ -165,15 +299,15 @@ class Method:
     r = np.maximum(np.cos(np.pi * q), 0)
     return np.minimum(8, (r + (1 - r) / self.workers) ** -0.5)
 
-  def with_gain(self, u, grads):
+  def with_gain(self, u, grads, units):
     """g u, and g^(2/3) u for Muon's matrices. No gradient is 0 here."""
     if self.optimizer.is_sgd:
       return u
     warmup = min(self.exchanges / 32, 1) if isinstance(self, Gossip) else 1
     gain = self.gain(warmup * self.disagreement)
-    of_adam = {'bias': grads['bias']} if self.optimizer.is_muon else grads
-    shapes = tuple(of_adam[k].shape[1:] for k in sorted(of_adam))
-    signs = self.sign(self.flat(of_adam) @ _sums(shapes))
+    of_adam = self.optimizer.of_adam
+    shapes = tuple(units[k].shape[1:] for k in of_adam)
+    signs = self.sign(self.flat(units) @ _sums(shapes))
     opposite = np.mean(signs != np.roll(signs, -1, axis=0), axis=1)
     weight = max(0.02, 1 / self.optimizer.t)
     self.disagreement = (1 - weight) * self.disagreement + weight * opposite
@@ -195,7 +329,7 @@ class Method:
 
   def rounded(self, scale):
     """To the 8 bits of bfloat16."""
-    unit = 2 ** (np.floor(np.log2(scale)) - 7)
+    unit = last_place(scale, 7)
     self.sign(scale / unit % 1 - 0.5, 16)
     return unit * np.round(scale / unit)
 
@@ -295,6 +429,7 @@ class ErrorFeedback(Method):
 
 class Compression(Method):
   dual_gain = 0.003
+  in_two_phases = False
 
   def exchanged(self, u, grads):
     if not (self.optimizer.is_muon or self.optimizer.is_sgd):
@@ -327,11 +462,11 @@ class Compression(Method):
 class SignMomentum(Method):
   gain_arrives_with_result = True
 
-  def with_gain(self, u, grads):
+  def with_gain(self, u, grads, units):
     """g u for Adam, where g is the gain of the gradients over that of the steps."""
     if self.optimizer.is_sgd:
       return u
-    W, names = self.workers, ['bias'] if self.optimizer.is_muon else sorted(u)
+    W, names = self.workers, self.optimizer.of_adam
     count = 256 + -256 % (8 * W)
     sums = _sums(tuple(u[k].shape[1:] for k in names), count)
     sums = sums[:, np.arange(count) * sums.shape[1] // count]
@@ -368,7 +503,11 @@ _abstentions = jax.jit(jax.vmap(vote.abstention, (None, 0)))
 
 
 class Gossip(Method):
+  in_two_phases = False
   h = None
+
+  def heard(self, x):
+    return np.stack([x, np.roll(x, 1, 0), np.roll(x, -1, 0)])
 
   def held_back(self):
     return each(np.subtract, self.x, self.h or self.x)
@@ -410,7 +549,7 @@ class LocalSteps(ErrorFeedback):
   def __init__(self, x, optimizer, non_iid=False, period=8):
     super().__init__(x, optimizer, non_iid)
     self.period = period
-    is_slow = optimizer == 'muon' or (optimizer == 'adamw' and period <= 4)
+    is_slow = self.optimizer.is_muon or (self.optimizer.of_adam and period <= 4)
     self.release = 0.3 if non_iid or is_slow else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
@@ -430,7 +569,8 @@ class LocalSteps(ErrorFeedback):
 
     # y <- y + (g u + d) / a
     grads = self.corrected(grads, self.zeros)
-    u = self.optimizer.steps(self.slower(grads) if is_muon else grads)
+    units, clipped = self.optimizer.in_units(grads), self.clipped(grads)
+    u = self.optimizer.steps(self.slower(clipped) if is_muon else clipped)
     d, weights = self.optimizer.decay(self.x), self.flat(self.x)
     self.x = each(lambda y, u, d: y + (gain * u + d) / own_a, self.x, u, d)
     if self.optimizer.t % self.period:
@@ -441,7 +581,7 @@ class LocalSteps(ErrorFeedback):
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
     if not (is_muon or self.optimizer.is_sgd):
-      moved = self.with_measured_gain(moved, grads, u, weights, gain, a)
+      moved = self.with_measured_gain(moved, grads, units, u, weights, gain, a)
     p = each(lambda v: -own_a / a * v, self.exchanged(moved, grads))
     self.m = each(lambda m, p: b * m + p, self.m, p)
     self.anchor = each(
@@ -449,31 +589,44 @@ class LocalSteps(ErrorFeedback):
     )
     self.x = self.anchor
 
-  def with_measured_gain(self, moved, grads, u, weights, g, a):
+  def with_measured_gain(self, moved, grads, units, u, weights, g, a):
     """sum_t (G u_t + d_t) / a, given the round's last gradients, step and weights."""
     W, size = self.workers, self.flat(moved).shape[1]
     count = 4 * max(size // (48 * W) // 4, 2)
     sums = _sums(tuple(grads[k].shape[1:] for k in sorted(grads)), count)
     sums = sums[:, np.arange(count) * sums.shape[1] // count]
-    means = self.sign(self.flat(grads) @ sums).mean(0)
-    full = self.gain(np.mean(1 - means**2) * W / (2 * W - 2))
+    means = self.sign(self.flat(units) @ sums).mean(0)
+    q = np.mean(1 - means**2) * W / (2 * W - 2)
+    usual, rare = self.gain(q), self.gain(min(8 * q, 0.5))
 
-    middle = self.optimizer.t - (self.period + 1) // 2
-    divisors = each(
-      lambda v: np.sqrt(B2 * v / (1 - B2 ** (middle + 1))) + EPS,
-      self.optimizer.v,
-    )
-    d = self.optimizer.decay(self.anchor)
-    longest = 0.01 * np.maximum(abs(weights).mean(1), 0.1)
-    longest *= min(8 / self.period, 1) ** 0.5
+    adam = self.optimizer
+    middle = adam.t - (self.period + 1) // 2 + 1
+    d = adam.decay(self.anchor)
 
-    def rescale(x, u, d, divisor):
-      G = np.maximum(np.minimum((longest / leaf_mean(abs(u)).T).T, full), g)
+    def limit(u, weights):
+      longest = 0.01 * np.maximum(abs(weights).mean(1), 0.1)
+      longest *= min(8 / self.period, 1) ** 0.5
+      return (longest / leaf_mean(abs(u)).T).T
+
+    def rescale(x, grad, u, d, m, v):
+      # The last step limits G, and so does a step without a gradient in the middle of the round.
+      divisor = adam.divisor(v, middle)
+      earlier = RATE * 0.9 * m / (1 - 0.9**middle) / divisor
+      G = np.minimum(limit(u, weights), limit(earlier, self.flat(self.anchor)))
+      G = np.where(self.is_sparse(grad), rare, np.minimum(G, usual))
+      G = np.maximum(G, g)
       fixed = (EPS / divisor) ** 2
       G = np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
       return x + (G / g - 1) * (x - self.period * d / a)
 
-    return each(rescale, moved, u, d, divisors)
+    return each(rescale, moved, grads, u, d, adam.m, adam.v)
+
+  def is_sparse(self, g):
+    """Whether more than 80 % of a worker's squared gradients are below 1 % of their mean."""
+    shares = g**2 / leaf_mean(g**2)
+    axes = tuple(range(1, g.ndim))
+    share = np.quantile(shares, 0.8, axes, method='higher', keepdims=True)
+    return self.sign(share - 0.01, 0.01) < 0
 
   def slower(self, grads):
     """g + m_0.97 - m_0.9"""
@@ -502,9 +655,9 @@ class QuantizedAllReduce(ErrorFeedback):
   def unit(self, k):
     """Returns leaf k's unit without and with the early floor, from Adam's next divisor."""
     adam, t = self.optimizer, self.optimizer.t
-    if adam.is_sgd or (adam.is_muon and k == 'kernel'):
+    if k not in adam.of_adam:
       return 1, 1
-    divisor = np.sqrt(B2 * adam.v[k] / (1 - B2 ** (t + 1))) + EPS
+    divisor = adam.divisor(adam.v[k], t + 1)
     size = divisor + 1e-4 * divisor.max()
     return size, size + 0.5**t * divisor.max()
 

@@ -20,6 +20,12 @@ OPTIMIZERS = {
     optax.scale_by_learning_rate(RATE),
   ),
 }
+CLIPPED = {
+  f'{name}+clip': optax.chain(
+    optax.clip_by_global_norm(reference.MAX_NORM), OPTIMIZERS[name]
+  )
+  for name in ('adamw', 'sgd')
+}
 # The method, its options, and the number of workers
 VARIANTS = {
   'quantized_all_reduce': ('quantized_all_reduce', {}, 3),
@@ -41,8 +47,8 @@ VARIANTS = {
 }
 
 
-def problem(kernel, workers, steps, seed):
-  """The first models, and the minimum of each step's batch, which differs by worker."""
+def problem(kernel, workers, steps, seed, is_sparse):
+  """The first models, the curvatures, and the minimum of each step's batch on each worker."""
   rng = np.random.default_rng(seed)
   shapes = {'bias': (32,), 'kernel': kernel}
 
@@ -53,10 +59,16 @@ def problem(kernel, workers, steps, seed):
   minima = each(
     lambda *x: sum(x), normal(), normal(workers), normal(steps, workers)
   )
-  return start, minima
+  curvatures = each(lambda x: np.ones(x, 'f4'), shapes)
+  if is_sparse:
+    # The kernel is sparse, and the bias not quite. Large weights allow a round's gain.
+    curvatures = each(lambda x: x / 8, curvatures)
+    curvatures['kernel'][0] = curvatures['bias'][:8] = 64
+    start = each(lambda x: 16 * x, start)
+  return start, curvatures, minima
 
 
-def expected_run(name, optimizer, options, workers):
+def expected_run(name, optimizer, options, workers, is_sparse):
   """A problem on which no rounding error changes a sign, and its models after each step."""
   steps = 3 * options.get('period', 8) if name == 'local_steps' else 12
   kernel = (8, 12)
@@ -66,16 +78,18 @@ def expected_run(name, optimizer, options, workers):
     # Each of three owners has several blocks, and the last one has padding.
     kernel, steps = (17, 35) if workers == 3 else kernel, 5
   for seed in range(300):
-    start, minima = problem(kernel, workers, steps, seed)
+    start, curvatures, minima = problem(kernel, workers, steps, seed, is_sparse)
     method = reference.METHODS[name](
       each(np.float64, start), optimizer, **options
     )
     models = []
     for t in range(steps):
-      method.step({k: x - minima[k][t] for k, x in method.x.items()})
+      method.step(
+        {k: curvatures[k] * (x - minima[k][t]) for k, x in method.x.items()}
+      )
       models.append(method.x)
     if method.margin > 2e-5:
-      return start, minima, each(lambda *x: np.stack(x), *models)
+      return start, curvatures, minima, each(lambda *x: np.stack(x), *models)
   raise AssertionError('every problem has a close decision')
 
 
@@ -99,21 +113,46 @@ def test_the_other_recommended_methods_do_so_in_the_quick_tier(name):
   check_recurrence(name, 'adamw')
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('name', 'optimizer'),
+  [
+    ('error_feedback', 'adamw+clip'),
+    ('error_feedback', 'sgd+clip'),
+    ('compression', 'adamw+clip'),
+    ('sign_momentum', 'adamw+clip'),
+    ('gossip', 'adamw+clip'),
+    ('local_steps', 'adamw+clip'),
+  ],
+)
+def test_a_method_clips_by_the_shared_norm(name, optimizer):
+  check_recurrence(name, optimizer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_the_gain_follows_its_recurrence_on_sparse_gradients(name):
+  check_recurrence(name, 'adamw', is_sparse=True)
+
+
 def test_every_method_has_a_reference():
   assert set(METHODS) == set(reference.METHODS) <= set(VARIANTS)
 
 
-def check_recurrence(variant, optimizer):
+def check_recurrence(variant, optimizer, is_sparse=False):
   name, options, workers = VARIANTS[variant]
-  start, minima, expected = expected_run(name, optimizer, options, workers)
+  start, curvatures, minima, expected = expected_run(
+    name, optimizer, options, workers, is_sparse
+  )
   with recipe.varied(least_vote_gain_size=0):
     tx = getattr(dsgd, name)(
-      OPTIMIZERS[optimizer], axis_name='workers', **options
+      (OPTIMIZERS | CLIPPED)[optimizer], axis_name='workers', **options
     )
 
   def step(carry, minimum):
     x, state = carry
-    updates, state = tx.update(optax.tree.sub(x, minimum), state, x)
+    grads = optax.tree.mul(curvatures, optax.tree.sub(x, minimum))
+    updates, state = tx.update(grads, state, x)
     x = optax.apply_updates(x, updates)
     return (x, state), x
 
