@@ -111,7 +111,7 @@ class SecondMoment(NamedTuple):
     index: its place among the leaves of the state.
     shape: its shape.
     power: the power that makes it a square of gradients, which is 2 for Adamax.
-    unit: the factor that corrects the bias of that square, and so depends on the step count.
+    unit: the squared divisor per unit of that square, which includes any bias correction.
     center: the place of the mean whose square is subtracted from it, if any.
   """
 

@@ -140,8 +140,11 @@ def error_feedback(
   is 1 for SGD or if the workers' gradients agree, and min(sqrt(W), 8) if they are independent.
   `transforms.describe_optimizer` shows which leaves get a gain, and which are frozen and not sent.
 
-  Take this method if `quantized_all_reduce` does not save enough bytes. It is biased where a worker
-  rarely meets the examples that matter, as with thousands of rare classes.
+  The messages also carry the row and column means of the optimizer's second moments, so that all
+  workers divide a rare word's gradient by the same number. If the optimizer clips by a norm, it
+  gets an estimate of the mean gradient's norm.
+
+  Take this method if `quantized_all_reduce` does not save enough bytes.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
@@ -217,7 +220,7 @@ def sign_momentum(
 
   Take this method if memory is tight, since it keeps no residual. On non-IID data, use
   `error_feedback` instead, because the majority would overrule the workers whose data differ.
-  The vote also underpredicts rare events, with any setting; `quantized_all_reduce` does not.
+  A majority also underpredicts a rare class, which the other methods do far less.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jax_dsgd._internal import devices
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
@@ -75,6 +76,7 @@ def sketch(tree: PyTree, count: int, draw: jax.Array) -> jax.Array:
   return sums
 
 
+@functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
 def _signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
   """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
   if whole := _unsharded(x):

@@ -61,14 +61,26 @@ def fit(
   targets: jax.Array,
   recipe: Recipe,
 ) -> Arrays:
-  """Returns the arrays in which the moments have the margins `targets` in place of `own`."""
-  counts = [_count(x.shape) for x in moments]
-  both = jnp.stack([own.ravel(), targets.ravel()])[:, : sum(counts)]
+  """Returns the arrays in which the moments have the margins `targets` in place of `own`.
+
+      v <- factor v + rest profile
+      factor = min(target / own, growth);   rest = max(target - growth own, 0)
+
+  The rest stands for gradients that only other workers have met. This worker's own entries say
+  little about those, and may be 0, so the profile is the root of the other margin, over its mean.
+  """
+  growth, counts = recipe.margin_growth, [_count(x.shape) for x in moments]
+  factors = jnp.minimum(_ratio(targets, own), growth)
+  rests = jnp.fmax(targets - growth * own, 0)
+  terms = jnp.stack([factors, rests, jnp.sqrt(targets)]).reshape(3, -1)
+  by_moment = devices.split(terms[:, : sum(counts)], counts, 1)
   arrays = dict(arrays)
-  for x, pair in zip(moments, devices.split(both, counts, 1), strict=True):
-    arrays[x.index], factor = _fitted(
-      arrays[x.index], pair / x.unit, x.power, recipe.margin_growth
-    )
+  for x, terms in zip(moments, by_moment, strict=True):
+    factor, rest = _combined(*_by_margin(x.shape, terms, x.unit))
+    v = arrays[x.index]
+    squares = factor * v.astype(jnp.float32) ** x.power + rest
+    fitted = squares if x.power == 1 else jnp.sqrt(squares)
+    arrays[x.index] = fitted.astype(v.dtype)
     if x.center is not None:
       # A centered moment must stay above the square of its center.
       center = jnp.minimum(factor, 1) * arrays[x.center]
@@ -83,35 +95,31 @@ def _margins(v: jax.Array, power: int) -> jax.Array:
   return jnp.concatenate([sampling.replicated(x).ravel() for x in means])
 
 
-@functools.partial(jax.jit, static_argnums=(2, 3))
-def _fitted(
-  v: jax.Array, pair: jax.Array, power: int, growth: float
+@functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
+def _by_margin(
+  shape: Shape, terms: jax.Array, unit: jax.Array
+) -> list[list[jax.Array]]:
+  """Returns the factor, the rest and the profile of each margin of one moment."""
+  shapes = _margin_shapes(shape)
+  parts = jnp.split(terms, [math.prod(shapes[0])], 1)
+  found = []
+  for part, own, axes in zip(parts, shapes, _axes(shape)[::-1], strict=False):
+    factor, rest, root = part.reshape(3, *own)
+    profile = _ratio(root, root.mean(axes, keepdims=True))
+    found.append([factor, rest / unit, profile])
+  return found
+
+
+def _combined(
+  first: list[jax.Array], second: list[jax.Array] | None = None
 ) -> tuple[jax.Array, jax.Array]:
-  """Returns v with the margins `pair[1]` in place of `pair[0]`, and the factor of its entries.
-
-      v <- min(target / own, growth) v + max(target - growth own, 0) profile
-
-  The second term stands for gradients that only other workers have met. This worker's own
-  entries say little about those, and may be 0, so it follows the root of the other margin.
-  """
-  shapes = _margin_shapes(v.shape)
-  parts = jnp.split(pair, [math.prod(shapes[0])], 1)
-  pairs = [x.reshape(2, *y) for x, y in zip(parts, shapes, strict=False)]
-  factors = [jnp.minimum(_ratio(target, own), growth) for own, target in pairs]
-  rests = [jnp.fmax(target - growth * own, 0) for own, target in pairs]
-  factor, rest = factors[0], rests[0]
-  if len(pairs) == 2:
-    # An entry whose row and column have the same excess is corrected only once.
-    bounds = jnp.minimum(*factors), jnp.maximum(*factors)
-    factor = jnp.clip(factors[0] * factors[1], *bounds)
-    roots = [jnp.sqrt(target) for _, target in pairs[::-1]]
-    profiles = [
-      _ratio(x, x.mean(axes, keepdims=True))
-      for x, axes in zip(roots, _axes(v.shape), strict=True)
-    ]
-    rest = jnp.maximum(*map(jnp.multiply, rests, profiles))
-  squares = factor * v.astype(jnp.float32) ** power + rest
-  return (squares if power == 1 else jnp.sqrt(squares)).astype(v.dtype), factor
+  """Returns each entry's factor and rest. An excess of both its row and its column counts once."""
+  if second is None:
+    return first[0], first[1]
+  factors, rests, profiles = zip(first, second, strict=True)
+  bounds = jnp.minimum(*factors), jnp.maximum(*factors)
+  rest = jnp.maximum(rests[0] * profiles[1], rests[1] * profiles[0])
+  return jnp.clip(factors[0] * factors[1], *bounds), rest
 
 
 def _ratio(x: jax.Array, y: Any) -> jax.Array:
