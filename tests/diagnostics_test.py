@@ -104,7 +104,9 @@ def test_each_cause_is_named_once_per_run_and_iid_data_never(name):
     assert 'non-IID' in text and 'non_iid=True' in text
     assert ('error_feedback' in text) == (name == 'sign_momentum')
   (text,), lines, _ = watch(ODD)
-  assert 'worker 2' in text and lines[-1]['client_drift_worker'] == 2
+  assert 'worker 2' in text
+  # With shared moments, that worker drags the others along, as it does under SGD.
+  assert lines[-1]['client_drift_max'] > 0.5
   (text,), _, _ = watch(np.where(ODD > 20, np.nan, 0))
   assert 'not finite' in text
 

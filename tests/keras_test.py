@@ -410,26 +410,23 @@ def test_two_processes_equal_one(tmp_path):
 
 
 @slow
-def test_verify_warns_of_clipping_and_both_remedies_follow_plain_fit():
+def test_clipping_follows_plain_fit():
   def model_with(**clip):
     return compiled(optimizers.SGD(0.1, momentum=0.9, **clip), layers.Identity)
 
   plain, own, quantized = (model_with(global_clipnorm=0.1) for _ in range(3))
   workers = dsgd.runtime.emulate(16)
-  with pytest.warns(UserWarning, match='clip_mean_norm'):
-    dsgd.keras.distribute(own, dsgd.error_feedback, workers).verify(
-      X[:16], Y[:16]
-    )
+  dsgd.keras.distribute(own, dsgd.error_feedback, workers).verify(
+    X[:16], Y[:16]
+  )
   dsgd.keras.distribute(quantized, dsgd.quantized_all_reduce, workers, bits=8)
   dsgd.keras.distribute(
     mean := model_with(), dsgd.error_feedback, workers, clip_mean_norm=0.1
   )
-  expected, *found, slower = (
+  expected, *found = (
     fit(x, epochs=4)['loss'][-1] for x in (plain, quantized, mean, own)
   )
-  assert (
-    found == pytest.approx([expected] * 2, rel=0.07) and slower > 1.2 * expected
-  )
+  assert found == pytest.approx([expected] * 3, rel=0.07)
 
 
 def test_the_options_may_repeat_the_axis_name():

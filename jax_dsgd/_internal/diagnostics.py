@@ -141,7 +141,7 @@ class Monitor:
         )
 
   def _observe_drift(self, found: Readings) -> None:
-    # Under SGD one long step drags all others along, so the largest drift need not be its own.
+    # One long step drags all others along, so the largest drift need not be its own.
     offsets, drift = found.offsets, found.drift.mean()
     far = np.square(offsets - np.median(offsets, 0)).sum(1)
     worker = far.argmax()

@@ -190,6 +190,18 @@ def axes_of_leaves(tree: PyTree) -> list[frozenset[str]]:
   return [axes_of(path) for path, _ in jax.tree.leaves_with_path(tree)]
 
 
+def unsharded(x: jax.Array) -> Any:
+  """Returns the replicated sharding if x is sharded along explicit axes, and else None."""
+  sharding = jax.typeof(x).sharding
+  return sharding.update(spec=PartitionSpec()) if any(sharding.spec) else None
+
+
+def replicated(x: jax.Array) -> jax.Array:
+  """Returns x on all devices of a worker, if it is sharded along explicit axes."""
+  whole = unsharded(x)
+  return jax.sharding.reshard(x, whole) if whole else x
+
+
 def add_axis(tree: PyTree) -> PyTree:
   """Returns every leaf as a single row."""
   return jax.tree.map(lambda x: x[None], tree)

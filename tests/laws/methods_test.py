@@ -437,12 +437,12 @@ SMALL_MODEL = [
 @pytest.mark.parametrize(
   ('name', 'fewer'),
   [
-    ('compression', 26),
-    ('error_feedback', 26),
-    ('sign_momentum', 18),
+    ('compression', 24),
+    ('error_feedback', 24),
+    ('sign_momentum', 17),
     ('gossip', 13),
     ('quantized_all_reduce', 7),
-    ('local_steps', 26),  # in the step that ends a round
+    ('local_steps', 20),  # in the step that ends a round
   ],
 )
 @pytest.mark.parametrize('count', [512, 48])

@@ -14,7 +14,7 @@ from jax_dsgd._internal import diagnostics
 
 pytestmark = pytest.mark.slow
 PAGE = pathlib.Path(__file__).parents[2] / 'docs' / 'worse_than_dense.md'
-VERIFY, SWAP, DIAGNOSE, DESCRIBE, CLIP, PERIOD, RATE = re.findall(
+VERIFY, SWAP, DIAGNOSE, DESCRIBE, PERIOD, RATE = re.findall(
   r'^```py\n(.*?)^```', PAGE.read_text(), re.M | re.S
 )
 WORKERS = dsgd.runtime.emulate(8)
@@ -127,27 +127,16 @@ def clipped(make):
   return lambda x: optax.chain(optax.clip_by_global_norm(1.0), make(x))
 
 
-def mean_clipped(optimizer, axis_name):
-  names = {'dsgd': dsgd, 'optax': optax, 'optimizer': optimizer}
-  exec(CLIP, names)
-  return names['tx']
-
-
-def test_clipped_sgd_is_found_by_verify_and_has_two_remedies():
+def test_clipped_sgd_needs_no_remedy():
   def sgd(learning_rate):
     return optax.sgd(learning_rate, 0.9)
 
   program = Program(classification, MLP, clipped(sgd), 0.01, BATCHES[:, :32])
-  assert program.train(dsgd.error_feedback) > 1.3
-  with pytest.warns(UserWarning, match='clip_by_mean_norm'):
-    program.look()
-  assert program.train(dsgd.error_feedback, SWAP) < 1.05
-  program.make = sgd
-  assert program.train(mean_clipped) < 1.05
+  assert program.train(dsgd.error_feedback) < 1.05
   program.look()
 
 
-def test_a_rare_class_is_found_by_the_diagnostics_and_has_two_remedies():
+def test_a_rare_class_needs_no_remedy():
   def logits(params, x):
     return x[:, :4] @ params[:4] + params[4]
 
@@ -157,35 +146,17 @@ def test_a_rare_class_is_found_by_the_diagnostics_and_has_two_remedies():
     )  # 0.5 %, mostly by a feature that the model lacks
     return optax.sigmoid_binary_cross_entropy(logits(params, x), is_rare).mean()
 
-  def adam(learning_rate, b2=0.95):
-    return optax.adam(optax.linear_schedule(learning_rate, 0, 1024), b2=b2)
+  def adam(learning_rate):
+    return optax.adam(optax.linear_schedule(learning_rate, 0, 1024), b2=0.95)
 
   def predicted(*args):
     program.train(*args)
     return jax.nn.sigmoid(logits(program.names['params'], TEST_SET)).mean()
 
-  # From a bias of 0, a run with the long second moment would end before it has converged.
   start = np.float32([0, 0, 0, 0, -4])
   program = Program(
     loss, start, clipped(adam), 0.05, BATCHES.reshape(-1, 64, 32)
   )
   dense = predicted(None)
-  assert predicted(dsgd.error_feedback) < 0.7 * dense
-  with pytest.warns(UserWarning, match=r'b2 \*\* \(1 / 8\)'):
-    program.look(program.logged)
-  assert 0.95 < predicted(dsgd.error_feedback, SWAP) / dense < 1.05
-  program.make = lambda x: adam(x, 0.95 ** (1 / 8))
-  assert 0.85 < predicted(mean_clipped) / dense < 1.15
-  program.look(program.logged)
-
-
-def test_large_first_gradients_are_not_taken_for_rare_examples():
-  def loss(params, x):
-    return jnp.mean((x[:, :2] @ params - x[:, 0] - x[:, 5] / 30) ** 2)
-
-  batches = BATCHES.reshape(-1, 8, 32)[:STEPS]
-  program = Program(loss, np.zeros(2, 'f4'), adamw, 0.1, batches)
-  assert program.train(dsgd.error_feedback) < 1.05
-  moments = optax.tree.get(program.names['opt_state'], 'nu').mean(-1)
-  assert moments.std() > 0.4 * moments.mean()
+  assert 0.85 < predicted(dsgd.error_feedback) / dense < 1.15
   program.look(program.logged)

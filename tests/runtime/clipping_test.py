@@ -52,17 +52,17 @@ def clipping(tx, disagreement=None, **inner):
 )
 def test_it_warns_of_unequal_clipping_and_not_of_normalization(name, optimizer):
   with pytest.warns(UserWarning, match='keep 1[23]% .* dense gradient 50%'):
-    clipping(method(name, optax.chain(CLIP, optimizer)))
+    clipping(optax.chain(CLIP, method(name, optimizer)))
   assert clipping(method(name, optimizer)) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize('inner', [{}, {'model': 2}], ids=['whole', 'shards'])
-def test_the_gain_acts_only_on_clipping_inside_the_method(inner):
+def test_only_clipping_inside_the_method_follows_the_mean(inner):
   inside = method('error_feedback', optax.chain(CLIP, ADAM))
   before = optax.chain(CLIP, method('error_feedback', ADAM))
+  assert clipping(inside, 0.5, **inner) == pytest.approx((0.5, 0.5), 1e-3)
   with pytest.warns(UserWarning, match='after clipping'):
-    assert clipping(inside, 0.5, **inner) == pytest.approx((1 / 4, 0.5), 1e-3)
     assert clipping(before, 0.5, **inner) == pytest.approx((1 / 8, 0.5), 1e-3)
 
 

@@ -273,10 +273,13 @@ def test_local_steps_takes_ones_own_muon_for_muon_if_told():
 @pytest.mark.slow
 def test_local_steps_with_an_outer_optimizer_and_no_compression_is_diloco():
   outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
-  diloco = transforms.local_steps(optax.adamw(0.01), dense(outer), 8)
+  lion = optax.lion(
+    0.01
+  )  # It has no second moment, which the method would share.
+  diloco = transforms.local_steps(lion, dense(outer), 8)
   params, expected = (
     trained(tx, noisy, PAIR['a'], 4, 24)[0]
-    for tx in (exact('local_steps', optax.adamw(0.01), outer=outer), diloco)
+    for tx in (exact('local_steps', lion, outer=outer), diloco)
   )
   np.testing.assert_allclose(params, expected, atol=1e-5)
 

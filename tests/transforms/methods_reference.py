@@ -126,11 +126,9 @@ class Optimizer:
     return np.sqrt(B2 * v / (1 - B2**t)) + EPS
 
   def in_units(self, grads):
-    """Adam's gradients over their divisors in the next step, at most 100."""
-    return {
-      k: np.clip(grads[k] / self.divisor(self.v[k], self.t + 1), -100, 100)
-      for k in self.of_adam
-    }
+    """Adam's gradients over d + mean(d), where d is their divisor in the next step."""
+    d = {k: self.divisor(self.v[k], self.t + 1) for k in self.of_adam}
+    return {k: grads[k] / (x + leaf_mean(x)) for k, x in d.items()}
 
   def steps(self, grads, gain=1.0):
     """Returns u. Adam's gradient is divided by the gain, and once also its momentum."""

@@ -12,7 +12,7 @@ import optax
 from jax.extend import core
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs, leaves, membership
+from jax_dsgd._internal import jaxprs, leaves, membership, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import (
   divisors,
@@ -278,7 +278,7 @@ class TracedOptimizer:
       value = divisor.value()
       if not value.size or len(divisor.centers) > 1:
         continue
-      unit = value[(0,) * value.ndim] ** 2 / _LARGE_MOMENT
+      unit = shards.replicated(value)[(0,) * value.ndim] ** 2 / _LARGE_MOMENT
       unit = jax.lax.stop_gradient(jnp.where(unit > 0, unit, 1))
       center = next((self._places[i - first] for i in divisor.centers), None)
       for i in divisor.moments & powers.keys():

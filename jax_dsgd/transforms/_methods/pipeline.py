@@ -228,7 +228,7 @@ class UpdatePipeline(sender.Sender):
     gains = step_gain.gains_by_leaf(gains, grads, traits, self.workers, recipe)
     if self.mixes_models or is_delayed:
       gains = step_gain.clip_gains(gains, steps, params, traits, recipe)
-    units = step_gain.in_units(grads, traced, recipe)
+    units = step_gain.in_units(grads, traced)
     signs = step_gain.sample_signs(units, steps, traits, is_active, recipe)
     if signs and self.mixes_models:
       # The scales of signs are all 1, so gossip's header saves their bytes.

@@ -54,7 +54,7 @@ def summarize_step(
   in_two_phases = count < min(workers, recipe.least_signs)
   count = 4 * workers if in_two_phases else count
   few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
-  units = step_gain.in_units(grads, traced, recipe)
+  units = step_gain.in_units(grads, traced)
   signs = step_gain.sample_signs(units, step.steps, traits, True, few)
   if not (signs and signs.own.size):
     return None

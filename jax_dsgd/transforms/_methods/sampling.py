@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import devices
+from jax_dsgd._internal import devices, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
@@ -26,7 +26,7 @@ def sample_entries(
       rng.choice(x.size, count, replace=False), x.shape
     )
     parts.append(
-      x.at[entries].get(out_sharding=_unsharded(x)).astype(jnp.float32)
+      x.at[entries].get(out_sharding=shards.unsharded(x)).astype(jnp.float32)
     )
   return jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
 
@@ -54,7 +54,7 @@ def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
     axis = int(np.argmax(x.shape))
     others = [i for i in range(x.ndim) if i != axis]
     x = (jnp.expand_dims(_flips(x.shape[axis], index), others) * x).sum(axis)
-  flat = _flips(x.size, index) * replicated(x).ravel()
+  flat = _flips(x.size, index) * shards.replicated(x).ravel()
   return jnp.pad(flat, (0, -x.size % count)).reshape(-1, count).sum(0)
 
 
@@ -79,7 +79,7 @@ def sketch(tree: PyTree, count: int, draw: jax.Array) -> jax.Array:
 @functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
 def _signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
   """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
-  if whole := _unsharded(x):
+  if whole := shards.unsharded(x):
     sums = functools.partial(_signed_sums, count)
     on_auto_axes: Any = jax.sharding.auto_axes(sums, out_sharding=whole)
     return on_auto_axes(x, start)
@@ -97,18 +97,6 @@ def is_flipped(positions: jax.Array) -> jax.Array:
   bits = positions * np.uint32(0x9E3779B1)
   bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
   return bits >> 31 > 0
-
-
-def replicated(x: jax.Array) -> jax.Array:
-  """Returns x on all devices of a worker, if it is sharded along explicit axes."""
-  whole = _unsharded(x)
-  return jax.sharding.reshard(x, whole) if whole else x
-
-
-def _unsharded(x: jax.Array) -> Any:
-  """Returns the replicated sharding if x is sharded along explicit axes, and else None."""
-  sharding = jax.typeof(x).sharding
-  return sharding.update(spec=jax.P()) if any(sharding.spec) else None
 
 
 def _sampled_leaves(

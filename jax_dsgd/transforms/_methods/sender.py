@@ -99,7 +99,8 @@ class Sender:
         **extra,
       )
     arrived = new.exchange.channel
-    rider, header = arrived if self.mixes_models else (arrived, None)
+    has_header = self.mixes_models and arrived
+    rider, header = arrived if has_header else (arrived, None)
     new = new._replace(exchange=new.exchange._replace(channel=()))
 
     # Record how the result differs from this worker's own tree.

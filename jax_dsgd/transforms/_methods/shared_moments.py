@@ -17,9 +17,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import devices
+from jax_dsgd._internal import devices, shards
 from jax_dsgd._internal.optimizers.introspection import SecondMoment
-from jax_dsgd.transforms._methods import sampling
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 Shape = tuple[int, ...]
@@ -92,7 +91,7 @@ def fit(
 def _margins(v: jax.Array, power: int) -> jax.Array:
   squares = v.astype(jnp.float32) ** power
   means = [squares.mean(axes) for axes in _axes(v.shape)]
-  return jnp.concatenate([sampling.replicated(x).ravel() for x in means])
+  return jnp.concatenate([shards.replicated(x).ravel() for x in means])
 
 
 @functools.partial(devices.unfused, static_argnums=0, cpu_only=True)

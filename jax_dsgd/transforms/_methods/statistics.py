@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, exchange
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.optimizers.introspection import SecondMoment
-from jax_dsgd.transforms._methods import sampling, shared_moments, shared_norm
+from jax_dsgd.transforms._methods import shared_moments, shared_norm
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -78,7 +78,7 @@ class Sharing:
 
     def arrive(rider):
       pairs = zip(rider.vectors, vectors, strict=True)
-      means = [sampling.replicated(x).ravel()[: y.size] for x, y in pairs]
+      means = [shards.replicated(x).ravel()[: y.size] for x, y in pairs]
       moments, norms = own
       if self.moments:
         targets = margins.at[turn].set(means[-1])
