@@ -20,7 +20,7 @@ from tests.actors.sites_test import AXIS, SHAPE, job_of, loss, read, train
 )
 def test_the_device_holds_ten_models_and_the_host_one_row(name, most):
   method = getattr(dsgd, name)(optax.adamw(1e-3), **AXIS)
-  found = sites_memory.peaks(method, size=256, leaves=8)
+  found = sites_memory.peaks(method, size=256, leaves=24)
   assert found['state'] < found['device'] < most
   assert found['host'] < found['state'] + 0.5
   # The base of a download has three models at most.

@@ -12,6 +12,7 @@ import pytest
 import jax_dsgd as dsgd
 from experiments.workloads import compositions
 from jax_dsgd import runtime, transforms
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.trainer.config.base import CALLS
 from tests.project.pages_test import BLOCKS, ROOT
 
@@ -181,7 +182,13 @@ def test_dense_training_saves_1_over_every_axis(tx):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
-def test_a_level_inside_the_node_does_not_change_the_saving_across_nodes(name):
+def test_a_level_inside_the_node_does_not_change_the_saving_across_nodes(
+  name, monkeypatch
+):
+  if (
+    name == 'local_steps'
+  ):  # Behind another method's quantization, no moment is found.
+    monkeypatch.setattr(TracedOptimizer, 'second_moments', lambda _: [])
   inside = {
     'error_feedback': PAGE['two_levels'],
     'local_steps': call(

@@ -266,7 +266,7 @@ def variant(name, optimizer):
   'outer', [lambda tx: tx, INERT['apply_if_finite']], ids=['bare', 'guarded']
 )
 def test_clipping_acts_before_the_slow_momentum_of_local_steps(outer):
-  clip = optax.clip_by_global_norm(1.0)
+  clip = optax.clip(0.1)  # Inside the method, a norm would be that of the mean.
   method = functools.partial(exact, 'local_steps')
   inside = trainer(method(outer(optax.chain(clip, MUON))))(SPIKE, 64)[0]
   outside = trainer(optax.chain(clip, method(MUON)))(SPIKE, 64)[0]

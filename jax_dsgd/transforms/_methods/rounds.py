@@ -165,8 +165,10 @@ def in_rounds(
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
       if summary is not None:
         model = leaves.merge(anchor, params)
+        # Reading the moments beside their loop would copy them.
+        last = summary._replace(state=own.put_into(summary.state))
         delta, state = round_gain.with_measured_gain(
-          method, delta, state, model, summary, (gain, outer_gain), extra
+          method, delta, state, model, last, (gain, outer_gain), extra
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain

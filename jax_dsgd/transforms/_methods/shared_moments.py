@@ -75,14 +75,11 @@ def fit(
   by_moment = devices.split(terms[:, : sum(counts)], counts, 1)
   arrays = dict(arrays)
   for x, terms in zip(moments, by_moment, strict=True):
-    factor, rest = _combined(*_by_margin(x.shape, terms, x.unit))
-    v = arrays[x.index]
-    squares = factor * v.astype(jnp.float32) ** x.power + rest
-    fitted = squares if x.power == 1 else jnp.sqrt(squares)
-    arrays[x.index] = fitted.astype(v.dtype)
+    by_margin = _by_margin(x.shape, terms, x.unit)
+    arrays[x.index] = _fitted(arrays[x.index], by_margin, x.power)
     if x.center is not None:
       # A centered moment must stay above the square of its center.
-      center = jnp.minimum(factor, 1) * arrays[x.center]
+      center = jnp.minimum(_combined(*by_margin)[0], 1) * arrays[x.center]
       arrays[x.center] = center.astype(arrays[x.center].dtype)
   return arrays
 
@@ -119,6 +116,16 @@ def _combined(
   bounds = jnp.minimum(*factors), jnp.maximum(*factors)
   rest = jnp.maximum(rests[0] * profiles[1], rests[1] * profiles[0])
   return jnp.clip(factors[0] * factors[1], *bounds), rest
+
+
+@functools.partial(jax.jit, static_argnums=2)
+def _fitted(
+  v: jax.Array, by_margin: list[list[jax.Array]], power: int
+) -> jax.Array:
+  """Returns the new moment in one call. A site would compute its parts early, and store them."""
+  factor, rest = _combined(*by_margin)
+  squares = factor * v.astype(jnp.float32) ** power + rest
+  return (squares if power == 1 else jnp.sqrt(squares)).astype(v.dtype)
 
 
 def _ratio(x: jax.Array, y: Any) -> jax.Array:

@@ -66,8 +66,9 @@ class Sharing:
       return (), lambda _: own
     arrays, margins, turn = own.moments, jnp.zeros(0), count
     if self.moments:
-      # Without a barrier, XLA keeps the gradients, to compute the moments again after the exchange.
-      arrays = jax.lax.optimization_barrier(arrays)
+      if self.period == 1:
+        # Without a barrier, XLA keeps the gradients to compute the moments again afterward.
+        arrays = jax.lax.optimization_barrier(arrays)
       shapes = [x.shape for x in self.moments]
       part = shared_moments.part_size(
         shapes, self.size, self.period, self.recipe
