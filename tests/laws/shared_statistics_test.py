@@ -212,7 +212,6 @@ def test_sgd_is_clipped_as_in_dense_training(name, signal):
 def test_a_spike_is_clipped_and_the_next_steps_are_not(name):
   tx = exact(name, optax.apply_if_finite(optax.chain(CLIP, optax.sgd(1.0)), 3))
 
-  @jax.jit
   def moved(spike):
     def gradient(x, worker, step):
       return jnp.full_like(

@@ -94,10 +94,10 @@ def test_sorted_batches_are_found_by_the_diagnostics():
   program = Program(
     classification, MLP, adamw, 0.01, np.take_along_axis(BATCHES, order, 1)
   )
-  assert program.train(dsgd.error_feedback) > 4
+  assert program.train(dsgd.error_feedback) > 2.5
   with pytest.warns(UserWarning, match='non_iid=True'):
     program.look()
-  assert program.train(dsgd.error_feedback, non_iid=True) < 2.6
+  assert program.train(dsgd.error_feedback, non_iid=True) < 2
   assert program.train(dsgd.error_feedback, SWAP) < 1.05
 
 

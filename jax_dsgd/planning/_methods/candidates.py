@@ -14,6 +14,7 @@ from jax_dsgd.transforms._methods import (
   compressed_updates,
   quantized,
   round_gain,
+  shared_moments,
   top_k,
 )
 from jax_dsgd.transforms._methods.recipe import DEFAULT as RECIPE
@@ -79,21 +80,27 @@ class Candidate(NamedTuple):
     """The most float32 copies of the model that it adds to the optimizer's state."""
     return _COPIES[self.method] + self.non_iid
 
-  def traffic(self, sizes: np.ndarray, workers: int, steps: int) -> Traffic:
-    """Returns the mean over the steps of a run, for leaves of these sizes."""
+  def traffic(
+    self, shapes: list[tuple[Any, ...]], workers: int, steps: int
+  ) -> Traffic:
+    """Returns the mean over the steps of a run, for Adam on leaves of these shapes."""
     if workers == 1:
       return Traffic(0.0, 0.0)
-    messages = self._messages(sizes, workers, steps)
+    sizes = np.array([math.prod(x) for x in shapes], float)
+    part = shared_moments.part_size(shapes, sizes.sum(), self.period, RECIPE)
+    messages = self._messages(sizes, part, workers, steps)
     if self.non_iid:
       messages.append(_all_reduce(8 * len(sizes), workers))
     return Traffic(*(np.sum(messages, 0) / self.period).tolist())
 
   def _messages(
-    self, sizes: np.ndarray, workers: int, steps: int
+    self, sizes: np.ndarray, margins: int, workers: int, steps: int
   ) -> list[Traffic]:
-    """Returns those of one exchange."""
+    """Returns those of one exchange, which carry so many margins of the second moments."""
     one_bit = sizes.sum() / 8
     sample = Traffic(RECIPE.samples / 4, 1)  # for the gain
+    # A margin takes one byte to its owner and two back, as does an exponent per owner.
+    rider = Traffic(3 * (workers - 1) * (math.ceil(margins / workers) + 1), 0)
     if self.method == 'dense':
       chunk = 16 * one_bit / workers
       scatter = Traffic((workers - 1) * chunk, workers - 1)
@@ -101,28 +108,28 @@ class Candidate(NamedTuple):
     if self.method == 'quantized_all_reduce':
       return _two_phases((4 + 16 / RECIPE.quantized_block) * one_bit, workers)
     if self.four_bits:
-      return [*_two_phases(_FOUR_BITS * one_bit, workers), sample]
+      return [*_two_phases(_FOUR_BITS * one_bit, workers), sample, rider]
     if self.method == 'compression' and not top_k.has_too_many_workers(
       sizes.tolist(), workers, 0.01, RECIPE
     ):
       bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)
-      return [_gather(float(bits @ sizes) / 8, workers), sample]
+      return [_gather(float(bits @ sizes) / 8 + margins, workers), sample]
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
       refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
       dense = np.array(_all_reduce(32 * one_bit, workers))
-      return [Traffic(one_bit, 1)] * degree + [
+      return [Traffic(one_bit + margins, 1)] * degree + [
         Traffic(*dense * refreshes / steps)
       ]
     if self.method == 'sign_momentum':
-      return _two_phases(_VOTE_BITS * one_bit, workers)
+      return [*_two_phases(_VOTE_BITS * one_bit, workers), rider]
     signs = _two_phases(_SIGN_BITS * one_bit, workers)
     if self.method == 'local_steps':
       sample = _gather(
         round_gain.sign_bytes(int(sizes.sum()), workers, RECIPE), workers
       )
-    return [*signs, sample]
+    return [*signs, sample, rider]
 
 
 def _all_reduce(nbytes: float, workers: int) -> Traffic:

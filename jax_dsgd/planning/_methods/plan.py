@@ -8,7 +8,6 @@ import numbers
 import textwrap
 
 import jax
-import numpy as np
 import optax
 
 from jax_dsgd._internal import checks, leaves
@@ -156,7 +155,8 @@ def plan_method(
   'local_steps...'
   >>> tx = plan.build(optax.adamw(1e-3), axis_name='workers')
   """
-  sizes = _sizes(params)
+  shapes = _shapes(params)
+  size = float(sum(map(math.prod, shapes)))
   workers = checks.integer('plan_method: workers', workers)
   steps = checks.integer('plan_method: steps', steps)
   checks.number('plan_method: step_seconds', step_seconds, above=0)
@@ -169,10 +169,10 @@ def plan_method(
 
   def predict(name, candidate):
     candidate = candidate._replace(non_iid=non_iid and candidate.sends_steps)
-    cost = cost_of(name, candidate, sizes.sum(), workers, steps)
+    cost = cost_of(name, candidate, size, workers, steps)
     rounds = math.ceil(cost.typical * steps / candidate.period)
     own_steps = rounds * candidate.period
-    nbytes, round_trips = candidate.traffic(sizes, workers, own_steps)
+    nbytes, round_trips = candidate.traffic(shapes, workers, own_steps)
     waits = nbytes / bandwidth + round_trips * round_trip
     window = step_seconds if candidate.method == 'dense' else 0
     hidden, most = (min(waits, x * window) for x in (overlap, _BACKWARD))
@@ -184,7 +184,7 @@ def plan_method(
       steps=own_steps,
       link_bytes=nbytes,
       round_trips=round_trips,
-      memory=4 * float(sizes.sum()) * candidate.copies,
+      memory=4 * size * candidate.copies,
       _candidate=candidate,
     )
 
@@ -201,17 +201,19 @@ def plan_method(
   )
 
 
-def _sizes(params: PyTree | float) -> np.ndarray:
-  """Returns the number of entries in each communicated leaf."""
+def _shapes(params: PyTree | float) -> list[tuple[float, ...]]:
+  """Returns the shape of each communicated leaf. A number stands for a nearly square matrix."""
   if isinstance(params, numbers.Real):
-    return np.array([checks.number('plan_method: params', params, at_least=1)])
+    size = checks.number('plan_method: params', params, at_least=1)
+    rows = 2 ** round(math.log2(size) / 2)
+    return [(rows, size / rows)]
   floats = leaves.communicated(params)
-  if not (sizes := [x.size for x in jax.tree.leaves(floats)]):
+  if not (shapes := [x.shape for x in jax.tree.leaves(floats)]):
     raise ValueError(
       'plan_method: params must be a number, or a tree with arrays of floats, got '
       f'{checks.brief(params)}'
     )
-  return np.array(sizes, float)
+  return shapes
 
 
 def _note(non_iid: bool) -> str:

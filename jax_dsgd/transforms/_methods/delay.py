@@ -125,8 +125,8 @@ def one_step_late(
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    carry = anchor, state.exchange, sharing.take(step.state, state.norms)
-    new_anchor, stored, averaged = run_if(jnp.array(True), advance, carry)
+    carry = anchor, state.exchange, sharing.take(step.state), state.norms
+    new_anchor, stored, moments, norms = run_if(jnp.array(True), advance, carry)
 
     # Nothing below may read the loop's results, or the step would wait for them.
     start = optax.tree.add(add_decay(anchor, step.decay), changes)
@@ -136,9 +136,9 @@ def one_step_late(
     )
     new_state = DelayState(
       anchor=new_anchor,
-      inner=averaged.put_into(step.state),
+      inner=statistics.put(moments, step.state),
       exchange=stored,
-      norms=averaged.norms,
+      norms=norms,
     )
     delta = tags.tag_final_updates(delta)
     return as_updates(delta, step.updates, params), new_state
@@ -154,10 +154,10 @@ def _advance_anchor(
   params: PyTree,
   sizes: Any,
   extra: dict[str, Any],
-  carry: tuple[PyTree, Any, statistics.Statistics],
-) -> tuple[PyTree, Any, statistics.Statistics]:
+  carry: tuple[Any, ...],
+) -> tuple[Any, ...]:
   """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
-  anchor, stored, shared = carry
+  anchor, stored, moments, norms = carry
   agreement, exchange = method.unpack_state(stored)
   step, signs, sharing = own
   agreement = method.update_agreement(agreement, signs, None, exchange)
@@ -182,11 +182,18 @@ def _advance_anchor(
     sizes = sizes._replace(gradient=gradient)
 
   extra = method.attach_signs(extra, signs)
-  sent, shared = method.send_steps(
-    steps, traits, exchange, params, sizes, extra, (sharing, shared)
+  sent, averages = method.send_steps(
+    steps,
+    traits,
+    exchange,
+    params,
+    sizes,
+    extra,
+    (sharing, sharing.margins(moments), norms),
   )
   anchor = optax.tree.add(add_decay(anchor, decay), sent.result)
-  return anchor, method.pack_state(agreement, sent.state), shared
+  stored = method.pack_state(agreement, sent.state)
+  return anchor, stored, sharing.fit(moments, averages), averages.norms
 
 
 @shards.part_of_exchange

@@ -259,18 +259,20 @@ class UpdatePipeline(sender.Sender):
     params: PyTree,
     sizes: Any,
     extra: dict[str, Any],
-    shared: tuple[statistics.Sharing, statistics.Statistics],
+    shared: tuple[statistics.Sharing, jax.Array, shared_norm.NormState],
     can_overlap: bool = False,
-  ) -> tuple[sender.Sent, statistics.Statistics]:
+  ) -> tuple[sender.Sent, statistics.Averages]:
     """Stage 4: exchanges the steps and the statistics, and updates the dual variable."""
     if self.state_dtype is not None:
       state = _cast_residual(jnp.float32, state)
     if self.decay_residual and not tags.is_shape_only_trace.value:
       floats = leaves.pruned(steps, traits)
       state = sender.map_residual(self.decay_residual, traits, state, floats)
-    sharing, own = shared
+    sharing, margins, norms = shared
     active = control_field(extra, 'active')
-    rider, arrive = sharing.depart(own, exchange_count(state), active)
+    rider, arrive = sharing.depart(
+      margins, norms, exchange_count(state), active
+    )
     sent = self.send(steps, traits, state, params, extra, can_overlap, rider)
     new_state = sent.state
     if isinstance(state, bias.BiasState) and sent.own is not None:

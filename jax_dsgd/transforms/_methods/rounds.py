@@ -49,7 +49,6 @@ from jax_dsgd._internal.optimizers.introspection import (
 )
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
-from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
@@ -156,41 +155,45 @@ def in_rounds(
       if not traced.communicates(method.axis_name):
         summary = round_gain.summarize_step(method, traced, grads, step, params)
 
+    if has_server:
+      sharing = dataclasses.replace(sharing, moments=[], norm_message=None)
+    _, (optimizer_state, norms) = _split_inner(inner)
+    # Inside the loop that ends a round, the margins would take three copies of the model on GPUs.
+    margins = sharing.margins(sharing.take(optimizer_state))
+    shared = sharing, margins, norms
+
     # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
     def send(delta, state, anchor, **extra):
-      own = exchange_state(state).exchange.channel
       state = with_channel(state, ())
       state = _decay_residual(state, traits, delta, is_muon, recipe)
       zeros = optax.tree.zeros_like(delta)
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
       if summary is not None:
         model = leaves.merge(anchor, params)
-        # Reading the moments beside their loop would copy them.
-        last = summary._replace(state=own.put_into(summary.state))
         delta, state = round_gain.with_measured_gain(
-          method, delta, state, model, last, (gain, outer_gain), extra
+          method, delta, state, model, summary, (gain, outer_gain), extra
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
       sender = senders[is_muon or (is_short and summary is not None)]
-      sent, shared = sender.send_steps(
-        delta, traits, state, anchor, sizes, extra, (sharing, own)
+      sent, averages = sender.send_steps(
+        delta, traits, state, anchor, sizes, extra, shared
       )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
         trained_leaves(sent.result, traits),
         _outer_gain_by_leaf(method, outer, traits, common),
       )
-      state = with_channel(sent.state, shared)
+      averages = collectives.vary_like_any(averages, rounds_done)
+      state = with_channel(sent.state, () if has_server else averages)
       return leaves.merge(rescaled, sent.result), state
 
     rounds = _as_local_steps(method, settings, (local, inner), send)
-    if has_server:
-      updates, state = rounds.update(updates, state, params, **extra)
-    else:
-      state = _lend_statistics(sharing, state, inner, extra)
-      updates, state = rounds.update(updates, state, params, **extra)
-      state = _return_statistics(state)
+    if not has_server:
+      state = _with_averages(state, margins, norms)
+    updates, state = rounds.update(updates, state, params, **extra)
+    if not has_server:
+      state = _apply_averages(state, sharing)
     frozen = jax.tree.map(
       lambda x, u: u if x.is_frozen else None, traits, steps
     )
@@ -199,30 +202,30 @@ def in_rounds(
   return Transform(init, update)
 
 
-def _lend_statistics(
-  sharing: statistics.Sharing,
+def _with_averages(
   state: LocalStepsState,
-  inner: Any,
-  extra: dict[str, Any],
+  margins: jax.Array,
+  norms: shared_norm.NormState,
 ) -> LocalStepsState:
-  """Puts this step's statistics into the outer state, so only the end of a round changes them."""
-  own = sharing.take(*_split_inner(inner)[1])
-  if (steps := control_field(extra, 'steps')) is not None:
-    old = sharing.take(*_split_inner(state.inner)[1])
-    own = leaves.select(state.step < steps, own, old)
+  """Gives the outer state a place in which the end of a round leaves its averages."""
+  nothing = statistics.Averages(own=margins, targets=margins, norms=norms)
   first, sender, *others = state.outer
-  own = collectives.vary_like_any(own, state.round)
-  return state._replace(outer=(first, with_channel(sender, own), *others))
+  sender = with_channel(sender, collectives.vary_like_any(nothing, state.round))
+  return state._replace(outer=(first, sender, *others))
 
 
-def _return_statistics(state: LocalStepsState) -> LocalStepsState:
-  """Undoes `_lend_statistics`."""
+def _apply_averages(
+  state: LocalStepsState, sharing: statistics.Sharing
+) -> LocalStepsState:
+  """Undoes `_with_averages`. If a round has ended, the moments and the norms take its result."""
   first, sender, *others = state.outer
-  shared = exchange_state(sender).exchange.channel
-  averages, (inner, _) = _split_inner(state.inner)
-  inner = shared.put_into(inner), shared.norms
+  averages = exchange_state(sender).exchange.channel
+  slow, (inner, norms) = _split_inner(state.inner)
+  # In other steps, the targets are the moments' own margins.
+  inner = statistics.put(sharing.fit(sharing.take(inner), averages), inner)
+  inner = inner, leaves.select(state.step == 0, averages.norms, norms)
   return state._replace(
-    inner=inner if averages is None else (averages, inner),
+    inner=inner if slow is None else (slow, inner),
     outer=(first, with_channel(sender, ()), *others),
   )
 

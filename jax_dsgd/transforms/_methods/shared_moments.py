@@ -26,7 +26,7 @@ Arrays = dict[int, jax.Array]  # by their place in the optimizer's state
 
 
 def part_size(
-  shapes: Sequence[Shape], size: int, period: int, recipe: Recipe
+  shapes: Sequence[Shape], size: float, period: int, recipe: Recipe
 ) -> int:
   """Returns the margins in each exchange, for moments of these shapes and so many parameters.
 

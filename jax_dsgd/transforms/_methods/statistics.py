@@ -16,17 +16,15 @@ from jax_dsgd._internal.optimizers.introspection import SecondMoment
 from jax_dsgd.transforms._methods import shared_moments, shared_norm
 from jax_dsgd.transforms._methods.recipe import Recipe
 
+Arrays = shared_moments.Arrays
 
-class Statistics(NamedTuple):
-  """The parts of a worker's state that an exchange changes beside its own."""
 
-  moments: shared_moments.Arrays
+class Averages(NamedTuple):
+  """What an exchange has found out."""
+
+  own: jax.Array  # this worker's margins
+  targets: jax.Array  # the same, with the workers' mean in this exchange's part
   norms: shared_norm.NormState
-
-  def put_into(self, inner: Any) -> Any:
-    """Returns an optimizer's state with these second moments."""
-    flat, structure = jax.tree.flatten(inner)
-    return structure.unflatten(self.moments.get(*x) for x in enumerate(flat))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -51,49 +49,64 @@ class Sharing:
   workers: int
   senders: int
 
-  def take(self, inner: Any, norms: shared_norm.NormState) -> Statistics:
-    """Returns the statistics, given the states of the optimizer and of the norms."""
+  def take(self, inner: Any) -> Arrays:
+    """Returns the arrays of an optimizer's state that `fit` changes."""
     flat = jax.tree.leaves(inner)
     places = {i for x in self.moments for i in (x.index, x.center)}
-    return Statistics({i: flat[i] for i in places if i is not None}, norms)
+    return {i: flat[i] for i in places if i is not None}
+
+  def margins(self, arrays: Arrays) -> jax.Array:
+    """Returns this worker's margins, with one row for each exchange in turn."""
+    if not self.moments:
+      return jnp.zeros((1, 0), jnp.float32)
+    shapes = [x.shape for x in self.moments]
+    part = shared_moments.part_size(shapes, self.size, self.period, self.recipe)
+    return shared_moments.margins(self.moments, arrays, part)
 
   def depart(
-    self, own: Statistics, count: jax.Array, is_active: Any
-  ) -> tuple[Any, Callable[[Any], Statistics]]:
-    """Returns the rider of an exchange, and a function from its result to the new statistics."""
+    self,
+    margins: jax.Array,
+    norms: shared_norm.NormState,
+    count: jax.Array,
+    is_active: Any,
+  ) -> tuple[Any, Callable[[Any], Averages]]:
+    """Returns the rider of an exchange, and a function that reads it once it has arrived."""
+    before = Averages(own=margins, targets=margins, norms=norms)
+    turn = count % len(margins)
     vectors = [] if self.norm_message is None else [self.norm_message]
-    if not (own and (vectors or self.moments)):
-      return (), lambda _: own
-    arrays, margins, turn = own.moments, jnp.zeros(0), count
-    if self.moments:
-      if self.period == 1:
-        # Without a barrier, XLA keeps the gradients to compute the moments again afterward.
-        arrays = jax.lax.optimization_barrier(arrays)
-      shapes = [x.shape for x in self.moments]
-      part = shared_moments.part_size(
-        shapes, self.size, self.period, self.recipe
-      )
-      margins = shared_moments.margins(self.moments, arrays, part)
-      turn = count % len(margins)
-      vectors.append(margins[turn])
+    vectors += [margins[turn]] if self.moments else []
+    if not vectors:
+      return (), lambda _: before
 
     def arrive(rider):
       pairs = zip(rider.vectors, vectors, strict=True)
       means = [shards.replicated(x).ravel()[: y.size] for x, y in pairs]
-      moments, norms = own
+      after = before
       if self.moments:
-        targets = margins.at[turn].set(means[-1])
-        moments = shared_moments.fit(
-          self.moments, arrays, margins, targets, self.recipe
-        )
+        after = after._replace(targets=margins.at[turn].set(means[-1]))
       if self.norm_message is not None:
         counts = self.senders, self.workers, self.period
-        norms = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
-      new = Statistics(moments, norms)
-      new = new if is_active is None else leaves.select(is_active, new, own)
-      return collectives.vary_like(new, own)
+        new = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
+        after = after._replace(norms=collectives.vary_like(new, norms))
+      if is_active is None:
+        return after
+      return leaves.select(is_active, after, before)
 
     return _rider(vectors, is_active), arrive
+
+  def fit(self, arrays: Arrays, averages: Averages) -> Arrays:
+    """Returns the arrays with the margins that the workers have shared."""
+    if not self.moments:
+      return arrays
+    own, targets, _ = averages
+    new = shared_moments.fit(self.moments, arrays, own, targets, self.recipe)
+    return collectives.vary_like(new, arrays)
+
+
+def put(arrays: Arrays, inner: Any) -> Any:
+  """Returns an optimizer's state with other arrays in their places; undoes `Sharing.take`."""
+  flat, structure = jax.tree.flatten(inner)
+  return structure.unflatten(arrays.get(*x) for x in enumerate(flat))
 
 
 def _rider(vectors: list[jax.Array], is_active: Any) -> exchange.Rider:
