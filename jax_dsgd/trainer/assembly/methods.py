@@ -116,7 +116,7 @@ def _clip(
 
 
 def _clipped(
-  optimizer: optax.GradientTransformation, limit: float
+  optimizer: optax.GradientTransformation, limit: float | None
 ) -> optax.GradientTransformation:
   """Clips inside a method, which then takes the mean gradient's norm. The state has no new node."""
   clip, inner = optimizers.clip(limit), optax.with_extra_args_support(optimizer)

@@ -214,9 +214,7 @@ def _with_averages(
   return state._replace(outer=(first, sender, *others))
 
 
-def _apply_averages(
-  state: LocalStepsState, sharing: statistics.Sharing
-) -> LocalStepsState:
+def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
   """Undoes `_with_averages`. If a round has ended, the moments and the norms take its result."""
   first, sender, *others = state.outer
   averages = exchange_state(sender).exchange.channel
