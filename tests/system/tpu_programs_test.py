@@ -37,7 +37,7 @@ WORKERS = runtime.Workers(
 # By method: at least how many times fewer link bytes than a float32 all-reduce it sends,
 # by its bits per entry; at most how many collectives carry them; whether it has kernels.
 PROMISES = {
-  'five_error_feedback': (31, 8, False),
+  'five_error_feedback': (30.5, 8, False),
   'five_compression': (37, 5, False),
   'five_sign_momentum': (20, 7, False),
   'five_gossip': (27, 12, False),

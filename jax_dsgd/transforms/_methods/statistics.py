@@ -83,7 +83,9 @@ class Sharing:
       means = [shards.replicated(x).ravel()[: y.size] for x, y in pairs]
       after = before
       if self.moments:
-        after = after._replace(targets=margins.at[turn].set(means[-1]))
+        is_turn = jnp.arange(len(margins))[:, None] == turn
+        targets = jnp.where(is_turn, means[-1][None], margins)
+        after = after._replace(targets=targets)
       if self.norm_message is not None:
         counts = self.senders, self.workers, self.period
         new = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
