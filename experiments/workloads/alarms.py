@@ -39,7 +39,6 @@ _KINDS = {
   'healthy worker': 'all others',
   'not finite': 'not finite',
   'moving apart': 'moving apart',
-  'rare examples': 'second moments',
 }
 
 

@@ -49,7 +49,8 @@ def test_the_costs_as_given_stay_low():
     # That model is too small for the vote to measure a gain.
     ('ill_conditioned', 'sign_momentum'): 2.4,
     ('generation', 'local_steps'): 2.1,
-    **{('rare_classes', method): 4.2 for method in limits},
+    **{('rare_classes', method): 2.1 for method in limits},
+    ('rare_classes', 'local_steps'): 2.7,
   }
   for name in board.AS_GIVEN.workloads:
     for method, limit in limits.items():

@@ -137,7 +137,8 @@ def speedup_rows():
   for gbit in (1, 10, 100):
     plan = planned(1.1, 0.6, gbit)
     times = {x.name: x.seconds for x in plan.methods}
-    names = 'quantized_all_reduce', 'error_feedback', plan.best.name
+    local = min((x for x in times if 'local_steps' in x), key=times.get)
+    names = 'quantized_all_reduce', 'error_feedback', local
     factors = [times['dense, bfloat16'] / times[x] for x in names]
     cells = [f'{x:.2g}' if x > 1.03 else 'none' for x in factors]
     yield f'| {gbit} Gbit/s | {" | ".join(cells)} |'

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 
+import grain  # noqa: F401  flagsaver would delete the flags that a later import defines.
 import jax
 import pytest
 from absl import flags

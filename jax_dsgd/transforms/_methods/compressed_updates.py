@@ -165,10 +165,8 @@ def error_feedback(
     state_dtype: 'bfloat16' stores e in half the memory. It is still computed in float32.
 
   Returns:
-    A transform that leaves all workers with the same model. It sends about 30 times fewer link
-    bytes than a float32 all-reduce, if the model has at least 1,000 parameters per worker. Smaller
-    models save less, because each block also carries a 2-byte scale: the factor is 26 with 100
-    parameters per worker, and 10 with 10.
+    A transform that leaves all workers with the same model. It sends 25 to 30 times fewer link
+    bytes than a float32 all-reduce, if the model has at least 1,000 parameters per worker.
     State: that of `optimizer`, and e in float32.
 
   Warns:
