@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx, serialization
+from flax import serialization
 
 import jax_dsgd as dsgd
 from jax_dsgd import checkpoint
@@ -129,10 +129,12 @@ def test_a_checkpoint_may_lack_nothing_else(tmp_path):
     restored(tmp_path / 'less', old._replace(steps=None), new)
 
 
-@pytest.mark.parametrize(
-  'view', [lambda x: x, nnx.state], ids=['object', 'dicts']
-)
-def test_the_checkpoint_of_an_nnx_optimizer_migrates(view, tmp_path):
+@pytest.mark.flax
+@pytest.mark.parametrize('as_dicts', [False, True])
+def test_the_checkpoint_of_an_nnx_optimizer_migrates(as_dicts, tmp_path):
+  from flax import nnx
+
+  view = nnx.state if as_dicts else lambda x: x
   model = nnx.Linear(8, 4, rngs=nnx.Rngs(0))
   like = view(nnx.Optimizer(model, wrapped('error_feedback'), wrt=nnx.Param))
   old = jax.tree.map(lambda x: x + 1, nnx.state(like))
