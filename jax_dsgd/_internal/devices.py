@@ -69,14 +69,19 @@ def unfused(
 
   Equal leaves then share its kernels, and each result is computed once. XLA for CPUs removes
   barriers before it fuses, so there the function is a call that is not inlined. With `cpu_only`,
-  other platforms may fuse it.
+  other platforms may fuse it. So may a CPU while XLA partitions the program: in a program from the
+  cache, the collectives of a call are not ordered with the others, and can deadlock.
   """
   jitted = jax.jit(function, static_argnums=static_argnums)
 
   @functools.wraps(function)
   def call(*args):
     results = jitted(*args)
-    if platform() == 'cpu' and xla_metadata:
+    mesh = jax.sharding.get_abstract_mesh()
+    is_whole = all(
+      mesh.shape[x] == 1 for x in mesh.auto_axes + mesh.explicit_axes
+    )
+    if platform() == 'cpu' and xla_metadata and is_whole:
       return xla_metadata.set_xla_metadata(results, inlineable='false')
     return results if cpu_only else jax.lax.optimization_barrier(results)
 

@@ -197,7 +197,10 @@ def unsharded(x: jax.Array) -> Any:
 
 
 def replicated(x: jax.Array) -> jax.Array:
-  """Returns x on all devices of a worker, if it is sharded along explicit axes."""
+  """Returns x on all devices of a worker."""
+  mesh = jax.sharding.get_abstract_mesh()
+  if mesh.manual_axes and mesh.auto_axes and not mesh.explicit_axes:
+    return jax.lax.with_sharding_constraint(x, PartitionSpec())
   whole = unsharded(x)
   return jax.sharding.reshard(x, whole) if whole else x
 

@@ -58,7 +58,7 @@ def numbered(name):
   )
   old = state._replace(method=METHODS[name][1](state.method))
   kept = set(map(id, jax.tree.leaves(old)))
-  assert len(kept) == len(like) - 2
+  assert len(kept) == len(like) - 2 - (name == 'local_steps')
   return old, jax.tree.map(lambda x: x if id(x) in kept else 0 * x, state)
 
 

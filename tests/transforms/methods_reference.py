@@ -475,7 +475,7 @@ class SignMomentum(Method):
       return (1 - rms(levels / 240) ** 2) * W / (2 * W - 2)
 
     q = disagreement(u)
-    gain = self.gain(min(disagreement(grads), 8 * q)) / self.gain(q)
+    gain = self.gain(min(disagreement(units), 8 * q)) / self.gain(q)
     gain = 1 + max(gain - 1, 0) * min(self.exchanges / 64, 1)
     return u | {k: gain * u[k] for k in names}
 
@@ -484,8 +484,11 @@ class SignMomentum(Method):
     W, time = self.workers, self.optimizer.t - 1
     coins = np.array(_abstentions(time, np.arange(W + W % 2)))
 
-    def result(u):
+    def result(name, u):
       own_rms = np.sqrt(leaf_mean(u**2))
+      if name in self.optimizer.of_adam:
+        kurtosis = leaf_mean(u**4) / own_rms**4
+        own_rms *= np.sqrt(np.maximum(kurtosis / 3, 1))
       share = 0.1 + 0.9 * ((np.arange(W) + time) % W + 0.5) / W
       has_opinion = self.sign(np.abs(u) - (share * own_rms.T).T, rms(u)) > 0
       votes = np.where(has_opinion.T, np.sign(u).T, coins[:W]).T
@@ -494,7 +497,7 @@ class SignMomentum(Method):
       )  # An odd worker has a partner.
       return np.broadcast_to(v * rms(u) / rms(v), u.shape)
 
-    return each(result, u)
+    return {k: result(k, x) for k, x in u.items()}
 
 
 _abstentions = jax.jit(jax.vmap(vote.abstention, (None, 0)))
@@ -567,10 +570,22 @@ class LocalSteps(ErrorFeedback):
 
     # y <- y + (g u + d) / a
     grads = self.corrected(grads, self.zeros)
-    units, clipped = self.optimizer.in_units(grads), self.clipped(grads)
+    clipped, has_gain = (
+      self.clipped(grads),
+      self.optimizer.of_adam and not is_muon,
+    )
+    gains = dict.fromkeys(grads, gain)
+    divisors = {
+      k: self.optimizer.divisor(v, self.optimizer.t + 1)
+      for k, v in self.optimizer.v.items()
+    }
     u = self.optimizer.steps(self.slower(clipped) if is_muon else clipped)
-    d, weights = self.optimizer.decay(self.x), self.flat(self.x)
-    self.x = each(lambda y, u, d: y + (gain * u + d) / own_a, self.x, u, d)
+    if has_gain:
+      gains = self.gains(gain, grads, u, divisors)
+    d = self.optimizer.decay(self.x)
+    self.x = each(
+      lambda y, g, u, d: y + (g * u + d) / own_a, self.x, gains, u, d
+    )
     if self.optimizer.t % self.period:
       return
 
@@ -578,8 +593,8 @@ class LocalSteps(ErrorFeedback):
     if is_muon:
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
-    if not (is_muon or self.optimizer.is_sgd):
-      moved = self.with_measured_gain(moved, grads, units, u, weights, gain, a)
+    if has_gain:
+      self.measure(grads)
     p = each(lambda v: -own_a / a * v, self.exchanged(moved, grads))
     self.m = each(lambda m, p: b * m + p, self.m, p)
     self.anchor = each(
@@ -587,37 +602,36 @@ class LocalSteps(ErrorFeedback):
     )
     self.x = self.anchor
 
-  def with_measured_gain(self, moved, grads, units, u, weights, g, a):
-    """sum_t (G u_t + d_t) / a, given the round's last gradients, step and weights."""
-    W, size = self.workers, self.flat(moved).shape[1]
+  def measure(self, grads):
+    """Updates the share q of opposite signs, given the round's last gradients."""
+    W, size = self.workers, self.flat(grads).shape[1]
     count = 4 * max(size // (48 * W) // 4, 2)
     sums = _sums(tuple(grads[k].shape[1:] for k in sorted(grads)), count)
     sums = sums[:, np.arange(count) * sums.shape[1] // count]
-    means = self.sign(self.flat(units) @ sums).mean(0)
+    means = self.sign(self.flat(grads) @ sums).mean(0)
     q = np.mean(1 - means**2) * W / (2 * W - 2)
+    decay = 0.9**self.period if self.disagreement > 0 else 0
+    self.disagreement = decay * self.disagreement + (1 - decay) * q
+
+  def gains(self, least, grads, u, divisors):
+    """The gain of each entry, which keeps the step short, and leaves the epsilon as it is."""
+    q = self.disagreement
     usual, rare = self.gain(q), self.gain(min(8 * q, 0.5))
+    longest = 0.01 * np.maximum(abs(self.flat(self.x)).mean(1), 0.1)
+    longest *= min(8 / self.period, 1) ** 0.5
 
-    adam = self.optimizer
-    middle = adam.t - (self.period + 1) // 2 + 1
-    d = adam.decay(self.anchor)
-
-    def limit(u, weights):
-      longest = 0.01 * np.maximum(abs(weights).mean(1), 0.1)
-      longest *= min(8 / self.period, 1) ** 0.5
-      return (longest / leaf_mean(abs(u)).T).T
-
-    def rescale(x, grad, u, d, m, v):
-      # The last step limits G, and so does a step without a gradient in the middle of the round.
-      divisor = adam.divisor(v, middle)
-      earlier = RATE * 0.9 * m / (1 - 0.9**middle) / divisor
-      G = np.minimum(limit(u, weights), limit(earlier, self.flat(self.anchor)))
-      G = np.where(self.is_sparse(grad), rare, np.minimum(G, usual))
-      G = np.maximum(G, g)
+    def gain(grad, u, divisor):
+      limit = (longest / leaf_mean(abs(u)).T).T
+      G = np.where(
+        self.is_sparse(grad),
+        np.minimum(4 * limit, rare),
+        np.minimum(limit, usual),
+      )
+      G = np.maximum(G, least)
       fixed = (EPS / divisor) ** 2
-      G = np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
-      return x + (G / g - 1) * (x - self.period * d / a)
+      return np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
 
-    return each(rescale, moved, grads, u, d, adam.m, adam.v)
+    return each(gain, grads, u, divisors)
 
   def is_sparse(self, g):
     """Whether more than 80 % of a worker's squared gradients are below 1 % of their mean."""

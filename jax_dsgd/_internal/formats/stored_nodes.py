@@ -9,7 +9,10 @@ import jax
 from jax_dsgd._internal.formats.stored_states import fields
 
 # Each node by its fields, which a state keeps when it becomes a dict
-ADDED = ({'square', 'share'},)  # `shared_norm.NormState`
+ADDED = (
+  {'square', 'share'},  # `shared_norm.NormState`
+  {'opposite_signs'},  # `round_gain.RoundGainState`
+)
 
 # A list of leaves has no fields, so `flatten` notes which are added, by the list's shapes.
 _MASKS: dict[tuple[Any, ...], list[bool]] = {}

@@ -45,9 +45,8 @@ class _Value(NamedTuple):
   # The positions of the stored second moments that enter `at_rest`, and of their centers
   moments: frozenset[int] = frozenset()
   centers: frozenset[int] = frozenset()
-  momenta: frozenset[int] = (
-    frozenset()
-  )  # the stored momenta that enter the value
+  # The stored momenta that enter the value
+  momenta: frozenset[int] = frozenset()
   divisor: Divisor | None = None  # what a step has been divided by so far
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 from typing import Any, NamedTuple
 
@@ -174,9 +175,8 @@ class TracedOptimizer:
     self._params = params
     self._gradients = jax.tree.structure(inputs[0])
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
-    known = facts.Facts()
-    found = known.run(self._closed.jaxpr, self._inputs)
-    self._norms = norms.clipping_norms(self._closed.jaxpr, known)
+    self._known = facts.Facts()
+    found = self._known.run(self._closed.jaxpr, self._inputs)
     self._norm_factor = None  # `clip_by` sets it.
     # The place of each traced leaf among all leaves of the state
     numeric = map(_numeric_leaves, jax.tree.leaves(state))
@@ -236,8 +236,7 @@ class TracedOptimizer:
     """Returns for each gradient whether a trained leaf's update depends on it, now or later."""
     jaxpr = self._closed.jaxpr
     updates, state = self._structure.unflatten(jaxpr.outvars)
-    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
-    updates = jax.tree.leaves(leaves.pruned(updates, trained))
+    updates = self._trained(updates)
     state = jax.tree.leaves(state)
     needed = [] if self._new_state else state
     while True:
@@ -246,6 +245,10 @@ class TracedOptimizer:
       if len(carried) <= len(needed):
         return self._arguments.unflatten(used)[0]
       needed = carried
+
+  def _trained(self, tree: PyTree) -> list[Any]:
+    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
+    return jax.tree.leaves(leaves.pruned(tree, trained))
 
   def entry_divisors(self) -> PyTree:
     """Returns what each entry of the steps will be divided by; None for a leaf without that."""
@@ -287,6 +290,11 @@ class TracedOptimizer:
         found[index] = SecondMoment(index, shape, powers[i], unit, center)
     return [found[i] for i in sorted(found)]
 
+  @functools.cached_property
+  def _norms(self) -> frozenset[Any]:
+    """The variables that hold a norm by which the optimizer clips."""
+    return norms.clipping_norms(self._closed.jaxpr, self._known)
+
   def clips(self) -> bool:
     """Whether the optimizer clips the gradient by a norm."""
     return bool(self._norms)
@@ -294,8 +302,7 @@ class TracedOptimizer:
   def clip_by(self, norm: jax.Array) -> None:
     """Lets the optimizer clip as if its gradients had this norm."""
     grads = self._gradients.unflatten(self._args[: self._gradients.num_leaves])
-    trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
-    square = leaves.squared_norm(leaves.pruned(grads, trained))
+    square = leaves.squared_norm(self._trained(grads))
     is_known = (square > 0) & (square < jnp.inf)
     factor = jnp.where(is_known, norm * jax.lax.rsqrt(square), 1)
     self._norm_factor = jax.lax.stop_gradient(factor)
@@ -397,10 +404,9 @@ class TracedOptimizer:
     # In a `shard_map`, a divisor may vary along more axes than its gradient.
     if any(jax.typeof(args[i]) != jax.typeof(self._args[i]) for i in divisors):
       self._closed, _ = self._trace(*self._arguments.unflatten(args))
-      if self._norms:
-        known = facts.Facts()
-        known.run(self._closed.jaxpr, self._inputs)
-        self._norms = norms.clipping_norms(self._closed.jaxpr, known)
+      self._known = facts.Facts()
+      self._known.run(self._closed.jaxpr, self._inputs)
+      vars(self).pop('_norms', None)
     self._args = args
 
   def step(

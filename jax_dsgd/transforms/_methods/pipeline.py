@@ -213,9 +213,10 @@ class UpdatePipeline(sender.Sender):
     recipe = self.recipe
     active = control_field(extra, 'active')
     is_active = True if active is None else jnp.asarray(active, bool)
+    units = step_gain.in_units(grads, traced)
     if self.is_vote:
       signs = vote.agreement_sample(
-        (grads, steps), traits, is_active, self.axis_name, recipe
+        (units, steps), traits, is_active, self.axis_name, recipe
       )
       return step_gain.scale_steps(steps, traits, None), signs
 
@@ -228,7 +229,6 @@ class UpdatePipeline(sender.Sender):
     gains = step_gain.gains_by_leaf(gains, grads, traits, self.workers, recipe)
     if self.mixes_models or is_delayed:
       gains = step_gain.clip_gains(gains, steps, params, traits, recipe)
-    units = step_gain.in_units(grads, traced)
     signs = step_gain.sample_signs(units, steps, traits, is_active, recipe)
     if signs and self.mixes_models:
       # The scales of signs are all 1, so gossip's header saves their bytes.

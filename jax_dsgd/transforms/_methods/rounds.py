@@ -4,7 +4,7 @@
     end of a round   p = exchange(x - y);   m <- b m + p;   x <- x - r (p + b m)
 
 Over time the outer steps multiply p by a, so the weight decay d ends up as in dense training. The
-gain g is 1 for SGD. For normalized steps it is f min(W^(1/3), a), and `round_gain` then raises it.
+gain g is 1 for SGD. For normalized steps it is f min(W^(1/3), a), or more by `round_gain`.
 
     optimizer   period       a      r      f
     Muon        1            1.85   1.85   1
@@ -102,7 +102,7 @@ def in_rounds(
     inner = method.optimizer.init(params)
     has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
     is_muon = outer == 'muon' or (outer == 'auto' and has_muon)
-    inner = inner, shared_norm.init_norms(params)
+    inner = inner, shared_norm.init_norms(params), round_gain.init_gain(params)
     if is_muon:
       floats = leaves.communicated(params)
       averages = SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
@@ -128,10 +128,12 @@ def in_rounds(
 
     # Correct the gradient, and run the optimizer.
     exchange = state.outer[1]
+    own = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
     grads, sizes = method.correct_gradient(updates, exchange, params, extra)
     traced, step, inner, sharing = _run_optimizer(
-      method, grads, state, params, extra
+      method, grads, state, params, own
     )
+    _, (optimizer_state, norms, measured) = _split_inner(inner)
     traits = traced.traits
     if workers > 1 and outer == 'auto' and not is_muon:
       _warn_of_muon(traits)
@@ -140,6 +142,16 @@ def in_rounds(
 
     # The local step is (g u + d) / a.
     _, outer_gain, gain = settings(rounds_done)
+    signs = None
+    # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
+    if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
+      if not traced.communicates(method.axis_name):
+        signs = round_gain.sample_signs(method, traits, grads, step.steps)
+    if signs:
+      trees = grads, step.steps, params
+      gain = round_gain.gains_by_entry(
+        method, measured, traced, trees, gain, own
+      )
     steps = step_gain.scale_steps(step.steps, traits, gain)
     steps = add_decay(steps, step.decay)
     shorter = jax.tree.map(
@@ -149,15 +161,8 @@ def in_rounds(
     )
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
-    # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
-    summary = None
-    if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
-      if not traced.communicates(method.axis_name):
-        summary = round_gain.summarize_step(method, traced, grads, step, params)
-
     if has_server:
       sharing = dataclasses.replace(sharing, moments=[], norm_message=None)
-    _, (optimizer_state, norms) = _split_inner(inner)
     # Inside the loop that ends a round, the margins would take three copies of the model on GPUs.
     margins = sharing.margins(sharing.take(optimizer_state))
     shared = sharing, margins, norms
@@ -168,14 +173,14 @@ def in_rounds(
       state = _decay_residual(state, traits, delta, is_muon, recipe)
       zeros = optax.tree.zeros_like(delta)
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
-      if summary is not None:
-        model = leaves.merge(anchor, params)
-        delta, state = round_gain.with_measured_gain(
-          method, delta, state, model, summary, (gain, outer_gain), extra
+      new_gain = measured
+      if signs:
+        new_gain, state = round_gain.measure(
+          method, measured, signs, state, extra
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
-      sender = senders[is_muon or (is_short and summary is not None)]
+      sender = senders[is_muon or (is_short and bool(signs))]
       sent, averages = sender.send_steps(
         delta, traits, state, anchor, sizes, extra, shared
       )
@@ -184,13 +189,13 @@ def in_rounds(
         trained_leaves(sent.result, traits),
         _outer_gain_by_leaf(method, outer, traits, common),
       )
-      averages = collectives.vary_like_any(averages, rounds_done)
-      state = with_channel(sent.state, () if has_server else averages)
+      found = collectives.vary_like_any((averages, new_gain), rounds_done)
+      state = with_channel(sent.state, () if has_server else found)
       return leaves.merge(rescaled, sent.result), state
 
     rounds = _as_local_steps(method, settings, (local, inner), send)
     if not has_server:
-      state = _with_averages(state, margins, norms)
+      state = _with_averages(state, margins, norms, measured)
     updates, state = rounds.update(updates, state, params, **extra)
     if not has_server:
       state = _apply_averages(state, sharing)
@@ -206,22 +211,23 @@ def _with_averages(
   state: LocalStepsState,
   margins: jax.Array,
   norms: shared_norm.NormState,
+  gain: round_gain.RoundGainState,
 ) -> LocalStepsState:
-  """Gives the outer state a place in which the end of a round leaves its averages."""
-  nothing = statistics.Averages(own=margins, targets=margins, norms=norms)
+  """Gives the outer state a place in which the end of a round leaves what it has found."""
+  nothing = statistics.Averages(own=margins, targets=margins, norms=norms), gain
   first, sender, *others = state.outer
   sender = with_channel(sender, collectives.vary_like_any(nothing, state.round))
   return state._replace(outer=(first, sender, *others))
 
 
 def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
-  """Undoes `_with_averages`. If a round has ended, the moments and the norms take its result."""
+  """Undoes `_with_averages`. If a round has ended, the inner state takes what it has found."""
   first, sender, *others = state.outer
-  averages = exchange_state(sender).exchange.channel
-  slow, (inner, norms) = _split_inner(state.inner)
+  averages, gain = exchange_state(sender).exchange.channel
+  slow, (inner, norms, _) = _split_inner(state.inner)
   # In other steps, the targets are the moments' own margins.
   inner = statistics.put(sharing.fit(sharing.take(inner), averages), inner)
-  inner = inner, leaves.select(state.step == 0, averages.norms, norms)
+  inner = inner, leaves.select(state.step == 0, averages.norms, norms), gain
   return state._replace(
     inner=inner if slow is None else (slow, inner),
     outer=(first, with_channel(sender, ()), *others),
@@ -229,7 +235,7 @@ def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
 
 
 def _split_inner(inner: Any) -> tuple[Any, Any]:
-  """Returns Muon's averages or None, and the states of the optimizer and of the norms."""
+  """Returns Muon's averages or None, and the states of the optimizer, the norms and the gain."""
   return inner if isinstance(inner[0], SlowMomentumState) else (None, inner)
 
 
@@ -336,8 +342,7 @@ def _run_optimizer(
   """Runs the optimizer, with Muon's slow momentum. The third result is the new inner state."""
   # Under a server, a worker does not count the rounds.
   is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
-  averages, (inner, norms) = _split_inner(state.inner)
-  extra = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
+  averages, (inner, norms, gain) = _split_inner(state.inner)
   floats = leaves.communicated(grads, params)
   slow = averages if method.workers > 1 else None
   if slow is not None:
@@ -354,7 +359,7 @@ def _run_optimizer(
       slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
       usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
     )
-  stored = step.state, norms
+  stored = step.state, norms, gain
   stored = stored if averages is None else (averages, stored)
   return traced, step, stored, sharing
 

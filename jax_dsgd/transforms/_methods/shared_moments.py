@@ -72,10 +72,11 @@ def fit(
   factors = jnp.minimum(_ratio(targets, own), growth)
   rests = jnp.fmax(targets - growth * own, 0)
   terms = jnp.stack([factors, rests, jnp.sqrt(targets)]).reshape(3, -1)
-  by_moment = devices.split(terms[:, : sum(counts)], counts, 1)
+  terms = shards.replicated(terms[:, : sum(counts)])
+  by_moment = devices.split(terms, counts, 1)
   arrays = dict(arrays)
   for x, terms in zip(moments, by_moment, strict=True):
-    by_margin = _by_margin(x.shape, terms, x.unit)
+    by_margin = _by_margin(x.shape, shards.replicated(terms), x.unit)
     arrays[x.index] = _fitted(arrays[x.index], by_margin, x.power)
     if x.center is not None:
       # A centered moment must stay above the square of its center.

@@ -1,8 +1,8 @@
 """The exchange of `sign_momentum`: a majority vote with the length of a dense step.
 
-In step t, worker w abstains below 0.1 + 0.9 (k + 0.5) / W times the root mean square of its step,
-where k = (w + t) mod W. The gain is that of the workers' gradients over that of their steps, and
-at least 1. It is measured anew in every step, and warms up over 64 steps.
+In step t, worker w abstains below 0.1 + 0.9 (k + 0.5) / W times the size of its step, where
+k = (w + t) mod W; see `_vote`. The gain is that of the workers' gradients over that of their steps,
+and at least 1. It is measured anew in every step, and warms up over 64 steps.
 """
 
 from __future__ import annotations
@@ -170,10 +170,9 @@ def _send(
   workers = collectives.worker_count(axis_name)
   turn = ((worker + time) % workers + 0.5) / workers
   threshold = recipe.abstain_below + (1 - recipe.abstain_below) * turn
-  abstained = abstention(time, worker)
+  vote = functools.partial(_vote, threshold, abstention(time, worker))
   votes = structure.unflatten(
-    jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
-    for x, square in zip(steps, own_squares, strict=True)
+    map(vote, jax.tree.leaves(traits), steps, own_squares)
   )
   sent = _majority_channel(own, header, time, axis_name).send(
     votes, state, key, time
@@ -195,6 +194,24 @@ def _send(
   return sent._replace(
     own=pair, received=(pair[0], result), state=state, lost=None
   )
+
+
+def _vote(
+  threshold: jax.Array,
+  abstained: Any,
+  leaf: LeafTraits,
+  x: jax.Array,
+  square: jax.Array,
+) -> jax.Array:
+  """Votes on the entries of a step beyond a threshold, in units of their root mean square.
+
+  Behind a second moment, the unit grows with the kurtosis beyond that of a Gaussian. The long step
+  of a word that one worker has met would otherwise count no more than the others' short ones.
+  """
+  if step_gain.has_second_moment(leaf):
+    kurtosis = jnp.mean((x**2 / jnp.where(square > 0, square, 1)) ** 2)
+    square *= jnp.maximum(kurtosis / 3, 1)
+  return jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
 
 
 def _scaled_signs(
