@@ -22,10 +22,10 @@ from jax_dsgd._internal.leaves import PyTree
 
 Like = jax.ShapeDtypeStruct
 
-_LANES = 128
+LANES = 128
 _BLOCK = 256  # Rows of a quantizer's usual block need no change of layout.
 # The least size of a long vector, to which padding to whole rows adds less than 1 %
-_LONG = 1 << 14
+LONG = 1 << 14
 
 
 @functools.cache
@@ -77,10 +77,10 @@ def with_chunk(
 
 def through_lanes(x: jax.Array) -> jax.Array:
   """Returns x via rows of 128, through which a TPU reshapes a long vector faster."""
-  if not _is_long(x) or x.size % _LANES:
+  if not _is_long(x) or x.size % LANES:
     return x
   rows = jax.lax.platform_dependent(
-    x.reshape(-1, _LANES), tpu=jax.lax.optimization_barrier, default=lambda x: x
+    x.reshape(-1, LANES), tpu=jax.lax.optimization_barrier, default=lambda x: x
   )
   return rows.reshape(x.shape)
 
@@ -277,22 +277,22 @@ def _part_shape(chunk: Like) -> tuple[int, ...]:
 
 
 def _is_long(x: Any) -> bool:
-  return x.size >= _LONG and x.size == x.shape[-1]
+  return x.size >= LONG and x.size == x.shape[-1]
 
 
 def in_lanes(vectors: list[jax.Array]) -> jax.Array:
   """Concatenates vectors. A long result is padded to whole rows of 128 entries."""
   size = sum(x.size for x in vectors)
-  if size < _LONG:
+  if size < LONG:
     return jnp.concatenate(vectors)
-  padding = jnp.zeros(-size % _LANES, vectors[0].dtype)
-  return jnp.concatenate([*vectors, padding]).reshape(-1, _LANES)
+  padding = jnp.zeros(-size % LANES, vectors[0].dtype)
+  return jnp.concatenate([*vectors, padding]).reshape(-1, LANES)
 
 
 def _to_lanes(x: jax.Array) -> jax.Array:
   if not _is_long(x):
     return x
-  return jnp.pad(x.ravel(), (0, -x.size % _LANES)).reshape(-1, _LANES)
+  return jnp.pad(x.ravel(), (0, -x.size % LANES)).reshape(-1, LANES)
 
 
 def _unpadded(x: jax.Array, like: Any) -> jax.Array:

@@ -22,10 +22,10 @@ import numpy as np
 from jax_dsgd import collectives
 from jax_dsgd._internal import costs, devices
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.exchange import _chunks
 
 _BLOCK = 63  # The most numbers that share an exponent
 _EXPONENT_BITS = 5  # A block spans 32 octaves. The other bits are the mantissa.
-_LANES, _LONG = 128, 1 << 14  # See `gather_filler`
 
 
 class Rider(NamedTuple):
@@ -176,8 +176,10 @@ def _in_buffer_of(
   *rows, count = codes.shape
   hosts = jax.tree.leaves(tree) or [codes]
   word = np.dtype(f'uint{8 * min(hosts, key=jnp.size).dtype.itemsize}')
-  is_long = sum(x.size for x in hosts) >= _LONG * math.prod(rows)
-  unit = max(word.itemsize * (_LANES if is_long else 1) // codes.itemsize, 1)
+  is_long = sum(x.size for x in hosts) >= _chunks.LONG * math.prod(rows)
+  unit = max(
+    word.itemsize * (_chunks.LANES if is_long else 1) // codes.itemsize, 1
+  )
   words = jnp.pad(codes, [*((0, 0) for _ in rows), (0, -count % unit)])
   words = words.view(word)
   if isinstance(tree, jax.Array) and tree.dtype == word:

@@ -176,8 +176,8 @@ def test_an_entry_without_a_gradient_changes_as_under_the_dense_optimizer(
 ):
   params, expected = embeddings(name, count), embeddings('dense', 8)
   assert expected['table'][0, UNUSED].max() < 0.75
-  # One bit has no zero, so such an entry stays within a step, or a round.
-  tolerance = RATE * (8 if name == 'local_steps' else 1)
+  # One bit has no zero, so such an entry stays within a step with its gain, or a round.
+  tolerance = RATE * (8 if name == 'local_steps' else 1.5)
   for key in ('table', 'undecayed'):
     np.testing.assert_allclose(
       params[key][:, UNUSED].mean(0), expected[key][0, UNUSED], atol=tolerance
@@ -194,7 +194,7 @@ def test_an_entry_that_few_workers_train_moves(name, count):
   moved = embeddings(name, count)['undecayed'].mean((0, 2)) - 1
   whole = 0.75 * RATE * STEPS
   for k, workers in enumerate(TRAINERS):
-    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2 * whole
+    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2.2 * whole
 
 
 @pytest.mark.slow

@@ -46,6 +46,11 @@ def cyclic(step):
   return RATE * (16 - step % 16) / 8
 
 
+def spiked(step):
+  """It is 0 in all but two steps of a round."""
+  return 8 * RATE * (step % 16 < 2)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'optimizer',
@@ -54,8 +59,10 @@ def cyclic(step):
     optax.inject_hyperparams(optax.adamw)(cyclic, weight_decay=0.5),
     optax.apply_if_finite(optax.adamw(cyclic, weight_decay=0.5), 1),
     optax.lion(cyclic, weight_decay=0.5),
+    optax.MultiSteps(optax.adamw(4 * RATE, weight_decay=0.5), 4),
+    optax.adamw(spiked, weight_decay=0.5),
   ],
-  ids=['adamw', 'injected', 'guarded', 'lion'],
+  ids=['adamw', 'injected', 'guarded', 'lion', 'accumulated', 'spiked'],
 )
 def test_the_weight_decay_is_that_of_dense_training(optimizer):
   start = jnp.full(SIZE, 10.0)
@@ -71,11 +78,11 @@ def test_the_weight_decay_is_that_of_dense_training(optimizer):
 def test_long_steps_get_no_gain_although_a_round_ends_with_a_short_one(
   make, period
 ):
-  optimizer = make(optax.linear_schedule(0.05, 0, period - 1))
+  optimizer = make(lambda step: 0.05 * (1 - step % period / (period - 1)))
 
   def distance():
     tx = local_steps(optimizer, period=period, compressor=EXACT)
-    return float(trained(tx, slope, jnp.zeros(SIZE), 8, period)[0].mean())
+    return float(trained(tx, slope, jnp.zeros(SIZE), 8, 3 * period)[0].mean())
 
   with recipe.varied(largest_gain=1):
     without_gain = distance()
@@ -95,13 +102,13 @@ def test_absent_workers_do_not_enter_the_measurement(fault):
       return transforms.Control(active=worker < 3)
     return transforms.Control(steps=jnp.where(worker < 3, 8, 0))
 
-  found, expected = (
-    trained(under(control, tx), gradient, jnp.zeros(SIZE), 8, 8)[0][0]
-    for tx in (
-      local_steps(optax.adam(RATE), compressor=EXACT, gain=x)
-      for x in ('auto', 1)
-    )
-  )
+  def model():
+    tx = under(control, local_steps(optax.adam(RATE), compressor=EXACT))
+    return trained(tx, gradient, jnp.zeros(SIZE), 8, 16)[0][0]
+
+  with recipe.varied(largest_gain=1):
+    expected = model()
+  found = model()
   np.testing.assert_allclose(found, expected, atol=1e-3 * RATE)
 
 

@@ -1,7 +1,7 @@
 """The gain of local steps. The end of a round measures it, and the next round's steps take it.
 
 Every step reduces its gradient to a few signs, of which the end of a round compares the last. So no
-gradient stays in memory during the exchange, and nothing waits for the comparison.
+gradient stays in memory during the exchange, which does not wait for the comparison.
 """
 
 from __future__ import annotations
