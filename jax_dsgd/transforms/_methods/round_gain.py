@@ -42,29 +42,18 @@ def init_gain(params: PyTree) -> RoundGainState:
   return collectives.vary_like_any(state, params)
 
 
-class Signs(NamedTuple):
-  """What a worker compares with the others, and how."""
-
-  own: jax.Array
-  in_two_phases: bool
-
-
 def sample_signs(
   method: UpdatePipeline, traits: PyTree, grads: PyTree, steps: PyTree
-) -> Signs | None:
+) -> jax.Array | None:
   """Returns the signs of a step; None if no leaf takes a gain."""
   recipe, workers = method.recipe, method.workers
   size = optax.tree.size(trained_leaves(steps, traits))
   count = 4 * sign_bytes(size, workers, recipe)
-  # On only a few signs, the gain of many workers would spike. Two phases carry more per byte.
-  in_two_phases = count < min(workers, recipe.least_signs)
-  count = 4 * workers if in_two_phases else count
-  few = dataclasses.replace(recipe, samples=min(count, recipe.samples))
+  few = dataclasses.replace(recipe, samples=count)
   signs = step_gain.sample_signs(grads, steps, traits, True, few)
   if not (signs and signs.own.size):
     return None
-  own = signs.own[np.arange(count) * signs.own.size // count]
-  return Signs(own, in_two_phases)
+  return signs.own[np.arange(count) * signs.own.size // count]
 
 
 def gains_by_entry(
@@ -128,7 +117,7 @@ def _is_rare(gradient: jax.Array, recipe: Recipe) -> Any:
 def measure(
   method: UpdatePipeline,
   state: RoundGainState,
-  signs: Signs,
+  signs: jax.Array,
   sender: SenderState,
   extra: dict[str, Any],
 ) -> tuple[RoundGainState, SenderState]:
@@ -136,10 +125,9 @@ def measure(
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
   is_active = jnp.asarray(steps is None or steps > 0)
   is_active &= jnp.asarray(active is None or active, bool)
-  own = jnp.where(is_active, signs.own, 0)
-  found, payloads = _compare_signs(own, method.axis_name, signs.in_two_phases)
-  for kind, payload in payloads.items():
-    sender = count_message(sender, kind, payload, method.axis_name)
+  payload = jnp.packbits(jnp.stack([signs > 0, signs < 0]) & is_active)
+  found = _opposite_share(collectives.gather(payload, method.axis_name))
+  sender = count_message(sender, 'all-gather', payload, method.axis_name)
   last = state.opposite_signs
   decay = method.recipe.round_gain_decay ** (method.period or 1)
   found += jnp.where(last > 0, decay, 0) * (last - found)
@@ -150,24 +138,6 @@ def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:
   """Returns the bytes of a worker's signs, for a model with so many trained parameters."""
   count = min(size // (recipe.entries_per_sign * workers), recipe.samples)
   return max(count // 4, 2)
-
-
-def _compare_signs(
-  signs: jax.Array, axis_name: str, in_two_phases: bool
-) -> tuple[jax.Array, dict[str, jax.Array]]:
-  """Returns the workers' disagreement, and the payload of each collective that this takes."""
-  if not in_two_phases:
-    payload = jnp.packbits(jnp.stack([signs > 0, signs < 0]))
-    gathered = collectives.gather(payload, axis_name)
-    return _opposite_share(gathered), {'all-gather': payload}
-
-  # Each worker compares four signs of all workers, and sends its result to all in one byte.
-  signs = signs.reshape(-1, 4)
-  payload = jnp.packbits(jnp.hstack([signs > 0, signs < 0]), axis=1)
-  share = _opposite_share(collectives.all_to_all(payload, axis_name))
-  result = jnp.round(255 * share).astype(jnp.uint8)
-  mean = collectives.gather(result, axis_name).mean() / 255
-  return mean, {'all-to-all': payload, 'all-gather': result}
 
 
 def _opposite_share(payloads: jax.Array) -> jax.Array:

@@ -147,7 +147,7 @@ def in_rounds(
     if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
       if not traced.communicates(method.axis_name):
         signs = round_gain.sample_signs(method, traits, grads, step.steps)
-    if signs:
+    if signs is not None:
       trees = grads, step.steps, params
       gain = round_gain.gains_by_entry(
         method, measured, traced, trees, gain, own
@@ -174,13 +174,13 @@ def in_rounds(
       zeros = optax.tree.zeros_like(delta)
       delta = leaves.merge(trained_leaves(delta, traits), zeros)
       new_gain = measured
-      if signs:
+      if signs is not None:
         new_gain, state = round_gain.measure(
           method, measured, signs, state, extra
         )
       # The outer optimizer multiplies all leaves by the same a.
       common = settings(exchange_count(state)).outer_gain
-      sender = senders[is_muon or (is_short and bool(signs))]
+      sender = senders[is_muon or (is_short and signs is not None)]
       sent, averages = sender.send_steps(
         delta, traits, state, anchor, sizes, extra, shared
       )
