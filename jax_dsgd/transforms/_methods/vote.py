@@ -157,7 +157,7 @@ def _send(
     jnp.mean(x**2, y, keepdims=True) for x, y in zip(steps, axes, strict=True)
   ]
   sketches = {
-    i: _sketch(steps[i], time, recipe.sketch_size)
+    i: sampling.sketch(steps[i], recipe.norm_sums, time)
     for i, leaf in enumerate(jax.tree.leaves(traits))
     if not leaf.is_normalized and leaf.gain is None
   }
@@ -227,14 +227,6 @@ def _axes_of_layer(leaf: LeafTraits, step: jax.Array) -> tuple[int, ...]:
   """Returns the axes along which a leaf has one learning rate."""
   rates = learning_rate_shape(leaf, step.shape) or (1,) * step.ndim
   return tuple(i for i, length in enumerate(rates) if length == 1)
-
-
-def _sketch(x: jax.Array, time: jax.Array, size: int) -> jax.Array:
-  """Returns sums of the entries with pseudo-random signs, whose squares estimate |x|^2."""
-  columns = leaves.to_rows(x, size)
-  positions = jnp.arange(columns.size, dtype='uint32') + time.astype('uint32')
-  is_negative = sampling.is_flipped(positions).reshape(columns.shape)
-  return jnp.where(is_negative, -columns, columns).sum(1)
 
 
 def _majority_channel(
