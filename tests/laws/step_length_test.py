@@ -121,14 +121,10 @@ def test_a_few_large_entries_among_small_ones_decide_the_gain(name, shape):
     return jnp.full_like(x, 1e-3).at[rows].add(-1.0) * directions
 
   directions = np.random.default_rng(0).choice(np.float32([-1, 1]), shape)
-  method = functools.partial(METHODS[name], optax.adam(RATE / 10))
-  found, state = trained(method(), gradient, jnp.zeros(shape), 8, 96)
-  if name == 'local_steps':
-    full, _ = trained(method(gain=8**0.5), gradient, jnp.zeros(shape), 8, 96)
-    assert found.std() > 0.8 * full.std()
-  else:
-    disagreement = optax.tree.get(state, 'disagreement')
-    np.testing.assert_allclose(disagreement, 0.5, atol=0.05)
+  tx = METHODS[name](optax.adam(RATE / 10))
+  _, state = trained(tx, gradient, jnp.zeros(shape), 8, 96)
+  field = 'opposite_signs' if name == 'local_steps' else 'disagreement'
+  np.testing.assert_allclose(optax.tree.get(state, field), 0.5, atol=0.05)
 
 
 @pytest.mark.sampled

@@ -88,7 +88,8 @@ def gains_by_entry(
       return gain
     # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
     fixed = jnp.nan_to_num(first_divisor / divisor, posinf=0) ** 2
-    fixed = jax.lax.stop_gradient(jnp.where(fixed <= 1, fixed, 0))
+    # Shared margins can lower a moment a little below that value. Far below, it has decayed.
+    fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))
     return jnp.minimum(gain, jax.lax.rsqrt(fixed + (1 - fixed) / gain**2))
 
   first = method.optimizer.init(params)

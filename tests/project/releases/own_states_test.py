@@ -63,9 +63,11 @@ def read(stored, case, program=None):
 
 
 def assert_only_zeros_are_added(new, old):
-  """Compares leaves by name. The norms of format 5 are the only new ones."""
+  """Compares leaves by name. The scalars of format 5 are the only new ones."""
   added = {name: new[name] for name in new.keys() - old.keys()}
-  assert all(name.endswith(('square', 'share')) for name in added)
+  assert all(
+    name.endswith(('square', 'share', 'opposite_signs')) for name in added
+  )
   assert not np.any(list(added.values()))
   chex.assert_trees_all_equal({x: new[x] for x in old}, old, strict=True)
 
