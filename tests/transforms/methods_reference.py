@@ -488,7 +488,7 @@ class SignMomentum(Method):
       own_rms = np.sqrt(leaf_mean(u**2))
       if name in self.optimizer.of_adam:
         kurtosis = leaf_mean(u**4) / own_rms**4
-        own_rms *= np.sqrt(np.maximum(kurtosis / 3, 1))
+        own_rms *= np.sqrt(np.clip(kurtosis / 3, 1, 4))
       share = 0.1 + 0.9 * ((np.arange(W) + time) % W + 0.5) / W
       has_opinion = self.sign(np.abs(u) - (share * own_rms.T).T, rms(u)) > 0
       votes = np.where(has_opinion.T, np.sign(u).T, coins[:W]).T
@@ -622,10 +622,9 @@ class LocalSteps(ErrorFeedback):
 
     def gain(grad, u, divisor):
       limit = (longest / leaf_mean(abs(u)).T).T
+      longer = np.where(leaf_mean(grad == 0) > 0.5, 4 * limit, np.inf)
       G = np.where(
-        self.is_sparse(grad),
-        np.minimum(4 * limit, rare),
-        np.minimum(limit, usual),
+        self.is_sparse(grad), np.minimum(longer, rare), np.minimum(limit, usual)
       )
       G = np.maximum(G, least)
       fixed = (EPS / divisor) ** 2

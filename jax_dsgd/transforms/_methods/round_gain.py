@@ -17,7 +17,10 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
+from jax_dsgd._internal.optimizers.introspection import (
+  LeafTraits,
+  TracedOptimizer,
+)
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._methods import step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
@@ -80,9 +83,11 @@ def gains_by_entry(
   def gain_of(leaf, power, x, limit, divisor, first_divisor):
     if not (leaf.is_normalized and power == 1):
       return least
-    is_rare = step_gain.has_second_moment(leaf) and _is_rare(x, recipe)
+    is_rare, is_table = _sparsity(x, leaf, recipe)
     gain = jnp.where(is_rare, gains.rare, gains.usual)
-    limit *= jnp.where(is_rare & leaf.has_momentum, recipe.rare_step, 1)
+    # Steps that push unseen words down are long, but equal on all workers.
+    longer = jnp.where(is_table, recipe.table_step * limit, gain)
+    limit = jnp.where(is_rare & leaf.has_momentum, longer, limit)
     gain = jnp.maximum(jnp.minimum(gain, limit), least)
     if divisor is None or first_divisor is None:
       return gain
@@ -94,25 +99,19 @@ def gains_by_entry(
 
   first = method.optimizer.init(params)
   start = TracedOptimizer(method.optimizer, grads, first, params, extra)
-  powers = step_gain.gain_exponents(traits, recipe)
-  by_leaf = (
-    powers,
-    grads,
-    limits,
-    *(x.entry_divisors() for x in (traced, start)),
-  )
-  return jax.tree.map(
-    gain_of, traits, *(leaves.pruned(x, traits) for x in by_leaf)
-  )
+  by_leaf = [step_gain.gain_exponents(traits, recipe), grads, limits]
+  by_leaf += [traced.entry_divisors(), start.entry_divisors()]
+  by_leaf = [leaves.pruned(x, traits) for x in by_leaf]
+  return jax.tree.map(gain_of, traits, *by_leaf)
 
 
-def _is_rare(gradient: jax.Array, recipe: Recipe) -> Any:
-  """Whether most of a leaf's gradient is 0 or tiny, as for words."""
-  if not gradient.size:
-    return False
-  squares = sample_entries(gradient, recipe) ** 2
+def _sparsity(x: jax.Array, leaf: LeafTraits, recipe: Recipe) -> Any:
+  """Whether most of a gradient is at most tiny, as in a softmax; and whether most of it is 0."""
+  if not (step_gain.has_second_moment(leaf) and x.size):
+    return False, False
+  squares = sample_entries(x, recipe) ** 2
   is_small = squares <= recipe.rare_square * squares.mean()
-  return jnp.mean(is_small) > recipe.rare_share
+  return jnp.mean(is_small) > recipe.rare_share, jnp.mean(squares == 0) > 0.5
 
 
 def measure(

@@ -27,14 +27,11 @@ SenderState = bias.BiasState | drift.DriftState
 class Sent(NamedTuple):
   """The result of `Sender.send`."""
 
-  result: (
-    PyTree  # the mean over the workers, or gossip's mix with the neighbors
-  )
+  # The mean over the workers, or gossip's mix with the neighbors
+  result: PyTree
   state: SenderState
   own: PyTree = None  # the leaves that were sent; None if no exchange ran
-  header: PyTree = (
-    None  # what has arrived from a neighbor beside gossip's payload
-  )
+  header: PyTree = None  # what a neighbor has sent beside gossip's payload
   rider: Any = ()  # the averaged `exchange.Rider`
 
 

@@ -170,7 +170,7 @@ def _send(
   workers = collectives.worker_count(axis_name)
   turn = ((worker + time) % workers + 0.5) / workers
   threshold = recipe.abstain_below + (1 - recipe.abstain_below) * turn
-  vote = functools.partial(_vote, threshold, abstention(time, worker))
+  vote = functools.partial(_vote, recipe, threshold, abstention(time, worker))
   votes = structure.unflatten(
     map(vote, jax.tree.leaves(traits), steps, own_squares)
   )
@@ -197,6 +197,7 @@ def _send(
 
 
 def _vote(
+  recipe: Recipe,
   threshold: jax.Array,
   abstained: Any,
   leaf: LeafTraits,
@@ -210,7 +211,7 @@ def _vote(
   """
   if step_gain.has_second_moment(leaf):
     kurtosis = jnp.mean((x**2 / jnp.where(square > 0, square, 1)) ** 2)
-    square *= jnp.maximum(kurtosis / 3, 1)
+    square *= jnp.clip(kurtosis / 3, 1, recipe.largest_threshold**2)
   return jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
 
 
