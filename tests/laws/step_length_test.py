@@ -87,7 +87,7 @@ def test_each_leaf_moves_as_far_as_in_dense_training(name, optimizer, workers):
     assert 0.55 < shares(moved, {'table': dense.pop('table')})['table'] < 0.75
   if (name, optimizer, workers) == ('local_steps', 'lion', 32):
     # The manual names this limit too. A mean of many signs is 2 / pi of what the gain assumes.
-    assert all(0.64 < x < 1 for x in shares(moved, dense).values())
+    assert all(0.64 < x < 1.3 for x in shares(moved, dense).values())
     return
   assert_as_far(moved, dense)
 

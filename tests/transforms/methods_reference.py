@@ -575,13 +575,9 @@ class LocalSteps(ErrorFeedback):
       self.optimizer.of_adam and not is_muon,
     )
     gains = dict.fromkeys(grads, gain)
-    divisors = {
-      k: self.optimizer.divisor(v, self.optimizer.t + 1)
-      for k, v in self.optimizer.v.items()
-    }
     u = self.optimizer.steps(self.slower(clipped) if is_muon else clipped)
     if has_gain:
-      gains = self.gains(gain, grads, u, divisors)
+      gains = self.gains(gain, grads, u)
     d = self.optimizer.decay(self.x)
     self.x = each(
       lambda y, g, u, d: y + (g * u + d) / own_a, self.x, gains, u, d
@@ -613,24 +609,25 @@ class LocalSteps(ErrorFeedback):
     decay = 0.9**self.period if self.disagreement > 0 else 0
     self.disagreement = decay * self.disagreement + (1 - decay) * q
 
-  def gains(self, least, grads, u, divisors):
+  def gains(self, least, grads, u):
     """The gain of each entry, which keeps the step short, and leaves the epsilon as it is."""
     q = self.disagreement
     usual, rare = self.gain(q), self.gain(min(8 * q, 0.5))
     longest = 0.01 * np.maximum(abs(self.flat(self.x)).mean(1), 0.1)
     longest *= min(8 / self.period, 1) ** 0.5
 
-    def gain(grad, u, divisor):
+    def gain(grad, u, v):
       limit = (longest / leaf_mean(abs(u)).T).T
       longer = np.where(leaf_mean(grad == 0) > 0.5, 4 * limit, np.inf)
       G = np.where(
         self.is_sparse(grad), np.minimum(longer, rare), np.minimum(limit, usual)
       )
       G = np.maximum(G, least)
-      fixed = (EPS / divisor) ** 2
+      divisor = self.optimizer.divisor(v, self.optimizer.t + 1)
+      fixed = EPS**2 / leaf_mean(divisor**2)
       return np.minimum(G, (fixed + (1 - fixed) / G**2) ** -0.5)
 
-    return each(gain, grads, u, divisors)
+    return each(gain, grads, u, self.optimizer.v)
 
   def is_sparse(self, g):
     """Whether more than 80 % of a worker's squared gradients are below 1 % of their mean."""

@@ -23,9 +23,7 @@ PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
 SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
-HISTORY = (
-  1 << 23
-)  # earlier gradients, other than those of this step's micro-batches
+HISTORY = 1 << 23  # gradients before this step's micro-batches
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # The terms of a value, as bits: what it holds entry by entry. Norms and divisors have none.

@@ -19,6 +19,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
   LeafTraits,
+  Step,
   TracedOptimizer,
 )
 from jax_dsgd.transforms._base.control import control_field
@@ -62,14 +63,13 @@ def sample_signs(
 def gains_by_entry(
   method: UpdatePipeline,
   state: RoundGainState,
-  traced: TracedOptimizer,
+  step: Step,
   trees: tuple[PyTree, PyTree, PyTree],
   least: Any,
   extra: dict[str, Any],
 ) -> PyTree:
-  """Returns the gain of each leaf or entry, given the gradients, steps and parameters."""
-  grads, steps, params = trees
-  recipe, traits = method.recipe, traced.traits
+  """Returns the gain of each leaf or entry, given the traits, gradients and parameters."""
+  (traits, grads, params), recipe = trees, method.recipe
   gains = method.estimate_gains(state.opposite_signs)
 
   # Workers drift apart as the root of the period, so a longer round needs shorter steps.
@@ -78,7 +78,7 @@ def gains_by_entry(
     recipe, longest_step=shortness * recipe.longest_step
   )
   largest = jax.tree.map(lambda _: recipe.largest_gain, traits)
-  limits = step_gain.clip_gains(largest, steps, params, traits, short, 0.0)
+  limits = step_gain.clip_gains(largest, step.steps, params, traits, short, 0.0)
 
   def gain_of(leaf, power, x, limit, divisor, first_divisor):
     if not (leaf.is_normalized and power == 1):
@@ -89,18 +89,23 @@ def gains_by_entry(
     longer = jnp.where(is_table, recipe.table_step * limit, gain)
     limit = jnp.where(is_rare & leaf.has_momentum, longer, limit)
     gain = jnp.maximum(jnp.minimum(gain, limit), least)
-    if divisor is None or first_divisor is None:
+    if divisor is None or first_divisor is None or not x.size:
       return gain
     # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
-    fixed = jnp.nan_to_num(first_divisor / divisor, posinf=0) ** 2
+    pair = [first_divisor, divisor]
+    if (
+      leaf.has_momentum
+    ):  # A gain per entry would take another copy of the model.
+      pair = [jnp.sqrt(jnp.mean(d**2)) for d in pair]
+    fixed = jnp.nan_to_num(pair[0] / pair[1], posinf=0) ** 2
     # Shared margins can lower a moment a little below that value. Far below, it has decayed.
     fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))
     return jnp.minimum(gain, jax.lax.rsqrt(fixed + (1 - fixed) / gain**2))
 
-  first = method.optimizer.init(params)
-  start = TracedOptimizer(method.optimizer, grads, first, params, extra)
   by_leaf = [step_gain.gain_exponents(traits, recipe), grads, limits]
-  by_leaf += [traced.entry_divisors(), start.entry_divisors()]
+  for x in (step.state, method.optimizer.init(params)):
+    traced = TracedOptimizer(method.optimizer, grads, x, params, extra)
+    by_leaf.append(traced.entry_divisors())
   by_leaf = [leaves.pruned(x, traits) for x in by_leaf]
   return jax.tree.map(gain_of, traits, *by_leaf)
 
