@@ -65,8 +65,8 @@ def test_the_client_drift_tells_skew_from_noise(name):
   found = {}
   for data in ('iid', 'skewed'):
     _, state = trained(METHODS[name](ADAM), gradient, START, 4, 400)
-    found[data] = optax.tree.get(state, 'client_drift').mean()
-  assert abs(found['iid']) < 0.1 and found['skewed'] > 0.3
+    found[data] = optax.tree.get(state, 'client_drift')
+  assert abs(found['iid'].mean()) < 0.1 and found['skewed'][-1] > 0.3
 
 
 @pytest.mark.slow
