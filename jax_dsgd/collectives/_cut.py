@@ -173,6 +173,7 @@ def _program(
   for eqns, kind, inputs, outputs, last_uses in plan:
     if kind == 'compute':
       donated = owner.of_piece(inputs, outputs, last_uses)
+      outputs = _donation.in_order(outputs, [inputs[i] for i in donated], eqns)
       function = jaxprs.as_function(jaxpr, inputs, outputs, eqns)
       stage = _compiled(function, donated)
     elif kind == 'send':

@@ -53,6 +53,15 @@ class Ownership:
     return donated
 
 
+def in_order(outputs: list[Any], donated: list[Any], eqns: Any) -> list[Any]:
+  """Sorts outputs by the last donated input that each needs, since JAX pairs them in order."""
+  last = {v: i for i, v in enumerate(donated)}
+  for eqn in eqns:
+    found = [last.get(v, -1) for v in jaxprs.variables(eqn.invars)]
+    last |= dict.fromkeys(eqn.outvars, max(found, default=-1))
+  return sorted(outputs, key=last.__getitem__)
+
+
 def unshared(
   operands: Sequence[Any], donated: Collection[int], held: Iterable[int]
 ) -> list[Any]:

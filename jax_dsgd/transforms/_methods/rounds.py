@@ -193,7 +193,8 @@ def in_rounds(
 
     rounds = _as_local_steps(method, settings, (local, inner), send)
     if not has_server:
-      state = _with_averages(state, margins, norms, measured)
+      nothing = statistics.Averages(margins, margins, norms), measured
+      state = _carrying(state, collectives.vary_like_any(nothing, rounds_done))
     updates, state = rounds.update(updates, state, params, **extra)
     if not has_server:
       state = _apply_averages(state, sharing)
@@ -205,31 +206,21 @@ def in_rounds(
   return Transform(init, update)
 
 
-def _with_averages(
-  state: LocalStepsState,
-  margins: jax.Array,
-  norms: shared_norm.NormState,
-  gain: round_gain.RoundGainState,
-) -> LocalStepsState:
+def _carrying(state: Any, found: Any) -> LocalStepsState:
   """Gives the outer state a place in which the end of a round leaves what it has found."""
-  nothing = statistics.Averages(own=margins, targets=margins, norms=norms), gain
   first, sender, *others = state.outer
-  sender = with_channel(sender, collectives.vary_like_any(nothing, state.round))
-  return state._replace(outer=(first, sender, *others))
+  return state._replace(outer=(first, with_channel(sender, found), *others))
 
 
 def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
-  """Undoes `_with_averages`. If a round has ended, the inner state takes what it has found."""
-  first, sender, *others = state.outer
-  averages, gain = exchange_state(sender).exchange.channel
+  """Undoes `_carrying`. If a round has ended, the inner state takes what it has found."""
+  averages, gain = exchange_state(state.outer[1]).exchange.channel
   slow, (inner, norms, _) = _split_inner(state.inner)
   # In other steps, the targets are the moments' own margins.
   inner = statistics.put(sharing.fit(sharing.take(inner), averages), inner)
   inner = inner, leaves.select(state.step == 0, averages.norms, norms), gain
-  return state._replace(
-    inner=inner if slow is None else (slow, inner),
-    outer=(first, with_channel(sender, ()), *others),
-  )
+  inner = inner if slow is None else (slow, inner)
+  return _carrying(state._replace(inner=inner), ())
 
 
 def _split_inner(inner: Any) -> tuple[Any, Any]:
