@@ -34,7 +34,7 @@ _OVERFLOW = (
   "only one side is finite; in float16, a worker's larger cotangents overflow at a lower loss "
   'scale, and all workers then skip the step'
 )
-_OPTIMIZER = "the optimizer, where any clipping before the exchange sees one worker's gradient"
+_OPTIMIZER = "the optimizer, where any clipping ahead of the method sees one worker's gradient"
 _RETURNED = (
   'what the caller does with the returned updates, which it must add unchanged'
 )
@@ -128,7 +128,7 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   >>> report = verify(step, jnp.ones(()), tx.init(jnp.ones(())), jnp.arange(4.0))
   None of 2 gradients and results differ from the unwrapped step by more than 0.0003.
   The largest error is 0, in the gradient.
-  Not compared: the optimizer, where any clipping before the exchange sees one worker's gradient.
+  Not compared: the optimizer, where any clipping ahead of the method sees one worker's gradient.
 
   Args:
     step: a function from `Workers.wrap_step`, with or without its `jit`.
