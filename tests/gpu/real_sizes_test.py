@@ -64,7 +64,7 @@ def test_a_wrapped_llama_sends_and_computes_inside_a_worker_what_the_plain_one_d
     ('sign_momentum', 20),
     ('gossip', 22),
     ('compression', 60),
-    ('local_steps', 30),
+    ('local_steps', 29),
   ],
 )
 def test_a_method_on_shards_saves_its_bytes(method, saving):

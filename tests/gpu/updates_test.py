@@ -124,7 +124,7 @@ def test_launches_count_the_iterations_of_a_loop():
     ('sign_momentum', 2, 2),
     ('gossip', 2, 1),
     ('compression', 2, 2),
-    ('local_steps', 3, 3),  # The first gathers the signs that measure the gain.
+    ('local_steps', 2, 2),  # XLA joins the signs of the gain with the result.
   ],
 )
 def test_after_clipping_each_phase_is_one_message(name, count, chain):
