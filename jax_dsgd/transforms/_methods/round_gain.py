@@ -93,9 +93,8 @@ def gains_by_entry(
       return gain
     # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
     pair = [first_divisor, divisor]
-    if (
-      leaf.has_momentum
-    ):  # A gain per entry would take another copy of the model.
+    # A gain per entry takes another copy of the model, so a leaf with a momentum gets one gain.
+    if leaf.has_momentum:
       pair = [jnp.sqrt(jnp.mean(d**2)) for d in pair]
     fixed = jnp.nan_to_num(pair[0] / pair[1], posinf=0) ** 2
     # Shared margins can lower a moment a little below that value. Far below, it has decayed.
