@@ -1,7 +1,7 @@
 """The six methods in NumPy, from their docstrings. Leaves are float64 [workers, ...].
 
-Only four choices come from the library: the random sums of the gain and of the shared norm, the
-coin of a worker that abstains, the rotation, and the lengths and the order of blocks.
+Only four choices come from the library: the samples and random sums, the coin of a worker that
+abstains, the rotation, and the lengths and the order of blocks.
 """
 
 import functools
@@ -26,6 +26,13 @@ def each(function, *trees):
 def leaf_mean(x):
   """The mean over each worker's entries."""
   return x.mean(tuple(range(1, x.ndim)), keepdims=True)
+
+
+def sampled_mean(x):
+  """`leaf_mean` over the library's sample."""
+  places = np.arange(x[0].size).reshape(x.shape[1:])
+  chosen = np.isin(places, sampling.sample_entries(places))
+  return leaf_mean(x * chosen) / chosen.mean()
 
 
 def rms(x):
@@ -128,7 +135,7 @@ class Optimizer:
   def in_units(self, grads):
     """Adam's gradients over d + mean(d), where d is their divisor in the next step."""
     d = {k: self.divisor(self.v[k], self.t + 1) for k in self.of_adam}
-    return {k: grads[k] / (x + leaf_mean(x)) for k, x in d.items()}
+    return {k: grads[k] / (x + sampled_mean(x)) for k, x in d.items()}
 
   def steps(self, grads, gain=1.0):
     """Returns u. Adam's gradient is divided by the gain, and once also its momentum."""

@@ -250,11 +250,22 @@ class TracedOptimizer:
     trained = jax.tree.map(lambda x: None if x.is_frozen else x, self.traits)
     return jax.tree.leaves(leaves.pruned(tree, trained))
 
-  def entry_divisors(self) -> PyTree:
-    """Returns what each entry of the steps will be divided by; None for a leaf without that."""
-    found = divisors.result_divisors(self._closed, self._inputs, self._args)
-    updates = leaves.pruned(self._structure.unflatten(found)[0], self.traits)
-    return jax.tree.map(lambda divisor: divisor.value(), updates)
+  def entry_divisors(self, state: Any = None) -> PyTree:
+    """Returns what each entry of the steps will be divided by; None for a leaf without that.
+
+    Another `state` of the optimizer may take the place of the traced one.
+    """
+    args = self._args
+    stored = jax.tree.leaves(_numeric_leaves(state))
+    if stored and len(stored) == len(self._new_state):
+      args = args[: -len(stored)] + collectives.vary_like(
+        stored, args[-len(stored) :]
+      )
+    return jax.tree.map(lambda x: x.value(), self._divisors(args))
+
+  def _divisors(self, args: list[Any]) -> PyTree:
+    found = divisors.result_divisors(self._closed, self._inputs, args)
+    return leaves.pruned(self._structure.unflatten(found)[0], self.traits)
 
   def second_moments(self) -> list[SecondMoment]:
     """Returns the stored moments by which the steps of the trained leaves are divided."""
@@ -274,10 +285,8 @@ class TracedOptimizer:
       jnp.full_like(x, _LARGE_MOMENT ** (1 / powers[i])) if i in powers else x
       for i, x in enumerate(self._args)
     ]
-    results = divisors.result_divisors(self._closed, self._inputs, probe)
-    updates = leaves.pruned(self._structure.unflatten(results)[0], self.traits)
     found = {}
-    for divisor in jax.tree.leaves(updates):
+    for divisor in jax.tree.leaves(self._divisors(probe)):
       value = divisor.value()
       if not value.size or len(divisor.centers) > 1:
         continue

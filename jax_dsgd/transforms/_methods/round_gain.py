@@ -63,13 +63,14 @@ def sample_signs(
 def gains_by_entry(
   method: UpdatePipeline,
   state: RoundGainState,
+  traced: TracedOptimizer,
   step: Step,
-  trees: tuple[PyTree, PyTree, PyTree],
+  grads: PyTree,
+  params: PyTree,
   least: Any,
-  extra: dict[str, Any],
 ) -> PyTree:
-  """Returns the gain of each leaf or entry, given the traits, gradients and parameters."""
-  (traits, grads, params), recipe = trees, method.recipe
+  """Returns the gain of each leaf or entry."""
+  traits, recipe = traced.traits, method.recipe
   gains = method.estimate_gains(state.opposite_signs)
 
   # Workers drift apart as the root of the period, so a longer round needs shorter steps.
@@ -95,16 +96,15 @@ def gains_by_entry(
     pair = [first_divisor, divisor]
     # A gain per entry takes another copy of the model, so a leaf with a momentum gets one gain.
     if leaf.has_momentum:
-      pair = [jnp.sqrt(jnp.mean(d**2)) for d in pair]
+      pair = [jnp.linalg.norm(sample_entries(d, recipe)) for d in pair]
     fixed = jnp.nan_to_num(pair[0] / pair[1], posinf=0) ** 2
     # Shared margins can lower a moment a little below that value. Far below, it has decayed.
     fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))
     return jnp.minimum(gain, jax.lax.rsqrt(fixed + (1 - fixed) / gain**2))
 
   by_leaf = [step_gain.gain_exponents(traits, recipe), grads, limits]
-  for x in (step.state, method.optimizer.init(params)):
-    traced = TracedOptimizer(method.optimizer, grads, x, params, extra)
-    by_leaf.append(traced.entry_divisors())
+  states = step.state, method.optimizer.init(params)
+  by_leaf += map(traced.entry_divisors, states)
   by_leaf = [leaves.pruned(x, traits) for x in by_leaf]
   return jax.tree.map(gain_of, traits, *by_leaf)
 

@@ -148,8 +148,9 @@ def in_rounds(
       if not traced.communicates(method.axis_name):
         signs = round_gain.sample_signs(method, traits, grads, step.steps)
     if signs is not None:
-      trees = traits, grads, params
-      gain = round_gain.gains_by_entry(method, measured, step, trees, gain, own)
+      gain = round_gain.gains_by_entry(
+        method, measured, traced, step, grads, params, gain
+      )
     steps = step_gain.scale_steps(step.steps, traits, gain)
     steps = add_decay(steps, step.decay)
     shorter = jax.tree.map(

@@ -49,9 +49,10 @@ def random_sums(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
 def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
   """Returns `count` sums with random signs, such that each entry is in one of them."""
   x = x.astype(jnp.float32)
-  # A wide leaf is first summed along an axis, so that its shards stay put.
+  # A wide leaf is first summed along an axis, so that its shards stay put. GPUs sum along a later
+  # axis within the optimizer's kernel, so the last long one is taken.
   if x.size >= count * max(x.shape):
-    axis = int(np.argmax(x.shape))
+    axis = x.ndim - 1 - int(np.argmax(np.minimum(x.shape[::-1], 1024)))
     others = [i for i in range(x.ndim) if i != axis]
     x = (jnp.expand_dims(_flips(x.shape[axis], index), others) * x).sum(axis)
   flat = _flips(x.size, index) * shards.replicated(x).ravel()

@@ -210,7 +210,9 @@ def _vote(
   of a word that one worker has met would otherwise count no more than the others' short ones.
   """
   if step_gain.has_second_moment(leaf):
-    kurtosis = jnp.mean((x**2 / jnp.where(square > 0, square, 1)) ** 2)
+    # One pass over the step gives both of its moments.
+    fourth = jnp.mean(x**4, _axes_of_layer(leaf, x), keepdims=True)
+    kurtosis = jnp.mean(fourth / jnp.where(fourth > 0, square**2, 1))
     square *= jnp.clip(kurtosis / 3, 1, recipe.largest_threshold**2)
   return jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
 
