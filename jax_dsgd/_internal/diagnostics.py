@@ -55,9 +55,9 @@ def diagnostics(opt_state: PyTree, params: PyTree = None) -> dict[str, float]:
       through `tx.unflatten` first.
 
   Warns:
-    UserWarning: if the workers' data differ, one worker differs from all others, the state is not
-      finite, or their models keep moving apart; under `quantized_all_reduce`, if they differ at
-      all. Each warning appears once per run.
+    UserWarning: if the method cannot correct non-IID data, one worker differs from all others, the
+      state is not finite, or the models keep moving apart; under `quantized_all_reduce`, if they
+      differ at all. Each warning appears once per run.
 
   >>> import jax_dsgd as dsgd
   >>> tx = dsgd.sign_momentum(optax.adam(0.1), axis_name='workers')
@@ -143,39 +143,42 @@ class Monitor:
   def _observe_drift(self, found: Readings) -> None:
     # One long step drags all others along, so the largest drift need not be its own.
     offsets, drift = found.offsets, found.drift.mean()
-    far = np.square(offsets - np.median(offsets, 0)).sum(1)
+    far, sizes = np.square(offsets - np.median(offsets, 0)).sum(1), found.drift
+    ratio = 2
+    # A dual variable takes the place of the drift. All others together balance an odd worker's.
+    if found.duals is not None and found.duals.max() > _ODD:
+      far, sizes, ratio = found.duals, found.duals, len(far)
     worker = far.argmax()
-    is_alone = len(far) > 2 and far[worker] > 2 * np.sort(far)[-2]
-    if found.non_iid or not (is_alone and found.drift[worker] > _ODD):
+    is_alone = len(far) > 2 and far[worker] > ratio * np.sort(far)[-2]
+    if is_alone and sizes[worker] > _ODD:
+      if self._persists(drift, f'worker {worker}', _REPEATS):
+        self._warn(
+          'odd',
+          f'the gradients of worker {worker} persistently differ from those of all others; check '
+          'its data and its device, unless its data are meant to differ',
+        )
+    elif found.is_vote or found.duals is not None:
       # An offset that all workers share comes from the compression, and not from their data.
       own = min(drift - np.mean(offsets.mean(0) ** 2), _spread(offsets))
-      self.observe_skew(drift, own, found.non_iid, found.is_vote)
-    elif self._persists(drift, f'worker {worker}', False):
-      self._warn(
-        'odd',
-        f'the steps of worker {worker} persistently differ from those of all others (its '
-        f'client_drift is {found.drift[worker]:.2f}); check its data and its device, and if its '
-        f'data are meant to differ, {_correction(found.is_vote)}',
-      )
+      self.observe_skew(drift, own, found.is_vote)
 
-  def observe_skew(
-    self, drift: float, own: float, non_iid: bool, is_vote: bool
-  ) -> None:
+  def observe_skew(self, drift: float, own: float, is_vote: bool) -> None:
     """Warns if the workers' `own` part of the mean drift stays high."""
-    if self._persists(drift, bool(own > _SKEWED), non_iid):
-      remedy = 'lower the learning rate' if non_iid else _correction(is_vote)
+    windows = _REPEATS if is_vote else _PATIENCE
+    if self._persists(drift, bool(own > _SKEWED), windows):
+      remedy = 'use error_feedback' if is_vote else 'lower the learning rate'
       self._warn(
         'skew',
         f"client_drift is {drift:.2f}: the workers' steps persistently differ, as they do on "
         f'non-IID data; shuffle the data across workers, or {remedy}',
       )
 
-  def _persists(self, drift: float, finding: str | bool, non_iid: bool) -> bool:
+  def _persists(self, drift: float, finding: str | bool, windows: int) -> bool:
     """Records what a window shows, and returns whether the last ones show it too."""
     if drift:
       self._findings[drift] = finding
-    last = [*self._findings.values()][-(_PATIENCE if non_iid else _REPEATS) :]
-    is_early = non_iid and len(last) < _PATIENCE
+    last = [*self._findings.values()][-windows:]
+    is_early = windows == _PATIENCE and len(last) < windows
     return bool(finding) and set(last) == {finding} and not is_early
 
   def _observe_distance(self, found: Readings) -> None:
@@ -205,11 +208,3 @@ class Monitor:
 
 def _spread(rows: np.ndarray) -> float:
   return float(rows.var(0).mean())
-
-
-def _correction(is_vote: bool) -> str:
-  return (
-    'use error_feedback with non_iid=True'
-    if is_vote
-    else "set the method's non_iid=True"
-  )

@@ -13,10 +13,10 @@ from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
-from jax_dsgd.transforms._gradients import bias
 from jax_dsgd.transforms._methods import (
   delay,
   drift,
+  dual,
   recipe,
   sampling,
   step_gain,
@@ -36,7 +36,8 @@ class Readings(NamedTuple):
   residual: float | None = None
   gain: float | None = None
   not_finite: str | None = None  # the name of the first such leaf
-  non_iid: bool = False
+  # [workers]: the squared norm of the dual variable, over that of a corrected gradient
+  duals: np.ndarray | None = None
   is_vote: bool = False
   sends_steps: bool = True
   is_delayed: bool = False
@@ -77,6 +78,12 @@ def read(
     gain = float(
       step_gain.gain_from_disagreement(gain, workers, recipe.DEFAULT, np).mean()
     )
+  controls = leaves.nodes(state, dual.ControlState)
+  if (duals := host([x.dual_square for x in controls])) is not None:
+    gradient = (
+      np.square(host([x.gradient_norms for x in controls])).sum(1).mean()
+    )
+    duals = duals.sum(1) / max(gradient, 1e-30)
   bad = np.flatnonzero(~is_finite.reshape(-1, len(checked)).all(0))
   return Readings(
     exchanges=int(host([x.count for x in exchanges]).max()),
@@ -87,7 +94,7 @@ def read(
     residual=None if squares is None else float(np.sqrt(squares.mean())),
     gain=gain,
     not_finite=leaves.leaf_name(checked[bad[0]][0]) if bad.size else None,
-    non_iid=bool(leaves.nodes(state, bias.BiasState)),
+    duals=duals,
     is_vote=not exchanges[0].memory,
     sends_steps=len(leaves.our_fields(state, 'all_reduce')) < len(methods),
     is_delayed=bool(leaves.nodes(state, delay.DelayState)),

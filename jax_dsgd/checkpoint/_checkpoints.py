@@ -246,8 +246,9 @@ class Checkpoints:
     step, marked = self._readable(step)
     saved = self._saved_leaves(step)
     like = current = _named.with_numbers(like, saved)
-    if marked.get('format', 0) < 5 and _named.by_name(like).keys() - saved:
-      like = stored_nodes.without_added(like)
+    places = []
+    if marked.get('format', 0) < 5:
+      like, places = stored_nodes.nearest_tree(like, saved)
     rows, count = _resize.changed_rows(like, saved) if resize else (set(), 0)
     target = _resize.with_rows(like, rows, count) if rows else like
     expected = _named.descriptions(target)
@@ -261,7 +262,9 @@ class Checkpoints:
       arrays = _migrate.upgrade_counters(arrays, target)
     state = _named.into(target, arrays)
     state = _resize.resize_like(state, like, rows) if rows else state
-    return state if like is current else _migrate.with_added(state, current)
+    if like is current:
+      return state
+    return _migrate.with_added(state, places, current)
 
   def readers(
     self, step: int | None = None

@@ -64,13 +64,13 @@ def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
   Raises:
     ValueError: another leaf is missing, unexpected, or of another shape.
   """
-  old = stored_nodes.without_added(like)
-  is_old = len(_named.by_name(stored)) <= len(_named.by_name(old))
-  target = old if is_old else like
-  tree = jax.tree.structure(target)
-  if isinstance(stored, list) and len(stored) == tree.num_leaves:
-    stored = tree.unflatten(jax.tree.leaves(stored))
+  if isinstance(stored, list):
+    for tree, places in stored_nodes.stored_trees(like):
+      if len(stored) == len(places):
+        stored = jax.tree.structure(tree).unflatten(jax.tree.leaves(stored))
+        break
   arrays = _named.by_name(stored)
+  target, places = stored_nodes.nearest_tree(like, arrays)
   found = {name: x.shape for name, x in arrays.items()}
   right = {name: x.shape for name, x in _named.by_name(target).items()}
   for name, _ in sorted(found.items() ^ right.items()):
@@ -78,17 +78,19 @@ def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
       f'upgrade_state: leaf {name!r} must be {right.get(name, "absent")}, as in like, '
       f'got {found.get(name, "absent")}'
     )
-  state = _named.into(target, arrays)
-  return with_added(state, like) if is_old else state
+  return with_added(_named.into(target, arrays), places, like)
 
 
-def with_added(state: PyTree, like: PyTree) -> PyTree:
-  """Undoes `stored_nodes.without_added`, with zeros that are placed as in `like`."""
-  arrays = jax.tree.leaves(state)
-  new, tree = jax.tree.flatten(like)
-  for i in np.flatnonzero(stored_nodes.are_added(like)):
-    x = new[i]
+def with_added(state: PyTree, places: list[int], like: PyTree) -> PyTree:
+  """Returns the leaves of a state in their places in `like`, and zeros in the others."""
+
+  def zeros(x):
     is_placed = isinstance(x, np.ndarray) or _named.placement(x)
     x = x if is_placed else leaves.shape_of(x)
-    arrays.insert(i, _named.placed(np.zeros(x.shape, x.dtype), x))
-  return tree.unflatten(arrays)
+    return _named.placed(np.zeros(x.shape, x.dtype), x)
+
+  stored = dict(zip(places, jax.tree.leaves(state), strict=True))
+  new, tree = jax.tree.flatten(like)
+  return tree.unflatten(
+    stored[i] if i in stored else zeros(x) for i, x in enumerate(new)
+  )

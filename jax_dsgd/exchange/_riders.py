@@ -34,30 +34,36 @@ class Rider(NamedTuple):
   Attributes:
     vectors: [devices, entries] each. Numbers of different sizes belong in different vectors.
     weight: [devices, 1], which is 1 if this worker counts, and else 0; None if all count.
+    common: a further vector, of which neighbors take the maximum. Unlike their mean, that becomes
+      equal on all workers after a few exchanges.
   """
 
   vectors: list[jax.Array]
   weight: jax.Array | None
+  common: jax.Array | None = None
 
 
 class _Trip:
   """A rider while its channel is traced."""
 
+  own: jax.Array  # Q(x) as [owners, blocks, entries]
+  means: jax.Array
+  starts: np.ndarray  # of each vector in these
+
   def __init__(self, rider: Rider, workers: int):
     self.rider, self.workers = rider, workers
     self.vectors = [x.ravel() for x in jax.tree.leaves(rider)]
     if rider.weight is not None:
-      self.vectors = [self.vectors[-1][0] * x for x in self.vectors]
+      self.vectors = [rider.weight.ravel()[0] * x for x in self.vectors]
     self.phase = 'waits'
     self.nbytes, self.on_link = 0, 0.0
-    self.own: list[jax.Array] = []  # Q(x), in blocks
-    self.means: list[jax.Array] = []
     self.senders = 1
 
-  def encode(self, owners: int) -> list[jax.Array]:
+  def encode(self, owners: int) -> jax.Array:
     """Returns Q(x) as bytes [owners, blocks, entries + 1]."""
-    codes = [_encode(_blocks(x, owners), np.uint8) for x in self.vectors]
-    self.own = list(map(_decode, codes))
+    blocks, self.starts = _blocks(self.vectors, owners)
+    codes = _encode(blocks, np.uint8)
+    self.own = _decode(codes)
     return codes
 
   def send(
@@ -65,33 +71,32 @@ class _Trip:
     kind: str,
     collective: Callable[[PyTree], PyTree],
     tree: PyTree,
-    codes: list[jax.Array],
-  ) -> tuple[PyTree, list[jax.Array]]:
+    codes: jax.Array,
+  ) -> tuple[PyTree, jax.Array]:
     """Moves codes in the buffer of a tree. Returns the tree that arrives, and the numbers."""
-    rows = len(codes[0])
-    joined = jnp.hstack([x.reshape(rows, -1) for x in codes])
-    joined = joined if kind == 'all-to-all' else joined[0]
-    tree, arrived, nbytes = _in_buffer_of(collective, tree, joined)
+    rows = codes.reshape(len(codes), -1)
+    rows = rows if kind == 'all-to-all' else rows[0]
+    tree, arrived, nbytes = _in_buffer_of(collective, tree, rows)
     self.nbytes += nbytes
     self.on_link += costs.link_bytes(kind, nbytes, self.workers)
-    ends = np.cumsum([x.size // rows for x in codes])
-    parts = jnp.split(arrived.reshape(-1, ends[-1]), ends[:-1], 1)
-    pairs = zip(parts, codes, strict=True)
-    return tree, [_decode(x.reshape(-1, *y.shape[1:])) for x, y in pairs]
+    return tree, _decode(arrived.reshape(-1, *codes.shape[1:]))
+
+  def takes_maximum(self) -> np.ndarray:
+    """Whether each number belongs to `common`, and travels between neighbors."""
+    is_last = np.arange(self.own.size) >= self.starts[-1]
+    return is_last & (self.rider.common is not None and self.senders > 1)
 
   def result(self) -> Rider:
     """Returns the rider after the exchange."""
-    means = [x.ravel() for x in self.means]
+    means, own = self.means.ravel(), self.own.ravel()
     if self.rider.weight is not None:
-      share = means[-1][0]
-      means = [x / jnp.where(share > 0, share, 1) for x in means]
-    vectors = [
-      (x + (mean - own.ravel())[: x.size]).reshape(like.shape)
-      for like, x, mean, own in zip(
-        self.rider.vectors, self.vectors, means, self.own, strict=False
-      )
-    ]
-    return self.rider._replace(vectors=vectors)
+      share = means[self.starts[len(self.rider.vectors)]]
+      means /= jnp.where((share > 0) & ~self.takes_maximum(), share, 1)
+    arrays, structure = jax.tree.flatten(self.rider)
+    return structure.unflatten(
+      (x - own[i : i + x.size] + means[i : i + x.size]).reshape(like.shape)
+      for like, x, i in zip(arrays, self.vectors, self.starts, strict=True)
+    )
 
 
 _trip = contextvars.ContextVar[_Trip | None]('trip', default=None)
@@ -128,7 +133,7 @@ def all_to_all(tree: PyTree, axis_name: str) -> PyTree:
   if trip is None or trip.phase != 'waits':
     return move(tree)
   tree, rows = trip.send('all-to-all', move, tree, trip.encode(trip.workers))
-  trip.means = [x.mean(0, keepdims=True) for x in rows]
+  trip.means = rows.mean(0, keepdims=True)
   trip.phase = 'returns'
   return tree
 
@@ -141,10 +146,10 @@ def gather(tree: PyTree, axis_name: str) -> PyTree:
     return move(tree)
   if trip.phase == 'waits':
     tree, rows = trip.send('all-gather', move, tree, trip.encode(1))
-    trip.means = [x.mean(0) for x in rows]
+    trip.means = rows.mean(0)
   else:
     # Nobody keeps the rounding error of the means, so these take two bytes.
-    codes = [_encode(x, np.uint16) for x in trip.means]
+    codes = _encode(trip.means, np.uint16)
     tree, trip.means = trip.send('all-gather', move, tree, codes)
   trip.phase = 'arrived'
   return tree
@@ -162,9 +167,11 @@ def permute(
   if trip is None:
     return move(tree)
   tree, rows = trip.send('collective-permute', move, tree, trip.encode(1))
+  old = (trip.own if trip.senders == 1 else trip.means).ravel()
   trip.senders += 1
-  pairs = zip(trip.means or trip.own, rows, strict=True)
-  trip.means = [mean + (x - mean) / trip.senders for mean, x in pairs]
+  mean = old + (rows.ravel() - old) / trip.senders
+  largest = jnp.maximum(old, rows.ravel())
+  trip.means = jnp.where(trip.takes_maximum(), largest, mean)
   trip.phase = 'arrived'
   return tree
 
@@ -195,14 +202,23 @@ def _in_buffer_of(
   return tree, arrived.view(codes.dtype)[..., :count], words.nbytes
 
 
-def _blocks(x: jax.Array, owners: int) -> jax.Array:
-  """Returns a vector as [owners, blocks, entries], with 0 in place of what cannot be sent."""
-  chunk = -(-x.size // owners)
-  count = -(-chunk // _BLOCK)
-  length = -(-chunk // count)
+def _blocks(vectors: list[jax.Array], owners: int) -> tuple[jax.Array, Any]:
+  """Returns [owners, blocks, entries], and the start of each vector, which begins a block.
+
+  What cannot be sent becomes 0.
+  """
+  sizes = np.array([x.size for x in vectors])
+
+  def count(length):
+    return -(-np.sum(-(-sizes // length)) // owners)
+
+  length = min(range(1, _BLOCK + 1), key=lambda x: count(x) * (x + 1))
+  padded = [jnp.pad(x, (0, -x.size % length)) for x in vectors]
+  starts = np.cumsum([0, *(x.size for x in padded[:-1])])
+  x = jnp.concatenate(padded)
   x = jnp.where((x > 0) & (x < jnp.inf), x, 0)
-  x = jnp.pad(x, (0, owners * count * length - x.size))
-  return x.reshape(owners, count, length)
+  x = jnp.pad(x, (0, owners * count(length) * length - x.size))
+  return x.reshape(owners, -1, length), starts
 
 
 @functools.partial(devices.unfused, static_argnums=1, cpu_only=True)

@@ -126,9 +126,12 @@ class State:
     weights = self.weights()
     new = self._stored(weights, self.step.tx.init(weights), seeds)
     like, tree = jax.tree.flatten(new)
-    if len(arrays) < len(like):  # A file does not record its format.
-      for i in np.flatnonzero(stored_nodes.are_added(new)):
-        arrays.insert(i, np.zeros(like[i].shape, like[i].dtype))
+    # A file does not record its format.
+    for _, places in stored_nodes.stored_trees(new):
+      if len(places) == len(arrays) < len(like):
+        stored = dict(zip(places, arrays, strict=True))
+        zeros = (np.zeros(x.shape, x.dtype) for x in like)
+        arrays = [stored.get(*x) for x in enumerate(zeros)]
     if [*map(leaves.shape_of, like)] != [*map(leaves.shape_of, arrays)]:
       return False
     rows, shown, values = tree.unflatten(map(_placed_like, arrays, like))

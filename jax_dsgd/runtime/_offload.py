@@ -41,7 +41,13 @@ def _to_host(state: PyTree) -> PyTree:
   def has_anchor(node):
     return has_rounds(node) and bool(jax.tree.leaves(node.anchor))
 
+  def has_resident(node):
+    return hasattr(type(node), 'resident')
+
   def move(x):
+    if has_resident(x):  # It names the fields that every step reads.
+      others = {k: y for k, y in x._asdict().items() if k not in x.resident}
+      return x._replace(**jax.tree.map(move, others))
     if not leaves.is_communicated(x) or math.prod(x.shape[1:]) < _SMALLEST:
       return x
     sharding = x.sharding.with_memory_kind('pinned_host')
@@ -53,7 +59,7 @@ def _to_host(state: PyTree) -> PyTree:
     if not has_anchor(node):
       return node
     shared = {x: getattr(node, x) for x in ('anchor', 'pending', 'outer')}
-    return node._replace(**jax.tree.map(move, shared))
+    return node._replace(**jax.tree.map(move, shared, is_leaf=has_resident))
 
   if not any(map(has_anchor, jax.tree.leaves(state, is_leaf=has_anchor))):
     raise ValueError(

@@ -442,7 +442,7 @@ SMALL_MODEL = [
     ('sign_momentum', 17),
     ('gossip', 13),
     ('quantized_all_reduce', 7),
-    ('local_steps', 20),  # in the step that ends a round
+    ('local_steps', 19),  # in the step that ends a round
   ],
 )
 @pytest.mark.parametrize('count', [512, 48])

@@ -1,4 +1,4 @@
-"""The five methods on non-IID data, and gossip with many workers."""
+"""The methods on non-IID data, and gossip with many workers."""
 
 import functools
 
@@ -34,7 +34,7 @@ def skewed(params, worker, step):
 @functools.cache
 def run_of(name):
   """The rows after 200 steps, and the trainer."""
-  tx = NON_IID[name](ADAM)
+  tx = METHODS[name](ADAM)
   train = trainer(tx, skewed, runtime.emulate(4))
   return train(rows_of((START, tx.init(START)), 4), 0, 200), train
 
@@ -55,6 +55,65 @@ def test_the_dual_variables_lead_to_the_minimum_of_the_mean_loss(name):
   assert_sums_to_zero(middle[1])
 
 
+@corrected
+@pytest.mark.sampled
+def test_the_default_corrects_only_the_leaves_that_differ(name):
+  """Lion has no second moment, so its steps lead to the median without a dual variable."""
+
+  def gradient(params, worker, step):
+    return {
+      'iid': noisy(params['iid'], worker, step + 5000),
+      'skewed': skewed(params['skewed'], worker, step),
+    }
+
+  tx = METHODS[name](optax.lion(optax.linear_schedule(0.02, 0.0, 1600)))
+  params, state = trained(
+    tx, gradient, {'iid': START, 'skewed': START}, 4, 1600
+  )
+  assert params['skewed'].mean() == pytest.approx(1, abs=0.15)
+  dual = jax.tree.map(lambda x: np.abs(x).mean(), optax.tree.get(state, 'dual'))
+  assert dual['iid'] < 0.02 and dual['skewed'] > 2
+
+
+@corrected
+@pytest.mark.parametrize(
+  ('optimizer', 'is_plain'),
+  [
+    (optax.sgd(0.1, 0.9), True),
+    (optax.adam(0.1), False),
+    (optax.sign_sgd(0.1), False),
+    (optax.chain(optax.clip(1.0), optax.sgd(0.1)), False),
+    (optax.chain(optax.sgd(0.1), optax.contrib.reduce_on_plateau()), False),
+    (
+      optax.partition(
+        {True: optax.sign_sgd(0.1), False: optax.sgd(0.1)},
+        lambda x: x.ndim == 1,
+      ),
+      False,
+    ),
+  ],
+)
+def test_only_plain_sgd_on_one_model_goes_without_a_dual_variable(
+  name, optimizer, is_plain
+):
+  def has_dual(**options):
+    state = jax.eval_shape(METHODS[name](optimizer, **options).init, START)
+    return bool(leaves.our_fields(state, 'dual'))
+
+  assert has_dual() == (not is_plain or name in ('gossip', 'local_steps'))
+  assert has_dual(non_iid=True) and not has_dual(non_iid=False)
+
+
+@pytest.mark.slow
+@corrected
+def test_a_restart_of_the_learning_rate_leaves_no_large_dual_variable(name):
+  """The scale of the slow steps would give the first long one a million gradients."""
+  adam = optax.adam(lambda t: jnp.where(t < 200, 1e-8, 0.02))
+  _, state = trained(METHODS[name](adam), skewed, START, 4, 320)
+  assert np.abs(optax.tree.get(state, 'dual')).max() < 20
+  assert_sums_to_zero(state)
+
+
 @pytest.mark.parametrize('name', METHODS)
 @pytest.mark.sampled
 def test_the_client_drift_tells_skew_from_noise(name):
@@ -64,7 +123,8 @@ def test_the_client_drift_tells_skew_from_noise(name):
 
   found = {}
   for data in ('iid', 'skewed'):
-    _, state = trained(METHODS[name](ADAM), gradient, START, 4, 400)
+    options = {'non_iid': False} if name in NON_IID else {}
+    _, state = trained(METHODS[name](ADAM, **options), gradient, START, 4, 400)
     found[data] = optax.tree.get(state, 'client_drift')
   assert abs(found['iid'].mean()) < 0.1 and found['skewed'][-1] > 0.3
 
@@ -120,8 +180,30 @@ def test_a_residual_per_chunk_is_refused():
     jax.vmap(tx.init, axis_name='workers')(rows_of(START, 4))
 
 
-def test_an_inactive_worker_is_refused():
-  tx = NON_IID['error_feedback'](ADAM)
+@corrected
+@pytest.mark.sampled
+def test_workers_that_take_turns_reach_the_minimum_of_the_mean_loss(name):
+  tx = METHODS[name](optax.lion(optax.linear_schedule(0.02, 0.0, 2400)))
+
+  def update(inputs, state, params):
+    grads, step = inputs
+    is_active = (step // 8 + jax.lax.axis_index('workers')) % 4 > 0
+    control = transforms.Control(active=is_active)
+    return tx.update(grads, state, params, control=control)
+
+  def gradient(params, worker, step):
+    return skewed(params, worker, step), step
+
+  params, _ = trained(tx._replace(update=update), gradient, START, 4, 2400)
+  assert params.mean() == pytest.approx(1, abs=0.3)
+
+
+def test_the_catalog_refuses_an_inactive_worker():
+  tx = transforms.correct_bias(
+    lambda x: optax.chain(ADAM, x),
+    transforms.mean_over('workers'),
+    axis_name='workers',
+  )
   update = functools.partial(tx.update, control=transforms.Control(active=True))
   with pytest.raises(ValueError, match='every worker takes part'):
     trace_step(tx._replace(update=update), START, 2)

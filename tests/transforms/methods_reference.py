@@ -105,6 +105,13 @@ def _sketch(shapes, draw):
   return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
 
 
+@functools.cache
+def _gate_sums(shape):
+  """The matrix from a leaf's entries to the 16 sums of its gate."""
+  sums = jax.jacrev(sampling.signed_sums, 1)(16, jnp.zeros(shape), np.uint32(0))
+  return np.array(sums).reshape(16, -1).T
+
+
 @functools.partial(jax.jit, static_argnums=0)
 def _hadamard_sums(length, *counts):
   key = functools.reduce(jax.random.fold_in, counts, jax.random.key(0))
@@ -167,6 +174,76 @@ class Optimizer:
     return m / (np.sqrt(self.v[k] / (1 - B2**t)) + EPS)
 
 
+class Dual:
+  """The dual variable of one leaf with its gate; see `dual` and `gate`."""
+
+  def __init__(self, method, name):
+    self.method, self.name = method, name
+    W = method.workers
+    self.h = method.zeros[name]
+    self.sums, self.deviations = np.zeros((2, W, 16))
+    self.squares = np.zeros((W, 2))
+    self.rho, self.scale, self.motion = np.zeros((3, W))
+    self.terms, self.spreading = np.zeros((2, W, 2))  # c o s, and the leak's o
+
+  def corrected(self, g, e):
+    """g + h + c o s e"""
+    g = g + self.h + (self.terms[:, 0] * e.T).T
+    sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:])
+    self.sums, self.norm = self.sums + sums, np.linalg.norm(sums, axis=1)
+    return g
+
+  def ascend(self, u, unsent, v):
+    """h <- h + c o s (u - (e' - e) - v) - c l (1 - o) h"""
+    method, c = self.method, self.method.dual_gain
+    is_damped = method.has_drift and self.name in method.optimizer.of_adam
+    rate, hold = self.terms.T
+    leak = c * (1.5 if is_damped else 0.03) * (1 - hold)
+    self.h = ((1 - leak) * self.h.T + rate * (u - unsent - v).T).T
+
+    square = leaf_mean(u**2).ravel()
+    most = np.where(self.scale > 0, 2 * self.scale, np.inf)
+    self.scale = np.minimum(c * self.norm / np.sqrt(square * u[0].size), most)
+    opening = self.opening()
+    hold = opening * (1 - is_damped * np.minimum(self.motion / square, 1))
+    self.motion = leaf_mean(v**2).ravel()
+    self.agree(np.stack([opening * self.scale, hold], 1))
+    self.compare_windows()
+
+  def agree(self, own):
+    """The workers' mean, or under gossip their maximum, which needs a hop per exchange."""
+    method = self.method
+    if method.exchanges % method.hops == 0:
+      unit = last_place(own, 3)
+      method.sign((own / unit % 1 - 0.5)[own > 0], 4)
+      self.spreading = unit * np.round(own / unit)
+    if isinstance(method, Gossip):
+      self.spreading = method.heard(self.spreading).max(0)
+    else:
+      self.spreading = method.mean_of(self.spreading)
+    if (method.exchanges + 1) % method.hops == 0:
+      self.terms = self.spreading
+
+  def opening(self):
+    senders = len(self.method.heard(np.arange(self.method.workers)))
+    noise = (0.3 / 1.7 / (16 * (senders - 1))) ** 0.5
+    return np.clip((self.rho - 3 * noise) / 0.12, 0, 1)
+
+  def compare_windows(self):
+    method = self.method
+    turns = max(8 // method.period, 1)
+    ends = np.arange(16) // (16 // turns) == method.exchanges % turns
+    A, B = method.averaged(self.squares).T
+    rho = (A - B) / (A + B + 1e-30)
+    self.rho += (1 - 0.7 ** (1 / turns)) * (rho - self.rho)
+    sums, last = self.sums[:, ends], self.deviations[:, ends]
+    d = sums - method.averaged(sums.clip(0)) + method.averaged((-sums).clip(0))
+    d *= abs(d) > 1e-3 * abs(sums)
+    self.squares = (np.stack([d + last, d - last], 1) ** 2).sum(2)
+    self.deviations[:, ends] = d
+    self.sums[:, ends] = 0
+
+
 class Method:
   """What the methods share. `step(grads)` moves `x`.
 
@@ -177,25 +254,29 @@ class Method:
 
   dual_gain = 0.015
   gain_arrives_with_result = False
-  period = 1
+  period = hops = 1
+  has_drift = False
   in_two_phases = True
 
-  def __init__(self, x, optimizer, non_iid=False, delay=0):
+  def __init__(self, x, optimizer, non_iid='auto', delay=0):
     self.x, self.anchor = x, x
     self.workers = len(x['bias'])
-    self.non_iid, self.delay = non_iid, delay
+    self.delay = delay
     self.release = 0.5
     self.zeros = each(np.zeros_like, x)
     self.optimizer = Optimizer(optimizer, self.zeros)
     self.exchanges = 0
-    self.e, self.dual = self.zeros, self.zeros
-    self.scales = dict.fromkeys(x, 0.0)
+    self.e = self.zeros
+    if non_iid == 'auto':
+      non_iid = self.has_drift or optimizer != 'sgd'
+    is_corrected = non_iid and not isinstance(self, SignMomentum)
+    self.duals = {k: Dual(self, k) for k in x if is_corrected}
     self.disagreement = 0.0
     self.S, self.k = None, None  # See `shared_norm`
     self.margin = np.inf
 
   def step(self, grads):
-    grads = self.corrected(grads, self.held_back())
+    grads = self.corrected(grads)
     units = self.optimizer.in_units(grads)
     u = self.optimizer.steps(self.clipped(grads), self.gain(self.disagreement))
     start = self.anchor if self.delay else self.x
@@ -207,14 +288,11 @@ class Method:
       own = each(lambda u, own: u if u.ndim == 3 else own, u, own)
     self.x = each(np.add, start, own) if self.delay else self.anchor
 
-  def held_back(self):
-    return self.e
-
-  def corrected(self, grads, e):
-    """g + h + gain s e, see `correct_bias`."""
-    return each(
-      lambda g, h, s, e: g + h + s * e, grads, self.dual, self.scales, e
-    )
+  def corrected(self, grads):
+    e = self.e if isinstance(self, Compression) else self.zeros
+    return grads | {
+      k: x.corrected(grads[k], e[k]) for k, x in self.duals.items()
+    }
 
   def clipped(self, grads):
     """g min(1, MAX_NORM / N);   N^2 = k ((1 - 1 / W) S + |g|^2 / W)"""
@@ -270,33 +348,31 @@ class Method:
     levels = x / unit
     self.sign((levels - np.round(levels))[x > 0], 4)
     sent = unit * np.floor(levels)
+    return x - sent + self.mean_of(sent)
+
+  def mean_of(self, sent):
+    """The mean that each worker gets of numbers with 3 bits of mantissa."""
     mean = self.heard(sent).mean(0)
     if self.in_two_phases:
       # The mean returns with 11 bits. Its terms are exact, so this is no close decision.
       unit = last_place(mean, 11)
       mean = unit * np.floor(mean / unit + 0.5)
-    return x - sent + mean
+    return np.broadcast_to(mean, sent.shape)
 
   def heard(self, x):
     """The messages that a worker averages, along the first axis."""
     return x
 
   def exchanged(self, u, grads):
-    """v = exchange(u);   h <- h + gain s (u - (e' - e) - v)"""
+    """v = exchange(u), with all that rides on it"""
     e, v = self.e, self.exchange(u)
     if self.optimizer.of_adam:
       self.share_moments()
     if self.optimizer.clips:
       self.share_norms(grads)
+    for k, dual in self.duals.items():
+      dual.ascend(u[k], self.e[k] - e[k], v[k])
     self.exchanges += 1
-    if self.non_iid:
-      self.scales = each(
-        lambda g, u: self.dual_gain * rms(g) / rms(u), grads, u
-      )
-      sent = each(lambda u, new, old: u - (new - old), u, self.e, e)
-      self.dual = each(
-        lambda h, s, u, v: h + s * (u - v), self.dual, self.scales, sent, v
-      )
     return v
 
   def gain(self, q):
@@ -326,7 +402,9 @@ class Method:
     return {k: (gains[k] * x.T).T for k, x in u.items()}
 
   def sign(self, x, size=None):
-    self.margin = min(self.margin, np.abs(x).min() / (size or rms(x)))
+    self.margin = min(
+      self.margin, np.abs(x).min(initial=np.inf) / (size or rms(x))
+    )
     return np.sign(x)
 
   def scaled_sign(self, x):
@@ -433,7 +511,7 @@ class ErrorFeedback(Method):
 
 
 class Compression(Method):
-  dual_gain = 0.003
+  dual_gain = 0.005
   in_two_phases = False
 
   def exchanged(self, u, grads):
@@ -512,13 +590,12 @@ _abstentions = jax.jit(jax.vmap(vote.abstention, (None, 0)))
 
 class Gossip(Method):
   in_two_phases = False
+  has_drift = True
+  hops = 2  # on a ring of four or five
   h = None
 
   def heard(self, x):
     return np.stack([x, np.roll(x, 1, 0), np.roll(x, -1, 0)])
-
-  def held_back(self):
-    return each(np.subtract, self.x, self.h or self.x)
 
   def exchange(self, u):
     """y = x + u;   h <- h + C(y - h);   u + c sum_j W[i, j] (h_j - h_i)"""
@@ -531,11 +608,7 @@ class Gossip(Method):
       np.hstack([self.rotated_signs(x, pool=i) for i, x in pools])
     )
     self.h = each(np.add, h, c)
-    parts = (
-      3
-      if (self.non_iid or self.optimizer.is_muon) and not self.optimizer.is_sgd
-      else 4
-    )
+    parts = 3 if self.optimizer.is_muon else 4
     return each(
       lambda u, h: u + (np.roll(h, 1, 0) + np.roll(h, -1, 0) - 2 * h) / parts,
       u,
@@ -554,11 +627,13 @@ class LocalSteps(ErrorFeedback):
     (False, 36): (1.6, 0.4, 0.6368485),
   }
 
-  def __init__(self, x, optimizer, non_iid=False, period=8):
+  has_drift = True
+
+  def __init__(self, x, optimizer, non_iid='auto', period=8):
     super().__init__(x, optimizer, non_iid)
     self.period = period
     is_slow = self.optimizer.is_muon or (self.optimizer.of_adam and period <= 4)
-    self.release = 0.3 if non_iid or is_slow else 0.5
+    self.release = 0.3 if is_slow else 0.5
     self.dual_gain = {2: 0.03, 8: 0.12, 36: 0.05}[period]
     self.m, self.slow, self.usual = self.zeros, self.zeros, self.zeros
 
@@ -576,7 +651,7 @@ class LocalSteps(ErrorFeedback):
       gain, own_a = 1, 1 if self.period == 2 else 1.6
 
     # y <- y + (g u + d) / a
-    grads = self.corrected(grads, self.zeros)
+    own, grads = grads, self.corrected(grads)
     clipped, has_gain = (
       self.clipped(grads),
       self.optimizer.of_adam and not is_muon,
@@ -584,7 +659,7 @@ class LocalSteps(ErrorFeedback):
     gains = dict.fromkeys(grads, gain)
     u = self.optimizer.steps(self.slower(clipped) if is_muon else clipped)
     if has_gain:
-      gains = self.gains(gain, grads, u)
+      gains = self.gains(gain, own, u)
     d = self.optimizer.decay(self.x)
     self.x = each(
       lambda y, g, u, d: y + (g * u + d) / own_a, self.x, gains, u, d
@@ -652,7 +727,7 @@ class LocalSteps(ErrorFeedback):
 
 class QuantizedAllReduce(ErrorFeedback):
   def __init__(self, x, optimizer, bits=4):
-    super().__init__(x, optimizer)
+    super().__init__(x, optimizer, non_iid=False)
     self.bits, self.levels = bits, 2 ** (bits - 1) - 1
 
   def step(self, grads):

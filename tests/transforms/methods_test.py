@@ -9,7 +9,7 @@ import jax_dsgd as dsgd
 from jax_dsgd.transforms._methods import recipe
 from tests.laws.methods_test import METHODS
 from tests.transforms import methods_reference as reference
-from tests.transforms.methods_reference import B2, DECAY, EPS, RATE, each
+from tests.transforms.methods_reference import B2, DECAY, EPS, RATE, each, rms
 
 OPTIMIZERS = {
   'adamw': optax.adamw(RATE, b2=B2, eps=EPS, weight_decay=DECAY),
@@ -33,6 +33,7 @@ VARIANTS = {
   'quantized_all_reduce+8_workers': ('quantized_all_reduce', {}, 8),
   'error_feedback': ('error_feedback', {}, 4),
   'error_feedback+non_iid': ('error_feedback', {'non_iid': True}, 4),
+  'error_feedback+no_dual': ('error_feedback', {'non_iid': False}, 4),
   'error_feedback+delay': ('error_feedback', {'delay': 1}, 4),
   'compression': ('compression', {}, 3),
   'compression+non_iid': ('compression', {'non_iid': True}, 3),
@@ -71,6 +72,8 @@ def problem(kernel, workers, steps, seed, is_sparse):
 def expected_run(name, optimizer, options, workers, is_sparse):
   """A problem on which no rounding error changes a sign, and its models after each step."""
   steps = 3 * options.get('period', 8) if name == 'local_steps' else 12
+  if options.get('non_iid'):  # The gates open in the second window.
+    steps = 40 if name == 'local_steps' else 28
   kernel = (8, 12)
   if name == 'compression' and optimizer != 'sgd':
     kernel = (16, 256)
@@ -89,6 +92,8 @@ def expected_run(name, optimizer, options, workers, is_sparse):
       )
       models.append(method.x)
     if method.margin > 2e-5:
+      if options.get('non_iid'):
+        assert rms(method.duals['kernel'].h) > 0.01
       return start, curvatures, minima, each(lambda *x: np.stack(x), *models)
   raise AssertionError('every problem has a close decision')
 

@@ -223,6 +223,10 @@ class TracedOptimizer:
     """Whether the optimizer, or a function that it calls, has a collective over this axis."""
     return collectives.communicates(self._closed.jaxpr, axis_name)
 
+  def has_effects(self) -> bool:
+    """Whether the optimizer has a collective over any axis, or another effect."""
+    return bool(self._closed.effects)
+
   def has_micro_steps(self) -> bool:
     """Whether the optimizer has an `optax.MultiSteps`, other than one that counts modulo 1."""
     state = self._arguments.unflatten(self._args)[-1]
@@ -304,14 +308,17 @@ class TracedOptimizer:
     """The variables that hold a norm by which the optimizer clips."""
     return norms.clipping_norms(self._closed.jaxpr, self._known)
 
+  def gradients(self) -> PyTree:
+    """Returns the communicated gradients that the optimizer will get."""
+    return self._gradients.unflatten(self._args[: self._gradients.num_leaves])
+
   def clips(self) -> bool:
     """Whether the optimizer clips the gradient by a norm."""
     return bool(self._norms)
 
   def clip_by(self, norm: jax.Array) -> None:
     """Lets the optimizer clip as if its gradients had this norm."""
-    grads = self._gradients.unflatten(self._args[: self._gradients.num_leaves])
-    square = leaves.squared_norm(self._trained(grads))
+    square = leaves.squared_norm(self._trained(self.gradients()))
     is_known = (square > 0) & (square < jnp.inf)
     factor = jnp.where(is_known, norm * jax.lax.rsqrt(square), 1)
     self._norm_factor = jax.lax.stop_gradient(factor)

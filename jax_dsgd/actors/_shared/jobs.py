@@ -49,8 +49,7 @@ class Job:
     balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
       those of all sites by measured speed, and the `step` of `read` counts micro-batches.
     site_weights: across sites, the relative weight of each site's data in the gradient. With None
-      they are equal, except that `balance` without `takeover` weights them by speed. A site's own
-      Adam or Muon normalizes its weight away, unless the method has `non_iid=True`.
+      they are equal, except that `balance` without `takeover` weights them by speed.
   """
 
   method: (

@@ -14,7 +14,7 @@ from jax_dsgd.actors._sites.history import Change, History
 from jax_dsgd.actors._sites.learner import (
   Learner,
   Members,
-  warn_of_lost_weights,
+  require_weighted_mean,
 )
 from jax_dsgd.actors._sites.links import Quorum
 from jax_dsgd.actors._sites.roster import Roster
@@ -58,7 +58,7 @@ class Group:
     self.before_failure: Callable[[], str] = str
     self._learner = learner
     self._warns_of_weights = learner.site_weights is None
-    warn_of_lost_weights(learner)
+    require_weighted_mean(learner)
     self._quorum_id = 0
     self._labels = itertools.count(1)
     self._lost_at: dict[int, int] = {}  # by site, the furthest step of a loss

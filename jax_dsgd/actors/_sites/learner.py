@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import abc
 import functools
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -13,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import collectives, ledger, servers, transforms
-from jax_dsgd._internal import jaxprs, leaves, membership, tags
+from jax_dsgd import ledger, servers, transforms
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._shared import jobs
 
@@ -187,32 +186,18 @@ def row_shapes(learner: Learner, members: Members) -> Row:
   return learner.shapes | {'state': trace(learner.shapes['params'])[1]}
 
 
-def warn_of_lost_weights(learner: Learner) -> None:
-  """Warns if the optimizer inside one of the six methods cancels unequal `site_weights`."""
+def require_weighted_mean(learner: Learner) -> None:
+  """Raises `ValueError` for unequal `site_weights` under the vote, which has no memory."""
   if learner.site_weights is None or not np.ptp(learner.site_weights):
     return
-  everyone = tuple(range(learner.workers))
-  params, state = (
-    learner.shapes['params'],
-    row_shapes(learner, everyone)['state'],
+  state = row_shapes(learner, tuple(range(learner.workers)))['state']
+  has_memory = any(
+    leaves.our_fields(state, x) for x in ('residual', 'received')
   )
-  corrects_bias = leaves.our_fields(state, 'dual')
-  if corrects_bias or not membership.has_builtin_method(state):
-    return
-  axes = [(learner.axis_name, learner.workers)]
-  trace = jax.make_jaxpr(learner.method(everyone).update, axis_env=axes)
-  try:
-    with collectives.cut_axis(learner.axis_name):
-      program = trace(params, state, params).jaxpr
-  except (TypeError, ValueError):  # It needs extra arguments.
-    return
-  scopes = ' '.join(
-    {str(x.source_info.name_stack) for x in jaxprs.equations(program)}
-  )
-  if any(x.get('normalized') for x in tags.read_counts(tags.LEAVES, scopes)):
-    logging.getLogger('jax_dsgd.actors').warning(
-      "each site's optimizer normalizes its steps, which cancels site_weights; use a method with "
-      'non_iid=True'
+  if membership.has_builtin_method(state) and not has_memory:
+    raise ValueError(
+      'site_weights must be equal under sign_momentum, where each site has one vote, got '
+      f'{list(learner.site_weights)}; use error_feedback'
     )
 
 

@@ -12,6 +12,7 @@ from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
 from jax_dsgd.transforms._methods import (
   compressed_updates,
+  gate,
   quantized,
   round_gain,
   shared_moments,
@@ -29,11 +30,11 @@ _REFRESH = 100  # the default of `wrap_optimizer`
 _COPIES = {
   'dense': 0,
   'sign_momentum': 0,
-  'error_feedback': 1,
-  'compression': 1,
+  'error_feedback': 2,
+  'compression': 2,
   'quantized_all_reduce': 1,
-  'gossip': 3,
-  'local_steps': 6,
+  'gossip': 4,
+  'local_steps': 7,
 }
 
 
@@ -61,7 +62,7 @@ class Candidate(NamedTuple):
       return optax.chain(mean, optimizer)
     if self.method == 'quantized_all_reduce':
       return quantized.quantized_all_reduce(optimizer, axis_name=axis_name)
-    options: dict[str, Any] = {'non_iid': True} if self.non_iid else {}
+    options: dict[str, Any] = {}
     if self.four_bits:
       options['compressor'] = compressors.scaled_blocks(4)
     if self.period > 1:
@@ -78,7 +79,7 @@ class Candidate(NamedTuple):
   @property
   def copies(self) -> int:
     """The most float32 copies of the model that it adds to the optimizer's state."""
-    return _COPIES[self.method] + self.non_iid
+    return _COPIES[self.method]
 
   def traffic(
     self, shapes: list[tuple[Any, ...]], workers: int, steps: int
@@ -88,19 +89,20 @@ class Candidate(NamedTuple):
       return Traffic(0.0, 0.0)
     sizes = np.array([math.prod(x) for x in shapes], float)
     part = shared_moments.part_size(shapes, sizes.sum(), self.period, RECIPE)
+    if self.method != 'sign_momentum':
+      sums = RECIPE.gate_sums // gate.count_turns(self.period, RECIPE)
+      part += (2 * sums + 4) * len(sizes) + 2
     messages = self._messages(sizes, part, workers, steps)
-    if self.non_iid:
-      messages.append(_all_reduce(8 * len(sizes), workers))
     return Traffic(*(np.sum(messages, 0) / self.period).tolist())
 
   def _messages(
-    self, sizes: np.ndarray, margins: int, workers: int, steps: int
+    self, sizes: np.ndarray, numbers: int, workers: int, steps: int
   ) -> list[Traffic]:
-    """Returns those of one exchange, which carry so many margins of the second moments."""
+    """Returns those of one exchange, on which so many numbers ride."""
     one_bit = sizes.sum() / 8
     sample = Traffic(RECIPE.samples / 4, 1)  # for the gain
-    # A margin takes one byte to its owner and two back, as does an exponent per owner.
-    rider = Traffic(3 * (workers - 1) * (math.ceil(margins / workers) + 1), 0)
+    # A number takes one byte to its owner and two back, as does an exponent per owner.
+    rider = Traffic(3 * (workers - 1) * (math.ceil(numbers / workers) + 1), 0)
     if self.method == 'dense':
       chunk = 16 * one_bit / workers
       scatter = Traffic((workers - 1) * chunk, workers - 1)
@@ -113,13 +115,13 @@ class Candidate(NamedTuple):
       sizes.tolist(), workers, 0.01, RECIPE
     ):
       bits = np.where(sizes >= RECIPE.sparse_from, _LARGEST_BITS, 1)
-      return [_gather(float(bits @ sizes) / 8 + margins, workers), sample]
+      return [_gather(float(bits @ sizes) / 8 + numbers, workers), sample]
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
       refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
       dense = np.array(_all_reduce(32 * one_bit, workers))
-      return [Traffic(one_bit + margins, 1)] * degree + [
+      return [Traffic(one_bit + numbers, 1)] * degree + [
         Traffic(*dense * refreshes / steps)
       ]
     if self.method == 'sign_momentum':

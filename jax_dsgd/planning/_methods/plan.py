@@ -139,8 +139,8 @@ def plan_method(
     bandwidth: the bytes per second of one worker's link; 10 Gbit/s are 1.25e9.
     round_trip: the seconds of a round trip between two workers, as `ping` reports it.
     memory: the bytes per worker that a method may add to the optimizer's state; None for no limit.
-    non_iid: whether the workers' data differ. Methods that compress updates then get it too.
-      `sign_momentum` has no correction for such data, and is left out.
+    non_iid: whether the workers' data differ. `sign_momentum` has no correction for such data,
+      and is then left out.
     overlap: the share of `step_seconds` during which a dense all-reduce can already run, by default
       the backward pass. Divide it by the number of micro-batches that you accumulate.
 

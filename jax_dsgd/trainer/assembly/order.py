@@ -44,8 +44,7 @@ def warn_of_late_optimizer(
     warnings.warn(
       f'config.algorithm: error feedback with {mean["compressor"]["name"]} delays the gradients, '
       f'so {optimizer} after it trains poorly; run the optimizer first, with the algorithm '
-      'error_feedback for signs, or compression for top-k. If the workers have different data, '
-      'also set non_iid=True there: without it, this order is the better one',
+      'error_feedback for signs, or compression for top-k',
       stacklevel=2,
     )
 

@@ -83,8 +83,7 @@ FIELDS = {
     kinds.POSITIVE._replace(per_worker=True),
     None,
     "Across sites: the relative weight of each site's data in the gradient. Without it, `balance` "
-    'weights sites that read only their own data by speed. With Adam or Muon, it needs '
-    '`non_iid=True`.',
+    'weights sites that read only their own data by speed.',
     may_change=True,
   ),
 }

@@ -106,10 +106,8 @@ class Engine(loop.Engine):
     config = self.experiment.config
     drift, method = line.get('client_drift', 0.0), config['algorithm']
     is_vote = method['name'] == 'sign_momentum'
-    if method['name'] != 'quantized_all_reduce':
-      self.monitor.observe_skew(
-        drift, drift, method.get('non_iid', False), is_vote
-      )
+    if is_vote:
+      self.monitor.observe_skew(drift, drift, is_vote)
     by_step = [self._sites.losses.pop(step) for step in range(start, end)]
     # A site that is no member stands in with the mean of the others.
     means = [np.mean([*x.values()], dtype=np.float64) for x in by_step]

@@ -63,7 +63,8 @@ def source(experiment: build.Experiment) -> Source | None:
     state = _state_shapes(
       before, build.algorithm_of(before, range(workers.count))
     )
-    state = stored_nodes.without_added(state)  # No optimizer is in them.
+    # No optimizer is in the nodes that an earlier format lacks.
+    state = stored_nodes.nearest_tree({'state': state}, readers)[0]['state']
     for name, x in initial.by_name({'state': state}).items():
       if x.size and name not in readers:
         raise ValueError(

@@ -175,19 +175,15 @@ def correct(
   if control_field(extra, 'active') is not None:
     raise ValueError(
       'correct_bias: the dual variables sum to 0 only if every worker takes part, so '
-      'non_iid=True cannot run with control.active, as under a policy'
+      'it cannot run with control.active, as under a policy'
     )
   held_back = _held_back(state.exchange, params, is_gossip)
   dual = state.dual
-  scales = _by_leaf(state.scales, dual)
+  scales = by_leaf(state.scales, dual)
   for tree in held_back if anticipate else ():
     dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, tree)
-  is_copy = _is_copy(state, axis_name)
-  corrected = jax.tree.map(
-    lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype),
-    leaves.communicated(updates, params),
-    dual,
-  )
+  updates = add_dual(state, dual, updates, axis_name)
+  corrected = leaves.pruned(updates, dual)
 
   # The user's guards come later, so these sizes must survive a NaN themselves.
   def finite_square(g):
@@ -198,10 +194,32 @@ def correct(
 
   references = leaves.nodes(state.exchange, memories.ReferenceState)
   pending = [*held_back, *(x.received for x in references if is_gossip)]
-  return leaves.merge(corrected, updates), Sizes(
+  return updates, Sizes(
     gradient=jax.tree.map(finite_square, corrected),
     lag=jax.tree.map(lag, corrected, *pending),
   )
+
+
+def add_dual(state: Any, dual: PyTree, grads: PyTree, axis_name: str) -> PyTree:
+  """Returns g + h in the leaves that have an h, unless the state is invalid."""
+  is_ignored = is_invalid(state, axis_name)
+  corrected = jax.tree.map(
+    lambda h, g: (g + jnp.where(is_ignored, 0, h)).astype(g.dtype),
+    dual,
+    leaves.pruned(grads, dual),
+  )
+  return leaves.merge(corrected, grads)
+
+
+def differences(
+  steps: PyTree, result: PyTree, exchange_states: tuple[Any, Any]
+) -> PyTree:
+  """Returns u - (e' - e) - v, which sums to 0 over the workers."""
+  found = optax.tree.sub(leaves.at_least_float32(steps), result)
+  for old, new in zip(*map(_residuals, exchange_states), strict=True):
+    unsent = optax.tree.sub(*(leaves.pruned(x, steps) for x in (new, old)))
+    found = optax.tree.sub(found, unsent)
+  return found
 
 
 def ascend(
@@ -232,10 +250,10 @@ def ascend(
   # One all-reduce gives the scales, and tells all workers if any row is a copy.
   step_squares = _as_vector(jax.tree.map(_mean_square, steps))
   gradient_squares, lags = (_as_vector(leaves.pruned(x, steps)) for x in sizes)
-  numbers = _by_leaf(np.arange(state.scales.size), state.dual)
+  numbers = by_leaf(np.arange(state.scales.size), state.dual)
   places = np.array(jax.tree.leaves(leaves.pruned(numbers, steps)))
   old_scales = state.scales[places]
-  is_copy = jnp.float32(_is_copy(state, axis_name))
+  is_copy = jnp.float32(is_invalid(state, axis_name))
   calmed = _calmed(gradient_squares, step_squares, lags, old_scales, gain)
   own = (calmed, step_squares, is_copy)
   gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
@@ -243,18 +261,11 @@ def ascend(
     gain * jnp.sqrt(gradient_squares / step_squares), old_scales
   )
 
-  # These differences sum to 0 over the workers.
-  difference = optax.tree.sub(steps, result)
-  for old, new in zip(*map(_residuals, exchange_states), strict=True):
-    unsent = optax.tree.sub(
-      leaves.pruned(new, steps), leaves.pruned(old, steps)
-    )
-    difference = optax.tree.sub(difference, unsent)
   dual = jax.tree.map(
     lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
     leaves.pruned(state.dual, steps),
-    _by_leaf(scales, steps),
-    difference,
+    by_leaf(scales, steps),
+    differences(steps, result, exchange_states),
   )
   owner = collectives.worker_index(axis_name) + 1
   return state._replace(
@@ -301,14 +312,15 @@ def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
   ]
 
 
-def _by_leaf(values: Any, like: PyTree) -> PyTree:
+def by_leaf(values: Any, like: PyTree) -> PyTree:
+  """Returns a tree with one of the values in each leaf."""
   return jax.tree.unflatten(jax.tree.structure(like), list(values))
 
 
-def _is_copy(state: BiasState, axis_name: str) -> jax.Array:
-  """Whether the state was another worker's, as after a resume from one row."""
+def is_invalid(state: Any, axis_name: str) -> jax.Array:
+  """Whether the state is not this worker's, as after a resume from one row."""
   owner = state.row_owner
-  return (owner > 0) & (owner != collectives.worker_index(axis_name) + 1)
+  return (owner != 0) & (owner != collectives.worker_index(axis_name) + 1)
 
 
 def _mean_square(x: jax.Array) -> jax.Array:

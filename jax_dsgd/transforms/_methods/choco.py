@@ -56,9 +56,8 @@ def mix_with_neighbors(
   recipe: Recipe,
   compressor: compressors.Compressor | None,
   topology: Graph | None,
-  non_iid: bool,
-) -> tuple[optax.GradientTransformationExtraArgs, Callable[[], int]]:
-  """Returns CHOCO gossip on a graph of the axis's workers, and a function for its degree.
+) -> tuple[optax.GradientTransformationExtraArgs, Callable[[], Any]]:
+  """Returns CHOCO gossip on a graph of the axis's workers, and a function for that graph.
 
   The keyword `header` of its `update` travels to one neighbor. The header that arrives is paired
   with the channel's state, unless no permutation of the graph moves all workers.
@@ -94,11 +93,11 @@ def mix_with_neighbors(
     return sent.map(lambda pair: (pair[0], pools.restore(pair[1])[1]))
 
   def consensus_rate(traits):
-    # Normalized steps take c = 1 with `non_iid`, without compression, or with Muon's signs.
+    # Normalized steps take c = 1 without compression, or with Muon's signs.
     if compressor is None:
-      mixes_fully = non_iid or any(x.is_any_muon for x in traits)
+      mixes_fully = any(x.is_any_muon for x in traits)
     else:
-      mixes_fully = non_iid or compressor.name == compressors.identity().name
+      mixes_fully = compressor.name == compressors.identity().name
     if not traits or (mixes_fully and not any(x.is_linear for x in traits)):
       return 1.0
     overshoots = np.linalg.eigvalsh(graph().matrix())[0] < -1e-6
@@ -142,11 +141,8 @@ def mix_with_neighbors(
       memory=memory, channel=(state.channel, arrived), bytes_sent=meter
     )
 
-  def count_neighbors():
-    return len(graph().rounds[0].destinations)
-
   init = mix(memories.reference()).init
-  return exchanges.with_row_owner(init, update, axis_name), count_neighbors
+  return exchanges.with_row_owner(init, update, axis_name), graph
 
 
 def _with_headers(

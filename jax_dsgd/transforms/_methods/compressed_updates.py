@@ -33,7 +33,7 @@ def compression(
   *,
   axis_name: str,
   fraction: float = 0.01,
-  non_iid: bool = False,
+  non_iid: bool | str = 'auto',
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
   state_dtype: jax.typing.DTypeLike | None = None,
@@ -55,15 +55,15 @@ def compression(
     axis_name: the name of the workers' axis.
     fraction: sets the size of a payload, which is about 20 * fraction bits per parameter.
       From about 0.05 on, that is enough for the signs of all entries.
-    non_iid: whether the workers' data differ; see `error_feedback`.
+    non_iid: see `error_feedback`.
     gain: see `error_feedback`.
-    compressor: your own sparsifier, in place of C, for all leaves and any number of workers. With
-      `non_iid`, also set `fraction` to the share of the entries that it sends.
+    compressor: your own sparsifier, in place of C, for all leaves and any number of workers. Also
+      set `fraction` to the share of the entries that it sends, which slows the dual variable.
     state_dtype: see `error_feedback`.
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
-    and e in float32.
+    e in float32, and the dual variable.
 
   Warns:
     UserWarning: in the same cases as `error_feedback`, and if `fraction` is below 0.008 for SGD
@@ -93,6 +93,7 @@ def compression(
     axis_name=axis_name,
     gain=gain,
     non_iid=non_iid,
+    anticipates=True,
     dual_gain=min(
       constants.dual_gain, constants.dual_gain_per_fraction * fraction
     ),
@@ -101,7 +102,11 @@ def compression(
   )
   signs = exchanges.mean_of_signs(method.name, axis_name, constants, None)
   for_many = dataclasses.replace(
-    method, exchange=signs, dual_gain=None, decay_residual=None
+    method,
+    exchange=signs,
+    anticipates=False,
+    dual_gain=None,
+    decay_residual=None,
   )
 
   def update(updates, state, params=None, **extra):
@@ -119,7 +124,7 @@ def error_feedback(
   optimizer: optax.GradientTransformation,
   *,
   axis_name: str,
-  non_iid: bool = False,
+  non_iid: bool | str = 'auto',
   delay: int = 0,
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
@@ -142,16 +147,17 @@ def error_feedback(
 
   The messages also carry the row and column means of the optimizer's second moments, so that all
   workers divide a rare word's gradient by the same number. If the optimizer clips by a norm, it
-  gets an estimate of the mean gradient's norm.
+  gets an estimate of the mean gradient's norm. While a leaf's gradients differ persistently between
+  the workers, a dual variable grows on each and cancels the difference, so the data may be non-IID.
 
   Take this method if `quantized_all_reduce` does not save enough bytes.
 
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
-    non_iid: whether the workers' data differ. Their normalized steps are then biased, which
-      `transforms.correct_bias` removes. It costs one more float32 copy of the model, and an
-      all-reduce of two numbers per leaf. `diagnostics` tells whether you need it.
+    non_iid: whether to keep the dual variable, which is one more float32 copy of the model. 'auto'
+      keeps it unless the optimizer is plain SGD and all workers hold one model. False saves that
+      memory, and lets the majority outweigh a faulty worker.
     delay: 0 applies the result of an exchange at once, and 1 applies it one step later. Each
       worker uses its own step meanwhile, so the models differ, and you should evaluate their mean.
       Across sites, the exchange then overlaps with the next gradient. On a mesh it does not, and
@@ -167,7 +173,7 @@ def error_feedback(
   Returns:
     A transform that leaves all workers with the same model. It sends 25 to 30 times fewer link
     bytes than a float32 all-reduce, if the model has at least 1,000 parameters per worker.
-    State: that of `optimizer`, and e in float32.
+    State: that of `optimizer`, e in float32, and the dual variable.
 
   Warns:
     UserWarning: if the optimizer sets the parameters itself, as a schedule-free one does; if it
@@ -266,7 +272,7 @@ def gossip(
   optimizer: optax.GradientTransformation,
   *,
   axis_name: str,
-  non_iid: bool = False,
+  non_iid: bool | str = 'auto',
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
   topology: choco.Graph | None = None,
@@ -287,8 +293,7 @@ def gossip(
   Args:
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
-    non_iid: whether the workers' data differ; see `error_feedback`. This adds a small
-      all-reduce, whose result is not needed until the next step.
+    non_iid: see `error_feedback`.
     gain: see `error_feedback`.
     compressor: your own quantizer, in place of C.
     topology: your own undirected graph, or a function from the number of workers to one, such
@@ -299,8 +304,8 @@ def gossip(
     then differ, so evaluate the mean. It sends one bit per entry to each neighbor. Compared with a
     float32 all-reduce, that is 21 to 32 times fewer link bytes on the ring, and about 15 times
     fewer on the expander graph.
-    State: that of `optimizer`, and two float32 copies of the model. In bfloat16 their rounding
-    errors would add up, so there is no `state_dtype`.
+    State: that of `optimizer`, two float32 copies of the model, and the dual variable. In bfloat16
+    their rounding errors would add up, so there is no `state_dtype`.
 
   >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -316,8 +321,8 @@ def gossip(
     Algorithms with Compressed Communication", arXiv 1902.00340.
   """
   constants = recipe.current.get()
-  mix, count_neighbors = choco.mix_with_neighbors(
-    axis_name, constants, compressor, topology, non_iid
+  mix, graph = choco.mix_with_neighbors(
+    axis_name, constants, compressor, topology
   )
   method = UpdatePipeline(
     name='gossip',
@@ -327,7 +332,7 @@ def gossip(
     gain=gain,
     non_iid=non_iid,
     mixes_models=True,
-    count_neighbors=count_neighbors,
+    graph=graph,
   )
   return in_every_step(method)
 
@@ -337,7 +342,7 @@ def local_steps(
   *,
   axis_name: str,
   period: int = 8,
-  non_iid: bool = False,
+  non_iid: bool | str = 'auto',
   gain: Gain = 'auto',
   compressor: compressors.Compressor | None = None,
   outer: rounds.Outer = 'auto',
@@ -362,7 +367,7 @@ def local_steps(
     optimizer: your optimizer, with the learning rate and weight decay of dense training.
     axis_name: the name of the workers' axis.
     period: the steps per round.
-    non_iid: whether the workers' data differ; see `error_feedback`.
+    non_iid: see `error_feedback`.
     gain: see `error_feedback`.
     compressor: see `error_feedback`.
     outer: 'auto' takes the outer settings for Muon if the optimizer has a `MuonState`. Pass 'muon'
@@ -373,8 +378,8 @@ def local_steps(
 
   Returns:
     A transform that needs `params`. The workers' models are equal at the end of a round. Sends
-    about what `error_feedback` sends, once per round. State: that of `optimizer`, and three float32
-    copies of the model; five with Muon.
+    about what `error_feedback` sends, once per round. State: that of `optimizer`, the dual
+    variable, and three float32 copies of the model; five with Muon.
 
   >>> tx = local_steps(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -398,7 +403,7 @@ def local_steps(
   slow = dataclasses.replace(constants, release=constants.slow_release)
   mean, slow_mean = (
     exchanges.mean_of_signs(name, axis_name, x, compressor)
-    for x in (slow if non_iid is True else constants, slow)
+    for x in (constants, slow)
   )
   dual_gains = {1: constants.dual_gain, **dict(constants.round_dual_gains)}
   method = UpdatePipeline(

@@ -89,7 +89,7 @@ def one_step_late(
     if _is_on_mesh(method.axis_name):
       warn_once()
     floats = leaves.communicated(params)
-    _, exchange = method.unpack_state(state.exchange)
+    agreement, exchange = method.unpack_state(state.exchange)
 
     # A program may load its weights after `init`, so the first step sets the anchor.
     is_first = exchanges.is_first_exchange(exchange_state(exchange))
@@ -99,17 +99,23 @@ def one_step_late(
 
     # The optimizer sees the anchor, so that its weight decay is equal on all workers.
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
-    grads, sizes = method.correct_gradient(updates, exchange, params, extra)
+    grads = method.correct_gradient(updates, exchange, params)
     traced = method.trace_optimizer(grads, state.inner, shared, extra)
     traits = traced.traits
-    method.divide_gradients(traced, grads, state.exchange)
+    method.divide_gradients(traced, updates, state.exchange)
     sharing, _ = method.share_statistics(
       traced, grads, state.norms, exchange_count(exchange)
     )
     step = traced.step()
     anchor = leaves.merge(trained_leaves(anchor, traits), start)
     steps, signs = method.apply_gain(
-      step.steps, grads, traced, state.exchange, extra, shared, is_delayed=True
+      step.steps,
+      updates,
+      traced,
+      state.exchange,
+      extra,
+      shared,
+      is_delayed=True,
     )
     own_steps = jax.tree.map(
       lambda x, u, gained: u if x.is_any_muon else gained,
@@ -120,12 +126,14 @@ def one_step_late(
     step = step._replace(steps=steps)
     change_of = functools.partial(_external_change, method.recipe)
     changes = jax.tree.map(change_of, floats, anchor, steps)
-    arguments = (step, signs, sharing), traits, changes, shared, sizes, extra
+    arguments = (step, signs, sharing), traits, changes, shared, extra
     advance = functools.partial(_advance_anchor, method, *arguments)
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    carry = anchor, state.exchange, sharing.take(step.state), state.norms
+    exchange = method.observe_gradient(grads, traits, exchange)
+    packed = method.pack_state(agreement, exchange)
+    carry = anchor, packed, sharing.take(step.state), state.norms
     new_anchor, stored, moments, norms = run_if(jnp.array(True), advance, carry)
 
     # Nothing below may read the loop's results, or the step would wait for them.
@@ -152,7 +160,6 @@ def _advance_anchor(
   traits: PyTree,
   changes: PyTree,
   params: PyTree,
-  sizes: Any,
   extra: dict[str, Any],
   carry: tuple[Any, ...],
 ) -> tuple[Any, ...]:
@@ -174,22 +181,10 @@ def _advance_anchor(
     lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
   )
 
-  # A dual variable cannot cancel an external change, so it pauses in a leaf that sends one.
-  if sizes is not None:
-    gradient = jax.tree.map(
-      _times_step_share, sizes.gradient, step.steps, changes
-    )
-    sizes = sizes._replace(gradient=gradient)
-
   extra = method.attach_signs(extra, signs)
+  shared = sharing, sharing.margins(moments), norms
   sent, averages = method.send_steps(
-    steps,
-    traits,
-    exchange,
-    params,
-    sizes,
-    extra,
-    (sharing, sharing.margins(moments), norms),
+    steps, traits, exchange, params, extra, shared
   )
   anchor = optax.tree.add(add_decay(anchor, decay), sent.result)
   stored = method.pack_state(agreement, sent.state)
@@ -212,14 +207,6 @@ def _external_change(
   gap = x - anchor
   is_changed = abs(gap) > explained + jnp.finfo(x.dtype).eps * abs(anchor)
   return jnp.where(is_changed, gap - largest * jnp.sign(gap), 0)
-
-
-def _times_step_share(
-  square: jax.Array, step: jax.Array, change: jax.Array
-) -> jax.Array:
-  """Returns square |step|^2 / (|step|^2 + |change|^2)."""
-  own, other = leaves.squared_norm(step), leaves.squared_norm(change)
-  return square * jnp.where(other > 0, own / (own + other), 1)
 
 
 def _is_on_mesh(axis_name: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import warnings
@@ -125,6 +126,26 @@ def trained_leaves(tree: PyTree, traits: PyTree) -> PyTree:
   """Returns the communicated leaves that are not frozen; None elsewhere."""
   moving = jax.tree.map(lambda x: None if x.is_frozen else x, traits)
   return leaves.pruned(tree, moving)
+
+
+def is_known_linear(optimizer: optax.GradientTransformation) -> bool:
+  """Whether an optimizer is plain SGD in all leaves, whatever the parameters.
+
+  The result decides the tree of a state. So it depends neither on the parameters, for which optax
+  may pass a placeholder, nor on whether the caller has bound an axis that the optimizer uses.
+  """
+  found = []
+
+  def trace(x):
+    state = optimizer.init(x)
+    traced = introspection.TracedOptimizer(optimizer, x, state, x, {})
+    if not (traced.has_effects() or leaves.nodes(state, optax.MaskedState)):
+      found.append(traced.traits)
+
+  # The optimizer may need its own parameters, extra arguments or an axis.
+  with contextlib.suppress(Exception):
+    jax.eval_shape(trace, jax.ShapeDtypeStruct((2, 2), 'float32'))
+  return any(x.is_normalized is False and not x.is_limited for x in found)
 
 
 def check_gain(name: str, gain: Gain) -> None:

@@ -1,6 +1,6 @@
 """The stages of the methods that compress updates, in their order.
 
-    1  correct the gradient      with `non_iid`
+    1  correct the gradient      see `dual`
     2  run the optimizer         without its weight decay; see `shared_norm` for its clipping
     3  apply the gain            see `step_gain`
     4  exchange the steps        see `sender`, and `statistics` for what rides along
@@ -13,19 +13,22 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeGuard
 
 import jax
 import jax.numpy as jnp
 import optax
+from scipy.sparse import csgraph
 
-from jax_dsgd import collectives
+from jax_dsgd import collectives, topologies
 from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._gradients import bias, mean_norm
 from jax_dsgd.transforms._methods import (
+  dual,
+  gate,
   optimizer_traits,
   residual_decay,
   sender,
@@ -45,28 +48,32 @@ class UpdatePipeline(sender.Sender):
     name: the method's name, for errors and warnings.
     optimizer: the user's optimizer.
     gain: the user's argument `gain`.
-    non_iid: whether a dual variable corrects the gradient.
+    non_iid: the user's argument `non_iid`.
+    anticipates: whether the residual corrects the gradient too, as it must if entries wait long.
     dual_gain: the step size of the dual variable; None for that of the recipe.
     state_dtype: the dtype in which the residual is stored; None for float32.
     decay_residual: the rule that is applied to the residual before each exchange.
     is_vote: whether the exchange is a vote, which measures the gain itself.
-    count_neighbors: returns the number of a worker's neighbors, if it does not hear from all.
+    graph: returns the topology, if a worker does not hear from all others.
   """
 
   name: str
   optimizer: optax.GradientTransformation
   gain: optimizer_traits.Gain
-  non_iid: bool = False
+  non_iid: bool | str = False
+  anticipates: bool = False
   dual_gain: float | None = None
   state_dtype: Any = None
   decay_residual: residual_decay.Rule | None = None
   is_vote: bool = False
-  count_neighbors: Callable[[], int] | None = None
+  graph: Callable[[], topologies.Topology] | None = None
 
   def __post_init__(self):
     name = self.name
     checks.transform(f'{name}: optimizer', self.optimizer)
-    checks.instance(f'{name}: non_iid', self.non_iid, bool, 'True or False')
+    if self.non_iid != 'auto':
+      kinds = "'auto', True or False"
+      checks.instance(f'{name}: non_iid', self.non_iid, bool, kinds)
     optimizer_traits.check_gain(name, self.gain)
     if self.state_dtype is not None:
       dtype = getattr(self.state_dtype, '__name__', str(self.state_dtype))
@@ -77,10 +84,19 @@ class UpdatePipeline(sender.Sender):
     """The number of workers on the bound axis."""
     return collectives.worker_count(self.axis_name)
 
+  @property
+  def has_drift(self) -> bool:
+    """Whether the workers' models move apart between exchanges."""
+    return bool(self.period) or self.mixes_models
+
   def init_sender(self, params: PyTree) -> SenderState:
     """Returns the state of stages 1 and 4."""
     state = _cast_residual(self.state_dtype, super().init_sender(params))
-    return bias.init(params, state) if self.non_iid else state
+    has_dual = self.non_iid
+    if has_dual == 'auto' and not self.has_drift:
+      # The mean of linear steps is the dense step on any data.
+      has_dual = not optimizer_traits.is_known_linear(self.optimizer)
+    return dual.init_dual(params, state, self.recipe) if has_dual else state
 
   def init_state(self, params: PyTree) -> Any:
     """Returns the packed states of the gain and of the sender."""
@@ -96,13 +112,28 @@ class UpdatePipeline(sender.Sender):
     return (None, packed) if self.is_vote else packed
 
   def correct_gradient(
-    self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
-  ) -> tuple[PyTree, bias.Sizes | None]:
-    """Stage 1: adds the dual variable to the gradient, and returns `sizes` for `bias.ascend`."""
-    if not self.non_iid:
-      return grads, None
-    options = {'anticipate': not self.period, 'is_gossip': self.mixes_models}
-    return bias.correct(state, grads, params, extra, self.axis_name, **options)
+    self, grads: PyTree, state: SenderState, params: PyTree
+  ) -> PyTree:
+    """Stage 1: adds the dual variable to the gradient."""
+    if not self._corrects(state):
+      return grads
+    residual = sender.residual_of(state) if self.anticipates else None
+    return dual.correct(state, grads, residual, self.axis_name)
+
+  def observe_gradient(
+    self, grads: PyTree, traits: PyTree, state: SenderState
+  ) -> SenderState:
+    """Stage 1: shows the corrected gradient to the gate."""
+    if not self._corrects(state):
+      return state
+    trained = optimizer_traits.trained_leaves(grads, traits)
+    return dual.observe(state, trained, self.recipe)
+
+  def _corrects(self, state: SenderState) -> TypeGuard[dual.DualState]:
+    is_real = self.workers > 1 and not tags.is_shape_only_trace.value
+    return (
+      is_real and isinstance(state, dual.DualState) and state.scales.size > 0
+    )
 
   def trace_optimizer(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
@@ -155,6 +186,8 @@ class UpdatePipeline(sender.Sender):
     grads = optimizer_traits.trained_leaves(grads, traced.traits)
     size = optax.tree.size(grads)
     moments, message, senders = [], None, workers
+    if self.graph and workers > 1:
+      senders = min(len(self.graph().rounds[0].destinations) + 1, workers)
     if workers == 1 or not size or traced.communicates(self.axis_name):
       pass
     elif tags.is_shape_only_trace.value:
@@ -163,8 +196,6 @@ class UpdatePipeline(sender.Sender):
         traced.clip_by(jnp.sqrt(leaves.squared_norm(mean)))
     else:
       moments = traced.second_moments()
-      if self.count_neighbors:
-        senders = min(self.count_neighbors() + 1, workers)
       if traced.clips():
         message = shared_norm.norm_message(grads, exchanges, recipe)
         # The norm of one micro-batch says nothing about a spike in their mean.
@@ -206,14 +237,17 @@ class UpdatePipeline(sender.Sender):
     params: PyTree,
     is_delayed: bool = False,
   ) -> tuple[PyTree, step_gain.SignSample | None]:
-    """Stage 3: lengthens the steps that averaging will shorten, and samples signs to compare."""
+    """Stage 3: lengthens the steps that averaging will shorten, and samples signs to compare.
+
+    As in `divide_gradients`, `grads` lack the dual variable, which would hide the rare rows.
+    """
     traits = traced.traits
     if self.workers == 1 or tags.is_shape_only_trace.value:
       return step_gain.scale_steps(steps, traits, None), None
     recipe = self.recipe
     active = control_field(extra, 'active')
     is_active = True if active is None else jnp.asarray(active, bool)
-    units = step_gain.in_units(grads, traced)
+    units = step_gain.in_units(traced)
     if self.is_vote:
       signs = vote.agreement_sample(
         (units, steps), traits, is_active, self.axis_name, recipe
@@ -257,7 +291,6 @@ class UpdatePipeline(sender.Sender):
     traits: PyTree,
     state: SenderState,
     params: PyTree,
-    sizes: Any,
     extra: dict[str, Any],
     shared: tuple[statistics.Sharing, jax.Array, shared_norm.NormState],
     can_overlap: bool = False,
@@ -268,22 +301,55 @@ class UpdatePipeline(sender.Sender):
     if self.decay_residual and not tags.is_shape_only_trace.value:
       floats = leaves.pruned(steps, traits)
       state = sender.map_residual(self.decay_residual, traits, state, floats)
+
+    # The statistics and the dual variable's numbers ride on the exchange.
     sharing, margins, norms = shared
-    active = control_field(extra, 'active')
-    rider, arrive = sharing.depart(
-      margins, norms, exchange_count(state), active
-    )
+    active, count = control_field(extra, 'active'), exchange_count(state)
+    report, terms = [], None
+    if ascent := self._ascent(state, traits, sharing.senders, active):
+      state, report, terms = ascent.propose(state, steps)
+    vectors = [*report, *sharing.vectors(margins, count)]
+    rider = statistics.as_rider(vectors, terms, active)
     sent = self.send(steps, traits, state, params, extra, can_overlap, rider)
+    means, terms = statistics.from_rider(sent.rider, vectors, terms)
+    report, means = means[: len(report)], means[len(report) :]
+
     new_state = sent.state
-    if isinstance(state, bias.BiasState) and sent.own is not None:
+    if ascent and sent.own is not None:
       result = leaves.pruned(sent.result, sent.own)
-      states = sender.exchange_state(state), sender.exchange_state(new_state)
-      rate = self.recipe.dual_gain if self.dual_gain is None else self.dual_gain
-      new_state = bias.ascend(
-        state, sent.own, result, states, sizes, rate, self.axis_name
-      )._replace(exchange=new_state.exchange)
+      states = state.exchange, new_state.exchange
+      differences = bias.differences(sent.own, result, states)
+      new_state = ascent.ascend(new_state, differences, result, report, terms)
+    before = statistics.Averages(own=margins, targets=margins, norms=norms)
+    after = sharing.averages(before, means, count)
+    if active is not None:
+      after = leaves.select(active, after, before)
     new_state = _cast_residual(self.state_dtype, new_state)
-    return sent._replace(state=new_state), arrive(sent.rider)
+    return sent._replace(state=new_state), after
+
+  def _ascent(
+    self, state: SenderState, traits: PyTree, senders: int, active: Any
+  ) -> dual.Ascent | None:
+    """Returns how the dual variable moves in this exchange; None if it does not."""
+    if senders == 1 or not self._corrects(state):
+      return None
+    hops = 1
+    if self.graph:
+      hops = int(csgraph.shortest_path(self.graph().matrix() > 0).max())
+    # Under gossip, a worker without a step still mixes its model.
+    is_active = active is None or self.mixes_models or jnp.asarray(active, bool)
+    return dual.Ascent(
+      recipe=self.recipe,
+      axis_name=self.axis_name,
+      traits=traits,
+      step_size=self.dual_gain or self.recipe.dual_gain,
+      has_drift=self.has_drift,
+      count=exchange_count(state),
+      turns=gate.count_turns(self.period or 1, self.recipe),
+      senders=senders,
+      hops=hops,
+      is_active=is_active,
+    )
 
   def count_leaves(self, traits: PyTree) -> dict[str, int]:
     """Returns the numbers of leaves that `audit` prints, with the kinds that the stages use."""

@@ -69,7 +69,7 @@ def gains_by_entry(
   params: PyTree,
   least: Any,
 ) -> PyTree:
-  """Returns the gain of each leaf or entry."""
+  """Returns the gain of each leaf or entry, given the gradients without the dual variable."""
   traits, recipe = traced.traits, method.recipe
   gains = method.estimate_gains(state.opposite_signs)
 

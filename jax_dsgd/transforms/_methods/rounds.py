@@ -20,8 +20,8 @@ linearly from 1 over 64 rounds or 512 steps, whichever ends first, and r never e
 SGD with momentum uses the same b, but divides its local steps by a' instead of a, and multiplies p
 by a' / a. Here a' is 1 up to a period of 2, and rises linearly to 1.6 at a period of 8.
 
-An exchange adds 0.3 of the residual instead of half with Muon, with `non_iid`, and with a measured
-gain up to a period of 4.
+An exchange adds 0.3 of the residual instead of half with Muon, and with a measured gain up to a
+period of 4.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def in_rounds(
     # Correct the gradient, and run the optimizer.
     exchange = state.outer[1]
     own = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
-    grads, sizes = method.correct_gradient(updates, exchange, params, extra)
+    grads = method.correct_gradient(updates, exchange, params)
     traced, step, inner, sharing = _run_optimizer(
       method, grads, state, params, own
     )
@@ -149,7 +149,7 @@ def in_rounds(
         signs = round_gain.sample_signs(method, traits, grads, step.steps)
     if signs is not None:
       gain = round_gain.gains_by_entry(
-        method, measured, traced, step, grads, params, gain
+        method, measured, traced, step, updates, params, gain
       )
     steps = step_gain.scale_steps(step.steps, traits, gain)
     steps = add_decay(steps, step.decay)
@@ -161,7 +161,9 @@ def in_rounds(
     local = leaves.merge(shorter, leaves.merge(steps, step.updates))
 
     if has_server:
-      sharing = dataclasses.replace(sharing, moments=[], norm_message=None)
+      sharing = dataclasses.replace(
+        sharing, moments=[], norm_message=None, senders=1
+      )
     # Inside the loop that ends a round, the margins would take three copies of the model on GPUs.
     margins = sharing.margins(sharing.take(optimizer_state))
     shared = sharing, margins, norms
@@ -181,7 +183,7 @@ def in_rounds(
       common = settings(exchange_count(state)).outer_gain
       sender = senders[is_muon or (is_short and signs is not None)]
       sent, averages = sender.send_steps(
-        delta, traits, state, anchor, sizes, extra, shared
+        delta, traits, state, anchor, extra, shared
       )
       rescaled = jax.tree.map(
         lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
@@ -195,7 +197,9 @@ def in_rounds(
     rounds = _as_local_steps(method, settings, (local, inner), send)
     if not has_server:
       nothing = statistics.Averages(margins, margins, norms), measured
-      state = _carrying(state, collectives.vary_like_any(nothing, rounds_done))
+      nothing = collectives.vary_like_any(nothing, rounds_done)
+      exchange = method.observe_gradient(grads, traits, exchange)
+      state = _carrying(state, exchange, nothing)
     updates, state = rounds.update(updates, state, params, **extra)
     if not has_server:
       state = _apply_averages(state, sharing)
@@ -207,9 +211,9 @@ def in_rounds(
   return Transform(init, update)
 
 
-def _carrying(state: Any, found: Any) -> LocalStepsState:
+def _carrying(state: Any, sender: SenderState, found: Any) -> LocalStepsState:
   """Gives the outer state a place in which the end of a round leaves what it has found."""
-  first, sender, *others = state.outer
+  first, _, *others = state.outer
   return state._replace(outer=(first, with_channel(sender, found), *others))
 
 
@@ -221,7 +225,7 @@ def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
   inner = statistics.put(sharing.fit(sharing.take(inner), averages), inner)
   inner = inner, leaves.select(state.step == 0, averages.norms, norms), gain
   inner = inner if slow is None else (slow, inner)
-  return _carrying(state._replace(inner=inner), ())
+  return _carrying(state._replace(inner=inner), state.outer[1], ())
 
 
 def _split_inner(inner: Any) -> tuple[Any, Any]:

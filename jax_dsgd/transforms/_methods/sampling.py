@@ -71,17 +71,17 @@ def sketch(tree: PyTree, count: int, draw: jax.Array) -> jax.Array:
   start = draw.astype(jnp.uint32) * np.uint32(0x85EBCA6B)
   offset = 0
   for x in jax.tree.leaves(tree):
-    of_leaf = _signed_sums(count, x.astype('f4'), start + np.uint32(offset))
+    of_leaf = signed_sums(count, x.astype('f4'), start + np.uint32(offset))
     sums += jnp.roll(of_leaf, offset % count)
     offset = (offset + x.size) % 2**32
   return sums
 
 
 @functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
-def _signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
+def signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
   """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
   if whole := shards.unsharded(x):
-    sums = functools.partial(_signed_sums, count)
+    sums = functools.partial(signed_sums, count)
     on_auto_axes: Any = jax.sharding.auto_axes(sums, out_sharding=whole)
     return on_auto_axes(x, start)
   for axis in range(x.ndim):

@@ -1,6 +1,6 @@
 """Sends a tree through a method's exchange, and keeps the state that all six methods have.
 
-That state is nested: [BiasState around] DriftState around OwnedState around ExchangeState.
+That state is nested: [DualState around] DriftState around OwnedState around ExchangeState.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ import optax
 from jax_dsgd import collectives, exchange, ledger
 from jax_dsgd._internal import leaves, tags
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import drift
+from jax_dsgd.transforms._methods import drift, dual
 from jax_dsgd.transforms._methods.exchanges import OwnedState
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe, current
 
-SenderState = bias.BiasState | drift.DriftState
+SenderState = dual.DualState | drift.DriftState
 
 
 class Sent(NamedTuple):
@@ -165,9 +164,9 @@ def _replace(state: SenderState, **fields: Any) -> SenderState:
 
 
 def _drift_state(state: SenderState) -> drift.DriftState:
-  return state.exchange if isinstance(state, bias.BiasState) else state
+  return state.exchange if isinstance(state, dual.DualState) else state
 
 
 def _replace_drift_state(state: SenderState, new: Any) -> SenderState:
-  is_wrapped = isinstance(state, bias.BiasState)
+  is_wrapped = isinstance(state, dual.DualState)
   return state._replace(exchange=new) if is_wrapped else new

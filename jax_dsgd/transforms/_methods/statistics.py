@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, exchange
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import shards
 from jax_dsgd._internal.optimizers.introspection import SecondMoment
 from jax_dsgd.transforms._methods import shared_moments, shared_norm
 from jax_dsgd.transforms._methods.recipe import Recipe
@@ -63,38 +62,25 @@ class Sharing:
     part = shared_moments.part_size(shapes, self.size, self.period, self.recipe)
     return shared_moments.margins(self.moments, arrays, part)
 
-  def depart(
-    self,
-    margins: jax.Array,
-    norms: shared_norm.NormState,
-    count: jax.Array,
-    is_active: Any,
-  ) -> tuple[Any, Callable[[Any], Averages]]:
-    """Returns the rider of an exchange, and a function that reads it once it has arrived."""
-    before = Averages(own=margins, targets=margins, norms=norms)
-    turn = count % len(margins)
+  def vectors(self, margins: jax.Array, count: jax.Array) -> list[jax.Array]:
+    """Returns what rides on an exchange."""
     vectors = [] if self.norm_message is None else [self.norm_message]
-    vectors += [margins[turn]] if self.moments else []
-    if not vectors:
-      return (), lambda _: before
+    return vectors + ([margins[count % len(margins)]] if self.moments else [])
 
-    def arrive(rider):
-      pairs = zip(rider.vectors, vectors, strict=True)
-      means = [shards.replicated(x).ravel()[: y.size] for x, y in pairs]
-      after = before
-      if self.moments:
-        is_turn = jnp.arange(len(margins))[:, None] == turn
-        targets = jnp.where(is_turn, means[-1][None], margins)
-        after = after._replace(targets=targets)
-      if self.norm_message is not None:
-        counts = self.senders, self.workers, self.period
-        new = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
-        after = after._replace(norms=collectives.vary_like(new, norms))
-      if is_active is None:
-        return after
-      return leaves.select(is_active, after, before)
-
-    return _rider(vectors, is_active), arrive
+  def averages(
+    self, before: Averages, means: list[jax.Array], count: jax.Array
+  ) -> Averages:
+    """Returns what an exchange has found out, given the means of its `vectors`."""
+    margins, _, norms = after = before
+    if self.moments:
+      is_turn = jnp.arange(len(margins))[:, None] == count % len(margins)
+      targets = jnp.where(is_turn, means[-1][None], margins)
+      after = after._replace(targets=targets)
+    if self.norm_message is not None:
+      counts = self.senders, self.workers, self.period
+      new = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
+      after = after._replace(norms=collectives.vary_like(new, norms))
+    return after
 
   def fit(self, arrays: Arrays, averages: Averages) -> Arrays:
     """Returns the arrays with the margins that the workers have shared."""
@@ -111,9 +97,21 @@ def put(arrays: Arrays, inner: Any) -> Any:
   return structure.unflatten(arrays.get(*x) for x in enumerate(flat))
 
 
-def _rider(vectors: list[jax.Array], is_active: Any) -> exchange.Rider:
-  """Cuts each vector into one row per device of this worker."""
+def as_rider(vectors: list[jax.Array], common: Any, is_active: Any) -> Any:
+  """Cuts each array into one row per device of this worker. Without arrays, it returns ()."""
   rows = math.prod(collectives.inner_axes().values())
   weight = None if is_active is None else jnp.full((rows, 1), is_active, 'f4')
-  padded = [jnp.pad(x, (0, -x.size % rows)) for x in vectors]
-  return exchange.Rider([x.reshape(rows, -1) for x in padded], weight)
+  cut, common = jax.tree.map(
+    lambda x: jnp.pad(x.ravel(), (0, -x.size % rows)).reshape(rows, -1),
+    (vectors, common),
+  )
+  return exchange.Rider(cut, weight, common) if vectors else ()
+
+
+def from_rider(rider: Any, vectors: list[jax.Array], common: Any) -> Any:
+  """Returns the vectors and `common` as they have arrived; undoes `as_rider`."""
+  return jax.tree.map(
+    lambda x, y: shards.replicated(x).ravel()[: y.size].reshape(y.shape),
+    (rider.vectors, rider.common) if rider else ([], None),
+    (vectors, common),
+  )
