@@ -201,15 +201,6 @@ def flat_index(shape: tuple[int, ...]) -> jax.Array:
   return index
 
 
-def uniform(key: jax.Array, shape: tuple[int, ...]) -> jax.Array:
-  """Returns uniform float32 in [0, 1), multiples of 2^-24, from `random_words`.
-
-  >>> bool((uniform(key=jax.random.key(0), shape=(2, 3)) < 1).all())
-  True
-  """
-  return to_uniform(random_words(key, shape))
-
-
 def to_uniform(words: jax.Array) -> jax.Array:
   """Returns uniform float32 in [0, 1) from random words."""
   return (words >> 8).astype(jnp.int32).astype(jnp.float32) * jnp.float32(

@@ -56,16 +56,6 @@ class Schedule:
     return self._cycles_of(self.computations[self.entry])
 
   @functools.cached_property
-  def estimates(self) -> dict[str, int]:
-    """The cycles of each instruction that has an estimate, over all its runs."""
-    return {
-      x.name: runs * int(found[1])
-      for computation, runs in self.runs.items()
-      for x in self.computations[computation]
-      if (found := _CYCLES.search(x.line))
-    }
-
-  @functools.cached_property
   def kernel_calls(self) -> int:
     """How often Pallas kernels run for which XLA has no estimate of cycles."""
     return sum(

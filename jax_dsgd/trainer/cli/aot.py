@@ -49,27 +49,22 @@ _DEFAULT_SHARE = 0.75
 _MOST_SHARE = 0.95
 
 
-def describe(
-  traced: jax.stages.Traced, devices: int, device_kind: str = ''
-) -> str:
-  """Compiles a program, and returns what one device needs, does and sends, as text.
-
-  Messages in a loop count as often as it runs.
-
-  Args:
-    traced: the program.
-    devices: the number of its devices.
-    device_kind: their kind, for the share of their peak.
-  """
-  return _described(traced, traced.lower().compile(), devices, device_kind)
-
-
 def _described(
   traced: jax.stages.Traced,
   compiled: jax.stages.Compiled,
   devices: int,
   device_kind: str,
 ) -> str:
+  """Returns what one device needs, does and sends, as text.
+
+  Messages in a loop count as often as it runs.
+
+  Args:
+    traced: the program.
+    compiled: the same, compiled.
+    devices: the number of its devices.
+    device_kind: their kind, for the share of their peak.
+  """
   text = compiled.as_text() or ''
   program = schedule.read(text)
   platform = 'cuda' if gpus.named(device_kind) else None

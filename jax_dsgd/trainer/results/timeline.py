@@ -199,8 +199,8 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   figures.save(figures.for_paper(canvas, output), output)
 
 
-def table(workdirs: Sequence[str]) -> str:
-  """Returns a table with one row per setting, at the last second that all runs have.
+def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
+  """Returns a table's cells, one row per setting, at the last second that all runs have.
 
   With several seeds it shows the mean ± the standard deviation: rows whose
   difference is smaller cannot be ranked. `useful` is the share of all workers'
@@ -211,11 +211,6 @@ def table(workdirs: Sequence[str]) -> str:
   Args:
     workdirs: runs on one problem and on a cluster.
   """
-  return report.align(rows_of(workdirs))
-
-
-def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
-  """Returns the cells of `table`."""
   runs = _load_timed(workdirs)
   own = report.own_metrics(runs)
   clock, _ = _clock(runs[0])

@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 
 from jax_dsgd import clusters, simulation
 from jax_dsgd.trainer.config import base, errors
-from jax_dsgd.trainer.results import timeline
+from jax_dsgd.trainer.results import report, timeline
 
 PAIR = clusters.with_stragglers(2, fraction=0.5, factor=3.0)
 
@@ -87,7 +87,7 @@ def workdirs(tmp_path):
 
 
 def test_the_table_compares_at_equal_seconds(workdirs):
-  head, _, *rows = timeline.table(workdirs).splitlines()
+  head, _, *rows = report.align(timeline.rows_of(workdirs)).splitlines()
   assert (
     head.split()
     == 'run test loss accuracy MB on a link steps sim. s useful to slow seeds'.split()
@@ -112,7 +112,7 @@ def test_runs_without_a_cluster_are_refused(workdirs):
   with pytest.raises(
     errors.ConfigError, match='slow must be a run on a cluster'
   ):
-    timeline.table(workdirs)
+    timeline.rows_of(workdirs)
 
 
 def test_a_report_shows_the_beginning_of_the_trace():
