@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 
 from jax_dsgd._internal import paths
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.assembly import tasks
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.data import batches, splits
@@ -120,9 +120,9 @@ def describe(workdir: str) -> dict[str, str]:
     loading.load(os.path.join(workdir, metrics.CONFIG)), None
   )
   settings = config.to_dict()
-  task, parts = build.task_and_parts(
-    settings, clients=settings.get('clients') or settings['workers']
-  )
+  clients = settings.get('clients') or settings['workers']
+  task = tasks.task(settings, clients=clients)
+  parts = tasks.construct(settings, 'split', dataset=task.data, workers=clients)
   with errors.config_errors(workdir):
     labels = splits.labels_of('clients', task.data, task.data.targets)
 
