@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd._internal import checks
 
 __all__ = ('Batches', 'evaluation_batches', 'worker_batch')
 
@@ -40,8 +40,8 @@ class Batches:
   def __init__(
     self, parts: Sequence[np.ndarray], batch_size: int, *, seed: int = 0
   ):
-    self._batch_size = datasets.whole_number('batch_size', batch_size, least=1)
-    self._seed = datasets.whole_number('seed', seed, least=0)
+    self._batch_size = checks.integer('batch_size', batch_size)
+    self._seed = checks.integer('seed', seed, at_least=0)
     self._parts = [np.asarray(part, np.int32) for part in parts]
     if not self._parts:
       raise ValueError('parts must hold one index array per worker, got none')
@@ -72,8 +72,8 @@ class Batches:
     Raises:
       ValueError: if step is negative, or steps is less than 1.
     """
-    start = datasets.whole_number('step', step, least=0) * self._batch_size
-    count = datasets.whole_number('steps', steps, least=1) * self._batch_size
+    start = checks.integer('step', step, at_least=0) * self._batch_size
+    count = checks.integer('steps', steps) * self._batch_size
     per_worker = [
       self._examples(worker, start, count) for worker in range(len(self._parts))
     ]
@@ -121,7 +121,7 @@ def evaluation_batches(
   >>> [mask.tolist() for _, _, mask in evaluation_batches(np.ones(3), np.ones(3), 2)]
   [[1.0, 1.0], [1.0, 0.0]]
   """
-  size = datasets.whole_number('batch_size', batch_size, least=1)
+  size = checks.integer('batch_size', batch_size)
   if len(inputs) != len(targets):
     raise ValueError(
       f'inputs and targets must be equally many, got {len(inputs)}, {len(targets)}'
@@ -156,10 +156,8 @@ def worker_batch(global_batch: int, workers: int) -> int:
   >>> worker_batch(256, 8)
   32
   """
-  datasets.whole_number('workers', workers, least=1)
-  share, rest = divmod(
-    datasets.whole_number('global_batch', global_batch, least=1), workers
-  )
+  checks.integer('workers', workers)
+  share, rest = divmod(checks.integer('global_batch', global_batch), workers)
   if rest:
     nearest = ' or '.join(str(n * workers) for n in (share, share + 1) if n)
     raise ValueError(

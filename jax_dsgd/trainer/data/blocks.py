@@ -7,6 +7,7 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import datasets, splits
 
 __all__ = ('Block', 'in_turn', 'of_classes')
@@ -31,8 +32,8 @@ def in_turn(*, rounds: int, blocks: int) -> Block:
   >>> [block(r) for r in range(6)]
   [0, 0, 1, 1, 0, 0]
   """
-  rounds = datasets.whole_number('rounds', rounds, least=1)
-  blocks = datasets.whole_number('blocks', blocks, least=1)
+  rounds = checks.integer('rounds', rounds)
+  blocks = checks.integer('blocks', blocks)
   return lambda round_: round_ // rounds % blocks
 
 
@@ -57,7 +58,7 @@ def of_classes(
   >>> of_classes(datasets.digits(), np.arange(10), blocks=5).tolist()
   [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]
   """
-  blocks = datasets.whole_number('blocks', blocks, least=1)
+  blocks = checks.integer('blocks', blocks)
   labels = splits.labels_of('of_classes', dataset, targets)
   if blocks > dataset.outputs:
     raise ValueError(

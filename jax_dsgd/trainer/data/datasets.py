@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jax_dsgd._internal import paths
+from jax_dsgd._internal import checks, paths
 from jax_dsgd.trainer.data import idx
 
 __all__ = (
@@ -108,7 +108,7 @@ def digits(*, test_fraction: float = 0.2, seed: int = 0) -> Dataset:
     labels = archive['labels'].astype(np.int32)
 
   # Hold out the same fraction of every class.
-  rng = np.random.default_rng(whole_number('seed', seed, least=0))
+  rng = np.random.default_rng(checks.integer('seed', seed, at_least=0))
   is_test = np.zeros(labels.size, bool)
   for label in range(10):
     members = rng.permutation(np.flatnonzero(labels == label))
@@ -168,9 +168,9 @@ def shakespeare(
   (64, 79, ('hamlet/HAM', 'othello/IAGO'))
   """
   _require_fraction('test_fraction', test_fraction)
-  length = whole_number('sequence_length', sequence_length, least=1)
+  length = checks.integer('sequence_length', sequence_length)
   names, texts, symbols = _read_roles()
-  if whole_number('roles', roles, least=0) > len(names):
+  if checks.integer('roles', roles, at_least=0) > len(names):
     raise ValueError(
       f'roles must be at most {len(names)}, the roles in the file, got {roles}'
     )
@@ -272,22 +272,6 @@ def mnist(*, directory: str = '') -> Dataset:
       f'mnist: {folder} holds Fashion-MNIST, which is the data set fashion_mnist'
     )
   return data
-
-
-def whole_number(name: str, value: object, *, least: int) -> int:
-  """Returns the value as an int, like `checks.integer`, which would import JAX.
-
-  >>> whole_number('steps', 0, least=1)
-  Traceback (most recent call last):
-  ValueError: steps must be an integer >= 1, got 0
-  """
-  if (
-    isinstance(value, bool)
-    or not isinstance(value, (int, np.integer))
-    or value < least
-  ):
-    raise ValueError(f'{name} must be an integer >= {least}, got {value!r}')
-  return int(value)
 
 
 def _idx_images(name: str, files: Sequence[pathlib.Path]) -> Dataset:

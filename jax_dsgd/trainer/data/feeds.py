@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import transforms
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import batches, blocks, datasets
 
 __all__ = ('Feed', 'class_blocks', 'drawn_clients', 'global_order', 'own_parts')
@@ -96,8 +97,8 @@ def global_order(
   >>> np.array_equal(four.ravel(), two.ravel())
   True
   """
-  batch_size = datasets.whole_number('batch_size', batch_size, least=1)
-  workers = datasets.whole_number('workers', workers, least=1)
+  batch_size = checks.integer('batch_size', batch_size)
+  workers = checks.integer('workers', workers)
   examples = np.arange(len(dataset.inputs))
   order = batches.Batches([examples], workers * batch_size, seed=seed)
 
@@ -141,10 +142,10 @@ def drawn_clients(
   >>> sorted(zip(control.weight[0].tolist(), control.steps[0].tolist()))
   [(3.0, 2), (5.0, 3)]
   """
-  batch_size = datasets.whole_number('batch_size', batch_size, least=1)
-  period = datasets.whole_number('period', period, least=1)
-  epochs = datasets.whole_number('epochs', epochs, least=1)
-  seed = datasets.whole_number('seed', seed, least=0)
+  batch_size = checks.integer('batch_size', batch_size)
+  period = checks.integer('period', period)
+  epochs = checks.integer('epochs', epochs)
+  seed = checks.integer('seed', seed, at_least=0)
   sizes = np.array([np.size(part) for part in parts])
   if not sizes.all():
     raise ValueError(
@@ -225,7 +226,7 @@ def class_blocks(
   >>> [sorted(set(data.targets[rows].ravel().tolist())) for rows in feed.indices(0, 12)[::2]]
   [[0, 1], [2, 3], [4, 5], [6, 7], [8, 9], [0, 1]]
   """
-  block_steps = datasets.whole_number('steps', steps, least=1)
+  block_steps = checks.integer('steps', steps)
   block_of = blocks.of_classes(dataset, dataset.targets, blocks=number)
   feeds = []
   for block in range(number):

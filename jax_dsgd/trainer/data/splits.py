@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import datasets
 
 __all__ = ('by_client', 'classes_per_worker', 'dirichlet', 'iid')
@@ -83,7 +84,7 @@ def dirichlet(
   if not 0 < alpha < math.inf:
     raise ValueError(f'alpha must be a number > 0, got {alpha!r}')
   labels = labels_of('dirichlet', dataset, dataset.targets)
-  least = datasets.whole_number('min_examples', min_examples, least=1)
+  least = checks.integer('min_examples', min_examples)
   rng = _generator('dirichlet', dataset, workers, least, seed)
 
   parts = divide_classes(labels, workers, rng, alpha=alpha, capped=capped)
@@ -155,7 +156,7 @@ def classes_per_worker(
     arXiv:1602.05629.
   """
   labels = labels_of('classes_per_worker', dataset, dataset.targets)
-  per_worker = datasets.whole_number('classes', classes, least=1)
+  per_worker = checks.integer('classes', classes)
   rng = _generator('classes_per_worker', dataset, workers, per_worker, seed)
   shuffled = rng.permutation(labels.size)
   by_label = shuffled[np.argsort(labels[shuffled], kind='stable')]
@@ -232,14 +233,12 @@ def _generator(
 ) -> np.random.Generator:
   """Checks the sizes that every split needs, and returns its random generator."""
   examples = len(dataset.inputs)
-  if (
-    datasets.whole_number('workers', workers, least=1) * min_examples > examples
-  ):
+  if checks.integer('workers', workers) * min_examples > examples:
     raise ValueError(
       f'{split}: {workers} workers with at least {min_examples} examples each need more than the '
       f'{examples} examples of data set {dataset.name!r}'
     )
-  return np.random.default_rng(datasets.whole_number('seed', seed, least=0))
+  return np.random.default_rng(checks.integer('seed', seed, at_least=0))
 
 
 def _sorted(parts: Sequence[Sequence[int] | np.ndarray]) -> list[np.ndarray]:

@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 
+from jax_dsgd._internal import checks
 from jax_dsgd.trainer.data import datasets
 
 __all__ = (
@@ -113,7 +114,7 @@ def logistic(
   >>> data.inputs.shape, data.test_inputs.shape, data.targets.dtype.name, data.outputs
   ((10, 3), (10, 3), 'int32', 2)
   """
-  datasets.whole_number('examples', examples, least=1)
+  checks.integer('examples', examples)
   rng, rows, optima = _client_problems(
     clients, dimension, 2 * examples, heterogeneity, seed
   )
@@ -169,15 +170,15 @@ def clicks(
   >>> data.inputs.shape, float(data.inputs[:, 4:].max())
   ((1000, 7), 49.0)
   """
-  datasets.whole_number('features', features, least=2)
+  checks.integer('features', features, at_least=2)
   for name, value in (
     ('rows', rows),
     ('factors', factors),
     ('examples', examples),
     ('test_examples', test_examples),
   ):
-    datasets.whole_number(name, value, least=1)
-  rng = np.random.default_rng(datasets.whole_number('seed', seed, least=0))
+    checks.integer(name, value)
+  rng = np.random.default_rng(checks.integer('seed', seed, at_least=0))
   total = examples + test_examples
 
   # Ids, and the sum of the products of all pairs of their factors.
@@ -242,8 +243,8 @@ def teacher(
     'examples': examples,
   }
   for name, value in sizes.items():
-    datasets.whole_number(name, value, least=1)
-  rng = np.random.default_rng(datasets.whole_number('seed', seed, least=0))
+    checks.integer(name, value)
+  rng = np.random.default_rng(checks.integer('seed', seed, at_least=0))
   first = rng.normal(size=(dimension, hidden)) * 2 / math.sqrt(dimension)
   last = rng.normal(size=(hidden, classes))
   inputs = rng.normal(size=(2 * examples, dimension)).astype(np.float32)
@@ -264,11 +265,11 @@ def _client_problems(
   clients: int, dimension: int, examples: int, heterogeneity: float, seed: int
 ) -> tuple[np.random.Generator, np.ndarray, np.ndarray]:
   """Draws rows [clients, examples, d] of condition number 10, and optima [clients, d]."""
-  datasets.whole_number('clients', clients, least=1)
-  datasets.whole_number('dimension', dimension, least=1)
-  datasets.whole_number('examples', examples, least=1)
+  checks.integer('clients', clients)
+  checks.integer('dimension', dimension)
+  checks.integer('examples', examples)
   _require_nonnegative('heterogeneity', heterogeneity)
-  rng = np.random.default_rng(datasets.whole_number('seed', seed, least=0))
+  rng = np.random.default_rng(checks.integer('seed', seed, at_least=0))
   common = rng.normal(size=dimension)
   optima = common + heterogeneity * rng.normal(size=(clients, dimension))
   scale = np.sqrt(np.geomspace(0.1, 1.0, dimension))

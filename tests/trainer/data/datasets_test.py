@@ -53,16 +53,6 @@ def test_public_names_are_the_constructors():
   assert all(hasattr(datasets, name) for name in datasets.__all__)
 
 
-@pytest.mark.parametrize('value', [0, -1, 1.0, '3', True, None])
-def test_whole_number_refuses(value):
-  with pytest.raises(ValueError, match=r'^steps must be an integer >= 1, got '):
-    datasets.whole_number('steps', value, least=1)
-
-
-def test_whole_number_accepts_numpy():
-  assert type(datasets.whole_number('steps', np.int64(3), least=3)) is int
-
-
 # digits
 
 

@@ -84,9 +84,9 @@ class Corpus(datasets.Dataset):
     Raises:
       ValueError: if the corpus or a source is shorter than its batch.
     """
-    datasets.whole_number('batch_size', batch_size, least=1)
-    datasets.whole_number('workers', workers, least=1)
-    datasets.whole_number('seed', seed, least=0)
+    checks.integer('batch_size', batch_size)
+    checks.integer('workers', workers)
+    checks.integer('seed', seed, at_least=0)
     count = len(self.bounds) - 1
     if by_source and count < min(workers, 2):
       raise ValueError(
@@ -181,9 +181,9 @@ def text(
   (257, 'In delivering my')
   """
   extras.require('lm')
-  length = datasets.whole_number('sequence_length', sequence_length, least=1)
-  stride = datasets.whole_number('stride', stride, least=0) or length
-  vocabulary = datasets.whole_number('vocabulary', vocabulary, least=0)
+  length = checks.integer('sequence_length', sequence_length)
+  stride = checks.integer('stride', stride, at_least=0) or length
+  vocabulary = checks.integer('vocabulary', vocabulary, at_least=0)
   if stride > length:
     raise ValueError(
       f'stride must be at most sequence_length={length}, got {stride}'
