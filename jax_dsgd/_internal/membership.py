@@ -71,7 +71,7 @@ def new_rows(
   def renew(leaf, cut):
     if cut is not None:
       return leaves.cut_again(leaf, cut, count)
-    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+    if leaves.is_key(leaf):
       return _new_keys(leaf, is_old, count, first_id)
     if any(leaf is weight for weight in push_sum_weights):
       row = jnp.ones_like(leaf, shape=leaf.shape[1:])  # They sum to `count`.
@@ -98,7 +98,7 @@ def with_joiners(rows: PyTree, is_old: np.ndarray, *, first_id: int) -> PyTree:
   push_sum_weights = _named(rows, 'push_sum_weight')
 
   def merge(own, new):
-    if jnp.issubdtype(own.dtype, jax.dtypes.prng_key):
+    if leaves.is_key(own):
       return new  # Survivors have kept theirs.
     survives = _per_row(is_old, own)
     if any(own is weight for weight in push_sum_weights):

@@ -119,7 +119,9 @@ def on_host(description: str) -> np.ndarray:
 
 def as_words(like: Any) -> Any:
   """Returns the shape of a leaf on the host."""
-  return jax.eval_shape(jax.random.key_data, like) if _is_key(like) else like
+  return (
+    jax.eval_shape(jax.random.key_data, like) if leaves.is_key(like) else like
+  )
 
 
 def placed(x: np.ndarray, like: Any) -> Any:
@@ -130,11 +132,4 @@ def placed(x: np.ndarray, like: Any) -> Any:
     array = jnp.asarray(x)
   else:
     array = jax.make_array_from_callback(x.shape, like.sharding, lambda i: x[i])
-  if not _is_key(like):
-    return array
-  impl = jax.random.key_impl(jnp.zeros((), like.dtype))
-  return jax.random.wrap_key_data(array, impl=impl)
-
-
-def _is_key(x: Any) -> bool:
-  return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+  return leaves.from_words(array, like)

@@ -191,7 +191,7 @@ def compressed_boundary(
 def _exact_leaves(x: PyTree) -> PyTree:
   """Returns the leaves that are not compressed, with None in place of floats."""
   for path, leaf in jax.tree_util.tree_leaves_with_path(x):
-    if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+    if leaves.is_key(leaf):
       raise ValueError(
         f'compressed_boundary: leaf {leaves.leaf_name(path)!r} of the activation must not be a '
         'key; pass the key of dropout to the pipeline as `key`'

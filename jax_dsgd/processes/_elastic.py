@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh
 
@@ -194,7 +193,8 @@ def _times_connected(devices: list[Any]) -> int:
 def _to_host(x: jax.Array) -> _Shards:
   """Copies what the devices of this process hold of an array."""
   return {
-    shard.device: np.array(shard.data) for shard in _words(x).addressable_shards
+    shard.device: np.array(shard.data)
+    for shard in leaves.to_words(x).addressable_shards
   }
 
 
@@ -254,7 +254,7 @@ def _identity(x: jax.Array) -> jax.Array:
 
 def _on_devices(like: jax.Array, shards: _Shards) -> jax.Array:
   """Returns an array with what each device held before, if anything."""
-  words = _words(like)
+  words = leaves.to_words(like)
   data = [
     jax.device_put(shards.get(shard.device, shard.data), shard.device)
     for shard in words.addressable_shards
@@ -262,16 +262,7 @@ def _on_devices(like: jax.Array, shards: _Shards) -> jax.Array:
   x = jax.make_array_from_single_device_arrays(
     words.shape, words.sharding, data
   )
-  if jnp.issubdtype(like.dtype, jax.dtypes.prng_key):
-    return jax.random.wrap_key_data(x, impl=jax.random.key_impl(like))
-  return x
-
-
-def _words(x: jax.Array) -> jax.Array:
-  """Returns the words of keys, and other arrays as they are."""
-  if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-    return jax.random.key_data(x)
-  return x
+  return leaves.from_words(x, like)
 
 
 def _wait_for_others() -> None:

@@ -12,7 +12,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.runtime._modules import is_key
 
 
 def fsdp_specs(tree: PyTree, mesh: Mesh, axis_name: str) -> PyTree:
@@ -79,20 +78,10 @@ def put(rows: PyTree, shardings: PyTree) -> PyTree:
     return jax.device_put(rows, shardings)
   # device_put would send everything to all processes, to compare it. A program
   # takes NumPy arrays as they are, but no keys.
-  words = jax.tree.map(
-    lambda x: np.asarray(jax.random.key_data(x) if is_key(x) else x), rows
-  )
+  words = jax.tree.map(lambda x: np.asarray(leaves.to_words(x)), rows)
 
   def restore_keys(words):
-    return jax.tree.map(
-      lambda x, like: (
-        jax.random.wrap_key_data(x, impl=jax.random.key_impl(like))
-        if is_key(like)
-        else x
-      ),
-      words,
-      rows,
-    )
+    return jax.tree.map(leaves.from_words, words, rows)
 
   return jax.jit(restore_keys, out_shardings=shardings)(words)
 

@@ -141,7 +141,7 @@ def with_part(x: Any, part: np.ndarray | None, mesh: Mesh | None) -> Any:
     array = jax.device_put(part)
   else:
     array = jax.make_array_from_process_local_data(sharding, part, like.shape)
-  return from_words(array, x)
+  return leaves.from_words(array, x)
 
 
 def replaced(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
@@ -156,15 +156,7 @@ def replaced(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
 
 def words_like(x: Any) -> Any:
   """Returns the shape and the dtype of a whole leaf on the host."""
-  return jax.eval_shape(jax.random.key_data, x) if _is_key(x) else x
-
-
-def from_words(x: Any, like: Any) -> Any:
-  """Returns a random key from its words, and any other leaf as it is."""
-  if not _is_key(like):
-    return x
-  impl = jax.random.key_impl(jnp.zeros((), like.dtype))
-  return jax.random.wrap_key_data(x, impl=impl)
+  return jax.eval_shape(jax.random.key_data, x) if leaves.is_key(x) else x
 
 
 @jax.jit
@@ -257,7 +249,7 @@ def _part_shape(
 
 
 def _own_part(x: Any) -> np.ndarray:
-  x = jax.random.key_data(x) if _is_key(x) else x
+  x = leaves.to_words(x)
   if not isinstance(x, jax.Array) or x.is_fully_addressable:
     return np.asarray(x)
   sharding: Any = x.sharding
@@ -266,7 +258,3 @@ def _own_part(x: Any) -> np.ndarray:
     return np.asarray(x.addressable_data(0))
   shards = sorted(x.addressable_shards, key=lambda x: x.index[axis].start)
   return np.concatenate([np.asarray(x.data) for x in shards], axis)
-
-
-def _is_key(x: Any) -> bool:
-  return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)

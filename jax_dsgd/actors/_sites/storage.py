@@ -73,7 +73,7 @@ class Download:
     def stack(path, like):
       name = leaves.path_text(path)
       rows = np.stack([x[name] for x in named])
-      return rows_lib.from_words(jnp.asarray(rows), like)
+      return leaves.from_words(jnp.asarray(rows), like)
 
     return jax.tree.map_with_path(stack, self._like)
 
@@ -97,7 +97,7 @@ class Download:
 def one_row(named: Arrays, shapes: PyTree) -> PyTree:
   """Returns a tree of some leaves, each with a leading axis of one worker."""
   return jax.tree.map_with_path(
-    lambda path, like: rows_lib.from_words(
+    lambda path, like: leaves.from_words(
       named[leaves.path_text(path)][None], like
     ),
     shapes,

@@ -402,8 +402,7 @@ def _errors(gradients: list[Any], results: list[Any]) -> list[jax.Array]:
 def _as_floats(x: Any) -> jax.Array:
   if x.dtype == jax.dtypes.float0:
     return jnp.zeros(x.shape)
-  if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-    x = jax.random.key_data(x)
+  x = leaves.to_words(x)
   return jnp.asarray(x, complex if jnp.iscomplexobj(x) else jnp.float32)
 
 
