@@ -34,11 +34,11 @@ from experiments.benchmarks import (
 from experiments.benchmarks.sites_cluster import Command
 from experiments.records import Column
 from jax_dsgd import trainer
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import loading
 from jax_dsgd.trainer.results import metrics
-from jax_dsgd.trainer.tasks import initial
 
 SITES = 3
 PERIOD = 4
@@ -140,7 +140,7 @@ def _time_mesh(bench: _Bench) -> dict[str, float]:
 def _time_torchft(bench: _Bench) -> dict[str, float]:
   task = build.experiment(_config()).task
   file = bench.folder / 'weights.npz'
-  np.savez(file, **initial.by_name(task.init(jax.random.key(0))))
+  np.savez(file, **leaves.by_name(task.init(jax.random.key(0))))
   sizes = {'batch': BATCH, 'period': PERIOD, 'steps': TIMED_ROUNDS * PERIOD}
   commands = []
   for i in range(SITES):

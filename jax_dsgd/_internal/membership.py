@@ -279,9 +279,7 @@ def model_references(row: PyTree) -> dict[str, str]:
     return hasattr(type(node), 'of_model')
 
   params = {'params': row['params']}
-  shapes = {
-    leaves.path_text(p): x.shape for p, x in jax.tree.leaves_with_path(params)
-  }
+  shapes = {name: x.shape for name, x in leaves.by_name(params).items()}
   found = {}
   for path, node in jax.tree.leaves_with_path(row, follows_model):
     for field in node.of_model if follows_model(node) else ():

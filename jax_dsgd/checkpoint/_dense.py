@@ -91,9 +91,7 @@ def to_dense(
   state = _typed(tx, state)
   rows = _Rows(tx, params, state)
   momenta = dict(moments.worker_sized_moments(state))
-  by_name = {
-    leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(state)
-  }
+  by_name = leaves.by_name(state)
   owners = jax.tree.leaves(leaves.our_fields(state, 'row_owner'))
   filled = {}
   for dense, own in _pairs('to_dense', like, state):

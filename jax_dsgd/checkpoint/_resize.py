@@ -57,8 +57,7 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
 
 
 def _merged(part: PyTree, tree: PyTree) -> PyTree:
-  named = jax.tree.leaves_with_path(part)
-  return _named.replaced(tree, {leaves.path_text(p): x for p, x in named})
+  return _named.replaced(tree, leaves.by_name(part))
 
 
 def _resized(rows: PyTree, count: int) -> PyTree:

@@ -14,14 +14,13 @@ import numpy as np
 from absl import logging
 from flax import traverse_util
 
-from jax_dsgd._internal import paths
+from jax_dsgd._internal import leaves, paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import initial_weights, tasks
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import inputs, weights, workdirs
-from jax_dsgd.trainer.tasks import initial
 
 _ADAPTER = 'adapter'
 
@@ -124,7 +123,7 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   if isinstance(dataset, corpora.Corpus) and dataset.tokenizer:
     dataset.tokenizer.save(folder)
   if model.export is None:
-    arrays = initial.by_name(params) | initial.by_name(stats)
+    arrays = leaves.by_name(params) | leaves.by_name(stats)
     contiguous = {name: np.asarray(x, order='C') for name, x in arrays.items()}
     definition = initial_weights.definition(settings['model'], model)
     if key := versions.key_of(settings['dataset']):

@@ -13,7 +13,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, compressors, topologies, transforms
-from jax_dsgd._internal import membership
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd.actors._sites import links, rows, stepper
 from jax_dsgd.transforms._methods import exchanges, pipeline, recipe
 from jax_dsgd.transforms._methods.delay import one_step_late
@@ -310,7 +310,7 @@ def test_a_joiner_steps_like_a_new_optimizer_at_the_present_learning_rate(name):
   new = {'state': transforms.local_steps(inner, optax.identity(), 10).init(x)}
   donor = {
     k: v + (1000 if v.dtype == jnp.int32 else 0)
-    for k, v in rows.by_name(new).items()
+    for k, v in leaves.by_name(new).items()
   }
   joiner = rows.replaced(new, rows.shared(rows.replaced(new, donor)))
   first, joined = (

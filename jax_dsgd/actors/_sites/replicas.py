@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import membership
+from jax_dsgd._internal import leaves, membership
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites import rows, summaries
+from jax_dsgd.actors._sites import summaries
 from jax_dsgd.actors._sites.group import Group
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 
@@ -130,7 +130,7 @@ class Witness:
     """Returns the leaves that the method keeps equal, each with its precision."""
     if not (own := self._own(members)):
       return {}
-    differs = rows.by_name(membership.models(own))
+    differs = leaves.by_name(membership.models(own))
     row = learner_lib.row_shapes(self._learner, members)
     return {
       name: float(jnp.finfo(x.dtype).eps)

@@ -28,11 +28,6 @@ class _Part(jax.ShapeDtypeStruct):
   part: np.ndarray
 
 
-def by_name(tree: PyTree) -> dict[str, Any]:
-  """Returns the leaves of a tree by name, in order."""
-  return {leaves.path_text(p): x for p, x in jax.tree.leaves_with_path(tree)}
-
-
 def mesh_of(devices: Sequence[Any]) -> Mesh | None:
   """Returns the mesh of a site; None for one device."""
   if len({x.process_index for x in devices}) > 1:
@@ -112,7 +107,7 @@ def spread(batch: PyTree, mesh: Mesh | None) -> PyTree:
 
 def on_host(tree: PyTree) -> dict[str, np.ndarray]:
   """Returns this process's parts of the leaves, by name. A repeated leaf stays one object."""
-  named = by_name(tree)
+  named = leaves.by_name(tree)
   return dict(zip(named, _map_once(_own_part, [*named.values()]), strict=True))
 
 
@@ -183,7 +178,7 @@ def at_anchor(row: Row) -> Row:
   for node in filter(has_anchor, jax.tree.leaves(row['state'], has_anchor)):
     is_local = isinstance(node, transforms.LocalStepsState)
     if not np.any(np.asarray(node.step) if is_local else False):
-      anchors |= by_name({'params': node.anchor})
+      anchors |= leaves.by_name({'params': node.anchor})
 
   def start(path, x):
     anchor = anchors.get(leaves.path_text(path), x)
@@ -212,7 +207,7 @@ def model(row: Row) -> Row:
 def shared(row: Row, *, corrects_bias: bool = True) -> Mapping[str, Any]:
   """Returns the *shared state* by name: the leaves that a joiner does not start anew."""
   own = membership.restarted(row, joins=True, corrects_bias=corrects_bias)
-  return {name: x for name, x in by_name(row).items() if name not in own}
+  return {name: x for name, x in leaves.by_name(row).items() if name not in own}
 
 
 @jax.jit

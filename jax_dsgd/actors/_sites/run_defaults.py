@@ -8,7 +8,6 @@ import jax
 
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd.actors._sites import learner as learner_lib
-from jax_dsgd.actors._sites import rows
 from jax_dsgd.actors._sites.history import History
 from jax_dsgd.actors._sites.learner import Learner
 
@@ -66,7 +65,7 @@ def _restarted(learner: Learner) -> list[str]:
   row = _row(learner)
   names = membership.restarted(row, joins=True)
   params = [
-    x.removeprefix('params') for x in rows.by_name({'params': row['params']})
+    x.removeprefix('params') for x in leaves.by_name({'params': row['params']})
   ]
   fields = set()
   for path, x in jax.tree.leaves_with_path(row):

@@ -190,7 +190,7 @@ class Site:
       if is_survivor:
         # It keeps its row, except for the leaves that depend on the members.
         restarted = membership.restarted(self._row, joins=False)
-        self._rebuild({}, rows.by_name(self._row).keys() - restarted)
+        self._rebuild({}, leaves.by_name(self._row).keys() - restarted)
       else:
         named, difference = self._received(STATE), self._received(DIFFERENCE)
         assert named, 'a joiner must have received the state'
@@ -411,7 +411,7 @@ class Site:
 
   def _fill(self, part_of: Callable[[str, Any], np.ndarray | None]) -> None:
     """Replaces one leaf after the other by `part_of(name, leaf)`, if that is a part that fits."""
-    names = [*rows.by_name(self._row)]
+    names = [*leaves.by_name(self._row)]
     arrays, structure = jax.tree.flatten(self._row)
     self._row = {}
     try:
@@ -430,7 +430,7 @@ class Site:
     port = self._port
     # The devices hold one row at a time.
     self._row = rows.off_device(self._row)
-    old = {k: x for k, x in rows.by_name(self._row).items() if k in kept}
+    old = {k: x for k, x in leaves.by_name(self._row).items() if k in kept}
     self._fill(lambda k, _: None if k.startswith('state') else named.get(k))
     model = {name: self._row[name] for name in self._learner.shapes}
     model = port.compute(rows.placed, model, self._mesh)

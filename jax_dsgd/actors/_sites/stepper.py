@@ -178,8 +178,8 @@ class Stepper:
     after = tested(new)
     if self._port.compute(_is_finite, after):
       return
-    before = rows.by_name(tested(self._port.arrived(old)))
-    for name, x in rows.by_name(after).items():
+    before = leaves.by_name(tested(self._port.arrived(old)))
+    for name, x in leaves.by_name(after).items():
       old_leaf = self._port.compute(rows.placed, before[name], self.mesh)
       if self._port.compute(_is_spoiled, old_leaf, x):
         raise FloatingPointError(f'the update is not finite at step {step + 1}')

@@ -57,7 +57,7 @@ class Download:
       sink = transfers.local(self._shelf)
       self.nbytes += self._transfer.copy(offer, sink, '', is_here=True)
       by_process.append(self._shelf.get(''))
-    like = rows_lib.by_name(self._like)
+    like = leaves.by_name(self._like)
     joined, named = {}, {}
     for name in by_process[0]:
       parts = [x[name] for x in by_process]
@@ -106,7 +106,7 @@ def one_row(named: Arrays, shapes: PyTree) -> PyTree:
 
 def is_finite(state: State) -> bool:
   """Whether the parameters are finite."""
-  named = state.named or rows_lib.by_name(state.rows)
+  named = state.named or leaves.by_name(state.rows)
   params = (x for name, x in named.items() if name.split('/')[0] == 'params')
   return all(np.isfinite(x).all() for x in params if leaves.is_communicated(x))
 
@@ -166,7 +166,7 @@ def load(
   if origin is None:
     return step, State(rows), history
   named = {
-    name: np.asarray(x)[0, ...] for name, x in rows_lib.by_name(rows).items()
+    name: np.asarray(x)[0, ...] for name, x in leaves.by_name(rows).items()
   }
   named |= {name: named[x] for name, x in origin.repeats.items()}
   return step, State(named=named), history

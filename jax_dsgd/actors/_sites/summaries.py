@@ -36,7 +36,7 @@ def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
       versions[f'version of {name}'] = importlib.metadata.version(name)
   shapes = {
     f'shape of {name}': f'{x.dtype}{list(x.shape)}'
-    for name, x in rows.by_name(learner.shapes).items()
+    for name, x in leaves.by_name(learner.shapes).items()
   }
   shapes['number of leaves'] = str(len(shapes))
   known: dict[str, Any] = versions | dict(learner.fingerprints()) | shapes
@@ -47,7 +47,7 @@ def identity(learner: Learner, frozen: PyTree) -> dict[str, str | float]:
 
 def models(row: Row) -> Mapping[str, Any]:
   """Returns the floats of the parameters and anchors, by name."""
-  named = rows.by_name(membership.models(row))
+  named = leaves.by_name(membership.models(row))
   return {k: x for k, x in named.items() if leaves.is_communicated(x)}
 
 
@@ -84,10 +84,10 @@ def drift(port: collectives.Port, row: Row) -> Sequence[float]:
 
 @jax.jit
 def _drift(params: PyTree, anchor: PyTree) -> jax.Array:
-  own = rows.by_name(params)
+  own = leaves.by_name(params)
   pairs = [
     [rows.magnitude(own[name] - x), rows.magnitude(x)]
-    for name, x in rows.by_name(anchor).items()
+    for name, x in leaves.by_name(anchor).items()
     if leaves.is_communicated(x) and name in own and own[name].shape == x.shape
   ]
   norms = jnp.nan_to_num(jnp.array([[0.0, 0.0], *pairs]))

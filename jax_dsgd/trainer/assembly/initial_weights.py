@@ -11,6 +11,7 @@ import jax
 import numpy as np
 from absl import logging
 
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors
@@ -70,14 +71,14 @@ def read(
   field: str = 'initial_weights',
 ) -> models.Weights:
   """Returns stored weights that have the model's leaves; only adapters may be missing."""
-  shapes = initial.by_name(jax.eval_shape(model.init, jax.random.key(0)))
+  shapes = leaves.by_name(jax.eval_shape(model.init, jax.random.key(0)))
   adapters = (
     set()
     if '*' in model.trainable
     else initial.matching(shapes, model.trainable)
   )
   stats = jax.eval_shape(model.init_stats or dict)
-  shapes |= initial.by_name({'batch_stats': stats})
+  shapes |= leaves.by_name({'batch_stats': stats})
   with errors.config_errors(f'config.{field}'):
     found = weights.read(path)
     for name in sorted((shapes.keys() ^ found.keys()) - adapters):

@@ -11,6 +11,7 @@ import optax
 
 from jax_dsgd import transforms
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.leaves import by_name
 from jax_dsgd.trainer.config import errors, kinds
 from jax_dsgd.trainer.tasks import initial
 
@@ -55,7 +56,7 @@ def partition(
   """
 
   def labels(params):
-    names = initial.by_name(params)
+    names = by_name(params)
     with errors.config_errors('config.algorithm: leaves'):
       chosen = initial.matching(names, kinds.patterns(leaves))
     groups = ('method' if x in chosen else 'others' for x in names)

@@ -12,10 +12,10 @@ import numpy as np
 from jax.sharding import AbstractMesh, NamedSharding
 
 from jax_dsgd import clusters, planning
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer.aot import work
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors, loading
-from jax_dsgd.trainer.tasks import initial
 
 _FASTEST_LINK = 1e18  # stands for links that a cluster does not limit
 
@@ -68,10 +68,10 @@ def of(config: ml_collections.ConfigDict, cluster: clusters.Cluster) -> Sharded:
   plan = build.planned_task(asked, mesh).plan
   assert plan is not None
 
-  specs = initial.by_name(plan.specs[0])
+  specs = leaves.by_name(plan.specs[0])
   nbytes = sum(
     4 * math.prod(NamedSharding(mesh, specs[name]).shard_shape(x.shape))
-    for name, x in initial.by_name(built.shapes).items()
+    for name, x in leaves.by_name(built.shapes).items()
   )
   link = _slowest_link(cluster, machines, axis=0)
   average = planning.ring_seconds('all-reduce', nbytes, workers, **link)

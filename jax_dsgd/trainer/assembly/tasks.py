@@ -11,6 +11,7 @@ import numpy as np
 import optax
 from absl import logging
 
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import initial_weights, names
 from jax_dsgd.trainer.config import errors, kinds, schema
@@ -161,10 +162,10 @@ def decay_mask(settings: Mapping[str, Any], task: Task) -> dict[str, Any]:
     )
   with errors.config_errors('config.no_decay'):
     shapes = jax.eval_shape(task.model.init, jax.random.key(0))
-    skipped = initial.matching(initial.by_name(shapes), patterns)
+    skipped = initial.matching(leaves.by_name(shapes), patterns)
 
   def mask(params):
-    decays = (name not in skipped for name in initial.by_name(params))
+    decays = (name not in skipped for name in leaves.by_name(params))
     return jax.tree.structure(params).unflatten(decays)
 
   return dict.fromkeys(arguments, mask)

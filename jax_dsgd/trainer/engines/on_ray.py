@@ -16,11 +16,12 @@ from absl import logging
 from jax.extend import backend
 
 from jax_dsgd import actors, simulation
+from jax_dsgd._internal import leaves
 from jax_dsgd.trainer.assembly import build, fields, jobs, pins
 from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.engines import lifecycle
 from jax_dsgd.trainer.results import inputs, weights, workdirs
-from jax_dsgd.trainer.tasks import initial, sampling, traces
+from jax_dsgd.trainer.tasks import sampling, traces
 
 _RESUME = 'the same command resumes from the last checkpoint'
 
@@ -224,7 +225,7 @@ class _Output:
   def _require_same_frozen(self) -> None:
     """Actors have no workdir, so they read the frozen leaves from their origin again."""
     stored = weights.stored(self._workdir.path, weights.FROZEN)
-    now = initial.by_name(self._setup.experiment.frozen()) if stored else {}
+    now = leaves.by_name(self._setup.experiment.frozen()) if stored else {}
     loaded = self._setup.experiment.task.weights() if stored else {}
     for name in now.keys() & stored.keys() & loaded.keys():
       if not np.array_equal(now[name], stored[name]()):

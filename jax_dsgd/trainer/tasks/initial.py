@@ -4,24 +4,15 @@ from __future__ import annotations
 
 import fnmatch
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd._internal import leaves
-from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.leaves import PyTree, by_name
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.tasks.task import Task
-
-
-def by_name(tree: PyTree) -> dict[str, Any]:
-  """Returns the leaves of a tree by their names."""
-  return {
-    leaves.path_text(path): x
-    for path, x in jax.tree_util.tree_leaves_with_path(tree)
-  }
 
 
 def matching(names: Collection[str], patterns: Sequence[str]) -> set[str]:

@@ -17,8 +17,8 @@ import numpy as np
 import optax
 from absl import logging
 
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.tasks import initial
 
 _Read = Callable[[], np.ndarray]
 _MARK = 'max_lr'  # A field of its state
@@ -26,13 +26,13 @@ _MARK = 'max_lr'  # A field of its state
 
 def needs_state(state: PyTree) -> bool:
   """Whether `evaluated` reads this state."""
-  return any(_iterates(initial.by_name(state)))
+  return any(_iterates(leaves.by_name(state)))
 
 
 def evaluated(params: PyTree, state: PyTree) -> PyTree:
   """Returns the model of one worker; with other optimizers, its parameters."""
-  held = initial.by_name(state)
-  trained = initial.by_name(params)
+  held = leaves.by_name(state)
+  trained = leaves.by_name(params)
   averages = {}
   for name, z, b1 in _of_parameters(held, trained):
     if held[z].shape == trained[name].shape:

@@ -8,8 +8,8 @@ import jax
 from jax.sharding import AbstractMesh, Mesh
 
 from jax_dsgd import planning
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.tasks import initial
 from jax_dsgd.trainer.tasks.task import Batch, Task
 
 __all__ = ('planned',)
@@ -69,7 +69,7 @@ def _device_memory() -> float | None:
 
 def _part(params: PyTree, like: PyTree) -> PyTree:
   """Returns the leaves that another tree has, in its structure."""
-  by_name = initial.by_name(params)
+  by_name = leaves.by_name(params)
   return jax.tree.structure(like).unflatten(
-    by_name[name] for name in initial.by_name(like)
+    by_name[name] for name in leaves.by_name(like)
   )

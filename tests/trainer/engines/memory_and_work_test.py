@@ -18,6 +18,7 @@ from jax_dsgd import (
   trainer,
   transforms,
 )
+from jax_dsgd._internal import leaves
 from jax_dsgd.actors._sites.learner import OfJob
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import build
@@ -160,7 +161,7 @@ def source_in_bfloat16(folder, name, exact=True):
 def test_frozen_matrices_are_bfloat16_unless_that_rounds_them(exact, tmp_path):
   source = source_in_bfloat16(tmp_path, 'llama', exact)
   experiment = build.experiment(with_lora(source))
-  for name, x in initial.by_name(experiment.frozen()).items():
+  for name, x in leaves.by_name(experiment.frozen()).items():
     is_narrow = exact and not name.endswith('scale')
     assert x.dtype == ('bfloat16' if is_narrow else 'float32')
     np.testing.assert_array_equal(
