@@ -45,9 +45,7 @@ def hide(tree: PyTree) -> PyTree:
 
 def show(tree: PyTree) -> PyTree:
   """Undoes `hide`."""
-  return leaves.map_nodes(
-    lambda x: x.value, tree, lambda x: isinstance(x, _Static)
-  )
+  return leaves.map_kind(lambda x: x.value, tree, _Static)
 
 
 def arrays(tree: PyTree) -> PyTree:

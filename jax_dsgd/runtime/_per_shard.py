@@ -270,11 +270,6 @@ def _on_leaves(tx: Transform, layout: shards.Layout) -> Transform:
 
 def _without_channels(state: PyTree) -> PyTree:
   """Puts None in place of the arrays of channels, which always have a row per shard."""
-
-  def has_channel(node):
-    return isinstance(node, shards.HasChannel)
-
-  def drop(node):
-    return node.without_channel() if has_channel(node) else node
-
-  return jax.tree.map(drop, state, is_leaf=has_channel)
+  return leaves.map_kind(
+    lambda x: x.without_channel(), state, shards.HasChannel
+  )

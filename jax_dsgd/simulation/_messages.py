@@ -111,8 +111,7 @@ def check_rounds(
     rounds: the number of these rounds.
     local_steps: steps per round.
   """
-  nodes = jax.tree.leaves(state, is_leaf=_has_rounds)
-  nodes = [node for node in nodes if _has_rounds(node)]
+  nodes = leaves.nodes(state, transforms.LocalStepsState)
   if not nodes and local_steps > 1:
     raise ValueError(
       f'{where}: a transform without transforms.local_steps must have 1 step per round, got '
@@ -143,10 +142,6 @@ def _warn_of_learned_sizes(state: Any) -> None:
       "compare the ledger's bytes instead",
       stacklevel=2,
     )
-
-
-def _has_rounds(node: Any) -> bool:
-  return isinstance(node, transforms.LocalStepsState)
 
 
 def _without_floats(state: Any) -> Any:

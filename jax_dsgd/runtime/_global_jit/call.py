@@ -111,9 +111,7 @@ class Call:
     plain, state = self.arguments.rebuild(arrays)
     nnx: Any = sys.modules.get('flax.nnx')
     objects = nnx.merge(self._graph, state) if self._objects else {}
-    named = leaves.map_nodes(
-      lambda x: objects[x.name], plain, lambda x: isinstance(x, _Placeholder)
-    )
+    named = leaves.map_kind(lambda x: objects[x.name], plain, _Placeholder)
     bound = inspect.BoundArguments(self._bound.signature, self._from_jax(named))
     returned = self._to_jax(self._step(*bound.args, **bound.kwargs))
     state = nnx.state(objects) if objects else {}

@@ -8,7 +8,6 @@ inner state.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -132,7 +131,7 @@ def renew_drift_correction(axis_name: str) -> OnSync:
       bytes_sent=exchange.count_all_reduce(state.bytes_sent, own, axis_name),
     )
 
-  return lambda state, params: _map_states(DriftState, renew, state)
+  return lambda state, params: leaves.map_kind(renew, state, DriftState)
 
 
 class ProximalState(NamedTuple):
@@ -196,7 +195,7 @@ def renew_start(state: Any, params: PyTree) -> Any:
     )
     return ProximalState(start=start)
 
-  return _map_states(ProximalState, renew, state)
+  return leaves.map_kind(renew, state, ProximalState)
 
 
 class RecursiveState(NamedTuple):
@@ -338,15 +337,4 @@ def renew_recursion(state: Any, params: PyTree) -> Any:
       rounds=state.rounds + 1, fresh=jnp.ones_like(state.fresh)
     )
 
-  return _map_states(RecursiveState, renew, state)
-
-
-def _map_states(kind: type, function: Callable[[Any], Any], state: Any) -> Any:
-  """Applies a function to every state of a kind inside a larger state."""
-
-  def is_kind(node: Any) -> bool:
-    return isinstance(node, kind)
-
-  return jax.tree.map(
-    lambda x: function(x) if is_kind(x) else x, state, is_leaf=is_kind
-  )
+  return leaves.map_kind(renew, state, RecursiveState)

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange, ledger, memories
-from jax_dsgd._internal import checks
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 
@@ -213,12 +213,7 @@ def _residual_in(state: Any, name: str) -> PyTree:
 
 def _with_residual(state: Any, residual: PyTree) -> Any:
   """Returns the state of a transform with another residual."""
-
-  def replace(x):
-    return (
-      x._replace(memory=memories.ResidualState(residual))
-      if _has_residual(x)
-      else x
-    )
-
-  return jax.tree.map(replace, state, is_leaf=_has_residual)
+  memory = memories.ResidualState(residual)
+  return leaves.map_nodes(
+    lambda x: x._replace(memory=memory), state, _has_residual
+  )

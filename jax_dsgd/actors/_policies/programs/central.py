@@ -116,7 +116,7 @@ class Central(Program):
           'a method must leave all workers with the same model and state, or end in '
           'mix_groups or mix_without_waiting'
         ) from None
-    if any(map(_is_exchange, jax.tree.leaves(state, is_leaf=_is_exchange))):
+    if leaves.nodes(state, exchange.ExchangeState):
       warnings.warn(
         'on actors, workers send dense payloads, and the compression of this method runs on '
         'the server; the methods of `servers` send compressed payloads',
@@ -261,7 +261,3 @@ class LocalSteps(local.Local, Central):
 def floats(tree: PyTree) -> list[Any]:
   """Returns the leaves that are floats."""
   return list(filter(leaves.is_communicated, jax.tree.leaves(tree)))
-
-
-def _is_exchange(node: Any) -> bool:
-  return isinstance(node, exchange.ExchangeState)

@@ -74,13 +74,7 @@ def map_rounds(
   function: Callable[[transforms.LocalStepsState], Any], state: Any
 ) -> Any:
   """Applies a function to the state of `local_steps` inside a state."""
-
-  def is_rounds(node):
-    return isinstance(node, transforms.LocalStepsState)
-
-  return jax.tree.map(
-    lambda x: function(x) if is_rounds(x) else x, state, is_leaf=is_rounds
-  )
+  return leaves.map_kind(function, state, transforms.LocalStepsState)
 
 
 class Local(Program):

@@ -42,7 +42,7 @@ class Subnets(partial.Partial):
     super().__init__(job, parts['local_steps'])
     sampling = parts['sample_subnets']
     self._layers = sampling['layers']
-    self._has_logits = lambda node: isinstance(node, sampling['state'])
+    self._state_type = sampling['state']
     self._make_rates = sampling['make_rates']
     self._has_rates = bool(self._make_rates)
     self._learns = sampling['learning_rate'] > 0
@@ -110,10 +110,10 @@ class Subnets(partial.Partial):
     logits = message.logits
     logits = logits if self._has_rates else _padded(logits, widths)
     fields = {'logits': logits, 'start': logits}
-    optimizer = jax.tree.map(
-      lambda x: x._replace(**fields) if self._has_logits(x) else x,
+    optimizer = leaves.map_kind(
+      lambda x: x._replace(**fields),
       self.begin(state['counters'], params, task.round),
-      is_leaf=self._has_logits,
+      self._state_type,
     )
 
     losses, params, optimizer = self.train(
@@ -121,9 +121,7 @@ class Subnets(partial.Partial):
     )
 
     # Send it without the padding.
-    (node,) = filter(
-      self._has_logits, jax.tree.leaves(optimizer, self._has_logits)
-    )
+    (node,) = leaves.nodes(optimizer, self._state_type)
     payload = _Subnet(
       params=self._take(jax.device_get(params), first),
       bits=message.bits,
@@ -246,9 +244,9 @@ class Subnets(partial.Partial):
   def _local_step(self, params: Any, state: Any, data: Any, subnet: Any) -> Any:
     loss, *results = super()._local_step(params, state, data, subnet)
     if self._has_rates:  # Log the rescaled subnet. XLA shares its forward pass.
-      nodes = filter(self._has_logits, jax.tree.leaves(state, self._has_logits))
+      nodes = leaves.nodes(state, self._state_type)
       rates = self._make_rates(self._layers, *subnet)
-      gates, _ = rates.gates(next(nodes).start)
+      gates, _ = rates.gates(nodes[0].start)
       x = self._layers.scale(leaves.communicated(params), gates)
       loss, _ = jobs.value_and_grad(self.job, leaves.merge(x, params), *data)
     return loss, *results
