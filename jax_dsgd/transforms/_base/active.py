@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
 from jax_dsgd.transforms._base import sparse
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.control import (
   contribution_weight,
   control_field,
@@ -33,9 +33,7 @@ def only_when_active(
   >>> tx.update(jnp.ones(1), state, control=transforms.Control(active=False))[0].tolist()
   [0.0]
   """
-  tx = optax.with_extra_args_support(
-    checks.transform('only_when_active: tx', tx)
-  )
+  tx = with_extra_args('only_when_active: tx', tx)
 
   def update(updates, state, params=None, **extra):
     new_updates, new_state = tx.update(updates, state, params, **extra)
@@ -75,7 +73,7 @@ def skip_empty(
   >>> step(jnp.ones(2), state, control=nobody)[0].tolist()  # without skip_empty 0.5
   [0.0, 0.0]
   """
-  tx = optax.with_extra_args_support(checks.transform('skip_empty: tx', tx))
+  tx = with_extra_args('skip_empty: tx', tx)
 
   def update(updates, state, params=None, **extra):
     new_updates, new_state = tx.update(updates, state, params, **extra)

@@ -13,6 +13,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, policy_required
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import with_extra_args
 
 # The fields of `Control` that a policy of rounds supplies, with a value of each
 _FROM_A_POLICY = {'active': True, 'weight': 1.0, 'group': 0}
@@ -118,9 +119,7 @@ def limit_local_steps(
     raise ValueError(
       f'limit_local_steps: steps must be one integer >= 0 per worker, got {steps!r}'
     )
-  tx = optax.with_extra_args_support(
-    checks.transform('limit_local_steps: tx', tx)
-  )
+  tx = with_extra_args('limit_local_steps: tx', tx)
 
   def update(updates, state, params=None, *, control=None, **extra):
     collectives.require_varying(updates, axis_name, params)

@@ -11,6 +11,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.schedule import Period
 from jax_dsgd.transforms._base.updates import run_if
 
@@ -59,9 +60,7 @@ def accumulate(
   -2.0
   0.0
   """
-  inner = optax.with_extra_args_support(
-    checks.transform('accumulate: inner', inner)
-  )
+  inner = with_extra_args('accumulate: inner', inner)
   if not callable(steps):
     steps = checks.integer('accumulate: steps', steps)
 

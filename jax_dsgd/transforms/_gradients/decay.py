@@ -11,10 +11,11 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base import sparse
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.control import control_field
 
 INSEPARABLE = (
@@ -61,12 +62,8 @@ def decay_after(
   >>> update(gradients, jax.vmap(tx.init)(x), x)[0][0].tolist()
   [-1.25, -0.25]
   """
-  inner = optax.with_extra_args_support(
-    checks.transform('decay_after: inner', inner)
-  )
-  exchange = optax.with_extra_args_support(
-    checks.transform('decay_after: exchange', exchange)
-  )
+  inner = with_extra_args('decay_after: inner', inner)
+  exchange = with_extra_args('decay_after: exchange', exchange)
 
   def init(params):
     return inner.init(params), exchange.init(params)

@@ -9,9 +9,10 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base import sparse
+from jax_dsgd.transforms._base.arguments import with_extra_args
 
 
 class SkipState(NamedTuple):
@@ -61,9 +62,7 @@ def skip_nonfinite(
   >>> updates.tolist(), state.skipped.tolist()
   ([0.0, 0.0], [1, 1])
   """
-  inner = optax.with_extra_args_support(
-    checks.transform('skip_nonfinite: inner', inner)
-  )
+  inner = with_extra_args('skip_nonfinite: inner', inner)
 
   def init(params):
     state = SkipState(

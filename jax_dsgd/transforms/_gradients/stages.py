@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
+from jax_dsgd.transforms._base.arguments import with_extra_args
 
 
 class StagesState(NamedTuple):
@@ -55,10 +55,7 @@ def stages(
   """
   if not transforms:
     raise ValueError('stages: transforms must be one or more, got none')
-  transforms = [
-    optax.with_extra_args_support(checks.transform('stages: transforms', tx))
-    for tx in transforms
-  ]
+  transforms = [with_extra_args('stages: transforms', tx) for tx in transforms]
 
   def init(params):
     states = [tx.init(params) for tx in transforms]

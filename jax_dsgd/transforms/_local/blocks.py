@@ -12,6 +12,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 from jax_dsgd.transforms._base.updates import apply_updates, run_if
 from jax_dsgd.transforms._local.steps import LocalStepsState
@@ -70,9 +71,7 @@ def average_by_block(
   """
   blocks = checks.integer('average_by_block: blocks', blocks)
   checks.constant('average_by_block: block', block, 'function')
-  local = optax.with_extra_args_support(
-    checks.transform('average_by_block: local', local)
-  )
+  local = with_extra_args('average_by_block: local', local)
 
   def init(params):
     return BlockAverageState(
@@ -151,9 +150,7 @@ def choose_chain_by_block(
   """
   blocks = checks.integer('choose_chain_by_block: blocks', blocks)
   checks.constant('choose_chain_by_block: block', block, 'function')
-  local = optax.with_extra_args_support(
-    checks.transform('choose_chain_by_block: local', local)
-  )
+  local = with_extra_args('choose_chain_by_block: local', local)
 
   def init(params):
     state = _init_local(local, params)

@@ -17,6 +17,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves, policy_required
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.control import Control
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 from jax_dsgd.transforms._local import subnet_rates
@@ -138,9 +139,7 @@ def sample_subnets(
   if isinstance(price, float) and price > 0:
     where = 'sample_subnets: with a price, learning_rate (mask_rate of adds)'
     checks.number(where, learning_rate, above=0)
-  local = optax.with_extra_args_support(
-    checks.transform('sample_subnets: local', local)
-  )
+  local = with_extra_args('sample_subnets: local', local)
 
   def init(params):
     inner: Any = local.init(params)

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.schedule import Period
 
 
@@ -49,7 +49,7 @@ def in_local_units(
   >>> [round(float(x), 6) for x in tx.update(jnp.array([0.2]), tx.init(jnp.zeros(1)))[0]]
   [0.2]
   """
-  tx = optax.with_extra_args_support(checks.transform('in_local_units: tx', tx))
+  tx = with_extra_args('in_local_units: tx', tx)
 
   def init(params):
     state = LocalUnitsState(

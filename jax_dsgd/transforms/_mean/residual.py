@@ -12,6 +12,7 @@ import optax
 from jax_dsgd import collectives, exchange, ledger, memories
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
 
 
@@ -69,9 +70,7 @@ def step_ahead(
     with Compressed Gradient", arXiv 2008.05823.
   """
   checks.number('step_ahead: fraction', fraction, at_least=0, at_most=1)
-  inner = optax.with_extra_args_support(
-    checks.transform('step_ahead: inner', inner)
-  )
+  inner = with_extra_args('step_ahead: inner', inner)
 
   def init(params):
     inner_state = inner.init(params)
@@ -145,9 +144,7 @@ def average_residual(
     with Compressed Gradient", arXiv 2008.05823.
   """
   checks.integer('average_residual: every', every)
-  inner = optax.with_extra_args_support(
-    checks.transform('average_residual: inner', inner)
-  )
+  inner = with_extra_args('average_residual: inner', inner)
 
   def init(params):
     inner_state = inner.init(params)

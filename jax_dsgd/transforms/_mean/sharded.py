@@ -15,7 +15,7 @@ from jax_dsgd import collectives, compressors, exchange, ledger, memories
 from jax_dsgd._internal import checks, entrywise, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.active import skip_empty
-from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.arguments import require_params, with_extra_args
 from jax_dsgd.transforms._base.updates import as_updates
 from jax_dsgd.transforms._mean.compressed import mean_through, with_memory
 
@@ -131,9 +131,7 @@ def sharded(
       'server', server_compressor or compressor, server
     )
 
-  inner = optax.with_extra_args_support(
-    checks.transform('sharded: inner', inner)
-  )
+  inner = with_extra_args('sharded: inner', inner)
   to_owners = exchange.chunk_mean_channel(
     compressor, axis_name=axis_name, whole_axes=whole_axes
   )
