@@ -21,7 +21,7 @@ import optax
 from jax.extend import core
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import dataflow, leaves, shards
+from jax_dsgd._internal import dataflow, jaxprs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
 
 Program = Any  # a jaxpr
@@ -131,11 +131,11 @@ def within_worker(axis_name: str) -> Selection:
 
   def select(program):
     # Backward: drop what only the collectives use.
-    needed = set(_variables(program.outvars))
+    needed = set(jaxprs.variables(program.outvars))
     local = []
     for eqn in reversed(program.eqns):
       if needed.intersection(eqn.outvars) and not communicates(eqn):
-        needed.update(_variables(eqn.invars))
+        needed.update(jaxprs.variables(eqn.invars))
         local.append(eqn)
 
     # Forward: drop the scalars that follow from their results, such as a mean.
@@ -144,7 +144,8 @@ def within_worker(axis_name: str) -> Selection:
     }
     selected = []
     for eqn in reversed(local):
-      if reduced.intersection(_variables(eqn.invars)) and not _shapes(eqn):
+      operands = jaxprs.variables(eqn.invars)
+      if reduced.intersection(operands) and not _shapes(eqn):
         reduced.update(eqn.outvars)
       elif eqn.primitive.name not in _MOVES:
         selected.append(eqn)
@@ -251,11 +252,6 @@ def _inner_programs(eqn: Any) -> list[Program]:
 
 def _is_in(eqn: Any, scopes: Sequence[str]) -> bool:
   return not set(scopes).isdisjoint(str(eqn.source_info.name_stack).split('/'))
-
-
-def _variables(operands: Sequence[Any]) -> list[Any]:
-  """Returns the operands that are no literals."""
-  return [v for v in operands if isinstance(v, core.Var)]
 
 
 def _shapes(eqn: Any) -> list[tuple[int, ...]]:

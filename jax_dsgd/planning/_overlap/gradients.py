@@ -13,9 +13,6 @@ from jax_dsgd._internal import checks, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._overlap.schedules import Message
 
-# Primitives whose results are ready only when they end.
-_CONTROL_FLOW = ('cond', 'scan', 'while')
-
 
 def gradient_messages(
   loss: Callable[..., Any],
@@ -95,9 +92,10 @@ def _flops_until(
 
   for eqn in jaxpr.eqns:
     inner = list(core.jaxprs_in_params(eqn.params))
+    # The results of control flow are ready only when it ends.
     if (
       len(inner) == 1
-      and eqn.primitive.name not in _CONTROL_FLOW
+      and eqn.primitive.name not in jaxprs.CONTROL_FLOW
       and len(inner[0].invars) == len(eqn.invars)
       and len(inner[0].outvars) == len(eqn.outvars)
       and not eqn.primitive.name.startswith('scatter')
@@ -114,7 +112,7 @@ def _flops_until(
 def _flops(eqn: Any, inner: list[Any]) -> float:
   """Estimates the operations of an equation, which may contain other programs."""
   name = eqn.primitive.name
-  if name in _CONTROL_FLOW:
+  if name in jaxprs.CONTROL_FLOW:
     longest = max(_flops_until(x, [0.0] * len(x.invars), 0.0)[1] for x in inner)
     return longest * eqn.params.get('length', 1)
   return jaxprs.flops(eqn)

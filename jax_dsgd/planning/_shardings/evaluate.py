@@ -50,12 +50,9 @@ def _evaluate(
   values = dict(zip(jaxpr.constvars, consts, strict=True))
   values |= dict(zip(jaxpr.invars, inputs, strict=True))
 
-  def read(variable: Any) -> Any:
-    return variable.val if hasattr(variable, 'val') else values[variable]
-
   for eqn in live(jaxpr):
     name = eqn.primitive.name
-    operands = [read(variable) for variable in eqn.invars]
+    operands = jaxprs.read(values, eqn.invars)
     if name == 'scan':
       results = _evaluate_loop(eqn, operands, constrain, place)
     elif name in INLINED:
@@ -75,7 +72,7 @@ def _evaluate(
       results = [constrain(place, ~i, x) for i, x in enumerate(results)]
     values |= dict(zip(eqn.outvars, results, strict=True))
     place += len(places(eqn))
-  return [read(variable) for variable in jaxpr.outvars]
+  return jaxprs.read(values, jaxpr.outvars)
 
 
 def _copies(values: list[Any], constrain: Constrain, place: int) -> list[Any]:

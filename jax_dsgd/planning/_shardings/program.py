@@ -134,19 +134,9 @@ def places(*eqns: Any) -> list[str]:
 
 
 def loop_counts(eqn: Any) -> tuple[int, int]:
-  """Returns the numbers of constants and of carried values of a `jax.lax.scan`.
-
-  Sliced operands and stacked results have one more dimension than in the body.
-  """
-  body = eqn.params['jaxpr'].jaxpr
-
-  def count_same(outside: list[Any], inside: list[Any]) -> int:
-    return sum(
-      x.aval.ndim == y.aval.ndim for x, y in zip(outside, inside, strict=True)
-    )
-
-  carried = count_same(eqn.outvars, body.outvars)
-  return count_same(eqn.invars, body.invars) - carried, carried
+  """Returns the numbers of constants and of carried values of a `jax.lax.scan`."""
+  constants, carry, _ = jaxprs.scan_operands(eqn, eqn.invars)
+  return len(constants), len(carry)
 
 
 def value_of(variable: Any) -> Value:
