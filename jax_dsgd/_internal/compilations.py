@@ -33,12 +33,8 @@ def replace_unreadable_entries() -> None:
     return
 
   def read_or_remove(key: str, *args: Any, **kwargs: Any) -> Any:
-    try:
+    with contextlib.suppress(Exception):  # Of zlib, Zstandard or XLA
       return read(key, *args, **kwargs)
-    except Exception as error:  # Of zlib, Zstandard or XLA
-      _LOG.warning(
-        'the compiled program %s is unreadable, and is replaced: %s', key, error
-      )
     if distributed.global_state.process_id == 0:  # Only this one writes.
       with contextlib.suppress(OSError, ValueError):
         (paths.of(_CONFIG.jax_compilation_cache_dir) / f'{key}-cache').unlink()

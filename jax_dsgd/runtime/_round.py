@@ -56,7 +56,7 @@ def one_round(
     period: the steps per round, to be checked; None for those of the transform.
     delay: the transform's delay, to shift the calls; 0 for no shift.
     phases: all phases of its leaves, to shift the calls. If one is missing, it
-      warns and does not shift.
+      does not shift.
 
   Returns:
     A function `(carry, xs) -> (carry, ys)` of one worker, as `jax.lax.scan` of
@@ -181,14 +181,7 @@ def _shift(
   """Returns the step at which a call begins: 0 unless the caller named the schedule."""
   sends = {phase for timing in timings for phase in timing.phases}
   named = {phase % period for phase in ([-1] if phases is None else phases)}
-  if sends <= named:
-    return _first_step(period, delay, phases)
-  if phases is not None:
-    warnings.warn(
-      f'one_round: follows the phases of local_steps, {sorted(sends)}, instead of {sorted(named)}',
-      stacklevel=3,
-    )
-  return 0
+  return _first_step(period, delay, phases) if sends <= named else 0
 
 
 def _spans(timings: set[Timing], period: int, first: int) -> list[list[int]]:

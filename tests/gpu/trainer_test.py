@@ -1,7 +1,6 @@
 """The trainer's steps and attention for GPUs, and the command `aot`."""
 
 import functools
-import logging
 import os
 import re
 
@@ -47,14 +46,10 @@ def run_aot(capsys):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('gpu', gpus.GPUS)
-def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(
-  gpu, run_aot, caplog
-):
-  with caplog.at_level(logging.WARNING):
-    text = run_aot(f'{gpu}:1', 'finetune:smoke', **GPT2)
+def test_finetune_in_bfloat16_has_the_attention_of_its_gpu(gpu, run_aot):
+  text = run_aot(f'{gpu}:1', 'finetune:smoke', **GPT2)
   fused = int(re.search(r"(\d+) are cuDNN's", text)[1])
   assert fused == (0 if gpu == 't4' else 4)  # Two layers, two passes
-  assert ('no product faster' in caplog.text) == (gpu == 't4')
   assert 'It fits: ' in text
   assert re.search(r'resume +\S+ .?B held', text)
 

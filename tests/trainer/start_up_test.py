@@ -110,9 +110,7 @@ def test_an_entry_that_was_cut_short_is_replaced(tmp_path):
   python('-c', CACHED, tmp_path)
   (entry,) = tmp_path.glob('jit__lambda*-cache')
   entry.write_bytes(entry.read_bytes()[:50])
-  assert (
-    'is unreadable, and is replaced' in python('-c', CACHED, tmp_path).stderr
-  )
+  python('-c', CACHED, tmp_path)
   assert 'cache_hits' in python('-c', CACHED, tmp_path).stdout
 
 

@@ -29,7 +29,7 @@ from jax_dsgd.trainer.aot import (
   traffic,
   work,
 )
-from jax_dsgd.trainer.assembly import build, fields
+from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.engines import ahead_of_time, steps
@@ -161,7 +161,6 @@ def main(choice: command.Choice) -> None:
   used = sharding.num_devices
   if used < len(chips):
     print(f'The config uses only {used} of {len(chips)} devices.')
-  fields.warn_of_bfloat16(experiment.config, sharding.mesh.abstract_mesh)
   kind = chips[0].device_kind
   try:
     programs = ahead_of_time.programs(experiment, chips[0])
