@@ -102,7 +102,7 @@ def digits(*, test_fraction: float = 0.2, seed: int = 0) -> Dataset:
   Reference: Alpaydin and Kaynak, "Cascading Classifiers", Kybernetika 34(4),
     1998.
   """
-  _require_fraction('test_fraction', test_fraction)
+  checks.number('test_fraction', test_fraction, above=0, below=1)
   with np.load(_FILES / 'digits8x8.npz') as archive:
     images = archive['images']
     labels = archive['labels'].astype(np.int32)
@@ -167,7 +167,7 @@ def shakespeare(
   >>> data.inputs.shape[1], data.outputs, data.client_names
   (64, 79, ('hamlet/HAM', 'othello/IAGO'))
   """
-  _require_fraction('test_fraction', test_fraction)
+  checks.number('test_fraction', test_fraction, above=0, below=1)
   length = checks.integer('sequence_length', sequence_length)
   names, texts, symbols = _read_roles()
   if checks.integer('roles', roles, at_least=0) > len(names):
@@ -354,8 +354,3 @@ def _fashion_files(directory: str) -> list[pathlib.Path]:
     'dataset-fashion-mnist (apt-get install dataset-fashion-mnist) or set JAX_DSGD_DATA to a '
     'folder that holds fashion-mnist/'
   )
-
-
-def _require_fraction(name: str, value: float) -> None:
-  if not 0 < value < 1:
-    raise ValueError(f'{name} must be a number in (0, 1), got {value!r}')

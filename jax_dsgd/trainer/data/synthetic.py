@@ -58,7 +58,7 @@ def quadratics(
   >>> data.inputs.shape, data.clients.tolist(), round(data.floor, 6)
   ((10, 3), [0, 0, 0, 0, 0, 1, 1, 1, 1, 1], 0.0)
   """
-  _require_nonnegative('noise', noise)
+  checks.number('noise', noise, at_least=0)
   rng, rows, optima = _client_problems(
     clients, dimension, examples, heterogeneity, seed
   )
@@ -268,7 +268,7 @@ def _client_problems(
   checks.integer('clients', clients)
   checks.integer('dimension', dimension)
   checks.integer('examples', examples)
-  _require_nonnegative('heterogeneity', heterogeneity)
+  checks.number('heterogeneity', heterogeneity, at_least=0)
   rng = np.random.default_rng(checks.integer('seed', seed, at_least=0))
   common = rng.normal(size=dimension)
   optima = common + heterogeneity * rng.normal(size=(clients, dimension))
@@ -282,8 +282,3 @@ def _least_loss(inputs: np.ndarray, targets: np.ndarray) -> float:
   b = targets.astype(np.float64)
   best = np.linalg.lstsq(a, b, rcond=None)[0]
   return float(0.5 * np.mean((a @ best - b) ** 2))
-
-
-def _require_nonnegative(name: str, value: float) -> None:
-  if not 0 <= value < math.inf:
-    raise ValueError(f'{name} must be a number >= 0, got {value!r}')
