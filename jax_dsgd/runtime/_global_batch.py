@@ -238,15 +238,11 @@ def _require_one_gradient_per_worker(updates: PyTree, count: int) -> None:
 
 def first(workers: WorkerAxis, rows: PyTree) -> PyTree:
   """Returns one of several equal rows; on a mesh each device keeps its own, and sends nothing."""
-
-  def drop_axis(rows):
-    return jax.tree.map(lambda x: x[0], rows)
-
   if workers.mesh is None:
-    return drop_axis(rows)
+    return shards.drop_axis(rows)
   # check_vma=False: types do not record that the rows are equal.
   return jax.shard_map(
-    drop_axis,
+    shards.drop_axis,
     mesh=workers.mesh,
     in_specs=PartitionSpec(workers.axis_name),
     out_specs=PartitionSpec(),

@@ -12,9 +12,8 @@ import jax
 import numpy as np
 import optax
 
-from jax_dsgd import checkpoint, parallel, planning
+from jax_dsgd import checkpoint, ledger, parallel, planning
 from jax_dsgd._internal import leaves
-from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, pipelines, schedules
 from jax_dsgd.trainer.config import errors, layouts
 from jax_dsgd.trainer.engines import loop, spmd, steps
@@ -74,7 +73,7 @@ class Engine(loop.Engine):
           params = leaves.merge(params, self.experiment.frozen())
       params = jax.tree.map(np.asarray, params)
       self._state = self._run.init(self._staged.to_parts(params))
-    held = max(map(_nbytes, self._state.machines.values()))
+    held = max(map(ledger.payload_bytes, self._state.machines.values()))
     writer.describe(
       f'at most {metrics.quantity(held)}B of parameters and state per machine'
     )
@@ -167,7 +166,3 @@ def _devices(config: Mapping[str, Any]) -> dict[int, Any]:
 
 def _on_host() -> contextlib.AbstractContextManager[Any]:
   return jax.default_device(jax.local_devices(backend='cpu')[0])
-
-
-def _nbytes(tree: PyTree) -> int:
-  return sum(x.nbytes for x in jax.tree.leaves(tree))

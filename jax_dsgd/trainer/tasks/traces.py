@@ -18,12 +18,6 @@ from jax_dsgd.trainer.data import feeds
 
 Trace = simulation.EventTrace | simulation.RoundTrace
 FILE = 'trace.npz'  # in a workdir
-# The arrays of a trace of events, which have one entry per event.
-EVENT_COLUMNS = tuple(
-  field.name
-  for field in dataclasses.fields(simulation.EventTrace)
-  if field.name != 'workers'
-)
 
 
 def of_pushes(
@@ -64,7 +58,7 @@ def of_pushes(
 
   # End with the last push.
   end = int(np.flatnonzero(trace.pushes)[pushes - 1]) + 1
-  columns = {name: getattr(trace, name)[:end] for name in EVENT_COLUMNS}
+  columns = {name: getattr(trace, name)[:end] for name in trace.dtypes}
   return dataclasses.replace(trace, **columns)
 
 
