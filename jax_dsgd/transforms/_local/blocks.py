@@ -157,9 +157,9 @@ def choose_chain_by_block(
     return ChainsState(
       models=_zero_models(params, blocks),
       counts=collectives.vary_like_any(jnp.zeros(blocks, jnp.int32), params),
-      chains=_repeat(params, blocks),
+      chains=leaves.repeated(params, blocks),
       mixed=state,
-      separate=_repeat(state, blocks),
+      separate=leaves.repeated(state, blocks),
     )
 
   def update(updates, state, params=None, *, grad_fn=None, **extra):
@@ -172,11 +172,11 @@ def choose_chain_by_block(
     x = apply_updates(params, updates)
 
     # One step of the block's own chain.
-    chain = _row(state.chains, m)
+    chain = leaves.row_at(state.chains, m)
     gradients, chain_grad_fn = grad_fn.at(chain)
     chain_updates, separate = local.update(
       gradients,
-      _row(state.separate, m),
+      leaves.row_at(state.separate, m),
       chain,
       **{**extra, 'grad_fn': chain_grad_fn},
     )
@@ -199,9 +199,9 @@ def choose_chain_by_block(
     new_state = ChainsState(
       models=models,
       counts=counts,
-      chains=_set_row(state.chains, m, y),
+      chains=leaves.with_row(state.chains, m, y),
       mixed=mixed,
-      separate=_set_row(state.separate, m, separate),
+      separate=leaves.with_row(state.separate, m, separate),
     )
     return updates, new_state
 
@@ -255,17 +255,4 @@ def _round_ends(state: LocalStepsState, new_state: Any) -> jax.Array:
 
 def _zero_models(params: PyTree, blocks: int) -> PyTree:
   """Returns float32 zeros [blocks, ...] for each communicated leaf."""
-  return _repeat(leaves.zeros(leaves.communicated(params)), blocks)
-
-
-def _repeat(tree: PyTree, count: int) -> PyTree:
-  """Returns a tree of leaves [count, ...] with equal rows."""
-  return jax.tree.map(lambda x: jnp.stack([x] * count), tree)
-
-
-def _row(tree: PyTree, index: jax.Array) -> PyTree:
-  return jax.tree.map(lambda rows: rows[index], tree)
-
-
-def _set_row(tree: PyTree, index: jax.Array, values: PyTree) -> PyTree:
-  return jax.tree.map(lambda rows, x: rows.at[index].set(x), tree, values)
+  return leaves.repeated(leaves.zeros(leaves.communicated(params)), blocks)
