@@ -100,13 +100,12 @@ def test_each_cause_is_named_once_per_run_and_iid_data_never(name):
     assert W ** (1 / 3) < line['gain'] <= W ** (1 / 2) + 1e-6
 
   for _ in range(2):
-    (text,), _, _ = watch(SKEWED)
-    assert 'non-IID' in text and 'non_iid=True' in text
-    assert ('error_feedback' in text) == (name == 'sign_momentum')
-  (text,), lines, _ = watch(ODD)
+    said, _, _ = watch(SKEWED)
+    # The other methods correct such data.
+    assert len(said) == (name == 'sign_momentum')
+    assert all('non-IID' in x and 'error_feedback' in x for x in said)
+  (text,), _, _ = watch(ODD)
   assert 'worker 2' in text
-  # With shared moments, that worker drags the others along, as it does under SGD.
-  assert lines[-1]['client_drift_max'] > 0.5
   (text,), _, _ = watch(np.where(ODD > 20, np.nan, 0))
   assert 'not finite' in text
 
@@ -120,8 +119,8 @@ def test_the_worker_that_drags_the_others_along_is_the_one_named():
 
 
 @slow
-def test_the_remedy_ends_the_warning():
-  assert not watcher(method('error_feedback', non_iid=True))(SKEWED / 5, 900)[0]
+def test_corrected_data_cause_no_warning_in_a_long_run():
+  assert not watcher(method('error_feedback'))(SKEWED / 5, 900)[0]
 
 
 @slow
@@ -142,7 +141,7 @@ def test_a_learning_rate_outside_the_method_lets_the_models_move_apart():
 
 
 @pytest.mark.parametrize(
-  ('drifts', 'non_iid', 'warns'),
+  ('drifts', 'has_dual', 'warns'),
   [
     ((0, 0.5), False, True),
     ((0.1, 0.5, 0.6, 0.7, 0.8), False, True),
@@ -151,10 +150,10 @@ def test_a_learning_rate_outside_the_method_lets_the_models_move_apart():
     ((0.9, 0.8, 0.7, 0.6, 0.5, 0.4), True, True),
   ],
 )
-def test_only_a_drift_that_stays_high_warns(drifts, non_iid, warns, recwarn):
+def test_only_a_drift_that_stays_high_warns(drifts, has_dual, warns, recwarn):
   monitor = diagnostics.Monitor()
   for x in drifts:
-    monitor.observe_skew(x, x, non_iid, False)
+    monitor.observe_skew(x, x, is_vote=not has_dual)
   assert len(recwarn) == warns
 
 

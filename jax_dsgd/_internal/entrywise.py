@@ -270,7 +270,8 @@ def _combined_lengths(eqn: Any) -> list[Any]:
   for key in ('axes', 'axis', 'dimension', 'dimensions'):
     if (axes := eqn.params.get(key)) is not None:
       axes = axes if isinstance(axes, (tuple, list)) else (axes,)
-      lengths = [shapes[0][axis] for axis in axes if not isinstance(axis, str)]
+      shape = max(shapes, key=len)  # The axis of a stack is one of its result.
+      lengths = [shape[axis] for axis in axes if not isinstance(axis, str)]
       is_reduction = eqn.primitive.name.startswith('reduce')
       return [math.prod(lengths)] if is_reduction else lengths
   if len(set(map(len, shapes))) > 1:

@@ -148,20 +148,37 @@ def test_the_weight_of_each_sites_data(
   assert caplog.text.count('by speed, now 4:4:1') == (weights is None)
 
 
+def test_the_vote_refuses_weights():
+  tx = dsgd.sign_momentum(optax.adam(0.1), **AXIS)
+  with pytest.raises(ValueError, match='site_weights must be equal'):
+    train(balanced(tx, site_weights=[1, 1, 2]), 1)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
-  ('method', 'optimizer', 'non_iid', 'warns'),
-  [
-    (dsgd.local_steps, optax.adam, False, True),
-    (dsgd.error_feedback, optax.adam, True, False),
-    (dsgd.error_feedback, optax.sgd, False, False),
-  ],
+  'method', [dsgd.error_feedback, dsgd.gossip, dsgd.local_steps]
 )
-def test_weights_that_the_optimizer_cancels_warn(
-  method, optimizer, non_iid, warns, caplog
-):
-  tx = method(optimizer(0.1), non_iid=non_iid, **AXIS)
-  train(balanced(tx, site_weights=[1, 1, 2]), 1)
-  assert caplog.text.count('cancels site_weights') == warns
+def test_lion_follows_the_weights_after_a_site_has_been_absent(method):
+  """The minima are at 0, 0 and 6. Their weighted mean is 3, and the majority is at 0."""
+
+  def read(site, step, examples):
+    noise = np.random.default_rng([site, step]).normal(size=(examples, 32))
+    return np.float32(6 * (site == 2) + noise)
+
+  job = actors.Job(
+    params=np.zeros(32, 'f4'),
+    loss=lambda x, batch, key: ((x[None] - batch) ** 2).mean(),
+    method=method(
+      optax.lion(optax.linear_schedule(0.05, 0, 800), b2=0.9), **AXIS
+    ),
+    workers=3,
+    read=read,
+    site_weights=[1, 1, 2],
+    batch_size=3,
+  )
+  pool = actors.Emulated([(1, 100, 140)])
+  run = actors.train_across_sites(job, steps=800, pool=pool)
+  assert run.params.mean() == pytest.approx(3, abs=0.3)
 
 
 def test_shares_follow_after_one_round_and_survive_a_resume(unequal, tmp_path):

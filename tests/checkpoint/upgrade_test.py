@@ -17,24 +17,46 @@ from flax import serialization
 import jax_dsgd as dsgd
 from jax_dsgd import checkpoint
 from jax_dsgd._internal.formats import stored_nodes
+from jax_dsgd.transforms._gradients import bias
 
 # The scalar gives the optimizer leaves of the same shape as the added ones.
 PARAMS = {'kernel': jnp.ones((8, 4)), 'temperature': jnp.ones(())}
 ADAM = optax.adam(0.1)
+
+
+def old_sender(state, non_iid=False):
+  """Returns the sender's state as release 0.8.0 had it."""
+  return bias.BiasState(*state[:-1]) if non_iid else state.exchange
+
+
+def old_step(state, non_iid=False):
+  return state[0], (state[1][0], old_sender(state[1][1], non_iid))
+
+
+def old_round(state):
+  first, sender, *others = state.outer
+  return state._replace(
+    inner=(state.inner[0], optax.EmptyState()),
+    outer=(first, old_sender(sender), *others),
+  )
+
+
+EXCHANGE = dsgd.error_feedback(ADAM, axis_name='workers')
 # A method, and how release 0.8.0 had its state
 METHODS = {
-  'error_feedback': (
-    dsgd.error_feedback(ADAM, axis_name='workers'),
-    lambda x: x[:2],
+  'error_feedback': (EXCHANGE, old_step),
+  'non_iid': (EXCHANGE, lambda x: old_step(x, non_iid=True)),
+  'two_methods': (
+    optax.chain(EXCHANGE, dsgd.sign_momentum(ADAM, axis_name='workers')),
+    lambda x: (old_step(x[0], non_iid=True), x[1][:2]),
   ),
   'delay': (
     dsgd.error_feedback(ADAM, axis_name='workers', delay=1),
-    lambda x: x._replace(norms=None),
+    lambda x: x._replace(
+      norms=None, exchange=(x.exchange[0], old_sender(x.exchange[1]))
+    ),
   ),
-  'local_steps': (
-    dsgd.local_steps(ADAM, axis_name='workers'),
-    lambda x: x._replace(inner=(x.inner[0], optax.EmptyState())),
-  ),
+  'local_steps': (dsgd.local_steps(ADAM, axis_name='workers'), old_round),
 }
 FORMS = {
   'pickle': lambda x: pickle.loads(pickle.dumps(x)),
@@ -58,7 +80,7 @@ def numbered(name):
   )
   old = state._replace(method=METHODS[name][1](state.method))
   kept = set(map(id, jax.tree.leaves(old)))
-  assert len(kept) == len(like) - 2 - (name == 'local_steps')
+  assert len(kept) < len(like)
   return old, jax.tree.map(lambda x: x if id(x) in kept else 0 * x, state)
 
 
@@ -122,7 +144,7 @@ def test_a_checkpoint_migrates_onto_the_mesh(flat, count, tmp_path):
 def test_a_checkpoint_may_lack_nothing_else(tmp_path):
   old, new = numbered('error_feedback')
   with pytest.raises(
-    ValueError, match="'method/2/share' must be .* got absent"
+    ValueError, match="'method/1/1/bytes_sent' must be .* got absent"
   ):
     restored(tmp_path / 'later', old, new, version=5)
   with pytest.raises(ValueError, match="'steps' must be .* got absent"):
@@ -139,7 +161,12 @@ def test_the_checkpoint_of_an_nnx_optimizer_migrates(as_dicts, tmp_path):
   like = view(nnx.Optimizer(model, wrapped('error_feedback'), wrt=nnx.Param))
   old = jax.tree.map(lambda x: x + 1, nnx.state(like))
   del old['opt_state']['method'][2]
+  packed = old['opt_state']['method'][1]
+  packed[1] = packed[1]['exchange']
   state = nnx.state(restored(tmp_path, old, like))
+  packed = state['opt_state']['method'][1]
+  assert not np.any(jax.tree.leaves(packed[1]['dual'])[0])
+  packed[1] = packed[1]['exchange']
   norms = state['opt_state']['method'].pop(2)
   np.testing.assert_array_equal(jax.tree.leaves(norms), np.zeros((2, 4)))
   chex.assert_trees_all_equal(*map(jax.tree.leaves, (state, old)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -87,10 +87,10 @@ def _earlier(tree: Any, has_duals: Iterator[Any]) -> Any:
     if _is_added(node):
       return None
     if fields(node) == _DUAL:
-      parts = node if isinstance(node, dict) else node._asdict()
+      is_dict = isinstance(node, Mapping)
       if not next(has_duals):
-        return parts['exchange']
-      return type(node)(**{**parts, 'control': None})
+        return node['exchange'] if is_dict else node.exchange
+      return jax.tree.map(drop, node, is_leaf=_is_added)
     if structure := _tree_of_list(node):
       return jax.tree.leaves(_earlier(structure.unflatten(node), has_duals))
     return node

@@ -22,7 +22,6 @@ from jax_dsgd.trainer.config import errors, schema
 from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.results import metrics, weights, workdirs
-from jax_dsgd.trainer.tasks import initial
 
 # With the step, these determine the position in the data.
 _SAME = ('seed', 'batch_size', 'dataset', 'split', 'feed')
@@ -65,7 +64,7 @@ def source(experiment: build.Experiment) -> Source | None:
     )
     # No optimizer is in the nodes that an earlier format lacks.
     state = stored_nodes.nearest_tree({'state': state}, readers)[0]['state']
-    for name, x in initial.by_name({'state': state}).items():
+    for name, x in leaves.by_name({'state': state}).items():
       if x.size and name not in readers:
         raise ValueError(
           f'{path} must have the leaf {name!r} in its checkpoint'
@@ -90,7 +89,7 @@ def rows(experiment: build.Experiment, source: Source) -> PyTree:
     x = weights.average(source.readers[name := leaves.path_text(path)])
     if name in momenta:
       x = moments.to_dense_size(x, source.readers[momenta[name]]())
-    is_key = jnp.issubdtype(like.dtype, jax.dtypes.prng_key)
+    is_key = leaves.is_key(like)
     return jax.random.wrap_key_data(jnp.asarray(x)) if is_key else x
 
   schedules.warn(experiment.config, source.step, source.config)

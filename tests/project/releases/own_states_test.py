@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import re
 import tarfile
 
 import chex
@@ -63,12 +64,22 @@ def read(stored, case, program=None):
 
 
 def assert_only_zeros_are_added(new, old):
-  """Compares leaves by name. The scalars of format 5 are the only new ones."""
+  """Compares leaves by name. A new dual variable holds the earlier state as its `exchange`."""
+  for name in [x for x in new.keys() - old.keys() if x.endswith('/scales')]:
+    start = name.removesuffix('scales')
+    assert not any(
+      np.any(x) for k, x in new.items() if re.match(f'{start}(?!exchange)', k)
+    )
+    new = {
+      k.replace(f'{start}exchange/', start, 1): x
+      for k, x in new.items()
+      if not re.match(f'{start}(?!exchange)', k)
+    }
   added = {name: new[name] for name in new.keys() - old.keys()}
   assert all(
-    name.endswith(('square', 'share', 'opposite_signs')) for name in added
+    re.search('(square|share|opposite_signs)$|/control/', x) for x in added
   )
-  assert not np.any(list(added.values()))
+  assert not any(map(np.any, added.values()))
   chex.assert_trees_all_equal({x: new[x] for x in old}, old, strict=True)
 
 
