@@ -133,7 +133,8 @@ def test_a_learning_rate_that_falls_to_zero_does_not_inflate_the_drift():
 
 @slow
 def test_a_learning_rate_outside_the_method_lets_the_models_move_apart():
-  tx = optax.chain(method('gossip', optax.adam(1.0)), optax.scale(0.003))
+  gossip = method('gossip', optax.adam(1.0), non_iid=False)
+  tx = optax.chain(gossip, optax.scale(0.003))
   said, _, _ = watcher(tx)(SKEWED, start=START / 5)
   assert sum('moving apart' in x for x in said) == 1
   # Around weights of zero, noise alone is a large share of them.

@@ -67,10 +67,7 @@ STUDIES = {
       'sorted by label': Setting(task.MNIST, 'sorted by label', split=_SORTED),
     },
     columns=('IID', 'sorted by label'),
-    entries=_around(
-      variants.OPTIMIZERS,
-      sorted([*METHODS, *(f'{x}_non_iid' for x in variants.CORRECTED)]),
-    ),
+    entries=_around(variants.OPTIMIZERS, sorted(METHODS)),
     files="the folder of MNIST's files",
   ),
   'workers': Study(

@@ -14,7 +14,6 @@ from experiments.leaderboard.task import SCRATCH, Task
 from jax_dsgd import compressors
 
 OPTIMIZERS = ('muon', 'adamw')
-CORRECTED = ('compression', 'error_feedback', 'gossip', 'local_steps')
 LONG_PERIOD = 36
 
 Optimizer = optax.GradientTransformation
@@ -40,19 +39,8 @@ def load_all() -> dict[str, entry.Entry]:
     )
 
   for optimizer in OPTIMIZERS:
-    for method in CORRECTED:
-      name = f'{optimizer}_{method}'
-      add(f'{name}_non_iid', name, getattr(dsgd, method), non_iid=True)
     local = f'{optimizer}_local_steps'
-    long = f'{local}_{LONG_PERIOD}'
-    add(long, local, dsgd.local_steps, period=LONG_PERIOD)
-    add(
-      f'{long}_non_iid',
-      local,
-      dsgd.local_steps,
-      period=LONG_PERIOD,
-      non_iid=True,
-    )
+    add(f'{local}_{LONG_PERIOD}', local, dsgd.local_steps, period=LONG_PERIOD)
   add('muon_uncompressed', 'muon_error_feedback', _mean)
   add('muon_gossip_uncompressed', 'muon_gossip', _gossip)
   add('muon_local_steps_uncompressed', 'muon_local_steps', _local_steps)

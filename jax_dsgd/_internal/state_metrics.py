@@ -79,7 +79,7 @@ def read(
       step_gain.gain_from_disagreement(gain, workers, recipe.DEFAULT, np).mean()
     )
   controls = leaves.nodes(state, dual.ControlState)
-  if (duals := host([x.dual_square for x in controls])) is not None:
+  if (duals := host([x.dual_squares for x in controls])) is not None:
     gradient = (
       np.square(host([x.gradient_norms for x in controls])).sum(1).mean()
     )

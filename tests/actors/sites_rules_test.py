@@ -46,7 +46,8 @@ def test_a_run_keeps_the_defaults_of_its_method_or_the_users_choice(
   restarted = re.findall(
     r'these parts restart on every site: (.*);', caplog.text
   )
-  assert restarted == ([] if expected[1] else ['offsets, residual'])
+  parts = 'deviations, dual, offsets, residual, scales, squares, sums'
+  assert restarted == ([] if expected[1] else [parts])
 
 
 @pytest.mark.parametrize(

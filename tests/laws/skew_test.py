@@ -104,6 +104,22 @@ def test_only_plain_sgd_on_one_model_goes_without_a_dual_variable(
   assert has_dual(non_iid=True) and not has_dual(non_iid=False)
 
 
+@corrected
+@pytest.mark.parametrize('optimizer', [optax.adam, optax.lion])
+@pytest.mark.sampled
+def test_an_open_gate_leaves_unused_rows_where_they_are(name, optimizer):
+  is_used = (np.arange(64) % 4 == 0)[:, None]
+
+  def gradient(params, worker, step):
+    return is_used * skewed(params, worker, step)
+
+  params, _ = trained(
+    METHODS[name](optimizer(0.01)), gradient, jnp.zeros((64, 8)), 4, 1600
+  )
+  # A drift at full steps would cover 16.
+  assert np.std(params.mean(0)[1::4]) < 0.1
+
+
 @pytest.mark.slow
 @corrected
 def test_a_restart_of_the_learning_rate_leaves_no_large_dual_variable(name):

@@ -183,12 +183,17 @@ class Dual:
     self.h = method.zeros[name]
     self.sums, self.deviations = np.zeros((2, W, 16))
     self.squares = np.zeros((W, 2))
-    self.rho, self.scale, self.motion = np.zeros((3, W))
+    self.rho, self.scale, self.motion, self.norm = np.zeros((4, W))
     self.terms, self.spreading = np.zeros((2, W, 2))  # c o s, and the leak's o
 
   def corrected(self, g, e):
     """g + h + c o s e"""
-    g = g + self.h + (self.terms[:, 0] * e.T).T
+    h, adam = self.h + (self.terms[:, 0] * e.T).T, self.method.optimizer
+    if self.name in adam.of_adam:
+      divisor = adam.divisor(adam.v[self.name], adam.t + 1)
+      least = 0.3 * self.norm / g[0].size ** 0.5
+      h *= np.minimum(divisor.T / (least + 1e-30), 1).T
+    g = g + h
     sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:])
     self.sums, self.norm = self.sums + sums, np.linalg.norm(sums, axis=1)
     return g
@@ -199,13 +204,15 @@ class Dual:
     is_damped = method.has_drift and self.name in method.optimizer.of_adam
     rate, hold = self.terms.T
     leak = c * (1.5 if is_damped else 0.03) * (1 - hold)
-    self.h = ((1 - leak) * self.h.T + rate * (u - unsent - v).T).T
+    is_large = leaf_mean(self.h**2).ravel() * u[0].size > (0.2 * self.norm) ** 2
+    self.h = ((hold > 0) * (1 - leak) * self.h.T + rate * (u - unsent - v).T).T
 
     square = leaf_mean(u**2).ravel()
     most = np.where(self.scale > 0, 2 * self.scale, np.inf)
     self.scale = np.minimum(c * self.norm / np.sqrt(square * u[0].size), most)
     opening = self.opening()
     hold = opening * (1 - is_damped * np.minimum(self.motion / square, 1))
+    hold = np.where(is_large | (opening > 0), np.maximum(hold, 2**-10), 0)
     self.motion = leaf_mean(v**2).ravel()
     self.agree(np.stack([opening * self.scale, hold], 1))
     self.compare_windows()

@@ -17,7 +17,7 @@ ADDED = (
   {'square', 'share'},  # `shared_norm.NormState`
   {'opposite_signs'},  # `round_gain.RoundGainState`
   # `dual.ControlState`
-  {'gate', 'gradient_norms', 'result_squares', 'dual_square', 'terms'},
+  {'gate', 'gradient_norms', 'result_squares', 'dual_squares', 'terms'},
 )
 # `dual.DualState`. Earlier formats have it only with `non_iid=True`, and else only its `exchange`.
 _DUAL = {'dual', 'scales', 'row_owner', 'bytes_sent', 'exchange', 'control'}

@@ -417,8 +417,16 @@ class TracedOptimizer:
     args = list(self._args)
     for i, x in divisors.items():
       args[i] = (args[i] * (1 / x)).astype(jnp.result_type(args[i]))
-    # In a `shard_map`, a divisor may vary along more axes than its gradient.
-    if any(jax.typeof(args[i]) != jax.typeof(self._args[i]) for i in divisors):
+    self._replace(args)
+
+  def replace_gradients(self, grads: PyTree) -> None:
+    """Gives the optimizer other communicated gradients."""
+    arrays = self._gradients.flatten_up_to(grads)
+    self._replace(arrays + self._args[len(arrays) :])
+
+  def _replace(self, args: list[Any]) -> None:
+    # In a `shard_map`, a new argument may vary along more axes.
+    if list(map(jax.typeof, args)) != list(map(jax.typeof, self._args)):
       self._closed, _ = self._trace(*self._arguments.unflatten(args))
       self._known = facts.Facts()
       self._known.run(self._closed.jaxpr, self._inputs)

@@ -7,14 +7,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jax_dsgd import collectives, ledger, memories
 from jax_dsgd import exchange as exchange_lib
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.arguments import require_params, with_extra_args
 from jax_dsgd.transforms._base.control import control_field
 
 Transform = optax.GradientTransformationExtraArgs
@@ -108,8 +107,7 @@ def correct_bias(
     Communication Acceleration! Finally!", arXiv 2202.09357.
   """
   checks.number('correct_bias: gain', gain, above=0)
-  checks.transform('correct_bias: exchange', exchange)
-  exchange = optax.with_extra_args_support(exchange)
+  exchange = with_extra_args('correct_bias: exchange', exchange)
 
   def send(updates, state, params=None, **extra):
     sizes = extra.pop('bias_sizes')
@@ -120,9 +118,7 @@ def correct_bias(
     return result, state._replace(exchange=new)
 
   ascent = Transform(lambda params: init(params, exchange.init(params)), send)
-  tx = optax.with_extra_args_support(
-    checks.transform('correct_bias: what method returns', method(ascent))
-  )
+  tx = with_extra_args('correct_bias: what method returns', method(ascent))
 
   def update(updates, state, params=None, **extra):
     (own,) = leaves.nodes(state, BiasState)
@@ -179,11 +175,15 @@ def correct(
     )
   held_back = _held_back(state.exchange, params, is_gossip)
   dual = state.dual
-  scales = by_leaf(state.scales, dual)
+  scales = _by_leaf(state.scales, dual)
   for tree in held_back if anticipate else ():
     dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, tree)
-  updates = add_dual(state, dual, updates, axis_name)
-  corrected = leaves.pruned(updates, dual)
+  is_copy = is_invalid(state, axis_name)
+  corrected = jax.tree.map(
+    lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype),
+    leaves.communicated(updates, params),
+    dual,
+  )
 
   # The user's guards come later, so these sizes must survive a NaN themselves.
   def finite_square(g):
@@ -194,32 +194,10 @@ def correct(
 
   references = leaves.nodes(state.exchange, memories.ReferenceState)
   pending = [*held_back, *(x.received for x in references if is_gossip)]
-  return updates, Sizes(
+  return leaves.merge(corrected, updates), Sizes(
     gradient=jax.tree.map(finite_square, corrected),
     lag=jax.tree.map(lag, corrected, *pending),
   )
-
-
-def add_dual(state: Any, dual: PyTree, grads: PyTree, axis_name: str) -> PyTree:
-  """Returns g + h in the leaves that have an h, unless the state is invalid."""
-  is_ignored = is_invalid(state, axis_name)
-  corrected = jax.tree.map(
-    lambda h, g: (g + jnp.where(is_ignored, 0, h)).astype(g.dtype),
-    dual,
-    leaves.pruned(grads, dual),
-  )
-  return leaves.merge(corrected, grads)
-
-
-def differences(
-  steps: PyTree, result: PyTree, exchange_states: tuple[Any, Any]
-) -> PyTree:
-  """Returns u - (e' - e) - v, which sums to 0 over the workers."""
-  found = optax.tree.sub(leaves.at_least_float32(steps), result)
-  for old, new in zip(*map(_residuals, exchange_states), strict=True):
-    unsent = optax.tree.sub(*(leaves.pruned(x, steps) for x in (new, old)))
-    found = optax.tree.sub(found, unsent)
-  return found
 
 
 def ascend(
@@ -235,7 +213,7 @@ def ascend(
 
   Args:
     state: the state before the exchange.
-    steps: what this worker gave the exchange; None in place of frozen leaves.
+    steps: what this worker gave the exchange.
     result: what it received.
     exchange_states: those before and after it.
     sizes: from `correct`.
@@ -249,28 +227,29 @@ def ascend(
 
   # One all-reduce gives the scales, and tells all workers if any row is a copy.
   step_squares = _as_vector(jax.tree.map(_mean_square, steps))
-  gradient_squares, lags = (_as_vector(leaves.pruned(x, steps)) for x in sizes)
-  numbers = by_leaf(np.arange(state.scales.size), state.dual)
-  places = np.array(jax.tree.leaves(leaves.pruned(numbers, steps)))
-  old_scales = state.scales[places]
+  gradient_squares, lags = map(_as_vector, sizes)
   is_copy = jnp.float32(is_invalid(state, axis_name))
-  calmed = _calmed(gradient_squares, step_squares, lags, old_scales, gain)
+  calmed = _calmed(gradient_squares, step_squares, lags, state.scales, gain)
   own = (calmed, step_squares, is_copy)
   gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
   scales = _limited(
-    gain * jnp.sqrt(gradient_squares / step_squares), old_scales
+    gain * jnp.sqrt(gradient_squares / step_squares), state.scales
   )
 
+  # These differences sum to 0 over the workers.
+  difference = optax.tree.sub(steps, result)
+  for old, new in zip(*map(_residuals, exchange_states), strict=True):
+    difference = optax.tree.sub(difference, optax.tree.sub(new, old))
   dual = jax.tree.map(
     lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
-    leaves.pruned(state.dual, steps),
-    by_leaf(scales, steps),
-    differences(steps, result, exchange_states),
+    state.dual,
+    _by_leaf(scales, steps),
+    difference,
   )
   owner = collectives.worker_index(axis_name) + 1
   return state._replace(
-    dual=leaves.merge(dual, state.dual),
-    scales=jnp.asarray(state.scales).at[places].set(scales),
+    dual=dual,
+    scales=collectives.vary_like(scales, state.scales),
     row_owner=collectives.vary_like(owner, state.row_owner),
     bytes_sent=exchange_lib.count_all_reduce(state.bytes_sent, own, axis_name),
   )
@@ -312,8 +291,7 @@ def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
   ]
 
 
-def by_leaf(values: Any, like: PyTree) -> PyTree:
-  """Returns a tree with one of the values in each leaf."""
+def _by_leaf(values: Any, like: PyTree) -> PyTree:
   return jax.tree.unflatten(jax.tree.structure(like), list(values))
 
 

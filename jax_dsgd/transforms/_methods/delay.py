@@ -99,9 +99,9 @@ def one_step_late(
 
     # The optimizer sees the anchor, so that its weight decay is equal on all workers.
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
-    grads = method.correct_gradient(updates, exchange, params)
-    traced = method.trace_optimizer(grads, state.inner, shared, extra)
+    traced = method.trace_optimizer(updates, state.inner, shared, extra)
     traits = traced.traits
+    grads, exchange = method.correct_gradient(traced, exchange)
     method.divide_gradients(traced, updates, state.exchange)
     sharing, _ = method.share_statistics(
       traced, grads, state.norms, exchange_count(exchange)
@@ -131,7 +131,6 @@ def one_step_late(
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    exchange = method.observe_gradient(grads, traits, exchange)
     packed = method.pack_state(agreement, exchange)
     carry = anchor, packed, sharing.take(step.state), state.norms
     new_anchor, stored, moments, norms = run_if(jnp.array(True), advance, carry)

@@ -6,7 +6,8 @@
 Here c is the step size, o the opening of the leaf's `gate`, l the leak, and s the ratio
 |g_w + h_w| / |u_w|. Where models drift around a second moment, the leak's o is multiplied by
 1 - |v_w|^2 / |u_w|^2, so that it lasts until the model is at rest. The workers agree on both
-factors in the messages of earlier exchanges, so the sum of all h_w stays 0.
+factors in the messages of earlier exchanges, so the sum of all h_w stays 0. A small h behind a
+closed gate is cleared, so that a false alarm leaves nothing.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd._internal import devices, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._gradients import bias
 from jax_dsgd.transforms._methods import gate, sampling, step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
@@ -33,7 +35,7 @@ class ControlState(NamedTuple):
   gate: gate.GateState
   gradient_norms: jax.Array  # |g_w + h_w| of each leaf, in this step
   result_squares: jax.Array  # |v_w|^2 of each leaf, in the last exchange
-  dual_square: jax.Array  # |h_w|^2
+  dual_squares: jax.Array  # |h_w|^2 of each leaf
   # [2, 2 leaves + 2]: the `_Terms` in force, and those that are still spreading
   terms: jax.Array
 
@@ -55,11 +57,20 @@ class DualState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
+class Exchanged(NamedTuple):
+  """What an exchange has done. Gossip has no residuals."""
+
+  steps: PyTree  # None in frozen leaves
+  result: PyTree
+  old_residual: PyTree
+  new_residual: PyTree
+
+
 class _Terms(NamedTuple):
   """What the workers agree on: their mean, or under gossip their maximum."""
 
   rates: jax.Array  # c o s of each leaf
-  holds: jax.Array  # the leak's o of each leaf
+  holds: jax.Array  # the leak's o of each leaf; 0 only if h is to be cleared
   gradient_norm: jax.Array
   restarts: jax.Array  # positive if any worker's dual variable is invalid
 
@@ -71,7 +82,7 @@ def init_dual(params: PyTree, exchange_state: Any, recipe: Recipe) -> DualState:
     gate=gate.init_gate(count, recipe),
     gradient_norms=jnp.zeros(count, jnp.float32),
     result_squares=jnp.zeros(count, jnp.float32),
-    dual_square=jnp.zeros((), jnp.float32),
+    dual_squares=jnp.zeros(count, jnp.float32),
     terms=jnp.zeros((2, 2 * count + 2), jnp.float32),
   )
   return DualState(
@@ -81,28 +92,52 @@ def init_dual(params: PyTree, exchange_state: Any, recipe: Recipe) -> DualState:
 
 
 def correct(
-  state: DualState, grads: PyTree, residual: PyTree, axis_name: str
-) -> PyTree:
-  """Returns g + h, and with a residual g + h + c o s e."""
-  dual = state.dual
-  if residual is not None:
-    rates = bias.by_leaf(_terms(state).rates, dual)
-    dual = jax.tree.map(lambda h, s, e: h + s * e, dual, rates, residual)
-  return bias.add_dual(state, dual, grads, axis_name)
+  state: DualState,
+  traced: TracedOptimizer,
+  residual: PyTree,
+  axis_name: str,
+  recipe: Recipe,
+) -> DualState:
+  """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
+  control, is_ignored = state.control, bias.is_invalid(state, axis_name)
+  factors = jnp.stack([_terms(state).rates, control.gradient_norms], 1)
 
+  def corrected(leaf, g, h, factors, divisor, e=None):
+    rate, norm = factors
+    if leaf.is_frozen or not g.size:
+      return g
+    h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
+    if divisor is not None:
+      # An entry without a gradient would normalize the noise in h, and take full steps.
+      least = recipe.least_divisor * norm / g.size**0.5
+      h *= jax.lax.stop_gradient(jnp.fmin(divisor / least, 1) * (least > 0))
+    return (g + h).astype(g.dtype)
 
-def observe(state: DualState, grads: PyTree, recipe: Recipe) -> DualState:
-  """Records the corrected gradients, which are None in frozen leaves."""
-  count, control = recipe.gate_sums, state.control
-  sums = [
-    jnp.zeros(count, 'f4')
-    if x is None
-    else sampling.signed_sums(count, x.astype('f4'), np.uint32(0))
-    for x in jax.tree.structure(state.dual).flatten_up_to(grads)
-  ]
-  sums = jax.lax.stop_gradient(shards.replicated(jnp.stack(sums, 1)))
+  def random_sums(leaf, x, g):
+    if leaf.is_frozen or not x.size:
+      return jnp.zeros(recipe.gate_sums, 'f4')
+    sums = sampling.signed_sums(recipe.gate_sums, x.astype('f4'), np.uint32(0))
+    # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
+    if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
+      return jnp.where(step_gain.is_table(g, recipe), 0, sums)
+    return sums
+
+  grads = traced.gradients()
+  trees = (
+    grads,
+    state.dual,
+    _by_leaf(factors, state.dual),
+    traced.entry_divisors(),
+  )
+  trees += () if residual is None else (residual,)
+  new_grads = jax.tree.map(corrected, traced.traits, *trees)
+  traced.replace_gradients(new_grads)
+  sums = jax.tree.map(random_sums, traced.traits, new_grads, grads)
+  sums = shards.replicated(jnp.stack(jax.tree.leaves(sums), 1))
   # The user's guards come later, so a NaN or an overflow must leave no trace.
-  sums = jnp.where(jnp.sum(sums**2, 0) < jnp.inf, sums, 0)
+  sums = jax.lax.stop_gradient(
+    jnp.where(jnp.sum(sums**2, 0) < jnp.inf, sums, 0)
+  )
   control = control._replace(
     gate=control.gate._replace(sums=control.gate.sums + sums),
     gradient_norms=jnp.linalg.norm(sums, axis=0),
@@ -152,9 +187,13 @@ class Ascent:
     sizes = [x.size for x in jax.tree.leaves(state.dual)]
     openings = gate.openings(control.gate, sizes, self.senders, recipe)
     motions = jnp.fmin(control.result_squares / squares, 1)
+    is_large = (
+      control.dual_squares > (recipe.least_dual * control.gradient_norms) ** 2
+    )
+    holds = openings * (1 - motions * self._is_damped())
     own = _Terms(
       rates=openings * scales,
-      holds=openings * (1 - motions * self._is_damped()),
+      holds=jnp.where(is_large | (openings > 0), jnp.maximum(holds, 2**-10), 0),
       gradient_norm=jnp.linalg.norm(control.gradient_norms),
       restarts=jnp.float32(bias.is_invalid(state, self.axis_name)),
     )
@@ -170,8 +209,7 @@ class Ascent:
   def ascend(
     self,
     state: DualState,
-    differences: PyTree,
-    result: PyTree,
+    exchanged: Exchanged,
     report: list[jax.Array],
     arrived: jax.Array,
   ) -> DualState:
@@ -179,27 +217,23 @@ class Ascent:
     control, terms, recipe = state.control, _terms(state), self.recipe
     restarts, is_damped = terms.restarts > 0, self._is_damped()
     leaks = np.where(is_damped, recipe.drift_leak, recipe.dual_leak)
-    leaks = np.float32(self.step_size * leaks) * (1 - terms.holds)
-
-    def move(h, difference, rate, leak):
-      if difference is None:
-        return h
-      step = jnp.where(self.is_active & (rate > 0), rate * difference, 0)
-      return jnp.where(restarts, 0, h - leak * h + step).astype(h.dtype)
-
-    dual = jax.tree.map(
-      move,
-      state.dual,
-      differences,
-      bias.by_leaf(terms.rates, state.dual),
-      bias.by_leaf(leaks, state.dual),
+    keeps = 1 - np.float32(self.step_size * leaks) * (1 - terms.holds)
+    factors = (
+      jnp.stack([keeps * (terms.holds > 0), terms.rates * self.is_active], 1)
+      * ~restarts
     )
+    trained = leaves.pruned(state.dual, exchanged.steps)
+    trees = (_by_leaf(factors, state.dual), *exchanged)
+    trees = (leaves.pruned(x, trained) for x in trees if x is not None)
+    dual = jax.tree.map(_moved, trained, *trees)
 
     # The rates are from earlier steps. A far longer one, as after a restart of the learning rate,
     # upsets the dual variable. This worker then ignores it, until all have restarted theirs.
-    square = jax.lax.stop_gradient(leaves.squared_norm(dual))
-    most = recipe.dual_upset**2 * (control.dual_square + terms.gradient_norm**2)
-    is_invalid = ~(square <= most) & (terms.gradient_norm > 0)
+    squares = _squares(dual, state)
+    most = recipe.dual_upset**2 * (
+      control.dual_squares.sum() + terms.gradient_norm**2
+    )
+    is_invalid = ~(squares.sum() <= most) & (terms.gradient_norm > 0)
     is_invalid |= bias.is_invalid(state, self.axis_name) & ~restarts
     owner = jnp.where(
       is_invalid, -1, collectives.worker_index(self.axis_name) + 1
@@ -210,13 +244,17 @@ class Ascent:
     when = self.count, self.turns, recipe
     new = control._replace(
       gate=gate.update_gate(control.gate, report, self.is_active, *when),
-      dual_square=square,
+      dual_squares=squares,
       terms=jnp.stack([in_force, arrived]),
     )
     if is_damped.any():
-      new = new._replace(result_squares=_squares(result, state))
+      new = new._replace(
+        result_squares=_squares(
+          trained_leaves(exchanged.result, self.traits), state
+        )
+      )
     return state._replace(
-      dual=dual,
+      dual=leaves.merge(dual, state.dual),
       row_owner=collectives.vary_like(owner, state.row_owner),
       control=collectives.vary_like(new, control),
     )
@@ -227,6 +265,30 @@ class Ascent:
     return self.has_drift & np.array(
       list(map(step_gain.has_second_moment, traits))
     )
+
+
+@jax.jit
+def _moved(
+  h: jax.Array,
+  factors: jax.Array,
+  u: jax.Array,
+  v: jax.Array,
+  old: Any = 0,
+  new: Any = 0,
+) -> jax.Array:
+  """Returns a leaf's new h in one call. A site would compute its parts early, and store them."""
+  keep, rate = factors
+  difference = u.astype(h.dtype) - (new - old) - v
+  # A factor of 0 also removes a NaN.
+  return jnp.where(keep > 0, keep * h, 0) + jnp.where(
+    rate > 0, rate * difference, 0
+  )
+
+
+def _by_leaf(rows: jax.Array, like: PyTree) -> PyTree:
+  """Returns a tree with one row in each leaf, such that equal leaves share their kernels."""
+  parts = devices.split(shards.replicated(rows), [1] * len(rows))
+  return jax.tree.structure(like).unflatten(x[0] for x in parts)
 
 
 def _terms(state: DualState) -> _Terms:

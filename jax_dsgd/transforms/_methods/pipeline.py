@@ -25,7 +25,7 @@ from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._gradients import bias, mean_norm
+from jax_dsgd.transforms._gradients import mean_norm
 from jax_dsgd.transforms._methods import (
   dual,
   gate,
@@ -112,22 +112,13 @@ class UpdatePipeline(sender.Sender):
     return (None, packed) if self.is_vote else packed
 
   def correct_gradient(
-    self, grads: PyTree, state: SenderState, params: PyTree
-  ) -> PyTree:
-    """Stage 1: adds the dual variable to the gradient."""
-    if not self._corrects(state):
-      return grads
-    residual = sender.residual_of(state) if self.anticipates else None
-    return dual.correct(state, grads, residual, self.axis_name)
-
-  def observe_gradient(
-    self, grads: PyTree, traits: PyTree, state: SenderState
-  ) -> SenderState:
-    """Stage 1: shows the corrected gradient to the gate."""
-    if not self._corrects(state):
-      return state
-    trained = optimizer_traits.trained_leaves(grads, traits)
-    return dual.observe(state, trained, self.recipe)
+    self, traced: TracedOptimizer, state: SenderState
+  ) -> tuple[PyTree, SenderState]:
+    """Stage 1: adds the dual variable to the gradient that the traced optimizer will get."""
+    if self._corrects(state):
+      residual = sender.residual_of(state) if self.anticipates else None
+      state = dual.correct(state, traced, residual, self.axis_name, self.recipe)
+    return traced.gradients(), state
 
   def _corrects(self, state: SenderState) -> TypeGuard[dual.DualState]:
     is_real = self.workers > 1 and not tags.is_shape_only_trace.value
@@ -138,7 +129,7 @@ class UpdatePipeline(sender.Sender):
   def trace_optimizer(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
   ) -> TracedOptimizer:
-    """Stage 2: traces the optimizer, and warns of what the method does not support."""
+    """Traces the optimizer for all stages, and warns of what the method does not support."""
     name = self.name
     jax_flags.check_scan3_flag(name)
     if leaves.nodes(state, mean_norm.MeanNormState):
@@ -316,10 +307,9 @@ class UpdatePipeline(sender.Sender):
 
     new_state = sent.state
     if ascent and sent.own is not None:
-      result = leaves.pruned(sent.result, sent.own)
-      states = state.exchange, new_state.exchange
-      differences = bias.differences(sent.own, result, states)
-      new_state = ascent.ascend(new_state, differences, result, report, terms)
+      residuals = map(sender.residual_of, (state, new_state))
+      exchanged = dual.Exchanged(sent.own, sent.result, *residuals)
+      new_state = ascent.ascend(new_state, exchanged, report, terms)
     before = statistics.Averages(own=margins, targets=margins, norms=norms)
     after = sharing.averages(before, means, count)
     if active is not None:

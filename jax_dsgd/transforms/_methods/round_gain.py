@@ -47,14 +47,14 @@ def init_gain(params: PyTree) -> RoundGainState:
 
 
 def sample_signs(
-  method: UpdatePipeline, traits: PyTree, grads: PyTree, steps: PyTree
+  method: UpdatePipeline, traced: TracedOptimizer, steps: PyTree
 ) -> jax.Array | None:
   """Returns the signs of a step; None if no leaf takes a gain."""
-  recipe, workers = method.recipe, method.workers
+  recipe, workers, traits = method.recipe, method.workers, traced.traits
   size = optax.tree.size(trained_leaves(steps, traits))
   count = 4 * sign_bytes(size, workers, recipe)
   few = dataclasses.replace(recipe, samples=count)
-  signs = step_gain.sample_signs(grads, steps, traits, True, few)
+  signs = step_gain.sample_signs(traced.gradients(), steps, traits, True, few)
   if not (signs and signs.own.size):
     return None
   return signs.own[np.arange(count) * signs.own.size // count]
@@ -115,7 +115,7 @@ def _sparsity(x: jax.Array, leaf: LeafTraits, recipe: Recipe) -> Any:
     return False, False
   squares = sample_entries(x, recipe) ** 2
   is_small = squares <= recipe.rare_square * squares.mean()
-  return jnp.mean(is_small) > recipe.rare_share, jnp.mean(squares == 0) > 0.5
+  return jnp.mean(is_small) > recipe.rare_share, step_gain.is_table(x, recipe)
 
 
 def measure(

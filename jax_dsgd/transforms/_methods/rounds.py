@@ -127,11 +127,9 @@ def in_rounds(
       return _settings(method, outer, is_muon, workers, done)
 
     # Correct the gradient, and run the optimizer.
-    exchange = state.outer[1]
     own = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
-    grads = method.correct_gradient(updates, exchange, params)
-    traced, step, inner, sharing = _run_optimizer(
-      method, grads, state, params, own
+    traced, step, inner, sharing, exchange = _run_optimizer(
+      method, updates, state, params, own
     )
     _, (optimizer_state, norms, measured) = _split_inner(inner)
     traits = traced.traits
@@ -146,7 +144,7 @@ def in_rounds(
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
     if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
       if not traced.communicates(method.axis_name):
-        signs = round_gain.sample_signs(method, traits, grads, step.steps)
+        signs = round_gain.sample_signs(method, traced, step.steps)
     if signs is not None:
       gain = round_gain.gains_by_entry(
         method, measured, traced, step, updates, params, gain
@@ -198,7 +196,6 @@ def in_rounds(
     if not has_server:
       nothing = statistics.Averages(margins, margins, norms), measured
       nothing = collectives.vary_like_any(nothing, rounds_done)
-      exchange = method.observe_gradient(grads, traits, exchange)
       state = _carrying(state, exchange, nothing)
     updates, state = rounds.update(updates, state, params, **extra)
     if not has_server:
@@ -332,8 +329,8 @@ def _run_optimizer(
   state: LocalStepsState,
   params: PyTree,
   extra: dict[str, Any],
-) -> tuple[TracedOptimizer, Step, Any, statistics.Sharing]:
-  """Runs the optimizer, with Muon's slow momentum. The third result is the new inner state."""
+) -> tuple[TracedOptimizer, Step, Any, statistics.Sharing, SenderState]:
+  """Runs stages 1 and 2, with Muon's slow momentum. The third result is the new inner state."""
   # Under a server, a worker does not count the rounds.
   is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
   averages, (inner, norms, gain) = _split_inner(state.inner)
@@ -342,6 +339,7 @@ def _run_optimizer(
   if slow is not None:
     grads = leaves.merge(collectives.vary_like(floats, slow.slow), grads)
   traced = method.trace_optimizer(grads, inner, params, extra)
+  grads, sender = method.correct_gradient(traced, state.outer[1])
   method.convert_dense_moments(traced, is_first)
   sharing, norms = method.share_statistics(traced, grads, norms, state.round)
   if slow is None:
@@ -355,7 +353,7 @@ def _run_optimizer(
     )
   stored = step.state, norms, gain
   stored = stored if averages is None else (averages, stored)
-  return traced, step, stored, sharing
+  return traced, step, stored, sharing, sender
 
 
 def _with_slow_momentum(

@@ -136,8 +136,7 @@ def count_message(
 
 def residual_of(state: SenderState) -> PyTree:
   """Returns the residual, or None without one."""
-  memory = exchange_state(state).exchange.memory
-  return memory.residual if memory else None
+  return getattr(exchange_state(state).exchange.memory, 'residual', None)
 
 
 def map_residual(
