@@ -1,7 +1,6 @@
 """Four workers train a small transformer with Muon: dense, and with each of the six methods.
 
 Claim: with the learning rate of dense training, `quantized_all_reduce` matches a dense all-reduce.
-It has eight bits here, since its default of four needs up to a fifth more steps around Muon.
 Error feedback, compression, sign momentum and gossip end close to dense training, with 20 to 35
 times fewer link bytes. Local steps send far less, but end at a higher loss in a run this short.
 
@@ -64,7 +63,6 @@ def get_config(variant: str = 'error_feedback') -> ml_collections.ConfigDict:
     'dense': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
     **base.methods(muon),
   }
-  variants['quantized_all_reduce']['algorithm']['bits'] = 8
   # A few steps of a small run, for the tests.
   variants['smoke'] = {
     **variants['error_feedback'],

@@ -10,8 +10,7 @@ writes the file.
 The sweep trains a Llama of 39,104 parameters on the bytes of Shakespeare's plays,
 without tuning, and needs no download. Each of the six methods has a variant of its name,
 which runs it around Muon, and `muon` is their dense baseline. These seven are not in the
-sweep. The default is `quantized_all_reduce`. It has eight bits here, since four need up to
-a fifth more steps around Muon.
+sweep. The default is `quantized_all_reduce`.
 
 The variants `gpt2_124m` and `llama_1b` are for four slices of 16 chips. With a suffix,
 as in `llama_1b_quantized_all_reduce`, they run any of the six methods in place of streaming
@@ -98,7 +97,6 @@ def _with_muon(config: ml_collections.ConfigDict) -> dict[str, dict[str, Any]]:
     'muon': {'algorithm': {'name': 'data_parallel', 'inner': muon}},
     **base.methods(muon),
   }
-  variants['quantized_all_reduce']['algorithm']['bits'] = 8
   return {name: x | {'no_decay': None} for name, x in variants.items()}
 
 

@@ -77,13 +77,13 @@ def test_the_first_rule_counts_and_layers_may_be_on_any_axis(axes):
   'name',
   'muloco dion dion2 distributed_muon power_sgd demo sparse_loco large_batch_sgd'.split(),
 )
-def test_what_is_unclear_warns_and_what_is_wrong_raises(name):
+def test_what_is_unclear_or_wrong_raises(name):
   params = tree_of({'wq': (16, 2, 8), 'filter': (3, 3, 4, 4)})
   rule = ('wq', (0, (1, 2)))
   state_of(make(name, [rule, '*']), params)
-  with pytest.warns(UserWarning, match=r"'wq' of shape \(16, 2, 8\) are ambig"):
+  with pytest.raises(ValueError, match=r"'wq' of shape \(16, 2, 8\) are ambig"):
     state_of(make(name), params)
-  with pytest.warns(UserWarning, match="'blokcs' matches no matrix"):
+  with pytest.raises(ValueError, match="'blokcs' matches no matrix"):
     state_of(make(name, [rule, 'blokcs']), params)
   for axes in ((0, 3), (0, -3)):
     with pytest.raises(ValueError, match="different axes of leaf 'wq'"):
@@ -93,8 +93,8 @@ def test_what_is_unclear_warns_and_what_is_wrong_raises(name):
       make(name, rules)
 
 
-def test_distributed_muon_warns_if_all_matrices_get_adam():
-  with pytest.warns(UserWarning, match='none gets Muon'):
+def test_distributed_muon_raises_if_all_matrices_get_adam():
+  with pytest.raises(ValueError, match='none gets Muon'):
     state_of(make('distributed_muon'), tree_of({'kernel': (4, 4)}))
 
 

@@ -45,8 +45,6 @@ def _transform(
   optimizer = workload.optimizer(schedule)
   if method is dsgd.sign_momentum and not workload.has_momentum:
     optimizer = optax.chain(optimizer, optax.ema(0.9))
-  if method is dsgd.quantized_all_reduce and 'Muon' in workload.about:
-    return method(optimizer, axis_name=_AXIS, bits=8)
   return method(optimizer, axis_name=_AXIS)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -75,19 +74,17 @@ def as_branch(
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(1,))
 def to_be_packed(tree: PyTree, code: str) -> PyTree:
-  """Returns the input of a lossy code. JAX warns when it first differentiates the result."""
+  """Returns the input of a lossy code. Differentiating the result raises `ValueError`."""
   return tree
 
 
 @to_be_packed.defjvp
-def _warn(code, primals, tangents):
-  warnings.warn(
-    f'the derivative through {code} treats its signs, levels and indices as constants, and may be '
-    '0: differentiate the uncompressed method, or use an estimator without gradients, as '
-    '`learned` does',
-    stacklevel=2,
+def _refuse(code, primals, tangents):
+  raise ValueError(
+    f'the derivative through {code} would be incomplete, since signs, levels and indices have '
+    'none: differentiate the uncompressed method, or use an estimator without gradients, as '
+    '`learned` does'
   )
-  return primals[0], tangents[0]
 
 
 @jax.custom_batching.custom_vmap

@@ -12,7 +12,6 @@ import fnmatch
 import math
 import operator
 import re
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -218,14 +217,14 @@ def check(rules: Any, where: str) -> list[tuple[str, tuple[Shape, ...]]]:
     ) from None
 
 
-def warn(
+def require_clear(
   views: Layout,
   rules: Rules | Layout | None,
   where: str,
   *,
   selects: bool = False,
 ) -> None:
-  """Warns of patterns that match nothing, and of leaves whose axes are ambiguous.
+  """Raises for patterns that match nothing, and for leaves whose axes are ambiguous.
 
   Args:
     views: of all leaves.
@@ -238,13 +237,12 @@ def warn(
   used = hidden(views, rules) if selects else views
   for pattern, axes in check(rules or (), where):
     if pattern != '*' and not fnmatch.filter(views if axes else used, pattern):
-      warnings.warn(
-        f'{where}: {pattern!r} matches no matrix; leaves have names such as {list(views)[:3]}',
-        stacklevel=3,
+      raise ValueError(
+        f'{where}: {pattern!r} matches no matrix; leaves have names such as {list(views)[:3]}'
       )
   if selects and rules is None:
     used = Layout(_in_blocks(views) | used)
-    _warn_of_names(views, where)
+    _require_clear_names(views, where)
   guesses = {
     name: view.shape
     for name, view in used.items()
@@ -253,10 +251,9 @@ def warn(
   if guesses:
     name, shape = next(iter(guesses.items()))
     more = f' and {len(guesses) - 1} more' if len(guesses) > 1 else ''
-    warnings.warn(
+    raise ValueError(
       f'{where}: the matrix axes of leaf {name!r} of shape {shape}{more} are ambiguous; add a '
-      f'rule (pattern, (input axes, output axes)), such as [({name!r}, (-2, -1))] for a stack',
-      stacklevel=3,
+      f'rule (pattern, (input axes, output axes)), such as [({name!r}, (-2, -1))] for a stack'
     )
 
 
@@ -276,8 +273,8 @@ def _is_table(name: str) -> bool:
   return is_embedding(own) or bool(_OUTPUT.search(name))
 
 
-def _warn_of_names(views: Layout, where: str) -> None:
-  """Warns where names may mislead the default of `hidden`, which stored states depend on."""
+def _require_clear_names(views: Layout, where: str) -> None:
+  """Raises where names may mislead the default of `hidden`, which stored states depend on."""
   chosen = hidden(views, None)
   in_blocks = _in_blocks(views)
   candidates = in_blocks if in_blocks else hidden(views, '*')
@@ -297,10 +294,9 @@ def _warn_of_names(views: Layout, where: str) -> None:
     ),
   ):
     if names:
-      warnings.warn(
+      raise ValueError(
         f'{where}: leaves such as {names[:3]} are {doubt}; name the hidden matrices by '
-        'patterns, and check them with transforms.describe_muon',
-        stacklevel=4,
+        'patterns, and check them with transforms.describe_muon'
       )
 
 
@@ -311,7 +307,7 @@ def with_layout(
   *,
   selects: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-  """Returns a transform that is made for the views of its tree. See `warn` for arguments."""
+  """Returns a transform that is made for the views of its tree, after `require_clear`."""
   axes: Any = () if selects and rules is None else rules
   check(axes, where)
   make(Layout())  # Checks the other arguments now.
@@ -322,7 +318,7 @@ def with_layout(
 
   def init(params):
     views = layout(params, axes, where)
-    warn(views, rules, where, selects=selects)
+    require_clear(views, rules, where, selects=selects)
     return made_for(views).init(params)
 
   def update(updates, state, params=None, **extra):

@@ -22,7 +22,6 @@ have these attributes:
 from __future__ import annotations
 
 import itertools
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -173,16 +172,14 @@ def undeclared(
   return found
 
 
-def warn_of_undeclared(tree: PyTree, is_doubtful: Sequence[bool]) -> None:
-  """Warns of the first of some `undeclared` leaves, which differ between the members."""
+def refuse_undeclared(tree: PyTree, is_doubtful: Sequence[bool]) -> None:
+  """Raises for the first of some `undeclared` leaves, which differ between the members."""
   named = jax.tree.leaves_with_path(tree)
   for path, _ in list(itertools.compress(named, is_doubtful))[:1]:
-    warnings.warn(
-      f'the members have changed, and the state {leaves.leaf_name(path)!r} differs between them. '
-      'If it satisfies an equation over all workers, as a control variate does, the run may now '
-      'converge to a wrong point: name such fields in the attribute `coupled` of its NamedTuple, '
-      'or set `coupled = ()`',
-      stacklevel=3,
+    raise ValueError(
+      f'the state {leaves.leaf_name(path)!r} differs between members, who may change: if it '
+      'satisfies an equation over all workers, as a control variate does, name it in the attribute '
+      '`coupled` of its NamedTuple, and otherwise set `coupled = ()`'
     )
 
 

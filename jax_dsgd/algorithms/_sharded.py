@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
-
 import optax
 
 from jax_dsgd import compressors, memories, transforms
@@ -37,7 +35,7 @@ def distributed_muon(
     momentum: b.
     weight_decay: l, for matrices.
     rest: the optimizer of all other leaves, which must treat entries one by one,
-      or `init` warns; None for Adam with the same learning rate.
+      or `init` raises; None for Adam with the same learning rate.
     hidden: the matrices that get Muon, as patterns or rules; see `muloco`. None
       for all stacks of matrices, and no single ones. Of an ambiguous leaf, the
       last two axes are matrices.
@@ -92,10 +90,9 @@ def distributed_muon(
       if view.stack or hidden is not None
     )
     if views and not stacks:
-      warnings.warn(
+      raise ValueError(
         'distributed_muon: no leaf is a stack of matrices, so none gets Muon; scan the layers, '
-        'or name single matrices in hidden',
-        stacklevel=2,
+        'name single matrices in hidden, or pass hidden=()'
       )
 
     def label(tree):

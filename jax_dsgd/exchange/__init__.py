@@ -6,16 +6,17 @@ channel, and records what was lost. The table in `memories` shows what results.
 A channel is compression followed by a linear reduction over workers:
 `mean_channel`, `senders_mean_channel` (of those who sent an entry),
 `two_phase_mean_channel`, `two_phase_residual_channel`, `two_phase_blocks_channel` (with a
-`BlockCode`) and `two_phase_senders_channel` (compressed both ways, see also `pool_small_leaves`) or
-`mixing_channel` and `neighbor_channel` (the neighbors of a topology). `chunk_mean_channel` and
-`all_chunks_channel` are the two ways of a mean, for what happens between them.
-`by_label` sorts the leaves of a message, and pools them.
+`BlockCode`, such as `sign_code` or `level_code`) and `two_phase_senders_channel` (compressed both
+ways, see also `pool_small_leaves`) or `mixing_channel` and `neighbor_channel` (the neighbors of a
+topology). `chunk_mean_channel` and `all_chunks_channel` are the two ways of a mean, for what
+happens between them. `by_label` sorts the leaves of a message, and pools them.
 `from_each_device` lets the devices of a worker each send their shard.
 `count_messages`, `count_all_reduce` and `count_held` count the bytes of transforms
 that need no channel. `warn_above_dense` and `warn_of_costly_gather` compare with an
 all-reduce.
 """
 
+from jax_dsgd.exchange._block_codes import level_code, sign_code
 from jax_dsgd.exchange._blocks import BlockCode, two_phase_blocks_channel
 from jax_dsgd.exchange._channels import (
   Channel,
@@ -77,6 +78,7 @@ __all__ = (
   'from_each_device',
   'has_compressor',
   'init',
+  'level_code',
   'mean_channel',
   'mixing_channel',
   'neighbor_channel',
@@ -84,6 +86,7 @@ __all__ = (
   'pool_small_leaves',
   'select_sent',
   'senders_mean_channel',
+  'sign_code',
   'two_phase_blocks_channel',
   'two_phase_mean_channel',
   'two_phase_residual_channel',

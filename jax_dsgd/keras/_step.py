@@ -36,7 +36,7 @@ class Step:
     tx = method(self.inner.tx, axis_name=workers.axis_name)
     if (steps := self.inner.micro_steps) > 1:
       tx = transforms.accumulate(tx, steps)
-    self.tx = workers.wrap_optimizer(tx, refresh=100 * steps)
+    self.tx = workers.wrap_optimizer(tx, refresh=8 * steps)
     # A `MultiOptimizer` does not run a part that has no weights.
     parts = [x for x in of_keras.parts(model.optimizer) if x.built]
     self.counts = {id(x._iterations): x._iterations for x in parts}

@@ -228,7 +228,7 @@ def _share(
   rows = renew(structure.unflatten(arrays))
   users = zip(membership.undeclared(rows), jax.tree.leaves(rows), strict=True)
   doubts = [is_users and bool(_differs(x)) for is_users, x in users]
-  membership.warn_of_undeclared(rows, doubts)
+  membership.refuse_undeclared(rows, doubts)
   return rows, number
 
 

@@ -286,7 +286,7 @@ class Workers(WorkerAxis):
     method: optax.GradientTransformation,
     *,
     specs: PyTree = None,
-    refresh: int = 100,
+    refresh: int = 8,
     flat: bool = False,
   ) -> WrappedOptimizer:
     """Turns a method into an optimizer for use inside `wrap_step`.
@@ -307,7 +307,7 @@ class Workers(WorkerAxis):
         annotations that name mesh axes. Without either, the largest dimensions are
         sharded. If your model is sharded differently, XLA reshards the gradients and
         updates inside each worker.
-      refresh: with gossip, the number of steps between refreshes. A refresh is a dense
+      refresh: with gossip, the number of steps between refreshes. A refresh is a four-bit
         all-reduce that sets your parameters to the mean of the workers' models, and leaves
         those models unchanged. During the first interval, it also runs after 1, 2, 4, ...
         steps. The ledger counts its bytes.

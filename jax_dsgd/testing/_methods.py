@@ -259,7 +259,7 @@ def derivatives(subject: Subject) -> str:
 
   program = jaxprs.equations(result.trace(1.0).jaxpr.jaxpr)
   if any(map(_is_packed, program)):
-    return 'has packed payloads, of which jax.grad warns'
+    return 'has packed payloads, which jax.grad refuses'
   slopes = np.array([jax.grad(result)(1.0), jax.jvp(result, [1.0], [1.0])[1]])
   # One of the intervals should have no jump, such as that of a selection.
   differences = [

@@ -13,12 +13,12 @@ from experiments.benchmarks import cpu_updates
 from jax_dsgd import exchange, runtime
 from jax_dsgd._internal import devices
 from jax_dsgd.exchange import _block_layout
-from jax_dsgd.transforms._methods import codes, recipe, sampling
+from jax_dsgd.transforms._methods import recipe, sampling
 
 AXIS = 'workers'
 CODES = {
-  'signs': codes.signs(4.0, 512),
-  **{f'{x}_bits': codes.levels(x, 64) for x in (4, 8, 16)},
+  'signs': exchange.sign_code(4.0, 512),
+  **{f'{x}_bits': exchange.level_code(x, 64) for x in (4, 8, 16)},
 }
 # Whole, padded, joined and empty leaves
 SHAPES = [(3, 16384), (70001,), (), (0, 4), (5, 7), (1000,), (3, 16384), (64,)]

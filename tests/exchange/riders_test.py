@@ -6,13 +6,12 @@ import numpy as np
 import pytest
 
 from jax_dsgd import compressors, exchange, topologies
-from jax_dsgd.transforms._methods import codes
 
 AXIS = {'axis_name': 'workers'}
 SIGNS = compressors.scaled_sign()
 CHANNELS = {
   'blocks': lambda _: exchange.two_phase_blocks_channel(
-    codes.signs(4.0, 512), **AXIS
+    exchange.sign_code(4.0, 512), **AXIS
   ),
   'chunks': lambda _: exchange.two_phase_residual_channel(SIGNS, **AXIS),
   'gather': lambda _: exchange.mean_channel(SIGNS, **AXIS),

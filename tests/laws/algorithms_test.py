@@ -261,7 +261,9 @@ ROWS = {
     0.1, 3000, 0.05, 0, (4 * D + 3 * 9 * (2 + 4)) / 4,
   ),
   # Two entries to each of eight owners, and two to all. Vectors are trained by Adam.
-  'distributed_muon': Row(algorithms.distributed_muon, 0.1, 3000, 0.01, 0, 9 * 2 * 4),
+  'distributed_muon': Row(
+    partial(algorithms.distributed_muon, hidden=()), 0.1, 3000, 0.01, 0, 9 * 2 * 4
+  ),
   # Gossip. The second axis of hierarchical_dsgd has one worker, so it sends
   # nothing there.
   'dsgd': Row(partial(algorithms.dsgd, topology=RING), 0.1, 4000, 0.01, 0.05, 2 * 4 * D),
@@ -529,7 +531,6 @@ def two_steps(tx):
 @pytest.mark.parametrize(
   'name', [name for name in ROWS if compressor_arguments(name)]
 )
-@pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is')
 def test_a_policy_works_wherever_a_compressor_does(name):
   """A policy of one compressor is that compressor; another choice for a leaf has its own bytes."""
   plain = compressor_arguments(name)

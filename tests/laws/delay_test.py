@@ -45,9 +45,8 @@ def test_one_worker_is_plain_optax(name):
 
 @both
 @pytest.mark.sampled
-@pytest.mark.filterwarnings('ignore:.*step has no momentum')
 def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
-  sgd = optax.sgd(0.1)
+  sgd = optax.chain(optax.sgd(0.1), optax.ema(0.5))  # constant for `fixed`
   before, _ = trained(METHODS[name](sgd), fixed, START, 4, 9)
   params, _ = trained(delayed(name, sgd), fixed, START, 4, 10)
   own = np.stack([-0.1 * fixed(START, worker, 9) for worker in range(4)])

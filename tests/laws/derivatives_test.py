@@ -1,6 +1,6 @@
-"""Derivatives through communication equal finite differences, or come with a warning."""
+"""Derivatives through communication equal finite differences, or are refused."""
 
-import warnings
+import re
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,7 @@ from tests.laws.transform_parts import AXIS
 from tests.laws.transforms_test import W, random_tree
 
 STEPS = 4
-PACKED = 'the derivative through .* may be 0'
+PACKED = 'the derivative through .* would be incomplete'
 
 
 @pytest.fixture(params=['emulated', 'mesh'])
@@ -89,16 +89,16 @@ def loss_after_training(make, workers):
   return loss
 
 
-def assert_right_or_warned(loss):
-  jax.clear_caches()  # JAX warns when it first differentiates a program.
-  with warnings.catch_warnings(record=True) as caught:
-    warnings.filterwarnings('always', PACKED)
+def assert_right_or_refused(loss):
+  try:
     found = slopes(loss)
-  if not caught:
-    # One of the intervals has no jump, such as that of a median.
-    errors = [np.array(found) - difference(loss, x) for x in (1e-2, 1e-3)]
-    assert np.abs(errors).max(1).min() <= 0.01 * (1 + abs(found[0]))
-  return bool(caught)
+  except ValueError as error:
+    assert re.match(PACKED, str(error))
+    return True
+  # One of the intervals has no jump, such as that of a median.
+  errors = [np.array(found) - difference(loss, x) for x in (1e-2, 1e-3)]
+  assert np.abs(errors).max(1).min() <= 0.01 * (1 + abs(found[0]))
+  return False
 
 
 EXAMPLES = {
@@ -112,7 +112,7 @@ EXAMPLES = {
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', EXAMPLES)
 def test_a_transform_has_the_derivative_of_finite_differences(name, workers):
-  assert_right_or_warned(
+  assert_right_or_refused(
     loss_after_training(lambda _: EXAMPLES[name](W), workers)
   )
 
@@ -131,15 +131,14 @@ ROUNDS = {
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', ROUNDS)
 def test_a_learning_rate_can_be_learned_through_rounds(name, workers):
-  assert not assert_right_or_warned(loss_after_training(ROUNDS[name], workers))
+  assert not assert_right_or_refused(loss_after_training(ROUNDS[name], workers))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize('name', METHODS)
-def test_the_five_methods_warn(name):
+def test_the_methods_refuse(name):
   options = {'period': 2} if name == 'local_steps' else {}
   tx = METHODS[name](optax.sgd(0.1, 0.9), **options)
   loss = jax.jit(loss_after_training(lambda _: tx, runtime.emulate(W)))
-  jax.clear_caches()
-  with pytest.warns(UserWarning, match=PACKED):
+  with pytest.raises(ValueError, match=PACKED):
     jax.eval_shape(jax.grad(loss), 1.0)

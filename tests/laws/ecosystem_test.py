@@ -94,7 +94,6 @@ def weights(model):
 @pytest.mark.sampled
 @pytest.mark.pairs
 @pytest.mark.parametrize('name', METHODS)
-@pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is a stack')
 def test_every_method_takes_a_whole_equinox_module(name):
   tx = method(name)
   step = equinox_step(tx, weights) if name in PARTITIONED else equinox_step(tx)

@@ -28,8 +28,6 @@ from tests.laws.algorithms_test import (
   trajectory,
 )
 
-pytestmark = pytest.mark.filterwarnings('ignore:distributed_muon. no leaf is')
-
 RATED = [name for name in ROWS if name != 'lazy_dual_ascent']
 
 

@@ -81,7 +81,6 @@ def test_a_method_with_a_path_of_its_own_gives_the_same_numbers(
 @pytest.mark.sampled
 @pytest.mark.pairs
 @pytest.mark.parametrize('name', [*COMMUNICATING, *METHODS])
-@pytest.mark.filterwarnings('ignore:.*step has no momentum')
 def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
   def tree(*rows, seed):
     rng = np.random.default_rng(seed)
@@ -94,7 +93,9 @@ def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
   def train():
     is_method = name in METHODS
     tx = (
-      METHODS[name](optax.sgd(0.1)) if is_method else COMMUNICATING[name][1](W)
+      METHODS[name](optax.sgd(0.1, 0.5))
+      if is_method
+      else COMMUNICATING[name][1](W)
     )
     return run(tx, on_a_mesh(), tree(W, seed=1), tree(8, W, seed=0))
 

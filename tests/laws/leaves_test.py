@@ -11,7 +11,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd._internal.optimizers import introspection
-from tests.laws.methods_test import METHODS
+from tests.laws.methods_test import METHODS, noisy, trained
 
 WORKERS = dsgd.runtime.emulate(4)
 CALLS = METHODS | {
@@ -195,10 +195,13 @@ def test_unused_entries_in_bfloat16_stay_where_they_are(name, how):
     return squares(x[::2].astype('f4'), 0.03 * batch)
 
   start = (0.02 * NOISE[0, 0]).astype(jnp.bfloat16)
-  model = Program(name, how, optax.sgd(0.003, 0.9), loss).trained(start, 2048)
-  moved = np.std(np.float32(model - start)[1::2]) / 0.02
-  # Rounding makes some of the noise of signs permanent; the manual gives this drift.
-  assert moved < {'gossip': 0.06, 'local_steps': 0.03}.get(name, 0.08)
+  program = Program(name, how, optax.sgd(0.003, 0.9), loss)
+  if name == 'gossip':
+    with pytest.raises(ValueError, match='float32 master weights'):
+      program.trained(start, 1)
+    return
+  moved = np.std(np.float32(program.trained(start, 2048) - start)[1::2]) / 0.02
+  assert moved < 0.03
   assert moved == 0 or name not in ('quantized_all_reduce', 'sign_momentum')
 
 
@@ -223,3 +226,18 @@ def test_unused_entries_of_master_weights_stay_where_they_are(name):
   models = jax.jit(jax.vmap(train, 1, axis_name=WORKERS.axis_name))(NOISE)
   moved = np.std((models[0] - start)[~is_used]) / 0.02
   assert moved < 0.025
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('optimizer', [SGD, ADAM], ids=['sgd', 'adam'])
+@pytest.mark.parametrize('name', CALLS)
+def test_a_nan_in_an_unread_leaf_reaches_no_other(name, optimizer):
+  def gradient(params, worker, step):
+    grads = noisy(params, worker, step)
+    return grads | {'unread': grads['unread'] * jnp.nan}
+
+  start = dict.fromkeys(['read', 'unread', 'weights'], jnp.zeros(64))
+  params, _ = trained(CALLS[name](optimizer), gradient, start, 4, 320)
+  assert np.isnan(params.pop('unread')).any()
+  for x in params.values():
+    assert np.abs(x - 1).mean() < 0.3

@@ -1,5 +1,6 @@
 """Laws of the six calls at the top of the package, with their defaults."""
 
+import contextlib
 import functools
 
 import jax
@@ -236,13 +237,13 @@ def test_the_vote_stops_soon_after_an_entrys_last_gradient():
 
 
 COUPLED = {
-  'l2': optax.chain(optax.add_decayed_weights(0.1), optax.adam(0.1)),
   'l2_momentum': optax.chain(
     optax.add_decayed_weights(0.1), optax.sgd(0.1, momentum=0.9)
   ),
-  'lamb': optax.lamb(0.1, weight_decay=0.1),
 }
-DECOUPLED = {
+ACCEPTED = {
+  'l2': optax.chain(optax.add_decayed_weights(0.1), optax.adam(0.1)),
+  'lamb': optax.lamb(0.1, weight_decay=0.1),
   'l1': optax.chain(
     optax.adam(0.1),
     optax.stateless(lambda u, x: u - 0.01 * jnp.sign(x)),
@@ -265,12 +266,12 @@ def trace_step(tx, params, count):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize('optimizer', COUPLED | DECOUPLED)
-def test_the_vote_warns_of_decay_that_it_cannot_separate(optimizer, recwarn):
-  tx = METHODS['sign_momentum']((COUPLED | DECOUPLED)[optimizer])
-  trace_step(tx, jnp.ones((4, 4)), 2)
-  warned = any('cannot be separated' in str(x.message) for x in recwarn)
-  assert warned == (optimizer in COUPLED)
+@pytest.mark.parametrize('optimizer', COUPLED | ACCEPTED)
+def test_the_vote_refuses_decay_that_it_cannot_separate(optimizer):
+  tx = METHODS['sign_momentum']((COUPLED | ACCEPTED)[optimizer])
+  raises = pytest.raises(ValueError, match='cannot be separated')
+  with raises if optimizer in COUPLED else contextlib.nullcontext():
+    trace_step(tx, jnp.ones((4, 4)), 2)
 
 
 @pytest.mark.parametrize('name', ['compression', 'error_feedback', 'gossip'])

@@ -3,7 +3,6 @@
 import functools
 import pathlib
 import re
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +12,15 @@ import pytest
 
 from jax_dsgd import compressors, transforms
 from tests.laws import optimizers
-from tests.laws.methods_test import AXIS, METHODS, NON_IID, SHARED_MODEL, dense
+from tests.laws.methods_test import (
+  AXIS,
+  METHODS,
+  NON_IID,
+  SHARED_MODEL,
+  dense,
+  noisy,
+  trained,
+)
 from tests.laws.optimizers import ADAMW, INERT, MUON, SGD
 
 OPTIMIZERS = optimizers.OF_OPTAX | optimizers.CHAINS
@@ -31,36 +38,33 @@ IS_USED = {'kernel': np.arange(8)[:, None] < 6, 'bias': True}
 # The learning rate starts at 0, and stays there while an outer momentum runs out.
 FACTORS = np.float32(np.interp(range(STEPS), (0, 40, 120, 160), (0, 1, 1, 0)))
 
-# The words of each warning, by its row in the manual
-WARNINGS = {
+# The words of each refusal, by its row in the manual
+REFUSALS = {
   'sets': 'sets the parameters',
   'coupled': 'the gain makes it stronger',
   'unknown': 'not understood',
-  'adaptive': 'rate that follows the gradients',
-  'inseparable': 'full step toward 0',
+  'inseparable': 'cannot be separated',
   'momentum': 'has no momentum',
 }
 SETS = {
   *'cocob madgrad mechanic nonnegative sam'.split(),
   *(x for x in OPTIMIZERS if x.startswith('schedule_free')),
 }
-COUPLED = {'adadelta', 'adam_l2', 'lars', 'novograd'}
 ADAPTIVE = set('dadapt_adamw dog dowg lamb prodigy'.split())
-INSEPARABLE = {*COUPLED, *'guarded_l1 lbfgs_fixed_rate sgd_l2'.split()}
+INSEPARABLE = set('guarded_l1 lars lbfgs_fixed_rate novograd sgd_l2'.split())
 WITHOUT_MOMENTUM = {
   *'acprop adadelta adafactor adagrad fromage noisy_sgd polyak_sgd'.split(),
   *'dog dowg rmsprop sgd sign_sgd'.split(),
 }
 
 
-def expected_warnings(optimizer, name):
+def expected_refusals(optimizer, name):
   if name == 'quantized_all_reduce':
     return set()
   is_vote = name == 'sign_momentum'
   holds = {
     'sets': optimizer in SETS,
     'coupled': optimizer == 'novograd' and not is_vote,
-    'adaptive': optimizer in ADAPTIVE,
     'unknown': optimizer == 'tanh',
     'inseparable': optimizer in INSEPARABLE and is_vote,
     'momentum': optimizer in WITHOUT_MOMENTUM and is_vote,
@@ -116,18 +120,6 @@ def is_finite(tree):
   return all(np.isfinite(x).all() for x in floats)
 
 
-def warned(function, *args):
-  """Returns a call's result, and the kinds of its warnings."""
-  with warnings.catch_warnings(record=True, action='always') as seen:
-    result = function(*args)
-  lines = [str(x.message) for x in seen if 'MultiSteps' not in str(x.message)]
-  kinds = {k for k, words in WARNINGS.items() for x in lines if words in x}
-  assert all('\n' not in x and '; ' in x for x in lines) and bool(
-    kinds
-  ) == bool(lines)
-  return result, kinds
-
-
 def with_each_method(rows):
   return [
     pytest.param(row, name, id=f'{row}.{name}')
@@ -148,11 +140,13 @@ def dense_trainer(optimizer):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(('optimizer', 'name'), with_each_method(OPTIMIZERS))
-def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
+def test_a_method_follows_the_dense_optimizer_or_refuses(optimizer, name):
   tx = exact(name, scheduled(OPTIMIZERS[optimizer]))
   train = trainer(tx, needs_value=optimizer != 'sam')
-  if expected := expected_warnings(optimizer, name):
-    assert warned(jax.eval_shape, train, NOISE)[1] == expected
+  if expected := expected_refusals(optimizer, name):
+    words = '|'.join(REFUSALS[x] for x in expected)
+    with pytest.raises(ValueError, match=f'^{name}: .*({words}).*; .*$'):
+      jax.eval_shape(train, NOISE)
     return
   referee = dense_trainer(optimizer)
 
@@ -171,6 +165,8 @@ def test_a_method_follows_the_dense_optimizer_or_warns(optimizer, name):
   if name in SHARED_MODEL:
     middle, _ = train(noise_of(3), 100)
     assert not any(np.ptp(x, axis=0).any() for x in middle.values())
+  if optimizer in ADAPTIVE:
+    return  # Their rate follows the noise of a batch.
   if optimizer in ('adadelta', 'adam_l2'):
     return  # Their unused rows take whole steps toward 0, and these get the gain.
   unused, start = params['kernel'].mean(0)[6:], START['kernel'][6:]
@@ -213,6 +209,22 @@ def test_a_penalty_on_the_gradient_keeps_the_dense_objective(optimizer, name):
   noise = 5 * np.random.default_rng(0).standard_normal((8, 2000, 256), 'f4')
   models = jax.jit(jax.vmap(train, axis_name=AXIS))(noise)
   assert models.mean() == pytest.approx(0.5, abs=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('make', [optax.lamb, optax.contrib.prodigy])
+def test_a_decay_at_an_adaptive_rate_ends_where_dense_training_does(make):
+  rate = FALLING if make is optax.lamb else lambda step: 100 * FALLING(step)
+  optimizer = make(rate, weight_decay=0.1)
+
+  def gradient(x, worker, step):
+    return x - 1 + 3 * noisy(jnp.ones_like(x), worker, step)
+
+  found, expected = (
+    trained(x(optimizer), gradient, jnp.full(512, 0.5), 8, 2000)[0].mean()
+    for x in (METHODS['error_feedback'], dense)
+  )
+  assert expected < 0.93 and found == pytest.approx(float(expected), abs=0.03)
 
 
 @functools.cache
@@ -298,19 +310,19 @@ def test_one_bad_step_and_a_learning_rate_of_zero_do_no_harm(name):
       assert rms(optax.tree.get(state, 'dual')['kernel']) < 3
 
 
-def test_the_manual_lists_the_optimizers_that_warn():
+def test_the_manual_lists_the_optimizers_that_are_refused():
   page = pathlib.Path(__file__).parents[2] / 'docs' / 'your_optimizer.md'
   rows = [x for x in page.read_text().splitlines() if x.startswith('|')]
-  for kind, words in WARNINGS.items():
+  for kind, words in REFUSALS.items():
     (row,) = (x for x in rows if words in x.split('|')[1])
-    warn = {
+    refused = {
       x
       for x in optimizers.OF_OPTAX
-      if any(kind in expected_warnings(x, name) for name in METHODS)
+      if any(kind in expected_refusals(x, name) for name in METHODS)
     }
     assert (
       set(re.findall(r'`(\w+)`', row.split('|')[2])) & set(optimizers.OF_OPTAX)
-      == warn
+      == refused
     )
 
 

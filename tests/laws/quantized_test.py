@@ -13,7 +13,14 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd._internal.optimizers import introspection, of_keras
 from tests.laws import optimizers, programs
-from tests.laws.methods_test import AXIS, dense, rows_of
+from tests.laws.methods_test import (
+  AXIS,
+  METHODS,
+  dense,
+  noisy,
+  rows_of,
+  trained,
+)
 
 quantized = functools.partial(dsgd.quantized_all_reduce, axis_name=AXIS)
 WORKERS = 4
@@ -157,6 +164,60 @@ def test_small_entries_learn_as_under_the_dense_optimizer(name, layout):
 
 
 NOISE = normal(80, WORKERS, 32, 16)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('layout', IS_SMALL)
+@pytest.mark.parametrize('name', ['lion', 'rates'])
+def test_small_entries_learn_without_a_second_moment(name, layout):
+  sizes = np.where(IS_SMALL[layout], 1e-3, 1).astype('f4')
+  rates = optax.stateless(lambda u, _: u / sizes)
+  optimizer = optax.chain(optax.sgd(RATE, 0.5), rates)
+  optimizer = optax.lion(RATE) if name == 'lion' else optimizer
+
+  def gradient(x, noise):
+    return sizes * (x - 1 + 0.3 * noise)
+
+  found, expected = (
+    history(x(optimizer), gradient, jnp.zeros((32, 16)), NOISE)
+    for x in (quantized, dense)
+  )
+  assert np.abs(found - expected)[:, IS_SMALL[layout]].mean() < 0.02
+
+
+IS_PRUNED = IS_SMALL['columns']
+SHRINKING = {
+  'product': lambda g: g * ~IS_PRUNED,
+  'quotient': lambda g: g / np.where(IS_PRUNED, 1e5, 1).astype('f4'),
+  'where': lambda g: jnp.where(IS_PRUNED, 0, g),
+  'guard': lambda g: jnp.where(jnp.isfinite(g) & ~IS_PRUNED, g, 0),
+  'set': lambda g: g.at[:, 8:].set(0),
+  'bounds': lambda g: jnp.clip(g, -9.0 * ~IS_PRUNED, 9.0 * ~IS_PRUNED),
+  'pieces': lambda g: jnp.hstack([g[:, :8], 1e-5 * g[:, 8:]]),
+  'matrix': lambda g: g @ np.diag(~IS_PRUNED[0]).astype('f4'),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('name', 'stage'),
+  [
+    *(('quantized_all_reduce', x) for x in SHRINKING),
+    *((x, 'where') for x in ('error_feedback', 'gossip', 'local_steps')),
+  ],
+)
+def test_a_stage_that_shrinks_some_entries_does_not_stop_the_others(
+  name, stage
+):
+  shrink = optax.stateless(lambda g, _: SHRINKING[stage](g))
+  optimizer = optax.chain(shrink, optax.adam(0.01))
+  found, expected = (
+    trained(x(optimizer), noisy, jnp.full((32, 16), -3.0), 4, 200)[0][0, :, :8]
+    for x in (METHODS[name], dense)
+  )
+  np.testing.assert_allclose(found.mean() + 3, expected.mean() + 3, rtol=0.15)
+  if name == 'quantized_all_reduce':
+    assert np.abs(found - expected).max() < 0.02
 
 
 def test_rows_without_a_gradient_stay_and_a_late_one_starts_at_once():

@@ -61,8 +61,9 @@ def spiked(step):
     optax.lion(cyclic, weight_decay=0.5),
     optax.MultiSteps(optax.adamw(4 * RATE, weight_decay=0.5), 4),
     optax.adamw(spiked, weight_decay=0.5),
+    transforms.accumulate(optax.adamw(4 * RATE, weight_decay=0.5), 4),
   ],
-  ids=['adamw', 'injected', 'guarded', 'lion', 'accumulated', 'spiked'],
+  ids=['adamw', 'injected', 'guarded', 'lion', 'accumulated', 'spiked', 'ours'],
 )
 def test_the_weight_decay_is_that_of_dense_training(optimizer):
   start = jnp.full(SIZE, 10.0)

@@ -1,5 +1,6 @@
 """`Workers.wrap_optimizer`, `wrap_step` and `shard_rows`."""
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -100,15 +101,20 @@ def test_a_method_computes_what_it_does_with_a_model_per_worker(name, make):
     params, state, _ = jax.block_until_ready(step(params, state, BATCH))
     models, rows, _ = reference(models, rows, EMULATED.split(BATCH))
     if count in is_current.get(name, [count]):
-      assert_close(params, runtime.average(models))
+      mean = runtime.average(models)
+      # A refresh rounds twice, to a seventh of the largest offset.
+      offsets = optax.tree.sub(models, EMULATED.replicate(before))
+      error = optax.tree.norm(offsets, 'inf') / 7 * (name == 'gossip')
+      chex.assert_trees_all_close(params, mean, atol=error + 1e-5)
     else:
       assert_close(params, before)
     if name in is_current:
       assert_close(
         params['kernel'][None] + state.offsets['kernel'], models['kernel']
       )
-  refreshes = 5 * PARAMS['kernel'].nbytes * (name == 'gossip')
-  assert (ledger.bytes_sent(state) == ledger.bytes_sent(rows) + refreshes).all()
+  refreshes = ledger.bytes_on_link(state) - ledger.bytes_on_link(rows)
+  assert ((refreshes > 0) == (name == 'gossip')).all()
+  assert (refreshes < 5 * PARAMS['kernel'].nbytes / 2).all()
 
 
 @pytest.mark.slow
@@ -587,7 +593,6 @@ def lagged_decay():
 
 
 @slow
-@pytest.mark.filterwarnings('ignore:.*decay')
 @pytest.mark.parametrize(
   ('name', 'optimizer', 'options', 'fields'),
   [

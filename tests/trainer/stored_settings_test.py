@@ -84,7 +84,6 @@ def test_the_method_gossip_is_not_taken_for_the_recipe(tmp_path):
 @pytest.mark.parametrize(
   ('config', 'number', 'earlier'),
   [
-    ('methods', 1, '01_variant=quantized_all_reduce_8_bits'),
     ('local_updates', 7, '08_variant=sign_momentum_tuned'),
     ('async_local_sgd', 1, '01_variant=naive_grace'),
     ('async_local_sgd', 6, '06_variant=delayed_dylu_40_grace'),

@@ -84,11 +84,11 @@ def test_the_vote_keeps_the_rates_of_scanned_layers():
   )
 
 
-def test_the_vote_warns_of_a_rate_per_entry():
+def test_the_vote_refuses_a_rate_per_entry():
   by_entry = optax.stateless(
     lambda u, _: u * np.linspace(0, 1, 256, dtype='f4')
   )
-  with pytest.warns(UserWarning, match='factor per entry'):
+  with pytest.raises(ValueError, match='factor per entry'):
     trace_step(
       METHODS['sign_momentum'](optax.chain(ADAM, by_entry)), PAIR['a'], 2
     )
@@ -215,7 +215,7 @@ def test_any_muon_is_listed_and_local_steps_asks_for_its_settings(
 ):
   muon = after_momentum(lambda u, _: orthogonalize(u))
   assert words_of(muon) == ['normalized', 'yes', 'yes', 'none']
-  with pytest.warns(UserWarning, match="outer='muon'"):
+  with pytest.raises(ValueError, match="outer='muon'"):
     trace_step(METHODS['local_steps'](muon), MATRIX, 2)
   trace_step(METHODS['local_steps'](muon, outer='other'), MATRIX, 2)
 
@@ -242,7 +242,6 @@ def test_new_minus_old_parameters_are_a_step_unless_they_are_projected(name):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings('ignore:local_steps. the optimizer orthogonalizes')
 def test_local_steps_takes_ones_own_muon_for_muon_if_told():
   muon = optax.contrib.muon(0.01)
 
@@ -261,7 +260,7 @@ def test_local_steps_takes_ones_own_muon_for_muon_if_told():
     for tx, outer in (
       (muon, 'auto'),
       (own, 'muon'),
-      (own, 'auto'),
+      (own, 'other'),
       (muon, 'other'),
     )
   )

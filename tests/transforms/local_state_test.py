@@ -216,7 +216,7 @@ def test_periods_need_their_fields_and_the_rounds():
     transforms.average_state(AXIS, periods={'mu': 0})
 
 
-def test_an_average_warns_if_no_transform_has_a_counter():
+def test_an_average_raises_if_no_transform_has_a_counter():
   own_mean = optax.stateless(lambda x, _: -jax.lax.pmean(x, AXIS))
   average = transforms.average_state(AXIS)
   x = jnp.zeros((2, 10))
@@ -226,5 +226,5 @@ def test_an_average_warns_if_no_transform_has_a_counter():
     jax.eval_shape(TWO.spmd(tx.update), x, TWO.init(tx, x), x)
 
   trace(optax.sgd(0.1))  # It has no state to send.
-  with pytest.warns(UserWarning, match='the ledger omits'):
+  with pytest.raises(ValueError, match='the ledger would omit'):
     trace(optax.adam(0.1))

@@ -417,10 +417,10 @@ class Method:
   def scaled_sign(self, x):
     return leaf_mean(np.abs(x)) * self.sign(x)
 
-  def rounded(self, scale):
+  def rounded(self, scale, size=16):
     """To the 8 bits of bfloat16."""
     unit = last_place(scale, 7)
-    self.sign(scale / unit % 1 - 0.5, 16)
+    self.sign(scale / unit % 1 - 0.5, size)
     return unit * np.round(scale / unit)
 
   def rotated_signs(self, x, *counts, whole=False, pool=0):
@@ -544,7 +544,8 @@ class Compression(Method):
     groups = p.reshape(self.workers, 32, -1)
     second, first = np.split(np.sort(np.abs(groups), 1)[:, -2:], 2, 1)
     self.sign(first - second, rms(p))
-    scale = self.rounded(leaf_mean(first))
+    # Muon's iterations in float32 move this scale by a few millionths.
+    scale = self.rounded(leaf_mean(first), 128)
     c = scale * np.sign(groups) * (np.abs(groups) == first)
     return c.reshape(p.shape)
 
@@ -733,18 +734,24 @@ class LocalSteps(ErrorFeedback):
 
 
 class QuantizedAllReduce(ErrorFeedback):
-  def __init__(self, x, optimizer, bits=4):
+  def __init__(self, x, optimizer, bits=None):
     super().__init__(x, optimizer, non_iid=False)
-    self.bits, self.levels = bits, 2 ** (bits - 1) - 1
+    has_unit = [self.optimizer.is_sgd or k in self.optimizer.of_adam for k in x]
+    self.bits = {
+      k: bits or (4 if y else 8) for k, y in zip(x, has_unit, strict=True)
+    }
 
   def step(self, grads):
     """p = g + e;   c = u Q(p / u);   e <- p - c;   x <- x + optimizer(mean_w c)"""
     sizes, units = ({k: self.unit(k)[i] for k in grads} for i in (0, 1))
     p = each(lambda g, e, s, u: g + s / u * e, grads, self.e, sizes, units)
-    results = self.in_blocks(
-      each(np.divide, p, units), self.quantized, 64, self.bits
-    )
-    c, mean = (each(np.multiply, x, units) for x in results)
+    c, mean = {}, {}
+    for bits in set(self.bits.values()):
+      part = {k: p[k] / units[k] for k in p if self.bits[k] == bits}
+      quantize = functools.partial(self.quantized, bits)
+      own, averaged = self.in_blocks(part, quantize, 64, bits)
+      c |= {k: own[k] * units[k] for k in part}
+      mean |= {k: averaged[k] * units[k] for k in part}
     self.e = each(np.subtract, p, c)
     u, d = self.optimizer.steps(mean), self.optimizer.decay(self.x)
     self.x = each(lambda x, u, d: x + u + d, self.x, u, d)
@@ -758,16 +765,14 @@ class QuantizedAllReduce(ErrorFeedback):
     size = divisor + 1e-4 * divisor.max()
     return size, size + 0.5**t * divisor.max()
 
-  def quantized(self, b):
-    """Q(b) = M round(s b / M) / s, where M is the block's largest magnitude."""
+  def quantized(self, bits, b):
+    """Q(b) = M (round(s (b / M)^(1/p)) / s)^p, where M is the block's largest magnitude."""
+    top, power = 2 ** (bits - 1) - 1, 4 if bits == 8 else 1
     largest = self.rounded(np.abs(b).max())
-    levels = self.levels * b / largest
-    self.sign(levels % 1 - 0.5, self.levels / 16)
-    return (
-      np.clip(np.round(levels), -self.levels, self.levels)
-      * largest
-      / self.levels
-    )
+    levels = top * (np.abs(b) / largest) ** (1 / power)
+    self.sign(levels % 1 - 0.5, top / 16)
+    rounded = np.minimum(np.round(levels), top) / top
+    return np.sign(b) * largest * rounded**power
 
 
 METHODS = {

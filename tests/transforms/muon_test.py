@@ -239,13 +239,13 @@ def shapes_of(**groups):
     ),
   ],
 )
-def test_a_doubtful_choice_warns_until_the_matrices_are_named(params, message):
-  with pytest.warns(UserWarning, match=message):
+def test_a_doubtful_choice_raises_until_the_matrices_are_named(params, message):
+  with pytest.raises(ValueError, match=message):
     transforms.muon_adamw(0.1).init(params)
   transforms.muon_adamw(0.1, hidden=[('*', (-2, -1))]).init(params)
 
 
-def test_the_usual_names_do_not_warn():
+def test_the_usual_names_are_clear():
   names = (
     'tok_emb/weight output/weight embeddings/word_embeddings/embedding '
     'layer/0/output/dense/kernel layer/0/attention/output/kernel '
@@ -255,15 +255,13 @@ def test_the_usual_names_do_not_warn():
   assert len(jax.tree.leaves(state.inner_state.inner_states['muon'])) == 2 + 2
 
 
-@pytest.mark.filterwarnings('ignore:muon_adamw')
 def test_the_listing_is_what_the_state_holds():
-  params = shapes_of(
-    matrices='embed/embedding head', stacks='layers/wq', experts='layers/wi'
-  )
+  params = shapes_of(matrices='embed/embedding head', stacks='layers/wq')
   state = transforms.muon_adamw(0.1).init(params).inner_state
   muon = state.inner_states['muon'].inner_state[0].mu
   lines = transforms.describe_muon(params).splitlines()
   assert {x.split()[0]: 'Muon on' in x for x in lines} == {
     name: isinstance(x, jax.Array) for name, x in muon.items()
   }
-  assert lines[2].endswith('AdamW, as its axes are ambiguous')
+  params['layers/wi'] = jnp.zeros((2, 3, 8, 4))
+  assert 'as its axes are ambiguous' in transforms.describe_muon(params)

@@ -67,7 +67,7 @@ def test_it_follows_dense_training_on_skewed_data(bits, most):
   ],
   ids=['schedule_free', 'prodigy', 'tanh'],
 )
-def test_an_optimizer_of_which_the_five_methods_warn_needs_nothing(optimizer):
+def test_an_optimizer_that_the_other_methods_refuse_needs_nothing(optimizer):
   assert error(quantized(optimizer, bits=8), optimizer)[0] < 0.03
 
 
@@ -75,8 +75,7 @@ def test_a_frozen_leaf_is_sent_only_if_other_updates_read_it():
   for parts in (FREEZE, CLIP, ADAM), (ADAM, FREEZE):
     assert link_bytes(quantized(optax.chain(*parts)), PARAMS, 4) < 100
   optimizer = optax.chain(CLIP, optax.sgd(0.1), FREEZE)
-  with pytest.warns(UserWarning, match="'kernel' is frozen, but it is sent"):
-    assert error(quantized(optimizer, bits=32), optimizer)[0] < 1e-5
+  assert error(quantized(optimizer, bits=32), optimizer)[0] < 1e-5
 
 
 @pytest.mark.sampled

@@ -167,26 +167,26 @@ RIGHT_ON_CHUNKS = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', NOT_ENTRYWISE)
-def test_an_optimizer_that_is_not_entrywise_warns(name):
-  with pytest.warns(UserWarning, match='sharded: the optimizer is not entry'):
+def test_an_optimizer_that_is_not_entrywise_raises(name):
+  with pytest.raises(ValueError, match='sharded: the optimizer is not entry'):
     trace_step(NOT_ENTRYWISE[name])
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', RIGHT_ON_CHUNKS)
-def test_an_optimizer_that_is_right_on_chunks_does_not_warn(name):
+def test_an_optimizer_that_is_right_on_chunks_is_accepted(name):
   trace_step(RIGHT_ON_CHUNKS[name])
 
 
-def test_init_warns_of_a_global_norm_and_names_the_right_forms(workers):
+def test_init_refuses_a_global_norm_and_names_the_right_forms(workers):
   tx = sharded(CLIP, identity, memory=nothing, server=nothing)
-  with pytest.warns(UserWarning, match='mean_over.*clip_sharded.*_muon'):
+  with pytest.raises(ValueError, match='mean_over.*clip_sharded.*_muon'):
     jax.eval_shape(workers.spmd(tx.init), same_start())
 
 
 def test_muon_is_right_only_on_matrices_that_stay_whole():
   trace_step(muon_of('experts'), whole_axes=2)
-  with pytest.warns(UserWarning, match='not entrywise'):
+  with pytest.raises(ValueError, match='not entrywise'):
     trace_step(muon_of('kernel'), whole_axes=2)
 
 
@@ -194,9 +194,9 @@ def test_one_worker_has_the_whole_norm():
   trace_step(CLIP, runtime.emulate(1))
 
 
-def test_distributed_muon_warns_of_its_other_optimizer():
+def test_distributed_muon_refuses_its_other_optimizer():
   tx = algorithms.distributed_muon(0.1, axis_name=AXIS, rest=CLIP, hidden='*')
-  with pytest.warns(UserWarning, match='not entrywise'):
+  with pytest.raises(ValueError, match='not entrywise'):
     jax.eval_shape(WORKERS.spmd(tx.init), same_start())
 
 

@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jax_dsgd import ledger
+from jax_dsgd import exchange, ledger
 from jax_dsgd._internal import devices
-from jax_dsgd.transforms._methods import codes, signs
+from jax_dsgd.transforms._methods import signs
 
 KEYS = jax.random.split(jax.random.key(0), 256)
 
@@ -105,7 +105,7 @@ def test_each_block_of_plain_signs_has_its_own_limited_scale():
   mean, square = np.abs(blocks).mean(1), np.square(blocks).mean(1)
   scales = np.minimum(square / mean, mean + 3 * np.sqrt(square))
   assert scales[2] < square[2] / mean[2] / 2
-  code = codes.signs(4.0, 512)
+  code = exchange.sign_code(4.0, 512)
   found = code.decode(*code.encode(np.float32(blocks), np.full(3, 512)))
   expected = scales[:, None] * np.sign(blocks)
   np.testing.assert_allclose(found.ravel(), expected.ravel(), rtol=2**-8)

@@ -30,11 +30,13 @@ class Divisor:
     value: computes the divisor.
     moments: the positions of its second moments among the program's arguments.
     centers: those of the momenta whose square is subtracted from a moment.
+    is_of_gradient: whether the moments are known to measure each entry of the given gradient.
   """
 
   value: Lazy
   moments: frozenset[int]
   centers: frozenset[int]
+  is_of_gradient: bool
 
 
 class _Value(NamedTuple):
@@ -135,7 +137,8 @@ def _divisors(
       value = functools.partial(_divided, step, factor, name == 'mul', shape)
       old = step.divisor or factor
       moments = old.moments | factor.moments
-      return [Divisor(value, moments, old.centers | factor.centers)]
+      is_even = not inputs[1 - i].sources & facts.RESCALED
+      return [Divisor(value, moments, old.centers | factor.centers, is_even)]
   pairs = zip(operands, eqn.invars, strict=True)
   return [_first_divisor([x for x, v in pairs if v.aval.shape == shape])]
 

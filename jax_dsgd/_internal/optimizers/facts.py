@@ -24,6 +24,9 @@ STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
 SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
 HISTORY = 1 << 23  # gradients before this step's micro-batches
+RESCALED = (
+  1 << 24
+)  # a gradient whose entries may have shrunk unevenly, as by a mask
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # The terms of a value, as bits: what it holds entry by entry. Norms and divisors have none.
@@ -142,6 +145,10 @@ class Facts(dataflow.Analysis[Fact]):
         fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
       ]
     fact = _primitive_fact(eqn, operands)
+    if all(getattr(v.aval, 'size', 1) == 1 for v in eqn.outvars):
+      fact = fact._replace(sources=fact.sources & ~RESCALED)
+    elif fact.value is None and not _is_even(eqn, operands):
+      fact = fact._replace(sources=fact.sources | RESCALED)
     return [fact._replace(factors=_factors(eqn, operands, fact))] * count
 
 
@@ -214,6 +221,30 @@ def _primitive_fact(eqn: Any, operands: list[Fact]) -> Fact:
       terms=MATRIX | (MOMENTUM if fact.sources & STATE else GRADIENT)
     )
   return fact
+
+
+def _is_even(eqn: Any, operands: list[Fact]) -> bool:
+  """Whether an operation is known to shrink no entry of a gradient far below the others."""
+  name = eqn.primitive.name
+  others = [
+    x
+    for x, v in zip(operands, eqn.invars, strict=True)
+    if v.aval.size > 1 and not x.terms & STEP
+  ]
+  if name in ('and', 'or'):  # A guard that includes a mask
+    return all(x.sources & PER_WORKER for x in others)
+  if not any(x.terms & STEP for x in operands):
+    return True
+  if name in ('mul', 'div'):
+    return not others
+  if name == 'select_n':
+    is_guard = operands[0].sources & PER_WORKER and operands[0].degree is None
+    return eqn.invars[0].aval.size == 1 or bool(is_guard)
+  if name in ('max', 'min', 'clamp'):
+    return all(x.value != 0 for x in operands) and all(x.value for x in others)
+  if name == 'concatenate':
+    return not others and len({x.factors for x in operands}) == 1
+  return name in (*_SUMS, *_MOVES, 'conj', 'integer_pow') or _is_magnitude(eqn)
 
 
 def _factors(eqn: Any, operands: list[Fact], result: Fact) -> frozenset[Any]:

@@ -13,7 +13,7 @@ import optax
 from jax.extend import core
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs, leaves, membership, shards
+from jax_dsgd._internal import custom_rules, jaxprs, leaves, membership, shards
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import (
   divisors,
@@ -24,8 +24,8 @@ from jax_dsgd._internal.optimizers import (
 )
 from jax_dsgd._internal.optimizers.facts import Fact
 
-# Fields of optax's states that start at zero. An accumulator does not count as a momentum.
-_ACCUMULATORS = ('acc_grads', 'grad_acc')
+# Fields of known states that start at zero. An accumulator does not count as a momentum.
+_ACCUMULATORS = ('acc_grads', 'grad_acc', 'total')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
 _TINY = 1e-6  # Gradients that are multiplied by this factor are not clipped.
 _LARGE_MOMENT = 1e4  # It outweighs any epsilon, and fits in float16.
@@ -154,14 +154,19 @@ class TracedOptimizer:
     self._static: Any = None
     # The divisor of each leaf's penalty, which `divide_gradients` sets
     self._units: dict[int, jax.Array] = {}
+    accumulates = custom_rules.prefers_branches.value or bool(
+      leaves.our_fields(state, 'total')
+    )
 
     def update(*args):
       *positional, named, own_state = map(
         leaves.merge, args, (grads, params, extra, state)
       )
-      results = optax.with_extra_args_support(optimizer).update(
-        positional[0], own_state, positional[1], **named
-      )
+      # The analysis follows the branch of `accumulate`, but not its loop.
+      with custom_rules.prefers_branches(accumulates):
+        results = optax.with_extra_args_support(optimizer).update(
+          positional[0], own_state, positional[1], **named
+        )
       arrays = jax.tree.map(_array_or_none, results[0])
       traced = arrays, _numeric_leaves(results[1])
       # Keep the leaves that are no arrays, such as functions. No tracer may outlive this trace.
@@ -266,6 +271,11 @@ class TracedOptimizer:
         stored, args[-len(stored) :]
       )
     return jax.tree.map(lambda x: x.value(), self._divisors(args))
+
+  def gradient_units(self) -> PyTree:
+    """Returns functions that compute the divisors which measure the given gradient; else None."""
+    found = self._divisors(self._args)
+    return jax.tree.map(lambda x: x.value if x.is_of_gradient else None, found)
 
   def _divisors(self, args: list[Any]) -> PyTree:
     found = divisors.result_divisors(self._closed, self._inputs, args)
@@ -490,7 +500,8 @@ class TracedOptimizer:
     count = len(jax.tree.leaves(grads))
     fixed = [gradient._replace(leaves=1 << i) for i in range(count)]
     fixed += [_WEIGHTS] * len(jax.tree.leaves(params))
-    fixed += [Fact(sources=facts.PER_WORKER)] * len(jax.tree.leaves(extra))
+    for x in jax.tree.leaves(extra):  # An array may be a mask.
+      fixed += [Fact(sources=facts.PER_WORKER | facts.RESCALED * (x.size > 1))]
     fields = _optax_fields(state)
     if len(fields) != len(jax.tree.leaves(new_state)):
       # A state that changes its tree has no fixed point, so its first step stands for all.
@@ -607,8 +618,9 @@ def _optax_fields(state: Any) -> list[str]:
   """Returns for each leaf the field of `_MOMENTS` that holds it; '' if none does."""
 
   def is_of_optax(node):
-    is_state = hasattr(node, '_fields')
-    return is_state and type(node).__module__.startswith('optax')
+    module = type(node).__module__
+    is_known = module.startswith('optax') or module.endswith('.accumulate')
+    return is_known and hasattr(node, '_fields')
 
   def fields(node):
     if not is_of_optax(node):

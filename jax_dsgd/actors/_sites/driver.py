@@ -419,7 +419,7 @@ class Sites:
     change = Change(step, members, None, 'quorum', origin, history.takes_over)
     if self._start_from(change, state):
       _LOG.info('step %d: the members are the sites %s', step, list(members))
-      self._witness.note_start(step, members)
+      self._witness.note_start()
 
   def _start_from(self, change: Change, state: storage.State) -> bool:
     """Sends a state to sites, and forms their quorum; returns whether it holds."""
@@ -455,7 +455,6 @@ class Sites:
       )
       text = 'step %d: the members are the sites %s%s'
       _LOG.warning(text, group.step, list(members), joins)
-      self._witness.note_change()
 
   def _download(
     self, request: Callable[[], Request], *, saves: bool, is_last: bool = False

@@ -26,7 +26,7 @@ _LEAST_SCALE = 1e-3
 
 
 class Witness:
-  """Compares the members' models, and watches changes of members.
+  """Compares the members' models.
 
   Attributes:
     disputed: the step of the last comparison, if no model had a majority; else None.
@@ -40,27 +40,22 @@ class Witness:
     self._equal = functools.cache(self._equal_leaves)
     self._scales: dict[str, np.ndarray] = {}
     self._voters: tuple[Members, int] | None = None
-    self._has_changed = False
+    self._refuse_undeclared()
 
-  def note_start(self, step: int, members: Members) -> None:
-    """Ends a dispute, and takes a resume without some sites for a change of members."""
+  def note_start(self) -> None:
+    """Ends a dispute."""
     self.disputed = None
     self._scales = {}
-    if step and len(members) < self._learner.workers:
-      self.note_change()
 
-  def note_change(self) -> None:
-    """Warns at the first change of members if a user's state may lack `coupled`."""
-    if self._has_changed:
-      return
-    self._has_changed = True
+  def _refuse_undeclared(self) -> None:
+    """Raises if a user's state may lack `coupled`, since any site may leave."""
     everyone = tuple(range(self._learner.workers))
     row = learner_lib.row_shapes(self._learner, everyone)
     doubts = membership.undeclared(row['state'], row['params'], is_users=True)
     if any(doubts) and (own := self._own(everyone)):
       differ = jax.tree.leaves(own['state'])
       doubts = [x and y for x, y in zip(doubts, differ, strict=True)]
-    membership.warn_of_undeclared({'state': row['state']}, doubts)
+    membership.refuse_undeclared({'state': row['state']}, doubts)
 
   def keeps_all(self) -> bool:
     """Compares models before one is copied; returns whether all members are left."""

@@ -25,7 +25,7 @@ _FOUR_BITS = 4.125
 _SIGN_BITS = 1 + 16 / RECIPE.sign_block
 _VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
 _LARGEST_BITS = 6 / 32 + 32 / 4096
-_REFRESH = 100  # the default of `wrap_optimizer`
+_REFRESH = 8  # the default of `wrap_optimizer`
 # Float32 copies of the model under `wrap_optimizer`. Local steps keep two fewer without Muon.
 _COPIES = {
   'dense': 0,
@@ -52,6 +52,7 @@ class Candidate(NamedTuple):
   period: int = 1
   four_bits: bool = False
   non_iid: bool = False
+  bits: float = 4  # of `quantized_all_reduce`, as a mean over the entries
 
   def build(
     self, optimizer: optax.GradientTransformation, *, axis_name: str
@@ -108,7 +109,8 @@ class Candidate(NamedTuple):
       scatter = Traffic((workers - 1) * chunk, workers - 1)
       return [scatter, _gather(chunk, workers)]
     if self.method == 'quantized_all_reduce':
-      return _two_phases((4 + 16 / RECIPE.quantized_block) * one_bit, workers)
+      bits = self.bits + 16 / RECIPE.quantized_block
+      return _two_phases(bits * one_bit, workers)
     if self.four_bits:
       return [*_two_phases(_FOUR_BITS * one_bit, workers), sample, rider]
     if self.method == 'compression' and not top_k.has_too_many_workers(
@@ -119,10 +121,10 @@ class Candidate(NamedTuple):
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
-      refreshes = int(math.log2(min(steps, _REFRESH))) + 1 + steps // _REFRESH
-      dense = np.array(_all_reduce(32 * one_bit, workers))
+      refreshes = int(math.log2(_REFRESH)) + steps // _REFRESH
+      refresh = np.sum(_two_phases(4.25 * one_bit, workers), 0)
       return [Traffic(one_bit + numbers, 1)] * degree + [
-        Traffic(*dense * refreshes / steps)
+        Traffic(*refresh * refreshes / steps)
       ]
     if self.method == 'sign_momentum':
       return [*_two_phases(_VOTE_BITS * one_bit, workers), rider]
@@ -132,11 +134,6 @@ class Candidate(NamedTuple):
         round_gain.sign_bytes(int(sizes.sum()), workers, RECIPE), workers
       )
     return [*signs, sample, rider]
-
-
-def _all_reduce(nbytes: float, workers: int) -> Traffic:
-  on_link = costs.link_bytes('all-reduce', nbytes, workers)
-  return Traffic(on_link, 2 * (workers - 1))
 
 
 def _gather(nbytes: float, workers: int) -> Traffic:

@@ -12,8 +12,10 @@ import optax
 
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.planning._methods import candidates
 from jax_dsgd.planning._methods.steps import cost_of, measured
+from jax_dsgd.transforms._methods import quantized
 
 # The share of a step's computation that a dense all-reduce may overlap
 _BACKWARD = 2 / 3
@@ -117,6 +119,7 @@ def plan_method(
   memory: float | None = None,
   non_iid: bool = False,
   overlap: float = _BACKWARD,
+  optimizer: optax.GradientTransformation | None = None,
 ) -> MethodPlan:
   """Predicts which method reaches the loss of dense training soonest on a network.
 
@@ -128,8 +131,7 @@ def plan_method(
   `local_steps` with periods from 2 to 64. They are ranked by speed alone. A candidate's cost is the
   number of steps that it needs, relative to dense training, and was measured on small models. The
   prediction assumes as many round trips as Gloo's collectives take, and ignores the time spent on
-  compression. Nothing is traced or compiled. Around Muon, `quantized_all_reduce` needs up to a
-  fifth more steps than predicted, since its cost there was measured with eight bits.
+  compression. Nothing is compiled.
 
   Args:
     params: the trained parameters, their shapes, or their number. Leave out frozen ones.
@@ -143,6 +145,7 @@ def plan_method(
       and is then left out.
     overlap: the share of `step_seconds` during which a dense all-reduce can already run, by default
       the backward pass. Divide it by the number of micro-batches that you accumulate.
+    optimizer: yours, which decides the bits of `quantized_all_reduce`; None for Adam's four.
 
   Returns:
     A plan with the ranked candidates. Its `build` applies the best one to your optimizer.
@@ -166,9 +169,11 @@ def plan_method(
   checks.number('plan_method: overlap', overlap, at_least=0, at_most=1)
   if memory is not None:
     checks.number('plan_method: memory', memory, at_least=0)
+  bits = 4 if optimizer is None else _mean_bits(optimizer, params)
 
   def predict(name, candidate):
-    candidate = candidate._replace(non_iid=non_iid and candidate.sends_steps)
+    is_skewed = non_iid and candidate.sends_steps
+    candidate = candidate._replace(non_iid=is_skewed, bits=bits)
     cost = cost_of(name, candidate, size, workers, steps)
     rounds = math.ceil(cost.typical * steps / candidate.period)
     own_steps = rounds * candidate.period
@@ -214,6 +219,25 @@ def _shapes(params: PyTree | float) -> list[tuple[float, ...]]:
       f'{checks.brief(params)}'
     )
   return shapes
+
+
+def _mean_bits(
+  optimizer: optax.GradientTransformation, params: PyTree | float
+) -> float:
+  """Returns the bits per entry of `quantized_all_reduce`. A number stands for a hidden matrix."""
+  checks.transform('plan_method: optimizer', optimizer)
+  if isinstance(params, numbers.Real):
+    params = {'kernel': jax.ShapeDtypeStruct((64, 64), 'float32')}
+  found = []
+
+  def trace(x):
+    traced = TracedOptimizer(optimizer, x, optimizer.init(x), x, {})
+    found.append(quantized.bits_by_leaf(traced.traits, traced.gradient_units()))
+
+  floats = leaves.communicated(params)
+  jax.eval_shape(trace, floats)
+  bits = jax.tree.map(lambda x, n: x.size * (n or 0), floats, found[0])
+  return sum(jax.tree.leaves(bits)) / optax.tree.size(floats)
 
 
 def _note(non_iid: bool) -> str:

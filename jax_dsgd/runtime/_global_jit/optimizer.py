@@ -23,8 +23,8 @@ import optax
 from jax.extend import core
 from jax.sharding import PartitionSpec
 
-from jax_dsgd import collectives, ledger
-from jax_dsgd._internal import costs, leaves, shards, tags
+from jax_dsgd import collectives, exchange, ledger
+from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
@@ -294,7 +294,7 @@ class Optimizer:
   def _mean_if_due(
     self, offsets: PyTree, state: WorkerState
   ) -> tuple[PyTree, WorkerState]:
-    """Returns the mean offset after 1, 2, 4, ... steps and then in each period, else zeros."""
+    """Returns the mean offset in four bits if it is due, else zeros. The offsets keep the error."""
     axis_name = self.workers.axis_name
     steps = state.steps
     meter = state.bytes_sent  # It may be None; see `models.kind_of`.
@@ -302,13 +302,13 @@ class Optimizer:
     is_due = is_early | (steps % self.refresh == 0)
 
     def average():
-      nbytes = ledger.payload_bytes(offsets)
-      on_link = costs.link_bytes('all-reduce', nbytes, self.workers.count)
-      counted = meter
-      if meter is not None:
-        counted = ledger.add(meter, nbytes, on_link=on_link)
+      code = exchange.level_code(4, 64)
+      channel = exchange.two_phase_blocks_channel(code, axis_name=axis_name)
       with tags.tag_counts(tags.PERIOD, {'steps': self.refresh}):
-        return collectives.mean(offsets, axis_name), counted
+        sent = channel.send(offsets, (), None, None)
+      if meter is None:
+        return sent.received, None
+      return sent.received, ledger.add(meter, sent.nbytes, on_link=sent.on_link)
 
     mean, bytes_sent = jax.lax.cond(
       collectives.uniform(is_due, axis_name),

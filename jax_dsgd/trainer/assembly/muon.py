@@ -42,7 +42,9 @@ def muon(
   def init(params):
     tx = for_tree(params)
     if tx is not plain:
-      matrices.warn(matrices.layout(params), None, 'muon', selects=True)
+      matrices.require_clear(
+        matrices.layout(params), None, 'muon', selects=True
+      )
     return tx.init(params)
 
   def update(updates, state, params=None, **extra):

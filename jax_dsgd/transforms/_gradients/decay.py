@@ -18,11 +18,6 @@ from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.control import control_field
 
-INSEPARABLE = (
-  'weight decay cannot be separated from its step, so after a sign it is a full step toward 0 '
-  'where there is no gradient; use decoupled decay, as adamw does'
-)
-
 
 def decay_after(
   inner: optax.GradientTransformation,
@@ -77,7 +72,11 @@ def decay_after(
     if warn and any(
       x.decay == 'coupled' for x in jax.tree.leaves(traced.traits)
     ):
-      warnings.warn(f"the optimizer's {INSEPARABLE}", stacklevel=2)
+      warnings.warn(
+        "the optimizer's weight decay cannot be separated from its step, so after a sign it is a "
+        'full step toward 0 where there is no gradient; use decoupled decay, as adamw does',
+        stacklevel=2,
+      )
     step = if_active(traced.step(), old_state, traced.traits, extra, axis_name)
 
     steps, exchange_state = exchange.update(

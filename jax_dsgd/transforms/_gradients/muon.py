@@ -61,9 +61,9 @@ def muon_adamw(
     A transform that needs `params`. Sends nothing. State: one moment for hidden
     matrices and two for other leaves, in float32.
 
-  Warns:
-    UserWarning: in `init`, of a pattern that matches no matrix, of an ambiguous leaf,
-      and without `hidden` of names that may mislead the choice.
+  Raises:
+    ValueError: in `init`, for a pattern that matches no matrix, for an ambiguous leaf,
+      and without `hidden` for names that may mislead the choice.
 
   >>> params = {'embedding': jnp.eye(2), 'blocks': {'kernel': jnp.zeros((3, 2, 2))}}
   >>> tx = muon_adamw(1.0)

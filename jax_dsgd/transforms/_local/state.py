@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -138,10 +137,9 @@ def after_round(
     # The counter passes through all averages, which fixes the order of their collectives.
     meters = [x for x in leaves.meters((outer, inner)) if x.ndim == 1]
     if not meters and jax.tree.leaves(periods):
-      warnings.warn(
-        'local_steps: the ledger omits the bytes of average_state, since neither inner nor outer '
-        'has a counter; average with transforms.mean_over in outer, or read the bytes from audit',
-        stacklevel=3,
+      raise ValueError(
+        'local_steps: the ledger would omit the bytes of average_state, since neither inner nor '
+        'outer has a counter; average with transforms.mean_over in outer'
       )
     first = meters[0] if meters else ledger.new_meter()
     meter = collectives.vary_like_any(first, params)
@@ -160,13 +158,11 @@ def after_round(
     return jax.tree.map(lambda x: meter if x is first else x, (inner, outer))
 
   if not leaves.meters(inner) and _communicates(on_sync, inner, params):
-    warnings.warn(
-      'local_steps: on_sync communicates, but no counter has its bytes, so the ledger is too low; '
-      'pass average_state(axis_name, periods=...) itself, or count in a field bytes_sent of the '
-      'inner state',
-      stacklevel=3,
+    raise ValueError(
+      'local_steps: on_sync communicates, but no counter has its bytes, which the ledger would '
+      'omit; pass average_state(axis_name, periods=...) itself, or count in a field bytes_sent of '
+      'the inner state'
     )
-    outer = ledger.mark_modeled(outer, round_ends)
   return run_if(round_ends, lambda x: on_sync(x, params), inner), outer
 
 

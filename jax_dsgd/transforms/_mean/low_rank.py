@@ -92,7 +92,7 @@ def low_rank_mean(
   def init(like):
     """Returns a random Q for every matrix; None for leaves that are sent whole."""
     views, ranks = views_and_ranks(like)
-    matrices.warn(views, matrix_axes, where)
+    matrices.require_clear(views, matrix_axes, where)
     return random_factors(views, ranks, like, seed)
 
   def send(tree, state, key, time):

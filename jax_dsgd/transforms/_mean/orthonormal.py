@@ -94,7 +94,7 @@ def orthonormal_low_rank_mean(
 
   def init(like):
     views = views_of(like)
-    matrices.warn(views, matrix_axes, where)
+    matrices.require_clear(views, matrix_axes, where)
 
     def rank_of(path, x):
       name = leaves.leaf_name(path)
@@ -212,7 +212,9 @@ def orthonormal_rows_mean(
   where = 'orthonormal_rows_mean: matrix_axes'
 
   def init(like):
-    matrices.warn(matrices.layout(like, matrix_axes, where), matrix_axes, where)
+    matrices.require_clear(
+      matrices.layout(like, matrix_axes, where), matrix_axes, where
+    )
     return ()
 
   def choose(norms):

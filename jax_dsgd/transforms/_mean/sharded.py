@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -78,7 +77,7 @@ def sharded(
 
   Args:
     inner: the optimizer, with its learning rate. It must treat entries one by
-      one, as Adam does, or `init` warns. To clip the norm of the mean gradient,
+      one, as Adam does, or `init` raises. To clip the norm of the mean gradient,
       chain it after `clip_sharded`; for Muon see `algorithms.distributed_muon`.
       It sees chunks in float32, with as many axes as their leaves.
     compressor: C, a compressor, or a policy (`compressors.by_leaf`). A leaf
@@ -267,7 +266,7 @@ def clip_sharded(
 
 
 class _EntrywiseCheck:
-  """Warns if an optimizer takes other steps on chunks than on whole leaves."""
+  """Raises if an optimizer takes other steps on chunks than on whole leaves."""
 
   def __init__(
     self, inner: optax.GradientTransformationExtraArgs, axis_name: str
@@ -306,12 +305,11 @@ class _EntrywiseCheck:
       programs.append(jaxprs.without_dead_code(program))
     select = entrywise.within_worker(self._axis_name)
     if entrywise.differences(programs[0], programs[1], select):
-      warnings.warn(
+      raise ValueError(
         'sharded: the optimizer is not entrywise, but sees only one chunk of each leaf, so its '
         f'steps are wrong; use optax.chain(transforms.mean_over({self._axis_name!r}), optimizer). '
         'To keep the state sharded, use transforms.clip_sharded for clip_by_global_norm, and '
-        "algorithms.distributed_muon(hidden='*') for Muon",
-        stacklevel=3,
+        "algorithms.distributed_muon(hidden='*') for Muon"
       )
     return True
 

@@ -86,6 +86,8 @@ def mix_with_neighbors(
     if compressor is not None:
       return through(compressor).send(pair, *args)
     headers, tree = pair
+    # A NaN stays in this worker's model. In a pool, it would reach other leaves.
+    tree = jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), tree)
     # The leaves keep their paths in the pair, by which their shardings are found.
     pools = exchanges.sorted_by_label((None, tree), labels, traits)
     channel = through(lambda name, like: signs.pooled_signs(pools.sizes[name]))

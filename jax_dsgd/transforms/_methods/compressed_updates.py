@@ -66,7 +66,7 @@ def compression(
     e in float32, and the dual variable.
 
   Warns:
-    UserWarning: in the same cases as `error_feedback`, and if `fraction` is below 0.008 for SGD
+    UserWarning: as `error_feedback` does, and if `fraction` is below 0.008 for SGD
       with momentum.
 
   >>> tx = compression(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
@@ -175,10 +175,12 @@ def error_feedback(
     bytes than a float32 all-reduce, if the model has at least 1,000 parameters per worker.
     State: that of `optimizer`, e in float32, and the dual variable.
 
+  Raises:
+    ValueError: if the optimizer sets the parameters itself, as a schedule-free one does; if its
+      weight decay stays inside a normalized step; or if it is unclear whether steps are normalized.
+
   Warns:
-    UserWarning: if the optimizer sets the parameters itself, as a schedule-free one does; if it
-      normalizes or adapts its weight decay; if it is unclear whether its steps are normalized; or
-      if it is SGD with momentum, and `compressor` delays some entries.
+    UserWarning: if the optimizer is SGD with momentum, and `compressor` delays some entries.
 
   >>> tx = error_feedback(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))
@@ -239,8 +241,8 @@ def sign_momentum(
     the result two, so its link bytes are about a 20th of those of a float32 all-reduce, with at
     least 1,000 parameters per worker. State: that of `optimizer`.
 
-  Warns:
-    UserWarning: in the same cases as `error_feedback`; if the optimizer has no momentum; if its
+  Raises:
+    ValueError: in the same cases as `error_feedback`; if the optimizer has no momentum; if its
       weight decay cannot be applied after the vote; or if it has a learning rate per entry.
 
   >>> tx = sign_momentum(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
@@ -305,7 +307,7 @@ def gossip(
     float32 all-reduce, that is 21 to 32 times fewer link bytes on the ring, and about 15 times
     fewer on the expander graph.
     State: that of `optimizer`, two float32 copies of the model, and the dual variable. In bfloat16
-    their rounding errors would add up, so there is no `state_dtype`.
+    their rounding errors would add up, so there is no `state_dtype`. Parameters must be float32.
 
   >>> tx = gossip(optax.adam(optax.linear_schedule(0.1, 0.0, 400)), axis_name='workers')
   >>> x = jnp.zeros((4, 2))

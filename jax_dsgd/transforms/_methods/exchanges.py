@@ -20,7 +20,7 @@ from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd.transforms._mean.compressed import mean_through
-from jax_dsgd.transforms._methods import codes, own_compressors, signs
+from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 Transform = optax.GradientTransformationExtraArgs
@@ -59,7 +59,7 @@ def mean_of_signs(
 ) -> Transform:
   """Averages in two phases with error feedback, by default in one bit per entry.
 
-  Normalized steps take `codes.signs`. A large entry needs several steps to arrive as signs, which
+  Normalized steps take `sign_code`. A large entry needs several steps to arrive as signs, which
   would make SGD with momentum oscillate, so other steps take the rotated `signs.block_signs`.
   """
   compressor = own_compressors.checked_compressor(name, compressor)
@@ -120,21 +120,29 @@ def _send_by_label(
   tree: PyTree,
   *args: Any,
 ) -> exchange.Delivery:
-  """Sends a tree sorted by its labels. A pooled leaf that is zero on all workers stays zero."""
-  pools = sorted_by_label(tree, labels, traits)
-  sent = send(pools.message, *args).map(pools.restore)
+  """Sends a tree sorted by its labels.
+
+  A pooled leaf that is zero on all workers stays zero. One that is not finite on some worker stays
+  out of its pool, and arrives as NaN.
+  """
   arrays, structure = jax.tree.flatten(tree)
   pooled = [i for i, x in enumerate(labels) if x.startswith(ROTATED)]
   if len(pooled) < 2:
-    return sent
-  own = jnp.stack([jnp.any(arrays[i] != 0) for i in pooled]).astype(np.float32)
+    pools = sorted_by_label(tree, labels, traits)
+    return send(pools.message, *args).map(pools.restore)
+  own = jnp.stack([abs(arrays[i]).sum(dtype=np.float32) for i in pooled])
+  for i in pooled:
+    arrays[i] = jnp.where(jnp.isfinite(arrays[i]), arrays[i], 0)
+  pools = sorted_by_label(structure.unflatten(arrays), labels, traits)
+  sent = send(pools.message, *args).map(pools.restore)
+  own = jnp.where(own < jnp.inf, own > 0, jnp.float32(jnp.nan))
   shares = collectives.vary(collectives.mean(own, axis_name), axis_name)
   shares = devices.split(shares, [1] * len(pooled))
 
   def without_noise(tree):
     parts = jax.tree.leaves(tree)
-    for k, i in enumerate(pooled):
-      parts[i] = jnp.where(shares[k][0] > 0, parts[i], 0)
+    for (share,), i in zip(shares, pooled, strict=True):
+      parts[i] = jnp.where(share > 0, parts[i], share.astype(parts[i].dtype))
     return structure.unflatten(parts)
 
   workers = collectives.worker_count(axis_name)
@@ -195,13 +203,18 @@ def _two_phase_sender(
   rotated = exchange.two_phase_residual_channel(rotated, **axis)
   channels = {ROTATED: exchange.deal_short_pools(rotated, ROTATED, **axis)}
   if compressor is None:
-    code = codes.signs(recipe.sign_scale, recipe.sign_block)
+    code = exchange.sign_code(recipe.sign_scale, recipe.sign_block)
     channels[PLAIN] = exchange.two_phase_blocks_channel(code, **axis)
   else:
     own = exchange.two_phase_residual_channel(compressor, **axis)
     channels[PLAIN] = exchange.pool_small_leaves(
       own, PLAIN, axis_name=axis_name
     )
+  return by_label_sender(channels)
+
+
+def by_label_sender(channels: Mapping[str, exchange.Channel]) -> Send:
+  """Sends each part of a message that is sorted by its labels through that label's channel."""
 
   def joined(first, second):
     return first._replace(

@@ -1,4 +1,4 @@
-"""Describes the traits of an optimizer, overrides its gain, and warns of unsupported ones."""
+"""Describes the traits of an optimizer, overrides its gain, and refuses unsupported ones."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import introspection, of_keras
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
-from jax_dsgd.transforms._gradients.decay import INSEPARABLE
 from jax_dsgd.transforms._methods import recipe, step_gain
 
 # 'auto', 'normalized' or a number; a prefix of the parameters' tree with these; or a
@@ -211,19 +210,16 @@ def warn_of_extra_bytes(
     )
 
 
-def warn_if_unsupported(
+def refuse_unsupported(
   name: str, traits: PyTree, params: PyTree, is_vote: bool
 ) -> None:
-  """Warns once of each reason for which a method cannot follow the dense optimizer."""
-  first_leaf = {}
+  """Raises `ValueError` if a method cannot follow the dense optimizer."""
   arrays = jax.tree.leaves(leaves.pruned(params, traits))
   named = jax.tree.leaves_with_path(traits)
   for (path, leaf), x in zip(named, arrays, strict=True):
     for reason in () if leaf.is_frozen else _limitations(leaf, x, is_vote):
-      first_leaf.setdefault(reason, leaves.leaf_name(path))
-  for reason, leaf_name in first_leaf.items():
-    place = f' in leaf {leaf_name!r},' if leaf_name else ''
-    warnings.warn(f"{name}:{place} the optimizer's {reason}", stacklevel=3)
+      place = f' in leaf {leaves.leaf_name(path)!r},' if path else ''
+      raise ValueError(f"{name}:{place} the optimizer's {reason}")
 
 
 def _limitations(
@@ -235,16 +231,10 @@ def _limitations(
       'keep; put a projection after the method, and schedule_free around it. Otherwise average '
       'the gradients before the optimizer, as quantized_all_reduce does'
     )
-    return
   if leaf.is_normalized is None:
     yield (
       'step is a function of the gradient whose length is not understood; pass '
       "gain='normalized' if it does not grow with the gradient, as in Adam, or else gain=1"
-    )
-  if leaf.decay == 'own' and leaf.is_adaptive:
-    yield (
-      'weight decay cannot be separated from a rate that follows the gradients, which is not '
-      "the dense rate on one worker's batch; set it to 0, and chain a decay after the optimizer"
     )
   if not is_vote:
     if leaf.decay == 'coupled' and leaf.is_normalized and leaf.is_late:
@@ -254,11 +244,16 @@ def _limitations(
       )
     return
   is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
-  if leaf.decay == 'coupled' or is_uneven:
-    yield INSEPARABLE
+  # Divided by its own second moment, a penalty takes full steps in dense training too.
+  is_divided = leaf.is_divided and not leaf.is_late
+  if (leaf.decay == 'coupled' and not is_divided) or is_uneven:
+    yield (
+      'weight decay cannot be separated from its step, so entries without a gradient would not '
+      'decay as in dense training; use decoupled decay, as adamw does, or error_feedback'
+    )
   if not leaf.has_momentum:
     yield (
-      'step has no momentum, so the vote follows the median of noisy steps and may diverge; '
+      'step has no momentum, so the vote follows the median of noisy steps, not their mean; '
       'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
     )
   if leaf.rates != learning_rate_shape(leaf, jnp.shape(step)):

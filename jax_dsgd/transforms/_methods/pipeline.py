@@ -129,7 +129,7 @@ class UpdatePipeline(sender.Sender):
   def trace_optimizer(
     self, grads: PyTree, state: Any, params: PyTree, extra: dict[str, Any]
   ) -> TracedOptimizer:
-    """Traces the optimizer for all stages, and warns of what the method does not support."""
+    """Traces the optimizer for all stages, and refuses what the method does not support."""
     name = self.name
     jax_flags.check_scan3_flag(name)
     if leaves.nodes(state, mean_norm.MeanNormState):
@@ -145,7 +145,7 @@ class UpdatePipeline(sender.Sender):
     if self.workers > 1:
       optimizer_traits.warn_of_extra_bytes(name, traced, self.axis_name)
       if not traced.is_method_over(self.axis_name):
-        optimizer_traits.warn_if_unsupported(name, traits, like, self.is_vote)
+        optimizer_traits.refuse_unsupported(name, traits, like, self.is_vote)
     if self.mixes_models or (not self.period and traced.has_lagged_decay()):
       tags.tag_own_models()
     return traced

@@ -29,7 +29,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -134,7 +133,7 @@ def in_rounds(
     _, (optimizer_state, norms, measured) = _split_inner(inner)
     traits = traced.traits
     if workers > 1 and outer == 'auto' and not is_muon:
-      _warn_of_muon(traits)
+      _refuse_other_muon(traits)
     if workers > 1 and not isinstance(outer, str):
       _warn_of_outer(method, outer, state.outer[-1], params)
 
@@ -240,13 +239,12 @@ def _warn_of_outer(
     optimizer_traits.warn_of_extra_bytes(name, traced, method.axis_name)
 
 
-def _warn_of_muon(traits: PyTree) -> None:
-  """Warns of a Muon that 'auto' leaves with AdamW's settings, since its own need a larger state."""
+def _refuse_other_muon(traits: PyTree) -> None:
+  """Raises for a Muon that `init` has not recognized, since its settings need a larger state."""
   if any(x.is_any_muon for x in jax.tree.leaves(traits)):
-    warnings.warn(
-      "local_steps: the optimizer orthogonalizes its steps as Muon does, but gets AdamW's outer "
-      "settings; pass outer='muon' in a new run, or outer='other' to keep these and their state",
-      stacklevel=3,
+    raise ValueError(
+      "local_steps: the optimizer orthogonalizes its steps as Muon does, so pass outer='muon'; "
+      "a stored state that has AdamW's outer settings resumes with outer='other'"
     )
 
 

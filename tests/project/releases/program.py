@@ -104,6 +104,8 @@ FAMILIES = {
 def algorithm(name, **overrides):
   if name in CHAINS | FAMILIES:
     return (CHAINS | FAMILIES)[name]()
+  if name == 'distributed_muon':  # The model has no stack of matrices.
+    overrides = {'hidden': ()} | overrides
   # Release 0.9.0 took four recipes out of the catalog.
   is_public = name in dsgd.algorithms.__all__
   module = (

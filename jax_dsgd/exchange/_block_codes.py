@@ -10,12 +10,12 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd import exchange
 from jax_dsgd._internal import devices
+from jax_dsgd.exchange._blocks import BlockCode
 
 
 @functools.cache
-def signs(largest_scale: float, block: int) -> exchange.BlockCode:
+def sign_code(largest_scale: float, block: int) -> BlockCode:
   """Returns the code that sends each entry's sign, and a scale s per block.
 
       s = min(mean(x^2) / mean|x|, mean|x| + (largest_scale - 1) rms(x))
@@ -35,19 +35,21 @@ def signs(largest_scale: float, block: int) -> exchange.BlockCode:
     scales = _from_bfloat16_bits(scales)[..., None]
     return jnp.where(_unpack(words, 1) > 0, scales, -scales)
 
-  return exchange.BlockCode(1, block, encode, decode)
+  return BlockCode(1, block, encode, decode)
 
 
 @functools.cache
-def levels(bits: int, block: int) -> exchange.BlockCode:
+def level_code(bits: int, block: int) -> BlockCode:
   """Returns the code that rounds to levels of a block's largest magnitude M, or to bfloat16.
 
-      Q(x) = M round(top x / M) / top,   top = 2^(bits - 1) - 1,   with M rounded to bfloat16
+      Q(x) = M (round(top (x / M)^(1/p)) / top)^p,   top = 2^(bits - 1) - 1
 
-  An entry that is not finite takes the spare level top + 1, and arrives as NaN.
+  M is rounded to bfloat16, and the powers keep the sign. With four bits p is 1. With eight it is
+  4, so an entry that is a million times below M still arrives in the same step. An entry that
+  is not finite takes the spare level top + 1, and arrives as NaN.
   """
   if bits == 16:
-    return exchange.BlockCode(
+    return BlockCode(
       bits,
       block,
       encode=lambda rows, _: (rows.astype(jnp.bfloat16),),
@@ -60,18 +62,21 @@ def levels(bits: int, block: int) -> exchange.BlockCode:
     scales = _to_bfloat16_bits(
       _block_maximum(jnp.where(is_finite, jnp.abs(rows), 0))
     )
-    level = jnp.round(
-      top * (rows / jnp.where(scales > 0, _from_bfloat16_bits(scales), 1))
-    )
-    level = jnp.where(is_finite, jnp.clip(level, -top, top), top + 1)
+    rows /= jnp.where(scales > 0, _from_bfloat16_bits(scales), 1)
+    if bits == 8:
+      rows = jnp.copysign(jnp.sqrt(jnp.sqrt(jnp.abs(rows))), rows)
+    level = jnp.clip(jnp.round(top * rows), -top, top)
+    level = jnp.where(is_finite, level, top + 1)
     return _pack(level + top, bits), scales
 
   def decode(words, scales):
     level = (_unpack(words, bits) - top).astype(jnp.float32)
     step = _from_bfloat16_bits(scales)[..., None] / top
+    if bits == 8:
+      step *= jnp.abs(level / top) ** 3
     return jnp.where(level > top, jnp.nan, level * step)
 
-  return exchange.BlockCode(bits, block, encode, decode)
+  return BlockCode(bits, block, encode, decode)
 
 
 def _block_maximum(sizes: jax.Array) -> jax.Array:
