@@ -247,21 +247,21 @@ def test_audit_verify_and_a_second_compile(parallel):
 @slow
 def test_fit_logs_the_diagnostics_and_warns_of_sorted_batches():
   model, order = compiled(optimizers.Adam(0.001)), np.argsort(Y)
-  distributed = dsgd.keras.distribute(model, dsgd.error_feedback, EMULATED)
+  distributed = dsgd.keras.distribute(model, dsgd.sign_momentum, EMULATED)
   x, y = np.tile(X[order], (100, 1)), np.tile(Y[order], 100)
-  with pytest.warns(UserWarning, match='non_iid=True') as caught:
+  with pytest.warns(UserWarning, match='use error_feedback') as caught:
     history = model.fit(
       x, y, 96, 3, shuffle=False, validation_data=(X, Y)
     ).history
   assert len(caught) == 1
-  with pytest.warns(UserWarning, match='non_iid=True'):
+  with pytest.warns(UserWarning, match='use error_feedback'):
     expected = dsgd.diagnostics(distributed.state)
   assert {k[5:]: v[-1] for k, v in history.items() if 'dsgd' in k} == expected
   assert len(model.evaluate(X, Y)) == 2
 
   # A new optimizer starts a new run, even if one epoch is longer than the whole earlier run.
   model.compile(optimizers.Adam(0.001), model.loss)
-  with pytest.warns(UserWarning, match='non_iid=True'):
+  with pytest.warns(UserWarning, match='use error_feedback'):
     model.fit(np.tile(x, (4, 1)), np.tile(y, 4), 96, shuffle=False, verbose=0)
 
 

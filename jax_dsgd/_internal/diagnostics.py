@@ -107,7 +107,7 @@ class Monitor:
       if len(found.drift) > 1:
         line |= {
           'client_drift_max': found.drift.max(),
-          'client_drift_worker': found.drift.argmax(),
+          'client_drift_worker': _sizes(found).argmax(),
           'model_distance': None
           if found.models is None
           else _spread(found.models) ** 0.5,
@@ -143,11 +143,10 @@ class Monitor:
   def _observe_drift(self, found: Readings) -> None:
     # One long step drags all others along, so the largest drift need not be its own.
     offsets, drift = found.offsets, found.drift.mean()
-    far, sizes = np.square(offsets - np.median(offsets, 0)).sum(1), found.drift
-    ratio = 2
-    # A dual variable takes the place of the drift. All others together balance an odd worker's.
-    if found.duals is not None and found.duals.max() > _ODD:
-      far, sizes, ratio = found.duals, found.duals, len(far)
+    far, ratio = np.square(offsets - np.median(offsets, 0)).sum(1), 2
+    if (sizes := _sizes(found)) is found.duals:
+      # All other dual variables together balance that of an odd worker.
+      far, ratio = sizes, len(far)
     worker = far.argmax()
     is_alone = len(far) > 2 and far[worker] > ratio * np.sort(far)[-2]
     if is_alone and sizes[worker] > _ODD:
@@ -204,6 +203,12 @@ class Monitor:
     if cause not in self._named | self._silent:
       self._named.add(cause)
       warnings.warn(f'diagnostics: {text}', stacklevel=2)
+
+
+def _sizes(found: Readings) -> np.ndarray:
+  """Returns each worker's drift, or the large dual variables that have taken its place."""
+  duals = found.duals
+  return duals if duals is not None and duals.max() > _ODD else found.drift
 
 
 def _spread(rows: np.ndarray) -> float:

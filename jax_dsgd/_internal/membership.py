@@ -174,7 +174,8 @@ def undeclared(
 
 def refuse_undeclared(tree: PyTree, is_doubtful: Sequence[bool]) -> None:
   """Raises for the first of some `undeclared` leaves, which differ between the members."""
-  named = jax.tree.leaves_with_path(tree)
+  # Inside one of the methods, a user's state is that of an optimizer.
+  named = [] if has_builtin_method(tree) else jax.tree.leaves_with_path(tree)
   for path, _ in list(itertools.compress(named, is_doubtful))[:1]:
     raise ValueError(
       f'the state {leaves.leaf_name(path)!r} differs between members, who may change: if it '

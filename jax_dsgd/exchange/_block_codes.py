@@ -45,7 +45,7 @@ def level_code(bits: int, block: int) -> BlockCode:
       Q(x) = M (round(top (x / M)^(1/p)) / top)^p,   top = 2^(bits - 1) - 1
 
   M is rounded to bfloat16, and the powers keep the sign. With four bits p is 1. With eight it is
-  4, so an entry that is a million times below M still arrives in the same step. An entry that
+  2, so an entry that is 10,000 times below M still arrives in the same step. An entry that
   is not finite takes the spare level top + 1, and arrives as NaN.
   """
   if bits == 16:
@@ -64,7 +64,7 @@ def level_code(bits: int, block: int) -> BlockCode:
     )
     rows /= jnp.where(scales > 0, _from_bfloat16_bits(scales), 1)
     if bits == 8:
-      rows = jnp.copysign(jnp.sqrt(jnp.sqrt(jnp.abs(rows))), rows)
+      rows = jnp.copysign(jnp.sqrt(jnp.abs(rows)), rows)
     level = jnp.clip(jnp.round(top * rows), -top, top)
     level = jnp.where(is_finite, level, top + 1)
     return _pack(level + top, bits), scales
@@ -73,7 +73,7 @@ def level_code(bits: int, block: int) -> BlockCode:
     level = (_unpack(words, bits) - top).astype(jnp.float32)
     step = _from_bfloat16_bits(scales)[..., None] / top
     if bits == 8:
-      step *= jnp.abs(level / top) ** 3
+      step *= jnp.abs(level) / top
     return jnp.where(level > top, jnp.nan, level * step)
 
   return BlockCode(bits, block, encode, decode)

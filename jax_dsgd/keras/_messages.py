@@ -37,8 +37,6 @@ _WORDS = {
   r"from the optimizer's mean_model": 'in a callback',
   r'put a projection after .* Otherwise': 'with a schedule-free optimizer or Ftrl,',
   r'optax\.ema\(0\.9\) before its weight decay': 'momentum=0.9',
-  r'and chain a decay after the optimizer': 'or use quantized_all_reduce',
-  r'\bb2\b': 'beta_2',
 }
 
 
@@ -64,12 +62,12 @@ def translating(model: Any, said: set[str]) -> Iterator[None]:
       warnings.simplefilter('always', UserWarning)
       yield
   except ValueError as error:
-    if str(error).startswith('wrap_'):
+    if re.match(r'wrap_|\w+: in leaf', str(error)):
       error.args = (translated(str(error), model),)
     raise
   for x in caught:
     text = str(x.message)
-    if re.match(r'wrap_step|\w+: in leaf|diagnostics', text):
+    if re.match(r'wrap_step|diagnostics', text):
       text = translated(text, model)
     if text not in said:
       said.add(text)

@@ -1,5 +1,7 @@
 """A step overwrites the site's row on the device, and nothing else."""
 
+from typing import Any, NamedTuple
+
 import chex
 import jax
 import jax.numpy as jnp
@@ -27,11 +29,21 @@ def test_the_device_holds_thirteen_models_and_the_host_one_row(name, most):
   assert found['joining'] < found['state'] + 3.5
 
 
+class Aliases(NamedTuple):
+  count: Any
+  first: Any
+  second: Any
+  third: Any
+
+  coupled = ()
+
+
 def with_aliases(period, constant):
   """Its state repeats the parameters, an update, a constant and itself."""
 
   def init(params):
-    return jnp.zeros((), int), params, params, {'a': constant, 'b': constant}
+    constants = {'a': constant, 'b': constant}
+    return Aliases(jnp.zeros((), int), params, params, constants)
 
   def update(grads, state, params):
     count, *trees = state
@@ -46,7 +58,7 @@ def with_aliases(period, constant):
     trees = run_if(is_due, mix, tuple(trees))
     trees = run_if(count % 3 == 1, lambda x: (params, x[1], x[1]), trees)
     step = optax.tree.scale(-0.05, optax.tree.add(grads, *trees))
-    return step, (count + 1, *trees)
+    return step, Aliases(count + 1, *trees)
 
   return optax.GradientTransformation(init, update)
 

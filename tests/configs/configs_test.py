@@ -111,15 +111,11 @@ def test_a_variant_with_the_name_of_a_method_runs_that_method(name):
         assert algorithm.name == method and 'optimizer' in algorithm
 
 
-@pytest.mark.parametrize(
-  ('name', 'bits'), [('finetune', None), ('pretrain', 8)]
-)
-def test_the_default_is_the_first_method_with_eight_bits_around_muon(
-  name, bits
-):
+@pytest.mark.parametrize('name', ['finetune', 'pretrain'])
+def test_the_default_is_the_first_method_with_its_own_bits(name):
   algorithm = loading.load_config(name).algorithm
   assert algorithm.name == 'quantized_all_reduce'
-  assert algorithm.get('bits') == bits
+  assert 'bits' not in algorithm
 
 
 def test_digits_sweeps_every_kind_of_method():

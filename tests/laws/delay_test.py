@@ -46,10 +46,10 @@ def test_one_worker_is_plain_optax(name):
 @both
 @pytest.mark.sampled
 def test_a_model_is_the_undelayed_one_with_its_own_last_step(name):
-  sgd = optax.chain(optax.sgd(0.1), optax.ema(0.5))  # constant for `fixed`
+  sgd = optax.sgd(0.1, 0.5)
   before, _ = trained(METHODS[name](sgd), fixed, START, 4, 9)
   params, _ = trained(delayed(name, sgd), fixed, START, 4, 10)
-  own = np.stack([-0.1 * fixed(START, worker, 9) for worker in range(4)])
+  own = np.subtract(*(trained(sgd, fixed, START, 4, x)[0] for x in (10, 9)))
   np.testing.assert_allclose(params, before + own, atol=1e-5)
 
 

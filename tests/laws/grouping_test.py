@@ -83,7 +83,6 @@ def of_bias(path, shape):
 
 @pytest.mark.sampled
 @pytest.mark.pairs
-@pytest.mark.filterwarnings('ignore:muloco')  # The model has no matrix.
 @pytest.mark.parametrize('name', WITH_PERIOD)
 def test_a_round_takes_the_schedule_of_every_method(name):
   assert_rounds_equal_steps(program.algorithm(name), 4, period=4)
@@ -117,10 +116,9 @@ def test_a_round_follows_delays_and_phases(name):
   assert_rounds_equal_steps(tx, 8, **arguments)
 
 
-def test_wrong_phases_warn_and_do_no_harm():
+def test_wrong_phases_do_no_harm():
   tx = transforms.local_steps(SGD, MEAN, 3, phases=of_bias)
-  with pytest.warns(UserWarning, match=r'\[0, 1\], instead of \[2\]'):
-    assert_rounds_equal_steps(tx, 3, period=3, phases=[2])
+  assert_rounds_equal_steps(tx, 3, period=3, phases=[2])
 
 
 WRAPPERS = {

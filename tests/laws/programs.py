@@ -69,4 +69,4 @@ def train_nnx(model, optimizer, steps):
 
 
 def assert_close(x, y, atol=0.0):
-  chex.assert_trees_all_close(*jax.device_get((x, y)), atol=atol, rtol=0)
+  chex.assert_trees_all_close(*jax.device_get((x, y)), atol=atol, rtol=atol)

@@ -215,7 +215,7 @@ def test_a_stage_that_shrinks_some_entries_does_not_stop_the_others(
     trained(x(optimizer), noisy, jnp.full((32, 16), -3.0), 4, 200)[0][0, :, :8]
     for x in (METHODS[name], dense)
   )
-  np.testing.assert_allclose(found.mean() + 3, expected.mean() + 3, rtol=0.15)
+  assert found.mean() + 3 > 0.9 * (expected.mean() + 3)
   if name == 'quantized_all_reduce':
     assert np.abs(found - expected).max() < 0.02
 

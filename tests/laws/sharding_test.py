@@ -313,7 +313,7 @@ def test_what_runs_only_on_shards_and_is_right_there_does_not_warn(tx):
 @pytest.mark.parametrize(
   ('tx', 'options'),
   [
-    (of_row('distributed_muon'), {}),
+    (algorithms.distributed_muon(0.1, axis_name=AXIS, hidden='*'), {}),
     (optax.chain(CLIP, of_row('demo')), {}),
     (optax.chain(of_row('demo'), CLIP), {}),
     (optax.chain(BLOCK_RMS, of_row('demo')), {'whole_leaves': True}),

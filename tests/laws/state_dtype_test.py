@@ -19,16 +19,17 @@ NARROW = {'state_dtype': 'bfloat16'}
 @pytest.mark.parametrize(
   ('name', 'options', 'own', 'wrapped'),
   [
-    ('error_feedback', {}, 1, 1),
-    ('error_feedback', NARROW, 0.5, 0.5),
-    ('error_feedback', {'delay': 1}, 2, 3),
+    ('error_feedback', {}, 2, 2),
+    ('error_feedback', {'non_iid': False}, 1, 1),
+    ('error_feedback', NARROW, 1.5, 1.5),
+    ('error_feedback', {'delay': 1}, 3, 4),
     ('sign_momentum', {}, 0, 0),
-    ('gossip', {}, 2, 3),
-    ('compression', {}, 1, 1),
-    ('compression', {'state_dtype': jnp.bfloat16}, 0.5, 0.5),
-    ('local_steps', {}, 3, 4),
-    ('local_steps', NARROW, 2, 3),
-    ('local_steps', {'outer': 'muon'}, 5, 6),
+    ('gossip', {}, 3, 4),
+    ('compression', {}, 2, 2),
+    ('compression', {'state_dtype': jnp.bfloat16}, 1.5, 1.5),
+    ('local_steps', {}, 4, 5),
+    ('local_steps', NARROW, 3, 4),
+    ('local_steps', {'outer': 'muon'}, 6, 7),
   ],
 )
 def test_a_method_keeps_the_copies_that_the_manual_lists(

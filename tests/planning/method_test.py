@@ -111,9 +111,17 @@ def test_local_steps_cost_less_in_a_long_run_and_more_with_a_long_period():
   assert (long < short).all() and (np.diff(long) > 0).all()
 
 
+def test_the_optimizer_decides_the_bytes_of_quantized_all_reduce():
+  adam, muon, unknown = (
+    by_name(optimizer=x)['quantized_all_reduce'].link_bytes
+    for x in (optax.adam(0.1), optax.contrib.muon(0.1), None)
+  )
+  assert adam == unknown and muon / adam == pytest.approx(8.25 / 4.25)
+
+
 def test_memory_and_non_iid_data_rule_methods_out():
   assert set(by_name(memory=3.9e9)) == {DENSE, 'sign_momentum'}
-  assert 'error_feedback' in by_name(memory=4e9)
+  assert 'error_feedback' in by_name(memory=8e9)
   assert set(by_name(memory=4e9, non_iid=True)) == {
     DENSE,
     'quantized_all_reduce',

@@ -16,6 +16,7 @@ from experiments.workloads import figure
 from jax_dsgd import ledger, planning, runtime
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.trainer.config import base
+from tests.laws.methods_test import NON_IID
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
@@ -49,9 +50,10 @@ def leaderboard_model():
 def test_a_compiled_step_saves_at_least_what_the_leaderboard_says(
   name, monkeypatch
 ):
-  """The board has yet to be rerun with shared moments, whose bytes have a law of their own."""
+  """The board has yet to be rerun with shared moments and gates, which have laws of their own."""
   monkeypatch.setattr(TracedOptimizer, 'second_moments', lambda _: [])
-  tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers')
+  options = {'non_iid': False} if name in NON_IID else {}
+  tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers', **options)
   count = task.SCRATCH.workers
   workers = runtime.on_mesh(runtime.make_mesh(workers=count), 'workers')
   params = jax.eval_shape(workers.replicate, leaderboard_model())
@@ -79,7 +81,7 @@ ADVICE = re.compile(r'md#([\w-]+)\) \| `(\w+)\((\w+)(.*)\)` \|(.*)\|')
 def advised(anchor, method, optimizer, argument):
   """Returns the cells of a row of "Results", from its board."""
   result, column = BOARDS[anchor]
-  suffix = {'': '', ', period=36': '_36', ', non_iid=True': '_non_iid'}
+  suffix = {'': '', ', period=36': '_36'}
   name = f'{optimizer}_{method}{suffix[argument]}'
   if column == 'test loss':
     gap = f'{gaps(result, optimizer, [name])[0]:+.3f}'

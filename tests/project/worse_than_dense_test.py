@@ -89,15 +89,15 @@ class Program:
     assert not self.names['report'].differences
 
 
-def test_sorted_batches_are_found_by_the_diagnostics():
+def test_sorted_batches_are_corrected_and_under_the_vote_reported():
   order = (BATCHES @ TEACHER).argmax(-1).argsort(1)[..., None]
   program = Program(
     classification, MLP, adamw, 0.01, np.take_along_axis(BATCHES, order, 1)
   )
-  assert program.train(dsgd.error_feedback) > 2.5
-  with pytest.warns(UserWarning, match='non_iid=True'):
+  assert program.train(dsgd.sign_momentum) > 2.5
+  with pytest.warns(UserWarning, match='use error_feedback'):
     program.look()
-  assert program.train(dsgd.error_feedback, non_iid=True) < 2
+  assert program.train(dsgd.error_feedback) < 1.5
   assert program.train(dsgd.error_feedback, SWAP) < 1.05
 
 

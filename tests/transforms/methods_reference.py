@@ -767,7 +767,7 @@ class QuantizedAllReduce(ErrorFeedback):
 
   def quantized(self, bits, b):
     """Q(b) = M (round(s (b / M)^(1/p)) / s)^p, where M is the block's largest magnitude."""
-    top, power = 2 ** (bits - 1) - 1, 4 if bits == 8 else 1
+    top, power = 2 ** (bits - 1) - 1, 2 if bits == 8 else 1
     largest = self.rounded(np.abs(b).max())
     levels = top * (np.abs(b) / largest) ** (1 / power)
     self.sign(levels % 1 - 0.5, top / 16)

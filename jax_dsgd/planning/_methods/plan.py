@@ -237,7 +237,7 @@ def _mean_bits(
   floats = leaves.communicated(params)
   jax.eval_shape(trace, floats)
   bits = jax.tree.map(lambda x, n: x.size * (n or 0), floats, found[0])
-  return sum(jax.tree.leaves(bits)) / optax.tree.size(floats)
+  return sum(jax.tree.leaves(bits)) / sum(map(math.prod, _shapes(floats)))
 
 
 def _note(non_iid: bool) -> str:

@@ -142,7 +142,7 @@ def correct(
     gate=control.gate._replace(sums=control.gate.sums + sums),
     gradient_norms=jnp.linalg.norm(sums, axis=0),
   )
-  return state._replace(control=collectives.vary_like(control, state.control))
+  return state._replace(control=_stored(control, state.control))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -200,10 +200,12 @@ class Ascent:
     # With three bits of mantissa, a rider leaves no remainder, so all workers get the same result.
     own = jax.lax.reduce_precision(jnp.hstack(own), 8, 3)
     own = jnp.where(self.is_active, own, control.terms[0])
+    own = jnp.where(self.count % self.hops == 0, own, control.terms[1])
+    report = gate.report(control.gate, self.count, self.turns)
     return (
-      state._replace(scales=collectives.vary_like(scales, last)),
-      gate.report(control.gate, self.count, self.turns),
-      jnp.where(self.count % self.hops == 0, own, control.terms[1]),
+      state._replace(scales=_stored(scales, last)),
+      [self._sent(x) for x in report],
+      jnp.hstack([self._sent(own[:-2].reshape(2, -1)).ravel(), own[-2:]]),
     )
 
   def ascend(
@@ -239,6 +241,9 @@ class Ascent:
       is_invalid, -1, collectives.worker_index(self.axis_name) + 1
     )
 
+    report = [self._whole(x) for x in report]
+    by_leaf = self._whole(arrived[:-2].reshape(2, -1))
+    arrived = jnp.hstack([by_leaf.ravel(), arrived[-2:]])
     has_spread = (self.count + 1) % self.hops == 0
     in_force = jnp.where(has_spread, arrived, control.terms[0])
     when = self.count, self.turns, recipe
@@ -256,8 +261,20 @@ class Ascent:
     return state._replace(
       dual=leaves.merge(dual, state.dual),
       row_owner=collectives.vary_like(owner, state.row_owner),
-      control=collectives.vary_like(new, control),
+      control=_stored(new, control),
     )
+
+  def _sent(self, x: jax.Array) -> jax.Array:
+    """Leaves out the frozen leaves, which are on the last axis."""
+    is_sent = np.array([not y.is_frozen for y in jax.tree.leaves(self.traits)])
+    return x if is_sent.all() else x[..., is_sent]
+
+  def _whole(self, x: jax.Array) -> jax.Array:
+    """Undoes `_sent`, with zeros."""
+    is_sent = np.array([not y.is_frozen for y in jax.tree.leaves(self.traits)])
+    if is_sent.all():
+      return x
+    return jnp.where(is_sent, x[..., is_sent.cumsum() - 1], 0)
 
   def _is_damped(self) -> np.ndarray:
     """Whether each leaf leaks while the model moves."""
@@ -289,6 +306,11 @@ def _by_leaf(rows: jax.Array, like: PyTree) -> PyTree:
   """Returns a tree with one row in each leaf, such that equal leaves share their kernels."""
   parts = devices.split(shards.replicated(rows), [1] * len(rows))
   return jax.tree.structure(like).unflatten(x[0] for x in parts)
+
+
+def _stored(new: PyTree, old: PyTree) -> PyTree:
+  """Keeps small arrays whole. Their shards would need collectives that can deadlock a CPU."""
+  return collectives.vary_like(jax.tree.map(shards.replicated, new), old)
 
 
 def _terms(state: DualState) -> _Terms:

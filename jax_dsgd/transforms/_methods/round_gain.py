@@ -97,6 +97,8 @@ def gains_by_entry(
     # A gain per entry takes another copy of the model, so a leaf with a momentum gets one gain.
     if leaf.has_momentum:
       pair = [jnp.linalg.norm(sample_entries(d, recipe)) for d in pair]
+      # The sample of a large table may miss all rows that have had a gradient.
+      pair[0] *= ~(is_table & jnp.isclose(*pair, rtol=1e-6, atol=0))
     fixed = jnp.nan_to_num(pair[0] / pair[1], posinf=0) ** 2
     # Shared margins can lower a moment a little below that value. Far below, it has decayed.
     fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))

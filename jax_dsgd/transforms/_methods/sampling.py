@@ -81,8 +81,11 @@ def sketch(tree: PyTree, count: int, draw: jax.Array) -> jax.Array:
 def signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
   """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
   if whole := shards.unsharded(x):
-    sums = functools.partial(signed_sums, count)
-    on_auto_axes: Any = jax.sharding.auto_axes(sums, out_sharding=whole)
+    on_auto_axes: Any = jax.sharding.auto_axes(
+      functools.partial(signed_sums, count),
+      axes=whole.mesh.explicit_axes,
+      out_sharding=whole.spec,
+    )
     return on_auto_axes(x, start)
   for axis in range(x.ndim):
     stride = np.uint32(math.prod(x.shape[axis + 1 :]) % 2**32)

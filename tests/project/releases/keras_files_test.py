@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import re
 import tarfile
 
 import numpy as np
@@ -27,7 +28,13 @@ def test_a_keras_file_resumes_as_well_as_it_did(release, case, tmp_path):
     for name in keras_files.FILES:
       model.load_weights(folder / name)
       loaded = keras_files.named_leaves(run.state)
-      own_states_test.assert_only_zeros_are_added(loaded, state)
+      own_states_test.assert_only_zeros_are_added(
+        *map(by_path, (loaded, state))
+      )
       assert keras_files.loss(model) == pytest.approx(before, rel=1e-5)
       after = keras_files.train(model, keras_files.MORE)
       assert before - after > (before - released) / 2 > 0
+
+
+def by_path(named):
+  return {re.sub(r"[][.']+", '/', k).strip('/'): x for k, x in named.items()}
