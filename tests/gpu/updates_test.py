@@ -151,11 +151,11 @@ def test_with_a_constant_gain_a_round_is_two_messages():
   [
     (name, optimizer, most)
     for name, bounds in {
-      'error_feedback': (90, 170),
-      'compression': (91, 180),
+      'error_feedback': (119, 170),
+      'compression': (137, 180),
       'sign_momentum': (76, 55),
-      'gossip': (190, 170),
-      'local_steps': (134, 210),  # in the step that ends a round
+      'gossip': (223, 175),
+      'local_steps': (180, 238),  # in the step that ends a round
       'quantized_all_reduce': (80, 70),
     }.items()
     for optimizer, most in zip(('adamw', 'sgd'), bounds, strict=True)

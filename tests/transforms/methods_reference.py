@@ -106,9 +106,11 @@ def _sketch(shapes, draw):
 
 
 @functools.cache
-def _gate_sums(shape):
+def _gate_sums(shape, start):
   """The matrix from a leaf's entries to the 16 sums of its gate."""
-  sums = jax.jacrev(sampling.signed_sums, 1)(16, jnp.zeros(shape), np.uint32(0))
+  sums = jax.jacrev(sampling.signed_sums, 1)(
+    16, jnp.zeros(shape), np.uint32(start)
+  )
   return np.array(sums).reshape(16, -1).T
 
 
@@ -194,7 +196,8 @@ class Dual:
       least = 0.3 * self.norm / g[0].size ** 0.5
       h *= np.minimum(divisor.T / (least + 1e-30), 1).T
     g = g + h
-    sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:])
+    start = sorted(self.method.x).index(self.name) + 1
+    sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:], start)
     self.sums, self.norm = self.sums + sums, np.linalg.norm(sums, axis=1)
     return g
 

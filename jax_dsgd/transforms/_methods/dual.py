@@ -113,10 +113,10 @@ def correct(
       h *= jax.lax.stop_gradient(jnp.fmin(divisor / least, 1) * (least > 0))
     return (g + h).astype(g.dtype)
 
-  def random_sums(leaf, x, g):
+  def random_sums(leaf, x, g, start):
     if leaf.is_frozen or not x.size:
       return jnp.zeros(recipe.gate_sums, 'f4')
-    sums = sampling.signed_sums(recipe.gate_sums, x.astype('f4'), np.uint32(0))
+    sums = sampling.signed_sums(recipe.gate_sums, x.astype('f4'), start)
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
     if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
       return jnp.where(step_gain.is_table(g, recipe), 0, sums)
@@ -132,7 +132,11 @@ def correct(
   trees += () if residual is None else (residual,)
   new_grads = jax.tree.map(corrected, traced.traits, *trees)
   traced.replace_gradients(new_grads)
-  sums = jax.tree.map(random_sums, traced.traits, new_grads, grads)
+  # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
+  traits, structure = jax.tree.flatten(traced.traits)
+  starts = np.cumsum([not x.is_frozen for x in traits], dtype=np.uint32)
+  trees = traced.traits, new_grads, grads, structure.unflatten(starts)
+  sums = jax.tree.map(random_sums, *trees)
   sums = shards.replicated(jnp.stack(jax.tree.leaves(sums), 1))
   # The user's guards come later, so a NaN or an overflow must leave no trace.
   sums = jax.lax.stop_gradient(
@@ -294,6 +298,9 @@ def _moved(
   new: Any = 0,
 ) -> jax.Array:
   """Returns a leaf's new h in one call. A site would compute its parts early, and store them."""
+  if h.size < 2**16:
+    # XLA would fuse a short leaf with the gain's sample, which then waits for the exchange.
+    h, u, v, old, new = jax.lax.optimization_barrier((h, u, v, old, new))
   keep, rate = factors
   difference = u.astype(h.dtype) - (new - old) - v
   # A factor of 0 also removes a NaN.
