@@ -150,7 +150,7 @@ def train(method, learning_rate, batches, factors):
 
 # %% [markdown]
 # The baselines are dense training, dense training in which each worker first clips its
-# gradient, and `error_feedback` without and with its correction for non-IID data.
+# gradient, and `error_feedback` with and without its correction for non-IID data.
 # Every method runs with the same range of learning rates
 # and three seeds, and the table gives its best mean loss.
 
@@ -161,8 +161,8 @@ methods = {
   'dense': lambda adam: optax.chain(mean, adam),
   'dense, clipped': lambda adam: optax.chain(clip, mean, adam),
   'error_feedback': lambda adam: dsgd.error_feedback(adam, **axis),
-  'with non_iid=True': lambda adam: dsgd.error_feedback(
-    adam, non_iid=True, **axis
+  'with non_iid=False': lambda adam: dsgd.error_feedback(
+    adam, non_iid=False, **axis
   ),
   'sign_momentum': lambda adam: dsgd.sign_momentum(adam, **axis),
 }
@@ -192,15 +192,16 @@ plt.show()
 # **On IID data**, the vote ends slightly above dense training, with the same best learning rate.
 #
 # **The vote wins against a Byzantine worker**, which has only one of eight votes, however large
-# its gradient is. Dense training fails, and clipping repairs most of the damage. `error_feedback`
-# does as well as the vote, because each worker's Adam normalizes its update, but `non_iid=True`
-# loses that protection. This worker still follows the protocol. One that forges its messages
+# its gradient is. Dense training fails, and clipping repairs most of the damage. With
+# `non_iid=False`, `error_feedback` does as well as the vote, because each worker's Adam normalizes
+# its update. By default, it takes the faulty worker's gradient for that of other data.
+# This worker still follows the protocol. One that forges its messages
 # could change the scale of `sign_momentum`, which is a mean over all workers.
 #
 # **The vote fails on non-IID data**, for the same reason: it overrules a minority. The few workers
 # that see a digit are outvoted by those that do not, and the loss stays near ln 10 = 2.3, which
-# is that of guessing. No learning rate helps. `error_feedback` needs `non_iid=True` here, and
-# even then it ends above dense training.
+# is that of guessing. No learning rate helps. `error_feedback` corrects such data by default,
+# although it ends above dense training.
 #
 # ## What it saves
 #

@@ -175,7 +175,7 @@ test_inputs = (centers[:, None] + noise).reshape(num_seeds, -1, 8)
 # * **DiLoCo** takes 60 rounds of 16 local steps. An *outer optimizer*, SGD with Nesterov
 #   momentum, applies each pseudo-gradient.
 # * **`dsgd.local_steps`** is like DiLoCo, but sends the signs of the pseudo-gradient, with
-#   error feedback. We pass `non_iid=True`, because the workers' data differ.
+#   error feedback.
 
 # %%
 rounds = 60
@@ -223,7 +223,7 @@ def diloco(adamw):
 
 
 def local_steps(adamw):
-  return dsgd.local_steps(adamw, period=period, non_iid=True, **axis)
+  return dsgd.local_steps(adamw, period=period, **axis)
 
 
 # %% [markdown]

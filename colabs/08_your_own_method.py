@@ -205,8 +205,7 @@ results = dsgd.testing.check(corrected_rounds)
 # %% [markdown]
 # ## Tune it, and compare it
 #
-# Each method wraps SGD with momentum, whose learning rate falls to 0. Because the
-# workers' data differ, the library's methods get `non_iid=True` where they have it.
+# Each method wraps SGD with momentum, whose learning rate falls to 0.
 #
 # All get the same search, which `jax-dsgd sweep --tune` also uses: it halves and
 # doubles the learning rate until both neighbors are worse. It sees only the first seed.
@@ -216,11 +215,11 @@ rivals = {
   'corrected rounds': corrected_rounds,
   'dense': functools.partial(dsgd.quantized_all_reduce, bits=32),
   'quantized_all_reduce': dsgd.quantized_all_reduce,
-  'compression': functools.partial(dsgd.compression, non_iid=True),
-  'error_feedback': functools.partial(dsgd.error_feedback, non_iid=True),
+  'compression': dsgd.compression,
+  'error_feedback': dsgd.error_feedback,
   'sign_momentum': dsgd.sign_momentum,
-  'gossip': functools.partial(dsgd.gossip, non_iid=True),
-  'local_steps': functools.partial(dsgd.local_steps, non_iid=True),
+  'gossip': dsgd.gossip,
+  'local_steps': dsgd.local_steps,
 }
 
 

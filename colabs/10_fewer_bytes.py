@@ -137,7 +137,7 @@ def step(tx, params, opt_state, batch):
 # ## Wrap the optimizer
 #
 # All methods keep the learning rate of the dense run. `quantized_all_reduce` is the safest,
-# since Muon still sees the mean gradient. Around Muon it needs eight bits instead of four.
+# since Muon still sees the mean gradient. It gives Muon's matrices eight bits, and the rest four.
 #
 # The other five methods compress updates: each device runs Muon on its own gradient, and
 # then exchanges the result.
@@ -150,9 +150,7 @@ def step(tx, params, opt_state, batch):
 
 # %%
 methods = {
-  'quantized_all_reduce': dsgd.quantized_all_reduce(
-    muon, axis_name='batch', bits=8
-  ),
+  'quantized_all_reduce': dsgd.quantized_all_reduce(muon, axis_name='batch'),
   'error_feedback': dsgd.error_feedback(muon, axis_name='batch'),
   'local_steps': dsgd.local_steps(muon, axis_name='batch'),
   'compression': dsgd.compression(muon, axis_name='batch'),

@@ -68,7 +68,6 @@ config = trainer.load_config(
     'split.name': 'by_client',
     'model.lora_rank': 8,
     'algorithm.optimizer.learning_rate': 1e-3,
-    'algorithm.non_iid': True,
     'steps': 12,
     'eval_every': 4,
     'eval_batches': 4,

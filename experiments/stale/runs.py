@@ -29,7 +29,6 @@ from experiments.workloads import (
   costs,
   lengths,
   margins,
-  muon_bits,
   published,
   resnet,
   savings,
@@ -220,7 +219,6 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   alarms.NAME: _alarms,
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),
-  muon_bits.NAME: _by_row(muon_bits.program),
   calibration.NAME: _by_row(calibration.program),
   compositions.NAME: _by_row(compositions.program, is_run=bool),
   savings.NAME: _by_row(savings.program),
@@ -268,7 +266,6 @@ REQUIRED_TABLES = (
   lengths.NAME,
   calibration.NAME,
   margins.NAME,
-  muon_bits.NAME,
   'gpu_methods',
 )
 # and for the rows of other tables whose figures the README quotes.

@@ -1,4 +1,4 @@
-"""`quantized_all_reduce` with its four bits around Muon, at the learning rate of dense Muon."""
+"""`quantized_all_reduce` around Muon, at the learning rate of dense Muon."""
 
 from __future__ import annotations
 
