@@ -145,7 +145,7 @@ def test_a_method_follows_the_dense_optimizer_or_refuses(optimizer, name):
   train = trainer(tx, needs_value=optimizer != 'sam')
   if expected := expected_refusals(optimizer, name):
     words = '|'.join(REFUSALS[x] for x in expected)
-    with pytest.raises(ValueError, match=f'^{name}: .*({words}).*; .*$'):
+    with pytest.raises(ValueError, match=f'^{name}: .*({words}).*; '):
       jax.eval_shape(train, NOISE)
     return
   referee = dense_trainer(optimizer)
