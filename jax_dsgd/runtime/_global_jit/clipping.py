@@ -58,6 +58,8 @@ def shares(
       traced = introspection.TracedOptimizer(
         wrapped.method, grads, given, params, extra
       )
+    if not any(x.is_limited for x in jax.tree.leaves(traced.traits)):
+      return jnp.float32(jnp.nan)
     lengths = collectives.mean(traced.lengths(), wrapped.workers.axis_name)
     return lengths[0] / lengths[1]
 

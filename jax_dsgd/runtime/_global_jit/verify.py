@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import PartitionSpec
 
@@ -232,10 +233,12 @@ def _omitted(traces: Traces) -> tuple[str, ...]:
 
 def _moved(traces: Traces, arrays: list[Any], move: Any) -> list[Any]:
   moved = list(arrays)
+  # A generator per leaf would compile slowly. The length is prime, so no two rows are alike.
+  pool = np.random.default_rng(0).standard_normal(4099, np.float32)
   for i in sorted(traces.trained):
     if jnp.issubdtype((x := arrays[i]).dtype, jnp.floating):
       size = jnp.sqrt(jnp.mean(jnp.square(x.astype(jnp.float32))))
-      noise = jax.random.normal(jax.random.key(i), x.shape)
+      noise = jnp.resize(np.roll(pool, i), x.shape)
       moved[i] = x + (move * jnp.where(size > 0, size, 1) * noise).astype(
         x.dtype
       )

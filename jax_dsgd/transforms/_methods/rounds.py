@@ -142,7 +142,8 @@ def in_rounds(
     signs = None
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
     if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
-      if not traced.communicates(method.axis_name):
+      is_real = not tags.is_shape_only_trace.value
+      if is_real and not traced.communicates(method.axis_name):
         signs = round_gain.sample_signs(method, traced, step.steps)
     if signs is not None:
       gain = round_gain.gains_by_entry(
