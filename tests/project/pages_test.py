@@ -6,6 +6,7 @@ import io
 import pathlib
 import re
 
+import jax
 import pytest
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -69,3 +70,21 @@ def test_the_blocks_of_a_page_run_in_order(page):
       expected, with_expected_losses(printed.getvalue(), expected), options
     )
     assert same, f'{code}\nprints\n{printed.getvalue()}\ninstead of\n{expected}'
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', ['README.md', 'docs/add_to_your_program.md'])
+def test_the_first_program_compiles_its_step_once(name):
+  steps = []
+
+  def listener(event, seconds, fun_name='', **_):
+    if event.endswith('jaxpr_to_mlir_module_duration') and 'step' in fun_name:
+      steps.append(fun_name)
+
+  code = code_of(ROOT / name)[0].replace('range(400)', 'range(3)')
+  jax.monitoring.register_event_duration_secs_listener(listener)
+  try:
+    exec(code, {})
+  finally:
+    jax.monitoring.unregister_event_duration_listener(listener)
+  assert len(steps) == 1
