@@ -199,8 +199,8 @@ plt.show()
 # could change the scale of `sign_momentum`, which is a mean over all workers.
 #
 # **The vote fails on non-IID data**, for the same reason: it overrules a minority. The few workers
-# that see a digit are outvoted by those that do not, and the loss stays near ln 10 = 2.3, which
-# is that of guessing. No learning rate helps. `error_feedback` corrects such data by default,
+# that see a digit are outvoted by those that do not, and the loss stays several times as
+# high at any learning rate. `error_feedback` corrects such data by default,
 # although it ends above dense training.
 #
 # ## What it saves
@@ -219,6 +219,6 @@ for name in ('dense', 'error_feedback', 'sign_momentum'):
   print(f'{name:15} {kilobytes:5.0f} kB on a link, {copies:.1f} copies')
 
 # %% [markdown]
-# The vote needs no more state than dense training, while error feedback needs one more copy.
+# The vote needs no more state than dense training, while error feedback needs two more copies.
 # It sends more than error feedback, because its result takes two bits per entry to allow for
 # ties. So take `sign_momentum` if memory is tight and the workers' data are alike.

@@ -257,6 +257,6 @@ plt.show()
 
 # %% [markdown]
 # Dense training reaches the lowest loss, so local steps have a cost. But for the same bytes,
-# DiLoCo ends far below dense training with large batches. `local_steps` sends over 300 times
+# DiLoCo ends far below dense training with large batches. `local_steps` sends over 100 times
 # fewer bytes than dense training, and does at least as well as DiLoCo. Both keep their default
 # outer optimizers, and their ranges over the five seeds overlap.

@@ -105,6 +105,18 @@ def test_only_plain_sgd_on_one_model_goes_without_a_dual_variable(
 
 
 @corrected
+@pytest.mark.sampled
+def test_without_the_correction_the_majority_outweighs_a_faulty_worker(name):
+  def gradient(params, worker, step):
+    return jnp.where(worker == 0, -100, 1) * noisy(params, worker, step)
+
+  adam = optax.adam(optax.linear_schedule(0.02, 0.0, 800))
+  tx = METHODS[name](adam, non_iid=False)
+  params, _ = trained(tx, gradient, jnp.zeros((16, 16)), 8, 800)
+  assert np.abs(params.mean(0) - 1).mean() < 0.1
+
+
+@corrected
 @pytest.mark.parametrize('optimizer', [optax.adam, optax.lion])
 @pytest.mark.sampled
 def test_an_open_gate_leaves_unused_rows_where_they_are(name, optimizer):

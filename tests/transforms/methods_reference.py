@@ -277,6 +277,7 @@ class Method:
     self.optimizer = Optimizer(optimizer, self.zeros)
     self.exchanges = 0
     self.e = self.zeros
+    self.is_relative = non_iid is False
     if non_iid == 'auto':
       non_iid = self.has_drift or optimizer != 'sgd'
     is_corrected = non_iid and not isinstance(self, SignMomentum)
@@ -347,6 +348,8 @@ class Method:
 
     # The bias correction is read off the divisor of a large moment.
     unit = adam.divisor(1e4, adam.t) ** 2 / 1e4
+    if self.is_relative:
+      unit = np.exp(-np.log(targets).mean(1, keepdims=True))
     targets[:, turn] = self.averaged(unit * targets[:, turn]) / unit
     targets = np.split(targets, [own[0].shape[1]], axis=1)
     for k, target in zip(adam.of_adam, targets, strict=False):

@@ -204,6 +204,7 @@ class UpdatePipeline(sender.Sender):
       period=period,
       workers=workers,
       senders=senders,
+      is_relative=not (self.non_iid or self.is_vote),
     )
     return sharing, norms
 

@@ -38,6 +38,8 @@ class Sharing:
     period: the steps per exchange.
     workers: the number of workers.
     senders: the number of those whose messages this one averages, itself included.
+    is_relative: whether each worker keeps the overall size of its moments. A faulty one can then
+      not shorten the steps of the others.
   """
 
   recipe: Recipe
@@ -47,6 +49,7 @@ class Sharing:
   period: int
   workers: int
   senders: int
+  is_relative: bool
 
   def take(self, inner: Any) -> Arrays:
     """Returns the arrays of an optimizer's state that `fit` changes."""
@@ -65,7 +68,9 @@ class Sharing:
   def vectors(self, margins: jax.Array, count: jax.Array) -> list[jax.Array]:
     """Returns what rides on an exchange."""
     vectors = [] if self.norm_message is None else [self.norm_message]
-    return vectors + ([margins[count % len(margins)]] if self.moments else [])
+    if self.moments:
+      vectors.append(margins[count % len(margins)] / self._unit(margins))
+    return vectors
 
   def averages(
     self, before: Averages, means: list[jax.Array], count: jax.Array
@@ -74,13 +79,23 @@ class Sharing:
     margins, _, norms = after = before
     if self.moments:
       is_turn = jnp.arange(len(margins))[:, None] == count % len(margins)
-      targets = jnp.where(is_turn, means[-1][None], margins)
+      targets = jnp.where(
+        is_turn, self._unit(margins) * means[-1][None], margins
+      )
       after = after._replace(targets=targets)
     if self.norm_message is not None:
       counts = self.senders, self.workers, self.period
       new = shared_norm.update_norms(norms, means[0], *counts, self.recipe)
       after = after._replace(norms=collectives.vary_like(new, norms))
     return after
+
+  def _unit(self, margins: jax.Array) -> Any:
+    """Returns the unit in which margins travel. Rare rows hardly move a geometric mean."""
+    if not self.is_relative:
+      return 1
+    is_used = (margins > 0) & (margins < jnp.inf)
+    logs = jnp.log(jnp.where(is_used, margins, 1))
+    return jnp.exp(logs.sum() / jnp.maximum(is_used.sum(), 1))
 
   def fit(self, arrays: Arrays, averages: Averages) -> Arrays:
     """Returns the arrays with the margins that the workers have shared."""
