@@ -24,9 +24,7 @@ STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
 SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
 HISTORY = 1 << 23  # gradients before this step's micro-batches
-RESCALED = (
-  1 << 24
-)  # a gradient whose entries may have shrunk unevenly, as by a mask
+RESCALED = 1 << 24  # gradients that have shrunk unevenly, as under a mask
 _LEFT, _RIGHT = 1 << 20, 1 << 21  # singular vectors
 
 # The terms of a value, as bits: what it holds entry by entry. Norms and divisors have none.

@@ -233,7 +233,7 @@ def _omitted(traces: Traces) -> tuple[str, ...]:
 
 def _moved(traces: Traces, arrays: list[Any], move: Any) -> list[Any]:
   moved = list(arrays)
-  # A generator per leaf would compile slowly. The length is prime, so no two rows are alike.
+  # A generator per leaf would compile slowly. A prime length keeps nearby rows different.
   pool = np.random.default_rng(0).standard_normal(4099, np.float32)
   for i in sorted(traces.trained):
     if jnp.issubdtype((x := arrays[i]).dtype, jnp.floating):
