@@ -305,7 +305,7 @@ class Optimizer:
       code = exchange.level_code(4, 64)
       channel = exchange.two_phase_blocks_channel(code, axis_name=axis_name)
       with tags.tag_counts(tags.PERIOD, {'steps': self.refresh}):
-        sent = channel.send(offsets, (), None, None)
+        sent = channel.send(offsets, (), jax.random.key(0), steps)
       if meter is None:
         return sent.received, None
       return sent.received, ledger.add(meter, sent.nbytes, on_link=sent.on_link)

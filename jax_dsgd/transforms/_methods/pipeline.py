@@ -298,7 +298,8 @@ class UpdatePipeline(sender.Sender):
     sharing, margins, norms = shared
     active, count = control_field(extra, 'active'), exchange_count(state)
     report, terms = [], None
-    if ascent := self._ascent(state, traits, sharing.senders, active):
+    ascent = self._ascent(state, traits, sharing.senders, active)
+    if ascent and isinstance(state, dual.DualState):
       state, report, terms = ascent.propose(state, steps)
     vectors = [*report, *sharing.vectors(margins, count)]
     rider = statistics.as_rider(vectors, terms, active)
@@ -307,7 +308,9 @@ class UpdatePipeline(sender.Sender):
     report, means = means[: len(report)], means[len(report) :]
 
     new_state = sent.state
-    if ascent and sent.own is not None:
+    if (
+      ascent and isinstance(new_state, dual.DualState) and sent.own is not None
+    ):
       residuals = map(sender.residual_of, (state, new_state))
       exchanged = dual.Exchanged(sent.own, sent.result, *residuals)
       new_state = ascent.ascend(new_state, exchanged, report, terms)
