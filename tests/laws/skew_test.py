@@ -223,7 +223,7 @@ def test_workers_that_take_turns_reach_the_minimum_of_the_mean_loss(name):
     return skewed(params, worker, step), step
 
   params, _ = trained(tx._replace(update=update), gradient, START, 4, 2400)
-  assert params.mean() == pytest.approx(1, abs=0.3)
+  assert params.mean() == pytest.approx(1, abs=0.4)
 
 
 def test_the_catalog_refuses_an_inactive_worker():

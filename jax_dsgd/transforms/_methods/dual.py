@@ -116,7 +116,9 @@ def correct(
   def random_sums(leaf, x, g, start):
     if leaf.is_frozen or not x.size:
       return jnp.zeros(recipe.gate_sums, 'f4')
-    sums = sampling.signed_sums(recipe.gate_sums, x.astype('f4'), start)
+    sums = sampling.signed_sums(
+      recipe.gate_sums, x.astype('f4'), jnp.uint32(start)
+    )
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
     if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
       return jnp.where(step_gain.is_table(g, recipe), 0, sums)
@@ -134,7 +136,7 @@ def correct(
   traced.replace_gradients(new_grads)
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
   traits, structure = jax.tree.flatten(traced.traits)
-  starts = np.cumsum([not x.is_frozen for x in traits], dtype=np.uint32)
+  starts = devices.starts_of([*(int(not x.is_frozen) for x in traits), 0])[1:]
   trees = traced.traits, new_grads, grads, structure.unflatten(starts)
   sums = jax.tree.map(random_sums, *trees)
   sums = shards.replicated(jnp.stack(jax.tree.leaves(sums), 1))
