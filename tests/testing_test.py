@@ -169,7 +169,9 @@ def test_averaged_moments_must_be_counted():
   # 144 floats in every second step, and half as many again; 1.5 times that on a link
   assert only('bytes', des_loc)['bytes'].startswith('648.0 link bytes')
   assert only('bytes', local_adam)['bytes'].startswith('1,296.0 link bytes')
-  with pytest.raises(Exception, match='on_sync communicates'):
+  with pytest.raises(
+    (AssertionError, ValueError), match='on_sync communicates'
+  ):
     only('bytes', functools.partial(local_adam, is_wrapped=True))
 
 

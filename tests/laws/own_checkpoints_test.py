@@ -65,6 +65,7 @@ def test_parameters_and_state_resume_together(name, count, tmp_path):
       for x in (state, old)
     ),
     1e-6,
+    rtol=1e-6,  # A mean of sums of squares near 200 is off by its last bit.
   )
   stored = serialization.to_bytes(old)
   assert_close(

@@ -68,5 +68,5 @@ def train_nnx(model, optimizer, steps):
     jax.block_until_ready(model)
 
 
-def assert_close(x, y, atol=0.0):
-  chex.assert_trees_all_close(*jax.device_get((x, y)), atol=atol, rtol=atol)
+def assert_close(x, y, atol=0.0, rtol=0.0):
+  chex.assert_trees_all_close(*jax.device_get((x, y)), atol=atol, rtol=rtol)

@@ -113,8 +113,11 @@ def test_a_method_computes_what_it_does_with_a_model_per_worker(name, make):
         params['kernel'][None] + state.offsets['kernel'], models['kernel']
       )
   refreshes = ledger.bytes_on_link(state) - ledger.bytes_on_link(rows)
-  assert ((refreshes > 0) == (name == 'gossip')).all()
-  assert (refreshes < 5 * PARAMS['kernel'].nbytes / 2).all()
+  channel = dsgd.exchange.two_phase_blocks_channel(
+    dsgd.exchange.level_code(4, 64), axis_name=EMULATED.axis_name
+  )
+  send = EMULATED.spmd(lambda x: channel.send(x, (), None, None).on_link)
+  assert (refreshes == 5 * send(models) * (name == 'gossip')).all()
 
 
 @pytest.mark.slow

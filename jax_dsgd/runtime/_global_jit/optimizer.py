@@ -401,13 +401,9 @@ def _distance(tree: PyTree, start: PyTree) -> PyTree:
 
 
 def _rounded(tree: PyTree, like: PyTree) -> PyTree:
-  """Rounds to the dtypes of `like`, in float32 or wider. XLA may skip a pair of casts."""
-
-  def round_leaf(x, like):
-    info = jnp.finfo(like.dtype)
-    return jax.lax.reduce_precision(x, info.nexp, info.nmant)
-
-  return jax.tree.map(round_leaf, leaves.at_least_float32(tree), like)
+  """Rounds to the dtypes of `like`, in float32 or wider."""
+  wide = leaves.at_least_float32(tree)
+  return jax.tree.map(lambda x, y: leaves.rounded(x, y.dtype), wide, like)
 
 
 def type_of_update(grad: Any, param: Any) -> jax.ShapeDtypeStruct:

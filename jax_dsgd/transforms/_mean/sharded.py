@@ -318,9 +318,7 @@ def _round_step(step: jax.Array, x: jax.Array) -> jax.Array:
   """Returns the step that leads to a value which parameters narrower than float32 can hold."""
   if x.dtype.itemsize >= 4:
     return step
-  # XLA may leave out a cast to a narrow dtype and back, but not this.
-  dtype = jnp.finfo(x.dtype)
-  return jax.lax.reduce_precision(x + step, dtype.nexp, dtype.nmant) - x
+  return leaves.rounded(x + step, x.dtype) - x
 
 
 def _check_way(

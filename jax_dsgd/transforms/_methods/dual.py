@@ -135,10 +135,9 @@ def correct(
   new_grads = jax.tree.map(corrected, traced.traits, *trees)
   traced.replace_gradients(new_grads)
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
-  traits, structure = jax.tree.flatten(traced.traits)
-  starts = devices.starts_of([*(int(not x.is_frozen) for x in traits), 0])[1:]
-  trees = traced.traits, new_grads, grads, structure.unflatten(starts)
-  sums = jax.tree.map(random_sums, *trees)
+  starts = devices.starts_of([*map(int, _is_trained(traced.traits)), 0])[1:]
+  starts = jax.tree.structure(traced.traits).unflatten(starts)
+  sums = jax.tree.map(random_sums, traced.traits, new_grads, grads, starts)
   sums = shards.replicated(jnp.stack(jax.tree.leaves(sums), 1))
   # The user's guards come later, so a NaN or an overflow must leave no trace.
   sums = jax.lax.stop_gradient(
@@ -272,12 +271,12 @@ class Ascent:
 
   def _sent(self, x: jax.Array) -> jax.Array:
     """Leaves out the frozen leaves, which are on the last axis."""
-    is_sent = np.array([not y.is_frozen for y in jax.tree.leaves(self.traits)])
+    is_sent = _is_trained(self.traits)
     return x if is_sent.all() else x[..., is_sent]
 
   def _whole(self, x: jax.Array) -> jax.Array:
     """Undoes `_sent`, with zeros."""
-    is_sent = np.array([not y.is_frozen for y in jax.tree.leaves(self.traits)])
+    is_sent = _is_trained(self.traits)
     if is_sent.all():
       return x
     return jnp.where(is_sent, x[..., is_sent.cumsum() - 1], 0)
@@ -315,6 +314,11 @@ def _by_leaf(rows: jax.Array, like: PyTree) -> PyTree:
   """Returns a tree with one row in each leaf, such that equal leaves share their kernels."""
   parts = devices.split(shards.replicated(rows), [1] * len(rows))
   return jax.tree.structure(like).unflatten(x[0] for x in parts)
+
+
+def _is_trained(traits: PyTree) -> np.ndarray:
+  """Whether each leaf is not frozen."""
+  return np.array([not x.is_frozen for x in jax.tree.leaves(traits)])
 
 
 def _stored(new: PyTree, old: PyTree) -> PyTree:
