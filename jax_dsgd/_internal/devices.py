@@ -59,6 +59,12 @@ def after(earlier: Any, tree: Any) -> Any:
   return jax.tree.map(lambda x: jnp.where(never, 0, x), tree)
 
 
+def is_whole() -> bool:
+  """Whether XLA will not partition the arrays that are being traced."""
+  mesh = jax.sharding.get_abstract_mesh()
+  return all(mesh.shape[x] == 1 for x in mesh.auto_axes + mesh.explicit_axes)
+
+
 def unfused(
   function: Callable[..., Any],
   static_argnums: int | tuple[int, ...] = (),
@@ -77,11 +83,7 @@ def unfused(
   @functools.wraps(function)
   def call(*args):
     results = jitted(*args)
-    mesh = jax.sharding.get_abstract_mesh()
-    is_whole = all(
-      mesh.shape[x] == 1 for x in mesh.auto_axes + mesh.explicit_axes
-    )
-    if platform() == 'cpu' and xla_metadata and is_whole:
+    if platform() == 'cpu' and xla_metadata and is_whole():
       return xla_metadata.set_xla_metadata(results, inlineable='false')
     return results if cpu_only else jax.lax.optimization_barrier(results)
 

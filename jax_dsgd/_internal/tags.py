@@ -28,6 +28,8 @@ FINAL = 'dsgd_final_updates'
 
 # True in a trace that never runs, and only shows which values differ between workers
 is_shape_only_trace = jax.make_user_context(False)
+# Whether `wrap_optimizer` has moved the anchor to the program's changes of the parameters
+is_anchor_current = jax.make_user_context(False)
 
 
 def tag_own_models() -> None:

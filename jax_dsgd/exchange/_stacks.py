@@ -15,13 +15,10 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, compressors
-from jax_dsgd._internal import devices, leaves
+from jax_dsgd._internal import devices, leaves, stacks
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.stacks import Groups
 
-# The indices of the leaves in each stack
-Groups = list[list[int]]
-
-_SMALL = 1 << 14  # The largest leaf that shares one stack with all equal ones
 _LARGEST = 1 << 26  # The most entries of a stack, which is a copy
 # Stacks per shape, so that the last layers are sent during the backward pass
 _PARTS = 3
@@ -33,16 +30,8 @@ class _Structure(NamedTuple):
   treedef: Any
   groups: Groups
 
-  def unflatten(self, stacks: Sequence[jax.Array]) -> PyTree:
-    arrays = {}
-    for group, x in zip(self.groups, stacks, strict=True):
-      parts = [x]
-      if len(group) > 1 and devices.platform() == 'cpu':
-        parts = [row[0] for row in devices.split(x, [1] * len(x))]
-      elif len(group) > 1:
-        parts = jnp.unstack(x)
-      arrays.update(zip(group, parts, strict=True))
-    return self.treedef.unflatten([arrays[i] for i in range(len(arrays))])
+  def unflatten(self, arrays: Sequence[jax.Array]) -> PyTree:
+    return self.treedef.unflatten(stacks.unstack(arrays, self.groups))
 
 
 def groups_of(coder: compressors.TreeCoder, *, vectors: bool) -> Groups:
@@ -54,7 +43,7 @@ def groups_of(coder: compressors.TreeCoder, *, vectors: bool) -> Groups:
   is_gpu = devices.platform() == 'gpu' and collectives.cut_axis.value is None
   equal = collections.defaultdict(list)
   for i, (compressor, like, _) in enumerate(coder.leaves):
-    is_vector = vectors and like.ndim == 1 and like.size <= _SMALL
+    is_vector = vectors and like.ndim == 1 and like.size <= stacks.SHORT
     is_stacked = (is_gpu or is_vector) and not compressor.summable
     equal[(id(compressor), like) if is_stacked else i].append(i)
 
@@ -62,25 +51,16 @@ def groups_of(coder: compressors.TreeCoder, *, vectors: bool) -> Groups:
   for members in equal.values():
     size = coder.leaves[members[0]].shape.size
     length = len(members)
-    if size > _SMALL:
+    if size > stacks.SHORT:
       length = max(min(-(-length // _PARTS), _LARGEST // size), 1)
     groups += [members[i : i + length] for i in range(0, len(members), length)]
   return sorted(groups)
 
 
-def stack(tree: PyTree, groups: Groups) -> list[jax.Array]:
-  """Returns one array per group. A single leaf gets no further axis."""
-  arrays = jax.tree.leaves(tree)
-  return [
-    jnp.stack([arrays[i] for i in x]) if len(x) > 1 else arrays[x[0]]
-    for x in groups
-  ]
-
-
 def stacked(
   coder: compressors.TreeCoder, groups: Groups, axis: int = 0
 ) -> compressors.TreeCoder:
-  """Returns the coder that encodes the result of `stack`, and decodes to the tree.
+  """Returns the coder that encodes the result of `stacks.stack`, and decodes to the tree.
 
   The payloads of a group are stacked along `axis`.
   """
@@ -105,7 +85,7 @@ def stack_equal(
 ) -> tuple[compressors.TreeCoder, list[jax.Array]]:
   """Returns the coder of a tree's stacks, and the stacks."""
   groups = groups_of(coder, vectors=vectors)
-  return stacked(coder, groups), stack(tree, groups)
+  return stacked(coder, groups), stacks.stack(jax.tree.leaves(tree), groups)
 
 
 @leaves.cached

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives, compressors, ledger, memories
-from jax_dsgd._internal import costs, leaves, shards
+from jax_dsgd._internal import costs, leaves, shards, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.exchange import _chunks, _riders, _stacks
 from jax_dsgd.exchange._channels import (
@@ -260,7 +260,8 @@ def _send_to_owners(
   workers = collectives.worker_count(axis_name)
   groups = _stacks.groups_of(coder, vectors=False)
   of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
-  payloads, lost = of_leaves.encode_with_error(_stacks.stack(tree, groups))
+  arrays = stacks.stack(jax.tree.leaves(tree), groups)
+  payloads, lost = of_leaves.encode_with_error(arrays)
   received = _riders.all_to_all(payloads, axis_name)
 
   means = []
@@ -310,7 +311,8 @@ def _send_to_all(
   coder = coder._replace(leaves=tuple(folded))
   groups = _stacks.groups_of(coder, vectors=False)
   of_leaves, of_own = _chunk_coders(coder, chunks, groups, axis_name)
-  payloads, lost = of_own.encode_with_error(_stacks.stack(chunks, groups))
+  arrays = stacks.stack(jax.tree.leaves(chunks), groups)
+  payloads, lost = of_own.encode_with_error(arrays)
   filler = gather_filler(payloads)
   gathered, _ = _riders.gather((payloads, filler), axis_name)
   nbytes = ledger.payload_bytes((payloads, filler))
@@ -327,7 +329,7 @@ def _send_to_all(
 def _chunk_coders(
   coder: compressors.TreeCoder,
   chunks: PyTree,
-  groups: _stacks.Groups,
+  groups: stacks.Groups,
   axis_name: str,
 ) -> tuple[compressors.TreeCoder, compressors.TreeCoder]:
   """Returns the coder of all chunks of every leaf, and that of this worker's chunks."""

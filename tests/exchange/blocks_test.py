@@ -160,7 +160,8 @@ def distinct_kernels(name, depth):
   ],
 )
 def test_equal_leaves_share_their_kernels(name):
-  few, many = (distinct_kernels(name, depth) for depth in (8, 16))
+  # XLA fuses a stack of up to eight leaves with the kernels that compute them.
+  few, many = (distinct_kernels(name, depth) for depth in (9, 17))
   assert few > 20 and many - few < 8  # Each further layer adds less than one.
 
 

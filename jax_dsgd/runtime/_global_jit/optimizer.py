@@ -224,7 +224,8 @@ class Optimizer:
       )
       extra = extra | {'value': value}
     method = self._sharded_method(operands.like)
-    updates, method_state = method.update(grads, state.method, model, **extra)
+    with tags.is_anchor_current(bool(kind and kind.follows_anchor)):
+      updates, method_state = method.update(grads, state.method, model, **extra)
     state = state._replace(steps=state.steps + 1, method=method_state)
     like = jax.tree.map(type_of_update, grads, operands.like)
     of_shared = updates

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import devices, leaves, shards
+from jax_dsgd._internal import leaves, shards, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._gradients import bias
@@ -100,45 +100,32 @@ def correct(
 ) -> DualState:
   """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
   control, is_ignored = state.control, bias.is_invalid(state, axis_name)
-  factors = jnp.stack([_terms(state).rates, control.gradient_norms], 1)
 
-  def corrected(leaf, g, h, factors, divisor, e=None):
-    rate, norm = factors
+  def corrected(leaf, row, g, h, divisor, e):
     if leaf.is_frozen or not g.size:
-      return g
+      return g, jnp.zeros(recipe.gate_sums, 'f4')
+    rate, norm, start = row
     h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
     if divisor is not None:
       # An entry without a gradient would normalize the noise in h, and take full steps.
       least = recipe.least_divisor * norm / g.size**0.5
       h *= jax.lax.stop_gradient(jnp.fmin(divisor / least, 1) * (least > 0))
-    return (g + h).astype(g.dtype)
-
-  def random_sums(leaf, x, g, start):
-    if leaf.is_frozen or not x.size:
-      return jnp.zeros(recipe.gate_sums, 'f4')
-    sums = sampling.signed_sums(
-      recipe.gate_sums, x.astype('f4'), jnp.uint32(start)
-    )
+    new = (g + h).astype(g.dtype)
+    sums = sampling.signed_sums(recipe.gate_sums, new.astype('f4'), start)
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
     if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
-      return jnp.where(step_gain.is_table(g, recipe), 0, sums)
-    return sums
+      sums = jnp.where(step_gain.is_table(g, recipe), 0, sums)
+    return new, sums
 
-  grads = traced.gradients()
-  trees = (
-    grads,
-    state.dual,
-    _by_leaf(factors, state.dual),
-    traced.entry_divisors(),
-  )
-  trees += () if residual is None else (residual,)
-  new_grads = jax.tree.map(corrected, traced.traits, *trees)
-  traced.replace_gradients(new_grads)
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
-  starts = devices.starts_of([*map(int, _is_trained(traced.traits)), 0])[1:]
-  starts = jax.tree.structure(traced.traits).unflatten(starts)
-  sums = jax.tree.map(random_sums, traced.traits, new_grads, grads, starts)
-  sums = shards.replicated(jnp.stack(jax.tree.leaves(sums), 1))
+  starts = jnp.asarray(_is_trained(traced.traits).cumsum(), jnp.uint32)
+  if residual is None:
+    residual = jax.tree.map(lambda _: None, state.dual)
+  trees = traced.gradients(), state.dual, traced.entry_divisors(), residual
+  rows = _terms(state).rates, control.gradient_norms, starts
+  grads, sums = stacks.map_alike(corrected, traced.traits, *trees, rows=rows)
+  traced.replace_gradients(grads)
+  sums = sums.T
   # The user's guards come later, so a NaN or an overflow must leave no trace.
   sums = jax.lax.stop_gradient(
     jnp.where(jnp.sum(sums**2, 0) < jnp.inf, sums, 0)
@@ -183,7 +170,7 @@ class Ascent:
   ) -> tuple[DualState, list[jax.Array], jax.Array]:
     """Returns the state with this worker's scales, the gate's report, and the terms to send."""
     control, recipe, last = state.control, self.recipe, state.scales
-    squares = _squares(trained_leaves(steps, self.traits), state)
+    squares = self._squares(steps)
     scales = self.step_size * control.gradient_norms * jax.lax.rsqrt(squares)
     # A spike must not set the scale. Without a step, the last scale stays.
     scales = jnp.minimum(scales, jnp.where(last > 0, 2 * last, jnp.inf))
@@ -225,18 +212,23 @@ class Ascent:
     restarts, is_damped = terms.restarts > 0, self._is_damped()
     leaks = np.where(is_damped, recipe.drift_leak, recipe.dual_leak)
     keeps = 1 - np.float32(self.step_size * leaks) * (1 - terms.holds)
-    factors = (
-      jnp.stack([keeps * (terms.holds > 0), terms.rates * self.is_active], 1)
-      * ~restarts
+    factors = jnp.stack(
+      [keeps * (terms.holds > 0), terms.rates * self.is_active], 1
     )
-    trained = leaves.pruned(state.dual, exchanged.steps)
-    trees = (_by_leaf(factors, state.dual), *exchanged)
-    trees = (leaves.pruned(x, trained) for x in trees if x is not None)
-    dual = jax.tree.map(_moved, trained, *trees)
+
+    def move(leaf, factors, h, *others):
+      if leaf.is_frozen:
+        return h, jnp.float32(0)
+      h = _moved(h, factors, *others)
+      return h, jax.lax.stop_gradient(leaves.squared_norm(h))
+
+    trees = state.dual, *(x for x in exchanged if x is not None)
+    dual, squares = stacks.map_alike(
+      move, self.traits, *trees, rows=factors * ~restarts
+    )
 
     # The rates are from earlier steps. A far longer one, as after a restart of the learning rate,
     # upsets the dual variable. This worker then ignores it, until all have restarted theirs.
-    squares = _squares(dual, state)
     most = recipe.dual_upset**2 * (
       control.dual_squares.sum() + terms.gradient_norm**2
     )
@@ -258,16 +250,21 @@ class Ascent:
       terms=jnp.stack([in_force, arrived]),
     )
     if is_damped.any():
-      new = new._replace(
-        result_squares=_squares(
-          trained_leaves(exchanged.result, self.traits), state
-        )
-      )
+      new = new._replace(result_squares=self._squares(exchanged.result))
     return state._replace(
-      dual=leaves.merge(dual, state.dual),
+      dual=dual,
       row_owner=collectives.vary_like(owner, state.row_owner),
       control=_stored(new, control),
     )
+
+  def _squares(self, tree: PyTree) -> jax.Array:
+    """Returns the squared norm of each leaf, and 0 for a frozen one."""
+    _, squares = stacks.map_alike(
+      lambda _, row, x: (None, leaves.squared_norm(x)),
+      self.traits,
+      trained_leaves(tree, self.traits),
+    )
+    return jax.lax.stop_gradient(squares)
 
   def _sent(self, x: jax.Array) -> jax.Array:
     """Leaves out the frozen leaves, which are on the last axis."""
@@ -310,12 +307,6 @@ def _moved(
   )
 
 
-def _by_leaf(rows: jax.Array, like: PyTree) -> PyTree:
-  """Returns a tree with one row in each leaf, such that equal leaves share their kernels."""
-  parts = devices.split(shards.replicated(rows), [1] * len(rows))
-  return jax.tree.structure(like).unflatten(x[0] for x in parts)
-
-
 def _is_trained(traits: PyTree) -> np.ndarray:
   """Whether each leaf is not frozen."""
   return np.array([not x.is_frozen for x in jax.tree.leaves(traits)])
@@ -330,9 +321,3 @@ def _terms(state: DualState) -> _Terms:
   """Returns the terms in force."""
   terms, count = state.control.terms[0], state.scales.size
   return _Terms(terms[:count], terms[count:-2], terms[-2], terms[-1])
-
-
-def _squares(tree: PyTree, state: DualState) -> jax.Array:
-  by_leaf = jax.tree.structure(state.dual).flatten_up_to(tree)
-  squares = jnp.stack(list(map(leaves.squared_norm, by_leaf)))
-  return jax.lax.stop_gradient(squares)

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
   LeafTraits,
@@ -75,47 +75,55 @@ def gains_by_entry(
 
   # Workers drift apart as the root of the period, so a longer round needs shorter steps.
   shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
-  short = dataclasses.replace(
-    recipe, longest_step=shortness * recipe.longest_step
-  )
-  largest = jax.tree.map(lambda _: recipe.largest_gain, traits)
-  limits = step_gain.clip_gains(largest, step.steps, params, traits, short, 0.0)
+  longest = shortness * step_gain.longest_step(params, traits, recipe)
 
-  def gain_of(leaf, power, x, limit, divisor, first_divisor):
-    if not (leaf.is_normalized and power == 1):
-      return least
+  def gain_of(leaf, _, x, u, first_divisor, divisor):
     is_rare, is_table = _sparsity(x, leaf, recipe)
     gain = jnp.where(is_rare, gains.rare, gains.usual)
+    limit = jnp.minimum(step_gain.gain_limit(longest, u), recipe.largest_gain)
     # Steps that push unseen words down are long, but equal on all workers.
     longer = jnp.where(is_table, recipe.table_step * limit, gain)
     limit = jnp.where(is_rare & leaf.has_momentum, longer, limit)
     gain = jnp.maximum(jnp.minimum(gain, limit), least)
-    if divisor is None or first_divisor is None or not x.size:
-      return gain
-    # An epsilon, or Adagrad's initial value, is no larger on a worker than in dense training.
-    pair = [first_divisor, divisor]
     # A gain per entry takes another copy of the model, so a leaf with a momentum gets one gain.
-    if leaf.has_momentum:
-      pair = [jnp.linalg.norm(sample_entries(d, recipe)) for d in pair]
+    if leaf.has_momentum and not (divisor is None or first_divisor is None):
+      first, now = map(jnp.linalg.norm, (first_divisor, divisor))
       # The sample of a large table may miss all rows that have had a gradient.
-      pair[0] *= ~(is_table & jnp.isclose(*pair, rtol=1e-6, atol=0))
-    fixed = jnp.nan_to_num(pair[0] / pair[1], posinf=0) ** 2
-    # Shared margins can lower a moment a little below that value. Far below, it has decayed.
-    fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))
-    return jnp.minimum(gain, jax.lax.rsqrt(fixed + (1 - fixed) / gain**2))
+      first *= ~(is_table & jnp.isclose(first, now, rtol=1e-6, atol=0))
+      gain = _without_constant(gain, first, now)
+    return gain, None
 
-  by_leaf = [step_gain.gain_exponents(traits, recipe), grads, limits]
-  states = step.state, method.optimizer.init(params)
-  by_leaf += map(traced.entry_divisors, states)
-  by_leaf = [leaves.pruned(x, traits) for x in by_leaf]
-  return jax.tree.map(gain_of, traits, *by_leaf)
+  def sample(x):
+    is_short = x.size <= recipe.samples
+    return x.astype('f4').ravel() if is_short else sample_entries(x, recipe)
+
+  def by_entry(leaf, gain, first_divisor, divisor):
+    if leaf.has_momentum or divisor is None or first_divisor is None:
+      return gain
+    return _without_constant(gain, first_divisor, divisor)
+
+  chosen = leaves.pruned(traits, step_gain.limited_leaves(traits, recipe))
+  states = method.optimizer.init(params), step.state
+  trees = grads, step.steps, *map(traced.entry_divisors, states)
+  trees = [leaves.pruned(x, chosen) for x in trees]
+  found, _ = stacks.map_alike(gain_of, chosen, *jax.tree.map(sample, trees))
+  found = jax.tree.map(by_entry, chosen, found, *trees[2:])
+  return leaves.merge(found, jax.tree.map(lambda _: least, traits))
+
+
+def _without_constant(gain: Any, first_divisor: Any, divisor: Any) -> jax.Array:
+  """Lowers a gain, since an epsilon or Adagrad's initial value is no larger on a worker."""
+  fixed = jnp.nan_to_num(first_divisor / divisor, posinf=0) ** 2
+  # Shared margins can lower a moment a little below that value. Far below, it has decayed.
+  fixed = jax.lax.stop_gradient(jnp.where(fixed < 4, jnp.fmin(fixed, 1), 0))
+  return jnp.minimum(gain, jax.lax.rsqrt(fixed + (1 - fixed) / gain**2))
 
 
 def _sparsity(x: jax.Array, leaf: LeafTraits, recipe: Recipe) -> Any:
-  """Whether most of a gradient is at most tiny, as in a softmax; and whether most of it is 0."""
-  if not (step_gain.has_second_moment(leaf) and x.size):
+  """Whether most of a sample is at most tiny, as in a softmax; and whether most of it is 0."""
+  if not step_gain.has_second_moment(leaf):
     return False, False
-  squares = sample_entries(x, recipe) ** 2
+  squares = x**2
   is_small = squares <= recipe.rare_square * squares.mean()
   return jnp.mean(is_small) > recipe.rare_share, step_gain.is_table(x, recipe)
 

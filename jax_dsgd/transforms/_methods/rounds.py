@@ -38,7 +38,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, membership, shards, tags
+from jax_dsgd._internal import leaves, membership, shards, stacks, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
@@ -116,7 +116,7 @@ def in_rounds(
     is_muon = isinstance(state.inner[0], SlowMomentumState)
     workers, recipe = method.workers, method.recipe
     has_server = 'cut' in extra  # Only a policy's server passes this keyword.
-    if not has_server:
+    if not (has_server or tags.is_anchor_current.value):
       state = _adopt_external_changes(state, params, recipe)
     rounds_done = state.round
 
@@ -389,15 +389,19 @@ def _decay_residual(
   has_state = any(x.is_muon for x in jax.tree.leaves(traits))
 
   @shards.part_of_exchange
-  def fade(leaf, step, residual):
+  def moves(leaf, _, step):
+    return jnp.any(step != 0), None
+
+  def fade(leaf, has_moved, residual):
     if is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
       return recipe.residual_decay * residual
     if leaf.is_linear:
       return residual
     faded = recipe.residual_decay * residual
-    return jnp.where(jnp.any(step != 0), residual, faded)
+    return jnp.where(has_moved, residual, faded)
 
-  return map_residual(fade, traits, state, leaves.pruned(delta, traits))
+  moved, _ = stacks.map_alike(moves, traits, leaves.pruned(delta, traits))
+  return map_residual(fade, traits, state, moved)
 
 
 def _adopt_external_changes(
