@@ -189,9 +189,9 @@ def _of_muon_step(method: str) -> str:
   return programs.of_steps(tx, muon.WORKERS, programs.LARGE, whole_state=True)
 
 
-def _on_cpus(method: str) -> str:
+def _on_cpus(method: str, case: str) -> str:
   return programs.of_wrapped_step(
-    cpu_updates.method(method), cpu_updates.WORKERS
+    cpu_updates.method(method, case), cpu_updates.WORKERS
   )
 
 
@@ -250,7 +250,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   'sites_speeds_loss': _by_row(_across_sites(len(sites_speeds.SPEEDS[0]))),
   'sites_memory': _by_row(_of_site_memory, labels=2),
   'muon_step': _by_row(_of_muon_step),
-  'cpu_updates': _by_row(_on_cpus),
+  'cpu_updates': _by_row(_on_cpus, labels=2),
   'gpu_methods': _by_row(_on_gpus),
   'gpu_compilation': _by_row(lambda x: _on_gpus(f'dsgd.{x}, clipped')),
   'real_sizes': _by_row(_of_real_size),
