@@ -1,10 +1,12 @@
 """The code in README and on the pages of the documentation runs, and prints what they say."""
 
+import collections
 import contextlib
 import doctest
 import io
 import pathlib
 import re
+import traceback
 
 import jax
 import pytest
@@ -56,35 +58,35 @@ def test_pages_with_code_are_found():
   assert len(PAGES) > 1
 
 
+@pytest.fixture
+def lowered_steps():
+  """Counts how often each line of a page lowers a step, which it then compiles."""
+  counts = collections.Counter()
+
+  def listener(event, seconds, fun_name='', **_):
+    is_step = re.search(r'\((train_)?step', fun_name)
+    if event.endswith('jaxpr_to_mlir_module_duration') and is_step:
+      frames = [x for x in traceback.extract_stack() if '.md' in x.filename]
+      counts[fun_name, *((x.filename, x.lineno) for x in frames)] += 1
+
+  jax.monitoring.register_event_duration_secs_listener(listener)
+  yield counts
+  jax.monitoring.unregister_event_duration_listener(listener)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize('page', PAGES, ids=name_of)
-def test_the_blocks_of_a_page_run_in_order(page):
+def test_the_blocks_of_a_page_run_in_order(page, lowered_steps):
   text = page.read_text()
   names = {}
-  for code, expected in BLOCKS.findall(text):
+  for i, (code, expected) in enumerate(BLOCKS.findall(text)):
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed):
-      exec(compile(code, page.name, 'exec'), names)
+      exec(compile(code, f'{page.name}, block {i}', 'exec'), names)
     options = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
     same = doctest.OutputChecker().check_output(
       expected, with_expected_losses(printed.getvalue(), expected), options
     )
     assert same, f'{code}\nprints\n{printed.getvalue()}\ninstead of\n{expected}'
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize('name', ['README.md', 'docs/add_to_your_program.md'])
-def test_the_first_program_compiles_its_step_once(name):
-  steps = []
-
-  def listener(event, seconds, fun_name='', **_):
-    if event.endswith('jaxpr_to_mlir_module_duration') and 'step' in fun_name:
-      steps.append(fun_name)
-
-  code = code_of(ROOT / name)[0].replace('range(400)', 'range(3)')
-  jax.monitoring.register_event_duration_secs_listener(listener)
-  try:
-    exec(code, {})
-  finally:
-    jax.monitoring.unregister_event_duration_listener(listener)
-  assert len(steps) == 1
+  assert lowered_steps or name_of(page) != 'README.md'
+  assert not {line: n for line, n in lowered_steps.items() if n > 1}
