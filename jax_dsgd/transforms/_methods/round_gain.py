@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, stacks
+from jax_dsgd._internal import devices, leaves, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
   LeafTraits,
@@ -77,7 +77,8 @@ def gains_by_entry(
   shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
   longest = shortness * step_gain.longest_step(params, traits, recipe)
 
-  def gain_of(leaf, _, x, u, first_divisor, divisor):
+  def gain_of(leaf, _, *arrays):
+    x, u, first_divisor, divisor = jax.tree.map(sample, arrays)
     is_rare, is_table = _sparsity(x, leaf, recipe)
     gain = jnp.where(is_rare, gains.rare, gains.usual)
     limit = jnp.minimum(step_gain.gain_limit(longest, u), recipe.largest_gain)
@@ -106,7 +107,9 @@ def gains_by_entry(
   states = method.optimizer.init(params), step.state
   trees = grads, step.steps, *map(traced.entry_divisors, states)
   trees = [leaves.pruned(x, chosen) for x in trees]
-  found, _ = stacks.map_alike(gain_of, chosen, *jax.tree.map(sample, trees))
+  # On a GPU, one batch for the samples of large leaves would take further passes over memory.
+  given = jax.tree.map(sample, trees) if devices.platform() == 'cpu' else trees
+  found, _ = stacks.map_alike(gain_of, chosen, *given)
   found = jax.tree.map(by_entry, chosen, found, *trees[2:])
   return leaves.merge(found, jax.tree.map(lambda _: least, traits))
 
