@@ -18,7 +18,7 @@ ALL := tests jax_dsgd experiments configs
 # What depends on JAX's own interfaces. The core runs on the JAX that the library alone gets, apart from
 # the cases with the marker `flax`. Those and the other files run on the newest JAX that Flax allows.
 WITH_FLAX := tests/runtime/global_batch_test.py tests/runtime/wrapped_step_test.py tests/runtime/audit_test.py tests/runtime/after_update_test.py
-CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/coupled_test.py tests/runtime/kernels_test.py \
+CORE := $(WITH_FLAX) tests/runtime/meaning_test.py tests/runtime/objective_test.py tests/runtime/coupled_test.py tests/runtime/kernels_test.py \
   tests/runtime/hooks_test.py tests/runtime/workers_test.py tests/collectives tests/checkpoint tests/system/multihost_test.py \
   tests/laws/methods_test.py::test_the_vote_refuses_decay_that_it_cannot_separate jax_dsgd/_internal/optimizers/introspection.py \
   tests/laws/optimizers_test.py tests/transforms/guesses_test.py::test_audit_neither_finds_nor_counts_a_frozen_base \

@@ -183,13 +183,6 @@ ADVICE = {
     lambda: message(with_rnn(True)),
     lambda: message(with_rnn(False)),
   ),
-  'normalization': (
-    r'at the layer .norm. is .* LayerNormalization',
-    lambda: message(
-      compiled(hidden=lambda: layers.BatchNormalization(name='norm'))
-    ),
-    lambda: message(compiled(hidden=layers.LayerNormalization)),
-  ),
   'vote': (
     r"/kernel', .* momentum=0.9",
     lambda: message(compiled(optimizers.RMSprop()), dsgd.sign_momentum),

@@ -9,7 +9,6 @@ import copy
 import itertools
 import os
 import pickle
-import warnings
 
 import jax
 import keras
@@ -282,18 +281,14 @@ def test_under_a_method_reads_are_current_and_writes_take_effect(seed, name):
     fit(model, epochs=3)
     assert_close(model.get_weights(), written, 1e-6)
 
-  # A written optimizer gives the run of a new method, and one warning.
+  # A written optimizer is refused, until the user asks for the run of a new method.
   set_rate(model, 0.01)
-  with warnings.catch_warnings(record=True, action='always') as caught:
-    for group in drawn(seed, OF_OPTIMIZER):
-      for operation in group:
-        operation(model)
-      fresh.state = None
-      other.set_state_tree(model.get_state_tree('numpy_array'))
-      assert fit(model, epochs=3) == fit(other, epochs=3)
-  assert (
-    sum('starts anew' in str(x.message) for x in caught) == 2
-  )  # one per model
+  for group in drawn(seed, OF_OPTIMIZER):
+    for operation in group:
+      operation(model)
+    other.set_state_tree(model.get_state_tree('numpy_array'))
+    run.state = fresh.state = None
+    assert fit(model, epochs=3) == fit(other, epochs=3)
 
 
 @pytest.mark.slow
@@ -306,9 +301,8 @@ def test_a_loaded_model_says_what_it_lacks_and_how_to_get_it():
   fit(distributed(model))  # A dense run lacks nothing.
   name = saved(model)
   loaded = distributed(keras.saving.load_model(name))
-  with pytest.warns(UserWarning, match='load_weights') as caught:
+  with pytest.raises(ValueError, match='load_weights.*run.state = None'):
     fit(loaded, epochs=2)
-  assert sum(x.category is UserWarning for x in caught) == 1
   loaded.load_weights(name)
   assert fit(loaded, epochs=3) == fit(model, epochs=3)
 

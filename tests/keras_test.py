@@ -1,5 +1,6 @@
 """`keras.distribute`, with plain `fit` as the referee."""
 
+import contextlib
 import inspect
 import os
 import pathlib
@@ -266,14 +267,15 @@ def test_fit_logs_the_diagnostics_and_warns_of_sorted_batches():
 
 
 @slow
-def test_batch_normalization_gets_its_warning():
-  model = compiled(hidden=layers.BatchNormalization)
-  dsgd.keras.distribute(model, dense, EMULATED)
-  with pytest.warns(UserWarning, match='batch normalization') as caught:
-    fit(model)
-  assert len(caught) == 1
-  assert 'cannot synchronize' in str(caught[0].message)
-  assert not re.search('axis_name|metrics=', str(caught[0].message))
+@pytest.mark.parametrize('is_local', [False, True])
+def test_batch_normalization_is_that_of_plain_keras(is_local):
+  model, plain = (
+    compiled(optimizers.SGD(0.1), layers.BatchNormalization) for _ in range(2)
+  )
+  dsgd.keras.distribute(model, dense, EMULATED, local_statistics=is_local)
+  found = [(fit(x), x.get_weights()) for x in (model, plain)]
+  with pytest.raises(AssertionError) if is_local else contextlib.nullcontext():
+    assert_close(*found)
 
 
 def rename(monkeypatch, kind, old):

@@ -22,7 +22,7 @@ DENSE = 'dsgd_dense'  # the float32 bytes of a tree that is exchanged
 LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
 RESULT = 'dsgd_result'  # the bytes of a result that `wrap_step` reduces
-STATISTIC = 'dsgd_statistic'  # the bytes of a sum over the workers in a loss
+STATISTIC = 'dsgd_statistic'  # the bytes of a sum over the workers in a step
 OWN_MODELS = 'dsgd_own_models'
 FINAL = 'dsgd_final_updates'
 
@@ -94,7 +94,9 @@ def tag_dense_size(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
 
 def read_bytes(kind: str, line: str) -> int | None:
   """Returns the bytes that an HLO instruction is tagged with; None without a tag."""
-  operation = 'all-reduce' if kind == STATISTIC else 'add'
+  operation = (
+    '(?:all-reduce|all-gather|reduce-scatter)' if kind == STATISTIC else 'add'
+  )
   found = re.search(rf' {operation}\(.*op_name="[^"]*\b{kind}_(\d+)', line)
   return int(found[1]) if found else None
 

@@ -28,10 +28,8 @@ _PRIVATE = {
 }
 _WORDS = {
   r'^wrap_(step|optimizer)': 'keras.distribute',
-  r'dsgd\.verify': 'The verify method of its result',
-  r'synchronize it with .* per layer and step': 'which Keras cannot synchronize on JAX, use '
-  'LayerNormalization or GroupNormalization, or more examples per worker',
-  r', and name such a result in metrics=': '',
+  r'dsgd\.verify': 'the verify method of its result',
+  r' To combine the workers.* metrics=\S* \S*': '',
   r'give them an axis .* batch_axis=1': 'use gradient_accumulation_steps instead',
   r", and remove the workers' axis from Explicit shardings": '',
   r"from the optimizer's mean_model": 'in a callback',

@@ -34,6 +34,8 @@ def distribute(
   workers: runtime.Workers | None = None,
   *,
   clip_mean_norm: float | None = None,
+  exact: bool = True,
+  local_statistics: bool = False,
   **options: Any,
 ) -> Distributed:
   """Makes `model.fit` train with a method around the model's own optimizer.
@@ -49,6 +51,8 @@ def distribute(
     workers: by default, the devices of the current `keras.distribution.DataParallel`.
     clip_mean_norm: the threshold of `transforms.clip_by_mean_norm`, for a method of your own. The
       six methods apply the optimizer's `global_clipnorm` to the mean gradient without it.
+    exact: see `Workers.wrap_step`.
+    local_statistics: whether batch normalization sees only each worker's own examples.
     options: further arguments of the method, such as `period=4`.
 
   Returns:
@@ -90,7 +94,9 @@ def distribute(
     return optax.chain(clip, tx)
 
   build(optax.identity(), axis_name=workers.axis_name)  # Checks the options.
-  return Distributed(model, build, workers, keras.optimizers.Optimizer(0.0))
+  wrap = workers.wrap_step(exact=exact, local_statistics=local_statistics)
+  step = functools.partial(Step, model, build, workers, wrap)
+  return Distributed(model, step, workers, keras.optimizers.Optimizer(0.0))
 
 
 class Distributed:
@@ -99,11 +105,11 @@ class Distributed:
   def __init__(
     self,
     model: Any,
-    method: Callable[..., Any],
+    new_step: Callable[[], Step],
     workers: runtime.Workers,
     saver: Any,
   ):
-    self._model, self._method, self._workers = model, method, workers
+    self._model, self._new_step, self._workers = model, new_step, workers
     self._state: Any = None
     self._monitor = diagnostics.Monitor()
     self._logs: Any = None  # of the last step
@@ -128,13 +134,14 @@ class Distributed:
 
   @property
   def state(self) -> Any:
-    """That of `Workers.wrap_optimizer`, as for `ledger.bytes_sent`; None before the first step."""
+    """That of `Workers.wrap_optimizer`, as for `ledger.bytes_sent`; None starts it anew."""
     return self._state and self._state.converted(self._state.rows)
 
   @state.setter
   def state(self, rows: PyTree) -> None:
     self._prepare()
     self._state.replace(rows, self._state.shown)
+    self._start = self._state.counts()[0]
 
   def audit(self, *data: PyTree) -> runtime.Audit:
     """Runs `dsgd.audit` on one batch of inputs, targets and perhaps sample weights."""
@@ -171,7 +178,7 @@ class Distributed:
     if self._is_current():
       return
     # A `MultiOptimizer` may find its parts only when the step builds it.
-    step: Any = model.optimizer and Step(model, self._method, self._workers)
+    step: Any = model.optimizer and self._new_step()
     _messages.check(model, self._workers.count)
     self._state, model.train_function = State(step), None
     self._monitor = diagnostics.Monitor()
@@ -239,7 +246,7 @@ class Distributed:
     if rows is None or self._state.shown:
       with self._in_keras():
         params, rows = self._state.merged(params)
-      self._warn_of_resume(rows)
+      self._require_state(rows)
     self._logs, (state, rows) = steps(((params, *others), rows), batches)
     self._state.take(rows)
     self._model._jax_state = dict(zip(_PARTS, state, strict=True))
@@ -250,16 +257,17 @@ class Distributed:
     self._require_patience()
     return self._logs, state
 
-  def _warn_of_resume(self, rows: PyTree) -> None:
+  def _require_state(self, rows: PyTree) -> None:
+    """Refuses to go on from an optimizer that has lost the method's state."""
     own = leaves.map_nodes(lambda _: None, rows, of_keras.is_state)
     own = own.method.inner if self._state.step.inner.sums else own
     has_state = jax.tree.leaves(leaves.communicated(own))
     is_meant = self._state.counts()[0] in (0, self._start)
     if has_state and not is_meant and self._state.starts_anew():
-      self._warn(
-        "the optimizer was loaded or set without the method's state, such as residuals and each "
-        "worker's moments, so the method starts anew. To resume a method exactly, call "
-        'load_weights on a .keras or .weights.h5 file after distribute'
+      raise ValueError(
+        "keras.distribute: the optimizer was loaded or set without the method's state, such as "
+        'residuals: call load_weights on a .keras or .weights.h5 file after distribute, or start '
+        'the method anew with run.state = None, where run is the result of distribute'
       )
 
   def _warn(self, text: str) -> None:

@@ -13,6 +13,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import of_keras
 from jax_dsgd.keras import _messages
+from jax_dsgd.runtime._global_jit.optimizer import REFRESH
 
 
 class KerasState(NamedTuple):
@@ -29,14 +30,18 @@ class Step:
   """
 
   def __init__(
-    self, model: Any, method: Callable[..., Any], workers: runtime.Workers
+    self,
+    model: Any,
+    method: Callable[..., Any],
+    workers: runtime.Workers,
+    wrap: Callable[..., Any],
   ):
-    self._model = model
+    self._model, self._wrap = model, wrap
     self.inner = of_keras.Optimizer(model.optimizer, model.trainable_variables)
     tx = method(self.inner.tx, axis_name=workers.axis_name)
     if (steps := self.inner.micro_steps) > 1:
       tx = transforms.accumulate(tx, steps)
-    self.tx = workers.wrap_optimizer(tx, refresh=8 * steps)
+    self.tx = workers.wrap_optimizer(tx, refresh=REFRESH * steps)
     # A `MultiOptimizer` does not run a part that has no weights.
     parts = [x for x in of_keras.parts(model.optimizer) if x.built]
     self.counts = {id(x._iterations): x._iterations for x in parts}
@@ -44,7 +49,7 @@ class Step:
 
   def wrapped(self) -> Callable[..., Any]:
     """Returns the step for a batch that the workers can divide."""
-    return self.tx.workers.wrap_step(
+    return self._wrap(
       lambda both, batch: self._run(self._apply, both[0], both[1], batch)
     )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import sys
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -168,16 +167,14 @@ def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:
     for name, (is_param, x) in _variables(args).items()
     if name in before and x is not before[name][1] and id(x) not in returned
   }
-  if lost:
-    message = (
-      f'spmd: the function updates {next(iter(lost))!r} of its arguments in place, which the '
-      'caller does not see: return the NNX model and optimizer, and use the returned ones'
-    )
-    # A result of the same shape may be computed from it, as a pseudo-gradient is.
-    shapes = {jnp.shape(x) for x in outputs}
-    if any(is_param and x.shape not in shapes for is_param, x in lost.values()):
-      raise ValueError(message)
-    warnings.warn(message, stacklevel=2)
+  # A result of the same shape may be computed from a parameter, as a pseudo-gradient is.
+  shapes = {jnp.shape(x) for x in outputs}
+  for name, (is_param, x) in lost.items():
+    if not (is_param and x.shape in shapes):
+      raise ValueError(
+        f'spmd: the function updates {name!r} of its arguments in place, which the caller does not '
+        'see: return the NNX model and optimizer, and use the returned ones'
+      )
   return results
 
 

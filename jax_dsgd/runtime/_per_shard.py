@@ -9,7 +9,6 @@ has one row per shard.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -136,7 +135,7 @@ def _prefer_leaves(
       if _needs_leaves(traced, layout):
         raise
       results = on_shards.update(updates, state, params, **extra)
-      _warn_of_shards(traced, layout)
+      _require_entrywise(traced, layout)
       chosen = on_shards
     else:
       chosen = on_leaves
@@ -162,16 +161,15 @@ def _needs_leaves(programs: _Programs, layout: shards.Layout) -> bool:
   return bool(changed) and entrywise.joins_leaves(on_shard)
 
 
-def _warn_of_shards(programs: _Programs, layout: shards.Layout) -> None:
-  """Warns if a transform that runs on shards was meant to give other results."""
+def _require_entrywise(programs: _Programs, layout: shards.Layout) -> None:
+  """Raises if a transform that runs on shards was meant to give other results."""
   if programs.on_leaves is None or _is_for_shards(programs, layout):
     return
   if not _is_entrywise(programs):
-    warnings.warn(
-      'per_shard: this transform cannot run on whole leaves, so its norms and scales are those '
-      'of a shard; pass whole_leaves=False to accept that, or chain what needs whole leaves '
-      'outside of per_shard',
-      stacklevel=2,
+    raise ValueError(
+      'per_shard: this transform cannot run on whole leaves, so its norms and scales would be '
+      'those of a shard; pass whole_leaves=False to accept that, or chain what needs whole leaves '
+      'outside of per_shard'
     )
 
 

@@ -286,7 +286,7 @@ class Workers(WorkerAxis):
     method: optax.GradientTransformation,
     *,
     specs: PyTree = None,
-    refresh: int = 8,
+    refresh: int = optimizer.REFRESH,
     flat: bool = False,
   ) -> WrappedOptimizer:
     """Turns a method into an optimizer for use inside `wrap_step`.
@@ -341,17 +341,18 @@ class Workers(WorkerAxis):
     batch: str | Sequence[str] = 'batch',
     batch_axis: int = 0,
     metrics: str | Mapping[str, str] | None = None,
+    exact: bool = True,
+    local_statistics: bool = False,
   ) -> Callable[..., Any]:
     """Runs the unchanged step of a global `jit` on each worker's part of the batch.
 
-    The step must call `update` on an optimizer from `wrap_optimizer`, and its loss must be
-    a mean over the batch. If it divides by a count, such as the number of unmasked tokens,
-    the count is taken over the global batch. Metrics also cover the global batch. Each
-    worker draws the random numbers for its own examples. NNX objects are updated in place.
+    The step must call `update` on an optimizer from `wrap_optimizer`. The mean of the workers'
+    gradients is the gradient of the unwrapped step, or else the step is refused. Counts, statistics
+    such as those of batch normalization, and metrics cover the global batch, at the cost of small
+    all-reduces. A norm of the gradient is an estimate, as in `transforms.clip_by_mean_norm`.
+    Each worker draws the random numbers for its own examples. NNX objects are updated in place.
 
-    If splitting the batch changes what the step computes, as with batch normalization,
-    you get a warning, and `verify` measures the difference. The step may call `pmean` or `psum`
-    over the workers' axis, so `BatchNorm(axis_name=...)` uses the global batch.
+    A loss that compares examples may call `jax.lax.all_gather(x, axis_name, tiled=True)`.
 
     >>> import jax_dsgd as dsgd
     >>> workers = dsgd.runtime.emulate(2)
@@ -372,11 +373,13 @@ class Workers(WorkerAxis):
       batch_axis: the axis of those arrays that runs over the examples. Its length must be a
         multiple of the number of workers.
       metrics: how to combine results that are not built from sums, maxima or minima over
-        the batch, such as the norm of a worker's gradient: 'mean', 'sum', 'max' or 'min'.
-        To choose per result, pass a mapping whose keys are names or glob patterns; the
-        first match applies. By default, such results are averaged, with a warning. You can
-        apply 'max' and 'min' to any other result too, for example to get the worst
-        worker's loss.
+        the batch, such as a median: 'mean', 'sum', 'max' or 'min'. To choose per result, pass a
+        mapping whose keys are names or glob patterns; the first match applies. You can apply 'max'
+        and 'min' to any other result too, for example to get the worst worker's loss.
+      exact: False vouches for a step that cannot be proved exact, such as one with sorted
+        experts. Run `verify` first.
+      local_statistics: whether each worker uses the statistics of its own examples, which saves
+        their round trips and changes the gradient.
 
     Returns:
       A function with the same arguments and results. Put your `jit` around it.
@@ -384,13 +387,16 @@ class Workers(WorkerAxis):
     Raises:
       ValueError: during tracing, if the step cannot be wrapped. The message says what to change.
     """
-    wrap = functools.partial(
-      step_lib.wrap_step,
-      self,
-      batch=batch,
-      batch_axis=batch_axis,
-      metrics=metrics,
+    options = step_lib.Options(
+      batch=tuple(jax.tree.leaves(batch)),
+      batch_axis=checks.integer(
+        'wrap_step: batch_axis', batch_axis, at_least=0
+      ),
+      patterns=step_lib.results.patterns_of(metrics),
+      exact=exact,
+      local_statistics=local_statistics,
     )
+    wrap = functools.partial(step_lib.wrap_step, self, options)
     return wrap if step is None else wrap(step)
 
   def shard_rows(self, shardings: PyTree, state: PyTree = None) -> PyTree:

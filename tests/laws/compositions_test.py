@@ -137,7 +137,7 @@ def test_a_call_as_the_outer_optimizer_of_a_call_warns():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', CALLS)
-def test_only_a_group_without_an_exchange_warns(name):
+def test_only_a_group_without_an_exchange_is_refused(name):
   def beside(other):
     groups = optax.partition(
       {'signs': call(name), 'dense': other}, PAGE['labels']
@@ -147,8 +147,8 @@ def test_only_a_group_without_an_exchange_warns(name):
     )
 
   for alone in (ADAM, transforms.local_steps(ADAM, optax.sgd(0.7), 8)):
-    (text,) = told(beside(alone))
-    assert "'bias' is never exchanged" in text
+    with pytest.raises(ValueError, match="'bias' is never exchanged"):
+      told(beside(alone))
   assert not told(beside(PAGE['dense'])) | told(beside(optax.set_to_zero()))
 
 

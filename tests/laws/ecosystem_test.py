@@ -147,7 +147,7 @@ def test_an_nnx_step_must_return_what_it_updates():
 
   with pytest.raises(ValueError, match="updates '0/bias' .* in place"):
     returning(0)(*rows)
-  with pytest.warns(UserWarning, match="updates '1/.* in place"):
+  with pytest.raises(ValueError, match="updates '1/.* in place"):
     jax.eval_shape(returning(1), *rows)
   np.testing.assert_allclose(returning(2)(*rows)[0].bias[...], -0.1, rtol=1e-4)
 

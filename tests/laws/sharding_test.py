@@ -288,9 +288,12 @@ def in_basis():
   ],
   ids=['before', 'after', 'with an argument'],
 )
-def test_what_works_leaf_by_leaf_runs_on_shards_if_it_must(links):
-  with pytest.warns(UserWarning, match='scales are those of a shard'):
-    updates = first_step(optax.chain(*links), VALUE)(TWO_LEAVES)
+def test_what_works_leaf_by_leaf_runs_on_shards_only_on_request(links):
+  with pytest.raises(ValueError, match='would be those of a shard'):
+    first_step(optax.chain(*links), VALUE)(TWO_LEAVES)
+  updates = first_step(optax.chain(*links), VALUE, whole_leaves=False)(
+    TWO_LEAVES
+  )
   expected = [0, 1, *np.array([3, 4]) / np.sqrt(12.5)]
   np.testing.assert_allclose(updates['first'][0, :, 0], expected, atol=1e-6)
 

@@ -186,8 +186,8 @@ def test_changed_updates_are_named_where_workers_have_their_own_models(form):
     LOCAL, lambda s: ((REVERSED | CHANGED)[form](s), s.state)
   )
   verb = 'reverses' if form in REVERSED else 'changes'
-  with pytest.warns(
-    match=f'{verb} its updates at .*{HERE}.* inside the method'
+  with pytest.raises(
+    ValueError, match=f'{verb} its updates at .*{HERE}.* inside the method'
   ):
     step.trace(*args)
   largest = dsgd.verify(step, *args).differences[0]
@@ -195,30 +195,30 @@ def test_changed_updates_are_named_where_workers_have_their_own_models(form):
 
 
 @slow
-def test_reversed_updates_are_refused_only_where_they_cannot_train():
+def test_reversed_updates_are_refused_unless_rounds_have_one_step():
   def trace(name, form, **options):
     step, args = program(
       METHODS[name](SGD, **options), lambda s: (REVERSED[form](s), s.state)
     )
     step.trace(*args)
 
-  for case in (('gossip', 'subtracted'), ('local_steps', 'rate')):
+  for name, options in (
+    ('gossip', {}),
+    ('local_steps', {}),
+    ('error_feedback', {'delay': 1}),
+  ):
     with pytest.raises(ValueError, match=f'reverses its updates at .*{HERE}'):
-      trace(*case)
-  with pytest.warns(UserWarning, match='reverses'):
-    trace('local_steps', 'subtracted')
-  with pytest.warns(UserWarning, match='reverses'):
-    trace('error_feedback', 'rate', delay=1)
+      trace(name, 'subtracted', **options)
   trace('local_steps', 'rate', period=1)
 
 
 @slow
-def test_a_dropped_update_warns_unless_the_optimizer_freezes_its_leaf():
+def test_a_dropped_update_is_refused_unless_the_optimizer_freezes_its_leaf():
   def after(s):
     return s.new[0] | {'bias': s.params['bias']}, s.state
 
   step, args = program(LOCAL, after)
-  with pytest.warns(UserWarning, match='drops an update'):
+  with pytest.raises(ValueError, match='drops an update'):
     step.trace(*args)
   frozen = optax.selective_transform(
     SGD, freeze_mask={'bias': True, 'kernel': False}
@@ -242,7 +242,7 @@ def test_a_factor_after_the_method_in_a_chain_is_named(name, options):
   )
   with pytest.raises(ValueError, match=f'{HERE} reverses.* inside the method'):
     init(method, optax.add_decayed_weights(0.1), rate)
-  with pytest.warns(UserWarning, match=f'{HERE} scales'):
+  with pytest.raises(ValueError, match=f'{HERE} scales'):
     init(method, optax.contrib.reduce_on_plateau())
 
   def project(updates, x):
@@ -341,7 +341,7 @@ def test_dynamic_scale_has_the_scale_and_the_skipped_steps_of_the_unwrapped_prog
 
 
 @slow
-def test_a_threshold_for_the_norm_skips_on_all_workers_and_says_which_norm_it_takes():
+def test_a_threshold_for_the_norm_skips_on_all_workers():
   def after(s):
     return optax.tree.where(optax.tree.norm(s.grads) < 20, s.new, s.old)
 
@@ -349,10 +349,7 @@ def test_a_threshold_for_the_norm_skips_on_all_workers_and_says_which_norm_it_ta
   spike = GOOD | {
     'x': GOOD['x'] * np.where(np.arange(16), 1, 1e4)[:, None, None]
   }
-  with pytest.warns(
-    UserWarning, match=f'condition or factor at .*{HERE}: a statistic'
-  ):
-    counts = [step(*args, x, EXTRA)[1].steps.tolist() for x in (GOOD, spike)]
+  counts = [step(*args, x, EXTRA)[1].steps.tolist() for x in (GOOD, spike)]
   assert counts == [[1] * W, [0] * W]
 
 
@@ -380,12 +377,12 @@ def test_one_worker_may_roll_back_too():
 
 
 @slow
-def test_a_rollback_without_the_state_warns():
+def test_a_rollback_without_the_state_is_refused():
   def after(s):
     return optax.tree.where(all_finite(s.grads), s.new[0], s.params), s.state
 
   step, args = program(METHODS['error_feedback'](SGD), after)
-  with pytest.warns(UserWarning, match=f'{HERE}.* roll the state back too'):
+  with pytest.raises(ValueError, match=f'{HERE}.* roll the state back too'):
     step.trace(*args)
 
 
@@ -486,8 +483,12 @@ def test_update_needs_no_params_unless_the_method_does(inside):
   assert_close(
     run(method, without_params, loss), run(method, lambda x: x, loss)
   )
-  with pytest.warns(UserWarning, match='a statistic'):
-    run(MEAN, without_params, meaning.root_mean_square)
+  assert_close(
+    *(
+      run(MEAN, x, meaning.root_mean_square)
+      for x in (without_params, lambda x: x)
+    )
+  )
   with pytest.raises(ValueError, match='needs params'):
     run(LOCAL, without_params, loss)
 
@@ -497,7 +498,7 @@ def test_update_needs_no_params_unless_the_method_does(inside):
   'apply', [jax.jit(add), lambda params, updates: updates]
 )
 def test_without_params_a_sum_of_updates_is_not_taken_for_the_parameters(apply):
-  """Else a divisor that depends on the parameters would be shared, and no warning would come."""
+  """Else a divisor that depends on the parameters would be shared, and its cotangent would not."""
   tx = EMULATED.wrap_optimizer(MEAN)
 
   def step(params, state, batch, total):
@@ -505,10 +506,11 @@ def test_without_params_a_sum_of_updates_is_not_taken_for_the_parameters(apply):
     updates, state = tx.update(grads, state)
     return apply(params, updates), state, add(total, updates)
 
-  with pytest.warns(UserWarning, match='gradient: a statistic'):
-    jax.eval_shape(
-      EMULATED.wrap_step(step), PARAMS, tx.init(PARAMS), GOOD, PARAMS
-    )
+  found = jax.jit(EMULATED.wrap_step(step))(
+    PARAMS, tx.init(PARAMS), GOOD, PARAMS
+  )
+  grads = jax.grad(lambda x: 1 / plain_loss(x, GOOD, None)[0])(PARAMS)
+  assert_close(found[2], add(PARAMS, scale(-0.1, grads)))
 
 
 @slow
@@ -544,7 +546,7 @@ def test_verify_sees_past_the_update_and_says_what_it_left_out(capsys):
     jax.debug.callback(lambda _: None, s.loss)
     return (
       *s.new,
-      optax.tree.norm(s.updates) / optax.tree.norm(s.grads),
+      optax.tree.norm(s.updates) / s.grads['bias'].max(),
       s.loss.astype(jnp.bfloat16),
     )
 

@@ -47,7 +47,7 @@ def test_packed_graphs():
     return mean_error(params, received)
 
   edges = np.random.default_rng(0).integers(15, size=(2, 20))
-  with pytest.warns(UserWarning, match=f'{PAGE} shows for packed graphs'):
+  with pytest.raises(ValueError, match=f'pack graphs as {PAGE} shows'):
     trace(loss, (BATCH, *edges))
 
 

@@ -1,4 +1,4 @@
-"""A result that warns of coupled examples is that of each worker's own examples."""
+"""An accepted result of coupled examples is that of each worker's own examples."""
 
 import math
 
@@ -110,11 +110,15 @@ def unwrapped(loss, batch):
 
 
 def wrapped(loss, batch, changed, workers=EMULATED):
-  """Returns the new parameters and the metrics of a step that must warn of only this."""
+  """Returns the new parameters and the metrics of a step that is refused until it is accepted."""
   step, (params, state, _, extra) = meaning.program(loss, workers=workers)
-  warning = f'changes {changed}: the code at .* couples examples'
-  with pytest.warns(UserWarning, match=warning):
-    return step(params, state, batch, extra)[::2]
+  with pytest.raises(ValueError, match=f'would change {changed}: '):
+    step.trace(params, state, batch, extra)
+  options = {'exact': False, 'local_statistics': True}
+  if changed.startswith('the result'):
+    options = {'metrics': 'mean'}
+  step, _ = meaning.program(loss, workers=workers, **options)
+  return step(params, state, batch, extra)[::2]
 
 
 def assert_close(actual, expected):
@@ -145,7 +149,7 @@ def test_a_loss_and_its_metrics_are_those_of_the_workers_own_examples(name):
     return of_losses + of_inputs * losses.mean(), (of_losses, of_inputs)
 
   batch = batch_of(9 * W)
-  actual = wrapped(loss, batch, 'the gradient and .*')
+  actual = wrapped(loss, batch, 'the gradient')
   assert_close(actual, on_own_examples(loss, batch))
 
 
@@ -241,5 +245,5 @@ def test_only_the_coupled_part_of_a_composed_loss_is_the_workers_own(case):
     return CALLS[call](loss)
 
   workers = on_mesh() if call == 'jit' else EMULATED
-  actual = wrapped(composed(weighted), batch, 'the gradient and .*', workers)
+  actual = wrapped(composed(weighted), batch, 'the gradient', workers)
   assert_close(actual, unwrapped(composed(by_worker), batch))

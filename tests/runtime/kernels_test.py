@@ -172,7 +172,7 @@ def test_a_function_with_its_own_partitioning_keeps_the_gradient():
 
 
 @pytest.mark.slow
-def test_a_result_per_device_warns():
+def test_a_result_per_device_is_refused():
   mesh = runtime.make_mesh(workers=2, fsdp=2)
   means = jax.shard_map(
     lambda x: x.mean(keepdims=True),
@@ -181,7 +181,7 @@ def test_a_result_per_device_warns():
     out_specs=P(BOTH),
   )
   (step, init), _ = both_steps(mesh, lambda p, x: means(x @ p['kernel']).sum())
-  with pytest.warns(UserWarning, match='one result per device'):
+  with pytest.raises(ValueError, match='one result per device'):
     step.trace(PARAMS, jax.eval_shape(init, PARAMS), BATCH)
 
 

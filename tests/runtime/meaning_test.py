@@ -1,4 +1,4 @@
-"""A wrapped step computes what the unwrapped one does, or a warning and `verify` name the cause."""
+"""A wrapped step computes what the unwrapped one does, or an error and `verify` name the cause."""
 
 import contextlib
 import functools
@@ -331,36 +331,21 @@ HARMLESS = {
   'unit_vectors': attacked(
     lambda g: g / (jnp.linalg.norm(g, axis=-1, keepdims=True) + 1e-12)
   ),
-  'float8_range': with_clipped_cotangents(57344.0),
-}
-# Each looks like one of those.
-HARMFUL = {
-  'a sum over the batch': of_losses(lambda x: jnp.linalg.norm(x) ** 2),
-  'a statistic': of_losses(
+  'sum': of_losses(lambda x: jnp.linalg.norm(x) ** 2),
+  'two_norms': of_losses(
     lambda x: jnp.linalg.norm(x) * jnp.linalg.norm(x**3) / len(x)
   ),
-  'a size': attacked(lambda g: 300 * g),
-  'clips cotangents': with_clipped_cotangents(0.02),
+  'slope': attacked(lambda g: 300 * g),
+  'clipped_cotangents': with_clipped_cotangents(0.02),
 }
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', HARMLESS)
-def test_a_harmless_loss_does_not_warn(name):
+def test_a_harmless_loss_is_exact(name):
   assert_unchanged(
     lambda params, batch, _: (HARMLESS[name](params, batch),) * 2
   )
-
-
-@slow
-@pytest.mark.parametrize('cause', HARMFUL)
-def test_its_harmful_likeness_does(cause):
-  step, args = program(
-    lambda params, batch, _: (HARMFUL[cause](params, batch), ())
-  )
-  with pytest.warns(UserWarning, match=cause):
-    step.trace(*args)
-  assert cause in dsgd.verify(step, *args).differences[0].cause
 
 
 @pytest.mark.parametrize('exponent', [2, 2.0])
@@ -456,41 +441,44 @@ def queue(params, batch, _):
   [
     (
       contrastive,
-      'gradient: the code at .*meaning_test.py:.* couples examples',
+      'gradient: the code at .*meaning_test.py:.* each example alone',
     ),
     (
       paired_halves,
-      'gradient: the code at .*meaning_test.py:.* couples examples',
+      'gradient: the code at .*meaning_test.py:.* each example alone',
     ),
-    (mixup, 'gradient: the code at .*meaning_test.py:.* couples examples'),
+    (mixup, 'gradient: the code at .*meaning_test.py:.* each example alone'),
     (size_from_config, 'gradient: a size .*meaning_test.py:.* does not follow'),
-    (batch_norm, 'gradient: a statistic at .*meaning_test.py'),
-    (root_mean_square, 'gradient: a statistic at .*meaning_test.py'),
     (count_in_own_branch, 'gradient: a statistic'),
-    (sum_beside_mean, 'gradient: the loss seems to be a sum .* 4 times'),
     (padding_by_position, 'gradient: .* the positions of examples'),
     (regrouped, 'gradient: .* micro-batches'),
-    (queue, "result '2': the code at .* couples examples"),
+    (queue, "result '2': the code at .* each example alone"),
   ],
 )
-def test_a_changed_meaning_warns_once_and_verify_finds_it(loss, cause):
-  step, args = program(loss, metrics='mean')
-  with pytest.warns(UserWarning, match=cause) as caught:
+def test_a_changed_meaning_is_refused_and_verify_finds_it(loss, cause):
+  step, args = program(loss)
+  with pytest.raises(ValueError, match=cause) as caught:
     step.trace(*args)
-  assert len(caught) == 1
   (largest, *_) = dsgd.verify(step, *args).differences
   assert largest.error > 0.01
-  assert largest.cause in str(caught[0].message)
+  assert largest.cause in str(caught.value)
 
 
 @slow
-@pytest.mark.parametrize(
-  'loss', [contrastive, size_from_config, sum_beside_mean, batch_norm]
-)
-def test_it_also_warns_with_one_example_per_worker(loss):
+@pytest.mark.parametrize('loss', [contrastive, size_from_config])
+def test_it_is_also_refused_with_one_example_per_worker(loss):
   step, args = program(loss, 2 * W if loss is size_from_config else W)
-  with pytest.warns(UserWarning, match='wrap_step changes the gradient'):
+  with pytest.raises(ValueError, match='would change the gradient'):
     step.trace(*args)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('size', [4 * W, W])
+@pytest.mark.parametrize(
+  'loss', [batch_norm, root_mean_square, sum_beside_mean]
+)
+def test_statistics_and_sums_are_exact(loss, size):
+  assert_unchanged(loss, size)
 
 
 @slow
@@ -526,32 +514,28 @@ def test_verify_finds_what_vanishes_at_initialization_and_what_no_shape_shows():
 
 
 @slow
-def test_the_norm_of_the_gradient_is_not_reduced_and_warns_until_it_is_named():
+def test_the_largest_entry_of_the_gradient_is_refused_until_it_is_named():
   tx = EMULATED.wrap_optimizer(optax.chain(transforms.mean_over(AXIS), SGD))
 
+  def largest(params, batch):
+    return jax.grad(lambda x: losses_of(x, batch).mean())(params)['bias'].max()
+
   def step(params, state, batch, total):
-    grads = jax.grad(lambda x: losses_of(x, batch).mean())(params)
-    norm = optax.tree.norm(grads)
-    return tx.update(grads, state, params), {
-      'norm': norm,
-      'total': total + norm,
+    found = largest(params, batch)
+    return tx.update(params, state, params), {
+      'largest': found,
+      'total': total + found,
     }
 
   args = PARAMS, tx.init(PARAMS), batch_of(16), 100.0
-  with pytest.warns(
-    UserWarning, match="'1/norm' and the result '1/total': a statistic"
-  ):
-    _, guessed = jax.jit(EMULATED.wrap_step(step))(*args)
+  with pytest.raises(ValueError, match="metrics={'1/largest': 'mean'}"):
+    jax.jit(EMULATED.wrap_step(step))(*args)
   _, named = jax.jit(
     EMULATED.wrap_step(step, metrics={'total': 'sum', '*': 'mean'})
   )(*args)
-  parts = EMULATED.split(args[2])
-  grads = jax.vmap(jax.grad(lambda *x: losses_of(*x).mean()), (None, 0))(
-    PARAMS, parts
-  )
-  norms = jax.vmap(optax.tree.norm)(grads)
-  assert guessed['norm'] == named['norm'] == pytest.approx(float(norms.mean()))
-  assert named['total'] == pytest.approx(100 + norms.sum())
+  own = jax.vmap(largest, (None, 0))(PARAMS, EMULATED.split(args[2]))
+  assert named['largest'] == pytest.approx(float(own.mean()))
+  assert named['total'] == pytest.approx(float(100 + own.sum()))
 
 
 @slow
@@ -613,9 +597,13 @@ def test_metadata_for_xla_stays():
 @slow
 @pytest.mark.parametrize(
   ('method', 'inside'),
-  [(dsgd.gossip, 1), (dsgd.local_steps, 2), (dsgd.error_feedback, 1)],
+  [
+    (dsgd.gossip, 1),
+    (functools.partial(dsgd.local_steps, period=9), 2),
+    (dsgd.error_feedback, 1),
+  ],
 )
-def test_the_mean_model_is_current_and_an_ema_of_stale_parameters_warns(
+def test_the_mean_model_is_current_and_an_ema_warns_of_long_rounds(
   method, inside
 ):
   workers = on_mesh(model=inside)
@@ -643,7 +631,7 @@ def test_the_mean_model_is_current_and_an_ema_of_stale_parameters_warns(
   told = any(
     "'1' will follow stale parameters" in str(x.message) for x in caught
   )
-  assert told == (method is not dsgd.error_feedback)
+  assert told == (inside == 2)
   np.testing.assert_allclose(norm, norms.mean(), rtol=1e-3)
   np.testing.assert_allclose(
     tx.mean_model(args[0], args[2]), rows[0].mean(0), rtol=1e-3
@@ -651,14 +639,14 @@ def test_the_mean_model_is_current_and_an_ema_of_stale_parameters_warns(
 
 
 @slow
-def test_what_passes_through_a_ref_warns():
+def test_what_passes_through_a_ref_is_refused():
   def loss(params, batch, _):
     count = jax.new_ref(jnp.zeros(()))
     count[...] += batch['mask'].sum()
     return (losses_of(params, batch) * batch['mask']).sum() / count[...], ()
 
   step, args = program(loss)
-  with pytest.warns(UserWarning, match='gradient: .* cannot be followed'):
+  with pytest.raises(ValueError, match='gradient: .* cannot be followed'):
     step.trace(*args)
 
 
@@ -711,19 +699,6 @@ def test_verify_takes_explicit_shardings_that_leave_out_the_workers():
 
 
 @slow
-def test_a_summed_loss_also_warns_beside_batch_normalization():
-  def loss(params, batch, _):
-    return jnp.sum(jax.nn.standardize(scores(params, batch), 0) ** 3), ()
-
-  step, args = program(loss)
-  with warnings.catch_warnings(record=True, action='always') as caught:
-    step.trace(*args)
-  statistic, summed = (str(x.message) for x in caught)
-  assert 'a statistic' in statistic
-  assert 'a sum over the batch' in summed
-
-
-@slow
 def test_a_scatter_may_add_to_a_count():
   def loss(params, batch, _):
     losses, mask = losses_of(params, batch), batch['mask']
@@ -733,13 +708,12 @@ def test_a_scatter_may_add_to_a_count():
   assert_unchanged(loss)
 
 
-@pytest.mark.filterwarnings('ignore:wrap_step changes the gradient')
 def test_verify_reports_a_gradient_that_only_the_workers_make_nan():
   def loss(params, batch, _):
     # The examples of the last worker have no spread, where the root has no derivative.
     return jnp.std(losses_of(params, batch) * batch['mask']), ()
 
-  step, args = program(loss)
+  step, args = program(loss, local_statistics=True)
   differences = dsgd.verify(step, *args).differences
   assert "the gradient of 'kernel'" in [x.name for x in differences]
   assert all(np.isnan(x.error) for x in differences)

@@ -40,10 +40,17 @@ def test_the_kind_is_that_of_the_whole_trace(
   monkeypatch, optimizer, name, options
 ):
   method = METHODS[name](optimizer, **options)
-  outlined = models.kind_of(WORKERS, method, START)
+
+  def kind():
+    try:
+      return models.kind_of(WORKERS, method, START)
+    except ValueError as refusal:
+      return str(refusal)
+
+  outlined = kind()
   whole = {**vars(tags), 'is_shape_only_trace': contextlib.nullcontext}
   monkeypatch.setattr(models, 'tags', types.SimpleNamespace(**whole))
-  assert outlined == models.kind_of(WORKERS, method, START)
+  assert outlined == kind()
 
 
 def test_init_traces_no_exchange_and_a_cached_outline_never_runs():

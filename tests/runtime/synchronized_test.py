@@ -177,13 +177,10 @@ def test_workers_with_their_own_models_get_no_warning(method):
   step.trace(*args, BATCH)
 
 
-def test_the_warning_names_the_remedy_and_its_price():
-  step, args = program(lambda _: of_linen(None))
-  text = (
-    "with 'workers' in the layer's axis_name, for two to four more round trips"
-  )
-  with pytest.warns(UserWarning, match=text):
-    step.trace(*args, BATCH)
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', MODELS)
+def test_a_layer_needs_no_axis(name):
+  assert_unchanged(lambda _: MODELS[name](None))
 
 
 @pytest.mark.sampled
@@ -196,16 +193,21 @@ def test_the_warning_names_the_remedy_and_its_price():
     ('by_hand', 6, 37),
   ],
 )
-def test_audit_counts_the_statistics_apart(name, trips, entries, monkeypatch):
+@pytest.mark.parametrize('axis', [AXIS, None])
+def test_audit_counts_the_statistics_apart(
+  name, trips, entries, axis, monkeypatch
+):
   monkeypatch.setattr(runtime._audit.report, '_METRICS', 16)
-  step, args = program(MODELS[name], on_mesh())
+  step, args = program(lambda _: MODELS[name](axis), on_mesh())
   report = dsgd.audit(step, *args, BATCH)
-  nbytes = round(entries * 4 * 2 * (W - 1) / W)
-  assert f'a device sends up to {nbytes} bytes to synchronize' in str(report)
-  # Only the loss and a count are sent besides.
-  assert 0 < report.between.step - report.ledger.step - nbytes <= 12
   assert report.chain[0] == trips + 1
-  assert not report.findings
+  assert f'bytes in {trips} round trips' in str(report)
+  if axis:  # Without it, running means join the last all-reduce.
+    nbytes = round(entries * 4 * 2 * (W - 1) / W)
+    assert f'sends up to {nbytes} bytes' in str(report)
+    # Only the loss and a count are sent besides.
+    assert 0 < report.between.step - report.ledger.step - nbytes <= 12
+    assert not report.findings
 
 
 @slow
@@ -230,13 +232,12 @@ def with_layer(layer):
   ('layer', 'cause'),
   [
     (lambda y: y / jax.lax.pmean(y.std(0), AXIS)[None], 'a statistic'),
-    (lambda y: y - jax.lax.pmean(y, AXIS), 'couples examples'),
-    (lambda y: y - jax.lax.psum(y.mean(0), AXIS)[None], 'a size or a factor'),
+    (lambda y: y - jax.lax.pmean(y, AXIS), 'each example alone'),
   ],
 )
-def test_a_sum_that_is_not_that_of_the_global_batch_warns(layer, cause):
+def test_a_sum_that_is_not_that_of_the_global_batch_is_refused(layer, cause):
   step, args = with_layer(layer)
-  with pytest.warns(UserWarning, match=f'changes the gradient.*{cause}'):
+  with pytest.raises(ValueError, match=f'would change the gradient.*{cause}'):
     step.trace(*args, BATCH)
   assert dsgd.verify(step, *args, BATCH).differences
 

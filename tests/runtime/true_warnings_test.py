@@ -1,4 +1,4 @@
-"""A warning of `wrap_step` claims only what its analysis knows. The referee is `verify`."""
+"""A message of `wrap_step` claims only what its analysis knows. The referee is `verify`."""
 
 import equinox as eqx
 import equinox.internal as eqxi
@@ -84,12 +84,10 @@ def test_a_right_step_gets_no_warning(layer):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('layer', LAYERS)
-def test_the_same_step_with_a_summed_loss_gets_its_warning(layer):
+def test_the_same_step_with_a_summed_loss_is_exact(layer):
   step, *args = program(layer, jnp.sum)
-  with pytest.warns(
-    UserWarning, match='changes the gradient: the loss seems to be a sum'
-  ):
-    step.trace(*args, BATCH)
+  step.trace(*args, BATCH)
+  assert not dsgd.verify(step, *args, BATCH).differences
 
 
 def test_a_mean_of_complex_numbers_divides_by_a_complex_size():
@@ -132,8 +130,7 @@ def test_an_unknown_primitive_on_each_example_hides_nothing():
   step, *args = program(layer)
   step.trace(*args, BATCH)
   step, *args = program(layer, jnp.sum)
-  with pytest.warns(UserWarning, match='seems to be a sum'):
-    step.trace(*args, BATCH)
+  assert not dsgd.verify(step, *args, BATCH).differences
 
 
 def test_clipping_in_a_branch_is_not_claimed():

@@ -214,14 +214,15 @@ def test_a_metric_after_the_update_sees_the_model_of_its_worker():
 
 @slow
 @pytest.mark.parametrize('scale', [1, 1 / len(BATCH)])
-def test_a_loss_that_is_a_sum_warns_also_beside_a_metric_that_is_a_mean(scale):
+def test_a_loss_that_is_a_sum_is_exact_also_beside_a_metric_that_is_a_mean(
+  scale,
+):
   step, *args = wrapped(
     loss=lambda p, x: scale * errors(p, x).sum(),
     more=mean_error,
     metrics='mean',
   )
-  with pytest.warns(UserWarning, match='a sum over the batch.* 4 times'):
-    step.trace(*args, BATCH)
+  assert not dsgd.verify(step, *args, BATCH).differences
 
 
 def in_micro_batches(params, batch):
@@ -353,8 +354,7 @@ def test_nnx_after_split_with_batch_statistics_and_a_learning_rate_in_the_state(
 
   step = jax.jit(EMULATED.wrap_step(step))
   expected_mean = model.layers[0](BATCH).mean(0)
-  with pytest.warns(UserWarning, match='gradient: a statistic'):
-    nnx.update((model, optimizer), step(state, BATCH))
+  nnx.update((model, optimizer), step(state, BATCH))
   assert_close(model.layers[1].mean[...], expected_mean)
   assert optimizer.opt_state.steps[...].tolist() == [1] * W
   assert_close(

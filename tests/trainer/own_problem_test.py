@@ -115,7 +115,7 @@ def test_a_divergence_names_the_field_of_the_learning_rate(tmp_path):
     trainer.run(config, tmp_path)
 
 
-def test_rounds_without_a_mean_warn_and_the_advice_ends_that():
+def test_rounds_without_a_mean_are_refused_and_the_advice_ends_that():
   def rounds(outer):
     spec = {
       'name': 'local_steps',
@@ -125,7 +125,7 @@ def test_rounds_without_a_mean_warn_and_the_advice_ends_that():
     }
     return build.experiment(config_of(algorithm=spec))
 
-  with pytest.warns(UserWarning, match='sends nothing.*mean_over'):
+  with pytest.raises(errors.ConfigError, match='unsent.*mean_over'):
     rounds(sgd := {'name': 'sgd', 'learning_rate': 0.7})
   rounds({'name': 'chain', 'args': [{'name': 'mean_over'}, sgd]})
 

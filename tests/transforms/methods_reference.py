@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jax_dsgd._internal import sketches
 from jax_dsgd.exchange import _block_layout
 from jax_dsgd.transforms._mean import vote
 from jax_dsgd.transforms._methods import recipe, sampling, signs
@@ -95,7 +96,7 @@ def _sums(shapes, samples=512):
 @functools.partial(jax.jit, static_argnums=0)
 def _sketch_of_entries(shapes, draw):
   zeros = [jnp.zeros(x) for x in shapes]
-  return jax.jacrev(sampling.sketch)(zeros, 16, draw)
+  return jax.jacrev(sketches.sketch)(zeros, 16, draw)
 
 
 @functools.cache
@@ -108,7 +109,7 @@ def _sketch(shapes, draw):
 @functools.cache
 def _gate_sums(shape, start):
   """The matrix from a leaf's entries to the 16 sums of its gate."""
-  sums = jax.jacrev(sampling.signed_sums, 1)(
+  sums = jax.jacrev(sketches.signed_sums, 1)(
     16, jnp.zeros(shape), np.uint32(start)
   )
   return np.array(sums).reshape(16, -1).T

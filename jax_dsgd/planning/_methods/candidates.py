@@ -10,6 +10,7 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
+from jax_dsgd.runtime._global_jit.optimizer import REFRESH
 from jax_dsgd.transforms._methods import (
   compressed_updates,
   gate,
@@ -25,7 +26,6 @@ _FOUR_BITS = 4.125
 _SIGN_BITS = 1 + 16 / RECIPE.sign_block
 _VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
 _LARGEST_BITS = 6 / 32 + 32 / 4096
-_REFRESH = 8  # the default of `wrap_optimizer`
 # Float32 copies of the model under `wrap_optimizer`. Local steps keep two fewer without Muon.
 _COPIES = {
   'dense': 0,
@@ -121,7 +121,7 @@ class Candidate(NamedTuple):
     if self.method == 'gossip':
       is_ring = workers <= RECIPE.largest_ring
       degree = min(workers - 1, 2) if is_ring else RECIPE.expander_degree
-      refreshes = int(math.log2(_REFRESH)) + steps // _REFRESH
+      refreshes = int(math.log2(REFRESH)) + steps // REFRESH
       refresh = np.sum(_two_phases(4.25 * one_bit, workers), 0)
       return [Traffic(one_bit + numbers, 1)] * degree + [
         Traffic(*refresh * refreshes / steps)

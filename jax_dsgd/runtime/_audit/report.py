@@ -123,8 +123,9 @@ class Audit:
     synced = _sum((n * ring, when) for n, when, _ in sums)
     if any(synced):
       sent.remarks.append(
-        f'In a step, a device sends up to {sum(synced):,} bytes to synchronize statistics inside '
-        'the loss, as in batch normalization. The ledger does not count them.'
+        f'In a step, a device sends up to {sum(synced):,} bytes in '
+        f'{traffic.noted_chain(program, tags.STATISTIC)} round trips for statistics, norms and '
+        'gathered examples of the global batch. The ledger does not count them.'
       )
     devices = len(worker_of) // workers
     return cls(

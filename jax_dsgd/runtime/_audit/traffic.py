@@ -160,6 +160,13 @@ def noted(program: Program, kind: str) -> list[tuple[int, bool, str]]:
   ]
 
 
+def noted_chain(program: Program, kind: str) -> int:
+  """Returns how many of a lowered program's collectives with a note wait for each other."""
+  return _chain(
+    program, _runs(program, lambda x: tags.read_bytes(kind, x.line) or None)[0]
+  )
+
+
 def _runs(
   program: Program, weight: Callable[[hlo.Instruction], float | None]
 ) -> tuple[list[_Run], list[hlo.Instruction]]:

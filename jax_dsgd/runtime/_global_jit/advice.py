@@ -1,11 +1,11 @@
-"""Tells the user where the workers do not compute what the unwrapped step does."""
+"""Refuses a step in which the workers do not compute what the unwrapped step does."""
 
 from __future__ import annotations
 
 import collections
 import itertools
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -18,9 +18,9 @@ from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
 
 _TEXTS = {
   Reason.COUPLED: (
-    'the code{at} couples examples, as a contrastive loss or a shuffle does, but each worker sees '
-    'only its own 1/{count} of the batch: keep what belongs together in one example, as '
-    'docs/frameworks.md shows for packed graphs, or accept the smaller batch'
+    'the code{at} is not known to treat each example alone, and each worker sees only 1/{count} of '
+    'the batch: mix or shuffle examples before the wrapped step, call jax.lax.all_gather(x, '
+    '{axis!r}, tiled=True) on what the loss compares, or pack graphs as docs/frameworks.md shows'
   ),
   Reason.SIZE: (
     'a size or a factor{at} does not follow the batch, of which each worker sees 1/{count}: '
@@ -29,12 +29,6 @@ _TEXTS = {
   Reason.OPAQUE: (
     'the code{at} cannot be followed: a kernel that draws random numbers needs a seed for each '
     'example, and what passes through a ref is taken for a mean'
-  ),
-  Reason.STATISTIC: (
-    "a statistic{at} is that of one worker's examples: if it is batch normalization, synchronize "
-    "it with {axis!r} in the layer's axis_name, for two to four more round trips per layer and "
-    'step; if it is the norm or clipping of a gradient, accept that, and name such a result in '
-    'metrics='
   ),
   Reason.CLIPPED: (
     "the backward pass{at} clips cotangents, which are {count} times larger on a worker's part of "
@@ -48,9 +42,14 @@ _TEXTS = {
     'the code{at} depends on the positions of examples, which start anew on each worker: pass '
     'such values in the batch'
   ),
-  Reason.SUMMED: (
-    'the loss seems to be a sum over the batch, so the mean over workers is {count} times smaller '
-    'than your gradient: divide by the size of the batch'
+  Reason.GRADIENT: (
+    'the code{at} needs the mean gradient, of which workers know only the norm: move a clipping by '
+    'value, or SAM, into the optimizer inside the method'
+  ),
+  Reason.STATISTIC: (
+    'a statistic{at} cannot cover the global batch, as it is too large, or inside a shard_map or a '
+    "branch or loop that depends on the batch: compute it outside, or keep each worker's own with "
+    'local_statistics=True'
   ),
   Reason.UNKNOWN: 'the analysis cannot follow the step{at}',
 }
@@ -66,49 +65,52 @@ def text_of(cause: Cause, workers: WorkerAxis) -> str:
 def of_gradient(traces: Traces, fact: Fact) -> Cause:
   """Returns why the mean of the workers' gradients of a leaf is not the unwrapped gradient."""
   cause = min([fact.cause, *traces.found])
-  if not cause and fact.degrees - {0}:
-    cause = Cause(Reason.SUMMED if 1 in fact.degrees else Reason.SIZE)
+  if fact.degrees - {0} and cause.reason >= Reason.STATISTIC:
+    cause = Cause(Reason.SIZE, cause.line)
   return fact.doubted(cause)
 
 
-def warn(traces: Traces) -> None:
-  """Warns once of each reason, with the results that it changes. Refuses reversed updates."""
+def check(traces: Traces) -> None:
+  """Raises for the first change that the user has not accepted. Warns of what cannot be known."""
   if changed := list(misapplied(traces)):
-    eqn, *_, term = min(changed, key=lambda x: x[-1].factor)
-    if _cannot_train(eqn, term.factor):
-      raise ValueError(f'wrap_step: {factors.text_of(term)}')
-    warnings.warn(f'wrap_step: {factors.text_of(term)}', stacklevel=4)
-  names, causes = collections.defaultdict(dict), {}
-  found = []
-  for fact in itertools.chain(*traces.examples.gradients.values()):
-    found.append(('the gradient', of_gradient(traces, fact)))
-    # A user who accepts batch normalization must still learn of a summed loss.
-    if 1 in fact.degrees and fact.cause.reason == Reason.STATISTIC:
-      found.append(('the gradient', fact.doubted(Cause(Reason.SUMMED))))
-  for i, plan in traces.plans.items():
-    if not (plan.is_declared and plan.cause.reason == Reason.STATISTIC):
-      name = f'the result {traces.whole.results.names[i]!r}'
-      found.append((name, traces.results[i].doubted(plan.cause)))
-  for x in traces.examples.guards.decisions.values():
-    if not results.declared_for(x.argument, traces.patterns):
-      found.append((name_of(x), x.fact.doubted(x.fact.error)))
-  for name, cause in found:
-    if cause and traces.workers.count > 1:
-      names[cause.reason][name] = causes.setdefault(cause.reason, cause)
-  for reason, cause in causes.items():
-    verb = 'may change' if reason == Reason.UNKNOWN else 'changes'
-    warnings.warn(
-      f'wrap_step {verb} {_listed(list(names[reason]))}: {text_of(cause, traces.workers)}. '
-      'dsgd.verify measures the difference',
-      stacklevel=4,
-    )
+    term = min((x[-1] for x in changed), key=lambda x: x.factor)
+    raise ValueError(f'wrap_step: {factors.text_of(term)}')
   if stale := _stale_copies(traces):
     warnings.warn(
-      f'wrap_step: {_listed(stale)} will follow stale parameters, which change only with a round '
-      "or a refresh: update an EMA or a target network from the optimizer's mean_model, or "
-      'accept the lag',
+      f'wrap_step: {stale[0]} will follow stale parameters, which change only with a round or a '
+      "refresh: update an EMA or a target network from the optimizer's mean_model, or accept the "
+      'lag',
       stacklevel=4,
     )
+  options = traces.options
+  accepted = {Reason.NONE, *[Reason.STATISTIC] * options.local_statistics}
+  found = [x for x in _changes(traces) if x[1].reason not in accepted]
+  if not (found and options.exact and traces.workers.count > 1):
+    return
+  name, cause, remedy = min(found, key=lambda x: x[1].reason == Reason.UNKNOWN)
+  text = f'{name}: {text_of(cause, traces.workers)}'
+  vouch = 'dsgd.verify finds no difference, pass exact=False'
+  if cause.reason != Reason.UNKNOWN:
+    raise ValueError(f'wrap_step would change {text}.{remedy} If {vouch}')
+  warnings.warn(f'wrap_step may change {text}. If {vouch}', stacklevel=4)
+
+
+def _changes(traces: Traces) -> Iterator[tuple[str, Cause, str]]:
+  """Yields the name and the cause of each value that may differ, and a further remedy."""
+  for fact in itertools.chain(*traces.examples.gradients.values()):
+    yield 'the gradient', of_gradient(traces, fact), ''
+  for x in traces.examples.guards.decisions.values():
+    if not results.declared_for(x.argument, traces.options.patterns):
+      yield name_of(x), x.fact.doubted(x.fact.error), ''
+  for i, plan in traces.plans.items():
+    if not plan.is_declared:
+      name = traces.whole.results.names[i]
+      remedy = f" To combine the workers' own values, pass metrics={{{name!r}: 'mean'}}."
+      yield (
+        f'the result {name!r}',
+        traces.results[i].doubted(plan.cause),
+        remedy,
+      )
 
 
 def name_of(decision: Decision) -> str:
@@ -161,19 +163,6 @@ def misapplied(
         yield eqn, leaf, None, term._replace(factor=1)
 
 
-def _cannot_train(marker: Any, factor: float) -> bool:
-  """Whether the workers go far uphill before the parameters, which go downhill, reach them.
-
-  Short rounds and `delay=1` still train, and so do longer rounds with a factor near -1.
-  """
-  if factor >= 0:
-    return False
-  wrapped = marker.params['optimizer']
-  if (kind := wrapped.kind(_types(marker))).follows_anchor:
-    return kind.period >= 4 and factor > -0.2
-  return wrapped.refresh >= 4
-
-
 def _types(marker: Any) -> Any:
   return jax.tree.map(lambda v: v.aval, operands_of(marker).like)
 
@@ -199,8 +188,3 @@ def _stale_copies(traces: Traces) -> list[str]:
     if counts[outputs[i].aval.shape] > shapes[outputs[i].aval.shape] > 0
     and traces.results[i].bits & facts.OTHER
   ]
-
-
-def _listed(names: Sequence[str]) -> str:
-  more = [f'{len(names) - 2} more'] if len(names) > 3 else names[2:]
-  return ' and '.join([*names[:2], *more])

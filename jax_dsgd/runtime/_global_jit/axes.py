@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any
 
@@ -13,7 +12,6 @@ from jax_dsgd._internal import jaxprs
 IRREGULAR = -1
 CUTS = ('slice', 'split', 'dynamic_slice', 'unstack')
 
-_ALONG = ('cum', 'sort', 'rev', 'top_k')  # the beginnings of names
 _PICKS = (*CUTS, 'gather', 'argmax', 'argmin')
 _REDUCTIONS = {
   **dict.fromkeys(
@@ -37,15 +35,6 @@ def axis_of(atom: Any, twin: Any, count: int) -> int | None:
   if len(axes) == 1 and whole[axes[0]] == count * own[axes[0]]:
     return axes[0]
   return IRREGULAR if axes else None
-
-
-def mixes(eqn: Any, before: Sequence[int | None]) -> bool:
-  """Whether an operation sorts, reverses or accumulates along these axes of its operands."""
-  if not eqn.primitive.name.startswith(_ALONG):
-    return False
-  along = map(eqn.params.get, ('axis', 'dimension'))
-  along = {*along, *eqn.params.get('dimensions', ())} - {None}
-  return not along.isdisjoint(before)
 
 
 def reduction_of(eqn: Any, is_backward: bool) -> str | None:
@@ -79,13 +68,23 @@ def indexed(eqn: Any) -> tuple[int, ...]:
   return getattr(numbers, 'scatter_dims_to_operand_dims', gathered)
 
 
+def leading(eqn: Any, shape: tuple[int, ...], axis: int) -> tuple[int, ...]:
+  """Returns an operand's shape up to its axis of examples. A reshape may first transpose it."""
+  order = eqn.primitive.name == 'reshape' and eqn.params['dimensions']
+  if order and axis != IRREGULAR:
+    return tuple(shape[i] for i in order[: order.index(axis) + 1])
+  return shape[: axis + 1]
+
+
 def blocks(eqn: Any, old: tuple[int, ...], new: tuple[int, ...]) -> Fraction:
   """Returns the factor of `Fact.blocks`, from two shapes that end with the axis of examples."""
   name = eqn.primitive.name
   if name == 'reshape':
     return Fraction(math.prod(old[:-1]), math.prod(new[:-1]))
   strides = eqn.params.get('strides') or (1,) * len(old)
-  if name in (*CUTS, 'concatenate', 'pad') and strides[len(old) - 1] == 1:
+  if (
+    name in (*CUTS, 'concatenate', 'pad', 'tile') and strides[len(old) - 1] == 1
+  ):
     return Fraction(new[-1], old[-1])
   return Fraction(1)
 

@@ -16,7 +16,6 @@ from jax_dsgd.runtime._global_jit.rules import Context, Rule
 Pair = tuple[Any, ...]
 
 _LARGEST_RANK = 8
-_LARGEST_FLOATS = (240, 448, 57344, 65504)  # of the float8 types and of float16
 
 
 class Constants:
@@ -42,12 +41,12 @@ class Constants:
       fact = self._fact(eqn, own, whole)
       if not isinstance(twin, core.Literal) or np.ndim(whole):
         fact = fact.local()
-      elif eqn and self._context.runs_backward(eqn) and _saturates(eqn, whole):
-        fact = facts.ZERO
     if axes.axis_of(atom, twin, self._context.count) is not None:
       return fact.changed(facts.EXAMPLES | facts.AXIS)
     if fact.bits & facts.AXIS and twin is not atom:
-      return fact.summed().local()  # JAX left out a sum over one example.
+      # JAX left out a sum over one example.
+      is_backward = bool(eqn) and self._context.runs_backward(eqn)
+      return fact.summed().changed(facts.GRADIENT * is_backward).local()
     return fact
 
   def folded(self, eqn: Any, twin: Any) -> tuple[Fact, Rule] | None:
@@ -82,15 +81,6 @@ class Constants:
     if reason != Reason.NONE:
       fact = fact._replace(cause=self._context.cause(reason, eqn))
     return fact.local() if self._context.is_alone else fact
-
-
-def _saturates(eqn: Any, bound: Any) -> bool:
-  """Whether a bound only keeps a value inside the range of a narrow float."""
-  name = eqn.params.get('name', eqn.primitive.name)
-  return (
-    name in ('clip', 'clamp', 'max', 'min')
-    and abs(float(bound)) in _LARGEST_FLOATS
-  )
 
 
 def _is_shape(own: Any, whole: Any) -> bool:

@@ -15,10 +15,12 @@ from jax_dsgd._internal import dataflow, jaxprs
 from jax_dsgd.runtime._global_jit import (
   axes,
   facts,
-  global_divisors,
   match_equations,
+  mixing,
+  norms,
   optimizer,
   ranks,
+  sharing,
   sqrt_rules,
 )
 from jax_dsgd.runtime._global_jit.constants import Constants
@@ -32,7 +34,10 @@ ENTERED = (
   'custom_partitioning',
   'xla_metadata_call',
 )
-LARGEST_SUM = 1 << 14  # entries that a smaller result may all-reduce
+GATHERS = (
+  'all_gather',
+  'reduce_scatter',
+)  # The second is the transpose of the first.
 
 _DRAWS = ('random_bits', 'random_gamma')
 _OWN = facts.BATCH | facts.ROWS
@@ -65,6 +70,10 @@ class Examples(dataflow.Analysis[Fact]):
     self._context = context
     self._is_backward, self._cause = context.runs_backward, context.cause
     self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
+    sums = (x for x in part.jaxpr.eqns if x.primitive.name == 'psum')
+    self._summed = {
+      id(x.invars[0]) for x in sums if {*x.params['axes']} & {*context.axes}
+    }
 
     # JAX leaves out a cut that takes all of a worker's examples.
     paired = {*self.twins, *self.twins.values()}
@@ -143,11 +152,14 @@ class Examples(dataflow.Analysis[Fact]):
 
     # Whether the programs of a branch or a loop may communicate shows only afterward.
     is_alone = name not in ENTERED and jaxprs.is_call(eqn)
+    meets = self._meets_examples(eqn, operands)
     while True:
-      rule = self.rules[eqn] = Rule(shares=dict(decided), is_alone=is_alone)
-      shared = [self._share(eqn, i, operands) for i in range(len(operands))]
-      if name == 'scan' and twin.params['length'] != eqn.params['length']:
-        results = self._loop_over_examples(eqn, shared)
+      rule = self.rules[eqn] = Rule(
+        shares=dict(decided), is_call=name in ENTERED, is_alone=is_alone
+      )
+      shared = sharing.shared(eqn, operands, meets, rule, self._context)
+      if name == 'scan':
+        results = self._loop(eqn, shared)
       else:
         results = super().equation(eqn, shared)
         rule.results = tuple(results)
@@ -172,11 +184,59 @@ class Examples(dataflow.Analysis[Fact]):
       return [operands[0].changed(drop=facts.EXAMPLES | facts.AXIS).local()]
     before = list(map(self._axis, eqn.invars, twin.invars))
     after = list(map(self._axis, eqn.outvars, twin.outvars))
-    if self._context.axes and self._sums_over_workers(eqn):
-      return [self._over_workers(eqn, operands[0], before[0], after[0])]
-    operands = self._with_own_positions(eqn, operands, before, after)
-    fact, reason = facts.of_operation(eqn, operands, self._is_backward(eqn))
-    # Any primitive is taken to treat each example alone, and to be linear in its cotangents.
+    if self._context.axes and self._is_over_workers(eqn):
+      rule = self._gathered if name in GATHERS else self._over_workers
+      return [rule(eqn, operands[0], before[0], after[0])]
+    operands = self._with_estimate(
+      eqn, self._with_own_positions(eqn, operands, before, after)
+    )
+    fact, reason = self._of_operation(eqn, operands, before, after)
+
+    is_opaque = bool(eqn.effects) or (
+      name != 'scatter-add' and any(jaxprs.inner(eqn))
+    )
+    results = []
+    for i, axis in enumerate(after):
+      result = fact
+      if axis is not None:
+        result = self._with_axis(eqn, fact, before, i, axis)
+      elif any(x is not None for x in before):
+        result = self._reduced(eqn, fact, operands, i)
+      result = ranks.of_result(eqn, i, result, operands, before)
+      if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
+        kind = facts.of_sum(result, self._is_backward(eqn))
+        result = result.noting(self._cause(kind, eqn))
+        result = result.changed(
+          drop=facts.SUM | facts.GRADIENT | facts.FINISHED | facts.LARGE
+        )
+      if reason != Reason.NONE:
+        result = result.noting(self._cause(reason, eqn))
+      result = sqrt_rules.of_result(eqn, operands, result, (self, eqn))
+      is_costly = axis is not None and name in jaxprs.PRODUCTS
+      results.append(self._kept(eqn, result, is_costly or is_opaque))
+    return results
+
+  def _of_operation(
+    self, eqn: Any, operands: list[Fact], before: list[Any], after: list[Any]
+  ) -> tuple[Fact, Reason]:
+    """Returns what all results of an operation have in common; see `facts.of_operation`."""
+    name, is_backward = eqn.primitive.name, self._is_backward(eqn)
+    fact, reason = facts.of_operation(eqn, operands, is_backward)
+    fact = fact._replace(span=mixing.span_of(eqn, operands, self._made_by))
+    if fact.bits & facts.GRADIENT and not (is_backward or name == 'add_any'):
+      fact = fact.changed(facts.FINISHED)
+    if not is_backward and mixing.are_misaligned(eqn, operands, before):
+      fact = self._coupled(eqn, fact)
+    if mixing.is_unlisted(eqn, self.twins.get(eqn, eqn), before):
+      if not name.endswith(('callback', 'pallas_call')):
+        fact = self._coupled(eqn, fact)
+      elif (
+        not self._context.is_alone
+      ):  # A `shard_map` gives a kernel only one device's examples.
+        fact = fact.wrong(self._cause(Reason.UNKNOWN, eqn))
+
+    # Another library's primitive is taken to treat each example alone, and to be linear in its
+    # cotangents.
     is_plain = any(x is not None for x in before) == (None not in after)
     is_plain &= reason == Reason.NONE and all(x.degrees for x in operands)
     is_known = is_plain or facts.is_known(eqn.params.get('prim', eqn.primitive))
@@ -193,47 +253,32 @@ class Examples(dataflow.Analysis[Fact]):
       fact = Fact(facts.BATCH | facts.UNEQUAL).wrong(
         self._cause(Reason.OPAQUE, eqn)
       )
+    return fact, reason
 
-    is_opaque = bool(eqn.effects) or (
-      name != 'scatter-add' and any(jaxprs.inner(eqn))
-    )
-    results = []
-    for i, axis in enumerate(after):
-      result = fact
-      if axis is not None:
-        result = self._with_axis(eqn, fact, before, i, axis)
-      elif any(x is not None for x in before):
-        result = self._reduced(eqn, fact, operands, i)
-      result = ranks.of_result(eqn, i, result, operands, before)
-      if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
-        result, reason = result.changed(drop=facts.SUM), Reason.STATISTIC
-      if reason != Reason.NONE and not result.cause:
-        result = result._replace(cause=self._cause(reason, eqn))
-      result = sqrt_rules.of_result(eqn, operands, result, (self, eqn))
-      is_costly = axis is not None and name in jaxprs.PRODUCTS
-      results.append(self._kept(eqn, result, is_costly or is_opaque))
-    return results
-
-  def _share(self, eqn: Any, i: int, operands: list[Fact]) -> Fact:
-    """Lets the workers use a global divisor or scalar that does not depend on the parameters."""
-    fact, rule = operands[i], self.rules[eqn]
-    if not global_divisors.is_possible(eqn, i, fact):
-      return fact
+  def _meets_examples(self, eqn: Any, operands: list[Fact]) -> bool:
+    """Whether an equation reads examples, or gives its results an axis for them."""
     twin = eqn if any(jaxprs.inner(eqn)) else self.twins.get(eqn, eqn)
-    gets_axis = set(map(self._axis, eqn.outvars, twin.outvars)) - {None}
-    is_needed = eqn.primitive.name not in ENTERED and (
-      gets_axis
-      or global_divisors.is_due(eqn, i, operands, self._is_backward(eqn))
+    if not self._summed.isdisjoint(map(id, eqn.outvars)):
+      return False  # The step's own `psum` follows.
+    # A running total is no statistic.
+    is_total = (
+      eqn.primitive.name == 'scatter-add' and not operands[0].bits & facts.AXIS
     )
-    is_scalar = _size(eqn.invars[i]) == 1 and (is_needed or rule.is_alone)
-    if not is_scalar and not global_divisors.is_divisor(eqn, i):
-      return fact
-    degree = rule.shares[i] = fact.degree
-    if fact.blocks.denominator > 1:
-      fact = fact.wrong(self._cause(Reason.REGROUPED, eqn))
-    return fact.changed(drop=facts.SUM | facts.ROUNDED)._replace(
-      degrees=frozenset({degree}), cause=fact.error
+    found = set(map(self._axis, eqn.outvars, twin.outvars)) - {None}
+    return bool(found) or (
+      not is_total and any(x.bits & facts.EXAMPLES for x in operands)
     )
+
+  def _with_estimate(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Lets a root of the gradients' squares be the norm of their mean."""
+    can_send = not self._context.is_alone and self._context.count > 1
+    if can_send and operands and operands[0].bits & facts.GRADIENT:
+      gradients = norms.gradients_of(eqn, self._made_by)
+      if square := norms.of_estimate(self.read(gradients)):
+        self.rules[eqn].gradients = gradients
+        self._context.estimates.add(eqn)
+        return [square._replace(degrees=operands[0].degrees), *operands[1:]]
+    return operands
 
   def _with_own_positions(
     self, eqn: Any, operands: list[Fact], before: list[Any], after: list[Any]
@@ -253,12 +298,13 @@ class Examples(dataflow.Analysis[Fact]):
         f'cannot differ between workers: draw them outside, at {self._context.line}'
       )
     is_along = bool(indexed) and before[0] in indexed
-    # An index that wraps around, as in `(i + 1) % n`, is that of another example.
-    is_own = is_along and not operands[i].bits & facts.ROUNDED
+    is_own = (
+      is_along and operands[i].span == eqn.invars[0].aval.shape[before[0]]
+    )
     operands = list(operands)
     if is_position and (is_own or name in _DRAWS):
-      dropped = facts.GLOBAL | facts.LOST | facts.RANK
-      operands[i] = Fact(operands[i].bits & ~dropped)
+      dropped = facts.GLOBAL | facts.LOST | facts.RANK | facts.UNSCALED
+      operands[i] = Fact(operands[i].bits & ~dropped, blocks=operands[i].blocks)
     elif is_along and operands[i].error.reason != Reason.COUPLED:
       operands[i] = operands[i].wrong(self._cause(Reason.COUPLED, eqn))
     return operands
@@ -272,14 +318,18 @@ class Examples(dataflow.Analysis[Fact]):
     if is_filled and not fact.bits and all(_size(x) == 1 for x in eqn.invars):
       return fact  # It may stand in for another branch's residual, and have the wrong twin.
     fact = fact.changed(facts.EXAMPLES | facts.AXIS)
-    if axes.mixes(eqn, before):
-      return self._coupled(eqn, fact)
+    is_forward = not self._is_backward(eqn)
     if axis == axes.IRREGULAR:
       ratio = _size(self.twins[eqn].outvars[i]) / max(math.prod(shape), 1)
       is_square = ratio == self._context.count**2
-      return self._coupled(
-        eqn, fact, Reason.COUPLED if is_square else Reason.SIZE
-      )
+      reason = Reason.COUPLED if is_square else Reason.SIZE
+      return self._coupled(eqn, fact.changed(facts.UNSCALED), reason)
+    if mixing.mixes(eqn, before):
+      return self._coupled(eqn, fact)
+    if name.startswith('scatter') and before[2] is None and not is_forward:
+      fact = fact.changed(
+        facts.UNSCALED
+      )  # The cotangent of some examples that were picked
     sources = [
       x for x in zip(eqn.invars, before, strict=True) if x[1] is not None
     ]
@@ -288,22 +338,31 @@ class Examples(dataflow.Analysis[Fact]):
       is_even |= name == 'tile' and eqn.invars[0].aval.shape[axis] == 1
       if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
         return fact
+      fact = (
+        fact._replace(span=shape[axis])
+        if name == 'iota'
+        else fact.changed(facts.UNSCALED)
+      )
       return fact.changed(facts.RANK).wrong(self._cause(Reason.POSITION, eqn))
 
     operand, at = sources[0]
-    old, new = operand.aval.shape[: at + 1], shape[: axis + 1]
+    old, new = axes.leading(eqn, operand.aval.shape, at), shape[: axis + 1]
     if at == axes.IRREGULAR or 0 in (*old, *new):
       return fact
-    is_forward = not self._is_backward(eqn)
+    result = fact
     if name == 'reshape' or is_forward:
-      fact = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
-    is_cut = name in axes.CUTS and old != new and is_forward
-    if is_cut and fact.blocks.denominator > 1:
-      fact = self._coupled(eqn, fact)
+      result = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
+    if name == 'reshape' and result.blocks != fact.blocks:
+      is_grouped = result.blocks.denominator > fact.blocks.denominator
+      result = result.changed(facts.GROUPED * is_grouped, facts.GROUPED)
+    if is_forward and not mixing.keeps_order(
+      eqn, fact, result, before, i, axis
+    ):
+      result = self._coupled(eqn, result)
       # The gradient of a linear loss would not show it.
-      if fact.bits & facts.PARAMS:
-        self._context.found.add(fact.error)
-    return fact
+      if result.bits & facts.PARAMS and name in axes.CUTS:
+        self._context.found.add(result.error)
+    return result
 
   def _reduced(
     self, eqn: Any, fact: Fact, operands: list[Fact], i: int
@@ -313,15 +372,19 @@ class Examples(dataflow.Analysis[Fact]):
     reduction = axes.reduction_of(eqn, self._is_backward(eqn))
     if reduction is None:
       reason = Reason.SIZE if name in axes.CUTS else Reason.COUPLED
-      return self._coupled(eqn, fact.summed(), reason).local()
+      return self._coupled(
+        eqn, fact.summed().changed(facts.UNSCALED), reason
+      ).local()
+    if self._is_backward(eqn):
+      fact = fact.changed(facts.GRADIENT)
     if name == 'scatter-add':
       increment = fact._replace(degrees=operands[2].degrees)
       return self._total(eqn, i, increment, (0, operands[0]))
     if reduction == 'sum':
       return self._total(eqn, i, fact)
     total = self._total(eqn, i, fact, reduction=reduction)
-    cause = fact.cause or self._cause(Reason.STATISTIC, eqn)
-    return total._replace(degrees=fact.degrees, cause=cause)
+    cause = self._cause(facts.of_sum(fact), eqn)
+    return total._replace(degrees=fact.degrees).noting(cause)
 
   def _total(
     self,
@@ -333,26 +396,44 @@ class Examples(dataflow.Analysis[Fact]):
   ) -> Fact:
     """Returns the fact of a reduction over the examples, and gives it a global value."""
     rule = self.rules[eqn]
-    large = facts.LARGE if _size(eqn.outvars[i]) > LARGEST_SUM else 0
+    large = facts.LARGE if _size(eqn.outvars[i]) > sharing.LARGEST_SUM else 0
     total = fact.summed().changed(facts.GLOBAL | large, facts.UNEQUAL)
     if start is not None:
       total, rule.starts[i] = facts.join([total, start[1]]), start[0]
     rule.reductions[i] = reduction
     return self._kept(eqn, total)
 
-  def _sums_over_workers(self, eqn: Any) -> bool:
-    """Whether an equation is a `psum` over the workers. Refuses any other use of their axis."""
+  def _is_over_workers(self, eqn: Any) -> bool:
+    """Whether an equation sums or gathers over the workers. Refuses any other use of their axis."""
     names = jax.tree.leaves([eqn.params.get(x) for x in ('axes', 'axis_name')])
     used = [x in names for x in self._context.axes]
-    is_sum = eqn.primitive.name == 'psum' and not self._context.is_alone
-    is_sum &= all(used) and not eqn.params.get('axis_index_groups')
-    if any(used) and not is_sum:
+    is_known = eqn.primitive.name == 'psum' and all(used)
+    if eqn.primitive.name in GATHERS:
+      is_known = tuple(names) == self._context.axes and eqn.params['tiled']
+    is_known &= not (
+      self._context.is_alone or eqn.params.get('axis_index_groups')
+    )
+    if any(used) and not is_known:
       raise ValueError(
-        "wrap_step: the step may use the workers' axis only in a psum or pmean over all workers, "
-        'outside of a shard_map, and of branches and loops that depend on the batch, got the '
-        f'{eqn.primitive.name} at {facts.line_of(eqn) or self._context.line}'
+        "wrap_step: the step may use the workers' axis only in a psum, pmean or tiled all_gather "
+        'over all workers, outside of a shard_map, and of branches and loops that depend on the '
+        f'batch, got the {eqn.primitive.name} at {facts.line_of(eqn) or self._context.line}'
       )
-    return is_sum
+    return is_known
+
+  def _gathered(self, eqn: Any, fact: Fact, old: Any, new: Any) -> Fact:
+    """Returns the fact of an `all_gather` of the examples, or of its transpose."""
+    each = facts.EXAMPLES | facts.AXIS | facts.UNEQUAL
+    if (
+      eqn.primitive.name == 'reduce_scatter'
+    ):  # It adds what would have to be averaged.
+      degrees = frozenset(x - 1 for x in fact.degrees)
+      fact = fact.changed(each, facts.SUM | facts.GRADIENT | facts.LARGE)
+      return fact._replace(degrees=degrees).local()
+    is_in_order = old == eqn.params['all_gather_dimension'] and fact.blocks == 1
+    if self._context.count > 1 and (new is not None or not is_in_order):
+      return self._coupled(eqn, fact)
+    return fact.changed(drop=each | facts.ORDERED).local()
 
   def _over_workers(self, eqn: Any, fact: Fact, old: Any, new: Any) -> Fact:
     """Returns the fact of a `psum` over the workers, from its axis of examples on both sides."""
@@ -369,11 +450,30 @@ class Examples(dataflow.Analysis[Fact]):
 
     # The global batch has one worker, so the degree falls. The divisor of a `pmean` restores it.
     degrees = frozenset(max(x - 1, -4) for x in fact.degrees)
-    fact = fact.changed(drop=facts.SUM | facts.LOST | facts.UNEQUAL)
+    fact = fact.changed(
+      drop=facts.SUM | facts.LOST | facts.UNEQUAL | facts.GRADIENT
+    )
     fact = fact._replace(degrees=degrees, error=fact.cause)
     rule.summed = fact.degree
     is_lost = len(degrees) > 1 or new is not None
     return self._kept(eqn, fact.changed(facts.GLOBAL), is_lost)
+
+  def _loop(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of a `scan`. One over micro-batches must not carry examples along."""
+    if self.twins.get(eqn, eqn).params['length'] != eqn.params['length']:
+      return self._loop_over_examples(eqn, operands)
+    constants, start, xs = jaxprs.scan_operands(eqn, operands)
+    grouped = facts.join(xs).bits & facts.GROUPED
+    xs = [x.changed(drop=grouped) for x in xs]
+    results = super().equation(eqn, constants + start + xs)
+    self.rules[eqn].results = tuple(results)
+    for i, x in enumerate(results):
+      if grouped and x.bits & facts.AXIS and x.blocks.denominator > 1:
+        is_carried = i < len(start) and not self._is_backward(eqn)
+        results[i] = self._coupled(eqn, x) if is_carried else x.changed(grouped)
+        if is_carried and x.bits & facts.PARAMS:
+          self._context.found.add(results[i].error)
+    return results
 
   def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""
@@ -397,10 +497,10 @@ class Examples(dataflow.Analysis[Fact]):
 
   def _of_update(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of the updates and the new state, and keeps those of the gradients."""
-    grads, state, *_ = eqn.params['structure'].unflatten(range(len(operands)))
+    _, state, *_ = eqn.params['structure'].unflatten(range(len(operands)))
     unequal = facts.UNEQUAL if self._context.has_own_models else 0
     update = Fact(facts.UPDATES | facts.PARAMS | unequal)
-    self.gradients[eqn] = [operands[i] for i in jax.tree.leaves(grads)]
+    self.gradients[eqn] = [operands[i] for i in optimizer.gradient_places(eqn)]
     rows = [
       Fact(operands[i].bits | facts.NEW_STATE) for i in jax.tree.leaves(state)
     ]
@@ -408,7 +508,9 @@ class Examples(dataflow.Analysis[Fact]):
 
   def _kept(self, eqn: Any, fact: Fact, is_costly: bool = False) -> Fact:
     """Drops the global value of a gradient, and any that cannot be had cheaply."""
-    is_gradient = fact.bits & facts.PARAMS and self._is_backward(eqn)
+    is_gradient = fact.bits & (
+      facts.PARAMS | facts.GRADIENT
+    ) and self._is_backward(eqn)
     is_dropped = is_gradient or is_costly or self._context.is_alone
     return fact.local() if is_dropped or not fact.has_global else fact
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import operator
-import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -200,13 +199,10 @@ def check_chain(jaxpr: Any, count: int, line: str) -> None:
   added = (x._replace(weights=x.weights + 1) for x in results)
   if factors := [x.factor for x in added if x.is_changed]:
     verb = 'reverses' if min(factors) < 0 else 'scales'
-    message = (
+    raise ValueError(
       f'wrap_optimizer: the chain at {line} {verb} the updates of {_METHODS}, and so also the pull '
       f'toward the other workers: {_REMEDY}'
     )
-    if min(factors) < 0:
-      raise ValueError(message)
-    warnings.warn(message, stacklevel=2)
 
 
 def _is_condition(x: Any) -> bool:

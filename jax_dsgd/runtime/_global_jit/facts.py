@@ -6,6 +6,7 @@ has degree 1, and a mean degree 0.
 
 A small sum or maximum also has a *global value*, which is reduced over the workers.
 What follows from it is computed a second time, with the constants of the global batch.
+Where such a statistic meets the examples again, the workers use that value; see `sharing`.
 """
 
 from __future__ import annotations
@@ -44,6 +45,19 @@ AVERAGED = (
   1 << 15
 )  # Its global value follows from a mean of the workers'; see `guards`.
 NEW_STATE = 1 << 16  # It follows from the state that `update` returns.
+GRADIENT = 1 << 17  # It follows from a sum in a backward pass.
+FINISHED = (
+  1 << 18
+)  # That pass has ended, so the sum is no cotangent of a statistic.
+ORDERED = (
+  1 << 19
+)  # Its axis of examples has their data, in the order of `blocks`.
+GROUPED = (
+  1 << 20
+)  # An earlier axis runs over parts of the batch, as after `reshape(2, -1)`.
+UNSCALED = (
+  1 << 21
+)  # It follows from code that picks or pairs examples, so its degree is a guess.
 
 PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
 
@@ -68,9 +82,17 @@ INDEXED = {
 # Equinox marks values, and reduces flags over the examples only to skip work or raise an error.
 MARKS = {'nonbatchable', 'nondifferentiable_backward', 'nontraceable'}
 FLAGS = {'unvmap_all', 'unvmap_any', 'unvmap_max'}
-_HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
+HOMOGENEOUS = {'abs', 'clamp', 'max', 'min', 'reduce_max', 'reduce_min'}
 _ROUNDINGS = {'ceil', 'floor', 'round'}
-_COMPARISONS = {'eq', 'ge', 'gt', 'is_finite', 'le', 'lt', 'ne'}
+COMPARISONS = {'eq', 'ge', 'gt', 'is_finite', 'le', 'lt', 'ne'}
+# Entrywise functions that are neither linear nor homogeneous
+NONLINEAR = {
+  *'acos acosh asin asinh atan atan2 atanh bessel_i0e bessel_i1e cbrt cos cosh digamma'.split(),
+  *'erf erf_inv erfc exp exp2 expm1 igamma igamma_grad_a igammac integer_pow lgamma'.split(),
+  *'log log1p logistic nextafter polygamma pow regularized_incomplete_beta rem rsqrt'.split(),
+  *'sin sinh sqrt square tan tanh zeta'.split(),
+  *_ROUNDINGS,
+}
 _LIBRARIES = ('jax', 'jax_dsgd', 'optax', 'flax', 'equinox', 'contextlib')
 
 
@@ -80,11 +102,11 @@ class Reason(enum.IntEnum):
   COUPLED = enum.auto()
   SIZE = enum.auto()
   OPAQUE = enum.auto()
-  STATISTIC = enum.auto()
   CLIPPED = enum.auto()
   REGROUPED = enum.auto()
   POSITION = enum.auto()
-  SUMMED = enum.auto()
+  GRADIENT = enum.auto()
+  STATISTIC = enum.auto()
   UNKNOWN = enum.auto()
   NONE = enum.auto()
 
@@ -111,6 +133,7 @@ class Fact(NamedTuple):
     error: why its global value is not the unwrapped one; without one, the same as `cause`.
     root: a `sqrt_rules.Root`, if it is one.
     doubt: the line after which all this is a guess, as at another library's primitive.
+    span: if it holds the plain positions of examples, the length that they index; else 0.
   """
 
   bits: int = 0
@@ -120,6 +143,7 @@ class Fact(NamedTuple):
   error: Cause = Cause()
   root: Any = None
   doubt: Cause = Cause()
+  span: int = 0
 
   @property
   def degree(self) -> int:
@@ -145,6 +169,12 @@ class Fact(NamedTuple):
       cause=min(self.cause, cause), error=min(self.error, cause)
     )
 
+  def noting(self, cause: Cause) -> Fact:
+    """Returns it with a cause that spares the global value, unless it has a graver one."""
+    return (
+      self._replace(cause=cause) if cause.reason < self.cause.reason else self
+    )
+
   def local(self) -> Fact:
     """Returns it without a global value."""
     is_lost = self.bits & SUM or self.degrees - {0}
@@ -154,7 +184,7 @@ class Fact(NamedTuple):
   def summed(self) -> Fact:
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
-    fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED)
+    fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED | ORDERED | GROUPED)
     return fact._replace(degrees=degrees)
 
 
@@ -163,7 +193,7 @@ ZERO = Fact(degrees=frozenset())
 
 def join(facts: Sequence[Fact]) -> Fact:
   """Returns the fact of a sum of values, or of any of them."""
-  bits, degrees, blocks, causes, errors, _, doubts = zip(
+  bits, degrees, blocks, causes, errors, _, doubts, spans = zip(
     *facts or [Fact()], strict=True
   )
   return Fact(
@@ -173,6 +203,7 @@ def join(facts: Sequence[Fact]) -> Fact:
     cause=min(causes),
     error=min(errors),
     doubt=min(doubts),
+    span=min(filter(None, spans), default=0),
   )
 
 
@@ -194,7 +225,7 @@ def of_operation(
     is_linear = not (sums[1] if name == 'div' else all(sums))
   elif (power := _power(eqn, fact)) is not None:
     degrees, is_linear = {int(power * fact.degree)}, power == 1
-  elif name in _HOMOGENEOUS:
+  elif name in HOMOGENEOUS:
     is_cotangent = is_backward and fact.bits & EXAMPLES and fact.degree < 0
     if is_cotangent and any(x.degrees == {0} for x in operands):
       degrees, reason = {fact.degree}, Reason.CLIPPED
@@ -204,17 +235,38 @@ def of_operation(
     degrees = values.degrees
   elif not is_linear:
     scaled = degrees - {0}
-    is_alike = name in (*_COMPARISONS, 'sign') and len(degrees) == 1
+    is_alike = name in (*COMPARISONS, 'sign') and len(degrees) == 1
     # A backward pass is linear in its cotangents, whatever its operations are.
     if scaled and not is_backward and not is_alike:
       fact, reason = fact.changed(ROUNDED), Reason.SIZE
     if name not in _ROUNDINGS:
       fact = fact.changed(drop=RANK)
     degrees = scaled if scaled and (is_backward or name in _ROUNDINGS) else {0}
-  if any(sums) and (not is_linear or _rounds(eqn)) and not is_backward:
-    reason = Reason.STATISTIC
+  is_nonlinear = name in (
+    *NONLINEAR,
+    *HOMOGENEOUS,
+    *COMPARISONS,
+    *PRODUCTS,
+    'sign',
+  )
+  if (
+    any(sums)
+    and (not is_linear or _rounds(eqn))
+    and (is_nonlinear or not is_backward)
+  ):
+    # A backward pass may multiply a cotangent by a statistic.
+    is_scaled = name in PRODUCTS and not all(
+      x.bits & GRADIENT for x in operands
+    )
+    reason = of_sum(fact, is_backward and is_scaled)
   bounded = frozenset(max(min(x, 4), -4) for x in degrees)  # So that loops end
   return fact._replace(degrees=bounded), reason
+
+
+def of_sum(fact: Fact, may_be_cotangent: bool = False) -> Reason:
+  """Returns what is wrong if a worker uses its own part of this sum."""
+  is_gradient = fact.bits & (FINISHED if may_be_cotangent else GRADIENT)
+  return Reason.GRADIENT if is_gradient else Reason.STATISTIC
 
 
 def _power(eqn: Any, fact: Fact) -> float | None:

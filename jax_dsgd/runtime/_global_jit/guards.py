@@ -85,8 +85,7 @@ class Guards:
     is_paired = twin and len(twin.invars) == len(eqn.invars)
     for i, name in names.items() if is_paired else ():
       if (fact := operands[i]).has_global and not fact.bits & _DIFFERS:
-        # Optax's `value` stays the workers' mean of a summed loss, as its gradient is.
-        shares[i] = fact.degree if name == 'value' else 0
+        shares[i] = 0
         for v in jaxprs.variables([eqn.invars[i]]):
           self.decisions.setdefault(
             v, Decision(name, facts.line_of(eqn), fact, twin.invars[i])

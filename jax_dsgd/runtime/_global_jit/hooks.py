@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import threading
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
@@ -55,7 +54,7 @@ def without_axes(axes: Collection[str], parts: int) -> Iterator[None]:
 
   Args:
     axes: the workers' axes.
-    parts: how many workers' examples the trace has.
+    parts: how many workers' examples the trace has; 1 accepts a result per device.
 
   Raises:
     MissingHookError: this version of JAX lacks a hook.
@@ -134,7 +133,7 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
     nonlocal out_specs
     results, out_specs = _attribute(function(*args), 'unpack_aux')()
     for x, spec in zip(results, out_specs, strict=True):
-      _warn_if_per_device(x, spec)
+      _refuse_per_device(x, spec)
     return _attribute(results, 'with_aux')(tuple(map(_inside, out_specs)))
 
   params['subfuns'] = (body,)
@@ -149,14 +148,13 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
   )
 
 
-def _warn_if_per_device(result: Any, spec: PartitionSpec) -> None:
-  """Warns of a result that the workers' axis would stack, and whose length ignores the examples."""
+def _refuse_per_device(result: Any, spec: PartitionSpec) -> None:
+  """Raises if the workers' axis would stack a result whose length ignores the examples."""
   for length, names in zip(result.shape, spec, strict=False):
     if _dropped.value & set(jax.tree.leaves(names)) and length % _parts.value:
-      warnings.warn(
+      raise ValueError(
         'wrap_step: a shard_map returns one result per device, but the step sees only those of '
-        'one worker: return one per example, or measure the difference with dsgd.verify',
-        stacklevel=2,
+        'one worker: return one per example, or pass exact=False if the step only averages them'
       )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import traceback
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -71,7 +70,7 @@ def kind_of(
       + _MEAN_FIRST
     )
   if own_paths:
-    _warn_of_unsent(workers, program, params, set(own_paths))
+    _refuse_unsent(workers, program, params, set(own_paths))
     factors.check_chain(program, len(jax.tree.leaves(params)), line)
   is_own_anchor = _by_path(parts.state)
   follows_anchor = all(is_own_anchor.get(x) is False for x in own_paths)
@@ -120,17 +119,16 @@ class _Received(dataflow.Dependence):
     )
 
 
-def _warn_of_unsent(
+def _refuse_unsent(
   workers: WorkerAxis, program: Any, params: PyTree, own: set[Any]
 ) -> None:
   named = jax.tree.leaves_with_path(params)
   for axis in (name for name, size in workers.axes.items() if size > 1):
     found = zip(named, _Received(axis).results(program, params), strict=False)
     if alone := [p for (p, x), y in found if p in own and x.size > 1 and not y]:
-      warnings.warn(
+      raise checks.NoExchangeError(
         f'the leaf {leaves.leaf_name(alone[0])!r} is never exchanged over {axis!r}, so each worker '
-        f'trains it alone; {_MEAN_FIRST}',
-        stacklevel=2,
+        f'would train it alone; {_MEAN_FIRST}'
       )
 
 

@@ -34,6 +34,8 @@ from jax_dsgd.runtime._global_jit.rows import WorkerState
 
 Transform = optax.GradientTransformationExtraArgs
 
+REFRESH = 8  # the default steps between two means of the workers' models
+
 # While `wrap_step` traces a step: the states that `update` has returned
 new_states: contextvars.ContextVar[list[WorkerState] | None] = (
   contextvars.ContextVar('new_states', default=None)
@@ -205,8 +207,10 @@ class Optimizer:
     return rows.on_auto_axes(self.workers, mean, specs)(params, state)
 
   def is_stale(self, params: PyTree) -> bool:
-    """Whether the program's parameters may lag behind the workers' models."""
-    return self.kind(params).follows_anchor or self.refresh > 1
+    """Whether the program's parameters may lag further behind than by default."""
+    kind = self.kind(params)
+    lag = (kind.period or np.inf) if kind.follows_anchor else self.refresh
+    return lag > REFRESH
 
   def update_worker(
     self, operands: Operands, shared: PyTree
@@ -414,6 +418,12 @@ def type_of_update(grad: Any, param: Any) -> jax.ShapeDtypeStruct:
     jnp.promote_types(grad.dtype, param.dtype) if is_float else param.dtype
   )
   return jax.ShapeDtypeStruct(param.shape, dtype)
+
+
+def gradient_places(eqn: Any) -> list[int]:
+  """Returns the positions of the gradients among a marker's operands."""
+  operands = eqn.params['structure'].unflatten(range(len(eqn.invars)))
+  return jax.tree.leaves(operands.grads)
 
 
 def _types_of_results(*types: Any, optimizer: Optimizer, structure: Any) -> Any:

@@ -1,6 +1,6 @@
 """Keeps the size of the global batch away from code that sorts or ranks a worker's examples.
 
-Such code warns that it sees only the worker's own examples. Its ranks then end at the
+Such code is refused unless the user accepts it. Its ranks then end at the
 worker's number of examples, so a quantile's index, a threshold for ranks and their divisor
 must follow from that number too. A count that only divides a sum stays global.
 """
@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any
 
-from jax_dsgd.runtime._global_jit import axes, facts
+from jax_dsgd.runtime._global_jit import axes, facts, mixing
 from jax_dsgd.runtime._global_jit.facts import Fact, Reason
 from jax_dsgd.runtime._global_jit.rules import Context
 
@@ -27,25 +27,28 @@ def with_own_sizes(
   eqn: Any, operands: Sequence[Fact], context: Context
 ) -> list[Fact]:
   """Drops the global values that coupled code must not see, also in its backward pass."""
-  if own := _own_operands(eqn, operands):
+  if own := _own_operands(eqn, operands, context):
     context.own_sizes.add(context.place + facts.place_of(eqn))
   # A cotangent does not show that it belongs to coupled code, but its place does.
   if context.own_sizes and context.runs_backward(eqn):
     if context.place + facts.place_of(eqn) in context.own_sizes:
       own = {i for i, x in enumerate(operands) if x.has_global}
   return [
-    x.changed(facts.LOST) if i in own else x for i, x in enumerate(operands)
+    x.changed(facts.LOST | facts.UNSCALED) if i in own else x
+    for i, x in enumerate(operands)
   ]
 
 
-def _own_operands(eqn: Any, operands: Sequence[Fact]) -> set[int]:
+def _own_operands(
+  eqn: Any, operands: Sequence[Fact], context: Context
+) -> set[int]:
   """Returns the operands of an equation that must not have their global values."""
   is_product = eqn.primitive.name in facts.PRODUCTS
 
   def must_be_own(x, other):
     has_examples = other.bits & facts.EXAMPLES
     if is_coupled(x) and x.bits & facts.SUM and has_examples and not x.degree:
-      return True  # Such as a trimmed mean
+      return not context.synchronizes  # Such as a trimmed mean
     # Python may have rounded it, as in `int(0.7 * len(x))`.
     is_rounded = x.bits & facts.ROUNDED or x.cause.reason == Reason.SIZE
     is_factor = is_product and not other.bits & facts.RANK
@@ -72,7 +75,7 @@ def of_result(
   is_running = name.startswith('cum') or (name, i) == ('top_k', 1)
   # Such as the number of examples that are smaller
   is_over_pairs = name in _SUMS and axes.IRREGULAR in before
-  if (is_running and axes.mixes(eqn, before)) or is_over_pairs:
+  if (is_running and mixing.mixes(eqn, before)) or is_over_pairs:
     return fact.changed(facts.RANK)
 
   # A sum of ranks grows faster than the batch, so its total does not fit the global size.

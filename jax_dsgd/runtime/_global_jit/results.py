@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd._internal import checks
-from jax_dsgd.runtime._global_jit import axes, examples, facts
+from jax_dsgd.runtime._global_jit import axes, facts, sharing
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
 
 Metrics = str | Mapping[str, str] | None
@@ -61,6 +61,7 @@ def plan(
       f'wrap_step: the result {name!r} must have at most one axis of examples, got the shape '
       f"{whole.shape}, and {own.shape} on one worker's examples"
     )
+  declared = declared_for(name, patterns)
   if axis is not None:
     before = max(math.prod(own.shape[:axis]), 1)
     blocks = fact.blocks * before
@@ -69,13 +70,12 @@ def plan(
       cause = cause or Cause(Reason.SIZE)
     if blocks.denominator > 1 or own.size % blocks:
       cause, blocks = Cause(Reason.REGROUPED), before
-    return Plan('join', True, cause, blocks=int(blocks))
+    return Plan('join', True, cause, bool(declared), int(blocks))
 
-  declared = declared_for(name, patterns)
   if declared == 'sum' and fact.bits & facts.AVERAGED:
     fact = fact.local()
   is_float = jnp.issubdtype(own.dtype, jnp.inexact)
-  is_cheap = not fact.bits & facts.LARGE or own.size > examples.LARGEST_SUM
+  is_cheap = not fact.bits & facts.LARGE or own.size > sharing.LARGEST_SUM
   is_equal = count == 1 or not fact.bits & facts.UNEQUAL
   if declared in ('max', 'min'):
     return Plan(declared, False, fact.cause, True)
@@ -90,6 +90,10 @@ def plan(
       'first' if is_equal else 'mean', True, fact.error, bool(declared)
     )
 
+  if is_equal and not fact.bits & (
+    facts.SUM | facts.LOST
+  ):  # Such as a loss of gathered examples
+    return Plan('first', False, fact.cause, bool(declared))
   how = declared or ('sum' if 1 in fact.degrees and is_linear else 'mean')
   if how == 'mean' and not is_float:
     raise ValueError(

@@ -18,9 +18,11 @@ class Context:
     has_own_models: whether their models differ.
     found: collects the causes that hold for the step, wherever their values go.
     axes: the workers' axes, if the step uses them.
+    synchronizes: whether statistics cover the global batch.
     line: the user's line that calls the program.
     place: all of the user's calls around it; see `facts.place_of`.
     own_sizes: collects the places at which coupled code meets a size; see `ranks`.
+    estimates: collects the equations whose results are estimated; see `norms`.
     is_backward: whether it belongs to a backward pass.
     is_in_loop: whether it belongs to the body of a `scan`.
     is_alone: whether workers cannot communicate in it, as in a branch that only some take.
@@ -31,9 +33,11 @@ class Context:
   has_own_models: bool
   found: set[Cause]
   axes: tuple[str, ...] = ()
+  synchronizes: bool = True
   line: str = ''
   place: tuple[Any, ...] = ()
   own_sizes: set[tuple[Any, ...]] = dataclasses.field(default_factory=set)
+  estimates: set[Any] = dataclasses.field(default_factory=set)
   is_backward: bool = False
   is_in_loop: bool = False
   is_alone: bool = False
@@ -44,8 +48,11 @@ class Context:
     return Cause(reason, (eqn and line_of(eqn)) or self.line)
 
   def runs_backward(self, eqn: Any) -> bool:
-    """Whether an equation of the program belongs to a backward pass."""
-    return self.is_backward or 'transpose(' in str(eqn.source_info.name_stack)
+    """Whether an equation belongs to a backward pass, and does not recompute an activation."""
+    _, again, rest = str(eqn.source_info.name_stack).rpartition(
+      'rematted_computation'
+    )
+    return 'transpose(' in rest or (self.is_backward and not again)
 
 
 @dataclasses.dataclass
@@ -54,6 +61,9 @@ class Rule:
 
   Attributes:
     shares: the operands whose global value they use, divided by W to these powers.
+    averaged: the operands that they average, which are cotangents of statistics.
+    scaled: the operands that they multiply by W to these powers.
+    gradients: for a root that is the norm of gradients, these.
     reductions: how they make the global values of these results.
     agreed: how they make those of scalars that `guards` has found, from their own values.
     size: the global value of a result that `constants` has computed.
@@ -62,6 +72,7 @@ class Rule:
       their indices into the key.
     summed: for the step's own `psum` over the workers, the degree of its result.
     repeats: the axis along which the operand of that `psum` only repeats itself.
+    is_call: whether the interpreter enters it.
     is_alone: see `Context`.
     cancels: whether it is a root that its derivative divides by, and multiplies by again.
     programs: the `Examples` of each program inside.
@@ -69,6 +80,9 @@ class Rule:
   """
 
   shares: dict[int, int] = dataclasses.field(default_factory=dict)
+  averaged: set[int] = dataclasses.field(default_factory=set)
+  scaled: dict[int, int] = dataclasses.field(default_factory=dict)
+  gradients: Sequence[Any] = ()
   reductions: dict[int, str] = dataclasses.field(default_factory=dict)
   agreed: dict[int, str] = dataclasses.field(default_factory=dict)
   size: Any = None
@@ -76,6 +90,7 @@ class Rule:
   draw: int | None = None
   summed: int | None = None
   repeats: int | None = None
+  is_call: bool = False
   is_alone: bool = False
   cancels: bool = False
   programs: dict[Any, Any] = dataclasses.field(default_factory=dict)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ from jax_dsgd.runtime._global_jit import (
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import (
   SEE_PAGE,
+  Options,
   Traces,
   markers,
   operands_of,
@@ -42,26 +44,17 @@ TRACES = '_dsgd_traces'
 
 
 def wrap_step(
-  workers: WorkerAxis,
-  step: Callable[..., Any],
-  batch: str | Sequence[str],
-  batch_axis: int,
-  metrics: results.Metrics,
+  workers: WorkerAxis, options: Options, step: Callable[..., Any]
 ) -> Callable[..., Any]:
   """See `Workers.wrap_step`."""
-  batch = tuple(jax.tree.leaves(batch))
-  for name in batch:
+  for name in options.batch:
     parameters = tuple(inspect.signature(step).parameters)
     where = "wrap_step: batch, which names the step's parameters with examples,"
     try:
       checks.choice(where, name, parameters)
     except ValueError as error:
       raise ValueError(f'{error}; {SEE_PAGE}') from None
-  batch_axis = checks.integer('wrap_step: batch_axis', batch_axis, at_least=0)
-  patterns = results.patterns_of(metrics)
-
-  def traces_of(call):
-    return Traces(workers, call, batch, batch_axis, patterns)
+  traces_of = functools.partial(Traces, workers, options=options)
 
   @functools.wraps(step)
   def wrapped(*args, **kwargs):
@@ -71,7 +64,7 @@ def wrap_step(
       nonlocal described
       traces = traces_of(call.with_arrays(arrays))
       described = traces.whole.results
-      advice.warn(traces)
+      advice.check(traces)
       arrays = _with_checked_shardings(traces, arrays)
       outputs, shared = on_workers(
         traces, arrays, optimizer.Optimizer.update_worker
@@ -166,7 +159,7 @@ def _on_auto_axes(
   own, shared = {}, {}
   for i, x in enumerate(arrays):
     if traces.is_batch[i]:
-      axis = traces.batch_axis
+      axis = traces.options.batch_axis
       shape = (*x.shape[:axis], workers.count, -1, *x.shape[axis + 1 :])
       own[i] = jnp.moveaxis(x.reshape(shape), axis, 0)
     else:
@@ -226,10 +219,14 @@ def _one_worker(
     return jax.tree.leaves((updates, state))
 
   index = collectives.worker_index(workers.axis_name)
-  values = worker.Interpreter(workers, index, update).run(
+  args = _arguments(traces, own, shared)
+  # A counter draws the signs for norms. `verify`, which has `extras`, compares exact norms.
+  state = itertools.compress(args, traces.is_row)
+  draw = None if extras else next(filter(rows.is_counter, state), jnp.int32(0))
+  values = worker.Interpreter(workers, index, update, draw).run(
     core.ClosedJaxpr(jaxpr, constants),
     traces.examples,
-    *map(worker.Value, _arguments(traces, own, shared)),
+    *map(worker.Value, args),
   )
   found = worker.read(values, jaxpr.outvars, traces.whole.closed.jaxpr.outvars)
   outputs = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.core
@@ -30,6 +30,16 @@ from jax_dsgd.runtime._global_jit.call import Call, Traced
 SEE_PAGE = 'for a step that draws its examples, or for packed graphs, see docs/frameworks.md'
 
 
+class Options(NamedTuple):
+  """The arguments of `Workers.wrap_step`."""
+
+  batch: Sequence[str]
+  batch_axis: int
+  patterns: Mapping[str, str]  # from `metrics`
+  exact: bool
+  local_statistics: bool
+
+
 class Traces:
   """A step, traced on the global batch and on one worker's examples.
 
@@ -52,29 +62,24 @@ class Traces:
       the batch, as the start of a running total does.
     own_models: for each marker in `part` whose workers have their own models, the
       positions of its parameters and of its offsets.
-    patterns: the user's `metrics`.
+    options: the user's arguments of `wrap_step`.
+    estimates: the equations that estimate the norm of the mean gradient.
   """
 
-  def __init__(
-    self,
-    workers: WorkerAxis,
-    call: Call,
-    batch: Sequence[str],
-    batch_axis: int,
-    patterns: Mapping[str, str],
-  ):
+  def __init__(self, workers: WorkerAxis, call: Call, options: Options):
     if not any(isinstance(x, jax.core.Tracer) for x in call.arrays):
       raise ValueError(
         'wrap_step: the wrapped step must run under jit: write jax.jit(workers.wrap_step(...))'
       )
     self.workers = workers
-    self.batch_axis = batch_axis
-    self.patterns = patterns
+    self.options = options
     self._call = call
-    self.is_batch = [x.split('/')[0] in batch for x in call.arguments.names]
+    self.is_batch = [
+      x.split('/')[0] in options.batch for x in call.arguments.names
+    ]
     if not any(self.is_batch):
       raise ValueError(
-        f'wrap_step: the batch {batch} must have arrays, got none; {SEE_PAGE}'
+        f'wrap_step: the batch {options.batch} must have arrays, got none; {SEE_PAGE}'
       )
     self.is_row = list(call.arguments.is_row)
     self._untyped: list[list[int]] = []
@@ -96,8 +101,13 @@ class Traces:
 
     self.found: set[facts.Cause] = set()
     context = rules.Context(
-      workers.count, bool(self.own_models), self.found, self.axes
+      workers.count,
+      bool(self.own_models),
+      self.found,
+      self.axes,
+      not options.local_statistics,
     )
+    self.estimates = context.estimates
     self.examples = examples.Examples(
       self.part.closed, self.whole.closed, context
     )
@@ -110,7 +120,7 @@ class Traces:
         name = self.whole.results.names[i]
         atoms = jaxpr.outvars[i], self.whole.closed.jaxpr.outvars[i]
         self.plans[i] = results.plan(
-          name, self.results[i], atoms, patterns, workers.count
+          name, self.results[i], atoms, options.patterns, workers.count
         )
         is_sum = self.plans[i].how == 'sum'
         self.starts[i] = self._starts(atoms[0]) if is_sum else []
@@ -119,8 +129,9 @@ class Traces:
     """Evaluates an equation of `whole`, in which the workers' axes have the size 1."""
     run = functools.partial(jaxprs.evaluate, eqn, args)
     for name in self.axes:
-      run = jax.vmap(run, (), None, axis_name=name, axis_size=1)
-    return run()
+      run = jax.vmap(run, (), axis_name=name, axis_size=1)
+    found = run()
+    return [x[(0,) * len(self.axes)] for x in found] if self.axes else found
 
   def _trained(self) -> set[int]:
     jaxpr = self.part.closed.jaxpr
@@ -170,7 +181,8 @@ class Traces:
       if workers.mesh is None or not hooks.are_needed(whole.closed):
         return whole, self._trace_part(whole)
     try:
-      with hooks.without_axes(workers.axes, workers.count):
+      parts = workers.count if self.options.exact else 1
+      with hooks.without_axes(workers.axes, parts):
         whole = self._trace_whole()
     except hooks.MissingHookError as error:
       raise failure or error from None
@@ -265,7 +277,7 @@ class Traces:
   def _type_of_part(
     self, name: str, x: Any, parts: int, dropped: Collection[str]
   ) -> jax.ShapeDtypeStruct:
-    axis, count = self.batch_axis, self.workers.count
+    axis, count = self.options.batch_axis, self.workers.count
     if x.ndim <= axis:
       raise ValueError(
         f'wrap_step: axis {axis} of {name!r} must have examples for each of {count} workers, got '
@@ -287,7 +299,9 @@ class Traces:
   def _fact(self, i: int, x: Any) -> facts.Fact:
     """Returns the fact of an argument."""
     if self.is_batch[i]:
-      axis = facts.EXAMPLES | facts.AXIS if self.workers.count > 1 else 0
+      axis = (facts.EXAMPLES | facts.AXIS | facts.ORDERED) * (
+        self.workers.count > 1
+      )
       return facts.Fact(facts.BATCH | facts.UNEQUAL | axis)
     if self.is_row[i]:
       return facts.Fact(0 if rows.is_counter(x) else facts.ROWS | facts.UNEQUAL)

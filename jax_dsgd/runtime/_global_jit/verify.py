@@ -36,6 +36,7 @@ _OVERFLOW = (
   'scale, and all workers then skip the step'
 )
 _OPTIMIZER = "the optimizer, where any clipping ahead of the method sees one worker's gradient"
+_ESTIMATE = "the estimate of the gradient's norm, in whose place both sides took the exact norm"
 _RETURNED = (
   'what the caller does with the returned updates, which it must add unchanged'
 )
@@ -224,6 +225,7 @@ def _omitted(traces: Traces) -> tuple[str, ...]:
   return (
     _OPTIMIZER,
     *[_RETURNED] * is_returned,
+    *[_ESTIMATE] * bool(traces.estimates),
     *(
       f"the callback at {x}, which runs once per worker, with that worker's values"
       for x in dict.fromkeys(lines)

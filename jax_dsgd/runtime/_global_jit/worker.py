@@ -20,7 +20,7 @@ from jax.extend import core, source_info_util
 from jax.sharding import NamedSharding
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import jaxprs, tags
+from jax_dsgd._internal import jaxprs, leaves, sketches, tags
 from jax_dsgd._internal.unstable import scheduling_groups, xla_metadata
 from jax_dsgd.runtime import _modules, _shards
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -58,12 +58,14 @@ class Interpreter:
     workers: the workers.
     index: this worker's index.
     update: from a marker's equation and its operands to its results.
+    draw: a number that chooses the random signs of `norms`; None for exact norms.
     scopes: the name scopes of the calls around the program.
   """
 
   workers: WorkerAxis
   index: jax.Array
   update: Callable[[Any, Sequence[Any]], Sequence[Any]]
+  draw: Any
   scopes: str = ''
 
   def run(self, closed: Any, found: Examples, *args: Value) -> dict[Any, Value]:
@@ -75,18 +77,57 @@ class Interpreter:
     for eqn in jaxpr.eqns:
       operands = read(values, eqn.invars, found.operands(eqn))
       with _in_context_of(eqn):
-        results = self._equation(eqn, found, operands)
+        results = self._equation(
+          eqn, found, self._changed(eqn, found, operands, values)
+        )
       values.update(zip(eqn.outvars, results, strict=True))
     return values
+
+  def _changed(
+    self, eqn: Any, found: Examples, args: list[Value], values: dict[Any, Value]
+  ) -> list[Value]:
+    """Returns the operands after the changes of `sharing` and `norms`."""
+    rule, count = found.rules[eqn], self.workers.count
+    for j, degree in rule.shares.items():
+      whole = args[j].whole
+      args[j] = Value(whole / count**degree if degree else whole, whole)
+    for j in rule.averaged:
+      args[j] = Value(self._mean(args[j].own))
+    for j, power in rule.scaled.items():
+      own, dtype = args[j].own, eqn.invars[j].aval.dtype
+      args[j] = args[j]._replace(
+        own=jnp.asarray(own * float(count) ** power, dtype)
+      )
+    if rule.gradients:
+      grads = [values[v].own for v in rule.gradients]
+      args[0] = Value(self._square_of_mean(jnp.asarray(args[0].own), grads))
+    return args
+
+  def _mean(self, x: jax.Array) -> jax.Array:
+    with tags.tag_bytes(tags.STATISTIC, x.nbytes):
+      return collectives.mean(x, self.workers.axis_name).astype(x.dtype)
+
+  def _square_of_mean(
+    self, own: jax.Array, grads: list[jax.Array]
+  ) -> jax.Array:
+    """Returns the squared norm of the mean gradient, given that of this worker's."""
+    square = own.astype(jnp.float32).sum()
+    if self.draw is None:
+      grads = leaves.at_least_float32(grads)
+      mean = collectives.mean(grads, self.workers.axis_name)
+      of_mean, of_own = map(leaves.squared_norm, (mean, grads))
+      square = (
+        of_mean * self._mean(square) / jnp.maximum(self._mean(of_own), 1e-37)
+      )
+    else:
+      message = sketches.norm_message(grads, square, self.draw)
+      square = sketches.square_of_mean(self._mean(message))
+    return square.astype(own.dtype).reshape(own.shape)
 
   def _equation(
     self, eqn: Any, found: Examples, args: list[Value]
   ) -> list[Value]:
     rule, known = found.rules[eqn], found.read(eqn.outvars)
-    for j, degree in rule.shares.items():
-      whole = args[j].whole
-      own = whole / self.workers.count**degree if degree else whole
-      args[j] = Value(own, whole)
 
     # The global start of a running total is added after the reduction.
     starts = {i: args[j] for i, j in rule.starts.items()}
@@ -131,7 +172,8 @@ class Interpreter:
     """Reduces over the workers. The start of a running total counts once."""
     x = jnp.asarray(part.whole if start is None else part.whole - start.own)
     if fact.bits & (facts.BATCH | facts.ROWS | facts.PARAMS):
-      total = collectives.all_reduce(x, reduction, self.workers.axis_name)
+      with tags.tag_bytes(tags.STATISTIC, x.nbytes):
+        total = collectives.all_reduce(x, reduction, self.workers.axis_name)
     else:
       total = self.workers.count * x if reduction == 'sum' else x
     total = total.astype(x.dtype)
@@ -161,6 +203,15 @@ class Interpreter:
       is_in_loss = 'jvp(' in self.scopes + str(eqn.source_info.name_stack)
       with tags.tag_bytes(tags.STATISTIC, nbytes * is_in_loss):
         results = [jnp.broadcast_to(bind(x), like.shape)]
+    elif name in examples.GATHERS and eqn.params['axis_name'] == tuple(
+      self.workers.axes
+    ):
+      # A gather moves half as many bytes as an all-reduce of the whole array.
+      nbytes = (
+        max(args[0].size, eqn.outvars[0].aval.size) * args[0].dtype.itemsize / 2
+      )
+      with tags.tag_bytes(tags.STATISTIC, nbytes):
+        results = [bind(*args)]
     elif name in kernels.CUDNN:
       results = kernels.on_each_device(
         bind, args, [v.aval for v in eqn.outvars]

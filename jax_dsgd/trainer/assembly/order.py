@@ -13,6 +13,7 @@ import numpy as np
 from jax_dsgd import compressors, runtime
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.tasks.task import Task
 
 _ADAPTIVE = re.compile('ada|amsgrad|lamb|lion|muon|novograd|rms|sign|sm3|yogi')
@@ -49,21 +50,20 @@ def warn_of_late_optimizer(
     )
 
 
-def warn_of_unsent(
+def refuse_unsent(
   algorithm: Mapping[str, Any], tx: Any, workers: int, task: Task
 ) -> None:
-  """Gives the warnings of `wrap_optimizer` for rounds whose outer step the config composes."""
+  """Raises `errors.ConfigError` for rounds whose outer step in the config is no mean."""
   specs = (x for _, x in names.objects(algorithm, ''))
   if any(x['name'].endswith('local_steps') and 'inner' in x for x in specs):
     init = runtime.emulate(workers).wrap_optimizer(tx).init
     try:
       jax.eval_shape(init, jax.eval_shape(task.init, jax.random.key(0)))
     except checks.NoExchangeError:
-      warnings.warn(
-        'config.algorithm sends nothing, so each worker trains alone; its outer must average, as '
-        "{'name': 'chain', 'args': [{'name': 'mean_over'}, OPTIMIZER]} does",
-        stacklevel=2,
-      )
+      raise errors.ConfigError(
+        'config.algorithm leaves parameters unsent, which each worker would train alone; its outer '
+        "must average, as {'name': 'chain', 'args': [{'name': 'mean_over'}, OPTIMIZER]} does"
+      ) from None
     except ValueError:
       pass  # The other limits of `wrap_optimizer` do not hold for the trainer.
 

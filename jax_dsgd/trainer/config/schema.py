@@ -37,6 +37,12 @@ _OPTIONAL = {
     'Like `clip_norm`, but the estimate of the norm waits for a small all-reduce in every step. '
     'It is for `error_feedback`, `compression`, `sign_momentum` and `gossip`.',
   ),
+  'local_statistics': Field(
+    kinds.BOOL,
+    False,
+    "Batch normalization sees only each worker's own examples, which saves its all-reduces. Sites, "
+    'clusters and sampled clients require it.',
+  ),
   'accumulation': Field(
     kinds.COUNT,
     1,

@@ -19,6 +19,7 @@ from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.data import feeds, streams
 from jax_dsgd.trainer.engines import pacing
 from jax_dsgd.trainer.models import losses as losses_lib
+from jax_dsgd.trainer.models._model import statistics_axis
 from jax_dsgd.trainer.tasks import placement
 
 # How many emulated workers compute gradients at once: more models than these
@@ -78,6 +79,7 @@ def chunk_function(experiment: build.Experiment) -> Any:
   workers = experiment.workers
   # Every process reads the losses.
   whole = workers.replicated
+  axis = workers.axis_name if experiment.synchronizes else None
 
   # `count` is a value and not a shape, so that a shorter span needs no new
   # compilation.
@@ -112,7 +114,7 @@ def chunk_function(experiment: build.Experiment) -> Any:
         workers,
         functools.partial(loss_and_gradient, experiment),
         frozen,
-        at_once=_GRADIENTS_AT_ONCE,
+        at_once=None if axis else _GRADIENTS_AT_ONCE,
       )(point, *data)
       params, state = placement.spmd(
         workers, functools.partial(update, experiment, **extra), frozen
@@ -131,7 +133,8 @@ def chunk_function(experiment: build.Experiment) -> Any:
     def iteration(k, carry):
       rows, losses = carry
       start = k * period
-      rows, new_losses = run(rows, start + jnp.arange(period))
+      with statistics_axis(axis):
+        rows, new_losses = run(rows, start + jnp.arange(period))
       losses = jax.lax.dynamic_update_slice_in_dim(
         losses, new_losses, start, axis=0
       )

@@ -21,6 +21,9 @@ from jax_dsgd.trainer.data import datasets
 Array = jax.Array | np.ndarray
 Weights = Mapping[str, Callable[[], np.ndarray]]
 
+# The workers' axis while a step is traced whose batch normalization covers the global batch
+statistics_axis = jax.make_user_context(None)
+
 
 class Model(NamedTuple):
   """A model as pure functions.
@@ -108,7 +111,21 @@ class _Bridged(nnx.Module):
     modes: Any = dict.fromkeys(('train', 'training', 'is_training'), trains)
     modes['deterministic'] = self.deterministic
     given: Any = {name: x for name, x in modes.items() if name in self.flags}
-    return self.linen(inputs, mutable=['batch_stats'], **given)
+    with linen.intercept_methods(_synchronized):
+      return self.linen(inputs, mutable=['batch_stats'], **given)
+
+
+def _synchronized(call: Any, args: Any, kwargs: Any, context: Any) -> Any:
+  """Calls a method of Linen, and first gives a batch normalization the workers' axis."""
+  if isinstance(context.module, linen.BatchNorm):
+    _add_axis(context.module)
+  return call(*args, **kwargs)
+
+
+def _add_axis(layer: Any) -> None:
+  if statistics_axis.value:
+    names = jax.tree.leaves([layer.axis_name, statistics_axis.value])
+    object.__setattr__(layer, 'axis_name', tuple(dict.fromkeys(names)))
 
 
 def from_module(
@@ -117,7 +134,8 @@ def from_module(
   """Returns the `Model` of a Flax module, also with batch normalization and dropout.
 
   In training, layers are in the mode of `module.train()`, with a new key for
-  each step and worker; in evaluation in that of `module.eval()`.
+  each step and worker; in evaluation in that of `module.eval()`. The trainer
+  gives Flax's `BatchNorm` the workers' axis, unless `config.local_statistics` is set.
 
   Args:
     build: a Linen module, whose argument `train`, `training` or `deterministic` gets the mode; or
@@ -183,6 +201,9 @@ def from_module(
   ) -> tuple[jax.Array, PyTree]:
     module = module_of(params, batch_stats, key)
     module.train()
+    for _, layer in nnx.iter_graph(module):
+      if isinstance(layer, nnx.BatchNorm):
+        _add_axis(layer)
     result = call(module, inputs)
     _, _, _, stats = nnx.split(module, *kinds)
     return result, nnx.to_pure_dict(stats)

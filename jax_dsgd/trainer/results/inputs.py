@@ -3,6 +3,7 @@
 `model` and `dataset` hold arguments that are added to those of the config, such as
 the commit of a source. `files` has the SHA-256 of other files by their field.
 `adapts_source` says that initial weights differ from the source only by adapters.
+`local_statistics` says that the run began before the config had that field.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ def read(workdir: str) -> Record:
 def applied(settings: Mapping[str, Any], record: Record) -> dict[str, Any]:
   """Returns a config with the arguments of a record."""
   result = dict(settings)
+  if record.get('local_statistics'):
+    result['local_statistics'] = True
   for field in {'model', 'dataset'} & record.keys():
     result[field] = {**settings[field], **record[field]}
     # The keys of a config must have no dots, and those of a config.json may.

@@ -34,9 +34,8 @@ class Task(NamedTuple):
   """A loss and its data.
 
   `batch_stats` are the running statistics of batch normalization, `{}` for a
-  model that has none. Each worker normalizes with its own batches and keeps its
-  own statistics. They are not sent during training, and are averaged over
-  workers to evaluate the averaged model, as in the examples of Flax.
+  model that has none. Each worker keeps its own, which are averaged to evaluate
+  the averaged model.
 
   Attributes:
     init: `key -> params`, random parameters, with None for frozen leaves. They

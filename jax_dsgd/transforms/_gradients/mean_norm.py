@@ -9,11 +9,8 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, leaves, sketches
 from jax_dsgd.transforms._base.control import contribution_weight
-from jax_dsgd.transforms._methods.sampling import sketch
-
-_SUMS = 64
 
 
 class MeanNormState(NamedTuple):
@@ -60,15 +57,9 @@ def clip_by_mean_norm(
   def update(updates, state, params=None, **extra):
     grads = leaves.communicated(updates, params)
     collectives.require_varying(grads, axis_name, params)
-    sums = sketch(grads, _SUMS, state.draws)
-    squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
-    own = jnp.concatenate([squares, sums])
+    own = sketches.norm_message(grads, leaves.squared_norm(grads), state.draws)
     weight = contribution_weight(extra)
-    mean = collectives.mean(own, axis_name, weight)
-
-    has_sums = mean[1] > 0
-    share = jnp.sum(mean[2:] ** 2) / jnp.where(has_sums, mean[1], 1)
-    square = mean[0] * jnp.where(has_sums, share, 1)
+    square = sketches.square_of_mean(collectives.mean(own, axis_name, weight))
     factor = max_norm * jax.lax.rsqrt(jnp.maximum(square, max_norm**2))
     clipped = jax.tree.map(lambda x: (factor * x).astype(x.dtype), grads)
     sent = own, None if weight is None else jnp.float32(weight)

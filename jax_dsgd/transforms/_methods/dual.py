@@ -20,11 +20,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards, stacks
+from jax_dsgd._internal import leaves, shards, sketches, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import gate, sampling, step_gain
+from jax_dsgd.transforms._methods import gate, step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
 
@@ -111,7 +111,7 @@ def correct(
       least = recipe.least_divisor * norm / g.size**0.5
       h *= jax.lax.stop_gradient(jnp.fmin(divisor / least, 1) * (least > 0))
     new = (g + h).astype(g.dtype)
-    sums = sampling.signed_sums(recipe.gate_sums, new.astype('f4'), start)
+    sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
     if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
       sums = jnp.where(step_gain.is_table(g, recipe), 0, sums)

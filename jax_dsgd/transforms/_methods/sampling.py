@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import math
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd._internal import devices, shards
+from jax_dsgd._internal import shards, sketches
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
@@ -62,45 +60,7 @@ def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
 def _flips(size: int, index: int) -> jax.Array:
   """Returns random signs that differ by leaf. With equal signs, XLA would fuse all the sums."""
   positions = jnp.arange(size, dtype=jnp.uint32) + np.uint32(index)
-  return jnp.where(is_flipped(positions), np.float32(-1), 1)
-
-
-def sketch(tree: PyTree, count: int, draw: jax.Array) -> jax.Array:
-  """Returns sums whose squares estimate a tree's squared norm. Each draw has new random signs."""
-  sums = jnp.zeros(count, jnp.float32)
-  start = draw.astype(jnp.uint32) * np.uint32(0x85EBCA6B)
-  offset = 0
-  for x in jax.tree.leaves(tree):
-    of_leaf = signed_sums(count, x.astype('f4'), start + np.uint32(offset))
-    sums += jnp.roll(of_leaf, offset % count)
-    offset = (offset + x.size) % 2**32
-  return sums
-
-
-@functools.partial(devices.unfused, static_argnums=0, cpu_only=True)
-def signed_sums(count: int, x: jax.Array, start: jax.Array) -> jax.Array:
-  """Returns the sums of one leaf. A wide one is first summed by column, so its shards stay put."""
-  if whole := shards.unsharded(x):
-    on_auto_axes: Any = jax.sharding.auto_axes(
-      functools.partial(signed_sums, count),
-      axes=whole.mesh.explicit_axes,
-      out_sharding=whole.spec,
-    )
-    return on_auto_axes(x, start)
-  for axis in range(x.ndim):
-    stride = np.uint32(math.prod(x.shape[axis + 1 :]) % 2**32)
-    start += stride * jax.lax.broadcasted_iota(jnp.uint32, x.shape, axis)
-  x = jnp.where(is_flipped(start), -x, x)
-  if x.ndim and x.shape[-1] >= count:
-    x = x.sum(range(x.ndim - 1))
-  return jnp.pad(x.ravel(), (0, -x.size % count)).reshape(-1, count).sum(0)
-
-
-def is_flipped(positions: jax.Array) -> jax.Array:
-  """Returns a pseudo-random bit per position. A hash is much cheaper than a generator."""
-  bits = positions * np.uint32(0x9E3779B1)
-  bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
-  return bits >> 31 > 0
+  return jnp.where(sketches.is_flipped(positions), np.float32(-1), 1)
 
 
 def _sampled_leaves(

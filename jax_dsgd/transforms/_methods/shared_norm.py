@@ -14,9 +14,8 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, sketches
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._methods import sampling
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 
@@ -49,7 +48,7 @@ def estimate_norm(
 
 def norm_message(grads: PyTree, draw: jax.Array, recipe: Recipe) -> jax.Array:
   """Returns |g_w|^2, the squared norm of the random sums, and their positive and negative parts."""
-  sums = sampling.sketch(grads, recipe.norm_sums, draw)
+  sums = sketches.sketch(grads, recipe.norm_sums, draw)
   squares = jnp.stack([leaves.squared_norm(grads), jnp.sum(sums**2)])
   parts = jnp.maximum(sums, 0), jnp.maximum(-sums, 0)
   return jax.lax.stop_gradient(jnp.hstack([squares, *parts]))

@@ -21,6 +21,7 @@ from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
+from jax_dsgd._internal.sketches import is_flipped, sketch
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges, sampling, step_gain
 from jax_dsgd.transforms._methods.optimizer_traits import (
@@ -109,7 +110,7 @@ def agreement_sample(
   # Workers meet a rarely used leaf independently, so one without a gradient sends random signs.
   grads, steps = map(sums_of, trees)
   start = count * collectives.worker_index(axis_name)
-  random = sampling.is_flipped((start + np.arange(count)).astype(jnp.uint32))
+  random = is_flipped((start + np.arange(count)).astype(jnp.uint32))
   negative = (
     jnp.where((grads == 0) & (steps != 0), random, grads < 0),
     steps < 0,
@@ -157,7 +158,7 @@ def _send(
     jnp.mean(x**2, y, keepdims=True) for x, y in zip(steps, axes, strict=True)
   ]
   sketches = {
-    i: sampling.sketch(steps[i], recipe.norm_sums, time)
+    i: sketch(steps[i], recipe.norm_sums, time)
     for i, leaf in enumerate(jax.tree.leaves(traits))
     if not leaf.is_normalized and leaf.gain is None
   }
