@@ -14,6 +14,7 @@ from flax import nnx
 from jax_dsgd import trainer
 from jax_dsgd.trainer import models, sweeps
 from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import arrays, readers
 from jax_dsgd.trainer.results import papers, report
 from tests.trainer import tiny
