@@ -56,7 +56,7 @@ class Checkpoints:
     self,
     directory: str | os.PathLike[str],
     *,
-    keep: int = 2,
+    keep: int | None = 2,
     keep_every: int | None = None,
     minutes: float | None = None,
     alone: bool = False,
@@ -65,7 +65,7 @@ class Checkpoints:
 
     Args:
       directory: a folder that all processes see, or `gs://bucket/folder`.
-      keep: how many of the newest checkpoints stay in it.
+      keep: how many of the newest checkpoints stay in it; None for all.
       keep_every: checkpoints at multiples of this step stay for good, also in later runs.
       minutes: the age of the newest checkpoint at which `is_due` asks for another.
       alone: whether only this process uses it, with NumPy arrays.
@@ -81,9 +81,13 @@ class Checkpoints:
       paths.require_storable(directory)
     _event_loops.drain_on_error()
     self._ocp = ocp
-    self._keep = keep and checks.integer('keep', keep)
-    self._keep_every = keep_every and checks.integer('keep_every', keep_every)
-    self._minutes = minutes and checks.number('minutes', minutes, above=0)
+    self._keep = None if keep is None else checks.integer('keep', keep)
+    if keep_every is not None:
+      keep_every = checks.integer('keep_every', keep_every)
+    if minutes is not None:
+      minutes = checks.number('minutes', minutes, above=0)
+    self._keep_every = keep_every
+    self._minutes = minutes
     self._saving: int | None = None  # The step that may not be committed yet
     self._sealers: dict[int, _files.Sealer] = {}
     self._conditions: dict[int, int] = {}  # Of the steps that were checked
@@ -115,10 +119,10 @@ class Checkpoints:
       )
     self._steps = _files.steps(directory)  # Found here, or saved since
     policies = ocp.checkpoint_managers
-    permanent = [x for x in self._steps if self._mark(x).get('permanent')]
-    kept = [policies.LatestN(keep), policies.CustomSteps(permanent)]
-    kept += [policies.EveryNSteps(keep_every)] if keep_every else []
-    options.preservation_policy = policies.AnyPreservationPolicy(kept)
+    permanent = [x for x in self._steps if _files.is_marked(self._folder(x))]
+    self._kept = [policies.LatestN(keep), policies.CustomSteps(permanent)]
+    self._kept += [policies.EveryNSteps(keep_every)] if keep_every else []
+    options.preservation_policy = policies.AnyPreservationPolicy(self._kept)
     options.save_decision_policy = policies.ContinuousCheckpointingPolicy(
       minimum_interval_secs=round(60 * (self._minutes or 0))
     )
@@ -158,7 +162,7 @@ class Checkpoints:
       leaves=self._ocp.args.JsonSave(_named.descriptions(state)),
     )
     mark = stored.stamp()
-    if self._keep_every and step % self._keep_every == 0:
+    if self.is_permanent(step):
       mark['permanent'] = True
     self._manager.failure = None
     with self._disk_errors(step):
@@ -169,6 +173,19 @@ class Checkpoints:
       wait = self._manager.wait_until_finished
       self._sealers[step] = _files.Sealer(wait, self._target)
       self._sealers[step].start()
+
+  def is_permanent(self, step: int) -> bool:
+    """Whether a step is a multiple of `keep_every`."""
+    return self._keep_every is not None and step % self._keep_every == 0
+
+  def keep_forever(self, step: int) -> None:
+    """Marks a saved step, so that no later save or run deletes it.
+
+    All processes must call it. Errors are as for `restore`.
+    """
+    self._readable(step)
+    self._on_primary(_files.mark, step, 'marked')
+    self._kept.append(self._ocp.checkpoint_managers.CustomSteps([step]))
 
   def is_due(self, step: int) -> bool:
     """Whether no checkpoint is younger than `minutes`, if set. All processes must call it."""
@@ -301,10 +318,6 @@ class Checkpoints:
   def __exit__(self, *exception: object) -> None:
     self.close(timeout=_GRACE if any(exception) else None)
 
-  def _mark(self, step: int) -> dict[str, Any]:
-    """Returns what `save` has noted about a step."""
-    return _files.metadata(self._folder(step)).get('custom_metadata') or {}
-
   def _readable(self, step: int | None) -> tuple[int, dict[str, Any]]:
     """Returns a step that can be restored, and the mark of its format."""
     self._wait_for_commit()
@@ -320,7 +333,7 @@ class Checkpoints:
         f'the checkpoint of step {step} in {self._directory} is damaged: restore another'
       )
 
-    marked = self._mark(step)
+    marked = _files.notes(self._folder(step))
     stored.require_known(self._folder(step), marked.get('format', 0))
     return step, marked
 

@@ -20,6 +20,7 @@ CHECKSUMS = 'checksums.json'
 DAMAGED = 'damaged'
 _COMMIT = 'commit_success.txt'
 _METADATA = '_CHECKPOINT_METADATA'
+_PERMANENT = 'keep_forever'
 _UNFINISHED = '.orbax-checkpoint-tmp'
 # What Orbax writes into the folder of a step. Other files there are the user's.
 _OWN = (_METADATA, _COMMIT, 'leaves', 'state')
@@ -86,6 +87,21 @@ def metadata(folder: pathlib.Path) -> dict[str, Any]:
     return json.loads((folder / _METADATA).read_bytes())
   except (FileNotFoundError, ValueError, RecursionError):
     return {}
+
+
+def notes(folder: pathlib.Path) -> dict[str, Any]:
+  """Returns what `Checkpoints.save` has noted about a step."""
+  return metadata(folder).get('custom_metadata') or {}
+
+
+def mark(folder: pathlib.Path) -> None:
+  """Marks a step as permanent, in a new file, so that its checksums stay valid."""
+  paths.write_text(folder / _PERMANENT, '')
+
+
+def is_marked(folder: pathlib.Path) -> bool:
+  """Whether a step was saved as permanent, or marked since."""
+  return 'permanent' in notes(folder) or _PERMANENT in paths.entries(folder)
 
 
 def open_manager(directory: pathlib.Path, options: Any) -> Any:
