@@ -52,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> None:
   flags = parser.parse_args(argv)
   if flags.data:
     os.environ['JAX_DSGD_DATA'] = os.path.abspath(flags.data)
-  start_up.cache_compilations(str(flags.workdir / 'compiled'))
+  start_up.cache_compilations()
   start_up.keep_freed_memory()
   try:
     with study.resuming(flags.workdir):

@@ -1,7 +1,7 @@
 """The steps at which a run logs, evaluates and saves.
 
 A `config` here is any mapping with `steps`, `log_every`, `eval_every` and
-`checkpoint_every`.
+`checkpoint_every`, and perhaps `keep_every`.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:
   >>> list(spans(config, 0))
   [(0, 4), (4, 6), (6, 8), (8, 10)]
   """
-  periods = [
-    config[name] for name in ('log_every', 'eval_every', 'checkpoint_every')
-  ]
+  names = 'log_every', 'eval_every', 'checkpoint_every', 'keep_every'
+  periods = [*filter(None, map(config.get, names))]
   while start < config['steps']:
     end = min(
       config['steps'], *((start // period + 1) * period for period in periods)

@@ -10,22 +10,21 @@ from typing import Any
 
 import jax
 
-from jax_dsgd._internal import compilations, paths
+from jax_dsgd._internal import compilations
 
-COMPILED = 'compiled'
-# Sites have no workdir, so each machine keeps its own programs.
-ON_EACH_MACHINE = '~/.cache/jax_dsgd/xla'
+# A workdir may be someone else's, and compiled programs are machine code.
+_CACHE = '~/.cache/jax_dsgd/xla'
 # From malloc.h
 _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8
 
 
-def cache_compilations(folder: str) -> None:
+def cache_compilations(folder: str = _CACHE) -> None:
   """Lets JAX keep compiled programs in a local folder, unless the user has named another.
 
   All processes must call it, since they must share the cache.
   """
   settings: Any = jax.config  # type checkers do not know its attributes
-  if settings.jax_compilation_cache_dir is None and not paths.is_bucket(folder):
+  if settings.jax_compilation_cache_dir is None:
     folder = os.path.abspath(os.path.expanduser(folder))
     if not os.path.isfile(folder):
       settings.update('jax_compilation_cache_dir', folder)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
-from absl import logging
 
 from jax_dsgd._internal import matrices
 from jax_dsgd.trainer.assembly import names
@@ -26,6 +25,7 @@ _NEEDS = {
   ),
   'the loss in each update, unless linesearch=None': 'lbfgs',
 }
+_EVALUATED = 'steps', 'eval_every', 'checkpoint_every'
 # They take each leaf for one layer.
 _LAYERWISE = (
   'adaptive_grad_clip fromage galore lamb lars novograd scale_by_galore '
@@ -33,50 +33,44 @@ _LAYERWISE = (
 ).split()
 
 
-def check(
-  settings: Mapping[str, Any], task: Task, *, is_scheduled: bool
-) -> None:
-  """Checks the optimizers that a config names.
-
-  Args:
-    settings: the config.
-    task: has the model.
-    is_scheduled: whether it runs under a policy on Ray.
-
-  Raises:
-    errors.ConfigError: one would not be trained as optax documents.
-  """
+def _optimizers(settings: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+  """Yields the field, the name and the arguments of each of optax's parts in the algorithm."""
   algorithm = settings['algorithm']
-  is_server = algorithm['name'] in names.candidates('server')
-  evaluates_state = not (is_server or is_scheduled or settings['pipelines'])
   for field, spec in names.objects(algorithm, 'config.algorithm'):
     module, _, name = spec['name'].rpartition(':')
-    if module not in ('', 'optax', 'optax.contrib') or spec is algorithm:
-      continue
+    if module in ('', 'optax', 'optax.contrib') and spec is not algorithm:
+      yield field, name, spec
+
+
+def check(settings: Mapping[str, Any]) -> None:
+  """Raises `errors.ConfigError` for an optimizer that needs more than the trainer gives it."""
+  for field, name, spec in _optimizers(settings):
     need = next((x for x, y in _NEEDS.items() if name in y.split()), None)
     if need and not _does_without(name, spec):
       raise errors.ConfigError(
         f'{field}: {name} needs {need}, which the trainer does not provide'
       )
-    if name == 'sam':
-      logging.warning(
-        '%s: between its sync steps, sam is evaluated and saved at an adversarial point',
-        field,
-      )
+
+
+def faults(
+  settings: Mapping[str, Any], task: Task, engine: str
+) -> Iterator[str]:
+  """Yields where an optimizer would run, but not as optax documents it."""
+  for field, name, spec in _optimizers(settings):
+    period = spec.get('sync_period', 2)
+    if name == 'sam' and (
+      engine in ('replay', 'ray')
+      or any(settings[x] % period for x in _EVALUATED)
+    ):
+      yield f'{field}: between its sync steps, sam is evaluated and saved at an adversarial point'
     # See `tasks.iterates`.
-    if name.startswith('schedule_free') and not evaluates_state:
-      logging.warning(
-        '%s: %s is evaluated and exported at the point of its gradients, since pipelines, '
-        'parameter servers and policies on Ray do not keep its average with the model',
-        field,
-        name,
+    if name.startswith('schedule_free') and engine not in ('spmd', 'sites'):
+      yield (
+        f'{field}: {name} is evaluated and exported at the point of its gradients, since '
+        'pipelines, parameter servers and policies on Ray do not keep its average with the model'
       )
     if name in _LAYERWISE and _has_scanned_layers(task):
-      logging.warning(
-        '%s: %s takes each leaf for one layer, but a leaf of this model stacks all layers',
-        field,
-        name,
-      )
+      yield f'{field}: {name} takes each leaf for one layer, but this model stacks its layers'
 
 
 def _does_without(name: str, spec: Mapping[str, Any]) -> bool:

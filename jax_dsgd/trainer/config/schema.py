@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -104,14 +105,14 @@ _OPTIONAL = {
   ),
   'keep_checkpoints': Field(
     kinds.COUNT,
-    2,
-    'How many of the newest checkpoints are kept.',
+    None,
+    'How many of the newest checkpoints are kept: 2, or on a resume as many as before.',
     may_change=True,
   ),
   'keep_every': Field(
     kinds.COUNT,
     None,
-    'Checkpoints at multiples of this step are never deleted. Choose a multiple of `log_every`.',
+    'Multiples of this step are saved, and never deleted. A resume keeps the stored value.',
     may_change=True,
   ),
   'checkpoint_minutes': Field(
@@ -272,6 +273,10 @@ FIELDS = {
 # These say only which checkpoints there are. A finished run may have had other values.
 KEEPING = ('keep_checkpoints', 'keep_every', 'checkpoint_minutes')
 ONCE = ('new_schedule', 'new_batch')  # A workdir stores these as False.
+_SECRET_NAME = re.compile(
+  r'(?i)(.*_)?(api_?key|password|secret(_key)?|(access|auth|hf)_(key|token))'
+)
+_SECRET_TEXT = re.compile(r'hf_\w{30,}|\w+://[^/@\s]+:[^/@\s]+@')
 # The fields that not every engine follows
 _ONLY_ON = {
   ('spmd',): 'sharding per_shard offload start_from new_batch',
@@ -322,6 +327,7 @@ def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:
   Raises:
     errors.ConfigError: the first error, in one line that names the field.
   """
+  refuse_secrets(settings)
   with errors.config_errors():
     for name in settings:
       checks.choice('a field of config', name, sorted(table))
@@ -337,3 +343,20 @@ def check(settings: Mapping[str, Any], table: Mapping[str, Field]) -> None:
         )
       else:
         field.type.check(f'config.{name}', value)
+
+
+def refuse_secrets(value: Any, field: str = 'config') -> None:
+  """Raises `errors.ConfigError` for a key, a token or a password, without showing it."""
+  if isinstance(value, Mapping | list | tuple):
+    for name, x in (
+      value.items() if isinstance(value, Mapping) else enumerate(value)
+    ):
+      refuse_secrets(x, f'{field}.{name}')
+  elif value and isinstance(value, str):
+    if _SECRET_NAME.fullmatch(field.rpartition('.')[2]) or _SECRET_TEXT.match(
+      value
+    ):
+      raise errors.ConfigError(
+        f'{field} must not hold a secret, since a config is stored and logged: pass it in an '
+        'environment variable, such as WANDB_API_KEY or HF_TOKEN'
+      )

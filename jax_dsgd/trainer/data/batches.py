@@ -75,12 +75,12 @@ class Batches:
     start = checks.integer('step', step, at_least=0) * self._batch_size
     count = checks.integer('steps', steps) * self._batch_size
     per_worker = [
-      self._examples(worker, start, count) for worker in range(len(self._parts))
+      self.examples(worker, start, count) for worker in range(len(self._parts))
     ]
     examples = np.stack(per_worker, axis=1)  # [steps * batch_size, workers]
     return examples.reshape(steps, self._batch_size, -1).swapaxes(1, 2)
 
-  def _examples(self, worker: int, start: int, count: int) -> np.ndarray:
+  def examples(self, worker: int, start: int, count: int) -> np.ndarray:
     """Returns `count` examples of a worker, from entry `start` of its epochs on."""
     size = self._parts[worker].size
     first_epoch, offset = divmod(start, size)

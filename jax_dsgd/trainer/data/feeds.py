@@ -83,8 +83,7 @@ def global_order(
 ) -> Feed:
   """Each step takes the next global batch of one order of the whole training set.
 
-  The order depends on neither the workers nor the split. So a run that resumes
-  with other workers and the same global batch neither repeats nor skips examples.
+  The order depends on neither the workers nor the split.
 
   Args:
     dataset: the data set, which is shuffled in every epoch.

@@ -9,10 +9,9 @@ import jax
 from absl import logging
 
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, fields, pins, schedules
-from jax_dsgd.trainer.config import engine_choice
+from jax_dsgd.trainer.assembly import build, demands, fields, pins, schedules
+from jax_dsgd.trainer.config import engine_choice, errors
 from jax_dsgd.trainer.results import report, workdirs
-from jax_dsgd.trainer.tasks import sampling
 
 
 def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
@@ -33,7 +32,17 @@ def log_choice(choice: engine_choice.Choice) -> None:
 def require_free(
   experiment: build.Experiment, workdir: workdirs.Workdir
 ) -> None:
-  """Raises `errors.ConfigError` if a run would replace a foreign file."""
+  """Raises `errors.ConfigError` if a run would replace a foreign file, or be another run."""
+  config, task = experiment.config, experiment.task
+  is_new = workdir.stored_config() is None
+  for fault in demands.faults(config, task, experiment.engine):
+    if is_new:
+      raise errors.ConfigError(f'{fault}; take another optimizer')
+    logging.warning(fault)  # A stored run must resume.
+  if is_new:
+    fields.require_met(
+      config, experiment.engine, build.is_streamed(config, task)
+    )
   workdir.require_free(
     experiment.task,
     traced=experiment.trace is not None,
@@ -52,12 +61,6 @@ def prepare(
     workdir.require_same_text(experiment.task.data)
   else:
     workdir.store_inputs(experiment.task, frozen())
-  fields.warn_of_unmet(
-    experiment.config,
-    experiment.engine,
-    sample_tokens=sampling.can_sample(experiment.task),
-    clients=not build.is_streamed(experiment.config, experiment.task),
-  )
   schedules.warn(experiment.config, start, workdir.stored_config())
 
 

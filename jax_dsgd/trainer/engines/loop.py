@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from absl import logging
 
 from jax_dsgd import checkpoint, processes
@@ -170,6 +171,19 @@ def train(
         raise errors.StoppedError(
           f'stopped at step {end}; the same command continues'
         )
+
+
+def require_finite(params: PyTree, step: int) -> None:
+  """Raises `FloatingPointError` for a model that must not be saved. A mask may hold -inf."""
+  if not _is_finite(params):
+    raise FloatingPointError(
+      f'the model is not finite after step {step}, and is not saved'
+    )
+
+
+@jax.jit
+def _is_finite(params: PyTree) -> jax.Array:
+  return jnp.array([(x < jnp.inf).all() for x in jax.tree.leaves(params)]).all()
 
 
 def _finish_second_save(checkpoints: checkpoint.Checkpoints, step: int) -> None:

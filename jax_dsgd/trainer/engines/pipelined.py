@@ -118,6 +118,8 @@ class Engine(loop.Engine):
     )
 
   def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
+    for x in filter(leaves.is_communicated, jax.tree.leaves(self._state)):
+      loop.require_finite(x, step)  # The stages have different devices.
     self._run.save(checkpoints, self._state)
 
   def sample(self) -> str | None:

@@ -4,6 +4,7 @@
 the commit of a source. `files` has the SHA-256 of other files by their field.
 `adapts_source` says that initial weights differ from the source only by adapters.
 `local_statistics` says that the run began before the config had that field.
+`history` has the first step, the batch size and the workers of each part of the run.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from jax_dsgd._internal import checks, paths
-from jax_dsgd.trainer.config import errors, schema
+from jax_dsgd.trainer.config import errors, schema, trust
 from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.results import metrics
 
@@ -27,7 +28,7 @@ def read(workdir: str) -> Record:
     return {}
   file = paths.of(workdir) / FILE
   with errors.config_errors():
-    return checks.json_object(str(file), file.read_bytes())
+    return trust.marked(checks.json_object(str(file), file.read_bytes()))
 
 
 def applied(settings: Mapping[str, Any], record: Record) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import fcntl
 import json
 import math
 import os
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -24,7 +25,7 @@ from absl import logging
 from jax_dsgd._internal import checks, paths
 from jax_dsgd._internal.formats import configs, modules, stored, stored_fields
 from jax_dsgd._internal.unstable import multihost_utils
-from jax_dsgd.trainer.config import engine_choice, errors, schema
+from jax_dsgd.trainer.config import engine_choice, errors, schema, trust
 from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
 
 CONFIG = 'config.json'
@@ -98,15 +99,15 @@ def read_config(workdir: str) -> dict[str, Any] | None:
     errors.ConfigError: it cannot be read, or is of a later release.
   """
   with errors.config_errors():
-    version = (_load(os.path.join(workdir, FORMAT)) or {}).get('format', 0)
+    version = (load(os.path.join(workdir, FORMAT)) or {}).get('format', 0)
     stored.require_known(workdir, version)
-    config = _load(os.path.join(workdir, CONFIG))
+    config = load(os.path.join(workdir, CONFIG))
   if config is None:
     return None
   config = configs.upgrade(config)
   if stored.has_optax_muon(config, version):
     config = configs.with_optax_muon(config)
-  return stored_fields.without_ignored(config, paths.of(workdir))
+  return trust.marked(stored_fields.without_ignored(config, paths.of(workdir)))
 
 
 def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -126,8 +127,8 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   defaults = {
     name: table[name].default for name in table.keys() & config.keys()
   }
-  has_checkpoints = bool(paths.entries(os.path.join(workdir, 'checkpoints')))
-  ignored = dict.fromkeys(stored.ignored_fields(saved, has_checkpoints))
+  checkpoints = paths.entries(os.path.join(workdir, 'checkpoints'))
+  ignored = dict.fromkeys(stored.ignored_fields(saved, bool(checkpoints)))
   old = _comparable(defaults | saved | ignored)
   new = _comparable(configs.with_theta(config) | ignored)
   if FORMAT not in paths.entries(workdir):
@@ -144,9 +145,12 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
     } == {'sites'}
     fixed = ('runtime',) if are_sites else ('runtime', 'workers')
     may_change = [x for x in may_change if x not in fixed]
-  summary = _load(os.path.join(workdir, SUMMARY))
+  summary = load(os.path.join(workdir, SUMMARY))
   others = sorted(x for x in old | new if x.split('.')[0] not in may_change)
-  if summary and summary['steps'] == config['steps']:
+  # A user who has moved the last checkpoints away goes back to an earlier one.
+  last = max((int(x) for x in checkpoints if x.isdecimal()), default=math.inf)
+  goes_back = last < config['steps'] and engine_choice.engine_of(saved) != 'ray'
+  if summary and summary['steps'] == config['steps'] and not goes_back:
     fixed = [x for x in may_change if x not in schema.ONCE + schema.KEEPING]
     _require_same(workdir, old, new, [*fixed, *others])
     return stored.upgrade_metrics(summary)
@@ -195,9 +199,11 @@ def _require_same(
     elif field == 'batch_size' and new.get('runtime') != 'ray':
       remedy += ', or train further with --config.new_batch'
     elif 'learning_rate' in field.split('.'):
-      remedy += f' with --config.initial_weights={workdir}'
+      remedy += f' with --config.initial_weights={shlex.quote(workdir)}'
     elif field.startswith('algorithm.') and new.get('runtime') != 'ray':
-      remedy += f', which --config.start_from={workdir} starts at its step'
+      remedy += (
+        f', which --config.start_from={shlex.quote(workdir)} starts at its step'
+      )
     if field != 'steps' and (before, after) == steps:
       # The user changed the steps, and a schedule follows them.
       reason = f', since config.{field} follows it'
@@ -288,11 +294,11 @@ class Writer:
 
   def __exit__(self, *exception: object) -> None:
     jax.monitoring.unregister_event_duration_listener(self._add_compilation)
-    for resource in (self._sink, self._progress):
-      if resource is not None:
-        resource.close()
-    if self._sink is not None:
-      self._tracker.close()
+    with contextlib.ExitStack() as stack:
+      for resource in (
+        (self._tracker, self._progress, self._sink) if self._sink else ()
+      ):
+        stack.callback(resource.close)
 
   def _add_compilation(
     self, event: str, duration_secs: float, **kwargs: Any
@@ -401,7 +407,8 @@ def _describe(value: Any) -> str:
   return 'unset' if value is _UNSET else repr(value)
 
 
-def _load(path: str) -> dict[str, Any] | None:
+def load(path: str) -> dict[str, Any] | None:
+  """Returns the object in a JSON file; None if there is no such file."""
   try:
     content = paths.of(path).read_bytes()
   except (FileNotFoundError, NotADirectoryError):

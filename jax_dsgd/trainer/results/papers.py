@@ -47,7 +47,9 @@ def as_csv(rows: Rows) -> str:
       spreads = (np.std(x, ddof=1) if len(x) > 1 else '' for x in seeds)
       columns.append([f'{title} std', *spreads])
     else:  # A spreadsheet would take some names for formulas.
-      texts = ("'" * (x[:1] in '=+-@') + x if x != '-' else '' for x in cells)
+      texts = (
+        "'" * (x[:1] in '=+-@\t\r\n') + x if x != '-' else '' for x in cells
+      )
       columns.append([title, *texts])
   writer = csv.writer(text := io.StringIO(), lineterminator='\n')
   writer.writerows(zip(*columns, strict=True))

@@ -53,7 +53,6 @@ class Sink:
     """Uploads the files, if they are staged."""
     if self._staging is None:
       return
-    self._events.flush()
     for local in pathlib.Path(self._staging.name).iterdir():
       with paths.replacing(self._workdir / local.name) as file:
         file.write(local.read_bytes())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import sys
 import tempfile
 import time
 from collections.abc import Mapping
@@ -35,20 +36,25 @@ class TensorBoard(Tracker):
 
   def start(self, workdir: str, config: Mapping[str, Any], step: int) -> None:
     """Opens a file that hides earlier events after the step."""
-    import tensorboardX
+    from tensorboardX import event_file_writer
 
+    # `SummaryWriter` would block forever once a write has failed in its thread.
     # Without a suffix, the file would replace one that was opened in the same second.
-    self._events = tensorboardX.SummaryWriter(
-      workdir, purge_step=step + 1, filename_suffix=f'.{time.time_ns()}'
-    )
+    suffix = f'.{time.time_ns()}'
+    self._events = event_file_writer.EventsWriter(f'{workdir}/events', suffix)
+    self._write(step + 1, session_log={'status': 'START'})
 
   def log(self, step: int, metrics: Mapping[str, float]) -> None:
     """Adds one scalar per metric."""
-    for name, value in metrics.items():
-      self._events.add_scalar(name, value, step)
+    values = [{'tag': k, 'simple_value': x} for k, x in metrics.items()]
+    self._write(step, summary={'value': values})
 
-  def flush(self) -> None:
-    """Writes the buffered events."""
+  def _write(self, step: int, **content: Any) -> None:
+    from tensorboardX.proto import event_pb2
+
+    self._events.write_event(
+      event_pb2.Event(wall_time=time.time(), step=step, **content)
+    )
     self._events.flush()
 
   def close(self) -> None:
@@ -88,7 +94,7 @@ class _Wandb(Tracker):
     self._run.log({'step': step, **metrics})
 
   def close(self) -> None:
-    self._run.finish()
+    self._run.finish(exit_code=int(sys.exception() is not None))
 
 
 def wandb(*, project: str = 'jax-dsgd', **options: Any) -> Tracker:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -33,6 +34,7 @@ from jax_dsgd.trainer.tasks.task import Task
 
 _CHECKPOINTS = ('checkpoints/STEP', 'checkpoints/damaged/')
 _FIRST = (metrics.FORMAT, metrics.CONFIG, metrics.LINES)
+_KEPT = 2  # checkpoints, by default
 _FIGURE = 'report.png'
 _SAMPLE = 'sample.txt'
 _JOURNAL = 'journal.npz'
@@ -127,7 +129,7 @@ class Workdir:
     config = schema.completed(self.config)
     with checkpoint.Checkpoints(
       os.path.join(self.path, 'checkpoints'),
-      keep=config['keep_checkpoints'],
+      keep=config['keep_checkpoints'] or _KEPT,
       keep_every=config['keep_every'],
       minutes=config['checkpoint_minutes'],
     ) as checkpoints:
@@ -138,6 +140,9 @@ class Workdir:
           f'config.steps must be >= {start}, the step that {self.path} is at, '
           f'got {self.config["steps"]}'
         )
+      summary = metrics.load(os.path.join(self.path, metrics.SUMMARY)) or {}
+      if summary.get('steps') == start < self.config['steps']:
+        checkpoints.keep_forever(start)  # A finished run is extended.
       yield checkpoints, start
 
   def store_inputs(self, task: Task, frozen: PyTree) -> None:
@@ -158,7 +163,8 @@ class Workdir:
     if not data.corrects(before):
       raise errors.ConfigError(
         f'config.dataset must have the text and the tokenizer that {self.path} was trained '
-        f'on; for new data, take another --workdir with --config.initial_weights={self.path}'
+        'on; for new data, take another --workdir with '
+        f'--config.initial_weights={shlex.quote(self.path)}'
       )
     logging.warning(
       'the release that began %s made wrong tokens of such files, so they cannot be compared; '
