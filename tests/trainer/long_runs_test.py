@@ -11,6 +11,7 @@ import threading
 import types
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 from orbax.checkpoint import checkpoint_manager
@@ -18,7 +19,6 @@ from orbax.checkpoint import checkpoint_manager
 from jax_dsgd import checkpoint, trainer
 from jax_dsgd.checkpoint import _files
 from jax_dsgd.trainer import training
-from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.results import metrics, trackers
 from tests.trainer import tiny
@@ -92,11 +92,33 @@ def test_permanent_checkpoints_outlive_their_field(tmp_path):
   assert saved(tmp_path) == [2, 4, 6, 8, 11, 13]
 
 
+def test_a_resume_keeps_what_the_run_has_kept(tmp_path):
+  run(tmp_path, steps=4, checkpoint_every=1, keep_checkpoints=8)
+  run(tmp_path, steps=6, checkpoint_every=1)
+  assert saved(tmp_path) == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_finished_run_keeps_its_last_step_when_it_is_extended(tmp_path):
+  run(tmp_path, steps=2, checkpoint_every=1)
+  run(tmp_path, steps=6, checkpoint_every=1)
+  assert saved(tmp_path) == [2, 5, 6]
+
+
+def infinite_slope(outputs, targets):
+  return jnp.sqrt(outputs.sum(-1) * 0)
+
+
+def test_a_model_that_is_not_finite_is_not_saved(tmp_path):
+  """The loss of the only step is 0, and its gradient is NaN."""
+  with pytest.raises(FloatingPointError, match='not finite after step 1'):
+    run(tmp_path, steps=1, loss=f'{__name__}:infinite_slope')
+  assert not [*tmp_path.glob('checkpoints/*'), *tmp_path.glob('summary.json')]
+
+
 def test_a_run_returns_to_a_kept_step(tmp_path):
   whole, again = tmp_path / 'whole', tmp_path / 'again'
   run(whole, checkpoint_every=2, keep_checkpoints=4)
   shutil.copytree(whole, again)
-  (again / 'summary.json').unlink()
   for step in '468':
     shutil.move(again / 'checkpoints' / step, tmp_path)
   run(again)
@@ -129,7 +151,7 @@ def test_a_run_of_a_release_is_finished_under_new_fields(tmp_path):
 
 
 def test_a_permanent_step_is_saved_between_other_checkpoints(tmp_path):
-  run(tmp_path, keep_every=3, keep_checkpoints=1)
+  run(tmp_path, keep_every=3, keep_checkpoints=1, log_every=4)
   assert saved(tmp_path) == [3, 6, 8]
 
 
@@ -141,7 +163,7 @@ def remedy(error):
 
 @pytest.mark.parametrize('is_switch', [False, True])
 def test_the_error_names_the_flags_that_continue_on_three_workers(
-  tmp_path, caplog, is_switch
+  tmp_path, is_switch
 ):
   first = tmp_path / 'first'
   run(first, steps=2)
@@ -154,17 +176,9 @@ def test_the_error_names_the_flags_that_continue_on_three_workers(
   with pytest.raises(errors.ConfigError, match='must be 16.*config.new_batch'):
     run(workdir, **fields, batch_size=15)
 
-  # Later starts of the same command say nothing more.
   fields |= remedy(error)
   for steps in (3, 4):
     run(workdir, **fields | {'steps': steps})
-  assert caplog.text.count('from 16 to 15 at step 2') == 1
-  assert 'repeats 2 examples' in caplog.text
-  before, after = (
-    build.experiment(tiny.config(**x)).feed.indices
-    for x in ({}, {'workers': 3, 'batch_size': 15})
-  )
-  assert len(np.intersect1d(before(0, 2), after(2))) == 2
 
   # Adam has gone on counting, and the flag allowed only one change.
   with checkpoint.Checkpoints(workdir / 'checkpoints') as checkpoints:

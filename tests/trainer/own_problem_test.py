@@ -192,6 +192,11 @@ def test_a_partition_named_dev_is_a_column_unless_it_is_a_split(tmp_path):
     read('train')
 
 
+@pytest.mark.parametrize('name', ['\t=1+1', '\r=1+1', '@sum'])
+def test_a_name_is_no_formula(name):
+  assert f"'{name}" in papers.as_csv([{'run': name}])
+
+
 def test_tables_keep_digits_and_names():
   row = {
     'run': '=a_b & 5%',

@@ -64,6 +64,7 @@ def test_a_resumed_run_loads_its_step_and_a_wrong_config_writes_nothing(
       'jax_dsgd.trainer',
       'train',
       *words,
+      HOME=str(tmp_path),
       JAX_DEBUG_LOG_MODULES='jax._src.compiler',
     )
 
@@ -72,7 +73,8 @@ def test_a_resumed_run_loads_its_step_and_a_wrong_config_writes_nothing(
   hit = "cache hit for 'jit_chunk'"
   first = train('--config.steps=20')
   assert (first.returncode, hit in first.stderr) == (0, False)
-  assert list((workdir / 'compiled').glob('jit_chunk*'))
+  assert list(tmp_path.glob('.cache/jax_dsgd/xla/jit_chunk*'))
+  assert not list(workdir.rglob('jit_chunk*'))
   assert hit in train('--config.steps=40').stderr
 
 

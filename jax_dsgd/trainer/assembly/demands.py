@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -13,6 +13,7 @@ import optax
 from jax_dsgd._internal import matrices
 from jax_dsgd.trainer.assembly import names
 from jax_dsgd.trainer.config import errors
+from jax_dsgd.trainer.tasks import iterates
 from jax_dsgd.trainer.tasks.task import Task
 
 _NEEDS = {
@@ -53,9 +54,9 @@ def check(settings: Mapping[str, Any]) -> None:
 
 
 def faults(
-  settings: Mapping[str, Any], task: Task, engine: str
+  settings: Mapping[str, Any], task: Task, engine: str, rows: Callable[[], Any]
 ) -> Iterator[str]:
-  """Yields where an optimizer would run, but not as optax documents it."""
+  """Yields where an optimizer would not run as optax documents. `rows()` gives the run's shapes."""
   for field, name, spec in _optimizers(settings):
     period = spec.get('sync_period', 2)
     if name == 'sam' and (
@@ -63,12 +64,13 @@ def faults(
       or any(settings[x] % period for x in _EVALUATED)
     ):
       yield f'{field}: between its sync steps, sam is evaluated and saved at an adversarial point'
-    # See `tasks.iterates`.
     if name.startswith('schedule_free') and engine not in ('spmd', 'sites'):
       yield (
         f'{field}: {name} is evaluated and exported at the point of its gradients, since '
         'pipelines, parameter servers and policies on Ray do not keep its average with the model'
       )
+    elif name.startswith('schedule_free') and not iterates.has_averages(rows()):
+      yield f'{field}: {name} has no average to evaluate, unless it alone trains whole leaves'
     if name in _LAYERWISE and _has_scanned_layers(task):
       yield f'{field}: {name} takes each leaf for one layer, but this model stacks its layers'
 

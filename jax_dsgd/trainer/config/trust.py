@@ -26,29 +26,42 @@ _named: set[str] = set()  # by the reader's own configs, in this process
 
 
 class _Stored(str):
-  """A name from a stored file."""
+  """A name from a stored file, with all names of that file."""
+
+  names: list[str]
 
 
 def marked(value: Any) -> Any:
   """Returns the content of a stored file, with a mark on its names."""
-  return _map_names(_Stored, value)
+  names = []
+
+  def mark(name: str) -> str:
+    names.append(name)
+    name = _Stored(name)
+    name.names = names
+    return name
+
+  return _map_names(mark, value)
 
 
 def checked(value: Any) -> Any:
   """Returns the content of a stored file as the reader's own, if `require` accepts its names."""
-  return _map_names(lambda name: require(_Stored(name)), value)
+  return _map_names(require, marked(value))
 
 
 def require(name: str) -> str:
   """Returns a name that may be imported, or raises `errors.ConfigError`."""
-  allowed = _named | {*os.environ.get(VARIABLE, '').split(',')}
-  is_ours = _LIBRARY.fullmatch(modules.current_name(name))
-  if isinstance(name, _Stored) and name not in allowed and not is_ours:
-    given = filter(None, (os.environ.get(VARIABLE), name))
-    raise errors.ConfigError(
-      f'a stored file would run the function {name!r}; if you trust that file, repeat the '
-      f'command with {VARIABLE}={shlex.quote(",".join(given))}'
-    )
+  given = [*filter(None, os.environ.get(VARIABLE, '').split(','))]
+  if isinstance(name, _Stored) and name not in {*_named, *given}:
+    foreign = [
+      x for x in name.names if not _LIBRARY.fullmatch(modules.current_name(x))
+    ]
+    if name in foreign:
+      wanted = ','.join(dict.fromkeys(given + foreign))
+      raise errors.ConfigError(
+        f'a stored file would run the function {name!r}; if you trust that file, repeat the '
+        f'command with {VARIABLE}={shlex.quote(wanted)}'
+      )
   _named.add(str(name))
   return str(name)
 

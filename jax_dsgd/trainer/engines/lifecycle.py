@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,8 +11,10 @@ from absl import logging
 
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer.assembly import build, demands, fields, pins, schedules
-from jax_dsgd.trainer.config import engine_choice, errors
+from jax_dsgd.trainer.config import engine_choice, errors, schema
+from jax_dsgd.trainer.engines import spmd
 from jax_dsgd.trainer.results import report, workdirs
+from jax_dsgd.trainer.tasks import sampling
 
 
 def finished(workdir: workdirs.Workdir) -> dict[str, Any] | None:
@@ -30,19 +33,19 @@ def log_choice(choice: engine_choice.Choice) -> None:
 
 
 def require_free(
-  experiment: build.Experiment, workdir: workdirs.Workdir
+  experiment: build.Experiment, workdir: workdirs.Workdir, engine: str = ''
 ) -> None:
   """Raises `errors.ConfigError` if a run would replace a foreign file, or be another run."""
-  config, task = experiment.config, experiment.task
+  config, engine = experiment.config, engine or experiment.engine
   is_new = workdir.stored_config() is None
-  for fault in demands.faults(config, task, experiment.engine):
+  rows = functools.partial(spmd.row_shapes, experiment)
+  for fault in demands.faults(config, experiment.task, engine, rows):
     if is_new:
       raise errors.ConfigError(f'{fault}; take another optimizer')
     logging.warning(fault)  # A stored run must resume.
   if is_new:
-    fields.require_met(
-      config, experiment.engine, build.is_streamed(config, task)
-    )
+    is_streamed = build.is_streamed(config, experiment.task)
+    fields.require_met(config, engine, is_streamed)
   workdir.require_free(
     experiment.task,
     traced=experiment.trace is not None,
@@ -61,6 +64,12 @@ def prepare(
     workdir.require_same_text(experiment.task.data)
   else:
     workdir.store_inputs(experiment.task, frozen())
+  idle = 0, schema.FIELDS['sample_tokens'].default
+  can_sample = sampling.can_sample(experiment.task)
+  if not (can_sample or experiment.config['sample_tokens'] in idle):
+    logging.warning(
+      'config.sample_tokens has no effect without the data set text'
+    )
   schedules.warn(experiment.config, start, workdir.stored_config())
 
 

@@ -102,7 +102,7 @@ def run(
   settings = pins.pinned(settings, folder)
   setup = jobs.setup(settings)
   fields.warn_of_unused(settings, 'ray')
-  lifecycle.require_free(setup.experiment, folder)
+  lifecycle.require_free(setup.experiment, folder, 'ray')
   with in_one_line(), contextlib.ExitStack() as stack:
     output = _Output(setup, folder, stack)
     with pool_of(settings, address) as pool:

@@ -29,6 +29,14 @@ def needs_state(state: PyTree) -> bool:
   return any(_iterates(leaves.by_name(state)))
 
 
+def has_averages(rows: Mapping[str, PyTree]) -> bool:
+  """Whether each iterate in the rows' `state` is the only one of a whole leaf of their `params`."""
+  held, trained = leaves.by_name(rows['state']), leaves.by_name(rows['params'])
+  found = [(name, held[z].shape) for name, z, _ in _iterates(held)]
+  whole = {(name, x.shape) for name, x in trained.items()}
+  return len(whole.intersection(found)) == len(found)
+
+
 def evaluated(params: PyTree, state: PyTree) -> PyTree:
   """Returns the model of one worker; with other optimizers, its parameters."""
   held = leaves.by_name(state)

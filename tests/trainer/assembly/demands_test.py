@@ -171,9 +171,22 @@ def test_a_refusal_names_the_cause(fields, message):
     build.experiment(tiny.config(**fields))
 
 
-def test_a_layerwise_optimizer_warns_of_scanned_layers(caplog):
-  lamb = {'algorithm.inner': spec_of('lamb')}
-  build.experiment(tiny.config(**lamb))
-  assert 'stacks all layers' not in caplog.text
-  build.experiment(tiny.config(model={'name': 'gpt2', 'width': 8}, **lamb))
-  assert 'lamb takes each leaf for one layer' in caplog.text
+GPT = {'model': {'name': 'gpt2', 'width': 8}}
+SERVER = {'cluster': {'name': 'uniform'}, 'policy': {'name': 'asp'}}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  ('fields', 'message'),
+  [
+    (GPT | {'algorithm.inner': spec_of('lamb')}, 'lamb takes each leaf for one layer'),
+    (SERVER | {'algorithm': {'name': 'async_local_sgd', 'inner': FREE}}, 'point of its gradients'),
+    ({'algorithm.inner': {'name': 'chain', 'args': [FREE, SGD, FREE]}}, 'has no average'),
+    ({'local_steps': 2}, 'local_steps must be 1 without config.cluster'),
+  ],
+  ids=['lamb', 'server', 'twice', 'local_steps'],
+)  # fmt: skip
+def test_a_run_that_would_be_another_one_is_refused(fields, message, tmp_path):
+  with pytest.raises(trainer.ConfigError, match=message):
+    trainer.run(tiny.config(**fields), tmp_path / 'run')
+  assert not (tmp_path / 'run').exists()

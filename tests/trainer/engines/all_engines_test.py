@@ -231,7 +231,7 @@ CHANGES = {
 def test_each_field_is_tried():
   # `test_every_generic_field` sets these, and a resume reads the last.
   others = 'workers runtime steps log_every eval_every checkpoint_every dataset model algorithm'
-  others += ' tracker pipelines new_schedule'
+  others += ' tracker pipelines new_schedule local_statistics'
   assert {*others.split(), *CHANGES, *OTHER, *HARMLESS} == set(schema.FIELDS)
 
 

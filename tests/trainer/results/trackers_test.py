@@ -1,11 +1,14 @@
+import errno
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
 from jax_dsgd import trainer
 from jax_dsgd.trainer.results import trackers
+from tests.trainer import tiny
 
 # In a process of its own, since wandb starts a service and patches the streams.
 PROGRAM = """
@@ -59,3 +62,26 @@ def test_a_resume_within_a_second_keeps_the_earlier_events(
     tracker.close()
   first, second = sorted(tmp_path.iterdir())
   assert b'loss_0' in first.read_bytes() and b'loss_1' in second.read_bytes()
+
+
+def test_a_failed_write_of_events_reaches_the_run(tmp_path, monkeypatch):
+  def full_disk(*args):
+    raise OSError(errno.ENOSPC, 'No space left on device')
+
+  tracker = trackers.TensorBoard()
+  tracker.start(str(tmp_path), {}, 0)
+  monkeypatch.setattr(
+    'tensorboardX.record_writer.RecordWriter.write', full_disk
+  )
+  with pytest.raises(OSError, match='No space'):
+    tracker.log(1, {'loss': 1.0})
+  tracker.close()
+
+
+def test_wandb_learns_that_a_run_has_failed(tmp_path, monkeypatch):
+  service = mock.MagicMock(__spec__='wandb')
+  monkeypatch.setitem(sys.modules, 'wandb', service)
+  fields = {'tracker': {'name': 'wandb'}, 'algorithm.inner.learning_rate': 1e38}
+  with pytest.raises(FloatingPointError):
+    trainer.run(tiny.config(**fields), tmp_path)
+  service.init().finish.assert_called_once_with(exit_code=1)
