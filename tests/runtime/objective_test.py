@@ -173,6 +173,8 @@ TOTALS = {
   'dice': lambda x, p, b: ((x * b['y']).sum() + 1) / (x.sum() + 9),
   'weighted': lambda x, p, b: x.mean() / p['heat'] + jnp.log(p['heat']),
   'by_variance': lambda x, p, b: x.mean() + p['heat'] ** 2 * b['x'].var(),
+  'balance': lambda x, p, b: jax.nn.one_hot(x.argmax(1), D).mean(0) @ x.mean(0),
+  'product_of_sums': lambda x, p, b: jnp.sum(jnp.sin(x).sum(0) * x.mean(0) * p['inner'][0]),
   'worst': lambda x, p, b: x.mean(1).max(),
 }  # fmt: skip
 CALLS = {'plain': lambda f: f, 'jit': jax.jit, 'checkpoint': jax.checkpoint}
@@ -335,7 +337,7 @@ def test_under_local_steps_each_worker_embeds_its_examples_with_its_own_model():
   ('loss', 'entries', 'trips'),
   [
     (functools.partial(two_towers, gathered), 16 * D, 2),
-    (loss_of('mean', 'plain', 'largest'), 3, 2),
+    (loss_of('mean', 'plain', 'dense', 'largest'), 3, 3),
     (loss_of('sum_and_penalty', 'plain', 'dense'), 0, 0),
     (loss_of('weighted', 'checkpoint', 'micro_batches'), 0, 0),
   ],
@@ -381,6 +383,10 @@ def test_local_statistics_are_those_of_each_worker_and_accept_nothing_else():
     return jax.vmap(loss, (None, 0))(params, EMULATED.split(batch)).mean()
 
   assert_exact(loss, by_worker, local_statistics=True)
+  loss = loss_of('sum', 'plain', 'batch_norm')
+  assert_exact(loss, lambda *x: W * by_worker(*x), local_statistics=True)
+  step, args = program(loss, on_mesh(), local_statistics=True)
+  assert dsgd.audit(step, *args).chain[0] == 1
   for name in 'by_position', 'clipped_weights':
     loss = loss_of('mean', 'plain', 'batch_norm', name)
     step, args = program(loss, local_statistics=True)

@@ -231,7 +231,8 @@ def of_operation(
       degrees, reason = {fact.degree}, Reason.CLIPPED
   elif name in INDEXED:
     values = join(operands[INDEXED[name]])
-    fact = fact.changed(values.bits, RANK | ROUNDED)
+    of_indices = RANK | ROUNDED | (0 if 'select' in name else UNSCALED)
+    fact = fact.changed(values.bits, of_indices)
     degrees = values.degrees
   elif not is_linear:
     scaled = degrees - {0}

@@ -61,6 +61,9 @@ def shared(
       found[i] = fact.changed(drop=facts.SUM | facts.ROUNDED)._replace(
         degrees=frozenset({degree}), cause=fact.error
       )
+    elif meets_examples and not (context.synchronizes or rule.is_call):
+      if fact.has_global and fact.bits & facts.SUM and fact.bits & facts.PARAMS:
+        found[i] = fact.local()  # Even the metrics follow each worker's own.
   for i, degree in _degrees(eqn, found, context).items():
     if found[i].degree != degree:
       rule.scaled[i] = found[i].degree - degree
@@ -125,11 +128,12 @@ def _is_statistic(
   if fact.has_global:
     is_of_batch = fact.bits & (facts.BATCH | facts.PARAMS) and _differs(fact)
     return bool(is_of_batch) and (_is_float(atom) or not fact.degree)
-  both = facts.SUM | facts.GRADIENT
-  is_linear = fact.bits & both == both and fact.cause.reason != Reason.GRADIENT
-  return (
-    is_linear and _is_float(atom) and eqn.primitive.name != 'reduce_scatter'
+  # A cotangent may also follow from a statistic alone, as in the load balancing of experts.
+  is_linear = not fact.cause or (
+    fact.bits & facts.GRADIENT and fact.cause.reason != Reason.GRADIENT
   )
+  is_sum = fact.bits & facts.SUM and eqn.primitive.name != 'reduce_scatter'
+  return bool(is_linear and is_sum) and _is_float(atom)
 
 
 def _is_nonlinear(eqn: Any, i: int, operands: Sequence[Fact]) -> bool:
