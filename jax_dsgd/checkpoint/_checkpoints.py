@@ -16,7 +16,7 @@ import jax
 import numpy as np
 
 from jax_dsgd._internal import checks, leaves, paths
-from jax_dsgd._internal.formats import stored, stored_nodes, stored_states
+from jax_dsgd._internal.formats import stored, stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.checkpoint import (
@@ -411,12 +411,6 @@ class Checkpoints:
     expected = _named.descriptions(jax.tree.map(_named.as_words, targets))
     arrays = _migrate.upgrade(arrays, like, expected)
     self._require_same_leaves(step, _named.descriptions(arrays), expected)
-    if stored_states.is_format_1(saved):
-      warnings.warn(
-        f'the checkpoint of step {step} in {self._directory} is migrated from format 1: '
-        'ledger.bytes_on_link counts from this step on',
-        stacklevel=3,
-      )
     return jax.tree.map(_named.placed, arrays, targets)
 
   def _require_same_leaves(
