@@ -4,6 +4,7 @@ They follow the sources of gcsfs 2026.12, TensorFlow 2.21 and Orbax 0.12.13, for
 bucket with a flat namespace and a caller with the role `storage.objectAdmin`.
 """
 
+import base64
 import hashlib
 import os
 import pathlib
@@ -12,6 +13,7 @@ import types
 import uuid
 
 import fsspec
+import google_crc32c
 from etils.epath import backend, gpath
 
 _MARKER = '.marker'  # The file that stands for the object `folder/`
@@ -52,11 +54,13 @@ def _details(name):
     }
   content = file.read_bytes()
   generation = hashlib.sha1(content).hexdigest()
+  crc = google_crc32c.value(content).to_bytes(4, 'big')
   return {
     'name': name,
     'type': 'file',
     'size': len(content),
     'generation': generation,
+    'crc32c': base64.b64encode(crc).decode(),
   }
 
 

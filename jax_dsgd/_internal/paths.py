@@ -172,6 +172,20 @@ def files(folder: pathlib.Path) -> Iterator[str]:
       yield name
 
 
+def listed_checksums(folder: pathlib.Path) -> dict[str, str]:
+  """Returns the CRC32C, in Base64, of each of `files(folder)` for which a bucket lists one."""
+  if not is_bucket(folder):
+    return {}
+  prefix = f'{folder}/'.removeprefix('gs://')
+  with _os_errors(folder):
+    found = _bucket_client().find(prefix, detail=True)
+  return {
+    name.removeprefix(prefix): details['crc32c']
+    for name, details in found.items()
+    if 'crc32c' in details and not name.endswith('/')
+  }
+
+
 def move_file(source: pathlib.Path, target: pathlib.Path) -> None:
   """Moves one file; in a bucket by a copy on the server."""
   if is_bucket(source):

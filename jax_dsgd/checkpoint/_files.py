@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import enum
 import errno
@@ -148,12 +149,17 @@ def condition(folder: pathlib.Path) -> Condition:
     return Condition.UNCOMMITTED if in_place else Condition.DAMAGED
   text = (folder / CHECKSUMS).read_bytes()
   try:
-    listed = dict(json.loads(text))
+    hashes = dict(json.loads(text))
+    crcs = dict(hashes.get('crc32c', {}))
   except (TypeError, ValueError, RecursionError):
     return Condition.DAMAGED
+  listed = paths.listed_checksums(folder)
   try:
     same = all(
-      _checksum(folder / x) == listed[x] for x in filter(_is_own, listed)
+      _checksum(folder / x) == hashes[x] for x in filter(_is_own, hashes)
+    ) and all(
+      (listed.get(x) or _crc32c(folder / x)) == crcs[x]
+      for x in filter(_is_own, crcs)
     )
   except FileNotFoundError:
     same = False
@@ -228,10 +234,15 @@ class Sealer(threading.Thread):
     try:
       if condition(self._folder) != Condition.WHOLE:
         return
-      names = filter(_is_own, paths.files(self._folder))
-      digests = {
-        x: _checksum(self._folder / x, self._canceled.is_set) for x in names
+      # A file is read only if the storage lists no checksum of it.
+      crcs = paths.listed_checksums(self._folder)
+      digests: dict[str, Any] = {
+        x: _checksum(self._folder / x, self._canceled.is_set)
+        for x in paths.files(self._folder)
+        if _is_own(x) and x not in crcs
       }
+      if crcs:
+        digests['crc32c'] = crcs
       if not self._canceled.is_set():
         paths.write_text(
           self._folder / CHECKSUMS, json.dumps(digests, indent=1)
@@ -248,6 +259,17 @@ class Sealer(threading.Thread):
 
 def _is_own(name: str) -> bool:
   return name.partition('/')[0] in _OWN
+
+
+def _crc32c(path: pathlib.Path) -> str:
+  """Returns the checksum that a bucket would list, for a checkpoint that was copied from one."""
+  import google_crc32c  # Orbax installs it, through gcsfs.
+
+  digest = google_crc32c.Checksum()
+  with path.open('rb') as file:
+    while block := file.read(1 << 22):
+      digest.update(block)
+  return base64.b64encode(digest.digest()).decode()
 
 
 def _checksum(

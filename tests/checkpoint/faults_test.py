@@ -318,6 +318,54 @@ def test_an_object_store_counts_only_whole_and_committed_steps(
   assert list(paths.files(folder / 'damaged' / '3')) == damaged
 
 
+def test_a_bucket_verifies_arrays_without_a_download(bucket, monkeypatch):
+  opened = []
+  fetch = object_store._Object._fetch_range
+
+  def note_and_fetch(file, start, end):
+    opened.append(file.path)
+    return fetch(file, start, end)
+
+  monkeypatch.setattr(object_store._Object, '_fetch_range', note_and_fetch)
+  save_steps(bucket, 1, 2, 3).close()
+  flip_a_byte(object_store.local(bucket) / '3')
+  with checkpoint.Checkpoints(bucket) as checkpoints:
+    with pytest.warns(UserWarning, match='step 3 in .* is damaged'):
+      assert checkpoints.latest_step() == 2
+  assert opened and not [x for x in opened if '/state/' in x]
+
+
+@pytest.mark.parametrize('damage', [flip_a_byte, lose_a_file])
+@pytest.mark.parametrize('direction', [1, -1], ids=['upload', 'download'])
+def test_a_copy_to_or_from_a_bucket_is_verified(
+  bucket, tmp_path, direction, damage
+):
+  """A disk has checksums of SHA-1, as buckets had up to release 0.8.0."""
+  places = [(tmp_path, tmp_path), (bucket, object_store.local(bucket))]
+  (source, source_files), (target, target_files) = places[::direction]
+  save_steps(source, 1, 2).close()
+  shutil.copytree(source_files, target_files, dirs_exist_ok=True)
+  damage(target_files / '2')
+  with checkpoint.Checkpoints(target) as checkpoints:
+    with pytest.warns(UserWarning, match='step 2 in .* is damaged'):
+      assert checkpoints.restore(LIKE)['x'].mean() == 1
+
+
+def test_objects_without_a_listed_checksum_are_hashed(bucket, monkeypatch):
+  """Cloud Storage lists none under an encryption key that the customer supplies."""
+  details = object_store._details
+  monkeypatch.setattr(
+    object_store,
+    '_details',
+    lambda name: {k: x for k, x in details(name).items() if k != 'crc32c'},
+  )
+  save_steps(bucket, 1, 2).close()
+  flip_a_byte(object_store.local(bucket) / '2')
+  with checkpoint.Checkpoints(bucket) as checkpoints:
+    with pytest.warns(UserWarning, match='step 2 in .* is damaged'):
+      assert checkpoints.latest_step() == 1
+
+
 @pytest.mark.parametrize('storage', ['tmp_path', 'bucket'])
 def test_of_two_writers_without_a_lock_the_slower_one_ends(storage, request):
   folder = paths.of(request.getfixturevalue(storage)) / 'run'

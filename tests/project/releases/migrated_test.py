@@ -20,7 +20,6 @@ from tests.project.releases import nnx_program, program, stored_test
 from tests.project.releases.stored_test import stored as stored
 
 HERE = pathlib.Path(__file__).parent
-pytestmark = stored_test.pytestmark
 ADVICE = 'restore it into the nnx.Optimizer itself'
 
 
