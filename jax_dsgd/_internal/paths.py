@@ -178,12 +178,8 @@ def listed_checksums(folder: pathlib.Path) -> dict[str, str]:
     return {}
   prefix = f'{folder}/'.removeprefix('gs://')
   with _os_errors(folder):
-    found = _bucket_client().find(prefix, detail=True)
-  return {
-    name.removeprefix(prefix): details['crc32c']
-    for name, details in found.items()
-    if 'crc32c' in details and not name.endswith('/')
-  }
+    found = _bucket_client().find(prefix, detail=True).items()
+  return {k[len(prefix) :]: x['crc32c'] for k, x in found if 'crc32c' in x}
 
 
 def move_file(source: pathlib.Path, target: pathlib.Path) -> None:

@@ -308,6 +308,7 @@ class Checkpoints:
     try:
       self._wait_for_commit()
     finally:
+      self._folders.lock.close()
       for step in list(self._sealers):
         self._finish(step, timeout=timeout)
     self._manager.close()
@@ -431,7 +432,7 @@ class Checkpoints:
       return
     step = self._saving
     self._saving = None
-    with self._disk_errors(step):
+    with self._disk_errors(step), self._folders.lock:
       self._manager.wait_until_finished()
     self._steps.add(step)
     self._conditions[step] = _files.Condition.WHOLE

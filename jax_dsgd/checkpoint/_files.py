@@ -12,6 +12,7 @@ import json
 import os
 import pathlib
 import threading
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -68,18 +69,40 @@ class Folders:
 
   def __init__(self, directory: pathlib.Path):
     self._known = set(paths.entries(directory))
+    saves = filter(_is_unfinished, (directory / x for x in self._known))
+    self._unfinished = {x: list(paths.files(x)) for x in saves}
+    self.lock = contextlib.ExitStack()  # Held from `claim` until the commit
 
   def claim(self, folder: pathlib.Path) -> int:
     """Returns 1 if another writer has begun this step or a later one, else takes it.
 
-    It needs no lock. Orbax would replace the files of that writer.
+    Orbax would replace the files of that writer. A save that was unfinished at the
+    start is deleted, unless its writer holds the lock or has added files since.
     """
+    is_alone = self._try_lock(folder.parent)
+    while self._unfinished:
+      save, files = self._unfinished.popitem()
+      if is_alone and files == list(paths.files(save)):
+        remove_unfinished(save)
+      else:
+        self._known.discard(save.name)
     for name in paths.entries(folder.parent).keys() - self._known:
       step = name.removesuffix(_UNFINISHED)
       if step.isdecimal() and int(step) >= int(folder.name):
         return 1
     self._known |= {folder.name, folder.name + _UNFINISHED}
     return 0
+
+  def _try_lock(self, directory: pathlib.Path) -> bool:
+    """Returns False if another writer holds the lock. Buckets and Windows have none."""
+    try:
+      import fcntl
+
+      self.lock.callback(os.close, fd := os.open(directory, os.O_RDONLY))
+      fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (ImportError, OSError) as error:
+      return not isinstance(error, BlockingIOError)
+    return True
 
 
 def metadata(folder: pathlib.Path) -> dict[str, Any]:
@@ -109,6 +132,8 @@ def open_manager(directory: pathlib.Path, options: Any) -> Any:
   """Returns Orbax's `CheckpointManager`, which reads the metadata of all steps."""
   import orbax.checkpoint as ocp
 
+  outdated: set[int] = set()  # The steps that are still to be deleted
+
   class Manager(ocp.CheckpointManager):
     """Shows this process's `failure`, which Orbax raises only once all others have ended."""
 
@@ -125,6 +150,19 @@ def open_manager(directory: pathlib.Path, options: Any) -> Any:
       except Exception as error:
         self.failure = error
         raise
+
+    def _finalize(self, step: int, steps_to_remove: list[int]) -> None:
+      # Orbax would report a failed deletion as a failure of the committed save.
+      super()._finalize(step, [])
+      outdated.update(steps_to_remove)
+      for old in sorted(outdated):
+        try:
+          if not _is_unfinished(directory / str(old)):
+            self._checkpoint_deleter.delete(old)
+          outdated.remove(old)
+        except Exception as error:
+          text = f'cannot delete step {old} in {directory} for now: {error}'
+          warnings.warn(text, stacklevel=1)
 
   try:
     return Manager(paths.for_orbax(directory), options=options)
@@ -187,16 +225,24 @@ def require_manifest(folder: pathlib.Path) -> None:
 
 
 def remove_unfinished(folder: pathlib.Path) -> None:
-  """Frees the space that the failed save of a step has taken, if the storage allows it."""
-  with contextlib.suppress(OSError):
+  """Deletes a failed or killed save, if the storage allows it. The user's files stay."""
+  with contextlib.suppress(Exception):  # Not only `OSError` in a bucket
     if not paths.is_object_store(folder):
-      paths.for_orbax(folder.with_suffix(_UNFINISHED)).rmtree()
-    elif condition(folder) == Condition.UNCOMMITTED:
-      paths.for_orbax(folder).rmtree()
+      folder = folder.with_suffix(_UNFINISHED)
+    if folder.suffix or condition(folder) == Condition.UNCOMMITTED:
+      # The metadata goes last, since `_is_unfinished` needs it after another kill.
+      for name, is_folder in sorted(paths.entries(folder).items())[::-1]:
+        if name.removesuffix(_UNFINISHED) in (*_OWN, CHECKSUMS):
+          path = paths.for_orbax(folder / name)
+          (path.rmtree if is_folder else path.unlink)()
+      if not paths.entries(folder):
+        paths.for_orbax(folder).rmtree()
 
 
 def move_aside(folder: pathlib.Path) -> None:
   """Moves a checkpoint to `damaged/STEP`, or to `damaged/STEP.N` if that exists."""
+  if _is_unfinished(folder) or not folder.exists():
+    return  # `Folders.claim` has spared or deleted it.
   aside = folder.parent / DAMAGED
   taken = paths.entries(aside)
   names = (f'{folder.name}.{n}'.removesuffix('.0') for n in itertools.count())
@@ -236,13 +282,10 @@ class Sealer(threading.Thread):
         return
       # A file is read only if the storage lists no checksum of it.
       crcs = paths.listed_checksums(self._folder)
-      digests: dict[str, Any] = {
-        x: _checksum(self._folder / x, self._canceled.is_set)
-        for x in paths.files(self._folder)
-        if _is_own(x) and x not in crcs
-      }
-      if crcs:
-        digests['crc32c'] = crcs
+      names = filter(_is_own, {*paths.files(self._folder)} - crcs.keys())
+      digests = {
+        x: _checksum(self._folder / x, self._canceled.is_set) for x in names
+      } | ({'crc32c': crcs} if crcs else {})
       if not self._canceled.is_set():
         paths.write_text(
           self._folder / CHECKSUMS, json.dumps(digests, indent=1)
@@ -257,28 +300,38 @@ class Sealer(threading.Thread):
     self.join()
 
 
+def _is_unfinished(folder: pathlib.Path) -> bool:
+  """Whether Orbax has begun a save in a folder, and has not committed it."""
+  step = folder.name.removesuffix(_UNFINISHED)
+  if not step.isdecimal() or os.path.islink(folder):
+    return False
+  if folder.suffix:
+    return True
+  is_open = CHECKSUMS not in paths.entries(folder) and bool(metadata(folder))
+  return is_open and condition(folder) == Condition.UNCOMMITTED
+
+
 def _is_own(name: str) -> bool:
   return name.partition('/')[0] in _OWN
 
 
 def _crc32c(path: pathlib.Path) -> str:
-  """Returns the checksum that a bucket would list, for a checkpoint that was copied from one."""
+  """Returns the checksum that a bucket would list, for a file that was copied from one."""
   import google_crc32c  # Orbax installs it, through gcsfs.
 
-  digest = google_crc32c.Checksum()
-  with path.open('rb') as file:
-    while block := file.read(1 << 22):
-      digest.update(block)
-  return base64.b64encode(digest.digest()).decode()
+  digest = _checksum(path, algorithm=google_crc32c.Checksum)
+  return base64.b64encode(bytes.fromhex(digest)).decode()
 
 
 def _checksum(
-  path: pathlib.Path, is_canceled: Callable[[], bool] = lambda: False
+  path: pathlib.Path,
+  is_canceled: Callable[[], bool] = lambda: False,
+  algorithm: Callable[[], Any] = hashlib.sha1,
 ) -> str:
   if is_canceled():
     return ''
-  digest = hashlib.sha1()
+  digest = algorithm()
   with path.open('rb') as file:
     while not is_canceled() and (block := file.read(1 << 22)):
       digest.update(block)
-  return digest.hexdigest()
+  return digest.digest().hex()

@@ -332,7 +332,7 @@ def test_a_bucket_verifies_arrays_without_a_download(bucket, monkeypatch):
   with checkpoint.Checkpoints(bucket) as checkpoints:
     with pytest.warns(UserWarning, match='step 3 in .* is damaged'):
       assert checkpoints.latest_step() == 2
-  assert opened and not [x for x in opened if '/state/' in x]
+  assert opened and not [x for x in opened if 'ocdbt' in x]
 
 
 @pytest.mark.parametrize('damage', [flip_a_byte, lose_a_file])
