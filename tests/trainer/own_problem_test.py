@@ -14,6 +14,7 @@ from flax import nnx
 from jax_dsgd import trainer
 from jax_dsgd.trainer import models, sweeps
 from jax_dsgd.trainer.assembly import build
+from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import arrays, readers
 from jax_dsgd.trainer.results import papers, report
 from tests.trainer import tiny
@@ -189,6 +190,11 @@ def test_a_partition_named_dev_is_a_column_unless_it_is_a_split(tmp_path):
   assert read('prod').inputs.shape == (164, 3)
   with pytest.raises(ValueError, match='one split'):
     read('train')
+
+
+@pytest.mark.parametrize('name', ['\t=1+1', '\r=1+1', '@sum'])
+def test_a_name_is_no_formula(name):
+  assert f"'{name}" in papers.as_csv([{'run': name}])
 
 
 def test_tables_keep_digits_and_names():
