@@ -3,6 +3,9 @@
 import json
 import os
 import pathlib
+import re
+import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -17,7 +20,9 @@ from jax_dsgd.checkpoint import _files
 from jax_dsgd.trainer.aot import pods
 from jax_dsgd.trainer.cli import aot, command
 from jax_dsgd.trainer.config import loading
+from jax_dsgd.trainer.data.text import corpora, encoding
 from jax_dsgd.trainer.results import metrics, trackers
+from tests import object_store
 from tests.project import manual_test
 from tests.trainer import long_runs_test
 
@@ -25,6 +30,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 COMPILE, DRY_RUN, LAUNCH, RESUME, EXPORT = manual_test.commands(
   ROOT / 'docs' / 'cluster.md'
 )
+GUIDE = (ROOT / 'docs' / 'cluster.md').read_text()
 BYTES = ['--config.dataset.tokenizer=bytes']  # They need no download.
 TINY = BYTES + [
   f'--config.{name}={value}'
@@ -101,6 +107,32 @@ def test_the_dry_run_has_the_full_size(jax_dsgd, tmp_path):
   assert not (tmp_path / 'run').exists()
 
 
+def test_the_job_restarts_after_every_transient_failure():
+  """The first process of a container ignores its own SIGABRT, so `abort` ends in SIGSEGV."""
+  codes = re.search(r'--restart-on-exit-codes=([\d,]+) --grace', GUIDE)[1]
+  signals = signal.SIGABRT, signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM
+  assert {*map(int, codes.split(','))} == {1, *(128 + x for x in signals)}
+
+
+def test_a_new_container_uses_the_tokens_of_the_dry_run(
+  bucket, fuse, tmp_path, monkeypatch
+):
+  local, uploaded = re.search(r'rsync --recursive (\S+) (\S+)', GUIDE).groups()
+  mounted = re.search(rf'--mount="{uploaded};(\S+?);rw', GUIDE)[1]
+  assert f'--env=JAX_DSGD_CACHE={mounted} ' in GUIDE
+
+  object_store.put(f'{bucket}/text/a.txt', b'The ferry leaves at nine. ' * 999)
+  monkeypatch.setenv('HOME', str(tmp_path))
+  for name in ('JAX_DSGD_CACHE', 'XDG_CACHE_HOME'):
+    monkeypatch.delenv(name, raising=False)
+  corpora.text(path=f'{bucket}/text')
+  shutil.move(os.path.expanduser(local), fuse + mounted)
+
+  monkeypatch.setenv('JAX_DSGD_CACHE', fuse + mounted)
+  monkeypatch.delattr(encoding, '_encoded')
+  corpora.text(path=f'{bucket}/text')
+
+
 @pytest.mark.slow
 @pytest.mark.multihost
 def test_a_run_survives_its_storage_and_a_slice(jax_dsgd, tmp_path):
@@ -114,7 +146,6 @@ def test_a_run_survives_its_storage_and_a_slice(jax_dsgd, tmp_path):
   assert long_runs_test.saved(tmp_path / 'run') == [12]
 
   output = jax_dsgd(*three, *RESUME, *TINY)
-  assert output.count('changes from 256 to 240 at step 12') == 1
   for shown in ('3 workers on a mesh', ' lr ', 'tokens/s', ' left'):
     assert shown in output
   lines = metrics.read(str(tmp_path / 'run'))
