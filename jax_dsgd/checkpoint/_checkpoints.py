@@ -16,7 +16,7 @@ import jax
 import numpy as np
 
 from jax_dsgd._internal import checks, leaves, paths
-from jax_dsgd._internal.formats import stored, stored_nodes, stored_states
+from jax_dsgd._internal.formats import stored, stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.checkpoint import (
@@ -308,6 +308,7 @@ class Checkpoints:
     try:
       self._wait_for_commit()
     finally:
+      self._folders.lock.close()
       for step in list(self._sealers):
         self._finish(step, timeout=timeout)
     self._manager.close()
@@ -411,12 +412,6 @@ class Checkpoints:
     expected = _named.descriptions(jax.tree.map(_named.as_words, targets))
     arrays = _migrate.upgrade(arrays, like, expected)
     self._require_same_leaves(step, _named.descriptions(arrays), expected)
-    if stored_states.is_format_1(saved):
-      warnings.warn(
-        f'the checkpoint of step {step} in {self._directory} is migrated from format 1: '
-        'ledger.bytes_on_link counts from this step on',
-        stacklevel=3,
-      )
     return jax.tree.map(_named.placed, arrays, targets)
 
   def _require_same_leaves(
@@ -437,7 +432,7 @@ class Checkpoints:
       return
     step = self._saving
     self._saving = None
-    with self._disk_errors(step):
+    with self._disk_errors(step), self._folders.lock:
       self._manager.wait_until_finished()
     self._steps.add(step)
     self._conditions[step] = _files.Condition.WHOLE
