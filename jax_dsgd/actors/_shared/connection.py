@@ -19,7 +19,7 @@ from unittest import mock
 
 import jax
 
-from jax_dsgd._internal import checks, compilations
+from jax_dsgd._internal import checks, compilations, ray_token
 
 # What all workers request, or each of them; None for an accelerator if there is one
 Wanted = Mapping[str, float] | Sequence[Mapping[str, float]] | None
@@ -118,6 +118,8 @@ def import_ray() -> Any:
 
 def connect(ray: Any, address: str) -> None:
   """Joins the cluster at an address, or starts one for 'local'."""
+  ray_token.require(is_head=address == 'local')
+  ray._raylet.Config.initialize('')  # Ray has cached RAY_AUTH_MODE.
   with contextlib.ExitStack() as stack:
     stack.enter_context(warnings.catch_warnings())
     # Python warns of a fork beside the threads of JAX. This one precedes an exec.

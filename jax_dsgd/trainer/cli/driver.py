@@ -28,12 +28,12 @@ def main() -> None:
   if is_service:
     # Only the driver gets a SIGTERM, and it has time for its checkpoint.
     settings = ('KillMode=mixed', 'TimeoutStopSec=infinity')
+    settings += (f'SuccessExitStatus={status.STOPPED}',)
     words = ['driver', *words]
     print(
       services.unit('Driver of jax-dsgd', words, status.PERMANENT, *settings)
     )
   else:
     command = [sys.executable, '-u', '-m', 'jax_dsgd.trainer', 'train', *words]
-    sys.exit(
-      services.supervise('the driver', command, (0, status.PERMANENT), {})
-    )
+    final = (0, status.PERMANENT)
+    sys.exit(services.supervise('the driver', command, final, {}))

@@ -13,6 +13,8 @@ import sys
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from jax_dsgd.trainer.cli import status
+
 FLAGS = {
   'service': (
     False,
@@ -28,9 +30,12 @@ _PATHS = re.compile(
   r'.*(HOME|DIR|PATH|_CACHE|DSGD_DATA|SITE_COPIES|CERT|SERVER_KEY)'
 )
 _SWITCHES = ('0', '1', 'false', 'true', 'off')
-# Everybody can read a unit. This matches `NAME=value`, also a URL with a password.
+# Everybody can read a unit and a command line. This matches a variable, a flag or a key of a
+# dict that names a secret, and a URL with a password or a query.
 _SECRETS = re.compile(
-  r'(TOKEN|PASSWORD|SECRET|HEADERS|(?<!SERVER)_KEY)=|://[^/]*@'
+  r'(TOKEN|HEADERS|(?<!SERVER)_KEY)=|://[^/]*@|https?://\S*\?\S*='
+  r'|(?i:password|secret|(api|access|secret|private)[_-]?key|(\b|(hf|hub|auth|access|api)_)token)'
+  r"""['"]? *[=:]"""
 )
 _UNIT = """\
 [Unit]
@@ -62,6 +67,11 @@ def parse(name: str, description: str | None) -> tuple[bool, list[str]]:
     '--service', action='store_true', help=FLAGS['service'][1]
   )
   arguments, words = parser.parse_known_args()
+  for word, value in zip(words, [*words[1:], ''], strict=False):
+    is_split = word.startswith('-') and '=' not in word
+    if _SECRETS.search(f'{word}={value}' if is_split else word):
+      flag = word.partition('=')[0] if word.startswith('-') else 'an argument'
+      sys.exit(f'error: {flag} shows a secret to all users: use a variable')
   return arguments.service, words
 
 
@@ -88,8 +98,9 @@ def supervise(
   command: Sequence[str],
   final: Collection[int],
   variables: Mapping[str, str],
+  stopped: int = status.STOPPED,
 ) -> int:
-  """Repeats a command until it ends with a final status, which it returns, or a signal comes."""
+  """Repeats a command until it ends with a final status. Returns that, or `stopped` after a signal."""
   stops = threading.Event()
   for number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(number, lambda *_: stops.set())
@@ -103,7 +114,7 @@ def supervise(
     if not stops.is_set():
       print(f'{name} has ended, and starts again in {_PAUSE:g} s', flush=True)
       stops.wait(_PAUSE)
-  return 0
+  return stopped
 
 
 def _variables() -> Iterator[str]:

@@ -11,6 +11,7 @@ from jax_dsgd.trainer.config import errors
 
 TRANSIENT = 1
 PERMANENT = 78  # EX_CONFIG of sysexits.h
+STOPPED = 143  # 128 + SIGTERM: the run is not finished.
 
 STORAGE_ERRORS = (
   errno.ENOSPC,

@@ -15,7 +15,7 @@ import numpy as np
 
 from jax_dsgd._internal import checks
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.data import delimited
+from jax_dsgd.trainer.data import compression, delimited
 
 _GROUPED = r"[-+]?[1-9]\d{0,2}(?:[%s '’]\d{3})+(?:[%s]\d*)?"
 # By decimal mark: numbers with thousands separators
@@ -120,6 +120,7 @@ def _part(data: bytes, size: int) -> tuple[Any, list[str], set[str]]:
   from pyarrow import ipc, parquet, py_buffer
 
   file = parquet.ParquetFile(io.BytesIO(data), page_checksum_verification=True)
+  compression.require_parquet(file.metadata)
   rows, metadata = file.metadata.num_rows, file.metadata.metadata or {}
   checks.fits_in_memory('the table', 16 * (size + rows * len(file.schema)))
   frame = file.read().to_pandas(integer_object_nulls=True)

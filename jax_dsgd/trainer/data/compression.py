@@ -14,14 +14,20 @@ from jax_dsgd.trainer import extras
 # In a file's name, after the suffix of its content
 SUFFIX = r'\.(?:gz|gzip|bz2|xz|zst|zstd|zip)'
 
-_BLOCK = 2**24
+_BLOCK = 2**20
+# Text packs about 4 to 1, a sparse table 100 to 1, and gzip at most 1,032 to 1.
+_MAX_EXPANSION = 500
+_ALWAYS_UNPACKED = 2**28  # bytes, whatever their expansion
+_MAX_LINE = 2**30  # A whole JSON document may be one line.
 
 
 class _Borrowed(io.RawIOBase):
   """Reads a stream and leaves it open. A damaged archive raises `ValueError`."""
 
-  def __init__(self, stream: Any):
+  def __init__(self, stream: Any, packed: Any = None):
     self._stream = stream
+    self._packed = packed  # the file that `stream` unpacks
+    self._size = 0
 
   def readable(self) -> bool:
     return True
@@ -35,6 +41,9 @@ class _Borrowed(io.RawIOBase):
       if getattr(error, 'errno', None):  # The disk has failed.
         raise
       raise ValueError(f'truncated, damaged or unreadable ({error})') from None
+    self._size += len(data)
+    if self._packed is not None:
+      require_expansion(self._size, self._packed.tell())
     buffer[: len(data)] = data
     return len(data)
 
@@ -59,16 +68,48 @@ def unpacked(stream: Any) -> io.BufferedReader:
     content = _only_member(stream)
   else:
     content = xopen.xopen(nameless, 'rb', threads=0)
-  return io.BufferedReader(_Borrowed(content), 2**16)
+  return io.BufferedReader(_Borrowed(content, stream), 2**16)
+
+
+def require_expansion(size: int, packed_size: int) -> None:
+  """Raises `ValueError` if some bytes unpack to far more than real data do."""
+  if size > max(_ALWAYS_UNPACKED, _MAX_EXPANSION * packed_size):
+    raise ValueError(
+      f'it expands more than {_MAX_EXPANSION} times: if that is right, store it uncompressed'
+    )
+
+
+def require_parquet(metadata: Any) -> None:
+  """Applies `require_expansion` to the row groups of a Parquet file."""
+  for group in map(metadata.row_group, range(metadata.num_row_groups)):
+    columns = map(group.column, range(group.num_columns))
+    packed_size = sum(x.total_compressed_size for x in columns)
+    require_expansion(group.total_byte_size, packed_size)
+
+
+def require_line(what: str, length: int) -> None:
+  """Raises `ValueError` for a line or record that is too long to parse."""
+  if length > _MAX_LINE:
+    raise ValueError(f'{what} must have at most {_MAX_LINE:,} characters')
+  checks.fits_in_memory(what, 6 * length)
+
+
+def probe(stream: IO[bytes]) -> None:
+  """Unpacks the start of a file, so that `require_expansion` raises before any slow parsing."""
+  with unpacked(stream) as content:
+    while content.read(_BLOCK) and stream.tell() < _BLOCK:
+      pass
 
 
 def require_fit(stream: IO[bytes], what: str, copies: int) -> None:
   """Raises `ValueError` unless so many copies of the unpacked content fit in memory."""
-  size = 0
+  size = line = 0
   with unpacked(stream) as content:
     while block := content.read(_BLOCK):
       size += len(block)
       checks.fits_in_memory(what, copies * size)
+      line = 0 if b'\n' in block or b'\r' in block else line + len(block)
+      require_line('a line', line)
 
 
 def whole(stream: IO[bytes], what: str, copies: int) -> bytes:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import gzip
+import io
 import math
 import pathlib
-import zlib
 
 import numpy as np
 
 from jax_dsgd._internal import paths
+from jax_dsgd.trainer.data import compression
 
 
 def find(folder: pathlib.Path, name: str) -> pathlib.Path:
@@ -46,13 +46,12 @@ def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
   try:
     # A web server may have compressed the gzip file again.
     for _ in range(2):
-      raw = gzip.decompress(raw) if raw.startswith(b'\x1f\x8b') else raw
-    if path.suffix == '.gz' and any(raw[:2]):
-      raise gzip.BadGzipFile(f'its content begins with {raw[:16]!r}')
-  except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-    raise ValueError(
-      f'{path}: truncated or damaged gzip file ({error})'
-    ) from error
+      if raw.startswith(b'\x1f\x8b'):
+        raw = compression.whole(io.BytesIO(raw), 'the file', 2)
+  except ValueError as error:
+    raise ValueError(f'{path}: {error}') from None
+  if path.suffix == '.gz' and any(raw[:2]):
+    raise ValueError(f'{path}: damaged: its content begins with {raw[:16]!r}')
   header = 4 + 4 * ndim
   if raw[:4] != bytes((0, 0, 8, ndim)) or len(raw) < header:
     raise ValueError(f'{path}: not an IDX file of uint8 with {ndim} dimensions')

@@ -108,6 +108,7 @@ def _inspect(file: pathlib.Path, column: Column) -> tuple[str, str | None]:
       raise ValueError(f'its content is {found}: convert or unpack it')
     if named in ('tokens', 'parquet'):
       return named, None
+    compression.probe(stream)
     head = contents.head(stream)
     is_json = contents.is_json(head)
     head = head.partition('\n')[0] if named == 'text' else head

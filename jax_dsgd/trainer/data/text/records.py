@@ -187,7 +187,7 @@ def _items(stream: IO[bytes]) -> Iterator[Any]:
     while block := text.read(max(_BLOCK, len(rest))):
       rest += block
       what = f'the long or damaged record in line {line}'
-      checks.fits_in_memory(what, _COPIES * len(rest))
+      compression.require_line(what, len(rest))
       contents.require_text(rest, line)
       # An item is complete if a comma follows, which then stands for the `[`.
       start = after_spaces(0)
@@ -257,6 +257,7 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
   table = parquet.ParquetFile(
     stream, buffer_size=2**20, pre_buffer=False, page_checksum_verification=True
   )
+  compression.require_parquet(table.metadata)
   present = table.schema_arrow.names
   sample = next(table.iter_batches(1, use_threads=False), None)
   first = sample.to_pylist()[:1] if sample else []
