@@ -118,9 +118,12 @@ def import_ray() -> Any:
 
 def connect(ray: Any, address: str) -> None:
   """Joins the cluster at an address, or starts one for 'local'."""
-  ray_token.require(is_head=address == 'local')
-  ray._raylet.Config.initialize('')  # Ray has cached RAY_AUTH_MODE.
-  with contextlib.ExitStack() as stack:
+  is_local = address == 'local'
+  variables = ray_token.variables(is_head=is_local, is_local=is_local)
+  with _environment(**variables), contextlib.ExitStack() as stack:
+    if variables:  # Ray caches its mode and its token.
+      ray._raylet.Config.initialize('')
+      ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
     stack.enter_context(warnings.catch_warnings())
     # Python warns of a fork beside the threads of JAX. This one precedes an exec.
     warnings.filterwarnings('ignore', r'os\.fork\(\) was', RuntimeWarning)
@@ -130,7 +133,7 @@ def connect(ray: Any, address: str) -> None:
         stack.callback(signal.signal, signal.SIGTERM, handler)
     options: dict[str, Any] = {'log_to_driver': False, 'logging_level': 'ERROR'}
     try:
-      if address == 'local':
+      if is_local:
         stack.enter_context(_on_loopback())
         # Without CPUs, Ray starts no idle processes. Our actors request none.
         options |= {'include_dashboard': False, 'num_cpus': 0}

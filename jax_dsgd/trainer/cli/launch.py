@@ -121,7 +121,9 @@ def main(subcommands: Container[str] = ()) -> None:
     thread.start()
   for thread in threads:
     thread.join()
-  failures = [child.returncode for child in children if child.wait()]
+  # As in a shell, a process that signal N has ended counts as 128 + N.
+  codes = [child.wait() for child in children]
+  failures = [x if x > 0 else 128 - x for x in codes if x]
   # The others have only lost the process that knows the cause.
   sys.exit(
     status.PERMANENT if status.PERMANENT in failures else [*failures, 0][0]

@@ -36,10 +36,15 @@ def service(words: Sequence[str]) -> str:
 
 def supervise(words: Sequence[str]) -> int:
   """Starts one node after the other until a signal comes; returns the exit status."""
+  try:
+    variables = ray_token.variables(is_head='--head' in words)
+  except ValueError as error:
+    print(f'error: {error}', file=sys.stderr)
+    return _WRONG_FLAG
   if '--head' in words:
     words = [*words, '--include-dashboard=false', '--disable-usage-stats']
   command = [sys.executable, '-u', '-m', __name__, 'start', '--block', *words]
-  variables = {'RAY_USAGE_STATS_ENABLED': '0'}
+  variables['RAY_USAGE_STATS_ENABLED'] = '0'
   name = 'the Ray node'
   return services.supervise(name, command, [_WRONG_FLAG], variables, stopped=0)
 
@@ -51,15 +56,10 @@ def main() -> None:
     sys.exit('error: node needs --head, or the --address=HOST:PORT of the head')
   if is_service:
     print(service(words))
-    return
-  if importlib.util.find_spec('ray') is None:
+  elif importlib.util.find_spec('ray') is None:
     sys.exit("error: ray is not installed: pip install 'jax-dsgd[async]'")
-  try:
-    ray_token.require(is_head='--head' in words)
-  except ValueError as error:
-    print(f'error: {error}', file=sys.stderr)
-    sys.exit(_WRONG_FLAG)
-  sys.exit(supervise(words))
+  else:
+    sys.exit(supervise(words))
 
 
 def _run_ray() -> None:

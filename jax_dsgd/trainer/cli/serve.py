@@ -1,8 +1,6 @@
 """Trains a config on Ray, as `train` does, or verifies the trace of such a run.
 
   jax-dsgd serve --config=stragglers:psp --config.runtime=ray --workdir=runs/psp --replay
-
-Set `RAY_AUTH_MODE=token` if the cluster was started with it.
 """
 
 from __future__ import annotations

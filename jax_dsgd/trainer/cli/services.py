@@ -33,7 +33,7 @@ _SWITCHES = ('0', '1', 'false', 'true', 'off')
 # Everybody can read a unit and a command line. This matches a variable, a flag or a key of a
 # dict that names a secret, and a URL with a password or a query.
 _SECRETS = re.compile(
-  r'(TOKEN|HEADERS|(?<!SERVER)_KEY)=|://[^/]*@|https?://\S*\?\S*='
+  r'(TOKEN|HEADERS|(?<!SERVER)_KEY)=|://[^/]*@|https?://\S*\?\S*=|\bhf_[A-Za-z]{30}'
   r'|(?i:password|secret|(api|access|secret|private)[_-]?key|(\b|(hf|hub|auth|access|api)_)token)'
   r"""['"]? *[=:]"""
 )

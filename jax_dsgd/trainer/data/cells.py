@@ -120,9 +120,11 @@ def _part(data: bytes, size: int) -> tuple[Any, list[str], set[str]]:
   from pyarrow import ipc, parquet, py_buffer
 
   file = parquet.ParquetFile(io.BytesIO(data), page_checksum_verification=True)
-  compression.require_parquet(file.metadata)
   rows, metadata = file.metadata.num_rows, file.metadata.metadata or {}
   checks.fits_in_memory('the table', 16 * (size + rows * len(file.schema)))
+  texts = [x.path for x in file.schema if x.physical_type == 'BYTE_ARRAY']
+  for _ in compression.parquet_batches(file, texts):
+    pass
   frame = file.read().to_pandas(integer_object_nulls=True)
   if len(frame) != rows:  # pyarrow skips pages of unknown types.
     raise ValueError(f'damaged Parquet: read {len(frame)} of {rows} rows')

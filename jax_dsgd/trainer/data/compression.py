@@ -6,6 +6,7 @@ import contextlib
 import io
 import re
 import zipfile
+from collections.abc import Iterator
 from typing import IO, Any
 
 from jax_dsgd._internal import checks
@@ -79,12 +80,18 @@ def require_expansion(size: int, packed_size: int) -> None:
     )
 
 
-def require_parquet(metadata: Any) -> None:
-  """Applies `require_expansion` to the row groups of a Parquet file."""
-  for group in map(metadata.row_group, range(metadata.num_row_groups)):
-    columns = map(group.column, range(group.num_columns))
-    packed_size = sum(x.total_compressed_size for x in columns)
-    require_expansion(group.total_byte_size, packed_size)
+def parquet_batches(file: Any, names: list[str]) -> Iterator[Any]:
+  """Yields batches of some columns of a `ParquetFile`, within the limit of expansion."""
+  groups = map(file.metadata.row_group, range(file.num_row_groups))
+  chunks = [x.column(i) for x in groups for i in range(x.num_columns)]
+  packed_size = sum(x.total_compressed_size for x in chunks)
+  size = sum(max(x.total_uncompressed_size, x.num_values) for x in chunks)
+  require_expansion(size, packed_size)
+  size = 0  # The metadata count a repeated text only once.
+  for batch in file.iter_batches(256, columns=names, use_threads=False):
+    size += sum(getattr(x, 'indices', x).nbytes for x in batch.columns)
+    require_expansion(size, packed_size)
+    yield batch
 
 
 def require_line(what: str, length: int) -> None:

@@ -9,6 +9,7 @@ import math
 import os
 import pathlib
 import re
+import shlex
 import sys
 import warnings
 import zipfile
@@ -194,7 +195,8 @@ def parquet_parts(path: pathlib.Path) -> dict[str, pathlib.Path]:
   has_train = any('train' in _SPLIT.findall(x) for x in names)
   plain = (x if has_train else _PARTITION.sub('', x) for x in names)
   if folder == path and len({tuple(_SPLIT.findall(x)) for x in plain}) > 1:
-    raise ValueError(f"select one split of the folder, as in '{path}/*train*'")
+    example = shlex.quote(f'{path}/*train*')
+    raise ValueError(f'select one split of the folder, as in {example}')
   names.sort(key=lambda x: re.sub(r'\d+', lambda n: n[0].zfill(20), x))
   return {x: folder / x for x in names}
 
@@ -279,6 +281,8 @@ def _read_npz(stream: IO[bytes]) -> tuple[dict[str, np.ndarray], list[str]]:
       checks.fits_in_memory(
         'the arrays', sum(_nbytes(archive, members[x]) for x in keys.values())
       )
+      size = sum(x.file_size for x in archive.infolist())
+      compression.require_expansion(size, stream.seek(0, os.SEEK_END))
       found = {}
       for name, key in keys.items():
         with archive.open(members[key]) as member:

@@ -257,7 +257,7 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
   table = parquet.ParquetFile(
     stream, buffer_size=2**20, pre_buffer=False, page_checksum_verification=True
   )
-  compression.require_parquet(table.metadata)
+  next(compression.parquet_batches(table, []), None)  # Checks the metadata.
   present = table.schema_arrow.names
   sample = next(table.iter_batches(1, use_threads=False), None)
   first = sample.to_pylist()[:1] if sample else []
@@ -265,7 +265,7 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
     [*first, dict.fromkeys(present)][0], column, 'the table'
   )
   names = [x for x in present if x in (*choice.names, *columns_lib.KNOWN)]
-  batches = table.iter_batches(256, columns=names, use_threads=False)
+  batches = compression.parquet_batches(table, names)
   rows = (row for batch in batches for row in batch.to_pylist())
   number = 0
   for number, row in enumerate(rows, 1):
