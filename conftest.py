@@ -28,8 +28,10 @@ def _imported_names(doctest_namespace):
 
 
 @pytest.fixture(autouse=True, scope='session')
-def _token_cache(tmp_path_factory):
-  """Keeps tests, and the processes that they start, out of the user's token cache."""
+def _own_folders(tmp_path_factory):
+  """Keeps tests, and the processes that they start, out of the user's token cache and ~/.ray."""
   with pytest.MonkeyPatch.context() as patch:
+    ray_token = tmp_path_factory.mktemp('ray') / 'auth_token'
+    patch.setenv('RAY_AUTH_TOKEN_PATH', str(ray_token))
     patch.setenv('JAX_DSGD_CACHE', str(tmp_path_factory.mktemp('tokens')))
     yield

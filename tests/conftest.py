@@ -5,6 +5,7 @@ import errno
 import gc
 import os
 import pathlib
+import secrets
 import types
 
 import hypothesis
@@ -79,6 +80,8 @@ def ray_on_loopback(tmp_path_factory, monkeypatch):
   monkeypatch.setenv('HOME', str(home))
   monkeypatch.setenv('RAY_USAGE_STATS_ENABLED', '0')
   monkeypatch.setenv('RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER', '0')  # Binds loopback
+  monkeypatch.setenv('RAY_AUTH_MODE', 'token')
+  monkeypatch.setenv('RAY_AUTH_TOKEN', secrets.token_hex())
 
 
 @pytest.fixture

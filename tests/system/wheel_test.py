@@ -87,9 +87,9 @@ def start(*words):
   )
 
 
-def output(process):
+def output(process, status=0):
   text = process.communicate(timeout=200)[0]
-  assert process.returncode == 0, text
+  assert process.returncode == status, text
   return text
 
 
@@ -101,7 +101,7 @@ def interrupt_and_resume(command, number):
     assert process.poll() is None, output(process)
     time.sleep(0.1)
   process.send_signal(number)
-  step = int(re.search(r'stopped at step (\d+)', output(process))[1])
+  step = int(re.search(r'stopped at step (\d+)', output(process, 143))[1])
   before = metrics.read('run')
 
   output(start(*words, f'--config.steps={step + 50}'))

@@ -1,6 +1,6 @@
 """Trains a config on Ray, as `train` does, or verifies the trace of such a run.
 
-  jax-dsgd serve --config=stragglers:psp --config.runtime=ray --workdir=runs/psp --replay
+jax-dsgd serve --config=stragglers:psp --config.runtime=ray --workdir=runs/psp --replay
 """
 
 from __future__ import annotations

@@ -48,10 +48,10 @@ def read(path: pathlib.Path, *, ndim: int) -> np.ndarray:
     for _ in range(2):
       if raw.startswith(b'\x1f\x8b'):
         raw = compression.whole(io.BytesIO(raw), 'the file', 2)
+    if path.suffix == '.gz' and any(raw[:2]):
+      raise ValueError(f'truncated, damaged or unreadable (got {raw[:16]!r})')
   except ValueError as error:
     raise ValueError(f'{path}: {error}') from None
-  if path.suffix == '.gz' and any(raw[:2]):
-    raise ValueError(f'{path}: damaged: its content begins with {raw[:16]!r}')
   header = 4 + 4 * ndim
   if raw[:4] != bytes((0, 0, 8, ndim)) or len(raw) < header:
     raise ValueError(f'{path}: not an IDX file of uint8 with {ndim} dimensions')

@@ -64,6 +64,16 @@ def test_a_service_runs_the_same_node_and_holds_no_token(console, monkeypatch):
   )
 
 
+def test_launch_reports_a_signal_as_a_shell_does(
+  console, tmp_path, monkeypatch
+):
+  monkeypatch.setattr('signal.signal', lambda *_: None)
+  program = tmp_path / 'ends.py'
+  program.write_text('import signal; signal.raise_signal(signal.SIGTERM)')
+  with pytest.raises(SystemExit, match='^143$'):
+    console('launch', str(program))
+
+
 def test_configs_are_listed_and_described(capsys):
   configs.main([''])
   listed = [line.split(' ')[0] for line in capsys.readouterr().out.splitlines()]

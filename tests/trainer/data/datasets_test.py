@@ -357,9 +357,9 @@ def _zip(content):
 @pytest.mark.parametrize(
   ('content', 'message'),
   [
-    (_zip(LABELS)[:-9], 'truncated or damaged gzip'),
-    (b'not gzip at all', 'truncated or damaged gzip'),
-    (_zip(LABELS)[:12] + b'\xff' * 20, 'truncated or damaged gzip'),
+    (_zip(LABELS)[:-9], 'truncated, damaged or unreadable'),
+    (b'not gzip at all', 'truncated, damaged or unreadable'),
+    (_zip(LABELS)[:12] + b'\xff' * 20, 'truncated, damaged or unreadable'),
     (b'', 'not an IDX file of uint8 with 1 dim'),
     (_zip(b'\0\0\x0d' + LABELS[3:]), 'not an IDX file of uint8 with 1 dim'),
     (_zip(LABELS[:6]), 'not an IDX file of uint8 with 1 dim'),
