@@ -75,6 +75,7 @@ def _show(index: int, lines: IO[str]) -> None:
   """Prints the output of one process, with its number."""
   for line in lines:
     print(f'[{index}] {line}', end='', flush=True)
+  lines.close()
 
 
 def main(subcommands: Container[str] = ()) -> None:

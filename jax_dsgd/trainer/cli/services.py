@@ -100,7 +100,7 @@ def supervise(
   variables: Mapping[str, str],
   stopped: int = status.STOPPED,
 ) -> int:
-  """Repeats a command until it ends with a final status. Returns that, or `stopped` after a signal."""
+  """Repeats a command, and returns its first final status, or `stopped` after a signal."""
   stops = threading.Event()
   for number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(number, lambda *_: stops.set())

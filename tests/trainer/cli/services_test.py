@@ -282,7 +282,8 @@ def test_a_driver_starts_again_until_no_restart_can_help(
   script = tmp_path / 'python'
   script.write_text(
     f'#!/bin/sh\necho >> {tmp_path}/starts\n'
-    f'case $(wc -l < {tmp_path}/starts) in *1) kill -9 $$;; *2) exit 1;; *3) exit 143;; *) exit {last};; esac'
+    f'case $(wc -l < {tmp_path}/starts) in *1) kill -9 $$;; *2) exit 1;; '
+    f'*3) exit 143;; *) exit {last};; esac'
   )
   script.chmod(0o700)
   monkeypatch.setattr(sys, 'executable', str(script))
