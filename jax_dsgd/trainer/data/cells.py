@@ -117,13 +117,14 @@ def _part(data: bytes, size: int) -> tuple[Any, list[str], set[str]]:
 
   `size` counts the cells of earlier parts, which must fit in memory too.
   """
-  from pyarrow import ipc, parquet, py_buffer
+  from pyarrow import ipc, parquet, py_buffer, types
 
   file = parquet.ParquetFile(io.BytesIO(data), page_checksum_verification=True)
   rows, metadata = file.metadata.num_rows, file.metadata.metadata or {}
   checks.fits_in_memory('the table', 16 * (size + rows * len(file.schema)))
-  texts = [x.path for x in file.schema if x.physical_type == 'BYTE_ARRAY']
-  for _ in compression.parquet_batches(file, texts):
+  # Texts and lists may be of any size, so measure them first.
+  sized = [x.name for x in file.schema_arrow if not types.is_primitive(x.type)]
+  for _ in compression.parquet_batches(file, sized, len(data)):
     pass
   frame = file.read().to_pandas(integer_object_nulls=True)
   if len(frame) != rows:  # pyarrow skips pages of unknown types.

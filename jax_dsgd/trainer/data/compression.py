@@ -80,17 +80,14 @@ def require_expansion(size: int, packed_size: int) -> None:
     )
 
 
-def parquet_batches(file: Any, names: list[str]) -> Iterator[Any]:
-  """Yields batches of some columns of a `ParquetFile`, within the limit of expansion."""
+def parquet_batches(file: Any, names: list[str], nbytes: int) -> Iterator[Any]:
+  """Yields some columns of a `ParquetFile` of `nbytes`, within the limit of expansion."""
   groups = map(file.metadata.row_group, range(file.num_row_groups))
-  chunks = [x.column(i) for x in groups for i in range(x.num_columns)]
-  packed_size = sum(x.total_compressed_size for x in chunks)
-  size = sum(max(x.total_uncompressed_size, x.num_values) for x in chunks)
-  require_expansion(size, packed_size)
-  size = 0  # The metadata count a repeated text only once.
+  require_expansion(sum(x.total_byte_size for x in groups), nbytes)
+  size = 0  # The metadata count a repeated value only once.
   for batch in file.iter_batches(256, columns=names, use_threads=False):
     size += sum(getattr(x, 'indices', x).nbytes for x in batch.columns)
-    require_expansion(size, packed_size)
+    require_expansion(size, nbytes)
     yield batch
 
 
@@ -104,7 +101,7 @@ def require_line(what: str, length: int) -> None:
 def probe(stream: IO[bytes]) -> None:
   """Unpacks the start of a file, so that `require_expansion` raises before any slow parsing."""
   with unpacked(stream) as content:
-    while content.read(_BLOCK) and stream.tell() < _BLOCK:
+    while content.read1() and stream.tell() < _BLOCK:
       pass
 
 

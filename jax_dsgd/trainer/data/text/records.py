@@ -6,6 +6,7 @@ import contextlib
 import csv
 import itertools
 import json
+import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -257,7 +258,8 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
   table = parquet.ParquetFile(
     stream, buffer_size=2**20, pre_buffer=False, page_checksum_verification=True
   )
-  next(compression.parquet_batches(table, []), None)  # Checks the metadata.
+  nbytes = stream.seek(0, os.SEEK_END)
+  next(compression.parquet_batches(table, [], nbytes), None)  # Checks sizes.
   present = table.schema_arrow.names
   sample = next(table.iter_batches(1, use_threads=False), None)
   first = sample.to_pylist()[:1] if sample else []
@@ -265,7 +267,7 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
     [*first, dict.fromkeys(present)][0], column, 'the table'
   )
   names = [x for x in present if x in (*choice.names, *columns_lib.KNOWN)]
-  batches = compression.parquet_batches(table, names)
+  batches = compression.parquet_batches(table, names, nbytes)
   rows = (row for batch in batches for row in batch.to_pylist())
   number = 0
   for number, row in enumerate(rows, 1):
