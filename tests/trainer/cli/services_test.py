@@ -223,6 +223,16 @@ def test_a_variable_replaces_the_file(
   assert not token.exists()
 
 
+def test_a_temporary_token_ends_with_its_connection(init, token, monkeypatch):
+  init('local')
+  token.chmod(0o644)
+  monkeypatch.setattr(ray, 'nodes', list)
+  with connection.Connection() as pool:
+    pool._connect([1])
+  loader = ray._raylet.AuthenticationTokenLoader.instance()
+  assert loader.get_raw_token(ignore_auth_mode=True) == token.read_text()
+
+
 def test_a_ray_without_tokens_does_not_start(start_node, monkeypatch):
   monkeypatch.setattr(importlib.metadata, 'version', lambda _: '2.49.1')
   assert "pip install 'ray>=2.52'" in start_node('--head')
