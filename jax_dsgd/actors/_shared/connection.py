@@ -19,7 +19,7 @@ from unittest import mock
 
 import jax
 
-from jax_dsgd._internal import checks, compilations
+from jax_dsgd._internal import checks, compilations, ray_token
 
 # What all workers request, or each of them; None for an accelerator if there is one
 Wanted = Mapping[str, float] | Sequence[Mapping[str, float]] | None
@@ -88,6 +88,7 @@ class Connection:
     if self._has_connected:
       self._has_connected = False
       self._ray.shutdown()
+      _forget_token(self._ray)
 
   def _connect(
     self, shards: Sequence[int], hosts: int = 1
@@ -118,7 +119,10 @@ def import_ray() -> Any:
 
 def connect(ray: Any, address: str) -> None:
   """Joins the cluster at an address, or starts one for 'local'."""
-  with contextlib.ExitStack() as stack:
+  is_local = address == 'local'
+  variables = ray_token.variables(is_head=is_local, is_local=is_local)
+  with _environment(**variables), contextlib.ExitStack() as stack:
+    _forget_token(ray)
     stack.enter_context(warnings.catch_warnings())
     # Python warns of a fork beside the threads of JAX. This one precedes an exec.
     warnings.filterwarnings('ignore', r'os\.fork\(\) was', RuntimeWarning)
@@ -128,7 +132,7 @@ def connect(ray: Any, address: str) -> None:
         stack.callback(signal.signal, signal.SIGTERM, handler)
     options: dict[str, Any] = {'log_to_driver': False, 'logging_level': 'ERROR'}
     try:
-      if address == 'local':
+      if is_local:
         stack.enter_context(_on_loopback())
         # Without CPUs, Ray starts no idle processes. Our actors request none.
         options |= {'include_dashboard': False, 'num_cpus': 0}
@@ -143,6 +147,13 @@ def connect(ray: Any, address: str) -> None:
       raise ValueError(
         f'address must be that of a running Ray cluster, got {address!r}: {text}'
       ) from None
+
+
+def _forget_token(ray: Any) -> None:
+  """Makes Ray read its mode of authentication and its token again."""
+  with contextlib.suppress(AttributeError):  # Ray before 2.52
+    ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
+    ray._raylet.Config.initialize('')
 
 
 def jax_options() -> dict[str, Any]:
