@@ -1,4 +1,4 @@
-"""The steps at which a run logs, evaluates and saves.
+"""The steps at which a run logs, evaluates, saves and refreshes its mean model.
 
 A `config` here is any mapping with `steps`, `log_every`, `eval_every` and
 `checkpoint_every`, and perhaps `keep_every`.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
+
+REFRESH = 8  # the default steps between two means of the workers' models
 
 
 def spans(config: Mapping[str, Any], start: int) -> Iterator[tuple[int, int]]:

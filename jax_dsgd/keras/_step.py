@@ -10,10 +10,10 @@ import optax
 
 from jax_dsgd import runtime, transforms
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.intervals import REFRESH
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import of_keras
 from jax_dsgd.keras import _messages
-from jax_dsgd.runtime._global_jit.optimizer import REFRESH
 
 
 class KerasState(NamedTuple):

@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jax_dsgd._internal import checks, leaves
+from jax_dsgd._internal import checks, intervals, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import (
   _global_batch,
@@ -286,7 +286,7 @@ class Workers(WorkerAxis):
     method: optax.GradientTransformation,
     *,
     specs: PyTree = None,
-    refresh: int = optimizer.REFRESH,
+    refresh: int = intervals.REFRESH,
     flat: bool = False,
   ) -> WrappedOptimizer:
     """Turns a method into an optimizer for use inside `wrap_step`.

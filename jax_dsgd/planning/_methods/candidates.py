@@ -10,7 +10,7 @@ import optax
 
 from jax_dsgd import compressors, transforms
 from jax_dsgd._internal import costs, leaves
-from jax_dsgd.runtime._global_jit.optimizer import REFRESH
+from jax_dsgd._internal.intervals import REFRESH
 from jax_dsgd.transforms._methods import (
   compressed_updates,
   gate,

@@ -24,7 +24,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import leaves, shards, tags
+from jax_dsgd._internal import intervals, leaves, shards, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
@@ -34,7 +34,6 @@ from jax_dsgd.runtime._global_jit.rows import WorkerState
 
 Transform = optax.GradientTransformationExtraArgs
 
-REFRESH = 8  # the default steps between two means of the workers' models
 
 # While `wrap_step` traces a step: the states that `update` has returned
 new_states: contextvars.ContextVar[list[WorkerState] | None] = (
@@ -210,7 +209,7 @@ class Optimizer:
     """Whether the program's parameters may lag further behind than by default."""
     kind = self.kind(params)
     lag = (kind.period or np.inf) if kind.follows_anchor else self.refresh
-    return lag > REFRESH
+    return lag > intervals.REFRESH
 
   def update_worker(
     self, operands: Operands, shared: PyTree

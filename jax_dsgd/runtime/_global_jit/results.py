@@ -94,8 +94,14 @@ def plan(
     facts.SUM | facts.LOST
   ):  # Such as a loss of gathered examples
     return Plan('first', False, fact.cause, bool(declared))
-  is_sum = fact.degrees == {1} and fact.bits & facts.SUM and not fact.bits & facts.UNSCALED
-  how = declared or ('sum' if is_sum or 1 in fact.degrees and is_linear else 'mean')
+  is_sum = (
+    fact.degrees == {1}
+    and fact.bits & facts.SUM
+    and not fact.bits & facts.UNSCALED
+  )
+  how = declared or (
+    'sum' if is_sum or 1 in fact.degrees and is_linear else 'mean'
+  )
   if how == 'mean' and not is_float:
     raise ValueError(
       f'wrap_step: the result {name!r} differs between workers, and with the dtype {own.dtype} it '

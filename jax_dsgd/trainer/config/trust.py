@@ -20,7 +20,7 @@ VARIABLE = 'JAX_DSGD_TRUST'
 _LIBRARY = re.compile(
   r'(optax(\.(contrib|losses|schedules))?|jax_dsgd(\.(algorithms(\._retired)?|clusters|codes'
   r'|compressors|memories|servers|simulation|topologies|transforms'
-  r'|trainer\.(models|data\.(blocks|datasets|feeds|splits|synthetic))))?):[a-z]\w*'
+  r'|trainer\.(models|assembly\.stored_objects|data\.(blocks|datasets|feeds|splits|synthetic))))?):[a-z]\w*'
 )
 _named: set[str] = set()  # by the reader's own configs, in this process
 
