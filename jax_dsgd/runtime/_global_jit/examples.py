@@ -202,7 +202,7 @@ class Examples(dataflow.Analysis[Fact]):
         result = self._with_axis(eqn, fact, before, i, axis)
       elif any(x is not None for x in before):
         result = self._reduced(eqn, fact, operands, i)
-      result = ranks.of_result(eqn, i, result, operands, before)
+      result = ranks.of_result(eqn, i, result, operands, before, self._context)
       if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
         kind = facts.of_sum(result, self._is_backward(eqn))
         result = result.noting(self._cause(kind, eqn))

@@ -67,6 +67,7 @@ def of_result(
   fact: Fact,
   operands: Sequence[Fact],
   before: Sequence[int | None],
+  context: Context,
 ) -> Fact:
   """Completes the fact of result i, given the axis of examples in each operand."""
   name = eqn.primitive.name
@@ -81,6 +82,8 @@ def of_result(
   # A sum of ranks grows faster than the batch, so its total does not fit the global size.
   # The quotient stays the worker's own, and a result averages it.
   if fact.bits & facts.RANK and fact.has_global and _divides(eqn, operands):
+    if fact.degree:
+      context.own_sizes.add(context.place + facts.place_of(eqn))
     fact = fact.changed(facts.UNEQUAL, facts.GLOBAL | facts.SUM)
     return fact._replace(degrees=frozenset({0}))
   return fact
