@@ -11,10 +11,10 @@ import numpy as np
 from experiments.workloads.suite import Workload
 from experiments.workloads.training import Result
 from jax_dsgd.trainer.results import tuning
+from jax_dsgd.trainer.results.costs import LENGTHS, dense_length
 
 SEEDS = (1, 2, 3)
 TUNING_SEEDS = (0, 100)  # The second confirms the best learning rate.
-LENGTHS = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)  # of dense runs, over a method's
 _OWN = LENGTHS.index(1)
 
 
@@ -55,17 +55,6 @@ class Reference(NamedTuple):
     [1.0, 1.5, 16.0]
     """
     return 1 / dense_length(losses, LENGTHS, self.losses)
-
-
-def dense_length(
-  losses: Sequence[float],
-  lengths: Sequence[float],
-  dense: Sequence[Sequence[float]],
-) -> float:
-  """Returns the length at which the dense losses [lengths, seeds] equal a method's."""
-  curve = np.minimum.accumulate(np.log(dense).mean(1))
-  loss = np.log(losses).mean()
-  return float(np.exp(np.interp(-loss, -curve, np.log(lengths))))
 
 
 def tail_of(runs: Sequence[Result]) -> dict[str, list[float]]:

@@ -192,6 +192,20 @@ def move_file(source: pathlib.Path, target: pathlib.Path) -> None:
     os.renames(source, target)
 
 
+def move_folder(
+  source: pathlib.Path, target: pathlib.Path, last: str = ''
+) -> None:
+  """Moves a folder. An object store moves it file by file, and the file `last` at the end."""
+  make_folder(target.parent)
+  if not is_object_store(source):
+    source.rename(target)
+    return
+  for name in sorted(files(source), key=lambda name: name == last):
+    move_file(source / name, target / name)
+  # Only empty folders are left, or the objects with which TensorFlow marks them.
+  for_orbax(source).rmtree(missing_ok=True)
+
+
 def make_folder(path: PathLike) -> None:
   """Creates a folder with its parents. A bucket needs none."""
   if not is_bucket(of(path)):

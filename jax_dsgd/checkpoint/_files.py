@@ -247,15 +247,8 @@ def move_aside(folder: pathlib.Path) -> None:
   taken = paths.entries(aside)
   names = (f'{folder.name}.{n}'.removesuffix('.0') for n in itertools.count())
   target = aside / next(name for name in names if name not in taken)
-  paths.make_folder(aside)
-  if not paths.is_object_store(folder):
-    folder.rename(target)
-    return
   # The checksums go last, so that an interrupted move leaves a damaged step.
-  for name in sorted(paths.files(folder), key=lambda name: name == CHECKSUMS):
-    paths.move_file(folder / name, target / name)
-  # Only empty folders are left, or the objects with which TensorFlow marks them.
-  paths.for_orbax(folder).rmtree(missing_ok=True)
+  paths.move_folder(folder, target, last=CHECKSUMS)
 
 
 class Sealer(threading.Thread):

@@ -15,7 +15,7 @@ from jax_dsgd._internal import leaves
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.assembly import initial_weights, names
 from jax_dsgd.trainer.config import errors, kinds, schema
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data import datasets, validation
 from jax_dsgd.trainer.data.text import tokenization
 from jax_dsgd.trainer.tasks import initial, objectives
 from jax_dsgd.trainer.tasks.task import Task, supervised_task
@@ -32,9 +32,13 @@ def construct(settings: Mapping[str, Any], field: str, **context: Any) -> Any:
   if source and settings['dataset'].get('tokenizer', source) == source:
     context['tokenizer'] = source
     context['revision'] = settings['model'].get('revision', '')
-  return names.construct(
+  built = names.construct(
     field, settings[field], field=f'config.{field}', context=context
   )
+  if field == 'dataset' and settings.get('validation'):
+    with errors.config_errors('config.validation'):
+      return validation.in_place_of_test(built)
+  return built
 
 
 def task(settings: Mapping[str, Any], *, clients: int) -> Task:

@@ -26,6 +26,13 @@ _OPTIONAL = {
     'Like `loss`, but it returns a dict. The mean of each entry is logged as `test_NAME`.',
     may_change=True,
   ),
+  'state_metrics': Field(
+    kinds.TEXT,
+    None,
+    "A `'module:function'` from the method's state, with one row per worker, to a dict of scalars. "
+    'Each log step has them as `state_NAME`.',
+    may_change=True,
+  ),
   'clip_norm': Field(
     kinds.POSITIVE,
     None,
@@ -102,6 +109,17 @@ _OPTIONAL = {
     False,
     'Lets a run resume, or begin at `start_from`, with another `batch_size`.',
     may_change=True,
+  ),
+  'new_code': Field(
+    kinds.BOOL,
+    False,
+    'Lets a run resume after you have changed the code of a function that it names.',
+    may_change=True,
+  ),
+  'validation': Field(
+    kinds.BOOL,
+    False,
+    'Holds out a tenth of the training data, and evaluates on it in place of the test set.',
   ),
   'keep_checkpoints': Field(
     kinds.COUNT,
@@ -272,14 +290,15 @@ FIELDS = {
 
 # These say only which checkpoints there are. A finished run may have had other values.
 KEEPING = ('keep_checkpoints', 'keep_every', 'checkpoint_minutes')
-ONCE = ('new_schedule', 'new_batch')  # A workdir stores these as False.
+# A workdir stores these as False.
+ONCE = ('new_schedule', 'new_batch', 'new_code')
 _SECRET_NAME = re.compile(
   r'(?i)(.*_)?(api_?key|password|secret(_key)?|(access|auth|hf)_(key|token))'
 )
 _SECRET_TEXT = re.compile(r'hf_\w{30,}|\w+://[^/@\s]+:[^/@\s]+@')
 # The fields that not every engine follows
 _ONLY_ON = {
-  ('spmd',): 'sharding per_shard offload start_from new_batch',
+  ('spmd',): 'sharding per_shard offload start_from new_batch state_metrics',
   (
     'spmd',
     'sites',

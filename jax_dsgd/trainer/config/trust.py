@@ -73,5 +73,7 @@ def _map_names(
     return {k: _map_names(function, x, k) for k, x in value.items()}
   if isinstance(value, list | tuple):
     return type(value)(_map_names(function, x) for x in value)
-  is_name = key in ('name', 'loss', 'metrics') and isinstance(value, str)
+  is_name = key in ('name', 'loss', 'metrics', 'state_metrics') and isinstance(
+    value, str
+  )
   return function(value) if is_name and ':' in value else value

@@ -4,6 +4,7 @@
 the commit of a source. `files` has the SHA-256 of other files by their field.
 `adapts_source` says that initial weights differ from the source only by adapters.
 `local_statistics` says that the run began before the config had that field.
+`code` has a digest of each of the user's modules, and `mixed_code` names one that changed midway.
 `history` has the first step, the batch size and the workers of each part of the run.
 """
 

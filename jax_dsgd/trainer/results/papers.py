@@ -9,7 +9,18 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from jax_dsgd._internal import checks
+
 Rows = Sequence[Mapping[str, str]]
+# The columns that a table has only on request
+_DETAILS = (
+  'worst local',
+  'seconds',
+  'compile s',
+  'useful',
+  'setting',
+  'diverged',
+)
 _LATEX = {x: f'\\{x}' for x in '#$%&_{}'} | {x: f'{{{x}}}' for x in '[*'}
 _LATEX |= {x: f'${x}$' for x in '<>|'} | {'±': r'$\pm$', '\\': r'$\backslash$'}
 _LATEX |= {'^': r'\^{}', '~': r'\~{}'}
@@ -34,6 +45,27 @@ def cell(text: str, values: np.ndarray) -> str:
   result = Cell(text)
   result.values = values
   return result
+
+
+def chosen(rows: Rows, columns: Sequence[str]) -> Rows:
+  """Returns the first column and those whose titles begin with `columns`; by default, a few.
+
+  >>> rows = [{'run': 'a', 'test loss': '1.5', 'steps': '9', 'seconds': '2.0'}]
+  >>> chosen(rows, ()), chosen(rows, ['sec=Time', 'run=Method'])
+  ([{'run': 'a', 'test loss': '1.5'}], [{'Method': 'a', 'Time': '2.0'}])
+  """
+  titles = {'run': 'run'}
+  for column in columns:
+    start, _, text = column.strip().partition('=')
+    found = [x for x in rows[0] if x.startswith(start)]
+    title = found[0] if len(found) == 1 else start
+    checks.choice('a column', title, [*rows[0]])
+    titles[title] = text or title
+  for title in () if columns else rows[0]:
+    cells = {row[title] for row in rows} - {'-'}
+    if title not in _DETAILS and len(cells) > (title == 'steps'):
+      titles[title] = title
+  return [{text: row[x] for x, text in titles.items()} for row in rows]
 
 
 def as_csv(rows: Rows) -> str:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import collections
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from jax_dsgd._internal import paths
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.results import metrics
+from jax_dsgd.trainer.results import inputs, metrics
 
 # A sweep puts each seed of a setting into a folder of this name and the seed.
 SEED_FOLDER = 'seed='
 # A tuned setting has one folder per learning rate, which follows this in its name.
 RATE_LABEL = 'lr='
+# The config of a run that diverged, so that a sweep does not repeat it
+DIVERGED = 'diverged.json'
+# Folders, or a mapping from them to their labels
+Workdirs = Collection[str]
 
 
 class Run(NamedTuple):
@@ -26,11 +31,13 @@ class Run(NamedTuple):
     name: that of its folder without the number, or its path if not unique.
     config: `config.json` of the first seed.
     seeds: `metrics.jsonl` by seed.
+    diverged: how many further seeds have diverged.
   """
 
   name: str
   config: dict[str, Any]
   seeds: dict[int, list[dict[str, Any]]]
+  diverged: int = 0
 
   def column(
     self, name: str, *, along: str = 'step'
@@ -81,16 +88,18 @@ class Run(NamedTuple):
     return 'accuracy' if 'accuracy' in lines[-1] else 'test_loss'
 
 
-def load(workdirs: Sequence[str]) -> list[Run]:
+def load(workdirs: Workdirs) -> list[Run]:
   """Reads workdirs, and puts the seeds of one setting together.
 
   Args:
     workdirs: folders of runs, or of a sweep, whose finished seeds count.
 
   Raises:
-    errors.ConfigError: a folder without a run, or without an evaluation yet.
+    errors.ConfigError: a folder without a run, or without an evaluation yet, or seeds that
+      ran different versions of the user's code.
   """
   runs: dict[str, Run] = {}
+  code, diverged = {}, collections.Counter()
   for workdir in workdirs:
     with errors.config_errors():
       root = paths.of(workdir)
@@ -98,14 +107,23 @@ def load(workdirs: Sequence[str]) -> list[Run]:
     finished = [
       str(x) for x in (root, *seeds) if (x / metrics.SUMMARY).exists()
     ]
-    for folder in sorted(finished, key=lambda x: (len(x), x)) or [str(root)]:
+    lost = [_setting(x) for x in map(str, (root, *seeds)) if has_diverged(x)]
+    diverged.update(lost)
+    label = workdirs[workdir] if isinstance(workdirs, Mapping) else ''
+    for folder in sorted(finished, key=lambda x: (len(x), x)) or [str(root)] * (
+      not lost
+    ):
       config, lines = _read(folder)
-      if os.path.basename(folder).startswith(SEED_FOLDER):
-        folder = os.path.dirname(folder)
-      name = re.sub(r'^\d+_', '', os.path.basename(folder))
-      name = name.replace('variant=', '').replace(',', ', ')
-      run = runs.setdefault(folder, Run(name=name, config=config, seeds={}))
-      run.seeds[config['seed']] = lines
+      setting, own = _setting(folder), inputs.read(folder).get('code')
+      if own and code.setdefault(setting, own) != own:
+        raise errors.ConfigError(
+          f'the seeds of {setting} ran different versions of your code: sweep with --rerun'
+        )
+      new = Run(name=label or name_of(folder), config=config, seeds={})
+      runs.setdefault(setting, new).seeds[config['seed']] = lines
+  if not runs:
+    raise errors.ConfigError('all of these runs have diverged')
+  runs = {x: run._replace(diverged=diverged[x]) for x, run in runs.items()}
 
   # Settings of several sweeps may have the same name.
   names = [run.name for run in runs.values()]
@@ -114,6 +132,23 @@ def load(workdirs: Sequence[str]) -> list[Run]:
       shared = os.path.commonpath(map(os.path.abspath, runs))
       runs[folder] = run._replace(name=os.path.relpath(folder, shared))
   return list(runs.values())
+
+
+def has_diverged(workdir: str) -> bool:
+  """Whether a sweep has found that a run diverges."""
+  entries = paths.entries(workdir)
+  return DIVERGED in entries and metrics.SUMMARY not in entries
+
+
+def name_of(workdir: str) -> str:
+  """Returns the name of a run's setting, which is that of its folder without the number."""
+  name = re.sub(r'^\d+_', '', os.path.basename(_setting(workdir)))
+  return name.replace('variant=', '').replace(',', ', ')
+
+
+def _setting(workdir: str) -> str:
+  is_seed = os.path.basename(workdir).startswith(SEED_FOLDER)
+  return os.path.dirname(workdir) if is_seed else workdir
 
 
 def _read(workdir: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:

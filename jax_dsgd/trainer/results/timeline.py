@@ -167,7 +167,7 @@ def save_figure(workdir: str) -> None:
   )
 
 
-def compare(workdirs: Sequence[str], output: str) -> None:
+def compare(workdirs: report.Workdirs, output: str) -> None:
   """Draws test loss against time and against bytes, one line per setting.
 
   Losses far above the first loss of the first run are cut off.
@@ -199,7 +199,7 @@ def compare(workdirs: Sequence[str], output: str) -> None:
   figures.save(figures.for_paper(canvas, output), output)
 
 
-def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
+def rows_of(workdirs: report.Workdirs) -> list[dict[str, str]]:
   """Returns a table's cells, one row per setting, at the last second that all runs have.
 
   With several seeds it shows the mean ± the standard deviation: rows whose
@@ -243,7 +243,9 @@ def rows_of(workdirs: Sequence[str]) -> list[dict[str, str]]:
     rows.append(
       {
         'run': run.name,
-        'test loss': report.spread('test_loss', last['test_loss']),
+        'test loss': report.spread(
+          'test_loss', last['test_loss'], run.diverged
+        ),
         'accuracy': report.spread('accuracy', last['accuracy'])
         if run.measure == 'accuracy'
         else '-',
@@ -299,7 +301,7 @@ def _seconds_shown(trace: traces.Trace) -> float:
   )
 
 
-def _load_timed(workdirs: Sequence[str]) -> list[report.Run]:
+def _load_timed(workdirs: report.Workdirs) -> list[report.Run]:
   runs = report.load(workdirs)
   for run in runs:
     if np.isnan(run.last(_clock(runs[0])[0])).any():

@@ -32,6 +32,7 @@ ENGINES = {
 }
 # A value other than the default, for each field that some engine does not follow
 OTHER = {
+  'state_metrics': 'optax.tree:sum',
   'sharding': {'name': 'planned'},
   'shards': 2,
   'per_shard': True,
@@ -215,6 +216,7 @@ CHANGES = {
   'no_decay': 'kernel',
   'frozen': 'kernel',
   'eval_batches': 5,
+  'validation': True,
   # These lack what they act on.
   'clip_mean_norm': 1e-3,
   'sample_tokens': 5,
@@ -231,7 +233,7 @@ CHANGES = {
 def test_each_field_is_tried():
   # `test_every_generic_field` sets these, and a resume reads the last.
   others = 'workers runtime steps log_every eval_every checkpoint_every dataset model algorithm'
-  others += ' tracker pipelines new_schedule local_statistics'
+  others += ' tracker pipelines new_schedule new_code local_statistics'
   assert {*others.split(), *CHANGES, *OTHER, *HARMLESS} == set(schema.FIELDS)
 
 
