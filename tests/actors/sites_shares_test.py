@@ -14,7 +14,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, checkpoint
-from jax_dsgd.actors._sites import roster, shares
+from jax_dsgd.actors._sites import history, roster, shares
 from jax_dsgd.trainer.config import base
 from tests.actors.sites_state_test import METHODS
 from tests.actors.sites_test import AXIS, SHAPE, job_of, sites_of, train
@@ -38,6 +38,17 @@ def balanced(method=SGD, **fields):
   )
 
 
+def unit_vectors(**fields):
+  """Returns a job whose every step ends at the weights of the sites' data."""
+  return balanced(
+    algorithms.allreduce_sgd(1.0, **AXIS),
+    params=np.zeros(3, 'f4'),
+    loss=lambda x, batch, key: ((x - batch.mean(0)) ** 2).sum() / 2,
+    read=lambda site, step, examples: np.eye(3, dtype='f4')[[site] * examples],
+    **fields,
+  )
+
+
 @pytest.fixture
 def unequal(monkeypatch):
   """The speeds are 4, 4 and 1, and from step 8 on 1, 4 and 1."""
@@ -58,7 +69,6 @@ def test_the_global_batch_does_not_depend_on_the_shares(unequal, caplog):
     [8, 8, 2],
     [3, 12, 3],
   ]
-  assert 'site_weights' not in caplog.text
   (line,) = run.metrics
   assert line['site1_share'] == pytest.approx(
     run.trace.examples[:, 1].mean() / 18
@@ -111,7 +121,6 @@ def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
   train(job, 6, records=records)
   run = train(job, 16, records=records)
   assert ('cannot take over' in caplog.text) == takeover
-  assert caplog.text.count('set site_weights=[1, 1, 1]') == 2  # once per driver
   assert run.trace.examples[-1].tolist() == [3, 12, 3]
   for site, indices in reads.items():
     indices = [x for x in indices if x]  # Loading reads the first.
@@ -123,7 +132,7 @@ def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
 @pytest.mark.parametrize(
   ('balance', 'takeover', 'weights', 'absent', 'expected'),
   [
-    (3, False, None, [], [4, 4, 1]),
+    (3, False, None, [], [1, 1, 1]),
     (3, False, [1, 1, 1], [], [1, 1, 1]),
     (3, False, [1, 2, 5], [1], [1, 0, 5]),
     (3, True, [1, 2, 5], [], [1, 2, 5]),
@@ -131,21 +140,41 @@ def test_a_site_with_only_its_own_data_reads_them_at_its_pace(
   ],
 )
 def test_the_weight_of_each_sites_data(
-  balance, takeover, weights, absent, expected, caplog
+  balance, takeover, weights, absent, expected
 ):
-  job = balanced(  # Each step ends at the weighted mean of the unit vectors.
-    algorithms.allreduce_sgd(1.0, **AXIS),
-    params=np.zeros(3, 'f4'),
-    loss=lambda x, batch, key: ((x - batch.mean(0)) ** 2).sum() / 2,
-    read=lambda site, step, examples: np.eye(3, dtype='f4')[[site] * examples],
-    balance=balance,
-    takeover=takeover,
-    site_weights=weights,
-  )
+  job = unit_vectors(balance=balance, takeover=takeover, site_weights=weights)
   pool = actors.Emulated([(x, 1, 99) for x in absent], speeds=[4, 4, 1])
-  run = actors.train_across_sites(job, steps=3, pool=pool)
+  run = actors.train_across_sites(job, steps=3, pool=pool, min_sites=2)
   np.testing.assert_allclose(run.params * sum(expected), expected, atol=1e-5)
-  assert caplog.text.count('by speed, now 4:4:1') == (weights is None)
+
+
+def test_a_run_that_was_stored_with_weights_by_speed_keeps_them(
+  tmp_path, monkeypatch
+):
+  job = unit_vectors(balance=3, takeover=False)
+
+  def run(steps, speeds):
+    pool, records = actors.Emulated(speeds=speeds), actors.Records(tmp_path)
+    return actors.train_across_sites(
+      job, steps=steps, pool=pool, records=records
+    ).params
+
+  deal, encoded = shares.Dealer.deal, history.History.encoded
+  with monkeypatch.context() as old:  # Its shares had four fields.
+    old.setattr(shares.Dealer, 'deal', lambda *x: shares.Shares(*deal(*x)[:4]))
+    old.setattr(
+      history.History,
+      'encoded',
+      lambda self: encoded(self.copy(shares=[x[:4] for x in self.shares])),
+    )
+    np.testing.assert_allclose(run(3, [4, 4, 1]) * 9, [4, 4, 1], atol=1e-5)
+  resumed = run(8, [1, 4, 4])
+  np.testing.assert_allclose(resumed * 9, [1, 4, 4], atol=1e-5)
+  with (
+    sites_of(job) as sites,
+    checkpoint.Checkpoints(tmp_path / 'checkpoints') as saved,
+  ):
+    np.testing.assert_array_equal(sites.replay(saved)['params'][0], resumed)
 
 
 def test_the_vote_refuses_weights():

@@ -48,8 +48,7 @@ class Job:
       None that is on for the six methods and off for others, and a resumed run keeps its setting.
     balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
       those of all sites by measured speed, and the `step` of `read` counts micro-batches.
-    site_weights: across sites, the relative weight of each site's data in the gradient. With None
-      they are equal, except that `balance` without `takeover` weights them by speed.
+    site_weights: across sites, the relative weight of each site's data in the gradient; None for equal.
   """
 
   method: (

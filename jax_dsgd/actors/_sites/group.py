@@ -57,7 +57,6 @@ class Group:
     self.failure = ''
     self.before_failure: Callable[[], str] = str
     self._learner = learner
-    self._warns_of_weights = learner.site_weights is None
     require_weighted_mean(learner)
     self._quorum_id = 0
     self._labels = itertools.count(1)
@@ -189,15 +188,6 @@ class Group:
     if history.balance and not recorded and stop > self.step:
       is_pooled = history.takes_over and self.keeps_batch
       dealt = self._dealer.deal(last, self.step, self.members, is_pooled)
-      is_unequal = max(dealt.counts) > history.balance
-      if self._warns_of_weights and is_unequal and not is_pooled:
-        self._warns_of_weights = False
-        _LOG.warning(
-          'each site reads only its own data, so balance weights their gradients by speed, now '
-          '%s; if their data differ, set site_weights=%s to keep the weights equal',
-          ':'.join(map(str, dealt.counts)),
-          [1] * len(dealt.counts),
-        )
     if dealt and dealt is not last:
       history.drop_shares(dealt.step)
       history.shares.append(dealt)

@@ -28,12 +28,14 @@ class Shares(NamedTuple):
     counts: by site, the micro-batches that it computes per step; 0 if it is absent.
     firsts: by site, the first micro-batch of its data that this step takes.
     is_pooled: whether sites read each other's data.
+    by_speed: whether each site's data count by its share, as in runs stored by older releases.
   """
 
   step: int
   counts: Sequence[int]
   firsts: Sequence[int]
   is_pooled: bool
+  by_speed: bool = True
 
   def firsts_at(self, step: int, per_site: int) -> list[int]:
     """Returns `firsts` for a later step."""
@@ -94,9 +96,8 @@ class Dealer:
     for _ in range(total - len(members)):
       counts[min(members, key=lambda x: seconds(x, counts[x] + 1))] += 1
     if last is None:
-      return Shares(
-        step, counts, [step * self._per_site] * len(counts), is_pooled
-      )
+      firsts = [step * self._per_site] * len(counts)
+      return Shares(step, counts, firsts, is_pooled, by_speed=False)
     fits = [*map(bool, last.counts)] == [*map(bool, counts)]
     if fits and last.is_pooled == is_pooled:
       is_good = longest(last.counts) <= _WORTHWHILE * longest(counts)
@@ -105,7 +106,8 @@ class Dealer:
     # The run may have resumed with another number of sites.
     firsts = last.firsts_at(step, self._per_site)[: len(counts)]
     firsts += [step * self._per_site] * (len(counts) - len(firsts))
-    return Shares(step, counts, firsts, is_pooled)
+    by_speed = last.by_speed and not last.is_pooled
+    return Shares(step, counts, firsts, is_pooled, by_speed)
 
   def _estimates(self, members: Members) -> Mapping[int, tuple[float, float]]:
     """Returns what `measure` takes. A new site counts as the slowest."""

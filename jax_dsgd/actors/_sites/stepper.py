@@ -247,7 +247,8 @@ class Stepper:
     members = self._members
     if shares:
       own = shares.of(self._index, step, self._learner.balance or 1)
-      if not (shares.is_pooled or self._learner.site_weights is None):
+      by_speed = shares.by_speed and self._learner.site_weights is None
+      if not (shares.is_pooled or by_speed):
         return own, 1 / len(own)
       return own, len(members) / sum(shares.counts)
     turns = enumerate(self._absent, step * len(self._absent))

@@ -82,8 +82,7 @@ FIELDS = {
   'site_weights': Field(
     kinds.POSITIVE._replace(per_worker=True),
     None,
-    "Across sites: the relative weight of each site's data in the gradient. Without it, `balance` "
-    'weights sites that read only their own data by speed.',
+    "Across sites: the relative weight of each site's data in the gradient. By default all are equal.",
     may_change=True,
   ),
 }
