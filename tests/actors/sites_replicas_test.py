@@ -86,7 +86,8 @@ def test_a_joiner_does_not_copy_a_faulty_model():
     assert largest(sites.rows()['params']) < 1
 
 
-def test_without_a_majority_the_last_good_checkpoint_stays(tmp_path, caplog):
+@pytest.mark.parametrize('call', ['checkpoint', 'evaluate', 'finish', 'join'])
+def test_without_a_majority_the_run_ends_at_its_last_checkpoint(call, tmp_path):
   with (
     sites_of(job_of(SGD), [(2, 1, 6)]) as sites,
     checkpoint.Checkpoints(tmp_path) as saved,
@@ -96,12 +97,9 @@ def test_without_a_majority_the_last_good_checkpoint_stays(tmp_path, caplog):
     sites.checkpoint()
     corrupt(sites, 0)
     sites.advance(4)
-    sites.checkpoint()
-    assert 'step 4: the models of the sites have diverged' in caplog.text
-    sites.advance(8)  # The joiner copies site 0, which gives that no majority.
-    sites.finish()
-    assert sites.members == (0, 1, 2) and sites.restarts == 1
-    assert saved.latest_step() == 2
+    with pytest.raises(ValueError, match='majority .* resumes from step 2$'):
+      sites.advance(8) if call == 'join' else getattr(sites, call)()
+    assert sites.members == (0, 1) and saved.latest_step() == 2
 
 
 @pytest.mark.sampled

@@ -185,7 +185,7 @@ class Sites:
       on_save: is called before each checkpoint.
       checkpoint_seconds: see `Records`.
     """
-    self._saver.checkpoints = checkpoints
+    self._saver.checkpoints = self._witness.checkpoints = checkpoints
     self._saver.seconds = None if checkpoints is None else checkpoint_seconds
     self._saver.on_save = on_save
     self._whole_state = bool(self._lost_part) or whole_state

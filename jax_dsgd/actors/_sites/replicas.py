@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 import math
 import warnings
 from collections.abc import Sequence
@@ -12,14 +11,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jax_dsgd import collectives
+from jax_dsgd import checkpoint, collectives
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import summaries
 from jax_dsgd.actors._sites.group import Group
 from jax_dsgd.actors._sites.learner import Learner, Members, Row
 
-_LOG = logging.getLogger('jax_dsgd.actors')
 # The bounds of a leaf's tolerance. Some devices multiply float32 matrices in bfloat16.
 _TOLERANCE = 0.02, 0.25
 _LEAST_SCALE = 1e-3
@@ -29,22 +27,20 @@ class Witness:
   """Compares the members' models.
 
   Attributes:
-    disputed: the step of the last comparison, if no model had a majority; else None.
+    checkpoints: those of the run, if any.
   """
 
   def __init__(self, group: Group, learner: Learner):
-    self.disputed: int | None = None
+    self.checkpoints: checkpoint.Checkpoints | None = None
     self._group = group
     self._learner = learner
     self._own = functools.cache(functools.partial(_own_leaves, learner))
     self._equal = functools.cache(self._equal_leaves)
     self._scales: dict[str, np.ndarray] = {}
-    self._voters: tuple[Members, int] | None = None
     self._refuse_undeclared()
 
   def note_start(self) -> None:
-    """Ends a dispute."""
-    self.disputed = None
+    """Forgets the magnitudes of earlier models."""
     self._scales = {}
 
   def _refuse_undeclared(self) -> None:
@@ -60,7 +56,7 @@ class Witness:
   def keeps_all(self) -> bool:
     """Compares models before one is copied; returns whether all members are left."""
     members = self._group.members
-    if self._equal(self._group.history.members) or self.disputed:
+    if self._equal(self._group.history.members):
       self.compare()
     return self._group.members == members
 
@@ -70,6 +66,9 @@ class Witness:
     Returns:
       The largest relative distance of a site to the median, over the leaves that the method
       keeps equal. If there are none, as in gossip, it is over all, and has no consequence.
+
+    Raises:
+      ValueError: the models differ, and none has a majority.
     """
     group = self._group
     step = group.committed
@@ -81,19 +80,11 @@ class Witness:
     stacked = np.array([[by_site[x][k] for k in names] for x in members], float)
     # Rounding errors add up like a random walk.
     rounding = np.array([*equal.values()]) * math.sqrt(step + 1)
-
-    # A joiner is only a copy and a survivor may be the faulty one, so neither ends a dispute.
-    voters = members, len(group.history.changes)
-    has_majority = not self.disputed or voters == self._voters
-    if has_majority and equal:
-      self._voters = voters
-      has_majority = self._vote(stacked, [*equal], rounding.clip(*_TOLERANCE))
-    self.disputed = None if has_majority else step
-    if not has_majority:
-      _LOG.warning(
-        'step %d: the models of the sites have diverged without a majority, so no checkpoint is '
-        'saved; check the devices, and resume from the last checkpoint',
-        step,
+    if equal and not self._vote(stacked, [*equal], rounding.clip(*_TOLERANCE)):
+      saved = self.checkpoints and self.checkpoints.latest_step()
+      raise ValueError(
+        f"the sites' models have diverged without a majority at step {step}: check the devices; "
+        f'the run resumes from step {saved or 0}'
       )
     return summaries.distance(stacked)
 

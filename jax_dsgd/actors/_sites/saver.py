@@ -80,9 +80,7 @@ class Saver:
     return self._running is not None
 
   def is_saved(self) -> bool:
-    """Whether the last commit needs no checkpoint, or must not get one."""
-    if self._witness.disputed == self._group.committed:
-      return True
+    """Whether the last commit needs no checkpoint."""
     if self.checkpoints is None or self._group.committed <= self._saved:
       return True
     return not self._saved and self._group.committed <= (
@@ -160,7 +158,6 @@ class Saver:
       self.flush()
       if not self._witness.keeps_all():
         return None
-      is_last = is_last and not self._witness.disputed
     stores = saves and not (is_last or self.is_saved())
     if (running := self._start(request, stores=stores)) is None:
       return None

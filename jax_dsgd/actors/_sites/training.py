@@ -41,8 +41,7 @@ def train_across_sites(
   * If a site dies, hangs, raises or has a gradient that is not finite, the others abort
     the exchange in flight, and repeat it without that site. With `Job.takeover`, they also
     compute its batches.
-  * A site whose model the majority contradicts is restarted. If the models differ without a
-    majority, the run warns and saves no checkpoint.
+  * A site whose model the majority contradicts is restarted. Without a majority, the run ends.
   * With `Job.balance`, faster sites compute more of each global batch.
   * A new or restarted site downloads the state of a peer while the others train, and joins
     between two rounds. Its residuals and the moments of its local steps start anew.
@@ -71,7 +70,7 @@ def train_across_sites(
 
   Raises:
     ValueError: a method that cannot be cut, a site with other versions or weights, a
-      workdir of another run, or an unreachable address.
+      workdir of another run, an unreachable address, or models that differ without a majority.
     FloatingPointError: a loss or a gradient that is not finite on all sites. Any other
       error on all sites is raised too. The last step before it is saved.
     LostError: too few sites are left, and no further one comes.

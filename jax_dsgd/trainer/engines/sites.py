@@ -125,10 +125,6 @@ class Engine(loop.Engine):
   def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
     if step == self.experiment.config['steps']:
       self._rows = self._sites.finish()
-      if (saved := checkpoints.latest_step() or 0) < step:
-        raise errors.ConfigError(
-          f"the sites' models have diverged; the same command resumes from step {saved}"
-        )
     else:
       self._sites.checkpoint()
 
