@@ -215,8 +215,10 @@ def test_a_method_that_handles_bad_gradients_gets_them_until_they_stay(
         loss=None,
         value_and_grad=lambda x, batch, *_: (x @ x, x * batch[0]),
         read=lambda *x: np.full(2, np.nan if is_bad(*x[:2]) else 1.0),
+        takeover=False,
       ),
       40,
+      min_sites=1,
     )
 
   assert run(lambda _, step: step in (3, 4)).restarts == 0
@@ -262,12 +264,12 @@ def test_survivors_keep_the_global_batch(absent):
 
 
 @pytest.mark.slow
-def test_sites_with_data_of_their_own_go_on_without_the_absent_ones(caplog):
+def test_sites_with_data_of_their_own_go_on_if_min_sites_allows_it(caplog):
   private = spoiled(
     FileNotFoundError, lambda shard, step: shard == 2 and step > 2
   )
   with sites_of(
-    job_of(SGD, read=private, takeover=True), [(2, 2, 999)]
+    job_of(SGD, read=private, takeover=True), [(2, 2, 999)], min_sites=1
   ) as sites:
     sites.start()
     sites.advance(100)

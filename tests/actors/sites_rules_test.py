@@ -25,14 +25,14 @@ def error_feedback():
 @pytest.mark.parametrize(
   ('method', 'takeover', 'whole_state', 'expected'),
   [
-    (lambda: SGD, None, None, (False, True)),
-    (lambda: SGD, True, None, (True, True)),
+    (lambda: SGD, None, None, (True, True)),
+    (lambda: SGD, False, None, (False, True)),
     (error_feedback, None, None, (True, True)),
     (error_feedback, False, None, (False, True)),
     (error_feedback, True, False, (True, False)),
   ],
 )
-def test_a_run_keeps_the_defaults_of_its_method_or_the_users_choice(
+def test_a_run_keeps_the_defaults_or_the_users_choice(
   method, takeover, whole_state, expected, tmp_path, caplog
 ):
   job, records = job_of(method(), takeover=takeover), actors.Records(tmp_path)

@@ -88,8 +88,8 @@ def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(caplog):
     reads.append((shard, step))
     return read(shard, step, examples)
 
-  job = job_of(muloco(), read=counted)
-  with sites_of(job, [(1, 6, 9)]) as sites:
+  job = job_of(muloco(), read=counted, takeover=False)
+  with sites_of(job, [(1, 6, 9)], min_sites=1) as sites:
     sites.start()
     sites.advance(16)
     rows = sites.rows()
@@ -119,7 +119,7 @@ def test_the_update_is_compiled_once_per_number_of_members(caplog):
     caplog.clear()
     jax.config.update('jax_log_compiles', True)
     try:
-      run = train(job_of(gossip), 60, outages)
+      run = train(job_of(gossip, takeover=False), 60, outages, min_sites=1)
     finally:
       jax.config.update('jax_log_compiles', False)
     return run, caplog.text.count('Compiling jit(piece)')

@@ -44,8 +44,8 @@ class Job:
       those that the worker missed.
     control: `round -> Control` with the `weight` and `steps` of all workers, if
       each plays a newly sampled client in every round.
-    takeover: across sites, whether a site may `read` the shards of absent and slower sites. With
-      None that is on for the six methods and off for others, and a resumed run keeps its setting.
+    takeover: across sites, whether a site may `read` the shards of absent and slower sites. None
+      means True for a new run, and the stored setting for a resumed one.
     balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
       those of all sites by measured speed, and the `step` of `read` counts micro-batches.
     site_weights: across sites, the relative weight of each site's data in the gradient; None for equal.

@@ -16,8 +16,8 @@ from jax_dsgd.actors._sites.roster import Roster
 _LOG = logging.getLogger('jax_dsgd.actors')
 
 
-def minimum(min_sites: int | None, workers: int, lost_part: str) -> int:
-  """Returns the size of the smallest quorum.
+def minimum(min_sites: int | None, workers: int, lost_part: str) -> int | None:
+  """Returns the size of the smallest quorum; None if the sites' data decide.
 
   Args:
     min_sites: the user's minimum, if any.
@@ -25,7 +25,7 @@ def minimum(min_sites: int | None, workers: int, lost_part: str) -> int:
     lost_part: the state that is lost with any one site; '' if there is none.
   """
   if min_sites is None:
-    return workers if lost_part else 1
+    return workers if lost_part else None
   checks.integer('min_sites', min_sites, at_most=workers)
   if lost_part and min_sites < workers:
     raise ValueError(

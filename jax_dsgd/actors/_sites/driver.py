@@ -13,6 +13,7 @@ States, in which `Group.has_quorum` is true only in the first:
     training   a site is lost, or raises           -> aborted
                a new site is ready between rounds  -> commit all steps, begin its download
                its download has ended              -> commit all steps, heal it -> training
+               an absent site has data of its own  -> commit all steps -> aborted
     aborted    the survivors can train alone       -> roll back -> training
                otherwise                           -> save -> waiting
     waiting    enough sites are ready              -> roll back, heal the new ones -> training
@@ -61,7 +62,7 @@ from jax_dsgd.actors._sites import (
 )
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.group import Group
-from jax_dsgd.actors._sites.history import Change
+from jax_dsgd.actors._sites.history import Change, History
 from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
 from jax_dsgd.actors._sites.saver import Request, Saver
@@ -113,7 +114,7 @@ class Sites:
     everyone = tuple(range(learner.workers))
     state = learner_lib.row_shapes(learner, everyone)['state']
     self._lost_part = membership.lost_with_a_worker(state)
-    self._minimum = admission.minimum(min_sites, len(everyone), self._lost_part)
+    self._min_sites = admission.minimum(min_sites, len(everyone), self._lost_part)
     self._first_minimum = min_sites or len(everyone)
     self._shards = shards = admission.per_site(shards, len(everyone), hosts)
     self._open_roster = lambda: pool.sites(source, learner, shards, hosts)
@@ -226,10 +227,12 @@ class Sites:
   def checkpoint(self, *, wait: bool = False) -> None:
     """Saves the current step. Without `wait`, it travels while the sites train on.
 
-    Such a checkpoint is skipped if the one before it is still on its way.
+    Such a checkpoint is skipped if the one before it is still on its way. Training waits
+    for a permanent one, which is never skipped.
     """
     self.advance(self._target, settle=True)
-    if not wait:
+    saved = self._saver.checkpoints
+    if not (wait or saved and saved.is_permanent(self._target)):
       self._saver.begin()
       return
     self._saver.flush()
@@ -313,6 +316,7 @@ class Sites:
   def _ensure_quorum(self) -> None:
     """Blocks until there is a quorum, and admits new sites between two rounds."""
     while True:
+      self._saver.check_write()
       self._saver.poll()
       with contextlib.suppress(_SiteLostError):
         if self._transition(self._admission.ready()):
@@ -357,6 +361,11 @@ class Sites:
     if self._saver.is_due and group.committed == group.step:
       self._saver.begin()
       return False
+    if len(group.members) < self._minimum:
+      # The members have just failed to read the data of an absent site.
+      group.run_segment(group.step, drain=True)
+      group.has_quorum = False
+      return False
     if not group.starts_round or joins.is_downloading:
       return True
     if not joins.has_begun and (
@@ -376,6 +385,12 @@ class Sites:
       self._reconfigure(healed)
     group.starts_round = False  # Train a round before the next attempt.
     return False
+
+  @property
+  def _minimum(self) -> int:
+    """The size of the smallest quorum."""
+    needs_all = self._group.has_own_data
+    return self._min_sites or (self.learner.workers if needs_all else 1)
 
   def _obstacle(self, members: Members) -> str:
     """Returns why these sites cannot be a quorum; '' if they can."""
@@ -402,7 +417,7 @@ class Sites:
     self._joins.cancel()
     self._saver.cancel()
     step, state = 0, self._initial
-    history = run_defaults.of_new_run(self.learner)
+    history = History(takes_over=True, balance=self.learner.balance)
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:

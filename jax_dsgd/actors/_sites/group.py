@@ -37,6 +37,7 @@ class Group:
     committed: those of them that no abort can undo.
     starts_round: whether a site may join at `step`.
     keeps_batch: whether the members also compute the batches of absent sites.
+    has_own_data: whether a site has data that the others may not or cannot read.
     losses: by step, each member's loss.
     failure: one line about the error on all sites that has ended the run; else ''.
     before_failure: saves the run at that error, and returns a text about it.
@@ -53,6 +54,7 @@ class Group:
     self.committed = 0
     self.starts_round = False
     self.keeps_batch = True
+    self.has_own_data = learner.has_own_data
     self.losses = losses
     self.failure = ''
     self.before_failure: Callable[[], str] = str
@@ -144,6 +146,7 @@ class Group:
       return False
     self.history.add_change(change)
     self.keeps_batch = all(answers.values())
+    self.has_own_data = self._learner.has_own_data
     # Otherwise it is unknown until the members report again.
     self.starts_round = survivors is None and not change.step
     return True
@@ -237,7 +240,7 @@ class Group:
         self._dealer.measure(index, *times, len(report.losses))
       for note in report.notes:
         _LOG.warning('site %d %s', index, note)
-        self.keeps_batch = False
+        self.keeps_batch, self.has_own_data = False, True
     self.losses |= losses
     work = {index: (x.seconds, x.batches) for index, x in reports.items()}
     self.history.add_segment(self.step, start, self.now(), work)

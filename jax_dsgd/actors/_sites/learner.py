@@ -38,6 +38,7 @@ class Learner(abc.ABC):
       `transforms.step_ahead` has it; None for the site's own.
     takes_over: whether a site computes the batches of others, as `Job.takeover` says. `read`
       then gets these sites, and all sites as `members`.
+    has_own_data: whether no site may read the data of another. By default all must then train.
     balance: as `Job.balance`. `read` then returns micro-batches, and its `step` counts them.
     site_weights: as `Job.site_weights`.
   """
@@ -48,6 +49,7 @@ class Learner(abc.ABC):
   shapes: Row
   gradient_point: Callable[[PyTree, PyTree], PyTree] | None = None
   takes_over: bool | None = False
+  has_own_data: bool = False
   balance: int | None = None
   site_weights: Sequence[float] | None = None
 
@@ -116,6 +118,7 @@ class OfJob(Learner):
     self.batch_size = job.batch_size
     self.axis_name = job.axis_name
     self.takes_over = job.takeover
+    self.has_own_data = job.takeover is False
     self.balance = job.balance
     self.site_weights = job.site_weights
     shapes = jax.eval_shape(lambda x: x, job.params)

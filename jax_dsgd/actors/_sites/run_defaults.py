@@ -14,12 +14,6 @@ from jax_dsgd.actors._sites.learner import Learner
 _LOG = logging.getLogger('jax_dsgd.actors')
 
 
-def of_new_run(learner: Learner) -> History:
-  """Returns an empty history. The six methods keep the global batch of dense training."""
-  is_builtin = membership.has_builtin_method(_row(learner)['state'])
-  return History(takes_over=is_builtin, balance=learner.balance)
-
-
 def choose(
   history: History, learner: Learner, whole_state: bool | None, step: int
 ) -> None:
@@ -56,13 +50,9 @@ def balance(history: History, learner: Learner) -> int | None:
   return history.balance
 
 
-def _row(learner: Learner) -> learner_lib.Row:
-  return learner_lib.row_shapes(learner, tuple(range(learner.workers)))
-
-
 def _restarted(learner: Learner) -> list[str]:
   """Returns the fields of the state that a joiner starts anew, such as `residual`."""
-  row = _row(learner)
+  row = learner_lib.row_shapes(learner, tuple(range(learner.workers)))
   names = membership.restarted(row, joins=True)
   params = [
     x.removeprefix('params') for x in leaves.by_name({'params': row['params']})

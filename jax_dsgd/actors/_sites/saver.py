@@ -38,6 +38,7 @@ class Request(NamedTuple):
 
 class _Running(NamedTuple):
   step: int
+  members: Members
   history: History
   transfer: transfers.Transfer
 
@@ -73,6 +74,7 @@ class Saver:
     self._running: _Running | None = None
     self._saved = 0  # the newest step that it has saved
     self._failures = 0
+    self._has_failed_write = False
 
   @property
   def is_running(self) -> bool:
@@ -118,12 +120,18 @@ class Saver:
     if self._running is not None and self._running.transfer.wait(seconds):
       running, self._running = self._running, None
       state = self._result(running)
-      self.is_due = state is None and self._failures < _ATTEMPTS
+      self.is_due = state is None
       if state is not None:
         self._save(running, state)
     is_old = self.seconds and time.monotonic() > self._ended + self.seconds
     if is_old and not self._running and self._group.starts_round:
       self.is_due = not self.is_saved()
+
+  def check_write(self) -> None:
+    """Makes a checkpoint due if the storage has failed to write the last one."""
+    if self.checkpoints is not None and self.checkpoints.has_failed():
+      self._saved = 0
+      self.is_due = self._has_failed_write = True
 
   def flush(self) -> None:
     """Waits for the running checkpoint if it is of the last commit; else cancels it."""
@@ -156,19 +164,14 @@ class Saver:
     members = group.members
     if saves:
       self.flush()
-      if not self._witness.keeps_all():
+      if not self._witness.keeps_all() or group.members != members:
         return None
     stores = saves and not (is_last or self.is_saved())
     if (running := self._start(request, stores=stores)) is None:
       return None
     group.watch(running.transfer)
-    if (state := self._result(running)) is None:
-      group.call_members('ping')
-      if group.members == members and self._failures >= _ATTEMPTS:
-        raise connection.LostError(
-          'the driver cannot download the state of the sites'
-        )
-    elif saves and not self.is_saved():
+    state = self._result(running)
+    if state is not None and saves and not self.is_saved():
       self._save(running, state)
     if self._storing is not None:
       group.watch(self._storing)
@@ -259,7 +262,8 @@ class Saver:
     origin = None if request.whole else Origin(request.site or 0, request.mean)
     read = [x for by_site in offers.values() for x in itertools.chain(*by_site)]
     history = group.history.copy(origin=origin)
-    return _Running(group.committed, history, transfers.Transfer(work, read))
+    transfer = transfers.Transfer(work, read)
+    return _Running(group.committed, members, history, transfer)
 
   def _result(self, running: _Running) -> storage.State | None:
     try:
@@ -269,6 +273,11 @@ class Saver:
         'step %d: the download has failed, since %s', running.step, error
       )
       self._failures += 1
+      self._group.call_members('ping')
+      if self._group.members == running.members and self._failures >= _ATTEMPTS:
+        raise connection.LostError(
+          'the driver cannot download the state of the sites'
+        ) from error
       return None
     self._failures = 0
     _LOG.info(
@@ -287,5 +296,8 @@ class Saver:
       )
     self.on_save()
     storage.save(self.checkpoints, running.step, state, running.history)
+    if self._has_failed_write or self.checkpoints.is_permanent(running.step):
+      self.checkpoints.latest_step()  # Waits, and raises if the write fails.
+      self._has_failed_write = False
     self._saved = running.step
     self._ended = time.monotonic()

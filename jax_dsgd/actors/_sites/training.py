@@ -58,7 +58,8 @@ def train_across_sites(
     records: what is logged and stored. Metrics are means over the members, each of
       which evaluates its own model.
     min_sites: the minimum number of sites. Training pauses while fewer are connected.
-      With None it starts with all, and continues with any number.
+      With None it starts with all, and continues with any number. If the others may not or
+      cannot read the data of an absent site, it waits for that site.
     shards: the devices over which a site shards its model, or one number per site.
     hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
     whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
@@ -82,7 +83,7 @@ def train_across_sites(
   ...   read=lambda shard, step, examples: np.full(examples, shard), workers=3, batch_size=1)
   >>> pool = actors.Emulated([(2, 10, 99)])  # The last site is lost at step 10.
   >>> print(train_across_sites(job, steps=60, pool=pool).params.round(2))
-  0.5
+  1.0
   """
   steps = checks.integer('steps', steps)
   records = records or Records()

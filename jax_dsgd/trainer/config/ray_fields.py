@@ -36,7 +36,7 @@ FIELDS = {
     kinds.COUNT,
     None,
     'Across sites: the minimum number of sites. Training pauses while fewer are connected. By '
-    'default it starts with all, and continues with any number.',
+    'default it starts with all, and continues with any number unless sites have their own data.',
     may_change=True,
   ),
   'hosts': Field(
@@ -69,8 +69,8 @@ FIELDS = {
   'takeover': Field(
     kinds.BOOL,
     None,
-    'Across sites: whether sites compute the batches of absent and slower ones. By default that '
-    'is on for the six methods alone, and a resumed run keeps its setting.',
+    'Across sites: whether sites compute the batches of absent and slower ones. `None` means '
+    '`True` for a new run, and the stored setting for a resumed one.',
     may_change=True,
   ),
   'balance': Field(

@@ -57,6 +57,7 @@ class Learner(actors.Learner):
     has_control = experiment.feed.control(0, 1) is not None
     has_weights = self._is_weighted or has_control
     self.takes_over = False if has_weights else config['takeover']
+    self.has_own_data = config['takeover'] is False
     self.balance = config['balance']
     self.site_weights = config['site_weights']
     for name in ('balance', 'site_weights'):
@@ -70,7 +71,7 @@ class Learner(actors.Learner):
       )
     if config['site_data'] is not None:
       site_data.check(config, has_weights)
-      self.takes_over = False
+      self.takes_over, self.has_own_data = False, True
     # The micro-batches of a step follow each other.
     self._fed = functools.lru_cache(self.workers)(self._micro_batches)
 

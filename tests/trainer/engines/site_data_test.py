@@ -76,6 +76,14 @@ def test_a_run_learns_from_the_sites_and_records_their_data(
   assert 'site 1 cannot join this run: the fingerprint' in caplog.text
 
 
+def test_a_run_does_not_finish_without_the_data_of_a_site(monkeypatch):
+  with_outages(monkeypatch, [(1, 4, np.inf)])
+  with pytest.raises(errors.ConfigError, match='only 1 of at least 2 sites'):
+    trainer.run(config(), 'run')
+  with_outages(monkeypatch, [])
+  assert trainer.run(config(), 'run')['accuracy_worst'] == 1
+
+
 @pytest.mark.parametrize('balance', [None, 2])
 def test_a_site_needs_only_its_own_text(balance):
   write('sample.txt', '', 'sample')
