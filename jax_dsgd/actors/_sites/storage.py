@@ -9,7 +9,7 @@ A checkpoint holds the history, and either of these:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +18,7 @@ import numpy as np
 
 from jax_dsgd import checkpoint
 from jax_dsgd._internal import leaves
+from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites import rows as rows_lib
@@ -147,15 +148,13 @@ def load(
   # The members of the last quorum, some of which may no longer exist
   count = len(history.members)
   like = learner_lib.row_shapes(learner, (0,) * count)
+  repeats = {}
   if origin := history.origin:
-    names = rows_lib.shared(like).keys() - origin.repeats
     # A migration needs the tree. Its leaves have the names under which they were saved.
-    like = jax.tree.map_with_path(
-      lambda path, x: (
-        rows_lib.words_like(x) if leaves.path_text(path) in names else None
-      ),
-      like,
-    )
+    like = _only(like, rows_lib.shared(like))
+    repeats = _renamed(origin.repeats, like, checkpoints.readers())
+    like = _only(like, leaves.by_name(like).keys() - repeats)
+    like = jax.tree.map(rows_lib.words_like, like)
     count = 1
   like = jax.tree.map(
     lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), like
@@ -168,7 +167,7 @@ def load(
   named = {
     name: np.asarray(x)[0, ...] for name, x in leaves.by_name(rows).items()
   }
-  named |= {name: named[x] for name, x in origin.repeats.items()}
+  named |= {name: named[x] for name, x in repeats.items()}
   return step, State(named=named), history
 
 
@@ -202,6 +201,25 @@ def upload(
     offered[id(named)] = [transfers.Offer(endpoint, x) for x in labels]
   offers = {site: offered[id(named)] for site, named in by_site.items()}
   return transfers.send(offers, sinks, label, run)
+
+
+def _only(tree: PyTree, names: Collection[str]) -> PyTree:
+  """Replaces all other leaves by None."""
+  return jax.tree.map_with_path(
+    lambda path, x: x if leaves.path_text(path) in names else None, tree
+  )
+
+
+def _renamed(
+  repeats: Mapping[str, str], like: PyTree, saved: Collection[str]
+) -> dict[str, str]:
+  """Returns `Origin.repeats` with today's names, since a state may have gained nodes."""
+  stored, places = stored_nodes.nearest_tree(like, {*saved, *repeats})
+  names = [*leaves.by_name(like)]
+  new = dict(
+    zip(leaves.by_name(stored), (names[i] for i in places), strict=True)
+  )
+  return {new.get(name, name): new.get(x, x) for name, x in repeats.items()}
 
 
 def _wide(x: np.ndarray) -> Any:
