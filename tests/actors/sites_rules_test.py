@@ -42,7 +42,8 @@ def test_a_run_keeps_the_defaults_or_the_users_choice(
     run = train(job_of(job.method), 6, [(2, 3, 99)], records=records)
   rules = re.findall(r'takeover=(\w+): .* whole_state=(\w+)', caplog.text)
   assert rules == [tuple(map(str, expected))] * 2
-  assert run.trace.examples[-1].sum() == (6 if expected[0] else 4)
+  assert run.trace.examples[-1].sum() == 6
+  assert run.metrics[-1]['members'] == (2 if expected[0] else 3)
   restarted = re.findall(
     r'these parts restart on every site: (.*);', caplog.text
   )

@@ -146,7 +146,8 @@ class Group:
       return False
     self.history.add_change(change)
     self.keeps_batch = all(answers.values())
-    self.has_own_data = self._learner.has_own_data
+    is_stored = self._learner.takes_over is None and not takes_over
+    self.has_own_data = self._learner.has_own_data or is_stored
     # Otherwise it is unknown until the members report again.
     self.starts_round = survivors is None and not change.step
     return True
