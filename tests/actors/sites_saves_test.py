@@ -9,7 +9,13 @@ import pytest
 from jax_dsgd import actors, algorithms, checkpoint
 from jax_dsgd.actors._sites import stepper, storage, transfers
 from jax_dsgd.checkpoint import _files
-from tests.actors.sites_test import AXIS, job_of, members_by_step, sites_of, train
+from tests.actors.sites_test import (
+  AXIS,
+  job_of,
+  members_by_step,
+  sites_of,
+  train,
+)
 from tests.trainer.long_runs_test import failing_at
 
 SGD = algorithms.allreduce_sgd(0.1, **AXIS)
@@ -37,7 +43,9 @@ def test_three_failed_downloads_end_the_run(tmp_path, monkeypatch):
       sites.advance(10)
 
 
-def test_a_permanent_step_is_saved_during_another_download(tmp_path, monkeypatch):
+def test_a_permanent_step_is_saved_during_another_download(
+  tmp_path, monkeypatch
+):
   arrives, named = threading.Event(), storage.Download.named
 
   def slow_once(*args):
@@ -97,7 +105,9 @@ def test_a_run_does_not_pass_a_permanent_step_whose_write_fails(
 
 
 @pytest.mark.parametrize('takeover', [False, None])
-def test_a_run_waits_for_a_site_whose_data_no_other_reads(takeover, monkeypatch):
+def test_a_run_waits_for_a_site_whose_data_no_other_reads(
+  takeover, monkeypatch
+):
   read = stepper.Stepper._read
 
   def own_only(self, site, *args):

@@ -87,7 +87,14 @@ def test_the_global_batch_does_not_depend_on_the_shares(unequal, caplog):
 def test_a_run_replays_with_its_shares(name, unequal, tmp_path, monkeypatch):
   job = balanced(METHODS[name](), takeover=name in base.CALLS)
   records = actors.Records(tmp_path)
-  train(job, 12, [(1, 5, 7)], records=records, whole_state=not job.takeover, min_sites=1)
+  train(
+    job,
+    12,
+    [(1, 5, 7)],
+    records=records,
+    whole_state=not job.takeover,
+    min_sites=1,
+  )
   run = train(job, 20, records=records)
   assert len({tuple(x) for x in run.trace.examples}) > 3
   monkeypatch.setattr(roster.Threads, 'times', lambda *_: (1.0, 0.0))

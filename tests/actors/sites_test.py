@@ -81,6 +81,18 @@ def members_by_step(run):
   return [np.flatnonzero(x).tolist() for x in run.trace.active.repeat(steps, 0)]
 
 
+@pytest.mark.parametrize('shards', [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_the_last_evaluation_is_of_the_returned_model(shards):
+  def evaluate(params):
+    return dict.fromkeys(('norm', 'norm_worst'), (params['a'] ** 2).mean())
+
+  method = algorithms.local_sgd(0.1, 4, **AXIS)
+  run = train(job_of(method, evaluate=evaluate), 2, shards=shards)
+  expected = evaluate(run.params)['norm']
+  assert run.metrics[-1]['norm'] == pytest.approx(expected, rel=1e-5)
+  assert run.metrics[-1]['norm_worst'] > 1.1 * expected
+
+
 def test_survivors_keep_their_local_steps_and_a_joiner_comes_at_a_round(caplog):
   reads = []
 

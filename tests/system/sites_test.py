@@ -187,6 +187,10 @@ def of_two_processes():
       first['site0_bytes'], rel=0.1
     )
 
+    short = train(job(method), steps=2, pool=pool)
+    size = optax.tree.norm(short.params)
+    assert short.metrics[-1]['size'] == pytest.approx(size, rel=1e-6)
+
     # Its checkpoint resumes on sites of one process, and theirs on sites of two.
     steps = lines[-1]['step']
     records = actors.Records(workdir)

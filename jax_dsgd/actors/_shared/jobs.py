@@ -48,7 +48,7 @@ class Job:
       means True for a new run, and the stored setting for a resumed one.
     balance: across sites, the number of micro-batches in `batch_size`. The driver then divides
       those of all sites by measured speed, and the `step` of `read` counts micro-batches.
-    site_weights: across sites, the relative weight of each site's data in the gradient; None for equal.
+    site_weights: across sites, the relative weight of each site's data; None for equal weights.
   """
 
   method: (

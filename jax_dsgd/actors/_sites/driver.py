@@ -114,7 +114,9 @@ class Sites:
     everyone = tuple(range(learner.workers))
     state = learner_lib.row_shapes(learner, everyone)['state']
     self._lost_part = membership.lost_with_a_worker(state)
-    self._min_sites = admission.minimum(min_sites, len(everyone), self._lost_part)
+    self._min_sites = admission.minimum(
+      min_sites, len(everyone), self._lost_part
+    )
     self._first_minimum = min_sites or len(everyone)
     self._shards = shards = admission.per_site(shards, len(everyone), hosts)
     self._open_roster = lambda: pool.sites(source, learner, shards, hosts)
@@ -207,19 +209,28 @@ class Sites:
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""
-    measured = self._mean_of('metrics', settle=False)
+    measured = learner_lib.combined(self._ask_members('metrics', settle=False))
     measured['members'] = len(self.members)
     measured['training_seconds'] = self._group.now()
     return measured | self._group.history.metrics()
 
-  def evaluate(self) -> dict[str, float]:
+  def evaluate(self, *, mean_model: bool = False) -> dict[str, float]:
     """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`.
 
     It adds `replica_distance`, and first restarts a site whose model the majority contradicts.
+
+    Args:
+      mean_model: whether all metrics but `*_worst` are those of the mean of the members' models.
+        If their own metrics differ, this takes one dense all-reduce.
     """
     self.advance(self._target, settle=True)
     distance = self._witness.compare()
-    measured = self._mean_of('evaluate', settle=True)
+    by_site = self._ask_members('evaluate', settle=True)
+    measured = learner_lib.combined(by_site)
+    if mean_model and any(x != by_site[0] for x in by_site):
+      worst = {k: x for k, x in measured.items() if k.endswith('_worst')}
+      by_site = self._ask_members('evaluate_mean', settle=True)
+      measured = learner_lib.combined(by_site) | worst
     group = self._group
     _LOG.info('step %d: %s', group.step, group.history.text(group.members))
     return measured | {'replica_distance': distance}
@@ -481,10 +492,10 @@ class Sites:
       if state is not None and (saves or self._group.has_quorum):
         return state
 
-  def _mean_of(self, name: str, *, settle: bool) -> dict[str, float]:
-    """Combines the members' metrics at the target step, again after each abort."""
+  def _ask_members(self, name: str, *, settle: bool) -> list[dict[str, float]]:
+    """Returns the members' metrics at the target step, again after each abort."""
     while True:
       self.advance(self._target, settle=settle)
       results = self._group.call_members(name)
       if self._group.has_quorum:
-        return learner_lib.combined([results[x] for x in self.members])
+        return [results[x] for x in self.members]

@@ -85,6 +85,10 @@ class Learner(abc.ABC):
     """Returns the metrics of a site's model."""
     return {}
 
+  def evaluated(self, row: Row) -> Row:
+    """Returns the entries of a row that are averaged to evaluate the mean model."""
+    return {name: row[name] for name in self.shapes}
+
   def metrics(self, row: Row) -> Mapping[str, float]:
     """Returns the metrics that a site's state holds."""
     return {

@@ -280,6 +280,15 @@ class Site:
     frozen = self._stepper.frozen
     return self._port.compute(self._learner.evaluate, frozen, self._row)
 
+  def evaluate_mean(self) -> Mapping[str, float]:
+    """Returns the metrics of the members' mean model, which they all-reduce."""
+    with contextlib.suppress(*_ABORTS):
+      own = self._learner.evaluated(self._row)
+      row = self._row | self._stepper.mean(self._port, own)
+      frozen = self._stepper.frozen
+      return self._port.compute(self._learner.evaluate, frozen, row)
+    return {}
+
   def summarize(self, step: int) -> state_store.Arrays:
     """Returns the summaries of its model at the last commit."""
     self._roll_back(step)

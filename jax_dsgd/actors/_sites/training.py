@@ -56,7 +56,7 @@ def train_across_sites(
     steps: the steps of each site; local steps count one by one.
     pool: where the sites run; None starts a local `Ray` for this run.
     records: what is logged and stored. Metrics are means over the members, each of
-      which evaluates its own model.
+      which evaluates its own model. At the last step, they evaluate the mean model.
     min_sites: the minimum number of sites. Training pauses while fewer are connected.
       With None it starts with all, and continues with any number. If the others may not or
       cannot read the data of an absent site, it waits for that site.
@@ -147,7 +147,8 @@ def _run(
       )
     loss = float(means[np.isfinite(means)].mean())
     line = {'step': step, 'loss': loss, **sites.metrics()}
-    metrics.append(line | (sites.evaluate() if evaluates else {}))
+    line |= sites.evaluate(mean_model=step == steps) if evaluates else {}
+    metrics.append(line)
     records.on_log(metrics[-1])
 
     if records.should_stop() or step == steps:

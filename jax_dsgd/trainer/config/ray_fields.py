@@ -82,7 +82,7 @@ FIELDS = {
   'site_weights': Field(
     kinds.POSITIVE._replace(per_worker=True),
     None,
-    "Across sites: the relative weight of each site's data in the gradient. By default all are equal.",
+    "Across sites: the relative weight of each site's data. By default all are equal.",
     may_change=True,
   ),
 }

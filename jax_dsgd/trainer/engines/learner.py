@@ -151,9 +151,17 @@ class Learner(actors.Learner):
     return {'params': params, 'state': state, 'batch_stats': batch_stats}, loss
 
   def evaluate(self, frozen: PyTree, row: Row) -> Mapping[str, float]:
-    measured = self._measure(row, frozen)
+    # A copy of the whole state might not fit beside it.
+    rows = jax.tree.map(lambda x: x[None], {'state': ()} | self.evaluated(row))
+    measured = self._measure(rows, frozen)
     del measured['consensus_distance']  # It would take all models.
     return measured
+
+  def evaluated(self, row: Row) -> Row:
+    name = self._experiment.config['evaluation']['name']
+    is_model = name.startswith('trained_model')
+    needs_state = not is_model or iterates.needs_state(row['state'])
+    return row if needs_state else super().evaluated(row)
 
   def metrics(self, row: Row) -> Mapping[str, float]:
     return spmd.state_metrics(row)
@@ -187,24 +195,13 @@ class Learner(actors.Learner):
   @functools.cached_property
   def _measure(self) -> Callable[..., dict[str, float]]:
     experiment = self._local
-    measure = evaluation.measure_function(
+    return evaluation.measure_function(
       experiment.evaluation,
       workers=runtime.emulate(1),
       task=experiment.task,
       batch_size=experiment.micro_batch,
       most=experiment.test_examples,
     )
-
-    def of_row(row, frozen):
-      # A copy of the whole state might not fit beside it.
-      name = experiment.config['evaluation']['name']
-      if name.startswith('trained_model') and not iterates.needs_state(
-        row['state']
-      ):
-        row = row | {'state': ()}
-      return measure(jax.tree.map(lambda x: x[None], row), frozen)
-
-    return of_row
 
 
 _loss_weights = jax.jit(steps.loss_weights)

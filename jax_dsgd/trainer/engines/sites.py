@@ -33,6 +33,7 @@ class Engine(loop.Engine):
     self.capacity = pacing.capacity(experiment)
     self._frozen = functools.cache(experiment.frozen)
     self._rows: PyTree = None
+    self._is_finished = False
 
   def frozen(self) -> PyTree:
     return self._frozen()
@@ -97,6 +98,7 @@ class Engine(loop.Engine):
     end = fed + count
     evaluates = intervals.is_due(end, 'eval_every', self.experiment.config)
     self._sites.advance(end, settle=evaluates)
+    self._is_finished = end == self.experiment.config['steps']
 
   def batches(self, step: int, count: int) -> float:
     return count * self._sites.batches / self.experiment.config['workers']
@@ -120,7 +122,7 @@ class Engine(loop.Engine):
     }
 
   def evaluate(self) -> dict[str, float]:
-    return self._sites.evaluate()
+    return self._sites.evaluate(mean_model=self._is_finished)
 
   def save(self, checkpoints: checkpoint.Checkpoints, step: int) -> None:
     if step == self.experiment.config['steps']:

@@ -74,9 +74,22 @@ def test_a_config_gives_the_model_of_emulated_workers(name, fields, tmp_path):
   ]
   models = [trainer.load_params(tmp_path / x) for x in ('sites', 'emulated')]
   chex.assert_trees_all_close(*models, atol=5e-5, rtol=0)
-  for metric in ('loss', 'bytes_on_link', 'test_loss_worst'):
+  for metric in ('loss', 'bytes_on_link', 'test_loss', 'test_loss_worst'):
     assert summaries[0][metric] == pytest.approx(summaries[1][metric], rel=1e-4)
   assert summaries[0]['members'] == config(name, fields).workers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('inner', ['adamw', 'schedule_free_adamw'])
+def test_the_last_test_loss_is_that_of_the_mean_model(inner, tmp_path):
+  # The run ends inside a round, where the models differ.
+  method = DILOCO | {'inner': {'name': inner, 'learning_rate': 0.1}}
+  on_sites, emulated = (
+    trainer.run(tiny.config(runtime=x, algorithm=method), tmp_path / x)
+    for x in ('ray', 'emulate')
+  )
+  for metric in ('test_loss', 'test_loss_worst'):
+    assert on_sites[metric] == pytest.approx(emulated[metric], rel=1e-4)
 
 
 @pytest.mark.slow
