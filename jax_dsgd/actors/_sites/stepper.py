@@ -187,18 +187,10 @@ class Stepper:
   def mean(self, port: collectives.Port, tree: PyTree) -> PyTree:
     """Returns the members' mean of the floats of a tree."""
     axis_name, count = self._learner.axis_name, len(self._members)
-
-    def mean(x):
-      if not leaves.is_communicated(x):
-        return x
-      wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
-      return jax.lax.pmean(wide, axis_name).astype(x.dtype)
-
-    def cut(like):
-      return collectives.cut_at_collectives(
-        lambda x: jax.tree.map(mean, x), like, axis_name=axis_name, count=count
-      )
-
+    mean = functools.partial(collectives.mean, axis_name=axis_name)
+    cut = functools.partial(
+      collectives.cut_at_collectives, mean, axis_name=axis_name, count=count
+    )
     return port.arrived(port.compute(cut, tree)(port, tree))
 
   def cut(self, members: Members) -> _Cut:

@@ -35,6 +35,7 @@ BATCH_NORM = {
   'dataset': {'name': 'tests.trainer.own_test:data'},
   'model': {'name': 'tests.trainer.own_test:net'},
   'split': {'name': 'iid'},
+  'local_statistics': True,
 }
 DILOCO = {'name': 'diloco', 'inner': tiny.ADAMW, 'period': 2}
 PRAGUE = {'name': 'prague_sgd', 'learning_rate': 0.1}
