@@ -104,26 +104,34 @@ _trip = contextvars.ContextVar[_Trip | None]('trip', default=None)
 
 def with_rider(send: Callable[..., Any], axis_name: str) -> Callable[..., Any]:
   """Returns a channel's `send` whose state is a `Rider` or (), and comes back averaged."""
+  # Ray cannot pickle a closure that refers to `_trip`.
+  return functools.partial(_send_with_rider, send, axis_name)
 
-  def send_with_rider(tree, rider, key, time):
-    if not rider:
-      return send(tree, (), key, time)
-    trip = _Trip(rider, collectives.worker_count(axis_name))
-    token = _trip.set(trip)
-    try:
-      sent = send(tree, (), key, time)
-    finally:
-      _trip.reset(token)
-    if trip.phase == 'waits':  # All leaves are empty.
-      return sent._replace(state=rider)
-    on_link = sent.nbytes if sent.on_link is None else sent.on_link
-    return sent._replace(
-      state=collectives.vary(trip.result(), axis_name),
-      nbytes=sent.nbytes + trip.nbytes,
-      on_link=on_link + trip.on_link,
-    )
 
-  return send_with_rider
+def _send_with_rider(
+  send: Callable[..., Any],
+  axis_name: str,
+  tree: PyTree,
+  rider: Any,
+  key: Any,
+  time: Any,
+) -> Any:
+  if not rider:
+    return send(tree, (), key, time)
+  trip = _Trip(rider, collectives.worker_count(axis_name))
+  token = _trip.set(trip)
+  try:
+    sent = send(tree, (), key, time)
+  finally:
+    _trip.reset(token)
+  if trip.phase == 'waits':  # All leaves are empty.
+    return sent._replace(state=rider)
+  on_link = sent.nbytes if sent.on_link is None else sent.on_link
+  return sent._replace(
+    state=collectives.vary(trip.result(), axis_name),
+    nbytes=sent.nbytes + trip.nbytes,
+    on_link=on_link + trip.on_link,
+  )
 
 
 def all_to_all(tree: PyTree, axis_name: str) -> PyTree:

@@ -90,6 +90,12 @@ class Gate:
     assert transfer.wait(60)
 
 
+@pytest.mark.parametrize('name', METHODS)
+def test_ray_can_send_a_method_to_its_sites(name):
+  cloudpickle = pytest.importorskip('ray.cloudpickle')
+  cloudpickle.loads(cloudpickle.dumps(METHODS[name]()))
+
+
 @pytest.mark.parametrize('rate', [1e4, 1e9])
 def test_leaves_arrive_whole_in_pieces_that_follow_the_link(rate, monkeypatch):
   rng = np.random.default_rng(0)
