@@ -188,7 +188,7 @@ def of_two_processes():
     )
 
     short = train(job(method), steps=2, pool=pool)
-    size = optax.tree.norm(short.params)
+    size = float(optax.tree.norm(short.params))
     assert short.metrics[-1]['size'] == pytest.approx(size, rel=1e-6)
 
     # Its checkpoint resumes on sites of one process, and theirs on sites of two.
