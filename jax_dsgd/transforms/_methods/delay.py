@@ -63,14 +63,17 @@ def one_step_late(
   The term c_w is 0, unless the program has moved x_w further from a than a step could, as by
   loading or clamping. The anchor then follows, without a residual in those entries.
   """
+  has_warned = False
 
-  @functools.cache
-  def warn_once():
-    warnings.warn(
-      f'{method.name}: on a mesh, delay=1 overlaps nothing, but still costs steps and a copy of '
-      'the model; use delay=0, unless you train across sites',
-      stacklevel=3,
-    )
+  def warn_on_mesh():
+    nonlocal has_warned
+    if _is_on_mesh(method.axis_name) and not has_warned:
+      warnings.warn(
+        f'{method.name}: on a mesh, delay=1 overlaps nothing, but still costs steps and a copy of '
+        'the model; use delay=0, unless you train across sites',
+        stacklevel=3,
+      )
+      has_warned = True
 
   def init(params):
     floats = leaves.at_least_float32(leaves.communicated(params))
@@ -86,8 +89,7 @@ def one_step_late(
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
     stored_nodes.require_current(state)
-    if _is_on_mesh(method.axis_name):
-      warn_once()
+    warn_on_mesh()
     floats = leaves.communicated(params)
     agreement, exchange = method.unpack_state(state.exchange)
 
