@@ -13,6 +13,7 @@ States, in which `Group.has_quorum` is true only in the first:
     training   a site is lost, or raises           -> aborted
                a new site is ready between rounds  -> commit all steps, begin its download
                its download has ended              -> commit all steps, heal it -> training
+               an absent site has data of its own  -> commit all steps -> aborted
     aborted    the survivors can train alone       -> roll back -> training
                otherwise                           -> save -> waiting
     waiting    enough sites are ready              -> roll back, heal the new ones -> training
@@ -61,7 +62,7 @@ from jax_dsgd.actors._sites import (
 )
 from jax_dsgd.actors._sites import learner as learner_lib
 from jax_dsgd.actors._sites.group import Group
-from jax_dsgd.actors._sites.history import Change
+from jax_dsgd.actors._sites.history import Change, History
 from jax_dsgd.actors._sites.joins import Joins
 from jax_dsgd.actors._sites.learner import Members
 from jax_dsgd.actors._sites.saver import Request, Saver
@@ -113,7 +114,9 @@ class Sites:
     everyone = tuple(range(learner.workers))
     state = learner_lib.row_shapes(learner, everyone)['state']
     self._lost_part = membership.lost_with_a_worker(state)
-    self._minimum = admission.minimum(min_sites, len(everyone), self._lost_part)
+    self._min_sites = admission.minimum(
+      min_sites, len(everyone), self._lost_part
+    )
     self._first_minimum = min_sites or len(everyone)
     self._shards = shards = admission.per_site(shards, len(everyone), hosts)
     self._open_roster = lambda: pool.sites(source, learner, shards, hosts)
@@ -185,7 +188,7 @@ class Sites:
       on_save: is called before each checkpoint.
       checkpoint_seconds: see `Records`.
     """
-    self._saver.checkpoints = checkpoints
+    self._saver.checkpoints = self._witness.checkpoints = checkpoints
     self._saver.seconds = None if checkpoints is None else checkpoint_seconds
     self._saver.on_save = on_save
     self._whole_state = bool(self._lost_part) or whole_state
@@ -206,19 +209,28 @@ class Sites:
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""
-    measured = self._mean_of('metrics', settle=False)
+    measured = learner_lib.combined(self._ask_members('metrics', settle=False))
     measured['members'] = len(self.members)
     measured['training_seconds'] = self._group.now()
     return measured | self._group.history.metrics()
 
-  def evaluate(self) -> dict[str, float]:
+  def evaluate(self, *, mean_model: bool = False) -> dict[str, float]:
     """Returns the mean of the members' `Learner.evaluate`, and the worst of each `*_worst`.
 
     It adds `replica_distance`, and first restarts a site whose model the majority contradicts.
+
+    Args:
+      mean_model: whether all metrics but `*_worst` are those of the mean of the members' models.
+        If their own metrics differ, this takes one dense all-reduce.
     """
     self.advance(self._target, settle=True)
     distance = self._witness.compare()
-    measured = self._mean_of('evaluate', settle=True)
+    by_site = self._ask_members('evaluate', settle=True)
+    measured = learner_lib.combined(by_site)
+    if mean_model and any(x != by_site[0] for x in by_site):
+      worst = {k: x for k, x in measured.items() if k.endswith('_worst')}
+      by_site = self._ask_members('evaluate_mean', settle=True)
+      measured = learner_lib.combined(by_site) | worst
     group = self._group
     _LOG.info('step %d: %s', group.step, group.history.text(group.members))
     return measured | {'replica_distance': distance}
@@ -226,10 +238,12 @@ class Sites:
   def checkpoint(self, *, wait: bool = False) -> None:
     """Saves the current step. Without `wait`, it travels while the sites train on.
 
-    Such a checkpoint is skipped if the one before it is still on its way.
+    Such a checkpoint is skipped if the one before it is still on its way. Training waits
+    for a permanent one, which is never skipped.
     """
     self.advance(self._target, settle=True)
-    if not wait:
+    saved = self._saver.checkpoints
+    if not (wait or saved and saved.is_permanent(self._target)):
       self._saver.begin()
       return
     self._saver.flush()
@@ -313,6 +327,7 @@ class Sites:
   def _ensure_quorum(self) -> None:
     """Blocks until there is a quorum, and admits new sites between two rounds."""
     while True:
+      self._saver.check_write()
       self._saver.poll()
       with contextlib.suppress(_SiteLostError):
         if self._transition(self._admission.ready()):
@@ -357,6 +372,11 @@ class Sites:
     if self._saver.is_due and group.committed == group.step:
       self._saver.begin()
       return False
+    if len(group.members) < self._minimum:
+      # The members have just failed to read the data of an absent site.
+      group.run_segment(group.step, drain=True)
+      group.has_quorum = False
+      return False
     if not group.starts_round or joins.is_downloading:
       return True
     if not joins.has_begun and (
@@ -376,6 +396,12 @@ class Sites:
       self._reconfigure(healed)
     group.starts_round = False  # Train a round before the next attempt.
     return False
+
+  @property
+  def _minimum(self) -> int:
+    """The size of the smallest quorum."""
+    needs_all = self._group.has_own_data
+    return self._min_sites or (self.learner.workers if needs_all else 1)
 
   def _obstacle(self, members: Members) -> str:
     """Returns why these sites cannot be a quorum; '' if they can."""
@@ -402,7 +428,7 @@ class Sites:
     self._joins.cancel()
     self._saver.cancel()
     step, state = 0, self._initial
-    history = run_defaults.of_new_run(self.learner)
+    history = History(takes_over=True, balance=self.learner.balance)
     if checkpoints is not None and checkpoints.latest_step():
       step, state, history = storage.load(checkpoints, self.learner)
     if group.history.changes:
@@ -466,10 +492,10 @@ class Sites:
       if state is not None and (saves or self._group.has_quorum):
         return state
 
-  def _mean_of(self, name: str, *, settle: bool) -> dict[str, float]:
-    """Combines the members' metrics at the target step, again after each abort."""
+  def _ask_members(self, name: str, *, settle: bool) -> list[dict[str, float]]:
+    """Returns the members' metrics at the target step, again after each abort."""
     while True:
       self.advance(self._target, settle=settle)
       results = self._group.call_members(name)
       if self._group.has_quorum:
-        return learner_lib.combined([results[x] for x in self.members])
+        return [results[x] for x in self.members]

@@ -37,6 +37,7 @@ class Group:
     committed: those of them that no abort can undo.
     starts_round: whether a site may join at `step`.
     keeps_batch: whether the members also compute the batches of absent sites.
+    has_own_data: whether a site has data that the others may not or cannot read.
     losses: by step, each member's loss.
     failure: one line about the error on all sites that has ended the run; else ''.
     before_failure: saves the run at that error, and returns a text about it.
@@ -53,11 +54,11 @@ class Group:
     self.committed = 0
     self.starts_round = False
     self.keeps_batch = True
+    self.has_own_data = learner.has_own_data
     self.losses = losses
     self.failure = ''
     self.before_failure: Callable[[], str] = str
     self._learner = learner
-    self._warns_of_weights = learner.site_weights is None
     require_weighted_mean(learner)
     self._quorum_id = 0
     self._labels = itertools.count(1)
@@ -145,6 +146,8 @@ class Group:
       return False
     self.history.add_change(change)
     self.keeps_batch = all(answers.values())
+    is_stored = self._learner.takes_over is None and not takes_over
+    self.has_own_data = self._learner.has_own_data or is_stored
     # Otherwise it is unknown until the members report again.
     self.starts_round = survivors is None and not change.step
     return True
@@ -189,15 +192,6 @@ class Group:
     if history.balance and not recorded and stop > self.step:
       is_pooled = history.takes_over and self.keeps_batch
       dealt = self._dealer.deal(last, self.step, self.members, is_pooled)
-      is_unequal = max(dealt.counts) > history.balance
-      if self._warns_of_weights and is_unequal and not is_pooled:
-        self._warns_of_weights = False
-        _LOG.warning(
-          'each site reads only its own data, so balance weights their gradients by speed, now '
-          '%s; if their data differ, set site_weights=%s to keep the weights equal',
-          ':'.join(map(str, dealt.counts)),
-          [1] * len(dealt.counts),
-        )
     if dealt and dealt is not last:
       history.drop_shares(dealt.step)
       history.shares.append(dealt)
@@ -247,7 +241,7 @@ class Group:
         self._dealer.measure(index, *times, len(report.losses))
       for note in report.notes:
         _LOG.warning('site %d %s', index, note)
-        self.keeps_batch = False
+        self.keeps_batch, self.has_own_data = False, True
     self.losses |= losses
     work = {index: (x.seconds, x.batches) for index, x in reports.items()}
     self.history.add_segment(self.step, start, self.now(), work)

@@ -41,8 +41,7 @@ def train_across_sites(
   * If a site dies, hangs, raises or has a gradient that is not finite, the others abort
     the exchange in flight, and repeat it without that site. With `Job.takeover`, they also
     compute its batches.
-  * A site whose model the majority contradicts is restarted. If the models differ without a
-    majority, the run warns and saves no checkpoint.
+  * A site whose model the majority contradicts is restarted. Without a majority, the run ends.
   * With `Job.balance`, faster sites compute more of each global batch.
   * A new or restarted site downloads the state of a peer while the others train, and joins
     between two rounds. Its residuals and the moments of its local steps start anew.
@@ -57,9 +56,10 @@ def train_across_sites(
     steps: the steps of each site; local steps count one by one.
     pool: where the sites run; None starts a local `Ray` for this run.
     records: what is logged and stored. Metrics are means over the members, each of
-      which evaluates its own model.
+      which evaluates its own model. At the last step, they evaluate the mean model.
     min_sites: the minimum number of sites. Training pauses while fewer are connected.
-      With None it starts with all, and continues with any number.
+      With None it starts with all, and continues with any number. If the others may not or
+      cannot read the data of an absent site, it waits for that site.
     shards: the devices over which a site shards its model, or one number per site.
     hosts: the processes of a site, as for a TPU slice. Each has `shards / hosts` devices.
     whole_state: whether checkpoints hold the rows of all sites, from which a run resumes bit
@@ -71,7 +71,7 @@ def train_across_sites(
 
   Raises:
     ValueError: a method that cannot be cut, a site with other versions or weights, a
-      workdir of another run, or an unreachable address.
+      workdir of another run, an unreachable address, or models that differ without a majority.
     FloatingPointError: a loss or a gradient that is not finite on all sites. Any other
       error on all sites is raised too. The last step before it is saved.
     LostError: too few sites are left, and no further one comes.
@@ -83,7 +83,7 @@ def train_across_sites(
   ...   read=lambda shard, step, examples: np.full(examples, shard), workers=3, batch_size=1)
   >>> pool = actors.Emulated([(2, 10, 99)])  # The last site is lost at step 10.
   >>> print(train_across_sites(job, steps=60, pool=pool).params.round(2))
-  0.5
+  1.0
   """
   steps = checks.integer('steps', steps)
   records = records or Records()
@@ -147,7 +147,8 @@ def _run(
       )
     loss = float(means[np.isfinite(means)].mean())
     line = {'step': step, 'loss': loss, **sites.metrics()}
-    metrics.append(line | (sites.evaluate() if evaluates else {}))
+    line |= sites.evaluate(mean_model=step == steps) if evaluates else {}
+    metrics.append(line)
     records.on_log(metrics[-1])
 
     if records.should_stop() or step == steps:
