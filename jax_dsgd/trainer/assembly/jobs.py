@@ -14,6 +14,7 @@ from jax_dsgd import actors, clusters, codes, servers, simulation
 from jax_dsgd.trainer.assembly import build, optimizers
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import streams
+from jax_dsgd.trainer.models import losses
 from jax_dsgd.trainer.tasks import evaluation
 from jax_dsgd.trainer.tasks.task import Task
 
@@ -76,6 +77,7 @@ def _job(
   settings = built.config
   task = built.task
   seed = settings['seed']
+  tiers = _tiers(built)
 
   @functools.lru_cache(maxsize=8)
   def stream(examples):
@@ -84,10 +86,19 @@ def _job(
 
   def read(shard, step, examples):
     steps = stream(examples).read(step, 1, np.array([shard]))
-    return jax.tree.map(lambda x: x[0, 0], steps.batch)
+    batch = jax.tree.map(lambda x: x[0, 0], steps.batch)
+    if tiers or built.server or not task.masked:
+      return batch
+    # A worker counts by its unmasked targets, relative to those of all workers.
+    everyone = np.arange(settings['workers'])
+    fed = stream(context['batch_size']).read(step, 1, everyone)
+    real = (fed.batch[1] >= 0).reshape(len(everyone), -1)
+    counts = real.sum(1) / context['batch_size']
+    shares = None if fed.control is None else fed.control.weight
+    mean = np.average(counts, weights=None if shares is None else shares[:, 0])
+    return *batch, np.full(examples, mean or 1, np.float32)
 
   whole = task.with_frozen(built.frozen())
-  tiers = _tiers(built)
   return actors.Job(
     method=built.server or built.tx,
     params=built.shapes,
@@ -141,8 +152,15 @@ def _value_and_grad(built: build.Experiment, task: Task) -> Callable[..., Any]:
     return jax.random.split(key, settings['workers'])[work.shard]
 
   def value_and_grad(params, batch, mask, work):
-    batch = batch if mask is None else (*batch, mask)
-    (loss, _), gradients = task.value_and_grad(params, batch, {}, key_of(work))
+    inputs, targets, *mean_count = batch
+    weight = 1.0
+    if mean_count:
+      count = losses.target_weights(targets, mask).sum() / work.examples
+      weight = count / mean_count[0][0]
+    batch = (inputs, targets) if mask is None else (inputs, targets, mask)
+    (loss, _), gradients = task.value_and_grad(
+      params, batch, {}, key_of(work), weight=weight
+    )
     return loss, clip.update(gradients, ())[0]
 
   return value_and_grad

@@ -11,9 +11,11 @@ from jax_dsgd.trainer import sweeps
 from jax_dsgd.trainer.config import errors, loading
 from jax_dsgd.trainer.engines import on_ray
 from jax_dsgd.trainer.results import metrics, report
+from tests.trainer import tiny
 
 pytestmark = pytest.mark.usefixtures('emulated_ray')
 SMALL = {'workers': 4, 'batch_size': 32, 'steps': 6}
+ALL_REDUCE = {'name': 'allreduce_sgd', 'learning_rate': 0.1}
 
 
 def config(name, fields):
@@ -41,6 +43,28 @@ def test_a_config_gives_the_model_of_the_compiled_engine(
     trainer.run(config(name, fields | {'runtime': runtime}), tmp_path / runtime)
     models.append(trainer.load_params(tmp_path / runtime))
   chex.assert_trees_all_close(*models, atol=2e-5, rtol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('algorithm', 'policy'),
+  [
+    (ALL_REDUCE, {'name': 'bulk'}),
+    (
+      ALL_REDUCE,
+      {'name': 'tree_code', 'branching': 4, 'depth': 1, 'stragglers': 1},
+    ),
+    ({'name': 'local_sgd', 'learning_rate': 0.1, 'period': 2}, None),
+  ],
+  ids=['bulk', 'tree_code', 'local_sgd'],
+)
+def test_workers_count_by_their_unmasked_targets(algorithm, policy, tmp_path):
+  fields = {'algorithm': algorithm, 'steps': 4}
+  trainer.run(tiny.config(**fields), tmp_path / 'emulate')
+  on_actors = tiny.config(**fields, runtime='ray', policy=policy)
+  on_ray.run(on_actors, str(tmp_path / 'ray'))
+  models = (trainer.load_params(tmp_path / x) for x in ('ray', 'emulate'))
+  chex.assert_trees_all_close(*models, atol=1e-6)
 
 
 @pytest.mark.slow
