@@ -184,6 +184,15 @@ class Stepper:
       if self._port.compute(_is_spoiled, old_leaf, x):
         raise FloatingPointError(f'the update is not finite at step {step + 1}')
 
+  def mean(self, port: collectives.Port, tree: PyTree) -> PyTree:
+    """Returns the members' mean of the floats of a tree."""
+    axis_name, count = self._learner.axis_name, len(self._members)
+    mean = functools.partial(collectives.mean, axis_name=axis_name)
+    cut = functools.partial(
+      collectives.cut_at_collectives, mean, axis_name=axis_name, count=count
+    )
+    return port.arrived(port.compute(cut, tree)(port, tree))
+
   def cut(self, members: Members) -> _Cut:
     """Returns the programs of the method of these members."""
     tx = self._learner.method(members)
@@ -247,7 +256,8 @@ class Stepper:
     members = self._members
     if shares:
       own = shares.of(self._index, step, self._learner.balance or 1)
-      if not (shares.is_pooled or self._learner.site_weights is None):
+      by_speed = shares.by_speed and self._learner.site_weights is None
+      if not (shares.is_pooled or by_speed):
         return own, 1 / len(own)
       return own, len(members) / sum(shares.counts)
     turns = enumerate(self._absent, step * len(self._absent))
