@@ -24,6 +24,7 @@ _START = {
   'kernel': np.linspace(-1, 1, 128, dtype=np.float32).reshape(8, 16),
   'bias': np.zeros(16, np.float32),
 }
+_VERDICTS = (AssertionError, _methods.PropertyError, _methods.DistanceError)
 Laws = dict[str, Callable[[], str] | None]  # None cannot be run.
 
 
@@ -77,7 +78,8 @@ def check(
       learning rate of 0.05, which decays to 0 if the method accepts a schedule. If the method wraps
       an optimizer, `state`, `one_worker`, `bytes` and `resume` use AdamW by default. If `method`
       is a transform, `one_worker` is tested only when you pass this argument.
-    steps: the number of steps within which the method must reach the optimum.
+    steps: the number of steps within which the method should reach the optimum. Before a law
+      fails for the distance, they are doubled up to three times, as long as that helps.
     strict: whether notes and warnings are failures too. Set it in your tests, and `skip` what
       your method does not claim.
 
@@ -102,7 +104,12 @@ def check(
   """
   steps = checks.integer('check: steps', steps, at_least=20)
   skip = [skip] if isinstance(skip, str) else list(skip)
-  laws = _laws(method, optimizer, steps, 'optimum' not in skip)
+
+  @functools.cache
+  def stretched(factor: int) -> Laws:
+    return _laws(method, optimizer, factor * steps, 'optimum' not in skip)
+
+  laws = stretched(1)
   for name in skip:
     checks.choice('check: skip', name, list(laws))
 
@@ -114,22 +121,19 @@ def check(
   was_disabled, log.disabled = log.disabled, True  # The outage is intended.
   try:
     for name, law in laws.items():
-      is_moot = failures and name in (
-        'rest',
-        'margin',
-      )  # They take the longest.
+      is_moot = failures and name in ('rest', 'margin')  # They are slow.
       if name in skip or law is None or is_moot:
         print(f'skipped  {name}')
         continue
       try:
-        passed[name] = law()
+        passed[name] = _run(name, stretched)
         print(f'passed   {name:<13}{passed[name]}')
       except Exception as error:  # The user's code may raise anything.
         if isinstance(error, _methods.PropertyError) and not strict:
           print(f'noted    {name:<13}{error}')
           continue
         text = str(error).strip().partition('\n')[0]
-        if type(error) not in (AssertionError, _methods.PropertyError):
+        if type(error) not in _VERDICTS:
           text, cause = f'raises {type(error).__name__}: {text}', cause or error
         if name in ('aliasing', 'extra_args') and not strict:
           print(f'warned   {name:<13}{text}')
@@ -145,6 +149,19 @@ def check(
     advice = 'Pass a law as `skip` only if your method breaks it by design.'
     raise AssertionError('\n'.join([*failures, advice])) from cause
   return passed
+
+
+def _run(name: str, stretched: Callable[[int], Any]) -> str:
+  """Runs a law, and doubles its steps while that brings a failing run closer to the optimum."""
+  limit = 2.0  # A run starts at a distance of about 1.
+  for factor in 1, 2, 4:
+    try:
+      return stretched(factor)[name]()
+    except _methods.DistanceError as error:
+      if not error.distance < limit:
+        raise
+      limit = 0.9 * error.distance
+  return stretched(8)[name]()
 
 
 def _laws(method: Any, optimizer: Any, steps: int, must_arrive: bool) -> Laws:

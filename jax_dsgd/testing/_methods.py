@@ -32,6 +32,20 @@ def require(condition: Any, failure: str) -> None:
     raise AssertionError(failure)
 
 
+class DistanceError(AssertionError):
+  """A run ends at a `distance` from the optimum, which more steps may reduce."""
+
+  distance: float
+
+
+def require_arrival(condition: Any, failure: str, distance: float) -> None:
+  """Raises `DistanceError` unless the condition holds."""
+  if not condition:
+    error = DistanceError(failure)
+    error.distance = distance
+    raise error
+
+
 class PropertyError(AssertionError):
   """A method lacks a property, as many correct methods do. Only `strict` requires it."""
 
@@ -209,10 +223,11 @@ def optimum(subject: Subject, weights: Any = None, limit: float = 10) -> str:
   """The mean model reaches the optimum of heterogeneous quadratics. It fails beyond `limit`."""
   error = subject.error(weights)
   found = f'the mean model ends {error:.2g} away from the optimum after {subject.steps} steps'
-  require(
+  require_arrival(
     error <= limit,
     f'{found}; check the signs of the update, or give a biased exchange a memory, a slow method '
     'more `steps` and an unstable one a lower learning rate',
+    error,
   )
   expect(
     error <= subject.tolerance,
@@ -233,11 +248,12 @@ def members(subject: Subject) -> str:
     run = problem.across_sites(subject.make, steps, [outage])
   error = problem.error(run.params)
   undisturbed = subject.error()
-  require(
+  require_arrival(
     error <= max(2 * undisturbed, subject.tolerance / 5),
     f'after a site has left and returned, the run ends {error:.2g} away from the optimum instead '
     f'of {undisturbed:.0e}; name the fields that must sum to 0 over the workers in the attribute '
-    '`coupled` of their NamedTuple',
+    '`coupled` of their NamedTuple, or if there are none, give the method more `steps`',
+    error,
   )
   return f'ends {error:.0e} away after an absence'
 

@@ -18,8 +18,8 @@ from jax_dsgd._internal import leaves, paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import initial_weights, tasks
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.data import versions
-from jax_dsgd.trainer.data.text import corpora
+from jax_dsgd.trainer.data import datasets, readers, versions
+from jax_dsgd.trainer.data.text import cache, corpora
 from jax_dsgd.trainer.results import inputs, weights, workdirs
 
 _ADAPTER = 'adapter'
@@ -57,7 +57,8 @@ def export(
 
   GPT-2 and Llama get the format of transformers, with LoRA merged; the subfolder
   `adapter` has LoRA alone, for peft. Other models, and those with QK-norm, become
-  `model.safetensors` with the names of their leaves. A run on `text` adds its tokenizer.
+  `model.safetensors` with the names of their leaves. A run on `text` adds its tokenizer,
+  and one on a table adds `encoding.json`, with its columns, scaling and classes.
 
   Args:
     workdir: the folder of the run.
@@ -65,7 +66,7 @@ def export(
     step: the checkpoint; None for the newest.
 
   Raises:
-    ConfigError: there is no such checkpoint, or `out` has files.
+    ConfigError: there is no such checkpoint, `out` has files, or the table has changed.
   """
   workdir = os.fspath(workdir)
   with errors.config_errors('--out'):
@@ -105,6 +106,29 @@ def export(
           shutil.copyfileobj(source, sink)
 
 
+def _encoding(dataset: datasets.Dataset) -> dict[str, Any]:
+  """Returns how a raw example becomes features, and what the outputs mean."""
+  mean, scale = dataset.scaling or (0.0, 1.0)
+  return {
+    'columns': dataset.columns[:-1],
+    'mean': mean,
+    'factor': 1
+    / scale,  # A constant feature has an infinite scale, which JSON lacks.
+    'classes': dataset.classes,
+  }
+
+
+def _require_same_table(path: Any, workdir: str) -> None:
+  """Refuses a file that has changed, since it would give another encoding."""
+  if before := inputs.read(workdir).get('files', {}).get('config.dataset.path'):
+    file = paths.of(os.path.expanduser(path))
+    parts = {x: cache.digest(y) for x, y in readers.parquet_parts(file).items()}
+    if before != (cache.key_of(parts) if parts else cache.digest(file)):
+      raise errors.ConfigError(
+        f'{path} must have the content that {workdir} was trained with'
+      )
+
+
 def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   """Writes the files of a run's model into a local folder."""
   from safetensors import numpy as safetensors
@@ -122,6 +146,10 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
 
   if isinstance(dataset, corpora.Corpus) and dataset.tokenizer:
     dataset.tokenizer.save(folder)
+  if dataset.columns or dataset.scaling or dataset.classes:
+    _require_same_table(settings['dataset'].get('path'), workdir)
+    text = json.dumps(_encoding(dataset), default=lambda x: x.tolist())
+    (folder / 'encoding.json').write_text(text, encoding='utf-8')
   if model.export is None:
     arrays = leaves.by_name(params) | leaves.by_name(stats)
     contiguous = {name: np.asarray(x, order='C') for name, x in arrays.items()}

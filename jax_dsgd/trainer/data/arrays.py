@@ -6,13 +6,12 @@ A config names such a function as `'my_package.data:wine'`.
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from typing import Any
 
 import numpy as np
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import datasets
+from jax_dsgd.trainer.data import datasets, versions
 
 __all__ = ('from_arrays', 'standardized')
 
@@ -24,7 +23,7 @@ def from_arrays(
   test: tuple[Any, Any] | None = None,
   clients: Any = None,
   name: str = 'arrays',
-  regression: bool = False,
+  regression: bool | None = None,
   test_fraction: float = 0.2,
   seed: int = 0,
 ) -> datasets.Dataset:
@@ -41,7 +40,8 @@ def from_arrays(
     clients: [N], whose example each one is, for the split `by_client`; None if
       there are no clients.
     name: the name of the data set in figures and messages.
-    regression: whether integer targets and one-hot rows are values, not classes.
+    regression: whether integer targets and one-hot rows are values, not classes. By default
+      they are classes, but many scattered integers raise `ValueError`.
     test_fraction: the fraction of examples that is held out, in (0, 1).
     seed: the seed of their choice.
 
@@ -91,7 +91,8 @@ def from_arrays(
   elif not regression and not np.issubdtype(y.dtype, np.floating):
     classes = np.unique(np.concatenate([y, test_y]))
     outputs = len(classes)
-    _warn_of_values(name, classes, len(y))
+    if regression is None and versions.current() > 2:
+      _refuse_values(name, classes, len(y))
     y = np.searchsorted(classes, y).astype(np.int32)
     test_y = np.searchsorted(classes, test_y).astype(np.int32)
   target_kind = np.int32 if outputs > 1 and not is_vector else np.float32
@@ -146,27 +147,26 @@ def is_whole(array: np.ndarray) -> bool:
   return array.dtype.kind in 'biu'
 
 
-def _warn_of_values(name: str, classes: np.ndarray, examples: int) -> None:
+def _refuse_values(name: str, classes: np.ndarray, examples: int) -> None:
   is_many = len(classes) > max(20, min(100, examples // 2))
   if (
     is_many
     and classes.dtype.kind in 'iu'
     and np.ptp(classes) > 1.1 * len(classes)
   ):
-    warnings.warn(
-      f'{name}: the whole numbers from {classes[0]:,} to {classes[-1]:,} are taken for '
-      f'{len(classes):,} classes; if they are values such as prices, set regression=True',
-      stacklevel=3,
+    raise ValueError(
+      f'{name}: the whole numbers from {classes[0]:,} to {classes[-1]:,} would be '
+      f'{len(classes):,} classes: set regression=True or regression=False'
     )
 
 
-def _are_tokens(x: np.ndarray, y: np.ndarray, regression: bool) -> bool:
+def _are_tokens(x: np.ndarray, y: np.ndarray, regression: bool | None) -> bool:
   is_other = regression or (y.dtype == bool and x.shape != y.shape)
   return not is_other and is_whole(y) and is_whole(x)
 
 
 def _targets(
-  name: str, x: np.ndarray, y: np.ndarray, regression: bool
+  name: str, x: np.ndarray, y: np.ndarray, regression: bool | None
 ) -> np.ndarray:
   """Returns a column and one-hot classes as [N], and checks tokens."""
   if not x.ndim or not y.ndim or not x.size:

@@ -6,7 +6,6 @@ import contextlib
 import logging
 import pathlib
 import re
-from collections.abc import Callable
 from typing import Any
 
 from jax_dsgd.trainer import extras
@@ -42,24 +41,6 @@ def commit(source: str, revision: str = '', name: str = 'config.json') -> str:
   # The cache has a folder per commit.
   found = file(source, name, revision)
   return found.parent.name if found else revision
-
-
-def optional(
-  find: Callable[..., pathlib.Path | None],
-  source: str,
-  name: str,
-  revision: str,
-) -> pathlib.Path | None:
-  """Finds a file that few models have. Offline, the cache may not know if this one does."""
-  try:
-    return find(source, name, revision)
-  except ConnectionError:
-    logging.getLogger('absl').warning(
-      'the Hub cannot be reached, so %s is read as if it had no %s',
-      source,
-      name,
-    )
-    return None
 
 
 def file(source: str, name: str, revision: str = '') -> pathlib.Path | None:

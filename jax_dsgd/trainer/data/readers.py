@@ -11,7 +11,6 @@ import pathlib
 import re
 import shlex
 import sys
-import warnings
 import zipfile
 import zlib
 from typing import IO, Any
@@ -63,6 +62,7 @@ def arrays(
   (`x_test`, `y_test`), and `clients`; see `from_arrays`. A table (`.csv`,
   `.tsv`, `.txt`, `.data`, `.parquet`) has one example per row, and may be
   compressed. Columns of text are one-hot encoded, and an index is dropped.
+  Other row numbers must be in `drop` or `features`.
 
   Args:
     path: the file, or a folder of Parquet parts, local or `gs://...`.
@@ -77,7 +77,6 @@ def arrays(
     **options: for tables. `features`, `drop` and `categorical` list columns.
       `missing='drop'` skips incomplete rows, and `skip_lines` the first lines.
       `header`, `delimiter` and `decimal` are detected unless they are set.
-      `version` selects the version of the reader; a workdir records its own.
 
   Raises:
     ValueError: a file that is damaged, ambiguous or too large. The message
@@ -114,16 +113,14 @@ def arrays(
   if regression is False and all(own_arrays.is_whole(found[x]) for x in labels):
     found |= {x: found[x].astype(np.int64) for x in labels}
   has_test = 'test_inputs' in found and 'test_targets' in found
-  with warnings.catch_warnings():
-    if regression is False:
-      warnings.filterwarnings('ignore', '.*set regression=True')
+  with versions.reading(options.get('version')):
     dataset = own_arrays.from_arrays(
       found['inputs'],
       found['targets'],
       test=(found['test_inputs'], found['test_targets']) if has_test else None,
       clients=found.get('clients'),
       name=file.name,
-      regression=bool(regression),
+      regression=regression,
       test_fraction=test_fraction,
       seed=seed,
     )
@@ -138,9 +135,10 @@ def libsvm(
   path: str,
   *,
   test_path: str = '',
-  regression: bool = False,
+  regression: bool | None = None,
   test_fraction: float = 0.2,
   seed: int = 0,
+  version: int | None = None,
 ) -> datasets.Dataset:
   """Reads a file in the format of LIBSVM, and prints what it found.
 
@@ -149,9 +147,10 @@ def libsvm(
   Args:
     path: the file, local or `gs://...`. It may be compressed.
     test_path: the file of the test set; '' to hold out random examples.
-    regression: whether labels are values, also if all are whole numbers.
+    regression: whether labels are values, also if all are whole numbers; see `from_arrays`.
     test_fraction: the fraction of examples that is held out without `test_path`.
     seed: the seed of their choice.
+    version: set by the trainer, so that a stored run reads its files as before.
 
   Raises:
     ValueError: a file that is damaged or too large; the message names the line.
@@ -169,14 +168,16 @@ def libsvm(
   inputs, indices = svmlight.dense(matrices)
   if not regression and all(map(own_arrays.is_whole, labels)):
     labels = [x.astype(np.int64) for x in labels]
-  dataset = own_arrays.from_arrays(
-    inputs[0],
-    labels[0],
-    test=(inputs[1], labels[1]) if test_path else None,
-    name=paths.of(path).name,
-    test_fraction=test_fraction,
-    seed=seed,
-  )
+  with versions.reading(version):
+    dataset = own_arrays.from_arrays(
+      inputs[0],
+      labels[0],
+      test=(inputs[1], labels[1]) if test_path else None,
+      name=paths.of(path).name,
+      regression=regression,
+      test_fraction=test_fraction,
+      seed=seed,
+    )
   notes = _unseen_classes(dataset, *labels) if test_path else []
   print_once('; '.join([f'{path}: {_describe(dataset)}', *notes]))
   columns = (*(('index', i) for i in indices), ('label',))

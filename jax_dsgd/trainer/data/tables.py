@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import cells, delimited, versions
+from jax_dsgd.trainer.data import arrays, cells, delimited, versions
 
 MAX_CATEGORIES = 1000
 # Spaces, invisible characters, HTML tags and terminal colors
@@ -24,6 +24,7 @@ _DECORATION = re.compile(
 _INDEX = re.compile(r'__index_level_\d+__|__null_dask_index__')
 _UNNAMED = re.compile(r'(Unnamed: 0(\.\d+)*)?')
 _COUNTER = re.compile(r'index|level_[01]|row_nr|rowid|\.\.\.1')
+_ID = re.compile(r'(?i:(.*[\W_])?id)|.*[a-z]I[dD]')
 
 Columns = Sequence[str | int] | str | int
 
@@ -46,7 +47,7 @@ class Options:
     checks.choice('missing', self.missing, ('raise', 'drop'))
     checks.choice('decimal', self.decimal, ('.', ',', None))
     checks.choice('delimiter', self.delimiter, (*',;\t|: ', None))
-    checks.choice('version', self.version, (1, versions.LATEST))
+    checks.choice('version', self.version, versions.ALL)
     checks.integer('skip_lines', self.skip_lines, at_least=0)
     if self.header is not None:
       checks.instance('header', self.header, bool, 'True, False or None')
@@ -223,6 +224,8 @@ def _select(
     )
   for i in [label] if options.features else [label, *features]:
     is_named = names[i] in layout.index or _COUNTER.fullmatch(names[i])
+    if i != label and options.version > 2:
+      _refuse_row_numbers(columns[i], bool(is_named or _ID.fullmatch(names[i])))
     if is_named or _counts_rows(columns[i]) or _is_index(columns[i], names, i):
       role = 'the target' if i == label else 'a feature unless you set drop'
       notes.append(f'column {columns[i].key!r} may be an index, but is {role}')
@@ -243,6 +246,20 @@ def _counts_rows(column: cells.Column) -> bool:
   if column.is_text or x.ndim > 1 or float(x.max()) > max(n, n**2 / 10):
     return False
   return bool((x == abs(x.round())).all()) and len(np.unique(x)) == n
+
+
+def _refuse_row_numbers(column: cells.Column, is_named: bool) -> None:
+  """Refuses distinct integers that are named as identifiers, sorted, or close together."""
+  x, n = column.values, len(column.lines)
+  if column.is_text or x.ndim > 1 or n < 10 or len(np.unique(x)) < n:
+    return
+  x = x.astype(np.float64)
+  is_sorted = abs(np.sign(np.diff(x)).sum()) == n - 1
+  if arrays.is_whole(x) and (is_named or is_sorted or np.ptp(x) <= n**2 / 10):
+    raise ValueError(
+      f'column {column.key!r} numbers the rows, which can leak the target: '
+      f'set drop=[{column.key!r}], or list it in features to keep it'
+    )
 
 
 def _feature(

@@ -12,7 +12,10 @@ from typing import Any
 
 from jax_dsgd._internal import checks
 
-LATEST = 2  # Raise it when the same table gets other features.
+# Version 2 drops the indexes of tables. Version 3 holds out the splits of a text, and refuses
+# row numbers and scattered classes. Raise it when the same files are read in another way.
+LATEST = 3
+ALL = tuple(range(1, LATEST + 1))
 # A user's data set function may call the reader. This key cannot be one of its arguments.
 KEY = 'reader version'
 _CURRENT = contextvars.ContextVar('version', default=LATEST)
@@ -28,6 +31,7 @@ class Text(enum.IntEnum):
   CHATS = 3  # chats in other than the normal form, titles, and empty columns
   ALIASES = 4  # roles such as 'human', and tables without quoting
   SPEECH = 5  # such tables with whole cells in quotation marks
+  SPLITS = 6  # folders and patterns with test files
 
 
 def current() -> int:
@@ -38,7 +42,7 @@ def current() -> int:
 @contextlib.contextmanager
 def reading(version: int | None) -> Iterator[None]:
   """Makes a version the current one; None keeps it."""
-  checks.choice('version', version, (1, 2, None))
+  checks.choice('version', version, (*ALL, None))
   token = _CURRENT.set(version or current())
   try:
     yield
@@ -49,11 +53,12 @@ def reading(version: int | None) -> Iterator[None]:
 def key_of(dataset: Mapping[str, Any]) -> str:
   """Returns the key of the version in a config's data set; '' if a run records none."""
   name = dataset.get('name', '')
-  return 'version' if name == 'arrays' else KEY if ':' in name else ''
+  is_reader = name in ('arrays', 'libsvm')
+  return 'version' if is_reader else KEY if ':' in name else ''
 
 
 def note_table() -> None:
-  """Records the modules that are reading a table on import, for `importing_anew`."""
+  """Records the modules that are reading a file on import, for `importing_anew`."""
   modules = _being_imported() if current() == LATEST else []
   for i, name in enumerate(modules):
     _importers.setdefault(name, set()).update(modules[: i + 1])
@@ -71,7 +76,7 @@ def _being_imported() -> list[str]:
 @contextlib.contextmanager
 def importing_anew(module: str) -> Iterator[None]:
   """Hides a module that has read a table on import, if the current version is an older one."""
-  is_due = current() == 1 and module not in ('__main__', *_being_imported())
+  is_due = current() < LATEST and module not in ('__main__', *_being_imported())
   names = _importers.get(module, set()) if is_due else set()
   # An import finds a module by its full name, or in its package.
   hidden = []

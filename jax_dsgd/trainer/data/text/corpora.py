@@ -161,7 +161,8 @@ def text(
     sequence_length: the number of inputs per window.
     test_fraction: the fraction at the end of each source that is held out, if
       there are no test files.
-    test_path: the test files, like `path`.
+    test_path: the test files, like `path`. The default is those in `path` that
+      are named like `test.txt`, or else like `validation.txt`.
     column: the name of the text or the messages in a record, or those of a prompt,
       which is masked, and its completion. The default is `('prompt', 'completion')`
       if both exist, else `'text'`, `'messages'`, Alpaca's columns, or the one with chats.
@@ -169,8 +170,7 @@ def text(
     vocabulary: the vocabulary size; 0 for that of the tokenizer or token files.
     document_mask: whether attention stays inside each document or record.
     revision: the branch, tag or commit of a tokenizer on the Hub.
-    version: that of the CSV reader. Version 1 takes quoted speech for quoting,
-      which may join rows.
+    version: set by the trainer, so that a stored run reads its files as before.
 
   Raises:
     ValueError: a file that is damaged or too short, or ids outside the vocabulary.
@@ -188,9 +188,11 @@ def text(
     raise ValueError(
       f'stride must be at most sequence_length={length}, got {stride}'
     )
-  entries, test_entries, skipped = sources.find(path, test_path)
-  files = [file for entry in entries + test_entries for file in entry.files]
   with versions.reading(version):
+    versions.note_table()
+    reader = _READER if versions.current() > 2 else versions.Text.SPEECH
+    entries, test_entries, skipped = sources.find(path, test_path)
+    files = [file for entry in entries + test_entries for file in entry.files]
     remarks = sources.inspect(files, column) + sources.other_splits(entries)
   is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
   if not test_entries and not is_fraction:
@@ -231,6 +233,7 @@ def text(
     fingerprint=_fingerprint(train, test, length, stride),
     ends=tuple(sorted({end for x in firsts for end in x.notes.ends})),
     document_mask=document_mask,
+    reader=reader,
     oldest_reader=max(x.reading.oldest_reader for x in firsts),
   )
 

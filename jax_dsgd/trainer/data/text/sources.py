@@ -9,13 +9,18 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
+from jax_dsgd.trainer.data import compression, versions
 from jax_dsgd.trainer.data.text import documents, encoding, token_files, windows
 
 Paths = paths.PathLike | Sequence[paths.PathLike]
+Files = list[pathlib.Path]
 
 _SPLIT = re.compile(
-  r'(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])', re.IGNORECASE
+  r'(?<![a-z])(?:(?P<train>train(?:ing)?)|(?P<test>test(?:ing)?)'
+  r'|(?P<validation>val|valid|validation|dev|eval))(?:set)?(?![a-z])'
 )
+# Unlike source code and manuals, such files are rarely named after a split by chance.
+_DATA = re.compile(r'\.(txt|raw|tokens|jsonl?|ndjson|[ct]sv|parquet|bin)$')
 
 
 class Entry(NamedTuple):
@@ -57,9 +62,11 @@ def find(
     files = [x for x in files if os.path.realpath(x) not in test_files]
     if not files:
       raise ValueError(f'{name} must have a file that is not in test_path')
-    held_out = [x for x in files if token_files.is_held_out(x)]
-    if 0 < len(held_out) < len(files):
-      files = [x for x in files if x not in held_out]
+    held_out, unused = _held_out(files)
+    if 0 < len(held_out + unused) < len(files):
+      left_out = {*held_out, *unused}
+      files = [x for x in files if x not in left_out]
+      skipped += [x.name for x in unused]
       if test_files:
         skipped += [x.name for x in held_out]
       else:
@@ -70,6 +77,47 @@ def find(
     test,
     skipped,
   )
+
+
+def _splits(files: Files) -> dict[pathlib.Path, re.Match[str]]:
+  """Returns the first name of a split in each file's path, below the common folder."""
+  top = os.path.commonpath(files)
+  found = {x: _SPLIT.search(os.path.relpath(x, top).lower()) for x in files}
+  return {x: match for x, match in found.items() if match}
+
+
+def _held_out(files: Files) -> tuple[Files, Files]:
+  """Returns the test files, and the validation files if there are both."""
+  if versions.current() < 3:
+    return list(filter(token_files.is_held_out, files)), []
+  splits = _splits(files)
+  prefixes = {x: m.string[: m.start()] for x, m in splits.items()}
+  of_train = {prefixes[x] for x, m in splits.items() if m['train']}
+  stems = {x.name.lower().partition('.')[0] for x in files if x not in splits}
+  are_all_splits = bool(of_train) and len(splits) == len(files)
+
+  def is_held_out(file: pathlib.Path, match: re.Match[str]) -> bool:
+    has_twin = prefixes[file] in of_train  # wiki.test.txt and wiki.train.txt
+    if match['train'] or not _DATA.search(compression.plain_name(file.name)):
+      return not match['train'] and has_twin and are_all_splits
+    # Without a training split: test.txt, or wiki_test.txt beside wiki.txt
+    ends_name = re.fullmatch(
+      r'([\d_.-]|of)*\.[\w.]+', match.string[match.end() :]
+    )
+    is_plain = ends_name and (not match.start() or prefixes[file][:-1] in stems)
+    return bool(has_twin or are_all_splits or is_plain)
+
+  held_out = [
+    x
+    for x in files
+    if token_files.is_held_out(x) or (x in splits and is_held_out(x, splits[x]))
+  ]
+  test = {x for x in held_out if x in splits and splits[x]['test']} or {
+    *held_out
+  }
+  return [x for x in held_out if x in test], [
+    x for x in held_out if x not in test
+  ]
 
 
 def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
@@ -90,9 +138,7 @@ def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
 def other_splits(entries: Sequence[Entry]) -> list[str]:
   """Returns a remark if files that are named as a test split are training data."""
   for entry in entries:
-    # Only the names that tell its files apart count.
-    top = os.path.commonpath(entry.files)
-    found = [x for x in entry.files if _SPLIT.search(os.path.relpath(x, top))]
+    found = [x for x, m in _splits(entry.files).items() if not m['train']]
     if 0 < len(found) < len(entry.files):
       others = f' ({len(found) - 1:,} more such files)' * (len(found) > 1)
       return [

@@ -184,7 +184,7 @@ def load(source: paths.PathLike, revision: str = '') -> Tokenizer:
     )
   config_file = _file(source, 'tokenizer_config.json', revision)
   tokens_file, template_file = (
-    hub.optional(_file, source, name, revision)
+    _file(source, name, revision)
     for name in ('special_tokens_map.json', _TEMPLATE)
   )
   try:

@@ -95,7 +95,7 @@ def resolve(name: str, revision: str = '') -> Source:
   path = hub.file(name, 'config.json', commit)
   if path is None:
     raise FileNotFoundError(f'the model {name!r} has no config.json')
-  generation = hub.optional(hub.file, name, _GENERATION, commit)
+  generation = hub.file(name, _GENERATION, commit)
   return Source(
     name, commit, load(path), load(generation) if generation else {}
   )
