@@ -176,6 +176,15 @@ def test_averaged_moments_must_be_counted():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize('law, steps', [('members', 160), ('equal_data', 40)])
+def test_a_slow_method_gets_more_steps(law, steps):
+  found = testing.check(
+    prox_skip, skip=set(LAWS) - {law, 'optimum'}, steps=steps
+  )
+  assert law in found
+
+
+@pytest.mark.slow
 def test_a_function_of_the_workers_gets_their_number():
   def tracking(learning_rate, *, axis_name, workers):
     ring = topologies.ring(workers)

@@ -24,7 +24,6 @@ _START = {
   'kernel': np.linspace(-1, 1, 128, dtype=np.float32).reshape(8, 16),
   'bias': np.zeros(16, np.float32),
 }
-_VERDICTS = (AssertionError, _methods.PropertyError, _methods.DistanceError)
 Laws = dict[str, Callable[[], str] | None]  # None cannot be run.
 
 
@@ -133,7 +132,7 @@ def check(
           print(f'noted    {name:<13}{error}')
           continue
         text = str(error).strip().partition('\n')[0]
-        if type(error) not in _VERDICTS:
+        if not isinstance(error, _methods.LawError):
           text, cause = f'raises {type(error).__name__}: {text}', cause or error
         if name in ('aliasing', 'extra_args') and not strict:
           print(f'warned   {name:<13}{text}')
@@ -157,7 +156,7 @@ def _run(name: str, stretched: Callable[[int], Any]) -> str:
   for factor in 1, 2, 4:
     try:
       return stretched(factor)[name]()
-    except _methods.DistanceError as error:
+    except _methods.LawError as error:
       if not error.distance < limit:
         raise
       limit = 0.9 * error.distance

@@ -11,7 +11,7 @@ import optax
 
 from jax_dsgd import runtime
 from jax_dsgd._internal import leaves
-from jax_dsgd.testing._methods import Subject, expect, require, require_arrival
+from jax_dsgd.testing._methods import Subject, expect, require
 
 _EXCHANGES = 8  # after which a worker's data should have spread
 
@@ -31,7 +31,7 @@ def equal_data(subject: Subject, must_arrive: bool) -> str:
       f'{found}, and equal models move apart without gradients; the workers probably average '
       'different entries, so draw the indices from a key that they share',
     )
-    require_arrival(
+    require(
       not must_arrive,
       f'{found}; check the sign of the update and that mixing weights sum to 1, or give a slow '
       'method more `steps` and an unstable one a lower learning rate',

@@ -26,27 +26,21 @@ _SHORTEST = 12  # steps of a comparison
 _ROUNDS = 8  # in which bytes are measured
 
 
-def require(condition: Any, failure: str) -> None:
-  """Raises `AssertionError` unless the condition holds, also under `python -O`."""
+class LawError(AssertionError):
+  """A law is broken. More steps may help if that is due to the `distance` to the optimum."""
+
+  distance = np.inf
+
+
+def require(condition: Any, failure: str, distance: float = np.inf) -> None:
+  """Raises `LawError` unless the condition holds, also under `python -O`."""
   if not condition:
-    raise AssertionError(failure)
-
-
-class DistanceError(AssertionError):
-  """A run ends at a `distance` from the optimum, which more steps may reduce."""
-
-  distance: float
-
-
-def require_arrival(condition: Any, failure: str, distance: float) -> None:
-  """Raises `DistanceError` unless the condition holds."""
-  if not condition:
-    error = DistanceError(failure)
+    error = LawError(failure)
     error.distance = distance
     raise error
 
 
-class PropertyError(AssertionError):
+class PropertyError(LawError):
   """A method lacks a property, as many correct methods do. Only `strict` requires it."""
 
 
@@ -223,7 +217,7 @@ def optimum(subject: Subject, weights: Any = None, limit: float = 10) -> str:
   """The mean model reaches the optimum of heterogeneous quadratics. It fails beyond `limit`."""
   error = subject.error(weights)
   found = f'the mean model ends {error:.2g} away from the optimum after {subject.steps} steps'
-  require_arrival(
+  require(
     error <= limit,
     f'{found}; check the signs of the update, or give a biased exchange a memory, a slow method '
     'more `steps` and an unstable one a lower learning rate',
@@ -248,7 +242,7 @@ def members(subject: Subject) -> str:
     run = problem.across_sites(subject.make, steps, [outage])
   error = problem.error(run.params)
   undisturbed = subject.error()
-  require_arrival(
+  require(
     error <= max(2 * undisturbed, subject.tolerance / 5),
     f'after a site has left and returned, the run ends {error:.2g} away from the optimum instead '
     f'of {undisturbed:.0e}; name the fields that must sum to 0 over the workers in the attribute '

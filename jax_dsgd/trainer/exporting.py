@@ -18,7 +18,7 @@ from jax_dsgd._internal import leaves, paths
 from jax_dsgd.trainer import extras
 from jax_dsgd.trainer.assembly import initial_weights, tasks
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.data import datasets, readers, versions
+from jax_dsgd.trainer.data import readers, versions
 from jax_dsgd.trainer.data.text import cache, corpora
 from jax_dsgd.trainer.results import inputs, weights, workdirs
 
@@ -106,18 +106,6 @@ def export(
           shutil.copyfileobj(source, sink)
 
 
-def _encoding(dataset: datasets.Dataset) -> dict[str, Any]:
-  """Returns how a raw example becomes features, and what the outputs mean."""
-  mean, scale = dataset.scaling or (0.0, 1.0)
-  return {
-    'columns': dataset.columns[:-1],
-    'mean': mean,
-    'factor': 1
-    / scale,  # A constant feature has an infinite scale, which JSON lacks.
-    'classes': dataset.classes,
-  }
-
-
 def _require_same_table(path: Any, workdir: str) -> None:
   """Refuses a file that has changed, since it would give another encoding."""
   if before := inputs.read(workdir).get('files', {}).get('config.dataset.path'):
@@ -148,7 +136,11 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
     dataset.tokenizer.save(folder)
   if dataset.columns or dataset.scaling or dataset.classes:
     _require_same_table(settings['dataset'].get('path'), workdir)
-    text = json.dumps(_encoding(dataset), default=lambda x: x.tolist())
+    # A constant feature has an infinite scale, which JSON lacks.
+    mean, scale = dataset.scaling or (0.0, 1.0)
+    encoding = {'columns': dataset.columns[:-1], 'classes': dataset.classes}
+    encoding |= {'mean': mean, 'factor': 1 / scale}
+    text = json.dumps(encoding, default=lambda x: x.tolist())
     (folder / 'encoding.json').write_text(text, encoding='utf-8')
   if model.export is None:
     arrays = leaves.by_name(params) | leaves.by_name(stats)

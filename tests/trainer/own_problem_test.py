@@ -167,13 +167,21 @@ def test_a_module_that_the_user_has_bridged_works_too():
   )
 
 
-def test_prices_warn_unless_the_user_has_chosen(tmp_path):
+def test_prices_raise_unless_the_user_has_chosen(tmp_path):
   frame = pd.DataFrame(
     {'size': X[:, 0], 'price': np.int32(900 * np.exp(X[:, 0]))}
   )
   pd.concat([frame] * 5).to_csv(path := str(tmp_path / 'a.csv'), index=False)
-  with pytest.warns(UserWarning, match='classes.*regression=True'):
+  with pytest.raises(ValueError, match='classes.*regression=True'):
     readers.arrays(path)
+  (sparse := tmp_path / 'a').write_text(
+    ''.join(f'{x} 1:1\n' for x in frame.price)
+  )
+  with pytest.raises(ValueError, match='classes.*regression=True'):
+    readers.libsvm(str(sparse))
+  assert readers.libsvm(str(sparse), regression=False).outputs > 100
+  assert readers.libsvm(str(sparse), version=1).outputs > 100
+  assert readers.arrays(path, version=2).outputs > 100
   assert readers.arrays(path, regression=True).outputs == 1
   assert readers.arrays(path, regression=False).outputs > 100
   assert arrays.from_arrays(X, np.arange(205)).outputs == 205

@@ -9,11 +9,12 @@ import pandas
 import pyarrow
 import pytest
 from pyarrow import parquet
+from safetensors import numpy as safetensors
 
 from jax_dsgd import trainer
 from jax_dsgd.trainer.config import base, loading
 from jax_dsgd.trainer.data import alignment, readers, versions
-from jax_dsgd.trainer.results import inputs
+from jax_dsgd.trainer.results import inputs, metrics
 from tests.trainer.data.readers_test import examples
 
 FRAME = pandas.DataFrame(
@@ -75,7 +76,8 @@ def test_options_still_reach_an_index():
   path = write(arrow(SHUFFLED))
   assert examples(read(path, target=-2, drop=-1)) == ROWS
   assert read(path, features=[0, 1, 3]).inputs.shape[1] == 3
-  assert read(write(FRAME[['y']].reset_index())).inputs.shape[1] == 1
+  path = write(FRAME[['y']].reset_index())
+  assert read(path, features='index').inputs.shape[1] == 1
 
 
 @pytest.mark.parametrize(
@@ -83,14 +85,23 @@ def test_options_still_reach_an_index():
   [
     (SHUFFLED.rename_axis('X'), 't.csv', 'X'),
     (FRAME.set_axis(FRAME.index * 999).rename_axis('id'), 't.parquet', 'id'),
-    (FRAME.rename(columns={'k': 'index'}), 't.csv', 'index'),
+    (SHUFFLED.set_axis(SHUFFLED.index + 10**6).rename_axis('n'), 't.csv', 'n'),
+    (FRAME.set_axis(FRAME.index**3).rename_axis('n'), 't.csv', 'n'),
+    (SHUFFLED.set_axis(SHUFFLED.index**3).rename_axis('UserId'), 't.csv', 'UserId'),
   ],
-)
-def test_what_may_be_data_stays_with_a_remark(frame, name, column, capsys):
-  assert (column,) in read(write(frame, name)).columns
-  assert f'{column!r} may be an index' in capsys.readouterr().err
-  read(name, drop=column)
-  assert 'may be' not in capsys.readouterr().err
+)  # fmt: skip
+def test_row_numbers_must_be_kept_or_dropped(frame, name, column):
+  with pytest.raises(ValueError, match=f'{column!r} numbers the rows'):
+    read(write(frame, name))
+  assert examples(read(name, drop=column)) == ROWS
+  assert (column,) in read(name, features=['a', column]).columns
+
+
+def test_what_may_be_data_stays(capsys):
+  frame = SHUFFLED.assign(paid=SHUFFLED.index**3).rename(columns={'k': 'index'})
+  data = read(write(frame, 't.csv'), target='y')
+  assert {('index',), ('paid',)} < {*data.columns}
+  assert "'index' may be an index" in capsys.readouterr().err
 
 
 def test_parts_are_joined_in_order_without_the_writers_own_files():
@@ -198,7 +209,7 @@ def test_categories_of_integers(table, rows):
 
 def test_too_many_categories_stay_numbers(capsys):
   frame = pandas.DataFrame({'k': pandas.Categorical(range(1001)), 'y': 0.5})
-  assert read(write(frame)).inputs.shape[1] == 1
+  assert read(write(frame), features='k').inputs.shape[1] == 1
   assert "too many categories for one-hot in ['k']" in capsys.readouterr().err
 
 
@@ -268,6 +279,50 @@ def test_a_further_seed_gets_the_features_of_the_first(monkeypatch):
     train('old/seed=0', path, 1)
   assert train('old/seed=1', path, 1) == 3
   assert train('new/seed=1', path, 1) == 2
+
+
+def test_a_stored_run_and_its_further_seeds_keep_their_row_numbers(monkeypatch):
+  path = write(FRAME.rename_axis('Id'), 't.csv')
+  with monkeypatch.context() as patch:
+    patch.setattr(versions, 'LATEST', 2)
+    train('old/seed=0', path, 1)
+  assert train('old/seed=0', path, 2) == train('old/seed=1', path, 1) == 3
+  trainer.export('old/seed=0', 'exported')
+  with pytest.raises(trainer.ConfigError, match='numbers the rows'):
+    train('new/seed=0', path, 1)
+
+
+def test_an_export_classifies_raw_rows_as_the_run_did():
+  rng = np.random.default_rng(0)
+  x, noise = rng.normal(size=(2, 200))
+  color = rng.choice(['red', 'blue'], 200)
+  bird = np.where(x + (color == 'red') + noise / 2 > 0.5, 'heron', 'wren')
+  cells = {'grams': 5000 + 90 * x, 'color': color, 'legs': 2, 'bird': bird}
+  path = write(pandas.DataFrame(cells), 't.csv')
+  algorithm = {'name': 'allreduce_sgd', 'learning_rate': 0.3}
+  train('run', path, 30, algorithm=algorithm)
+  trainer.export('run', 'out')
+
+  text = pathlib.Path('out/encoding.json').read_text()
+  encoding = json.loads(text, parse_constant=pytest.fail)
+  weights = safetensors.load_file('out/model.safetensors')
+  rows = pandas.read_csv(path).iloc[
+    np.random.default_rng(0).permutation(200)[:40]
+  ]
+  raw = [
+    rows[c[0]] == c[1] if c[1:] else rows[c[0]] for c in encoding['columns']
+  ]
+  features = (np.array(raw, float).T - encoding['mean']) * encoding['factor']
+  logits = features @ weights['layer_0/kernel']
+  accuracy = np.mean(
+    np.take(encoding['classes'], logits.argmax(1)) == rows.bird
+  )
+  assert accuracy == pytest.approx(metrics.read('run')[-1]['test_accuracy'])
+  assert accuracy > 0.7
+
+  write(pandas.DataFrame(cells)[1:], path)  # It has another mean.
+  with pytest.raises(trainer.ConfigError, match='must have the content'):
+    trainer.export('run', 'other')
 
 
 def test_a_run_on_a_folder_resumes_until_the_parts_change():

@@ -19,6 +19,7 @@ _SPLIT = re.compile(
   r'(?<![a-z])(?:(?P<train>train(?:ing)?)|(?P<test>test(?:ing)?)'
   r'|(?P<validation>val|valid|validation|dev|eval))(?:set)?(?![a-z])'
 )
+_ENDING = r'[\d_-]*(of-\d+)?\.[\w.]+$'  # a shard's number, and the extensions
 # Unlike source code and manuals, such files are rarely named after a split by chance.
 _DATA = re.compile(r'\.(txt|raw|tokens|jsonl?|ndjson|[ct]sv|parquet|bin)$')
 
@@ -62,15 +63,15 @@ def find(
     files = [x for x in files if os.path.realpath(x) not in test_files]
     if not files:
       raise ValueError(f'{name} must have a file that is not in test_path')
-    held_out, unused = _held_out(files)
-    if 0 < len(held_out + unused) < len(files):
-      left_out = {*held_out, *unused}
-      files = [x for x in files if x not in left_out]
-      skipped += [x.name for x in unused]
-      if test_files:
-        skipped += [x.name for x in held_out]
-      else:
-        test.append(Entry(str(held_out[0]), held_out))
+    held_out = _held_out(files)
+    if 0 < len(held_out) < len(files):
+      # Beside test files, the validation files are not read.
+      splits = _splits(files) if versions.current() > 2 else {}
+      tests = [x for x in held_out if x in splits and splits[x]['test']]
+      tests = [] if test_files else tests or held_out
+      test += [Entry(str(tests[0]), tests)] if tests else []
+      skipped += [x.name for x in held_out if x not in tests]
+      files = [x for x in files if x not in held_out]
     train.append(Entry(name, files))
   return (
     train or [Entry('shakespeare', [documents.SHAKESPEARE])],
@@ -86,38 +87,27 @@ def _splits(files: Files) -> dict[pathlib.Path, re.Match[str]]:
   return {x: match for x, match in found.items() if match}
 
 
-def _held_out(files: Files) -> tuple[Files, Files]:
-  """Returns the test files, and the validation files if there are both."""
-  if versions.current() < 3:
-    return list(filter(token_files.is_held_out, files)), []
-  splits = _splits(files)
+def _held_out(files: Files) -> Files:
+  """Returns the files that belong to a test or validation split."""
+  splits = _splits(files) if versions.current() > 2 else {}
   prefixes = {x: m.string[: m.start()] for x, m in splits.items()}
   of_train = {prefixes[x] for x, m in splits.items() if m['train']}
-  stems = {x.name.lower().partition('.')[0] for x in files if x not in splits}
   are_all_splits = bool(of_train) and len(splits) == len(files)
+  others = (x.name.lower() for x in files if x not in splits)
+  stems = {'', *(re.sub(_ENDING, '', x) for x in others)}
 
-  def is_held_out(file: pathlib.Path, match: re.Match[str]) -> bool:
+  def is_held_out(file: pathlib.Path) -> bool:
+    if not (match := splits.get(file)) or match['train']:
+      return False
     has_twin = prefixes[file] in of_train  # wiki.test.txt and wiki.train.txt
-    if match['train'] or not _DATA.search(compression.plain_name(file.name)):
-      return not match['train'] and has_twin and are_all_splits
-    # Without a training split: test.txt, or wiki_test.txt beside wiki.txt
-    ends_name = re.fullmatch(
-      r'([\d_.-]|of)*\.[\w.]+', match.string[match.end() :]
-    )
-    is_plain = ends_name and (not match.start() or prefixes[file][:-1] in stems)
-    return bool(has_twin or are_all_splits or is_plain)
+    if not _DATA.search(compression.plain_name(file.name)):
+      return has_twin and are_all_splits
+    # Without a training split: test.txt, or wiki_test.txt beside wiki_01.txt
+    is_last = bool(re.match(_ENDING, match.string[match.end() :]))
+    is_plain = is_last and prefixes[file].rstrip('_.- ') in stems
+    return has_twin or are_all_splits or is_plain
 
-  held_out = [
-    x
-    for x in files
-    if token_files.is_held_out(x) or (x in splits and is_held_out(x, splits[x]))
-  ]
-  test = {x for x in held_out if x in splits and splits[x]['test']} or {
-    *held_out
-  }
-  return [x for x in held_out if x in test], [
-    x for x in held_out if x not in test
-  ]
+  return [x for x in files if token_files.is_held_out(x) or is_held_out(x)]
 
 
 def inspect(files: encoding.Files, column: documents.Column) -> list[str]:

@@ -56,6 +56,10 @@ def test_shards_of_bfloat16_are_read_as_float32(tmp_path, monkeypatch):
 
   with monkeypatch.context() as patch:
     patch.setattr(hub, 'file', offline)
+    (tmp_path / 'generation_config.json').unlink(missing_ok=True)
+    with pytest.raises(ConnectionError, match='generation_config'):
+      load('cached/model')
+    (tmp_path / 'generation_config.json').write_text('{}')
     np.testing.assert_equal(load('cached/model')[1], expected)
   (tmp_path / 'model.norm.weight').write_bytes(b'cut')
   with pytest.raises(ValueError, match='is damaged or incomplete'):

@@ -1,0 +1,86 @@
+"""The test and validation files of a folder or pattern are not trained on."""
+
+import pathlib
+
+import pytest
+
+from jax_dsgd import trainer
+from jax_dsgd.trainer.data.text import corpora, sources
+from jax_dsgd.trainer.results import workdirs
+from tests.trainer.data.text import samples
+from tests.trainer.data.text.samples import write
+
+
+def names(entries):
+  files = (x for entry in entries for x in entry.files)
+  return {str(x.relative_to(pathlib.Path.cwd() / 'd')) for x in files}
+
+
+@pytest.mark.parametrize(
+  'train, test, unread',
+  [
+    ('train.txt', 'test.txt', 'validation.txt'),
+    ('train.txt notes.txt', 'Dev.txt', ''),
+    ('00.jsonl.gz', 'test.jsonl.gz', 'val-00000-of-00002.jsonl.gz'),
+    ('wiki_01.txt', 'wiki_test.txt', ''),
+    ('wiki.train.raw more.raw', 'wiki.test.raw', 'wiki.valid.raw'),
+    ('en/train-0-ab.parquet', 'en/test-0-cd.parquet en/test-1-ef.parquet', ''),
+    ('train/blood_test.txt', 'test/train_ride.txt', 'val/a.txt'),
+    ('squad_train.csv', 'mmlu_test.csv', ''),
+    ('train.en', 'test.en', 'dev.en'),
+    ('train.bin', 'test.bin', 'val.bin'),
+    ('model.py train.py test.py eval.py test_x.py tests/a.py test/b.py', '', ''),
+    ('train_test.py model_test.py', '', ''),
+    ('index.md training.md testing.md dev/a.md', '', ''),
+    ('a.txt latest.txt blood_test.txt test_pilots.txt tests/test.txt', '', ''),
+    ('test-0.txt test-1.txt', '', ''),
+  ],
+)  # fmt: skip
+def test_splits_are_found_by_name(train, test, unread):
+  for name in f'{train} {test} {unread}'.split():
+    write(f'd/{name}', 'abc')
+  found = sources.find('d/**/*.*', '')
+  assert [names(x) for x in found[:2]] == [{*train.split()}, {*test.split()}]
+  assert len(found[2]) == len(unread.split())
+
+
+@pytest.fixture
+def splits():
+  for name in ('train', 'validation', 'test'):
+    write(f'd/{name}.txt', name * 20)
+
+
+@pytest.mark.usefixtures('splits')
+def test_a_folder_is_tested_on_its_test_file_or_on_test_path():
+  train, test, validation = (
+    samples.ids_of(x * 20) for x in ('train', 'test', 'validation')
+  )
+  assert samples.parts(corpora.text(path='d')) == [train, test]
+  tuned = corpora.text(path='d', test_path='d/validation.txt')
+  assert samples.parts(tuned) == [train, validation]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures('splits')
+def test_a_stored_run_and_its_further_seeds_keep_their_text():
+  config = trainer.load_config('methods:dense')
+  config.update(workers=1, batch_size=2, sample_tokens=0)
+  config.algorithm = {'name': 'allreduce_sgd', 'learning_rate': 0.1}
+  config.model = {'name': 'gpt2', 'width': 8, 'depth': 1, 'heads': 1}
+  data = {'path': 'd', 'tokenizer': 'characters', 'sequence_length': 8}
+  config.dataset = {'name': 'text', **data}
+
+  def fingerprint(workdir, steps):
+    config.steps = steps
+    assert trainer.run(config, workdir)['steps'] == steps
+    return workdirs.corpus(workdir).fingerprint
+
+  with pytest.MonkeyPatch.context() as patch:
+    patch.setitem(corpora.text.__kwdefaults__, 'version', 2)
+    old = fingerprint('old/seed=0', 1)
+  samples.as_saved_by(5, 'old/seed=0/corpus')
+  for seed, steps in (0, 1), (0, 2), (0, 2), (1, 1), (1, 1):
+    assert fingerprint(f'old/seed={seed}', steps) == old
+  trainer.export('old/seed=0', 'out')
+  new = corpora.text(**data).fingerprint
+  assert fingerprint('new', 1) == fingerprint('new', 1) == new != old
