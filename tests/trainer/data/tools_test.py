@@ -317,7 +317,7 @@ def test_an_export_classifies_raw_rows_as_the_run_did():
   accuracy = np.mean(
     np.take(encoding['classes'], logits.argmax(1)) == rows.bird
   )
-  assert accuracy == pytest.approx(metrics.read('run')[-1]['test_accuracy'])
+  assert accuracy == pytest.approx(metrics.read('run')[-1]['accuracy'])
   assert accuracy > 0.7
 
   write(pandas.DataFrame(cells)[1:], path)  # It has another mean.
