@@ -3,6 +3,7 @@
 import functools
 import itertools
 import re
+import types
 from typing import Any, NamedTuple
 
 import jax
@@ -21,7 +22,7 @@ from jax_dsgd import (
   topologies,
   transforms,
 )
-from jax_dsgd.testing import _methods, _parts
+from jax_dsgd.testing import _methods, _parts, _problem
 
 _BUILDS = itertools.count()
 GENERAL = ['equal_data', 'influence', 'aliasing', 'extra_args']
@@ -176,9 +177,25 @@ def test_averaged_moments_must_be_counted():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize('law, steps', [('members', 160), ('equal_data', 40)])
-def test_a_slow_method_gets_more_steps(law, steps):
-  testing.check(prox_skip, skip=set(LAWS) - {law, 'optimum'}, steps=steps)
+def test_a_slow_method_gets_more_steps():
+  testing.check(prox_skip, skip=set(LAWS) - {'equal_data', 'optimum'}, steps=40)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  'errors', [{600: 0.07, 1200: 0.02, 2400: 0.005}, {600: 0.07, 1200: 0.07}]
+)
+def test_an_absence_fails_only_if_more_steps_do_not_help(errors, monkeypatch):
+  def across_sites(problem, method, steps, outages):
+    best = _problem.optimum(*problem.terms)
+    return types.SimpleNamespace(params=best * (1 + errors[steps]))
+
+  monkeypatch.setattr(_problem.Quadratics, 'across_sites', across_sites)
+  if len(errors) == 3:
+    assert 'ends 5e-03 away' in only('members', prox_skip)['members']
+  else:
+    with pytest.raises(AssertionError, match=r'^members: .*`coupled`'):
+      only('members', prox_skip)
 
 
 @pytest.mark.slow
