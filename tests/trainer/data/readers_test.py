@@ -57,6 +57,9 @@ def indexed(form):
   return ''.join(map(form.format, range(5), BODY.splitlines(True)))
 
 
+COUNTS = 'a;y\n' + ''.join(f'{i}.5;{i}\n' for i in range(9, 39))
+
+
 def with_targets(*cells):
   return 'a;y\n' + ''.join(f'{i};{cell}\n' for i, cell in enumerate(cells))
 
@@ -137,7 +140,7 @@ def test_the_kind_of_target(read, cells, options, targets, outputs):
     (with_targets('u', 'v', '', 'u'), "line 4, column 'y'", 'missing', 'drop', [0, 1, 0]),
     (with_targets('EU', 'NA', 'EU'), "line 3, column 'y'", 'categorical', ['y'], [0, 1, 0]),
     (with_targets(2, '1,250', 3), "line 3, column 'y'", 'decimal', ',', [2, 1.25, 3]),
-    ('a;y\n' + ''.join(f'{i}.5;{i}\n' for i in range(9, 39)), "line 2, column 'y'", 'regression', True, range(9, 39)),
+    (COUNTS, "line 2, column 'y'", 'regression', True, range(9, 39)),
     (TABLE.replace('9', '9x'), "line 4, column 'b'", 'drop', ['b'], [0, 1, 0, 1, 0]),
     ('2019,2020,y\n' + BODY, 'line 1', 'header', True, [0, 1, 0, 1, 0]),
     ('0,1\n.5,0\n.6,1\n.7,0\n', 'line 1', 'header', False, [1, 0, 1, 0]),
