@@ -35,6 +35,7 @@ def equal_data(subject: Subject, must_arrive: bool) -> str:
       not must_arrive,
       f'{found}; check the sign of the update and that mixing weights sum to 1, or give a slow '
       'method more `steps` and an unstable one a lower learning rate',
+      error,
     )
   expect(is_close, found)
   return f'every worker ends within {error:.0e} of the optimum'

@@ -26,13 +26,21 @@ _SHORTEST = 12  # steps of a comparison
 _ROUNDS = 8  # in which bytes are measured
 
 
-def require(condition: Any, failure: str) -> None:
-  """Raises `AssertionError` unless the condition holds, also under `python -O`."""
+class LawError(AssertionError):
+  """A law is broken. More steps may help if that is due to the `distance` to the optimum."""
+
+  distance = np.inf
+
+
+def require(condition: Any, failure: str, distance: float = np.inf) -> None:
+  """Raises `LawError` unless the condition holds, also under `python -O`."""
   if not condition:
-    raise AssertionError(failure)
+    error = LawError(failure)
+    error.distance = distance
+    raise error
 
 
-class PropertyError(AssertionError):
+class PropertyError(LawError):
   """A method lacks a property, as many correct methods do. Only `strict` requires it."""
 
 
@@ -213,6 +221,7 @@ def optimum(subject: Subject, weights: Any = None, limit: float = 10) -> str:
     error <= limit,
     f'{found}; check the signs of the update, or give a biased exchange a memory, a slow method '
     'more `steps` and an unstable one a lower learning rate',
+    error,
   )
   expect(
     error <= subject.tolerance,
@@ -237,7 +246,8 @@ def members(subject: Subject) -> str:
     error <= max(2 * undisturbed, subject.tolerance / 5),
     f'after a site has left and returned, the run ends {error:.2g} away from the optimum instead '
     f'of {undisturbed:.0e}; name the fields that must sum to 0 over the workers in the attribute '
-    '`coupled` of their NamedTuple',
+    '`coupled` of their NamedTuple, or if there are none, give the method more `steps`',
+    error,
   )
   return f'ends {error:.0e} away after an absence'
 

@@ -9,13 +9,19 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks, paths
+from jax_dsgd.trainer.data import compression, versions
 from jax_dsgd.trainer.data.text import documents, encoding, token_files, windows
 
 Paths = paths.PathLike | Sequence[paths.PathLike]
+Files = list[pathlib.Path]
 
 _SPLIT = re.compile(
-  r'(?<![a-z])(test|val|valid|validation|dev|eval)(?![a-z])', re.IGNORECASE
+  r'(?<![a-z])(?:(?P<train>train(?:ing)?)|(?P<test>test(?:ing)?)'
+  r'|(?P<validation>val|valid|validation|dev|eval))(?:set)?(?![a-z])'
 )
+_ENDING = r'[\d_-]*(of-\d+)?\.[\w.]+$'  # a shard's number, and the extensions
+# Unlike source code and manuals, such files are rarely named after a split by chance.
+_DATA = re.compile(r'\.(txt|raw|tokens|jsonl?|ndjson|[ct]sv|parquet|bin)$')
 
 
 class Entry(NamedTuple):
@@ -57,19 +63,51 @@ def find(
     files = [x for x in files if os.path.realpath(x) not in test_files]
     if not files:
       raise ValueError(f'{name} must have a file that is not in test_path')
-    held_out = [x for x in files if token_files.is_held_out(x)]
+    held_out = _held_out(files)
     if 0 < len(held_out) < len(files):
+      # Beside test files, the validation files are not read.
+      splits = _splits(files) if versions.current() > 2 else {}
+      tests = [x for x in held_out if x in splits and splits[x]['test']]
+      tests = [] if test_files else tests or held_out
+      test += [Entry(str(tests[0]), tests)] if tests else []
+      skipped += [x.name for x in held_out if x not in tests]
       files = [x for x in files if x not in held_out]
-      if test_files:
-        skipped += [x.name for x in held_out]
-      else:
-        test.append(Entry(str(held_out[0]), held_out))
     train.append(Entry(name, files))
   return (
     train or [Entry('shakespeare', [documents.SHAKESPEARE])],
     test,
     skipped,
   )
+
+
+def _splits(files: Files) -> dict[pathlib.Path, re.Match[str]]:
+  """Returns the first name of a split in each file's path, below the common folder."""
+  top = os.path.commonpath(files)
+  found = {x: _SPLIT.search(os.path.relpath(x, top).lower()) for x in files}
+  return {x: match for x, match in found.items() if match}
+
+
+def _held_out(files: Files) -> Files:
+  """Returns the files that belong to a test or validation split."""
+  splits = _splits(files) if versions.current() > 2 else {}
+  prefixes = {x: m.string[: m.start()] for x, m in splits.items()}
+  of_train = {prefixes[x] for x, m in splits.items() if m['train']}
+  are_all_splits = bool(of_train) and len(splits) == len(files)
+  others = (x.name.lower() for x in files if x not in splits)
+  stems = {'', *(re.sub(_ENDING, '', x) for x in others)}
+
+  def is_held_out(file: pathlib.Path) -> bool:
+    if not (match := splits.get(file)) or match['train']:
+      return False
+    has_twin = prefixes[file] in of_train  # wiki.test.txt and wiki.train.txt
+    if not _DATA.search(compression.plain_name(file.name)):
+      return has_twin and are_all_splits
+    # Without a training split: test.txt, or wiki_test.txt beside wiki_01.txt
+    is_last = bool(re.match(_ENDING, match.string[match.end() :]))
+    is_plain = is_last and prefixes[file].rstrip('_.- ') in stems
+    return has_twin or are_all_splits or is_plain
+
+  return [x for x in files if token_files.is_held_out(x) or is_held_out(x)]
 
 
 def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
@@ -90,9 +128,7 @@ def inspect(files: encoding.Files, column: documents.Column) -> list[str]:
 def other_splits(entries: Sequence[Entry]) -> list[str]:
   """Returns a remark if files that are named as a test split are training data."""
   for entry in entries:
-    # Only the names that tell its files apart count.
-    top = os.path.commonpath(entry.files)
-    found = [x for x in entry.files if _SPLIT.search(os.path.relpath(x, top))]
+    found = [x for x, m in _splits(entry.files).items() if not m['train']]
     if 0 < len(found) < len(entry.files):
       others = f' ({len(found) - 1:,} more such files)' * (len(found) > 1)
       return [
