@@ -10,7 +10,7 @@
 # # 8. Write your own method
 #
 # This notebook writes a compressor, and then takes a new method from its recurrence to a
-# tuned comparison with the library's six methods. It builds on notebooks 2, 4 and 6.
+# tuned comparison, with a table for a paper. It builds on notebooks 2, 4 and 6.
 
 # %%
 import jax
@@ -18,17 +18,18 @@ import jax
 # A CPU can pretend to be eight devices. This must come first.
 jax.config.update('jax_num_cpu_devices', 8)
 
-import functools
+import pathlib
+import tempfile
 from typing import NamedTuple
 
 import jax.numpy as jnp
-import matplotlib.pyplot as plt
 import numpy as np
 import optax
+from IPython import display
 
 import jax_dsgd as dsgd
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd.trainer.results import tuning
+from jax_dsgd.trainer import sweeps
 
 # %% [markdown]
 # ## The problem
@@ -205,65 +206,53 @@ results = dsgd.testing.check(corrected_rounds)
 # %% [markdown]
 # ## Tune it, and compare it
 #
-# Each method wraps SGD with momentum, whose learning rate falls to 0.
-#
-# All get the same search, which `jax-dsgd sweep --tune` also uses: it halves and
-# doubles the learning rate until both neighbors are worse. It sees only the first seed.
+# The trainer runs the comparison from a config, which names a function of this notebook as
+# `__main__:corrected_rounds`. Here each of eight workers has only one or two of the ten digits.
 
 # %%
-rivals = {
-  'corrected rounds': corrected_rounds,
-  'dense': functools.partial(dsgd.quantized_all_reduce, bits=32),
-  'quantized_all_reduce': dsgd.quantized_all_reduce,
-  'compression': dsgd.compression,
-  'error_feedback': dsgd.error_feedback,
-  'sign_momentum': dsgd.sign_momentum,
-  'gossip': dsgd.gossip,
-  'local_steps': dsgd.local_steps,
-}
+folder = pathlib.Path(tempfile.mkdtemp())
+config = folder / 'compare.py'
+_ = config.write_text("""
+from jax_dsgd.trainer.config import base
 
+def get_config():
+  config = base.get_base()
+  config.update(steps=128, batch_size=256, log_every=16, eval_every=16)
+  config.model = {'name': 'linear'}
+  config.split = {'name': 'classes_per_worker', 'classes': 1}
+  return config
 
-@functools.partial(jax.jit, static_argnums=0)
-def run(method, learning_rate, data):
-  """Returns the loss of the mean model after each step, and the states."""
-  schedule = optax.linear_schedule(1.0, 0.0, 200)
-  optimizer = optax.sgd(lambda step: learning_rate * schedule(step), 0.9)
-  tx = method(optimizer, axis_name='workers')
-  models, states = train(emulated, tx)(start, *data)
-  return jax.vmap(mean_loss, in_axes=(0, None))(models.mean(0), data), states
-
-
-seeds = list(zip(*data, strict=True))
-curves = {}
-for name, method in rivals.items():
-  trials = []
-  while values := tuning.next_values({'learning_rate': 4.0}, trials):
-    final = run(method, values['learning_rate'], seeds[0])[0][-1]
-    trials.append((values, float(np.nan_to_num(final, nan=np.inf))))
-  learning_rate = tuning.best(trials)['learning_rate']
-  runs = [run(method, learning_rate, seed) for seed in seeds]
-  excess = np.stack([losses for losses, _ in runs]) - best[:, None]
-  curves[name] = ledger.bytes_on_link(runs[0][1])[0], excess
-  print(
-    f'{name:20} learning rate {learning_rate:<4g} loss above the best',
-    dsgd.plots.plus_minus(excess[:, -1]),
-  )
-
-# %%
-figure, axes = plt.subplots(figsize=(7.5, 4.5), layout='constrained')
-dsgd.plots.curves(
-  axes, curves, along='bytes', measure='loss above the best', floor=1e-5
-)
-axes.set_xlabel('bytes on a link, per worker')
-plt.show()
+def sweep(add):
+  sgd = {'name': 'sgd', 'learning_rate': 1.0}
+  mean = {'name': 'chain', 'args': [{'name': 'mean_over'}, sgd]}
+  add(label='Dense', algorithm={'name': 'data_parallel', 'inner': sgd})
+  local = {'name': 'local_steps', 'inner': sgd, 'outer': mean, 'period': 4}
+  add(label='Local SGD', algorithm=local)
+  add(label='Corrected rounds', algorithm={'name': '__main__:corrected_rounds', 'optimizer': sgd})
+""")
 
 # %% [markdown]
-# The lines are means of five seeds. The control variate works: the new method reaches
-# the best loss, with about a quarter of the bytes of dense training. But its messages are
-# uncompressed, so `error_feedback` and `quantized_all_reduce` get there with fewer bytes
-# still. The next idea would be to compress its average.
+# `tune` halves and doubles each learning rate until both neighbors have a higher validation loss.
+# The *cost* is a method's steps, over those in which dense training reaches the same test loss.
+
+# %%
+runs = sweeps.settings(str(config), seeds=2)
+workdir = folder / 'runs'
+best = sweeps.tune(runs, str(workdir), cost=True)
+display.Image(workdir / 'compare.png')
+
+# %% [markdown]
+# Both methods send a quarter of the bytes per step. But on data this different, they need several
+# times the steps, so little of that saving is left. The next idea would be to compress the average.
 #
-# Two methods stop early. `local_steps` sends only 25 messages of signs in this run, and
-# the vote of `sign_momentum` overrules the workers whose data differ most.
-#
-# The page "Write your own method" runs the same comparison on a transformer, from a config.
+# If you now edit `corrected_rounds`, the same call stops, so that no table mixes two versions. With
+# `rerun=True`, it repeats only that method's runs. For a paper, choose the columns:
+
+# %%
+columns = ['run=Method', 'test loss', 'cost=Cost', 'fewer=Saving']
+best = sweeps.tune(runs, str(workdir), cost=True, columns=columns)
+print((workdir / 'table.tex').read_text())
+
+# %% [markdown]
+# The page "Write your own method" runs such a comparison on a transformer, and shows how to get
+# your method's row of the README's table.

@@ -16,6 +16,7 @@ import configparser
 import io
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -79,7 +80,7 @@ def convert(script: pathlib.Path, url: str) -> nbformat.NotebookNode:
     badge = f'[![Open in Colab]({_COLAB}/assets/colab-badge.svg)]({target})'
     title.source = f'{badge}\n\n{title.source}'
   source = '\n'.join(cell.source for cell in notebook.cells)
-  extra = '[lm]' if 'from jax_dsgd import trainer' in source else ''
+  extra = '[lm]' if re.search(r'jax_dsgd(\.| import )trainer', source) else ''
   uses_flax = bool(extra) or 'from flax' in source
   extra = '[keras]' if 'import keras' in source else extra
   install = nbformat.v4.new_code_cell(

@@ -109,7 +109,7 @@ def rows(
     runs = method.result(
       column, functools.partial(method.runs, given, '', given.start)
     )
-    own = [training.Result(*x).accuracy for x in runs]
+    own = [training.Result(*x).accuracy or 0.0 for x in runs]
     for entry, row in found.items():
       row[column.lower()] = (
         f'{np.mean(own if entry == name else ours[entry][i]):.2f}'

@@ -16,10 +16,10 @@ from flax import traverse_util
 
 from jax_dsgd._internal import leaves, paths
 from jax_dsgd.trainer import extras
-from jax_dsgd.trainer.assembly import initial_weights, tasks
+from jax_dsgd.trainer.assembly import initial_weights, pins, tasks
 from jax_dsgd.trainer.config import errors
-from jax_dsgd.trainer.data import readers, versions
-from jax_dsgd.trainer.data.text import cache, corpora
+from jax_dsgd.trainer.data import versions
+from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.results import inputs, weights, workdirs
 
 _ADAPTER = 'adapter'
@@ -106,17 +106,6 @@ def export(
           shutil.copyfileobj(source, sink)
 
 
-def _require_same_table(path: Any, workdir: str) -> None:
-  """Refuses a file that has changed, since it would give another encoding."""
-  if before := inputs.read(workdir).get('files', {}).get('config.dataset.path'):
-    file = paths.of(os.path.expanduser(path))
-    parts = {x: cache.digest(y) for x, y in readers.parquet_parts(file).items()}
-    if before != (cache.key_of(parts) if parts else cache.digest(file)):
-      raise errors.ConfigError(
-        f'{path} must have the content that {workdir} was trained with'
-      )
-
-
 def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   """Writes the files of a run's model into a local folder."""
   from safetensors import numpy as safetensors
@@ -135,7 +124,9 @@ def _write(workdir: str, saved: weights.Readers, folder: pathlib.Path) -> None:
   if isinstance(dataset, corpora.Corpus) and dataset.tokenizer:
     dataset.tokenizer.save(folder)
   if dataset.columns or dataset.scaling or dataset.classes:
-    _require_same_table(settings['dataset'].get('path'), workdir)
+    # Another file would give another encoding.
+    only = {'dataset': settings['dataset']}
+    pins.require_same_files(only, inputs.read(workdir), workdir)
     # A constant feature has an infinite scale, which JSON lacks.
     mean, scale = dataset.scaling or (0.0, 1.0)
     encoding = {'columns': dataset.columns[:-1], 'classes': dataset.classes}

@@ -53,6 +53,11 @@ class Setting(NamedTuple):
   tune: tuning.Values = {}
   place: str = ''
 
+  @property
+  def steps(self) -> int:
+    """Its `config.steps`."""
+    return self.config.to_dict()['steps']
+
   def folder(self, workdir: str) -> str:
     """Returns its workdir, which keeps its number if settings are inserted or reordered."""
     name, seed = os.path.split(self.name)
@@ -237,7 +242,7 @@ def _with_data_of(run: Setting, first: Setting) -> Setting:
 
 def with_steps(run: Setting, steps: int) -> Setting:
   """Returns the run with its whole schedule in another number of steps."""
-  factor = steps / run.config.steps
+  factor = steps / run.steps
 
   def scaled(value: Any, key: str = '', is_rate: bool = False) -> Any:
     if isinstance(value, Mapping):

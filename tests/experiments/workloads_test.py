@@ -13,6 +13,7 @@ from experiments.workloads import (
   costs,
   figure,
   lengths,
+  own,
   resnet,
   suite,
   tasks,
@@ -229,3 +230,21 @@ def test_wikitext_is_read_beside_mnist_and_ranked_by_the_training_text(
   task = tasks.wikitext(f'{tmp_path}/mnist/', count=3, length=2)
   assert [x[0].tolist() for x in task.train] == [[2, 0], [0, 0]]
   assert [x[0].tolist() for x in task.test] == [[0, 2], [2, 1]]
+
+
+@pytest.mark.slow
+def test_an_own_method_gets_the_row_of_an_equal_one_of_ours(
+  tmp_path, monkeypatch
+):
+  """On one workload without MNIST. The second call trains nothing."""
+  track = board.TUNED._replace(test={'sparse': suite.TUNING['sparse']})
+  monkeypatch.setattr(own, '_TRACKS', {'tuned': track})
+  monkeypatch.setattr(own.calibration, 'COLUMNS', {})
+  mine, *ours = own.rows('jax_dsgd:quantized_all_reduce', '', tmp_path, True)
+  assert [
+    x['method'] for x in ours if [*x.values()][1:] == [*mine.values()][1:]
+  ] == ['quantized_all_reduce']
+  monkeypatch.setattr(own.training, 'trainer', None)
+  assert (
+    own.rows('jax_dsgd:quantized_all_reduce', '', tmp_path, True)[0] == mine
+  )

@@ -166,7 +166,7 @@ def test_two_hosts_fine_tune_a_text_resume_and_export(tmp_path):
 
 
 def test_the_page_on_own_methods_leads_to_a_figure(tmp_path):
-  """On one device, with one of the five methods, and with few steps of a small model."""
+  """On one device, and with few steps of a small model."""
   page = (build.ROOT / 'docs' / 'extend.md').read_text()
   method, check, config, *parts = re.findall(r'```python\n(.*?)```', page, re.S)
   (tmp_path / 'my_method.py').write_text(method)
@@ -175,15 +175,23 @@ def test_the_page_on_own_methods_leads_to_a_figure(tmp_path):
   )
   assert printed.count('passed') == 15 + 8 + 5 and 'Warning' not in printed
 
-  shorter = config.replace("'dense', 'mine', *base.METHODS", "'mine', 'gossip'")
-  (tmp_path / 'compare.py').write_text(shorter)
-  (command,) = re.findall(r'^jax-dsgd .*', page, re.M)
-  process = start(
-    *command.split(), '--config.steps=40', '--config.model.width=16'
+  (tmp_path / 'compare.py').write_text(
+    re.sub(r".*variant='error_feedback'.*\n", '', config)
   )
-  table = process.communicate(timeout=900)[0]
-  assert re.search(r'^mine, lr=.*\n^gossip, lr=', table, re.M), table
+  (command,) = re.findall(r'^jax-dsgd .*', page, re.M)
+  words = [*command.split(), '--seeds=1', '--config.steps=16']
+  words += ['--config.model.width=8', '--config.state_metrics=my_method:sizes']
+
+  def sweep(*flags):
+    return start(*words, *flags).communicate(timeout=900)[0]
+
+  (tmp_path / 'my_method.py').write_text(method + parts[0])
+  table = r'cost.*state_correction\n-+\n^Dense .* 1\.00 .*\n^Corrected rounds '
+  assert re.search(table, printed := sweep(), re.M), printed
   assert (tmp_path / 'runs' / 'compare' / 'compare.png').exists()
+  edited = method.replace('1 / period', '0.5 / period')
+  (tmp_path / 'my_method.py').write_text(edited + parts[0])
+  assert 'the module my_method has changed' in sweep()
 
 
 def test_the_page_on_configs_leads_from_an_own_problem_to_a_table(tmp_path):

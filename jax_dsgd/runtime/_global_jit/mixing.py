@@ -137,10 +137,9 @@ def span_of(eqn: Any, operands: Sequence[Fact], made_by: dict[int, Any]) -> int:
   name, spans = eqn.primitive.name, [x.span for x in operands]
   if name in _LAYOUTS or not any(spans):
     return facts.join(operands).span
-  if (
-    name == 'select_n'
-  ):  # NumPy's indexing adds the length to negative indices.
-    test = made_by.get(id(eqn.invars[0]))
+  # NumPy's indexing adds the length to negative indices.
+  if name == 'select_n':
+    test: Any = made_by.get(id(eqn.invars[0]))
     is_negative = (
       test
       and test.primitive.name == 'lt'

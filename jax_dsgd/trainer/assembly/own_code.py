@@ -119,7 +119,7 @@ def _is_unused(statement: ast.stmt, used: set[str]) -> bool:
   return used.isdisjoint([statement.name, 'globals', 'eval', '__name__'])
 
 
-def _of_notebook(used: Iterable[str], seen: set[str]) -> Iterator[str]:
+def _of_notebook(used: set[str], seen: set[str]) -> Iterator[str]:
   """Yields the code and the constants of the main program that some of its names stand for."""
   space = vars(sys.modules['__main__'])
   for name in sorted(space.keys() & used - seen):

@@ -295,9 +295,8 @@ class Writer:
   def __exit__(self, *exception: object) -> None:
     jax.monitoring.unregister_event_duration_listener(self._add_compilation)
     with contextlib.ExitStack() as stack:
-      for resource in (
-        (self._tracker, self._progress, self._sink) if self._sink else ()
-      ):
+      tracker = self._sink and self._tracker
+      for resource in filter(None, (tracker, self._progress, self._sink)):
         stack.callback(resource.close)
 
   def _add_compilation(

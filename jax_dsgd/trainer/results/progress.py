@@ -71,7 +71,8 @@ class Sweep:
 
   def begin(self, name: str) -> None:
     """Names the next run."""
-    self._label = f'[{self._done + 1}/{self._total}] {name}'
+    number = min(self._done + 1, self._total)  # A baseline's lengths come last.
+    self._label = f'[{number}/{self._total}] {name}'
     if self._bar is not None:
       self._bar.set_postfix_str('', refresh=False)
       self._bar.set_description_str(self._label)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import secrets
 import sys
 import tempfile
@@ -50,11 +51,8 @@ class TensorBoard(Tracker):
     self._write(step, summary={'value': values})
 
   def _write(self, step: int, **content: Any) -> None:
-    from tensorboardX.proto import event_pb2
-
-    self._events.write_event(
-      event_pb2.Event(wall_time=time.time(), step=step, **content)
-    )
+    event = importlib.import_module('tensorboardX.proto.event_pb2').Event
+    self._events.write_event(event(wall_time=time.time(), step=step, **content))
     self._events.flush()
 
   def close(self) -> None:

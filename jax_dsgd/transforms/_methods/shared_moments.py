@@ -140,8 +140,8 @@ def _with_profiles(
       [(x / x.mean(axes, keepdims=True)).ravel() for x, axes in pairs]
     )
 
-  terms = factors, rests / units[:, None], jax.vmap(profiles)(roots)
-  return shards.replicated(jnp.stack(terms))
+  parts = factors, rests / units[:, None], jax.vmap(profiles)(roots)
+  return shards.replicated(jnp.stack(parts))
 
 
 @functools.partial(devices.unfused, cpu_only=True)
