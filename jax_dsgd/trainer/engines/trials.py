@@ -38,7 +38,7 @@ def chunk_and_rate(experiment: build.Experiment, *args: Any) -> tuple[Any, Any]:
       chunk.eval_shape(*args, rate)
       return chunk, (rate,)
     except Exception as error:  # A method may need a Python float.
-      logging.warning('this trial compiles its own step: %.100r', error)
+      logging.debug('this trial compiles its own step: %.100r', error)
   chunk = steps.chunk_function(experiment)
   chunk.eval_shape(*args)
   return chunk, ()
