@@ -86,6 +86,11 @@ def _points(
   return points
 
 
+def _text(cost: Any) -> str:
+  is_lost = np.isclose(cost, board.DIVERGED_COST)
+  return board.DIVERGES if is_lost else f'{cost:.2f}'
+
+
 def rows(
   name: str, mnist: str, folder: pathlib.Path, is_short: bool = False
 ) -> list[dict[str, str]]:
@@ -101,7 +106,7 @@ def rows(
       median = np.median([points[entry][x][1] for x in own if x in track.test])
       worst = max(points[entry][x][1] for x in own)
       row[f'steps, {title}\n(worst of {len(own)})'] = (
-        f'{median:.2f} ({worst:.2f})'
+        f'{_text(median)} ({_text(worst)})'
       )
   ours = board.stored(calibration.NAME, records.FOLDER)
   for i, column in enumerate([*calibration.COLUMNS][: 1 if is_short else None]):

@@ -43,7 +43,13 @@ def stored(tmp_path_factory):
   return workdir
 
 
-@pytest.mark.parametrize('opener', OPENERS)
+@pytest.mark.parametrize(
+  'opener',
+  [
+    pytest.param(x, marks=[pytest.mark.slow] * (i > 1))
+    for i, x in enumerate(OPENERS)
+  ],
+)
 @pytest.mark.parametrize('file', ['config.json', 'jax_dsgd_inputs.json'])
 @pytest.mark.parametrize('field', ['dataset', 'model'])
 def test_a_workdir_calls_no_function_of_its_choice(
