@@ -286,8 +286,9 @@ def test_under_a_method_reads_are_current_and_writes_take_effect(seed, name):
   for group in drawn(seed, OF_OPTIMIZER):
     for operation in group:
       operation(model)
+      run.state = None
     other.set_state_tree(model.get_state_tree('numpy_array'))
-    run.state = fresh.state = None
+    fresh.state = None
     assert fit(model, epochs=3) == fit(other, epochs=3)
 
 

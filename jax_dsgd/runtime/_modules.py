@@ -168,7 +168,7 @@ def call_pure(function: Callable[..., Any], args: PyTree) -> PyTree:
     if name in before and x is not before[name][1] and id(x) not in returned
   }
   # A result of the same shape may be computed from a parameter, as a pseudo-gradient is.
-  shapes = {jnp.shape(x) for x in outputs}
+  shapes = {getattr(x, 'shape', ()) for x in outputs}
   for name, (is_param, x) in lost.items():
     if not (is_param and x.shape in shapes):
       raise ValueError(
