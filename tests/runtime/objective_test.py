@@ -100,6 +100,7 @@ def shifted_views(x, p, b):
 # From activations [examples, D], the parameters and the batch to such activations
 EXACT = {
   'dense': lambda x, p, b: jnp.tanh(x @ p['inner']),
+  'entrywise': lambda x, p, b: jnp.log2(2 + jnp.sinc(x)) + jnp.polyval(p['inner'][0], jnp.sin(x)),
   'features': lambda x, p, b: jnp.cumsum(jnp.sort(x, 1), 1) / 3,
   'spectrum': lambda x, p, b: jnp.fft.fft(x, axis=1).real / 3,
   'solved': lambda x, p, b: jnp.linalg.solve(p['inner'] + 3 * jnp.eye(D), x.T).T,

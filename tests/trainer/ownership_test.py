@@ -69,7 +69,7 @@ def plant(folder, names):
 
 def without_manifests(folder):
   """Makes a folder look as releases up to 0.2.0 left it."""
-  for file in folder.rglob(ownership.MANIFEST):
+  for file in [*folder.rglob('jax_dsgd_*.json')]:
     file.unlink()
 
 

@@ -91,6 +91,7 @@ NONLINEAR = {
   *'erf erf_inv erfc exp exp2 expm1 igamma igamma_grad_a igammac integer_pow lgamma'.split(),
   *'log log1p logistic nextafter polygamma pow regularized_incomplete_beta rem rsqrt'.split(),
   *'sin sinh sqrt square tan tanh zeta'.split(),
+  *'acospi asinpi atan2pi atanpi cospi exp2m1 log2 log2p1 one_minus_square sinpi tanpi'.split(),
   *_ROUNDINGS,
 }
 _LIBRARIES = ('jax', 'jax_dsgd', 'optax', 'flax', 'equinox', 'contextlib')

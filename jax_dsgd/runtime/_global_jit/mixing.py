@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from fractions import Fraction
 from typing import Any
 
+from jax_dsgd._internal.unstable import batching
 from jax_dsgd.runtime._global_jit import axes, facts
 from jax_dsgd.runtime._global_jit.facts import Fact
 
@@ -58,7 +59,14 @@ def _along(eqn: Any, i: int) -> Collection[int] | None:
   if name in ('lu_pivots_to_permutation', 'tridiagonal_solve'):
     return last[: 2 if i == 3 else 1]
   is_listed = name in _ALONG_NONE or name.startswith(tuple(_ALSO.split()))
-  return () if is_listed else None
+  return () if is_listed or _is_entrywise(eqn.primitive) else None
+
+
+def _is_entrywise(primitive: Any) -> bool:
+  """Whether JAX batches a primitive as an entrywise one. Each release adds some."""
+  rule = batching.fancy_primitive_batchers.get(primitive)
+  name = getattr(getattr(rule, 'func', None), '__name__', '')
+  return name in ('vectorized_batcher', 'broadcast_batcher')
 
 
 def mixes(eqn: Any, before: Sequence[int | None]) -> bool:
