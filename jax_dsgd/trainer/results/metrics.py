@@ -29,6 +29,7 @@ from jax_dsgd.trainer.config import engine_choice, errors, schema, trust
 from jax_dsgd.trainer.results import cluster_files, progress, sinks, trackers
 
 CONFIG = 'config.json'
+JOURNAL = 'journal.npz'
 LINES = 'metrics.jsonl'
 SUMMARY = 'summary.json'
 FORMAT = 'format.json'
@@ -149,7 +150,8 @@ def finished(workdir: str, config: Mapping[str, Any]) -> dict[str, Any] | None:
   others = sorted(x for x in old | new if x.split('.')[0] not in may_change)
   # A user who has moved the last checkpoints away goes back to an earlier one.
   last = max((int(x) for x in checkpoints if x.isdecimal()), default=math.inf)
-  goes_back = last < config['steps'] and engine_choice.engine_of(saved) != 'ray'
+  # Under a policy on Ray, which has a journal, checkpoints count events.
+  goes_back = last < config['steps'] and JOURNAL not in paths.entries(workdir)
   if summary and summary['steps'] == config['steps'] and not goes_back:
     fixed = [x for x in may_change if x not in schema.ONCE + schema.KEEPING]
     _require_same(workdir, old, new, [*fixed, *others])

@@ -37,8 +37,7 @@ _FIRST = (metrics.FORMAT, metrics.CONFIG, metrics.LINES)
 _KEPT = 2  # checkpoints, by default
 _FIGURE = 'report.png'
 _SAMPLE = 'sample.txt'
-_JOURNAL = 'journal.npz'
-_OF_ACTORS = (_JOURNAL, 'measured_cluster.yaml', traces.FILE)
+_OF_ACTORS = (metrics.JOURNAL, 'measured_cluster.yaml', traces.FILE)
 
 
 class Workdir:
@@ -84,7 +83,7 @@ class Workdir:
 
   def has_journal(self) -> bool:
     """Whether the folder holds a run that a policy has scheduled on Ray."""
-    return _JOURNAL in paths.entries(self.path)
+    return metrics.JOURNAL in paths.entries(self.path)
 
   def require_free(self, task: Task, *, traced: bool, replayed: bool) -> None:
     """Raises `errors.ConfigError` if the run would replace a foreign file.
