@@ -7,13 +7,17 @@
 # ---
 
 # %% [markdown]
-# # 1. Your own model, eight workers, four lines
+# # 1. Your own model, eight workers, three lines
 #
-# This notebook trains a Flax model on eight workers. Only four lines differ from
+# This notebook trains a Flax model on eight workers. Only three lines differ from
 # the program for one device. Then it compares three methods, each of which sends
-# fewer bytes than the one before.
+# fewer bytes than the one before, on digits and on a small language model.
 
 # %%
+import collections
+import re
+from pydoc_data import topics
+
 import jax
 import matplotlib.pyplot as plt
 import numpy as np
@@ -54,7 +58,7 @@ def loss(params, batch):
 graph = nnx.graphdef(Network(nnx.Rngs(0)))
 
 # %% [markdown]
-# ## Four lines for eight workers
+# ## Three lines for eight workers
 #
 # The step is that of plain optax. `wrap_step` runs it on each worker's eighth of the
 # batch, and `wrap_optimizer` puts a method in the optimizer's place. *Dense* training
@@ -66,8 +70,9 @@ graph = nnx.graphdef(Network(nnx.Rngs(0)))
 workers = dsgd.runtime.emulate(8)
 steps = 400
 adamw = optax.adamw(optax.cosine_decay_schedule(0.01, steps))
-method = dsgd.quantized_all_reduce(adamw, axis_name='workers')
-tx = workers.wrap_optimizer(method)
+tx = workers.wrap_optimizer(
+  dsgd.quantized_all_reduce(adamw, axis_name='workers')
+)
 
 
 @jax.jit(static_argnums=0)
@@ -84,8 +89,8 @@ def train_step(tx, params, state, batch):
 # %% [markdown]
 # ## Is the run healthy?
 #
-# `diagnostics` reads the method's state. It warns if the workers' data differ, if
-# one worker is faulty, or if their models move apart. Call it whenever you log.
+# `diagnostics` reads the method's state. It counts the bytes, and warns if the state is not
+# finite. The later methods also report how far the workers disagree. Call it whenever you log.
 
 # %%
 params = nnx.state(Network(nnx.Rngs(0)), nnx.Param)
@@ -178,8 +183,77 @@ for name, (on_link, losses) in results.items():
 # %% [markdown]
 # The lines are means of five seeds, and the error bars reach from the lowest to the
 # highest. All methods take the same number of steps, so a line that is further to
-# the left sends less. The three methods send about 8, 28 and 240 times fewer bytes than
+# the left sends less. The three methods send about 8, 25 and 160 times fewer bytes than
 # dense training, and their final losses differ from its loss by no more than the seeds do.
 #
-# This task is easy. On harder ones, `error_feedback` and `local_steps` can need more steps,
-# because they compress updates instead of gradients. Notebooks 2 and 4 show how they work.
+# ## Rare words
+#
+# That task was easy. A language model is harder, since a worker meets most words only rarely. A
+# method could match the loss, and still forget these words. So we train a model that predicts
+# each word of Python's manual from the two before it, with eight examples per worker.
+
+# %%
+words = re.findall(r'[a-z]+', ' '.join(topics.topics.values()).lower())
+ranked = [word for word, _ in collections.Counter(words).most_common()]
+ranks = {word: rank for rank, word in enumerate(ranked)}
+vocabulary, frequent = 1024, 128
+ids = np.array([ranks[word] for word in words if ranks[word] < vocabulary])
+windows = np.lib.stride_tricks.sliding_window_view(ids, 3)
+windows = np.random.default_rng(0).permutation(windows)
+held_out, windows = windows[:4096], windows[4096:]
+word_steps = 1024
+
+
+def scores(params, batch):
+  hidden = params['table'][batch[:, :2]].reshape(len(batch), -1)
+  return hidden @ params['kernel'] + params['bias']
+
+
+def word_losses(params, batch):
+  return optax.softmax_cross_entropy_with_integer_labels(
+    scores(params, batch), batch[:, 2]
+  )
+
+
+@jax.jit(static_argnums=0)
+def train_words(tx, key):
+  """Returns the held-out loss, that of rare words, and their predicted over their true rate."""
+
+  @workers.wrap_step
+  def step(params, state, batch):
+    grads = jax.grad(lambda x: word_losses(x, batch).mean())(params)
+    updates, state = tx.update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+  model_key, batch_key = jax.random.split(key)
+  params = {
+    'table': 0.1 * jax.random.normal(model_key, (vocabulary, 16)),
+    'kernel': jax.numpy.zeros((32, vocabulary)),
+    'bias': jax.numpy.zeros(vocabulary),
+  }
+  batches = jax.random.choice(batch_key, windows, (word_steps, 64))
+  (params, _), _ = jax.lax.scan(
+    lambda carry, batch: (step(*carry, batch), None),
+    (params, tx.init(params)),
+    batches,
+  )
+  predicted = jax.nn.softmax(scores(params, held_out))[:, frequent:].sum()
+  losses, is_rare = word_losses(params, held_out), held_out[:, 2] >= frequent
+  return losses.mean(), losses.mean(where=is_rare), predicted / is_rare.sum()
+
+
+adamw = optax.adamw(optax.cosine_decay_schedule(0.01, word_steps), b2=0.95)
+print(
+  f'{"":20}',
+  *(f'{x:>18}' for x in ('loss', 'loss of rare words', 'their rate')),
+)
+for method in methods:
+  tx = workers.wrap_optimizer(method(adamw, axis_name='workers'))
+  runs = [train_words(tx, jax.random.key(seed)) for seed in range(3)]
+  cells = map(dsgd.plots.plus_minus, np.transpose(runs))
+  print(f'{method.__name__:20}', *(f'{x:>18}' for x in cells))
+
+# %% [markdown]
+# All methods predict the rare words as often as they occur, since the workers share what Adam knows
+# of each word. `quantized_all_reduce` also matches the loss of dense training. The two methods that
+# compress updates end higher, so here they need more steps. Notebooks 2 and 4 show how they work.

@@ -189,29 +189,28 @@ def train_network(method, steps, learning_rate, seed):
     lambda x: jnp.asarray(x)[seed], (teachers, students, centers, test_inputs)
   )
   schedule = optax.linear_schedule(1.0, 0.0, rounds * steps)
-  tx = method(optax.adamw(lambda step: learning_rate * schedule(step)))
+  adamw = optax.adamw(lambda step: learning_rate * schedule(step))
+  tx = workers.wrap_optimizer(method(adamw))
 
   def loss(network, x):
     return jnp.mean((apply(network, x) - apply(teacher, x)) ** 2)
 
-  def step(carry, x):
+  @workers.wrap_step
+  def step(carry, batch):
     network, state = carry
-    updates, state = tx.update(jax.grad(loss)(network, x), state, network)
+    updates, state = tx.update(jax.grad(loss)(network, batch), state, network)
     return (optax.apply_updates(network, updates), state), None
 
   def train_round(carry, batches):
-    carry, _ = jax.lax.scan(step, carry, batches)
-    return carry, carry
+    (network, state), _ = jax.lax.scan(step, carry, batches)
+    return (network, state), (state, loss(network, test_x))
 
-  def train_worker(center, noise):
-    batches = (center + noise).reshape(rounds, steps, -1, 8)
-    return jax.lax.scan(train_round, (student, tx.init(student)), batches)[1]
-
-  shape = (num_workers, rounds * period * 16, 8)
-  noise = jax.random.normal(jax.random.key(seed), shape)
-  networks, states = workers.spmd(train_worker)(worker_centers, noise)
-  losses = jax.vmap(loss, (0, None))(dsgd.runtime.average(networks), test_x)
-  return states, losses
+  # Each worker gets its own eighth of a batch, which lies around its center.
+  shape = (rounds, steps, num_workers, period * 16 // steps, 8)
+  inputs = jax.random.normal(jax.random.key(seed), shape)
+  inputs += worker_centers[:, None]
+  batches = inputs.reshape(rounds, steps, -1, 8)
+  return jax.lax.scan(train_round, (student, tx.init(student)), batches)[1]
 
 
 def dense(adamw):
@@ -242,7 +241,7 @@ for name, (method, steps) in methods.items():
   trials = [train_network(method, steps, x, 0)[1][-1] for x in rates]
   best = rates[np.nanargmin(trials)]
   runs = [train_network(method, steps, best, x) for x in range(num_seeds)]
-  on_link = dsgd.ledger.bytes_on_link(runs[0][0])[0]
+  on_link = dsgd.ledger.bytes_on_link(runs[0][0])[:, 0]
   results[name] = (on_link, np.stack([losses for _, losses in runs]))
   final = dsgd.plots.plus_minus(results[name][1][:, -1])
   megabytes = on_link[-1] / 1e6

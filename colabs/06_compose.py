@@ -93,7 +93,7 @@ def per_group(adam):
 images, labels = load_digits(return_X_y=True)
 images, labels = jnp.float32(images / 16), jnp.asarray(labels)
 steps = 320
-shape = (3, 8, steps, 16)  # [seeds, workers, steps, examples]
+shape = (3, steps, 128)  # [seeds, steps, examples]
 seeds = np.random.default_rng(0).integers(len(labels), size=shape)
 
 
@@ -108,23 +108,22 @@ def loss(params, batch):
 def trainer_of(recipe, workers):
   """Returns a function that trains, and returns the final loss and the states."""
 
-  def train_worker(params, learning_rate, batches):
+  @jax.jit
+  def train(learning_rate, batches):
     schedule = optax.linear_schedule(1.0, 0.0, steps)
-    tx = recipe(optax.adam(lambda step: learning_rate * schedule(step)))
+    adam = optax.adam(lambda step: learning_rate * schedule(step))
+    tx = workers.wrap_optimizer(recipe(adam))
 
+    @workers.wrap_step
     def step(carry, batch):
       params, state = carry
       updates, state = tx.update(jax.grad(loss)(params, batch), state, params)
       return (optax.apply_updates(params, updates), state), None
 
-    return jax.lax.scan(step, (params, tx.init(params)), batches)[0]
-
-  @jax.jit
-  def train(learning_rate, batches):
     params = {'kernel': jnp.zeros((64, 10)), 'bias': jnp.zeros(10)}
-    rows = workers.replicate((params, learning_rate))
-    params, states = workers.spmd(train_worker)(*rows, batches)
-    return loss(dsgd.runtime.average(params), jnp.arange(len(labels))), states
+    (params, state), _ = jax.lax.scan(step, (params, tx.init(params)), batches)
+    final = loss(tx.mean_model(params, state), jnp.arange(len(labels)))
+    return final, state.method
 
   return train
 
@@ -160,7 +159,7 @@ axes.legend()
 plt.show()
 
 # %% [markdown]
-# `two_levels` and `per_group` match dense training within about 0.001, with over ten times
+# `two_levels` and `per_group` match dense training within about 0.001, with eight to ten times
 # fewer bytes. The three recipes with rounds end higher. Among them, gossip has both the lowest
 # loss and the fewest bytes, and top-k sends the most, because every worker receives the entries
 # of all others. In a model this small, scales and other overhead take a large share of the bytes.

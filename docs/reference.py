@@ -77,17 +77,21 @@ MAIN_FUNCTIONS = {
     'testing.check',
   ),
 }
-# The index lists all other modules as parts.
-SYSTEMS = (
-  'actors',
-  'clusters',
-  'codes',
-  'learned',
-  'parallel',
-  'planning',
-  'servers',
-  'simulation',
-)
+# The other modules by their readers, each group with its introduction
+AUDIENCES = {
+  'For those who compose': (
+    'Use these modules to combine methods and their parts, and to run, measure and save them.',
+    'transforms compressors memories topologies runtime keras checkpoint ledger plots',
+  ),
+  'For those who write a method': (
+    'Use these modules to communicate between workers, and to test, simulate or learn a method.',
+    'collectives exchange testing servers codes simulation learned',
+  ),
+  'For those who run clusters': (
+    'Use these modules to plan a run, to split a model, and to train on pods or across sites.',
+    'trainer processes actors planning clusters parallel',
+  ),
+}
 METHODS = """
 Most programs need only the functions on this page. Start with `dsgd.quantized_all_reduce` around
 your optimizer, as in :doc:`/add_to_your_program`. It is the safest method. `dsgd.error_feedback`
@@ -101,13 +105,6 @@ one worker's network link.
 MODULES = """
 Most programs need only the page :doc:`methods`. The published methods are in
 :doc:`/algorithms/index`.
-"""
-FOR_AUTHORS = """
-Use these modules to compose a method of your own, and to run, measure and save it.
-"""
-FROM_PAPERS = """
-These modules cover asynchronous training, heterogeneous clusters, model parallelism and learned
-optimizers.
 """
 
 
@@ -262,16 +259,16 @@ def module_pages() -> Iterator[tuple[str, str]]:
 
 
 def module_index(summaries: Mapping[str, str]) -> Iterator[str]:
-  """Yields the lines of the index: the main functions, and then both groups of modules."""
-  systems = {name: summaries[name] for name in SYSTEMS}
-  parts = {name: x for name, x in summaries.items() if name not in systems}
+  """Yields the lines of the index: the main functions, and then each audience's modules."""
   yield from (heading('Modules'), MODULES)
   yield heading('Main functions', '-')
   yield front_table()
-  yield heading('Parts for authors of methods', '-')
-  yield from (FOR_AUTHORS, page_table(parts))
-  yield heading('Systems from papers', '-')
-  yield from (FROM_PAPERS, page_table(systems))
+  left = dict(summaries)
+  for title, (text, names) in AUDIENCES.items():
+    pages = {name: left.pop(name) for name in names.split()}
+    yield from (heading(title, '-'), text, '', page_table(pages))
+  if left:
+    raise ValueError(f'AUDIENCES must list the modules {[*left]}')
 
 
 def front_page() -> Iterator[str]:
