@@ -123,9 +123,9 @@ def test_the_predicted_times_are_those_of_the_planner():
 
 def cells_of(name):
   saving, *costs = figure.headlines()[name]
-  return f'| {saving:.0f} |' + ''.join(
-    f' {x:.2f} ({y:.2f}) |' for x, y in costs
-  )
+  recall = mean('workloads-as-given-tails', name, 'next_item: tail recall@20')
+  steps = ''.join(f' {x:.2f} ({y:.2f}) |' for x, y in costs)
+  return f'| {saving:.0f} |{steps} {recall:.2f} |'
 
 
 @pytest.mark.parametrize('name', base.CALLS)
