@@ -83,6 +83,7 @@ class Track(NamedTuple):
       entry: (method, workers)
       for entry, (method, workers) in ENTRIES.items()
       if workers == 8 or name in _WITH_OTHER_WORKERS
+      if entry != self.workloads[name].refused_by
     }
 
 

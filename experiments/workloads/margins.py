@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import time
 
 import optax
@@ -17,10 +18,11 @@ _OTHERS = ('period 4', 'period 16', 'period 32', 'four bits', 'delay 1')
 _SHOWN = [x for x in board.ENTRIES if not x.endswith(_OTHERS)]
 
 
-def of_entry(entry: str) -> dict[str, float]:
-  """Returns an entry's margin around each kind of SGD."""
+def of_entry(entry: str) -> dict[str, float | None]:
+  """Returns an entry's margin around each kind of SGD; None if it refuses one."""
   method, workers = board.ENTRIES[entry]
-  return dsgd.testing.margins(method, workers=workers)
+  found = dsgd.testing.margins(method, workers=workers)
+  return {name: None if math.isnan(x) else x for name, x in found.items()}
 
 
 def program(entry: str) -> str:
@@ -29,7 +31,7 @@ def program(entry: str) -> str:
   optimizers = optax.sgd(0.1), optax.sgd(0.1, 0.9), optax.sgd(0.1, 0.9, True)
   return ' '.join(
     programs.of_steps(method(x, axis_name=programs.AXIS), workers)
-    for x in optimizers
+    for x in optimizers[method is dsgd.sign_momentum :]  # It needs a momentum.
   )
 
 

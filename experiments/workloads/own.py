@@ -102,9 +102,10 @@ def rows(
     own = _points(method, track, mnist, is_short)
     points = board.points(track=track) | {name: own}
     for entry, row in found.items():
-      savings[entry] += [points[entry][x][0] for x in own]
-      median = np.median([points[entry][x][1] for x in own if x in track.test])
-      worst = max(points[entry][x][1] for x in own)
+      ran = {x: y for x, y in points[entry].items() if x in own}
+      savings[entry] += [saving for saving, _ in ran.values()]
+      median = np.median([y for x, (_, y) in ran.items() if x in track.test])
+      worst = max(cost for _, cost in ran.values())
       row[f'steps, {title}\n(worst of {len(own)})'] = (
         f'{_text(median)} ({_text(worst)})'
       )

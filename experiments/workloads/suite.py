@@ -47,7 +47,8 @@ class Workload(NamedTuple):
     steps: of a method's run.
     batch_size: over all workers.
     shape: from the share of the run that is done to a factor of the learning rate.
-    has_momentum: if not, the vote gets the one that its warning asks for.
+    has_momentum: if not, the vote gets the one that its error asks for.
+    refused_by: the method that raises an error for its optimizer, if any.
     workers: their number, unless an entry has its own.
   """
 
@@ -60,6 +61,7 @@ class Workload(NamedTuple):
   shape: Callable[[jax.Array], jax.Array] = cosine
   has_momentum: bool = True
   workers: int = 8
+  refused_by: str = ''
 
 
 def _after(first: Any, optimizer: Optimizer) -> Optimizer:
@@ -89,6 +91,7 @@ TUNING = {
     start=0.2,
     steps=512,
     shape=two_drops,
+    refused_by='sign_momentum',
   ),
   'short': Workload(
     'MLP on MNIST; AdamW',

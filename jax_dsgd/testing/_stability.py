@@ -152,7 +152,7 @@ def margins(
 
   Returns:
     The margin around SGD with 'no momentum', and with a momentum of 0.9 as 'heavy ball' and as
-    'Nesterov'. One below 0.004 is 0.
+    'Nesterov'. One below 0.004 is 0, and that around an optimizer which the method refuses is NaN.
 
   >>> def doubled(optimizer, *, axis_name):
   ...   return optax.chain(transforms.mean_over(axis_name), optimizer, optax.scale(2))
@@ -188,11 +188,17 @@ class Laws:
 
   def margins(self) -> dict[str, float]:
     """Returns the margin around each optimizer."""
+    found, refusals = dict.fromkeys(self._problems, np.nan), []
     with _without_warnings():
-      return {
-        name: x.largest_rate(self._rates(name)) / (self._rates(name) or np.nan)
-        for name, x in self._problems.items()
-      }
+      for name, problem in self._problems.items():
+        dense = self._rates(name)
+        try:
+          found[name] = problem.largest_rate(dense) / (dense or np.nan)
+        except ValueError as error:
+          refusals.append(error)
+    if len(refusals) == len(found):
+      raise refusals[0]
+    return found
 
   def margin(self) -> str:
     """Reports the margins. Many published methods have small ones, so none fails."""

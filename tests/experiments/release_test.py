@@ -33,7 +33,9 @@ def test_the_tuned_costs_stay_low():
   may_diverge = ('error_feedback, delay 1', 'least_squares')
   for entry, points in board.points().items():
     if board.ENTRIES[entry][1] == 8:
-      assert list(points) == list(suite.ALL)
+      assert [*points] == [
+        x for x, y in suite.ALL.items() if y.refused_by != entry
+      ]
       for name, (_, cost) in points.items():
         assert cost < limits.get(entry, 2.5) or (entry, name) == may_diverge
 

@@ -7,12 +7,14 @@ import jax
 import numpy as np
 import pytest
 
+import jax_dsgd as dsgd
 from experiments import records
 from experiments.workloads import (
   board,
   costs,
   figure,
   lengths,
+  margins,
   own,
   resnet,
   suite,
@@ -248,3 +250,21 @@ def test_an_own_method_gets_the_row_of_an_equal_one_of_ours(
   assert (
     own.rows('jax_dsgd:quantized_all_reduce', '', tmp_path, True)[0] == mine
   )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('track', board.TRACKS.values(), ids=board.TRACKS)
+def test_the_vote_accepts_each_workload_on_which_it_runs(track):
+  for name, workload in track.workloads.items():
+    if 'sign_momentum' in track.entries(name):
+      board.program('sign_momentum', name, track.name)
+    else:
+      with pytest.raises(ValueError, match='weight decay'):
+        training.program(workload, dsgd.sign_momentum)
+
+
+@pytest.mark.slow
+def test_the_vote_has_margins_only_with_a_momentum():
+  found = margins.of_entry('sign_momentum')
+  assert found.pop('no momentum') is None and min(found.values()) > 0.2
+  assert margins.program('sign_momentum')

@@ -96,7 +96,7 @@ def test_a_run_writes_everything(tmp_path):
 @pytest.mark.slow
 def test_a_finished_run_is_not_run_again(tmp_path, monkeypatch, capsys):
   summary = training.run(_config(steps=5), str(tmp_path))
-  monkeypatch.setattr(spmd, 'train', None)
+  monkeypatch.setattr(spmd.Engine, 'begin', None)
   capsys.readouterr()
   assert training.run(_config(steps=5), str(tmp_path)) == summary
   assert capsys.readouterr().out == f'finished earlier: {tmp_path}\n'
