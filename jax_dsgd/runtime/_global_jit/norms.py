@@ -71,6 +71,7 @@ def _exponent(eqn: Any) -> Any:
 
 
 def _origin(atom: Any, made_by: dict[int, Any]) -> Any:
-  source: Any = made_by.get(id(atom))
-  is_moved = source is not None and source.primitive.name in _MOVES
-  return _origin(source.invars[0], made_by) if is_moved else atom
+  source = made_by.get(id(atom))
+  if source is None or source.primitive.name not in _MOVES:
+    return atom
+  return _origin(source.invars[0], made_by)
