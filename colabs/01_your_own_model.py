@@ -90,7 +90,7 @@ def train_step(tx, params, state, batch):
 # ## Is the run healthy?
 #
 # `diagnostics` reads the method's state. It counts the bytes, and warns if the state is not
-# finite. The later methods also report how far the workers disagree. Call it whenever you log.
+# finite. Call it whenever you log.
 
 # %%
 params = nnx.state(Network(nnx.Rngs(0)), nnx.Param)

@@ -29,9 +29,11 @@ def program(entry: str) -> str:
   """Returns the hashes of an entry around SGD without and with momentum."""
   method, workers = board.ENTRIES[entry]
   optimizers = optax.sgd(0.1), optax.sgd(0.1, 0.9), optax.sgd(0.1, 0.9, True)
+  if method is dsgd.sign_momentum:  # The vote refuses SGD without a momentum.
+    optimizers = optimizers[1:]
   return ' '.join(
     programs.of_steps(method(x, axis_name=programs.AXIS), workers)
-    for x in optimizers[method is dsgd.sign_momentum :]  # It needs a momentum.
+    for x in optimizers
   )
 
 
