@@ -90,6 +90,9 @@ def map_alike(
       # A GPU would fuse the kernels of leaves that read one array, and could not send them early.
       row = jax.lax.optimization_barrier(shards.drop_axis(row))
       leaf, row = of_kind(row, *args)
+      if devices.platform() != 'cpu':
+        # Fused into the stack of all rows, this leaf's work would be scheduled after the last one.
+        row = jax.lax.optimization_barrier(row)
       row = shards.add_axis(row)
     new_leaves.append(leaf)
     new_rows.append(row)
