@@ -228,6 +228,7 @@ for name in ('DSGD', 'gossip, ring', 'gossip, default'):
   print(f'{name:15} {nbytes:4.0f} link bytes per step, worst error {error}')
 
 # %% [markdown]
-# On the same ring, signs take 18 times fewer bytes than DSGD, and the error is somewhat larger.
-# The default topology doubles those bytes, but keeps the models much closer together, so its
-# error is far below that of DSGD on the ring.
+# On the same ring, `gossip` takes 7 times fewer bytes than DSGD. With only 50 parameters, most of
+# those bytes are a few scalars; a large model saves about 30 times. The error of DSGD is gone,
+# because a dual variable cancels each worker's pull toward its own data. The default topology
+# doubles the bytes, and brings the models together sooner.
