@@ -24,7 +24,7 @@ from experiments.benchmarks.slow_links import network, recipes, tasks
 from experiments.benchmarks.slow_links.recipes import Run
 from experiments.leaderboard.task import SCRATCH
 from experiments.records import Column
-from jax_dsgd import planning
+from jax_dsgd import planning, transforms
 from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.cli import command
 
@@ -60,6 +60,7 @@ def plan(
     steps=steps,
     bandwidth=link[0] * 1e6 / 8,
     round_trip=link[1] / 1e3,
+    optimizer=transforms.muon_adamw(0.008),
   )
 
 
