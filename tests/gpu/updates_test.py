@@ -55,7 +55,15 @@ def test_an_update_moves_and_sends_few_bytes(method, most_traffic, most_sent):
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'method',
-  ['8bit', '4bit', 'sign', '8bit_server', *RECIPES[1:3], 'dsgd.error_feedback'],
+  [
+    '8bit',
+    '4bit',
+    'sign',
+    '8bit_server',
+    *RECIPES[1:3],
+    'dsgd.error_feedback',
+    'dsgd.sign_momentum',
+  ],
 )
 def test_messages_start_during_the_backward_pass(method):
   assert gpu_updates.overlap(method).scheduled >= 0.5

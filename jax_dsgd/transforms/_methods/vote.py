@@ -213,6 +213,9 @@ def _vote(
   if step_gain.has_second_moment(leaf):
     # One pass over the step gives both of its moments.
     fourth = jnp.mean(x**4, _axes_of_layer(leaf, x), keepdims=True)
+    if devices.platform() == 'gpu':
+      # Without this barrier, XLA schedules the first message after the last gradient.
+      square, fourth = jax.lax.optimization_barrier((square, fourth))
     kurtosis = jnp.mean(fourth / jnp.where(fourth > 0, square**2, 1))
     square *= jnp.clip(kurtosis / 3, 1, recipe.largest_threshold**2)
   return jnp.where(x**2 > threshold**2 * square, jnp.sign(x), abstained)
