@@ -280,5 +280,4 @@ plt.show()
 # So use it for trainings like those it has learned from. This notebook has the
 # paper's output scales; `initial_theta(key, step_scale=0.03, size_scale=0.1)` allows
 # longer steps. The library comes with weights that were meta-trained with those:
-# `algorithms.lopt_a(..., theta='lopt_a_v2')`. `docs/learned.md` compares them
-# with tuned SlowMo.
+# `algorithms.lopt_a(..., theta='lopt_a_v2')`.
