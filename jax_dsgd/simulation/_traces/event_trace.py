@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from jax_dsgd._internal import checks
-from jax_dsgd.simulation._traces.trace import Trace, check_times, describe
+from jax_dsgd.simulation._traces.trace import Trace, describe
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -77,33 +77,22 @@ class EventTrace(Trace):
         raise ValueError(
           f'EventTrace: {name} must be of shape [E], got {list(shape)}'
         )
-    check_times('EventTrace: seconds', self.seconds)
+    self._check_times()
 
     # Numbers of workers and shards are below W; only pushes have steps and
     # examples.
     for name in ('worker', 'shard'):
       values = getattr(self, name)
       wrong = (values < 0) | (values >= self.workers)
-      checks.entries(
-        f'EventTrace: {name}', values, wrong, f'be from 0 to {self.workers - 1}'
-      )
+      self._require(name, wrong, f'be from 0 to {self.workers - 1}')
     wrong = ~(self.pushes | self.pulls)
-    checks.entries(
-      'EventTrace: pushes', self.pushes, wrong, 'be true where pulls is not'
-    )
+    self._require('pushes', wrong, 'be true where pulls is not')
     for name in ('steps', 'examples'):
       values = getattr(self, name)
       wrong = np.where(self.pushes, values < 1, values != 0)
-      checks.entries(
-        f'EventTrace: {name}',
-        values,
-        wrong,
-        'be >= 1 where pushes, 0 elsewhere',
-      )
+      self._require(name, wrong, 'be >= 1 where pushes, 0 elsewhere')
     wrong = ~((self.started >= 0) & (self.started <= self.seconds))
-    checks.entries(
-      'EventTrace: started', self.started, wrong, 'be from 0 to seconds'
-    )
+    self._require('started', wrong, 'be from 0 to seconds')
     self._check_order()
 
   def __repr__(self) -> str:
@@ -130,17 +119,10 @@ class EventTrace(Trace):
     is_first[1:] = np.diff(self.worker[order]) != 0
     wrong = np.zeros(order.size, bool)
     wrong[order] = is_first & (self.pushes[order] | (self.seconds[order] > 0))
-    checks.entries(
-      'EventTrace: pushes', self.pushes, wrong, 'begin with a pull at time 0'
-    )
+    self._require('pushes', wrong, 'begin with a pull at time 0')
     has_pulled = np.roll(self.pulls[order], 1)
     wrong[order] = ~is_first & (self.pushes[order] != has_pulled)
-    checks.entries(
-      'EventTrace: pushes',
-      self.pushes,
-      wrong,
-      'follow a pull, and a pull a push',
-    )
+    self._require('pushes', wrong, 'follow a pull, and a pull a push')
 
     # Staleness: the updates before this push, less those before the worker's
     # previous event.

@@ -7,8 +7,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from jax_dsgd._internal import checks, costs
-from jax_dsgd.simulation._traces.trace import Trace, check_times, describe
+from jax_dsgd._internal import costs
+from jax_dsgd.simulation._traces.trace import Trace, describe
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -82,7 +82,7 @@ class RoundTrace(Trace):
         raise ValueError(
           f'RoundTrace: {name} must be of shape {list(expected)}, got {list(actual)}'
         )
-    check_times('RoundTrace: seconds', self.seconds)
+    self._check_times()
     self._check_activity()
     self._check_intervals()
 
@@ -90,32 +90,17 @@ class RoundTrace(Trace):
     """Only active workers have steps, examples, a weight and a group."""
     idle = ~self.active
     wrong = ~np.isfinite(self.weight) | (self.weight < 0)
-    checks.entries(
-      'RoundTrace: weight', self.weight, wrong, 'be finite and >= 0'
-    )
+    self._require('weight', wrong, 'be finite and >= 0')
     wrong = idle & (self.weight > 0)
-    checks.entries(
-      'RoundTrace: weight', self.weight, wrong, 'be 0 where not active'
-    )
+    self._require('weight', wrong, 'be 0 where not active')
     for name in ('steps', 'examples'):
       values = getattr(self, name)
       wrong = np.where(idle, values != 0, values < 1)
-      checks.entries(
-        f'RoundTrace: {name}',
-        values,
-        wrong,
-        'be >= 1 where active, 0 elsewhere',
-      )
+      self._require(name, wrong, 'be >= 1 where active, 0 elsewhere')
     wrong = np.where(idle, self.group != -1, self.group < 0)
-    checks.entries(
-      'RoundTrace: group',
-      self.group,
-      wrong,
-      'be >= 0 where active, -1 elsewhere',
-    )
+    self._require('group', wrong, 'be >= 0 where active, -1 elsewhere')
     for name in ('staleness', 'tier'):
-      values = getattr(self, name)
-      checks.entries(f'RoundTrace: {name}', values, values < 0, 'be >= 0')
+      self._require(name, getattr(self, name) < 0, 'be >= 0')
 
   def _check_intervals(self) -> None:
     """Work has a start and an end, or neither; that of active workers has both."""
@@ -126,12 +111,7 @@ class RoundTrace(Trace):
       & (self.finished >= self.started)
     )
     wrong = ~is_interval & ~no_work
-    checks.entries(
-      'RoundTrace: finished',
-      self.finished,
-      wrong,
-      'be >= started, or both be nan',
-    )
+    self._require('finished', wrong, 'be >= started, or both be nan')
 
   def __repr__(self) -> str:
     return describe(self, 'rounds')

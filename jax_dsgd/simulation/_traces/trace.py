@@ -17,27 +17,35 @@ class Trace:
   """What both kinds of traces share: columns of exact dtypes, and one .npz file."""
 
   dtypes: ClassVar[dict[str, str]]  # of each column
+  seconds: np.ndarray
 
   def _freeze(self) -> None:
     """Converts the columns to read-only arrays of their dtypes, if no value is lost."""
     kind = type(self).__name__
     for name, dtype in self.dtypes.items():
       original = np.asarray(getattr(self, name))
+      message = f'{kind}: {name} must be {dtype}, got {original.dtype}'
       if original.dtype.kind not in 'biuf':
-        raise ValueError(
-          f'{kind}: {name} must be {dtype}, got {original.dtype}'
-        )
+        raise ValueError(message)
       with np.errstate(invalid='ignore'):  # nan as an integer: refused below
         array = original.astype(dtype)
       # Weights may be rounded to float32; nothing else may change.
       if dtype != 'float32' and not np.array_equal(
         array, original, equal_nan=True
       ):
-        raise ValueError(
-          f'{kind}: {name} must be {dtype}, got {original.dtype}'
-        )
+        raise ValueError(message)
       array.setflags(write=False)
       object.__setattr__(self, name, array)
+
+  def _require(self, name: str, wrong: np.ndarray, rule: str) -> None:
+    """Raises `ValueError` for the first entry of a column that breaks a rule."""
+    where = f'{type(self).__name__}: {name}'
+    checks.entries(where, getattr(self, name), wrong, rule)
+
+  def _check_times(self) -> None:
+    seconds = self.seconds
+    wrong = ~np.isfinite(seconds) | (np.diff(seconds, prepend=0.0) < 0)
+    self._require('seconds', wrong, 'not decrease')
 
   def save(self, path: str | os.PathLike[str]) -> None:
     """Writes the trace to one .npz file of exactly this name."""
@@ -102,11 +110,6 @@ class Trace:
         f'{path} must have {workers} workers, got {trace.workers}'
       )
     return trace
-
-
-def check_times(where: str, seconds: np.ndarray) -> None:
-  wrong = ~np.isfinite(seconds) | (np.diff(seconds, prepend=0.0) < 0)
-  checks.entries(where, seconds, wrong, 'not decrease')
 
 
 def describe(trace: Any, unit: str) -> str:
