@@ -342,13 +342,10 @@ def assign(policy: Policy, view: View, worker: int) -> Assignment:
   )
 
 
-def check_seconds(
-  name: str, worker: int, start: float, seconds: float
-) -> float:
-  """Returns a compute time, which must be finite and advance the clock."""
+def check_seconds(name: str, worker: int, start: float, seconds: float) -> None:
+  """Refuses a compute time that is not finite, or does not advance the clock."""
   if not start < start + seconds < np.inf:
     raise ValueError(
       f'{name}: the law of worker {worker} must give finite seconds that advance the clock from '
       f'{start:g} s, got {seconds!r}'
     )
-  return seconds

@@ -81,7 +81,13 @@ class Rounds:
 
   def open(self, up: np.ndarray) -> np.ndarray:
     """Returns who begins in the next round: chosen workers that are idle and up."""
-    return self.chosen() & up & ~np.isfinite(self.view.arrivals)
+    chosen = np.asarray(self.policy.choose(self.view))
+    if chosen.shape != (self.view.workers,) or chosen.dtype != bool:
+      raise ValueError(
+        f'{self.policy.name}: choose must return bool [{self.view.workers}], got {chosen.dtype} '
+        f'{list(chosen.shape)}'
+      )
+    return chosen & up & ~np.isfinite(self.view.arrivals)
 
   def decide(self, up: np.ndarray) -> tuple[Groups, dict[str, Any]]:
     """Ends the round; returns its groups and its row of the trace."""
@@ -130,16 +136,6 @@ class Rounds:
       view.rng.bit_generator.state = random_state
 
     return roll_back
-
-  def chosen(self) -> np.ndarray:
-    """Returns who is chosen by the policy: [W] bool."""
-    chosen = np.asarray(self.policy.choose(self.view))
-    if chosen.shape != (self.view.workers,) or chosen.dtype != bool:
-      raise ValueError(
-        f'{self.policy.name}: choose must return bool [{self.view.workers}], got {chosen.dtype} '
-        f'{list(chosen.shape)}'
-      )
-    return chosen
 
   def begin(self, worker: int) -> Assignment:
     """Returns the next task of a worker."""
