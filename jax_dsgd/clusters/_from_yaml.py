@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -135,9 +136,7 @@ def _read_cluster(
     name=str(fields.get('name') or default_name),
     laws=tuple(laws),
     memory=memory,
-    availability=_read_availability(
-      'availability', fields.get('availability'), groups
-    ),
+    availability=_read_availability(fields.get('availability'), groups),
     failures_per_hour=fields.get('failures_per_hour'),
     **{k: _without_units('links', k, x) for k, x in links.items()},
     **{
@@ -162,15 +161,18 @@ def _without_units(where: str, key: str, value: Any) -> Any:
 
 
 def _check_mapping(
-  where: str, value: Any, keys: tuple[str, ...]
+  where: str, value: Any, keys: tuple[str, ...], required: Iterable[str] = ()
 ) -> dict[str, Any]:
-  """Returns a mapping without unknown keys."""
+  """Returns a mapping with the required keys, and without unknown ones."""
   if not isinstance(value, dict):
     raise ValueError(
       f'{where} must be a mapping with keys of {", ".join(keys)}, got {value!r}'
     )
   for key in value:
     checks.choice(f'{where}: a key', key, keys)
+  for key in required:
+    if key not in value:
+      raise ValueError(f'{where} must have {key}, got only {sorted(value)}')
   return value
 
 
@@ -183,28 +185,23 @@ def _read_law(where: str, value: Any) -> _laws.Law:
   ((name, arguments),) = value.items()
   checks.choice(where, name, _LAWS)
   parameters = inspect.signature(_LAWS[name]).parameters
-  arguments = _check_mapping(f'{where}: {name}', arguments, tuple(parameters))
-  for key, parameter in parameters.items():
-    if parameter.default is parameter.empty and key not in arguments:
-      raise ValueError(
-        f'{where}: {name} must have {key}, got only {sorted(arguments)}'
-      )
+  required = [key for key, x in parameters.items() if x.default is x.empty]
+  _check_mapping(f'{where}: {name}', arguments, tuple(parameters), required)
+
   try:
     return _LAWS[name](**arguments)
   except ValueError as error:
     raise ValueError(f'{where}: {error}') from None
 
 
-def _read_availability(
-  where: str, value: Any, groups: list[Any]
-) -> Availability | None:
+def _read_availability(value: Any, groups: list[Any]) -> Availability | None:
   """Returns the availability of workers, whose groups are named in the file."""
   if value is None:
     return None
-  fields = _check_mapping(where, value, _AVAILABILITY_KEYS)
-  for key in ('up', 'down'):
-    if key not in fields:
-      raise ValueError(f'{where} must have {key}, got only {sorted(fields)}')
+  fields = _check_mapping(
+    'availability', value, _AVAILABILITY_KEYS, required=('up', 'down')
+  )
+
   has_group = [group is not None for group in groups]
   if not any(has_group):
     return Availability(**fields)
@@ -212,7 +209,7 @@ def _read_availability(
   # all need a group.
   if not all(has_group):
     raise ValueError(
-      f'{where}: every kind of workers must have a group, or none, '
+      'availability: every kind of workers must have a group, or none, '
       f'got {list(dict.fromkeys(groups))}'
     )
   _, numbers = np.unique(groups, return_inverse=True)

@@ -157,57 +157,31 @@ def markov_slowdown(
   speed = (fast + slow / factor) / (fast + slow)
 
   def sampler(rng: np.random.Generator) -> Sampler:
-    switches = _Switches(
-      _in_blocks(rng.standard_exponential), fast=fast, slow=slow
-    )
-    return lambda start, work: _switching_seconds(
-      switches, start, work * seconds, factor
-    )
+    exponentials = _in_blocks(rng.standard_exponential)
+    # It is fast from switch 0 to 1, slow from switch 1 to 2, and so on.
+    switches = [0.0]
+
+    def sample(start: float, work: float) -> float:
+      now = start
+      left = work * seconds  # in seconds of a fast machine
+      while True:
+        while switches[-1] <= now:
+          mean = fast if len(switches) % 2 else slow
+          switches.append(switches[-1] + mean * next(exponentials))
+
+        # Compute until the work is done, or until the next switch.
+        k = bisect.bisect_right(switches, now)
+        slowdown = 1.0 if k % 2 else factor
+        if now + left * slowdown <= switches[k]:
+          return now + left * slowdown - start
+        left -= (switches[k] - now) / slowdown
+        now = switches[k]
+
+    return sample
 
   return Law(
     f'markov_slowdown({seconds:g}, {factor:g})', seconds / speed, sampler
   )
-
-
-class _Switches:
-  """When a machine switches: it is fast from time 0 to 1, slow from time 1 to 2, and so on."""
-
-  def __init__(
-    self, exponentials: Iterator[float], *, fast: float, slow: float
-  ):
-    self.exponentials = exponentials
-    self.fast = fast
-    self.slow = slow
-    self.times = [0.0]
-
-  def time(self, k: int) -> float:
-    """Returns the time of switch k."""
-    while len(self.times) <= k:
-      mean = self.slow if len(self.times) % 2 == 0 else self.fast
-      self.times.append(self.times[-1] + mean * next(self.exponentials))
-    return self.times[k]
-
-  def next_after(self, seconds: float) -> int:
-    """Returns the number of the first switch after a time."""
-    while self.times[-1] <= seconds:
-      self.time(len(self.times))
-    return bisect.bisect_right(self.times, seconds)
-
-
-def _switching_seconds(
-  switches: _Switches, start: float, work: float, factor: float
-) -> float:
-  """Returns the seconds of work that would take `work` seconds on a fast machine."""
-  now = start
-  k = switches.next_after(start)
-  while True:
-    slowdown = 1.0 if k % 2 else factor
-    end = switches.time(k)
-    if now + work * slowdown <= end:
-      return now + work * slowdown - start
-    work -= (end - now) / slowdown
-    now = end
-    k += 1
 
 
 def periodic(
