@@ -164,7 +164,9 @@ def _named_graphs(n: int, tour: np.ndarray) -> Iterator[np.ndarray]:
   if n & (n - 1) == 0:
     hypercube = np.isin(i ^ j, powers)
     graphs.append(hypercube)
-  graphs += [_torus(n, rows) for rows in range(2, n // 2 + 1) if n % rows == 0]
+  for rows in range(2, n // 2 + 1):
+    if n % rows == 0:
+      graphs.append(topologies.torus(rows, n // rows).matrix() > 0)
 
   for graph, order in itertools.product(graphs, (np.arange(n), tour)):
     placed = np.zeros((n, n), bool)
@@ -173,17 +175,6 @@ def _named_graphs(n: int, tour: np.ndarray) -> Iterator[np.ndarray]:
   for hub in range(n):
     star = (i == hub) | (j == hub)
     yield star & (i != j)
-
-
-def _torus(n: int, rows: int) -> np.ndarray:
-  """Returns a torus with this many rows."""
-  i, j = np.indices((n, n))
-  columns = n // rows
-  down = (i // columns - j // columns) % rows
-  across = (i - j) % columns
-  in_one_row = (down == 0) & np.isin(across, (1, columns - 1))
-  in_one_column = (across == 0) & np.isin(down, (1, rows - 1))
-  return in_one_row | in_one_column
 
 
 def _short_graphs(

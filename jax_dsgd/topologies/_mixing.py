@@ -57,7 +57,9 @@ def require_ergodic(
     )
 
   # Find the period of that set, from the distances to one of its workers.
-  distances = _distances(product, int(np.argmax(labels == closed[0])))
+  root = np.argmax(labels == closed[0])
+  distances = csgraph.dijkstra(product, indices=root, unweighted=True)
+  distances = np.nan_to_num(distances, posinf=0).astype(int)
   inside = labels[receivers] == closed[0]
   period = np.gcd.reduce(
     distances[receivers[inside]] + 1 - distances[senders[inside]]
@@ -81,15 +83,6 @@ def _strong_components(graph: sparse.csr_array | np.ndarray) -> np.ndarray:
     graph, directed=True, connection='strong'
   )
   return labels
-
-
-def _distances(graph: np.ndarray, root: int) -> np.ndarray:
-  """Returns how many edges lead from the root to each worker; 0 where no path does."""
-  order, predecessors = csgraph.breadth_first_order(graph, root)
-  distances = np.zeros(len(graph), int)
-  for worker in order[1:]:
-    distances[worker] = distances[predecessors[worker]] + 1
-  return distances
 
 
 def _show_parts(labels: np.ndarray) -> str:
