@@ -115,7 +115,7 @@ def test_dynamic_programming_equals_brute_force_on_chains():
   gains = []
   for seed in range(CHAINS):
     costs, by_table, by_planner = chain(seed, tuple(SIGNATURES))
-    choice = choices.choose(costs, by_planner, starts=[])
+    choice = choices.choose(costs, by_planner, start=np.zeros(len(costs), int))
     every = total(costs, by_table, assignments(5))
     np.testing.assert_allclose(
       total(costs, by_table, choice), every.min(), rtol=1e-12
@@ -138,9 +138,9 @@ def test_dynamic_programming_equals_brute_force_on_dense_graphs(seed):
   }
   cost = functools.partial(choices.total, costs, edges)
   every = sorted(map(np.array, itertools.product(*map(range, sizes))), key=cost)
-  assert cost(choices.choose(costs, edges, starts=[])) == cost(every[0])
+  assert cost(choices.choose(costs, edges, start=every[-1])) == cost(every[0])
   start = every[min(3, len(every) - 1)]
-  small = choices.choose(costs, edges, starts=[start], most_entries=8)
+  small = choices.choose(costs, edges, start=start, most_entries=8)
   assert cost(small) <= cost(start)
 
 

@@ -17,36 +17,32 @@ def choose(
   costs: list[np.ndarray],
   edges: Edges,
   *,
-  starts: list[np.ndarray],
+  start: np.ndarray,
   most_entries: int = 2_000_000,
 ) -> np.ndarray:
   """Chooses one option per node, at the least total cost.
 
   Dynamic programming eliminates one node after another, and tabulates its best
   option for all options of its neighbors. That is exact. If a table would be too
-  large, the node with the most neighbors keeps its option of a start instead. So
-  the result never costs more than a start.
+  large, the node with the most neighbors keeps its option of the start instead. So
+  the result never costs more than the start.
 
   Args:
     costs: of each node, the cost of its options.
     edges: the costs of pairs of options.
-    starts: known choices.
+    start: a known choice.
     most_entries: the size of the largest table.
 
   Returns:
     The option of each node.
   """
   sizes = [len(cost) for cost in costs]
-  order, fixed = _order(sizes, edges, most_entries)
-  starts = starts if fixed and starts else [np.zeros(len(costs), int)]
+  order = _order(sizes, edges, most_entries)
   tables = [((i,), cost) for i, cost in enumerate(costs)] + [
     ((i, j), cost) if i < j else ((j, i), cost.T)
     for (i, j), cost in edges.items()
   ]
-  return min(
-    (_eliminate(tables, sizes, order, start) for start in starts),
-    key=lambda choice: total(costs, edges, choice),
-  )
+  return _eliminate(tables, sizes, order, start)
 
 
 def total(costs: list[np.ndarray], edges: Edges, choice: np.ndarray) -> float:
@@ -57,10 +53,8 @@ def total(costs: list[np.ndarray], edges: Edges, choice: np.ndarray) -> float:
   )
 
 
-def _order(
-  sizes: list[int], edges: Edges, most_entries: int
-) -> tuple[list[int], list[int]]:
-  """Returns the nodes to eliminate, those with few neighbors first; and the others."""
+def _order(sizes: list[int], edges: Edges, most_entries: int) -> list[int]:
+  """Returns the nodes to eliminate, those with few neighbors first."""
   neighbors: dict[int, set[int]] = {i: set() for i in range(len(sizes))}
   for i, j in edges:
     if sizes[i] > 1 and sizes[j] > 1:
@@ -68,7 +62,6 @@ def _order(
       neighbors[j].add(i)
 
   order = []
-  fixed = []
   waiting = [(len(others), i) for i, others in neighbors.items()]
   heapq.heapify(waiting)
   while waiting:
@@ -77,9 +70,10 @@ def _order(
       continue
     members = {node} | neighbors[node]
     fits = not degree or math.prod(sizes[i] for i in members) <= most_entries
-    if not fits:
+    if fits:
+      order.append(node)
+    else:
       node = max(members, key=lambda i: len(neighbors[i]))
-    (order if fits else fixed).append(node)
     others = neighbors.pop(node)
     for other in others:
       neighbors[other].discard(node)
@@ -87,7 +81,7 @@ def _order(
         neighbors[other] |= others - {other}
     for other in (others | members) - {node}:
       heapq.heappush(waiting, (len(neighbors[other]), other))
-  return [i for i in order if sizes[i] > 1], fixed
+  return [i for i in order if sizes[i] > 1]
 
 
 def _eliminate(

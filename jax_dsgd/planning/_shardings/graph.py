@@ -257,17 +257,17 @@ def _with_copies(
 
   So a layout that several operations need is made once.
   """
-  uses: dict[Value, int] = {}
-  for operation in operations:
-    for value in operation.operands:
-      uses[value] = uses.get(value, 0) + 1
+  uses = collections.Counter(
+    value for operation in operations for value in operation.operands
+  )
+
   copies: dict[Value, Value] = {}
   complete = []
   for operation in operations:
     operands = [copies.get(value, value) for value in operation.operands]
     complete.append(dataclasses.replace(operation, operands=operands))
     for value in operation.results:
-      if uses.get(value, 0) > 1:
+      if uses[value] > 1:
         copy = copy_of(value, 'shared')
         complete.append(copy)
         copies[value] = copy.results[0]

@@ -46,7 +46,7 @@ def choose(graph: Graph, limit: float | None) -> np.ndarray:
         node, layouts = found
         shares = np.array([local_fraction(x, graph.axes) for x in layouts])
         costs[node] = costs[node] + price * array.nbytes * shares
-    return record(choices.choose(costs, graph.edges, starts=[start]))
+    return record(choices.choose(costs, graph.edges, start=start))
 
   if fits_at(_LEAST_PRICE) or limit is None:
     return tried[0][1]
@@ -76,7 +76,7 @@ def data_parallel(graph: Graph) -> np.ndarray:
     is_free = operation.operands and not operation.results[0].has_data
     is_allowed = bool(is_free) | (np.arange(len(seconds)) == i)
     costs.append(np.where(is_allowed, seconds, np.inf))
-  return choices.choose(costs, graph.edges, starts=[choice])
+  return choices.choose(costs, graph.edges, start=choice)
 
 
 def _following_the_batch(graph: Graph) -> np.ndarray:

@@ -36,10 +36,6 @@ ELEMENTWISE = frozenset(
   'shift_right_arithmetic shift_right_logical sign sin sinh sqrt square stage '
   'stop_gradient sub tan tanh threefry2x32 xor'.split()
 )
-_REDUCTIONS = frozenset(
-  'reduce_and reduce_max reduce_min reduce_or reduce_prod reduce_sum '
-  'reduce_xor'.split()
-)
 
 
 def splits_of(
@@ -58,15 +54,13 @@ def splits_of(
   """
   if name in ELEMENTWISE:
     return _same_place(operands, result)
-  if name in _REDUCTIONS:
-    return _reduction(params['axes'], operands[0])
   rule = _RULES.get(name)
   return [] if rule is None else rule(params, operands, result)
 
 
 def has_rule(name: str) -> bool:
   """Returns whether `splits_of` knows a primitive."""
-  return name in ELEMENTWISE or name in _REDUCTIONS or name in _RULES
+  return name in ELEMENTWISE or name in _RULES
 
 
 def of_shard_map(params: dict[str, Any]) -> dict[str, Split]:
@@ -96,17 +90,20 @@ def _same_place(operands: Sequence[Shape], result: Shape) -> list[Split]:
   ]
 
 
-def _reduction(axes: Sequence[int], operand: Shape) -> list[Split]:
-  remaining = [d for d in range(len(operand)) if d not in axes]
+def _reduction(params, operands, result) -> list[Split]:
+  dimensions = range(len(operands[0]))
+  remaining = [d for d in dimensions if d not in params['axes']]
   return [
     Split((d,), remaining.index(d) if d in remaining else None)
-    for d in range(len(operand))
+    for d in dimensions
   ]
 
 
-def _argmax(params, operands, result) -> list[Split]:
-  splits = _reduction(params['axes'], operands[0])
-  return [split for split in splits if split.result is not None]
+def _remaining(params, operands, result) -> list[Split]:
+  """Splits the dimensions that an argmax or a squeeze keeps."""
+  dropped = params.get('axes', params.get('dimensions'))
+  remaining = [d for d in range(len(operands[0])) if d not in dropped]
+  return [Split((d,), i) for i, d in enumerate(remaining)]
 
 
 def _dot_general(params, operands, result) -> list[Split]:
@@ -241,13 +238,6 @@ def _random_bits(params, operands, result) -> list[Split]:
   ]
 
 
-def _squeeze(params, operands, result) -> list[Split]:
-  remaining = [
-    d for d in range(len(operands[0])) if d not in params['dimensions']
-  ]
-  return [Split((d,), i) for i, d in enumerate(remaining)]
-
-
 def _gather(params, operands, result) -> list[Split]:
   """Splits the indices, whole rows, and the table, whose devices then add what they find."""
   numbers = params['dimension_numbers']
@@ -298,16 +288,17 @@ _RULES: dict[str, Callable[[Any, Any, Any], list[Split]]] = {
   for rule, names in {
     _along_others: 'concatenate cumlogsumexp cummax cummin cumprod cumsum rev '
     'sort split top_k',
-    _argmax: 'argmax argmin',
     _broadcast: 'broadcast_in_dim',
     _convolution: 'conv_general_dilated',
     _dot_general: 'dot_general',
     _gather: 'gather',
     _pad: 'pad',
     _random_bits: 'random_bits',
+    _reduction: 'reduce_and reduce_max reduce_min reduce_or reduce_prod '
+    'reduce_sum reduce_xor',
+    _remaining: 'argmax argmin squeeze',
     _reshape: 'reshape',
     _scatter: 'scatter scatter-add scatter-max scatter-min scatter-mul',
-    _squeeze: 'squeeze',
     _stack: 'stack',
     _transpose: 'transpose',
     _unchanged: 'bitcast_convert_type dynamic_slice random_split random_unwrap '
