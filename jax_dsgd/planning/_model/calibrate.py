@@ -116,12 +116,9 @@ def _mesh(sizes: tuple[int, ...]) -> Mesh:
     raise ValueError(
       f'sizes must have the {len(devices)} devices of this program, got {sizes}'
     )
-  placed = np.empty(len(devices), object)
-  placed[:] = devices
+  placed = np.reshape(devices, sizes)
   names = tuple(f'level_{i}' for i in range(len(sizes)))
-  return Mesh(
-    placed.reshape(sizes), names, axis_types=(AxisType.Auto,) * len(sizes)
-  )
+  return Mesh(placed, names, axis_types=(AxisType.Auto,) * len(sizes))
 
 
 def _measure_links(mesh: Mesh, level: int, size: int) -> tuple[float, float]:

@@ -6,10 +6,11 @@ together use the available machines and finish a step earliest.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import scipy  # Loads `scipy.optimize` on first use.
@@ -207,6 +208,7 @@ def assign(
   prices = np.concatenate([seconds for seconds, _ in priced])
   times = np.unique(prices[prices < limit])
 
+  @functools.cache
   def choose(time: float) -> np.ndarray | None:
     """Returns how often each row is used if all pipelines end by this time."""
     most = (prices <= time).sum(axis=1)
@@ -230,23 +232,14 @@ def assign(
     chosen[able] = np.round(result.x)
     return chosen
 
-  chosen = choose(times[-1]) if len(times) else None
-  if chosen is None:
+  if not len(times) or choose(times[-1]) is None:
     return None
-  # The earliest time at which a choice exists.
-  low = -1
-  high = len(times) - 1
-  while high - low > 1:
-    middle = (low + high) // 2
-    earlier = choose(times[middle])
-    if earlier is None:
-      low = middle
-    else:
-      high = middle
-      chosen = earlier
 
+  # The earliest time at which a choice exists.
+  first = bisect.bisect_left(times, True, key=lambda t: choose(t) is not None)
+  chosen: Any = choose(times[first])
   members = np.repeat(np.arange(len(prices)), chosen)
-  counts = (prices[members] <= times[high]).sum(axis=1)
+  counts = (prices[members] <= times[first]).sum(axis=1)
   # Who ends last gives surplus micro-batches away.
   while counts.sum() > micro_batches:
     ends = np.where(counts > 1, prices[members, counts - 1], -np.inf)
