@@ -68,13 +68,11 @@ def join(trees: list[PyTree]) -> PyTree:
 
   def concatenate(*pieces):
     held = [np.asarray(x) for x in pieces if x is not None]
+    if not held:
+      return None
     return np.concatenate(held) if len(held) > 1 else np.array(held[0])
 
-  return jax.tree.map(
-    lambda *x: concatenate(*x) if any(y is not None for y in x) else None,
-    *trees,
-    is_leaf=lambda x: x is None,
-  )
+  return jax.tree.map(concatenate, *trees, is_leaf=lambda x: x is None)
 
 
 def require_layers(params: PyTree, total: int) -> None:

@@ -6,6 +6,8 @@ k pulled last.
 
 from __future__ import annotations
 
+from typing import Any
+
 import optax
 
 from jax_dsgd import compressors, memories, transforms
@@ -176,16 +178,10 @@ def fed_buff(
     Learning with Buffered Asynchronous Aggregation", arXiv 2106.06639.
   """
   checks.integer('fed_buff: buffer', buffer)
-  steps = optax.MultiSteps(outer, buffer)
-
-  def update(updates, state, params=None, **extra):
-    """Passes `control` on, unlike `steps.gradient_transformation()`."""
-    return steps.update(updates, state, params, **extra)
-
-  return ParameterServer(
-    inner=inner,
-    outer=optax.GradientTransformationExtraArgs(steps.init, update),
-  )
+  steps: Any = optax.MultiSteps(outer, buffer)
+  # Unlike `steps.gradient_transformation()`, this passes `control` on.
+  buffered = optax.GradientTransformationExtraArgs(steps.init, steps.update)
+  return ParameterServer(inner=inner, outer=buffered)
 
 
 def dap_sgd(

@@ -40,7 +40,7 @@ class Central(Program):
   """A program whose server runs a transform on one row per worker.
 
   Attributes:
-    is_personal: whether workers get what `send` returns, instead of the model.
+    is_personal: whether workers get `send(params, state, task)`, instead of the model.
   """
 
   is_personal = False
@@ -54,12 +54,6 @@ class Central(Program):
     self, params: PyTree, state: Any, payload: Any, control: transforms.Control
   ) -> tuple[PyTree, Any]:
     """Returns the server's new parameters and state, as one worker on a mesh would."""
-
-  def send(
-    self, params: PyTree, state: Any, task: simulation.Assignment
-  ) -> Any:
-    """Returns the message for one task, on the server."""
-    return params
 
   def merge(
     self,
@@ -210,11 +204,6 @@ class LocalSteps(local.Local, Central):
     return self.train(task, steps, count, state, message)
 
   def update(
-    self, params: PyTree, state: Any, payload: Any, control: transforms.Control
-  ) -> tuple[PyTree, Any]:
-    return self.outer_step(params, state, payload, control)
-
-  def outer_step(
     self,
     params: PyTree,
     state: Any,
@@ -222,7 +211,7 @@ class LocalSteps(local.Local, Central):
     control: transforms.Control,
     subnet: Any = None,
   ) -> tuple[PyTree, Any]:
-    """Does `update`, given a worker's model and its `Cut.subnet`."""
+    """Takes the outer step, given a worker's model and its `Cut.subnet`."""
     # Wrappers may change `control`. XLA removes the rest of this step.
     cut = transforms.Cut(subnet)
     zeros, grad_fn = transforms.gradients_of(optax.tree.zeros_like, params)

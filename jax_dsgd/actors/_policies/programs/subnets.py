@@ -154,7 +154,7 @@ class Subnets(partial.Partial):
     self, params: PyTree, state: Any, payload: Any, control: transforms.Control
   ) -> tuple[PyTree, Any]:
     trained, held = payload
-    return self.outer_step(params, state, trained, control, _fixed(held))
+    return super().update(params, state, trained, control, _fixed(held))
 
   def check(self) -> None:
     """Raises `ValueError` also for a model of fixed widths."""
