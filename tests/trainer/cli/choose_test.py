@@ -47,8 +47,29 @@ def test_a_config_gives_the_run_and_a_flag_overrules_it(printed):
   assert printed(
     '--step_seconds=0.5 --gbit=8e-5 --steps=77', choice
   ) == expected(
-    built.shapes, built.workers.count, 77, bandwidth=1e4, non_iid=True
+    built.shapes,
+    built.workers.count,
+    77,
+    bandwidth=1e4,
+    non_iid=True,
+    overlap=0,
   )
+
+
+@pytest.mark.parametrize(
+  ('method', 'key'),
+  [('data_parallel', 'inner'), ('error_feedback', 'optimizer')],
+)
+def test_the_optimizer_of_a_config_decides_the_bits(printed, method, key):
+  def seconds(optimizer):
+    algorithm = {'name': method, key: {'name': optimizer, 'learning_rate': 0.1}}
+    choice = command.Choice('digits', None, {'algorithm': algorithm})
+    table = printed('--step_seconds=1e-6 --gbit=1e-4 --steps=100', choice)
+    rows = (x.split() for x in table.splitlines())
+    return next(float(x[1]) for x in rows if x[0] == 'quantized_all_reduce')
+
+  # Eight bits and four, each with a quarter bit for the scales
+  assert seconds('lion') / seconds('adam') == pytest.approx(8.25 / 4.25, 0.02)
 
 
 def test_the_devices_of_a_host_share_the_measured_link(printed, monkeypatch):
