@@ -131,6 +131,19 @@ def test_a_method_may_read_its_schedule_when_it_is_built(law):
   )
 
 
+def test_margins_take_no_other_error_for_a_refusal():
+  def method(optimizer, *, axis_name):
+    def update(updates, state, params=None):
+      if optax.tree.get_all_with_path(state, 'trace'):
+        raise ValueError('a fault with momentum')
+      return optimizer.update(updates, state, params)
+
+    return optax.GradientTransformation(optimizer.init, update)
+
+  with pytest.raises(ValueError, match='a fault with momentum'):
+    testing.margins(method, workers=1)
+
+
 FAULTS = {
   'dtype': ('state', r'state/0/count is int32\[\] after init, and float32'),
   'factor': ('one_worker', 'check the signs and the factors'),

@@ -31,6 +31,10 @@ class NoExchangeError(ValueError):
   """A method that leaves each worker its own model never communicates."""
 
 
+class UnsupportedOptimizerError(ValueError):
+  """A method was given an optimizer whose dense training it cannot follow."""
+
+
 class NoGradFnError(ValueError):
   """A transform that takes gradients itself was called without `grad_fn`."""
 

@@ -194,7 +194,7 @@ class Laws:
         dense = self._rates(name)
         try:
           found[name] = problem.largest_rate(dense) / (dense or np.nan)
-        except ValueError as error:
+        except checks.UnsupportedOptimizerError as error:
           refusals.append(error)
     if len(refusals) == len(found):
       raise refusals[0]

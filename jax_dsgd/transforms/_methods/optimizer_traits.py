@@ -219,7 +219,9 @@ def refuse_unsupported(
   for (path, leaf), x in zip(named, arrays, strict=True):
     for reason in () if leaf.is_frozen else _limitations(leaf, x, is_vote):
       place = f' in leaf {leaves.leaf_name(path)!r},' if path else ''
-      raise ValueError(f"{name}:{place} the optimizer's {reason}")
+      raise checks.UnsupportedOptimizerError(
+        f"{name}:{place} the optimizer's {reason}"
+      )
 
 
 def _limitations(
