@@ -6,7 +6,6 @@ lower, all later events fall on the same steps of the run as they did then.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,6 +18,9 @@ def upgrade(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
   Args:
     arrays: the restored leaves, by name.
     like: the tree to restore.
+
+  Raises:
+    ValueError: `like` has dicts, which do not show whether a counter must change.
   """
   upgraded = dict(arrays)
   nodes = dict(stored_states.walk(like))
@@ -34,10 +36,9 @@ def upgrade(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
       has_begun = (step > 0) | (arrays[f'{prefix[1:]}round{suffix}'] > 0)
       upgraded[name] = step - has_begun.astype(step.dtype)
     elif isinstance(momentum, Mapping) and 'trace' in momentum:
-      warnings.warn(
+      raise ValueError(
         f'if {prefix.strip("/")!r} is the state of streaming_diloco, it may repeat or miss an '
         'outer step: restore it into the nnx.Optimizer itself, or the classes that `init` '
-        'returns, not into dicts',
-        stacklevel=4,
+        'returns, not into dicts'
       )
   return upgraded

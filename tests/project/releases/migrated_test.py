@@ -4,7 +4,6 @@ import json
 import pathlib
 import shutil
 import tarfile
-import warnings
 
 import chex
 import jax
@@ -108,14 +107,17 @@ def test_fragments_are_sent_at_the_steps_of_the_release(
   chex.assert_trees_all_equal(again, rows)
 
 
-def test_fragments_in_dicts_warn(migrated, tmp_path):
-  like = nnx_program.Program(nnx_program.PHASED['streaming']()).init
-  with pytest.warns(UserWarning, match=f'repeat or miss .*{ADVICE}'):
-    rows = restore(migrated / '838597a' / 'streaming', like)
+def test_fragments_open_in_dicts_only_once_they_are_migrated(
+  migrated, tmp_path
+):
+  run = nnx_program.Program(nnx_program.PHASED['streaming']())
+  folder = migrated / '838597a' / 'streaming'
+  with pytest.raises(ValueError, match=f'repeat or miss .*{ADVICE}'):
+    restore(folder, run.init)
+  rows = restore_into_objects(folder, run)
   with dsgd.checkpoint.Checkpoints(tmp_path) as saved:
     saved.save(1, rows)
-  with warnings.catch_warnings(action='error', category=UserWarning):
-    restore(tmp_path, like)
+  chex.assert_trees_all_equal(restore(tmp_path, run.init), rows)
 
 
 def test_a_whole_round_after_a_migration_repeats_no_outer_step(migrated):
