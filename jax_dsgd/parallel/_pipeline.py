@@ -52,7 +52,8 @@ def gpipe(
     step and replica. Micro-batch m uses `jax.random.fold_in(key, m)`.
 
     Every stage gets the gradient of shared parameters summed over all stages, by
-    one uncompressed all-reduce, which the boundary does not count.
+    one uncompressed all-reduce, which the boundary does not count. If the
+    optimizer moves the copies apart, a second one sends that of the first stage.
 
     The backward pass needs all activations of a step, those inside of M + S - 1
     micro-batches per stage. With another `policy` of the model it keeps less, and

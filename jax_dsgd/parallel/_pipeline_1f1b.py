@@ -68,6 +68,7 @@ def one_forward_one_backward(
     stage = _pipeline_parts.own_stage(layers, axis_name)
     parts = _pipeline_parts.cut(batch, ids, count, key)
     state = boundary.begin_step(state, ids)
+    params = _pipeline_parts.with_first_copy(params, axis_name)
 
     def compute(params, arrived, number):
       return _pipeline_parts.compute(

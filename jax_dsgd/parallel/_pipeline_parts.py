@@ -144,17 +144,43 @@ def sum_shared(gradients: PyTree, axis_name: str) -> PyTree:
   }
 
 
+def with_first_copy(params: PyTree, axis_name: str) -> PyTree:
+  """Gives all stages the first stage's shared parameters, which `join_stages` returns.
+
+  An optimizer that is not entrywise moves each copy differently. While the copies are equal,
+  the stages send only a checksum.
+  """
+  copy = leaves.communicated(params.get('shared'))
+  if not jax.tree.leaves(copy):
+    return params
+  words = [
+    jax.lax.bitcast_convert_type(x, f'uint{8 * x.dtype.itemsize}')
+    for x in jax.tree.leaves(copy)
+  ]
+  checksum = jnp.stack([x.sum(dtype=jnp.uint32) for x in words]).sum()
+  largest = collectives.all_reduce(checksum, 'max', axis_name)
+  is_first = collectives.worker_index(axis_name) == 0
+
+  def broadcast(tree):
+    sent = leaves.select(is_first, tree, jax.tree.map(jnp.zeros_like, tree))
+    return collectives.sum(sent, axis_name)
+
+  are_equal = collectives.all_agree(checksum == largest, axis_name)
+  first = jax.lax.cond(are_equal, lambda x: x, broadcast, copy)
+  return {**params, 'shared': leaves.merge(first, params['shared'])}
+
+
 def tie_shared(params: PyTree, axis_name: str) -> PyTree:
-  """Returns the same parameters, whose gradient passes through `sum_shared`."""
+  """Returns `with_first_copy`, whose gradient passes through `sum_shared`."""
   if 'shared' not in params:
     return params
 
   @jax.custom_vjp
   def tie(shared):
-    return shared
+    return with_first_copy(shared, axis_name)
 
   tie.defvjp(
-    lambda shared: (shared, None),
+    lambda shared: (tie(shared), None),
     lambda _, gradients: (sum_shared(gradients, axis_name),),
   )
   shared = {'shared': params['shared']}

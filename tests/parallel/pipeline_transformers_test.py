@@ -309,6 +309,32 @@ def test_aq_sgd_compresses_only_floats_and_keeps_copies_equal(
   ]
 
 
+@pytest.mark.parametrize(
+  ('schedule', 'kind'),
+  [
+    (SCHEDULES[0], 'mesh'),
+    pytest.param(SCHEDULES[1], 'mesh', marks=pytest.mark.slow),
+    pytest.param(SCHEDULES[1], 'emulated', marks=pytest.mark.slow),
+  ],
+)
+def test_copies_that_differ_still_train_the_joined_model(schedule, kind):
+  """They differ after an optimizer that clips by the norm of one stage."""
+  rows = parallel.split_stages(TIED, [1, 1])
+  rows['shared'] = rows['shared'].at[1].multiply(0.9)
+  gradient = value_and_grad(schedule, tied, [1, 1])
+  stages = machines(kind, stage=2)
+  (loss, _), gradients = stages.spmd(
+    lambda *x: gradient(*x, jnp.asarray(INPUTS))
+  )(stages.place(rows), stages.replicate(plain.init(16, SAMPLE)))
+
+  joined = parallel.join_stages(rows, [1, 1])
+  expected = jax.value_and_grad(tied.apply)(joined, INPUTS)
+  np.testing.assert_allclose(loss[1], expected[0], rtol=1e-5)
+  np.testing.assert_allclose(
+    gradients['shared'][0], expected[1]['shared'], atol=1e-5
+  )
+
+
 def test_a_gradient_through_split_stages_counts_the_sum_once():
   """Each stage's copy gets the sum over stages, as from `gpipe`."""
   _, vjp_fn = jax.vjp(lambda x: parallel.split_stages(x, [1, 1]), TIED)
