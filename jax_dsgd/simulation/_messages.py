@@ -145,10 +145,13 @@ def _warn_of_learned_sizes(state: Any) -> None:
 
 
 def _without_floats(state: Any) -> Any:
-  """Returns the state with None in place of floats."""
-  return jax.tree.map(
-    lambda x: None if jnp.issubdtype(x.dtype, jnp.inexact) else x, state
-  )
+  """Returns the state with None in place of floats, and of `row_owner`, which depends on them."""
+
+  def keep(path, x):
+    is_owner = path[-1:] == (jax.tree_util.GetAttrKey('row_owner'),)
+    return None if is_owner or jnp.issubdtype(x.dtype, jnp.inexact) else x
+
+  return jax.tree.map_with_path(keep, state)
 
 
 def _counters(state: Any) -> Any:
