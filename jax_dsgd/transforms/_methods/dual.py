@@ -169,7 +169,9 @@ class Ascent:
     self, state: DualState, steps: PyTree
   ) -> tuple[DualState, list[jax.Array], jax.Array]:
     """Returns the state with this worker's scales, the gate's report, and the terms to send."""
-    control, recipe, last = state.control, self.recipe, state.scales
+    control, recipe = state.control, self.recipe
+    # XLA would shard the stored scales as it does their use, and then compile the step again.
+    last = shards.replicated(state.scales)
     squares = self._squares(steps)
     scales = self.step_size * control.gradient_norms * jax.lax.rsqrt(squares)
     # A spike must not set the scale. Without a step, the last scale stays.
