@@ -213,7 +213,7 @@ def text(
       token_files.check_ids(file, shard, outputs)
     train = [sources.tokens(entry, shards, encode) for entry in entries]
     test = [sources.tokens(entry, shards, encode) for entry in test_entries]
-  firsts = [source[0] for source in train + test]
+  notes = [source[0].notes for source in train + test]
   if stride != length and any(source[0].has_mask for source in train):
     raise ValueError(f'stride must be 0 with prompts or masks, got {stride}')
   if not test:
@@ -223,7 +223,7 @@ def text(
 
   names = tuple(entry.name for entry in entries)
   summary = _summary(names, len(files), train, test, outputs, skipped)
-  _report([summary, *remarks], firsts, length, shows_record=bool(path))
+  _report([summary, *remarks], notes, length, shows_record=bool(path))
   return _corpus(
     windows.Windows(train, length, stride),
     windows.Windows(test, length, length),
@@ -231,10 +231,10 @@ def text(
     client_names=names,
     tokenizer=loaded,
     fingerprint=_fingerprint(train, test, length, stride),
-    ends=tuple(sorted({end for x in firsts for end in x.notes.ends})),
+    ends=tuple(sorted({end for x in notes for end in x.ends})),
     document_mask=document_mask,
     reader=reader,
-    oldest_reader=max(x.reading.oldest_reader for x in firsts),
+    oldest_reader=max(x.oldest_reader for x in notes),
   )
 
 
@@ -376,19 +376,15 @@ def _split(
 
 def _report(
   lines: list[str],
-  shards: list[windows.Shard],
+  notes: list[packing.Notes],
   length: int,
   *,
   shows_record: bool,
 ) -> None:
   """Prints some lines, what encoding has found, and the first record."""
-  readings = [x.reading for x in shards]
-  lines = [
-    *lines,
-    *packing.remarks([x.notes for x in shards], length, readings),
-  ]
-  if shows_record and readings[0].first:
-    lines.append(f'the first record, with its ⟦targets⟧: {readings[0].first}')
+  lines = [*lines, *packing.remarks(notes, length)]
+  if shows_record and notes[0].first:
+    lines.append(f'the first record, with its ⟦targets⟧: {notes[0].first}')
   for line in lines:
     readers.print_once(line)
 

@@ -109,15 +109,12 @@ def encode(
     code.append(_CHAT_VERSION)
   settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
   file, summary = cache.entry([content, code, settings], write)
-  counts = summary.pop('counts')
-  reading = packing.Reading(
-    **{x: counts.pop(x) for x in packing.Reading._fields if x in counts},
+  notes = packing.Notes(
+    **summary.pop('counts'),
     lost=tuple(summary.pop('lost').items()),
+    ends=tuple(summary.pop('ends')),
   )
-  notes = packing.Notes(**counts, ends=tuple(summary.pop('ends')))
-  return windows.Shard(
-    file, dtype, offset=0, notes=notes, reading=reading, **summary
-  )
+  return windows.Shard(file, dtype, offset=0, notes=notes, **summary)
 
 
 @dataclasses.dataclass
@@ -128,7 +125,7 @@ class _Encoder:
   window: int
   document_mask: bool
   in_words: bool
-  # The fields of `packing.Notes` and `packing.Reading`
+  # The fields of `packing.Notes`
   counts: Any = dataclasses.field(default_factory=collections.Counter)
   ends: set[int | None] = dataclasses.field(default_factory=set)
   lost: Any = dataclasses.field(default_factory=collections.Counter)

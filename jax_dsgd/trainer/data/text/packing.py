@@ -24,7 +24,12 @@ class Notes(NamedTuple):
     longest: the tokens of the longest one.
     unended: the chats with a turn that no special token ends.
     other_roles: the chats with a role that is not a usual one.
+    missing: the chats with a message whose content is null.
+    lost: how many chats the template has left something out of, by its kind.
     ends: the ids that end documents, or turns of the assistant.
+    oldest_reader: the first version of the reader that gives these tokens.
+    columns: a remark on the columns that were taken.
+    first: the beginning of the first record, with its targets marked.
   """
 
   records: int = 0
@@ -33,23 +38,10 @@ class Notes(NamedTuple):
   longest: int = 0
   unended: int = 0
   other_roles: int = 0
-  ends: tuple[int, ...] = ()
-
-
-class Reading(NamedTuple):
-  """How the records of a source were understood.
-
-  Attributes:
-    oldest_reader: the first version of the reader that gives these tokens.
-    missing: the chats with a message whose content is null.
-    lost: how many chats the template has left something out of, by its kind.
-    columns: a remark on the columns that were taken.
-    first: the beginning of the first record, with its targets marked.
-  """
-
-  oldest_reader: int = 1
   missing: int = 0
   lost: tuple[tuple[str, int], ...] = ()
+  ends: tuple[int, ...] = ()
+  oldest_reader: int = 1
   columns: str = ''
   first: str = ''
 
@@ -113,9 +105,7 @@ def marked(ids: Sequence[int], decode: Callable[[Iterable[int]], str]) -> str:
   return ''.join(parts[:_PARTS]) + ' …' * (len(parts) > _PARTS)
 
 
-def remarks(
-  found: Sequence[Notes], length: int, readings: Sequence[Reading] = ()
-) -> Iterator[str]:
+def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
   """Yields what a user must know about the records of some sources."""
   records, skipped, cut, _, unended, other_roles = map(
     sum, [*zip(*found, strict=True)][:6]
@@ -128,14 +118,14 @@ def remarks(
     )
   if skipped:
     yield f'{skipped:,} of {records:,} records have no target, and are skipped'
-  yield from [x.columns for x in readings if x.columns][:1]
+  yield from [x.columns for x in found if x.columns][:1]
   lost = sum(
-    (collections.Counter(dict(x.lost)) for x in readings), collections.Counter()
+    (collections.Counter(dict(x.lost)) for x in found), collections.Counter()
   )
   for kind, count in lost.items():
     effect = '; turns with a call are no targets' * (kind == 'tool calls')
     yield f'the chat template drops {kind} in {count:,} of {records:,} records{effect}'
-  if missing := sum(x.missing for x in readings):
+  if missing := sum(x.missing for x in found):
     yield f'{missing:,} chats have a message whose content is null; it is no target'
   if other_roles:
     yield (

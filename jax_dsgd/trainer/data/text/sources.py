@@ -151,9 +151,7 @@ def tokens(
         'with their `tokenizer`'
       )
     if 0 < encoded.notes.skipped == encoded.notes.records:
-      lost = ''.join(
-        f'; the template drops {x}' for x, _ in encoded.reading.lost
-      )
+      lost = ''.join(f'; the template drops {x}' for x, _ in encoded.notes.lost)
       raise ValueError(
         f"{entry.name} must have a target: a completion, or a message of the role 'assistant'"
         f'{lost}'

@@ -30,7 +30,6 @@ class Shard(NamedTuple):
     size: the number of tokens.
     digest: identifies the content of the file.
     notes: what encoding has found.
-    reading: how the records were understood.
   """
 
   file: pathlib.Path
@@ -39,7 +38,6 @@ class Shard(NamedTuple):
   size: int
   digest: str
   notes: packing.Notes = packing.Notes()
-  reading: packing.Reading = packing.Reading()
 
   @property
   def has_mask(self) -> bool:
