@@ -6,7 +6,7 @@ import json
 import os
 import pathlib
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from jax_dsgd._internal import paths
@@ -115,18 +115,6 @@ class Tokenizer:
   def decode(self, ids: Iterable[int]) -> str:
     """Returns the text of ids, with special tokens."""
     return self._backend.decode(list(map(int, ids)), skip_special_tokens=False)
-
-  def pieces(self, blocks: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """Cuts a text between words, into pieces that can be encoded independently.
-
-    Yields:
-      A piece and how many of its first ids to skip. The remaining ids of all
-      pieces are those of the whole text.
-    """
-    found = cuts.pieces(
-      self.encode_batch, blocks, self.boundary, in_words=False
-    )
-    return ((piece.text, piece.skip) for piece in found)
 
   def save(self, folder: paths.PathLike) -> None:
     """Writes the files that `transformers.AutoTokenizer` loads."""

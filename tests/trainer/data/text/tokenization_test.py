@@ -59,6 +59,11 @@ def backend(definition):
   return whole.compile() if hasattr(whole, 'compile') else whole
 
 
+def pieces(tokenizer, blocks):
+  encode = tokenizer.encode_batch
+  return list(cuts.pieces(encode, blocks, tokenizer.boundary, in_words=False))
+
+
 def check_pieces(source, definition, words, eos, monkeypatch):
   monkeypatch.setattr(documents, 'BLOCK', 701)
   text = drawn(words, 30000)
@@ -68,7 +73,7 @@ def check_pieces(source, definition, words, eos, monkeypatch):
   assert samples.tokens(corpus) == [*whole.encode(text).ids, eos]
   assert corpus.tokenizer.encode('a') == whole.encode('a').ids
   blocks = (text[i : i + 701] for i in range(0, len(text), 701))
-  assert max(len(x) for x, _ in corpus.tokenizer.pieces(blocks)) < 3000
+  assert max(len(x.text) for x in pieces(corpus.tokenizer, blocks)) < 3000
 
 
 def test_pieces_give_the_ids_of_the_whole(monkeypatch):
@@ -203,7 +208,7 @@ def test_bytes():
   tokenizer = tokenization.load('bytes')
   assert tokenizer.encode(text) == list(text.encode())
   assert tokenizer.decode(text.encode()) == text
-  assert len(list(tokenizer.pieces(['ACGT' * 500] * 5))) == 5
+  assert len(pieces(tokenizer, ['ACGT' * 500] * 5)) == 5
 
 
 def test_characters():
