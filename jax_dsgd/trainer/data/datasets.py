@@ -187,8 +187,8 @@ def shakespeare(
 
   # The first windows of each role are for training, the last ones for testing.
   # each [2, windows, length]
-  cut = _overlapping_windows if next_only else _windows
-  windows = [cut(texts[role], length) for role in chosen]
+  stride = 1 if next_only else length
+  windows = [_windows(texts[role], length, stride) for role in chosen]
   counts = [pair.shape[1] for pair in windows]
   # The small number is for products such as 0.29 * 100, which is 28.99...
   train_counts = [n - math.floor(test_fraction * n + 1e-9) for n in counts]
@@ -316,23 +316,16 @@ def _read_roles() -> tuple[list[str], list[np.ndarray], int]:
   return names, [token_of[text] for text in texts], symbols.size
 
 
-def _windows(tokens: np.ndarray, length: int) -> np.ndarray:
-  """Cuts a text into inputs and next tokens [2, windows, length]; the inputs do not overlap."""
-  count = (tokens.size - 1) // length
-  tokens = tokens[: count * length + 1]
-  return np.stack([tokens[:-1], tokens[1:]]).reshape(2, count, length)
+def _windows(tokens: np.ndarray, length: int, stride: int) -> np.ndarray:
+  """Cuts a text into inputs and next tokens [2, windows, length], one every `stride` tokens."""
+  windows = np.lib.stride_tricks.sliding_window_view(tokens, length)
+  return np.stack([windows[:-1:stride], windows[1::stride]])
 
 
 def _numbered(tokens: np.ndarray) -> np.ndarray:
   """Returns windows with their numbers before the tokens."""
   numbers = np.arange(len(tokens), dtype=tokens.dtype)
   return np.concatenate([numbers[:, None], tokens], axis=1)
-
-
-def _overlapping_windows(tokens: np.ndarray, length: int) -> np.ndarray:
-  """Returns the same for windows that begin at every character."""
-  windows = np.lib.stride_tricks.sliding_window_view(tokens, length)
-  return np.stack([windows[:-1], windows[1:]])
 
 
 def _fashion_files(directory: str) -> list[pathlib.Path]:

@@ -80,7 +80,14 @@ def from_feed(dataset: datasets.Dataset, feed: feeds.Feed) -> Stream:
       rows = np.unique(order)
       order = np.searchsorted(rows, order)
     indices = jnp.asarray(order)
-    return _gather(dataset, lambda step, worker: indices[step, worker], rows)
+    inputs = jnp.asarray(dataset.inputs[rows])
+    targets = jnp.asarray(dataset.targets[rows])
+
+    def batch_at(step, worker):
+      chosen = indices[step, worker]
+      return inputs[chosen], targets[chosen]
+
+    return batch_at
 
   return Stream(read=read, on_device=on_device)
 
@@ -127,19 +134,3 @@ def key_at(seed: int, step: jax.Array, worker: jax.Array) -> jax.Array:
   return jax.random.fold_in(
     jax.random.fold_in(jax.random.key(seed), worker), step
   )
-
-
-def _gather(
-  dataset: datasets.Dataset,
-  indices_at: Callable[..., jax.Array],
-  rows: slice | np.ndarray,
-) -> BatchAt:
-  """Puts training examples on the device, and returns the function that gathers batches."""
-  inputs = jnp.asarray(dataset.inputs[rows])
-  targets = jnp.asarray(dataset.targets[rows])
-
-  def batch_at(step, worker):
-    indices = indices_at(step, worker)
-    return inputs[indices], targets[indices]
-
-  return batch_at
