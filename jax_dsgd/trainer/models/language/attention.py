@@ -21,28 +21,25 @@ _BLOCK = 512  # queries and keys in one step of the splash kernel
 _QUERIES = 128  # whose scores `max_logits` holds at a time
 
 
-def plain(query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
-  """Returns causal attention by XLA's own operations, which hold all T x T scores."""
-  return _by_xla(query, key, value)
-
-
-def within_documents(
-  query: jax.Array, key: jax.Array, value: jax.Array, starts: jax.Array
+def plain(
+  query: jax.Array,
+  key: jax.Array,
+  value: jax.Array,
+  starts: jax.Array | None = None,
 ) -> jax.Array:
-  """Like `plain`, where each position sees no key before its entry of `starts` [B, T]."""
-  keys = jnp.arange(starts.shape[1])[None, None, None]
-  mask = keys >= starts[:, None, :, None]
-  return _by_xla(query, key, value, mask=mask)
+  """Returns causal attention by XLA's own operations, which hold all T x T scores.
 
-
-def _by_xla(
-  query: jax.Array, key: jax.Array, value: jax.Array, **options: jax.Array
-) -> jax.Array:
+  With `starts` [B, T], each position sees no key before the start of its document.
+  """
+  mask = None
+  if starts is not None:
+    keys = jnp.arange(starts.shape[1])[None, None, None]
+    mask = keys >= starts[:, None, :, None]
   arguments = query, key, value
   if query.dtype == jnp.bfloat16 and devices.lacks_bfloat16(_mesh(query)):
     # JAX would ask for a product that such a GPU does not have.
     arguments = [x.astype(jnp.float32) for x in arguments]
-  attended = jax.nn.dot_product_attention(*arguments, is_causal=True, **options)
+  attended = jax.nn.dot_product_attention(*arguments, mask=mask, is_causal=True)
   return attended.astype(query.dtype)
 
 
@@ -62,7 +59,7 @@ def max_logits(
   """Returns each position's largest logit q k / sqrt(D), over heads and causal keys.
 
   The result is float32, [B, T]. Memory grows with T, and not with T x T.
-  `starts` is that of `within_documents`.
+  `starts` is that of `plain`.
   """
   batch, length, _, width = query.shape
   grouped = query.reshape(batch, length, key.shape[2], -1, width)

@@ -208,14 +208,11 @@ class _Block(nnx.Module):
   def _attend(self, x: jax.Array, starts: jax.Array | None) -> jax.Array:
     batch, length, _ = x.shape
     query, key, value = self._project(x)
-    attend = (
-      attention.fused if self.options.fused_attention else attention.plain
-    )
-    if starts is not None:
-      attend = functools.partial(attention.within_documents, starts=starts)
-    return self.attention_out(
-      attend(query, key, value).reshape(batch, length, -1)
-    )
+    if self.options.fused_attention and starts is None:
+      attended = attention.fused(query, key, value)
+    else:
+      attended = attention.plain(query, key, value, starts)
+    return self.attention_out(attended.reshape(batch, length, -1))
 
   def _mlp(self, x: jax.Array) -> jax.Array:
     if self.arch.is_llama:
