@@ -94,7 +94,7 @@ def test_a_wrong_json_file_gets_one_line(tmp_path, text, message):
   with pytest.raises(trainer.ConfigError, match=f'config.json: .*{message}'):
     trainer.load_config(file)
   with pytest.raises(ValueError, match=f'config.json .*{message}'):
-    config_json.read(str(tmp_path))
+    config_json.resolve(str(tmp_path))
 
 
 def test_the_deepest_json_file_loads(tmp_path):

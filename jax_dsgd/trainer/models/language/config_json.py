@@ -101,16 +101,14 @@ def resolve(name: str, revision: str = '') -> Source:
   )
 
 
-def read(source: str | Source) -> tuple[Architecture, dict[str, Any]]:
-  """Returns the architecture of a pretrained model, and its config.json.
+def read(source: Source) -> Architecture:
+  """Returns the architecture of a pretrained model.
 
   Raises:
     ValueError: an architecture or a setting that the decoder does not implement.
-    OSError: the model cannot be found.
   """
-  source = source if isinstance(source, Source) else resolve(source)
   try:
-    return _architecture(source.config), source.config
+    return _architecture(source.config)
   except ValueError as error:
     raise ValueError(
       f'unsupported config.json of {source.name!r}: {error}'
@@ -180,24 +178,17 @@ def describe(arch: Architecture, eos: int | None) -> dict[str, Any]:
   }
 
 
-def write(config: dict[str, Any], folder: pathlib.Path) -> None:
-  """Writes the config.json of float32 weights."""
-  # transformers would round the weights to the dtype of the pretrained model.
-  config = config | {
-    'architectures': [_CLASSES[config['model_type']]],
-    'dtype': 'float32',
-    'torch_dtype': 'float32',
-  }
-  save(config, folder / 'config.json')
-
-
-def write_stopping_at(
-  ends: Sequence[int], source: Source, folder: pathlib.Path
-) -> None:
+def write(ends: Sequence[int], source: Source, folder: pathlib.Path) -> None:
   """Writes config.json and generation_config.json of a model that also stops at `ends`."""
   ids = list(dict.fromkeys([*ends, *source.ends]))
   stop = {'eos_token_id': ids if ids[1:] else next(iter(ids), None)}
-  write(source.config | stop, folder)
+  # transformers would round the weights to the dtype of the pretrained model.
+  config = source.config | {
+    'architectures': [_CLASSES[source.config['model_type']]],
+    'dtype': 'float32',
+    'torch_dtype': 'float32',
+  }
+  save(config | stop, folder / 'config.json')
   # Without the file, transformers takes these settings from config.json.
   if source.generation:
     save(source.generation | stop, folder / _GENERATION)

@@ -180,7 +180,7 @@ def _architecture(
   name: str, source: config_json.Source, fields: dict[str, Any]
 ) -> Architecture:
   """Reads a config.json, which must agree with the constructor and its arguments."""
-  arch, _ = config_json.read(source)
+  arch = config_json.read(source)
   if name not in ('pretrained', arch.family):
     raise ValueError(
       f"{source.name!r} is a {arch.family} model; use {arch.family!r} or 'pretrained'"
@@ -241,7 +241,7 @@ def _export(
     lora_scale=options.lora_scale,
     lora_tokens=options.lora_tokens,
   )
-  config_json.write_stopping_at(ends, source, folder)
+  config_json.write(ends, source, folder)
 
 
 def _require_fit(arch: Architecture, vocabulary: int, length: int) -> None:

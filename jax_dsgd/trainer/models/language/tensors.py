@@ -186,7 +186,7 @@ def _files(source: str, commit: str) -> Iterator[pathlib.Path]:
       return
   except ConnectionError:
     # The shards may be cached without a record that this file does not exist.
-    if not _is_available(source, _INDEX, commit):
+    if not _has_index(source, commit):
       raise
   index = hub.file(source, _INDEX, commit)
   if index is None:
@@ -202,9 +202,9 @@ def _files(source: str, commit: str) -> Iterator[pathlib.Path]:
     yield path
 
 
-def _is_available(source: str, name: str, commit: str) -> bool:
+def _has_index(source: str, commit: str) -> bool:
   try:
-    return hub.file(source, name, commit) is not None
+    return hub.file(source, _INDEX, commit) is not None
   except ConnectionError:
     return False
 

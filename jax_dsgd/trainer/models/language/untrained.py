@@ -14,7 +14,7 @@ def ends(source: config_json.Source) -> list[int]:
   """Returns those of `source.ends` whose rows of the output layer look untrained."""
   if not source.ends:
     return []
-  arch, _ = config_json.read(source)
+  arch = config_json.read(source)
   table = tensors.output_rows(source.name, source.commit, arch)
   return among(table, [x for x in source.ends if 0 <= x < len(table)])
 
