@@ -11,7 +11,7 @@ import optax
 from jax_dsgd import runtime, servers, transforms
 from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import names, optimizers, tasks
+from jax_dsgd.trainer.assembly import fields, names, optimizers, tasks
 from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.data.text import corpora
 from jax_dsgd.trainer.tasks.task import Task
@@ -40,12 +40,12 @@ def of(
   context: Mapping[str, Any],
   workers: runtime.Workers,
   task: Task,
-  specs: PyTree,
   *,
-  clips: bool,
+  clips: bool = True,
 ) -> Method:
   """Builds `config.algorithm`. Without `clips`, the caller clips each worker's gradient."""
   spec = dict(settings['algorithm'])
+  specs = specs_of(settings, workers, task)
   is_data_parallel = spec['name'] == 'data_parallel'
   clip = _clip(settings, task, workers.axis_name)
   context = {**context, **tasks.decay_mask(settings, task)}
@@ -94,7 +94,27 @@ def of(
     tx = wrap(tx)
   if settings['skip_nonfinite']:
     tx = transforms.skip_nonfinite(tx, axis_name=workers.axis_name)
+
+  if server is not None:
+    fields.check_server(settings)
+    if jax.eval_shape(task.init_stats):
+      raise errors.ConfigError(
+        f'config.model must have no batch normalization with the parameter server {spec["name"]}: '
+        'use layer normalization, or another algorithm'
+      )
   return Method(optax.with_extra_args_support(tx), server, point)
+
+
+def specs_of(
+  settings: Mapping[str, Any], workers: runtime.Workers, task: Task
+) -> PyTree:
+  """Returns how each worker shards its model; None if it does not."""
+  if settings['shards'] == 1 or workers.mesh is None:
+    return None
+  if task.plan is not None:
+    return task.plan.specs[0]
+  shapes = jax.eval_shape(task.init, jax.random.key(0))
+  return runtime.fsdp_specs(shapes, workers.mesh, 'model')
 
 
 def _clip(
