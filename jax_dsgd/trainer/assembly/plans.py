@@ -21,21 +21,15 @@ class Step(NamedTuple):
     nbytes: of the trained parameters.
     blocks: equal parts of the model, one after another.
     batch_size: examples.
-    model: the sizes of its parts; None if it has nothing but the blocks.
+    parts: the sizes of the model's parts.
     obstacle: why pipelines cannot train the config; None if they can.
   """
 
   nbytes: int
   blocks: int
   batch_size: int
-  model: sizes.Sizes | None = None
-  obstacle: str | None = None
-
-  @property
-  def parts(self) -> sizes.Sizes:
-    """The sizes of the model's parts."""
-    block_bytes = self.nbytes / self.blocks
-    return self.model or sizes.Sizes(planning.Layers(self.blocks), block_bytes)
+  parts: sizes.Sizes
+  obstacle: str | None
 
   def memory(self, blocks: range | None = None) -> float:
     """Returns the bytes of a machine with some or all blocks, without activations."""
@@ -121,7 +115,7 @@ def cut(
       f'and only {", ".join(pipelines.CUT_MODELS)} with several blocks can be cut'
     )
   parts = step.parts
-  share = cluster.size / micro_batches * parts.block_share
+  share = cluster.size / micro_batches * parts.work
   laws = tuple(law.slowed(share) for law in cluster.laws)
   with errors.config_errors('--cluster'):
     return planning.plan_pipelines(

@@ -25,18 +25,13 @@ class Sizes(NamedTuple):
     block_bytes: of the parameters of a block.
     example_bytes: of the activation between two blocks, per example.
     work: a block's compute time in a pipeline, divided by the whole model's in
-      plain training; None if the model has nothing but the blocks.
+      plain training.
   """
 
   layers: planning.Layers
   block_bytes: float
   example_bytes: float = 0.0
-  work: float | None = None
-
-  @property
-  def block_share(self) -> float:
-    """`work`, or its default."""
-    return self.work or 1 / self.layers.layers
+  work: float = 1.0
 
   def memory(self, blocks: range) -> float:
     """Returns the bytes of a stage's parameters, gradients and moments."""
