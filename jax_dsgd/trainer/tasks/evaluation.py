@@ -30,8 +30,7 @@ __all__ = (
 )
 
 _CALL_BYTES = 16 << 20  # of test examples in one compiled call
-# Examples of the training set, and of the test set, that `on_samples` measures
-_MEASURED = 512
+_SAMPLED = 512  # training examples that `sampled_loss` measures
 
 
 class Evaluation(NamedTuple):
@@ -221,29 +220,23 @@ def sums_function(
   return batch_sums
 
 
-def on_samples(
-  task: Task, seed: int, batch_size: int = _MEASURED
-) -> Callable[[PyTree], dict[str, jax.Array]]:
-  """Returns a function of parameters that measures them on random examples, always the same."""
+def sampled_loss(
+  task: Task, seed: int, batch_size: int
+) -> Callable[[PyTree], jax.Array]:
+  """Returns the loss of parameters on random training examples, always the same."""
+  inputs, targets = task.data.inputs, task.data.targets
   rng = np.random.default_rng(seed)
+  chosen = np.sort(rng.permutation(len(inputs))[:_SAMPLED])
+  size = min(batch_size, len(chosen))
+  cut = batches.evaluation_batches(inputs[chosen], targets[chosen], size)
+  examples = jax.tree.map(lambda *x: jnp.asarray(np.stack(x)), *cut)
 
-  def sample(inputs, targets):
-    chosen = np.sort(rng.permutation(len(inputs))[:_MEASURED])
-    size = min(batch_size, len(chosen))
-    cut = batches.evaluation_batches(inputs[chosen], targets[chosen], size)
-    return jax.tree.map(lambda *x: jnp.asarray(np.stack(x)), *cut)
+  @jax.jit
+  def loss(params):
+    sums = jax.lax.map(lambda x: task.evaluate(params, x, {}), examples)
+    return task.measures(total(sums))['test_loss']
 
-  train = sample(task.data.inputs, task.data.targets)
-  test = sample(task.data.test_inputs, task.data.test_targets)
-
-  def measure(params):
-    def of(examples):
-      sums = jax.lax.map(lambda x: task.evaluate(params, x, {}), examples)
-      return task.measures(total(sums))
-
-    return {'loss': of(train)['test_loss'], **of(test)}
-
-  return measure
+  return loss
 
 
 def on_test_set(
