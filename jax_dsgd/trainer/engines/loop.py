@@ -41,9 +41,7 @@ class Engine(abc.ABC):
     self.experiment = experiment
     config = experiment.config
     # IID shards drift only once they are memorized, which a dual variable would not improve.
-    is_iid = (config.get('split') or {}).get(
-      'name'
-    ) == 'iid' and not config.get('site_data')
+    is_iid = config['split']['name'] == 'iid' and not config['site_data']
     self.monitor = diagnostics.Monitor(['skew', 'odd'] if is_iid else [])
 
   @property

@@ -26,10 +26,6 @@ from jax_dsgd.trainer.tasks import sampling, traces
 _RESUME = 'the same command resumes from the last checkpoint'
 
 
-class LostError(errors.TransientError):
-  """A process cannot be brought back: one line that names it, and what to do."""
-
-
 @contextlib.contextmanager
 def in_one_line() -> Iterator[None]:
   """Turns the errors of `actors` into those of a config."""
@@ -37,7 +33,7 @@ def in_one_line() -> Iterator[None]:
     with errors.config_errors():
       yield
   except actors.LostError as error:
-    raise LostError(f'{error}; {_RESUME}') from error
+    raise errors.TransientError(f'{error}; {_RESUME}') from error
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jax_dsgd import actors, checkpoint, runtime
-from jax_dsgd._internal import intervals, policy_required
+from jax_dsgd._internal import intervals, leaves, policy_required
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.trainer import ownership
 from jax_dsgd.trainer.assembly import build, schedules
@@ -63,16 +63,8 @@ class Engine(loop.Engine):
   ) -> None:
     experiment = self.experiment
     whole_state = experiment.config['whole_state']
-    state = jax.eval_shape(
-      lambda x: experiment.workers.init(
-        experiment.tx, experiment.workers.replicate(x)
-      ),
-      experiment.shapes,
-    )
-    if iterates.needs_state(
-      state
-    ):  # The model to export is in each site's own state.
-      whole_state = True
+    if iterates.needs_state(spmd.row_shapes(experiment)['state']):
+      whole_state = True  # The model to export is in each site's own state.
     own: Any = self._sites.learner
     record = inputs.read(writer.workdir)
     own.admit(record.get('sites', {}))
@@ -176,8 +168,7 @@ def check(experiment: build.Experiment, workdir: workdirs.Workdir) -> str:
     sites.replay(checkpoints)
     rows = {'params': sites.finish()['params']}
     readers = checkpoints.readers()
-    for path, x in jax.tree.leaves_with_path(rows):
-      name = jax.tree_util.keystr(path, simple=True, separator='/')
+    for name, x in leaves.by_name(rows).items():
       if difference := np.abs(x - readers[name]()).max(initial=0):
         raise ValueError(
           f'the replay must give the parameters of the run, got a difference of {difference}'
