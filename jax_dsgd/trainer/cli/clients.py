@@ -116,13 +116,10 @@ def describe(workdir: str) -> dict[str, str]:
     errors.ConfigError: a folder without a finished run, or targets that are not
       one label per example.
   """
-  config = loading.read(
-    loading.load(os.path.join(workdir, metrics.CONFIG)), None
-  )
+  config = loading.load_config(os.path.join(workdir, metrics.CONFIG))
   settings = config.to_dict()
-  clients = settings.get('clients') or settings['workers']
-  task = tasks.task(settings, clients=clients)
-  parts = tasks.construct(settings, 'split', dataset=task.data, workers=clients)
+  task = tasks.task(settings, clients=settings['clients'])
+  parts = tasks.construct(settings, 'split', dataset=task.data)
   with errors.config_errors(workdir):
     labels = splits.labels_of('clients', task.data, task.data.targets)
 

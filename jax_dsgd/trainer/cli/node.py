@@ -29,11 +29,6 @@ FLAGS = services.FLAGS
 _WRONG_FLAG = 2  # the exit status of `ray start`, after which no restart helps
 
 
-def service(words: Sequence[str]) -> str:
-  """Returns a systemd unit that runs this command with some flags of `ray start`."""
-  return services.unit('Ray node for jax-dsgd', ['node', *words], _WRONG_FLAG)
-
-
 def supervise(words: Sequence[str]) -> int:
   """Starts one node after the other until a signal comes; returns the exit status."""
   try:
@@ -55,7 +50,7 @@ def main() -> None:
   if not {'--head', '--address'} & {x.partition('=')[0] for x in words}:
     sys.exit('error: node needs --head, or the --address=HOST:PORT of the head')
   if is_service:
-    print(service(words))
+    print(services.unit('Ray node for jax-dsgd', ['node', *words], _WRONG_FLAG))
   elif importlib.util.find_spec('ray') is None:
     sys.exit("error: ray is not installed: pip install 'jax-dsgd[async]'")
   else:
