@@ -16,7 +16,6 @@ _MODULES = {
   ),
   'lm': ('grain', 'huggingface_hub', 'pyarrow', 'safetensors', 'tokenizers'),
   'wandb': ('wandb',),
-  'async': ('ray',),
   'tpu': ('libtpu',),
 }
 # By the plugin of an accelerator, the extra of JAX that keeps the two versions together

@@ -47,8 +47,6 @@ def devices(topology: str, slices: int) -> list[Any]:
       return gpus.devices(gpus.GPUS[kind], int(count), slices)
     return _tpus(topology, slices)
   except (RuntimeError, ValueError) as error:
-    if isinstance(error, errors.ConfigError):
-      raise
     need = (
       "needs JAX's CUDA plugin (the extra cuda)"
       if is_gpu

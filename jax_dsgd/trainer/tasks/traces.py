@@ -114,23 +114,12 @@ def follow(
   return feed._replace(control=control, examples=examples)
 
 
-def seconds_at(trace: Trace, step: int, *, local_steps: int) -> float:
-  """Returns the simulated seconds after a step of the run: a push, or the end of its round.
-
-  >>> trace = simulation.simulate_rounds(clusters.uniform(2), simulation.bulk(), rounds=2)
-  >>> [seconds_at(trace, step, local_steps=2) for step in (1, 2, 3)]
-  [1.0, 1.0, 2.0]
-  """
-  if isinstance(trace, simulation.EventTrace):
-    return float(trace.seconds[trace.pushes][step - 1])
-  return float(trace.seconds[-(-step // local_steps) - 1])
-
-
 def measures_at(
   trace: Trace, step: int, *, local_steps: int
 ) -> dict[str, float]:
   """Returns the simulated seconds after a step, and the share of useful time until then.
 
+  A step is over with its push, or at the end of its round.
   Of all workers' time, `useful_time` is the share in which they did work that was
   used. The rest is waiting, messages, failures, and work that was canceled.
 
@@ -138,12 +127,15 @@ def measures_at(
   >>> trace = simulation.simulate_rounds(cluster, simulation.bulk(), rounds=2)
   >>> measures_at(trace, 2, local_steps=1)
   {'simulated_seconds': 8.0, 'useful_time': 0.625}
+  >>> [measures_at(trace, x, local_steps=2)['simulated_seconds'] for x in (1, 2, 3)]
+  [4.0, 4.0, 8.0]
   """
-  end = seconds_at(trace, step, local_steps=local_steps)
   if isinstance(trace, simulation.EventTrace):
+    end = float(trace.seconds[trace.pushes][step - 1])
     used = trace.pushes & (trace.seconds <= end)
     spent = trace.seconds - trace.started
   else:
+    end = float(trace.seconds[-(-step // local_steps) - 1])
     used = trace.active & (trace.seconds <= end)[:, None]
     spent = trace.finished - trace.started
   return {
