@@ -50,7 +50,7 @@ def devices(topology: str, slices: int) -> list[Any]:
     need = (
       "needs JAX's CUDA plugin (the extra cuda)"
       if is_gpu
-      else f'must be one that libtpu knows (the extra aot), {_OR_GPUS}'
+      else f'must be one that libtpu knows (the extra tpu), {_OR_GPUS}'
     )
     raise errors.ConfigError(
       f'--topology={topology} {need}: {error}'

@@ -162,7 +162,7 @@ def warn_of_excess(lowered: Any, workers: runtime.Workers) -> None:
     advice = ''
     if workers.inner_axes:
       advice = (
-        '; the devices of a worker each send what they all hold: use one of the six methods '
+        '; the devices of a worker each send what they all hold: use one of the five methods '
         'that compress updates, quantized_all_reduce, or config.per_shard without config.sharding'
       )
     warnings.warn(
