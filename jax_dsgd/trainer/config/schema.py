@@ -124,7 +124,7 @@ _OPTIONAL = {
   'keep_checkpoints': Field(
     kinds.COUNT,
     None,
-    'How many of the newest checkpoints are kept: 2, or on a resume as many as before.',
+    'How many of the newest checkpoints are kept. `None` means 2, or on a resume the stored value.',
     may_change=True,
   ),
   'keep_every': Field(

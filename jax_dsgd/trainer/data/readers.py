@@ -150,7 +150,7 @@ def libsvm(
     regression: whether labels are values, also if all are whole numbers; see `from_arrays`.
     test_fraction: the fraction of examples that is held out without `test_path`.
     seed: the seed of their choice.
-    version: set by the trainer, so that a stored run reads its files as before.
+    version: set by the trainer, so that a stored run keeps the reader that it began with.
 
   Raises:
     ValueError: a file that is damaged or too large; the message names the line.

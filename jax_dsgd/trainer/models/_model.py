@@ -70,7 +70,7 @@ class Model(NamedTuple):
     masks_documents: whether it takes `~id` for the first token of a document, and
       keeps attention inside each.
     definition: what determines its function beside the parameters, as JSON values.
-      Weights that were trained under another are refused.
+      Initial weights that were trained under another get a warning.
     export_adapter: like `export`, for its adapters alone; None without any.
     narrow: patterns of the leaves that are expected to fit bfloat16, and that it also
       takes in that dtype. If frozen, they are held so, unless a loaded value would change.

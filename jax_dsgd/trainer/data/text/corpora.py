@@ -170,7 +170,7 @@ def text(
     vocabulary: the vocabulary size; 0 for that of the tokenizer or token files.
     document_mask: whether attention stays inside each document or record.
     revision: the branch, tag or commit of a tokenizer on the Hub.
-    version: set by the trainer, so that a stored run reads its files as before.
+    version: set by the trainer, so that a stored run keeps the reader that it began with.
 
   Raises:
     ValueError: a file that is damaged or too short, or ids outside the vocabulary.
