@@ -43,6 +43,10 @@ class Field(NamedTuple):
   engines: tuple[str, ...] = ENGINES
 
 
+def _check_bool(where: str, value: Any) -> None:
+  checks.instance(where, value, bool, 'True or False')
+
+
 def check_each(where: str, values: Any, kind: Type, workers: int) -> None:
   """Raises `ValueError` unless there is one value of a kind per worker."""
   if not hasattr(values, '__len__') or len(values) != workers:
@@ -59,6 +63,10 @@ def check_object(where: str, value: Any) -> None:
     raise ValueError(
       f"{where} must be {{'name': ..., argument: value}}, got {value!r}"
     )
+
+
+def _check_text(where: str, value: Any) -> None:
+  checks.instance(where, value, str, 'a string')
 
 
 def patterns(value: Any) -> tuple[str, ...]:
@@ -88,9 +96,7 @@ def _check_resources(where: str, value: Any) -> None:
 
 
 OBJECT = Type('object', check_object)
-BOOL = Type(
-  'bool', functools.partial(checks.instance, kind=bool, example='True or False')
-)
+BOOL = Type('bool', _check_bool)
 COUNT = Type('int >= 1', checks.integer)
 NATURAL = Type('int >= 0', functools.partial(checks.integer, at_least=0))
 FRACTION = Type(
@@ -104,8 +110,6 @@ RUNTIME = Type(
   ),
 )
 PATTERNS = Type('patterns', _check_patterns)
-TEXT = Type(
-  'str', functools.partial(checks.instance, kind=str, example='a string')
-)
+TEXT = Type('str', _check_text)
 WINDOW = Type('(start, stop)', _check_window)
 RESOURCES = Type('dict or list', _check_resources)

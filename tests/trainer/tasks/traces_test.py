@@ -47,7 +47,8 @@ def test_seconds_are_those_of_the_end_of_a_round():
     clusters.uniform(2), simulation.bulk().with_steps(3), rounds=2
   )
   seconds = [
-    traces.seconds_at(trace, step, local_steps=3) for step in (1, 3, 4, 6)
+    traces.measures_at(trace, step, local_steps=3)['simulated_seconds']
+    for step in (1, 3, 4, 6)
   ]
   assert seconds == [3, 3, 6, 6]
 
