@@ -47,12 +47,10 @@ def devices(topology: str, slices: int) -> list[Any]:
       return gpus.devices(gpus.GPUS[kind], int(count), slices)
     return _tpus(topology, slices)
   except (RuntimeError, ValueError) as error:
-    if isinstance(error, errors.ConfigError):
-      raise
     need = (
       "needs JAX's CUDA plugin (the extra cuda)"
       if is_gpu
-      else f'must be one that libtpu knows (the extra aot), {_OR_GPUS}'
+      else f'must be one that libtpu knows (the extra tpu), {_OR_GPUS}'
     )
     raise errors.ConfigError(
       f'--topology={topology} {need}: {error}'
