@@ -122,13 +122,20 @@ def parts(tree: PyTree, axes: Mapping[str, int]) -> list[Part]:
 
 
 def by_size(model: Sequence[Part], count: int) -> dict[str, int]:
-  """Returns the fragment of each part by name, so that all are of nearly equal size."""
-  groups = leaves.parts_by_size([part.shape for part in model], count)
-  return {
-    model[int(index)].name: fragment
-    for fragment, indices in enumerate(groups)
-    for index in indices
-  }
+  """Returns the fragment of each part by name, so that all are of nearly equal size.
+
+  The largest part comes first, and each goes to the fragment that is smallest so far.
+
+  >>> by_size(parts({'a': jnp.ones(1), 'b': jnp.ones(3), 'c': jnp.ones(2)}, {}), 2)
+  {'b': 0, 'c': 1, 'a': 1}
+  """
+  totals = [0] * count
+  fragments = {}
+  for part in sorted(model, key=lambda part: -part.shape.size):
+    smallest = totals.index(min(totals))
+    totals[smallest] += part.shape.size
+    fragments[part.name] = smallest
+  return fragments
 
 
 def unstack(tree: PyTree, axes: Mapping[str, int]) -> dict[str, jax.Array]:

@@ -149,7 +149,7 @@ def with_values(tree: PyTree, values: PyTree) -> PyTree:
 def step_if(
   condition: jax.Array | bool, updates: PyTree, state: PyTree, old_state: PyTree
 ) -> tuple[PyTree, PyTree]:
-  """Like `leaves.step_if`, also for sparse updates."""
+  """Returns the result of a transform's step; without the step, zeros and the old state."""
 
   def cancel_average(x):
     if not is_sparse(x) or x.average is None or x.average.is_due is False:
@@ -157,7 +157,7 @@ def step_if(
     average = x.average._replace(is_due=x.average.is_due & condition)
     return dataclasses.replace(x, average=average)
 
-  values, state = leaves.step_if(
-    condition, values_of(updates), state, old_state
-  )
+  values = values_of(updates)
+  zeros = jax.tree.map(jnp.zeros_like, values)
+  values, state = leaves.select(condition, (values, state), (zeros, old_state))
   return with_values(jax.tree.map(cancel_average, updates), values), state
