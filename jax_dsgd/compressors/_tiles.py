@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.compressors._bits import Join
 
 ROWS = 32  # of a group
@@ -224,10 +226,15 @@ def _halve_large(x: jax.Array, join: Join, axes: tuple[int, ...]) -> jax.Array:
   return x
 
 
-def store_on_cpu(x: jax.Array) -> jax.Array:
-  """Returns x from a condition, since XLA for CPU fuses across barriers."""
+def store_on_cpu(tree: PyTree) -> PyTree:
+  """Returns a tree from a condition, which XLA does not compute twice.
+
+  XLA for CPU drops optimization barriers before it fuses. It then rounds the
+  numbers before a quantizer differently for each use of the payload, so that in
+  one of some 500,000 entries the sender remembers another level than it sent.
+  """
   is_true = jax.lax.optimization_barrier(jnp.array(True))
-  return jax.lax.cond(is_true, lambda x: x, jnp.zeros_like, x)
+  return jax.lax.cond(is_true, lambda x: x, optax.tree.zeros_like, tree)
 
 
 def expand(scales: jax.Array, blocks: Blocks, groups: int) -> jax.Array:

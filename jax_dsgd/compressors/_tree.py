@@ -188,7 +188,7 @@ class TreeCoder(NamedTuple):
     summable = [leaf.compressor.summable for leaf in self.leaves]
     rounded = jax.lax.platform_dependent(
       [None if adds else p for p, adds in zip(payloads, summable, strict=True)],
-      cpu=_compute_once_on_cpu,
+      cpu=_tiles.store_on_cpu,
       default=jax.lax.optimization_barrier,
     )
     return [
@@ -321,21 +321,6 @@ def compressor_of(
     if isinstance(compressor, Compressor)
     else compressor(path, shape)
   )
-
-
-def _compute_once_on_cpu(payloads: list[Payload]) -> list[Payload]:
-  """Returns the payloads from a condition, which XLA does not compute twice.
-
-  XLA for CPU drops optimization barriers before it fuses. It then rounds the
-  numbers before a quantizer differently for each use of the payload, so that in
-  one of some 500,000 entries the sender remembers another level than it sent.
-  """
-  is_true = jax.lax.optimization_barrier(jnp.array(True))
-
-  def zeros(payloads):
-    return jax.tree.map(jnp.zeros_like, payloads)
-
-  return jax.lax.cond(is_true, lambda payloads: payloads, zeros, payloads)
 
 
 def _decode_zeros(payload: Payload, like: Like, key: jax.Array) -> jax.Array:
