@@ -62,8 +62,13 @@ def equations(jaxpr: Any) -> Iterator[Any]:
   """Yields the equations of a program, and those of all programs inside it."""
   for eqn in jaxpr.eqns:
     yield eqn
-    for closed in inner(eqn):
-      yield from equations(closed.jaxpr)
+    yield from inner_equations(eqn)
+
+
+def inner_equations(eqn: Any) -> Iterator[Any]:
+  """Yields the equations of all programs inside an equation."""
+  for closed in inner(eqn):
+    yield from equations(closed.jaxpr)
 
 
 def axis_names(jaxpr: Any) -> list[str]:

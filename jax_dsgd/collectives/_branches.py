@@ -160,9 +160,8 @@ class _OwnValues(dataflow.Dependence):
 
   def equation(self, eqn: Any, operands: list[bool]) -> list[bool]:
     name = eqn.params.get('name')
-    is_gathered = name == 'gather_in_one_hop' and any(
-      communicates(x.jaxpr, self.axis_name) for x in jaxprs.inner(eqn)
-    )
+    is_gather = name == 'gather_in_one_hop'
+    is_gathered = is_gather and sends_inside(eqn, self.axis_name)
     if is_gathered or name == 'assume_equal':
       return [False] * len(eqn.outvars)
     if not eqn.outvars and eqn.primitive.name == 'cond':
@@ -182,9 +181,7 @@ class _OwnValues(dataflow.Dependence):
 
   def choice(self, eqn: Any, condition: bool, cases: Sequence[bool]) -> bool:
     axis_name = self.axis_name
-    if condition and any(
-      communicates(x.jaxpr, axis_name) for x in jaxprs.inner(eqn)
-    ):
+    if condition and sends_inside(eqn, axis_name):
       raise ValueError(
         f'a {eqn.primitive.name} on values of one worker must not communicate over axis '
         f'{axis_name!r}, since others may not take part: use transforms.skip_nonfinite instead of '
@@ -196,6 +193,11 @@ class _OwnValues(dataflow.Dependence):
 def communicates(jaxpr: Any, axis_name: str) -> bool:
   """Whether a program has a collective over the axis."""
   return any(is_collective(eqn, axis_name) for eqn in equations(jaxpr))
+
+
+def sends_inside(eqn: Any, axis_name: str) -> bool:
+  """Whether a program inside an equation has a collective over the axis."""
+  return any(is_collective(x, axis_name) for x in jaxprs.inner_equations(eqn))
 
 
 def equations(jaxpr: Any) -> Iterator[Any]:

@@ -111,11 +111,7 @@ def _with_rank(closed: Any, axis: str, rank: Any, *args: Any) -> list[Any]:
   values = jaxprs.bound(closed, args)
   for eqn in jaxpr.eqns:
     inputs = eqn.invars
-    if any(
-      _branches.names_axis(x, axis)
-      for inner in jaxprs.inner(eqn)
-      for x in _branches.equations(inner.jaxpr)
-    ):
+    if any(_branches.names_axis(x, axis) for x in jaxprs.inner_equations(eqn)):
       is_control_flow = eqn.primitive.name in jaxprs.CONTROL_FLOW
       if not is_control_flow and not jaxprs.can_inline(eqn):
         raise ValueError(
@@ -230,7 +226,9 @@ def _in_python(
   eqn: Any, axis: str, count: int, donated: Sequence[int]
 ) -> Stage:
   if eqn.primitive.name == 'while':
-    return _while(eqn, axis, count, donated if _communicates(eqn, axis) else ())
+    return _while(
+      eqn, axis, count, donated if _branches.sends_inside(eqn, axis) else ()
+    )
   return {'cond': _cond, 'scan': _scan}[eqn.primitive.name](eqn, axis, count)
 
 
@@ -247,7 +245,9 @@ def _in_stages(jaxpr: Any, axis: str) -> list[tuple[list[Any], str]]:
         later.append(eqn)
       elif _branches.is_collective(eqn, axis):
         sent.append(eqn)
-      elif _communicates(eqn, axis) or has_messages and _is_run_if(eqn):
+      elif (
+        _branches.sends_inside(eqn, axis) or has_messages and _is_run_if(eqn)
+      ):
         nested.append(eqn)
       else:
         local.append(eqn)
@@ -257,10 +257,6 @@ def _in_stages(jaxpr: Any, axis: str) -> list[tuple[list[Any], str]]:
     known.update(v for eqn in sent + nested for v in eqn.outvars)
     waiting = later
   return [stage for stage in stages if stage[0]]
-
-
-def _communicates(eqn: Any, axis: str) -> bool:
-  return any(_branches.communicates(x.jaxpr, axis) for x in jaxprs.inner(eqn))
 
 
 def _is_run_if(eqn: Any) -> bool:
@@ -320,7 +316,7 @@ def _while(eqn: Any, axis: str, count: int, donated: Sequence[int]) -> Stage:
   free = [programs[1].jaxpr.invars[i] for i in donated]
   test = _program(programs[0], axis, count)
   body = _program(programs[1], axis, count, free)
-  communicates = _communicates(eqn, axis)
+  communicates = _branches.sends_inside(eqn, axis)
   bulk = [i for i, v in enumerate(eqn.outvars) if leaves.is_bulk(v.aval)]
 
   def stage(port, args, held):

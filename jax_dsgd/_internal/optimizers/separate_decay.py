@@ -102,9 +102,7 @@ class Evaluator:
     )
     may_divide = self.units and any(x.sources & facts.PARAMS for x in operands)
     may_clip = self.norms and any(
-      self.norms.intersection(x.outvars)
-      for closed in jaxprs.inner(eqn)
-      for x in jaxprs.equations(closed.jaxpr)
+      self.norms.intersection(x.outvars) for x in jaxprs.inner_equations(eqn)
     )
     is_entered = any(has_penalty) or may_correct or may_divide or may_clip
     name = eqn.primitive.name

@@ -246,7 +246,7 @@ class Examples(dataflow.Analysis[Fact]):
       fact = fact._replace(doubt=self._cause(Reason.UNKNOWN, eqn))
     if self.rules[eqn].draw is not None:
       fact = fact.changed(facts.BATCH | facts.UNEQUAL | facts.DRAWN)
-    inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+    inner = jaxprs.inner_equations(eqn)
     if any(x.primitive.name.endswith('random_bits') for x in inner):
       fact = fact.wrong(self._cause(Reason.OPAQUE, eqn))
     if any(isinstance(v.aval, jax.ref.AbstractRef) for v in eqn.outvars):

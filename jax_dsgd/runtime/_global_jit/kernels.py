@@ -21,11 +21,10 @@ CUDNN = (
 
 def refuse_use(eqn: Any, axes: Collection[str]) -> None:
   """Refuses a `shard_map` that still uses these axes, as in a collective."""
-  (body,) = jaxprs.inner(eqn)
   names = [
     tuple(x) for x in (*eqn.params['in_specs'], *eqn.params['out_specs'])
   ]
-  for x in jaxprs.equations(body.jaxpr):
+  for x in jaxprs.inner_equations(eqn):
     names += [x.params.get('axis_name'), x.params.get('axes')]
   if used := [x for x in axes if x in jax.tree.leaves(names)]:
     raise ValueError(

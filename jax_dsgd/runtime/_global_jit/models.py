@@ -101,7 +101,7 @@ class _Received(dataflow.Dependence):
   """Whether an array depends on other workers by more than scalars, such as a norm."""
 
   def primitive(self, eqn: Any, operands: list[bool]) -> list[bool]:
-    inside = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+    inside = jaxprs.inner_equations(eqn)
     sends = (
       collectives.is_collective(x, self.axis_name) for x in (eqn, *inside)
     )

@@ -214,7 +214,7 @@ class Traces:
         self.axes = tuple(self.workers.axes)
     jaxpr = traced.closed.jaxpr
     for eqn in jaxpr.eqns:
-      inner = (y for x in jaxprs.inner(eqn) for y in jaxprs.equations(x.jaxpr))
+      inner = jaxprs.inner_equations(eqn)
       if any(x.primitive is optimizer.marker for x in inner):
         remedy = 'wrap the innermost step, without a jit of its own'
         if eqn.primitive.name == 'cond':

@@ -214,10 +214,7 @@ def _omitted(traces: Traces) -> tuple[str, ...]:
   lines = (
     facts.line_of(x) or facts.line_of(eqn)
     for eqn in traces.part.closed.jaxpr.eqns
-    for x in (
-      eqn,
-      *(y for z in jaxprs.inner(eqn) for y in jaxprs.equations(z.jaxpr)),
-    )
+    for x in (eqn, *jaxprs.inner_equations(eqn))
     if x.primitive.name in ('debug_callback', 'debug_print', 'io_callback')
   )
   results = traces.part.closed.jaxpr.outvars
