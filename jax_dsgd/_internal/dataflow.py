@@ -116,3 +116,15 @@ class Dependence(Analysis[bool]):
   def join(self, facts: Sequence[bool]) -> bool:
     """Whether any of the values is dependent."""
     return any(facts)
+
+
+class Sets(Analysis[frozenset[Any]]):
+  """Finds for each value a set of things from which it follows."""
+
+  def constant(self, atom: Any) -> frozenset[Any]:
+    """Returns the empty set."""
+    return frozenset()
+
+  def join(self, facts: Sequence[frozenset[Any]]) -> frozenset[Any]:
+    """Returns the union."""
+    return frozenset().union(*facts)

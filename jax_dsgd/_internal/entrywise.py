@@ -164,19 +164,13 @@ def joins_leaves(program: Program) -> bool:
   return before_exchange or after_exchange
 
 
-class _Sources(dataflow.Analysis[frozenset[Any]]):
+class _Sources(dataflow.Sets):
   """The leaves that each value depends on. `seen` collects all such sets."""
 
   def __init__(self):
     super().__init__()
     self.seen: set[frozenset[Any]] = set()
     self._callers: list[Any] = []
-
-  def constant(self, atom: Any) -> frozenset[Any]:
-    return frozenset()
-
-  def join(self, facts: Sequence[Any]) -> frozenset[Any]:
-    return frozenset().union(*facts)
 
   def choice(self, eqn: Any, condition: Any, cases: Sequence[Any]) -> Any:
     return self.join(cases)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from jax_dsgd._internal import dataflow
@@ -27,21 +26,13 @@ def is_norm(eqn: Any, result: facts.Fact) -> bool:
   return is_root and result.degree == 1 and not result.sources & facts.HISTORY
 
 
-class _Scalars(dataflow.Analysis[Norms]):
+class _Scalars(dataflow.Sets):
   """Finds the norms from which each scalar is computed."""
 
   def __init__(self, known: facts.Facts):
     super().__init__()
     self.facts = known
     self.compared: Norms = frozenset()
-
-  def constant(self, atom: Any) -> Norms:
-    """Returns no norms."""
-    return frozenset()
-
-  def join(self, facts: Sequence[Norms]) -> Norms:
-    """Returns the union."""
-    return frozenset().union(*facts)
 
   def primitive(self, eqn: Any, operands: list[Norms]) -> list[Norms]:
     """Records the norms that meet a threshold."""

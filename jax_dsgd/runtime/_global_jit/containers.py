@@ -58,7 +58,7 @@ def _innermost(
     yield pairs
 
 
-class _Copies(dataflow.Analysis[frozenset[int]]):
+class _Copies(dataflow.Sets):
   """Finds the leaves of a state from which each value follows, in their shape and dtype."""
 
   def __init__(self, state: Sequence[Any]):
@@ -67,9 +67,6 @@ class _Copies(dataflow.Analysis[frozenset[int]]):
 
   def constant(self, atom: Any) -> frozenset[int]:
     return self._leaves.get(id(atom), frozenset())
-
-  def join(self, facts: Sequence[frozenset[int]]) -> frozenset[int]:
-    return frozenset().union(*facts)
 
   def primitive(self, eqn: Any, operands: list[Any]) -> list[frozenset[int]]:
     if eqn.primitive is optimizer.marker:
