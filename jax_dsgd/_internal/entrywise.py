@@ -116,11 +116,9 @@ def differences(
   return list((first - second) + (second - first))
 
 
-def outside(*scopes: str) -> Selection:
-  """Selects the equations that are in none of these name scopes."""
-  return lambda program: [
-    eqn for eqn in program.eqns if not _is_in(eqn, scopes)
-  ]
+def beside_exchange(program: Program) -> list[Any]:
+  """Selects the equations that are not part of an exchange."""
+  return [eqn for eqn in program.eqns if not _is_in_exchange(eqn)]
 
 
 def within_worker(axis_name: str) -> Selection:
@@ -182,7 +180,7 @@ class _Sources(dataflow.Sets):
 
   def equation(self, eqn: Any, operands: list[Any]) -> list[Any]:
     self._callers.append(eqn)
-    if _is_in(eqn, shards.SCOPES):
+    if _is_in_exchange(eqn):
       # An exchange packs leaves together, so each array from it is a new leaf.
       results = [
         frozenset([(*self._callers, v)] if v.aval.shape else [])
@@ -244,8 +242,9 @@ def _inner_programs(eqn: Any) -> list[Program]:
   return list(core.jaxprs_in_params(eqn.params))
 
 
-def _is_in(eqn: Any, scopes: Sequence[str]) -> bool:
-  return not set(scopes).isdisjoint(str(eqn.source_info.name_stack).split('/'))
+def _is_in_exchange(eqn: Any) -> bool:
+  scopes = str(eqn.source_info.name_stack).split('/')
+  return any(x in shards.SCOPES for x in scopes)
 
 
 def _shapes(eqn: Any) -> list[tuple[int, ...]]:

@@ -23,7 +23,6 @@ from jax_dsgd.runtime import _modules
 
 Transform = optax.GradientTransformationExtraArgs
 
-_BESIDE_EXCHANGE = entrywise.outside(*shards.SCOPES)
 # Of shapes and types that do not fit, and of an axis that is not bound
 _TRACING_ERRORS = (
   AssertionError,
@@ -155,7 +154,9 @@ def _needs_leaves(programs: _Programs, layout: shards.Layout) -> bool:
   if programs.on_leaves is None or _is_for_shards(programs, layout):
     return False
   on_shard, on_leaves = map(jaxprs.without_dead_code, programs)
-  changed = entrywise.differences(on_shard, on_leaves, _BESIDE_EXCHANGE)
+  changed = entrywise.differences(
+    on_shard, on_leaves, entrywise.beside_exchange
+  )
   if any(x.is_matrix_product for x in changed):
     return True
   return bool(changed) and entrywise.joins_leaves(on_shard)
@@ -199,7 +200,7 @@ def _is_entrywise(programs: _Programs) -> bool:
   """Whether a transform, apart from its exchange, gives the same result on shards."""
   if programs.on_shard is None or programs.on_leaves is None:
     return False
-  return not entrywise.differences(*programs, _BESIDE_EXCHANGE)
+  return not entrywise.differences(*programs, entrywise.beside_exchange)
 
 
 def _on_shards(tx: Transform, layout: shards.Layout) -> Transform:
