@@ -8,7 +8,11 @@ import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import leaves
-from jax_dsgd.transforms._mean.compressed import mean_through, refuse_reference
+from jax_dsgd.transforms._mean.compressed import (
+  mean_channel,
+  mean_through,
+  refuse_reference,
+)
 
 # Stands for a zero: it has a sign, and a message of nothing else counts as empty.
 _NEARLY_ZERO = 2.0**-100
@@ -49,18 +53,21 @@ def vote_majority(
   if server is not None:
     refuse_reference('vote_majority: server', server)
     server = memories.none()
-  channel = _ballot_channel(axis_name, server)
+  ballots = mean_channel(
+    BALLOT, server, axis_name=axis_name, server_compressor=_RESULT
+  )
 
   def send(tree, state, key, time):
+    """Delivers a multiple of the majority's sign, and keeps no state."""
     zero = _NEARLY_ZERO * abstention(time, collectives.worker_index(axis_name))
     votes = jax.tree.map(
       lambda x: jnp.where(x == 0, zero, x), leaves.at_least_float32(tree)
     )
-    return channel.send(votes, state, key, time)
+    sent = ballots.send(votes, ballots.init(votes), key, time)
+    return sent._replace(state=state, lost=None)
 
-  mean = mean_through(
-    channel._replace(send=send), memories.none(), axis_name=axis_name, seed=0
-  )
+  channel = exchange.Channel(lambda like: (), send)
+  mean = mean_through(channel, memories.none(), axis_name=axis_name, seed=0)
 
   def take_signs(updates, params):
     return jax.tree.map(
@@ -83,26 +90,6 @@ def abstention(time: jax.Array, worker: jax.Array | int) -> jax.Array:
   with jax.threefry_partitionable(True):
     coin = jax.random.bernoulli(key, jnp.float32(0.5))
   return jnp.where((coin + worker + time) % 2, -1.0, 1.0)
-
-
-def _ballot_channel(
-  axis_name: str, server: memories.Memory | None
-) -> exchange.Channel:
-  """Returns a channel without state that delivers a multiple of the majority's sign."""
-  channel = exchange.mean_channel(BALLOT, axis_name=axis_name)
-  if server is not None:
-    channel = exchange.two_phase_mean_channel(
-      BALLOT,
-      axis_name=axis_name,
-      server=server,
-      server_compressor=_RESULT,
-    )
-
-  def send(tree, state, key, time):
-    sent = channel.send(tree, channel.init(tree), key, time)
-    return sent._replace(state=state, lost=None)
-
-  return exchange.Channel(lambda like: (), send)
 
 
 def _takes_part(x: jax.Array) -> jax.Array:
