@@ -122,7 +122,12 @@ def sharded(
   compressor = _check_way('memory', compressor, memory)
   sends_params = server is None
   if sends_params:
-    answer_compressor = _require_compressor_of_params(server_compressor)
+    if server_compressor is None:
+      raise ValueError(
+        'sharded: server_compressor must be given if server is None: parameters need more bits '
+        'than gradients'
+      )
+    answer_compressor = server_compressor
     # What the others do not know of the exact parameters.
     server = memories.residual()
   else:
@@ -135,7 +140,8 @@ def sharded(
     compressor, axis_name=axis_name, whole_axes=whole_axes
   )
   mean = mean_through(to_owners, memory, axis_name=axis_name, seed=seed)
-  check = _EntrywiseCheck(inner, axis_name)
+  # An optimizer that needs further arguments is checked in its first step.
+  needs_arguments = False
 
   def own_chunks(tree):
     """Returns this worker's chunks, and None for leaves that are not shared."""
@@ -151,10 +157,12 @@ def sharded(
     )
 
   def init(params):
+    nonlocal needs_arguments
     x = leaves.communicated(params)
     chunks = leaves.merge(own_chunks(x), leaves.at_least_float32(x))
     whole = exchange.select_sent(to_owners, x)
-    check.at_init(chunks, x)
+    if not leaves.is_placeholder(x):
+      needs_arguments = not _check_entrywise(inner, axis_name, chunks, x, {})
     init_answers = functools.partial(
       exchange.init, memory=server, channel=to_all(x), seed=seed
     )
@@ -165,6 +173,7 @@ def sharded(
     )
 
   def update(updates, state, params=None, **extra):
+    nonlocal needs_arguments
     require_params('sharded', params)
     x = leaves.communicated(params)
     chunks = own_chunks(x)
@@ -179,7 +188,9 @@ def sharded(
     exact, _ = server.prepare(answers_state.memory, chunks)
     extra.pop('grad_fn', None)  # a function of whole parameters
     owned = leaves.merge(exact, leaves.at_least_float32(x))
-    check.at_update(owned, x, extra)
+    if needs_arguments:
+      needs_arguments = False
+      _check_entrywise(inner, axis_name, owned, x, extra)
     answers, owned_state = inner.update(
       leaves.at_least_float32(gradients),
       state.owned_state.state,
@@ -265,53 +276,34 @@ def clip_sharded(
   return optax.GradientTransformationExtraArgs(init, update)
 
 
-class _EntrywiseCheck:
-  """Raises if an optimizer takes other steps on chunks than on whole leaves."""
+def _check_entrywise(
+  inner: optax.GradientTransformationExtraArgs,
+  axis_name: str,
+  chunks: PyTree,
+  params: PyTree,
+  extra: Mapping[str, Any],
+) -> bool:
+  """Raises if an optimizer takes other steps on chunks; returns whether it could be traced."""
 
-  def __init__(
-    self, inner: optax.GradientTransformationExtraArgs, axis_name: str
-  ) -> None:
-    self._inner = inner
-    self._axis_name = axis_name
-    self._needs_arguments = False
+  def whole(chunk, x):
+    # The chunk of a scalar is a vector, and nothing of it is cut.
+    return jax.ShapeDtypeStruct(x.shape or chunk.shape, chunk.dtype)
 
-  def at_init(self, chunks: PyTree, params: PyTree) -> None:
-    """Checks an optimizer that needs no further arguments."""
-    if not leaves.is_placeholder(params):
-      self._needs_arguments = not self._check(chunks, params, {})
-
-  def at_update(
-    self, chunks: PyTree, params: PyTree, extra: Mapping[str, Any]
-  ) -> None:
-    """Checks any other one in its first step."""
-    if self._needs_arguments:
-      self._needs_arguments = False
-      self._check(chunks, params, extra)
-
-  def _check(
-    self, chunks: PyTree, params: PyTree, extra: Mapping[str, Any]
-  ) -> bool:
-    """Returns whether the optimizer could be traced."""
-
-    def whole(chunk, x):
-      # The chunk of a scalar is a vector, and nothing of it is cut.
-      return jax.ShapeDtypeStruct(x.shape or chunk.shape, chunk.dtype)
-
-    programs = []
-    for like in (chunks, jax.tree.map(whole, chunks, params)):
-      program = entrywise.trace(self._inner, like, self._axis_name, extra)
-      if program is None:
-        return False
-      programs.append(jaxprs.without_dead_code(program))
-    select = entrywise.within_worker(self._axis_name)
-    if entrywise.differences(programs[0], programs[1], select):
-      raise ValueError(
-        'sharded: the optimizer is not entrywise, but sees only one chunk of each leaf, so its '
-        f'steps are wrong; use optax.chain(transforms.mean_over({self._axis_name!r}), optimizer). '
-        'To keep the state sharded, use transforms.clip_sharded for clip_by_global_norm, and '
-        "algorithms.distributed_muon(hidden='*') for Muon"
-      )
-    return True
+  programs = []
+  for like in (chunks, jax.tree.map(whole, chunks, params)):
+    program = entrywise.trace(inner, like, axis_name, extra)
+    if program is None:
+      return False
+    programs.append(jaxprs.without_dead_code(program))
+  select = entrywise.within_worker(axis_name)
+  if entrywise.differences(programs[0], programs[1], select):
+    raise ValueError(
+      'sharded: the optimizer is not entrywise, but sees only one chunk of each leaf, so its '
+      f'steps are wrong; use optax.chain(transforms.mean_over({axis_name!r}), optimizer). '
+      'To keep the state sharded, use transforms.clip_sharded for clip_by_global_norm, and '
+      "algorithms.distributed_muon(hidden='*') for Muon"
+    )
+  return True
 
 
 def _round_step(step: jax.Array, x: jax.Array) -> jax.Array:
@@ -333,14 +325,3 @@ def _check_way(
       f'sharded: {argument} must be memories.none() or memories.residual(), got {memory!r}'
     )
   return with_memory('sharded', compressor, memory)
-
-
-def _require_compressor_of_params(
-  compressor: compressors.CompressorOrPolicy | None,
-) -> compressors.CompressorOrPolicy:
-  if compressor is None:
-    raise ValueError(
-      'sharded: server_compressor must be given if server is None: parameters need more bits than '
-      'gradients'
-    )
-  return compressor
