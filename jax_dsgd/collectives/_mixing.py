@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from jax_dsgd import topologies
 from jax_dsgd._internal import leaves, shards
@@ -57,7 +58,9 @@ def mix(
       received = decode(permute(payload, destinations.tolist(), axis_name))
       if relative:
         received = jax.tree.map(jnp.subtract, received, wide_own)
-      mixed = _add_scaled(mixed, worker_entry(weights, axis_name), received)
+      weight = worker_entry(weights, axis_name)
+      received = leaves.at_least_float32(received)
+      mixed = optax.tree.add_scale(mixed, weight, received)
     return vary(mixed, axis_name)
 
   if topology.period == 1:
@@ -105,11 +108,3 @@ def require_size(topology: topologies.Topology, axis_name: str) -> None:
       f'topology {topology.name!r} must have {workers} workers, as axis {axis_name!r} has, '
       f'got {topology.size}'
     )
-
-
-def _add_scaled(
-  total: PyTree, weight: jax.Array | float, addend: PyTree
-) -> PyTree:
-  return jax.tree.map(
-    lambda t, x: t + weight * x, total, leaves.at_least_float32(addend)
-  )

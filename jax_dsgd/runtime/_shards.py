@@ -67,9 +67,7 @@ def row_shardings(
   def of_rows(spec):
     return NamedSharding(mesh, PartitionSpec(axis_name, *spec))
 
-  return jax.tree.map(
-    of_rows, specs, is_leaf=lambda x: isinstance(x, PartitionSpec)
-  )
+  return jax.tree.map(of_rows, specs)
 
 
 def put(rows: PyTree, shardings: PyTree) -> PyTree:

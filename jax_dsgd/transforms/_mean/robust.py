@@ -286,9 +286,6 @@ def _join(tree: PyTree) -> jax.Array:
 
 def _split(values: jax.Array, like: Any) -> PyTree:
   """Returns the leaves [entries] that were joined to one row."""
-  pieces = []
-  start = 0
-  for x in jax.tree.leaves(like):
-    pieces.append(values[start : start + x.shape[1]])
-    start += x.shape[1]
-  return jax.tree.unflatten(jax.tree.structure(like), pieces)
+  arrays, structure = jax.tree.flatten(like)
+  pieces = jax.lax.split(values, [x.shape[1] for x in arrays])
+  return structure.unflatten(pieces)
