@@ -54,14 +54,12 @@ def topk_sgd(
     0.1 to 1 %, and in practice k and the rate are warmed up; here k is
     constant, and a fraction of each leaf.
   """
-  return optax.chain(
-    optax.sgd(learning_rate, momentum=momentum),
-    transforms.compressed_mean(
-      compressors.top_k(fraction),
-      axis_name=axis_name,
-      memory=memories.residual(),
-      server=server,
-    ),
+  return d_ef_sgd(
+    learning_rate,
+    compressors.top_k(fraction),
+    axis_name=axis_name,
+    momentum=momentum,
+    server=server,
   )
 
 
@@ -106,14 +104,12 @@ def ef_sign_sgd(
     and other Gradient Compression Schemes", arXiv 1901.09847, in its
     distributed form with the mean of all messages.
   """
-  return optax.chain(
-    optax.sgd(learning_rate, momentum=momentum),
-    transforms.compressed_mean(
-      compressors.scaled_sign(),
-      axis_name=axis_name,
-      memory=memories.residual(),
-      server=server,
-    ),
+  return d_ef_sgd(
+    learning_rate,
+    compressors.scaled_sign(),
+    axis_name=axis_name,
+    momentum=momentum,
+    server=server,
   )
 
 
@@ -294,15 +290,13 @@ def saef_sgd(
     1 are from later work. A weight decay acts at z, as there, if it is put in
     front with `transforms.transform_gradients`.
   """
-  tx = optax.chain(
-    optax.sgd(learning_rate, momentum=momentum),
-    transforms.compressed_mean(
-      compressor,
-      axis_name=axis_name,
-      memory=memories.residual(),
-      seed=seed,
-      server=server,
-    ),
+  tx = d_ef_sgd(
+    learning_rate,
+    compressor,
+    axis_name=axis_name,
+    momentum=momentum,
+    seed=seed,
+    server=server,
   )
   if average_every is not None:
     tx = transforms.average_residual(tx, average_every, axis_name=axis_name)

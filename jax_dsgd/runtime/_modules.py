@@ -136,9 +136,7 @@ def map_annotations(
 
 def is_key(x: Any) -> bool:
   """Whether a leaf is a typed random key."""
-  return isinstance(x, jax.Array) and jnp.issubdtype(
-    x.dtype, jax.dtypes.prng_key
-  )
+  return isinstance(x, jax.Array) and leaves.is_key(x)
 
 
 def fold_in(tree: PyTree, index: jax.Array) -> PyTree:

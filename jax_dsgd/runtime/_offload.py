@@ -56,8 +56,6 @@ def _to_host(state: PyTree) -> PyTree:
     return jax.device_put(x, sharding)
 
   def offload(node):
-    if not has_anchor(node):
-      return node
     shared = {x: getattr(node, x) for x in ('anchor', 'pending', 'outer')}
     return node._replace(**jax.tree.map(move, shared, is_leaf=has_resident))
 
@@ -65,4 +63,4 @@ def _to_host(state: PyTree) -> PyTree:
     raise ValueError(
       'offload needs a method with the anchor of local_steps, such as diloco, got none'
     )
-  return jax.tree.map(offload, state, is_leaf=has_anchor)
+  return leaves.map_nodes(offload, state, has_anchor)

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import codes, collectives, exchange, ledger
-from jax_dsgd._internal import costs, leaves
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import (
   control_field,
@@ -89,11 +89,8 @@ def coded_sum(
     total = _weighted_sum(own, weight, axis_name)
     # The updates, and one flag that is gathered.
     workers = collectives.worker_count(axis_name)
-    bytes_sent = ledger.add(
-      exchange.count_all_reduce(state.bytes_sent, own, axis_name),
-      int(workers > 1),
-      on_link=costs.link_bytes('all-gather', 1, workers),
-    )
+    meter = exchange.count_all_reduce(state.bytes_sent, own, axis_name)
+    bytes_sent = exchange.count_messages(meter, [('all-gather', 1, workers)])
     new_state = CodedState(
       failures=state.failures + (1 - can_decode.astype(jnp.int32)),
       bytes_sent=bytes_sent,
