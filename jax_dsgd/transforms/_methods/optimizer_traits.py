@@ -217,46 +217,44 @@ def refuse_unsupported(
   arrays = jax.tree.leaves(leaves.pruned(params, traits))
   named = jax.tree.leaves_with_path(traits)
   for (path, leaf), x in zip(named, arrays, strict=True):
-    for reason in () if leaf.is_frozen else _limitations(leaf, x, is_vote):
+    if not leaf.is_frozen and (reason := _limitation(leaf, x, is_vote)):
       place = f' in leaf {leaves.leaf_name(path)!r},' if path else ''
       raise ValueError(f"{name}:{place} the optimizer's {reason}")
 
 
-def _limitations(
-  leaf: LeafTraits, step: jax.Array, is_vote: bool
-) -> Iterator[str]:
+def _limitation(leaf: LeafTraits, step: jax.Array, is_vote: bool) -> str | None:
+  """Returns the first reason why a method cannot follow a leaf, if there is one."""
   if leaf.decay == 'sets':
-    yield (
+    return (
       'update sets the parameters to a point of its own, which an exchange of steps does not '
       'keep; put a projection after the method, and schedule_free around it. Otherwise average '
       'the gradients before the optimizer, as quantized_all_reduce does'
     )
   if leaf.is_normalized is None:
-    yield (
+    return (
       'step is a function of the gradient whose length is not understood; pass '
       "gain='normalized' if it does not grow with the gradient, as in Adam, or else gain=1"
     )
   if not is_vote:
     if leaf.decay == 'coupled' and leaf.is_normalized and leaf.is_late:
-      yield (
+      return (
         'penalty on the parameters stays in its normalized step, so the gain makes it stronger '
         'than in dense training; use decoupled decay, as adamw does, or pass gain=1'
       )
-    return
+    return None
   is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
   # Divided by its own second moment, a penalty takes full steps in dense training too.
   is_divided = leaf.is_divided and not leaf.is_late
   if (leaf.decay == 'coupled' and not is_divided) or is_uneven:
-    yield (
+    return (
       'weight decay cannot be separated from its step, so entries without a gradient would not '
       'decay as in dense training; use decoupled decay, as adamw does, or error_feedback'
     )
   if not leaf.has_momentum:
-    yield (
+    return (
       'step has no momentum, so the vote follows the median of noisy steps, not their mean; '
       'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
     )
   if leaf.rates != learning_rate_shape(leaf, jnp.shape(step)):
-    yield (
-      'step has a factor per entry, which a vote erases; chain that factor after the method'
-    )
+    return 'step has a factor per entry, which a vote erases; chain that factor after the method'
+  return None
