@@ -30,7 +30,7 @@ class Readings(NamedTuple):
   drift: np.ndarray  # [workers]
   offsets: (
     np.ndarray
-  )  # [workers, samples], of the last window; see `drift.measure`
+  )  # [workers, samples], of the last window; see `drift.measure_drift`
   models: np.ndarray | None  # [workers, samples], up to a common shift
   weights: np.ndarray | None  # [workers, samples], for the scale of the models
   residual: float | None = None

@@ -67,7 +67,7 @@ class Guards:
       elif not fact.bits & _DIFFERS:
         results[i] = fact._replace(error=Cause())
       elif sources := fact.bits & _SOURCES:
-        # A flag has no derivative, so `global_divisors` may pass it to code before the update.
+        # A flag has no derivative, so `sharing` may pass it to code before the update.
         cause = fact.cause or self._context.cause(Reason.STATISTIC, eqn)
         results[i] = Fact(sources | facts.GLOBAL | facts.SUM, cause=cause)
         rule.agreed[i] = how
