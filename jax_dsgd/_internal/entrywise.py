@@ -107,18 +107,18 @@ def zeros(like: PyTree) -> PyTree:
   )
 
 
+def _beside_exchange(program: Program) -> list[Any]:
+  """Selects the equations that are not part of an exchange."""
+  return [eqn for eqn in program.eqns if not _is_in_exchange(eqn)]
+
+
 def differences(
-  on_parts: Program, on_leaves: Program, select: Selection
+  on_parts: Program, on_leaves: Program, select: Selection = _beside_exchange
 ) -> list[Operation]:
   """Returns the operations that only one program has. Without any, results are equal."""
   first = collections.Counter(_operations(on_parts, select))
   second = collections.Counter(_operations(on_leaves, select))
   return list((first - second) + (second - first))
-
-
-def beside_exchange(program: Program) -> list[Any]:
-  """Selects the equations that are not part of an exchange."""
-  return [eqn for eqn in program.eqns if not _is_in_exchange(eqn)]
 
 
 def within_worker(axis_name: str) -> Selection:

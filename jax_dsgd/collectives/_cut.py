@@ -226,9 +226,7 @@ def _in_python(
   eqn: Any, axis: str, count: int, donated: Sequence[int]
 ) -> Stage:
   if eqn.primitive.name == 'while':
-    return _while(
-      eqn, axis, count, donated if _branches.sends_inside(eqn, axis) else ()
-    )
+    return _while(eqn, axis, count, donated)
   return {'cond': _cond, 'scan': _scan}[eqn.primitive.name](eqn, axis, count)
 
 
@@ -311,12 +309,13 @@ def _messages(eqns: Sequence[Any], axis: str, count: int) -> Stage:
 
 def _while(eqn: Any, axis: str, count: int, donated: Sequence[int]) -> Stage:
   programs = jaxprs.while_programs(eqn)
+  communicates = _branches.sends_inside(eqn, axis)
   first = eqn.params['cond_nconsts']
-  donated = [i - first for i in donated]  # among the inputs of the body
+  # The positions among the inputs of the body
+  donated = [i - first for i in donated] if communicates else []
   free = [programs[1].jaxpr.invars[i] for i in donated]
   test = _program(programs[0], axis, count)
   body = _program(programs[1], axis, count, free)
-  communicates = _branches.sends_inside(eqn, axis)
   bulk = [i for i, v in enumerate(eqn.outvars) if leaves.is_bulk(v.aval)]
 
   def stage(port, args, held):

@@ -154,9 +154,7 @@ def _needs_leaves(programs: _Programs, layout: shards.Layout) -> bool:
   if programs.on_leaves is None or _is_for_shards(programs, layout):
     return False
   on_shard, on_leaves = map(jaxprs.without_dead_code, programs)
-  changed = entrywise.differences(
-    on_shard, on_leaves, entrywise.beside_exchange
-  )
+  changed = entrywise.differences(on_shard, on_leaves)
   if any(x.is_matrix_product for x in changed):
     return True
   return bool(changed) and entrywise.joins_leaves(on_shard)
@@ -200,7 +198,7 @@ def _is_entrywise(programs: _Programs) -> bool:
   """Whether a transform, apart from its exchange, gives the same result on shards."""
   if programs.on_shard is None or programs.on_leaves is None:
     return False
-  return not entrywise.differences(*programs, entrywise.beside_exchange)
+  return not entrywise.differences(*programs)
 
 
 def _on_shards(tx: Transform, layout: shards.Layout) -> Transform:
