@@ -90,7 +90,7 @@ def scale_by_frozen_adam(
       count=collectives.vary_like_any(jnp.zeros((), jnp.int32), params),
       mu=leaves.zeros(like),
       nu=leaves.zeros(like),
-      exchange=compressed.init(params),
+      exchange=exchange.init(params, memory=memory, channel=channel, seed=seed),
     )
 
   def update(updates, state, params=None, **extra):
