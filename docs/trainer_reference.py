@@ -61,8 +61,7 @@ A field that is set for an engine outside its column
 raises. Only `address`, `resources`, `timeout`, `restarts`, `min_sites`, `hosts`, `whole_state`,
 `checkpoint_seconds`, `checkpoint_minutes`, `keep_checkpoints`, `keep_every`, `takeover`, `balance`
 and `peak_flops`, which change no result there, log a
-warning instead. So does a field that lacks what it acts on, such as `local_steps` without a
-cluster.
+warning instead.
 """
 
 

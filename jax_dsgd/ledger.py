@@ -102,9 +102,8 @@ def is_modeled(state: PyTree) -> bool:
 
   A compiled program has fixed shapes, so it sends more than is counted for
   `control.mask`, `mix_groups` and late gradients, and once a worker has withheld
-  a compressed message because it was lazy or inactive. An `on_sync` of
-  `local_steps` that communicates without a counter also makes this true. It
-  ignores uncounted scalars, and skipped steps, which change no state.
+  a compressed message because it was lazy or inactive. It ignores
+  uncounted scalars, and skipped steps, which change no state.
 
   Args:
     state: as for `bytes_sent`.

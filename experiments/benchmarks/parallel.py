@@ -290,7 +290,7 @@ def main(argv: Sequence[str]) -> None:
   if 'groups' in flags.FLAGS.part:
     print_embeddings()
   if 'steps' in flags.FLAGS.part:
-    reporting.require(importlib.util.find_spec('libtpu'), 'the extra aot')
+    reporting.require(importlib.util.find_spec('libtpu'), 'the extra tpu')
     print_growth()
 
 

@@ -267,8 +267,8 @@ class Workers(WorkerAxis):
         a prefix of that tree.
       whole_leaves: False runs all of `tx` on each shard, as your own compression
         needs; norms are then those of a shard. True always keeps whole
-        leaves. None runs on shards, with a warning, what works leaf by leaf and
-        cannot see whole leaves, such as `clip_by_block_rms` chained with `demo`.
+        leaves. None runs a transform on shards if it cannot run on whole leaves,
+        and raises if that would change its result.
 
     Raises:
       ValueError: emulated workers, or a mesh without another axis. In `init`, a
@@ -320,7 +320,7 @@ class Workers(WorkerAxis):
 
     Raises:
       ValueError: when the state is initialized, for a method that does not communicate, or for
-        a chain that reverses the updates of gossip or local steps.
+        a chain that scales the updates of gossip or local steps.
     """
     method = checks.transform('wrap_optimizer: method', method)
     caller = traceback.extract_stack(limit=2)[0]

@@ -45,7 +45,7 @@ def check(
       mesh, sites   these runtimes give the numbers of emulated workers
       bytes         the ledger equals what the compiled program sends, within 1 %
       resume        a run resumes from a checkpoint bit for bit
-      derivatives   gradients through training equal finite differences, unless `jax.grad` warns
+      derivatives   gradients through training equal finite differences, or `jax.grad` raises
       optimum       (a property) the mean model ends within 5 % of the optimum
       members       it ends as close after a site has left and returned
       equal_data    with equal data, every worker ends within 5 % of the optimum
