@@ -22,7 +22,6 @@ from experiments.leaderboard import boards, studies, training, variants
 from experiments.programs import AXIS, Run
 from experiments.records import Record
 from experiments.workloads import (
-  alarms,
   board,
   calibration,
   compositions,
@@ -30,7 +29,6 @@ from experiments.workloads import (
   lengths,
   margins,
   published,
-  resnet,
   savings,
   scaling,
   switching,
@@ -111,11 +109,6 @@ def _repeat_workload(
   run = train(rate, workload.steps, costs.SEEDS[0])
   has_bytes = run.link_bytes == stored['link_bytes']
   return has_bytes and programs.is_reproduced(stored['losses'], run.loss)
-
-
-def _alarms(record: Record) -> Runs:
-  for key in record.data:
-    yield key, Run(_once(board.program, *key.split('; '), board.NAME))
 
 
 def _lengths(record: Record) -> Runs:
@@ -216,7 +209,6 @@ def _choice(record: Record) -> Runs:
 TABLES: dict[str, Callable[[Record], Runs]] = {
   **{k: functools.partial(_workloads, x) for k, x in board.TRACKS.items()},
   board.AS_GIVEN.tails: _tails,
-  alarms.NAME: _alarms,
   lengths.NAME: _lengths,
   margins.NAME: _by_row(margins.program),
   calibration.NAME: _by_row(calibration.program),
@@ -224,7 +216,6 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   savings.NAME: _by_row(savings.program),
   scaling.NAME: _by_row(scaling.program),
   switching.NAME: _by_row(switching.program),
-  resnet.NAME: _by_row(resnet.program),
   **{
     f'workloads-{x}': _by_row(functools.partial(published.program, x))
     for x in published.RECIPES
@@ -243,7 +234,6 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
     functools.partial(rerun.program, config='compose'),
     is_run=lambda x: x != 'dense',
   ),
-  'sites_churn': _by_row(rerun.program),
   'sites_delay': _by_row(_across_sites(delay.SITES, 1), labels=2),
   'sites_delay_loss': _by_row(_across_sites(delay.EMULATED['workers'], 1)),
   'sites_speeds': _by_row(_across_sites(len(sites_speeds.SPEEDS[0]))),

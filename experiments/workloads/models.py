@@ -81,30 +81,6 @@ class VisionTransformer(nn.Module):
     return nn.Dense(10)(nn.LayerNorm()(x.mean(1)))
 
 
-class ResNet(nn.Module):
-  """A ResNet-10 of 308,000 parameters, with the statistics of the batch at hand."""
-
-  @nn.compact
-  def __call__(self, x: jax.Array) -> jax.Array:
-    """Returns the logits of images."""
-
-    # A product with the windows, since emulated workers would make a slow grouped convolution.
-    def convolve(x, channels, size, stride):
-      length, half = x.shape[1], size // 2
-      x = jnp.pad(x, [(0, 0), (half, half), (half, half), (0, 0)])
-      shifts = [slice(i, i + length, stride) for i in range(size)]
-      x = jnp.concatenate([x[:, i, j] for i in shifts for j in shifts], -1)
-      he = nn.initializers.he_normal()
-      x = nn.Dense(channels, use_bias=False, kernel_init=he)(x)
-      return nn.InstanceNorm()(x[None])[0]
-
-    x = nn.relu(convolve(x, 16, 3, 2))
-    for channels, stride in ((16, 1), (32, 2), (64, 2), (128, 2)):
-      y = convolve(nn.relu(convolve(x, channels, 3, stride)), channels, 3, 1)
-      x = nn.relu(y + (convolve(x, channels, 1, stride) if stride > 1 else x))
-    return nn.Dense(10)(x.mean((1, 2)))
-
-
 class Lstm(nn.Module):
   """A language model with one recurrent layer."""
 

@@ -21,19 +21,11 @@ from jax_dsgd.trainer.assembly import build
 from jax_dsgd.trainer.config import base
 
 SEEDS = (0, 1, 2)  # of dense training. The methods take the first.
+_METHODS = ('quantized_all_reduce', 'error_feedback', 'local_steps')
 # The rows of each recipe, with their workers. One worker computes dense training soonest.
 RECIPES = {
-  'nanogpt': {
-    'dense': 1,
-    **dict.fromkeys(base.CALLS, 4),
-    'error_feedback, 12 workers': 12,
-  },
-  'distilgpt2': {
-    'dense': 1,
-    'quantized_all_reduce': 2,
-    'error_feedback': 2,
-    'local_steps': 2,
-  },
+  'nanogpt': {'dense': 1, **dict.fromkeys(_METHODS, 4)},
+  'distilgpt2': {'dense': 1, **dict.fromkeys(_METHODS, 2)},
 }
 
 
@@ -104,7 +96,7 @@ def _config(recipe: str, entry: str, data: pathlib.Path) -> Any:
   config.update(workers=RECIPES[recipe][entry], log_every=config.steps // 2)
   if entry != 'dense':
     optimizer = config.algorithm.inner.to_dict()
-    config.algorithm = {'name': entry.partition(',')[0], 'optimizer': optimizer}
+    config.algorithm = {'name': entry, 'optimizer': optimizer}
   return config
 
 

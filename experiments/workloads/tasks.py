@@ -100,17 +100,6 @@ def squared_classifier(mnist: str) -> Task:
   return _task(models.Mlp([32, 10], jnp.tanh), loss, *_images(mnist))
 
 
-def full_images(mnist: str) -> Task:
-  """Classifies digits of 28 x 28 pixels with a ResNet."""
-  data, model = datasets.mnist(directory=mnist), models.ResNet()
-  examples = (data.inputs, data.targets), (data.test_inputs, data.test_targets)
-
-  def accuracy(params, x, y):
-    return jnp.mean(jnp.asarray(model.apply(params, x)).argmax(-1) == y)
-
-  return _task(model, _cross_entropy, *examples)._replace(accuracy=accuracy)
-
-
 def denoiser(mnist: str) -> Task:
   """Restores digits to which Gaussian noise was added."""
   rng = np.random.default_rng(0)

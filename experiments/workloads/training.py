@@ -59,18 +59,16 @@ def trainer(
   task: Task,
   method: Method,
   workers: int = 8,
-  around: Callable[..., Any] = lambda update, i, batch: update(batch),
 ) -> Callable[..., Result]:
-  """Returns `run(learning_rate, steps, seed, *args)`. All runs share one compiled program.
+  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program.
 
   The seed draws the model and the global batches. A run that diverges has an infinite loss.
-  `around(update, i, batch, *args)` takes step i, and may change its batch or look at its result.
   """
   emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
   examples = jax.device_put((task.train, task.test))
 
   @jax.jit
-  def compiled(learning_rate, steps, seed, train, test, *args):
+  def compiled(learning_rate, steps, seed, train, test):
     tx = _transform(workload, method, learning_rate, steps)
     model_key, batch_key = jax.random.split(jax.random.key(seed))
 
@@ -84,7 +82,7 @@ def trainer(
       key = jax.random.fold_in(batch_key, i)
       chosen = jax.random.randint(key, [workload.batch_size], 0, len(train[0]))
       batch = [x[chosen] for x in train]
-      return around(lambda x: update(*rows, emulated.split(x)), i, batch, *args)
+      return update(*rows, emulated.split(batch))
 
     params = emulated.replicate(task.init(model_key))
     rows = params, emulated.init(tx, params)
@@ -94,9 +92,9 @@ def trainer(
     tail = task.tail and task.tail(params, *test)
     return task.loss(params, *test), accuracy, tail, state
 
-  def run(learning_rate, steps, seed, *args):
+  def run(learning_rate, steps, seed):
     loss, accuracy, tail, state = compiled(
-      float(learning_rate), steps, seed, *examples, *args
+      float(learning_rate), steps, seed, *examples
     )
     return Result(
       loss=float(loss) if math.isfinite(loss) else math.inf,

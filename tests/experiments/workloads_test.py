@@ -16,7 +16,6 @@ from experiments.workloads import (
   lengths,
   margins,
   own,
-  resnet,
   suite,
   tasks,
   training,
@@ -114,24 +113,6 @@ def test_each_length_is_compared_with_tuned_dense_runs(tmp_path, monkeypatch):
   assert [x[0].split(',')[0] for x in rows] == ['Muon', 'AdamW']
   for row in rows:
     assert row[1:] == pytest.approx([3, 3, 3], rel=1e-3)
-
-
-def test_the_resnet_resumes_and_compares_bytes_with_dense(
-  tmp_path, monkeypatch
-):
-  calls = []
-
-  def trainer(workload, task, method):
-    calls.append(method)
-    nbytes = 100 if method is training.dense else 4
-    return lambda *_: training.Result(0.1, nbytes, 0.9)
-
-  monkeypatch.setattr(training, 'trainer', trainer)
-  monkeypatch.setattr(resnet, 'WORKLOAD', resnet.WORKLOAD._replace(task=str))
-  for _ in range(2):
-    resnet.run(['gossip'], '', tmp_path)
-  assert len(calls) == 2
-  assert records.read(resnet.NAME, tmp_path).rows[1] == ['gossip', 0.1, 0.9, 25]
 
 
 @pytest.mark.slow

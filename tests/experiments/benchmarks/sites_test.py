@@ -5,7 +5,6 @@ import os
 import pytest
 
 from experiments.benchmarks import (
-  churn,
   sites,
   sites_faults,
   sites_speeds,
@@ -63,13 +62,6 @@ def test_transfers_are_multiples_of_the_model(recorded):
   transfers.table({'distilgpt2:2': case}).show()
   record = recorded('sites_transfers')
   assert record.cell(record.rows[0][0], 'Joiner') == 2.25
-
-
-@pytest.mark.slow
-def test_churn_pairs_its_runs():
-  (row,) = churn.table([0], ['smoke'], steps=20).rows
-  _, calm, churned, resumed = row.values()
-  assert max(map(abs, churned + resumed)) < 0.1 * calm[0] and churned != [0]
 
 
 @pytest.mark.slow
