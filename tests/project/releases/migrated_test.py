@@ -151,6 +151,7 @@ def test_the_trainer_resumes_streaming_diloco(
   migrated, runtime, tmp_path, monkeypatch
 ):
   monkeypatch.syspath_prepend(HERE)
+  monkeypatch.setenv('JAX_DSGD_TRUST', 'nnx_program:streaming')
   workdir = shutil.copytree(migrated / '838597a' / 'workdir', tmp_path / 'run')
   expected = json.loads((workdir / 'summary.json').read_text())
   (workdir / 'summary.json').unlink()
