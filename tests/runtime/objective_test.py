@@ -99,6 +99,7 @@ def shifted_views(x, p, b):
 
 # From activations [examples, D], the parameters and the batch to such activations
 EXACT = {
+  'own_places_from_zero': lambda x, p, b: x[0 + 1 * places(x)],
   'dense': lambda x, p, b: jnp.tanh(x @ p['inner']),
   'entrywise': lambda x, p, b: jnp.log2(2 + jnp.sinc(x)) + jnp.polyval(p['inner'][0], jnp.sin(x)),
   'features': lambda x, p, b: jnp.cumsum(jnp.sort(x, 1), 1) / 3,
@@ -146,6 +147,7 @@ MIXING = {
   'rolled': lambda x, p, b: x + jnp.roll(x, 1, 0),
   'reversed': lambda x, p, b: x[len(x) - 1 - places(x)],
   'next': lambda x, p, b: x[jnp.minimum(places(x) + 1, len(x) - 1)],
+  'next_by_start': lambda x, p, b: x[1 + 1 * places(x)],
   'first_half': lambda x, p, b: x[places(x) // 2],
   'first_half_twice': lambda x, p, b: jnp.repeat(x[jnp.arange(len(x) // 2)], 2, 0),
   'tile_and_repeat': lambda x, p, b: (jnp.tile(x, (2, 1)) * jnp.repeat(x, 2, 0))[: len(x)],

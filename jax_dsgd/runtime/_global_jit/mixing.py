@@ -159,5 +159,7 @@ def span_of(eqn: Any, operands: Sequence[Fact], made_by: dict[int, Any]) -> int:
   # A flat index multiplies the position by the length of a row, and adds a column.
   other = spans.index(0)
   if name == 'add':
-    return max(spans) if operands[other].bits & facts.BATCH else 0
+    # Some libraries add the start of an `arange` even if it is 0.
+    is_zero = getattr(eqn.invars[other], 'val', 1) == 0
+    return max(spans) if is_zero or operands[other].bits & facts.BATCH else 0
   return max(max(spans) * int(getattr(eqn.invars[other], 'val', 0)), 0)
