@@ -26,7 +26,7 @@ NAME = 'leaderboard'
 COMMAND = 'python -m experiments.leaderboard'
 TUNING_SEED = 0
 TUNING_SEEDS = (TUNING_SEED, 100)  # The second confirms the best values.
-SEEDS = (1, 2, 3, 4, 5)
+SEEDS = (1, 2, 3)
 BASELINE = 'adamw'  # Its losses are the targets.
 SAVINGS = (
   Column('times fewer than float32', '', ',.0f'),
