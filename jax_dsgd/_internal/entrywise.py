@@ -107,20 +107,18 @@ def zeros(like: PyTree) -> PyTree:
   )
 
 
+def _beside_exchange(program: Program) -> list[Any]:
+  """Selects the equations that are not part of an exchange."""
+  return [eqn for eqn in program.eqns if not _is_in_exchange(eqn)]
+
+
 def differences(
-  on_parts: Program, on_leaves: Program, select: Selection
+  on_parts: Program, on_leaves: Program, select: Selection = _beside_exchange
 ) -> list[Operation]:
   """Returns the operations that only one program has. Without any, results are equal."""
   first = collections.Counter(_operations(on_parts, select))
   second = collections.Counter(_operations(on_leaves, select))
   return list((first - second) + (second - first))
-
-
-def outside(*scopes: str) -> Selection:
-  """Selects the equations that are in none of these name scopes."""
-  return lambda program: [
-    eqn for eqn in program.eqns if not _is_in(eqn, scopes)
-  ]
 
 
 def within_worker(axis_name: str) -> Selection:
@@ -164,19 +162,13 @@ def joins_leaves(program: Program) -> bool:
   return before_exchange or after_exchange
 
 
-class _Sources(dataflow.Analysis[frozenset[Any]]):
+class _Sources(dataflow.Sets):
   """The leaves that each value depends on. `seen` collects all such sets."""
 
   def __init__(self):
     super().__init__()
     self.seen: set[frozenset[Any]] = set()
     self._callers: list[Any] = []
-
-  def constant(self, atom: Any) -> frozenset[Any]:
-    return frozenset()
-
-  def join(self, facts: Sequence[Any]) -> frozenset[Any]:
-    return frozenset().union(*facts)
 
   def choice(self, eqn: Any, condition: Any, cases: Sequence[Any]) -> Any:
     return self.join(cases)
@@ -188,7 +180,7 @@ class _Sources(dataflow.Analysis[frozenset[Any]]):
 
   def equation(self, eqn: Any, operands: list[Any]) -> list[Any]:
     self._callers.append(eqn)
-    if _is_in(eqn, shards.SCOPES):
+    if _is_in_exchange(eqn):
       # An exchange packs leaves together, so each array from it is a new leaf.
       results = [
         frozenset([(*self._callers, v)] if v.aval.shape else [])
@@ -250,8 +242,9 @@ def _inner_programs(eqn: Any) -> list[Program]:
   return list(core.jaxprs_in_params(eqn.params))
 
 
-def _is_in(eqn: Any, scopes: Sequence[str]) -> bool:
-  return not set(scopes).isdisjoint(str(eqn.source_info.name_stack).split('/'))
+def _is_in_exchange(eqn: Any) -> bool:
+  scopes = str(eqn.source_info.name_stack).split('/')
+  return any(x in shards.SCOPES for x in scopes)
 
 
 def _shapes(eqn: Any) -> list[tuple[int, ...]]:
