@@ -14,9 +14,7 @@ from experiments import records
 from experiments.leaderboard import task, training
 from experiments.workloads import figure
 from jax_dsgd import ledger, planning, runtime
-from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.trainer.config import base
-from tests.laws.methods_test import NON_IID
 
 ROOT = pathlib.Path(__file__).parents[2]
 README = (ROOT / 'README.md').read_text()
@@ -47,13 +45,8 @@ def leaderboard_model():
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', base.METHODS)
-def test_a_compiled_step_saves_at_least_what_the_leaderboard_says(
-  name, monkeypatch
-):
-  """The board has yet to be rerun with shared moments and gates, which have laws of their own."""
-  monkeypatch.setattr(TracedOptimizer, 'second_moments', lambda _: [])
-  options = {'non_iid': False} if name in NON_IID else {}
-  tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers', **options)
+def test_a_compiled_step_saves_at_least_what_the_leaderboard_says(name):
+  tx = getattr(dsgd, name)(optax.adamw(0.01), axis_name='workers')
   count = task.SCRATCH.workers
   workers = runtime.on_mesh(runtime.make_mesh(workers=count), 'workers')
   params = jax.eval_shape(workers.replicate, leaderboard_model())
