@@ -194,8 +194,11 @@ def text(
     entries, test_entries, skipped = sources.find(path, test_path)
     files = [file for entry in entries + test_entries for file in entry.files]
     remarks = sources.inspect(files, column) + sources.other_splits(entries)
+  # A source without test files is tested on its end. Earlier readers took another source's.
+  is_cut = not (test_path if reader == _READER else test_entries)
+  to_cut = [i for i, x in enumerate(entries) if is_cut and not x.has_tests]
   is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
-  if not test_entries and not is_fraction:
+  if to_cut and not is_fraction:
     raise ValueError(f'test_fraction must be in (0, 1), got {test_fraction!r}')
 
   shards = _token_files(files, document_mask)
@@ -216,10 +219,9 @@ def text(
   notes = [source[0].notes for source in train + test]
   if stride != length and any(source[0].has_mask for source in train):
     raise ValueError(f'stride must be 0 with prompts or masks, got {stride}')
-  if not test:
-    for i, entry in enumerate(entries):
-      train[i], held_out = _split(entry.name, train[i], test_fraction, length)
-      test.append(held_out)
+  for i in to_cut:
+    train[i], end = _split(entries[i].name, train[i], test_fraction, length)
+    test.insert(i, end)
 
   names = tuple(entry.name for entry in entries)
   summary = _summary(names, len(files), train, test, outputs, skipped)

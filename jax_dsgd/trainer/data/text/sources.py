@@ -25,10 +25,11 @@ _DATA = re.compile(r'\.(txt|raw|tokens|jsonl?|ndjson|[ct]sv|parquet|bin)$')
 
 
 class Entry(NamedTuple):
-  """The files of one entry of a path."""
+  """The files of one entry of a path, and whether test files were found beside them."""
 
   name: str
   files: list[pathlib.Path]
+  has_tests: bool = False
 
 
 def _listed(name: str, value: Any) -> list[str]:
@@ -64,7 +65,8 @@ def find(
     if not files:
       raise ValueError(f'{name} must have a file that is not in test_path')
     held_out = _held_out(files)
-    if 0 < len(held_out) < len(files):
+    has_tests = 0 < len(held_out) < len(files)
+    if has_tests:
       # Beside test files, the validation files are not read.
       splits = _splits(files) if versions.current() > 2 else {}
       tests = [x for x in held_out if x in splits and splits[x]['test']]
@@ -72,7 +74,7 @@ def find(
       test += [Entry(str(tests[0]), tests)] if tests else []
       skipped += [x.name for x in held_out if x not in tests]
       files = [x for x in files if x not in held_out]
-    train.append(Entry(name, files))
+    train.append(Entry(name, files, has_tests))
   return (
     train or [Entry('shakespeare', [documents.SHAKESPEARE])],
     test,
@@ -105,6 +107,7 @@ def _held_out(files: Files) -> Files:
     # Without a training split: test.txt, or wiki_test.txt beside wiki_01.txt
     is_last = bool(re.match(_ENDING, match.string[match.end() :]))
     is_plain = is_last and prefixes[file].rstrip('_.- ') in stems
+    is_plain &= match['test'] != 'testing'  # Manuals have such chapters.
     return has_twin or are_all_splits or is_plain
 
   return [x for x in files if token_files.is_held_out(x) or is_held_out(x)]

@@ -33,6 +33,8 @@ def names(entries):
     ('train_test.py model_test.py', '', ''),
     ('index.md training.md testing.md dev/a.md', '', ''),
     ('a.txt latest.txt blood_test.txt test_pilots.txt tests/test.txt', '', ''),
+    ('abi.txt abi-testing.txt testing.txt', '', ''),
+    ('training.txt', 'testing.txt', ''),
     ('test-0.txt test-1.txt', '', ''),
   ],
 )  # fmt: skip
@@ -58,6 +60,16 @@ def test_a_folder_is_tested_on_its_test_file_or_on_test_path():
   assert samples.parts(corpora.text(path='d')) == [train, test]
   tuned = corpora.text(path='d', test_path='d/validation.txt')
   assert samples.parts(tuned) == [train, validation]
+
+
+@pytest.mark.usefixtures('splits')
+def test_every_source_is_tested_beside_one_that_has_test_files():
+  write('other.txt', 'abcdefghij' * 200)
+  alone = [corpora.text(path=x, sequence_length=8) for x in ('other.txt', 'd')]
+  both = corpora.text(path=['other.txt', 'd'], sequence_length=8)
+  for part in ('inputs', 'test_inputs'):
+    windows = [list(map(bytes, getattr(x, part)[:])) for x in (*alone, both)]
+    assert windows[2] == windows[0] + windows[1]
 
 
 @pytest.mark.slow
