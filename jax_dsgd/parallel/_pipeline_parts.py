@@ -158,15 +158,16 @@ def with_first_copy(params: PyTree, axis_name: str) -> PyTree:
     for x in jax.tree.leaves(copy)
   ]
   checksum = jnp.stack([x.sum(dtype=jnp.uint32) for x in words]).sum()
-  largest = collectives.all_reduce(checksum, 'max', axis_name)
+  # The largest complement is that of the smallest checksum, so one all-reduce finds both.
+  both = jnp.stack([checksum, ~checksum])
+  largest, complement = collectives.all_reduce(both, 'max', axis_name)
   is_first = collectives.worker_index(axis_name) == 0
 
   def broadcast(tree):
     sent = leaves.select(is_first, tree, jax.tree.map(jnp.zeros_like, tree))
     return collectives.sum(sent, axis_name)
 
-  are_equal = collectives.all_agree(checksum == largest, axis_name)
-  first = jax.lax.cond(are_equal, lambda x: x, broadcast, copy)
+  first = jax.lax.cond(largest == ~complement, lambda x: x, broadcast, copy)
   return {**params, 'shared': leaves.merge(first, params['shared'])}
 
 
