@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import jax
+import optax
 import pytest
 from absl.testing import flagsaver
 
@@ -70,6 +71,24 @@ def test_the_optimizer_of_a_config_decides_the_bits(printed, method, key):
 
   # Eight bits and four, each with a quarter bit for the scales
   assert seconds('lion') / seconds('adam') == pytest.approx(8.25 / 4.25, 0.02)
+
+
+def shared_lion(*, axis_name, workers):
+  def mean(updates, _):
+    return jax.tree.map(lambda x: jax.lax.psum(x, axis_name) / workers, updates)
+
+  return optax.chain(optax.stateless(mean), optax.lion(0.1))
+
+
+def test_an_own_optimizer_gets_the_arguments_of_the_run(printed):
+  def table(**optimizer):
+    algorithm = {'name': 'error_feedback', 'optimizer': optimizer}
+    choice = command.Choice('digits', None, {'algorithm': algorithm})
+    return printed('--step_seconds=1e-6 --gbit=1e-4 --steps=100', choice)
+
+  own = table(name=f'{__name__}:shared_lion')
+  assert own == table(name='lion', learning_rate=0.1)
+  assert own != table(name='adam', learning_rate=0.1)
 
 
 def test_the_devices_of_a_host_share_the_measured_link(printed, monkeypatch):
