@@ -12,6 +12,7 @@ import optax
 import pytest
 
 from jax_dsgd import compressors, ledger, memories, parallel, runtime
+from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 
@@ -333,6 +334,17 @@ def test_copies_that_differ_still_train_the_joined_model(schedule, kind):
   np.testing.assert_allclose(
     gradients['shared'][0], expected[1]['shared'], atol=1e-5
   )
+
+
+@pytest.mark.parametrize('kind', ['mesh', 'emulated'])
+def test_each_replica_takes_its_own_first_copy(kind):
+  """The copies are in bfloat16, and only those of the second replica differ."""
+  copies = jnp.bfloat16([[1, 2], [1, 2], [3, 4], [3, 5]])
+  stages = machines(kind, replica=2, stage=2)
+  tie = functools.partial(_pipeline_parts.with_first_copy, axis_name=AXIS)
+  found = stages.spmd(tie)(stages.place({'shared': copies}))['shared']
+  assert found.dtype == copies.dtype
+  assert found.tolist() == [[1, 2], [1, 2], [3, 4], [3, 4]]
 
 
 def test_a_gradient_through_split_stages_counts_the_sum_once():
