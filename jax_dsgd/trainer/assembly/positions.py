@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from absl import logging
 
 from jax_dsgd.trainer.assembly import build, tasks
 from jax_dsgd.trainer.data import batches, feeds
@@ -70,14 +69,15 @@ def extended(
   return history if history[-1][1:] == now else [*history, [step, *now]]
 
 
-def feed(experiment: build.Experiment, history: History) -> feeds.Feed:
-  """Returns the feed of the history's last part."""
-  found = _reader(experiment, history) if experiment.engine == 'spmd' else None
-  if found is None or experiment.trace is not None:
-    logging.warning(
-      'with this feed, another batch size or other workers repeat and skip examples'
-    )
-    return experiment.feed
+def continued(
+  experiment: build.Experiment, history: History | None
+) -> build.Experiment:
+  """Returns the experiment with the feed of the history's last part, if its feed has epochs."""
+  is_apart = experiment.trace is not None or experiment.config['site_data']
+  if not history or is_apart or experiment.engine not in ('spmd', 'sites'):
+    return experiment
+  if not (found := _reader(experiment, history)):
+    return experiment
   read, position = found
   first, batch, workers = history[-1]
   share = batch // read(0, 1).size
@@ -90,7 +90,7 @@ def feed(experiment: build.Experiment, history: History) -> feeds.Feed:
       .reshape(steps, workers, -1)
     )
 
-  return feeds.Feed(indices)
+  return experiment._replace(feed=feeds.Feed(indices), history=history)
 
 
 def _reader(

@@ -13,7 +13,7 @@ import optax
 
 from jax_dsgd import actors, runtime
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.trainer.assembly import build, names, site_data
+from jax_dsgd.trainer.assembly import build, names, positions, site_data
 from jax_dsgd.trainer.config import errors
 from jax_dsgd.trainer.data import feeds
 from jax_dsgd.trainer.engines import spmd, steps
@@ -25,9 +25,12 @@ Row = dict[str, PyTree]
 _OF_SITE = 'fingerprint of config.site_data'
 
 
-def of_config(settings: Mapping[str, Any]) -> Learner:
+def of_config(
+  settings: Mapping[str, Any], history: positions.History | None = None
+) -> Learner:
   """Builds the learner on a site, which reads its own copy of the data."""
-  return Learner(build.without_cluster(settings)[0])
+  experiment, _ = build.without_cluster(settings)
+  return Learner(positions.continued(experiment, history))
 
 
 class Learner(actors.Learner):

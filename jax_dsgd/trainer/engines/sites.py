@@ -181,7 +181,7 @@ def _sites(
 ) -> actors.Sites:
   config = experiment.config
   return actors.Sites(
-    functools.partial(learner.of_config, config),
+    functools.partial(learner.of_config, config, experiment.history),
     pool,
     min_sites=config['min_sites'],
     shards=config['shards'],

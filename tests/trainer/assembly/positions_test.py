@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jax_dsgd import trainer
+from jax_dsgd import actors, trainer
 from jax_dsgd.trainer import models
 from jax_dsgd.trainer.data import datasets
 from tests.trainer import tiny
@@ -41,7 +41,7 @@ def visits(folder, phases, is_switch=False, **fields):
       workers=workers,
       batch_size=batch,
       steps=(end := end + steps),
-      new_batch=True,
+      new_batch=batch != phases[0][1],
       dataset={'name': f'{__name__}:data'},
       model={'name': f'{__name__}:model'},
       loss=f'{__name__}:loss',
@@ -73,6 +73,19 @@ WORKERS = [(4, 16, 2), (3, 12, 2), (2, 8, 5)]
 )
 def test_every_example_is_trained_on_once(tmp_path, phases, fields):
   assert visits(tmp_path, phases, **fields) == [1] * COUNT
+
+
+@pytest.mark.usefixtures('emulated_ray')
+def test_so_it_is_across_other_sites(tmp_path, monkeypatch):
+  # As on Ray, the sites build their learner, and do not share the driver's.
+  sites = actors.Emulated.sites
+  monkeypatch.setattr(
+    actors.Emulated,
+    'sites',
+    lambda pool, source, _, *others: sites(pool, source, source(), *others),
+  )
+  phases = [(4, 12, 3), (3, 12, 2), (2, 12, 3)]
+  assert visits(tmp_path, phases, runtime='ray', **OWN) == [1] * COUNT
 
 
 @pytest.mark.slow
