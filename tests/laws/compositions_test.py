@@ -208,7 +208,7 @@ def test_audit_spreads_a_round_over_its_steps_and_nested_bytes_add_up():
   vote, rounds, local, nested = (
     PAGE['vote'],
     PAGE['vote_in_rounds'],
-    call('local_steps'),
+    call('local_steps', optax.sgd(0.1)),  # Like the vote, it shares no moments.
     call('local_steps', PAGE['vote']),
   )
   vote, rounds, local = (audited(x, workers=4) for x in (vote, rounds, local))
