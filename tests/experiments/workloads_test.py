@@ -235,7 +235,8 @@ def test_an_own_method_gets_the_row_of_an_equal_one_of_ours(
 
 @pytest.mark.slow
 @pytest.mark.parametrize('track', board.TRACKS.values(), ids=board.TRACKS)
-def test_the_vote_accepts_each_workload_on_which_it_runs(track):
+def test_the_vote_accepts_each_workload_on_which_it_runs(track, monkeypatch):
+  monkeypatch.undo()  # The hashes of `hashes` trace nothing.
   for name, workload in track.workloads.items():
     if 'sign_momentum' in track.entries(name):
       board.program('sign_momentum', name, track.name)
@@ -245,7 +246,8 @@ def test_the_vote_accepts_each_workload_on_which_it_runs(track):
 
 
 @pytest.mark.slow
-def test_the_vote_has_margins_only_with_a_momentum():
+def test_the_vote_has_margins_only_with_a_momentum(monkeypatch):
+  monkeypatch.undo()
   found = margins.of_entry('sign_momentum')
   assert found.pop('no momentum') is None and min(found.values()) > 0.2
   assert margins.program('sign_momentum')
