@@ -16,6 +16,7 @@ from jax_dsgd._internal import checks, jaxprs
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.planning._shardings import compiled, constraints, search, splits
 from jax_dsgd.planning._shardings import memory as memory_lib
+from jax_dsgd.planning._shardings import program as program_lib
 from jax_dsgd.planning._shardings.graph import Graph
 from jax_dsgd.planning._shardings.layouts import Axis, conversion
 
@@ -130,7 +131,7 @@ def plan_shardings(
   args = jax.tree.map(_described, args)
   parameters = len(jax.tree.leaves(args[:1]))
   with constraints.seeing(mesh, axis_names):
-    program = jax.make_jaxpr(function)(*args)
+    program = program_lib.jaxpr_of(function, *args)
     graph = Graph(
       program, parameters, axes, flops, hoists=_platform(mesh) != 'cpu'
     )

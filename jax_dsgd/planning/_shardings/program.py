@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -98,6 +99,13 @@ def trace(program: Any, parameters: int) -> tuple[list[Operation], list[Value]]:
   return _needed(arguments + body, results), results
 
 
+def jaxpr_of(function: Callable[..., Any], *args: Any) -> Any:
+  """Traces a function of one worker, which may sum over the workers' axes."""
+  mesh = jax.sharding.get_abstract_mesh()
+  workers = [(name, mesh.shape[name]) for name in mesh.manual_axes]
+  return jax.make_jaxpr(function, axis_env=workers)(*args)
+
+
 def live(jaxpr: Any) -> list[Any]:
   """Returns the equations that the results depend on, or that have effects."""
   needed = {id(variable) for variable in jaxpr.outvars}
@@ -110,11 +118,11 @@ def live(jaxpr: Any) -> list[Any]:
 
 
 def is_mark(eqn: Any) -> bool:
-  """Returns whether an equation only changes a type, as JAX does in some contexts."""
+  """Returns whether an equation keeps all layouts: it changes a type, or sums over workers."""
   name = eqn.primitive.name
   if name == 'convert_element_type':
     return eqn.invars[0].aval.dtype == eqn.outvars[0].aval.dtype
-  return name in (*DROPPED, 'pvary', 'pcast')
+  return name in (*DROPPED, 'pvary', 'pcast', 'psum', 'psum_invariant')
 
 
 def places(*eqns: Any) -> list[str]:

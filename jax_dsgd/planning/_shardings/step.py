@@ -99,7 +99,7 @@ def trace(program: Any, parameters: int, keys: Collection[Key]) -> Step:
     for x in program.in_avals
   ]
   try:
-    jaxpr = jax.make_jaxpr(step)(*shapes).jaxpr
+    jaxpr = program_lib.jaxpr_of(step, *shapes).jaxpr
   except (NotImplementedError, ValueError) as error:
     reason = str(error).strip().partition('\n')[0]
     raise ValueError(

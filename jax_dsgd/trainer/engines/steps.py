@@ -79,7 +79,7 @@ def chunk_function(experiment: build.Experiment) -> Any:
   workers = experiment.workers
   # Every process reads the losses.
   whole = workers.replicated
-  axis = workers.axis_name if experiment.synchronizes else None
+  axis = experiment.statistics_axis
 
   # `count` is a value and not a shape, so that a shorter span needs no new
   # compilation.
