@@ -2,7 +2,7 @@
 
   python -m tests.actors.sites_memory [--record]
 
-One site runs in this process, and its peer echoes its messages. The device's peak is taken at
+One site runs in this process, and its peer answers with zeros. The device's peak is taken at
 each compiled piece: the arrays that are alive, and the outputs and temporaries that the compiler
 plans. Activations are not counted. The host's peak is that of NumPy's arrays. This looks
 inside a site, which the benchmarks in `experiments` do not.
@@ -124,10 +124,11 @@ def slowdown(method: str) -> float:
 
 
 def _quorum(one: site.Site, number: int, step: int) -> links.Quorum:
-  def echo(quorum_id, tag, _, parcel):
-    one.inbox.deliver(quorum_id, tag, 1, parcel)
+  def answer(quorum_id, tag, _, parcel):
+    zeros = {k: np.zeros(x.shape, x.dtype) for k, x in parcel.items()}
+    one.inbox.deliver(quorum_id, tag, 1, zeros)
 
-  return links.Quorum(number, step, {0: [echo], 1: [echo]})
+  return links.Quorum(number, step, {0: [answer], 1: [answer]})
 
 
 def _train(one: site.Site, step: int, stop: int) -> None:
