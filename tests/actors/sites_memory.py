@@ -2,7 +2,7 @@
 
   python -m tests.actors.sites_memory [--record]
 
-One site runs in this process, and its peer answers with zeros. The device's peak is taken at
+One site runs in this process, and its peer echoes its messages. The device's peak is taken at
 each compiled piece: the arrays that are alive, and the outputs and temporaries that the compiler
 plans. Activations are not counted. The host's peak is that of NumPy's arrays. This looks
 inside a site, which the benchmarks in `experiments` do not.
@@ -31,6 +31,7 @@ from jax_dsgd.actors._sites import learner, links, rows, site
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base, loading
 from jax_dsgd.trainer.engines import learner as trainer_learner
+from jax_dsgd.transforms._methods import gate
 
 OPTIMIZERS = {
   'AdamW': lambda: optax.adamw(1e-3),
@@ -38,6 +39,8 @@ OPTIMIZERS = {
 }
 PERIOD = 8
 _MODEL = {'name': 'transformer', 'width': 256, 'depth': 4, 'heads': 4}
+# An echo returns each chunk in the place of the other one, which would overflow the gates' sums.
+_with_closed_gates = mock.patch.object(gate, 'update_gate', lambda x, *_: x)
 
 
 def started(of: learner.Learner) -> site.Site:
@@ -48,6 +51,7 @@ def started(of: learner.Learner) -> site.Site:
   return one
 
 
+@_with_closed_gates
 def peaks(
   method: optax.GradientTransformation, size: int = 512, leaves: int = 16
 ) -> dict[str, float]:
@@ -92,6 +96,7 @@ def peaks(
   return {name: x / model for name, x in found.items()}
 
 
+@_with_closed_gates
 def slowdown(method: str) -> float:
   """Returns the time of a transformer's steps, over that with the row kept on the device."""
   config = loading.read(loading.load('methods'), method)
@@ -124,11 +129,10 @@ def slowdown(method: str) -> float:
 
 
 def _quorum(one: site.Site, number: int, step: int) -> links.Quorum:
-  def answer(quorum_id, tag, _, parcel):
-    zeros = {k: np.zeros(x.shape, x.dtype) for k, x in parcel.items()}
-    one.inbox.deliver(quorum_id, tag, 1, zeros)
+  def echo(quorum_id, tag, _, parcel):
+    one.inbox.deliver(quorum_id, tag, 1, parcel)
 
-  return links.Quorum(number, step, {0: [answer], 1: [answer]})
+  return links.Quorum(number, step, {0: [echo], 1: [echo]})
 
 
 def _train(one: site.Site, step: int, stop: int) -> None:
