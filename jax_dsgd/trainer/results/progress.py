@@ -81,7 +81,7 @@ class Sweep:
     """Moves the bar to a fraction of the current run; returns whether there is one."""
     if self._bar is not None:
       self._bar.set_postfix_str(f'loss {loss:.3g}', refresh=False)
-      self._bar.update(self._done + fraction - self._bar.n)
+      self._bar.update(min(self._done + fraction, self._total) - self._bar.n)
     return self._bar is not None
 
   def end(self, outcome: str, *, failed: bool = False) -> None:

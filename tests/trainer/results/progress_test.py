@@ -54,6 +54,15 @@ def test_a_sweep_has_one_bar_with_failures_above_it(
   ]
 
 
+def test_the_further_runs_of_a_baseline_leave_the_bar_full(monkeypatch):
+  monkeypatch.setattr(sys, 'stderr', stream := Terminal())
+  with progress.sweep(1, done=0) as sweep:
+    sweep.end('fine')
+    sweep.advance(0.5, loss=1.0)
+    sweep.begin('shorter')
+    assert stream.getvalue().rpartition('\r')[2].startswith('100%|')
+
+
 def test_a_log_has_one_line_per_run(tmp_path, monkeypatch):
   assert output_of_sweep(io.StringIO, tmp_path, monkeypatch).split('\n')[
     1:4
