@@ -128,9 +128,7 @@ def test_an_open_gate_leaves_unused_rows_where_they_are(name, optimizer):
   params, _ = trained(
     METHODS[name](optimizer(0.01)), gradient, jnp.zeros((64, 8)), 4, 1600
   )
-  # A drift at full steps would cover 16. Local steps give 0.04 to 0.11, depending on the noise.
-  bound = 0.2 if name == 'local_steps' else 0.1
-  assert np.std(params.mean(0)[1::4]) < bound
+  assert np.std(params.mean(0)[1::4]) < 0.1  # Full steps would cover 16.
 
 
 @pytest.mark.slow

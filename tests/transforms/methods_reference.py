@@ -195,7 +195,8 @@ class Dual:
     if self.name in adam.of_adam:
       divisor = adam.divisor(adam.v[self.name], adam.t + 1)
       least = 0.3 * self.norm / g[0].size ** 0.5
-      h *= np.minimum(divisor.T / (least + 1e-30), 1).T
+      power = 1 if isinstance(self.method, Compression | Gossip) else 2
+      h *= np.minimum(divisor.T / (least + 1e-30), 1).T ** power
     g = g + h
     start = sorted(self.method.x).index(self.name) + 1
     sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:], start)

@@ -94,6 +94,7 @@ def compression(
     gain=gain,
     non_iid=non_iid,
     anticipates=True,
+    has_noisy_residual=compressor is not None,
     dual_gain=min(
       constants.dual_gain, constants.dual_gain_per_fraction * fraction
     ),
@@ -105,6 +106,7 @@ def compression(
     method,
     exchange=signs,
     anticipates=False,
+    has_noisy_residual=True,
     dual_gain=None,
     decay_residual=None,
   )
@@ -333,6 +335,7 @@ def gossip(
     axis_name=axis_name,
     gain=gain,
     non_iid=non_iid,
+    has_noisy_residual=False,
     mixes_models=True,
     graph=graph,
   )

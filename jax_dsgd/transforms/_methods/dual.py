@@ -97,6 +97,8 @@ def correct(
   residual: PyTree,
   axis_name: str,
   recipe: Recipe,
+  *,
+  has_noisy_residual: bool,
 ) -> DualState:
   """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
   control, is_ignored = state.control, bias.is_invalid(state, axis_name)
@@ -109,7 +111,9 @@ def correct(
     if divisor is not None:
       # An entry without a gradient would normalize the noise in h, and take full steps.
       least = recipe.least_divisor * norm / g.size**0.5
-      h *= jax.lax.stop_gradient(jnp.fmin(divisor / least, 1) * (least > 0))
+      share = jnp.fmin(divisor / least, 1) * (least > 0)
+      # Strong noise would sustain the divisor, unless h shrinks faster than the divisor does.
+      h *= jax.lax.stop_gradient(share**2 if has_noisy_residual else share)
     new = (g + h).astype(g.dtype)
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.

@@ -50,6 +50,7 @@ class UpdatePipeline(sender.Sender):
     gain: the user's argument `gain`.
     non_iid: the user's argument `non_iid`.
     anticipates: whether the residual corrects the gradient too, as it must if entries wait long.
+    has_noisy_residual: whether an entry without steps can have a residual, as it does with signs.
     dual_gain: the step size of the dual variable; None for that of the recipe.
     state_dtype: the dtype in which the residual is stored; None for float32.
     decay_residual: the rule that is applied to the residual before each exchange.
@@ -62,6 +63,7 @@ class UpdatePipeline(sender.Sender):
   gain: optimizer_traits.Gain
   non_iid: bool | str = False
   anticipates: bool = False
+  has_noisy_residual: bool = True
   dual_gain: float | None = None
   state_dtype: Any = None
   decay_residual: residual_decay.Rule | None = None
@@ -117,7 +119,8 @@ class UpdatePipeline(sender.Sender):
     """Stage 1: adds the dual variable to the gradient that the traced optimizer will get."""
     if self._corrects(state):
       residual = sender.residual_of(state) if self.anticipates else None
-      state = dual.correct(state, traced, residual, self.axis_name, self.recipe)
+      args = state, traced, residual, self.axis_name, self.recipe
+      state = dual.correct(*args, has_noisy_residual=self.has_noisy_residual)
     return traced.gradients(), state
 
   def _corrects(self, state: SenderState) -> TypeGuard[dual.DualState]:
