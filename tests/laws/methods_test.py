@@ -194,8 +194,9 @@ def test_an_entry_that_few_workers_train_moves(name, count):
   """At least half as far as the plain mean of the workers' own steps would."""
   moved = embeddings(name, count)['undecayed'].mean((0, 2)) - 1
   whole = 0.75 * RATE * STEPS
+  # The dual variable makes all workers agree on such a row, which still takes the gain of 2.4.
   for k, workers in enumerate(TRAINERS):
-    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2.2 * whole
+    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2.4 * whole
 
 
 @pytest.mark.slow
