@@ -53,6 +53,7 @@ def des_loc(
 
 def is_valid(row):
   fits = all(row['method'] in x for k, (_, x) in ARGUMENTS.items() if row[k])
+  fits &= not (row['method'] == 'sign_momentum' and row['site_weights'])
   return fits and (row['runtime'] == 'ray' or not any(map(row.get, OF_SITES)))
 
 
