@@ -11,6 +11,7 @@ import pytest
 from jax_dsgd import algorithms, collectives, runtime, transforms
 from jax_dsgd._internal import devices, matrices
 from jax_dsgd.transforms._gradients import newton_schulz
+from tests import rounding
 
 RNG = np.random.default_rng
 
@@ -50,6 +51,17 @@ def test_each_singular_value_follows_the_polynomial(
   x = spectra(*shape)
   (found,) = jax.jit(lambda x: newton_schulz.orthonormalize([x]))(x)
   np.testing.assert_allclose(found, by_svd(x), atol=1e-4)
+
+
+@pytest.mark.parametrize('platform', ['gpu', 'tpu', 'unknown'])
+def test_rounded_products_change_an_oblong_step_little(platform, monkeypatch):
+  monkeypatch.setattr(devices, 'platform', lambda: platform)
+  x = spectra(48, 192)[:3]
+  with rounding.tf32():
+    (found,) = jax.jit(lambda x: newton_schulz.orthonormalize([x]))(x)
+  errors = np.linalg.norm(found - by_svd(x), axis=(1, 2))
+  # Fused steps are off by 0.02.
+  assert 1e-3 < max(errors / np.linalg.norm(by_svd(x), axis=(1, 2))) < 8e-3
 
 
 @pytest.mark.sampled

@@ -114,12 +114,12 @@ def _iterate(x: jax.Array) -> jax.Array:
 
   Each step is a polynomial in R. So several steps can be multiplied as n x n matrices, and
   applied to X once. The rounding errors of R then grow 12 times per step, so R is computed
-  from X again after two steps. In bfloat16, in which TPUs also multiply, it is after every
-  step: two at once double the error, and five diverge on matrices of low rank.
+  from X again after two steps. That needs true float32, which only CPUs use by default. In TF32
+  or bfloat16, two steps at once double the error, and five diverge on matrices of low rank.
   """
   a, b, c = COEFFICIENTS
   _, rows, columns = x.shape
-  is_precise = x.dtype != jnp.bfloat16 and devices.platform() != 'tpu'
+  is_precise = jnp.finfo(x.dtype).bits >= 32 and devices.platform() == 'cpu'
   runs = (2, 3) if is_precise and columns > _OBLONG * rows else (1,) * 5
 
   # The factor of a step is a I + `step`, and that of k steps a^k I + `total`.
