@@ -173,6 +173,13 @@ def with_results(jaxpr: Any, results: Sequence[Any]) -> Any:
   return jaxpr.replace(outvars=list(results), debug_info=info)
 
 
+def at_highest_precision(function: Callable[..., Any], *args: Any) -> Any:
+  """Calls a function with all its products of float32 in true float32, whatever they ask for."""
+  closed, shapes = jax.make_jaxpr(lambda: function(*args), return_shape=True)()
+  results = core.jaxpr_as_fun(_precise(closed))()
+  return jax.tree.structure(shapes).unflatten(results)
+
+
 def as_function(
   jaxpr: Any, inputs: Sequence[Any], outputs: Sequence[Any], eqns: Sequence[Any]
 ) -> Function:
@@ -213,6 +220,23 @@ def traced_again(eqn: Any, convert: Callable[[Any], Function]) -> Function:
   if can_inline(eqn):
     return programs[0]
   return {'cond': cond, 'while': loop, 'scan': scan}[name]
+
+
+def _precise(x: Any) -> Any:
+  """Raises the precision in a program, or in the programs that a parameter holds."""
+  if isinstance(x, tuple) and x and hasattr(x[0], 'eqns'):
+    return jax.tree.map(_precise, x)
+  if not isinstance(x, core.Jaxpr):
+    return x.map_jaxpr(_precise) if isinstance(x, core.ClosedJaxpr) else x
+  eqns = []
+  for eqn in x.eqns:
+    params = {name: _precise(value) for name, value in eqn.params.items()}
+    operands = eqn.invars if 'precision' in params else ()
+    # A kernel may refuse this precision for narrower operands.
+    if any(v.aval.dtype in ('float32', 'complex64') for v in operands):
+      params['precision'] = (jax.lax.Precision.HIGHEST,) * 2
+    eqns.append(eqn.replace(params=params))
+  return x.replace(eqns=eqns)
 
 
 def _split(values: Sequence[Any], first: int, second: int) -> list[list[Any]]:

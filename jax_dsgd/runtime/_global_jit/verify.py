@@ -112,7 +112,7 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   likewise every other result. The method itself does not run: both steps apply the same small
   update instead, and all workers use the same parameters. Some differences vanish at
   initialization, so the comparison is repeated with the parameters randomly perturbed by a tenth of
-  their size.
+  their size. Both steps multiply float32 at the highest precision, also on accelerators.
 
   Under the six methods, it also reports how much the optimizer's
   clipping shortens the workers' gradients and the dense one, on this batch and in this state.
@@ -163,8 +163,6 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   call = Call(unwrapped, *args, **kwargs)
   labels, omitted = [], ()
 
-  @jax.disable_jit(False)
-  @jax.jit
   def compare(arrays, move):
     nonlocal labels, omitted
     traces = traces_of(call.with_arrays(arrays))
@@ -172,9 +170,10 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
     labels, *found = _compare(traces, _moved(traces, arrays, move))
     return found
 
-  (here, shares), (moved, _) = (
-    jax.device_get(compare(call.arrays, x)) for x in (0.0, _MOVE)
-  )
+  run = jax.jit(functools.partial(jaxprs.at_highest_precision, compare))
+  with jax.disable_jit(False):
+    here, shares = jax.device_get(run(call.arrays, 0.0))
+    moved, _ = jax.device_get(run(call.arrays, _MOVE))
   found = [
     Difference(label.name, float(x), float(y), label.cause)
     for label, x, y in zip(labels, here, moved, strict=True)
