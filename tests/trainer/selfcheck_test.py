@@ -12,6 +12,8 @@ from jax_dsgd.trainer import selfcheck
 from jax_dsgd.trainer.cli import selfcheck as cli
 from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.models.language import attention
+from jax_dsgd.transforms._gradients import newton_schulz
+from tests import rounding
 
 
 @pytest.fixture
@@ -44,7 +46,8 @@ def gpu(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize('count', [1, 2])
 def test_every_check_passes(report, gpu, count):
-  assert report(count=count) == (0, len(selfcheck.methods()) + 1, [])
+  with rounding.tf32():
+    assert report(count=count) == (0, len(selfcheck.methods()) + 1, [])
 
 
 def test_the_six_methods_are_checked(monkeypatch):
@@ -58,6 +61,20 @@ def test_a_wrong_attention_kernel_is_found(report, monkeypatch):
   not_causal = jax.nn.dot_product_attention
   monkeypatch.setattr(attention, '_kernel', lambda *_: not_causal)
   assert report('attention') == (1, 1, ['attention'])
+
+
+@pytest.mark.slow
+def test_a_step_that_is_wrong_only_on_oblong_matrices_is_found(
+  report, gpu, monkeypatch
+):
+  iterate = newton_schulz._iterate
+
+  def wrong(x):
+    is_oblong = x.shape[2] > newton_schulz._OBLONG * x.shape[1]
+    return x if is_oblong and devices.platform() == 'gpu' else iterate(x)
+
+  monkeypatch.setattr(newton_schulz, '_iterate', wrong)
+  assert report('Muon') == (1, 1, ['Muon'])
 
 
 @pytest.mark.slow
