@@ -16,6 +16,7 @@ collect_ignore_glob = ['tests/trainer/data/text/referee.py']
 if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
   collect_ignore_glob += ['experiments/benchmarks/slow_links/*_torch.py']
   collect_ignore_glob += ['experiments/benchmarks/cpu_updates_torch.py']
+  collect_ignore_glob += ['experiments/on_gpu/peers_torch.py']
 if not importlib.util.find_spec('peft'):
   collect_ignore_glob += ['experiments/benchmarks/chat_torch.py']
 if not importlib.util.find_spec('torchft'):

@@ -63,7 +63,8 @@ class Record:
     commit: the commit that ran.
     modified: whether the source differed from that commit.
     copied: the table was copied from the text of `commit`, and not rerun.
-    hardware: 'cpu' and, where known, 'cores' and 'jax'.
+    hardware: 'cpu' and, where known, 'cores' and 'jax'; also the kind of the 'gpu' and the
+      number of 'gpus', if any ran.
     note: a sentence that opens the caption.
     columns: the heads.
     rows: one cell per column.

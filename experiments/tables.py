@@ -85,6 +85,8 @@ def caption(record: records.Record) -> str:
     parts.append(f'{prefix}{len(record.seeds)} seeds')
 
   machine = [record.hardware['cpu']]
+  if gpu := record.hardware.get('gpu'):
+    machine.insert(0, f'{record.hardware["gpus"]} × {gpu}')
   if cores := record.hardware.get('cores'):
     machine.append(f'{cores} core' + 's' * (cores != 1))
   if version := record.hardware.get('jax'):

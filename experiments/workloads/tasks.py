@@ -23,7 +23,7 @@ from jax_dsgd.trainer import models as shipped
 from jax_dsgd.trainer.data import datasets
 from jax_dsgd.trainer.data.text import documents
 
-Examples = tuple[np.ndarray, np.ndarray]  # inputs and targets
+Examples = tuple[np.ndarray, ...]  # such as inputs and targets
 _TEST_SIZE = 8192
 _cross_entropy = optax.softmax_cross_entropy_with_integer_labels
 

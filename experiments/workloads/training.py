@@ -54,53 +54,77 @@ def program(workload: Workload, method: Method, workers: int = 8) -> str:
   return programs.of_steps(tx, workers)
 
 
-def trainer(
+def loop(
   workload: Workload,
   task: Task,
   method: Method,
-  workers: int = 8,
-) -> Callable[..., Result]:
-  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program.
+  workers: dsgd.runtime.Workers,
+  by_source: bool = False,
+) -> Any:
+  """Returns a whole run as one jitted function of `(learning_rate, steps, seed, train, test)`.
 
-  The seed draws the model and the global batches. A run that diverges has an infinite loss.
+  The seed draws the model and the global batches. With `by_source`, each worker draws from its
+  own contiguous part of the examples. `result_of` reads what the function returns.
   """
-  emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
-  examples = jax.device_put((task.train, task.test))
+
+  def draw(key, examples):
+    if not by_source:
+      return jax.random.randint(key, [workload.batch_size], 0, examples)
+    part = examples // workers.count
+    owners = np.arange(workload.batch_size) * workers.count
+    starts = part * (owners // workload.batch_size)
+    return starts + jax.random.randint(key, [workload.batch_size], 0, part)
 
   @jax.jit
-  def compiled(learning_rate, steps, seed, train, test):
+  def run(learning_rate, steps, seed, train, test):
     tx = _transform(workload, method, learning_rate, steps)
     model_key, batch_key = jax.random.split(jax.random.key(seed))
 
-    @emulated.spmd
+    @workers.spmd
     def update(params, state, batch):
       grads = jax.grad(task.loss)(params, *batch)
       updates, state = tx.update(grads, state, params)
       return optax.apply_updates(params, updates), state
 
     def step(i, rows):
-      key = jax.random.fold_in(batch_key, i)
-      chosen = jax.random.randint(key, [workload.batch_size], 0, len(train[0]))
+      chosen = draw(jax.random.fold_in(batch_key, i), len(train[0]))
       batch = [x[chosen] for x in train]
-      return update(*rows, emulated.split(batch))
+      return update(*rows, workers.split(batch))
 
-    params = emulated.replicate(task.init(model_key))
-    rows = params, emulated.init(tx, params)
+    params = workers.replicate(task.init(model_key))
+    rows = params, workers.init(tx, params)
     params, state = jax.lax.fori_loop(0, steps, step, rows)
     params = dsgd.runtime.average(params)
     accuracy = task.accuracy and task.accuracy(params, *test)
     tail = task.tail and task.tail(params, *test)
     return task.loss(params, *test), accuracy, tail, state
 
+  return run
+
+
+def result_of(outputs: tuple[Any, ...]) -> Result:
+  """Returns the result of a run of `loop`. A run that diverges has an infinite loss."""
+  loss, accuracy, tail, state = outputs
+  return Result(
+    loss=float(loss) if math.isfinite(loss) else math.inf,
+    link_bytes=int(np.max(dsgd.ledger.bytes_on_link(state))),
+    accuracy=None if accuracy is None else float(accuracy),
+    tail=jax.tree.map(float, tail),
+  )
+
+
+def trainer(
+  workload: Workload,
+  task: Task,
+  method: Method,
+  workers: int = 8,
+) -> Callable[..., Result]:
+  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program."""
+  emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
+  compiled = loop(workload, task, method, emulated)
+  examples = jax.device_put((task.train, task.test))
+
   def run(learning_rate, steps, seed):
-    loss, accuracy, tail, state = compiled(
-      float(learning_rate), steps, seed, *examples
-    )
-    return Result(
-      loss=float(loss) if math.isfinite(loss) else math.inf,
-      link_bytes=int(np.max(dsgd.ledger.bytes_on_link(state))),
-      accuracy=None if accuracy is None else float(accuracy),
-      tail=jax.tree.map(float, tail),
-    )
+    return result_of(compiled(float(learning_rate), steps, seed, *examples))
 
   return run
