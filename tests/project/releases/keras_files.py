@@ -45,7 +45,17 @@ SIX_CASES = (
   'error_feedback+non_iid-adamw',
   'local_steps+non_iid-clipped',
 )
-OF_RELEASE = {'4ff12a25': CASES, '4be988b2': LATER_CASES, '31f84971': SIX_CASES}
+# The states of format 5, which have norms, and by default a dual variable
+FORMAT_5_CASES = (
+  *(x for x in CASES if x.endswith('-adamw')),
+  'error_feedback-clipped',
+)
+OF_RELEASE = {
+  '4ff12a25': CASES,
+  '4be988b2': LATER_CASES,
+  '31f84971': SIX_CASES,
+  '849b53c3': FORMAT_5_CASES,
+}
 X = np.sin(np.arange(32 * 8) ** 2).astype(np.float32).reshape(32, 8)
 Y = 2 * X[:, :4]
 

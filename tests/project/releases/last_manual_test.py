@@ -11,7 +11,7 @@ import pytest
 
 from tests.project import pages_test
 
-RELEASE = pathlib.Path(__file__).parent / '31f84971'
+RELEASE = pathlib.Path(__file__).parent / '849b53c3'
 # Words of a break in the changelog -> the blocks that it breaks, as (page, number from 0).
 # List also the later blocks of the page that need them.
 BREAKS: dict[str, list[tuple[str, int]]] = {}

@@ -32,6 +32,7 @@ OPTIONS = {
   'outer': optax.sgd(0.7, momentum=0.9, nesterov=True),
 }
 BITS = {f'{x}_bits': {'bits': x} for x in (8, 16, 32)}
+SETTINGS = BITS | {'iid': {'non_iid': False}}
 VARIANTS = (
   'compression',
   'compression+non_iid',
@@ -112,12 +113,25 @@ SIX_CASES = [
     for form in ('vmap', 'fsdp', 'flat')
   ),
 ]
+# The states of format 5, which have norms, and by default a dual variable
+FORMAT_5_CASES = [
+  *(
+    f'{x}-{form}'
+    for x in ('quantized_all_reduce', 'error_feedback', 'local_steps')
+    for form in ('muon-vmap', 'clipped-wrapped', 'clipped-flat')
+  ),
+  *(f'{x}-clipped-wrapped' for x in ('compression', 'sign_momentum', 'gossip')),
+  *(f'{x}+iid-adamw-wrapped' for x in ('error_feedback', 'local_steps')),
+  'error_feedback+delay-adamw-wrapped',
+  'error_feedback-clipped-fsdp',
+]
 OF_RELEASE = {
   '0b032b8': CASES,
   'e5a10ce7': CASES + LATER_CASES,
   '4ff12a25': CASES + LATER_CASES + FLAT_CASES,
   '4be988b2': QUANTIZED_CASES + COMPOSED_CASES,
   '31f84971': SIX_CASES,
+  '849b53c3': FORMAT_5_CASES,
 }
 BATCH = np.sin(np.arange(16 * 8) ** 2).astype(np.float32).reshape(16, 8)
 
@@ -175,7 +189,7 @@ class Program:
     name, *options = variant.split('+')
     arguments = {}
     for x in options:
-      arguments |= BITS.get(x) or {x: OPTIONS[x]}
+      arguments |= SETTINGS.get(x) or {x: OPTIONS[x]}
     method = COMPOSITIONS.get(name) or getattr(dsgd, name)
     self.tx = method(
       (OPTIMIZERS | OTHER_OPTIMIZERS)[optimizer],

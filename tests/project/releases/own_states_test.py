@@ -40,6 +40,7 @@ RESUMED = [
   *own_states.QUANTIZED_CASES,
   *own_states.COMPOSED_CASES,
 ]
+ALL_RESUMED = ('31f84971', '849b53c3')  # releases
 STORED = [(x, y) for x, cases in own_states.OF_RELEASE.items() for y in cases]
 
 
@@ -99,7 +100,7 @@ def test_the_tree_of_a_state_is_that_of_the_release(stored, case):
 
 
 @pytest.mark.sampled
-@in_each_release([x for x in STORED if x[1] in RESUMED or x[0] == '31f84971'])
+@in_each_release([x for x in STORED if x[1] in RESUMED or x[0] in ALL_RESUMED])
 def test_a_state_resumes_as_well_as_it_did(stored, case):
   """The methods promise a loss, not iterates."""
   program = own_states.Program(case)

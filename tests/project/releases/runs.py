@@ -209,6 +209,23 @@ REPLACED = {
   ),
 }
 RUNS |= METHODS | OPTIONS | ADDITIONS | CHECKPOINTING | REPLACED
+# The states and the fields of format 5, which 849b53c3 added
+FORMAT_5 = {
+  'validation': (
+    'digits:allreduce',
+    _CLIPPED
+    | {'algorithm': {'name': 'error_feedback', **_ADAMW}, 'validation': True},
+  ),
+  'clipped_rounds': (
+    'digits:allreduce',
+    _CLIPPED | {'algorithm': {'name': 'local_steps', 'period': 3, **_ADAMW}},
+  ),
+  'quantized_on_sites': (
+    'methods:quantized_all_reduce',
+    _FAMILIES | {'runtime': 'ray'},
+  ),
+}
+RUNS |= FORMAT_5
 # The workdirs that each release stored. From 0719e36 on, 'lora_on_ray' runs across sites.
 OF_RELEASE = {
   '0bd8b73': (
@@ -232,6 +249,7 @@ OF_RELEASE = {
 OF_RELEASE['4ff12a25'] = OF_RELEASE['e5a10ce7']
 OF_RELEASE['4be988b2'] = list(ADDITIONS)
 OF_RELEASE['31f84971'] = ['gossip', *CHECKPOINTING, *REPLACED]
+OF_RELEASE['849b53c3'] = ['table', 'asynchronous', *FORMAT_5]
 # These also stored a sweep, traces and every algorithm. Later ones store only what is new.
 COMPLETE = ('0bd8b73', '0719e36', '0b032b8', 'e5a10ce7', '4ff12a25')
 
