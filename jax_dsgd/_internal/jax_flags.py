@@ -1,11 +1,22 @@
-"""Finds an upgrade flag of JAX under which a method would be wrong without an error."""
+"""Sets flags of XLA, and finds a flag of JAX under which a method would be wrong."""
 
 from __future__ import annotations
 
 import concurrent.futures
 import functools
+import os
 
 import jax
+
+
+def add_xla_flags(**flags: str) -> None:
+  """Adds to `XLA_FLAGS` those flags that the user has not set."""
+  own = os.environ.get('XLA_FLAGS', '').strip()
+  if own and not own.startswith('--'):  # The name of a file of flags
+    with open(own) as file:
+      own = ' '.join(file.read().split())
+  added = [f'--{x}={value}' for x, value in flags.items() if x not in own]
+  os.environ['XLA_FLAGS'] = ' '.join([*added, own]).strip()
 
 
 def check_scan3_flag(where: str) -> None:

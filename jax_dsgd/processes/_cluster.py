@@ -48,16 +48,22 @@ def find(
     _integer('JAX_NUM_PROCESSES') if count is None else count,
     _integer('JAX_PROCESS_ID') if index is None else index,
   )
-  if None not in given[:3]:
-    return given
-  if given.num_processes == 1:
+  is_complete = None not in given[:3]
+  if given.num_processes == 1 and not is_complete:
     return Cluster()
   for size, rank, local_rank in _LAUNCHERS:
     if _announces_several(size, rank, given.num_processes):
+      if is_complete:
+        return given
       return _of_launcher(given, size, rank, local_rank, seconds)
+  # JAX would restrict even the only task of a launcher to one of its GPUs.
+  if is_complete:
+    return given._replace(cluster_detection_method='deactivate')
   if os.environ.get('OMPI_COMM_WORLD_SIZE') == '1' and given == Cluster():
     return given  # Newer versions of JAX would demand mpi4py.
   found = _ask_jax(given, seconds)
+  if found.num_processes == 1 and 'JAX_LOCAL_DEVICE_IDS' not in os.environ:
+    return Cluster()
   if None in found[:3] and found != Cluster():
     raise ValueError(
       'start: coordinator, count and index must all be set where JAX finds no cluster, got '

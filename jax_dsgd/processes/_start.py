@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import jax
 import optax
 
-from jax_dsgd._internal import checks, compilations
+from jax_dsgd._internal import checks, compilations, jax_flags
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.processes import _cluster, _liveness, _rendezvous
 
@@ -104,8 +104,15 @@ def start(
 def _leave_behind(seconds: int) -> None:
   """Lets processes go on when one has died, and ends its collectives."""
   jax.config.update('jax_enable_recoverability', True)
-  flag = f'--xla_cpu_collective_timeout_seconds={seconds}'
-  os.environ['XLA_FLAGS'] = f'{os.environ.get("XLA_FLAGS", "")} {flag}'
+  jax_flags.add_xla_flags(
+    xla_cpu_collective_timeout_seconds=str(seconds),
+    # The rest is from "Cancelling Collectives" in JAX's guide to fault tolerance.
+    xla_gpu_nccl_terminate_on_error='false',
+    xla_gpu_nccl_async_execution='true',
+    xla_gpu_nccl_blocking_communicators='false',
+  )
+  os.environ.setdefault('XLA_PYTHON_CLIENT_ABORT_COLLECTIVES_ON_FAILURE', '1')
+  os.environ.setdefault('XLA_PYTHON_CLIENT_USE_TFRT_GPU_CLIENT', '1')
 
 
 def _versions() -> dict[str, str]:

@@ -3,8 +3,12 @@
 import concurrent.futures
 import contextlib
 import inspect
+import os
 import socket
+import subprocess
+import sys
 import time
+from unittest import mock
 
 import jax
 import pytest
@@ -20,6 +24,7 @@ OPEN_MPI = (
 )
 MPICH = 'PMI_SIZE=2 PMI_RANK=1 MPI_LOCALRANKID=0'
 SLURM = 'SLURM_JOB_ID=1 SLURM_STEP_NODELIST=localhost SLURM_LOCALID=0'
+ONE_TASK = f'{SLURM} SLURM_NTASKS=1 SLURM_STEP_NUM_TASKS=1 SLURM_PROCID=0'
 LAUNCHERS = {
   'open_mpi': OPEN_MPI,
   'mpich': MPICH,
@@ -27,6 +32,7 @@ LAUNCHERS = {
   # SLURM's variables describe mpirun's daemon, and not the ranks.
   'inside_slurm': f'{OPEN_MPI} {SLURM} SLURM_NTASKS=1 SLURM_PROCID=0',
 }
+ABORT = 'XLA_PYTHON_CLIENT_ABORT_COLLECTIVES_ON_FAILURE'
 needs_ipv6 = pytest.mark.skipif(
   not socket.has_dualstack_ipv6(), reason='IPv6 is missing'
 )
@@ -103,10 +109,71 @@ def test_srun_may_also_set_the_variables_of_mpi(start):
     'PMI_SIZE=1 PMI_RANK=0',
     f'{OPEN_MPI} OMPI_COMM_WORLD_SIZE=1 OMPI_COMM_WORLD_RANK=0 PMIX_RANK=0',
     'SLURM_JOB_ID=1 SLURM_NTASKS=4 SLURM_PROCID=0',  # A script without srun
+    ONE_TASK,
+    f'{ONE_TASK} PMI_SIZE=1 PMI_RANK=0',
+    f'{ONE_TASK} JAX_COORDINATOR_ADDRESS=localhost:1234',
   ],
 )
 def test_a_single_process_runs_alone(variables, start):
   assert not start(variables)
+
+
+@pytest.mark.parametrize('count', [1, 4])
+def test_jax_restricts_the_gpus_only_of_several_tasks(count, start):
+  """Four separate jobs may also form one program."""
+  passed = start(ONE_TASK, 'localhost:1234', count, 0)
+  assert passed['cluster_detection_method'] == 'deactivate'
+  assert passed['local_device_ids'] is None
+  several = 'SLURM_NTASKS=4 SLURM_STEP_NUM_TASKS=4'
+  passed = start(several, 'localhost:1234', count, 0)
+  assert passed['cluster_detection_method'] is None
+
+
+def test_a_single_task_keeps_its_own_choice_of_gpus(start):
+  """Only `jax.distributed.initialize` reads that variable."""
+  assert start(f'{ONE_TASK} JAX_LOCAL_DEVICE_IDS=2,3')['num_processes'] == 1
+
+
+@pytest.fixture
+def start_elastic(start, monkeypatch):
+  """Returns the variables after an elastic start, and then restores them."""
+  monkeypatch.setattr(jax.config, 'update', lambda *_: None)
+
+  def run(**variables):
+    with mock.patch.dict(os.environ, variables, clear=True):
+      start('', 'localhost:1234', 2, 0, elastic=10)
+      return dict(os.environ)
+
+  return run
+
+
+def test_an_elastic_start_cancels_collectives_on_cpus_and_gpus(start_elastic):
+  variables = start_elastic()
+  # An unknown flag aborts the process.
+  program = 'import jax; jax.jit(abs)(1)'
+  environment = os.environ | variables
+  subprocess.run([sys.executable, '-c', program], env=environment, check=True)
+  assert set(variables.pop('XLA_FLAGS').split()) == {
+    '--xla_cpu_collective_timeout_seconds=10',
+    '--xla_gpu_nccl_terminate_on_error=false',
+    '--xla_gpu_nccl_async_execution=true',
+    '--xla_gpu_nccl_blocking_communicators=false',
+  }
+  assert variables == {ABORT: '1', 'XLA_PYTHON_CLIENT_USE_TFRT_GPU_CLIENT': '1'}
+
+
+@pytest.mark.parametrize('in_a_file', [False, True])
+def test_an_elastic_start_keeps_own_settings(
+  in_a_file, start_elastic, tmp_path
+):
+  own = '--xla_dump_to=here --xla_gpu_nccl_async_execution=false'
+  file = tmp_path / 'flags'
+  file.write_text(own.replace(' ', '\n'))
+  flags = str(file) if in_a_file else own
+  variables = start_elastic(XLA_FLAGS=flags, **{ABORT: '0'})
+  assert variables[ABORT] == '0'
+  assert variables['XLA_FLAGS'].endswith(f'communicators=false {own}')
+  assert variables['XLA_FLAGS'].count('async_execution') == 1
 
 
 def test_jax_gets_the_addresses_and_its_own_timeouts(start):

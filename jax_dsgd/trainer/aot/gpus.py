@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
-import os
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 from unittest import mock
 
 import jax
 from jax.experimental import topologies
+
+from jax_dsgd._internal import jax_flags
 
 
 class Gpu(NamedTuple):
@@ -35,15 +36,7 @@ GPUS = {
   'a100': Gpu('NVIDIA A100-SXM4-40GB', (8, 0), 42e9, 1555e9, 40, 1.41, 108, 64, 2048, 164, 163),
   'h100': Gpu('NVIDIA H100 80GB HBM3', (9, 0), 85e9, 3352e9, 50, 1.98, 132, 128, 2048, 228, 227),
 }  # fmt: skip
-# There is no GPU to tune kernels on, so products are cuBLAS's and not Triton's.
-# A command buffer would hide kernels from the text of the program.
-_FLAGS = {
-  'xla_gpu_autotune_level': '0',
-  'xla_gpu_shard_autotuning': 'false',
-  'xla_gpu_enable_triton_gemm': 'false',
-  'xla_gpu_enable_command_buffer': '',
-}
-_CUDNN_VERSION = 91000  # JAX's extra `cuda12` installs this one or a newer.
+_CUDNN_VERSION = 91000  # JAX's CUDA extras install this one or a newer.
 
 
 def named(device_kind: str) -> Gpu | None:
@@ -53,12 +46,14 @@ def named(device_kind: str) -> Gpu | None:
 
 def set_flags() -> None:
   """Adds to `XLA_FLAGS` what compilation without a GPU needs, unless the user has set it."""
-  own = os.environ.get('XLA_FLAGS', '')
-  if own and not own.lstrip().startswith('--'):  # The name of a file of flags
-    with open(own) as file:
-      own = ' '.join(file.read().split())
-  added = [f'--{x}={value}' for x, value in _FLAGS.items() if x not in own]
-  os.environ['XLA_FLAGS'] = ' '.join([*added, own]).strip()
+  jax_flags.add_xla_flags(
+    # There is no GPU to tune kernels on, so products are cuBLAS's and not Triton's.
+    xla_gpu_autotune_level='0',
+    xla_gpu_shard_autotuning='false',
+    xla_gpu_enable_triton_gemm='false',
+    # A command buffer would hide kernels from the text of the program.
+    xla_gpu_enable_command_buffer='',
+  )
 
 
 def devices(gpu: Gpu, count: int, hosts: int = 1) -> list[Any]:
