@@ -244,12 +244,8 @@ def _progress(workers: runtime.Workers, saved: _Saved | None) -> np.ndarray:
   for i, device in enumerate(workers.mesh.devices[workers.local]):
     if saved is not None and all(device in x for x in saved.shards):
       own[i] = saved.number
-  gather = jax.jit(_identity, out_shardings=workers.replicated)
-  return np.asarray(gather(workers.place_local(own)))
-
-
-def _identity(x: jax.Array) -> jax.Array:
-  return x
+  gathered = jax.device_put(workers.place_local(own), workers.replicated)
+  return np.asarray(gathered)
 
 
 def _on_devices(like: jax.Array, shards: _Shards) -> jax.Array:
