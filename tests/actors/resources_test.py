@@ -1,10 +1,13 @@
 """What actors request of a Ray cluster, and what a run says while it waits."""
 
+import contextlib
 import types
 
 import pytest
 
+from jax_dsgd.actors._policies.pools import host as worker_host
 from jax_dsgd.actors._shared import connection
+from jax_dsgd.actors._sites import host as site_host
 
 
 def cluster(*nodes):
@@ -58,6 +61,48 @@ def test_a_cluster_that_may_grow_is_asked_for_what_it_lacks(caplog):
 def test_a_site_uses_no_more_devices_than_it_requests():
   requests = [{'GPU': 4, 'CPU': 2}, {'GPU': 0.5}, {'far': 1}, {'TPU': 16}]
   assert [connection.devices(8, x) for x in requests] == [4, 1, 8, 8]
+
+
+@pytest.fixture
+def assign(monkeypatch):
+  """Lets this process be an actor to which Ray has assigned some resources."""
+  assigned = {}
+  context = types.SimpleNamespace(get_assigned_resources=lambda: assigned)
+  ray = types.SimpleNamespace(get_runtime_context=lambda: context)
+  monkeypatch.setattr(connection, 'import_ray', lambda: ray)
+  return assigned.update
+
+
+@pytest.mark.parametrize(
+  ('assigned', 'backend', 'missing'),
+  [
+    ({'CPU': 1, 'far': 1}, 'cpu', None),
+    ({'GPU': 0.5}, 'gpu', None),
+    ({'TPU': 4}, 'tpu', None),
+    ({'GPU': 0.5}, 'cpu', 'GPU'),
+    ({'TPU': 4, 'CPU': 1}, 'cpu', 'TPU'),
+  ],
+)
+def test_an_actor_must_find_the_accelerator_that_it_requested(
+  assigned, backend, missing, assign, monkeypatch
+):
+  assign(assigned)
+  monkeypatch.setattr('jax.default_backend', lambda: backend)
+  refusal = pytest.raises(ValueError, match=f'^JAX finds no {missing} on ')
+  with refusal if missing else contextlib.nullcontext():
+    connection.require_accelerator()
+
+
+def test_workers_and_sites_check_that_before_they_load_a_job(
+  assign, monkeypatch
+):
+  assign({'GPU': 1})
+  monkeypatch.setattr('jax.default_backend', lambda: 'cpu')
+  monkeypatch.setattr(connection, 'take_over', lambda _: None)
+  with pytest.raises(ValueError, match='finds no GPU'):
+    worker_host.Host().load(None, {})
+  with pytest.raises(ValueError, match='finds no GPU'):
+    site_host.Host(0).load(None, {}, devices=8, process=(0, 1), first=None)
 
 
 def test_waiting_is_logged_once_a_minute(monkeypatch, caplog):

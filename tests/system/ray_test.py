@@ -1,6 +1,8 @@
 """Real Ray actors train, replay, and survive kills. `tests/actors` has the laws."""
 
 import contextlib
+import dataclasses
+import functools
 import os
 import pathlib
 import re
@@ -14,7 +16,7 @@ import chex
 import numpy as np
 import pytest
 
-from jax_dsgd import actors, simulation
+from jax_dsgd import actors, algorithms, simulation
 from jax_dsgd.trainer.config import loading
 from jax_dsgd.trainer.engines import on_ray
 from tests.actors import jobs
@@ -168,6 +170,41 @@ def test_killed_and_hung_actors_are_named_and_rejoin(tmp_path):
   ]
 
 
+def pretend_to_have_gpus():
+  """Lets actors pass the check for a GPU that only Ray counts."""
+  import ray
+
+  def skip_the_check():
+    from jax_dsgd.actors._shared import connection
+
+    connection.require_accelerator = lambda: None
+
+  hook = {'worker_process_setup_hook': skip_the_check}
+  ray.init = functools.partial(ray.init, runtime_env=hook)
+
+
+def without_gpus():
+  job = jobs.job(jobs.PUSHED, workers=1)
+  line = '[^\n]*JAX finds no GPU on [^\n]* resources={} to run on CPU$'
+  with actors.Ray() as pool:
+    with pytest.raises(ValueError, match=f'^{line}'):
+      train(pool, job, simulation.asp(), 2)
+    method = algorithms.allreduce_sgd(0.1, axis_name='workers')
+    job = dataclasses.replace(job, method=method)
+    # The processes of a site of several machines have a placement group.
+    for hosts in (1, 2):
+      with pytest.raises(ValueError, match=f'^on site 0: {line}'):
+        actors.train_across_sites(
+          job, steps=2, pool=pool, shards=hosts, hosts=hosts
+        )
+
+
+@pytest.mark.slow
+def test_a_worker_that_finds_no_gpu_is_refused(tmp_path, monkeypatch):
+  monkeypatch.setenv('RAY_OVERRIDE_RESOURCES', '{"GPU": 2}')
+  run_alone(tmp_path, without_gpus)
+
+
 def two_nodes():
   from ray import cluster_utils
 
@@ -176,6 +213,7 @@ def two_nodes():
       print(os.getppid(), os.environ.get('CUDA_VISIBLE_DEVICES'), file=file)
     return jobs.read(shard, step, examples)
 
+  pretend_to_have_gpus()
   nodes = cluster_utils.Cluster()
   nodes.add_node(num_cpus=0, num_gpus=2, include_dashboard=False)
   nodes.add_node(num_cpus=0, num_gpus=1)

@@ -19,7 +19,7 @@ import pytest
 from jax_dsgd import actors
 from jax_dsgd.trainer.config import loading
 from jax_dsgd.trainer.results import metrics
-from tests.system.ray_test import session, started, until
+from tests.system.ray_test import pretend_to_have_gpus, session, started, until
 
 pytest.importorskip('ray')
 pytestmark = [pytest.mark.multihost, pytest.mark.slow]
@@ -254,6 +254,7 @@ def on_machines():
     yield from until_members(2, [1, 1])
     yield True
 
+  pretend_to_have_gpus()
   with actors.without_cloud_detection():
     nodes = cluster_utils.Cluster()
     nodes.add_node(num_cpus=0, include_dashboard=False)

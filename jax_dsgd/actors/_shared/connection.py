@@ -174,6 +174,17 @@ def take_over(options: Mapping[str, Any]) -> None:
   compilations.replace_unreadable_entries()
 
 
+def require_accelerator() -> None:
+  """Raises `ValueError` if JAX in this actor lacks the accelerator that it requested."""
+  assigned = import_ray().get_runtime_context().get_assigned_resources()
+  for kind in assigned.keys() & _ACCELERATORS:
+    if jax.default_backend() != kind.lower():
+      raise ValueError(
+        f'JAX finds no {kind} on {socket.gethostname()}: install the extra cuda or tpu and unset '
+        'JAX_PLATFORMS there, or set resources={} to run on CPU'
+      )
+
+
 def checked(wanted: Wanted) -> Wanted:
   """Returns resources, or raises `ValueError` for an amount that is not positive."""
   for resources in wanted if isinstance(wanted, Sequence) else [wanted or {}]:

@@ -90,6 +90,7 @@ class Host:
         cluster_detection_method='deactivate',
         coordinator_bind_address=first.coordinator,
       )
+    connection.require_accelerator()
     found = jax.local_devices()
     if jax.process_count() != hosts or len(found) < devices:
       raise ValueError(

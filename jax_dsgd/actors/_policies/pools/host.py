@@ -59,6 +59,7 @@ class Host:
   ) -> tuple[int, str]:
     """Builds the program of a job, with the driver's JAX options; returns where it runs."""
     connection.take_over(options)
+    connection.require_accelerator()
     self._program = choice.program_of(jobs.built(source))
     self._compiled.clear()
     return os.getpid(), socket.gethostname()
