@@ -1,4 +1,4 @@
-"""Starts a command on several processes of this machine, to try what a cluster does.
+"""Starts a command on several CPU processes of this machine, to try what a cluster does.
 
 It takes a command of jax-dsgd, a module or a .py file, and then its flags:
 
@@ -9,13 +9,13 @@ It takes a command of jax-dsgd, a module or a .py file, and then its flags:
 from __future__ import annotations
 
 import argparse
+import concurrent.futures
 import functools
 import os
 import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Container
 from typing import IO
 
@@ -50,9 +50,10 @@ def commands(
   with socket.socket() as free:
     free.bind(('127.0.0.1', 0))
     port = free.getsockname()[1]
-  # `jax_dsgd.processes.start` reads these.
   environment = os.environ | {
+    'JAX_PLATFORMS': 'cpu',  # Each process would take all accelerators.
     'JAX_NUM_CPU_DEVICES': str(devices),
+    # `jax_dsgd.processes.start` reads these.
     'JAX_COORDINATOR_ADDRESS': f'127.0.0.1:{port}',
     'JAX_COORDINATOR_BIND_ADDRESS': f'127.0.0.1:{port}',
     'JAX_NUM_PROCESSES': str(processes),
@@ -114,14 +115,9 @@ def main(subcommands: Container[str] = ()) -> None:
   signal.signal(signal.SIGTERM, pass_on)
   # A terminal sends Ctrl-C to all processes itself.
   signal.signal(signal.SIGINT, signal.SIG_IGN)
-  threads = [
-    threading.Thread(target=_show, args=(index, child.stdout))
-    for index, child in enumerate(children)
-  ]
-  for thread in threads:
-    thread.start()
-  for thread in threads:
-    thread.join()
+  with concurrent.futures.ThreadPoolExecutor(len(children)) as pool:
+    outputs = [child.stdout for child in children]
+    list(pool.map(_show, range(len(children)), outputs))
   # As in a shell, a process that signal N has ended counts as 128 + N.
   codes = [child.wait() for child in children]
   failures = [x if x > 0 else 128 - x for x in codes if x]

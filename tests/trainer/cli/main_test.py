@@ -74,6 +74,19 @@ def test_launch_reports_a_signal_as_a_shell_does(
     console('launch', str(program))
 
 
+@pytest.mark.parametrize('platforms', ['', 'cuda'])
+def test_launched_processes_leave_the_accelerators_alone(
+  platforms, console, tmp_path, monkeypatch, capsys
+):
+  monkeypatch.setattr('signal.signal', lambda *_: None)
+  monkeypatch.setenv('JAX_PLATFORMS', platforms)
+  program = tmp_path / 'prints.py'
+  program.write_text('import os; print(os.environ["JAX_PLATFORMS"])')
+  with pytest.raises(SystemExit, match='^0$'):
+    console('launch', str(program))
+  assert sorted(capsys.readouterr().out.splitlines()) == ['[0] cpu', '[1] cpu']
+
+
 def test_configs_are_listed_and_described(capsys):
   configs.main([''])
   listed = [line.split(' ')[0] for line in capsys.readouterr().out.splitlines()]
