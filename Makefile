@@ -89,9 +89,7 @@ durations: install
 define install_cuda
 	@echo "test-gpu: pip makes $(@D) from constraints/cuda.txt"
 	@rm -rf $(@D)
-	@$(1) $(PIP) --no-deps --target $(@D) \
-	  $$($(1) -c 'import jax; print(*(f"jax-cuda12-{x}=={jax.__version__}" for x in ("plugin", "pjrt")))') \
-	  -r constraints/cuda.txt
+	@$(1) $(PIP) --no-deps --target $(@D) -c constraints/cuda.txt $$($(1) .ci/cuda.py)
 	@touch $@
 endef
 

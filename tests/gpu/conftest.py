@@ -7,7 +7,8 @@ import pytest
 
 from jax_dsgd.trainer.aot import gpus
 
-HAS_PLUGIN = importlib.util.find_spec('jax_cuda12_plugin') is not None
+PLUGINS = ('jax_cuda12_plugin', 'jax_cuda13_plugin')
+HAS_PLUGIN = any(map(importlib.util.find_spec, PLUGINS))
 if HAS_PLUGIN:
   gpus.set_flags()
 else:

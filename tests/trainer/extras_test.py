@@ -37,6 +37,34 @@ def test_every_flax_comes_with_the_bound_on_jax(setup):
   assert all('jax<0.12.2' in x for x in with_flax)
 
 
+def test_the_extras_for_accelerators_are_those_of_jax(setup):
+  """JAX's wheels for CUDA 12 refuse an A100 after 0.12.2."""
+  for extra in ('cuda', 'cuda13', 'tpu'):
+    assert setup['options.extras_require'][extra].split() == [f'jax[{extra}]']
+
+
+@pytest.mark.parametrize(
+  ('default', 'installed', 'expected'),
+  [(12, None, 12), (13, None, 13), (12, 13, 13)],
+)
+def test_make_installs_the_plugin_that_jax_would_have(
+  default, installed, expected, monkeypatch
+):
+  packages = runpy.run_path(ROOT / '.ci' / 'cuda.py')['packages']
+  requirements = [
+    'jax-cuda12-plugin[with-cuda]>=1; extra == "cuda12"',
+    f'jax-cuda{default}-plugin[with-cuda]>=1; extra == "cuda"',
+  ]
+  with monkeypatch.context() as patch:
+    patch.setattr('importlib.metadata.requires', lambda _: requirements)
+    plugin = f'jax_cuda{installed}_plugin'
+    patch.setattr('importlib.util.find_spec', lambda name: name == plugin)
+    plugin, _, *compiler = packages()
+  assert plugin.startswith(f'jax-cuda{expected}-plugin==')
+  pins = (ROOT / 'constraints' / 'cuda.txt').read_text()
+  assert all(f'\n{x}=={expected}.' in pins for x in compiler)
+
+
 @pytest.fixture
 def broken(monkeypatch, tmp_path):
   """`broken(package)` replaces a package by one that fails on import."""
