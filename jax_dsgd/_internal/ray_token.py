@@ -28,6 +28,7 @@ def variables(*, is_head: bool, is_local: bool = False) -> dict[str, str]:
   file = pathlib.Path(os.environ.get('RAY_AUTH_TOKEN_PATH') or default)
   name = shlex.quote(str(file))
   problem = f"Ray needs a token in {name}: copy the head's file with `scp -p`"
+  problem += ', or set RAY_AUTH_MODE=disabled if the cluster has no token'
   with contextlib.suppress(OSError):
     if is_head and not file.exists():  # Ray would let all users read it.
       file.parent.mkdir(parents=True, exist_ok=True)

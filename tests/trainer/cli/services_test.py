@@ -192,6 +192,7 @@ def test_local_ray_makes_a_private_token_that_drivers_use(init, token):
   ('content', 'mode', 'remedy'),
   [
     (None, 0, "in '{}': copy"),
+    (None, 0, 'set RAY_AUTH_MODE=disabled if the cluster has no token'),
     ('\n', 0o600, "in '{}': copy"),
     ('old', 0o644, "chmod 600 '{}'"),
     ('old', 0o620, "rm '{}'"),
