@@ -4,8 +4,8 @@
   python -m experiments.benchmarks.accelerators --device=h100:1
 
 No accelerator is needed. For a TPU v5e install libtpu (the extra `tpu`); for an
-H100 install `jax-cuda12-plugin` and `jax-cuda12-pjrt` of jax's version with `pip
-install --no-deps`, in an environment of their own.
+H100 install the packages that `python .ci/cuda.py` prints with `pip install --no-deps`,
+in an environment of their own.
 
 The ideal is to read each argument once and write each result once. For a TPU, each
 number is the cycles of the compiled program, kernels by their schedule, over those

@@ -215,9 +215,8 @@ def _task(sizes: Sizes, folder: pathlib.Path) -> tasks.Task:
   is_rare = jnp.asarray(counts <= np.median(counts[counts > 0]))
 
   def tail(params, tokens):
-    assert model.logits is not None
-
     def sums(example):
+      assert model.logits is not None
       logits = model.logits(params, example[None])[0]
       targets = example[1:].astype(np.int32)
       losses = optax.softmax_cross_entropy_with_integer_labels(logits, targets)

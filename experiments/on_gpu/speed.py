@@ -30,6 +30,7 @@ from experiments.on_gpu import bench as benches
 from experiments.on_gpu import models
 from experiments.on_gpu.bench import Bench, Result
 from experiments.records import Column
+from jax_dsgd._internal import jax_flags
 from jax_dsgd.planning._methods import candidates
 
 WORKERS = 8
@@ -53,7 +54,7 @@ _PEER_TITLES = {
 _AXIS = programs.AXIS
 _TOKENS = 8192  # per worker and step
 _ROUND = 8  # steps, as in `local_steps`
-_NO_AUTOTUNER = {'xla_gpu_experimental_enable_fusion_autotuner': False}
+_NO_AUTOTUNER: Any = {'xla_gpu_experimental_enable_fusion_autotuner': False}
 
 
 class Program(NamedTuple):
@@ -191,8 +192,7 @@ def _mesh(bench: Bench) -> jax.sharding.Mesh:
   if bench.gpus == 1:
     jax.config.update('jax_mock_gpu_topology', f'1x{WORKERS}x1')
     # The other hosts do not exist, so they cannot share the autotuning.
-    flags = os.environ.get('XLA_FLAGS', '')
-    os.environ['XLA_FLAGS'] = f'{flags} --xla_gpu_shard_autotuning=false'
+    jax_flags.add_xla_flags(xla_gpu_shard_autotuning='false')
   elif not bench.gpus:
     jax.config.update('jax_num_cpu_devices', 2)
   return jax.sharding.Mesh(jax.devices(), (_AXIS,))
