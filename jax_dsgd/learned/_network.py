@@ -20,6 +20,8 @@ from jax_dsgd.learned import _features, _theta
 # of them then stays in the cache.
 _BLOCK = 2**20
 _BLOCK_ON_CPU = 2**13
+# All workers must take the same step, also on unlike accelerators.
+_matmul = functools.partial(jnp.matmul, precision='highest')
 
 
 def step(
@@ -74,7 +76,7 @@ def _first_layer(
   for kernel, group in zip(kernels, groups, strict=True):
     mean_square = jnp.mean(group**2, tuple(range(1, group.ndim)))
     scaled.append(kernel * jax.lax.rsqrt(1e-5 + mean_square)[:, None])
-  return scaled, theta['layer_0']['bias'] + time @ time_kernel
+  return scaled, theta['layer_0']['bias'] + _matmul(time, time_kernel)
 
 
 def _apply(
@@ -93,7 +95,7 @@ def _apply(
   for members in by_shape.values():
     kernel = jnp.concatenate([kernels[i] for i in members])
     inputs = jnp.concatenate([groups[i] for i in members])
-    hidden = hidden + jnp.tensordot(kernel, inputs, (0, 0))
+    hidden += jnp.tensordot(kernel, inputs, (0, 0), precision='highest')
 
   shape = hidden.shape[1:]
   hidden = jax.nn.relu(hidden).reshape(len(hidden), -1)
@@ -105,7 +107,7 @@ def _apply(
 
 def _dense(layer: PyTree, x: jax.Array) -> jax.Array:
   """Applies a layer to columns, [inputs, entries] -> [outputs, entries]."""
-  return layer['kernel'].T @ x + layer['bias'][:, None]
+  return _matmul(layer['kernel'].T, x) + layer['bias'][:, None]
 
 
 def _in_blocks(

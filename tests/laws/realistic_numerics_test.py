@@ -246,7 +246,7 @@ def test_products_are_rounded_only_by_default_and_inside():
   assert jnp.matmul(x, x) > 1
 
 
-# Muon's and Dion2's iterations are left out: their authors run them in bfloat16.
+# Muon's iteration is left out, since it multiplies at the default precision.
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'name', ['dion', 'power_sgd', 'demo', 'dsgd', 'geometric_median']

@@ -171,7 +171,7 @@ def orthonormal_rows_mean(
 
   If M has more rows than columns, or as many, columns take the place of rows.
   Five steps of Polar Express orthonormalize: most singular values become 0.85 to
-  1.15. Their products have JAX's default precision; the authors use bfloat16.
+  1.15. All workers repeat them, in float32; the authors use bfloat16.
 
   Args:
     fraction: the part of the rows that is sent, rounded up.
@@ -315,6 +315,6 @@ def _polar_express(x: jax.Array) -> jax.Array:
   x /= jnp.where(largest > 0, largest, 1)
   x /= 1.02 * jnp.maximum(jnp.linalg.norm(x, axis=(-2, -1), keepdims=True), 1)
   for a, b, c in _POLAR_EXPRESS:
-    gram = x @ x.mT
-    x = a * x + (b * gram + c * (gram @ gram)) @ x
+    gram = matmul(x, x.mT)
+    x = a * x + matmul(b * gram + c * matmul(gram, gram), x)
   return x
