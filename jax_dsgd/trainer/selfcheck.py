@@ -72,7 +72,9 @@ def methods() -> dict[str, optax.GradientTransformation]:
     'sign momentum': jax_dsgd.sign_momentum(_ADAMW, **axis),
     'gossip': jax_dsgd.gossip(_ADAMW, **axis),
     'local steps': jax_dsgd.local_steps(_ADAMW, period=_STEPS, **axis),
-    'Muon': optax.chain(mean, transforms.muon_adamw(1e-2, hidden='block*')),
+    'Muon': optax.chain(
+      mean, transforms.muon_adamw(1e-2, hidden=['square', 'wide'])
+    ),
     'signs': through(compressors.scaled_sign()),
     '8 bits': through(compressors.scaled_blocks(8)),
     '4 bits': through(compressors.scaled_blocks(4)),
@@ -130,11 +132,8 @@ def step_function(
 
 def shapes(workers: int) -> dict[str, tuple[int, ...]]:
   """Returns the shapes of all workers' parameters."""
-  return {
-    'bias': (workers, WIDTH),
-    'block_square': (workers, WIDTH, WIDTH),
-    'block_wide': (workers, WIDTH // 2, 2 * WIDTH),
-  }
+  square, wide = (workers, WIDTH, WIDTH), (workers, WIDTH // 2, 2 * WIDTH)
+  return {'bias': (workers, WIDTH), 'square': square, 'wide': wide}
 
 
 def _train(
