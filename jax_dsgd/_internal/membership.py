@@ -270,17 +270,19 @@ def has_builtin_method(state: PyTree) -> bool:
   return bool(leaves.our_fields(state, 'window_step'))
 
 
-def model_references(row: PyTree) -> dict[str, str]:
-  """Returns, by name, the leaf of `row['params']` that each leaf of an `of_model` field follows."""
+def model_references(row: PyTree, anchors: bool = False) -> dict[str, str]:
+  """Returns, by name, the parameter that each leaf of an `of_model` field or an anchor follows."""
 
-  def follows_model(node):
-    return hasattr(type(node), 'of_model')
+  def fields(node):
+    if anchors:
+      return ('anchor',) if has_anchor(node) else ()
+    return node.of_model if hasattr(type(node), 'of_model') else ()
 
   params = {'params': row['params']}
   shapes = {name: x.shape for name, x in leaves.by_name(params).items()}
   found = {}
-  for path, node in jax.tree.leaves_with_path(row, follows_model):
-    for field in node.of_model if follows_model(node) else ():
+  for path, node in jax.tree.leaves_with_path(row, lambda x: bool(fields(x))):
+    for field in fields(node):
       start = (*path, jax.tree_util.GetAttrKey(field))
       copy = {'params': getattr(node, field)}
       for inner, x in jax.tree.leaves_with_path(copy):

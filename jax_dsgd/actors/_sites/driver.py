@@ -36,7 +36,7 @@ Invariants:
    changes, the calls of a catch-up and the `shares` are all that `replay` needs.
 7. A site that holds the state is dropped only for its own fault, never for a slow
    transfer. The last one is not dropped for an error: the run is saved, and ends.
-8. The members' models are compared before one is evaluated, saved or sent to a joiner.
+8. The members' models are compared regularly, and before one is evaluated, saved or sent.
 """
 
 from __future__ import annotations
@@ -312,6 +312,8 @@ class Sites:
       self._roster.wait('a site that has failed is needed again')
     if change.event in ('keep_base', 'catch_up'):
       self._joins.repeat(change)
+    elif change.event == 'realign':
+      self._witness.realign(change)
     elif change.survivors is not None:
       group.members = tuple(change.survivors)
       if change.members != group.members:
@@ -369,6 +371,10 @@ class Sites:
   def _tend(self, ready: Members) -> bool:
     """Like `_transition`, while there is a quorum."""
     group, joins = self._group, self._joins
+    if self._witness.is_due:
+      group.run_segment(group.step, drain=True)
+      self._witness.compare()
+      return False
     if self._saver.is_due and group.committed == group.step:
       self._saver.begin()
       return False

@@ -81,16 +81,19 @@ class Links:
     self.traffic[1] += sum(rows.nbytes(x.values()) for x in taken.values())
     return {self._members.index(site): x for site, x in taken.items()}
 
-  def common(self, arrays: Arrays) -> Arrays:
-    """Returns the same float32 leaves on all members, each of which contributes a share."""
+  def common(self, arrays: Arrays, donor: int | None = None) -> Arrays:
+    """Returns the same leaves on all members: a donor's, or in float32 a share of each member's."""
     flat = [np.ravel(x) for x in arrays.values()]
-    buffer = np.concatenate(flat, dtype=np.float32, casting='unsafe')
-    count = len(self._members)
+    dtype = np.float32 if donor is None else None
+    buffer = np.concatenate(flat, dtype=dtype, casting='unsafe')
+    cuts = count = len(self._members)
+    if donor is not None:
+      cuts = [0 if x < donor else _PIECE for x in self._members[:-1]]
     rank = self._members.index(self._site)
     others = [x for x in range(count) if x != rank]
     # Each swap counts as progress, so a large model meets no timeout.
     for start in range(0, buffer.size if others else 0, _PIECE):
-      shares = np.array_split(buffer[start : start + _PIECE], count)
+      shares = np.array_split(buffer[start : start + _PIECE], cuts)
       parcels = dict.fromkeys(others, {0: shares[rank]})
       for sender, parcel in self.swap(parcels, others).items():
         shares[sender][:] = parcel[0]

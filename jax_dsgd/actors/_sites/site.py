@@ -315,6 +315,21 @@ class Site:
     if sent is not None:
       self.shelf.put(label, sent)
 
+  def realign(self, step: int, donor: int, names: Sequence[str]) -> None:
+    """Copies some leaves from another member. Its local model moves with its anchor."""
+    self._roll_back(step)
+    old, new = rows.on_host(self._row), {}
+    with contextlib.suppress(*_ABORTS):
+      for name in names:
+        copy = functools.partial(self._links.common, {name: old[name]}, donor)
+        new |= self._port.together(copy)
+      for anchor, name in membership.model_references(
+        self._row, anchors=True
+      ).items():
+        if anchor in new and name not in new:
+          new[name] = old[name] + (new[anchor] - old[anchor])
+      self._fill(lambda name, _: new.get(name))
+
   def _take_step(self, shares: Shares | None) -> float:
     """Takes one step, and returns its loss. Its exchanges may still be in flight."""
     port, step = self._port, self._step

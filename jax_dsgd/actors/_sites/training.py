@@ -42,6 +42,7 @@ def train_across_sites(
     the exchange in flight, and repeat it without that site. With `Job.takeover`, they also
     compute its batches.
   * A site whose model the majority contradicts is restarted. Without a majority, the run ends.
+    Models that only drift apart by rounding are realigned.
   * With `Job.balance`, faster sites compute more of each global batch.
   * A new or restarted site downloads the state of a peer while the others train, and joins
     between two rounds. Its residuals and the moments of its local steps start anew.
