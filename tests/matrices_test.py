@@ -9,7 +9,7 @@ import optax
 import pytest
 
 from jax_dsgd import algorithms
-from jax_dsgd._internal import matrices
+from jax_dsgd._internal import leaves, matrices
 from jax_dsgd._internal.formats import stored_matrices
 from jax_dsgd.checkpoint import _named
 from tests.laws import realistic
@@ -123,7 +123,7 @@ def test_a_config_gives_muon_the_kernels_of_a_language_model(family, hidden):
 def stored(tx):
   """The leaves of a checkpoint of the realistic model, all 1."""
   state = _named.by_name({'state': state_of(tx, realistic.init())})
-  words = jax.tree.map(_named.as_words, state)
+  words = jax.tree.map(leaves.words_like, state)
   return jax.tree.map(lambda x: np.ones(x.shape, x.dtype), words)
 
 

@@ -362,7 +362,7 @@ class Checkpoints:
     targets = _named.by_name(target)
     expected = _named.descriptions(target)
     # Under `wrap_optimizer`, a single worker has no offsets.
-    both = jax.tree.leaves([_named.only(x, rows) for x in (target, like)])
+    both = jax.tree.leaves([leaves.only(x, rows) for x in (target, like)])
     optional = {}
     if any(x.shape[0] == 1 for x in both):
       optional = _wrapped.of_own_models(like, saved.keys() ^ expected.keys())
@@ -409,7 +409,7 @@ class Checkpoints:
     old = self._read(step, jax.tree.map(_named.on_host, saved))
     arrays = {name: np.array(old[name]) for name in saved}
     targets = _named.by_name(like)
-    expected = _named.descriptions(jax.tree.map(_named.as_words, targets))
+    expected = _named.descriptions(jax.tree.map(leaves.words_like, targets))
     arrays = _migrate.upgrade(arrays, like, expected)
     self._require_same_leaves(step, _named.descriptions(arrays), expected)
     return jax.tree.map(_named.placed, arrays, targets)

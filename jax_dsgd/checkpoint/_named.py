@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import pathlib
 import re
-from collections.abc import Container
 from typing import Any
 
 import jax
@@ -62,13 +61,6 @@ def shape_in(description: str) -> list[int]:
   return json.loads(description[description.index('[') :])
 
 
-def only(tree: PyTree, names: Container[str]) -> PyTree:
-  """Returns the tree with None for all other leaves."""
-  return jax.tree.map_with_path(
-    lambda path, x: x if leaves.path_text(path) in names else None, tree
-  )
-
-
 def replaced(tree: PyTree, new: dict[str, Any]) -> PyTree:
   """Returns the tree with other leaves under some names."""
   return jax.tree.map_with_path(
@@ -115,13 +107,6 @@ def on_host(description: str) -> np.ndarray:
   if dtype.startswith('key<'):
     return np.empty([*shape, 2 if dtype == 'key<fry>' else 4], np.uint32)
   return np.empty(shape, jnp.dtype(dtype))
-
-
-def as_words(like: Any) -> Any:
-  """Returns the shape of a leaf on the host."""
-  return (
-    jax.eval_shape(jax.random.key_data, like) if leaves.is_key(like) else like
-  )
 
 
 def placed(x: np.ndarray, like: Any) -> Any:

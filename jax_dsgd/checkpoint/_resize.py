@@ -52,7 +52,7 @@ def resize_workers(rows: PyTree, count: int) -> PyTree:
   if wrapped := _wrapped.names(rows):
     if count > 1:
       _wrapped.require_offsets(rows)
-    return _merged(_resized(_named.only(rows, wrapped), count), rows)
+    return _merged(_resized(leaves.only(rows, wrapped), count), rows)
   return _resized(rows, count)
 
 
@@ -129,7 +129,7 @@ def with_rows(like: PyTree, names: set[str], count: int) -> PyTree:
 
   The devices of the workers cannot hold one row each, so they share another axis.
   """
-  rows = _named.only(like, names)
+  rows = leaves.only(like, names)
   membership.refuse_partitions('resize_workers', rows)
   _require_one_chunk_per_worker(rows)
 
@@ -152,8 +152,8 @@ def with_rows(like: PyTree, names: set[str], count: int) -> PyTree:
 
 def resize_like(tree: PyTree, like: PyTree, names: set[str]) -> PyTree:
   """Resizes rows to the number of workers of `like`, and distributes them in the same way."""
-  rows = _named.only(tree, names)
-  like = _named.only(like, names)
+  rows = leaves.only(tree, names)
+  like = leaves.only(like, names)
   count = jax.tree.leaves(like)[0].shape[0]
 
   def resized_rows(rows):

@@ -127,7 +127,7 @@ def whole(parts: Sequence[np.ndarray], like: Any) -> np.ndarray:
 
 def with_part(x: Any, part: np.ndarray | None, mesh: Mesh | None) -> Any:
   """Returns a leaf on the devices with the values of a part, or `x` if that does not fit."""
-  like = words_like(x)
+  like = leaves.words_like(x)
   sharding = sharding_of(like, mesh)
   if part is None or part.shape != _part_shape(like.shape, sharding):
     return x
@@ -147,11 +147,6 @@ def replaced(tree: PyTree, named: Mapping[str, Any]) -> PyTree:
     return new if new.shape == x.shape else x
 
   return jax.tree.map_with_path(replace, tree)
-
-
-def words_like(x: Any) -> Any:
-  """Returns the shape and the dtype of a whole leaf on the host."""
-  return jax.eval_shape(jax.random.key_data, x) if leaves.is_key(x) else x
 
 
 @jax.jit

@@ -151,10 +151,10 @@ def load(
   repeats = {}
   if origin := history.origin:
     # A migration needs the tree. Its leaves have the names under which they were saved.
-    like = _only(like, rows_lib.shared(like))
+    like = leaves.only(like, rows_lib.shared(like))
     repeats = _renamed(origin.repeats, like, checkpoints.readers())
-    like = _only(like, leaves.by_name(like).keys() - repeats)
-    like = jax.tree.map(rows_lib.words_like, like)
+    like = leaves.only(like, leaves.by_name(like).keys() - repeats)
+    like = jax.tree.map(leaves.words_like, like)
     count = 1
   like = jax.tree.map(
     lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), like
@@ -201,13 +201,6 @@ def upload(
     offered[id(named)] = [transfers.Offer(endpoint, x) for x in labels]
   offers = {site: offered[id(named)] for site, named in by_site.items()}
   return transfers.send(offers, sinks, label, run)
-
-
-def _only(tree: PyTree, names: Collection[str]) -> PyTree:
-  """Replaces all other leaves by None."""
-  return jax.tree.map_with_path(
-    lambda path, x: x if leaves.path_text(path) in names else None, tree
-  )
 
 
 def _renamed(
