@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax_dsgd as dsgd
-from experiments import programs, rerun
+from experiments import programs, records, rerun
 from experiments.benchmarks import (
   cpu_updates,
   delay,
@@ -19,6 +19,7 @@ from experiments.benchmarks import (
 )
 from experiments.benchmarks.slow_links import choice, network, recipes
 from experiments.leaderboard import boards, studies, training, variants
+from experiments.on_gpu import quality, speed, works
 from experiments.programs import AXIS, Run
 from experiments.records import Record
 from experiments.workloads import (
@@ -193,6 +194,12 @@ def _on_gpus(row: str) -> str:
   return programs.of_wrapped_step(tx, gpu_updates.WORKERS, platform='cuda')
 
 
+def _by_job(program: Callable[[str], str], record: Record) -> Runs:
+  """For a table of `experiments.on_gpu`, whose data are the results of its jobs."""
+  for key in filter(programs.names_method, record.data):
+    yield key, Run(_once(program, key))
+
+
 def _of_real_size(row: str) -> str:
   size, rest = row.split(': ')
   return real_sizes.program(size, *rest.split(', '))
@@ -246,6 +253,11 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   'real_sizes': _by_row(_of_real_size),
   recipes.NAME: _by_row(network.program),
   'network_choice': _choice,
+  **{
+    name: functools.partial(_by_job, part.program)
+    for part in (works, quality, speed)
+    for name in filter(records.exists, part.tables({}))
+  },
 }
 
 # A release requires today's hashes for the tables on which the manual's advice rests,
