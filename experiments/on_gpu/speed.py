@@ -31,7 +31,6 @@ from experiments.on_gpu import models
 from experiments.on_gpu.bench import Bench, Result
 from experiments.records import Column
 from jax_dsgd._internal import jax_flags
-from jax_dsgd.planning._methods import candidates
 
 WORKERS = 8
 DENSE = 'dense'
@@ -111,7 +110,7 @@ def run(bench: Bench, profile: bool = False) -> None:
 def program(key: str) -> str:
   """Returns the hash of a job's method and optimizer, as lowered for GPUs."""
   _, method, kind = key.split('; ')
-  tx = candidates.ALL[method].build(_optimizer(kind), axis_name=_AXIS)
+  tx = _method(method, _optimizer(kind))
   return programs.of_wrapped_step(tx, WORKERS, platform='cuda')
 
 
@@ -181,6 +180,16 @@ def _model(name: str, tiny: bool) -> models.Model:
 def _optimizer(kind: str) -> optax.GradientTransformation:
   """Returns plain AdamW for an update, as the peers have, and with clipping for a step."""
   return optax.adamw(1e-4) if kind == UPDATE else models.clipped_adamw(1e-4)
+
+
+def _method(
+  name: str, optimizer: optax.GradientTransformation
+) -> optax.GradientTransformation:
+  """Returns the planner's candidate of this name. Any plan lists them all."""
+  run: Any = {'step_seconds': 1, 'steps': 1000, 'bandwidth': 1}
+  methods = dsgd.planning.plan_method(1e6, WORKERS, **run).methods
+  by_name = {x.name: x for x in methods}
+  return by_name[name].build(optimizer, axis_name=_AXIS)
 
 
 def _cache(bench: Bench, key: str) -> pathlib.Path:
@@ -257,9 +266,7 @@ def _compile(
   begin, cpu_begin = time.perf_counter(), sum(os.times()[:4])
   layout = whole
   if method != DENSE:
-    tx = workers.wrap_optimizer(
-      candidates.ALL[method].build(tx, axis_name=_AXIS)
-    )
+    tx = workers.wrap_optimizer(_method(method, tx))
     step = workers.wrap_step(step)
     layout = workers.shard_rows(whole, jax.eval_shape(tx.init, params.out_info))
   init = jax.jit(tx.init, out_shardings=layout).lower(params.out_info).compile()
