@@ -13,7 +13,7 @@ import pytest
 import jax_dsgd as dsgd
 from jax_dsgd import algorithms, checkpoint, collectives, transforms
 from jax_dsgd._internal import leaves
-from jax_dsgd.actors._sites import replicas
+from jax_dsgd.actors._sites import links, replicas
 from tests.actors.sites_replicas_test import corrupt
 from tests.actors.sites_state_test import METHODS, distinct_job
 from tests.actors.sites_test import AXIS, job_of, sites_of
@@ -61,6 +61,24 @@ def test_two_drifting_sites_finish_and_replay(tmp_path, caplog):
     assert 2 <= len(realignments(caplog)) <= 4
     with sites_of(job) as sites:
       chex.assert_trees_all_equal(sites.replay(saved), rows)
+
+
+@pytest.mark.slow
+def test_the_others_train_on_if_a_site_fails_in_a_realignment(monkeypatch):
+  common = links.Links.common
+
+  def fail_once(self, arrays, donor):
+    if self._site == donor:
+      monkeypatch.setattr(links.Links, 'common', common)
+      raise OSError('the link is down')
+    return common(self, arrays, donor)
+
+  monkeypatch.setattr(links.Links, 'common', fail_once)
+  with sites_of(drifting_job(1e-3, 3)) as sites:
+    sites.start()
+    sites.advance(40)
+    sites.evaluate()
+    assert sites.members == (0, 1, 2) and sites.restarts == 1
 
 
 def test_equal_sites_are_never_realigned(caplog):
