@@ -16,7 +16,10 @@ _MANTISSA_BITS = 10
 
 @contextlib.contextmanager
 def tf32() -> Iterator[None]:
-  """Compiles products below the highest precision as a GPU does from Ampere on."""
+  """Compiles products below the highest precision as a GPU does from Ampere on.
+
+  Use it with a new `jit`, since a function keeps the program that was compiled first.
+  """
   primitive = jax.lax.dot_general_p
   rules = mlir._platform_specific_lowerings['cpu']
   exact = rules.get(primitive) or mlir._lowerings[primitive]

@@ -231,9 +231,9 @@ def _precise(x: Any) -> Any:
   eqns = []
   for eqn in x.eqns:
     params = {name: _precise(value) for name, value in eqn.params.items()}
-    operands = eqn.invars if 'precision' in params else ()
+    dtypes = (getattr(v.aval, 'dtype', None) for v in eqn.invars)
     # A kernel may refuse this precision for narrower operands.
-    if any(v.aval.dtype in ('float32', 'complex64') for v in operands):
+    if 'precision' in params and {'float32', 'complex64'} & {*map(str, dtypes)}:
       params['precision'] = (jax.lax.Precision.HIGHEST,) * 2
     eqns.append(eqn.replace(params=params))
   return x.replace(eqns=eqns)

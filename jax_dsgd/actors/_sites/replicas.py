@@ -107,7 +107,8 @@ class Witness:
 
   def realign(self, change: Change) -> None:
     """Gives all members the first survivor's values of the floats that should be equal."""
-    group, (donor,) = self._group, change.survivors or ()
+    assert change.survivors
+    group, donor = self._group, change.survivors[0]
     own = leaves.by_name(self._own(group.members))
     row = leaves.by_name(learner_lib.row_shapes(self._learner, group.members))
     names = [k for k in own if not own[k] and leaves.is_communicated(row[k])]

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives, simulation, transforms
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.actors._policies.programs import partial
 from jax_dsgd.actors._shared import jobs
@@ -220,14 +220,13 @@ class Subnets(partial.Partial):
       return actual, self._take(expected, units), by_unit
 
     arguments = (whole, masked, self._first_batch())
-    with jax.default_matmul_precision('highest'):
-      program = gradients.trace(*arguments).jaxpr
-      has_16_bits = any(
-        getattr(x.aval, 'dtype', None) in (jnp.float16, jnp.bfloat16)
-        for eqn in collectives.equations(program)
-        for x in (*eqn.invars, *eqn.outvars)
-      )
-      actual, expected, by_unit = gradients(*arguments)
+    has_16_bits = any(
+      getattr(x.aval, 'dtype', None) in (jnp.float16, jnp.bfloat16)
+      for eqn in collectives.equations(gradients.trace(*arguments).jaxpr)
+      for x in (*eqn.invars, *eqn.outvars)
+    )
+    run = jax.jit(functools.partial(jaxprs.at_highest_precision, gradients))
+    actual, expected, by_unit = run(*arguments)
     if not partial.agree(actual, expected, 3e-2 if has_16_bits else 1e-4):
       raise ValueError(
         'on actors, a subnet must have the gradients of the masked model, but they differ: '
