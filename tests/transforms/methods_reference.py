@@ -351,7 +351,9 @@ class Method:
     # The bias correction is read off the divisor of a large moment.
     unit = adam.divisor(1e4, adam.t) ** 2 / 1e4
     if self.is_relative:
-      unit = np.exp(-np.log(targets).mean(1, keepdims=True))
+      unit = (
+        np.sqrt(targets).sum(1, keepdims=True) / (parts * -(-total // parts))
+      ) ** -2
     targets[:, turn] = self.averaged(unit * targets[:, turn]) / unit
     targets = np.split(targets, [own[0].shape[1]], axis=1)
     for k, target in zip(adam.of_adam, targets, strict=False):

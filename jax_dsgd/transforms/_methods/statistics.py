@@ -90,12 +90,11 @@ class Sharing:
     return after
 
   def _unit(self, margins: jax.Array) -> Any:
-    """Returns the unit in which margins travel. Rare rows hardly move a geometric mean."""
+    """Returns the unit in which margins travel. Neither rare nor unused rows move it much."""
     if not self.is_relative:
       return 1
-    is_used = (margins > 0) & (margins < jnp.inf)
-    logs = jnp.log(jnp.where(is_used, margins, 1))
-    return jnp.exp(logs.sum() / jnp.maximum(is_used.sum(), 1))
+    unit = jnp.sqrt(jnp.where(margins < jnp.inf, margins, 0)).mean() ** 2
+    return jnp.where(unit > 0, unit, 1)
 
   def fit(self, arrays: Arrays, averages: Averages) -> Arrays:
     """Returns the arrays with the margins that the workers have shared."""
