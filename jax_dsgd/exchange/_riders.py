@@ -34,8 +34,8 @@ class Rider(NamedTuple):
   Attributes:
     vectors: [devices, entries] each. Numbers of different sizes belong in different vectors.
     weight: [devices, 1], which is 1 if this worker counts, and else 0; None if all count.
-    common: a further vector, of which neighbors take the maximum. Unlike their mean, that becomes
-      equal on all workers after a few exchanges.
+    common: a further vector that becomes equal on all workers, so none keeps what it has not sent.
+      Neighbors take its maximum, which unlike their mean is equal after a few exchanges.
   """
 
   vectors: list[jax.Array]
@@ -93,10 +93,11 @@ class _Trip:
       share = means[self.starts[len(self.rider.vectors)]]
       means /= jnp.where((share > 0) & ~self.takes_maximum(), share, 1)
     arrays, structure = jax.tree.flatten(self.rider)
-    return structure.unflatten(
-      (x - own[i : i + x.size] + means[i : i + x.size]).reshape(like.shape)
-      for like, x, i in zip(arrays, self.vectors, self.starts, strict=True)
-    )
+    results = []
+    for like, x, i in zip(arrays, self.vectors, self.starts, strict=True):
+      rest = 0 if like is self.rider.common else x - own[i : i + x.size]
+      results.append((rest + means[i : i + x.size]).reshape(like.shape))
+    return structure.unflatten(results)
 
 
 _trip = contextvars.ContextVar[_Trip | None]('trip', default=None)

@@ -117,6 +117,55 @@ def test_without_the_correction_the_majority_outweighs_a_faulty_worker(name):
 
 
 @corrected
+@pytest.mark.sampled
+def test_without_the_correction_unused_rows_inflate_no_second_moment(name):
+  chances = -jnp.log(1.0 + jnp.arange(512))
+
+  def gradient(table, worker, step):
+    key = jax.random.fold_in(jax.random.key(worker), step)
+    words = jax.random.categorical(key, chances, shape=[2])
+    return jnp.zeros_like(table).at[words].add(table[words] - 1)
+
+  tx = METHODS[name](optax.adam(0.003), non_iid=False)
+  _, state = trained(tx, gradient, jnp.zeros((512, 16)), 8, 96)
+  # No entry of a gradient exceeds 2, and Adam has added a thousandth of 96 squares.
+  assert optax.tree.get(state, 'nu').max() < 4
+
+
+@corrected
+@pytest.mark.sampled
+def test_clipped_spikes_leave_the_sum_of_the_dual_variables_zero(name):
+  def gradient(params, worker, step):
+    # One spike, and later so many in a row that their norm passes for the usual one
+    is_spike = (step == 300) | ((step >= 400) & (step < 496))
+    spike = jnp.where(is_spike & (worker == 3), 1e14, 0)
+    return skewed(params, worker, step).at[5].add(spike)
+
+  tx = METHODS[name](optax.chain(optax.clip_by_global_norm(100.0), ADAM))
+  train = trainer(tx, gradient, runtime.emulate(4))
+  before = train(rows_of((START, tx.init(START)), 4), 0, 296)
+  after = train(before, 296, 328)
+  old, new = (optax.tree.get(x[1], 'dual') for x in (before, after))
+  assert np.linalg.norm(new - old) < np.linalg.norm(old) / 2
+  assert_sums_to_zero(after[1])
+  dual = optax.tree.get(train(after, 328, 520)[1], 'dual')
+  assert np.abs(dual.sum(0)).max() <= 1e-3 * np.abs(dual).max()
+
+
+@corrected
+@pytest.mark.sampled
+def test_a_dual_variable_from_before_the_gate_survives_its_resume(name):
+  (params, state), train = run_of(name)
+  # Stored formats before 5 have no `control`, so their migration gives it zeros.
+  control = optax.tree.zeros_like(optax.tree.get(state, 'control'))
+  resumed = train((params, optax.tree.set(state, control=control)), 200, 224)
+  whole = train((params, state), 200, 224)
+  found, expected = (optax.tree.get(x[1], 'dual') for x in (resumed, whole))
+  assert np.linalg.norm(found - expected) < np.linalg.norm(expected) / 2
+  assert_sums_to_zero(resumed[1])
+
+
+@corrected
 @pytest.mark.parametrize('optimizer', [optax.adam, optax.lion])
 @pytest.mark.sampled
 def test_an_open_gate_leaves_unused_rows_where_they_are(name, optimizer):

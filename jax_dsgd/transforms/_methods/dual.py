@@ -185,17 +185,19 @@ class Ascent:
     sizes = [x.size for x in jax.tree.leaves(state.dual)]
     openings = gate.openings(control.gate, sizes, self.senders, recipe)
     motions = jnp.fmin(control.result_squares / squares, 1)
-    is_large = (
-      control.dual_squares > (recipe.least_dual * control.gradient_norms) ** 2
-    )
     holds = openings * (1 - motions * self._is_damped())
+    # The norm of a spike would push the other terms out of the range of the rider's block.
+    known = _terms(state).gradient_norm
+    most = jnp.where(known > 0, recipe.norm_growth * known, jnp.inf)
+    least = (recipe.least_dual * control.gradient_norms) ** 2
+    is_kept = (control.dual_squares > least) | (openings > 0) | (known == 0)
     own = _Terms(
       rates=openings * scales,
-      holds=jnp.where(is_large | (openings > 0), jnp.maximum(holds, 2**-10), 0),
-      gradient_norm=jnp.linalg.norm(control.gradient_norms),
+      holds=jnp.where(is_kept, jnp.maximum(holds, 2**-10), 0),
+      gradient_norm=jnp.fmin(jnp.linalg.norm(control.gradient_norms), most),
       restarts=jnp.float32(bias.is_invalid(state, self.axis_name)),
     )
-    # With three bits of mantissa, a rider leaves no remainder, so all workers get the same result.
+    # A rider has three bits of mantissa, and would round down.
     own = jax.lax.reduce_precision(jnp.hstack(own), 8, 3)
     own = jnp.where(self.is_active, own, control.terms[0])
     own = jnp.where(self.count % self.hops == 0, own, control.terms[1])
@@ -217,10 +219,11 @@ class Ascent:
     control, terms, recipe = state.control, _terms(state), self.recipe
     restarts, is_damped = terms.restarts > 0, self._is_damped()
     leaks = np.where(is_damped, recipe.drift_leak, recipe.dual_leak)
-    keeps = 1 - np.float32(self.step_size * leaks) * (1 - terms.holds)
-    factors = jnp.stack(
-      [keeps * (terms.holds > 0), terms.rates * self.is_active], 1
-    )
+    # Until the first terms arrive, h stays. It is 0, or a stored run's, whose gate starts open.
+    is_new = terms.gradient_norm == 0
+    holds = jnp.where(is_new, 1, terms.holds)
+    keeps = (holds > 0) * (1 - np.float32(self.step_size * leaks) * (1 - holds))
+    factors = jnp.stack([keeps, terms.rates * self.is_active], 1)
 
     def move(leaf, factors, h, *others):
       if leaf.is_frozen:
@@ -238,7 +241,7 @@ class Ascent:
     most = recipe.dual_upset**2 * (
       control.dual_squares.sum() + terms.gradient_norm**2
     )
-    is_invalid = ~(squares.sum() <= most) & (terms.gradient_norm > 0)
+    is_invalid = ~(squares.sum() <= most) & ~is_new
     is_invalid |= bias.is_invalid(state, self.axis_name) & ~restarts
     owner = jnp.where(
       is_invalid, -1, collectives.worker_index(self.axis_name) + 1
@@ -250,8 +253,10 @@ class Ascent:
     has_spread = (self.count + 1) % self.hops == 0
     in_force = jnp.where(has_spread, arrived, control.terms[0])
     when = self.count, self.turns, recipe
+    rho = jnp.where(is_new & (squares > 0), 1, control.gate.correlations)
+    old = control.gate._replace(correlations=rho)
     new = control._replace(
-      gate=gate.update_gate(control.gate, report, self.is_active, *when),
+      gate=gate.update_gate(old, report, self.is_active, *when),
       dual_squares=squares,
       terms=jnp.stack([in_force, arrived]),
     )
