@@ -153,7 +153,7 @@ def _train_and_resume(bench: Bench) -> str:
   corpus.write(data, vocabulary, most_bytes)
   shutil.rmtree(workdir, ignore_errors=True)
   config = trainer.load_config('pretrain:gpt2_124m', _gpt2_fields(bench, data))
-  has_cudnn = 'fused_attention' in _traced_primitives(config)
+  has_cudnn = 'dot_product_attention_fwd' in _traced_primitives(config)
   if bench.gpus and not has_cudnn:
     raise RuntimeError("the step does not use cuDNN's attention")
 
