@@ -556,7 +556,7 @@ def test_verify_sees_past_the_update_and_says_what_it_left_out(capsys):
   assert report.tolerance < 1e-3 < report.widest
   *_, largest, optimizer, callback = capsys.readouterr().out.splitlines()
   assert largest.startswith('The largest error is 0.')
-  assert 'clipping' in optimizer
+  assert optimizer == 'Not compared: the optimizer.'
   assert 'after_update_test.py' in callback and 'once per worker' in callback
 
 

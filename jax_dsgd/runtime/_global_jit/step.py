@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -87,12 +87,11 @@ def on_workers(
   traces: Traces,
   arrays: list[Any],
   update: Callable[..., Any],
-  extras: Sequence[Callable[[], Any]] = (),
+  exact_norms: bool = False,
 ) -> tuple[dict[int, Any], list[Any]]:
   """Returns the results that differ between workers by position, and the shared values.
 
-  `update` is like `Optimizer.update_worker`. The shared values begin with its updates, and end
-  with the results of `extras`, which each worker calls after its step.
+  `update` is like `Optimizer.update_worker`. The shared values begin with its updates.
   """
   row_spec = rows.spec_of(traces.workers)
   whole = traces.whole.closed.jaxpr
@@ -101,10 +100,9 @@ def on_workers(
       i: row_spec if traces.is_row_result[i] else _spec(whole.outvars[i])
       for i in traces.own_results
     },
-    [_spec(v) for v in _shared_values(traces, whole)]
-    + [PartitionSpec()] * len(extras),
+    [_spec(v) for v in _shared_values(traces, whole)],
   )
-  run = functools.partial(_on_auto_axes, traces, update, extras)
+  run = functools.partial(_on_auto_axes, traces, update, exact_norms)
   run = rows.on_auto_axes(traces.workers, run, specs)
   return run(arrays, traces.part.closed.consts)
 
@@ -151,7 +149,7 @@ def _shared_values(traces: Traces, jaxpr: Any) -> list[Any]:
 def _on_auto_axes(
   traces: Traces,
   update: Callable[..., Any],
-  extras: Sequence[Callable[[], Any]],
+  exact_norms: bool,
   arrays: list[Any],
   constants: list[Any],
 ) -> tuple[dict[int, Any], list[Any]]:
@@ -165,7 +163,7 @@ def _on_auto_axes(
     else:
       (own if traces.is_row[i] else shared)[i] = x
   outputs, starts, equal = workers.run(
-    functools.partial(_one_worker, traces, workers, update, extras),
+    functools.partial(_one_worker, traces, workers, update, exact_norms),
     (own,),
     (shared, constants),
     check_vma=False,
@@ -194,7 +192,7 @@ def _one_worker(
   traces: Traces,
   workers: WorkerAxis,
   update_worker: Callable[..., Any],
-  extras: Sequence[Callable[[], Any]],
+  exact_norms: bool,
   own: dict[int, Any],
   shared: dict[int, Any],
   constants: list[Any],
@@ -220,9 +218,11 @@ def _one_worker(
 
   index = collectives.worker_index(workers.axis_name)
   args = _arguments(traces, own, shared)
-  # A counter draws the signs for norms. `verify`, which has `extras`, compares exact norms.
+  # A counter draws the signs for norms.
   state = itertools.compress(args, traces.is_row)
-  draw = None if extras else next(filter(rows.is_counter, state), jnp.int32(0))
+  draw = (
+    None if exact_norms else next(filter(rows.is_counter, state), jnp.int32(0))
+  )
   values = worker.Interpreter(workers, index, update, draw).run(
     core.ClosedJaxpr(jaxpr, constants),
     traces.examples,
@@ -241,7 +241,7 @@ def _one_worker(
     shared_updates.get(v, values[v].whole)
     for v in _shared_values(traces, jaxpr)
   ]
-  return outputs, starts, equal + [f() for f in extras]
+  return outputs, starts, equal
 
 
 def _arguments(

@@ -17,7 +17,6 @@ from jax.sharding import PartitionSpec
 from jax_dsgd import collectives
 from jax_dsgd._internal import dataflow, jaxprs, leaves
 from jax_dsgd.runtime._global_jit import advice, factors, facts, optimizer, rows
-from jax_dsgd.runtime._global_jit import clipping as clipping_lib
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import Traces, markers, operands_of
@@ -35,7 +34,7 @@ _OVERFLOW = (
   "only one side is finite; in float16, a worker's larger cotangents overflow at a lower loss "
   'scale, and all workers then skip the step'
 )
-_OPTIMIZER = "the optimizer, where any clipping ahead of the method sees one worker's gradient"
+_OPTIMIZER = 'the optimizer'
 _ESTIMATE = "the estimate of the gradient's norm, in whose place both sides took the exact norm"
 _RETURNED = (
   'what the caller does with the returned updates, which it must add unchanged'
@@ -63,8 +62,6 @@ class Verification:
     largest: the one with the largest error, even if that counts as rounding.
     widest: the largest tolerance of any.
     omitted: what was not compared.
-    clipping: the share of their length that the `workers`' gradients keep under the optimizer's
-      clipping, and that the `dense` one keeps; None if none is found to be clipped.
   """
 
   compared: int
@@ -73,7 +70,6 @@ class Verification:
   largest: Difference | None = None
   widest: float = 0.0
   omitted: tuple[str, ...] = ()
-  clipping: clipping_lib.Clipping | None = None
 
   def __str__(self) -> str:
     count = len(self.differences)
@@ -94,8 +90,6 @@ class Verification:
       lines.append(f'  Likely cause: {cause}.')
     if x := self.largest:
       lines.append(f'The largest error is {_worst(x):.2g}, in {x.name}.')
-    if self.clipping:
-      lines.append(f'After clipping, {self.clipping}.')
     return '\n'.join([*lines, *(f'Not compared: {x}.' for x in self.omitted)])
 
 
@@ -114,9 +108,6 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   initialization, so the comparison is repeated with the parameters randomly perturbed by a tenth of
   their size. Both steps multiply float32 at the highest precision, also on accelerators.
 
-  Under the six methods, it also reports how much the optimizer's
-  clipping shortens the workers' gradients and the dense one, on this batch and in this state.
-
   It compiles both steps and runs them twice, so the unwrapped one must fit in memory; a
   smaller batch will do. Nothing is donated or changed.
 
@@ -130,7 +121,7 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
   >>> report = verify(step, jnp.ones(()), tx.init(jnp.ones(())), jnp.arange(4.0))
   None of 2 gradients and results differ from the unwrapped step by more than 0.0003.
   The largest error is 0, in the gradient.
-  Not compared: the optimizer, where any clipping ahead of the method sees one worker's gradient.
+  Not compared: the optimizer.
 
   Args:
     step: a function from `Workers.wrap_step`, with or without its `jit`.
@@ -142,9 +133,6 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
 
   Raises:
     ValueError: a step that is not wrapped.
-
-  Warns:
-    UserWarning: if clipping shortens the workers' gradients much more than the dense one.
   """
   while isinstance(step, functools.partial) or not hasattr(
     step, step_lib.TRACES
@@ -167,13 +155,13 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
     nonlocal labels, omitted
     traces = traces_of(call.with_arrays(arrays))
     omitted = _omitted(traces)
-    labels, *found = _compare(traces, _moved(traces, arrays, move))
+    labels, found = _compare(traces, _moved(traces, arrays, move))
     return found
 
   run = jax.jit(functools.partial(jaxprs.at_highest_precision, compare))
   with jax.disable_jit(False):
-    here, shares = jax.device_get(run(call.arrays, 0.0))
-    moved, _ = jax.device_get(run(call.arrays, _MOVE))
+    here = jax.device_get(run(call.arrays, 0.0))
+    moved = jax.device_get(run(call.arrays, _MOVE))
   found = [
     Difference(label.name, float(x), float(y), label.cause)
     for label, x, y in zip(labels, here, moved, strict=True)
@@ -194,7 +182,6 @@ def verify(step: Any, /, *args: Any, **kwargs: Any) -> Verification:
     largest=max(found, key=_worst),
     widest=max(x.tolerance for x in labels),
     omitted=omitted,
-    clipping=clipping_lib.reported(shares),
   )
   print(result)
   return result
@@ -287,8 +274,8 @@ def _name(kind: str, path: Any) -> str:
 
 def _compare(
   traces: Traces, arrays: list[Any]
-) -> tuple[list[_Label], list[Any], jax.Array]:
-  """Returns the label of each value that is compared, its error, and each update's clipping."""
+) -> tuple[list[_Label], list[Any]]:
+  """Returns the label of each value that is compared, and its error."""
   labels, own_models = _labels(traces), traces.own_models
   misapplied = [x for x in advice.misapplied(traces) if x[-1].factor != 1]
 
@@ -302,10 +289,8 @@ def _compare(
   arrays = [
     like_first(x) if traces.is_row[i] else x for i, x in enumerate(arrays)
   ]
-  found = []
-  update = functools.partial(_mean_gradient, found)
-  outputs, (*shared, shares) = step_lib.on_workers(
-    traces, arrays, update, [lambda: jnp.stack(found)]
+  outputs, shared = step_lib.on_workers(
+    traces, arrays, _mean_gradient, exact_norms=True
   )
   dense_gradients, values = _unwrapped(traces, arrays)
   gradients, scalars = (
@@ -332,15 +317,12 @@ def _compare(
       _Label(_name("workers' update", path), factors.text_of(term), _TIGHTEST)
     )
   errors = rows.on_auto_axes(traces.workers, _errors, PartitionSpec())
-  return (
-    labels,
-    errors(list(zip(gradients, dense_gradients, strict=True)), pairs),
-    shares,
+  return labels, errors(
+    list(zip(gradients, dense_gradients, strict=True)), pairs
   )
 
 
 def _mean_gradient(
-  shares: list[jax.Array],
   wrapped: optimizer.Optimizer,
   operands: optimizer.Operands,
   _: Any,
@@ -350,7 +332,6 @@ def _mean_gradient(
   grads = jax.tree.map(_as_floats, operands.grads)
   mean = collectives.mean(grads, wrapped.workers.axis_name)
   mean = jax.tree.map(lambda x, y: x.astype(y.dtype), mean, like)
-  shares.append(clipping_lib.shares(wrapped, operands, mean))
   return jax.tree.map(_update, mean), mean, operands.state
 
 
