@@ -277,8 +277,15 @@ def variant(name, optimizer):
 @pytest.mark.parametrize(
   'outer', [lambda tx: tx, INERT['apply_if_finite']], ids=['bare', 'guarded']
 )
-def test_clipping_acts_before_the_slow_momentum_of_local_steps(outer):
-  clip = optax.clip(0.1)  # Inside the method, a norm would be that of the mean.
+def test_clipping_acts_before_the_slow_momentum_of_local_steps(
+  outer, monkeypatch
+):
+  # Both sides must clip the worker's own gradient.
+  monkeypatch.setattr(
+    'jax_dsgd._internal.optimizers.introspection.TracedOptimizer.clips',
+    lambda _: False,
+  )
+  clip = optax.clip(0.1)
   method = functools.partial(exact, 'local_steps')
   inside = trainer(method(outer(optax.chain(clip, MUON))))(SPIKE, 64)[0]
   outside = trainer(optax.chain(clip, method(MUON)))(SPIKE, 64)[0]

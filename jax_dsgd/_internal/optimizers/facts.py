@@ -96,6 +96,10 @@ class Fact(NamedTuple):
   factors: frozenset[Any] = frozenset()
 
 
+OF_GRADIENT = Fact(sources=PER_WORKER, degree=1, terms=GRADIENT)
+OF_WEIGHTS = Fact(sources=PARAMS, terms=WEIGHTS)
+
+
 class Facts(dataflow.Analysis[Fact]):
   """Finds the facts of a program's values."""
 

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax.extend import core
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import custom_rules, jaxprs, leaves, membership, shards
@@ -27,10 +26,7 @@ from jax_dsgd._internal.optimizers.facts import Fact
 # Fields of known states that start at zero. An accumulator does not count as a momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc', 'total')
 _MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
-_TINY = 1e-6  # Gradients that are multiplied by this factor are not clipped.
 _LARGE_MOMENT = 1e4  # It outweighs any epsilon, and fits in float16.
-_WITHOUT_JVP = {'custom_vjp_call', 'pure_callback', 'io_callback'}
-_WEIGHTS = Fact(sources=facts.PARAMS, terms=facts.WEIGHTS)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -182,7 +178,7 @@ class TracedOptimizer:
     self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
     self._known = facts.Facts()
     found = self._known.run(self._closed.jaxpr, self._inputs)
-    self._norm_factor = None  # `clip_by` sets it.
+    self._norm_factor = self._move_bound = None  # `clip_by` sets them.
     # The place of each traced leaf among all leaves of the state
     numeric = map(_numeric_leaves, jax.tree.leaves(state))
     self._places = [i for i, x in enumerate(numeric) if x is not None]
@@ -314,60 +310,43 @@ class TracedOptimizer:
     return [found[i] for i in sorted(found)]
 
   @functools.cached_property
-  def _norms(self) -> frozenset[Any]:
-    """The variables that hold a norm by which the optimizer clips."""
-    return norms.clipping_norms(self._closed.jaxpr, self._known)
+  def clipping(self) -> norms.Clipping:
+    """The variables of the trace with which the optimizer clips the gradient."""
+    jaxpr = self._closed.jaxpr
+    updates, _ = self._structure.unflatten(jaxpr.outvars)
+    size = sum(v.aval.size for v in jax.tree.leaves(updates))
+    if optax.tree.size(self.gradients()) > size:  # DP-SGD clips each example.
+      return norms.Clipping()
+    return norms.find_clipping(jaxpr, self._known)
 
   def gradients(self) -> PyTree:
     """Returns the communicated gradients that the optimizer will get."""
     return self._gradients.unflatten(self._args[: self._gradients.num_leaves])
 
   def clips(self) -> bool:
-    """Whether the optimizer clips the gradient by a norm."""
-    return bool(self._norms)
+    """Whether the optimizer clips the gradient, by any norm or by value."""
+    return any(self.clipping)
 
-  def clip_by(self, norm: jax.Array) -> None:
-    """Lets the optimizer clip as if its gradients had this norm."""
-    square = leaves.squared_norm(self._trained(self.gradients()))
+  def clip_by(self, norm: jax.Array, own_square: jax.Array) -> None:
+    """Lets the optimizer clip as if its gradients had this norm.
+
+    `own_square` is their squared norm before `divide_gradients`.
+    """
+    grads = self._trained(self.gradients())
+    square = leaves.squared_norm(grads)
     is_known = (square > 0) & (square < jnp.inf)
     factor = jnp.where(is_known, norm * jax.lax.rsqrt(square), 1)
     self._norm_factor = jax.lax.stop_gradient(factor)
 
-  def lengths(self) -> jax.Array:
-    """Returns the norm of the gradient's effect with the optimizer's clipping, and without it.
+    def move_bound(bound):
+      # The mean of entries within a bound is within it too. So a bound shrinks only as far as the
+      # typical entry of the mean exceeds it.
+      excess = norm / (optax.tree.size(grads) ** 0.5 * jnp.abs(bound))
+      most = jnp.sqrt(own_square / square) * jnp.maximum(excess, 1)
+      limited = jnp.where(is_known & (factor > 0), jnp.minimum(factor, most), 1)
+      return bound / jax.lax.stop_gradient(limited)
 
-    The effect shows in momenta, second moments or linear updates, in this order. Else it is 0.
-    """
-    jaxpr = self._closed.jaxpr
-    updates, state = self._structure.unflatten(jaxpr.outvars)
-    stored = list(zip(jax.tree.leaves(state), self._new_state, strict=False))
-    linear = jax.tree.map(
-      lambda x: x if x.is_normalized is False else None, self.traits
-    )
-    momenta = [v for v, x in stored if x.degree == 1 and x.terms & facts.STEP]
-    squares = [v for v, x in stored if x.degree == 2 and v.aval.size > 1]
-    found = self._lengths(momenta, 1) if momenta else self._lengths(squares, 2)
-    of_updates = self._lengths(
-      jax.tree.leaves(leaves.pruned(updates, linear)), 1
-    )
-    return jnp.where(found[1] > 0, found, of_updates)
-
-  def _lengths(self, results: list[Any], degree: int) -> jax.Array:
-    part = jaxprs.with_results(self._closed.jaxpr, results)
-    part = jaxprs.without_dead_code(part)
-    names = {x.primitive.name for x in jaxprs.equations(part)}
-    if not results or names & _WITHOUT_JVP:
-      return jnp.zeros(2, jnp.float32)
-    run = core.jaxpr_as_fun(core.ClosedJaxpr(part, self._closed.consts))
-    count = self._gradients.num_leaves
-
-    def at(scale):
-      grads = [(scale * x).astype(x.dtype) for x in self._args[:count]]
-      return leaves.at_least_float32(run(*grads, *self._args[count:]))
-
-    start, slope = jax.jvp(at, (_TINY,), (_TINY ** (1 - degree) / degree,))
-    both = optax.tree.sub(at(1.0), start), slope
-    return jnp.stack(list(map(leaves.squared_norm, both))) ** (0.5 / degree)
+    self._move_bound = move_bound
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
@@ -440,7 +419,7 @@ class TracedOptimizer:
       self._closed, _ = self._trace(*self._arguments.unflatten(args))
       self._known = facts.Facts()
       self._known.run(self._closed.jaxpr, self._inputs)
-      vars(self).pop('_norms', None)
+      vars(self).pop('clipping', None)
     self._args = args
 
   def step(
@@ -452,9 +431,9 @@ class TracedOptimizer:
       correct: changes a gradient where it enters a momentum, after any clipping or guard.
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
-    found = frozenset() if self._norm_factor is None else self._norms
+    found = norms.Clipping() if self._norm_factor is None else self.clipping
     run = separate_decay.Evaluator(
-      correct, self._units, found, self._norm_factor
+      correct, self._units, found, self._norm_factor, self._move_bound
     )
     no_penalties = [None] * len(self._args)
     by_leaf = correct and self._gradients.flatten_up_to(memory)
@@ -496,10 +475,9 @@ class TracedOptimizer:
     new_state: Any,
   ) -> list[Fact]:
     """Returns the facts of the arguments after any number of steps."""
-    gradient = Fact(sources=facts.PER_WORKER, degree=1, terms=facts.GRADIENT)
     count = len(jax.tree.leaves(grads))
-    fixed = [gradient._replace(leaves=1 << i) for i in range(count)]
-    fixed += [_WEIGHTS] * len(jax.tree.leaves(params))
+    fixed = [facts.OF_GRADIENT._replace(leaves=1 << i) for i in range(count)]
+    fixed += [facts.OF_WEIGHTS] * len(jax.tree.leaves(params))
     for x in jax.tree.leaves(extra):  # An array may be a mask.
       fixed += [Fact(sources=facts.PER_WORKER | facts.RESCALED * (x.size > 1))]
     fields = _optax_fields(state)
@@ -538,7 +516,7 @@ def _with_second_model(
     lambda x: _numeric_leaves(optimizer.init(leaves.merge(x, params)))
   )
   jaxpr = init(leaves.communicated(params)).jaxpr
-  state = facts.Facts().run(jaxpr, [_WEIGHTS] * len(jaxpr.invars))
+  state = facts.Facts().run(jaxpr, [facts.OF_WEIGHTS] * len(jaxpr.invars))
   if not any(x.terms & (facts.WEIGHTS | facts.SCALED) for x in state):
     return traits
   return jax.tree.map(

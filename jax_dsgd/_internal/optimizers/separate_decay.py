@@ -40,14 +40,16 @@ class Evaluator:
   Attributes:
     correct: changes each gradient where it enters a momentum.
     units: by the index of a leaf, the divisor of a penalty that is added to its gradient.
-    norms: the variables that hold a norm by which the gradient is clipped.
-    norm_factor: what these norms are multiplied by.
+    clipping: the variables with which the gradient is clipped.
+    norm_factor: the factor f of `norms`.
+    move_bound: from a bound on the mean gradient's entries to one on the worker's.
   """
 
   correct: Correct | None
   units: Mapping[int, jax.Array]
-  norms: frozenset[Any] = frozenset()
-  norm_factor: Any = 1
+  clipping: norms.Clipping
+  norm_factor: Any
+  move_bound: Any
 
   def program(
     self,
@@ -73,19 +75,32 @@ class Evaluator:
         if self.correct and v in entering:
           i, memory = entering.pop(v), list(memory)
           values[v], memory[i] = self.correct(values[v], memory[i])
+      operands = self._with_bounds(eqn, known, jaxprs.read(values, eqn.invars))
       results, new_parts, memory = self._equation(
-        eqn,
-        known,
-        jaxprs.read(values, eqn.invars),
-        parts_of(eqn.invars),
-        memory,
+        eqn, known, operands, parts_of(eqn.invars), memory
       )
-      if self.norms.intersection(eqn.outvars):
-        if norms.is_norm(eqn, *known.read(eqn.outvars)):
-          results = [(self.norm_factor * x).astype(x.dtype) for x in results]
+      if self.clipping.norms.intersection(eqn.outvars):
+        (fact,) = known.read(eqn.outvars)
+        if norms.is_norm(eqn, fact):
+          factor = self.norm_factor if fact.degree == 1 else self.norm_factor**2
+          results = [(factor * x).astype(x.dtype) for x in results]
       values.update(zip(eqn.outvars, results, strict=True))
       parts.update(zip(eqn.outvars, new_parts, strict=True))
     return jaxprs.read(values, jaxpr.outvars), parts_of(jaxpr.outvars), memory
+
+  def _with_bounds(
+    self, eqn: Any, known: facts.Facts, args: list[Any]
+  ) -> list[Any]:
+    """Returns the operands of an equation, with any bounds on the gradient moved."""
+    operands = known.read(eqn.invars)
+    is_found = self.clipping.bounded.intersection(eqn.outvars)
+    if not (is_found and norms.is_bound(eqn, operands)):
+      return args
+    dtype = eqn.outvars[0].aval.dtype
+    return [
+      x if fact.degree else self.move_bound(x).astype(dtype)
+      for x, fact in zip(args, operands, strict=True)
+    ]
 
   def _equation(
     self,
@@ -101,8 +116,10 @@ class Evaluator:
       x.terms & facts.STEP == facts.MOMENTUM for x in operands
     )
     may_divide = self.units and any(x.sources & facts.PARAMS for x in operands)
-    may_clip = self.norms and any(
-      self.norms.intersection(x.outvars) for x in jaxprs.inner_equations(eqn)
+    may_clip = any(self.clipping) and any(
+      found.intersection(x.outvars)
+      for x in jaxprs.inner_equations(eqn)
+      for found in self.clipping
     )
     is_entered = any(has_penalty) or may_correct or may_divide or may_clip
     name = eqn.primitive.name

@@ -149,6 +149,11 @@ class UpdatePipeline(sender.Sender):
       optimizer_traits.warn_of_extra_bytes(name, traced, self.axis_name)
       if not traced.is_method_over(self.axis_name):
         optimizer_traits.refuse_unsupported(name, traits, like, self.is_vote)
+      if traced.clipping.replaced:
+        raise checks.UnsupportedOptimizerError(
+          f"{name}: the optimizer clips entries with a where, which would cut each worker's own "
+          'gradient: use optax.clip or jnp.clip, or quantized_all_reduce'
+        )
     if self.mixes_models or (not self.period and traced.has_lagged_decay()):
       tags.tag_own_models()
     return traced
@@ -182,23 +187,17 @@ class UpdatePipeline(sender.Sender):
     moments, message, senders = [], None, workers
     if self.graph and workers > 1:
       senders = min(len(self.graph().rounds[0].destinations) + 1, workers)
-    if workers == 1 or not size or traced.communicates(self.axis_name):
-      pass
-    elif tags.is_shape_only_trace.value:
-      if traced.clips():
-        mean = collectives.mean(grads, self.axis_name)
-        traced.clip_by(jnp.sqrt(leaves.squared_norm(mean)))
-    else:
+    is_real = workers > 1 and size and not tags.is_shape_only_trace.value
+    if is_real and not traced.communicates(self.axis_name):
       moments = traced.second_moments()
       if traced.clips():
         message = shared_norm.norm_message(grads, exchanges, recipe)
         # The norm of one micro-batch says nothing about a spike in their mean.
         known = norms._replace(square=0) if traced.has_micro_steps() else norms
-        norm, new = shared_norm.estimate_norm(
-          known, message[0], workers, recipe
-        )
+        square = message[0]
+        norm, new = shared_norm.estimate_norm(known, square, workers, recipe)
         norms = collectives.vary_like(new, norms)
-        traced.clip_by(norm)
+        traced.clip_by(norm, square)
     sharing = statistics.Sharing(
       recipe=recipe,
       moments=moments,
