@@ -425,10 +425,16 @@ def test_clipping_follows_plain_fit():
   dsgd.keras.distribute(
     mean := model_with(), dsgd.error_feedback, workers, clip_mean_norm=0.1
   )
+
+  def chained(optimizer, axis_name):
+    method = dsgd.error_feedback(optimizer, axis_name=axis_name)
+    return optax.chain(optax.clip_by_global_norm(0.1), method)
+
+  dsgd.keras.distribute(before := model_with(), chained, workers)
   expected, *found = (
-    fit(x, epochs=4)['loss'][-1] for x in (plain, quantized, mean, own)
+    fit(x, epochs=4)['loss'][-1] for x in (plain, quantized, mean, own, before)
   )
-  assert found == pytest.approx([expected] * 3, rel=0.07)
+  assert found == pytest.approx([expected] * 4, rel=0.07)
 
 
 def test_the_options_may_repeat_the_axis_name():

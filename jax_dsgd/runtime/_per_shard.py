@@ -19,6 +19,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, entrywise, jaxprs, leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.runtime import _modules
 
 Transform = optax.GradientTransformationExtraArgs
@@ -60,16 +61,18 @@ def per_shard(
     raise ValueError(
       f'per_shard: whole_leaves must be True, False or None, got {whole_leaves!r}'
     )
-  inner = optax.with_extra_args_support(checks.transform('per_shard: tx', tx))
+  inner = fronts.clipping_inside(checks.transform('per_shard: tx', tx))
   by_shapes: dict[Any, Transform] = {}
 
   def transform_for(tree):
     shapes = tuple((p, x.shape) for p, x in jax.tree.leaves_with_path(tree))
-    if shapes not in by_shapes:
+    if shapes not in by_shapes or fronts.is_probing():
       collectives.worker_count(axis_name)  # Raises outside of the workers.
       by_leaf = dict(jax.tree.leaves_with_path(jax.tree.broadcast(specs, tree)))
       params = {p: (shape, by_leaf.get(p, jax.P())) for p, shape in shapes}
       layout = shards.Layout(inner_axes, own_axes, params)
+      if fronts.is_probing():  # A trace without the methods must not decide.
+        return _on_shards(inner, layout)
       like = jax.tree.map(leaves.shape_of, tree)
       by_shapes[shapes] = _choose(inner, like, layout, whole_leaves)
     return by_shapes[shapes]

@@ -16,6 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd._internal import checks, intervals, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.runtime import (
   _global_batch,
   _gradients,
@@ -224,15 +225,19 @@ class Workers(WorkerAxis):
         shapes, as from `place`, for those of the state.
       offload: whether the anchor and outer state of `local_steps` stay in host
         memory between synchronizations. Only for workers on a mesh.
+
+    Raises:
+      ValueError: for a clipping that is chained before one of the six methods.
     """
     params = _modules.parameters(params)
+    init_one = functools.partial(fronts.checked_init, tx)
     if self.mesh is None:
-      init = self.spmd(tx.init)
+      init = self.spmd(init_one)
       shardings = self.sharding
     else:
       self.require_rows(params)
       # The `init` of `optax.adafactor` fails on types that record what varies.
-      init = jax.jit(lambda rows: self.run(tx.init, (rows,), check_vma=False))
+      init = jax.jit(lambda rows: self.run(init_one, (rows,), check_vma=False))
       shardings = _shards.like_params(jax.eval_shape(init, params), params)
       init = jax.jit(init, out_shardings=shardings)
     if offload:
@@ -300,7 +305,8 @@ class Workers(WorkerAxis):
       method: a transform such as `dsgd.error_feedback(optimizer, axis_name=...)`. It
         receives the parameters without Flax's boxes, and no `grad_fn`. A scalar extra
         argument, such as `value` or `loss`, has its value on the global batch where
-        that can be computed, and is otherwise averaged over the workers.
+        that can be computed, and is otherwise averaged over the workers. A clipping that is
+        chained before one of the six methods runs inside its optimizer, unless noise is added too.
       specs: if a worker has several devices, the PartitionSpec or sharding of each
         parameter, or a prefix of that tree. The method runs on each shard, as with
         `per_shard`. By default, the specs come from Explicit sharding types or from Flax
@@ -319,14 +325,15 @@ class Workers(WorkerAxis):
       mean of the workers' models.
 
     Raises:
-      ValueError: when the state is initialized, for a method that does not communicate, or for
-        a chain that scales the updates of gossip or local steps.
+      ValueError: when the state is initialized, for a method that does not communicate, for
+        a chain that scales the updates of gossip or local steps, or for a clipping that cannot
+        move into its method.
     """
     method = checks.transform('wrap_optimizer: method', method)
     caller = traceback.extract_stack(limit=2)[0]
     wrapped = optimizer.Optimizer(
       self,
-      optax.with_extra_args_support(method),
+      fronts.clipping_inside(method),
       specs,
       checks.integer('wrap_optimizer: refresh', refresh),
       f'{caller.filename}:{caller.lineno}',
@@ -533,7 +540,7 @@ class Workers(WorkerAxis):
         that leaves workers with different updates, such as gossip.
     """
     return _global_batch.reduce(
-      self, optax.with_extra_args_support(checks.transform('reduce: tx', tx))
+      self, fronts.clipping_inside(checks.transform('reduce: tx', tx))
     )
 
   def _shardings(self, specs: PyTree) -> PyTree:

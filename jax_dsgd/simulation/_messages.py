@@ -14,6 +14,7 @@ import optax
 from jax_dsgd import ledger, runtime, transforms
 from jax_dsgd._internal import checks, custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 
 
 def message_bytes(
@@ -55,7 +56,7 @@ def message_bytes(
   >>> message_bytes(sparse, params, runtime.emulate(4), on_link=True)  # an all-gather
   1800.0
   """
-  tx = optax.with_extra_args_support(checks.transform('message_bytes: tx', tx))
+  tx = fronts.clipping_inside(checks.transform('message_bytes: tx', tx))
   steps = rounds * local_steps
 
   def run_worker(index):

@@ -15,6 +15,7 @@ import optax
 from jax_dsgd import codes, servers, transforms
 from jax_dsgd._internal import checks
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.actors._shared.tiers import Tiers
 
 
@@ -111,16 +112,16 @@ def built(source: Source) -> Job:
   return job
 
 
-def method_of(job: Job, count: int) -> optax.GradientTransformation:
+def method_of(job: Job, count: int) -> optax.GradientTransformationExtraArgs:
   """Returns the transform of a job for so many workers."""
   method: Any = job.method
   if callable(method) and not hasattr(method, 'update'):
     try:
       inspect.signature(method).bind(count)
     except TypeError:  # An algorithm that was not called
-      return checks.transform('Job: method', method)
+      checks.transform('Job: method', method)
     method = method(count)
-  return checks.transform('Job: method', method)
+  return fronts.clipping_inside(checks.transform('Job: method', method))
 
 
 def capacity(count: int) -> int:

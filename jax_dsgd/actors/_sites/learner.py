@@ -127,9 +127,7 @@ class OfJob(Learner):
     self.site_weights = job.site_weights
     shapes = jax.eval_shape(lambda x: x, job.params)
     self.shapes = {'params': shapes, 'batch_stats': {}}
-    self._method = functools.cache(
-      lambda count: optax.with_extra_args_support(jobs.method_of(job, count))
-    )
+    self._method = functools.cache(lambda count: jobs.method_of(job, count))
     method = self._method(job.workers)
     self.gradient_point = getattr(method, 'gradient_point', None)
 

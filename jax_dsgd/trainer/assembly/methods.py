@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ import optax
 from jax_dsgd import runtime, servers, transforms
 from jax_dsgd._internal import leaves, shards
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.trainer.assembly import fields, names, optimizers, tasks
 from jax_dsgd.trainer.config import base, errors
 from jax_dsgd.trainer.data.text import corpora
@@ -74,7 +76,7 @@ def of(
     # Outside of `per_shard`, so that methods such as DeMo still run on shards.
     if is_data_parallel:
       return optax.chain(tx, clip)
-    return transforms.transform_gradients(clip, tx)
+    return _after_clipping(clip, tx, limit, workers.axis_name)
 
   tx = names.construct(
     'algorithm',
@@ -133,6 +135,29 @@ def _clip(
   if settings['clip_norm'] or isinstance(task.data, corpora.Corpus):
     return optimizers.clip(settings['clip_norm'])
   return None
+
+
+def _after_clipping(
+  clip: optax.GradientTransformation,
+  tx: optax.GradientTransformation,
+  limit: Any,
+  axis_name: str,
+) -> optax.GradientTransformationExtraArgs:
+  """Chains `clip` and `tx`. If no method can take the clipping, the workers estimate its norm."""
+  chain = transforms.transform_gradients(clip, tx)
+
+  def by_estimate(updates, state, params=None, **extra):
+    _, state = clip.update(updates, state)
+    mean = transforms.clip_by_mean_norm(limit, axis_name=axis_name)
+    return mean.update(updates, mean.init(updates), params, **extra)[0], state
+
+  def update(*args, **extra):
+    with contextlib.suppress(fronts.OwnClippingError):
+      return chain.update(*args, **extra)
+    front = optax.GradientTransformationExtraArgs(clip.init, by_estimate)
+    return transforms.transform_gradients(front, tx).update(*args, **extra)
+
+  return optax.GradientTransformationExtraArgs(chain.init, update)
 
 
 def _clipped(

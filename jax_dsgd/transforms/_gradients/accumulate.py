@@ -11,6 +11,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.schedule import Period
 from jax_dsgd.transforms._base.updates import run_if
@@ -60,7 +61,7 @@ def accumulate(
   -2.0
   0.0
   """
-  inner = with_extra_args('accumulate: inner', inner)
+  inner = fronts.clipping_inside(with_extra_args('accumulate: inner', inner))
   if not callable(steps):
     steps = checks.integer('accumulate: steps', steps)
 

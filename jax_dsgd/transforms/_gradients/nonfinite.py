@@ -11,6 +11,7 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.arguments import with_extra_args
 
@@ -62,7 +63,9 @@ def skip_nonfinite(
   >>> updates.tolist(), state.skipped.tolist()
   ([0.0, 0.0], [1, 1])
   """
-  inner = with_extra_args('skip_nonfinite: inner', inner)
+  inner = fronts.clipping_inside(
+    with_extra_args('skip_nonfinite: inner', inner)
+  )
 
   def init(params):
     state = SkipState(

@@ -14,6 +14,7 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import Step, add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
@@ -86,6 +87,7 @@ def one_step_late(
     )
 
   @tags.tag_axes(method.axis_name)
+  @fronts.method_update
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
     stored_nodes.require_current(state)

@@ -23,6 +23,7 @@ from scipy.sparse import csgraph
 from jax_dsgd import collectives, topologies
 from jax_dsgd._internal import checks, jax_flags, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._gradients import mean_norm
@@ -139,7 +140,8 @@ class UpdatePipeline(sender.Sender):
       raise ValueError(
         f'{name}: clip_by_mean_norm must be chained before the method, got it in the optimizer'
       )
-    traced = TracedOptimizer(self.optimizer, grads, state, params, extra)
+    optimizer = fronts.with_fronts(self.optimizer)
+    traced = TracedOptimizer(optimizer, grads, state, params, extra)
     like = grads if params is None else params
     traits = optimizer_traits.override_gain(
       name, traced.traits, self.gain, like

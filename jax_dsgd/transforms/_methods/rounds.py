@@ -41,6 +41,7 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership, shards, stacks, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import (
   Step,
   TracedOptimizer,
@@ -110,6 +111,7 @@ def in_rounds(
     return _as_local_steps(method, settings, (None, inner), None).init(params)
 
   @tags.tag_axes(method.axis_name)
+  @fronts.method_update
   def update(updates, state, params=None, **extra):
     require_params('local_steps', params)
     stored_nodes.require_current(state)

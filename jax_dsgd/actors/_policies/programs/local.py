@@ -23,7 +23,7 @@ from jax_dsgd.actors._shared import jobs
 
 def transform_of(job: jobs.Job) -> optax.GradientTransformationExtraArgs:
   """Returns the method of a job that has no parameter server."""
-  return optax.with_extra_args_support(jobs.method_of(job, job.workers))
+  return jobs.method_of(job, job.workers)
 
 
 def parts_of(job: jobs.Job) -> dict[str, dict[str, Any]]:
