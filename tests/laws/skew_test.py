@@ -120,16 +120,20 @@ def test_without_the_correction_the_majority_outweighs_a_faulty_worker(name):
 @pytest.mark.sampled
 def test_without_the_correction_unused_rows_inflate_no_second_moment(name):
   chances = -jnp.log(1.0 + jnp.arange(512))
+  table, head = np.random.default_rng(0).normal(0, 0.1, (2, 512, 16))
+  start = {'table': jnp.float32(table), 'head': jnp.float32(head[:8].T)}
 
-  def gradient(table, worker, step):
+  @jax.grad
+  def gradient(params, worker, step):
     key = jax.random.fold_in(jax.random.key(worker), step)
     words = jax.random.categorical(key, chances, shape=[2])
-    return jnp.zeros_like(table).at[words].add(table[words] - 1)
+    logits = params['table'][words] @ params['head']
+    return -jax.nn.log_softmax(logits)[jnp.arange(2), words % 8].mean()
 
   tx = METHODS[name](optax.adam(0.003), non_iid=False)
-  _, state = trained(tx, gradient, jnp.zeros((512, 16)), 8, 96)
-  # No entry of a gradient exceeds 2, and Adam has added a thousandth of 96 squares.
-  assert optax.tree.get(state, 'nu').max() < 4
+  _, state = trained(tx, gradient, start, 8, 96)
+  # The gradients are below 1, and a NaN fails too.
+  assert optax.tree.get(state, 'nu')['table'].max() < 1
 
 
 @corrected
