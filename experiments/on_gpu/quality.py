@@ -39,6 +39,8 @@ METHODS: dict[str, training.Method] = {
 _FIRST_RATE = 2e-3
 # The lengths of dense runs, over that of the main runs
 _SHORTER = (0.5, 0.75)
+# Muon's matrices. Queries, keys and values are matrices of their own.
+_HIDDEN = (('*/query_key_value/kernel', (-2, -1), 3), 'layers/*')
 
 
 class Sizes(NamedTuple):
@@ -57,9 +59,9 @@ class Sizes(NamedTuple):
 _TINY = Sizes(512, 16, 16, 1, 16, 60, 64, 1e6)
 
 
-def _clipped_muon(rate: optax.Schedule) -> optax.GradientTransformation:
-  # Queries, keys and values as matrices of their own
-  hidden = [('*/query_key_value/kernel', (-2, -1), 3), 'layers/*']
+def _clipped_muon(
+  rate: optax.Schedule, hidden: Any = _HIDDEN
+) -> optax.GradientTransformation:
   muon = dsgd.transforms.muon_adamw(rate, hidden=hidden, weight_decay=0.1)
   return optax.chain(optax.clip_by_global_norm(1.0), muon)
 
@@ -140,6 +142,9 @@ def program(key: str) -> str:
   """Returns the hash of a run's method and optimizer."""
   setting, method = key.split('; ')[:2]
   workload = _workload(SETTINGS[setting], Sizes())
+  if setting == 'Muon':  # The model of the hashes has other names.
+    muon = functools.partial(_clipped_muon, hidden=None)
+    workload = workload._replace(optimizer=muon)
   return training.program(workload, METHODS[method], WORKERS)
 
 

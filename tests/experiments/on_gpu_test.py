@@ -70,6 +70,20 @@ def test_the_tiny_speed_times_a_method_beside_optax(tmp_path):
   assert all(x['ms'] > 0 and x['start'] > 0 for x in results.values())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  ('part', 'key'),
+  [
+    ('works', 'four processes; quantized_all_reduce; Muon'),
+    ('quality', 'Muon; quantized_all_reduce'),
+    ('speed', 'Llama 1B; error_feedback, four bits; update'),
+  ],
+  ids=list(command.PARTS),
+)
+def test_the_program_of_a_job_has_a_hash(part, key):
+  assert len(command.PARTS[part].program(key)) == 12
+
+
 def test_without_a_gpu_only_the_tiny_form_runs(tmp_path, monkeypatch):
   monkeypatch.setenv('XLA_PYTHON_CLIENT_PREALLOCATE', 'true')
   with pytest.raises(SystemExit, match='JAX finds no GPU'):
