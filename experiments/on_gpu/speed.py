@@ -73,29 +73,20 @@ def run(bench: Bench, profile: bool = False) -> None:
   keys = [f'{x}; {y}; {z}' for x in names for y in METHODS for z in kinds]
   keys += [f'{names[-1]}; {x}; {UPDATE}' for x in OTHERS]
   keys = list(filter(bench.is_due, keys))
-  starts = {}
-
-  def start(key):
-    shutil.rmtree(_cache(bench, key), ignore_errors=True)
-    process = bench.process(key, **benches.FREEING)
-    with bench.attempt(key):
-      starts[key] = bench.wait(process.submit(_start, bench, key))
-    process.shutdown()
-
-  # The methods take longer to compile than dense training, and GPT-2 longer than the Llama.
-  slowest_first = sorted(keys, key=lambda x: DENSE in x)
   benches.side_by_side(
-    [functools.partial(start, x) for x in slowest_first],
+    [functools.partial(_first_start, bench, x) for x in keys],
     most=3 * bench.hardware['cores'] // 4,
   )
 
-  processes = {key: bench.process(key) for key in keys if key in starts}
+  processes = {
+    x: bench.process(x) for x in keys if _start_file(bench, x).exists()
+  }
   for loaded in [x.submit(_start, bench, k) for k, x in processes.items()]:
     loaded.exception(bench.seconds_left)
   for key, process in processes.items():
     with bench.attempt(key):
       timed = bench.wait(process.submit(_measure, bench, key))
-      bench.write(key, timed | starts[key])
+      bench.write(key, timed | json.loads(_start_file(bench, key).read_bytes()))
     if profile and not key.endswith(UNTUNED):
       process.submit(_profile, bench, key).exception(bench.seconds_left)
     process.shutdown()
@@ -194,6 +185,24 @@ def _method(
 
 def _cache(bench: Bench, key: str) -> pathlib.Path:
   return bench.folder / 'compiled' / benches.file_name(key)
+
+
+def _start_file(bench: Bench, key: str) -> pathlib.Path:
+  return _cache(bench, key) / f'start-{benches.source()}.json'
+
+
+def _first_start(bench: Bench, key: str) -> None:
+  """Compiles a job's program into an empty cache, unless an earlier run has done so."""
+  if _start_file(bench, key).exists():
+    return
+  shutil.rmtree(_cache(bench, key), ignore_errors=True)
+  _cache(bench, key).mkdir(parents=True)
+  process = bench.process(key, **benches.FREEING)
+  with bench.attempt(key):
+    start = bench.wait(process.submit(_start, bench, key))
+    _start_file(bench, key).write_text(json.dumps(start))
+    print(f'{key}: started in {start["start"]:.0f} s', flush=True)
+  process.shutdown()
 
 
 def _mesh(bench: Bench) -> jax.sharding.Mesh:

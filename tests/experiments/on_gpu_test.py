@@ -69,6 +69,12 @@ def test_the_tiny_speed_times_a_method_beside_optax(tmp_path):
   assert list(results) == [f'GPT-2; {x}' for x in only]
   assert all(x['ms'] > 0 and x['start'] > 0 for x in results.values())
 
+  # A run that was stopped after the compilations does not repeat them.
+  (tmp_path / 'speed-tiny' / 'results.jsonl').unlink()
+  *_, again = on_gpu('speed', tmp_path, '--tiny', '--only', only[0])
+  key = f'GPT-2; {only[0]}'
+  assert again[key]['start'] == results[key]['start']
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
