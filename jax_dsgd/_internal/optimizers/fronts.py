@@ -19,7 +19,7 @@ import jax
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import dataflow, jaxprs, leaves, membership, tags
+from jax_dsgd._internal import jaxprs, leaves, membership, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import facts, norms
 from jax_dsgd._internal.optimizers.facts import Fact
@@ -27,6 +27,7 @@ from jax_dsgd._internal.optimizers.facts import Fact
 Transform = optax.GradientTransformationExtraArgs
 Update = Callable[..., tuple[PyTree, Any]]
 _MARK = 'dsgd_method_input'
+_CLIPPED, _NOISE = 1 << 30, 1 << 31  # further sources of a `Fact`
 
 
 class OwnClippingError(ValueError):
@@ -57,7 +58,17 @@ def method_update(update: Update) -> Update:
 
   @functools.wraps(update)
   def entered(updates, state, params=None, **extra):
-    return _enter(update, updates, state, params, extra)
+    waiting, _ = _fronts.get()
+    updates = waiting[0].gradients if waiting else updates
+    if _probe.value == 'stop':
+      raise _Reached(updates)
+    if _probe.value == 'mark':
+      floats = leaves.communicated(updates, params)
+      with jax.named_scope(_MARK):
+        jax.lax.optimization_barrier(floats)
+      return leaves.merge(optax.tree.zeros_like(floats), updates), state
+    with _visiting(None, (), waiting):
+      return update(updates, state, params, **extra)
 
   return entered
 
@@ -82,7 +93,18 @@ def clipping_inside(tx: optax.GradientTransformation) -> Transform:
   tx = optax.with_extra_args_support(tx)
 
   def update(updates, state, params=None, **extra):
-    return _update(tx, updates, state, params, extra)
+    def apply(gradients, params):
+      try:
+        with _visiting('stop', (), ()):
+          tx.update(gradients, state, params, **_for_probe(extra, gradients))
+      except _Reached as reached:
+        return reached.args[0]
+
+    waiting, taken = _fronts.get()
+    if _clips_before_method(tx, updates, state, params, extra):
+      waiting += (_Front(updates, apply),)
+    with _visiting(_probe.value, waiting, taken):
+      return tx.update(updates, state, params, **extra)
 
   return Transform(tx.init, update)
 
@@ -122,39 +144,6 @@ def _visiting(
     _fronts.reset(token)
 
 
-def _enter(
-  update: Update, updates: PyTree, state: Any, params: PyTree, extra: Any
-) -> tuple[PyTree, Any]:
-  waiting, _ = _fronts.get()
-  updates = waiting[0].gradients if waiting else updates
-  if _probe.value == 'stop':
-    raise _Reached(updates)
-  if _probe.value == 'mark':
-    floats = leaves.communicated(updates, params)
-    with jax.named_scope(_MARK):
-      jax.lax.optimization_barrier(floats)
-    return leaves.merge(optax.tree.zeros_like(floats), updates), state
-  with _visiting(None, (), waiting):
-    return update(updates, state, params, **extra)
-
-
-def _update(
-  tx: Transform, updates: PyTree, state: Any, params: PyTree, extra: Any
-) -> tuple[PyTree, Any]:
-  def apply(gradients, params):
-    try:
-      with _visiting('stop', (), ()):
-        tx.update(gradients, state, params, **_for_probe(extra, gradients))
-    except _Reached as reached:
-      return reached.args[0]
-
-  waiting, taken = _fronts.get()
-  if _clips_before_method(tx, updates, state, params, extra):
-    waiting += (_Front(updates, apply),)
-  with _visiting(_probe.value, waiting, taken):
-    return tx.update(updates, state, params, **extra)
-
-
 def _for_probe(extra: dict[str, Any], gradients: PyTree) -> dict[str, Any]:
   """Returns the extra arguments with new objects in place of those that belong to one call."""
   extra = dict(extra)
@@ -191,16 +180,15 @@ def _clips_before_method(
     jaxpr = jax.make_jaxpr(update)(*arrays).jaxpr
   marks = list(filter(_is_mark, jaxprs.equations(jaxpr)))
   kinds = facts.OF_GRADIENT, facts.OF_WEIGHTS, Fact(sources=facts.STATE)
-  inputs = jax.tree.leaves(
-    jax.tree.broadcast(kinds, arrays, _is_fact), _is_fact
-  )
-  known = _OwnFacts(marks)
+  inputs = []
+  for fact, tree in zip(kinds, arrays, strict=True):
+    inputs += [fact] * len(jax.tree.leaves(tree))
+  known = _FrontFacts(marks)
   new_state = known.run(jaxpr, inputs)
-
-  # A clipping together with noise is meant for differential privacy.
-  causes = _Causes(known, frozenset().union(*norms.find_clipping(jaxpr, known)))
-  causes.run(jaxpr, [frozenset()] * len(inputs))
-  if frozenset(['clipping']) not in causes.of_marks:
+  known.clipped = frozenset().union(*norms.find_clipping(jaxpr, known))
+  if known.clipped:
+    known.run(jaxpr, inputs)
+  if not known.has_clipped_method:
     return False
   if len(marks) == 1 and _is_movable(jaxpr, marks[0], floats, new_state):
     return True
@@ -226,45 +214,31 @@ def _is_movable(
   return shapes == [v.aval.shape for v in mark.invars]
 
 
-def _is_fact(node: Any) -> bool:
-  return isinstance(node, Fact)
-
-
 def _is_mark(eqn: Any) -> bool:
   is_barrier = eqn.primitive.name == 'optimization_barrier'
   return is_barrier and _MARK in str(eqn.source_info.name_stack)
 
 
-class _OwnFacts(facts.Facts):
-  """Takes what the workers of a method have averaged for a constant."""
+class _FrontFacts(facts.Facts):
+  """Finds whether a variable in `clipped` leads to a method. The workers' mean is a constant."""
 
   def __init__(self, marks: list[Any]):
     super().__init__()
     scopes = ' '.join(str(x.source_info.name_stack) for x in marks)
     self._axes = {x for axes in tags.read_axes(scopes) for x in axes}
+    self.clipped: norms.Variables = frozenset()
+    self.has_clipped_method = False
 
   def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    causes = self.join(operands or [Fact()]).sources & (_CLIPPED | _NOISE)
+    causes |= _CLIPPED if self.clipped.intersection(eqn.outvars) else 0
+    causes |= _NOISE if eqn.primitive.name == 'random_bits' else 0
+    # A clipping together with noise is meant for differential privacy.
+    if _is_mark(eqn) and causes == _CLIPPED:
+      # A method that runs once per round gets a difference of parameters, and no gradient.
+      is_round = any(x.terms & facts.DIFFERENCE for x in operands)
+      self.has_clipped_method |= not is_round
     if any(collectives.is_collective(eqn, x) for x in self._axes):
-      return [Fact()] * len(eqn.outvars)
-    return super().primitive(eqn, operands)
-
-
-class _Causes(dataflow.Sets):
-  """Finds whether 'clipping' and 'noise' have changed the gradient that each method gets."""
-
-  def __init__(self, known: facts.Facts, clipped: norms.Variables):
-    super().__init__()
-    self._facts, self._clipped = known, clipped
-    self.of_marks = []
-
-  def primitive(self, eqn: Any, operands: list[Any]) -> list[frozenset[str]]:
-    found = self.join(operands)
-    if self._clipped.intersection(eqn.outvars):
-      found |= {'clipping'}
-    if eqn.primitive.name == 'random_bits':
-      found |= {'noise'}
-    # A method that runs once per round gets a difference of parameters, and no gradient.
-    terms = (x.terms for x in self._facts.read(eqn.invars))
-    if _is_mark(eqn) and not any(x & facts.DIFFERENCE for x in terms):
-      self.of_marks.append(found)
-    return [found] * len(eqn.outvars)
+      return [Fact(sources=causes)] * len(eqn.outvars)
+    results = super().primitive(eqn, operands)
+    return [x._replace(sources=x.sources | causes) for x in results]
