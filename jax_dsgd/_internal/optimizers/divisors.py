@@ -53,9 +53,10 @@ class _Value(NamedTuple):
 
 
 def result_divisors(
-  closed: Any, inputs: Sequence[facts.Fact], args: Sequence[Any]
+  closed: Any, known: facts.Facts, args: Sequence[Any]
 ) -> list[Divisor | None]:
-  """Returns the divisor of each result of a program, or None, given the facts of its arguments."""
+  """Returns the divisor of each result of a program, or None, given the facts of its values."""
+  inputs = known.read(closed.jaxpr.invars)
   values = [
     _Value(
       at_rest=functools.partial(jnp.asarray, x),
@@ -64,15 +65,14 @@ def result_divisors(
     )
     for i, (x, fact) in enumerate(zip(args, inputs, strict=True))
   ]
-  return [x.divisor for x in _run(closed, inputs, values)]
+  return [x.divisor for x in _run(closed, known, values)]
 
 
 def _run(
-  closed: Any, inputs: Sequence[facts.Fact], operands: Sequence[_Value]
+  closed: Any, known: facts.Facts, operands: Sequence[_Value]
 ) -> list[_Value]:
   """Returns the results of a program, following its calls and branches, but no loops."""
-  jaxpr, known = closed.jaxpr, facts.Facts()
-  known.run(jaxpr, inputs)
+  jaxpr = closed.jaxpr
   constants = jaxprs.bound(closed, operands)
   values = {v: constants.pop(v) for v in jaxpr.invars}
 
@@ -116,7 +116,8 @@ def _divisors(
   if name == 'cond' or jaxprs.can_inline(eqn):
     first = int(name == 'cond')
     branches = (
-      _run(x, inputs[first:], operands[first:]) for x in jaxprs.inner(eqn)
+      _run(x, facts.analyze(x.jaxpr, inputs[first:]), operands[first:])
+      for x in jaxprs.inner(eqn)
     )
     return [_first_divisor(x) for x in zip(*branches, strict=True)]
   if name in _LAYOUTS and (old := operands[0].divisor):

@@ -154,6 +154,13 @@ class Facts(dataflow.Analysis[Fact]):
     return [fact._replace(factors=_factors(eqn, operands, fact))] * count
 
 
+def analyze(jaxpr: Any, inputs: Sequence[Fact]) -> Facts:
+  """Returns the facts of all values of a program, given those of its arguments."""
+  known = Facts()
+  known.run(jaxpr, inputs)
+  return known
+
+
 def with_coupled_penalty(fact: Fact) -> Fact:
   """Returns a fact whose penalty can no longer be told from its step."""
   terms = fact.terms & ~_OF_PENALTY | (COUPLED if fact.decay else 0)
@@ -290,8 +297,8 @@ def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
     > (operands[0].terms & STEP, operands[0].terms)
   )
   x, factor = operands[:: -1 if is_swapped else 1]
-  shape = eqn.invars[not is_swapped].aval.shape
-  uneven = UNEVEN if np.prod(shape) > 1 or factor.terms else 0
+  aval = eqn.invars[not is_swapped].aval
+  uneven = UNEVEN if aval.size > 1 or factor.terms else 0
   if eqn.primitive.name == 'mul' and factor.terms & STEP:
     return with_coupled_penalty(fact)
   result = x._replace(value=None, sources=fact.sources, degree=fact.degree)
@@ -301,14 +308,14 @@ def _product(eqn: Any, operands: list[Fact], fact: Fact) -> Fact:
     x = x._replace(decay=x.decay | SCALED)
     result = result._replace(terms=x.terms & ~MODEL)
   is_moment = factor.degree and factor.sources & STATE
-  if is_moment and (np.prod(shape) > 1 or eqn.outvars[0].aval.size == 1):
+  if is_moment and (aval.size > 1 or eqn.outvars[0].aval.size == 1):
     result = result._replace(terms=result.terms | DIVIDED)
   elif factor.degree is not None and factor.sources & PARAMS:  # A trust ratio
     result = result._replace(terms=result.terms & ~DIVIDED)
-  is_rate = factor.degree is None and np.prod(shape) > 1
+  is_rate = factor.degree is None and aval.size > 1
   return result._replace(
     decay=x.decay and x.decay | factor.sources | uneven | _adaptive(factor),
-    rates=_broadcast([x.rates, shape]) if is_rate else x.rates,
+    rates=_broadcast([x.rates, aval.shape]) if is_rate else x.rates,
   )
 
 

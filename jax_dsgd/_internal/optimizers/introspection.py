@@ -175,9 +175,10 @@ class TracedOptimizer:
     self._structure = jax.tree.structure(shapes)
     self._params = params
     self._gradients = jax.tree.structure(inputs[0])
-    self._inputs = self._facts_of_inputs(*inputs, new_state=shapes[1])
-    self._known = facts.Facts()
-    found = self._known.run(self._closed.jaxpr, self._inputs)
+    self._state = state
+    self._known = _facts_of_any_step(self._closed.jaxpr, *inputs, shapes[1])
+    self._inputs = self._known.read(self._closed.jaxpr.invars)
+    found = self._known.read(self._closed.jaxpr.outvars)
     self._norm_factor = self._move_bound = None  # `clip_by` sets them.
     # The place of each traced leaf among all leaves of the state
     numeric = map(_numeric_leaves, jax.tree.leaves(state))
@@ -205,20 +206,14 @@ class TracedOptimizer:
   def couples_leaves(self) -> bool:
     """Whether the last leaf's update needs the first one's gradient, as after a global clipping."""
     jaxpr = self._closed.jaxpr
-    trained = [
-      i for i, x in enumerate(jax.tree.leaves(self.traits)) if not x.is_frozen
-    ]
-    updates, _ = self._structure.unflatten(jaxpr.outvars)
-    updates = jax.tree.leaves(leaves.pruned(updates, self.traits))
-    if not trained:
-      return False
-    last = jaxprs.with_results(jaxpr, [updates[trained[-1]]])
-    return jaxprs.used_inputs(last)[trained[0]]
+    updates = self._trained(self._structure.unflatten(jaxpr.outvars)[0])
+    used = jaxprs.used_inputs(jaxprs.with_results(jaxpr, updates[-1:]))
+    return any(self._trained(self._arguments.unflatten(used)[0])[:1])
 
   def is_method_over(self, axis_name: str) -> bool:
     """Whether the optimizer is itself one of the six methods, over this axis."""
-    state = self._arguments.unflatten(self._args)[-1]
-    return membership.has_builtin_method(state) and self.communicates(axis_name)
+    is_method = membership.has_builtin_method(self._state)
+    return is_method and self.communicates(axis_name)
 
   def communicates(self, axis_name: str) -> bool:
     """Whether the optimizer, or a function that it calls, has a collective over this axis."""
@@ -230,8 +225,7 @@ class TracedOptimizer:
 
   def has_micro_steps(self) -> bool:
     """Whether the optimizer has an `optax.MultiSteps`, other than one that counts modulo 1."""
-    state = self._arguments.unflatten(self._args)[-1]
-    return bool(leaves.nodes(state, optax.MultiStepsState)) and any(
+    return bool(leaves.nodes(self._state, optax.MultiStepsState)) and any(
       x.params.get('name') == 'remainder'
       and getattr(x.invars[1], 'val', 0) != 1
       for x in jaxprs.equations(self._closed.jaxpr)
@@ -274,7 +268,7 @@ class TracedOptimizer:
     return jax.tree.map(lambda x: x.value if x.is_of_gradient else None, found)
 
   def _divisors(self, args: list[Any]) -> PyTree:
-    found = divisors.result_divisors(self._closed, self._inputs, args)
+    found = divisors.result_divisors(self._closed, self._known, args)
     return leaves.pruned(self._structure.unflatten(found)[0], self.traits)
 
   def second_moments(self) -> list[SecondMoment]:
@@ -417,8 +411,7 @@ class TracedOptimizer:
     # In a `shard_map`, a new argument may vary along more axes.
     if list(map(jax.typeof, args)) != list(map(jax.typeof, self._args)):
       self._closed, _ = self._trace(*self._arguments.unflatten(args))
-      self._known = facts.Facts()
-      self._known.run(self._closed.jaxpr, self._inputs)
+      self._known = facts.analyze(self._closed.jaxpr, self._inputs)
       vars(self).pop('clipping', None)
     self._args = args
 
@@ -438,7 +431,7 @@ class TracedOptimizer:
     no_penalties = [None] * len(self._args)
     by_leaf = correct and self._gradients.flatten_up_to(memory)
     results, penalties, by_leaf = run.program(
-      self._closed, self._inputs, self._args, no_penalties, by_leaf
+      self._closed, self._known, self._args, no_penalties, by_leaf
     )
     memory = correct and self._gradients.unflatten(by_leaf)
     results = self._structure.unflatten(map(jnp.asarray, results))
@@ -466,39 +459,44 @@ class TracedOptimizer:
     steps = jax.tree.map_with_path(step_of, floats, decay, self.traits)
     return Step(updates, steps, decay, state, memory)
 
-  def _facts_of_inputs(
-    self,
-    grads: PyTree,
-    params: PyTree,
-    extra: PyTree,
-    state: Any,
-    new_state: Any,
-  ) -> list[Fact]:
-    """Returns the facts of the arguments after any number of steps."""
-    count = len(jax.tree.leaves(grads))
-    fixed = [facts.OF_GRADIENT._replace(leaves=1 << i) for i in range(count)]
-    fixed += [facts.OF_WEIGHTS] * len(jax.tree.leaves(params))
-    for x in jax.tree.leaves(extra):  # An array may be a mask.
-      fixed += [Fact(sources=facts.PER_WORKER | facts.RESCALED * (x.size > 1))]
-    fields = _optax_fields(state)
-    if len(fields) != len(jax.tree.leaves(new_state)):
-      # A state that changes its tree has no fixed point, so its first step stands for all.
-      return fixed + [Fact(sources=facts.STATE)] * len(fields)
 
-    def step(carry):
-      results = facts.Facts().run(self._closed.jaxpr, fixed + carry)
-      new_carry = results[len(results) - len(carry) :]
-      return list(map(_fact_in_next_step, new_carry, fields))
+def _facts_of_any_step(
+  jaxpr: Any,
+  grads: PyTree,
+  params: PyTree,
+  extra: PyTree,
+  state: Any,
+  new_state: Any,
+) -> facts.Facts:
+  """Returns the facts of an optimizer's values after any number of steps."""
+  count = len(jax.tree.leaves(grads))
+  fixed = [facts.OF_GRADIENT._replace(leaves=1 << i) for i in range(count)]
+  fixed += [facts.OF_WEIGHTS] * len(jax.tree.leaves(params))
+  for x in jax.tree.leaves(extra):  # An array may be a mask.
+    fixed += [Fact(sources=facts.PER_WORKER | facts.RESCALED * (x.size > 1))]
+  fields = _optax_fields(state)
+  if len(fields) != len(jax.tree.leaves(new_state)):
+    # A state that changes its tree has no fixed point, so its first step stands for all.
+    stored = [Fact(sources=facts.STATE)] * len(fields)
+    return facts.analyze(jaxpr, fixed + stored)
 
-    def first(i, x):
-      # A stored scalar may be a learning rate, but all counters are alike.
-      is_float = jnp.issubdtype(jnp.result_type(x), jnp.floating)
-      is_rate = is_float and not jnp.ndim(x)
-      stored = Fact(sources=facts.STATE, factors=frozenset([i] * is_rate))
-      return Fact(value=0.0) if fields[i] in _MOMENTS else stored
+  def step(carry):
+    results = known.run(jaxpr, fixed + carry)
+    new_carry = results[len(results) - len(carry) :]
+    return list(map(_fact_in_next_step, new_carry, fields))
 
-    start = list(itertools.starmap(first, enumerate(jax.tree.leaves(state))))
-    return fixed + facts.Facts().fixed_point(step, start)
+  def first(i, x):
+    # A stored scalar may be a learning rate, but all counters are alike.
+    is_float = jnp.issubdtype(jnp.result_type(x), jnp.floating)
+    is_rate = is_float and not jnp.ndim(x)
+    stored = Fact(sources=facts.STATE, factors=frozenset([i] * is_rate))
+    return Fact(value=0.0) if fields[i] in _MOMENTS else stored
+
+  # The last step starts from the fixed point, and leaves its facts in `known`.
+  known = facts.Facts()
+  start = list(itertools.starmap(first, enumerate(jax.tree.leaves(state))))
+  known.fixed_point(step, start)
+  return known
 
 
 def add_decay(steps: PyTree, decay: PyTree) -> PyTree:

@@ -54,15 +54,13 @@ class Evaluator:
   def program(
     self,
     closed: Any,
-    inputs: Sequence[Fact],
+    known: facts.Facts,
     args: Sequence[Any],
     penalties: Sequence[Any],
     memory: Any,
   ) -> Results:
-    """Evaluates a program whose arguments have the facts `inputs`."""
+    """Evaluates a program whose values have these facts."""
     jaxpr = closed.jaxpr
-    known = facts.Facts()
-    known.run(jaxpr, inputs)
     values = jaxprs.bound(closed, args)
     parts = dict(zip(jaxpr.invars, penalties, strict=True))
     entering = _entering_momenta(jaxpr, known) if self.correct else {}
@@ -125,7 +123,8 @@ class Evaluator:
     name = eqn.primitive.name
     if jaxprs.can_inline(eqn) and is_entered:
       closed = next(jaxprs.inner(eqn))
-      return self.program(closed, operands, args, parts, memory)
+      inside = facts.analyze(closed.jaxpr, operands)
+      return self.program(closed, inside, args, parts, memory)
     if name == 'cond' and is_entered:
       branches = [
         functools.partial(self._branch, closed, operands[1:], has_penalty)
@@ -157,7 +156,8 @@ class Evaluator:
     *args: Any,
   ) -> Results:
     """Evaluates a branch, with a penalty of zero where only another branch has one."""
-    results, parts, memory = self.program(closed, inputs, *args)
+    known = facts.analyze(closed.jaxpr, inputs)
+    results, parts, memory = self.program(closed, known, *args)
     parts = [
       jnp.zeros_like(x) if part is None and is_wanted else part
       for x, part, is_wanted in zip(results, parts, has_penalty, strict=True)
