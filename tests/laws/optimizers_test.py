@@ -51,7 +51,10 @@ SETS = {
   *(x for x in OPTIMIZERS if x.startswith('schedule_free')),
 }
 ADAPTIVE = set('dadapt_adamw dog dowg lamb prodigy'.split())
-INSEPARABLE = set('guarded_l1 lars lbfgs_fixed_rate novograd sgd_l2'.split())
+INSEPARABLE = {
+  *'guarded_l1 lars lbfgs_fixed_rate sgd_l2'.split(),
+  *'adamw_ema adamw_trace guarded_ema'.split(),
+}
 WITHOUT_MOMENTUM = {
   *'acprop adadelta adafactor adagrad fromage noisy_sgd polyak_sgd'.split(),
   *'dog dowg rmsprop sgd sign_sgd'.split(),
@@ -64,7 +67,7 @@ def expected_refusals(optimizer, name):
   is_vote = name == 'sign_momentum'
   holds = {
     'sets': optimizer in SETS,
-    'coupled': optimizer == 'novograd' and not is_vote,
+    'coupled': optimizer == 'novograd',
     'unknown': optimizer == 'tanh',
     'inseparable': optimizer in INSEPARABLE and is_vote,
     'momentum': optimizer in WITHOUT_MOMENTUM and is_vote,

@@ -12,6 +12,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import compressors, ledger, runtime, topologies, transforms
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._methods import recipe
 from tests.laws.methods_test import (
   AXIS,
@@ -230,6 +231,66 @@ def test_a_fitted_preconditioner_is_neither_linear_nor_muon():
   assert words_of(whitening)[::2] == ['unknown', 'no']
   grafted = optax.chain(whitening, optax.contrib.normalize())
   assert words_of(grafted)[::2] == ['normalized', 'no']
+
+
+def by_entry(function):
+  return optax.stateless_with_tree_map(lambda u, _: function(u))
+
+
+@pytest.mark.parametrize(
+  'rank',
+  [jnp.argsort, jnp.argmax, jnp.argmin, lambda x: jax.lax.top_k(x, 2)[1]],
+)
+def test_an_index_changes_no_length(rank):
+  pick = by_entry(lambda u: u + u.ravel()[rank(u[0] ** 2)].sum())
+  assert words_of(optax.chain(pick, ADAM))[0] == 'normalized'
+  assert words_of(optax.chain(pick, SGD))[0] == 'linear'
+
+
+def test_only_a_normalization_cancels_an_unknown_factor():
+  factor = by_entry(lambda u: u * jnp.tanh(jnp.linalg.norm(u)))
+  for optimizer in (ADAM, optax.lion(0.01), optax.adagrad(0.1)):
+    assert words_of(optax.chain(factor, optimizer))[0] == 'normalized'
+  assert words_of(optax.chain(factor, SGD))[0] == 'unknown'
+  for function in (
+    lambda u: jnp.sign(u) * jnp.tanh(jnp.linalg.norm(u)),
+    lambda u: u * jnp.tanh(jnp.linalg.norm(u)) / abs(u),
+  ):
+    for front in (optax.identity(), factor):
+      assert words_of(optax.chain(front, by_entry(function)))[0] == 'unknown'
+
+
+@pytest.mark.parametrize(
+  'averages',
+  [
+    [optax.ema(0.9)],
+    [optax.ema(0.99, debias=False)],
+    [optax.ema(0.5), optax.trace(0.5, nesterov=True)],
+  ],
+)
+def test_a_decay_is_found_after_a_moving_average(averages):
+  """Without a gradient, the whole update is the decay, and the gain has nothing to multiply."""
+  tx = optax.chain(optax.adamw(0.1, weight_decay=0.5), *averages)
+  x = jnp.ones(2)
+
+  @jax.jit
+  def step(state):
+    return TracedOptimizer(tx, 0 * x, state, x, {}).step()
+
+  state = tx.init(x)
+  for i in range(30):
+    found = step(state)
+    state = found.state
+    if len(averages) == 1 or i == 29:
+      np.testing.assert_allclose(found.decay, found.updates, rtol=1e-4)
+
+
+@pytest.mark.parametrize('name', ['novograd', 'tanh'])
+def test_no_refusal_advises_a_constant_gain(name):
+  """With it, a normalized step is too short, and a saturated one is biased."""
+  with pytest.raises(ValueError, match='use quantized_all_reduce') as error:
+    trace_step(METHODS['error_feedback'](OPTIMIZERS[name]), PAIR, 2)
+  assert 'gain=1' not in str(error.value)
 
 
 @pytest.mark.parametrize('name', ['adam', 'adamw', 'sgd_l2'])

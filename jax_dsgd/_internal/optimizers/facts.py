@@ -22,6 +22,9 @@ PER_WORKER = 1  # gradients or extra arguments, which differ between workers
 PARAMS = 2
 STATE = 4
 OPAQUE = 8  # a function of the gradient that has no degree, such as tanh
+FACTOR = (
+  1 << 25
+)  # such a function that is a scalar, until a normalization cancels it
 SIZE_TEST = 1 << 19  # a bound or test of the gradient's size, as in clipping
 HISTORY = 1 << 23  # gradients before this step's micro-batches
 RESCALED = 1 << 24  # gradients that have shrunk unevenly, as under a mask
@@ -44,6 +47,8 @@ STORED_MATRIX = 1 << 16  # an earlier `MATRIX`, such as a preconditioner
 DIVIDED = 1 << 17  # a step divided by a second moment, as in Adam
 ACCUMULATED = 1 << 18  # the gradients of several micro-batches
 LATE_PENALTY = 1 << 22  # a penalty that is added after the normalization
+AVERAGED = 1 << 26  # a late penalty that has passed through a moving average
+STORED = 1 << 27  # such an average, before this step's penalty joins it
 STEP = GRADIENT | MOMENTUM
 _OF_PENALTY = WEIGHTS | SCALED | UNEVEN
 
@@ -61,7 +66,8 @@ _LINEAR = {
   *'cumsum dynamic_update_slice neg pad psum psum_invariant reduce_precision'.split(),
   *'rev scatter scatter-add scatter_add stack'.split(),
 }
-_NORMS = {'abs', 'argmax', 'reduce_max', 'reduce_min', 'reduce_sum'}
+_NORMS = {'abs', 'reduce_max', 'reduce_min', 'reduce_sum'}
+_RANKINGS = {'approx_top_k', 'argmax', 'argmin', 'sort', 'top_k'}
 _POWERS = {'square': 2, 'sqrt': 0.5, 'rsqrt': -0.5, 'cbrt': 1 / 3}
 _THRESHOLDS = {'lt', 'le', 'gt', 'ge'}
 _GUARDS = {'eq', 'ne', 'is_finite'}
@@ -80,7 +86,7 @@ class Fact(NamedTuple):
     degree: d, if c times the gradients give c^d times the value; None without gradients.
     terms: what the value holds entry by entry, as bits.
     decay: the sources of the penalty that was added to it; 0 if none. Also `UNEVEN`, `ADAPTIVE`,
-      `BOUNDED`, and `SCALED` if it is more than the parameters themselves.
+      `BOUNDED`, `AVERAGED`, `STORED`, and `SCALED` if it is more than the parameters themselves.
     leaves: as bits, the leaves whose gradient it holds.
     rates: the shape of the constant factors of its step, such as a rate per layer.
     factors: the numbers and variables from which it is computed; of a step, its scalar factors.
@@ -146,6 +152,8 @@ class Facts(dataflow.Analysis[Fact]):
       return [
         fact if i == _DECOMPOSITIONS[name] else unit for i in range(count)
       ]
+    if name in _RANKINGS and any(x.degree is not None for x in operands):
+      return _ranked(eqn, operands)
     fact = _primitive_fact(eqn, operands)
     if all(getattr(v.aval, 'size', 1) == 1 for v in eqn.outvars):
       fact = fact._replace(sources=fact.sources & ~RESCALED)
@@ -180,6 +188,14 @@ def penalty_operand(eqn: Any, operands: Sequence[Fact]) -> int | None:
   return None
 
 
+def stored_operand(eqn: Any, operands: Sequence[Fact]) -> int | None:
+  """Returns which operand of a sum is a moving average that this step's penalty joins."""
+  if eqn.primitive.name != 'add' or not all(x.decay for x in operands):
+    return None
+  stored = [i for i, x in enumerate(operands) if x.decay & STORED]
+  return stored[0] if len(stored) == 1 else None
+
+
 def has_threshold(eqn: Any, operands: Sequence[Fact]) -> bool:
   """Whether an equation compares a value with a bound that is more than an epsilon."""
   name = eqn.primitive.name
@@ -206,10 +222,16 @@ def _primitive_fact(eqn: Any, operands: list[Fact]) -> Fact:
     fact = fact._replace(sources=fact.sources | SIZE_TEST)
   degree = _degree(eqn, operands)
   if degree == 'unknown':
-    fact, degree = fact._replace(sources=fact.sources | OPAQUE), 0
+    is_factor = eqn.outvars[0].aval.size == 1 and not fact.terms & STEP
+    sources = fact.sources | (FACTOR if is_factor else OPAQUE)
+    fact, degree = fact._replace(sources=sources), 0
   if (i := penalty_operand(eqn, operands)) is not None:
     return _with_penalty(operands[1 - i], operands[i])
   fact = fact._replace(degree=degree)
+  if fact.sources & FACTOR and name in ('mul', 'div', 'sign'):
+    fact = _cancel_factor(operands, fact)
+  if stored_operand(eqn, operands) is not None:
+    fact = fact._replace(decay=fact.decay & ~STORED)
 
   if name in _LINEAR or (name == 'integer_pow' and eqn.params['y'] == 1):
     if name in ('max', 'min', 'clamp') and fact.decay:
@@ -229,6 +251,33 @@ def _primitive_fact(eqn: Any, operands: list[Fact]) -> Fact:
     fact = fact._replace(
       terms=MATRIX | (MOMENTUM if fact.sources & STATE else GRADIENT)
     )
+  return fact
+
+
+def _ranked(eqn: Any, operands: list[Fact]) -> list[Fact]:
+  """Returns the facts of sorted entries, which keep their degree, and of indices, without one."""
+  sources = _join(operands).sources | RESCALED
+  # This bit decides the tree of a stored state, in which `argmax` has never counted.
+  sources |= 0 if eqn.primitive.name == 'argmax' else SIZE_TEST
+  return [
+    Fact(sources=sources)
+    if v.aval.dtype.kind == 'i'
+    else with_coupled_penalty(operands[i])._replace(sources=sources, rates=())
+    for i, v in enumerate(eqn.outvars)
+  ]
+
+
+def _cancel_factor(operands: list[Fact], fact: Fact) -> Fact:
+  """Returns the fact of a product. A normalization cancels an unknown factor of all operands."""
+  moving = [x for x in operands if x.degree is not None]
+  if not all(x.sources & FACTOR for x in moving):
+    return fact
+  if fact.degree == 0 and all(x.degree for x in moving):
+    return fact._replace(sources=fact.sources & ~FACTOR)
+  # A second factor of a step would be missing from its divisor.
+  is_second = len(moving) == 2 and not all(x.degree for x in moving)
+  if is_second and fact.terms & STEP:
+    return fact._replace(sources=fact.sources | OPAQUE)
   return fact
 
 

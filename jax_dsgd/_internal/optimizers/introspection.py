@@ -25,7 +25,8 @@ from jax_dsgd._internal.optimizers.facts import Fact
 
 # Fields of known states that start at zero. An accumulator does not count as a momentum.
 _ACCUMULATORS = ('acc_grads', 'grad_acc', 'total')
-_MOMENTS = (*_ACCUMULATORS, 'mu', 'nu', 'trace', 'ema')
+_AVERAGES = ('trace', 'ema')
+_MOMENTS = (*_ACCUMULATORS, *_AVERAGES, 'mu', 'nu')
 _LARGE_MOMENT = 1e4  # It outweighs any epsilon, and fits in float16.
 
 
@@ -44,6 +45,7 @@ class LeafTraits:
       momentum or a normalization; 'sets': the optimizer computes new parameters itself.
     is_plain: whether the decay is the parameters times a scalar.
     is_late: whether a penalty is added after the normalization, and not only to the gradient.
+    is_averaged: whether the decay then enters a moving average. What lags stays in the step.
     is_adaptive: whether the decay's factor follows the size of the gradients, as in LAMB.
     is_scheduled: whether the decay depends on the state, such as a step count.
     has_momentum: whether earlier gradients are terms of the step.
@@ -64,6 +66,7 @@ class LeafTraits:
   decay: str
   is_plain: bool
   is_late: bool
+  is_averaged: bool
   is_adaptive: bool
   is_scheduled: bool
   has_momentum: bool
@@ -345,9 +348,9 @@ class TracedOptimizer:
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
     traits = jax.tree.leaves(self.traits)
-    # The result decides the tree of a stored state, so it must stay False for `is_difference`.
-    has_own_decay = any(x.decay == 'own' for x in traits)
-    if not has_own_decay or any(x.is_difference for x in traits):
+    # The result decides the tree of a stored state, so it must stay False for these traits.
+    is_excluded = any(x.is_difference or x.is_averaged for x in traits)
+    if is_excluded or not any(x.decay == 'own' for x in traits):
       return False
     inputs = [
       Fact(sources=facts.STATE)
@@ -425,13 +428,17 @@ class TracedOptimizer:
       memory: what `correct` keeps of each communicated leaf of the gradients.
     """
     found = norms.Clipping() if self._norm_factor is None else self.clipping
+    counts = [x.count for x in leaves.nodes(self._state, optax.EmaState)]
     run = separate_decay.Evaluator(
-      correct, self._units, found, self._norm_factor, self._move_bound
+      correct, self._units, found, self._norm_factor, self._move_bound, counts
     )
-    no_penalties = [None] * len(self._args)
+    stored = [
+      jnp.ones_like(x) if fact.decay else None
+      for x, fact in zip(self._args, self._inputs, strict=True)
+    ]
     by_leaf = correct and self._gradients.flatten_up_to(memory)
     results, penalties, by_leaf = run.program(
-      self._closed, self._known, self._args, no_penalties, by_leaf
+      self._closed, self._known, self._args, stored, by_leaf
     )
     memory = correct and self._gradients.unflatten(by_leaf)
     results = self._structure.unflatten(map(jnp.asarray, results))
@@ -530,13 +537,13 @@ def _traits_from_fact(fact: Fact, is_muon: bool) -> LeafTraits:
     decay = 'none' if fact.value == 0 else 'decoupled'
   elif fact.terms & (facts.SETS_PARAMS | facts.MODEL):
     decay = 'sets'
-  elif fact.terms & facts.COUPLED:
+  elif fact.terms & facts.COUPLED or fact.decay & facts.STORED:
     decay = 'coupled'
   elif not fact.decay & facts.SCALED:
     decay = 'none'
   is_normalized = fact.degree is not None and fact.degree < 0.5
   # A preconditioner that is fitted over time may normalize a step that looks linear, as in Kron.
-  if fact.sources & facts.OPAQUE or (
+  if fact.sources & (facts.OPAQUE | facts.FACTOR) or (
     fact.terms & facts.STORED_MATRIX and not is_normalized
   ):
     is_normalized = None
@@ -555,6 +562,7 @@ def _traits_from_fact(fact: Fact, is_muon: bool) -> LeafTraits:
     decay=decay,
     is_plain=not fact.decay & facts.UNEVEN,
     is_late=is_late,
+    is_averaged=bool(fact.decay & facts.AVERAGED),
     is_adaptive=bool(fact.decay & facts.ADAPTIVE),
     is_scheduled=bool(
       (fact.sources if is_frozen else fact.decay) & facts.STATE
@@ -575,9 +583,15 @@ def _fact_in_next_step(fact: Fact, field: str) -> Fact:
   """Returns the fact that a leaf of the new state has in the next step."""
   if fact.value == 0:
     return fact
-  fact = facts.with_coupled_penalty(fact)._replace(
-    sources=fact.sources | facts.STATE
+  is_late = (
+    fact.terms & (facts.LATE_PENALTY | facts.DIFFERENCE) == facts.LATE_PENALTY
   )
+  if field in _AVERAGES and is_late and fact.decay:
+    stored = facts.STATE | facts.AVERAGED | facts.STORED
+    fact = fact._replace(decay=fact.decay | stored)
+  else:
+    fact = facts.with_coupled_penalty(fact)
+  fact = fact._replace(sources=fact.sources | facts.STATE)
   if fact.terms & facts.MATRIX:
     fact = fact._replace(terms=fact.terms | facts.STORED_MATRIX)
   if field in _ACCUMULATORS:

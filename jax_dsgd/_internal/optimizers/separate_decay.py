@@ -2,7 +2,8 @@
 
 A penalty, such as weight decay, is a function of the parameters that is added to a step.
 The penalty's part in later values is found with all their factors held fixed, so it has
-the optimizer's own mask and schedule.
+the optimizer's own mask and schedule. A stored moving average enters with the part 1, which
+becomes its decay rate on the way to the sum that updates it.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class Evaluator:
     clipping: the variables with which the gradient is clipped.
     norm_factor: the factor f of `norms`.
     move_bound: from a bound on the mean gradient's entries to one on the worker's.
+    counts: the step counts of the moving averages that have one.
   """
 
   correct: Correct | None
@@ -50,6 +52,7 @@ class Evaluator:
   clipping: norms.Clipping
   norm_factor: Any
   move_bound: Any
+  counts: Sequence[jax.Array]
 
   def program(
     self,
@@ -140,6 +143,8 @@ class Evaluator:
       if unit is not None and step.degree == 1:
         args[i] = (args[i] / unit).astype(jnp.result_type(args[i]))
       parts[i] = args[i]
+    elif (i := facts.stored_operand(eqn, operands)) is not None:
+      parts[i] = self._earlier_penalties(parts[i], parts[1 - i])
     moving = {i: x for i, x in enumerate(parts) if x is not None}
 
     def apply(changed):
@@ -147,6 +152,15 @@ class Evaluator:
 
     primals = {i: args[i] for i in moving}
     return *jax.jvp(apply, (primals,), (moving,)), memory
+
+  def _earlier_penalties(self, rate: jax.Array, new: jax.Array) -> jax.Array:
+    """Returns (b + b^2 + ... + b^t) d, which an average holds if every step has added this d.
+
+    The errors of this estimate cancel over time, because an average only delays its input.
+    """
+    steps = jnp.max(jnp.array(self.counts)) if self.counts else jnp.inf
+    b = jax.lax.stop_gradient(jnp.where(rate < 1, rate, 0))
+    return (b * (1 - b**steps) / (1 - b) * new).astype(rate.dtype)
 
   def _branch(
     self,

@@ -115,8 +115,8 @@ def if_active(
 
 
 def _only_shared(leaf: introspection.LeafTraits) -> introspection.LeafTraits:
-  """Counts a decay as coupled if it may differ between workers."""
-  is_shared = leaf.decay in ('none', 'decoupled')
+  """Counts a decay as coupled if it may differ between workers, or if a part of it lags."""
+  is_shared = leaf.decay in ('none', 'decoupled') and not leaf.is_averaged
   return leaf if is_shared else dataclasses.replace(leaf, decay='coupled')
 
 

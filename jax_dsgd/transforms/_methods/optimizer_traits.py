@@ -229,25 +229,29 @@ def _limitation(leaf: LeafTraits, step: jax.Array, is_vote: bool) -> str | None:
   if leaf.decay == 'sets':
     return (
       'update sets the parameters to a point of its own, which an exchange of steps does not '
-      'keep; put a projection after the method, and schedule_free around it. Otherwise average '
-      'the gradients before the optimizer, as quantized_all_reduce does'
+      'keep; put a projection after the method, and schedule_free around error_feedback. Otherwise '
+      'average the gradients before the optimizer, as quantized_all_reduce does'
     )
   if leaf.is_normalized is None:
     return (
-      'step is a function of the gradient whose length is not understood; pass '
-      "gain='normalized' if it does not grow with the gradient, as in Adam, or else gain=1"
+      'step is a function of the gradient whose length is not understood; use '
+      "quantized_all_reduce, or gain='normalized' if a preconditioner whitens the step, as in Kron"
+    )
+  if leaf.decay == 'coupled' and leaf.is_normalized and leaf.is_late:
+    return (
+      'penalty on the parameters stays in its normalized step, so the gain makes it stronger than '
+      'in dense training; use quantized_all_reduce'
     )
   if not is_vote:
-    if leaf.decay == 'coupled' and leaf.is_normalized and leaf.is_late:
-      return (
-        'penalty on the parameters stays in its normalized step, so the gain makes it stronger '
-        'than in dense training; use decoupled decay, as adamw does, or pass gain=1'
-      )
     return None
   is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
   # Divided by its own second moment, a penalty takes full steps in dense training too.
   is_divided = leaf.is_divided and not leaf.is_late
-  if (leaf.decay == 'coupled' and not is_divided) or is_uneven:
+  if (
+    (leaf.decay == 'coupled' and not is_divided)
+    or is_uneven
+    or leaf.is_averaged
+  ):
     return (
       'weight decay cannot be separated from its step, so entries without a gradient would not '
       'decay as in dense training; use decoupled decay, as adamw does, or error_feedback'
