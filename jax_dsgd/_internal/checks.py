@@ -11,12 +11,16 @@ import difflib
 import json
 import math
 import os
+import sys
+import traceback
+import warnings
 from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
 
 _MAX_JSON_DEPTH = 100
+_LIBRARIES = ('flax', 'jax', 'jax_dsgd', 'optax')
 
 
 class UnboundAxisError(ValueError):
@@ -235,6 +239,14 @@ def transform(where: str, value: Any) -> Any:
   raise ValueError(
     f'{where} must be an optax transform, such as optax.sgd(0.1), got {value!r}'
   )
+
+
+def warn(text: str) -> None:
+  """Warns at the user's line, however many wrappers stand between it and a transform."""
+  frames = traceback.walk_stack(sys._getframe())
+  packages = (x.f_globals.get('__name__', '').split('.')[0] for x, _ in frames)
+  levels = (i for i, x in enumerate(packages, 1) if x not in _LIBRARIES)
+  warnings.warn(text, stacklevel=next(levels, 2))
 
 
 def json_object(where: str, content: bytes) -> dict[str, Any]:

@@ -154,6 +154,14 @@ def test_other_chains_keep_their_programs(name):
   assert program(fronts.clipping_inside(tx)) == program(tx)
 
 
+@pytest.mark.parametrize('name', ['error_feedback', 'quantized_all_reduce'])
+def test_a_warning_points_past_the_wrappers(name):
+  tx = guarded(optax.chain(CLIP, METHODS[name](optax.MultiSteps(ADAM, 2))))
+  with pytest.warns(UserWarning, match='accumulate') as found:
+    program(tx)
+  assert {x.filename for x in found} == {__file__}
+
+
 def test_dp_sgd_clips_each_example_by_its_own_norm():
   optimizer = optax.contrib.differentially_private_aggregate(1.0, 1.0, key=0)
   grads = rows_of(PARAMS, 3)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from typing import Any
 
 import jax
@@ -11,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import introspection
 from jax_dsgd.transforms._base import sparse
@@ -72,10 +71,9 @@ def decay_after(
     if warn and any(
       x.decay == 'coupled' for x in jax.tree.leaves(traced.traits)
     ):
-      warnings.warn(
+      checks.warn(
         "the optimizer's weight decay cannot be separated from its step, so after a sign it is a "
-        'full step toward 0 where there is no gradient; use decoupled decay, as adamw does',
-        stacklevel=2,
+        'full step toward 0 where there is no gradient; use decoupled decay, as adamw does'
       )
     step = if_active(traced.step(), old_state, traced.traits, extra, axis_name)
 

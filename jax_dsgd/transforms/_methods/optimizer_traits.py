@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -196,17 +195,15 @@ def warn_of_extra_bytes(
 ) -> None:
   """Warns of an optimizer that causes needless exchanges."""
   if traced.is_method_over(axis_name):
-    warnings.warn(
+    checks.warn(
       f'{name}: its optimizer is itself a method over {axis_name!r}, so both exchange, and their '
       'bytes add up; use one, or run a method once per round with transforms.local_steps('
-      'optimizer, method(optax.sgd(...), ...), period), as docs/compose.md shows',
-      stacklevel=3,
+      'optimizer, method(optax.sgd(...), ...), period), as docs/compose.md shows'
     )
   elif traced.has_micro_steps():
-    warnings.warn(
+    checks.warn(
       f'{name}: it takes each of the k micro-steps of optax.MultiSteps for a step; '
-      'transforms.accumulate(method, k) in place of MultiSteps sends k times less',
-      stacklevel=3,
+      'transforms.accumulate(method, k) in place of MultiSteps sends k times less'
     )
 
 
