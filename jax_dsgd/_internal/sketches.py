@@ -14,6 +14,7 @@ from jax_dsgd._internal import devices, shards
 from jax_dsgd._internal.leaves import PyTree
 
 _NORM_SUMS = 64
+NORM_BYTES = 4 * (2 + _NORM_SUMS)  # of a `norm_message`
 
 
 def norm_message(

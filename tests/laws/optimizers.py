@@ -145,9 +145,6 @@ CHAINS = {
   # Its momentum multiplies the decay by ten.
   'sgd_l2': optax.chain(optax.add_decayed_weights(DECAY / 10), SGD),
   'adam_l2': optax.chain(optax.add_decayed_weights(DECAY), ADAM),
-  'adamw_ema': optax.chain(ADAMW, optax.ema(0.9)),
-  'adamw_trace': optax.chain(ADAMW, optax.trace(0.5, nesterov=True)),
-  'guarded_ema': optax.apply_if_finite(optax.chain(ADAMW, optax.ema(0.9)), 5),
   'adagrad_ema': optax.chain(optax.adagrad(RATE), optax.ema(0.9)),
   'adafactor_momentum': optax.adafactor(
     RATE, 4, momentum=0.9, weight_decay_rate=RATE * DECAY
@@ -192,4 +189,7 @@ CHAINS = {
     lambda u, x: x - x * DECAY * RATE - RATE * u - x
   ),
   'toward_a_corner': _after_adam(lambda u, x: RATE * DECAY * (-u / DECAY - x)),
+  'adamw_ema': optax.chain(ADAMW, optax.ema(0.9)),
+  'adamw_trace': optax.chain(ADAMW, optax.trace(0.5, nesterov=True)),
+  'guarded_ema': optax.apply_if_finite(optax.chain(ADAMW, optax.ema(0.9)), 5),
 }

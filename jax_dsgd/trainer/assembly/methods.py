@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
-from jax_dsgd import runtime, servers, transforms
-from jax_dsgd._internal import leaves, shards
+from jax_dsgd import ledger, runtime, servers, transforms
+from jax_dsgd._internal import costs, leaves, shards, sketches
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.trainer.assembly import fields, names, optimizers, tasks
@@ -143,7 +145,10 @@ def _after_clipping(
   limit: Any,
   axis_name: str,
 ) -> optax.GradientTransformationExtraArgs:
-  """Chains `clip` and `tx`. If no method can take the clipping, the workers estimate its norm."""
+  """Chains `clip` and `tx`. If no method can take the clipping, the workers estimate its norm.
+
+  Only a step shows which holds, since `tx` may need that step's `grad_fn` or `control`.
+  """
   chain = transforms.transform_gradients(clip, tx)
 
   def by_estimate(updates, state, params=None, **extra):
@@ -151,11 +156,22 @@ def _after_clipping(
     mean = transforms.clip_by_mean_norm(limit, axis_name=axis_name)
     return mean.update(updates, mean.init(updates), params, **extra)[0], state
 
-  def update(*args, **extra):
+  @functools.partial(jnp.vectorize, signature='(4)->(4)')
+  def count(meter):
+    workers = jax.lax.axis_size(axis_name)
+    sent = sketches.NORM_BYTES if workers > 1 else 0
+    on_link = costs.link_bytes('all-reduce', sent, workers)
+    return ledger.add(meter, sent, on_link=on_link)
+
+  def update(updates, state, params=None, **extra):
     with contextlib.suppress(fronts.OwnClippingError):
-      return chain.update(*args, **extra)
+      return chain.update(updates, state, params, **extra)
+    # Stored states have no counter for the estimate, so the algorithm's first one takes its bytes.
+    meter = leaves.meters(state)[0]
+    state = leaves.map_nodes(count, state, lambda x: x is meter)
     front = optax.GradientTransformationExtraArgs(clip.init, by_estimate)
-    return transforms.transform_gradients(front, tx).update(*args, **extra)
+    estimated = transforms.transform_gradients(front, tx)
+    return estimated.update(updates, state, params, **extra)
 
   return optax.GradientTransformationExtraArgs(chain.init, update)
 
