@@ -88,7 +88,9 @@ class _Trip:
 
   def result(self) -> Rider:
     """Returns the rider after the exchange."""
-    means, own = self.means.ravel(), self.own.ravel()
+    means = self.means.ravel()
+    # Beside another worker's outlier, a mean can be too small to return. It then counts as unsent.
+    own = jnp.where(means > 0, self.own.ravel(), 0)
     if self.rider.weight is not None:
       share = means[self.starts[len(self.rider.vectors)]]
       means /= jnp.where((share > 0) & ~self.takes_maximum(), share, 1)

@@ -68,6 +68,13 @@ def test_a_number_that_is_not_finite_stays_with_its_worker():
   np.testing.assert_array_equal(found[1:, :3], [[0.75, 0.75, 1]] * 3)
 
 
+@pytest.mark.parametrize('name', CHANNELS)
+def test_an_outlier_takes_nothing_from_the_other_numbers_of_its_block(name):
+  values = np.ones((4, 64))
+  values[0, ::2] = 1e15
+  np.testing.assert_allclose(averaged(name, values)[:, 1::2].sum(0), 4, 1e-3)
+
+
 def test_a_worker_without_weight_does_not_count():
   weights = np.float32([1, 1, 0, 1]).reshape(4, 1, 1)
   found = averaged('blocks', [[1.0], [2.0], [1e6], [6.0]], weights)
