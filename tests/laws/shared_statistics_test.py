@@ -8,7 +8,14 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
-from tests.laws.methods_test import AXIS, METHODS, rows_of, trained, trainer
+from tests.laws.methods_test import (
+  AXIS,
+  METHODS,
+  NON_IID,
+  rows_of,
+  trained,
+  trainer,
+)
 from tests.laws.programs import on_mesh
 
 FIVE = [x for x in METHODS if x != 'quantized_all_reduce']
@@ -164,6 +171,89 @@ def test_a_masked_entry_gets_no_step_from_the_moments_of_its_row(name):
   tx = METHODS[name](optax.chain(masked, optax.adam(0.1)), **options)
   x, _ = trained(tx, noise, jnp.zeros((8, 8)), 4, 24)
   assert ((x[0] != 0) == mask).all()
+
+
+ROW, COLUMN = np.indices((64, 16))
+BLOCKS = {
+  'rows': ROW % 2 == 1,
+  'columns': COLUMN >= 8,
+  'corner': (ROW % 2 == 1) & (COLUMN >= 8),
+  'scattered': (ROW + COLUMN) % 3 == 0,
+}
+
+
+def step_lengths(name, gradient, cases, steps):
+  """Yields how far each entry moves in the second half, for `gradient(case, x, worker, step)`."""
+  optimizer = optax.adam(0.01, eps=1e-15)
+  options = {'compressor': dsgd.compressors.identity()}
+  tx = (
+    dense(optimizer) if name == 'dense' else METHODS[name](optimizer, **options)
+  )
+  start = jnp.zeros(ROW.shape)
+
+  # All cases share one program, since the step says which one it belongs to.
+  def of_case(x, worker, step):
+    return gradient(jnp.asarray(cases)[step // steps], x, worker, step % steps)
+
+  train = trainer(tx, of_case, dsgd.runtime.emulate(W))
+  rows = rows_of((start, tx.init(start)), W)
+  for first in range(0, steps * len(cases), steps):
+    middle = train(rows, first, first + steps // 2)
+    end = train(middle, first + steps // 2, first + steps)
+    yield np.asarray(middle[0] - end[0]).mean(0)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', NON_IID)
+@pytest.mark.parametrize('kind', ['table', 'head', 'dense'])
+def test_a_block_with_small_gradients_moves_as_far_as_without_them(name, kind):
+  def gradient(scales, x, worker, step):
+    key = jax.random.fold_in(jax.random.key(worker), step)
+    is_met = jax.random.uniform(key, (len(x), 1)) < 1 / 128
+    # A softmax gives the words that it has not met a small gradient too.
+    size = jnp.where(is_met, 1, {'table': 0, 'head': 0.01, 'dense': 1}[kind])
+    return scales * size * (0.5 + noise(x, worker, step))
+
+  cases = [np.where(x, 0.001, 1) for x in (ROW < 0, *BLOCKS.values())]
+  even, *others = step_lengths(name, gradient, np.float32(cases), 192)
+  found = {
+    key: moved[block].mean() / even[block].mean()
+    for (key, block), moved in zip(BLOCKS.items(), others, strict=True)
+  }
+  assert all(0.75 < x < 1.33 for x in found.values()), found
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', NON_IID)
+def test_an_outlier_slows_only_the_rows_or_columns_that_it_touches(name):
+  # The rows and the columns of each outlier, and the entries that must keep their pace
+  outliers = [
+    (ROW == 5, COLUMN == 3, (ROW != 5) & (COLUMN != 3)),
+    (ROW == 5, COLUMN >= 0, ROW != 5),
+    (ROW >= 0, COLUMN == 3, COLUMN != 3),
+    (ROW % 2 == 1, COLUMN < 2, COLUMN >= 2),
+    (ROW % 2 == 1, COLUMN >= 0, ROW % 2 == 0),
+  ]
+  # In these two steps, the margins of different axes are the next to be shared.
+  cases = [
+    (size * (rows & columns), np.full(ROW.shape, time))
+    for rows, columns, _ in outliers
+    for size, time in ((1e3, 16), (1e6, 16), (1e6, 17))
+  ]
+
+  def gradient(case, x, worker, step):
+    outlier, time = case
+    is_struck = (worker == 3) & (step == time)
+    return 0.2 + noise(x, worker, step) + is_struck * outlier
+
+  cases = np.float32([0 * np.float32(cases[0]), *cases])
+  clean, *others = step_lengths(name, gradient, cases, 256)
+  spared = [x for *_, x in outliers for _ in range(3)]
+  found = [
+    moved[x].mean() / clean[x].mean()
+    for x, moved in zip(spared, others, strict=True)
+  ]
+  assert all(0.7 < x < 1.4 for x in found), np.round(found, 2)
 
 
 @pytest.mark.slow

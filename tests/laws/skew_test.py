@@ -184,6 +184,77 @@ def test_an_open_gate_leaves_unused_rows_where_they_are(name, optimizer):
   assert np.std(params.mean(0)[1::4]) < 0.1  # Full steps would cover 16.
 
 
+def with_signs(optimizer):
+  signs = transforms.compressed_mean(
+    compressors.scaled_sign(), axis_name='workers', memory=memories.residual()
+  )
+  return transforms.correct_bias(
+    lambda mean: optax.chain(optimizer, mean), signs, axis_name='workers'
+  )
+
+
+WITH_DUALS = {**NON_IID, 'correct_bias': with_signs}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', WITH_DUALS)
+@pytest.mark.parametrize('b2', [0.999, 0.95])
+def test_entries_without_a_gradient_come_to_rest(name, b2):
+  is_used = (np.arange(32) % 2 == 0)[:, None]
+
+  def gradient(params, worker, step):
+    grads = jax.tree.map(lambda x: skewed(x, worker, step), params)
+    return {
+      'idle': (step < 800) * grads['idle'],
+      'half idle': ((step < 800) | is_used) * grads['half idle'],
+      'half unused': is_used * grads['half unused'],
+    }
+
+  tx = WITH_DUALS[name](optax.adam(0.01, b2=b2))
+  start = dict.fromkeys(
+    ['idle', 'half idle', 'half unused'], jnp.zeros((32, 16))
+  )
+  train = trainer(tx, gradient, runtime.emulate(4))
+  rows, models = rows_of((start, tx.init(start)), 4), []
+  for first in range(0, 2400, 800):
+    rows = train(rows, first, first + 800)
+    models.append(jax.tree.map(lambda x: x.mean(0)[1::2], rows[0]))
+
+  def steps(leaf, since):
+    return float(np.std(models[-1][leaf] - since[leaf]) / 0.01)
+
+  found = {
+    'idle': steps('idle', models[0]),
+    'half idle': steps('half idle', models[1]),
+    'half unused': steps('half unused', dict.fromkeys(start, 0)),
+  }
+  assert max(found.values()) < 10, found  # Full steps would be 800 or more.
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', WITH_DUALS)
+def test_at_a_constant_rate_no_bias_remains(name):
+  """The workers' minima differ in each entry. A leaking dual variable left a distance of 0.57."""
+  minima = np.random.default_rng(0).exponential(size=(4, 16, 8)) ** 2
+  minima = np.float32(minima - minima.mean(0))
+
+  def gradient(params, worker, step):
+    return noisy(params, worker, step) - jnp.asarray(minima)[worker]
+
+  tx = WITH_DUALS[name](optax.adam(0.003))
+  params, _ = trained(tx, gradient, jnp.zeros((16, 8)), 4, 6000)
+  assert np.mean((params.mean(0) - 1) ** 2) ** 0.5 < 0.08
+
+
+@pytest.mark.slow
+def test_the_catalog_rests_at_a_learning_rate_of_zero():
+  tx = with_signs(optax.adam(optax.linear_schedule(0.02, 0.0, 1500)))
+  params, state = trained(tx, skewed, START, 4, 2000)
+  assert np.mean((params - 1) ** 2) ** 0.5 < 0.1
+  assert np.abs(optax.tree.get(state, 'dual')).max() < 20
+  assert_sums_to_zero(state)
+
+
 @pytest.mark.slow
 @corrected
 def test_a_restart_of_the_learning_rate_leaves_no_large_dual_variable(name):

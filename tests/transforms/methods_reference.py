@@ -54,10 +54,16 @@ def margins(v):
   return v if v.ndim == 2 else np.hstack([v.mean(1), v.mean(2)])
 
 
+def levels(v):
+  """The squared mean roots of each worker's column means and row means."""
+  return np.stack([np.sqrt(v.mean(x)).mean(1) ** 2 for x in (1, 2)], 1)
+
+
 def fitted(v, target):
-  """min(target / own, 2) v + max(target - 2 own, 0) profile, where own = margins(v)"""
+  """min(min(ratio, 2) v + max(target - 2 own, 0) profile, ratio v), where ratio = target / own"""
   own = margins(v)
-  factor, rest = np.minimum(target / own, 2), np.maximum(target - 2 * own, 0)
+  ratio = target / own
+  factor, rest = np.minimum(ratio, 2), np.maximum(target - 2 * own, 0)
   if v.ndim == 2:
     return factor * v + rest
 
@@ -68,13 +74,14 @@ def fitted(v, target):
     return x[:, v.shape[2] :, None]
 
   def profile(x):
-    return np.sqrt(x) / leaf_mean(np.sqrt(x))
+    return x / leaf_mean(x)
 
   # An entry's factor is the product of its column's and its row's, but lies between the two.
   a, b = np.broadcast_arrays(columns(factor), rows(factor))
-  return np.median([a, b, a * b], 0) * v + np.maximum(
+  new = np.median([a, b, a * b], 0) * v + np.maximum(
     columns(rest) * profile(rows(target)), rows(rest) * profile(columns(target))
   )
+  return np.minimum(new, np.maximum(columns(ratio), rows(ratio)) * v)
 
 
 def last_place(x, bits):
@@ -186,7 +193,7 @@ class Dual:
     self.h = method.zeros[name]
     self.sums, self.deviations = np.zeros((2, W, 16))
     self.squares = np.zeros((W, 2))
-    self.rho, self.scale, self.motion, self.norm = np.zeros((4, W))
+    self.rho, self.scale, self.norm = np.zeros((3, W))
     self.terms, self.spreading = np.zeros((2, W, 2))  # c o s, and the leak's o
 
   def corrected(self, g, e):
@@ -197,6 +204,7 @@ class Dual:
       least = 0.3 * self.norm / g[0].size ** 0.5
       power = 1 if isinstance(self.method, Compression | Gossip) else 2
       h *= np.minimum(divisor.T / (least + 1e-30), 1).T ** power
+    self.gradient_square = leaf_mean(g**2).ravel()
     g = g + h
     start = sorted(self.method.x).index(self.name) + 1
     sums = g.reshape(len(g), -1) @ _gate_sums(g.shape[1:], start)
@@ -205,21 +213,19 @@ class Dual:
 
   def ascend(self, u, unsent, v):
     """h <- h + c o s (u - (e' - e) - v) - c l (1 - o) h"""
-    method, c = self.method, self.method.dual_gain
-    is_damped = method.has_drift and self.name in method.optimizer.of_adam
+    c = self.method.dual_gain
     rate, hold = self.terms.T
-    leak = c * (1.5 if is_damped else 0.03) * (1 - hold)
+    leak = c * 0.03 * (1 - hold)
     is_large = leaf_mean(self.h**2).ravel() * u[0].size > (0.2 * self.norm) ** 2
+    is_used = leaf_mean(self.h**2).ravel() < 16 * self.gradient_square
     self.h = ((hold > 0) * (1 - leak) * self.h.T + rate * (u - unsent - v).T).T
 
     square = leaf_mean(u**2).ravel()
     most = np.where(self.scale > 0, 2 * self.scale, np.inf)
     self.scale = np.minimum(c * self.norm / np.sqrt(square * u[0].size), most)
     opening = self.opening()
-    hold = opening * (1 - is_damped * np.minimum(self.motion / square, 1))
-    hold = np.where(is_large | (opening > 0), np.maximum(hold, 2**-10), 0)
-    self.motion = leaf_mean(v**2).ravel()
-    self.agree(np.stack([opening * self.scale, hold], 1))
+    hold = np.where(is_large | (opening > 0), np.maximum(opening, 2**-10), 0)
+    self.agree(is_used[:, None] * np.stack([opening * self.scale, hold], 1))
     self.compare_windows()
 
   def agree(self, own):
@@ -357,7 +363,14 @@ class Method:
     targets[:, turn] = self.averaged(unit * targets[:, turn]) / unit
     targets = np.split(targets, [own[0].shape[1]], axis=1)
     for k, target in zip(adam.of_adam, targets, strict=False):
-      adam.v[k] = fitted(adam.v[k], target)
+      v = adam.v[k]
+      if v.ndim == 3:
+        # While the workers' levels differ, the axis with the higher one keeps its own margins.
+        mean = self.averaged(unit * levels(v)) / unit
+        differs = abs(np.log2(mean / levels(v))) > 1
+        waits = np.repeat(differs & (mean > mean[:, ::-1]), v.shape[:0:-1], 1)
+        target = np.where(waits, margins(v), target)
+      adam.v[k] = fitted(v, target)
 
   def averaged(self, x):
     """x - Q(x) + mean_w Q(x_w), where Q rounds down to 3 bits of mantissa"""

@@ -90,6 +90,7 @@ class Candidate(NamedTuple):
       return Traffic(0.0, 0.0)
     sizes = np.array([math.prod(x) for x in shapes], float)
     part = shared_moments.part_size(shapes, sizes.sum(), self.period, RECIPE)
+    part += 2 * sum(len(x) > 1 for x in shapes)  # the levels of their margins
     if self.method != 'sign_momentum':
       sums = RECIPE.gate_sums // gate.count_turns(self.period, RECIPE)
       part += (2 * sums + 4) * len(sizes) + 2

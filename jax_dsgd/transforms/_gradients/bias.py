@@ -1,4 +1,7 @@
-"""A dual variable per worker, against the bias of normalized steps on non-IID data."""
+"""A dual variable per worker, against the bias of normalized steps on non-IID data.
+
+The six methods put a gate before the same rules; see `_methods.dual`.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,16 @@ from jax_dsgd import collectives, ledger, memories
 from jax_dsgd import exchange as exchange_lib
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.arguments import require_params, with_extra_args
 from jax_dsgd.transforms._base.control import control_field
 
 Transform = optax.GradientTransformationExtraArgs
 
-_LARGEST_GROWTH = 4.0  # of a scale per exchange, so that one spike does little
-# A lag is the size of e in steps, times the gain. Steps that shrink make it long, but so does a
-# residual of signs that winds up on skewed data, where the scale is still needed.
-_LONG_LAG = 0.3
-_SLOW_GROWTH = 1.02  # per exchange at a long lag; a residual drains faster
-_LONGEST_LAG = (
-  1.5  # Beyond it, gain s e would outgrow the gradient that s is taken from.
-)
+# The growth in one exchange, or the size over the gradient's, at which a dual variable is cleared
+UPSET = 4.0
+# The divisor, over the leaf's rms gradient, below which an entry's dual variable is scaled down
+_LEAST_DIVISOR = 0.3
 
 
 class BiasState(NamedTuple):
@@ -39,13 +39,6 @@ class BiasState(NamedTuple):
 
   coupled = ('dual', 'scales', 'row_owner')  # See `membership`
   optimizer_fields = ()  # See `checkpoint.from_dense`
-
-
-class Sizes(NamedTuple):
-  """The mean squares of each leaf before an exchange."""
-
-  gradient: PyTree  # after the correction
-  lag: PyTree  # of what earlier steps have left in the exchange's memory
 
 
 def correct_bias(
@@ -69,8 +62,8 @@ def correct_bias(
   back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
   corrects the gradient directly, since with that delay h_w would oscillate.
 
-  The scale at most quadruples per exchange. Once the steps are far shorter than e_w, it grows
-  only slowly and then fades, as when the learning rate falls to 0.
+  An entry that Adam divides by a tiny number gets only a part of h_w, so unused entries come
+  to rest. The dual variable of a leaf without gradients is cleared.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
@@ -83,7 +76,7 @@ def correct_bias(
       the model minus its reference.
 
   Returns:
-    A transform that also all-reduces 8 bytes per leaf in each exchange. State: one more
+    A transform that also all-reduces 16 bytes per leaf in each exchange. State: one more
     float32 copy of the model. It restarts at zero when the workers change.
 
   Raises:
@@ -109,31 +102,44 @@ def correct_bias(
   checks.number('correct_bias: gain', gain, above=0)
   exchange = with_extra_args('correct_bias: exchange', exchange)
 
-  def send(updates, state, params=None, **extra):
-    sizes = extra.pop('bias_sizes')
-    result, new = exchange.update(updates, state.exchange, params, **extra)
-    steps, mean = (leaves.communicated(x, params) for x in (updates, result))
-    both = (state.exchange, new)
-    state = ascend(state, steps, mean, both, sizes, gain, axis_name)
-    return result, state._replace(exchange=new)
-
-  ascent = Transform(lambda params: init(params, exchange.init(params)), send)
-  tx = with_extra_args('correct_bias: what method returns', method(ascent))
+  def around(send):
+    ascent = Transform(lambda x: init(x, exchange.init(x)), send)
+    return with_extra_args('correct_bias: what method returns', method(ascent))
 
   def update(updates, state, params=None, **extra):
+    if control_field(extra, 'active') is not None:
+      raise ValueError(
+        'correct_bias: the dual variables sum to 0 only if every worker takes part, so '
+        'it cannot run with control.active, as under a policy'
+      )
     (own,) = leaves.nodes(state, BiasState)
-    updates, sizes = correct(
-      own,
-      updates,
-      params,
-      extra,
-      axis_name,
-      anticipate=anticipate,
-      is_gossip=is_gossip,
-    )
-    return tx.update(updates, state, params, bias_sizes=sizes, **extra)
+    alone = around(lambda steps, state, *args, **extra: (steps, state))
+    traced = TracedOptimizer(alone, updates, state, params, extra)
+    grads = leaves.communicated(updates, params)
+    held_back = _held_back(own, params, is_gossip)
+    is_copy = is_invalid(own, axis_name)
 
-  return Transform(tx.init, update)
+    def correct(g, h, e, rate, divisor):
+      h = jnp.where(is_copy, 0, h)
+      square = _finite_square(g + h)
+      h += anticipate * rate * e
+      new = corrected(g, h, divisor, jnp.sqrt(square), True)
+      return new, jnp.stack([square, _finite_square(g), _finite_square(e)])
+
+    trees = grads, own.dual, held_back, _by_leaf(own.scales, grads)
+    found = jax.tree.map(correct, *trees, traced.entry_divisors())
+    grads, squares = jax.tree.transpose(jax.tree.structure(grads), None, found)
+
+    def send(steps, state, params=None, **extra):
+      result, new = exchange.update(steps, state.exchange, params, **extra)
+      own, mean = (leaves.communicated(x, params) for x in (steps, result))
+      state = _ascend(state, own, mean, new, squares, gain, axis_name)
+      return result, state._replace(exchange=new)
+
+    updates = leaves.merge(grads, updates)
+    return around(send).update(updates, state, params, **extra)
+
+  return Transform(around(exchange.update).init, update)
 
 
 def init(params: PyTree, exchange_state: Any) -> BiasState:
@@ -157,138 +163,106 @@ def init(params: PyTree, exchange_state: Any) -> BiasState:
   return state._replace(exchange=exchange_state)
 
 
-def correct(
-  state: BiasState,
-  updates: PyTree,
-  params: PyTree,
-  extra: dict[str, Any],
-  axis_name: str,
-  *,
-  anticipate: bool,
-  is_gossip: bool,
-) -> tuple[PyTree, Sizes]:
-  """Returns g + h + gain s e, and the sizes that `ascend` needs."""
-  if control_field(extra, 'active') is not None:
-    raise ValueError(
-      'correct_bias: the dual variables sum to 0 only if every worker takes part, so '
-      'it cannot run with control.active, as under a policy'
-    )
-  held_back = _held_back(state.exchange, params, is_gossip)
-  dual = state.dual
-  scales = _by_leaf(state.scales, dual)
-  for tree in held_back if anticipate else ():
-    dual = jax.tree.map(lambda h, s, e: h + s * e, dual, scales, tree)
-  is_copy = is_invalid(state, axis_name)
-  corrected = jax.tree.map(
-    lambda g, h: (g + jnp.where(is_copy, 0, h)).astype(g.dtype),
-    leaves.communicated(updates, params),
-    dual,
+def corrected(
+  g: jax.Array, h: jax.Array, divisor: Any, norm: jax.Array, is_noisy: bool
+) -> jax.Array:
+  """Returns g + h. An entry without a gradient gets less of h, whose noise it would normalize."""
+  if divisor is not None:
+    least = _LEAST_DIVISOR * norm / max(g.size, 1) ** 0.5
+    share = jnp.fmin(divisor / least, 1) * (least > 0)
+    # Strong noise would sustain the divisor, unless h shrinks faster than the divisor does.
+    h *= jax.lax.stop_gradient(share**2 if is_noisy else share)
+  return (g + h).astype(g.dtype)
+
+
+def new_scales(
+  norms: jax.Array, step_squares: jax.Array, last: jax.Array
+) -> jax.Array:
+  """Returns norm / |u|. A spike at most doubles the last scale, which stays without a step."""
+  most = jnp.where(last > 0, 2 * last, jnp.inf)
+  scales = jnp.minimum(norms * jax.lax.rsqrt(step_squares), most)
+  return jnp.where((step_squares > 0) & (scales > 0), scales, last)
+
+
+def is_idle(dual_squares: jax.Array, gradient_squares: jax.Array) -> jax.Array:
+  """Whether a dual variable outweighs the gradient that it should cancel."""
+  return dual_squares >= UPSET**2 * gradient_squares
+
+
+@jax.jit
+def moved(
+  h: jax.Array,
+  factors: jax.Array,
+  u: jax.Array,
+  v: jax.Array,
+  old: Any = 0,
+  new: Any = 0,
+) -> jax.Array:
+  """Returns a leaf's new h in one call. A site would compute its parts early, and store them."""
+  if h.size < 2**16:
+    # XLA would fuse a short leaf with the gain's sample, which then waits for the exchange.
+    h, u, v, old, new = jax.lax.optimization_barrier((h, u, v, old, new))
+  keep, rate = factors
+  difference = u.astype(h.dtype) - (new - old) - v
+  # A factor of 0 also removes a NaN.
+  return jnp.where(keep > 0, keep * h, 0) + jnp.where(
+    rate > 0, rate * difference, 0
   )
 
-  # The user's guards come later, so these sizes must survive a NaN themselves.
-  def finite_square(g):
-    return _mean_square(jnp.where(jnp.isfinite(g), g, 0))
 
-  def lag(_, *parts):
-    return sum(_mean_square(x) for x in parts if x is not None)
-
-  references = leaves.nodes(state.exchange, memories.ReferenceState)
-  pending = [*held_back, *(x.received for x in references if is_gossip)]
-  return leaves.merge(corrected, updates), Sizes(
-    gradient=jax.tree.map(finite_square, corrected),
-    lag=jax.tree.map(lag, corrected, *pending),
-  )
-
-
-def ascend(
+def _ascend(
   state: BiasState,
   steps: PyTree,
   result: PyTree,
-  exchange_states: tuple[Any, Any],
-  sizes: Sizes,
+  exchange_state: Any,
+  squares: PyTree,
   gain: float,
   axis_name: str,
 ) -> BiasState:
-  """Moves the dual variable by the difference between a worker's step and the exchanged one.
-
-  Args:
-    state: the state before the exchange.
-    steps: what this worker gave the exchange.
-    result: what it received.
-    exchange_states: those before and after it.
-    sizes: from `correct`.
-    gain: the step size.
-    axis_name: the workers' axis.
-  """
-  workers = collectives.worker_count(axis_name)
-  steps = leaves.at_least_float32(steps)
-  if workers == 1 or not jax.tree.leaves(steps):
+  """Moves h after an exchange, given |g + h|^2, |g|^2 and |e|^2 of each leaf."""
+  if collectives.worker_count(axis_name) == 1 or not state.scales.size:
     return state
+  of_sums, of_grads, of_held_back = jnp.stack(jax.tree.leaves(squares), 1)
+  of_steps, of_duals = (
+    jnp.stack(list(map(_finite_square, jax.tree.leaves(x))))
+    for x in (steps, state.dual)
+  )
 
-  # One all-reduce gives the scales, and tells all workers if any row is a copy.
-  step_squares = _as_vector(jax.tree.map(_mean_square, steps))
-  gradient_squares, lags = map(_as_vector, sizes)
+  # One all-reduce gives the scales, and tells all workers what to clear.
   is_copy = jnp.float32(is_invalid(state, axis_name))
-  calmed = _calmed(gradient_squares, step_squares, lags, state.scales, gain)
-  own = (calmed, step_squares, is_copy)
-  gradient_squares, step_squares, copies = collectives.mean(own, axis_name)
-  scales = _limited(
-    gain * jnp.sqrt(gradient_squares / step_squares), state.scales
-  )
+  is_used = jnp.float32(~is_idle(of_duals, of_grads))
+  own = of_sums, of_steps, of_held_back, is_used, is_copy
+  of_sums, of_steps, lags, used, copies = collectives.mean(own, axis_name)
+  # The scale fades where e is far longer than the steps, as when the learning rate falls to 0.
+  of_steps = (of_steps + gain**2 * lags) ** 2 / (of_steps + 1e-30)
+  scales = new_scales(gain * jnp.sqrt(of_sums), of_steps, state.scales)
+  keeps = (used > 0) & (copies == 0)
+  factors = _by_leaf(keeps[:, None] * jnp.stack([keeps, scales], 1), steps)
 
-  # These differences sum to 0 over the workers.
-  difference = optax.tree.sub(steps, result)
-  for old, new in zip(*map(_residuals, exchange_states), strict=True):
-    difference = optax.tree.sub(difference, optax.tree.sub(new, old))
-  dual = jax.tree.map(
-    lambda h, s, d: jnp.where(copies > 0, 0, h + s * d).astype(h.dtype),
-    state.dual,
-    _by_leaf(scales, steps),
-    difference,
-  )
+  residuals = [
+    _sum(_residuals(x), steps) for x in (state.exchange, exchange_state)
+  ]
   owner = collectives.worker_index(axis_name) + 1
   return state._replace(
-    dual=dual,
+    dual=jax.tree.map(moved, state.dual, factors, steps, result, *residuals),
     scales=collectives.vary_like(scales, state.scales),
     row_owner=collectives.vary_like(owner, state.row_owner),
     bytes_sent=exchange_lib.count_all_reduce(state.bytes_sent, own, axis_name),
   )
 
 
-def _calmed(
-  gradients: jax.Array,
-  steps: jax.Array,
-  lags: jax.Array,
-  old_scales: jax.Array,
-  gain: float,
-) -> jax.Array:
-  """Lowers a worker's mean squares of gradients where e is far longer than its steps."""
-  is_long = (lags > (4 + _LONG_LAG / gain) ** 2 * steps) & (old_scales > 0)
-  slow = (_SLOW_GROWTH * old_scales / gain * jnp.sqrt(steps)) ** 2
-  divisor = jnp.where(lags > 0, lags, 1)  # A 0 would make the derivative NaN.
-  fade = jnp.where(
-    lags > 0, (4 + _LONGEST_LAG / gain) ** 2 * steps / divisor, 1
-  )
-  faded = gradients * jnp.minimum(fade, 1) ** 2
-  return jnp.where(is_long, jnp.minimum(faded, slow), faded)
-
-
-def _limited(scales: jax.Array, old_scales: jax.Array) -> jax.Array:
-  """Returns 0 without a step, and at most a multiple of the last scale."""
-  scales = jnp.where(jnp.isfinite(scales), scales, 0)
-  limit = jnp.where(old_scales > 0, _LARGEST_GROWTH * old_scales, jnp.inf)
-  return jnp.minimum(scales, limit)
-
-
-def _held_back(state: Any, params: PyTree, is_gossip: bool) -> list[PyTree]:
-  """Returns the parts of a worker's earlier steps that no other worker has seen."""
+def _held_back(state: BiasState, params: PyTree, is_gossip: bool) -> PyTree:
+  """Returns the part of a worker's earlier steps that no other worker has seen."""
   if not is_gossip:
-    return _residuals(state)
+    return _sum(_residuals(state.exchange), state.dual)
   require_params('correct_bias', params)
-  return [
-    optax.tree.sub(leaves.communicated(params), x.reference)
-    for x in leaves.nodes(state, memories.ReferenceState)
-  ]
+  references = leaves.nodes(state.exchange, memories.ReferenceState)
+  x = leaves.communicated(params)
+  return _sum([optax.tree.sub(x, r.reference) for r in references], x)
+
+
+def _sum(trees: list[PyTree], like: PyTree) -> PyTree:
+  return jax.tree.map(lambda _, *x: sum(x, jnp.float32(0)), like, *trees)
 
 
 def _by_leaf(values: Any, like: PyTree) -> PyTree:
@@ -301,12 +275,9 @@ def is_invalid(state: Any, axis_name: str) -> jax.Array:
   return (owner != 0) & (owner != collectives.worker_index(axis_name) + 1)
 
 
-def _mean_square(x: jax.Array) -> jax.Array:
-  return jnp.sum(leaves.at_least_float32(x) ** 2) / max(x.size, 1)
-
-
-def _as_vector(scalars: PyTree) -> jax.Array:
-  return jnp.array(jax.tree.leaves(scalars), jnp.float32)
+def _finite_square(x: jax.Array) -> jax.Array:
+  """Returns |x|^2 of the finite entries, since the user's guards come later."""
+  return leaves.squared_norm(jnp.where(jnp.isfinite(x), x, 0))
 
 
 def _residuals(state: Any) -> list[PyTree]:

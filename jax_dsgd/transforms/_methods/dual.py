@@ -4,10 +4,9 @@
     h_w <- h_w + c o s (u_w - (e_w' - e_w) - v_w) - c l (1 - o) h_w
 
 Here c is the step size, o the opening of the leaf's `gate`, l the leak, and s the ratio
-|g_w + h_w| / |u_w|. Where models drift around a second moment, the leak's o is multiplied by
-1 - |v_w|^2 / |u_w|^2, so that it lasts until the model is at rest. The workers agree on both
-factors in the messages of earlier exchanges, so the sum of all h_w stays 0. A small h behind a
-closed gate is cleared, so that a false alarm leaves nothing.
+|g_w + h_w| / |u_w|. The workers agree on both factors in the messages of earlier exchanges, so the
+sum of all h_w stays 0. A small h behind a closed gate is cleared, so that a false alarm leaves
+nothing. So is an h that outweighs the gradient on all workers, as in a layer that has become idle.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class ControlState(NamedTuple):
 
   gate: gate.GateState
   gradient_norms: jax.Array  # |g_w + h_w| of each leaf, in this step
-  result_squares: jax.Array  # |v_w|^2 of each leaf, in the last exchange
+  result_squares: jax.Array  # |g_w|^2 of each leaf; stored states fix the name
   dual_squares: jax.Array  # |h_w|^2 of each leaf
   # [2, 2 leaves + 2]: the `_Terms` in force, and those that are still spreading
   terms: jax.Array
@@ -105,21 +104,15 @@ def correct(
 
   def corrected(leaf, row, g, h, divisor, e):
     if leaf.is_frozen or not g.size:
-      return g, jnp.zeros(recipe.gate_sums, 'f4')
+      return g, jnp.zeros(recipe.gate_sums + 1, 'f4')
     rate, norm, start = row
     h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
-    if divisor is not None:
-      # An entry without a gradient would normalize the noise in h, and take full steps.
-      least = recipe.least_divisor * norm / g.size**0.5
-      share = jnp.fmin(divisor / least, 1) * (least > 0)
-      # Strong noise would sustain the divisor, unless h shrinks faster than the divisor does.
-      h *= jax.lax.stop_gradient(share**2 if has_noisy_residual else share)
-    new = (g + h).astype(g.dtype)
+    new = bias.corrected(g, h, divisor, norm, has_noisy_residual)
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
     # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
     if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
       sums = jnp.where(step_gain.is_table(g, recipe), 0, sums)
-    return new, sums
+    return new, jnp.append(sums, leaves.squared_norm(g))
 
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
   starts = jnp.asarray(_is_trained(traced.traits).cumsum(), jnp.uint32)
@@ -129,14 +122,15 @@ def correct(
   rows = _terms(state).rates, control.gradient_norms, starts
   grads, sums = stacks.map_alike(corrected, traced.traits, *trees, rows=rows)
   traced.replace_gradients(grads)
-  sums = sums.T
-  # The user's guards come later, so a NaN or an overflow must leave no trace.
-  sums = jax.lax.stop_gradient(
-    jnp.where(jnp.sum(sums**2, 0) < jnp.inf, sums, 0)
+  sums, (squares,) = jnp.split(
+    jax.lax.stop_gradient(sums.T), [recipe.gate_sums]
   )
+  # The user's guards come later, so a NaN or an overflow must leave no trace.
+  sums = jnp.where(jnp.sum(sums**2, 0) < jnp.inf, sums, 0)
   control = control._replace(
     gate=control.gate._replace(sums=control.gate.sums + sums),
     gradient_norms=jnp.linalg.norm(sums, axis=0),
+    result_squares=jnp.fmin(squares, jnp.finfo('f4').max),
   )
   return state._replace(control=_stored(control, state.control))
 
@@ -150,7 +144,6 @@ class Ascent:
     axis_name: the workers' axis.
     traits: those of the optimizer.
     step_size: c.
-    has_drift: whether the workers' models move apart between exchanges.
     count: the number of exchanges so far.
     turns: the exchanges in a window of the gate.
     senders: the number of those whose messages a worker averages, itself included.
@@ -162,7 +155,6 @@ class Ascent:
   axis_name: str
   traits: PyTree
   step_size: float
-  has_drift: bool
   count: jax.Array
   turns: int
   senders: int
@@ -176,24 +168,25 @@ class Ascent:
     control, recipe = state.control, self.recipe
     # XLA would shard the stored scales as it does their use, and then compile the step again.
     last = shards.replicated(state.scales)
-    squares = self._squares(steps)
-    scales = self.step_size * control.gradient_norms * jax.lax.rsqrt(squares)
-    # A spike must not set the scale. Without a step, the last scale stays.
-    scales = jnp.minimum(scales, jnp.where(last > 0, 2 * last, jnp.inf))
-    scales = jnp.where((squares > 0) & (scales > 0), scales, last)
+    _, squares = stacks.map_alike(
+      lambda _, row, x: (None, leaves.squared_norm(x)),
+      self.traits,
+      trained_leaves(steps, self.traits),
+    )
+    norms = self.step_size * control.gradient_norms
+    scales = bias.new_scales(norms, jax.lax.stop_gradient(squares), last)
 
     sizes = [x.size for x in jax.tree.leaves(state.dual)]
     openings = gate.openings(control.gate, sizes, self.senders, recipe)
-    motions = jnp.fmin(control.result_squares / squares, 1)
-    holds = openings * (1 - motions * self._is_damped())
     # The norm of a spike would push the other terms out of the range of the rider's block.
     known = _terms(state).gradient_norm
     most = jnp.where(known > 0, recipe.norm_growth * known, jnp.inf)
     least = (recipe.least_dual * control.gradient_norms) ** 2
     is_kept = (control.dual_squares > least) | (openings > 0) | (known == 0)
+    is_kept &= ~bias.is_idle(control.dual_squares, control.result_squares)
     own = _Terms(
-      rates=openings * scales,
-      holds=jnp.where(is_kept, jnp.maximum(holds, 2**-10), 0),
+      rates=is_kept * openings * scales,
+      holds=jnp.where(is_kept, jnp.maximum(openings, 2**-10), 0),
       gradient_norm=jnp.fmin(jnp.linalg.norm(control.gradient_norms), most),
       restarts=jnp.float32(bias.is_invalid(state, self.axis_name)),
     )
@@ -217,18 +210,17 @@ class Ascent:
   ) -> DualState:
     """Returns the state after the exchange, given the mean report and the terms that arrived."""
     control, terms, recipe = state.control, _terms(state), self.recipe
-    restarts, is_damped = terms.restarts > 0, self._is_damped()
-    leaks = np.where(is_damped, recipe.drift_leak, recipe.dual_leak)
+    restarts = terms.restarts > 0
     # Until the first terms arrive, h stays. It is 0, or a stored run's, whose gate starts open.
     is_new = terms.gradient_norm == 0
     holds = jnp.where(is_new, 1, terms.holds)
-    keeps = (holds > 0) * (1 - np.float32(self.step_size * leaks) * (1 - holds))
+    keeps = (holds > 0) * (1 - self.step_size * recipe.dual_leak * (1 - holds))
     factors = jnp.stack([keeps, terms.rates * self.is_active], 1)
 
     def move(leaf, factors, h, *others):
       if leaf.is_frozen:
         return h, jnp.float32(0)
-      h = _moved(h, factors, *others)
+      h = bias.moved(h, factors, *others)
       return h, jax.lax.stop_gradient(leaves.squared_norm(h))
 
     trees = state.dual, *(x for x in exchanged if x is not None)
@@ -238,9 +230,7 @@ class Ascent:
 
     # The rates are from earlier steps. A far longer one, as after a restart of the learning rate,
     # upsets the dual variable. This worker then ignores it, until all have restarted theirs.
-    most = recipe.dual_upset**2 * (
-      control.dual_squares.sum() + terms.gradient_norm**2
-    )
+    most = bias.UPSET**2 * (control.dual_squares.sum() + terms.gradient_norm**2)
     is_invalid = ~(squares.sum() <= most) & ~is_new
     is_invalid |= bias.is_invalid(state, self.axis_name) & ~restarts
     owner = jnp.where(
@@ -260,22 +250,11 @@ class Ascent:
       dual_squares=squares,
       terms=jnp.stack([in_force, arrived]),
     )
-    if is_damped.any():
-      new = new._replace(result_squares=self._squares(exchanged.result))
     return state._replace(
       dual=dual,
       row_owner=collectives.vary_like(owner, state.row_owner),
       control=_stored(new, control),
     )
-
-  def _squares(self, tree: PyTree) -> jax.Array:
-    """Returns the squared norm of each leaf, and 0 for a frozen one."""
-    _, squares = stacks.map_alike(
-      lambda _, row, x: (None, leaves.squared_norm(x)),
-      self.traits,
-      trained_leaves(tree, self.traits),
-    )
-    return jax.lax.stop_gradient(squares)
 
   def _sent(self, x: jax.Array) -> jax.Array:
     """Leaves out the frozen leaves, which are on the last axis."""
@@ -288,34 +267,6 @@ class Ascent:
     if is_sent.all():
       return x
     return jnp.where(is_sent, x[..., is_sent.cumsum() - 1], 0)
-
-  def _is_damped(self) -> np.ndarray:
-    """Whether each leaf leaks while the model moves."""
-    traits = jax.tree.leaves(self.traits)
-    return self.has_drift & np.array(
-      list(map(step_gain.has_second_moment, traits))
-    )
-
-
-@jax.jit
-def _moved(
-  h: jax.Array,
-  factors: jax.Array,
-  u: jax.Array,
-  v: jax.Array,
-  old: Any = 0,
-  new: Any = 0,
-) -> jax.Array:
-  """Returns a leaf's new h in one call. A site would compute its parts early, and store them."""
-  if h.size < 2**16:
-    # XLA would fuse a short leaf with the gain's sample, which then waits for the exchange.
-    h, u, v, old, new = jax.lax.optimization_barrier((h, u, v, old, new))
-  keep, rate = factors
-  difference = u.astype(h.dtype) - (new - old) - v
-  # A factor of 0 also removes a NaN.
-  return jnp.where(keep > 0, keep * h, 0) + jnp.where(
-    rate > 0, rate * difference, 0
-  )
 
 
 def _is_trained(traits: PyTree) -> np.ndarray:

@@ -88,5 +88,5 @@ def openings(
   """Returns how far each gate is open, from 0 to 1, for leaves of these sizes."""
   terms = np.clip(sizes, 1, recipe.gate_sums) * (senders - 1)
   noise = ((1 - recipe.gate_decay) / (1 + recipe.gate_decay) / terms) ** 0.5
-  closed = np.float32(np.minimum(recipe.gate_threshold * noise, 0.5))
+  closed = jnp.minimum(recipe.gate_threshold * np.float32(noise), 0.5)
   return jnp.clip((state.correlations - closed) / recipe.gate_width, 0, 1)

@@ -87,17 +87,12 @@ class UpdatePipeline(sender.Sender):
     """The number of workers on the bound axis."""
     return collectives.worker_count(self.axis_name)
 
-  @property
-  def has_drift(self) -> bool:
-    """Whether the workers' models move apart between exchanges."""
-    return bool(self.period) or self.mixes_models
-
   def init_sender(self, params: PyTree) -> SenderState:
     """Returns the state of stages 1 and 4."""
     state = _cast_residual(self.state_dtype, super().init_sender(params))
     has_dual = self.non_iid
-    if has_dual == 'auto' and not self.has_drift:
-      # The mean of linear steps is the dense step on any data.
+    if has_dual == 'auto' and not (self.period or self.mixes_models):
+      # On one model, the mean of linear steps is the dense step on any data.
       has_dual = not optimizer_traits.is_known_linear(self.optimizer)
     return dual.init_dual(params, state, self.recipe) if has_dual else state
 
@@ -199,7 +194,7 @@ class UpdatePipeline(sender.Sender):
         square = message[0]
         norm, new = shared_norm.estimate_norm(known, square, workers, recipe)
         norms = collectives.vary_like(new, norms)
-        traced.clip_by(norm, square)
+        traced.clip_by(jnp.where(recipe.shares_norm, norm, square**0.5), square)
     sharing = statistics.Sharing(
       recipe=recipe,
       moments=moments,
@@ -341,7 +336,6 @@ class UpdatePipeline(sender.Sender):
       axis_name=self.axis_name,
       traits=traits,
       step_size=self.dual_gain or self.recipe.dual_gain,
-      has_drift=self.has_drift,
       count=exchange_count(state),
       turns=gate.count_turns(self.period or 1, self.recipe),
       senders=senders,

@@ -372,7 +372,8 @@ def _with_slow_momentum(
   g = g.reshape(averages.slow.shape)
   slow = optax.tree.update_moment(g, averages.slow, recipe.slow_decay, 1)
   usual = optax.tree.update_moment(g, averages.usual, recipe.usual_decay, 1)
-  mixed = gradient + (slow - usual).reshape(gradient.shape)
+  # Muon normalizes any remainder, so an idle leaf would go on moving for three times as long.
+  mixed = gradient + jnp.any(g != 0) * (slow - usual).reshape(gradient.shape)
   return mixed.astype(gradient.dtype), SlowMomentumState(slow, usual)
 
 

@@ -4,6 +4,9 @@ The mean of the steps m_w / sqrt(v_w) is linear in the gradients only if all wor
 same v. Otherwise a worker that has not met a word has a tiny v for it, and pushes it down by full
 steps. The *margins* of v are its means along its two longest axes, or a vector itself. Each
 exchange averages the next part of all margins, and each worker fits its own v to the result.
+
+Two properties bound the harm of a fit. Entries that are small within their row and column stay so,
+whatever block they form. An outlier raises the rows or the columns that it touches, not both.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import collections
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
@@ -25,9 +28,7 @@ from jax_dsgd.transforms._methods.recipe import Recipe
 Shape = tuple[int, ...]
 Arrays = dict[int, jax.Array]  # by their place in the optimizer's state
 
-_LEAST_ROOT = (
-  1e-25  # Below any root of a float32, it gives zeros an even profile.
-)
+_LEAST_MARGIN = 1e-35  # It gives zeros an even profile.
 _slice = functools.partial(
   jax.lax.dynamic_slice_in_dim, allow_negative_indices=False
 )
@@ -58,9 +59,46 @@ def margins(
   for group in _alike(moments):
     stacked = jnp.stack([_margins(arrays[x.index], x.power) for x in group])
     parts.append((_units(group)[:, None] * stacked).ravel())
-  joined = jnp.concatenate(parts)
-  joined = jnp.pad(joined, (0, -joined.size % part))
-  return jax.lax.stop_gradient(joined.reshape(-1, part))
+  return jax.lax.stop_gradient(_in_parts(parts, part))
+
+
+def levels(moments: Sequence[SecondMoment], margins: jax.Array) -> jax.Array:
+  """Returns the squared mean root of each axis's margins, as [matrices, 2].
+
+  Of the two axes of a matrix, an outlier touches less of the one with the lower level.
+  """
+  found = [
+    jnp.stack([jnp.sqrt(x).mean(1) ** 2 for x in axes], 1)
+    for axes in _by_axis(moments, margins)
+    if len(axes) == 2
+  ]
+  return jnp.concatenate(found or [jnp.zeros((0, 2), jnp.float32)])
+
+
+def is_accepted(
+  moments: Sequence[SecondMoment],
+  margins: jax.Array,
+  mean_levels: jax.Array,
+  recipe: Recipe,
+) -> jax.Array:
+  """Whether this worker takes the mean of each of its margins.
+
+  While the workers' levels differ, the axis with the higher one waits for the other. The rows of a
+  sparse table wait until this worker has met them, since it knows nothing of their entries before.
+  """
+  ratios = mean_levels / levels(moments, margins)
+  differs = jnp.maximum(ratios, 1 / ratios) > recipe.margin_growth
+  waits = differs & (mean_levels > mean_levels[:, ::-1])
+  found = []
+  for axes in _by_axis(moments, margins):
+    accepts = [jnp.ones(x.shape, bool) for x in axes]
+    if len(axes) == 2:
+      own, waits = jnp.split(waits, [len(axes[0])])
+      for i, x in enumerate(axes):
+        is_met = jnp.mean(x == 0, 1) <= recipe.unmet_share
+        accepts[i] &= (is_met & ~own[:, i])[:, None]
+    found.append(jnp.hstack(accepts).ravel())
+  return _in_parts(found, margins.shape[1])
 
 
 def fit(
@@ -72,30 +110,31 @@ def fit(
 ) -> Arrays:
   """Returns the arrays in which the moments have the margins `targets` in place of `own`.
 
-      v <- factor v + rest profile
-      factor = min(target / own, growth);   rest = max(target - growth own, 0)
+      v <- min(factor v + rest profile, ratio v),   ratio = target / own
+      factor = min(ratio, growth);   rest = max(target - growth own, 0)
 
-  The rest stands for gradients that only other workers have met. This worker's own entries say
-  little about those, and may be 0, so the profile is the root of the other margin, over its mean.
+  The rest stands for gradients that only other workers have met. The profile is the other margin
+  over its mean, so the rest of a row goes to the columns that have met such gradients.
   """
-  growth = recipe.margin_growth
-  factors = jnp.minimum(_ratio(targets, own), growth)
-  rests = jnp.fmax(targets - growth * own, 0)
-  roots = jnp.where(targets < jnp.inf, jnp.sqrt(targets), 0) + _LEAST_ROOT
-  terms = shards.replicated(jnp.stack([factors, rests, roots]).reshape(3, -1))
+  ratios = targets / own
+  ratios = jnp.where((ratios >= 0) & (own < jnp.inf), ratios, 1)
+  rests = jnp.fmax(targets - recipe.margin_growth * own, 0)
+  sizes = jnp.where(targets < jnp.inf, targets, 0) + _LEAST_MARGIN
+  terms = shards.replicated(jnp.stack([ratios, rests, sizes]).reshape(3, -1))
 
-  arrays, groups = dict(arrays), _alike(moments)
+  arrays, groups, growth = dict(arrays), _alike(moments), recipe.margin_growth
   counts = [len(x) * _count(x[0].shape) for x in groups]
   for group, first in zip(groups, devices.starts_of(counts), strict=True):
     shape, units = group[0].shape, _units(group)
     stacked = _with_profiles(shape, terms, first, units)
     for x, row in zip(group, devices.starts_of([1] * len(group)), strict=True):
       own = _row(stacked, row)
-      arrays[x.index] = _fitted(arrays[x.index], own, x.power)
+      arrays[x.index] = _fitted(arrays[x.index], own, x.power, growth)
       if x.center is not None:
         # A centered moment must stay above the square of its center.
-        center = jnp.minimum(_by_entry(shape, own)[0], 1) * arrays[x.center]
-        arrays[x.center] = center.astype(arrays[x.center].dtype)
+        mean = arrays[x.center]
+        center = jnp.minimum(_factor(_split(shape, own[0]), growth), 1)
+        arrays[x.center] = (center * mean).astype(mean.dtype)
   return arrays
 
 
@@ -105,6 +144,22 @@ def _alike(moments: Sequence[SecondMoment]) -> list[list[SecondMoment]]:
   for x in moments:
     groups[x.shape].append(x)
   return list(groups.values())
+
+
+def _by_axis(
+  moments: Sequence[SecondMoment], margins: jax.Array
+) -> Iterator[list[jax.Array]]:
+  """Yields the margins of each group of moments, as one [moments, margins] per axis."""
+  rest = margins.ravel()
+  for group in _alike(moments):
+    sizes = list(map(math.prod, _margin_shapes(group[0].shape)))
+    own, rest = jnp.split(rest, [len(group) * sum(sizes)])
+    yield list(jax.lax.split(own.reshape(len(group), -1), sizes, 1))
+
+
+def _in_parts(vectors: list[jax.Array], part: int) -> jax.Array:
+  joined = jnp.concatenate(vectors)
+  return jnp.pad(joined, (0, -joined.size % part)).reshape(-1, part)
 
 
 def _units(group: list[SecondMoment]) -> jax.Array:
@@ -130,17 +185,17 @@ _unfused_means = devices.unfused(_means, static_argnums=1)
 def _with_profiles(
   shape: Shape, terms: jax.Array, first: Any, units: jax.Array
 ) -> jax.Array:
-  """Returns the factors, rests and profiles of equal moments, as [3, moments, margins]."""
+  """Returns the ratios, rests and profiles of equal moments, as [3, moments, margins]."""
   terms = _slice(terms, first, len(units) * _count(shape), axis=1)
-  factors, rests, roots = terms.reshape(3, len(units), -1)
+  ratios, rests, sizes = terms.reshape(3, len(units), -1)
 
-  def profiles(roots):
-    pairs = zip(_split(shape, roots), _axes(shape)[::-1], strict=True)
+  def profiles(sizes):
+    pairs = zip(_split(shape, sizes), _axes(shape)[::-1], strict=True)
     return jnp.hstack(
       [(x / x.mean(axes, keepdims=True)).ravel() for x, axes in pairs]
     )
 
-  parts = factors, rests / units[:, None], jax.vmap(profiles)(roots)
+  parts = ratios, rests / units[:, None], jax.vmap(profiles)(sizes)
   return shards.replicated(jnp.stack(parts))
 
 
@@ -157,27 +212,30 @@ def _split(shape: Shape, joined: jax.Array) -> list[jax.Array]:
   return list(map(jnp.reshape, parts, shapes))
 
 
-def _by_entry(shape: Shape, terms: jax.Array) -> tuple[jax.Array, jax.Array]:
-  """Returns each entry's factor and rest. An excess of both its row and its column counts once."""
-  factors, rests, profiles = (_split(shape, x) for x in terms)
+def _factor(ratios: list[jax.Array], growth: float) -> jax.Array:
+  """Returns each entry's factor. An excess of both its row and its column counts once."""
+  factors = [jnp.minimum(x, growth) for x in ratios]
   if len(factors) == 1:
-    return factors[0], rests[0]
+    return factors[0]
   bounds = jnp.minimum(*factors), jnp.maximum(*factors)
-  rest = jnp.maximum(rests[0] * profiles[1], rests[1] * profiles[0])
-  return jnp.clip(factors[0] * factors[1], *bounds), rest
+  return jnp.clip(factors[0] * factors[1], *bounds)
 
 
-@functools.partial(jax.jit, static_argnums=2)
-def _fitted(v: jax.Array, terms: jax.Array, power: int) -> jax.Array:
+@functools.partial(jax.jit, static_argnums=(2, 3))
+def _fitted(
+  v: jax.Array, terms: jax.Array, power: int, growth: float
+) -> jax.Array:
   """Returns the new moment in one call. A site would compute its parts early, and store them."""
-  factor, rest = _by_entry(v.shape, terms)
-  squares = factor * v.astype(jnp.float32) ** power + rest
+  ratios, rests, profiles = (_split(v.shape, x) for x in terms)
+  factor, rest = _factor(ratios, growth), rests[0]
+  squares = v.astype(jnp.float32) ** power
+  if len(ratios) == 2:
+    rest = jnp.maximum(rests[0] * profiles[1], rests[1] * profiles[0])
+    # In a row of zeros this bound is NaN, which `fmin` ignores.
+    most = (jnp.maximum(*ratios) - factor) * jax.lax.stop_gradient(squares)
+    rest = jnp.fmin(rest, most)
+  squares = factor * squares + rest
   return (squares if power == 1 else jnp.sqrt(squares)).astype(v.dtype)
-
-
-def _ratio(x: jax.Array, y: Any) -> jax.Array:
-  """Returns x / y, or 1 where y is 0 or not finite."""
-  return jnp.where((y > 0) & (y < jnp.inf), x / y, 1)
 
 
 def _axes(shape: Shape) -> list[tuple[int, ...]]:

@@ -69,7 +69,9 @@ class Sharing:
     """Returns what rides on an exchange."""
     vectors = [] if self.norm_message is None else [self.norm_message]
     if self.moments:
-      vectors.append(margins[count % len(margins)] / self._unit(margins))
+      levels = shared_moments.levels(self.moments, margins)
+      own = margins[count % len(margins)], levels
+      vectors += [x / self._unit(margins) for x in own]
     return vectors
 
   def averages(
@@ -78,10 +80,13 @@ class Sharing:
     """Returns what an exchange has found out, given the means of its `vectors`."""
     margins, _, norms = after = before
     if self.moments:
+      part, levels = (self._unit(margins) * x for x in means[-2:])
       is_turn = jnp.arange(len(margins))[:, None] == count % len(margins)
-      targets = jnp.where(
-        is_turn, self._unit(margins) * means[-1][None], margins
+      is_turn &= shared_moments.is_accepted(
+        self.moments, margins, levels, self.recipe
       )
+      is_turn &= self.recipe.shares_moments
+      targets = jnp.where(is_turn, part[None], margins)
       after = after._replace(targets=targets)
     if self.norm_message is not None:
       counts = self.senders, self.workers, self.period
