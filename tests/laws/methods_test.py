@@ -194,9 +194,17 @@ def test_an_entry_that_few_workers_train_moves(name, count):
   """At least half as far as the plain mean of the workers' own steps would."""
   moved = embeddings(name, count)['undecayed'].mean((0, 2)) - 1
   whole = 0.75 * RATE * STEPS
-  # The dual variable makes all workers agree on such a row, which still takes the gain of 2.4.
+  # Such a row has no noise, but takes the gain of 2.4 that the other rows need.
   for k, workers in enumerate(TRAINERS):
-    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2.4 * whole
+    assert 0.5 * whole * len(workers) / count < moved[4 * k + 1] < 2.2 * whole
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['compression', 'error_feedback'])
+def test_only_the_gain_moves_a_row_further_than_dense_training(name):
+  tx = METHODS[name](adamw(SCHEDULE), gain=1)
+  params, _ = trained(tx, sparse_gradient, EMBEDDINGS, 8, STEPS)
+  assert params['undecayed'][0, 1::4].max() - 1 < 0.75 * RATE * STEPS
 
 
 @pytest.mark.slow

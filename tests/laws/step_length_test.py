@@ -87,7 +87,14 @@ def test_each_leaf_moves_as_far_as_in_dense_training(name, optimizer, workers):
     assert 0.55 < shares(moved, {'table': dense.pop('table')})['table'] < 0.75
   if (name, optimizer, workers) == ('local_steps', 'lion', 32):
     # The manual names this limit too. A mean of many signs is 2 / pi of what the gain assumes.
-    assert all(0.64 < x < 1.3 for x in shares(moved, dense).values())
+    found = shares(moved, dense)
+    assert 0.64 < found['kernel'] < 1 and 0.64 < found['bias'] < 1
+    # A table loses less in any mean of Lion's steps, also in one without a method.
+    plain = optax.chain(OPTIMIZERS['lion'], dsgd.transforms.mean_over(AXIS))
+    lost = shares(run(plain, workers, examples())[0], dense)
+    assert found['table'] / found['kernel'] == pytest.approx(
+      lost['table'] / lost['kernel'], rel=0.1
+    )
     return
   assert_as_far(moved, dense)
 
