@@ -23,6 +23,7 @@ from experiments.on_gpu import quality, speed, works
 from experiments.programs import AXIS, Run
 from experiments.records import Record
 from experiments.workloads import (
+  ablations,
   board,
   calibration,
   compositions,
@@ -217,6 +218,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   **{k: functools.partial(_workloads, x) for k, x in board.TRACKS.items()},
   board.AS_GIVEN.tails: _tails,
   lengths.NAME: _lengths,
+  ablations.NAME: _by_row(ablations.program),
   margins.NAME: _by_row(margins.program),
   calibration.NAME: _by_row(calibration.program),
   compositions.NAME: _by_row(compositions.program, is_run=bool),

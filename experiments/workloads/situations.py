@@ -163,7 +163,11 @@ def draw(seed: int) -> tuple[str, Situation]:
 
 
 def train(
-  method: training.Method, name: str, situation: Situation, steps: int = STEPS
+  method: training.Method,
+  name: str,
+  situation: Situation,
+  steps: int = STEPS,
+  constants: training.Constants | None = None,
 ) -> Outcome:
   """Runs a method in a situation. A shorter run has the same troubles at the same times."""
   rng = np.random.default_rng([situation.seed, 1])
@@ -187,6 +191,7 @@ def train(
     'scales': scales,
     'is_idle': {k: k == situation.idle for k in start},
     'rate': situation.rate,
+    'constants': constants,
   }
   batches = words, features, labels, spikes
   halfway, end = jax.device_get(
@@ -199,10 +204,13 @@ def train(
 
 
 def faults(
-  method: training.Method, name: str, situation: Situation
+  method: training.Method,
+  name: str,
+  situation: Situation,
+  constants: training.Constants | None = None,
 ) -> list[str]:
   """Returns one line for each way in which a method falls short of dense training."""
-  own = train(method, name, situation)
+  own = train(method, name, situation, constants=constants)
   dense, shorter = _dense(name, situation)
   found = []
   if not own.loss <= _SLACK * max(dense.loss, shorter.loss):
@@ -304,7 +312,8 @@ def _program(method: training.Method, name: str) -> Callable[..., Any]:
     optimizer = setup.optimizer(
       lambda step: peak * suite.trapezoid((step + 0.5) / steps)
     )
-    tx = method(optimizer, axis_name=_AXIS)
+    varied = training.with_constants(method, troubles['constants'])
+    tx = varied(optimizer, axis_name=_AXIS)
 
     def loss(params, words, features, labels):
       logits = _logits(params, words, features)

@@ -14,9 +14,11 @@ import jax_dsgd as dsgd
 from experiments import programs
 from experiments.workloads.suite import Workload
 from experiments.workloads.tasks import Task
+from jax_dsgd.transforms._methods import recipe
 
 # `(optimizer, *, axis_name) -> transform`
 Method = Callable[..., optax.GradientTransformation]
+Constants = dict[str, Any]  # fields of the methods' `Recipe`
 _AXIS = 'workers'
 
 
@@ -36,8 +38,31 @@ def dense(
   return optax.chain(dsgd.transforms.mean_over(axis_name), optimizer)
 
 
+class _TracedRecipe(recipe.Recipe):
+  """A recipe with traced constants, which a cache can only tell from others by its identity."""
+
+  __eq__, __hash__ = object.__eq__, object.__hash__
+
+
+def with_constants(method: Method, constants: Constants) -> Method:
+  """Returns a method with other constants. Traced ones let ablations share one compilation."""
+
+  def build(*args, **options):
+    token = recipe.current.set(_TracedRecipe(**constants))
+    try:
+      return method(*args, **options)
+    finally:
+      recipe.current.reset(token)
+
+  return build if constants else method
+
+
 def _transform(
-  workload: Workload, method: Method, learning_rate: Any, steps: Any
+  workload: Workload,
+  method: Method,
+  learning_rate: Any,
+  steps: Any,
+  constants: Constants | None = None,
 ) -> optax.GradientTransformation:
   def schedule(step):
     return learning_rate * workload.shape((step + 0.5) / steps)
@@ -45,12 +70,17 @@ def _transform(
   optimizer = workload.optimizer(schedule)
   if method is dsgd.sign_momentum and not workload.has_momentum:
     optimizer = optax.chain(optimizer, optax.ema(0.9))
-  return method(optimizer, axis_name=_AXIS)
+  return with_constants(method, constants or {})(optimizer, axis_name=_AXIS)
 
 
-def program(workload: Workload, method: Method, workers: int = 8) -> str:
+def program(
+  workload: Workload,
+  method: Method,
+  workers: int = 8,
+  constants: Constants | None = None,
+) -> str:
   """Returns the hash of a method around a workload's optimizer and schedule."""
-  tx = _transform(workload, method, workload.start, workload.steps)
+  tx = _transform(workload, method, workload.start, workload.steps, constants)
   return programs.of_steps(tx, workers)
 
 
@@ -76,8 +106,8 @@ def loop(
     return starts + jax.random.randint(key, [workload.batch_size], 0, part)
 
   @jax.jit
-  def run(learning_rate, steps, seed, train, test):
-    tx = _transform(workload, method, learning_rate, steps)
+  def run(learning_rate, steps, seed, train, test, constants=None):
+    tx = _transform(workload, method, learning_rate, steps, constants)
     model_key, batch_key = jax.random.split(jax.random.key(seed))
 
     @workers.spmd
@@ -119,12 +149,13 @@ def trainer(
   method: Method,
   workers: int = 8,
 ) -> Callable[..., Result]:
-  """Returns `run(learning_rate, steps, seed)`. All runs share one compiled program."""
+  """Returns `run(learning_rate, steps, seed, constants)`. All runs share one compiled program."""
   emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
   compiled = loop(workload, task, method, emulated)
   examples = jax.device_put((task.train, task.test))
 
-  def run(learning_rate, steps, seed):
-    return result_of(compiled(float(learning_rate), steps, seed, *examples))
+  def run(learning_rate, steps, seed, constants=None):
+    rate = float(learning_rate)
+    return result_of(compiled(rate, steps, seed, *examples, constants))
 
   return run

@@ -10,7 +10,7 @@ from experiments.workloads.situations import Situation
 # How many of the first hundred situations each method may fail. Lower a bound once you can.
 MOST_FAILED = {
   'quantized_all_reduce': 0,
-  'error_feedback': 3,
+  'error_feedback': 0,
   'local_steps': 5,
   'compression': 4,
   'gossip': 10,
