@@ -194,41 +194,50 @@ def with_signs(optimizer):
 
 
 WITH_DUALS = {**NON_IID, 'correct_bias': with_signs}
+RESTING = {
+  'adamw': optax.adamw(0.01, weight_decay=0),
+  'short memory': optax.adam(0.01, b2=0.95),
+  'lion': optax.lion(0.01, weight_decay=0),
+  'muon': optax.contrib.muon(0.02),
+}
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize('name', WITH_DUALS)
-@pytest.mark.parametrize('b2', [0.999, 0.95])
-def test_entries_without_a_gradient_come_to_rest(name, b2):
-  is_used = (np.arange(32) % 2 == 0)[:, None]
+@pytest.mark.parametrize('optimizer', RESTING)
+def test_entries_without_a_gradient_come_to_rest(name, optimizer):
+  is_used = (np.arange(16) % 4 > 0)[:, None]
 
   def gradient(params, worker, step):
     grads = jax.tree.map(lambda x: skewed(x, worker, step), params)
     return {
       'idle': (step < 800) * grads['idle'],
+      'fading': jnp.where(step < 800, 1, 1e-6) * grads['fading'],
       'half idle': ((step < 800) | is_used) * grads['half idle'],
-      'half unused': is_used * grads['half unused'],
+      'partly unused': is_used * grads['partly unused'],
     }
 
-  tx = WITH_DUALS[name](optax.adam(0.01, b2=b2))
-  start = dict.fromkeys(
-    ['idle', 'half idle', 'half unused'], jnp.zeros((32, 16))
-  )
+  tx = WITH_DUALS[name](RESTING[optimizer])
+  keys = 'idle', 'fading', 'half idle', 'partly unused'
+  start = dict.fromkeys(keys, jnp.zeros((16, 32)))
   train = trainer(tx, gradient, runtime.emulate(4))
-  rows, models = rows_of((start, tx.init(start)), 4), []
-  for first in range(0, 2400, 800):
-    rows = train(rows, first, first + 800)
-    models.append(jax.tree.map(lambda x: x.mean(0)[1::2], rows[0]))
-
-  def steps(leaf, since):
-    return float(np.std(models[-1][leaf] - since[leaf]) / 0.01)
-
+  middle = train(rows_of((start, tx.init(start)), 4), 0, 800)
+  end = train(middle, 800, 1600)
+  moved = {'partly unused': end[0]['partly unused']}
+  # In dense training too, Lion and Muon go on moving as long as their momentum is not 0.
+  if optimizer in ('adamw', 'short memory'):
+    moved['idle'] = end[0]['idle'] - middle[0]['idle']
+    # The idle rows of an active leaf rest once their dual variable has run down.
+    moved['half idle'] = (
+      train(end, 1600, 2400)[0]['half idle'] - end[0]['half idle']
+    )
+  if optimizer == 'adamw':
+    moved['fading'] = end[0]['fading'] - middle[0]['fading']
   found = {
-    'idle': steps('idle', models[0]),
-    'half idle': steps('half idle', models[1]),
-    'half unused': steps('half unused', dict.fromkeys(start, 0)),
+    k: float(np.mean(x.mean(0)[::4] ** 2) ** 0.5 / 0.01)
+    for k, x in moved.items()
   }
-  assert max(found.values()) < 10, found  # Full steps would be 800 or more.
+  assert max(found.values()) < 16, found  # That is two rounds, of 800 steps.
 
 
 @pytest.mark.sampled
@@ -244,6 +253,23 @@ def test_at_a_constant_rate_no_bias_remains(name):
   tx = WITH_DUALS[name](optax.adam(0.003))
   params, _ = trained(tx, gradient, jnp.zeros((16, 8)), 4, 6000)
   assert np.mean((params.mean(0) - 1) ** 2) ** 0.5 < 0.08
+
+
+@corrected
+@pytest.mark.sampled
+def test_a_row_that_one_worker_trains_reaches_its_minimum_under_lion(name):
+  """The other workers must follow it, or its dual variable would hold the row back."""
+
+  def gradient(params, worker, step):
+    return (jnp.arange(16) % 4 == worker)[:, None] * (
+      noisy(params, worker, step) - 2
+    )
+
+  tx = METHODS[name](optax.lion(0.003, weight_decay=0))
+  train, start = trainer(tx, gradient, runtime.emulate(4)), jnp.zeros((16, 32))
+  early = train(rows_of((start, tx.init(start)), 4), 0, 1200)
+  assert early[0].mean() > 1.1  # If nobody follows, the row is at 0.67.
+  assert train(early, 1200, 9600)[0].mean() == pytest.approx(3, abs=0.1)
 
 
 @pytest.mark.slow

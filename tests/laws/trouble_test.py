@@ -11,9 +11,9 @@ from experiments.workloads.situations import Situation
 MOST_FAILED = {
   'quantized_all_reduce': 0,
   'error_feedback': 0,
-  'local_steps': 5,
-  'compression': 4,
-  'gossip': 10,
+  'local_steps': 1,
+  'compression': 2,
+  'gossip': 0,
 }
 
 

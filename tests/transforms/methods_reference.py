@@ -699,7 +699,8 @@ class LocalSteps(ErrorFeedback):
       return
 
     # p = mean_w C(x - y_w);   m <- b m + p;   x <- x - r (p + b m)
-    if is_muon:
+    dual = self.duals.get('kernel')
+    if is_muon and not (dual and dual.terms[0, 1] > 2**-10):
       self.e = self.e | {'kernel': 0.7 * self.e['kernel']}
     moved = each(np.subtract, self.x, self.anchor)
     if has_gain:

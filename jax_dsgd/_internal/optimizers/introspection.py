@@ -365,6 +365,16 @@ class TracedOptimizer:
     kinds = {_traits_from_fact(x, False).decay for x in found}
     return kinds <= {'none', 'decoupled'}
 
+  def momenta(self, state: Any = None) -> PyTree:
+    """Returns each leaf's momentum, in the traced state or in another; None without one."""
+    like, found = self._gradients.flatten_up_to(self.gradients()), {}
+    stored = _numeric_leaves(self._state if state is None else state)
+    for x, fact in zip(jax.tree.leaves(stored), self._new_state, strict=False):
+      leaf = fact.leaves.bit_length() - 1
+      if _is_momentum(fact) and jnp.shape(x) == like[leaf].shape:
+        found.setdefault(leaf, x)
+    return self._gradients.unflatten(map(found.get, range(len(like))))
+
   def divide_gradients(self, units: PyTree, with_momenta: jax.Array) -> None:
     """Divides each gradient whose unit is not None, and its momenta too if `with_momenta` holds.
 
@@ -379,8 +389,7 @@ class TracedOptimizer:
     # The state comes last among the arguments.
     for i, fact in enumerate(self._new_state, -len(self._new_state)):
       unit = by_leaf.get(fact.leaves.bit_length() - 1)
-      is_momentum = fact.terms & facts.GRADIENT and (fact.degree or 0) <= 1
-      if is_momentum and unit is not None:
+      if _is_momentum(fact) and unit is not None:
         divisors[i] = jnp.where(with_momenta, unit, 1)
     self._divide(divisors)
 
@@ -577,6 +586,10 @@ def _traits_from_fact(fact: Fact, is_muon: bool) -> LeafTraits:
     is_divided=division == facts.DIVIDED,
     is_limited=bool(fact.sources & facts.SIZE_TEST),
   )
+
+
+def _is_momentum(fact: Fact) -> bool:
+  return bool(fact.terms & facts.GRADIENT and (fact.degree or 0) <= 1)
 
 
 def _fact_in_next_step(fact: Fact, field: str) -> Fact:

@@ -16,7 +16,10 @@ from jax_dsgd import collectives, ledger, memories
 from jax_dsgd import exchange as exchange_lib
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
+from jax_dsgd._internal.optimizers.introspection import (
+  LeafTraits,
+  TracedOptimizer,
+)
 from jax_dsgd.transforms._base.arguments import require_params, with_extra_args
 from jax_dsgd.transforms._base.control import control_field
 
@@ -62,8 +65,8 @@ def correct_bias(
   back, e_w, enters h_w only once it is sent, so the sum of all h_w stays 0. Until then it
   corrects the gradient directly, since with that delay h_w would oscillate.
 
-  An entry that Adam divides by a tiny number gets only a part of h_w, so unused entries come
-  to rest. The dual variable of a leaf without gradients is cleared.
+  An entry that no worker trains comes to rest, since the optimizer gets little or none of its h_w.
+  The dual variable of a leaf whose gradients have vanished is cleared.
 
   Args:
     method: builds the transform around an exchange, which it must give the optimizer's steps.
@@ -119,18 +122,30 @@ def correct_bias(
     held_back = _held_back(own, params, is_gossip)
     is_copy = is_invalid(own, axis_name)
 
-    def correct(g, h, e, rate, divisor):
+    def correct(leaf, g, h, e, rate, *stored):
       h = jnp.where(is_copy, 0, h)
       square = _finite_square(g + h)
       h += anticipate * rate * e
-      new = corrected(g, h, divisor, jnp.sqrt(square), True)
+      new = corrected(leaf, g, h, *stored, jnp.sqrt(square), True)
       return new, jnp.stack([square, _finite_square(g), _finite_square(e)])
 
-    trees = grads, own.dual, held_back, _by_leaf(own.scales, grads)
-    found = jax.tree.map(correct, *trees, traced.entry_divisors())
+    trees = (
+      traced.traits,
+      grads,
+      own.dual,
+      held_back,
+      _by_leaf(own.scales, grads),
+    )
+    found = jax.tree.map(
+      correct, *trees, traced.entry_divisors(), traced.momenta()
+    )
     grads, squares = jax.tree.transpose(jax.tree.structure(grads), None, found)
 
     def send(steps, state, params=None, **extra):
+      scales = ~is_copy * state.scales / gain
+      steps = followed(
+        traced.traits, steps, traced.momenta(), state.dual, scales
+      )
       result, new = exchange.update(steps, state.exchange, params, **extra)
       own, mean = (leaves.communicated(x, params) for x in (steps, result))
       state = _ascend(state, own, mean, new, squares, gain, axis_name)
@@ -164,15 +179,57 @@ def init(params: PyTree, exchange_state: Any) -> BiasState:
 
 
 def corrected(
-  g: jax.Array, h: jax.Array, divisor: Any, norm: jax.Array, is_noisy: bool
+  leaf: LeafTraits,
+  g: jax.Array,
+  h: jax.Array,
+  divisor: Any,
+  momentum: Any,
+  norm: jax.Array,
+  is_noisy: bool,
 ) -> jax.Array:
-  """Returns g + h. An entry without a gradient gets less of h, whose noise it would normalize."""
+  """Returns g + h. An entry with a tiny gradient gets less of h, whose noise it would normalize."""
+  if _is_sign_like(leaf):
+    h = jnp.where(_is_unmet(g, momentum), 0, h)  # See `followed`.
   if divisor is not None:
     least = _LEAST_DIVISOR * norm / max(g.size, 1) ** 0.5
     share = jnp.fmin(divisor / least, 1) * (least > 0)
     # Strong noise would sustain the divisor, unless h shrinks faster than the divisor does.
     h *= jax.lax.stop_gradient(share**2 if is_noisy else share)
   return (g + h).astype(g.dtype)
+
+
+def followed(
+  traits: PyTree,
+  steps: PyTree,
+  momenta: PyTree,
+  dual: PyTree,
+  scales: jax.Array,
+) -> PyTree:
+  """Gives the step -h / s to each entry that a sign-like optimizer has never met, and so got no h.
+
+  This worker thus follows those that train the entry. If none does, the terms cancel in the mean.
+  """
+
+  def follow(leaf, u, momentum, h, s):
+    if not _is_sign_like(leaf):
+      return u
+    linear = (-h / jnp.where(s > 0, s, jnp.inf)).astype(u.dtype)
+    return jnp.where(_is_unmet(u, momentum) & (s > 0), linear, u)
+
+  own = leaves.pruned(steps, traits)
+  found = jax.tree.map(
+    follow, traits, own, momenta, dual, _by_leaf(scales, dual)
+  )
+  return leaves.merge(found, steps)
+
+
+def _is_unmet(x: jax.Array, momentum: Any) -> jax.Array:
+  return (x == 0) & (momentum is None or momentum == 0)
+
+
+def _is_sign_like(leaf: LeafTraits) -> bool:
+  """Whether steps are normalized without a second moment, as those of Lion and Muon are."""
+  return bool(leaf.is_normalized and not (leaf.is_divided or leaf.is_frozen))
 
 
 def new_scales(

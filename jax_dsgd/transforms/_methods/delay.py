@@ -121,6 +121,7 @@ def one_step_late(
       shared,
       is_delayed=True,
     )
+    steps = method.follow_dual(steps, traced, step.state, exchange)
     own_steps = jax.tree.map(
       lambda x, u, gained: u if x.is_any_muon else gained,
       traits,

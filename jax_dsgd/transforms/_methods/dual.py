@@ -23,9 +23,12 @@ from jax_dsgd._internal import leaves, shards, sketches, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._gradients import bias
-from jax_dsgd.transforms._methods import gate, step_gain
+from jax_dsgd.transforms._methods import gate
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
+
+# Behind a closed gate, this hold tells a kept h from one that is to be cleared.
+_LEAST_HOLD = 2**-10
 
 
 class ControlState(NamedTuple):
@@ -102,23 +105,26 @@ def correct(
   """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
   control, is_ignored = state.control, bias.is_invalid(state, axis_name)
 
-  def corrected(leaf, row, g, h, divisor, e):
+  def corrected(leaf, row, g, h, e, *stored):
     if leaf.is_frozen or not g.size:
       return g, jnp.zeros(recipe.gate_sums + 1, 'f4')
     rate, norm, start = row
     h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
-    new = bias.corrected(g, h, divisor, norm, has_noisy_residual)
+    new = bias.corrected(leaf, g, h, *stored, norm, has_noisy_residual)
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
-    # Nothing would protect the unused rows of a table from signs, so its gate stays closed.
-    if leaf.is_normalized and not (leaf.is_divided or leaf.is_matrix):
-      sums = jnp.where(step_gain.is_table(g, recipe), 0, sums)
     return new, jnp.append(sums, leaves.squared_norm(g))
 
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
   starts = jnp.asarray(_is_trained(traced.traits).cumsum(), jnp.uint32)
   if residual is None:
     residual = jax.tree.map(lambda _: None, state.dual)
-  trees = traced.gradients(), state.dual, traced.entry_divisors(), residual
+  trees = (
+    traced.gradients(),
+    state.dual,
+    residual,
+    traced.entry_divisors(),
+    traced.momenta(),
+  )
   rows = _terms(state).rates, control.gradient_norms, starts
   grads, sums = stacks.map_alike(corrected, traced.traits, *trees, rows=rows)
   traced.replace_gradients(grads)
@@ -133,6 +139,18 @@ def correct(
     result_squares=jnp.fmin(squares, jnp.finfo('f4').max),
   )
   return state._replace(control=_stored(control, state.control))
+
+
+def is_open(state: DualState) -> jax.Array:
+  """Whether the workers have agreed that the gate of each leaf is open."""
+  return _terms(state).holds > _LEAST_HOLD
+
+
+def agreed_scales(state: DualState, axis_name: str) -> jax.Array:
+  """Returns the c s of each leaf on which the workers have agreed; 0 behind a closed gate."""
+  terms = _terms(state)
+  is_used = is_open(state) & ~bias.is_invalid(state, axis_name)
+  return terms.rates / jnp.where(is_used, terms.holds - _LEAST_HOLD, jnp.inf)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -186,7 +204,7 @@ class Ascent:
     is_kept &= ~bias.is_idle(control.dual_squares, control.result_squares)
     own = _Terms(
       rates=is_kept * openings * scales,
-      holds=jnp.where(is_kept, jnp.maximum(openings, 2**-10), 0),
+      holds=jnp.where(is_kept, jnp.maximum(openings, _LEAST_HOLD), 0),
       gradient_norm=jnp.fmin(jnp.linalg.norm(control.gradient_norms), most),
       restarts=jnp.float32(bias.is_invalid(state, self.axis_name)),
     )

@@ -53,6 +53,7 @@ from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
 from jax_dsgd.transforms._methods import (
+  dual,
   optimizer_traits,
   round_gain,
   shared_norm,
@@ -152,6 +153,7 @@ def in_rounds(
         method, measured, traced, step, updates, params, gain
       )
     steps = step_gain.scale_steps(step.steps, traits, gain)
+    steps = method.follow_dual(steps, traced, step.state, exchange, outer_gain)
     steps = add_decay(steps, step.decay)
     shorter = jax.tree.map(
       lambda u, a: (u / a).astype(u.dtype),
@@ -386,8 +388,9 @@ def _decay_residual(
 ) -> SenderState:
   """Multiplies the residual by 0.7 in Muon's matrices, and in normalized leaves that stood still.
 
-  Other leaves keep their residual, since it holds the steps of rare entries. At a learning rate
-  of 0, however, plain signs would go on sending it for hundreds of rounds.
+  Other leaves keep their residual, since it holds the steps of rare entries. So does a matrix whose
+  dual variable is in use, since its terms must cancel over the workers. At a learning rate of 0,
+  however, plain signs would go on sending a residual for hundreds of rounds.
   """
   has_state = any(x.is_muon for x in jax.tree.leaves(traits))
 
@@ -395,16 +398,18 @@ def _decay_residual(
   def moves(leaf, _, step):
     return jnp.any(step != 0), None
 
-  def fade(leaf, has_moved, residual):
-    if is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
-      return recipe.residual_decay * residual
+  def fade(leaf, has_moved, is_open, residual):
     if leaf.is_linear:
       return residual
-    faded = recipe.residual_decay * residual
-    return jnp.where(has_moved, residual, faded)
+    if is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
+      has_moved &= is_open
+    return jnp.where(has_moved, residual, recipe.residual_decay * residual)
 
   moved, _ = stacks.map_alike(moves, traits, leaves.pruned(delta, traits))
-  return map_residual(fade, traits, state, moved)
+  gates = jax.tree.map(lambda _: False, traits)
+  if isinstance(state, dual.DualState):
+    gates = jax.tree.structure(traits).unflatten(dual.is_open(state))
+  return map_residual(fade, traits, state, moved, gates)
 
 
 def _adopt_external_changes(
