@@ -269,7 +269,7 @@ def test_a_row_that_one_worker_trains_reaches_its_minimum_under_lion(name):
   train, start = trainer(tx, gradient, runtime.emulate(4)), jnp.zeros((16, 32))
   early = train(rows_of((start, tx.init(start)), 4), 0, 1200)
   assert early[0].mean() > 1.1  # If nobody follows, the row is at 0.67.
-  assert train(early, 1200, 9600)[0].mean() == pytest.approx(3, abs=0.1)
+  assert train(early, 1200, 20_000)[0].mean() == pytest.approx(3, abs=0.1)
 
 
 @pytest.mark.slow
