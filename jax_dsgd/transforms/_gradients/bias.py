@@ -189,7 +189,8 @@ def corrected(
 ) -> jax.Array:
   """Returns g + h. An entry with a tiny gradient gets less of h, whose noise it would normalize."""
   if _is_sign_like(leaf):
-    h = jnp.where(_is_unmet(g, momentum), 0, h)  # See `followed`.
+    is_unmet = (g == 0) & (momentum is None or momentum == 0)
+    h = jnp.where(is_unmet, 0, h)  # See `followed`.
   if divisor is not None:
     least = _LEAST_DIVISOR * norm / max(g.size, 1) ** 0.5
     share = jnp.fmin(divisor / least, 1) * (least > 0)
@@ -205,7 +206,7 @@ def followed(
   dual: PyTree,
   scales: jax.Array,
 ) -> PyTree:
-  """Gives the step -h / s to each entry that a sign-like optimizer has never met, and so got no h.
+  """Adds -h / s to the step of each entry that a sign-like optimizer has never met, and so got no h.
 
   This worker thus follows those that train the entry. If none does, the terms cancel in the mean.
   """
@@ -214,17 +215,14 @@ def followed(
     if not _is_sign_like(leaf):
       return u
     linear = (-h / jnp.where(s > 0, s, jnp.inf)).astype(u.dtype)
-    return jnp.where(_is_unmet(u, momentum) & (s > 0), linear, u)
+    is_unmet = (u if momentum is None else momentum) == 0
+    return jnp.where(is_unmet & (s > 0), u + linear, u)
 
   own = leaves.pruned(steps, traits)
   found = jax.tree.map(
     follow, traits, own, momenta, dual, _by_leaf(scales, dual)
   )
   return leaves.merge(found, steps)
-
-
-def _is_unmet(x: jax.Array, momentum: Any) -> jax.Array:
-  return (x == 0) & (momentum is None or momentum == 0)
 
 
 def _is_sign_like(leaf: LeafTraits) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import collections
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -67,12 +67,7 @@ def levels(moments: Sequence[SecondMoment], margins: jax.Array) -> jax.Array:
 
   Of the two axes of a matrix, an outlier touches less of the one with the lower level.
   """
-  found = [
-    jnp.stack([jnp.sqrt(x).mean(1) ** 2 for x in axes], 1)
-    for axes in _by_axis(moments, margins)
-    if len(axes) == 2
-  ]
-  return jnp.concatenate(found or [jnp.zeros((0, 2), jnp.float32)])
+  return _by_axis(moments, margins)[..., 0] ** 2
 
 
 def is_accepted(
@@ -89,15 +84,15 @@ def is_accepted(
   ratios = mean_levels / levels(moments, margins)
   differs = jnp.maximum(ratios, 1 / ratios) > recipe.margin_growth
   waits = differs & (mean_levels > mean_levels[:, ::-1])
+  waits |= _by_axis(moments, margins)[..., 1] > recipe.unmet_share
   found = []
-  for axes in _by_axis(moments, margins):
-    accepts = [jnp.ones(x.shape, bool) for x in axes]
-    if len(axes) == 2:
-      own, waits = jnp.split(waits, [len(axes[0])])
-      for i, x in enumerate(axes):
-        is_met = jnp.mean(x == 0, 1) <= recipe.unmet_share
-        accepts[i] &= (is_met & ~own[:, i])[:, None]
-    found.append(jnp.hstack(accepts).ravel())
+  for group in _alike(moments):
+    sizes = _margin_sizes(group[0].shape)
+    own = np.zeros((len(group), 1), bool)
+    if len(sizes) == 2:
+      own, waits = jnp.split(waits, [len(group)])
+    is_first = jnp.arange(sum(sizes))[None] < sizes[0]
+    found.append(~jnp.where(is_first, own[:, :1], own[:, -1:]).ravel())
   return _in_parts(found, margins.shape[1])
 
 
@@ -146,15 +141,17 @@ def _alike(moments: Sequence[SecondMoment]) -> list[list[SecondMoment]]:
   return list(groups.values())
 
 
-def _by_axis(
-  moments: Sequence[SecondMoment], margins: jax.Array
-) -> Iterator[list[jax.Array]]:
-  """Yields the margins of each group of moments, as one [moments, margins] per axis."""
-  rest = margins.ravel()
+def _by_axis(moments: Sequence[SecondMoment], margins: jax.Array) -> jax.Array:
+  """Returns the margins' mean root and share of zeros, as [matrices, axes, 2]."""
+  rest = jnp.stack([jnp.sqrt(margins), margins == 0]).reshape(2, -1)
+  found = [jnp.zeros((2, 0, 2), jnp.float32)]
   for group in _alike(moments):
-    sizes = list(map(math.prod, _margin_shapes(group[0].shape)))
-    own, rest = jnp.split(rest, [len(group) * sum(sizes)])
-    yield list(jax.lax.split(own.reshape(len(group), -1), sizes, 1))
+    sizes = _margin_sizes(group[0].shape)
+    own, rest = jnp.split(rest, [len(group) * sum(sizes)], 1)
+    if len(sizes) == 2:
+      axes = jax.lax.split(own.reshape(2, len(group), -1), sizes, 2)
+      found.append(jnp.stack([x.mean(2) for x in axes], 2))
+  return jnp.concatenate(found, 1).transpose(1, 2, 0)
 
 
 def _in_parts(vectors: list[jax.Array], part: int) -> jax.Array:
@@ -207,9 +204,8 @@ def _row(stacked: jax.Array, index: Any) -> jax.Array:
 
 def _split(shape: Shape, joined: jax.Array) -> list[jax.Array]:
   """Cuts a vector into the margins of a moment."""
-  shapes = _margin_shapes(shape)
-  parts = jax.lax.split(joined, list(map(math.prod, shapes)))
-  return list(map(jnp.reshape, parts, shapes))
+  parts = jax.lax.split(joined, _margin_sizes(shape))
+  return list(map(jnp.reshape, parts, _margin_shapes(shape)))
 
 
 def _factor(ratios: list[jax.Array], growth: float) -> jax.Array:
@@ -252,5 +248,9 @@ def _margin_shapes(shape: Shape) -> list[Shape]:
   ]
 
 
+def _margin_sizes(shape: Shape) -> list[int]:
+  return list(map(math.prod, _margin_shapes(shape)))
+
+
 def _count(shape: Shape) -> int:
-  return sum(map(math.prod, _margin_shapes(shape)))
+  return sum(_margin_sizes(shape))
