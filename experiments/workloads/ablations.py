@@ -62,6 +62,7 @@ _WORKLOADS = {
 }
 _TAILS = 'Rare class, 8', 'Rare words, 8'
 _SITUATIONS = 40
+_SORTED_STEPS = 512
 
 
 def constants_of(row: str) -> training.Constants:
@@ -83,8 +84,26 @@ def _trainer(workload: Any, method: str, mnist: str) -> Callable[..., Any]:
 _tail = functools.cache(calibration.workload)
 
 
+@functools.cache
+def _on_sorted_labels(method: str, mnist: str) -> Callable[..., Any]:
+  workload = board.AS_GIVEN.workloads['short']
+  task = workload.task(mnist)
+  order = np.argsort(task.train[1], kind='stable')
+  task = task._replace(train=tuple(x[order] for x in task.train))
+  train = training.trainer(
+    workload, task, getattr(dsgd, method), by_source=True
+  )
+  return functools.partial(train, workload.start, _SORTED_STEPS)
+
+
+def sorted_loss(row: str, mnist: str) -> float:
+  """Returns the test loss of the untuned `short`, if the workers' labels are sorted."""
+  train = _on_sorted_labels(ROWS[row][0], mnist)
+  return float(np.mean([train(x, constants_of(row)).loss for x in costs.SEEDS]))
+
+
 def of_row(row: str, mnist: str) -> list[float]:
-  """Returns a row's costs, its rates of rare events, and its number of failed situations."""
+  """Returns a row's cells, in the order of the table's columns."""
   method, constants = ROWS[row][0], constants_of(row)
 
   def runs(workload, learning_rate):
@@ -102,6 +121,7 @@ def of_row(row: str, mnist: str) -> list[float]:
       cells.append(dense.cost([x.loss for x in found]))
   for workload in (_tail(method, x) for x in _TAILS):
     cells.append(np.mean([x.accuracy for x in runs(workload, workload.start)]))
+  cells.append(sorted_loss(row, mnist))
   faults = (
     situations.faults(getattr(dsgd, method), *situations.draw(x), constants)
     for x in range(_SITUATIONS)
@@ -123,7 +143,11 @@ def main() -> None:
   parser = argparse.ArgumentParser(description=__doc__)
   parser.add_argument('mnist', help="the folder of MNIST's four IDX files")
   mnist = parser.parse_args().mnist
-  titles = [*(x for names in _WORKLOADS.values() for x in names), *_TAILS]
+  titles = [
+    *(x for names in _WORKLOADS.values() for x in names),
+    *_TAILS,
+    'Sorted labels',
+  ]
   board.run_rows(
     NAME,
     {x: program(x) for x in ROWS},
@@ -132,7 +156,8 @@ def main() -> None:
     seeds=costs.SEEDS,
     note=(
       'The cost in steps on three tuned and three untuned workloads, the predicted over the true '
-      f'rate of rare events, and the failures in the first {_SITUATIONS} situations.'
+      'rate of rare events, the test loss on sorted labels, and the failures in the first '
+      f'{_SITUATIONS} situations.'
     ),
     columns=[
       Column('Method'),

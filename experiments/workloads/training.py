@@ -148,10 +148,11 @@ def trainer(
   task: Task,
   method: Method,
   workers: int = 8,
+  by_source: bool = False,
 ) -> Callable[..., Result]:
   """Returns `run(learning_rate, steps, seed, constants)`. All runs share one compiled program."""
   emulated = dsgd.runtime.emulate(workers, axis_name=_AXIS)
-  compiled = loop(workload, task, method, emulated)
+  compiled = loop(workload, task, method, emulated, by_source)
   examples = jax.device_put((task.train, task.test))
 
   def run(learning_rate, steps, seed, constants=None):
