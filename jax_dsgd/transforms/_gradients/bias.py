@@ -206,7 +206,7 @@ def followed(
   dual: PyTree,
   scales: jax.Array,
 ) -> PyTree:
-  """Adds -h / s to the step of each entry that a sign-like optimizer has never met, and so got no h.
+  """Adds -h / s to the step wherever a sign-like optimizer has met no gradient, and so got no h.
 
   This worker thus follows those that train the entry. If none does, the terms cancel in the mean.
   """
