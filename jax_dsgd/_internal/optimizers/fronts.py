@@ -58,17 +58,8 @@ def method_update(update: Update) -> Update:
 
   @functools.wraps(update)
   def entered(updates, state, params=None, **extra):
-    waiting, _ = _fronts.get()
-    updates = waiting[0].gradients if waiting else updates
-    if _probe.value == 'stop':
-      raise _Reached(updates)
-    if _probe.value == 'mark':
-      floats = leaves.communicated(updates, params)
-      with jax.named_scope(_MARK):
-        jax.lax.optimization_barrier(floats)
-      return leaves.merge(optax.tree.zeros_like(floats), updates), state
-    with _visiting(None, (), waiting):
-      return update(updates, state, params, **extra)
+    # Ray cannot pickle a closure that refers to a context variable.
+    return _enter(update, updates, state, params, extra)
 
   return entered
 
@@ -93,18 +84,7 @@ def clipping_inside(tx: optax.GradientTransformation) -> Transform:
   tx = optax.with_extra_args_support(tx)
 
   def update(updates, state, params=None, **extra):
-    def apply(gradients, params):
-      try:
-        with _visiting('stop', (), ()):
-          tx.update(gradients, state, params, **_for_probe(extra, gradients))
-      except _Reached as reached:
-        return reached.args[0]
-
-    waiting, taken = _fronts.get()
-    if _clips_before_method(tx, updates, state, params, extra):
-      waiting += (_Front(updates, apply),)
-    with _visiting(_probe.value, waiting, taken):
-      return tx.update(updates, state, params, **extra)
+    return _update(tx, updates, state, params, extra)
 
   return Transform(tx.init, update)
 
@@ -154,6 +134,39 @@ def _for_probe(extra: dict[str, Any], gradients: PyTree) -> dict[str, Any]:
   if cut := extra.get('cut'):
     extra['cut'] = type(cut)(cut.subnet)
   return extra
+
+
+def _enter(
+  update: Update, updates: PyTree, state: Any, params: PyTree, extra: Any
+) -> tuple[PyTree, Any]:
+  waiting, _ = _fronts.get()
+  updates = waiting[0].gradients if waiting else updates
+  if _probe.value == 'stop':
+    raise _Reached(updates)
+  if _probe.value == 'mark':
+    floats = leaves.communicated(updates, params)
+    with jax.named_scope(_MARK):
+      jax.lax.optimization_barrier(floats)
+    return leaves.merge(optax.tree.zeros_like(floats), updates), state
+  with _visiting(None, (), waiting):
+    return update(updates, state, params, **extra)
+
+
+def _update(
+  tx: Transform, updates: PyTree, state: Any, params: PyTree, extra: Any
+) -> tuple[PyTree, Any]:
+  def apply(gradients, params):
+    try:
+      with _visiting('stop', (), ()):
+        tx.update(gradients, state, params, **_for_probe(extra, gradients))
+    except _Reached as reached:
+      return reached.args[0]
+
+  waiting, taken = _fronts.get()
+  if _clips_before_method(tx, updates, state, params, extra):
+    waiting += (_Front(updates, apply),)
+  with _visiting(_probe.value, waiting, taken):
+    return tx.update(updates, state, params, **extra)
 
 
 def _clips_before_method(
