@@ -227,9 +227,9 @@ def _fitted(
   squares = v.astype(jnp.float32) ** power
   if len(ratios) == 2:
     rest = jnp.maximum(rests[0] * profiles[1], rests[1] * profiles[0])
-    # In a row of zeros this bound is NaN, which `fmin` ignores.
+    # A row of zeros has no bound, since this product is NaN.
     most = (jnp.maximum(*ratios) - factor) * jax.lax.stop_gradient(squares)
-    rest = jnp.fmin(rest, most)
+    rest = jnp.minimum(rest, jnp.where(jnp.isnan(most), jnp.inf, most))
   squares = factor * squares + rest
   return (squares if power == 1 else jnp.sqrt(squares)).astype(v.dtype)
 
