@@ -41,7 +41,10 @@ def dense(
 class _TracedRecipe(recipe.Recipe):
   """A recipe with traced constants, which a cache can only tell from others by its identity."""
 
-  __eq__, __hash__ = object.__eq__, object.__hash__
+  __hash__ = object.__hash__
+
+  def __eq__(self, other: object) -> bool:
+    return self is other
 
 
 def with_constants(method: Method, constants: Constants) -> Method:

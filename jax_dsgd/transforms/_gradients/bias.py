@@ -106,7 +106,7 @@ def correct_bias(
   exchange = with_extra_args('correct_bias: exchange', exchange)
 
   def around(send):
-    ascent = Transform(lambda x: init(x, exchange.init(x)), send)
+    ascent = Transform(lambda params: init(params, exchange.init(params)), send)
     return with_extra_args('correct_bias: what method returns', method(ascent))
 
   def update(updates, state, params=None, **extra):
@@ -122,11 +122,11 @@ def correct_bias(
     held_back = _held_back(own, params, is_gossip)
     is_copy = is_invalid(own, axis_name)
 
-    def correct(leaf, g, h, e, rate, *stored):
+    def correct(leaf, g, h, e, rate, divisor, momentum):
       h = jnp.where(is_copy, 0, h)
       square = _finite_square(g + h)
       h += anticipate * rate * e
-      new = corrected(leaf, g, h, *stored, jnp.sqrt(square), True)
+      new = corrected(leaf, g, h, divisor, momentum, jnp.sqrt(square), True)
       return new, jnp.stack([square, _finite_square(g), _finite_square(e)])
 
     trees = (

@@ -105,12 +105,14 @@ def correct(
   """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
   control, is_ignored = state.control, bias.is_invalid(state, axis_name)
 
-  def corrected(leaf, row, g, h, e, *stored):
+  def corrected(leaf, row, g, h, e, divisor, momentum):
     if leaf.is_frozen or not g.size:
       return g, jnp.zeros(recipe.gate_sums + 1, 'f4')
     rate, norm, start = row
     h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
-    new = bias.corrected(leaf, g, h, *stored, norm, has_noisy_residual)
+    new = bias.corrected(
+      leaf, g, h, divisor, momentum, norm, has_noisy_residual
+    )
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
     return new, jnp.append(sums, leaves.squared_norm(g))
 
