@@ -59,11 +59,11 @@ def levels(v):
   return np.stack([np.sqrt(v.mean(x)).mean(1) ** 2 for x in (1, 2)], 1)
 
 
-def fitted(v, target):
+def fitted(v, target, waits):
   """min(min(ratio, 2) v + max(target - 2 own, 0) profile, ratio v), where ratio = target / own"""
   own = margins(v)
-  ratio = target / own
-  factor, rest = np.minimum(ratio, 2), np.maximum(target - 2 * own, 0)
+  ratio = np.where(waits, 1, target / own)
+  factor, rest = np.minimum(ratio, 2), np.maximum(ratio - 2, 0) * own
   if v.ndim == 2:
     return factor * v + rest
 
@@ -363,14 +363,13 @@ class Method:
     targets[:, turn] = self.averaged(unit * targets[:, turn]) / unit
     targets = np.split(targets, [own[0].shape[1]], axis=1)
     for k, target in zip(adam.of_adam, targets, strict=False):
-      v = adam.v[k]
+      v, waits = adam.v[k], False
       if v.ndim == 3:
         # While the workers' levels differ, the axis with the higher one keeps its own margins.
         mean = self.averaged(unit * levels(v)) / unit
         differs = abs(np.log2(mean / levels(v))) > 1
         waits = np.repeat(differs & (mean > mean[:, ::-1]), v.shape[:0:-1], 1)
-        target = np.where(waits, margins(v), target)
-      adam.v[k] = fitted(v, target)
+      adam.v[k] = fitted(v, target, waits)
 
   def averaged(self, x):
     """x - Q(x) + mean_w Q(x_w), where Q rounds down to 3 bits of mantissa"""

@@ -109,12 +109,13 @@ def fit(
       factor = min(ratio, growth);   rest = max(target - growth own, 0)
 
   The rest stands for gradients that only other workers have met. The profile is the other margin
-  over its mean, so the rest of a row goes to the columns that have met such gradients.
+  over its mean, so the rest of a row goes to the columns that have met such gradients. A
+  negated target only serves as a profile.
   """
   ratios = targets / own
   ratios = jnp.where((ratios >= 0) & (own < jnp.inf), ratios, 1)
   rests = jnp.fmax(targets - recipe.margin_growth * own, 0)
-  sizes = jnp.where(targets < jnp.inf, targets, 0) + _LEAST_MARGIN
+  sizes = jnp.where(targets < jnp.inf, abs(targets), 0) + _LEAST_MARGIN
   terms = shards.replicated(jnp.stack([ratios, rests, sizes]).reshape(3, -1))
 
   arrays, groups, growth = dict(arrays), _alike(moments), recipe.margin_growth

@@ -22,7 +22,8 @@ class Averages(NamedTuple):
   """What an exchange has found out."""
 
   own: jax.Array  # this worker's margins
-  targets: jax.Array  # the same, with the workers' mean in this exchange's part
+  # The same, with the workers' mean in this exchange's part. A mean that must wait is negated.
+  targets: jax.Array
   norms: shared_norm.NormState
 
 
@@ -82,11 +83,12 @@ class Sharing:
     if self.moments:
       part, levels = (self._unit(margins) * x for x in means[-2:])
       is_turn = jnp.arange(len(margins))[:, None] == count % len(margins)
-      is_turn &= shared_moments.is_accepted(
+      is_turn &= self.recipe.shares_moments
+      is_accepted = shared_moments.is_accepted(
         self.moments, margins, levels, self.recipe
       )
-      is_turn &= self.recipe.shares_moments
-      targets = jnp.where(is_turn, part[None], margins)
+      means_in_turn = jnp.where(is_accepted, part[None], -part[None])
+      targets = jnp.where(is_turn, means_in_turn, margins)
       after = after._replace(targets=targets)
     if self.norm_message is not None:
       counts = self.senders, self.workers, self.period
