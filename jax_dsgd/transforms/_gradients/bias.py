@@ -16,19 +16,12 @@ from jax_dsgd import collectives, ledger, memories
 from jax_dsgd import exchange as exchange_lib
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import (
-  LeafTraits,
-  TracedOptimizer,
-)
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.arguments import require_params, with_extra_args
 from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._gradients import dual_rules
 
 Transform = optax.GradientTransformationExtraArgs
-
-# The growth in one exchange, or the size over the gradient's, at which a dual variable is cleared
-UPSET = 4.0
-# The divisor, over the leaf's rms gradient, below which an entry's dual variable is scaled down
-_LEAST_DIVISOR = 0.3
 
 
 class BiasState(NamedTuple):
@@ -120,13 +113,15 @@ def correct_bias(
     traced = TracedOptimizer(alone, updates, state, params, extra)
     grads = leaves.communicated(updates, params)
     held_back = _held_back(own, params, is_gossip)
-    is_copy = is_invalid(own, axis_name)
+    is_copy = dual_rules.is_invalid(own, axis_name)
 
     def correct(leaf, g, h, e, rate, divisor, momentum):
       h = jnp.where(is_copy, 0, h)
       square = _finite_square(g + h)
       h += anticipate * rate * e
-      new = corrected(leaf, g, h, divisor, momentum, jnp.sqrt(square), True)
+      new = dual_rules.corrected(
+        leaf, g, h, divisor, momentum, jnp.sqrt(square), True
+      )
       return new, jnp.stack([square, _finite_square(g), _finite_square(e)])
 
     trees = (
@@ -134,7 +129,7 @@ def correct_bias(
       grads,
       own.dual,
       held_back,
-      _by_leaf(own.scales, grads),
+      dual_rules.by_leaf(own.scales, grads),
     )
     found = jax.tree.map(
       correct, *trees, traced.entry_divisors(), traced.momenta()
@@ -143,7 +138,7 @@ def correct_bias(
 
     def send(steps, state, params=None, **extra):
       scales = ~is_copy * state.scales / gain
-      steps = followed(
+      steps = dual_rules.followed(
         traced.traits, steps, traced.momenta(), state.dual, scales
       )
       result, new = exchange.update(steps, state.exchange, params, **extra)
@@ -178,93 +173,6 @@ def init(params: PyTree, exchange_state: Any) -> BiasState:
   return state._replace(exchange=exchange_state)
 
 
-def corrected(
-  leaf: LeafTraits,
-  g: jax.Array,
-  h: jax.Array,
-  divisor: Any,
-  momentum: Any,
-  norm: jax.Array,
-  is_noisy: bool,
-) -> jax.Array:
-  """Returns g + h. An entry with a tiny gradient gets less of h, whose noise it would normalize."""
-  if _is_sign_like(leaf):
-    is_unmet = (g == 0) & (momentum is None or momentum == 0)
-    h = jnp.where(is_unmet, 0, h)  # See `followed`.
-  if divisor is not None:
-    least = _LEAST_DIVISOR * norm / max(g.size, 1) ** 0.5
-    share = jnp.fmin(divisor / least, 1) * (least > 0)
-    # Strong noise would sustain the divisor, unless h shrinks faster than the divisor does.
-    h *= jax.lax.stop_gradient(share**2 if is_noisy else share)
-  return (g + h).astype(g.dtype)
-
-
-def followed(
-  traits: PyTree,
-  steps: PyTree,
-  momenta: PyTree,
-  dual: PyTree,
-  scales: jax.Array,
-) -> PyTree:
-  """Adds -h / s to the step wherever a sign-like optimizer has met no gradient, and so got no h.
-
-  This worker thus follows those that train the entry. If none does, the terms cancel in the mean.
-  """
-
-  def follow(leaf, u, momentum, h, s):
-    if not _is_sign_like(leaf):
-      return u
-    linear = (-h / jnp.where(s > 0, s, jnp.inf)).astype(u.dtype)
-    is_unmet = (u if momentum is None else momentum) == 0
-    return jnp.where(is_unmet & (s > 0), u + linear, u)
-
-  own = leaves.pruned(steps, traits)
-  found = jax.tree.map(
-    follow, traits, own, momenta, dual, _by_leaf(scales, dual)
-  )
-  return leaves.merge(found, steps)
-
-
-def _is_sign_like(leaf: LeafTraits) -> bool:
-  """Whether steps are normalized without a second moment, as those of Lion and Muon are."""
-  return bool(leaf.is_normalized and not (leaf.is_divided or leaf.is_frozen))
-
-
-def new_scales(
-  norms: jax.Array, step_squares: jax.Array, last: jax.Array
-) -> jax.Array:
-  """Returns norm / |u|. A spike at most doubles the last scale, which stays without a step."""
-  most = jnp.where(last > 0, 2 * last, jnp.inf)
-  scales = jnp.minimum(norms * jax.lax.rsqrt(step_squares), most)
-  return jnp.where((step_squares > 0) & (scales > 0), scales, last)
-
-
-def is_idle(dual_squares: jax.Array, gradient_squares: jax.Array) -> jax.Array:
-  """Whether a dual variable outweighs the gradient that it should cancel."""
-  return dual_squares >= UPSET**2 * gradient_squares
-
-
-@jax.jit
-def moved(
-  h: jax.Array,
-  factors: jax.Array,
-  u: jax.Array,
-  v: jax.Array,
-  old: Any = 0,
-  new: Any = 0,
-) -> jax.Array:
-  """Returns a leaf's new h in one call. A site would compute its parts early, and store them."""
-  if h.size < 2**16:
-    # XLA would fuse a short leaf with the gain's sample, which then waits for the exchange.
-    h, u, v, old, new = jax.lax.optimization_barrier((h, u, v, old, new))
-  keep, rate = factors
-  difference = u.astype(h.dtype) - (new - old) - v
-  # A factor of 0 also removes a NaN.
-  return jnp.where(keep > 0, keep * h, 0) + jnp.where(
-    rate > 0, rate * difference, 0
-  )
-
-
 def _ascend(
   state: BiasState,
   steps: PyTree,
@@ -284,22 +192,28 @@ def _ascend(
   )
 
   # One all-reduce gives the scales, and tells all workers what to clear.
-  is_copy = jnp.float32(is_invalid(state, axis_name))
-  is_used = jnp.float32(~is_idle(of_duals, of_grads))
+  is_copy = jnp.float32(dual_rules.is_invalid(state, axis_name))
+  is_used = jnp.float32(~dual_rules.is_idle(of_duals, of_grads))
   own = of_sums, of_steps, of_held_back, is_used, is_copy
   of_sums, of_steps, lags, used, copies = collectives.mean(own, axis_name)
   # The scale fades where e is far longer than the steps, as when the learning rate falls to 0.
   of_steps = (of_steps + gain**2 * lags) ** 2 / (of_steps + 1e-30)
-  scales = new_scales(gain * jnp.sqrt(of_sums), of_steps, state.scales)
+  scales = dual_rules.new_scales(
+    gain * jnp.sqrt(of_sums), of_steps, state.scales
+  )
   keeps = (used > 0) & (copies == 0)
-  factors = _by_leaf(keeps[:, None] * jnp.stack([keeps, scales], 1), steps)
+  factors = dual_rules.by_leaf(
+    keeps[:, None] * jnp.stack([keeps, scales], 1), steps
+  )
 
   residuals = [
     _sum(_residuals(x), steps) for x in (state.exchange, exchange_state)
   ]
   owner = collectives.worker_index(axis_name) + 1
   return state._replace(
-    dual=jax.tree.map(moved, state.dual, factors, steps, result, *residuals),
+    dual=jax.tree.map(
+      dual_rules.moved, state.dual, factors, steps, result, *residuals
+    ),
     scales=collectives.vary_like(scales, state.scales),
     row_owner=collectives.vary_like(owner, state.row_owner),
     bytes_sent=exchange_lib.count_all_reduce(state.bytes_sent, own, axis_name),
@@ -318,16 +232,6 @@ def _held_back(state: BiasState, params: PyTree, is_gossip: bool) -> PyTree:
 
 def _sum(trees: list[PyTree], like: PyTree) -> PyTree:
   return jax.tree.map(lambda _, *x: sum(x, jnp.float32(0)), like, *trees)
-
-
-def _by_leaf(values: Any, like: PyTree) -> PyTree:
-  return jax.tree.unflatten(jax.tree.structure(like), list(values))
-
-
-def is_invalid(state: Any, axis_name: str) -> jax.Array:
-  """Whether the state is not this worker's, as after a resume from one row."""
-  owner = state.row_owner
-  return (owner != 0) & (owner != collectives.worker_index(axis_name) + 1)
 
 
 def _finite_square(x: jax.Array) -> jax.Array:

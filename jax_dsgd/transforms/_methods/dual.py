@@ -22,7 +22,7 @@ from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards, sketches, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
-from jax_dsgd.transforms._gradients import bias
+from jax_dsgd.transforms._gradients import bias, dual_rules
 from jax_dsgd.transforms._methods import gate
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
@@ -103,14 +103,14 @@ def correct(
   has_noisy_residual: bool,
 ) -> DualState:
   """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
-  control, is_ignored = state.control, bias.is_invalid(state, axis_name)
+  control, is_ignored = state.control, dual_rules.is_invalid(state, axis_name)
 
   def corrected(leaf, row, g, h, e, divisor, momentum):
     if leaf.is_frozen or not g.size:
       return g, jnp.zeros(recipe.gate_sums + 1, 'f4')
     rate, norm, start = row
     h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
-    new = bias.corrected(
+    new = dual_rules.corrected(
       leaf, g, h, divisor, momentum, norm, has_noisy_residual
     )
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
@@ -151,7 +151,7 @@ def is_open(state: DualState) -> jax.Array:
 def agreed_scales(state: DualState, axis_name: str) -> jax.Array:
   """Returns the c s of each leaf on which the workers have agreed; 0 behind a closed gate."""
   terms = _terms(state)
-  is_used = is_open(state) & ~bias.is_invalid(state, axis_name)
+  is_used = is_open(state) & ~dual_rules.is_invalid(state, axis_name)
   return terms.rates / jnp.where(is_used, terms.holds - _LEAST_HOLD, jnp.inf)
 
 
@@ -194,7 +194,7 @@ class Ascent:
       trained_leaves(steps, self.traits),
     )
     norms = self.step_size * control.gradient_norms
-    scales = bias.new_scales(norms, jax.lax.stop_gradient(squares), last)
+    scales = dual_rules.new_scales(norms, jax.lax.stop_gradient(squares), last)
 
     sizes = [x.size for x in jax.tree.leaves(state.dual)]
     openings = gate.openings(control.gate, sizes, self.senders, recipe)
@@ -203,12 +203,12 @@ class Ascent:
     most = jnp.where(known > 0, recipe.norm_growth * known, jnp.inf)
     least = (recipe.least_dual * control.gradient_norms) ** 2
     is_kept = (control.dual_squares > least) | (openings > 0) | (known == 0)
-    is_kept &= ~bias.is_idle(control.dual_squares, control.result_squares)
+    is_kept &= ~dual_rules.is_idle(control.dual_squares, control.result_squares)
     own = _Terms(
       rates=is_kept * openings * scales,
       holds=jnp.where(is_kept, jnp.maximum(openings, _LEAST_HOLD), 0),
       gradient_norm=jnp.fmin(jnp.linalg.norm(control.gradient_norms), most),
-      restarts=jnp.float32(bias.is_invalid(state, self.axis_name)),
+      restarts=jnp.float32(dual_rules.is_invalid(state, self.axis_name)),
     )
     # A rider has three bits of mantissa, and would round down.
     own = jax.lax.reduce_precision(jnp.hstack(own), 8, 3)
@@ -240,7 +240,7 @@ class Ascent:
     def move(leaf, factors, h, *others):
       if leaf.is_frozen:
         return h, jnp.float32(0)
-      h = bias.moved(h, factors, *others)
+      h = dual_rules.moved(h, factors, *others)
       return h, jax.lax.stop_gradient(leaves.squared_norm(h))
 
     trees = state.dual, *(x for x in exchanged if x is not None)
@@ -250,9 +250,11 @@ class Ascent:
 
     # The rates are from earlier steps. A far longer one, as after a restart of the learning rate,
     # upsets the dual variable. This worker then ignores it, until all have restarted theirs.
-    most = bias.UPSET**2 * (control.dual_squares.sum() + terms.gradient_norm**2)
+    most = dual_rules.UPSET**2 * (
+      control.dual_squares.sum() + terms.gradient_norm**2
+    )
     is_invalid = ~(squares.sum() <= most) & ~is_new
-    is_invalid |= bias.is_invalid(state, self.axis_name) & ~restarts
+    is_invalid |= dual_rules.is_invalid(state, self.axis_name) & ~restarts
     owner = jnp.where(
       is_invalid, -1, collectives.worker_index(self.axis_name) + 1
     )

@@ -26,7 +26,7 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._gradients import bias, mean_norm
+from jax_dsgd.transforms._gradients import dual_rules, mean_norm
 from jax_dsgd.transforms._methods import (
   dual,
   gate,
@@ -128,12 +128,17 @@ class UpdatePipeline(sender.Sender):
     outer_gain: Any = 1,
   ) -> PyTree:
     """After stage 3, adds what stage 1 has left out, given the optimizer's new state."""
-    if not self._corrects(state):
+    traits = jax.tree.leaves(traced.traits)
+    if not (
+      self._corrects(state) and any(map(dual_rules.is_sign_like, traits))
+    ):
       return steps
     rate = (self.dual_gain or self.recipe.dual_gain) / (self.period or 1)
     scales = dual.agreed_scales(state, self.axis_name) / (outer_gain * rate)
     momenta = traced.momenta(inner)
-    return bias.followed(traced.traits, steps, momenta, state.dual, scales)
+    return dual_rules.followed(
+      traced.traits, steps, momenta, state.dual, scales
+    )
 
   def _corrects(self, state: SenderState) -> TypeGuard[dual.DualState]:
     is_real = self.workers > 1 and not tags.is_shape_only_trace.value

@@ -81,10 +81,11 @@ def is_accepted(
   While the workers' levels differ, the axis with the higher one waits for the other. The rows of a
   sparse table wait until this worker has met them, since it knows nothing of their entries before.
   """
-  ratios = mean_levels / levels(moments, margins)
+  own = _by_axis(moments, margins)
+  ratios = mean_levels / own[..., 0] ** 2
   differs = jnp.maximum(ratios, 1 / ratios) > recipe.margin_growth
   waits = differs & (mean_levels > mean_levels[:, ::-1])
-  waits |= _by_axis(moments, margins)[..., 1] > recipe.unmet_share
+  waits |= own[..., 1] > recipe.unmet_share
   found = []
   for group in _alike(moments):
     sizes = _margin_sizes(group[0].shape)
