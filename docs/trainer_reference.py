@@ -16,7 +16,7 @@ from typing import Any
 from absl import flags
 
 from jax_dsgd.trainer.assembly import names
-from jax_dsgd.trainer.cli import driver, launch, main, node
+from jax_dsgd.trainer.cli import driver, head, launch, main, node
 from jax_dsgd.trainer.config import schema
 
 PAGE = pathlib.Path(__file__).with_name('trainer.md')
@@ -84,7 +84,7 @@ def _flag_table(rows: Iterable[tuple[str, Any, str | None]]) -> Iterator[str]:
 
 
 def _own_flags(module: Any) -> list[tuple[str, Any, str | None]]:
-  if module in (driver, launch, node):
+  if module in (driver, head, launch, node):
     return [(name, *flag) for name, flag in module.FLAGS.items()]
   defined = flags.FLAGS.get_flags_for_module(module)
   return [(x.name, x.default, x.help) for x in defined]

@@ -212,6 +212,10 @@ def restarted(
   counted = _names_in(tree, _has_moments) if corrects_bias else set()
   with_count = moments(tree) if counted else set()
   names = set()
+  if joins and any(map(has_anchor, jax.tree.leaves(tree, has_anchor))):
+    # A joiner starts at the anchor, so it has no offset from a program's parameters.
+    offsets = leaves.our_fields(tree, 'offsets')
+    names = _names_in(tree, lambda x: any(x is y for y in offsets))
   for (path, x), cut, is_coupled, is_private, is_replica in zip(
     jax.tree.leaves_with_path(tree),
     leaves.cuts_of(tree),

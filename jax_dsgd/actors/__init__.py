@@ -2,6 +2,7 @@
 
 * Sites that come and go: `train_across_sites` runs a `Job` with any transform. It
   is a loop around `Sites`, which runs a `Learner`.
+* `serve_sites` is the head of users' own loops; see `runtime.across_sites`.
 * `train` runs a `Job` under a policy of `simulation`, keeps the `Records` that you
   ask for, and returns a `Run`. Its rounds have `period_of` the job as local steps.
 * Pools of workers: `Ray` has real processes, here or on a cluster, and raises
@@ -12,6 +13,7 @@
 * `replay` computes the parameters of a run again from its trace.
 """
 
+from jax_dsgd.actors._loops.head import serve_sites
 from jax_dsgd.actors._policies.train import period_of, replay, train
 from jax_dsgd.actors._pools import Emulated, Ray
 from jax_dsgd.actors._shared.connection import (
@@ -37,6 +39,7 @@ __all__ = (
   'Tiers',
   'period_of',
   'replay',
+  'serve_sites',
   'train',
   'train_across_sites',
   'without_cloud_detection',

@@ -1,6 +1,6 @@
-"""Runs one training step on all workers: emulated on one device, or on a mesh.
+"""Runs one training step on all workers: emulated on one device, on a mesh, or across sites.
 
-* Workers: `emulate`, `on_mesh`; both return `Workers`.
+* Workers: `emulate`, `on_mesh`, `across_sites`; all return `Workers`.
 * Meshes: `make_mesh`, `make_placed_mesh`; `fsdp_specs` shards a model on one.
 * Gradients: `value_and_grad` weights padded batches, and accumulates.
 * Rounds: `one_round` runs a whole round of local steps as one program.
@@ -49,6 +49,7 @@ from jax_dsgd.runtime._make import emulate, make_mesh, make_placed_mesh, on_mesh
 from jax_dsgd.runtime._round import one_round
 from jax_dsgd.runtime._rows import average, consensus_distance
 from jax_dsgd.runtime._shards import fsdp_specs
+from jax_dsgd.runtime._sites.workers import across_sites
 from jax_dsgd.runtime._workers import Workers
 
 __all__ = (
@@ -57,6 +58,7 @@ __all__ = (
   'WorkerState',
   'Workers',
   'WrappedOptimizer',
+  'across_sites',
   'audit',
   'average',
   'consensus_distance',

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -84,6 +84,33 @@ class _FilterJit:
 def filtered(jitted: Callable[..., Any]) -> Callable[..., Any]:
   """Lets a jitted function take whole modules. Only programs with Equinox pay for it."""
   return _FilterJit(jitted) if 'equinox' in sys.modules else jitted
+
+
+def jit(function: Callable[..., Any], donate: Sequence[str]) -> Any:
+  """Like `jax.jit`, also for Equinox modules and NNX objects."""
+
+  @functools.wraps(function)
+  def hidden(*args, **kwargs):
+    return hide(function(*show(args), **show(kwargs)))
+
+  plain = jax.jit(hidden, donate_argnames=donate)
+
+  @functools.cache
+  def of_objects():
+    return sys.modules['flax.nnx'].jit(function, donate_argnames=donate)
+
+  def call(name, /, *args, **kwargs):
+    is_object = is_a('flax.nnx', 'Pytree')
+    # `hide` would copy the objects, whose updates would then be lost.
+    if any(map(is_object, jax.tree.leaves((args, kwargs), is_object))):
+      return getattr(of_objects(), name)(*args, **kwargs)
+    if 'equinox' not in sys.modules:
+      return getattr(plain, name)(*args, **kwargs)
+    return show(getattr(plain, name)(*hide(args), **hide(kwargs)))
+
+  result: Any = functools.partial(call, '__call__')
+  result.lower = functools.partial(call, 'lower')
+  return result
 
 
 # Flax: boxes around parameters hold their sharding annotations.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -35,7 +35,7 @@ from jax_dsgd.runtime._global_jit.wrapped import WrappedOptimizer
 
 @dataclasses.dataclass(frozen=True)
 class Workers(WorkerAxis):
-  """W workers, emulated or on a mesh. Made by `emulate` and `on_mesh`.
+  """W workers. Made by `emulate`, `on_mesh` and `across_sites`.
 
   Attributes:
     count: W.
@@ -46,6 +46,9 @@ class Workers(WorkerAxis):
     sharding: how rows are distributed over devices; None if JAX chooses.
     sizes: the number of workers along each axis.
   """
+
+  _optimizer = optimizer.Optimizer
+  _wrap_step = step_lib.wrap_step
 
   @property
   def local(self) -> np.ndarray:
@@ -331,7 +334,7 @@ class Workers(WorkerAxis):
     """
     method = checks.transform('wrap_optimizer: method', method)
     caller = traceback.extract_stack(limit=2)[0]
-    wrapped = optimizer.Optimizer(
+    wrapped = self._optimizer(
       self,
       fronts.clipping_inside(method),
       specs,
@@ -350,6 +353,7 @@ class Workers(WorkerAxis):
     metrics: str | Mapping[str, str] | None = None,
     exact: bool = True,
     local_statistics: bool = False,
+    donate: str | Sequence[str] = (),
   ) -> Callable[..., Any]:
     """Runs the unchanged step of a global `jit` on each worker's part of the batch.
 
@@ -368,7 +372,7 @@ class Workers(WorkerAxis):
     ...   loss, grads = jax.value_and_grad(lambda x: 0.5 * jnp.mean((x - batch) ** 2))(x)
     ...   updates, state = tx.update(grads, state, x)
     ...   return x + updates, state, loss
-    >>> step = jax.jit(workers.wrap_step(step))
+    >>> step = workers.wrap_step(step)
     >>> x, state, loss = step(jnp.zeros(()), tx.init(jnp.zeros(())), jnp.arange(4.0))
     >>> x.tolist(), loss.tolist()
     (0.75, 1.75)
@@ -386,10 +390,12 @@ class Workers(WorkerAxis):
       exact: False vouches for a step that cannot be proved exact, such as one with sorted
         experts. Run `verify` first.
       local_statistics: whether each worker uses the statistics of its own examples, which saves
-        their round trips and changes the gradient.
+        their round trips and changes the gradient. With local steps, counts and metrics also stay
+        local until the last step of a round, unless the step carries one on or decides by one.
+      donate: the names of the arguments that the step may overwrite, if it has no outer `jit`.
 
     Returns:
-      A function with the same arguments and results. Put your `jit` around it.
+      A function with the same arguments and results. It needs no `jit` around it.
 
     Raises:
       ValueError: during tracing, if the step cannot be wrapped. The message says what to change.
@@ -402,9 +408,14 @@ class Workers(WorkerAxis):
       patterns=step_lib.results.patterns_of(metrics),
       exact=exact,
       local_statistics=local_statistics,
+      donate=tuple(jax.tree.leaves(donate)),
     )
-    wrap = functools.partial(step_lib.wrap_step, self, options)
+    wrap = functools.partial(self._wrap_step, options)
     return wrap if step is None else wrap(step)
+
+  def steps(self, stop: int) -> Iterable[int]:
+    """Returns the steps of your loop, from 0 up to `stop`. Across sites, they may jump."""
+    return range(checks.integer('steps: stop', stop, at_least=0))
 
   def shard_rows(self, shardings: PyTree, state: PyTree = None) -> PyTree:
     """Corrects the shardings that a program pins, for the state of `wrap_optimizer`.

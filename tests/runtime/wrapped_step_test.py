@@ -563,8 +563,6 @@ def test_a_missing_part_is_named():
     EMULATED.wrap_optimizer(SGD).init(PARAMS)
   with pytest.raises(ValueError, match='wrap_step has wrapped'):
     tx.update(PARAMS, state, PARAMS)
-  with pytest.raises(ValueError, match='must run under jit'):
-    EMULATED.wrap_step(step_of(tx))(PARAMS, state, BATCH)
   with pytest.raises(ValueError, match=r'must begin with \(2,\)'):
     jax.eval_shape(
       runtime.emulate(2).wrap_step(step_of(tx)), PARAMS, state, BATCH

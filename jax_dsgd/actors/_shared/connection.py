@@ -88,7 +88,7 @@ class Connection:
     if self._has_connected:
       self._has_connected = False
       self._ray.shutdown()
-      _forget_token(self._ray)
+      forget_token(self._ray)
 
   def _connect(
     self, shards: Sequence[int], hosts: int = 1
@@ -122,7 +122,7 @@ def connect(ray: Any, address: str) -> None:
   is_local = address == 'local'
   variables = ray_token.variables(is_head=is_local, is_local=is_local)
   with _environment(**variables), contextlib.ExitStack() as stack:
-    _forget_token(ray)
+    forget_token(ray)
     stack.enter_context(warnings.catch_warnings())
     # Python warns of a fork beside the threads of JAX. This one precedes an exec.
     warnings.filterwarnings('ignore', r'os\.fork\(\) was', RuntimeWarning)
@@ -149,7 +149,7 @@ def connect(ray: Any, address: str) -> None:
       ) from None
 
 
-def _forget_token(ray: Any) -> None:
+def forget_token(ray: Any) -> None:
   """Makes Ray read its mode of authentication and its token again."""
   with contextlib.suppress(AttributeError):  # Ray before 2.52
     ray._raylet.AuthenticationTokenLoader.instance().reset_cache()

@@ -93,7 +93,7 @@ class Admission:
         if fault is loaded:  # A disk or a download may work the next time.
           self._roster.restart(index, 'did not load the job')
         else:
-          self._roster.dismiss(index)
+          self._roster.refuse(index, fault)
       else:
         # At the start, it probably shows a mistake in the setup.
         raise fault

@@ -197,8 +197,17 @@ class Sites:
     self._group.set_clock()
     return self._target
 
-  def advance(self, stop: int, *, settle: bool = False) -> None:
-    """Trains until `stop` steps are taken; with `settle`, until they are also committed."""
+  def advance(
+    self,
+    stop: int,
+    *,
+    settle: bool = False,
+    should_stop: Callable[[], object] = bool,
+  ) -> int:
+    """Trains until `stop` steps are taken; with `settle`, until they are also committed.
+
+    It returns the step, which is an earlier one if `should_stop` was true after an exchange.
+    """
     self._target = checks.integer('stop', stop, at_least=self._target)
     group = self._group
     while (
@@ -206,6 +215,9 @@ class Sites:
     ):
       self._ensure_quorum()
       group.run_segment(stop, drain=settle or self._saver.is_due)
+      if should_stop():
+        self._target = stop = group.step
+    return stop
 
   def metrics(self) -> dict[str, float]:
     """Returns the mean of the members' `Learner.metrics`, and each site's traffic and share."""

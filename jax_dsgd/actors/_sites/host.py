@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import gc
 import os
+import pickle
 import socket
 import traceback
 from collections.abc import Mapping
@@ -14,11 +15,12 @@ import jax
 
 from jax_dsgd._internal import compilations
 from jax_dsgd.actors._shared import connection
-from jax_dsgd.actors._sites import roster, stepper
+from jax_dsgd.actors._sites import stepper
 from jax_dsgd.actors._sites.site import Failure, Identity, Site
 
 # Threads beside the one that computes: for messages and heartbeats, and for the shelf
 CONCURRENCY_GROUPS = {'aside': 1, 'shelf': 2}
+GROUP_OF = {'mail': 'aside', 'status': 'aside', 'shelf': 'shelf'}
 
 _COMPILE_EVENTS = '/jax/core/compile/'
 
@@ -43,11 +45,10 @@ class Status(NamedTuple):
 class Host:
   """Serves the driver and the peers. A site is one such actor per process."""
 
-  def __init__(self, index: int):
+  def __init__(self, index: int, site: Site | None = None):
     self._index = index
-    self._site = Site(index)
-    self._compilations = 0  # that have begun and not ended
-    self._compile_events = 0
+    self._site = site or Site(index)
+    self._compilations = _compilations()
 
   def where(self) -> Place:
     """Returns the place of this process."""
@@ -63,7 +64,7 @@ class Host:
 
   def load(
     self,
-    source: roster.Source,
+    source: bytes,
     options: Mapping[str, Any],
     devices: int,
     process: tuple[int, int],
@@ -72,7 +73,7 @@ class Host:
     """Builds the learner, and returns the index that JAX gives this process.
 
     Args:
-      source: builds the learner.
+      source: the pickled function that builds the learner.
       options: the driver's JAX options.
       devices: those of this process.
       process: its number, and the number of processes of the site.
@@ -97,15 +98,12 @@ class Host:
         f'a site must have {devices} devices in each of hosts={hosts} processes, '
         f'got {len(found)} in each of {jax.process_count()}'
       )
-    count = self._count_compilation
-    jax.monitoring.register_scalar_listener(functools.partial(count, 1))
-    jax.monitoring.register_event_duration_secs_listener(
-      functools.partial(count, -1)
-    )
     # On TPUs the runtime numbers the processes.
     self._site = Site(self._index, jax.process_index())
     used = [x for i in range(hosts) for x in jax.local_devices(i)[:devices]]
-    return jax.process_index(), self._site.load(source(), used, {})
+    return jax.process_index(), self._site.load(
+      pickle.loads(source)(), used, {}
+    )
 
   def call(self, name: str, *args: Any) -> Any:
     """Calls a method of the site."""
@@ -127,23 +125,32 @@ class Host:
 
   def status(self) -> Status:
     """Answers a heartbeat."""
-    progress = self._site.progress + self._compile_events
-    return Status(progress, self._compilations > 0, self._site.inbox.awaited)
+    begun, ended = self._compilations
+    progress = self._site.progress + begun + ended
+    return Status(progress, begun > ended, self._site.inbox.awaited)
 
-  def _count_compilation(
-    self, change: int, event: str, *_: Any, **__: Any
-  ) -> None:
-    if event.startswith(_COMPILE_EVENTS):
-      self._compilations += change
-      self._compile_events += 1
+
+@functools.cache
+def _compilations() -> list[int]:
+  """Returns a list that counts the compilations which this process has begun, and ended."""
+  counts = [0, 0]
+
+  def count(index, event, *_, **__):
+    counts[index] += event.startswith(_COMPILE_EVENTS)
+
+  jax.monitoring.register_scalar_listener(functools.partial(count, 0))
+  jax.monitoring.register_event_duration_secs_listener(
+    functools.partial(count, 1)
+  )
+  return counts
 
 
 def _portable(error: Exception) -> Exception:
   """Returns an error that the driver can unpickle, with this process's traceback as a note."""
-  pickle = connection.import_ray().cloudpickle
+  dumps = connection.import_ray().cloudpickle.dumps
   where = ''.join(traceback.format_tb(error.__traceback__))
   try:
-    error = pickle.loads(pickle.dumps(error))
+    error = pickle.loads(dumps(error))
   except Exception:
     error = RuntimeError(stepper.described(error))
   error.add_note(f'On the site:\n{where}')

@@ -36,6 +36,12 @@ class Inbox:
         and (quorum_id, tag, sender) not in self._messages
       )
 
+  @property
+  def senders(self) -> set[int]:
+    """The sites whose messages it holds."""
+    with self._changed:
+      return {sender for _, _, sender in self._messages}
+
   def deliver(
     self, quorum_id: int, tag: Hashable, sender: int, message: Any
   ) -> None:

@@ -60,49 +60,17 @@ class RayLauncher(connection.Connection):
     return actors
 
 
-class Actors(roster.Roster):
-  """The actors of all sites. A lost site is requested again, and waits for its machines."""
+class Remotes(roster.Roster):
+  """Calls sites in other processes, and watches their heartbeats."""
 
   grace = 10.0
   patience = 0.25
 
-  def __init__(
-    self,
-    ray: Any,
-    source: roster.Source,
-    devices: Sequence[int],
-    placement: Placement,
-    *,
-    timeout: float,
-    restarts: int,
-    processes: dict[int, int],
-  ):
+  def __init__(self, timeout: float, restarts: int):
     super().__init__(restarts)
-    self._ray = ray
-    self._starter = Starter(ray, source, devices, placement)
-    self._workers = len(devices)
-    self._placement = placement
     self._timeout = timeout
-    self._processes = processes
     self._waiting: connection.Waiting | None = None
     self._actors: dict[int, Remote] = {}
-    self._due: dict[int, float] = {}  # when each lost site is requested again
-    self._successor: tuple[int, Remote] | None = None  # of a site that moves
-    self._next_move = 0.0
-    for index in range(len(devices)):
-      self._start(index)
-
-  def ready(self) -> Mapping[int, Identity | Exception]:
-    for index in [k for k, x in self._due.items() if x <= time.monotonic()]:
-      self._start(index)
-    for index, actor in list(self._actors.items()):
-      if actor.loaded is None:
-        if reason := self._starter.poll(index, actor, self._taken()):
-          self.restart(index, reason)
-        elif actor.pids:
-          self._processes[index] = actor.pids[0]
-    loaded = {index: actor.loaded for index, actor in self._actors.items()}
-    return {index: x for index, x in loaded.items() if x is not None}
 
   def call(
     self, name: str, arguments: Mapping[int, Sequence[Any]], quorum_id: int
@@ -112,7 +80,7 @@ class Actors(roster.Roster):
     running = {}
     for index, actor in actors.items():
       for handle in actor.handles:
-        running[handle.call.remote(name, *arguments[index])] = index
+        running[actor.ask(handle, 'call', name, *arguments[index])] = index
       actor.heard = actor.progressed = start
       actor.status = actor.status._replace(awaited=frozenset())
     # Training ends a wait for sites, so the next one is timed anew.
@@ -120,9 +88,7 @@ class Actors(roster.Roster):
 
     results = collections.defaultdict(list)
     while running:
-      done, _ = self._ray.wait(
-        [*running], timeout=_HEARTBEAT, fetch_local=False
-      )
+      done = next(iter(actors.values())).done([*running], _HEARTBEAT)
       lost = {}
       has_failed = False
       for ref in done:
@@ -145,17 +111,93 @@ class Actors(roster.Roster):
         running = {ref: x for ref, x in running.items() if x != index}
       if lost or has_failed:
         # Abort. The survivors stop waiting for that site, and still report.
-        for handle in (x for actor in actors.values() for x in actor.handles):
-          _mail(handle, 'abort', quorum_id)
+        for actor in actors.values():
+          for handle in actor.handles:
+            actor.ask(handle, 'mail', 'abort', quorum_id)
     return {index: _of_site(x) for index, x in results.items()}
-
-  def address(self, site: int) -> list[Deliver]:
-    handles = self._actors[site].handles
-    return [functools.partial(_mail, x, 'deliver') for x in handles]
 
   def shelves(self, site: int) -> list[transfers.Endpoint]:
     actor = self._actors[site]
     return [actor.endpoint(x, self._timeout) for x in actor.handles]
+
+  def _hung(
+    self,
+    actors: Mapping[int, Remote],
+    running: set[int],
+    name: str,
+    start: float,
+  ) -> dict[int, str]:
+    """Polls the heartbeats, and returns the sites that block a call, with the reasons."""
+    now = time.monotonic()
+    # Evaluations show no progress.
+    limit = self._timeout + connection.PREPARATION * (name != 'advance')
+    timeout = f'within the timeout of {self._timeout:g} s'
+    hung = {}
+    for index, actor in actors.items():
+      try:
+        actor.listen(may_compile=now < start + connection.PREPARATION)
+      except DiedError:
+        hung[index] = 'died'
+      if now > actor.heard + self._timeout:
+        # The process is frozen, or the driver cannot reach it.
+        hung[index] = f'did not answer {timeout}'
+      elif index in running and not actor.status.awaited:
+        # It is alive and waits for no peer, so it must make progress.
+        if now > actor.progressed + limit:
+          hung[index] = f'did not finish a step {timeout}'
+
+    # If all wait for each other, a link between sites is cut. Drop the site for which
+    # the most are waiting.
+    awaited = collections.Counter(
+      x for i in running for x in actors[i].status.awaited if x in actors
+    )
+    stalled = now - max(actor.progressed for actor in actors.values())
+    if awaited and not hung and stalled > limit + 4 * _HEARTBEAT:
+      hung[awaited.most_common(1)[0][0]] = f'did not reach its peers {timeout}'
+    return hung
+
+
+class Actors(Remotes):
+  """The actors of all sites. A lost site is requested again, and waits for its machines."""
+
+  def __init__(
+    self,
+    ray: Any,
+    source: roster.Source,
+    devices: Sequence[int],
+    placement: Placement,
+    *,
+    timeout: float,
+    restarts: int,
+    processes: dict[int, int],
+  ):
+    super().__init__(timeout, restarts)
+    self._ray = ray
+    self._starter = Starter(ray, source, devices, placement)
+    self._workers = len(devices)
+    self._placement = placement
+    self._processes = processes
+    self._due: dict[int, float] = {}  # when each lost site is requested again
+    self._successor: tuple[int, Remote] | None = None  # of a site that moves
+    self._next_move = 0.0
+    for index in range(len(devices)):
+      self._start(index)
+
+  def ready(self) -> Mapping[int, Identity | Exception]:
+    for index in [k for k, x in self._due.items() if x <= time.monotonic()]:
+      self._start(index)
+    for index, actor in list(self._actors.items()):
+      if actor.loaded is None:
+        if reason := self._starter.poll(index, actor, self._taken()):
+          self.restart(index, reason)
+        elif actor.pids:
+          self._processes[index] = actor.pids[0]
+    loaded = {index: actor.loaded for index, actor in self._actors.items()}
+    return {index: x for index, x in loaded.items() if x is not None}
+
+  def address(self, site: int) -> list[Deliver]:
+    handles = self._actors[site].handles
+    return [functools.partial(_deliver, x) for x in handles]
 
   def move_one(self) -> int | None:
     if self._successor is None:
@@ -220,46 +262,10 @@ class Actors(roster.Roster):
       self._successor[1].end()
     self._successor = None
 
-  def _hung(
-    self,
-    actors: Mapping[int, Remote],
-    running: set[int],
-    name: str,
-    start: float,
-  ) -> dict[int, str]:
-    """Polls the heartbeats, and returns the sites that block a call, with the reasons."""
-    now = time.monotonic()
-    # Evaluations show no progress.
-    limit = self._timeout + connection.PREPARATION * (name != 'advance')
-    timeout = f'within the timeout of {self._timeout:g} s'
-    hung = {}
-    for index, actor in actors.items():
-      try:
-        actor.listen(may_compile=now < start + connection.PREPARATION)
-      except DiedError:
-        hung[index] = 'died'
-      if now > actor.heard + self._timeout:
-        # The process is frozen, or the driver cannot reach it.
-        hung[index] = f'did not answer {timeout}'
-      elif index in running and not actor.status.awaited:
-        # It is alive and waits for no peer, so it must make progress.
-        if now > actor.progressed + limit:
-          hung[index] = f'did not finish a step {timeout}'
 
-    # If all wait for each other, a link between sites is cut. Drop the site for which
-    # the most are waiting.
-    awaited = collections.Counter(
-      x for i in running for x in actors[i].status.awaited if x in actors
-    )
-    stalled = now - max(actor.progressed for actor in actors.values())
-    if awaited and not hung and stalled > limit + 4 * _HEARTBEAT:
-      hung[awaited.most_common(1)[0][0]] = f'did not reach its peers {timeout}'
-    return hung
-
-
-def _mail(handle: Any, name: str, *args: Any) -> None:
-  """Calls a method of a site's inbox, even while the site computes. It does not wait."""
-  handle.mail.options(concurrency_group='aside').remote(name, *args)
+def _deliver(handle: Any, *args: Any) -> None:
+  """Puts a message into a site's inbox, even while the site computes. It does not wait."""
+  handle.mail.options(concurrency_group='aside').remote('deliver', *args)
 
 
 def _of_site(results: Sequence[Any]) -> Any:

@@ -47,6 +47,19 @@ class Remote:
     if self.group is not None:
       self.ray.util.remove_placement_group(self.group)
 
+  def ask(self, handle: Any, name: str, *args: Any) -> Any:
+    """Calls a method of a process's `Host`, and returns the reference to its answer."""
+    method, group = getattr(handle, name), host.GROUP_OF.get(name)
+    return (
+      method.options(concurrency_group=group) if group else method
+    ).remote(*args)
+
+  def done(
+    self, refs: Sequence[Any], timeout: float, fetches: bool = False
+  ) -> list[Any]:
+    """Returns the first of some answers, also of other sites; none after the timeout."""
+    return self.ray.wait(refs, timeout=timeout, fetch_local=fetches)[0]
+
   def is_ready(self, refs: Sequence[Any]) -> bool:
     """Whether all of these answers have come."""
     return not self.ray.wait(refs, num_returns=len(refs), timeout=0)[1]
@@ -79,18 +92,16 @@ class Remote:
       self.status = status
       self.heartbeat = None
     if self.heartbeat is None:
-      self.heartbeat = [
-        x.status.options(concurrency_group='aside').remote()
-        for x in self.handles
-      ]
+      self.heartbeat = [self.ask(x, 'status') for x in self.handles]
 
   def endpoint(self, handle: Any, timeout: float) -> transfers.Endpoint:
     """Returns the shelf of a process, for use in other threads."""
-    method = handle.shelf.options(concurrency_group='shelf')
 
     def submit(name, *args):
       # After the end of a run, a call to Ray would start a new cluster.
-      return None if self.is_dismissed else method.remote(name, *args)
+      return (
+        None if self.is_dismissed else self.ask(handle, 'shelf', name, *args)
+      )
 
     def call(name, *args):
       # Hashing or storing a large state shows no progress.
@@ -99,7 +110,7 @@ class Remote:
       end = time.monotonic() + timeout + margin
       refs = [submit(name, *args)]
       while not self.is_dismissed and time.monotonic() < end:
-        if self.ray.wait(refs, timeout=0.2)[0]:
+        if self.done(refs, 0.2, fetches=True):
           try:
             return self.get(refs)[0]
           except Exception as error:  # It may be that of the other end.

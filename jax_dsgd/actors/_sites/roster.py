@@ -54,6 +54,10 @@ class Roster(abc.ABC):
       _LOG.warning('site %d %s, and is restarted', site, reason)
       self._request(site)
 
+  def refuse(self, site: int, reason: Exception) -> None:
+    """Ends a site that does not fit the run."""
+    self.dismiss(site)
+
   def move_one(self) -> int | None:
     """Replaces a site that shares its machine while another is idle; returns that site."""
     return None
@@ -86,9 +90,9 @@ class Roster(abc.ABC):
   def shelves(self, site: int) -> list[transfers.Endpoint]:
     """Returns the shelves of the processes of a site."""
 
-  @abc.abstractmethod
   def dismiss(self, site: int) -> None:
-    """Ends a site for the rest of the run."""
+    """Ends a site that it has started, for the rest of the run."""
+    raise NotImplementedError
 
   @abc.abstractmethod
   def wait(self, reason: str) -> None:
@@ -98,9 +102,9 @@ class Roster(abc.ABC):
   def close(self) -> None:
     """Ends all sites."""
 
-  @abc.abstractmethod
   def _request(self, site: int) -> None:
     """Asks for a new process of a site."""
+    raise NotImplementedError
 
 
 class Launcher(Protocol):

@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jax_dsgd import runtime, transforms
@@ -159,6 +160,15 @@ def magnitude(tree: PyTree) -> jax.Array:
 def nbytes(arrays: Collection[Any]) -> int:
   """Returns the bytes of a message, which holds a repeated array once."""
   return sum({id(x): x.nbytes for x in arrays}.values())
+
+
+def own_params(row: Row) -> PyTree:
+  """Returns the site's own model. Under `wrap_optimizer`, it is offset from the parameters."""
+  state, params = row['state'], row['params']
+  if not isinstance(state, runtime.WorkerState) or state.offsets is None:
+    return params
+  model = optax.apply_updates(leaves.communicated(params), state.offsets)
+  return leaves.merge(model, params)
 
 
 def rounds_of(state: PyTree) -> list[transforms.LocalStepsState]:

@@ -92,7 +92,10 @@ class Site:
     shelf: the state that it sends or receives.
   """
 
-  def __init__(self, index: int, process: int = 0):
+  def __init__(
+    self, index: int, process: int = 0, new_stepper: Any = stepper.Stepper
+  ):
+    self._new_stepper = new_stepper
     self.inbox = inbox.Inbox()
     self.shelf = state_store.StateStore()
     self._index = index
@@ -124,7 +127,7 @@ class Site:
   ) -> Identity:
     """Makes the model, and compiles its gradient. Sites may share the dict `programs`."""
     self._learner = learner = learner.on_site(self._index)
-    self._stepper = stepper.Stepper(self._index, learner, devices, programs)
+    self._stepper = self._new_stepper(self._index, learner, devices, programs)
     self._mesh = self._stepper.mesh
     self._port = port = collectives.Port(0, lambda *_: {}, self._mesh)
     self._row = self._stepper.initial()
@@ -468,7 +471,8 @@ class Site:
   def _renew_references(self) -> None:
     """Restarts the references of gossip at a model that all members put together."""
     if references := membership.model_references(self._row):
-      params = rows.on_host({'params': self._row['params']})
+      own = self._port.compute(rows.own_params, self._row)
+      params = rows.on_host({'params': own})
       own = {name: params[x] for name, x in references.items()}
       common = self._port.together(lambda: self._links.common(own))
       self._fill(lambda name, _: common.get(name))

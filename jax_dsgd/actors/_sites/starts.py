@@ -26,7 +26,8 @@ class Starter:
     placement: Placement,
   ):
     self._ray = ray
-    self._source = source
+    # Unpickling an array starts JAX, which a site must configure first.
+    self._source = ray.cloudpickle.dumps(source)
     self._devices = devices  # of each process, by site
     self._placement = placement
 

@@ -102,6 +102,10 @@ class Stepper:
           f'{name} must be None with a method that takes gradients of its own, or sparse ones, '
           f'since it would not apply to these; got {value}'
         )
+    self.find_guards()
+
+  def find_guards(self) -> None:
+    """Notes whether the method is one that handles values that are not finite."""
     state = learner_lib.row_shapes(self._learner, self._everyone)['state']
     # A user's own guard may have one of these fields too.
     self._skips = any(leaves.fields(state, x) for x in _GUARDS)
@@ -207,12 +211,21 @@ class Stepper:
     return self._programs[key]
 
   def _traced(self, tx: Any, members: Members) -> _Cut:
+    row = learner_lib.row_shapes(self._learner, members)
+    init = collectives.cut_at_collectives(
+      lambda x: rows.constrained(tx.init(x), self.mesh),
+      row['params'],
+      axis_name=self._learner.axis_name,
+      count=len(members),
+    )
+    return _Cut(init, *self._update_of(tx, members, row))
+
+  def _update_of(self, tx: Any, members: Members, row: Row) -> tuple[Any, Any]:
     learner = self._learner
     axis = learner.axis_name, len(members)
     cut = functools.partial(
       collectives.cut_at_collectives, axis_name=axis[0], count=axis[1]
     )
-    row = learner_lib.row_shapes(learner, members)
     update = functools.partial(learner.update, tx)
     frozen = jax.eval_shape(lambda x: x, self.frozen)
     like = frozen, row, self._data, self._like
@@ -224,12 +237,9 @@ class Stepper:
       _, _, (batch, _), _ = used
       return any(jax.tree.leaves(batch))
 
-    return _Cut(
-      init=cut(
-        lambda x: rows.constrained(tx.init(x), self.mesh), row['params']
-      ),
-      update=cut(update, *like, lend_argnums=[1], donate_argnums=[3]),
-      reads_batch=functools.cache(lambda: self._port.compute(reads_batch)),
+    return (
+      cut(update, *like, lend_argnums=[1], donate_argnums=[3]),
+      functools.cache(lambda: self._port.compute(reads_batch)),
     )
 
   def _read(self, site: int, step: int, members: Members) -> Data:
@@ -320,17 +330,17 @@ class Stepper:
   def _stays_finite(
     self, port: collectives.Port, update: Any, data: Data, kept: Any
   ) -> bool:
-    """Rehearses an update without messages, as if all peers sent what this site sends."""
-
-    def echo(parcels, senders):
-      own = dict(collections.ChainMap(*parcels.values()))
-      return dict.fromkeys(senders, own)
-
+    """Rehearses an update without messages."""
     rehearsal = collectives.Port(port.rank, echo, self.mesh)
     row, gradient = port.compute(rows.placed, kept, self.mesh)
     row, _ = update(rehearsal, self.frozen, row, data, gradient)
     state = _without_scalars(rehearsal.arrived(row['state']))
     return bool(rehearsal.compute(_is_finite, (row['params'], state)))
+
+
+def echo(parcels: Any, senders: Any) -> Any:
+  """Swaps without messages, as if all peers sent what this site sends."""
+  return dict.fromkeys(senders, dict(collections.ChainMap(*parcels.values())))
 
 
 def described(error: BaseException) -> str:

@@ -79,12 +79,12 @@ def drift(port: collectives.Port, row: Row) -> Sequence[float]:
   anchors = membership.models(row)['anchors']
   if len(anchors) != 1 or not membership.has_builtin_method(row['state']):
     return 0.0, 0.0
-  return port.compute(_drift, row['params'], anchors[0]).tolist()
+  return port.compute(_drift, row, anchors[0]).tolist()
 
 
 @jax.jit
-def _drift(params: PyTree, anchor: PyTree) -> jax.Array:
-  own = leaves.by_name(params)
+def _drift(row: Row, anchor: PyTree) -> jax.Array:
+  own = leaves.by_name(rows.own_params(row))
   pairs = [
     [rows.magnitude(own[name] - x), rows.magnitude(x)]
     for name, x in leaves.by_name(anchor).items()

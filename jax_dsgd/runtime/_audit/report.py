@@ -16,6 +16,7 @@ from jax_dsgd._internal import costs, hlo, tags
 from jax_dsgd.collectives import Axes, axis_names
 from jax_dsgd.runtime._audit import traffic
 from jax_dsgd.runtime._audit.traffic import Transfer
+from jax_dsgd.runtime._global_jit.step import JITTED
 
 _TOLERANCE = 1.2
 _METRICS = 256  # bytes, for the means of a few scalars
@@ -199,7 +200,7 @@ def audit(
   inside a `scan` counts once per iteration.
 
   Args:
-    step: a function from `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
+    step: a function from `Workers.wrap_step`, `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
     args: its arguments, or their shapes with shardings.
     axis_name: the mesh axis of the workers, or several; None if there is only one, or for all
       over which the transforms exchange.
@@ -219,6 +220,7 @@ def audit(
   between workers                         600              0
   ...
   """
+  step = step if hasattr(step, 'lower') else getattr(step, JITTED, step)
   if not hasattr(step, 'lower'):
     raise ValueError(
       f'audit: step must be a function from jax.jit or jax.pmap, got {step!r}'

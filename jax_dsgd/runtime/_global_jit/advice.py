@@ -128,10 +128,6 @@ def misapplied(
   It is given by its marker, its leaf, the result that holds it, and its term there.
   """
   jaxpr = traces.part.closed.jaxpr
-  inputs = [
-    factors.WEIGHTS if i in traces.trained else factors.Term()
-    for i in range(len(jaxpr.invars))
-  ]
   is_guarded = any(
     not x.argument for x in traces.examples.guards.decisions.values()
   )
@@ -143,24 +139,34 @@ def misapplied(
       own = (
         {} if kind.period == 1 else dict(jax.tree.leaves_with_path(kind.own))
       )
-    terms = factors.Terms(eqn, len(types)).run(jaxpr, inputs)
     keeps_state = eqn.outvars[len(types)] in jaxpr.outvars
-    # The new parameters are the result that takes an update most plainly.
-    ranked = sorted(
-      (not x.is_model, x.is_changed, x.guard is not None, i)
-      for i, x in enumerate(terms)
-      if x.leaves
-    )
-    for leaf, (path, x) in enumerate(types if ranked else ()):
-      holders = (i for *_, i in ranked if terms[i].leaves >> leaf & 1)
-      i = next(
-        (i for i in holders if jaxpr.outvars[i].aval.size >= x.size), None
-      )
-      term = factors.Term() if i is None else terms[i]
+    for leaf, (i, term) in enumerate(new_parameters(traces, eqn)):
+      path, _ = types[leaf]
       if path in own and (i is None or term.is_changed):
         yield eqn, leaf, i, term
       elif keeps_state and term.guard is not None:
         yield eqn, leaf, None, term._replace(factor=1)
+
+
+def new_parameters(
+  traces: Traces, marker: Any
+) -> Iterator[tuple[int | None, factors.Term]]:
+  """Yields for each leaf the result that takes its update most plainly, and its term there."""
+  jaxpr, types = traces.part.closed.jaxpr, jax.tree.leaves(_types(marker))
+  inputs = [
+    factors.WEIGHTS if i in traces.trained else factors.Term()
+    for i in range(len(jaxpr.invars))
+  ]
+  terms = factors.Terms(marker, len(types)).run(jaxpr, inputs)
+  ranked = sorted(
+    (not x.is_model, x.is_changed, x.guard is not None, i)
+    for i, x in enumerate(terms)
+    if x.leaves
+  )
+  for leaf, x in enumerate(types if ranked else ()):
+    holders = (i for *_, i in ranked if terms[i].leaves >> leaf & 1)
+    i = next((i for i in holders if jaxpr.outvars[i].aval.size >= x.size), None)
+    yield i, factors.Term() if i is None else terms[i]
 
 
 def _types(marker: Any) -> Any:

@@ -27,6 +27,7 @@ class Arrays(NamedTuple):
   names: list[str]
   is_row: list[bool]  # whether each belongs to a `WorkerState`
   rebuild: Callable[[Sequence[Any]], PyTree]  # the tree, with other arrays
+  static: tuple[Any, ...]  # the structure of that tree, and its other leaves
 
 
 class Traced(NamedTuple):
@@ -59,6 +60,11 @@ class Call:
       self._graph, state = sys.modules['flax.nnx'].split(self._objects)
     plain = _replace_objects(named, _Placeholder)
     self.arrays, self.arguments = _flatten((plain, state), named)
+
+  @property
+  def static(self) -> tuple[Any, ...]:
+    """All that decides its trace, apart from the types of the arrays."""
+    return self._step, self._graph, self.arguments.static
 
   def with_arrays(self, arrays: Sequence[Any]) -> Call:
     """Returns the same call with other arrays, such as the tracers of a `jit`."""
@@ -116,6 +122,15 @@ class Call:
     returned = self._to_jax(self._step(*bound.args, **bound.kwargs))
     state = nnx.state(objects) if objects else {}
     return _flatten((returned, state), (objects, optimizer.new_states.get()))
+
+
+def is_traced(arguments: PyTree) -> bool:
+  """Whether a step runs inside a transformation of the user's, such as a `jit`."""
+  is_tensor = _modules.is_a('torchax.tensor', 'Tensor')
+  return any(
+    isinstance(x, jax.core.Tracer) or is_tensor(x)
+    for x in jax.tree.leaves(arguments)
+  )
 
 
 def _torchax() -> Any:
@@ -209,4 +224,5 @@ def _flatten(pair: PyTree, typed: PyTree) -> tuple[list[Any], Arrays]:
     names=[leaves.leaf_name(path[1:]) for path, _ in found.values()],
     is_row=[is_row(path, x) for path, x in found.values()],
     rebuild=rebuild,
+    static=(structure, *static.items()),
   )

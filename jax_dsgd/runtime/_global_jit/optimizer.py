@@ -92,21 +92,24 @@ class Optimizer:
         'state from Workers.shard_rows'
       )
     self._layouts[_shapes(params)] = self._choose_specs(boxed)
+    state = self._first_rows(params)
+    named, tree = jax.tree.flatten_with_path(state)
+    self._trees[tuple(leaves.path_text(path) for path, _ in named)] = tree
+    arrays = stored_nodes.flatten(state)  # The program may flatten it itself.
+    return rows.annotated(self.workers, arrays if self.flat else state)
+
+  def _first_rows(self, params: PyTree) -> WorkerState:
     workers = rows.with_auto_axes(self.workers)
 
     def init(params):
-      init_worker = functools.partial(self._init_worker, self.kind(params))
+      init_worker = functools.partial(self.init_worker, self.kind(params))
       state = workers.run(init_worker, (), (params,), check_vma=False)
       if workers.mesh is None:
         return state
       return jax.lax.with_sharding_constraint(state, rows.sharding_of(workers))
 
     spec = rows.spec_of(self.workers)
-    state = jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
-    named, tree = jax.tree.flatten_with_path(state)
-    self._trees[tuple(leaves.path_text(path) for path, _ in named)] = tree
-    arrays = stored_nodes.flatten(state)  # The program may flatten it itself.
-    return rows.annotated(self.workers, arrays if self.flat else state)
+    return jax.jit(rows.on_auto_axes(self.workers, init, spec))(params)
 
   def unflatten(self, state: PyTree) -> WorkerState:
     """See `WrappedOptimizer.unflatten`."""
@@ -241,7 +244,9 @@ class Optimizer:
       lambda x, y: x.astype(y.dtype), both, (like, like)
     ), state
 
-  def _init_worker(self, kind: models.Kind, params: PyTree) -> WorkerState:
+  def init_worker(self, kind: models.Kind, params: PyTree) -> WorkerState:
+    """Returns the first row of one worker."""
+
     def init(params, _):
       floats = leaves.communicated(params)
       return params, WorkerState(

@@ -23,7 +23,8 @@ from jax_dsgd.runtime._axis import WorkerAxis
 class WorkerState(NamedTuple):
   """The state of `Workers.wrap_optimizer`. Every leaf has a leading axis of workers.
 
-  If a worker has several devices, a second axis has one row for each of them.
+  If a worker has several devices, a second axis has one row for each of them. A site has only
+  its own row, without these axes.
 
   Attributes:
     steps: the number of updates so far.
@@ -38,6 +39,8 @@ class WorkerState(NamedTuple):
   method: Any
   offsets: PyTree
   bytes_sent: jax.Array | None
+
+  linear = ('offsets',)  # See `membership`
 
   def __getattr__(self, name: str) -> Any:
     """Also has the fields of the method's state, such as `hyperparams`."""

@@ -20,17 +20,18 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, jaxprs, tags
-from jax_dsgd.runtime import _global_batch, _pins
+from jax_dsgd._internal import checks, jaxprs, leaves, tags
+from jax_dsgd.runtime import _global_batch, _modules, _pins
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import (
   advice,
   optimizer,
   results,
+  rounds,
   rows,
   worker,
 )
-from jax_dsgd.runtime._global_jit.call import Call
+from jax_dsgd.runtime._global_jit.call import Call, is_traced
 from jax_dsgd.runtime._global_jit.traces import (
   SEE_PAGE,
   Options,
@@ -41,23 +42,31 @@ from jax_dsgd.runtime._global_jit.traces import (
 
 # The attribute of a wrapped step that holds the step, and a function from a `Call` to `Traces`
 TRACES = '_dsgd_traces'
+JITTED = '_dsgd_jitted'  # the attribute that holds its own `jit`
+
+
+def check_names(options: Options, step: Callable[..., Any]) -> None:
+  """Raises `ValueError` if the options name a parameter that the step lacks."""
+  parameters = tuple(inspect.signature(step).parameters)
+  for name in options.donate:
+    checks.choice('wrap_step: donate', name, parameters)
+  for name in options.batch:
+    where = "wrap_step: batch, which names the step's parameters with examples,"
+    try:
+      checks.choice(where, name, parameters)
+    except ValueError as error:
+      raise ValueError(f'{error}; {SEE_PAGE}') from None
 
 
 def wrap_step(
   workers: WorkerAxis, options: Options, step: Callable[..., Any]
 ) -> Callable[..., Any]:
   """See `Workers.wrap_step`."""
-  for name in options.batch:
-    parameters = tuple(inspect.signature(step).parameters)
-    where = "wrap_step: batch, which names the step's parameters with examples,"
-    try:
-      checks.choice(where, name, parameters)
-    except ValueError as error:
-      raise ValueError(f'{error}; {SEE_PAGE}') from None
+  check_names(options, step)
   traces_of = functools.partial(Traces, workers, options=options)
 
   @functools.wraps(step)
-  def wrapped(*args, **kwargs):
+  def traced(*args, **kwargs):
     call, described = Call(step, *args, **kwargs), None
 
     def run(arrays):
@@ -79,7 +88,13 @@ def wrap_step(
     assert described is not None
     return call.finish(described, outputs)
 
-  wrapped.__dict__[TRACES] = step, traces_of
+  jitted = _modules.jit(traced, options.donate)
+
+  @functools.wraps(step)
+  def wrapped(*args, **kwargs):
+    return (traced if is_traced((args, kwargs)) else jitted)(*args, **kwargs)
+
+  wrapped.__dict__.update({TRACES: (step, traces_of), JITTED: jitted})
   return wrapped
 
 
@@ -163,7 +178,7 @@ def _on_auto_axes(
     else:
       (own if traces.is_row[i] else shared)[i] = x
   outputs, starts, equal = workers.run(
-    functools.partial(_one_worker, traces, workers, update, exact_norms),
+    functools.partial(one_worker, traces, workers, update, exact_norms),
     (own,),
     (shared, constants),
     check_vma=False,
@@ -175,7 +190,7 @@ def _on_auto_axes(
       if workers.mesh is not None:
         sharding = rows.sharding_of(workers)
         outputs[i] = jax.lax.with_sharding_constraint(x, sharding)
-    elif traces.plans[i].how == 'first':
+    elif i not in starts:
       outputs[i] = _global_batch.first(workers, x)
     else:
       nbytes = (
@@ -188,7 +203,7 @@ def _on_auto_axes(
   return outputs, _global_batch.first(workers, equal)
 
 
-def _one_worker(
+def one_worker(
   traces: Traces,
   workers: WorkerAxis,
   update_worker: Callable[..., Any],
@@ -196,8 +211,13 @@ def _one_worker(
   own: dict[int, Any],
   shared: dict[int, Any],
   constants: list[Any],
+  is_site: bool = False,
 ) -> tuple[dict[int, Any], dict[int, Any], list[Any]]:
-  """Runs one worker's step. Returns its results and their starts, and the shared values."""
+  """Runs one worker's step.
+
+  Returns:
+    Its results, the starts of those that the caller must still combine, and the shared values.
+  """
   jaxpr = traces.part.closed.jaxpr
   shared_updates = {}  # by variable; the step itself goes on with the worker's own
 
@@ -223,7 +243,8 @@ def _one_worker(
   draw = (
     None if exact_norms else next(filter(rows.is_counter, state), jnp.int32(0))
   )
-  values = worker.Interpreter(workers, index, update, draw).run(
+  choose = rounds.choice(traces, args)
+  values = worker.Interpreter(workers, index, update, draw, choose).run(
     core.ClosedJaxpr(jaxpr, constants),
     traces.examples,
     *map(worker.Value, args),
@@ -236,12 +257,32 @@ def _one_worker(
     else:
       is_global = traces.plans[i].is_global
       outputs[i] = jnp.asarray(found[i].whole if is_global else found[i].own)
-  starts = jax.tree.map(lambda v: jnp.asarray(values[v].own), traces.starts)
+  starts = {}
+  for i, plan in traces.plans.items():
+    start = [jnp.asarray(values[v].own) for v in traces.starts[i]]
+    if plan.how != 'first' and (is_site or choose and plan.how != 'join'):
+      outputs[i] = _combined(traces, i, (outputs[i], start), choose)
+    elif plan.how != 'first':
+      starts[i] = start
   equal = [
     shared_updates.get(v, values[v].whole)
     for v in _shared_values(traces, jaxpr)
   ]
   return outputs, starts, equal
+
+
+def _combined(
+  traces: Traces, i: int, own: Any, choose: rounds.Choice | None
+) -> jax.Array:
+  """Combines a result inside a worker. A local one is as if all workers had this one's."""
+  workers, plan = traces.workers, traces.plans[i]
+  gather = functools.partial(collectives.gather, own, workers.axis_name)
+  if choose and plan.how != 'join':
+    found, starts = choose(gather, lambda: leaves.repeated(own, workers.count))
+  else:
+    found, starts = gather()
+  shape = traces.whole.closed.out_avals[i].shape
+  return results.combine(found, plan, shape, starts)
 
 
 def _arguments(

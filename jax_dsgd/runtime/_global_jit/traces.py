@@ -8,7 +8,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.core
 import jax.numpy as jnp
 
 from jax_dsgd._internal import jaxprs
@@ -38,6 +37,7 @@ class Options(NamedTuple):
   patterns: Mapping[str, str]  # from `metrics`
   exact: bool
   local_statistics: bool
+  donate: Sequence[str]
 
 
 class Traces:
@@ -67,10 +67,6 @@ class Traces:
   """
 
   def __init__(self, workers: WorkerAxis, call: Call, options: Options):
-    if not any(isinstance(x, jax.core.Tracer) for x in call.arrays):
-      raise ValueError(
-        'wrap_step: the wrapped step must run under jit: write jax.jit(workers.wrap_step(...))'
-      )
     self.workers = workers
     self.options = options
     self._call = call
@@ -384,14 +380,18 @@ class Traces:
       return 'to accumulate gradients over calls, wrap transforms.accumulate(method, k)'
     return None
 
+  def argument(self, atom: Any) -> int | None:
+    """Returns the position of a value of `part` among the arguments; None if it is computed."""
+    found = jaxprs.variables(self._origin(atom)[:1])
+    return self._positions.get(found[0]) if found else None
+
   def _position(self, atom: Any) -> int:
-    atom, _ = self._origin(atom)
-    if not jaxprs.variables([atom]) or atom not in self._positions:
+    if (position := self.argument(atom)) is None:
       raise ValueError(
         'wrap_step: with gossip or local steps, update must get the parameters and the state as '
         'they are among the arguments of the step: cast a copy for the loss instead'
       )
-    return self._positions[atom]
+    return position
 
 
 def _added_to(marker: Any, jaxpr: Any) -> list[Any]:

@@ -59,6 +59,7 @@ class Interpreter:
     index: this worker's index.
     update: from a marker's equation and its operands to its results.
     draw: a number that chooses the random signs of `norms`; None for exact norms.
+    choose: see `rounds.choice`; None if workers communicate in every step.
     scopes: the name scopes of the calls around the program.
   """
 
@@ -66,6 +67,7 @@ class Interpreter:
   index: jax.Array
   update: Callable[[Any, Sequence[Any]], Sequence[Any]]
   draw: Any
+  choose: Callable[..., Any] | None
   scopes: str = ''
 
   def run(self, closed: Any, found: Examples, *args: Value) -> dict[Any, Value]:
@@ -90,6 +92,8 @@ class Interpreter:
     rule, count = found.rules[eqn], self.workers.count
     for j, degree in rule.shares.items():
       whole = args[j].whole
+      if self.choose and (eqn.primitive.name, j) == ('div', 1):
+        whole = whole + (whole == 0)  # This worker may have only padding.
       args[j] = Value(whole / count**degree if degree else whole, whole)
     for j in rule.averaged:
       args[j] = Value(self._mean(args[j].own))
@@ -104,8 +108,17 @@ class Interpreter:
     return args
 
   def _mean(self, x: jax.Array) -> jax.Array:
-    with tags.tag_bytes(tags.STATISTIC, x.nbytes):
-      return collectives.mean(x, self.workers.axis_name).astype(x.dtype)
+    mean = functools.partial(collectives.mean, x, self.workers.axis_name)
+    return self._statistic(mean, x)
+
+  def _statistic(self, reduce: Callable[[], Any], own: Any) -> jax.Array:
+    """Returns a reduction over the workers, or `own` while statistics stay local."""
+
+    def together():
+      with tags.tag_bytes(tags.STATISTIC, own.nbytes):
+        return reduce().astype(own.dtype)
+
+    return self.choose(together, lambda: own) if self.choose else together()
 
   def _square_of_mean(
     self, own: jax.Array, grads: list[jax.Array]
@@ -171,12 +184,14 @@ class Interpreter:
   ) -> Any:
     """Reduces over the workers. The start of a running total counts once."""
     x = jnp.asarray(part.whole if start is None else part.whole - start.own)
-    if fact.bits & (facts.BATCH | facts.ROWS | facts.PARAMS):
-      with tags.tag_bytes(tags.STATISTIC, x.nbytes):
-        total = collectives.all_reduce(x, reduction, self.workers.axis_name)
-    else:
-      total = self.workers.count * x if reduction == 'sum' else x
+    total = self.workers.count * x if reduction == 'sum' else x
     total = total.astype(x.dtype)
+    if fact.bits & (facts.BATCH | facts.ROWS | facts.PARAMS):
+      axis_name = self.workers.axis_name
+      reduce = functools.partial(
+        collectives.all_reduce, x, reduction, axis_name
+      )
+      total = self._statistic(reduce, total)
     return total if start is None else start.whole + total
 
   def _apply(self, eqn: Any, rule: Rule, args: list[Any]) -> Any:

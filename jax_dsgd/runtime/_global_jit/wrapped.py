@@ -29,7 +29,7 @@ class WrappedOptimizer(optax.GradientTransformationExtraArgs):
 
     Under gossip and local steps, the program's parameters are those of the last refresh or
     round. This call takes one dense all-reduce, which the ledger does not count, and does
-    not change the training. Call it outside of the wrapped step.
+    not change the training. Call it outside of the wrapped step, on all processes or sites.
 
     Args:
       params: the program's parameters.

@@ -64,6 +64,7 @@ COMMANDS = {
     "Compare the methods and kernels on this machine's devices with the CPU."
   ),
   'launch': Command('Start a command on several processes of this machine.'),
+  'head': Command('Keep the checkpoints of your own loop across sites.'),
   'node': Command('Keep the Ray node of this machine alive, for sites.'),
   'driver': Command('Keep the driver of a run across sites alive.'),
   'serve': Command('Train on Ray, or replay the trace of such a run.', _RUN),
@@ -111,12 +112,12 @@ def execute(name: str) -> None:
 
 def _execute(name: str) -> None:
   # These also serve users' own programs, and pass flags on.
-  if name not in ('launch', 'node'):
+  if name not in ('launch', 'node', 'head'):
     extras.require('experiments')
   module = importlib.import_module(f'{__package__}.{name}')
   if name == 'launch':
     module.main(subcommands=COMMANDS)
-  elif name in ('node', 'driver'):
+  elif name in ('node', 'driver', 'head'):
     module.main()
   elif _HELP.intersection(sys.argv[1:]):
     print(_help(module, COMMANDS[name]))

@@ -1,0 +1,1 @@
+"""Users' own loops as sites, and their head. See `runtime.across_sites`."""

@@ -1,0 +1,1 @@
+"""A wrapped step on one site. `actors._loops` connects it to the others."""
