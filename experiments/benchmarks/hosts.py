@@ -76,11 +76,11 @@ class Hosts:
     self.has_latency = False
     self._processes: list[subprocess.Popen[str]] = []
 
-  def set_rate(self, mbit: float) -> None:
-    """Limits every link to so many megabits per second, in both directions."""
+  def set_rate(self, mbit: float, first: int = 0) -> None:
+    """Limits the links from host `first` on to so many megabits per second, in both directions."""
     # What may pass at once after a pause, in KB: more would hide whole messages.
     burst = max(16, round(0.128 * mbit))
-    for i, name in enumerate(self.names):
+    for i, name in enumerate(self.names[first:], first):
       for namespace, device in ((name, 'eth0'), (self.switch, f'port{i}')):
         _run(
           f'tc -n {namespace} qdisc replace dev {device} root '
@@ -103,6 +103,13 @@ class Hosts:
     self._processes.append(process)
     if not (process.stdout and process.stdout.readline()):
       raise NotPermittedError('latency needs /dev/net/tun')
+
+  def use_jumbo_frames(self) -> None:
+    """Gives all links frames of 9,000 bytes, so that the relay of `add_latency` keeps up."""
+    for namespace in (self.switch, *self.names):
+      for link in json.loads(_run(f'ip -n {namespace} -json link show')):
+        if link['ifname'] != 'lo':
+          _run(f'ip -n {namespace} link set {link["ifname"]} mtu 9000')
 
   def start(
     self, host: int, command: Sequence[str], environment: Mapping[str, str]

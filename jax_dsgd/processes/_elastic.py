@@ -121,6 +121,11 @@ def elastic_steps(
 
 def _require_whole_rows(workers: runtime.Workers, rows: PyTree) -> None:
   """Refuses states that cannot go on without one of the workers."""
+  if leaves.nodes(rows, runtime.WorkerState):
+    raise ValueError(
+      'elastic_steps: the step must be one of Workers.spmd, got the state of wrap_optimizer: for a '
+      'wrapped step that survives the loss of a machine, use runtime.across_sites'
+    )
   workers.require_rows(rows)
   membership.refuse_partitions('elastic_steps', rows)
   for name, _, _ in leaves.chunks_by_name(rows):

@@ -77,8 +77,16 @@ def test_the_memory_is_that_of_the_states_around_muon(non_iid):
 
 def test_a_time_is_computation_bytes_and_round_trips():
   dense = by_name(1e6, bandwidth=1e7, round_trip=0.05, overlap=0)[DENSE]
-  assert dense.seconds == pytest.approx(20_000 * (0.6 + 0.3 + 6 * 0.05))
+  assert dense.seconds == pytest.approx(20_000 * (0.6 + 0.3 + 7 * 0.05))
   assert dense.low == pytest.approx(dense.seconds - 20_000 * 0.4)
+
+
+def test_local_steps_wait_for_the_loss_in_every_step():
+  loud, quiet = (
+    by_name(1e6, round_trip=0.05, **x)['local_steps']
+    for x in ({}, {'step_round_trips': 0})
+  )
+  assert loud.seconds - quiet.seconds == pytest.approx(0.05 * loud.steps)
 
 
 @pytest.mark.parametrize('workers', [2, 8, 256])

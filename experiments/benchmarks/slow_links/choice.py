@@ -61,6 +61,7 @@ def plan(
     bandwidth=link[0] * 1e6 / 8,
     round_trip=link[1] / 1e3,
     optimizer=transforms.muon_adamw(0.008),
+    step_round_trips=0,  # The benchmark's step has no count, and returns no loss.
   )
 
 

@@ -21,6 +21,7 @@ import threading
 import time
 import urllib.parse
 import uuid
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -30,8 +31,9 @@ from jax_dsgd.actors._shared import connection
 HEAD = 'head'  # the name of its line
 
 _NAMES = 'hub', 'jax_dsgd'  # of the actor, and of its namespace
-_PIECE = 1 << 19  # bytes
-_REQUESTS = 16  # in flight in each direction
+_PIECES = 1 << 19, 1 << 21  # the least and the most bytes
+_POSTS = 4  # large pieces in flight
+_FETCHES = 12  # Each waits twice behind these pieces.
 _SILENCE = 120.0  # seconds after which a site takes the head for lost
 
 
@@ -56,19 +58,23 @@ class Line:
     self._hub, self._receive, self._context = hub, receive, context
     self._outgoing: queue.PriorityQueue[Any] = queue.PriorityQueue()
     self._incoming = collections.defaultdict(dict)
+    self._posted = collections.deque(
+      maxlen=64
+    )  # Freeing a new one would block.
     self._numbers, self._lock = itertools.count(), threading.Lock()
     self._has_ended = threading.Event()
     self._heard = time.monotonic()
     hub.open.remote(name).future().result(_SILENCE)
-    for work in [self._post, self._fetch] * _REQUESTS:
+    for work in [self._post] * _POSTS + [self._fetch] * _FETCHES:
       threading.Thread(target=self._repeat, args=[work], daemon=True).start()
 
   def send(self, receiver: str, *message: Any) -> None:
     """Queues a message. The first pieces of all messages go first."""
     data = memoryview(dumps(message))
-    starts, number = range(0, len(data), _PIECE), next(self._numbers)
+    size = min(max(len(data) // 4, _PIECES[0]), _PIECES[1])
+    starts, number = range(0, len(data), size), next(self._numbers)
     for i, start in enumerate(starts):
-      piece = data[start : start + _PIECE]
+      piece = data[start : start + size]
       self._outgoing.put((i, number, receiver, len(starts), piece))
 
   def close(self, name: str, reason: Any) -> None:
@@ -100,9 +106,10 @@ class Line:
     with contextlib.suppress(queue.Empty):
       i, number, receiver, count, data = self._outgoing.get(timeout=1)
       piece = i, (self.name, number), count, bytes(data)
-      # Ray Client knows the id once the head has the piece.
-      self._hub.post.remote(receiver, piece).binary()
-      self.pieces += count > 1
+      self._posted.append(posted := self._hub.post.remote(receiver, piece))
+      if count > 1:
+        posted.binary()  # Ray Client knows the id once the head has the piece.
+        self.pieces += 1
 
   def _fetch(self) -> None:
     found = self._hub.fetch.remote(self.name).future().result()
@@ -179,6 +186,7 @@ def connected(
   client = importlib.import_module('ray.util.client')
   grpc, line = importlib.import_module('grpc'), None
   channels = importlib.import_module('ray._private.grpc_utils')
+  warnings.filterwarnings('ignore', 'More than 10MB of messages')
   client.ray.set_context(None)  # A new one, apart from any of the user's
   context = client.ray.get_context()
   try:
@@ -222,8 +230,10 @@ def _hub_class() -> type:
 
     async def fetch(self, name):
       found, waiting = [], self.queues.get(name)
-      with contextlib.suppress(TimeoutError):
-        while waiting and (not found or len(found) < 4 and waiting.qsize()):
+      with contextlib.suppress(TimeoutError):  # Small messages travel together.
+        while waiting and (
+          not found or found[-1][2:3] == (1,) and waiting.qsize()
+        ):
           found.append(await asyncio.wait_for(waiting.get(), 10))
       return self.reasons.get(name, found)
 

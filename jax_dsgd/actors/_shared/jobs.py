@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import typing
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -12,8 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jax_dsgd import codes, servers, transforms
-from jax_dsgd._internal import checks
+from jax_dsgd import codes, runtime, servers, transforms
+from jax_dsgd._internal import checks, jaxprs, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd.actors._shared.tiers import Tiers
@@ -27,7 +29,8 @@ class Job:
     method: a parameter server, or a transform as for a mesh. For
       `train_across_sites` also a function from the number of members to a transform.
     params: the initial parameters; with `init`, their shapes.
-    loss: `(params, batch, key) -> loss`, a mean over the examples of the batch.
+    loss: `(params, batch, key) -> loss`, a mean over the examples of the batch. Across
+      sites, one that divides by a count of its own, such as of real tokens, raises `ValueError`.
       With `Tiers` and local steps, clients may train only the first layers.
     read: `(shard, step, examples) -> batch`, a pure function that returns NumPy
       arrays with so many rows. There is one shard of the data per worker, and
@@ -181,8 +184,17 @@ def value_and_grad(
   """Returns the loss of a padded batch, and its gradient."""
   if job.value_and_grad is not None:
     return job.value_and_grad(params, batch, mask, work)
-  loss: Any = job.loss
   key = key_of(job, work)
+
+  def loss(*args):
+    value = typing.cast(Any, job.loss)(*args)
+    if isinstance(value, tuple | list | Mapping):
+      raise ValueError(
+        f'Job: loss must return one number, got a {type(value).__name__}: compute metrics in '
+        'evaluate, or keep your own step with runtime.across_sites'
+      )
+    return value
+
   if mask is None:
     return jax.value_and_grad(loss)(params, batch, key)
 
@@ -190,6 +202,39 @@ def value_and_grad(
     return jnp.average(per_example(loss, params, batch, key), weights=mask)
 
   return jax.value_and_grad(masked_loss)(params)
+
+
+def require_plain_mean(job: Job, params: PyTree, batch: PyTree) -> None:
+  """Refuses a loss that needs a count over the global batch, as `wrap_step` would find it."""
+  loss, workers = job.loss, runtime.emulate(2)
+  if loss is None or job.workers == 1:
+    return
+  tx = workers.wrap_optimizer(transforms.mean_over(workers.axis_name))
+
+  @workers.wrap_step(local_statistics=True)
+  def step(params, state, batch):
+    grads = jax.grad(loss)(params, batch, jax.random.key(0))
+    return tx.update(grads, state, params)
+
+  def trace(params, batch):
+    return step(
+      params, tx.init(params), jax.tree.map(lambda x: x.repeat(2, 0), batch)
+    )
+
+  try:
+    with warnings.catch_warnings(action='ignore'):
+      jaxpr = jax.make_jaxpr(trace)(params, batch).jaxpr
+  except (
+    TypeError,
+    ValueError,
+  ):  # A job need not be a step that can be wrapped.
+    return
+  scopes = (str(x.source_info.name_stack) for x in jaxprs.equations(jaxpr))
+  if any(tags.STATISTIC in x for x in scopes):
+    raise ValueError(
+      "Job: loss must be a mean over the examples, got one that divides by each site's own count, "
+      'as a mean over real tokens does: divide by a constant, or use runtime.across_sites'
+    )
 
 
 def mean_of_rows(rows: Any) -> np.ndarray:

@@ -118,6 +118,7 @@ class OfJob(Learner):
       raise ValueError(
         'a job with a parameter server, a code or control needs a policy: use actors.train'
       )
+    self._is_checked = False
     self.workers = job.workers
     self.batch_size = job.batch_size
     self.axis_name = job.axis_name
@@ -160,6 +161,9 @@ class OfJob(Learner):
     loss, gradients = jobs.value_and_grad(
       self._job, row['params'], batch, None, work
     )
+    if not self._is_checked:
+      jobs.require_plain_mean(self._job, row['params'], batch)
+      self._is_checked = True
     return gradients, loss
 
   def update(

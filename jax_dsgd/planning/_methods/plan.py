@@ -120,6 +120,7 @@ def plan_method(
   non_iid: bool = False,
   overlap: float = _BACKWARD,
   optimizer: optax.GradientTransformation | None = None,
+  step_round_trips: float = 1,
 ) -> MethodPlan:
   """Predicts which method reaches the loss of dense training soonest on a network.
 
@@ -146,6 +147,9 @@ def plan_method(
     overlap: the share of `step_seconds` during which a dense all-reduce can already run, by default
       the backward pass. Divide it by the number of micro-batches that you accumulate.
     optimizer: yours, which decides the bits of `quantized_all_reduce`; None for Adam's four.
+    step_round_trips: those for which every step waits besides the method's, also within a round:
+      one for a returned loss, and one more for a count of tokens. `audit` shows their chain.
+      With `local_statistics=True`, local steps have none.
 
   Returns:
     A plan with the ranked candidates. Its `build` applies the best one to your optimizer.
@@ -165,6 +169,7 @@ def plan_method(
   checks.number('plan_method: step_seconds', step_seconds, above=0)
   checks.number('plan_method: bandwidth', bandwidth, above=0)
   checks.number('plan_method: round_trip', round_trip, at_least=0)
+  checks.number('plan_method: step_round_trips', step_round_trips, at_least=0)
   checks.instance('plan_method: non_iid', non_iid, bool, 'True or False')
   checks.number('plan_method: overlap', overlap, at_least=0, at_most=1)
   if memory is not None:
@@ -178,6 +183,7 @@ def plan_method(
     rounds = math.ceil(cost.typical * steps / candidate.period)
     own_steps = rounds * candidate.period
     nbytes, round_trips = candidate.traffic(shapes, workers, own_steps)
+    round_trips += step_round_trips * (workers > 1)
     waits = nbytes / bandwidth + round_trips * round_trip
     window = step_seconds if candidate.method == 'dense' else 0
     hidden, most = (min(waits, x * window) for x in (overlap, _BACKWARD))

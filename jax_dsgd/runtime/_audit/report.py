@@ -124,7 +124,7 @@ class Audit:
     synced = _sum((n * ring, when) for n, when, _ in sums)
     if any(synced):
       sent.remarks.append(
-        f'In a step, a device sends up to {sum(synced):,} bytes in '
+        f'In a {"step" if synced.step else "round"}, a device sends up to {sum(synced):,} bytes in '
         f'{traffic.noted_chain(program, tags.STATISTIC)} round trips for statistics, norms and '
         'gathered examples of the global batch. The ledger does not count them.'
       )
