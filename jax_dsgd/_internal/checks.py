@@ -79,6 +79,15 @@ def integer(
   raise ValueError(f'{where} must be an integer {rule}, got {value!r}')
 
 
+def integers(
+  where: str, values: Iterable[Any], *, at_least: int = 1
+) -> tuple[int, ...]:
+  """Returns the values as a tuple of ints."""
+  return tuple(
+    integer(f'{where}[{i}]', x, at_least=at_least) for i, x in enumerate(values)
+  )
+
+
 def number(
   where: str,
   value: Any,

@@ -13,7 +13,6 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.parallel._pipeline_boundary import Boundary, BoundaryState
 from jax_dsgd.parallel._pipeline_model import StagedModel
-from jax_dsgd.parallel._pipeline_stages import check_layers
 
 Pipeline = Callable[..., tuple[PyTree, BoundaryState]]
 
@@ -86,7 +85,7 @@ def gpipe(
   Reference: Huang et al., "GPipe: Efficient Training of Giant Neural Networks
     using Pipeline Parallelism", arXiv 1811.06965.
   """
-  layers = check_layers('gpipe: layers', layers)
+  layers = checks.integers('gpipe: layers', layers, at_least=0)
   count = checks.integer('gpipe: micro_batches', micro_batches)
 
   def run(params, state, batch, ids=None, key=None):

@@ -15,7 +15,6 @@ from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.parallel import _pipeline_parts
 from jax_dsgd.parallel._pipeline_boundary import Boundary
 from jax_dsgd.parallel._pipeline_model import StagedModel
-from jax_dsgd.parallel._pipeline_stages import check_layers
 
 
 def one_forward_one_backward(
@@ -57,7 +56,9 @@ def one_forward_one_backward(
   Reference: Narayanan et al., "PipeDream: Generalized Pipeline Parallelism for
     DNN Training", arXiv 1806.03377, with a flush after each batch.
   """
-  layers = check_layers('one_forward_one_backward: layers', layers)
+  layers = checks.integers(
+    'one_forward_one_backward: layers', layers, at_least=0
+  )
   count = checks.integer(
     'one_forward_one_backward: micro_batches', micro_batches
   )

@@ -35,7 +35,7 @@ def split_stages(params: PyTree, layers: Sequence[int]) -> PyTree:
   >>> rows['layers'].tolist(), rows['last'].tolist()
   ([[5, 5], [6, 7]], [9, 9])
   """
-  counts = check_layers('split_stages: layers', layers)
+  counts = checks.integers('split_stages: layers', layers, at_least=0)
   total = sum(counts)
   for path, x in jax.tree_util.tree_leaves_with_path(params['layers']):
     if not jnp.ndim(x) or len(x) != total:
@@ -80,7 +80,7 @@ def join_stages(rows: PyTree, layers: Sequence[int]) -> PyTree:
   >>> join_stages(split_stages(params, [1, 2]), [1, 2])['layers'].tolist()
   [5, 6, 7]
   """
-  counts = check_layers('join_stages: layers', layers)
+  counts = checks.integers('join_stages: layers', layers, at_least=0)
 
   def join(x):
     return jnp.concatenate([x[i, :count] for i, count in enumerate(counts)])
@@ -93,11 +93,3 @@ def join_stages(rows: PyTree, layers: Sequence[int]) -> PyTree:
   if 'shared' in rows:
     params['shared'] = jax.tree.map(lambda x: x[0], rows['shared'])
   return params
-
-
-def check_layers(where: str, layers: Sequence[int]) -> tuple[int, ...]:
-  """Returns the numbers of layers as a tuple; a stage may have none."""
-  return tuple(
-    checks.integer(f'{where}[{i}]', count, at_least=0)
-    for i, count in enumerate(layers)
-  )

@@ -107,14 +107,11 @@ def enumerate_placements(
     name: checks.integer(f'enumerate_placements: axes[{name!r}]', size)
     for name, size in axes.items()
   }
-  levels = [
-    checks.integer(f'enumerate_placements: sizes[{i}]', size)
-    for i, size in enumerate(sizes)
-  ]
+  levels = checks.integers('enumerate_placements: sizes', sizes)
   if math.prod(wanted.values()) != math.prod(levels):
     raise ValueError(
       f'enumerate_placements: axes must have {math.prod(levels)} devices in all, as the levels '
-      f'{tuple(levels)} have, got {wanted}'
+      f'{levels} have, got {wanted}'
     )
   return [
     Placement(tuple(wanted), tuple(zip(*columns, strict=True)))

@@ -84,10 +84,7 @@ class Program:
   instructions: tuple[Instruction, ...]
 
   def __post_init__(self):
-    sizes = tuple(
-      checks.integer(f'Program: sizes[{i}]', size, at_least=2)
-      for i, size in enumerate(self.sizes)
-    )
+    sizes = checks.integers('Program: sizes', self.sizes, at_least=2)
     if not sizes:
       raise ValueError('Program: sizes must have at least one level, got ()')
     instructions = tuple(Instruction(*step) for step in self.instructions)

@@ -54,10 +54,7 @@ class Hierarchy:
   memory: float | None = None
 
   def __post_init__(self):
-    sizes = tuple(
-      checks.integer(f'Hierarchy: sizes[{i}]', size)
-      for i, size in enumerate(self.sizes)
-    )
+    sizes = checks.integers('Hierarchy: sizes', self.sizes)
     if not sizes:
       raise ValueError('Hierarchy: sizes must have at least one level, got ()')
     shape = (len(sizes),)

@@ -239,9 +239,7 @@ def layer_sizes(where: str, values: Sequence[int]) -> tuple[int, ...]:
     raise ValueError(
       f'{where} must be a tuple of integers >= 1, got {values!r}'
     )
-  return tuple(
-    checks.integer(f'{where}[{i}]', value) for i, value in enumerate(values)
-  )
+  return checks.integers(where, values)
 
 
 def feature_count(model: str, dataset: datasets.Dataset) -> int:

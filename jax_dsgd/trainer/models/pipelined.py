@@ -100,10 +100,7 @@ def _stages(
     store=compressors.scaled_features(8),
   )
   checks.instance(f'{name}: layers', layers, Iterable, 'a tuple of integers')
-  counts = tuple(
-    checks.integer(f'{name}: layers[{i}]', count, at_least=0)
-    for i, count in enumerate(layers)
-  )
+  counts = checks.integers(f'{name}: layers', layers, at_least=0)
   micro_batches = checks.integer(f'{name}: micro_batches', micro_batches)
   return _Stages(counts, micro_batches, boundary)
 
