@@ -16,7 +16,7 @@ import jax
 import numpy as np
 
 from jax_dsgd._internal import checks, leaves, paths
-from jax_dsgd._internal.formats import stored, stored_nodes
+from jax_dsgd._internal.formats import stored, stored_nodes, stored_rounds
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.unstable import multihost_utils
 from jax_dsgd.checkpoint import (
@@ -276,7 +276,8 @@ class Checkpoints:
     else:
       arrays = self._read_into(step, found, target, rows, like, resize)
     if not marked:
-      arrays = _migrate.upgrade_counters(arrays, target)
+      # These counters have changed their meaning, but not their shape.
+      arrays = stored_rounds.upgrade(arrays, target)
     state = _named.into(target, arrays)
     state = _resize.resize_like(state, like, rows) if rows else state
     if like is current:

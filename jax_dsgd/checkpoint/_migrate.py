@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import jax
 import numpy as np
 
@@ -11,7 +9,6 @@ from jax_dsgd._internal import leaves, matrices
 from jax_dsgd._internal.formats import (
   stored_matrices,
   stored_nodes,
-  stored_rounds,
   stored_shards,
   stored_states,
   stored_tiles,
@@ -43,11 +40,6 @@ def upgrade(
   return stored_matrices.upgrade(
     stored_shards.upgrade(arrays, changes), expected
   )
-
-
-def upgrade_counters(arrays: dict[str, Any], like: PyTree) -> dict[str, Any]:
-  """Migrates the restored leaves that have changed their meaning, but not their shape."""
-  return stored_rounds.upgrade(arrays, like)
 
 
 def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
