@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import pathlib
 import re
 from typing import Any
@@ -13,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd._internal import leaves, paths
+from jax_dsgd._internal.formats import stored
 from jax_dsgd._internal.leaves import PyTree
 
 
@@ -54,11 +54,6 @@ def read_leaf(folder: pathlib.Path, name: str) -> np.ndarray:
   )
   handler = ocp.PyTreeCheckpointHandler()
   return handler.restore(paths.for_orbax(folder), args=only)[name]
-
-
-def shape_in(description: str) -> list[int]:
-  """Returns the shape of a described leaf."""
-  return json.loads(description[description.index('[') :])
 
 
 def replaced(tree: PyTree, new: dict[str, Any]) -> PyTree:
@@ -103,7 +98,7 @@ def into(like: PyTree, restored: dict[str, Any]) -> PyTree:
 def on_host(description: str) -> np.ndarray:
   """Returns an empty array that a described leaf is restored to; for keys, to their words."""
   dtype = description.partition('[')[0]
-  shape = shape_in(description)
+  shape = stored.shape_in(description)
   if dtype.startswith('key<'):
     return np.empty([*shape, 2 if dtype == 'key<fry>' else 4], np.uint32)
   return np.empty(shape, jnp.dtype(dtype))

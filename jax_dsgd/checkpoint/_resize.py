@@ -10,6 +10,7 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jax_dsgd._internal import checks, compilations, leaves, membership, shards
+from jax_dsgd._internal.formats import stored
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.checkpoint import _named, _wrapped
 
@@ -111,7 +112,7 @@ def changed_rows(like: PyTree, saved: dict[str, str]) -> tuple[set[str], int]:
   """Returns the leaves that were saved with another number of rows, and that number."""
   named = jax.tree.leaves_with_path(like)
   new = {leaves.path_text(path): np.shape(x) for path, x in named}
-  old = {name: _named.shape_in(x) for name, x in saved.items()}
+  old = {name: stored.shape_in(x) for name, x in saved.items()}
   counts = {x: (old[x][0], new[x][0]) for x in new if new[x] and old.get(x)}
   names = _wrapped.names(like)
   if not names and all(old.values()) and len(set(counts.values())) == 1:

@@ -7,6 +7,7 @@ happen in memory while a file is read.
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -19,6 +20,11 @@ FORMAT = 5
 def stamp() -> dict[str, int | str]:
   """Returns what a workdir or checkpoint records of its writer. Readers test only the format."""
   return {'format': FORMAT, 'version': sys.modules['jax_dsgd'].__version__}
+
+
+def shape_in(description: str) -> tuple[int, ...]:
+  """Returns the shape of a described leaf, such as 'float32[8, 4]'."""
+  return tuple(json.loads(description[description.index('[') :]))
 
 
 def require_known(where: object, version: int) -> None:

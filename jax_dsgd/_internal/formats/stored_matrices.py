@@ -6,13 +6,14 @@ anew. 16-bit sums are widened. Parameters, counters and all other leaves stay.
 
 from __future__ import annotations
 
-import json
 import re
 import warnings
 from collections.abc import Mapping
 
 import jax.numpy as jnp
 import numpy as np
+
+from jax_dsgd._internal.formats.stored import shape_in
 
 # The dtype and shape of each leaf, by name: 'float32[8, 4]'
 Descriptions = Mapping[str, str]
@@ -62,7 +63,7 @@ def upgrade(
     )
   upgraded = {}
   for name, text in expected.items():
-    x = np.zeros(_shape(text)) if name in restarted else arrays[name]
+    x = np.zeros(shape_in(text)) if name in restarted else arrays[name]
     upgraded[name] = x.astype(jnp.dtype(text.partition('[')[0]), copy=False)
   return upgraded
 
@@ -81,8 +82,8 @@ def _restarted(saved: Descriptions, expected: Descriptions) -> set[str]:
   channels = in_both(_FACTOR, 1)
 
   def is_known(name):
-    old = _shape(saved.get(name, '[]'))
-    new = _shape(expected.get(name, '[]'))
+    old = shape_in(saved.get(name, '[]'))
+    new = shape_in(expected.get(name, '[]'))
     if old == new:
       return False
     if match := _CHUNKS.fullmatch(name):
@@ -98,10 +99,6 @@ def _restarted(saved: Descriptions, expected: Descriptions) -> set[str]:
     return match and match[1] in channels and old[:-1] != new[:-1]
 
   return set(filter(is_known, saved.keys() | expected.keys()))
-
-
-def _shape(description: str) -> list[int]:
-  return json.loads(description[description.index('[') :])
 
 
 def _widened(description: str) -> str:

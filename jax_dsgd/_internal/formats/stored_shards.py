@@ -6,10 +6,11 @@ column are joined, and Dion's Q, which was that of a shard, is drawn anew.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 
 import numpy as np
+
+from jax_dsgd._internal.formats.stored import shape_in
 
 # The dtype and shape of each leaf, by name: 'float32[8, 4]'
 Descriptions = Mapping[str, str]
@@ -18,11 +19,13 @@ Descriptions = Mapping[str, str]
 def changed(saved: Descriptions, expected: Descriptions) -> dict[str, str]:
   """Returns today's descriptions of the leaves that `upgrade` changes."""
   # All byte counters have a row per worker and shard.
-  rows = {_shape(x)[:-1] for k, x in saved.items() if k.endswith('bytes_sent')}
+  rows = {
+    shape_in(x)[:-1] for k, x in saved.items() if k.endswith('bytes_sent')
+  }
 
   def has_grown(name):
-    old = _shape(saved[name])
-    new = _shape(expected[name])
+    old = shape_in(saved[name])
+    new = shape_in(expected[name])
     if old == new or min(len(old), len(new)) < 3:
       return False
     if not rows == {old[:2]} == {new[:2]}:
@@ -47,7 +50,7 @@ def upgrade(
   upgraded = dict(arrays)
   for name, description in changes.items():
     x = arrays[name]
-    shape = _shape(description)
+    shape = shape_in(description)
     if _is_dion_factor(name):
       upgraded[name] = np.zeros(shape, x.dtype)
       continue
@@ -59,7 +62,3 @@ def upgrade(
 
 def _is_dion_factor(name: str) -> bool:
   return 'inner_states/True/' in name and '/channel/' in name
-
-
-def _shape(description: str) -> tuple[int, ...]:
-  return tuple(json.loads(description[description.index('[') :]))
