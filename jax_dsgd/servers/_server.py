@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import compressors, ledger, memories, transforms
+from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 
 Payload = Any
@@ -98,7 +99,7 @@ class ShardState(NamedTuple):
 @functools.singledispatch
 def init_server(method: ParameterServer, params: PyTree) -> ServerState:
   """Returns the server before the first push."""
-  params = _widen(params)
+  params = leaves.widen_16_bit(params)
   return ServerState(
     params=params,
     outer=method.outer.init(params),
@@ -187,7 +188,7 @@ def train(
     total = optax.apply_updates(total, updates)
     return total, ShardState(count=shard.count + 1, inner=inner_state)
 
-  no_steps = (jax.tree.map(jnp.zeros_like, _widen(start)), shard)
+  no_steps = (jax.tree.map(jnp.zeros_like, leaves.widen_16_bit(start)), shard)
   total, shard = jax.lax.fori_loop(0, steps, step, no_steps)
   return _cast_like(total, start), shard
 
@@ -217,7 +218,7 @@ def apply(
     staleness=server.version - worker.version, view=worker.view
   )
   updates, outer_state = outer.update(
-    _widen(delta), server.outer, server.params, control=control
+    leaves.widen_16_bit(delta), server.outer, server.params, control=control
   )
   return ServerState(
     params=optax.apply_updates(server.params, updates),
@@ -292,21 +293,10 @@ _PUSH = 0
 _ANSWER = 1
 
 
-def _is_narrow(x: Any) -> bool:
-  return getattr(x, 'dtype', None) in (jnp.bfloat16, jnp.float16)
-
-
-def _widen(tree: PyTree) -> PyTree:
-  """Casts 16-bit floats to float32, in which small steps add up."""
-  return jax.tree.map(
-    lambda x: x.astype(jnp.float32) if _is_narrow(x) else x, tree
-  )
-
-
 def _cast_like(tree: PyTree, like: PyTree) -> PyTree:
-  """Undoes `_widen`."""
+  """Undoes `leaves.widen_16_bit`."""
   return jax.tree.map(
-    lambda x, y: x.astype(y.dtype) if _is_narrow(y) else x, tree, like
+    lambda x, y: x.astype(y.dtype) if leaves.is_16_bit(y) else x, tree, like
   )
 
 

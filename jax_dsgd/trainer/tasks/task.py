@@ -238,15 +238,13 @@ def supervised_task(
 
   def for_model(params):
     """Casts the master weights to the 16 bits that the model made them in."""
-    if not any(map(_is_narrow, jax.tree.leaves(shapes()))):
+    if not any(map(leaves.is_16_bit, jax.tree.leaves(shapes()))):
       return params
     return optax.tree.cast_like(params, shapes())
 
   def init(key):
     # In bfloat16, small updates would be rounded away.
-    return jax.tree.map(
-      lambda x: x.astype(jnp.float32) if _is_narrow(x) else x, model.init(key)
-    )
+    return leaves.widen_16_bit(model.init(key))
 
   def loss(params, batch, batch_stats, key, tier=None):
     inputs, *targets_and_mask = batch
@@ -306,10 +304,6 @@ def supervised_task(
     masked=_has_masked_targets(dataset),
     objective=objective,
   )
-
-
-def _is_narrow(x: Any) -> bool:
-  return getattr(x, 'dtype', None) in (jnp.bfloat16, jnp.float16)
 
 
 def _has_masked_targets(dataset: datasets.Dataset) -> bool:
