@@ -83,6 +83,7 @@ def convert(script: pathlib.Path, url: str) -> nbformat.NotebookNode:
   extra = '[lm]' if re.search(r'jax_dsgd(\.| import )trainer', source) else ''
   uses_flax = bool(extra) or 'from flax' in source
   extra = '[keras]' if 'import keras' in source else extra
+  extra = '[async]' if 'across_sites' in source else extra
   install = nbformat.v4.new_code_cell(
     first_cell(url, uses_flax=uses_flax, extra=extra)
   )

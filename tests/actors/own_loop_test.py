@@ -1,8 +1,10 @@
 """A user's own loop across sites. `tests/system/own_loop_test.py` has the real processes."""
 
 import functools
+import gc
 import threading
 import time
+import weakref
 
 import chex
 import jax
@@ -438,3 +440,53 @@ def test_a_wrong_use_is_named(network):
     list(workers.steps(2))
   with pytest.raises(ValueError, match='site must be'):
     dsgd.runtime.across_sites('', site=2, count=2)
+
+
+@slow
+def test_survivors_with_their_own_data_keep_their_gradient(network):
+  loops = []
+
+  def script(workers):
+    loops.append(workers)
+    tx = workers.wrap_optimizer(method_of('dense'))
+
+    @workers.wrap_step
+    def step(w, state, batch):
+      grads = jax.grad(lambda w: jnp.mean((batch - w) ** 2))(w)
+      updates, state = tx.update(grads, state, w)
+      return w + updates, state
+
+    w = jnp.zeros(())
+    state, own = tx.init(w), jnp.full(2, workers.local[0], float)
+    for i in workers.steps(200):
+      w, state = step(w, state, workers.place_local(own))
+      if leaves_at(2, 3)(workers, i, None):
+        break
+    return w
+
+  assert network.run(script, 3, min_sites=2)[0] == pytest.approx(0.5, abs=0.01)
+  for workers in loops:
+    (gradients,) = (x for x in workers._cache.values() if isinstance(x, dict))
+    assert len(gradients) == 1
+
+
+@slow
+def test_a_site_holds_no_array_of_an_earlier_step(network):
+  def script(workers):
+    tx = workers.wrap_optimizer(method_of('dense'))
+
+    @workers.wrap_step
+    def step(w, state, batch):
+      grads = jax.grad(own_loops.token_loss)(w, batch)
+      updates, state = tx.update(grads, state, w)
+      return w + updates, state
+
+    w = jnp.zeros((16, 8))
+    state, earlier = tx.init(w), []
+    for i in workers.steps(6):
+      earlier.append(weakref.ref(w))
+      w, state = step(w, state, read(i))
+      gc.collect()
+      assert all(x() is None for x in earlier[:-1])
+
+  network.run(script, 2)

@@ -1,5 +1,6 @@
 """Sites come and go. They are threads here; `tests/system/sites_test.py` has real ones."""
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -339,3 +340,37 @@ def test_a_site_with_another_version_gets_one_line(
   else:
     with pytest.raises(ValueError, match=message):
       train(job, 4)
+
+
+def job_with(loss):
+  def read(site, step, examples):
+    return np.ones((examples, 4), np.float32), np.arange(examples) <= site
+
+  method = algorithms.allreduce_sgd(0.1, axis_name='workers')
+  sizes = {'workers': 2, 'batch_size': 2}
+  return actors.Job(
+    method=method, params=np.zeros(()), loss=loss, read=read, **sizes
+  )
+
+
+@pytest.mark.parametrize(
+  ('divided', 'text'),
+  [
+    (lambda total, mask: total / mask.sum(), 'own count'),
+    (lambda total, mask: total / jnp.maximum(mask.sum(), 1), 'own count'),
+    (lambda total, mask: (total / len(mask), {}), 'must return one number'),
+    (lambda total, mask: total / len(mask), None),
+  ],
+)
+def test_a_job_needs_one_mean_over_its_examples(divided, text):
+  def loss(w, batch, key):
+    x, mask = batch
+    return divided((((w - x) ** 2).mean(1) * mask).sum(), mask)
+
+  with (
+    pytest.raises(ValueError, match=text) if text else contextlib.nullcontext()
+  ):
+    run = actors.train_across_sites(
+      job_with(loss), steps=1, pool=actors.Emulated()
+    )
+    assert run.params == pytest.approx(0.15)

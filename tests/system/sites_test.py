@@ -349,3 +349,22 @@ def test_a_killed_driver_resumes_with_fewer_sites(tmp_path):
   lines = metrics.read(str(workdir))
   assert [x['step'] for x in lines] == list(range(10, steps + 1, 10))
   assert lines[0]['members'] == 2 and lines[-1]['members'] == 1
+
+
+def frozen_base():
+  import jax.numpy as jnp
+
+  base = jnp.ones(64)
+  job = job_of(
+    streaming(),
+    1,
+    loss=lambda x, batch, key: ((x[0] + base - batch.mean(0)) ** 2).sum(),
+  )
+  with actors.Ray() as pool:
+    run = actors.train_across_sites(job, steps=4, pool=pool, shards=2)
+  emulated = actors.train_across_sites(job, steps=4, pool=actors.Emulated())
+  chex.assert_trees_all_close(run.params, emulated.params, atol=1e-6)
+
+
+def test_a_loss_may_close_over_an_array(tmp_path):
+  run_alone(tmp_path, frozen_base)

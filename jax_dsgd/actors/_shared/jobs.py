@@ -229,7 +229,10 @@ def require_plain_mean(job: Job, params: PyTree, batch: PyTree) -> None:
     ValueError,
   ):  # A job need not be a step that can be wrapped.
     return
-  scopes = (str(x.source_info.name_stack) for x in jaxprs.equations(jaxpr))
+  scopes = (
+    str(x.source_info.name_stack)
+    for x in jaxprs.equations(jaxprs.without_dead_code(jaxpr))
+  )
   if any(tags.STATISTIC in x for x in scopes):
     raise ValueError(
       "Job: loss must be a mean over the examples, got one that divides by each site's own count, "

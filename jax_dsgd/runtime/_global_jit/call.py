@@ -47,8 +47,8 @@ class Call:
 
   def __init__(self, step: Callable[..., Any], *args: Any, **kwargs: Any):
     self._step = step
-    self._bound = inspect.signature(step).bind(*args, **kwargs)
-    named = dict(self._bound.arguments)
+    self._signature = inspect.signature(step)
+    named = dict(self._signature.bind(*args, **kwargs).arguments)
     # Under torchax's `jax_jit`, all arrays are inside tensors.
     is_tensor = _modules.is_a('torchax.tensor', 'Tensor')
     has_tensors = any(map(is_tensor, jax.tree.leaves(named)))
@@ -118,7 +118,7 @@ class Call:
     nnx: Any = sys.modules.get('flax.nnx')
     objects = nnx.merge(self._graph, state) if self._objects else {}
     named = leaves.map_kind(lambda x: objects[x.name], plain, _Placeholder)
-    bound = inspect.BoundArguments(self._bound.signature, self._from_jax(named))
+    bound = inspect.BoundArguments(self._signature, self._from_jax(named))
     returned = self._to_jax(self._step(*bound.args, **bound.kwargs))
     state = nnx.state(objects) if objects else {}
     return _flatten((returned, state), (objects, optimizer.new_states.get()))
