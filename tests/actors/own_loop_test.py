@@ -105,7 +105,7 @@ def test_a_site_leaves_and_returns(network, name):
 
   script = program(method_of(name), 160, hook=hook, donate=('params', 'state'))
   head, sites = network.head(), [network.site(script, i, 2) for i in range(2)]
-  sites[0].result(PATIENCE)
+  assert 'has left' in str(sites[0].result(PATIENCE)['mean'])
   sites[0] = network.site(script, 0, 2)
   again, other = (x.result(PATIENCE) for x in sites)
   assert head.result(PATIENCE)
@@ -122,7 +122,8 @@ def test_a_site_leaves_and_returns(network, name):
 @pytest.mark.parametrize('name', ['dense', 'local_steps'])
 def test_a_run_that_all_sites_leave_resumes_exactly(network, name):
   method = method_of(name)
-  network.run(program(method, 14, hook=lambda _, i, __: i == 10), 2)
+  early = program(method, 14, hook=lambda _, i, __: i == 10)
+  assert_close(*network.run(early, 2), emulated(early, 2))
   expected = emulated(program(method, 14), 2)
   for first in (11, 14):  # The second time, it has already ended.
     for found in network.run(program(method, 14), 2):

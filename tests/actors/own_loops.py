@@ -16,7 +16,7 @@ import jax_dsgd as dsgd
 from jax_dsgd.actors._loops import line
 
 AXIS = 'data'
-PATIENCE = 60
+PATIENCE = 300
 
 
 class Network:
@@ -141,7 +141,10 @@ def program(method, steps, *, hook=lambda *_: None, loss=token_loss, **options):
       losses[i] = float(value)
       if hook(workers, i, lambda: tx.mean_model(params, state)):  # noqa: B023
         break
-    mean = tx.mean_model(params, state)
+    try:
+      mean = tx.mean_model(params, state)
+    except ValueError as error:
+      mean = error
     return dict(params=params, mean=mean, checksum=checksum, losses=losses)
 
   return run

@@ -1,6 +1,6 @@
 """The task that both libraries train: an MLP that predicts the next byte of a text.
 
-It needs only NumPy. Its 4.7 million parameters are many for its small batches, so the link matters.
+It needs only NumPy. Its 1.1 million parameters are many for its small batches.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 SITES = 2
-BATCH = 64  # per site
+BATCH = 32  # per site
 CONTEXT = 8
-LEARNING_RATE = 5e-4
-MOST_STEPS = 2048
-TARGET = 2.15  # the test loss
+LEARNING_RATE = 1e-3
+MOST_STEPS = 1024
+TARGET = 2.3  # the test loss
 
-_SHAPES = (128, 32), (32 * CONTEXT, 2048), (2048, 1920), (1920, 128)
+_SHAPES = (128, 32), (32 * CONTEXT, 896), (896, 896), (896, 128)
 _EVALUATION = 32  # the fewest steps between two
 _TEXT = (
   pathlib.Path(__file__)

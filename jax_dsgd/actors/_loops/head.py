@@ -74,11 +74,12 @@ def serve_sites(
           sites.checkpoint(wait=step < stop)
         if step < stop:
           raise _StoppedError
+      sites.finish()
     except LeftError:
-      _LOG.warning('%s', sites.failure)
-      return True
-    sites.finish()
+      _LOG.info('all sites have left; step %s is saved', saved.latest_step())
     saved.latest_step()  # Sites end only once it is written.
+    for index in callers.ready().keys() - {*sites.members}:
+      callers.refuse(index, ValueError('the run has ended without this site'))
     callers.call('finish', dict.fromkeys(sites.members, ()), 0)
     return True
   return False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 import logging
 import queue
@@ -18,11 +17,10 @@ import numpy as np
 
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.actors._loops import checksums, line, loop_site
+from jax_dsgd.actors._loops import checksums, line, loop_site, session
 from jax_dsgd.actors._shared.connection import LostError
-from jax_dsgd.actors._sites import host, inbox, stepper
+from jax_dsgd.actors._sites import inbox
 from jax_dsgd.actors._sites.learner import Row
-from jax_dsgd.actors._sites.site import Failure
 
 _LOG = logging.getLogger('jax_dsgd.actors')
 
@@ -38,6 +36,7 @@ class Loop:
     site: its index.
     call: the `SiteCall` that is waiting for its results.
     first_params: those of the first call, on the host.
+    is_users_turn: whether the site waits for the next call.
   """
 
   def __init__(self, address: str, site: int):
@@ -50,11 +49,12 @@ class Loop:
     self._to_user: queue.Queue[Any] = queue.Queue()
     self._to_site: queue.Queue[Any] = queue.Queue()
     self._handed: Row = {}  # the last results, as the user has them
-    self._last: tuple[Row, PyTree] | None = (
-      None  # the last row, and its mean offsets
-    )
-    self._line: Any = None
-    self._is_over = self._has_left = self._is_users_turn = False
+    self._seen: list[Any] = []  # the last call's arguments
+    self._last: Row | None = None  # the run's last row
+    self._last_mean: PyTree = None
+    self._session: Any = None
+    self._means = itertools.count()  # the calls of `mean` in this iteration
+    self._is_over = self._has_left = self.is_users_turn = False
 
   # In the user's thread
 
@@ -96,32 +96,34 @@ class Loop:
       self._to_site.put(call)
     self._may_call = False
     row, step = self._wait()
-    if (
-      not step
-    ):  # The head has no checkpoint, so carried values return to their start.
-      keys = {id(x): k for k, x in self._handed['batch_stats'].items()}
-      found = {i: keys.get(id(x)) for i, x in enumerate(call.call.arrays)}
-      start = {
-        k: self._first[i] for i, k in found.items() if k and i in self._first
-      }
-      row = row | {
-        'batch_stats': self._handed['batch_stats'] | jax.device_put(start)
-      }
+    if not step:
+      row = row | {'batch_stats': self._first_results(call)}
     results, self._handed = call.finish(row)
     self._step = step
     return results
 
   def mean(self, offsets: PyTree) -> PyTree:
     """Returns the mean of the offsets of the members that have computed this step."""
-    if self._last is not None or self._line is None:
-      return self._last[1] if self._last else offsets
-    own = jax.device_get(offsets)
-    digests = [
-      hashlib.sha256(np.ravel(x)).digest() for x in jax.tree.leaves(own)
-    ]
-    if all(x == digests for x in self._gathered(digests, True)):
+    if self._last is not None:
+      return self._last_mean
+    if self.call is None:
       return offsets
-    return jax.tree.map(lambda *x: sum(x) / len(x), *self._gathered(own, False))
+    if self._has_left:
+      raise ValueError(
+        'mean_model: call it in the loop, since this site has left before the others'
+      )
+    return self._session.mean(offsets, (self._step, next(self._means)))
+
+  def _first_results(self, call: Any) -> dict[str, Any]:
+    """Returns the first call's carried values, for a run that restarts without a checkpoint."""
+    last = self._handed['batch_stats']
+    names = {id(x): name for name, x in last.items()}
+    found = {
+      names.get(id(call.call.arrays[i])): x for i, x in self._first.items()
+    }
+    return jax.device_put(
+      {name: found.get(name, x) for name, x in last.items()}
+    )
 
   def _wait(self) -> tuple[Row, int]:
     """Runs what the site asks for, until it hands out a row."""
@@ -133,8 +135,8 @@ class Loop:
       return found
     except BaseException:
       self._is_over = True
-      if self._line is not None:
-        self._line.end(LeftError())
+      if self._session and self._session.line:
+        self._session.line.end(LeftError())
       raise
 
   def _begin(self, call: Any) -> None:
@@ -148,12 +150,7 @@ class Loop:
     }
     axis = call.workers.axis_name, call.workers.count
     learner = loop_site.Described(
-      call.method(),
-      call.shapes,
-      axis[1],
-      axis[0],
-      self._stop or 0,
-      not call.is_global,
+      call.method(), call.shapes, *axis, self._stop or 0, not call.is_global
     )
     self._known = {
       'number of sites': str(learner.workers),
@@ -161,9 +158,8 @@ class Loop:
       'use of place_local': str(learner.has_own_data),
       **checksums.of_program('the step', call.traces.whole.closed),
       **checksums.of_method(learner.tx, call.shapes['params'], axis),
+      **self._checksums(call),
     }
-    self._seen: list[Any] = []
-    self._known |= self._checksums(call)
     # The site's devices are those of its most widely sharded argument.
     found = [getattr(x, 'sharding', None) for x in call.arrays]
     meshes = [x.mesh for x in found if isinstance(x, jax.NamedSharding)]
@@ -180,55 +176,29 @@ class Loop:
     """Returns those of the arguments that come from outside the step, and must be equal."""
     old = {*map(id, jax.tree.leaves((self._handed, self._seen)))}
     self._seen = [x for x in call.call.arrays if isinstance(x, jax.Array)]
-    traces, names = call.traces, call.call.arguments.names
-    kinds = 'argument {!r}', 'batch {!r}, which is global without place_local,'
-    return {
-      f'checksum of the {kinds[traces.is_batch[i]].format(names[i])}': checksums.of_array(
-        call.arrays[i]
-      )
-      for i, x in enumerate(call.call.arrays)
-      if id(x) not in old and not traces.is_row[i]
-      if call.is_global or not traces.is_batch[i]
-    }
-
-  def _gathered(self, own: Any, is_first: bool) -> list[Any]:
-    """Returns what each partner passes, in the order of the sites. Lost ones are left out."""
-    site, tag = self._site, (self._step, next(self._gathers))
-    names = {k: x for k, x in site.lines.items() if x in site.partners}
-    for name in names.values():
-      if name != self._line.name:
-        self.send(name, 'gather', (*tag, self._line.name), own)
-    self._parcels[(*tag, self._line.name)] = own
-    while not self._is_dropped and (
-      missing := {
-        k
-        for k, x in names.items()
-        if (*tag, x) not in self._parcels and x not in self._gone
-      }
-    ):
-      if is_first and (ahead := missing & site.inbox.senders):
-        time.sleep(1)  # Messages may overtake each other.
-        if (*tag, names[min(ahead)]) not in self._parcels:
-          raise ValueError(
-            f'mean_model: every site must call it at the same steps, but site {min(ahead)} has not'
-          )
-      time.sleep(0.005)
-    keys = [(*tag, x) for x in names.values() if (*tag, x) in self._parcels]
-    return [self._parcels.pop(x) for x in keys] or [own]
+    found = {}
+    for i, name in enumerate(call.call.arguments.names):
+      is_batch = call.traces.is_batch[i]
+      is_own = call.traces.is_row[i] or is_batch and not call.is_global
+      if not (is_own or id(call.call.arrays[i]) in old):
+        hint = ', which is global without place_local,' * is_batch
+        text = f'checksum of the argument {name!r}{hint}'
+        found[text] = checksums.of_array(call.arrays[i])
+    return found
 
   # In the site's thread
 
   def next_call(self, row: Row, step: int) -> tuple[PyTree, dict[str, float]]:
     """Hands out a row, and waits. Returns what the loop has changed in it, and the checksums."""
     if step or self._step:
-      self._gathers, self._is_users_turn = itertools.count(), True
+      self._means, self.is_users_turn = itertools.count(), True
       self._to_user.put((row, step))
       call = self._to_site.get()
-      self._is_users_turn = False
+      self.is_users_turn = False
       if call is None:
         raise LeftError(f'the loop has ended at step {step}')
       self.call = call
-    if self._is_dropped:
+    if self._session.is_dropped:
       raise inbox.AbortedError
     old = leaves.by_name(self._handed)
     passed = leaves.by_name(self.call.passed)
@@ -237,12 +207,8 @@ class Loop:
 
   def end_with(self, row: Row) -> None:
     """Keeps the last row of the run."""
-    self._step, self._gathers, self._last = (
-      self._stop or 0,
-      itertools.count(),
-      None,
-    )
-    self._last = row, self.mean(row['state'].offsets)
+    self._last_mean = self._session.mean(row['state'].offsets, 'last')
+    self._last = row
 
   def run(self, function: Callable[[], Any]) -> Any:
     """Calls a function in the user's thread."""
@@ -259,7 +225,7 @@ class Loop:
 
   def send(self, name: str, kind: str, *args: Any) -> None:
     """Sends a message that has no answer."""
-    self._line.send(name, None, kind, *args)
+    self._session.line.send(name, None, kind, *args)
 
   def _serve(self, learner: loop_site.Described, devices: list[Any]) -> None:
     programs = {}
@@ -271,62 +237,18 @@ class Loop:
       if reason is not None or self._last is None:
         raise reason or LostError('the run has ended without this site')
       self._is_over = True
-      self._to_user.put((self._last[0], self._stop))
+      self._to_user.put((self._last, self._stop))
     except BaseException as error:
       self._to_user.put(error)
 
   def _join(self, learner: Any, devices: list[Any], programs: Any) -> Any:
-    """Serves the head as a new site. Returns None at the end, a text to join again, or an error."""
-    self._site = site = loop_site.LoopSite(self)
-    self._parcels, self._gone, self._is_dropped = {}, set(), False
-    served, calls, errors = host.Host(self.site, site), queue.Queue(), []
-    identity = {**site.load(learner, devices, programs), **self._known}
-    hello = self.site, line.dumps(learner), identity
-    shelf, beats = futures.ThreadPoolExecutor(2), itertools.count()
-
-    def answer(number, kind, *args):
-      try:
-        value = (
-          getattr(served, kind)(*args) if kind != 'call' else site.call(*args)
-        )
-      except Exception as error:  # One of the devices, or of a transfer
-        errors.extend([error] * (kind == 'call'))
-        value = RuntimeError(stepper.described(error))
-      if isinstance(value, Failure):
-        errors.append(value.error)
-        is_known = type(value.error).__module__ in ('builtins', __name__)
-        text = stepper.described(value.error)
-        value = value._replace(
-          error=value.error if is_known else RuntimeError(text)
-        )
-      elif kind == 'status':  # The user's own code may take any time.
-        busy = self._line.pieces + next(beats) * self._is_users_turn
-        value = value._replace(progress=value.progress + busy)
-      if number is not None:
-        self._line.send(line.HEAD, number, 'answer', value)
-
-    def receive(number, kind, *args):
-      if kind == 'end':
-        self._is_dropped = True
-        site.inbox.abort(1 << 62)
-      if kind in ('call', 'end'):
-        calls.put((number, kind, *args))
-      elif kind == 'shelf':
-        shelf.submit(answer, number, kind, *args)
-      elif kind == 'gather':
-        self._parcels[args[0]] = args[1]
-      elif kind == 'gone':
-        self._gone.add(*args)
-      else:
-        answer(number, kind, *args)
-
+    """Waits for the head, and serves it as a new site. See `Session.serve` for the result."""
+    self._session = new = session.Session(self)
+    identity = {**new.site.load(learner, devices, programs), **self._known}
     for attempt in itertools.count():
-      with line.connected(self._address, receive) as self._line:
-        if self._line is not None:
-          self.send(line.HEAD, 'hello', self._line.name, *hello)
-          while (message := calls.get())[1] != 'end':
-            answer(*message)
-          return errors[0] if errors else message[2]
+      with line.connected(self._address, new.receive) as own:
+        if own is not None:
+          return new.serve(own, self.site, line.dumps(learner), identity)
       if self._has_left or self._is_over:
         return LeftError()
       if attempt % 60 == 5:

@@ -27,8 +27,8 @@ class Described(learner_lib.Learner):
 
   tx: optax.GradientTransformationExtraArgs
   shapes: Row
-  workers: int
   axis_name: str
+  workers: int
   steps: int
   has_own_data: bool
   batch_size: int = 1
@@ -109,15 +109,15 @@ class _LoopStepper(stepper.Stepper):
     self._loop = loop
 
   def initial(self) -> Row:
-    zeros = optax.tree.zeros_like(self._learner.shapes['batch_stats'])
+    zeros = leaves.blank(self._learner.shapes['batch_stats'])
     params = self._loop.first_params
     return rows.placed({'params': params, 'batch_stats': zeros}, self.mesh)
 
   def prepare(self, row: Row) -> None:
     """Compiles the gradient, so that the members need not wait for a joiner to do so."""
-    self._members, self._own = self._everyone, row | {'state': None}
     shapes = learner_lib.row_shapes(self._learner, self._everyone)['state']
-    self._own['state'] = rows.placed(optax.tree.zeros_like(shapes), self.mesh)
+    self._members = self._everyone
+    self._own = row | {'state': rows.placed(leaves.blank(shapes), self.mesh)}
     rehearsal = collectives.Port(self._index, stepper.echo, self.mesh)
     self._run_gradient(rehearsal, [self._index])
     self._own = {}

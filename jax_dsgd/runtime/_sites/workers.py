@@ -70,12 +70,8 @@ class _SiteOptimizer(optimizer.Optimizer):
     def small(x):
       return None if leaves.is_bulk(x) else x
 
-    def zeros(x):
-      is_large = leaves.is_bulk(x)
-      return np.broadcast_to(np.zeros((), x.dtype), x.shape) if is_large else x
-
     found = jax.jit(lambda x: jax.tree.map(small, row(x)))(params)
-    return leaves.merge(found, jax.tree.map(zeros, jax.eval_shape(row, params)))
+    return leaves.merge(found, leaves.blank(jax.eval_shape(row, params)))
 
   def _mean_model(self, params: PyTree, state: WorkerState) -> PyTree:  # pyright: ignore
     if is_traced(state):
