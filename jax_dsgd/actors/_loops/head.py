@@ -150,6 +150,7 @@ class _Callers(ray_sites.Remotes):
     self, hub: Any, timeout: float, should_stop: Callable[[], object]
   ):
     super().__init__(timeout, restarts=0)
+    self.heartbeat = timeout / 20  # Each costs the head four tasks of Ray.
     self._should_stop, self._failure = should_stop, ''
     self._newest: dict[int, _Caller] = {}
     self._by_name = weakref.WeakValueDictionary[str, _Caller]()

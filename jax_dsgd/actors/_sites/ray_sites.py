@@ -26,7 +26,6 @@ from jax_dsgd.actors._sites.site import Failure, Identity, Report
 from jax_dsgd.actors._sites.starts import Starter
 
 _LOG = logging.getLogger('jax_dsgd.actors')
-_HEARTBEAT = 0.5  # seconds
 _LONGEST_DELAY = 300  # seconds before a site is requested again
 
 
@@ -65,6 +64,7 @@ class Remotes(roster.Roster):
 
   grace = 10.0
   patience = 0.25
+  heartbeat = 0.5  # seconds
 
   def __init__(self, timeout: float, restarts: int):
     super().__init__(restarts)
@@ -88,7 +88,7 @@ class Remotes(roster.Roster):
 
     results = collections.defaultdict(list)
     while running:
-      done = next(iter(actors.values())).done([*running], _HEARTBEAT)
+      done = next(iter(actors.values())).done([*running], self.heartbeat)
       lost = {}
       has_failed = False
       for ref in done:
@@ -152,7 +152,7 @@ class Remotes(roster.Roster):
       x for i in running for x in actors[i].status.awaited if x in actors
     )
     stalled = now - max(actor.progressed for actor in actors.values())
-    if awaited and not hung and stalled > limit + 4 * _HEARTBEAT:
+    if awaited and not hung and stalled > limit + 4 * self.heartbeat:
       hung[awaited.most_common(1)[0][0]] = f'did not reach its peers {timeout}'
     return hung
 
