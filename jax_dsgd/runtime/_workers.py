@@ -390,8 +390,8 @@ class Workers(WorkerAxis):
       exact: False vouches for a step that cannot be proved exact, such as one with sorted
         experts. Run `verify` first.
       local_statistics: whether each worker uses the statistics of its own examples, which saves
-        their round trips and changes the gradient. With local steps, counts and metrics also stay
-        local until the last step of a round, unless the step carries one on or decides by one.
+        their round trips and changes the gradient. With `dsgd.local_steps`, counts and metrics also
+        stay local until the last step of a round, unless the step carries one on or decides by one.
       donate: the names of the arguments that the step may overwrite, if it has no outer `jit`.
 
     Returns:

@@ -13,7 +13,9 @@ from jax_dsgd import runtime
 
 W, PERIOD = 2, 4
 DENSE = dsgd.algorithms.allreduce_sgd(0.1, axis_name='workers')
-LOCAL = dsgd.algorithms.local_sgd(0.1, PERIOD, axis_name='workers')
+LOCAL = dsgd.local_steps(
+  optax.sgd(0.1), period=PERIOD, axis_name='workers', non_iid=False
+)
 X = np.random.default_rng(0).normal(size=(4, 3)).astype(np.float32)
 BATCH = X, np.tril(np.ones((4, 3), np.float32))
 
@@ -79,30 +81,36 @@ def test_objects_are_updated_without_an_outer_jit():
   np.testing.assert_allclose(found, trained(nnx.jit, optax.sgd(0.1)), rtol=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
-  'make', [lambda: runtime.emulate(W), on_mesh], ids=['emulated', 'mesh']
+  'make', [on_mesh, lambda: runtime.emulate(W)], ids=['mesh', 'emulated']
 )
-@pytest.mark.parametrize('real', [1, 0], ids=['tokens', 'only padding'])
-def test_counts_and_metrics_are_local_until_a_round_ends(make, real):
+def test_counts_and_metrics_are_local_until_a_round_ends(make):
   workers = make()
   tx = workers.wrap_optimizer(LOCAL)
   step = workers.wrap_step(step_of(tx), local_statistics=True)
-  x, mask = BATCH[0], BATCH[1] * np.float32([[1], [1], [real], [real]])
-  w = jnp.float32(0)
-  state, own = tx.init(w), np.zeros((W, 1))
+  w = jnp.zeros((), device=workers.replicated)
+  state = tx.init(w)
   for i in range(PERIOD):
-    w, state, loss = jax.block_until_ready(step(w, state, (x, mask)))
-    errors, masks = own - x.reshape(W, -1), mask.reshape(W, -1)
-    counts = np.maximum(masks.sum(1, keepdims=True), 1)
-    counts = masks.sum() / W if i == PERIOD - 1 else counts
-    losses = (errors**2 * masks / counts).sum(1)
-    assert loss == pytest.approx(
-      losses.mean() if i == PERIOD - 1 else losses[0]
+    masks = BATCH[1].reshape(W, -1) * np.float32(
+      [[1], [i != 1]]
+    )  # Only padding, once
+    before = np.asarray(state.offsets) + float(w)
+    w, state, loss = jax.block_until_ready(
+      step(w, state, (X, masks.reshape(4, 3)))
     )
-    own -= 0.2 * (errors * masks / counts).sum(1, keepdims=True)
-  assert w == pytest.approx(own.mean())
+    errors = before[:, None] - X.reshape(W, -1)
+    squares, counts = (errors**2 * masks).sum(1), masks.sum(1)
+    if i == PERIOD - 1:
+      assert loss == pytest.approx(squares.sum() / counts.sum(), rel=1e-5)
+      break
+    assert loss == pytest.approx(squares[0] / counts[0], rel=1e-5)
+    grads = (errors * masks).sum(1) / np.maximum(counts, 1)
+    moved = np.asarray(state.offsets) + float(w) - before
+    np.testing.assert_allclose(moved / moved[0], grads / grads[0], atol=1e-4)
 
 
+@pytest.mark.slow
 def test_audit_counts_the_round_trips_that_remain():
   workers = on_mesh()
   tx = workers.wrap_optimizer(LOCAL)

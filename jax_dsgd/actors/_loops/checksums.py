@@ -23,7 +23,7 @@ def of_array(x: Any) -> float:
   x = leaves.to_words(x)
   sample = x[tuple(slice(None, None, -(-n // 16) or 1) for n in x.shape)]
   sample = np.nan_to_num(
-    np.ravel(sample).real.astype(float), posinf=0, neginf=0
+    np.real(np.ravel(sample)).astype(float), posinf=0, neginf=0
   )
   return float(
     np.maximum(2 * sample, -sample) @ np.cos(np.arange(sample.size)) ** 2

@@ -162,7 +162,7 @@ class Loop:
     }
     # The site's devices are those of its most widely sharded argument.
     found = [getattr(x, 'sharding', None) for x in call.arrays]
-    meshes = [x.mesh for x in found if isinstance(x, jax.NamedSharding)]
+    meshes: Any = [x.mesh for x in found if isinstance(x, jax.NamedSharding)]
     devices = max(
       ([*x.devices.flat] for x in meshes),
       key=len,

@@ -67,7 +67,7 @@ class Session:
     """Returns the partners' mean of some offsets, which travel only if they differ."""
     own = jax.device_get(offsets)
     digests = [
-      hashlib.sha256(np.ravel(x)).digest() for x in jax.tree.leaves(own)
+      hashlib.sha256(np.ravel(x).data).digest() for x in jax.tree.leaves(own)
     ]
     if all(x == digests for x in self._gathered(digests, tag, 'digests')):
       return offsets

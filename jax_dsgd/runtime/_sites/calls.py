@@ -88,8 +88,8 @@ class SiteCall:
       return wrapped.update_worker(operands, params)[1:]
 
     kind = wrapped.kind(self.shapes['params'])
-    init = functools.partial(wrapped.init_worker, kind)
-    return optax.GradientTransformationExtraArgs(init, update)
+    functions: Any = functools.partial(wrapped.init_worker, kind), update
+    return optax.GradientTransformationExtraArgs(*functions)
 
   def with_row(self, row: dict[str, PyTree]) -> list[Any]:
     """Returns the arguments, with the parameters and the state of a row."""
@@ -124,9 +124,8 @@ class SiteCall:
     places, arrays = self._places, self.call.arrays
     shardings = jax.tree.leaves(_at(arrays, places.arguments['params']))
     shardings = [getattr(x, 'sharding', None) for x in shardings]
-    if getattr(
-      mesh := getattr(shardings[0], 'mesh', None), 'explicit_axes', ()
-    ):
+    mesh: Any = getattr(shardings[0], 'mesh', None)
+    if mesh is not None and mesh.explicit_axes:
       params = jax.tree.structure(row['params']).unflatten(shardings)
       small = jax.tree.map(
         lambda x: None if leaves.is_bulk(x) else x, row['state']

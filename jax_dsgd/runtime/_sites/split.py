@@ -40,7 +40,8 @@ class Split(NamedTuple):
 
 def split(traces: Traces, like: list[Any], is_global: bool) -> Split:
   """Traces a step on arguments of these types. A batch that `is_global` has all parts."""
-  axis, call = traces.workers.axis_name, None
+  axis = traces.workers.axis_name
+  call: Any = ()
 
   def update(wrapped, operands, shared):
     nonlocal call
@@ -71,8 +72,7 @@ def split(traces: Traces, like: list[Any], is_global: bool) -> Split:
   with collectives.cut_axis(axis):
     axes = [(axis, traces.workers.count)]
     closed = jax.make_jaxpr(of_part, axis_env=axes)(*like)
-  assert call is not None
-  wrapped, structure, count = call
+  wrapped, structure, count = tuple(call)
   eqns = closed.jaxpr.eqns
   (method,) = (x for x in eqns if x.params.get('name') == 'method_of_site')
 
