@@ -162,7 +162,7 @@ endif
 	@$(PYTHON313) -m venv --clear .venv313
 	@mkdir .venv313/source
 	@cp -R jax_dsgd configs setup.cfg pyproject.toml README.md LICENSE .venv313/source
-	@.venv313/bin/python $(PIP) -c constraints/py313.txt './.venv313/source[lm,test,colab]'
+	@.venv313/bin/python $(PIP) -c constraints/py313.txt './.venv313/source[lm,test,colab,async]'
 	@rm -rf .venv313/source
 	@.venv313/bin/python -m pip uninstall -qq -y jax-dsgd
 	@touch $@

@@ -31,7 +31,7 @@ def test_help_and_version(console):
 
 
 @pytest.mark.parametrize(
-  'name', sorted(main.COMMANDS.keys() - {'launch', 'node', 'driver'})
+  'name', sorted(main.COMMANDS.keys() - {'launch', 'node', 'driver', 'head'})
 )
 def test_the_help_of_a_command_has_an_example(console, name):
   assert f'jax-dsgd {name}' in console(name, '--help')
