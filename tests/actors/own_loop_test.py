@@ -491,3 +491,67 @@ def test_a_site_holds_no_array_of_an_earlier_step(network):
       assert all(x() is None for x in earlier[:-1])
 
   network.run(script, 2)
+
+
+@slow
+@pytest.mark.parametrize('whole_state', [True, False])
+@pytest.mark.parametrize('name', CALLS)
+def test_all_sites_resume_from_the_checkpoint_of_a_survivor(
+  network, name, whole_state
+):
+  def hook(workers, i, _):
+    return leaves_at(0, 2)(workers, i, _) or i == 7
+
+  method = method_of(name)
+  saved = network.run(
+    program(method, 16, hook=hook), 2, whole_state=whole_state
+  )[1]
+  first, second = network.run(program(method, 16), 2, whole_state=whole_state)
+  assert [*first['losses']] == [0, *range(8, 16)]
+  assert first['losses'][0] == saved['losses'][7] > first['losses'][15]
+  assert (
+    first['checksum']
+    == emulated(program(method_of('dense'), 16), 2)['checksum']
+  )
+  assert_close(first, second)
+
+
+@slow
+def test_one_site_is_plain_optax(network):
+  (found,) = network.run(program(method_of('local_steps'), 3), 1)
+  w, adam = jax.random.normal(jax.random.key(0), (16, 8)) / 4, optax.adam(0.02)
+  state = adam.init(w)
+  for i in range(3):
+    updates, state = adam.update(
+      jax.grad(own_loops.token_loss)(w, read(i)), state
+    )
+    w += updates
+  assert_close(found['params'], w)
+
+
+@slow
+def test_a_step_may_accumulate_skip_and_keep_a_flat_state(network):
+  def script(workers):
+    tx = workers.wrap_optimizer(method_of('dense'), flat=True)
+
+    @workers.wrap_step(batch_axis=1, donate=('w', 'state'))
+    def step(w, state, batch):
+      def add(total, part):
+        return total + jax.grad(own_loops.token_loss)(w, part), None
+
+      grads, _ = jax.lax.scan(add, jnp.zeros_like(w), batch)
+      updates, new = tx.update(grads, state, w)
+      choose = functools.partial(jnp.where, jnp.isfinite(grads).all())
+      return jax.tree.map(choose, (w + updates, new), (w, state))
+
+    w = jnp.zeros((16, 8))
+    state = tx.init(w)
+    for i in workers.steps(6):
+      x, mask = jax.tree.map(lambda *x: np.stack(x), read(i), read(i + 9))
+      x[0, 0] *= np.nan if i in (1, 4) else 1
+      w, state = step(w, state, (x, mask))
+      if leaves_at(1, 2)(workers, i, None):
+        break
+    return w
+
+  assert_close(network.run(script, 3)[0], emulated(script, 3))

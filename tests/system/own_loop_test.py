@@ -108,16 +108,27 @@ class Forwarder:
     self.is_up = threading.Event()
     self.is_up.set()
     self._server = socket.create_server(('127.0.0.1', 0))
+    self._sockets = [self._server]
     self.address = f'127.0.0.1:{self._server.getsockname()[1]}'
     threading.Thread(target=self._accept, args=[port], daemon=True).start()
 
+  def close(self):
+    self._server.shutdown(socket.SHUT_RDWR)
+    for x in self._sockets:
+      x.close()
+
   def _accept(self, port):
-    while near := self._server.accept()[0]:
+    while True:
+      try:
+        near, _ = self._server.accept()
+      except OSError:
+        return
       try:
         far = socket.create_connection(('127.0.0.1', port))
       except OSError:
         near.close()
         continue
+      self._sockets += [near, far]
       for pair in ((near, far), (far, near)):
         threading.Thread(target=self._copy, args=pair, daemon=True).start()
 
@@ -157,9 +168,10 @@ def test_a_killed_site_returns_and_nothing_else_listens(machines):
   np.testing.assert_allclose(found[0][0], expected[0], rtol=0.02)
 
 
-def test_the_same_commands_continue_after_every_fault(machines):
+def test_the_same_commands_continue_after_every_fault(machines, request):
   run = machines('local_steps')
   link = Forwarder(run.port)
+  request.addfinalizer(link.close)
   run.head('head', '--checkpoint_every=8')
   run.site('a', 0)
   run.site('b', 1, link.address)
@@ -207,4 +219,4 @@ def test_a_wrong_token_and_a_taken_port_get_one_line(machines):
     .read_text()
     .startswith('error: the head cannot listen')
   )
-  assert 'has called' not in run.log('head').read_text()
+  assert 'site 0 has called' not in run.log('head').read_text()

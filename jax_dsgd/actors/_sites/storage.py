@@ -181,7 +181,12 @@ def upload(
   """Starts sending each process its parts. Rows are resized, see `checkpoint.resize_workers`."""
   by_site = dict.fromkeys(sinks, state.named)
   if state.rows is not None:
-    rows = rows_lib.on_host(checkpoint.resize_workers(state.rows, len(sinks)))
+    rows = checkpoint.resize_workers(state.rows, len(sinks))
+    # Beside the state of `wrap_optimizer`, that call takes nothing else for rows.
+    others = {name: x for name, x in rows.items() if name != 'state'}
+    rows = rows_lib.on_host(
+      rows | checkpoint.resize_workers(others, len(sinks))
+    )
     for rank, site in enumerate(sinks):
       by_site[site] = {name: x[rank, ...] for name, x in rows.items()}
 
