@@ -555,3 +555,29 @@ def test_a_step_may_accumulate_skip_and_keep_a_flat_state(network):
     return w
 
   assert_close(network.run(script, 3)[0], emulated(script, 3))
+
+
+@slow
+@pytest.mark.parametrize(
+  'passed_on', [lambda x: x, jnp.copy], ids=['itself', 'copy']
+)
+def test_a_history_of_losses_must_be_among_the_results(network, passed_on):
+  def script(workers):
+    tx = workers.wrap_optimizer(method_of('dense'))
+
+    @workers.wrap_step
+    def step(w, state, history, batch):
+      loss, grads = jax.value_and_grad(own_loops.token_loss)(w, batch)
+      updates, state = tx.update(grads, state, w)
+      return w + updates, state, (loss, passed_on(history[0]))
+
+    w, history = jnp.zeros((16, 8)), (jnp.zeros(()), jnp.ones(()))
+    state = tx.init(w)
+    for i in workers.steps(3):
+      w, state, history = step(w, state, history, read(i))
+    return history
+
+  if passed_on is jnp.copy:
+    return assert_close(*network.run(script, 2), emulated(script, 2))
+  with pytest.raises(ValueError, match="'history/1' must not be an earlier"):
+    network.run(script, 2)

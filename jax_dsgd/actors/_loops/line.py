@@ -58,9 +58,8 @@ class Line:
     self._hub, self._receive, self._context = hub, receive, context
     self._outgoing: queue.PriorityQueue[Any] = queue.PriorityQueue()
     self._incoming = collections.defaultdict(dict)
-    self._posted = collections.deque(
-      maxlen=64
-    )  # Freeing a new one would block.
+    # Ray Client blocks for a round trip if a new reference is freed.
+    self._posted = collections.deque(maxlen=64)
     self._numbers, self._lock = itertools.count(), threading.Lock()
     self._has_ended = threading.Event()
     self._heard = time.monotonic()
@@ -95,9 +94,7 @@ class Line:
     try:
       while not self._has_ended.is_set():
         work()
-    except (
-      Exception
-    ) as error:  # Ray Client raises many kinds for a lost connection.
+    except Exception as error:  # Ray Client raises many kinds.
       self.end(f'has lost the head ({type(error).__name__})')
 
   def _post(self) -> None:
@@ -168,13 +165,11 @@ def listening(address: str) -> Iterator[Any]:
     servers = importlib.import_module('ray.util.client.server.server')
     logging.getLogger(servers.__package__).setLevel(logging.CRITICAL)
     server = servers.serve(host, port, lambda *_, **__: None)
-    server.data_servicer.num_clients += (
-      1  # It would stop Ray with its last client.
-    )
+    # The server would stop Ray with its last client.
+    server.data_servicer.num_clients += 1
     stack.callback(server.stop, 0)
-    stack.callback(
-      lambda: server.grpc_server.stop(10).wait()
-    )  # Sites hear the end.
+    # Sites get some seconds to hear of the end.
+    stack.callback(lambda: server.grpc_server.stop(10).wait())
     yield hub
 
 
@@ -191,7 +186,8 @@ def connected(
   context = client.ray.get_context()
   try:
     # Ray Client would take a wrong token for a timeout.
-    with channels.init_grpc_channel(address) as channel:
+    options = [('grpc.enable_http_proxy', 0)]
+    with channels.init_grpc_channel(address, options) as channel:
       channel.unary_unary('/ray.rpc.RayletDriver/ClusterInfo')(b'', timeout=10)
     context.connect(
       address,

@@ -93,6 +93,7 @@ class Loop:
         "wrap_step: across sites, the results' shapes and the use of place_local must not change"
       )
     else:
+      call.require_unmoved(self.call)
       self._to_site.put(call)
     self._may_call = False
     row, step = self._wait()

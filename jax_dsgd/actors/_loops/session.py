@@ -86,9 +86,8 @@ class Session:
       # The head cannot unpickle the classes of the user's modules.
       if not type(error).__module__.startswith(('builtins', 'jax_dsgd')):
         value = value._replace(error=RuntimeError(stepper.described(error)))
-    elif isinstance(
-      value, host.Status
-    ):  # The user's own code may take any time.
+    elif isinstance(value, host.Status):
+      # The user's own code may take any time.
       waits = next(self._heartbeats) * self._loop.is_users_turn
       value = value._replace(progress=value.progress + self.line.pieces + waits)
     if number is not None:

@@ -224,11 +224,8 @@ def require_plain_mean(job: Job, params: PyTree, batch: PyTree) -> None:
   try:
     with warnings.catch_warnings(action='ignore'):
       jaxpr = jax.make_jaxpr(trace)(params, batch).jaxpr
-  except (
-    TypeError,
-    ValueError,
-  ):  # A job need not be a step that can be wrapped.
-    return
+  except (TypeError, ValueError):
+    return  # A job need not be a step that can be wrapped.
   scopes = (
     str(x.source_info.name_stack)
     for x in jaxprs.equations(jaxprs.without_dead_code(jaxpr))

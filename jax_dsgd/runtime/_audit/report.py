@@ -223,7 +223,8 @@ def audit(
   step = step if hasattr(step, 'lower') else getattr(step, JITTED, step)
   if not hasattr(step, 'lower'):
     raise ValueError(
-      f'audit: step must be a function from jax.jit or jax.pmap, got {step!r}'
+      'audit: step must be a function from jax.jit or jax.pmap, or from wrap_step on a mesh, '
+      f'got {step!r}'
     )
   lowered = step.lower(*args, **kwargs)
   result = Audit.of(getattr(lowered, 'lowered', lowered), axis_name)

@@ -76,6 +76,18 @@ class SiteCall:
     """The same on Auto axes."""
     return _at(self.arrays, self._places.arguments)
 
+  def require_unmoved(self, last: SiteCall) -> None:
+    """Refuses an argument that `last` has returned unchanged, and that comes back as another."""
+    positions = {id(x): i for i, x in enumerate(self.call.arrays)}
+    for i in last._places.forwarded.values():
+      x, names = last.call.arrays[i], self.call.arguments.names
+      is_in_place = any(y is x for y in self.call.arrays[i : i + 1])
+      if id(x) in positions and not is_in_place:
+        raise ValueError(
+          f'wrap_step: across sites, {names[positions[id(x)]]!r} must not be an earlier argument '
+          'that the step has returned unchanged, which a joiner would lack: return its jnp.copy'
+        )
+
   def method(self) -> optax.GradientTransformationExtraArgs:
     """Returns the transform of one site, which holds nothing of the step."""
     alone = WorkerAxis(self.workers.count, self.workers.axis_name)

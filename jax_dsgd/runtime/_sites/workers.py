@@ -41,12 +41,13 @@ def across_sites(
     address: `HOST:PORT` of the head, or of a tunnel to it.
     axis_name: the name of the workers' axis.
     site: the index of this site, from 0.
-    count: the number of sites.
+    count: the number of sites, at most 32.
 
   Raises:
     ValueError: a missing token. The step raises it if the sites differ in their code or arguments.
   """
-  count = checks.integer('across_sites: count', count)
+  # Ray Client's server takes 50 connections, among them those of sites that have died.
+  count = checks.integer('across_sites: count', count, at_most=32)
   site = checks.integer(
     'across_sites: site', site, at_least=0, at_most=count - 1
   )
