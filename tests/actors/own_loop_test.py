@@ -105,7 +105,10 @@ def test_a_site_leaves_and_returns(network, name):
 
   script = program(method_of(name), 160, hook=hook, donate=('params', 'state'))
   head, sites = network.head(), [network.site(script, i, 2) for i in range(2)]
-  assert 'has left' in str(sites[0].result(PATIENCE)['mean'])
+  is_refused = 'has left' in str(sites[0].result(PATIENCE)['mean'])
+  assert is_refused == (
+    name in ('local_steps', 'gossip')
+  )  # These have own models.
   sites[0] = network.site(script, 0, 2)
   again, other = (x.result(PATIENCE) for x in sites)
   assert head.result(PATIENCE)
