@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,24 +25,13 @@ from experiments.benchmarks.slow_links import network_torch
 _LIGHTHOUSE_PORT = 29510
 
 
-def main(
-  file: str,
-  *,
-  host: int,
-  addresses: list[str],
-  batch: int,
-  period: int,
-  steps: int,
-) -> None:
-  """Trains for so many steps."""
-  torch.set_num_threads(1)
+def connect(model: Any, host: int, addresses: list[str]) -> tuple[Any, Any]:
+  """Returns torchft's manager of a model, and the servers that must stay alive as long as it."""
   lighthouse = None
   if not host:
     lighthouse = coordination.LighthouseServer(
       f'{addresses[0]}:{_LIGHTHOUSE_PORT}', min_replicas=len(addresses)
     )
-  with np.load(file) as archive:
-    model = network_torch.Model(dict(archive))
   store = torch.distributed.TCPStore(
     addresses[host], 0, is_master=True, wait_for_workers=False
   )
@@ -60,6 +50,23 @@ def main(
     hostname=addresses[host],
     init_sync=False,
   )
+  return manager, (lighthouse, store)
+
+
+def main(
+  file: str,
+  *,
+  host: int,
+  addresses: list[str],
+  batch: int,
+  period: int,
+  steps: int,
+) -> None:
+  """Trains for so many steps."""
+  torch.set_num_threads(1)
+  with np.load(file) as archive:
+    model = network_torch.Model(dict(archive))
+  manager, servers = connect(model, host, addresses)
   inner = network_torch.Muon(model, 0.001)
   outer = torch.optim.SGD(model.parameters(), 0.9, momentum=0.8, nesterov=True)
   length, _ = model.get('positions').shape
@@ -83,7 +90,7 @@ def main(
         print(f'host {host} step {step}/{steps}', flush=True)
   if manager.current_step() != steps // period:
     sys.exit('torchft has discarded a round')
-  del lighthouse
+  del servers
   os._exit(0)  # Its threads would wait for the lighthouse.
 
 

@@ -9,13 +9,11 @@ import json
 import sys
 
 import torch
-import torchft
 from torch.nn import functional
-from torchft import coordination, local_sgd
+from torchft import local_sgd
 
+from experiments.benchmarks import sites_torch
 from experiments.benchmarks.own_loop import task
-
-_LIGHTHOUSE_PORT = 29510
 
 
 def main(
@@ -23,10 +21,6 @@ def main(
 ) -> None:
   """Races to the target, with the outer learning rate and momentum. Site 0 has the lighthouse."""
   torch.set_num_threads(1)
-  address = f'{addresses[0]}:{_LIGHTHOUSE_PORT}'
-  lighthouse = site or coordination.LighthouseServer(
-    address, min_replicas=task.SITES
-  )
   model = torch.nn.ParameterList(map(torch.tensor, task.first_weights()))
   data = task.Data()
 
@@ -38,24 +32,7 @@ def main(
       x = functional.relu(x @ matrix)
     return functional.cross_entropy(x @ last, batch[:, -1])
 
-  store = torch.distributed.TCPStore(
-    addresses[site], 0, is_master=True, wait_for_workers=False
-  )
-  manager = torchft.Manager(
-    torchft.ProcessGroupGloo(),
-    model.load_state_dict,
-    model.state_dict,
-    min_replica_size=task.SITES,
-    use_async_quorum=False,
-    rank=0,
-    world_size=1,
-    store_addr=addresses[site],
-    store_port=store.port,
-    lighthouse_addr=f'http://{address}',
-    replica_id=str(site),
-    hostname=addresses[site],
-    init_sync=False,
-  )
+  manager, servers = sites_torch.connect(model, site, addresses)
   inner = torch.optim.Adam(model.parameters(), task.LEARNING_RATE, fused=True)
   nesterov = torch.optim.SGD(model.parameters(), *outer, nesterov=True)
 
@@ -68,7 +45,7 @@ def main(
   options = {'pin_memory': False, 'use_bucketization': True}
   with local_sgd.DiLoCo(manager, [model], inner, nesterov, period, **options):
     task.race(range(task.MOST_STEPS), period, train, evaluate)
-  del lighthouse
+  del servers
 
 
 if __name__ == '__main__':
