@@ -83,8 +83,10 @@ class LoopSite(site.Site):
   def _enter(self, quorum: Quorum) -> bool:
     self.lines = {index: str(x[0]) for index, x in quorum.peers.items()}
     self.partners &= set(self.lines.values())
-    send = functools.partial(functools.partial, self._loop.send)
-    peers = {k: [send(x, 'mail', 'deliver')] for k, x in self.lines.items()}
+    peers = {
+      index: [functools.partial(self._loop.send, name, 'mail', 'deliver')]
+      for index, name in self.lines.items()
+    }
     return super()._enter(quorum._replace(peers=peers))
 
   def _take_step(self, shares: Any) -> float:
@@ -146,9 +148,8 @@ class _LoopStepper(stepper.Stepper):
       return self._loop.call.programs(members, row, self._loop.run)
 
   def _update_of(self, tx: Any, members: Members, row: Row) -> Any:
-    self._programs_of(
-      len(members), row
-    )  # It raises if the method does not fit.
+    # Tracing raises if the method does not fit these members.
+    self._programs_of(len(members), row)
     return _update, lambda: False
 
 

@@ -28,12 +28,13 @@ def clock_of(traces: Traces) -> tuple[int, int] | None:
   period = eqn.params['optimizer'].kind(types).period
   steps = map(traces.argument, leaves.our_fields(operands.state, 'step'))
   position = next(steps, None)
+  if period < 2 or position is None or traces.examples.guards.decisions:
+    return None
   before = jaxprs.needed_for(eqn.invars, jaxpr.eqns)
   before += [y for x in before for y in jaxprs.inner_equations(x)]
-  steers = traces.examples.guards.decisions or traces.estimates & {*before}
-  if period < 2 or position is None or steers:
+  if traces.estimates & {*before} or _has_running_result(traces):
     return None
-  return None if _has_running_result(traces) else (position, period)
+  return position, period
 
 
 def choice(traces: Traces, args: list[Any]) -> Choice | None:

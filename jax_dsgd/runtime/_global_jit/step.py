@@ -45,7 +45,7 @@ TRACES = '_dsgd_traces'
 JITTED = '_dsgd_jitted'  # the attribute that holds its own `jit`
 
 
-def check_names(options: Options, step: Callable[..., Any]) -> None:
+def _check_names(options: Options, step: Callable[..., Any]) -> None:
   """Raises `ValueError` if the options name a parameter that the step lacks."""
   parameters = tuple(inspect.signature(step).parameters)
   for name in options.donate:
@@ -62,7 +62,7 @@ def wrap_step(
   workers: WorkerAxis, options: Options, step: Callable[..., Any]
 ) -> Callable[..., Any]:
   """See `Workers.wrap_step`."""
-  check_names(options, step)
+  _check_names(options, step)
   traces_of = functools.partial(Traces, workers, options=options)
 
   @functools.wraps(step)

@@ -126,9 +126,8 @@ class _SiteWorkers(Workers):
         SiteCall(self, options, call, is_global, self._cache)
       )
 
-    del wrapped.__dict__[
-      step_lib.JITTED
-    ]  # There is no single program to audit.
+    # A site has no single program to audit.
+    del wrapped.__dict__[step_lib.JITTED]
     return wrapped
 
 
