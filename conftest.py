@@ -1,6 +1,5 @@
 """The plugins that choose and time tests, and the names that doctests use without imports."""
 
-import importlib.util
 import os
 
 import jax
@@ -11,16 +10,11 @@ import pytest
 pytest_plugins = ['tests.selection', 'tests.durations']
 os.environ['KERAS_BACKEND'] = 'jax'
 
-# PyTorch is optional: only benchmarks compare with it.
-collect_ignore_glob = ['tests/trainer/data/text/referee.py']
-if not all(map(importlib.util.find_spec, ('torch', 'transformers'))):
-  collect_ignore_glob += ['experiments/benchmarks/slow_links/*_torch.py']
-  collect_ignore_glob += ['experiments/benchmarks/cpu_updates_torch.py']
-  collect_ignore_glob += ['experiments/on_gpu/peers_torch.py']
-if not importlib.util.find_spec('peft'):
-  collect_ignore_glob += ['experiments/benchmarks/chat_torch.py']
-if not importlib.util.find_spec('torchft'):
-  collect_ignore_glob += ['experiments/benchmarks/sites_torch.py']
+# These files import PyTorch, which only the comparisons with it need.
+collect_ignore_glob = [
+  'tests/trainer/data/text/referee.py',
+  'experiments/*_torch.py',
+]
 
 
 @pytest.fixture(autouse=True, scope='session')
