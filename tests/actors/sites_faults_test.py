@@ -15,8 +15,9 @@ import jax_dsgd as dsgd
 from jax_dsgd import actors, algorithms, compressors, topologies, transforms
 from jax_dsgd._internal import leaves, membership
 from jax_dsgd.actors._sites import links, rows, stepper
-from jax_dsgd.transforms._methods import exchanges, pipeline, recipe
+from jax_dsgd.transforms._methods import exchanges, recipe
 from jax_dsgd.transforms._methods.delay import one_step_late
+from jax_dsgd.transforms._methods.method import Method
 from tests.actors.sites_state_test import METHODS, read_iid
 from tests.actors.sites_test import (
   AXIS,
@@ -106,15 +107,15 @@ def test_an_error_on_all_sites_ends_the_run_after_saving(
 def delayed_method_that_spoils_step_6():
   mean = exchanges.mean_of_signs('', 'workers', recipe.DEFAULT, None)
 
-  def update(updates, state, params=None, **extra):
-    factor = jnp.where(state.exchange.count == 5, jnp.nan, 1.0)
-    updates, state = mean.update(updates, state, params)
-    return optax.tree.scale(factor, updates), state
+  def run(message, working):
+    factor = jnp.where(working.count == 5, jnp.nan, 1.0)
+    received = mean.run(message, working)
+    return received._replace(result=optax.tree.scale(factor, received.result))
 
-  spoiled = mean._replace(update=update)
+  spoiled = mean._replace(run=run)
   sgd = optax.sgd(0.1)
   return one_step_late(
-    pipeline.UpdatePipeline(
+    Method(
       name='',
       optimizer=sgd,
       exchange=spoiled,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import itertools
@@ -125,6 +126,8 @@ class SecondMoment(NamedTuple):
 class TracedOptimizer:
   """One call of an optimizer's `update`, which has not run yet.
 
+  Each `with_` method returns another call, and leaves this one as it is.
+
   Attributes:
     traits: the `LeafTraits` of each communicated leaf of the updates.
 
@@ -151,7 +154,7 @@ class TracedOptimizer:
     )
 
     self._static: Any = None
-    # The divisor of each leaf's penalty, which `divide_gradients` sets
+    # The divisor of each leaf's penalty, which `with_divided_gradients` sets
     self._units: dict[int, jax.Array] = {}
     accumulates = custom_rules.prefers_branches.value or bool(
       leaves.our_fields(state, 'total')
@@ -182,7 +185,7 @@ class TracedOptimizer:
     self._known = _facts_of_any_step(self._closed.jaxpr, *inputs, shapes[1])
     self._inputs = self._known.read(self._closed.jaxpr.invars)
     found = self._known.read(self._closed.jaxpr.outvars)
-    self._norm_factor = self._move_bound = None  # `clip_by` sets them.
+    self._norm_factor = self._move_bound = None  # `with_norm` sets them.
     # The place of each traced leaf among all leaves of the state
     numeric = map(_numeric_leaves, jax.tree.leaves(state))
     self._places = [i for i, x in enumerate(numeric) if x is not None]
@@ -324,16 +327,17 @@ class TracedOptimizer:
     """Whether the optimizer clips the gradient, by any norm or by value."""
     return any(self.clipping)
 
-  def clip_by(self, norm: jax.Array, own_square: jax.Array) -> None:
+  def with_norm(
+    self, norm: jax.Array, own_square: jax.Array
+  ) -> TracedOptimizer:
     """Lets the optimizer clip as if its gradients had this norm.
 
-    `own_square` is their squared norm before `divide_gradients`.
+    `own_square` is their squared norm before `with_divided_gradients`.
     """
     grads = self._trained(self.gradients())
     square = leaves.squared_norm(grads)
     is_known = (square > 0) & (square < jnp.inf)
     factor = jnp.where(is_known, norm * jax.lax.rsqrt(square), 1)
-    self._norm_factor = jax.lax.stop_gradient(factor)
 
     def move_bound(bound):
       # The mean of entries within a bound is within it too. So a bound shrinks only as far as the
@@ -343,7 +347,9 @@ class TracedOptimizer:
       limited = jnp.where(is_known & (factor > 0), jnp.minimum(factor, most), 1)
       return bound / jax.lax.stop_gradient(limited)
 
-    self._move_bound = move_bound
+    return self._with(
+      _norm_factor=jax.lax.stop_gradient(factor), _move_bound=move_bound
+    )
 
   def has_lagged_decay(self) -> bool:
     """Whether the decay differs between workers only by a stored scalar, as in D-Adaptation."""
@@ -375,7 +381,9 @@ class TracedOptimizer:
         found.setdefault(leaf, x)
     return self._gradients.unflatten(map(found.get, range(len(like))))
 
-  def divide_gradients(self, units: PyTree, with_momenta: jax.Array) -> None:
+  def with_divided_gradients(
+    self, units: PyTree, with_momenta: jax.Array
+  ) -> TracedOptimizer:
     """Divides each gradient whose unit is not None, and its momenta too if `with_momenta` holds.
 
     A penalty that the optimizer adds to a gradient is divided too, so the objective stays the same.
@@ -383,7 +391,7 @@ class TracedOptimizer:
     by_leaf = dict(enumerate(self._gradients.flatten_up_to(units)))
     divisors = {i: x for i, x in by_leaf.items() if x is not None}
     traits = self._gradients.flatten_up_to(self.traits)
-    self._units = {
+    of_penalties = {
       i: x for i, x in divisors.items() if traits[i].decay == 'coupled'
     }
     # The state comes last among the arguments.
@@ -391,12 +399,12 @@ class TracedOptimizer:
       unit = by_leaf.get(fact.leaves.bit_length() - 1)
       if _is_momentum(fact) and unit is not None:
         divisors[i] = jnp.where(with_momenta, unit, 1)
-    self._divide(divisors)
+    return self._divided(divisors)._with(_units=of_penalties)
 
-  def scale_second_moments(self, factor: jax.Array) -> None:
+  def with_larger_moments(self, factor: jax.Array) -> TracedOptimizer:
     """Changes Adam's second moments as if all gradients so far had been so much larger."""
     if not self._new_state:
-      return
+      return self
     positions = self._arguments.unflatten(range(-len(self._args), 0))[-1]
     divisors = {}
     for _, node in moments.adam_states(positions):
@@ -406,26 +414,36 @@ class TracedOptimizer:
       for i in jax.tree.leaves(node.nu):
         if (degree := self._new_state[i].degree) in by_degree:
           divisors[i] = by_degree[degree]
-    self._divide(divisors)
+    return self._divided(divisors)
 
-  def _divide(self, divisors: dict[int, jax.Array]) -> None:
+  def with_gradients(self, grads: PyTree) -> TracedOptimizer:
+    """Gives the optimizer other communicated gradients."""
+    arrays = self._gradients.flatten_up_to(grads)
+    return self._with_args(arrays + self._args[len(arrays) :])
+
+  def with_traits(self, traits: PyTree) -> TracedOptimizer:
+    """Overrules what the analysis has found."""
+    return self._with(traits=traits)
+
+  def _divided(self, divisors: dict[int, jax.Array]) -> TracedOptimizer:
     args = list(self._args)
     for i, x in divisors.items():
       args[i] = (args[i] * (1 / x)).astype(jnp.result_type(args[i]))
-    self._replace(args)
+    return self._with_args(args)
 
-  def replace_gradients(self, grads: PyTree) -> None:
-    """Gives the optimizer other communicated gradients."""
-    arrays = self._gradients.flatten_up_to(grads)
-    self._replace(arrays + self._args[len(arrays) :])
-
-  def _replace(self, args: list[Any]) -> None:
+  def _with_args(self, args: list[Any]) -> TracedOptimizer:
+    new = self._with(_args=args)
     # In a `shard_map`, a new argument may vary along more axes.
     if list(map(jax.typeof, args)) != list(map(jax.typeof, self._args)):
-      self._closed, _ = self._trace(*self._arguments.unflatten(args))
-      self._known = facts.analyze(self._closed.jaxpr, self._inputs)
-      vars(self).pop('clipping', None)
-    self._args = args
+      new._closed, _ = self._trace(*self._arguments.unflatten(args))
+      new._known = facts.analyze(new._closed.jaxpr, self._inputs)
+      vars(new).pop('clipping', None)
+    return new
+
+  def _with(self, **fields: Any) -> TracedOptimizer:
+    new = copy.copy(self)
+    vars(new).update(fields)
+    return new
 
   def step(
     self, correct: separate_decay.Correct | None = None, memory: Any = None

@@ -67,7 +67,7 @@ def decay_after(
     traced = introspection.TracedOptimizer(
       inner, updates, old_state, params, extra
     )
-    traced.traits = jax.tree.map(_only_shared, traced.traits)
+    traced = traced.with_traits(jax.tree.map(_only_shared, traced.traits))
     if warn and any(
       x.decay == 'coupled' for x in jax.tree.leaves(traced.traits)
     ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +11,7 @@ import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import checks, leaves, tags
+from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
 
 
@@ -248,41 +250,53 @@ def mean_through(
   @tags.tag_axes(axis_name)
   def update(updates, state, params=None, **extra):
     collectives.require_varying(updates, axis_name, params)
-    active = control_field(extra, 'active')
-    if active is None:
-      _, received, new_state = exchange.update(
-        updates, state, memory=memory, channel=channel
-      )
-      return optax.tree.cast_like(received, updates), new_state
-
-    # A worker that is not active contributes zeros, which do not count as sent.
-    sent = exchange.select_sent(channel, updates)
-    contribution = jax.tree.map(lambda u: jnp.where(active, u, 0), sent)
-    _, received, new_state = exchange.update(
-      leaves.merge(contribution, updates),
-      state,
-      memory=memory,
-      channel=channel,
-      trigger=lambda squared_norm, count: active,
-    )
-
-    # Turn the mean over all workers into the mean over the active ones.
-    active_count = collectives.sum(jnp.asarray(active, jnp.float32), axis_name)
-    if memory.kind == 'reference' or channel.counts_senders:
-      scale = jnp.ones(())
-    else:
-      scale = collectives.worker_count(axis_name) / jnp.maximum(active_count, 1)
-      new_state = new_state._replace(
-        memory=leaves.select(active, new_state.memory, state.memory)
-      )
-
-    # If no worker is active, a server's memory must not move the model either.
-    is_empty = active_count == 0
-    scale = jnp.where(is_empty, 0, scale)
-    received = jax.tree.map(
-      lambda r, u: r if u is None else scale * r, received, sent
-    )
-    new_state = leaves.select(is_empty, state, new_state)
-    return optax.tree.cast_like(received, updates), new_state
+    return update_mean(updates, state, channel, memory, axis_name, extra)
 
   return optax.GradientTransformationExtraArgs(init, update)
+
+
+def update_mean(
+  updates: PyTree,
+  state: exchange.ExchangeState,
+  channel: exchange.Channel,
+  memory: memories.Memory,
+  axis_name: str,
+  extra: dict[str, Any],
+) -> tuple[PyTree, exchange.ExchangeState]:
+  """Returns the mean of the active workers' updates, and the new state."""
+  active = control_field(extra, 'active')
+  if active is None:
+    _, received, new_state = exchange.update(
+      updates, state, memory=memory, channel=channel
+    )
+    return optax.tree.cast_like(received, updates), new_state
+
+  # A worker that is not active contributes zeros, which do not count as sent.
+  sent = exchange.select_sent(channel, updates)
+  contribution = jax.tree.map(lambda u: jnp.where(active, u, 0), sent)
+  _, received, new_state = exchange.update(
+    leaves.merge(contribution, updates),
+    state,
+    memory=memory,
+    channel=channel,
+    trigger=lambda squared_norm, count: active,
+  )
+
+  # Turn the mean over all workers into the mean over the active ones.
+  active_count = collectives.sum(jnp.asarray(active, jnp.float32), axis_name)
+  if memory.kind == 'reference' or channel.counts_senders:
+    scale = jnp.ones(())
+  else:
+    scale = collectives.worker_count(axis_name) / jnp.maximum(active_count, 1)
+    new_state = new_state._replace(
+      memory=leaves.select(active, new_state.memory, state.memory)
+    )
+
+  # If no worker is active, a server's memory must not move the model either.
+  is_empty = active_count == 0
+  scale = jnp.where(is_empty, 0, scale)
+  received = jax.tree.map(
+    lambda r, u: r if u is None else scale * r, received, sent
+  )
+  new_state = leaves.select(is_empty, state, new_state)
+  return optax.tree.cast_like(received, updates), new_state

@@ -1,4 +1,4 @@
-"""The exchange of `gossip`: CHOCO, with one message to each neighbor.
+"""The recurrence and the parts of `gossip`: CHOCO, with one message to each neighbor.
 
 The factor c = 3/4 removes the negative eigenvalues of a ring's mixing matrix, which amplify the
 noise of signs and the oscillations of a momentum. The gain warms up over 32 steps, and falls to as
@@ -7,6 +7,7 @@ little as its square root where a step would exceed 1 % of the weights.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -15,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from scipy.sparse import csgraph
 
 from jax_dsgd import (
   collectives,
@@ -24,14 +26,88 @@ from jax_dsgd import (
   memories,
   topologies,
 )
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import leaves, tags
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.introspection import add_decay
+from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._gossip.mix import mix_through, require_row_stochastic
-from jax_dsgd.transforms._methods import exchanges, own_compressors, signs
+from jax_dsgd.transforms._methods import (
+  exchanges,
+  own_compressors,
+  signs,
+  states,
+)
+from jax_dsgd.transforms._methods.every_step import exchange_now
+from jax_dsgd.transforms._methods.local_step import local_step
+from jax_dsgd.transforms._methods.method import Method
+from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
 
 # A graph, or a function from the number of workers to one
 Graph = topologies.Topology | Callable[[int], topologies.Topology]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Gossip(Method):
+  """A method in which each worker hears only from its neighbors."""
+
+  graph: Callable[[], topologies.Topology]
+  has_own_models = True
+
+  @property
+  def senders(self):
+    if self.workers == 1:
+      return 1
+    return min(len(self.graph().rounds[0].destinations) + 1, self.workers)
+
+  @property
+  def hops(self):
+    return int(csgraph.shortest_path(self.graph().matrix() > 0).max())
+
+  def is_sending(self, active):
+    return True  # A worker without a step still mixes its model.
+
+  def gains(self, traced, step, grads, working, params, extra):
+    warmup = jnp.minimum(working.count / self.recipe.gossip_warmup, 1)
+    gain = working.gain._replace(
+      disagreement=working.gain.disagreement * warmup
+    )
+    working = working._replace(gain=gain)
+    gains, sample = super().gains(traced, step, grads, working, params, extra)
+    # The scales of signs are all 1, so the header saves their bytes.
+    levels = sample and {'levels': sample.payload['levels']}
+    return gains, sample and sample._replace(payload=levels)
+
+
+def with_neighbors(method: Gossip) -> optax.GradientTransformationExtraArgs:
+  """Returns the transform of x_i <- mix(x_i + g u_i) + d_i, where each worker keeps its decay."""
+
+  def update(updates, state, params=None, **extra):
+    working = states.from_every_step(state)
+    require_params('gossip', params)
+    tags.tag_own_models()
+    local, working = local_step(method, updates, working, params, extra)
+    if method.workers > 1:
+      _require_float32(trained_leaves(params, local.traced.traits))
+    mixed, working = exchange_now(
+      method, local, local.steps, working, params, extra
+    )
+    updates = add_decay(mixed, local.plain.decay)
+    updates = leaves.merge(updates, local.plain.updates)
+    return tags.tag_final_updates(updates), states.to_every_step(working)
+
+  return method.transform(
+    lambda x: states.to_every_step(method.init(x)), update
+  )
+
+
+def _require_float32(params: PyTree) -> None:
+  for x in jax.tree.leaves(params):
+    if x.dtype.itemsize <= 2:
+      raise ValueError(
+        f'gossip: parameters must be float32, got {x.dtype}, in which unused rows would drift; '
+        'pass float32 master weights, or use error_feedback or local_steps'
+      )
 
 
 @functools.cache
@@ -56,11 +132,10 @@ def mix_with_neighbors(
   recipe: Recipe,
   compressor: compressors.Compressor | None,
   topology: Graph | None,
-) -> tuple[optax.GradientTransformationExtraArgs, Callable[[], Any]]:
+) -> tuple[exchanges.Exchange, Callable[[], Any]]:
   """Returns CHOCO gossip on a graph of the axis's workers, and a function for that graph.
 
-  The keyword `header` of its `update` travels to one neighbor. The header that arrives is paired
-  with the channel's state, unless no permutation of the graph moves all workers.
+  The signs of a message travel to one neighbor, if some permutation of the graph moves all workers.
   """
   compressor = own_compressors.checked_compressor('gossip', compressor)
   if topology is None:
@@ -121,30 +196,33 @@ def mix_with_neighbors(
       name='gossip',
     )
 
-  def update(updates, owned, params, traits, header=None, **extra):
+  def run(message, working):
     # Workers start from equal parameters, which become the references without being sent.
-    state, is_first = owned.exchange, exchanges.is_first_exchange(owned)
+    is_first, params = working.is_first_exchange, message.params
     reference = jax.tree.map(
       lambda x, h: jnp.where(is_first & (h == 0), x, h),
-      leaves.at_least_float32(leaves.communicated(params)),
-      state.memory.reference,
+      leaves.at_least_float32(params),
+      working.memory.reference,
     )
-    state = state._replace(memory=state.memory._replace(reference=reference))
+    memory = working.memory._replace(reference=reference)
+    old = working._replace(memory=memory).exchange_state(message.rider)
 
     (round_,) = graph().rounds
-    owner = owned.row_owner.astype(jnp.uint16)
+    owner = working.owner.astype(jnp.uint16)
+    header = message.signs and message.signs.payload
     memory = _with_headers(round_.destinations, owner, header, axis_name)
-    updates, state = mix(memory, traits).update(updates, state, params, **extra)
-    memory, arrived = state.memory
-    meter = ledger.add(
-      state.bytes_sent, owner.nbytes * len(round_.destinations)
-    )
-    return updates, state._replace(
-      memory=memory, channel=(state.channel, arrived), bytes_sent=meter
-    )
+    mixed, new = mix(memory, message.traits).update(message.tree, old, params)
+    memory, header = new.memory
+    meter = ledger.add(new.bytes_sent, owner.nbytes * len(round_.destinations))
+    new = new._replace(memory=memory, bytes_sent=meter)
+    return exchanges.Received(mixed, new, header)
 
-  init = mix(memories.reference()).init
-  return exchanges.with_row_owner(init, update, axis_name), graph
+  def stand_in(tree, axis_name):
+    return optax.tree.add_scale(tree, 0, collectives.mean(tree, axis_name))
+
+  return exchanges.Exchange(
+    mix(memories.reference()).init, run, stand_in
+  ), graph
 
 
 def _with_headers(

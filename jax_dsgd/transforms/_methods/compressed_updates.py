@@ -20,8 +20,8 @@ from jax_dsgd.transforms._methods import (
 )
 from jax_dsgd.transforms._methods.delay import one_step_late
 from jax_dsgd.transforms._methods.every_step import in_every_step
+from jax_dsgd.transforms._methods.method import Method
 from jax_dsgd.transforms._methods.optimizer_traits import Gain
-from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.residual_decay import (
   reset_on_overshoot,
   top_k_decay,
@@ -86,7 +86,7 @@ def compression(
   )
   constants = recipe.current.get()
   mean = top_k.mean_of_largest(fraction, axis_name, constants, compressor)
-  method = UpdatePipeline(
+  method = Method(
     name='compression',
     optimizer=optimizer,
     exchange=mean,
@@ -198,7 +198,7 @@ def error_feedback(
   """
   checks.integer('error_feedback: delay', delay, at_least=0, at_most=1)
   name, constants = 'error_feedback', recipe.current.get()
-  method = UpdatePipeline(
+  method = Method(
     name=name,
     optimizer=optimizer,
     exchange=exchanges.mean_of_signs(name, axis_name, constants, compressor),
@@ -261,13 +261,12 @@ def sign_momentum(
     Fault Tolerant", arXiv 1810.05291.
   """
   checks.integer('sign_momentum: delay', delay, at_least=0, at_most=1)
-  method = UpdatePipeline(
+  method = vote.Vote(
     name='sign_momentum',
     optimizer=optimizer,
     exchange=vote.scaled_majority_vote(axis_name, recipe.current.get()),
     axis_name=axis_name,
     gain=gain,
-    is_vote=True,
   )
   return one_step_late(method) if delay else in_every_step(method)
 
@@ -328,7 +327,7 @@ def gossip(
   mix, graph = choco.mix_with_neighbors(
     axis_name, constants, compressor, topology
   )
-  method = UpdatePipeline(
+  method = choco.Gossip(
     name='gossip',
     optimizer=optimizer,
     exchange=mix,
@@ -336,10 +335,10 @@ def gossip(
     gain=gain,
     non_iid=non_iid,
     has_noisy_residual=False,
-    mixes_models=True,
+    limits_gain=True,
     graph=graph,
   )
-  return in_every_step(method)
+  return choco.with_neighbors(method)
 
 
 def local_steps(
@@ -411,7 +410,7 @@ def local_steps(
     for x in (constants, slow)
   )
   dual_gains = {1: constants.dual_gain, **dict(constants.round_dual_gains)}
-  method = UpdatePipeline(
+  method = rounds.Rounds(
     name=name,
     optimizer=optimizer,
     exchange=mean,
@@ -419,8 +418,10 @@ def local_steps(
     gain=gain,
     non_iid=non_iid,
     dual_gain=float(np.interp(period, [*dual_gains], [*dual_gains.values()])),
-    period=period,
+    period=int(period),
+    outer=outer,
+    slow_exchange=slow_mean,
     state_dtype=state_dtype,
     decay_residual=reset_on_overshoot(constants) if compressor else None,
   )
-  return rounds.in_rounds(method, outer, slow_mean)
+  return rounds.in_rounds(method)

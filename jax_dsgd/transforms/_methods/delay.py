@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import warnings
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -12,45 +13,24 @@ import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, shards, tags
-from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import fronts
-from jax_dsgd._internal.optimizers.introspection import Step, add_decay
+from jax_dsgd._internal.optimizers.introspection import add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.updates import as_updates, run_if
-from jax_dsgd.transforms._methods import (
-  exchanges,
-  shared_norm,
-  statistics,
-  step_gain,
-)
+from jax_dsgd.transforms._methods import states, statistics
+from jax_dsgd.transforms._methods.communicate import communicate
+from jax_dsgd.transforms._methods.every_step import share_decay
+from jax_dsgd.transforms._methods.exchanges import Message
+from jax_dsgd.transforms._methods.local_step import Local, local_step
+from jax_dsgd.transforms._methods.method import Extra, Method
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
-from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
-from jax_dsgd.transforms._methods.sender import (
-  exchange_count,
-  exchange_state,
-  map_residual,
-)
+from jax_dsgd.transforms._methods.states import DelayState, Working
 
 
-class DelayState(NamedTuple):
-  """The state of `one_step_late`."""
-
-  anchor: PyTree  # the shared model, in float32; equal on all workers
-  inner: Any
-  exchange: Any
-  norms: Any = None  # a `NormState`; None in a pickle of 0.8.0 or earlier
-
-  linear = ('anchor',)  # See `membership`
-  optimizer_fields = ('inner',)  # See `checkpoint.from_dense`
-
-
-def one_step_late(
-  method: UpdatePipeline,
-) -> optax.GradientTransformationExtraArgs:
-  """Runs the stages of `pipeline`, but each worker uses its own step until the mean arrives.
+def one_step_late(method: Method) -> optax.GradientTransformationExtraArgs:
+  """Returns the transform in which each worker uses its own step until the mean arrives.
 
       x_w <- a + d + g u_w + c_w;   a <- a + d + exchange(g u_w + c_w / 4)
 
@@ -64,6 +44,7 @@ def one_step_late(
   The term c_w is 0, unless the program has moved x_w further from a than a step could, as by
   loading or clamping. The anchor then follows, without a residual in those entries.
   """
+  method = dataclasses.replace(method, limits_gain=True)
   has_warned = False
 
   def warn_on_mesh():
@@ -76,123 +57,85 @@ def one_step_late(
       )
       has_warned = True
 
-  def init(params):
+  def init(params) -> DelayState:
     floats = leaves.at_least_float32(leaves.communicated(params))
-    return DelayState(
-      # A copy, since the caller may donate both the parameters and the state.
-      anchor=jax.tree.map(jnp.copy, floats),
-      inner=method.optimizer.init(params),
-      exchange=method.init_state(params),
-      norms=shared_norm.init_norms(params),
-    )
+    # A copy, since the caller may donate both the parameters and the state.
+    anchor = jax.tree.map(jnp.copy, floats)
+    return states.to_delayed(method.init(params)._replace(anchor=anchor))
 
-  @tags.tag_axes(method.axis_name)
-  @fronts.method_update
   def update(updates, state, params=None, **extra):
     _require_all_workers(params, extra)
-    stored_nodes.require_current(state)
+    working = states.from_delayed(state)
     warn_on_mesh()
     floats = leaves.communicated(params)
-    agreement, exchange = method.unpack_state(state.exchange)
 
     # A program may load its weights after `init`, so the first step sets the anchor.
-    is_first = exchanges.is_first_exchange(exchange_state(exchange))
-    is_first = collectives.assume_equal(is_first)
+    is_first = collectives.assume_equal(working.is_first_exchange)
     start = collectives.assume_equal(leaves.at_least_float32(floats))
-    anchor = leaves.select(is_first, start, state.anchor)
+    anchor = leaves.select(is_first, start, working.anchor)
 
     # The optimizer sees the anchor, so that its weight decay is equal on all workers.
     shared = leaves.merge(optax.tree.cast_like(anchor, floats), params)
-    traced = method.trace_optimizer(updates, state.inner, shared, extra)
-    traits = traced.traits
-    grads, exchange = method.correct_gradient(traced, exchange)
-    method.divide_gradients(traced, updates, state.exchange)
-    sharing, _ = method.share_statistics(
-      traced, grads, state.norms, exchange_count(exchange)
-    )
-    step = traced.step()
+    local, working = local_step(method, updates, working, shared, extra)
+    traits, plain = local.traced.traits, local.plain
     anchor = leaves.merge(trained_leaves(anchor, traits), start)
-    steps, signs = method.apply_gain(
-      step.steps,
-      updates,
-      traced,
-      state.exchange,
-      extra,
-      shared,
-      is_delayed=True,
-    )
-    steps = method.follow_dual(steps, traced, step.state, exchange)
-    own_steps = jax.tree.map(
-      lambda x, u, gained: u if x.is_any_muon else gained,
-      traits,
-      step.steps,
-      steps,
-    )
-    step = step._replace(steps=steps)
     change_of = functools.partial(_external_change, method.recipe)
-    changes = jax.tree.map(change_of, floats, anchor, steps)
-    arguments = (step, signs, sharing), traits, changes, shared, extra
-    advance = functools.partial(_advance_anchor, method, *arguments)
+    changes = jax.tree.map(change_of, floats, anchor, local.steps)
 
     # A site runs a loop in the background, with all its messages and counters. The
     # condition is an array, since `run_if` makes no loop for a Python bool.
-    packed = method.pack_state(agreement, exchange)
-    carry = anchor, packed, sharing.take(step.state), state.norms
-    new_anchor, stored, moments, norms = run_if(jnp.array(True), advance, carry)
+    args = method, local, changes, shared, extra
+    moments = local.sharing.take(working.optimizer)
+    new = working._replace(anchor=anchor, optimizer=moments)
+    new = run_if(jnp.array(True), functools.partial(_advance, *args), new)
+    new = new._replace(optimizer=statistics.put(new.optimizer, plain.state))
 
     # Nothing below may read the loop's results, or the step would wait for them.
-    start = optax.tree.add(add_decay(anchor, step.decay), changes)
+    own_steps = jax.tree.map(
+      lambda x, u, gained: u if x.is_any_muon else gained,
+      traits,
+      plain.steps,
+      local.steps,
+    )
+    start = optax.tree.add(add_decay(anchor, plain.decay), changes)
     delta = optax.tree.add(optax.tree.sub(start, floats), own_steps)
     delta = leaves.merge(
-      trained_leaves(delta, traits), add_decay(step.steps, step.decay)
-    )
-    new_state = DelayState(
-      anchor=new_anchor,
-      inner=statistics.put(moments, step.state),
-      exchange=stored,
-      norms=norms,
+      trained_leaves(delta, traits), add_decay(local.steps, plain.decay)
     )
     delta = tags.tag_final_updates(delta)
-    return as_updates(delta, step.updates, params), new_state
+    return as_updates(delta, plain.updates, params), states.to_delayed(new)
 
-  return optax.GradientTransformationExtraArgs(init, update)
+  return method.transform(init, update)
 
 
-def _advance_anchor(
-  method: UpdatePipeline,
-  own: tuple[Step, step_gain.SignSample | None, statistics.Sharing],
-  traits: PyTree,
+def _advance(
+  method: Method,
+  local: Local,
   changes: PyTree,
   params: PyTree,
-  extra: dict[str, Any],
-  carry: tuple[Any, ...],
-) -> tuple[Any, ...]:
-  """Moves the anchor by stages 4 and 5, given the results of stages 2 and 3."""
-  anchor, stored, moments, norms = carry
-  agreement, exchange = method.unpack_state(stored)
-  step, signs, sharing = own
-  agreement = method.update_agreement(agreement, signs, None, exchange)
-  decay, rest, exchange = method.share_decay(
-    step.decay, traits, exchange, params
-  )
+  extra: Extra,
+  working: Working,
+) -> Working:
+  """Moves the anchor by the exchange. Of the optimizer, `working` has only the shared moments."""
+  steps, decay, working = share_decay(method, local, working, params)
 
   # A change is sent again until the anchor has followed, so a residual would count it twice.
   def with_change(u, c):
     return (u + method.recipe.change_release * c).astype(u.dtype)
 
-  steps = jax.tree.map(with_change, add_decay(step.steps, rest), changes)
-  exchange = map_residual(
-    lambda c, e: jnp.where(c == 0, e, 0), changes, exchange
-  )
+  steps = jax.tree.map(with_change, steps, changes)
+  working = working.map_residual(lambda c, e: jnp.where(c == 0, e, 0), changes)
 
-  extra = method.attach_signs(extra, signs)
-  shared = sharing, sharing.margins(moments), norms
-  sent, averages = method.send_steps(
-    steps, traits, exchange, params, extra, shared
+  message = Message(steps, local.traced.traits, params, extra, local.signs)
+  sharing, moments = local.sharing, working.optimizer
+  mean, averages, working = communicate(
+    method, message, working, sharing, sharing.margins(moments)
   )
-  anchor = optax.tree.add(add_decay(anchor, decay), sent.result)
-  stored = method.pack_state(agreement, sent.state)
-  return anchor, stored, sharing.fit(moments, averages), averages.norms
+  return working._replace(
+    anchor=optax.tree.add(add_decay(working.anchor, decay), mean),
+    optimizer=sharing.fit(moments, averages),
+    norms=averages.norms,
+  )
 
 
 @shards.part_of_exchange

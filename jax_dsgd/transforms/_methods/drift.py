@@ -28,9 +28,7 @@ class DriftState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
-def init_drift(
-  params: PyTree, exchange_state: Any, recipe: Recipe
-) -> DriftState:
+def init_drift(params: PyTree, recipe: Recipe) -> DriftState:
   """Returns the initial state, whose sample is as long as if no leaf were frozen."""
   floats = leaves.communicated(params)
   count = sampling.stored_length(floats, recipe)
@@ -40,8 +38,7 @@ def init_drift(
     offsets=jnp.zeros((2, count), jnp.float32),
     exchange=(),
   )
-  state = collectives.vary_like_any(state, params)
-  return state._replace(exchange=exchange_state)
+  return collectives.vary_like_any(state, params)
 
 
 def measure_drift(

@@ -77,8 +77,8 @@ class _Terms(NamedTuple):
   restarts: jax.Array  # positive if any worker's dual variable is invalid
 
 
-def init_dual(params: PyTree, exchange_state: Any, recipe: Recipe) -> DualState:
-  """Returns the first state, around that of an exchange."""
+def init_dual(params: PyTree, recipe: Recipe) -> DualState:
+  """Returns the first state."""
   count = len(jax.tree.leaves(leaves.communicated(params)))
   control = ControlState(
     gate=gate.init_gate(count, recipe),
@@ -87,10 +87,8 @@ def init_dual(params: PyTree, exchange_state: Any, recipe: Recipe) -> DualState:
     dual_squares=jnp.zeros(count, jnp.float32),
     terms=jnp.zeros((2, 2 * count + 2), jnp.float32),
   )
-  return DualState(
-    *bias.init(params, ())._replace(exchange=exchange_state),
-    control=collectives.vary_like_any(control, params),
-  )
+  control = collectives.vary_like_any(control, params)
+  return DualState(*bias.init(params, ()), control=control)
 
 
 def correct(
@@ -101,8 +99,8 @@ def correct(
   recipe: Recipe,
   *,
   has_noisy_residual: bool,
-) -> DualState:
-  """Gives the optimizer g + h, or with a residual g + h + c o s e, and shows that to the gate."""
+) -> tuple[PyTree, DualState]:
+  """Returns g + h, or with a residual g + h + c o s e, and the state whose gate has seen that."""
   control, is_ignored = state.control, dual_rules.is_invalid(state, axis_name)
 
   def corrected(leaf, row, g, h, e, divisor, momentum):
@@ -129,7 +127,6 @@ def correct(
   )
   rows = _terms(state).rates, control.gradient_norms, starts
   grads, sums = stacks.map_alike(corrected, traced.traits, *trees, rows=rows)
-  traced.replace_gradients(grads)
   sums, (squares,) = jnp.split(
     jax.lax.stop_gradient(sums.T), [recipe.gate_sums]
   )
@@ -140,7 +137,7 @@ def correct(
     gradient_norms=jnp.linalg.norm(sums, axis=0),
     result_squares=jnp.fmin(squares, jnp.finfo('f4').max),
   )
-  return state._replace(control=_stored(control, state.control))
+  return grads, state._replace(control=_stored(control, state.control))
 
 
 def is_open(state: DualState) -> jax.Array:

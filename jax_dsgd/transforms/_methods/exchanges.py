@@ -1,7 +1,7 @@
-"""The transforms with which the methods compress and average a tree.
+"""The exchanges with which the methods compress and average a tree.
 
 Their states are plain arrays that do not depend on the number of workers, so `init`
-may run outside of the workers' axis. A single worker exchanges nothing.
+may run outside of the workers' axis.
 """
 
 from __future__ import annotations
@@ -19,25 +19,55 @@ from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
-from jax_dsgd.transforms._mean.compressed import mean_through
+from jax_dsgd.transforms._mean.compressed import update_mean
 from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.states import (
+  OwnedState,  # noqa: F401 (Pickled states name their classes by this path.)
+  Working,
+)
 
-Transform = optax.GradientTransformationExtraArgs
 Send = Callable[..., exchange.Delivery]  # see `exchange.Channel`
 
 # The labels of leaves that are sent as they are, and of those that are pooled and rotated
 PLAIN, ROTATED = 'plain', 'rotated'
 
 
-class OwnedState(NamedTuple):
-  """The state of an exchange, and the worker that it belongs to."""
+class Message(NamedTuple):
+  """What a worker gives to an exchange."""
 
-  # 1 + the index of the worker that wrote this state; 0 before the first step
-  row_owner: jax.Array
-  exchange: Any  # an `exchange.ExchangeState`
+  tree: PyTree
+  traits: PyTree  # those of the optimizer
+  params: PyTree
+  extra: dict[str, Any]  # the keyword arguments of `update`
+  signs: Any = None  # the sample from which the gain follows
+  # Whether leaves may be sent during the backward pass. If not, each phase is one message.
+  can_overlap: bool = False
+  rider: Any = ()  # an `exchange.Rider`
 
-  coupled = ('row_owner',)  # See `membership`
+
+class Received(NamedTuple):
+  """What an exchange returns."""
+
+  result: PyTree
+  state: exchange.ExchangeState  # with the averaged rider
+  header: PyTree = (
+    None  # a neighbor's signs, if they have come with its payload
+  )
+
+
+class Exchange(NamedTuple):
+  """How a method communicates.
+
+  Attributes:
+    init: from the parameters to the first state.
+    run: sends a message without frozen leaves, among at least two workers.
+    stand_in: is faster to trace than `run`, and varies by worker in the same way.
+  """
+
+  init: Callable[[PyTree], exchange.ExchangeState]
+  run: Callable[[Message, Working], Received]
+  stand_in: Callable[[PyTree, str], PyTree] = collectives.mean
 
 
 class Route(NamedTuple):
@@ -48,7 +78,7 @@ class Route(NamedTuple):
 
 
 # From the leaves and their traits to the function that sends them, and each leaf's route
-Plan = Callable[[list[jax.Array], list[Any]], tuple[Any, list[Route]]]
+Plan = Callable[[list[jax.Array], list[LeafTraits]], tuple[Any, list[Route]]]
 
 
 def mean_of_signs(
@@ -56,7 +86,7 @@ def mean_of_signs(
   axis_name: str,
   recipe: Recipe,
   compressor: compressors.Compressor | None,
-) -> Transform:
+) -> Exchange:
   """Averages in two phases with error feedback, by default in one bit per entry.
 
   Normalized steps take `sign_code`. A large entry needs several steps to arrive as signs, which
@@ -68,7 +98,7 @@ def mean_of_signs(
   def plan(steps, traits):
     if compressor is not None and name == 'error_feedback':
       own_compressors.warn_of_lag(name, compressor, traits)
-    is_rotated = [compressor is None and x and x.is_linear for x in traits]
+    is_rotated = [compressor is None and x.is_linear for x in traits]
     routes = [Route(ROTATED if x else PLAIN) for x in is_rotated]
     return send, routes
 
@@ -76,46 +106,49 @@ def mean_of_signs(
 
 
 def mean_exchange(
-  send: Send, memory: memories.Memory, axis_name: str
-) -> Transform:
-  """Returns the exchange that averages with a channel's `send` and a memory."""
-  channel = per_device_channel(send, axis_name)
-  tx = mean_through(channel, memory, axis_name=axis_name, seed=None)
+  choose: Callable[[Message], tuple[Send, memories.Memory]],
+  memory: memories.Memory,
+  axis_name: str,
+) -> Exchange:
+  """Returns the exchange that averages with what `choose` returns, from the state of `memory`."""
 
-  def update(updates, state, params, **extra):
-    repaired = _restart_residual(state, axis_name)
-    return tx.update(updates, repaired, params, **extra)
+  def init(params):
+    channel = exchange.Channel(lambda like: (), None)
+    return exchange.init(params, memory=memory, channel=channel, seed=None)
 
-  return with_row_owner(tx.init, update, axis_name)
+  def run(message, working):
+    send, memory = choose(message)
+    state = _restart_residual(working, axis_name).exchange_state(message.rider)
+    collectives.require_varying(message.tree, axis_name, message.params)
+    channel = per_device_channel(send, axis_name)
+    args = channel, memory, axis_name, message.extra
+    return Received(*update_mean(message.tree, state, *args))
+
+  return Exchange(init, run)
 
 
 def routed_mean_exchange(
   plan: Plan, release: float, axis_name: str
-) -> Transform:
+) -> Exchange:
   """Returns the exchange that averages with a residual, by the routes that `plan` chooses."""
   residual = memories.residual(release=release)
 
-  def through(send, routes, traits):
+  def choose(message):
+    traits = jax.tree.leaves(message.traits)
+    send, routes = plan(jax.tree.leaves(message.tree), traits)
     labels = [x.label for x in routes]
     send = functools.partial(_send_by_label, send, labels, traits, axis_name)
-    memory = _with_extrapolation(residual, [x.extrapolation for x in routes])
-    return mean_exchange(send, memory, axis_name)
+    return send, _with_extrapolation(
+      residual, [x.extrapolation for x in routes]
+    )
 
-  def update(updates, state, params=None, traits=None, **extra):
-    if collectives.worker_count(axis_name) == 1:
-      return updates, state
-    floats = jax.tree.leaves(leaves.communicated(updates, params))
-    traits = jax.tree.leaves(traits) or [None] * len(floats)
-    tx = through(*plan(floats, traits), traits)
-    return tx.update(updates, state, params, **extra)
-
-  return Transform(through(None, [], []).init, update)
+  return mean_exchange(choose, residual, axis_name)
 
 
 def _send_by_label(
   send: Send,
   labels: Sequence[str],
-  traits: Sequence[LeafTraits | None],
+  traits: Sequence[LeafTraits],
   axis_name: str,
   tree: PyTree,
   *args: Any,
@@ -174,13 +207,13 @@ def _with_extrapolation(
 
 
 def sorted_by_label(
-  tree: PyTree, labels: Sequence[str], traits: Sequence[LeafTraits | None]
+  tree: PyTree, labels: Sequence[str], traits: Sequence[LeafTraits]
 ) -> exchange.Pools:
   """Sorts a message by its labels, and pools the rotated leaves that share a learning rate.
 
   A pool spreads its quantization noise evenly, which would drown a leaf with a far lower rate.
   """
-  rates = [x and x.factors for x in traits]
+  rates = [x.factors for x in traits]
   return exchange.by_label(tree, labels, lambda x: x.startswith(ROTATED), rates)
 
 
@@ -239,40 +272,8 @@ def per_device_channel(send: Send, axis_name: str) -> exchange.Channel:
   return exchange.from_each_device(channel, axis_name=axis_name)
 
 
-def with_row_owner(
-  init_exchange: optax.TransformInitFn,
-  update_exchange: Callable[..., tuple[Any, Any]],
-  axis_name: str,
-) -> Transform:
-  """Records in a state which worker holds it, so that `update_exchange` can repair a copy."""
-
-  def init(params):
-    nobody = collectives.vary_like_any(jnp.zeros((), jnp.int32), params)
-    return OwnedState(row_owner=nobody, exchange=init_exchange(params))
-
-  def update(updates, state, params=None, **extra):
-    if collectives.worker_count(axis_name) == 1:
-      return updates, state
-    updates, repaired = update_exchange(updates, state, params, **extra)
-    owner = collectives.worker_index(axis_name) + 1
-    owner = collectives.vary_like(owner, state.row_owner)
-    return updates, OwnedState(row_owner=owner, exchange=repaired)
-
-  return Transform(init, update)
-
-
-def is_first_exchange(state: OwnedState) -> jax.Array:
-  """Whether no exchange has run. The count cannot tell, since `optax.tree.set` may change it."""
-  return (state.row_owner == 0) & ~state.exchange.bytes_sent.any()
-
-
-def _restart_residual(
-  state: OwnedState, axis_name: str
-) -> exchange.ExchangeState:
+def _restart_residual(working: Working, axis_name: str) -> Working:
   """Zeroes a residual that was copied from another worker, as for a joiner."""
-  owner = state.row_owner
+  owner = working.owner
   is_copy = (owner > 0) & (owner != collectives.worker_index(axis_name) + 1)
-  memory = jax.tree.map(
-    lambda x: jnp.where(is_copy, 0, x), state.exchange.memory
-  )
-  return state.exchange._replace(memory=memory)
+  return working.map_residual(lambda e: jnp.where(is_copy, 0, e))

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -182,14 +180,6 @@ def override_gain(
     ) from error
 
 
-def learning_rate_shape(
-  leaf: LeafTraits, shape: tuple[int, ...]
-) -> tuple[int, ...]:
-  """Returns the shape of a leaf's learning rate; () if a size per rate would outweigh the votes."""
-  is_small = math.prod(leaf.rates) <= max(math.prod(shape) // 32, 64)
-  return leaf.rates if is_small and len(leaf.rates) == len(shape) else ()
-
-
 def warn_of_extra_bytes(
   name: str, traced: introspection.TracedOptimizer, axis_name: str
 ) -> None:
@@ -208,21 +198,24 @@ def warn_of_extra_bytes(
 
 
 def refuse_unsupported(
-  name: str, traits: PyTree, params: PyTree, is_vote: bool
+  name: str,
+  traits: PyTree,
+  params: PyTree,
+  limitation: Callable[[LeafTraits, jax.Array], str | None],
 ) -> None:
   """Raises `ValueError` if a method cannot follow the dense optimizer."""
   arrays = jax.tree.leaves(leaves.pruned(params, traits))
   named = jax.tree.leaves_with_path(traits)
   for (path, leaf), x in zip(named, arrays, strict=True):
-    if not leaf.is_frozen and (reason := _limitation(leaf, x, is_vote)):
+    if not leaf.is_frozen and (reason := limitation(leaf, x)):
       place = f' in leaf {leaves.leaf_name(path)!r},' if path else ''
       raise checks.UnsupportedOptimizerError(
         f"{name}:{place} the optimizer's {reason}"
       )
 
 
-def _limitation(leaf: LeafTraits, step: jax.Array, is_vote: bool) -> str | None:
-  """Returns the first reason why a method cannot follow a leaf, if there is one."""
+def limitation(leaf: LeafTraits) -> str | None:
+  """Returns the first reason why no exchange of steps can follow a leaf, if there is one."""
   if leaf.decay == 'sets':
     return (
       'update sets the parameters to a point of its own, which an exchange of steps does not '
@@ -239,25 +232,4 @@ def _limitation(leaf: LeafTraits, step: jax.Array, is_vote: bool) -> str | None:
       'penalty on the parameters stays in its normalized step, so the gain makes it stronger than '
       'in dense training; use quantized_all_reduce'
     )
-  if not is_vote:
-    return None
-  is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
-  # Divided by its own second moment, a penalty takes full steps in dense training too.
-  is_divided = leaf.is_divided and not leaf.is_late
-  if (
-    (leaf.decay == 'coupled' and not is_divided)
-    or is_uneven
-    or leaf.is_averaged
-  ):
-    return (
-      'weight decay cannot be separated from its step, so entries without a gradient would not '
-      'decay as in dense training; use decoupled decay, as adamw does, or error_feedback'
-    )
-  if not leaf.has_momentum:
-    return (
-      'step has no momentum, so the vote follows the median of noisy steps, not their mean; '
-      'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
-    )
-  if leaf.rates != learning_rate_shape(leaf, jnp.shape(step)):
-    return 'step has a factor per entry, which a vote erases; chain that factor after the method'
   return None

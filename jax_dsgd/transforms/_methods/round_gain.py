@@ -24,11 +24,11 @@ from jax_dsgd._internal.optimizers.introspection import (
 )
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._methods import step_gain
+from jax_dsgd.transforms._methods.method import Method
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
-from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
 from jax_dsgd.transforms._methods.sampling import sample_entries
-from jax_dsgd.transforms._methods.sender import SenderState, count_message
+from jax_dsgd.transforms._methods.states import Working
 
 
 class RoundGainState(NamedTuple):
@@ -47,7 +47,7 @@ def init_gain(params: PyTree) -> RoundGainState:
 
 
 def sample_signs(
-  method: UpdatePipeline, traced: TracedOptimizer, steps: PyTree
+  method: Method, traced: TracedOptimizer, steps: PyTree
 ) -> jax.Array | None:
   """Returns the signs of a step; None if no leaf takes a gain."""
   recipe, workers, traits = method.recipe, method.workers, traced.traits
@@ -61,7 +61,7 @@ def sample_signs(
 
 
 def gains_by_entry(
-  method: UpdatePipeline,
+  method: Method,
   state: RoundGainState,
   traced: TracedOptimizer,
   step: Step,
@@ -74,7 +74,7 @@ def gains_by_entry(
   gains = method.estimate_gains(state.opposite_signs)
 
   # Workers drift apart as the root of the period, so a longer round needs shorter steps.
-  shortness = min(recipe.short_period / (method.period or 1), 1) ** 0.5
+  shortness = min(recipe.short_period / method.period, 1) ** 0.5
   longest = shortness * step_gain.longest_step(params, traits, recipe)
 
   def gain_of(leaf, _, *arrays):
@@ -132,23 +132,20 @@ def _sparsity(x: jax.Array, leaf: LeafTraits, recipe: Recipe) -> Any:
 
 
 def measure(
-  method: UpdatePipeline,
-  state: RoundGainState,
-  signs: jax.Array,
-  sender: SenderState,
-  extra: dict[str, Any],
-) -> tuple[RoundGainState, SenderState]:
-  """Compares the signs at the end of a round, and counts their bytes in the sender's ledger."""
+  method: Method, working: Working, signs: jax.Array, extra: dict[str, Any]
+) -> Working:
+  """Compares the signs at the end of a round."""
   steps, active = (control_field(extra, x) for x in ('steps', 'active'))
   is_active = jnp.asarray(steps is None or steps > 0)
   is_active &= jnp.asarray(active is None or active, bool)
   payload = jnp.packbits(jnp.stack([signs > 0, signs < 0]) & is_active)
   found = _opposite_share(collectives.gather(payload, method.axis_name))
-  sender = count_message(sender, 'all-gather', payload, method.axis_name)
-  last = state.opposite_signs
-  decay = method.recipe.round_gain_decay ** (method.period or 1)
+  working = working.count_message('all-gather', payload, method.axis_name)
+  last = working.gain.opposite_signs
+  decay = method.recipe.round_gain_decay**method.period
   found += jnp.where(last > 0, decay, 0) * (last - found)
-  return collectives.vary_like(RoundGainState(found), state), sender
+  gain = collectives.vary_like(RoundGainState(found), working.gain)
+  return working._replace(gain=gain)
 
 
 def sign_bytes(size: int, workers: int, recipe: Recipe) -> int:

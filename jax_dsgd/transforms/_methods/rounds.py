@@ -29,7 +29,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -39,37 +38,34 @@ import optax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import leaves, membership, shards, stacks, tags
-from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import (
-  Step,
   TracedOptimizer,
   add_decay,
 )
+from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
+from jax_dsgd.transforms._base.control import control_field
+from jax_dsgd.transforms._base.schedule import Schedule
 from jax_dsgd.transforms._base.updates import run_if
-from jax_dsgd.transforms._local import offload
-from jax_dsgd.transforms._local.steps import LocalStepsState, local_steps
+from jax_dsgd.transforms._local import offload, steps
+from jax_dsgd.transforms._local.sync import Synchronization
 from jax_dsgd.transforms._methods import (
   dual,
   optimizer_traits,
   round_gain,
   shared_norm,
+  states,
   statistics,
-  step_gain,
 )
+from jax_dsgd.transforms._methods.communicate import communicate
+from jax_dsgd.transforms._methods.exchanges import Exchange, Message
+from jax_dsgd.transforms._methods.local_step import Local, local_step
+from jax_dsgd.transforms._methods.method import Extra, Method
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
-from jax_dsgd.transforms._methods.pipeline import UpdatePipeline
 from jax_dsgd.transforms._methods.recipe import Recipe
-from jax_dsgd.transforms._methods.sender import (
-  SenderState,
-  exchange_count,
-  exchange_state,
-  map_residual,
-  with_channel,
-)
+from jax_dsgd.transforms._methods.states import SlowMomentumState, Working
 
 Transform = optax.GradientTransformationExtraArgs
 Outer = str | optax.GradientTransformation
@@ -83,182 +79,279 @@ class Settings(NamedTuple):
   gain: Any = 1.0  # g, of normalized steps
 
 
-class SlowMomentumState(NamedTuple):
-  """Two moving averages of the gradient, in float32."""
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Rounds(Method):
+  """A method that exchanges once per round.
 
-  slow: PyTree
-  usual: PyTree
+  Attributes:
+    outer: the user's argument `outer`.
+    slow_exchange: like `exchange`, but it sends a smaller share of the residual.
+    is_muon: whether the state has Muon's slow momentum, and so takes Muon's settings.
+  """
 
-  optimizer_fields = ()  # See `checkpoint.from_dense`
+  outer: Outer
+  slow_exchange: Exchange
+  is_muon: bool = False
+  has_own_models = True
+
+  def run_optimizer(self, traced, working):
+    if working.slow is None or self.workers == 1:
+      return traced.step(), working
+    correct = functools.partial(_with_slow_momentum, self.recipe)
+    step = traced.step(correct, jax.tree.map(SlowMomentumState, *working.slow))
+    averages = SlowMomentumState(
+      slow=jax.tree.map(lambda _, x: x.slow, traced.traits, step.memory),
+      usual=jax.tree.map(lambda _, x: x.usual, traced.traits, step.memory),
+    )
+    return step, working._replace(slow=averages)
+
+  def outer_gain(self, working):
+    return _settings(self, self.workers, working.round).outer_gain
+
+  def init_gain(self, params):
+    return round_gain.init_gain(params)
+
+  def before_moments(self, traced, grads, working, extra):
+    # Under a server, a worker does not count the rounds.
+    is_first = 'cut' not in extra and (working.round == 0) & (working.step == 0)
+    return self.with_own_moments(traced, is_first)
+
+  def gains(self, traced, step, grads, working, params, extra):
+    least = _settings(self, self.workers, working.round).gain
+    # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
+    is_fixed = 'cut' in extra or self.is_muon or not isinstance(self.outer, str)
+    if is_fixed or not self.has_peers or traced.communicates(self.axis_name):
+      return least, None
+    signs = round_gain.sample_signs(self, traced, step.steps)
+    if signs is None:
+      return least, None
+    args = working.gain, traced, step, grads, params, least
+    return round_gain.gains_by_entry(self, *args), signs
+
+  def measure_gain(self, working, message, header):
+    return round_gain.measure(self, working, message.signs, message.extra)
 
 
-def in_rounds(
-  method: UpdatePipeline, outer: Outer, slow_exchange: Transform
-) -> Transform:
-  """Exchanges once per round. `slow_exchange` sends a smaller share of the residual."""
-  senders = method, dataclasses.replace(method, exchange=slow_exchange)
-  is_short = (method.period or 1) <= method.recipe.short_period / 2
+def in_rounds(method: Rounds) -> Transform:
+  """Returns the transform of the module's recurrence."""
 
   def init(params):
     inner = method.optimizer.init(params)
     has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
-    is_muon = outer == 'muon' or (outer == 'auto' and has_muon)
-    inner = inner, shared_norm.init_norms(params), round_gain.init_gain(params)
-    if is_muon:
-      floats = leaves.communicated(params)
-      averages = SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
-      inner = averages, inner
-    settings = functools.partial(_settings, method, outer, is_muon, 1)
-    return _as_local_steps(method, settings, (None, inner), None).init(params)
+    is_muon = method.outer == 'muon' or (method.outer == 'auto' and has_muon)
+    floats = leaves.communicated(params)
+    anchor, _, outer = _for_server(method, None).init(params)
+    working = states.from_outer(outer)._replace(
+      optimizer=inner,
+      gain=method.init_gain(params),
+      norms=shared_norm.init_norms(params),
+      slow=SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
+      if is_muon
+      else None,
+      anchor=anchor,
+      step=jnp.zeros((), jnp.int32),
+      round=jnp.zeros((), jnp.int32),
+    )
+    return collectives.vary_like_any(states.to_rounds(working), params)
 
-  @tags.tag_axes(method.axis_name)
-  @fronts.method_update
-  def update(updates, state, params=None, **extra):
+  def update(updates, state, params=None, *, round_step=None, **extra):
     require_params('local_steps', params)
-    stored_nodes.require_current(state)
-    is_muon = isinstance(state.inner[0], SlowMomentumState)
-    workers, recipe = method.workers, method.recipe
-    has_server = 'cut' in extra  # Only a policy's server passes this keyword.
-    if not (has_server or tags.is_anchor_current.value):
-      state = _adopt_external_changes(state, params, recipe)
-    rounds_done = state.round
+    working = states.from_rounds(state)
+    rounds = dataclasses.replace(method, is_muon=working.slow is not None)
+    cut = extra.get('cut')  # Only a policy's server passes this keyword.
+    if not (cut or tags.is_anchor_current.value):
+      working = _adopt_external_changes(working, params, method.recipe)
+    collectives.require_varying_like(params, working.anchor)
 
-    # Only a server counts rounds by the exchanges, which `optax.tree.set(count=...)` may change.
-    def settings(exchanges):
-      done = exchanges if has_server else rounds_done
-      return _settings(method, outer, is_muon, workers, done)
-
-    # Correct the gradient, and run the optimizer.
-    own = {k: x for k, x in extra.items() if k not in ('control', 'round_step')}
-    traced, step, inner, sharing, exchange = _run_optimizer(
-      method, updates, state, params, own
-    )
-    _, (optimizer_state, norms, measured) = _split_inner(inner)
-    traits = traced.traits
-    if workers > 1 and outer == 'auto' and not is_muon:
-      _refuse_other_muon(traits)
-    if workers > 1 and not isinstance(outer, str):
-      _warn_of_outer(method, outer, state.outer[-1], params)
-
-    # The local step is (g u + d) / a.
-    _, outer_gain, gain = settings(rounds_done)
-    signs = None
-    # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
-    if workers > 1 and isinstance(outer, str) and not (has_server or is_muon):
-      is_real = not tags.is_shape_only_trace.value
-      if is_real and not traced.communicates(method.axis_name):
-        signs = round_gain.sample_signs(method, traced, step.steps)
-    if signs is not None:
-      gain = round_gain.gains_by_entry(
-        method, measured, traced, step, updates, params, gain
-      )
-    steps = step_gain.scale_steps(step.steps, traits, gain)
-    steps = method.follow_dual(steps, traced, step.state, exchange, outer_gain)
-    steps = add_decay(steps, step.decay)
-    shorter = jax.tree.map(
-      lambda u, a: (u / a).astype(u.dtype),
-      trained_leaves(steps, traits),
-      _outer_gain_by_leaf(method, outer, traits, outer_gain),
-    )
-    local = leaves.merge(shorter, leaves.merge(steps, step.updates))
-
-    if has_server:
-      sharing = dataclasses.replace(
-        sharing, moments=[], norm_message=None, senders=1
-      )
-    # Inside the loop that ends a round, the margins would take three copies of the model on GPUs.
-    margins = sharing.margins(sharing.take(optimizer_state))
-    shared = sharing, margins, norms
-
-    # At the end of a round, exchange the displacement y - x. Frozen leaves take no part.
-    def send(delta, state, anchor, **extra):
-      state = with_channel(state, ())
-      state = _decay_residual(state, traits, delta, is_muon, recipe)
-      zeros = optax.tree.zeros_like(delta)
-      delta = leaves.merge(trained_leaves(delta, traits), zeros)
-      new_gain = measured
-      if signs is not None:
-        new_gain, state = round_gain.measure(
-          method, measured, signs, state, extra
-        )
-      # The outer optimizer multiplies all leaves by the same a.
-      common = settings(exchange_count(state)).outer_gain
-      sender = senders[is_muon or (is_short and signs is not None)]
-      sent, averages = sender.send_steps(
-        delta, traits, state, anchor, extra, shared
-      )
-      rescaled = jax.tree.map(
-        lambda p, a: p if a is common else (a / common * p).astype(p.dtype),
-        trained_leaves(sent.result, traits),
-        _outer_gain_by_leaf(method, outer, traits, common),
-      )
-      found = collectives.vary_like_any((averages, new_gain), rounds_done)
-      state = with_channel(sent.state, () if has_server else found)
-      return leaves.merge(rescaled, sent.result), state
-
-    rounds = _as_local_steps(method, settings, (local, inner), send)
-    if not has_server:
-      nothing = statistics.Averages(margins, margins, norms), measured
-      nothing = collectives.vary_like_any(nothing, rounds_done)
-      state = _carrying(state, exchange, nothing)
-    updates, state = rounds.update(updates, state, params, **extra)
-    if not has_server:
-      state = _apply_averages(state, sharing)
+    local, updates, working = _step(rounds, updates, working, params, extra)
+    if cut:
+      server = _for_server(rounds, local)
+      steps.record_cut(cut, updates, server, method.period, extra)
+      working = working._replace(step=working.step + 1)
+    else:
+      args = params, round_step, extra
+      updates, working = _end_step(rounds, local, updates, working, *args)
     frozen = jax.tree.map(
-      lambda x, u: u if x.is_frozen else None, traits, steps
+      lambda x, u: u if x.is_frozen else None,
+      local.traced.traits,
+      add_decay(local.steps, local.plain.decay),
     )
-    return leaves.merge(frozen, updates), state
+    return leaves.merge(frozen, updates), states.to_rounds(working)
 
-  return Transform(init, update)
-
-
-def _carrying(state: Any, sender: SenderState, found: Any) -> LocalStepsState:
-  """Gives the outer state a place in which the end of a round leaves what it has found."""
-  first, _, *others = state.outer
-  return state._replace(outer=(first, with_channel(sender, found), *others))
+  return method.transform(init, update)
 
 
-def _apply_averages(state: Any, sharing: statistics.Sharing) -> LocalStepsState:
-  """Undoes `_carrying`. If a round has ended, the inner state takes what it has found."""
-  averages, gain = exchange_state(state.outer[1]).exchange.channel
-  slow, (inner, norms, _) = _split_inner(state.inner)
-  # In other steps, the targets are the moments' own margins.
-  inner = statistics.put(sharing.fit(sharing.take(inner), averages), inner)
-  inner = inner, leaves.select(state.step == 0, averages.norms, norms), gain
-  inner = inner if slow is None else (slow, inner)
-  return _carrying(state._replace(inner=inner), state.outer[1], ())
+def _step(
+  method: Rounds, grads: PyTree, working: Working, params: PyTree, extra: Extra
+) -> tuple[Local, PyTree, Working]:
+  """Returns the local step, its updates (g u + d) / a, and the new state."""
+  if working.slow is not None and method.workers > 1:
+    floats = leaves.communicated(grads, params)
+    floats = collectives.vary_like(floats, working.slow.slow)
+    grads = leaves.merge(floats, grads)
+  own = {name: x for name, x in extra.items() if name != 'control'}
+  local, new = local_step(method, grads, working, params, own)
+  new, traits = new._replace(norms=local.norms), local.traced.traits
+  if method.workers > 1:
+    _check_outer(method, traits, working.outer, params)
+
+  whole = add_decay(local.steps, local.plain.decay)
+  shorter = jax.tree.map(
+    lambda u, a: (u / a).astype(u.dtype),
+    trained_leaves(whole, traits),
+    _outer_gain_by_leaf(method, traits, method.outer_gain(working)),
+  )
+  updates = leaves.merge(shorter, leaves.merge(whole, local.plain.updates))
+  if 'cut' in extra:
+    new = new._replace(dual=working.dual)
+
+  # `control` may give this worker fewer steps per round.
+  if (most := control_field(extra, 'steps')) is not None:
+    states = [(x.optimizer, x.slow, x.norms) for x in (new, working)]
+    updates, kept = sparse.step_if(working.step < most, updates, *states)
+    new = new._replace(optimizer=kept[0], slow=kept[1], norms=kept[2])
+  return local, updates, new
 
 
-def _split_inner(inner: Any) -> tuple[Any, Any]:
-  """Returns Muon's averages or None, and the states of the optimizer, the norms and the gain."""
-  return inner if isinstance(inner[0], SlowMomentumState) else (None, inner)
+def _end_step(
+  method: Rounds,
+  local: Local,
+  updates: PyTree,
+  working: Working,
+  params: PyTree,
+  round_step: Any,
+  extra: Extra,
+) -> tuple[PyTree, Working]:
+  """Counts a step. If it ends a round, the workers take the outer step and share statistics."""
+  sharing = local.sharing
+  # Inside the loop that ends a round, the margins would take three copies of the model on GPUs.
+  margins = sharing.margins(sharing.take(local.plain.state))
+  nothing = statistics.Averages(margins, margins, local.norms)
+
+  def outer_step(delta, carry, anchor, **extra):
+    own = carry[0]._replace(norms=local.norms, round=working.round)
+    message = Message(delta, local.traced.traits, anchor, extra, local.signs)
+    v, averages, own = _outer_step(method, message, own, sharing, margins)
+    found = averages, own.gain
+    averages, gain = collectives.vary_like_any(found, working.round)
+    return v, (own._replace(gain=gain, norms=None, round=None), averages)
+
+  # The loop that ends a round carries only what changes there.
+  outside = ('optimizer', 'slow', 'norms', 'anchor', 'step', 'round')
+  carry = working._replace(**dict.fromkeys(outside)), nothing
+  carry = collectives.vary_like_any(carry, working.round)
+  counted = steps.LocalStepsState(
+    working.step, working.round, working.anchor, (), None, carry
+  )
+  synchronization = _synchronization(method, Transform(None, outer_step))
+  updates, counted = steps.end_step(
+    synchronization, updates, counted, params, round_step, extra, method.period
+  )
+
+  # In other steps than the last, the targets are the moments' own margins.
+  new, averages = counted.outer
+  moments = sharing.fit(sharing.take(working.optimizer), averages)
+  return updates, new._replace(
+    optimizer=statistics.put(moments, working.optimizer),
+    slow=working.slow,
+    norms=leaves.select(counted.step == 0, averages.norms, working.norms),
+    anchor=counted.anchor,
+    step=counted.step,
+    round=counted.round,
+  )
 
 
-def _warn_of_outer(
-  method: UpdatePipeline, outer: Any, state: Any, params: PyTree
+def _outer_step(
+  method: Rounds,
+  message: Message,
+  working: Working,
+  sharing: statistics.Sharing,
+  margins: jax.Array,
+) -> tuple[PyTree, statistics.Averages, Working]:
+  """Exchanges the pseudo-gradient x - y, and returns the step of the outer optimizer."""
+  # Only a server counts rounds by the exchanges, which `optax.tree.set(count=...)` may change.
+  done = working.count if working.round is None else working.round
+  outer, outer_gain, _ = _settings(method, method.workers, done)
+
+  # The exchange takes steps, which point against the pseudo-gradient. Frozen leaves take no part.
+  traits, moved = message.traits, optax.tree.scale(-1, message.tree)
+  working = _decay_residual(method, working, traits, moved)
+  zeros = optax.tree.zeros_like(moved)
+  moved = leaves.merge(trained_leaves(moved, traits), zeros)
+  is_short = method.period <= method.recipe.short_period / 2
+  if method.is_muon or (is_short and message.signs is not None):
+    method = dataclasses.replace(method, exchange=method.slow_exchange)
+  mean, averages, working = communicate(
+    method, message._replace(tree=moved), working, sharing, margins
+  )
+
+  # The outer optimizer multiplies all leaves by the same a.
+  def rescaled(p, a):
+    return p if a is outer_gain else (a / outer_gain * p).astype(p.dtype)
+
+  gains = _outer_gain_by_leaf(method, traits, outer_gain)
+  own = jax.tree.map(rescaled, trained_leaves(mean, traits), gains)
+  delta = optax.tree.scale(-1, leaves.merge(own, mean))
+  v, new = optax.with_extra_args_support(outer).update(
+    delta, working.outer, message.params, **message.extra
+  )
+  return v, averages, working._replace(outer=new)
+
+
+def _for_server(method: Rounds, local: Local | None) -> Synchronization:
+  """Returns the outer step on its stored tree. A server shares no statistics."""
+  traits = local and local.traced.traits
+  sharing = local and dataclasses.replace(
+    local.sharing, moments=[], norm_message=None, senders=1
+  )
+
+  def init(anchor):
+    outer = _settings(method, 1, 0).outer.init(anchor)
+    return states.to_outer(method.init_exchange(anchor)._replace(outer=outer))
+
+  def update(delta, state, anchor, **extra):
+    assert sharing
+    message, working = (
+      Message(delta, traits, anchor, extra),
+      states.from_outer(state),
+    )
+    v, _, working = _outer_step(
+      method, message, working, sharing, sharing.margins({})
+    )
+    return v, states.to_outer(working)
+
+  return _synchronization(method, Transform(init, update))
+
+
+def _synchronization(method: Rounds, outer: Transform) -> Synchronization:
+  """Returns the synchronization that moves all workers to the new anchor at the end of a round."""
+  outer = skip_empty(outer, axis_name=method.axis_name)
+  schedule = Schedule(method.period, delay=0, phases=None)
+  return Synchronization(outer, schedule, pull=1.0, before_step=False)
+
+
+def _check_outer(
+  method: Rounds, traits: PyTree, outer_state: Any, params: PyTree
 ) -> None:
-  """Warns if the user's outer optimizer is itself a method, which exchanges once more."""
-  if membership.has_builtin_method(state):
-    x, name = leaves.communicated(params), 'local_steps: outer'
-    traced = TracedOptimizer(outer, x, state, x, {})
-    optimizer_traits.warn_of_extra_bytes(name, traced, method.axis_name)
-
-
-def _refuse_other_muon(traits: PyTree) -> None:
-  """Raises for a Muon that `init` has not recognized, since its settings need a larger state."""
-  if any(x.is_any_muon for x in jax.tree.leaves(traits)):
+  """Refuses a Muon that `init` has not recognized. Warns of an outer optimizer that is a method."""
+  has_muon = any(x.is_any_muon for x in jax.tree.leaves(traits))
+  if method.outer == 'auto' and has_muon and not method.is_muon:
     raise ValueError(
       "local_steps: the optimizer orthogonalizes its steps as Muon does, so pass outer='muon'; "
       "a stored state that has AdamW's outer settings resumes with outer='other'"
     )
+  if not isinstance(method.outer, str) and membership.has_builtin_method(
+    outer_state
+  ):
+    x, name = leaves.communicated(params), 'local_steps: outer'
+    traced = TracedOptimizer(method.outer, x, outer_state, x, {})
+    optimizer_traits.warn_of_extra_bytes(name, traced, method.axis_name)
 
 
-def _settings(
-  method: UpdatePipeline, outer: Outer, is_muon: bool, workers: int, done: Any
-) -> Settings:
+def _settings(method: Rounds, workers: int, done: Any) -> Settings:
   """Returns the settings of the module's table after `done` rounds."""
-  if not isinstance(outer, str):
-    return Settings(outer)
+  if not isinstance(method.outer, str):
+    return Settings(method.outer)
   sgd = functools.partial(
     optax.sgd, nesterov=True, accumulator_dtype=method.state_dtype
   )
@@ -266,7 +359,7 @@ def _settings(
     return Settings(sgd(1.0, 0.0))
 
   # These settings hold for a period of at least `short_period`.
-  recipe, period = method.recipe, method.period or 1
+  recipe, period, is_muon = method.recipe, method.period, method.is_muon
   short = min(period, recipe.short_period)
   shortness = short / min(period, recipe.long_period)
   rate = recipe.outer_learning_rate
@@ -290,73 +383,17 @@ def _settings(
 
 
 def _outer_gain_by_leaf(
-  method: UpdatePipeline, outer: Outer, traits: PyTree, outer_gain: Any
+  method: Rounds, traits: PyTree, outer_gain: Any
 ) -> PyTree:
   """Returns the outer gain a of each leaf that is not frozen, or a' for SGD with momentum."""
   own = outer_gain
-  if isinstance(outer, str) and method.workers > 1:
+  if isinstance(method.outer, str) and method.workers > 1:
     periods, gains = zip(*method.recipe.linear_outer_gains, strict=True)
-    own = float(np.interp(method.period or 1, periods, gains))
+    own = float(np.interp(method.period, periods, gains))
   return jax.tree.map(
     lambda leaf: own if leaf.is_linear_momentum else outer_gain,
     trained_leaves(traits, traits),
   )
-
-
-def _as_local_steps(
-  method: UpdatePipeline,
-  settings: Callable[[Any], Settings],
-  result: tuple[PyTree, Any],
-  send: Any,
-) -> Transform:
-  """Returns `transforms.local_steps` around a local step whose result is already known."""
-  local = Transform(lambda params: result[1], lambda *args, **extra: result)
-  negate = optax.scale(-1)  # A pseudo-gradient points against the steps.
-  exchange = Transform(method.init_sender, send)
-
-  def outer_step(exchanges):
-    return optax.chain(negate, exchange, negate, settings(exchanges).outer)
-
-  def update(updates, state, params=None, **extra):
-    tx = outer_step(exchange_count(state[1]))
-    return tx.update(updates, state, params, **extra)
-
-  outer = Transform(outer_step(0).init, update)
-  outer = skip_empty(outer, axis_name=method.axis_name)
-  return local_steps(local, outer, int(method.period or 1))
-
-
-def _run_optimizer(
-  method: UpdatePipeline,
-  grads: PyTree,
-  state: LocalStepsState,
-  params: PyTree,
-  extra: dict[str, Any],
-) -> tuple[TracedOptimizer, Step, Any, statistics.Sharing, SenderState]:
-  """Runs stages 1 and 2, with Muon's slow momentum. The third result is the new inner state."""
-  # Under a server, a worker does not count the rounds.
-  is_first = 'cut' not in extra and (state.round == 0) & (state.step == 0)
-  averages, (inner, norms, gain) = _split_inner(state.inner)
-  floats = leaves.communicated(grads, params)
-  slow = averages if method.workers > 1 else None
-  if slow is not None:
-    grads = leaves.merge(collectives.vary_like(floats, slow.slow), grads)
-  traced = method.trace_optimizer(grads, inner, params, extra)
-  grads, sender = method.correct_gradient(traced, state.outer[1])
-  method.convert_dense_moments(traced, is_first)
-  sharing, norms = method.share_statistics(traced, grads, norms, state.round)
-  if slow is None:
-    step = traced.step()
-  else:
-    correct = functools.partial(_with_slow_momentum, method.recipe)
-    step = traced.step(correct, jax.tree.map(SlowMomentumState, *slow))
-    averages = SlowMomentumState(
-      slow=jax.tree.map(lambda _, x: x.slow, floats, step.memory),
-      usual=jax.tree.map(lambda _, x: x.usual, floats, step.memory),
-    )
-  stored = step.state, norms, gain
-  stored = stored if averages is None else (averages, stored)
-  return traced, step, stored, sharing, sender
 
 
 def _with_slow_momentum(
@@ -380,12 +417,8 @@ def _with_slow_momentum(
 
 
 def _decay_residual(
-  state: SenderState,
-  traits: PyTree,
-  delta: PyTree,
-  is_muon: bool,
-  recipe: Recipe,
-) -> SenderState:
+  method: Rounds, working: Working, traits: PyTree, delta: PyTree
+) -> Working:
   """Multiplies the residual by 0.7 in Muon's matrices, and in normalized leaves that stood still.
 
   Other leaves keep their residual, since it holds the steps of rare entries. So does a matrix whose
@@ -401,24 +434,26 @@ def _decay_residual(
   def fade(leaf, has_moved, is_open, residual):
     if leaf.is_linear:
       return residual
-    if is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
+    if method.is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
       has_moved &= is_open
-    return jnp.where(has_moved, residual, recipe.residual_decay * residual)
+    return jnp.where(
+      has_moved, residual, method.recipe.residual_decay * residual
+    )
 
   moved, _ = stacks.map_alike(moves, traits, leaves.pruned(delta, traits))
   gates = jax.tree.map(lambda _: False, traits)
-  if isinstance(state, dual.DualState):
-    gates = jax.tree.structure(traits).unflatten(dual.is_open(state))
-  return map_residual(fade, traits, state, moved, gates)
+  if working.dual:
+    gates = jax.tree.structure(traits).unflatten(dual.is_open(working.dual))
+  return working.map_residual(fade, traits, moved, gates)
 
 
 def _adopt_external_changes(
-  state: LocalStepsState, params: PyTree, recipe: Recipe
-) -> LocalStepsState:
+  working: Working, params: PyTree, recipe: Recipe
+) -> Working:
   """Starts a round from the program's parameters, where it has changed them, as by loading."""
   floats = leaves.communicated(params)
-  leaves.require_same_leaves(floats, state.anchor, 'anchor')
-  collectives.require_varying_like(params, state.anchor)
+  leaves.require_same_leaves(floats, working.anchor, 'anchor')
+  collectives.require_varying_like(params, working.anchor)
 
   # Each entry is tested alone. A reduction over shards would be a collective that nothing orders
   # with those of the forward pass, which can deadlock on a CPU.
@@ -426,15 +461,17 @@ def _adopt_external_changes(
     eps = float(jnp.finfo(x.dtype).eps)
     share = max(recipe.change_in_weights, 8 * eps)
     # The last term covers the rounding of the update that ended the round.
-    rounding = jnp.where(state.round == 0, 0, share * jnp.abs(anchor) + eps)
+    rounding = jnp.where(working.round == 0, 0, share * jnp.abs(anchor) + eps)
     return jnp.where(jnp.abs(x - anchor) > rounding, x, anchor)
 
   def start(anchor):
     return jax.tree.map(adopt, anchor, collectives.assume_equal(floats))
 
-  if offload.is_offloaded(state.anchor):
+  if offload.is_offloaded(working.anchor):
     (anchor,) = offload.run_on_device(
-      state.step == 0, lambda x: (start(x),), (state.anchor,)
+      working.step == 0, lambda x: (start(x),), (working.anchor,)
     )
-    return state._replace(anchor=anchor)
-  return state._replace(anchor=run_if(state.step == 0, start, state.anchor))
+    return working._replace(anchor=anchor)
+  return working._replace(
+    anchor=run_if(working.step == 0, start, working.anchor)
+  )

@@ -38,7 +38,7 @@ def mean_of_largest(
   axis_name: str,
   recipe: Recipe = DEFAULT,
   compressor: compressors.Compressor | None = None,
-) -> exchanges.Transform:
+) -> exchanges.Exchange:
   """Averages the largest entries with error feedback. A user's compressor sends all leaves."""
   compressor = own_compressors.checked_compressor('compression', compressor)
 
@@ -67,7 +67,7 @@ def mean_of_largest(
 
 def _routes(
   steps: list[jax.Array],
-  traits: list[LeafTraits | None],
+  traits: list[LeafTraits],
   fraction: float,
   group: int,
   recipe: Recipe,
@@ -77,7 +77,7 @@ def _routes(
   with_large = {
     leaf.factors
     for x, leaf in zip(steps, traits, strict=True)
-    if leaf and leaf.is_linear_momentum and x.size >= recipe.sparse_from
+    if leaf.is_linear_momentum and x.size >= recipe.sparse_from
   }
   if with_large and fraction < recipe.least_stable_fraction:
     warnings.warn(
@@ -87,12 +87,12 @@ def _routes(
     )
 
   def route(x, leaf):
-    if leaf and leaf.is_linear_momentum:
+    if leaf.is_linear_momentum:
       if leaf.factors in with_large:
         return Route(_ROTATED_LARGEST, signs.mean_delay(group))
       return Route(ROTATED, signs.mean_delay(1))
     steps_ahead = (
-      _unrotated_extrapolation(fraction) if leaf and leaf.has_momentum else 0.0
+      _unrotated_extrapolation(fraction) if leaf.has_momentum else 0.0
     )
     return (
       Route(_LARGEST, steps_ahead)
@@ -105,14 +105,14 @@ def _routes(
 
 def _routes_of_compressor(
   steps: list[jax.Array],
-  traits: list[LeafTraits | None],
+  traits: list[LeafTraits],
   compressor: compressors.Compressor,
 ) -> list[Route]:
   """Chooses each leaf's L from the share of its entries that a user's compressor sends."""
   own_compressors.warn_of_lag('compression', compressor, traits)
 
   def route(step, leaf):
-    if not (leaf and leaf.is_linear_momentum and step.size):
+    if not (leaf.is_linear_momentum and step.size):
       return Route(PLAIN)
     share = own_compressors.density(compressor, step.size)
     return Route(PLAIN, _unrotated_extrapolation(share or 1) / 2)

@@ -1,4 +1,4 @@
-"""The exchange of `sign_momentum`: a majority vote with the length of a dense step.
+"""The parts of `sign_momentum`: a majority vote with the length of a dense step.
 
 In step t, worker w abstains below 0.1 + 0.9 (k + 0.5) / W times the size of its step, where
 k = (w + t) mod W; see `_vote`. The gain is that of the workers' gradients over that of their steps,
@@ -24,10 +24,8 @@ from jax_dsgd._internal.optimizers.introspection import LeafTraits
 from jax_dsgd._internal.sketches import is_flipped, sketch
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges, sampling, step_gain
-from jax_dsgd.transforms._methods.optimizer_traits import (
-  learning_rate_shape,
-  trained_leaves,
-)
+from jax_dsgd.transforms._methods.method import Method
+from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
 
 _EXACT = compressors.identity()
@@ -36,26 +34,79 @@ _BLOCK = 256
 _THREE_LEVELS = compressors.scaled_blocks(2, block=_BLOCK)
 
 
-def scaled_majority_vote(
-  axis_name: str, recipe: Recipe
-) -> optax.GradientTransformationExtraArgs:
+class Vote(Method):
+  """A method whose exchange measures and applies the gain, so that it keeps no state for it."""
+
+  @property
+  def shares_size_of_moments(self):
+    return True
+
+  def limitation(self, leaf, x):
+    return super().limitation(leaf, x) or _limitation(leaf, x)
+
+  def init_gain(self, params):
+    return None
+
+  def before_moments(self, traced, grads, working, extra):
+    return self.with_own_moments(traced, working.count == 0)
+
+  def gains(self, traced, step, grads, working, params, extra):
+    if not self.has_peers:
+      return None, None
+    trees = step_gain.in_units(traced), step.steps
+    args = step_gain.is_active(extra), self.axis_name, self.recipe
+    return None, _agreement_sample(trees, traced.traits, *args)
+
+  def measure_gain(self, working, message, header):
+    return working
+
+
+def scaled_majority_vote(axis_name: str, recipe: Recipe) -> exchanges.Exchange:
   """Steps by the majority's sign, with the root mean square of the steps in each leaf.
 
   Layers with their own learning rate have their own size. Steps that are not normalized get
-  the size of their mean over the workers, which is the dense step. The result's `update` needs
-  the keyword `traits`, and takes the payload of an `agreement_sample` as `header`.
+  the size of their mean over the workers, which is the dense step.
   """
 
-  def mean(traits, steps, header=None):
-    layers = jax.tree.map(_axes_of_layer, traits, steps)
+  def choose(message):
+    traits, signs = message.traits, message.signs
+    layers = jax.tree.map(_axes_of_layer, traits, message.tree)
     send = functools.partial(_send, traits, layers, axis_name, recipe)
-    return exchanges.mean_exchange(send, _with_header(header), axis_name)
+    return send, _with_header(signs and signs.payload)
 
-  def update(updates, state, params=None, header=None, **extra):
-    tx = mean(extra.pop('traits'), updates, header)
-    return tx.update(updates, state, params, **extra)
+  return exchanges.mean_exchange(choose, memories.none(), axis_name)
 
-  return optax.GradientTransformationExtraArgs(mean(None, None).init, update)
+
+def _limitation(leaf: LeafTraits, step: jax.Array) -> str | None:
+  """Returns the first reason why a vote cannot follow a leaf, if there is one."""
+  is_uneven = leaf.decay == 'own' and not (leaf.is_plain or leaf.is_adaptive)
+  # Divided by its own second moment, a penalty takes full steps in dense training too.
+  is_divided = leaf.is_divided and not leaf.is_late
+  if (
+    (leaf.decay == 'coupled' and not is_divided)
+    or is_uneven
+    or leaf.is_averaged
+  ):
+    return (
+      'weight decay cannot be separated from its step, so entries without a gradient would not '
+      'decay as in dense training; use decoupled decay, as adamw does, or error_feedback'
+    )
+  if not leaf.has_momentum:
+    return (
+      'step has no momentum, so the vote follows the median of noisy steps, not their mean; '
+      'give it one, as with optax.ema(0.9) before its weight decay, or use error_feedback'
+    )
+  if leaf.rates != _learning_rate_shape(leaf, jnp.shape(step)):
+    return 'step has a factor per entry, which a vote erases; chain that factor after the method'
+  return None
+
+
+def _learning_rate_shape(
+  leaf: LeafTraits, shape: tuple[int, ...]
+) -> tuple[int, ...]:
+  """Returns the shape of a leaf's learning rate; () if a size per rate would outweigh the votes."""
+  is_small = math.prod(leaf.rates) <= max(math.prod(shape) // 32, 64)
+  return leaf.rates if is_small and len(leaf.rates) == len(shape) else ()
 
 
 def _with_header(header: PyTree) -> memories.Memory:
@@ -84,7 +135,7 @@ def _sample_size(axis_name: str, recipe: Recipe) -> int:
   return count + -count % (8 * collectives.worker_count(axis_name))
 
 
-def agreement_sample(
+def _agreement_sample(
   trees: tuple[PyTree, PyTree],
   traits: PyTree,
   is_active: Any,
@@ -232,7 +283,7 @@ def _scaled_signs(
 
 def _axes_of_layer(leaf: LeafTraits, step: jax.Array) -> tuple[int, ...]:
   """Returns the axes along which a leaf has one learning rate."""
-  rates = learning_rate_shape(leaf, step.shape) or (1,) * step.ndim
+  rates = _learning_rate_shape(leaf, step.shape) or (1,) * step.ndim
   return tuple(i for i, length in enumerate(rates) if length == 1)
 
 
