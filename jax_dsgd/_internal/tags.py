@@ -23,11 +23,16 @@ LEAVES = 'dsgd_leaves'  # how many leaves of each kind a method has found
 PERIOD = 'dsgd_period'  # the steps between two runs of a round's collectives
 RESULT = 'dsgd_result'  # the bytes of a result that `wrap_step` reduces
 STATISTIC = 'dsgd_statistic'  # the bytes of a sum over the workers in a step
+UNUSED = (
+  'dsgd_unused'  # the bytes of a state that dense training would not have
+)
 OWN_MODELS = 'dsgd_own_models'
 FINAL = 'dsgd_final_updates'
 
 # True in a trace that never runs, and only shows which values differ between workers
 is_shape_only_trace = jax.make_user_context(False)
+# True in a trace that never runs, in which the six methods do what dense training does
+is_dense_trace = jax.make_user_context(False)
 # Whether `wrap_optimizer` has moved the anchor to the program's changes of the parameters
 is_anchor_current = jax.make_user_context(False)
 
@@ -90,6 +95,13 @@ def tag_dense_size(tree: PyTree) -> contextlib.AbstractContextManager[Any]:
   """Tags the size of a tree that is exchanged."""
   shapes = [shards.on_device(*x).shape for x in jax.tree.leaves_with_path(tree)]
   return tag_bytes(DENSE, 4 * sum(map(math.prod, shapes)))
+
+
+def tag_unused(state: PyTree) -> contextlib.AbstractContextManager[Any]:
+  """Tags the size of a state that a dense trace only passes on."""
+  named = jax.tree.leaves_with_path(state)
+  sizes = (shards.on_device(*x).size * x[1].dtype.itemsize for x in named)
+  return tag_bytes(UNUSED, sum(sizes))
 
 
 def read_bytes(kind: str, line: str) -> int | None:

@@ -264,7 +264,7 @@ class Checkpoints:
     saved = self._saved_leaves(step)
     like = current = _named.with_numbers(like, saved)
     places = []
-    if marked.get('format', 0) < 5:
+    if marked.get('format', 0) < 6:
       like, places = stored_nodes.nearest_tree(like, saved)
     rows, count = _resize.changed_rows(like, saved) if resize else (set(), 0)
     target = _resize.with_rows(like, rows, count) if rows else like
@@ -282,7 +282,7 @@ class Checkpoints:
     state = _resize.resize_like(state, like, rows) if rows else state
     if like is current:
       return state
-    return _migrate.with_added(state, places, current)
+    return _migrate.in_todays_tree(state, like, places, current)
 
   def readers(
     self, step: int | None = None
@@ -362,7 +362,7 @@ class Checkpoints:
     """Returns the leaves of `target` by name. Its `rows` will be resized to those of `like`."""
     targets = _named.by_name(target)
     expected = _named.descriptions(target)
-    # Under `wrap_optimizer`, a single worker has no offsets.
+    # Under `wrap_optimizer`, a single worker has an anchor in place of offsets.
     both = jax.tree.leaves([leaves.only(x, rows) for x in (target, like)])
     optional = {}
     if any(x.shape[0] == 1 for x in both):
@@ -395,12 +395,19 @@ class Checkpoints:
 
     offsets = {
       param: arrays[name]
-      for name, param in optional.items()
-      if name in saved and param is not None
+      for name, (field, param) in optional.items()
+      if name in saved and field == 'offsets'
     }
     if offsets:
       others = {name: arrays[name] for name in targets.keys() - rows}
-      arrays |= _wrapped.mean_model(others, offsets)
+      start = _wrapped.start_of_model(others, offsets)
+      for name, (field, param) in optional.items():
+        if field == 'anchor' and name not in saved:
+          anchors = np.broadcast_to(others[start + param], arrays[name].shape)
+          arrays[name] = _named.placed(anchors, arrays[name])
+      for param, x in offsets.items():
+        old = others[start + param]
+        arrays[start + param] = (old + x.mean(0)).astype(old.dtype)
     return arrays
 
   def _migrate(

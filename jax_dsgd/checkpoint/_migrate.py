@@ -45,8 +45,8 @@ def upgrade(
 def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
   """Returns a state that your own code has stored, in today's structure.
 
-  Fields that its release lacked start at zero. All stored arrays stay as they are, so the
-  call is harmless for a current state. `Checkpoints.restore` upgrades by itself.
+  Fields that its release lacked start at zero, and an anchor that repeats the parameters is
+  dropped. The call is harmless for a current state. `Checkpoints.restore` upgrades by itself.
 
   Args:
     stored: what was stored, read without a template: an unpickled tree, the dicts of
@@ -57,10 +57,9 @@ def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
     ValueError: another leaf is missing, unexpected, or of another shape.
   """
   if isinstance(stored, list):
-    for tree, places in stored_nodes.stored_trees(like):
-      if len(stored) == len(places):
-        stored = jax.tree.structure(tree).unflatten(jax.tree.leaves(stored))
-        break
+    tree, places = stored_nodes.tree_of_leaves(like, stored)
+    if len(stored) == len(places):
+      stored = jax.tree.structure(tree).unflatten(jax.tree.leaves(stored))
   arrays = _named.by_name(stored)
   target, places = stored_nodes.nearest_tree(like, arrays)
   found = {name: x.shape for name, x in arrays.items()}
@@ -70,10 +69,12 @@ def upgrade_state(stored: PyTree, *, like: PyTree) -> PyTree:
       f'upgrade_state: leaf {name!r} must be {right.get(name, "absent")}, as in like, '
       f'got {found.get(name, "absent")}'
     )
-  return with_added(_named.into(target, arrays), places, like)
+  return in_todays_tree(_named.into(target, arrays), target, places, like)
 
 
-def with_added(state: PyTree, places: list[int], like: PyTree) -> PyTree:
+def in_todays_tree(
+  state: PyTree, stored_tree: PyTree, places: stored_nodes.Places, like: PyTree
+) -> PyTree:
   """Returns the leaves of a state in their places in `like`, and zeros in the others."""
 
   def zeros(x):
@@ -81,8 +82,14 @@ def with_added(state: PyTree, places: list[int], like: PyTree) -> PyTree:
     x = x if is_placed else leaves.shape_of(x)
     return _named.placed(np.zeros(x.shape, x.dtype), x)
 
-  stored = dict(zip(places, jax.tree.leaves(state), strict=True))
   new, tree = jax.tree.flatten(like)
+  stored = {}
+  for i, x, old in zip(
+    places, *map(jax.tree.leaves, (state, stored_tree)), strict=True
+  ):
+    if i is not None:
+      # `stored_trees` has replaced the leaves whose dtype was another.
+      stored[i] = x if old is new[i] else x.astype(new[i].dtype)
   return tree.unflatten(
     stored[i] if i in stored else zeros(x) for i, x in enumerate(new)
   )

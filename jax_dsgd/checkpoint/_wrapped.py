@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -71,22 +72,26 @@ def require_offsets(tree: PyTree) -> None:
       )
 
 
-def of_own_models(tree: PyTree, names: Iterable[str]) -> dict[str, str | None]:
-  """Returns those leaves that a single worker lacks, with the parameter's name for an offset."""
+def of_own_models(
+  tree: PyTree, names: Iterable[str]
+) -> dict[str, tuple[str, str]]:
+  """Returns the field and the parameter of each leaf in which one worker differs from several."""
   found = {}
   for path, node in jax.tree.leaves_with_path(tree, is_state):
-    start = leaves.path_text(path) + '/' if path else ''
+    start = re.escape(leaves.path_text(path) + '/' if path else '')
+    pattern = (
+      start + r'(?:(offsets|bytes_sent)|method/(?:.*?/)??(anchor))(?:/(.*))?'
+    )
     for name in names if is_state(node) else ():
-      field, _, param = name.removeprefix(start).partition('/')
-      if name.startswith(start) and field in ('offsets', 'bytes_sent'):
-        found[name] = param if field == 'offsets' else None
+      if match := re.fullmatch(pattern, name):
+        found[name] = match[1] or match[2], match[3] or ''
   return found
 
 
-def mean_model(
+def start_of_model(
   arrays: dict[str, Any], offsets: dict[str, np.ndarray]
-) -> dict[str, Any]:
-  """Returns the parameters among a program's leaves, plus the mean of their offsets."""
+) -> str:
+  """Returns how the names of the parameters begin among a program's leaves."""
   places = [
     {
       name.removesuffix(param)
@@ -101,8 +106,4 @@ def mean_model(
       'restore: to join the models for one worker, the checkpoint must have one copy of the '
       f'parameters and no shards, got {starts}: take two workers or more, or use to_dense'
     )
-  model = {}
-  for param, rows in offsets.items():
-    x = arrays[starts[0] + param]
-    model[starts[0] + param] = (x + rows.mean(0)).astype(x.dtype)
-  return model
+  return starts[0]

@@ -127,13 +127,16 @@ class State:
     new = self._stored(weights, self.step.tx.init(weights), seeds)
     like, tree = jax.tree.flatten(new)
     # A file does not record its format.
-    for _, places in stored_nodes.stored_trees(new):
-      if len(places) == len(arrays) < len(like):
-        stored = dict(zip(places, arrays, strict=True))
-        zeros = (np.zeros(x.shape, x.dtype) for x in like)
-        arrays = [stored.get(*x) for x in enumerate(zeros)]
-    if [*map(leaves.shape_of, like)] != [*map(leaves.shape_of, arrays)]:
+    old, places = stored_nodes.tree_of_leaves(new, arrays)
+    if [*map(leaves.shape_of, jax.tree.leaves(old))] != [
+      *map(leaves.shape_of, arrays)
+    ]:
       return False
+    stored = dict(zip(places, arrays, strict=True))
+    arrays = [
+      stored[i].astype(x.dtype) if i in stored else np.zeros(x.shape, x.dtype)
+      for i, x in enumerate(like)
+    ]
     rows, shown, values = tree.unflatten(map(_placed_like, arrays, like))
     self.replace(rows, shown)
     for v, x in zip(seeds, values, strict=True):

@@ -1,4 +1,4 @@
-"""States of format 4 get the nodes of format 5, however they were stored.
+"""States of formats 4 and 5 get today's tree, however they were stored.
 
 The old states are built by hand here. `tests/project/releases` has recorded ones.
 """
@@ -72,6 +72,12 @@ def wrapped(name, count=4, **options):
   return workers.wrap_optimizer(METHODS[name][0], **options)
 
 
+def with_anchor(state):
+  """Up to format 5, the state of `wrap_optimizer` repeated the parameters."""
+  anchor = jax.tree.map(lambda x: x * 0 - 1, state.offsets)
+  return state._replace(method=state.method._replace(anchor=anchor))
+
+
 def numbered(name):
   """Returns a state with another value in each leaf, as of 0.8.0 and after the upgrade."""
   like, tree = jax.tree.flatten(jax.eval_shape(wrapped(name).init, PARAMS))
@@ -79,8 +85,10 @@ def numbered(name):
     np.full(x.shape, i, x.dtype) for i, x in enumerate(like, 1)
   )
   old = state._replace(method=METHODS[name][1](state.method))
+  if name == 'local_steps':
+    old = with_anchor(old)
   kept = set(map(id, jax.tree.leaves(old)))
-  assert len(kept) < len(like)
+  assert not kept >= set(map(id, jax.tree.leaves(state)))
   return old, jax.tree.map(lambda x: x if id(x) in kept else 0 * x, state)
 
 
@@ -141,12 +149,68 @@ def test_a_checkpoint_migrates_onto_the_mesh(flat, count, tmp_path):
     assert x.sharding.is_equivalent_to(y.sharding, x.ndim)
 
 
+@pytest.mark.parametrize('form', [*FORMS, 'checkpoint'])
+def test_a_state_of_format_5_loses_its_anchor_and_takes_its_dtype(
+  form, tmp_path
+):
+  method = dsgd.local_steps(
+    ADAM, axis_name='workers', outer='muon', state_dtype='bfloat16'
+  )
+  like = dsgd.runtime.emulate(4).wrap_optimizer(method).init(PARAMS)
+  arrays, tree = jax.tree.flatten(like)
+  new = tree.unflatten(jnp.full_like(x, i) for i, x in enumerate(arrays))
+  (slow, inner), (first, sender, *others) = new.method.inner, new.method.outer
+  slow, dual = optax.tree.cast((slow, sender.dual), 'float32')
+  outer = first, sender._replace(dual=dual), *others
+  old = new._replace(
+    method=new.method._replace(inner=(slow, inner), outer=outer)
+  )
+  if form == 'checkpoint':
+    state = restored(tmp_path, with_anchor(old), like, version=5)
+  else:
+    state = checkpoint.upgrade_state(FORMS[form](with_anchor(old)), like=like)
+  chex.assert_trees_all_equal(state, new, strict=False)
+  chex.assert_trees_all_equal_dtypes(state, new)
+
+
+@pytest.mark.flax
+@pytest.mark.parametrize('as_dicts', [False, True])
+def test_the_checkpoint_of_an_nnx_optimizer_loses_its_anchor(
+  as_dicts, tmp_path
+):
+  from flax import nnx
+
+  view = nnx.state if as_dicts else lambda x: x
+  model = nnx.Linear(8, 4, rngs=nnx.Rngs(0))
+  like = view(nnx.Optimizer(model, wrapped('local_steps'), wrt=nnx.Param))
+  new, old = (jax.tree.map(lambda x: x + 1, nnx.state(like)) for _ in range(2))
+  old['opt_state']['method']['anchor'] = jax.tree.map(
+    jnp.negative, old['opt_state']['offsets']
+  )
+  state = nnx.state(restored(tmp_path, old, like, version=5))
+  chex.assert_trees_all_equal(*map(jax.tree.leaves, (state, new)))
+
+
+def test_one_worker_gets_the_anchor_that_several_do_not_store(tmp_path):
+  params = optax.tree.scale(3.0, PARAMS)
+  several, alone = (wrapped('local_steps', x).init(PARAMS) for x in (4, 1))
+  several = several._replace(
+    offsets=jax.tree.map(lambda x: x + 1, several.offsets)
+  )
+  args = (params, several), (PARAMS, alone)
+  model, state = restored(tmp_path / 'down', *args, version=6, resize=True)
+  assert (model['kernel'] == 4).all() and (state.anchor['kernel'] == 3).all()
+  args = (model, state), (PARAMS, several)
+  model, state = restored(tmp_path / 'up', *args, version=6, resize=True)
+  assert (model['kernel'] == 4).all() and state.anchor is None
+
+
 def test_a_checkpoint_may_lack_nothing_else(tmp_path):
   old, new = numbered('error_feedback')
   with pytest.raises(
     ValueError, match="'method/1/1/bytes_sent' must be .* got absent"
   ):
-    restored(tmp_path / 'later', old, new, version=5)
+    restored(tmp_path / 'later', old, new, version=6)
   with pytest.raises(ValueError, match="'steps' must be .* got absent"):
     restored(tmp_path / 'less', old._replace(steps=None), new)
 

@@ -1,8 +1,8 @@
 """The formats of what releases store, and the migrations of their traces and metrics.
 
 Format 1 is that of release 60c01fe, and format 2 that of 838597a. Neither is
-marked. Format 3 is that of 0bd8b73, and format 4 lasted up to 31f84971. Migrations
-happen in memory while a file is read.
+marked. Format 3 is that of 0bd8b73, and format 4 lasted up to 31f84971. Format 5
+is that of 849b53c3. Migrations happen in memory while a file is read.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-FORMAT = 5
+FORMAT = 6
 
 
 def stamp() -> dict[str, int | str]:

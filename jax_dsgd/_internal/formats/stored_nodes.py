@@ -1,4 +1,8 @@
-"""The nodes that format 5 has added to the states of the methods. They start at zero."""
+"""The trees that earlier formats have for the states of the methods.
+
+Format 5 has added some nodes, which start at zero. Format 6 has dropped the anchor under
+`wrap_optimizer`, which equals the program's parameters, and stores more arrays in `state_dtype`.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,8 @@ import numpy as np
 
 from jax_dsgd._internal.formats.stored_states import fields
 
+Places = list[int | None]  # of stored leaves, in the leaves of today's tree
+
 # Each node by its fields, which a state keeps when it becomes a dict
 ADDED = (
   {'square', 'share'},  # `shared_norm.NormState`
@@ -21,6 +27,7 @@ ADDED = (
 )
 # `dual.DualState`. Earlier formats have it only with `non_iid=True`, and else only its `exchange`.
 _DUAL = {'dual', 'scales', 'row_owner', 'bytes_sent', 'exchange', 'control'}
+_SLOW = {'slow', 'usual'}  # `states.SlowMomentumState`
 
 # A list of leaves has no fields, so `flatten` notes its tree, by the list's shapes.
 _TREES: dict[tuple[Any, ...], Any] = {}
@@ -30,7 +37,7 @@ _TREES: dict[tuple[Any, ...], Any] = {}
 class _Leaf:
   """A leaf of a tree, with its place there."""
 
-  index: int
+  index: int | None  # None if today's tree has dropped it
   value: Any
 
 
@@ -41,20 +48,32 @@ def flatten(tree: Any) -> list[Any]:
   return arrays
 
 
-def stored_trees(tree: Any) -> Iterator[tuple[Any, list[int]]]:
-  """Yields a tree, and each that formats 1 to 4 may have for it, with the places of its leaves."""
+def stored_trees(tree: Any) -> Iterator[tuple[Any, Places]]:
+  """Yields each tree that formats 5 to 1 may have for today's, and then that one."""
   arrays, structure = jax.tree.flatten(tree)
-  yield tree, list(range(len(arrays)))
   numbered = structure.unflatten(itertools.starmap(_Leaf, enumerate(arrays)))
   counter = itertools.count(1)
   _earlier(numbered, counter)
-  for choice in itertools.product((False, True), repeat=next(counter) - 1):
-    old = _earlier(numbered, iter(choice))
+  choices = itertools.product((False, True), repeat=next(counter) - 1)
+  for has_duals in (None, *map(iter, choices)):
+    old = _earlier(numbered, has_duals)
     places = [x.index for x in jax.tree.leaves(old)]
     yield jax.tree.map(lambda x: x.value, old), places
+  yield tree, list(range(len(arrays)))
 
 
-def nearest_tree(tree: Any, names: Iterable[str]) -> tuple[Any, list[int]]:
+def tree_of_leaves(tree: Any, arrays: list[Any]) -> tuple[Any, Places]:
+  """Returns that of the `stored_trees` whose leaves are most like these, in their order."""
+
+  def distance(found):
+    shapes = _shapes(jax.tree.leaves(found[0]))
+    pairs = itertools.zip_longest(shapes, _shapes(arrays))
+    return len(shapes) != len(arrays), sum(x != y for x, y in pairs)
+
+  return min(stored_trees(tree), key=distance)
+
+
+def nearest_tree(tree: Any, names: Iterable[str]) -> tuple[Any, Places]:
   """Returns that of the `stored_trees` whose leaves have the most similar names."""
 
   def distance(found):
@@ -80,25 +99,80 @@ def require_current(state: Any) -> None:
     )
 
 
-def _earlier(tree: Any, has_duals: Iterator[Any]) -> Any:
-  """Drops the added nodes, and those dual variables for which `has_duals` yields False."""
+def _earlier(tree: Any, has_duals: Iterator[Any] | None) -> Any:
+  """Returns the tree of format 5, or with `has_duals` that of formats 1 to 4.
 
-  def drop(node):
+  These lack the added nodes, and those dual variables for which `has_duals` yields False.
+  """
+
+  def convert(node):
     if _is_added(node):
-      return None
+      return node if has_duals is None else None
     if fields(node) == _DUAL:
-      is_dict = isinstance(node, Mapping)
-      if not next(has_duals):
-        return node['exchange'] if is_dict else node.exchange
-      return jax.tree.map(drop, node, is_leaf=_is_added)
+      if has_duals and not next(has_duals):
+        return _field(node, 'exchange')
+      node = _with_field(node, 'dual', _widened(_field(node, 'dual')))
+      return jax.tree.map(convert, node, is_leaf=_is_added)
+    if fields(node) == _SLOW:
+      return _widened(node)
+    if _is_wrapped(node):
+      method = _with_anchor(_field(node, 'method'), _field(node, 'offsets'))
+      return _with_field(node, 'method', _earlier(method, has_duals))
     if structure := _tree_of_list(node):
       return jax.tree.leaves(_earlier(structure.unflatten(node), has_duals))
     return node
 
   def is_special(node):
-    return _is_added(node) or fields(node) == _DUAL or _tree_of_list(node)
+    is_known = fields(node) in (*ADDED, _DUAL, _SLOW) or _is_wrapped(node)
+    return is_known or bool(_tree_of_list(node))
 
-  return jax.tree.map(drop, tree, is_leaf=lambda x: bool(is_special(x)))
+  return jax.tree.map(convert, tree, is_leaf=is_special)
+
+
+def _with_anchor(method: Any, offsets: Any) -> Any:
+  """Gives rounds without an anchor one like the offsets, which has no place in today's tree."""
+
+  def lacks_anchor(node):
+    has_rounds = {'step', 'round', 'outer'} <= fields(node)
+    return has_rounds and _field(node, 'anchor') is None
+
+  anchor = jax.tree.map(lambda x: _Leaf(None, x.value), offsets)
+
+  def add(node):
+    return _with_field(node, 'anchor', anchor) if lacks_anchor(node) else node
+
+  return jax.tree.map(add, method, is_leaf=lacks_anchor)
+
+
+def _widened(tree: Any) -> Any:
+  """Returns the leaves in float32 where they are in bfloat16."""
+
+  def widen(leaf):
+    x = leaf.value
+    if getattr(x, 'dtype', None) != 'bfloat16':
+      return leaf
+    is_shape = isinstance(x, jax.ShapeDtypeStruct)
+    return _Leaf(
+      leaf.index, x.update(dtype='f4') if is_shape else x.astype('f4')
+    )
+
+  return jax.tree.map(widen, tree)
+
+
+def _field(node: Any, name: str) -> Any:
+  return (
+    node.get(name) if isinstance(node, Mapping) else getattr(node, name, None)
+  )
+
+
+def _with_field(node: Any, name: str, value: Any) -> Any:
+  if isinstance(node, Mapping):
+    return type(node)({**node, name: value})  # pyright: ignore[reportCallIssue]
+  return node._replace(**{name: value})
+
+
+def _is_wrapped(node: Any) -> bool:
+  return {'steps', 'method', 'offsets'} <= fields(node)
 
 
 def _is_added(node: Any) -> bool:

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, dataflow, jaxprs, leaves, tags
+from jax_dsgd._internal import buffers, checks, dataflow, jaxprs, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch
 from jax_dsgd.runtime._axis import WorkerAxis
@@ -35,6 +35,7 @@ class Kind(NamedTuple):
     has_offsets: whether `WorkerState.offsets` exists.
     has_meter: whether `WorkerState.bytes_sent` does.
     period: that of `dsgd.local_steps`, or of rounds around a call; 0 for other methods.
+    repeats_params: whether the anchor equals the program's parameters, so that no state needs it.
   """
 
   own: PyTree = None
@@ -42,6 +43,7 @@ class Kind(NamedTuple):
   has_offsets: bool = False
   has_meter: bool = False
   period: int = 0
+  repeats_params: bool = False
 
 
 def kind_of(
@@ -88,12 +90,19 @@ def kind_of(
     found = [_Received(x).results(program, params) for x in workers.axes]
     moved = leaves.fields(list(map(like.unflatten, found)), 'anchor')
     follows_anchor &= any(jax.tree.leaves(moved))
+  nodes = filter(_has_anchor, jax.tree.leaves(parts.state, _has_anchor))
+  has_rounds = bool(periods) and all(
+    leaves.has_our_field(x, 'round') for x in nodes
+  )
+  # Parameters in 16 bits are only the anchor's rounded values.
+  is_wide = all(x.dtype.itemsize >= 4 for x in jax.tree.leaves(floats))
   return Kind(
-    own,
-    follows_anchor,
-    has_offsets,
-    has_offsets and not is_anchored,
-    max(periods, default=0),
+    own=own,
+    follows_anchor=follows_anchor,
+    has_offsets=has_offsets,
+    has_meter=has_offsets and not is_anchored,
+    period=max(periods, default=0),
+    repeats_params=has_rounds and has_offsets and is_anchored and is_wide,
   )
 
 
@@ -149,15 +158,39 @@ def with_changes(
     if x is None or x.shape != anchor.shape:
       return anchor
     rounding = jnp.finfo(x.dtype).eps * jnp.abs(anchor)
-    is_changed = jnp.abs(x - anchor) > jnp.where(state.steps == 0, 0, rounding)
+    is_changed = jnp.abs(x - anchor) > jnp.where(
+      state.steps == 0, buffers.ZERO, rounding
+    )
     return jnp.where(is_changed, x, anchor)
 
   def follow_all(node):
     return node._replace(anchor=jax.tree.map_with_path(follow, node.anchor))
 
+  return params, leaves.map_nodes(follow_all, state, _has_anchor)
+
+
+def lacks_anchor(state: WorkerState) -> bool:
+  """Whether the program's parameters stand for the anchor. A pickle of 0.9.0 has its own."""
+  return any(x is None for x in leaves.our_fields(state, 'anchor'))
+
+
+def with_anchor(
+  params: PyTree, state: WorkerState
+) -> tuple[PyTree, WorkerState]:
+  """Gives a state the program's parameters as its anchor, for one step."""
+  anchor = leaves.communicated(params)
   return params, leaves.map_nodes(
-    follow_all, state, lambda node: 'anchor' in getattr(node, '_fields', ())
+    lambda x: x._replace(anchor=anchor), state, _has_anchor
   )
+
+
+def without_anchor(state: WorkerState) -> WorkerState:
+  """Undoes `with_anchor`."""
+  return leaves.map_nodes(lambda x: x._replace(anchor=None), state, _has_anchor)
+
+
+def _has_anchor(node: Any) -> bool:
+  return 'anchor' in getattr(node, '_fields', ())
 
 
 def _own_parts(

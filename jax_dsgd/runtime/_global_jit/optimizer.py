@@ -5,7 +5,8 @@ Its `update` computes nothing. It leaves a marker in the trace of the step, and
 
 Under gossip and local steps the workers' models differ. The state then holds each
 model's offset from the program's parameters. These follow the method's anchor if it
-has one that all workers share, and else the mean of the models.
+has one that all workers share, and else the mean of the models. The state of local
+steps therefore stores no anchor.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from jax.extend import core
 from jax.sharding import PartitionSpec
 
 from jax_dsgd import collectives, exchange, ledger
-from jax_dsgd._internal import intervals, leaves, shards, tags
+from jax_dsgd._internal import buffers, intervals, leaves, shards, tags
 from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
@@ -168,12 +169,14 @@ class Optimizer:
 
   def own_model(self, params: PyTree, offsets: PyTree) -> PyTree:
     """Returns the model of one worker, from its offsets."""
+    if tags.is_dense_trace.value:
+      return params
 
     def add(params, offsets):
       model = optax.apply_updates(leaves.communicated(params), offsets)
       return leaves.merge(model, params), offsets
 
-    return self._on_shards(add, offsets, params)[0]
+    return buffers.stored(self._on_shards(add, offsets, params)[0])
 
   def mean_model(self, params: PyTree, state: PyTree) -> PyTree:
     """See `WrappedOptimizer.mean_model`."""
@@ -219,8 +222,15 @@ class Optimizer:
   ) -> tuple[PyTree, PyTree, WorkerState]:
     """Returns the updates of one worker's model and of the parameters `shared`, and its row."""
     grads, state, model, extra = operands
-    kind = None if state.offsets is None else self.kind(model)
-    if kind and kind.follows_anchor:
+    has_models = state.offsets is not None and not tags.is_dense_trace.value
+    kind = self.kind(model) if has_models else None
+    lacks_anchor = models.lacks_anchor(state)
+    if lacks_anchor:
+      # One worker lacks it only if its state was resized from several.
+      if kind and self.workers.count == 1:
+        kind = models.Kind(leaves.communicated(model), follows_anchor=True)
+      _, state = self._on_shards(models.with_anchor, state, shared)
+    elif kind and kind.follows_anchor:
       _, state = self._on_shards(models.with_changes, state, shared)
     if np.ndim(
       extra.get('value', 0)
@@ -232,13 +242,17 @@ class Optimizer:
     method = self._sharded_method(operands.like)
     with tags.is_anchor_current(bool(kind and kind.follows_anchor)):
       updates, method_state = method.update(grads, state.method, model, **extra)
-    state = state._replace(steps=state.steps + 1, method=method_state)
+    # A dense trace only passes the offsets on. The method tags a lent anchor, which is as large.
+    with tags.tag_unused(None if has_models or lacks_anchor else state.offsets):
+      state = state._replace(steps=state.steps + 1, method=method_state)
     like = jax.tree.map(type_of_update, grads, operands.like)
     of_shared = updates
     if kind:
       model = optax.apply_updates(model, updates)
       follow = functools.partial(self._follow, kind, like)
       of_shared, state = self._on_shards(follow, state, shared, model)
+    if lacks_anchor:
+      state = models.without_anchor(state)
     both = (updates, of_shared)
     return *jax.tree.map(
       lambda x, y: x.astype(y.dtype), both, (like, like)
@@ -257,7 +271,8 @@ class Optimizer:
       )
 
     _, state = self._on_shards(init, None, params)
-    return state._replace(method=self._sharded_method(params).init(params))
+    state = state._replace(method=self._sharded_method(params).init(params))
+    return models.without_anchor(state) if kind.repeats_params else state
 
   def kind(self, params: PyTree) -> models.Kind:
     """Returns how the workers' models relate to parameters like these."""
@@ -405,7 +420,7 @@ def _types(params: PyTree) -> tuple[Any, ...]:
 def _distance(tree: PyTree, start: PyTree) -> PyTree:
   """Subtracts, with zeros where the start is not finite, as in a frozen mask of -inf."""
   return jax.tree.map(
-    lambda x, y: jnp.where(jnp.isfinite(y), x - y, 0), tree, start
+    lambda x, y: jnp.where(jnp.isfinite(y), x - y, buffers.ZERO), tree, start
   )
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _modules
-from jax_dsgd.runtime._global_jit import optimizer
+from jax_dsgd.runtime._global_jit import models, optimizer
 from jax_dsgd.runtime._global_jit import step as step_lib
 from jax_dsgd.runtime._global_jit.call import Call, is_traced
 from jax_dsgd.runtime._global_jit.rows import WorkerState
@@ -59,6 +59,10 @@ def across_sites(
 
 class _SiteOptimizer(optimizer.Optimizer):
   """The optimizer of a site, whose state is its own row."""
+
+  def kind(self, params: PyTree) -> models.Kind:
+    """Keeps the anchor in the state, where the driver finds the shared model."""
+    return super().kind(params)._replace(repeats_params=False)
 
   def _first_rows(self, params: PyTree) -> WorkerState:
     """Returns zeros without memory for the large leaves, which the first quorum initializes."""

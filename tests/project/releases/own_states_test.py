@@ -66,6 +66,11 @@ def read(stored, case, program=None):
 
 def assert_only_zeros_are_added(new, old):
   """Compares leaves by name. A new dual variable holds the earlier state as its `exchange`."""
+  if not any(
+    '/anchor/' in x for x in new
+  ):  # The program's parameters stand for it.
+    assert all('method/' in x for x in old if '/anchor/' in x)
+    old = {name: x for name, x in old.items() if '/anchor/' not in name}
   for name in [x for x in new.keys() - old.keys() if x.endswith('/scales')]:
     start = name.removesuffix('scales')
     assert not any(
