@@ -9,6 +9,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jax_dsgd._internal.unstable import xla_metadata
 
@@ -56,7 +57,10 @@ def after(earlier: Any, tree: Any) -> Any:
   ]
   # No number meets this condition, nor NaN, which XLA does not know.
   never = jnp.stack([(x > 0) & (x < 0) for x in corners]).any()
-  return jax.tree.map(lambda x: jnp.where(never, 0, x), tree)
+  # This 0 is negative for the reason of `buffers.ZERO`.
+  return jax.tree.map(
+    lambda x: jnp.where(never, np.array(-0.0, x.dtype), x), tree
+  )
 
 
 def is_whole() -> bool:

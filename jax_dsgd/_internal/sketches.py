@@ -68,3 +68,18 @@ def is_flipped(positions: jax.Array) -> jax.Array:
   bits = positions * np.uint32(0x9E3779B1)
   bits = (bits ^ bits >> 15) * np.uint32(0x85EBCA6B)
   return bits >> 31 > 0
+
+
+def rounded_at_random(x: jax.Array, dtype: Any, draw: jax.Array) -> jax.Array:
+  """Casts to bfloat16 without bias, so that small increments count. Other dtypes round as usual."""
+  if dtype != jnp.bfloat16:
+    return x.astype(dtype)
+  x = jax.lax.stop_gradient(x).astype(jnp.float32)
+  # The noise is a hash of the value and the draw, so it needs no key, and no shard's position.
+  bits = x.view(jnp.uint32)
+  noise = (bits + draw.astype(jnp.uint32) * np.uint32(0x9E3779B1)) * np.uint32(
+    0x85EBCA6B
+  )
+  noise = (noise ^ noise >> 15) * np.uint32(0xC2B2AE35) >> 16
+  upper = ((bits + noise) >> 16).astype(jnp.uint16).view(dtype)
+  return jnp.where(jnp.isfinite(x), upper, x.astype(dtype))

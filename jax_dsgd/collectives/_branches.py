@@ -164,6 +164,8 @@ class _OwnValues(dataflow.Dependence):
     is_gathered = is_gather and sends_inside(eqn, self.axis_name)
     if is_gathered or name == 'assume_equal':
       return [False] * len(eqn.outvars)
+    if name == '_only_in_order':  # See `buffers.after`.
+      return operands[-len(eqn.outvars) :]
     if not eqn.outvars and eqn.primitive.name == 'cond':
       self.choice(eqn, operands[0], ())
     # A value that was reduced does not vary by type. A cut has no such types.

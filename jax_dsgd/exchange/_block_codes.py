@@ -10,7 +10,7 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import devices
+from jax_dsgd._internal import buffers, devices
 from jax_dsgd.exchange._blocks import BlockCode
 
 
@@ -29,7 +29,7 @@ def sign_code(largest_scale: float, block: int) -> BlockCode:
     square = (rows**2).sum(-1, keepdims=True) / counts
     limit = mean + (largest_scale - 1) * jnp.sqrt(square)
     scales = jnp.minimum(square / jnp.where(mean > 0, mean, 1), limit)
-    return _pack(rows >= 0, 1), _to_bfloat16_bits(scales)
+    return _pack(rows >= buffers.ZERO, 1), _to_bfloat16_bits(scales)
 
   def decode(words, scales):
     scales = _from_bfloat16_bits(scales)[..., None]
@@ -60,7 +60,7 @@ def level_code(bits: int, block: int) -> BlockCode:
   def encode(rows, _):
     is_finite = jnp.abs(rows) < jnp.inf
     scales = _to_bfloat16_bits(
-      _block_maximum(jnp.where(is_finite, jnp.abs(rows), 0))
+      _block_maximum(jnp.where(is_finite, jnp.abs(rows), buffers.ZERO))
     )
     rows /= jnp.where(scales > 0, _from_bfloat16_bits(scales), 1)
     if bits == 8:

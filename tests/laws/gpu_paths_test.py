@@ -1,12 +1,16 @@
 """What is traced for GPUs gives the numbers of the other platforms, here on CPUs."""
 
+import dataclasses
+
 import jax
 import numpy as np
 import optax
 import pytest
 
-from jax_dsgd import algorithms, compressors, runtime
-from jax_dsgd._internal import devices
+import jax_dsgd
+from jax_dsgd import algorithms, collectives, compressors, runtime
+from jax_dsgd._internal import buffers, devices
+from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.collectives import _buckets
 from jax_dsgd.compressors import _tree
 from jax_dsgd.trainer.models.language import head
@@ -33,6 +37,7 @@ def for_gpus(monkeypatch):
       patch.setattr(devices, 'platform', lambda mesh=None: 'gpu')
       patch.setattr(_buckets, '_LEAST_BYTES', 1)
       patch.setattr(_tree, '_LARGE', 1)
+      patch.setattr(buffers, '_LARGE', 1)
       return function()
 
   return call
@@ -102,11 +107,69 @@ def test_stacks_of_equal_matrices_change_no_number(name, run, for_gpus):
   assert_close(for_gpus(train), train())
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize('dtype', [None, 'bfloat16'])
+@pytest.mark.parametrize(
+  'name', ['quantized_all_reduce', 'error_feedback', 'local_steps']
+)
+def test_the_barriers_that_save_memory_change_no_number(
+  name, dtype, run, for_gpus
+):
+  def train():
+    adamw = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.01))
+    tx = getattr(jax_dsgd, name)(adamw, axis_name=AXIS, state_dtype=dtype)
+    return run(tx, on_a_mesh(), random_tree(W, seed=1), random_tree(9, W))[0]
+
+  assert_close(for_gpus(train), train())
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('inner', ['quantized_all_reduce', 'error_feedback'])
+def test_they_change_nothing_that_an_outer_method_finds(inner, for_gpus):
+  def described():
+    adamw = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.01))
+    tx, found = getattr(jax_dsgd, inner)(adamw, axis_name=AXIS), []
+
+    def trace(x):
+      traced = TracedOptimizer(tx, x, tx.init(x), x, {})
+      traits = [
+        dataclasses.replace(y, factors=())
+        for y in jax.tree.leaves(traced.traits)
+      ]
+      found.append((traits, list(map(bool, traced.clipping))))
+
+    jax.make_jaxpr(trace, axis_env=[(AXIS, W)])(random_tree())
+    return found
+
+  assert for_gpus(described) == described()
+
+
+@pytest.mark.parametrize(
+  'name', ['quantized_all_reduce', 'error_feedback', 'local_steps']
+)
+def test_nor_what_is_known_to_be_equal_on_all_workers(name, for_gpus):
+  def own_parts():
+    tx, found = getattr(jax_dsgd, name)(optax.adamw(0.01), axis_name=AXIS), []
+    trace = on_a_mesh().spmd(
+      lambda x: found.append(collectives.own_parts(tx, x, AXIS))
+    )
+    jax.eval_shape(trace, random_tree(W))
+    return jax.tree.leaves(found)
+
+  expected = own_parts()
+  assert for_gpus(own_parts) == expected and not all(expected)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize('name', ['demo', 'streaming_diloco', 'sparse_loco'])
+@pytest.mark.parametrize(
+  'name', ['demo', 'streaming_diloco', 'sparse_loco', 'local_steps']
+)
 def test_sites_with_gpus_give_the_same_numbers(name, for_gpus):
-  row = ROWS[name]
-  job = sites_test.job_of(row.make(0.01, axis_name=AXIS, **row.in_short))
+  if name in METHODS:
+    job = sites_test.job_of(METHODS[name](optax.adamw(0.01)))
+  else:
+    row = ROWS[name]
+    job = sites_test.job_of(row.make(0.01, axis_name=AXIS, **row.in_short))
   expected = sites_test.rows_across_sites(job)
   assert_close(for_gpus(lambda: sites_test.rows_across_sites(job)), expected)
 

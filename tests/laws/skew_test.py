@@ -10,7 +10,7 @@ import pytest
 
 from jax_dsgd import compressors, memories, runtime, transforms
 from jax_dsgd._internal import leaves, membership
-from jax_dsgd.transforms._methods import choco, top_k
+from jax_dsgd.transforms._methods import choco
 from tests.laws.methods_test import (
   METHODS,
   NON_IID,
@@ -309,7 +309,9 @@ def test_the_client_drift_tells_skew_from_noise(name):
 @pytest.mark.slow
 def test_the_dual_variables_settle_although_top_k_delays_them():
   """It sends an entry once in 100 steps. An oscillation leaves an error of 0.03."""
-  mean = top_k.mean_of_largest(0.01, 'workers')
+  mean = transforms.compressed_mean(
+    compressors.top_k(0.01), axis_name='workers', memory=memories.residual()
+  )
   tx = transforms.correct_bias(
     lambda x: optax.chain(optax.adam(0.02), x), mean, axis_name='workers'
   )

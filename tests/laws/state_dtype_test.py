@@ -7,6 +7,7 @@ import optax
 import pytest
 
 from jax_dsgd import checkpoint, runtime, transforms
+from jax_dsgd._internal import sketches
 from tests.laws import sites_test
 from tests.laws.methods_test import METHODS, PARAMS, noisy, trained
 from tests.runtime import wrapped_step_test as steps
@@ -21,15 +22,16 @@ NARROW = {'state_dtype': 'bfloat16'}
   [
     ('error_feedback', {}, 2, 2),
     ('error_feedback', {'non_iid': False}, 1, 1),
-    ('error_feedback', NARROW, 1.5, 1.5),
+    ('error_feedback', NARROW, 1, 1),
     ('error_feedback', {'delay': 1}, 3, 4),
     ('sign_momentum', {}, 0, 0),
     ('gossip', {}, 3, 4),
     ('compression', {}, 2, 2),
-    ('compression', {'state_dtype': jnp.bfloat16}, 1.5, 1.5),
-    ('local_steps', {}, 4, 5),
-    ('local_steps', NARROW, 3, 4),
-    ('local_steps', {'outer': 'muon'}, 6, 7),
+    ('compression', {'state_dtype': jnp.bfloat16}, 1, 1),
+    ('local_steps', {}, 4, 4),
+    ('local_steps', NARROW, 2.5, 2.5),
+    ('local_steps', {'outer': 'muon'}, 6, 6),
+    ('local_steps', {'outer': 'muon', **NARROW}, 3.5, 3.5),
   ],
 )
 def test_a_method_keeps_the_copies_that_the_manual_lists(
@@ -110,3 +112,37 @@ def test_states_in_bfloat16_give_the_emulated_numbers_across_sites(name):
   params = sites_test.rows_across_sites(job)['params']
   assert np.linalg.norm(expected - job.params[None]) > 1e-3
   assert np.linalg.norm(params - expected) <= 1e-3 * np.linalg.norm(expected)
+
+
+def test_random_rounding_keeps_increments_that_bfloat16_would_drop():
+  def add(i, x):
+    return sketches.rounded_at_random(x.astype('float32') + 1e-3, x.dtype, i)
+
+  start = jnp.linspace(1, 2, 128, dtype='bfloat16', endpoint=False)
+  moved = jax.lax.fori_loop(0, 500, add, start).astype('float32') - start
+  assert moved.mean() == pytest.approx(0.5, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', ['error_feedback', 'local_steps'])
+def test_a_dual_variable_in_bfloat16_keeps_the_optimum_of_a_long_run(name):
+  minima, sizes = np.random.default_rng(0).normal(size=(2, 8, 32, 32))
+  sizes = np.exp(0.7 * sizes)
+  optimum = (sizes * minima).sum(0) / sizes.sum(0)
+  tx = METHODS[name](optax.adam(0.003), **NARROW)
+
+  def train(minimum, size, key):
+    def step(carry, key):
+      x, state = carry
+      noise = jax.random.normal(key, x.shape)
+      updates, state = tx.update(size * (x - minimum) + noise, state, x)
+      return (x + updates, state), x
+
+    x = jnp.zeros((32, 32))
+    _, path = jax.lax.scan(step, (x, tx.init(x)), jax.random.split(key, 8000))
+    return path[-2000:].mean(0)
+
+  keys = jax.random.split(jax.random.key(0), 8)
+  models = jax.jit(jax.vmap(train, axis_name='workers'))(minima, sizes, keys)
+  # Without a dual variable, the distance is 0.18.
+  assert np.sqrt(np.mean((models.mean(0) - optimum) ** 2)) < 0.03

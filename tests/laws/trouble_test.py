@@ -1,5 +1,7 @@
 """The law of ordinary trouble: in drawn situations, a method trains what dense training does."""
 
+import functools
+
 import optax
 import pytest
 
@@ -17,10 +19,11 @@ MOST_FAILED = {
 }
 
 
-def failed(name, seeds):
+def failed(name, seeds, **options):
+  method = functools.partial(getattr(dsgd, name), **options)
   found = {}
   for setup, situation in map(situations.draw, seeds):
-    if faults := situations.faults(getattr(dsgd, name), setup, situation):
+    if faults := situations.faults(method, setup, situation):
       found[f'{setup}, {situation}'] = faults
   return found
 
@@ -35,6 +38,13 @@ def test_a_taught_method_passes_a_few_situations(name):
 @pytest.mark.parametrize('name', MOST_FAILED)
 def test_a_method_passes_nearly_all_of_a_hundred_situations(name):
   found = failed(name, range(100))
+  assert len(found) <= MOST_FAILED[name], found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize('name', list(MOST_FAILED)[:3])
+def test_states_in_bfloat16_pass_as_many(name):
+  found = failed(name, range(100), state_dtype='bfloat16')
   assert len(found) <= MOST_FAILED[name], found
 
 

@@ -94,9 +94,11 @@ def _sums(shapes, samples=512):
   """The matrix from the concatenated leaves to the gain's random sums."""
   zeros = [np.zeros(x, 'f4') for x in shapes]
   constants = recipe.Recipe(samples=samples)
-  parts = jax.jit(jax.jacrev(lambda x: sampling.random_sums(x, constants)))(
-    zeros
-  )
+  parts = jax.jit(
+    jax.jacrev(
+      lambda x: sampling.random_sums(sampling.partial_sums(x, constants))
+    )
+  )(zeros)
   return np.hstack([np.reshape(x, (len(x), -1)) for x in parts]).T
 
 

@@ -13,7 +13,14 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import custom_rules, jaxprs, leaves, membership, shards
+from jax_dsgd._internal import (
+  buffers,
+  custom_rules,
+  jaxprs,
+  leaves,
+  membership,
+  shards,
+)
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import (
   divisors,
@@ -456,8 +463,15 @@ class TracedOptimizer:
     """
     found = norms.Clipping() if self._norm_factor is None else self.clipping
     counts = [x.count for x in leaves.nodes(self._state, optax.EmaState)]
+    _, new_state = self._structure.unflatten(self._closed.jaxpr.outvars)
     run = separate_decay.Evaluator(
-      correct, self._units, found, self._norm_factor, self._move_bound, counts
+      correct=correct,
+      units=self._units,
+      clipping=found,
+      norm_factor=self._norm_factor,
+      move_bound=self._move_bound,
+      counts=counts,
+      state=set(jaxprs.variables(jax.tree.leaves(new_state))),
     )
     stored = [
       jnp.ones_like(x) if fact.decay else None
@@ -677,4 +691,4 @@ def _subtract_decay(
   """Returns update - decay, and exactly 0 where that is only a rounding error of `size`."""
   step = update - decay
   rounding = 2 * jnp.finfo(step.dtype).eps * jnp.abs(size)
-  return jnp.where(jnp.abs(step) <= rounding, 0, step)
+  return jnp.where(jnp.abs(step) <= rounding, buffers.ZERO, step)

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jax_dsgd._internal import jaxprs
+from jax_dsgd._internal import buffers, jaxprs
 from jax_dsgd._internal.optimizers import facts, norms
 from jax_dsgd._internal.optimizers.facts import Fact
 
@@ -45,6 +45,7 @@ class Evaluator:
     norm_factor: the factor f of `norms`.
     move_bound: from a bound on the mean gradient's entries to one on the worker's.
     counts: the step counts of the moving averages that have one.
+    state: the variables of the new state, which are stored before the step is computed from them.
   """
 
   correct: Correct | None
@@ -53,6 +54,7 @@ class Evaluator:
   norm_factor: Any
   move_bound: Any
   counts: Sequence[jax.Array]
+  state: set[Any]
 
   def program(
     self,
@@ -85,6 +87,8 @@ class Evaluator:
         if norms.is_norm(eqn, fact):
           factor = self.norm_factor if fact.degree == 1 else self.norm_factor**2
           results = [(factor * x).astype(x.dtype) for x in results]
+      if self.state.intersection(eqn.outvars):
+        results = buffers.stored(results)
       values.update(zip(eqn.outvars, results, strict=True))
       parts.update(zip(eqn.outvars, new_parts, strict=True))
     return jaxprs.read(values, jaxpr.outvars), parts_of(jaxpr.outvars), memory

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves
+from jax_dsgd._internal import buffers, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
 
@@ -29,8 +29,10 @@ def corrected(
 ) -> jax.Array:
   """Returns g + h. An entry with a tiny gradient gets less of h, whose noise it would normalize."""
   if is_sign_like(leaf):
-    is_unmet = (g == 0) & (momentum is None or momentum == 0)
-    h = jnp.where(is_unmet, 0, h)  # See `followed`.
+    is_unmet = (g == buffers.ZERO) & (
+      momentum is None or momentum == buffers.ZERO
+    )
+    h = jnp.where(is_unmet, buffers.ZERO, h)  # See `followed`.
   if divisor is not None:
     least = _LEAST_DIVISOR * norm / max(g.size, 1) ** 0.5
     share = jnp.fmin(divisor / least, 1) * (least > 0)
@@ -55,7 +57,7 @@ def followed(
     if not is_sign_like(leaf):
       return u
     linear = (-h / jnp.where(s > 0, s, jnp.inf)).astype(u.dtype)
-    is_unmet = (u if momentum is None else momentum) == 0
+    is_unmet = (u if momentum is None else momentum) == buffers.ZERO
     return jnp.where(is_unmet & (s > 0), u + linear, u)
 
   own = leaves.pruned(steps, traits)
@@ -100,8 +102,8 @@ def moved(
   keep, rate = factors
   difference = u.astype(h.dtype) - (new - old) - v
   # A factor of 0 also removes a NaN.
-  return jnp.where(keep > 0, keep * h, 0) + jnp.where(
-    rate > 0, rate * difference, 0
+  return jnp.where(keep > 0, keep * h, buffers.ZERO) + jnp.where(
+    rate > 0, rate * difference, buffers.ZERO
   )
 
 

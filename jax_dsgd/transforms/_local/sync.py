@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import devices, leaves
+from jax_dsgd._internal import buffers, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.schedule import Due, Fragment, Schedule
 from jax_dsgd.transforms._base.updates import run_if
@@ -44,12 +44,15 @@ class Synchronization:
     schedule: when leaves are synchronized, and when the results arrive.
     pull: how far workers move to the anchor, in (0, 1].
     before_step: whether workers are synchronized before u is applied.
+    in_place: whether a GPU should save a copy of the model, at the price of writing the anchor in
+      every step. It needs a `pull` of 1, neither delay nor phases, and a v that all workers share.
   """
 
   outer: optax.GradientTransformationExtraArgs
   schedule: Schedule
   pull: float
   before_step: bool
+  in_place: bool = False
 
   def init(self, params: PyTree) -> SharedState:
     """Returns the state before the first round: the anchor is where the workers start."""
@@ -118,6 +121,8 @@ class Synchronization:
         u, state = offload.run_on_device(
           is_due & (counter >= 0), run, (u, state)
         )
+    elif self.in_place and buffers.applies(x):
+      u, state = self._in_place(events[0][1].starts, x, extra, u, state)
     elif _has_costly_conditions(events):
       is_due = jnp.array([flag for _, due in events for flag in due]).any()
       run = functools.partial(self._synchronize, events, x, extra)
@@ -125,6 +130,36 @@ class Synchronization:
     else:
       u, state = self._synchronize(events, x, extra, u, state)
     return leaves.merge(u, updates), state
+
+  def _in_place(
+    self,
+    is_due: Any,
+    x: PyTree,
+    extra: dict[str, Any],
+    u: PyTree,
+    state: SharedState,
+  ) -> tuple[PyTree, SharedState]:
+    """Like `_synchronize`, but one buffer holds u, or else y - anchor and then v."""
+    anchor = state.anchor
+    start = optax.tree.cast_like(anchor, x)
+
+    def step(carry):
+      delta = jax.tree.map(jnp.negative, carry[0])
+      return self._outer_update(delta, start, anchor, carry[1], extra)
+
+    def sent(x, u, start, a):
+      moved = (x + u - start).astype(start.dtype)
+      return jnp.where(is_due, moved, u).astype(a.dtype)
+
+    def pull(u, x, v, a):
+      return jnp.where(is_due, a.astype(x.dtype) - x, v).astype(u.dtype)
+
+    moved = jax.tree.map(sent, x, u, start, anchor)
+    v, outer = run_if(is_due, step, (moved, state.outer))
+    new = _add(anchor, collectives.assume_equal(v))
+    anchor = leaves.select(is_due, new, anchor)
+    u = jax.tree.map(pull, u, x, v, anchor)
+    return u, state._replace(anchor=anchor, outer=outer)
 
   def _one_by_one(
     self, events: Events
@@ -188,8 +223,11 @@ class Synchronization:
     def step(carry):
       target, outer_state = carry
       anchor = fragment.take(state.anchor if is_late else target)
+      # Workers started from the rounded anchor, and send in their own dtype.
+      start = optax.tree.cast_like(anchor, fragment.select(params))
+      delta = optax.tree.sub(start, fragment.take(y()))
       v, outer_state = self._outer_update(
-        fragment.take(y()), fragment.select(params), anchor, outer_state, extra
+        delta, start, anchor, outer_state, extra
       )
       return fragment.put(
         v if is_late else _add(anchor, v), target
@@ -213,16 +251,14 @@ class Synchronization:
 
   def _outer_update(
     self,
-    y: PyTree,
-    like: PyTree,
+    delta: PyTree,
+    start: PyTree,
     anchor: PyTree,
     outer_state: Any,
     extra: dict[str, Any],
   ) -> tuple[PyTree, Any]:
     """Returns v, in the dtypes of the anchor, and the new state of the outer transform."""
-    # Workers started from the rounded anchor, and send in their own dtype.
-    start = optax.tree.cast_like(anchor, like)
-    delta = jax.tree.map(lambda a, y: (a - y).astype(a.dtype), start, y)
+    delta = optax.tree.cast_like(delta, start)
     v, new_state = self.outer.update(delta, outer_state, start, **extra)
     new_state = jax.tree.map(_keep_dtype, new_state, outer_state)
     return jax.tree.map(lambda v, a: v.astype(a.dtype), v, anchor), new_state

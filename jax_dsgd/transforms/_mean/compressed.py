@@ -250,7 +250,7 @@ def mean_through(
   @tags.tag_axes(axis_name)
   def update(updates, state, params=None, **extra):
     collectives.require_varying(updates, axis_name, params)
-    return update_mean(updates, state, channel, memory, axis_name, extra)
+    return update_mean(updates, state, channel, memory, axis_name, extra)[1:]
 
   return optax.GradientTransformationExtraArgs(init, update)
 
@@ -262,19 +262,19 @@ def update_mean(
   memory: memories.Memory,
   axis_name: str,
   extra: dict[str, Any],
-) -> tuple[PyTree, exchange.ExchangeState]:
-  """Returns the mean of the active workers' updates, and the new state."""
+) -> tuple[PyTree, PyTree, exchange.ExchangeState]:
+  """Returns what this worker has sent, the mean over the active workers, and the new state."""
   active = control_field(extra, 'active')
   if active is None:
-    _, received, new_state = exchange.update(
+    own, received, new_state = exchange.update(
       updates, state, memory=memory, channel=channel
     )
-    return optax.tree.cast_like(received, updates), new_state
+    return own, optax.tree.cast_like(received, updates), new_state
 
   # A worker that is not active contributes zeros, which do not count as sent.
   sent = exchange.select_sent(channel, updates)
   contribution = jax.tree.map(lambda u: jnp.where(active, u, 0), sent)
-  _, received, new_state = exchange.update(
+  own, received, new_state = exchange.update(
     leaves.merge(contribution, updates),
     state,
     memory=memory,
@@ -299,4 +299,4 @@ def update_mean(
     lambda r, u: r if u is None else scale * r, received, sent
   )
   new_state = leaves.select(is_empty, state, new_state)
-  return optax.tree.cast_like(received, updates), new_state
+  return own, optax.tree.cast_like(received, updates), new_state

@@ -1,1 +1,1 @@
-"""The six methods. Read `quantized` first, and then `compressed_updates` and `pipeline`."""
+"""The six methods. Read `quantized` first, then `every_step`, `local_step` and `communicate`."""

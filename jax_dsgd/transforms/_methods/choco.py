@@ -26,7 +26,7 @@ from jax_dsgd import (
   memories,
   topologies,
 )
-from jax_dsgd._internal import leaves, tags
+from jax_dsgd._internal import buffers, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import add_decay
 from jax_dsgd.transforms._base.arguments import require_params
@@ -39,9 +39,10 @@ from jax_dsgd.transforms._methods import (
 )
 from jax_dsgd.transforms._methods.every_step import exchange_now
 from jax_dsgd.transforms._methods.local_step import local_step
-from jax_dsgd.transforms._methods.method import Method
+from jax_dsgd.transforms._methods.method import Method, Taken
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import DEFAULT, Recipe
+from jax_dsgd.transforms._methods.states import Working
 
 # A graph, or a function from the number of workers to one
 Graph = topologies.Topology | Callable[[int], topologies.Topology]
@@ -55,25 +56,25 @@ class Gossip(Method):
   has_own_models = True
 
   @property
-  def senders(self):
+  def senders(self) -> int:
     if self.workers == 1:
       return 1
     return min(len(self.graph().rounds[0].destinations) + 1, self.workers)
 
   @property
-  def hops(self):
+  def hops(self) -> int:
     return int(csgraph.shortest_path(self.graph().matrix() > 0).max())
 
-  def is_sending(self, active):
+  def is_sending(self, active: Any) -> Any:
     return True  # A worker without a step still mixes its model.
 
-  def gains(self, traced, step, grads, working, params, extra):
+  def gains(self, taken: Taken, working: Working) -> tuple[PyTree, Any]:
     warmup = jnp.minimum(working.count / self.recipe.gossip_warmup, 1)
     gain = working.gain._replace(
       disagreement=working.gain.disagreement * warmup
     )
     working = working._replace(gain=gain)
-    gains, sample = super().gains(traced, step, grads, working, params, extra)
+    gains, sample = super().gains(taken, working)
     # The scales of signs are all 1, so the header saves their bytes.
     levels = sample and {'levels': sample.payload['levels']}
     return gains, sample and sample._replace(payload=levels)
@@ -82,8 +83,7 @@ class Gossip(Method):
 def with_neighbors(method: Gossip) -> optax.GradientTransformationExtraArgs:
   """Returns the transform of x_i <- mix(x_i + g u_i) + d_i, where each worker keeps its decay."""
 
-  def update(updates, state, params=None, **extra):
-    working = states.from_every_step(state)
+  def update(updates, working, params, extra):
     require_params('gossip', params)
     tags.tag_own_models()
     local, working = local_step(method, updates, working, params, extra)
@@ -94,11 +94,9 @@ def with_neighbors(method: Gossip) -> optax.GradientTransformationExtraArgs:
     )
     updates = add_decay(mixed, local.plain.decay)
     updates = leaves.merge(updates, local.plain.updates)
-    return tags.tag_final_updates(updates), states.to_every_step(working)
+    return tags.tag_final_updates(updates), working
 
-  return method.transform(
-    lambda x: states.to_every_step(method.init(x)), update
-  )
+  return method.transform(method.init, update, states.EVERY_STEP)
 
 
 def _require_float32(params: PyTree) -> None:
@@ -162,7 +160,9 @@ def mix_with_neighbors(
       return through(compressor).send(pair, *args)
     headers, tree = pair
     # A NaN stays in this worker's model. In a pool, it would reach other leaves.
-    tree = jax.tree.map(lambda x: jnp.where(jnp.isfinite(x), x, 0), tree)
+    tree = jax.tree.map(
+      lambda x: jnp.where(jnp.isfinite(x), x, buffers.ZERO), tree
+    )
     # The leaves keep their paths in the pair, by which their shardings are found.
     pools = exchanges.sorted_by_label((None, tree), labels, traits)
     channel = through(lambda name, like: signs.pooled_signs(pools.sizes[name]))
@@ -200,7 +200,7 @@ def mix_with_neighbors(
     # Workers start from equal parameters, which become the references without being sent.
     is_first, params = working.is_first_exchange, message.params
     reference = jax.tree.map(
-      lambda x, h: jnp.where(is_first & (h == 0), x, h),
+      lambda x, h: jnp.where(is_first & (h == buffers.ZERO), x, h),
       leaves.at_least_float32(params),
       working.memory.reference,
     )
@@ -215,7 +215,7 @@ def mix_with_neighbors(
     memory, header = new.memory
     meter = ledger.add(new.bytes_sent, owner.nbytes * len(round_.destinations))
     new = new._replace(memory=memory, bytes_sent=meter)
-    return exchanges.Received(mixed, new, header)
+    return exchanges.Received(message.tree, mixed, new, header)
 
   def stand_in(tree, axis_name):
     return optax.tree.add_scale(tree, 0, collectives.mean(tree, axis_name))
@@ -255,7 +255,9 @@ def _with_headers(
     for (other, _), is_neighbor in zip(arrived, moves, strict=True):
       is_neighbor = collectives.worker_entry(is_neighbor, axis_name)
       is_copy |= (is_neighbor != 0) & (other > 0) & (other == owner)
-    restarted = jax.tree.map(lambda x: jnp.where(is_copy, 0, x), state.received)
+    restarted = jax.tree.map(
+      lambda x: jnp.where(is_copy, buffers.ZERO, x), state.received
+    )
     own, received, state = choco.record(
       state._replace(received=restarted), sent[1], mixed, lost[1]
     )

@@ -11,13 +11,13 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
+import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, tags
+from jax_dsgd._internal import buffers, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._methods import drift, dual, gate, statistics
+from jax_dsgd.transforms._methods import drift, dual, gate, sampling, statistics
 from jax_dsgd.transforms._methods.exchanges import Message
 from jax_dsgd.transforms._methods.method import Method
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
@@ -43,10 +43,6 @@ def communicate(
   """Exchanges steps. Returns the result, the shared statistics, and the new state."""
   steps, traits, count = message.tree, message.traits, working.count
   active = control_field(message.extra, 'active')
-  working = method.cast_residual(working, jnp.float32)
-  if method.decay_residual and not tags.is_shape_only_trace.value:
-    floats = leaves.pruned(steps, traits)
-    working = working.map_residual(method.decay_residual, traits, floats)
 
   # The dual variable's numbers and the statistics ride on the exchange.
   state = method.active_dual(working) if sharing.senders > 1 else None
@@ -56,23 +52,23 @@ def communicate(
     state, report, terms = ascent.propose(state, steps)
   vectors = [*report, *sharing.vectors(margins, count)]
   rider = statistics.as_rider(vectors, terms, active)
-  sent, new = send(method, message._replace(rider=rider), working)
+  message = message._replace(tree=buffers.stored(steps), rider=rider)
+  sent, new = send(method, message, working)
+  new = new._replace(memory=buffers.stored(new.memory))
   means, terms = statistics.from_rider(sent.rider, vectors, terms)
   report, means = means[: len(report)], means[len(report) :]
 
   # The dual variable grows by how much this worker's step differs from the result.
   if state and ascent:
     if sent.own is not None:
-      residuals = working.residual, new.residual
-      exchanged = dual.Exchanged(sent.own, sent.result, *residuals)
-      state = ascent.ascend(state, exchanged, report, terms)
+      state = ascent.ascend(state, sent.own, sent.result, report, terms)
     new = new._replace(dual=state)
 
   before = statistics.Averages(own=margins, targets=margins, norms=new.norms)
   after = sharing.averages(before, means, count)
   if active is not None:
     after = leaves.select(active, after, before)
-  return sent.result, after, method.cast_residual(new, method.state_dtype)
+  return sent.result, after, new
 
 
 def send(
@@ -87,27 +83,34 @@ def send(
     result = leaves.merge(method.exchange.stand_in(own, axis_name), tree)
     return Sent(result, rider=message.rider), working
 
-  if working.step is None and collectives.inner_axes():
+  if working.round is None and collectives.inner_axes():
     # Without a barrier, XLA keeps sharded gradients and old moments until it samples the drift.
     own = jax.tree.map(jax.lax.optimization_barrier, own)
-  result, rider = own, message.rider
+  sample, own = buffers.first(
+    sampling.sample_parts(own, method.recipe), own, is_stored=False
+  )
+  sent = Sent(own, own, message.rider)
   if method.workers > 1:
-    result, rider, working = _exchange(method, message, own, working)
+    sent, working = _exchange(method, message, own, working)
 
   flat = jax.tree.leaves(traits)
   counts = {'leaves': len(flat), 'frozen': sum(x.is_frozen for x in flat)}
   with tags.tag_counts(tags.LEAVES, counts | method.count_leaves(flat)):
     measured = drift.measure_drift(
-      working.drift, own, result, method.period, method.recipe
+      working.drift,
+      sampling.joined(sample),
+      sent.result,
+      method.period,
+      method.recipe,
     )
-  sent = Sent(leaves.merge(result, tree), own, rider)
+  sent = sent._replace(result=leaves.merge(sent.result, tree))
   return sent, working._replace(drift=measured)
 
 
 def _exchange(
   method: Method, message: Message, own: PyTree, working: Working
-) -> tuple[PyTree, Any, Working]:
-  """Runs the exchange on the trained leaves `own`. Returns the result, the rider and the state."""
+) -> tuple[Sent, Working]:
+  """Runs the exchange on the trained leaves `own`."""
   memory, params, traits = working.memory, message.params, message.traits
   trained = message._replace(
     tree=own,
@@ -115,8 +118,11 @@ def _exchange(
     params=None if params is None else leaves.pruned(params, own),
   )
   part = memory and memory._make(leaves.pruned(x, own) for x in memory)
+  start = working._replace(memory=part)
+  if start.residual is not None:
+    start = start.with_residual(method.kept_residual(trained, start))
   with collectives.in_one_buffer(not message.can_overlap):
-    received = method.exchange.run(trained, working._replace(memory=part))
+    received = method.exchange.run(trained, start)
 
   state = received.state
   working = working._replace(meter=state.bytes_sent)
@@ -124,11 +130,11 @@ def _exchange(
     working = method.measure_gain(working, message, received.header)
   owner = collectives.worker_index(method.axis_name) + 1
   working = working._replace(
-    memory=leaves.merge(state.memory, memory),
+    memory=leaves.merge(optax.tree.cast_like(state.memory, part), memory),
     count=state.count,
     owner=collectives.vary_like(owner, working.owner),
   )
-  return received.result, state.channel, working
+  return Sent(received.result, received.own, state.channel), working
 
 
 def _ascent(

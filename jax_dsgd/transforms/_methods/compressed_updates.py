@@ -63,7 +63,7 @@ def compression(
 
   Returns:
     A transform that leaves all workers with the same model. State: that of `optimizer`,
-    e in float32, and the dual variable.
+    e, and the dual variable.
 
   Warns:
     UserWarning: as `error_feedback` does, and if `fraction` is below 0.008 for SGD
@@ -170,12 +170,13 @@ def error_feedback(
       prefix of the parameters with these values, or a function from the parameters to such a tree.
     compressor: your own quantizer, which replaces the signs, and receives flat chunks. For a
       sparsifier, use `compression`.
-    state_dtype: 'bfloat16' stores e in half the memory. It is still computed in float32.
+    state_dtype: 'bfloat16' stores e and the dual variable in half the memory. Both are still
+      computed in float32.
 
   Returns:
     A transform that leaves all workers with the same model. It sends 25 to 30 times fewer link
     bytes than a float32 all-reduce, if the model has at least 1,000 parameters per worker.
-    State: that of `optimizer`, e in float32, and the dual variable.
+    State: that of `optimizer`, e, and the dual variable.
 
   Raises:
     ValueError: if the optimizer sets the parameters itself, as a schedule-free one does; if its
@@ -377,8 +378,8 @@ def local_steps(
     outer: 'auto' takes the outer settings for Muon if the optimizer has a `MuonState`. Pass 'muon'
       or 'other' to choose them yourself. You can also pass an outer optimizer to apply to p, such
       as DiLoCo's `optax.sgd(0.7, momentum=0.9, nesterov=True)`. Then a = g = 1.
-    state_dtype: 'bfloat16' stores the residual and m in half the memory. The anchor x stays in
-      float32, and your own `outer` keeps its dtypes.
+    state_dtype: as in `error_feedback`, and also for m and for Muon's two further averages. The
+      anchor x stays in float32, and your own `outer` keeps its dtypes.
 
   Returns:
     A transform that needs `params`. The workers' models are equal at the end of a round. Sends

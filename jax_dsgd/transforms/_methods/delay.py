@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards, tags
+from jax_dsgd._internal import buffers, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import add_decay
 from jax_dsgd.transforms._base.arguments import require_params
@@ -26,7 +26,10 @@ from jax_dsgd.transforms._methods.local_step import Local, local_step
 from jax_dsgd.transforms._methods.method import Extra, Method
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
-from jax_dsgd.transforms._methods.states import DelayState, Working
+from jax_dsgd.transforms._methods.states import (
+  DelayState,  # noqa: F401 (Pickled states name their classes by this path.)
+  Working,
+)
 
 
 def one_step_late(method: Method) -> optax.GradientTransformationExtraArgs:
@@ -57,15 +60,14 @@ def one_step_late(method: Method) -> optax.GradientTransformationExtraArgs:
       )
       has_warned = True
 
-  def init(params) -> DelayState:
+  def init(params):
     floats = leaves.at_least_float32(leaves.communicated(params))
     # A copy, since the caller may donate both the parameters and the state.
     anchor = jax.tree.map(jnp.copy, floats)
-    return states.to_delayed(method.init(params)._replace(anchor=anchor))
+    return method.init(params)._replace(anchor=anchor)
 
-  def update(updates, state, params=None, **extra):
+  def update(updates, working, params, extra):
     _require_all_workers(params, extra)
-    working = states.from_delayed(state)
     warn_on_mesh()
     floats = leaves.communicated(params)
 
@@ -103,9 +105,9 @@ def one_step_late(method: Method) -> optax.GradientTransformationExtraArgs:
       trained_leaves(delta, traits), add_decay(local.steps, plain.decay)
     )
     delta = tags.tag_final_updates(delta)
-    return as_updates(delta, plain.updates, params), states.to_delayed(new)
+    return as_updates(delta, plain.updates, params), new
 
-  return method.transform(init, update)
+  return method.transform(init, update, states.DELAYED)
 
 
 def _advance(
@@ -124,7 +126,10 @@ def _advance(
     return (u + method.recipe.change_release * c).astype(u.dtype)
 
   steps = jax.tree.map(with_change, steps, changes)
-  working = working.map_residual(lambda c, e: jnp.where(c == 0, e, 0), changes)
+  is_same = jax.tree.map(lambda c: c == buffers.ZERO, changes)
+  working = working.map_residual(
+    lambda x, e: jnp.where(x, e, buffers.ZERO), is_same
+  )
 
   message = Message(steps, local.traced.traits, params, extra, local.signs)
   sharing, moments = local.sharing, working.optimizer
@@ -153,7 +158,7 @@ def _external_change(
   explained = recipe.change_in_steps * largest
   gap = x - anchor
   is_changed = abs(gap) > explained + jnp.finfo(x.dtype).eps * abs(anchor)
-  return jnp.where(is_changed, gap - largest * jnp.sign(gap), 0)
+  return jnp.where(is_changed, gap - largest * jnp.sign(gap), buffers.ZERO)
 
 
 def _is_on_mesh(axis_name: str) -> bool:

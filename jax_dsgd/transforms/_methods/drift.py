@@ -42,20 +42,23 @@ def init_drift(params: PyTree, recipe: Recipe) -> DriftState:
 
 
 def measure_drift(
-  state: DriftState, steps: PyTree, result: PyTree, period: int, recipe: Recipe
+  state: DriftState,
+  sample: jax.Array,
+  result: PyTree,
+  period: int,
+  recipe: Recipe,
 ) -> DriftState:
-  """Records the client drift from a worker's steps and their exchange, without communication.
+  """Records the client drift from a sample of a worker's steps, without communication.
 
       o_k = mean over window k of (u - exchange(u)) / rms(u);   drift = mean(o_k o_{k-1})
 
   The noise of two windows is independent, so the drift is the share of the squared step
-  that persists. It is near 0 on IID data. It is measured on a sample of entries.
+  that persists. It is near 0 on IID data.
   """
   window = math.ceil(recipe.drift_window / period)
   current, last = state.offsets
-  own = sampling.sample_entries(steps, recipe)[: current.size]
   # Without a barrier, XLA computes this sample last, from a copy of the old parameters.
-  own = jax.lax.optimization_barrier(own)
+  own = jax.lax.optimization_barrier(sample[: current.size])
   shared = sampling.sample_entries(result, recipe)[: current.size]
   size = jnp.sqrt(jnp.mean(own**2))
   # As a learning rate falls to 0, the residual that is still being sent dwarfs the step.

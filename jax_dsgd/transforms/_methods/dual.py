@@ -1,12 +1,13 @@
 """A dual variable per worker, which cancels the worker's share of non-IID gradients.
 
     u_w = optimizer(g_w + h_w);   v_w = exchange(u_w)
-    h_w <- h_w + c o s (u_w - (e_w' - e_w) - v_w) - c l (1 - o) h_w
+    h_w <- h_w + c o s (C(u_w) - v_w) - c l (1 - o) h_w
 
-Here c is the step size, o the opening of the leaf's `gate`, l the leak, and s the ratio
-|g_w + h_w| / |u_w|. The workers agree on both factors in the messages of earlier exchanges, so the
-sum of all h_w stays 0. A small h behind a closed gate is cleared, so that a false alarm leaves
-nothing. So is an h that outweighs the gradient on all workers, as in a layer that has become idle.
+Here C(u_w) is what the exchange has sent of the step, c the step size, o the opening of the leaf's
+`gate`, l the leak, and s the ratio |g_w + h_w| / |u_w|. The workers agree on both factors in the
+messages of earlier exchanges, so the sum of all h_w stays 0. A small h behind a closed gate is
+cleared, so that a false alarm leaves nothing. So is an h that outweighs the gradient on all
+workers, as in a layer that has become idle.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, shards, sketches, stacks
+from jax_dsgd._internal import buffers, leaves, shards, sketches, stacks
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import TracedOptimizer
 from jax_dsgd.transforms._gradients import bias, dual_rules
@@ -45,7 +46,7 @@ class ControlState(NamedTuple):
 class DualState(NamedTuple):
   """The dual variable, around the state of the exchange."""
 
-  dual: PyTree  # in float32
+  dual: PyTree
   scales: jax.Array  # this worker's c s of each leaf
   row_owner: (
     jax.Array
@@ -57,15 +58,6 @@ class DualState(NamedTuple):
   coupled = ('dual', 'scales', 'row_owner')  # See `membership`
   resident = ('dual', 'scales', 'control')  # See `runtime._offload`
   optimizer_fields = ()  # See `checkpoint.from_dense`
-
-
-class Exchanged(NamedTuple):
-  """What an exchange has done. Gossip has no residuals."""
-
-  steps: PyTree  # None in frozen leaves
-  result: PyTree
-  old_residual: PyTree
-  new_residual: PyTree
 
 
 class _Terms(NamedTuple):
@@ -107,12 +99,16 @@ def correct(
     if leaf.is_frozen or not g.size:
       return g, jnp.zeros(recipe.gate_sums + 1, 'f4')
     rate, norm, start = row
-    h = jnp.where(is_ignored, 0, h if e is None else h + rate * e)
+    square, h = buffers.first(leaves.squared_norm(g), h)
+    h = leaves.at_least_float32(h)
+    h = jnp.where(is_ignored, buffers.ZERO, h if e is None else h + rate * e)
     new = dual_rules.corrected(
       leaf, g, h, divisor, momentum, norm, has_noisy_residual
     )
+    new = buffers.stored(new)
     sums = sketches.signed_sums(recipe.gate_sums, new.astype('f4'), start)
-    return new, jnp.append(sums, leaves.squared_norm(g))
+    sums, new = buffers.first(sums, new)
+    return new, jnp.append(sums, square)
 
   # Each leaf has its own signs. With equal ones, XLA would fuse the sums of all gradients.
   starts = jnp.asarray(_is_trained(traced.traits).cumsum(), jnp.uint32)
@@ -221,7 +217,8 @@ class Ascent:
   def ascend(
     self,
     state: DualState,
-    exchanged: Exchanged,
+    sent: PyTree,
+    result: PyTree,
     report: list[jax.Array],
     arrived: jax.Array,
   ) -> DualState:
@@ -237,10 +234,11 @@ class Ascent:
     def move(leaf, factors, h, *others):
       if leaf.is_frozen:
         return h, jnp.float32(0)
-      h = dual_rules.moved(h, factors, *others)
+      wide = dual_rules.moved(leaves.at_least_float32(h), factors, *others)
+      h = buffers.stored(sketches.rounded_at_random(wide, h.dtype, self.count))
       return h, jax.lax.stop_gradient(leaves.squared_norm(h))
 
-    trees = state.dual, *(x for x in exchanged if x is not None)
+    trees = state.dual, sent, result
     dual, squares = stacks.map_alike(
       move, self.traits, *trees, rows=factors * ~restarts
     )

@@ -16,9 +16,10 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives, compressors, exchange, memories
-from jax_dsgd._internal import costs, devices, leaves
+from jax_dsgd._internal import buffers, costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
+from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._mean.compressed import update_mean
 from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import Recipe
@@ -44,11 +45,15 @@ class Message(NamedTuple):
   # Whether leaves may be sent during the backward pass. If not, each phase is one message.
   can_overlap: bool = False
   rider: Any = ()  # an `exchange.Rider`
+  is_in_loop: bool = (
+    False  # whether a loop carries the tree; see `buffers.once`
+  )
 
 
 class Received(NamedTuple):
   """What an exchange returns."""
 
+  own: PyTree  # what this worker has added to the result, after compression
   result: PyTree
   state: exchange.ExchangeState  # with the averaged rider
   header: PyTree = (
@@ -113,12 +118,13 @@ def mean_exchange(
   """Returns the exchange that averages with what `choose` returns, from the state of `memory`."""
 
   def init(params):
-    channel = exchange.Channel(lambda like: (), None)
+    channel = exchange.mean_channel(compressors.identity(), axis_name=axis_name)
     return exchange.init(params, memory=memory, channel=channel, seed=None)
 
   def run(message, working):
     send, memory = choose(message)
-    state = _restart_residual(working, axis_name).exchange_state(message.rider)
+    memory = _with_stored_message(memory, message.is_in_loop)
+    state = working.exchange_state(message.rider)
     collectives.require_varying(message.tree, axis_name, message.params)
     channel = per_device_channel(send, axis_name)
     args = channel, memory, axis_name, message.extra
@@ -165,7 +171,7 @@ def _send_by_label(
     return send(pools.message, *args).map(pools.restore)
   own = jnp.stack([abs(arrays[i]).sum(dtype=np.float32) for i in pooled])
   for i in pooled:
-    arrays[i] = jnp.where(jnp.isfinite(arrays[i]), arrays[i], 0)
+    arrays[i] = jnp.where(jnp.isfinite(arrays[i]), arrays[i], buffers.ZERO)
   pools = sorted_by_label(structure.unflatten(arrays), labels, traits)
   sent = send(pools.message, *args).map(pools.restore)
   own = jnp.where(own < jnp.inf, own > 0, jnp.float32(jnp.nan))
@@ -272,8 +278,20 @@ def per_device_channel(send: Send, axis_name: str) -> exchange.Channel:
   return exchange.from_each_device(channel, axis_name=axis_name)
 
 
-def _restart_residual(working: Working, axis_name: str) -> Working:
-  """Zeroes a residual that was copied from another worker, as for a joiner."""
-  owner = working.owner
-  is_copy = (owner > 0) & (owner != collectives.worker_index(axis_name) + 1)
-  return working.map_residual(lambda e: jnp.where(is_copy, 0, e))
+def _with_stored_message(
+  memory: memories.Memory, is_in_loop: bool
+) -> memories.Memory:
+  """Returns the memory that writes u + e over the tree u."""
+
+  def prepare(state, tree):
+    message, new_state = memory.prepare(state, tree)
+    if is_in_loop and buffers.applies(tree):
+      tree = leaves.at_least_float32(tree)
+      message = run_if(
+        buffers.once(tree), lambda x: memory.prepare(state, x)[0], tree
+      )
+    return buffers.stored(message), new_state
+
+  return (
+    memory._replace(prepare=prepare) if memory.kind == 'residual' else memory
+  )

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, jax_flags, leaves
+from jax_dsgd._internal import buffers, checks, jax_flags, leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import Step, TracedOptimizer
@@ -27,7 +27,7 @@ from jax_dsgd.transforms._methods import (
   statistics,
   step_gain,
 )
-from jax_dsgd.transforms._methods.method import Extra, Method
+from jax_dsgd.transforms._methods.method import Extra, Method, Taken
 from jax_dsgd.transforms._methods.states import Working
 
 
@@ -50,10 +50,13 @@ def local_step(
   traits, axis_name = traced.traits, method.axis_name
 
   # Add the dual variable, which cancels what is particular to this worker's data.
+  seen = jax.tree.map(method.read_gradient, traced.gradients())
   if state := method.active_dual(working):
+    h = state.dual
+    seen, after_reading = buffers.first(seen, h)
     residual = working.residual if method.anticipates else None
     corrected, state = dual.correct(
-      state,
+      state._replace(dual=after_reading),
       traced,
       residual,
       axis_name,
@@ -61,18 +64,26 @@ def local_step(
       has_noisy_residual=method.has_noisy_residual,
     )
     traced = traced.with_gradients(corrected)
-    working = working._replace(dual=state)
+    working = working._replace(dual=state._replace(dual=h))
   corrected = traced.gradients()
 
   # Run the optimizer. It clips by an estimate of the mean gradient's norm.
-  traced = method.before_moments(traced, grads, working, extra)
+  traced = method.before_moments(traced, seen, working, extra)
   sharing = _sharing(method, traced, corrected, working)
+  sums = None
+  if method.has_peers:
+    sums, grads = buffers.first(
+      method.gradient_sums(traced), traced.gradients(), is_stored=False
+    )
+    traced = traced.with_gradients(grads)
   traced, norms = _with_mean_norm(method, traced, sharing, working.norms)
   step, working = method.run_optimizer(traced, working)
   step = if_active(step, working.optimizer, traits, extra, axis_name)
 
   # Lengthen the steps that averaging will shorten.
-  gains, signs = method.gains(traced, step, grads, working, params, extra)
+  gains, signs = method.gains(
+    Taken(traced, step, seen, sums, params, extra), working
+  )
   steps = step_gain.scale_steps(step.steps, traits, gains)
   steps = _follow_dual(method, steps, traced, step, working)
   local = Local(steps, step, traced, signs, sharing, norms)
@@ -120,6 +131,8 @@ def _sharing(
     if traced.clips():
       draw = working.count if working.round is None else working.round
       message = shared_norm.norm_message(grads, draw, method.recipe)
+      # The clipping then waits for all sums of the gradients, which the step overwrites.
+      message = jax.lax.optimization_barrier(message)
   return statistics.Sharing(
     recipe=method.recipe,
     moments=moments,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import checks, tags
+from jax_dsgd._internal import buffers, checks, leaves, tags
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers import fronts
 from jax_dsgd._internal.optimizers.introspection import (
@@ -29,9 +29,22 @@ from jax_dsgd.transforms._methods import (
 )
 from jax_dsgd.transforms._methods.exchanges import Exchange, Message
 from jax_dsgd.transforms._methods.recipe import Recipe, current
-from jax_dsgd.transforms._methods.states import Working
+from jax_dsgd.transforms._methods.states import Layout, Working
 
 Extra = dict[str, Any]  # the keyword arguments of `update`
+# From the gradients, the state, the parameters and `Extra` to the updates and the new state
+Recurrence = Callable[[PyTree, Working, PyTree, Extra], tuple[PyTree, Working]]
+
+
+class Taken(NamedTuple):
+  """A step that the optimizer has taken, with all from which its gain follows."""
+
+  traced: TracedOptimizer
+  step: Step
+  grads: PyTree  # see `Method.read_gradient`
+  sums: PyTree  # see `Method.gradient_sums`
+  params: PyTree
+  extra: Extra
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -50,7 +63,7 @@ class Method:
     anticipates: whether the residual corrects the gradient too, as it must if entries wait long.
     has_noisy_residual: whether an entry without steps can have a residual, as it does with signs.
     dual_gain: the step size of the dual variable; None for that of the recipe.
-    state_dtype: the dtype in which the residual is stored; None for float32.
+    state_dtype: the dtype in which the copies of the model are stored; None for float32.
     decay_residual: the rule that is applied to the residual before each exchange.
     period: the steps per exchange.
   """
@@ -110,11 +123,37 @@ class Method:
     return bool(self.non_iid)
 
   def transform(
-    self, init: Callable[..., Any], update: Callable[..., Any]
+    self,
+    init: Callable[[PyTree], Working],
+    recurrence: Recurrence,
+    layout: Layout,
   ) -> optax.GradientTransformationExtraArgs:
-    """Returns the optax transform of a recurrence."""
-    update = tags.tag_axes(self.axis_name)(fronts.method_update(update))
-    return optax.GradientTransformationExtraArgs(init, update)
+    """Returns the optax transform of a recurrence, whose state is stored in this layout."""
+
+    @tags.tag_axes(self.axis_name)
+    @fronts.method_update
+    def update(updates, state, params=None, **extra):
+      step = self._dense_step if tags.is_dense_trace.value else recurrence
+      updates, working = step(updates, layout.load(state), params, extra)
+      return updates, layout.store(working)
+
+    return optax.GradientTransformationExtraArgs(
+      lambda params: layout.store(init(params)), update
+    )
+
+  def _dense_step(
+    self, grads: PyTree, working: Working, params: PyTree, extra: Extra
+  ) -> tuple[PyTree, Working]:
+    """Stands for the recurrence while `audit` estimates the memory of dense training."""
+    optimizer = optax.with_extra_args_support(
+      fronts.with_fronts(self.optimizer)
+    )
+    grads = collectives.vary(
+      collectives.mean(grads, self.axis_name), self.axis_name
+    )
+    updates, new = optimizer.update(grads, working.optimizer, params, **extra)
+    with tags.tag_unused(working._replace(optimizer=None)):
+      return updates, working._replace(optimizer=new, count=working.count + 1)
 
   def init(self, params: PyTree) -> Working:
     """Returns the state before the first step."""
@@ -139,13 +178,23 @@ class Method:
       drift=drift.init_drift(params, self.recipe),
       dual=dual.init_dual(params, self.recipe) if has_dual else None,
     )
-    return self.cast_residual(working, self.state_dtype)
+    dtype = self.state_dtype
+    return working._replace(
+      memory=optax.tree.cast(working.memory, dtype),
+      dual=working.dual
+      and working.dual._replace(dual=optax.tree.cast(working.dual.dual, dtype)),
+    )
 
-  def cast_residual(self, working: Working, dtype: Any) -> Working:
-    """Casts the residual, if the user has chosen its dtype."""
-    if self.state_dtype is None:
-      return working
-    return working.map_residual(lambda e: e.astype(dtype))
+  def kept_residual(self, message: Message, working: Working) -> PyTree:
+    """Returns what an exchange starts from: 0 if it is another worker's copy, as for a joiner."""
+    residual, owner = working.residual, working.owner
+    if self.decay_residual:
+      trees = message.traits, message.tree, leaves.at_least_float32(residual)
+      residual = jax.tree.map(self.decay_residual, *trees)
+    is_copy = (owner > 0) & (
+      owner != collectives.worker_index(self.axis_name) + 1
+    )
+    return jax.tree.map(lambda e: jnp.where(is_copy, buffers.ZERO, e), residual)
 
   def active_dual(self, working: Working) -> dual.DualState | None:
     """Returns the dual variable, if there is one and it has anything to correct."""
@@ -185,6 +234,15 @@ class Method:
     """Returns the first state of the gain."""
     return step_gain.init_agreement(params)
 
+  def read_gradient(self, grad: jax.Array) -> jax.Array:
+    """Returns all that the gain needs of a gradient without the dual variable."""
+    return grad != buffers.ZERO
+
+  def gradient_sums(self, traced: TracedOptimizer) -> PyTree:
+    """Returns the sums of the optimizer's gradients whose signs the workers compare."""
+    units = step_gain.in_units(traced)
+    return step_gain.gradient_sums(units, traced.traits, self.recipe)
+
   def before_moments(
     self, traced: TracedOptimizer, grads: PyTree, working: Working, extra: Extra
   ) -> TracedOptimizer:
@@ -198,25 +256,18 @@ class Method:
     # Step 2 has the first gain. The older momentum is divided too, or g would lengthen it.
     return traced.with_divided_gradients(divisors, working.count == 1)
 
-  def gains(
-    self,
-    traced: TracedOptimizer,
-    step: Step,
-    grads: PyTree,
-    working: Working,
-    params: PyTree,
-    extra: Extra,
-  ) -> tuple[PyTree, Any]:
+  def gains(self, taken: Taken, working: Working) -> tuple[PyTree, Any]:
     """Returns the gain of each leaf or entry, and the signs from which the next one follows."""
     if not self.has_peers:
       return None, None
+    traced, step, grads, sums, params, extra = taken
     traits, recipe = traced.traits, self.recipe
     gains = self.estimate_gains(working.gain.disagreement)
     gains = step_gain.gains_by_leaf(gains, grads, traits, self.workers, recipe)
     if self.limits_gain:
       gains = step_gain.clip_gains(gains, step.steps, params, traits, recipe)
-    units, is_active = step_gain.in_units(traced), step_gain.is_active(extra)
-    signs = step_gain.sample_signs(units, step.steps, traits, is_active, recipe)
+    is_active = step_gain.is_active(extra)
+    signs = step_gain.sample_signs(sums, step.steps, traits, is_active, recipe)
     return gains, signs
 
   def measure_gain(

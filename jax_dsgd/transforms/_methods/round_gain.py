@@ -7,6 +7,7 @@ gradient stays in memory during the exchange, which does not wait for the compar
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -46,15 +47,32 @@ def init_gain(params: PyTree) -> RoundGainState:
   return collectives.vary_like_any(state, params)
 
 
+def _few(method: Method, traced: TracedOptimizer) -> Recipe:
+  """Returns the recipe with as many samples as there are signs to compare."""
+  size = optax.tree.size(trained_leaves(traced.gradients(), traced.traits))
+  count = 4 * sign_bytes(size, method.workers, method.recipe)
+  return dataclasses.replace(method.recipe, samples=count)
+
+
+def gradient_sums(method: Method, traced: TracedOptimizer) -> PyTree:
+  """Returns the random sums whose signs the workers compare."""
+  few = _few(method, traced)
+  return step_gain.gradient_sums(traced.gradients(), traced.traits, few)
+
+
+def sample(x: jax.Array, recipe: Recipe) -> jax.Array:
+  """Returns the entries of a leaf that decide its gain."""
+  is_short = x.size <= recipe.samples
+  return x.astype('f4').ravel() if is_short else sample_entries(x, recipe)
+
+
 def sample_signs(
-  method: Method, traced: TracedOptimizer, steps: PyTree
+  method: Method, traced: TracedOptimizer, sums: PyTree, steps: PyTree
 ) -> jax.Array | None:
   """Returns the signs of a step; None if no leaf takes a gain."""
-  recipe, workers, traits = method.recipe, method.workers, traced.traits
-  size = optax.tree.size(trained_leaves(steps, traits))
-  count = 4 * sign_bytes(size, workers, recipe)
-  few = dataclasses.replace(recipe, samples=count)
-  signs = step_gain.sample_signs(traced.gradients(), steps, traits, True, few)
+  few = _few(method, traced)
+  count = few.samples
+  signs = step_gain.sample_signs(sums, steps, traced.traits, True, few)
   if not (signs and signs.own.size):
     return None
   return signs.own[np.arange(count) * signs.own.size // count]
@@ -77,8 +95,10 @@ def gains_by_entry(
   shortness = min(recipe.short_period / method.period, 1) ** 0.5
   longest = shortness * step_gain.longest_step(params, traits, recipe)
 
+  take = functools.partial(sample, recipe=recipe)
+
   def gain_of(leaf, _, *arrays):
-    x, u, first_divisor, divisor = jax.tree.map(sample, arrays)
+    x, u, first_divisor, divisor = jax.tree.map(take, arrays)
     is_rare, is_table = _sparsity(x, leaf, recipe)
     gain = jnp.where(is_rare, gains.rare, gains.usual)
     limit = jnp.minimum(step_gain.gain_limit(longest, u), recipe.largest_gain)
@@ -94,10 +114,6 @@ def gains_by_entry(
       gain = _without_constant(gain, first, now)
     return gain, None
 
-  def sample(x):
-    is_short = x.size <= recipe.samples
-    return x.astype('f4').ravel() if is_short else sample_entries(x, recipe)
-
   def by_entry(leaf, gain, first_divisor, divisor):
     if leaf.has_momentum or divisor is None or first_divisor is None:
       return gain
@@ -108,7 +124,7 @@ def gains_by_entry(
   trees = grads, step.steps, *map(traced.entry_divisors, states)
   trees = [leaves.pruned(x, chosen) for x in trees]
   # On a GPU, one batch for the samples of large leaves would take further passes over memory.
-  given = jax.tree.map(sample, trees) if devices.platform() == 'cpu' else trees
+  given = jax.tree.map(take, trees) if devices.platform() == 'cpu' else trees
   found, _ = stacks.map_alike(gain_of, chosen, *given)
   found = jax.tree.map(by_entry, chosen, found, *trees[2:])
   return leaves.merge(found, jax.tree.map(lambda _: least, traits))

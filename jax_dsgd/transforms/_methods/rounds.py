@@ -37,9 +37,18 @@ import numpy as np
 import optax
 
 from jax_dsgd import collectives
-from jax_dsgd._internal import leaves, membership, shards, stacks, tags
+from jax_dsgd._internal import (
+  buffers,
+  leaves,
+  membership,
+  shards,
+  sketches,
+  stacks,
+  tags,
+)
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd._internal.optimizers.introspection import (
+  Step,
   TracedOptimizer,
   add_decay,
 )
@@ -49,6 +58,7 @@ from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.schedule import Schedule
 from jax_dsgd.transforms._base.updates import run_if
+from jax_dsgd.transforms._gradients import dual_rules
 from jax_dsgd.transforms._local import offload, steps
 from jax_dsgd.transforms._local.sync import Synchronization
 from jax_dsgd.transforms._methods import (
@@ -62,7 +72,7 @@ from jax_dsgd.transforms._methods import (
 from jax_dsgd.transforms._methods.communicate import communicate
 from jax_dsgd.transforms._methods.exchanges import Exchange, Message
 from jax_dsgd.transforms._methods.local_step import Local, local_step
-from jax_dsgd.transforms._methods.method import Extra, Method
+from jax_dsgd.transforms._methods.method import Extra, Method, Taken
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
 from jax_dsgd.transforms._methods.states import SlowMomentumState, Working
@@ -94,10 +104,13 @@ class Rounds(Method):
   is_muon: bool = False
   has_own_models = True
 
-  def run_optimizer(self, traced, working):
+  def run_optimizer(
+    self, traced: TracedOptimizer, working: Working
+  ) -> tuple[Step, Working]:
     if working.slow is None or self.workers == 1:
       return traced.step(), working
-    correct = functools.partial(_with_slow_momentum, self.recipe)
+    count = working.round * self.period + working.step
+    correct = functools.partial(_with_slow_momentum, self.recipe, count)
     step = traced.step(correct, jax.tree.map(SlowMomentumState, *working.slow))
     averages = SlowMomentumState(
       slow=jax.tree.map(lambda _, x: x.slow, traced.traits, step.memory),
@@ -105,30 +118,54 @@ class Rounds(Method):
     )
     return step, working._replace(slow=averages)
 
-  def outer_gain(self, working):
+  def kept_residual(self, message: Message, working: Working) -> PyTree:
+    factors = _residual_factors(self, message, working)
+    of_method = super().kept_residual
+
+    def keep(residual):
+      faded = working.with_residual(optax.tree.mul(factors, residual))
+      return optax.tree.cast_like(of_method(message, faded), residual)
+
+    residual = working.residual
+    return run_if(
+      buffers.once(residual) if message.is_in_loop else True, keep, residual
+    )
+
+  def outer_gain(self, working: Working) -> Any:
     return _settings(self, self.workers, working.round).outer_gain
 
-  def init_gain(self, params):
+  def init_gain(self, params: PyTree) -> Any:
     return round_gain.init_gain(params)
 
-  def before_moments(self, traced, grads, working, extra):
+  def before_moments(
+    self, traced: TracedOptimizer, grads: PyTree, working: Working, extra: Extra
+  ) -> TracedOptimizer:
     # Under a server, a worker does not count the rounds.
     is_first = 'cut' not in extra and (working.round == 0) & (working.step == 0)
     return self.with_own_moments(traced, is_first)
 
-  def gains(self, traced, step, grads, working, params, extra):
+  def read_gradient(self, grad: jax.Array) -> jax.Array:
+    return round_gain.sample(grad, self.recipe)
+
+  def gradient_sums(self, traced: TracedOptimizer) -> PyTree:
+    return round_gain.gradient_sums(self, traced)
+
+  def gains(self, taken: Taken, working: Working) -> tuple[PyTree, Any]:
+    traced, step, grads, sums, params, extra = taken
     least = _settings(self, self.workers, working.round).gain
     # A server does not see the gradients. Muon ends at a higher loss with a measured gain.
     is_fixed = 'cut' in extra or self.is_muon or not isinstance(self.outer, str)
     if is_fixed or not self.has_peers or traced.communicates(self.axis_name):
       return least, None
-    signs = round_gain.sample_signs(self, traced, step.steps)
+    signs = round_gain.sample_signs(self, traced, sums, step.steps)
     if signs is None:
       return least, None
     args = working.gain, traced, step, grads, params, least
     return round_gain.gains_by_entry(self, *args), signs
 
-  def measure_gain(self, working, message, header):
+  def measure_gain(
+    self, working: Working, message: Message, header: PyTree
+  ) -> Working:
     return round_gain.measure(self, working, message.signs, message.extra)
 
 
@@ -139,24 +176,25 @@ def in_rounds(method: Rounds) -> Transform:
     inner = method.optimizer.init(params)
     has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
     is_muon = method.outer == 'muon' or (method.outer == 'auto' and has_muon)
-    floats = leaves.communicated(params)
+    slow = None
+    if is_muon:
+      averages = SlowMomentumState(*[leaves.communicated(params)] * 2)
+      slow = optax.tree.cast(leaves.zeros(averages), method.state_dtype)
     anchor, _, outer = _for_server(method, None).init(params)
     working = states.from_outer(outer)._replace(
       optimizer=inner,
       gain=method.init_gain(params),
       norms=shared_norm.init_norms(params),
-      slow=SlowMomentumState(leaves.zeros(floats), leaves.zeros(floats))
-      if is_muon
-      else None,
+      slow=slow,
       anchor=anchor,
       step=jnp.zeros((), jnp.int32),
       round=jnp.zeros((), jnp.int32),
     )
-    return collectives.vary_like_any(states.to_rounds(working), params)
+    return collectives.vary_like_any(working, params)
 
-  def update(updates, state, params=None, *, round_step=None, **extra):
+  def update(updates, working, params, extra):
     require_params('local_steps', params)
-    working = states.from_rounds(state)
+    round_step = extra.pop('round_step', None)
     rounds = dataclasses.replace(method, is_muon=working.slow is not None)
     cut = extra.get('cut')  # Only a policy's server passes this keyword.
     if not (cut or tags.is_anchor_current.value):
@@ -176,9 +214,9 @@ def in_rounds(method: Rounds) -> Transform:
       local.traced.traits,
       add_decay(local.steps, local.plain.decay),
     )
-    return leaves.merge(frozen, updates), states.to_rounds(working)
+    return leaves.merge(frozen, updates), working
 
-  return method.transform(init, update)
+  return method.transform(init, update, states.ROUNDS)
 
 
 def _step(
@@ -207,8 +245,8 @@ def _step(
 
   # `control` may give this worker fewer steps per round.
   if (most := control_field(extra, 'steps')) is not None:
-    states = [(x.optimizer, x.slow, x.norms) for x in (new, working)]
-    updates, kept = sparse.step_if(working.step < most, updates, *states)
+    both = [(x.optimizer, x.slow, x.norms) for x in (new, working)]
+    updates, kept = sparse.step_if(working.step < most, updates, *both)
     new = new._replace(optimizer=kept[0], slow=kept[1], norms=kept[2])
   return local, updates, new
 
@@ -228,9 +266,13 @@ def _end_step(
   margins = sharing.margins(sharing.take(local.plain.state))
   nothing = statistics.Averages(margins, margins, local.norms)
 
-  def outer_step(delta, carry, anchor, **extra):
-    own = carry[0]._replace(norms=local.norms, round=working.round)
-    message = Message(delta, local.traced.traits, anchor, extra, local.signs)
+  # With `round_step` or across sites, Python decides when a round ends.
+  is_in_loop = round_step is None and collectives.cut_axis.value is None
+
+  def outer_step(updates, state, params=None, **extra) -> tuple[PyTree, Any]:
+    own = state[0]._replace(norms=local.norms, round=working.round)
+    message = Message(updates, local.traced.traits, params, extra, local.signs)
+    message = message._replace(is_in_loop=is_in_loop)
     v, averages, own = _outer_step(method, message, own, sharing, margins)
     found = averages, own.gain
     averages, gain = collectives.vary_like_any(found, working.round)
@@ -238,12 +280,14 @@ def _end_step(
 
   # The loop that ends a round carries only what changes there.
   outside = ('optimizer', 'slow', 'norms', 'anchor', 'step', 'round')
-  carry = working._replace(**dict.fromkeys(outside)), nothing
+  carry: Any = working._replace(**dict.fromkeys(outside)), nothing
   carry = collectives.vary_like_any(carry, working.round)
   counted = steps.LocalStepsState(
     working.step, working.round, working.anchor, (), None, carry
   )
-  synchronization = _synchronization(method, Transform(None, outer_step))
+  synchronization = _synchronization(
+    method, Transform(lambda params: carry, outer_step), is_in_loop
+  )
   updates, counted = steps.end_step(
     synchronization, updates, counted, params, round_step, extra, method.period
   )
@@ -274,8 +318,7 @@ def _outer_step(
   outer, outer_gain, _ = _settings(method, method.workers, done)
 
   # The exchange takes steps, which point against the pseudo-gradient. Frozen leaves take no part.
-  traits, moved = message.traits, optax.tree.scale(-1, message.tree)
-  working = _decay_residual(method, working, traits, moved)
+  traits, moved = message.traits, jax.tree.map(jnp.negative, message.tree)
   zeros = optax.tree.zeros_like(moved)
   moved = leaves.merge(trained_leaves(moved, traits), zeros)
   is_short = method.period <= method.recipe.short_period / 2
@@ -284,6 +327,7 @@ def _outer_step(
   mean, averages, working = communicate(
     method, message._replace(tree=moved), working, sharing, margins
   )
+  mean = buffers.after((working.memory, working.dual), mean)
 
   # The outer optimizer multiplies all leaves by the same a.
   def rescaled(p, a):
@@ -305,16 +349,14 @@ def _for_server(method: Rounds, local: Local | None) -> Synchronization:
     local.sharing, moments=[], norm_message=None, senders=1
   )
 
-  def init(anchor):
-    outer = _settings(method, 1, 0).outer.init(anchor)
-    return states.to_outer(method.init_exchange(anchor)._replace(outer=outer))
+  def init(params):
+    outer = _settings(method, 1, 0).outer.init(params)
+    return states.to_outer(method.init_exchange(params)._replace(outer=outer))
 
-  def update(delta, state, anchor, **extra):
+  def update(updates, state, params=None, **extra):
     assert sharing
-    message, working = (
-      Message(delta, traits, anchor, extra),
-      states.from_outer(state),
-    )
+    message = Message(updates, traits, params, extra)
+    working = states.from_outer(state)
     v, _, working = _outer_step(
       method, message, working, sharing, sharing.margins({})
     )
@@ -323,11 +365,15 @@ def _for_server(method: Rounds, local: Local | None) -> Synchronization:
   return _synchronization(method, Transform(init, update))
 
 
-def _synchronization(method: Rounds, outer: Transform) -> Synchronization:
+def _synchronization(
+  method: Rounds, outer: Transform, in_place: bool = False
+) -> Synchronization:
   """Returns the synchronization that moves all workers to the new anchor at the end of a round."""
   outer = skip_empty(outer, axis_name=method.axis_name)
   schedule = Schedule(method.period, delay=0, phases=None)
-  return Synchronization(outer, schedule, pull=1.0, before_step=False)
+  return Synchronization(
+    outer, schedule, pull=1.0, before_step=False, in_place=in_place
+  )
 
 
 def _check_outer(
@@ -397,7 +443,10 @@ def _outer_gain_by_leaf(
 
 
 def _with_slow_momentum(
-  recipe: Recipe, gradient: jax.Array, averages: SlowMomentumState
+  recipe: Recipe,
+  step: jax.Array,
+  gradient: jax.Array,
+  averages: SlowMomentumState,
 ) -> tuple[jax.Array, SlowMomentumState]:
   """Replaces the momentum that a leaf's gradient enters by a slower one (arXiv 2510.05361).
 
@@ -407,44 +456,50 @@ def _with_slow_momentum(
   slower momentum from oscillating. The change comes after any clipping in the optimizer.
   """
   # A guard that discards a non-finite step would not reset these averages.
-  g = jnp.where(jnp.isfinite(gradient), gradient, 0)
+  g = jnp.where(jnp.isfinite(gradient), gradient, buffers.ZERO)
   g = g.reshape(averages.slow.shape)
-  slow = optax.tree.update_moment(g, averages.slow, recipe.slow_decay, 1)
-  usual = optax.tree.update_moment(g, averages.usual, recipe.usual_decay, 1)
+  old = leaves.at_least_float32(averages)
+  slow = optax.tree.update_moment(g, old.slow, recipe.slow_decay, 1)
+  usual = optax.tree.update_moment(g, old.usual, recipe.usual_decay, 1)
   # Muon normalizes any remainder, so an idle leaf would go on moving for three times as long.
-  mixed = gradient + jnp.any(g != 0) * (slow - usual).reshape(gradient.shape)
-  return mixed.astype(gradient.dtype), SlowMomentumState(slow, usual)
+  mixed = gradient + jnp.any(g != buffers.ZERO) * (slow - usual).reshape(
+    gradient.shape
+  )
+  new = (
+    sketches.rounded_at_random(x, averages.slow.dtype, step)
+    for x in (slow, usual)
+  )
+  return mixed.astype(gradient.dtype), SlowMomentumState(*new)
 
 
-def _decay_residual(
-  method: Rounds, working: Working, traits: PyTree, delta: PyTree
-) -> Working:
-  """Multiplies the residual by 0.7 in Muon's matrices, and in normalized leaves that stood still.
+def _residual_factors(
+  method: Rounds, message: Message, working: Working
+) -> PyTree:
+  """Returns 0.7 for Muon's matrices and for normalized leaves that stood still, and else 1.
 
   Other leaves keep their residual, since it holds the steps of rare entries. So does a matrix whose
   dual variable is in use, since its terms must cancel over the workers. At a learning rate of 0,
   however, plain signs would go on sending a residual for hundreds of rounds.
   """
+  traits = message.traits
   has_state = any(x.is_muon for x in jax.tree.leaves(traits))
 
   @shards.part_of_exchange
   def moves(leaf, _, step):
-    return jnp.any(step != 0), None
+    return jnp.any(step != buffers.ZERO), None
 
-  def fade(leaf, has_moved, is_open, residual):
+  def fade(leaf, has_moved, is_open):
     if leaf.is_linear:
-      return residual
+      return 1
     if method.is_muon and (leaf.is_muon if has_state else leaf.is_matrix):
       has_moved &= is_open
-    return jnp.where(
-      has_moved, residual, method.recipe.residual_decay * residual
-    )
+    return jnp.where(has_moved, 1, method.recipe.residual_decay)
 
-  moved, _ = stacks.map_alike(moves, traits, leaves.pruned(delta, traits))
+  moved, _ = stacks.map_alike(moves, traits, message.tree)
   gates = jax.tree.map(lambda _: False, traits)
   if working.dual:
-    gates = jax.tree.structure(traits).unflatten(dual.is_open(working.dual))
-  return working.map_residual(fade, traits, moved, gates)
+    gates = dual_rules.by_leaf(dual.is_open(working.dual), working.dual.dual)
+  return jax.tree.map(fade, traits, moved, leaves.pruned(gates, traits))
 
 
 def _adopt_external_changes(
@@ -461,7 +516,9 @@ def _adopt_external_changes(
     eps = float(jnp.finfo(x.dtype).eps)
     share = max(recipe.change_in_weights, 8 * eps)
     # The last term covers the rounding of the update that ended the round.
-    rounding = jnp.where(working.round == 0, 0, share * jnp.abs(anchor) + eps)
+    rounding = jnp.where(
+      working.round == 0, buffers.ZERO, share * jnp.abs(anchor) + eps
+    )
     return jnp.where(jnp.abs(x - anchor) > rounding, x, anchor)
 
   def start(anchor):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -17,31 +20,42 @@ def sample_entries(
   tree: PyTree, recipe: Recipe = DEFAULT, seed: int = 0
 ) -> jax.Array:
   """Returns about `recipe.samples` entries of a tree, the same ones on all workers."""
+  return joined(sample_parts(tree, recipe, seed))
+
+
+def sample_parts(tree: PyTree, recipe: Recipe, seed: int = 0) -> PyTree:
+  """Returns each leaf's part of `sample_entries`; None for a leaf without one."""
   rng = np.random.default_rng(seed)
-  parts = []
-  for x, count in _sampled_leaves(tree, recipe):
-    entries = np.unravel_index(
-      rng.choice(x.size, count, replace=False), x.shape
-    )
-    parts.append(
-      x.at[entries].get(out_sharding=shards.unsharded(x)).astype(jnp.float32)
-    )
-  return jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
+
+  def part(x, count, _):
+    places = rng.choice(x.size, count, replace=False)
+    entries = x.at[np.unravel_index(places, x.shape)]
+    return entries.get(out_sharding=shards.unsharded(x)).astype(jnp.float32)
+
+  return _map_sampled(part, tree, recipe)
 
 
-def random_sums(tree: PyTree, recipe: Recipe = DEFAULT) -> jax.Array:
-  """Returns about `recipe.samples` sums, each of all entries of one leaf, with random signs.
+def joined(parts: PyTree) -> jax.Array:
+  """Returns the parts of all leaves as one vector."""
+  return jnp.concatenate(jax.tree.leaves(parts) or [jnp.zeros(0, jnp.float32)])
+
+
+def partial_sums(tree: PyTree, recipe: Recipe) -> PyTree:
+  """Returns each leaf's part of `random_sums`; None for a leaf without one."""
+  return _map_sampled(_partial_sums, tree, recipe)
+
+
+def random_sums(partial: PyTree) -> jax.Array:
+  """Mixes `partial_sums` into as many sums, each of all entries of one leaf, with random signs.
 
   A sum of only some entries would mostly miss a leaf's few large ones, as in a tied table.
   """
-  chosen = _sampled_leaves(tree, recipe)
-  parts = [_partial_sums(x, count, i) for i, (x, count) in enumerate(chosen)]
+  parts = jax.tree.leaves(partial)
   leaf = np.repeat(range(len(parts)), [x.size for x in parts])
   signs = np.random.default_rng(0).choice(
     np.array([-1, 1], 'f4'), (leaf.size,) * 2
   )
-  partial = jnp.concatenate(parts or [jnp.zeros(0, jnp.float32)])
-  return partial @ (signs * (leaf[:, None] == leaf))
+  return joined(parts) @ (signs * (leaf[:, None] == leaf))
 
 
 def _partial_sums(x: jax.Array, count: int, index: int) -> jax.Array:
@@ -63,13 +77,16 @@ def _flips(size: int, index: int) -> jax.Array:
   return jnp.where(sketches.is_flipped(positions), np.float32(-1), 1)
 
 
-def _sampled_leaves(
-  tree: PyTree, recipe: Recipe
-) -> list[tuple[jax.Array, int]]:
-  """Returns the leaves that enter a sample, each with its number of entries there."""
-  arrays = [jnp.atleast_1d(x) for x in jax.tree.leaves(tree)]
-  pairs = zip(arrays, sample_counts(arrays, recipe), strict=True)
-  return [(x, count) for x, count in pairs if count]
+def _map_sampled(
+  function: Callable[[jax.Array, int, int], Any], tree: PyTree, recipe: Recipe
+) -> PyTree:
+  """Calls a function with each leaf that enters a sample, its entries there, and its rank."""
+  arrays, structure = jax.tree.flatten(jax.tree.map(jnp.atleast_1d, tree))
+  counts, ranks = sample_counts(arrays, recipe), itertools.count()
+  return structure.unflatten(
+    function(x, count, next(ranks)) if count else None
+    for x, count in zip(arrays, counts, strict=True)
+  )
 
 
 def sample_counts(tree: PyTree, recipe: Recipe) -> list[int]:

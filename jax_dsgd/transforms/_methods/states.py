@@ -57,9 +57,12 @@ class Working(NamedTuple):
     self, function: Callable[..., Any], *trees: PyTree
   ) -> Working:
     """Replaces each leaf e of the residual, if there is one, by `function(leaves of trees, e)`."""
-    if not hasattr(self.memory, 'residual'):
+    if self.residual is None:
       return self
-    residual = jax.tree.map(function, *trees, self.residual)
+    return self.with_residual(jax.tree.map(function, *trees, self.residual))
+
+  def with_residual(self, residual: PyTree) -> Working:
+    """Returns the state with another residual."""
     return self._replace(memory=self.memory._replace(residual=residual))
 
   def count_message(
@@ -121,43 +124,43 @@ class SlowMomentumState(NamedTuple):
   optimizer_fields = ()  # See `checkpoint.from_dense`
 
 
-def to_quantized(working: Working) -> QuantizedState:
-  """Returns the stored tree of `quantized_all_reduce`."""
+class Layout(NamedTuple):
+  """Converts the working state to a stored tree, and back."""
+
+  store: Callable[[Working], Any]
+  load: Callable[[Any], Working]
+
+
+def _to_quantized(working: Working) -> QuantizedState:
   return QuantizedState(working.optimizer, _to_exchange(working))
 
 
-def from_quantized(stored: QuantizedState) -> Working:
-  """Undoes `to_quantized`."""
+def _from_quantized(stored: QuantizedState) -> Working:
   return _from_exchange(stored.all_reduce, optimizer=stored.inner)
 
 
-def to_every_step(working: Working) -> tuple[Any, Any, Any]:
-  """Returns the stored tree of a method that exchanges in every step."""
+def _to_every_step(working: Working) -> tuple[Any, Any, Any]:
   sent = _to_exchange(working)
   with_gain = sent if working.gain is None else (working.gain, sent)
   return working.optimizer, with_gain, working.norms
 
 
-def from_every_step(stored: tuple[Any, Any, Any]) -> Working:
-  """Undoes `to_every_step`."""
+def _from_every_step(stored: tuple[Any, Any, Any]) -> Working:
   stored_nodes.require_current(stored)
   optimizer, sent, norms = stored
   gain, sent = (None, sent) if isinstance(sent, DriftState) else sent
   return _from_exchange(sent, optimizer=optimizer, gain=gain, norms=norms)
 
 
-def to_delayed(working: Working) -> DelayState:
-  """Returns the stored tree of a method with `delay=1`."""
-  return DelayState(working.anchor, *to_every_step(working))
+def _to_delayed(working: Working) -> DelayState:
+  return DelayState(working.anchor, *_to_every_step(working))
 
 
-def from_delayed(stored: DelayState) -> Working:
-  """Undoes `to_delayed`."""
-  return from_every_step(stored[1:])._replace(anchor=stored.anchor)
+def _from_delayed(stored: DelayState) -> Working:
+  return _from_every_step(stored[1:])._replace(anchor=stored.anchor)
 
 
-def to_rounds(working: Working) -> LocalStepsState:
-  """Returns the stored tree of `local_steps`."""
+def _to_rounds(working: Working) -> LocalStepsState:
   inner = working.optimizer, working.norms, working.gain
   return LocalStepsState(
     step=working.step,
@@ -169,8 +172,7 @@ def to_rounds(working: Working) -> LocalStepsState:
   )
 
 
-def from_rounds(stored: LocalStepsState) -> Working:
-  """Undoes `to_rounds`."""
+def _from_rounds(stored: LocalStepsState) -> Working:
   stored_nodes.require_current(stored)
   has_slow = isinstance(stored.inner[0], SlowMomentumState)
   slow, inner = stored.inner if has_slow else (None, stored.inner)
@@ -218,3 +220,9 @@ def _from_exchange(stored: Any, **others: Any) -> Working:
     dual=stored._replace(exchange=()) if has_dual else None,
     **others,
   )
+
+
+QUANTIZED = Layout(_to_quantized, _from_quantized)
+EVERY_STEP = Layout(_to_every_step, _from_every_step)
+DELAYED = Layout(_to_delayed, _from_delayed)
+ROUNDS = Layout(_to_rounds, _from_rounds)

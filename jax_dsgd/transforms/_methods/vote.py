@@ -20,13 +20,18 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import costs, custom_rules, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd._internal.optimizers.introspection import LeafTraits
+from jax_dsgd._internal.optimizers.introspection import (
+  LeafTraits,
+  TracedOptimizer,
+)
 from jax_dsgd._internal.sketches import is_flipped, sketch
 from jax_dsgd.transforms._mean.vote import BALLOT, abstention
 from jax_dsgd.transforms._methods import exchanges, sampling, step_gain
-from jax_dsgd.transforms._methods.method import Method
+from jax_dsgd.transforms._methods.exchanges import Message
+from jax_dsgd.transforms._methods.method import Extra, Method, Taken
 from jax_dsgd.transforms._methods.optimizer_traits import trained_leaves
 from jax_dsgd.transforms._methods.recipe import Recipe
+from jax_dsgd.transforms._methods.states import Working
 
 _EXACT = compressors.identity()
 _SIGNS = compressors.scaled_sign()
@@ -38,26 +43,35 @@ class Vote(Method):
   """A method whose exchange measures and applies the gain, so that it keeps no state for it."""
 
   @property
-  def shares_size_of_moments(self):
+  def shares_size_of_moments(self) -> bool:
     return True
 
-  def limitation(self, leaf, x):
+  def limitation(self, leaf: LeafTraits, x: jax.Array) -> str | None:
     return super().limitation(leaf, x) or _limitation(leaf, x)
 
-  def init_gain(self, params):
+  def init_gain(self, params: PyTree) -> Any:
     return None
 
-  def before_moments(self, traced, grads, working, extra):
+  def before_moments(
+    self, traced: TracedOptimizer, grads: PyTree, working: Working, extra: Extra
+  ) -> TracedOptimizer:
     return self.with_own_moments(traced, working.count == 0)
 
-  def gains(self, traced, step, grads, working, params, extra):
+  def gradient_sums(self, traced: TracedOptimizer) -> PyTree:
+    units = step_gain.in_units(traced)
+    return _partial_sums(units, traced.traits, self.axis_name, self.recipe)
+
+  def gains(self, taken: Taken, working: Working) -> tuple[PyTree, Any]:
     if not self.has_peers:
       return None, None
-    trees = step_gain.in_units(traced), step.steps
-    args = step_gain.is_active(extra), self.axis_name, self.recipe
-    return None, _agreement_sample(trees, traced.traits, *args)
+    args = step_gain.is_active(taken.extra), self.axis_name, self.recipe
+    return None, _agreement_sample(
+      taken.sums, taken.step.steps, taken.traced.traits, *args
+    )
 
-  def measure_gain(self, working, message, header):
+  def measure_gain(
+    self, working: Working, message: Message, header: PyTree
+  ) -> Working:
     return working
 
 
@@ -135,8 +149,18 @@ def _sample_size(axis_name: str, recipe: Recipe) -> int:
   return count + -count % (8 * collectives.worker_count(axis_name))
 
 
+def _partial_sums(
+  tree: PyTree, traits: PyTree, axis_name: str, recipe: Recipe
+) -> PyTree:
+  """Returns the `sampling.partial_sums` of the leaves that take a gain."""
+  chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, traits)
+  recipe = dataclasses.replace(recipe, samples=_sample_size(axis_name, recipe))
+  return sampling.partial_sums(leaves.pruned(tree, chosen), recipe)
+
+
 def _agreement_sample(
-  trees: tuple[PyTree, PyTree],
+  gradient_sums: PyTree,
+  steps: PyTree,
   traits: PyTree,
   is_active: Any,
   axis_name: str,
@@ -147,19 +171,18 @@ def _agreement_sample(
   The gradients' signs give |dense step| / |mean step|, and the steps' signs give
   |own step| / |mean step|. The ratio of the two is the gain, which thus needs no state.
   """
-  chosen = jax.tree.map(lambda x: x if _takes_gain(x) else None, traits)
-  size = optax.tree.size(trained_leaves(trees[1], traits))
-  if size < recipe.least_vote_gain_size or not jax.tree.leaves(chosen):
+  size = optax.tree.size(trained_leaves(steps, traits))
+  if size < recipe.least_vote_gain_size or not jax.tree.leaves(gradient_sums):
     return None
   count = _sample_size(axis_name, recipe)
-  recipe = dataclasses.replace(recipe, samples=count)
 
-  def sums_of(tree):
-    sums = sampling.random_sums(leaves.pruned(tree, chosen), recipe)
+  def sums_of(partial):
+    sums = sampling.random_sums(partial)
     return sums[np.arange(count) * sums.size // count]
 
   # Workers meet a rarely used leaf independently, so one without a gradient sends random signs.
-  grads, steps = map(sums_of, trees)
+  grads = sums_of(gradient_sums)
+  steps = sums_of(_partial_sums(steps, traits, axis_name, recipe))
   start = count * collectives.worker_index(axis_name)
   random = is_flipped((start + np.arange(count)).astype(jnp.uint32))
   negative = (
