@@ -9,10 +9,11 @@ It takes up to an hour, and the same command resumes.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import pathlib
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -69,14 +70,22 @@ class Cost(NamedTuple):
 
 def cost(size: Size, optimizer: str, method: str) -> Cost:
   """Compiles the step of a method with its defaults."""
-  chips = pods.devices(f'h100:{_HOST}', -(-WORKERS * size.shards // _HOST))
+  with on_h100s(size) as mesh:
+    traced = trace(size, OPTIMIZERS[optimizer](1e-3), method, mesh)
+    return cost_of(traced, size.shards)
+
+
+@contextlib.contextmanager
+def on_h100s(size: Size) -> Iterator[jax.sharding.Mesh]:
+  """Yields a mesh of GPUs that need not exist, for which programs are then compiled."""
+  per_host = min(size.shards, _HOST)
+  chips = pods.devices(f'h100:{per_host}', WORKERS * size.shards // per_host)
   mesh = runtime.make_mesh(devices=chips, workers=WORKERS, fsdp=size.shards)
   with (
     gpus.with_cudnn(gpus.GPUS['h100']),
     jax.sharding.use_abstract_mesh(mesh.abstract_mesh),
   ):
-    traced = _trace(size, OPTIMIZERS[optimizer](1e-3), method, mesh)
-    return cost_of(traced, size.shards)
+    yield mesh
 
 
 def program(size: str, optimizer: str, method: str) -> str:
@@ -109,11 +118,12 @@ def cost_of(traced: jax.stages.Traced, shards: int) -> Cost:
   )
 
 
-def _trace(
+def trace(
   size: Size,
   tx: optax.GradientTransformation,
   method: str,
   mesh: jax.sharding.Mesh,
+  **options: Any,
 ) -> jax.stages.Traced:
   """Traces the step of the README, whose shardings are pinned."""
 
@@ -134,7 +144,7 @@ def _trace(
     pinned = sharded((params, state))
   else:
     workers = runtime.on_mesh(mesh, 'workers')
-    tx = getattr(jax_dsgd, method)(tx, axis_name='workers')
+    tx = getattr(jax_dsgd, method)(tx, axis_name='workers', **options)
     tx = workers.wrap_optimizer(tx, specs=sharded(params))
     step = workers.wrap_step(step)
     state = jax.eval_shape(tx.init, params)

@@ -14,6 +14,7 @@ from experiments.benchmarks import (
   delay,
   gpu_updates,
   muon,
+  peak_memory,
   real_sizes,
   sites_speeds,
 )
@@ -253,6 +254,7 @@ TABLES: dict[str, Callable[[Record], Runs]] = {
   'gpu_methods': _by_row(_on_gpus),
   'gpu_compilation': _by_row(lambda x: _on_gpus(f'dsgd.{x}, clipped')),
   'real_sizes': _by_row(_of_real_size),
+  'peak_memory': _by_row(peak_memory.program),
   recipes.NAME: _by_row(network.program),
   'network_choice': _choice,
   **{

@@ -7,9 +7,11 @@ import optax
 import pytest
 from flax import nnx
 
+from experiments import records
 from experiments.workloads import summary
 from jax_dsgd import ledger, planning, runtime, transforms
 from jax_dsgd.planning._methods import candidates, steps
+from jax_dsgd.trainer.config import base
 
 PARAMS = {'block': {'kernel': jnp.ones((256, 512)), 'bias': jnp.ones(512)}}
 RUN = {'step_seconds': 0.6, 'steps': 20_000, 'bandwidth': 1.25e9}
@@ -64,15 +66,28 @@ def test_a_built_method_sends_the_predicted_bytes(name, count, non_iid):
   assert planned.link_bytes == pytest.approx(sent, rel=0.02)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize('non_iid', [False, True])
-def test_the_memory_is_that_of_the_states_around_muon(non_iid):
-  muon, workers = transforms.muon_adamw(0.1), runtime.emulate(4)
-  plain = ledger.payload_bytes(jax.eval_shape(muon.init, PARAMS))
-  for name, x in by_name(PARAMS, steps=2, non_iid=non_iid).items():
-    tx = workers.wrap_optimizer(x.build(muon, axis_name=workers.axis_name))
-    state = ledger.payload_bytes(jax.eval_shape(tx.init, PARAMS)) / 4
-    assert x.memory == pytest.approx(state - plain, abs=5000), name
+def test_the_memory_is_what_the_compiler_adds_to_the_dense_peak():
+  stored = records.read('peak_memory')
+  planned = by_name(1e9)
+  for name in base.CALLS:
+    added = stored.cell(name, 'Peak') - stored.cell('dense', 'Peak')
+    assert planned[name].memory / 4e9 == pytest.approx(added, abs=0.1), name
+
+
+def test_around_muon_it_grows_as_the_state_does():
+  def added(optimizer):
+    planned = by_name(PARAMS, optimizer=optimizer)['local_steps']
+    states = (
+      x.init for x in (planned.build(optimizer, axis_name='w'), optimizer)
+    )
+    own, plain = (
+      ledger.payload_bytes(jax.eval_shape(x, PARAMS)) for x in states
+    )
+    return planned.memory - (own - plain)
+
+  assert added(transforms.muon_adamw(0.1)) == pytest.approx(
+    added(optax.adam(0.1))
+  )
 
 
 def test_a_time_is_computation_bytes_and_round_trips():
@@ -129,8 +144,8 @@ def test_the_optimizer_decides_the_bytes_of_quantized_all_reduce():
 
 def test_memory_and_non_iid_data_rule_methods_out():
   assert set(by_name(memory=3.9e9)) == {DENSE, 'sign_momentum'}
-  assert 'error_feedback' in by_name(memory=8e9)
-  assert set(by_name(memory=4e9, non_iid=True)) == {
+  assert 'error_feedback' in by_name(memory=11e9)
+  assert set(by_name(memory=5e9, non_iid=True)) == {
     DENSE,
     'quantized_all_reduce',
   }

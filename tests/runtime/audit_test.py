@@ -305,3 +305,43 @@ def test_what_is_not_counted_is_named(bodies):
   sent = traffic.read(program(*bodies), np.arange(4))
   (remark,) = sent.remarks
   assert remark.startswith('Not counted') and '%y0' in remark
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('donates', [True, False])
+@pytest.mark.parametrize(
+  ('name', 'shards'),
+  [
+    ('error_feedback', 1),
+    ('local_steps', 2),
+    ('gossip', 1),
+    ('quantized_all_reduce', 2),
+  ],
+)
+def test_the_dense_peak_is_that_of_the_step_without_a_method(
+  name, shards, donates
+):
+  mesh = runtime.make_mesh(workers=W, fsdp=shards)
+  workers, adam = runtime.on_mesh(mesh, AXIS), optax.adam(0.1)
+  params = jax.device_put(PARAMS, jax.NamedSharding(mesh, jax.P('fsdp')))
+
+  def jitted(step):
+    return jax.jit(step, donate_argnums=(0, 1)[: 2 * donates])
+
+  batch = jax.device_put(
+    BATCH.reshape(-1, 128), jax.NamedSharding(mesh, jax.P((AXIS, 'fsdp')))
+  )
+  tx = workers.wrap_optimizer(
+    getattr(dsgd, name)(adam, axis_name=AXIS), specs=jax.P('fsdp')
+  )
+  steps = (workers.wrap_step(step_of(tx)), tx), (step_of(adam), adam)
+  own, dense = (
+    dsgd.audit(jitted(step), params, x.init(params), batch, axis_name=AXIS)
+    for step, x in steps
+  )
+  copy = PARAMS['kernel'].nbytes / shards
+  assert dense.dense_memory is None and own.memory > dense.memory + copy
+  # XLA partitions the gradient of a wrapped step in another way, with one more shard on a CPU.
+  assert own.dense_memory == pytest.approx(
+    dense.memory, abs=0.55 * shards * copy
+  )

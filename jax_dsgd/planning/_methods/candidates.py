@@ -26,15 +26,16 @@ _FOUR_BITS = 4.125
 _SIGN_BITS = 1 + 16 / RECIPE.sign_block
 _VOTE_BITS = (1 + 2) / 2  # of the votes and of their result
 _LARGEST_BITS = 6 / 32 + 32 / 4096
-# Float32 copies of the model under `wrap_optimizer`. Local steps keep two fewer without Muon.
+# The float32 copies of the model that each adds to the peak of dense AdamW, under `wrap_step` on
+# a GPU. They are those of `experiments.benchmarks.peak_memory`.
 _COPIES = {
   'dense': 0,
-  'sign_momentum': 0,
-  'error_feedback': 2,
-  'compression': 2,
-  'quantized_all_reduce': 1,
-  'gossip': 4,
-  'local_steps': 7,
+  'quantized_all_reduce': 1.2,
+  'error_feedback': 2.5,
+  'local_steps': 4.4,
+  'compression': 2.5,
+  'sign_momentum': 0.6,
+  'gossip': 5.9,
 }
 
 
@@ -52,6 +53,7 @@ class Candidate(NamedTuple):
   period: int = 1
   four_bits: bool = False
   non_iid: bool = False
+  is_muon: bool = False
   bits: float = 4  # of `quantized_all_reduce`, as a mean over the entries
 
   def build(
@@ -78,9 +80,12 @@ class Candidate(NamedTuple):
     return self.method not in ('dense', 'quantized_all_reduce')
 
   @property
-  def copies(self) -> int:
-    """The most float32 copies of the model that it adds to the optimizer's state."""
-    return _COPIES[self.method]
+  def copies(self) -> float:
+    """The float32 copies of the model that it adds to the peak of dense training."""
+    # Around Muon, local steps keep two more averages.
+    return _COPIES[self.method] + 2 * (
+      self.is_muon and self.method == 'local_steps'
+    )
 
   def traffic(
     self, shapes: list[tuple[Any, ...]], workers: int, steps: int

@@ -36,7 +36,7 @@ class PlannedMethod:
     steps: how many it needs. Stretch your learning rate schedule to this length.
     link_bytes: per worker and step.
     round_trips: per step.
-    memory: the most bytes per worker that it adds to the optimizer's state.
+    memory: the bytes per worker that it adds to the peak of dense training, on GPUs.
   """
 
   name: str
@@ -141,12 +141,14 @@ def plan_method(
     steps: the number of steps that dense training takes.
     bandwidth: the bytes per second of one worker's link; 10 Gbit/s are 1.25e9.
     round_trip: the seconds of a round trip between two workers, as `ping` reports it.
-    memory: the bytes per worker that a method may add to the optimizer's state; None for no limit.
+    memory: the bytes per worker that a method may add to the peak of dense training; None for no
+      limit.
     non_iid: whether the workers' data differ. `sign_momentum` has no correction for such data,
       and is then left out.
     overlap: the share of `step_seconds` during which a dense all-reduce can already run, by default
       the backward pass. Divide it by the number of micro-batches that you accumulate.
-    optimizer: yours, which decides the bits of `quantized_all_reduce`; None for Adam's four.
+    optimizer: yours, which decides the bits of `quantized_all_reduce` and the memory of
+      `local_steps`; None for Adam.
     step_round_trips: those for which every step waits besides the method's, also within a round:
       one for a returned loss, and one more for a count of tokens. `audit` shows their chain.
       With `local_statistics=True`, local steps have none.
@@ -174,11 +176,15 @@ def plan_method(
   checks.number('plan_method: overlap', overlap, at_least=0, at_most=1)
   if memory is not None:
     checks.number('plan_method: memory', memory, at_least=0)
-  bits = 4 if optimizer is None else _mean_bits(optimizer, params)
+  bits, is_muon = (
+    (4, False) if optimizer is None else _analyzed(optimizer, params)
+  )
 
   def predict(name, candidate):
     is_skewed = non_iid and candidate.sends_steps
-    candidate = candidate._replace(non_iid=is_skewed, bits=bits)
+    candidate = candidate._replace(
+      non_iid=is_skewed, bits=bits, is_muon=is_muon
+    )
     cost = cost_of(name, candidate, size, workers, steps)
     rounds = math.ceil(cost.typical * steps / candidate.period)
     own_steps = rounds * candidate.period
@@ -227,23 +233,26 @@ def _shapes(params: PyTree | float) -> list[tuple[float, ...]]:
   return shapes
 
 
-def _mean_bits(
+def _analyzed(
   optimizer: optax.GradientTransformation, params: PyTree | float
-) -> float:
-  """Returns the bits per entry of `quantized_all_reduce`. A number stands for a hidden matrix."""
+) -> tuple[float, bool]:
+  """Returns the bits per entry of `quantized_all_reduce`, and whether the optimizer is Muon."""
   checks.transform('plan_method: optimizer', optimizer)
-  if isinstance(params, numbers.Real):
+  if isinstance(params, numbers.Real):  # It stands for a hidden matrix.
     params = {'kernel': jax.ShapeDtypeStruct((64, 64), 'float32')}
   found = []
 
   def trace(x):
     traced = TracedOptimizer(optimizer, x, optimizer.init(x), x, {})
     found.append(quantized.bits_by_leaf(traced.traits, traced.gradient_units()))
+    found.append(any(x.is_any_muon for x in jax.tree.leaves(traced.traits)))
 
   floats = leaves.communicated(params)
   jax.eval_shape(trace, floats)
   bits = jax.tree.map(lambda x, n: x.size * (n or 0), floats, found[0])
-  return sum(jax.tree.leaves(bits)) / sum(map(math.prod, _shapes(floats)))
+  return sum(jax.tree.leaves(bits)) / sum(
+    map(math.prod, _shapes(floats))
+  ), found[1]
 
 
 def _note(non_iid: bool) -> str:

@@ -57,6 +57,8 @@ class Audit:
     remarks: a line for each instruction that may communicate and is not counted, and for each
       choice between branches that both communicate; and one for synchronized statistics.
     by_axis: if transforms exchange over several mesh axes, the audit of each.
+    memory: the peak bytes of one device, by the compiler's estimate.
+    dense_memory: the same with an all-reduce in place of the six methods; None without them.
   """
 
   workers: int
@@ -74,6 +76,8 @@ class Audit:
   by_axis: dict[str, Audit] = dataclasses.field(
     default_factory=dict, hash=False, repr=False
   )
+  memory: int = dataclasses.field(default=0, compare=False)
+  dense_memory: int | None = dataclasses.field(default=None, compare=False)
 
   @classmethod
   def of(cls, lowered: Any, axis_name: Axes | None = None) -> Audit:
@@ -142,6 +146,7 @@ class Audit:
       collectives=sent.collectives,
       chain=sent.chain,
       remarks=tuple(sent.remarks),
+      memory=_peak(compiled),
     )
 
   def __str__(self) -> str:
@@ -169,6 +174,11 @@ class Audit:
     for name, level in self.by_axis.items():
       saving = f', a saving of {level.saving:.1f}' if level.saving else ''
       lines.append(row(f'over {name!r}', level.between) + saving)
+    if self.dense_memory:
+      lines.append(
+        f'Peak memory of a device: {self.memory / self.dense_memory:.1f} times that of the dense '
+        f'step ({self.memory:,} bytes against {self.dense_memory:,})'
+      )
     for counts in self.leaves:
       (_, total), *kinds = counts.items()
       found = ', '.join(f'{count} {kind}' for kind, count in kinds)
@@ -197,7 +207,8 @@ def audit(
 
   The figures are link bytes, assuming ring algorithms for the collectives. The column "per
   round" counts the collectives inside a conditional or a loop of unknown length. A collective
-  inside a `scan` counts once per iteration.
+  inside a `scan` counts once per iteration. Memory is the compiler's estimate for these devices,
+  and is lowest if the step donates its parameters and state.
 
   Args:
     step: a function from `Workers.wrap_step`, `jax.jit`, `jax.pmap`, `nnx.jit` or `eqx.filter_jit`.
@@ -228,8 +239,30 @@ def audit(
     )
   lowered = step.lower(*args, **kwargs)
   result = Audit.of(getattr(lowered, 'lowered', lowered), axis_name)
+  if result.leaves and result.workers > 1:
+    with tags.is_dense_trace(True):
+      dense = step.lower(*args, **kwargs)
+    memory = _dense_peak(getattr(dense, 'lowered', dense))
+    result = dataclasses.replace(result, dense_memory=memory)
   print(result)
   return result
+
+
+def _peak(compiled: Any) -> int:
+  """Returns the bytes of a device's arguments, results and temporaries."""
+  sizes = compiled.memory_analysis()
+  results = sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+  return sizes.argument_size_in_bytes + results + sizes.temp_size_in_bytes
+
+
+def _dense_peak(lowered: Any) -> int:
+  """Returns the peak of a dense trace, without the method's state that it passes on."""
+  compiled = lowered.compile()
+  program = hlo.read(lowered.as_text('hlo', debug_info=True))
+  unused = sum(n for n, *_ in traffic.noted(program, tags.UNUSED))
+  unused //= _meshes(compiled)[0].size
+  is_donated = compiled.memory_analysis().alias_size_in_bytes >= unused
+  return _peak(compiled) - unused * (1 if is_donated else 2)
 
 
 def _shares(
