@@ -17,6 +17,7 @@ from experiments import records
 
 WORKLOADS = records.ROOT / 'experiments' / 'workloads' / 'README.md'
 LEADERBOARD = records.ROOT / 'experiments' / 'leaderboard' / 'README.md'
+RECURRENCES = records.ROOT / 'docs' / 'recurrences.md'
 _START = re.compile(r'^<!-- results: (\S+) -->$', re.M)
 _BLOCK = re.compile(
   r'^<!-- results: (\S+) -->\n(?:(?!<!-- results:).*\n)*?<!-- end -->$', re.M

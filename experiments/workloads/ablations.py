@@ -165,7 +165,7 @@ def main() -> None:
       Column('Failed'),
     ],
   )
-  tables.main([str(tables.WORKLOADS)])
+  tables.main([str(tables.RECURRENCES)])
 
 
 if __name__ == '__main__':

@@ -123,9 +123,10 @@ def cells_of(name):
 
 @pytest.mark.parametrize('name', base.CALLS)
 def test_the_table_is_that_of_the_workloads(name):
-  for page in (README, RESULTS):
+  peak = f' {mean("peak_memory", name, "Peak"):.1f} |'
+  for page, memory in ((README, peak), (RESULTS, '')):
     (row,) = re.findall(rf'^\| `{name}` \|.*', page, re.M)
-    assert row.endswith(cells_of(name))
+    assert row.endswith(cells_of(name) + memory)
 
 
 def speedup_rows():
