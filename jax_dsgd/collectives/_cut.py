@@ -25,6 +25,7 @@ from jax_dsgd.collectives import (
   _branches,
   _donation,
   _host_collectives,
+  _recompute,
   _slices,
 )
 
@@ -152,13 +153,15 @@ def _program(
   jaxpr = closed.jaxpr
   plan = []
   needed = set(jaxprs.variables(jaxpr.outvars))
-  for eqns, kind in reversed(_in_stages(jaxpr, axis)):
+  grouped = _recompute.with_repeats(_in_stages(jaxpr, axis), jaxpr.outvars)
+  for eqns, kind in reversed(grouped):
     inputs = [v for eqn in eqns for v in eqn.invars]
     outputs = [v for eqn in eqns for v in eqn.outvars]
     if kind == 'compute':
       made = set(outputs)
       inputs = [v for v in jaxprs.variables(inputs) if v not in made]
       outputs = [v for v in outputs if v in needed]
+      needed -= made  # An earlier stage may compute them too, for its own use.
     last_uses = set(jaxprs.variables(inputs)) - needed
     needed |= last_uses
     plan.insert(0, (eqns, kind, inputs, outputs, last_uses))

@@ -18,9 +18,9 @@ from tests.actors.sites_test import AXIS, SHAPE, job_of, loss, read, train
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  ('name', 'most'), [('error_feedback', 11.7), ('local_steps', 12.8)]
+  ('name', 'most'), [('error_feedback', 9.5), ('local_steps', 11.5)]
 )
-def test_the_device_holds_thirteen_models_and_the_host_one_row(name, most):
+def test_the_device_holds_eleven_models_and_the_host_one_row(name, most):
   method = getattr(dsgd, name)(optax.adamw(1e-3), **AXIS)
   found = sites_memory.peaks(method, size=256, leaves=24)
   assert found['state'] < found['device'] < most
