@@ -61,7 +61,9 @@ class Method:
     limits_gain: whether long steps get a lower gain, since they would drive the models apart.
     non_iid: the user's argument `non_iid`.
     anticipates: whether the residual corrects the gradient too, as it must if entries wait long.
+      Otherwise that term makes sparse tables diverge.
     has_noisy_residual: whether an entry without steps can have a residual, as it does with signs.
+      Without that noise, the stronger damping of `dual_rules.corrected` costs accuracy.
     dual_gain: the step size of the dual variable; None for that of the recipe.
     state_dtype: the dtype in which the copies of the model are stored; None for float32.
     decay_residual: the rule that is applied to the residual before each exchange.
