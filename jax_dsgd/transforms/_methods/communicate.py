@@ -86,9 +86,9 @@ def send(
   if working.round is None and collectives.inner_axes():
     # Without a barrier, XLA keeps sharded gradients and old moments until it samples the drift.
     own = jax.tree.map(jax.lax.optimization_barrier, own)
-  sample, own = buffers.first(
-    sampling.sample_parts(own, method.recipe), own, is_stored=False
-  )
+  sample = sampling.sample_parts(own, method.recipe)
+  if working.memory or not message.can_overlap:  # As in `local_step`
+    sample, own = buffers.first(sample, own, is_stored=False)
   sent = Sent(own, own, message.rider)
   if method.workers > 1:
     sent, working = _exchange(method, message, own, working)

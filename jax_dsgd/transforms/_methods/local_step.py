@@ -70,11 +70,10 @@ def local_step(
   # Run the optimizer. It clips by an estimate of the mean gradient's norm.
   traced = method.before_moments(traced, seen, working, extra)
   sharing = _sharing(method, traced, corrected, working)
-  sums = None
-  if method.has_peers:
-    sums, grads = buffers.first(
-      method.gradient_sums(traced), traced.gradients(), is_stored=False
-    )
+  sums = method.gradient_sums(traced) if method.has_peers else None
+  # In this order, XLA would send a vote only after the backward pass.
+  if method.has_peers and (working.memory or traced.couples_leaves()):
+    sums, grads = buffers.first(sums, traced.gradients(), is_stored=False)
     traced = traced.with_gradients(grads)
   traced, norms = _with_mean_norm(method, traced, sharing, working.norms)
   step, working = method.run_optimizer(traced, working)
