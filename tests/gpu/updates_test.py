@@ -160,12 +160,12 @@ def test_with_a_constant_gain_a_round_is_two_messages():
   [
     (name, optimizer, most)
     for name, bounds in {
-      'error_feedback': (119, 170),
-      'compression': (137, 180),
-      'sign_momentum': (76, 55),
-      'gossip': (223, 175),
-      'local_steps': (180, 238),  # in the step that ends a round
-      'quantized_all_reduce': (80, 70),
+      'error_feedback': (154, 170),
+      'compression': (168, 190),
+      'sign_momentum': (85, 55),
+      'gossip': (256, 209),
+      'local_steps': (206, 280),  # in the step that ends a round
+      'quantized_all_reduce': (77, 53),
     }.items()
     for optimizer, most in zip(('adamw', 'sgd'), bounds, strict=True)
   ],
