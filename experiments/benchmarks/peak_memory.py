@@ -17,6 +17,7 @@ import jax_dsgd
 from experiments import programs
 from experiments.benchmarks import llama, real_sizes, reporting
 from experiments.records import Column
+from jax_dsgd import ledger
 from jax_dsgd.trainer.aot import launches, memory
 from jax_dsgd.trainer.cli import command
 from jax_dsgd.trainer.config import base
@@ -53,10 +54,8 @@ def copies(
   with real_sizes.on_h100s(SIZE) as mesh:
     traced = real_sizes.trace(SIZE, optimizer, method, mesh, **options)
     compiled = traced.lower().compile(_FAST)
-  sizes, model = (
-    memory.of(compiled),
-    4 * optax.tree.size(llama.shapes(SIZE.model)[0]),
-  )
+  sizes = memory.of(compiled)
+  model = ledger.payload_bytes(llama.shapes(SIZE.model)[0])
   traffic = launches.traffic(launches.read(compiled.as_text() or ''))
   peak = sizes.held + sizes.temporary
   return Copies(sizes.held / model, peak / model, traffic / model)

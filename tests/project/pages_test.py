@@ -11,6 +11,8 @@ import traceback
 import jax
 import pytest
 
+from jax_dsgd._internal import tags
+
 ROOT = pathlib.Path(__file__).parents[2]
 # A block of code, and the block of text after it that shows what it prints.
 BLOCKS = re.compile(
@@ -65,6 +67,8 @@ def lowered_steps():
 
   def listener(event, seconds, fun_name='', **_):
     is_step = re.search(r'\((train_)?step', fun_name)
+    # `audit` compiles the dense step too, which is another program.
+    is_step = is_step and not tags.is_dense_trace.value
     if event.endswith('jaxpr_to_mlir_module_duration') and is_step:
       frames = [x for x in traceback.extract_stack() if '.md' in x.filename]
       counts[fun_name, *((x.filename, x.lineno) for x in frames)] += 1
