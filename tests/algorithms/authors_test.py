@@ -336,6 +336,15 @@ def sparse_loco(factor):
   )
 
 
+@case
+def sparse_loco_paper(factor):
+  # Of a tile of 64 x 5, the paper's code sends a 32nd.
+  tx = algorithms.sparse_loco(
+    optax.sgd(LR * factor), PERIOD, fraction=10 / 64**2, **AXIS
+  )
+  return large_model(tx, ((128, 5), (5, 64)))
+
+
 def muloco_on_matrices(learning_rate, **options):
   """Runs without the vector, since only our AdamW has Nesterov momentum."""
 
