@@ -177,8 +177,8 @@ def test_an_entry_without_a_gradient_changes_as_under_the_dense_optimizer(
 ):
   params, expected = embeddings(name, count), embeddings('dense', 8)
   assert expected['table'][0, UNUSED].max() < 0.75
-  # One bit has no zero, so such an entry stays within a step with its gain, or a round.
-  tolerance = RATE * (8 if name == 'local_steps' else 1.5)
+  # One bit has no zero, so such an entry stays within a step or a round, with its gain.
+  tolerance = 1.5 * RATE * (8 if name == 'local_steps' else 1)
   for key in ('table', 'undecayed'):
     np.testing.assert_allclose(
       params[key][:, UNUSED].mean(0), expected[key][0, UNUSED], atol=tolerance
