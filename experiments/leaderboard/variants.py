@@ -41,6 +41,7 @@ def load_all() -> dict[str, entry.Entry]:
   for optimizer in OPTIMIZERS:
     local = f'{optimizer}_local_steps'
     add(f'{local}_{LONG_PERIOD}', local, dsgd.local_steps, period=LONG_PERIOD)
+    add(f'{local}_flat', local, dsgd.local_steps, outer='flat')
   add('muon_uncompressed', 'muon_error_feedback', _mean)
   add('muon_gossip_uncompressed', 'muon_gossip', _gossip)
   add('muon_local_steps_uncompressed', 'muon_local_steps', _local_steps)

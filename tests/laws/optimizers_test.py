@@ -268,6 +268,7 @@ VARIANTS = {
     {'non_iid': True, 'delay': 1},
   ),
   'sign_momentum+delay': ('sign_momentum', {'delay': 1}),
+  'local_steps+flat': ('local_steps', {'outer': 'flat'}),
 }
 
 

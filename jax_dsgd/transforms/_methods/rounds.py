@@ -63,6 +63,7 @@ from jax_dsgd.transforms._local import offload, steps
 from jax_dsgd.transforms._local.sync import Synchronization
 from jax_dsgd.transforms._methods import (
   dual,
+  flat_outer,
   optimizer_traits,
   round_gain,
   shared_norm,
@@ -79,6 +80,10 @@ from jax_dsgd.transforms._methods.states import SlowMomentumState, Working
 
 Transform = optax.GradientTransformationExtraArgs
 Outer = str | optax.GradientTransformation
+_BY_OPTIMIZER = (
+  'auto',
+  'flat',
+)  # These take Muon's settings if the state is Muon's.
 
 
 class Settings(NamedTuple):
@@ -175,7 +180,9 @@ def in_rounds(method: Rounds) -> Transform:
   def init(params):
     inner = method.optimizer.init(params)
     has_muon = bool(leaves.nodes(inner, optax.contrib.MuonState))
-    is_muon = method.outer == 'muon' or (method.outer == 'auto' and has_muon)
+    is_muon = method.outer == 'muon' or (
+      method.outer in _BY_OPTIMIZER and has_muon
+    )
     slow = None
     if is_muon:
       averages = SlowMomentumState(*[leaves.communicated(params)] * 2)
@@ -339,6 +346,11 @@ def _outer_step(
   v, new = optax.with_extra_args_support(outer).update(
     delta, working.outer, message.params, **message.extra
   )
+  if method.outer == 'flat' and method.workers > 1:
+    trained = trained_leaves(v, traits)
+    v = leaves.merge(
+      flat_outer.flatten(trained, message.params, method.recipe), v
+    )
   return v, averages, working._replace(outer=new)
 
 
@@ -381,7 +393,7 @@ def _check_outer(
 ) -> None:
   """Refuses a Muon that `init` has not recognized. Warns of an outer optimizer that is a method."""
   has_muon = any(x.is_any_muon for x in jax.tree.leaves(traits))
-  if method.outer == 'auto' and has_muon and not method.is_muon:
+  if method.outer in _BY_OPTIMIZER and has_muon and not method.is_muon:
     raise ValueError(
       "local_steps: the optimizer orthogonalizes its steps as Muon does, so pass outer='muon'; "
       "a stored state that has AdamW's outer settings resumes with outer='other'"
