@@ -86,6 +86,9 @@ def assert_only_zeros_are_added(new, old):
     re.search('(square|share|opposite_signs)$|/control/', x) for x in added
   )
   assert not any(map(np.any, added.values()))
+  # Since format 6, `state_dtype` covers Muon's two averages.
+  for name in filter(re.compile('/(slow|usual)/').search, old):
+    old[name] = old[name].astype(new[name].dtype)
   chex.assert_trees_all_equal({x: new[x] for x in old}, old, strict=True)
 
 
