@@ -25,6 +25,7 @@ DIVERGED_COST = 1 / min(costs.LENGTHS)
 ENTRIES = {name: (getattr(dsgd, name), 8) for name in CALLS}
 _VARIANTS = {
   **{f'local_steps, period {x}': {'period': x} for x in (2, 4, 16, 32)},
+  'local_steps, flat': {'outer': 'flat'},
   'error_feedback, four bits': {
     'compressor': dsgd.compressors.scaled_blocks(4)
   },

@@ -16,6 +16,7 @@ from tests.laws.methods_test import METHODS, noisy, trained
 LOCAL = METHODS['local_steps']
 FLAT = functools.partial(LOCAL, outer='flat')
 SHAPES = {'tall': (24, 6), 'wide': (5, 16), 'column': (7, 1), 'bias': (9,)}
+SHAPES |= {'embedding': (20, 4), 'head': (4, 20)}
 
 
 def drawn(seed, shapes=SHAPES):

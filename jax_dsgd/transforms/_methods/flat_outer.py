@@ -19,7 +19,7 @@ from jax_dsgd.transforms._methods.recipe import Recipe
 
 
 def flatten(steps: PyTree, anchor: PyTree, recipe: Recipe) -> PyTree:
-  """Returns the new steps of the real matrices among `steps`, and None for other leaves."""
+  """Returns the new steps of the hidden matrices, as Muon finds them, and None elsewhere."""
 
   def of_leaf(view, step, x):
     if view is None or min(view.folded[-2:]) < 2 or jnp.iscomplexobj(step):
@@ -28,7 +28,7 @@ def flatten(steps: PyTree, anchor: PyTree, recipe: Recipe) -> PyTree:
       view = view.transposed()
     v, x = map(view.fold, leaves.at_least_float32((step, x)))
 
-    # Weight decay is a part of D. So it keeps its strength, also in a table's unused rows.
+    # Weight decay is a part of D. So it keeps its strength, also in rows without a gradient.
     x = _unit(x, -1)
     along = x * jnp.sum(v * x, -1, keepdims=True)
     rest = _unit(v - along)
@@ -40,9 +40,9 @@ def flatten(steps: PyTree, anchor: PyTree, recipe: Recipe) -> PyTree:
     new = along + recipe.flat_gain * length * _unit(mixed)
     return view.unfold(new).astype(step.dtype)
 
-  return matrices.layout(anchor).map(
-    of_leaf, steps, leaves.pruned(anchor, steps)
-  )
+  # With its tables flattened too, the leaderboard's GPT ends 0.5 nats higher.
+  hidden = matrices.hidden(matrices.layout(anchor), None)
+  return hidden.map(of_leaf, steps, leaves.pruned(anchor, steps))
 
 
 def _unit(x: jax.Array, axis: int | tuple[int, int] = (-2, -1)) -> jax.Array:
