@@ -2,6 +2,7 @@
 
 import functools
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -64,6 +65,15 @@ def test_each_layer_of_a_stack_is_flattened_alone(size):
     scale = abs(expected).max()
     np.testing.assert_allclose(found[i], expected, atol=1e-4 * scale)
   assert not found[2].any()
+
+
+@pytest.mark.slow
+def test_the_steps_of_sgd_stay_as_they_are():
+  usual, flat = (
+    trained(method(optax.sgd(0.1, 0.9)), noisy, drawn(0), 4, 16)[0]
+    for method in (LOCAL, FLAT)
+  )
+  chex.assert_trees_all_equal(flat, usual)
 
 
 @pytest.mark.slow

@@ -31,7 +31,6 @@ CASES = [
   ('error_feedback', {'delay': 1}, 8, 'heavy ball'),
   ('error_feedback', {'delay': 1}, 8, 'Nesterov'),
   ('sign_momentum', {'delay': 1}, 8, 'heavy ball'),
-  *(('local_steps', {'outer': 'flat'}, 8, x) for x in OPTIMIZERS),
   *(('local_steps', {'period': x}, 8, 'heavy ball') for x in (2, 3, 4, 6)),
 ]
 

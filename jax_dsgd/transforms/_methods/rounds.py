@@ -347,10 +347,10 @@ def _outer_step(
     delta, working.outer, message.params, **message.extra
   )
   if method.outer == 'flat' and method.workers > 1:
-    trained = trained_leaves(v, traits)
-    v = leaves.merge(
-      flat_outer.flatten(trained, message.params, method.recipe), v
-    )
+    # Under SGD, flattening would amplify the noise of signs until idle layers move.
+    chosen = jax.tree.map(lambda x: None if x.is_linear else x, traits)
+    own = trained_leaves(leaves.pruned(v, chosen), chosen)
+    v = leaves.merge(flat_outer.flatten(own, message.params, method.recipe), v)
   return v, averages, working._replace(outer=new)
 
 
