@@ -14,7 +14,7 @@ from experiments.records import Column
 from experiments.workloads import board
 
 NAME = f'{board.NAME}-margins'
-_OTHERS = ('period 4', 'period 16', 'period 32', 'four bits', 'delay 1')
+_OTHERS = ('period 4', 'period 16', 'period 32', 'flat', 'four bits', 'delay 1')
 _SHOWN = [x for x in board.ENTRIES if not x.endswith(_OTHERS)]
 
 

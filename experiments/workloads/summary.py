@@ -23,7 +23,7 @@ def table() -> dict[str, Any]:
     call = name.partition(',')[0]
     if name == call:
       ranges[name] = _range(tuned[name] + as_given[name])
-    elif workers == 8 and 'delay' not in name:
+    elif workers == 8 and not name.endswith(('delay 1', 'flat')):
       # Variants run only on the tuned track. A period scales as the default one does.
       ranges[name] = _range(tuned[name])
       if call == 'local_steps':

@@ -49,6 +49,12 @@ def test_states_in_bfloat16_pass_as_many(name):
 
 
 @pytest.mark.slow
+def test_local_steps_with_a_flat_outer_step_passes_as_many():
+  found = failed('local_steps', range(100), outer='flat')
+  assert len(found) <= MOST_FAILED['local_steps'], found
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
   ('change', 'situation', 'fault'),
   [

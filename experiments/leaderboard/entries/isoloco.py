@@ -18,8 +18,17 @@ EXCHANGES = 1
 def _flat(view: matrices.View, x: jax.Array) -> jax.Array:
   if not view.inputs:
     return x
-  u, s, vt = jnp.linalg.svd(view.fold(x), full_matrices=False)
-  return view.unfold(s.mean(-1)[..., None, None] * u @ vt)
+  view = view if view.folded[-2] < view.folded[-1] else view.transposed()
+  x = view.fold(x)
+  # This iteration converges to U V'. On two cores, a run with LAPACK's batched SVD hung.
+  polar = jax.lax.fori_loop(
+    0,
+    40,
+    lambda _, y: 1.5 * y - 0.5 * y @ y.mT @ y,
+    x / (jnp.linalg.norm(x, axis=(-2, -1), keepdims=True) + 1e-30),
+  )
+  mean = jnp.sum(x * polar, (-2, -1), keepdims=True) / x.shape[-2]
+  return view.unfold(mean * polar)
 
 
 def method(
