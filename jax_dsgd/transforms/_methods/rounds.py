@@ -80,10 +80,8 @@ from jax_dsgd.transforms._methods.states import SlowMomentumState, Working
 
 Transform = optax.GradientTransformationExtraArgs
 Outer = str | optax.GradientTransformation
-_BY_OPTIMIZER = (
-  'auto',
-  'flat',
-)  # These take Muon's settings if the state is Muon's.
+# These values of `outer` take Muon's settings if the state is Muon's.
+_BY_OPTIMIZER = ('auto', 'flat')
 
 
 class Settings(NamedTuple):
