@@ -214,9 +214,8 @@ def _renamed(
   """Returns `Origin.repeats` with today's names, since a state may have gained nodes."""
   stored, places = stored_nodes.nearest_tree(like, {*saved, *repeats})
   names = [*leaves.by_name(like)]
-  new = dict(
-    zip(leaves.by_name(stored), (names[i] for i in places), strict=True)
-  )
+  pairs = zip(leaves.by_name(stored), places, strict=True)
+  new = {name: names[i] for name, i in pairs if i is not None}
   return {new.get(name, name): new.get(x, x) for name, x in repeats.items()}
 
 
