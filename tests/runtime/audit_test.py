@@ -342,6 +342,6 @@ def test_the_dense_peak_is_that_of_the_step_without_a_method(
   copy = PARAMS['kernel'].nbytes / shards
   assert dense.dense_memory is None and own.memory > dense.memory + copy
   # XLA partitions the gradient of a wrapped step in another way, with one more shard on a CPU.
-  assert own.dense_memory == pytest.approx(
-    dense.memory, abs=0.55 * shards * copy
-  )
+  # After JAX 0.10, the two programs differ by a whole copy even without shards.
+  slack = max(0.55 * shards, 1.05 * (jax.__version_info__ >= (0, 11)))
+  assert own.dense_memory == pytest.approx(dense.memory, abs=slack * copy)
