@@ -11,7 +11,7 @@ import pytest
 
 import jax_dsgd as dsgd
 from jax_dsgd import collectives, runtime, transforms
-from jax_dsgd.transforms._base.updates import run_if
+from jax_dsgd._internal.optimizers.branches import run_if
 from tests.actors import sites_memory
 from tests.actors.sites_test import AXIS, SHAPE, job_of, loss, read, train
 

@@ -570,11 +570,6 @@ def test_a_missing_part_is_named():
   with pytest.raises(ValueError, match='skip_nonfinite'):
     EMULATED.wrap_optimizer(optax.apply_if_finite(MEAN, 3)).init(PARAMS)
 
-  outside = optax.MultiSteps(tx, 2)
-  step = EMULATED.wrap_step(step_of(outside), metrics='mean')
-  with pytest.raises(ValueError, match=r'transforms\.accumulate'):
-    jax.eval_shape(step, PARAMS, outside.init(PARAMS), BATCH)
-
 
 def test_three_lines_suffice_since_the_optimizer_keeps_its_workers():
   tx = runtime.emulate(W).wrap_optimizer(MEAN)

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -30,7 +31,7 @@ from jax_dsgd._internal.formats import stored_nodes
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime import _global_batch, _modules, _per_shard
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import models, rows
+from jax_dsgd.runtime._global_jit import models, multi_steps, rows
 from jax_dsgd.runtime._global_jit.rows import WorkerState
 
 Transform = optax.GradientTransformationExtraArgs
@@ -80,10 +81,23 @@ class Optimizer:
   _kinds: dict[Any, models.Kind] = dataclasses.field(default_factory=dict)
   # By their types and specs. Each traces the method to choose how it runs on shards.
   _sharded: dict[Any, Transform] = dataclasses.field(default_factory=dict)
+  _is_built_in_step: bool = dataclasses.field(
+    default_factory=lambda: new_states.get() is not None
+  )
+
+  def __deepcopy__(self, memo: Any) -> Optimizer:
+    """Returns itself, as a function does. Trainers copy configs, and devices cannot be copied."""
+    return self
+
+  def with_method(self, method: Transform) -> Optimizer:
+    """Returns the optimizer of another method. This one can unflatten its states too."""
+    return dataclasses.replace(self, method=method, _kinds={}, _sharded={})
 
   @jax.disable_jit(False)  # The analysis of the method needs its calls.
   def init(self, params: PyTree) -> PyTree:
     """Returns the rows of all workers."""
+    if accumulating := multi_steps.inner_of_caller(self):
+      return accumulating.init(params)
     boxed = _modules.parameters(params)
     params = _modules.unbox(boxed)
     if not jax.tree.leaves(params):
@@ -129,6 +143,7 @@ class Optimizer:
       raise ValueError(
         'wrap_optimizer: update must be called in a step that Workers.wrap_step has wrapped'
       )
+    multi_steps.check_caller(self.line)
     typed = self.unflatten(state)
     extra = {name: x for name, x in extra.items() if not callable(x)}
     given = _modules.unbox(Operands(updates, typed, params, extra))
@@ -241,6 +256,7 @@ class Optimizer:
       extra = extra | {'value': value}
     method = self._sharded_method(operands.like)
     with tags.is_anchor_current(bool(kind and kind.follows_anchor)):
+      self._check_constants(method, grads, state.method, model, **extra)
       updates, method_state = method.update(grads, state.method, model, **extra)
     # A dense trace only passes the offsets on. The method tags a lent anchor, which is as large.
     with tags.tag_unused(None if has_models or lacks_anchor else state.offsets):
@@ -257,6 +273,19 @@ class Optimizer:
     return *jax.tree.map(
       lambda x, y: x.astype(y.dtype), both, (like, like)
     ), state
+
+  def _check_constants(
+    self, method: Transform, /, *args: Any, **extra: Any
+  ) -> None:
+    """Raises `ValueError` if the method holds a value of a trace that has ended."""
+    if self._is_built_in_step:
+      constants = jax.make_jaxpr(method.update)(*args, **extra).consts
+      if any(isinstance(x, jax.core.Tracer) for x in constants):
+        raise ValueError(
+          f'wrap_optimizer at {self.line}: the method must not hold a traced value of the step: '
+          'build it outside with optax.inject_hyperparams, and in the step call '
+          'optax.tree.set(state, learning_rate=...)'
+        )
 
   def init_worker(self, kind: models.Kind, params: PyTree) -> WorkerState:
     """Returns the first row of one worker."""

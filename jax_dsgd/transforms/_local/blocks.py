@@ -12,9 +12,10 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import checks, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd.transforms._base.arguments import with_extra_args
 from jax_dsgd.transforms._base.grad_fn import require_grad_fn
-from jax_dsgd.transforms._base.updates import apply_updates, run_if
+from jax_dsgd.transforms._base.updates import apply_updates
 from jax_dsgd.transforms._local.steps import LocalStepsState
 
 Block = Callable[[jax.Array], jax.Array]

@@ -12,12 +12,13 @@ import optax
 from jax_dsgd import collectives, exchange, ledger
 from jax_dsgd._internal import custom_rules, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd.transforms._base import sparse
 from jax_dsgd.transforms._base.active import only_when_active
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import contribution_weight
 from jax_dsgd.transforms._base.schedule import Period, Schedule
-from jax_dsgd.transforms._base.updates import apply_updates, run_if
+from jax_dsgd.transforms._base.updates import apply_updates
 from jax_dsgd.transforms._local.steps import LocalStepsState, local_step
 from jax_dsgd.transforms._mean.dense import MeanState
 

@@ -24,7 +24,7 @@ import optax
 from jax_dsgd import collectives, exchange, ledger
 from jax_dsgd._internal import checks, jaxprs, leaves
 from jax_dsgd._internal.leaves import PyTree
-from jax_dsgd.transforms._base.updates import run_if
+from jax_dsgd._internal.optimizers.branches import run_if
 
 OnSync = Callable[[Any, PyTree], Any]
 

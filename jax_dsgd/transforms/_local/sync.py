@@ -14,8 +14,8 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import buffers, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd.transforms._base.schedule import Due, Fragment, Schedule
-from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._local import offload
 
 Events = Sequence[tuple[Fragment, Due]]

@@ -14,10 +14,11 @@ import optax
 from jax_dsgd import collectives
 from jax_dsgd._internal import buffers, leaves, shards, tags
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd._internal.optimizers.introspection import add_decay
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
-from jax_dsgd.transforms._base.updates import as_updates, run_if
+from jax_dsgd.transforms._base.updates import as_updates
 from jax_dsgd.transforms._methods import states, statistics
 from jax_dsgd.transforms._methods.communicate import communicate
 from jax_dsgd.transforms._methods.every_step import share_decay

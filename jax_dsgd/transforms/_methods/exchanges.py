@@ -18,8 +18,8 @@ import optax
 from jax_dsgd import collectives, compressors, exchange, memories
 from jax_dsgd._internal import buffers, costs, devices, leaves
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd._internal.optimizers.introspection import LeafTraits
-from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._mean.compressed import update_mean
 from jax_dsgd.transforms._methods import own_compressors, signs
 from jax_dsgd.transforms._methods.recipe import Recipe

@@ -47,6 +47,7 @@ from jax_dsgd._internal import (
   tags,
 )
 from jax_dsgd._internal.leaves import PyTree
+from jax_dsgd._internal.optimizers.branches import run_if
 from jax_dsgd._internal.optimizers.introspection import (
   Step,
   TracedOptimizer,
@@ -57,7 +58,6 @@ from jax_dsgd.transforms._base.active import skip_empty
 from jax_dsgd.transforms._base.arguments import require_params
 from jax_dsgd.transforms._base.control import control_field
 from jax_dsgd.transforms._base.schedule import Schedule
-from jax_dsgd.transforms._base.updates import run_if
 from jax_dsgd.transforms._gradients import dual_rules
 from jax_dsgd.transforms._local import offload, steps
 from jax_dsgd.transforms._local.sync import Synchronization
