@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -200,9 +201,19 @@ def traced_again(eqn: Any, convert: Callable[[Any], Function]) -> Function:
   def loop(*args):
     test, body = map(convert, while_programs(eqn))
     of_test, of_body, carry = while_operands(eqn, args)
-    return jax.lax.while_loop(
-      lambda x: test(*of_test, *x)[0], lambda x: body(*of_body, *x), carry
-    )
+
+    def goes_on(carry):
+      return jax.numpy.asarray(test(*of_test, *carry)[0])
+
+    def step(carry):
+      new = body(*of_body, *carry)
+      if not while_programs(eqn)[0].out_avals[0].shape:
+        return new
+      # Under `vmap`, each entry of the condition stops its own part of the carry.
+      flags = goes_on(carry)
+      return jax.tree.map(functools.partial(_where, flags), list(new), carry)
+
+    return jax.lax.while_loop(lambda x: goes_on(x).any(), step, carry)
 
   def scan(*args):
     constants, carry, xs = scan_operands(eqn, args)
@@ -220,6 +231,11 @@ def traced_again(eqn: Any, convert: Callable[[Any], Function]) -> Function:
   if can_inline(eqn):
     return programs[0]
   return {'cond': cond, 'while': loop, 'scan': scan}[name]
+
+
+def _where(flags: Any, new: Any, old: Any) -> Any:
+  flags = jax.lax.broadcast_in_dim(flags, new.shape, range(flags.ndim))
+  return jax.lax.select(flags, new, old)
 
 
 def _precise(x: Any) -> Any:

@@ -42,6 +42,7 @@ communicates and is chosen by the values of one worker, as in
 
 from jax_dsgd.runtime._audit.report import Audit, audit
 from jax_dsgd.runtime._global_jit.rows import WorkerState
+from jax_dsgd.runtime._global_jit.rules import vouched
 from jax_dsgd.runtime._global_jit.verify import Verification, verify
 from jax_dsgd.runtime._global_jit.wrapped import WrappedOptimizer
 from jax_dsgd.runtime._gradients import value_and_grad
@@ -70,4 +71,5 @@ __all__ = (
   'one_round',
   'value_and_grad',
   'verify',
+  'vouched',
 )

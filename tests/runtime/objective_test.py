@@ -1,5 +1,6 @@
 """A wrapped step has the unwrapped gradient or is refused, for random compositions of layers."""
 
+import contextlib
 import functools
 import warnings
 
@@ -97,6 +98,66 @@ def shifted_views(x, p, b):
   return jnp.concatenate([x, b['y']])[start : start + len(x)]
 
 
+def in_slices(count, weight=lambda i: 1.0, function=jnp.sin):
+  """Returns a layer that adds up `count(size)` slices of the batch in a loop."""
+
+  def layer(x, p, b):
+    size = len(x) // count(len(x))
+
+    def add(i, total):
+      part = jax.lax.dynamic_slice_in_dim(x, i * size, size)
+      return total + weight(i) * function(part @ p['inner']).sum(0) / len(x)
+
+    return x + jax.lax.fori_loop(0, count(len(x)), add, jnp.zeros(D))
+
+  return layer
+
+
+def in_chunks(shape, decay=None):
+  def layer(x, p, b):
+    @jax.checkpoint
+    def add(total, chunk):
+      total = total * decay if decay else total
+      return total + jnp.sin(chunk @ p['inner']).sum(), None
+
+    return x + jax.lax.scan(add, 0.0, x.reshape(*shape, D))[0] / len(x)
+
+  return layer
+
+
+def shrunk(axis):
+  """Returns a layer whose loop ends with each example, or with the last one."""
+
+  def steps(x):
+    def step(carry):
+      return carry[0] + 1, carry[1] / 2
+
+    return jax.lax.while_loop(lambda x: (x[1] > 0.3).any(), step, (1, x))[0]
+
+  count = steps if axis is None else jax.vmap(steps)
+  return lambda x, p, b: x / count(fixed(x))[..., None]
+
+
+def by_indices(x, p, b):
+  rows, columns = jnp.indices(x.shape)
+  return x[rows, (columns + b['group'][:, None]) % D]
+
+
+def paired_halves(x, p, b):
+  half = len(x) // 2
+  return jnp.tile(jnp.tanh(x[:half] - x[half:]), (2, 1))
+
+
+def numpy_ramp(x, p, b):
+  weights = np.linspace(0, 1, x.size, dtype='f').reshape(x.shape)
+  return jax.checkpoint(lambda x: x * weights)(x)
+
+
+def by_part(x):
+  return x.reshape(2, -1, D)
+
+
+WEIGHTS = np.float32([0.2, 1.7])
 # From activations [examples, D], the parameters and the batch to such activations
 EXACT = {
   'own_places_from_zero': lambda x, p, b: x[0 + 1 * places(x)],
@@ -109,12 +170,20 @@ EXACT = {
   'own_filter': lambda x, p, b: jax.vmap(functools.partial(jnp.convolve, mode='same'))(x, b['y']),
   'own_label': lambda x, p, b: x * x[places(x), b['group']][:, None],
   'flat_label': lambda x, p, b: x * x.ravel()[places(x) * D + b['group']][:, None],
-  'adjacent_pairs': lambda x, p, b: jax.nn.softmax(x.reshape(-1, 2, D), 1).reshape(x.shape),
-  'strided_pairs': lambda x, p, b: jnp.repeat(x[::2] * x[1::2], 2, 0),
+  'numpy_label': lambda x, p, b: x * x[np.arange(len(x)), b['group']][:, None],
+  'label_first': lambda x, p, b: x * x.T[b['group'], places(x)][:, None],
+  'by_indices': by_indices,
+  'along_axis': lambda x, p, b: x * jnp.take_along_axis(x, b['group'][:, None], 1),
+  'numpy_tile': lambda x, p, b: x * np.tile(np.linspace(1, 2, D, dtype='f'), (len(x), 1)),
+  'class_counts': lambda x, p, b: x / jnp.bincount(b['group'], length=3)[b['group']][:, None],
+  'one_head': lambda x, p, b: (x[:, None] * p['inner'][:1, None] / jnp.ones((1, 1, 1))).sum(1),
+  'pooled': lambda x, p, b: x * jax.nn.sigmoid(x.mean(1, keepdims=True) + p['inner'][:1, :1]),
+  'loop_per_example': shrunk(0),
+  'loop_until_all_end': shrunk(None),
+  'single_slices': in_slices(lambda n: n),
+  'single_chunks': in_chunks((-1, 1)),
   'two_views': two_views,
   'tiled': lambda x, p, b: (jnp.tile(x, (2, 1)) * jnp.concatenate([x, b['y']]))[len(x) :],
-  'micro_batches': micro_batches,
-  'in_halves': lambda x, p, b: jax.nn.softmax(x.reshape(2, -1, D) @ p['inner']).reshape(x.shape),
   'batch_norm': lambda x, p, b: standardize(x) * p['heat'],
   'in_layers': in_layers,
   'masked_norm': masked_norm,
@@ -130,19 +199,50 @@ EXACT = {
   'squashed_cotangents': lambda x, p, b: in_backward(lambda g: jnp.tanh(9 * g) / 9)(x),
   'centered_cotangents': lambda x, p, b: in_backward(lambda g: g - g.mean(0) / 2)(x),
 }  # fmt: skip
+# These are exact too, and need two examples per worker.
+ADDED = {
+  'adjacent_pairs': lambda x, p, b: jax.nn.softmax(x.reshape(-1, 2, D), 1).reshape(x.shape),
+  'strided_pairs': lambda x, p, b: jnp.repeat(x[::2] * x[1::2], 2, 0),
+  'micro_batches': micro_batches,
+  'in_halves': lambda x, p, b: jax.nn.softmax(by_part(x) @ p['inner']).reshape(x.shape),
+  'two_slices': in_slices(lambda n: 2),
+  'two_chunks': in_chunks((2, -1)),
+  'sum_of_halves': lambda x, p, b: x + by_part(x).mean(1).mean(0),
+}  # fmt: skip
+# These are exact if each worker gets its share of both halves of the batch.
+DEALT = {
+  'paired_halves': paired_halves,
+  'halves_as_pairs': lambda x, p, b: jax.nn.softmax(by_part(x), 0).reshape(x.shape),
+  'halves_summed': lambda x, p, b: jnp.cumsum(by_part(x), 0).reshape(x.shape),
+  'halves_weighted': lambda x, p, b: (by_part(x) * WEIGHTS[:, None, None]).reshape(x.shape),
+  'halves_by_matrix': lambda x, p, b: jnp.tensordot(jnp.tri(2), by_part(x), 1).reshape(x.shape),
+  'halves_normalized': lambda x, p, b: jax.lax.map(standardize, by_part(x)).reshape(x.shape),
+  'mean_of_first_half': lambda x, p, b: x + by_part(x).mean(1)[0],
+  'weighted_means': lambda x, p, b: x + WEIGHTS @ by_part(x).mean(1),
+  'factor_by_half': lambda x, p, b: x * jnp.vstack([jnp.full((len(x) // 2, 1), y) for y in (1, 3)]),
+  'weighted_slices': in_slices(lambda n: 2, lambda i: 1 + 3 * i),
+  'decayed_chunks': in_chunks((2, -1), 0.3),
+  'carried': carried,
+}  # fmt: skip
 MIXING = {
-  'halves_as_pairs': lambda x, p, b: jax.nn.softmax(x.reshape(2, -1, D), 0).reshape(x.shape),
-  'halves_moved': lambda x, p, b: x.reshape(2, -1, D).swapaxes(0, 1).reshape(x.shape),
-  'halves_summed': lambda x, p, b: jnp.cumsum(x.reshape(2, -1, D), 0).reshape(x.shape),
+  'halves_moved': lambda x, p, b: by_part(x).swapaxes(0, 1).reshape(x.shape),
+  'by_mean_matrix': lambda x, p, b: jnp.full((len(x),) * 2, 1 / len(x)) @ x,
+  'by_numpy_matrix': lambda x, p, b: x + np.ones((len(x),) * 2, 'f') @ x / len(x),
+  'by_triangle': lambda x, p, b: np.tri(len(x), dtype='f') @ x / 4,
+  'position_as_column': lambda x, p, b: x * jnp.tile(x, 3)[places(x), places(x)][:, None],
+  'label_as_row': lambda x, p, b: x * jnp.tile(x, 3)[b['group'], places(x)][:, None],
+  'numpy_reversed': lambda x, p, b: x[np.arange(len(x))[::-1]],
+  'numpy_ramp': numpy_ramp,
+  'weighted_examples': in_slices(lambda n: n, lambda i: 1 + i),
+  'decayed_examples': in_chunks((-1, 1), 0.3),
   'scrambled': lambda x, p, b: x.reshape(D, -1).T,
   'unscrambled': lambda x, p, b: x.T.reshape(x.shape),
-  'carried': carried,
   'convolution': lambda x, p, b: x * jnp.convolve(x.mean(1), jnp.ones(3), 'same')[:, None],
   'neighbors': neighbors,
   'fft': lambda x, p, b: jnp.fft.fft(x, axis=0).real / 3,
   'qr': lambda x, p, b: x * jnp.linalg.qr(x[:, :2])[0].sum(1, keepdims=True),
   'sorted': lambda x, p, b: jnp.sort(x, 0),
-  'running': lambda x, p, b: jax.lax.cummax(fixed(x), 0) + x,
+  'running': lambda x, p, b: jax.lax.cummax(fixed(x), 0) * x,
   'scanned': lambda x, p, b: jax.lax.associative_scan(jnp.add, x) / 4,
   'rolled': lambda x, p, b: x + jnp.roll(x, 1, 0),
   'reversed': lambda x, p, b: x[len(x) - 1 - places(x)],
@@ -163,7 +263,8 @@ MIXING = {
   'summed_cotangents': lambda x, p, b: in_backward(functools.partial(jnp.cumsum, axis=0))(x),
   'in_own_branch': lambda x, p, b: jax.lax.cond(x.max() < 99, standardize, jnp.sin, x),
 }  # fmt: skip
-LAYERS = EXACT | MIXING
+RIGHT = EXACT | ADDED | DEALT
+LAYERS = RIGHT | MIXING
 # From the loss of each entry, the parameters and the batch to one number
 TOTALS = {
   'mean': lambda x, p, b: x.mean(),
@@ -178,6 +279,7 @@ TOTALS = {
   'by_variance': lambda x, p, b: x.mean() + p['heat'] ** 2 * b['x'].var(),
   'balance': lambda x, p, b: jax.nn.one_hot(x.argmax(1), D).mean(0) @ x.mean(0),
   'product_of_sums': lambda x, p, b: jnp.sum(jnp.sin(x).sum(0) * x.mean(0) * p['inner'][0]),
+  'linear': lambda x, p, b: (x * b['y']).mean(),
   'worst': lambda x, p, b: x.mean(1).max(),
 }  # fmt: skip
 CALLS = {'plain': lambda f: f, 'jit': jax.jit, 'checkpoint': jax.checkpoint}
@@ -188,7 +290,9 @@ def loss_of(total, call, *layers):
     x = batch['x'] @ params['first']
     for name in layers:
       x = LAYERS[name](x, params, batch)
-    return TOTALS[total]((jnp.arcsinh(x) - batch['y']) ** 2, params, batch)
+    if total != 'linear':
+      x = (jnp.arcsinh(x) - batch['y']) ** 2
+    return TOTALS[total](x, params, batch)
 
   return CALLS[call](loss)
 
@@ -230,11 +334,31 @@ def assert_exact(loss, unwrapped=None, **options):
 
 
 def compositions(seed, count):
-  """Each case has a total, a call and three layers. In every other case, a layer may mix."""
+  """Yields a total, a call, three layers, the size of the batch, and whether there is a result.
+
+  In every other case a layer may mix, and every third has one example per worker.
+  """
   rng = np.random.default_rng(seed)
   for i in range(count):
-    pools = TOTALS, CALLS, EXACT, LAYERS if i % 2 else EXACT, EXACT
-    yield tuple(str(rng.choice([*x])) for x in pools)
+    size = 16 if i % 3 else W
+    right = EXACT | ADDED if size > W else EXACT
+    middle = right if size == W else MIXING if i % 2 else DEALT | right
+    pools = TOTALS, CALLS, right, middle, right
+    yield *(str(rng.choice([*x])) for x in pools), size, bool(rng.integers(2))
+
+
+def assert_exact_in_silence(loss, size=16):
+  """The step returns only its state, whose momentum is the mean gradient."""
+  mean = optax.chain(transforms.mean_over(AXIS), optax.trace(0.0))
+  tx = EMULATED.wrap_optimizer(mean)
+
+  def step(params, state, batch):
+    return tx.update(jax.grad(loss)(params, batch), state, params)[1]
+
+  state = EMULATED.wrap_step(step)(PARAMS, tx.init(PARAMS), batch_of(size))
+  grads = dsgd.runtime.average(state.method[1].trace)
+  error = distance(grads, jax.jit(jax.grad(loss))(PARAMS, batch_of(size)))
+  assert error < 2e-4, error
 
 
 @pytest.fixture(autouse=True)
@@ -246,30 +370,40 @@ def _with_rank_promotion():
 @pytest.mark.parametrize(
   'case',
   [
-    pytest.param(x, marks=[pytest.mark.slow] * (i >= 8), id='-'.join(x))
+    pytest.param(
+      x, marks=[pytest.mark.slow] * (i >= 8), id='-'.join(map(str, x))
+    )
     for i, x in enumerate(compositions(0, 120))
   ],
 )
 def test_a_composition_is_exact_or_refused(case):
+  *parts, size, has_result = case
+  check = assert_exact if has_result else assert_exact_in_silence
   try:
-    assert_exact(loss_of(*case))
+    check(loss_of(*parts), size=size)
   except ValueError as error:
     assert str(error).startswith('wrap_step would change')
     assert MIXING.keys() & case
 
 
-@pytest.mark.parametrize('name', EXACT)
+@pytest.mark.parametrize('name', RIGHT)
 def test_an_exact_layer_is_accepted(name):
   step, args = program(loss_of('sum_and_mean', 'checkpoint', name))
   step.trace(*args)
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', RIGHT)
+def test_an_exact_layer_has_its_gradient(name):
+  size = W if name in EXACT else 16
+  assert_exact_in_silence(loss_of('linear', 'plain', name), size)
+
+
 @pytest.mark.parametrize('name', MIXING)
 def test_a_mixing_layer_is_refused_with_its_line(name):
-  step, args = program(loss_of('mean', 'plain', name))
-  text = r'^wrap_step would change the gradient: .*objective_test\.py:\d+.*verify.*exact=False'
+  text = r'^wrap_step would change the gradient: .*objective_test\.py:\d+'
   with pytest.raises(ValueError, match=text):
-    step.trace(*args)
+    assert_exact_in_silence(loss_of('linear', 'plain', name))
 
 
 @pytest.mark.sampled
@@ -356,27 +490,57 @@ def test_audit_names_what_the_loss_sends(loss, entries, trips):
   assert abs(report.between.step - report.ledger.step - nbytes) <= 6
 
 
-def sorted_experts(params, batch):
+def sorted_experts(
+  params, batch, scope=contextlib.nullcontext, last=lambda *x: x[0]
+):
   """Two layers, whose loads are those that also size the groups."""
   x, balance = batch['x'], 0
   for kernel in params['first'], params['inner']:
     gates = jax.nn.softmax((x @ kernel)[:, :2])
     chosen = jax.nn.one_hot(gates.argmax(1), 2)
-    order, sizes = jnp.argsort(gates.argmax(1)), chosen.sum(0)
-    kernels = jnp.stack([kernel, kernel.T])
-    y = jnp.einsum(
-      'ti,tio->to', x[order], kernels[jnp.int32(places(x) >= sizes[0])]
-    )
-    x = jnp.tanh(y[jnp.argsort(order)])
+    kernels, sizes = jnp.stack([kernel, kernel.T]), chosen.sum(0)
+    with scope():
+      order = jnp.argsort(gates.argmax(1))
+      y = jnp.einsum(
+        'ti,tio->to', x[order], kernels[jnp.int32(places(x) >= sizes[0])]
+      )
+      x = jnp.tanh(y[jnp.argsort(order)])
     balance += jnp.sum(sizes / len(x) * gates.mean(0))
-  return jnp.sum((x - batch['y']) ** 2) / 64 + balance
+  return jnp.sum((last(x, params, batch) - batch['y']) ** 2) / 64 + balance
 
 
 def test_sorted_experts_are_exact_once_the_user_vouches():
   step, args = program(sorted_experts)
-  with pytest.raises(ValueError, match='exact=False'):
+  with pytest.raises(ValueError, match='vouched'):
     step.trace(*args)
   assert_exact(sorted_experts, exact=False)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('call', CALLS)
+@pytest.mark.parametrize('last', ['class_counts', 'batch_norm', 'largest'])
+def test_beside_vouched_code_counts_and_statistics_stay_global(last, call):
+  loss = functools.partial(
+    sorted_experts, scope=dsgd.runtime.vouched, last=LAYERS[last]
+  )
+  assert_exact(CALLS[call](loss))
+
+
+@pytest.mark.parametrize(
+  'last', ['rolled', 'by_position', 'in_own_branch', 'clipped_weights']
+)
+def test_beside_vouched_code_all_else_is_checked(last):
+  loss = functools.partial(
+    sorted_experts, scope=dsgd.runtime.vouched, last=LAYERS[last]
+  )
+
+  def first(params, batch):
+    x = LAYERS[last](batch['x'] @ params['first'], params, batch)
+    return sorted_experts(params, batch | {'x': x}, dsgd.runtime.vouched)
+
+  for step, args in map(program, (loss, first)):
+    with pytest.raises(ValueError, match='would change the gradient'):
+      step.trace(*args)
 
 
 def test_local_statistics_are_those_of_each_worker_and_accept_nothing_else():
@@ -400,6 +564,7 @@ def test_local_statistics_are_those_of_each_worker_and_accept_nothing_else():
 NORMS = {
   'optax': optax.tree.norm,
   'by_hand': lambda g: sum(jnp.vdot(x, x) for x in jax.tree.leaves(g)) ** 0.5,
+  'root_mean_square': lambda g: jnp.sqrt(sum(jnp.sum(x**2) for x in jax.tree.leaves(g)) / 73),
   'of_norms': lambda g: jnp.linalg.norm(jnp.array([*map(jnp.linalg.norm, jax.tree.leaves(g))])),
 }  # fmt: skip
 
@@ -425,19 +590,151 @@ def test_a_step_clips_by_the_norm_of_the_mean_gradient(norm, total):
   assert not dsgd.verify(step, params, state, batch).differences
 
 
-def test_sam_is_refused_and_never_sends_its_gradient():
+@pytest.mark.parametrize('exact', [True, False])
+def test_sam_is_refused(exact):
   loss = loss_of('mean', 'plain', 'dense')
 
   def sam(grads, params, batch):
     moved = optax.tree.add_scale(params, 0.5, grads)
     return jax.value_and_grad(loss)(moved, batch)
 
-  step, args = program(loss, on_mesh(), sam)
+  step, args = program(loss, on_mesh(), sam, exact=exact)
   with pytest.raises(ValueError, match='needs the mean gradient.*SAM'):
     step.trace(*args)
-  step, args = program(loss, on_mesh(), sam, exact=False)
-  report = dsgd.audit(step, *args)
-  assert report.between.step - report.ledger.step <= 6  # the loss
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('total', ['mean', 'sum'])
+@pytest.mark.parametrize(
+  'clean', [jnp.nan_to_num, lambda x: jnp.where(jnp.isfinite(x), x, 0)]
+)
+def test_replacing_what_is_not_finite_keeps_a_finite_gradient(clean, total):
+  loss = loss_of(total, 'plain', 'dense')
+  assert_exact(loss, change=lambda g, *x: (loss(*x), jax.tree.map(clean, g)))
+
+
+def test_leaves_with_unequal_weights_are_no_norm():
+  def scale(grads, *_):
+    size = jnp.sqrt(sum(jnp.mean(x**2) for x in jax.tree.leaves(grads)))
+    return size, optax.tree.scale(1 / size, grads)
+
+  step, args = program(loss_of('mean', 'plain', 'dense'), change=scale)
+  with pytest.raises(ValueError, match='needs the mean gradient'):
+    step.trace(*args)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+  'name', ['two_slices', 'two_chunks', 'in_halves', 'paired_halves']
+)
+def test_examples_travel_only_if_the_parts_of_the_batch_are_treated_differently(
+  name,
+):
+  workers = on_mesh()
+  step, (*args, batch) = program(loss_of('mean', 'checkpoint', name), workers)
+  batch = jax.device_put(batch, jax.NamedSharding(workers.mesh, jax.P(AXIS)))
+  text = step.lower(*args, batch).compile().as_text()
+  moves = any(
+    x in text for x in ('all-to-all', 'collective-permute', 'all-gather')
+  )
+  assert moves == (name in DEALT)
+  assert not dsgd.verify(step, *args, batch).differences
+
+
+def test_a_number_per_pair_follows_its_pair():
+  tx = dense(EMULATED)
+
+  def loss(params, batch):
+    chosen, rejected = jnp.split((batch[0] @ params['first']).sum(1), 2)
+    margins = chosen - rejected - batch[1]
+    return -jax.nn.log_sigmoid(margins).mean(), margins
+
+  @EMULATED.wrap_step
+  def step(state, batch):
+    grads, margins = jax.grad(loss, has_aux=True)(PARAMS, batch)
+    return tx.update(grads, state, PARAMS), margins
+
+  batch = batch_of(2 * W)['x'], np.arange(W, dtype='f')
+  (grads, _), margins = step(tx.init(PARAMS), batch)
+  assert (
+    distance((grads, margins), jax.grad(loss, has_aux=True)(PARAMS, batch))
+    < 1e-5
+  )
+
+
+PER_DEVICE = {
+  'mixup': lambda x: x + jnp.roll(x, 1, 0),
+  'statistics': standardize,
+  'one_result': lambda x: x.mean(0, keepdims=True),
+  'in_vmap': jax.vmap(lambda x: x * jnp.arange(D)),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('inside', [1, 2])
+@pytest.mark.parametrize('name', PER_DEVICE)
+def test_a_shard_map_over_the_workers_keeps_its_meaning(name, inside):
+  workers = on_mesh(model=inside)
+  spec = jax.P(workers.mesh.axis_names)
+  mapped = jax.shard_map(
+    PER_DEVICE[name], mesh=workers.mesh, in_specs=spec, out_specs=spec
+  )
+
+  def loss(params, batch):
+    return jnp.sin(1 + mapped(batch['x'] @ params['first'])).mean()
+
+  assert_exact(loss, workers=workers)
+  step, args = program(loss, workers, exact=False)
+  assert not dsgd.verify(step, *args).differences
+
+
+DIAGONALS = {
+  'labels': lambda x: optax.softmax_cross_entropy_with_integer_labels(
+    x, places(x)
+  ),
+  'indexed': lambda x: -jax.nn.log_softmax(x)[places(x), places(x)],
+  'diagonal': lambda x: -jnp.diagonal(jax.nn.log_softmax(x)),
+  'identity': lambda x: optax.softmax_cross_entropy(x, jnp.eye(*x.shape)),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('name', DIAGONALS)
+def test_a_contrastive_loss_is_told_to_gather_both_towers(name):
+  def loss(left, right, params, batch):
+    queries, keys = batch['x'] @ params['first'], batch['y'] @ params['inner']
+    return DIAGONALS[name](left(queries) @ right(keys).T).mean()
+
+  for right in jnp.asarray, gathered:
+    step, args = program(functools.partial(loss, jnp.asarray, right))
+    with pytest.raises(
+      ValueError, match=r'objective_test.py:\d+.*both (towers|sides)'
+    ):
+      step.trace(*args)
+  assert_exact(
+    *(functools.partial(loss, x, x) for x in (gathered, jnp.asarray))
+  )
+
+
+def test_the_first_line_that_depends_on_positions_is_named():
+  def loss(params, batch):
+    return jax.jit(later)(params, batch, stratified(batch['x'])).mean()
+
+  def later(params, batch, times):
+    return jax.vmap(lambda x, t: jnp.sin(t * x @ params['first']))(
+      batch['x'], times
+    )
+
+  def stratified(x):
+    times = jax.random.uniform(jax.random.key(0), (len(x),), maxval=1 / len(x))
+    return times + (1 / len(x)) * jnp.arange(len(x))
+
+  step, args = program(loss)
+  line = stratified.__code__.co_firstlineno + 2
+  with pytest.raises(
+    ValueError, match=f'objective_test.py:{line} depends on the positions'
+  ):
+    step.trace(*args)
 
 
 def test_a_callback_on_examples_only_warns():

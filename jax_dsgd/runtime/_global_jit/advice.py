@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 
+from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime._axis import WorkerAxis
 from jax_dsgd.runtime._global_jit import factors, facts, results
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason
@@ -20,7 +21,8 @@ _TEXTS = {
   Reason.COUPLED: (
     'the code{at} is not known to treat each example alone, and each worker sees only 1/{count} of '
     'the batch: mix or shuffle examples before the wrapped step, call jax.lax.all_gather(x, '
-    '{axis!r}, tiled=True) on what the loss compares, or pack graphs as docs/frameworks.md shows'
+    '{axis!r}, tiled=True) on both sides of what the loss compares, or pack graphs as '
+    'docs/frameworks.md shows'
   ),
   Reason.SIZE: (
     'a size or a factor{at} does not follow the batch, of which each worker sees 1/{count}: '
@@ -35,8 +37,9 @@ _TEXTS = {
     "the batch: divide the bound by the size of the batch, taken from the batch's shape"
   ),
   Reason.REGROUPED: (
-    'each worker cuts its own examples into micro-batches{at}, which are not those of the global '
-    'batch: give them an axis of their own, with batch_axis=1'
+    'the code{at} treats parts of the batch differently, and not every worker can get a share of '
+    'each: make every part a multiple of {count} examples, or give the parts an axis of their own, '
+    'with batch_axis=1'
   ),
   Reason.POSITION: (
     'the code{at} depends on the positions of examples, which start anew on each worker: pass '
@@ -53,6 +56,10 @@ _TEXTS = {
   ),
   Reason.UNKNOWN: 'the analysis cannot follow the step{at}',
 }
+_BOTH_TOWERS = (
+  ' If the loss compares examples with gathered ones, gather both towers, so that every worker '
+  'has all scores.'
+)
 
 
 def text_of(cause: Cause, workers: WorkerAxis) -> str:
@@ -66,7 +73,8 @@ def of_gradient(traces: Traces, fact: Fact) -> Cause:
   """Returns why the mean of the workers' gradients of a leaf is not the unwrapped gradient."""
   cause = min([fact.cause, *traces.found])
   if fact.degrees - {0} and cause.reason >= Reason.STATISTIC:
-    cause = Cause(Reason.SIZE, cause.line)
+    is_vouched = cause.is_vouched or not traces.options.exact
+    cause = Cause(Reason.SIZE, cause.line, is_vouched)
   return fact.doubted(cause)
 
 
@@ -82,21 +90,34 @@ def check(traces: Traces) -> None:
       'lag',
       stacklevel=4,
     )
-  options = traces.options
-  accepted = {Reason.NONE, *[Reason.STATISTIC] * options.local_statistics}
-  found = [x for x in _changes(traces) if x[1].reason not in accepted]
-  if not (found and options.exact and traces.workers.count > 1):
+  if not (found := [x for x in changes(traces) if not x[1].is_vouched]):
     return
   name, cause, remedy = min(found, key=lambda x: x[1].reason == Reason.UNKNOWN)
   text = f'{name}: {text_of(cause, traces.workers)}'
-  vouch = 'dsgd.verify finds no difference, pass exact=False'
+  equations = jaxprs.equations(traces.part.closed.jaxpr)
+  gathers = traces.axes and any(
+    x.primitive.name == 'all_gather' for x in equations
+  )
+  if gathers and cause.reason in (Reason.COUPLED, Reason.SIZE, Reason.POSITION):
+    remedy += _BOTH_TOWERS
+  if cause.reason != Reason.GRADIENT:
+    remedy += ' If dsgd.verify finds no difference, put that code under dsgd.runtime.vouched()'
   if cause.reason != Reason.UNKNOWN:
-    raise ValueError(f'wrap_step would change {text}.{remedy} If {vouch}')
-  warnings.warn(f'wrap_step may change {text}. If {vouch}', stacklevel=4)
+    raise ValueError(f'wrap_step would change {text}.{remedy}')
+  warnings.warn(f'wrap_step may change {text}.{remedy}', stacklevel=4)
 
 
-def _changes(traces: Traces) -> Iterator[tuple[str, Cause, str]]:
-  """Yields the name and the cause of each value that may differ, and a further remedy."""
+def changes(traces: Traces) -> list[tuple[str, Cause, str]]:
+  """Returns the name and the cause of each value that may differ, and a further remedy."""
+  accepted = {
+    Reason.NONE,
+    *[Reason.STATISTIC] * traces.options.local_statistics,
+  }
+  found = _causes(traces) if traces.workers.count > 1 else ()
+  return [x for x in found if x[1].reason not in accepted]
+
+
+def _causes(traces: Traces) -> Iterator[tuple[str, Cause, str]]:
   for fact in itertools.chain(*traces.examples.gradients.values()):
     yield 'the gradient', of_gradient(traces, fact), ''
   for x in traces.examples.guards.decisions.values():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import math
 from fractions import Fraction
 from typing import Any
@@ -87,29 +86,3 @@ def blocks(eqn: Any, old: tuple[int, ...], new: tuple[int, ...]) -> Fraction:
   ):
     return Fraction(new[-1], old[-1])
   return Fraction(1)
-
-
-def kinds_of_carry(eqn: Any) -> list[str]:
-  """Returns for each carry of a `scan` whether it is a 'sum', a 'constant' or 'other'."""
-  body = next(jaxprs.inner(eqn)).jaxpr
-  atoms = [*body.outvars, *(v for x in body.eqns for v in x.invars)]
-  uses = collections.Counter(map(id, atoms))
-  made_by = {id(v): x for x in body.eqns for v in x.outvars}
-
-  def kind(old, new):
-    if new is old:
-      return 'constant'
-    name = made_by[id(new)].primitive.name if id(new) in made_by else ''
-    if name in ('convert_element_type', 'reshard', 'sharding_constraint'):
-      (term,) = made_by[id(new)].invars
-      found = kind(old, term)
-      return 'other' if found == 'sum' and uses[id(term)] > 1 else found
-    terms = made_by[id(new)].invars if name in ('add', 'add_any') else ()
-    found = {kind(old, x) for x in terms if uses[id(x)] == 1}
-    return 'sum' if found - {'other'} and uses[id(old)] == 1 else 'other'
-
-  carry = jaxprs.scan_operands(eqn, body.invars)[1]
-  return [
-    'other' if (x := kind(old, new)) == 'sum' and uses[id(new)] > 1 else x
-    for old, new in zip(carry, body.outvars, strict=False)
-  ]

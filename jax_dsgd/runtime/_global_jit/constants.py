@@ -28,11 +28,19 @@ class Constants:
   def __init__(self, part: Any, whole: Any, context: Context):
     self.shapes: dict[Any, Pair] = {}
     self._context = context
+    self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
     self._values = dict(zip(part.jaxpr.constvars, part.consts, strict=True))
     self._values |= zip(whole.jaxpr.constvars, whole.consts, strict=True)
+    # The operands of a call have no twins, so its constants are paired by their order.
+    own, others = part.jaxpr.constvars, whole.jaxpr.constvars
+    is_alike = [x.aval.dtype for x in own] == [x.aval.dtype for x in others]
+    self._twins = (
+      dict(zip(map(id, own), others, strict=True)) if is_alike else {}
+    )
 
   def compared(self, eqn: Any, fact: Fact, atom: Any, twin: Any) -> Fact:
     """Completes the fact of an operand by what its twin shows."""
+    twin = self._twins.get(id(twin), twin)
     own, whole = (
       x.val if isinstance(x, core.Literal) else self._values.get(x)
       for x in (atom, twin)
@@ -45,7 +53,8 @@ class Constants:
       return fact.changed(facts.EXAMPLES | facts.AXIS)
     if fact.bits & facts.AXIS and twin is not atom:
       # JAX left out a sum over one example.
-      is_backward = bool(eqn) and self._context.runs_backward(eqn)
+      source = self._made_by.get(id(atom), eqn)
+      is_backward = bool(source) and self._context.runs_backward(source)
       return fact.summed().changed(facts.GRADIENT * is_backward).local()
     return fact
 

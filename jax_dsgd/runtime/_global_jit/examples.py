@@ -19,12 +19,14 @@ from jax_dsgd.runtime._global_jit import (
   mixing,
   norms,
   optimizer,
+  parts,
+  positions,
   ranks,
   sharing,
   sqrt_rules,
 )
 from jax_dsgd.runtime._global_jit.constants import Constants
-from jax_dsgd.runtime._global_jit.facts import Fact, Reason
+from jax_dsgd.runtime._global_jit.facts import Fact, Reason, Span
 from jax_dsgd.runtime._global_jit.guards import Guards
 from jax_dsgd.runtime._global_jit.rules import Context, Rule
 
@@ -119,7 +121,8 @@ class Examples(dataflow.Analysis[Fact]):
         line=facts.line_of(eqn) or outer.line,
         place=outer.place + facts.place_of(eqn),
         is_backward=self._is_backward(eqn),
-        is_in_loop=outer.is_in_loop or name == 'scan',
+        iterations=eqn.params['length'] if name == 'scan' else outer.iterations,
+        is_vouched=outer.vouches_for(eqn),
         is_alone=outer.is_alone or rule.is_alone,
         unknown=outer.unknown if name in (*ENTERED, 'shard_map') else name,
       )
@@ -131,7 +134,15 @@ class Examples(dataflow.Analysis[Fact]):
 
   def choice(self, eqn: Any, condition: Fact, cases: Sequence[Fact]) -> Fact:
     """Notes whether workers may choose differently."""
-    if condition.bits & (_OWN | facts.UNEQUAL | facts.GLOBAL | facts.LOST):
+    context, bits = self._context, condition.bits
+    is_loop = eqn.primitive.name == 'while' and not context.vouches_for(eqn)
+    is_statistic = (
+      condition.has_global and bits & (facts.SUM | facts.UNEQUAL) == facts.SUM
+    )
+    if is_loop and is_statistic and context.synchronizes:
+      # All workers go on until the global batch is done.
+      condition = Fact(bits & (_OWN | facts.PARAMS)).wrong(condition.error)
+    elif bits & (_OWN | facts.UNEQUAL | facts.GLOBAL | facts.LOST):
       self.rules[eqn].is_alone = True
     fact = facts.join([*cases, condition._replace(degrees=frozenset())])
     return fact.local() if self.rules[eqn].is_alone else fact
@@ -139,19 +150,20 @@ class Examples(dataflow.Analysis[Fact]):
   def equation(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of an equation's results, and notes its rule."""
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
-    if eqn in self.twins:
-      atoms = zip(operands, eqn.invars, self.operands(eqn), strict=True)
-      operands = [self.constants.compared(eqn, *x) for x in atoms]
+    operands = self._compared(eqn, operands)
+    is_call = name in ENTERED or jaxprs.is_call(eqn)
+    if not (is_call or self._context.vouches_for(eqn)):
+      operands = [x.trusted() for x in operands]
     if size := self.constants.folded(eqn, twin):
       fact, self.rules[eqn] = size
       return [fact]
     decided = self.guards.decide(eqn, self.twins.get(eqn), operands)
     operands = [Fact() if i in decided else x for i, x in enumerate(operands)]
-    if name not in ENTERED and not jaxprs.is_call(eqn):
+    if not is_call:
       operands = ranks.with_own_sizes(eqn, operands, self._context)
 
     # Whether the programs of a branch or a loop may communicate shows only afterward.
-    is_alone = name not in ENTERED and jaxprs.is_call(eqn)
+    is_alone = is_call and name not in ENTERED
     meets = self._meets_examples(eqn, operands)
     while True:
       rule = self.rules[eqn] = Rule(
@@ -167,11 +179,16 @@ class Examples(dataflow.Analysis[Fact]):
         break
       is_alone = True
 
-    for i, v in enumerate(eqn.outvars):
-      is_total = _size(v) == 1 and results[i].bits & facts.SUM
-      if is_total and not self._context.is_in_loop:
-        results[i] = results[i]._replace(blocks=Fraction(1))
+    if facts.finds_faults(eqn):
+      results = [x.changed(facts.FAULTS) for x in results]
     return self.guards.agree(eqn, results, rule)
+
+  def _compared(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Completes the facts of an equation's operands by what their twins show."""
+    if eqn not in self.twins:
+      return operands
+    atoms = zip(operands, eqn.invars, self.operands(eqn), strict=True)
+    return [self.constants.compared(eqn, *x) for x in atoms]
 
   def primitive(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of an operation's results, from the axes that it keeps."""
@@ -182,11 +199,15 @@ class Examples(dataflow.Analysis[Fact]):
       return operands
     if name in facts.FLAGS:
       return [operands[0].changed(drop=facts.EXAMPLES | facts.AXIS).local()]
+    if stacked := positions.unstacked(eqn, self._made_by):
+      return self.read(stacked)
     before = list(map(self._axis, eqn.invars, twin.invars))
     after = list(map(self._axis, eqn.outvars, twin.outvars))
     if self._context.axes and self._is_over_workers(eqn):
       rule = self._gathered if name in GATHERS else self._over_workers
       return [rule(eqn, operands[0], before[0], after[0])]
+    if sliced := self._in_turn(eqn, operands, before, after):
+      return [sliced]
     operands = self._with_estimate(
       eqn, self._with_own_positions(eqn, operands, before, after)
     )
@@ -202,6 +223,8 @@ class Examples(dataflow.Analysis[Fact]):
         result = self._with_axis(eqn, fact, before, i, axis)
       elif any(x is not None for x in before):
         result = self._reduced(eqn, fact, operands, i)
+      if fact.bits & result.bits & facts.GROUPED:
+        result = self._with_parts(eqn, result, operands)
       result = ranks.of_result(eqn, i, result, operands, before, self._context)
       if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
         kind = facts.of_sum(result, self._is_backward(eqn))
@@ -209,7 +232,11 @@ class Examples(dataflow.Analysis[Fact]):
         result = result.changed(
           drop=facts.SUM | facts.GRADIENT | facts.FINISHED | facts.LARGE
         )
-      if reason != Reason.NONE:
+      # A size that looks wrong after a position is only a consequence.
+      if reason != Reason.NONE and (reason, result.error.reason) != (
+        Reason.SIZE,
+        Reason.POSITION,
+      ):
         result = result.noting(self._cause(reason, eqn))
       result = sqrt_rules.of_result(eqn, operands, result, (self, eqn))
       is_costly = axis is not None and name in jaxprs.PRODUCTS
@@ -222,11 +249,15 @@ class Examples(dataflow.Analysis[Fact]):
     """Returns what all results of an operation have in common; see `facts.of_operation`."""
     name, is_backward = eqn.primitive.name, self._is_backward(eqn)
     fact, reason = facts.of_operation(eqn, operands, is_backward)
-    fact = fact._replace(span=mixing.span_of(eqn, operands, self._made_by))
+    fact = fact._replace(span=positions.span_of(eqn, operands, self._made_by))
     if fact.bits & facts.GRADIENT and not (is_backward or name == 'add_any'):
       fact = fact.changed(facts.FINISHED)
-    if not is_backward and mixing.are_misaligned(eqn, operands, before):
-      fact = self._coupled(eqn, fact)
+    if (
+      not is_backward
+      and len(orders := mixing.orders(eqn, operands, before)) > 1
+    ):
+      self._context.parts.add((max(orders) / min(orders)).numerator)
+      fact = self._out_of_order(eqn, fact)
     if mixing.is_unlisted(eqn, self.twins.get(eqn, eqn), before):
       if not name.endswith(('callback', 'pallas_call')):
         fact = self._coupled(eqn, fact)
@@ -273,9 +304,12 @@ class Examples(dataflow.Analysis[Fact]):
     """Lets a root of the gradients' squares be the norm of their mean."""
     can_send = not self._context.is_alone and self._context.count > 1
     if can_send and operands and operands[0].bits & facts.GRADIENT:
-      gradients = norms.gradients_of(eqn, self._made_by)
-      if square := norms.of_estimate(self.read(gradients)):
-        self.rules[eqn].gradients = gradients
+      readers = norms.gradients_of(eqn, self._made_by)
+      found = [self._compared(x, self.read(x.invars))[0] for x in readers]
+      if square := norms.of_estimate(found):
+        self.rules[eqn].gradients = jaxprs.variables(
+          [x.invars[0] for x in readers]
+        )
         self._context.estimates.add(eqn)
         return [square._replace(degrees=operands[0].degrees), *operands[1:]]
     return operands
@@ -287,7 +321,15 @@ class Examples(dataflow.Analysis[Fact]):
     name, rule = eqn.primitive.name, self.rules[eqn]
     indexed = axes.indexed(self.twins.get(eqn, eqn))
     i = 1 if indexed else 0
-    is_position = operands and operands[i].cause.reason == Reason.POSITION
+    reason = operands[i].cause.reason if operands else Reason.NONE
+    # Each part of the batch may have its own key.
+    if (
+      name in _DRAWS
+      and reason == Reason.REGROUPED
+      and not operands[0].bits & facts.BATCH
+    ):
+      operands = [Fact(operands[0].bits), *operands[1:]]
+    is_position = reason == Reason.POSITION
     if name in _DRAWS and is_position:
       rule.draw = axes.IRREGULAR
     elif name in (*_DRAWS, 'random_split') and before[0] is None:
@@ -298,9 +340,7 @@ class Examples(dataflow.Analysis[Fact]):
         f'cannot differ between workers: draw them outside, at {self._context.line}'
       )
     is_along = bool(indexed) and before[0] in indexed
-    is_own = (
-      is_along and operands[i].span == eqn.invars[0].aval.shape[before[0]]
-    )
+    is_own = is_along and positions.are_own(eqn, operands[i], before[0])
     operands = list(operands)
     if is_position and (is_own or name in _DRAWS):
       dropped = facts.GLOBAL | facts.LOST | facts.RANK | facts.UNSCALED
@@ -339,7 +379,7 @@ class Examples(dataflow.Analysis[Fact]):
       if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
         return fact
       fact = (
-        fact._replace(span=shape[axis])
+        fact._replace(span=Span(shape[axis]))
         if name == 'iota'
         else fact.changed(facts.UNSCALED)
       )
@@ -347,22 +387,84 @@ class Examples(dataflow.Analysis[Fact]):
 
     operand, at = sources[0]
     old, new = axes.leading(eqn, operand.aval.shape, at), shape[: axis + 1]
-    if at == axes.IRREGULAR or 0 in (*old, *new):
+    if is_forward and mixing.joins_examples(eqn, before):
+      fact = fact.changed(facts.ORDERED)
+    # Constants and random numbers are alike for all examples.
+    if (
+      not fact.bits & (facts.ORDERED | facts.RANK)
+      and name in (*axes.CUTS, 'reshape')
+      or 0 in (*old, *new)
+    ):
       return fact
     result = fact
     if name == 'reshape' or is_forward:
       result = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
-    if name == 'reshape' and result.blocks != fact.blocks:
-      is_grouped = result.blocks.denominator > fact.blocks.denominator
+    count = result.blocks.denominator
+    if name == 'reshape' and count != fact.blocks.denominator:
+      is_grouped = count > fact.blocks.denominator
       result = result.changed(facts.GROUPED * is_grouped, facts.GROUPED)
-    if is_forward and not mixing.keeps_order(
-      eqn, fact, result, before, i, axis
+    if not is_forward:
+      return result
+    self._context.parts.add(count)
+    eqns = eqn, self.twins.get(eqn, eqn)
+    if mixing.keeps_order(eqns, fact, result, before, i, axis):
+      return result
+    reason = Reason.REGROUPED if count > 1 else Reason.COUPLED
+    return self._out_of_order(eqn, result, reason)
+
+  def _out_of_order(
+    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
+  ) -> Fact:
+    """Returns a fact with a cause that holds for the gradient, whose pass may not show it."""
+    fact = self._coupled(eqn, fact, reason)
+    if fact.bits & facts.PARAMS:
+      self._context.found.add(fact.error)
+    return fact
+
+  def _with_parts(self, eqn: Any, fact: Fact, operands: list[Fact]) -> Fact:
+    """Completes the fact of a result whose operands have an axis for the parts of the batch."""
+    name = eqn.primitive.name
+    is_sum = name == 'reduce_sum' and 0 in eqn.params['axes']
+    is_backward = self._is_backward(eqn)
+    if (is_sum or is_backward) and not fact.bits & facts.AXIS:
+      return fact.changed(drop=facts.GROUPED)._replace(blocks=Fraction(1))
+    if is_backward or parts.are_alike(eqn, operands, self._made_by):
+      return fact
+    fact = fact.changed(drop=facts.GROUPED)
+    return self._out_of_order(eqn, fact, Reason.REGROUPED)
+
+  def _in_turn(
+    self, eqn: Any, operands: list[Fact], before: list[Any], after: list[Any]
+  ) -> Fact | None:
+    """Returns the fact of a dynamic slice with which a loop goes through the batch."""
+    length = self._context.iterations
+    if (axis := parts.tiled_axis(eqn, operands, length)) is None:
+      return None
+    others = list(operands)
+    start = others.pop(axis - eqn.invars[0].aval.ndim)
+    fact, reason = facts.of_operation(eqn, others, True)[0], start.cause.reason
+    is_slice = eqn.primitive.name == 'dynamic_slice'
+    is_in_turn = reason in (Reason.POSITION, Reason.REGROUPED)
+    if (
+      not is_slice
+      and axis == before[0]
+      and is_in_turn
+      and self._is_backward(eqn)
     ):
-      result = self._coupled(eqn, result)
-      # The gradient of a linear loss would not show it.
-      if result.bits & facts.PARAMS and name in axes.CUTS:
-        self._context.found.add(result.error)
-    return result
+      return fact._replace(blocks=Fraction(1))
+    if is_slice and axis == before[0] and reason == Reason.POSITION:
+      return fact.changed(drop=facts.AXIS | facts.ORDERED)  # Its size is fixed.
+    if is_slice and axis == before[0] == after[0]:
+      fact = fact._replace(blocks=fact.blocks / length)
+      self._context.parts.add(fact.blocks.denominator)
+      is_share = fact.blocks.denominator == 1 and not start.cause
+      return fact if is_share or reason == Reason.REGROUPED else None
+    is_part = is_slice and axis == 0 and fact.bits & facts.GROUPED
+    return (
+      fact.changed(drop=facts.GROUPED)
+      if is_part and reason == Reason.REGROUPED
+      else None
+    )
 
   def _reduced(
     self, eqn: Any, fact: Fact, operands: list[Fact], i: int
@@ -459,40 +561,86 @@ class Examples(dataflow.Analysis[Fact]):
     return self._kept(eqn, fact.changed(facts.GLOBAL), is_lost)
 
   def _loop(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns the facts of a `scan`. One over micro-batches must not carry examples along."""
-    if self.twins.get(eqn, eqn).params['length'] != eqn.params['length']:
+    """Returns the facts of a `scan`."""
+    twin = self.twins.get(eqn, eqn)
+    operands = parts.with_counters(eqn, operands, self._made_by)
+    if twin.params['length'] != eqn.params['length']:
       return self._loop_over_examples(eqn, operands)
+    is_sliced = not self._context.is_dealt and parts.has_slices(eqn, twin)
+    constants, _, xs = jaxprs.scan_operands(eqn, operands)
+    if is_sliced or facts.join(constants + xs).bits & facts.GROUPED:
+      return self._loop_over_parts(eqn, operands)
+    return self._iterated(eqn, operands)
+
+  def _iterated(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of a `scan` from those that its body gets. A counter stays one."""
     constants, start, xs = jaxprs.scan_operands(eqn, operands)
-    grouped = facts.join(xs).bits & facts.GROUPED
-    xs = [x.changed(drop=grouped) for x in xs]
-    results = super().equation(eqn, constants + start + xs)
+    body, results = next(jaxprs.inner(eqn)).jaxpr, []
+    counts = [x.span and not x.bits & facts.AXIS for x in start]
+
+    def step(carry):
+      results[:] = self.inside(eqn, body, constants + carry + xs)
+      return [x if counts[i] else results[i] for i, x in enumerate(carry)]
+
+    carry = zip(self.fixed_point(step, start), counts, strict=True)
+    results[: len(start)] = [
+      x._replace(span=None) if y else x for x, y in carry
+    ]
     self.rules[eqn].results = tuple(results)
+    return results
+
+  def _loop_over_parts(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
+    """Returns the facts of a `scan` over micro-batches, which it must treat alike and add up."""
+    constants, start, xs = jaxprs.scan_operands(eqn, operands)
+    cause = (
+      facts.Cause()
+      if self._is_backward(eqn)
+      else self._cause(Reason.REGROUPED, eqn)
+    )
+    kinds = zip(start, parts.kinds_of_carry(eqn), strict=True)
+    start = [x.wrong(cause) if kind == 'other' else x for x, kind in kinds]
+    xs = [
+      x.changed(drop=facts.GROUPED)
+      if x.bits & facts.GROUPED
+      else x.wrong(cause)
+      for x in xs
+    ]
+    results = self._iterated(eqn, constants + start + xs)
     for i, x in enumerate(results):
-      if grouped and x.bits & facts.AXIS and x.blocks.denominator > 1:
-        is_carried = i < len(start) and not self._is_backward(eqn)
-        results[i] = self._coupled(eqn, x) if is_carried else x.changed(grouped)
-        if is_carried and x.bits & facts.PARAMS:
-          self._context.found.add(results[i].error)
+      if x.blocks.denominator == 1:
+        continue
+      if i >= len(start):
+        results[i] = x.changed(facts.GROUPED)
+      elif not x.bits & facts.AXIS:
+        results[i] = x._replace(blocks=Fraction(1))
+      elif cause:
+        results[i] = self._out_of_order(eqn, x, Reason.REGROUPED)
+    if found := min(
+      (x.error for x in results if x.bits & facts.PARAMS), default=None
+    ):
+      if found.reason == Reason.REGROUPED:
+        self._context.found.add(found)
     return results
 
   def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
     """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""
     constants, start, xs = jaxprs.scan_operands(eqn, operands)
-    kinds = axes.kinds_of_carry(eqn)
+    kinds = parts.kinds_of_carry(eqn)
     position = self._cause(Reason.POSITION, eqn)
     carry = [
       {'sum': facts.ZERO, 'constant': x, 'other': x.wrong(position)}[kind]
       for kind, x in zip(kinds, start, strict=True)
     ]
     xs = [x.changed(facts.EXAMPLES, facts.AXIS) for x in xs]
-    results = super().equation(eqn, constants + carry + xs)
-    self.rules[eqn].results = tuple(results)
+    results = self._iterated(eqn, constants + carry + xs)
     results[len(start) :] = [
       x.changed(facts.EXAMPLES | facts.AXIS) for x in results[len(start) :]
     ]
     for i, x in enumerate(start):
-      if kinds[i] == 'sum':
+      if kinds[i] == 'sum' and not results[i].bits & facts.AXIS:
         results[i] = self._total(eqn, i, results[i], (len(constants) + i, x))
+      elif kinds[i] == 'sum':
+        results[i] = facts.join([results[i], x])
     return results
 
   def _of_update(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
@@ -518,9 +666,14 @@ class Examples(dataflow.Analysis[Fact]):
     self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
   ) -> Fact:
     """Returns a fact with a cause. The first of its kind names the line."""
-    if fact.error.reason <= Reason.SIZE:
+    if (
+      fact.error.reason <= Reason.SIZE
+      and fact.error.is_vouched <= self._context.vouches_for(eqn)
+    ):
       return fact
-    if axes.is_relative_slice(eqn, self.twins.get(eqn, eqn)):
+    if reason == Reason.SIZE and axes.is_relative_slice(
+      eqn, self.twins.get(eqn, eqn)
+    ):
       reason = Reason.COUPLED
     return fact.wrong(self._cause(reason, eqn))
 

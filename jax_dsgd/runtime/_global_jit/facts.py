@@ -52,12 +52,12 @@ FINISHED = (
 ORDERED = (
   1 << 19
 )  # Its axis of examples has their data, in the order of `blocks`.
-GROUPED = (
-  1 << 20
-)  # An earlier axis runs over parts of the batch, as after `reshape(2, -1)`.
+# Its first axis runs over parts of the batch, as after `reshape(2, -1)`.
+GROUPED = 1 << 20
 UNSCALED = (
   1 << 21
 )  # It follows from code that picks or pairs examples, so its degree is a guess.
+FAULTS = 1 << 22  # It tells which entries of an array are finite.
 
 PRODUCTS = {'conv_general_dilated', 'div', 'dot_general', 'mul'}
 
@@ -100,11 +100,11 @@ _LIBRARIES = ('jax', 'jax_dsgd', 'optax', 'flax', 'equinox', 'contextlib')
 class Reason(enum.IntEnum):
   """Why workers do not compute what the unwrapped step does. The first is the most certain."""
 
+  REGROUPED = enum.auto()
   COUPLED = enum.auto()
   SIZE = enum.auto()
   OPAQUE = enum.auto()
   CLIPPED = enum.auto()
-  REGROUPED = enum.auto()
   POSITION = enum.auto()
   GRADIENT = enum.auto()
   STATISTIC = enum.auto()
@@ -113,13 +113,27 @@ class Reason(enum.IntEnum):
 
 
 class Cause(NamedTuple):
-  """A reason and its source line."""
+  """A reason, its source line, and whether the user vouches for the code there."""
 
   reason: Reason = Reason.NONE
   line: str = ''
+  is_vouched: bool = False
 
   def __bool__(self) -> bool:
     return self.reason != Reason.NONE
+
+  def __lt__(self, other: Any) -> bool:
+    """Whether it is the graver cause. One that the user vouches for hides no other."""
+    if self and other and self.is_vouched != other.is_vouched:
+      return other.is_vouched
+    return self[:2] < other[:2]
+
+
+class Span(NamedTuple):
+  """The length that some positions index, and their column among the indices of other axes."""
+
+  length: int
+  column: int | None = None
 
 
 class Fact(NamedTuple):
@@ -134,7 +148,7 @@ class Fact(NamedTuple):
     error: why its global value is not the unwrapped one; without one, the same as `cause`.
     root: a `sqrt_rules.Root`, if it is one.
     doubt: the line after which all this is a guess, as at another library's primitive.
-    span: if it holds the plain positions of examples, the length that they index; else 0.
+    span: if it holds the plain positions of examples, or counts a loop's iterations, their `Span`.
   """
 
   bits: int = 0
@@ -144,7 +158,7 @@ class Fact(NamedTuple):
   error: Cause = Cause()
   root: Any = None
   doubt: Cause = Cause()
-  span: int = 0
+  span: Span | None = None
 
   @property
   def degree(self) -> int:
@@ -158,7 +172,8 @@ class Fact(NamedTuple):
 
   def doubted(self, cause: Cause) -> Cause:
     """Returns what a warning may claim of a cause."""
-    return cause and (self.doubt or cause)
+    is_doubted = self.doubt and self.doubt.is_vouched <= cause.is_vouched
+    return self.doubt if cause and is_doubted else cause
 
   def changed(self, add: int = 0, drop: int = 0) -> Fact:
     """Returns it with other bits."""
@@ -172,8 +187,20 @@ class Fact(NamedTuple):
 
   def noting(self, cause: Cause) -> Fact:
     """Returns it with a cause that spares the global value, unless it has a graver one."""
+    is_graver = cause.reason < self.cause.reason
+    is_graver |= self.cause.is_vouched and cause.reason == Reason.GRADIENT
+    return self._replace(cause=cause) if is_graver else self
+
+  def trusted(self) -> Fact:
+    """Returns it as other code sees it, if it comes from code that the user vouches for."""
+    causes = {'cause': self.cause, 'error': self.error, 'doubt': self.doubt}
+    cleared = {name: Cause() for name, x in causes.items() if x.is_vouched}
+    if 'cause' in cleared and self.has_global and self.bits & SUM:
+      cleared['cause'] = Cause(Reason.STATISTIC, self.cause.line)
     return (
-      self._replace(cause=cause) if cause.reason < self.cause.reason else self
+      self._replace(bits=self.bits & ~(RANK | UNSCALED), **cleared)
+      if cleared
+      else self
     )
 
   def local(self) -> Fact:
@@ -185,7 +212,7 @@ class Fact(NamedTuple):
   def summed(self) -> Fact:
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
-    fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED | ORDERED | GROUPED)
+    fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED | ORDERED)
     return fact._replace(degrees=degrees)
 
 
@@ -204,7 +231,7 @@ def join(facts: Sequence[Fact]) -> Fact:
     cause=min(causes),
     error=min(errors),
     doubt=min(doubts),
-    span=min(filter(None, spans), default=0),
+    span=spans[0] if spans.count(spans[0]) == len(spans) else None,
   )
 
 
@@ -214,7 +241,14 @@ def of_operation(
   """Returns the fact of a result, apart from its axes, and why a worker's may be wrong."""
   # Equinox's `vprim` maps another primitive over an axis.
   name = eqn.params.get('prim', eqn.primitive).name
+  if name == 'select_n' and operands[0].bits & FAULTS:
+    # Replacing what is not finite, as `nan_to_num` does, leaves a finite gradient as it is.
+    if operands[0].cause.reason == Reason.GRADIENT:
+      operands = [Fact(), *operands[1:]]
   fact, reason = join(operands), Reason.NONE
+  is_moved = name in ('and', 'broadcast_in_dim', 'not', 'or')
+  if not (is_moved and all(x.bits & FAULTS for x in operands)):
+    fact = fact.changed(drop=FAULTS)
   degrees = fact.degrees
   sums = [x.bits & SUM for x in operands]
   is_linear = name in LINEAR or name in INDEXED
@@ -271,6 +305,16 @@ def of_sum(fact: Fact, may_be_cotangent: bool = False) -> Reason:
   return Reason.GRADIENT if is_gradient else Reason.STATISTIC
 
 
+def finds_faults(eqn: Any) -> bool:
+  """Whether an equation tests entries for NaN or infinity."""
+  name = eqn.params.get('name', eqn.primitive.name)
+  if name == 'ne':
+    return eqn.invars[0] is eqn.invars[1]
+  if name == 'eq':
+    return any(np.isinf(getattr(x, 'val', 0)).all() for x in eqn.invars)
+  return name in ('is_finite', 'isinf', 'isnan')
+
+
 def _power(eqn: Any, fact: Fact) -> float | None:
   """Returns the exponent of a power. That of a root counts for examples, as in their norms."""
   if eqn.primitive.name == 'integer_pow':
@@ -301,7 +345,7 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
   if own is whole or own.tobytes() == whole.tobytes():
     return Fact() if own.any() else ZERO, Reason.NONE
   if not own.size or any((x != x.flat[0]).any() for x in (own, whole)):
-    return Fact(), Reason.POSITION
+    return _of_array(own, whole, count)
   x, y = complex(own.flat[0]), complex(whole.flat[0])
   if x == y:
     return Fact() if x else ZERO, Reason.NONE
@@ -310,6 +354,23 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
   fact = Fact(GLOBAL, frozenset({round(degree)}))
   is_power = cmath.isclose(y, x * count ** round(degree), rel_tol=0.01)
   return fact, Reason.NONE if is_power else Reason.SIZE
+
+
+def _of_array(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
+  """Recognizes an array that is equal for all examples, or that holds their positions."""
+  shapes = zip(own.shape, whole.shape, strict=False)
+  longer = [i for i, (n, m) in enumerate(shapes) if m == count * n > 0]
+  if (
+    len(longer) == 1
+    and own.ndim == whole.ndim
+    and whole.size == count * own.size
+  ):
+    pair = [np.moveaxis(x, longer[0], -1) for x in (own, whole)]
+    if all((x == pair[0][..., :1]).all() for x in pair):
+      return Fact(), Reason.NONE
+    if all((x == np.arange(x.shape[-1]).reshape(1, -1)).all() for x in pair):
+      return Fact(RANK, span=Span(pair[0].shape[-1])), Reason.POSITION
+  return Fact(), Reason.POSITION
 
 
 @functools.cache

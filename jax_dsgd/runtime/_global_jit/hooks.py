@@ -1,7 +1,7 @@
 """Takes the workers' axis out of a user's `shard_map`, through private names of JAX.
 
 The specs must lose that axis before JAX differentiates the `shard_map`, and its backward pass must
-neither sum over the axis nor stack residuals along it. JAX has no public hook for that, so three
+neither sum over the axis nor stack residuals along it. JAX has no public hook for that, so four
 of its functions are replaced while a step with a `shard_map` is traced. Other threads that call
 them meanwhile pass through. No other file of `wrap_step` imports from `jax._src`.
 """
@@ -11,19 +11,21 @@ from __future__ import annotations
 import contextlib
 import importlib
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from jax_dsgd._internal import jaxprs
 from jax_dsgd._internal.unstable import LACKS
 from jax_dsgd.runtime import _shards
 
-# Both are part of the key of `jit`.
+# These are part of the key of `jit`.
 _dropped = jax.make_user_context(frozenset())
 _parts = jax.make_user_context(1)
+_per_device = jax.make_user_context(False)
 _lock = threading.RLock()
 
 
@@ -32,6 +34,10 @@ class MissingHookError(RuntimeError):
 
   def __str__(self) -> str:
     return f'wrap_step: a step with a shard_map {LACKS} {self.args[0]}'
+
+
+class PerDeviceError(Exception):
+  """A `shard_map` returns one result per device, and not one per example."""
 
 
 def are_needed(closed: Any) -> bool:
@@ -49,12 +55,15 @@ def parameters(params: Mapping[str, Any], *names: str) -> list[Any]:
 
 
 @contextlib.contextmanager
-def without_axes(axes: Collection[str], parts: int) -> Iterator[None]:
+def without_axes(
+  axes: Collection[str], parts: int, per_device: bool = False
+) -> Iterator[None]:
   """Traces each `shard_map` as if an outer `vmap` had taken some axes of the mesh.
 
   Args:
     axes: the workers' axes.
-    parts: how many workers' examples the trace has; 1 accepts a result per device.
+    parts: how many workers' examples the trace has.
+    per_device: whether the body runs on each of these parts alone, under a `vmap`.
 
   Raises:
     MissingHookError: this version of JAX lacks a hook.
@@ -66,8 +75,10 @@ def without_axes(axes: Collection[str], parts: int) -> Iterator[None]:
     _replaced(_attribute(module, 'shard_map_p'), 'bind', _bind),
     _replaced(module, '_check_specs_vs_args', _check_specs),
     _replaced(module, '_spec_to_vma', _varying_axes),
+    _replaced(_module('core'), 'pvary', _vary),
     _dropped(frozenset(axes)),
     _parts(parts),
+    _per_device(per_device),
     taken(tuple(axes)),
   ):
     yield
@@ -119,6 +130,13 @@ def _varying_axes(varying: Callable[[Any], Any], spec: Any) -> Any:
   return varying(spec) - _dropped.value
 
 
+def _vary(vary: Callable[..., Any], x: Any, names: Any) -> Any:
+  """Keeps a `vmap` inside a `shard_map` from making its values vary between the workers."""
+  return vary(
+    x, tuple(y for y in jax.tree.leaves(names) if y not in _dropped.value)
+  )
+
+
 def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
   """Binds a `shard_map` with shorter specs. On Explicit axes, its results keep their types."""
   manual, (function,), in_specs, mesh = parameters(
@@ -131,9 +149,13 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
 
   def body(*args):
     nonlocal out_specs
-    results, out_specs = _attribute(function(*args), 'unpack_aux')()
-    for x, spec in zip(results, out_specs, strict=True):
-      _refuse_per_device(x, spec)
+    if _per_device.value and any(_cut_axis(x) is not None for x in in_specs):
+      results, out_specs = _on_each_part(function, args, in_specs)
+    else:
+      results, out_specs = _attribute(function(*args), 'unpack_aux')()
+    for x, axis in zip(results, map(_cut_axis, out_specs), strict=True):
+      if axis is not None and x.shape[axis] % _parts.value:
+        raise PerDeviceError
     return _attribute(results, 'with_aux')(tuple(map(_inside, out_specs)))
 
   params['subfuns'] = (body,)
@@ -148,14 +170,42 @@ def _bind(bind: Callable[..., Any], *args: Any, **params: Any) -> Any:
   )
 
 
-def _refuse_per_device(result: Any, spec: PartitionSpec) -> None:
-  """Raises if the workers' axis would stack a result whose length ignores the examples."""
-  for length, names in zip(result.shape, spec, strict=False):
-    if _dropped.value & set(jax.tree.leaves(names)) and length % _parts.value:
-      raise ValueError(
-        'wrap_step: a shard_map returns one result per device, but the step sees only those of '
-        'one worker: return one per example, or pass exact=False if the step only averages them'
-      )
+def _on_each_part(
+  function: Callable[..., Any], args: Sequence[Any], in_specs: Sequence[Any]
+) -> tuple[Any, Any]:
+  """Runs the body of a `shard_map` on each worker's blocks. Returns its results and their specs."""
+  results: Any = None
+  out_specs = ()
+
+  def of_part(*args):
+    nonlocal results, out_specs
+    results, out_specs = _attribute(function(*args), 'unpack_aux')()
+    return list(results)
+
+  def split(x, i):
+    shape = (*x.shape[:i], _parts.value, -1, *x.shape[i + 1 :])
+    return x.reshape(shape)
+
+  def joined(x, i):
+    if i is None:
+      return x[0]
+    return jax.lax.collapse(jnp.moveaxis(x, 0, i), i, i + 2)
+
+  cut = tuple(map(_cut_axis, in_specs))
+  args = [
+    x if i is None else split(x, i) for x, i in zip(args, cut, strict=True)
+  ]
+  found = jax.vmap(of_part, cut)(*args)
+  found = map(joined, found, map(_cut_axis, out_specs))
+  return _attribute(results, 'update')(found), out_specs
+
+
+def _cut_axis(spec: Any) -> int | None:
+  """Returns the axis of an array that a spec cuts between the workers."""
+  for i, names in enumerate(spec if isinstance(spec, PartitionSpec) else ()):
+    if _dropped.value & set(jax.tree.leaves(names)):
+      return i
+  return None
 
 
 def _inside(spec: Any) -> Any:

@@ -24,15 +24,52 @@ def pair(
   if list(map(_kind, part)) == list(map(_kind, whole)):
     return dict(zip(part, whole, strict=True))
 
-  # With one example per worker, one line may have several sums, of which some do nothing.
-  sources = _sources(part) | _sources(whole)
+  # With one example per worker, JAX sums and broadcasts along other axes, or not at all.
+  # Such operations are paired last, among those that follow from the same twins.
+  def sizes(eqn):
+    return tuple(_without_factor(x, count) for x in (*eqn.invars, *eqn.outvars))
+
+  twins = _by_keys(
+    *(
+      [x for x in y if x.primitive.name not in _ON_AXES] for y in (part, whole)
+    ),
+    (lambda x: (_ranks(x), sizes(x)), _ranks, _place, _kind),
+  )
+  sources = _sources(part, twins) | _sources(
+    whole, {x: x for x in twins.values()}
+  )
+
+  def source(eqn):
+    return _place(eqn), sources[eqn][0]
+
+  def growth(eqn):
+    old, new = (x[0].aval.size for x in (eqn.invars, eqn.outvars))
+    return source(eqn), new / max(old, 1)
 
   def role(eqn):
-    sizes = (_without_factor(x, count) for x in (*eqn.invars, *eqn.outvars))
-    return _place(eqn), *sizes, *(sources.get(id(x)) for x in eqn.invars)
+    return source(eqn), sizes(eqn)
 
+  return twins | _by_keys(
+    *([x for x in y if x.primitive.name in _ON_AXES] for y in (part, whole)),
+    (
+      lambda x: (role(x), _ranks(x), sources[x]),
+      growth,
+      lambda x: (role(x), sources[x]),
+      lambda x: (role(x), _ranks(x)),
+      role,
+      source,
+    ),
+  )
+
+
+def _by_keys(
+  part: Sequence[Any],
+  whole: Sequence[Any],
+  keys: Sequence[Callable[[Any], Hashable]],
+) -> dict[Any, Any]:
+  """Pairs, for one key after the other, the groups of equations that are equally long."""
   twins = {}
-  for key in (lambda x: (role(x), _ranks(x)), role, _ranks, _place, _kind):
+  for key in keys:
     taken = set(twins.values())
     others = _groups([x for x in whole if x not in taken], key)
     for name, group in _groups(
@@ -74,13 +111,15 @@ def _ranks(eqn: Any) -> Hashable:
   return _place(eqn), *(getattr(x.aval, 'ndim', 0) for x in atoms)
 
 
-def _sources(eqns: Sequence[Any]) -> dict[int, Hashable]:
-  """Returns by the id of each value the last operation on it that did more than change axes."""
-  sources = {}
-  for eqn in eqns:
-    is_on_axes = eqn.primitive.name in _ON_AXES
-    source = sources.get(id(eqn.invars[0])) if is_on_axes else _kind(eqn)
-    sources |= dict.fromkeys(map(id, eqn.outvars), source)
+def _sources(
+  eqns: Sequence[Any], twins: dict[Any, Any]
+) -> dict[Any, tuple[Any, int]]:
+  """Returns for each operation on axes the twin of the last other one, and their distance."""
+  sources, made_by = {}, {id(v): x for x in eqns for v in x.outvars}
+  for eqn in (x for x in eqns if x.primitive.name in _ON_AXES):
+    last = made_by.get(id(eqn.invars[0]))
+    twin, distance = sources.get(last, (twins.get(last), 0))
+    sources[eqn] = twin, distance + 1
   return sources
 
 

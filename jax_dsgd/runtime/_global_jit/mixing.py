@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
 from fractions import Fraction
 from typing import Any
@@ -11,10 +10,6 @@ from jax_dsgd._internal.unstable import batching
 from jax_dsgd.runtime._global_jit import axes, facts
 from jax_dsgd.runtime._global_jit.facts import Fact
 
-_LAYOUTS = {
-  *'broadcast_in_dim concatenate convert_element_type copy reshape reshard'.split(),
-  *'sharding_constraint squeeze stack stop_gradient tile transpose'.split(),
-}
 # These act along no axis, or show it in their shapes, their indices or `keeps_order`.
 _ALONG_NONE = {
   *facts.LINEAR,
@@ -22,7 +17,7 @@ _ALONG_NONE = {
   *facts.NONLINEAR,
   *facts.HOMOGENEOUS,
   *facts.COMPARISONS,
-  *'and argmax argmin bitcast_convert_type clz complex conj div dot_general eq_to'.split(),
+  *'and argmax argmin bitcast_convert_type clz complex conj div eq_to'.split(),
   *'imag le_to lt_to mul mulhi not or population_count sign threefry2x32 xor'.split(),
   *'reduce reduce_and reduce_or reduce_prod reduce_xor layout_constraint'.split(),
   *'custom_linear_solve triangular_solve ragged_dot_general ffi_call'.split(),
@@ -43,6 +38,8 @@ def _along(eqn: Any, i: int) -> Collection[int] | None:
     return [params.get(x) for x in ('axis', 'dimension', 'reduction_dimension')]
   if name == 'rev':
     return params['dimensions']
+  if name == 'dot_general':
+    return params['dimension_numbers'][0][i]
   if name == 'fft':
     return last[: len(params['fft_lengths'])]
   if name == 'conv_general_dilated':
@@ -72,7 +69,7 @@ def _is_entrywise(primitive: Any) -> bool:
 def mixes(eqn: Any, before: Sequence[int | None]) -> bool:
   """Whether an operation acts along these axes of its operands, as a sort or a convolution may."""
   return any(
-    axis in (_along(eqn, i) or ())
+    axis == axes.IRREGULAR or axis in (_along(eqn, i) or ())
     for i, axis in enumerate(before)
     if axis is not None
   )
@@ -93,33 +90,38 @@ def is_unlisted(eqn: Any, twin: Any, before: Sequence[int | None]) -> bool:
   )
 
 
-def are_misaligned(
+def orders(
   eqn: Any, operands: Sequence[Fact], before: Sequence[Any]
-) -> bool:
-  """Whether operands hold their examples in different orders, as after `tile` and `repeat`."""
-  is_joined = (
-    eqn.primitive.name == 'concatenate' and eqn.params['dimension'] in before
-  )
-  if is_joined or (before and before[0] in axes.indexed(eqn)):
-    return False
+) -> set[Fraction]:
+  """Returns the `blocks` of the operands that must hold their examples in the same order."""
+  if joins_examples(eqn, before) or (before and before[0] in axes.indexed(eqn)):
+    return set()
   both = facts.ORDERED | facts.AXIS
-  return len({x.blocks for x in operands if x.bits & both == both}) > 1
+  return {x.blocks for x in operands if x.bits & both == both}
+
+
+def joins_examples(eqn: Any, before: Sequence[Any]) -> bool:
+  """Whether an operation concatenates along the axis of examples."""
+  is_concatenation = eqn.primitive.name == 'concatenate'
+  return is_concatenation and eqn.params['dimension'] in before
 
 
 def keeps_order(
-  eqn: Any, old: Fact, new: Fact, before: Sequence[Any], i: int, axis: int
+  eqns: tuple[Any, Any],
+  old: Fact,
+  new: Fact,
+  before: Sequence[Any],
+  i: int,
+  axis: int,
 ) -> bool:
   """Whether result i of a forward operation has whole blocks of examples along its axis."""
+  eqn, twin = eqns
   name, shape = eqn.primitive.name, eqn.outvars[i].aval.shape
-  if new.bits & facts.GROUPED:
-    # The axis of the parts must stay before that of the examples, and nothing may act along it.
-    earlier = (
-      mixes(eqn, [k if at else None for at in before]) for k in range(axis)
-    )
-    if any(earlier) or math.prod(shape[:axis]) % new.blocks.denominator:
-      return False
   if name == 'reshape':
-    return new.blocks.denominator > 1 or shape[axis] % new.blocks == 0
+    if new.blocks.denominator == 1:
+      return shape[axis] % new.blocks == 0
+    is_same = new.blocks == old.blocks
+    return is_same or (axis, shape[0]) == (1, new.blocks.denominator)
   if name == 'dynamic_update_slice':
     return (
       eqn.invars[1].aval.shape[axis] == shape[axis] and before[1] is not None
@@ -132,34 +134,20 @@ def keeps_order(
   if name == 'pad':
     start, end, between = eqn.params['padding_config'][axis]
     return min(start, end) >= 0 and not between and not start % length
-  if name == 'dynamic_slice' or new.blocks.denominator > 1:
+  start, other = (_start(x, i, axis) for x in eqns)
+  if start is None or other is None or new.blocks.denominator > 1:
     return False
-  starts = eqn.params.get('start_indices') or (0,) * len(shape)
-  start = sum(eqn.params['sizes'][:i]) if name == 'split' else starts[axis]
   stride = (eqn.params.get('strides') or (1,) * len(shape))[axis]
-  return start % (Fraction(length) / old.blocks) < stride
+  offset = start % (Fraction(length) / old.blocks)
+  count = twin.invars[0].aval.shape[before[0]] // length
+  return offset < stride and other - offset == count * (start - offset)
 
 
-def span_of(eqn: Any, operands: Sequence[Fact], made_by: dict[int, Any]) -> int:
-  """Returns the `Fact.span` of a result. A position that is shifted is that of another example."""
-  name, spans = eqn.primitive.name, [x.span for x in operands]
-  if name in _LAYOUTS or not any(spans):
-    return facts.join(operands).span
-  # NumPy's indexing adds the length to negative indices.
-  if name == 'select_n':
-    test: Any = made_by.get(id(eqn.invars[0]))
-    is_negative = (
-      test
-      and test.primitive.name == 'lt'
-      and getattr(test.invars[1], 'val', 1) == 0
-    )
-    return spans[1] if is_negative and test.invars[0] is eqn.invars[1] else 0
-  if name not in ('mul', 'add') or all(spans):
-    return 0
-  # A flat index multiplies the position by the length of a row, and adds a column.
-  other = spans.index(0)
-  if name == 'add':
-    # Some libraries add the start of an `arange` even if it is 0.
-    is_zero = getattr(eqn.invars[other], 'val', 1) == 0
-    return max(spans) if is_zero or operands[other].bits & facts.BATCH else 0
-  return max(max(spans) * int(getattr(eqn.invars[other], 'val', 0)), 0)
+def _start(eqn: Any, i: int, axis: int) -> int | None:
+  """Returns where result i of a cut begins; None if that is computed."""
+  name = eqn.primitive.name
+  if name == 'dynamic_slice':
+    return getattr(eqn.invars[1 + axis], 'val', None)
+  if name == 'split':
+    return sum(eqn.params['sizes'][:i])
+  return eqn.params['start_indices'][axis] if name == 'slice' else 0

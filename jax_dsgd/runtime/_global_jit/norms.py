@@ -17,26 +17,36 @@ _SUMS = {*_MOVES, *'add broadcast_in_dim concatenate reduce_sum stack'.split()}
 
 
 def gradients_of(eqn: Any, made_by: dict[int, Any]) -> list[Any]:
-  """Returns the variables whose norm an equation is, as the root of their summed squares."""
+  """Returns the equations whose first operands have an equation as their norm, up to a factor."""
   if _exponent(eqn) not in (0.5, -0.5) or eqn.outvars[0].aval.size != 1:
     return []
-  found, terms = [], [eqn.invars[0]]
+  found, factors, terms = [], set(), [(eqn.invars[0], 1.0)]
   while terms:
-    if not jaxprs.variables([atom := terms.pop()]):
+    atom, factor = terms.pop()
+    if not jaxprs.variables([atom]):
       continue
     if (source := made_by.get(id(atom))) is None:
       return []
     name = source.primitive.name
     origins = [_origin(x, made_by) for x in source.invars]
+    numbers = [float(x.val) for x in origins if _is_number(x)]
     if name in _SUMS:
-      terms += source.invars
+      terms += [(x, factor) for x in source.invars]
     elif _exponent(source) == 2 or (
       name in ('mul', 'dot_general') and origins[0] is origins[1]
     ):
-      found.append(origins[0])
+      found.append(_first_move(source, made_by))
+      factors.add(factor)
+    elif name == 'mul' and numbers or name == 'div' and _is_number(origins[1]):
+      factor *= numbers[0] ** (1 if name == 'mul' else -1)
+      terms += [(x, factor) for x in origins]
     else:
       return []
-  return jaxprs.variables(found[::-1])
+  return found[::-1] if len(factors) == 1 else []
+
+
+def _is_number(atom: Any) -> bool:
+  return not atom.aval.shape and bool(getattr(atom, 'val', 0))
 
 
 def of_estimate(gradients: list[Fact]) -> Fact | None:
@@ -68,6 +78,13 @@ def _exponent(eqn: Any) -> Any:
     'integer_pow': eqn.params.get('y'),
   }
   return known.get(eqn.primitive.name)
+
+
+def _first_move(eqn: Any, made_by: dict[int, Any]) -> Any:
+  """Returns the equation that takes the origin of an equation's first operand."""
+  source = made_by.get(id(eqn.invars[0]))
+  is_move = source is not None and source.primitive.name in _MOVES
+  return _first_move(source, made_by) if is_move else eqn
 
 
 def _origin(atom: Any, made_by: dict[int, Any]) -> Any:

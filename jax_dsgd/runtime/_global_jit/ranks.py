@@ -20,7 +20,9 @@ _SUMS = ('reduce_sum', 'dot_general')
 
 def is_coupled(fact: Fact) -> bool:
   """Whether a value depends on which examples share a worker."""
-  return fact.error.reason in (Reason.COUPLED, Reason.SIZE, Reason.POSITION)
+  return (
+    fact.error.reason <= Reason.SIZE or fact.error.reason == Reason.POSITION
+  )
 
 
 def with_own_sizes(
@@ -33,10 +35,12 @@ def with_own_sizes(
   if context.own_sizes and context.runs_backward(eqn):
     if context.place + facts.place_of(eqn) in context.own_sizes:
       own = {i for i, x in enumerate(operands) if x.has_global}
-  return [
-    x.changed(facts.LOST | facts.UNSCALED) if i in own else x
-    for i, x in enumerate(operands)
-  ]
+  found = list(operands)
+  for i in own:
+    fact = found[i].changed(facts.LOST | facts.UNSCALED)
+    cause = fact.cause._replace(is_vouched=context.vouches_for(eqn))
+    found[i] = fact._replace(cause=cause) if cause else fact
+  return found
 
 
 def _own_operands(

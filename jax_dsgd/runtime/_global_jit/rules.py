@@ -6,7 +6,29 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
+import jax
+
 from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason, line_of
+
+_VOUCHED = 'dsgd_vouched'
+
+
+def vouched() -> Any:
+  """Vouches that some code in a wrapped step treats each example alone.
+
+  Use it as a context or a decorator, where `wrap_step` cannot prove that, as around sorted experts,
+  and check the step with `verify`. All other code is still checked, and its counts and statistics
+  still cover the global batch. Outside of a wrapped step, it is only a named scope.
+
+  >>> import jax.numpy as jnp
+  >>> @vouched()
+  ... def in_order(x):
+  ...   order = jnp.argsort(x)
+  ...   return jnp.square(x[order])[jnp.argsort(order)]
+  >>> in_order(jnp.array([3, 1, 2])).tolist()
+  [9, 1, 4]
+  """
+  return jax.named_scope(_VOUCHED)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -23,8 +45,11 @@ class Context:
     place: all of the user's calls around it; see `facts.place_of`.
     own_sizes: collects the places at which coupled code meets a size; see `ranks`.
     estimates: collects the equations whose results are estimated; see `norms`.
+    parts: collects the numbers of parts into which the step cuts its batch; see `parts`.
+    is_dealt: whether each worker has a share of every such part.
+    is_vouched: whether the user vouches for the program.
     is_backward: whether it belongs to a backward pass.
-    is_in_loop: whether it belongs to the body of a `scan`.
+    iterations: those of the innermost `scan` around it; 0 without one.
     is_alone: whether workers cannot communicate in it, as in a branch that only some take.
     unknown: the name of a call around it that the interpreter cannot enter.
   """
@@ -38,14 +63,27 @@ class Context:
   place: tuple[Any, ...] = ()
   own_sizes: set[tuple[Any, ...]] = dataclasses.field(default_factory=set)
   estimates: set[Any] = dataclasses.field(default_factory=set)
+  parts: set[int] = dataclasses.field(default_factory=set)
+  is_dealt: bool = False
+  is_vouched: bool = False
   is_backward: bool = False
-  is_in_loop: bool = False
+  iterations: int = 0
   is_alone: bool = False
   unknown: str = ''
 
   def cause(self, reason: Reason, eqn: Any) -> Cause:
     """Returns a reason with the line of an equation, or else with that of the program."""
-    return Cause(reason, (eqn and line_of(eqn)) or self.line)
+    # A gradient or a statistic that stays local is known to differ, unless it is local by design.
+    is_known = reason == Reason.GRADIENT or (
+      reason == Reason.STATISTIC and not self.is_alone
+    )
+    line = (eqn and line_of(eqn)) or self.line
+    return Cause(reason, line, self.vouches_for(eqn) and not is_known)
+
+  def vouches_for(self, eqn: Any) -> bool:
+    """Whether the user vouches for an equation, or with None for the program."""
+    scopes = str(eqn.source_info.name_stack) if eqn else ''
+    return self.is_vouched or _VOUCHED in scopes
 
   def runs_backward(self, eqn: Any) -> bool:
     """Whether an equation belongs to a backward pass, and does not recompute an activation."""

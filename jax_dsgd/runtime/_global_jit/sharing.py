@@ -55,7 +55,8 @@ def shared(
         rule.averaged.add(i)
         found[i] = fact.changed(drop=facts.SUM | facts.GRADIENT)
     if is_shared:
-      degree = rule.shares[i] = fact.degree
+      # An integer cannot be divided among the workers, so each takes all of it.
+      degree = rule.shares[i] = fact.degree * _is_float(eqn.invars[i])
       if fact.blocks.denominator > 1:
         fact = fact.wrong(context.cause(Reason.REGROUPED, eqn))
       found[i] = fact.changed(drop=facts.SUM | facts.ROUNDED)._replace(
@@ -90,7 +91,6 @@ def _is_count(eqn: Any, i: int, fact: Fact) -> bool:
     return False
   if ranks.is_coupled(fact) and not (_is_divisor(eqn, i) and fact.degree):
     return False
-  # An integer cannot be divided among the workers.
   is_whole = not fact.degree and fact.bits & (facts.SUM | facts.ROUNDED)
   return _is_float(eqn.invars[i]) or bool(is_whole)
 
@@ -127,7 +127,7 @@ def _is_statistic(
     return False
   if fact.has_global:
     is_of_batch = fact.bits & (facts.BATCH | facts.PARAMS) and _differs(fact)
-    return bool(is_of_batch) and (_is_float(atom) or not fact.degree)
+    return bool(is_of_batch)
   # A cotangent may also follow from a statistic alone, as in the load balancing of experts.
   is_linear = not fact.cause or (
     fact.bits & facts.GRADIENT and fact.cause.reason != Reason.GRADIENT

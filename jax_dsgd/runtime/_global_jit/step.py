@@ -29,6 +29,7 @@ from jax_dsgd.runtime._global_jit import (
   results,
   rounds,
   rows,
+  variants,
   worker,
 )
 from jax_dsgd.runtime._global_jit.call import Call, is_traced
@@ -63,7 +64,7 @@ def wrap_step(
 ) -> Callable[..., Any]:
   """See `Workers.wrap_step`."""
   _check_names(options, step)
-  traces_of = functools.partial(Traces, workers, options=options)
+  traces_of = functools.partial(variants.traces_of, workers, options=options)
 
   @functools.wraps(step)
   def traced(*args, **kwargs):
@@ -172,9 +173,7 @@ def _on_auto_axes(
   own, shared = {}, {}
   for i, x in enumerate(arrays):
     if traces.is_batch[i]:
-      axis = traces.options.batch_axis
-      shape = (*x.shape[:axis], workers.count, -1, *x.shape[axis + 1 :])
-      own[i] = jnp.moveaxis(x.reshape(shape), axis, 0)
+      own[i] = traces.split(i, x)
     else:
       (own if traces.is_row[i] else shared)[i] = x
   outputs, starts, equal = workers.run(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 from collections.abc import Collection, Mapping, Sequence
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 import jax
@@ -64,10 +66,21 @@ class Traces:
       positions of its parameters and of its offsets.
     options: the user's arguments of `wrap_step`.
     estimates: the equations that estimate the norm of the mean gradient.
+    has_hooks: whether the step has a `shard_map` on the workers' mesh.
+    per_device: see `hooks.without_axes`.
+    parts: the numbers of parts into which the step cuts its batch.
+    blocks: for each array of the batch, the number of parts of which a worker gets a share.
   """
 
-  def __init__(self, workers: WorkerAxis, call: Call, options: Options):
+  def __init__(
+    self,
+    workers: WorkerAxis,
+    call: Call,
+    options: Options,
+    per_device: bool = False,
+  ):
     self.workers = workers
+    self.has_hooks, self.per_device = False, per_device
     self.options = options
     self._call = call
     self.is_batch = [
@@ -94,7 +107,37 @@ class Traces:
       if (operands := operands_of(eqn)).state.offsets is not None
     }
     self.trained = self._trained()
+    self.blocks = {i: 1 for i, x in enumerate(self.is_batch) if x}
+    self._analyze()
 
+  def dealt(self, parts: int) -> Traces:
+    """Returns the traces in which each worker gets a share of each of so many parts, if it can.
+
+    An array that is half as long as the others, as with one number per pair, has half as many.
+    """
+    inputs = self.part.closed.in_avals
+    sizes = {i: inputs[i].shape[self.options.batch_axis] for i in self.blocks}
+    block, rest = divmod(max(sizes.values()), parts)
+    blocks = {
+      i: parts if rest or n % block else n // block for i, n in sizes.items()
+    }
+    if any(sizes[i] % n for i, n in blocks.items()):
+      return self
+    traces = copy.copy(self)
+    traces.blocks = blocks
+    traces._analyze()
+    return traces
+
+  def split(self, i: int, x: jax.Array) -> jax.Array:
+    """Returns an array of the batch with a leading axis of workers."""
+    axis, count = self.options.batch_axis, self.workers.count
+    before, after = x.shape[:axis], x.shape[axis + 1 :]
+    x = x.reshape(*before, self.blocks[i], count, -1, *after)
+    return jnp.moveaxis(x, axis + 1, 0).reshape(count, *before, -1, *after)
+
+  def _analyze(self) -> None:
+    """Finds the facts of the step, and the plans of its results."""
+    workers, options, jaxpr = self.workers, self.options, self.part.closed.jaxpr
     self.found: set[facts.Cause] = set()
     context = rules.Context(
       workers.count,
@@ -102,8 +145,10 @@ class Traces:
       self.found,
       self.axes,
       not options.local_statistics,
+      is_dealt=max(self.blocks.values()) > 1,
+      is_vouched=not options.exact,
     )
-    self.estimates = context.estimates
+    self.estimates, self.parts = context.estimates, context.parts
     self.examples = examples.Examples(
       self.part.closed, self.whole.closed, context
     )
@@ -176,13 +221,13 @@ class Traces:
     else:
       if workers.mesh is None or not hooks.are_needed(whole.closed):
         return whole, self._trace_part(whole)
+    self.has_hooks = True
     try:
-      parts = workers.count if self.options.exact else 1
-      with hooks.without_axes(workers.axes, parts):
+      with hooks.without_axes(workers.axes, workers.count, self.per_device):
         whole = self._trace_whole()
     except hooks.MissingHookError as error:
       raise failure or error from None
-    with hooks.without_axes(workers.axes, 1):
+    with hooks.without_axes(workers.axes, 1, self.per_device):
       return whole, self._trace_part(whole)
 
   def _trace_whole(self) -> Traced:
@@ -298,7 +343,9 @@ class Traces:
       axis = (facts.EXAMPLES | facts.AXIS | facts.ORDERED) * (
         self.workers.count > 1
       )
-      return facts.Fact(facts.BATCH | facts.UNEQUAL | axis)
+      return facts.Fact(
+        facts.BATCH | facts.UNEQUAL | axis, blocks=Fraction(self.blocks[i])
+      )
     if self.is_row[i]:
       return facts.Fact(0 if rows.is_counter(x) else facts.ROWS | facts.UNEQUAL)
     if not jnp.issubdtype(x.dtype, jnp.inexact):

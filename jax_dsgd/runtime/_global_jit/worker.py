@@ -274,7 +274,7 @@ class Interpreter:
       values = inside.run(closed, inner, *args)
       results = read(values, jaxpr.outvars, inner.outputs)
       if name == 'while' and jaxpr is jaxprs.while_programs(eqn)[0].jaxpr:
-        return [results[0].own]
+        return [results[0].whole]
       return _fitted(results, known)
 
     # The results must be alike in all branches and iterations.

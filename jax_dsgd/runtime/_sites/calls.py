@@ -18,7 +18,7 @@ import optax
 from jax_dsgd._internal import leaves
 from jax_dsgd._internal.leaves import PyTree
 from jax_dsgd.runtime._axis import WorkerAxis
-from jax_dsgd.runtime._global_jit import advice, optimizer
+from jax_dsgd.runtime._global_jit import advice, optimizer, variants
 from jax_dsgd.runtime._global_jit.call import Call
 from jax_dsgd.runtime._global_jit.traces import (
   Options,
@@ -166,7 +166,7 @@ class SiteCall:
           self._of_all_parts(count, self._types(arrays))
         )
         workers = WorkerAxis(count, self.workers.axis_name)
-        traces = Traces(workers, call, self.options)
+        traces = variants.traces_of(workers, call, self.options)
       advice.check(traces)
       self.cache[key] = traces, _places(traces)
     return self.cache[key]

@@ -60,7 +60,7 @@ def split(traces: Traces, like: list[Any], is_global: bool) -> Split:
   def of_part(*arrays):
     own, shared = {}, {}
     for i, x in enumerate(arrays):
-      x = _own_examples(traces, x, is_global) if traces.is_batch[i] else x
+      x = _own_examples(traces, i, x, is_global) if traces.is_batch[i] else x
       (own if traces.is_batch[i] or traces.is_row[i] else shared)[i] = x
     constants = traces.part.closed.consts
     outputs, _, equal = step_lib.one_worker(
@@ -100,13 +100,12 @@ def sends(eqn: Any, axis_name: str) -> bool:
   return any(collectives.is_collective(x, axis_name) for x in eqns)
 
 
-def _own_examples(traces: Traces, x: Any, is_global: bool) -> jax.Array:
+def _own_examples(traces: Traces, i: int, x: Any, is_global: bool) -> jax.Array:
   """Returns this worker's part of a batch, divided among the site's devices."""
   axis, workers = traces.options.batch_axis, traces.workers
   if is_global:
-    size = x.shape[axis] // workers.count
-    start = size * collectives.worker_index(workers.axis_name)
-    x = jax.lax.dynamic_slice_in_dim(x, start, size, axis)
+    index = collectives.worker_index(workers.axis_name)
+    x = jax.lax.dynamic_index_in_dim(traces.split(i, x), index, keepdims=False)
   mesh = jax.sharding.get_abstract_mesh()
   if mesh.empty or x.shape[axis] % mesh.size:
     return x
