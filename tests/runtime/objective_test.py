@@ -148,6 +148,23 @@ def paired_halves(x, p, b):
   return jnp.tile(jnp.tanh(x[:half] - x[half:]), (2, 1))
 
 
+def by_columns(x, p, b):
+  def add(i, total):
+    return total + jnp.sin(jax.lax.dynamic_slice_in_dim(x, 2 * i, 2, 1)) * i
+
+  return jnp.tile(jax.lax.fori_loop(0, 3, add, 0 * x[:, :2]), 3)
+
+
+def nested_chunks(x, p, b):
+  def of_part(x):
+    chunks = x.reshape(3, -1)
+    return jax.lax.scan(lambda y, x: (y + jnp.sin(x).sum(), None), 0.0, chunks)[
+      0
+    ]
+
+  return x + jax.lax.map(of_part, by_part(x)).sum() / len(x)
+
+
 def numpy_ramp(x, p, b):
   weights = np.linspace(0, 1, x.size, dtype='f').reshape(x.shape)
   return jax.checkpoint(lambda x: x * weights)(x)
@@ -181,6 +198,7 @@ EXACT = {
   'loop_per_example': shrunk(0),
   'loop_until_all_end': shrunk(None),
   'single_slices': in_slices(lambda n: n),
+  'by_columns': by_columns,
   'single_chunks': in_chunks((-1, 1)),
   'two_views': two_views,
   'tiled': lambda x, p, b: (jnp.tile(x, (2, 1)) * jnp.concatenate([x, b['y']]))[len(x) :],
@@ -206,6 +224,7 @@ ADDED = {
   'micro_batches': micro_batches,
   'in_halves': lambda x, p, b: jax.nn.softmax(by_part(x) @ p['inner']).reshape(x.shape),
   'two_slices': in_slices(lambda n: 2),
+  'nested_chunks': nested_chunks,
   'two_chunks': in_chunks((2, -1)),
   'sum_of_halves': lambda x, p, b: x + by_part(x).mean(1).mean(0),
 }  # fmt: skip
@@ -220,6 +239,9 @@ DEALT = {
   'mean_of_first_half': lambda x, p, b: x + by_part(x).mean(1)[0],
   'weighted_means': lambda x, p, b: x + WEIGHTS @ by_part(x).mean(1),
   'factor_by_half': lambda x, p, b: x * jnp.vstack([jnp.full((len(x) // 2, 1), y) for y in (1, 3)]),
+  'repeated_factors': lambda x, p, b: x * jnp.repeat(WEIGHTS, len(x) // 2)[:, None],
+  'padded_mask': lambda x, p, b: x * jnp.pad(jnp.ones(len(x) // 2), (0, len(x) // 2))[:, None],
+  'largest_of_each': lambda x, p, b: x * fixed(by_part(x).max(1).sum(0)),
   'weighted_slices': in_slices(lambda n: 2, lambda i: 1 + 3 * i),
   'decayed_chunks': in_chunks((2, -1), 0.3),
   'carried': carried,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Sequence
-from fractions import Fraction
 from typing import Any
 
 import jax
@@ -15,6 +15,7 @@ from jax_dsgd._internal import dataflow, jaxprs
 from jax_dsgd.runtime._global_jit import (
   axes,
   facts,
+  loops,
   match_equations,
   mixing,
   norms,
@@ -71,6 +72,7 @@ class Examples(dataflow.Analysis[Fact]):
     self.constants = Constants(part, whole, context)
     self._context = context
     self._is_backward, self._cause = context.runs_backward, context.cause
+    self._coupled = context.coupled
     self._made_by = {id(v): x for x in part.jaxpr.eqns for v in x.outvars}
     sums = (x for x in part.jaxpr.eqns if x.primitive.name == 'psum')
     self._summed = {
@@ -171,7 +173,11 @@ class Examples(dataflow.Analysis[Fact]):
       )
       shared = sharing.shared(eqn, operands, meets, rule, self._context)
       if name == 'scan':
-        results = self._loop(eqn, shared)
+        steps = (
+          functools.partial(x, eqn) for x in (self._iterated, self._total)
+        )
+        loop = loops.Loop(eqn, twin, self._context, *steps)
+        results = loop.results(shared, self._made_by)
       else:
         results = super().equation(eqn, shared)
         rule.results = tuple(results)
@@ -206,7 +212,7 @@ class Examples(dataflow.Analysis[Fact]):
     if self._context.axes and self._is_over_workers(eqn):
       rule = self._gathered if name in GATHERS else self._over_workers
       return [rule(eqn, operands[0], before[0], after[0])]
-    if sliced := self._in_turn(eqn, operands, before, after):
+    if sliced := parts.of_slice(eqn, operands, before, after, self._context):
       return [sliced]
     operands = self._with_estimate(
       eqn, self._with_own_positions(eqn, operands, before, after)
@@ -223,8 +229,6 @@ class Examples(dataflow.Analysis[Fact]):
         result = self._with_axis(eqn, fact, before, i, axis)
       elif any(x is not None for x in before):
         result = self._reduced(eqn, fact, operands, i)
-      if fact.bits & result.bits & facts.GROUPED:
-        result = self._with_parts(eqn, result, operands)
       result = ranks.of_result(eqn, i, result, operands, before, self._context)
       if result.bits & facts.EXAMPLES and result.bits & facts.SUM:
         kind = facts.of_sum(result, self._is_backward(eqn))
@@ -238,6 +242,10 @@ class Examples(dataflow.Analysis[Fact]):
         Reason.POSITION,
       ):
         result = result.noting(self._cause(reason, eqn))
+      if result.blocks.denominator > 1:
+        result = parts.of_result(
+          eqn, result, operands, self._made_by, self._context
+        )
       result = sqrt_rules.of_result(eqn, operands, result, (self, eqn))
       is_costly = axis is not None and name in jaxprs.PRODUCTS
       results.append(self._kept(eqn, result, is_costly or is_opaque))
@@ -257,7 +265,7 @@ class Examples(dataflow.Analysis[Fact]):
       and len(orders := mixing.orders(eqn, operands, before)) > 1
     ):
       self._context.parts.add((max(orders) / min(orders)).numerator)
-      fact = self._out_of_order(eqn, fact)
+      fact = self._context.out_of_order(eqn, fact)
     if mixing.is_unlisted(eqn, self.twins.get(eqn, eqn), before):
       if not name.endswith(('callback', 'pallas_call')):
         fact = self._coupled(eqn, fact)
@@ -362,7 +370,8 @@ class Examples(dataflow.Analysis[Fact]):
     if axis == axes.IRREGULAR:
       ratio = _size(self.twins[eqn].outvars[i]) / max(math.prod(shape), 1)
       is_square = ratio == self._context.count**2
-      reason = Reason.COUPLED if is_square else Reason.SIZE
+      is_relative = axes.is_relative_slice(eqn, self.twins[eqn])
+      reason = Reason.COUPLED if is_square or is_relative else Reason.SIZE
       return self._coupled(eqn, fact.changed(facts.UNSCALED), reason)
     if mixing.mixes(eqn, before):
       return self._coupled(eqn, fact)
@@ -387,18 +396,22 @@ class Examples(dataflow.Analysis[Fact]):
 
     operand, at = sources[0]
     old, new = axes.leading(eqn, operand.aval.shape, at), shape[: axis + 1]
-    if is_forward and mixing.joins_examples(eqn, before):
-      fact = fact.changed(facts.ORDERED)
-    # Constants and random numbers are alike for all examples.
-    if (
-      not fact.bits & (facts.ORDERED | facts.RANK)
-      and name in (*axes.CUTS, 'reshape')
-      or 0 in (*old, *new)
-    ):
+    if 0 in (*old, *new):
       return fact
-    result = fact
-    if name == 'reshape' or is_forward:
-      result = fact._replace(blocks=fact.blocks * axes.blocks(eqn, old, new))
+    factor = (
+      axes.blocks(eqn, old, new) if name == 'reshape' or is_forward else 1
+    )
+    # Random numbers are alike for all examples, and so are constants until they are joined.
+    if not fact.bits & (facts.ORDERED | facts.RANK):
+      if (
+        factor < 1
+        and name != 'pad'
+        or name == 'reshape'
+        and fact.bits & facts.DRAWN
+      ):
+        return fact
+      fact = fact.changed(facts.ORDERED * (is_forward and factor > 1))
+    result = fact._replace(blocks=fact.blocks * factor)
     count = result.blocks.denominator
     if name == 'reshape' and count != fact.blocks.denominator:
       is_grouped = count > fact.blocks.denominator
@@ -410,61 +423,7 @@ class Examples(dataflow.Analysis[Fact]):
     if mixing.keeps_order(eqns, fact, result, before, i, axis):
       return result
     reason = Reason.REGROUPED if count > 1 else Reason.COUPLED
-    return self._out_of_order(eqn, result, reason)
-
-  def _out_of_order(
-    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
-  ) -> Fact:
-    """Returns a fact with a cause that holds for the gradient, whose pass may not show it."""
-    fact = self._coupled(eqn, fact, reason)
-    if fact.bits & facts.PARAMS:
-      self._context.found.add(fact.error)
-    return fact
-
-  def _with_parts(self, eqn: Any, fact: Fact, operands: list[Fact]) -> Fact:
-    """Completes the fact of a result whose operands have an axis for the parts of the batch."""
-    name = eqn.primitive.name
-    is_sum = name == 'reduce_sum' and 0 in eqn.params['axes']
-    is_backward = self._is_backward(eqn)
-    if (is_sum or is_backward) and not fact.bits & facts.AXIS:
-      return fact.changed(drop=facts.GROUPED)._replace(blocks=Fraction(1))
-    if is_backward or parts.are_alike(eqn, operands, self._made_by):
-      return fact
-    fact = fact.changed(drop=facts.GROUPED)
-    return self._out_of_order(eqn, fact, Reason.REGROUPED)
-
-  def _in_turn(
-    self, eqn: Any, operands: list[Fact], before: list[Any], after: list[Any]
-  ) -> Fact | None:
-    """Returns the fact of a dynamic slice with which a loop goes through the batch."""
-    length = self._context.iterations
-    if (axis := parts.tiled_axis(eqn, operands, length)) is None:
-      return None
-    others = list(operands)
-    start = others.pop(axis - eqn.invars[0].aval.ndim)
-    fact, reason = facts.of_operation(eqn, others, True)[0], start.cause.reason
-    is_slice = eqn.primitive.name == 'dynamic_slice'
-    is_in_turn = reason in (Reason.POSITION, Reason.REGROUPED)
-    if (
-      not is_slice
-      and axis == before[0]
-      and is_in_turn
-      and self._is_backward(eqn)
-    ):
-      return fact._replace(blocks=Fraction(1))
-    if is_slice and axis == before[0] and reason == Reason.POSITION:
-      return fact.changed(drop=facts.AXIS | facts.ORDERED)  # Its size is fixed.
-    if is_slice and axis == before[0] == after[0]:
-      fact = fact._replace(blocks=fact.blocks / length)
-      self._context.parts.add(fact.blocks.denominator)
-      is_share = fact.blocks.denominator == 1 and not start.cause
-      return fact if is_share or reason == Reason.REGROUPED else None
-    is_part = is_slice and axis == 0 and fact.bits & facts.GROUPED
-    return (
-      fact.changed(drop=facts.GROUPED)
-      if is_part and reason == Reason.REGROUPED
-      else None
-    )
+    return self._context.out_of_order(eqn, result, reason)
 
   def _reduced(
     self, eqn: Any, fact: Fact, operands: list[Fact], i: int
@@ -473,7 +432,10 @@ class Examples(dataflow.Analysis[Fact]):
     name = eqn.primitive.name
     reduction = axes.reduction_of(eqn, self._is_backward(eqn))
     if reduction is None:
-      reason = Reason.SIZE if name in axes.CUTS else Reason.COUPLED
+      is_relative = axes.is_relative_slice(eqn, self.twins.get(eqn, eqn))
+      reason = (
+        Reason.SIZE if name in axes.CUTS and not is_relative else Reason.COUPLED
+      )
       return self._coupled(
         eqn, fact.summed().changed(facts.UNSCALED), reason
       ).local()
@@ -560,21 +522,10 @@ class Examples(dataflow.Analysis[Fact]):
     is_lost = len(degrees) > 1 or new is not None
     return self._kept(eqn, fact.changed(facts.GLOBAL), is_lost)
 
-  def _loop(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns the facts of a `scan`."""
-    twin = self.twins.get(eqn, eqn)
-    operands = parts.with_counters(eqn, operands, self._made_by)
-    if twin.params['length'] != eqn.params['length']:
-      return self._loop_over_examples(eqn, operands)
-    is_sliced = not self._context.is_dealt and parts.has_slices(eqn, twin)
-    constants, _, xs = jaxprs.scan_operands(eqn, operands)
-    if is_sliced or facts.join(constants + xs).bits & facts.GROUPED:
-      return self._loop_over_parts(eqn, operands)
-    return self._iterated(eqn, operands)
-
-  def _iterated(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns the facts of a `scan` from those that its body gets. A counter stays one."""
-    constants, start, xs = jaxprs.scan_operands(eqn, operands)
+  def _iterated(
+    self, eqn: Any, constants: list[Fact], start: list[Fact], xs: list[Fact]
+  ) -> list[Fact]:
+    """Returns the facts of a `scan` from those that its body gets. A counter keeps its fact."""
     body, results = next(jaxprs.inner(eqn)).jaxpr, []
     counts = [x.span and not x.bits & facts.AXIS for x in start]
 
@@ -582,65 +533,9 @@ class Examples(dataflow.Analysis[Fact]):
       results[:] = self.inside(eqn, body, constants + carry + xs)
       return [x if counts[i] else results[i] for i, x in enumerate(carry)]
 
-    carry = zip(self.fixed_point(step, start), counts, strict=True)
-    results[: len(start)] = [
-      x._replace(span=None) if y else x for x, y in carry
-    ]
+    for i, x in enumerate(self.fixed_point(step, start)):
+      results[i] = x._replace(span=None) if counts[i] else x
     self.rules[eqn].results = tuple(results)
-    return results
-
-  def _loop_over_parts(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns the facts of a `scan` over micro-batches, which it must treat alike and add up."""
-    constants, start, xs = jaxprs.scan_operands(eqn, operands)
-    cause = (
-      facts.Cause()
-      if self._is_backward(eqn)
-      else self._cause(Reason.REGROUPED, eqn)
-    )
-    kinds = zip(start, parts.kinds_of_carry(eqn), strict=True)
-    start = [x.wrong(cause) if kind == 'other' else x for x, kind in kinds]
-    xs = [
-      x.changed(drop=facts.GROUPED)
-      if x.bits & facts.GROUPED
-      else x.wrong(cause)
-      for x in xs
-    ]
-    results = self._iterated(eqn, constants + start + xs)
-    for i, x in enumerate(results):
-      if x.blocks.denominator == 1:
-        continue
-      if i >= len(start):
-        results[i] = x.changed(facts.GROUPED)
-      elif not x.bits & facts.AXIS:
-        results[i] = x._replace(blocks=Fraction(1))
-      elif cause:
-        results[i] = self._out_of_order(eqn, x, Reason.REGROUPED)
-    if found := min(
-      (x.error for x in results if x.bits & facts.PARAMS), default=None
-    ):
-      if found.reason == Reason.REGROUPED:
-        self._context.found.add(found)
-    return results
-
-  def _loop_over_examples(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
-    """Returns the facts of a `scan` whose length follows the batch. Its carry may be a sum."""
-    constants, start, xs = jaxprs.scan_operands(eqn, operands)
-    kinds = parts.kinds_of_carry(eqn)
-    position = self._cause(Reason.POSITION, eqn)
-    carry = [
-      {'sum': facts.ZERO, 'constant': x, 'other': x.wrong(position)}[kind]
-      for kind, x in zip(kinds, start, strict=True)
-    ]
-    xs = [x.changed(facts.EXAMPLES, facts.AXIS) for x in xs]
-    results = self._iterated(eqn, constants + carry + xs)
-    results[len(start) :] = [
-      x.changed(facts.EXAMPLES | facts.AXIS) for x in results[len(start) :]
-    ]
-    for i, x in enumerate(start):
-      if kinds[i] == 'sum' and not results[i].bits & facts.AXIS:
-        results[i] = self._total(eqn, i, results[i], (len(constants) + i, x))
-      elif kinds[i] == 'sum':
-        results[i] = facts.join([results[i], x])
     return results
 
   def _of_update(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
@@ -661,21 +556,6 @@ class Examples(dataflow.Analysis[Fact]):
     ) and self._is_backward(eqn)
     is_dropped = is_gradient or is_costly or self._context.is_alone
     return fact.local() if is_dropped or not fact.has_global else fact
-
-  def _coupled(
-    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
-  ) -> Fact:
-    """Returns a fact with a cause. The first of its kind names the line."""
-    if (
-      fact.error.reason <= Reason.SIZE
-      and fact.error.is_vouched <= self._context.vouches_for(eqn)
-    ):
-      return fact
-    if reason == Reason.SIZE and axes.is_relative_slice(
-      eqn, self.twins.get(eqn, eqn)
-    ):
-      reason = Reason.COUPLED
-    return fact.wrong(self._cause(reason, eqn))
 
   def _axis(self, atom: Any, twin: Any) -> int | None:
     return axes.axis_of(atom, twin, self._context.count)

@@ -209,6 +209,10 @@ class Fact(NamedTuple):
     fact = self.changed(LOST if is_lost else 0, GLOBAL | LOST)
     return fact._replace(error=self.cause)
 
+  def of_parts(self, count: int) -> Fact:
+    """Returns the fact of its total over so many parts of the batch."""
+    return self._replace(bits=self.bits & ~GROUPED, blocks=self.blocks * count)
+
   def summed(self) -> Fact:
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
@@ -243,7 +247,8 @@ def of_operation(
   name = eqn.params.get('prim', eqn.primitive).name
   if name == 'select_n' and operands[0].bits & FAULTS:
     # Replacing what is not finite, as `nan_to_num` does, leaves a finite gradient as it is.
-    if operands[0].cause.reason == Reason.GRADIENT:
+    is_gradient = join(operands[1:]).bits & GRADIENT
+    if is_gradient and operands[0].cause.reason == Reason.GRADIENT:
       operands = [Fact(), *operands[1:]]
   fact, reason = join(operands), Reason.NONE
   is_moved = name in ('and', 'broadcast_in_dim', 'not', 'or')

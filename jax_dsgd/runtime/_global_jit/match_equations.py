@@ -29,12 +29,11 @@ def pair(
   def sizes(eqn):
     return tuple(_without_factor(x, count) for x in (*eqn.invars, *eqn.outvars))
 
-  twins = _by_keys(
-    *(
-      [x for x in y if x.primitive.name not in _ON_AXES] for y in (part, whole)
-    ),
-    (lambda x: (_ranks(x), sizes(x)), _ranks, _place, _kind),
-  )
+  def on_axes(eqns, wanted):
+    return [x for x in eqns if (x.primitive.name in _ON_AXES) == wanted]
+
+  keys = lambda x: (_ranks(x), sizes(x)), _ranks, _place, _kind
+  twins = _by_keys(on_axes(part, False), on_axes(whole, False), keys)
   sources = _sources(part, twins) | _sources(
     whole, {x: x for x in twins.values()}
   )
@@ -50,7 +49,8 @@ def pair(
     return source(eqn), sizes(eqn)
 
   return twins | _by_keys(
-    *([x for x in y if x.primitive.name in _ON_AXES] for y in (part, whole)),
+    on_axes(part, True),
+    on_axes(whole, True),
     (
       lambda x: (role(x), _ranks(x), sources[x]),
       growth,

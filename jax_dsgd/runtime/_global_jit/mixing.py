@@ -94,16 +94,13 @@ def orders(
   eqn: Any, operands: Sequence[Fact], before: Sequence[Any]
 ) -> set[Fraction]:
   """Returns the `blocks` of the operands that must hold their examples in the same order."""
-  if joins_examples(eqn, before) or (before and before[0] in axes.indexed(eqn)):
+  is_joined = (
+    eqn.primitive.name == 'concatenate' and eqn.params['dimension'] in before
+  )
+  if is_joined or (before and before[0] in axes.indexed(eqn)):
     return set()
   both = facts.ORDERED | facts.AXIS
   return {x.blocks for x in operands if x.bits & both == both}
-
-
-def joins_examples(eqn: Any, before: Sequence[Any]) -> bool:
-  """Whether an operation concatenates along the axis of examples."""
-  is_concatenation = eqn.primitive.name == 'concatenate'
-  return is_concatenation and eqn.params['dimension'] in before
 
 
 def keeps_order(
@@ -120,8 +117,9 @@ def keeps_order(
   if name == 'reshape':
     if new.blocks.denominator == 1:
       return shape[axis] % new.blocks == 0
-    is_same = new.blocks == old.blocks
-    return is_same or (axis, shape[0]) == (1, new.blocks.denominator)
+    count = old.blocks / new.blocks
+    is_first = axis == 1 and not old.bits & facts.GROUPED
+    return count == 1 or is_first and shape[0] == count
   if name == 'dynamic_update_slice':
     return (
       eqn.invars[1].aval.shape[axis] == shape[axis] and before[1] is not None

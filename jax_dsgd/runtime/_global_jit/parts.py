@@ -7,25 +7,85 @@ all parts alike and only adds them up, which the rules here prove. Otherwise the
 
 from __future__ import annotations
 
-import collections
 from collections.abc import Sequence
+from fractions import Fraction
 from typing import Any
 
-import numpy as np
-
-from jax_dsgd._internal import jaxprs
 from jax_dsgd.runtime._global_jit import axes, facts, mixing
-from jax_dsgd.runtime._global_jit.facts import Fact, Span
-
-_COPIES = (
-  'convert_element_type',
-  'reduce_precision',
-  'reshard',
-  'sharding_constraint',
-)
+from jax_dsgd.runtime._global_jit.facts import Fact, Reason
+from jax_dsgd.runtime._global_jit.rules import Context
 
 
-def are_alike(
+def of_result(
+  eqn: Any,
+  fact: Fact,
+  operands: Sequence[Fact],
+  made_by: dict[int, Any],
+  context: Context,
+) -> Fact:
+  """Completes the fact of a result that follows from a part of the batch, or from all parts."""
+  is_backward = context.runs_backward(eqn)
+  if fact.bits & facts.GROUPED and any(
+    x.bits & facts.GROUPED for x in operands
+  ):
+    is_total = eqn.primitive.name.startswith('reduce_') and 0 in eqn.params.get(
+      'axes', ()
+    )
+    if (is_total or is_backward) and not fact.bits & facts.AXIS:
+      return fact.of_parts(
+        eqn.invars[0].aval.shape[0] if is_total else fact.blocks.denominator
+      )
+    if not (is_backward or _are_alike(eqn, operands, made_by)):
+      return context.out_of_order(
+        eqn, fact.changed(drop=facts.GROUPED), Reason.REGROUPED
+      )
+  # Even the global value of a part's statistic covers the wrong examples.
+  if (
+    fact.cause.reason == Reason.STATISTIC
+    and context.synchronizes
+    and not is_backward
+  ):
+    return context.coupled(eqn, fact, Reason.REGROUPED)
+  return fact
+
+
+def of_slice(
+  eqn: Any,
+  operands: Sequence[Fact],
+  before: Sequence[Any],
+  after: Sequence[Any],
+  context: Context,
+) -> Fact | None:
+  """Returns the fact of a dynamic slice with which a loop goes through the batch, if it is one."""
+  if (axis := _tiled_axis(eqn, operands, context.iterations)) is None:
+    return None
+  others = list(operands)
+  reason = others.pop(axis - eqn.invars[0].aval.ndim).cause.reason
+  fact = facts.of_operation(eqn, others, True)[0]
+  if eqn.primitive.name == 'dynamic_update_slice':
+    is_in_turn = axis == before[0] and reason in (
+      Reason.POSITION,
+      Reason.REGROUPED,
+    )
+    is_cotangent = is_in_turn and context.runs_backward(eqn)
+    return fact._replace(blocks=Fraction(1)) if is_cotangent else None
+  if axis != before[0]:
+    is_part = (
+      axis == 0 and fact.bits & facts.GROUPED and reason == Reason.REGROUPED
+    )
+    return fact.changed(drop=facts.GROUPED) if is_part else None
+  if after[0] is None:  # The slices have a fixed size.
+    is_whole = (
+      reason == Reason.POSITION and context.iterations % fact.blocks == 0
+    )
+    return fact.changed(drop=facts.AXIS) if is_whole else None
+  fact = fact._replace(blocks=fact.blocks / context.iterations)
+  context.parts.add(fact.blocks.denominator)
+  is_share = fact.blocks.denominator == 1 and reason == Reason.NONE
+  return fact if is_share or reason == Reason.REGROUPED else None
+
+
+def _are_alike(
   eqn: Any, operands: Sequence[Fact], made_by: dict[int, Any]
 ) -> bool:
   """Whether an operation keeps the parts on the first axis, and treats them alike and apart."""
@@ -59,7 +119,7 @@ def _is_repeated(atom: Any, made_by: dict[int, Any]) -> bool:
   return is_new or source.invars[0].aval.shape[0] == 1
 
 
-def tiled_axis(eqn: Any, operands: Sequence[Fact], length: int) -> int | None:
+def _tiled_axis(eqn: Any, operands: Sequence[Fact], length: int) -> int | None:
   """Returns the axis that a dynamic slice covers once, in the `length` iterations of its loop."""
   name = eqn.primitive.name
   if name not in ('dynamic_slice', 'dynamic_update_slice'):
@@ -70,74 +130,3 @@ def tiled_axis(eqn: Any, operands: Sequence[Fact], length: int) -> int | None:
     if start.span and start.span.length == shape[axis] == length * sizes[axis]:
       return axis
   return None
-
-
-def has_slices(eqn: Any, twin: Any) -> bool:
-  """Whether a loop takes dynamic slices whose size follows the batch."""
-  own, whole = (
-    {x.params['slice_sizes'] for x in eqns if x.primitive.name == 'dynamic_slice'}
-    for eqns in (next(jaxprs.inner(x)).jaxpr.eqns for x in (eqn, twin))
-  )  # fmt: skip
-  return own != whole
-
-
-def with_counters(
-  eqn: Any, operands: Sequence[Fact], made_by: dict[int, Any]
-) -> list[Fact]:
-  """Gives a span to the operands of a `scan` that count its iterations from 0."""
-  body, span = next(jaxprs.inner(eqn)).jaxpr, Span(eqn.params['length'])
-  constants, start, xs = jaxprs.scan_operands(eqn, operands)
-  increments = {
-    (id(x.invars[0]), id(x.outvars[0]))
-    for x in body.eqns
-    if x.primitive.name == 'add'
-    and np.array_equal(getattr(x.invars[1], 'val', 0), 1)
-  }
-  for i, old in enumerate(jaxprs.scan_operands(eqn, body.invars)[1]):
-    counts = (
-      start[i] == facts.ZERO and (id(old), id(body.outvars[i])) in increments
-    )
-    if counts and old.aval.dtype.kind in 'iu':
-      start[i] = Fact(span=span)
-    elif not start[i].bits & facts.AXIS:
-      start[i] = start[i]._replace(span=None)
-  for i, x in enumerate(jaxprs.scan_operands(eqn, eqn.invars)[2]):
-    source = made_by.get(id(x))
-    if source and source.primitive.name == 'iota' and x.aval.ndim == 1:
-      xs[i] = xs[i]._replace(span=span)
-  return constants + start + xs
-
-
-def kinds_of_carry(eqn: Any) -> list[str]:
-  """Returns for each carry of a `scan` whether it is a 'sum', a 'constant' or 'other'."""
-  body = next(jaxprs.inner(eqn)).jaxpr
-  carry = jaxprs.scan_operands(eqn, body.invars)[1]
-  return _kinds(body, list(zip(carry, body.outvars, strict=False)))
-
-
-def _kinds(jaxpr: Any, pairs: list[tuple[Any, Any]]) -> list[str]:
-  """Returns how each result follows from an input. Nothing else may read a running sum."""
-  atoms = [*jaxpr.outvars, *(v for x in jaxpr.eqns for v in x.invars)]
-  uses = collections.Counter(map(id, atoms))
-  made_by = {id(v): x for x in jaxpr.eqns for v in x.outvars}
-
-  def kind(old, new):
-    if new is old:
-      return 'constant'
-    if (eqn := made_by.get(id(new))) is None:
-      return 'other'
-    name, is_once = eqn.primitive.name, uses[id(old)] == uses[id(new)] == 1
-    if name in _COPIES:
-      found = kind(old, eqn.invars[0])
-    elif name in ('add', 'add_any'):
-      is_sum = {kind(old, x) for x in eqn.invars} != {'other'}
-      found = 'sum' if is_sum else 'other'
-    elif name in jaxprs.CALLS and any(x is old for x in eqn.invars):
-      inner = jaxprs.called(eqn)[0]
-      first = inner.invars[[x is old for x in eqn.invars].index(True)]
-      (found,) = _kinds(inner, [(first, inner.outvars[eqn.outvars.index(new)])])
-    else:
-      found = 'other'
-    return 'other' if found == 'sum' and not is_once else found
-
-  return [kind(*x) for x in pairs]

@@ -65,7 +65,7 @@ def _joined(eqn: Any, operands: Sequence[Fact]) -> Span | None:
   return None
 
 
-def are_own(eqn: Any, indices: Fact, axis: int) -> bool:
+def are_own(eqn: Any, indices: Fact, axis: Any) -> bool:
   """Whether the indices of a gather or a scatter hold positions for just this axis of examples."""
   indexed, span = axes.indexed(eqn), indices.span
   if span is None or span.length != eqn.invars[0].aval.shape[axis]:

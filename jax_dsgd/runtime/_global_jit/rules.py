@@ -8,7 +8,13 @@ from typing import Any
 
 import jax
 
-from jax_dsgd.runtime._global_jit.facts import Cause, Fact, Reason, line_of
+from jax_dsgd.runtime._global_jit.facts import (
+  PARAMS,
+  Cause,
+  Fact,
+  Reason,
+  line_of,
+)
 
 _VOUCHED = 'dsgd_vouched'
 
@@ -79,6 +85,24 @@ class Context:
     )
     line = (eqn and line_of(eqn)) or self.line
     return Cause(reason, line, self.vouches_for(eqn) and not is_known)
+
+  def coupled(
+    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
+  ) -> Fact:
+    """Returns a fact with a cause. The first of its kind names the line."""
+    is_hidden = fact.error.is_vouched and not self.vouches_for(eqn)
+    if fact.error.reason <= Reason.SIZE and not is_hidden:
+      return fact
+    return fact.wrong(self.cause(reason, eqn))
+
+  def out_of_order(
+    self, eqn: Any, fact: Fact, reason: Reason = Reason.COUPLED
+  ) -> Fact:
+    """Returns a fact with a cause that also holds for the gradient, whose pass may not show it."""
+    fact = self.coupled(eqn, fact, reason)
+    if fact.bits & PARAMS:
+      self.found.add(fact.error)
+    return fact
 
   def vouches_for(self, eqn: Any) -> bool:
     """Whether the user vouches for an equation, or with None for the program."""

@@ -46,7 +46,7 @@ def shared(
       is_shared = is_scalar or _is_divisor(eqn, i)
     else:
       is_shared = False
-    if not is_shared and _is_statistic(eqn, i, operands, context):
+    if not is_shared and _is_statistic(eqn, i, operands, rule, context):
       is_used = meets_examples or eqn.primitive.name == 'custom_linear_solve'
       is_used |= is_backward and _is_nonlinear(eqn, i, operands)
       if fact.has_global:
@@ -113,7 +113,7 @@ def _is_due(
 
 
 def _is_statistic(
-  eqn: Any, i: int, operands: Sequence[Fact], context: Context
+  eqn: Any, i: int, operands: Sequence[Fact], rule: Rule, context: Context
 ) -> bool:
   """Whether operand i is a small statistic of the batch, or the cotangent of one."""
   fact, atom = operands[i], eqn.invars[i]
@@ -127,7 +127,15 @@ def _is_statistic(
     return False
   if fact.has_global:
     is_of_batch = fact.bits & (facts.BATCH | facts.PARAMS) and _differs(fact)
-    return bool(is_of_batch)
+    # Integer counts may be the sizes of groups into which a worker sorts its own examples.
+    may_sort = (
+      rule.is_alone
+      or context.vouches_for(eqn)
+      or any(map(ranks.is_coupled, operands))
+    )
+    return bool(is_of_batch) and (
+      _is_float(atom) or not (fact.degree and may_sort)
+    )
   # A cotangent may also follow from a statistic alone, as in the load balancing of experts.
   is_linear = not fact.cause or (
     fact.bits & facts.GRADIENT and fact.cause.reason != Reason.GRADIENT

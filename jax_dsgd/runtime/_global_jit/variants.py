@@ -26,8 +26,10 @@ def traces_of(workers: WorkerAxis, call: Call, options: Options) -> Traces:
     # A kernel may have no rule for `vmap`.
     with contextlib.suppress(NotImplementedError, TypeError, ValueError):
       best = min(best, Traces(workers, call, options, True), key=_faults)
-  if any(_faults(best)) and (parts := math.lcm(*best.parts)) > 1:
-    best = min(best, best.dealt(parts), key=_faults)
+  first = best
+  for parts in sorted({*first.parts, math.lcm(*first.parts)} - {1}):
+    if any(_faults(best)):
+      best = min(best, first.dealt(parts), key=_faults)
   return best
 
 
