@@ -342,6 +342,7 @@ def test_the_dense_peak_is_that_of_the_step_without_a_method(
   copy = PARAMS['kernel'].nbytes / shards
   assert dense.dense_memory is None and own.memory > dense.memory + copy
   # XLA partitions the gradient of a wrapped step in another way, with one more shard on a CPU.
-  # After JAX 0.10, the two programs differ by a whole copy even without shards.
+  # On a CPU, XLA also copies both moments of a row, since the kernel of the update reads the old
+  # ones. JAX 0.10 copies them first. Later versions copy the new ones last, which takes one more.
   slack = max(0.55 * shards, 1.05 * (jax.__version_info__ >= (0, 11)))
   assert own.dense_memory == pytest.approx(dense.memory, abs=slack * copy)
