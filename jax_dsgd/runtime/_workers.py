@@ -387,8 +387,8 @@ class Workers(WorkerAxis):
         the batch, such as a median: 'mean', 'sum', 'max' or 'min'. To choose per result, pass a
         mapping whose keys are names or glob patterns; the first match applies. You can apply 'max'
         and 'min' to any other result too, for example to get the worst worker's loss.
-      exact: False vouches for a step that cannot be proved exact, such as one with sorted
-        experts. Run `verify` first.
+      exact: False puts the whole step under `runtime.vouched`. Prefer that context around the one
+        place that needs it, and run `verify`.
       local_statistics: whether each worker uses the statistics of its own examples, which saves
         their round trips and changes the gradient. With `dsgd.local_steps`, counts and metrics also
         stay local until the last step of a round, unless the step carries one on or decides by one.

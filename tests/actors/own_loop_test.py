@@ -64,8 +64,17 @@ def with_statistics(w, batch):
   )
 
 
+def with_halves(w, batch):
+  """Compares the halves of the batch, after a loop that ends with the last example."""
+  x = jax.lax.while_loop(lambda x: (x > 1).any(), lambda x: 0.7 * x, batch[0])
+  chosen, rejected = jnp.split((x[:, 0] @ w).sum(1), 2)
+  return -jax.nn.log_sigmoid(chosen - rejected).mean()
+
+
 @pytest.mark.sampled
-@pytest.mark.parametrize('loss', [own_loops.token_loss, with_statistics])
+@pytest.mark.parametrize(
+  'loss', [own_loops.token_loss, with_statistics, with_halves]
+)
 def test_survivors_keep_the_global_batch_and_their_gradient(network, loss):
   def run(**options):
     def hook(workers, i, _):

@@ -165,6 +165,18 @@ def nested_chunks(x, p, b):
   return x + jax.lax.map(of_part, by_part(x)).sum() / len(x)
 
 
+def after_the_first(x, p, b):
+  """As a program does that takes the shapes of its sums from the first micro-batch."""
+  size = len(x) // 2
+
+  def add(i, total):
+    return total + jnp.sin(
+      jax.lax.dynamic_slice_in_dim(x, i * size, size)
+    ).mean(0)
+
+  return x + jax.lax.fori_loop(1, 2, add, jnp.sin(x[:size]).mean(0))
+
+
 def numpy_ramp(x, p, b):
   weights = np.linspace(0, 1, x.size, dtype='f').reshape(x.shape)
   return jax.checkpoint(lambda x: x * weights)(x)
@@ -188,6 +200,7 @@ EXACT = {
   'own_label': lambda x, p, b: x * x[places(x), b['group']][:, None],
   'flat_label': lambda x, p, b: x * x.ravel()[places(x) * D + b['group']][:, None],
   'numpy_label': lambda x, p, b: x * x[np.arange(len(x)), b['group']][:, None],
+  'numpy_flat': lambda x, p, b: x * x.ravel()[np.arange(len(x)) * D + b['group']][:, None],
   'label_first': lambda x, p, b: x * x.T[b['group'], places(x)][:, None],
   'by_indices': by_indices,
   'along_axis': lambda x, p, b: x * jnp.take_along_axis(x, b['group'][:, None], 1),
@@ -242,6 +255,7 @@ DEALT = {
   'repeated_factors': lambda x, p, b: x * jnp.repeat(WEIGHTS, len(x) // 2)[:, None],
   'padded_mask': lambda x, p, b: x * jnp.pad(jnp.ones(len(x) // 2), (0, len(x) // 2))[:, None],
   'largest_of_each': lambda x, p, b: x * fixed(by_part(x).max(1).sum(0)),
+  'after_the_first': after_the_first,
   'weighted_slices': in_slices(lambda n: 2, lambda i: 1 + 3 * i),
   'decayed_chunks': in_chunks((2, -1), 0.3),
   'carried': carried,
@@ -254,6 +268,7 @@ MIXING = {
   'position_as_column': lambda x, p, b: x * jnp.tile(x, 3)[places(x), places(x)][:, None],
   'label_as_row': lambda x, p, b: x * jnp.tile(x, 3)[b['group'], places(x)][:, None],
   'numpy_reversed': lambda x, p, b: x[np.arange(len(x))[::-1]],
+  'middle': lambda x, p, b: x + jax.lax.dynamic_slice_in_dim(x, 2, len(x) // 2).mean(0),
   'numpy_ramp': numpy_ramp,
   'weighted_examples': in_slices(lambda n: n, lambda i: 1 + i),
   'decayed_examples': in_chunks((-1, 1), 0.3),

@@ -149,6 +149,7 @@ class Fact(NamedTuple):
     root: a `sqrt_rules.Root`, if it is one.
     doubt: the line after which all this is a guess, as at another library's primitive.
     span: if it holds the plain positions of examples, or counts a loop's iterations, their `Span`.
+    multiple: a number that divides all its entries, if they follow from a size of the batch.
   """
 
   bits: int = 0
@@ -159,6 +160,7 @@ class Fact(NamedTuple):
   root: Any = None
   doubt: Cause = Cause()
   span: Span | None = None
+  multiple: int = 1
 
   @property
   def degree(self) -> int:
@@ -220,12 +222,12 @@ class Fact(NamedTuple):
     return fact._replace(degrees=degrees)
 
 
-ZERO = Fact(degrees=frozenset())
+ZERO = Fact(degrees=frozenset(), multiple=0)
 
 
 def join(facts: Sequence[Fact]) -> Fact:
   """Returns the fact of a sum of values, or of any of them."""
-  bits, degrees, blocks, causes, errors, _, doubts, spans = zip(
+  bits, degrees, blocks, causes, errors, _, doubts, spans, multiples = zip(
     *facts or [Fact()], strict=True
   )
   return Fact(
@@ -236,6 +238,7 @@ def join(facts: Sequence[Fact]) -> Fact:
     error=min(errors),
     doubt=min(doubts),
     span=spans[0] if spans.count(spans[0]) == len(spans) else None,
+    multiple=math.gcd(*multiples),
   )
 
 
@@ -301,7 +304,21 @@ def of_operation(
     )
     reason = of_sum(fact, is_backward and is_scaled)
   bounded = frozenset(max(min(x, 4), -4) for x in degrees)  # So that loops end
-  return fact._replace(degrees=bounded), reason
+  return fact._replace(
+    degrees=bounded, multiple=_multiple(eqn, operands)
+  ), reason
+
+
+def _multiple(eqn: Any, operands: Sequence[Fact]) -> int:
+  name = eqn.primitive.name
+  if not all(
+    str(getattr(v.aval, 'dtype', '')).startswith('int') for v in eqn.outvars
+  ):
+    return 1
+  multiples = [x.multiple for x in operands[INDEXED.get(name, slice(None))]]
+  if name == 'mul':
+    return math.prod(multiples)
+  return math.gcd(*multiples) if name in LINEAR or name in INDEXED else 1
 
 
 def of_sum(fact: Fact, may_be_cotangent: bool = False) -> Reason:
@@ -356,7 +373,8 @@ def of_constant(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
     return Fact() if x else ZERO, Reason.NONE
   ratio = (y / x).real if x else 0
   degree = math.log(ratio, count) if 0 < ratio < math.inf else 1
-  fact = Fact(GLOBAL, frozenset({round(degree)}))
+  multiple = int(x.real) if own.dtype.kind in 'iu' and y == x * count else 1
+  fact = Fact(GLOBAL, frozenset({round(degree)}), multiple=multiple)
   is_power = cmath.isclose(y, x * count ** round(degree), rel_tol=0.01)
   return fact, Reason.NONE if is_power else Reason.SIZE
 
@@ -373,8 +391,11 @@ def _of_array(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
     pair = [np.moveaxis(x, longer[0], -1) for x in (own, whole)]
     if all((x == pair[0][..., :1]).all() for x in pair):
       return Fact(), Reason.NONE
-    if all((x == np.arange(x.shape[-1]).reshape(1, -1)).all() for x in pair):
-      return Fact(RANK, span=Span(pair[0].shape[-1])), Reason.POSITION
+    stride = pair[1].flat[1]
+    counts = (stride * np.arange(x.shape[-1]) == x for x in pair)
+    if own.dtype.kind in 'iu' and all(map(np.all, counts)):
+      length = int(stride) * pair[0].shape[-1]
+      return Fact(RANK, span=Span(length)), Reason.POSITION
   return Fact(), Reason.POSITION
 
 

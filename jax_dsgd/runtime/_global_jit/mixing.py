@@ -132,20 +132,18 @@ def keeps_order(
   if name == 'pad':
     start, end, between = eqn.params['padding_config'][axis]
     return min(start, end) >= 0 and not between and not start % length
-  start, other = (_start(x, i, axis) for x in eqns)
-  if start is None or other is None or new.blocks.denominator > 1:
+  if name == 'dynamic_slice' or new.blocks.denominator > 1:
     return False
+  start, other = (_start(x, i, axis) for x in eqns)
   stride = (eqn.params.get('strides') or (1,) * len(shape))[axis]
   offset = start % (Fraction(length) / old.blocks)
   count = twin.invars[0].aval.shape[before[0]] // length
   return offset < stride and other - offset == count * (start - offset)
 
 
-def _start(eqn: Any, i: int, axis: int) -> int | None:
-  """Returns where result i of a cut begins; None if that is computed."""
+def _start(eqn: Any, i: int, axis: int) -> int:
+  """Returns where result i of a cut begins."""
   name = eqn.primitive.name
-  if name == 'dynamic_slice':
-    return getattr(eqn.invars[1 + axis], 'val', None)
   if name == 'split':
     return sum(eqn.params['sizes'][:i])
   return eqn.params['start_indices'][axis] if name == 'slice' else 0

@@ -56,7 +56,9 @@ def of_slice(
   after: Sequence[Any],
   context: Context,
 ) -> Fact | None:
-  """Returns the fact of a dynamic slice with which a loop goes through the batch, if it is one."""
+  """Returns the fact of a dynamic slice that takes a part of the batch; None for all else."""
+  if share := _of_share(eqn, operands, before, after):
+    return share
   if (axis := _tiled_axis(eqn, operands, context.iterations)) is None:
     return None
   others = list(operands)
@@ -81,8 +83,29 @@ def of_slice(
     return fact.changed(drop=facts.AXIS) if is_whole else None
   fact = fact._replace(blocks=fact.blocks / context.iterations)
   context.parts.add(fact.blocks.denominator)
-  is_share = fact.blocks.denominator == 1 and reason == Reason.NONE
-  return fact if is_share or reason == Reason.REGROUPED else None
+  return fact if reason == Reason.REGROUPED else None
+
+
+def _of_share(
+  eqn: Any,
+  operands: Sequence[Fact],
+  before: Sequence[Any],
+  after: Sequence[Any],
+) -> Fact | None:
+  """Returns the fact of a dynamic slice that is a worker's share of the global slice."""
+  axis = before[0] if eqn.primitive.name == 'dynamic_slice' else None
+  if axis in (None, axes.IRREGULAR) or axis != after[0]:
+    return None
+  others = list(operands)
+  start = others.pop(1 + axis)
+  length, size = eqn.invars[0].aval.shape[axis], eqn.params['slice_sizes'][axis]
+  block = length / operands[0].blocks
+  is_size = start.degrees <= {1} and not (
+    start.cause or start.bits & ~facts.GLOBAL
+  )
+  if size == length or not is_size or start.multiple % block or size % block:
+    return None
+  return facts.of_operation(eqn, others, True)[0]._replace(blocks=size / block)
 
 
 def _are_alike(
