@@ -753,6 +753,44 @@ def test_a_contrastive_loss_is_told_to_gather_both_towers(name):
   )
 
 
+# By the words of a remedy, a layer that is refused, and the same after that remedy
+REMEDIES = {
+  'pass such values in the batch': (
+    lambda x, b: x * places(x)[:, None],
+    lambda x, b: x * b['place'][:, None],
+  ),
+  'mix or shuffle examples before': (
+    lambda x, b: x + jnp.roll(b['y'], 1, 0),
+    lambda x, b: x + b['rolled'],
+  ),
+  "take it from the batch's shape": (
+    lambda x, b: jnp.concatenate([3 * x[:8], x[8:]]),
+    lambda x, b: jnp.concatenate([3 * x[: len(x) // 2], x[len(x) // 2 :]]),
+  ),
+  'compute it outside': (
+    lambda x, b: jax.lax.cond(x.max() < 99, lambda: x - x.mean(), lambda: x),
+    lambda x, b: (lambda y: jax.lax.cond(x.max() < 99, lambda: x - y, lambda: x))(x.mean()),
+  ),
+}  # fmt: skip
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('words', REMEDIES)
+def test_a_remedy_gives_the_gradient_of_the_refused_step(words):
+  def loss(layer, params, batch):
+    return jnp.sin(layer(batch['x'] @ params['first'], batch)).mean()
+
+  refused, remedied = (functools.partial(loss, x) for x in REMEDIES[words])
+  size = 48 if 'shape' in words else 16
+  step, args = program(refused, size=size)
+  with pytest.raises(ValueError, match=rf'objective_test.py:\d+.*{words}'):
+    step.trace(*args)
+  step, (*args, batch) = program(remedied)
+  batch |= {'place': np.arange(16), 'rolled': np.roll(batch['y'], 1, 0)}
+  grads = step(*args, batch)[0][1]
+  assert distance(grads, jax.grad(refused)(PARAMS, batch)) < 2e-4
+
+
 def test_the_first_line_that_depends_on_positions_is_named():
   def loss(params, batch):
     return jax.jit(later)(params, batch, stratified(batch['x'])).mean()

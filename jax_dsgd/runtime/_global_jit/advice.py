@@ -109,10 +109,8 @@ def check(traces: Traces) -> None:
 
 def changes(traces: Traces) -> list[tuple[str, Cause, str]]:
   """Returns the name and the cause of each value that may differ, and a further remedy."""
-  accepted = {
-    Reason.NONE,
-    *[Reason.STATISTIC] * traces.options.local_statistics,
-  }
+  is_local = traces.options.local_statistics
+  accepted = Reason.NONE, *[Reason.STATISTIC] * is_local
   found = _causes(traces) if traces.workers.count > 1 else ()
   return [x for x in found if x[1].reason not in accepted]
 

@@ -147,6 +147,13 @@ class Examples(dataflow.Analysis[Fact]):
     elif bits & (_OWN | facts.UNEQUAL | facts.GLOBAL | facts.LOST):
       self.rules[eqn].is_alone = True
     fact = facts.join([*cases, condition._replace(degrees=frozenset())])
+    # A branch fills the residuals of the others with a constant.
+    spans = {
+      x.span
+      for x in cases
+      if x.cause or x.bits & ~(facts.EXAMPLES | facts.AXIS)
+    }
+    fact = fact._replace(span=spans.pop() if len(spans) == 1 else None)
     return fact.local() if self.rules[eqn].is_alone else fact
 
   def equation(self, eqn: Any, operands: list[Fact]) -> list[Fact]:
@@ -237,10 +244,8 @@ class Examples(dataflow.Analysis[Fact]):
           drop=facts.SUM | facts.GRADIENT | facts.FINISHED | facts.LARGE
         )
       # A size that looks wrong after a position is only a consequence.
-      if reason != Reason.NONE and (reason, result.error.reason) != (
-        Reason.SIZE,
-        Reason.POSITION,
-      ):
+      follows = reason == Reason.SIZE and result.error.reason == Reason.POSITION
+      if reason != Reason.NONE and not follows:
         result = result.noting(self._cause(reason, eqn))
       if result.blocks.denominator > 1:
         result = parts.of_result(
@@ -260,10 +265,8 @@ class Examples(dataflow.Analysis[Fact]):
     fact = fact._replace(span=positions.span_of(eqn, operands, self._made_by))
     if fact.bits & facts.GRADIENT and not (is_backward or name == 'add_any'):
       fact = fact.changed(facts.FINISHED)
-    if (
-      not is_backward
-      and len(orders := mixing.orders(eqn, operands, before)) > 1
-    ):
+    orders = () if is_backward else mixing.orders(eqn, operands, before)
+    if len(orders) > 1:
       self._context.parts.add((max(orders) / min(orders)).numerator)
       fact = self._context.out_of_order(eqn, fact)
     if mixing.is_unlisted(eqn, self.twins.get(eqn, eqn), before):
@@ -331,11 +334,8 @@ class Examples(dataflow.Analysis[Fact]):
     i = 1 if indexed else 0
     reason = operands[i].cause.reason if operands else Reason.NONE
     # Each part of the batch may have its own key.
-    if (
-      name in _DRAWS
-      and reason == Reason.REGROUPED
-      and not operands[0].bits & facts.BATCH
-    ):
+    is_key = name in _DRAWS and not operands[0].bits & facts.BATCH
+    if is_key and reason == Reason.REGROUPED:
       operands = [Fact(operands[0].bits), *operands[1:]]
     is_position = reason == Reason.POSITION
     if name in _DRAWS and is_position:
@@ -379,10 +379,7 @@ class Examples(dataflow.Analysis[Fact]):
       fact = fact.changed(
         facts.UNSCALED
       )  # The cotangent of some examples that were picked
-    sources = [
-      x for x in zip(eqn.invars, before, strict=True) if x[1] is not None
-    ]
-    if not sources:
+    if all(x is None for x in before):
       is_even = name == 'broadcast_in_dim' or self.rules[eqn].draw is not None
       is_even |= name == 'tile' and eqn.invars[0].aval.shape[axis] == 1
       if is_even or (name == 'iota' and eqn.params['dimension'] != axis):
@@ -394,8 +391,16 @@ class Examples(dataflow.Analysis[Fact]):
       )
       return fact.changed(facts.RANK).wrong(self._cause(Reason.POSITION, eqn))
 
-    operand, at = sources[0]
-    old, new = axes.leading(eqn, operand.aval.shape, at), shape[: axis + 1]
+    return self._in_order(eqn, fact, before, i, axis)
+
+  def _in_order(
+    self, eqn: Any, fact: Fact, before: list[Any], i: int, axis: int
+  ) -> Fact:
+    """Follows the order of the examples from an operand to this axis of result i."""
+    name, is_forward = eqn.primitive.name, not self._is_backward(eqn)
+    at = next(k for k, x in enumerate(before) if x is not None)
+    old = axes.leading(eqn, eqn.invars[at].aval.shape, before[at])
+    new = eqn.outvars[i].aval.shape[: axis + 1]
     if 0 in (*old, *new):
       return fact
     factor = (
@@ -403,12 +408,8 @@ class Examples(dataflow.Analysis[Fact]):
     )
     # Random numbers are alike for all examples, and so are constants until they are joined.
     if not fact.bits & (facts.ORDERED | facts.RANK):
-      if (
-        factor < 1
-        and name != 'pad'
-        or name == 'reshape'
-        and fact.bits & facts.DRAWN
-      ):
+      is_drawn = name == 'reshape' and fact.bits & facts.DRAWN
+      if is_drawn or (factor < 1 and name != 'pad'):
         return fact
       fact = fact.changed(facts.ORDERED * (is_forward and factor > 1))
     result = fact._replace(blocks=fact.blocks * factor)

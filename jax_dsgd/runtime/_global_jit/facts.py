@@ -195,6 +195,8 @@ class Fact(NamedTuple):
 
   def trusted(self) -> Fact:
     """Returns it as other code sees it, if it comes from code that the user vouches for."""
+    if not (self.cause or self.error or self.doubt):
+      return self
     causes = {'cause': self.cause, 'error': self.error, 'doubt': self.doubt}
     cleared = {name: Cause() for name, x in causes.items() if x.is_vouched}
     if 'cause' in cleared and self.has_global and self.bits & SUM:
@@ -383,11 +385,8 @@ def _of_array(own: Any, whole: Any, count: int) -> tuple[Fact, Reason]:
   """Recognizes an array that is equal for all examples, or that holds their positions."""
   shapes = zip(own.shape, whole.shape, strict=False)
   longer = [i for i, (n, m) in enumerate(shapes) if m == count * n > 0]
-  if (
-    len(longer) == 1
-    and own.ndim == whole.ndim
-    and whole.size == count * own.size
-  ):
+  is_alike = own.ndim == whole.ndim and whole.size == count * own.size
+  if is_alike and len(longer) == 1:
     pair = [np.moveaxis(x, longer[0], -1) for x in (own, whole)]
     if all((x == pair[0][..., :1]).all() for x in pair):
       return Fact(), Reason.NONE

@@ -25,26 +25,20 @@ def of_result(
 ) -> Fact:
   """Completes the fact of a result that follows from a part of the batch, or from all parts."""
   is_backward = context.runs_backward(eqn)
-  if fact.bits & facts.GROUPED and any(
-    x.bits & facts.GROUPED for x in operands
-  ):
-    is_total = eqn.primitive.name.startswith('reduce_') and 0 in eqn.params.get(
-      'axes', ()
-    )
-    if (is_total or is_backward) and not fact.bits & facts.AXIS:
-      return fact.of_parts(
-        eqn.invars[0].aval.shape[0] if is_total else fact.blocks.denominator
-      )
+  if facts.join(operands).bits & fact.bits & facts.GROUPED:
+    is_reduction = eqn.primitive.name.startswith('reduce_')
+    if not fact.bits & facts.AXIS:
+      if is_reduction and 0 in eqn.params.get('axes', ()):
+        return fact.of_parts(eqn.invars[0].aval.shape[0])
+      if is_backward:
+        return fact.of_parts(fact.blocks.denominator)
     if not (is_backward or _are_alike(eqn, operands, made_by)):
       return context.out_of_order(
         eqn, fact.changed(drop=facts.GROUPED), Reason.REGROUPED
       )
   # Even the global value of a part's statistic covers the wrong examples.
-  if (
-    fact.cause.reason == Reason.STATISTIC
-    and context.synchronizes
-    and not is_backward
-  ):
+  is_statistic = fact.cause.reason == Reason.STATISTIC and not is_backward
+  if is_statistic and context.synchronizes:
     return context.coupled(eqn, fact, Reason.REGROUPED)
   return fact
 
@@ -65,12 +59,11 @@ def of_slice(
   reason = others.pop(axis - eqn.invars[0].aval.ndim).cause.reason
   fact = facts.of_operation(eqn, others, True)[0]
   if eqn.primitive.name == 'dynamic_update_slice':
-    is_in_turn = axis == before[0] and reason in (
-      Reason.POSITION,
-      Reason.REGROUPED,
+    is_in_turn = reason in (Reason.POSITION, Reason.REGROUPED)
+    is_cotangent = axis == before[0] and context.runs_backward(eqn)
+    return (
+      fact._replace(blocks=Fraction(1)) if is_in_turn and is_cotangent else None
     )
-    is_cotangent = is_in_turn and context.runs_backward(eqn)
-    return fact._replace(blocks=Fraction(1)) if is_cotangent else None
   if axis != before[0]:
     is_part = (
       axis == 0 and fact.bits & facts.GROUPED and reason == Reason.REGROUPED

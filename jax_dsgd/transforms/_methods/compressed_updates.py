@@ -377,7 +377,8 @@ def local_steps(
     compressor: see `error_feedback`.
     outer: 'auto' takes the outer settings for Muon if the optimizer has a `MuonState`. Pass 'muon'
       or 'other' to choose them yourself. 'flat' is like 'auto', but half flattens the singular
-      values of each matrix's outer step; see docs/choose.md. You can also pass an outer optimizer
+      values of the outer step of hidden matrices, unless SGD trains them; see docs/choose.md.
+      You can also pass an outer optimizer
       for p, such as DiLoCo's `optax.sgd(0.7, momentum=0.9, nesterov=True)`. Then a = g = 1.
     state_dtype: as in `error_feedback`, and also for m and for Muon's two further averages. The
       anchor x stays in float32, and your own `outer` keeps its dtypes.
