@@ -169,7 +169,7 @@ def test_a_logged_statistic_leaves_a_loss_with_the_same_count_exact(name):
 @pytest.mark.sampled
 @pytest.mark.parametrize(
   'loss',
-  [meaning.contrastive, meaning.paired_halves, mixup, meaning.queue],
+  [meaning.contrastive, mixup, meaning.queue],
 )
 def test_other_coupled_results_are_those_of_the_workers_own_examples(loss):
   batch = meaning.batch_of(16)

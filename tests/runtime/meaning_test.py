@@ -443,15 +443,10 @@ def queue(params, batch, _):
       contrastive,
       'gradient: the code at .*meaning_test.py:.* each example alone',
     ),
-    (
-      paired_halves,
-      'gradient: the code at .*meaning_test.py:.* each example alone',
-    ),
     (mixup, 'gradient: the code at .*meaning_test.py:.* each example alone'),
     (size_from_config, 'gradient: a size .*meaning_test.py:.* does not follow'),
     (count_in_own_branch, 'gradient: a statistic'),
     (padding_by_position, 'gradient: .* the positions of examples'),
-    (regrouped, 'gradient: .* micro-batches'),
     (queue, "result '2': the code at .* each example alone"),
   ],
 )
@@ -479,6 +474,12 @@ def test_it_is_also_refused_with_one_example_per_worker(loss):
 )
 def test_statistics_and_sums_are_exact(loss, size):
   assert_unchanged(loss, size)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize('loss', [regrouped, paired_halves])
+def test_parts_of_the_batch_are_those_of_the_global_one(loss):
+  assert_unchanged(loss, workers=on_mesh())
 
 
 @slow

@@ -180,10 +180,9 @@ class Examples(dataflow.Analysis[Fact]):
       )
       shared = sharing.shared(eqn, operands, meets, rule, self._context)
       if name == 'scan':
-        steps = (
-          functools.partial(x, eqn) for x in (self._iterated, self._total)
-        )
-        loop = loops.Loop(eqn, twin, self._context, *steps)
+        iterate = functools.partial(self._iterated, eqn)
+        total = functools.partial(self._total, eqn)
+        loop = loops.Loop(eqn, twin, self._context, iterate, total)
         results = loop.results(shared, self._made_by)
       else:
         results = super().equation(eqn, shared)

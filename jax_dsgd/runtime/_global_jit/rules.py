@@ -80,9 +80,8 @@ class Context:
   def cause(self, reason: Reason, eqn: Any) -> Cause:
     """Returns a reason with the line of an equation, or else with that of the program."""
     # A gradient or a statistic that stays local is known to differ, unless it is local by design.
-    is_known = reason == Reason.GRADIENT or (
-      reason == Reason.STATISTIC and not self.is_alone
-    )
+    is_shared = reason == Reason.STATISTIC and self.synchronizes
+    is_known = reason == Reason.GRADIENT or (is_shared and not self.is_alone)
     line = (eqn and line_of(eqn)) or self.line
     return Cause(reason, line, self.vouches_for(eqn) and not is_known)
 
