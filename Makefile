@@ -65,7 +65,7 @@ test-methods: SLOW_CASES := methods
 test-methods: test-gpu test-ci-cpu
 
 # The notebooks run on Python 3.13, as in Colab, if there is one: see core-newest.
-test-slow-cpu: .venv-torch/installed
+test-slow-cpu: .venv-torch/installed .venv-tunix/installed
 test-ci-cpu test-slow-cpu: install
 	$(BIN)/python $(PYTEST) $(ALL) -m '$(SLOW_CASES)' $(if $(PYTHON313),--ignore=tests/project/colabs_test.py)
 
@@ -113,6 +113,13 @@ endef
 	@$(PYTHON) -m venv --clear .venv-torch
 	@.venv-torch/bin/python $(PIP) -r constraints/torch.txt
 	@.venv-torch/bin/python $(PIP) --no-deps -r constraints/templates.txt
+	@touch $@
+
+# Tunix has many dependencies. It also takes the library from this folder.
+.venv-tunix/installed: constraints/tunix.txt
+	@echo "test-slow: $(PYTHON) makes .venv-tunix from constraints/tunix.txt"
+	@$(PYTHON) -m venv --clear .venv-tunix
+	@.venv-tunix/bin/python $(PIP) -r constraints/tunix.txt
 	@touch $@
 
 docs: .venv/docs
@@ -180,6 +187,6 @@ wheel:
 	rm -rf build
 
 clean:
-	rm -rf .venv .venv313 .venv-torch .venv-cuda .pytest_cache .ruff_cache build dist *.egg-info
+	rm -rf .venv .venv313 .venv-torch .venv-tunix .venv-cuda .pytest_cache .ruff_cache build dist *.egg-info
 	rm -rf docs/_build docs/algorithms docs/experiments docs/notebooks docs/reference
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
