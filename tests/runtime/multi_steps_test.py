@@ -111,7 +111,7 @@ def test_two_calls_are_one_step_of_a_method_also_after_a_restore(name):
 def test_the_compiled_step_communicates_only_when_it_steps(name, inside):
   workers = on_mesh(model=inside) if inside > 1 else on_mesh()
   inner = workers.wrap_optimizer(METHODS[name](optax.adam(0.01)))
-  tx = optax.MultiSteps(copy.deepcopy(inner), 2)  # As Tunix copies its config
+  tx = optax.MultiSteps(inner, 2)
   params = {'kernel': np.zeros((256, 256), np.float32)}
   step = workers.wrap_step(step_of(tx))
   batch = jax.device_put(np.ones((8, 256), np.float32), workers.sharding)
@@ -119,6 +119,13 @@ def test_the_compiled_step_communicates_only_when_it_steps(name, inside):
   assert report.between.step == report.ledger.step == 0
   assert 0 < report.between.round <= 1.2 * report.ledger.round
   assert not report.findings
+
+
+@slow
+def test_mean_model_works_after_a_trainer_has_copied_the_optimizer():
+  inner = on_mesh(model=2).wrap_optimizer(METHODS['local_steps'](SGD))
+  state = optax.MultiSteps(copy.deepcopy(inner), 2).init(PARAMS)
+  assert_close(inner.mean_model(PARAMS, state), PARAMS)
 
 
 @slow

@@ -86,7 +86,7 @@ class Optimizer:
   )
 
   def __deepcopy__(self, memo: Any) -> Optimizer:
-    """Returns itself, as a function does. Trainers copy configs, and devices cannot be copied."""
+    """Returns itself, so that it knows what `init` has seen if a trainer copies its config."""
     return self
 
   def with_method(self, method: Transform) -> Optimizer:
