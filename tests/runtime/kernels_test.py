@@ -172,7 +172,7 @@ def test_a_function_with_its_own_partitioning_keeps_the_gradient():
 
 
 @pytest.mark.slow
-def test_a_result_per_device_is_refused():
+def test_a_result_per_device_is_that_of_the_unwrapped_step():
   mesh = runtime.make_mesh(workers=2, fsdp=2)
   means = jax.shard_map(
     lambda x: x.mean(keepdims=True),
@@ -180,9 +180,7 @@ def test_a_result_per_device_is_refused():
     in_specs=P(BOTH),
     out_specs=P(BOTH),
   )
-  (step, init), _ = both_steps(mesh, lambda p, x: means(x @ p['kernel']).sum())
-  with pytest.raises(ValueError, match='one result per device'):
-    step.trace(PARAMS, jax.eval_shape(init, PARAMS), BATCH)
+  assert_same_step(mesh, lambda p, x: means(x @ p['kernel']))
 
 
 @pytest.mark.slow

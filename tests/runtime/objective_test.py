@@ -235,6 +235,7 @@ ADDED = {
   'adjacent_pairs': lambda x, p, b: jax.nn.softmax(x.reshape(-1, 2, D), 1).reshape(x.shape),
   'strided_pairs': lambda x, p, b: jnp.repeat(x[::2] * x[1::2], 2, 0),
   'micro_batches': micro_batches,
+  'mean_of_two_views': lambda x, p, b: x * jnp.concatenate([x, b['y']]).mean(),
   'in_halves': lambda x, p, b: jax.nn.softmax(by_part(x) @ p['inner']).reshape(x.shape),
   'two_slices': in_slices(lambda n: 2),
   'nested_chunks': nested_chunks,

@@ -372,7 +372,8 @@ class Examples(dataflow.Analysis[Fact]):
       is_relative = axes.is_relative_slice(eqn, self.twins[eqn])
       reason = Reason.COUPLED if is_square or is_relative else Reason.SIZE
       return self._coupled(eqn, fact.changed(facts.UNSCALED), reason)
-    if mixing.mixes(eqn, before):
+    # A product may leave out the axis of a single example.
+    if mixing.mixes(self.twins[eqn] if name == 'dot_general' else eqn, before):
       return self._coupled(eqn, fact)
     if name.startswith('scatter') and before[2] is None and not is_forward:
       fact = fact.changed(
@@ -423,7 +424,7 @@ class Examples(dataflow.Analysis[Fact]):
     if mixing.keeps_order(eqns, fact, result, before, i, axis):
       return result
     reason = Reason.REGROUPED if count > 1 else Reason.COUPLED
-    return self._context.out_of_order(eqn, result, reason)
+    return self._context.out_of_order(eqn, fact, reason)
 
   def _reduced(
     self, eqn: Any, fact: Fact, operands: list[Fact], i: int

@@ -221,7 +221,10 @@ class Fact(NamedTuple):
     """Returns the fact of its sum over the examples."""
     degrees = frozenset(x + 1 for x in self.degrees)
     fact = self.changed(SUM, EXAMPLES | AXIS | ROUNDED | ORDERED)
-    return fact._replace(degrees=degrees)
+    is_part = self.blocks.denominator > 1
+    return fact._replace(
+      degrees=degrees, blocks=self.blocks if is_part else Fraction(1)
+    )
 
 
 ZERO = Fact(degrees=frozenset(), multiple=0)
