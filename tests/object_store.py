@@ -128,6 +128,15 @@ class ObjectStore(fsspec.AbstractFileSystem):
     self.dircache[name] = found
     return found
 
+  def find(self, path, maxdepth=None, withdirs=False, detail=False, **options):
+    """Lists objects by their prefix, with those that mark folders."""
+    found = super().find(path, maxdepth, withdirs, detail=True, **options)
+    for marker in sorted(local(self._strip_protocol(path)).rglob(_MARKER)):
+      details = _details(str(marker.relative_to(self.root)))
+      name = details['name'].removesuffix(_MARKER)
+      found[name] = details | {'name': name}
+    return found if detail else sorted(found)
+
   def invalidate_cache(self, path=None):
     name = self._strip_protocol(path or '')
     for listed in list(self.dircache):

@@ -179,7 +179,9 @@ def listed_checksums(folder: pathlib.Path) -> dict[str, str]:
   prefix = f'{folder}/'.removeprefix('gs://')
   with _os_errors(folder):
     found = _bucket_client().find(prefix, detail=True).items()
-  return {k[len(prefix) :]: x['crc32c'] for k, x in found if 'crc32c' in x}
+  # TensorFlow marks a folder with an empty object, which is no file.
+  found = [(k, x) for k, x in found if 'crc32c' in x and not k.endswith('/')]
+  return {k[len(prefix) :]: x['crc32c'] for k, x in found}
 
 
 def move_file(source: pathlib.Path, target: pathlib.Path) -> None:

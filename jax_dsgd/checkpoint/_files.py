@@ -305,7 +305,8 @@ def _is_unfinished(folder: pathlib.Path) -> bool:
 
 
 def _is_own(name: str) -> bool:
-  return name.partition('/')[0] in _OWN
+  """Whether Orbax writes a file. The checksums of release 0.9.0 may also list folders."""
+  return name.partition('/')[0] in _OWN and not name.endswith('/')
 
 
 def _crc32c(path: pathlib.Path) -> str:

@@ -351,6 +351,27 @@ def test_a_copy_to_or_from_a_bucket_is_verified(
       assert checkpoints.restore(LIKE)['x'].mean() == 1
 
 
+@pytest.mark.parametrize('lists_folders', [False, True])
+def test_a_download_opens_without_the_objects_that_mark_folders(
+  bucket_with_tensorflow, tmp_path, lists_folders
+):
+  """Release 0.9.0 listed these objects among the checksums."""
+  save_steps(bucket_with_tensorflow, 1, 2).close()
+  source = object_store.local(bucket_with_tensorflow)
+  file = source / '2' / 'checksums.json'
+  checksums = json.loads(file.read_text())
+  assert not [x for x in checksums['crc32c'] if x.endswith('/')]
+  if lists_folders:
+    checksums['crc32c'] |= dict.fromkeys(['state/', 'leaves/'], 'AAAAAA==')
+    file.write_text(json.dumps(checksums))
+  shutil.copytree(
+    source, tmp_path / 'copy', ignore=shutil.ignore_patterns('.marker')
+  )
+  for folder in bucket_with_tensorflow, tmp_path / 'copy':
+    with checkpoint.Checkpoints(folder) as checkpoints:
+      assert checkpoints.restore(LIKE)['x'].mean() == 2
+
+
 def test_objects_without_a_listed_checksum_are_hashed(bucket, monkeypatch):
   """Cloud Storage lists none under an encryption key that the customer supplies."""
   details = object_store._details
