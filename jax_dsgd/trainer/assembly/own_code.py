@@ -16,7 +16,7 @@ import types
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from jax_dsgd.trainer.assembly import names
+from jax_dsgd.trainer.assembly import names, values
 from jax_dsgd.trainer.config import errors
 
 _LIBRARIES = ('jax_dsgd', 'optax')
@@ -56,14 +56,19 @@ def of_functions(functions: Iterable[str]) -> dict[str, str]:
       if source := _source(found, packages):
         trees[found] = ast.parse(source)
         pending.append(found)
-  return {x: _digest(trees[x]) for x in sorted(trees)}
+  digests = {x: _digest(trees[x]) for x in sorted(trees)}
+  if used := sorted(roots.get('__main__', ())):
+    own = [names.own_function(f'__main__:{x}', 'config') for x in used]
+    digests['__main__:values'] = values.digest(own)
+  return digests
 
 
 def changed(record: Mapping[str, Any], settings: Mapping[str, Any]) -> str:
   """Returns a module that has changed since a workdir's record was made; '' if none has."""
   before = record.get('code', {})
   now = of_config(settings) if before else {}
-  return next((x for x in now if before.get(x, now[x]) != now[x]), '')
+  found = next((x for x in now if before.get(x, now[x]) != now[x]), '')
+  return found.partition(':')[0]
 
 
 def require_reloaded(settings: Mapping[str, Any]) -> None:

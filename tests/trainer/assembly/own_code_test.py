@@ -2,6 +2,7 @@
 
 import importlib
 import linecache
+import subprocess
 import sys
 import types
 
@@ -106,3 +107,91 @@ def test_a_cell_of_a_notebook_counts(monkeypatch):
 
   assert digest() == digest('SEEDS = 3', 'SEEDS = 4')
   assert digest('0.1', '0.2') != digest() != digest('+ 1', '+ 2')
+
+
+CELL = """
+import dataclasses, enum, functools, re, threading
+import jax, numpy as np, optax
+from flax import linen
+BETAS, SETTINGS, NAMES = (0.9, 0.99), {'eps': 1e-8}, {'bias', 'scale', 'kernel'}
+INNER, CLIP = optax.adam, optax.clip_by_global_norm(1.5)
+SCHEDULE = optax.cosine_decay_schedule(0.1, 100)
+MEANS, WEIGHTS, KEY = np.arange(3.0), jax.numpy.ones(5), jax.random.key(7)
+RELU, PATTERN = functools.partial(jax.nn.leaky_relu, negative_slope=0.2), re.compile('dense')
+UNUSED = threading.Lock(), 'title'
+
+class Kind(enum.Enum):
+  SMALL = 11
+
+@dataclasses.dataclass
+class Options:
+  decay: float = 0.25
+  @property
+  def twice(self): return 12 * self.decay
+  @staticmethod
+  def rate(): return 13
+
+class Net(linen.Module):
+  width: int = 64
+  @linen.compact
+  def __call__(self, x): return RELU(linen.Dense(self.width)(x)) + 14
+
+OPTIONS = Options(0.75)
+
+@jax.jit
+def scaled(x, factor=15): return x * factor
+
+def method():
+  'Builds it.'
+  used = BETAS, SETTINGS, NAMES, INNER, CLIP, SCHEDULE, MEANS, WEIGHTS, KEY, PATTERN
+  return used, Kind.SMALL, OPTIONS, Net(), [scaled(x) for x in MEANS], method
+"""
+DIGEST = "own_code.of_functions(['__main__:method'])"
+
+
+def digest_of_cell(monkeypatch, old='', new=''):
+  assert old in CELL
+  monkeypatch.setitem(sys.modules, '__main__', types.ModuleType('__main__'))
+  exec(CELL.replace(old, new), vars(sys.modules['__main__']))
+  return eval(DIGEST)
+
+
+@pytest.mark.parametrize(
+  'edit',
+  [
+    *"0.99|0.5 1e-8|1.0 scale'|mean' optax.adam|optax.lion 1.5|2.5 100|200".split(),
+    *'arange(3.0)|arange(4.0) numpy.ones|numpy.zeros key(7)|key(8) =0.2)|=0.3)'.split(),
+    *'dense|conv 11|21 0.25|0.5 12|22 13|23 64|32 14|24 0.75|0.5 15|25'.split(),
+  ],
+)
+def test_every_value_that_a_notebook_s_function_uses_counts(monkeypatch, edit):
+  assert digest_of_cell(monkeypatch) != digest_of_cell(
+    monkeypatch, *edit.split('|')
+  )
+
+
+@pytest.mark.parametrize(
+  'edit',
+  ['|', 'title|name', 'Builds it|Makes it', '\ndef |\n\n# A comment\ndef '],
+)
+def test_nothing_else_of_a_notebook_counts(monkeypatch, edit):
+  assert digest_of_cell(monkeypatch) == digest_of_cell(
+    monkeypatch, *edit.split('|')
+  )
+
+
+def test_what_cannot_be_read_equals_only_itself(monkeypatch):
+  edit = 'return used', 'return UNUSED, used'
+  assert digest_of_cell(monkeypatch, *edit) == eval(DIGEST)
+  assert eval(DIGEST) != digest_of_cell(monkeypatch, *edit)
+
+
+@pytest.mark.slow
+def test_a_notebook_keeps_its_digest_after_use_and_a_restart(monkeypatch):
+  use = (
+    'Net().init(KEY, WEIGHTS), method(), CLIP.update(WEIGHTS, ()), SCHEDULE(1)'
+  )
+  imports = 'from jax_dsgd.trainer.assembly import own_code'
+  code = '\n'.join([CELL, use, imports, f"print({DIGEST}['__main__:values'])"])
+  printed = subprocess.check_output([sys.executable, '-c', code], text=True)
+  assert printed.strip() == digest_of_cell(monkeypatch)['__main__:values']
