@@ -13,8 +13,9 @@ from typing import Any
 from jax_dsgd._internal import checks
 
 # Version 2 drops the indexes of tables. Version 3 holds out the splits of a text, and refuses
-# row numbers and scattered classes. Raise it when the same files are read in another way.
-LATEST = 3
+# row numbers and scattered classes. Version 4 trains on no rejected answer, and refuses doubtful
+# test files. Raise it when the same files are read in another way.
+LATEST = 4
 ALL = tuple(range(1, LATEST + 1))
 # A user's data set function may call the reader. This key cannot be one of its arguments.
 KEY = 'reader version'
@@ -32,6 +33,12 @@ class Text(enum.IntEnum):
   ALIASES = 4  # roles such as 'human', and tables without quoting
   SPEECH = 5  # such tables with whole cells in quotation marks
   SPLITS = 6  # folders and patterns with test files
+  FEEDBACK = 7  # rejected answers, and files that may be test files
+
+
+def text_reader() -> Text:
+  """Returns the text reader of the current version."""
+  return {4: Text.FEEDBACK, 3: Text.SPLITS}.get(current(), Text.SPEECH)
 
 
 def current() -> int:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jax_dsgd._internal import checks
+from jax_dsgd.trainer.data import versions
 from jax_dsgd.trainer.data.text import messages
 
 Column = str | Sequence[str]
@@ -22,6 +24,14 @@ _INSTRUCTION = (SYSTEM, 'instruction', 'input', 'context')
 _ANSWERS = ('output', 'response')
 USUAL = (*_PAIR, *_SINGLE)
 KNOWN = (*USUAL, *_INSTRUCTION, *_ANSWERS, TOOLS)
+# The columns that say whether an answer is accepted, and what they hold if it may not be
+VERDICT = re.compile(
+  r'(?i)(is_)?(labels?|kto_tag|accepted|chosen|correct|desirable|good|liked?|preferred|thumbs_up)'
+)
+_DOUBTS = {
+  *'0 0.0 -1 -1.0 bad dislike disliked down no rejected undesirable'.split()
+}
+REJECTED = re.compile(r'(?i)(\w+_)?(rejected|dispreferred)(_\w+)?')
 
 
 class Choice(NamedTuple):
@@ -57,6 +67,11 @@ def choose(record: Record, column: Column, where: str) -> Choice:
   if column:
     names = [column] if isinstance(column, str) else list(column)
     return Choice(required(names, record, where), len(names) > 2)
+  if versions.current() > 3 and (other := _rejected_column(*record)):
+    raise ValueError(
+      f'{where} has preferences in the column {other!r}: set `column` to the prompt and the '
+      "accepted answer, as in ('prompt', 'chosen'), or to the column of accepted chats"
+    )
   found = by_name(*record)
   if len(found) == 1:
     return found[0]
@@ -76,6 +91,36 @@ def choose(record: Record, column: Column, where: str) -> Choice:
     )
   usual = _PAIR if set(_PAIR) & set(record) else ['text']
   return Choice(with_chats or required(usual, record, where))
+
+
+@functools.lru_cache(64)
+def _rejected_column(*names: str) -> str:
+  return next(filter(REJECTED.fullmatch, names), '')
+
+
+@functools.lru_cache(64)
+def _verdicts(*names: str) -> list[str]:
+  return list(filter(VERDICT.fullmatch, names))
+
+
+def is_rejected(record: Record, choice: Choice, where: str) -> bool:
+  """Whether a column marks the answer of a record as false.
+
+  Raises:
+    ValueError: it may do so, or hold a class.
+  """
+  for name in _verdicts(*record) if versions.current() > 3 else ():
+    value = record[name]
+    if name in choice.names or isinstance(value, list | dict):
+      continue
+    if (word := str(value).strip().lower()) in _DOUBTS:
+      raise ValueError(
+        f'{where}: {name!r} is {value!r}, which may reject the answer: write true or false '
+        'there, or remove the column'
+      )
+    if word == 'false':
+      return True
+  return False
 
 
 def required(

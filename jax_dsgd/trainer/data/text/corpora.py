@@ -190,12 +190,12 @@ def text(
     )
   with versions.reading(version):
     versions.note_table()
-    reader = _READER if versions.current() > 2 else versions.Text.SPEECH
+    reader = versions.text_reader()
     entries, test_entries, skipped = sources.find(path, test_path)
     files = [file for entry in entries + test_entries for file in entry.files]
     remarks = sources.inspect(files, column) + sources.other_splits(entries)
   # A source without test files is tested on its end. Earlier readers took another source's.
-  is_cut = not (test_path if reader == _READER else test_entries)
+  is_cut = not (test_path if reader >= versions.Text.SPLITS else test_entries)
   to_cut = [i for i, x in enumerate(entries) if is_cut and not x.has_tests]
   is_fraction = isinstance(test_fraction, float) and 0 < test_fraction < 1
   if to_cut and not is_fraction:

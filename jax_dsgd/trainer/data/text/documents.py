@@ -64,6 +64,7 @@ class Document(NamedTuple):
   Attributes:
     remark: what a user should know about the columns of its file.
     oldest_reader: the first version of the reader that reads it in this way.
+    is_rejected: whether its record marks the answer as bad.
   """
 
   blocks: Iterable[str]
@@ -71,6 +72,7 @@ class Document(NamedTuple):
   where: str = ''
   remark: str = ''
   oldest_reader: int = versions.Text.FIRST
+  is_rejected: bool = False
 
 
 def kind(file: pathlib.Path) -> str:
@@ -330,6 +332,10 @@ def _documents(found: records.Records, column: Column) -> Iterator[Document]:
     if is_unusual or skips_column:
       oldest = max(document.oldest_reader, versions.Text.CHATS)
       document = document._replace(oldest_reader=oldest)
+    if document.prompt is not None and columns.is_rejected(
+      record, choice, where
+    ):
+      document = document._replace(is_rejected=True)
     if is_first:
       is_chat = isinstance(document.prompt, messages.Chat)
       remark = '' if column else columns.remark(record, choice, is_chat=is_chat)

@@ -106,7 +106,7 @@ def encode(
 
   code = [_VERSION, importlib.metadata.version('tokenizers')]
   if has_prompts:  # Large corpora of text keep their entries.
-    code.append(_CHAT_VERSION)
+    code += [_CHAT_VERSION, *['feedback'] * (versions.current() > 3)]
   settings = [tokenizer.definition, tokenizer.settings, window, document_mask]
   file, summary = cache.entry([content, code, settings], write)
   notes = packing.Notes(
@@ -141,7 +141,7 @@ class _Encoder:
     """Writes the tokens, and returns their number and digest, and the notes."""
     sha = hashlib.sha256()
     size = 0
-    for batch in _batches(self._all_pieces(found)):
+    for batch in _batches(self._all_pieces(filter(self._is_accepted, found))):
       tokens = array.array('i')
       for piece, ids in zip(
         batch, _encoded(batch, self.tokenizer), strict=True
@@ -168,6 +168,11 @@ class _Encoder:
       'lost': self.lost,
       'ends': sorted(x for x in self.ends if x is not None),
     }
+
+  def _is_accepted(self, document: documents.Document) -> bool:
+    if document.is_rejected:
+      self.counts['rejected'] += 1
+    return not document.is_rejected
 
   def _parts(self, ids: Sequence[int]) -> Iterable[Sequence[int]]:
     """Counts a record, and returns its parts."""

@@ -25,6 +25,7 @@ class Notes(NamedTuple):
     unended: the chats with a turn that no special token ends.
     other_roles: the chats with a role that is not a usual one.
     missing: the chats with a message whose content is null.
+    rejected: the further records whose answers are marked as bad.
     lost: how many chats the template has left something out of, by its kind.
     ends: the ids that end documents, or turns of the assistant.
     oldest_reader: the first version of the reader that gives these tokens.
@@ -39,6 +40,7 @@ class Notes(NamedTuple):
   unended: int = 0
   other_roles: int = 0
   missing: int = 0
+  rejected: int = 0
   lost: tuple[tuple[str, int], ...] = ()
   ends: tuple[int, ...] = ()
   oldest_reader: int = 1
@@ -118,6 +120,8 @@ def remarks(found: Sequence[Notes], length: int) -> Iterator[str]:
     )
   if skipped:
     yield f'{skipped:,} of {records:,} records have no target, and are skipped'
+  if rejected := sum(x.rejected for x in found):
+    yield f'{rejected:,} of {records + rejected:,} answers are marked false, and are skipped'
   yield from [x.columns for x in found if x.columns][:1]
   lost = sum(
     (collections.Counter(dict(x.lost)) for x in found), collections.Counter()

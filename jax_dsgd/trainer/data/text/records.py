@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import IO, Any, NamedTuple
 
 from jax_dsgd._internal import checks
-from jax_dsgd.trainer.data import compression, delimited, readers
+from jax_dsgd.trainer.data import compression, delimited, readers, versions
 from jax_dsgd.trainer.data.text import columns as columns_lib
 from jax_dsgd.trainer.data.text import contents, messages
 
@@ -63,6 +63,10 @@ def header(text: str, column: Column) -> Header | None:
       hits = len(
         set(names) & (set(wanted) if column else usual | set(columns_lib.USUAL))
       )
+      if versions.current() > 3 and not column and _are_names(names):
+        hits += 2 * (
+          len(names) > 1 and any(map(columns_lib.REJECTED.fullmatch, names))
+        )
       if not (hits or column) and _is_above_chat(lines[number - 1 :], dialect):
         hits = 0.5
       if hits > 1 or hits and not _is_row(cells, lines[: number - 1]):
@@ -266,7 +270,10 @@ def of_parquet(stream: IO[bytes], column: Column) -> Records:
   choice = columns_lib.choose(
     [*first, dict.fromkeys(present)][0], column, 'the table'
   )
-  names = [x for x in present if x in (*choice.names, *columns_lib.KNOWN)]
+  wanted = (*choice.names, *columns_lib.KNOWN)
+  names = [
+    x for x in present if x in wanted or columns_lib.VERDICT.fullmatch(x)
+  ]
   batches = compression.parquet_batches(table, names, nbytes)
   rows = (row for batch in batches for row in batch.to_pylist())
   number = 0

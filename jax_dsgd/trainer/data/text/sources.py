@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import pathlib
 import re
@@ -18,6 +19,10 @@ Files = list[pathlib.Path]
 _SPLIT = re.compile(
   r'(?<![a-z])(?:(?P<train>train(?:ing)?)|(?P<test>test(?:ing)?)'
   r'|(?P<validation>val|valid|validation|dev|eval))(?:set)?(?![a-z])'
+)
+_DOUBTFUL = re.compile(
+  r'(?<![a-z])(test(s|ing)?|val|valid|validation|dev|eval(s|uation)?|h[eo]ld[ _-]?out)'
+  r'(sets?|data|split)?(?![a-z])'
 )
 _ENDING = r'[\d_-]*(of-\d+)?\.[\w.]+$'  # a shard's number, and the extensions
 # Unlike source code and manuals, such files are rarely named after a split by chance.
@@ -75,10 +80,48 @@ def find(
       skipped += [x.name for x in held_out if x not in tests]
       files = [x for x in files if x not in held_out]
     train.append(Entry(name, files, has_tests))
+  if versions.current() > 3:
+    train = _without_doubts(train)
   return (
     train or [Entry('shakespeare', [documents.SHAKESPEARE])],
     test,
     skipped,
+  )
+
+
+def _without_doubts(entries: list[Entry]) -> list[Entry]:
+  """Refuses a training file that may be a test file, unless another entry selects it."""
+  doubts = [_doubtful(x.files) for x in entries]
+  pairs = list(zip(entries, doubts, strict=True))
+  named = {
+    os.path.realpath(x) for y, found in pairs if not found for x in y.files
+  }
+  for entry, found in pairs:
+    if others := [x for x in found if os.path.realpath(x) not in named]:
+      more = f' and {len(others) - 1:,} more' * (len(others) > 1)
+      raise ValueError(
+        f'{others[0]}{more} in {entry.name} may be test data: add such files to `test_path` to '
+        'hold them out, or to `path` as an entry of their own to train on them'
+      )
+  return [
+    x._replace(files=[y for y in x.files if y not in found])
+    for x, found in pairs
+  ]
+
+
+def _doubtful(files: Files) -> Files:
+  """Returns the data files with a word such as 'test' in their paths, unless all have one."""
+  top = os.path.commonpath(files)
+
+  def words(file):
+    return re.sub(
+      '(?<=[a-z])(?=[A-Z])', ' ', os.path.relpath(file, top)
+    ).lower()
+
+  found = [x for x in files if _DOUBTFUL.search(words(x))]
+  is_data = (_DATA.search(compression.plain_name(x.name)) for x in found)
+  return (
+    [*itertools.compress(found, is_data)] if len(found) < len(files) else []
   )
 
 
