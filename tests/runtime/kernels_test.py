@@ -180,7 +180,7 @@ def test_a_result_per_device_is_that_of_the_unwrapped_step():
     in_specs=P(BOTH),
     out_specs=P(BOTH),
   )
-  assert_same_step(mesh, lambda p, x: means(x @ p['kernel']))
+  assert_same_step(mesh, lambda x, kernel: means(x @ kernel))
 
 
 @pytest.mark.slow
