@@ -257,6 +257,7 @@ DEALT = {
   'padded_mask': lambda x, p, b: x * jnp.pad(jnp.ones(len(x) // 2), (0, len(x) // 2))[:, None],
   'largest_of_each': lambda x, p, b: x * fixed(by_part(x).max(1).sum(0)),
   'after_the_first': after_the_first,
+  'shifted_views': shifted_views,
   'weighted_slices': in_slices(lambda n: 2, lambda i: 1 + 3 * i),
   'decayed_chunks': in_chunks((2, -1), 0.3),
   'carried': carried,
@@ -289,7 +290,6 @@ MIXING = {
   'first_half': lambda x, p, b: x[places(x) // 2],
   'first_half_twice': lambda x, p, b: jnp.repeat(x[jnp.arange(len(x) // 2)], 2, 0),
   'tile_and_repeat': lambda x, p, b: (jnp.tile(x, (2, 1)) * jnp.repeat(x, 2, 0))[: len(x)],
-  'shifted_views': shifted_views,
   'shifted_by_padding': lambda x, p, b: jax.lax.pad(x, 0.0, [(1, -1, 0), (0, 0, 0)]),
   'first_set': lambda x, p, b: jax.lax.dynamic_update_slice(x, jnp.ones((1, D)), (0, 0)),
   'first_example': lambda x, p, b: x - x[0],
@@ -597,6 +597,17 @@ def test_local_statistics_are_those_of_each_worker_and_accept_nothing_else():
     step, args = program(loss, local_statistics=True)
     with pytest.raises(ValueError, match='would change the gradient'):
       step.trace(*args)
+
+
+@pytest.mark.slow
+def test_local_steps_that_accumulate_log_the_global_loss():
+  method = dsgd.local_steps(optax.sgd(1e-7), axis_name=AXIS, period=3)
+  tx = EMULATED.wrap_optimizer(transforms.accumulate(method, 2))
+  loss = loss_of('mean', 'plain', 'dense')
+  step, (params, state, batch) = program(loss, tx=tx, local_statistics=True)
+  for _ in range(6):
+    (value, _), _, state = step(params, state, batch)
+    assert float(value) == pytest.approx(float(loss(params, batch)), 1e-5)
 
 
 NORMS = {

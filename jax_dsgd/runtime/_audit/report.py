@@ -372,5 +372,8 @@ def _cause(transfers: list[Transfer], excess: int, devices: int) -> str:
     'DynamicScale; under a global jit, use Workers.wrap_step',
     'all-gather': "if it gathers the optimizer's state, shard that by worker, as "
     'Workers.shard_rows does',
-  }.get(largest.kind, 'check the shardings there')
+  }.get(
+    largest.kind,
+    'check the shardings there, or whether the step cuts its batch into parts',
+  )
   return f'see the {largest}; {advice}'

@@ -9,6 +9,7 @@ import jax
 
 from jax_dsgd import collectives
 from jax_dsgd._internal import jaxprs, leaves, tags
+from jax_dsgd._internal.optimizers import accumulation
 from jax_dsgd.runtime._global_jit.traces import Traces, operands_of
 
 # `(function that communicates, function that does not) -> result`
@@ -24,6 +25,8 @@ def clock_of(traces: Traces) -> tuple[int, int] | None:
     return None
   (eqn,), jaxpr = traces.own_models, traces.part.closed.jaxpr
   operands = operands_of(eqn)
+  if leaves.nodes(operands.state, accumulation.AccumulateState):
+    return None  # Its `step` counts micro-batches.
   types = jax.tree.map(lambda v: v.aval, operands.params)
   period = eqn.params['optimizer'].kind(types).period
   steps = map(traces.argument, leaves.our_fields(operands.state, 'step'))
