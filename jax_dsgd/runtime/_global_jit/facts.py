@@ -195,8 +195,6 @@ class Fact(NamedTuple):
 
   def trusted(self) -> Fact:
     """Returns it as other code sees it, if it comes from code that the user vouches for."""
-    if not (self.cause or self.error or self.doubt):
-      return self
     causes = {'cause': self.cause, 'error': self.error, 'doubt': self.doubt}
     cleared = {name: Cause() for name, x in causes.items() if x.is_vouched}
     if 'cause' in cleared and self.has_global and self.bits & SUM:
@@ -316,9 +314,8 @@ def of_operation(
 
 def _multiple(eqn: Any, operands: Sequence[Fact]) -> int:
   name = eqn.primitive.name
-  if not all(
-    str(getattr(v.aval, 'dtype', '')).startswith('int') for v in eqn.outvars
-  ):
+  dtypes = (getattr(v.aval, 'dtype', None) for v in eqn.outvars)
+  if any(getattr(x, 'kind', '') != 'i' for x in dtypes):
     return 1
   multiples = [x.multiple for x in operands[INDEXED.get(name, slice(None))]]
   if name == 'mul':

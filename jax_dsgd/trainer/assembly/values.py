@@ -73,7 +73,7 @@ def _parts(x: Any) -> Any:
   if isinstance(x, types.MethodType | classmethod | staticmethod):
     return [x.__func__, getattr(x, '__self__', None)]
   if isinstance(x, jax.Array):
-    is_key = jax.dtypes.issubdtype(x.dtype, jax.dtypes.prng_key)
+    is_key = jax.numpy.issubdtype(x.dtype, jax.dtypes.prng_key)
     return [np.asarray(jax.random.key_data(x) if is_key else x)]
   if isinstance(x, jax.stages.Wrapped) and hasattr(x, '__wrapped__'):
     return [vars(x)['__wrapped__']]
