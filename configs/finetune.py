@@ -5,7 +5,8 @@ with about a quarter of the bytes. DiLoCo and LoRA send less, and end with a hig
 
 Each of the six methods has a variant of its name, which runs it around AdamW. The
 default is `quantized_all_reduce`. `chat` trains LoRA adapters of an instruct model on
-a file of messages. These variants are not in the sweep.
+a file of messages, with a plain all-reduce or, as in `chat_local_steps`, with any of the
+six methods. These variants are not in the sweep.
 
 Results: experiments/results/finetune.json in the repository, shown on this
 experiment's page in the documentation. `python -m experiments.rerun finetune`
@@ -63,24 +64,24 @@ def get_config(
       'memory': {'name': 'none'},
     },
   }
+  chat = {
+    'dataset': {'name': 'text', 'sequence_length': 256, 'document_mask': True},
+    'model': {
+      **model,
+      'source': 'HuggingFaceTB/SmolLM2-135M-Instruct',
+      'lora_rank': 8,
+    },
+  }
   variants: dict[str, dict[str, Any]] = {
     'allreduce': {'algorithm': allreduce},
     'compressed': {'algorithm': compressed},
     'diloco': {'algorithm': {'name': 'diloco', 'inner': adamw, 'period': 8}},
     **base.methods(adamw),
     'lora': {'algorithm': of_adapters, 'model': {**model, 'lora_rank': 8}},
-    'chat': {
-      'algorithm': of_adapters,
-      'dataset': {
-        'name': 'text',
-        'sequence_length': 256,
-        'document_mask': True,
-      },
-      'model': {
-        **model,
-        'source': 'HuggingFaceTB/SmolLM2-135M-Instruct',
-        'lora_rank': 8,
-      },
+    'chat': {**chat, 'algorithm': of_adapters},
+    **{
+      f'chat_{name}': chat | x
+      for name, x in base.methods(of_adapters['inner']).items()
     },
     # A few steps of a small model without a download, for the tests.
     'smoke': {

@@ -12,7 +12,19 @@ from jax_dsgd.trainer.data import hub
 from jax_dsgd.trainer.models.language.settings import Architecture, RopeScaling
 
 _GENERATION = 'generation_config.json'
-_CLASSES = {'gpt2': 'GPT2LMHeadModel', 'llama': 'LlamaForCausalLM'}
+_CLASSES = {
+  'gpt2': 'GPT2LMHeadModel',
+  'llama': 'LlamaForCausalLM',
+  'qwen2': 'Qwen2ForCausalLM',
+  'qwen3': 'Qwen3ForCausalLM',
+}
+# The defaults of transformers in which Qwen differs from Llama
+_QWEN = {
+  'vocab_size': 151936,
+  'max_position_embeddings': 32768,
+  'num_key_value_heads': 32,
+  'intermediate_size': 22016,
+}
 # Field of an architecture -> its key, and the default of transformers.
 FIELDS: dict[str, dict[str, tuple[str, Any]]] = {
   'gpt2': {
@@ -56,6 +68,8 @@ _IMPLEMENTED: dict[str, tuple[Any, ...]] = {
   'scale_attn_by_inverse_layer_idx': (False,),
   'scale_attn_weights': (True,),
   'sliding_window': (None,),
+  'use_mrope': (False,),
+  'use_sliding_window': (False,),
   'transformers_weights': (None,),  # names another file of weights
 }
 
@@ -117,7 +131,13 @@ def read(source: Source) -> Architecture:
 
 def _architecture(config: dict[str, Any]) -> Architecture:
   checks.choice('model_type', config.get('model_type'), _CLASSES)
-  family = config['model_type']
+  family = kind = config['model_type']
+  if kind.startswith('qwen'):
+    # Qwen names a window even if it uses none.
+    defaults = _QWEN | ({'head_dim': 128} if kind == 'qwen3' else {})
+    family, config = 'llama', defaults | config | {'sliding_window': None}
+    for layer in config.get('layer_types') or ():
+      checks.choice('each of layer_types', layer, ('full_attention',))
   for key, values in _IMPLEMENTED.items():
     if config.get(key, values[0]) not in values:
       raise ValueError(
@@ -128,6 +148,7 @@ def _architecture(config: dict[str, Any]) -> Architecture:
     for field, (key, default) in FIELDS[family].items()
   }
   if family == 'llama':
+    fields |= {'qkv_bias': kind == 'qwen2', 'qk_norm': kind == 'qwen3'}
     return Architecture(family=family, **(fields | _rope(config)))
   # In transformers, Llama's names of these four override those of GPT-2.
   for field in ('context', 'width', 'depth', 'heads'):

@@ -143,9 +143,10 @@ class _Block(nnx.Module):
     self.options = options
     self.norm_0 = _norm(arch, options, rngs)
     if arch.is_llama:
-      self.query = linear(arch.width, arch.heads * arch.head_width)
-      self.key = linear(arch.width, arch.kv_heads * arch.head_width)
-      self.value = linear(arch.width, arch.kv_heads * arch.head_width)
+      project = functools.partial(linear, arch.width, bias=arch.qkv_bias)
+      self.query = project(arch.heads * arch.head_width)
+      self.key = project(arch.kv_heads * arch.head_width)
+      self.value = project(arch.kv_heads * arch.head_width)
       self.mlp_gate = linear(arch.width, arch.mlp_width)
     else:
       self.query_key_value = linear(arch.width, 3 * arch.width)

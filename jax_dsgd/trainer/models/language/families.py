@@ -90,7 +90,7 @@ def llama(
 def pretrained(
   dataset: datasets.Dataset, *, source: str, **options: Any
 ) -> _model.Model:
-  """Returns a pretrained GPT-2 or Llama, whichever its config.json describes.
+  """Returns a pretrained GPT-2, Llama, Qwen2 or Qwen3, as its config.json says.
 
   Args:
     dataset: tokens [N, T] of the model's tokenizer, with one target each.
@@ -210,6 +210,8 @@ def _definition(arch: Architecture, options: Options) -> dict[str, Any]:
   """Returns `Model.definition`. A longer context changes nothing at earlier positions."""
   definition = dataclasses.asdict(arch)
   del definition['context'], definition['vocabulary']
+  if not arch.qkv_bias:
+    del definition['qkv_bias']  # Stored definitions lack it.
   if options.lora_rank:
     definition['lora_alpha'] = options.lora_alpha or options.lora_rank
   if options.lora_tokens:
@@ -226,7 +228,7 @@ def _export(
   folder: pathlib.Path,
 ) -> None:
   folder.mkdir(parents=True, exist_ok=True)
-  if arch.qk_norm:
+  if arch.qk_norm and not source.name:
     logging.warning(
       'the %s of transformers has no qk_norm, so this export is plain safetensors '
       'without config.json; load it with config.initial_weights',

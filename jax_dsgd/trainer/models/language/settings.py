@@ -40,6 +40,7 @@ class Architecture:
     rope_scaling: None for plain RoPE.
     qk_norm: whether the queries and keys of each head pass an RMSNorm, before
       RoPE. The heads of a block share its two learned scales.
+    qkv_bias: whether Llama's projections to queries, keys and values have biases, as in Qwen2.
   """
 
   family: str
@@ -57,6 +58,7 @@ class Architecture:
   rope_theta: float = 10_000.0
   rope_scaling: RopeScaling | None = None
   qk_norm: bool = False
+  qkv_bias: bool = False
 
   def __post_init__(self) -> None:
     for name in ('vocabulary', 'context', 'width', 'depth', 'heads'):

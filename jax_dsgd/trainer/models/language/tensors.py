@@ -37,6 +37,8 @@ MODULES = {
     'blocks/norm_0': 'model.layers.{}.input_layernorm',
     'blocks/query': 'model.layers.{}.self_attn.q_proj',
     'blocks/key': 'model.layers.{}.self_attn.k_proj',
+    'blocks/query_norm': 'model.layers.{}.self_attn.q_norm',
+    'blocks/key_norm': 'model.layers.{}.self_attn.k_norm',
     'blocks/value': 'model.layers.{}.self_attn.v_proj',
     'blocks/attention_out': 'model.layers.{}.self_attn.o_proj',
     'blocks/norm_1': 'model.layers.{}.post_attention_layernorm',

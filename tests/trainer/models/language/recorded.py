@@ -42,6 +42,18 @@ CONFIGS = {
     'rms_norm_eps': 0.01,
     'rope_parameters': {'rope_type': 'default', 'rope_theta': 50.0},
   },
+  'qwen2': {
+    **_LLAMA,
+    'model_type': 'qwen2',
+    'sliding_window': 2,
+    'rope_theta': 1e6,
+  },
+  'qwen3': {
+    **_LLAMA,
+    'model_type': 'qwen3',
+    'head_dim': 8,
+    'tie_word_embeddings': True,
+  },
   # Untied, with frequencies below, inside and above the band.
   'llama3': {
     **_LLAMA,
