@@ -581,6 +581,22 @@ def test_beside_vouched_code_all_else_is_checked(last):
       step.trace(*args)
 
 
+def test_vouching_covers_the_positions_that_leave_a_scan():
+  def layer(x, _):
+    weights, chosen = jax.lax.top_k(x, 2)
+    return x * jnp.zeros_like(x).at[places(x)[:, None], chosen].set(
+      weights
+    ), None
+
+  @dsgd.runtime.vouched()
+  def loss(params, batch):
+    return jnp.sin(
+      jax.lax.scan(layer, batch['x'] @ params['first'] / 3, length=2)[0]
+    ).mean()
+
+  assert_exact(loss)
+
+
 def test_local_statistics_are_those_of_each_worker_and_accept_nothing_else():
   loss = loss_of('mean', 'plain', 'batch_norm')
 
@@ -711,10 +727,21 @@ def test_a_number_per_pair_follows_its_pair():
   )
 
 
+def ragged_experts(x):
+  chosen = x[:, :2].argmax(1)
+  order, kernels = (
+    jnp.argsort(chosen),
+    jnp.stack([PARAMS['inner'], PARAMS['first']]),
+  )
+  y = jax.lax.ragged_dot(x[order], kernels, jnp.bincount(chosen, length=2))
+  return y[jnp.argsort(order)]
+
+
 PER_DEVICE = {
   'mixup': lambda x: x + jnp.roll(x, 1, 0),
   'statistics': standardize,
   'one_result': lambda x: x.mean(0, keepdims=True),
+  'experts': ragged_experts,
   'in_vmap': jax.vmap(lambda x: x * jnp.arange(D)),
 }
 
@@ -726,7 +753,11 @@ def test_a_shard_map_over_the_workers_keeps_its_meaning(name, inside):
   workers = on_mesh(model=inside)
   spec = jax.P(workers.mesh.axis_names)
   mapped = jax.shard_map(
-    PER_DEVICE[name], mesh=workers.mesh, in_specs=spec, out_specs=spec
+    PER_DEVICE[name],
+    mesh=workers.mesh,
+    in_specs=spec,
+    out_specs=spec,
+    check_vma=name != 'experts',
   )
 
   def loss(params, batch):

@@ -161,10 +161,9 @@ class Examples(dataflow.Analysis[Fact]):
     name, twin = eqn.primitive.name, self.twins.get(eqn, eqn)
     operands = self._compared(eqn, operands)
     is_call = name in ENTERED or jaxprs.is_call(eqn)
-    causes = (y for x in operands for y in (x.cause, x.error, x.doubt))
-    is_vouched = not is_call and any(x.is_vouched for x in causes)
-    if is_vouched and not self._context.vouches_for(eqn):
-      operands = [x.trusted() for x in operands]
+    if not is_call and any(x.cause or x.error or x.doubt for x in operands):
+      is_inside = self._context.vouches_for(eqn)
+      operands = [x.vouched() if is_inside else x.trusted() for x in operands]
     if size := self.constants.folded(eqn, twin):
       fact, self.rules[eqn] = size
       return [fact]

@@ -193,6 +193,13 @@ class Fact(NamedTuple):
     is_graver |= self.cause.is_vouched and cause.reason == Reason.GRADIENT
     return self._replace(cause=cause) if is_graver else self
 
+  def vouched(self) -> Fact:
+    """Returns it as vouched code sees it. JAX may move the positions that it uses out of there."""
+    if self.cause.reason != Reason.POSITION or self.bits & (BATCH | PARAMS):
+      return self
+    cause = self.cause._replace(is_vouched=True)
+    return self._replace(cause=cause, error=self.error and cause)
+
   def trusted(self) -> Fact:
     """Returns it as other code sees it, if it comes from code that the user vouches for."""
     causes = {'cause': self.cause, 'error': self.error, 'doubt': self.doubt}

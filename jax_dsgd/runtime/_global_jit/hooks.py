@@ -63,7 +63,7 @@ def without_axes(
   Args:
     axes: the workers' axes.
     parts: how many workers' examples the trace has.
-    per_device: whether the body runs on each of these parts alone, under a `vmap`.
+    per_device: whether the body runs on each of these parts alone, in a loop.
 
   Raises:
     MissingHookError: this version of JAX lacks a hook.
@@ -177,25 +177,24 @@ def _on_each_part(
   results: Any = None
   out_specs = ()
 
-  def of_part(*args):
+  def of_part(blocks):
     nonlocal results, out_specs
-    results, out_specs = _attribute(function(*args), 'unpack_aux')()
+    own = [blocks.get(i, x) for i, x in enumerate(args)]
+    results, out_specs = _attribute(function(*own), 'unpack_aux')()
     return list(results)
 
   def split(x, i):
     shape = (*x.shape[:i], _parts.value, -1, *x.shape[i + 1 :])
-    return x.reshape(shape)
+    return jnp.moveaxis(x.reshape(shape), i, 0)
 
   def joined(x, i):
     if i is None:
       return x[0]
     return jax.lax.collapse(jnp.moveaxis(x, 0, i), i, i + 2)
 
-  cut = tuple(map(_cut_axis, in_specs))
-  args = [
-    x if i is None else split(x, i) for x, i in zip(args, cut, strict=True)
-  ]
-  found = jax.vmap(of_part, cut)(*args)
+  cut = enumerate(map(_cut_axis, in_specs))
+  blocks = {k: split(args[k], i) for k, i in cut if i is not None}
+  found = jax.lax.map(of_part, blocks)
   found = map(joined, found, map(_cut_axis, out_specs))
   return _attribute(results, 'update')(found), out_specs
 

@@ -23,8 +23,7 @@ def traces_of(workers: WorkerAxis, call: Call, options: Options) -> Traces:
   except hooks.PerDeviceError:
     best = Traces(workers, call, options, per_device=True)
   if any(_faults(best)) and best.has_hooks and not best.per_device:
-    # A kernel may have no rule for `vmap`.
-    with contextlib.suppress(NotImplementedError, TypeError, ValueError):
+    with contextlib.suppress(ValueError):  # The first error is the clearer one.
       best = min(best, Traces(workers, call, options, True), key=_faults)
   first = best
   for parts in sorted({*first.parts, math.lcm(*first.parts)} - {1}):
