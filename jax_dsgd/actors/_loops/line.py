@@ -65,7 +65,9 @@ class Line:
     self._heard = time.monotonic()
     hub.open.remote(name).future().result(_SILENCE)
     for work in [self._post] * _POSTS + [self._fetch] * _FETCHES:
-      threading.Thread(target=self._repeat, args=[work], daemon=True).start()
+      threading.Thread(
+        None, self._repeat, f'line {name}', [work], daemon=True
+      ).start()
 
   def send(self, receiver: str, *message: Any) -> None:
     """Queues a message. The first pieces of all messages go first."""
@@ -167,10 +169,22 @@ def listening(address: str) -> Iterator[Any]:
     server = servers.serve(host, port, lambda *_, **__: None)
     # The server would stop Ray with its last client.
     server.data_servicer.num_clients += 1
-    stack.callback(server.stop, 0)
-    # Sites get some seconds to hear of the end.
-    stack.callback(lambda: server.grpc_server.stop(10).wait())
+    stack.callback(_stop, server, hub)
     yield hub
+
+
+def _stop(server: Any, hub: Any) -> None:
+  """Waits until no thread uses Ray, since a use after its shutdown ends the process."""
+  # Sites get some seconds to hear of the end.
+  server.grpc_server.stop(10).wait()
+  server.stop(0)
+  connection.import_ray().kill(hub)  # It ends the fetches that still wait.
+  deadline = time.monotonic() + 15
+  while time.monotonic() < deadline and (
+    server.data_servicer.num_clients > 1
+    or any(x.name == f'line {HEAD}' for x in threading.enumerate())
+  ):
+    time.sleep(0.02)
 
 
 @contextlib.contextmanager
